@@ -23,6 +23,8 @@ use crate::view::{Core, Pin, View};
 const PACK: usize = 1 << 20;
 /// A checkpoint that is wanted does not wait for more rounds of packing.
 const ROUNDS: usize = 16;
+/// History may take this part of the size of the state.
+const HISTORY_SHARE: usize = 16;
 /// Keys checked under one lock.
 const STEP: usize = 256;
 
@@ -38,7 +40,9 @@ pub(crate) struct Limits {
 }
 
 impl Limits {
-    pub fn new(memory: usize) -> Self {
+    /// For a state of `volume` bytes. A large cluster changes faster and takes longer to list, so it gets more history.
+    pub fn new(least: usize, volume: usize) -> Self {
+        let memory = least.max(volume / HISTORY_SHARE);
         Limits { superseded: PACK.min(memory / 8), unsettled: memory / 3, all: memory }
     }
 }
@@ -78,7 +82,7 @@ impl Control {
 
 impl View {
     /// Starts the thread over an engine that was opened.
-    pub fn start(engine: Box<dyn Engine>, limits: Limits) -> Result<View, StoreError> {
+    pub fn start(engine: Box<dyn Engine>, memory: usize) -> Result<View, StoreError> {
         let core = Arc::new(Core {
             engine,
             recent: RwLock::default(),
@@ -86,7 +90,7 @@ impl View {
             pins: Mutex::default(),
             control: Mutex::default(),
             changed: Condvar::new(),
-            limits,
+            memory,
         });
         let worker = core.clone();
         let thread = std::thread::Builder::new().name("coracle-view".to_owned()).spawn(move || worker.serve());

@@ -3,6 +3,7 @@
 
 use std::sync::atomic::Ordering;
 
+use crate::checkpoint::Limits;
 use crate::store::StoreError;
 use crate::writer::Writer;
 
@@ -27,7 +28,7 @@ impl Writer {
     pub(crate) fn relieve_memory(&mut self) -> Result<(), StoreError> {
         let store = self.store.clone();
         let view = &store.shared.view;
-        let limits = view.core.limits;
+        let limits = Limits::new(view.core.memory, view.core.engine.volume());
         let (superseded, unsettled, graves, all) = {
             let recent = view.core.recent.read();
             (recent.superseded(), recent.unsettled(), recent.graves(), recent.weight() + view.core.blocks.bytes())

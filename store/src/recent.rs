@@ -67,6 +67,9 @@ struct Versions {
 
 impl Versions {
     fn at(&self, revision: u64) -> Option<&Version> {
+        if let Some(newest) = self.list.back().filter(|newest| newest.revision <= revision) {
+            return Some(newest);
+        }
         let after = self.list.partition_point(|version| version.revision <= revision);
         self.list.get(after.checked_sub(1)?)
     }
@@ -248,6 +251,9 @@ impl Recent {
             } else if let Some(old) = versions.list.remove(at) {
                 self.weight -= VERSION + old.value.bytes();
             }
+        }
+        if versions.list.capacity() > 4 * versions.list.len() {
+            versions.list.shrink_to(2 * versions.list.len());
         }
         if held {
             self.held.insert(key);

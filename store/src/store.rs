@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::checkpoint::Limits;
 use crate::decoder::Decoder;
 use crate::engine::memory::Memory;
 use crate::engine::pages::Pages;
@@ -27,15 +26,18 @@ pub struct Options {
     pub backend: EngineKind,
     /// Bytes of recent events kept in memory for each watched range; older ones are made anew from the history.
     pub watch_buffer: usize,
-    /// Bytes of memory for what changed lately, about. History that does not fit is compacted early, beginning with the oldest.
+    /// Bytes of memory for what changed lately, about, or a sixteenth of the state if that is more.
+    /// History that does not fit is compacted early, beginning with the oldest.
     pub memory: usize,
 }
 
 const WATCH_BUFFER: usize = 1 << 20;
 /// sled's own cache, of packed pages.
-const SLED_CACHE: u64 = 4 << 20;
+const SLED_CACHE: u64 = 1 << 20;
 /// A busy server is to stay below 64 MiB, programs and caches included; `--example churn` of `coracle-raft` shows what it takes.
-const MEMORY: usize = 24 << 20;
+const MEMORY: usize = 10 << 20;
+/// Bytes of unpacked rows. Every snapshot reads all rows, so this cache is always full.
+pub const ROW_CACHE: u64 = 4 << 20;
 
 impl Options {
     /// Everything in memory.
@@ -43,9 +45,9 @@ impl Options {
         Options { backend: EngineKind::Memory, watch_buffer: WATCH_BUFFER, memory: MEMORY }
     }
 
-    /// sled in `dir` with a cache of 24 MiB.
+    /// sled in `dir`.
     pub fn sled(dir: impl Into<std::path::PathBuf>) -> Self {
-        let backend = EngineKind::Sled { dir: dir.into(), cache_capacity: 24 << 20 };
+        let backend = EngineKind::Sled { dir: dir.into(), cache_capacity: ROW_CACHE };
         Options { backend, ..Options::memory() }
     }
 }
@@ -136,7 +138,7 @@ impl Store {
         }
         let store = Store {
             shared: Arc::new(Shared {
-                view: View::start(engine, Limits::new(options.memory))?,
+                view: View::start(engine, options.memory)?,
                 revision: AtomicU64::new(revision),
                 // The engine has no history.
                 compacted: AtomicU64::new(revision),

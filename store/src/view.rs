@@ -13,7 +13,7 @@ use bytes::Bytes;
 use parking_lot::{Condvar, Mutex, RwLock};
 
 use crate::block::Blocks;
-use crate::checkpoint::{Control, Limits};
+use crate::checkpoint::Control;
 use crate::engine::{Engine, EngineError, Row};
 use crate::recent::{Pins, Recent, Value};
 use crate::rows;
@@ -37,7 +37,8 @@ pub(crate) struct Core {
     pub pins: Mutex<Pins>,
     pub control: Mutex<Control>,
     pub changed: Condvar,
-    pub limits: Limits,
+    /// See [`crate::Options::memory`].
+    pub memory: usize,
 }
 
 /// Keeps a revision readable.

@@ -40,12 +40,12 @@ pub struct Options {
 }
 
 impl Options {
-    /// sled with a cache of 24 MiB, history of five minutes, and a log of a few segments of 8 MiB, for
+    /// sled, history of five minutes, and a log of a few segments of 8 MiB, for
     /// it has to fit beside everything else on an SD card. Shorter segments and distances would cost syncs and snapshots.
     pub fn new(data_dir: impl Into<PathBuf>) -> Self {
         Options {
             data_dir: data_dir.into(),
-            backend: ViewEngine::Sled { cache_capacity: 24 << 20 },
+            backend: ViewEngine::Sled { cache_capacity: coracle_store::store::ROW_CACHE },
             name: String::new(),
             address: String::new(),
             dial: None,

@@ -18,7 +18,7 @@ pub enum EngineKind {
     Sled {
         /// The directory; made if it is not there.
         dir: PathBuf,
-        /// Bytes of rows that are kept in memory, unpacked.
+        /// Bytes of rows that are kept in memory, unpacked; more for a large state.
         cache_capacity: u64,
     },
 }
@@ -81,6 +81,10 @@ pub trait Engine: Send + Sync + 'static {
     fn wipe(&self) -> Result<(), EngineError>;
     /// Bytes that the engine occupies on disk (or in memory).
     fn size(&self) -> Result<u64, EngineError>;
+    /// Bytes of all rows, roughly and at no cost; 0 if unknown.
+    fn volume(&self) -> usize {
+        0
+    }
     /// Gives back the space that removed rows left behind, when it is worth the work. Nobody may write meanwhile.
     fn tidy(&self) -> Result<(), EngineError> {
         Ok(())

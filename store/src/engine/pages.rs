@@ -18,6 +18,8 @@ use super::{Batch, Engine, EngineError, Row, Write};
 /// Bytes of rows in a page: a longer one is cut into pieces of this size. What is read to get one row, and what is written
 /// when one changes.
 const PAGE: usize = 24 << 10;
+/// The cache may hold one in so many pages, if that is more than its capacity.
+const CACHED_SHARE: usize = 32;
 /// The quickest level that finds whole repeated objects.
 const LEVEL: i32 = 1;
 /// What the names of pages begin with; the engine below has rows of its own.
@@ -42,6 +44,8 @@ struct Cache {
     old: HashMap<Bytes, Arc<Page>>,
     bytes: usize,
     capacity: usize,
+    /// Of all pages, cached or not.
+    volume: usize,
 }
 
 impl Cache {
@@ -56,7 +60,7 @@ impl Cache {
 
     fn insert(&mut self, name: Bytes, page: Arc<Page>) {
         self.bytes += page.raw.len();
-        if self.bytes > self.capacity / 2 {
+        if self.bytes > self.capacity.max(self.volume / CACHED_SHARE) / 2 {
             self.bytes = page.raw.len();
             self.old = std::mem::take(&mut self.young);
         }
@@ -71,7 +75,7 @@ impl Cache {
     }
 
     fn clear(&mut self) {
-        *self = Cache { young: HashMap::new(), old: HashMap::new(), bytes: 0, capacity: self.capacity };
+        *self = Cache { young: HashMap::new(), old: HashMap::new(), bytes: 0, capacity: self.capacity, volume: 0 };
     }
 }
 
@@ -148,7 +152,8 @@ impl<E: Engine> Pages<E> {
         for page in engine.scan(below(b""), Bytes::from_static(&[PREFIX + 1])) {
             names.insert(Bytes::copy_from_slice(&page?.0[1..]));
         }
-        let cache = Cache { young: HashMap::new(), old: HashMap::new(), bytes: 0, capacity: cache };
+        let cache =
+            Cache { young: HashMap::new(), old: HashMap::new(), bytes: 0, capacity: cache, volume: names.len() * PAGE };
         Ok(Pages { below: engine, names: RwLock::new(names), cache: Mutex::new(cache) })
     }
 
@@ -244,6 +249,7 @@ impl<E: Engine> Pages<E> {
                 names.insert(name);
             }
         }
+        cache.volume = names.len() * PAGE;
         drop(cache);
         if together { self.below.write(batch) } else { self.below.write_rows(batch) }
     }
@@ -304,6 +310,10 @@ impl<E: Engine> Engine for Pages<E> {
 
     fn size(&self) -> Result<u64, EngineError> {
         self.below.size()
+    }
+
+    fn volume(&self) -> usize {
+        self.cache.lock().volume
     }
 
     fn tidy(&self) -> Result<(), EngineError> {
