@@ -16,6 +16,7 @@
 //! | [`registry`] | pulling images: registries, credentials, transfers |
 //! | [`net`] | pod attachment, addresses, service proxy over nftables |
 //! | [`dns`] | the cluster DNS responder |
+//! | [`grpc`] | unary calls, for probes and plug-ins |
 //! | [`websocket`] | the server's side of the handshake |
 //! | [`idmap`] | mounts that show files under the ids of a pod's user namespace |
 //! | `files` | files that must be whole or not there |
@@ -25,6 +26,7 @@ pub mod agent;
 pub mod config;
 pub mod dns;
 mod files;
+pub mod grpc;
 pub mod idmap;
 pub mod image;
 pub mod instance;

@@ -66,6 +66,16 @@ pub fn kill9(pid: u32) {
     run(Command::new("kill").arg("-9").arg(pid.to_string()));
 }
 
+/// A process that is killed at the end of the test.
+pub struct Background(pub Child);
+
+impl Drop for Background {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
 /// A machine: a network namespace with an `eth0`, whose other end is in a second namespace that stands for the outside.
 pub struct Host {
     inside: String,
@@ -199,6 +209,19 @@ impl Server {
             assert!(begin.elapsed() < Duration::from_secs(60), "not ready after 60 s: {}", self.log());
             std::thread::sleep(Duration::from_millis(50));
         }
+    }
+
+    /// Stops the server and starts it with these flags instead.
+    pub fn restart_with(&mut self, flags: &[&str]) {
+        self.stop();
+        self.flags = flags.iter().map(ToString::to_string).collect();
+        self.start_again();
+    }
+
+    /// Runs a command of `coracle` on this instance; returns all that it prints, whether it fails or not.
+    pub fn coracle(&self, args: &[&str]) -> String {
+        let output = self.host.command(binary()).args(args).arg("--data-dir").arg(self.data_dir()).output().unwrap();
+        String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
     }
 
     pub fn kill9(&mut self) {

@@ -1,7 +1,10 @@
 //! What the node does with pods beyond running them.
 
+use serde_json::{Value, json};
+
 use crate::assert_eventually;
-use crate::harness::Server;
+use crate::harness::{Server, run};
+use crate::image::ImageFiles;
 use crate::storage::import_shell;
 
 const PODS: &str = r#"
@@ -60,4 +63,100 @@ fn slow_starters_limited_greedy_and_static_pods_are_dealt_with() {
         let phase = phase("greedy")?;
         if phase == "Failed Evicted" { Ok(()) } else { Err(phase) }
     });
+}
+
+/// Starts a pod whose container `c` sleeps and has these further fields.
+fn start_sleeper(server: &Server, name: &str, mut container: Value) {
+    (container["name"], container["image"], container["command"]) =
+        (json!("c"), json!("shell:1"), json!(["sleep", "1000000"]));
+    let spec = json!({"terminationGracePeriodSeconds": 1, "containers": [container]});
+    server.apply(&json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}).to_string());
+    server.kubectl(&["wait", "pod", name, "--for=condition=Ready", "--timeout=60s"]);
+}
+
+fn wait_until_shown(server: &Server, object: &str, template: &str, expected: &str) {
+    assert_eventually!(60, format!("{object} shows {expected:?}"), {
+        let shown = server.kubectl_try(&["get", object, "-o", &format!("jsonpath={template}")])?;
+        if shown.trim() == expected { Ok(()) } else { Err(shown) }
+    });
+}
+
+fn resize(server: &Server, pod: &str, resources: Value) {
+    let patch = json!({"spec": {"containers": [{"name": "c", "resources": resources}]}});
+    server.kubectl(&["patch", "pod", pod, "--subresource=resize", "-p", &patch.to_string()]);
+}
+
+#[test]
+fn a_pod_grows_only_when_its_node_has_room_also_after_a_restart() {
+    const CPU: &str = "{.status.containerStatuses[0].resources.requests.cpu} {.status.conditions[?(@.type=='PodResizePending')].reason}";
+    let mut server = Server::start(&[]);
+    import_shell(&server);
+    for name in ["grows", "other"] {
+        start_sleeper(&server, name, json!({"resources": {"requests": {"cpu": "100m"}}}));
+    }
+    resize(&server, "grows", json!({"requests": {"cpu": "10000"}}));
+    wait_until_shown(&server, "pod/grows", CPU, "100m Infeasible");
+
+    server.restart_with(&[]);
+    let all = server.kubectl(&["get", "node/n1", "-o", "jsonpath={.status.allocatable.cpu}"]);
+    resize(&server, "grows", json!({"requests": {"cpu": all}}));
+    wait_until_shown(&server, "pod/grows", CPU, "100m Deferred");
+    server.kubectl(&["delete", "pod/other"]);
+    wait_until_shown(&server, "pod/grows", CPU, &all);
+}
+
+#[test]
+fn a_resize_restarts_a_container_only_when_its_policy_says_so() {
+    const STATE: &str = "{.status.containerStatuses[0].restartCount} {.status.containerStatuses[0].ready} \
+                         {.status.conditions[?(@.type=='PodResizeInProgress')].reason}";
+    let server = Server::start(&[]);
+    import_shell(&server);
+    let resources = json!({"requests": {"cpu": "10m", "memory": "1Ki"}, "limits": {"cpu": "200m", "memory": "64Mi"}});
+    let policy = json!([{"resourceName": "memory", "restartPolicy": "RestartContainer"}]);
+    start_sleeper(&server, "restarts", json!({"resources": resources, "resizePolicy": policy}));
+    resize(&server, "restarts", json!({"requests": {"memory": "2Mi"}, "limits": {"cpu": "400m"}}));
+    wait_until_shown(&server, "pod/restarts", STATE, "1 true");
+
+    start_sleeper(&server, "stays", json!({"resources": resources}));
+    resize(&server, "stays", json!({"limits": {"memory": "4Ki"}}));
+    wait_until_shown(&server, "pod/stays", STATE, "0 true Error");
+    resize(&server, "stays", json!({"limits": {"memory": "32Mi"}}));
+    wait_until_shown(&server, "pod/stays", STATE, "0 true");
+}
+
+#[test]
+fn a_node_under_pressure_says_so_removes_unused_images_and_evicts() {
+    let mut server = Server::start(&[]);
+    for (signal, taint) in [
+        ("memory.available", "memory"),
+        ("pid.available", "pid"),
+        ("nodefs.available", "disk"),
+        ("nodefs.inodesFree", "disk"),
+    ] {
+        let name = signal.to_lowercase();
+        import_shell(&server);
+        ImageFiles::shell(&server, "unused", &["true"]).import(&server, "unused:1", json!({}));
+        start_sleeper(&server, &name, json!({}));
+
+        server.restart_with(&[&format!("--eviction-hard={signal}<1Pi")]);
+        wait_until_shown(&server, &format!("pod/{name}"), "{.status.reason}", "Evicted");
+        wait_until_shown(&server, "node/n1", "{.spec.taints[*].key}", &format!("node.kubernetes.io/{taint}-pressure"));
+        let (status, images) = (server.coracle(&["status"]), server.coracle(&["images", "ls"]));
+        assert!(status.contains("node n1 is short of"), "{status}");
+        assert_eq!(images.contains("unused"), taint != "disk", "{images}");
+        server.restart_with(&[]);
+    }
+}
+
+#[test]
+fn attach_ends_with_its_input_and_leaves_the_container_running() {
+    let server = Server::start(&[]);
+    import_shell(&server);
+    start_sleeper(&server, "p", json!({"stdin": true}));
+    let mut attach = server.host.command("timeout");
+    run(attach
+        .args(["60", "kubectl", "attach", "-i", "p"])
+        .env("KUBECONFIG", server.kubeconfig())
+        .env("HOME", server.dir.path()));
+    wait_until_shown(&server, "pod/p", "{.status.containerStatuses[0].restartCount}", "0");
 }

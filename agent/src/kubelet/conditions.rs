@@ -9,6 +9,10 @@ use super::status::Input;
 /// Conditions the kubelet writes; all others belong to somebody else and are kept.
 pub const OWNED: [&str; 5] = ["PodReadyToStartContainers", "Initialized", "Ready", "ContainersReady", "PodScheduled"];
 
+/// Conditions of the kubelet that exist only while they are true.
+pub const TRANSIENT: [&str; 2] = [RESIZE_PENDING, RESIZE_IN_PROGRESS];
+const RESIZE_PENDING: &str = "PodResizePending";
+const RESIZE_IN_PROGRESS: &str = "PodResizeInProgress";
 const DISRUPTION: &str = "DisruptionTarget";
 
 #[derive(Default)]
@@ -32,6 +36,18 @@ impl Verdict {
 pub(super) fn conditions(input: &Input<'_>, status: &PodStatus) -> Vec<PodCondition> {
     let foreign = input.pod.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default();
     let mut all: Vec<_> = foreign.iter().filter(|other| !OWNED.contains(&other.type_.as_str())).cloned().collect();
+    all.retain(|other| !TRANSIENT.contains(&other.type_.as_str()));
+    if let Some(pending) = input.pending_resize {
+        all.push(build(
+            input,
+            RESIZE_PENDING,
+            Verdict { met: true, reason: pending.reason, message: pending.message.clone() },
+        ));
+    }
+    if super::plan::is_resizing(input.pod, input.observed) {
+        let failed = |why: &str| Verdict { met: true, reason: "Error", message: why.to_owned() };
+        all.push(build(input, RESIZE_IN_PROGRESS, input.resize_error.map_or_else(Verdict::met, failed)));
+    }
     let containers_ready = containers_ready(input, status);
     let ready = ready(input, &all, &containers_ready);
     let sandbox = input.observed.sandbox_change(input.pod).is_none();

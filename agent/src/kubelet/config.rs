@@ -207,6 +207,7 @@ fn container_annotations(
     let grace = containers::spec(pod).termination_grace_period_seconds.unwrap_or(30);
     [
         (labels::HASH, containers::hash(container)),
+        (labels::MEMORY_REQUEST, qos::memory_request(container).to_string()),
         (labels::RESTART_COUNT, input.attempt.to_string()),
         (labels::TERMINATION_MESSAGE, termination_message.display().to_string()),
         (

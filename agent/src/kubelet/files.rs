@@ -154,14 +154,15 @@ pub fn save_durable(pods_dir: &Path, pod: &Pod) -> io::Result<()> {
 /// The durable copies of all pods; damaged ones are skipped.
 pub fn load_durable(pods_dir: &Path) -> Vec<Pod> {
     let entries = fs::read_dir(pods_dir).into_iter().flatten().flatten();
-    entries
-        .filter_map(|entry| {
-            let bytes = fs::read(entry.path().join("pod.json")).ok()?;
-            serde_json::from_slice(&bytes)
-                .inspect_err(|error| tracing::warn!(%error, path = %entry.path().display(), "damaged copy of a pod"))
-                .ok()
-        })
-        .collect()
+    entries.filter_map(|entry| load_copy(&entry.path())).collect()
+}
+
+/// The durable copy in one pod's folder.
+pub fn load_copy(pod_dir: &Path) -> Option<Pod> {
+    let bytes = fs::read(pod_dir.join("pod.json")).ok()?;
+    serde_json::from_slice(&bytes)
+        .inspect_err(|error| tracing::warn!(%error, path = %pod_dir.display(), "damaged copy of a pod"))
+        .ok()
 }
 
 #[cfg(test)]

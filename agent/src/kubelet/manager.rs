@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use coracle_apimachinery::client::watch::{Event, Target, Watcher};
 use coracle_apimachinery::client::{Backoff, Client};
+use coracle_apimachinery::resource;
 use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::mpsc;
@@ -17,7 +18,7 @@ use super::containers;
 use super::context::Context;
 use super::static_pods::StaticPods;
 use super::worker::{Handle, PodStatuses, Wanted, Worker};
-use super::{files, mirror, pod_logs};
+use super::{files, mirror, pod_logs, resize, status};
 use crate::runtime::PodSandboxFilter;
 use crate::tree;
 
@@ -45,6 +46,8 @@ pub struct Manager {
     mirrors: BTreeMap<String, Arc<Pod>>,
     /// Static pods that wait until another one of their name has ended, by uid.
     successors: BTreeMap<String, Pod>,
+    /// Pods whose resize has not been admitted, as the API has them; the longest waiting first.
+    resizes: Vec<Arc<Pod>>,
     /// Which sources have been read as a whole.
     synced: bool,
     static_pods_read: bool,
@@ -64,6 +67,7 @@ impl Manager {
             listed: None,
             mirrors: BTreeMap::new(),
             successors: BTreeMap::new(),
+            resizes: Vec::new(),
             synced: false,
             static_pods_read: false,
         }
@@ -160,6 +164,7 @@ impl Manager {
                 }
             }
         }
+        self.admit_resizes();
     }
 
     /// A pod exists or has changed.
@@ -174,10 +179,58 @@ impl Manager {
         if self.tombstones.contains(&uid) {
             return;
         }
+        let waiting = self.resizes.iter().position(|other| containers::uid(other) == uid);
+        if let Some(allocated) = self.allocated(&pod).filter(|allocated| resize::is_resize(&pod, allocated)) {
+            if !self.workers.contains_key(&uid) {
+                self.start(uid, Wanted::new(resize::held_back(&pod, &allocated)));
+            }
+            return match waiting {
+                Some(at) => self.resizes[at] = Arc::new(pod),
+                None => self.resizes.push(Arc::new(pod)),
+            };
+        }
+        self.resizes.retain(|other| containers::uid(other) != uid);
         match self.workers.get(&uid) {
             Some(handle) => drop(handle.wanted.send_replace(Wanted::new(pod))),
             None => self.start(uid, Wanted::new(pod)),
         }
+    }
+
+    /// The version of a pod whose resources this node has granted, also before the agent started.
+    fn allocated(&self, pod: &Pod) -> Option<Arc<Pod>> {
+        match self.workers.get(containers::uid(pod)) {
+            Some(handle) => Some(handle.wanted.borrow().pod.clone()),
+            None => files::load_copy(&self.context.pod_dir(pod)).map(Arc::new),
+        }
+    }
+
+    /// Admits waiting resizes, once all pods of the node are known. One that is admitted may make room for those before it.
+    fn admit_resizes(&mut self) {
+        while self.synced {
+            let mut order = self.resizes.clone();
+            order.sort_by_cached_key(|pod| self.allocated(pod).map(|allocated| resize::rank(pod, &allocated)));
+            let Some(admitted) = order.iter().find(|pod| self.try_resize(pod)) else { return };
+            self.resizes.retain(|pod| !Arc::ptr_eq(pod, admitted));
+        }
+    }
+
+    /// Sends a worker its pod, with the desired resources if they fit. False while the resize has to wait.
+    fn try_resize(&self, desired: &Pod) -> bool {
+        let uid = containers::uid(desired);
+        let Some(handle) = self.workers.get(uid).filter(|handle| !handle.wanted.borrow().removed) else { return true };
+        let before = handle.wanted.borrow().clone();
+        let all: Vec<_> = self.workers.values().map(|other| other.wanted.borrow().pod.clone()).collect();
+        let is_live = |pod: &Pod| !status::is_terminal(pod.status.as_ref().and_then(|status| status.phase.as_deref()));
+        let others: Vec<_> =
+            all.iter().map(Arc::as_ref).filter(|pod| containers::uid(pod) != uid && is_live(pod)).collect();
+        let allocatable = resource::from_api(Some(&self.context.node.read().allocatable));
+        let pending_resize = resize::refuse(desired, &before.pod, &others, &allocatable);
+        let fits = pending_resize.is_none();
+        let pod = if fits { desired.clone() } else { resize::held_back(desired, &before.pod) };
+        if fits || pod.metadata != before.pod.metadata || pending_resize != before.pending_resize {
+            handle.wanted.send_replace(Wanted { pending_resize, ..Wanted::new(pod) });
+        }
+        fits
     }
 
     /// A file has a new static pod. Another one of its name ends first: it may have the same ports.
@@ -260,6 +313,7 @@ impl Manager {
     /// Nothing of a pod is left.
     fn forget(&mut self, uid: String) {
         self.workers.remove(&uid);
+        self.admit_resizes();
         self.tombstones.push_back(uid);
         if self.tombstones.len() > TOMBSTONES {
             self.tombstones.pop_front();

@@ -342,10 +342,7 @@ impl Draft<'_> {
             return Some((format!("{what} {name} definition changed"), KillCause::Other));
         }
         let resized = resized(self.input.pod, container, status);
-        let policy = |resource: &str| {
-            let policies = container.resize_policy.iter().flatten();
-            policies.filter(|policy| policy.resource_name == resource).any(|it| it.restart_policy == "RestartContainer")
-        };
+        let policy = |resource| restarts_on_resize(container, resource);
         if (resized.cpu && policy("cpu")) || (resized.memory && policy("memory")) {
             return Some((format!("{what} {name} resize requires restart"), KillCause::Other));
         }
@@ -360,9 +357,7 @@ impl Draft<'_> {
     /// Holds back what is in its restart delay; old dead containers go before a new one comes.
     fn finish(self) -> Plan {
         let mut plan = Plan { steps: self.kills, ..Plan::default() };
-        if !self.resizes.is_empty() {
-            plan.steps.push(Step::Resize { containers: self.resizes });
-        }
+        let kills = plan.steps.len();
         let mut blocked = false;
         for (container, kind) in self.starts {
             if self.input.held.contains(&container.name) {
@@ -397,6 +392,11 @@ impl Draft<'_> {
             plan.steps.extend(superseded.map(|status| Step::Remove { id: status.id.clone() }));
             plan.steps.push(Step::Start { name: container.name.clone(), kind });
         }
+        // A container that starts may have been resized while it did not run: the pod's cgroup must have room for it.
+        let may_be_resized = self.input.pod.metadata.generation > Some(1) && plan.steps.len() > kills;
+        if may_be_resized || !self.resizes.is_empty() {
+            plan.steps.insert(kills, Step::Resize { containers: self.resizes });
+        }
         plan
     }
 }
@@ -408,15 +408,32 @@ struct Resized {
     memory: bool,
 }
 
+fn restarts_on_resize(container: &Container, resource: &str) -> bool {
+    let mut policies = container.resize_policy.iter().flatten();
+    policies.any(|policy| policy.resource_name == resource && policy.restart_policy == "RestartContainer")
+}
+
+/// Whether a running container does not have the resources of the specification yet.
+pub fn is_resizing(pod: &Pod, observed: &Observed) -> bool {
+    observed.running().any(|status| {
+        let found = containers::find(pod, &status.metadata.name);
+        found.is_some_and(|found| resized(pod, &found.container, status) != Resized::default())
+    })
+}
+
 fn resized(pod: &Pod, container: &Container, status: &ContainerStatus) -> Resized {
     let wanted = qos::container_resources(pod, container, 0);
     let actual = &status.resources;
     // A runtime that does not say what it limits is left alone.
     let differs = |wanted: Option<i64>, actual: Option<i64>| actual.is_some_and(|actual| Some(actual) != wanted);
     let shares = actual.cpu_shares.is_some_and(|actual| Some(actual) != wanted.cpu_shares);
+    // A request of memory changes nothing in place.
+    let recorded =
+        status.annotations.get(super::labels::MEMORY_REQUEST).filter(|_| restarts_on_resize(container, "memory"));
+    let request = recorded.is_some_and(|recorded| *recorded != qos::memory_request(container).to_string());
     Resized {
         cpu: shares || differs(wanted.cpu_quota, actual.cpu_quota),
-        memory: differs(wanted.memory_limit_in_bytes, actual.memory_limit_in_bytes),
+        memory: request || differs(wanted.memory_limit_in_bytes, actual.memory_limit_in_bytes),
     }
 }
 

@@ -52,7 +52,7 @@ pub(in crate::kubelet) fn container(
 
 pub(in crate::kubelet) fn pod(spec: serde_json::Value) -> Pod {
     serde_json::from_value(
-        json!({"metadata": {"name": "p", "namespace": "n", "uid": "u", "generation": 3}, "spec": spec}),
+        json!({"metadata": {"name": "p", "namespace": "n", "uid": "u", "generation": 1}, "spec": spec}),
     )
     .unwrap()
 }

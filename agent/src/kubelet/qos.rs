@@ -126,7 +126,8 @@ pub fn oom_score_adj(pod: &Pod, container: &Container, node_memory: i64) -> i64 
     }
 }
 
-fn memory_request(container: &Container) -> i128 {
+/// Bytes.
+pub fn memory_request(container: &Container) -> i128 {
     let requests = container.resources.as_ref().and_then(|resources| resources.requests.as_ref());
     requests.and_then(|requests| requests.get("memory")).map_or(0, |request| Quantity::from(request).value().into())
 }

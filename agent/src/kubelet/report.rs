@@ -62,6 +62,9 @@ fn conditions(old: Option<&Value>, new: &[Value]) -> Option<Value> {
         }
         changed.push(condition);
     }
+    let has = |list: &[Value], kind: &str| list.iter().any(|condition| condition["type"] == kind);
+    let ended = super::conditions::TRANSIENT.into_iter().filter(|kind| has(old, kind) && !has(new, kind));
+    changed.extend(ended.map(|kind| json!({"type": kind, "$patch": "delete"})));
     (!changed.is_empty()).then_some(Value::Array(changed))
 }
 

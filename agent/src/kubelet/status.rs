@@ -8,6 +8,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use super::container_status;
 use super::containers::{self, ContainerKind};
 use super::observed::{Observed, ProbeResults, WaitReasons};
+use super::resize::PendingResize;
 use super::{conditions, qos};
 
 /// Everything a status follows from.
@@ -31,6 +32,10 @@ pub struct Input<'a> {
     pub failed: Option<(&'a str, &'a str)>,
     /// Why the node had to end it although it did nothing wrong.
     pub disruption: Option<&'a str>,
+    /// Why a resize has not been admitted.
+    pub pending_resize: Option<&'a PendingResize>,
+    /// Why an admitted resize could not be applied.
+    pub resize_error: Option<&'a str>,
     /// The clock, whole seconds.
     pub now: Time,
 }

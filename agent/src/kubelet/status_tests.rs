@@ -40,6 +40,8 @@ impl World {
             stopped: self.stopped,
             failed: self.failed,
             disruption: None,
+            pending_resize: None,
+            resize_error: None,
             now: api_time(at(200)),
         })
     }
@@ -60,7 +62,7 @@ fn a_pod_without_a_sandbox_is_pending() {
     world.observed = Observed::default();
     let status = world.status();
     assert_eq!(status.phase.as_deref(), Some("Pending"));
-    assert_eq!(status.observed_generation, Some(3));
+    assert_eq!(status.observed_generation, Some(1));
     assert_eq!(ready(&status, "PodReadyToStartContainers").0, "False");
     assert_eq!(ready(&status, "Initialized").0, "True");
     let expected =

@@ -40,6 +40,8 @@ pub enum Progress {
     Started(String),
     /// A container could not be started and is to be tried again after the delay.
     Failed(String, WaitReason, Duration),
+    /// Why new limits could not be applied.
+    ResizeFailed(String),
 }
 
 /// How a run of steps ended.
@@ -73,7 +75,7 @@ pub struct Run {
 impl Run {
     /// Carries out `steps`.
     pub async fn steps(&self, steps: Vec<Step>, tools: &mut Tools) -> Ended {
-        let mut blocked = false;
+        let (mut blocked, mut ended) = (false, Ended::Complete);
         for step in steps {
             if self.cancel.is_cancelled() {
                 return Ended::Cancelled;
@@ -89,7 +91,15 @@ impl Run {
                         () = self.cancel.cancelled() => return Ended::Cancelled,
                     }
                 }
-                Step::Resize { containers } => self.resize(&containers).await,
+                Step::Resize { containers } => {
+                    // Other containers start all the same.
+                    if let Err(why) = self.resize(&containers).await {
+                        self.context.recorder.pod(&self.pod, EventType::Warning, "ResizeError", why.clone());
+                        let _ = self.progress.send(Progress::ResizeFailed(why));
+                        ended = Ended::Failed;
+                    }
+                    continue;
+                }
                 Step::Start { kind, .. } if blocked && kind != ContainerKind::Regular => continue,
                 Step::Start { name, kind } => match self.start(&name, kind, tools).await {
                     Ok(()) => Ok(()),
@@ -106,7 +116,7 @@ impl Run {
                 return if self.cancel.is_cancelled() { Ended::Cancelled } else { Ended::Failed };
             }
         }
-        Ended::Complete
+        ended
     }
 
     async fn stop_pod(&self) -> Result<(), NodeFailure> {
@@ -255,9 +265,26 @@ impl Run {
     }
 
     /// The pod's own limits give way first and follow last, so that no order of changes is refused.
-    async fn resize(&self, ids: &[(String, String)]) -> Result<(), NodeFailure> {
+    async fn resize(&self, ids: &[(String, String)]) -> Result<(), String> {
         let runtime = self.context.runtime.as_ref();
         let Some(sandbox) = self.observed.ready_sandbox() else { return Ok(()) };
+        let mut changes = Vec::new();
+        for (id, name) in ids {
+            let Some(found) = containers::find(&self.pod, name) else { continue };
+            let mut resources = qos::container_resources(&self.pod, &found.container, self.context.memory);
+            resources.oom_score_adj = None;
+            resources.memory_swap_limit_in_bytes = resources.memory_limit_in_bytes;
+            // With cgroup v2 the kernel would kill the container.
+            let used =
+                self.context.stats.container_stats(id).await.map_or(0, |stats| stats.usage.memory_working_set_bytes);
+            let limit = resources.memory_limit_in_bytes.and_then(|limit| u64::try_from(limit).ok());
+            if let Some(limit) = limit.filter(|limit| *limit < used) {
+                return Err(format!(
+                    "attempting to set container {name:?} memory limit ({limit}) below current usage ({used})"
+                ));
+            }
+            changes.push((id, resources));
+        }
         let wanted = qos::pod_resources(&self.pod);
         let open = LinuxContainerResources {
             cpu_quota: Some(-1),
@@ -266,20 +293,12 @@ impl Run {
         };
         let result = async {
             runtime.update_pod_sandbox_resources(&sandbox.id, &open).await?;
-            for (id, name) in ids {
-                let Some(found) = containers::find(&self.pod, name) else { continue };
-                let mut resources = qos::container_resources(&self.pod, &found.container, self.context.memory);
-                resources.oom_score_adj = None;
-                resources.memory_swap_limit_in_bytes = resources.memory_limit_in_bytes;
+            for (id, resources) in changes {
                 runtime.update_container_resources(id, &resources).await?;
             }
             runtime.update_pod_sandbox_resources(&sandbox.id, &wanted).await
         };
-        result.await.map_err(|error: RuntimeError| {
-            let message = format!("resize of pod failed: {error}");
-            self.context.recorder.pod(&self.pod, EventType::Warning, "ResizeError", message);
-            NodeFailure
-        })
+        result.await.map_err(|error: RuntimeError| format!("resize of pod failed: {error}"))
     }
 
     async fn current_sandbox(&self) -> Result<(String, Vec<IpAddr>), StartError> {

@@ -7,6 +7,7 @@ use futures::stream::SplitSink;
 use futures::{SinkExt, StreamExt};
 use http::{Request, Response};
 use hyper::body::Incoming;
+use k8s_openapi::api::core::v1::Container;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -43,6 +44,8 @@ struct Wanted {
     stdout: bool,
     stderr: bool,
     tty: bool,
+    /// The end of the client's input does not reach the process, so it ends the session.
+    detaches: bool,
 }
 
 /// Switches to WebSocket and connects.
@@ -55,16 +58,17 @@ pub fn answer(
     id: String,
     query: &Query,
     mode: Mode,
-    container_tty: bool,
+    container: &Container,
 ) -> Result<Response<Body>, Refusal> {
     // The kubelet's own spelling, and the API's.
     let either = |a: &str, b: &str| query.is_set(a) || query.is_set(b);
-    let tty = if mode == Mode::Attach { container_tty } else { query.is_set("tty") };
+    let tty = if mode == Mode::Attach { container.tty == Some(true) } else { query.is_set("tty") };
     let wanted = Wanted {
         stdin: either("input", "stdin"),
         stdout: either("output", "stdout"),
         stderr: either("error", "stderr") && !tty,
         tty,
+        detaches: mode == Mode::Attach && (tty || container.stdin_once != Some(true)),
     };
     if !(wanted.stdin || wanted.stdout || wanted.stderr) {
         return Err(Refusal::bad_request("you must specify at least 1 of stdin, stdout, stderr"));
@@ -81,7 +85,7 @@ pub fn answer(
         };
         let session = match mode {
             Mode::Exec => {
-                let Wanted { stdin, stdout, stderr, tty } = wanted;
+                let Wanted { stdin, stdout, stderr, tty, .. } = wanted;
                 streams.exec(&ExecRequest { container_id: id, command, tty, stdin, stdout, stderr }).await
             }
             Mode::Attach => {
@@ -118,7 +122,7 @@ async fn connect(
         Err(error) => Err(error),
         Ok(session) => {
             let StreamSession { stdin, stdout, stderr, resize, exit } = session;
-            let input = read_client(&mut source, protocol, stdin, resize, wanted.tty);
+            let input = read_client(&mut source, protocol, stdin, resize, wanted);
             let output = async {
                 let copies = [(STDOUT, stdout), (STDERR, stderr)]
                     .into_iter()
@@ -128,8 +132,11 @@ async fn connect(
             };
             tokio::select! {
                 result = output => result,
-                // The client has gone: dropping the session ends the process (exec) or disconnects (attach).
-                () = input => return,
+                end = input => match end {
+                    InputEnd::Detached => Ok(0),
+                    // Dropping the session ends the process (exec) or disconnects (attach).
+                    InputEnd::ClientGone => return,
+                },
             }
         }
     };
@@ -160,20 +167,28 @@ async fn copy(mut stream: BoxRead, sink: &Sink, protocol: Protocol, channel: u8)
     }
 }
 
-/// Feeds the process; returns when the client is gone.
+enum InputEnd {
+    ClientGone,
+    Detached,
+}
+
+/// Feeds the process.
 async fn read_client(
     source: &mut futures::stream::SplitStream<Socket>,
     protocol: Protocol,
     stdin: Option<BoxWrite>,
     resize: mpsc::Sender<TerminalSize>,
-    tty: bool,
-) {
+    wanted: Wanted,
+) -> InputEnd {
     let (feed, input) = mpsc::channel::<Bytes>(4);
     let mut feed = stdin.is_some().then_some(feed);
     // A process that does not read must not keep us from noticing that the client has gone.
     let writer = async {
         if let Some(stdin) = stdin {
             write_stdin(stdin, input).await;
+            if wanted.detaches {
+                return;
+            }
         }
         std::future::pending::<()>().await;
     };
@@ -190,7 +205,7 @@ async fn read_client(
                         feed = None;
                     }
                 }
-                Some((RESIZE, data)) if tty => {
+                Some((RESIZE, data)) if wanted.tty => {
                     if let Some(size) = terminal_size(&data) {
                         let _ = resize.try_send(size);
                     }
@@ -201,8 +216,8 @@ async fn read_client(
         }
     };
     tokio::select! {
-        () = reader => {}
-        () = writer => {}
+        () = reader => InputEnd::ClientGone,
+        () = writer => InputEnd::Detached,
     }
 }
 

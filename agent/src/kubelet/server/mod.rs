@@ -234,8 +234,7 @@ impl NodeService {
         let found = containers::find(&published.pod, container)
             .ok_or_else(|| Refusal::not_found(format!("container {container:?} not found in pod {pod:?}")))?;
         let running = self.running(&published.pod, container).await?;
-        let tty = found.container.tty == Some(true);
-        exec::answer(self.context.streams.clone(), request, running.id, query, mode, tty)
+        exec::answer(self.context.streams.clone(), request, running.id, query, mode, &found.container)
     }
 
     async fn port_forward(

@@ -35,6 +35,7 @@ use tokio_util::sync::CancellationToken;
 use super::context::Context;
 use super::observed::Observed;
 use super::probe::{Probes, Verdict};
+use super::resize::PendingResize;
 use super::steps::{Progress, Tools};
 use super::{admission, containers, eviction, files, metrics, mirror, status};
 use crate::runtime::{ContainerFilter, PodSandboxFilter};
@@ -49,12 +50,14 @@ pub struct Wanted {
     pub removed: bool,
     /// How the API shows a static pod.
     pub mirror: Option<Arc<Pod>>,
+    /// Why `pod` does not have the resources that the API asks for.
+    pub pending_resize: Option<PendingResize>,
 }
 
 impl Wanted {
     /// A pod that is to run.
     pub fn new(pod: Pod) -> Self {
-        Self { pod: Arc::new(pod), removed: false, mirror: None }
+        Self { pod: Arc::new(pod), removed: false, mirror: None, pending_resize: None }
     }
 
     /// What the API shows of it.

@@ -19,6 +19,7 @@ use crate::kubelet::events::EventType;
 use crate::kubelet::observed::{Observed, ProbeResults, WaitReasons, api_time};
 use crate::kubelet::plan::{self, Step};
 use crate::kubelet::probe::Verdict;
+use crate::kubelet::resize::{self, PendingResize};
 use crate::kubelet::steps::{Ended, Progress};
 use crate::kubelet::{containers, status, stop};
 use crate::runtime::ContainerState;
@@ -162,6 +163,9 @@ pub struct PodState {
     backing_off_until: Option<Instant>,
     backoffs: Backoffs,
     failure: Option<PodFailure>,
+    pending_resize: Option<PendingResize>,
+    /// Why the admitted resources could not be applied.
+    resize_error: Option<String>,
     status: Arc<PodStatus>,
     api: ApiStatus,
     running: Option<Running>,
@@ -201,6 +205,8 @@ impl PodState {
             saved: None,
             retry: Backoff::new(Duration::from_millis(500), Duration::from_secs(120)),
             retry_at: None,
+            resize_error: None,
+            pending_resize: wanted.pending_resize,
             mirror: wanted.mirror,
             pod: wanted.pod,
         }
@@ -270,6 +276,7 @@ impl PodState {
                 self.not_before.insert(name.clone(), facts.instant + delay);
                 self.failures.insert(name, reason);
             }
+            Event::Progress(Progress::ResizeFailed(why)) => self.resize_error = Some(why),
             Event::Ended(outcome) => self.end(outcome, facts),
             Event::Reported(answer) => {
                 let is_gone = answer.as_ref().as_ref().is_err_and(ApiError::is_not_found);
@@ -315,9 +322,12 @@ impl PodState {
         let (old, new) = (&self.pod.metadata, &wanted.pod.metadata);
         let changed =
             old.generation != new.generation || old.labels != new.labels || old.annotations != new.annotations;
+        let is_resized = resize::is_resize(&wanted.pod, &self.pod);
+        self.resize_error.take_if(|_| is_resized);
+        self.pending_resize = wanted.pending_resize;
         self.pod = wanted.pod;
         self.mirror = wanted.mirror;
-        if changed {
+        if changed || is_resized {
             self.volumes_outdated = true;
             self.retry_at = None;
             self.not_before.clear();
@@ -432,6 +442,8 @@ impl PodState {
                 .as_ref()
                 .filter(|failure| failure.is_disruption)
                 .map(|failure| failure.message.as_str()),
+            pending_resize: self.pending_resize.as_ref(),
+            resize_error: self.resize_error.as_deref(),
             now: api_time(facts.now),
         };
         self.status = Arc::new(status::status(&input));
