@@ -149,6 +149,16 @@ fn keep_advertised_routes(sysctls: &Sysctls) -> Result<(), NetworkError> {
     Ok(())
 }
 
+/// Sets kube-proxy's timeouts of connection tracking, which exist only once a rule has loaded the module. By the kernel's default a
+/// half-closed connection loses its translation after a minute.
+pub fn set_conntrack_timeouts(sysctls: &Sysctls) {
+    for (state, seconds) in [("close_wait", "3600"), ("established", "86400")] {
+        if let Err(error) = sysctls.set(&format!("net/netfilter/nf_conntrack_tcp_timeout_{state}"), seconds) {
+            tracing::warn!(%error, "connection tracking keeps the kernel's timeout");
+        }
+    }
+}
+
 /// What the smallest of the node's ways to other nodes carries.
 fn pod_mtu(config: &NetworkConfig, links: &[Link], addresses: &[(u32, IpAddr)]) -> u32 {
     let of = |ip: &IpAddr| underlay_mtu(links, addresses, *ip).saturating_sub(config.backend.overhead(ip.is_ipv6()));

@@ -30,8 +30,10 @@ use std::time::{Duration, Instant};
 
 use super::config::NetworkConfig;
 use super::contain::contain;
+use super::host;
 use super::mailbox::{Inbox, Informer, Mailbox, Nothing, mailbox};
 use super::nft::{self, Family};
+use super::sysctl::Sysctls;
 use coracle_apimachinery::client::watch::Event;
 use desired::NodeFacts;
 use kernel::Kernel;
@@ -92,6 +94,7 @@ pub(super) fn start(
     let worker = Worker {
         plan: Plan::new(facts),
         kernel,
+        sysctls: Some(Sysctls::new(config.agent_dir.join(host::SYSCTL_FILE))),
         node_name: config.node_name.clone(),
         listed: Listed::default(),
         servers: BTreeMap::new(),
@@ -144,6 +147,8 @@ struct Listed {
 struct Worker {
     plan: Plan,
     kernel: Kernel,
+    /// Until the first tables are written.
+    sysctls: Option<Sysctls>,
     node_name: String,
     listed: Listed,
     /// The slices of the API's Service, with servers that are lost.
@@ -365,6 +370,7 @@ impl Worker {
             self.refused = None;
             self.built = true;
             self.guard_tables();
+            self.sysctls.take().inspect(host::set_conntrack_timeouts);
         }
         let health = self.plan.health();
         self.health.send_if_modified(|known| (*known != health).then(|| *known = health).is_some());

@@ -137,15 +137,15 @@ impl Plan {
     pub fn health(&self) -> Health {
         let asked = self.services.iter().filter_map(|(key, service)| Some((key, service, service.health_port?)));
         let health = asked.map(|(key, service, port)| {
-            let endpoints: BTreeSet<(IpAddr, u16)> = service
+            let ips: BTreeSet<IpAddr> = service
                 .ports
                 .iter()
                 .flat_map(|port| self.node.families.iter().map(move |family| (port, *family)))
-                .flat_map(|(port, family)| {
-                    usable(&endpoints_of(port, family, self.slices_of(key)), EndpointScope::Node)
-                })
+                .flat_map(|(port, family)| endpoints_of(port, family, self.slices_of(key)))
+                // Terminating endpoints still get traffic, but the load balancer is to stop sending it.
+                .filter(|(endpoint, _)| endpoint.local && endpoint.ready)
+                .map(|(endpoint, _)| endpoint.ip)
                 .collect();
-            let ips: BTreeSet<IpAddr> = endpoints.into_iter().map(|(ip, _)| ip).collect();
             (port, (key.clone(), ips.len()))
         });
         health.collect()

@@ -237,6 +237,7 @@ impl Settings {
         for (name, kind, number, priority) in [
             ("guard", "filter", NF_PREROUTING, -300),
             ("firewall-check", "filter", NF_PREROUTING, -110),
+            ("firewall-check-output", "filter", NF_OUTPUT, -110),
             ("prerouting", "nat", NF_PREROUTING, -100),
             ("output", "nat", NF_OUTPUT, -100),
             ("postrouting", "nat", NF_POSTROUTING, 100),
@@ -262,6 +263,7 @@ impl Settings {
         vec![
             ("guard", self.guard()),
             ("firewall-check", self.firewall()),
+            ("firewall-check-output", self.firewall()),
             ("prerouting", self.prerouting()),
             ("local-policy", self.local_policy()),
             ("output", vec![vec![Expr::Jump("services".into())]]),
