@@ -11,13 +11,19 @@ const MICRO_LAYOUT: &str = "2006-01-02T15:04:05.000000Z07:00";
 /// The stored spelling of a time: UTC, whole seconds. Errors are Go's (`parsing time "x" as ...`).
 pub fn canonical(text: &str) -> Result<String, String> {
     let parsed = parse(text, LAYOUT)?;
-    Ok(format(&parsed, false))
+    // What parses and has this length is in UTC and has no fraction.
+    Ok(if text.len() == "2006-01-02T15:04:05Z".len() { text.to_owned() } else { format(&parsed, false) })
 }
 
 /// The same in microseconds.
 pub fn canonical_micro(text: &str) -> Result<String, String> {
     let parsed = parse(text, MICRO_LAYOUT)?;
     Ok(format(&parsed, true))
+}
+
+/// The stored spelling of the current time.
+pub fn now() -> String {
+    format!("{:.0}", jiff::Timestamp::now())
 }
 
 /// Seconds since 1970 and microseconds of a stored time.

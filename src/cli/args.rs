@@ -71,6 +71,9 @@ pub struct ServerArgs {
     /// On the first server of a new cluster: encrypt Secrets at rest
     #[arg(long, env = "CORACLE_SECRETS_ENCRYPTION", value_parser = clap::builder::BoolishValueParser::new(), num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "true", action = ArgAction::Set, help_heading = "Cluster")]
     pub secrets_encryption: bool,
+    /// Encrypt this server's cluster.key with a KMS v2 plug-in, unix:///PATH; `none` stores it in the clear again
+    #[arg(long, env = "CORACLE_KMS_ENDPOINT", value_name = "ENDPOINT", help_heading = "Cluster")]
+    pub kms_endpoint: Option<crate::server::encryption::kms::KmsEndpoint>,
     /// Make this one server a cluster of its own again, when the others are lost for good; then end
     #[arg(long, help_heading = "Cluster")]
     pub cluster_reset: bool,

@@ -92,7 +92,11 @@ const FLAGS: [(&str, bool, Meaning); 74] = [
     ("no-flannel", false, Switch("--flannel-backend=none")),
     ("pause-image", true, Nothing("pods need no pause container")),
     ("prefer-bundled-bin", false, Nothing("Coracle calls no programs of the host")),
-    ("protect-kernel-defaults", false, Nothing("the kernel's settings stay as they are but for forwarding")),
+    (
+        "protect-kernel-defaults",
+        false,
+        Nothing("the kernel's settings stay as they are but for forwarding and connection tracking"),
+    ),
     ("rootless", false, Nothing("Coracle runs as root")),
     ("secrets-encryption-provider", true, Nothing("Secrets are encrypted with AES-256-GCM")),
     ("servicelb-namespace", true, Nothing("there are no pods for load balancers")),

@@ -43,7 +43,13 @@ pub fn run(args: &SecretsEncryptArgs) -> anyhow::Result<ExitCode> {
     let client = Client::open(&args.instance)?;
     match args.action {
         Action::Status { output: Output::Json } => print_line(serde_json::to_string_pretty(&status(&client)?)?),
-        Action::Status { output: Output::Table } => print_line(summary(&status(&client)?)),
+        Action::Status { output: Output::Table } => {
+            let status = status(&client)?;
+            print_line(summary(&status));
+            if let Some(key) = status.kms_key {
+                print_line(format_args!("This server's cluster.key is encrypted with the KMS key {key:?}"));
+            }
+        }
         Action::RotateKeys => change(&client, "rotate-keys")?,
         Action::Enable => {
             change(&client, "enable")?;

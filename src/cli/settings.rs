@@ -108,6 +108,7 @@ pub fn check(args: ServerArgs) -> anyhow::Result<Settings> {
         token,
         agent_token,
         secrets_encryption: args.secrets_encryption,
+        kms_endpoint: args.kms_endpoint.clone(),
         cluster_cidr,
         service_cidr,
         backend,

@@ -106,7 +106,7 @@ fn restore(instance: &Instance, file: &std::path::Path, cluster_key: Option<Path
         let text = std::fs::read_to_string(&from).with_context(|| from.display().to_string())?;
         match ClusterKey::load(&key)? {
             None => drop(ClusterKey::install(&key, &text)?),
-            Some(there) if there.text() == text.trim() => {}
+            Some(there) if there.text() == ClusterKey::parse(&from, &text)?.text() => {}
             Some(_) => bail!("{} holds another key already; restore into an empty --data-dir", key.display()),
         }
     }

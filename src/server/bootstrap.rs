@@ -17,11 +17,8 @@ pub const NAMESPACES: [&str; 4] = ["default", "kube-system", "kube-public", "kub
 
 /// Makes the system namespaces; everything else needs them.
 pub async fn namespaces(client: &Client) -> anyhow::Result<()> {
-    for name in NAMESPACES {
-        let object = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
-        create(client, "/api/v1/namespaces", object).await?;
-    }
-    Ok(())
+    let objects = NAMESPACES.map(|name| json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}}));
+    futures::future::try_join_all(objects.map(|object| create(client, "/api/v1/namespaces", object))).await.map(drop)
 }
 
 /// Makes what is missing. Repeatable. What is behind the `kubernetes` Service is [`super::api_endpoints`]'s to write.

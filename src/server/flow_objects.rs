@@ -93,7 +93,7 @@ impl Statuses {
         let Some(schema) = self.schemas.get(key) else { return Ok(Next::Done) };
         let levels: Vec<Value> =
             self.levels.read().iter().map(|level| json!({"metadata": {"name": level.key.name()}})).collect();
-        let now = jiff::Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
+        let now = coracle_apimachinery::time::now();
         for (name, condition) in conditions(&[schema.decode()?], &levels, &now) {
             let path = format!("{API}/{SCHEMAS}/{name}/status?fieldManager={CONSUMER}&force=true");
             let applied = json!({

@@ -35,6 +35,7 @@
 //! | raft (crate `coracle-raft`) | log and state | first | last |
 //! | listener | connections | once the keys are there, before there is a leader | with `shutdown`, after draining |
 //! | keys | copies on disk, certificates | with the listener | with `shutdown` |
+//! | KMS | the envelope of the cluster key | with the listener | with `shutdown` |
 //! | rotation | the phase of a rotation, while this server leads | with the listener | with `shutdown` |
 //! | access | the configuration of authentication and authorization | with the listener | with `shutdown` |
 //! | token uses | the last-used label of token Secrets | with the listener | with `shutdown` |
@@ -437,6 +438,8 @@ impl Running {
         let own = crate::apiserver::client(&self.api, Identity::apiserver());
         let uses = self.security.authenticator.legacy.clone().record_uses(own);
         tasks.push(("token uses", tokio::spawn(shutdown.clone().run_until_cancelled_owned(uses).map(drop))));
+        let kms = encryption::kms::follow(cluster.keyring.cluster_key.clone());
+        tasks.push(("KMS", tokio::spawn(shutdown.clone().run_until_cancelled_owned(kms).map(drop))));
         let scheduled = snapshots::run(cluster.clone(), settings.snapshots.clone(), shutdown.clone());
         tasks.push(("snapshots", tokio::spawn(scheduled)));
         let superseded = CancellationToken::new();

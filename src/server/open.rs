@@ -43,6 +43,7 @@ pub async fn open(
 ) -> anyhow::Result<Opened> {
     let db = settings.db();
     let id = coracle_raft::member_id(&db).with_context(|| format!("--data-dir {:?}", settings.data_dir.display()))?;
+    super::encryption::kms::prepare(&settings.data_dir, settings.kms_endpoint.as_ref()).await?;
     let address = own.to_string();
     let begun = db.join("wal").exists();
     let mut keys = Keyring::cached(&settings.data_dir).or_else(|error| if begun { Ok(None) } else { Err(error) })?;

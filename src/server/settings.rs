@@ -36,6 +36,8 @@ pub struct Settings {
     pub agent_token: Option<String>,
     /// Whether a cluster that this server founds encrypts Secrets at rest.
     pub secrets_encryption: bool,
+    /// What encrypts the file of the cluster key; none leaves the file as it is.
+    pub kms_endpoint: Option<super::encryption::kms::KmsEndpoint>,
     /// Addresses of pods, at most one range per family, the primary family first.
     pub cluster_cidr: Vec<IpNet>,
     /// Addresses of Services, likewise.

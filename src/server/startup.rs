@@ -126,8 +126,11 @@ async fn bootstrap_once(
     cluster: &Cluster,
 ) -> anyhow::Result<()> {
     let policy = async { rbac::bootstrap::reconcile(client).await.context("write the bootstrap policy") };
-    tokio::try_join!(policy, flow_objects::ensure(client, api.authorizer().objects()))?;
-    bootstrap::ensure(client, settings).await?;
+    tokio::try_join!(
+        policy,
+        flow_objects::ensure(client, api.authorizer().objects()),
+        bootstrap::ensure(client, settings)
+    )?;
     api_endpoints::set_leaving(&cluster.node, false).await?;
     if cluster.is_alone() {
         // Nobody else could say so, and readiness need not wait for the leader's next check.

@@ -17,6 +17,7 @@ mod image;
 mod images;
 mod install;
 mod k3s_habits;
+mod kms;
 mod kubectl;
 mod leaks;
 mod monitoring;

@@ -21,6 +21,15 @@ fn failed(path: &Path) -> impl FnOnce(std::io::Error) -> PkiError + '_ {
 /// Writes `bytes` to `path` through a temporary file in the same directory, synced before and after the rename.
 /// Directories that are missing are made with mode 0700.
 pub fn write_durably(path: &Path, bytes: &[u8], mode: u32) -> Result<(), PkiError> {
+    replace(path, bytes, mode, std::fs::File::sync_all)
+}
+
+fn replace(
+    path: &Path,
+    bytes: &[u8],
+    mode: u32,
+    sync: fn(&std::fs::File) -> std::io::Result<()>,
+) -> Result<(), PkiError> {
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(failed(dir))?;
     let mut temporary = path.as_os_str().to_owned();
@@ -32,9 +41,9 @@ pub fn write_durably(path: &Path, bytes: &[u8], mode: u32) -> Result<(), PkiErro
         // The umask may have taken bits that the caller asked for.
         file.set_permissions(std::fs::Permissions::from_mode(mode))?;
         file.write_all(bytes)?;
-        file.sync_all()?;
+        sync(&file)?;
         std::fs::rename(&temporary, path)?;
-        std::fs::File::open(dir)?.sync_all()
+        sync(&std::fs::File::open(dir)?)
     })();
     if written.is_err() {
         let _ = std::fs::remove_file(&temporary);
@@ -44,11 +53,17 @@ pub fn write_durably(path: &Path, bytes: &[u8], mode: u32) -> Result<(), PkiErro
 
 /// [`write_durably`], unless the file holds just that already.
 pub fn write_if_changed(path: &Path, bytes: &[u8], mode: u32) -> Result<(), PkiError> {
+    if holds(path, bytes, mode) { Ok(()) } else { write_durably(path, bytes, mode) }
+}
+
+/// The same without waiting for the disk, for files that every start derives from the record again.
+fn write_copy(path: &Path, bytes: &[u8], mode: u32) -> Result<(), PkiError> {
+    if holds(path, bytes, mode) { Ok(()) } else { replace(path, bytes, mode, |_| Ok(())) }
+}
+
+fn holds(path: &Path, bytes: &[u8], mode: u32) -> bool {
     let same_mode = std::fs::metadata(path).is_ok_and(|m| m.permissions().mode() & 0o7777 == mode);
-    if same_mode && std::fs::read(path).is_ok_and(|old| old == bytes) {
-        return Ok(());
-    }
-    write_durably(path, bytes, mode)
+    same_mode && std::fs::read(path).is_ok_and(|old| old == bytes)
 }
 
 /// Writes `server/tls/{server-ca,client-ca,request-header-ca}.crt`, `server/token` and `server/agent-token` under
@@ -60,7 +75,7 @@ pub fn write_data_dir(data_dir: &Path, keys: &ClusterKeys) -> Result<(), PkiErro
         ("client-ca.crt", keys.client_roots()),
         ("request-header-ca.crt", keys.request_header_roots()),
     ] {
-        write_if_changed(&server.join("tls").join(name), bundle(&roots).as_bytes(), 0o644)?;
+        write_copy(&server.join("tls").join(name), bundle(&roots).as_bytes(), 0o644)?;
     }
     let ca_hash = CaHash::of_pem(keys.server_ca.certificate_pem());
     for (name, user, secret) in
@@ -68,7 +83,7 @@ pub fn write_data_dir(data_dir: &Path, keys: &ClusterKeys) -> Result<(), PkiErro
     {
         let token = Token { ca_hash, login: Login::User(user.to_owned(), secret.clone()) };
         let token = format!("{}\n", token.to_text());
-        write_if_changed(&server.join(name), token.as_bytes(), 0o600)?;
+        write_copy(&server.join(name), token.as_bytes(), 0o600)?;
     }
     Ok(())
 }

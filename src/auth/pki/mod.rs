@@ -14,6 +14,7 @@
 //! | [`rotation`] | how all of it is replaced: phases, and what comes next |
 //! | [`live_keys`] | [`LiveKeys`]: the keys as they are now |
 //! | [`seal`] | [`ClusterKey`]: the AEAD key in `DATA/server/cluster.key` |
+//! | [`kms`] | encryption of that file by an external key management service |
 //! | [`record`] | the sealed record in the store and its copy on disk |
 //! | [`server_leaf`] | the listener's certificate, swapped while connections live |
 //! | [`files`] | what is written under the data dir: CA copies, tokens, kubeconfigs |
@@ -26,6 +27,7 @@ pub mod clock;
 pub mod cluster_keys;
 pub mod data_keys;
 pub mod files;
+pub mod kms;
 pub mod live_keys;
 pub mod record;
 pub mod rotation;
@@ -68,6 +70,8 @@ pub enum PkiError {
         .0.display()
     )]
     WrongClusterKey(std::path::PathBuf),
+    #[error("the KMS plug-in at {}: {why}", socket.display())]
+    Kms { socket: std::path::PathBuf, why: String },
     #[error("the record of the cluster's keys is not readable")]
     BadRecord(#[source] serde_json::Error),
     #[error("reading the cluster's keys")]

@@ -1,6 +1,7 @@
 //! The cluster key: 32 bytes in `DATA/server/cluster.key` (0600) with which the cluster's records of keys are sealed. While it is
-//! being replaced the file has a line for each key: the first seals, all open.
+//! being replaced the file has a line for each key: the first seals, all open. With a [KMS](super::kms) the file is encrypted.
 
+use super::kms::{Envelope, WrappedKey};
 use super::{PkiError, files};
 use parking_lot::RwLock;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
@@ -14,6 +15,8 @@ const MAX_KEYS: usize = 16;
 /// AEAD keys (AES-256-GCM); sealed bytes are `nonce || ciphertext || tag`.
 pub struct ClusterKey {
     keys: RwLock<Vec<SealingKey>>,
+    /// Locked after `keys`.
+    envelope: RwLock<Option<Envelope>>,
     path: PathBuf,
 }
 
@@ -63,8 +66,15 @@ impl ClusterKey {
     pub fn load_or_create(path: &Path) -> Result<ClusterKey, PkiError> {
         match ClusterKey::load(path)? {
             Some(key) => Ok(key),
-            None => ClusterKey::install(path, &random_key()?),
+            None => ClusterKey::create(path, None),
         }
+    }
+
+    /// Generates a key and writes it durably.
+    pub fn create(path: &Path, envelope: Option<Envelope>) -> Result<ClusterKey, PkiError> {
+        let key = ClusterKey::parse(path, &random_key()?)?;
+        key.set_envelope(envelope)?;
+        Ok(key)
     }
 
     /// Reads the key; none when there is no such file.
@@ -76,26 +86,47 @@ impl ClusterKey {
         }
     }
 
-    /// Writes a key that came from elsewhere, as lines of 64 hexadecimal digits, durably.
+    /// Writes a key that came from elsewhere, durably. If a KMS encrypts the file that it replaces, that stays so.
     pub fn install(path: &Path, text: &str) -> Result<ClusterKey, PkiError> {
         let key = ClusterKey::parse(path, text)?;
-        key.write(&key.keys.read())?;
+        let replaced = ClusterKey::load(path)?.and_then(|replaced| replaced.envelope.into_inner());
+        let own = key.envelope.write().take();
+        key.set_envelope(replaced.or(own))?;
         Ok(key)
     }
 
-    fn parse(path: &Path, text: &str) -> Result<ClusterKey, PkiError> {
+    /// Writes the file again, in this envelope or in the clear.
+    pub fn set_envelope(&self, envelope: Option<Envelope>) -> Result<(), PkiError> {
+        let (keys, mut current) = (self.keys.read(), self.envelope.write());
+        self.write(&keys, envelope.as_ref())?;
+        *current = envelope;
+        Ok(())
+    }
+
+    /// Which KMS encrypts the file, if any.
+    pub fn wrapped(&self) -> Option<WrappedKey> {
+        self.envelope.read().as_ref().map(|envelope| envelope.wrapped.clone())
+    }
+
+    /// Reads the contents of a file that is, or will be, at `path`.
+    pub fn parse(path: &Path, text: &str) -> Result<ClusterKey, PkiError> {
+        let (envelope, text) = Envelope::open(text).map_err(|error| match error {
+            PkiError::BadKey => PkiError::BadClusterKey(path.to_owned()),
+            other => other,
+        })?;
         let keys: Option<Vec<SealingKey>> = text.split_whitespace().map(SealingKey::parse).collect();
         let keys = keys.filter(|keys| (1..=MAX_KEYS).contains(&keys.len()));
         let keys = keys.ok_or_else(|| PkiError::BadClusterKey(path.to_owned()))?;
-        Ok(ClusterKey { keys: RwLock::new(keys), path: path.to_owned() })
+        Ok(ClusterKey { keys: RwLock::new(keys), envelope: RwLock::new(envelope), path: path.to_owned() })
     }
 
-    fn write(&self, keys: &[SealingKey]) -> Result<(), PkiError> {
+    fn write(&self, keys: &[SealingKey], envelope: Option<&Envelope>) -> Result<(), PkiError> {
         let text: String = keys.iter().map(|key| format!("{}\n", key.text)).collect();
+        let text = envelope.map(|envelope| envelope.seal(&text)).transpose()?.unwrap_or(text);
         files::write_durably(&self.path, text.as_bytes(), 0o600)
     }
 
-    /// The keys as they lie on disk, for another server of the cluster.
+    /// The keys in the clear, for another server of the cluster.
     pub fn text(&self) -> String {
         let keys = self.keys.read();
         keys.iter().map(|key| key.text.as_str()).collect::<Vec<_>>().join("\n")
@@ -157,7 +188,7 @@ impl ClusterKey {
         let mut changed: Vec<SealingKey> = before.iter().filter_map(|text| SealingKey::parse(text)).collect();
         change(&mut changed)?;
         if texts(&changed) != before {
-            self.write(&changed)?;
+            self.write(&changed, self.envelope.read().as_ref())?;
             *keys = changed;
         }
         Ok(())
@@ -198,7 +229,7 @@ pub(crate) fn to_hex(bytes: &[u8]) -> String {
     })
 }
 
-fn from_hex(text: &str) -> Option<Vec<u8>> {
+pub(super) fn from_hex(text: &str) -> Option<Vec<u8>> {
     if !text.len().is_multiple_of(2) || !text.is_ascii() {
         return None;
     }

@@ -7,8 +7,10 @@
 //! | --- | --- |
 //! | here | [`status`] and [`add_key`] for the command line; [`start`], the leader's task; [`check_snapshot`] |
 //! | [`cipher`] | encryption of writes, decryption of reads |
+//! | [`kms`] | an external service guards the cluster key |
 
 pub mod cipher;
+pub mod kms;
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -47,6 +49,8 @@ pub struct EncryptionStatus {
     pub secrets: usize,
     /// How many of them are still to be encrypted with the active key.
     pub pending: usize,
+    /// Id of the KMS key under which this server stores its cluster key.
+    pub kms_key: Option<String>,
 }
 
 /// The backend of a server's API. `wanted` is `--secrets-encryption`, which decides only for a new cluster.
@@ -69,7 +73,8 @@ pub async fn status(cluster: &Cluster) -> Result<EncryptionStatus, Status> {
     cluster.node.read_barrier().await.map_err(|error| Status::unavailable(explain(&error)))?;
     let keys = cluster.keyring.current().map_err(Status::internal)?.data;
     let (secrets, pending) = scan(cluster.node.store(), keys.active()).await?;
-    Ok(EncryptionStatus { active_key: keys.active().map(str::to_owned), secrets, pending: pending.len() })
+    let kms_key = cluster.keyring.cluster_key.wrapped().map(|wrapped| wrapped.key_id);
+    Ok(EncryptionStatus { active_key: keys.active().map(str::to_owned), secrets, pending: pending.len(), kms_key })
 }
 
 /// Adds the first key, or with `rotate` a further one. Changes nothing while Secrets are pending, so that repeating an interrupted

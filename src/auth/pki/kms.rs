@@ -1,0 +1,160 @@
+//! Envelope encryption of the cluster key by a KMS v2 plug-in (KEP-3299, `k8s.io/kms/apis/v2`).
+//!
+//! The plug-in wraps a random key, which encrypts the file. The file names the plug-in's socket, so every command that reads it
+//! can open it without a flag. Calls block.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use coracle_agent::grpc;
+use coracle_apimachinery::names::uuid;
+use coracle_schema::proto::ProtoError;
+use coracle_schema::proto::wire::{BYTES, Reader, Writer};
+use serde::{Deserialize, Serialize};
+
+use super::PkiError;
+use super::seal::{SealingKey, from_hex, random_key, to_hex};
+
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Authenticated with the contents of the file.
+const PURPOSE: &[u8] = b"cluster.key";
+
+/// A key that a plug-in has wrapped, and what the plug-in needs to unwrap it. Bytes are hexadecimal.
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct WrappedKey {
+    /// Where the plug-in listens.
+    pub socket: PathBuf,
+    /// The plug-in's name for the key that it used.
+    pub key_id: String,
+    ciphertext: String,
+    /// Entries of a protobuf map, sent back as they came.
+    annotations: Vec<String>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct File {
+    kms: WrappedKey,
+    sealed: String,
+}
+
+/// Encrypts the file without further calls of the plug-in.
+pub struct Envelope {
+    pub(super) wrapped: WrappedKey,
+    key: SealingKey,
+}
+
+impl Envelope {
+    /// Generates a key and has the plug-in wrap it.
+    ///
+    /// # Errors
+    /// The plug-in fails, or does not give the same key back: then nothing may depend on it.
+    pub fn generate(socket: &Path) -> Result<Envelope, PkiError> {
+        let key = random_key()?;
+        let mut request = Writer::default();
+        request.bytes(1, &from_hex(&key).ok_or(PkiError::BadKey)?);
+        request.bytes(2, uuid().as_bytes());
+        let response = call(socket, "Encrypt", request)?;
+        let envelope = Envelope::unwrap_key(WrappedKey {
+            socket: socket.to_owned(),
+            ciphertext: to_hex(response.bytes(1)),
+            key_id: response.text(2),
+            annotations: response.all(3).map(to_hex).collect(),
+        })?;
+        if envelope.key.text == key { Ok(envelope) } else { Err(failed(socket, "Decrypt does not undo Encrypt")) }
+    }
+
+    fn unwrap_key(wrapped: WrappedKey) -> Result<Envelope, PkiError> {
+        let bytes = |text: &str| from_hex(text).ok_or(PkiError::BadKey);
+        let mut request = Writer::default();
+        request.bytes(1, &bytes(&wrapped.ciphertext)?);
+        request.bytes(2, uuid().as_bytes());
+        request.bytes(3, wrapped.key_id.as_bytes());
+        for entry in &wrapped.annotations {
+            request.bytes(4, &bytes(entry)?);
+        }
+        let key = SealingKey::parse(&to_hex(call(&wrapped.socket, "Decrypt", request)?.bytes(1)));
+        Ok(Envelope {
+            key: key.ok_or_else(|| failed(&wrapped.socket, "Decrypt returned no key of 32 bytes"))?,
+            wrapped,
+        })
+    }
+
+    /// The envelope of a file and its plain text. A file without an envelope is its own plain text.
+    pub(super) fn open(text: &str) -> Result<(Option<Envelope>, String), PkiError> {
+        let Ok(file) = serde_json::from_str::<File>(text) else { return Ok((None, text.to_owned())) };
+        let envelope = Envelope::unwrap_key(file.kms)?;
+        let plain = from_hex(&file.sealed).and_then(|sealed| envelope.key.open(PURPOSE, &sealed));
+        Ok((Some(envelope), plain.and_then(|plain| String::from_utf8(plain).ok()).ok_or(PkiError::BadKey)?))
+    }
+
+    /// The file for a plain text.
+    pub(super) fn seal(&self, plain: &str) -> Result<String, PkiError> {
+        let file = File { kms: self.wrapped.clone(), sealed: to_hex(&self.key.seal(PURPOSE, plain.as_bytes())?) };
+        serde_json::to_string_pretty(&file).map_err(PkiError::BadRecord)
+    }
+}
+
+/// The id of the key with which the plug-in encrypts now.
+///
+/// # Errors
+/// It is unreachable, unhealthy or of another version.
+pub fn current_key_id(socket: &Path) -> Result<String, PkiError> {
+    let status = call(socket, "Status", Writer::default())?;
+    match (&*status.text(1), &*status.text(2), status.text(3)) {
+        ("v2" | "v2beta1", "ok", id) if !id.is_empty() => Ok(id),
+        (version, health, id) => Err(failed(
+            socket,
+            format!("its status has version {version:?}, health {health:?}, key {id:?}; expected v2, ok and a key"),
+        )),
+    }
+}
+
+/// The length-delimited fields of a response, by number; this protocol has no others.
+struct Message(Vec<(u32, Vec<u8>)>);
+
+impl Message {
+    fn parse(bytes: &[u8]) -> Result<Message, ProtoError> {
+        let (mut reader, mut fields) = (Reader::new(bytes), Vec::new());
+        while let Some((number, wire)) = reader.tag()? {
+            match wire {
+                BYTES => fields.push((number, reader.bytes(wire, "")?.to_vec())),
+                _ => reader.skip(wire)?,
+            }
+        }
+        Ok(Message(fields))
+    }
+
+    fn all(&self, number: u32) -> impl Iterator<Item = &[u8]> {
+        self.0.iter().filter(move |field| field.0 == number).map(|field| &field.1[..])
+    }
+
+    fn bytes(&self, number: u32) -> &[u8] {
+        self.all(number).last().unwrap_or_default()
+    }
+
+    fn text(&self, number: u32) -> String {
+        String::from_utf8_lossy(self.bytes(number)).into_owned()
+    }
+}
+
+fn failed(socket: &Path, why: impl Into<String>) -> PkiError {
+    PkiError::Kms { socket: socket.to_owned(), why: why.into() }
+}
+
+/// Runs on a thread and runtime of its own: callers are inside and outside of tokio.
+fn call(socket: &Path, method: &str, request: Writer) -> Result<Message, PkiError> {
+    let exchange = async {
+        let stream = tokio::net::UnixStream::connect(socket).await?;
+        let url = format!("http://localhost/v2.KeyManagementService/{method}");
+        anyhow::Ok(Message::parse(&grpc::call(stream, &url, "coracle", &request.into_bytes()).await?)?)
+    };
+    let run = || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        runtime.block_on(async { tokio::time::timeout(CALL_TIMEOUT, exchange).await })?
+    };
+    let result = std::thread::scope(|scope| scope.spawn(run).join());
+    result
+        .map_err(|_| failed(socket, "the call panicked"))?
+        .map_err(|error| failed(socket, format!("{method}: {error}")))
+}
