@@ -2,6 +2,7 @@
 //
 //	load -dir DIR soak MINUTES   churn of objects, watches, exec, logs, images and leaders; fails when a process keeps growing
 //	load -dir DIR scale NODES    hollow nodes with 30 pods each: latencies, scheduling rate, memory, loss of the leader
+//	load -dir DIR rollouts MINUTES   Deployments that come, change and go
 package main
 
 import (
@@ -22,10 +23,10 @@ var (
 func main() {
 	log.SetFlags(0)
 	flag.Parse()
-	run := map[string]func(int){"soak": soak, "scale": scale}[flag.Arg(0)]
+	run := map[string]func(int){"soak": soak, "scale": scale, "rollouts": rollouts}[flag.Arg(0)]
 	n, err := strconv.Atoi(flag.Arg(1))
 	if run == nil || err != nil || n < 1 {
-		log.Fatal("usage: load -dir DIR -coracle BINARY soak MINUTES | scale NODES")
+		log.Fatal("usage: load -dir DIR -coracle BINARY soak MINUTES | rollouts MINUTES | scale NODES")
 	}
 	run(n)
 }
