@@ -50,7 +50,8 @@ pub fn start(term: &Term, discovery: &Arc<Discovery>) {
     // A change waits for the next period: the controller's own writes would else begin another one at once.
     let subscriptions = vec![autoscalers.subscribe(move |delta| {
         if let (None, Some(object)) = (&delta.old, &delta.new) {
-            new.add(object.key.clone());
+            // As upstream, a new autoscaler waits one period too: its creator can update it without a conflict.
+            new.add_after(object.key.clone(), SYNC_PERIOD);
         }
     })];
     let api = term.api("horizontal-pod-autoscaler");
