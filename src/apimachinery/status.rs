@@ -165,7 +165,7 @@ impl Status {
 
     /// 403 with a message that is already whole (of the authorizer).
     pub fn forbidden_message(group: &str, resource: &str, name: &str, message: String) -> Status {
-        Status::new(StatusCode::FORBIDDEN, "Forbidden", message).of(group, resource, name)
+        Status::new(StatusCode::FORBIDDEN, "Forbidden", message).of(group, resource, name).with_empty_details()
     }
 
     /// 400 with this message.
@@ -206,6 +206,12 @@ impl Status {
     pub fn not_acceptable(types: &[&str]) -> Status {
         let message = format!("406: Not Acceptable\n\nAvailable representations: {}", types.join(", "));
         Status::new(StatusCode::NOT_ACCEPTABLE, "NotAcceptable", message).with_empty_details()
+    }
+
+    /// 406 for a view that none of these media types has.
+    pub fn view_not_acceptable(types: &[&str]) -> Status {
+        let message = format!("only the following media types are accepted: {}", types.join(", "));
+        Status::new(StatusCode::NOT_ACCEPTABLE, "NotAcceptable", message)
     }
 
     /// 415 with the media types that can be read.

@@ -1,6 +1,7 @@
 //! One request to a resource on its way through a verb, and the answers verbs give.
 
 use super::codec;
+use super::convert::partial_metadata;
 use super::flowcontrol::{SEAT_SEND_TIMEOUT, Seat};
 use super::negotiate::{self, Accepted, Format, View};
 use super::query::Query;
@@ -154,7 +155,7 @@ impl Call<'_> {
         let shown = match accepted.view {
             View::Object => object,
             View::Network => super::pod_network::project(&object),
-            View::Metadata => partial_metadata(&object, accepted.meta_version),
+            View::Metadata => partial_metadata(self.resource, &object, accepted.meta_version),
             View::Table => {
                 let include = table::Include::of(self.query)?;
                 let meta = json!({ "resourceVersion": object::meta(&object, "resourceVersion") });
@@ -238,15 +239,6 @@ pub fn add_warnings(response: &mut Response<Body>, warnings: &[String]) {
             response.headers_mut().append(header::WARNING, value);
         }
     }
-}
-
-/// An object's metadata alone.
-pub fn partial_metadata(object: &Value, meta_version: &str) -> Value {
-    json!({
-        "kind": "PartialObjectMetadata",
-        "apiVersion": format!("meta.k8s.io/{meta_version}"),
-        "metadata": object.get("metadata").cloned().unwrap_or_else(|| json!({})),
-    })
 }
 
 #[cfg(test)]

@@ -211,7 +211,8 @@ pub fn is_stored_form(resource: &Resource, version: &str) -> bool {
 /// Whether objects in the form that a client wants are copied from the stored bytes.
 pub fn copies(resource: &Resource, version: &str, accepted: Accepted) -> bool {
     accepted.format == Format::Json
-        && matches!(accepted.view, View::Object | View::Metadata)
+        && (accepted.view == View::Object
+            || accepted.view == View::Metadata && resource.conversion.annotations.is_empty())
         && is_stored_form(resource, version)
 }
 

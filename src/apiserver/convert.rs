@@ -2,6 +2,7 @@
 //! Everything else (custom resources without a webhook) only changes its `apiVersion`.
 
 use super::resources::Resource;
+use crate::strategy::workload::TEMPLATE_GENERATION;
 use serde_json::{Map, Value, json};
 
 /// Annotation that keeps what version 1 of the autoscaler cannot say.
@@ -12,21 +13,28 @@ const BEHAVIOR: &str = "autoscaling.alpha.kubernetes.io/behavior";
 
 /// How a version that is not stored becomes the stored one, and back; `apiVersion` aside.
 pub struct Conversion {
+    /// Annotations that stand for fields of another version. Tables and partial metadata leave them out.
+    pub annotations: &'static [&'static str],
     pub to_storage: fn(version: &str, object: &mut Value),
     pub from_storage: fn(version: &str, object: &mut Value),
 }
 
 /// All versions name their fields alike.
-pub static NONE: Conversion = Conversion { to_storage: |_, _| {}, from_storage: |_, _| {} };
+pub static NONE: Conversion = Conversion { annotations: &[], to_storage: |_, _| {}, from_storage: |_, _| {} };
+
+/// DaemonSets, which had one more field in `extensions/v1beta1`.
+pub static DAEMON_SET: Conversion = Conversion { annotations: &[TEMPLATE_GENERATION], ..NONE };
 
 /// Events of `events.k8s.io`.
 pub static EVENT: Conversion = Conversion {
+    annotations: &[],
     to_storage: |_, object| rename(object, &EVENT_NAMES),
     from_storage: |_, object| rename(object, &EVENT_NAMES.map(|(new, old)| (old, new))),
 };
 
 /// HorizontalPodAutoscalers.
 pub static AUTOSCALER: Conversion = Conversion {
+    annotations: &[METRICS, CONDITIONS, CURRENT_METRICS, BEHAVIOR],
     to_storage: |version, object| {
         if version == "v1" {
             autoscaler_from_v1(object);
@@ -49,6 +57,19 @@ pub fn to_storage(resource: &Resource, version: &str, object: &mut Value) {
 pub fn from_storage(resource: &Resource, version: &str, object: &mut Value) {
     (resource.conversion.from_storage)(version, object);
     object["apiVersion"] = Value::String(resource.api_version(version));
+}
+
+/// An object's metadata alone.
+pub fn partial_metadata(resource: &Resource, object: &Value, meta_version: &str) -> Value {
+    let mut partial = json!({
+        "kind": "PartialObjectMetadata",
+        "apiVersion": format!("meta.k8s.io/{meta_version}"),
+        "metadata": object.get("metadata").cloned().unwrap_or_else(|| json!({})),
+    });
+    for key in resource.conversion.annotations {
+        take_annotation(&mut partial, key);
+    }
+    partial
 }
 
 /// The fields of `events.k8s.io/v1` and what core calls them.
@@ -162,6 +183,13 @@ fn autoscaler_to_v1(object: &mut Value) {
 mod tests {
     use super::*;
     use crate::apiserver::resources::RESOURCES;
+
+    #[test]
+    fn partial_metadata_leaves_out_annotations_that_stand_for_fields() {
+        let sets = crate::apiserver::rows::builtin("apps", "daemonsets").unwrap();
+        let set = json!({"metadata": {"name": "a", "annotations": {TEMPLATE_GENERATION: "1"}}});
+        assert_eq!(partial_metadata(sets, &set, "v1")["metadata"], json!({"name": "a"}));
+    }
 
     #[test]
     fn versions_convert_there_and_back() {

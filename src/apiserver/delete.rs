@@ -226,11 +226,12 @@ pub struct Deleted {
 pub async fn read_options(call: &Call<'_>, body: Body) -> Result<DeleteOptions, Status> {
     let format = BodyFormat::of(call.headers)?;
     let bytes = body.collect(codec::BODY_MAX).await?;
-    if bytes.is_empty() {
-        return DeleteOptions::new(None, call.query);
+    let value = (!bytes.is_empty()).then(|| codec::decode_delete_options(&bytes, format)).transpose()?;
+    let options = DeleteOptions::new(value.as_ref(), call.query)?;
+    if options.propagation.is_none() && options.orphan_dependents.is_none() {
+        call.warn(call.resource.orphan_warning.map(str::to_owned));
     }
-    let value = codec::decode_delete_options(&bytes, format)?;
-    DeleteOptions::new(Some(&value), call.query)
+    Ok(options)
 }
 
 /// The verb delete.

@@ -1,8 +1,9 @@
 //! The verb list. The answer is made while it is sent: a client that does not read holds one piece of it.
 
-use super::call::{Call, partial_metadata, respond};
+use super::call::{Call, respond};
 use super::codec;
 use super::collection::{self, Cursor, Page, STRETCH};
+use super::convert::partial_metadata;
 use super::deadline;
 use super::definitions::conversion;
 use super::negotiate::{Accepted, Format, View};
@@ -154,7 +155,7 @@ impl Shape {
                 }
                 item
             }
-            View::Metadata => partial_metadata(&item, self.accepted.meta_version),
+            View::Metadata => partial_metadata(&self.resource, &item, self.accepted.meta_version),
             View::Network => pod_network::project(&item),
             View::Table => table::row(&self.resource, &item, self.include, self.accepted.meta_version),
         };

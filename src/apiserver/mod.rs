@@ -15,7 +15,7 @@
 //! | [`metrics`] | what is counted of requests |
 //! | [`flowcontrol`], [`deadline`] | how many requests at once and whose, and how long each may take |
 //! | [`query`], [`request`] | the URL grammar: [`request::RequestInfo`] |
-//! | [`resources`], [`rows`], [`registry`] | what a row says of a kind; those of built-in kinds; all kinds served right now |
+//! | [`resources`], [`rows`] with `row_builder`, [`registry`] | what a row says of a kind; those of built-in kinds; all kinds served right now |
 //! | [`groups`] | the built-in API groups |
 //! | [`definitions`] | CustomResourceDefinitions and the rows that come of them |
 //! | [`aggregation`] | groups that other API servers answer for |
@@ -81,6 +81,7 @@ pub mod relay;
 pub mod request;
 pub mod resources;
 pub mod reviews;
+mod row_builder;
 pub mod rows;
 pub mod service;
 pub mod subresource;

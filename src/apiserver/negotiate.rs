@@ -128,7 +128,10 @@ pub fn negotiate(headers: &HeaderMap, tables: bool) -> Result<Accepted, Status> 
         // JSON is what is stored: protobuf is made only for those who take nothing else.
         protobuf = protobuf.or(Some(accepted));
     }
-    protobuf.ok_or_else(|| Status::not_acceptable(&MEDIA_TYPES))
+    protobuf.ok_or_else(|| {
+        let has_format = clauses(headers).iter().any(|clause| clause.format().is_some());
+        if has_format { Status::view_not_acceptable(&MEDIA_TYPES) } else { Status::not_acceptable(&MEDIA_TYPES) }
+    })
 }
 
 #[cfg(test)]

@@ -34,6 +34,9 @@ pub async fn prepare(
         }
     }
     tracking::track(call, &mut object, old, options, &now)?;
+    if call.subresource_name() == "scale" {
+        tracking::split_replicas(call.resource, &mut object);
+    }
     let operation = if old.is_some() { Operation::Update } else { Operation::Create };
     let raw = options.to_value(if old.is_some() { "UpdateOptions" } else { "CreateOptions" });
     let name = name_of(call, &object, old);
@@ -44,6 +47,7 @@ pub async fn prepare(
     // A create has the name that admission left.
     let name = name_of(call, &object, old);
     let context = call.context(&name, &now, dry_run);
+    strategy.gated.iter().for_each(|gated| gated.drop_unused(&mut object, old));
     match old {
         None => {
             // A client does not say what the status of a new object is.

@@ -80,6 +80,8 @@ pub struct Resource {
     pub returns_deleted: bool,
     /// What a delete without a policy does to dependents.
     pub dependents: Dependents,
+    /// The warning for such a delete.
+    pub orphan_warning: Option<&'static str>,
     /// Whether a new object keeps the status it was sent with.
     pub comes_with_status: bool,
     /// Whether finalizers may be names without a domain.
@@ -133,6 +135,7 @@ impl Resource {
             answers: None,
             returns_deleted: false,
             dependents: Dependents::Background,
+            orphan_warning: None,
             comes_with_status: false,
             any_finalizer: false,
             scale: None,

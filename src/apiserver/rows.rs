@@ -1,110 +1,11 @@
 //! `RESOURCES`: the rows of all built-in kinds.
 
-use super::convert::{self, Conversion};
+use super::convert;
 use super::definitions;
-use super::resources::{Dependents, Resource, Scope, Subresource, SubresourceKind, Text, Verbs, Virtual};
-use super::table::{Printer, Printing, cluster as print, pod, storage, workloads as work};
-use crate::strategy::fixed::{self, Fixed};
-use crate::strategy::{self, Strategy};
-use serde_json::Value;
+use super::resources::{Dependents, Resource, Scope, SubresourceKind, Verbs, Virtual};
+use super::table::{Printing, cluster as print, pod, storage, workloads as work};
+use crate::strategy::{self, fixed};
 use std::sync::{Arc, LazyLock};
-
-/// How rows are written down.
-impl Resource {
-    fn short(mut self, names: &[&'static str]) -> Resource {
-        self.short_names = names.iter().map(|n| Text::Borrowed(*n)).collect();
-        self
-    }
-
-    fn category(mut self, name: &'static str) -> Resource {
-        self.categories.push(Text::Borrowed(name));
-        self
-    }
-
-    fn verbs(mut self, verbs: Verbs) -> Resource {
-        self.verbs = verbs;
-        self
-    }
-
-    fn fields(mut self, names: &[&'static str]) -> Resource {
-        self.fields = names.iter().map(|n| Text::Borrowed(*n)).collect();
-        self
-    }
-
-    fn strategy(mut self, strategy: &'static Strategy) -> Resource {
-        self.strategy = strategy;
-        self
-    }
-
-    fn answers(mut self, answers: Virtual) -> Resource {
-        self.answers = Some(answers);
-        self
-    }
-
-    fn returned(mut self) -> Resource {
-        self.returns_deleted = true;
-        self
-    }
-
-    fn deprecated(mut self, warning: &str) -> Resource {
-        self.deprecation = Some(warning.to_owned());
-        self
-    }
-
-    fn orphans(mut self) -> Resource {
-        self.dependents = Dependents::Orphan;
-        self
-    }
-
-    fn sub(mut self, name: &'static str, does: SubresourceKind, verbs: Verbs) -> Resource {
-        self.subresources.push(Subresource { name, does, verbs, group: "", version: "", kind: "" });
-        self
-    }
-
-    fn sub_of(
-        mut self,
-        name: &'static str,
-        does: SubresourceKind,
-        verbs: Verbs,
-        (group, version, kind): (&'static str, &'static str, &'static str),
-    ) -> Resource {
-        self.subresources.push(Subresource { name, does, verbs, group, version, kind });
-        self
-    }
-
-    fn status(self) -> Resource {
-        self.sub("status", SubresourceKind::Status, Verbs::GET_PATCH_UPDATE)
-    }
-
-    fn scale(self) -> Resource {
-        self.sub_of("scale", SubresourceKind::Scale, Verbs::GET_PATCH_UPDATE, ("autoscaling", "v1", "Scale"))
-    }
-
-    fn comes_with_status(mut self) -> Resource {
-        self.comes_with_status = true;
-        self
-    }
-
-    fn marks_rows(mut self, conditions: fn(&Value) -> Option<Value>) -> Resource {
-        self.row_conditions = conditions;
-        self
-    }
-
-    fn prints(mut self, printer: &'static Printer) -> Resource {
-        self.printing = Printing::Builtin(printer);
-        self
-    }
-
-    fn converts(mut self, conversion: &'static Conversion) -> Resource {
-        self.conversion = conversion;
-        self
-    }
-
-    fn fixed(mut self, fields: &'static [Fixed]) -> Resource {
-        self.fixed = fields;
-        self
-    }
-}
 
 /// All built-in kinds in the order discovery lists groups.
 pub static RESOURCES: LazyLock<Vec<Arc<Resource>>> = LazyLock::new(|| rows().into_iter().map(Arc::new).collect());
@@ -129,6 +30,8 @@ const EVENT_FIELDS: [&str; 11] = [
     "type",
 ];
 
+const ORPHANED_PODS: &str = "child pods are preserved by default when jobs are deleted; set propagationPolicy=Background to remove them or set propagationPolicy=Orphan to suppress this warning";
+
 /// How long events live.
 const EVENT_TTL_SECONDS: u64 = 3600;
 
@@ -146,7 +49,7 @@ fn core() -> Vec<Resource> {
     use Scope::{Cluster, Namespaced};
     use SubresourceKind as S;
     let row = |kind: &'static str, plural: &'static str, scope| Resource::new("", &["v1"], kind, plural, scope);
-    let mut event = row("Event", "events", Namespaced).short(&["ev"]).fields(&EVENT_FIELDS);
+    let mut event = row("Event", "events", Namespaced).short(&["ev"]).fields(&EVENT_FIELDS).any_finalizer();
     event.ttl_seconds = EVENT_TTL_SECONDS;
     event.printing = Printing::Builtin(&print::EVENT);
     event.strategy = &strategy::event::CORE;
@@ -279,6 +182,7 @@ fn workloads() -> Vec<Resource> {
             .strategy(&fixed::REVISION),
         apps("DaemonSet", "daemonsets")
             .prints(&work::DAEMON_SET)
+            .converts(&convert::DAEMON_SET)
             .short(&["ds"])
             .category("all")
             .strategy(&strategy::workload::DAEMON_SET)
@@ -321,12 +225,14 @@ fn workloads() -> Vec<Resource> {
         batch("Job", "jobs")
             .prints(&work::JOB)
             .orphans()
+            .warns_of_orphans(ORPHANED_PODS)
             .category("all")
             .strategy(&strategy::job::JOB)
             .fields(&["status.successful"])
             .status(),
         Resource::new("policy", &["v1"], "PodDisruptionBudget", "poddisruptionbudgets", Namespaced)
             .prints(&work::DISRUPTION_BUDGET)
+            .any_finalizer()
             .short(&["pdb"])
             .strategy(&strategy::fixed::BUDGET)
             .status(),
@@ -434,9 +340,11 @@ fn cluster() -> Vec<Resource> {
             .strategy(&strategy::fixed::PRIORITY),
         row("coordination.k8s.io", "Lease", "leases", Namespaced)
             .prints(&print::LEASE)
+            .any_finalizer()
             .strategy(&strategy::fixed::LEASE),
         row("node.k8s.io", "RuntimeClass", "runtimeclasses", Cluster)
             .prints(&print::RUNTIME_CLASS)
+            .any_finalizer()
             .fixed(fixed::RUNTIME_CLASS)
             .strategy(&strategy::node::RUNTIME_CLASS),
         row("discovery.k8s.io", "EndpointSlice", "endpointslices", Namespaced)
@@ -479,16 +387,16 @@ fn extension() -> Vec<Resource> {
     let row = |group: &'static str, kind: &'static str, plural: &'static str| {
         Resource::new(group, &["v1"], kind, plural, Scope::Cluster)
             .category("api-extensions")
+            .any_finalizer()
             .strategy(&strategy::CONDITIONAL_GENERATION)
     };
     let admission = "admissionregistration.k8s.io";
-    let mut definition = row("apiextensions.k8s.io", "CustomResourceDefinition", "customresourcedefinitions")
+    let definition = row("apiextensions.k8s.io", "CustomResourceDefinition", "customresourcedefinitions")
         .short(&["crd", "crds"])
         .strategy(&definitions::writing::DEFINITION)
         .status();
-    definition.any_finalizer = true;
     let beta = |kind: &'static str, plural: &'static str| {
-        Resource::new(admission, &["v1beta1"], kind, plural, Scope::Cluster).category("api-extensions")
+        Resource::new(admission, &["v1beta1"], kind, plural, Scope::Cluster).category("api-extensions").any_finalizer()
     };
     let mut service = row("apiregistration.k8s.io", "APIService", "apiservices").status();
     service.strategy = &strategy::api_service::API_SERVICE;

@@ -3,9 +3,10 @@
 use super::call::Call;
 use super::codec;
 use super::options::WriteOptions;
+use super::resources::Resource;
 use crate::storage::object::metadata_mut;
 use coracle_apimachinery::status::Status;
-use coracle_schema::managed;
+use coracle_schema::managed::{self, Set};
 use serde_json::Value;
 
 /// Records the caller as the manager of what it changed. What was applied has been recorded already.
@@ -56,6 +57,34 @@ pub fn track(
         }
     }
     Ok(())
+}
+
+/// After a write through `scale`, an updater that still owns the replicas has them in a second entry without a time, as upstream.
+/// The next write keeps only the later entry of the two, so that updater no longer causes conflicts over the replicas.
+pub fn split_replicas(resource: &Resource, object: &mut Value) {
+    let Some(Value::Array(entries)) = metadata_mut(object).get_mut("managedFields") else { return };
+    let replicas = match &resource.scale {
+        Some(paths) => Set::path(&paths.spec.iter().map(String::as_str).collect::<Vec<_>>()),
+        None => Set::path(&["spec", "replicas"]),
+    };
+    let first_updater = entries.partition_point(|entry| entry["operation"] == "Apply");
+    let mut others = Vec::new();
+    for mut entry in entries.split_off(first_updater) {
+        let fields = Set::parse(&entry["fieldsV1"]).unwrap_or_default();
+        if !fields.intersection(&replicas).is_empty() {
+            let mut own = entry.clone();
+            own["fieldsV1"] = replicas.write();
+            own.as_object_mut().map(|own| own.remove("time"));
+            entries.push(own);
+            let rest = fields.difference(&replicas);
+            if rest.is_empty() {
+                continue;
+            }
+            entry["fieldsV1"] = rest.write();
+        }
+        others.push(entry);
+    }
+    entries.append(&mut others);
 }
 
 /// Whether two versions of an object differ in nothing but the times of their `managedFields`.

@@ -1,9 +1,10 @@
 //! The verb watch: one JSON line per event. An event's line is made once and shared by all watchers that want the stored
 //! version as plain JSON; other versions and views are made per watcher.
 
-use super::call::{Call, partial_metadata, respond};
+use super::call::{Call, respond};
 use super::codec;
 use super::collection::{self, Cursor, ReadError};
+use super::convert::partial_metadata;
 use super::definitions::conversion;
 use super::flowcontrol::Seat;
 use super::negotiate::{self, Accepted, Format, View};
@@ -178,7 +179,7 @@ impl Client {
         let shown = match self.accepted.view {
             View::Object => object,
             View::Network => pod_network::project(&object),
-            View::Metadata => partial_metadata(&object, self.accepted.meta_version),
+            View::Metadata => partial_metadata(&self.resource, &object, self.accepted.meta_version),
             View::Table => {
                 let meta = json!({ "resourceVersion": revision.to_string() });
                 let mut shown =

@@ -4,11 +4,14 @@ use std::collections::HashSet;
 
 use coracle_apimachinery::field::{ErrorList, FieldError};
 use coracle_apimachinery::names;
+use serde_json::Value;
 
 use super::field::Field;
+use super::gated::{self, Gated};
 use super::selector::{node_selector, template_metadata};
 use super::volume::source::driver_name;
-use super::{Strategy, fixed, warnings};
+use super::{Context, Strategy, fixed, warnings};
+use crate::storage::objects::Objects;
 
 /// Requests, constraints, selectors and configurations; attributes and capacities of one device.
 const ITEMS_MAX: usize = 32;
@@ -21,6 +24,7 @@ const ATTRIBUTE_MAX: usize = 64;
 
 /// DeviceClasses.
 pub static CLASS: Strategy = Strategy {
+    gated: &[Gated { below: "spec", fields: &["extendedResourceName"] }],
     validate_create: |_, new| class(&Field::new(&new["spec"], "spec")),
     validate_update: |_, new, _| class(&Field::new(&new["spec"], "spec")),
     generation: true,
@@ -29,22 +33,25 @@ pub static CLASS: Strategy = Strategy {
 
 /// ResourceClaims.
 pub static CLAIM: Strategy = Strategy {
-    validate_create: |_, new| claim(&Field::new(new, "").get("spec.devices")),
+    gated: &[gated::device_claim("spec.devices"), gated::DEVICE_STATUS],
+    validate_create: |context, new| claim(context, &Field::new(new, "").get("spec.devices")),
     status_keeps_metadata: true,
     ..Strategy::DEFAULT
 };
 
 /// ResourceClaimTemplates.
 pub static TEMPLATE: Strategy = Strategy {
-    validate_create: |_, new| {
+    gated: &[gated::device_claim("spec.spec.devices")],
+    validate_create: |context, new| {
         let spec = Field::new(&new["spec"], "spec");
-        [template_metadata(&spec.get("metadata")), claim(&spec.get("spec.devices"))].concat()
+        [template_metadata(&spec.get("metadata")), claim(context, &spec.get("spec.devices"))].concat()
     },
     ..Strategy::DEFAULT
 };
 
 /// ResourceSlices.
 pub static SLICE: Strategy = Strategy {
+    gated: gated::DEVICE_SLICE,
     validate_create: |_, new| slice(&Field::new(&new["spec"], "spec")),
     validate_update: |context, new, old| {
         [fixed::changes(context, new, old), slice(&Field::new(&new["spec"], "spec"))].concat()
@@ -103,8 +110,19 @@ fn configuration(configuration: &Field, errors: &mut ErrorList) {
     }
 }
 
-fn claim(devices: &Field) -> ErrorList {
-    let (mut errors, requests) = (ErrorList::new(), devices.get("requests"));
+/// Administrative access reaches devices that others use, so the namespace must be labelled for it (KEP-5018).
+fn admin_access(context: &Context<'_>, requests: &Field) -> Option<FieldError> {
+    const LABEL: &str = "resource.kubernetes.io/admin-access";
+    let index = requests.items().position(|request| request.get("exactly.adminAccess").truth())?;
+    let namespace = Objects::new(context.backend.store().clone()).get::<Value>("", "namespaces", "", context.namespace);
+    let is_allowed = namespace.ok().flatten().is_some_and(|found| found["metadata"]["labels"][LABEL] == "true");
+    let why = format!("admin access to devices requires the `{LABEL}: true` label on the containing namespace");
+    (!is_allowed).then(|| FieldError::forbidden(format!("spec.devices.requests[{index}].adminAccess"), why))
+}
+
+fn claim(context: &Context<'_>, devices: &Field) -> ErrorList {
+    let requests = devices.get("requests");
+    let mut errors = ErrorList::from_iter(admin_access(context, &requests));
     items(&requests, ITEMS_MAX, &mut errors, &request);
     let reference = |reference: &Field, errors: &mut ErrorList| {
         let mut candidates = Some(requests.list());

@@ -6,6 +6,8 @@ use std::net::IpAddr;
 use serde_json::Value;
 
 use super::address::{NO_ADDRESS, address_faults};
+use super::field::{Field, TextRule};
+use super::gated::Gated;
 use super::value::{int, list, text};
 use super::{Context, Strategy, fixed, warnings};
 use coracle_apimachinery::address::not_endpoint;
@@ -30,6 +32,7 @@ pub static ENDPOINTS: Strategy = Strategy {
 
 /// EndpointSlices.
 pub static SLICE: Strategy = Strategy {
+    gated: &[Gated { below: "endpoints[]", fields: &["deprecatedTopology"] }],
     warnings: warnings::network::endpoint_slice,
     validate_create: |context, new| slice(context, new, None),
     validate_update: |context, new, old| {
@@ -95,7 +98,7 @@ fn endpoint_address(address: &Value, at: &str) -> ErrorList {
     if parsed.is_err() {
         errors.push(FieldError::invalid(&field, ip, NO_ADDRESS));
     }
-    errors.extend(host(address, at));
+    errors.extend(host(address, at, ["hostname", "nodeName"]));
     if let Ok(parsed) = parsed {
         errors.extend(all(&field, ip, not_endpoint(parsed)));
     } else {
@@ -104,15 +107,12 @@ fn endpoint_address(address: &Value, at: &str) -> ErrorList {
     errors
 }
 
-/// Host and node of an endpoint.
-fn host(endpoint: &Value, at: &str) -> ErrorList {
-    let (hostname, node) = (text(endpoint, "/hostname"), text(endpoint, "/nodeName"));
-    let mut errors = ErrorList::new();
-    if !hostname.is_empty() {
-        errors.extend(all(&format!("{at}.hostname"), hostname, names::dns1123_label(hostname)));
-    }
-    if endpoint.get("nodeName").is_some_and(Value::is_string) {
-        errors.extend(all(&format!("{at}.nodeName"), node, names::dns1123_subdomain(node)));
+/// The names of an endpoint's host and node, in the order of `keys`.
+fn host(endpoint: &Value, at: &str, keys: [&str; 2]) -> ErrorList {
+    let (mut errors, endpoint) = (ErrorList::new(), Field::new(endpoint, at));
+    for key in keys {
+        let rule: TextRule = if key == "hostname" { names::dns1123_label } else { names::dns1123_subdomain };
+        endpoint.each(key, &mut |name| name.check(&mut errors, rule));
     }
     errors
 }
@@ -124,7 +124,7 @@ fn endpoint_port(port: &Value, at: &str) -> ErrorList {
     if !name.is_empty() {
         errors.extend(all(&format!("{at}.name"), name, names::dns1123_label(name)));
     }
-    if protocol.is_empty() {
+    if port["protocol"].is_null() {
         errors.push(FieldError::required(format!("{at}.protocol"), ""));
     } else if !PROTOCOLS.contains(&protocol) {
         errors.push(FieldError::not_supported(format!("{at}.protocol"), protocol, &PROTOCOLS));
@@ -163,7 +163,7 @@ fn slice(context: &Context<'_>, new: &Value, old: Option<&Value>) -> ErrorList {
         for (j, address) in addresses.iter().filter_map(Value::as_str).enumerate() {
             errors.extend(slice_address(kind, address, &field, j));
         }
-        errors.extend(host(endpoint, &at));
+        errors.extend(host(endpoint, &at, ["nodeName", "hostname"]));
         errors.extend(hints(endpoint, &at));
     }
     errors

@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 
 use super::field::Field;
+use super::gated::Gated;
 use super::selector::label_selector;
 use super::workload::{at_most_all, count_or_percent};
 use super::{Context, Strategy};
@@ -152,6 +153,7 @@ fn priority(class: &Field) -> ErrorList {
 
 /// Leases.
 pub static LEASE: Strategy = Strategy {
+    gated: &[Gated { below: "spec", fields: &["strategy", "preferredHolder"] }],
     validate_create: |_, new| lease(&Field::new(&new["spec"], "spec")),
     validate_update: |_, new, _| lease(&Field::new(&new["spec"], "spec")),
     unconditional_update: false,

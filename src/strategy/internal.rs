@@ -111,8 +111,9 @@ pub fn shown_as(of: &str, mut error: FieldError) -> FieldError {
 pub fn restate(group: &str, kind: &str, object: &Value, errors: &mut ErrorList) {
     let package = group.split('.').next().filter(|name| !name.is_empty()).unwrap_or("core");
     let root = format!("{package}.{kind}");
-    for error in errors.iter_mut().take(ERRORS_MAX) {
-        if let Some(text) = error.value.as_mut().filter(|text| text.starts_with(['{', '[', 'n']))
+    let is_composite = |text: &String| text.starts_with(['{', '[', 'n']);
+    for error in errors.iter_mut().filter(|error| error.value.as_ref().is_some_and(is_composite)).take(ERRORS_MAX) {
+        if let Some(text) = error.value.as_mut()
             && let Some((member, value)) = resolve(&root, object, &error.field)
             && member.zero != "-"
             && serde_json::from_str::<Value>(text).is_ok_and(|shown| shown == *value)

@@ -15,7 +15,7 @@ use super::field::Field;
 use super::selector::label_selector;
 use super::value::{object_mut, text, truth};
 use super::workload::{finds, mismatch};
-use super::{Context, Strategy, pod, warnings};
+use super::{Context, Strategy, gated, pod, warnings};
 
 const IMMUTABLE: &str = "field is immutable";
 const INDEXED_ONLY: &str = "requires indexed completion mode";
@@ -31,6 +31,7 @@ const SUCCEEDED_INDEXES_MAX: usize = 64 * 1024;
 
 /// Jobs.
 pub static JOB: Strategy = Strategy {
+    gated: &[gated::TEMPLATE],
     warnings: warnings::pod::workload,
     prepare_create: |_, new| {
         new["status"] = json!({});
@@ -51,6 +52,7 @@ pub static JOB: Strategy = Strategy {
 
 /// CronJobs.
 pub static CRON_JOB: Strategy = Strategy {
+    gated: &[gated::pod_spec("spec.jobTemplate.spec.template.spec")],
     warnings: warnings::pod::workload,
     prepare_create: |_, new| new["status"] = json!({}),
     validate_create: |context, new| {
@@ -175,7 +177,7 @@ fn spec(spec: &Field, errors: &mut ErrorList) {
     let is_indexed = mode.text() == "Indexed";
     if is_indexed {
         indexes(spec, errors);
-    } else {
+    } else if !mode.is_set() || mode.text() == "NonIndexed" {
         errors.extend(
             [&per_index, &failed].into_iter().filter(|field| field.is_set()).map(|field| field.invalid(INDEXED_ONLY)),
         );

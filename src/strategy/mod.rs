@@ -16,6 +16,7 @@
 //! | [`flow`] | FlowSchemas, PriorityLevelConfigurations |
 //! | [`field`], [`selector`] | a value with its path, under validation; labels and selectors |
 //! | [`fixed`] | fields that must not change, and kinds with few rules |
+//! | [`gated`] | fields that are dropped because their feature gate is off |
 //! | [`internal`], [`diff`] | values and changes as upstream's errors show them |
 //! | [`job`] | Jobs and CronJobs |
 //! | [`network`] | Ingresses, IngressClasses, NetworkPolicies |
@@ -46,6 +47,7 @@ pub mod event;
 pub mod field;
 pub mod fixed;
 pub mod flow;
+pub mod gated;
 pub mod internal;
 pub mod job;
 pub mod network;
@@ -111,6 +113,8 @@ pub enum NameRule {
 
 /// The rules of one kind. Function pointers, so that a row of the table is plain data.
 pub struct Strategy {
+    /// Fields that are dropped before anything else is prepared.
+    pub gated: &'static [gated::Gated],
     /// Conditional defaults, and dropping what a client may not set (for example `status` is already dropped by the engine).
     pub prepare_create: fn(&Context<'_>, new: &mut Value),
     /// The same for updates, also through subresources (the engine has already kept `spec` or `status` of the old object).
@@ -162,6 +166,7 @@ fn no_validate_create(_: &Context<'_>, _: &Value) -> ErrorList {
 impl Strategy {
     /// Nothing beyond what the schema says.
     pub const DEFAULT: Strategy = Strategy {
+        gated: &[],
         prepare_create: no_prepare_create,
         prepare_update: no_prepare_update,
         prepare_delete: |_| {},

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use super::address::{parse_range, range_faults};
 use super::field::Field;
+use super::gated::Gated;
 use super::resources;
 use super::selector::labels;
 use super::{Context, Strategy, fixed, internal, warnings};
@@ -14,6 +15,7 @@ const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
 
 /// Nodes.
 pub static NODE: Strategy = Strategy {
+    gated: &[Gated { below: "", fields: &["spec.configSource", "status.declaredFeatures"] }],
     warnings: warnings::cluster::node,
     validate_create: |_, new| node(new),
     validate_update: |context: &Context<'_>, new, old| {
@@ -23,6 +25,18 @@ pub static NODE: Strategy = Strategy {
     },
     ..Strategy::DEFAULT
 };
+
+/// What replaces a beta label of nodes, and since which version.
+pub fn label_successor(label: &str) -> Option<(&'static str, &'static str)> {
+    Some(match label {
+        "beta.kubernetes.io/arch" => ("kubernetes.io/arch", "v1.14"),
+        "beta.kubernetes.io/os" => ("kubernetes.io/os", "v1.14"),
+        "beta.kubernetes.io/instance-type" => ("node.kubernetes.io/instance-type", "v1.17"),
+        "failure-domain.beta.kubernetes.io/region" => ("topology.kubernetes.io/region", "v1.17"),
+        "failure-domain.beta.kubernetes.io/zone" => ("topology.kubernetes.io/zone", "v1.17"),
+        _ => return None,
+    })
+}
 
 fn node(node: &Value) -> ErrorList {
     // Upstream reports taints below `metadata`.

@@ -58,7 +58,11 @@ fn cluster_role(role: &Value) -> ErrorList {
             let why = "at least one clusterRoleSelector required if aggregationRule is non-nil";
             errors.push(FieldError::required(FIELD, why));
         }
-        errors.extend(Field::new(role, "").get(FIELD).items().flat_map(|selector| label_selector(&selector)));
+        for selector in Field::new(role, "").get(FIELD).items() {
+            let faults = label_selector(&selector);
+            let summary = (!faults.is_empty()).then(|| selector.with(&Value::Null).invalid("invalid label selector."));
+            errors.extend(faults.into_iter().chain(summary));
+        }
     }
     errors
 }

@@ -4,12 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_apimachinery::field::{ErrorList, FieldError};
 use coracle_apimachinery::names;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::field::Field;
 use super::selector::label_selector;
+use super::value::list;
 use super::volume::{self, source::driver_name};
-use super::{Context, Strategy, fixed, warnings};
+use super::{Context, Strategy, fixed, internal, warnings};
 
 /// Parameters of a class: how many, and how many bytes together.
 const PARAMETERS_MAX: usize = 512;
@@ -43,7 +44,11 @@ pub static DRIVER: Strategy = Strategy {
     ..checked!(driver)
 };
 /// CSINodes.
-pub static NODE: Strategy = Strategy { unconditional_update: false, ..checked!(node) };
+pub static NODE: Strategy = Strategy {
+    validate_update: |_, new, old| [node(&Field::new(new, "")), changed_drivers(new, old)].concat(),
+    unconditional_update: false,
+    ..checked!(node)
+};
 /// CSIStorageCapacities.
 pub static CAPACITY: Strategy =
     Strategy { warnings: warnings::storage::capacity, unconditional_update: false, ..checked!(capacity) };
@@ -189,6 +194,23 @@ fn node(node: &Field) -> ErrorList {
     errors
 }
 
+/// Of a driver that stays on a node only `allocatable` may change.
+fn changed_drivers(new: &Value, old: &Value) -> ErrorList {
+    let identity = |driver: &Value| json!({"name": driver["name"], "nodeID": driver["nodeID"], "topologyKeys": list(driver, "/topologyKeys")});
+    let before: BTreeMap<_, _> =
+        list(old, "/spec/drivers").iter().map(|one| (one["name"].as_str(), identity(one))).collect();
+    let mut errors = ErrorList::new();
+    for driver in list(new, "/spec/drivers") {
+        if before.get(&driver["name"].as_str()).is_some_and(|was| *was != identity(driver)) {
+            let mut shown = driver.clone();
+            shown["allocatable"] = Value::Null;
+            let error = FieldError::invalid("spec.drivers", shown, "field is immutable");
+            errors.push(internal::shown_as("storage.CSINodeDriver", error));
+        }
+    }
+    errors
+}
+
 fn capacity(capacity: &Field) -> ErrorList {
     let mut errors = label_selector(&capacity.get("nodeTopology"));
     capacity.get("storageClassName").check(&mut errors, names::dns1123_subdomain);
@@ -212,7 +234,7 @@ fn attachment(attachment: &Field) -> ErrorList {
         (true, false) if volume.is_empty() => {
             errors.push(volume.required("must specify non empty persistentVolumeName"));
         }
-        (true, false) => volume.check(&mut errors, names::dns1123_subdomain),
+        (true, false) => {}
         (false, true) => errors.extend(volume::volume(&inline, true)),
     }
     spec.get("nodeName").check(&mut errors, names::dns1123_subdomain);
@@ -225,6 +247,9 @@ fn attachment(attachment: &Field) -> ErrorList {
         if message.get("message").text().len() > ERROR_MAX {
             errors.push(FieldError::too_long(message.get("message").to_string(), PARAMETERS_SIZE_MAX));
         }
+    }
+    if volume.is_set() {
+        volume.check(&mut errors, names::dns1123_subdomain);
     }
     errors
 }

@@ -9,6 +9,7 @@ use coracle_apimachinery::selector::Selector;
 use serde_json::{Map, Value, json};
 
 use super::field::Field;
+use super::gated::{self, Gated};
 use super::selector::label_selector;
 use super::{Context, Strategy, pod, volume, warnings};
 
@@ -18,6 +19,7 @@ const IMMUTABLE: &str = "field is immutable";
 macro_rules! workload {
     ($check:expr, $status:expr) => {
         Strategy {
+            gated: &[gated::TEMPLATE],
             prepare_create: |_, new| new["status"] = json!({}),
             validate_create: |_, new| $check(&Field::new(&new["spec"], "spec")),
             validate_update: |context, new, old| {
@@ -65,6 +67,7 @@ pub static DAEMON_SET: Strategy = Strategy {
 };
 /// ReplicationControllers.
 pub static REPLICATION_CONTROLLER: Strategy = Strategy {
+    gated: &[gated::TEMPLATE],
     warnings: warnings::pod::workload,
     prepare_create: |_, new| new["status"] = json!({"replicas": 0}),
     validate_create: |_, new| replication_controller(&Field::new(&new["spec"], "spec")),
@@ -77,6 +80,7 @@ pub static REPLICATION_CONTROLLER: Strategy = Strategy {
 };
 /// StatefulSets.
 pub static STATEFUL_SET: Strategy = Strategy {
+    gated: &[gated::TEMPLATE, Gated { below: "spec.updateStrategy.rollingUpdate", fields: &["maxUnavailable"] }],
     warnings: warnings::pod::stateful_set,
     prepare_create: |_, new| new["status"] = json!({}),
     validate_create: |_, new| stateful_set(&Field::new(&new["spec"], "spec"), None),
@@ -86,7 +90,8 @@ pub static STATEFUL_SET: Strategy = Strategy {
     ..Strategy::DEFAULT
 };
 
-const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
+/// The annotation in which a DaemonSet counts changes of its template.
+pub const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
 
 /// The annotation of a DaemonSet counts changes of its template, whatever the client makes of it.
 fn count_template(context: &Context<'_>, new: &mut Value, old: &Value) {

@@ -3,6 +3,8 @@
 use crate::apiserver::metadata;
 use crate::apiserver::resources::Virtual;
 use crate::auth::{Attributes, Authenticator, Authorizer, Identity, ServiceAccountTokens, UserInfo};
+use crate::strategy::field::Field;
+use crate::strategy::internal;
 use coracle_apimachinery::field::FieldError;
 use coracle_apimachinery::status::Status;
 use serde_json::{Map, Value, json};
@@ -32,12 +34,9 @@ impl Answers {
         match what {
             Virtual::SelfSubjectReview => Ok(who_am_i(caller.user(), review)),
             Virtual::TokenReview => self.token_review(review).await,
-            Virtual::SelfSubjectAccessReview => {
-                self.access_review(caller.user(), "SelfSubjectAccessReview", review).await
-            }
-            Virtual::SubjectAccessReview => self.subject_review("SubjectAccessReview", None, review).await,
-            Virtual::LocalSubjectAccessReview => {
-                self.subject_review("LocalSubjectAccessReview", Some(namespace), review).await
+            Virtual::SelfSubjectAccessReview => self.access_review(caller.user(), "", review).await,
+            Virtual::SubjectAccessReview | Virtual::LocalSubjectAccessReview => {
+                self.access_review(&UserInfo::of_spec(&review["spec"]), namespace, review).await
             }
             Virtual::SelfSubjectRulesReview => self.rules_review(caller.user(), review),
             Virtual::Binding | Virtual::ComponentStatus | Virtual::Usage => Err(Status::no_such_resource()),
@@ -76,40 +75,14 @@ impl Answers {
         status
     }
 
-    async fn access_review(&self, user: &UserInfo, kind: &str, mut review: Value) -> Result<Value, Status> {
-        let errors = validate_attributes(&review["spec"]);
+    async fn access_review(&self, user: &UserInfo, namespace: &str, mut review: Value) -> Result<Value, Status> {
+        let errors = validate(user, namespace, &review);
         if !errors.is_empty() {
-            return Err(Status::invalid(AUTHORIZATION, kind, "", &errors));
+            // Upstream names no kind here.
+            return Err(Status::invalid(AUTHORIZATION, "", "", &errors));
         }
         review["status"] = self.decide(user, &review["spec"]).await;
         Ok(review)
-    }
-
-    async fn subject_review(&self, kind: &str, namespace: Option<&str>, review: Value) -> Result<Value, Status> {
-        let spec = &review["spec"];
-        let user = UserInfo::of_spec(spec);
-        let mut errors = Vec::new();
-        if user.name.is_empty() && user.groups.is_empty() {
-            errors.push(FieldError::invalid("spec.user", "", "at least one of user or group must be specified"));
-        }
-        if let Some(namespace) = namespace {
-            let asked = spec["resourceAttributes"]["namespace"].as_str().unwrap_or("");
-            if spec["resourceAttributes"].is_object() && asked != namespace {
-                let field = "spec.resourceAttributes.namespace";
-                errors.push(FieldError::invalid(field, asked, "must match metadata.namespace"));
-            }
-            if spec["nonResourceAttributes"].is_object() {
-                let given = spec["nonResourceAttributes"].clone();
-                let field = "spec.nonResourceAttributes";
-                errors.push(FieldError::invalid(field, given, "disallowed on this kind of request"));
-            }
-        }
-        if !errors.is_empty() {
-            let mut all = validate_attributes(spec);
-            all.extend(errors);
-            return Err(Status::invalid(AUTHORIZATION, kind, "", &all));
-        }
-        self.access_review(&user, kind, review).await
     }
 
     async fn token_review(&self, mut review: Value) -> Result<Value, Status> {
@@ -122,7 +95,7 @@ impl Answers {
             Ok(Some(accepted)) => {
                 json!({ "authenticated": true, "user": accepted.user.to_value(), "audiences": accepted.audiences })
             }
-            Ok(None) => json!({ "user": {} }),
+            Ok(None) => json!({ "user": {}, "error": "invalid bearer token" }),
             Err(error) => json!({ "user": {}, "error": format!("[invalid bearer token, {error}]") }),
         };
         Ok(review)
@@ -162,14 +135,14 @@ impl Answers {
         if !errors.is_empty() {
             status["evaluationError"] = errors.join(", ").into();
         }
-        review["status"] = status;
+        (review["metadata"], review["spec"], review["status"]) = (json!({}), json!({}), status);
         Ok(review)
     }
 }
 
 fn who_am_i(user: &UserInfo, mut review: Value) -> Value {
     review["status"] = json!({ "userInfo": user.to_value() });
-    review["metadata"]["creationTimestamp"] = metadata::now().into();
+    review["metadata"] = json!({ "creationTimestamp": metadata::now() });
     review
 }
 
@@ -197,6 +170,31 @@ fn field_selector(resource: &Value) -> String {
         }
     };
     selector["requirements"].as_array().into_iter().flatten().filter_map(one).collect::<Vec<_>>().join(",")
+}
+
+/// What is wrong with a review of this user's access. Only a local review has a namespace.
+fn validate(user: &UserInfo, namespace: &str, review: &Value) -> Vec<FieldError> {
+    let mut errors = validate_attributes(&review["spec"]);
+    if user.name.is_empty() && user.groups.is_empty() {
+        errors.push(FieldError::invalid("spec.user", "", "at least one of user or group must be specified"));
+    }
+    let review = Field::new(review, "");
+    let metadata = review.get("metadata");
+    if metadata.entries().any(|(key, field)| !matches!(key, "namespace" | "managedFields") && !field.is_empty()) {
+        let why = if namespace.is_empty() { "must be empty" } else { "must be empty except for namespace" };
+        errors.push(internal::shown_as("metav1.ObjectMeta", metadata.invalid(why)));
+    }
+    if !namespace.is_empty() {
+        let (resource, path) = (review.get("spec.resourceAttributes"), review.get("spec.nonResourceAttributes"));
+        let asked = resource.get("namespace");
+        if resource.is_set() && asked.text() != namespace {
+            errors.push(FieldError::invalid(asked.to_string(), asked.text(), "must match metadata.namespace"));
+        }
+        if path.is_set() {
+            errors.push(path.invalid("disallowed on this kind of request"));
+        }
+    }
+    errors
 }
 
 fn validate_attributes(spec: &Value) -> Vec<FieldError> {
@@ -229,4 +227,21 @@ fn validate_attributes(spec: &Value) -> Vec<FieldError> {
         }
     }
     errors
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_review_has_no_name_and_a_local_one_stays_in_its_namespace() {
+        let spec = json!({"user": "jane", "resourceAttributes": {"namespace": "a"}});
+        let refused = |namespace: &str, metadata: Value| -> Vec<String> {
+            let errors = validate(&UserInfo::of_spec(&spec), namespace, &json!({"metadata": metadata, "spec": spec}));
+            errors.into_iter().map(|error| error.field).collect()
+        };
+        assert!(refused("a", json!({"namespace": "a"})).is_empty());
+        assert_eq!(refused("", json!({"name": "x"})), ["metadata"]);
+        assert_eq!(refused("b", json!({"namespace": "b"})), ["spec.resourceAttributes.namespace"]);
+    }
 }

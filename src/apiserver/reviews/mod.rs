@@ -11,12 +11,15 @@ pub mod token_request;
 pub use access::Answers;
 
 use super::call::Call;
+use super::metadata;
 use super::negotiate::{self, View};
 use super::options::WriteOptions;
 use super::resources::Virtual;
 use super::subresource;
 use super::table;
+use super::tracking;
 use super::write;
+use crate::storage::object::metadata_mut;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::status::Status;
 use http::{Response, StatusCode};
@@ -30,6 +33,9 @@ pub async fn create(call: &Call<'_>, what: Virtual, body: Body) -> Result<Respon
     let options = WriteOptions::new(call.query, "CreateOptions", false)?;
     let mut review = subresource::read_body(call, call.kind(), body, &options).await?;
     write::place(call, &mut review)?;
+    let system = ["uid", "creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds", "selfLink"];
+    metadata_mut(&mut review).retain(|key, _| !system.contains(&key.as_str()));
+    tracking::track(call, &mut review, None, &options, &metadata::now())?;
     let answer = call.server.answers()?.review(what, call.identity, call.namespace(), review).await?;
     call.value(StatusCode::CREATED, &answer)
 }

@@ -3,7 +3,7 @@
 
 use crate::admission::{Operation, Request as AdmissionRequest};
 use crate::apiserver::audit;
-use crate::apiserver::call::{Call, respond};
+use crate::apiserver::call::Call;
 use crate::apiserver::query;
 use crate::apiserver::resources::SubresourceKind;
 use crate::apiserver::subresource::log_socket;
@@ -121,7 +121,9 @@ async fn log(call: &Call<'_>, pod: &Value, incoming: Incoming) -> Result<Respons
     let node = node_of(pod);
     if node.is_empty() {
         // Nothing runs yet, so nothing was written.
-        return Ok(respond(StatusCode::OK, "text/plain", Body::empty()));
+        let mut nothing = Response::new(Body::empty());
+        *nothing.status_mut() = StatusCode::NO_CONTENT;
+        return Ok(nothing);
     }
     let mut parameters = Vec::new();
     for name in LOG_PARAMETERS {
@@ -166,7 +168,7 @@ fn check_log_options(call: &Call<'_>) -> Result<(), Status> {
     at_least("tailLines", 0, &mut errors)?;
     at_least("limitBytes", 1, &mut errors)?;
     if call.query.get("sinceSeconds").is_some() && call.query.get("sinceTime").is_some() {
-        errors.push(FieldError::forbidden("", "at most one of `sinceTime` or `sinceSeconds` may be specified"));
+        errors.push(FieldError::forbidden("[]", "at most one of `sinceTime` or `sinceSeconds` may be specified"));
     } else {
         at_least("sinceSeconds", 1, &mut errors)?;
     }
@@ -174,7 +176,8 @@ fn check_log_options(call: &Call<'_>) -> Result<(), Status> {
         if !matches!(stream, "All" | "Stdout" | "Stderr") {
             errors.push(FieldError::not_supported("stream", stream, &["All", "Stderr", "Stdout"]));
         } else if stream != "All" && call.query.get("tailLines").is_some() {
-            errors.push(FieldError::forbidden("", "`tailLines` and specific `stream` are mutually exclusive for now"));
+            errors
+                .push(FieldError::forbidden("[]", "`tailLines` and specific `stream` are mutually exclusive for now"));
         }
     }
     if errors.is_empty() { Ok(()) } else { Err(Status::invalid("", "PodLogOptions", &call.info.name, &errors)) }

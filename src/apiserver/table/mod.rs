@@ -19,7 +19,7 @@ pub mod pod;
 pub mod storage;
 pub mod workloads;
 
-use super::call::partial_metadata;
+use super::convert::partial_metadata;
 use super::query::Query;
 use super::resources::Resource;
 use crate::catalog::Catalog;
@@ -153,7 +153,7 @@ pub fn row(resource: &Resource, object: &Value, include: Include, meta_version: 
     }
     match include {
         Include::None => {}
-        Include::Metadata => row["object"] = partial_metadata(object, meta_version),
+        Include::Metadata => row["object"] = partial_metadata(resource, object, meta_version),
         Include::Object => row["object"] = object.clone(),
     }
     row

@@ -49,3 +49,10 @@
   create:
     - spec: {allNodes: true, pool: {resourceSliceCount: 0}, devices: [{name: a, attributes: {1st: {version: "1.0"}}}, {name: b, attributes: {v: {version: 1.0.0-rc.1}, w: {}}}]}
   update: [spec: {nodeName: two}]
+
+- collection: /apis/coordination.k8s.io/v1/namespaces/default/leases
+  object: {metadata: {name: gated, finalizers: [plain]}, spec: {holderIdentity: a, preferredHolder: b}}
+
+- collection: /apis/resource.k8s.io/v1/namespaces/default/resourceclaims
+  object: {metadata: {name: gated}, spec: {devices: {requests: [{name: a, exactly: {deviceClassName: a, tolerations: [key: a]}}]}}}
+  create: [spec: {devices: {requests: [{name: a, exactly: {deviceClassName: a, adminAccess: true}}]}}]

@@ -36,3 +36,7 @@
   create:
     - spec: {defaultBackend: null}
     - spec: {rules: [{http: {paths: [{backend: *backend}, {pathType: Prefix, backend: *backend}]}}]}
+
+- collection: /apis/discovery.k8s.io/v1/namespaces/default/endpointslices
+  object: {metadata: {name: hosts}, addressType: IPv4, endpoints: [{addresses: [10.0.0.1], deprecatedTopology: {a: b}}]}
+  create: [endpoints: [{addresses: [10.0.0.1], hostname: "", nodeName: A}]]

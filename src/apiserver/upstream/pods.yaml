@@ -48,3 +48,12 @@
     - spec: {affinity: {podAffinity: {}}}
     - spec: {affinity: {nodeAffinity: {requiredDuringSchedulingIgnoredDuringExecution: {nodeSelectorTerms: [{matchExpressions: [&b {key: b, operator: Exists}]}]}}}}
     - spec: {affinity: {nodeAffinity: {requiredDuringSchedulingIgnoredDuringExecution: {nodeSelectorTerms: [{matchExpressions: [*a, *b]}]}}}}
+
+- collection: /api/v1/namespaces/default/podtemplates
+  object: {metadata: {name: gated}, template: {spec: {containers: [{name: c, image: "web:1"}]}}}
+  create:
+    - template: {spec: {workloadRef: {name: a, podGroup: b}, containers: [{name: c, image: "web:1", lifecycle: {stopSignal: SIGINT}}]}}
+    - template: {spec: {volumes: [{name: v, projected: {sources: [{clusterTrustBundle: {name: a, path: a}}]}}]}}
+    - template: {spec: {volumes: [{name: v, configMap: {name: a}, hostPath: {path: /a}, downwardAPI: {}}]}}
+    - template: {spec: {securityContext: {seLinuxChangePolicy: MountOption, windowsOptions: {runAsUserName: '.a\b@c'}}}}
+    - template: {spec: {securityContext: {windowsOptions: {runAsUserName: 'NT AUTHORITY\SYSTEM'}}}}

@@ -20,3 +20,24 @@
 - collection: /apis/storage.k8s.io/v1/csidrivers
   object: {metadata: {name: disk.example.org}, spec: {tokenRequests: [{audience: a}]}}
   update: [spec: {requiresRepublish: true}]
+
+- collection: /api/v1/persistentvolumes
+  object:
+    metadata: {name: local}
+    spec:
+      accessModes: [ReadWriteOnce]
+      capacity: {storage: 1Gi}
+      local: {path: /a}
+      nodeAffinity: {required: {nodeSelectorTerms: [matchExpressions: [{key: beta.kubernetes.io/os, operator: Exists}]]}}
+  create: [spec: {local: {path: ../a}, nodeAffinity: null}, spec: {hostPath: {path: /a}, capacity: {storage: -1Ki}}]
+  update:
+    - spec: {nodeAffinity: {required: {nodeSelectorTerms: [matchExpressions: [{key: kubernetes.io/os, operator: Exists}]]}}}
+    - spec: {nodeAffinity: {required: {nodeSelectorTerms: [matchExpressions: [{key: kubernetes.io/arch, operator: Exists}]]}}}
+
+- collection: /api/v1/namespaces/default/persistentvolumeclaims
+  object: {metadata: {name: resized}, spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}
+  steps: [["merge /status", {status: {capacity: {storage: "-1"}, allocatedResourceStatuses: {storage: Odd}}}]]
+
+- collection: /apis/storage.k8s.io/v1/csinodes
+  object: {metadata: {name: one}, spec: {drivers: [{name: disk, nodeID: a}]}}
+  update: [spec: {drivers: [{name: disk, nodeID: b}]}, spec: {drivers: [{name: disk, nodeID: a, allocatable: {count: 1}}]}]

@@ -60,3 +60,15 @@
 - collection: /apis/policy/v1/namespaces/default/poddisruptionbudgets
   object: {metadata: {name: web}, spec: {minAvailable: 1, selector: *selector}}
   create: [spec: {maxUnavailable: 10%}]
+
+- collection: /apis/apps/v1/namespaces/default/statefulsets
+  object: {metadata: {name: scaled}, spec: *spec}
+  create: [spec: {updateStrategy: {rollingUpdate: {maxUnavailable: 2}}}]
+  steps:
+    - ["merge ?fieldManager=editor", {spec: {replicas: 3, minReadySeconds: 1}}]
+    - ["merge /scale?fieldManager=scaler", {spec: {replicas: 3}}]
+    - ["apply ?fieldManager=gitops", {apiVersion: apps/v1, kind: StatefulSet, metadata: {name: scaled}, spec: {replicas: 1}}]
+
+- collection: /apis/batch/v1/namespaces/default/jobs
+  object: {metadata: {name: orphans}, spec: {template: {spec: {restartPolicy: Never, containers: [{name: c, image: "job:1"}]}}}}
+  steps: [[DELETE, {}]]

@@ -67,7 +67,8 @@ fn schema(name: &str, object: &Value) -> ErrorList {
     let method = &spec["distinguisherMethod"];
     if method.is_object() && !["ByNamespace", "ByUser"].contains(&text(method, "/type")) {
         let supported = ["ByNamespace", "ByUser"];
-        errors.push(FieldError::not_supported("spec.distinguisherMethod.type", method.clone(), &supported));
+        let error = FieldError::not_supported("spec.distinguisherMethod.type", method.clone(), &supported);
+        errors.push(super::internal::shown_as("flowcontrol.FlowDistinguisherMethod", error));
     }
     let (at, level) = ("spec.priorityLevelConfiguration.name", text(spec, "/priorityLevelConfiguration/name"));
     if level.is_empty() {
@@ -380,7 +381,7 @@ mod tests {
         } });
         let expected = [
             "spec.matchingPrecedence: Invalid value: 1: only the schema named 'exempt' may have matchingPrecedence 1",
-            "spec.distinguisherMethod.type: Unsupported value: {\"type\":\"ByMood\"}: supported values: \"ByNamespace\", \"ByUser\"",
+            "spec.distinguisherMethod.type: Unsupported value: {\"Type\":\"ByMood\"}: supported values: \"ByNamespace\", \"ByUser\"",
             "spec.priorityLevelConfiguration.name: Required value: must reference a priority level",
             "spec.rules[0].subjects[0].user: Required value: user is required when subject kind is 'User'",
             "spec.rules[0].subjects[0].group: Forbidden: group is forbidden when subject kind is not 'Group'",

@@ -34,7 +34,7 @@ use serde_json::{Value, json};
 use super::field::Field;
 use super::selector::{annotations, labels};
 use super::value::{list, object_mut, text};
-use super::{Context, Strategy, warnings};
+use super::{Context, Strategy, gated, warnings};
 
 const MIRROR: &str = "kubernetes.io/config.mirror";
 const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
@@ -51,6 +51,7 @@ pub(super) const POD_TERMS: [&str; 4] = [
 
 /// Pods.
 pub static POD: Strategy = Strategy {
+    gated: &[gated::pod_spec("spec"), gated::POD_STATUS],
     warnings: warnings::pod::pod,
     prepare_create,
     prepare_update,
@@ -62,6 +63,7 @@ pub static POD: Strategy = Strategy {
 
 /// PodTemplates.
 pub static TEMPLATE: Strategy = Strategy {
+    gated: &[gated::pod_spec("template.spec")],
     warnings: warnings::pod::pod_template,
     validate_create: |_, new| template(&Field::new(&new["template"], "template")),
     validate_update: |_, new, _| template(&Field::new(&new["template"], "template")),

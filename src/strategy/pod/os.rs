@@ -65,7 +65,37 @@ pub(super) fn windows_options(context: &Field, errors: &mut ErrorList) {
         for key in ["gmsaCredentialSpec", "runAsUserName"].into_iter().filter(|key| options.value[key] == "") {
             errors.push(options.get(key).invalid(format!("{key} cannot be an empty string")));
         }
+        options.get("runAsUserName").check_set(errors, user_name_faults);
     });
+}
+
+/// What is wrong with `USER` or `DOMAIN\USER`.
+fn user_name_faults(name: &str) -> Vec<String> {
+    const RESERVED: &str = r#""/\:;|=,+*?<>@[]"#;
+    let (domain, user) = name.split_once('\\').map_or((None, name), |(domain, user)| (Some(domain), user));
+    if name.contains(|c: char| c.is_ascii_control()) {
+        return vec!["runAsUserName cannot contain control characters".to_owned()];
+    }
+    if user.contains('\\') {
+        return vec!["runAsUserName cannot contain more than one backslash".to_owned()];
+    }
+    let reserved = format!("User cannot contain the following characters: {RESERVED}");
+    let faults = [
+        (domain.is_some_and(|domain| domain.len() > 255), "Domain length must be under 256 characters"),
+        (!domain.is_none_or(is_windows_domain), "Domain doesn't match the NetBios nor the DNS format"),
+        (user.is_empty(), "User cannot be empty"),
+        (user.len() > 104, "User length must not be longer than 104 characters"),
+        (!user.is_empty() && user.trim_matches(['.', ' ']).is_empty(), "User cannot contain only periods or spaces"),
+        (user.contains(|c: char| RESERVED.contains(c)), reserved.as_str()),
+    ];
+    faults.iter().filter(|(applies, _)| *applies).map(|(_, text)| format!("runAsUserName's {text}")).collect()
+}
+
+fn is_windows_domain(name: &str) -> bool {
+    let is_netbios = (1..=15).contains(&name.chars().count())
+        && !name.starts_with('.')
+        && !name.contains(['/', ':', '*', '?', '"', '<', '>', '|']);
+    is_netbios || name.to_ascii_lowercase().split('.').all(|label| names::dns1123_label(label).is_empty())
 }
 
 /// All containers are processes of a Windows host, on its network, or none is.

@@ -45,7 +45,8 @@ pub(super) fn pod(spec: &Field, errors: &mut ErrorList) {
     super::os::windows_options(&context, errors);
     app_armor(&context.get("appArmorProfile"), errors);
     context.get("supplementalGroupsPolicy").check_one_of(errors, &["Merge", "Strict"]);
-    context.get("seLinuxChangePolicy").check_one_of(errors, &["MountOption", "Recursive"]);
+    // `MountOption` is behind a feature gate.
+    context.get("seLinuxChangePolicy").check_one_of(errors, &["Recursive"]);
 }
 
 fn sysctls(spec: &Field, sysctls: &Field, errors: &mut ErrorList) {

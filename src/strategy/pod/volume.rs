@@ -10,12 +10,20 @@ use super::env::{field_reference, resource_reference};
 use crate::strategy::field::Field;
 use crate::strategy::selector::{label_selector, template_metadata};
 use crate::strategy::volume::claim;
-use crate::strategy::volume::source::{self, Source, also, needs, no_backsteps};
+use crate::strategy::volume::source::{self, Kinds, Source, also, needs, no_backsteps};
 
 const MODE: &str = "must be a number between 0 and 0777 (octal), both inclusive";
 /// Field paths that a file may take from the pod.
 const FILE_FIELDS: [&str; 5] =
     ["metadata.annotations", "metadata.labels", "metadata.name", "metadata.namespace", "metadata.uid"];
+
+const SOURCES: Kinds = Kinds {
+    own: OF_PODS,
+    order: "emptyDir hostPath gitRepo gcePersistentDisk awsElasticBlockStore secret nfs iscsi glusterfs flocker \
+        persistentVolumeClaim rbd cinder cephfs quobyte downwardAPI fc flexVolume configMap azureFile vsphereVolume \
+        photonPersistentDisk portworxVolume azureDisk storageos projected scaleIO csi ephemeral image",
+    persistent: false,
+};
 
 /// What only pods have.
 const OF_PODS: &[Source] = &[
@@ -60,10 +68,7 @@ pub(super) fn all<'v>(volumes: &Field<'v, '_>, pod: &str, errors: &mut ErrorList
     for volume in volumes.items() {
         let name = volume.get("name");
         let mut faults = ErrorList::new();
-        let found = source::check(&volume, OF_PODS, false, 0, &mut faults);
-        if source::check(&volume, source::COMMON, false, found, &mut faults) == 0 {
-            faults.push(volume.required("must specify a volume type"));
-        }
+        source::check(&volume, &SOURCES, &mut faults);
         if !pod.is_empty() {
             of_pod(&volume, pod, &mut faults);
         }

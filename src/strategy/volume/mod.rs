@@ -12,12 +12,20 @@ use serde_json::{Value, json};
 
 use super::field::Field;
 use super::selector::{label_selector, node_selector};
-use super::{Context, Strategy, internal, warnings};
+use super::value::each_mut;
+use super::{Context, Strategy, internal, node, warnings};
 
 const ACCESS_MODES: [&str; 4] = ["ReadOnlyMany", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod"];
 /// What named the storage class before `spec.storageClassName`.
 pub(super) const OLD_CLASS: &str = "volume.beta.kubernetes.io/storage-class";
 const IMMUTABLE: &str = "field is immutable";
+
+const SOURCES: source::Kinds = source::Kinds {
+    own: &[source::also("local", &["path"], |local, _, errors| source::no_backsteps(&local.get("path"), errors))],
+    order: "hostPath gcePersistentDisk awsElasticBlockStore glusterfs flocker nfs rbd quobyte cephfs iscsi cinder fc \
+        flexVolume azureFile vsphereVolume photonPersistentDisk portworxVolume azureDisk scaleIO local storageos csi",
+    persistent: true,
+};
 
 /// PersistentVolumes.
 pub static VOLUME: Strategy = Strategy {
@@ -87,22 +95,9 @@ pub fn volume(spec: &Field, inline: bool) -> ErrorList {
     } else if !policy.is_empty() && policy.text() != "Retain" {
         errors.push(policy.forbidden("may only be Retain in the context of inline volumes"));
     }
-    let found = source::check(spec, source::COMMON, true, 0, &mut errors);
-    let local = spec.get("local");
-    if local.is_set() {
-        let path = local.get("path");
-        if found > 0 {
-            errors.push(local.forbidden("may not specify more than 1 volume type"));
-        } else if path.is_empty() {
-            errors.push(path.required(""));
-        } else {
-            source::no_backsteps(&path, &mut errors);
-        }
-        if !spec.get("nodeAffinity").is_set() {
-            errors.push(spec.get("nodeAffinity").required("Local volume requires node affinity"));
-        }
-    } else if found == 0 {
-        errors.push(spec.required("must specify a volume type"));
+    source::check(spec, &SOURCES, &mut errors);
+    if spec.get("local").is_set() && !spec.get("nodeAffinity").is_set() {
+        errors.push(spec.get("nodeAffinity").required("Local volume requires node affinity"));
     }
     if spec.get("hostPath.path").text() == "/" && policy.text() == "Recycle" {
         errors.push(policy.forbidden("may not be 'recycle' for a hostPath mount of '/'"));
@@ -124,6 +119,12 @@ pub fn volume(spec: &Field, inline: bool) -> ErrorList {
     errors
 }
 
+fn negative(amount: &Field) -> Option<FieldError> {
+    let nanos = amount.quantity()?.nanos();
+    let whole = i64::try_from(nanos.div_euclid(1_000_000_000)).unwrap_or(i64::MIN);
+    (nanos < 0).then(|| FieldError::invalid(amount.to_string(), whole, "must be a valid resource quantity"))
+}
+
 fn capacity(capacity: &Field) -> ErrorList {
     let mut errors = ErrorList::new();
     if capacity.is_empty() {
@@ -135,9 +136,7 @@ fn capacity(capacity: &Field) -> ErrorList {
         errors.push(FieldError::not_supported(capacity.to_string(), value, &["storage"]));
     }
     for (_, amount) in capacity.entries() {
-        if amount.quantity().is_some_and(|amount| amount.nanos() < 0) {
-            errors.push(amount.invalid("must be a valid resource quantity"));
-        }
+        errors.extend(negative(&amount));
         if amount.quantity().is_some_and(|amount| amount.nanos() <= 0) {
             errors.push(amount.invalid("must be greater than zero"));
         }
@@ -181,8 +180,9 @@ fn volume_update(new: &Value, old: &Value) -> ErrorList {
     if is["volumeMode"] != was["volumeMode"] {
         errors.push(FieldError::invalid("volumeMode", is["volumeMode"].clone(), IMMUTABLE));
     }
-    if was["nodeAffinity"].is_object() && is["nodeAffinity"] != was["nodeAffinity"] {
-        let error = FieldError::invalid("nodeAffinity", is["nodeAffinity"].clone(), IMMUTABLE);
+    if was["nodeAffinity"].is_object() && !same_affinity(&is["nodeAffinity"], &was["nodeAffinity"]) {
+        let why = format!("{IMMUTABLE}, except for updating from beta label to GA");
+        let error = FieldError::invalid("nodeAffinity", is["nodeAffinity"].clone(), why);
         errors.push(internal::shown_as("core.VolumeNodeAffinity", error));
     }
     if was["volumeAttributesClassName"].is_string() && is["volumeAttributesClassName"].is_null() {
@@ -190,6 +190,21 @@ fn volume_update(new: &Value, old: &Value) -> ErrorList {
         errors.push(FieldError::forbidden("spec.volumeAttributesClassName", why));
     }
     errors
+}
+
+/// Whether two node affinities are equal but for beta labels that were replaced by their successors.
+fn same_affinity(new: &Value, old: &Value) -> bool {
+    const KEYS: &str = "required.nodeSelectorTerms[].matchExpressions[].key";
+    let mut keys = Vec::new();
+    Field::new(new, "").each(KEYS, &mut |key| keys.push(key.text()));
+    let (mut keys, mut upgraded) = (keys.into_iter(), old.clone());
+    each_mut(&mut upgraded, KEYS, &mut |key| {
+        let successor = key.as_str().and_then(node::label_successor).map(|(label, _)| label);
+        if let Some(now) = keys.next().filter(|now| Some(*now) == successor) {
+            *key = now.into();
+        }
+    });
+    upgraded == *new
 }
 
 /// PersistentVolumeClaims: pending until bound, and a spec that only grows.
@@ -207,7 +222,7 @@ pub static CLAIM: Strategy = Strategy {
     validate_create: |_, new| claim(&Field::new(&new["spec"], "spec")),
     validate_update: |context, new, old| match context.subresource {
         "" => claim_update(new, old),
-        _ => ErrorList::new(),
+        _ => claim_status(&Field::new(&new["status"], "status")),
     },
     ..Strategy::DEFAULT
 };
@@ -269,7 +284,7 @@ pub fn claim(spec: &Field) -> ErrorList {
         (true, true) if !["apiGroup", "kind", "name"].into_iter().all(same) => Some("must match dataSourceRef"),
         _ => None,
     };
-    errors.extend(why.map(|why| FieldError::invalid(spec.to_string(), source.to_string(), why)));
+    errors.extend(why.map(|why| FieldError::invalid(spec.to_string(), json!({}), why)));
     spec.get("volumeAttributesClassName").check_set(&mut errors, names::dns1123_subdomain);
     errors
 }
@@ -286,6 +301,25 @@ fn data_source(source: &Field) -> ErrorList {
     }
     group.check_set(&mut errors, names::dns1123_subdomain);
     source.get("namespace").check_set(&mut errors, names::dns1123_label);
+    errors
+}
+
+fn claim_status(status: &Field) -> ErrorList {
+    const RESIZE: [&str; 5] = [
+        "ControllerResizeInProgress",
+        "ControllerResizeInfeasible",
+        "NodeResizeInProgress",
+        "NodeResizeInfeasible",
+        "NodeResizePending",
+    ];
+    let mut errors = ErrorList::new();
+    let states = status.get("allocatedResourceStatuses");
+    for amounts in [status.get("capacity"), status.get("allocatedResources")] {
+        errors.extend(amounts.entries().filter_map(|(_, amount)| negative(&amount)));
+    }
+    for (resource, _) in states.entries().filter(|(_, state)| !RESIZE.contains(&state.text())) {
+        errors.push(FieldError::not_supported(states.to_string(), resource, &RESIZE));
+    }
     errors
 }
 

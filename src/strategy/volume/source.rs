@@ -28,7 +28,7 @@ pub const fn also(name: &'static str, required: &'static [&'static str], more: R
 }
 
 /// What pods and PersistentVolumes share.
-pub const COMMON: &[Source] = &[
+const COMMON: &[Source] = &[
     also("hostPath", &[], host_path),
     also("gcePersistentDisk", &["pdName"], partition),
     also("awsElasticBlockStore", &["volumeID"], partition),
@@ -79,31 +79,34 @@ pub const COMMON: &[Source] = &[
     also("csi", &[], csi),
 ];
 
-/// Checks the sources of a volume that are among these kinds; returns how many there are. Only the first one is checked.
-pub fn check(volume: &Field, kinds: &[Source], persistent: bool, before: usize, errors: &mut ErrorList) -> usize {
-    let mut found = before;
-    for kind in kinds {
-        let source = volume.get(kind.name);
-        if !source.is_set() {
-            continue;
-        }
-        found += 1;
-        if found > 1 {
-            errors.push(source.forbidden("may not specify more than 1 volume type"));
-            continue;
-        }
-        // Upstream reports this one under its former name.
-        let source =
-            if kind.name == "gcePersistentDisk" { volume.get("persistentDisk").with(source.value) } else { source };
-        for name in kind.required {
-            let field = source.get(name);
-            if field.is_empty() {
-                errors.push(field.required(""));
-            }
-        }
-        (kind.more)(&source, persistent, errors);
+/// The kinds that a pod's volume or a PersistentVolume may be.
+pub struct Kinds {
+    /// Those that the other has not.
+    pub own: &'static [Source],
+    /// The names of all. Of several sources the first in this order counts, and the others are refused.
+    pub order: &'static str,
+    pub persistent: bool,
+}
+
+/// Checks that a volume has exactly one source, and that source.
+pub fn check(volume: &Field, kinds: &Kinds, errors: &mut ErrorList) {
+    let present = kinds.order.split(' ').filter(|name| !volume.value[*name].is_null());
+    let mut present = present.filter_map(|name| kinds.own.iter().chain(COMMON).find(|kind| kind.name == name));
+    let Some(kind) = present.next() else { return errors.push(volume.required("must specify a volume type")) };
+    // Upstream's errors spell three of the names differently.
+    let shown = if kind.name == "gcePersistentDisk" { "persistentDisk" } else { kind.name };
+    let source = volume.get(shown).with(&volume.value[kind.name]);
+    let missing = kind.required.iter().map(|name| source.get(name)).filter(Field::is_empty);
+    errors.extend(missing.map(|field| field.required("")));
+    (kind.more)(&source, kinds.persistent, errors);
+    for other in present {
+        let shown = match other.name {
+            "cephfs" => "cephFS",
+            "downwardAPI" => "downwarAPI",
+            name => name,
+        };
+        errors.push(volume.get(shown).forbidden("may not specify more than 1 volume type"));
     }
-    found
 }
 
 const HOST_PATH_TYPES: [&str; 8] =

@@ -9,25 +9,19 @@ use serde_json::Value;
 
 use super::{Warnings, network};
 use crate::strategy::field::Field;
+use crate::strategy::node::label_successor;
 
-fn deprecation(node_label: &str) -> Option<&'static str> {
-    Some(match node_label {
-        "beta.kubernetes.io/arch" => "deprecated since v1.14; use \"kubernetes.io/arch\" instead",
-        "beta.kubernetes.io/os" => "deprecated since v1.14; use \"kubernetes.io/os\" instead",
-        "beta.kubernetes.io/instance-type" => {
-            "deprecated since v1.17; use \"node.kubernetes.io/instance-type\" instead"
-        }
-        "failure-domain.beta.kubernetes.io/region" => {
-            "deprecated since v1.17; use \"topology.kubernetes.io/region\" instead"
-        }
-        "failure-domain.beta.kubernetes.io/zone" => {
-            "deprecated since v1.17; use \"topology.kubernetes.io/zone\" instead"
-        }
+fn deprecation(node_label: &str) -> Option<String> {
+    if let Some((successor, since)) = label_successor(node_label) {
+        return Some(format!("deprecated since {since}; use {successor:?} instead"));
+    }
+    let text = match node_label {
         "app.kubernetes.io/created-by" => "deprecated since v1.9",
         "scheduler.alpha.kubernetes.io/preferAvoidPods" => "deprecated since v1.22; use Taints and Tolerations instead",
         "node-role.kubernetes.io/master" => "use \"node-role.kubernetes.io/control-plane\" instead",
         _ => return None,
-    })
+    };
+    Some(text.to_owned())
 }
 
 /// A label of nodes that is used at `field`.
