@@ -38,7 +38,7 @@ pub fn confine(call: &Call<'_>, object: &mut Value, old: &Value) {
                 keep(object, "metadata");
                 metadata_mut(object).extend(managers.map(|managers| ("managedFields".to_owned(), managers)));
             }
-            for key in ["ownerReferences", "finalizers"] {
+            for key in ["ownerReferences", "finalizers", "deletionTimestamp"] {
                 keep_metadata(object, old, key);
             }
             if call.subresource.is_some_and(|s| s.does == SubresourceKind::Approval) {
@@ -125,7 +125,11 @@ fn keep_metadata(object: &mut Value, old: &Value, key: &str) {
 
 /// System metadata that an update does not change.
 pub fn carry_over(object: &mut Value, old: &Value) {
-    for key in ["uid", "creationTimestamp", "generation", "deletionTimestamp"] {
+    // Only a delete sets it: validation refuses an update that does.
+    if !meta(old, "deletionTimestamp").is_empty() {
+        keep_metadata(object, old, "deletionTimestamp");
+    }
+    for key in ["uid", "creationTimestamp", "generation"] {
         keep_metadata(object, old, key);
     }
     if object.pointer("/metadata/deletionGracePeriodSeconds").is_none() {

@@ -13,6 +13,7 @@ use crate::strategy::{Context, internal, warnings};
 use coracle_apimachinery::names;
 use coracle_apimachinery::status::Status;
 use serde_json::Value;
+use std::collections::HashSet;
 
 /// Makes what will be stored (storage version) of what the client wants. `old` is the stored object; none for a create.
 ///
@@ -33,6 +34,7 @@ pub async fn prepare(
             carry_over(&mut object, old);
         }
     }
+    call.warn(dedup_owners(&mut object, ""));
     tracking::track(call, &mut object, old, options, &now)?;
     if call.subresource_name() == "scale" {
         tracking::split_replicas(call.resource, &mut object);
@@ -44,6 +46,7 @@ pub async fn prepare(
     let request = call.request(operation, &mut object);
     let mut request = Request { name: &name, old, dry_run, options: raw, ..request };
     call.warn(call.server.admission().mutate(&mut request).await?);
+    call.warn(dedup_owners(&mut object, " after mutating admission happens"));
     // A create has the name that admission left.
     let name = name_of(call, &object, old);
     let context = call.context(&name, &now, dry_run);
@@ -87,6 +90,24 @@ pub async fn prepare(
     let request = Request { name: &name, old, dry_run, options: raw, ..request };
     call.warn(call.server.admission().validate(&request).await?);
     Ok(object)
+}
+
+/// Removes owner references that repeat an earlier one, and returns the warning about them.
+fn dedup_owners(object: &mut Value, when: &str) -> Option<String> {
+    let owners = metadata_mut(object).get_mut("ownerReferences")?.as_array_mut().filter(|owners| owners.len() > 1)?;
+    let (mut seen, mut repeated) = (HashSet::new(), Vec::new());
+    owners.retain(|owner| {
+        let is_first = seen.insert(owner.clone());
+        if !is_first {
+            repeated.push(owner["uid"].as_str().unwrap_or_default().to_owned());
+        }
+        is_first
+    });
+    let advice = "API server dedups owner references in 1.20+, and may reject such requests as early as 1.24; please fix your requests";
+    let uids = (!repeated.is_empty()).then(|| repeated.join(", "))?;
+    Some(format!(
+        ".metadata.ownerReferences contains duplicate entries{when}; {advice}; duplicate UID(s) observed: {uids}"
+    ))
 }
 
 fn name_of(call: &Call<'_>, object: &Value, old: Option<&Value>) -> String {

@@ -159,7 +159,9 @@ impl Reader {
             open.retain(|(line, package, name, target)| {
                 let Ok((inner, _)) = self.resolve(*line, package, target, Attributes::default()) else { return true };
                 let mut node = self.schema.node(inner).clone();
-                node.package = self.text_of(package.rsplit('/').next().unwrap_or(package));
+                // The table lists `types.UID` in the package that uses it.
+                let go_package = if *name == "UID" { "types" } else { package.rsplit('/').next().unwrap_or(package) };
+                node.package = self.text_of(go_package);
                 node.name = self.text_of(name);
                 let id = TypeId(self.schema.nodes.len() as u32);
                 self.schema.nodes.push(node);

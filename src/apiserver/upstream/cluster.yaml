@@ -56,3 +56,7 @@
 - collection: /apis/resource.k8s.io/v1/namespaces/default/resourceclaims
   object: {metadata: {name: gated}, spec: {devices: {requests: [{name: a, exactly: {deviceClassName: a, tolerations: [key: a]}}]}}}
   create: [spec: {devices: {requests: [{name: a, exactly: {deviceClassName: a, adminAccess: true}}]}}]
+
+- collection: /api/v1/namespaces/default/configmaps
+  object: {metadata: {name: owned, ownerReferences: [&owner {apiVersion: v1, kind: Pod, name: a, uid: a, controller: true}, *owner]}}
+  update: [metadata: {deletionTimestamp: "2020-01-01T00:00:00Z"}]

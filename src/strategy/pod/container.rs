@@ -87,15 +87,15 @@ fn name_of(container: &Value) -> &str {
 
 /// What an ephemeral container may not have.
 const EPHEMERAL_FORBIDDEN: [&str; 9] = [
-    "lifecycle",
-    "livenessProbe",
     "ports",
-    "readinessProbe",
-    "resizePolicy",
     "resources",
+    "resizePolicy",
     "restartPolicy",
     "restartPolicyRules",
+    "livenessProbe",
+    "readinessProbe",
     "startupProbe",
+    "lifecycle",
 ];
 
 /// `spec.ephemeralContainers`.
