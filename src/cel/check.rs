@@ -1,4 +1,7 @@
 //! What an expression is allowed to do: names, types, and the most that it can cost.
+//!
+//! Projects tune their schemas to just fit upstream's limits, so an estimate must not exceed upstream's, even where that is
+//! too low. Evaluation is bounded by its own budget.
 
 use super::ast::{Binary, Expr, Fold, Loop, Node};
 use super::library::{self, Bound, Cost, Overload};
@@ -82,7 +85,7 @@ impl<'s> Checker<'s> {
             Node::Ident(name) => self.ident(expr, name),
             Node::Select { of, field, optional } => self.select(expr, of, field, *optional),
             Node::Has { of, field } => {
-                let cost = self.select(expr, of, field, false)?.cost;
+                let cost = self.select(expr, of, field, true)?.cost;
                 known(Type::Bool, cost.saturating_sub(1))
             }
             Node::Index { of, key, optional } => self.index(expr, of, key, *optional),
@@ -206,7 +209,8 @@ impl<'s> Checker<'s> {
             },
             other => return Err(error(expr, format!("type '{other}' does not support field selection"))),
         };
-        known(if is_optional { Type::Optional(Arc::new(ty)) } else { ty }, operand.cost.saturating_add(1))
+        let own = u64::from(optional || matches!(operand.ty, Type::Map(_) | Type::Object(_)));
+        known(if is_optional { Type::Optional(Arc::new(ty)) } else { ty }, operand.cost.saturating_add(own))
     }
 
     fn index(&mut self, expr: &Expr, of: &Expr, key: &Expr, optional: bool) -> Outcome {
@@ -217,12 +221,22 @@ impl<'s> Checker<'s> {
         };
         let ty = match inner {
             Type::Dyn => Type::Dyn,
-            Type::List(list) if key.ty.is_number() => list.item.clone(),
+            Type::List(list) if key.ty.is_number() => self.item(of, list),
             Type::Map(map) if map.key.fits(&key.ty) => map.value.clone(),
             other => return Err(no_overload(expr, "_[_]", &[other.clone(), key.ty])),
         };
         let cost = sum([operand.cost, key.cost, 1]);
         known(if is_optional { Type::Optional(Arc::new(ty)) } else { ty }, cost)
+    }
+
+    /// The type of the items of a list. Upstream gives the strings in a computed list the size of `self`.
+    fn item(&self, of: &Expr, list: &List) -> Type {
+        match (&of.node, &list.item, self.declared.get("self")) {
+            (Node::Call { .. } | Node::Choose(_), Type::String { .. }, Some(root)) => {
+                Type::String { max: schema_size(root) }
+            }
+            _ => list.item.clone(),
+        }
     }
 
     /// The cost of something that must be true or false.
@@ -237,15 +251,16 @@ impl<'s> Checker<'s> {
     fn binary(&mut self, expr: &Expr, operator: Binary, left: &Expr, right: &Expr) -> Outcome {
         let (l, r) = (self.check(left)?, self.check(right)?);
         let (a, b) = (&l.ty, &r.ty);
-        let shorter = a.max().min(b.max()).div_ceil(10);
         let numbers = a.is_number() && b.is_number();
         let is_null = matches!(a, Type::Null) || matches!(b, Type::Null);
         let (ty, cost) = match operator {
-            Binary::Equal | Binary::NotEqual if numbers || is_null || a.fits(b) => (Type::Bool, shorter),
+            Binary::Equal | Binary::NotEqual if numbers || is_null || a.fits(b) => {
+                (Type::Bool, compared_size(left, a).min(compared_size(right, b)).div_ceil(10))
+            }
             Binary::Less | Binary::LessEqual | Binary::Greater | Binary::GreaterEqual
                 if numbers || (a.fits(b) && is_ordered(a) && is_ordered(b)) =>
             {
-                (Type::Bool, shorter)
+                (Type::Bool, a.max().min(b.max()).div_ceil(10))
             }
             Binary::In => match b {
                 Type::Dyn => (Type::Bool, b.max()),
@@ -284,13 +299,18 @@ impl<'s> Checker<'s> {
         let checked = checked?;
         let cost = sum(checked.iter().map(|arg| arg.cost));
         let types: Vec<Type> = checked.into_iter().map(|arg| arg.ty).collect();
-        let sizes: Vec<u64> = types.iter().map(Type::max).collect();
+        // An int-or-string may have a `maxLength`, which `dyn` does not record.
+        let sizes: Vec<u64> = types.iter().map(|ty| if matches!(ty, Type::Dyn) { 1 } else { ty.max() }).collect();
         let mut found: Option<(Type, u64)> = None;
         for overload in overloads.iter().filter(|one| one.is_method == target.is_some()) {
             let Some(bound) = fits(overload, &types) else { continue };
-            let max = result_max(name, &sizes);
+            let max = result_max(name, &types, args);
             let ty = overload.result.result(&bound, max);
-            let own = overload.cost.of(&sizes);
+            let own = match (name, target) {
+                // Upstream has no estimate for these.
+                ("isURL" | "matches", None) => 1,
+                _ => overload.cost.of(&sizes),
+            };
             // Several fit when a type is not known yet: then neither is that of the result.
             found = Some(match found {
                 None => (ty, own),
@@ -313,7 +333,7 @@ impl<'s> Checker<'s> {
         let range = self.check(&it.range)?;
         let (key, value, rounds) = match &range.ty {
             Type::Dyn => (Type::Dyn, Type::Dyn, range.ty.max()),
-            Type::List(list) => (Type::Int, list.item.clone(), list.max),
+            Type::List(list) => (Type::Int, self.item(&it.range, list), list.max),
             Type::Map(map) => (map.key.clone(), map.value.clone(), map.max),
             Type::Optional(inner) if matches!(it.fold, Fold::Optional | Fold::OptionalFlat) => {
                 (Type::Int, (**inner).clone(), 1)
@@ -359,7 +379,8 @@ impl<'s> Checker<'s> {
             Fold::Optional => Type::Optional(Arc::new(body.ty)),
             Fold::OptionalFlat => body.ty,
         };
-        let round = sum([filter, body.cost, ROUND]);
+        // `exists_one` has no condition that ends it early.
+        let round = sum([filter, body.cost, if it.fold == Fold::ExistsOne { ROUND - 1 } else { ROUND }]);
         known(ty, range.cost.saturating_add(rounds.saturating_mul(round)))
     }
 }
@@ -372,16 +393,40 @@ fn fits(overload: &Overload, types: &[Type]) -> Option<Bound> {
 }
 
 /// The most elements that the result of a function can have.
-fn result_max(name: &str, sizes: &[u64]) -> u64 {
-    let first = sizes.first().copied().unwrap_or(1);
-    match name {
-        "replace" => {
-            let with = sizes.get(2).copied().unwrap_or(1);
-            first.saturating_add(first.saturating_add(1).saturating_mul(with)).min(REQUEST_MAX)
+fn result_max(name: &str, types: &[Type], args: &[Expr]) -> u64 {
+    let size = |index: usize| types.get(index).map_or(0, Type::max);
+    let first = size(0);
+    match (name, types, args) {
+        ("replace", _, [Expr { node: Node::String(old), .. }, ..]) if !old.is_empty() => {
+            let (old, new) = (size(1), size(2));
+            if new <= old { first } else { first.div_ceil(old).saturating_mul(new).min(REQUEST_MAX) }
         }
-        "quote" | "string" | "bytes" => first.saturating_mul(4).saturating_add(2),
-        "join" | "format" => REQUEST_MAX,
+        ("replace", ..) => first.saturating_add(first.saturating_add(1).saturating_mul(size(2))).min(REQUEST_MAX),
+        ("split", _, [_, Expr { node: Node::Int(limit), .. }]) => u64::try_from(*limit).unwrap_or(first),
+        ("join", [Type::List(list), ..], _) => {
+            sum([first.saturating_mul(list.item.max()), first.saturating_sub(1).saturating_mul(size(1))])
+                .min(REQUEST_MAX)
+        }
+        ("string", [Type::Bytes { .. } | Type::String { .. }], _) => first,
+        ("quote" | "string" | "bytes", ..) => first.saturating_mul(4).saturating_add(2),
+        ("join" | "format", ..) => REQUEST_MAX,
         _ => first,
+    }
+}
+
+/// The size of an operand of `==`.
+fn compared_size(operand: &Expr, ty: &Type) -> u64 {
+    match operand.node {
+        Node::Ident(_) | Node::Select { .. } | Node::Index { .. } => schema_size(ty),
+        _ => ty.max(),
+    }
+}
+
+/// The size that upstream finds in the schema for a field.
+fn schema_size(ty: &Type) -> u64 {
+    match ty {
+        Type::Bool | Type::Int | Type::Double | Type::Object(_) | Type::Type => 0,
+        _ => ty.max(),
     }
 }
 

@@ -183,7 +183,8 @@ fn object(
         rules.additional = compiled.rules.map(Box::new);
         let ty = compiled.ty.map(|value| {
             let max = max.unwrap_or((REQUEST_MAX - 2) / (compiled.least + 6));
-            Type::Map(Arc::new(types::Map { key: Type::STRING, value, max }))
+            // A schema cannot limit the length of keys, so upstream estimates it as zero.
+            Type::Map(Arc::new(types::Map { key: Type::String { max: 0 }, value, max }))
         });
         return (ty, 2);
     }

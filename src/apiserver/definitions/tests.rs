@@ -193,11 +193,15 @@ async fn a_deleted_definition_waits_for_its_objects_and_takes_no_new_ones() {
     assert_eq!((h.get(&path).await.0, h.get(WIDGETS).await.0), (404, 404));
 }
 
-async fn refusal(h: &Harness, schema: Value) -> String {
+fn definition_with(schema: Value) -> Value {
     let mut definition = definition();
     definition["spec"]["versions"] = json!([{"name": "v1", "served": true, "storage": true,
         "schema": {"openAPIV3Schema": schema}}]);
-    let (code, refused) = h.post(DEFINITIONS, definition).await;
+    definition
+}
+
+async fn refusal(h: &Harness, schema: Value) -> String {
+    let (code, refused) = h.post(DEFINITIONS, definition_with(schema)).await;
     assert!(code >= 400, "{refused}");
     refused["message"].as_str().unwrap_or_default().to_owned()
 }
@@ -223,6 +227,32 @@ async fn a_definition_that_cannot_be_used_is_refused_with_the_reason() {
         "x-kubernetes-validations": [{"rule": "self.matches('^(a+)+$') && self.contains('b')"}]}}});
     let message = refusal(&h, spec(endless)).await;
     assert!(message.contains("exceeds budget"), "{message}");
+}
+
+#[tokio::test]
+async fn rules_that_just_fit_the_cost_limit_of_upstream_are_accepted() {
+    let h = Harness::new();
+    let text = |max: u64| json!({"type": "string", "maxLength": max});
+    let labels = json!({"type": "object", "maxProperties": 8, "additionalProperties": text(63)});
+    let names = json!({"type": "array", "maxItems": 8, "items": text(63)});
+    let host = json!({"type": "object", "properties": {"host": text(253)}});
+    // Each rule is for the items of a list of this length.
+    for (mut item, count, rule) in [
+        (labels, 1000, "self.all(key, key.matches('^[a-z]+$'))"),
+        (json!({"type": "string"}), 1000, "isURL(self)"),
+        (json!({"type": "integer"}), 5_000_000, "self == 1 || self == 2"),
+        (json!({"x-kubernetes-int-or-string": true, "maxLength": 20}), 1000, "isQuantity(self)"),
+        (text(253), 1000, "self.split('/', 2).all(part, part.matches('^[a-z]+$'))"),
+        (text(253), 15_000, "self.replace('-', '_').matches('^[a-z_]+$')"),
+        (names, 1000, "self.join('.').contains('..')"),
+        (host, 1000, "self.host.split('.').all(label, label.matches('^[a-z]+$'))"),
+    ] {
+        item["x-kubernetes-validations"] = json!([{"rule": rule}]);
+        let schema =
+            json!({"type": "object", "properties": {"spec": {"type": "array", "maxItems": count, "items": item}}});
+        let (code, answer) = h.post(&format!("{DEFINITIONS}?dryRun=All"), definition_with(schema)).await;
+        assert_eq!(code, 201, "{rule}: {answer}");
+    }
 }
 
 #[tokio::test]
