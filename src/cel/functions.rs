@@ -2,6 +2,7 @@
 
 use super::ast::Binary;
 use super::compare::{position, sort, within};
+use super::url::{self, Url};
 use super::value::{List, Text, Value, duration, print_duration, timestamp};
 use super::{Budget, Failure, Host, foreign};
 use coracle_apimachinery::regexp::{self, Regex};
@@ -9,6 +10,7 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use serde_json::{Value as Json, json};
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 /// What a regular expression costs that is not in the text of the expression: it has to be compiled.
@@ -192,6 +194,13 @@ pub fn call<'a>(
             _ => return fail("no such overload"),
         }),
         (getter, [T(time), zone @ ..]) if getter.starts_with("get") => return calendar(getter, *time, zone),
+        ("url", [S(text)]) => return Url::parse(text, budget),
+        ("isURL", [S(text)]) if url::has_stray_characters(text) => Value::Bool(false),
+        (getter, [Value::Foreign(value)]) if let Some(url) = Url::of(value) => return url.get(getter, budget),
+        ("isCIDR", [S(text)]) if !has_strict_address(text) => Value::Bool(false),
+        ("cidr", [S(text)]) | ("containsCIDR", [_, S(text)]) if !has_strict_address(text) => {
+            return fail("network address parse error during conversion from string");
+        }
         ("replace", [S(text), S(from), S(to), ..]) => {
             // Upstream counts the text alone, however long the replacement makes it.
             let places = if from.is_empty() { text.len() + 1 } else { text.matches(&**from).count() };
@@ -214,6 +223,11 @@ pub fn call<'a>(
         },
         _ => return foreign::call(name, is_method, args, budget),
     })
+}
+
+/// Whether Go accepts the address of a CIDR. `kube-cel` also takes leading zeros, and `::` between eight groups.
+fn has_strict_address(cidr: &str) -> bool {
+    cidr.split_once('/').is_some_and(|(address, _)| address.parse::<IpAddr>().is_ok())
 }
 
 /// Where the character is whose number an optional argument gives, in bytes; none when the text is shorter.

@@ -21,7 +21,7 @@
 //! | [`library`] | all functions: signatures and costs |
 //! | [`check`] | names, types, the worst cost |
 //! | [`value`], [`compare`] | views of JSON and what expressions make of them |
-//! | [`eval`], [`functions`], [`foreign`] | evaluation; what functions do |
+//! | [`eval`], [`functions`], [`foreign`], [`url`] | evaluation; what functions do |
 #![forbid(unsafe_code)]
 
 pub mod ast;
@@ -34,6 +34,7 @@ pub mod lex;
 pub mod library;
 pub mod parse;
 pub mod types;
+mod url;
 pub mod value;
 
 use eval::Evaluator;
