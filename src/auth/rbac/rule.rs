@@ -49,8 +49,9 @@ fn resource_matches(pattern: &str, resource: &str, subresource: &str) -> bool {
         return true;
     }
     match (pattern.split_once('/'), subresource) {
-        (None, "") => pattern == resource,
-        (Some((of, sub)), wanted) if !wanted.is_empty() => sub == wanted && (of == resource || of == "*"),
+        // Access reviews may name `pods/log` as the resource, as those of prometheus-operator do.
+        (_, "") => pattern == resource,
+        (Some((of, sub)), wanted) => sub == wanted && (of == resource || of == "*"),
         _ => false,
     }
 }
@@ -193,6 +194,8 @@ mod tests {
             (Attributes { subresource: "log", ..get }, true),
             (Attributes { subresource: "exec", ..get }, false),
             (Attributes { resource: "replicationcontrollers", subresource: "scale", ..get }, true),
+            (Attributes { resource: "pods/log", ..get }, true),
+            (Attributes { resource: "pods/exec", ..get }, false),
             (Attributes { resource: "secrets", ..get }, false),
             (Attributes { group: "apps", ..get }, false),
             (Attributes { is_resource: false, path: "/", ..get }, false),
