@@ -267,6 +267,13 @@ mod tests {
     }
 
     #[test]
+    fn viewers_read_metrics_without_the_role_that_metrics_server_and_kube_prometheus_install() {
+        let objects = objects().unwrap();
+        assert!(find(&objects, "clusterroles", "view")["rules"].to_string().contains("metrics.k8s.io"));
+        assert!(objects.iter().all(|o| o.name != "system:aggregated-metrics-reader"));
+    }
+
+    #[test]
     fn repairs_add_and_never_take_away() {
         let wanted = find(&objects().unwrap(), "clusterroles", "system:discovery");
         assert_eq!(repaired(&wanted, &wanted), None);
