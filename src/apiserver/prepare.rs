@@ -73,7 +73,7 @@ pub async fn prepare(
             errors.extend((strategy.validate_update)(&context, &object, old));
         }
     }
-    errors.extend(writing::check(resource, call.info.version, &object, old));
+    errors.extend(writing::check(resource, call.info.version, call.subresource_name(), &object, old));
     if !errors.is_empty() {
         if resource.definition().is_none() {
             internal::restate(call.storage_kind().group, &resource.kind, &object, &mut errors);

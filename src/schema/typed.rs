@@ -283,7 +283,7 @@ impl Seed<'_, '_> {
                 Ok(n) => Ok(Value::from(n)),
                 Err(_) => self.mismatch(&literal()),
             },
-            Kind::Float64 => Ok(Value::from(number as f64)),
+            Kind::Float64 => Ok(structural::plain_number(number as f64)),
             Kind::Quantity => self.quantity(&number.to_string()),
             _ => self.mismatch("number"),
         }
@@ -426,7 +426,7 @@ impl<'de> Visitor<'de> for Seed<'_, '_> {
 
     fn visit_f64<E: serde::de::Error>(self, value: f64) -> Result<Value, E> {
         match self.kind() {
-            Kind::Float64 => Ok(Value::from(value)),
+            Kind::Float64 => Ok(structural::plain_number(value)),
             Kind::Quantity => self.quantity(&format!("{value}")),
             Kind::Int32 | Kind::Int64 | Kind::IntOrString => self.mismatch(&format!("number {value:?}")),
             _ => self.mismatch("number"),

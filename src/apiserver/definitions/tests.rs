@@ -256,6 +256,27 @@ async fn rules_that_just_fit_the_cost_limit_of_upstream_are_accepted() {
 }
 
 #[tokio::test]
+async fn a_second_manager_applies_the_same_numeric_bounds_without_conflict() {
+    let h = Harness::new();
+    define(&h, definition()).await;
+    let path = format!("{DEFINITIONS}/widgets.example.com?fieldManager=second");
+    let (code, answer) =
+        h.send("PATCH", &path, &[("content-type", "application/apply-patch+yaml")], definition()).await;
+    assert_eq!(code, 200, "{answer}");
+}
+
+#[tokio::test]
+async fn the_status_subresource_is_validated_against_its_own_schema() {
+    let h = Harness::new();
+    define(&h, definition()).await;
+    assert_eq!(h.post(WIDGETS, widget(json!({}))).await.0, 201);
+    let (_, refused) =
+        h.send("PATCH", &format!("{WIDGETS}/w/status"), &MERGE, json!({"status": {"ready": "no"}})).await;
+    let expected = r#"status.ready: Invalid value: "string": ready in body must be of type boolean"#;
+    assert!(refused["message"].as_str().unwrap().contains(expected), "{refused}");
+}
+
+#[tokio::test]
 async fn a_definition_cannot_lay_hands_on_the_objects_of_a_built_in_kind() {
     let h = Harness::new();
     let mut taking = definition();

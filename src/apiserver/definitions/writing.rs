@@ -83,10 +83,11 @@ fn finalizer_warnings(object: &Value) -> Vec<String> {
 }
 
 /// What the schema and the rules of a version say of a custom resource.
-pub fn check(resource: &Resource, version: &str, new: &Value, old: Option<&Value>) -> ErrorList {
+pub fn check(resource: &Resource, version: &str, subresource: &str, new: &Value, old: Option<&Value>) -> ErrorList {
     let Some(definition) = resource.definition() else { return ErrorList::new() };
     let Some(schema) = definition.structural(version) else { return ErrorList::new() };
     let mut errors = match old {
+        Some(old) if subresource == "status" => structural::validate_status(schema, new, old),
         Some(old) => structural::validate_update(schema, new, old),
         None => structural::validate(schema, new, ""),
     };

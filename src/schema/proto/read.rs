@@ -9,7 +9,7 @@ use serde_json::{Map, Value};
 use super::ProtoError;
 use super::wire::{BYTES, Reader, VARINT};
 use crate::node::{Kind, Schema, Text, TypeId};
-use crate::typed;
+use crate::{structural, typed};
 use coracle_apimachinery::{quantity, time};
 
 /// Only JSON schemas nest deeper than a few levels.
@@ -159,7 +159,7 @@ impl<'s> Decoder<'s> {
             Kind::Bool => Value::Bool(reader.int(wire, name)? != 0),
             Kind::Int32 => Value::from(reader.int(wire, name)? as i32),
             Kind::Int64 => Value::from(reader.int(wire, name)?),
-            Kind::Float64 => Value::from(reader.double(wire, name)?),
+            Kind::Float64 => structural::plain_number(reader.double(wire, name)?),
             Kind::Bytes => Value::String(STANDARD.encode(reader.bytes(wire, name)?)),
             Kind::Struct => self.message(id, reader.bytes(wire, name)?, depth + 1)?,
             Kind::List => self.wrapped(reader.bytes(wire, name)?, name)?,

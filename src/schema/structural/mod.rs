@@ -33,7 +33,7 @@ pub use graph::{Version, compile};
 pub use list::{embedded, unique_items};
 pub use path::{field_path, path_steps};
 pub use prune::{drop_nulls, prune};
-pub use validate::{validate, validate_update};
+pub use validate::{validate, validate_status, validate_update};
 
 /// Levels of a schema that are read; validation refuses deeper ones.
 pub const LEVELS_MAX: usize = 100;
@@ -288,15 +288,14 @@ pub(crate) fn is_meta(name: &str) -> bool {
 }
 
 /// Numbers without a fraction are integers, as Go writes them.
+pub(crate) fn plain_number(float: f64) -> Value {
+    if float.fract() == 0.0 && float.abs() < 1e15 { Value::from(float as i64) } else { Value::from(float) }
+}
+
+/// Turns all numbers without a fraction into integers.
 pub fn plain_numbers(value: &mut Value) {
     match value {
-        Value::Number(number) => {
-            if let Some(float) =
-                number.as_f64().filter(|float| number.is_f64() && float.fract() == 0.0 && float.abs() < 1e15)
-            {
-                *value = Value::from(float as i64);
-            }
-        }
+        Value::Number(number) if number.is_f64() => *value = plain_number(number.as_f64().unwrap_or_default()),
         Value::Array(items) => items.iter_mut().for_each(plain_numbers),
         Value::Object(map) => map.values_mut().for_each(plain_numbers),
         _ => {}

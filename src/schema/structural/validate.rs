@@ -28,6 +28,14 @@ pub fn validate_update(schema: &Structural, value: &Value, old: &Value) -> Error
     run(schema, value, Some(old), "")
 }
 
+/// As [`validate_update`], for the status subresource: only `status` is checked, and messages have paths relative to it.
+pub fn validate_status(schema: &Structural, object: &Value, old: &Value) -> ErrorList {
+    match (schema.property("status"), object.get("status")) {
+        (Some(schema), Some(status)) => run(schema, status, old.get("status"), "status"),
+        _ => ErrorList::new(),
+    }
+}
+
 fn run(schema: &Structural, value: &Value, old: Option<&Value>, at: &str) -> ErrorList {
     let walk = Walk { at, steps: Cell::new(0) };
     let mut found = walk.value(schema, value, old, &Path::Root);
