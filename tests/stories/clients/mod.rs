@@ -1,4 +1,6 @@
-//! The programs that people deploy with: helm, kustomize and the official Python client. `tests/run` installs them.
+//! The programs that people deploy with: helm, kustomize and client libraries. `tests/run` installs them.
+
+mod operators;
 
 use crate::assert_eventually;
 use crate::harness::{Server, run};
@@ -75,4 +77,14 @@ fn the_python_client_creates_watches_executes_and_applies() {
     import_shell(&server);
     assert_eventually!(60, "pods can be created", server.kubectl_try(&["get", "serviceaccount", "default"]));
     run(client(&server, "python3").args(["-c", include_str!("client.py")]));
+}
+
+#[test]
+fn the_javascript_client_creates_watches_executes_and_applies() {
+    let server = Server::start(&[]);
+    import_shell(&server);
+    assert_eventually!(60, "pods can be created", server.kubectl_try(&["get", "serviceaccount", "default"]));
+    // ES modules are resolved from the working directory; node ignores NODE_PATH for them.
+    let modules = std::env::var_os("NODE_PATH").expect("tests/run sets NODE_PATH");
+    run(client(&server, "node").current_dir(modules).args(["--input-type=module", "-e", include_str!("client.mjs")]));
 }

@@ -1,7 +1,7 @@
 //! One account's requests leave room for everybody else's.
 
 use crate::assert_eventually;
-use crate::harness::{Server, run};
+use crate::harness::{Background, Server, run};
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
 
@@ -22,22 +22,12 @@ print('held', flush=True)
 time.sleep(600)
 ";
 
-/// Ends with the test.
-struct Attacker(std::process::Child);
-
-impl Drop for Attacker {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 /// Holds so many half-sent requests of the account `default/default`, which has no rights of its own.
-fn hold_half_sent(server: &Server, count: usize) -> Attacker {
+fn hold_half_sent(server: &Server, count: usize) -> Background {
     let token = server.kubectl(&["create", "token", "default"]);
     let mut command = server.host.command("python3");
     command.args(["-c", HALF_SENT, &token, &count.to_string()]).stdin(Stdio::null()).stdout(Stdio::piped());
-    let mut attacker = Attacker(command.spawn().unwrap());
+    let mut attacker = Background(command.spawn().unwrap());
     let mut line = String::new();
     BufReader::new(attacker.0.stdout.take().unwrap()).read_line(&mut line).unwrap();
     assert_eq!(line, "held\n");

@@ -9,5 +9,10 @@ spec:
   - name: v1
     served: true
     storage: true
+    subresources: {status: {}}
     schema:
-      openAPIV3Schema: {type: object, properties: {text: {type: string}}}
+      openAPIV3Schema:
+        type: object
+        properties:
+          text: {type: string}
+          status: {type: object, properties: {observedGeneration: {type: integer}}}
