@@ -50,6 +50,7 @@ pub async fn answer(
         value.map(|v| Ok(respond(StatusCode::OK, "application/json", (v.to_string() + "\n").into())))
     };
     match parts.as_slice() {
+        ["api", version] if *version != "v1" => Some(Err(Status::no_such_resource())),
         [top @ ("api" | "apis")] => {
             let is_core = *top == "api";
             Some(match shape(headers) {

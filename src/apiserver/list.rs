@@ -126,7 +126,7 @@ impl Shape {
                         self.resource.printing.columns(&self.resource.kind)
                     ));
                 }
-                head.push_str(&format!(",\"{items_name}\":["));
+                head.push_str(&format!(",\"{items_name}\":"));
                 Ok(head.into_bytes())
             }
         }
@@ -139,8 +139,8 @@ impl Shape {
 
     /// Appends one item.
     fn item(&self, kv: &KeyValue, first: bool, out: &mut BytesMut) -> Result<(), Status> {
-        if self.accepted.format == Format::Json && !first {
-            out.extend_from_slice(b",");
+        if self.accepted.format == Format::Json {
+            out.extend_from_slice(if first { b"[" } else { b"," });
         }
         if self.splice(kv, out) {
             return Ok(());
@@ -173,7 +173,11 @@ impl Shape {
     }
 
     fn tail(&self, empty: bool) -> &'static [u8] {
+        let is_plain_table = self.accepted.view == View::Table && self.resource.printing.is_default();
         match self.accepted.format {
+            // Upstream's table of a kind without columns of its own starts with a nil slice.
+            Format::Json if empty && is_plain_table => b"null}\n",
+            Format::Json if empty => b"[]}\n",
             Format::Json => b"]}\n",
             Format::Yaml if empty => b" []\n",
             Format::Yaml => b"",

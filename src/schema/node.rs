@@ -290,6 +290,8 @@ impl Schema {
     pub fn go_type(&self, id: TypeId) -> String {
         let node = self.node(id);
         match node.kind {
+            // The table lists it in `meta/v1`.
+            Kind::String if self.go_name(id) == "UID" => "types.UID".to_owned(),
             _ if node.name.len > 0 => format!("{}.{}", self.str(node.package), self.str(node.name)),
             Kind::List => format!("[]{}", self.go_type(node.item)),
             Kind::Map => format!("map[string]{}", self.go_type(node.item)),

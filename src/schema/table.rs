@@ -159,9 +159,7 @@ impl Reader {
             open.retain(|(line, package, name, target)| {
                 let Ok((inner, _)) = self.resolve(*line, package, target, Attributes::default()) else { return true };
                 let mut node = self.schema.node(inner).clone();
-                // The table lists `types.UID` in the package that uses it.
-                let go_package = if *name == "UID" { "types" } else { package.rsplit('/').next().unwrap_or(package) };
-                node.package = self.text_of(go_package);
+                node.package = self.text_of(package.rsplit('/').next().unwrap_or(package));
                 node.name = self.text_of(name);
                 let id = TypeId(self.schema.nodes.len() as u32);
                 self.schema.nodes.push(node);
@@ -499,6 +497,8 @@ mod tests {
         assert_eq!(schema.list_keys(ports.node).collect::<Vec<_>>(), ["containerPort", "protocol"]);
         let policy = schema.field(container, "imagePullPolicy").unwrap();
         assert_eq!(schema.go_type(policy.node), "v1.PullPolicy");
+        let metadata = schema.field(pod, "metadata").unwrap().node;
+        assert_eq!(schema.go_type(schema.field(metadata, "uid").unwrap().node), "types.UID");
     }
 
     #[test]

@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::address::{NO_ADDRESS, address_faults};
 use super::field::{Field, TextRule};
 use super::gated::Gated;
-use super::value::{int, list, text};
+use super::value::{int, list, null_if_empty, text};
 use super::{Context, Strategy, fixed, warnings};
 use coracle_apimachinery::address::not_endpoint;
 use coracle_apimachinery::field::{ErrorList, FieldError};
@@ -32,6 +32,8 @@ pub static ENDPOINTS: Strategy = Strategy {
 
 /// EndpointSlices.
 pub static SLICE: Strategy = Strategy {
+    prepare_create: |_, new| null_if_empty(new, &["endpoints", "ports"]),
+    prepare_update: |_, new, _| null_if_empty(new, &["endpoints", "ports"]),
     gated: &[Gated { below: "endpoints[]", fields: &["deprecatedTopology"] }],
     warnings: warnings::network::endpoint_slice,
     validate_create: |context, new| slice(context, new, None),

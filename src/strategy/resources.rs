@@ -9,6 +9,7 @@ use coracle_apimachinery::resource::{is_extended, is_huge_pages, is_overcommit_a
 use serde_json::{Value, json};
 
 use super::field::Field;
+use super::value::null_if_empty;
 use super::{Context, Strategy, warnings};
 
 /// Resources that are counted in whole ones.
@@ -154,6 +155,8 @@ fn claim_names(claims: &Field, known: &BTreeSet<&str>, errors: &mut ErrorList) {
 
 /// LimitRanges.
 pub static LIMIT_RANGE: Strategy = Strategy {
+    prepare_create: |_, new| null_if_empty(new, &["spec.limits"]),
+    prepare_update: |_, new, _| null_if_empty(new, &["spec.limits"]),
     validate_create: |_, new| limit_range(&Field::new(&new["spec"], "spec")),
     validate_update: |_, new, _| limit_range(&Field::new(&new["spec"], "spec")),
     create_on_update: true,

@@ -61,3 +61,14 @@ pub fn each_mut(value: &mut Value, path: &str, visit: &mut dyn FnMut(&mut Value)
         Some(inner) => each_mut(inner, rest, visit),
     }
 }
+
+/// Turns the empty lists at these paths into `null`, as upstream's storage in protobuf does.
+pub fn null_if_empty(value: &mut Value, paths: &[&str]) {
+    for path in paths {
+        each_mut(value, path, &mut |list| {
+            if list.as_array().is_some_and(Vec::is_empty) {
+                *list = Value::Null;
+            }
+        });
+    }
+}

@@ -100,6 +100,11 @@ pub enum Printing {
 }
 
 impl Printing {
+    /// Whether the kind has no columns of its own.
+    pub fn is_default(&self) -> bool {
+        matches!(self, Printing::Builtin(printer) if std::ptr::eq(*printer, &DEFAULT))
+    }
+
     /// Column definitions, with upstream's descriptions for this kind.
     pub fn columns(&self, kind: &str) -> Value {
         let column = |c: &Column| {

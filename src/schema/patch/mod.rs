@@ -114,7 +114,9 @@ pub fn run_operations(document: &Value, patch: Value) -> Result<Value, String> {
 fn json_patch(current: &Value, body: &[u8], strict: bool) -> Patched {
     let context = |e: String| if strict { format!("error decoding patch: {e}") } else { e };
     let (patch, _) = generic::parse(body).map_err(|e| PatchError::BadRequest(context(e)))?;
-    let operations = json::operations(patch).map_err(|e| PatchError::BadRequest(context(e)))?;
+    // Upstream's strict pass decodes into another Go type.
+    let typed = |e: String| if strict { e.replace("jsonpatch.Patch", "[]handlers.jsonPatchOp") } else { e };
+    let operations = json::operations(patch).map_err(|e| PatchError::BadRequest(context(typed(e))))?;
     if operations.len() > MAX_JSON_PATCH_OPERATIONS {
         return Err(PatchError::TooLarge(format!(
             "The allowed maximum operations in a JSON patch is {MAX_JSON_PATCH_OPERATIONS}, got {}",

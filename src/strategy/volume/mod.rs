@@ -262,8 +262,11 @@ fn agree_on_source(spec: &mut Value, old: Option<&Value>) {
 
 /// The spec of a claim, also of a template.
 pub fn claim(spec: &Field) -> ErrorList {
-    let mut errors = access_modes(&spec.get("accessModes"), "at least 1 access mode is required");
-    errors.extend(label_selector(&spec.get("selector")));
+    let modes = spec.get("accessModes");
+    let mut errors = access_modes(&modes, "at least 1 access mode is required");
+    // Upstream's order: missing modes, the selector, wrong modes.
+    let place = usize::from(modes.is_empty());
+    errors.splice(place..place, label_selector(&spec.get("selector")));
     let size = spec.get("resources.requests.storage");
     let at = format!("{spec}.resources[storage]");
     if !size.is_set() {
