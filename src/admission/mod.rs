@@ -166,9 +166,13 @@ impl Admission {
         let (mut warnings, mut rounds) = (Warnings::new(), Rounds::default());
         loop {
             self.complete(request).await?;
-            policy::mutating::mutate(&configured.mutating_policies, world, request, &mut rounds).await?;
-            let hooks = &configured.mutating_webhooks;
-            warnings.extend(webhooks::mutating::mutate(hooks, world, request, &mut rounds).await?);
+            let (policies, hooks) = (&configured.mutating_policies, &configured.mutating_webhooks);
+            if policies.is_empty() && hooks.is_empty() {
+                return Ok(warnings);
+            }
+            // Boxed: their state is large, and most clusters have none of them.
+            Box::pin(policy::mutating::mutate(policies, world, request, &mut rounds)).await?;
+            warnings.extend(Box::pin(webhooks::mutating::mutate(hooks, world, request, &mut rounds)).await?);
             if rounds.is_again || !rounds.wanted {
                 return Ok(warnings);
             }
@@ -212,8 +216,11 @@ impl Admission {
         rbac_escalation::check(world, request)?;
         policy::authorization::check(world, request)?;
         let configured = self.configured(request)?;
-        warnings.extend(policy::validating::validate(&configured.validating_policies, world, request).await?);
-        warnings.extend(webhooks::validating::validate(&configured.validating_webhooks, world, request).await?);
+        let (policies, hooks) = (&configured.validating_policies, &configured.validating_webhooks);
+        if !policies.is_empty() || !hooks.is_empty() {
+            warnings.extend(Box::pin(policy::validating::validate(policies, world, request)).await?);
+            warnings.extend(Box::pin(webhooks::validating::validate(hooks, world, request)).await?);
+        }
         when!(world, ResourceQuota, quota::charge(world, request).await?);
         Ok(warnings)
     }

@@ -62,7 +62,7 @@ pub fn set_json(object: &mut Value, kind: &str, is_true: bool, reason: &str, mes
     let status = if is_true { "True" } else { "False" };
     let known = find_json(object, kind).filter(|known| known["status"] == status);
     let since = known.and_then(|known| known["lastTransitionTime"].as_str()).map(str::to_owned);
-    let since = since.unwrap_or_else(|| jiff::Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string());
+    let since = since.unwrap_or_else(crate::time::now);
     let new = json!({"type": kind, "status": status, "reason": reason, "message": message,
         "lastTransitionTime": since});
     let conditions = &mut object["status"]["conditions"];

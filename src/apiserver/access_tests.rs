@@ -316,12 +316,12 @@ fn judge(
 fn delegates(rights: &Rights) -> bool {
     let names = || NAMES.into_iter().chain(["", "strong", "sum"]);
     let spaces = ["", "default", "other"];
-    let wishes = spaces.into_iter().flat_map(|namespace| {
+    let attempts = spaces.into_iter().flat_map(|namespace| {
         ["clusterroles", "roles"].into_iter().flat_map(move |resource| {
             names().map(move |name| Attempted { verb: "", group: RBAC, resource, namespace, name })
         })
     });
-    wishes.into_iter().any(|attempted| rights.any(&["escalate", "bind"], attempted))
+    attempts.into_iter().any(|attempted| rights.any(&["escalate", "bind"], attempted))
 }
 
 /// Everything that somebody may do afterwards and not before, the caller could do before.

@@ -87,13 +87,17 @@ fn replace_spec(object: &mut Value, old: &Value, change: impl FnOnce(&mut Value)
     *object = result;
 }
 
-/// Takes over what a resize may change: resources and resize policies of containers, by name.
+/// Takes over what a resize may change: resources and resize policies of containers.
 fn resize(spec: &mut Value, new: &Value) {
     for list in ["containers", "initContainers"] {
         let Some(containers) = spec.get_mut(list).and_then(Value::as_array_mut) else { continue };
-        for container in containers {
-            let named = new.get(list).and_then(Value::as_array);
-            let Some(other) = named.into_iter().flatten().find(|c| c["name"] == container["name"]) else { continue };
+        let others = new[list].as_array().map(Vec::as_slice).unwrap_or_default();
+        if !containers.iter().map(|c| &c["name"]).eq(others.iter().map(|c| &c["name"])) {
+            // Validation refuses it.
+            others.clone_into(containers);
+            continue;
+        }
+        for (container, other) in containers.iter_mut().zip(others) {
             for key in ["resources", "resizePolicy"] {
                 match other.get(key) {
                     Some(value) => container[key] = value.clone(),
@@ -113,6 +117,7 @@ fn resize(spec: &mut Value, new: &Value) {
 
 fn keep_metadata(object: &mut Value, old: &Value, key: &str) {
     match old.get("metadata").and_then(|m| m.get(key)) {
+        value if value == object["metadata"].get(key) => {}
         Some(value) => {
             let value = value.clone();
             metadata_mut(object).insert(key.to_owned(), value);
@@ -132,7 +137,7 @@ pub fn carry_over(object: &mut Value, old: &Value) {
     for key in ["uid", "creationTimestamp", "generation"] {
         keep_metadata(object, old, key);
     }
-    if object.pointer("/metadata/deletionGracePeriodSeconds").is_none() {
+    if object["metadata"].get("deletionGracePeriodSeconds").is_none() {
         keep_metadata(object, old, "deletionGracePeriodSeconds");
     }
     let version = meta(old, "resourceVersion").to_owned();
@@ -168,19 +173,19 @@ pub fn count_generation(call: &Call<'_>, object: &mut Value, old: Option<&Value>
         || changed(object, old)
         || changed(old, object)
     {
-        let generation = old.pointer("/metadata/generation").and_then(Value::as_i64).unwrap_or(0);
+        let generation = old["metadata"].get("generation").and_then(Value::as_i64).unwrap_or(0);
         metadata_mut(object).insert("generation".to_owned(), json!(generation + 1));
     }
 }
 
 /// Whether this update removed the last thing that kept a deleted object.
 pub fn completes_deletion(resource: &Resource, object: &Value, old: &Value) -> bool {
-    if !object::finalizers(object).is_empty() || old.pointer("/metadata/deletionTimestamp").is_none() {
+    if !object::finalizers(object).is_empty() || old["metadata"].get("deletionTimestamp").is_none() {
         return false;
     }
     if resource.kind == "Namespace" && resource.group.is_empty() {
         let left = object.pointer("/spec/finalizers").and_then(Value::as_array);
         return left.is_none_or(Vec::is_empty);
     }
-    old.pointer("/metadata/deletionGracePeriodSeconds").and_then(Value::as_i64).unwrap_or(0) == 0
+    old["metadata"].get("deletionGracePeriodSeconds").and_then(Value::as_i64).unwrap_or(0) == 0
 }

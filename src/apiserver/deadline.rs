@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_takes_too_long_is_told_so() {
+    async fn what_takes_too_long_times_out() {
         let slow = within(Duration::from_secs(1), std::future::pending::<Result<(), Status>>()).await;
         assert_eq!(slow.unwrap_err().code(), 504);
         assert!(within(Duration::from_secs(1), async { Ok::<_, Status>(()) }).await.is_ok());

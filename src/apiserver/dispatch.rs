@@ -40,6 +40,7 @@ pub async fn work_on(call: &Call<'_>, body: Body) -> Result<Response<Body>, Stat
     heavy::run(cost, pin!(dispatch(call, Body::full(bytes)))).await
 }
 
+/// Verbs are boxed, so that a request does not allocate and copy the state of the largest of them.
 async fn dispatch(call: &Call<'_>, body: Body) -> Result<Response<Body>, Status> {
     let verb = call.info.verb;
     let verbs = call.subresource.map_or(call.resource.verbs, |s| s.verbs);
@@ -55,22 +56,22 @@ async fn dispatch(call: &Call<'_>, body: Body) -> Result<Response<Body>, Status>
     }
     if let Some(what) = call.resource.answers {
         return match (verb, what) {
-            ("create", _) => reviews::create(call, what, body).await,
-            (_, Virtual::Usage) => usage::answer(call).await,
+            ("create", _) => Box::pin(reviews::create(call, what, body)).await,
+            (_, Virtual::Usage) => Box::pin(usage::answer(call)).await,
             _ => reviews::component_status(call),
         };
     }
     match (verb, call.subresource) {
         ("get", None) => read::get(call).await,
-        ("list", None) => list::list(call).await,
-        ("watch", None) => watch::watch(call).await,
+        ("list", None) => Box::pin(list::list(call)).await,
+        ("watch", None) => Box::pin(watch::watch(call)).await,
         ("create", None) if call.resource.is_closing => Err(closing(call)),
-        ("create", None) => write::create(call, body).await,
-        ("update", None) => write::update(call, body).await,
-        ("patch", None) => patch::patch(call, body).await,
-        ("delete", None) => delete::delete(call, body).await,
-        ("deletecollection", None) => delete::delete_collection(call, body).await,
-        (_, Some(_)) => subresource::dispatch(call, body).await,
+        ("create", None) => Box::pin(write::create(call, body)).await,
+        ("update", None) => Box::pin(write::update(call, body)).await,
+        ("patch", None) => Box::pin(patch::patch(call, body)).await,
+        ("delete", None) => Box::pin(delete::delete(call, body)).await,
+        ("deletecollection", None) => Box::pin(delete::delete_collection(call, body)).await,
+        (_, Some(_)) => Box::pin(subresource::dispatch(call, body)).await,
         _ => Err(Status::method_not_allowed()),
     }
 }

@@ -166,7 +166,8 @@ impl Listener {
                 acceptor: self.acceptor.clone(),
                 address,
                 place: Arc::new(self.shared.places.enter(address.ip())),
-                shutdown: shutdown.clone(),
+                // Its own: every poll locks the token.
+                shutdown: shutdown.child_token(),
                 draining: self.shared.draining.token(),
             };
             let (service, evicted) = (service.clone(), connection.place.evicted().clone());

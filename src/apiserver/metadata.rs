@@ -8,6 +8,7 @@ use crate::strategy::field::Field;
 use crate::strategy::selector::{annotations, labels};
 use coracle_apimachinery::field::{ErrorList, FieldError};
 use coracle_apimachinery::names;
+pub use coracle_apimachinery::time::now;
 use serde_json::Value;
 
 const IMMUTABLE: &str = "field is immutable";
@@ -16,11 +17,6 @@ const IMMUTABLE: &str = "field is immutable";
 pub const FINALIZER_ORPHAN: &str = "orphan";
 /// Keeps an object until its dependents are gone.
 pub const FINALIZER_FOREGROUND: &str = "foregroundDeletion";
-
-/// Now, as `metav1.Time` has it.
-pub fn now() -> String {
-    jiff::Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
-}
 
 /// What is wrong with a name under the rule of a kind.
 pub fn check_name(rule: NameRule, name: &str, prefix: bool) -> Vec<String> {
@@ -71,7 +67,7 @@ pub fn validate(resource: &Resource, object: &Value) -> ErrorList {
         errors.push(FieldError::forbidden("metadata.namespace", "not allowed on this type"));
     }
 
-    if let Some(generation) = object.pointer("/metadata/generation").and_then(Value::as_i64).filter(|g| *g < 0) {
+    if let Some(generation) = object["metadata"]["generation"].as_i64().filter(|g| *g < 0) {
         let why = "must be greater than or equal to 0";
         errors.push(FieldError::invalid("metadata.generation", generation, why));
     }
@@ -90,7 +86,7 @@ pub fn validate(resource: &Resource, object: &Value) -> ErrorList {
 
 fn validate_owners(object: &Value, errors: &mut ErrorList) {
     const PATH: &str = "metadata.ownerReferences";
-    let Some(owners) = object.pointer("/metadata/ownerReferences") else { return };
+    let Some(owners) = object["metadata"].get("ownerReferences") else { return };
     let mut controller: Option<String> = None;
     for owner in owners.as_array().into_iter().flatten() {
         let text = |key: &str| owner.get(key).and_then(Value::as_str).unwrap_or_default();
@@ -158,9 +154,9 @@ pub fn validate_update(new: &Value, old: &Value) -> ErrorList {
         errors.push(FieldError::invalid("metadata.generation", generation(new), "must not be decremented"));
     }
     for key in ["name", "namespace", "uid", "creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds"] {
-        let (after, before) = (get(new, key), get(old, key));
+        let (after, before) = (&new["metadata"][key], &old["metadata"][key]);
         if after != before {
-            errors.push(FieldError::invalid(format!("metadata.{key}"), after.unwrap_or(Value::Null), IMMUTABLE));
+            errors.push(FieldError::invalid(format!("metadata.{key}"), after.clone(), IMMUTABLE));
         }
     }
     errors

@@ -342,9 +342,9 @@ impl ApiServer {
             let remote = snapshot.remote_at(info.path).and_then(|service| service.remote.as_ref());
             if let Some(remote) = remote.filter(|_| !self.inner.is_closed.load(Ordering::Acquire)) {
                 let outgoing = Outgoing { identity, info, query, parts, body, upgrade, limit, seat };
-                return self.inner.aggregator.forward(remote, outgoing).await;
+                return Box::pin(self.inner.aggregator.forward(remote, outgoing)).await;
             }
-            return self.non_resource(&parts.method, info, query, &parts.headers).await;
+            return Box::pin(self.non_resource(&parts.method, info, query, &parts.headers)).await;
         }
         if self.inner.is_closed.load(Ordering::Acquire) {
             let why = self.inner.closed.read().clone().unwrap_or_default();
@@ -365,7 +365,7 @@ impl ApiServer {
                 Err(refused) => return Ok(refused),
             };
             let outgoing = Outgoing { identity, info, query, parts, body, upgrade, limit, seat };
-            return self.inner.aggregator.forward(remote, outgoing).await;
+            return Box::pin(self.inner.aggregator.forward(remote, outgoing)).await;
         }
         let Some(resource) = snapshot.find(info.group, info.version, info.resource) else {
             return not_served(&snapshot, info.group);
@@ -404,7 +404,7 @@ impl ApiServer {
         let answer = if connects {
             let (method, headers) = (parts.method.clone(), parts.headers.clone());
             let client = parts.extensions.get::<RemoteAddress>().map(|peer| peer.0.ip());
-            dispatch::connect(&call, connect::Incoming { method, headers, upgrade, client, body }).await
+            Box::pin(dispatch::connect(&call, connect::Incoming { method, headers, upgrade, client, body })).await
         } else {
             dispatch::work_on(&call, body).await
         };

@@ -168,7 +168,7 @@ impl Authenticator {
         }
         match bearer_token(headers)? {
             Some(token) => {
-                let accepted = self.review_token(&token, &[]).await.map_err(|error| {
+                let accepted = Box::pin(self.review_token(&token, &[])).await.map_err(|error| {
                     tracing::debug!(error, "bearer token refused");
                     Unauthenticated
                 })?;

@@ -488,7 +488,7 @@ fn device_request(request: &mut Object) {
 
 fn device_taint(taint: &mut Object) {
     if !set(taint, "timeAdded") {
-        let now = jiff::Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
+        let now = coracle_apimachinery::time::now();
         taint.insert("timeAdded".to_owned(), now.into());
     }
 }

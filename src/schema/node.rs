@@ -263,7 +263,7 @@ impl Schema {
     /// The field and its index among [`Schema::fields`].
     pub(super) fn field_at(&self, id: TypeId, name: &str) -> Option<(usize, &Field)> {
         let fields = self.fields(id);
-        let at = fields.binary_search_by(|f| self.str(f.name).cmp(name)).ok()?;
+        let at = fields.binary_search_by(|f| self.str(f.name).bytes().cmp(name.bytes())).ok()?;
         Some((at, &fields[at]))
     }
 

@@ -60,8 +60,39 @@ pub fn decode<'de, D: Deserializer<'de>>(
 /// # Errors
 /// Go's text for the first value of a wrong type.
 pub fn normalize(schema: &Schema, id: TypeId, value: Value) -> Result<Value, String> {
+    if schema.custom(id).is_none() && is_normal(schema, id, &value) {
+        return Ok(value);
+    }
     let (value, findings) = decode(schema, id, false, value).map_err(|e| e.to_string())?;
     findings.error.map_or(Ok(value), Err)
+}
+
+/// Whether decoding would surely give the same value. That is the usual case, and far cheaper to check than to build it again.
+fn is_normal(schema: &Schema, id: TypeId, value: &Value) -> bool {
+    let is_item = |value| is_normal(schema, schema.node(id).item, value);
+    match (schema.kind(id), value) {
+        (Kind::String | Kind::IntOrString, Value::String(_)) => true,
+        (Kind::Bool, Value::Bool(_)) | (Kind::Fields, Value::Object(_)) => true,
+        (Kind::List, Value::Array(items)) => items.iter().all(is_item),
+        (Kind::Map, Value::Object(map)) => map.values().all(is_item),
+        (Kind::Struct, Value::Object(map)) => {
+            // Both are sorted by name.
+            let mut members = map.iter().peekable();
+            let fits = |field: &Field| {
+                let always = field.always(schema.kind(field.node));
+                match members.next_if(|(name, _)| *name == schema.field_name(field)) {
+                    None => !always,
+                    Some((_, Value::Null)) => always && (field.pointer || zero(schema, field.node).is_null()),
+                    Some((_, value)) => !unset(schema, field, value) && is_normal(schema, field.node, value),
+                }
+            };
+            schema.fields(id).iter().all(fits) && members.next().is_none()
+        }
+        (_, Value::String(_) | Value::Number(_)) => {
+            decode(schema, id, false, value.clone()).is_ok_and(|(decoded, _)| decoded == *value)
+        }
+        _ => false,
+    }
 }
 
 /// Go's zero value of a type as its encoder writes it.

@@ -143,3 +143,24 @@ fn how_long_a_pod_takes() {
     }
     println!("{} bytes: {:?} each", text.len(), start.elapsed() / ROUNDS);
 }
+
+#[test]
+fn only_what_decoding_would_not_change_is_taken_for_normal() {
+    let samples = json!([null, "", "1000m", "2026-01-01T01:00:00+01:00", 0, 1, 1.5, 5_000_000_000_i64, false, [], [null], [{}], {}, {"a": ""}]);
+    let schema = builtin();
+    let mut normal = 0;
+    for (_, name, id) in schema.structs() {
+        for field in schema.fields(id) {
+            for sample in samples.as_array().unwrap() {
+                let mut value = zero(schema, id);
+                value[schema.field_name(field)] = sample.clone();
+                if is_normal(schema, id, &value) {
+                    let (decoded, findings) = decode(schema, id, false, value.clone()).unwrap();
+                    assert_eq!((decoded, findings.error), (value, None), "{name}");
+                    normal += 1;
+                }
+            }
+        }
+    }
+    assert!(normal > 1000, "{normal}");
+}

@@ -208,3 +208,31 @@ pub mod memory {
         StoreHandle::new(store.clone(), Arc::new(Memory { store, writer: Mutex::new(writer) }))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU64, Ordering};
+    use std::time::Duration;
+
+    use super::*;
+
+    /// Has a leader from the fourth read on.
+    struct Electing(AtomicU64);
+
+    impl Log for Electing {
+        fn propose(&self, _: Command) -> BoxFuture<'_, Result<Response, LogError>> {
+            unreachable!()
+        }
+
+        fn read_barrier(&self) -> BoxFuture<'_, Result<u64, LogError>> {
+            Box::pin(async { self.0.fetch_add(1, Ordering::Relaxed).checked_sub(3).ok_or(LogError::NoLeader) })
+        }
+    }
+
+    #[tokio::test]
+    async fn a_read_waits_for_a_leader_as_long_as_its_caller_allows() {
+        let backend = StoreHandle::new(memory::backend().store, Arc::new(Electing(0.into())));
+        assert_eq!(backend.barrier_within(Duration::ZERO).await.unwrap_err().code(), 503);
+        backend.barrier_within(Duration::MAX).await.unwrap();
+    }
+}

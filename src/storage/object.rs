@@ -4,12 +4,13 @@
 //! is the revision of the key, is spliced in at a known place without parsing.
 
 use super::scan;
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use coracle_apimachinery::status::Status;
 use coracle_store::KeyValue;
 use serde_json::{Map, Value};
-use std::io::Write;
 
+/// Bytes that most objects fit into.
+const ENCODE_BUFFER: usize = 4096;
 /// Room for `"resourceVersion":"18446744073709551615",`.
 const VERSION_ROOM: usize = 42;
 
@@ -26,32 +27,25 @@ pub fn encode(head: &[u8], object: &Value) -> Result<Bytes, Status> {
     let fields = object.as_object().ok_or_else(|| Status::internal("object is not a JSON object"))?;
     let metadata = fields.get("metadata").and_then(Value::as_object);
     let metadata = metadata.ok_or_else(|| Status::internal("object has no metadata"))?;
-    let mut out = BytesMut::with_capacity(1024);
+    let mut out = Vec::with_capacity(ENCODE_BUFFER);
     out.extend_from_slice(head);
-    write_members(&mut out, metadata, |key| key != "resourceVersion")?;
-    out.extend_from_slice(b"}");
-    let mut rest = BytesMut::new();
-    write_members(&mut rest, fields, |key| !matches!(key, "apiVersion" | "kind" | "metadata"))?;
-    if !rest.is_empty() {
-        out.extend_from_slice(b",");
-        out.extend_from_slice(&rest);
-    }
-    out.extend_from_slice(b"}");
-    Ok(out.freeze())
+    write_members(&mut out, metadata, |key| key != "resourceVersion").map_err(Status::internal)?;
+    write_members(&mut out, fields, |key| !matches!(key, "apiVersion" | "kind" | "metadata"))
+        .map_err(Status::internal)?;
+    Ok(out.into())
 }
 
-fn write_members(out: &mut BytesMut, members: &Map<String, Value>, keep: impl Fn(&str) -> bool) -> Result<(), Status> {
-    let mut writer = out.writer();
-    let mut first = true;
+/// Adds members to the JSON object that is open in `out`, and closes it.
+fn write_members(out: &mut Vec<u8>, members: &Map<String, Value>, keep: fn(&str) -> bool) -> serde_json::Result<()> {
     for (key, value) in members.iter().filter(|(key, _)| keep(key)) {
-        let comma = if first { Ok(()) } else { writer.write_all(b",") };
-        first = false;
-        comma
-            .and_then(|()| serde_json::to_writer(&mut writer, key).map_err(Into::into))
-            .and_then(|()| writer.write_all(b":"))
-            .and_then(|()| serde_json::to_writer(&mut writer, value).map_err(Into::into))
-            .map_err(Status::internal)?;
+        if !out.ends_with(b"{") {
+            out.push(b',');
+        }
+        serde_json::to_writer(&mut *out, key)?;
+        out.push(b':');
+        serde_json::to_writer(&mut *out, value)?;
     }
+    out.push(b'}');
     Ok(())
 }
 
@@ -146,12 +140,11 @@ pub fn metadata_mut(object: &mut Value) -> &mut Map<String, Value> {
     if !object.is_object() {
         *object = Value::Object(Map::new());
     }
-    let metadata = &mut object["metadata"];
-    if !metadata.is_object() {
-        *metadata = Value::Object(Map::new());
+    if !object["metadata"].is_object() {
+        object["metadata"] = Value::Object(Map::new());
     }
-    match metadata {
-        Value::Object(map) => map,
+    match object.get_mut("metadata") {
+        Some(Value::Object(map)) => map,
         // Made an object above.
         _ => unreachable!(),
     }
@@ -159,7 +152,7 @@ pub fn metadata_mut(object: &mut Value) -> &mut Map<String, Value> {
 
 /// The finalizers of an object.
 pub fn finalizers(object: &Value) -> Vec<&str> {
-    let list = object.pointer("/metadata/finalizers").and_then(Value::as_array);
+    let list = object["metadata"].get("finalizers").and_then(Value::as_array);
     list.into_iter().flatten().filter_map(Value::as_str).collect()
 }
 

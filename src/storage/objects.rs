@@ -45,11 +45,7 @@ pub struct Objects {
 /// The key prefix of a resource, or of a namespace of it: `/registry/<group or core>/<plural>/[<namespace>/]`.
 pub fn prefix(group: &str, plural: &str, namespace: &str) -> String {
     let group = if group.is_empty() { "core" } else { group };
-    if namespace.is_empty() {
-        format!("/registry/{group}/{plural}/")
-    } else {
-        format!("/registry/{group}/{plural}/{namespace}/")
-    }
+    ["/registry/", group, "/", plural, "/", namespace, if namespace.is_empty() { "" } else { "/" }].concat()
 }
 
 impl Objects {

@@ -173,7 +173,7 @@ pub async fn open<'a>(
     let mut values: Vec<&mut Bytes> = values.into_iter().filter(|value| !value.is_empty()).collect();
     let read = values.iter().map(|value| serde_json::from_slice(value)).collect::<Result<Vec<Value>, _>>();
     let mut objects = read.map_err(Status::internal)?;
-    convert(dialer, resource, version, &mut objects).await?;
+    Box::pin(convert(dialer, resource, version, &mut objects)).await?;
     for (value, object) in values.iter_mut().zip(objects) {
         **value = object.to_string().into();
     }
@@ -189,7 +189,7 @@ pub async fn close<'o>(dialer: &Dialer, resource: &Resource, object: &'o Value) 
         return Ok(Cow::Borrowed(object));
     }
     let mut objects = [object.clone()];
-    convert(dialer, resource, &resource.storage_version, &mut objects).await?;
+    Box::pin(convert(dialer, resource, &resource.storage_version, &mut objects)).await?;
     let [object] = objects;
     Ok(Cow::Owned(object))
 }

@@ -174,8 +174,7 @@ impl Managers {
     pub fn disown(&mut self, changed: &Set, removed: &Set, own: Option<&ManagerId>) {
         for (id, owned) in &mut self.entries {
             if Some(id) != own {
-                let shared = owned.fields.intersection(changed);
-                owned.fields = std::mem::take(&mut owned.fields).difference(&shared).difference(removed);
+                owned.fields = std::mem::take(&mut owned.fields).difference(changed).difference(removed);
             }
         }
         self.entries.retain(|_, owned| !owned.fields.is_empty());

@@ -211,8 +211,8 @@ fn put_managed_fields(object: &mut Value, managers: &Managers) {
 /// The entries to go on from: those the client sent, unless it sent none or nonsense. `None`: the client asked for a reset.
 fn starting_point(sent: Option<&Value>, stored: &Value, subresource: bool) -> Option<Managers> {
     let stored = || Managers::decode(stored).unwrap_or_default();
-    let Some(sent) = sent.and_then(Value::as_array).filter(|_| !subresource) else { return Some(stored()) };
-    let reset = match sent.as_slice() {
+    let Some(sent @ Value::Array(entries)) = sent.filter(|_| !subresource) else { return Some(stored()) };
+    let reset = match entries.as_slice() {
         [] => true,
         [single] => single.as_object().is_some_and(Map::is_empty),
         _ => false,
@@ -220,7 +220,7 @@ fn starting_point(sent: Option<&Value>, stored: &Value, subresource: bool) -> Op
     if reset {
         return None;
     }
-    match Managers::decode(&Value::Array(sent.clone())) {
+    match Managers::decode(sent) {
         Ok(managers) if !managers.is_empty() => Some(managers),
         _ => Some(stored()),
     }

@@ -43,9 +43,9 @@ impl Element {
 
     fn write(&self) -> String {
         match self {
-            Element::Field(name) => format!("f:{name}"),
-            Element::Key(json) => format!("k:{json}"),
-            Element::Value(json) => format!("v:{json}"),
+            Element::Field(name) => ["f:", name].concat(),
+            Element::Key(json) => ["k:", json].concat(),
+            Element::Value(json) => ["v:", json].concat(),
             Element::Index(index) => format!("i:{index}"),
         }
     }
@@ -242,7 +242,7 @@ impl Set {
             }
             let below = value.as_object();
             let member = below.is_none_or(|b| b.is_empty() || b.contains_key("."));
-            set.push(&Element::parse(key)?, member, Set::parse(value)?);
+            set.entries.push(Entry { element: Element::parse(key)?, member, children: Set::parse(value)? });
         }
         set.sort();
         Ok(set)
@@ -250,17 +250,18 @@ impl Set {
 
     /// Writes `fieldsV1`.
     pub fn write(&self) -> Value {
-        let entry = |entry: &Entry| {
-            let mut children = match entry.children.write() {
-                Value::Object(map) => map,
-                _ => Map::new(),
-            };
-            if entry.member && !children.is_empty() {
-                children.insert(".".to_owned(), Value::Object(Map::new()));
-            }
-            (entry.element.write(), Value::Object(children))
-        };
-        Value::Object(self.entries.iter().map(entry).collect())
+        self.write_member(false)
+    }
+
+    fn write_member(&self, is_member: bool) -> Value {
+        let mut map = Map::new();
+        if is_member && !self.is_empty() {
+            map.insert(".".to_owned(), Value::Object(Map::new()));
+        }
+        for entry in &self.entries {
+            map.insert(entry.element.write(), entry.children.write_member(entry.member));
+        }
+        Value::Object(map)
     }
 }
 
