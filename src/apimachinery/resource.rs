@@ -134,6 +134,11 @@ pub struct PodResources {
     resize_infeasible: bool,
 }
 
+/// Whether a condition is about this generation. That an earlier resize was infeasible must not exempt the next one from quotas.
+fn is_current(observed: Option<i64>, generation: Option<i64>) -> bool {
+    observed.is_none() || observed >= generation
+}
+
 impl PodResources {
     /// Of a specification, whatever the kubelet has given the pod.
     pub fn from_json_spec(spec: &Map<String, Value>) -> PodResources {
@@ -172,6 +177,9 @@ impl PodResources {
             }
         }
         resources.resize_infeasible = conditions::find_json(pod, "PodResizePending")
+            .filter(|condition| {
+                is_current(condition["observedGeneration"].as_i64(), pod["metadata"]["generation"].as_i64())
+            })
             .is_some_and(|condition| condition.get("reason").and_then(Value::as_str) == Some("Infeasible"));
         resources
     }
@@ -204,6 +212,7 @@ impl PodResources {
             }
         }
         resources.resize_infeasible = conditions::find(&status.conditions, "PodResizePending")
+            .filter(|condition| is_current(condition.observed_generation, pod.metadata.generation))
             .is_some_and(|condition| condition.reason.as_deref() == Some("Infeasible"));
         resources
     }

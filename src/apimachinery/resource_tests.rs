@@ -91,3 +91,16 @@ fn what_requests_nothing_is_taken_to_need_the_least() {
     let pod = read(json!({"spec": {"containers": [container("1"), {"name": "u"}]}}));
     assert_eq!(cpu(&pod.with_least_requests(&least).requests()), "1100m");
 }
+
+#[test]
+fn a_resize_after_an_infeasible_one_counts() {
+    let container = |cpu: &str| json!({"name": "c", "resources": {"requests": {"cpu": cpu}}});
+    let condition =
+        json!({"type": "PodResizePending", "status": "True", "reason": "Infeasible", "observedGeneration": 2});
+    for (generation, counted) in [(2, 1), (3, 4)] {
+        let status = json!({"containerStatuses": [container("1")], "conditions": [condition]});
+        let pod =
+            json!({"metadata": {"generation": generation}, "spec": {"containers": [container("4")]}, "status": status});
+        assert_eq!(PodResources::from_json_pod(&pod).requests()["cpu"].value(), counted);
+    }
+}

@@ -192,6 +192,8 @@ impl Scheduler {
             && known.generation == object.generation
             && known.labels == object.labels
             && known.deleting == object.deleting.is_some()
+            // What a resized pod holds changes with its status, once the node has acted.
+            && (object.generation <= 1 || known.requests == PodInfo::new(&object.decode::<Pod>()?).requests)
         {
             return Ok(());
         }

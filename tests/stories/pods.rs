@@ -103,6 +103,10 @@ fn a_pod_grows_only_when_its_node_has_room_also_after_a_restart() {
     wait_until_shown(&server, "pod/grows", CPU, "100m Deferred");
     server.kubectl(&["delete", "pod/other"]);
     wait_until_shown(&server, "pod/grows", CPU, &all);
+
+    // What it gives back goes to others.
+    resize(&server, "grows", json!({"requests": {"cpu": "100m"}}));
+    start_sleeper(&server, "next", json!({"resources": {"requests": {"cpu": "100m"}}}));
 }
 
 #[test]

@@ -21,7 +21,7 @@ use super::plan::Step;
 use super::stop::{self, StopRequest};
 use super::{hooks, image_pull, pod_logs, qos, service_env};
 use crate::image::Image;
-use crate::runtime::{ContainerState, LinuxContainerResources, RuntimeError};
+use crate::runtime::{ContainerState, RuntimeError};
 use crate::volume::{PodVolumes, subpath};
 
 /// What a worker lends to its steps and gets back.
@@ -264,41 +264,36 @@ impl Run {
         self.post_start(container, &id, &sandbox.1).await
     }
 
-    /// The pod's own limits give way first and follow last, so that no order of changes is refused.
+    /// Applies as much as it can; the pod is limited at every moment. The error is for people.
     async fn resize(&self, ids: &[(String, String)]) -> Result<(), String> {
         let runtime = self.context.runtime.as_ref();
         let Some(sandbox) = self.observed.ready_sandbox() else { return Ok(()) };
-        let mut changes = Vec::new();
+        let (mut wanted, mut refused, mut outcome) = (qos::pod_resources(&self.pod), Vec::new(), Ok(()));
         for (id, name) in ids {
             let Some(found) = containers::find(&self.pod, name) else { continue };
             let mut resources = qos::container_resources(&self.pod, &found.container, self.context.memory);
             resources.oom_score_adj = None;
             resources.memory_swap_limit_in_bytes = resources.memory_limit_in_bytes;
-            // With cgroup v2 the kernel would kill the container.
-            let used =
-                self.context.stats.container_stats(id).await.map_or(0, |stats| stats.usage.memory_working_set_bytes);
+            let stats = self.context.stats.container_stats(id).await;
+            let used = stats.map_or(0, |stats| stats.usage.memory_working_set_bytes);
             let limit = resources.memory_limit_in_bytes.and_then(|limit| u64::try_from(limit).ok());
             if let Some(limit) = limit.filter(|limit| *limit < used) {
-                return Err(format!(
+                // With cgroup v2 the kernel would kill the container.
+                wanted.memory_limit_in_bytes = None;
+                outcome = Err(format!(
                     "attempting to set container {name:?} memory limit ({limit}) below current usage ({used})"
                 ));
+            } else if runtime.update_container_resources(id, &resources).await.is_err() {
+                // With cgroup v1 a container cannot grow before its pod has.
+                refused.push((id, resources));
             }
-            changes.push((id, resources));
         }
-        let wanted = qos::pod_resources(&self.pod);
-        let open = LinuxContainerResources {
-            cpu_quota: Some(-1),
-            memory_limit_in_bytes: Some(-1),
-            ..LinuxContainerResources::default()
-        };
-        let result = async {
-            runtime.update_pod_sandbox_resources(&sandbox.id, &open).await?;
-            for (id, resources) in changes {
-                runtime.update_container_resources(id, &resources).await?;
-            }
-            runtime.update_pod_sandbox_resources(&sandbox.id, &wanted).await
-        };
-        result.await.map_err(|error: RuntimeError| format!("resize of pod failed: {error}"))
+        let failed = |error: RuntimeError| format!("resize of pod failed: {error}");
+        outcome = outcome.and(runtime.update_pod_sandbox_resources(&sandbox.id, &wanted).await.map_err(failed));
+        for (id, resources) in refused {
+            outcome = outcome.and(runtime.update_container_resources(id, &resources).await.map_err(failed));
+        }
+        outcome
     }
 
     async fn current_sandbox(&self) -> Result<(String, Vec<IpAddr>), StartError> {

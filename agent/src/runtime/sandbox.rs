@@ -9,7 +9,7 @@ use coracle_shim::protocol::{PodSpec, Request};
 use nix::mount::{MsFlags, mount};
 use tokio::sync::mpsc;
 
-use super::embedded::{Embedded, Phase, Sandbox, end_of_orphan, no_sandbox, step, unmount};
+use super::embedded::{Embedded, Sandbox, end_of_orphan, no_sandbox, step, unmount};
 use super::record::{self, SandboxRecord};
 use super::shim::Shim;
 use super::{
@@ -148,13 +148,6 @@ impl Embedded {
         let cgroup = {
             let state = self.inner.state.lock();
             let sandbox = state.sandboxes.get(id).ok_or_else(|| no_sandbox(id))?;
-            // cgroup v1 refuses a quota below that of any child, also of a container that has ended.
-            let no_quota = LinuxContainerResources { cpu_quota: Some(-1), ..LinuxContainerResources::default() };
-            for ended in state.containers.values().filter(|one| one.record.sandbox == id && one.phase == Phase::Exited)
-            {
-                // Its cgroup may be gone.
-                let _ = self.inner.cgroups.apply(&ended.record.cgroup, &no_quota);
-            }
             sandbox.record.config.linux.cgroup_parent.clone()
         };
         self.inner.cgroups.apply(&cgroup, resources).map_err(step("limit the pod"))

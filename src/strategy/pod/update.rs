@@ -63,6 +63,10 @@ fn narrower_affinity(new: &Value, old: &Value) -> ErrorList {
 
 fn update(new: &Value, old: &Value) -> ErrorList {
     let mut errors = whole(new);
+    // A pod that an earlier version accepted must still be able to lose its finalizers.
+    if !errors.is_empty() && new["spec"] == old["spec"] && errors == whole(old) {
+        errors.clear();
+    }
     errors.extend(fixed_annotations(new, old));
     let (new, old) = (&new["spec"], &old["spec"]);
     for key in ["containers", "initContainers"] {
@@ -222,6 +226,8 @@ fn resize(new: &Value, old: &Value) -> ErrorList {
             } else if key == "containers" || text(old, "/restartPolicy") == "Always" {
                 errors.extend(removed(&container["resources"], &old["resources"], &at));
                 keep_compute(container, old);
+            } else if container != old {
+                errors.push(FieldError::forbidden("spec", "resources for non-sidecar init containers are immutable"));
             }
         }
     }

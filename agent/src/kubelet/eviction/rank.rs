@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn an_evicted_pod_is_told_why() {
+    fn an_eviction_names_its_cause() {
         let shortage = Shortage { signal: Signal::Memory, threshold: 100 * MIB, available: 50 * MIB };
         assert_eq!(
             message(&shortage, &pod("p", 0, "10Mi"), memory(80).as_ref()),

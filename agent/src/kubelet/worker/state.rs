@@ -28,6 +28,9 @@ use crate::runtime::ContainerState;
 /// containers once a second, so such a pod seldom shows that it was not ready in between, and its Services keep it.
 const REPLACEMENT_DELAY: Duration = Duration::from_secs(1);
 
+/// The longest delay after a failed resize, which may fail for good: restarts wait for it too.
+const RESIZE_RETRY_DELAY: Duration = Duration::from_secs(5);
+
 /// Something that happened to a pod.
 #[derive(Debug)]
 pub enum Event {
@@ -313,7 +316,8 @@ impl PodState {
     }
 
     fn try_later(&mut self, facts: &Facts) {
-        self.retry_at = Some(facts.instant + self.retry.delay());
+        let longest = if self.resize_error.is_some() { RESIZE_RETRY_DELAY } else { Duration::MAX };
+        self.retry_at = Some(facts.instant + self.retry.delay().min(longest));
     }
 
     fn update(&mut self, wanted: Wanted, actions: &mut Vec<Action>) {
