@@ -90,7 +90,10 @@ fn from_foreign<'a>(value: Foreign, budget: &mut Budget) -> Result<Value<'a>, Fa
         Foreign::Int(number) => Value::Int(number),
         Foreign::UInt(number) => Value::Uint(number),
         Foreign::Float(number) => Value::Double(number),
-        Foreign::String(text) => Value::string(text.as_str()),
+        Foreign::String(text) => {
+            budget.spend(text.len() as u64 / 100)?;
+            Value::string(text.as_str())
+        }
         Foreign::Bytes(bytes) => Value::Bytes(bytes),
         Foreign::Timestamp(time) => Value::Timestamp(instant(time)?),
         Foreign::Duration(span) => {
@@ -108,7 +111,10 @@ fn from_foreign<'a>(value: Foreign, budget: &mut Budget) -> Result<Value<'a>, Fa
                     Key::Bool(key) => Named::Bool(*key),
                     Key::Int(key) => Named::Int(i128::from(*key)),
                     Key::Uint(key) => Named::Int(i128::from(*key)),
-                    Key::String(key) => Named::String(Text::Shared(key.as_str().into())),
+                    Key::String(key) => {
+                        budget.spend(key.len() as u64 / 100)?;
+                        Named::String(Text::Shared(key.as_str().into()))
+                    }
                 };
                 entries.insert(key, from_foreign(value.clone(), budget)?);
             }

@@ -27,7 +27,7 @@ impl Url {
     pub fn parse<'a>(text: &str, budget: &mut Budget) -> Result<Value<'a>, Failure> {
         let normalized = match foreign::call("url", false, &[Value::string(text)], budget)? {
             Value::Foreign(url) if !has_stray_characters(text) => url,
-            _ => return Err(Failure::Error("invalid URL: control character or leading space".to_owned())),
+            _ => return Err(Failure::Error("invalid URL: control character, backslash or leading space".to_owned())),
         };
         let (scheme, rest) = text.split_once(':').filter(|_| !text.starts_with('/')).unwrap_or_default();
         let host = rest.strip_prefix("//").and_then(|rest| rest.split(['/', '?', '#']).next()?.rsplit('@').next());
@@ -43,6 +43,7 @@ impl Url {
 
     /// Calls a getter.
     pub fn get<'a>(&self, getter: &str, budget: &mut Budget) -> Result<Value<'a>, Failure> {
+        budget.spend((self.scheme.len() + self.host.len()) as u64 / 10)?;
         let (name, port) = self.host.rsplit_once(':').filter(|_| !self.host.ends_with(']')).unwrap_or((&self.host, ""));
         Ok(Value::string(match getter {
             "getScheme" => &self.scheme,
@@ -54,7 +55,10 @@ impl Url {
     }
 }
 
-/// Whether a URL has characters that browsers skip and Go refuses.
+/// Whether a URL has characters that browsers skip or take for a slash, and Go refuses.
 pub fn has_stray_characters(text: &str) -> bool {
-    text.starts_with(' ') || text.contains(|c: char| c.is_ascii_control())
+    let authority = text.split_once("://").and_then(|(_, rest)| rest.split(['/', '?', '#']).next());
+    authority.is_some_and(|authority| authority.contains('\\'))
+        || text.starts_with(' ')
+        || text.contains(|c: char| c.is_ascii_control())
 }

@@ -19,7 +19,7 @@ use super::join::protocol::ServerRequest;
 use super::keys::Keyring;
 use super::peers::{Peers, RaftDialer};
 use super::startup_listener::StartupListener;
-use crate::auth::pki::{ClusterKeys, JoinSecrets, clock};
+use crate::auth::pki::{CLUSTER_KEY, ClusterKeys, JoinSecrets, PkiError, clock, record};
 
 /// Shorter secrets can be guessed.
 const SHORT_SECRET: usize = 16;
@@ -43,9 +43,14 @@ pub async fn open(
 ) -> anyhow::Result<Opened> {
     let db = settings.db();
     let id = coracle_raft::member_id(&db).with_context(|| format!("--data-dir {:?}", settings.data_dir.display()))?;
-    super::encryption::kms::prepare(&settings.data_dir, settings.kms_endpoint.as_ref()).await?;
     let address = own.to_string();
     let begun = db.join("wal").exists();
+    let key_file = settings.data_dir.join(CLUSTER_KEY);
+    if begun && record::cache_path(&settings.data_dir).exists() && !key_file.exists() {
+        // A new key would open nothing, and be in the way of the right one.
+        bail!(PkiError::WrongClusterKey(key_file));
+    }
+    super::encryption::kms::prepare(&settings.data_dir, settings.kms_endpoint.as_ref()).await?;
     let mut keys = Keyring::cached(&settings.data_dir).or_else(|error| if begun { Ok(None) } else { Err(error) })?;
     match &keys {
         None if !begun => {

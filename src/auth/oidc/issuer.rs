@@ -34,6 +34,8 @@ pub struct Location {
 pub struct Issuer {
     pub location: Location,
     keys: RwLock<KeySet>,
+    /// From then on tokens wait for a fetch: no token has arrived that would have started one in time.
+    stale_at: RwLock<Instant>,
     /// When the last fetch ended; locked during a fetch.
     fetched: Arc<Mutex<Option<Instant>>>,
 }
@@ -49,12 +51,12 @@ impl Issuer {
         let location =
             Location { url, discovery, ca_bundle: STANDARD.encode(section.get("certificateAuthority").text()?) };
         location.client(&location.discovery).map_err(|why| section.error(why))?;
-        Ok(Issuer { location, keys: RwLock::default(), fetched: Arc::default() })
+        Ok(Issuer { location, keys: RwLock::default(), stale_at: RwLock::new(Instant::now()), fetched: Arc::default() })
     }
 
-    /// Whether the issuer signed the token. Waits for the network only when no known key did.
+    /// Whether the issuer signed the token. Waits for the network only when no known key did, or the keys are stale.
     pub async fn signed(self: &Arc<Self>, token: &Unverified<'_>, dialer: &Dialer) -> bool {
-        if self.keys.read().signed(token) {
+        if Instant::now() < *self.stale_at.read() && self.keys.read().signed(token) {
             if let Ok(fetched) = self.fetched.clone().try_lock_owned() {
                 self.refresh(fetched, MAX_AGE, dialer);
             }
@@ -76,6 +78,7 @@ impl Issuer {
                 Ok(keys) => *issuer.keys.write() = keys,
                 Err(error) => tracing::warn!(issuer = issuer.location.url, error, "fetching OIDC keys failed"),
             }
+            *issuer.stale_at.write() = Instant::now() + 2 * MAX_AGE;
             *fetched = Some(Instant::now());
         });
     }

@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_reason_is_told_until_the_clock_is_right() {
+    async fn the_reason_is_reported_until_the_clock_is_right() {
         let (state, mut receiver) = watch::channel(None);
         let soon = SystemTime::now() + Duration::from_millis(300);
         let wait = tokio::spawn(async move { wait_until_plausible(soon, &state).await });
