@@ -8,7 +8,7 @@ use super::super::typed::{self, Findings};
 use super::super::{builtin, generic};
 use super::{Structural, drop_nulls, plain_numbers, prune};
 
-const METADATA: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
+pub(super) const METADATA: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
 
 /// Decodes an object; see [`typed::decode`].
 pub(crate) fn decode<'de, D: Deserializer<'de>>(

@@ -54,6 +54,9 @@ impl Walk {
     fn object(&mut self, schema: Option<&Structural>, map: &mut Object, keep: bool, whole: bool) {
         map.retain(|name, value| {
             if whole && is_meta(name) {
+                if name == "metadata" && schema.is_some_and(|schema| schema.embedded) {
+                    self.metadata(value);
+                }
                 return true;
             }
             let dot = if self.path.is_empty() { "" } else { "." };
@@ -75,14 +78,32 @@ impl Walk {
                 }
                 None if keep => true,
                 None => {
-                    if self.report && self.unknown.len() < PATHS_MAX && self.length < PATHS_LENGTH_MAX {
-                        self.unknown.push(format!("{}{dot}{name}", self.path));
-                        self.length += self.path.len() + name.len();
-                    }
+                    self.note(dot, name);
                     false
                 }
             }
         });
+    }
+
+    /// The metadata of an embedded object has the fields of `ObjectMeta`, whatever the schema says.
+    fn metadata(&mut self, metadata: &mut Value) {
+        let table = crate::builtin();
+        let (Some(id), Some(map)) = (table.by_name(super::decode::METADATA), metadata.as_object_mut()) else { return };
+        map.retain(|name, _| {
+            let is_known = table.field(id, name).is_some();
+            if !is_known {
+                self.note(".metadata.", name);
+            }
+            is_known
+        });
+    }
+
+    /// Records an unknown field below the current path.
+    fn note(&mut self, separator: &str, name: &str) {
+        if self.report && self.unknown.len() < PATHS_MAX && self.length < PATHS_LENGTH_MAX {
+            self.unknown.push(format!("{}{separator}{name}", self.path));
+            self.length += self.path.len() + name.len();
+        }
     }
 
     /// Goes down; gives the length to cut the path to on the way up.

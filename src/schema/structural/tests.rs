@@ -52,7 +52,7 @@ fn unknown_fields_go_and_defaults_come() {
 }
 
 #[test]
-fn wrong_values_are_told_as_upstream_tells_them() {
+fn wrong_values_are_reported_as_upstream_does() {
     assert_eq!(faults(json!({"size": 3, "port": "http", "maybe": null, "one": {"a": 1}})), Vec::<String>::new());
     for (spec, wanted) in [
         (json!({}), "spec.size: Required value"),
@@ -193,4 +193,14 @@ fn server_side_apply_knows_custom_types() {
     let metadata = schema.field(id, "metadata").unwrap().node;
     assert!(schema.field(metadata, "ownerReferences").is_some());
     assert!(schema.node(schema.field(spec, "free").unwrap().node).open);
+}
+
+#[test]
+fn embedded_objects_lose_unknown_metadata() {
+    let embedded =
+        json!({"type": "object", "x-kubernetes-embedded-resource": true, "x-kubernetes-preserve-unknown-fields": true});
+    let schema = Structural::read(&json!({"type": "object", "properties": {"t": embedded}}));
+    let mut value = json!({"t": {"metadata": {"name": "a", "nope": 1}, "any": 1}});
+    assert_eq!(prune(&schema, &mut value, true, true), ["t.metadata.nope"]);
+    assert_eq!(value, json!({"t": {"metadata": {"name": "a"}, "any": 1}}));
 }
