@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::client::resource::{NAMESPACES, PODS};
-use coracle_apimachinery::client::{Api, ApiError, Informer, Key, Object, Resource};
+use coracle_apimachinery::client::{Api, ApiError, Informer, Key, Object, Resource, query_escape};
 use coracle_controller_runtime::{
     Controller, Discovery, Next, Queue, Reconcile, ReconcileError, Served, Term, enqueue_self,
 };
@@ -18,6 +18,8 @@ use serde::Deserialize;
 
 /// The finalizer in `spec.finalizers` that stands for this loop.
 const FINALIZER: &str = "kubernetes";
+/// Objects that one request deletes.
+const DELETE_PAGE: usize = 100;
 /// How soon to check again at what waits for grace periods or finalizers.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
@@ -261,11 +263,9 @@ impl Namespaces {
         let background =
             DeleteOptions { propagation_policy: Some("Background".to_owned()), ..DeleteOptions::default() };
         if served.can("deletecollection") {
-            let body = serde_json::to_vec(&background)?;
-            let path = served.resource.collection(namespace);
-            match self.api.send(Method::DELETE, &path, "application/json", body).await {
+            match self.delete_collection(&served.resource.collection(namespace), &background).await {
                 Err(error) if error.is_not_found() || error.code() == Some(405) => {}
-                other => return other.map(drop),
+                other => return other,
             }
         }
         for item in list_metadata(&self.api, &served.resource, namespace).await? {
@@ -274,6 +274,21 @@ impl Namespaces {
             self.api.delete_with(&served.resource, &key, &uid, &background).await?;
         }
         Ok(())
+    }
+
+    /// Page by page: the server holds all objects of a response in memory.
+    async fn delete_collection(&self, path: &str, options: &DeleteOptions) -> Result<(), ApiError> {
+        let mut token = String::new();
+        loop {
+            let page = format!("{path}?limit={DELETE_PAGE}&continue={}", query_escape(&token));
+            let response =
+                self.api.send(Method::DELETE, &page, "application/json", serde_json::to_vec(options)?).await?;
+            let list: serde_json::Value = serde_json::from_slice(&response)?;
+            match list["metadata"]["continue"].as_str() {
+                Some(next) if !next.is_empty() && next != token => next.clone_into(&mut token),
+                _ => return Ok(()),
+            }
+        }
     }
 
     async fn finalize(&self, object: &Object) -> Result<(), ApiError> {
@@ -297,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn conditions_tell_what_remains_and_keep_their_time_while_they_hold() {
+    fn conditions_report_what_remains_and_keep_their_time_while_they_hold() {
         let then: Timestamp = "2026-01-01T00:00:00Z".parse().unwrap();
         let now: Timestamp = "2026-01-01T00:01:00Z".parse().unwrap();
         let remaining = Remaining {

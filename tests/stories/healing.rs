@@ -93,3 +93,12 @@ fn a_pod_whose_shim_is_killed_restarts_and_leaks_nothing() {
     assert!(server.uninstall().status.success());
     assert_eq!(server.host.leftovers(), "");
 }
+
+#[test]
+fn a_namespace_with_more_objects_than_one_page_is_deleted() {
+    let server = Server::start(&["--disable-agent"]);
+    server.kubectl(&["create", "namespace", "n"]);
+    let map = |n| format!("---\n{{apiVersion: v1, kind: ConfigMap, metadata: {{name: c{n}, namespace: 'n'}}}}\n");
+    server.apply(&(0..210).map(map).collect::<String>());
+    server.kubectl(&["delete", "namespace", "n", "--timeout=60s"]);
+}
