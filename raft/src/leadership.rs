@@ -17,7 +17,7 @@ use crate::node::Engine;
 use crate::peers::Peers;
 use crate::pending::Pending;
 
-/// For this time after its last contact with a leader, a member helps no other to power; and a leader that heard no majority for this
+/// For this time after its last contact with a leader, a member votes for no other; and a leader that reached no majority for this
 /// time doesn't act as one.
 pub(crate) const LEASE: Duration = Duration::from_millis(1100);
 /// When the lease is over, a member waits a random time of this range before it calls an election, so that few do at

@@ -20,7 +20,7 @@ const LEASE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const NOTES: u32 = 10;
 
 /// Every `interval`, forgets the history before the revision that was the newest one interval ago. Every member notes how
-/// far the store is, so that whoever comes to lead knows what is old, however short the reigns are.
+/// far the store is, so that whoever comes to lead knows what is old, however short the terms are.
 pub(crate) async fn compact(store: Store, proposer: Proposer, leader: watch::Receiver<bool>, interval: Duration) {
     let mut notes = VecDeque::from([store.revision()]);
     let (mut last, mut turns) = (store.compacted_revision(), 0);

@@ -507,7 +507,7 @@ mod tests {
     }
 
     #[test]
-    fn dependents_are_looked_at_when_their_owner_goes() {
+    fn dependents_are_checked_when_their_owner_goes() {
         let mut graph = Graph { complete: true, ..Graph::default() };
         let (owner, child) = (object("owner", &[], &[]), object("child", &["owner"], &[]));
         assert!(change(&mut graph, None, Some(&owner)).is_empty());
@@ -528,7 +528,7 @@ mod tests {
     }
 
     #[test]
-    fn a_foreground_deletion_is_looked_at_again_whenever_a_dependent_goes() {
+    fn a_foreground_deletion_is_checked_again_whenever_a_dependent_goes() {
         let mut graph = Graph { complete: true, ..Graph::default() };
         let (owner, child) = (object("owner", &[], &[FOREGROUND]), object("child", &["owner"], &[]));
         assert_eq!(change(&mut graph, None, Some(&owner)), ["owner"]);

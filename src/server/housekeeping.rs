@@ -18,7 +18,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 /// Expired bootstrap tokens stay so long, so that whoever still shows one is informed that it expired.
 const EXPIRED_KEPT: SignedDuration = SignedDuration::from_hours(1);
 
-/// Starts the chores for a term of leadership.
+/// Starts the periodic tasks for a term of leadership.
 pub fn start(term: &Term, api: &ApiServer) {
     let api = api.clone();
     term.start_task("upkeep", move || run(api.clone()));

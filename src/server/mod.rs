@@ -26,7 +26,7 @@
 //! | [`manifests`] | `DATA/server/manifests`, applied to the cluster |
 //! | [`metrics`], [`metrics_services`] | `/metrics`; how Prometheus finds the metrics ports |
 //! | [`admin`] | what the command line requests of a running server |
-//! | [`housekeeping`] | small chores of the leader |
+//! | [`housekeeping`] | periodic tasks of the leader |
 //!
 //! # Tasks
 //!

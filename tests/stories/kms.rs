@@ -1,25 +1,14 @@
 //! A key management service guards the cluster key. The plug-in is `tests/kms`, on upstream's gRPC service.
 
 use std::path::Path;
-use std::process::{Child, Command};
+use std::process::Command;
 
-use crate::harness::{Server, run};
+use crate::harness::{Background, Server, run};
 
 const PROGRAM: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/kms");
 
-struct Plugin(Child);
-
-impl Plugin {
-    fn start(socket: &Path, keys: &[&str]) -> Plugin {
-        Plugin(Command::new(PROGRAM).arg(socket).args(keys).spawn().unwrap())
-    }
-}
-
-impl Drop for Plugin {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
+fn start_plugin(socket: &Path, keys: &[&str]) -> Background {
+    Background(Command::new(PROGRAM).arg(socket).args(keys).spawn().unwrap())
 }
 
 #[test]
@@ -32,7 +21,7 @@ fn secrets_open_only_with_the_kms_and_survive_a_rotation_of_its_key() {
     let flags = ["--disable-agent", &format!("--kms-endpoint=unix://{}", socket.display())];
     let secret = |server: &Server| server.kubectl(&["get", "secret/s", "-o", "jsonpath={.data.a}"]);
 
-    let plugin = Plugin::start(&socket, &["first"]);
+    let plugin = start_plugin(&socket, &["first"]);
     let mut server = Server::start(&flags);
     drop(plugin);
     // A running server needs no plug-in, even to replace the cluster key.
@@ -46,13 +35,13 @@ fn secrets_open_only_with_the_kms_and_survive_a_rotation_of_its_key() {
     assert!(refused.contains("kms.sock: Decrypt"), "{refused}");
 
     for keys in [&["second", "first"][..], &["second"]] {
-        let _plugin = Plugin::start(&socket, keys);
+        let _plugin = start_plugin(&socket, keys);
         server.restart_with(&flags);
         assert_eq!(secret(&server), "YWJj");
         assert!(server.coracle(&["secrets-encrypt", "status"]).contains("KMS key \"second\""));
     }
 
-    let plugin = Plugin::start(&socket, &["second"]);
+    let plugin = start_plugin(&socket, &["second"]);
     server.restart_with(&["--disable-agent", "--kms-endpoint=none"]);
     drop(plugin);
     server.restart_with(&["--disable-agent"]);

@@ -90,7 +90,7 @@ fn clean_up(server: &Server, images: &[String]) {
 }
 
 #[test]
-#[ignore = "minutes: LEAK_ROUNDS rounds, 200 unless told otherwise"]
+#[ignore = "minutes: LEAK_ROUNDS rounds, 200 by default"]
 fn killed_at_any_moment_a_server_leaks_nothing() {
     let rounds: u32 = std::env::var("LEAK_ROUNDS").map_or(200, |text| text.parse().unwrap());
     let dir = tempfile::tempdir().unwrap();

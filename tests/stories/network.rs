@@ -101,7 +101,7 @@ fn a_load_balancer_answers_on_the_node() {
     let url = format!("http://{}:8081/", server.host.address);
     assert_eventually!(20, "it answers from outside", server.fetch(&url, true));
 
-    // A port belongs to the Service that had it first, and the other one is told.
+    // A port belongs to the Service that had it first, and the other one gets an event.
     server.kubectl(&[
         "expose",
         "deployment",

@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_informer_keeps_nobody_listening_and_is_told_when_nobody_does() {
+    fn an_informer_keeps_nobody_listening_and_is_notified_when_nobody_does() {
         let (mailbox, inbox) = mailbox();
         let (other, informer) = (mailbox.clone(), mailbox.informer());
         assert!(informer.send(1));

@@ -78,7 +78,7 @@ async fn passwords_and_identity_tokens_are_used_as_the_registry_wants() {
 }
 
 #[tokio::test]
-async fn what_the_registry_says_is_told_and_what_others_say_is_not() {
+async fn what_the_registry_says_is_reported_and_what_others_say_is_not() {
     let denied = r#"{"errors":[{"code":"DENIED","message":"no access for you"}]}"#;
     let registry = FakeRegistry::start(move |_, _| Answer { body: denied.into(), ..Answer::status(401) }).await;
     let error = manifest(&session(&registry, credentials())).await.unwrap_err();

@@ -358,7 +358,7 @@ pub(super) fn end_of_orphan() -> End {
     End {
         exit: Exit { code: 137, signal: 9, started_at: None, finished_at: record::now() },
         reason: "Error".to_owned(),
-        message: "the process that looks after the pod has died".to_owned(),
+        message: "the pod's shim has died".to_owned(),
     }
 }
 

@@ -107,7 +107,7 @@ impl Node {
         Self { folder, name, runtime, images, network }
     }
 
-    /// What a kill -9 of the agent and a new start amount to: the old one's connections are cut, nothing is told.
+    /// What a kill -9 of the agent and a new start amount to: the old one's connections are cut, without notice.
     pub async fn restart(&mut self) {
         self.runtime = start(self.folder.path(), &self.name, &self.images, &self.network).await;
     }

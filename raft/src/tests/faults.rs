@@ -15,7 +15,7 @@ mod history;
 
 use history::{Action, History};
 
-/// Clients on every member that is given, reading, writing and swapping a few keys until they are told to stop.
+/// Clients on every member that is given, reading, writing and swapping a few keys until they are stopped.
 struct Clients {
     history: Arc<History>,
     /// A history begins with keys that nobody wrote.
@@ -162,7 +162,7 @@ async fn partitions_of_any_kind_leave_a_linearizable_history() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_hears_little_disturbs_nobody() {
+async fn a_member_that_receives_little_disturbs_nobody() {
     let cluster = Cluster::of(3).await;
     let leader = cluster.leader().await;
     let deaf = cluster.follower().await;

@@ -203,7 +203,7 @@ async fn a_member_that_was_away_shortly_needs_no_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_removed_member_is_told_and_its_requests_are_refused() {
+async fn a_removed_member_is_notified_and_its_requests_are_refused() {
     let cluster = Cluster::of(3).await;
     let leaving = cluster.follower().await;
     let asker = cluster.running().into_iter().find(|at| *at != leaving).unwrap();
@@ -211,8 +211,8 @@ async fn a_removed_member_is_told_and_its_requests_are_refused() {
     let unknown = cluster.node(asker).remove_member(77).await.unwrap_err();
     assert_eq!(unknown, MembershipError::NotAMember { id: 77 });
     let mut standing = cluster.node(leaving).standing();
-    let told = standing.wait_for(|standing| *standing == MembershipStatus::Removed);
-    tokio::time::timeout(Duration::from_secs(30), told).await.unwrap().unwrap();
+    let notified = standing.wait_for(|standing| *standing == MembershipStatus::Removed);
+    tokio::time::timeout(Duration::from_secs(30), notified).await.unwrap().unwrap();
     cluster.put(asker, "/a", "1").await;
     assert!(cluster.node(leaving).txn(put("/a", "2")).await.is_err());
     assert_eq!(cluster.get(asker, "/a").await.as_deref(), Some("1"));
@@ -286,7 +286,7 @@ async fn all_members_with_new_addresses_find_each_other_by_one() {
     for at in 0..3 {
         cluster.start(at).await;
     }
-    // What `--server` is for: two of them are told where the third is.
+    // What `--server` is for: two of them are given the third's address.
     let (id, address) = (cluster.id(0), cluster.members[0].address.clone());
     for at in 1..3 {
         cluster.node(at).learn_address(id, &address);

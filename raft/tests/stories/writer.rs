@@ -45,8 +45,8 @@ impl Writer {
             .spawn()
             .unwrap();
         let output = child.stdout.take().unwrap();
-        let (told, ready) = mpsc::channel();
-        let listener = std::thread::spawn(move || listen(output, &told));
+        let (sender, ready) = mpsc::channel();
+        let listener = std::thread::spawn(move || listen(output, &sender));
         Writer { child, ready, listener }
     }
 
@@ -138,7 +138,7 @@ fn name(client: usize, key: u64) -> Bytes {
     format!("/c/{client}/{key:012}").into()
 }
 
-/// Told from key and client, and now and then larger than a page.
+/// Derived from key and client, and now and then larger than a page.
 fn value(client: usize, key: u64) -> Bytes {
     let length = if key % 16 == 7 { 20_000 } else { 900 };
     format!("{client}:{key};").repeat(length / 8).into()

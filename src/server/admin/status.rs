@@ -140,7 +140,7 @@ pub async fn collect(admin: &Admin) -> StatusView {
     problems.extend(match workloads.await {
         Ok(Ok(found)) => found,
         Ok(Err(error)) => vec![problem(format!("the objects of the cluster cannot be read: {error}"), "see the log")],
-        Err(error) => vec![problem(format!("the objects of the cluster were not looked at: {error}"), "see the log")],
+        Err(error) => vec![problem(format!("the objects of the cluster could not be checked: {error}"), "see the log")],
     });
     problems.extend(of_dns(admin).await);
     problems

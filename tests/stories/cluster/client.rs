@@ -55,12 +55,12 @@ pub struct Client {
     credential: Credential,
     server: SocketAddr,
     connection: Option<SendRequest<Full<Bytes>>>,
-    pub patience: Duration,
+    pub timeout: Duration,
 }
 
 impl Client {
     pub fn new(credential: Credential, server: SocketAddr) -> Client {
-        Client { credential, server, connection: None, patience: Duration::from_secs(5) }
+        Client { credential, server, connection: None, timeout: Duration::from_secs(5) }
     }
 
     /// Turns to another server.
@@ -71,9 +71,9 @@ impl Client {
 
     /// One call: status code and the answer as JSON (text if it is none).
     pub async fn call(&mut self, method: Method, path: &str, body: Option<&Value>) -> Result<(u16, Value), Failure> {
-        let patience = self.patience;
+        let timeout = self.timeout;
         if self.connection.as_ref().is_none_or(SendRequest::is_closed) {
-            let connect = tokio::time::timeout(patience, connect(self.credential.clone(), self.server));
+            let connect = tokio::time::timeout(timeout, connect(self.credential.clone(), self.server));
             let connection = connect.await.map_err(|_| Failure::NotSent("connecting took too long".to_owned()))?;
             self.connection = Some(connection.map_err(|e| Failure::NotSent(e.to_string()))?);
         }
@@ -87,7 +87,7 @@ impl Client {
             let status = response.status().as_u16();
             Ok::<_, hyper::Error>((status, response.into_body().collect().await?.to_bytes()))
         };
-        let answer = tokio::time::timeout(patience, exchange).await;
+        let answer = tokio::time::timeout(timeout, exchange).await;
         let (status, bytes) = match answer {
             Ok(Ok(answer)) => answer,
             Ok(Err(error)) => {
@@ -108,9 +108,9 @@ impl Client {
     /// The lines of an answer that comes bit by bit, on a connection of its own.
     pub async fn lines(&self, path: &str) -> anyhow::Result<Lines> {
         let mut connection =
-            tokio::time::timeout(self.patience, connect(self.credential.clone(), self.server)).await??;
+            tokio::time::timeout(self.timeout, connect(self.credential.clone(), self.server)).await??;
         let request = Request::get(path).header("host", self.server.to_string()).body(Full::default())?;
-        let response = tokio::time::timeout(self.patience, connection.send_request(request)).await??;
+        let response = tokio::time::timeout(self.timeout, connection.send_request(request)).await??;
         anyhow::ensure!(response.status().is_success(), "{}", response.status());
         Ok(Lines { _connection: connection, body: response.into_body(), buffer: Vec::new() })
     }

@@ -38,7 +38,7 @@ fn three_servers_form_one_cluster() {
 }
 
 #[test]
-fn a_server_without_the_right_token_is_told_why() {
+fn a_server_without_the_right_token_gets_the_reason() {
     let mut cluster = Cluster::of(1, 0, &["--disable-agent"]);
     let token = cluster.token("token");
     let agent_token = cluster.token("agent-token");

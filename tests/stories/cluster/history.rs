@@ -1,6 +1,6 @@
 //! What clients did to a cluster, and whether one machine could have answered so.
 //!
-//! Every acknowledged write tells its revision and every read the revision of what it saw, so nothing has to be searched:
+//! Every acknowledged write returns its revision and every read the revision of what it saw, so nothing has to be searched:
 //! the order is given, and the history is linearizable exactly when (1) this order agrees with real time, (2) every read
 //! saw a value that was written, at the revision of that write, and (3) a write that was conditional on a revision follows
 //! it directly. Writes whose outcome is unknown may have happened at any time after their start; a read can tell when.

@@ -1,4 +1,4 @@
-//! Clients that read and write all the time and remember everything they were told.
+//! Clients that read and write all the time and remember every response.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -141,7 +141,7 @@ impl Worker {
             servers[number % servers.len()]
         };
         let mut client = Client::new(credential, server);
-        client.patience = Duration::from_secs(3);
+        client.timeout = Duration::from_secs(3);
         Worker { number, turn: number, shared, client, made: 0 }
     }
 

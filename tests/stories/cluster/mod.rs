@@ -7,7 +7,7 @@
 //! - `switch`: the network, with partitions, loss and delay
 //! - `hosts`: machines on it, and what runs there
 //! - `disks`: disks that stall, fail and lose power
-//! - `client`, `load`, `history`: clients, what they were told, and whether that can be
+//! - `client`, `load`, `history`: clients, their responses, and whether that can be
 //! - `form`, `kill`, `partition`, `disk`, `address`, `agents`, `watch`, `families`, `load_balancer`, `network_policy`: the stories
 
 mod client;

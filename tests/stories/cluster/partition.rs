@@ -1,4 +1,4 @@
-//! Servers that do not hear each other.
+//! Servers that cannot reach each other.
 
 use std::time::Duration;
 
@@ -62,7 +62,7 @@ fn a_leader_that_is_cut_off_is_replaced_and_acknowledges_nothing() {
 }
 
 #[test]
-fn a_leader_that_is_heard_but_hears_nobody_is_replaced() {
+fn a_leader_that_can_send_but_not_receive_is_replaced() {
     let (cluster, load) = under_load();
     let leader = cluster.wait_leader();
     for other in others(&cluster, leader) {

@@ -14,9 +14,9 @@ use crate::assert_eventually;
 
 const PATH: &str = "/api/v1/namespaces/default/configmaps";
 
-/// What a watcher tells of its way.
+/// What a watcher reports.
 #[derive(Debug)]
-enum Said {
+enum Report {
     /// No server answers.
     Nothing,
     /// A server began to answer.
@@ -25,24 +25,24 @@ enum Said {
     Event(String, String, u64),
 }
 
-/// Watches from a revision at whichever server it is told, from where it was, until nobody listens.
-async fn follow(mut client: Client, mut revision: u64, target: Arc<Mutex<SocketAddr>>, tell: Sender<Said>) {
-    let mut heard = true;
-    while heard {
+/// Watches from a revision at the current target, from where it was, until nobody listens.
+async fn follow(mut client: Client, mut revision: u64, target: Arc<Mutex<SocketAddr>>, sender: Sender<Report>) {
+    let mut is_open = true;
+    while is_open {
         let server = *target.lock().unwrap();
         client.turn_to(server);
         let path = format!("{PATH}?watch=1&resourceVersion={revision}");
         let Ok(mut lines) = client.lines(&path).await else {
-            heard = tell.send(Said::Nothing).is_ok();
+            is_open = sender.send(Report::Nothing).is_ok();
             tokio::time::sleep(Duration::from_millis(50)).await;
             continue;
         };
-        heard = tell.send(Said::Watching(server)).is_ok();
-        while heard && let Some(event) = lines.next().await {
+        is_open = sender.send(Report::Watching(server)).is_ok();
+        while is_open && let Some(event) = lines.next().await {
             let meta = &event["object"]["metadata"];
             let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
             revision = text(&meta["resourceVersion"]).parse().unwrap_or(revision);
-            heard = tell.send(Said::Event(text(&event["type"]), text(&meta["name"]), revision)).is_ok();
+            is_open = sender.send(Report::Event(text(&event["type"]), text(&meta["name"]), revision)).is_ok();
         }
     }
 }
@@ -61,12 +61,12 @@ fn create(cluster: &Cluster, server: usize, numbers: std::ops::Range<u32>) {
 }
 
 /// The names of `count` additions, all of them in order, and where the watcher was.
-fn listen(said: &Receiver<Said>, count: u32, names: &mut Vec<String>, last: &mut u64) {
+fn listen(said: &Receiver<Report>, count: u32, names: &mut Vec<String>, last: &mut u64) {
     for _ in 0..count {
         loop {
-            match said.recv_timeout(Duration::from_secs(60)).expect("the watcher hears of it") {
-                Said::Watching(_) | Said::Nothing => {}
-                Said::Event(kind, name, revision) => {
+            match said.recv_timeout(Duration::from_secs(60)).expect("the watcher receives it") {
+                Report::Watching(_) | Report::Nothing => {}
+                Report::Event(kind, name, revision) => {
                     assert_eq!(kind, "ADDED", "{name}");
                     assert!(revision > *last, "{name}: {revision} after {last}");
                     *last = revision;
@@ -88,11 +88,11 @@ fn a_watch_goes_on_at_a_server_that_is_behind() {
     let (_, list) = cluster.get(first, PATH).unwrap();
     let begin: u64 = list["metadata"]["resourceVersion"].as_str().unwrap().parse().unwrap();
 
-    let (tell, said) = channel();
+    let (sender, said) = channel();
     let target = Arc::new(Mutex::new(cluster.hosts[first].api()));
     let client = Client::new(cluster.credential(), cluster.hosts[first].api());
     let watched = target.clone();
-    let watcher = cluster.client(cluster.clients()[0], move || follow(client, begin, watched, tell));
+    let watcher = cluster.client(cluster.clients()[0], move || follow(client, begin, watched, sender));
 
     let (mut names, mut last) = (Vec::new(), begin);
     create(&cluster, first, 0..10);
@@ -100,15 +100,15 @@ fn a_watch_goes_on_at_a_server_that_is_behind() {
     create(&cluster, first, 10..40);
     listen(&said, 40, &mut names, &mut last);
 
-    // The watcher turns to a server that has never heard of the revision where it is.
+    // The watcher turns to a server that has not seen the revision where it is.
     let other = cluster.hosts[behind].api();
     *target.lock().unwrap() = other;
     cluster.hosts[first].kill9();
     loop {
         match said.recv_timeout(Duration::from_secs(60)).expect("the other server answers") {
-            Said::Watching(server) if server == other => break,
-            Said::Watching(_) | Said::Nothing => {}
-            event @ Said::Event(..) => panic!("{event:?}"),
+            Report::Watching(server) if server == other => break,
+            Report::Watching(_) | Report::Nothing => {}
+            event @ Report::Event(..) => panic!("{event:?}"),
         }
     }
     cluster.switch.heal();

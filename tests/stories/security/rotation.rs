@@ -221,7 +221,7 @@ fn three_servers_and_their_agents_follow_whoever_dies_or_is_away() {
     cluster.start(late);
     cluster.wait_ready(late);
 
-    // An agent that misses a whole rotation is told so, and joins again by a token of now.
+    // An agent that misses a whole rotation reports that, and joins again by a token of now.
     let away = agents[1];
     cluster.hosts[away].kill9();
     cluster.hosts[other].coracle(&["certificate", "rotate-ca", "--trust-old-for", "1s"]).unwrap();

@@ -92,7 +92,7 @@ fn fill(server: &Server) {
 }
 
 /// How long others may wait: a second, or longer on a machine that is so busy that a call takes long with nobody attacking.
-fn patience(server: &Server) -> String {
+fn timeout(server: &Server) -> String {
     let asks = (0..5).map(|_| {
         let begin = Instant::now();
         server.kubectl(&["get", "--raw", "/readyz"]);
@@ -141,7 +141,7 @@ fn resident(server: &Server) -> usize {
 fn silent_connections_keep_nobody_out() {
     let server = Server::start(&["--disable-agent"]);
     let honest = account(&server, "honest");
-    let seconds = patience(&server);
+    let seconds = timeout(&server);
     let _silent = Attack::start(&server, HOLD, &["3000", "tcp", ""], "");
     others_are_served(&server, &honest, &seconds, "3,000 connections say nothing");
     let _idle = Attack::start(&server, HOLD, &["3000", "tls", ""], "");
@@ -152,7 +152,7 @@ fn silent_connections_keep_nobody_out() {
 fn unread_answers_hold_little_memory() {
     let server = Server::start(&["--disable-agent"]);
     let (greedy, honest) = (account(&server, "greedy"), account(&server, "honest"));
-    let seconds = patience(&server);
+    let seconds = timeout(&server);
     fill(&server);
     // What the server allocates for any answer is there before it is measured.
     server.kubectl(&["get", "--raw", "/api/v1/configmaps"]);
@@ -180,7 +180,7 @@ fn unread_answers_hold_little_memory() {
 fn expensive_selectors_and_large_lists_keep_nobody_waiting() {
     let server = Server::start(&["--disable-agent"]);
     let (greedy, honest) = (account(&server, "greedy"), account(&server, "honest"));
-    let seconds = patience(&server);
+    let seconds = timeout(&server);
     fill(&server);
     // As long as a request's head may be; each requirement holds for every object.
     let labels = (0..6000).map(|n| format!("!no{n}")).collect::<Vec<_>>().join(",");
@@ -199,7 +199,7 @@ fn expensive_selectors_and_large_lists_keep_nobody_waiting() {
 fn small_bodies_that_are_hard_to_read_keep_nobody_waiting() {
     let server = Server::start(&["--disable-agent"]);
     let (greedy, honest) = (account(&server, "greedy"), account(&server, "honest"));
-    let seconds = patience(&server);
+    let seconds = timeout(&server);
     let repeat = REPEAT
         .replace(r#""GET", path,"#, r#""POST", "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews", body,"#)
         .replace(r#"{"Authorization""#, r#"{"Content-Type": "application/yaml", "Authorization""#)

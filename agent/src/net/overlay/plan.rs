@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn machines_without_a_common_family_are_told_and_an_old_name_of_this_machine_is_passed_over() {
+    fn machines_without_a_common_family_are_reported_and_an_old_name_of_this_machine_is_passed_over() {
         let nodes = nodes(&[
             ("a", &["192.0.2.1"], &["10.42.0.0/24"]),
             ("former", &["192.0.2.1"], &["10.42.9.0/24"]),

@@ -250,7 +250,7 @@ impl Worker {
                 self.built = false;
             }
             #[cfg(test)]
-            Input::Panic => panic!("told to"),
+            Input::Panic => panic!("requested by the test"),
             #[cfg(test)]
             Input::Barrier(sender) => self.barriers.push(sender),
         }

@@ -406,3 +406,27 @@ fn missing<'a, K: Ord, V: PartialEq>(
 ) -> impl Iterator<Item = (&'a K, &'a V)> {
     these.iter().filter(|(key, value)| those.get(*key) != Some(*value))
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_node_whose_endpoints_all_terminate_fails_its_health_check() {
+        let mut plan = Plan::new(NodeFacts { families: vec![Family::Ip], ..NodeFacts::default() });
+        let key = Key { namespace: "n".into(), name: "s".into() };
+        let spec = json!({"clusterIP": "10.43.0.5", "ports": [{"port": 80}], "externalTrafficPolicy": "Local", "healthCheckNodePort": 30000});
+        plan.set_service(&key, Service::parse(json!({"spec": spec}).to_string().as_bytes()).unwrap());
+        for ready in [true, false] {
+            let conditions = json!({"ready": ready, "serving": true, "terminating": !ready});
+            let slice = json!({
+                "metadata": {"namespace": "n", "labels": {"kubernetes.io/service-name": "s"}}, "addressType": "IPv4",
+                "ports": [{"port": 80}], "endpoints": [{"addresses": ["10.42.0.2"], "nodeName": "here", "conditions": conditions}],
+            });
+            plan.set_slice(&key, Slice::parse(slice.to_string().as_bytes(), "here").unwrap());
+            assert_eq!(plan.health()[&30000].1, usize::from(ready));
+        }
+    }
+}

@@ -78,10 +78,10 @@ impl Cluster {
             cluster.hosts.push(cluster.host(space, &format!("{instance}{n}"), n));
         }
         // A bridge takes its time to see that a port has a carrier.
-        let heard = |from: &Space, to: &str| from.ask(&at(to, 1)) == Err(std::io::ErrorKind::ConnectionRefused);
+        let reaches = |from: &Space, to: &str| from.ask(&at(to, 1)) == Err(std::io::ErrorKind::ConnectionRefused);
         for host in &cluster.hosts {
             for ip in families.machines(200) {
-                until("machines hear each other", || heard(&host.node, &ip));
+                until("machines reach each other", || reaches(&host.node, &ip));
             }
         }
         cluster
@@ -113,7 +113,7 @@ impl Cluster {
         }
     }
 
-    /// Tells every node of a change of nodes.
+    /// Notifies every node of a change of nodes.
     pub fn notify(&self, event: &Event) {
         for host in &self.hosts {
             host.overlay.send(overlay::Input::Node(event.clone()));
@@ -199,7 +199,7 @@ fn pods_reach_pods(instance: &str, backend: OverlayBackend, families: Families) 
         );
     }
     if families != Families::V6 {
-        // Of IPv6 a connection hears the second such error only, a second later.
+        // Of IPv6 a connection receives the second such error only, a second later.
         let refused = pods[0].0.ask_patiently("10.42.2.77:8080");
         assert_eq!(refused, Err(std::io::ErrorKind::HostUnreachable), "no such pod, said at once by its node");
     }
@@ -299,7 +299,7 @@ fn a_change_of_the_backend_and_a_teardown_leave_nothing_of_the_former() {
 }
 
 #[test]
-fn machines_that_are_no_neighbours_are_told_with_the_remedy() {
+fn machines_that_are_no_neighbours_are_reported_with_the_remedy() {
     if !is_root() {
         return;
     }

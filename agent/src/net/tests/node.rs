@@ -1,4 +1,4 @@
-//! A node of its own namespace: everything of the network but the watches, whose events the test tells.
+//! A node of its own namespace: everything of the network but the watches, whose events the test sends.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::mpsc::channel;

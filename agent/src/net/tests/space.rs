@@ -11,7 +11,7 @@ use crate::net::netlink::Socket;
 use crate::net::netlink::message::Batch;
 use crate::net::netlink::route::{SCOPE_UNIVERSE, Veth};
 
-/// A thread in a namespace of its own that does what it is told.
+/// A thread in a namespace of its own that runs the closures sent to it.
 pub struct Space {
     pub path: PathBuf,
     work: Sender<Box<dyn FnOnce() + Send>>,

@@ -77,7 +77,7 @@ pub async fn the_first_process_of_a_pod_leads_nowhere() {
     config.linux.security_context =
         LinuxContainerSecurityContext { namespace_options: options, ..with(&["SYS_PTRACE"]) };
     let (sandbox, id) = node.run(&pod, &config).await;
-    let look = "ls -A /proc/1/root/ /proc/1/cwd/ /proc/1/fd; grep -E '^(Uid|Gid|Groups|Cap|NoNew|Seccomp:)' /proc/1/status | tr -s '\\t ' ' '; \
+    let script = "ls -A /proc/1/root/ /proc/1/cwd/ /proc/1/fd; grep -E '^(Uid|Gid|Groups|Cap|NoNew|Seccomp:)' /proc/1/status | tr -s '\\t ' ' '; \
                 for n in net ipc uts pid; do [ $(readlink /proc/1/ns/$n) = $(readlink /proc/self/ns/$n) ] || echo other $n; done; \
                 cut -d' ' -f4-6 /proc/1/mountinfo | cut -d, -f1";
     let none = "0000000000000000";
@@ -85,7 +85,7 @@ pub async fn the_first_process_of_a_pod_leads_nowhere() {
         "/proc/1/cwd/:\n\n/proc/1/fd:\n\n/proc/1/root/:\nUid: 65535 65535 65535 65535\nGid: 65535 65535 65535 65535\nGroups: \n\
          CapInh: {none}\nCapPrm: {none}\nCapEff: {none}\nCapBnd: {none}\nCapAmb: {none}\nNoNewPrivs: 1\nSeccomp: 2\n/ / ro\n"
     );
-    assert_eq!(node.sh(&id, look).await.1, expected);
+    assert_eq!(node.sh(&id, script).await.1, expected);
     // It still does its work: orphans do not stay.
     let orphans = "for i in 1 2 3 4 5; do (sleep 0.01 &); done; \
                    for i in $(seq 200); do grep -qs '^State:.Z' /proc/[0-9]*/status || exit 0; sleep 0.02; done; exit 1";

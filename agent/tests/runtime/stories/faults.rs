@@ -88,7 +88,7 @@ pub async fn a_new_agent_finds_running_pods() {
     let status = node.wait(&waiting, ContainerState::Exited).await;
     let log = node.log(&status);
     assert!(log.contains("late\n"), "the log, which both containers write: {log:?}");
-    // Ends while no agent looks are in the files.
+    // Exits while no agent runs are recorded in files.
     node.restart().await;
     assert_eq!(node.runtime.container_status(&short).await.unwrap().exit_code, 6);
     node.runtime.stop_container(&running, 0).await.unwrap();

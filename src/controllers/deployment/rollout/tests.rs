@@ -147,7 +147,7 @@ fn going_back_to_an_old_template_reuses_its_set_under_a_new_revision() {
 }
 
 #[test]
-fn a_rollout_without_progress_times_out_and_is_looked_at_again_before() {
+fn a_rollout_without_progress_times_out_and_is_checked_again_before() {
     let stuck = |since: &str| {
         deployment(
             1,
