@@ -24,6 +24,8 @@ pub fn run(stories: &[Story], wanted: impl Fn(&str) -> bool) -> i32 {
         eprintln!("the runtime's tests need root: skipped");
         return 0;
     }
+    // Building must not count against the first story's timeout.
+    program("coracle-shim");
     // Everything that the tests do with networks stays in here.
     nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
     let (mut passed, mut failed) = (0, 0);
