@@ -29,8 +29,8 @@ var gauges = []struct {
 	read        func(host) float64
 	slope, most float64
 }{
-	{"resident MiB", host.residentMiB, 12, 64},
-	{"heap MiB", host.heapMiB, 12, 64},
+	{"resident MiB", host.residentMiB, 12, 32},
+	{"heap MiB", host.heapMiB, 12, 32},
 	{"disk MiB", host.diskMiB, 12, 80},
 	{"written MiB", host.writtenMiB, 150, math.Inf(1)},
 	{"descriptors", host.descriptors, 4, 20},
