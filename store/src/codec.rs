@@ -22,6 +22,8 @@ pub enum DecodeError {
 }
 
 fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
+    // With the numbers around it: growing for those would copy the bytes again.
+    out.reserve(bytes.len() + 32);
     out.put_u32_le(bytes.len() as u32);
     out.put_slice(bytes);
 }

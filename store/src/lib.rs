@@ -19,7 +19,7 @@
 //! | `block` | superseded values, packed |
 //! | `checkpoint` | the newest versions on their way to the engine |
 //! | `rows` | how keys and values are laid out as rows of the engine |
-//! | [`engine`] | the ordered byte map underneath: `memory`, or `pages` of rows in `sled` |
+//! | [`engine`] | the ordered byte map underneath: `memory`, or `pages` of rows in `sled` and its file of `values` |
 //!
 //! # Where a version lives
 //! A write goes into memory, and most are superseded there. A superseded value is packed with others like it, and goes when the

@@ -7,8 +7,9 @@
 //! | `l/<lease>` | the lease's duration in seconds |
 //! | `m/<name>` | `format`, `revision`, `meta` (the consensus layer's, opaque here), `unfinished` |
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 
+use crate::store::StoreError;
 use crate::types::KeyValue;
 
 /// There while a checkpoint is written: what the other rows say is of no one moment.
@@ -30,8 +31,9 @@ pub(crate) fn key_row(key: &[u8]) -> Bytes {
 }
 
 /// The key of a row of [`key_row`].
-pub(crate) fn key_of(row: &Bytes) -> Bytes {
-    row.slice(2.min(row.len())..)
+pub(crate) fn key_of(mut row: Bytes) -> Bytes {
+    row.advance(2.min(row.len()));
+    row
 }
 
 /// The bounds of the rows of all keys in `start..end`.
@@ -69,28 +71,16 @@ pub(crate) fn lease_in(row: &[u8]) -> u64 {
     row.get(25..HEADER).and_then(|raw| raw.try_into().ok()).map_or(0, u64::from_le_bytes)
 }
 
-/// Whether the row says that its key was deleted.
-pub(crate) fn is_tombstone(row: &[u8]) -> bool {
-    row.first() == Some(&TOMBSTONE)
-}
-
-/// Reads a row back; the outer `None` is a damaged row, the inner one a tombstone.
-pub(crate) fn decode(key: Bytes, row: &Bytes) -> Option<Option<KeyValue>> {
+/// Reads a row back; `None` for a tombstone.
+pub(crate) fn decode(key: Bytes, mut row: Bytes) -> Result<Option<KeyValue>, StoreError> {
     if row.len() < HEADER {
-        return None;
+        return Err(StoreError::Damaged { row: key });
     }
-    if is_tombstone(row) {
-        return Some(None);
+    if row.get_u8() == TOMBSTONE {
+        return Ok(None);
     }
-    let number = |at: usize| row[at..at + 8].try_into().map(u64::from_le_bytes).ok();
-    Some(Some(KeyValue {
-        key,
-        value: row.slice(HEADER..),
-        mod_revision: number(1)?,
-        create_revision: number(9)?,
-        version: number(17)?,
-        lease: number(25)?,
-    }))
+    let [mod_revision, create_revision, version, lease] = std::array::from_fn(|_| row.get_u64_le());
+    Ok(Some(KeyValue { key, value: row, mod_revision, create_revision, version, lease }))
 }
 
 /// The row of a lease.

@@ -32,11 +32,11 @@ pub struct Options {
 }
 
 const WATCH_BUFFER: usize = 1 << 20;
-/// sled's own cache, of packed pages.
+/// sled's own cache, of the index of pages.
 const SLED_CACHE: u64 = 1 << 20;
 /// A busy server is to stay below 64 MiB, programs and caches included; `--example churn` of `coracle-raft` shows what it takes.
 const MEMORY: usize = 10 << 20;
-/// Bytes of unpacked rows. Every snapshot reads all rows, so this cache is always full.
+/// Bytes of unpacked rows.
 pub const ROW_CACHE: u64 = 4 << 20;
 
 impl Options {
@@ -292,6 +292,13 @@ pub struct Pinned {
     meta: SnapshotMeta,
     generation: u64,
     _pin: Pin,
+}
+
+impl Drop for Pinned {
+    fn drop(&mut self) {
+        // Reading all rows has filled the cache with some that nobody else wants.
+        self.store.shared.view.core.engine.drop_cache();
+    }
 }
 
 impl Pinned {

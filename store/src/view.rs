@@ -16,12 +16,12 @@ use crate::block::Blocks;
 use crate::checkpoint::Control;
 use crate::engine::{Engine, EngineError, Row};
 use crate::recent::{Pins, Recent, Value};
-use crate::rows;
+use crate::rows::{self, decode};
 use crate::store::StoreError;
 use crate::types::KeyValue;
 
 /// Keys of memory that a scan takes under one lock, at first and at most.
-const FIRST: usize = 8;
+const FIRST: usize = 32;
 const CHUNK: usize = 256;
 
 pub(crate) struct View {
@@ -69,7 +69,7 @@ impl View {
     /// What a key held at a revision, which must not be compacted meanwhile.
     pub fn get(&self, key: &[u8], revision: u64) -> Result<Option<KeyValue>, StoreError> {
         if let Some(found) = self.core.recent_at(key, revision) {
-            return found?.map_or(Ok(None), |row| decode(Bytes::copy_from_slice(key), &row));
+            return found?.map_or(Ok(None), |row| decode(Bytes::copy_from_slice(key), row));
         }
         let Some(row) = self.core.engine.get(&rows::key_row(key))? else { return Ok(None) };
         self.core.settled_at(Bytes::copy_from_slice(key), row, revision)
@@ -87,10 +87,6 @@ impl View {
             engine: (Box::new(std::iter::empty()) as Scan<'a>).peekable(),
         }
     }
-}
-
-fn decode(key: Bytes, row: &Bytes) -> Result<Option<KeyValue>, StoreError> {
-    rows::decode(key.clone(), row).ok_or(StoreError::Damaged { row: key })
 }
 
 impl Core {
@@ -117,10 +113,10 @@ impl Core {
     fn settled_at(&self, key: Bytes, row: Bytes, revision: u64) -> Result<Option<KeyValue>, StoreError> {
         let written = rows::revision_of(&row).ok_or_else(|| StoreError::Damaged { row: key.clone() })?;
         if written <= revision {
-            return decode(key, &row);
+            return decode(key, row);
         }
         match self.recent_at(&key, revision) {
-            Some(found) => found?.map_or(Ok(None), |row| decode(key, &row)),
+            Some(found) => found?.map_or(Ok(None), |row| decode(key, row)),
             // Created later.
             None => Ok(None),
         }
@@ -183,13 +179,13 @@ impl Live<'_> {
         if from_engine {
             let Some(row) = self.engine.next() else { return Ok(None) };
             let (row, value) = row?;
-            return self.core.settled_at(rows::key_of(&row), value, self.revision);
+            return self.core.settled_at(rows::key_of(row), value, self.revision);
         }
         let Some((key, value)) = self.recent.next() else { return Ok(None) };
         // What the engine has of it does not count.
         self.engine.next_if(|row| matches!(row, Ok((row, _)) if row.get(2..) == Some(&key)));
         match value {
-            Some(value) => self.core.row(value)?.map_or(Ok(None), |row| decode(key, &row)),
+            Some(value) => self.core.row(value)?.map_or(Ok(None), |row| decode(key, row)),
             None => Ok(None),
         }
     }

@@ -1,6 +1,7 @@
 //! The only one that changes state. Commands are applied in log order, a batch at a time: first their versions go into the
 //! view, then events to the watchers, then the new revision to the readers.
 
+use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -168,7 +169,7 @@ struct Pending<'a> {
     base: u64,
     revision: u64,
     compacted: Option<u64>,
-    /// Keys that the batch wrote; `None` for deleted ones.
+    /// Keys that the batch read or wrote; `None` for absent ones.
     heads: HashMap<Bytes, Option<KeyValue>>,
     /// Leases that the batch granted (duration) or ended (`None`).
     leases: BTreeMap<u64, Option<u64>>,
@@ -262,11 +263,11 @@ impl<'a> Pending<'a> {
         Ok(())
     }
 
-    fn head(&self, key: &Bytes) -> Result<Option<KeyValue>, StoreError> {
-        match self.heads.get(key) {
-            Some(kv) => Ok(kv.clone()),
-            None => self.store.shared.view.get(key, self.base),
-        }
+    fn head(&mut self, key: &Bytes) -> Result<Option<KeyValue>, StoreError> {
+        Ok(match self.heads.entry(key.clone()) {
+            Entry::Occupied(known) => known.get().clone(),
+            Entry::Vacant(unknown) => unknown.insert(self.store.shared.view.get(key, self.base)?).clone(),
+        })
     }
 
     fn txn(&mut self, txn: Txn) -> Result<Response, StoreError> {
@@ -303,7 +304,7 @@ impl<'a> Pending<'a> {
         Ok(Response::Txn(TxnResponse { revision: self.revision, succeeded, responses }))
     }
 
-    fn holds(&self, compare: &Compare) -> Result<bool, StoreError> {
+    fn holds(&mut self, compare: &Compare) -> Result<bool, StoreError> {
         Ok(match compare {
             Compare::ModRevision { key, equals } => self.head(key)?.map_or(0, |kv| kv.mod_revision) == *equals,
             Compare::CreateRevision { key, equals } => self.head(key)?.map_or(0, |kv| kv.create_revision) == *equals,

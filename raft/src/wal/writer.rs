@@ -209,8 +209,7 @@ impl LogThread {
         if end > capacity / 2 {
             self.spares.want();
         }
-        let spare_waits = segment::spare_exists(&self.dir);
-        if end <= capacity || (!spare_waits && end <= (2 * capacity).max(self.segment_size)) {
+        if end <= capacity || (!segment::spare_exists(&self.dir) && end <= (2 * capacity).max(self.segment_size)) {
             return self.fill(end);
         }
         self.roll()?;

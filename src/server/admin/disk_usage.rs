@@ -35,7 +35,7 @@ pub fn measure_all(settings: &Settings) -> Vec<DiskUsage> {
         part(
             "objects",
             size(&db).saturating_sub(log),
-            "rewritten beyond 24 MiB and twice their size; events expire after 1h",
+            "rewritten beyond 8 MiB and twice their size; events expire after 1h",
         ),
         part(
             "snapshots",

@@ -4,6 +4,7 @@
 pub mod memory;
 pub mod pages;
 pub mod sled;
+mod values;
 
 use std::path::PathBuf;
 
@@ -89,6 +90,8 @@ pub trait Engine: Send + Sync + 'static {
     fn tidy(&self) -> Result<(), EngineError> {
         Ok(())
     }
+    /// Frees the rows that are cached.
+    fn drop_cache(&self) {}
     /// Hands everything to the operating system, for a clean stop. No promise of durability.
     fn flush(&self) -> Result<(), EngineError>;
 }

@@ -1,7 +1,6 @@
 //! Rows packed into pages, which are the rows of another engine.
 //!
-//! sled splits a node at 17 rows and writes it whole again after ten changes: by these numbers, rows that come in key order are
-//! written about four times each. Neighbours resemble each other: compressed together they take a fraction.
+//! Neighbours resemble each other: compressed together they take a fraction, and the index over them is small.
 //!
 //! A page is named by its lower bound and holds the rows up to the next one that begin with the same byte. The names are in
 //! memory; a page is read and replaced under their lock, so that no reader misses a row that moves to a new page.
@@ -12,6 +11,7 @@ use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
 use parking_lot::{Mutex, RwLock};
+use zstd::bulk::{Compressor, Decompressor};
 
 use super::{Batch, Engine, EngineError, Row, Write};
 
@@ -30,6 +30,8 @@ pub struct Pages<E> {
     below: E,
     names: RwLock<BTreeSet<Bytes>>,
     cache: Mutex<Cache>,
+    /// Kept, for creating one costs as much as unpacking a page.
+    decompressor: Mutex<Decompressor<'static>>,
 }
 
 struct Page {
@@ -75,7 +77,7 @@ impl Cache {
     }
 
     fn clear(&mut self) {
-        *self = Cache { young: HashMap::new(), old: HashMap::new(), bytes: 0, capacity: self.capacity, volume: 0 };
+        *self = Cache { young: HashMap::new(), old: HashMap::new(), bytes: 0, ..*self };
     }
 }
 
@@ -83,8 +85,12 @@ fn damaged() -> EngineError {
     EngineError { doing: "reading a page of rows", source: "it is damaged".into() }
 }
 
+fn not_packed(source: std::io::Error) -> EngineError {
+    EngineError { doing: "packing a page of rows", source: source.into() }
+}
+
 impl Page {
-    fn pack(rows: &[Row]) -> Result<Bytes, EngineError> {
+    fn pack(rows: &[Row], compressor: &mut Compressor<'_>) -> Result<Bytes, EngineError> {
         let mut raw = Vec::with_capacity(2 * PAGE);
         for (key, value) in rows {
             for part in [key, value] {
@@ -92,14 +98,13 @@ impl Page {
                 raw.put_slice(part);
             }
         }
-        let packed = zstd::bulk::compress(&raw, LEVEL);
-        let packed = packed.map_err(|source| EngineError { doing: "packing a page of rows", source: source.into() })?;
+        let packed = compressor.compress(&raw).map_err(not_packed)?;
         Ok([&(raw.len() as u32).to_le_bytes()[..], &packed].concat().into())
     }
 
-    fn unpack(mut packed: Bytes) -> Result<Page, EngineError> {
+    fn unpack(mut packed: Bytes, decompressor: &mut Decompressor<'_>) -> Result<Page, EngineError> {
         let length = packed.try_get_u32_le().map_err(|_| damaged())?;
-        let raw = Bytes::from(zstd::bulk::decompress(&packed, length as usize).map_err(|_| damaged())?);
+        let raw = Bytes::from(decompressor.decompress(&packed, length as usize).map_err(|_| damaged())?);
         let (mut rows, mut rest) = (Vec::new(), raw.clone());
         while !rest.is_empty() {
             let mut part = || {
@@ -154,7 +159,7 @@ impl<E: Engine> Pages<E> {
         }
         let cache =
             Cache { young: HashMap::new(), old: HashMap::new(), bytes: 0, capacity: cache, volume: names.len() * PAGE };
-        Ok(Pages { below: engine, names: RwLock::new(names), cache: Mutex::new(cache) })
+        Ok(Pages { below: engine, names: RwLock::new(names), cache: Mutex::new(cache), decompressor: Mutex::default() })
     }
 
     /// Reads a page. The names must be locked.
@@ -163,13 +168,19 @@ impl<E: Engine> Pages<E> {
             return Ok(page);
         }
         let packed = self.below.get(&below(name))?.ok_or_else(damaged)?;
-        let page = Arc::new(Page::unpack(packed)?);
+        let page = Arc::new(Page::unpack(packed, &mut self.decompressor.lock())?);
         self.cache.lock().insert(name.clone(), page.clone());
         Ok(page)
     }
 
     /// Names and contents of the pages that take the place of `name` when `writes` are done to it.
-    fn rewritten(&self, name: &Bytes, known: bool, writes: Vec<(Bytes, Write)>) -> Result<Vec<Row>, EngineError> {
+    fn rewritten(
+        &self,
+        name: &Bytes,
+        known: bool,
+        writes: Vec<(Bytes, Write)>,
+        compressor: &mut Compressor<'_>,
+    ) -> Result<Vec<Row>, EngineError> {
         let mut rows: Vec<Row> = Vec::new();
         let page = if known { Some(self.page(name)?) } else { None };
         let mut next = 0;
@@ -191,7 +202,7 @@ impl<E: Engine> Pages<E> {
             bytes += rows[at].0.len() + rows[at].1.len();
             if bytes >= PAGE || at + 1 == rows.len() {
                 let name = if first == 0 { name.clone() } else { Bytes::copy_from_slice(&rows[first].0) };
-                pages.push((name, Page::pack(&rows[first..=at])?));
+                pages.push((name, Page::pack(&rows[first..=at], compressor)?));
                 (first, bytes) = (at + 1, 0);
             }
         }
@@ -207,6 +218,7 @@ impl<E: Engine> Pages<E> {
         writes.dedup_by(|a, b| a.0 == b.0);
         let mut writes = writes.into_iter().peekable();
         let mut all = Vec::new();
+        let mut compressor = Compressor::new(LEVEL).map_err(not_packed)?;
         while let Some((row, _)) = writes.peek() {
             let (known, end) = {
                 let names = self.names.read();
@@ -223,7 +235,7 @@ impl<E: Engine> Pages<E> {
             {
                 own.push(write);
             }
-            let pages = self.rewritten(&name, known.is_some(), own)?;
+            let pages = self.rewritten(&name, known.is_some(), own, &mut compressor)?;
             all.push((name, pages));
             if !together {
                 self.replace(std::mem::take(&mut all), false)?;
@@ -304,7 +316,8 @@ impl<E: Engine> Engine for Pages<E> {
     fn wipe(&self) -> Result<(), EngineError> {
         let mut names = self.names.write();
         names.clear();
-        self.cache.lock().clear();
+        self.drop_cache();
+        self.cache.lock().volume = 0;
         self.below.wipe()
     }
 
@@ -318,6 +331,10 @@ impl<E: Engine> Engine for Pages<E> {
 
     fn tidy(&self) -> Result<(), EngineError> {
         self.below.tidy()
+    }
+
+    fn drop_cache(&self) {
+        self.cache.lock().clear();
     }
 
     fn flush(&self) -> Result<(), EngineError> {

@@ -1,6 +1,6 @@
 //! sled as a rebuildable view. Never trusted with durability: its `flush` ends in `sync_file_range`.
 //!
-//! sled gives no space back. So a tree that has outgrown its rows is written anew beside the old one, which stays until its
+//! Neither sled nor the file of its [long values](super::values) gives space back. So a tree that has outgrown its rows is written anew beside the old one, which stays until its
 //! last reader is done. Trees are numbered folders; the newest that is complete counts.
 
 use std::fs;
@@ -13,11 +13,14 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use bytes::Bytes;
 use parking_lot::RwLock;
 
+use super::values::ValueFile;
 use super::{Batch, Engine, EngineError, Row, Write};
 use crate::rows::UNFINISHED;
 
 /// A tree that takes less space is not worth writing anew. Tests want to see it happen.
-const LEAST: u64 = if cfg!(test) { 1 << 20 } else { 24 << 20 };
+const LEAST: u64 = if cfg!(test) { 1 << 20 } else { 8 << 20 };
+/// Bytes of a segment of sled's log, and of each of its write buffers. sled refuses a directory written with another size.
+const SEGMENT: usize = 64 << 10;
 
 /// The newest tree of a directory.
 pub struct Sled {
@@ -31,6 +34,7 @@ pub struct Sled {
 struct Tree {
     /// `None` only while it is dropped.
     db: Option<sled::Db>,
+    values: ValueFile,
     number: u64,
     path: PathBuf,
     /// Another one took its place.
@@ -63,6 +67,7 @@ impl Tree {
             sled::Config::new()
                 .path(&path)
                 .cache_capacity(cache_capacity)
+                .segment_size(SEGMENT)
                 .flush_every_ms(None)
                 .print_profile_on_drop(false)
                 .open()
@@ -70,7 +75,8 @@ impl Tree {
         let db = catch_unwind(AssertUnwindSafe(open))
             .map_err(|_| EngineError { doing: "opening the sled directory", source: "sled panicked".into() })?
             .map_err(failed("opening the sled directory"))?;
-        Ok(Tree { db: Some(db), number, path, abandoned: AtomicBool::new(false) })
+        let values = ValueFile::open(&path.join("values")).map_err(io_failed("opening the file of values"))?;
+        Ok(Tree { db: Some(db), values, number, path, abandoned: AtomicBool::new(false) })
     }
 
     fn db(&self) -> Result<&sled::Db, EngineError> {
@@ -82,7 +88,21 @@ impl Tree {
     }
 
     fn size(&self) -> Result<u64, EngineError> {
-        self.db()?.size_on_disk().map_err(failed("measuring the directory"))
+        Ok(self.db()?.size_on_disk().map_err(failed("measuring the directory"))? + self.values.size())
+    }
+
+    fn write_value(&self, value: &[u8]) -> Result<Vec<u8>, EngineError> {
+        self.values.write(value).map_err(io_failed("writing a value"))
+    }
+
+    fn read_value(&self, cell: &[u8]) -> Result<Bytes, EngineError> {
+        self.values.read(cell).map_err(io_failed("reading a value"))
+    }
+
+    /// The row for an item of a scan.
+    fn row(&self, item: sled::Result<(sled::IVec, sled::IVec)>) -> Result<Row, EngineError> {
+        let (key, cell) = item.map_err(failed("scanning rows"))?;
+        Ok((Bytes::copy_from_slice(&key), self.read_value(&cell)?))
     }
 }
 
@@ -120,8 +140,8 @@ impl Sled {
         let db = new.db()?;
         db.insert(UNFINISHED, sled::IVec::default()).map_err(failed("writing a row"))?;
         for row in old.db()?.iter() {
-            let (key, value) = row.map_err(failed("scanning rows"))?;
-            db.insert(key, value).map_err(failed("writing a row"))?;
+            let (key, value) = old.row(row)?;
+            db.insert(key, new.write_value(&value)?).map_err(failed("writing a row"))?;
         }
         db.remove(UNFINISHED).map_err(failed("removing a row"))?;
         self.take_over(old, new)
@@ -138,17 +158,11 @@ impl Sled {
     }
 }
 
-/// Shorter than this, a copy costs less than sharing.
-const SHARED: usize = 128;
-
-/// Long values share the memory of sled's cache.
-fn to_bytes(v: sled::IVec) -> Bytes {
-    if v.len() < SHARED { Bytes::copy_from_slice(&v) } else { Bytes::from_owner(v) }
-}
-
 impl Engine for Sled {
     fn get(&self, row: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        Ok(self.tree().db()?.get(row).map_err(failed("reading a row"))?.map(to_bytes))
+        let tree = self.tree();
+        let cell = tree.db()?.get(row).map_err(failed("reading a row"))?;
+        cell.map(|cell| tree.read_value(&cell)).transpose()
     }
 
     fn scan<'a>(&'a self, start: Bytes, end: Bytes) -> Box<dyn Iterator<Item = Result<Row, EngineError>> + 'a> {
@@ -156,27 +170,22 @@ impl Engine for Sled {
             return Box::new(std::iter::empty());
         }
         let tree = self.tree();
-        let mut rows = match tree.db() {
+        let rows = match tree.db() {
             Ok(db) => db.range(start..end),
             Err(error) => return Box::new(std::iter::once(Err(error))),
         };
-        Box::new(std::iter::from_fn(move || {
-            // Stays as long as its rows are read.
-            let _ = &tree;
-            let row = rows.next()?.map_err(failed("scanning rows"));
-            Some(row.map(|(key, value)| (to_bytes(key), to_bytes(value))))
-        }))
+        Box::new(rows.map(move |item| tree.row(item)))
     }
 
     fn write(&self, batch: Batch) -> Result<(), EngineError> {
-        let mut out = sled::Batch::default();
+        let (tree, mut out) = (self.tree(), sled::Batch::default());
         for (row, write) in batch.rows {
             match write {
-                Write::Put(value) => out.insert(row.as_ref(), value.as_ref()),
+                Write::Put(value) => out.insert(row.as_ref(), tree.write_value(&value)?),
                 Write::Remove => out.remove(row.as_ref()),
             }
         }
-        self.tree().db()?.apply_batch(out).map_err(failed("writing a batch"))
+        tree.db()?.apply_batch(out).map_err(failed("writing a batch"))
     }
 
     fn write_rows(&self, batch: Batch) -> Result<(), EngineError> {
@@ -184,7 +193,7 @@ impl Engine for Sled {
         let db = tree.db()?;
         for (row, write) in batch.rows {
             match write {
-                Write::Put(value) => db.insert(row, value.as_ref()).map_err(failed("writing a row"))?,
+                Write::Put(value) => db.insert(row, tree.write_value(&value)?).map_err(failed("writing a row"))?,
                 Write::Remove => db.remove(row).map_err(failed("removing a row"))?,
             };
         }
@@ -208,13 +217,14 @@ impl Engine for Sled {
         }
         let mut live = 0;
         for row in tree.db()?.iter() {
-            let (key, value) = row.map_err(failed("scanning rows"))?;
+            let (key, value) = tree.row(row)?;
             live += (key.len() + value.len()) as u64;
         }
         if size > 2 * live {
             return self.rewrite(&tree);
         }
-        self.limit.store(2 * live, Ordering::Relaxed);
+        // Not at every checkpoint, while the size stays just below twice the rows.
+        self.limit.store((2 * live).max(size + size / 8), Ordering::Relaxed);
         Ok(())
     }
 
@@ -258,5 +268,16 @@ mod tests {
         let sled = Sled::open(dir.path(), 1 << 20).unwrap();
         assert_eq!(sled.get(b"00007").unwrap().unwrap(), "new");
         assert_eq!(names(), ["2"]);
+    }
+
+    #[test]
+    fn long_values_stay_out_of_the_tree_that_sled_keeps_in_memory() {
+        let dir = tempfile::tempdir().unwrap();
+        let sled = Sled::open(dir.path(), 1 << 20).unwrap();
+        let mut batch = Batch::default();
+        (0..100u8).for_each(|n| batch.put(vec![n], vec![n; 20_000]));
+        sled.write(batch).unwrap();
+        assert_eq!(sled.get(&[7]).unwrap().unwrap(), vec![7; 20_000]);
+        assert!(sled.tree().db().unwrap().iter().values().all(|cell| cell.unwrap().len() < 32));
     }
 }
