@@ -20,7 +20,11 @@ pub fn scores(world: &ClusterSnapshot, pod: &PodInfo, nodes: &[&Node]) -> Vec<i6
     add(2, normalized(&nodes.iter().map(|node| preferred(pod, node)).collect::<Vec<_>>()));
     add(1, nodes.iter().map(|node| least_allocated(pod, node)).collect());
     add(1, nodes.iter().map(|node| balanced(pod, node)).collect());
-    add(1, nodes.iter().map(|node| images(world, pod, node)).collect());
+    // Images that no node or every node has favour none.
+    let some_nodes = 1..i64::try_from(world.node_count()).unwrap_or(i64::MAX);
+    if pod.images.iter().any(|image| some_nodes.contains(&world.nodes_with_image(image))) {
+        add(1, nodes.iter().map(|node| images(world, pod, node)).collect());
+    }
     if let Some(crowding) = spread::crowding(world, pod, nodes) {
         add(2, between(&crowding, true));
     }

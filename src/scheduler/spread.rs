@@ -1,7 +1,9 @@
 //! Pods spread evenly over domains (upstream's PodTopologySpread).
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
+use coracle_apimachinery::selector::Labels;
 use coracle_apimachinery::taint::{SCHEDULING, find_untolerated};
 
 use super::filter::{Plugin, Rejection};
@@ -12,6 +14,8 @@ use super::world::{ClusterSnapshot, Node};
 #[derive(Clone, Debug, Default)]
 pub struct SpreadState {
     counts: Vec<HashMap<Box<str>, i64>>,
+    /// The least of each of `counts`.
+    smallest: Vec<i64>,
 }
 
 fn constraints(pod: &PodInfo, hard: bool) -> impl Iterator<Item = &Spread> {
@@ -40,7 +44,7 @@ impl SpreadState {
         if hard.is_empty() {
             return None;
         }
-        let mut state = SpreadState { counts: vec![HashMap::new(); hard.len()] };
+        let mut state = SpreadState { counts: vec![HashMap::new(); hard.len()], smallest: Vec::new() };
         for node in world.nodes() {
             if !hard.iter().all(|spread| node.labels.get(&spread.topology_key).is_some()) {
                 continue;
@@ -52,7 +56,12 @@ impl SpreadState {
                 }
             }
         }
+        state.find_smallest();
         Some(state)
+    }
+
+    fn find_smallest(&mut self) {
+        self.smallest = self.counts.iter().map(|counts| counts.values().min().copied().unwrap_or(0)).collect();
     }
 
     /// Counts another pod in or out.
@@ -66,21 +75,18 @@ impl SpreadState {
                 *count += if added { 1 } else { -1 };
             }
         }
+        self.find_smallest();
     }
 
     /// Whether the node's domains stay within the skew.
     pub fn check(&self, pod: &PodInfo, node: &Node) -> Result<(), Rejection> {
-        for (spread, counts) in constraints(pod, true).zip(&self.counts) {
+        for ((spread, counts), smallest) in constraints(pod, true).zip(&self.counts).zip(&self.smallest) {
             let Some(domain) = node.labels.get(&spread.topology_key) else {
                 let reason = "node(s) didn't match pod topology spread constraints (missing required label)";
                 return Err(Rejection::new(Plugin::PodTopologySpread, reason, true));
             };
             let domains = i32::try_from(counts.len()).unwrap_or(i32::MAX);
-            let smallest = if spread.min_domains.is_some_and(|wanted| domains < wanted) {
-                0
-            } else {
-                counts.values().min().copied().unwrap_or(0)
-            };
+            let smallest = if spread.min_domains.is_some_and(|wanted| domains < wanted) { 0 } else { *smallest };
             let own = i64::from(spread.selector.matches(&pod.labels));
             let here = counts.get(domain).copied().unwrap_or(0);
             if here + own - smallest > i64::from(spread.max_skew) {
@@ -101,9 +107,7 @@ pub fn crowding(world: &ClusterSnapshot, pod: &PodInfo, nodes: &[&Node]) -> Opti
             return None;
         }
         let owner = pod.owner.as_deref()?;
-        let keys = ["kubernetes.io/hostname", "topology.kubernetes.io/zone"];
-        let counts = world.replicas_of(owner).flat_map(|(node, count)| [(0, node, count), (1, node, count)]);
-        return Some(sum_by_domain(nodes, &keys, counts));
+        return Some(replicas_nearby(world, owner, nodes));
     }
     let keys: Vec<&str> = soft.iter().map(|spread| &*spread.topology_key).collect();
     let counts = soft
@@ -111,6 +115,22 @@ pub fn crowding(world: &ClusterSnapshot, pod: &PodInfo, nodes: &[&Node]) -> Opti
         .enumerate()
         .flat_map(|(index, spread)| world.nodes().map(move |node| (index, node, matching(spread, pod, node))));
     Some(sum_by_domain(nodes, &keys, counts))
+}
+
+/// For each node the pods of a controller on its host, plus those in its zone. Nearly every pod needs this for hundreds of nodes.
+fn replicas_nearby(world: &ClusterSnapshot, owner: &str, nodes: &[&Node]) -> Vec<i64> {
+    let mut by_domain: BTreeMap<u64, i64> = BTreeMap::new();
+    for (node, count) in world.replicas_of(owner) {
+        node.default_domains.iter().flatten().for_each(|domain| *by_domain.entry(*domain).or_default() += count);
+    }
+    let crowd = |node: &&Node| node.default_domains.iter().flatten().filter_map(|domain| by_domain.get(domain)).sum();
+    nodes.iter().map(crowd).collect()
+}
+
+/// Hashes of a node's host and zone, where it has such labels. A collision could only change a score.
+pub fn default_domains(labels: &Labels) -> [Option<u64>; 2] {
+    let hasher = BuildHasherDefault::<DefaultHasher>::default();
+    ["kubernetes.io/hostname", "topology.kubernetes.io/zone"].map(|key| Some(hasher.hash_one((key, labels.get(key)?))))
 }
 
 /// For each node the pods in its domains. `counts` has the index of a topology key, a node, and the pods that count there.

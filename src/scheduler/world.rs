@@ -14,6 +14,7 @@ use k8s_openapi::api::core::v1::{Node as ApiNode, PersistentVolume, PersistentVo
 use k8s_openapi::api::storage::v1::StorageClass;
 
 use super::pod_info::{NodeTerm, PodInfo, Resources};
+use super::spread;
 
 /// A node and what is on it.
 #[derive(Clone, Debug, Default)]
@@ -22,6 +23,8 @@ pub struct Node {
     pub name: Box<str>,
     /// Labels.
     pub labels: Labels,
+    /// See [`spread::default_domains`].
+    pub default_domains: [Option<u64>; 2],
     /// What pods may request together.
     pub allocatable: Resources,
     /// How many pods may be there.
@@ -44,6 +47,7 @@ impl Node {
     fn read(&mut self, node: &ApiNode) {
         self.name = node.metadata.name.as_deref().unwrap_or_default().into();
         self.labels = Labels::from_map(node.metadata.labels.as_ref());
+        self.default_domains = spread::default_domains(&self.labels);
         let spec = node.spec.as_ref();
         self.unschedulable = spec.and_then(|spec| spec.unschedulable).unwrap_or(false);
         self.taints = spec.and_then(|spec| spec.taints.clone()).unwrap_or_default();

@@ -1,7 +1,7 @@
 //! The objects of one resource as last seen: ordered by key, indexed by controlling owner and by node.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
-use std::ops::Bound;
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::ops::Range;
 use std::sync::Arc;
 
 use super::object::{Key, Object};
@@ -32,6 +32,8 @@ impl Delta {
 pub struct Cache {
     objects: BTreeMap<Key, Arc<Object>>,
     by_controller: HashMap<Box<str>, HashSet<Key>>,
+    /// Objects without a controller; not kept in caches of metadata.
+    orphans: BTreeSet<Key>,
     by_node: HashMap<Box<str>, HashSet<Key>>,
     /// Objects that we deleted and whose deletion has not arrived on the watch yet.
     tombstones: HashSet<Box<str>>,
@@ -62,13 +64,17 @@ impl Cache {
 
     /// The objects of a namespace, ordered by name.
     pub fn namespace(&self, namespace: &str) -> impl Iterator<Item = &Arc<Object>> {
-        // '0' follows '/' in ASCII.
-        let (start, end) = (format!("{namespace}/"), format!("{namespace}0"));
-        self.objects
-            .range::<str, _>((Bound::Included(start.as_str()), Bound::Excluded(end.as_str())))
-            .map(|(_, object)| object)
-            .collect::<Vec<_>>()
-            .into_iter()
+        self.objects.range(keys_of(namespace)).map(|(_, object)| object)
+    }
+
+    /// What `owner` controls or could adopt, ordered by name. Costs nothing for the objects of other controllers.
+    pub fn claimable_by(&self, owner: &Object) -> Vec<Arc<Object>> {
+        let namespace = owner.key.namespace();
+        let owned = self.controlled_by(&owner.uid).filter(|object| object.key.namespace() == namespace);
+        let orphans = self.orphans.range(keys_of(namespace)).filter_map(|key| self.objects.get(key));
+        let mut objects: Vec<_> = owned.chain(orphans).cloned().collect();
+        objects.sort_unstable_by(|a, b| a.key.cmp(&b.key));
+        objects
     }
 
     /// The objects whose controller has the uid.
@@ -106,10 +112,10 @@ impl Cache {
             return None;
         }
         let old = self.objects.insert(object.key.clone(), object.clone());
-        if let Some(old) = &old {
-            self.unindex(old);
+        if old.as_ref().is_none_or(|old| old.controller() != object.controller() || old.node != object.node) {
+            old.iter().for_each(|old| self.unindex(old));
+            self.index(&object);
         }
-        self.index(&object);
         Some(Delta { old, new: Some(object) })
     }
 
@@ -153,6 +159,8 @@ impl Cache {
     fn index(&mut self, object: &Object) {
         if let Some(owner) = object.controller() {
             self.by_controller.entry(owner.uid.as_str().into()).or_default().insert(object.key.clone());
+        } else if !object.bytes.is_empty() {
+            self.orphans.insert(object.key.clone());
         }
         if let Some(node) = &object.node {
             self.by_node.entry(node.clone()).or_default().insert(object.key.clone());
@@ -162,11 +170,18 @@ impl Cache {
     fn unindex(&mut self, object: &Object) {
         if let Some(owner) = object.controller() {
             unindex(&mut self.by_controller, &owner.uid, &object.key);
+        } else {
+            self.orphans.remove(&object.key);
         }
         if let Some(node) = &object.node {
             unindex(&mut self.by_node, node, &object.key);
         }
     }
+}
+
+/// The keys of a namespace: '0' follows '/' in ASCII.
+fn keys_of(namespace: &str) -> Range<Key> {
+    Key::new("", &format!("{namespace}/"))..Key::new("", &format!("{namespace}0"))
 }
 
 fn unindex(index: &mut HashMap<Box<str>, HashSet<Key>>, value: &str, key: &Key) {
@@ -239,5 +254,26 @@ mod tests {
         assert_eq!((cache.namespace("n").count(), cache.namespace("nn").count()), (1, 0));
         cache.deleted(&Key::new("n", "a"), "1", 3);
         assert_eq!((cache.on_node("node").count(), cache.controlled_by("owner").count()), (0, 0));
+    }
+
+    #[test]
+    fn a_controller_can_claim_its_own_objects_and_the_orphans_of_its_namespace() {
+        let orphan = |namespace: &str, name: &str, revision: &str| {
+            let json =
+                serde_json::json!({"metadata": {"name": name, "namespace": namespace, "resourceVersion": revision}});
+            Arc::new(parse(&PODS, json.to_string().as_bytes(), false).unwrap())
+        };
+        let claimable = |cache: &Cache, uid| -> String {
+            cache.claimable_by(&pod("x", uid, 1, "")).iter().map(|object| object.key.name()).collect()
+        };
+        let mut cache = Cache::default();
+        for object in [orphan("n", "a", "1"), pod("b", "", 2, ""), orphan("n2", "c", "3")] {
+            cache.watched(object);
+        }
+        assert_eq!([claimable(&cache, "owner"), claimable(&cache, "other")], ["ab", "a"]);
+        // One is adopted, the other released.
+        cache.watched(pod("a", "", 4, ""));
+        cache.watched(orphan("n", "b", "5"));
+        assert_eq!([claimable(&cache, "owner"), claimable(&cache, "other")], ["ab", "b"]);
     }
 }

@@ -98,6 +98,18 @@ struct Seen {
     lease_revision: u64,
     heartbeat: Option<Time>,
     at: Instant,
+    /// The last resource version at which it was ready and had the right taints; 0 if there was none.
+    healthy_version: u64,
+}
+
+impl Seen {
+    /// Takes in the newest signs of life, and returns the time since one of them changed.
+    fn silence(&mut self, lease_revision: u64, heartbeat: Option<Time>) -> Duration {
+        if self.lease_revision != lease_revision || self.heartbeat != heartbeat {
+            (self.lease_revision, self.heartbeat, self.at) = (lease_revision, heartbeat, Instant::now());
+        }
+        self.at.elapsed()
+    }
 }
 
 struct NodeLifecycle {
@@ -193,13 +205,14 @@ impl Reconcile for NodeLifecycle {
 
 impl NodeLifecycle {
     async fn sync(&self, key: &Key) -> Result<Next, ReconcileError> {
-        let Some(object) = self.nodes.get(key) else {
+        let Some(mut object) = self.nodes.get(key) else {
             self.forget(key);
             return Ok(Next::Done);
         };
-        let node: Node = object.decode()?;
-        let mut object = object;
-        let mut node = node;
+        if self.is_still_healthy(&object) {
+            return Ok(Next::After(PERIOD));
+        }
+        let mut node: Node = object.decode()?;
         let silence = self.silence(&object, &node);
         let grace = if condition(&node, "Ready").is_none() { STARTUP_GRACE } else { GRACE };
         if silence > grace
@@ -226,8 +239,24 @@ impl NodeLifecycle {
                 "spec": {"taints": taints},
             });
             self.api.patch(&NODES, key, "", PatchKind::Merge, &patch).await?;
+        } else if ready.as_deref() == Some("True")
+            && let Some(seen) = self.seen.lock().get_mut(key)
+        {
+            seen.healthy_version = object.resource_version;
         }
         Ok(Next::After(PERIOD))
+    }
+
+    /// Whether a node that needed nothing is unchanged and renews its lease. Most checks end here, without decoding it.
+    fn is_still_healthy(&self, object: &Object) -> bool {
+        let lease_revision = self.lease_revision(object);
+        let mut seen = self.seen.lock();
+        let known = seen.get_mut(&object.key).filter(|known| known.healthy_version == object.resource_version);
+        known.is_some_and(|known| known.silence(lease_revision, known.heartbeat.clone()) <= GRACE)
+    }
+
+    fn lease_revision(&self, node: &Object) -> u64 {
+        self.leases.get(&Key::new(LEASE_NAMESPACE, node.key.name())).map_or(0, |lease| lease.resource_version)
     }
 
     fn forget(&self, key: &Key) {
@@ -245,22 +274,18 @@ impl NodeLifecycle {
 
     /// How long nothing has been observed of the node, neither by its status nor by its lease.
     fn silence(&self, object: &Object, node: &Node) -> Duration {
-        let lease = self.leases.get(&Key::new(LEASE_NAMESPACE, object.key.name()));
-        let lease_revision = lease.as_ref().map_or(0, |lease| lease.resource_version);
+        let lease_revision = self.lease_revision(object);
         let heartbeat = condition(node, "Ready").and_then(|ready| ready.last_heartbeat_time.clone());
-        let now = Instant::now();
         let mut seen = self.seen.lock();
         if let Some(known) = seen.get_mut(&object.key)
             && known.uid == object.uid
         {
-            if known.lease_revision != lease_revision || known.heartbeat != heartbeat {
-                *known = Seen { uid: object.uid.clone(), lease_revision, heartbeat, at: now };
-            }
-            return now - known.at;
+            return known.silence(lease_revision, heartbeat);
         }
         let message = format!("Node {0} event: Registered Node {0} in Controller", object.key.name());
         self.events.record(&NODES, object, EventType::Normal, "RegisteredNode", message);
-        seen.insert(object.key.clone(), Seen { uid: object.uid.clone(), lease_revision, heartbeat, at: now });
+        let first = Seen { uid: object.uid.clone(), lease_revision, heartbeat, at: Instant::now(), healthy_version: 0 };
+        seen.insert(object.key.clone(), first);
         Duration::ZERO
     }
 

@@ -47,18 +47,11 @@ pub async fn claim_all(
     selector: &Selector,
     informer: &Informer,
 ) -> Result<Vec<Arc<Object>>, ReconcileError> {
-    let claims: Vec<(Claim, Arc<Object>)> = informer
-        .read()
-        .namespace(owner.key.namespace())
-        .filter_map(|candidate| match claim(owner, selector, candidate) {
-            Claim::Ignore => None,
-            claim => Some((claim, candidate.clone())),
-        })
-        .collect();
-    let mut owned = Vec::with_capacity(claims.len());
+    let candidates = informer.read().claimable_by(owner);
+    let mut owned = Vec::new();
     let mut may_adopt = None;
-    for (claim, object) in claims {
-        match claim {
+    for object in candidates {
+        match claim(owner, selector, &object) {
             Claim::Keep => owned.push(object),
             Claim::Release => release(api, informer.resource(), owner, &object).await?,
             Claim::Adopt => {
