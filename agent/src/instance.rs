@@ -2,6 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use nix::mount::{MsFlags, mount};
+use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 use sha2::{Digest, Sha256};
 
 /// One instance of Coracle on this machine.
@@ -33,6 +35,24 @@ impl Instance {
     #[must_use]
     pub fn run_dir(&self) -> PathBuf {
         Path::new("/run/coracle").join(&self.id)
+    }
+
+    /// Creates [`Instance::run_dir`] in memory, also where `/run` is on disk: it holds the Secrets of pods, and most of the files
+    /// that starting one writes. A folder on disk that running pods still use is not covered.
+    ///
+    /// # Errors
+    /// The folder cannot be created or mounted.
+    pub fn prepare_run_dir(&self) -> std::io::Result<()> {
+        let path = self.run_dir();
+        crate::files::private_folder(&path)?;
+        if statfs(&path)?.filesystem_type() == TMPFS_MAGIC {
+            return Ok(());
+        }
+        if std::fs::read_dir(path.join("pods")).is_ok_and(|mut pods| pods.next().is_some()) {
+            tracing::warn!(path = %path.display(), "this folder stays on disk until the node starts without pods");
+            return Ok(());
+        }
+        Ok(mount(Some("coracle"), &path, Some("tmpfs"), MsFlags::MS_NOSUID | MsFlags::MS_NODEV, Some("mode=700"))?)
     }
 
     /// Name of the instance's top cgroup and of its nftables table: `coracle-<id>`.

@@ -17,7 +17,9 @@ func rollouts(minutes int) {
 	var list object
 	must(0, json.NewDecoder(must(c.open("GET", deployments, ""))).Decode(&list))
 	revisions := must(strconv.ParseFloat(list.Metadata.ResourceVersion, 64))
-	fmt.Printf("%.0f revisions, %.1f KiB written for each\n", revisions, servers[0].writtenMiB()*1024/revisions)
+	// The kernel counts a page when it is changed, and as cancelled if its file is removed before the page reaches the disk.
+	written, cancelled := servers[0].writtenMiB()*1024, servers[0].number("io", "cancelled_write_bytes")/1024
+	fmt.Printf("%.0f revisions, %.1f KiB written for each, %.1f of them cancelled\n", revisions, written/revisions, cancelled/revisions)
 }
 
 func rollOut(c *client, n int) error {

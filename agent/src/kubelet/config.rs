@@ -153,8 +153,7 @@ pub struct ContainerSetup {
 pub fn container(pod: &Pod, container: &Container, input: &ContainerInput<'_>) -> Result<ContainerSetup, String> {
     verify_non_root(pod, container, input.image)?;
     let (mut mounts, sub_paths) = volume_mounts(container, input)?;
-    let termination_message =
-        input.pod_dir.join("containers").join(&container.name).join(format!("{}.message", input.attempt));
+    let termination_message = input.pod_dir.join(format!("{}.{}.message", container.name, input.attempt));
     add_managed_files(container, input, &termination_message, &mut mounts);
     let mut room = expansion::ROOM;
     let mut expand_all = |texts: Option<&Vec<String>>| -> Result<Vec<String>, String> {

@@ -165,20 +165,20 @@ impl Correlator {
         Some((key, event.message.clone()))
     }
 
-    /// Bounded: the oldest half goes when there are too many.
-    fn trim(&mut self, now: Instant) {
-        if self.written.len() > REMEMBERED {
-            let mut ages: Vec<Instant> = self.written.values().map(|written| written.seen).collect();
-            ages.sort_unstable();
-            let cut = ages[ages.len() / 2];
-            self.written.retain(|_, written| written.seen > cut);
-        }
-        if self.similar.len() > REMEMBERED {
-            self.similar.retain(|_, (_, since)| now.duration_since(*since) < SIMILAR_WINDOW / 2);
-        }
-        if self.buckets.len() > REMEMBERED {
-            self.buckets.retain(|_, (_, since)| now.duration_since(*since) < SIMILAR_WINDOW);
-        }
+    fn trim(&mut self) {
+        trim(&mut self.written, |written| written.seen);
+        trim(&mut self.similar, |(_, since)| *since);
+        trim(&mut self.buckets, |(_, since)| *since);
+    }
+}
+
+/// Drops the older half of a map that has too many entries.
+fn trim<K, V>(map: &mut HashMap<K, V>, seen: fn(&V) -> Instant) {
+    if map.len() > REMEMBERED {
+        let mut times: Vec<Instant> = map.values().map(seen).collect();
+        times.sort_unstable();
+        let median = times[times.len() / 2];
+        map.retain(|_, value| seen(value) > median);
     }
 }
 
@@ -195,7 +195,7 @@ async fn write_all(
             () = shutdown.cancelled() => return,
         };
         let now = Instant::now();
-        correlator.trim(now);
+        correlator.trim();
         let Some((key, message)) = correlator.admit(&event, now) else { continue };
         if let Err(error) = write(&api, &node_name, &mut correlator, event, key, message).await {
             tracing::debug!(%error, "event not written");
@@ -276,5 +276,17 @@ mod tests {
         }
         assert!(correlator.admit(&event("more"), now).is_none());
         assert!(correlator.admit(&event("more"), now + Duration::from_secs(301)).is_some());
+    }
+
+    #[test]
+    fn memory_is_bounded_however_quickly_pods_come_and_go() {
+        let (mut correlator, begin) = (Correlator::default(), Instant::now());
+        for index in 0..5000 {
+            let mut event = event("started");
+            event.object.uid = Some(index.to_string());
+            correlator.admit(&event, begin + Duration::from_millis(index));
+            correlator.trim();
+        }
+        assert!(correlator.similar.len().max(correlator.buckets.len()) <= REMEMBERED);
     }
 }

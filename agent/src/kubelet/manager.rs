@@ -412,6 +412,8 @@ async fn remove_folders(context: Arc<Context>, uids: Vec<String>) {
 /// A pod of the API. That it comes from a file is for this node to say: such pods are never evicted.
 fn read_pod(json: &[u8]) -> serde_json::Result<Pod> {
     let mut pod: Pod = serde_json::from_slice(json)?;
+    // No node reads them, and they are half of a pod in memory and on disk.
+    pod.metadata.managed_fields = None;
     if let Some(source) = pod.metadata.annotations.as_mut().and_then(|all| all.get_mut(containers::SOURCE)) {
         "api".clone_into(source);
     }
