@@ -8,10 +8,26 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 fn main() {
+    build_shim();
+    separate_cold_code();
+}
+
+fn variable(name: &str) -> String {
+    env::var(name).unwrap_or_else(|error| panic!("{name}: {error}"))
+}
+
+/// Links a release build with `cold.ld`, unless another linker was chosen: gold and mold do not read such scripts.
+fn separate_cold_code() {
+    if variable("PROFILE") == "release" && !variable("CARGO_ENCODED_RUSTFLAGS").contains("-fuse-ld") {
+        println!("cargo::rerun-if-changed=src/cold.ld");
+        println!("cargo::rustc-link-arg-bins=-T{}/src/cold.ld", variable("CARGO_MANIFEST_DIR"));
+    }
+}
+
+fn build_shim() {
     for path in ["agent/shim", "Cargo.toml", "Cargo.lock", ".cargo/config.toml"] {
         println!("cargo::rerun-if-changed={path}");
     }
-    let variable = |name: &str| env::var(name).unwrap_or_else(|error| panic!("{name}: {error}"));
     let target = variable("TARGET");
     let out = PathBuf::from(variable("OUT_DIR"));
     // One for all profiles of the outer build.

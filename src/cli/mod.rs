@@ -122,6 +122,8 @@ fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_multi_thread()
         .worker_threads(std::thread::available_parallelism().map_or(2, |n| n.get().clamp(2, 8)))
         .max_blocking_threads(64)
+        // An idle thread holds half a MiB of stack and allocator cache, and all take turns: none would be idle for long.
+        .thread_keep_alive(std::time::Duration::from_millis(100))
         // Address space: memory is only taken for what is used of it.
         .thread_stack_size(coracle_cel::STACK_SIZE)
         .enable_all()
