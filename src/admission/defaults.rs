@@ -3,6 +3,8 @@
 
 use super::pod::{items, push, text};
 use super::{Request, World};
+use crate::storage::scan::RawLabels;
+use coracle_apimachinery::selector::Lookup;
 use coracle_apimachinery::status::Status;
 use serde_json::{Value, json};
 
@@ -64,10 +66,12 @@ pub fn topology_labels(world: &World, request: &mut Request<'_>) -> Result<(), S
     if node.is_empty() {
         return Ok(());
     }
-    let Some(node) = world.get::<Value>("", "nodes", "", node)? else { return Ok(()) };
+    let node = world.authorizer.objects().row("", "nodes", "", node).map_err(Status::internal)?;
+    let Some(node) = node else { return Ok(()) };
+    let labels = RawLabels::of(&node.value);
     for label in TOPOLOGY {
-        if let Some(value) = node["metadata"]["labels"].get(label) {
-            request.object["metadata"]["labels"][label] = value.clone();
+        if let Some(value) = labels.lookup(label) {
+            request.object["metadata"]["labels"][label] = value.into();
         }
     }
     Ok(())

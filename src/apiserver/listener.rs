@@ -7,7 +7,7 @@
 //! | first byte; TLS handshake; first request | 5 s; 10 s; 32 s, each from the end of the one before |
 //! | connection without requests | 100 s; clients of Go's make theirs new after 90 s |
 //! | request head | 64 KiB |
-//! | answer that the client does not read | 64 KiB, and what the kernel buffers |
+//! | answer that the client does not read | 64 KiB, 80 KiB more in TLS, and what the kernel buffers |
 //! | request body | 3 MiB, as upstream |
 //! | a request that nobody authenticated | 60 s; [`deadline`] has those of the API |
 
@@ -49,6 +49,8 @@ const MAX_HEAD: usize = 64 * 1024;
 const MAX_STREAMS: u32 = 1000;
 /// What is held of an answer that the client does not read, in bytes.
 const MAX_UNSENT: usize = 64 * 1024;
+/// The same after encryption: a piece of a list is a little longer than 64 KiB, and should take one system call.
+const MAX_ENCRYPTED: usize = 80 * 1024;
 /// How often an idle HTTP/2 peer is asked whether it lives, and how long it may take to answer.
 const PING: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(15));
 /// Pause after `accept` failed for want of descriptors or memory.
@@ -223,7 +225,7 @@ impl Connection {
             return tracing::debug!(address = %self.address, "a connection was silent");
         }
         let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, self.acceptor.accept(stream));
-        let tls = tokio::select! {
+        let mut tls = tokio::select! {
             () = self.shutdown.cancelled() => return,
             result = handshake => match result {
                 Ok(Ok(tls)) => tls,
@@ -235,6 +237,7 @@ impl Connection {
             let alpn = alpn.to_vec();
             return self.hand_over(&alpn, tls).await;
         }
+        tls.get_mut().1.set_buffer_limit(Some(MAX_ENCRYPTED));
         let changes = self.shared.authenticator.key_changes();
         let peer = self.judge(&tls);
         let distrusted = self.distrusted(changes, &peer, &tls);
@@ -256,7 +259,8 @@ impl Connection {
             }
         });
         let mut builder = hyper_util::server::conn::auto::Builder::new(TokioExecutor::new());
-        builder.http1().timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT).max_buf_size(MAX_HEAD);
+        // `traffic` ends a connection whose next request head does not arrive.
+        builder.http1().header_read_timeout(None).max_buf_size(MAX_HEAD);
         builder
             .http2()
             .timer(TokioTimer::new())

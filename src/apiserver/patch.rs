@@ -14,6 +14,7 @@ use coracle_schema::managed;
 use coracle_schema::patch::PatchKind;
 use http::{HeaderMap, Response, header};
 use serde_json::Value;
+use std::borrow::Cow;
 
 /// Patches of custom resources: their schemas say nothing of strategic merges.
 const CUSTOM_PATCHES: [&str; 3] =
@@ -65,11 +66,13 @@ pub async fn patch(call: &Call<'_>, body: Body) -> Result<Response<Body>, Status
     let now = metadata::now();
     let change = |old: Option<&Value>| {
         let current = old.map(|old| {
-            let mut current = old.clone();
-            codec::from_storage(call.resource, call.info.version, &mut current);
+            let mut current = Cow::Borrowed(old);
+            if !codec::is_stored_form(call.resource, call.info.version) || call.resource.definition().is_some() {
+                codec::from_storage(call.resource, call.info.version, current.to_mut());
+            }
             current
         });
-        let mut patched = apply(call, &request, call.kind(), current.as_ref(), &now)?;
+        let mut patched = apply(call, &request, call.kind(), current.as_deref(), &now)?;
         if current.is_none() {
             write::place(call, &mut patched)?;
             write::check_name(call, &mut patched)?;

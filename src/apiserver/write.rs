@@ -159,6 +159,8 @@ async fn insert_once(call: &Call<'_>, object: Value, options: &WriteOptions) -> 
         }
         return Ok(Written { value, revision: 0, created: true });
     }
+    // Freed before the wait for the disk, its memory serves the next request while it is in the processor's cache.
+    drop(object);
     let lease = call.server.lease_for(resource).await?;
     let txn = Txn {
         compare: vec![Compare::ModRevision { key: key.clone(), equals: 0 }],
@@ -338,6 +340,8 @@ async fn attempt(
     if options.dry_run {
         return Ok(Attempt::Done(Written { value, revision: existing.mod_revision, created: false }));
     }
+    // As for a create, only what is needed afterwards is kept during the wait for the disk.
+    let to_release = resource.strategy.released.and(Some((old, object)));
     let compare = vec![Compare::ModRevision { key: key.clone(), equals: existing.mod_revision }];
     let operation = if deletes {
         Op::Delete { key: key.clone() }
@@ -349,7 +353,9 @@ async fn attempt(
     if !response.succeeded {
         return Ok(Attempt::Lost(false));
     }
-    release(call, &call.info.name, &old, (!deletes).then_some(&object)).await;
+    if let Some((old, object)) = to_release {
+        release(call, &call.info.name, &old, (!deletes).then_some(&object)).await;
+    }
     let revision = if deletes { existing.mod_revision } else { response.revision };
     Ok(Attempt::Done(Written { value, revision, created: false }))
 }
@@ -374,15 +380,14 @@ pub async fn direct(
     namespace: &str,
     name: &str,
     dry_run: bool,
-    change: &(dyn Fn(&Value) -> Result<Value, Status> + Send + Sync),
+    change: &(dyn Fn(Value) -> Result<Value, Status> + Send + Sync),
 ) -> Result<Written, Status> {
     let key = resource.key(namespace, name);
     let mut fresh = false;
     for _ in 0..ATTEMPTS {
         if let Some(existing) = server.backend().get(&key)? {
-            match change(&object::decode_kv(&existing)?) {
-                Ok(object) => {
-                    let value = encode(resource, &object)?;
+            match change(object::decode_kv(&existing)?).and_then(|object| encode(resource, &object)) {
+                Ok(value) => {
                     if dry_run || value == existing.value {
                         return Ok(Written { value, revision: existing.mod_revision, created: false });
                     }

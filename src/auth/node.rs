@@ -92,6 +92,9 @@ impl Fold for NodeGraph {
 
     fn put(&mut self, key: &str, row: &KeyValue) {
         self.remove(key);
+        if crate::storage::scan::find(&row.value, &["spec", "nodeName"]).is_none() {
+            return;
+        }
         let Ok(pod) = serde_json::from_slice::<PodObject>(&row.value) else {
             tracing::error!(key, "a pod in the store cannot be read: its node gets no access through it");
             return;

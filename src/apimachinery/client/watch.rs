@@ -27,6 +27,8 @@ const MAX_LINE: usize = 16 << 20;
 const WATCH_SECONDS: std::ops::Range<u32> = 300..600;
 /// A watch that ends earlier than this without any event counts as failed.
 const MIN_WATCH_DURATION: Duration = Duration::from_secs(1);
+/// Room for events that is kept after a list or a burst.
+const READY_KEPT: usize = 16;
 /// Delays between attempts.
 const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(10));
 /// Upstream's media type of lists without specs and statuses.
@@ -222,6 +224,7 @@ impl Watcher {
             if let Some(event) = self.ready.pop_front() {
                 return event;
             }
+            self.ready.shrink_to(READY_KEPT);
             if let Some(at) = self.retry_at {
                 tokio::time::sleep_until(at).await;
                 self.retry_at = None;
@@ -322,7 +325,7 @@ fn take_lines(
     ready: &mut VecDeque<Event>,
 ) -> Result<bool, WatchError> {
     let (mut from, mut found) = (scanned, false);
-    while let Some(end) = buffer[from..].iter().position(|byte| *byte == b'\n') {
+    while let Some(end) = memchr::memchr(b'\n', &buffer[from..]) {
         let line = buffer.split_to(from + end + 1);
         from = 0;
         if line.iter().all(u8::is_ascii_whitespace) {
@@ -344,6 +347,10 @@ fn take_lines(
             "DELETED" => ready.push_back(Event::Deleted(object)),
             _ => {} // BOOKMARK
         }
+    }
+    if buffer.is_empty() {
+        // It is as large as the largest burst so far.
+        *buffer = BytesMut::new();
     }
     if buffer.len() > MAX_LINE { Err(WatchError::LongLine) } else { Ok(found) }
 }

@@ -59,22 +59,22 @@ async fn bind(call: &Call<'_>, name: &str, mut binding: Value, options: &WriteOp
     let now = metadata::now();
     let pods = call.server.registry().snapshot();
     let pods = pods.find("", "v1", "pods").ok_or_else(Status::no_such_resource)?;
-    let change = |pod: &Value| assign(pod, &binding, &name, &now);
+    let change = |pod| assign(pod, &binding, &name, &now);
     write::direct(call.server, pods, call.namespace(), &name, options.dry_run, &change).await?;
     Ok(())
 }
 
 /// The pod on the node of a binding.
-fn assign(pod: &Value, binding: &Value, name: &str, now: &str) -> Result<Value, Status> {
+fn assign(mut pod: Value, binding: &Value, name: &str, now: &str) -> Result<Value, Status> {
     let conflict = |why: String| Err(Status::conflict("", "pods/binding", name, why));
     for (key, what) in [("uid", "UID"), ("resourceVersion", "ResourceVersion")] {
-        let (wanted, found) = (meta(binding, key), meta(pod, key));
+        let (wanted, found) = (meta(binding, key), meta(&pod, key));
         if !wanted.is_empty() && wanted != found {
             let why = format!("Precondition failed: {what} in precondition: {wanted}, {what} in object meta: {found}");
             return Err(Status::conflict("", "pods", name, why));
         }
     }
-    if !meta(pod, "deletionTimestamp").is_empty() {
+    if !meta(&pod, "deletionTimestamp").is_empty() {
         return conflict(format!("pod {name} is being deleted, cannot be assigned to a host"));
     }
     let node = pod.pointer("/spec/nodeName").and_then(Value::as_str).unwrap_or_default();
@@ -84,7 +84,6 @@ fn assign(pod: &Value, binding: &Value, name: &str, now: &str) -> Result<Value, 
     if pod.pointer("/spec/schedulingGates").and_then(Value::as_array).is_some_and(|g| !g.is_empty()) {
         return conflict(format!("pod {name} has non-empty .spec.schedulingGates"));
     }
-    let mut pod = pod.clone();
     pod["spec"]["nodeName"] = binding["target"]["name"].clone();
     if let Some(status) = pod.get_mut("status").and_then(Value::as_object_mut) {
         status.remove("nominatedNodeName");
@@ -133,10 +132,10 @@ mod tests {
     fn a_pod_is_bound_once() {
         let pod = json!({ "metadata": { "name": "p" }, "spec": {}, "status": {} });
         let binding = json!({ "metadata": { "annotations": { "a": "b" } }, "target": { "name": "n" } });
-        let bound = assign(&pod, &binding, "p", "t").unwrap();
+        let bound = assign(pod, &binding, "p", "t").unwrap();
         assert_eq!((&bound["spec"]["nodeName"], &bound["metadata"]["annotations"]["a"]), (&json!("n"), &json!("b")));
         assert_eq!(bound["status"]["conditions"][0]["type"], "PodScheduled");
-        let again = assign(&bound, &binding, "p", "t").unwrap_err();
+        let again = assign(bound, &binding, "p", "t").unwrap_err();
         assert_eq!(
             again.message(),
             "Operation cannot be fulfilled on pods/binding \"p\": pod p is already assigned to node \"n\""

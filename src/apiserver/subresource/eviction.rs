@@ -109,7 +109,7 @@ async fn spend(call: &Call<'_>, pod: &Value, options: &DeleteOptions) -> Result<
     let snapshot = call.server.registry().snapshot();
     let resource = snapshot.find("policy", "v1", "poddisruptionbudgets").ok_or_else(Status::no_such_resource)?;
     let (name, now) = (meta(&budget, "name").to_owned(), metadata::now());
-    let change = |budget: &Value| decrement(budget, meta(pod, "name"), &now);
+    let change = |budget| decrement(&budget, meta(pod, "name"), &now);
     write::direct(call.server, resource, call.namespace(), &name, options.dry_run, &change).await?;
     Ok(false)
 }
@@ -206,9 +206,8 @@ async fn mark_and_delete(call: &Call<'_>, options: &DeleteOptions) -> Result<(),
     let mut options = options.clone();
     if !options.dry_run {
         let now = metadata::now();
-        let change = |pod: &Value| {
-            delete::check_preconditions(call.resource, pod, &options)?;
-            let mut pod = pod.clone();
+        let change = |mut pod| {
+            delete::check_preconditions(call.resource, &pod, &options)?;
             let condition = json!({ "type": "DisruptionTarget", "status": "True", "reason": "EvictionByEvictionAPI",
                 "message": "Eviction API: evicting" });
             set_condition(&mut pod, condition, &now);
