@@ -207,6 +207,7 @@ impl Core {
     }
 
     fn write_checkpoint(&self, cut: &Cut) -> Result<(), StoreError> {
+        self.recent.write().reset_graves();
         let mut begin = Batch::default();
         begin.put(rows::UNFINISHED, Bytes::new());
         self.engine.write(begin)?;

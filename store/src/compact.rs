@@ -52,3 +52,50 @@ impl Writer {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::{Command, Op, Options, Store, Txn};
+
+    fn write(writer: &mut Writer, keys: usize, exists: bool) {
+        let ops = (0..keys).map(|n| match Bytes::from(n.to_string()) {
+            key if exists => Op::Put { key, value: Bytes::new(), lease: 0 },
+            key => Op::Delete { key },
+        });
+        let txn = Txn { compare: Vec::new(), then: ops.collect(), or_else: Vec::new() };
+        writer.apply(vec![Command::Txn(txn)], Bytes::new()).unwrap();
+    }
+
+    /// After a checkpoint one small write is no reason for another.
+    fn assert_checkpoints_end(writer: &mut Writer) {
+        writer.flush().unwrap();
+        let settled = writer.store.revision();
+        write(writer, 1, true);
+        let view = &writer.store.shared.view;
+        view.wait().unwrap();
+        assert_eq!(view.progress().unwrap().1, settled);
+    }
+
+    #[test]
+    fn deleted_keys_cause_one_checkpoint_and_not_one_for_each_later_write() {
+        let (store, mut writer) = Store::open(Options::memory()).unwrap();
+        for exists in [true, true, false] {
+            write(&mut writer, GRAVES, exists);
+            writer.flush().unwrap();
+        }
+        writer.apply(vec![Command::Compact { revision: store.revision() }], Bytes::new()).unwrap();
+        while writer.compact_step(GRAVES) {}
+        assert_checkpoints_end(&mut writer);
+    }
+
+    #[test]
+    fn keys_that_came_and_went_between_checkpoints_cause_none() {
+        let (store, mut writer) = Store::open(Options::memory()).unwrap();
+        write(&mut writer, 100, true);
+        write(&mut writer, 100, false);
+        assert_eq!(store.shared.view.core.recent.read().unsettled(), 0);
+    }
+}

@@ -43,6 +43,11 @@ impl Value {
     fn bytes(&self) -> usize {
         if let Value::Plain(row) = self { row.len() } else { 0 }
     }
+
+    /// Bytes that a checkpoint of this value frees. A deletion stays as long as its history, whatever the engine has.
+    fn unsettled(&self) -> usize {
+        if let Value::Gone = self { 0 } else { KEY + self.bytes() }
+    }
 }
 
 struct Version {
@@ -118,7 +123,8 @@ pub(crate) struct Recent {
     superseded: usize,
     /// Bytes of newest values that the engine lacks, with their keys.
     unsettled: usize,
-    /// Deleted keys of which nothing is left but the engine's row.
+    /// Deleted keys of which nothing is left but the engine's row, found since the last checkpoint began. One may count more than
+    /// once, so this is reset and never counted down.
     graves: usize,
     /// Bytes of everything but blocks, about.
     weight: usize,
@@ -135,6 +141,11 @@ impl Recent {
 
     pub fn graves(&self) -> usize {
         self.graves
+    }
+
+    /// A checkpoint begins, which removes the rows of all graves so far.
+    pub fn reset_graves(&mut self) {
+        self.graves = 0;
     }
 
     pub fn weight(&self) -> usize {
@@ -204,10 +215,10 @@ impl Recent {
             newest.packable = true;
             self.superseded += newest.value.bytes();
             if newest.revision != versions.settled {
-                self.unsettled -= KEY + newest.value.bytes();
+                self.unsettled -= newest.value.unsettled();
             }
         }
-        self.unsettled += KEY + value.bytes();
+        self.unsettled += value.unsettled();
         versions.list.push_back(Version::new(revision, value));
     }
 
@@ -275,7 +286,7 @@ impl Recent {
             self.weight -= VERSION + version.value.bytes();
         }
         if let Some(newest) = versions.list.back().filter(|newest| newest.revision != versions.settled) {
-            self.unsettled -= KEY + newest.value.bytes();
+            self.unsettled -= newest.value.unsettled();
         }
     }
 
@@ -344,12 +355,9 @@ impl Recent {
             if versions.settled != revision
                 && let Some(newest) = versions.list.back().filter(|newest| newest.revision == revision)
             {
-                self.unsettled -= KEY + newest.value.bytes();
+                self.unsettled -= newest.value.unsettled();
             }
             versions.settled = revision;
-            if buried {
-                self.graves = self.graves.saturating_sub(1);
-            }
             let only = versions.only().filter(|only| only.revision == revision);
             if only.is_some_and(|only| buried || !matches!(only.value, Value::Gone)) {
                 self.remove(&key);
