@@ -13,6 +13,10 @@ use nix::unistd::{ForkResult, Pid, fork, sethostname};
 
 use crate::{init, userns};
 
+/// Lets every user of a pod's own network namespace listen on ports below 1024 and ping, as containerd 2 and k3s do.
+const NETWORK_DEFAULTS: [(&str, &str); 2] =
+    [("net.ipv4.ip_unprivileged_port_start", "0"), ("net.ipv4.ping_group_range", "0 2147483647")];
+
 /// Makes and pins the namespaces that `spec` asks for.
 pub fn make_namespaces(spec: &PodSpec) -> Result<(), String> {
     if spec.namespaces.is_empty() && spec.sysctls.is_empty() {
@@ -32,6 +36,10 @@ pub fn make_namespaces(spec: &PodSpec) -> Result<(), String> {
         }
         if flags.contains(CloneFlags::CLONE_NEWNET) {
             loopback_up().map_err(|error| format!("set loopback up: {error}"))?;
+            for (name, value) in NETWORK_DEFAULTS {
+                // A user namespace refuses a range of groups that it does not map. The pod runs without that default.
+                let _ = set_sysctl(name, value);
+            }
         }
         for (name, value) in &spec.sysctls {
             set_sysctl(name, value).map_err(|error| format!("set sysctl {name}={value}: {error}"))?;

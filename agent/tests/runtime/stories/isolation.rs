@@ -247,6 +247,11 @@ pub async fn namespaces_are_shared_as_asked() {
     assert_eq!(of(&node.sh(&id, show).await.1)[..4], [own("net"), own("ipc"), own("uts"), own("pid")]);
     assert!(node.network.attached.lock().is_empty());
     node.runtime.remove_pod_sandbox(&sandbox).await.unwrap();
+    // Low ports and ping need no capability, unless the pod says otherwise.
+    let (sandbox, id) = node.run(&node.pod(), &node.script("sleep 1000")).await;
+    let read = "cd /proc/sys/net/ipv4; cat ip_unprivileged_port_start ping_group_range";
+    assert_eq!(node.sh(&id, read).await.1, "0\n0\t2147483647\n");
+    node.runtime.remove_pod_sandbox(&sandbox).await.unwrap();
     // Sysctls of the pod's namespaces, and of no others.
     let mut pod = node.pod();
     pod.linux.sysctls = [("kernel.shm_rmid_forced", "1"), ("net.ipv4.ip_unprivileged_port_start", "80")]
