@@ -70,6 +70,12 @@ fn translate(go: &str) -> String {
                     let end = quoted.find("\\E").unwrap_or(quoted.len());
                     out.push_str(&regex::escape(&quoted[..end]));
                     taken += (end + 2).min(quoted.len());
+                } else if let Some(name) = braced_escape(&rest[1..]) {
+                    taken += name.len() + 2;
+                    out.push_str(&match name.strip_prefix('^') {
+                        Some(name) => format!("[^\\{next}{{{name}}}]"),
+                        None => rest[..taken].to_owned(),
+                    });
                 } else {
                     let ascii = match (next, in_class) {
                         ('d', _) => "0-9",
@@ -82,8 +88,9 @@ fn translate(go: &str) -> String {
                         ('D', _) => out.push_str("[^0-9]"),
                         ('W', _) => out.push_str("[^0-9A-Za-z_]"),
                         ('S', _) => out.push_str(r"[^\t\n\f\r ]"),
+                        ('<' | '>', _) => out.push(next),
                         (_, "") => out.extend(['\\', next]),
-                        (_, ascii) if in_class => out.push_str(ascii),
+                        // Nested inside a class too, so that a dash after it begins no range.
                         (_, ascii) => out.extend(["[", ascii, "]"]),
                     }
                 }
@@ -127,6 +134,13 @@ fn translate(go: &str) -> String {
     out
 }
 
+/// The text in the braces of `p{Greek}`, `P{^L}` or `x{1F600}` at the start of `escape`.
+fn braced_escape(escape: &str) -> Option<&str> {
+    let inside = escape.strip_prefix(['p', 'P', 'x'])?.strip_prefix('{')?;
+    let after = inside.trim_start_matches(|c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '^'));
+    after.starts_with('}').then(|| &inside[..inside.len() - after.len()])
+}
+
 /// What stands between the braces of a repetition. Nothing beyond it is checked: texts may be megabytes of braces.
 fn is_count(c: char) -> bool {
     c.is_ascii_digit() || c == ','
@@ -165,6 +179,10 @@ mod tests {
             (r"^\D\W$", "é ", true),
             (r"\bé", "é", false),
             (r"^[a&&b]$", "&", true),
+            (r"^\p{L}{2}\p{^L}\x{e9}$", "éa1é", true),
+            (r"^[\w-.]+$", "a-b.c", true),
+            (r"^[\s-a]$", "A", false),
+            (r"^\<a\>$", "<a>", true),
         ] {
             assert_eq!(compile(pattern).unwrap().is_match(text), matches, "{pattern} {text}");
         }
