@@ -21,7 +21,23 @@ pub const ROUND: u64 = 3;
 const LEVELS_MAX: usize = 64;
 
 /// Names that stand for types.
-const TYPES: [&str; 10] = ["bool", "int", "uint", "double", "string", "bytes", "list", "map", "null_type", "type"];
+const TYPES: &[&str] = &[
+    "bool",
+    "int",
+    "uint",
+    "double",
+    "string",
+    "bytes",
+    "list",
+    "map",
+    "null_type",
+    "type",
+    "optional_type",
+    "net.IP",
+    "net.CIDR",
+    "google.protobuf.Timestamp",
+    "google.protobuf.Duration",
+];
 
 /// Whether a name stands for a type.
 pub fn is_type(name: &str) -> bool {
@@ -179,6 +195,8 @@ impl<'s> Checker<'s> {
             return known(ty.clone(), 1);
         }
         if is_type(name) {
+            // Evaluation would otherwise take the dots for field selection.
+            self.used.extend(name.contains('.').then(|| name.to_owned()));
             return known(Type::Type, 1);
         }
         Err(error(expr, format!("undeclared reference to '{name}' (in container '')")))
@@ -186,7 +204,7 @@ impl<'s> Checker<'s> {
 
     /// The declared name with dots that an expression is.
     fn qualified(&self, expr: &Expr) -> Option<String> {
-        let path = expr.path().filter(|path| self.declared.contains_key(path))?;
+        let path = expr.path().filter(|path| self.declared.contains_key(path) || is_type(path))?;
         let root = path.split('.').next().unwrap_or_default();
         (!self.locals.iter().any(|(local, _)| local == root)).then_some(path)
     }

@@ -61,8 +61,9 @@ impl<'e, 'a> Evaluator<'e, 'a> {
                 let found = self.eval(of)?;
                 match inner(&found) {
                     Some(Value::Map(map)) => Value::Bool(map.field(field).is_some_and(|v| !matches!(v, Value::Null))),
-                    None => Value::Bool(false),
-                    _ => return fail("no such overload"),
+                    Some(Value::List(_)) => return fail("no such overload"),
+                    // Null and scalars have no fields: policies guard with `has(params.spec)` and `has(oldObject.spec)`.
+                    _ => Value::Bool(false),
                 }
             }
             Node::Index { of, key, optional } => return self.index(of, key, *optional),
@@ -174,8 +175,8 @@ impl<'e, 'a> Evaluator<'e, 'a> {
         let is_optional = optional || matches!(found, Value::Optional(_));
         let value = match inner(&found) {
             Some(Value::Map(map)) => map.field(field),
-            None => None,
-            _ => return fail("no such overload"),
+            Some(Value::List(_)) => return fail("no such overload"),
+            _ => None,
         };
         if let Some(Value::Bytes(bytes)) = &value {
             // They were decoded for this.
@@ -203,8 +204,7 @@ impl<'e, 'a> Evaluator<'e, 'a> {
                 (at.and_then(|at| list.get(at)), "index out of bounds")
             }
             (Some(Value::Map(map)), key) => (map.get(key), "no such key"),
-            (None, _) => (None, "no such key"),
-            _ => return fail("no such overload"),
+            _ => (None, "no such key"),
         };
         match value {
             value if is_optional => Value::optional(value),

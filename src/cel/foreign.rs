@@ -3,6 +3,7 @@
 use super::value::{Entries, Key as Named, Text, Value};
 use super::{Budget, Failure};
 use chrono::{DateTime, FixedOffset, TimeDelta, Utc};
+use coracle_apimachinery::names;
 use jiff::{SignedDuration, Timestamp};
 use kube_cel::KubeCelExt;
 use kube_cel::cel::common::ast::{CallExpr, Expr, IdedExpr};
@@ -32,6 +33,25 @@ pub fn call<'a>(name: &str, is_method: bool, args: &[Value<'a>], budget: &mut Bu
         Ok(Err(error)) => Err(Failure::Error(error.to_string())),
         Err(_) => Err(Failure::Error(format!("{name} has no value for these arguments"))),
     }
+}
+
+/// Returns what is wrong with a name.
+type NameCheck = fn(&str) -> Vec<String>;
+
+/// The API server's own check for a format of names: `kube-cel` has other messages.
+pub fn name_format(format: &Foreign) -> Option<NameCheck> {
+    let checks: [(&str, NameCheck); 6] = [
+        ("format.dns1123Label", names::dns1123_label),
+        ("format.dns1123Subdomain", names::dns1123_subdomain),
+        ("format.dns1123SubdomainPrefix", names::dns1123_subdomain_prefix),
+        ("format.dns1035Label", names::dns1035_label),
+        ("format.qualifiedName", names::qualified_name),
+        ("format.labelValue", names::label_value),
+    ];
+    checks.into_iter().find_map(|(name, check)| {
+        let known = call(name, false, &[], &mut Budget::per_call());
+        matches!(known, Ok(Value::Foreign(known)) if known == *format).then_some(check)
+    })
 }
 
 /// Copies a value: all of it is paid for.

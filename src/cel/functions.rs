@@ -8,6 +8,7 @@ use super::{Budget, Failure, Host, foreign};
 use coracle_apimachinery::regexp::{self, Regex};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
+use kube_cel::cel::objects::Value as Foreign;
 use serde_json::{Value as Json, json};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -133,6 +134,9 @@ pub fn call<'a>(
             Int(text.chars().count() as i64)
         }
         ("size", [value @ (Bytes(_) | L(_) | Map(_))]) => Int(value.size() as i64),
+        ("type", [Value::Foreign(Foreign::Opaque(value))]) => {
+            Value::Type(Text::Shared(value.runtime_type_name().into()))
+        }
         ("type", [value]) => Value::Type(Text::Borrowed(value.type_name())),
         ("dyn", [value]) => value.clone(),
         ("bool" | "int" | "uint" | "double" | "string" | "bytes" | "timestamp" | "duration", [value])
@@ -167,7 +171,7 @@ pub fn call<'a>(
             place(text, found)
         }
         ("lastIndexOf", [S(text), S(part), last @ ..]) => {
-            let last = character(text, last, text.len())?.unwrap_or(text.len());
+            let Some(last) = character(text, last, text.len())? else { return Ok(Int(-1)) };
             let end = text.floor_char_boundary(last.saturating_add(part.len()));
             place(text, text[..end].rfind(&**part))
         }
@@ -197,6 +201,14 @@ pub fn call<'a>(
         ("url", [S(text)]) => return Url::parse(text, budget),
         ("isURL", [S(text)]) if url::has_stray_characters(text) => Value::Bool(false),
         (getter, [Value::Foreign(value)]) if let Some(url) = Url::of(value) => return url.get(getter, budget),
+        ("format.named", [_]) => {
+            let format = foreign::call(name, is_method, args, budget)?;
+            return Value::optional(Some(format).filter(|format| !matches!(format, Value::Null)));
+        }
+        ("validate", [Value::Foreign(format), S(text)]) if let Some(check) = foreign::name_format(format) => {
+            let faults: Vec<Value<'a>> = check(text).into_iter().map(Value::string).collect();
+            return Value::optional((!faults.is_empty()).then(|| Value::list(faults)).transpose()?);
+        }
         ("isCIDR", [S(text)]) if !has_strict_address(text) => Value::Bool(false),
         ("cidr", [S(text)]) | ("containsCIDR", [_, S(text)]) if !has_strict_address(text) => {
             return fail("network address parse error during conversion from string");
@@ -269,6 +281,13 @@ fn lists<'a>(
         ("lastIndexOf", [item]) => {
             let Value::List(reversed) = reverse(list)? else { return Ok(None) };
             place(position(&reversed, item, budget)?.map(|at| list.len() - 1 - at))
+        }
+        ("optional.unwrap" | "unwrapOpt", []) => {
+            let values = list.iter().filter_map(|item| match item {
+                Value::Optional(inner) => inner.map(|inner| Ok(inner.of.clone())),
+                _ => Some(fail("no such overload")),
+            });
+            Value::list(values.collect::<Result<_, _>>()?)?
         }
         ("reverse", []) => reverse(list)?,
         ("distinct", []) => {

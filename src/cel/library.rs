@@ -118,6 +118,8 @@ const FUNCTIONS: &[(&str, Cost)] = &[
     ("optional.of(A) optional<A>", Cost::One),
     ("optional.none() optional<A>", Cost::One),
     ("optional.ofNonZeroValue(A) optional<A>", Cost::One),
+    ("optional.unwrap(list<optional<A>>) list<A>", Cost::Read),
+    ("list<optional<A>>.unwrapOpt() list<A>", Cost::Read),
     ("optional<A>.hasValue() bool", Cost::One),
     ("optional<A>.value() A", Cost::One),
     ("optional<A>.or(optional<A>) optional<A>", Cost::One),

@@ -12,6 +12,7 @@ pub struct Url {
     scheme: String,
     /// With the port, and the brackets of an IPv6 address.
     host: String,
+    has_path: bool,
     /// For path and query.
     normalized: Foreign,
 }
@@ -31,7 +32,13 @@ impl Url {
         };
         let (scheme, rest) = text.split_once(':').filter(|_| !text.starts_with('/')).unwrap_or_default();
         let host = rest.strip_prefix("//").and_then(|rest| rest.split(['/', '?', '#']).next()?.rsplit('@').next());
-        let url = Url { scheme: scheme.to_ascii_lowercase(), host: host.unwrap_or_default().to_owned(), normalized };
+        let has_path = rest.strip_prefix("//").is_none_or(|rest| rest.matches(['/', '?', '#']).next() == Some("/"));
+        let url = Url {
+            scheme: scheme.to_ascii_lowercase(),
+            host: host.unwrap_or_default().to_owned(),
+            has_path,
+            normalized,
+        };
         Ok(Value::Foreign(Foreign::Opaque(Arc::new(url))))
     }
 
@@ -50,6 +57,7 @@ impl Url {
             "getHost" => &self.host,
             "getHostname" => name.trim_matches(['[', ']']),
             "getPort" => port,
+            "getEscapedPath" if !self.has_path => "",
             _ => return foreign::call(getter, true, &[Value::Foreign(self.normalized.clone())], budget),
         }))
     }
