@@ -161,3 +161,16 @@ async fn the_pods_of_a_node_are_listed_paged_and_watched() {
     assert_eq!((&event["type"], &event["object"]["metadata"]["name"]), (&json!("ADDED"), &json!("e")));
     assert_eq!(names(&h.get(url).await.1), ["a", "c", "d", "e"]);
 }
+
+#[tokio::test]
+async fn deleting_a_collection_needs_a_namespace_and_lists_a_bounded_part() {
+    let h = Harness::new();
+    for n in 0..7 {
+        let large = json!({ "metadata": { "name": format!("m{n}") }, "data": { "a": "x".repeat(1_000_000) } });
+        assert_eq!(h.post(MAPS, large).await.0, 201);
+    }
+    assert_eq!(h.raw("DELETE", "/api/v1/configmaps", &[], String::new()).await.status(), 405);
+    let response = h.raw("DELETE", MAPS, &[], String::new()).await;
+    assert_eq!(response.headers()["warning"], r#"299 - "the response is too long: 2 deleted objects are not listed""#);
+    assert_eq!(h.get(MAPS).await.1["items"], json!([]));
+}

@@ -4,6 +4,7 @@ use super::call::Call;
 use super::codec::{self, BodyFormat};
 use super::collection;
 use super::definitions::conversion;
+use super::list::as_item;
 use super::metadata::{FINALIZER_FOREGROUND, FINALIZER_ORPHAN};
 use super::options::{DeleteOptions, ListOptions, Propagation};
 use super::resources::{Dependents, Resource};
@@ -23,6 +24,9 @@ use std::slice::from_mut;
 
 /// Attempts while others write the same object.
 const ATTEMPTS: usize = 64;
+/// Stored bytes of the objects that the response to a deletecollection lists. It is held in memory, because its status code is
+/// known only after the last deletion. Further objects are deleted too, and counted in a warning.
+const LISTED_MAX: usize = 4 * 1024 * 1024;
 /// Grace of a pod that does not say.
 const DEFAULT_GRACE: i64 = 30;
 
@@ -372,26 +376,25 @@ pub async fn delete_collection(call: &Call<'_>, body: Body) -> Result<Response<B
     let list = ListOptions::new(call.query, call.resource, false)?;
     let options = read_options(call, body).await?;
     let mut page = collection::page(call, &list).await?;
-    let mut items = Vec::new();
+    let (mut items, mut listed, mut omitted) = (Vec::new(), 0, 0_usize);
     while let Some(kvs) = page.objects.next().await? {
         for kv in &kvs {
             let (namespace, name) = names_of(call.resource, kv);
             match remove(call, &name, &namespace, &options).await {
+                Ok(_) if listed >= LISTED_MAX => omitted += 1,
                 Ok(deleted) => {
                     let mut object = deleted.object;
                     conversion::convert(call.dialer(), call.resource, call.info.version, from_mut(&mut object)).await?;
                     codec::from_storage(call.resource, call.info.version, &mut object);
-                    if let Some(fields) = object.as_object_mut() {
-                        fields.remove("apiVersion");
-                        fields.remove("kind");
-                    }
-                    items.push(object);
+                    items.push(as_item(call.resource, object));
+                    listed += kv.value.len();
                 }
                 Err(status) if status.reason() == "NotFound" => {}
                 Err(status) => return Err(status),
             }
         }
     }
+    call.warn((omitted > 0).then(|| format!("the response is too long: {omitted} deleted objects are not listed")));
     let mut meta = json!({ "resourceVersion": page.revision.to_string() });
     if !page.continue_token.is_empty() {
         meta["continue"] = json!(page.continue_token);
@@ -399,7 +402,7 @@ pub async fn delete_collection(call: &Call<'_>, body: Body) -> Result<Response<B
     call.value(
         StatusCode::OK,
         &json!({
-            "kind": format!("{}List", call.resource.kind),
+            "kind": call.resource.list_kind,
             "apiVersion": call.resource.api_version(call.info.version),
             "metadata": meta,
             "items": items,

@@ -44,12 +44,13 @@ pub async fn work_on(call: &Call<'_>, body: Body) -> Result<Response<Body>, Stat
 async fn dispatch(call: &Call<'_>, body: Body) -> Result<Response<Body>, Status> {
     let verb = call.info.verb;
     let verbs = call.subresource.map_or(call.resource.verbs, |s| s.verbs);
-    if !verbs.contains_name(verb) {
-        return Err(Status::method_not_allowed());
+    let lacks_namespace =
+        call.resource.is_namespaced() && call.info.namespace.is_empty() && !matches!(verb, "list" | "watch");
+    if lacks_namespace && (call.resource.definition().is_some() || !matches!(verb, "create" | "deletecollection")) {
+        return Err(Status::no_such_resource());
     }
-    let spans_namespaces = call.resource.is_namespaced() && call.info.namespace.is_empty();
-    if spans_namespaces && !matches!(verb, "list" | "watch" | "deletecollection") {
-        return Err(if verb == "create" { Status::method_not_allowed() } else { Status::no_such_resource() });
+    if lacks_namespace || !verbs.contains_name(verb) {
+        return Err(Status::method_not_allowed());
     }
     if call.info.name.is_empty() && matches!(verb, "update" | "patch") {
         return Err(Status::method_not_allowed());

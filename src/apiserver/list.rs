@@ -21,7 +21,7 @@ use coracle_apimachinery::status::Status;
 use coracle_schema::{self as schema, proto};
 use coracle_store::KeyValue;
 use http::{Response, StatusCode};
-use serde_json::json;
+use serde_json::{Value, json};
 use std::pin::pin;
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -64,6 +64,15 @@ pub async fn list(call: &Call<'_>) -> Result<Response<Body>, Status> {
     Ok(respond(StatusCode::OK, accepted.format.media_type(), body))
 }
 
+/// An object as an item of a list. Only custom resources keep their `apiVersion` and `kind` there.
+pub fn as_item(resource: &Resource, mut object: Value) -> Value {
+    if let Some(fields) = object.as_object_mut().filter(|_| resource.definition().is_none()) {
+        fields.remove("apiVersion");
+        fields.remove("kind");
+    }
+    object
+}
+
 /// How the client wants the list.
 struct Shape {
     resource: Arc<Resource>,
@@ -85,6 +94,7 @@ impl Shape {
         match self.accepted.view {
             _ if !self.copies() || !self.resource.is_current(revision) => false,
             View::Metadata => object::splice_metadata(head, value, revision, self.accepted.meta_version, out),
+            _ if self.resource.definition().is_some() => object::splice(head, value, revision, out),
             _ => object::splice_item(head, value, revision, out),
         }
     }
@@ -148,13 +158,7 @@ impl Shape {
         let mut item = object::decode_kv(kv)?;
         codec::from_storage(&self.resource, &self.version, &mut item);
         let shown = match self.accepted.view {
-            View::Object => {
-                if let Some(fields) = item.as_object_mut() {
-                    fields.remove("apiVersion");
-                    fields.remove("kind");
-                }
-                item
-            }
+            View::Object => as_item(&self.resource, item),
             View::Metadata => partial_metadata(&self.resource, &item, self.accepted.meta_version),
             View::Network => pod_network::project(&item),
             View::Table => table::row(&self.resource, &item, self.include, self.accepted.meta_version),

@@ -392,3 +392,16 @@ async fn selectors_read_what_a_webhook_makes_of_an_object() {
         assert_eq!(names, expected, "{selector}");
     }
 }
+
+#[tokio::test]
+async fn items_of_lists_have_their_kind_and_version() {
+    let h = Harness::new();
+    define(&h, definition()).await;
+    h.post(WIDGETS, widget(json!({}))).await;
+    assert_eq!(h.send("DELETE", "/apis/example.com/v1/widgets", &[], Value::Null).await.0, 404);
+    for (method, version) in [("GET", "v1"), ("GET", "v1beta1"), ("DELETE", "v1")] {
+        let (_, list) = h.send(method, &WIDGETS.replace("v1", version), &[], Value::Null).await;
+        assert_eq!(list["items"][0]["kind"], "Widget", "{list}");
+        assert_eq!(list["items"][0]["apiVersion"], format!("example.com/{version}"));
+    }
+}
