@@ -5,6 +5,7 @@ use super::call::{Call, respond};
 use super::codec;
 use super::collection::{self, Cursor, ReadError};
 use super::convert::partial_metadata;
+use super::definitions::changes::Changes;
 use super::definitions::conversion;
 use super::flowcontrol::Seat;
 use super::negotiate::{self, Accepted, Format, View};
@@ -21,6 +22,7 @@ use bytes::{Bytes, BytesMut};
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::status::Status;
 use coracle_store::{Event, EventKind, StoreError, WatchError, WatchRequest, Watcher, prefix_end};
+use futures::future::OptionFuture;
 use http::{Response, StatusCode};
 use serde_json::{Value, json};
 use std::borrow::Cow;
@@ -361,8 +363,18 @@ pub async fn watch(call: &Call<'_>) -> Result<Response<Body>, Status> {
         next_bookmark = next_bookmark.min(last);
     }
     let pending = VecDeque::new();
-    let stream =
-        Stream { view, watcher, initial, pending, from, deadline, next_bookmark, batch_until: now, ended: false };
+    let stream = Stream {
+        view,
+        watcher,
+        definition: Changes::of(call)?,
+        initial,
+        pending,
+        from,
+        deadline,
+        next_bookmark,
+        batch_until: now,
+        ended: false,
+    };
     let shutdown = call.server.shutdown();
     let lines = futures::stream::unfold((stream, shutdown), async |(mut stream, shutdown)| {
         let frame = tokio::select! {
@@ -401,6 +413,7 @@ struct Initial {
 struct Stream {
     view: Client,
     watcher: Watcher,
+    definition: Option<Changes>,
     initial: Option<Initial>,
     pending: VecDeque<Bytes>,
     /// Where the watch began, for the text of its failure.
@@ -434,6 +447,7 @@ impl Stream {
             tokio::select! {
                 biased;
                 batch = self.watcher.next() => match batch {
+                    Ok(_) if self.definition.as_ref().is_some_and(Changes::is_replaced) => return None,
                     Ok(batch) => {
                         let bytes = |event: &Arc<Event>| event.kv.value.len();
                         let cost = if self.view.copies() { 0 } else { batch.events.iter().map(bytes).sum() };
@@ -455,6 +469,10 @@ impl Stream {
                     Err(error) => self.fail(&error),
                 },
                 () = tokio::time::sleep_until(wake) => self.tick(),
+                // Through the deadline, so that events that are already stored come first.
+                Some(()) = OptionFuture::from(self.definition.as_mut().map(Changes::outdated)), if now < self.deadline => {
+                    self.deadline = now;
+                }
             }
         }
     }

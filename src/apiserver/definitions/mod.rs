@@ -8,6 +8,7 @@
 //! | --- | --- |
 //! | [`definition`] | one definition; its schema and rules are compiled when they are first needed |
 //! | [`conversion`] | webhooks that make versions of each other |
+//! | [`changes`] | when a watch has outlived its definition |
 //! | `row` | rows of a definition, one for each version |
 //! | [`validation`] | whether a definition can be used |
 //! | [`rules`], `cost` | `x-kubernetes-validations` |
@@ -15,6 +16,7 @@
 //!
 //! Names are accepted and objects of deleted definitions removed by [`crate::controllers`].
 
+pub mod changes;
 pub mod conversion;
 mod cost;
 pub mod definition;

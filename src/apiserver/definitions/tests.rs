@@ -5,6 +5,7 @@ use crate::webhook::testing::HttpsPods;
 use coracle_apimachinery::body::Body;
 use http::{Request, Response};
 use serde_json::{Value, json};
+use std::time::Duration;
 
 const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 const WIDGETS: &str = "/apis/example.com/v1/namespaces/default/widgets";
@@ -404,4 +405,29 @@ async fn items_of_lists_have_their_kind_and_version() {
         assert_eq!(list["items"][0]["kind"], "Widget", "{list}");
         assert_eq!(list["items"][0]["apiVersion"], format!("example.com/{version}"));
     }
+}
+
+#[tokio::test]
+async fn a_watch_ends_when_its_definition_changes_or_goes() {
+    let h = Harness::new();
+    define(&h, definition()).await;
+    let path = format!("{DEFINITIONS}/widgets.example.com");
+    let watch = async || h.raw("GET", &format!("{WIDGETS}?watch=1"), &[], String::new()).await;
+    let events = async |watch: Response<Body>| {
+        let whole = tokio::time::timeout(Duration::from_secs(60), watch.into_body().collect(1 << 20));
+        let lines = whole.await.expect("the watch ends").unwrap();
+        let events = serde_json::Deserializer::from_slice(&lines).into_iter::<Value>();
+        events.map(|event| event.unwrap()["type"].take()).collect::<Vec<_>>()
+    };
+    let (idle, busy) = (watch().await, watch().await);
+    let change = h.send("PATCH", &path, &MERGE, json!({"spec": {"names": {"shortNames": ["w"]}}}));
+    assert!(tokio::join!(events(idle), change).0.is_empty());
+    let last = watch().await;
+    h.post(WIDGETS, widget(json!({}))).await;
+    assert!(events(busy).await.is_empty(), "a new object is not shown by the old schema");
+
+    h.send("DELETE", &path, &[], Value::Null).await;
+    h.send("DELETE", WIDGETS, &[], Value::Null).await;
+    h.send("PATCH", &path, &MERGE, json!({"metadata": {"finalizers": null}})).await;
+    assert_eq!(events(last).await, ["ADDED", "DELETED"]);
 }
