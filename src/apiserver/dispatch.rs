@@ -66,7 +66,6 @@ async fn dispatch(call: &Call<'_>, body: Body) -> Result<Response<Body>, Status>
         ("get", None) => read::get(call).await,
         ("list", None) => Box::pin(list::list(call)).await,
         ("watch", None) => Box::pin(watch::watch(call)).await,
-        ("create", None) if call.resource.is_closing => Err(closing(call)),
         ("create", None) => Box::pin(write::create(call, body)).await,
         ("update", None) => Box::pin(write::update(call, body)).await,
         ("patch", None) => Box::pin(patch::patch(call, body)).await,
@@ -75,10 +74,4 @@ async fn dispatch(call: &Call<'_>, body: Body) -> Result<Response<Body>, Status>
         (_, Some(_)) => Box::pin(subresource::dispatch(call, body)).await,
         _ => Err(Status::method_not_allowed()),
     }
-}
-
-/// 403 for new objects of a kind whose definition is being deleted.
-fn closing(call: &Call<'_>) -> Status {
-    let why = "create not allowed while custom resource definition is terminating";
-    Status::forbidden(&call.resource.group, &call.resource.plural, &call.info.name, why)
 }

@@ -28,6 +28,10 @@ pub async fn prepare(
     let (resource, now) = (call.resource, metadata::now());
     let strategy = resource.strategy;
     match old {
+        None if resource.is_closing => {
+            let why = "create not allowed while custom resource definition is terminating";
+            return Err(Status::forbidden(&resource.group, &resource.plural, &call.info.name, why));
+        }
         None => begin(&mut object, &now),
         Some(old) => {
             confine(call, &mut object, old);

@@ -10,12 +10,13 @@
 //! | [`conversion`] | webhooks that make versions of each other |
 //! | [`changes`] | when a watch has outlived its definition |
 //! | `row` | rows of a definition, one for each version |
-//! | [`validation`] | whether a definition can be used |
+//! | [`validation`], `approval` | whether a definition can be used |
 //! | [`rules`], `cost` | `x-kubernetes-validations` |
 //! | [`writing`] | the strategies of definitions and of custom resources |
 //!
 //! Names are accepted and objects of deleted definitions removed by [`crate::controllers`].
 
+mod approval;
 pub mod changes;
 pub mod conversion;
 mod cost;

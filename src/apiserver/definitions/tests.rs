@@ -186,8 +186,10 @@ async fn a_deleted_definition_waits_for_its_objects_and_takes_no_new_ones() {
     assert_eq!(marked["metadata"]["finalizers"], json!(["customresourcecleanup.apiextensions.k8s.io"]));
     let mut more = widget(json!({}));
     more["metadata"]["name"] = json!("x");
-    let (code, refused) = h.post(WIDGETS, more).await;
+    let (code, refused) = h.post(WIDGETS, more.clone()).await;
     assert_eq!(code, 403, "{refused}");
+    let apply = [("content-type", "application/apply-patch+yaml")];
+    assert_eq!(h.send("PATCH", &format!("{WIDGETS}/x?fieldManager=m"), &apply, more).await.0, 403);
     assert_eq!(h.send("DELETE", &format!("{WIDGETS}/w"), &[], Value::Null).await.0, 200);
     let (code, _) = h.send("PATCH", &path, &MERGE, json!({"metadata": {"finalizers": null}})).await;
     assert_eq!(code, 200);
@@ -306,7 +308,7 @@ async fn deep_and_large_definitions_do_no_harm() {
         deep = json!({"type": "object", "properties": {"a": deep}});
     }
     let mut large = definition();
-    let properties: serde_json::Map<String, Value> = (0..2_000)
+    let properties: serde_json::Map<String, Value> = (0..9_500)
         .map(|i| (format!("p{i}"), json!({"type": "string", "description": "x".repeat(100), "maxLength": 10})))
         .collect();
     large["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["spec"]["properties"]["any"] =
@@ -430,4 +432,62 @@ async fn a_watch_ends_when_its_definition_changes_or_goes() {
     h.send("DELETE", WIDGETS, &[], Value::Null).await;
     h.send("PATCH", &path, &MERGE, json!({"metadata": {"finalizers": null}})).await;
     assert_eq!(events(last).await, ["ADDED", "DELETED"]);
+}
+
+/// The definition with one version, whose `spec` has this schema.
+fn with_spec(spec: Value) -> Value {
+    let mut definition = definition();
+    definition["spec"]["versions"] = json!([{"name": "v1", "served": true, "storage": true,
+        "schema": {"openAPIV3Schema": {"type": "object", "properties": {"spec": spec}}}}]);
+    definition
+}
+
+#[tokio::test]
+async fn a_rule_with_an_optional_old_self_also_checks_new_objects() {
+    let h = Harness::new();
+    let rule = json!({"rule": "self == oldSelf.orValue(0) + 1", "optionalOldSelf": true});
+    define(&h, with_spec(json!({"type": "integer", "x-kubernetes-validations": [rule]}))).await;
+    assert_eq!(h.post(WIDGETS, widget(json!(2))).await.0, 422);
+    assert_eq!(h.post(WIDGETS, widget(json!(1))).await.0, 201);
+    assert_eq!(h.send("PATCH", &format!("{WIDGETS}/w"), &MERGE, json!({"spec": 2})).await.0, 200);
+}
+
+#[tokio::test]
+async fn a_keyed_list_that_has_become_too_long_may_be_reordered_but_not_changed() {
+    let h = Harness::new();
+    let mut parts = schema()["properties"]["spec"]["properties"]["parts"].take();
+    define(&h, with_spec(parts.clone())).await;
+    h.post(WIDGETS, widget(json!([{"name": "a"}, {"name": "b"}]))).await;
+    parts["maxItems"] = json!(1);
+    h.send("PATCH", &format!("{DEFINITIONS}/widgets.example.com"), &MERGE, with_spec(parts)).await;
+    for (second, code) in [("a", 200), ("c", 422)] {
+        let patch = json!({"spec": [{"name": "b"}, {"name": second}]});
+        assert_eq!(h.send("PATCH", &format!("{WIDGETS}/w"), &MERGE, patch).await.0, code);
+    }
+}
+
+#[tokio::test]
+async fn metadata_of_an_embedded_object_must_have_the_right_types() {
+    let h = Harness::new();
+    let embedded =
+        json!({"type": "object", "x-kubernetes-embedded-resource": true, "x-kubernetes-preserve-unknown-fields": true});
+    define(&h, with_spec(embedded)).await;
+    for (metadata, code) in [(json!({"namespace": 7}), 422), (json!({"creationTimestamp": null}), 201)] {
+        let (got, answer) =
+            h.post(WIDGETS, widget(json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata}))).await;
+        assert_eq!(got, code, "{answer}");
+    }
+}
+
+#[tokio::test]
+async fn a_definition_in_a_protected_group_reports_its_approval() {
+    let h = Harness::new();
+    let mut protected = definition();
+    protected["spec"]["group"] = json!("a.k8s.io");
+    protected["metadata"]["name"] = json!("widgets.a.k8s.io");
+    assert_eq!(h.post(DEFINITIONS, protected.clone()).await.0, 422);
+    protected["metadata"]["annotations"] = json!({"api-approved.kubernetes.io": "https://example.com/1"});
+    define(&h, protected).await;
+    let (_, stored) = h.get(&format!("{DEFINITIONS}/widgets.a.k8s.io")).await;
+    assert_eq!(stored["status"]["conditions"][2]["reason"], "ApprovedAnnotation");
 }

@@ -2,12 +2,13 @@
 //!
 //! What all versions have in common is checked once and reported at `spec`, as upstream's internal form has it.
 
+use super::approval;
 use super::definition::{text, versions};
 use super::rules::Rules;
 use crate::apiserver::resources::builtin;
 use crate::strategy::admission::webhooks;
 use coracle_apimachinery::conditions::is_true_json;
-use coracle_apimachinery::field::{ErrorList, FieldError, quote};
+use coracle_apimachinery::field::{ErrorList, FieldError};
 use coracle_apimachinery::names::{dns1035_label, dns1123_subdomain};
 use coracle_schema::structural::{self, Structural, field_path};
 use serde_json::Value;
@@ -16,7 +17,6 @@ use std::collections::{BTreeSet, HashSet};
 const COLUMN_TYPES: [&str; 5] = ["boolean", "date", "integer", "number", "string"];
 const COLUMN_FORMATS: [&str; 8] = ["byte", "date", "date-time", "double", "float", "int32", "int64", "password"];
 const SELECTABLE_MAX: usize = 8;
-const APPROVED: &str = "api-approved.kubernetes.io";
 
 /// All that is wrong with a definition in Go form; metadata is checked by the engine.
 pub fn validate(new: &Value, old: Option<&Value>) -> ErrorList {
@@ -50,7 +50,7 @@ pub fn validate(new: &Value, old: Option<&Value>) -> ErrorList {
     }
     check_names(&new["status"]["acceptedNames"], "status.acceptedNames", &mut errors);
     check_stored_versions(new, &mut errors);
-    errors.extend(check_approval(new, old));
+    errors.extend(approval::check(new, old));
     if spec["preserveUnknownFields"] == true && old.is_none_or(|old| old["spec"]["preserveUnknownFields"] != true) {
         let detail =
             "cannot set to true, set x-kubernetes-preserve-unknown-fields to true in spec.versions[*].schema instead";
@@ -336,37 +336,4 @@ fn check_stored_versions(definition: &Value, errors: &mut ErrorList) {
             errors.push(FieldError::invalid(format!("{PATH}[{index}]"), name, detail));
         }
     }
-}
-
-/// Groups of the community need an approval, or the statement that there is none.
-fn check_approval(new: &Value, old: Option<&Value>) -> Option<FieldError> {
-    let group = text(&new["spec"], "group");
-    let is_protected = ["k8s.io", "kubernetes.io"]
-        .into_iter()
-        .any(|domain| group.strip_suffix(domain).is_some_and(|rest| rest.is_empty() || rest.ends_with('.')));
-    let state = |definition: &Value| {
-        let annotation = text(&definition["metadata"]["annotations"], APPROVED).to_owned();
-        let has_host = annotation
-            .split_once("://")
-            .is_some_and(|(scheme, rest)| !scheme.is_empty() && !rest.split('/').next().unwrap_or_default().is_empty());
-        let is_good = annotation.starts_with("unapproved") || has_host;
-        (annotation.is_empty(), is_good, annotation)
-    };
-    let (is_missing, is_good, annotation) = state(new);
-    let is_unchanged = old.is_some_and(|old| {
-        let (was_missing, was_good, _) = state(old);
-        (was_missing, was_good) == (is_missing, is_good)
-    });
-    if !is_protected || is_good || is_unchanged {
-        return None;
-    }
-    let path = format!("metadata.annotations[{APPROVED}]");
-    let see = "see https://github.com/kubernetes/enhancements/pull/1111";
-    let must = format!("protected groups must have approval annotation {}", quote(APPROVED));
-    Some(if is_missing {
-        FieldError::required(path, format!("{must}, {see}"))
-    } else {
-        let either = "with either a URL or a reason starting with \"unapproved\"";
-        FieldError::invalid(path, annotation, format!("{must} {either}, {see}"))
-    })
 }

@@ -1,5 +1,6 @@
 //! How definitions and custom resources are written: two strategies among those of the other kinds.
 
+use super::approval;
 use super::definition::{text, versions};
 use super::validation;
 use crate::apiserver::metadata::{FINALIZER_FOREGROUND, FINALIZER_ORPHAN};
@@ -25,6 +26,7 @@ pub static DEFINITION: Strategy = Strategy {
         new["status"] = json!({ "storedVersions": stored });
     },
     prepare_update: |context, new, _| {
+        approval::set_condition(new);
         let Some(version) = storage_version(new).filter(|_| context.subresource.is_empty()) else { return };
         let stored = &mut new["status"]["storedVersions"];
         match stored.as_array_mut() {
@@ -157,6 +159,9 @@ fn check_embedded(path: &str, object: &serde_json::Map<String, Value>, errors: &
         }
     }
     let Some(metadata) = object.get("metadata") else { return };
+    if let Some(why) = structural::metadata_type_error(metadata) {
+        return errors.push(FieldError::invalid(format!("{path}.metadata"), metadata.clone(), why));
+    }
     let name = text(metadata, "name");
     for fault in names::path_segment(name, false) {
         errors.push(FieldError::invalid(format!("{path}.metadata.name"), name, fault));

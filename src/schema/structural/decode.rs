@@ -56,3 +56,8 @@ fn decode_metadata(metadata: Value, strict: bool) -> Result<(Value, Vec<String>)
         None => Ok((decoded, findings.strict.into_iter().map(below).collect())),
     }
 }
+
+/// Why the metadata of an embedded object does not decode as `ObjectMeta`, if it does not.
+pub fn metadata_type_error(metadata: &Value) -> Option<String> {
+    crate::typed::normalize(builtin(), builtin().by_name(METADATA)?, metadata.clone()).err()
+}

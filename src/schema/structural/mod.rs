@@ -29,6 +29,7 @@ use serde_json::{Map, Value};
 
 pub use check::{check, unknown_formats};
 pub(super) use decode::decode;
+pub use decode::metadata_type_error;
 pub use graph::{Version, compile};
 pub use list::{embedded, unique_items};
 pub use path::{field_path, path_steps};

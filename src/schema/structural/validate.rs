@@ -97,6 +97,13 @@ fn type_name(value: &Value) -> &'static str {
     }
 }
 
+/// Whether a list whose items have keys holds the same items as before.
+fn is_reordered(schema: &Structural, value: &Value, old: Option<&Value>) -> bool {
+    let (Value::Array(items), Some(Value::Array(old_items))) = (value, old) else { return false };
+    let before = Correlation::new(&schema.list, old);
+    items.len() == old_items.len() && items.iter().all(|item| before.of(item) == Some(item))
+}
+
 impl Walk<'_> {
     fn step(&self, count: usize) {
         self.steps.set(self.steps.get().saturating_add(count as u64));
@@ -138,7 +145,7 @@ impl Walk<'_> {
         }
         if !found.errors.is_empty() {
             self.step(ERROR_STEPS);
-            if old == Some(value) {
+            if old == Some(value) || is_reordered(schema, value, old) {
                 found.errors.clear();
             }
         }
