@@ -44,6 +44,9 @@ pub trait ObjectInterfaces: Send + Sync {
     /// Whether the request is recorded in the audit log: what only annotations need can be left out otherwise.
     fn is_recorded(&self) -> bool;
 
+    /// Whether the audit log may hold contents of the request's object.
+    fn records_objects(&self) -> bool;
+
     /// Adds an annotation to the audit events of the request. The first text of a key stays.
     fn annotate(&self, key: &str, text: String);
 
@@ -109,6 +112,10 @@ pub mod testing {
 
     impl ObjectInterfaces for ConfigMapsOnly {
         fn is_recorded(&self) -> bool {
+            false
+        }
+
+        fn records_objects(&self) -> bool {
             false
         }
 

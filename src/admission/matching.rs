@@ -124,7 +124,12 @@ fn selects(selector: &Selector, object: &Value) -> bool {
     }
 }
 
-/// Requests about configurations of admission itself pass no webhook and no policy: a wrong one must be mendable.
-pub fn is_exempt(request: &Request<'_>) -> bool {
+/// Configurations of admission itself pass no webhook: it must be possible to repair a wrong one.
+pub fn skips_webhooks(request: &Request<'_>) -> bool {
     request.group == "admissionregistration.k8s.io"
+}
+
+/// For the same reason policies and their bindings pass no policy. Configurations of webhooks do.
+pub fn skips_policies(request: &Request<'_>) -> bool {
+    skips_webhooks(request) && !request.resource.ends_with("webhookconfigurations")
 }

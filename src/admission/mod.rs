@@ -135,13 +135,14 @@ impl Admission {
 
     /// The webhooks and policies that a request passes.
     fn configured(&self, request: &Request<'_>) -> Result<Configured, Status> {
-        if matching::is_exempt(request) {
+        if matching::skips_policies(request) {
             return Ok(Configured::default());
         }
         let (all, on) = (self.world.configurations.read()?, |plugin| self.world.plugins.has(plugin));
+        let calls = |plugin| on(plugin) && !matching::skips_webhooks(request);
         Ok(Configured {
             mutating_policies: if on(Plugin::MutatingAdmissionPolicy) { all.mutating_policies } else { Arc::default() },
-            mutating_webhooks: if on(Plugin::MutatingAdmissionWebhook) {
+            mutating_webhooks: if calls(Plugin::MutatingAdmissionWebhook) {
                 all.mutating_webhooks
             } else {
                 Arc::default()
@@ -151,7 +152,7 @@ impl Admission {
             } else {
                 Arc::default()
             },
-            validating_webhooks: if on(Plugin::ValidatingAdmissionWebhook) {
+            validating_webhooks: if calls(Plugin::ValidatingAdmissionWebhook) {
                 all.validating_webhooks
             } else {
                 Arc::default()

@@ -14,7 +14,7 @@ use crate::storage::object;
 use coracle_apimachinery::selector::Selector;
 use coracle_apimachinery::status::Status;
 use coracle_cel::types::Type;
-use coracle_schema::managed::merge_configuration;
+use coracle_schema::managed::{self, merge_configuration};
 use coracle_store::prefix_end;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -101,6 +101,7 @@ impl Call<'_> {
         let (group, version, kind) = (&form.kind.group, &form.kind.version, &form.kind.name);
         if *kind == resource.kind {
             let mut object = fit(resource.in_version(version), object)?;
+            self.restore_managed_fields(&mut object, current);
             codec::to_storage(&resource, version, &mut object);
             if resource.definition().is_some() {
                 conversion::convert(self.dialer(), &resource, self.info.version, from_mut(&mut object)).await?;
@@ -110,6 +111,18 @@ impl Call<'_> {
         }
         let object = fit(Kind { group, version, kind, schema: coracle_schema::builtin() }, object)?;
         if kind == "Scale" { scale::write_back(self, &object, current) } else { Ok(object) }
+    }
+
+    /// Undoes a mutation that has broken the `managedFields`, as webhooks do that were built with older types.
+    fn restore_managed_fields(&self, mutated: &mut Value, before: &Value) {
+        let before = &before["metadata"]["managedFields"];
+        if mutated["metadata"]["managedFields"] != *before
+            && let Err(why) = managed::validate(mutated)
+        {
+            object::metadata_mut(mutated).insert("managedFields".to_owned(), before.clone());
+            let advice = "this could be caused by an outdated mutating admission controller; please fix your requests";
+            self.warn([format!(".metadata.managedFields was in an invalid state after admission; {advice}: {why}")]);
+        }
     }
 
     async fn selected(&self, kind: &GroupVersion, namespace: &str, labels: &Selector) -> Result<Vec<Value>, Status> {
@@ -148,6 +161,10 @@ impl Call<'_> {
 impl ObjectInterfaces for Call<'_> {
     fn is_recorded(&self) -> bool {
         audit::is_recorded()
+    }
+
+    fn records_objects(&self) -> bool {
+        audit::records_objects()
     }
 
     fn annotate(&self, key: &str, text: String) {

@@ -100,6 +100,8 @@ pub use service::{ApiServer, Parts, client};
 #[cfg(test)]
 mod access_tests;
 #[cfg(test)]
+mod admission_tests;
+#[cfg(test)]
 mod collection_tests;
 #[cfg(test)]
 mod golden_tests;

@@ -48,7 +48,7 @@ pub async fn prepare(
     let name = name_of(call, &object, old);
     let (dry_run, raw) = (options.dry_run, Some(&raw));
     let request = call.request(operation, &mut object);
-    let mut request = Request { name: &name, old, dry_run, options: raw, ..request };
+    let mut request = Request { old, dry_run, options: raw, ..named(request, &name) };
     call.warn(call.server.admission().mutate(&mut request).await?);
     call.warn(dedup_owners(&mut object, " after mutating admission happens"));
     // A create has the name that admission left.
@@ -91,7 +91,7 @@ pub async fn prepare(
         call.warn(warnings::of(strategy, &object, old));
     }
     let request = call.request(operation, &mut object);
-    let request = Request { name: &name, old, dry_run, options: raw, ..request };
+    let request = Request { old, dry_run, options: raw, ..named(request, &name) };
     call.warn(call.server.admission().validate(&request).await?);
     Ok(object)
 }
@@ -112,6 +112,12 @@ fn dedup_owners(object: &mut Value, when: &str) -> Option<String> {
     Some(format!(
         ".metadata.ownerReferences contains duplicate entries{when}; {advice}; duplicate UID(s) observed: {uids}"
     ))
+}
+
+/// The request for an object of this name. That for a namespace is in the namespace, also when it creates it.
+fn named<'r>(request: Request<'r>, name: &'r str) -> Request<'r> {
+    let namespace = if request.is("", "namespaces") { name } else { request.namespace };
+    Request { name, namespace, ..request }
 }
 
 fn name_of(call: &Call<'_>, object: &Value, old: Option<&Value>) -> String {

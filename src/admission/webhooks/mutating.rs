@@ -12,6 +12,9 @@ use std::collections::HashSet;
 use std::pin::pin;
 use std::sync::Arc;
 
+/// Bytes of the longest patch that is copied to the audit log.
+const AUDITED_PATCH_MAX: usize = 256 * 1024;
+
 /// What is remembered between the two rounds of the mutating phase. In the second one only webhooks are called that ask for it and
 /// after which somebody has changed the object.
 #[derive(Default)]
@@ -76,11 +79,12 @@ pub async fn mutate(
         }
         let Some(form) = concerns(hook, world, request, &forms).await? else { continue };
         let round = usize::from(rounds.is_again);
-        match invoke(hook, world, request, &forms[0], form).await {
+        let key = format!("webhook.admission.k8s.io/round_{round}_index_{index}");
+        let outcome = invoke(hook, world, request, &forms[0], form, &key).await;
+        let mutated = matches!(outcome, Ok((true, _)));
+        request.interfaces.annotate(&format!("mutation.{key}"), audit_note(hook, &format!(r#""mutated":{mutated}"#)));
+        match outcome {
             Ok((changed, more)) => {
-                let note = json!({ "configuration": hook.configuration, "webhook": hook.name, "mutated": changed });
-                let key = format!("mutation.webhook.admission.k8s.io/round_{round}_index_{index}");
-                request.interfaces.annotate(&key, note.to_string());
                 warnings.extend(more);
                 if changed {
                     rounds.changed();
@@ -100,13 +104,19 @@ pub async fn mutate(
     Ok(warnings)
 }
 
-/// Calls one webhook and applies its patch. True when that changed the object.
+/// The JSON of an audit annotation with more `fields`, in upstream's order.
+fn audit_note(hook: &Hook, fields: &str) -> String {
+    format!(r#"{{"configuration":{},"webhook":{},{fields}}}"#, json!(hook.configuration), json!(hook.name))
+}
+
+/// Calls one webhook and applies its patch. True when that changed the object. `key` ends the key of its audit annotation.
 async fn invoke(
     hook: &Hook,
     world: &World,
     request: &mut Request<'_>,
     own: &Form,
     form: &Form,
+    key: &str,
 ) -> Result<(bool, Warnings), Refusal> {
     let objects = Objects::of(request, form).await.map_err(Refusal::Denied)?;
     let verdict = call(hook, world, request, request_value(request, own, form), &objects, true).await?;
@@ -120,7 +130,12 @@ async fn invoke(
         return Err(internal(format!("admission webhook {:?} {why}", hook.name)));
     }
     let work = async {
-        let patch = serde_json::from_slice(&patch).map_err(|error| error.to_string())?;
+        let is_audited = patch.len() <= AUDITED_PATCH_MAX && request.interfaces.records_objects();
+        let patch: Value = serde_json::from_slice(&patch).map_err(|error| error.to_string())?;
+        if is_audited && patch.get(0).is_some() {
+            let note = audit_note(hook, &format!(r#""patch":{patch},"patchType":"JSONPatch""#));
+            request.interfaces.annotate(&format!("patch.{key}"), note);
+        }
         run_operations(&objects.new, patch)
     };
     let patched = heavy::run(patch.len(), pin!(work)).await.map_err(internal)?;

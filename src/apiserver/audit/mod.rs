@@ -44,7 +44,7 @@ use http::{HeaderValue, Request, Response};
 use std::convert::Infallible;
 use std::sync::Arc;
 
-pub use record::{annotate, is_recorded, lasting};
+pub use record::{annotate, is_recorded, lasting, records_objects};
 
 /// Names the events of a request; taken from the client if it has one, sent back, and on to aggregated servers.
 const AUDIT_ID: &str = "audit-id";

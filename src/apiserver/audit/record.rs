@@ -37,6 +37,11 @@ pub fn is_recorded() -> bool {
     CURRENT.try_with(|_| ()).is_ok()
 }
 
+/// Whether that request is recorded with its object. Otherwise annotations must not quote the object.
+pub fn records_objects() -> bool {
+    CURRENT.try_with(|record| record.origin.level >= Level::Request).unwrap_or(false)
+}
+
 /// Makes the request that this task works on last until `work` is done, e.g. the session behind an answer that switched protocols.
 pub fn lasting<F: Future>(work: F) -> impl Future<Output = F::Output> {
     let record = CURRENT.try_with(Arc::clone).ok();

@@ -5,6 +5,7 @@ use super::policy::Policy;
 use super::queue::Mode;
 use super::rotate::Rotation;
 use super::*;
+use crate::apiserver::admission_tests::add_webhooks;
 use crate::apiserver::listener::RemoteAddress;
 use crate::apiserver::tests::Harness;
 use serde_json::{Value, json};
@@ -183,4 +184,16 @@ async fn who_acts_as_somebody_else_is_recorded_with_both_names() {
     let events = scene.events().await;
     assert_eq!(events[0]["user"]["username"], "system:apiserver");
     assert_eq!(events[0]["impersonatedUser"], json!({ "username": "jane", "groups": ["system:authenticated"] }));
+}
+
+#[tokio::test]
+async fn the_patch_of_a_webhook_is_recorded_only_where_objects_are() {
+    for (level, has_patch) in [("Metadata", false), ("Request", true)] {
+        let scene = Scene::new(&format!("rules: [{{level: {level}}}]")).await;
+        add_webhooks(&scene.harness, &["Never"], |_, _| json!({ "op": "remove", "path": "/data" })).await;
+        scene.harness.post(MAPS, map("c")).await;
+        let annotations = &scene.events().await.pop().unwrap()["annotations"];
+        assert_eq!(annotations["h0.example.com/seen"], "yes");
+        assert_eq!(annotations["patch.webhook.admission.k8s.io/round_0_index_0"].is_string(), has_patch);
+    }
 }

@@ -4,6 +4,7 @@ use super::Answers;
 use crate::admission::{Operation, Request};
 use crate::apiserver::call::Call;
 use crate::apiserver::metadata;
+use crate::apiserver::options::WriteOptions;
 use crate::auth::service_account::{EXTENDED_EXPIRATION, ObjectRef, TokenSpec, WARN_ONLY_EXPIRATION};
 use crate::storage::objects::{Meta, Metadata, ObjectError};
 use coracle_apimachinery::field::FieldError;
@@ -40,7 +41,13 @@ fn text<'a>(value: &'a Value, key: &str) -> &'a str {
 }
 
 /// Fills in the status of a `TokenRequest` for the service account of the call.
-pub async fn issue(call: &Call<'_>, answers: &Answers, mut request: Value, dry_run: bool) -> Result<Value, Status> {
+pub async fn issue(
+    call: &Call<'_>,
+    answers: &Answers,
+    mut request: Value,
+    options: &WriteOptions,
+) -> Result<Value, Status> {
+    let (dry_run, raw) = (options.dry_run, options.to_value("CreateOptions"));
     let (namespace, name) = (call.namespace(), call.info.name.as_str());
     for (key, wanted) in [("name", name), ("namespace", namespace)] {
         let given = text(&request["metadata"], key);
@@ -62,7 +69,8 @@ pub async fn issue(call: &Call<'_>, answers: &Answers, mut request: Value, dry_r
         return Err(Status::conflict(GROUP, KIND, name, why));
     }
     prepare(&mut request, &account, namespace)?;
-    call.admit(Request { kind: KIND, dry_run, ..call.request(Operation::Create, &mut request) }).await?;
+    call.admit(Request { kind: KIND, dry_run, options: Some(&raw), ..call.request(Operation::Create, &mut request) })
+        .await?;
     // Only now: admission compares what a node asked for with what the pod's volume says, and both may say nothing.
     if request["spec"]["audiences"].as_array().is_none_or(Vec::is_empty) {
         request["spec"]["audiences"] = json!(answers.tokens.api_audiences());

@@ -79,6 +79,6 @@ async fn token(call: &Call<'_>, body: Body) -> Result<Response<Body>, Status> {
     let options = WriteOptions::new(call.query, "CreateOptions", false)?;
     let kind = Kind::builtin("authentication.k8s.io", "v1", "TokenRequest");
     let request = read_body(call, kind, body, &options).await?;
-    let answer = token_request::issue(call, call.server.answers()?, request, options.dry_run).await?;
+    let answer = token_request::issue(call, call.server.answers()?, request, &options).await?;
     call.value(StatusCode::CREATED, &answer)
 }

@@ -75,6 +75,14 @@ pub fn update(schema: &Schema, id: TypeId, live: Option<&Value>, new: &mut Value
     }
 }
 
+/// Checks that the `managedFields` of an object can be decoded.
+///
+/// # Errors
+/// What is wrong with the first entry that cannot.
+pub fn validate(object: &Value) -> Result<(), String> {
+    Managers::decode(managed_fields(object)).map(drop)
+}
+
 /// Merges an applied configuration into the stored object. Gives the new object in Go form, with defaults and managed fields.
 ///
 /// # Errors
