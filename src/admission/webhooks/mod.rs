@@ -21,9 +21,11 @@ use self::review::{Review, Verdict};
 use crate::admission::expressions::{Context, Variables};
 use crate::admission::interfaces::Form;
 use crate::admission::{Request, World};
+use crate::heavy;
 use coracle_apimachinery::status::Status;
 use http::StatusCode;
 use serde_json::{Value, json};
+use std::pin::pin;
 
 /// Why a webhook did not let a request pass.
 pub enum Refusal {
@@ -107,7 +109,8 @@ pub async fn call(
     let answer = client.post(&world.dialer, review.body, hook.timeout).await;
     let answer = answer.map_err(|why| Refusal::Failed(format!("failed to call webhook: {why}")))?;
     let version = hook.review_version.unwrap_or("v1");
-    let verdict = Verdict::read(version, &review.uid, mutates, &answer).map_err(Refusal::Failed)?;
+    let read = async { Verdict::read(version, &review.uid, mutates, &answer) };
+    let verdict = heavy::run(answer.len(), pin!(read)).await.map_err(Refusal::Failed)?;
     for (key, text) in &verdict.annotations {
         request.interfaces.annotate(&format!("{}/{key}", hook.name), text.clone());
     }

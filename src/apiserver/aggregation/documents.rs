@@ -180,13 +180,15 @@ async fn read(bytes: &Bytes) -> Result<Value, String> {
 }
 
 /// The paths of a document below a prefix, and the definitions that they refer to.
-fn part(mut whole: Value, prefix: &str) -> Value {
+pub fn part(mut whole: Value, prefix: &str) -> Value {
     let mut take = |key: &str| match whole.get_mut(key).map(Value::take) {
         Some(Value::Object(map)) => map,
         _ => Map::new(),
     };
     let (mut paths, mut definitions) = (take("paths"), take("definitions"));
     paths.retain(|path, _| path.starts_with(prefix));
+    let (shared, mut room) = (take("parameters"), ANSWER_MAX);
+    paths.values_mut().for_each(|item| inline_parameters(item, &shared, &mut room));
     let (mut needed, mut open) = (BTreeSet::new(), Vec::new());
     paths.values().for_each(|item| references(item, &mut open));
     while let Some(name) = open.pop() {
@@ -205,6 +207,20 @@ fn part(mut whole: Value, prefix: &str) -> Value {
         needed.contains(name) || api
     });
     json!({ "paths": paths, "definitions": definitions })
+}
+
+/// Replaces references to a document's `shared` parameters, which the merged document lacks, by copies of about `room` bytes in all.
+fn inline_parameters(value: &mut Value, shared: &Map<String, Value>, room: &mut usize) {
+    let parameter = value["$ref"].as_str().and_then(|name| shared.get(name.strip_prefix("#/parameters/")?));
+    match (parameter, value) {
+        (Some(parameter), value) if *room > 0 => {
+            *room = room.saturating_sub(parameter.to_string().len());
+            value.clone_from(parameter);
+        }
+        (_, Value::Object(map)) => map.values_mut().for_each(|value| inline_parameters(value, shared, room)),
+        (_, Value::Array(items)) => items.iter_mut().for_each(|value| inline_parameters(value, shared, room)),
+        _ => {}
+    }
 }
 
 /// The definitions that a part of a document refers to. JSON that was parsed is not deep.
@@ -251,6 +267,14 @@ mod tests {
         age(&document, MAX_AGE);
         let _others = document.turn.lock().await;
         assert_eq!(read(Ok(4)).await, (Some(2), false), "nobody waits for another's request");
+    }
+
+    #[test]
+    fn shared_parameters_are_copied_into_paths_within_a_bound() {
+        let long = json!({ "name": "x".repeat(ANSWER_MAX) });
+        let reference = json!({ "$ref": "#/parameters/p" });
+        let whole = json!({ "parameters": { "p": long }, "paths": { "/a": { "parameters": [reference, reference] } } });
+        assert!(part(whole, "/")["paths"]["/a"]["parameters"] == json!([long, reference]));
     }
 
     #[test]

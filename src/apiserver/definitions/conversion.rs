@@ -5,6 +5,7 @@
 
 use crate::apiserver::codec;
 use crate::apiserver::resources::Resource;
+use crate::heavy;
 use crate::storage::object::meta;
 use crate::strategy::field::Field;
 use crate::strategy::selector::labels;
@@ -15,6 +16,7 @@ use coracle_apimachinery::status::Status;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::borrow::Cow;
+use std::pin::pin;
 use std::time::Duration;
 
 /// How long a webhook may take, as upstream's client waits.
@@ -55,45 +57,54 @@ impl Converter {
         let request = json!({"uid": uid, "desiredAPIVersion": api_version, "objects": objects});
         let review = json!({"apiVersion": self.review, "kind": "ConversionReview", "request": request});
         let answer = client.post(dialer, review.to_string().into(), TIMEOUT).await?;
-        let mut answer: Value = serde_json::from_slice(&answer).map_err(|error| error.to_string())?;
-        if self.review.ends_with("/v1") {
-            if answer["apiVersion"] != self.review || answer["kind"] != "ConversionReview" {
-                let found = format!("{}, Kind={}", answer["apiVersion"], answer["kind"]).replace('"', "");
-                return Err(format!(
-                    "expected webhook response of {}, Kind=ConversionReview, got {found}",
-                    self.review
-                ));
-            }
-            if answer["response"].is_object() && answer["response"]["uid"] != uid {
-                let found = answer["response"]["uid"].as_str().unwrap_or_default();
-                return Err(format!("expected response.uid={uid:?}, got {found:?}"));
-            }
-        }
-        let response = &mut answer["response"];
-        if !response.is_object() {
-            return Err("no response provided".to_owned());
-        }
-        let result = &response["result"];
-        if result["status"] != "Success" {
-            let status = result["status"].as_str().unwrap_or_default();
-            return Err(match result["message"].as_str().unwrap_or_default() {
-                "" => format!("response.result.status was '{status}', not 'Success'"),
-                message => message.to_owned(),
-            });
-        }
-        let converted = match response["convertedObjects"].take() {
-            Value::Array(converted) => converted,
-            _ => Vec::new(),
-        };
-        if converted.len() != objects.len() {
-            return Err(format!("returned {} objects, expected {}", converted.len(), objects.len()));
-        }
-        for (index, (object, converted)) in objects.iter_mut().zip(converted).enumerate() {
-            let checked = accept(object, converted, api_version);
-            **object = checked.map_err(|why| format!("returned invalid converted object at index {index}: {why}"))?;
-        }
-        Ok(())
+        let read = async { read_answer(self.review, &uid, &answer, api_version, objects) };
+        heavy::run(answer.len(), pin!(read)).await
     }
+}
+
+/// Replaces `objects` by those in a webhook's answer to the ConversionReview of this `review` version and `uid`.
+///
+/// # Errors
+/// The answer is malformed, reports a failure, or holds other objects.
+pub fn read_answer(
+    review: &str,
+    uid: &str,
+    answer: &[u8],
+    api_version: &str,
+    objects: &mut [&mut Value],
+) -> Result<(), String> {
+    let mut answer: Value = serde_json::from_slice(answer).map_err(|error| error.to_string())?;
+    if review.ends_with("/v1") {
+        if answer["apiVersion"] != review || answer["kind"] != "ConversionReview" {
+            let found = format!("{}, Kind={}", answer["apiVersion"], answer["kind"]).replace('"', "");
+            return Err(format!("expected webhook response of {review}, Kind=ConversionReview, got {found}"));
+        }
+        if answer["response"].is_object() && answer["response"]["uid"] != uid {
+            let found = answer["response"]["uid"].as_str().unwrap_or_default();
+            return Err(format!("expected response.uid={uid:?}, got {found:?}"));
+        }
+    }
+    let response = answer.get_mut("response").filter(|response| response.is_object()).ok_or("no response provided")?;
+    let result = &response["result"];
+    if result["status"] != "Success" {
+        let status = result["status"].as_str().unwrap_or_default();
+        return Err(match result["message"].as_str().unwrap_or_default() {
+            "" => format!("response.result.status was '{status}', not 'Success'"),
+            message => message.to_owned(),
+        });
+    }
+    let converted = match response["convertedObjects"].take() {
+        Value::Array(converted) => converted,
+        _ => Vec::new(),
+    };
+    if converted.len() != objects.len() {
+        return Err(format!("returned {} objects, expected {}", converted.len(), objects.len()));
+    }
+    for (index, (object, converted)) in objects.iter_mut().zip(converted).enumerate() {
+        let checked = accept(object, converted, api_version);
+        **object = checked.map_err(|why| format!("returned invalid converted object at index {index}: {why}"))?;
+    }
+    Ok(())
 }
 
 /// What a webhook made of an object, if it is still the same object. Of its metadata only labels and annotations may change.

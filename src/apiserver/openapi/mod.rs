@@ -10,7 +10,7 @@
 
 mod components;
 mod custom;
-mod gnostic;
+pub mod gnostic;
 mod operation;
 mod paths;
 mod serve;

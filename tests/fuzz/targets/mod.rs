@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | `definitions` | callers of the API: definitions of custom resources, and such resources |
 //! | `documents` | callers of the API: bodies, patches, `managedFields` |
+//! | `extensions` | admission and conversion webhooks, aggregated API servers |
 //! | `requests` | callers of the API: URLs, selectors, tokens, whole requests to a server in this process |
 //! | `oidc` | OIDC issuers and their users: key sets, ID tokens, claims |
 //! | `machines` | machines that join, other servers, certificate requests and certificates |
@@ -11,6 +12,7 @@
 
 mod definitions;
 mod documents;
+mod extensions;
 mod machines;
 mod node;
 mod oidc;
@@ -75,6 +77,8 @@ targets! {
     rule: definitions::RULE,
     pattern: definitions::PATTERN,
     path: definitions::PATH,
+    webhook: extensions::WEBHOOK,
+    aggregated: extensions::AGGREGATED,
     url: requests::URL,
     selector: requests::SELECTOR,
     scalar: requests::SCALAR,
