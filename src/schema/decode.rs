@@ -482,11 +482,11 @@ mod tests {
 
     #[test]
     fn duplicate_yaml_keys_are_a_strict_error() {
-        let yaml = "apiVersion: v1\nkind: ConfigMap\ndata:\n  a: x\n  a: y\n";
+        let yaml = "apiVersion: v1\nkind: ConfigMap\ndata:\n  a: x\n  a: z\n";
         let kind = ("", "v1", "ConfigMap");
         let decoded = read_as(kind, yaml, Format::Yaml, FieldValidation::Warn).unwrap();
         assert_eq!(decoded.warnings, ["yaml: unmarshal errors:\n  line 5: key \"a\" already set in map"]);
-        assert_eq!(decoded.value["data"]["a"], "y");
+        assert_eq!(decoded.value["data"]["a"], "z");
         assert!(read_as(kind, yaml, Format::Yaml, FieldValidation::Strict).is_err());
     }
 

@@ -46,6 +46,8 @@ PINS = {
     "kube-aggregator@v0.35.4/pkg/apis/apiregistration/v1": "56ed365dd7bafa8c9e2a10d684d2726f3786bd6fba436d56366102a48f3fce95",
 }
 META = "io.k8s.apimachinery.pkg.apis.meta.v1"
+# Lists that get a default when absent and are refused when empty. As pointers they stay when empty.
+EMPTY_IS_SET = ("HPAScalingPolicy]",)
 # Types that decode by their own rules: no struct in the table.
 SPECIAL = {
     "io.k8s.apimachinery.pkg.api.resource.Quantity": "quantity",
@@ -284,7 +286,8 @@ class Writer:
             p = self.schemas[outer]["properties"][f["name"]]
             required = f["name"] in self.schemas[outer].get("required", [])
         flags = ("?" if "omitempty" in f["options"] else "") + ("0" if "omitzero" in f["options"] else "") + ("!" if required else "")
-        line = f" {f['name']} {self.type_text(f['go'], package)} {flags or '-'}"
+        pointer = "*" * f["go"].endswith(EMPTY_IS_SET)
+        line = f" {f['name']} {pointer}{self.type_text(f['go'], package)} {flags or '-'}"
         if f["tag"]:
             line += f" #{f['tag']}"
         if p.get("x-kubernetes-list-type"):

@@ -18,6 +18,7 @@ pub(super) const HOOKS: &[(&str, Hook)] = &[
     ("io.k8s.api.core.v1.EphemeralContainer", container),
     ("io.k8s.api.core.v1.Volume", volume),
     ("io.k8s.api.core.v1.ImageVolumeSource", image_volume),
+    ("io.k8s.api.core.v1.ProjectedVolumeSource", projected_volume),
     ("io.k8s.api.core.v1.Service", service),
     ("io.k8s.api.core.v1.ReplicationController", replication_controller),
     ("io.k8s.api.core.v1.ReplicationControllerSpec", replicas),
@@ -203,6 +204,12 @@ fn image_volume(source: &mut Object) {
     if text(source, "pullPolicy").is_empty() {
         let policy = pull_policy(text(source, "reference"));
         source.insert("pullPolicy".to_owned(), policy.into());
+    }
+}
+
+fn projected_volume(source: &mut Object) {
+    if len(source, "sources") == 0 {
+        source.insert("sources".to_owned(), Value::Null);
     }
 }
 

@@ -181,8 +181,10 @@ impl Path<'_> {
             Path::Key { parent, .. } | Path::Index { parent, .. } => parent.go(schema, names),
             Path::Field { parent, owner, field } => {
                 parent.go(schema, names);
-                if let Some((embedded, _)) = field.embedded {
+                let mut within = field.embedded;
+                while let Some((embedded, _)) = within {
                     names.push(schema.go_name(embedded).to_owned());
+                    within = schema.field(embedded, schema.field_name(field)).and_then(|inner| inner.embedded);
                 }
                 names.push(schema.field_name(field).to_owned());
                 Some(*owner)

@@ -42,7 +42,7 @@ pub fn to_json(body: &[u8]) -> Result<(Value, Option<String>), String> {
     }
     check_cost(text)?;
     let found = Found::new(text.len());
-    let seed = Seed { found: &found };
+    let seed = Seed { found: &found, source: text };
     let mut documents = serde_yaml::Deserializer::from_str(text);
     // Only the first document of a stream counts, as upstream.
     let value = match documents.next() {
@@ -155,12 +155,35 @@ fn duplicate_lines(text: &str, keys: &[String]) -> Vec<usize> {
             places.again.push_back(index + 1);
         }
     }
-    keys.iter().map(|key| places.get_mut(key.as_str()).and_then(|p| p.again.pop_front()).unwrap_or(0)).collect()
+    keys.iter().map(|key| places.get_mut(key.as_str()).and_then(|p| p.again.pop_front()).unwrap_or(1)).collect()
 }
 
 #[derive(Clone, Copy)]
 struct Seed<'a> {
     found: &'a Found,
+    source: &'a str,
+}
+
+impl Seed<'_> {
+    /// Whether a scalar has neither quotes nor the tag of a string. The parser does not report that, but lends the scalar from the source.
+    fn is_plain(&self, scalar: &str) -> bool {
+        let offset = scalar.as_ptr().addr().wrapping_sub(self.source.as_ptr().addr());
+        self.source.get(..offset).is_some_and(|before| !before.ends_with(['"', '\'']) && !before.ends_with("!!str "))
+    }
+}
+
+/// The booleans and integers of YAML 1.1, which upstream reads, that are strings in YAML 1.2: `yes`, `0644`, `1_000`.
+fn older_scalar(text: &str) -> Option<Value> {
+    match text {
+        "y" | "Y" | "yes" | "Yes" | "YES" | "on" | "On" | "ON" => Some(true.into()),
+        "n" | "N" | "no" | "No" | "NO" | "off" | "Off" | "OFF" => Some(false.into()),
+        _ if text.starts_with(|c: char| c.is_ascii_digit() || matches!(c, '+' | '-')) => {
+            let digits = text.replace('_', "");
+            let radix = if digits.trim_start_matches(['+', '-']).starts_with('0') { 8 } else { 10 };
+            i64::from_str_radix(&digits, radix).or_else(|_| digits.parse()).ok().map(Value::from)
+        }
+        _ => None,
+    }
 }
 
 impl<'de> DeserializeSeed<'de> for Seed<'_> {
@@ -201,6 +224,11 @@ impl<'de> Visitor<'de> for Seed<'_> {
     fn visit_str<E: serde::de::Error>(self, value: &str) -> Result<Value, E> {
         self.found.count(value.len())?;
         Ok(Value::String(value.to_owned()))
+    }
+
+    fn visit_borrowed_str<E: serde::de::Error>(self, value: &'de str) -> Result<Value, E> {
+        let text = self.visit_str::<E>(value)?;
+        Ok(older_scalar(value).filter(|_| self.is_plain(value)).unwrap_or(text))
     }
 
     fn visit_string<E: serde::de::Error>(self, value: String) -> Result<Value, E> {
@@ -253,6 +281,14 @@ impl<'de> Visitor<'de> for Seed<'_> {
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn scalars_without_quotes_are_read_as_yaml_1_1() {
+        let (value, _) =
+            to_json("é: [yes, Off, 0644, 1_000, 089, 1Gi]\nb: ['yes', \"0644\", !!str no]\nc: |-\n  on\n".as_bytes())
+                .unwrap();
+        assert_eq!(value, json!({"é": [true, false, 420, 1000, 89, "1Gi"], "b": ["yes", "0644", "no"], "c": "on"}));
+    }
 
     /// What would take minutes, hours or all memory if it cost more than its length.
     #[test]
