@@ -6,14 +6,14 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use coracle_apimachinery::client::resource::{DEPLOYMENTS, PODS, REPLICA_SETS};
-use coracle_apimachinery::client::{Api, ApiError, Informer, Key, Object, PatchKind};
+use coracle_apimachinery::client::{Api, ApiError, Informer, Key, Object};
 use coracle_controller_runtime::{
     Controller, EventType, Events, Next, Queue, Reconcile, ReconcileError, Term, enqueue_owner, enqueue_self,
 };
 use futures::future::{BoxFuture, FutureExt};
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentStatus, ReplicaSet};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use self::rollout::{Change, Observed, REVISION, new_condition, plan, set_condition};
 use super::workload::owner::claim_all;
@@ -128,12 +128,14 @@ impl Deployments {
             Change::Delete { name, uid } => {
                 self.api.delete(&REPLICA_SETS, &Key::new(&namespace, &name), &uid).await?;
             }
-            Change::Revision(number) => {
-                let patch = json!({"metadata": {"uid": &*latest.uid, "annotations": {REVISION: number}}});
-                // Through the status, where a changed annotation makes no new generation.
-                *latest = self.api.patch(&DEPLOYMENTS, &latest.key, "status", PatchKind::Merge, &patch).await?;
+            Change::Status(status, Some(revision)) => {
+                // Through the status, where a changed annotation makes no new generation. Refused if the plan is stale.
+                let mut body: Value = latest.decode()?;
+                body["metadata"]["annotations"][REVISION] = json!(revision);
+                body["status"] = json!(status);
+                *latest = self.api.update(&DEPLOYMENTS, &latest.key, "status", &body).await?;
             }
-            Change::Status(status) => *latest = self.write_status(latest, &status).await?,
+            Change::Status(status, None) => *latest = self.write_status(latest, &status).await?,
             Change::Event(kind, reason, message) => self.events.record(&DEPLOYMENTS, latest, kind, reason, message),
         }
         Ok(true)

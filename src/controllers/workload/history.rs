@@ -10,7 +10,8 @@ use k8s_openapi::api::apps::v1::ControllerRevision;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::{Value, json};
 
-use super::template::{controller_reference, hash, without_empty};
+use super::hash;
+use super::template::{controller_reference, without_empty};
 
 /// Label of revisions and pods that names the revision.
 pub const REVISION_HASH: &str = "controller-revision-hash";
@@ -109,14 +110,18 @@ async fn create(
     number: i64,
     collisions: i32,
 ) -> Result<Revision, ApiError> {
-    let canonical = without_empty(template.clone()).unwrap_or_default();
-    let hash = hash(&canonical, (collisions > 0).then_some(collisions));
     let mut data = template.clone();
     if let Some(fields) = data.as_object_mut() {
         fields.insert("$patch".to_owned(), json!("replace"));
     }
+    let data = json!({"spec": {"template": data}});
+    let (label, hash) = if resource.kind == "StatefulSet" {
+        (STATEFUL_SET_HASH, hash::of_revision(&data, collisions))
+    } else {
+        (REVISION_HASH, hash::of_template(template, (collisions > 0).then_some(collisions)))
+    };
     let mut labels = template.pointer("/metadata/labels").cloned().unwrap_or_else(|| json!({}));
-    labels[if resource.kind == "StatefulSet" { STATEFUL_SET_HASH } else { REVISION_HASH }] = json!(hash);
+    labels[label] = json!(hash);
     let body: Value = serde_json::from_slice(&owner.bytes)?;
     let name = format!("{}-{hash}", owner.key.name());
     let revision = ControllerRevision {
@@ -129,7 +134,7 @@ async fn create(
             owner_references: Some(vec![controller_reference(resource, owner)]),
             ..ObjectMeta::default()
         },
-        data: Some(k8s_openapi::apimachinery::pkg::runtime::RawExtension(json!({"spec": {"template": data}}))),
+        data: Some(k8s_openapi::apimachinery::pkg::runtime::RawExtension(data)),
         revision: number,
     };
     let created = api.create(&CONTROLLER_REVISIONS, owner.key.namespace(), &revision).await?;

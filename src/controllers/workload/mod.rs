@@ -3,9 +3,11 @@
 //! | module | what it holds |
 //! | --- | --- |
 //! | [`owner`] | adopting and releasing what a selector matches |
-//! | [`template`] | pods from templates, hashes of templates |
+//! | [`template`] | pods from templates, comparison of templates |
+//! | [`hash`] | hashes of templates |
 //! | [`history`] | ControllerRevisions |
 
+pub mod hash;
 pub mod history;
 pub mod owner;
 pub mod template;

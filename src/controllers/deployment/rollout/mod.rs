@@ -19,10 +19,10 @@ use coracle_controller_runtime::EventType;
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentSpec, DeploymentStatus, ReplicaSet, ReplicaSetSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
-use serde_json::Value;
+use serde_json::json;
 
-use crate::workload::scaled;
-use crate::workload::template::{POD_TEMPLATE_HASH, canonical, hash};
+use crate::workload::template::{POD_TEMPLATE_HASH, canonical};
+use crate::workload::{hash, scaled};
 use replica_set::{
     age, annotate, annotate_replicas, annotation, available, min_ready_seconds, name, owned_age, replicas, resized,
     revision, set_name, set_replicas, set_template, status_of,
@@ -57,10 +57,8 @@ pub enum Change {
         /// Its uid.
         uid: String,
     },
-    /// Set the Deployment's revision annotation.
-    Revision(String),
-    /// Replace the Deployment's status.
-    Status(Box<DeploymentStatus>),
+    /// Replace the Deployment's status and, if one is given, its revision annotation.
+    Status(Box<DeploymentStatus>, Option<String>),
     /// Record an event, after what it reports about succeeded.
     Event(EventType, &'static str, String),
 }
@@ -105,10 +103,10 @@ pub fn plan(observed: Observed<'_>) -> Result<Plan, serde_json::Error> {
     let mut rollout = Rollout {
         deployment,
         spec,
-        template,
         owner,
         now,
         status: deployment.status.clone().unwrap_or_default(),
+        revision: None,
         current,
         old: sets,
         plan: Plan::default(),
@@ -120,12 +118,13 @@ pub fn plan(observed: Observed<'_>) -> Result<Plan, serde_json::Error> {
 struct Rollout<'a> {
     deployment: &'a Deployment,
     spec: &'a DeploymentSpec,
-    /// The template as it is compared and hashed.
-    template: Value,
+
     owner: OwnerReference,
     now: Timestamp,
     /// The status being built: begins as the stored one.
     status: DeploymentStatus,
+    /// The revision annotation, if it has to change.
+    revision: Option<String>,
     /// The ReplicaSet of the current template.
     current: Option<ReplicaSet>,
     /// All others, oldest first.
@@ -220,7 +219,7 @@ impl Rollout<'_> {
 
     fn create_current(&mut self) {
         let collisions = self.status.collision_count;
-        let suffix = hash(&self.template, collisions);
+        let suffix = hash::of_template(&json!(self.spec.template), collisions);
         let mut template = self.spec.template.clone();
         let metadata = template.metadata.get_or_insert_default();
         metadata.labels.get_or_insert_default().insert(POD_TEMPLATE_HASH.to_owned(), suffix.clone());
@@ -523,7 +522,7 @@ impl Rollout<'_> {
     fn set_revision(&mut self, number: String) {
         let stored = self.deployment.metadata.annotations.as_ref().and_then(|annotations| annotations.get(REVISION));
         if stored != Some(&number) {
-            self.plan.changes.push(Change::Revision(number));
+            self.revision = Some(number);
         }
     }
 

@@ -16,8 +16,8 @@ impl Rollout<'_> {
         if estimate_progress {
             self.progress(&stored);
         }
-        if self.status != stored {
-            self.plan.changes.push(Change::Status(Box::new(self.status.clone())));
+        if self.status != stored || self.revision.is_some() {
+            self.plan.changes.push(Change::Status(Box::new(self.status.clone()), self.revision.take()));
         }
         if estimate_progress {
             self.plan.after = self.next_check();

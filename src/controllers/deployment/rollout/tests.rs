@@ -1,7 +1,7 @@
 use super::status::find;
 use super::*;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use serde_json::json;
+use serde_json::{Value, json};
 
 const NOW: &str = "2026-01-01T00:10:00Z";
 
@@ -51,7 +51,7 @@ fn sizes(plan: &Plan) -> Vec<(String, i32)> {
 fn status(plan: &Plan) -> DeploymentStatus {
     plan.changes
         .iter()
-        .find_map(|change| if let Change::Status(status) = change { Some((**status).clone()) } else { None })
+        .find_map(|change| if let Change::Status(status, _) = change { Some((**status).clone()) } else { None })
         .unwrap()
 }
 
@@ -73,7 +73,7 @@ fn a_new_deployment_gets_its_replica_set_at_full_size_with_the_hash_everywhere()
     let labels = spec.template.as_ref().unwrap().metadata.as_ref().unwrap().labels.as_ref().unwrap();
     assert_eq!(labels[POD_TEMPLATE_HASH], suffix);
     assert_eq!((annotation(set, REVISION), annotation(set, MAX_REPLICAS)), (Some("1"), Some("4")));
-    assert!(plan.changes.contains(&Change::Revision("1".to_owned())));
+    assert!(matches!(plan.changes.last(), Some(Change::Status(_, Some(revision))) if revision == "1"));
     assert_eq!(events(&plan), [format!("Scaled up replica set web-{suffix} from 0 to 3")]);
     let status = status(&plan);
     assert_eq!(find(&status, PROGRESSING).unwrap().reason.as_deref(), Some("NewReplicaSetCreated"));
@@ -143,7 +143,7 @@ fn going_back_to_an_old_template_reuses_its_set_under_a_new_revision() {
     let updated = updated.unwrap();
     assert_eq!((annotation(updated, REVISION), annotation(updated, REVISION_HISTORY)), (Some("3"), Some("1")));
     assert_eq!(annotation(updated, "note"), Some("x"));
-    assert!(plan.changes.contains(&Change::Revision("3".to_owned())));
+    assert!(matches!(plan.changes.last(), Some(Change::Status(_, Some(revision))) if revision == "3"));
 }
 
 #[test]
