@@ -155,7 +155,10 @@ impl Call<'_> {
         let shown = match accepted.view {
             View::Object => object,
             View::Network => super::pod_network::project(&object),
-            View::Metadata => partial_metadata(self.resource, &object, accepted.meta_version),
+            View::Metadata => {
+                negotiate::refuse_list_view(self.headers, self.resource)?;
+                partial_metadata(self.resource, &object, accepted.meta_version)
+            }
             View::Table => {
                 let include = table::Include::of(self.query)?;
                 let meta = json!({ "resourceVersion": object::meta(&object, "resourceVersion") });

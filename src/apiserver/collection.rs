@@ -57,7 +57,8 @@ fn decode_token(prefix: &[u8], token: &str) -> Result<Next, Status> {
     let invalid =
         |why: String| Status::bad_request(format!("invalid continue token: continue key is not valid: {why}"));
     let bytes = URL_SAFE_NO_PAD.decode(token).map_err(|e| invalid(e.to_string()))?;
-    let token: Token = serde_json::from_slice(&bytes).map_err(|e| invalid(e.to_string()))?;
+    let token: Token =
+        serde_json::from_slice(&bytes).map_err(|e| invalid(coracle_schema::syntax::describe(&bytes, &e)))?;
     if token.v != "meta.k8s.io/v1" {
         return Err(invalid(format!("server does not recognize this encoded version {}", token.v)));
     }

@@ -2,6 +2,8 @@
 //! Everything else (custom resources without a webhook) only changes its `apiVersion`.
 
 use super::resources::Resource;
+use crate::strategy::internal;
+use crate::strategy::value::{each_mut, list, object_mut};
 use crate::strategy::workload::TEMPLATE_GENERATION;
 use serde_json::{Map, Value, json};
 
@@ -10,6 +12,14 @@ const METRICS: &str = "autoscaling.alpha.kubernetes.io/metrics";
 const CONDITIONS: &str = "autoscaling.alpha.kubernetes.io/conditions";
 const CURRENT_METRICS: &str = "autoscaling.alpha.kubernetes.io/current-metrics";
 const BEHAVIOR: &str = "autoscaling.alpha.kubernetes.io/behavior";
+
+/// Each of them with the field of version 2 that it holds, and the struct of [`internal`] in which.
+const ANNOTATED: [(&str, &str, &str, &str); 4] = [
+    (METRICS, "spec", "metrics", "autoscalingv1.MetricSpec"),
+    (BEHAVIOR, "spec", "behavior", "autoscaling.HorizontalPodAutoscalerBehavior"),
+    (CURRENT_METRICS, "status", "currentMetrics", "autoscalingv1.MetricStatus"),
+    (CONDITIONS, "status", "conditions", "autoscalingv1.HorizontalPodAutoscalerCondition"),
+];
 
 /// How a version that is not stored becomes the stored one, and back; `apiVersion` aside.
 pub struct Conversion {
@@ -106,76 +116,61 @@ fn take_annotation(object: &mut Value, key: &str) -> Option<Value> {
     serde_json::from_str(text.as_str()?).ok()
 }
 
-fn put_annotation(object: &mut Value, key: &str, value: &Value) {
-    if !object["metadata"]["annotations"].is_object() {
-        object["metadata"]["annotations"] = json!({});
-    }
-    object["metadata"]["annotations"][key] = Value::String(value.to_string());
+fn take(object: &mut Value, part: &str, field: &str) -> Option<Value> {
+    object.get_mut(part)?.as_object_mut()?.remove(field).filter(|value| !value.is_null())
 }
 
 fn autoscaler_from_v1(object: &mut Value) {
-    let mut metrics: Vec<Value> = Vec::new();
-    if let Some(cpu) = object["spec"].as_object_mut().and_then(|s| s.remove("targetCPUUtilizationPercentage")) {
-        metrics.push(json!({ "type": "Resource", "resource": { "name": "cpu",
-            "target": { "type": "Utilization", "averageUtilization": cpu } } }));
+    let cpu = |side: &str, share: Value| json!({"type": "Resource", "resource": {"name": "cpu", side: {"averageUtilization": share}}});
+    if let Some(share) = take(object, "status", "currentCPUUtilizationPercentage") {
+        object["status"]["currentMetrics"] = json!([cpu("current", share)]);
     }
-    if let Some(Value::Array(more)) = take_annotation(object, METRICS) {
-        metrics.extend(more);
+    for (annotation, part, field, of) in ANNOTATED {
+        let fits = |shown: &Value| if annotation == BEHAVIOR { shown.is_object() } else { shown.is_array() };
+        if let Some(shown) = take_annotation(object, annotation).filter(fits) {
+            object_mut(object, part).insert(field.to_owned(), internal::from_json(of, &shown));
+        }
     }
-    if !metrics.is_empty() {
-        object["spec"]["metrics"] = Value::Array(metrics);
+    if let Some(share) = take(object, "spec", "targetCPUUtilizationPercentage") {
+        object["spec"]["metrics"] =
+            list(object, "/spec/metrics").iter().cloned().chain([cpu("target", share)]).collect();
     }
-    if let Some(behavior) = take_annotation(object, BEHAVIOR) {
-        object["spec"]["behavior"] = behavior;
-    }
-    let mut current: Vec<Value> = Vec::new();
-    let cpu = object.get_mut("status").and_then(Value::as_object_mut);
-    if let Some(cpu) = cpu.and_then(|s| s.remove("currentCPUUtilizationPercentage")) {
-        current.push(json!({ "type": "Resource", "resource": { "name": "cpu",
-            "current": { "averageUtilization": cpu, "averageValue": "0" } } }));
-    }
-    if let Some(Value::Array(more)) = take_annotation(object, CURRENT_METRICS) {
-        current.extend(more);
-    }
-    if !current.is_empty() {
-        object["status"]["currentMetrics"] = Value::Array(current);
-    }
-    if let Some(conditions) = take_annotation(object, CONDITIONS) {
-        object["status"]["conditions"] = conditions;
+    for source in ["object", "pods", "resource", "containerResource", "external"] {
+        each_mut(object, &format!("spec.metrics[].{source}.target"), &mut set_target_type);
     }
 }
 
-fn is_cpu(metric: &Value, value: &str) -> bool {
-    metric["type"] == "Resource"
-        && metric["resource"]["name"] == "cpu"
-        && metric["resource"].pointer(value).is_some_and(|v| !v.is_null())
+/// Version 1 has no type of a target: it follows from the amount that is set.
+fn set_target_type(target: &mut Value) {
+    let Some(target) = target.as_object_mut() else { return };
+    // Version 1 writes an absent value as zero.
+    target.retain(|key, amount| key != "value" || *amount != "0");
+    let types = [("averageUtilization", "Utilization"), ("averageValue", "AverageValue")];
+    let found = types.into_iter().find(|(key, _)| target.contains_key(*key));
+    target.insert("type".to_owned(), found.map_or("Value", |(_, name)| name).into());
+}
+
+/// The `target` or `current` utilization of a metric of CPU, in percent.
+fn cpu_share(metric: &Value, side: &str) -> Option<i64> {
+    let is_cpu = metric["type"] == "Resource" && metric["resource"]["name"] == "cpu";
+    metric["resource"][side]["averageUtilization"].as_i64().filter(|_| is_cpu)
 }
 
 fn autoscaler_to_v1(object: &mut Value) {
-    let mut take =
-        |part: &str, key: &str| object.get_mut(part).and_then(Value::as_object_mut).and_then(|p| p.remove(key));
-    let metrics = take("spec", "metrics");
-    let behavior = take("spec", "behavior");
-    let current = take("status", "currentMetrics");
-    let conditions = take("status", "conditions");
-    for (list, part, field, pointer, annotation) in [
-        (metrics, "spec", "targetCPUUtilizationPercentage", "/target/averageUtilization", METRICS),
-        (current, "status", "currentCPUUtilizationPercentage", "/current/averageUtilization", CURRENT_METRICS),
-    ] {
-        let Some(Value::Array(mut list)) = list else { continue };
-        if let Some(at) = list.iter().position(|m| is_cpu(m, pointer)) {
-            let cpu = list.remove(at);
-            object[part][field] = cpu["resource"].pointer(pointer).cloned().unwrap_or(Value::Null);
+    for (annotation, part, field, of) in ANNOTATED {
+        let Some(mut value) = take(object, part, field) else { continue };
+        if let Value::Array(items) = &mut value {
+            let side = if part == "spec" { "target" } else { "current" };
+            if let Some(share) = items.iter().find_map(|metric| cpu_share(metric, side)) {
+                object[part][format!("{side}CPUUtilizationPercentage")] = share.into();
+            }
+            items.retain(|metric| cpu_share(metric, "target").is_none());
+            if items.is_empty() {
+                continue;
+            }
         }
-        if !list.is_empty() {
-            put_annotation(object, annotation, &Value::Array(list));
-        }
-    }
-    if let Some(behavior) = behavior {
-        put_annotation(object, BEHAVIOR, &behavior);
-    }
-    if let Some(conditions) = conditions.filter(|c| c.as_array().is_some_and(|c| !c.is_empty())) {
-        put_annotation(object, CONDITIONS, &conditions);
+        object_mut(&mut object["metadata"], "annotations")
+            .insert(annotation.to_owned(), internal::to_json(of, &value).into());
     }
 }
 

@@ -1,7 +1,9 @@
 //! Content negotiation: what the client accepts and in which shape it wants objects.
 
+use super::resources::Resource;
+use crate::strategy::internal;
 use coracle_apimachinery::status::Status;
-use http::HeaderMap;
+use http::{HeaderMap, StatusCode};
 
 /// How an answer is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -132,6 +134,20 @@ pub fn negotiate(headers: &HeaderMap, tables: bool) -> Result<Accepted, Status> 
         let has_format = clauses(headers).iter().any(|clause| clause.format().is_some());
         if has_format { Status::view_not_acceptable(&MEDIA_TYPES) } else { Status::not_acceptable(&MEDIA_TYPES) }
     })
+}
+
+/// Checks a request for the metadata of one object.
+///
+/// # Errors
+/// 406 when it asks for that of a list.
+pub fn refuse_list_view(headers: &HeaderMap, resource: &Resource) -> Result<(), Status> {
+    if clauses(headers).iter().any(|clause| clause.parameter("as") == "PartialObjectMetadata") {
+        return Ok(());
+    }
+    let go_type = internal::struct_name(&resource.group, &resource.kind);
+    let message =
+        format!("you requested PartialObjectMetadataList, but the requested object is not a list (*{go_type})");
+    Err(Status::new(StatusCode::NOT_ACCEPTABLE, "NotAcceptable", message))
 }
 
 #[cfg(test)]

@@ -87,9 +87,7 @@ pub async fn prepare(
     if let Some(allocate) = strategy.allocate {
         allocate(&context, &mut object, old).await?;
     }
-    if matches!(call.subresource_name(), "" | "scale") {
-        call.warn(warnings::of(strategy, &object, old));
-    }
+    call.warn(warnings::of(strategy, call.subresource_name(), &object, old));
     let request = call.request(operation, &mut object);
     let request = Request { old, dry_run, options: raw, ..named(request, &name) };
     call.warn(call.server.admission().validate(&request).await?);

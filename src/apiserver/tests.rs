@@ -122,6 +122,8 @@ async fn an_object_lives() {
     assert_eq!((code, &again["message"]), (409, &json!("configmaps \"c\" already exists")));
     let (code, read) = h.get(&format!("{MAPS}/c")).await;
     assert_eq!((code, &read), (200, &created));
+    let as_list = [("accept", "application/json;as=PartialObjectMetadataList;v=v1;g=meta.k8s.io")];
+    assert_eq!(h.send("GET", &format!("{MAPS}/c"), &as_list, Value::Null).await.0, 406);
     let mut changed = read.clone();
     changed["data"]["a"] = json!("c");
     let (code, updated) = h.send("PUT", &format!("{MAPS}/c"), &[], changed.clone()).await;

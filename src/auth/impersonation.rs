@@ -109,8 +109,10 @@ impl Wanted {
         if wanted.groups.is_empty() && wanted.extra.is_empty() && wanted.uid.is_empty() {
             return Ok(None);
         }
-        let asked: Vec<&String> = wanted.groups.iter().chain([&wanted.uid]).filter(|text| !text.is_empty()).collect();
-        Err(Status::bad_request(format!("requested {asked:?} without impersonating a user")))
+        let groups = wanted.groups.iter().map(|group| format!("{{Group  {group}    }}"));
+        let uid = (!wanted.uid.is_empty()).then(|| format!("{{UID  {}  authentication.k8s.io/v1  }}", wanted.uid));
+        let asked = groups.chain(uid).collect::<Vec<_>>().join(" ");
+        Err(Status::bad_request(format!("requested [{asked}] without impersonating a user")))
     }
 }
 

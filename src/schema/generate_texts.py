@@ -10,6 +10,8 @@ All have the format of src/catalog.rs: `=SECTION TEXT`, then `KEY TEXT` lines, w
                                           parameters: `NAME TYPE TEXT`.
   apiserver/table/columns.txt.gz          a section per kind, a key per column (blanks are underscores).
   strategy/internal.txt.gz                a section per struct of upstream's internal API version, see strategy/internal.rs.
+
+It also writes controllers/workload/go_types.txt, the Go types of a pod template; see controllers/workload/hash.rs.
 """
 import gzip, json, os, re, sys
 
@@ -19,9 +21,14 @@ from generate import HERE, META, MODCACHE, PINS, openapi_schemas, pinned
 KUBERNETES = "kubernetes@v1.35.4/"
 STRING = r'"(?:[^"\\]|\\.)*"'
 # Groups whose errors show structs, and their storage versions.
-GROUPS = dict.fromkeys("core apps batch networking node policy rbac resource storage flowcontrol".split(), "v1") | {"autoscaling": "v2"}
+GROUPS = dict.fromkeys("core apps authorization batch networking node policy rbac resource storage flowcontrol".split(), "v1") | {"autoscaling": "v2"}
 ZEROS = {"string": '""', "bool": "false", "int": "0", "int32": "0", "int64": "0", "types.UID": '""', "types.NodeName": '""',
          "resource.Quantity": '"0"', "intstr.IntOrString": "0"}
+
+
+# Where autoscaling/v2 has the fields of a metric of autoscaling/v1; {} is `target` or `current`.
+METRIC_PATHS = {"target": "describedObject", "metricName": "metric/name", "selector|metricSelector": "metric/selector",
+                "(target|current)Value": "{}/value", ".*verageValue": "{}/averageValue", ".*Utilization": "{}/averageUtilization"}
 
 
 def source(folder, pattern):
@@ -127,7 +134,7 @@ def go_types(text, group):
 
 def internal():
     types = go_types(source("apimachinery@v0.35.4/pkg/apis/meta/v1", "*.go"), "metav1")
-    types = {k: v for k, v in types.items() if re.search(r"\.(LabelSelector.*|ObjectMeta|OwnerReference)$", k)}
+    types = {k: v for k, v in types.items() if re.search(r"\.(LabelSelector.*|ManagedFieldsEntry|ObjectMeta|OwnerReference)$", k)}
     served = {}
     for name in pinned(KUBERNETES + "pkg/apis", "*/types.go"):
         if (group := name.split("/")[-2]) in GROUPS:
@@ -154,13 +161,38 @@ def internal():
                 key = "../" + key
             yield tag.split(",")[0] or field, f"{key} {'-' if 'omit' in tag else zero} {inner}".rstrip()
 
+    def annotation_fields(name):
+        for shown, text in fields(name):
+            path = next((path for names, path in METRIC_PATHS.items() if re.fullmatch(names, shown)), shown)
+            yield shown, path.format("current" if name.endswith("Status") else "target") + text.removeprefix(shown)
+
+    old = go_types(open(f"{MODCACHE}/api@v0.35.4/autoscaling/v1/types.go").read(), "autoscalingv1")
+    types |= {k: v for k, v in old.items() if re.search("Metric|Condition|Reference", k)}
     wanted = lambda name: isinstance(types[name], list) and not re.search(r"(List|(Pod|Proxy)\w*Options)$", name)
-    return {name: ("", dict(fields(name))) for name in types if wanted(name)}
+    return {name: ("", dict((annotation_fields if name in old else fields)(name))) for name in types if wanted(name)}
+
+
+def template_types():
+    types = go_types(source("apimachinery@v0.35.4/pkg/apis/meta/v1", "*.go"), "metav1")
+    types |= go_types(open(f"{MODCACHE}/api@v0.35.4/core/v1/types.go").read(), "v1") | {"types.UID": "string"}
+    lines, wanted = {}, ["v1.PodTemplateSpec"]
+    for name in wanted:
+        if name in lines or name not in types or name in ("metav1.Time", "metav1.FieldsV1"):
+            continue
+        if isinstance(types[name], str):
+            lines[name] = types[name].replace("[ResourceName]", "[string]")
+        else:
+            lines[name] = " ".join(f"{field or go.split('.')[-1]}:{tag.split(',')[0]}:{go}" for field, go, tag in types[name])
+        wanted += re.findall(r"\w+\.\w+", lines[name])
+    text = "".join(f"{name} {line}\n" for name, line in sorted(lines.items()) if line != "string")
+    return "# Written by schema/generate_texts.py; the format is described in hash.rs. Do not edit.\n" + text.replace("metav1.", "v1.")
 
 
 if __name__ == "__main__":
     write("apiserver/openapi/descriptions.txt.gz", descriptions(openapi_schemas()))
     write("apiserver/table/columns.txt.gz", columns())
     write("strategy/internal.txt.gz", internal())
+    with open(os.path.join(HERE, "../controllers/workload/go_types.txt"), "w") as f:
+        f.write(template_types())
     if "--repin" in sys.argv:
         print(json.dumps(PINS, indent=4))

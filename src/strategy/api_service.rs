@@ -38,7 +38,7 @@ fn validate(name: &str, object: &Value) -> ErrorList {
     let (group, version) = (spec.get("group"), spec.get("version"));
     let mut errors = ErrorList::new();
     let wanted = format!("{}.{}", version.text(), group.text());
-    if name != wanted {
+    if name != wanted && !name.is_empty() {
         let why = format!("must be `spec.version+\".\"+spec.group`: {wanted:?}");
         errors.push(FieldError::invalid("metadata.name", name, why));
     }
@@ -80,7 +80,7 @@ fn validate(name: &str, object: &Value) -> ErrorList {
     if skips.truth() && !bundle.is_empty() {
         errors.push(skips.invalid("may not be true if caBundle is present"));
     }
-    if OWN_GROUPS.contains(&group.text()) {
+    if errors.is_empty() && OWN_GROUPS.contains(&group.text()) {
         errors.push(service.forbidden("this group is served by the API server itself"));
     }
     errors

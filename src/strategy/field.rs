@@ -78,11 +78,13 @@ impl<'v, 'p> Field<'v, 'p> {
         entries.map(move |(key, value)| (key.as_str(), Field { value, parent: Some(self), step: Step::Key(key) }))
     }
 
-    /// Visits the fields that are set at a path through lists: `subsets[].addresses[].ip`, `externalIPs[]`.
+    /// Visits the fields that are set at a path through lists and maps: `subsets[].addresses[].ip`, `externalIPs[]`.
     pub fn each(&self, path: &str, visit: &mut dyn FnMut(&Field<'v, '_>)) {
         match path.split_once("[]") {
             Some((list, rest)) => {
-                self.get(list).items().for_each(|item| item.each(rest.trim_start_matches('.'), visit))
+                let (list, rest) = (self.get(list), rest.trim_start_matches('.'));
+                list.items().for_each(|item| item.each(rest, visit));
+                list.entries().for_each(|(_, entry)| entry.each(rest, visit));
             }
             None if !path.is_empty() => self.get(path).each("", visit),
             None if self.is_set() => visit(self),

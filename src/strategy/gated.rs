@@ -82,6 +82,7 @@ pub const DEVICE_SLICE: &[Gated] = &[
             "bindingConditions",
             "bindingFailureConditions",
             "allowMultipleAllocations",
+            "capacity[].requestPolicy",
         ],
     },
 ];
@@ -89,10 +90,6 @@ pub const DEVICE_SLICE: &[Gated] = &[
 impl Gated {
     /// Removes the fields from `new`; `old` is none for a create.
     pub fn drop_unused(&self, new: &mut Value, old: Option<&Value>) {
-        // A Deployment that uses them must find its template in its ReplicaSet, or it creates others without end.
-        if new["kind"] == "ReplicaSet" && new["metadata"]["ownerReferences"][0]["kind"] == "Deployment" {
-            return;
-        }
         for path in self.fields {
             if self.is_used(new, path) && !old.is_some_and(|old| self.is_used(old, path)) {
                 each_mut(new, self.below, &mut |part| remove(part, path, |_| true));

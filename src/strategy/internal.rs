@@ -2,12 +2,14 @@
 //!
 //! `internal.txt.gz` has a section for each struct (`core.PodSpec`) and a line for each field: `NAME PATH ZERO [STRUCT]`. `PATH` leads
 //! to the value in the served version (`..` is the enclosing object). `ZERO` stands for an absent value: JSON, `{}` for a struct
-//! of zero values, `-` for nothing. The table is unpacked at the first refusal that needs it.
+//! of zero values, `-` for nothing. The table is unpacked when it is first needed.
+//!
+//! The annotations of `autoscaling/v1` hold such JSON too; the paths of the structs `autoscalingv1.*` lead into `autoscaling/v2`.
 
 use std::sync::LazyLock;
 
 use coracle_apimachinery::field::{ErrorList, FieldError};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::catalog::Catalog;
 
@@ -94,6 +96,29 @@ fn encode(of: &str, zero: &str, value: &Value, indented: bool) -> String {
     encoder.text
 }
 
+/// A value, or a list of them, as JSON of the struct `of`.
+pub fn to_json(of: &str, value: &Value) -> String {
+    encode(of, "null", value, false)
+}
+
+/// The reverse of [`to_json`]. As in Go, the case of names does not matter and unknown ones are ignored.
+pub fn from_json(of: &str, shown: &Value) -> Value {
+    match shown {
+        Value::Array(items) => items.iter().map(|item| from_json(of, item)).collect(),
+        Value::Object(fields) if !of.is_empty() => {
+            let mut value = json!({});
+            for (name, field) in fields.iter().filter(|(_, field)| !field.is_null()) {
+                if let Some(member) = members(of).find(|member| member.name.eq_ignore_ascii_case(name)) {
+                    // No path leads through another member, so each step meets an object or nothing.
+                    *member.path.split('/').fold(&mut value, |at, key| &mut at[key]) = from_json(member.of, field);
+                }
+            }
+            value
+        }
+        other => other.clone(),
+    }
+}
+
 /// What changed between two values of the struct `of`.
 pub fn diff(of: &str, old: &Value, new: &Value) -> String {
     super::diff::unified(&encode(of, "null", old, true), &encode(of, "null", new, true))
@@ -102,15 +127,20 @@ pub fn diff(of: &str, old: &Value, new: &Value) -> String {
 /// The error with its value shown as the struct `of`; for errors whose path does not lead to their value.
 pub fn shown_as(of: &str, mut error: FieldError) -> FieldError {
     if let Some(value) = error.value.as_deref().and_then(|text| serde_json::from_str(text).ok()) {
-        error.value = Some(encode(of, "null", &value, false));
+        error.value = Some(to_json(of, &value));
     }
     error
 }
 
+/// `core.Pod`, `networking.Ingress`.
+pub fn struct_name(group: &str, kind: &str) -> String {
+    let package = group.split('.').next().filter(|name| !name.is_empty()).unwrap_or("core");
+    format!("{package}.{kind}")
+}
+
 /// Rewrites the values of errors about an object of a built-in kind, where they are what their path leads to.
 pub fn restate(group: &str, kind: &str, object: &Value, errors: &mut ErrorList) {
-    let package = group.split('.').next().filter(|name| !name.is_empty()).unwrap_or("core");
-    let root = format!("{package}.{kind}");
+    let root = struct_name(group, kind);
     let is_composite = |text: &String| text.starts_with(['{', '[', 'n']);
     for error in errors.iter_mut().filter(|error| error.value.as_ref().is_some_and(is_composite)).take(ERRORS_MAX) {
         if let Some(text) = error.value.as_mut()
@@ -140,7 +170,6 @@ fn resolve<'a>(root: &'a str, mut value: &'a Value, path: &str) -> Option<(Membe
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
 
     #[test]
     fn many_small_items_do_not_make_a_huge_message() {

@@ -35,6 +35,7 @@ pub static JOB: Strategy = Strategy {
     warnings: warnings::pod::workload,
     prepare_create: |_, new| {
         new["status"] = json!({});
+        manage_default_labels(new);
         if !truth(new, "/spec/manualSelector") {
             generate_selector(new);
         }
@@ -74,6 +75,24 @@ pub static CRON_JOB: Strategy = Strategy {
 fn default_labels(job: &mut Value) {
     if job["metadata"]["labels"].is_null() {
         job["metadata"]["labels"] = job["spec"]["template"]["metadata"]["labels"].clone();
+    }
+}
+
+/// Whoever creates a Job without labels manages those that it gets from its template, but not the generated ones.
+fn manage_default_labels(job: &mut Value) {
+    let (None, Some(labels)) =
+        (job.pointer("/metadata/labels"), job["spec"]["template"]["metadata"]["labels"].as_object())
+    else {
+        return;
+    };
+    let keys = labels.keys().map(|key| format!("f:{key}")).chain([".".to_owned()]);
+    let managed: Value = keys.map(|key| (key, json!({}))).collect();
+    // Defaults are no part of what is applied.
+    if let Some([creator]) =
+        job.pointer_mut("/metadata/managedFields").and_then(Value::as_array_mut).map(Vec::as_mut_slice)
+        && creator["operation"] == "Update"
+    {
+        object_mut(&mut creator["fieldsV1"], "f:metadata").insert("f:labels".to_owned(), managed);
     }
 }
 

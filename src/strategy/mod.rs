@@ -127,6 +127,8 @@ pub struct Strategy {
     pub validate_update: fn(&Context<'_>, new: &Value, old: &Value) -> ErrorList,
     /// Adds texts for `Warning:` headers about a valid object; `old` is none for a create. Of subresources, only for scale.
     pub warnings: fn(new: &Field, old: Option<&Value>, &mut Warnings),
+    /// The same for a write of the status.
+    pub status_warnings: fn(status: &Field, &mut Warnings),
     /// What needs the cluster's state before the write, e.g. Service addresses and node ports. `old` is none for a create.
     /// After a failed write the next attempt calls it again, so it must be repeatable.
     pub allocate: Option<Allocate>,
@@ -173,6 +175,7 @@ impl Strategy {
         validate_create: no_validate_create,
         validate_update: fixed::changes,
         warnings: |_, _, _| {},
+        status_warnings: |_, _| {},
         allocate: None,
         released: None,
         names: NameRule::Subdomain,

@@ -17,6 +17,7 @@ const PROTOCOLS: [&str; 3] = ["TCP", "UDP", "SCTP"];
 /// Ingresses.
 pub static INGRESS: Strategy = Strategy {
     warnings: warnings::network::ingress,
+    status_warnings: warnings::network::load_balancer,
     validate_create: |_, new| {
         let root = Field::new(new, "");
         let mut errors = ingress(&root.get("spec"), None);

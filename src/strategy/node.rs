@@ -17,6 +17,7 @@ const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
 pub static NODE: Strategy = Strategy {
     gated: &[Gated { below: "", fields: &["spec.configSource", "status.declaredFeatures"] }],
     warnings: warnings::cluster::node,
+    prepare_create: |_, new| new["status"]["config"] = Value::Null,
     validate_create: |_, new| node(new),
     validate_update: |context: &Context<'_>, new, old| {
         let mut errors = if context.subresource.is_empty() { node(new) } else { ErrorList::new() };

@@ -155,7 +155,12 @@ fn claim_names(claims: &Field, known: &BTreeSet<&str>, errors: &mut ErrorList) {
 
 /// LimitRanges.
 pub static LIMIT_RANGE: Strategy = Strategy {
-    prepare_create: |_, new| null_if_empty(new, &["spec.limits"]),
+    prepare_create: |context, new| {
+        if context.name.is_empty() {
+            new["metadata"]["name"] = names::uuid().into();
+        }
+        null_if_empty(new, &["spec.limits"]);
+    },
     prepare_update: |_, new, _| null_if_empty(new, &["spec.limits"]),
     validate_create: |_, new| limit_range(&Field::new(&new["spec"], "spec")),
     validate_update: |_, new, _| limit_range(&Field::new(&new["spec"], "spec")),

@@ -60,7 +60,9 @@ fn storage_class(class: &Field) -> ErrorList {
     let mut errors = ErrorList::new();
     provisioner(&class.get("provisioner"), &mut errors);
     parameters(&class.get("parameters"), &mut errors);
-    class.get("reclaimPolicy").check_one_of(&mut errors, &["Delete", "Retain"]);
+    if !class.get("reclaimPolicy").is_empty() {
+        class.get("reclaimPolicy").check_one_of(&mut errors, &["Delete", "Retain"]);
+    }
     class.get("volumeBindingMode").check_one_of(&mut errors, &["Immediate", "WaitForFirstConsumer"]);
     let mut seen: Vec<BTreeMap<&str, BTreeSet<&str>>> = Vec::new();
     for term in class.get("allowedTopologies").items() {

@@ -47,7 +47,7 @@ pub fn default(map: &mut Map<String, Value>, key: &str, value: impl FnOnce() -> 
     }
 }
 
-/// Visits the values at a path through lists (`containers[].ports[]`) to change them.
+/// Visits the values at a path through lists and maps (`containers[].ports[]`) to change them.
 pub fn each_mut(value: &mut Value, path: &str, visit: &mut dyn FnMut(&mut Value)) {
     if path.is_empty() {
         return visit(value);
@@ -56,6 +56,9 @@ pub fn each_mut(value: &mut Value, path: &str, visit: &mut dyn FnMut(&mut Value)
     match value.get_mut(step.trim_end_matches("[]")) {
         Some(Value::Array(items)) if step.ends_with("[]") => {
             items.iter_mut().for_each(|item| each_mut(item, rest, visit))
+        }
+        Some(Value::Object(entries)) if step.ends_with("[]") => {
+            entries.values_mut().for_each(|entry| each_mut(entry, rest, visit))
         }
         None | Some(Value::Null) => {}
         Some(inner) => each_mut(inner, rest, visit),

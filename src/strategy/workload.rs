@@ -41,6 +41,8 @@ macro_rules! workload {
 pub static DEPLOYMENT: Strategy = Strategy {
     counted_metadata: Some("annotations"),
     prepare_update: |context, new, old| {
+        // Even if the stored template has them: a new ReplicaSet would lose them, and so never match.
+        gated::TEMPLATE.drop_unused(new, None);
         if context.subresource == "status" {
             new["metadata"]["labels"] = old["metadata"]["labels"].clone();
         }
@@ -138,7 +140,11 @@ fn selector_and_template(spec: &Field, kind: &str) -> ErrorList {
         Some(found) => {
             template(spec, found, if kind == "deployment" { "ReplicaSet" } else { "StatefulSet" }, &mut errors)
         }
-        None => errors.push(selector.invalid(if kind == "deployment" { "invalid label selector" } else { "" })),
+        None if kind == "deployment" => errors.push(selector.invalid("invalid label selector")),
+        None => {
+            errors.push(selector.invalid(""));
+            runs_forever(&spec.get("template"), "StatefulSet", &mut errors);
+        }
     }
     errors
 }
@@ -156,6 +162,11 @@ fn template(spec: &Field, found: bool, unsupported: &str, errors: &mut ErrorList
     }
     errors.extend(mismatch(&template, found));
     errors.extend(pod::template(&template));
+    runs_forever(&template, unsupported, errors);
+}
+
+/// Refuses a template whose pods would end.
+fn runs_forever(template: &Field, unsupported: &str, errors: &mut ErrorList) {
     let (policy, deadline) = (template.get("spec.restartPolicy"), template.get("spec.activeDeadlineSeconds"));
     if policy.text() != "Always" {
         errors.push(policy.not_supported(&["Always"]));

@@ -7,6 +7,7 @@ use super::definition::{text, versions};
 use super::rules::Rules;
 use crate::apiserver::resources::builtin;
 use crate::strategy::admission::webhooks;
+use crate::strategy::field::Field;
 use coracle_apimachinery::conditions::is_true_json;
 use coracle_apimachinery::field::{ErrorList, FieldError};
 use coracle_apimachinery::names::{dns1035_label, dns1123_subdomain};
@@ -16,6 +17,7 @@ use std::collections::{BTreeSet, HashSet};
 
 const COLUMN_TYPES: [&str; 5] = ["boolean", "date", "integer", "number", "string"];
 const COLUMN_FORMATS: [&str; 8] = ["byte", "date", "date-time", "double", "float", "int32", "int64", "password"];
+const VERSIONS_SHOWN: usize = 64;
 const SELECTABLE_MAX: usize = 8;
 
 /// All that is wrong with a definition in Go form; metadata is checked by the engine.
@@ -127,10 +129,22 @@ fn check_versions(new: &Value, old: Option<&Value>, errors: &mut ErrorList) {
     }
 }
 
-/// An error about all versions; they themselves would be megabytes of it.
+/// An error about all versions, without their schemas, which would be megabytes of it.
 fn shown(path: &str, definition: &Value, detail: &str) -> FieldError {
-    let names: Vec<Value> = versions(definition).map(|version| version["name"].clone()).collect();
-    FieldError::invalid(path, Value::Array(names), detail)
+    const LEFT_OUT: &str =
+        r#""Schema":null,"Subresources":null,"AdditionalPrinterColumns":null,"SelectableFields":null"#;
+    let one = |version: &Value| {
+        let (name, warning) = (&version["name"], &version["deprecationWarning"]);
+        let [served, storage, deprecated] = ["served", "storage", "deprecated"].map(|flag| version[flag] == true);
+        let flags = format!(r#""Served":{served},"Storage":{storage},"Deprecated":{deprecated}"#);
+        format!(r#"{{"Name":{name},{flags},"DeprecationWarning":{warning},{LEFT_OUT}}}"#)
+    };
+    let all: Vec<String> = versions(definition).take(VERSIONS_SHOWN).map(one).collect();
+    let mut error = FieldError::invalid(path, Value::Null, detail);
+    if !all.is_empty() {
+        error.value = Some(format!("[{}]", all.join(",")));
+    }
+    error
 }
 
 fn list(value: &Value) -> impl Iterator<Item = &Value> {
@@ -256,7 +270,8 @@ fn check_selectable(version: &Value, path: &str, errors: &mut ErrorList) {
 fn check_names(names: &Value, path: &str, errors: &mut ErrorList) {
     let mut check = |field: String, value: &str, mixed: bool| {
         let faults = dns1035_label(&if mixed { value.to_lowercase() } else { value.to_owned() });
-        if !value.is_empty() && !faults.is_empty() {
+        let is_set = !value.is_empty() || field.ends_with(']');
+        if is_set && !faults.is_empty() {
             let mixed = if mixed { "may have mixed case, but should otherwise match: " } else { "" };
             errors.push(FieldError::invalid(field, value, format!("{mixed}{}", faults.join(","))));
         }
@@ -280,24 +295,26 @@ fn check_names(names: &Value, path: &str, errors: &mut ErrorList) {
 }
 
 fn check_conversion(conversion: &Value, errors: &mut ErrorList) {
-    match text(conversion, "strategy") {
-        "" => errors.push(FieldError::required("spec.conversion.strategy", "")),
-        "None" if !conversion["webhook"].is_null() => {
-            let detail = "should not be set when strategy is not set to Webhook";
-            errors.push(FieldError::forbidden("spec.conversion.webhookClientConfig", detail));
-        }
-        "None" => {}
-        "Webhook" => {
-            let (webhook, path) = (&conversion["webhook"], "spec.conversion.webhookClientConfig");
-            if webhook["clientConfig"].is_object() {
-                webhooks::client_config(&webhook["clientConfig"], path, errors);
-            } else {
-                errors.push(FieldError::required(path, "required when strategy is set to Webhook"));
-            }
-            let versions = &webhook["conversionReviewVersions"];
-            webhooks::review_versions(versions, "spec.conversion.conversionReviewVersions", errors);
-        }
-        other => errors.push(FieldError::not_supported("spec.conversion.strategy", other, &["None", "Webhook"])),
+    const CONFIG: &str = "spec.conversion.webhookClientConfig";
+    const VERSIONS: &str = "spec.conversion.conversionReviewVersions";
+    let config = Field::new(&conversion["webhook"]["clientConfig"], CONFIG);
+    let versions = Field::new(&conversion["webhook"]["conversionReviewVersions"], VERSIONS);
+    let strategy = Field::new(&conversion["strategy"], "spec.conversion.strategy");
+    strategy.check_required_one_of(errors, &["None", "Webhook"]);
+    if strategy.text() != "Webhook" {
+        let why = "should not be set when strategy is not set to Webhook";
+        errors.extend(config.is_set().then(|| config.forbidden(why)));
+        return errors.extend((!versions.is_empty()).then(|| versions.forbidden(why)));
+    }
+    if config.is_set() {
+        webhooks::client_config(config.value, CONFIG, errors);
+    } else {
+        errors.push(config.required("required when strategy is set to Webhook"));
+    }
+    if versions.is_empty() {
+        errors.push(versions.required(""));
+    } else {
+        webhooks::review_versions(versions.value, VERSIONS, errors);
     }
 }
 

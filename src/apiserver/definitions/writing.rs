@@ -22,7 +22,7 @@ const ERRORS_MAX: usize = 1000;
 /// CustomResourceDefinitions.
 pub static DEFINITION: Strategy = Strategy {
     prepare_create: |_, new| {
-        let stored: Vec<Value> = storage_version(new).into_iter().collect();
+        let stored = storage_version(new).map(|version| [version]);
         new["status"] = json!({ "storedVersions": stored });
     },
     prepare_update: |context, new, _| {

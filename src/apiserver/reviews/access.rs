@@ -9,6 +9,7 @@ use coracle_apimachinery::field::FieldError;
 use coracle_apimachinery::status::Status;
 use serde_json::{Map, Value, json};
 
+const NON_RESOURCE: &str = "authorization.NonResourceAttributes";
 const AUTHORIZATION: &str = "authorization.k8s.io";
 
 /// Answers reviews and issues tokens.
@@ -191,7 +192,7 @@ fn validate(user: &UserInfo, namespace: &str, review: &Value) -> Vec<FieldError>
             errors.push(FieldError::invalid(asked.to_string(), asked.text(), "must match metadata.namespace"));
         }
         if path.is_set() {
-            errors.push(path.invalid("disallowed on this kind of request"));
+            errors.push(internal::shown_as(NON_RESOURCE, path.invalid("disallowed on this kind of request")));
         }
     }
     errors
@@ -201,10 +202,13 @@ fn validate_attributes(spec: &Value) -> Vec<FieldError> {
     let (resource, path) = (&spec["resourceAttributes"], &spec["nonResourceAttributes"]);
     let mut errors = Vec::new();
     match (resource.is_object(), path.is_object()) {
-        (true, true) => errors.push(FieldError::invalid(
-            "spec.nonResourceAttributes",
-            path.clone(),
-            "cannot be specified in combination with resourceAttributes",
+        (true, true) => errors.push(internal::shown_as(
+            NON_RESOURCE,
+            FieldError::invalid(
+                "spec.nonResourceAttributes",
+                path.clone(),
+                "cannot be specified in combination with resourceAttributes",
+            ),
         )),
         (false, false) => errors.push(FieldError::invalid(
             "spec.resourceAttributes",

@@ -60,3 +60,24 @@
 - collection: /api/v1/namespaces/default/configmaps
   object: {metadata: {name: owned, ownerReferences: [&owner {apiVersion: v1, kind: Pod, name: a, uid: a, controller: true}, *owner]}}
   update: [metadata: {deletionTimestamp: "2020-01-01T00:00:00Z"}]
+
+- collection: /api/v1/nodes
+  object: {metadata: {name: configured}, status: {config: {error: none}}}
+
+- collection: /apis/resource.k8s.io/v1/resourceslices
+  object:
+    metadata: {name: shared}
+    spec:
+      driver: example.org
+      nodeName: one
+      pool: {name: a, resourceSliceCount: 1}
+      devices: [{name: a, capacity: {memory: {value: 2Gi, requestPolicy: {default: 1Gi}}}}]
+
+- collection: /apis/apiextensions.k8s.io/v1/customresourcedefinitions
+  object:
+    metadata: {name: things.example.org}
+    spec: {group: example.org, scope: Cluster, names: {kind: Thing, plural: things}}
+  create:
+    - spec: {versions: [{name: v1, schema: {openAPIV3Schema: {type: object}}}], names: {shortNames: [""]}}
+    - spec: {conversion: {strategy: Webhook}}
+    - spec: {conversion: {strategy: None, webhook: {clientConfig: {url: "https://example.org"}, conversionReviewVersions: [v1]}}}

@@ -40,3 +40,7 @@
 - collection: /apis/discovery.k8s.io/v1/namespaces/default/endpointslices
   object: {metadata: {name: hosts}, addressType: IPv4, endpoints: [{addresses: [10.0.0.1], deprecatedTopology: {a: b}}]}
   create: [endpoints: [{addresses: [10.0.0.1], hostname: "", nodeName: A}]]
+
+- collection: /apis/networking.k8s.io/v1/namespaces/default/ingresses
+  object: {metadata: {name: served}, spec: {defaultBackend: {service: {name: web, port: {number: 80}}}}}
+  steps: [[merge /status, {status: {loadBalancer: {ingress: [{hostname: example.org}, {ip: "2001:DB8::1"}]}}}]]

@@ -57,3 +57,9 @@
     - template: {spec: {volumes: [{name: v, configMap: {name: a}, hostPath: {path: /a}, downwardAPI: {}}]}}
     - template: {spec: {securityContext: {seLinuxChangePolicy: MountOption, windowsOptions: {runAsUserName: '.a\b@c'}}}}
     - template: {spec: {securityContext: {windowsOptions: {runAsUserName: 'NT AUTHORITY\SYSTEM'}}}}
+
+- collection: /api/v1/namespaces/default/pods
+  object:
+    metadata: {name: addressed}
+    spec: {automountServiceAccountToken: false, containers: [{name: c, image: "web:1"}], volumes: [{name: v, projected: {sources: []}}]}
+  steps: [[merge /status, {status: {podIPs: [{ip: "2001:DB8::1"}]}}]]

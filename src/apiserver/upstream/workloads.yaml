@@ -72,3 +72,22 @@
 - collection: /apis/batch/v1/namespaces/default/jobs
   object: {metadata: {name: orphans}, spec: {template: {spec: {restartPolicy: Never, containers: [{name: c, image: "job:1"}]}}}}
   steps: [[DELETE, {}]]
+
+- collection: /apis/autoscaling/v2/namespaces/default/horizontalpodautoscalers
+  object: {metadata: {name: new}, spec: {maxReplicas: 3, scaleTargetRef: &target {apiVersion: apps/v1, kind: Deployment, name: web}}}
+  create: [spec: {behavior: {scaleUp: {policies: []}}}]
+
+- collection: /apis/autoscaling/v1/namespaces/default/horizontalpodautoscalers
+  object:
+    metadata:
+      name: old
+      annotations:
+        autoscaling.alpha.kubernetes.io/metrics: >-
+          [{"type": "Pods", "pods": {"metricName": "load", "targetAverageValue": "0.5"}},
+          {"type": "Resource", "resource": {"name": "memory", "targetAverageUtilization": 50}},
+          {"type": "External", "external": {"metricName": "queue", "metricSelector": {"matchLabels": {"a": "b"}}, "targetValue": "9"}},
+          {"type": "Object", "object": {"target": {"kind": "Service", "name": "web"}, "metricName": "hits", "targetValue": "2k"}}]
+        autoscaling.alpha.kubernetes.io/behavior: '{"scaleDown": {"Policies": [{"type": "Pods", "value": 1, "periodSeconds": 60}]}}'
+    spec: {maxReplicas: 3, targetCPUUtilizationPercentage: 70, scaleTargetRef: *target}
+  update: [metadata: {annotations: {autoscaling.alpha.kubernetes.io/metrics: odd, autoscaling.alpha.kubernetes.io/behavior: "[]"}}]
+  steps: [[merge /status, {status: {currentCPUUtilizationPercentage: 20}}]]

@@ -4,6 +4,7 @@
 use super::rules::{choice, match_resources};
 use super::webhooks::{compiles, conditions};
 use crate::admission::policy::definition::Policy;
+use crate::strategy::field::Field;
 use crate::strategy::value::{list, text};
 use coracle_apimachinery::field::{ErrorList, FieldError};
 use coracle_apimachinery::names;
@@ -23,7 +24,7 @@ const VALUE_EXPRESSION_MAX: usize = 5 * 1024;
 pub fn validate(mutates: bool, name: &str, new: &Value, old: Option<&Value>) -> ErrorList {
     let mut errors = ErrorList::new();
     let spec = &new["spec"];
-    choice(&spec["failurePolicy"], "spec.failurePolicy", &FAILURE_POLICIES, &mut errors);
+    Field::new(spec, "spec").get("failurePolicy").check_one_of(&mut errors, &FAILURE_POLICIES);
     if spec["paramKind"].is_object() {
         param_kind(&spec["paramKind"], &mut errors);
     }
@@ -88,8 +89,7 @@ pub fn validate(mutates: bool, name: &str, new: &Value, old: Option<&Value>) -> 
     let mut seen = HashSet::new();
     for (i, (own, program)) in annotations.iter().zip(&compiled.annotations).enumerate() {
         let (at, key) = (format!("spec.auditAnnotations[{i}]"), text(own, "/key"));
-        let wrong = names::qualified_name(&format!("{}/{key}", name));
-        errors.extend(wrong.into_iter().map(|why| FieldError::invalid(format!("{at}.key"), key, why)));
+        Field::new(&format!("{name}/{key}").into(), &format!("{at}.key")).check(&mut errors, names::qualified_name);
         let (path, expression) = (format!("{at}.valueExpression"), text(own, "/valueExpression").trim());
         if expression.is_empty() {
             errors.push(FieldError::required(path, "valueExpression is not specified"));

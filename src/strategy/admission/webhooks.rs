@@ -55,7 +55,7 @@ fn validate_webhook(webhook: &Value, path: &str, mutates: bool, keeps_conditions
     optional(webhook, "failurePolicy", path, &FAILURE_POLICIES, errors);
     optional(webhook, "matchPolicy", path, &MATCH_POLICIES, errors);
     match webhook["sideEffects"].as_str() {
-        None | Some("") => {
+        None => {
             let why = format!("must specify one of {}", SIDE_EFFECTS.join(", "));
             errors.push(FieldError::required(format!("{path}.sideEffects"), why));
         }
@@ -171,9 +171,10 @@ fn service(service: &Value, path: &str, errors: &mut ErrorList) {
     if url == "//" {
         return errors.push(FieldError::invalid(at, url, "segment[0] may not be empty"));
     }
-    let Some(rest) = url.strip_prefix('/') else {
-        return errors.push(FieldError::invalid(at, url, "must start with a '/'"));
-    };
+    let rest = url.strip_prefix('/').unwrap_or_else(|| {
+        errors.push(FieldError::invalid(at.clone(), url, "must start with a '/'"));
+        url
+    });
     for (i, segment) in rest.strip_suffix('/').unwrap_or(rest).split('/').enumerate() {
         let wrong = if segment.is_empty() { vec![] } else { names::dns1123_subdomain(segment) };
         if segment.is_empty() {

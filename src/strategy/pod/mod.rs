@@ -53,6 +53,7 @@ pub(super) const POD_TERMS: [&str; 4] = [
 pub static POD: Strategy = Strategy {
     gated: &[gated::pod_spec("spec"), gated::POD_STATUS],
     warnings: warnings::pod::pod,
+    status_warnings: warnings::network::pod_status,
     prepare_create,
     prepare_update,
     validate_create: |_, new| create(new),

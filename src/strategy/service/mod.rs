@@ -25,6 +25,7 @@ pub(super) const TOPOLOGY_HINTS: &str = "service.kubernetes.io/topology-aware-hi
 /// Services.
 pub static SERVICE: Strategy = Strategy {
     warnings: warnings::network::service,
+    status_warnings: warnings::network::load_balancer,
     prepare_create,
     prepare_update,
     validate_create: validation::create,

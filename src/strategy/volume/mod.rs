@@ -339,7 +339,7 @@ fn claim_update(new: &Value, old: &Value) -> ErrorList {
     if before["storageClassName"].is_null() && now["storageClassName"].is_string() && moved {
         before["storageClassName"] = now["storageClassName"].clone();
     } else if class(new) != class(old) {
-        let at = format!("metadata.annotations[{OLD_CLASS}]");
+        let at = format!("metadata.annotations.{OLD_CLASS}");
         errors.push(FieldError::invalid(at, class(new).unwrap_or_else(|| json!("")), IMMUTABLE));
     }
     if new["status"]["phase"] == "Bound" {

@@ -96,9 +96,14 @@ pub fn secret(new: &Field, _: Option<&Value>, out: &mut Warnings) {
 }
 
 fn key_pair(certificate: &[u8], key: &[u8]) -> Result<(), &'static str> {
-    let certificate =
-        CertificateDer::from_pem_slice(certificate).or(Err("failed to find any PEM data in certificate input"))?;
-    let key = PrivateKeyDer::from_pem_slice(key).or(Err("failed to find any PEM data in key input"))?;
+    let certificate = CertificateDer::from_pem_slice(certificate).map_err(|_| match PrivateKeyDer::from_pem_slice(certificate) {
+Ok(_) => "failed to find certificate PEM data in certificate input, but did find a private key; PEM inputs may have been switched",
+Err(_) => "failed to find any PEM data in certificate input",
+})?;
+    let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| match CertificateDer::from_pem_slice(key) {
+        Ok(_) => "found a certificate rather than a key in the PEM for the private key",
+        Err(_) => "failed to find any PEM data in key input",
+    })?;
     // Others may use keys that `ring` cannot read, such as P-521.
     let Ok(key) = rustls::crypto::ring::sign::any_supported_type(&key) else { return Ok(()) };
     match CertifiedKey::new(vec![certificate], key).keys_match() {

@@ -33,9 +33,13 @@ pub struct Warnings {
 }
 
 /// The warnings about a valid object; `old` is none for a create.
-pub fn of(strategy: &Strategy, new: &Value, old: Option<&Value>) -> Vec<String> {
+pub fn of(strategy: &Strategy, subresource: &str, new: &Value, old: Option<&Value>) -> Vec<String> {
     let mut warnings = Warnings::default();
-    (strategy.warnings)(&Field::new(new, ""), old, &mut warnings);
+    match subresource {
+        "" | "scale" => (strategy.warnings)(&Field::new(new, ""), old, &mut warnings),
+        "status" => (strategy.status_warnings)(&Field::new(&new["status"], "status"), &mut warnings),
+        _ => {}
+    }
     warnings.texts
 }
 

@@ -108,3 +108,16 @@ pub fn policy(new: &Field, _: Option<&Value>, out: &mut Warnings) {
         });
     }
 }
+
+/// The status of a pod.
+pub fn pod_status(status: &Field, out: &mut Warnings) {
+    addresses(status, "podIPs[].ip", out);
+    addresses(status, "hostIPs[].ip", out);
+}
+
+/// The status of a Service or an Ingress.
+pub fn load_balancer(status: &Field, out: &mut Warnings) {
+    for ingress in status.get("loadBalancer.ingress").items() {
+        addresses(&ingress.with(&ingress.value["ip"]), "", out);
+    }
+}
