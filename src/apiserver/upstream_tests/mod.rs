@@ -3,6 +3,8 @@
 //! With `CORACLE_UPSTREAM=URL` the requests go to that server instead, and its answers are recorded: see docs/compatibility.md.
 //! `CORACLE_GOLDEN=write` does not touch these files.
 
+mod corpus;
+
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::process::Command;
@@ -42,9 +44,14 @@ struct Transcript {
 }
 
 impl Transcript {
+    fn new() -> Transcript {
+        Transcript { harness: Harness::new(), upstream: std::env::var("CORACLE_UPSTREAM").ok(), text: String::new() }
+    }
+
     /// Status code, `Warning` headers and body.
     async fn send(&self, verb: &str, url: &str, body: &Value) -> (u16, Vec<String>, Value) {
         let (method, media) = match verb {
+            "json" => ("PATCH", "application/json-patch+json"),
             "merge" => ("PATCH", "application/merge-patch+json"),
             "strategic" => ("PATCH", "application/strategic-merge-patch+json"),
             "apply" => ("PATCH", "application/apply-patch+yaml"),
@@ -139,8 +146,7 @@ fn flatten(path: &str, value: &Value, leaves: &mut Leaves) {
 
 async fn answers_as_upstream(name: &str) {
     let path = |extension: &str| format!("src/apiserver/upstream/{name}.{extension}");
-    let upstream = std::env::var("CORACLE_UPSTREAM").ok();
-    let mut transcript = Transcript { harness: Harness::new(), upstream, text: String::new() };
+    let mut transcript = Transcript::new();
     transcript
         .send("POST", "/api/v1/namespaces/default/serviceaccounts", &json!({"metadata": {"name": "default"}}))
         .await;
