@@ -4,13 +4,14 @@
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use coracle_shim::protocol::HostIds;
 use libcontainer::syscall::SyscallError;
 use libcontainer::syscall::linux::{AT_EMPTY_PATH, MOVE_MOUNT_F_EMPTY_PATH, MOVE_MOUNT_T_EMPTY_PATH, MountAttr};
 use libcontainer::syscall::syscall::create_syscall;
-use nix::mount::{MntFlags, umount2};
+use nix::mount::{MntFlags, MsFlags, umount2};
 
 /// A pod's user namespace.
 #[derive(Debug)]
@@ -57,6 +58,18 @@ pub fn copy(source: &Path, owners: Option<&File>, recursive: bool) -> io::Result
     Ok(mount)
 }
 
+/// Sets `MOUNT_ATTR_*` flags and, unless it is empty, the propagation of a mount of [`copy`].
+///
+/// # Errors
+/// What the kernel says.
+pub fn change(mount: &OwnedFd, attr_set: u64, propagation: MsFlags, recursive: bool) -> io::Result<()> {
+    let attributes = MountAttr { attr_set, attr_clr: 0, propagation: propagation.bits(), userns_fd: 0 };
+    let flags = AT_EMPTY_PATH | if recursive { libc::AT_RECURSIVE as u32 } else { 0 };
+    create_syscall()
+        .mount_setattr(mount.as_fd(), Path::new(""), flags, &attributes, size_of::<MountAttr>())
+        .map_err(plain)
+}
+
 /// Attaches a mount of [`copy`] to `target`, which is made when it is missing.
 ///
 /// # Errors
@@ -64,10 +77,10 @@ pub fn copy(source: &Path, owners: Option<&File>, recursive: bool) -> io::Result
 pub fn attach(mount: &OwnedFd, target: &Path) -> io::Result<()> {
     if File::from(mount.try_clone()?).metadata()?.is_dir() {
         fs::create_dir_all(target)?;
-    } else {
+    } else if !target.exists() {
         File::create(target)?;
     }
-    let target = OwnedFd::from(fs::OpenOptions::new().read(true).open(target)?);
+    let target = OwnedFd::from(fs::OpenOptions::new().read(true).custom_flags(libc::O_PATH).open(target)?);
     let flags = MOVE_MOUNT_F_EMPTY_PATH | MOVE_MOUNT_T_EMPTY_PATH;
     create_syscall().move_mount(mount.as_fd(), None, target.as_fd(), None, flags).map_err(plain)
 }

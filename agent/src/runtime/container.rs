@@ -19,7 +19,7 @@ use super::stage::Stage;
 use super::user::UserFiles;
 use super::{
     ContainerConfig, ContainerEventKind, LinuxContainerResources, NamespaceMode, RuntimeError, RuntimeResult,
-    device_nodes, seccomp, selinux, userns,
+    device_nodes, late_mounts, seccomp, selinux, userns,
 };
 use crate::files;
 use crate::image::unpack::{open_folder, resolve};
@@ -109,6 +109,10 @@ impl Embedded {
         };
         let mut spec = spec::spec(&input)?;
         if namespace.is_some() {
+            if !late_mounts::select(&config.mounts).is_empty() {
+                let why = "a pod with `hostUsers: false` can have neither Bidirectional mounts nor the node's /dev";
+                return Err(RuntimeError::Invalid(why.to_owned()));
+            }
             let stage = Stage::plan(&mut spec, input.namespaces.join("user"));
             stage.save(&folder).map_err(step("plan the container's mounts"))?;
         }

@@ -11,6 +11,7 @@ use std::os::fd::{FromRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 
 use coracle_shim::privileges;
 use coracle_shim::protocol::{HELPER_NAME, HELPER_STATUS_FD, HELPER_STDERR_FD, HELPER_STDIN_FD, HELPER_STDOUT_FD};
@@ -21,6 +22,7 @@ use libcontainer::workload::{Executor, ExecutorError, ExecutorSetEnvsError, Exec
 use nix::mount::{MsFlags, mount};
 
 use super::embedded::unmount;
+use super::late_mounts::LateMounts;
 use super::record::{self, ContainerRecord, ExecTemplate};
 use super::shim::ShimProgram;
 use super::stage;
@@ -188,6 +190,7 @@ struct Program {
     user: User,
     rights: ExecTemplate,
     filter: Option<Vec<u8>>,
+    mounts: Rc<LateMounts>,
 }
 
 impl Program {
@@ -195,7 +198,8 @@ impl Program {
     fn read(bundle: &Path) -> std::io::Result<Self> {
         let record: ContainerRecord = record::load(&bundle.join("container.json"))?;
         let filter = record.exec.seccomp.then(|| fs::read(bundle.join("seccomp.bpf"))).transpose()?;
-        Ok(Self { user: record.user, rights: record.exec, filter })
+        let mounts = Rc::new(LateMounts::open(&record.config.mounts)?);
+        Ok(Self { user: record.user, rights: record.exec, filter, mounts })
     }
 
     fn take_rights(&self) -> Result<(), String> {
@@ -231,6 +235,7 @@ impl Executor for Program {
 
     /// The last step before the container counts as created: the process is inside and has every capability.
     fn validate(&self, spec: &Spec) -> Result<(), ExecutorValidationError> {
+        self.mounts.attach(&self.rights.cwd).map_err(ExecutorValidationError::ArgValidationError)?;
         self.take_rights().map_err(ExecutorValidationError::ArgValidationError)?;
         let (args, env) = words(spec);
         let name = args.first().map_or("", String::as_str);

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use serde_json::{Value, json};
 
 use super::capabilities::CapabilitySet;
+use super::late_mounts::is_node_dev;
 use super::user::User;
 use super::{ContainerConfig, KeyValue, MountPropagation, NamespaceMode, RuntimeError};
 use crate::image::ImageConfig;
@@ -159,7 +160,7 @@ pub fn spec(input: &SpecInput<'_>) -> Result<Value, RuntimeError> {
         linux["mountLabel"] = json!(label);
     }
     if !input.devices.is_empty() {
-        linux["devices"] = input.devices.iter().map(device).collect();
+        linux["devices"] = input.devices.iter().filter(|node| is_in_dev(&node.path)).map(device).collect();
     }
     Ok(json!({
         "ociVersion": "1.2.0",
@@ -197,16 +198,9 @@ fn namespaces(input: &SpecInput<'_>) -> Value {
     Value::Array(list)
 }
 
-/// Root propagation must let through what the volumes ask for.
+/// Root propagation must let through what the volumes ask for. The way back to the node is opened by `late_mounts`.
 fn propagation(config: &ContainerConfig) -> &'static str {
-    let any = |wanted| config.mounts.iter().any(|mount| mount.propagation == wanted);
-    if any(MountPropagation::Bidirectional) {
-        "shared"
-    } else if any(MountPropagation::HostToContainer) {
-        "slave"
-    } else {
-        "private"
-    }
+    if config.mounts.iter().all(|mount| mount.propagation == MountPropagation::Private) { "private" } else { "slave" }
 }
 
 fn mounts(input: &SpecInput<'_>) -> Value {
@@ -223,11 +217,12 @@ fn mounts(input: &SpecInput<'_>) -> Value {
     ];
     let shm = input.shm.clone().unwrap_or_else(|| PathBuf::from("/dev/shm"));
     list.push(json!({"destination": "/dev/shm", "type": "bind", "source": shm, "options": ["rbind", "rw", "nosuid", "noexec", "nodev"]}));
+    let mut wanted: Vec<_> = input.config.mounts.iter().filter(|mount| !is_node_dev(mount)).collect();
     // What the pod mounts itself replaces the default of the same place.
     let clean = |path: &str| format!("/{}", path.trim_matches('/'));
     list.retain(|default| {
         let place = default["destination"].as_str().unwrap_or("");
-        !input.config.mounts.iter().any(|mount| clean(&mount.container_path) == place)
+        !wanted.iter().any(|mount| clean(&mount.container_path) == place)
     });
     // libcontainer 0.7 finds the cgroups of version 1 by a process id that is only right in the node's own namespace.
     let foreign_ids = input.pid_target.is_some() || context.namespace_options.pid == NamespaceMode::Pod;
@@ -240,15 +235,13 @@ fn mounts(input: &SpecInput<'_>) -> Value {
             Some(json!({"destination": format!("/sys/fs/cgroup/{}", mount.rsplit('/').next()?), "type": "bind", "source": folder, "options": options}))
         }));
     }
-    let mut wanted: Vec<_> = input.config.mounts.iter().collect();
     // Outer before inner, so that none is hidden.
     wanted.sort_by_key(|mount| clean(&mount.container_path).matches('/').count());
     for mount in wanted {
         let mut options = vec!["rbind"];
         options.push(match mount.propagation {
             MountPropagation::Private => "rprivate",
-            MountPropagation::HostToContainer => "rslave",
-            MountPropagation::Bidirectional => "rshared",
+            MountPropagation::HostToContainer | MountPropagation::Bidirectional => "rslave",
         });
         options.push(match (mount.readonly, mount.recursive_read_only) {
             (true, true) => "rro",
@@ -259,7 +252,17 @@ fn mounts(input: &SpecInput<'_>) -> Value {
             "destination": clean(&mount.container_path), "type": "bind", "source": mount.host_path, "options": options,
         }));
     }
+    for device in input.config.devices.iter().filter(|device| !is_in_dev(&device.container_path)) {
+        // Read-only protects the node's file from chmod(2); access to the device is for the cgroup to decide.
+        let (path, source) = (&device.container_path, &device.host_path);
+        list.push(json!({"destination": path, "type": "bind", "source": source, "options": ["bind", "ro"]}));
+    }
     Value::Array(list)
+}
+
+/// libcontainer 0.7 creates devices only there; others are bound.
+fn is_in_dev(path: &str) -> bool {
+    path.starts_with("/dev/")
 }
 
 fn device(node: &DeviceNode) -> Value {
