@@ -294,7 +294,7 @@ impl NodeRequest<'_> {
     fn volume_names_secret(&self, volume: &Value) -> bool {
         let spec = &volume["spec"];
         let claim_namespace = &spec["claimRef"]["namespace"];
-        let csi = ["nodePublishSecretRef", "nodeStageSecretRef", "nodeExpandSecretRef", "controllerExpandSecretRef"];
+        let csi = ["nodePublishSecretRef", "nodeStageSecretRef", "nodeExpandSecretRef"];
         let drivers = ["cephfs", "flexVolume", "rbd", "scaleIO", "iscsi", "storageos"];
         let references = csi.iter().map(|r| &spec["csi"][r]).chain(drivers.iter().map(|d| &spec[d]["secretRef"]));
         let azure = (&spec["azureFile"]["secretName"], &spec["azureFile"]["secretNamespace"]);
@@ -428,7 +428,8 @@ mod tests {
         let own = json!({ "nodeName": "n1", "imagePullSecrets": [{ "name": "stolen" }] });
         world.put("", "pods", json!({ "metadata": mirror, "spec": own }));
         let claim = json!({ "claimRef": { "namespace": "a", "name": "claim" },
-            "csi": { "nodeStageSecretRef": { "name": "stage", "namespace": "vault" } } });
+            "csi": { "nodeStageSecretRef": { "name": "stage", "namespace": "vault" },
+                "controllerExpandSecretRef": { "name": "admin", "namespace": "vault" } } });
         world.put("", "persistentvolumes", json!({ "metadata": { "name": "pv" }, "spec": claim }));
         let graph: Live<NodeGraph> = Live::new(world.objects.store().clone(), PREFIX);
         let ask = |node: &str, request: Attributes<'_>| {
@@ -446,6 +447,7 @@ mod tests {
             ("secrets", "a", "pull", true),
             ("secrets", "a", "env", true),
             ("secrets", "a", "other", false),
+            ("secrets", "vault", "admin", false),
             ("secrets", "a", "stolen", false),
             ("secrets", "b", "pull", false),
             ("secrets", "vault", "stage", true),
