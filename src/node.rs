@@ -44,6 +44,8 @@ pub struct NodeSettings {
     pub selinux: bool,
     /// Folder for volumes of the storage class `local-path`; none: `DATA/storage`.
     pub storage_dir: Option<PathBuf>,
+    /// The folder shared with CSI drivers; none: `DATA/agent/kubelet`.
+    pub kubelet_root: Option<PathBuf>,
     /// Where the metrics ports listen; none: they are closed.
     pub metrics_address: Option<IpAddr>,
     /// Where containers log.
@@ -71,6 +73,7 @@ impl NodeSettings {
             resolv_conf: self.resolv_conf.clone(),
             seccomp_default: self.seccomp_default,
             selinux: self.selinux,
+            kubelet_root: self.kubelet_root.clone(),
             storage_dir: self.storage_dir.clone(),
             has_metrics_port: self.metrics_address.is_some(),
             logs: self.logs.clone(),

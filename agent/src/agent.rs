@@ -121,6 +121,7 @@ pub async fn run(mut config: AgentConfig, access: Access, shutdown: Cancellation
     let context = make_context(&config, &instance, client.clone(), runtime, (images, store), keys, &shutdown);
     tasks.spawn(follow_addresses(addresses.clone(), network.clone(), context.clone(), shutdown.clone()));
     tasks.spawn(collector.run(report_images(context.clone()), shutdown.clone()));
+    tasks.spawn(volume::csi::run(context.clone(), shutdown.clone()));
     let statuses: worker::PodStatuses = Arc::default();
     let static_pods = StaticPods::new(agent_dir.join("pod-manifests"), config.node_name.clone());
     let machine = Machine::read(&config.data_dir, &context.runtime.version());

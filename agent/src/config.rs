@@ -65,6 +65,8 @@ pub struct AgentConfig {
     pub hello: &'static [u8],
     /// Folder for volumes of the storage class `local-path` (`--default-local-storage-path`); none: `storage` in `data_dir`.
     pub storage_dir: Option<PathBuf>,
+    /// The folder shared with CSI drivers (`--kubelet-root-dir`); none: `agent/kubelet` in `data_dir`.
+    pub kubelet_root: Option<PathBuf>,
     /// The process serves this node's metrics on the kubelet's port, which the node's status then names.
     pub has_metrics_port: bool,
     /// Where containers log, and how much of it is kept.
@@ -107,6 +109,7 @@ impl AgentConfig {
             shim: &[],
             hello: &[],
             storage_dir: None,
+            kubelet_root: None,
             has_metrics_port: false,
             logs: LogOptions::default(),
             max_pods: 110,

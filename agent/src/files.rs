@@ -1,9 +1,13 @@
-//! Files that must be whole or not there: written beside, then renamed.
+//! Files that must be whole or not there: written beside, then renamed. And changes of folders.
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, Write};
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::Path;
+
+use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
+use tokio::io::unix::AsyncFd;
 
 /// Writes a file of this mode by rename, synced with its folder: after a power cut it is the old one or the new one.
 /// The folder is made when missing.
@@ -29,6 +33,28 @@ pub fn write(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
 pub fn private_folder(path: &Path) -> io::Result<()> {
     fs::create_dir_all(path)?;
     fs::set_permissions(path, Permissions::from_mode(0o700))
+}
+
+/// A descriptor that is readable after these events in a folder.
+///
+/// # Errors
+/// What inotify(7) says.
+pub fn watch(folder: &Path, events: AddWatchFlags) -> io::Result<AsyncFd<OwnedFd>> {
+    let inotify = Inotify::init(InitFlags::IN_NONBLOCK | InitFlags::IN_CLOEXEC)?;
+    inotify.add_watch(folder, events)?;
+    #[allow(deprecated, reason = "an OwnedFd keeps its descriptor; the safe constructor is not out yet")]
+    AsyncFd::new(OwnedFd::from(inotify))
+}
+
+/// Waits for events of a [`watch`] and discards them.
+///
+/// # Errors
+/// The runtime is shutting down.
+pub async fn changed(watch: &AsyncFd<OwnedFd>) -> io::Result<()> {
+    let mut ready = watch.readable().await?;
+    while nix::unistd::read(ready.get_inner(), &mut [0; 4096]).is_ok_and(|read| read > 0) {}
+    ready.clear_ready();
+    Ok(())
 }
 
 fn put(path: &Path, bytes: &[u8], mode: u32, sync: bool) -> io::Result<()> {

@@ -19,7 +19,7 @@
 //! | [`grpc`] | unary calls, for probes and plug-ins |
 //! | [`websocket`] | the server's side of the handshake |
 //! | [`idmap`] | mounts that show files under the ids of a pod's user namespace |
-//! | `files` | files that must be whole or not there |
+//! | `files` | files that must be whole or not there; changes of folders |
 //! | [`tree`] | removing folders that others filled |
 
 pub mod agent;

@@ -11,6 +11,7 @@
 //! | [`address`] | which addresses may be endpoints | `core/validation` |
 //! | [`load_balancer`] | the pool of load balancers' addresses, and what nodes announce of it | |
 //! | [`taint`] | taints and tolerations | `component-helpers/scheduling/corev1` |
+//! | [`volume`] | names of claims, CSI volumes and their attachments | `pkg/volume/csi` |
 //! | [`names`] | names of objects, labels and annotations | `apimachinery/pkg/util/validation` |
 //! | [`regexp`] | regular expressions in Go's syntax | `regexp` |
 //! | [`field_selector`] | the grammar of `fieldSelector=` | `apimachinery/pkg/fields` |
@@ -42,3 +43,4 @@ pub mod status;
 pub mod taint;
 pub mod time;
 pub mod timezone;
+pub mod volume;

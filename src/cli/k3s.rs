@@ -123,6 +123,7 @@ pub fn of_component(component: &str, name: &str, flags: &clap::Command) -> Optio
         "hostname-override" => "node-name",
         "node-labels" => "node-label",
         "register-with-taints" => "node-taint",
+        "root-dir" => "kubelet-root-dir",
         "service-cluster-ip-range" => "service-cidr",
         name => name,
     };

@@ -7,6 +7,7 @@ use clap::{ArgAction, Args};
 use coracle_agent::kubelet::addresses;
 use coracle_agent::kubelet::eviction::signals::Thresholds;
 use coracle_agent::servers::resolve;
+use coracle_agent::volume::csi;
 use k8s_openapi::api::core::v1::Taint;
 
 use super::args::{CONFIG, DATA_DIR};
@@ -89,6 +90,9 @@ pub struct NodeArgs {
     /// Folder for volumes of the storage class local-path (default: DATA/storage); only root enters it
     #[arg(long, env = "CORACLE_DEFAULT_LOCAL_STORAGE_PATH", value_name = "DIR", help_heading = "Node")]
     pub default_local_storage_path: Option<PathBuf>,
+    /// Folder where CSI drivers register and mount (default: /var/lib/kubelet; DATA/agent/kubelet with another --data-dir)
+    #[arg(long, env = "CORACLE_KUBELET_ROOT_DIR", value_name = "DIR", help_heading = "Node")]
+    pub kubelet_root_dir: Option<PathBuf>,
     /// Serve metrics, and nothing else, to authorized tokens on this address (0.0.0.0 or :: for all), at the ports that
     /// kube-prometheus scrapes: 10250, on servers also 10257 and 10259 (default: closed)
     #[arg(long, env = "CORACLE_METRICS_BIND_ADDRESS", value_name = "IP", help_heading = "Node")]
@@ -129,6 +133,10 @@ impl NodeArgs {
         if let Some(folder) = self.default_local_storage_path.as_deref().filter(|folder| !folder.is_absolute()) {
             faults.0.push(format!("--default-local-storage-path {folder:?}: expected an absolute path"));
         }
+        if let Some(folder) = self.kubelet_root_dir.as_deref().filter(|folder| !folder.is_absolute()) {
+            faults.0.push(format!("--kubelet-root-dir {folder:?}: expected an absolute path"));
+        }
+        let well_known = (self.data_dir == std::path::Path::new(DATA_DIR)).then(|| csi::root::WELL_KNOWN.into());
         let eviction = self
             .eviction_hard
             .as_ref()
@@ -149,6 +157,7 @@ impl NodeArgs {
             seccomp_default: self.seccomp_default,
             selinux: self.selinux,
             storage_dir: self.default_local_storage_path.clone(),
+            kubelet_root: self.kubelet_root_dir.clone().or(well_known),
             metrics_address: self.metrics_bind_address,
             logs,
             images,

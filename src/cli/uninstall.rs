@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use coracle_agent::instance::Instance;
+use coracle_agent::volume::{csi, mounts};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -48,11 +49,13 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
     for error in coracle_agent::kubelet::pod_logs::purge(&data_dir.join("agent/pods")) {
         errors.push(format!("remove the logs of a pod: {error}"));
     }
+    errors.extend(csi::root::purge(&data_dir.join("agent/pods")).iter().map(ToString::to_string));
     if whole {
+        csi::root::remove_empty(Path::new(csi::root::WELL_KNOWN));
         coracle_agent::kubelet::pod_logs::remove_empty(Path::new(POD_LOGS));
     }
-    if let Err(error) = unmount_below(&data_dir) {
-        errors.push(error);
+    if let Err(error) = mounts::detach_below(&data_dir.canonicalize().unwrap_or_else(|_| data_dir.clone())) {
+        errors.push(error.to_string());
     }
     if let Some(kubeconfig) = own_kubeconfig(&data_dir) {
         remove(&kubeconfig, &mut errors);
@@ -140,27 +143,6 @@ fn stop_server(data_dir: &Path, errors: &mut Vec<String>) {
     }
 }
 
-/// Unmounts what is mounted below a folder, innermost first.
-fn unmount_below(dir: &Path) -> Result<(), String> {
-    let dir = std::fs::canonicalize(dir).unwrap_or_else(|_| dir.to_owned());
-    let mounts = std::fs::read_to_string("/proc/self/mountinfo").map_err(|e| format!("read the mounts: {e}"))?;
-    let below =
-        mounts.lines().filter_map(|line| line.split(' ').nth(4)).map(unescape).filter(|path| path.starts_with(&dir));
-    let mut below: Vec<PathBuf> = below.collect();
-    below.reverse();
-    for path in below {
-        let flags = nix::mount::MntFlags::MNT_DETACH;
-        nix::mount::umount2(&path, flags).map_err(|e| format!("unmount {}: {e}", path.display()))?;
-    }
-    Ok(())
-}
-
-/// Paths in mountinfo have octal escapes for white space and backslashes.
-fn unescape(text: &str) -> PathBuf {
-    let text = text.replace("\\040", " ").replace("\\011", "\t").replace("\\012", "\n").replace("\\134", "\\");
-    PathBuf::from(text)
-}
-
 fn remove(path: &Path, errors: &mut Vec<String>) {
     match coracle_agent::tree::remove(path) {
         Err(error) if error.kind() != ErrorKind::NotFound => errors.push(format!("remove {}: {error}", path.display())),
@@ -184,10 +166,5 @@ mod tests {
         let mut found = units(dir.path());
         found.sort();
         assert_eq!(found, ["coracle-agent.service", "coracle.service"]);
-    }
-
-    #[test]
-    fn escaped_paths_are_read_back() {
-        assert_eq!(unescape("/a\\040b\\134c"), PathBuf::from("/a b\\c"));
     }
 }

@@ -170,7 +170,7 @@ pub fn container(pod: &Pod, container: &Container, input: &ContainerInput<'_>) -
         working_dir: container.working_dir.clone().unwrap_or_default(),
         envs: input.environment.variables.clone(),
         mounts,
-        devices: Vec::new(),
+        devices: volume_devices(container, input)?,
         labels: container_labels(pod, container),
         annotations: container_annotations(pod, container, input, &termination_message),
         log_path: Path::new(&container.name).join(format!("{}.log", input.attempt)),
@@ -219,11 +219,22 @@ fn container_annotations(
     .into()
 }
 
+fn volume_devices(container: &Container, input: &ContainerInput<'_>) -> Result<Vec<cri::Device>, String> {
+    let devices = container.volume_devices.iter().flatten().map(|device| {
+        let volume = input.volumes.get(&device.name).filter(|volume| volume.block);
+        let volume =
+            volume.ok_or_else(|| format!("volume {:?} in volumeDevices is not of volumeMode Block", device.name))?;
+        let permissions = if volume.read_only { "r" } else { "rwm" }.to_owned();
+        Ok(cri::Device { container_path: absolute(&device.device_path), host_path: volume.path.clone(), permissions })
+    });
+    devices.collect()
+}
+
 fn volume_mounts(container: &Container, input: &ContainerInput<'_>) -> Result<(Vec<cri::Mount>, Vec<SubPath>), String> {
     let mut mounts = Vec::new();
     let mut sub_paths = Vec::new();
     for (index, mount) in container.volume_mounts.iter().flatten().enumerate() {
-        let volume = input.volumes.get(&mount.name).ok_or_else(|| {
+        let volume = input.volumes.get(&mount.name).filter(|volume| !volume.block).ok_or_else(|| {
             format!("cannot find volume {:?} to mount into container {:?}", mount.name, container.name)
         })?;
         let mut host_path = volume.path.clone();
@@ -393,7 +404,8 @@ mod tests {
                 .unwrap();
         let mut environment = Environment::default();
         environment.set("WHO".into(), "me".into());
-        let volumes = [("v".to_owned(), Mounted { path: PathBuf::from("/pods/u/v"), read_only: false })].into();
+        let volumes =
+            [("v".to_owned(), Mounted { path: PathBuf::from("/pods/u/v"), read_only: false, block: false })].into();
         let input = ContainerInput {
             kind: ContainerKind::Regular,
             attempt: 2,

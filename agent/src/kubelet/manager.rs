@@ -375,6 +375,14 @@ impl Manager {
                 }
             }
         }
+        // Their drivers may not have registered yet; a worker retries.
+        for uid in self.context.volumes.csi.pods() {
+            if !self.workers.contains_key(&uid) {
+                let mut pod = copies.get(&uid).cloned().unwrap_or_default();
+                pod.metadata.uid = Some(uid.clone());
+                self.start(uid, Wanted { removed: true, ..Wanted::new(pod) });
+            }
+        }
         let keep: BTreeSet<String> = self.workers.keys().cloned().collect();
         let folders = [&self.context.volumes.pods_dir, &self.context.volumes.memory_dir];
         let entries = folders.into_iter().filter_map(|folder| std::fs::read_dir(folder).ok()).flatten().flatten();

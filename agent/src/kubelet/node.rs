@@ -284,7 +284,7 @@ fn condition(input: &Input<'_>, kind: &str, status: &str, reason: &str, message:
 }
 
 /// Whether what the API holds already says everything that is wanted, apart from when it was said. Others may have
-/// added to it: extended resources, conditions, volumes.
+/// added to it: extended resources, conditions, attached volumes.
 pub fn says(held: &NodeStatus, wanted: &NodeStatus) -> bool {
     fn resources(held: Option<&ApiResourceList>, wanted: Option<&ApiResourceList>) -> bool {
         wanted.into_iter().flatten().all(|(name, quantity)| {
@@ -307,6 +307,7 @@ pub fn says(held: &NodeStatus, wanted: &NodeStatus) -> bool {
         && wanted.conditions.iter().flatten().all(condition)
         && held.addresses == wanted.addresses
         && held.images.as_deref().unwrap_or_default() == wanted.images.as_deref().unwrap_or_default()
+        && held.volumes_in_use.iter().flatten().eq(wanted.volumes_in_use.iter().flatten())
         && held.node_info == wanted.node_info
         && (wanted.runtime_handlers.is_none() || features(held) == features(wanted))
 }

@@ -79,6 +79,7 @@ impl NodeSync {
             }
             retry.reset();
             let (mut pressure, mut addresses) = (self.context.pressure.subscribe(), self.addresses.clone());
+            let mut volumes = self.context.volumes.csi.changes();
             let mut not_ready = Backoff::new(INITIAL_POLL_INTERVAL, MAX_POLL_INTERVAL);
             loop {
                 let wait = match self.turn().await {
@@ -104,6 +105,7 @@ impl NodeSync {
                 tokio::select! {
                     () = tokio::time::sleep(wait) => {}
                     _ = pressure.changed() => {}
+                    _ = volumes.changed() => {}
                     // Without anybody who follows them they stay as they are.
                     Ok(()) = addresses.changed() => {}
                 }
@@ -123,7 +125,7 @@ impl NodeSync {
         let runtime = self.context.runtime.status().await.map_err(|error| error.to_string());
         let images = self.context.images.list().await.unwrap_or_default();
         let ips = self.addresses.borrow().clone();
-        node::node(&node::Input {
+        let mut node = node::node(&node::Input {
             config: &self.context.config,
             machine: &self.machine,
             ips: &ips,
@@ -132,7 +134,9 @@ impl NodeSync {
             images: &images,
             old: Some(&self.status),
             now: api_time(SystemTime::now()),
-        })
+        });
+        node.status.get_or_insert_default().volumes_in_use = Some(self.context.volumes.csi.in_use());
+        node
     }
 
     /// Creates the Node, or takes over the one of a former start: labels of the command line are set again.
@@ -168,6 +172,7 @@ impl NodeSync {
         // The node life cycle controller sets conditions to Unknown while no lease arrives: only the API knows.
         let held: Node = self.context.api.get(&self.path()).await?;
         self.uid = held.metadata.uid.unwrap_or_default();
+        self.context.volumes.csi.set_node_uid(&self.uid);
         self.status = held.status.unwrap_or_default();
         let wanted = self.wanted().await.status.unwrap_or_default();
         let due = age(self.written_at).is_none_or(|age| age >= STATUS_PERIOD);

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
-use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
+use nix::sys::inotify::AddWatchFlags;
 use sha2::{Digest, Sha256};
 use tokio::io::unix::AsyncFd;
 
@@ -105,14 +105,11 @@ impl StaticPods {
 }
 
 fn watch(folder: &Path) -> std::io::Result<AsyncFd<OwnedFd>> {
-    let inotify = Inotify::init(InitFlags::IN_NONBLOCK | InitFlags::IN_CLOEXEC)?;
     let flags = AddWatchFlags::IN_CLOSE_WRITE
         | AddWatchFlags::IN_MOVED_TO
         | AddWatchFlags::IN_MOVED_FROM
         | AddWatchFlags::IN_DELETE;
-    inotify.add_watch(folder, flags)?;
-    #[allow(deprecated, reason = "an OwnedFd keeps its descriptor; the safe constructor is not out yet")]
-    AsyncFd::new(OwnedFd::from(inotify))
+    crate::files::watch(folder, flags)
 }
 
 /// The uid follows from node, file and content: a changed file is another pod.

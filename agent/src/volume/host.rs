@@ -12,6 +12,7 @@ use coracle_apimachinery::client::Client;
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::RwLock;
 
+use super::csi::{self, Csi};
 use super::image::ImageVolume;
 use super::record::{self, Record};
 use super::{Mounted, Usage, VolumeError, pod_volumes};
@@ -43,6 +44,8 @@ pub struct VolumeHost {
     pub keys: KeyGeneration,
     /// Finds the servers of network file systems.
     pub resolver: Resolver,
+    /// CSI drivers and their volumes.
+    pub csi: Arc<Csi>,
     /// Layers of image volumes; none in tests without a store.
     images: Option<Arc<ImageStore>>,
     locks: Arc<Locks>,
@@ -59,9 +62,12 @@ impl VolumeHost {
     ) -> Self {
         // As the mount table spells them.
         let real = |path: PathBuf| std::fs::canonicalize(&path).unwrap_or(path);
+        let pods_dir = real(config.agent_dir().join("pods"));
+        let kubelet_root = config.kubelet_root.clone().unwrap_or_else(|| pods_dir.with_file_name("kubelet"));
         Self {
             api,
-            pods_dir: real(config.agent_dir().join("pods")),
+            csi: Arc::new(Csi::load(kubelet_root, pods_dir.clone())),
+            pods_dir,
             memory_dir: real(run_dir.to_owned()).join("volumes"),
             storage_dir: config.storage_dir.clone().unwrap_or_else(|| config.data_dir.join("storage")),
             node,
@@ -108,15 +114,12 @@ impl VolumeHost {
     /// # Errors
     /// When something stays; try again later.
     pub async fn tear_down(&self, uid: &str) -> Result<(), VolumeError> {
+        Box::pin(csi::tear_down(self, uid)).await?;
         let (host, pod) = (self.clone(), uid.to_owned());
         self.exclusively(uid, move || host.tear_down_now(&pod)).await
     }
 
-    /// The same for a pod that nobody works on any more. Blocks.
-    ///
-    /// # Errors
-    /// See [`VolumeHost::tear_down`].
-    pub fn tear_down_now(&self, uid: &str) -> Result<(), VolumeError> {
+    fn tear_down_now(&self, uid: &str) -> Result<(), VolumeError> {
         pod_volumes::tear_down(&self.pods_dir, &self.memory_dir, uid)?;
         if let Some(store) = &self.images {
             store.release_all(&holder(uid, ""));
@@ -139,7 +142,8 @@ impl VolumeHost {
         self.exclusively(&name, work).await.unwrap_or_default()
     }
 
-    fn lock(&self, uid: &str) -> Arc<tokio::sync::Mutex<()>> {
+    /// The lock of a pod, or of whatever else has this name.
+    pub(super) fn lock(&self, uid: &str) -> Arc<tokio::sync::Mutex<()>> {
         let mut locks = self.locks.lock();
         if let Some(lock) = locks.get(uid).and_then(Weak::upgrade) {
             return lock;
@@ -168,12 +172,9 @@ impl VolumeHost {
 
 /// Has the image store keep the layers of image volumes that an agent before this one has made for the pods in `pods_dir`.
 pub fn keep_layers(pods_dir: &Path, store: &ImageStore) {
-    for pod in std::fs::read_dir(pods_dir).into_iter().flatten().flatten() {
-        let uid = pod.file_name().to_string_lossy().into_owned();
-        for (name, record) in record::load(&pod.path()) {
-            if let Record::Image(volume) = record {
-                store.hold_layers(&holder(&uid, &name), &volume.held());
-            }
+    for (uid, name, record) in record::load_all(pods_dir) {
+        if let Record::Image(volume) = record {
+            store.hold_layers(&holder(&uid, &name), &volume.held());
         }
     }
 }

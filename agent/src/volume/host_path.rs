@@ -20,7 +20,7 @@ pub struct HostPath {
 
 impl Volume for HostPath {
     fn mounted(&self) -> Mounted {
-        Mounted { path: PathBuf::from(&self.source.path), read_only: self.read_only }
+        Mounted { path: PathBuf::from(&self.source.path), read_only: self.read_only, block: false }
     }
 
     fn set_up(&self) -> Result<(), VolumeError> {

@@ -54,7 +54,7 @@ impl ImageVolume {
 
 impl Volume for ImageVolume {
     fn mounted(&self) -> Mounted {
-        Mounted { path: self.path.clone(), read_only: true }
+        Mounted { path: self.path.clone(), read_only: true, block: false }
     }
 
     fn set_up(&self) -> Result<(), VolumeError> {

@@ -21,7 +21,7 @@ pub struct Local {
 
 impl Volume for Local {
     fn mounted(&self) -> Mounted {
-        Mounted { path: self.path.clone(), read_only: self.read_only }
+        Mounted { path: self.path.clone(), read_only: self.read_only, block: false }
     }
 
     fn set_up(&self) -> Result<(), VolumeError> {
@@ -29,9 +29,7 @@ impl Volume for Local {
             // Never made here: an empty folder in the place of somebody's data would pass for lost data.
             return Err(VolumeError::Invalid(format!("path {:?} does not exist", self.path)));
         }
-        let group = self.group.filter(|_| !self.read_only);
-        let given = |group: &u32| self.only_on_mismatch && ownership::is_given(&self.path, *group, false);
-        group.filter(|group| !given(group)).map_or(Ok(()), |group| ownership::give(&self.path, group, false))
+        ownership::apply(&self.path, self.group.filter(|_| !self.read_only), self.only_on_mismatch)
     }
 
     /// The owners of files are set once per pod: its containers may have changed them since then.

@@ -15,6 +15,7 @@
 //! | [`image`] | the files of an image |
 //! | [`projection`] | files of configMap, secret, downwardAPI and projected volumes |
 //! | [`local`], [`nfs`] | PersistentVolumes: folders of the node, exports of NFS servers |
+//! | [`csi`] | volumes of CSI drivers, and the registration of these |
 //! | [`persistent`] | from a claim to its volume |
 //! | [`local_path`] | folders of the storage class `local-path`, made and removed for its provisioner |
 //! | [`payload`] | the files of a projection, computed purely |
@@ -27,6 +28,7 @@
 //! Secrets, tokens and downward API files lie below `/run`, so that they never reach a disk.
 
 pub mod atomic_writer;
+pub mod csi;
 pub mod empty_dir;
 pub mod host;
 pub mod host_path;
@@ -51,6 +53,8 @@ use std::path::{Path, PathBuf};
 pub use host::VolumeHost;
 pub use pod_volumes::PodVolumes;
 pub use usage::Usage;
+
+use crate::grpc::GrpcError;
 
 /// A volume of a pod on this node. It holds all that taking it away needs.
 ///
@@ -91,6 +95,8 @@ pub struct Mounted {
     pub path: PathBuf,
     /// Containers may only read it.
     pub read_only: bool,
+    /// It is a device, for `volumeDevices`.
+    pub block: bool,
 }
 
 /// Removes a folder that containers filled, if it is there.
@@ -132,6 +138,14 @@ pub enum VolumeError {
     /// The API refused or did not answer.
     #[error(transparent)]
     Api(#[from] coracle_apimachinery::client::ApiError),
+    /// A CSI driver refused or did not answer.
+    #[error("{method}: {source}")]
+    Driver {
+        /// The gRPC method.
+        method: &'static str,
+        /// How the call ended.
+        source: GrpcError,
+    },
     /// The file system refused.
     #[error("{what} {path}: {source}")]
     Io {
@@ -148,6 +162,14 @@ impl VolumeError {
     /// Nobody who can decide has answered.
     pub(crate) fn is_no_answer(&self) -> bool {
         matches!(self, Self::Api(error) if error.is_no_answer())
+    }
+
+    /// The gRPC status with which a driver refused.
+    fn driver_code(&self) -> Option<&'static str> {
+        match self {
+            Self::Driver { source: GrpcError::Status { code, .. }, .. } => Some(code),
+            _ => None,
+        }
     }
 
     pub(crate) fn io(what: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(std::io::Error) -> Self {

@@ -26,6 +26,20 @@ pub fn is_mounted(path: &Path) -> Result<bool, VolumeError> {
     Ok(points()?.iter().any(|point| point == path))
 }
 
+/// Whether the mount that holds `path` propagates mounts to its peers. `path` must not lead through links.
+///
+/// # Errors
+/// When the mount table cannot be read.
+pub fn is_shared(path: &Path) -> Result<bool, VolumeError> {
+    let table = fs::read(TABLE).map_err(VolumeError::io("read", TABLE))?;
+    let above = table.split(|byte| *byte == b'\n').filter_map(|line| {
+        let mut fields = line.split(|byte| *byte == b' ');
+        let point = fields.nth(4).map(unescape).filter(|point| path.starts_with(point))?;
+        Some((point, fields.take_while(|field| field != b"-").any(|field| field.starts_with(b"shared:"))))
+    });
+    Ok(above.max_by_key(|(point, _)| point.as_os_str().len()).is_some_and(|(_, shared)| shared))
+}
+
 /// Detaches every mount at or below `folder`, the deepest first. `folder` must not lead through links.
 ///
 /// # Errors

@@ -99,7 +99,7 @@ fn arguments(options: &[String], address: IpAddr) -> Result<(MsFlags, Vec<String
 
 impl Volume for Nfs {
     fn mounted(&self) -> Mounted {
-        Mounted { path: self.path.clone(), read_only: self.source.read_only == Some(true) }
+        Mounted { path: self.path.clone(), read_only: self.source.read_only == Some(true), block: false }
     }
 
     fn set_up(&self) -> Result<(), VolumeError> {

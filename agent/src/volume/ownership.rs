@@ -28,6 +28,21 @@ pub fn fs_group(pod: &Pod) -> Option<u32> {
     u32::try_from(group).ok()
 }
 
+/// Whether the pod has `fsGroupChangePolicy: OnRootMismatch`.
+pub fn only_on_mismatch(pod: &Pod) -> bool {
+    let security = containers::spec(pod).security_context.as_ref();
+    security.and_then(|security| security.fs_group_change_policy.as_deref()) == Some("OnRootMismatch")
+}
+
+/// [`give`] for a writable persistent volume, under the pod's change policy.
+///
+/// # Errors
+/// When the file system refuses.
+pub fn apply(root: &Path, group: Option<u32>, only_on_mismatch: bool) -> Result<(), VolumeError> {
+    let needed = |group: &u32| !(only_on_mismatch && is_given(root, *group, false));
+    group.filter(needed).map_or(Ok(()), |group| give(root, group, false))
+}
+
 /// Gives everything below `root` (and it, last) to `group`, with the group's permissions; new files inherit the group.
 ///
 /// A container may be at work in there: each file is held while it is changed, so what is replaced by a link meanwhile leads to

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use k8s_openapi::api::core::v1::{NFSVolumeSource, PersistentVolume, PersistentVolumeClaim, PersistentVolumeSpec, Pod};
 
 use super::VolumeError;
+use super::csi::CsiVolume;
 use super::host::VolumeHost;
 use super::host_path::HostPath;
 use super::local::Local;
@@ -19,8 +20,6 @@ pub struct Use<'a> {
     pub claim: &'a str,
     /// Name of the pod's volume.
     pub volume: &'a str,
-    /// A container has it as a device (`volumeDevices`).
-    pub device: bool,
     /// The pod only reads.
     pub read_only: bool,
     /// The pod brought the claim along (generic ephemeral volume), so it must be the pod's own.
@@ -69,6 +68,27 @@ fn is_owned_by(claim: &PersistentVolumeClaim, pod: &Pod) -> bool {
     owners.any(|owner| owner.controller == Some(true) && owner.uid == containers::uid(pod))
 }
 
+/// Containers must use a device as a device and a file system as a mount.
+fn check_mode(pod: &Pod, volume: &str, block: bool) -> Result<(), VolumeError> {
+    for found in containers::containers(pod) {
+        let (mode, field, wrong) = if block {
+            ("Block", "volumeMounts", found.container.volume_mounts.iter().flatten().any(|one| one.name == volume))
+        } else {
+            (
+                "Filesystem",
+                "volumeDevices",
+                found.container.volume_devices.iter().flatten().any(|one| one.name == volume),
+            )
+        };
+        if wrong {
+            return Err(VolumeError::Invalid(format!(
+                "volume {volume} has volumeMode {mode}, but is specified in {field}"
+            )));
+        }
+    }
+    Ok(())
+}
+
 async fn record(
     host: &VolumeHost,
     pod: &Pod,
@@ -77,24 +97,23 @@ async fn record(
     wanted: Use<'_>,
 ) -> Result<Record, VolumeError> {
     let read_only = wanted.read_only;
-    if spec.volume_mode.as_deref() == Some("Block") {
-        return Err(VolumeError::Unsupported(format!("volumeMode Block of persistent volume {name:?}")));
+    let block = spec.volume_mode.as_deref() == Some("Block");
+    check_mode(pod, wanted.volume, block)?;
+    if spec.csi.is_some() {
+        return Ok(Record::Csi(Box::pin(CsiVolume::persistent(host, pod, name, spec, &wanted)).await?.into()));
     }
-    if wanted.device {
-        let why = format!("volume {} has volumeMode Filesystem, but is specified in volumeDevices", wanted.volume);
-        return Err(VolumeError::Invalid(why));
+    if block {
+        return Err(VolumeError::Unsupported(format!("volumeMode Block of persistent volume {name:?}")));
     }
     if let Some(source) = spec.host_path {
         return Ok(Record::HostPath(HostPath { source, read_only }));
     }
     if let Some(source) = spec.local {
-        let security = containers::spec(pod).security_context.as_ref();
-        let policy = security.and_then(|security| security.fs_group_change_policy.as_deref());
         return Ok(Record::Local(Local {
             path: PathBuf::from(source.path),
             read_only,
             group: ownership::fs_group(pod),
-            only_on_mismatch: policy == Some("OnRootMismatch"),
+            only_on_mismatch: ownership::only_on_mismatch(pod),
         }));
     }
     if let Some(source) = spec.nfs {

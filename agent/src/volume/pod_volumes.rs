@@ -6,8 +6,10 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use coracle_apimachinery::client::ApiError;
+use coracle_apimachinery::volume::claim_name;
 use k8s_openapi::api::core::v1::{ImageVolumeSource, Pod, Volume};
 
+use super::csi::{self, CsiVolume};
 use super::empty_dir::EmptyDir;
 use super::host::VolumeHost;
 use super::host_path::HostPath;
@@ -102,9 +104,20 @@ impl PodVolumes {
         volume: &Volume,
         ips: &[IpAddr],
     ) -> Result<Mounted, VolumeError> {
+        if let Some(mounted) = host.csi.published(containers::uid(pod), &volume.name) {
+            return Ok(mounted);
+        }
         let record = self.resolve(host, pod, volume, ips).await?;
         let (plugin, begin) = (record.plugin(), std::time::Instant::now());
-        let result = host.set_up(containers::uid(pod), &volume.name, record).await;
+        let make = async {
+            match &record {
+                Record::Csi(wanted) => Box::pin(csi::set_up(host, pod, &volume.name, wanted.clone())).await?,
+                Record::HostPath(wanted) => csi::root::share(&host.csi, Path::new(&wanted.source.path))?,
+                _ => {}
+            }
+            host.set_up(containers::uid(pod), &volume.name, record).await
+        };
+        let result = make.await;
         let status = if result.is_ok() { "success" } else { "fail-unknown" };
         metrics::STORAGE.observe(&["volume_mount", status, plugin], begin.elapsed());
         result
@@ -143,16 +156,16 @@ impl PodVolumes {
         if let Some(source) = volume.nfs.clone() {
             return persistent::nfs(host, source, path("nfs"), Vec::new()).await;
         }
-        let own = format!("{}-{}", containers::name(pod), volume.name);
-        let (claim, read_only, ephemeral) = match (&volume.persistent_volume_claim, &volume.ephemeral) {
-            (Some(claim), _) => (claim.claim_name.as_str(), claim.read_only == Some(true), false),
-            (None, Some(_)) => (own.as_str(), false, true),
-            (None, None) => return Err(VolumeError::Unsupported(format!("the kind of volume {:?}", volume.name))),
+        if let Some(source) = volume.csi.clone() {
+            return Ok(Record::Csi(Box::pin(CsiVolume::inline(host, pod, &volume.name, source)).await?.into()));
+        }
+        let Some(claim) = &claim_name(pod, volume) else {
+            return Err(VolumeError::Unsupported(format!("the kind of volume {:?}", volume.name)));
         };
+        let read_only = volume.persistent_volume_claim.as_ref().is_some_and(|claim| claim.read_only == Some(true));
         // As upstream names the folders of its plug-ins; only NFS mounts anything there.
         let path = path("nfs");
-        let device = is_device(pod, &volume.name);
-        let used = Use { claim, volume: &volume.name, device, read_only, ephemeral, path };
+        let used = Use { claim, volume: &volume.name, read_only, ephemeral: volume.ephemeral.is_some(), path };
         // Boxed, so that the futures of pods without claims stay small.
         Box::pin(persistent::resolve(host, pod, used)).await
     }
@@ -197,11 +210,6 @@ pub fn watched(pod: &Pod) -> BTreeSet<Watched> {
         all.extend(references.secrets.into_iter().map(watched("secrets")));
     }
     all
-}
-
-fn is_device(pod: &Pod, volume: &str) -> bool {
-    let mut containers = containers::containers(pod).into_iter();
-    containers.any(|found| found.container.volume_devices.iter().flatten().any(|device| device.name == volume))
 }
 
 fn volume_dir(pods_dir: &Path, pod: &Pod, kind: &str, name: &str) -> PathBuf {

@@ -29,7 +29,7 @@ impl Projection {
 
 impl Volume for Projection {
     fn mounted(&self) -> Mounted {
-        Mounted { path: self.path.clone(), read_only: true }
+        Mounted { path: self.path.clone(), read_only: true, block: false }
     }
 
     fn set_up(&self) -> Result<(), VolumeError> {

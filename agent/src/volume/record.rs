@@ -6,9 +6,11 @@
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::csi::CsiVolume;
 use super::empty_dir::EmptyDir;
 use super::host_path::HostPath;
 use super::image::ImageVolume;
@@ -23,6 +25,7 @@ const FOLDER: &str = "volume-records";
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Record {
+    Csi(Arc<CsiVolume>),
     EmptyDir(EmptyDir),
     HostPath(HostPath),
     Image(ImageVolume),
@@ -35,6 +38,7 @@ impl Record {
     /// Upstream's plug-in for this kind; ConfigMaps, Secrets and the downward API all count as projected.
     pub fn plugin(&self) -> &'static str {
         match self {
+            Self::Csi(_) => "kubernetes.io/csi",
             Self::EmptyDir(_) => "kubernetes.io/empty-dir",
             Self::HostPath(_) => "kubernetes.io/host-path",
             Self::Image(_) => "kubernetes.io/image",
@@ -47,6 +51,7 @@ impl Record {
     /// What can be done with it.
     pub fn volume(&self) -> &dyn Volume {
         match self {
+            Self::Csi(volume) => &**volume,
             Self::EmptyDir(volume) => volume,
             Self::HostPath(volume) => volume,
             Self::Image(volume) => volume,
@@ -75,7 +80,9 @@ pub fn save(pod_dir: &Path, name: &str, record: &Record) -> Result<(), VolumeErr
     if fs::read(&path).is_ok_and(|known| known == bytes) {
         return Ok(());
     }
-    crate::files::write(&path, &bytes, 0o600).map_err(VolumeError::io("write", &path))
+    // What a driver has made outlives a power cut.
+    let write = if matches!(record, Record::Csi(_)) { crate::files::write_durably } else { crate::files::write };
+    write(&path, &bytes, 0o600).map_err(VolumeError::io("write", &path))
 }
 
 /// Notes that a volume has been made as its record says.
@@ -108,6 +115,14 @@ pub fn load(pod_dir: &Path) -> Vec<(String, Record)> {
         }
     }
     found
+}
+
+/// The records of all pods, with the pod's uid and the volume's name.
+pub fn load_all(pods_dir: &Path) -> impl Iterator<Item = (String, String, Record)> {
+    fs::read_dir(pods_dir).into_iter().flatten().flatten().flat_map(|pod| {
+        let uid = pod.file_name().to_string_lossy().into_owned();
+        load(&pod.path()).into_iter().map(move |(name, record)| (uid.clone(), name, record))
+    })
 }
 
 /// Forgets a volume that is gone.

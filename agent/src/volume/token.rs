@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use coracle_apimachinery::client::Client;
-use k8s_openapi::api::authentication::v1::TokenRequest;
+use k8s_openapi::api::authentication::v1::{TokenRequest, TokenRequestStatus};
 use k8s_openapi::api::core::v1::Pod;
 
 use super::VolumeError;
@@ -56,7 +56,7 @@ impl Tokens {
         if let Some(issued) = self.issued.get(spec).filter(good) {
             return Ok(issued.token.clone());
         }
-        let answer = request(&reads.api, pod, spec).await.map(|issued| Issued { generation, ..issued });
+        let answer = request(&reads.api, pod, spec).await.map(|status| issued(status, generation));
         let result = self.take(answer, reads, pod, spec, now).await;
         keys.note_tokens(containers::uid(pod), self.generation());
         result
@@ -104,7 +104,8 @@ impl Tokens {
     }
 }
 
-async fn request(api: &Client, pod: &Pod, spec: &TokenSpec) -> Result<Issued, VolumeError> {
+/// A new token that is bound to the pod.
+pub(super) async fn request(api: &Client, pod: &Pod, spec: &TokenSpec) -> Result<TokenRequestStatus, VolumeError> {
     let namespace = containers::namespace(pod);
     let account =
         containers::spec(pod).service_account_name.as_deref().filter(|name| !name.is_empty()).unwrap_or("default");
@@ -119,11 +120,13 @@ async fn request(api: &Client, pod: &Pod, spec: &TokenSpec) -> Result<Issued, Vo
     });
     let path = format!("/api/v1/namespaces/{namespace}/serviceaccounts/{account}/token");
     let answer: TokenRequest = api.create(&path, &body).await?;
-    let status =
-        answer.status.ok_or_else(|| VolumeError::Invalid("the API server answered without a token".to_owned()))?;
+    answer.status.ok_or_else(|| VolumeError::Invalid("the API server answered without a token".to_owned()))
+}
+
+fn issued(status: TokenRequestStatus, generation: u64) -> Issued {
     let now = SystemTime::now();
     let life = SystemTime::from(status.expiration_timestamp.0).duration_since(now).unwrap_or_default();
     // Spread, so that a thousand pods don't renew together.
     let renew_in = life.mul_f64(rand::random_range(0.78..0.8)).min(MAX_AGE);
-    Ok(Issued { token: status.token, renew_at: now + renew_in, generation: 0 })
+    Issued { token: status.token, renew_at: now + renew_in, generation }
 }

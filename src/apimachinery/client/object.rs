@@ -108,6 +108,11 @@ impl Object {
         serde_json::from_slice(&self.bytes)
     }
 
+    /// Whether the JSON contains a text: a cheap test for a rare field before [`Object::decode`].
+    pub fn mentions(&self, text: &str) -> bool {
+        std::str::from_utf8(&self.bytes).is_ok_and(|json| json.contains(text))
+    }
+
     /// The owner reference with `controller: true`.
     pub fn controller(&self) -> Option<&OwnerReference> {
         self.owners.iter().find(|owner| owner.controller == Some(true))

@@ -125,6 +125,10 @@ resources! {
     FLOW_SCHEMAS = cluster k8s_openapi::api::flowcontrol::v1::FlowSchema;
     PRIORITY_LEVEL_CONFIGURATIONS = cluster k8s_openapi::api::flowcontrol::v1::PriorityLevelConfiguration;
     STORAGE_CLASSES = cluster k8s_openapi::api::storage::v1::StorageClass;
+    CSI_DRIVERS = cluster k8s_openapi::api::storage::v1::CSIDriver;
+    CSI_NODES = cluster k8s_openapi::api::storage::v1::CSINode;
+    CSI_STORAGE_CAPACITIES = namespaced k8s_openapi::api::storage::v1::CSIStorageCapacity;
+    VOLUME_ATTACHMENTS = cluster k8s_openapi::api::storage::v1::VolumeAttachment;
     CUSTOM_RESOURCE_DEFINITIONS = cluster k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
     API_SERVICES = cluster k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 }

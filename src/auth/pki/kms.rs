@@ -6,10 +6,9 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use coracle_agent::grpc;
+use coracle_agent::grpc::{self, Message};
 use coracle_apimachinery::names::uuid;
-use coracle_schema::proto::ProtoError;
-use coracle_schema::proto::wire::{BYTES, Reader, Writer};
+use coracle_schema::proto::wire::Writer;
 use serde::{Deserialize, Serialize};
 
 use super::PkiError;
@@ -30,6 +29,18 @@ pub struct WrappedKey {
     ciphertext: String,
     /// Entries of a protobuf map, sent back as they came.
     annotations: Vec<String>,
+}
+
+impl WrappedKey {
+    /// Reads an `EncryptResponse`.
+    pub fn read(socket: &Path, response: &Message) -> WrappedKey {
+        WrappedKey {
+            socket: socket.to_owned(),
+            ciphertext: to_hex(response.bytes(1)),
+            key_id: response.text(2),
+            annotations: response.all(3).map(to_hex).collect(),
+        }
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -55,12 +66,7 @@ impl Envelope {
         request.bytes(1, &from_hex(&key).ok_or(PkiError::BadKey)?);
         request.bytes(2, uuid().as_bytes());
         let response = call(socket, "Encrypt", request)?;
-        let envelope = Envelope::unwrap_key(WrappedKey {
-            socket: socket.to_owned(),
-            ciphertext: to_hex(response.bytes(1)),
-            key_id: response.text(2),
-            annotations: response.all(3).map(to_hex).collect(),
-        })?;
+        let envelope = Envelope::unwrap_key(WrappedKey::read(socket, &response))?;
         if envelope.key.text == key { Ok(envelope) } else { Err(failed(socket, "Decrypt does not undo Encrypt")) }
     }
 
@@ -73,7 +79,16 @@ impl Envelope {
         for entry in &wrapped.annotations {
             request.bytes(4, &bytes(entry)?);
         }
-        let key = SealingKey::parse(&to_hex(call(&wrapped.socket, "Decrypt", request)?.bytes(1)));
+        let response = call(&wrapped.socket, "Decrypt", request)?;
+        Envelope::read(wrapped, &response)
+    }
+
+    /// Reads the `DecryptResponse` for a wrapped key.
+    ///
+    /// # Errors
+    /// It holds no key.
+    pub fn read(wrapped: WrappedKey, response: &Message) -> Result<Envelope, PkiError> {
+        let key = SealingKey::parse(&to_hex(response.bytes(1)));
         Ok(Envelope {
             key: key.ok_or_else(|| failed(&wrapped.socket, "Decrypt returned no key of 32 bytes"))?,
             wrapped,
@@ -100,7 +115,14 @@ impl Envelope {
 /// # Errors
 /// It is unreachable, unhealthy or of another version.
 pub fn current_key_id(socket: &Path) -> Result<String, PkiError> {
-    let status = call(socket, "Status", Writer::default())?;
+    read_status(socket, &call(socket, "Status", Writer::default())?)
+}
+
+/// Reads a `StatusResponse`.
+///
+/// # Errors
+/// See [`current_key_id`].
+pub fn read_status(socket: &Path, status: &Message) -> Result<String, PkiError> {
     match (&*status.text(1), &*status.text(2), status.text(3)) {
         ("v2" | "v2beta1", "ok", id) if !id.is_empty() => Ok(id),
         (version, health, id) => Err(failed(
@@ -110,48 +132,16 @@ pub fn current_key_id(socket: &Path) -> Result<String, PkiError> {
     }
 }
 
-/// The length-delimited fields of a response, by number; this protocol has no others.
-struct Message(Vec<(u32, Vec<u8>)>);
-
-impl Message {
-    fn parse(bytes: &[u8]) -> Result<Message, ProtoError> {
-        let (mut reader, mut fields) = (Reader::new(bytes), Vec::new());
-        while let Some((number, wire)) = reader.tag()? {
-            match wire {
-                BYTES => fields.push((number, reader.bytes(wire, "")?.to_vec())),
-                _ => reader.skip(wire)?,
-            }
-        }
-        Ok(Message(fields))
-    }
-
-    fn all(&self, number: u32) -> impl Iterator<Item = &[u8]> {
-        self.0.iter().filter(move |field| field.0 == number).map(|field| &field.1[..])
-    }
-
-    fn bytes(&self, number: u32) -> &[u8] {
-        self.all(number).last().unwrap_or_default()
-    }
-
-    fn text(&self, number: u32) -> String {
-        String::from_utf8_lossy(self.bytes(number)).into_owned()
-    }
-}
-
 fn failed(socket: &Path, why: impl Into<String>) -> PkiError {
     PkiError::Kms { socket: socket.to_owned(), why: why.into() }
 }
 
 /// Runs on a thread and runtime of its own: callers are inside and outside of tokio.
 fn call(socket: &Path, method: &str, request: Writer) -> Result<Message, PkiError> {
-    let exchange = async {
-        let stream = tokio::net::UnixStream::connect(socket).await?;
-        let url = format!("http://localhost/v2.KeyManagementService/{method}");
-        anyhow::Ok(Message::parse(&grpc::call(stream, &url, "coracle", &request.into_bytes()).await?)?)
-    };
+    let exchange = grpc::call_plugin(socket, "v2.KeyManagementService", method, request, CALL_TIMEOUT);
     let run = || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        runtime.block_on(async { tokio::time::timeout(CALL_TIMEOUT, exchange).await })?
+        anyhow::Ok(runtime.block_on(exchange)?)
     };
     let result = std::thread::scope(|scope| scope.spawn(run).join());
     result

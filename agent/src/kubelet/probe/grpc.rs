@@ -9,8 +9,6 @@ use super::check::Outcome;
 use crate::grpc::{self, GrpcError};
 use crate::kubelet::http_get::kernel_text;
 
-const UNIMPLEMENTED: &str = "12";
-
 /// Asks for the health of `service` (empty: the server as a whole).
 pub async fn check(address: SocketAddr, service: &str, timeout: Duration) -> Outcome {
     let seconds = timeout.as_secs();
@@ -29,7 +27,7 @@ async fn request(address: SocketAddr, service: &str) -> Outcome {
     let url = format!("http://{address}/grpc.health.v1.Health/Check");
     match grpc::call(stream, &url, "kube-probe/1.35", &message(service)).await {
         Ok(response) => verdict(&response),
-        Err(GrpcError::Status { code, message }) if code == UNIMPLEMENTED => Outcome::Failure(format!(
+        Err(GrpcError::Status { code: "Unimplemented", message }) => Outcome::Failure(format!(
             "error: this server does not implement the grpc health protocol (grpc.health.v1.Health): {message}"
         )),
         Err(error) => Outcome::Failure(format!("error: health rpc probe failed: {error}")),

@@ -11,7 +11,7 @@ use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 use k8s_openapi::api::core::v1::ContainerStatus as ApiStatus;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
-use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
+use nix::sys::inotify::AddWatchFlags;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::broadcast;
 use tokio::sync::mpsc;
@@ -196,11 +196,7 @@ impl Stream {
         let file = async {
             match changes {
                 Some(changes) => {
-                    if let Ok(mut ready) = changes.readable().await {
-                        let mut buffer = [0; 4096];
-                        while nix::unistd::read(ready.get_inner(), &mut buffer).is_ok_and(|read| read > 0) {}
-                        ready.clear_ready();
-                    }
+                    let _ = crate::files::changed(changes).await;
                 }
                 None => std::future::pending().await,
             }
@@ -216,8 +212,5 @@ impl Stream {
 }
 
 fn watch(folder: &Path) -> std::io::Result<AsyncFd<OwnedFd>> {
-    let inotify = Inotify::init(InitFlags::IN_NONBLOCK | InitFlags::IN_CLOEXEC)?;
-    inotify.add_watch(folder, AddWatchFlags::IN_MODIFY | AddWatchFlags::IN_CREATE | AddWatchFlags::IN_MOVED_TO)?;
-    #[allow(deprecated, reason = "an OwnedFd keeps its descriptor; the safe constructor is not out yet")]
-    AsyncFd::new(OwnedFd::from(inotify))
+    crate::files::watch(folder, AddWatchFlags::IN_MODIFY | AddWatchFlags::IN_CREATE | AddWatchFlags::IN_MOVED_TO)
 }

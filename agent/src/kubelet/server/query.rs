@@ -32,7 +32,8 @@ impl Query {
     }
 }
 
-fn unescape(text: &str) -> String {
+/// Decodes `%XX`, and `+` as a space.
+pub(crate) fn unescape(text: &str) -> String {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
     while let [first, tail @ ..] = rest {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
-use k8s_openapi::api::core::v1::{Pod, Volume};
+use coracle_apimachinery::volume::claim_name;
 use serde_json::{Value, json};
 
 use crate::kubelet::containers;
@@ -30,7 +30,7 @@ pub async fn summary(context: &Context, statuses: &PodStatuses, uid: &str, time:
     let measured = context.volumes.usage(uid, |_| true).await;
     let stats = measured.into_iter().map(|(name, usage)| {
         let claim = containers::spec(&pod).volumes.iter().flatten().find(|volume| volume.name == name);
-        let claim = claim.and_then(|volume| claim_of(&pod, volume));
+        let claim = claim.and_then(|volume| claim_name(&pod, volume));
         json!({
             "time": time, "name": name, "usedBytes": usage.used_bytes, "capacityBytes": usage.capacity_bytes,
             "availableBytes": usage.available_bytes, "inodesUsed": usage.inodes_used, "inodes": usage.inodes,
@@ -48,7 +48,7 @@ pub async fn metrics(context: &Context, statuses: &PodStatuses) -> String {
     for pod in pods {
         let volumes = containers::spec(&pod).volumes.iter().flatten();
         let names: BTreeMap<String, String> =
-            volumes.filter_map(|volume| Some((volume.name.clone(), claim_of(&pod, volume)?))).collect();
+            volumes.filter_map(|volume| Some((volume.name.clone(), claim_name(&pod, volume)?))).collect();
         if names.is_empty() {
             continue;
         }
@@ -74,12 +74,6 @@ fn render(claims: &BTreeMap<(String, String), Usage>) -> String {
         }
     }
     out
-}
-
-/// The claim behind a volume.
-fn claim_of(pod: &Pod, volume: &Volume) -> Option<String> {
-    let own = || volume.ephemeral.as_ref().map(|_| format!("{}-{}", containers::name(pod), volume.name));
-    volume.persistent_volume_claim.as_ref().map(|claim| claim.claim_name.clone()).or_else(own)
 }
 
 #[cfg(test)]

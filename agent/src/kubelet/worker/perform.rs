@@ -1,5 +1,7 @@
 //! What the actions of a pod's [`state`](super::state) do. Those that take long run beside the worker.
 
+use std::sync::Arc;
+
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use tokio_util::sync::CancellationToken;
 
@@ -124,13 +126,16 @@ impl Worker {
         self.start(cancel, work, Outcome::Stopped(false));
     }
 
-    fn tear_down(&mut self, pod: &Pod) {
-        let (context, uid) = (self.context.clone(), containers::uid(pod).to_owned());
+    fn tear_down(&mut self, pod: &Arc<Pod>) {
+        let (context, uid, pod) = (self.context.clone(), containers::uid(pod).to_owned(), pod.clone());
         context.watches.forget(&uid);
         context.volumes.keys.forget_tokens(&uid);
         let work = async move {
             let result = context.volumes.tear_down(&uid).await;
-            let result = result.inspect_err(|error| tracing::warn!(%error, uid, "volumes not torn down"));
+            if let Err(error) = &result {
+                tracing::warn!(%error, uid, "volumes not torn down");
+                context.recorder.pod(&pod, EventType::Warning, "FailedUnmount", error.to_string());
+            }
             (None, Outcome::TornDown(result.is_ok()))
         };
         self.start(CancellationToken::new(), work, Outcome::TornDown(false));
