@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use coracle_apimachinery::client::resource::{PERSISTENT_VOLUME_CLAIMS, PODS};
-use coracle_apimachinery::client::{Api, Informer, Key, Object, Subscription};
+use coracle_apimachinery::client::{Api, Informer, Key, Subscription};
 use coracle_controller_runtime::{Controller, EventType, Events, Next, Queue, Reconcile, ReconcileError, Term};
 use futures::future::{BoxFuture, FutureExt};
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
@@ -27,18 +27,12 @@ pub fn start(term: &Term) {
     term.start(Controller { name: "ephemeral-volume", queue, concurrency: 4, needs, subscriptions, reconcile });
 }
 
-/// Pods that bring claims are rare: the field's name is looked for in the bytes before anything is decoded.
-fn brings_claims(pod: &Object) -> bool {
-    let needle = b"\"volumeClaimTemplate\"";
-    pod.bytes.windows(needle.len()).any(|window| window == needle)
-}
-
 fn enqueue_pods(queue: &Arc<Queue>, pods: &Arc<Informer>) -> Subscription {
     let queue = queue.clone();
     pods.subscribe(move |delta| {
         // What a pod brings is fixed when it is created.
         if let (None, Some(pod)) = (&delta.old, &delta.new)
-            && brings_claims(pod)
+            && pod.mentions("\"volumeClaimTemplate\"")
         {
             queue.add(pod.key.clone());
         }

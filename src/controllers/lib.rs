@@ -14,11 +14,13 @@
 //! | `definition` | CustomResourceDefinitions: names, and removal of their objects |
 //! | `garbage`, `podgc` | owners and dependents, pods nobody finishes |
 //! | `volume` + `binding`, `protection`, `ephemeral` | PersistentVolumes and claims |
+//! | `attachment` | VolumeAttachments of CSI volumes |
 //! | `local_path` | the provisioner of the storage class `local-path` |
 //! | `servicecidr` | ranges of Service addresses |
 //! | [`servicelb`] | addresses for Services of type LoadBalancer, and who announces them |
 //! | `node`, `nodecidr`, `eviction`, `disruption` | nodes and what has to leave them |
 
+mod attachment;
 mod autoscaler;
 mod binding;
 mod clusterrole;
@@ -97,6 +99,7 @@ pub fn start(term: &Term, settings: &Settings) {
     if settings.local_storage {
         local_path::start(term);
     }
+    attachment::start(term);
     protection::start(term);
     ephemeral::start(term);
     servicecidr::start(term);

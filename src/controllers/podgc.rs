@@ -138,7 +138,8 @@ impl PodGc {
     }
 }
 
-fn is_out_of_service(node: &Node) -> bool {
+/// Whether a node is not ready and tainted as shut down.
+pub fn is_out_of_service(node: &Node) -> bool {
     let taints = node.spec.as_ref().and_then(|spec| spec.taints.as_ref());
     let tainted =
         taints.is_some_and(|taints| taints.iter().any(|taint| taint.key == "node.kubernetes.io/out-of-service"));

@@ -7,6 +7,7 @@ use coracle_apimachinery::client::resource::{
     PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, VOLUME_ATTRIBUTES_CLASSES,
 };
 use coracle_apimachinery::client::{Api, Informer, Key, Object, PatchKind, Subscription};
+use coracle_apimachinery::volume::claim_names;
 use coracle_controller_runtime::{Controller, Next, Queue, Reconcile, ReconcileError, Term, enqueue_self};
 use futures::future::{BoxFuture, FutureExt};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
@@ -87,7 +88,7 @@ fn enqueue_claims_of_pod(queue: &Arc<Queue>, pods: &Arc<Informer>) -> Subscripti
         if let (Some(pod), None) = (&delta.old, &delta.new)
             && let Ok(decoded) = pod.decode::<Pod>()
         {
-            claims_of(&decoded).iter().for_each(|claim| queue.add(Key::new(pod.key.namespace(), claim)));
+            claim_names(&decoded).for_each(|claim| queue.add(Key::new(pod.key.namespace(), &claim)));
         }
     })
 }
@@ -106,19 +107,6 @@ fn enqueue_all(queue: &Arc<Queue>, classes: &Arc<Informer>, users: &Arc<Informer
     })
 }
 
-/// Names of the claims that a pod's volumes use.
-fn claims_of(pod: &Pod) -> Vec<String> {
-    let name = pod.metadata.name.as_deref().unwrap_or_default();
-    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-    let claim = |volume: &k8s_openapi::api::core::v1::Volume| match (&volume.persistent_volume_claim, &volume.ephemeral)
-    {
-        (Some(claim), _) => Some(claim.claim_name.clone()),
-        (None, Some(_)) => Some(format!("{name}-{}", volume.name)),
-        (None, None) => None,
-    };
-    volumes.filter_map(claim).collect()
-}
-
 /// The kubelet is done with a pod that waits for nothing but its deletion.
 fn is_shut_down(pod: &Pod) -> bool {
     pod.metadata.deletion_timestamp.is_some() && pod.metadata.deletion_grace_period_seconds == Some(0)
@@ -127,7 +115,7 @@ fn is_shut_down(pod: &Pod) -> bool {
 /// Whether a pod uses the claim. One without a node does not: it will not be started with a claim that is going.
 fn uses(pod: &Pod, claim: &str) -> bool {
     let placed = pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref()).is_some_and(|node| !node.is_empty());
-    placed && !is_shut_down(pod) && claims_of(pod).iter().any(|name| name == claim)
+    placed && !is_shut_down(pod) && claim_names(pod).any(|name| name == claim)
 }
 
 /// Who may use what is protected.
