@@ -12,7 +12,8 @@ use tokio::time::Instant;
 
 use super::pod_info::PodInfo;
 
-const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
+/// On a claim: the node for which its volume is provisioned.
+pub const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 /// How long volumes may take; upstream's `bindTimeoutSeconds`.
 const VOLUMES_TIMEOUT: Duration = Duration::from_secs(600);
 

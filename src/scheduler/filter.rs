@@ -6,8 +6,8 @@ use k8s_openapi::api::core::v1::Taint;
 use super::interpod::AffinityState;
 use super::pod_info::PodInfo;
 use super::spread::SpreadState;
-use super::volumes;
 use super::world::{ClusterSnapshot, Node};
+use super::{csi, volumes};
 
 /// A plug-in that can reject a node; what later makes the pod worth another try depends on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -18,6 +18,8 @@ pub enum Plugin {
     NodeAffinity,
     NodePorts,
     NodeResourcesFit,
+    VolumeRestrictions,
+    NodeVolumeLimits,
     VolumeBinding,
     PodTopologySpread,
     InterPodAffinity,
@@ -42,7 +44,9 @@ impl Rejection {
 }
 
 /// What is computed once per pod, over all nodes.
+#[derive(Clone)]
 pub struct PodState {
+    exclusive: volumes::ExclusiveClaims,
     affinity: Option<AffinityState>,
     spread: Option<SpreadState>,
 }
@@ -50,23 +54,22 @@ pub struct PodState {
 impl PodState {
     /// Prepares for a pod.
     pub fn new(world: &ClusterSnapshot, pod: &PodInfo) -> PodState {
-        PodState { affinity: AffinityState::new(world, pod), spread: SpreadState::new(world, pod) }
+        PodState {
+            exclusive: volumes::ExclusiveClaims::new(world, pod),
+            affinity: AffinityState::new(world, pod),
+            spread: SpreadState::new(world, pod),
+        }
     }
 
     /// As if `other` were added to (or removed from) a node.
     pub fn adjust(&mut self, world: &ClusterSnapshot, pod: &PodInfo, other: &PodInfo, node: &Node, added: bool) {
+        self.exclusive.adjust(other, added);
         if let Some(affinity) = &mut self.affinity {
             affinity.adjust(world, pod, other, node, added);
         }
         if let Some(spread) = &mut self.spread {
             spread.adjust(pod, other, node, added);
         }
-    }
-}
-
-impl Clone for PodState {
-    fn clone(&self) -> PodState {
-        PodState { affinity: self.affinity.clone(), spread: self.spread.clone() }
     }
 }
 
@@ -78,6 +81,8 @@ pub fn check(world: &ClusterSnapshot, state: &PodState, pod: &PodInfo, node: &No
     affinity(pod, node)?;
     ports(pod, node)?;
     resources(pod, node)?;
+    state.exclusive.check()?;
+    csi::check_limits(world, pod, node)?;
     volumes::check(world, pod, node)?;
     if let Some(spread) = &state.spread {
         spread.check(pod, node)?;

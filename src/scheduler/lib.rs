@@ -9,7 +9,7 @@
 //! | [`queue`] | pods that wait: to be tried, for a backoff, for a change |
 //! | [`world`] | nodes and what is on them, assumed pods included |
 //! | [`decide`] | where a pod goes, or why nowhere |
-//! | [`filter`], [`interpod`], [`spread`], [`volumes`] | which nodes it fits on |
+//! | [`filter`], [`interpod`], [`spread`], [`volumes`], [`csi`] | which nodes it fits on |
 //! | [`score`] | which of them is best |
 //! | [`preempt`] | who goes when none is |
 //! | [`bind`] | volumes of its claims, then the binding |
@@ -20,6 +20,7 @@
 //! API run beside it and report back, so that no pod waits for another's binding.
 
 pub mod bind;
+pub mod csi;
 pub mod decide;
 pub mod filter;
 pub mod interpod;

@@ -366,17 +366,7 @@ fn rules(spec: &PodSpec, pod: &Pod) -> Option<Rules> {
     }
     let spread = spec.topology_spread_constraints.iter().flatten();
     rules.spread = spread.filter_map(|constraint| Spread::new(constraint, pod)).collect();
-    let name = pod.metadata.name.as_deref().unwrap_or_default();
-    rules.claims = spec
-        .volumes
-        .iter()
-        .flatten()
-        .filter_map(|volume| match (&volume.persistent_volume_claim, &volume.ephemeral) {
-            (Some(claim), _) => Some(claim.claim_name.as_str().into()),
-            (None, Some(_)) => Some(format!("{name}-{}", volume.name).into()),
-            (None, None) => None,
-        })
-        .collect();
+    rules.claims = coracle_apimachinery::volume::claim_names(pod).map(Into::into).collect();
     let none = rules.node_required.is_none()
         && rules.node_preferred.is_empty()
         && rules.affinity.is_empty()

@@ -26,7 +26,7 @@ pub enum Hint {
     PodPlaced,
     /// Labels of a namespace changed.
     Namespace,
-    /// A claim, volume or storage class came or changed.
+    /// A claim, volume, storage class or object of a CSI driver came or changed.
     Storage,
 }
 
@@ -36,11 +36,16 @@ impl Hint {
             Hint::Node => true,
             Hint::PodGone => matches!(
                 plugin,
-                Plugin::NodePorts | Plugin::NodeResourcesFit | Plugin::PodTopologySpread | Plugin::InterPodAffinity
+                Plugin::NodePorts
+                    | Plugin::VolumeRestrictions
+                    | Plugin::NodeVolumeLimits
+                    | Plugin::NodeResourcesFit
+                    | Plugin::PodTopologySpread
+                    | Plugin::InterPodAffinity
             ),
             Hint::PodPlaced => matches!(plugin, Plugin::InterPodAffinity | Plugin::PodTopologySpread),
             Hint::Namespace => plugin == Plugin::InterPodAffinity,
-            Hint::Storage => plugin == Plugin::VolumeBinding,
+            Hint::Storage => matches!(plugin, Plugin::VolumeBinding | Plugin::NodeVolumeLimits),
         }
     }
 }

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use coracle_apimachinery::client::cache::Delta;
 use coracle_apimachinery::client::resource::{
-    NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, POD_DISRUPTION_BUDGETS, PODS, STORAGE_CLASSES,
+    CSI_DRIVERS, CSI_NODES, CSI_STORAGE_CAPACITIES, NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES,
+    POD_DISRUPTION_BUDGETS, PODS, STORAGE_CLASSES,
 };
 use coracle_apimachinery::client::{Api, ApiError, Informer, Informers, Object, PatchKind, Resource, Subscription};
 use coracle_controller_runtime::{EventType, Events, Term};
@@ -49,15 +50,21 @@ enum Source {
     Claim,
     Volume,
     Class,
+    CsiNode,
+    CsiDriver,
+    Capacity,
     Budget,
 }
 
-const SOURCES: [(&Resource, Source); 7] = [
+const SOURCES: [(&Resource, Source); 10] = [
     (&NODES, Source::Node),
     (&NAMESPACES, Source::Namespace),
     (&PERSISTENT_VOLUMES, Source::Volume),
     (&PERSISTENT_VOLUME_CLAIMS, Source::Claim),
     (&STORAGE_CLASSES, Source::Class),
+    (&CSI_NODES, Source::CsiNode),
+    (&CSI_DRIVERS, Source::CsiDriver),
+    (&CSI_STORAGE_CAPACITIES, Source::Capacity),
     (&POD_DISRUPTION_BUDGETS, Source::Budget),
     (&PODS, Source::Pod),
 ];
@@ -73,8 +80,8 @@ type Requests = FuturesUnordered<BoxFuture<'static, Report>>;
 async fn run(informers: Arc<Informers>, api: Api, events: Events) {
     let (sender, mut changes) = mpsc::unbounded_channel::<(Source, Delta)>();
     let mut subscriptions: Vec<Subscription> = Vec::new();
-    for (resource, source) in SOURCES {
-        let informer = informers.of(resource);
+    // All at once, so that the garbage collector shares them instead of starting its own.
+    for (informer, source) in SOURCES.map(|(resource, source)| (informers.of(resource), source)) {
         informer.synced().await;
         let sender = sender.clone();
         // The receiver lives as long as the subscriptions do.
@@ -150,7 +157,9 @@ impl Scheduler {
             Source::Pod => self.observe_pod(delta),
             Source::Node => self.observe_node(delta),
             Source::Namespace => self.observe_namespace(delta),
-            Source::Claim | Source::Volume | Source::Class => self.observe_storage(source, delta),
+            Source::Claim | Source::Volume | Source::Class | Source::CsiNode | Source::CsiDriver | Source::Capacity => {
+                self.observe_storage(source, delta)
+            }
             Source::Budget => self.observe_budget(delta),
         };
         if let Err(error) = result {
@@ -271,6 +280,9 @@ impl Scheduler {
             Source::Claim => self.world.set_claim(key, &object.decode::<PersistentVolumeClaim>()?),
             Source::Volume if gone => drop(self.world.volumes.remove(key.name())),
             Source::Volume => self.world.set_volume(key.name(), &object.decode::<PersistentVolume>()?),
+            Source::CsiNode => self.world.csi.set_node(key, (!gone).then(|| object.decode()).transpose()?),
+            Source::CsiDriver => self.world.csi.set_driver(key, (!gone).then(|| object.decode()).transpose()?),
+            Source::Capacity => self.world.csi.set_capacity(key, (!gone).then(|| object.decode()).transpose()?),
             _ if gone => drop(self.world.classes.remove(key.name())),
             _ => self.world.set_class(key.name(), &object.decode::<StorageClass>()?),
         }

@@ -1,12 +1,15 @@
-//! Whether a pod's volumes can be used on a node (the part of upstream's VolumeBinding that needs no provisioner).
+//! Whether a pod's volumes can be used on a node (upstream's VolumeBinding and VolumeRestrictions).
 
 use coracle_apimachinery::client::Key;
 
 use super::filter::{Plugin, Rejection};
 use super::pod_info::PodInfo;
-use super::world::{Claim, ClusterSnapshot, Node, Volume};
+use super::world::{Claim, Class, ClusterSnapshot, Node, Volume};
 
-fn claims<'a>(pod: &'a PodInfo) -> impl Iterator<Item = Key> + 'a {
+const NO_VOLUME: &str = "node(s) didn't find available persistent volumes to bind";
+
+/// The claims of a pod.
+pub fn claims<'a>(pod: &'a PodInfo) -> impl Iterator<Item = Key> + 'a {
     let names = pod.rules.iter().flat_map(|rules| &rules.claims);
     names.map(|name| Key::new(pod.key.namespace(), name))
 }
@@ -28,7 +31,7 @@ pub fn obstacle(world: &ClusterSnapshot, pod: &PodInfo) -> Option<String> {
 }
 
 fn waits(world: &ClusterSnapshot, claim: &Claim) -> bool {
-    world.classes.get(&claim.class).is_some_and(|(waits, _)| *waits)
+    world.classes.get(&claim.class).is_some_and(|class| class.waits)
 }
 
 /// Whether the volumes of bound claims are reachable from the node and the others can still be bound there.
@@ -43,8 +46,12 @@ pub fn check(world: &ClusterSnapshot, pod: &PodInfo, node: &Node) -> Result<(), 
             if !reachable(volume, node) {
                 return reject("node(s) didn't match PersistentVolume's node affinity");
             }
-        } else if !bindable(world, &key, claim, node) {
-            return reject("node(s) didn't find available persistent volumes to bind");
+        } else if claim.selected_node.as_ref().is_some_and(|name| **name != *node.name && world.node(name).is_some()) {
+            return reject(NO_VOLUME);
+        } else if let Err(reason) = provisionable(world, claim, node)
+            && !bindable(world, &key, claim, node)
+        {
+            return reject(reason);
         }
     }
     Ok(())
@@ -54,19 +61,61 @@ fn reachable(volume: &Volume, node: &Node) -> bool {
     volume.affinity.as_ref().is_none_or(|terms| terms.iter().any(|term| term.matches(&node.name, &node.labels)))
 }
 
+fn provisionable(world: &ClusterSnapshot, claim: &Claim, node: &Node) -> Result<(), &'static str> {
+    let class = world.classes.get(&claim.class).filter(|class| allows(class, node));
+    let provisioner = class.and_then(|class| class.provisioner.as_ref()).ok_or(NO_VOLUME)?;
+    if world.csi.has_room(provisioner, claim, node) { Ok(()) } else { Err("node(s) did not have enough free storage") }
+}
+
+fn allows(class: &Class, node: &Node) -> bool {
+    let has = |key: &str, values: &[String]| values.iter().any(|value| node.labels.get(key) == Some(value));
+    let mut terms = class.topologies.iter().flat_map(|term| &term.match_label_expressions);
+    class.topologies.is_empty() || terms.any(|term| term.iter().all(|label| has(&label.key, &label.values)))
+}
+
 fn bindable(world: &ClusterSnapshot, key: &Key, claim: &Claim, node: &Node) -> bool {
-    let provisions = world.classes.get(&claim.class).is_some_and(|(_, provisions)| *provisions);
-    provisions
-        || world.volumes.values().any(|volume| {
-            volume.class == claim.class
-                && volume.claim.as_ref().is_none_or(|owner| owner == key)
-                && volume.capacity >= claim.request
-                && claim.modes.iter().all(|mode| volume.modes.contains(mode))
-                && reachable(volume, node)
-        })
+    world.volumes.values().any(|volume| {
+        volume.class == claim.class
+            && volume.claim.as_ref().is_none_or(|owner| owner == key)
+            && volume.capacity >= claim.request
+            && claim.modes.iter().all(|mode| volume.modes.contains(mode))
+            && reachable(volume, node)
+    })
 }
 
 /// Claims that wait for the scheduler's choice of a node.
 pub fn waiting(world: &ClusterSnapshot, pod: &PodInfo) -> Vec<Key> {
     claims(pod).filter(|key| world.claims.get(key).is_some_and(|claim| !claim.bound && waits(world, claim))).collect()
+}
+
+/// A pod's claims of mode ReadWriteOncePod, and how many other pods use one of them.
+#[derive(Clone)]
+pub struct ExclusiveClaims {
+    claims: Vec<Key>,
+    users: isize,
+}
+
+impl ExclusiveClaims {
+    /// Visits all pods only if this one has such a claim.
+    pub fn new(world: &ClusterSnapshot, pod: &PodInfo) -> Self {
+        let exclusive = |key: &Key| world.claims.get(key).is_some_and(|claim| claim.modes == ["ReadWriteOncePod"]);
+        let mut this = Self { claims: claims(pod).filter(exclusive).collect(), users: 0 };
+        if !this.claims.is_empty() {
+            world.nodes().flat_map(|node| &node.pods).for_each(|other| this.adjust(other, true));
+        }
+        this
+    }
+
+    /// As if `other` were added to (or removed from) a node.
+    pub fn adjust(&mut self, other: &PodInfo, added: bool) {
+        if claims(other).any(|claim| self.claims.contains(&claim)) {
+            self.users += if added { 1 } else { -1 };
+        }
+    }
+
+    /// Rejects every node while there is another user.
+    pub fn check(&self) -> Result<(), Rejection> {
+        let reason = "node(s) unavailable due to PersistentVolumeClaim with ReadWriteOncePod access mode already in-use by another pod";
+        if self.users > 0 { Err(Rejection::new(Plugin::VolumeRestrictions, reason, false)) } else { Ok(()) }
+    }
 }

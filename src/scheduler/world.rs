@@ -10,9 +10,13 @@ use coracle_apimachinery::client::Key;
 use coracle_apimachinery::quantity::value;
 use coracle_apimachinery::resource;
 use coracle_apimachinery::selector::{Labels, Selector};
-use k8s_openapi::api::core::v1::{Node as ApiNode, PersistentVolume, PersistentVolumeClaim, Taint};
+use k8s_openapi::api::core::v1::{
+    Node as ApiNode, PersistentVolume, PersistentVolumeClaim, Taint, TopologySelectorTerm,
+};
 use k8s_openapi::api::storage::v1::StorageClass;
 
+use super::bind::SELECTED_NODE;
+use super::csi::Drivers;
 use super::pod_info::{NodeTerm, PodInfo, Resources};
 use super::spread;
 
@@ -96,6 +100,8 @@ pub struct Claim {
     pub class: Box<str>,
     /// Access modes wanted.
     pub modes: Vec<String>,
+    /// The node for which its volume is being provisioned.
+    pub selected_node: Option<String>,
     /// Bytes wanted.
     pub request: i64,
 }
@@ -113,6 +119,19 @@ pub struct Volume {
     pub modes: Vec<String>,
     /// Bytes offered.
     pub capacity: i64,
+    /// Its CSI driver.
+    pub driver: Option<String>,
+}
+
+/// A storage class as volume binding sees it.
+#[derive(Clone, Debug)]
+pub struct Class {
+    /// Claims are bound when their first pod has a node.
+    pub waits: bool,
+    /// Who makes its volumes, if anybody does.
+    pub provisioner: Option<String>,
+    /// `allowedTopologies`; empty is everywhere.
+    pub topologies: Vec<TopologySelectorTerm>,
 }
 
 /// A disruption budget as preemption sees it.
@@ -162,8 +181,10 @@ pub struct ClusterSnapshot {
     pub claims: HashMap<Key, Claim>,
     /// Volumes by name.
     pub volumes: HashMap<Box<str>, Volume>,
-    /// Storage classes by name: whether they wait for the first consumer, and whether someone provisions.
-    pub classes: HashMap<Box<str>, (bool, bool)>,
+    /// Storage classes by name.
+    pub classes: HashMap<Box<str>, Class>,
+    /// Limits and capacities of CSI drivers.
+    pub csi: Drivers,
     /// Disruption budgets by key.
     pub budgets: BTreeMap<Key, Budget>,
 }
@@ -323,6 +344,7 @@ impl ClusterSnapshot {
             deleting: claim.metadata.deletion_timestamp.is_some(),
             class: spec.and_then(|spec| spec.storage_class_name.as_deref()).unwrap_or_default().into(),
             modes: spec.and_then(|spec| spec.access_modes.clone()).unwrap_or_default(),
+            selected_node: annotations.and_then(|all| all.get(SELECTED_NODE)).cloned(),
             request: requests.and_then(|requests| requests.get("storage")).map_or(0, value),
         };
         self.claims.insert(key.clone(), entry);
@@ -341,6 +363,7 @@ impl ClusterSnapshot {
             affinity: required
                 .map(|selector| selector.node_selector_terms.iter().map(|t| NodeTerm::new(t, 0)).collect()),
             claim,
+            driver: spec.and_then(|spec| Some(spec.csi.as_ref()?.driver.clone())),
             class: spec.and_then(|spec| spec.storage_class_name.as_deref()).unwrap_or_default().into(),
             modes: spec.and_then(|spec| spec.access_modes.clone()).unwrap_or_default(),
             capacity: capacity.and_then(|capacity| capacity.get("storage")).map_or(0, value),
@@ -351,8 +374,9 @@ impl ClusterSnapshot {
     /// Takes in a storage class.
     pub fn set_class(&mut self, name: &str, class: &StorageClass) {
         let waits = class.volume_binding_mode.as_deref() == Some("WaitForFirstConsumer");
-        let provisions = class.provisioner != "kubernetes.io/no-provisioner";
-        self.classes.insert(name.into(), (waits, provisions));
+        let provisioner = Some(class.provisioner.clone()).filter(|name| name != "kubernetes.io/no-provisioner");
+        let topologies = class.allowed_topologies.clone().unwrap_or_default();
+        self.classes.insert(name.into(), Class { waits, provisioner, topologies });
     }
 }
 
