@@ -10,6 +10,7 @@ mod aggregation;
 mod bad_input;
 mod clients;
 mod cluster;
+mod csi;
 mod custom;
 mod database;
 mod healing;

@@ -9,6 +9,7 @@
 //! | `oidc` | OIDC issuers and their users: key sets, ID tokens, claims |
 //! | `machines` | machines that join, other servers, certificate requests and certificates |
 //! | `node` | pods, images, clients of exec and port-forward, the kernel |
+//! | `plugins` | CSI drivers, KMS plug-ins |
 
 mod definitions;
 mod documents;
@@ -16,6 +17,7 @@ mod extensions;
 mod machines;
 mod node;
 mod oidc;
+mod plugins;
 mod requests;
 
 use super::budget::Budget;
@@ -98,4 +100,6 @@ targets! {
     registry: node::REGISTRY,
     text: node::TEXT,
     object: node::OBJECT,
+    csi: plugins::CSI,
+    kms: plugins::KMS,
 }

@@ -1,0 +1,43 @@
+//! What CSI drivers and KMS plug-ins respond.
+
+use std::path::Path;
+
+use coracle::auth::pki::kms;
+use coracle_agent::grpc::Message;
+use coracle_agent::volume::csi::protocol::Driver;
+
+use super::{Target, shape};
+use crate::budget::Budget;
+
+const BUDGET: Budget = Budget { heap: (64 << 10, 128), time: (200_000, 100) };
+
+/// The input is each of the responses whose fields are read.
+fn csi(bytes: &[u8]) {
+    let Ok(response) = Message::parse(bytes) else { return };
+    let mut driver = Driver::from_info(Path::new("socket"), &response).unwrap_or_default();
+    let _ = driver.read_node(&response, &Message::default());
+    let _ = driver.read_node(&Message::default(), &response);
+}
+
+pub const CSI: Target = Target {
+    name: "csi",
+    run: csi,
+    budget: BUDGET,
+    words: &["\n\tCSIPlugin", "\"\x051.0.0", "\x10\x7f", "\x1a\x02\n\0"],
+    shapes: &[shape("", "\n\x04\n\x02\x08\x01", ""), shape("\n\tCSIPlugin\x12\x01d", "\"\0", "")],
+};
+
+/// The input is the response to Status, Encrypt and Decrypt.
+fn kms(bytes: &[u8]) {
+    let (socket, Ok(response)) = (Path::new("socket"), Message::parse(bytes)) else { return };
+    let _ = kms::read_status(socket, &response);
+    let _ = kms::Envelope::read(kms::WrappedKey::read(socket, &response), &response);
+}
+
+pub const KMS: Target = Target {
+    name: "kms",
+    run: kms,
+    budget: BUDGET,
+    words: &["\n\x02v2", "\x12\x02ok", "\x1a\x01k"],
+    shapes: &[shape("", "\x1a\0", "")],
+};
