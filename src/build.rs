@@ -2,6 +2,8 @@
 //!
 //! It is a Rust program of this workspace with a profile of its own (size before speed, abort on panic), so a
 //! nested cargo builds it, in a target folder of its own: the outer one is locked.
+//!
+//! Also passes `cold.ld`, the order of functions in a release build, to the linker.
 
 use std::env;
 use std::path::{Path, PathBuf};

@@ -96,10 +96,13 @@ pub fn secret(new: &Field, _: Option<&Value>, out: &mut Warnings) {
 }
 
 fn key_pair(certificate: &[u8], key: &[u8]) -> Result<(), &'static str> {
-    let certificate = CertificateDer::from_pem_slice(certificate).map_err(|_| match PrivateKeyDer::from_pem_slice(certificate) {
-Ok(_) => "failed to find certificate PEM data in certificate input, but did find a private key; PEM inputs may have been switched",
-Err(_) => "failed to find any PEM data in certificate input",
-})?;
+    const SWITCHED: &str = "failed to find certificate PEM data in certificate input, but did find a private key; \
+        PEM inputs may have been switched";
+    let certificate =
+        CertificateDer::from_pem_slice(certificate).map_err(|_| match PrivateKeyDer::from_pem_slice(certificate) {
+            Ok(_) => SWITCHED,
+            Err(_) => "failed to find any PEM data in certificate input",
+        })?;
     let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| match CertificateDer::from_pem_slice(key) {
         Ok(_) => "found a certificate rather than a key in the PEM for the private key",
         Err(_) => "failed to find any PEM data in key input",

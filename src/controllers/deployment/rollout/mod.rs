@@ -118,7 +118,6 @@ pub fn plan(observed: Observed<'_>) -> Result<Plan, serde_json::Error> {
 struct Rollout<'a> {
     deployment: &'a Deployment,
     spec: &'a DeploymentSpec,
-
     owner: OwnerReference,
     now: Timestamp,
     /// The status being built: begins as the stored one.
