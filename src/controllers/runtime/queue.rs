@@ -1,7 +1,6 @@
 //! A work queue of keys: each key waits at most once and is never worked on twice at the same time.
 
-use std::cmp::Reverse;
-use std::collections::{BinaryHeap, HashMap, HashSet, VecDeque};
+use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 use std::time::Duration;
 
 use coracle_apimachinery::client::{Backoff, Key};
@@ -11,6 +10,9 @@ use tokio::time::Instant;
 
 const RETRY_BASE: Duration = Duration::from_millis(5);
 const RETRY_CAP: Duration = Duration::from_secs(60);
+/// [`Queue::debounce`] waits until a key was left alone for so long, but no longer than the limit in all.
+const DEBOUNCE_PERIOD: Duration = Duration::from_millis(50);
+const DEBOUNCE_LIMIT: Duration = Duration::from_millis(500);
 
 /// The queue of one loop. Anyone adds; one runner takes.
 #[derive(Default)]
@@ -26,9 +28,11 @@ struct Inner {
     /// Asked for and not yet taken.
     dirty: HashSet<Key>,
     running: HashSet<Key>,
-    delayed: BinaryHeap<Reverse<(Instant, Key)>>,
-    /// When each delayed key is due; heap entries that disagree are stale.
+    delayed: BTreeSet<(Instant, Key)>,
+    /// When each delayed key is due.
     due: HashMap<Key, Instant>,
+    /// Since when a delayed key has been debounced.
+    debounced: HashMap<Key, Instant>,
     failures: HashMap<Key, Backoff>,
 }
 
@@ -39,19 +43,22 @@ impl Inner {
         }
     }
 
-    fn promote(&mut self, now: Instant) -> Option<Instant> {
-        while let Some(Reverse((due, key))) = self.delayed.peek() {
-            if *due > now {
-                return Some(*due);
-            }
-            let (due, key) = (*due, key.clone());
-            self.delayed.pop();
-            if self.due.get(&key) == Some(&due) {
-                self.due.remove(&key);
-                self.add(key);
-            }
+    fn schedule(&mut self, key: Key, due: Instant) {
+        if let Some(replaced) = self.due.insert(key.clone(), due) {
+            self.delayed.remove(&(replaced, key.clone()));
         }
-        None
+        self.delayed.insert((due, key));
+    }
+
+    /// Makes the keys ready that are due, and returns when the next one is.
+    fn promote(&mut self, now: Instant) -> Option<Instant> {
+        while self.delayed.first()?.0 <= now {
+            let (_, key) = self.delayed.pop_first()?;
+            self.due.remove(&key);
+            self.debounced.remove(&key);
+            self.add(key);
+        }
+        self.delayed.first().map(|(due, _)| *due)
     }
 }
 
@@ -72,8 +79,17 @@ impl Queue {
         if inner.due.get(&key).is_some_and(|planned| *planned <= due) {
             return;
         }
-        inner.due.insert(key.clone(), due);
-        inner.delayed.push(Reverse((due, key)));
+        inner.schedule(key, due);
+        drop(inner);
+        self.changed.notify_one();
+    }
+
+    /// Asks for the key once a burst of such calls has ended. Replaces any other deadline of the key.
+    pub fn debounce(&self, key: Key) {
+        let now = Instant::now();
+        let mut inner = self.inner.lock();
+        let since = *inner.debounced.entry(key.clone()).or_insert(now);
+        inner.schedule(key, (now + DEBOUNCE_PERIOD).min(since + DEBOUNCE_LIMIT));
         drop(inner);
         self.changed.notify_one();
     }
@@ -208,5 +224,20 @@ mod tests {
         }
         assert!(waits[5] > Duration::from_millis(75), "{waits:?}");
         assert!(waits[6] <= Duration::from_millis(10), "{waits:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_burst_is_worked_on_once_and_an_endless_one_twice_a_second() {
+        let queue = Queue::default();
+        for (changes, passes_meanwhile) in [(10, 0), (60, 2)] {
+            let mut passes = 0;
+            for _ in 0..changes {
+                queue.debounce(key("a"));
+                passes += taken(&queue).await.inspect(|key| queue.done(key)).iter().count();
+            }
+            assert_eq!(passes, passes_meanwhile);
+            queue.done(&queue.next().await.0);
+            assert!(queue.inner.lock().delayed.is_empty());
+        }
     }
 }
