@@ -8,6 +8,10 @@ use coracle_apimachinery::selector::Selector;
 use coracle_controller_runtime::{Controller, Next, Queue, Reconcile, ReconcileError, Term};
 use futures::future::{BoxFuture, FutureExt};
 use k8s_openapi::api::rbac::v1::{ClusterRole, PolicyRule};
+use serde_json::json;
+
+/// The loop's service account, and the field manager that GitOps tools are configured to ignore.
+const NAME: &str = "clusterrole-aggregation-controller";
 
 /// Starts the loop.
 pub fn start(term: &Term) {
@@ -22,7 +26,7 @@ pub fn start(term: &Term) {
             }
         }
     });
-    let reconcile = Arc::new(Aggregation { api: term.api("clusterrole-aggregation-controller"), roles: roles.clone() });
+    let reconcile = Arc::new(Aggregation { api: term.api(NAME), roles: roles.clone() });
     let subscriptions = vec![subscription];
     term.start(Controller {
         name: "clusterrole-aggregation",
@@ -65,7 +69,7 @@ impl Reconcile for Aggregation {
 impl Aggregation {
     async fn sync(&self, key: &Key) -> Result<Next, ReconcileError> {
         let Some(object) = self.roles.get(key) else { return Ok(Next::Done) };
-        let mut role: ClusterRole = object.decode()?;
+        let role: ClusterRole = object.decode()?;
         let Some(selectors) = role.aggregation_rule.as_ref().and_then(|rule| rule.cluster_role_selectors.clone())
         else {
             return Ok(Next::Done);
@@ -81,11 +85,12 @@ impl Aggregation {
             .collect();
         let parts: Vec<ClusterRole> = selected.iter().map(|part| part.decode()).collect::<Result<_, _>>()?;
         let rules = union(&parts);
-        if role.rules.clone().unwrap_or_default() == rules {
+        if role.rules.unwrap_or_default() == rules {
             return Ok(Next::Done);
         }
-        role.rules = Some(rules);
-        self.api.update(&CLUSTER_ROLES, key, "", &role).await?;
+        // With the version: a role that has just stopped being an aggregate must not get these rules.
+        let fields = json!({ "metadata": { "resourceVersion": role.metadata.resource_version }, "rules": rules });
+        self.api.apply(&CLUSTER_ROLES, key, "", NAME, fields).await?;
         Ok(Next::Done)
     }
 }

@@ -134,7 +134,8 @@ impl ServiceRanges {
         if !same {
             let now = Timestamp::from_second(Timestamp::now().as_second()).unwrap_or_default();
             condition["lastTransitionTime"] = json!(now.to_string());
-            self.api.update_status(&SERVICE_CIDRS, &object, &json!({"conditions": [condition]})).await?;
+            let fields = json!({"status": {"conditions": [condition]}});
+            self.api.apply(&SERVICE_CIDRS, key, "status", "service-cidr-controller", fields).await?;
         }
         Ok(())
     }

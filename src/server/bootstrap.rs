@@ -78,7 +78,7 @@ async fn kubernetes_service(client: &Client, settings: &Settings, service_ip: Ip
         "apiVersion": "v1", "kind": "Service",
         "metadata": {"name": "kubernetes", "namespace": "default", "labels": labels},
         "spec": {
-            "type": "ClusterIP", "clusterIP": service_ip.to_string(), "clusterIPs": [service_ip.to_string()],
+            "type": "ClusterIP", "clusterIP": service_ip.to_string(), "ipFamilyPolicy": "SingleStack",
             "sessionAffinity": "None", "ports": ports,
         },
     });

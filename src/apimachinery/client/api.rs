@@ -121,6 +121,24 @@ impl Api {
         self.written(resource, &bytes)
     }
 
+    /// Applies top-level `fields` as `manager`, taking them over from other managers (server-side apply).
+    pub async fn apply(
+        &self,
+        resource: &Resource,
+        key: &Key,
+        subresource: &str,
+        manager: &str,
+        mut fields: Value,
+    ) -> Result<Arc<Object>, ApiError> {
+        fields["apiVersion"] = json!(resource.api_version());
+        fields["kind"] = json!(resource.kind);
+        fields["metadata"]["name"] = json!(key.name());
+        let path = format!("{}?fieldManager={manager}&force=true", subresource_path(resource, key, subresource));
+        let bytes =
+            self.send(Method::PATCH, &path, PatchKind::Apply.media_type(), serde_json::to_vec(&fields)?).await?;
+        self.written(resource, &bytes)
+    }
+
     /// Deletes the object with this uid. That it was gone already is no error.
     pub async fn delete(&self, resource: &Resource, key: &Key, uid: &str) -> Result<Deleted, ApiError> {
         self.delete_with(resource, key, uid, &json!({"preconditions": {"uid": uid}})).await
