@@ -129,7 +129,9 @@ pub fn skips_webhooks(request: &Request<'_>) -> bool {
     request.group == "admissionregistration.k8s.io"
 }
 
-/// For the same reason policies and their bindings pass no policy. Configurations of webhooks do.
+/// For the same reason policies and their bindings pass no policy. Configurations of webhooks do. Token and access reviews
+/// pass webhooks only, as upstream.
 pub fn skips_policies(request: &Request<'_>) -> bool {
-    skips_webhooks(request) && !request.resource.ends_with("webhookconfigurations")
+    matches!(request.group, "authentication.k8s.io" | "authorization.k8s.io")
+        || (skips_webhooks(request) && !request.resource.ends_with("webhookconfigurations"))
 }

@@ -72,6 +72,10 @@ macro_rules! when {
     };
 }
 
+fn only_if<T: Default>(is_enabled: bool, configured: T) -> T {
+    if is_enabled { configured } else { T::default() }
+}
+
 /// The chain of plug-ins in upstream's order. Cheap to clone.
 #[derive(Clone)]
 pub struct Admission {
@@ -135,28 +139,18 @@ impl Admission {
 
     /// The webhooks and policies that a request passes.
     fn configured(&self, request: &Request<'_>) -> Result<Configured, Status> {
-        if matching::skips_policies(request) {
+        let (skips_policies, skips_webhooks) = (matching::skips_policies(request), matching::skips_webhooks(request));
+        if skips_policies && skips_webhooks {
             return Ok(Configured::default());
         }
         let (all, on) = (self.world.configurations.read()?, |plugin| self.world.plugins.has(plugin));
-        let calls = |plugin| on(plugin) && !matching::skips_webhooks(request);
+        let calls = |plugin| on(plugin) && !skips_webhooks;
+        let applies = |plugin| on(plugin) && !skips_policies;
         Ok(Configured {
-            mutating_policies: if on(Plugin::MutatingAdmissionPolicy) { all.mutating_policies } else { Arc::default() },
-            mutating_webhooks: if calls(Plugin::MutatingAdmissionWebhook) {
-                all.mutating_webhooks
-            } else {
-                Arc::default()
-            },
-            validating_policies: if on(Plugin::ValidatingAdmissionPolicy) {
-                all.validating_policies
-            } else {
-                Arc::default()
-            },
-            validating_webhooks: if calls(Plugin::ValidatingAdmissionWebhook) {
-                all.validating_webhooks
-            } else {
-                Arc::default()
-            },
+            mutating_policies: only_if(applies(Plugin::MutatingAdmissionPolicy), all.mutating_policies),
+            mutating_webhooks: only_if(calls(Plugin::MutatingAdmissionWebhook), all.mutating_webhooks),
+            validating_policies: only_if(applies(Plugin::ValidatingAdmissionPolicy), all.validating_policies),
+            validating_webhooks: only_if(calls(Plugin::ValidatingAdmissionWebhook), all.validating_webhooks),
         })
     }
 

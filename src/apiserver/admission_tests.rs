@@ -105,3 +105,15 @@ async fn managed_fields_that_a_webhook_breaks_are_restored() {
     let created = create(&h, MAPS, json!({ "metadata": { "name": "a" }, "data": { "a": "b" } })).await;
     assert_eq!(created["metadata"]["managedFields"][0]["fieldsType"], "FieldsV1");
 }
+
+#[tokio::test]
+async fn reviews_pass_webhooks_but_no_policies() {
+    let h = with_policy("selfsubjectreviews", "false").await;
+    let mut configuration = named("hooks");
+    configuration["webhooks"] = json!([{ "name": "absent.example.com", "rules": rules("selfsubjectreviews"),
+        "sideEffects": "None", "admissionReviewVersions": ["v1"],
+        "clientConfig": { "service": { "namespace": "default", "name": "absent" } } }]);
+    create(&h, &format!("{API}/validatingwebhookconfigurations"), configuration).await;
+    let (_, refusal) = h.post("/apis/authentication.k8s.io/v1/selfsubjectreviews", json!({})).await;
+    assert!(refusal["message"].as_str().unwrap().contains("failed calling webhook"), "{refusal}");
+}

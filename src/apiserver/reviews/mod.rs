@@ -19,6 +19,7 @@ use super::subresource;
 use super::table;
 use super::tracking;
 use super::write;
+use crate::admission::{Operation, Request};
 use crate::storage::object::metadata_mut;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::status::Status;
@@ -36,6 +37,8 @@ pub async fn create(call: &Call<'_>, what: Virtual, body: Body) -> Result<Respon
     let system = ["uid", "creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds", "selfLink"];
     metadata_mut(&mut review).retain(|key, _| !system.contains(&key.as_str()));
     tracking::track(call, &mut review, None, &options, &metadata::now())?;
+    let (dry_run, raw) = (options.dry_run, options.to_value("CreateOptions"));
+    call.admit(Request { dry_run, options: Some(&raw), ..call.request(Operation::Create, &mut review) }).await?;
     let answer = call.server.answers()?.review(what, call.identity, call.namespace(), review).await?;
     call.value(StatusCode::CREATED, &answer)
 }
