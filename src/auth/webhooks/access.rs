@@ -105,9 +105,14 @@ impl AccessWebhook {
         }
         let ttl = |status: &Value| if status["allowed"] == true { self.authorized_ttl } else { self.unauthorized_ttl };
         let status = self.reviewer.review(dialer, spec, &ttl).await?;
-        let (denied, reason) = (status["denied"] == true, status["reason"].as_str().unwrap_or_default().to_owned());
-        Ok(Decision { allowed: status["allowed"] == true && !denied, denied, reason })
+        Ok(decision(&status))
     }
+}
+
+/// What the status of a SubjectAccessReview decides. A denial outweighs an allowance.
+pub fn decision(status: &Value) -> Decision {
+    let (denied, reason) = (status["denied"] == true, status["reason"].as_str().unwrap_or_default().to_owned());
+    Decision { allowed: status["allowed"] == true && !denied, denied, reason }
 }
 
 /// The spec of a SubjectAccessReview in `v1`.

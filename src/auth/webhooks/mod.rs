@@ -63,6 +63,15 @@ struct Cache {
     bytes: usize,
 }
 
+/// The status in a webhook's response; none if that is malformed or too large.
+pub fn read_status(response: &[u8]) -> Option<Value> {
+    if response.len() > MAX_RESPONSE {
+        return None;
+    }
+    let mut review: Value = serde_json::from_slice(response).ok()?;
+    review.get_mut("status").map(Value::take).filter(Value::is_object)
+}
+
 impl Reviewer {
     fn new(kubeconfig: &Path, api_version: String, kind: &'static str, timeout: Duration) -> Result<Reviewer, String> {
         let client = Client::of_kubeconfig(Kubeconfig::read(kubeconfig).map_err(|error| error.to_string())?)?;
@@ -92,10 +101,7 @@ impl Reviewer {
         let _turn =
             tokio::time::timeout(self.timeout, self.calls.acquire()).await.map_err(|_| CallError::Overloaded)?;
         let response = self.client.post(dialer, request.into(), self.timeout).await.map_err(|why| self.failed(why))?;
-        let review =
-            (response.len() <= MAX_RESPONSE).then(|| serde_json::from_slice::<Value>(&response).ok()).flatten();
-        let status = review.and_then(|mut review| review.get_mut("status").map(Value::take)).filter(Value::is_object);
-        let status = Arc::new(status.ok_or_else(|| {
+        let status = Arc::new(read_status(&response).ok_or_else(|| {
             self.failed(format!("expected a {} with a status, of at most {MAX_RESPONSE} bytes", self.kind))
         })?);
         let mut cache = self.cache.lock();

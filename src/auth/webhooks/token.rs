@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::Reviewer;
 use crate::auth::UserInfo;
@@ -38,17 +38,25 @@ impl TokenWebhook {
     ) -> Result<Option<AcceptedToken>, String> {
         let spec = json!({ "token": token, "audiences": wanted });
         let status = self.reviewer.review(dialer, spec, &|_| self.ttl).await.map_err(|error| error.to_string())?;
-        if status["authenticated"] != true {
-            return status["error"].as_str().filter(|why| !why.is_empty()).map_or(Ok(None), |why| Err(why.to_owned()));
-        }
-        let name = status["user"]["username"].as_str().filter(|name| !name.is_empty());
-        let user = UserInfo {
-            name: name.ok_or("the webhook returned no username")?.to_owned(),
-            ..UserInfo::of_spec(&status["user"])
-        };
-        let named = status["audiences"].as_array().filter(|named| !named.is_empty());
-        let mut audiences = wanted.to_vec();
-        audiences.retain(|wanted| named.map_or(api.contains(wanted), |named| named.iter().any(|one| one == wanted)));
-        Ok((!audiences.is_empty()).then_some(AcceptedToken { user, audiences }))
+        accepted(&status, wanted, api)
     }
+}
+
+/// The user in the status of a TokenReview, if it is for one of the `wanted` audiences.
+///
+/// # Errors
+/// The status reports an error or names no user.
+pub fn accepted(status: &Value, wanted: &[String], api: &[String]) -> Result<Option<AcceptedToken>, String> {
+    if status["authenticated"] != true {
+        return status["error"].as_str().filter(|why| !why.is_empty()).map_or(Ok(None), |why| Err(why.to_owned()));
+    }
+    let name = status["user"]["username"].as_str().filter(|name| !name.is_empty());
+    let user = UserInfo {
+        name: name.ok_or("the webhook returned no username")?.to_owned(),
+        ..UserInfo::of_spec(&status["user"])
+    };
+    let named = status["audiences"].as_array().filter(|named| !named.is_empty());
+    let mut audiences = wanted.to_vec();
+    audiences.retain(|wanted| named.map_or(api.contains(wanted), |named| named.iter().any(|one| one == wanted)));
+    Ok((!audiences.is_empty()).then_some(AcceptedToken { user, audiences }))
 }

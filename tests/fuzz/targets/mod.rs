@@ -6,7 +6,7 @@
 //! | `documents` | callers of the API: bodies, patches, `managedFields` |
 //! | `extensions` | admission and conversion webhooks, aggregated API servers |
 //! | `requests` | callers of the API: URLs, selectors, tokens, whole requests to a server in this process |
-//! | `oidc` | OIDC issuers and their users: key sets, ID tokens, claims |
+//! | `identity` | OIDC issuers and their users, authentication and authorization webhooks, the files that configure them |
 //! | `machines` | machines that join, other servers, certificate requests and certificates |
 //! | `node` | pods, images, clients of exec and port-forward, the kernel |
 //! | `plugins` | CSI drivers, KMS plug-ins |
@@ -14,9 +14,9 @@
 mod definitions;
 mod documents;
 mod extensions;
+mod identity;
 mod machines;
 mod node;
-mod oidc;
 mod plugins;
 mod requests;
 
@@ -85,7 +85,9 @@ targets! {
     selector: requests::SELECTOR,
     scalar: requests::SCALAR,
     token: requests::TOKEN,
-    oidc: oidc::OIDC,
+    oidc: identity::OIDC,
+    review: identity::REVIEW,
+    access_config: identity::ACCESS_CONFIG,
     request: requests::REQUEST,
     certificate: machines::CERTIFICATE,
     signing_request: machines::SIGNING_REQUEST,

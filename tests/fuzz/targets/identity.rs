@@ -1,10 +1,12 @@
-//! What OIDC issuers and their users send.
+//! What OIDC issuers, their users and review webhooks send, and the files that configure them.
 
 use std::sync::LazyLock;
 
 use coracle::auth::authn_config::{AuthenticationConfig, KIND};
+use coracle::auth::authz_config::AuthorizationConfig;
 use coracle::auth::jwt::Unverified;
 use coracle::auth::oidc::jwks::KeySet;
+use coracle::auth::webhooks::{access, read_status, token};
 use coracle::component_config::API_VERSIONS;
 use serde_json::{Value, json};
 
@@ -48,4 +50,48 @@ pub const OIDC: Target = Target {
         shape("{\"keys\":[", "{\"kty\":\"RSA\",\"n\":\"AQAB\",\"e\":\"AQAB\"},", "{}]}"),
         shape("{\"aud\":\"k8s\",\"exp\":1,\"email\":\"a\",\"groups\":[", "\"g#\",", "\"g\"]}"),
     ],
+};
+
+/// The input is the response of an authentication or authorization webhook.
+fn review(bytes: &[u8]) {
+    let Some(status) = read_status(bytes) else { return };
+    let decision = access::decision(&status);
+    assert!(!(decision.allowed && decision.denied));
+    let wanted = ["k8s".to_owned()];
+    if let Ok(Some(accepted)) = token::accepted(&status, &wanted, &[]) {
+        assert!(!accepted.user.name.is_empty() && accepted.audiences == wanted);
+    }
+}
+
+pub const REVIEW: Target = Target {
+    name: "review",
+    run: review,
+    budget: Budget { heap: (64 << 10, 512), time: (100_000, 200) },
+    words: &["\"denied\":true,", "\"error\":\"e\",", "\"audiences\":[],", "\"username\":\"\","],
+    shapes: &[shape(
+        r#"{"status":{"authenticated":true,"user":{"username":"u","extra":{"#,
+        r##""k#":["v"],"##,
+        r#""k":[]}}}}"#,
+    )],
+};
+
+/// The input is an AuthenticationConfiguration or an AuthorizationConfiguration.
+fn access_config(bytes: &[u8]) {
+    let document: Value = serde_json::from_slice(bytes).unwrap_or_default();
+    let _ = AuthenticationConfig::parse(&document, "https://own", &CONFIG);
+    let _ = AuthorizationConfig::parse(&document);
+}
+
+pub const ACCESS_CONFIG: Target = Target {
+    name: "access_config",
+    run: access_config,
+    // An issuer without its own authority loads those of the machine.
+    budget: Budget { heap: (4 << 20, 1024), time: (20_000_000, 2000) },
+    words: &[
+        "\"expression\":\"claims.sub\",",
+        "\"prefix\":\"\",",
+        "\"authorizedTTL\":\"99999999999h\",",
+        "\"type\":\"Webhook\",",
+    ],
+    shapes: &[],
 };
