@@ -7,6 +7,23 @@
 
 - collection: /api/v1/namespaces/default/secrets
   object: {metadata: {name: tls}, type: kubernetes.io/tls, stringData: {tls.crt: odd, tls.key: odd}}
+  create:
+    - stringData:
+        tls.crt: "-----BEGIN CERTIFICATE-----\nb2Rk\n-----END CERTIFICATE-----\n"
+        tls.key: &malformed "-----BEGIN PRIVATE KEY-----\nb2Rk\n-----END PRIVATE KEY-----\n"
+    - stringData:
+        tls.key: *malformed
+        tls.crt: |
+          -----BEGIN CERTIFICATE-----
+          MIIBbzCCARWgAwIBAgIUOMKIJKWf3FoZ3iy2a0R4g1a+4DMwCgYIKoZIzj0EAwIw
+          DTELMAkGA1UEAwwCaWQwHhcNMjYxMjI1MTI0NDUyWhcNMjcwMTI0MTI0NDUyWjAN
+          MQswCQYDVQQDDAJpZDBZMBMGByqGSM49AgEGCCqGSM49AwEHA0IABHo0xRxI6GUw
+          fG8E6WFlNfwN+ybPKSQ3Ur8XHBn9sZZvLaPoUU3wmD4nKBs8zQR6drtoRdQPv0VC
+          UR04BjuZxIijUzBRMB0GA1UdDgQWBBSd8DVZKUhU17jvPZ5O5EL3/bphDDAfBgNV
+          HSMEGDAWgBSd8DVZKUhU17jvPZ5O5EL3/bphDDAPBgNVHRMBAf8EBTADAQH/MAoG
+          CCqGSM49BAMCA0gAMEUCIEnQ5jjLxXCAjXlCW8HBCaAZ5WfYSQokPKVygycPxi3J
+          AiEAjyNT9VRjrzHnMlni//YezcAEPo3EY5H+xUYrMIwjBPE=
+          -----END CERTIFICATE-----
 
 - collection: /api/v1/namespaces/default/serviceaccounts
   object: {metadata: {name: robot, annotations: {kubernetes.io/enforce-mountable-secrets: "true"}}, secrets: [{name: s, namespace: other}]}

@@ -6,6 +6,8 @@ use rustls::sign::CertifiedKey;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use serde_json::Value;
+use x509_parser::asn1_rs::Sequence;
+use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::{Warnings, network};
 use crate::strategy::field::Field;
@@ -90,27 +92,29 @@ pub fn secret(new: &Field, _: Option<&Value>, out: &mut Warnings) {
     if new.get("type").text() == "kubernetes.io/tls" {
         let data = |key: &str| STANDARD.decode(new.get("data").key(key).text()).unwrap_or_default();
         if let Err(why) = key_pair(&data("tls.crt"), &data("tls.key")) {
-            out.add(&format_args!("tls: {why}"));
+            out.add(&why);
         }
     }
 }
 
 fn key_pair(certificate: &[u8], key: &[u8]) -> Result<(), &'static str> {
-    const SWITCHED: &str = "failed to find certificate PEM data in certificate input, but did find a private key; \
+    const SWITCHED: &str = "tls: failed to find certificate PEM data in certificate input, but did find a private key; \
         PEM inputs may have been switched";
     let certificate =
         CertificateDer::from_pem_slice(certificate).map_err(|_| match PrivateKeyDer::from_pem_slice(certificate) {
             Ok(_) => SWITCHED,
-            Err(_) => "failed to find any PEM data in certificate input",
+            Err(_) => "tls: failed to find any PEM data in certificate input",
         })?;
     let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| match CertificateDer::from_pem_slice(key) {
-        Ok(_) => "found a certificate rather than a key in the PEM for the private key",
-        Err(_) => "failed to find any PEM data in key input",
+        Ok(_) => "tls: found a certificate rather than a key in the PEM for the private key",
+        Err(_) => "tls: failed to find any PEM data in key input",
     })?;
+    X509Certificate::from_der(&certificate).map_err(|_| "x509: malformed certificate")?;
+    Sequence::from_der(key.secret_der()).map_err(|_| "tls: failed to parse private key")?;
     // Others may use keys that `ring` cannot read, such as P-521.
     let Ok(key) = rustls::crypto::ring::sign::any_supported_type(&key) else { return Ok(()) };
     match CertifiedKey::new(vec![certificate], key).keys_match() {
-        Err(rustls::Error::InconsistentKeys(_)) => Err("private key does not match public key"),
+        Err(rustls::Error::InconsistentKeys(_)) => Err("tls: private key does not match public key"),
         _ => Ok(()),
     }
 }
