@@ -267,7 +267,7 @@ pub fn uuid() -> String {
     let bytes: [u8; 16] = rand::random();
     let number = (u128::from_be_bytes(bytes) & !(0xf << 76) & !(0xc << 60)) | (4 << 76) | (8 << 60);
     let hex = format!("{number:032x}");
-    format!("{}-{}-{}-{}-{}", &hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..])
+    [&hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..]].join("-")
 }
 
 #[cfg(test)]

@@ -21,6 +21,7 @@ use coracle_apimachinery::names;
 use coracle_apimachinery::status::Status;
 use coracle_store::{Compare, KeyValue, Op, Txn};
 use http::{Response, StatusCode};
+use parking_lot::Mutex;
 use serde_json::Value;
 use std::borrow::Cow;
 use std::pin::pin;
@@ -79,7 +80,8 @@ impl Written {
 /// The verb create.
 pub async fn create(call: &Call<'_>, body: Body) -> Result<Response<Body>, Status> {
     let options = WriteOptions::new(call.query, "CreateOptions", false)?;
-    let mut object = read_object(call, body, &options).await?;
+    let mut object =
+        receive(call, body).await.and_then(|(format, bytes)| decode_object(call, &bytes, format, &options))?;
     if !call.info.name.is_empty() {
         return Err(Status::method_not_allowed());
     }
@@ -88,11 +90,13 @@ pub async fn create(call: &Call<'_>, body: Body) -> Result<Response<Body>, Statu
     insert(call, object, &options).await?.respond(call).await
 }
 
-/// Reads and decodes the body as an object of the call's kind, with defaults.
-pub async fn read_object(call: &Call<'_>, body: Body, options: &WriteOptions) -> Result<Value, Status> {
-    let format = BodyFormat::of(call.headers)?;
-    let bytes = body.collect(codec::BODY_MAX).await.map_err(Status::from)?;
-    let decoded = codec::decode(call.kind(), &bytes, format, options.field_validation)?;
+async fn receive(call: &Call<'_>, body: Body) -> Result<(BodyFormat, Bytes), Status> {
+    Ok((BodyFormat::of(call.headers)?, body.collect(codec::BODY_MAX).await?))
+}
+
+/// Decodes a body as an object of the call's kind, with defaults.
+fn decode_object(call: &Call<'_>, bytes: &[u8], format: BodyFormat, options: &WriteOptions) -> Result<Value, Status> {
+    let decoded = codec::decode(call.kind(), bytes, format, options.field_validation)?;
     call.warn(decoded.warnings);
     let mut object = decoded.value;
     codec::default(call.kind(), &mut object);
@@ -199,11 +203,17 @@ pub fn encode(resource: &Resource, object: &Value) -> Result<Bytes, Status> {
 /// The verb update, also of status-like subresources.
 pub async fn update(call: &Call<'_>, body: Body) -> Result<Response<Body>, Status> {
     let options = WriteOptions::new(call.query, "UpdateOptions", false)?;
-    let mut object = read_object(call, body, &options).await?;
-    place(call, &mut object)?;
-    check_name(call, &mut object)?;
-    codec::to_storage(call.resource, call.info.version, &mut object);
-    modify(call, &options, &|_| Ok(object.clone())).await?.respond(call).await
+    let (format, bytes) = receive(call, body).await?;
+    let decode = || {
+        let mut object = decode_object(call, &bytes, format, &options)?;
+        place(call, &mut object)?;
+        check_name(call, &mut object)?;
+        codec::to_storage(call.resource, call.info.version, &mut object);
+        Ok::<_, Status>(object)
+    };
+    // Nearly all updates need one attempt, so no copy is kept for a second.
+    let first = Mutex::new(Some(decode()?));
+    modify(call, &options, &|_| first.lock().take().map_or_else(decode, Ok)).await?.respond(call).await
 }
 
 /// The body may leave the name out, but may not give another one.

@@ -208,9 +208,11 @@ impl Schema {
 
     /// The type of a kind. `group` is empty for the core group.
     pub fn by_gvk(&self, group: &str, version: &str, kind: &str) -> Option<TypeId> {
-        let wanted = (group, version, kind);
-        let at =
-            self.gvks.binary_search_by(|g| (self.str(g.group), self.str(g.version), self.str(g.kind)).cmp(&wanted));
+        // Names are short and mostly differ in their first bytes: a call of `memcmp` would cost more than the comparison.
+        let order = |own, wanted: &str| self.str(own).bytes().cmp(wanted.bytes());
+        let at = self.gvks.binary_search_by(|g| {
+            order(g.group, group).then_with(|| order(g.version, version)).then_with(|| order(g.kind, kind))
+        });
         at.ok().map(|i| self.gvks[i].node)
     }
 

@@ -294,7 +294,7 @@ impl Watcher {
         let bytes = read(get(&self.client, &uri, accept).await?).await?;
         let list: RawList<'_> = serde_json::from_slice(&bytes)?;
         let items = list.items.unwrap_or_default();
-        let objects = items.into_iter().map(|item| Ok(Event::Applied(object(item)?.0)));
+        let objects = items.into_iter().map(|item| Ok(Event::Applied(object(item.get())?.0)));
         let objects = objects.collect::<Result<Vec<Event>, serde_json::Error>>()?;
         if token.is_empty() {
             self.ready.push_back(Event::Restarted);
@@ -331,18 +331,12 @@ fn take_lines(
         if line.iter().all(u8::is_ascii_whitespace) {
             continue;
         }
-        let event: RawEvent<'_> = serde_json::from_slice(&line)?;
-        if event.kind == "ERROR" {
-            let json = event.object.get().as_bytes();
-            let code = serde_json::from_slice::<Failure>(json).map_or(0, |failure| failure.code);
-            return Err(ApiError::Status(Box::new(Failure::parse(code, json))).into());
-        }
-        let (object, seen) = object(event.object)?;
+        let (kind, (object, seen)) = read_event(&line)?;
         if !seen.is_empty() {
             *revision = seen;
         }
         found = true;
-        match event.kind {
+        match kind {
             "ADDED" | "MODIFIED" => ready.push_back(Event::Applied(object)),
             "DELETED" => ready.push_back(Event::Deleted(object)),
             _ => {} // BOOKMARK
@@ -355,10 +349,30 @@ fn take_lines(
     if buffer.len() > MAX_LINE { Err(WatchError::LongLine) } else { Ok(found) }
 }
 
+/// The type of the event on a line, and its [`object`].
+fn read_event(line: &[u8]) -> Result<(&str, (RawObject, String)), WatchError> {
+    // In the layout that API servers write, finding the object takes no pass over it.
+    if let Ok(text) = std::str::from_utf8(line)
+        && let Some((kind, rest)) = text.strip_prefix(r#"{"type":""#).and_then(|rest| rest.split_once('"'))
+        && matches!(kind, "ADDED" | "MODIFIED" | "DELETED")
+        && let Some(json) = rest.strip_prefix(r#","object":"#).and_then(|rest| rest.strip_suffix("}\n"))
+        && let Ok(object) = object(json)
+    {
+        return Ok((kind, object));
+    }
+    let event: RawEvent<'_> = serde_json::from_slice(line)?;
+    let json = event.object.get();
+    if event.kind == "ERROR" {
+        let code = serde_json::from_str::<Failure>(json).map_or(0, |failure| failure.code);
+        return Err(ApiError::Status(Box::new(Failure::parse(code, json.as_bytes()))).into());
+    }
+    Ok((event.kind, object(json)?))
+}
+
 /// The object and its resourceVersion.
-fn object(raw: &RawValue) -> Result<(RawObject, String), serde_json::Error> {
-    let Partial { metadata } = serde_json::from_str(raw.get())?;
-    let json = Bytes::copy_from_slice(raw.get().as_bytes());
+fn object(json: &str) -> Result<(RawObject, String), serde_json::Error> {
+    let Partial { metadata } = serde_json::from_str(json)?;
+    let json = Bytes::copy_from_slice(json.as_bytes());
     let object = RawObject { namespace: metadata.namespace, name: metadata.name, uid: metadata.uid, json };
     Ok((object, metadata.resource_version))
 }
@@ -449,5 +463,19 @@ mod tests {
         let target = Target::all("/p").with_labels("a in (b,c)");
         assert_eq!(target.uri(&[("limit", "1")]), "/p?labelSelector=a%20in%20%28b%2Cc%29&limit=1");
         assert_eq!(Target::all("/p").uri(&[]), "/p");
+    }
+
+    #[test]
+    fn an_event_reads_the_same_in_any_layout() {
+        let json = r#"{"metadata":{"name":"a","resourceVersion":"7"}}"#;
+        for layout in [
+            r#"{"type":"ADDED","object":@}"#,
+            r#"{"type":"ADDED","object":@,"x":{}}"#,
+            r#"{"object":@,"type":"ADDED"}"#,
+        ] {
+            let line = layout.replace('@', json) + "\n";
+            let (kind, (object, revision)) = read_event(line.as_bytes()).unwrap();
+            assert_eq!((kind, &*object.json, &*revision), ("ADDED", json.as_bytes(), "7"), "{layout}");
+        }
     }
 }

@@ -71,17 +71,17 @@ impl Managers {
     pub fn decode(list: &Value) -> Result<Managers, String> {
         let mut entries = BTreeMap::new();
         for (index, entry) in list.as_array().into_iter().flatten().enumerate() {
-            let text = |key: &str| entry.get(key).and_then(Value::as_str).unwrap_or_default().to_owned();
-            let verb = match text("operation").as_str() {
+            let text = |key: &str| entry.get(key).and_then(Value::as_str).unwrap_or_default();
+            let verb = match text("operation") {
                 "Apply" => Verb::Apply,
                 "Update" => Verb::Update,
                 _ => return Err("operation must be `Apply` or `Update`".to_owned()),
             };
-            let api_version = text("apiVersion");
+            let api_version = text("apiVersion").to_owned();
             if api_version.is_empty() {
                 return Err("apiVersion must not be empty".to_owned());
             }
-            match text("fieldsType").as_str() {
+            match text("fieldsType") {
                 "FieldsV1" => {}
                 "" => return Err(format!("missing fieldsType in managed fields entry {index}")),
                 other => return Err(format!("invalid fieldsType {other:?} in managed fields entry {index}")),
@@ -90,9 +90,9 @@ impl Managers {
                 .map_err(|e| format!("error decoding versioned set: error decoding set: {e}"))?;
             let id = ManagerId {
                 verb,
-                manager: text("manager"),
+                manager: text("manager").to_owned(),
                 api_version: if verb == Verb::Update { api_version.clone() } else { String::new() },
-                subresource: text("subresource"),
+                subresource: text("subresource").to_owned(),
             };
             let time = entry.get("time").and_then(Value::as_str).map(str::to_owned);
             entries.insert(id, Owned { api_version, time, fields });
@@ -202,6 +202,9 @@ impl Managers {
 
     /// Merges the oldest update entries until there are few enough.
     pub fn cap(&mut self) {
+        if self.entries.len() <= MAX_UPDATE_MANAGERS {
+            return;
+        }
         let mut updaters: Vec<(Option<String>, ManagerId)> = self
             .entries
             .iter()

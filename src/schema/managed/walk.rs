@@ -1,6 +1,7 @@
 //! Typed values against each other: compare, merge, take out, and the set of all fields.
 //! Reference: `structured-merge-diff/v6/typed`.
 
+use std::cmp::Ordering;
 use std::collections::{HashMap, HashSet};
 
 use serde_json::{Map, Value};
@@ -181,13 +182,21 @@ fn compare_maps(
     right: Option<&Value>,
     out: &mut Comparison,
 ) -> Result<(), String> {
-    let (left, right) = (left.and_then(Value::as_object), right.and_then(Value::as_object));
-    let keys = left.into_iter().flat_map(Map::keys).chain(right.into_iter().flat_map(Map::keys));
-    let mut keys: Vec<&String> = keys.collect();
-    keys.sort();
-    keys.dedup();
-    for key in keys {
-        let (l, r) = (left.and_then(|m| m.get(key)), right.and_then(|m| m.get(key)));
+    let [mut left, mut right] =
+        [left, right].map(|side| side.and_then(Value::as_object).into_iter().flatten().peekable());
+    // Both maps are sorted: each step takes the smaller key, from both if they share it.
+    loop {
+        let (key, order) = match (left.peek(), right.peek()) {
+            (None, None) => break,
+            (Some(&(key, _)), None) => (key, Ordering::Less),
+            (None, Some(&(key, _))) => (key, Ordering::Greater),
+            (Some(&(a, _)), Some(&(b, _))) => match a.cmp(b) {
+                Ordering::Greater => (b, Ordering::Greater),
+                order => (a, order),
+            },
+        };
+        let l = left.next_if(|_| order.is_le()).map(|(_, value)| value);
+        let r = right.next_if(|_| order.is_ge()).map(|(_, value)| value);
         if l == r {
             continue;
         }
