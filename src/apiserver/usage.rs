@@ -5,6 +5,7 @@ use super::ApiServer;
 use super::call::Call;
 use super::negotiate;
 use super::options::ListOptions;
+use super::resources::Resource;
 use super::subresource::connect;
 use crate::storage::objects::Objects;
 use coracle_apimachinery::body::Body;
@@ -99,6 +100,30 @@ impl UsageCache {
         }
         join_all(asked).await.into_iter().flatten().collect()
     }
+}
+
+/// The OpenAPI schema of `NodeMetrics` or `PodMetrics`, without the fields that all objects have.
+pub fn open_api(resource: &Resource) -> Value {
+    let text = |description: &str| json!({ "type": "string", "description": description });
+    let usage = json!({ "type": "object", "additionalProperties": { "type": "string" },
+        "description": "Quantities by resource: `cpu` in cores, averaged over the window; `memory` in bytes of the working set." });
+    let (subject, field, schema) = if resource.is_namespaced() {
+        let container = json!({ "type": "object", "required": ["name", "usage"],
+            "properties": { "name": text("The container's name in the pod's spec."), "usage": usage } });
+        ("pod", "containers", json!({ "type": "array", "items": container, "description": "The running containers." }))
+    } else {
+        ("node", "usage", usage)
+    };
+    json!({
+        "type": "object",
+        "description": format!("{} is the recent resource usage of a {subject}.", resource.kind),
+        "required": ["timestamp", "window", field],
+        "properties": {
+            "timestamp": text("When the window ended."),
+            "window": text("The duration over which usage was measured."),
+            field: schema,
+        },
+    })
 }
 
 /// get and list of `NodeMetrics` and `PodMetrics`.

@@ -47,7 +47,7 @@ pub fn roots(schema: &Schema, group: &str, version: &str, rows: &[&Resource]) ->
         if row.answers.is_none() {
             roots.extend(["DeleteOptions", "Patch", "Status", "WatchEvent"].map(|name| format!("{META}{name}")));
         }
-        if row.definition().is_some() {
+        if super::custom::describes(row) {
             roots.extend(["ObjectMeta", "ListMeta"].map(|name| format!("{META}{name}")));
         }
         let list = format!("{}List", row.kind);

@@ -2,8 +2,8 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::apiserver::definitions::definition::Definition;
-use crate::apiserver::resources::Resource;
+use crate::apiserver::resources::{Resource, Virtual};
+use crate::apiserver::usage;
 use crate::catalog::Catalog;
 
 const META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.";
@@ -21,11 +21,20 @@ pub fn name(group: &str, version: &str, kind: &str) -> String {
     format!("{}.{version}.{kind}", group.join("."))
 }
 
+/// Whether a kind's schema is written here: custom kinds and those of `metrics.k8s.io` are not in the table of built-in types.
+pub fn describes(row: &Resource) -> bool {
+    row.definition().is_some() || row.answers == Some(Virtual::Usage)
+}
+
 /// The kind of a row and its list; nothing for built-in kinds.
 pub fn schemas(row: &Resource, version: &str, texts: &Catalog, form: Form) -> Vec<(String, Value)> {
-    let Some(definition) = row.definition() else { return Vec::new() };
+    let written = match row.definition() {
+        Some(definition) => definition.open_api(version),
+        None if describes(row) => usage::open_api(row),
+        None => return Vec::new(),
+    };
     let own = Writer { row, version, texts, form };
-    let kind = (name(&row.group, version, &row.kind), own.kind(definition));
+    let kind = (name(&row.group, version, &row.kind), own.kind(written));
     vec![kind, (name(&row.group, version, &row.list_kind), own.list())]
 }
 
@@ -37,8 +46,8 @@ struct Writer<'a> {
 }
 
 impl Writer<'_> {
-    fn kind(&self, definition: &Definition) -> Value {
-        let mut schema = match definition.open_api(self.version) {
+    fn kind(&self, written: Value) -> Value {
+        let mut schema = match written {
             Value::Object(schema) => schema,
             _ => Map::new(),
         };

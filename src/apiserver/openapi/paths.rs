@@ -100,7 +100,7 @@ impl<'a> Paths<'a> {
 
     fn type_name(&self, row: &Resource, group: &str, version: &str, kind: &str) -> String {
         let builtin = self.schema.by_gvk(group, version, kind).and_then(|id| self.names.of(id));
-        builtin.or_else(|| row.definition().map(|_| custom::name(group, version, kind))).unwrap_or_default()
+        builtin.or_else(|| custom::describes(row).then(|| custom::name(group, version, kind))).unwrap_or_default()
     }
 
     /// An operation that answers with an object of the row's kind.
