@@ -46,9 +46,7 @@ pub async fn answer(
     address: &str,
 ) -> Option<Result<Response<Body>, Status>> {
     let parts: Vec<&str> = path.trim_matches('/').split('/').collect();
-    let plain = |value: Option<Value>| {
-        value.map(|v| Ok(respond(StatusCode::OK, "application/json", (v.to_string() + "\n").into())))
-    };
+    let plain = |value: Option<Value>| value.map(|value| Ok(document(&value)));
     match parts.as_slice() {
         ["api", version] if *version != "v1" => Some(Err(Status::no_such_resource())),
         [top @ ("api" | "apis")] => {
@@ -65,7 +63,6 @@ pub async fn answer(
                 Err(status) => Err(status),
             })
         }
-        [""] => plain(Some(root_paths(snapshot))),
         ["apis", group] => plain(snapshot.find_group(group).filter(|g| !g.name.is_empty()).map(|g| {
             let mut value = group_value(g);
             value["kind"] = json!("APIGroup");
@@ -107,27 +104,20 @@ fn list(version: Option<&str>, headers: &HeaderMap, document: Value) -> Response
     response
 }
 
-/// `/`: where to go from here.
-fn root_paths(snapshot: &Snapshot) -> Value {
-    let fixed = [
-        "/api",
-        "/api/v1",
-        "/apis",
-        "/healthz",
-        "/livez",
-        "/metrics",
-        "/openapi/v2",
-        "/openapi/v3",
-        "/readyz",
-        "/version",
-    ];
-    let mut paths: Vec<String> = fixed.into_iter().map(str::to_owned).collect();
+/// `GET /`: the paths of discovery and OpenAPI, and the server's other `paths`.
+pub fn root(snapshot: &Snapshot, mut paths: Vec<String>) -> Response<Body> {
+    let fixed = ["/api", "/api/v1", "/apis", "/apis/", "/openapi/v2", "/openapi/v3", "/openapi/v3/", "/version"];
+    paths.extend(fixed.map(str::to_owned));
     for group in snapshot.groups().filter(|group| !group.name.is_empty()) {
         paths.push(format!("/apis/{}", group.name));
         paths.extend(group.versions.iter().map(|version| format!("/apis/{}/{version}", group.name)));
     }
     paths.sort();
-    json!({ "paths": paths })
+    document(&json!({ "paths": paths }))
+}
+
+fn document(value: &Value) -> Response<Body> {
+    respond(StatusCode::OK, "application/json", format!("{value}\n").into())
 }
 
 fn core_versions(address: &str) -> Value {

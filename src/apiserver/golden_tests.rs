@@ -73,3 +73,13 @@ async fn paths_of_the_openapi_documents() {
     }
     golden("openapi-paths.txt", &text);
 }
+
+#[tokio::test]
+async fn the_root_lists_health_checks_and_the_metrics_api_has_schemas() {
+    let harness = Harness::new();
+    assert!(harness.get("/").await.1["paths"].as_array().unwrap().contains(&"/readyz/ping".into()));
+    let (_, document) = harness.get("/openapi/v3/apis/metrics.k8s.io/v1beta1").await;
+    let answer = &document["paths"]["/apis/metrics.k8s.io/v1beta1/nodes/{name}"]["get"]["responses"]["200"];
+    let reference = answer["content"]["application/json"]["schema"]["$ref"].as_str().unwrap();
+    assert_eq!(document.pointer(&reference[1..]).unwrap()["properties"]["usage"]["type"], "object");
+}

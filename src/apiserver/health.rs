@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 /// The Kubernetes version this server implements.
 pub const GIT_VERSION: &str = "v1.35.4+coracle";
+const ENDPOINTS: [&str; 3] = ["healthz", "livez", "readyz"];
 
 /// A named check; an error says why it fails, to everybody who asks: it must hold no secret and name no object.
 pub type Check = Arc<dyn Fn() -> Result<(), String> + Send + Sync>;
@@ -44,11 +45,21 @@ impl Health {
         Some(checks)
     }
 
+    /// The paths of the endpoints and of their single checks.
+    pub fn paths(&self) -> Vec<String> {
+        let mut paths = Vec::new();
+        for endpoint in ENDPOINTS {
+            paths.push(format!("/{endpoint}"));
+            paths.extend(self.checks(endpoint).into_iter().flatten().map(|(name, _)| format!("/{endpoint}/{name}")));
+        }
+        paths
+    }
+
     /// Runs all checks for `/metrics/slis`.
     pub fn write_metrics(&self, text: &mut Text) {
         let metric = "kubernetes_healthcheck";
         text.metric(metric, "gauge", "1 if a health check passes.");
-        for endpoint in ["healthz", "livez", "readyz"] {
+        for endpoint in ENDPOINTS {
             for (name, check) in self.checks(endpoint).unwrap_or_default() {
                 text.sample(metric, &[("name", &name), ("type", endpoint)], u64::from(check().is_ok()));
             }

@@ -15,11 +15,13 @@ use super::audit::Refused;
 use super::deadline;
 use super::places::{ConnectionLimits, ConnectionSlot, ConnectionSlots, Rank};
 use super::protocols::{self, Protocols, TlsStream};
+use super::query::{self, Query};
+use super::request::RequestInfo;
 use super::traffic::{Placed, Traffic};
-use crate::auth::authn::{self, KeyChanges};
+use crate::auth::authn::{self, KeyChanges, Unauthenticated};
 use crate::auth::identity::SYSTEM_ANONYMOUS;
 use crate::auth::pki::{PkiError, ServerLeaf};
-use crate::auth::{Authenticator, Authorizer, Identity, PeerCertificate, impersonation};
+use crate::auth::{Authenticator, Authorizer, PeerCertificate, UserInfo, impersonation};
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::status::Status;
 use futures::FutureExt;
@@ -374,14 +376,9 @@ impl Gate {
             super::metrics::observe_certificate(*not_after);
         }
         request.extensions_mut().insert(RemoteAddress(self.address));
-        if let Err(status) = self.enter(&mut request).await {
+        if let Err(refused) = self.enter(&mut request).await {
             // The API gives this answer, and records it.
-            let caller = if status.code() == 401 {
-                None
-            } else {
-                self.authenticate(request.headers(), request.uri().path()).await.ok()
-            };
-            request.extensions_mut().insert(Refused { caller, status });
+            request.extensions_mut().insert(refused);
         }
         // A panic in a handler ends that request alone.
         match AssertUnwindSafe(async { service.call(request).await }).catch_unwind().await {
@@ -396,29 +393,39 @@ impl Gate {
     }
 
     /// Size, credentials, impersonation; leaves the identity in the request's extensions.
-    async fn enter(&self, request: &mut Request<Body>) -> Result<(), Status> {
+    async fn enter(&self, request: &mut Request<Body>) -> Result<(), Refused> {
         // Extensions are ours alone: hyper puts its upgrade handle there and nothing of the peer's.
-        let caller = self.authenticate(request.headers(), request.uri().path()).await?;
+        let (headers, path) = (request.headers(), request.uri().path());
+        let caller = self.shared.authenticator.authenticate(&self.peer, headers, path, SystemTime::now()).await;
+        let caller = caller.map_err(|why| unauthenticated(why, request))?;
         if caller.user().name != SYSTEM_ANONYMOUS {
             self.place.promote(Rank::Caller);
         }
-        let caller = impersonation::impersonate(caller, request.headers_mut(), &self.shared.authorizer).await?;
+        let refused = |status| Refused { caller: Some(caller.clone()), status };
+        let identity = impersonation::impersonate(caller.clone(), request.headers_mut(), &self.shared.authorizer);
+        let identity = identity.await.map_err(refused)?;
         if declared_length(request.headers()).is_some_and(|length| length > MAX_BODY as u64) {
-            return Err(Status::too_large(format_args!("limit is {MAX_BODY}")));
+            return Err(refused(Status::too_large(format_args!("limit is {MAX_BODY}"))));
         }
         // The credential has done its work; nothing behind this gate can leak it.
         authn::remove_credential(request.headers_mut());
-        request.extensions_mut().insert(caller);
+        request.extensions_mut().insert(identity);
         Ok(())
     }
+}
 
-    async fn authenticate(&self, headers: &HeaderMap, path: &str) -> Result<Identity, Status> {
-        let authenticator = &self.shared.authenticator;
-        authenticator
-            .authenticate(&self.peer, headers, path, SystemTime::now())
-            .await
-            .map_err(|_| Status::unauthorized())
-    }
+/// The refusal of a request that has no identity. It depends on the request alone, so it reveals nothing of the cluster.
+fn unauthenticated(why: Unauthenticated, request: &Request<Body>) -> Refused {
+    let uri = request.uri();
+    let status = if why == Unauthenticated::Anonymous
+        && let Some(path) = query::decode(uri.path(), false)
+        && let Ok(info) = RequestInfo::new(request.method(), &path, &Query::parse(uri.query()))
+    {
+        info.forbidden(&UserInfo::anonymous(), "")
+    } else {
+        Status::unauthorized()
+    };
+    Refused { caller: None, status }
 }
 
 /// What `Content-Length` says.

@@ -1,4 +1,5 @@
 use super::*;
+use crate::auth::Identity;
 use crate::auth::ServiceAccountTokens;
 use crate::auth::pki::{ClusterKeys, Leaf, LeafRequest, Usage, server_leaf};
 use crate::storage::objects::testing::World;
@@ -101,12 +102,13 @@ fn status(body: &str) -> Value {
 }
 
 #[tokio::test]
-async fn the_door_lets_in_who_is_known_and_says_401_to_others() {
+async fn the_door_lets_in_who_is_known_and_refuses_others() {
     let scene = scene(Limits::default()).await;
     let jane = scene.certificate("jane", "dev");
     assert_eq!(scene.ask(Some(&jane), get("/api")).await, (200, "jane 0".into()));
     let (code, body) = scene.ask(None, get("/api")).await;
-    assert_eq!((code, status(&body)["reason"].as_str()), (401, Some("Unauthorized")));
+    let message = r#"forbidden: User "system:anonymous" cannot get path "/api""#;
+    assert_eq!((code, status(&body)["message"].as_str()), (403, Some(message)));
     assert_eq!(scene.ask(None, get("/livez")).await, (200, "system:anonymous 0".into()));
     let basic = Request::get("/livez").header("authorization", "Basic eDp5").body(Full::default()).unwrap();
     assert_eq!(scene.ask(None, basic).await.0, 401);

@@ -2,11 +2,12 @@
 
 use super::pod_network;
 use super::query::Query;
-use crate::auth::Attributes;
+use crate::auth::{Attributes, UserInfo};
 use crate::heavy;
 use coracle_apimachinery::field_selector::FieldSelector;
 use coracle_apimachinery::names;
 use coracle_apimachinery::selector::Selector;
+use coracle_apimachinery::status::Status;
 use http::Method;
 
 /// What a request asks for. Borrowed from the decoded path and the query.
@@ -171,6 +172,16 @@ impl<'a> RequestInfo<'a> {
     /// Whether it becomes a connection to a pod, node or service that lasts as long as the caller likes.
     pub fn stays_open(&self) -> bool {
         self.verb == "proxy" || matches!(self.subresource, "attach" | "exec" | "log" | "portforward" | "proxy")
+    }
+
+    /// The 403 that refuses this request to a user; `reason` is the authorizer's.
+    pub fn forbidden(&self, user: &UserInfo, reason: &str) -> Status {
+        Status::forbidden_message(
+            self.group,
+            self.resource,
+            &self.name,
+            self.attributes().forbidden_message(user, reason),
+        )
     }
 
     /// Whether it has no time limit: watches, and what upstream's `--long-running-request-regexp` takes in.

@@ -291,8 +291,7 @@ impl ApiServer {
         let decision = subresource::kubelet_paths::authorize(self.authorizer(), identity, &info).await;
         audit::authorized(&decision);
         if !decision.allowed {
-            let message = info.attributes().forbidden_message(identity.user(), &decision.reason);
-            return Err(Status::forbidden_message(info.group, info.resource, &info.name, message));
+            return Err(info.forbidden(identity.user(), &decision.reason));
         }
         // What stays open has no limit, and its query may be somebody else's.
         let limit = if class.is_some() { deadline::of(&query)? } else { Duration::MAX };
@@ -351,9 +350,9 @@ impl ApiServer {
             return Err(Status::unavailable(why));
         }
         let mut snapshot = self.inner.registry.snapshot();
-        let is_known = snapshot.find(info.group, info.version, info.resource).is_some()
-            || snapshot.remote_at(info.path).is_some()
-            || is_builtin_group(info.group);
+        let is_known = is_builtin_group(info.group)
+            || snapshot.find(info.group, info.version, info.resource).is_some()
+            || snapshot.remote_at(info.path).is_some();
         if !is_known {
             // Another server may have accepted the definition just now.
             self.backend().barrier().await?;
@@ -443,6 +442,11 @@ impl ApiServer {
             return Ok(health::version());
         }
         let (snapshot, aggregator) = (self.inner.registry.snapshot(), &self.inner.aggregator);
+        if info.path == "/" {
+            let mut others = self.inner.health.paths();
+            others.extend(self.inner.paths.read().iter().map(|(path, _)| path.clone()));
+            return Ok(discovery::root(&snapshot, others));
+        }
         if let Some(answer) = openapi::answer(&snapshot, aggregator, info.path, query, headers).await {
             return answer;
         }

@@ -35,10 +35,16 @@ pub enum PeerCertificate {
 /// See [`Authenticator::key_changes`].
 pub type KeyChanges = tokio::sync::watch::Receiver<Arc<ClusterKeys>>;
 
-/// The credentials are missing or wrong: 401, without a hint which.
+/// Why a request has no identity. Neither case reaches an authorizer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("Unauthorized")]
-pub struct Unauthenticated;
+pub enum Unauthenticated {
+    /// The credentials are wrong, or missing where the configuration demands them: 401, without a hint which.
+    #[error("Unauthorized")]
+    Invalid,
+    /// There are no credentials and the path is not public: 403, as under upstream's default roles.
+    #[error("Forbidden")]
+    Anonymous,
+}
 
 /// A token that was accepted.
 #[derive(Debug)]
@@ -170,27 +176,24 @@ impl Authenticator {
             Some(token) => {
                 let accepted = Box::pin(self.review_token(&token, &[])).await.map_err(|error| {
                     tracing::debug!(error, "bearer token refused");
-                    Unauthenticated
+                    Unauthenticated::Invalid
                 })?;
-                Ok(Identity::authenticated(accepted.ok_or(Unauthenticated)?.user))
+                Ok(Identity::authenticated(accepted.ok_or(Unauthenticated::Invalid)?.user))
             }
-            None if matches!(peer, PeerCertificate::None) && self.allows_anonymous(path) => {
-                Ok(Identity::authenticated(UserInfo {
-                    name: SYSTEM_ANONYMOUS.to_owned(),
-                    groups: vec![SYSTEM_UNAUTHENTICATED.to_owned()],
-                    ..UserInfo::default()
-                }))
+            None if matches!(peer, PeerCertificate::None) => {
+                self.admit_anonymous(path).map(|()| Identity::authenticated(UserInfo::anonymous()))
             }
-            None => Err(Unauthenticated),
+            None => Err(Unauthenticated::Invalid),
         }
     }
 
-    fn allows_anonymous(&self, path: &str) -> bool {
+    fn admit_anonymous(&self, path: &str) -> Result<(), Unauthenticated> {
         let external = self.external.read();
         match external.as_ref().and_then(|external| external.config.anonymous_paths.as_ref()) {
-            _ if external.as_ref().is_some_and(|external| external.no_anonymous) => false,
-            Some(paths) => paths.iter().any(|allowed| allowed == path),
-            None => is_anonymous_path(path),
+            _ if external.as_ref().is_some_and(|external| external.no_anonymous) => Err(Unauthenticated::Invalid),
+            Some(paths) if !paths.iter().any(|allowed| allowed == path) => Err(Unauthenticated::Invalid),
+            None if !is_anonymous_path(path) => Err(Unauthenticated::Anonymous),
+            _ => Ok(()),
         }
     }
 
@@ -258,11 +261,11 @@ fn is_anonymous_path(path: &str) -> bool {
 /// say) is a wrong credential, not a missing one.
 pub(crate) fn bearer_token(headers: &HeaderMap) -> Result<Option<String>, Unauthenticated> {
     if let Some(value) = headers.get(header::AUTHORIZATION) {
-        let text = value.to_str().map_err(|_| Unauthenticated)?;
-        let (scheme, token) = text.trim().split_once(' ').ok_or(Unauthenticated)?;
+        let text = value.to_str().map_err(|_| Unauthenticated::Invalid)?;
+        let (scheme, token) = text.trim().split_once(' ').ok_or(Unauthenticated::Invalid)?;
         let token = token.trim();
         if !scheme.eq_ignore_ascii_case("bearer") || token.is_empty() {
-            return Err(Unauthenticated);
+            return Err(Unauthenticated::Invalid);
         }
         return Ok(Some(token.to_owned()));
     }
@@ -274,8 +277,8 @@ pub(crate) fn bearer_token(headers: &HeaderMap) -> Result<Option<String>, Unauth
     for protocol in protocols.flat_map(|value| value.split(',')) {
         if let Some(encoded) = protocol.trim().strip_prefix(WEBSOCKET_TOKEN) {
             use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
-            let bytes = URL_SAFE_NO_PAD.decode(encoded).map_err(|_| Unauthenticated)?;
-            return String::from_utf8(bytes).map(Some).map_err(|_| Unauthenticated);
+            let bytes = URL_SAFE_NO_PAD.decode(encoded).map_err(|_| Unauthenticated::Invalid)?;
+            return String::from_utf8(bytes).map(Some).map_err(|_| Unauthenticated::Invalid);
         }
     }
     Ok(None)
@@ -343,7 +346,7 @@ mod tests {
             assert_eq!(ask(path), Ok(SYSTEM_ANONYMOUS.to_owned()), "{path}");
         }
         for path in ["/", "/api", "/apis", "/livezz", "/version/x", "/metrics", "/openid/v1/jwks", "/api/v1/pods"] {
-            assert_eq!(ask(path), Err(Unauthenticated), "{path}");
+            assert_eq!(ask(path), Err(Unauthenticated::Anonymous), "{path}");
         }
     }
 
@@ -362,9 +365,9 @@ mod tests {
         for value in
             ["Bearer x", "Basic YTpi", "Bearer", "bearer ", "x", "Bearer a.b.c", "Bearer abcdef.0123456789abcdef"]
         {
-            assert_eq!(ask(&PeerCertificate::None, value), Err(Unauthenticated), "{value}");
+            assert_eq!(ask(&PeerCertificate::None, value), Err(Unauthenticated::Invalid), "{value}");
         }
-        assert_eq!(ask(&PeerCertificate::Rejected, ""), Err(Unauthenticated));
+        assert_eq!(ask(&PeerCertificate::Rejected, ""), Err(Unauthenticated::Invalid));
         let spec = TokenSpec {
             namespace: "a".into(),
             service_account: ObjectRef { name: "sa".into(), uid: "u".into() },

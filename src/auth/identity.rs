@@ -26,6 +26,15 @@ pub struct UserInfo {
 }
 
 impl UserInfo {
+    /// A caller without credentials.
+    pub fn anonymous() -> UserInfo {
+        UserInfo {
+            name: SYSTEM_ANONYMOUS.to_owned(),
+            groups: vec![SYSTEM_UNAUTHENTICATED.to_owned()],
+            ..UserInfo::default()
+        }
+    }
+
     /// The identity of the service account `namespace/name`, as its tokens carry it.
     pub fn service_account(namespace: &str, name: &str, uid: &str) -> UserInfo {
         UserInfo {

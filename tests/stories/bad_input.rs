@@ -47,5 +47,5 @@ fn malformed_manifests_say_what_is_wrong() {
     assert!(error.contains("no matches for kind \"Deploymnt\" in version \"apps/v1\""), "{error}");
     assert_eq!(server.kubectl(&["get", "pods"]), "");
     let anonymous = server.host.command("curl").args(["-sk", "https://127.0.0.1:6443/api/v1/nodes"]).output().unwrap();
-    assert!(String::from_utf8_lossy(&anonymous.stdout).contains("Unauthorized"));
+    assert!(String::from_utf8_lossy(&anonymous.stdout).contains("nodes is forbidden"));
 }

@@ -124,7 +124,7 @@ fn id_tokens_are_mapped_by_a_file_that_is_reloaded_and_follow_the_issuers_keys()
     // The cluster's own keys are published to everybody.
     let role = "--clusterrole=system:service-account-issuer-discovery";
     server.kubectl(&["create", "clusterrolebinding", "public", role, "--group=system:unauthenticated"]);
-    assert_eq!(request(&server, "", "/openid/v1/jwks", &[])["code"], 401);
+    assert_eq!(request(&server, "", "/openid/v1/jwks", &[])["code"], 403, "a role alone opens nothing");
     config["anonymous"] = json!({ "enabled": true, "conditions": [{ "path": "/openid/v1/jwks" }] });
     config["jwt"] = json!([]);
     std::fs::write(&file, config.to_string()).unwrap();
