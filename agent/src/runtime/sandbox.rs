@@ -412,16 +412,8 @@ fn sysctl_namespace(name: &str) -> Option<&'static str> {
 
 /// Unmounts everything below a folder, innermost first.
 pub(super) fn unmount_below(folder: &Path) {
-    let table = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    let mut points: Vec<std::path::PathBuf> = table
-        .lines()
-        .filter_map(|line| line.split(' ').nth(4))
-        .map(|path| std::path::PathBuf::from(path.replace("\\040", " ")))
-        .filter(|path| path.starts_with(folder))
-        .collect();
-    points.sort_by_key(|path| std::cmp::Reverse(path.components().count()));
-    for point in points {
-        unmount(&point);
+    if let Err(error) = crate::volume::mounts::detach_below(folder) {
+        tracing::warn!(error = explain(&error), folder = %folder.display(), "a mount was left behind");
     }
 }
 
