@@ -19,6 +19,7 @@
 //! | [`grpc`] | unary calls, for probes and plug-ins |
 //! | [`websocket`] | the server's side of the handshake |
 //! | [`idmap`] | mounts that show files under the ids of a pod's user namespace |
+//! | [`malloc`] | settings of glibc's allocator |
 //! | `files` | files that must be whole or not there; changes of folders |
 //! | [`tree`] | removing folders that others filled |
 
@@ -33,6 +34,7 @@ pub mod instance;
 pub mod join;
 pub mod kubelet;
 pub mod link;
+pub mod malloc;
 pub mod net;
 pub mod registry;
 pub mod runtime;

@@ -119,6 +119,7 @@ fn run() -> anyhow::Result<ExitCode> {
 
 /// The async runtime, in a process that may live long.
 fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
+    coracle_agent::malloc::use_one_arena();
     tokio::runtime::Builder::new_multi_thread()
         .worker_threads(std::thread::available_parallelism().map_or(2, |n| n.get().clamp(2, 8)))
         .max_blocking_threads(64)
