@@ -81,15 +81,16 @@ func latency(what string, more func(n int) bool, request func(n int)) {
 	row(what, "p50 %.1f ms, p99 %.1f ms of %d", all[len(all)/2], all[len(all)*99/100], len(all))
 }
 
+func awaitPods(running *atomic.Int64, count int64) {
+	must(0, retry(5*time.Minute, 10*time.Millisecond, func() error {
+		if running.Load() < count {
+			return fmt.Errorf("%d of %d pods run", running.Load(), count)
+		}
+		return nil
+	}))
+}
+
 func startPods(admin *client, pods int64, running *atomic.Int64) {
-	await := func(count int64) {
-		must(0, retry(5*time.Minute, 10*time.Millisecond, func() error {
-			if running.Load() < count {
-				return fmt.Errorf("%d of %d pods run", running.Load(), count)
-			}
-			return nil
-		}))
-	}
 	begin := time.Now()
 	for i := int64(0); i*podsPerDeployment < pods; i++ {
 		namespace := fmt.Sprint("scale-", i/deploymentsPerNamespace)
@@ -99,10 +100,10 @@ func startPods(admin *client, pods int64, running *atomic.Int64) {
 		if i%500 == 499 {
 			log.Printf("  %d pods run after %.0f s", running.Load(), time.Since(begin).Seconds())
 		}
-		await(i*podsPerDeployment - startingMax)
+		awaitPods(running, i*podsPerDeployment-startingMax)
 		admin.ensure("POST", "/apis/apps/v1/namespaces/"+namespace+"/deployments", deployment(fmt.Sprint("d", i), podsPerDeployment))
 	}
-	await(pods)
+	awaitPods(running, pods)
 }
 
 func scale(nodes int) {
@@ -134,5 +135,8 @@ func scale(nodes int) {
 		begin := time.Now()
 		must(0, retry(time.Minute, 10*time.Millisecond, func() error { return admin.call("PUT", configMaps+"/probe", probe(-2)) }))
 		row("kill of the leader to the next accepted write", "%.2f s", time.Since(begin).Seconds())
+		admin.ensure("POST", deployments, deployment("after-failover", 1))
+		awaitPods(&running, pods+1)
+		row("kill of the leader to a new Deployment's pod Running", "%.1f s", time.Since(begin).Seconds())
 	}
 }
