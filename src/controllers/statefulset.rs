@@ -442,17 +442,21 @@ fn with_identity(
     pod.hostname = Some(name);
     pod.subdomain = spec.service_name.clone().filter(|name| !name.is_empty());
     let volumes = pod.volumes.get_or_insert_default();
-    for claim in spec.volume_claim_templates.iter().flatten() {
+    // Claims come first, as upstream.
+    for claim in spec.volume_claim_templates.iter().flatten().rev() {
         let volume = claim.metadata.name.clone().unwrap_or_default();
         volumes.retain(|present| present.name != volume);
-        volumes.push(Volume {
-            persistent_volume_claim: Some(PersistentVolumeClaimVolumeSource {
-                claim_name: claim_name(&volume, set, ordinal),
-                read_only: Some(false),
-            }),
-            name: volume,
-            ..Volume::default()
-        });
+        volumes.insert(
+            0,
+            Volume {
+                persistent_volume_claim: Some(PersistentVolumeClaimVolumeSource {
+                    claim_name: claim_name(&volume, set, ordinal),
+                    read_only: Some(false),
+                }),
+                name: volume,
+                ..Volume::default()
+            },
+        );
     }
     if volumes.is_empty() {
         pod.volumes = None;
