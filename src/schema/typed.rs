@@ -60,14 +60,19 @@ pub fn decode<'de, D: Deserializer<'de>>(
 /// # Errors
 /// Go's text for the first value of a wrong type.
 pub fn normalize(schema: &Schema, id: TypeId, value: Value) -> Result<Value, String> {
-    if schema.custom(id).is_none() && is_normal(schema, id, &value) {
+    if is_go_form(schema, id, &value) {
         return Ok(value);
     }
     let (value, findings) = decode(schema, id, false, value).map_err(|e| e.to_string())?;
     findings.error.map_or(Ok(value), Err)
 }
 
-/// Whether decoding would surely give the same value. That is the usual case, and far cheaper to check than to build it again.
+/// Whether decoding would surely give the same value and no findings. That is the usual case, and far cheaper to check than to
+/// build it again.
+pub(super) fn is_go_form(schema: &Schema, id: TypeId, value: &Value) -> bool {
+    schema.custom(id).is_none() && is_normal(schema, id, value)
+}
+
 fn is_normal(schema: &Schema, id: TypeId, value: &Value) -> bool {
     let is_item = |value| is_normal(schema, schema.node(id).item, value);
     match (schema.kind(id), value) {

@@ -156,10 +156,16 @@ fn compare_values(
     left: Option<&Value>,
     right: Option<&Value>,
 ) -> Result<(Change, Comparison), String> {
+    if left == right { Ok(Default::default()) } else { compare_unequal(schema, id, left, right) }
+}
+
+fn compare_unequal(
+    schema: &Schema,
+    id: TypeId,
+    left: Option<&Value>,
+    right: Option<&Value>,
+) -> Result<(Change, Comparison), String> {
     let mut below = Comparison::default();
-    if left == right {
-        return Ok((Change::default(), below));
-    }
     let both = left.is_some() && right.is_some();
     let mut change = Change { removed: right.is_none(), modified: both, added: left.is_none() };
     let shape = shape(schema, id, [left, right]);
@@ -201,7 +207,7 @@ fn compare_maps(
             continue;
         }
         let Some(child) = child(schema, id, key) else { continue };
-        let (change, below) = compare_values(schema, child, l, r)?;
+        let (change, below) = compare_unequal(schema, child, l, r)?;
         out.push(&Element::field(key), change, below);
     }
     Ok(())

@@ -83,19 +83,24 @@ pub fn apply(
     };
     let invalid = |value: String, detail: String| PatchError::Invalid { value, detail };
     check_kind(current, &patched).map_err(|detail| invalid(bad_value(&patched), detail))?;
-    let (mut value, findings) =
-        typed::decode(schema, id, strict, &patched).map_err(|e| invalid(bad_value(&patched), e.to_string()))?;
-    if let Some(detail) = findings.error {
-        return Err(invalid(bad_value(&patched), detail));
-    }
     if !strict {
         found.clear();
     }
-    found.extend(findings.strict);
+    let mut decoded = None;
+    if !typed::is_go_form(schema, id, &patched) {
+        let (value, findings) =
+            typed::decode(schema, id, strict, &patched).map_err(|e| invalid(bad_value(&patched), e.to_string()))?;
+        if let Some(detail) = findings.error {
+            return Err(invalid(bad_value(&patched), detail));
+        }
+        found.extend(findings.strict);
+        decoded = Some(value);
+    }
     if validation == FieldValidation::Strict && !found.is_empty() {
         let detail = format!("strict decoding error: {}", found.join(", "));
         return Err(invalid(bad_value(&patched), detail));
     }
+    let mut value = decoded.unwrap_or(patched);
     default::apply(schema, id, &mut value);
     Ok(Decoded { value, warnings: found })
 }
