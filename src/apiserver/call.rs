@@ -106,10 +106,12 @@ impl Call<'_> {
 
     /// Fields that nobody comes to own on this path, because the server resets them.
     pub fn reset_fields(&self, kind: codec::Kind<'_>, node: TypeId) -> Set {
-        if self.resource.definition().is_some() && self.resource.subresource("status").is_none() {
-            return Set::default();
+        match (self.resource.definition(), self.resource.subresource("status"), self.subresource) {
+            (Some(_), None, _) => Set::default(),
+            // Also when the schema does not name it, but preserves unknown fields.
+            (Some(_), Some(_), None) => Set::path(&["status"]),
+            _ => managed::reset_fields(kind.schema, node, kind.group, kind.kind, self.subresource_name()),
         }
-        managed::reset_fields(kind.schema, node, kind.group, kind.kind, self.subresource_name())
     }
 
     /// The kind of objects on their way to the store; see [`codec::to_storage`].

@@ -5,22 +5,29 @@ use super::resources::{Resource, SubresourceKind};
 use crate::storage::object::{self, meta, metadata_mut};
 use serde_json::{Value, json};
 
-/// Keeps what the (sub)resource of the call may not write.
-pub fn confine(call: &Call<'_>, object: &mut Value, old: &Value) {
-    let keep = |object: &mut Value, key: &str| match old.get(key) {
+fn keep(object: &mut Value, old: &Value, key: &str) {
+    match old.get(key) {
+        // Comparing costs less than copying.
+        value if value == object.get(key) => {}
         Some(value) => object[key] = value.clone(),
         None => {
             if let Some(fields) = object.as_object_mut() {
                 fields.remove(key);
             }
         }
-    };
+    }
+}
+
+/// Keeps the status in a write of the resource itself, where that may not change it.
+pub fn keep_status(call: &Call<'_>, object: &mut Value, old: &Value) {
+    if call.subresource.is_none() && (call.resource.resets_status() || call.resource.subresource("status").is_some()) {
+        keep(object, old, "status");
+    }
+}
+
+/// Keeps what the subresource of the call may not write.
+pub fn confine(call: &Call<'_>, object: &mut Value, old: &Value) {
     match call.subresource.map(|s| s.does) {
-        None => {
-            if call.resource.resets_status() || call.resource.subresource("status").is_some() {
-                keep(object, "status");
-            }
-        }
         Some(SubresourceKind::Status | SubresourceKind::Approval) => {
             let kept: Vec<String> = old
                 .as_object()
@@ -31,11 +38,11 @@ pub fn confine(call: &Call<'_>, object: &mut Value, old: &Value) {
                 .cloned()
                 .collect();
             for key in kept {
-                keep(object, &key);
+                keep(object, old, &key);
             }
             if call.resource.definition().is_some() || call.resource.strategy.status_keeps_metadata {
                 let managers = object["metadata"].get("managedFields").cloned();
-                keep(object, "metadata");
+                keep(object, old, "metadata");
                 metadata_mut(object).extend(managers.map(|managers| ("managedFields".to_owned(), managers)));
             }
             for key in ["ownerReferences", "finalizers", "deletionTimestamp"] {
@@ -43,7 +50,7 @@ pub fn confine(call: &Call<'_>, object: &mut Value, old: &Value) {
             }
             if call.subresource.is_some_and(|s| s.does == SubresourceKind::Approval) {
                 let conditions = object.pointer("/status/conditions").cloned();
-                keep(object, "status");
+                keep(object, old, "status");
                 if let Some(conditions) = conditions {
                     object["status"]["conditions"] = conditions;
                 }
@@ -76,7 +83,7 @@ pub fn confine(call: &Call<'_>, object: &mut Value, old: &Value) {
             });
         }
         // A scale changes exactly what it means to.
-        Some(_) => {}
+        Some(_) | None => {}
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::call::Call;
 use super::codec;
-use super::confine::{carry_over, confine, count_generation};
+use super::confine::{carry_over, confine, count_generation, keep_status};
 use super::definitions::writing;
 use super::metadata;
 use super::options::WriteOptions;
@@ -40,6 +40,10 @@ pub async fn prepare(
     }
     call.warn(dedup_owners(&mut object, ""));
     tracking::track(call, &mut object, old, options, &now)?;
+    // Only now, as upstream: `autoscaling/v1` shows a part of the status as annotations, which have managers.
+    if let Some(old) = old {
+        keep_status(call, &mut object, old);
+    }
     if call.subresource_name() == "scale" {
         tracking::split_replicas(call.resource, &mut object);
     }
