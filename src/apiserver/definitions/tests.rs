@@ -280,6 +280,21 @@ async fn the_status_subresource_is_validated_against_its_own_schema() {
 }
 
 #[tokio::test]
+async fn a_status_that_the_schema_does_not_name_is_managed_only_through_its_subresource() {
+    let h = Harness::new();
+    let mut open = definition();
+    open["spec"]["versions"] = json!([{"name": "v1", "served": true, "storage": true, "subresources": {"status": {}},
+        "schema": {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}}}]);
+    define(&h, open).await;
+    assert_eq!(h.post(WIDGETS, widget(json!({}))).await.0, 201);
+    let ready = |ready: bool| json!({"status": {"ready": ready}});
+    let (_, before) = h.send("PATCH", &format!("{WIDGETS}/w/status?fieldManager=operator"), &MERGE, ready(true)).await;
+    let (_, after) = h.send("PATCH", &format!("{WIDGETS}/w?fieldManager=user"), &MERGE, ready(false)).await;
+    assert_eq!(before["status"]["ready"], true);
+    assert_eq!(after, before);
+}
+
+#[tokio::test]
 async fn a_definition_cannot_lay_hands_on_the_objects_of_a_built_in_kind() {
     let h = Harness::new();
     let mut taking = definition();

@@ -90,4 +90,6 @@
         autoscaling.alpha.kubernetes.io/behavior: '{"scaleDown": {"Policies": [{"type": "Pods", "value": 1, "periodSeconds": 60}]}}'
     spec: {maxReplicas: 3, targetCPUUtilizationPercentage: 70, scaleTargetRef: *target}
   update: [metadata: {annotations: {autoscaling.alpha.kubernetes.io/metrics: odd, autoscaling.alpha.kubernetes.io/behavior: "[]"}}]
-  steps: [[merge /status, {status: {currentCPUUtilizationPercentage: 20}}]]
+  steps:
+    - [merge /status, {status: {currentCPUUtilizationPercentage: 20}}]
+    - ["merge ?fieldManager=exported", {metadata: {annotations: {autoscaling.alpha.kubernetes.io/conditions: '[{"type": "AbleToScale", "status": "True"}]'}}}]
