@@ -3,8 +3,9 @@
 use super::format::{age, condition, containers, items, labels, name, number, or, scalar, selector, since, text};
 use super::format::{between, human_duration};
 use super::{Column, Printer};
-use crate::apiserver::metadata;
+use crate::apiserver::{convert, metadata};
 use serde_json::{Value, json};
+use std::borrow::Cow;
 
 /// Containers, Images, Selector.
 const CONTAINERS: Column = Column::wide("Containers");
@@ -263,6 +264,11 @@ pub const AUTOSCALER: Printer = Printer {
 
 /// What an autoscaler aims at: `cpu: 10%/80%`.
 fn targets(scaler: &Value) -> String {
+    let mut scaler = Cow::Borrowed(scaler);
+    if scaler["apiVersion"] == "autoscaling/v1" {
+        (convert::AUTOSCALER.to_storage)("v1", scaler.to_mut());
+    }
+    let scaler = &*scaler;
     let mut all = Vec::new();
     for (index, metric) in items(scaler, "/spec/metrics").enumerate() {
         let kind = text(metric, "/type");
@@ -303,11 +309,6 @@ fn targets(scaler: &Value) -> String {
             _ => "<unknown type>".to_owned(),
         });
     }
-    if let Some(percent) = scaler.pointer("/spec/targetCPUUtilizationPercentage") {
-        let now = scaler.pointer("/status/currentCPUUtilizationPercentage");
-        let now = now.map_or("<unknown>".to_owned(), |n| format!("{n}%"));
-        all.insert(0, format!("cpu: {now}/{percent}%"));
-    }
     match all.len() {
         0 => "<none>".to_owned(),
         1 | 2 => all.join(", "),
@@ -326,6 +327,14 @@ mod tests {
             { "type": "Pods", "pods": { "target": { "averageValue": "5" } } }] },
             "status": { "currentMetrics": [{ "resource": { "current": { "averageUtilization": 10 } } }] } });
         assert_eq!(targets(&scaler), "cpu: 10%/80%, <unknown>/5");
+    }
+
+    #[test]
+    fn the_targets_of_version_1_include_those_in_its_annotation() {
+        let memory = r#"[{"type": "Resource", "resource": {"name": "memory", "targetAverageUtilization": 60}}]"#;
+        let scaler = json!({ "apiVersion": "autoscaling/v1", "spec": { "targetCPUUtilizationPercentage": 80 },
+            "metadata": { "annotations": { "autoscaling.alpha.kubernetes.io/metrics": memory } } });
+        assert_eq!(targets(&scaler), "memory: <unknown>/60%, cpu: <unknown>/80%");
     }
 
     #[test]
