@@ -22,6 +22,13 @@
     - [merge /status, *address]
     - [merge, {spec: {type: ClusterIP}}]
 
+- collection: /api/v1/namespaces/default/services
+  object: {metadata: {name: taken}, spec: {type: NodePort, ports: [{port: 80, nodePort: 30004}]}}
+
+- collection: /api/v1/namespaces/default/services
+  object: {metadata: {name: second}, spec: {ports: [{port: 80}]}}
+  create: [spec: {type: NodePort, ports: [{port: 80, nodePort: 30004}]}]
+
 - collection: /api/v1/namespaces/default/endpoints
   object: {metadata: {name: outside}, subsets: [{addresses: [{ip: "2001:DB8::1"}], ports: [{port: 80}]}]}
 

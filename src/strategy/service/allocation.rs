@@ -301,10 +301,11 @@ async fn claim(
     old: Option<&Value>,
 ) -> Result<(), Status> {
     let range = &context.services.node_ports;
-    if old.is_some_and(|old| node_ports(old).iter().any(|(n, _)| *n == number)) || context.dry_run {
+    if old.is_some_and(|old| node_ports(old).iter().any(|(n, _)| *n == number)) {
         return Ok(());
     }
-    if !u16::try_from(number).is_ok_and(|n| range.contains(&n)) {
+    // Upstream's dry run checks only that the port is not taken.
+    if !context.dry_run && !u16::try_from(number).is_ok_and(|n| range.contains(&n)) {
         let text = format!(
             "provided port is not in the valid range. The range of valid ports is {}-{}",
             range.start(),
@@ -314,10 +315,13 @@ async fn claim(
     }
     // Two ports of one Service may share a number when their protocols differ; validation has seen to that.
     let twice = node_ports(new).iter().filter(|(n, _)| *n == number).count() > 1;
-    if reserve(context.backend, port_key(number), owner(context)).await? {
+    if !context.dry_run && reserve(context.backend, port_key(number), owner(context)).await? {
         return Ok(());
     }
     let held = context.backend.get(&port_key(number))?;
+    if context.dry_run && held.is_none() {
+        return Ok(());
+    }
     let stored = stored_service(context.backend, context.namespace, context.name)?;
     let unused = stored.is_none_or(|s| !node_ports(&s).iter().any(|(n, _)| *n == number));
     if held.is_some_and(|kv| kv.value == owner(context)) && (unused || twice) {
