@@ -54,8 +54,6 @@ pub use request::{Operation, Request, Warnings};
 
 use crate::auth::Authorizer;
 use crate::storage::backend::StoreHandle;
-use crate::storage::live::{Facts, Live};
-use crate::storage::objects::prefix;
 use crate::webhook::{Dialer, PodNetwork};
 use configurations::{Configurations, Configured};
 use coracle_agent::servers::resolve::Resolver;
@@ -91,9 +89,6 @@ pub struct World {
     pub configurations: Configurations,
     pub dialer: Dialer,
     pub plugins: Arc<Plugins>,
-    /// Every write in a namespace needs these two, which an index answers in a tenth of the store's time.
-    namespaces: Live<Facts<namespace_lifecycle::Phase>>,
-    quotas: Live<Facts<()>>,
 }
 
 impl World {
@@ -129,10 +124,7 @@ impl Admission {
     ) -> Admission {
         let configurations = Configurations::new(backend.store().clone());
         let dialer = Dialer::new(authorizer.objects().clone(), resolver);
-        let namespaces = Live::new(backend.store().clone(), &prefix("", "namespaces", ""));
-        let quotas = Live::new(backend.store().clone(), &prefix("", "resourcequotas", ""));
-        let world = World { authorizer, backend, configurations, dialer, plugins, namespaces, quotas };
-        Admission { world: Arc::new(world) }
+        Admission { world: Arc::new(World { authorizer, backend, configurations, dialer, plugins }) }
     }
 
     /// Says how webhooks in pods are reached.

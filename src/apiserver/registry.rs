@@ -109,10 +109,9 @@ impl Snapshot {
         self.groups.iter().filter(|g| !g.versions.is_empty())
     }
 
-    /// A group by name. Core, which most requests are for, needs no lookup.
+    /// A group by name.
     pub fn find_group(&self, name: &str) -> Option<&Group> {
-        let at = if name.is_empty() { 0 } else { *self.index.get(name)? };
-        self.groups.get(at).filter(|g| !g.versions.is_empty())
+        self.index.get(name).map(|at| &self.groups[*at]).filter(|g| !g.versions.is_empty())
     }
 
     /// The kind at a URL.
