@@ -41,7 +41,7 @@ pub(crate) type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<Type
 
 /// A command behind its length, as in an entry.
 pub(crate) fn frame_command(command: &Command) -> Bytes {
-    let mut framed = Vec::with_capacity(256);
+    let mut framed = Vec::with_capacity(4 + command.size_hint());
     framed.resize(4, 0);
     command.encode(&mut framed);
     let length = (framed.len() - 4) as u32;

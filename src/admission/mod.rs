@@ -54,6 +54,8 @@ pub use request::{Operation, Request, Warnings};
 
 use crate::auth::Authorizer;
 use crate::storage::backend::StoreHandle;
+use crate::storage::live::{Facts, Live};
+use crate::storage::objects::prefix;
 use crate::webhook::{Dialer, PodNetwork};
 use configurations::{Configurations, Configured};
 use coracle_agent::servers::resolve::Resolver;
@@ -89,6 +91,9 @@ pub struct World {
     pub configurations: Configurations,
     pub dialer: Dialer,
     pub plugins: Arc<Plugins>,
+    /// Every write in a namespace needs these two, which an index answers in a tenth of the store's time.
+    namespaces: Live<Facts<namespace_lifecycle::Phase>>,
+    quotas: Live<Facts<()>>,
 }
 
 impl World {
@@ -124,7 +129,10 @@ impl Admission {
     ) -> Admission {
         let configurations = Configurations::new(backend.store().clone());
         let dialer = Dialer::new(authorizer.objects().clone(), resolver);
-        Admission { world: Arc::new(World { authorizer, backend, configurations, dialer, plugins }) }
+        let namespaces = Live::new(backend.store().clone(), &prefix("", "namespaces", ""));
+        let quotas = Live::new(backend.store().clone(), &prefix("", "resourcequotas", ""));
+        let world = World { authorizer, backend, configurations, dialer, plugins, namespaces, quotas };
+        Admission { world: Arc::new(world) }
     }
 
     /// Says how webhooks in pods are reached.

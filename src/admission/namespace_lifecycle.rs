@@ -1,11 +1,28 @@
 //! NamespaceLifecycle: nothing is made in a namespace that is missing or going away, and the system's own stay.
 
 use super::{Operation, Request, World};
+use crate::storage::live::Fact;
 use crate::storage::scan;
 use coracle_apimachinery::status::Status;
 use serde_json::json;
 
 const IMMORTAL: [&str; 3] = ["default", "kube-system", "kube-public"];
+
+/// `status.phase` of a namespace.
+#[derive(Clone, Copy, PartialEq)]
+pub enum Phase {
+    Active,
+    Terminating,
+}
+
+impl Fact for Phase {
+    fn of(json: &[u8]) -> Phase {
+        match scan::text(json, &["status", "phase"]).as_deref() {
+            Some("Terminating") => Phase::Terminating,
+            _ => Phase::Active,
+        }
+    }
+}
 
 pub fn check(world: &World, request: &Request<'_>) -> Result<(), Status> {
     let about_namespace = request.group.is_empty() && request.resource == "namespaces";
@@ -21,12 +38,10 @@ pub fn check(world: &World, request: &Request<'_>) -> Result<(), Status> {
     if request.namespace.is_empty() || review || !concerned {
         return Ok(());
     }
-    let row = world.authorizer.objects().row("", "namespaces", "", request.namespace).map_err(Status::internal)?;
-    let Some(namespace) = row else {
+    let Some(phase) = world.namespaces.read().map_err(Status::internal)?.0.get(request.namespace).copied() else {
         return Err(Status::not_found("", "namespaces", request.namespace));
     };
-    // Each write in a namespace comes here: the object is not parsed.
-    if request.creates() && scan::text(&namespace.value, &["status", "phase"]).as_deref() == Some("Terminating") {
+    if request.creates() && phase == Phase::Terminating {
         let name = request.namespace;
         let why = format!("unable to create new content in namespace {name} because it is being terminated");
         let cause = json!({

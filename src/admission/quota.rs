@@ -21,6 +21,9 @@ pub async fn charge(world: &World, request: &Request<'_>) -> Result<(), Status> 
     if request.namespace.is_empty() || !matches!(request.operation, Operation::Create | Operation::Update) {
         return Ok(());
     }
+    if !world.quotas.read().map_err(Status::internal)?.has_namespace(request.namespace) {
+        return Ok(());
+    }
     let evaluator = Evaluator::new(request.group, request.resource);
     if !evaluator.is_charged(request.subresource, request.old, request.object) {
         return Ok(());

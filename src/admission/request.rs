@@ -64,7 +64,8 @@ impl Request<'_> {
 
     /// Whether it is about this subresource.
     pub fn is_sub(&self, group: &str, resource: &str, subresource: &str) -> bool {
-        self.group == group && self.resource == resource && self.subresource == subresource
+        // The resource differs most often; the others are mostly empty, which is the slowest case of some `memcmp`s.
+        self.resource == resource && self.group == group && self.subresource == subresource
     }
 
     pub fn creates(&self) -> bool {

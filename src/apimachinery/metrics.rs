@@ -3,9 +3,8 @@
 //! What is counted all the time is a [`Counter`], [`Gauge`] or [`Histogram`] in a `static`, as in upstream's registry; what is read
 //! when somebody asks is written to a [`Text`] directly.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::fmt::Write;
-use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::LazyLock;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -83,15 +82,15 @@ impl Text {
     }
 }
 
+/// FNV-1a, which takes a third of the time of the standard hasher. A byte that is not UTF-8 ends each label.
 fn key(labels: &[&str]) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    labels.hash(&mut hasher);
-    hasher.finish()
+    let add = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
+    labels.iter().fold(0xcbf2_9ce4_8422_2325, |hash, label| add(label.bytes().fold(hash, add), 0xff))
 }
 
 /// Values by the values of their labels.
 struct Series<T> {
-    by_labels: Mutex<HashMap<u64, (Vec<String>, T)>>,
+    by_labels: Mutex<BTreeMap<u64, (Vec<String>, T)>>,
 }
 
 impl<T: Default> Series<T> {

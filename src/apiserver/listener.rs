@@ -24,8 +24,10 @@ use crate::auth::pki::{PkiError, ServerLeaf};
 use crate::auth::{Authenticator, Authorizer, PeerCertificate, UserInfo, impersonation};
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::status::Status;
-use futures::FutureExt;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use http::{HeaderMap, Request, Response, header};
+use http_body::Body as _;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -170,14 +172,17 @@ impl Listener {
                 acceptor: self.acceptor.clone(),
                 address,
                 place: Arc::new(self.shared.places.enter(address.ip())),
-                // Its own: every poll locks the token.
-                shutdown: shutdown.child_token(),
+                shutdown: shutdown.clone(),
                 draining: self.shared.draining.token(),
             };
             let (service, evicted) = (service.clone(), connection.place.evicted().clone());
             open.spawn(async move {
-                if evicted.run_until_cancelled(connection.run(stream, service)).await.is_none() {
-                    tracing::debug!(%address, "closed a connection in favour of another");
+                tokio::select! {
+                    biased;
+                    () = when_woken(evicted.cancelled()) => {
+                        tracing::debug!(%address, "closed a connection in favour of another");
+                    }
+                    () = connection.run(stream, service) => {}
                 }
             });
         }
@@ -204,6 +209,12 @@ pub async fn accept(socket: &TcpListener) -> Option<(TcpStream, SocketAddr)> {
             None
         }
     }
+}
+
+/// Polls `event` only after its own wake-ups. A connection's task is woken for every request, and what else it waits for takes a
+/// lock at each poll.
+async fn when_woken(event: impl Future<Output = ()>) {
+    FuturesUnordered::from_iter([event]).next().await;
 }
 
 /// One accepted connection.
@@ -256,7 +267,8 @@ impl Connection {
             let (gate, service) = (gate.clone(), service.clone());
             async move {
                 let busy = gate.traffic.clone().begin();
-                let response = gate.answer(request.map(Body::new), service).await;
+                let request = request.map(|body| if body.is_end_stream() { Body::empty() } else { Body::new(body) });
+                let response = gate.answer(request, service).await;
                 Ok::<_, Infallible>(response.map(|body| body.holding(busy)))
             }
         });
@@ -273,26 +285,28 @@ impl Connection {
             .keep_alive_timeout(PING.1);
         let stream = Placed { stream: tls, _place: self.place.clone() };
         let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
-        tokio::pin!(connection, distrusted);
-        let mut draining = false;
-        let mut idle = std::pin::pin!(traffic.ended());
+        let closed = when_woken(async {
+            tokio::select! {
+                // What was begun under a certificate that is worth nothing any more does not go on.
+                () = distrusted => {
+                    tracing::info!(address = %self.address, "closing a connection: its certificate is not trusted any more");
+                }
+                () = traffic.ended() => tracing::debug!(address = %self.address, "a connection was idle"),
+            }
+        });
+        let shutdown = when_woken(self.shutdown.cancelled()).fuse();
+        tokio::pin!(connection, closed, shutdown);
         loop {
             tokio::select! {
+                biased;
+                () = closed.as_mut() => return,
+                () = shutdown.as_mut() => connection.as_mut().graceful_shutdown(),
                 result = connection.as_mut() => {
                     if let Err(error) = result {
                         tracing::debug!(%error, address = %self.address, "connection ended with an error");
                     }
                     return;
                 }
-                // What was begun under a certificate that is worth nothing any more does not go on.
-                () = distrusted.as_mut() => {
-                    return tracing::info!(address = %self.address, "closing a connection: its certificate is not trusted any more");
-                }
-                () = self.shutdown.cancelled(), if !draining => {
-                    draining = true;
-                    connection.as_mut().graceful_shutdown();
-                }
-                () = idle.as_mut() => return tracing::debug!(address = %self.address, "a connection was idle"),
             }
         }
     }
@@ -372,11 +386,12 @@ impl Gate {
                 Err(_) => deadline::exceeded().into_response(),
             };
         }
+        let now = SystemTime::now();
         if let PeerCertificate::Verified { not_after, .. } = &self.peer {
-            super::metrics::observe_certificate(*not_after);
+            super::metrics::observe_certificate(*not_after, now);
         }
         request.extensions_mut().insert(RemoteAddress(self.address));
-        if let Err(refused) = self.enter(&mut request).await {
+        if let Err(refused) = self.enter(&mut request, now).await {
             // The API gives this answer, and records it.
             request.extensions_mut().insert(refused);
         }
@@ -393,10 +408,10 @@ impl Gate {
     }
 
     /// Size, credentials, impersonation; leaves the identity in the request's extensions.
-    async fn enter(&self, request: &mut Request<Body>) -> Result<(), Refused> {
+    async fn enter(&self, request: &mut Request<Body>, now: SystemTime) -> Result<(), Refused> {
         // Extensions are ours alone: hyper puts its upgrade handle there and nothing of the peer's.
         let (headers, path) = (request.headers(), request.uri().path());
-        let caller = self.shared.authenticator.authenticate(&self.peer, headers, path, SystemTime::now()).await;
+        let caller = self.shared.authenticator.authenticate(&self.peer, headers, path, now).await;
         let caller = caller.map_err(|why| unauthenticated(why, request))?;
         if caller.user().name != SYSTEM_ANONYMOUS {
             self.place.promote(Rank::Caller);

@@ -38,27 +38,24 @@ static CERTIFICATE_LIFETIME: Histogram = Histogram::new(
 );
 
 /// Counts a request whose client certificate expires at `not_after`.
-pub fn observe_certificate(not_after: SystemTime) {
-    CERTIFICATE_LIFETIME.observe(&[], not_after.duration_since(SystemTime::now()).unwrap_or_default());
+pub fn observe_certificate(not_after: SystemTime, now: SystemTime) {
+    CERTIFICATE_LIFETIME.observe(&[], not_after.duration_since(now).unwrap_or_default());
 }
 
 /// A request to a resource that is served, until its answer begins.
-pub struct Observed {
+pub struct Observed<'a> {
     begin: Instant,
     verb: &'static str,
     dry_run: &'static str,
-    group: String,
-    version: String,
-    resource: String,
-    subresource: String,
+    info: &'a RequestInfo<'a>,
     scope: &'static str,
     /// Streams last as long as the client likes.
     is_long: bool,
 }
 
-impl Observed {
+impl<'a> Observed<'a> {
     /// Begins to measure.
-    pub fn begin(info: &RequestInfo<'_>, begin: Instant, is_dry_run: bool) -> Observed {
+    pub fn begin(info: &'a RequestInfo<'a>, begin: Instant, is_dry_run: bool) -> Observed<'a> {
         let is_long = info.is_long_running();
         let verb = match info.verb {
             "watch" => "WATCH",
@@ -77,17 +74,7 @@ impl Observed {
             (true, false) => "namespace",
             (true, true) => "cluster",
         };
-        Observed {
-            begin,
-            verb,
-            dry_run: if is_dry_run { "All" } else { "" },
-            group: info.group.to_owned(),
-            version: info.version.to_owned(),
-            resource: info.resource.to_owned(),
-            subresource: info.subresource.to_owned(),
-            scope,
-            is_long,
-        }
+        Observed { begin, verb, dry_run: if is_dry_run { "All" } else { "" }, info, scope, is_long }
     }
 
     /// The answer has this code.
@@ -95,17 +82,17 @@ impl Observed {
         let labels: [&str; 9] = [
             self.verb,
             self.dry_run,
-            &self.group,
-            &self.version,
-            &self.resource,
-            &self.subresource,
+            self.info.group,
+            self.info.version,
+            self.info.resource,
+            self.info.subresource,
             self.scope,
             COMPONENT,
             code.as_str(),
         ];
         REQUESTS.add(&labels);
         // To an eviction 429 is the answer of a disruption budget.
-        let is_overload = code == StatusCode::TOO_MANY_REQUESTS && self.subresource != "eviction";
+        let is_overload = code == StatusCode::TOO_MANY_REQUESTS && self.info.subresource != "eviction";
         if !self.is_long && (is_overload || code == StatusCode::GATEWAY_TIMEOUT) {
             TERMINATIONS.add(&[&labels[..1], &labels[2..]].concat());
         }

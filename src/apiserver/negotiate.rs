@@ -3,7 +3,7 @@
 use super::resources::Resource;
 use crate::strategy::internal;
 use coracle_apimachinery::status::Status;
-use http::{HeaderMap, StatusCode};
+use http::{HeaderMap, HeaderValue, StatusCode};
 
 /// How an answer is written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -104,8 +104,8 @@ pub fn clauses(headers: &HeaderMap) -> Vec<Clause<'_>> {
 /// 406 when nothing fits.
 pub fn negotiate(headers: &HeaderMap, tables: bool) -> Result<Accepted, Status> {
     // The common case without allocations.
-    if let Some(JSON | "*/*" | "application/json, */*") =
-        headers.get(http::header::ACCEPT).map(|h| h.to_str().unwrap_or_default())
+    if let Some(b"application/json" | b"*/*" | b"application/json, */*") =
+        headers.get(http::header::ACCEPT).map(HeaderValue::as_bytes)
     {
         return Ok(Accepted { format: Format::Json, view: View::Object, meta_version: "v1" });
     }

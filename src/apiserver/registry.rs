@@ -109,9 +109,10 @@ impl Snapshot {
         self.groups.iter().filter(|g| !g.versions.is_empty())
     }
 
-    /// A group by name.
+    /// A group by name. Core, which most requests are for, needs no lookup.
     pub fn find_group(&self, name: &str) -> Option<&Group> {
-        self.index.get(name).map(|at| &self.groups[*at]).filter(|g| !g.versions.is_empty())
+        let at = if name.is_empty() { 0 } else { *self.index.get(name)? };
+        self.groups.get(at).filter(|g| !g.versions.is_empty())
     }
 
     /// The kind at a URL.

@@ -247,15 +247,13 @@ impl ApiServer {
     }
 
     async fn answer(&self, request: Request<Body>) -> Response<Body> {
-        let (method, uri) = (request.method().clone(), request.uri().clone());
-        let (mut class, mut observed) = (None, None);
-        let mut response = self.handle(request, &mut class, &mut observed).await.unwrap_or_else(Status::into_response);
-        if let Some(observed) = observed {
-            observed.end(response.status());
-        }
+        let (mut parts, body) = request.into_parts();
+        let upgrade = parts.extensions.remove::<hyper::upgrade::OnUpgrade>();
+        let mut class = None;
+        let mut response = self.handle(&parts, body, upgrade, &mut class).await.unwrap_or_else(Status::into_response);
         // `/readyz` explains why a closed server refuses everything.
         if !self.inner.is_closed.load(Ordering::Acquire) {
-            self.inner.failures.observe(&method, &uri, &response);
+            self.inner.failures.observe(&parts.method, &parts.uri, &response);
         }
         if let Some(class) = class {
             flowcontrol::mark(&mut response, &class);
@@ -263,16 +261,15 @@ impl ApiServer {
         response
     }
 
-    /// `class` becomes what flow control takes the request for, which the answer will report; `observed` what is counted of it.
+    /// `class` becomes what flow control takes the request for, which the answer will report.
     async fn handle(
         &self,
-        request: Request<Body>,
+        parts: &http::request::Parts,
+        body: Body,
+        upgrade: Option<hyper::upgrade::OnUpgrade>,
         class: &mut Option<Arc<Schema>>,
-        observed: &mut Option<Observed>,
     ) -> Result<Response<Body>, Status> {
         let begin = Instant::now();
-        let (mut parts, body) = request.into_parts();
-        let upgrade = parts.extensions.remove::<hyper::upgrade::OnUpgrade>();
         let identity = parts.extensions.get::<Identity>().ok_or_else(|| audit::refusal(&parts.extensions))?;
         let query = Query::parse(parts.uri.query());
         let Some(path) = query::decode(parts.uri.path(), false) else {
@@ -296,14 +293,19 @@ impl ApiServer {
         // What stays open has no limit, and its query may be somebody else's.
         let limit = if class.is_some() { deadline::of(&query)? } else { Duration::MAX };
         let is_long_running = info.is_long_running();
-        *observed = self.observe(&info, &query, begin);
+        let observed = self.observe(&info, &query, begin);
         let admitted = Admitted { identity, info: &info, query: &query, class, limit };
-        let work = pin!(self.serve(&admitted, &parts, body, upgrade));
-        if is_long_running { work.await } else { within(limit, work).await }
+        let work = pin!(self.serve(&admitted, parts, body, upgrade));
+        let answer = if is_long_running { work.await } else { within(limit, work).await };
+        let response = answer.unwrap_or_else(Status::into_response);
+        if let Some(observed) = observed {
+            observed.end(response.status());
+        }
+        Ok(response)
     }
 
     /// Begins to measure a request to a resource. Only to one that exists: names in URLs are without number.
-    fn observe(&self, info: &RequestInfo<'_>, query: &Query<'_>, begin: Instant) -> Option<Observed> {
+    fn observe<'a>(&self, info: &'a RequestInfo<'a>, query: &Query<'_>, begin: Instant) -> Option<Observed<'a>> {
         let snapshot = self.inner.registry.snapshot();
         let resource = snapshot.find(info.group, info.version, info.resource).filter(|_| info.is_resource)?;
         let exists = info.subresource.is_empty() || resource.subresource(info.subresource).is_some();

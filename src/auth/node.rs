@@ -45,7 +45,14 @@ pub struct NodeGraph {
 struct PodObject {
     metadata: PodMeta,
     spec: Value,
-    status: Value,
+    status: PodStatus,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(default, rename_all = "camelCase")]
+struct PodStatus {
+    resource_claim_statuses: Value,
+    extended_resource_claim_status: Value,
 }
 
 #[derive(Deserialize, Default)]
@@ -157,10 +164,10 @@ fn references(pod: &PodObject) -> BTreeSet<Reference> {
     for claim in items(&spec["resourceClaims"]) {
         add(Referent::ResourceClaim, &claim["resourceClaimName"]);
     }
-    for claim in items(&pod.status["resourceClaimStatuses"]) {
+    for claim in items(&pod.status.resource_claim_statuses) {
         add(Referent::ResourceClaim, &claim["resourceClaimName"]);
     }
-    add(Referent::ResourceClaim, &pod.status["extendedResourceClaimStatus"]["resourceClaimName"]);
+    add(Referent::ResourceClaim, &pod.status.extended_resource_claim_status["resourceClaimName"]);
     found
 }
 

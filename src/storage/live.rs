@@ -7,6 +7,7 @@ use coracle_store::{
     EventKind, KeyValue, RangeRequest, Store, StoreError, WatchError, WatchRequest, Watcher, prefix_end,
 };
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// What an index does with the rows of its range.
@@ -17,6 +18,50 @@ pub trait Fold {
     fn put(&mut self, key: &str, row: &KeyValue);
     /// A row was deleted.
     fn delete(&mut self, key: &str);
+}
+
+/// An index of one fact about each row, by key.
+pub struct Facts<T>(pub BTreeMap<Box<str>, T>);
+
+impl<T> Default for Facts<T> {
+    fn default() -> Self {
+        Facts(BTreeMap::new())
+    }
+}
+
+impl<T> Facts<T> {
+    /// Whether there is an object in the namespace.
+    pub fn has_namespace(&self, namespace: &str) -> bool {
+        // Most clusters have none at all.
+        !self.0.is_empty() && {
+            let prefix: Box<str> = format!("{namespace}/").into();
+            self.0.range(prefix.clone()..).next().is_some_and(|(key, _)| key.starts_with(&*prefix))
+        }
+    }
+}
+
+/// What [`Facts`] keeps of a stored object.
+pub trait Fact {
+    fn of(json: &[u8]) -> Self;
+}
+
+/// That it exists.
+impl Fact for () {
+    fn of(_: &[u8]) {}
+}
+
+impl<T: Fact> Fold for Facts<T> {
+    fn clear(&mut self) {
+        self.0.clear();
+    }
+
+    fn put(&mut self, key: &str, row: &KeyValue) {
+        self.0.insert(key.into(), T::of(&row.value));
+    }
+
+    fn delete(&mut self, key: &str) {
+        self.0.remove(key);
+    }
 }
 
 /// An index of type `T` over all keys with one prefix.

@@ -6,11 +6,12 @@ use std::borrow::Cow;
 
 /// The value at `path` as raw JSON, e.g. `["metadata", "labels"]`.
 pub fn find<'a>(json: &'a [u8], path: &[&str]) -> Option<&'a [u8]> {
-    let mut at = json;
+    // Only the last value is read to its end.
+    let mut at = 0;
     for key in path {
-        at = member(at, key)?;
+        at = Members::at(json, at)?.seek(key)?;
     }
-    Some(at)
+    json.get(at..skip_value(json, at)?)
 }
 
 /// The text of the scalar at `path`: a string's content, or a number's or boolean's digits.
@@ -31,12 +32,6 @@ fn unquote(raw: &[u8]) -> Option<Cow<'_, str>> {
     std::str::from_utf8(inner).ok().map(Cow::Borrowed)
 }
 
-/// The raw value of a member of the object that `json` begins with.
-fn member<'a>(json: &'a [u8], key: &str) -> Option<&'a [u8]> {
-    let mut members = Members::new(json)?;
-    members.find(|(name, _)| *name == key.as_bytes()).map(|(_, value)| value)
-}
-
 /// Name (raw, between its quotes) and raw value of each member of an object.
 pub struct Members<'a> {
     json: &'a [u8],
@@ -46,15 +41,27 @@ pub struct Members<'a> {
 impl<'a> Members<'a> {
     /// None when `json` is no object.
     pub fn new(json: &'a [u8]) -> Option<Members<'a>> {
-        let at = skip_blank(json, 0);
+        Members::at(json, 0)
+    }
+
+    fn at(json: &'a [u8], at: usize) -> Option<Members<'a>> {
+        let at = skip_blank(json, at);
         (json.get(at)? == &b'{').then_some(Members { json, at: at + 1 })
     }
-}
 
-impl<'a> Iterator for Members<'a> {
-    type Item = (&'a [u8], &'a [u8]);
+    /// The index at which the value of a member begins.
+    fn seek(mut self, key: &str) -> Option<usize> {
+        loop {
+            let (name, start) = self.name()?;
+            if name == key.as_bytes() {
+                return Some(start);
+            }
+            self.at = skip_value(self.json, start)?;
+        }
+    }
 
-    fn next(&mut self) -> Option<Self::Item> {
+    /// The name of the next member, and the index at which its value begins.
+    fn name(&self) -> Option<(&'a [u8], usize)> {
         let mut at = skip_blank(self.json, self.at);
         if self.json.get(at)? == &b',' {
             at = skip_blank(self.json, at + 1);
@@ -68,10 +75,17 @@ impl<'a> Iterator for Members<'a> {
         if self.json.get(at)? != &b':' {
             return None;
         }
-        let start = skip_blank(self.json, at + 1);
-        let end = skip_value(self.json, start)?;
-        self.at = end;
-        Some((name, &self.json[start..end]))
+        Some((name, skip_blank(self.json, at + 1)))
+    }
+}
+
+impl<'a> Iterator for Members<'a> {
+    type Item = (&'a [u8], &'a [u8]);
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let (name, start) = self.name()?;
+        self.at = skip_value(self.json, start)?;
+        Some((name, &self.json[start..self.at]))
     }
 }
 
@@ -86,12 +100,24 @@ fn skip_blank(json: &[u8], mut at: usize) -> usize {
 fn skip_string(json: &[u8], at: usize) -> Option<usize> {
     let mut at = at + 1;
     loop {
+        at += json.get(at..)?.first_chunk().map_or(0, plain_prefix);
         match json.get(at)? {
             b'"' => return Some(at + 1),
             b'\\' => at += 2,
             _ => at += 1,
         }
     }
+}
+
+/// How many bytes come before the first quote or backslash, without a branch for each. Most strings are too short for `memchr`.
+fn plain_prefix(bytes: &[u8; 16]) -> usize {
+    const ONES: u128 = u128::MAX / 0xff;
+    // The lowest bit that is set belongs to the first byte that is equal.
+    let equal = |byte: u8| {
+        let differing = u128::from_le_bytes(*bytes) ^ (ONES * u128::from(byte));
+        differing.wrapping_sub(ONES) & !differing & (ONES << 7)
+    };
+    (equal(b'"') | equal(b'\\')).trailing_zeros() as usize / 8
 }
 
 /// The index after the value that begins at `at`.
@@ -139,8 +165,7 @@ impl<'a> RawLabels<'a> {
 
 impl Lookup for RawLabels<'_> {
     fn lookup(&self, key: &str) -> Option<&str> {
-        let raw = member(self.0, key)?;
-        plain(raw)
+        plain(find(self.0, &[key])?)
     }
 
     fn all(&self, check: &mut dyn FnMut(&str, &str) -> bool) -> bool {
@@ -181,6 +206,17 @@ mod tests {
         }));
         assert_eq!(seen, ["app=web", "empty="]);
         assert_eq!(RawLabels::of(b"{}").lookup("x"), None);
+    }
+
+    #[test]
+    fn a_string_ends_at_its_quote_wherever_its_escapes_are() {
+        for (before, after) in (0..40).flat_map(|before| (0..40).map(move |after| (before, after))) {
+            for special in ["", "\"", "\\", "\\\"", "\u{a2}#"] {
+                let value = format!("{}{special}{}", "x".repeat(before), "!".repeat(after));
+                let json = serde_json::json!({ "a": [value], "b": value, "c": "0123456789abcdef" }).to_string();
+                assert_eq!(text(json.as_bytes(), &["b"]).unwrap(), value);
+            }
+        }
     }
 
     #[test]

@@ -6,6 +6,8 @@ use bytes::{Buf, BufMut, Bytes};
 use crate::types::{Command, Compare, Op, Txn};
 
 const VERSION: u8 = 1;
+/// Bytes of the tags, lengths and numbers around one operation and its comparison, at most.
+const NUMBERS: usize = 48;
 
 /// The bytes are not a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -22,13 +24,18 @@ pub enum DecodeError {
 }
 
 fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
-    // With the numbers around it: growing for those would copy the bytes again.
-    out.reserve(bytes.len() + 32);
     out.put_u32_le(bytes.len() as u32);
     out.put_slice(bytes);
 }
 
 impl Command {
+    /// Length of the byte form, enough for a put with a comparison of its key, which nearly all commands are.
+    pub fn size_hint(&self) -> usize {
+        let Command::Txn(txn) = self else { return NUMBERS };
+        let size = |op: &Op| if let Op::Put { key, value, .. } = op { 2 * key.len() + value.len() } else { 0 };
+        txn.then.iter().map(|op| NUMBERS + size(op)).sum()
+    }
+
     /// Appends the byte form.
     pub fn encode(&self, out: &mut Vec<u8>) {
         out.put_u8(VERSION);

@@ -31,6 +31,8 @@ pub struct Options {
     pub memory: usize,
 }
 
+/// Rows that a range makes room for at once, at most.
+const RESERVED_ROWS: usize = 32;
 const WATCH_BUFFER: usize = 1 << 20;
 /// sled's own cache, of the index of pages.
 const SLED_CACHE: u64 = 1 << 20;
@@ -243,6 +245,9 @@ impl Store {
             bytes = bytes.saturating_sub(kv.value.len());
             if request.keys_only {
                 kv.value = Bytes::new();
+            }
+            if answer.kvs.is_empty() && request.bytes != 0 {
+                answer.kvs.reserve_exact((bytes / kv.value.len().max(1) + 2).min(limit).min(RESERVED_ROWS));
             }
             answer.kvs.push(kv);
         }

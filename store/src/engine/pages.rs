@@ -6,7 +6,7 @@
 //! memory; a page is read and replaced under their lock, so that no reader misses a row that moves to a new page.
 
 use std::collections::{BTreeSet, HashMap};
-use std::ops::Bound;
+use std::ops::{Bound, Range};
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
@@ -129,6 +129,11 @@ impl Page {
         self.rows.partition_point(|[start, end, ..]| &self.raw[*start..*end] < key)
     }
 
+    fn value(&self, key: &[u8]) -> Option<&[u8]> {
+        let [start, end, from, to] = *self.rows.get(self.place(key))?;
+        (self.raw[start..end] == *key).then(|| &self.raw[from..to])
+    }
+
     fn row(&self, at: usize) -> Option<Row> {
         let [start, end, from, to] = *self.rows.get(at)?;
         Some((self.raw.slice(start..end), self.raw.slice(from..to)))
@@ -141,13 +146,13 @@ fn below(name: &[u8]) -> Bytes {
 }
 
 /// The page that a row belongs to.
-fn page_of(names: &BTreeSet<Bytes>, row: &[u8]) -> Option<Bytes> {
+fn page_of<'a>(names: &'a BTreeSet<Bytes>, row: &[u8]) -> Option<&'a Bytes> {
     let before = names.range::<[u8], _>((Bound::Unbounded, Bound::Included(row))).next_back();
-    before.filter(|name| name.first() == row.first()).cloned()
+    before.filter(|name| name.first() == row.first())
 }
 
-fn after(names: &BTreeSet<Bytes>, name: &[u8]) -> Option<Bytes> {
-    names.range::<[u8], _>((Bound::Excluded(name), Bound::Unbounded)).next().cloned()
+fn after<'a>(names: &'a BTreeSet<Bytes>, name: &[u8]) -> Option<&'a Bytes> {
+    names.range::<[u8], _>((Bound::Excluded(name), Bound::Unbounded)).next()
 }
 
 impl<E: Engine> Pages<E> {
@@ -223,8 +228,7 @@ impl<E: Engine> Pages<E> {
             let (known, end) = {
                 let names = self.names.read();
                 let known = page_of(&names, row);
-                let end = after(&names, known.as_ref().unwrap_or(row));
-                (known, end)
+                (known.cloned(), after(&names, known.unwrap_or(row)).cloned())
             };
             let kind = row.first().copied();
             // The first page of a kind begins before all its rows.
@@ -272,35 +276,36 @@ impl<E: Engine> Engine for Pages<E> {
         let page = {
             let names = self.names.read();
             let Some(name) = page_of(&names, row) else { return Ok(None) };
-            self.page(&name)?
+            self.page(name)?
         };
-        let found = page.row(page.place(row)).filter(|(key, _)| key == row);
         // A copy: a part would keep the whole page for as long as somebody holds it.
-        Ok(found.map(|(_, value)| Bytes::copy_from_slice(&value)))
+        Ok(page.value(row).map(Bytes::copy_from_slice))
     }
 
     fn scan<'a>(&'a self, start: Bytes, end: Bytes) -> Box<dyn Iterator<Item = Result<Row, EngineError>> + 'a> {
         let mut next = Some(start);
-        let mut page: Option<(Arc<Page>, usize)> = None;
+        let mut page: Option<(Arc<Page>, Range<usize>)> = None;
         Box::new(std::iter::from_fn(move || {
             loop {
-                if let Some((rows, at)) = &mut page
-                    && let Some(row) = rows.row(*at)
+                if let Some((rows, places)) = &mut page
+                    && let Some(at) = places.next()
                 {
-                    *at += 1;
-                    return (row.0 < end).then_some(Ok(row));
+                    return rows.row(at).map(Ok);
                 }
                 let from = next.take().filter(|from| *from < end)?;
                 let names = self.names.read();
                 // Pages may have been cut since the last one was read: the rows behind it count, not its name.
                 let name = page_of(&names, &from).or_else(|| after(&names, &from))?;
-                let read = match self.page(&name) {
+                let read = match self.page(name) {
                     Ok(read) => read,
                     Err(error) => return Some(Err(error)),
                 };
-                next = after(&names, &name);
-                let at = read.place(&from);
-                page = Some((read, at));
+                next = after(&names, name).cloned();
+                // Most pages of a long scan lie in the range whole, and their keys need no comparison.
+                let first = if *name >= from { 0 } else { read.place(&from) };
+                let last =
+                    if next.as_ref().is_some_and(|next| *next <= end) { read.rows.len() } else { read.place(&end) };
+                page = Some((read, first..last));
             }
         }))
     }
