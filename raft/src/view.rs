@@ -10,7 +10,7 @@ use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 
-use coracle_store::{Options, Store, StoreError, Writer};
+use coracle_store::{Options, Store, StoreError, WatchIndex, Writer};
 use serde::{Deserialize, Serialize};
 
 use crate::applied::Applied;
@@ -116,16 +116,18 @@ impl View {
 pub(crate) fn open(
     parent: &Path,
     backend: &ViewEngine,
+    watch_index: Option<WatchIndex>,
     boot_id: String,
     snapshot: Option<&SnapshotFile>,
     wal: &Wal,
 ) -> Result<Opened, ViewError> {
     let mut view = View { parent: parent.to_path_buf(), boot_id, directory: None };
     let ViewEngine::Sled { cache_capacity } = *backend else {
-        return fill(Store::open(Options::memory())?, snapshot, view);
+        return fill(Store::open(Options { watch_index, ..Options::memory() })?, snapshot, view);
     };
     let options = |directory: &str| Options {
         backend: coracle_store::EngineKind::Sled { dir: parent.join(directory), cache_capacity },
+        watch_index,
         ..Options::sled(parent)
     };
     if let Some(marker) = read_marker(parent)

@@ -13,7 +13,7 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::{Bytes, BytesMut};
 use coracle_apimachinery::status::Status;
-use coracle_store::{KeyValue, RangeRequest, RangeResponse, Store, StoreError, prefix_end};
+use coracle_store::{KeyValue, RangeRequest, RangeResponse, Store, StoreError, key_after, prefix_end};
 use std::pin::pin;
 use std::sync::Arc;
 
@@ -209,7 +209,7 @@ impl Cursor {
         self.revision = Some(response.revision);
         self.done = !response.more;
         if let Some(last) = response.kvs.last() {
-            self.start = after(&last.key);
+            self.start = key_after(&last.key);
         }
         Ok(response)
     }
@@ -233,7 +233,7 @@ fn read_keys(store: &Store, keys: &[Bytes], range: &RangeRequest) -> Result<Rang
     while bytes < range.bytes
         && let Some(key) = keys.next()
     {
-        for kv in store.range(&RangeRequest { start: key.clone(), end: after(key), ..*range })?.kvs {
+        for kv in store.range(&RangeRequest { start: key.clone(), end: key_after(key), ..*range })?.kvs {
             bytes += kv.value.len();
             kvs.push(kv);
         }
@@ -244,11 +244,6 @@ fn read_keys(store: &Store, keys: &[Bytes], range: &RangeRequest) -> Result<Rang
         count: kvs.len() as u64,
         kvs,
     })
-}
-
-/// The first key behind another one: keys hold no zero byte.
-fn after(key: &[u8]) -> Bytes {
-    [key, b"\x01"].concat().into()
 }
 
 /// What a list shows.
@@ -310,7 +305,7 @@ pub async fn page(call: &Call<'_>, options: &ListOptions) -> Result<Page, Status
     {
         // There is one such object at most.
         start = resource.key(call.namespace(), name);
-        (end, limit) = (after(&start), 0);
+        (end, limit) = (key_after(&start), 0);
     }
     let objects = Cursor::new(call, options, start.clone(), end, revision);
     let mut objects = objects.in_version(call, resource, call.info.version).indexed(call, resource).await?;
@@ -390,7 +385,7 @@ impl PageSearch {
         }
         let last = last.filter(|_| more);
         if let Some(last) = &last {
-            objects.end = after(last);
+            objects.end = key_after(last);
         }
         objects.read = std::mem::take(&mut self.kept);
         objects.done = self.resume.is_none();

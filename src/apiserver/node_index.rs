@@ -5,6 +5,7 @@ use super::call::Call;
 use super::options::ListOptions;
 use super::read::fresh;
 use super::resources::Resource;
+use crate::auth::node;
 use crate::storage::scan;
 use bytes::Bytes;
 use coracle_apimachinery::status::Status;
@@ -14,7 +15,7 @@ use std::sync::Arc;
 const FIELD: &str = "spec.nodeName";
 
 /// Groups the watchers of pods by node.
-pub const WATCH_INDEX: WatchIndex = WatchIndex { name: FIELD, value_of: node_of };
+pub const WATCH_INDEX: WatchIndex = WatchIndex { prefix: node::PREFIX.as_bytes(), value_of: node_of };
 
 /// Names of nodes need no escapes in JSON.
 fn node_of(pod: &[u8]) -> &[u8] {

@@ -21,7 +21,7 @@ use crate::webhook::Dialer;
 use bytes::{Bytes, BytesMut};
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::status::Status;
-use coracle_store::{Event, EventKind, StoreError, WatchError, WatchRequest, Watcher, prefix_end};
+use coracle_store::{Event, EventKind, StoreError, WatchError, WatchRequest, Watcher, key_after, prefix_end};
 use futures::future::OptionFuture;
 use http::{Response, StatusCode};
 use serde_json::{Value, json};
@@ -343,7 +343,7 @@ pub async fn watch(call: &Call<'_>) -> Result<Response<Body>, Status> {
     };
     let request = WatchRequest { start, end, from_revision: Some(from.saturating_add(1)) };
     let watcher = match node_index::selected_node(call.resource, &options) {
-        Some(node) => store.watch_indexed(request, node_index::WATCH_INDEX, node.as_bytes()),
+        Some(node) => store.watch_indexed(request, node.as_bytes()),
         None => store.watch(request),
     };
     let watcher = match watcher {
@@ -392,9 +392,8 @@ fn range(call: &Call<'_>, options: &ListOptions) -> (Bytes, Bytes) {
     let name = options.fields.exact("metadata.name").unwrap_or_default();
     if !name.is_empty() && (!call.resource.is_namespaced() || !namespace.is_empty()) {
         let key = call.resource.key(namespace, name);
-        let mut end = BytesMut::from(&key[..]);
-        end.extend_from_slice(b"\x01");
-        return (key, end.freeze());
+        let end = key_after(&key);
+        return (key, end);
     }
     let prefix = call.resource.collection_key(namespace);
     let end = prefix_end(&prefix);
@@ -450,7 +449,8 @@ impl Stream {
                     Ok(_) if self.definition.as_ref().is_some_and(Changes::is_replaced) => return None,
                     Ok(batch) => {
                         let bytes = |event: &Arc<Event>| event.kv.value.len();
-                        let cost = if self.view.copies() { 0 } else { batch.events.iter().map(bytes).sum() };
+                        let bytes: usize = batch.events.iter().map(bytes).sum();
+                        let cost = if self.view.copies() { 0 } else { bytes };
                         let events = match self.view.open(&batch.events).await {
                             Ok(events) => events,
                             Err(status) => {
@@ -465,6 +465,10 @@ impl Stream {
                         };
                         heavy::run(cost, pin!(lines)).await;
                         self.batch_until = Instant::now() + batch_delay(self.watcher.group_size());
+                        // A watcher that catches up and selects little never waits for its client.
+                        if bytes >= heavy::LONG {
+                            tokio::task::yield_now().await;
+                        }
                     }
                     Err(error) => self.fail(&error),
                 },

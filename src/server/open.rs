@@ -75,6 +75,7 @@ pub async fn open(
         dial: Some(Arc::new(RaftDialer(peers.clone()))),
         // Who has keys was in a cluster: if its log is gone, the others have it.
         join: keys.is_some(),
+        watch_index: Some(crate::apiserver::node_index::WATCH_INDEX),
         ..coracle_raft::Options::new(&db)
     });
     let node = node.await.context("start the store")?;

@@ -4,16 +4,17 @@
 //! Groups are found by the key of an event and by its folders (prefixes that end in `/`), so a write costs the same however many
 //! other keys, folders and index values are watched.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
+use crate::index::{Tag, Tags};
 use crate::store::Store;
 use crate::types::{Event, in_range, prefix_end};
-use crate::watch::{BATCH, BATCH_BYTES, WatchIndex};
+use crate::watch::{BATCH, BATCH_BYTES};
 
 /// The events of a group that some watcher has not read yet.
 #[derive(Default)]
@@ -71,15 +72,18 @@ impl Ring {
     }
 }
 
-/// A range of keys, and the index by which its watchers are grouped.
+/// A range of keys.
 #[derive(Clone, PartialEq)]
 pub(crate) struct Scope {
     pub start: Bytes,
     pub end: Bytes,
-    pub index: Option<WatchIndex>,
 }
 
 impl Scope {
+    pub fn contains(&self, key: &[u8]) -> bool {
+        in_range(key, &self.start, &self.end)
+    }
+
     /// What the scope is filed under: one of the [`anchors`] of each of its keys.
     fn anchor(&self) -> Bytes {
         let is_folder = self.start.ends_with(b"/") && self.end == prefix_end(&self.start);
@@ -97,8 +101,8 @@ fn anchors(key: &[u8]) -> impl Iterator<Item = &[u8]> {
 /// Watchers that receive the same events.
 pub(crate) struct Group {
     pub scope: Scope,
-    /// The value of the scope's index; empty without an index.
-    value: Bytes,
+    /// Of the index value that the group is confined to.
+    pub tag: Option<Tag>,
     pub ring: Mutex<Ring>,
     pub wake: watch::Sender<()>,
 }
@@ -106,18 +110,14 @@ pub(crate) struct Group {
 /// The groups of a scope, by index value.
 struct Watched {
     scope: Scope,
-    groups: HashMap<Bytes, Arc<Group>>,
+    groups: BTreeMap<Option<Tag>, Arc<Group>>,
 }
 
 impl Watched {
     /// The groups that the key belongs to after the event, or did before it.
-    fn concerned(&self, event: &Event) -> impl Iterator<Item = &Arc<Group>> {
-        let Some(WatchIndex { value_of, .. }) = self.scope.index else {
-            return [self.groups.values().next(), None].into_iter().flatten();
-        };
-        let now = value_of(&event.kv.value);
-        let before = event.prev.as_ref().map(|prev| value_of(&prev.value)).filter(|before| *before != now);
-        [self.groups.get(now), before.and_then(|before| self.groups.get(before))].into_iter().flatten()
+    fn concerned(&self, tags: Tags) -> impl Iterator<Item = &Arc<Group>> {
+        let tags = tags.into_iter().filter(Option::is_some).chain([None]);
+        tags.filter_map(|tag| self.groups.get(&tag))
     }
 }
 
@@ -126,7 +126,7 @@ type Scopes = HashMap<Bytes, Vec<Watched>>;
 
 fn containing<'a>(scopes: &'a Scopes, key: &'a [u8]) -> impl Iterator<Item = &'a Watched> {
     let filed = anchors(key).filter_map(|anchor| scopes.get(anchor)).flatten();
-    filed.filter(|watched| in_range(key, &watched.scope.start, &watched.scope.end))
+    filed.filter(|watched| watched.scope.contains(key))
 }
 
 /// All groups.
@@ -141,11 +141,11 @@ impl Hub {
     }
 
     /// Puts events in the rings, then lets `advance` show the new revision, then wakes. A new group cannot come in between.
-    pub fn publish(&self, events: &[Arc<Event>], advance: impl FnOnce()) {
+    pub fn publish(&self, events: &[(Arc<Event>, Tags)], advance: impl FnOnce()) {
         let scopes = self.scopes.read();
         let mut routed = Vec::new();
-        for event in events {
-            let groups = containing(&scopes, &event.kv.key).flat_map(|watched| watched.concerned(event));
+        for (event, tags) in events {
+            let groups = containing(&scopes, &event.kv.key).flat_map(|watched| watched.concerned(*tags));
             routed.extend(groups.map(|group| (group, event)));
         }
         // Stable, so events stay in order. A ring is locked once: no reader sees a part of a revision.
@@ -169,16 +169,16 @@ impl Hub {
     }
 
     /// Adds a watcher to its group, which is created for the first one.
-    pub fn join(&self, store: &Store, scope: Scope, value: Bytes) -> Arc<Group> {
+    pub fn join(&self, store: &Store, scope: Scope, tag: Option<Tag>) -> Arc<Group> {
         let mut scopes = self.scopes.write();
         let filed = scopes.entry(scope.anchor()).or_default();
         let at = filed.iter().position(|watched| watched.scope == scope).unwrap_or_else(|| {
-            filed.push(Watched { scope: scope.clone(), groups: HashMap::new() });
+            filed.push(Watched { scope: scope.clone(), groups: BTreeMap::new() });
             filed.len() - 1
         });
-        let group = filed[at].groups.entry(value.clone()).or_insert_with(|| {
+        let group = filed[at].groups.entry(tag).or_insert_with(|| {
             let ring = Mutex::new(Ring { complete_from: store.revision() + 1, ..Ring::default() });
-            Arc::new(Group { scope, value, ring, wake: watch::Sender::new(()) })
+            Arc::new(Group { scope, tag, ring, wake: watch::Sender::new(()) })
         });
         group.ring.lock().watchers += 1;
         group.clone()
@@ -193,7 +193,7 @@ impl Hub {
         let anchor = group.scope.anchor();
         let Some(filed) = scopes.get_mut(&anchor).filter(|_| ring.watchers == 0) else { return };
         if let Some(watched) = filed.iter_mut().find(|watched| watched.scope == group.scope) {
-            watched.groups.remove(&group.value);
+            watched.groups.remove(&group.tag);
         }
         filed.retain(|watched| !watched.groups.is_empty());
         if filed.is_empty() {
@@ -204,7 +204,10 @@ impl Hub {
     /// How many watchers a write of the key wakes. Of an index any one group is counted.
     pub fn watchers(&self, key: &[u8]) -> usize {
         let scopes = self.scopes.read();
-        let groups = containing(&scopes, key).filter_map(|watched| watched.groups.values().next());
+        let groups = containing(&scopes, key).flat_map(|watched| {
+            let any = watched.groups.keys().next_back().copied().flatten();
+            watched.concerned([any, None])
+        });
         groups.map(|group| group.ring.lock().watchers).sum()
     }
 }

@@ -12,6 +12,7 @@
 //! | [`compact`] | the end of history, and what is done when memory runs short |
 //! | [`store`] | [`Store`]: the read handle; ranges, leases, pinned snapshots |
 //! | [`watch`] | [`Watcher`]s |
+//! | [`index`] | watchers grouped by something in the values |
 //! | `hub` | routes events to the rings of those who watch them |
 //! | [`decoder`] | values that are stored encrypted and read in the clear |
 //! | `view` | reads at a revision: memory over the engine |
@@ -43,6 +44,7 @@ pub mod compact;
 pub mod decoder;
 pub mod engine;
 mod hub;
+pub mod index;
 mod recent;
 mod rows;
 pub mod store;
@@ -52,12 +54,13 @@ pub mod watch;
 pub mod writer;
 
 pub use engine::EngineKind;
+pub use index::WatchIndex;
 pub use store::{Options, Pinned, SnapshotMeta, Store, StoreError};
 pub use types::{
     Command, Compare, Event, EventKind, KeyValue, Op, OpResponse, RangeRequest, RangeResponse, Response, Txn,
-    TxnResponse, prefix_end,
+    TxnResponse, key_after, prefix_end,
 };
-pub use watch::{WatchBatch, WatchError, WatchIndex, WatchRequest, Watcher};
+pub use watch::{WatchBatch, WatchError, WatchRequest, Watcher};
 pub use writer::Writer;
 
 #[cfg(test)]

@@ -3,20 +3,25 @@
 //! A key that is here is here completely: nothing that the engine has of it counts. One that is not has a single version, the
 //! engine's. A key leaves when history has passed it and the engine has its newest version.
 
-use std::collections::btree_map::Entry;
+use std::collections::btree_map::{Entry, Range};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::ops::Bound;
+use std::ops::{Bound, RangeInclusive};
 
 use bytes::Bytes;
 
 use crate::block::Slot;
+use crate::hub::Scope;
+use crate::index::{Tag, Tags};
 use crate::rows;
 use crate::types::KeyValue;
 
-/// What a key, a version and an event cost beside their bytes.
+/// What a key, a version, an event and a tag cost beside their bytes.
 const KEY: usize = 160;
 const VERSION: usize = 56;
-const EVENT: usize = 60;
+const EVENT: usize = 68;
+const TAG: usize = 32;
+/// Among so many keys the next change is found sooner by their versions than by the events of all keys.
+const FEW_KEYS: usize = 256;
 /// Keys that a pin held which are checked again by each step of [`Recent::prune`].
 const AGAIN: usize = 32;
 
@@ -79,6 +84,11 @@ impl Versions {
         self.list.get(after.checked_sub(1)?)
     }
 
+    /// The first version from a revision on.
+    fn since(&self, revision: u64) -> Option<&Version> {
+        self.list.get(self.list.partition_point(|version| version.revision < revision))
+    }
+
     /// The only version that is left, if it is.
     fn only(&self) -> Option<&Version> {
         self.list.front().filter(|_| self.list.len() == 1)
@@ -92,6 +102,14 @@ pub(crate) struct Change {
     /// What it held before.
     pub prev: Option<KeyValue>,
     pub value: Value,
+    pub tags: Tags,
+}
+
+/// What the history keeps of a change beside the version that it made.
+struct Event {
+    revision: u64,
+    key: Bytes,
+    tags: Tags,
 }
 
 /// A superseded version that may be packed.
@@ -113,7 +131,9 @@ pub(crate) struct Unsettled {
 #[derive(Default)]
 pub(crate) struct Recent {
     keys: BTreeMap<Bytes, Versions>,
-    events: VecDeque<(u64, Bytes)>,
+    events: VecDeque<Event>,
+    /// The revisions of the events by their tags.
+    tagged: BTreeSet<(Tag, u64)>,
     /// Keys with versions that only a pin keeps, and the last one that was checked again.
     held: BTreeSet<Bytes>,
     last_held: Bytes,
@@ -158,45 +178,75 @@ impl Recent {
         Some(versions.at(revision).map(|version| version.value.clone()))
     }
 
-    /// The first `most` keys from `start` to `end`, with what they held at a revision.
-    pub fn range(&self, start: Bound<&Bytes>, end: &Bytes, revision: u64, most: usize) -> Vec<(Bytes, Option<Value>)> {
-        if let Bound::Included(start) | Bound::Excluded(start) = start
-            && !end.is_empty()
-            && start >= end
-        {
-            return Vec::new();
+    /// The keys from `start` to `end`; an empty `end` is no end.
+    fn between(&self, start: Bound<&Bytes>, end: &Bytes) -> Range<'_, Bytes, Versions> {
+        match start {
+            _ if end.is_empty() => self.keys.range::<Bytes, _>((start, Bound::Unbounded)),
+            Bound::Included(start) | Bound::Excluded(start) if start >= end => Range::default(),
+            _ => self.keys.range::<Bytes, _>((start, Bound::Excluded(end))),
         }
-        let end = if end.is_empty() { Bound::Unbounded } else { Bound::Excluded(end) };
-        let found = |versions: &Versions| versions.at(revision).map(|version| version.value.clone());
-        let range = self.keys.range::<Bytes, _>((start, end)).take(most);
-        range.map(|(key, versions)| (key.clone(), found(versions))).collect()
     }
 
-    /// Up to `most` events of the revisions `from..=to`, whole revisions only.
-    pub fn events(&self, from: u64, to: u64, most: usize) -> Vec<(u64, Bytes)> {
-        let first = self.events.partition_point(|(revision, _)| *revision < from);
-        let mut out: Vec<(u64, Bytes)> = Vec::new();
-        for (revision, key) in self.events.range(first..) {
-            if *revision > to || out.len() >= most && out.last().is_some_and(|(last, _)| last != revision) {
-                break;
+    /// The first `most` keys from `start` to `end`, with what they held at a revision.
+    pub fn range(&self, start: Bound<&Bytes>, end: &Bytes, revision: u64, most: usize) -> Vec<(Bytes, Option<Value>)> {
+        let found = |versions: &Versions| versions.at(revision).map(|version| version.value.clone());
+        self.between(start, end).take(most).map(|(key, versions)| (key.clone(), found(versions))).collect()
+    }
+
+    /// Revision and key of the next events in a scope that have the tag, if one is given, and the revision up to which these are
+    /// all. Checks about `most` events, of whole revisions.
+    pub fn events(
+        &self,
+        scope: &Scope,
+        tag: Option<Tag>,
+        revisions: RangeInclusive<u64>,
+        most: usize,
+    ) -> (Vec<(u64, Bytes)>, u64) {
+        let (from, to) = revisions.into_inner();
+        let from = self.next_change(scope, tag, from).unwrap_or(u64::MAX);
+        let first = self.events.partition_point(|event| event.revision < from);
+        let (mut out, mut last) = (Vec::new(), 0);
+        for (checked, event) in self.events.range(first..).take_while(|event| event.revision <= to).enumerate() {
+            if checked >= most && event.revision != last {
+                return (out, last);
             }
-            out.push((*revision, key.clone()));
+            last = event.revision;
+            if (tag.is_none() || event.tags.contains(&tag)) && scope.contains(&event.key) {
+                out.push((event.revision, event.key.clone()));
+            }
         }
-        out
+        (out, to)
+    }
+
+    /// A revision from `from` on before which nothing with the tag changed in the scope; `None` if nothing did at all. When a server
+    /// is lost, thousands of watchers resume on the others at once, and most have missed nothing.
+    fn next_change(&self, scope: &Scope, tag: Option<Tag>, from: u64) -> Option<u64> {
+        if let Some(tag) = tag {
+            return self.tagged.range((tag, from)..=(tag, u64::MAX)).next().map(|(_, revision)| *revision);
+        }
+        let keys = self.between(Bound::Included(&scope.start), &scope.end);
+        if keys.clone().nth(FEW_KEYS).is_some() {
+            return Some(from);
+        }
+        keys.filter_map(|(_, versions)| versions.since(from)).map(|version| version.revision).min()
     }
 
     /// The revision before which a quarter of the events lies; 0 if there are none.
     pub fn quarter(&self) -> u64 {
-        self.events.get(self.events.len() / 4).map_or(0, |(revision, _)| *revision)
+        self.events.get(self.events.len() / 4).map_or(0, |event| event.revision)
     }
 
     /// Adds a change that is newer than all others.
     pub fn push(&mut self, change: Change) {
-        let Change { key, revision, prev, value } = change;
+        let Change { key, revision, prev, value, tags } = change;
         self.weight += EVENT + VERSION + value.bytes();
+        for tag in tags.into_iter().flatten() {
+            self.weight += TAG;
+            self.tagged.insert((tag, revision));
+        }
         let entry = self.keys.entry(key);
         // Shares the memory of the key.
-        self.events.push_back((revision, entry.key().clone()));
+        self.events.push_back(Event { revision, key: entry.key().clone(), tags });
         let versions = match entry {
             Entry::Occupied(versions) => versions.into_mut(),
             Entry::Vacant(place) => {
@@ -233,18 +283,22 @@ impl Recent {
         }
         for _ in 0..most {
             match self.events.front() {
-                Some((revision, _)) if *revision <= floor => {}
+                Some(event) if event.revision <= floor => {}
                 _ => break,
             }
-            if let Some((_, key)) = self.events.pop_front() {
+            if let Some(Event { revision, key, tags }) = self.events.pop_front() {
                 self.weight -= EVENT;
+                for tag in tags.into_iter().flatten() {
+                    self.weight -= TAG;
+                    self.tagged.remove(&(tag, revision));
+                }
                 self.prune_key(key, floor, pins);
             }
         }
         if self.events.capacity() > SPARE.max(4 * self.events.len()) {
             self.events.shrink_to(2 * self.events.len());
         }
-        self.events.front().is_some_and(|(revision, _)| *revision <= floor)
+        self.events.front().is_some_and(|event| event.revision <= floor)
     }
 
     fn prune_key(&mut self, key: Bytes, floor: u64, pins: &Pins) {
@@ -292,9 +346,9 @@ impl Recent {
 
     /// Values that were superseded since the last call, about `most` bytes of them, and the revision up to which they go.
     pub fn to_pack(&self, most: usize) -> (Vec<Superseded>, u64) {
-        let first = self.events.partition_point(|(revision, _)| *revision <= self.packed);
+        let first = self.events.partition_point(|event| event.revision <= self.packed);
         let (mut out, mut bytes, mut last) = (Vec::new(), 0, self.packed);
-        for (revision, key) in self.events.range(first..) {
+        for Event { revision, key, .. } in self.events.range(first..) {
             if bytes >= most && *revision != last {
                 break;
             }

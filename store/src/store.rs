@@ -14,6 +14,7 @@ use crate::engine::pages::Pages;
 use crate::engine::sled::Sled;
 use crate::engine::{Engine, EngineError, EngineKind};
 use crate::hub::Hub;
+use crate::index::WatchIndex;
 use crate::rows;
 use crate::types::{KeyValue, RangeRequest, RangeResponse};
 use crate::view::{Pin, View};
@@ -29,6 +30,8 @@ pub struct Options {
     /// Bytes of memory for what changed lately, about, or a sixteenth of the state if that is more.
     /// History that does not fit is compacted early, beginning with the oldest.
     pub memory: usize,
+    /// What [`Store::watch_indexed`] selects by.
+    pub watch_index: Option<WatchIndex>,
 }
 
 /// Rows that a range makes room for at once, at most.
@@ -44,7 +47,7 @@ pub const ROW_CACHE: u64 = 4 << 20;
 impl Options {
     /// Everything in memory.
     pub fn memory() -> Self {
-        Options { backend: EngineKind::Memory, watch_buffer: WATCH_BUFFER, memory: MEMORY }
+        Options { backend: EngineKind::Memory, watch_buffer: WATCH_BUFFER, memory: MEMORY, watch_index: None }
     }
 
     /// sled in `dir`.
@@ -103,6 +106,7 @@ pub(crate) struct Shared {
     /// Odd while a snapshot takes the place of the state.
     pub generation: AtomicU64,
     pub hub: Hub,
+    pub watch_index: Option<WatchIndex>,
     pub decoder: OnceLock<Decoder>,
     pub leases: Mutex<HashMap<u64, Lease>>,
 }
@@ -146,6 +150,7 @@ impl Store {
                 compacted: AtomicU64::new(revision),
                 generation: AtomicU64::new(0),
                 hub: Hub::new(options.watch_buffer),
+                watch_index: options.watch_index,
                 leases: Mutex::new(leases),
                 decoder: OnceLock::new(),
             }),

@@ -17,9 +17,10 @@ struct Fixture {
 impl Fixture {
     fn all() -> Vec<Fixture> {
         let dir = tempfile::tempdir().unwrap();
-        let (store, writer) = Store::open(Options::memory()).unwrap();
+        let watch_index = Some(WatchIndex { prefix: b"/p/", value_of: |value| value });
+        let (store, writer) = Store::open(Options { watch_index, ..Options::memory() }).unwrap();
         let memory = Fixture { store, writer, _dir: None };
-        let (store, writer) = Store::open(Options::sled(dir.path())).unwrap();
+        let (store, writer) = Store::open(Options { watch_index, ..Options::sled(dir.path()) }).unwrap();
         vec![memory, Fixture { store, writer, _dir: Some(dir) }]
     }
 
@@ -344,9 +345,7 @@ fn events_reach_the_watchers_of_their_key_folder_range_and_index_value() {
         };
         let ranges = [("/p/a", "/p/a\x01"), ("/p/", "/p0"), ("/p/ab", "/r")];
         let [mut key, mut folder, mut range] = ranges.map(|(start, end)| f.store.watch(request(start, end)).unwrap());
-        let index = WatchIndex { name: "value", value_of: |value| value };
-        let [mut x, mut y] =
-            [b"x", b"y"].map(|value| f.store.watch_indexed(request("/p/", "/p0"), index, value).unwrap());
+        let [mut x, mut y] = [b"x", b"y"].map(|value| f.store.watch_indexed(request("/p/", "/p0"), value).unwrap());
         for (key, value) in [("/p/a", "x"), ("/p/ab", "z"), ("/q/a", "x"), ("/p/a", "y"), ("/p/", "z"), ("/p/a", "y")] {
             f.put(key, value);
         }
@@ -358,6 +357,33 @@ fn events_reach_the_watchers_of_their_key_folder_range_and_index_value() {
         assert_eq!((x.progress(), f.store.watchers(b"/p/a")), (Some(7), 3));
         drop((key, folder, x, y));
         assert_eq!(f.store.watchers(b"/p/a"), 0);
+    }
+}
+
+#[test]
+fn a_watcher_that_resumes_reads_only_its_own_part_of_a_long_history() {
+    for mut f in Fixture::all() {
+        for n in 1..=3000 {
+            match n {
+                2 | 1500 | 2999 => f.put("/p/a", "x"),
+                1700 => f.put("/p/a", "y"),
+                _ => f.put(format!("/p/other{n}").leak(), "z"),
+            };
+        }
+        let request = |start: &'static str, end: &'static str, from| WatchRequest {
+            start: start.into(),
+            end: end.into(),
+            from_revision: Some(from),
+        };
+        let indexed = |value: &[u8], from| f.store.watch_indexed(request("/p/", "/p0", from), value).unwrap();
+        assert_eq!(revisions(&mut indexed(b"x", 1)), [2, 1500, 1700, 2999]);
+        assert_eq!(revisions(&mut indexed(b"y", 1700)), [1700, 2999]);
+        let mut idle = indexed(b"w", 1);
+        assert_eq!((revisions(&mut idle), idle.progress()), (vec![], Some(3000)));
+        let plain = |start, end, from| revisions(&mut f.store.watch(request(start, end, from)).unwrap());
+        assert_eq!(plain("/p/a", "/p/a\x01", 1500), [1500, 1700, 2999]);
+        assert_eq!(plain("/p/", "/p0", 3), (3..=3000).collect::<Vec<_>>());
+        assert_eq!((plain("/q/", "/q0", 1), plain("/q", "/p", 1)), (vec![], vec![]));
     }
 }
 

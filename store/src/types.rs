@@ -223,6 +223,11 @@ pub fn prefix_end(prefix: &[u8]) -> Bytes {
     Bytes::new()
 }
 
+/// The first key behind another one: keys hold no zero byte.
+pub fn key_after(key: &[u8]) -> Bytes {
+    [key, b"\x01"].concat().into()
+}
+
 /// Whether `key` lies in `start..end`, where an empty `end` means no end.
 pub(crate) fn in_range(key: &[u8], start: &[u8], end: &[u8]) -> bool {
     key >= start && (end.is_empty() || key < end)

@@ -8,8 +8,9 @@ use bytes::Bytes;
 use tokio::sync::watch;
 
 use crate::hub::{Group, Scope};
+use crate::index::{self, Tag};
 use crate::store::{Store, StoreError};
-use crate::types::{Event, EventKind, KeyValue, in_range};
+use crate::types::{Event, EventKind, KeyValue};
 
 /// Events handed out at once: so many, or what makes up so many bytes. Who does not go on reading holds no more.
 pub(crate) const BATCH: usize = 512;
@@ -51,21 +52,6 @@ pub enum WatchError {
     Store(#[from] StoreError),
 }
 
-/// Groups the watchers of a range by something in the values, so that an event wakes only those that it concerns.
-#[derive(Debug, Clone, Copy)]
-pub struct WatchIndex {
-    /// Identifies the index: equal names must have equal functions.
-    pub name: &'static str,
-    /// The index value of a stored value. Runs on the thread that applies the log.
-    pub value_of: fn(&[u8]) -> &[u8],
-}
-
-impl PartialEq for WatchIndex {
-    fn eq(&self, other: &WatchIndex) -> bool {
-        self.name == other.name
-    }
-}
-
 /// One watch. Dropping it ends it.
 pub struct Watcher {
     store: Store,
@@ -78,22 +64,17 @@ pub struct Watcher {
 impl Store {
     /// Watches a range.
     pub fn watch(&self, request: WatchRequest) -> Result<Watcher, StoreError> {
-        self.watch_group(request, None, Bytes::new())
+        self.watch_group(request, None)
     }
 
-    /// Watches the keys of a range that have this index value before or after a change. While the watcher catches up from the
-    /// history it receives the other events of the range, too.
-    pub fn watch_indexed(&self, request: WatchRequest, index: WatchIndex, value: &[u8]) -> Result<Watcher, StoreError> {
-        self.watch_group(request, Some(index), Bytes::copy_from_slice(value))
+    /// Watches the keys of a range that have this value in [`crate::Options::watch_index`] before or after a change. Other events
+    /// of the range may be among them; in a store without an index all are.
+    pub fn watch_indexed(&self, request: WatchRequest, value: &[u8]) -> Result<Watcher, StoreError> {
+        self.watch_group(request, self.shared.watch_index.and(index::tag(value)))
     }
 
-    fn watch_group(
-        &self,
-        request: WatchRequest,
-        index: Option<WatchIndex>,
-        value: Bytes,
-    ) -> Result<Watcher, StoreError> {
-        let group = self.shared.hub.join(self, Scope { start: request.start, end: request.end, index }, value);
+    fn watch_group(&self, request: WatchRequest, tag: Option<Tag>) -> Result<Watcher, StoreError> {
+        let group = self.shared.hub.join(self, Scope { start: request.start, end: request.end }, tag);
         let wake = group.wake.subscribe();
         let cursor = request.from_revision.unwrap_or_else(|| self.revision() + 1);
         // Made first: its drop leaves the group also when the revision is refused.
@@ -189,9 +170,9 @@ impl Watcher {
         if self.cursor <= compacted {
             return Err(WatchError::Compacted { compacted });
         }
-        let seen = self.store.shared.view.core.recent.read().events(self.cursor, newest, SCAN_BATCH);
-        let mut last =
-            if seen.len() < SCAN_BATCH { newest } else { seen.last().map_or(newest, |(revision, _)| *revision) };
+        let (scope, tag) = (&self.group.scope, self.group.tag);
+        let (seen, mut last) =
+            self.store.shared.view.core.recent.read().events(scope, tag, self.cursor..=newest, SCAN_BATCH);
         let mut events = Vec::new();
         let (mut at, mut bytes) = (0, 0);
         for (revision, key) in seen {
@@ -200,11 +181,9 @@ impl Watcher {
                 break;
             }
             at = revision;
-            if in_range(&key, &self.group.scope.start, &self.group.scope.end) {
-                let event = self.read_event(key, revision)?;
-                bytes += event.weight();
-                events.push(Arc::new(event));
-            }
+            let event = self.read_event(key, revision)?;
+            bytes += event.weight();
+            events.push(Arc::new(event));
         }
         // A compaction that passed meanwhile may have taken rows that were to be read.
         let compacted = self.store.compacted_revision();

@@ -10,6 +10,7 @@ use bytes::Bytes;
 
 use crate::checkpoint::Cut;
 use crate::engine::Batch;
+use crate::index::Tags;
 use crate::recent::{Change, Value};
 use crate::rows;
 use crate::store::{Lease, Pinned, SnapshotMeta, Store, StoreError};
@@ -174,7 +175,7 @@ struct Pending<'a> {
     /// Leases that the batch granted (duration) or ended (`None`).
     leases: BTreeMap<u64, Option<u64>>,
     changes: Vec<Change>,
-    events: Vec<Arc<Event>>,
+    events: Vec<(Arc<Event>, Tags)>,
     restarted: bool,
 }
 
@@ -393,8 +394,9 @@ impl<'a> Pending<'a> {
 
     fn change(&mut self, kind: EventKind, kv: KeyValue, prev: Option<KeyValue>, value: Value, write: &mut Write) {
         write.events += 1;
-        self.changes.push(Change { key: kv.key.clone(), revision: write.revision, prev: prev.clone(), value });
-        self.events.push(Arc::new(Event::new(kind, kv, prev)));
+        let tags = self.store.shared.watch_index.map(|index| index.tags(&kv, prev.as_ref())).unwrap_or_default();
+        self.changes.push(Change { key: kv.key.clone(), revision: write.revision, prev: prev.clone(), value, tags });
+        self.events.push((Arc::new(Event::new(kind, kv, prev)), tags));
     }
 
     /// The revision is taken only if something was written.

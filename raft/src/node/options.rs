@@ -17,6 +17,8 @@ pub struct Options {
     pub data_dir: PathBuf,
     /// Where the state lives.
     pub backend: ViewEngine,
+    /// What watchers of the state may be grouped by.
+    pub watch_index: Option<coracle_store::WatchIndex>,
     /// What people call this member.
     pub name: String,
     /// `host:port` (an IP literal) at which peers reach this member.
@@ -46,6 +48,7 @@ impl Options {
         Options {
             data_dir: data_dir.into(),
             backend: ViewEngine::Sled { cache_capacity: coracle_store::store::ROW_CACHE },
+            watch_index: None,
             name: String::new(),
             address: String::new(),
             dial: None,

@@ -241,7 +241,7 @@ fn open(options: &Options, sync: SyncFile) -> Result<Opened, StartError> {
         member.save(dir).map_err(data_dir("writing the member's identity", dir))?;
     }
     let boot_id = options.boot_id.clone().unwrap_or_else(view::boot_id);
-    let state = view::open(dir, &options.backend, boot_id, snapshot.as_ref(), &wal)?;
+    let state = view::open(dir, &options.backend, options.watch_index, boot_id, snapshot.as_ref(), &wal)?;
     let growth = Arc::new(Growth::default());
     let snapshots = Snapshots::new(snapshot_dir, options.snapshot_distance, snapshot, growth);
     let (bytes, entries) = wal.size_after(snapshots.covered());

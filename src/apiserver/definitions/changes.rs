@@ -6,7 +6,7 @@ use crate::apiserver::call::Call;
 use crate::apiserver::resources::Resource;
 use crate::apiserver::service::ApiServer;
 use coracle_apimachinery::status::Status;
-use coracle_store::{WatchRequest, Watcher};
+use coracle_store::{WatchRequest, Watcher, key_after};
 use std::sync::Arc;
 
 /// Follows the definition of one custom kind.
@@ -26,7 +26,7 @@ impl Changes {
             return Ok(None);
         }
         let key = format!("{PREFIX}{}.{}", call.resource.plural, call.resource.group);
-        let request = WatchRequest { end: format!("{key}\x01").into(), start: key.into(), from_revision: None };
+        let request = WatchRequest { end: key_after(key.as_bytes()), start: key.into(), from_revision: None };
         let watcher = call.server.backend().store().watch(request).map_err(Status::internal)?;
         Ok(Some(Changes { server: call.server.clone(), resource: call.resource.clone(), watcher }))
     }

@@ -20,7 +20,7 @@ use bytes::Bytes;
 use coracle_apimachinery::client::Backoff;
 use coracle_apimachinery::status::Status;
 use coracle_controller_runtime::Term;
-use coracle_store::{Compare, Op, RangeRequest, Store, Txn, prefix_end};
+use coracle_store::{Compare, Op, RangeRequest, Store, Txn, key_after, prefix_end};
 use futures::StreamExt;
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
@@ -128,7 +128,7 @@ async fn scan(store: &Store, active: Option<&str>) -> Result<(usize, Vec<Bytes>)
     loop {
         let page = store.range_stored(&request).map_err(Status::internal)?.kvs;
         let Some(last) = page.last() else { return Ok((total, pending)) };
-        request.start = [&last.key[..], b"\x01"].concat().into();
+        request.start = key_after(&last.key);
         total += page.len();
         // Copied: a key may share its buffer with a whole page of values.
         pending.extend(page.iter().filter(|kv| key_of(&kv.value) != active).map(|kv| Bytes::copy_from_slice(&kv.key)));
