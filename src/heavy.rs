@@ -99,11 +99,16 @@ pub async fn run<F: Future + Unpin>(bytes: usize, mut work: F) -> F::Output {
 /// Parses a selector or another part of a URL, whose length the listener bounds: at most some milliseconds of work, so it takes no
 /// turn and may be done where nothing can be awaited.
 pub fn parse<T>(text: &str, parse: impl FnOnce(&str) -> T) -> T {
-    if text.len() < LONG_TEXT || AWAY.get() || !can_leave() {
-        return parse(text);
+    if text.len() < LONG_TEXT { parse(text) } else { without_turn(|| parse(text)) }
+}
+
+/// Runs `work` at once, while another thread takes over this worker. The caller bounds how many do so.
+pub fn without_turn<T>(work: impl FnOnce() -> T) -> T {
+    if AWAY.get() || !can_leave() {
+        return work();
     }
     let _back = ReturnGuard(AWAY.replace(true));
-    tokio::task::block_in_place(|| parse(text))
+    tokio::task::block_in_place(work)
 }
 
 /// Waits for `work` in synchronous code, while another thread takes over this worker. None when it has to wait and there is no permit

@@ -102,10 +102,6 @@ fn put<T>(map: &mut BTreeMap<String, T>, name: &str, value: Option<T>) {
 }
 
 impl Fold for Index {
-    fn clear(&mut self) {
-        *self = Index::default();
-    }
-
     fn put(&mut self, key: &str, row: &KeyValue) {
         self.set(key, serde_json::from_slice(&row.value).ok().as_ref());
     }

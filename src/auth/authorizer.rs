@@ -54,6 +54,9 @@ impl Authorizer {
 
     /// Decides one request. Sees every write that was acknowledged before the call; when the store cannot be read the answer is no.
     pub async fn decide(&self, user: &UserInfo, attributes: &Attributes<'_>) -> Decision {
+        if user.as_node().is_some() {
+            Box::pin(self.inner.graph.prepare()).await;
+        }
         match self.chain_for(user) {
             None => self.built_in(user, attributes),
             Some((config, dialer)) => Box::pin(self.by_chain(&config, &dialer, user, attributes)).await,

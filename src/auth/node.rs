@@ -93,10 +93,6 @@ impl NodeGraph {
 }
 
 impl Fold for NodeGraph {
-    fn clear(&mut self) {
-        *self = NodeGraph::default();
-    }
-
     fn put(&mut self, key: &str, row: &KeyValue) {
         self.remove(key);
         if crate::storage::scan::find(&row.value, &["spec", "nodeName"]).is_none() {

@@ -59,9 +59,8 @@ impl Index {
 }
 
 impl Fold for Index {
-    fn clear(&mut self) {
-        self.services.clear();
-        self.generation += 1;
+    fn successor(&self) -> Index {
+        Index { generation: self.generation + 1, ..Index::default() }
     }
 
     fn put(&mut self, key: &str, stored: &KeyValue) {

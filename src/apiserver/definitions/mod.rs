@@ -52,9 +52,8 @@ impl Index {
 }
 
 impl Fold for Index {
-    fn clear(&mut self) {
-        self.kinds.clear();
-        self.generation += 1;
+    fn successor(&self) -> Index {
+        Index { generation: self.generation + 1, ..Index::default() }
     }
 
     fn put(&mut self, key: &str, stored: &KeyValue) {

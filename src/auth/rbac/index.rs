@@ -217,10 +217,6 @@ fn not_found(role: &RoleRef) -> String {
 }
 
 impl Fold for RbacIndex {
-    fn clear(&mut self) {
-        *self = RbacIndex::default();
-    }
-
     fn put(&mut self, key: &str, row: &KeyValue) {
         // A row that cannot be read grants nothing.
         self.delete(key);
