@@ -34,7 +34,7 @@ use std::net::SocketAddr;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
@@ -57,6 +57,11 @@ const MAX_UNSENT: usize = 64 * 1024;
 const MAX_ENCRYPTED: usize = 80 * 1024;
 /// How often an idle HTTP/2 peer is asked whether it lives, and how long it may take to answer.
 const PING: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(15));
+/// Connections that may wait in the kernel, up to `net.core.somaxconn`: when a server is lost, all its clients come at once.
+const BACKLOG: u32 = 4096;
+/// Connections that are accepted before all other tasks have their turn. A thousand handshakes at once would keep the workers from
+/// the election that the same loss calls for.
+const ACCEPTS_IN_A_ROW: usize = 16;
 /// Pause after `accept` failed for want of descriptors or memory.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
@@ -139,7 +144,7 @@ impl Listener {
         // A resumed session would carry a verdict on a certificate that was never shown again.
         config.send_tls13_tickets = 0;
         config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
-        let socket = TcpListener::bind(address).await.map_err(|source| ListenError::Bind { address, source })?;
+        let socket = listen(address).map_err(|source| ListenError::Bind { address, source })?;
         let shared = Shared {
             authenticator,
             authorizer,
@@ -160,7 +165,10 @@ impl Listener {
     /// other protocols and returns.
     pub async fn serve(self, service: ApiService, shutdown: CancellationToken) {
         let mut open = JoinSet::new();
-        loop {
+        for in_a_row in (0..ACCEPTS_IN_A_ROW).cycle() {
+            if in_a_row == 0 {
+                tokio::task::yield_now().await;
+            }
             while open.try_join_next().is_some() {}
             let accepted = tokio::select! {
                 () = shutdown.cancelled() => break,
@@ -193,6 +201,13 @@ impl Listener {
         }
         open.shutdown().await;
     }
+}
+
+fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG)
 }
 
 /// The next connection; `None`, after a pause, when accepting failed.

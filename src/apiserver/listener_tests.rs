@@ -220,3 +220,12 @@ async fn newcomers_take_the_places_of_those_who_ask_nothing() {
     assert!(matches!(silent[0].read(&mut [0; 8]).await, Ok(0) | Err(_)), "the first had to go");
     assert!(matches!(idle[0].read(&mut [0; 8]).await, Ok(0) | Err(_)), "the first had to go");
 }
+
+#[tokio::test]
+async fn the_clients_of_a_lost_server_may_all_connect_before_one_is_accepted() {
+    let socket = listen(([127, 0, 0, 1], 0).into()).unwrap();
+    let address = socket.local_addr().unwrap();
+    // The kernel drops what the backlog does not hold, and such a client waits for ever here.
+    let clients = futures::future::try_join_all((0..300).map(|_| TcpStream::connect(address)));
+    tokio::time::timeout(FIRST_REQUEST_TIMEOUT, clients).await.unwrap().unwrap();
+}
