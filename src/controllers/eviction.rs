@@ -62,7 +62,7 @@ fn enqueue_on_taints(queue: &Arc<Queue>, pods: &Arc<Informer>, nodes: &Arc<Infor
 
 /// The NoExecute taints of a node.
 fn executing(node: &Object) -> Vec<Taint> {
-    let node: Option<Node> = node.decode().ok();
+    let node: Option<Node> = node.mentions("NoExecute").then(|| node.decode().ok()).flatten();
     let taints = node.and_then(|node| node.spec?.taints).unwrap_or_default();
     taints.into_iter().filter(|taint| taint.effect == "NoExecute").collect()
 }

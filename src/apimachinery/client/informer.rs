@@ -14,7 +14,7 @@ use tokio_util::task::TaskTracker;
 
 use super::Client;
 use super::cache::{Cache, Delta};
-use super::object::{Key, Object, parse, parse_owned};
+use super::object::{Key, Object, parse};
 use super::resource::Resource;
 use super::watch::{Event, RawObject, Target, Watcher};
 
@@ -111,12 +111,12 @@ impl Informer {
                     if let Some(listed) = &mut listed {
                         listed.insert(Key::new(&raw.namespace, &raw.name));
                     }
-                    if let Some(object) = self.decode(raw, self.metadata_only) {
+                    if let Some(object) = self.decode(&raw, self.metadata_only) {
                         self.change(|cache| cache.watched(Arc::new(object)));
                     }
                 }
                 Event::Deleted(raw) => {
-                    if let Some(last) = self.decode(raw, true) {
+                    if let Some(last) = self.decode(&raw, true) {
                         self.change(|cache| cache.deleted(&last.key, &last.uid, last.resource_version));
                     }
                 }
@@ -128,8 +128,8 @@ impl Informer {
         }
     }
 
-    fn decode(&self, raw: RawObject, metadata_only: bool) -> Option<Object> {
-        parse_owned(&self.resource, raw.json, metadata_only)
+    fn decode(&self, raw: &RawObject, metadata_only: bool) -> Option<Object> {
+        parse(&self.resource, &raw.json, metadata_only)
             .inspect_err(
                 |error| tracing::warn!(resource = %self.resource, name = raw.name, %error, "object not understood"),
             )

@@ -98,7 +98,8 @@ pub struct Object {
     pub selector: Option<Box<Selector>>,
     /// Pods only.
     pub pod: PodFacts,
-    /// The object as the API sent it; empty in caches of metadata.
+    /// The object as the API sent it, with `null` for its `managedFields`: they are half of a pod, no controller reads them, and an
+    /// update without them leaves them as they are. Empty in caches of metadata.
     pub bytes: Bytes,
 }
 
@@ -150,24 +151,18 @@ impl Object {
 /// # Errors
 /// It is no JSON, or no object of the API.
 pub fn parse(resource: &Resource, json: &[u8], metadata_only: bool) -> Result<Object, serde_json::Error> {
-    let bytes = if metadata_only { Bytes::new() } else { Bytes::copy_from_slice(json) };
-    Ok(Object { bytes, ..project(resource, json, metadata_only)? })
-}
-
-/// Reads an object and keeps exactly these bytes unless only the metadata is wanted.
-pub(super) fn parse_owned(resource: &Resource, json: Bytes, metadata_only: bool) -> Result<Object, serde_json::Error> {
-    let object = project(resource, &json, metadata_only)?;
-    Ok(Object { bytes: if metadata_only { Bytes::new() } else { json }, ..object })
-}
-
-/// The facts, without the bytes.
-fn project(resource: &Resource, json: &[u8], metadata_only: bool) -> Result<Object, serde_json::Error> {
+    // One check of the encoding costs less than one for each string.
+    let json = std::str::from_utf8(json).map_err(serde::de::Error::custom)?;
     if metadata_only {
-        let raw: RawMetadataOnly<'_> = serde_json::from_slice(json)?;
+        let raw: RawMetadataOnly<'_> = serde_json::from_str(json)?;
         return Ok(raw.metadata.into_object());
     }
-    let raw: RawFull<'_> = serde_json::from_slice(json)?;
-    let mut object = raw.metadata.into_object();
+    let raw: RawFull<'_> = serde_json::from_str(json)?;
+    let bytes = match raw.metadata.managed_fields {
+        Some(fields) => with_null(json, fields.get()),
+        None => Bytes::copy_from_slice(json.as_bytes()),
+    };
+    let mut object = Object { bytes, ..raw.metadata.into_object() };
     if let Some(spec) = raw.spec {
         object.node = spec.node_name.filter(|name| !name.is_empty()).map(|name| name.into_owned().into());
         if let Some(selector) = spec.selector {
@@ -188,6 +183,12 @@ fn project(resource: &Resource, json: &[u8], metadata_only: bool) -> Result<Obje
         }
     }
     Ok(object)
+}
+
+/// A copy of `json` with `null` in the place of `part`, which is a slice of it.
+fn with_null(json: &str, part: &str) -> Bytes {
+    let (before, rest) = json.split_at(part.as_ptr().addr() - json.as_ptr().addr());
+    [before, "null", &rest[part.len()..]].concat().into()
 }
 
 fn pod_facts(conditions: &str) -> PodFacts {
@@ -238,6 +239,8 @@ struct RawMetadata<'a> {
     creation_timestamp: Option<Timestamp>,
     #[serde(default)]
     deletion_timestamp: Option<Timestamp>,
+    #[serde(borrow, default)]
+    managed_fields: Option<&'a RawValue>,
 }
 
 impl RawMetadata<'_> {
@@ -311,6 +314,14 @@ mod tests {
         assert!(!pod.is_available(5, "1970-01-01T00:00:14Z".parse().unwrap()));
         assert!(pod.is_available(5, "1970-01-01T00:00:15Z".parse().unwrap()));
         assert_eq!(&pod.bytes[..], json);
+    }
+
+    #[test]
+    fn managed_fields_are_not_kept() {
+        let pod =
+            |fields| format!(r#"{{"metadata":{{"managedFields":{fields},"name":"ä"}},"spec":{{"managedFields":1}}}}"#);
+        let parsed = parse(&PODS, pod(r#"[{"manager":"ö"}]"#).as_bytes(), false).unwrap();
+        assert_eq!(parsed.bytes, pod("null"));
     }
 
     #[test]

@@ -220,6 +220,8 @@ impl Watcher {
 
     /// The next event; never ends, waits through failures. Safe to drop and call again (`select!`).
     pub async fn next(&mut self) -> Event {
+        // A long list is ready all the time when the server is in this process.
+        tokio::task::coop::consume_budget().await;
         loop {
             if let Some(event) = self.ready.pop_front() {
                 return event;

@@ -123,6 +123,8 @@ impl Queue {
 
     /// The next key to work on, and how long it has waited. Whoever takes it calls [`Queue::done`] afterwards.
     pub async fn next(&self) -> (Key, Duration) {
+        // A new leader checks every object, and most need no request that would make the runner wait.
+        tokio::task::coop::consume_budget().await;
         loop {
             let next_due = {
                 let mut inner = self.inner.lock();
