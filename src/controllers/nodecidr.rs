@@ -1,6 +1,6 @@
 //! Every node gets a range of pod addresses out of the cluster's ranges.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use coracle_apimachinery::client::resource::NODES;
@@ -27,7 +27,7 @@ pub fn start(term: &Term, cluster: &[IpNet]) {
     }
     let queue = Arc::new(Queue::default());
     let nodes = term.informers.of(&NODES);
-    let assigned = Assigned::default();
+    let assigned: Arc<Mutex<Assigned>> = Arc::default();
     let subscriptions = vec![follow_ranges(&nodes, assigned.clone()), enqueue_self(&queue, &nodes)];
     let api = term.api("node-controller");
     let reconcile = Arc::new(NodeCidrs {
@@ -37,27 +37,51 @@ pub fn start(term: &Term, cluster: &[IpNet]) {
         cluster: cluster.to_vec(),
         assigned,
     });
-    // One at a time: each choice has to see the one before.
-    term.start(Controller { name: "node-cidr", queue, concurrency: 1, needs: vec![nodes], subscriptions, reconcile });
+    term.start(Controller { name: "node-cidr", queue, concurrency: 16, needs: vec![nodes], subscriptions, reconcile });
 }
 
-/// The ranges in use with their nodes, in the order of their addresses.
-type Assigned = Arc<Mutex<BTreeSet<(IpNet, Key)>>>;
+/// The ranges that cannot be given to another node.
+#[derive(Default)]
+struct Assigned {
+    /// With their nodes, in the order of their addresses.
+    ranges: BTreeSet<(IpNet, Key)>,
+    /// Chosen, and among `ranges` until the node has any or is gone: a write that failed may have taken effect.
+    reserved: HashMap<Key, Vec<IpNet>>,
+}
 
-fn follow_ranges(nodes: &Arc<Informer>, assigned: Assigned) -> Subscription {
-    let entries = |state: &Option<Arc<Object>>| {
-        let Some(object) = state else { return Vec::new() };
-        let ranges = ranges_of(object).inspect_err(
-            |error| tracing::error!(node = %object.key, %error, "the pod ranges of a node cannot be read"),
-        );
-        ranges.unwrap_or_default().iter().map(|range| (range.trunc(), object.key.clone())).collect()
+impl Assigned {
+    /// Takes in the ranges of a node before and after a change; `None` when it is gone.
+    fn observe(&mut self, node: &Key, old: &[IpNet], new: Option<&[IpNet]>) {
+        let is_settled = new.is_none_or(|ranges| !ranges.is_empty());
+        let reserved = is_settled.then(|| self.reserved.remove(node)).flatten();
+        for range in old.iter().chain(reserved.iter().flatten()) {
+            self.ranges.remove(&(range.trunc(), node.clone()));
+        }
+        self.ranges.extend(new.into_iter().flatten().map(|range| (range.trunc(), node.clone())));
+    }
+
+    /// One range out of each of the cluster's, the same ones until they are observed; `None` when one of those is full.
+    fn reserve(&mut self, node: &Key, cluster: &[IpNet]) -> Option<Vec<IpNet>> {
+        if !self.reserved.contains_key(node) {
+            let choose = |cluster: &IpNet| first_free(*cluster, self.ranges.iter().map(|(range, _)| *range));
+            let chosen: Vec<IpNet> = cluster.iter().map(choose).collect::<Option<_>>()?;
+            self.ranges.extend(chosen.iter().map(|range| (*range, node.clone())));
+            self.reserved.insert(node.clone(), chosen);
+        }
+        self.reserved.get(node).cloned()
+    }
+}
+
+fn follow_ranges(nodes: &Arc<Informer>, assigned: Arc<Mutex<Assigned>>) -> Subscription {
+    let ranges = |node: &Object| {
+        let ranges = ranges_of(node)
+            .inspect_err(|error| tracing::error!(node = %node.key, %error, "the pod ranges of a node cannot be read"));
+        ranges.unwrap_or_default()
     };
     nodes.subscribe(move |delta| {
-        let mut assigned = assigned.lock();
-        for entry in entries(&delta.old) {
-            assigned.remove(&entry);
-        }
-        assigned.extend(entries(&delta.new));
+        let Some(node) = delta.latest() else { return };
+        let (old, new) = (delta.old.as_deref().map(ranges).unwrap_or_default(), delta.new.as_deref().map(ranges));
+        assigned.lock().observe(&node.key, &old, new.as_deref());
     })
 }
 
@@ -85,7 +109,7 @@ struct NodeCidrs {
     events: Events,
     nodes: Arc<Informer>,
     cluster: Vec<IpNet>,
-    assigned: Assigned,
+    assigned: Arc<Mutex<Assigned>>,
 }
 
 impl Reconcile for NodeCidrs {
@@ -96,12 +120,17 @@ impl Reconcile for NodeCidrs {
 
 impl NodeCidrs {
     async fn sync(&self, key: &Key) -> Result<Next, ReconcileError> {
-        let Some(object) = self.nodes.get(key).filter(|node| node.deleting.is_none()) else { return Ok(Next::Done) };
-        if !ranges_of(&object)?.is_empty() {
-            return Ok(Next::Done);
-        }
-        let choose = |cluster: &IpNet| first_free(*cluster, self.assigned.lock().iter().map(|(range, _)| *range));
-        let chosen: Option<Vec<IpNet>> = self.cluster.iter().map(choose).collect();
+        let (object, chosen) = {
+            // Locked first: the change that ends the reservation is either in the cache by now, or observed after it is made.
+            let mut assigned = self.assigned.lock();
+            let Some(object) = self.nodes.get(key).filter(|node| node.deleting.is_none()) else {
+                return Ok(Next::Done);
+            };
+            if !ranges_of(&object)?.is_empty() {
+                return Ok(Next::Done);
+            }
+            (object, assigned.reserve(key, &self.cluster))
+        };
         let Some(chosen) = chosen else {
             let message = format!("Node {} status is now: CIDRNotAvailable", key.name());
             self.events.record(&NODES, &object, EventType::Normal, "CIDRNotAvailable", message);
@@ -122,6 +151,23 @@ impl NodeCidrs {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_chosen_range_goes_to_nobody_else_until_its_node_has_another_or_is_gone() {
+        let range = |text: &str| vec![text.parse::<IpNet>().unwrap()];
+        let (cluster, [a, b, c]) = (range("10.42.0.0/23"), ["a", "b", "c"].map(|name| Key::new("", name)));
+        let (first, second) = (range("10.42.0.0/24"), range("10.42.1.0/24"));
+        let mut assigned = Assigned::default();
+        let chosen = [&a, &b, &a, &c].map(|node| assigned.reserve(node, &cluster));
+        assert_eq!(chosen, [Some(first.clone()), Some(second.clone()), Some(first.clone()), None]);
+        assigned.observe(&a, &[], Some(&[]));
+        assigned.observe(&b, &[], Some(&second));
+        assert_eq!(assigned.reserve(&c, &cluster), None);
+        assigned.observe(&a, &[], Some(&range("10.9.0.0/24")));
+        assert_eq!(assigned.reserve(&c, &cluster), Some(first.clone()));
+        assigned.observe(&c, &[], None);
+        assert_eq!(assigned.reserve(&c, &cluster), Some(first));
+    }
 
     #[test]
     fn ranges_are_handed_out_in_order_without_overlap_until_none_is_left() {

@@ -1,9 +1,11 @@
 //! Pods that nobody will ever finish are removed: those of nodes that are gone, those deleted before they had a node, those
 //! leaving a node that is out of service, and the oldest of too many ended ones.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_apimachinery::client::cache::Delta;
 use coracle_apimachinery::client::resource::{NODES, PODS};
 use coracle_apimachinery::client::{Api, ApiError, Informer, Key, Object, PatchKind, Subscription};
 use coracle_controller_runtime::{Controller, Next, Queue, Reconcile, ReconcileError, Term};
@@ -11,6 +13,7 @@ use futures::future::{BoxFuture, FutureExt};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{DeleteOptions, Preconditions, Time};
+use parking_lot::Mutex;
 use serde_json::json;
 
 /// How long a node has to be gone before its pods are.
@@ -22,9 +25,13 @@ const KEPT: usize = 12_500;
 pub fn start(term: &Term) {
     let queue = Arc::new(Queue::default());
     let (pods, nodes) = (term.informers.of(&PODS), term.informers.of(&NODES));
-    let subscriptions = vec![enqueue_pods(&queue, &pods, &nodes), enqueue_on_node_change(&queue, &pods, &nodes)];
+    let ended: Arc<Mutex<Ended>> = Arc::default();
+    let counted = ended.clone();
+    let census = pods.subscribe(move |delta| counted.lock().apply(delta));
+    let subscriptions =
+        vec![census, enqueue_pods(&queue, &pods, &nodes), enqueue_on_node_change(&queue, &pods, &nodes)];
     let reconcile =
-        Arc::new(PodGc { api: term.api("pod-garbage-collector"), pods: pods.clone(), nodes: nodes.clone() });
+        Arc::new(PodGc { api: term.api("pod-garbage-collector"), pods: pods.clone(), nodes: nodes.clone(), ended });
     term.start(Controller { name: "podgc", queue, concurrency: 4, needs: vec![nodes, pods], subscriptions, reconcile });
 }
 
@@ -57,10 +64,29 @@ fn enqueue_on_node_change(queue: &Arc<Queue>, pods: &Arc<Informer>, nodes: &Arc<
     })
 }
 
+/// The pods that have ended, by time of creation.
+#[derive(Default)]
+struct Ended(BTreeSet<(i64, Key)>);
+
+impl Ended {
+    fn apply(&mut self, delta: &Delta) {
+        if let Some(old) = delta.old.as_ref().filter(|pod| pod.is_finished()) {
+            self.0.remove(&(old.created, old.key.clone()));
+        }
+        self.0.extend(delta.new.iter().filter(|pod| pod.is_finished()).map(|new| (new.created, new.key.clone())));
+    }
+
+    /// Whether there are too many and this is one of the oldest.
+    fn is_excess(&self, pod: &Object) -> bool {
+        self.0.iter().take(self.0.len().saturating_sub(KEPT)).any(|(_, key)| *key == pod.key)
+    }
+}
+
 struct PodGc {
     api: Api,
     pods: Arc<Informer>,
     nodes: Arc<Informer>,
+    ended: Arc<Mutex<Ended>>,
 }
 
 /// Why a pod goes.
@@ -95,27 +121,13 @@ impl PodGc {
             (Some(_), Some(node)) if pod.deleting.is_some() && is_out_of_service(&node.decode()?) => {
                 Reason::OutOfService
             }
-            _ if pod.is_finished() && self.is_excess(&pod) => Reason::Excess,
+            _ if pod.is_finished() && self.ended.lock().is_excess(&pod) => Reason::Excess,
             _ => return Ok(Next::Done),
         };
         match self.remove(&pod, &reason).await {
             Err(error) if !error.is_not_found() => Err(error.into()),
             _ => Ok(Next::Done),
         }
-    }
-
-    /// Whether there are too many ended pods and this is one of the oldest.
-    fn is_excess(&self, pod: &Object) -> bool {
-        let cached = self.pods.read();
-        if cached.len() <= KEPT {
-            return false;
-        }
-        let (mut all, mut older) = (0, 0);
-        for other in cached.iter().filter(|other| other.is_finished()) {
-            all += 1;
-            older += usize::from((other.created, &other.key) < (pod.created, &pod.key));
-        }
-        all > KEPT && older < all - KEPT
     }
 
     async fn remove(&self, pod: &Object, reason: &Reason) -> Result<(), ApiError> {
@@ -146,4 +158,25 @@ pub fn is_out_of_service(node: &Node) -> bool {
     let conditions = node.status.as_ref().and_then(|status| status.conditions.as_ref());
     let ready = conditions.is_some_and(|all| all.iter().any(|one| one.type_ == "Ready" && one.status == "True"));
     tainted && !ready
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use coracle_apimachinery::client::object::parse;
+
+    #[test]
+    fn only_the_oldest_ended_pods_beyond_the_limit_are_excess() {
+        let pod = |n: usize, phase: &str| {
+            let json = json!({"metadata": {"name": format!("{n:05}")}, "status": {"phase": phase}});
+            Arc::new(parse(&PODS, json.to_string().as_bytes(), false).unwrap())
+        };
+        let mut ended = Ended::default();
+        ended.apply(&Delta { old: None, new: Some(pod(0, "Running")) });
+        (1..=KEPT + 2).for_each(|n| ended.apply(&Delta { old: None, new: Some(pod(n, "Failed")) }));
+        let excess = |ended: &Ended| [0, 1, 2, 3].map(|n| ended.is_excess(&pod(n, "Failed")));
+        assert_eq!(excess(&ended), [false, true, true, false]);
+        ended.apply(&Delta { old: Some(pod(9, "Failed")), new: None });
+        assert_eq!(excess(&ended), [false, true, false, false]);
+    }
 }
