@@ -67,7 +67,7 @@ impl Drivers {
 
 /// Upstream's NodeVolumeLimits. A claim that several pods use counts once.
 pub fn check_limits(world: &ClusterSnapshot, pod: &PodInfo, node: &Node) -> Result<(), Rejection> {
-    let limits = claims(pod).next().and_then(|_| world.csi.limits.get(&Key::new("", &node.name)));
+    let limits = claims(pod).next().and_then(|_| world.csi.limits.get(&*node.name));
     for (driver, limit) in limits.into_iter().flatten() {
         let counts = |claim: &Key| driver_of(world, claim) == Some(driver);
         let mut used: HashSet<Key> = node.pods.iter().flat_map(|pod| claims(pod)).filter(counts).collect();

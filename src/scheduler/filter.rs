@@ -94,12 +94,12 @@ pub fn check(world: &ClusterSnapshot, state: &PodState, pod: &PodInfo, node: &No
 }
 
 fn unschedulable(pod: &PodInfo, node: &Node) -> Result<(), Rejection> {
-    let taint = Taint {
+    let taint = || Taint {
         key: "node.kubernetes.io/unschedulable".to_owned(),
         effect: "NoSchedule".to_owned(),
         ..Taint::default()
     };
-    if node.unschedulable && !is_tolerated(&pod.tolerations, &taint) {
+    if node.unschedulable && !is_tolerated(&pod.tolerations, &taint()) {
         return Err(Rejection::new(Plugin::NodeUnschedulable, "node(s) were unschedulable", true));
     }
     Ok(())

@@ -234,8 +234,8 @@ pub struct Rules {
     pub preferred: Vec<PodTerm>,
     /// Topology spread.
     pub spread: Vec<Spread>,
-    /// Names of claims of the pod's volumes.
-    pub claims: Vec<Box<str>>,
+    /// The claims of the pod's volumes.
+    pub claims: Vec<Key>,
 }
 
 /// A pod as the scheduler sees it.
@@ -290,7 +290,8 @@ pub struct PodInfo {
 impl PodInfo {
     /// Reads a pod.
     pub fn new(pod: &Pod) -> Arc<PodInfo> {
-        let spec = pod.spec.clone().unwrap_or_default();
+        let blank = PodSpec::default();
+        let spec = pod.spec.as_ref().unwrap_or(&blank);
         let status = pod.status.as_ref();
         let metadata = &pod.metadata;
         let owner = metadata.owner_references.iter().flatten().find(|owner| owner.controller == Some(true));
@@ -323,14 +324,14 @@ impl PodInfo {
             requests: Resources::new(&resources.requests()),
             estimated: (estimated.milli_cpu, estimated.memory),
             node_selector: spec.node_selector.as_ref().filter(|map| !map.is_empty()).map(Selector::of_map),
-            host_ports: host_ports(&spec),
+            host_ports: host_ports(spec),
             images: spec.containers.iter().filter_map(|container| container.image.as_deref()).map(Box::from).collect(),
             gated: spec.scheduling_gates.as_ref().is_some_and(|gates| !gates.is_empty()),
             deleting: metadata.deletion_timestamp.is_some(),
             preempted,
             started: started.map_or(Timestamp::UNIX_EPOCH, |time| time.0),
-            rules: rules(&spec, pod).map(Box::new),
-            tolerations: spec.tolerations.unwrap_or_default(),
+            rules: rules(spec, pod).map(Box::new),
+            tolerations: spec.tolerations.clone().unwrap_or_default(),
         })
     }
 
@@ -366,7 +367,8 @@ fn rules(spec: &PodSpec, pod: &Pod) -> Option<Rules> {
     }
     let spread = spec.topology_spread_constraints.iter().flatten();
     rules.spread = spread.filter_map(|constraint| Spread::new(constraint, pod)).collect();
-    rules.claims = coracle_apimachinery::volume::claim_names(pod).map(Into::into).collect();
+    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+    rules.claims = coracle_apimachinery::volume::claim_names(pod).map(|name| Key::new(namespace, &name)).collect();
     let none = rules.node_required.is_none()
         && rules.node_preferred.is_empty()
         && rules.affinity.is_empty()

@@ -54,11 +54,13 @@ enum QueueState {
     Active(Rank),
     Backoff {
         until: Instant,
-        arrival: u64,
+        /// It need not be waited out while no other pod is ready.
+        is_skippable: bool,
     },
     Unschedulable {
-        plugins: HashSet<Plugin>,
-        since: Instant,
+        /// Who rejected the pod; `None` stands for nobody in particular.
+        plugins: Vec<Option<Plugin>>,
+        until: Instant,
     },
     Gated,
     /// Taken out, a decision or binding under way.
@@ -77,18 +79,77 @@ struct Entry {
     last_try: Instant,
 }
 
-/// The queue. One task owns it.
+impl Entry {
+    fn active(&self) -> QueueState {
+        QueueState::Active((Reverse(self.pod.priority), self.arrival))
+    }
+
+    fn backoff_end(&self) -> Instant {
+        self.last_try + BACKOFF_BASE.saturating_mul(1 << self.attempts.saturating_sub(1).min(10)).min(BACKOFF_CAP)
+    }
+}
+
+/// The queue. One task owns it. No operation costs more with the number of pods that it does not concern.
 #[derive(Default)]
 pub struct SchedulingQueue {
     entries: HashMap<Box<str>, Entry>,
-    active: BTreeMap<Rank, Box<str>>,
-    /// Pods whose backoff need not be waited out, by its end and their arrival.
-    skippable_backoff: BTreeMap<(Instant, u64), Box<str>>,
+    order: Order,
     arrivals: u64,
-    /// Number of pods that wait for a change.
+}
+
+/// The uids of the entries by their state.
+#[derive(Default)]
+struct Order {
+    active: BTreeMap<Rank, Box<str>>,
+    /// All that wait for a time, by that time and their arrival.
+    due: BTreeMap<(Instant, u64), Box<str>>,
+    /// Those of them in a backoff that is skippable.
+    skippable: BTreeMap<(Instant, u64), Box<str>>,
+    /// The unschedulable ones by who rejected them, and their number.
+    rejected: HashMap<Option<Plugin>, HashSet<Box<str>>>,
     unschedulable: usize,
-    /// Nothing is due before.
-    earliest: Option<Instant>,
+}
+
+impl Order {
+    fn insert(&mut self, entry: &Entry) {
+        let uid = || entry.pod.uid.clone();
+        match &entry.place {
+            QueueState::Active(rank) => drop(self.active.insert(*rank, uid())),
+            QueueState::Backoff { until, is_skippable } => {
+                self.due.insert((*until, entry.arrival), uid());
+                self.skippable.extend(is_skippable.then(|| ((*until, entry.arrival), uid())));
+            }
+            QueueState::Unschedulable { plugins, until } => {
+                self.due.insert((*until, entry.arrival), uid());
+                self.unschedulable += 1;
+                for plugin in plugins {
+                    self.rejected.entry(*plugin).or_default().insert(uid());
+                }
+            }
+            QueueState::Gated | QueueState::Taken => {}
+        }
+    }
+
+    fn remove(&mut self, entry: &Entry) {
+        match &entry.place {
+            QueueState::Active(rank) => drop(self.active.remove(rank)),
+            QueueState::Backoff { until, .. } => {
+                self.due.remove(&(*until, entry.arrival));
+                self.skippable.remove(&(*until, entry.arrival));
+            }
+            QueueState::Unschedulable { plugins, until } => {
+                self.due.remove(&(*until, entry.arrival));
+                self.unschedulable -= 1;
+                self.rejected.retain(|plugin, uids| {
+                    if plugins.contains(plugin) {
+                        uids.remove(&entry.pod.uid);
+                    }
+                    !uids.is_empty()
+                });
+            }
+            QueueState::Gated | QueueState::Taken => {}
+        }
+    }
 }
 
 impl SchedulingQueue {
@@ -131,17 +192,18 @@ impl SchedulingQueue {
     /// The pod needs no node any more.
     pub fn remove(&mut self, uid: &str) -> bool {
         let Some(entry) = self.entries.remove(uid) else { return false };
-        self.left(&entry.place);
+        self.order.remove(&entry);
         true
     }
 
     /// The next pod to try: of the ready ones, else one whose backoff need not be waited out because nothing else waits.
     pub fn pop(&mut self, now: Instant) -> Option<Arc<PodInfo>> {
-        self.promote(now);
-        let uid =
-            self.active.pop_first().map(|(_, uid)| uid).or_else(|| Some(self.skippable_backoff.pop_first()?.1))?;
-        let entry = self.entries.get_mut(&uid)?;
-        entry.place = QueueState::Taken;
+        while let Some(due) = self.order.due.first_entry().filter(|due| due.key().0 <= now) {
+            let uid = due.remove();
+            self.activate(&uid);
+        }
+        let uid = self.order.active.values().chain(self.order.skippable.values()).next()?.clone();
+        let entry = self.enter(&uid, |_| QueueState::Taken)?;
         entry.attempts += 1;
         entry.first_try.get_or_insert(now);
         entry.last_try = now;
@@ -150,64 +212,35 @@ impl SchedulingQueue {
 
     /// The pod fits nowhere now: it waits for a change.
     pub fn unschedulable(&mut self, uid: &str, plugins: HashSet<Plugin>, now: Instant) {
-        if let Some(entry) = self.entries.get_mut(uid) {
-            entry.place = QueueState::Unschedulable { plugins, since: now };
-            self.unschedulable += 1;
-            self.note_due(now + MAX_UNSCHEDULABLE_DELAY);
-        }
+        let plugins = if plugins.is_empty() { vec![None] } else { plugins.into_iter().map(Some).collect() };
+        self.enter(uid, |_| QueueState::Unschedulable { plugins, until: now + MAX_UNSCHEDULABLE_DELAY });
     }
 
     /// Something went wrong; the pod is tried again after its backoff.
     pub fn failed(&mut self, uid: &str) {
-        if let Some(entry) = self.entries.get_mut(uid) {
-            let until = entry.last_try + backoff(entry.attempts);
-            entry.place = QueueState::Backoff { until, arrival: entry.arrival };
-            self.note_due(until);
-        }
+        self.enter(uid, |entry| QueueState::Backoff { until: entry.backoff_end(), is_skippable: false });
     }
 
     /// Something happened: pods that it may help are tried again, after their backoff.
     pub fn hint(&mut self, hint: Hint, now: Instant) {
-        self.wake_all(now, |plugins, _| plugins.is_empty() || plugins.iter().any(|plugin| hint.helps(*plugin)));
+        let helped = self.order.rejected.iter().filter(|(plugin, _)| plugin.is_none_or(|plugin| hint.helps(plugin)));
+        let woken: Vec<Box<str>> = helped.flat_map(|(_, uids)| uids).cloned().collect();
+        woken.iter().for_each(|uid| self.wake(uid, now));
     }
 
     /// Whether a pod can be tried now.
     pub fn has_active(&self) -> bool {
-        !self.active.is_empty() || !self.skippable_backoff.is_empty()
-    }
-
-    fn note_due(&mut self, due: Instant) {
-        self.earliest = Some(self.earliest.map_or(due, |earliest| earliest.min(due)));
-    }
-
-    fn left(&mut self, place: &QueueState) {
-        match place {
-            QueueState::Active(rank) => drop(self.active.remove(rank)),
-            QueueState::Backoff { until, arrival } => drop(self.skippable_backoff.remove(&(*until, *arrival))),
-            QueueState::Unschedulable { .. } => self.unschedulable -= 1,
-            _ => {}
-        }
+        !self.order.active.is_empty() || !self.order.skippable.is_empty()
     }
 
     /// No backoff or wait ends before this.
     pub fn next_due(&self) -> Option<Instant> {
-        self.earliest
-    }
-
-    fn find_next_due(&self) -> Option<Instant> {
-        self.entries
-            .values()
-            .filter_map(|entry| match entry.place {
-                QueueState::Backoff { until, .. } => Some(until),
-                QueueState::Unschedulable { since, .. } => Some(since + MAX_UNSCHEDULABLE_DELAY),
-                _ => None,
-            })
-            .min()
+        self.order.due.keys().next().map(|(until, _)| *until)
     }
 
     /// How many pods wait for what, those being decided about among them.
     pub fn counts(&self) -> [(&'static str, usize); 3] {
-        let (active, waiting) = (self.active.len(), self.unschedulable);
+        let (active, waiting) = (self.order.active.len(), self.order.unschedulable);
         let rest = self.entries.len().saturating_sub(active + waiting);
         [("active", active), ("unschedulable", waiting), ("backoff", rest)]
     }
@@ -222,61 +255,25 @@ impl SchedulingQueue {
         self.entries.is_empty()
     }
 
-    fn promote(&mut self, now: Instant) {
-        if self.earliest.is_none_or(|earliest| earliest > now) {
-            return;
-        }
-        self.wake_all(now, |_, since| since + MAX_UNSCHEDULABLE_DELAY <= now);
-        let due: Vec<Box<str>> = self
-            .entries
-            .iter()
-            .filter(|(_, entry)| matches!(entry.place, QueueState::Backoff { until, .. } if until <= now))
-            .map(|(uid, _)| uid.clone())
-            .collect();
-        due.iter().for_each(|uid| self.activate(uid));
-        self.earliest = self.find_next_due();
-    }
-
-    fn wake_all(&mut self, now: Instant, wanted: impl Fn(&HashSet<Plugin>, Instant) -> bool) {
-        if self.unschedulable == 0 {
-            return;
-        }
-        let woken: Vec<Box<str>> = self
-            .entries
-            .iter()
-            .filter(|(_, entry)| match &entry.place {
-                QueueState::Unschedulable { plugins, since } => wanted(plugins, *since),
-                _ => false,
-            })
-            .map(|(uid, _)| uid.clone())
-            .collect();
-        woken.iter().for_each(|uid| self.wake(uid, now));
-    }
-
     fn wake(&mut self, uid: &str, now: Instant) {
-        let Some(entry) = self.entries.get_mut(uid) else { return };
-        let until = entry.last_try + backoff(entry.attempts);
-        if until <= now {
-            return self.activate(uid);
-        }
-        let arrival = entry.arrival;
-        let before = std::mem::replace(&mut entry.place, QueueState::Backoff { until, arrival });
-        self.left(&before);
-        self.skippable_backoff.insert((until, arrival), uid.into());
-        self.note_due(until);
+        self.enter(uid, |entry| match entry.backoff_end() {
+            until if until > now => QueueState::Backoff { until, is_skippable: true },
+            _ => entry.active(),
+        });
     }
 
     fn activate(&mut self, uid: &str) {
-        let Some(entry) = self.entries.get_mut(uid) else { return };
-        let rank = (Reverse(entry.pod.priority), entry.arrival);
-        let before = std::mem::replace(&mut entry.place, QueueState::Active(rank));
-        self.left(&before);
-        self.active.insert(rank, uid.into());
+        self.enter(uid, Entry::active);
     }
-}
 
-fn backoff(attempts: u32) -> Duration {
-    BACKOFF_BASE.saturating_mul(1 << attempts.saturating_sub(1).min(10)).min(BACKOFF_CAP)
+    /// The one way in which the state of a pod changes.
+    fn enter(&mut self, uid: &str, state: impl FnOnce(&Entry) -> QueueState) -> Option<&mut Entry> {
+        let entry = self.entries.get_mut(uid)?;
+        self.order.remove(entry);
+        entry.place = state(entry);
+        self.order.insert(entry);
+        Some(entry)
+    }
 }
 
 /// Whether an update of a waiting pod can change where it fits. Its status does not.
@@ -328,6 +325,23 @@ mod tests {
             (popped(&mut queue, start), popped(&mut queue, start)),
             (Some("b".to_owned()), Some("a".to_owned()))
         );
+    }
+
+    #[test]
+    fn a_pod_that_several_rejected_is_woken_once_and_a_removed_one_never() {
+        let now = Instant::now();
+        let mut queue = SchedulingQueue::default();
+        let both = [Plugin::NodePorts, Plugin::VolumeBinding];
+        for (name, plugins) in [("a", &both[..]), ("b", &both), ("c", &[])] {
+            queue.put(waiting(name, 0), now);
+            queue.pop(now);
+            queue.unschedulable(name, plugins.iter().copied().collect(), now);
+        }
+        queue.remove("b");
+        queue.hint(Hint::Node, now);
+        assert_eq!(std::iter::from_fn(|| popped(&mut queue, now)).collect::<Vec<_>>(), ["a", "c"]);
+        queue.hint(Hint::Storage, now);
+        assert_eq!((queue.has_active(), queue.next_due(), queue.counts()[1].1), (false, None, 0));
     }
 
     #[test]

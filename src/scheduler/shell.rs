@@ -1,5 +1,6 @@
 //! The task that owns queue and world: follows the informers, decides, and sends bindings off.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,9 +9,9 @@ use coracle_apimachinery::client::resource::{
     CSI_DRIVERS, CSI_NODES, CSI_STORAGE_CAPACITIES, NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES,
     POD_DISRUPTION_BUDGETS, PODS, STORAGE_CLASSES,
 };
-use coracle_apimachinery::client::{Api, ApiError, Informer, Informers, Object, PatchKind, Resource, Subscription};
+use coracle_apimachinery::client::{Api, ApiError, Informer, Informers, Object, PatchKind, Resource};
 use coracle_controller_runtime::{EventType, Events, Term};
-use futures::future::{BoxFuture, FutureExt};
+use futures::future::{BoxFuture, FutureExt, join_all};
 use futures::stream::{FuturesUnordered, StreamExt};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
@@ -79,14 +80,13 @@ type Requests = FuturesUnordered<BoxFuture<'static, Report>>;
 
 async fn run(informers: Arc<Informers>, api: Api, events: Events) {
     let (sender, mut changes) = mpsc::unbounded_channel::<(Source, Delta)>();
-    let mut subscriptions: Vec<Subscription> = Vec::new();
     // All at once, so that the garbage collector shares them instead of starting its own.
-    for (informer, source) in SOURCES.map(|(resource, source)| (informers.of(resource), source)) {
-        informer.synced().await;
-        let sender = sender.clone();
+    let sources = SOURCES.map(|(resource, source)| (informers.of(resource), source));
+    let _subscriptions = sources.each_ref().map(|(informer, source)| {
+        let (sender, source) = (sender.clone(), *source);
         // The receiver lives as long as the subscriptions do.
-        subscriptions.push(informer.subscribe(move |delta| drop(sender.send((source, delta.clone())))));
-    }
+        informer.subscribe(move |delta| drop(sender.send((source, delta.clone()))))
+    });
     let pods = informers.of(&PODS);
     let mut scheduler = Scheduler {
         api,
@@ -98,9 +98,18 @@ async fn run(informers: Arc<Informers>, api: Api, events: Events) {
         last_node: Box::default(),
         requests: FuturesUnordered::new(),
     };
+    // Objects are taken in while the lists last; nothing is decided before they have ended.
+    let mut synced = pin!(join_all(sources.iter().map(|(informer, _)| informer.synced())));
+    loop {
+        tokio::select! {
+            Some((source, delta)) = changes.recv() => scheduler.observe(source, &delta),
+            _ = &mut synced => break,
+        }
+    }
     loop {
         while let Ok((source, delta)) = changes.try_recv() {
             scheduler.observe(source, &delta);
+            tokio::task::coop::consume_budget().await;
         }
         for _ in 0..TURN {
             if !scheduler.schedule_one() {

@@ -10,8 +10,7 @@ const NO_VOLUME: &str = "node(s) didn't find available persistent volumes to bin
 
 /// The claims of a pod.
 pub fn claims<'a>(pod: &'a PodInfo) -> impl Iterator<Item = Key> + 'a {
-    let names = pod.rules.iter().flat_map(|rules| &rules.claims);
-    names.map(|name| Key::new(pod.key.namespace(), name))
+    pod.rules.iter().flat_map(|rules| &rules.claims).cloned()
 }
 
 /// What keeps the pod from any node at all, in upstream's words.
