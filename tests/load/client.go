@@ -10,6 +10,7 @@ import (
 	"fmt"
 	"io"
 	"log"
+	"math/rand"
 	"net/http"
 	"os"
 	"regexp"
@@ -109,9 +110,14 @@ func (c *client) ensure(method, path, body string) {
 	}
 }
 
-// watch follows a collection for ever, as an informer does. The path must have a query.
+// watch follows a collection for ever, with the backoff of an agent. The path must have a query.
 func (c *client) watch(path string, changed func(object)) {
-	for version := ""; ; time.Sleep(time.Second) {
+	const firstDelay, longDelay = 50 * time.Millisecond, 5 * time.Second
+	for version, delay := "", firstDelay; ; {
+		time.Sleep(delay - time.Duration(rand.Int63n(int64(delay/2))))
+		if delay < longDelay {
+			delay *= 2
+		}
 		body, err := c.open("GET", path+"&watch=1&allowWatchBookmarks=1&resourceVersion="+version, "")
 		if err != nil {
 			continue
@@ -125,7 +131,7 @@ func (c *client) watch(path string, changed func(object)) {
 				version = ""
 				break
 			}
-			version = event.Object.Metadata.ResourceVersion
+			version, delay = event.Object.Metadata.ResourceVersion, firstDelay
 			if event.Type == "ADDED" || event.Type == "MODIFIED" {
 				changed(event.Object)
 			}

@@ -4,7 +4,10 @@ import (
 	"fmt"
 	"log"
 	"math/rand"
+	"os"
+	"runtime/debug"
 	"sort"
+	"strings"
 	"sync/atomic"
 	"syscall"
 	"time"
@@ -15,7 +18,10 @@ const (
 	podsPerDeployment       = 30
 	deploymentsPerNamespace = 100
 	// Pods that may be on their way to Running at once.
-	startingMax   = 1500
+	startingMax = 1500
+	// Pods that wait for the scheduler at once. Nodes count them and report no status.
+	backlogPrefix = "waiting-"
+	backlog       = 5000
 	leaseInterval = 10 * time.Second
 	leases        = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases"
 )
@@ -28,21 +34,19 @@ func hollowNode(index int, running *atomic.Int64) {
 	c.ensure("POST", "/api/v1/nodes", fmt.Sprintf(`{"metadata":{"name":%[1]q,"labels":{"kubernetes.io/hostname":%[1]q}},"status":{
 		"capacity":{"cpu":"8","memory":"32Gi","pods":"110"},"conditions":[{"type":"Ready","status":"True"}],
 		"images":[{"names":["coracle.local/hello:latest"],"sizeBytes":50000000}]}}`, name))
-	lease := func() string {
-		now := time.Now().UTC().Format("2006-01-02T15:04:05.000000Z")
-		return fmt.Sprintf(`{"metadata":{"name":%[1]q},"spec":{"holderIdentity":%[1]q,"leaseDurationSeconds":40,"renewTime":%[2]q}}`, name, now)
-	}
-	c.ensure("POST", leases, lease())
+	c.ensure("POST", leases, fmt.Sprintf(`{"metadata":{"name":%[1]q},"spec":{"holderIdentity":%[1]q,"leaseDurationSeconds":40}}`, name))
 	go func() {
 		for time.Sleep(time.Duration(rand.Int63n(int64(leaseInterval)))); ; time.Sleep(leaseInterval) {
-			c.ensure("PATCH", leases+"/"+name, lease())
+			c.ensure("PATCH", leases+"/"+name, time.Now().UTC().Format(`{"spec":{"renewTime":"2006-01-02T15:04:05.000000Z"}}`))
 		}
 	}()
 	started := map[string]bool{}
 	go c.watch("/api/v1/pods?fieldSelector=spec.nodeName="+name, func(pod object) {
 		if path := "/api/v1/namespaces/" + pod.Metadata.Namespace + "/pods/" + pod.Metadata.Name; !started[path] {
 			started[path] = true
-			c.ensure("PATCH", path+"/status", `{"status":{"phase":"Running","conditions":[{"type":"Ready","status":"True"}]}}`)
+			if !strings.HasPrefix(pod.Metadata.Name, backlogPrefix) {
+				c.ensure("PATCH", path+"/status", `{"status":{"phase":"Running","conditions":[{"type":"Ready","status":"True"}]}}`)
+			}
 			running.Add(1)
 		}
 	})
@@ -106,10 +110,13 @@ func startPods(admin *client, pods int64, running *atomic.Int64) {
 	awaitPods(running, pods)
 }
 
+func probe(n int) string { return fmt.Sprintf(`{"metadata":{"name":"probe"},"data":{"n":"%d"}}`, n) }
+
 func scale(nodes int) {
+	// The hollow nodes take their processor time from the servers.
+	debug.SetGCPercent(400)
 	admin, pods := newClient(0, ""), int64(nodes*podsPerNode)
 	var running atomic.Int64
-	probe := func(n int) string { return fmt.Sprintf(`{"metadata":{"name":"probe"},"data":{"n":"%d"}}`, n) }
 	admin.ensure("POST", configMaps, probe(-1))
 	phase(fmt.Sprintf("%d nodes register", nodes), func() { parallel(nodes, 16, func(i int) { hollowNode(i, &running) }) })
 
@@ -130,13 +137,57 @@ func scale(nodes int) {
 	} {
 		latency("list of "+list.what, func(n int) bool { return n < list.times }, func(int) { admin.ensure("GET", "/api/v1/"+list.path, "") })
 	}
+	scheduleBacklog(admin, &running)
 	if len(hosts("s")) >= 3 {
-		must(0, syscall.Kill(must(leader()).pid(), syscall.SIGKILL))
-		begin := time.Now()
-		must(0, retry(time.Minute, 10*time.Millisecond, func() error { return admin.call("PUT", configMaps+"/probe", probe(-2)) }))
-		row("kill of the leader to the next accepted write", "%.2f s", time.Since(begin).Seconds())
-		admin.ensure("POST", deployments, deployment("after-failover", 1))
-		awaitPods(&running, pods+1)
-		row("kill of the leader to a new Deployment's pod Running", "%.1f s", time.Since(begin).Seconds())
+		loseLeader(admin, &running)
 	}
+}
+
+// scheduleBacklog measures the scheduler without controllers and status updates: pods wait for one claim, which then appears.
+func scheduleBacklog(admin *client, running *atomic.Int64) {
+	const namespace = "/api/v1/namespaces/default"
+	all := running.Load() + backlog
+	admin.ensure("POST", "/api/v1/persistentvolumes", `{"metadata":{"name":"shared"},"spec":{"accessModes":["ReadOnlyMany"],
+		"capacity":{"storage":"1Gi"},"hostPath":{"path":"/srv"},"claimRef":{"namespace":"default","name":"shared"}}}`)
+	parallel(backlog, 16, func(i int) {
+		admin.ensure("POST", namespace+"/pods", fmt.Sprintf(`{"metadata":{"name":"%s%d"},"spec":{
+			"containers":[{"name":"c","image":"coracle.local/hello","resources":{"requests":{"cpu":"10m"}}}],
+			"volumes":[{"name":"v","persistentVolumeClaim":{"claimName":"shared"}}]}}`, backlogPrefix, i))
+	})
+	time.Sleep(2 * time.Second)
+	took := phase(fmt.Sprintf("%d waiting pods scheduled and seen by their nodes", backlog), func() {
+		admin.ensure("POST", namespace+"/persistentvolumeclaims", `{"metadata":{"name":"shared","annotations":{"pv.kubernetes.io/bind-completed":"yes"}},
+			"spec":{"accessModes":["ReadOnlyMany"],"resources":{"requests":{"storage":"1Gi"}},"storageClassName":"","volumeName":"shared"}}`)
+		awaitPods(running, all)
+	})
+	row("pods scheduled a second", "%.0f", backlog/took.Seconds())
+}
+
+func killLeader(pid int) {
+	admin := newClient(0, "")
+	admin.ensure("GET", configMaps+"/probe", "")
+	must(0, syscall.Kill(pid, syscall.SIGKILL))
+	begin := time.Now()
+	must(0, retry(time.Minute, 10*time.Millisecond, func() error { return admin.call("PUT", configMaps+"/probe", probe(-2)) }))
+	row("kill of the leader to the next accepted write", "%.2f s", time.Since(begin).Seconds())
+}
+
+func loseLeader(admin *client, running *atomic.Int64) {
+	lost, pods := must(leader()), running.Load()
+	write := func(n int) { admin.ensure("PUT", configMaps+"/probe", probe(n)) }
+	begin := time.Now()
+	// In this process the client would wait for the handshakes of all hollow nodes that reconnect.
+	fmt.Println(must(run(nil, os.Args[0], "-dir", *dir, "kill-leader", fmt.Sprint(lost.pid()))))
+	admin.ensure("POST", deployments, deployment("after-failover", 1))
+	isLoading := func(int) bool { return running.Load() == pods && time.Since(begin) < 5*time.Minute }
+	latency("update of one object while the new leader loads", isLoading, write)
+	awaitPods(running, pods+1)
+	row("kill of the leader to a new Deployment's pod Running", "%.1f s", time.Since(begin).Seconds())
+
+	must(run(nil, "tests/hosts", "start", *dir, string(lost)))
+	begin = time.Now()
+	node := newClient(0, "hollow-0")
+	node.servers = node.servers[lost[1]-'1':][:1]
+	must(0, retry(5*time.Minute, 100*time.Millisecond, func() error { return node.call("GET", leases+"/hollow-0", "") }))
+	row("start of the killed server to its answer to a node", "%.1f s", time.Since(begin).Seconds())
 }
