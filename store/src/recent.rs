@@ -134,6 +134,8 @@ pub(crate) struct Recent {
     events: VecDeque<Event>,
     /// The revisions of the events by their tags.
     tagged: BTreeSet<(Tag, u64)>,
+    /// Later events have their version in `keys`. A new key leaves with the checkpoint, while its event stays.
+    departed: u64,
     /// Keys with versions that only a pin keeps, and the last one that was checked again.
     held: BTreeSet<Bytes>,
     last_held: Bytes,
@@ -225,7 +227,7 @@ impl Recent {
             return self.tagged.range((tag, from)..=(tag, u64::MAX)).next().map(|(_, revision)| *revision);
         }
         let keys = self.between(Bound::Included(&scope.start), &scope.end);
-        if keys.clone().nth(FEW_KEYS).is_some() {
+        if from <= self.departed || keys.clone().nth(FEW_KEYS).is_some() {
             return Some(from);
         }
         keys.filter_map(|(_, versions)| versions.since(from)).map(|version| version.revision).min()
@@ -337,6 +339,7 @@ impl Recent {
         let Some(versions) = self.keys.remove(key) else { return };
         self.weight -= KEY + key.len();
         for version in &versions.list {
+            self.departed = self.departed.max(version.revision);
             self.weight -= VERSION + version.value.bytes();
         }
         if let Some(newest) = versions.list.back().filter(|newest| newest.revision != versions.settled) {

@@ -388,6 +388,15 @@ fn a_watcher_that_resumes_reads_only_its_own_part_of_a_long_history() {
 }
 
 #[test]
+fn a_watcher_that_resumes_sees_a_creation_that_a_checkpoint_took() {
+    for mut f in Fixture::all() {
+        f.put("a", "1");
+        f.writer.flush().unwrap();
+        assert_eq!(revisions(&mut f.watch(Some(1)).unwrap()), [1]);
+    }
+}
+
+#[test]
 fn an_event_is_freed_when_the_last_watcher_has_read_it() {
     for mut f in Fixture::all() {
         let [mut first, mut second, mut last] = [(); 3].map(|()| f.watch(None).unwrap());
