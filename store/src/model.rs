@@ -215,7 +215,13 @@ impl Run {
         }
         let Run { rng, model, store, writer, compacted, .. } = self;
         drop((store, writer, self.watchers, self.pinned));
-        let (store, mut writer) = open(Some(dir), memory).unwrap();
+        let (store, mut writer) = loop {
+            match open(Some(dir), memory) {
+                // sled's own threads hold its file a little longer than the store lives.
+                Err(error) if format!("{error:?}").contains("could not acquire lock") => std::thread::yield_now(),
+                opened => break opened.unwrap(),
+            }
+        };
         let applied = writer.meta().as_ref().try_into().map_or(0, u64::from_le_bytes) as usize;
         assert_eq!(store.revision(), store.compacted_revision());
         for (at, commands) in model.log.iter().enumerate().skip(applied) {
