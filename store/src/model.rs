@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use rand::rngs::StdRng;
@@ -215,10 +216,13 @@ impl Run {
         }
         let Run { rng, model, store, writer, compacted, .. } = self;
         drop((store, writer, self.watchers, self.pinned));
+        let deadline = Instant::now() + Duration::from_secs(60);
         let (store, mut writer) = loop {
             match open(Some(dir), memory) {
                 // sled's own threads hold its file a little longer than the store lives.
-                Err(error) if format!("{error:?}").contains("could not acquire lock") => std::thread::yield_now(),
+                Err(error) if format!("{error:?}").contains("could not acquire lock") && Instant::now() < deadline => {
+                    std::thread::yield_now();
+                }
                 opened => break opened.unwrap(),
             }
         };
