@@ -8,7 +8,7 @@ use std::sync::Arc;
 use coracle_apimachinery::client::resource::{DEPLOYMENTS, PODS, REPLICA_SETS};
 use coracle_apimachinery::client::{Api, ApiError, Informer, Key, Object, Subscription};
 use coracle_controller_runtime::{
-    Controller, EventType, Events, Next, Queue, Reconcile, ReconcileError, Term, enqueue_owner,
+    Controller, EventType, Events, Next, Queue, Reconcile, ReconcileError, Term, enqueue_owner, enqueue_self,
 };
 use futures::future::{BoxFuture, FutureExt};
 use jiff::Timestamp;
@@ -26,7 +26,7 @@ pub fn start(term: &Term) {
     let pods = term.informers.of(&PODS);
     let api = term.api("deployment-controller");
     let subscriptions = vec![
-        enqueue_debounced(&queue, &deployments),
+        enqueue_self(&queue, &deployments),
         enqueue_owner(&queue, &DEPLOYMENTS, &deployments, &sets),
         enqueue_recreating(&queue, &sets, &pods),
     ];
@@ -39,16 +39,6 @@ pub fn start(term: &Term) {
     });
     let needs = vec![deployments, sets, pods];
     term.start(Controller { name: "deployment", queue, concurrency: 8, needs, subscriptions, reconcile });
-}
-
-/// Edits in quick succession start one rollout, not a ReplicaSet and pods for each intermediate template.
-fn enqueue_debounced(queue: &Arc<Queue>, deployments: &Arc<Informer>) -> Subscription {
-    let queue = queue.clone();
-    deployments.subscribe(move |delta| {
-        if let Some(deployment) = delta.latest() {
-            queue.debounce(deployment.key.clone());
-        }
-    })
 }
 
 /// A Recreate rollout goes on when the last old pod is gone.

@@ -10,9 +10,6 @@ use tokio::time::Instant;
 
 const RETRY_BASE: Duration = Duration::from_millis(5);
 const RETRY_CAP: Duration = Duration::from_secs(60);
-/// [`Queue::debounce`] waits until a key was left alone for so long, but no longer than the limit in all.
-const DEBOUNCE_PERIOD: Duration = Duration::from_millis(50);
-const DEBOUNCE_LIMIT: Duration = Duration::from_millis(500);
 
 /// The queue of one loop. Anyone adds; one runner takes.
 #[derive(Default)]
@@ -31,8 +28,6 @@ struct Inner {
     delayed: BTreeSet<(Instant, Key)>,
     /// When each delayed key is due.
     due: HashMap<Key, Instant>,
-    /// Since when a delayed key has been debounced.
-    debounced: HashMap<Key, Instant>,
     failures: HashMap<Key, Backoff>,
 }
 
@@ -55,7 +50,6 @@ impl Inner {
         while self.delayed.first()?.0 <= now {
             let (_, key) = self.delayed.pop_first()?;
             self.due.remove(&key);
-            self.debounced.remove(&key);
             self.add(key);
         }
         self.delayed.first().map(|(due, _)| *due)
@@ -80,16 +74,6 @@ impl Queue {
             return;
         }
         inner.schedule(key, due);
-        drop(inner);
-        self.changed.notify_one();
-    }
-
-    /// Asks for the key once a burst of such calls has ended. Replaces any other deadline of the key.
-    pub fn debounce(&self, key: Key) {
-        let now = Instant::now();
-        let mut inner = self.inner.lock();
-        let since = *inner.debounced.entry(key.clone()).or_insert(now);
-        inner.schedule(key, (now + DEBOUNCE_PERIOD).min(since + DEBOUNCE_LIMIT));
         drop(inner);
         self.changed.notify_one();
     }
@@ -226,20 +210,5 @@ mod tests {
         }
         assert!(waits[5] > Duration::from_millis(75), "{waits:?}");
         assert!(waits[6] <= Duration::from_millis(10), "{waits:?}");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_burst_is_worked_on_once_and_an_endless_one_twice_a_second() {
-        let queue = Queue::default();
-        for (changes, passes_meanwhile) in [(10, 0), (60, 2)] {
-            let mut passes = 0;
-            for _ in 0..changes {
-                queue.debounce(key("a"));
-                passes += taken(&queue).await.inspect(|key| queue.done(key)).iter().count();
-            }
-            assert_eq!(passes, passes_meanwhile);
-            queue.done(&queue.next().await.0);
-            assert!(queue.inner.lock().delayed.is_empty());
-        }
     }
 }
