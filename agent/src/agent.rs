@@ -107,6 +107,7 @@ pub async fn run(mut config: AgentConfig, access: Access, shutdown: Cancellation
     let options = RuntimeOptions {
         run_dir: instance.run_dir(),
         agent_dir: agent_dir.clone(),
+        kubelet_root: config.kubelet_root_dir(),
         cgroup: instance.scoped_name(),
         shim: config.shim,
         log_max_bytes: config.logs.max_bytes,

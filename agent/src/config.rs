@@ -128,6 +128,13 @@ impl AgentConfig {
         self.data_dir.join("agent")
     }
 
+    /// The folder shared with CSI drivers. The default is spelled as in the mount table.
+    #[must_use]
+    pub fn kubelet_root_dir(&self) -> PathBuf {
+        let agent_dir = self.agent_dir();
+        self.kubelet_root.clone().unwrap_or_else(|| agent_dir.canonicalize().unwrap_or(agent_dir).join("kubelet"))
+    }
+
     /// Folder of the images and their unpacked layers.
     #[must_use]
     pub fn image_store_dir(&self) -> PathBuf {

@@ -194,6 +194,32 @@ fn a_disk_follows_its_pods_through_restarts_of_agent_and_driver() {
 }
 
 #[test]
+fn an_installer_finds_the_root_folder_in_the_process_list() {
+    let mut server = Server::start(&[]);
+    let wanted = format!("kubelet\0--root-dir={}\0", server.data_dir().join("agent/kubelet").display());
+    let count = || {
+        let lines =
+            fs::read_dir("/proc").unwrap().filter_map(|entry| fs::read(entry.ok()?.path().join("cmdline")).ok());
+        lines.filter(|line| line == wanted.as_bytes()).count()
+    };
+    assert_eventually!(60, "the service account", server.kubectl_try(&["get", "sa/default"]));
+    for (name, host_pid, expected) in [("plain", false, 0), ("first", true, 1), ("second", true, 1)] {
+        server.apply(&format!(
+            "apiVersion: v1\nkind: Pod\nmetadata: {{name: {name}}}
+spec: {{hostPID: {host_pid}, containers: [{{name: c, image: coracle.local/hello}}]}}"
+        ));
+        server.kubectl(&["wait", "--for=condition=Ready", "--timeout=120s", "pod", name]);
+        assert_eq!(count(), expected, "beside pod {name}");
+    }
+    server.kill9();
+    assert_eventually!(
+        60,
+        "its end with the agent",
+        if count() == 0 { Ok(()) } else { Err("it still runs".to_owned()) }
+    );
+}
+
+#[test]
 fn a_faulty_driver_delays_only_its_own_pods_and_loses_no_data() {
     let mut node = Node::start();
     node.start_driver("other");

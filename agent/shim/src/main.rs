@@ -3,7 +3,8 @@
 //! It makes the pod's namespaces, says `ready` (or why not) on its standard output, and goes on in the background in
 //! its own session until it is instructed to shut down.
 //!
-//! Under any other name it is the program of the built-in image ([`hello`]): most of both is the same C library.
+//! Under the name [`KUBELET_PROCESS`] it only waits. Under any other name it is the program of the built-in image ([`hello`]): most
+//! of both is the same C library.
 
 mod container;
 mod exec;
@@ -15,11 +16,11 @@ mod server;
 mod userns;
 
 use std::fs;
-use std::io::Write;
+use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 
 use coracle_shim::privileges;
-use coracle_shim::protocol::{POD_FILE, PodSpec};
+use coracle_shim::protocol::{KUBELET_PROCESS, POD_FILE, PodSpec};
 use nix::unistd::{ForkResult, fork, setsid};
 
 /// The agent starts it under this name.
@@ -27,8 +28,11 @@ const NAME: &str = "coracle-shim";
 
 fn main() {
     let mut arguments = std::env::args_os();
-    if arguments.next().is_none_or(|called| Path::new(&called).file_name() != Some(NAME.as_ref())) {
-        return hello::main();
+    let called = arguments.next().unwrap_or_default();
+    match Path::new(&called).file_name().and_then(|name| name.to_str()) {
+        Some(NAME) => {}
+        Some(KUBELET_PROCESS) => return idle(),
+        _ => return hello::main(),
     }
     let Some(folder) = arguments.next().map(PathBuf::from) else {
         eprintln!("coracle-shim: started by coracle's agent with the folder of a pod");
@@ -40,6 +44,14 @@ fn main() {
         Ok(ForkResult::Parent { .. }) => {}
         Ok(ForkResult::Child) => run(folder),
         Err(errno) => say(&format!("error fork: {}\n", errno.desc())),
+    }
+}
+
+/// Stays in the process list until its input ends.
+fn idle() {
+    if privileges::hide().is_ok() {
+        set_short_name("coracle-kubelet");
+        let _ = std::io::stdin().read(&mut [0]);
     }
 }
 
@@ -87,14 +99,18 @@ fn release_streams() {
     }
 }
 
-/// Sets what `ps` shows: the short name and the argument vector, which is overwritten in place.
-pub fn name_process(short: &str, arguments: &str) {
+fn set_short_name(short: &str) {
     let mut name = [0u8; 16];
     for (slot, byte) in name.iter_mut().take(15).zip(short.bytes()) {
         *slot = byte;
     }
     // SAFETY: the name is terminated and outlives the call.
     unsafe { libc::prctl(libc::PR_SET_NAME, name.as_ptr(), 0, 0, 0) };
+}
+
+/// Sets what `ps` shows: the short name and the argument vector, which is overwritten in place.
+pub fn name_process(short: &str, arguments: &str) {
+    set_short_name(short);
     let Ok(stat) = fs::read_to_string("/proc/self/stat") else { return };
     // Fields 48 and 49 of stat(5); counting starts behind the parenthesised name, which is field 2.
     let Some((_, rest)) = stat.rsplit_once(')') else { return };

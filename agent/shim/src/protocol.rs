@@ -15,6 +15,9 @@ pub const SOCKET: &str = "shim.sock";
 /// Name of the file in the pod's folder that the shim is started with.
 pub const POD_FILE: &str = "shim.json";
 
+/// `argv[0]` with which the shim's program does nothing until its input ends.
+pub const KUBELET_PROCESS: &str = "kubelet";
+
 /// `argv[0]` with which the shim runs the agent's program to create a container.
 pub const HELPER_NAME: &str = "coracle-create";
 

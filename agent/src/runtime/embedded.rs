@@ -22,6 +22,7 @@ use super::apparmor::AppArmor;
 use super::capabilities::CapabilitySet;
 use super::cgroup::Hierarchy;
 use super::disk_usage::DiskUsages;
+use super::kubelet_process::KubeletProcess;
 use super::record::{self, ContainerRecord, End, SandboxRecord};
 use super::shim::{Shim, ShimEvent, ShimProgram};
 use super::*;
@@ -37,6 +38,8 @@ pub struct RuntimeOptions {
     pub run_dir: PathBuf,
     /// `DATA/agent`.
     pub agent_dir: PathBuf,
+    /// The folder shared with CSI drivers.
+    pub kubelet_root: PathBuf,
     /// Top cgroup of the instance: `coracle-<id>`.
     pub cgroup: String,
     /// The shim's program.
@@ -59,6 +62,7 @@ pub(super) struct Inner {
     pub program: ShimProgram,
     /// This program, for helpers; see [`helper::open_program`].
     pub helper: fs::File,
+    pub kubelet_process: KubeletProcess,
     pub cgroups: Hierarchy,
     pub filters: seccomp::Filters,
     pub apparmor: AppArmor,
@@ -138,6 +142,7 @@ impl Embedded {
                 options,
                 program,
                 helper,
+                kubelet_process: KubeletProcess::default(),
                 cgroups,
                 filters: seccomp::Filters::default(),
                 apparmor: AppArmor::start(),

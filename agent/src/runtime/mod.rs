@@ -19,6 +19,7 @@
 //! | [`record`] | the files that the next agent finds everything by |
 //! | [`shim`] | starting and asking a pod's shim |
 //! | [`helper`] | this program run once more to create one container with libcontainer |
+//! | `kubelet_process` | the process by which installers find the kubelet's root folder |
 //! | `late_mounts` | `Bidirectional` mounts and the node's `/dev`, which the helper attaches itself |
 //! | `stage` | the root that the helper starts from when the pod has a user namespace |
 //! | [`userns`] | ids of the host for pods with a user namespace; whether the node can do it |
@@ -43,6 +44,7 @@ pub mod embedded;
 pub mod fake;
 mod freeze;
 pub mod helper;
+mod kubelet_process;
 mod late_mounts;
 pub mod project_quota;
 mod purge;

@@ -68,6 +68,11 @@ impl Embedded {
             cgroups.create(cgroup, true).map_err(step("create the pod's cgroup"))?;
             cgroups.apply(cgroup, &config.linux.resources).map_err(step("limit the pod's cgroup"))?;
         }
+        if options.pid == NamespaceMode::Node
+            && let Err(error) = self.inner.kubelet_process.ensure(&self.inner.program, &self.inner.options.kubelet_root)
+        {
+            tracing::warn!(%error, "pods will not find the kubelet's root folder in the process list");
+        }
         self.inner.program.start(&self.pod_spec(&record)?).await?;
         let (shim, events) = connect(&folder).await?;
         {

@@ -60,20 +60,19 @@ impl ShimProgram {
         self.file
     }
 
+    /// Runs the program under this name, which decides what it does.
+    pub(super) fn command(&self, name: &str) -> tokio::process::Command {
+        let mut command = tokio::process::Command::new(format!("/proc/self/fd/{}", self.file.as_raw_fd()));
+        command.arg0(name).env_clear().stderr(Stdio::null());
+        command
+    }
+
     /// Starts a shim for the pod; it has made the pod's namespaces and listens when this returns.
     pub async fn start(&self, spec: &PodSpec) -> Result<(), RuntimeError> {
         let failed = |source| RuntimeError::Io { what: "start the pod's shim".to_owned(), source };
         let text = serde_json::to_vec(spec).map_err(|error| failed(error.into()))?;
         crate::files::write(&spec.dir.join(POD_FILE), &text, 0o600).map_err(failed)?;
-        let program = format!("/proc/self/fd/{}", self.file.as_raw_fd());
-        let command = tokio::process::Command::new(program)
-            .arg0("coracle-shim")
-            .arg(&spec.dir)
-            .env_clear()
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::null())
-            .output();
+        let command = self.command("coracle-shim").arg(&spec.dir).stdin(Stdio::null()).stdout(Stdio::piped()).output();
         // Its output ends once the shim has let go of the pipe, right behind its one line.
         let output = tokio::time::timeout(START_TIMEOUT, command)
             .await

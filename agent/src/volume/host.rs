@@ -63,10 +63,9 @@ impl VolumeHost {
         // As the mount table spells them.
         let real = |path: PathBuf| std::fs::canonicalize(&path).unwrap_or(path);
         let pods_dir = real(config.agent_dir().join("pods"));
-        let kubelet_root = config.kubelet_root.clone().unwrap_or_else(|| pods_dir.with_file_name("kubelet"));
         Self {
             api,
-            csi: Arc::new(Csi::load(kubelet_root, pods_dir.clone())),
+            csi: Arc::new(Csi::load(config.kubelet_root_dir(), pods_dir.clone())),
             pods_dir,
             memory_dir: real(run_dir.to_owned()).join("volumes"),
             storage_dir: config.storage_dir.clone().unwrap_or_else(|| config.data_dir.join("storage")),

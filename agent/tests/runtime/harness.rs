@@ -271,6 +271,7 @@ async fn start(folder: &Path, name: &str, images: &Arc<ImageStore>, network: &Ar
     let options = RuntimeOptions {
         run_dir: folder.join("run"),
         agent_dir: folder.join("agent"),
+        kubelet_root: folder.join("kubelet"),
         cgroup: name.to_owned(),
         shim: program("coracle-shim"),
         log_max_bytes: 10 << 20,
