@@ -239,7 +239,7 @@ impl Server {
         begin.elapsed()
     }
 
-    fn kubectl_command(&self, args: &[&str]) -> Command {
+    pub fn kubectl_command(&self, args: &[&str]) -> Command {
         let mut command = self.host.command("kubectl");
         command.arg("--kubeconfig").arg(self.kubeconfig()).args(args);
         command.env("KUBECACHEDIR", self.dir.path().join("cache"));

@@ -28,5 +28,6 @@ mod registry;
 mod security;
 mod seeing;
 mod storage;
+mod streams;
 mod uninstall;
 mod web;

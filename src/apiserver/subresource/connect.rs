@@ -185,11 +185,9 @@ fn check_log_options(call: &Call<'_>) -> Result<(), Status> {
 
 /// `pods/exec` and `pods/attach`
 async fn stream(call: &Call<'_>, pod: &Value, incoming: Incoming) -> Result<Response<Body>, Status> {
-    let flag = |name: &str, default: bool| call.query.optional_bool(name).unwrap_or(default);
     let exec = call.subresource_name() == "exec";
-    // Go's defaults of PodExecOptions and PodAttachOptions.
-    let (stdin, tty) = (flag("stdin", false), flag("tty", false));
-    let (stdout, stderr) = (flag("stdout", true), flag("stderr", true));
+    // client-go leaves out what is false, and over SPDY opens no stream for it.
+    let [stdin, stdout, stderr, tty] = ["stdin", "stdout", "stderr", "tty"].map(|name| call.query.bool(name));
     if !stdin && !stdout && !stderr {
         return Err(Status::bad_request("you must specify at least 1 of stdin, stdout, stderr"));
     }

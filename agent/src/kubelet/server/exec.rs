@@ -1,9 +1,10 @@
-//! `/exec` and `/attach`: the streams of a process over a WebSocket.
+//! `/exec` and `/attach`: the streams of a process over a WebSocket, or [over SPDY](stream_exec).
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::stream::SplitSink;
+use futures::future::{join3, ready};
+use futures::stream::BoxStream;
 use futures::{SinkExt, StreamExt};
 use http::{Request, Response};
 use hyper::body::Incoming;
@@ -12,18 +13,17 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{Mutex, mpsc};
-use tokio_tungstenite::tungstenite::protocol::Message;
 
 use super::channel::{self, CLOSE, Protocol, Socket};
 use super::query::Query;
-use super::{Body, Refusal};
+use super::{Body, Refusal, spdy, stream_exec};
 use crate::runtime::{
     AttachRequest, BoxRead, BoxWrite, ExecRequest, RuntimeError, StreamServer, StreamSession, TerminalSize,
 };
 
 const STDIN: u8 = 0;
-const STDOUT: u8 = 1;
-const STDERR: u8 = 2;
+pub(super) const STDOUT: u8 = 1;
+pub(super) const STDERR: u8 = 2;
 const ERROR: u8 = 3;
 const RESIZE: u8 = 4;
 /// Bytes per frame.
@@ -39,16 +39,16 @@ pub enum Mode {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Wanted {
-    stdin: bool,
-    stdout: bool,
-    stderr: bool,
-    tty: bool,
+pub(super) struct Wanted {
+    pub stdin: bool,
+    pub stdout: bool,
+    pub stderr: bool,
+    pub tty: bool,
     /// The end of the client's input does not reach the process, so it ends the session.
     detaches: bool,
 }
 
-/// Switches to WebSocket and connects.
+/// Switches protocols and connects.
 ///
 /// # Errors
 /// When the request names no stream or cannot be upgraded.
@@ -74,95 +74,110 @@ pub fn answer(
         return Err(Refusal::bad_request("you must specify at least 1 of stdin, stdout, stderr"));
     }
     let command: Vec<String> = query.all("command").map(ToOwned::to_owned).collect();
+    let session = Session { streams, id, command, wanted, mode };
+    if spdy::is_wanted(request.headers()) {
+        // The client opens the streams that it asked for, whether or not the container has a terminal.
+        let asks_tty = query.is_set("tty");
+        let asked = Wanted { stderr: either("error", "stderr") && !asks_tty, tty: asks_tty, ..wanted };
+        return stream_exec::answer(request, asked, session);
+    }
     let (response, protocol, socket) = channel::upgrade(request)?;
     tokio::spawn(async move {
-        let socket = match socket.await {
-            Ok(socket) => socket,
-            Err(error) => {
-                tracing::debug!(%error, "exec connection not upgraded");
-                return;
-            }
-        };
-        let session = match mode {
-            Mode::Exec => {
-                let Wanted { stdin, stdout, stderr, tty, .. } = wanted;
-                streams.exec(&ExecRequest { container_id: id, command, tty, stdin, stdout, stderr }).await
-            }
-            Mode::Attach => {
-                let Wanted { stdin, stdout, stderr, .. } = wanted;
-                streams.attach(&AttachRequest { container_id: id, stdin, stdout, stderr }).await
-            }
-        };
-        connect(socket, protocol, wanted, session, mode).await;
+        match socket.await {
+            Ok(socket) => over_websocket(socket, protocol, session).await,
+            Err(error) => tracing::debug!(%error, "exec connection not upgraded"),
+        }
     });
     Ok(response)
 }
 
-type Sink = Arc<Mutex<SplitSink<Socket, Message>>>;
-
-async fn connect(
-    socket: Socket,
-    protocol: Protocol,
-    wanted: Wanted,
-    session: Result<StreamSession, RuntimeError>,
-    mode: Mode,
-) {
-    let (sink, mut source) = socket.split();
-    let sink: Sink = Arc::new(Mutex::new(sink));
+async fn over_websocket(socket: Socket, protocol: Protocol, session: Session) {
+    let (sink, source) = socket.split();
+    let sink = &Mutex::new(sink);
+    let send =
+        |channel: u8, data: Bytes| async move { sink.lock().await.send(protocol.encode(channel, &data)).await.is_ok() };
     // An empty frame signals the client that the connection is established.
-    let first = if wanted.stdout {
+    let first = if session.wanted.stdout {
         STDOUT
-    } else if wanted.stderr {
+    } else if session.wanted.stderr {
         STDERR
     } else {
         ERROR
     };
-    let _ = send(&sink, protocol, first, &[]).await;
-    let outcome = match session {
-        Err(error) => Err(error),
-        Ok(session) => {
-            let StreamSession { stdin, stdout, stderr, resize, exit } = session;
-            let input = read_client(&mut source, protocol, stdin, resize, wanted);
-            let output = async {
-                let copies = [(STDOUT, stdout), (STDERR, stderr)]
-                    .into_iter()
-                    .filter_map(|(channel, stream)| stream.map(|stream| copy(stream, &sink, protocol, channel)));
-                let (_, result) = futures::future::join(futures::future::join_all(copies), exit).await;
-                result
-            };
-            tokio::select! {
-                result = output => result,
-                end = input => match end {
-                    InputEnd::Detached => Ok(0),
-                    // Dropping the session ends the process (exec) or disconnects (attach).
-                    InputEnd::ClientGone => return,
-                },
-            }
-        }
-    };
-    let last = error_frame(protocol, outcome, mode);
-    if let Some(last) = last {
-        let _ = send(&sink, protocol, ERROR, &last).await;
-    }
+    send(first, Bytes::new()).await;
+    let messages = source.take_while(|message| ready(message.as_ref().is_ok_and(|message| !message.is_close())));
+    let input = messages.filter_map(move |message| {
+        ready(match message.ok().and_then(|message| protocol.decode(&message)) {
+            Some((STDIN, data)) => Some(Input::Stdin(data)),
+            Some((RESIZE, data)) => Some(Input::Resize(data)),
+            Some((CLOSE, data)) if protocol.close && data.first() == Some(&STDIN) => Some(Input::StdinClosed),
+            _ => None,
+        })
+    });
+    session.run(input.boxed(), send, protocol.status).await;
     let mut sink = sink.lock().await;
     let _ = sink.send(crate::websocket::goodbye()).await;
     let _ = sink.close().await;
 }
 
-async fn send(sink: &Sink, protocol: Protocol, channel: u8, data: &[u8]) -> Result<(), ()> {
-    sink.lock().await.send(protocol.encode(channel, data)).await.map_err(|_| ())
+/// What a client sends.
+pub(super) enum Input {
+    Stdin(Bytes),
+    StdinClosed,
+    /// A size as JSON.
+    Resize(Bytes),
 }
 
-async fn copy(mut stream: BoxRead, sink: &Sink, protocol: Protocol, channel: u8) {
-    let mut buffer = vec![0; CHUNK];
-    loop {
-        match stream.read(&mut buffer).await {
-            Ok(read) if read > 0 => {
-                if send(sink, protocol, channel, &buffer[..read]).await.is_err() {
-                    return;
+/// A command to run or a container to attach to, whatever carries the streams.
+pub(super) struct Session {
+    streams: Arc<dyn StreamServer>,
+    id: String,
+    command: Vec<String>,
+    wanted: Wanted,
+    mode: Mode,
+}
+
+impl Session {
+    /// Runs until the process ends, or `input` because the client has gone. `send` writes to a channel, and says whether the client
+    /// is still there. With `status` the error channel carries a Status.
+    pub(super) async fn run<F: Future<Output = bool>>(
+        self,
+        input: BoxStream<'_, Input>,
+        send: impl Fn(u8, Bytes) -> F,
+        status: bool,
+    ) {
+        let Session { streams, id: container_id, command, wanted, mode } = self;
+        let Wanted { stdin, stdout, stderr, tty, .. } = wanted;
+        let started = match mode {
+            Mode::Exec => streams.exec(&ExecRequest { container_id, command, tty, stdin, stdout, stderr }).await,
+            Mode::Attach => streams.attach(&AttachRequest { container_id, stdin, stdout, stderr }).await,
+        };
+        let outcome = match started {
+            Err(error) => Err(error),
+            Ok(StreamSession { stdin, stdout, stderr, resize, exit }) => {
+                let output = join3(copy(stdout, STDOUT, &send), copy(stderr, STDERR, &send), exit);
+                tokio::select! {
+                    ((), (), result) = output => result,
+                    end = read_client(input, stdin, resize, wanted) => match end {
+                        InputEnd::Detached => Ok(0),
+                        // Dropping the session ends the process (exec) or disconnects (attach).
+                        InputEnd::ClientGone => return,
+                    },
                 }
             }
-            _ => return,
+        };
+        if let Some(last) = error_frame(status, outcome, mode) {
+            send(ERROR, last.into()).await;
+        }
+    }
+}
+
+async fn copy<F: Future<Output = bool>>(stream: Option<BoxRead>, channel: u8, send: &impl Fn(u8, Bytes) -> F) {
+    let Some(mut stream) = stream else { return };
+    let mut buffer = vec![0; CHUNK];
+    while let Ok(read @ 1..) = stream.read(&mut buffer).await {
+        if !send(channel, Bytes::copy_from_slice(&buffer[..read])).await {
+            return;
         }
     }
 }
@@ -174,8 +189,7 @@ enum InputEnd {
 
 /// Feeds the process.
 async fn read_client(
-    source: &mut futures::stream::SplitStream<Socket>,
-    protocol: Protocol,
+    mut source: BoxStream<'_, Input>,
     stdin: Option<BoxWrite>,
     resize: mpsc::Sender<TerminalSize>,
     wanted: Wanted,
@@ -193,25 +207,22 @@ async fn read_client(
         std::future::pending::<()>().await;
     };
     let reader = async {
-        while let Some(Ok(message)) = source.next().await {
-            if message.is_close() {
-                return;
-            }
-            match protocol.decode(&message) {
-                Some((STDIN, data)) if !data.is_empty() => {
+        while let Some(sent) = source.next().await {
+            match sent {
+                Input::Stdin(data) if !data.is_empty() => {
                     if let Some(open) = &feed
                         && open.send(data).await.is_err()
                     {
                         feed = None;
                     }
                 }
-                Some((RESIZE, data)) if wanted.tty => {
+                Input::Resize(data) if wanted.tty => {
                     if let Some(size) = terminal_size(&data) {
                         let _ = resize.try_send(size);
                     }
                 }
-                Some((CLOSE, data)) if protocol.close && data.first() == Some(&STDIN) => feed = None,
-                _ => {}
+                Input::StdinClosed => feed = None,
+                Input::Stdin(_) | Input::Resize(_) => {}
             }
         }
     };
@@ -243,7 +254,7 @@ fn terminal_size(data: &[u8]) -> Option<TerminalSize> {
 }
 
 /// What the error channel says at the end; the oldest protocols say nothing when all went well.
-fn error_frame(protocol: Protocol, outcome: Result<i32, RuntimeError>, mode: Mode) -> Option<Vec<u8>> {
+fn error_frame(as_status: bool, outcome: Result<i32, RuntimeError>, mode: Mode) -> Option<Vec<u8>> {
     let status: Value = match outcome {
         Ok(0) => json!({"metadata": {}, "status": "Success"}),
         Ok(_) if mode == Mode::Attach => json!({"metadata": {}, "status": "Success"}),
@@ -261,7 +272,7 @@ fn error_frame(protocol: Protocol, outcome: Result<i32, RuntimeError>, mode: Mod
             })
         }
     };
-    if protocol.status {
+    if as_status {
         return Some(status.to_string().into_bytes());
     }
     let failed = status["status"] == "Failure";
@@ -274,12 +285,10 @@ mod tests {
 
     #[test]
     fn the_error_channel_carries_the_exit_code() {
-        let v5 = Protocol { name: "v5.channel.k8s.io", base64: false, status: true, close: true };
-        let frame: Value = serde_json::from_slice(&error_frame(v5, Ok(7), Mode::Exec).unwrap()).unwrap();
+        let frame: Value = serde_json::from_slice(&error_frame(true, Ok(7), Mode::Exec).unwrap()).unwrap();
         assert_eq!(frame["details"]["causes"][0], json!({"reason": "ExitCode", "message": "7"}));
-        let ok: Value = serde_json::from_slice(&error_frame(v5, Ok(0), Mode::Exec).unwrap()).unwrap();
+        let ok: Value = serde_json::from_slice(&error_frame(true, Ok(0), Mode::Exec).unwrap()).unwrap();
         assert_eq!(ok["status"], "Success");
-        let old = Protocol { status: false, ..v5 };
-        assert_eq!(error_frame(old, Ok(0), Mode::Exec), None);
+        assert_eq!(error_frame(false, Ok(0), Mode::Exec), None);
     }
 }

@@ -6,6 +6,7 @@
 //! | [`query`] | query strings |
 //! | [`logs`], [`log_file`] | `/containerLogs` |
 //! | [`exec`], [`channel`] | `/exec`, `/attach` over WebSocket |
+//! | `stream_exec` | the same over SPDY streams |
 //! | [`port_forward`] | `/portForward`: which ports, which protocol |
 //! | [`channel_forward`] | ports over the channels of a WebSocket |
 //! | [`stream_forward`], [`spdy`] | ports over SPDY streams, as kubectl does |
@@ -27,6 +28,7 @@ pub mod port_forward;
 pub mod query;
 pub mod spdy;
 pub mod stats;
+mod stream_exec;
 pub mod stream_forward;
 pub mod volume_stats;
 
@@ -262,4 +264,14 @@ impl tower::Service<Request<Incoming>> for NodeService {
         let service = self.clone();
         Box::pin(async move { Ok(service.respond(request).await) })
     }
+}
+
+/// The answer that switches a connection to another protocol.
+fn switching_to(protocol: &'static str) -> Response<Body> {
+    let mut response = Response::new(Full::default().map_err(|never| match never {}).boxed());
+    *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
+    let headers = response.headers_mut();
+    headers.insert(header::UPGRADE, header::HeaderValue::from_static(protocol));
+    headers.insert(header::CONNECTION, header::HeaderValue::from_static("Upgrade"));
+    response
 }

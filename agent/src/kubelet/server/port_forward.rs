@@ -11,7 +11,6 @@ use std::sync::Arc;
 
 use futures::{SinkExt, StreamExt};
 use http::{HeaderValue, Request, Response, StatusCode, header};
-use http_body_util::{BodyExt, Empty};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use k8s_openapi::api::core::v1::Pod;
@@ -21,7 +20,7 @@ use tokio_tungstenite::tungstenite::protocol::Message;
 use super::channel::{self, Socket};
 use super::query::Query;
 use super::stream_forward::Target;
-use super::{Body, Refusal, channel_forward, stream_forward};
+use super::{Body, Refusal, channel_forward, spdy, stream_forward};
 use crate::kubelet::containers;
 use crate::kubelet::context::Context;
 use crate::runtime::{PodSandboxFilter, PodSandboxState};
@@ -31,9 +30,7 @@ use crate::websocket;
 const STREAMS: &str = "portforward.k8s.io";
 /// The same in a WebSocket.
 const TUNNELLED: &str = "SPDY/3.1+portforward.k8s.io";
-const SPDY: &str = "SPDY/3.1";
 const TCP: &str = "tcp";
-const PROTOCOL_VERSION: &str = "x-stream-protocol-version";
 /// Bytes between the WebSocket and SPDY, per direction.
 const PIPE: usize = 64 * 1024;
 const CHUNK: usize = 32 * 1024;
@@ -52,7 +49,7 @@ pub async fn answer(
     let name = format!("{}_{}", containers::name(pod), containers::namespace(pod));
     let target = Target { server: context.streams.clone(), sandbox, name, uid: containers::uid(pod).to_owned() };
     let wanted = request.headers().get(header::UPGRADE).map_or(&b""[..], HeaderValue::as_bytes);
-    if wanted.eq_ignore_ascii_case(SPDY.as_bytes()) {
+    if spdy::is_wanted(request.headers()) {
         return streams(request, target);
     }
     if wanted.eq_ignore_ascii_case(TCP.as_bytes()) {
@@ -96,34 +93,17 @@ async fn bytes(mut request: Request<Incoming>, query: &Query, target: &Target) -
             tracing::debug!(%error, "connection to a port of a pod ended");
         }
     });
-    let mut response = Response::new(Empty::new().map_err(|never| match never {}).boxed());
-    *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-    let headers = response.headers_mut();
-    headers.insert(header::UPGRADE, HeaderValue::from_static(TCP));
-    headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
-    Ok(response)
+    Ok(super::switching_to(TCP))
 }
 
 /// SPDY on the bare connection.
-fn streams(mut request: Request<Incoming>, target: Target) -> Result<Response<Body>, Refusal> {
-    let versions = request.headers().get_all(PROTOCOL_VERSION).iter().filter_map(|value| value.to_str().ok());
-    if !versions.flat_map(|value| value.split(',')).any(|version| version.trim() == STREAMS) {
-        let text = format!("unable to upgrade: unable to negotiate protocol; the server accepts [{STREAMS}]");
-        return Err(Refusal(StatusCode::FORBIDDEN, text));
-    }
-    let upgraded = hyper::upgrade::on(&mut request);
+fn streams(request: Request<Incoming>, target: Target) -> Result<Response<Body>, Refusal> {
+    let (response, _, connection) = spdy::upgrade(request, &[STREAMS])?;
     tokio::spawn(async move {
-        match upgraded.await {
-            Ok(upgraded) => stream_forward::forward(TokioIo::new(upgraded), target).await,
-            Err(error) => tracing::debug!(%error, "port-forward connection not upgraded"),
+        if let Some(connection) = connection.await {
+            stream_forward::forward(connection, target).await;
         }
     });
-    let mut response = Response::new(Empty::new().map_err(|never| match never {}).boxed());
-    *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-    let headers = response.headers_mut();
-    headers.insert(header::UPGRADE, HeaderValue::from_static(SPDY));
-    headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
-    headers.insert(PROTOCOL_VERSION, HeaderValue::from_static(STREAMS));
     Ok(response)
 }
 

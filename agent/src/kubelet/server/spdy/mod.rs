@@ -1,4 +1,4 @@
-//! SPDY/3.1 as the server side of port-forwarding and of old clients needs it (draft-mbelshe-httpbis-spdy-00, and the
+//! SPDY/3.1 as the server side of port-forwarding, exec and attach needs it (draft-mbelshe-httpbis-spdy-00, and the
 //! changes of 3.1). Flow control is left to the connection underneath, as the other implementations in this field do.
 //!
 //! # Layout
@@ -15,12 +15,20 @@ pub mod headers;
 use std::collections::HashMap;
 
 use bytes::Bytes;
+use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
+use hyper::body::Incoming;
+use hyper::upgrade::Upgraded;
+use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::sync::mpsc;
 
+use super::{Body, Refusal};
 use frame::{Control, Frame, FrameError, HEAD};
 use headers::{HeaderError, Headers, Inflater, empty_block};
 
+const NAME: &str = "SPDY/3.1";
+/// The header in which both sides agree on the protocol on the streams.
+const PROTOCOL_VERSION: &str = "x-stream-protocol-version";
 /// Bytes per piece of data.
 const CHUNK: usize = 32 * 1024;
 /// Pieces that wait in a stream before the connection waits.
@@ -96,6 +104,41 @@ impl Drop for Output {
             let _ = self.frames.try_send(frame::data(self.stream, &[], true));
         }
     }
+}
+
+/// Whether a request asks to switch to SPDY.
+#[must_use]
+pub fn is_wanted(headers: &HeaderMap) -> bool {
+    headers.get(header::UPGRADE).is_some_and(|wanted| wanted.as_bytes().eq_ignore_ascii_case(NAME.as_bytes()))
+}
+
+/// The answer that switches to SPDY, the first of `protocols` that the client offers, and the connection once it has switched.
+///
+/// # Errors
+/// 403 when the client offers none of them.
+#[allow(clippy::type_complexity, reason = "the future cannot be named")]
+pub(super) fn upgrade(
+    mut request: Request<Incoming>,
+    protocols: &[&'static str],
+) -> Result<(Response<Body>, &'static str, impl Future<Output = Option<TokioIo<Upgraded>>> + use<>), Refusal> {
+    let values = request.headers().get_all(PROTOCOL_VERSION).iter().filter_map(|value| value.to_str().ok());
+    let offers: Vec<&str> = values.flat_map(|value| value.split(',')).map(str::trim).collect();
+    let Some(&protocol) = protocols.iter().find(|protocol| offers.contains(protocol)) else {
+        let text =
+            format!("unable to upgrade: unable to negotiate protocol; the server accepts [{}]", protocols.join(" "));
+        return Err(Refusal(StatusCode::FORBIDDEN, text));
+    };
+    let mut response = super::switching_to(NAME);
+    response.headers_mut().insert(PROTOCOL_VERSION, HeaderValue::from_static(protocol));
+    let upgraded = hyper::upgrade::on(&mut request);
+    let connection = async move {
+        upgraded
+            .await
+            .inspect_err(|error| tracing::debug!(%error, "connection not upgraded to SPDY"))
+            .ok()
+            .map(TokioIo::new)
+    };
+    Ok((response, protocol, connection))
 }
 
 /// Serves one connection until it ends; `streams` gets every stream that the client opens.
