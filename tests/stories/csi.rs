@@ -217,6 +217,8 @@ spec: {{hostPID: {host_pid}, containers: [{{name: c, image: coracle.local/hello}
         "its end with the agent",
         if count() == 0 { Ok(()) } else { Err("it still runs".to_owned()) }
     );
+    server.start_again();
+    assert_eventually!(60, "its return", if count() == 1 { Ok(()) } else { Err("it does not run".to_owned()) });
 }
 
 #[test]

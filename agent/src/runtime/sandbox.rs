@@ -48,6 +48,15 @@ impl Embedded {
         }
     }
 
+    /// Starts the [`super::kubelet_process`] for a pod that sees the node's processes.
+    fn show_kubelet_process(&self, config: &PodSandboxConfig) {
+        if config.linux.namespace_options.pid == NamespaceMode::Node
+            && let Err(error) = self.inner.kubelet_process.ensure(&self.inner.program, &self.inner.options.kubelet_root)
+        {
+            tracing::warn!(%error, "pods will not find the kubelet's root folder in the process list");
+        }
+    }
+
     async fn make_sandbox(&self, mut record: SandboxRecord) -> RuntimeResult<()> {
         let folder = self.sandbox_dir(&record.id);
         let options = record.config.linux.namespace_options;
@@ -68,11 +77,7 @@ impl Embedded {
             cgroups.create(cgroup, true).map_err(step("create the pod's cgroup"))?;
             cgroups.apply(cgroup, &config.linux.resources).map_err(step("limit the pod's cgroup"))?;
         }
-        if options.pid == NamespaceMode::Node
-            && let Err(error) = self.inner.kubelet_process.ensure(&self.inner.program, &self.inner.options.kubelet_root)
-        {
-            tracing::warn!(%error, "pods will not find the kubelet's root folder in the process list");
-        }
+        self.show_kubelet_process(config);
         self.inner.program.start(&self.pod_spec(&record)?).await?;
         let (shim, events) = connect(&folder).await?;
         {
@@ -310,6 +315,9 @@ impl Embedded {
         let alive = shim.is_some();
         let cgroup = record.config.linux.cgroup_parent.clone();
         let stopped = record.stopped;
+        if alive {
+            self.show_kubelet_process(&record.config);
+        }
         let sandbox = Sandbox { record, ready: alive && !stopped, shim, stopping: stopped, entrance: Arc::default() };
         self.inner.state.lock().sandboxes.insert(id.clone(), sandbox);
         if !alive && !stopped {
