@@ -188,14 +188,11 @@ async fn stream(call: &Call<'_>, pod: &Value, incoming: Incoming) -> Result<Resp
     let exec = call.subresource_name() == "exec";
     // client-go leaves out what is false, and over SPDY opens no stream for it.
     let [stdin, stdout, stderr, tty] = ["stdin", "stdout", "stderr", "tty"].map(|name| call.query.bool(name));
-    if !stdin && !stdout && !stderr {
-        return Err(Status::bad_request("you must specify at least 1 of stdin, stdout, stderr"));
-    }
     let container = container(pod, call.query.get("container"))?;
     let command: Vec<&str> = call.query.all("command").collect();
-    let node = node_of(pod);
-    if node.is_empty() {
-        return Err(Status::bad_request(format!("pod {} does not have a host assigned", meta(pod, "name"))));
+    let node = host_of(pod)?;
+    if !stdin && !stdout && !stderr {
+        return Err(Status::bad_request("you must specify at least 1 of stdin, stdout, stderr"));
     }
     let kind = if exec { "PodExecOptions" } else { "PodAttachOptions" };
     let mut options = json!({ "apiVersion": "v1", "kind": kind, "container": container });
@@ -221,14 +218,19 @@ async fn stream(call: &Call<'_>, pod: &Value, incoming: Incoming) -> Result<Resp
 
 /// `pods/portforward`
 async fn port_forward(call: &Call<'_>, pod: &Value, incoming: Incoming) -> Result<Response<Body>, Status> {
-    let node = node_of(pod);
-    if node.is_empty() {
-        return Err(Status::bad_request(format!("pod {} does not have a host assigned", meta(pod, "name"))));
-    }
+    let node = host_of(pod)?;
     let ports: Vec<&str> = call.query.all("ports").collect();
     admit(call, &mut json!({ "apiVersion": "v1", "kind": "PodPortForwardOptions", "ports": ports })).await?;
     let parameters: Vec<String> = ports.iter().map(|p| format!("port={}", query::encode(p))).collect();
     upgrade(&link(call, node)?, &path("portForward", pod, &[], &parameters), incoming).await
+}
+
+/// The node of a pod; 400 when it has none.
+fn host_of(pod: &Value) -> Result<&str, Status> {
+    match node_of(pod) {
+        "" => Err(Status::bad_request(format!("pod {} does not have a host assigned", meta(pod, "name")))),
+        node => Ok(node),
+    }
 }
 
 /// A path of the kubelet about a pod.
