@@ -8,13 +8,13 @@ use super::list::as_item;
 use super::metadata::{FINALIZER_FOREGROUND, FINALIZER_ORPHAN};
 use super::options::{DeleteOptions, ListOptions, Propagation};
 use super::resources::{Dependents, Resource};
-use super::write::encode;
+use super::write::{encode, reservations};
 use crate::admission::{Operation, Request};
 use crate::heavy;
 use crate::storage::object::{self, finalizers, meta, metadata_mut};
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::status::{self, Status};
-use coracle_store::{Compare, KeyValue, Op, Txn};
+use coracle_store::{Compare, KeyValue, Op};
 use http::{Response, StatusCode};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
@@ -320,7 +320,6 @@ async fn carry_out(
     object: Value,
     planned: Plan,
 ) -> Result<Option<Deleted>, Status> {
-    let compare = vec![Compare::ModRevision { key: key.clone(), equals: existing.mod_revision }];
     let (operation, mut after, gone) = match planned {
         Plan::Keep => return Ok(Some(Deleted { object, gone: false })),
         Plan::Remove => (Op::Delete { key: key.clone() }, object, true),
@@ -329,21 +328,17 @@ async fn carry_out(
             (Op::Put { key: key.clone(), value, lease: existing.lease }, marked, false)
         }
     };
-    let txn = Txn { compare, then: vec![operation], or_else: Vec::new() };
+    let mut txn = reservations(call.resource, gone.then_some(&after), None);
+    txn.compare.push(Compare::ModRevision { key: key.clone(), equals: existing.mod_revision });
+    txn.then.push(operation);
     let response = call.server.backend().txn(txn).await?;
     if !response.succeeded {
         return Ok(None);
     }
-    if gone {
-        super::write::release(call, name_of(&after), &after, None).await;
-    } else {
+    if !gone {
         object::set_revision(&mut after, response.revision);
     }
     Ok(Some(Deleted { object: after, gone }))
-}
-
-fn name_of(object: &Value) -> &str {
-    object["metadata"]["name"].as_str().unwrap_or_default()
 }
 
 async fn admit(

@@ -13,7 +13,6 @@ use super::tracking;
 use crate::heavy;
 use crate::storage::object::{self, meta, metadata_mut};
 use crate::storage::scan;
-use crate::strategy::Context;
 use bytes::Bytes;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::field::FieldError;
@@ -26,7 +25,7 @@ use serde_json::Value;
 use std::borrow::Cow;
 use std::pin::pin;
 
-/// Attempts of an update that does not insist on a resource version, while others write the same object.
+/// Attempts of a write while others write the same object (unless it insists on a resource version) or take its reservations.
 const ATTEMPTS: usize = 64;
 /// Attempts to find a free name for `generateName`.
 const NAME_ATTEMPTS: usize = 8;
@@ -129,7 +128,7 @@ pub fn place(call: &Call<'_>, object: &mut Value) -> Result<(), Status> {
 pub async fn insert(call: &Call<'_>, object: Value, options: &WriteOptions) -> Result<Written, Status> {
     let generates = meta(&object, "name").is_empty() && !meta(&object, "generateName").is_empty();
     if !generates {
-        return insert_once(call, object, options).await;
+        return insert_named(call, object, options).await;
     }
     let base = meta(&object, "generateName").to_owned();
     let mut name = String::new();
@@ -137,7 +136,7 @@ pub async fn insert(call: &Call<'_>, object: Value, options: &WriteOptions) -> R
         let mut attempt = object.clone();
         name = names::generate(&base);
         metadata_mut(&mut attempt).insert("name".to_owned(), Value::String(name.clone()));
-        match insert_once(call, attempt, options).await {
+        match insert_named(call, attempt, options).await {
             Err(status) if status.reason() == "AlreadyExists" => {}
             other => return other,
         }
@@ -145,7 +144,33 @@ pub async fn insert(call: &Call<'_>, object: Value, options: &WriteOptions) -> R
     Err(Status::generate_name_conflict(&call.resource.group, &call.resource.plural, &name))
 }
 
-async fn insert_once(call: &Call<'_>, object: Value, options: &WriteOptions) -> Result<Written, Status> {
+/// Creates an object under its name; chooses again while other objects take what was allocated for it.
+async fn insert_named(call: &Call<'_>, mut object: Value, options: &WriteOptions) -> Result<Written, Status> {
+    let resource = call.resource;
+    for _ in 0..ATTEMPTS {
+        let again = resource.strategy.reservations.map(|_| object.clone());
+        let name = match insert_once(call, object, options).await? {
+            Ok(written) => return Ok(written),
+            Err(name) => name,
+        };
+        if again.is_some() {
+            call.server.backend().barrier().await?;
+        }
+        object = match (call.server.backend().get(&resource.key(call.namespace(), &name))?, again) {
+            (Some(existing), _) => return Err(already_exists(resource, &name, &existing)),
+            (None, None) => return Err(Status::already_exists(&resource.group, &resource.plural, &name)),
+            (None, Some(again)) => again,
+        };
+    }
+    Err(call.modified(meta(&object, "name")))
+}
+
+/// The inner error is the object's name, when that or one of its reservations was taken.
+async fn insert_once(
+    call: &Call<'_>,
+    object: Value,
+    options: &WriteOptions,
+) -> Result<Result<Written, String>, Status> {
     let resource = call.resource;
     let has_version = !matches!(meta(&object, "resourceVersion"), "" | "0");
     let object = prepare(call, object, None, options).await?;
@@ -161,24 +186,16 @@ async fn insert_once(call: &Call<'_>, object: Value, options: &WriteOptions) -> 
         if let Some(existing) = call.server.backend().get(&key)? {
             return Err(already_exists(resource, &name, &existing));
         }
-        return Ok(Written { value, revision: 0, created: true });
+        return Ok(Ok(Written { value, revision: 0, created: true }));
     }
+    let mut txn = reservations(resource, None, Some(&object));
     // Freed before the wait for the disk, its memory serves the next request while it is in the processor's cache.
     drop(object);
     let lease = call.server.lease_for(resource).await?;
-    let txn = Txn {
-        compare: vec![Compare::ModRevision { key: key.clone(), equals: 0 }],
-        then: vec![Op::Put { key: key.clone(), value: value.clone(), lease }],
-        or_else: Vec::new(),
-    };
+    txn.compare.push(Compare::ModRevision { key: key.clone(), equals: 0 });
+    txn.then.push(Op::Put { key, value: value.clone(), lease });
     let response = call.server.backend().txn(txn).await?;
-    if !response.succeeded {
-        return Err(match call.server.backend().get(&key)? {
-            Some(existing) => already_exists(resource, &name, &existing),
-            None => Status::already_exists(&resource.group, &resource.plural, &name),
-        });
-    }
-    Ok(Written { value, revision: response.revision, created: true })
+    Ok(if response.succeeded { Ok(Written { value, revision: response.revision, created: true }) } else { Err(name) })
 }
 
 fn already_exists(resource: &Resource, name: &str, existing: &KeyValue) -> Status {
@@ -272,7 +289,7 @@ pub async fn modify_or(
                 }
                 call.authorize("create").await?;
                 let created = change(None)?;
-                match insert_once(call, without_version(created), options).await {
+                match insert_named(call, without_version(created), options).await {
                     Err(status) if status.reason() == "AlreadyExists" => Ok(Attempt::Lost(false)),
                     other => other.map(Attempt::Done),
                 }
@@ -350,33 +367,39 @@ async fn attempt(
     if options.dry_run {
         return Ok(Attempt::Done(Written { value, revision: existing.mod_revision, created: false }));
     }
+    let mut txn = reservations(resource, Some(&old), (!deletes).then_some(&object));
     // As for a create, only what is needed afterwards is kept during the wait for the disk.
-    let to_release = resource.strategy.released.and(Some((old, object)));
-    let compare = vec![Compare::ModRevision { key: key.clone(), equals: existing.mod_revision }];
+    drop((old, object));
     let operation = if deletes {
         Op::Delete { key: key.clone() }
     } else {
         let lease = call.server.lease_for(resource).await?;
         Op::Put { key: key.clone(), value: value.clone(), lease }
     };
-    let response = call.server.backend().txn(Txn { compare, then: vec![operation], or_else: Vec::new() }).await?;
+    txn.compare.push(Compare::ModRevision { key: key.clone(), equals: existing.mod_revision });
+    txn.then.push(operation);
+    let response = call.server.backend().txn(txn).await?;
     if !response.succeeded {
         return Ok(Attempt::Lost(false));
-    }
-    if let Some((old, object)) = to_release {
-        release(call, &call.info.name, &old, (!deletes).then_some(&object)).await;
     }
     let revision = if deletes { existing.mod_revision } else { response.revision };
     Ok(Attempt::Done(Written { value, revision, created: false }))
 }
 
-/// Gives back what the strategy had allocated for an object that has been changed or (`new` is none) deleted.
-pub(super) async fn release(call: &Call<'_>, name: &str, old: &Value, new: Option<&Value>) {
-    let Some(released) = call.resource.strategy.released else { return };
-    let namespace = old["metadata"]["namespace"].as_str().unwrap_or_default();
+/// The part of a transaction that brings the reservations of `old` to those of `new`; none is an object that does not exist.
+pub(super) fn reservations(resource: &Resource, old: Option<&Value>, new: Option<&Value>) -> Txn {
+    let mut txn = Txn::default();
+    let Some(reservations) = resource.strategy.reservations else { return txn };
     let now = metadata::now();
-    let context = Context { namespace, ..call.context(name, &now, false) };
-    released(&context, old, new).await;
+    let [mut had, has] = [old, new].map(|object| object.map(|object| reservations(object, &now)).unwrap_or_default());
+    for (key, value) in has {
+        if had.remove(&key).is_none() {
+            txn.compare.push(Compare::ModRevision { key: key.clone(), equals: 0 });
+            txn.then.push(Op::Put { key, value, lease: 0 });
+        }
+    }
+    txn.then.extend(had.into_keys().map(|key| Op::Delete { key }));
+    txn
 }
 
 /// Changes a stored object without admission and strategy: for the server's own bookkeeping (bindings, evictions), as

@@ -70,10 +70,12 @@ use crate::strategy::field::Field;
 use crate::strategy::fixed::Fixed;
 use crate::strategy::service::allocation::ServiceNetwork;
 use crate::strategy::warnings::Warnings;
+use bytes::Bytes;
 use coracle_apimachinery::field::ErrorList;
 use coracle_apimachinery::status::Status;
 use futures::future::BoxFuture;
 use serde_json::Value;
+use std::collections::BTreeMap;
 
 /// Which write this is.
 pub struct Context<'a> {
@@ -130,10 +132,11 @@ pub struct Strategy {
     /// The same for a write of the status.
     pub status_warnings: fn(status: &Field, &mut Warnings),
     /// What needs the cluster's state before the write, e.g. Service addresses and node ports. `old` is none for a create.
-    /// After a failed write the next attempt calls it again, so it must be repeatable.
+    /// It writes nothing; after a failed write the next attempt calls it again.
     pub allocate: Option<Allocate>,
-    /// Gives back what `allocate` took, after a write or a deletion (`new` is none) has been committed.
-    pub released: Option<Released>,
+    /// The records by which an object holds what `allocate` chose for it; `now` is the time for new ones. The transaction that
+    /// writes or deletes the object writes and deletes them too, and fails if another object has one of them.
+    pub reservations: Option<fn(object: &Value, now: &str) -> Reservations>,
     pub names: NameRule,
     /// Whether `metadata.generation` counts changes outside `metadata` and `status`.
     pub generation: bool,
@@ -156,8 +159,8 @@ pub type Allocate = for<'a> fn(
     old: Option<&'a Value>,
 ) -> BoxFuture<'a, Result<(), Status>>;
 
-/// See [`Strategy::released`].
-pub type Released = for<'a> fn(context: &'a Context<'a>, old: &'a Value, new: Option<&'a Value>) -> BoxFuture<'a, ()>;
+/// Values by store key; see [`Strategy::reservations`].
+pub type Reservations = BTreeMap<Bytes, Bytes>;
 
 fn no_prepare_create(_: &Context<'_>, _: &mut Value) {}
 fn no_prepare_update(_: &Context<'_>, _: &mut Value, _: &Value) {}
@@ -177,7 +180,7 @@ impl Strategy {
         warnings: |_, _, _| {},
         status_warnings: |_, _| {},
         allocate: None,
-        released: None,
+        reservations: None,
         names: NameRule::Subdomain,
         generation: false,
         counted_metadata: None,

@@ -1,12 +1,13 @@
-//! Cluster addresses and node ports. A reservation is a record of its own, created only if nobody has it, so it holds on
-//! every server of a cluster: an `IPAddress` object for an address (as upstream, KEP-1880), a system record for a port.
-//! Reservations that a failed write left behind are taken back by [`sweep`].
+//! Cluster addresses and node ports. A reservation is a record of its own: an `IPAddress` object for an address (as upstream,
+//! KEP-1880), a system record for a port. [`allocate`] only chooses; the records of [`reservations`] are written and deleted in
+//! the transaction of their Service, so a refused Service holds nothing and two servers cannot hand out the same value.
 
+use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
-use coracle_store::{Compare, Op, RangeRequest, Txn, prefix_end};
+use coracle_store::{Op, RangeRequest, Txn, prefix_end};
 use futures::future::BoxFuture;
 use ipnet::IpNet;
 use rand::RngExt;
@@ -16,8 +17,8 @@ use super::families::family_of;
 use super::{has_cluster_ip, is_headless, wants_node_ports};
 use crate::storage::backend::StoreHandle;
 use crate::storage::objects::prefix;
-use crate::strategy::Context;
 use crate::strategy::value::{int, list, text};
+use crate::strategy::{Context, Reservations};
 use coracle_apimachinery::field::FieldError;
 use coracle_apimachinery::load_balancer::AddressPool;
 use coracle_apimachinery::status::Status;
@@ -36,6 +37,7 @@ pub struct ServiceNetwork {
 /// Random tries before the whole range is searched.
 const TRIES: usize = 16;
 const NODE_PORTS: &str = "/coracle/nodeports/";
+const MANAGED_BY: &str = "ipaddress.kubernetes.io/managed-by";
 
 impl ServiceNetwork {
     /// The families that Services may have, the primary one first.
@@ -107,7 +109,7 @@ async fn addresses(context: &Context<'_>, new: &mut Value, old: Option<&Value>) 
         if ips[i].is_empty() {
             let own: Vec<IpNet> =
                 ranges.iter().copied().filter(|range| family_of(range.addr()) == families[i]).collect();
-            ips[i] = any_address(context, &own).await?.to_string();
+            ips[i] = any_address(context, &own)?.to_string();
         } else if !had(&ips[i]) {
             named_address(context, &ips, i, &ranges).await?;
         }
@@ -117,7 +119,7 @@ async fn addresses(context: &Context<'_>, new: &mut Value, old: Option<&Value>) 
     Ok(())
 }
 
-/// Reserves the address that the client asked for.
+/// Checks the address that the client asked for.
 async fn named_address(context: &Context<'_>, ips: &[String], i: usize, ranges: &[IpNet]) -> Result<(), Status> {
     let fault = |why: &str| {
         let detail = format!("failed to allocate IP {}: {why}", ips[i]);
@@ -132,7 +134,7 @@ async fn named_address(context: &Context<'_>, ips: &[String], i: usize, ranges: 
             own.join(", ")
         )));
     }
-    if !context.dry_run && !reserve_address(context, ip).await? {
+    if !context.dry_run && is_taken(context.backend, &address_key(&ip.to_string())).await? {
         return Err(fault("provided IP is already allocated"));
     }
     Ok(())
@@ -158,34 +160,48 @@ fn ranges(context: &Context<'_>) -> Result<Vec<IpNet>, Status> {
 }
 
 /// A free address of ranges of one family: of the first one, or of another one when that is full.
-async fn any_address(context: &Context<'_>, ranges: &[IpNet]) -> Result<IpAddr, Status> {
+fn any_address(context: &Context<'_>, ranges: &[IpNet]) -> Result<IpAddr, Status> {
     for range in ranges {
         if context.dry_run {
             return Ok(nth(*range, size(*range)));
         }
-        if let Some(ip) = address_of(context, *range).await? {
+        if let Some(ip) = address_of(context.backend, *range)? {
             return Ok(ip);
         }
     }
     Err(Status::internal("failed to allocate a serviceIP: range is full"))
 }
 
-async fn address_of(context: &Context<'_>, range: IpNet) -> Result<Option<IpAddr>, Status> {
+fn address_of(backend: &StoreHandle, range: IpNet) -> Result<Option<IpAddr>, Status> {
     let (low, size) = (reserved(range), size(range));
-    for _ in 0..TRIES {
-        let n = if low < size { rand::rng().random_range(low + 1..=size) } else { rand::rng().random_range(1..=size) };
-        if reserve_address(context, nth(range, n)).await? {
-            return Ok(Some(nth(range, n)));
-        }
-    }
+    let first = if low < size { low + 1 } else { 1 };
+    let random = (0..TRIES).filter(|_| size > 0).map(|_| rand::rng().random_range(first..=size));
     // Nearly full: from the top down, the reserved part last.
-    for ip in (1..=size.min(1 << 20)).rev().map(|n| nth(range, n)) {
-        let key = address_key(&ip.to_string());
-        if context.backend.get(&key)?.is_none() && reserve_address(context, ip).await? {
-            return Ok(Some(ip));
+    let candidates = random.chain((1..=size.min(1 << 20)).rev()).map(|n| nth(range, n));
+    first_free(backend, candidates, |ip| address_key(&ip.to_string()))
+}
+
+/// The first candidate without a reservation.
+fn first_free<T: Copy>(
+    backend: &StoreHandle,
+    candidates: impl Iterator<Item = T>,
+    key: fn(T) -> Bytes,
+) -> Result<Option<T>, Status> {
+    for candidate in candidates {
+        if backend.get(&key(candidate))?.is_none() {
+            return Ok(Some(candidate));
         }
     }
     Ok(None)
+}
+
+/// Whether a reservation exists, and not only because this server is behind.
+async fn is_taken(backend: &StoreHandle, key: &[u8]) -> Result<bool, Status> {
+    if backend.get(key)?.is_none() {
+        return Ok(false);
+    }
+    backend.barrier().await?;
+    Ok(backend.get(key)?.is_some())
 }
 
 /// The key of the `IPAddress` of this name; of all of them without one.
@@ -193,219 +209,142 @@ fn address_key(name: &str) -> Bytes {
     (prefix("networking.k8s.io", "ipaddresses", "") + name).into()
 }
 
-/// Creates the `IPAddress`; false when another Service has it.
-async fn reserve_address(context: &Context<'_>, ip: IpAddr) -> Result<bool, Status> {
-    let parent = json!({"group": "", "resource": "services", "namespace": context.namespace, "name": context.name});
-    let object = json!({
-        "apiVersion": "networking.k8s.io/v1",
-        "kind": "IPAddress",
-        "metadata": {
-            "name": ip.to_string(),
-            "labels": {
-                "ipaddress.kubernetes.io/ip-family": family_of(ip),
-                "ipaddress.kubernetes.io/managed-by": "ipallocator.k8s.io",
-            },
-            "creationTimestamp": context.now,
-            "uid": coracle_apimachinery::names::uuid(),
-        },
-        "spec": {"parentRef": parent},
-    });
-    let key = address_key(&ip.to_string());
-    if reserve(context.backend, key.clone(), object.to_string().into()).await? {
-        return Ok(true);
-    }
-    // One that an earlier attempt for the same Service left is as good as a new one.
-    let held = context.backend.get(&key)?.and_then(|kv| serde_json::from_slice::<Value>(&kv.value).ok());
-    let ours = held.is_some_and(|held| held["spec"]["parentRef"] == parent);
-    Ok(ours && !in_use(context, ip)?)
-}
-
-/// Whether the stored Service of this name has the address.
-fn in_use(context: &Context<'_>, ip: IpAddr) -> Result<bool, Status> {
-    let stored = stored_service(context.backend, context.namespace, context.name)?;
-    Ok(stored.is_some_and(|s| list(&s, "/spec/clusterIPs").iter().any(|x| x.as_str() == Some(&ip.to_string()))))
-}
-
-fn stored_service(backend: &StoreHandle, namespace: &str, name: &str) -> Result<Option<Value>, Status> {
-    let kv = backend.get((prefix("", "services", namespace) + name).as_bytes())?;
-    Ok(kv.and_then(|kv| serde_json::from_slice(&kv.value).ok()))
-}
-
-async fn reserve(backend: &StoreHandle, key: Bytes, value: Bytes) -> Result<bool, Status> {
-    let txn = Txn {
-        compare: vec![Compare::ModRevision { key: key.clone(), equals: 0 }],
-        then: vec![Op::Put { key, value, lease: 0 }],
-        or_else: Vec::new(),
-    };
-    Ok(backend.txn(txn).await?.succeeded)
+fn port_key(number: i64) -> Bytes {
+    format!("{NODE_PORTS}{number:05}").into()
 }
 
 /// The node ports of a Service: of its ports, and of its health check.
-fn node_ports(service: &Value) -> Vec<(i64, &str)> {
-    let ports = list(service, "/spec/ports").iter();
-    let mut all: Vec<_> =
-        ports.filter_map(|p| Some((int(p, "/nodePort").filter(|n| *n != 0)?, text(p, "/protocol")))).collect();
-    all.extend(int(service, "/spec/healthCheckNodePort").filter(|n| *n != 0).map(|n| (n, "health")));
+fn node_ports(service: &Value) -> HashSet<i64> {
+    let mut all = super::node_ports(&service["spec"]);
+    all.extend(int(service, "/spec/healthCheckNodePort"));
+    all.remove(&0);
     all
 }
 
 async fn ports(context: &Context<'_>, new: &mut Value, old: Option<&Value>) -> Result<(), Status> {
-    if super::allows_node_ports(&new["spec"]) {
-        for i in 0..list(new, "/spec/ports").len() {
-            let port = &new["spec"]["ports"][i];
-            let protocol = text(port, "/protocol").to_owned();
-            let number = int(port, "/nodePort").unwrap_or(0);
-            if number != 0 {
-                claim(context, number, &format!("spec.ports[{i}].nodePort"), new, old).await?;
-                continue;
+    let mut pool = NodePorts {
+        context,
+        had: old.map(node_ports).unwrap_or_default(),
+        used: node_ports(new),
+        unsearched: context.services.node_ports.clone(),
+    };
+    let spec = &mut new["spec"];
+    if super::allows_node_ports(spec) {
+        // The node port that a port number has for one protocol serves the others too.
+        let named = |port: &Value| Some((int(port, "/port"), int(port, "/nodePort").filter(|number| *number != 0)?));
+        let mut shared: HashMap<_, _> = list(spec, "/ports").iter().rev().filter_map(named).collect();
+        for i in 0..list(spec, "/ports").len() {
+            if let Some((_, number)) = named(&spec["ports"][i]) {
+                pool.check(number, &format!("spec.ports[{i}].nodePort")).await?;
+            } else if wants_node_ports(spec) {
+                let port = int(&spec["ports"][i], "/port");
+                let number = shared.get(&port).copied().map_or_else(|| pool.choose(), Ok)?;
+                shared.insert(port, number);
+                spec["ports"][i]["nodePort"] = json!(number);
             }
-            if !wants_node_ports(&new["spec"]) {
-                continue;
-            }
-            // A port number that the Service has for another protocol serves this one too.
-            let same = list(new, "/spec/ports").iter().find(|p| {
-                p["port"] == new["spec"]["ports"][i]["port"]
-                    && int(p, "/nodePort").unwrap_or(0) != 0
-                    && text(p, "/protocol") != protocol
-            });
-            let number = match same.and_then(|p| int(p, "/nodePort")) {
-                Some(number) => number,
-                None => any_port(context).await?,
-            };
-            new["spec"]["ports"][i]["nodePort"] = json!(number);
         }
     }
-    let spec = &new["spec"];
     if super::has_health_check(spec) {
         match int(spec, "/healthCheckNodePort").unwrap_or(0) {
-            0 => new["spec"]["healthCheckNodePort"] = json!(any_port(context).await?),
-            number => claim(context, number, "spec.healthCheckNodePort", new, old).await?,
+            0 => spec["healthCheckNodePort"] = json!(pool.choose()?),
+            number => pool.check(number, "spec.healthCheckNodePort").await?,
         }
     }
     Ok(())
 }
 
-fn port_key(number: i64) -> Bytes {
-    format!("{NODE_PORTS}{number:05}").into()
+/// The node ports as one write of a Service sees them.
+struct NodePorts<'a> {
+    context: &'a Context<'a>,
+    /// Those of the stored Service.
+    had: HashSet<i64>,
+    /// Those that the new Service names, or has been given.
+    used: HashSet<i64>,
+    /// What is left to search when random tries fail.
+    unsearched: RangeInclusive<u16>,
 }
 
-fn owner(context: &Context<'_>) -> Bytes {
-    format!("{}/{}", context.namespace, context.name).into()
+impl NodePorts<'_> {
+    /// Checks a port that the client asked for.
+    async fn check(&self, number: i64, field: &str) -> Result<(), Status> {
+        let (context, range) = (self.context, &self.context.services.node_ports);
+        let fault = |why: &str| Err(invalid(context, FieldError::invalid(field, number, why)));
+        if self.had.contains(&number) {
+            return Ok(());
+        }
+        // Upstream's dry run checks only that the port is not taken.
+        if !context.dry_run && !u16::try_from(number).is_ok_and(|n| range.contains(&n)) {
+            let (first, last) = (range.start(), range.end());
+            return fault(&format!(
+                "provided port is not in the valid range. The range of valid ports is {first}-{last}"
+            ));
+        }
+        if is_taken(context.backend, &port_key(number)).await? {
+            return fault("provided port is already allocated");
+        }
+        Ok(())
+    }
+
+    fn choose(&mut self) -> Result<i64, Status> {
+        let range = &self.context.services.node_ports;
+        if self.context.dry_run {
+            return Ok(i64::from(*range.end()));
+        }
+        let random = (0..TRIES).map(|_| rand::rng().random_range(range.clone()));
+        let candidates = random.chain(self.unsearched.by_ref().rev()).map(i64::from);
+        let free = first_free(self.context.backend, candidates.filter(|number| !self.used.contains(number)), port_key)?;
+        let number = free.ok_or_else(|| Status::internal("failed to allocate a nodePort: range is full"))?;
+        self.used.insert(number);
+        Ok(number)
+    }
 }
 
-async fn claim(
-    context: &Context<'_>,
-    number: i64,
-    field: &str,
-    new: &Value,
-    old: Option<&Value>,
-) -> Result<(), Status> {
-    let range = &context.services.node_ports;
-    if old.is_some_and(|old| node_ports(old).iter().any(|(n, _)| *n == number)) {
-        return Ok(());
-    }
-    // Upstream's dry run checks only that the port is not taken.
-    if !context.dry_run && !u16::try_from(number).is_ok_and(|n| range.contains(&n)) {
-        let text = format!(
-            "provided port is not in the valid range. The range of valid ports is {}-{}",
-            range.start(),
-            range.end()
-        );
-        return Err(invalid(context, FieldError::invalid(field, number, text)));
-    }
-    // Two ports of one Service may share a number when their protocols differ; validation has seen to that.
-    let twice = node_ports(new).iter().filter(|(n, _)| *n == number).count() > 1;
-    if !context.dry_run && reserve(context.backend, port_key(number), owner(context)).await? {
-        return Ok(());
-    }
-    let held = context.backend.get(&port_key(number))?;
-    if context.dry_run && held.is_none() {
-        return Ok(());
-    }
-    let stored = stored_service(context.backend, context.namespace, context.name)?;
-    let unused = stored.is_none_or(|s| !node_ports(&s).iter().any(|(n, _)| *n == number));
-    if held.is_some_and(|kv| kv.value == owner(context)) && (unused || twice) {
-        return Ok(());
-    }
-    Err(invalid(context, FieldError::invalid(field, number, "provided port is already allocated")))
+/// See [`crate::strategy::Strategy::reservations`].
+pub(super) fn reservations(service: &Value, now: &str) -> Reservations {
+    let (namespace, name) = (text(service, "/metadata/namespace"), text(service, "/metadata/name"));
+    let addresses = list(service, "/spec/clusterIPs").iter().filter_map(|ip| ip.as_str()?.parse::<IpAddr>().ok());
+    let addresses = addresses.map(|ip| {
+        let object = json!({
+            "apiVersion": "networking.k8s.io/v1",
+            "kind": "IPAddress",
+            "metadata": {
+                "name": ip.to_string(),
+                "labels": {"ipaddress.kubernetes.io/ip-family": family_of(ip), MANAGED_BY: "ipallocator.k8s.io"},
+                "creationTimestamp": now,
+                "uid": coracle_apimachinery::names::uuid(),
+            },
+            "spec": {"parentRef": {"group": "", "resource": "services", "namespace": namespace, "name": name}},
+        });
+        (address_key(&ip.to_string()), object.to_string().into())
+    });
+    let owner = Bytes::from(format!("{namespace}/{name}"));
+    addresses.chain(node_ports(service).into_iter().map(|number| (port_key(number), owner.clone()))).collect()
 }
 
-async fn any_port(context: &Context<'_>) -> Result<i64, Status> {
-    let range = context.services.node_ports.clone();
-    if context.dry_run {
-        return Ok(i64::from(*range.end()));
-    }
-    for _ in 0..TRIES {
-        let number = i64::from(rand::rng().random_range(range.clone()));
-        if reserve(context.backend, port_key(number), owner(context)).await? {
-            return Ok(number);
-        }
-    }
-    for number in range.rev().map(i64::from) {
-        if context.backend.get(&port_key(number))?.is_none()
-            && reserve(context.backend, port_key(number), owner(context)).await?
-        {
-            return Ok(number);
-        }
-    }
-    Err(Status::internal("failed to allocate a nodePort: range is full"))
-}
-
-/// See [`crate::strategy::Strategy::released`]. A failure is logged; [`sweep`] comes by later.
-pub(super) fn released<'a>(context: &'a Context<'a>, old: &'a Value, new: Option<&'a Value>) -> BoxFuture<'a, ()> {
-    Box::pin(async move {
-        let mut keys = Vec::new();
-        for ip in list(old, "/spec/clusterIPs").iter().filter_map(Value::as_str).filter(|ip| *ip != "None") {
-            let kept = new.is_some_and(|new| list(new, "/spec/clusterIPs").iter().any(|x| x.as_str() == Some(ip)));
-            if !kept {
-                keys.push(address_key(ip));
-            }
-        }
-        for (number, _) in node_ports(old) {
-            if !new.is_some_and(|new| node_ports(new).iter().any(|(n, _)| *n == number)) {
-                keys.push(port_key(number));
-            }
-        }
-        keys.sort();
-        keys.dedup();
-        if keys.is_empty() {
-            return;
-        }
-        let then = keys.into_iter().map(|key| Op::Delete { key }).collect();
-        if let Err(status) = context.backend.txn(Txn { then, ..Txn::default() }).await {
-            tracing::warn!(service = context.name, error = status.message(), "releasing addresses and ports failed");
-        }
-    })
-}
-
-/// Takes back reservations whose Service does not exist or does not have them (a write that failed after its reservation).
-/// Run by the leader now and then; an orphan is taken back when two runs in a row (`suspects`) have seen it.
+/// Deletes reservations whose Service does not exist or does not have them: an `IPAddress` restored without its Service, or what
+/// a refused write left on an older server. Run by the leader now and then; `suspects` are the orphans of the last run.
 pub async fn sweep(backend: &StoreHandle, suspects: &mut Vec<Bytes>) -> Result<(), Status> {
-    let mut orphans = Vec::new();
-    let prefix = address_key("");
-    let all = |start: Bytes| RangeRequest { end: prefix_end(&start), start, ..RangeRequest::default() };
-    for kv in backend.range(&all(prefix))?.kvs {
+    let all = |start: Bytes| backend.range(&RangeRequest { end: prefix_end(&start), start, ..RangeRequest::default() });
+    let mut by_owner: HashMap<String, Vec<Bytes>> = HashMap::new();
+    for kv in all(address_key(""))?.kvs {
         let Ok(object) = serde_json::from_slice::<Value>(&kv.value) else { continue };
-        let parent = &object["spec"]["parentRef"];
-        let managed = object.pointer("/metadata/labels/ipaddress.kubernetes.io~1managed-by").is_some();
-        let service = stored_service(backend, text(parent, "/namespace"), text(parent, "/name"))?;
-        let name = text(&object, "/metadata/name");
-        let used = service.is_some_and(|s| list(&s, "/spec/clusterIPs").iter().any(|ip| ip.as_str() == Some(name)));
-        if managed && !used {
-            orphans.push(kv.key);
+        if object["metadata"]["labels"][MANAGED_BY].is_string() {
+            let parent = &object["spec"]["parentRef"];
+            let owner = format!("{}/{}", text(parent, "/namespace"), text(parent, "/name"));
+            by_owner.entry(owner).or_default().push(kv.key);
         }
     }
-    for kv in backend.range(&all(NODE_PORTS.into()))?.kvs {
-        let number = std::str::from_utf8(&kv.key[NODE_PORTS.len()..]).ok().and_then(|n| n.parse::<i64>().ok());
-        let parent = String::from_utf8_lossy(&kv.value).into_owned();
-        let (namespace, name) = parent.split_once('/').unwrap_or_default();
-        let service = stored_service(backend, namespace, name)?;
-        let used = service.is_some_and(|s| node_ports(&s).iter().any(|(n, _)| Some(*n) == number));
-        if !used {
-            orphans.push(kv.key);
-        }
+    for kv in all(NODE_PORTS.into())?.kvs {
+        by_owner.entry(String::from_utf8_lossy(&kv.value).into_owned()).or_default().push(kv.key);
     }
-    // Only what was an orphan the last time too: the write that reserved it is long over.
+    let mut orphans = Vec::new();
+    for (owner, keys) in by_owner {
+        let stored = backend.get((prefix("", "services", "") + &owner).as_bytes())?;
+        let service = stored.and_then(|kv| serde_json::from_slice(&kv.value).ok()).unwrap_or_default();
+        let held = reservations(&service, "");
+        orphans.extend(keys.into_iter().filter(|key| !held.contains_key(key)));
+    }
+    // Only what was an orphan the last time too: the reads above are no snapshot.
     let gone: Vec<Bytes> = orphans.iter().filter(|key| suspects.contains(key)).cloned().collect();
     if !gone.is_empty() {
         tracing::info!(count = gone.len(), "taking back addresses and ports that no Service has");
@@ -441,6 +380,6 @@ mod tests {
     #[test]
     fn node_ports_are_those_of_ports_and_health_check() {
         let service = json!({"spec": {"healthCheckNodePort": 30002, "ports": [{"nodePort": 30001, "protocol": "UDP"}, {"port": 1}]}});
-        assert_eq!(node_ports(&service), [(30001, "UDP"), (30002, "health")]);
+        assert_eq!(node_ports(&service), HashSet::from([30001, 30002]));
     }
 }

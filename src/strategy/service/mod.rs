@@ -31,7 +31,7 @@ pub static SERVICE: Strategy = Strategy {
     validate_create: validation::create,
     validate_update: validation::update,
     allocate: Some(allocation::allocate),
-    released: Some(allocation::released),
+    reservations: Some(allocation::reservations),
     names: NameRule::Label1035,
     create_on_update: true,
     ..Strategy::DEFAULT

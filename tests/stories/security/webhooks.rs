@@ -1,5 +1,9 @@
 //! Webhooks and policies decide about writes, and hold nobody up who is not their business.
 
+use std::collections::HashSet;
+use std::sync::Barrier;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
@@ -105,4 +109,47 @@ fn policies_refuse_in_their_own_words_and_broken_ones_cannot_be_made() {
     let why = server.kubectl_try(&["create", "deployment", "more", "--image=x", "--replicas=6"]).unwrap_err();
     let wanted = "ValidatingAdmissionPolicy 'few' with binding 'few' denied request: at most 5, not 6";
     assert!(why.contains(wanted), "{why}");
+}
+
+#[test]
+fn refused_services_hold_no_ports_and_racing_ones_share_none() {
+    const PORTS: usize = 8;
+    static ARRIVED: AtomicUsize = AtomicUsize::new(0);
+    static ALL_HAVE_CHOSEN: Barrier = Barrier::new(PORTS);
+    let server = Server::start(&["--disable-agent", "--service-node-port-range=30000-30007"]);
+    // Validating webhooks run after a Service has chosen its ports, and before it is stored.
+    let gate = webhook(&server.host, |request| {
+        let allowed = request["name"] != "refused";
+        if allowed && ARRIVED.fetch_add(1, Ordering::Relaxed) < PORTS {
+            ALL_HAVE_CHOSEN.wait();
+        }
+        Some(json!({ "allowed": allowed }))
+    });
+    let rule = json!({ "apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": ["services"] });
+    let more = json!({ "rules": [rule], "timeoutSeconds": 30 });
+    server.apply(&configuration("ValidatingWebhookConfiguration", "gate", &gate, more));
+    let create = &|name: &str, port: u16| {
+        server.kubectl_try(&["create", "service", "nodeport", name, "--tcp=80", &format!("--node-port={port}")])
+    };
+    let addresses = || server.kubectl(&["get", "ipaddresses", "-o=jsonpath={.items[*].spec.parentRef.name}"]);
+
+    assert!(create("refused", 30000).unwrap_err().contains("denied the request"));
+    assert!(!addresses().contains("refused"), "{}", addresses());
+    std::thread::scope(|scope| {
+        for n in 0..PORTS {
+            scope.spawn(move || create(&format!("web-{n}"), 0).unwrap());
+        }
+    });
+    let ports = server.kubectl(&["get", "services", "-o=jsonpath={.items[*].spec.ports[*].nodePort}"]);
+    assert_eq!(ports.split_whitespace().collect::<HashSet<_>>().len(), PORTS, "{ports}");
+    assert!(create("more", 0).unwrap_err().contains("range is full"));
+    assert!(create("more", 30000).unwrap_err().contains("provided port is already allocated"));
+
+    // Another type and a deletion each free a port.
+    server.kubectl(&["patch", "service", "web-0", "-p", r#"{"spec": {"type": "ClusterIP"}}"#]);
+    server.kubectl(&["delete", "service", "web-1"]);
+    assert!(create("web-2", 0).unwrap_err().contains("already exists"));
+    create("more", 0).unwrap();
+    create("last", 0).unwrap();
+    assert_eq!(addresses().matches("web-").count(), PORTS - 1, "{}", addresses());
 }
