@@ -42,6 +42,13 @@ async fn a_long_list_is_whole_in_every_form() {
     let metadata = accept("application/json;as=PartialObjectMetadataList;v=v1;g=meta.k8s.io");
     let (_, metadata) = h.send("GET", MAPS, &metadata, Value::Null).await;
     assert_eq!((&metadata["kind"], names(&metadata).len()), (&json!("PartialObjectMetadataList"), COUNT));
+    assert_eq!(metadata["items"][0]["kind"], "PartialObjectMetadata");
+    let client_go = accept(
+        "application/vnd.kubernetes.protobuf;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1,\
+         application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1,application/json",
+    );
+    let (_, as_protobuf) = h.send("GET", MAPS, &client_go, Value::Null).await;
+    assert_eq!(as_protobuf["items"][0], json!({ "metadata": metadata["items"][0]["metadata"] }));
 
     let bytes = async |media_type, url: &str| {
         let response = h.raw("GET", url, &accept(media_type), String::new()).await;

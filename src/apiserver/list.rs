@@ -88,12 +88,18 @@ impl Shape {
         codec::copies(&self.resource, &self.version, self.accepted)
     }
 
+    /// The version that items in the metadata view name. Items of a list in protobuf have none, and client-go's metadata client
+    /// keeps what it finds: with one, a listed object would not equal the same object from a get or a watch.
+    fn metadata_version(&self) -> Option<&'static str> {
+        (!self.accepted.replaces_protobuf).then_some(self.accepted.meta_version)
+    }
+
     /// Appends an item without parsing it; false when that cannot be.
     fn splice(&self, kv: &KeyValue, out: &mut BytesMut) -> bool {
         let (head, value, revision) = (self.resource.head(), &kv.value, kv.mod_revision);
         match self.accepted.view {
             _ if !self.copies() || !self.resource.is_current(revision) => false,
-            View::Metadata => object::splice_metadata(head, value, revision, self.accepted.meta_version, out),
+            View::Metadata => object::splice_metadata(head, value, revision, self.metadata_version(), out),
             _ if self.resource.definition().is_some() => object::splice(head, value, revision, out),
             _ => object::splice_item(head, value, revision, out),
         }
@@ -159,7 +165,14 @@ impl Shape {
         codec::from_storage(&self.resource, &self.version, &mut item);
         let shown = match self.accepted.view {
             View::Object => as_item(&self.resource, item),
-            View::Metadata => partial_metadata(&self.resource, &item, self.accepted.meta_version),
+            View::Metadata => {
+                let mut partial = partial_metadata(&self.resource, &item, self.accepted.meta_version);
+                if self.metadata_version().is_some() {
+                    partial
+                } else {
+                    json!({ "metadata": partial["metadata"].take() })
+                }
+            }
             View::Network => pod_network::project(&item),
             View::Table => table::row(&self.resource, &item, self.include, self.accepted.meta_version),
         };

@@ -43,6 +43,14 @@ pub struct Accepted {
     pub view: View,
     /// Version of `meta.k8s.io` for the view: `v1` or `v1beta1`.
     pub meta_version: &'static str,
+    /// The client would rather have had protobuf, and expects to decode the same objects from this format.
+    pub replaces_protobuf: bool,
+}
+
+impl Accepted {
+    /// Whole objects as JSON.
+    pub const PLAIN: Accepted =
+        Accepted { format: Format::Json, view: View::Object, meta_version: "v1", replaces_protobuf: false };
 }
 
 /// JSON's media type.
@@ -107,7 +115,7 @@ pub fn negotiate(headers: &HeaderMap, tables: bool) -> Result<Accepted, Status> 
     if let Some(b"application/json" | b"*/*" | b"application/json, */*") =
         headers.get(http::header::ACCEPT).map(HeaderValue::as_bytes)
     {
-        return Ok(Accepted { format: Format::Json, view: View::Object, meta_version: "v1" });
+        return Ok(Accepted::PLAIN);
     }
     let mut protobuf = None;
     for clause in clauses(headers) {
@@ -123,7 +131,7 @@ pub fn negotiate(headers: &HeaderMap, tables: bool) -> Result<Accepted, Status> 
             (_, "meta.k8s.io", "v1beta1") => "v1beta1",
             _ => continue,
         };
-        let accepted = Accepted { format, view, meta_version };
+        let accepted = Accepted { format, view, meta_version, replaces_protobuf: protobuf.is_some() };
         if format != Format::Protobuf {
             return Ok(accepted);
         }

@@ -4,7 +4,7 @@
 //! environment, commands or annotations of other nodes' pods. A watch omits changes that the view does not show.
 
 use super::call::Call;
-use super::negotiate::{self, Accepted, Format, View};
+use super::negotiate::{self, Accepted, View};
 use coracle_apimachinery::status::Status;
 use serde_json::{Value, json};
 
@@ -20,7 +20,7 @@ pub fn negotiate(call: &Call<'_>) -> Result<Accepted, Status> {
         return negotiate::negotiate(call.headers, true);
     }
     match call.info.field_selector.as_str() {
-        "" => Ok(Accepted { format: Format::Json, view: View::Network, meta_version: "v1" }),
+        "" => Ok(Accepted { view: View::Network, ..Accepted::PLAIN }),
         selector => Err(Status::bad_request(format!("fieldSelector {selector:?}: must be empty with view={NAME}"))),
     }
 }

@@ -257,7 +257,7 @@ fn line_head(kind: &str, length: usize) -> BytesMut {
 fn metadata_line(resource: &Resource, kind: &str, value: &[u8], revision: u64, meta_version: &str) -> Option<Bytes> {
     let mut out = line_head(kind, 0);
     let is_copied = resource.is_current(revision)
-        && object::splice_metadata(resource.head(), value, revision, meta_version, &mut out);
+        && object::splice_metadata(resource.head(), value, revision, Some(meta_version), &mut out);
     out.extend_from_slice(b"}\n");
     is_copied.then(|| out.freeze())
 }

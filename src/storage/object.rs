@@ -91,15 +91,26 @@ pub fn splice_item(head: &[u8], value: &[u8], revision: u64, out: &mut BytesMut)
     true
 }
 
-/// As [`splice`], of the metadata alone: a `PartialObjectMetadata` of this version of `meta.k8s.io`.
-pub fn splice_metadata(head: &[u8], value: &[u8], revision: u64, meta_version: &str, out: &mut BytesMut) -> bool {
+/// As [`splice`], of the metadata alone: a `PartialObjectMetadata` of this version of `meta.k8s.io`, or without `apiVersion`
+/// and `kind` for none.
+pub fn splice_metadata(
+    head: &[u8],
+    value: &[u8],
+    revision: u64,
+    meta_version: Option<&str>,
+    out: &mut BytesMut,
+) -> bool {
     // The head ends with the brace that opens the metadata.
     let end = value.starts_with(head).then(|| scan::skip_value(value, head.len() - 1)).flatten();
     let Some(metadata) = end.and_then(|end| value.get(head.len()..end)) else { return false };
     out.reserve(metadata.len() + VERSION_ROOM + 96);
-    out.extend_from_slice(b"{\"apiVersion\":\"meta.k8s.io/");
-    out.extend_from_slice(meta_version.as_bytes());
-    out.extend_from_slice(b"\",\"kind\":\"PartialObjectMetadata\",\"metadata\":{");
+    out.extend_from_slice(b"{");
+    if let Some(meta_version) = meta_version {
+        out.extend_from_slice(b"\"apiVersion\":\"meta.k8s.io/");
+        out.extend_from_slice(meta_version.as_bytes());
+        out.extend_from_slice(b"\",\"kind\":\"PartialObjectMetadata\",");
+    }
+    out.extend_from_slice(b"\"metadata\":{");
     put_version(out, revision, metadata);
     out.extend_from_slice(b"}");
     true
@@ -182,11 +193,11 @@ mod tests {
         assert_eq!(out, r#"{"metadata":{"resourceVersion":"0","name":"c","uid":"u"},"data":{"a":"b"}}"#);
         assert!(!splice(&head("v1", "Endpoints"), &stored, 1, &mut out));
         out.clear();
-        assert!(splice_metadata(configmaps, &stored, 7, "v1", &mut out));
+        assert!(splice_metadata(configmaps, &stored, 7, Some("v1"), &mut out));
         assert_eq!(
             out,
             r#"{"apiVersion":"meta.k8s.io/v1","kind":"PartialObjectMetadata","metadata":{"resourceVersion":"7","name":"c","uid":"u"}}"#
         );
-        assert!(!splice_metadata(&head("v1", "Endpoints"), &stored, 1, "v1", &mut out));
+        assert!(!splice_metadata(&head("v1", "Endpoints"), &stored, 1, None, &mut out));
     }
 }
