@@ -1,4 +1,4 @@
-//! What an object uses of a namespace's quota. Pods, services and volume claims are measured; everything else is counted.
+//! What an object uses of a namespace's quota. Pods, services and claims of volumes and devices are measured; everything else is counted.
 
 use crate::qos::QosClass;
 use crate::quantity::Quantity;
@@ -21,12 +21,17 @@ const POD: [&str; 10] = [
 ];
 /// Of these every container must say how much it wants once a quota limits them.
 const MUST_SPECIFY: [&str; 6] = ["cpu", "memory", "requests.cpu", "requests.memory", "limits.cpu", "limits.memory"];
+/// Follows the name of a DeviceClass in the name of its quota.
+const DEVICES_OF_CLASS: &str = ".deviceclass.resource.k8s.io/devices";
+/// The most devices that a claim can be given (`AllocationResultsMaxSize`), which a request for all is charged.
+const DEVICES_MAX: i64 = 32;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Pod,
     Service,
     Claim,
+    DeviceClaim,
     Other,
 }
 
@@ -47,6 +52,7 @@ impl Evaluator {
             ("", "pods") => Kind::Pod,
             ("", "services") => Kind::Service,
             ("", "persistentvolumeclaims") => Kind::Claim,
+            ("resource.k8s.io", "resourceclaims") => Kind::DeviceClaim,
             _ => Kind::Other,
         };
         let count_name = match group {
@@ -86,6 +92,7 @@ impl Evaluator {
                     || resource.ends_with(".storageclass.storage.k8s.io/requests.storage")
                     || resource.ends_with(".storageclass.storage.k8s.io/persistentvolumeclaims")
             }
+            Kind::DeviceClaim => resource.ends_with(DEVICES_OF_CLASS),
             Kind::Other => false,
         }
     }
@@ -104,6 +111,7 @@ impl Evaluator {
             }
             Kind::Service => service_usage(&object["spec"], &mut used),
             Kind::Claim => claim_usage(object, &mut used),
+            Kind::DeviceClaim => device_usage(&object["spec"], &mut used),
             Kind::Other => {}
         }
         used
@@ -251,6 +259,22 @@ fn claim_usage(claim: &Value, used: &mut ResourceList) {
     }
 }
 
+/// A request with alternatives is charged, of each class, the most that one of them asks for.
+fn device_usage(spec: &Value, used: &mut ResourceList) {
+    for request in items(&spec["devices"]["requests"]) {
+        let mut most = ResourceList::new();
+        for choice in items(&request["firstAvailable"]).chain(request.get("exactly")) {
+            let devices = match text(choice, "allocationMode") {
+                "All" => DEVICES_MAX,
+                _ => choice["count"].as_i64().unwrap_or(0),
+            };
+            let of_class = most.entry(format!("{}{DEVICES_OF_CLASS}", text(choice, "deviceClassName"))).or_default();
+            *of_class = Quantity::from(devices).max(*of_class);
+        }
+        add(used, &most);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -282,6 +306,16 @@ mod tests {
             show(evaluator(Kind::Claim, "count/persistentvolumeclaims").usage(&claim)),
             "count/persistentvolumeclaims=1 fast.storageclass.storage.k8s.io/persistentvolumeclaims=1 \
              fast.storageclass.storage.k8s.io/requests.storage=1Gi persistentvolumeclaims=1 requests.storage=1Gi"
+        );
+        let of = |class: &str, count: u8| json!({ "deviceClassName": class, "allocationMode": "ExactCount", "count": count });
+        let all = json!({ "deviceClassName": "b", "allocationMode": "All" });
+        let requests = json!([{ "exactly": of("a", 1) }, { "firstAvailable": [of("a", 4), of("a", 2), all] }]);
+        assert_eq!(
+            show(
+                evaluator(Kind::DeviceClaim, "count")
+                    .usage(&json!({ "spec": { "devices": { "requests": requests } } }))
+            ),
+            "a.deviceclass.resource.k8s.io/devices=5 b.deviceclass.resource.k8s.io/devices=32 count=1"
         );
     }
 

@@ -5,10 +5,12 @@
 //! charged already); what goes is counted at once.
 
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use coracle_apimachinery::client::resource::{PERSISTENT_VOLUME_CLAIMS, PODS, RESOURCE_QUOTAS, SERVICES};
+use coracle_apimachinery::client::resource::{
+    PERSISTENT_VOLUME_CLAIMS, PODS, RESOURCE_CLAIMS, RESOURCE_QUOTAS, SERVICES,
+};
 use coracle_apimachinery::client::{Api, Informer, Informers, Key, Object, Resource, Subscription};
 use coracle_apimachinery::quota::Evaluator;
 use coracle_apimachinery::resource::{ResourceList, add, from_json, to_json};
@@ -45,7 +47,8 @@ pub fn start(term: &Term, discovery: &Arc<Discovery>) {
             (services.clone(), Evaluator::new("", "services")),
             (claims.clone(), Evaluator::new("", "persistentvolumeclaims")),
         ],
-        counted: Mutex::default(),
+        devices: Evaluator::new("resource.k8s.io", "resourceclaims"),
+        followed: Mutex::default(),
     });
     let needs = vec![quotas, pods, services, claims];
     term.start(Controller { name: "resourcequota", queue, concurrency: 4, needs, subscriptions, reconcile });
@@ -103,8 +106,10 @@ struct Quotas {
     quotas: Arc<Informer>,
     /// Kinds of which more counts than their number.
     measured: [(Arc<Informer>, Evaluator); 3],
-    /// Resources that are only counted, watched since a quota named them.
-    counted: Mutex<HashMap<Resource, Subscription>>,
+    /// ResourceClaims are measured too, but few clusters have a quota for them.
+    devices: Evaluator,
+    /// Resources that are watched since a quota named them.
+    followed: Mutex<HashMap<Resource, (Weak<Informer>, Subscription)>>,
 }
 
 impl Reconcile for Quotas {
@@ -118,12 +123,17 @@ impl Quotas {
         let Some(object) = self.quotas.get(key) else { return Ok(Next::Done) };
         let quota: Value = object.decode()?;
         let hard = from_json(quota["spec"].get("hard"));
-        let mut usage = self.usage(key.namespace(), &quota["spec"])?;
+        let mut measured: Vec<_> =
+            self.measured.iter().map(|(informer, evaluator)| (informer.clone(), evaluator)).collect();
+        if hard.keys().any(|name| self.devices.counts(name)) {
+            measured.push((self.follow(&RESOURCE_CLAIMS, self.informers.of(&RESOURCE_CLAIMS)).await, &self.devices));
+        }
+        let mut usage = usage(&measured, key.namespace(), &quota["spec"])?;
         let mut used = ResourceList::new();
         for name in hard.keys() {
-            let measured = self.measured.iter().any(|(_, evaluator)| evaluator.counts(name));
+            let is_measured = measured.iter().any(|(_, evaluator)| evaluator.counts(name));
             let amount = match usage.remove(name) {
-                None if !measured => self.count(key.namespace(), name).await?.unwrap_or(0).into(),
+                None if !is_measured => self.count(key.namespace(), name).await?.unwrap_or(0).into(),
                 amount => amount.unwrap_or_default(),
             };
             used.insert(name.clone(), amount);
@@ -139,19 +149,15 @@ impl Quotas {
         Ok(Next::After(RESYNC_INTERVAL))
     }
 
-    /// What pods, Services and claims use.
-    fn usage(&self, namespace: &str, spec: &Value) -> Result<ResourceList, serde_json::Error> {
-        let mut usage = ResourceList::new();
-        for (informer, evaluator) in &self.measured {
-            let all: Vec<Arc<Object>> = informer.read().namespace(namespace).cloned().collect();
-            for object in all {
-                let object: Value = object.decode()?;
-                if evaluator.in_scope(spec, &object) {
-                    add(&mut usage, &evaluator.usage(&object));
-                }
-            }
+    /// The informer, once it is filled; from now on, its objects' coming and going is counted.
+    async fn follow(&self, resource: &Resource, informer: Arc<Informer>) -> Arc<Informer> {
+        informer.synced().await;
+        let (mut followed, this) = (self.followed.lock(), Arc::downgrade(&informer));
+        // A definition that was deleted and created again has another informer.
+        if !followed.get(resource).is_some_and(|(known, _)| known.ptr_eq(&this)) {
+            followed.insert(resource.clone(), (this, enqueue_quotas(&self.queue, &self.quotas, &informer, false)));
         }
-        Ok(usage)
+        informer
     }
 
     /// Number of objects of a resource that a quota names: `configmaps` or `count/deployments.apps`.
@@ -170,13 +176,27 @@ impl Quotas {
         else {
             return Ok(None);
         };
-        let informer = self.informers.metadata_of(resource);
-        informer.synced().await;
-        if !self.counted.lock().contains_key(resource) {
-            let subscription = enqueue_quotas(&self.queue, &self.quotas, &informer, false);
-            self.counted.lock().insert(resource.clone(), subscription);
-        }
+        let informer = self.follow(resource, self.informers.metadata_of(resource)).await;
         let count = informer.read().namespace(namespace).count();
         Ok(i64::try_from(count).ok())
     }
+}
+
+/// What the objects of a namespace use, as far as the scopes of a quota's `spec` take them in.
+fn usage(
+    measured: &[(Arc<Informer>, &Evaluator)],
+    namespace: &str,
+    spec: &Value,
+) -> Result<ResourceList, serde_json::Error> {
+    let mut usage = ResourceList::new();
+    for (informer, evaluator) in measured {
+        let all: Vec<Arc<Object>> = informer.read().namespace(namespace).cloned().collect();
+        for object in all {
+            let object: Value = object.decode()?;
+            if evaluator.in_scope(spec, &object) {
+                add(&mut usage, &evaluator.usage(&object));
+            }
+        }
+    }
+    Ok(usage)
 }

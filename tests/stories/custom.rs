@@ -1,5 +1,6 @@
 //! Kinds that users define.
 
+use crate::assert_eventually;
 use crate::harness::Server;
 
 const DEFINITION: &str = r"
@@ -73,4 +74,25 @@ fn a_defined_kind_lives_like_any_other() {
     server.apply(DEFINITION);
     server.kubectl(&["wait", "crd/boats.harbour.example", "--for=condition=Established", "--timeout=30s"]);
     assert_eq!(server.kubectl(&["get", "boats", "-o", "name"]), "");
+}
+
+#[test]
+fn a_quota_follows_a_kind_that_is_defined_again() {
+    let server = Server::start(&["--disable-agent"]);
+    let has_used = |wanted: &str| {
+        let used = server.kubectl(&["get", "quota/q", "-o=jsonpath={.status.used.*}"]);
+        if used == wanted { Ok(()) } else { Err(used) }
+    };
+    for _ in 0..2 {
+        server.apply(DEFINITION);
+        assert_eventually!(60, "the kind", server.apply_try(&boat("coracle", "name: One")));
+        server.kubectl(&["create", "quota", "q", "--hard=count/boats.harbour.example=1"]);
+        assert_eventually!(60, "the count", has_used("1"));
+        // Past the recount that follows every change of a quota, which would hide a deletion that nobody watches.
+        std::thread::sleep(std::time::Duration::from_secs(6));
+        server.kubectl(&["delete", "boat", "coracle"]);
+        assert_eventually!(60, "the freed count", has_used("0"));
+        server.kubectl(&["delete", "quota/q", "crd/boats.harbour.example"]);
+        std::thread::sleep(std::time::Duration::from_secs(1));
+    }
 }

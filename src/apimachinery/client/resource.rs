@@ -106,6 +106,7 @@ resources! {
     RESOURCE_QUOTAS = namespaced k8s_openapi::api::core::v1::ResourceQuota;
     PERSISTENT_VOLUMES = cluster k8s_openapi::api::core::v1::PersistentVolume;
     PERSISTENT_VOLUME_CLAIMS = namespaced k8s_openapi::api::core::v1::PersistentVolumeClaim;
+    RESOURCE_CLAIMS = namespaced k8s_openapi::api::resource::v1::ResourceClaim;
     DEPLOYMENTS = namespaced k8s_openapi::api::apps::v1::Deployment;
     REPLICA_SETS = namespaced k8s_openapi::api::apps::v1::ReplicaSet;
     STATEFUL_SETS = namespaced k8s_openapi::api::apps::v1::StatefulSet;
