@@ -97,6 +97,12 @@ fn is_terminated(status: &ApiStatus) -> bool {
     status.state.as_ref().is_some_and(|state| state.terminated.is_some())
 }
 
+/// Whether a container of any kind runs.
+pub fn has_running_container(status: &PodStatus) -> bool {
+    let lists = [&status.init_container_statuses, &status.container_statuses, &status.ephemeral_container_statuses];
+    lists.into_iter().flatten().flatten().any(is_running)
+}
+
 fn is_running(status: &ApiStatus) -> bool {
     status.state.as_ref().is_some_and(|state| state.running.is_some())
 }
@@ -251,18 +257,19 @@ fn ended(status: &ApiStatus) -> Option<i32> {
     status.last_state.as_ref()?.terminated.as_ref().map(|terminated| terminated.exit_code)
 }
 
-/// Nothing runs and nothing will: every container has an end and the phase is final.
+/// Nothing runs and nothing will: the phase is final, and every container whose turn had come has an end. Those behind an
+/// init container that did not complete keep waiting, so that no exit code of theirs meets a Job's failure policy.
 fn terminate(input: &Input<'_>, status: &mut PodStatus) {
-    for list in [&mut status.container_statuses, &mut status.ephemeral_container_statuses].into_iter().flatten() {
-        container_status::terminate(list);
+    let has_run = |one: &ApiStatus| is_running(one) || ended(one).is_some();
+    let is_sidecar = containers::init_containers(input.pod).last().is_some_and(containers::is_sidecar);
+    let init = status.init_container_statuses.as_deref_mut().unwrap_or_default();
+    let regular = status.container_statuses.as_deref_mut().unwrap_or_default();
+    if regular.iter().any(has_run) || init.last().is_none_or(|last| !is_sidecar && ended(last) == Some(0)) {
+        container_status::terminate(regular);
     }
-    let initialized =
-        containers::spec(input.pod).containers.iter().any(|container| input.observed.latest(&container.name).is_some());
-    if let Some(list) = &mut status.init_container_statuses
-        && !initialized
-    {
-        container_status::terminate(list);
-    }
+    let reached = init.iter().rposition(has_run).map_or(init.len().min(1), |last| last + 1);
+    container_status::terminate(&mut init[..reached]);
+    container_status::terminate(status.ephemeral_container_statuses.as_deref_mut().unwrap_or_default());
     if !is_terminal(status.phase.as_deref()) && !containers::is_static(input.pod) {
         status.phase = Some("Failed".to_owned());
     }

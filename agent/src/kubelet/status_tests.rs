@@ -189,6 +189,21 @@ fn a_container_that_was_lost_is_told_apart_from_one_that_never_ran() {
 }
 
 #[test]
+fn containers_behind_a_failed_init_container_never_get_an_exit_code() {
+    let codes_after = |ran: Vec<ContainerStatus>| {
+        let spec = json!({"restartPolicy": "Never", "initContainers": [{"name": "a"}, {"name": "b"}], "containers": [{"name": "c"}]});
+        let status = World { stopped: true, ..World::new(spec, ran) }.status();
+        assert_eq!(status.phase.as_deref(), Some("Failed"));
+        let all = [status.init_container_statuses.unwrap(), status.container_statuses.unwrap()].concat();
+        all.iter().map(ended).collect::<Vec<_>>()
+    };
+    assert_eq!(codes_after(vec![]), [Some(137), None, None]);
+    assert_eq!(codes_after(vec![container("a", 0, Exited, 1)]), [Some(1), None, None]);
+    let both = vec![container("a", 0, Exited, 0), container("b", 0, Exited, 0)];
+    assert_eq!(codes_after(both), [Some(0), Some(0), Some(137)]);
+}
+
+#[test]
 fn readiness_gates_wait_for_their_conditions() {
     let mut world = World::new(
         json!({"containers": [{"name": "c"}], "readinessGates": [{"conditionType": "a/b"}]}),

@@ -44,7 +44,7 @@ use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::combinators::BoxBody;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use serde_json::json;
 
 use super::containers;
@@ -115,7 +115,8 @@ impl NodeService {
         let parts: Vec<&str> = path.trim_matches('/').split('/').collect();
         let result = match parts.as_slice() {
             ["healthz"] => Ok(answer(StatusCode::OK, "text/plain; charset=utf-8", "ok")),
-            ["pods"] => Ok(self.pods()),
+            ["pods"] => Ok(self.pods(|_| true)),
+            ["runningpods"] => Ok(self.pods(super::status::has_running_container)),
             ["coracle", "keys", generation] => self.keys(generation),
             ["coracle", "local-path", folder] => {
                 Ok(local_path::respond(&self.context.volumes, request.method(), folder, &query).await)
@@ -172,10 +173,11 @@ impl NodeService {
         Ok(answer(StatusCode::OK, "application/json", metrics.to_string()))
     }
 
-    fn pods(&self) -> Response<Body> {
+    fn pods(&self, is_shown: fn(&PodStatus) -> bool) -> Response<Body> {
         let statuses = self.statuses.read();
         let items: Vec<Pod> = statuses
             .values()
+            .filter(|published| is_shown(&published.status))
             .map(|published| Pod { status: Some((*published.status).clone()), ..(*published.pod).clone() })
             .collect();
         drop(statuses);
