@@ -6,11 +6,11 @@ use std::net::IpAddr;
 use coracle_apimachinery::client::ApiError;
 use k8s_openapi::api::core::v1::{ConfigMap, Container, EnvVarSource, Pod, Secret};
 
-use super::containers;
 use super::expansion::{self, ExpansionError, expand};
 use super::field_ref::{self, NodeFacts};
 use super::reads::Reads;
 use super::service_env::{ServiceFacts, service_environment};
+use super::{containers, env_file};
 use crate::runtime::KeyValue;
 
 /// Why the environment cannot be made; the text is the container's waiting message.
@@ -47,7 +47,7 @@ pub enum EnvError {
         /// Name of the object.
         name: String,
     },
-    /// A file of variables (`fileKeyRef`) could not be read.
+    /// A file of variables (`fileKeyRef`) lacks a key.
     #[error("{0}")]
     File(String),
     /// References expand to too much.
@@ -67,8 +67,8 @@ pub struct Sources {
     pub secrets: HashMap<String, Option<Secret>>,
     /// Services of the namespace.
     pub services: Vec<ServiceFacts>,
-    /// Variables of `fileKeyRef` by (volume, path).
-    pub files: HashMap<(String, String), Option<BTreeMap<String, String>>>,
+    /// Variables of `fileKeyRef`.
+    pub files: env_file::Values,
 }
 
 /// Names of the (ConfigMaps, Secrets) that the environment refers to.
@@ -269,8 +269,7 @@ fn from_source(
         };
     }
     if let Some(selector) = &source.file_key_ref {
-        let found = sources.files.get(&(selector.volume_name.clone(), selector.path.clone())).and_then(Option::as_ref);
-        return match found.and_then(|file| file.get(&selector.key)) {
+        return match sources.files.get(&env_file::place(selector)) {
             Some(value) => Ok(Some(value.clone())),
             None if selector.optional == Some(true) => Ok(None),
             None => Err(EnvError::File(format!(

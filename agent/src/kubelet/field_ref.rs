@@ -99,7 +99,12 @@ pub fn resource(
     let (list, name) = selector.resource.split_once('.').ok_or_else(unsupported)?;
     let resources = container.resources.clone().unwrap_or_default();
     let quantity = match list {
-        "limits" => resources.limits.unwrap_or_default().remove(name).or_else(|| node.allocatable.get(name).cloned()),
+        // The container's, else the pod's, else all that the node has.
+        "limits" => {
+            let of_pod = containers::spec(pod).resources.as_ref().and_then(|resources| resources.limits.as_ref());
+            let lists = [resources.limits.as_ref(), of_pod, Some(&node.allocatable)].into_iter().flatten();
+            lists.filter_map(|list| list.get(name)).find(|limit| Quantity::from(*limit).nanos() != 0).cloned()
+        }
         "requests" => resources.requests.unwrap_or_default().remove(name),
         _ => return Err(unsupported()),
     };

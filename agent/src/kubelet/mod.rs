@@ -12,7 +12,7 @@
 //! | [`steps`], [`image_pull`], [`stop`] | starting and ending containers, getting their images |
 //! | [`report`] | the patch that brings a status into the API |
 //! | [`config`], [`labels`], [`apparmor`] | configurations for the runtime (pure) |
-//! | [`env`], [`service_env`], [`expansion`], [`field_ref`] | variables of containers |
+//! | [`env`], [`env_file`], [`service_env`], [`expansion`], [`field_ref`] | variables of containers |
 //! | [`hosts`], [`files`] | hosts, hostname, resolver configuration; termination messages; durable copies |
 //! | [`pod_logs`] | where containers log, and the links that collectors of logs find them by |
 //! | [`probe`], [`hooks`], [`http_get`] | probes and lifecycle hooks |
@@ -48,6 +48,7 @@ pub mod container_status;
 pub mod containers;
 pub mod context;
 pub mod env;
+pub mod env_file;
 pub mod events;
 pub mod eviction;
 pub mod expansion;

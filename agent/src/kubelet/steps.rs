@@ -19,7 +19,7 @@ use super::metrics::measured;
 use super::observed::{Observed, WaitReason};
 use super::plan::Step;
 use super::stop::{self, StopRequest};
-use super::{hooks, image_pull, pod_logs, qos, service_env};
+use super::{env_file, hooks, image_pull, pod_logs, qos, service_env};
 use crate::image::Image;
 use crate::runtime::{ContainerState, RuntimeError};
 use crate::volume::{PodVolumes, subpath};
@@ -247,7 +247,7 @@ impl Run {
             () = self.cancel.cancelled() => return Err(StartError::Cancelled),
         };
         let attempt = self.attempt(container);
-        let environment = self.environment(container, &sandbox.1).await?;
+        let environment = self.environment(container, &sandbox.1, &tools.volumes).await?;
         let id = self.create(container, kind, attempt, &image, &environment, &sandbox.0, tools).await?;
         self.context.recorder.container(&self.pod, name, EventType::Normal, "Created", "Container created");
         if let Err(error) = pod_logs::announce(&self.context.log_dir(&self.pod), &self.pod, name, attempt, &id) {
@@ -323,7 +323,12 @@ impl Run {
             .map_err(|failure| Failure::after(failure.reason, failure.message, failure.retry).into())
     }
 
-    async fn environment(&self, container: &Container, ips: &[IpAddr]) -> Result<Environment, StartError> {
+    async fn environment(
+        &self,
+        container: &Container,
+        ips: &[IpAddr],
+        volumes: &PodVolumes,
+    ) -> Result<Environment, StartError> {
         let pod = &self.pod;
         let config_error = |message: String| {
             let event = format!("Error: {message}");
@@ -337,6 +342,12 @@ impl Run {
         let (services, sources) = futures::future::join(services, sources).await;
         let mut sources = sources.map_err(|error| config_error(error.to_string()))?;
         sources.services = services.map_err(|error| config_error(error.to_string()))?;
+        let selectors = env_file::selectors(container);
+        if !selectors.is_empty() {
+            let mounted = volumes.mounted().clone();
+            let read = tokio::task::spawn_blocking(move || env_file::read(&selectors, &mounted)).await;
+            sources.files = read.unwrap_or_else(|error| Err(error.to_string())).map_err(config_error)?;
+        }
         let facts = self.context.node.read().clone();
         let made =
             env::environment(pod, container, &sources, ips, &facts).map_err(|error| config_error(error.to_string()))?;

@@ -2,7 +2,7 @@
 //! walked by the kernel with the volume as its root limit, and what was found is pinned by a bind mount.
 
 use std::fs;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind, Read};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Component, Path, PathBuf};
@@ -27,6 +27,15 @@ pub fn check(path: &str) -> Result<(), String> {
     Ok(())
 }
 
+fn open_volume(root: &Path) -> nix::Result<OwnedFd> {
+    openat2(AT_FDCWD, root, OpenHow::new().flags(OFlag::O_PATH | OFlag::O_CLOEXEC))
+}
+
+/// The name under which what was found can be used, whatever has become of its path.
+fn link_to(found: &OwnedFd) -> PathBuf {
+    format!("/proc/self/fd/{}", found.as_raw_fd()).into()
+}
+
 fn open_beneath(root: &OwnedFd, path: &Path, flags: OFlag) -> nix::Result<OwnedFd> {
     let how = OpenHow::new()
         .flags(flags | OFlag::O_CLOEXEC)
@@ -37,8 +46,7 @@ fn open_beneath(root: &OwnedFd, path: &Path, flags: OFlag) -> nix::Result<OwnedF
 /// Opens `path` below `root`, making folders that are missing with the volume's own mode.
 fn open_or_create(root: &Path, path: &str) -> Result<OwnedFd, VolumeError> {
     let error = |what| move |errno: nix::Error| VolumeError::io(what, PathBuf::from(path))(errno.into());
-    let volume =
-        openat2(AT_FDCWD, root, OpenHow::new().flags(OFlag::O_PATH | OFlag::O_CLOEXEC)).map_err(error("open"))?;
+    let volume = open_volume(root).map_err(error("open"))?;
     match open_beneath(&volume, Path::new(path), OFlag::O_PATH) {
         Ok(found) => return Ok(found),
         Err(nix::Error::ENOENT) => {}
@@ -75,7 +83,7 @@ fn open_or_create(root: &Path, path: &str) -> Result<OwnedFd, VolumeError> {
 pub fn bind(root: &Path, path: &str, target: &Path) -> Result<PathBuf, VolumeError> {
     unbind(target)?;
     let found = open_or_create(root, path)?;
-    let link = PathBuf::from(format!("/proc/self/fd/{}", found.as_raw_fd()));
+    let link = link_to(&found);
     let is_dir = fs::metadata(&link).map_err(VolumeError::io("stat", root.join(path)))?.is_dir();
     if let Some(parent) = target.parent() {
         fs::create_dir_all(parent).map_err(VolumeError::io("create", parent))?;
@@ -88,6 +96,23 @@ pub fn bind(root: &Path, path: &str, target: &Path) -> Result<PathBuf, VolumeErr
     mount(Some(&link), target, None::<&str>, MsFlags::MS_BIND | MsFlags::MS_REC, None::<&str>)
         .map_err(|errno| VolumeError::io("bind", target)(errno.into()))?;
     Ok(target.to_owned())
+}
+
+/// Reads the file `path` of the volume at `root`.
+///
+/// # Errors
+/// When the path leads out of the volume, to more than `most` bytes, or to no regular file: pipes and devices are never opened.
+pub fn read(root: &Path, path: &str, most: usize) -> io::Result<Vec<u8>> {
+    let found = open_beneath(&open_volume(root)?, Path::new(path), OFlag::O_PATH).map_err(|errno| match errno {
+        nix::Error::EXDEV => io::Error::other("it leads out of the volume"),
+        errno => errno.into(),
+    })?;
+    if !fs::metadata(link_to(&found))?.is_file() {
+        return Err(io::Error::other("it is not a regular file"));
+    }
+    let mut bytes = Vec::new();
+    fs::File::open(link_to(&found))?.take(most as u64 + 1).read_to_end(&mut bytes)?;
+    if bytes.len() > most { Err(io::Error::other(format!("it has more than {most} bytes"))) } else { Ok(bytes) }
 }
 
 /// Takes a bind mount of [`bind`] away.
