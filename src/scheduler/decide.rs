@@ -44,6 +44,11 @@ pub fn decide(world: &ClusterSnapshot, nominations: &Nominations, pod: &PodInfo,
         let message = "no nodes available to schedule pods".to_owned();
         return Decision::Unschedulable { message, plugins: HashSet::new(), preemption: None };
     }
+    if pod.rules.as_ref().is_some_and(|rules| rules.wants_devices) {
+        let message =
+            "spec.resourceClaims: this scheduler allocates no devices (dynamic resource allocation)".to_owned();
+        return Decision::Unschedulable { message, plugins: HashSet::new(), preemption: None };
+    }
     if let Some(obstacle) = volumes::obstacle(world, pod) {
         let preempting = format!("preemption: {}", unhelpful(all, all));
         let message = format!("0/{all} nodes are available: {obstacle}. {preempting}");

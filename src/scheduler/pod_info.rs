@@ -236,6 +236,8 @@ pub struct Rules {
     pub spread: Vec<Spread>,
     /// The claims of the pod's volumes.
     pub claims: Vec<Key>,
+    /// It has `spec.resourceClaims`.
+    pub wants_devices: bool,
 }
 
 /// A pod as the scheduler sees it.
@@ -369,7 +371,9 @@ fn rules(spec: &PodSpec, pod: &Pod) -> Option<Rules> {
     rules.spread = spread.filter_map(|constraint| Spread::new(constraint, pod)).collect();
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     rules.claims = coracle_apimachinery::volume::claim_names(pod).map(|name| Key::new(namespace, &name)).collect();
-    let none = rules.node_required.is_none()
+    rules.wants_devices = spec.resource_claims.as_ref().is_some_and(|claims| !claims.is_empty());
+    let none = !rules.wants_devices
+        && rules.node_required.is_none()
         && rules.node_preferred.is_empty()
         && rules.affinity.is_empty()
         && rules.anti_affinity.is_empty()

@@ -164,3 +164,51 @@ fn attach_ends_with_its_input_and_leaves_the_container_running() {
         .env("HOME", server.dir.path()));
     wait_until_shown(&server, "pod/p", "{.status.containerStatuses[0].restartCount}", "0");
 }
+
+#[test]
+fn variables_come_from_an_init_containers_file_and_the_pods_limits() {
+    let server = Server::start(&[]);
+    import_shell(&server);
+    let variable = |key: &str| {
+        let file = json!({"volumeName": "v", "path": "env", "key": key, "optional": true});
+        json!({"name": key, "valueFrom": {"fileKeyRef": file}})
+    };
+    let spec = json!({"restartPolicy": "Never", "volumes": [{"name": "v", "emptyDir": {}}],
+        "initContainers": [{"name": "write", "image": "shell:1", "command": ["sh", "-c", "echo \"A='from a file'\" > /v/env"],
+            "volumeMounts": [{"name": "v", "mountPath": "/v"}]}],
+        "containers": [{"name": "c", "image": "shell:1", "command": ["sh", "-c", "echo $A ${B-unset} $LIMIT"],
+            "env": [variable("A"), variable("B"), {"name": "LIMIT", "valueFrom": {"resourceFieldRef": {"resource": "limits.memory"}}}]}],
+        "resources": {"limits": {"memory": "64Mi"}}});
+    server.apply(&json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p"}, "spec": spec}).to_string());
+    wait_until_shown(&server, "pod/p", "{.status.phase}", "Succeeded");
+    assert_eq!(server.kubectl(&["logs", "p", "-c", "c"]), "from a file unset 67108864");
+}
+
+#[test]
+fn a_pod_does_not_run_without_the_resources_or_devices_that_it_asks_for() {
+    let server = Server::start(&[]);
+    import_shell(&server);
+    let create = |name: &str, mut spec: Value, cpu: &str| {
+        spec["containers"] = json!([{"name": "c", "image": "shell:1", "command": ["sleep", "1000000"],
+            "resources": {"requests": {"cpu": cpu}}}]);
+        server.apply(&json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}).to_string());
+    };
+    start_sleeper(&server, "first", json!({}));
+    let all = server.kubectl(&["get", "node/n1", "-o=jsonpath={.status.allocatable.cpu}"]);
+    create("greedy", json!({}), &all);
+    wait_until_shown(&server, "pod/greedy", "{.status.phase}", "Running");
+    create("late", json!({"nodeName": "n1"}), "1m");
+    wait_until_shown(&server, "pod/late", "{.status.phase} {.status.reason}", "Failed OutOfcpu");
+    // What the scheduler sees as free is free, although the containers are still being stopped.
+    create("heir", json!({}), &all);
+    server.kubectl(&["delete", "pod/greedy", "--force"]);
+    wait_until_shown(&server, "pod/heir", "{.status.phase}", "Running");
+    let running = server.kubectl(&["get", "--raw", "/api/v1/nodes/n1/proxy/runningpods/"]);
+    assert!(running.contains(r#""heir""#) && !running.contains(r#""late""#), "{running}");
+
+    let claims = json!([{"name": "gpu", "resourceClaimName": "gpu"}]);
+    create("waiting", json!({"resourceClaims": claims}), "0");
+    wait_until_shown(&server, "pod/waiting", "{.status.conditions[0].reason}", "Unschedulable");
+    create("placed", json!({"resourceClaims": claims, "nodeName": "n1"}), "0");
+    wait_until_shown(&server, "pod/placed", "{.status.phase}", "Failed");
+}

@@ -1,5 +1,6 @@
 //! What the node refuses although the scheduler has sent it: such a pod fails at once.
 
+use coracle_apimachinery::resource::{PodResources, ResourceList};
 use k8s_openapi::api::core::v1::Pod;
 
 use super::{config, containers};
@@ -31,6 +32,10 @@ pub fn refuse(pod: &Pod) -> Option<(String, String)> {
             format!("Failed to admit pod as the OS field doesn't match node OS; pod OS: {os}, node OS: linux");
         return Some(("PodOSNotSupported".to_owned(), message));
     }
+    if spec.resource_claims.as_ref().is_some_and(|claims| !claims.is_empty()) {
+        let message = "spec.resourceClaims: this node prepares no devices (dynamic resource allocation)";
+        return Some(("UnexpectedAdmissionError".to_owned(), message.to_owned()));
+    }
     let sysctls = spec.security_context.as_ref().and_then(|context| context.sysctls.as_deref()).unwrap_or_default();
     for sysctl in sysctls {
         let name = sysctl.name.replace('/', ".");
@@ -57,6 +62,33 @@ pub fn refuse(pod: &Pod) -> Option<(String, String)> {
         return Some(("AppArmor".to_owned(), format!("Cannot enforce AppArmor: {why}")));
     }
     None
+}
+
+/// Milli-CPU, bytes or a number.
+pub(super) fn amount(list: &ResourceList, name: &str) -> i128 {
+    list.get(name).map_or(0, |amount| if name == "cpu" { amount.milli_value() } else { amount.value() }).into()
+}
+
+/// What a pod takes of a resource, in the unit of [`amount`].
+pub(super) fn request(pod: &Pod, name: &str) -> i128 {
+    if name == "pods" { 1 } else { amount(&PodResources::from_spec(containers::spec(pod)).requests(), name) }
+}
+
+/// Upstream's words when the other pods leave too little of a resource for this one.
+pub(super) fn shortage(pod: &Pod, others: &[&Pod], allocatable: &ResourceList, name: &str) -> Option<String> {
+    let (requested, capacity) =
+        (Some(request(pod, name)).filter(|requested| *requested > 0)?, amount(allocatable, name));
+    let used: i128 = others.iter().map(|other| request(other, name)).sum();
+    (requested + used > capacity).then(|| {
+        format!("Node didn't have enough resource: {name}, requested: {requested}, used: {used}, capacity: {capacity}")
+    })
+}
+
+/// (reason, message) of a pod for which the node has no room: one that named its node itself, or lost a race with such a pod.
+pub fn misfit(pod: &Pod, others: &[&Pod], allocatable: &ResourceList) -> Option<(String, String)> {
+    let mut known =
+        ["pods", "cpu", "memory", "ephemeral-storage"].into_iter().filter(|name| allocatable.contains_key(*name));
+    known.find_map(|name| Some((format!("OutOf{name}"), shortage(pod, others, allocatable, name)?)))
 }
 
 /// (reason, message) of a pod whose host ports another pod of this node has.

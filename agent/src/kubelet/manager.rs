@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use coracle_apimachinery::client::watch::{Event, Target, Watcher};
 use coracle_apimachinery::client::{Backoff, Client};
-use coracle_apimachinery::resource;
+use coracle_apimachinery::resource::{self, ResourceList};
 use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::mpsc;
@@ -16,9 +16,10 @@ use tokio_util::task::TaskTracker;
 
 use super::containers;
 use super::context::Context;
+use super::eviction::rank;
 use super::static_pods::StaticPods;
 use super::worker::{Handle, PodStatuses, Wanted, Worker};
-use super::{files, mirror, pod_logs, resize, status};
+use super::{admission, files, mirror, pod_logs, resize, status};
 use crate::runtime::PodSandboxFilter;
 use crate::tree;
 
@@ -219,18 +220,36 @@ impl Manager {
         let uid = containers::uid(desired);
         let Some(handle) = self.workers.get(uid).filter(|handle| !handle.wanted.borrow().removed) else { return true };
         let before = handle.wanted.borrow().clone();
-        let all: Vec<_> = self.workers.values().map(|other| other.wanted.borrow().pod.clone()).collect();
-        let is_live = |pod: &Pod| !status::is_terminal(pod.status.as_ref().and_then(|status| status.phase.as_deref()));
-        let others: Vec<_> =
-            all.iter().map(Arc::as_ref).filter(|pod| containers::uid(pod) != uid && is_live(pod)).collect();
-        let allocatable = resource::from_api(Some(&self.context.node.read().allocatable));
-        let pending_resize = resize::refuse(desired, &before.pod, &others, &allocatable);
+        let pending_resize =
+            self.beside_others(uid, |others, allocatable| resize::refuse(desired, &before.pod, others, allocatable));
         let fits = pending_resize.is_none();
         let pod = if fits { desired.clone() } else { resize::held_back(desired, &before.pod) };
         if fits || pod.metadata != before.pod.metadata || pending_resize != before.pending_resize {
             handle.wanted.send_replace(Wanted { pending_resize, ..Wanted::new(pod) });
         }
         fits
+    }
+
+    /// Calls `judge` with the pods that hold resources besides `uid`, and what the node has. Pods free theirs in the order of the
+    /// API's changes, so what the scheduler saw as free is free here too.
+    fn beside_others<T>(&self, uid: &str, judge: impl FnOnce(&[&Pod], &ResourceList) -> T) -> T {
+        let holders = self.workers.iter().filter(|(other, handle)| *other != uid && handle.has_room);
+        let wanted = holders.map(|(_, handle)| handle.wanted.borrow()).filter(|wanted| !wanted.removed);
+        let all: Vec<_> = wanted.map(|wanted| wanted.pod.clone()).collect();
+        let is_live = |pod: &&Pod| !status::is_terminal(pod.status.as_ref().and_then(|status| status.phase.as_deref()));
+        let others: Vec<_> = all.iter().map(Arc::as_ref).filter(is_live).collect();
+        let allocatable = resource::from_api(Some(&self.context.node.read().allocatable));
+        judge(&others, &allocatable)
+    }
+
+    /// Why there is no room for a new pod. Critical pods always get in; so do all during a list, which shows only at its end
+    /// which of the known pods are gone.
+    fn misfit(&self, pod: &Pod) -> Option<(String, String)> {
+        let was_admitted = pod.status.as_ref().is_some_and(|status| status.start_time.is_some());
+        if was_admitted || rank::is_critical(pod) || !self.synced || self.listed.is_some() {
+            return None;
+        }
+        self.beside_others(containers::uid(pod), |others, allocatable| admission::misfit(pod, others, allocatable))
     }
 
     /// A file has a new static pod. Another one of its name ends first: it may have the same ports.
@@ -323,7 +342,9 @@ impl Manager {
     }
 
     fn start(&mut self, uid: String, wanted: Wanted) {
-        let (worker, handle) = Worker::new(self.context.clone(), self.statuses.clone(), wanted, self.shutdown.clone());
+        let misfit = self.misfit(&wanted.pod);
+        let (worker, handle) =
+            Worker::new(self.context.clone(), self.statuses.clone(), wanted, misfit, self.shutdown.clone());
         let finished = self.finished.0.clone();
         let name = uid.clone();
         self.tasks.spawn(async move {

@@ -5,9 +5,10 @@
 use std::cmp::Reverse;
 
 use coracle_apimachinery::qos::QosClass;
-use coracle_apimachinery::resource::{PodResources, ResourceList};
+use coracle_apimachinery::resource::ResourceList;
 use k8s_openapi::api::core::v1::{Container, Pod};
 
+use super::admission::{amount, request, shortage};
 use super::{containers, qos};
 
 /// What can be resized.
@@ -40,15 +41,6 @@ pub fn held_back(desired: &Pod, allocated: &Pod) -> Pod {
     pod
 }
 
-/// Milli-CPU or bytes.
-fn amount(list: &ResourceList, name: &str) -> i128 {
-    list.get(name).map_or(0, |amount| if name == "cpu" { amount.milli_value() } else { amount.value() }).into()
-}
-
-fn request(pod: &Pod, name: &str) -> i128 {
-    amount(&PodResources::from_spec(containers::spec(pod)).requests(), name)
-}
-
 fn growing<'a>(desired: &'a Pod, allocated: &'a Pod) -> impl Iterator<Item = &'static str> + use<'a> {
     RESOURCES.into_iter().filter(move |name| request(desired, name) > request(allocated, name))
 }
@@ -68,11 +60,7 @@ pub fn refuse(desired: &Pod, allocated: &Pod, others: &[&Pod], allocatable: &Res
                 format!("Node didn't have enough capacity: {name}, requested: {requested}, capacity: {capacity}");
             return Some(PendingResize { reason: "Infeasible", message });
         }
-        let used: i128 = others.iter().map(|other| request(other, name)).sum();
-        let message = format!(
-            "Node didn't have enough resource: {name}, requested: {requested}, used: {used}, capacity: {capacity}"
-        );
-        (requested + used > capacity).then_some(PendingResize { reason: "Deferred", message })
+        shortage(desired, others, allocatable, name).map(|message| PendingResize { reason: "Deferred", message })
     });
     refusals.min_by_key(|refusal| refusal.reason != "Infeasible")
 }

@@ -85,6 +85,8 @@ pub type PodStatuses = Arc<RwLock<BTreeMap<String, Published>>>;
 
 /// The manager's end of a worker.
 pub struct Handle {
+    /// False for a pod that was refused for lack of resources.
+    pub has_room: bool,
     /// Takes what the pod should be.
     pub wanted: watch::Sender<Wanted>,
     /// The runtime has news about the pod.
@@ -99,6 +101,8 @@ pub struct Worker {
     context: Arc<Context>,
     statuses: PodStatuses,
     shutdown: CancellationToken,
+    /// See [`admission::misfit`].
+    misfit: Option<(String, String)>,
     wanted: watch::Receiver<Wanted>,
     wake: Arc<Notify>,
     failures: (mpsc::UnboundedSender<PodFailure>, mpsc::UnboundedReceiver<PodFailure>),
@@ -119,17 +123,20 @@ pub struct Worker {
 }
 
 impl Worker {
-    /// A worker for a pod, and the way to reach it.
+    /// A worker for a pod, and the way to reach it. With a `misfit` it only reports that.
     pub fn new(
         context: Arc<Context>,
         statuses: PodStatuses,
         wanted: Wanted,
+        misfit: Option<(String, String)>,
         shutdown: CancellationToken,
     ) -> (Self, Handle) {
         let (sender, receiver) = watch::channel(wanted);
         let wake = Arc::new(Notify::new());
         let (probes, verdicts) = Probes::new(context.clone());
+        let has_room = misfit.is_none();
         let worker = Self {
+            misfit,
             statuses,
             shutdown,
             wanted: receiver,
@@ -147,7 +154,7 @@ impl Worker {
             deletion: None,
             context,
         };
-        (worker, Handle { wanted: sender, wake })
+        (worker, Handle { wanted: sender, wake, has_room })
     }
 
     /// Runs until nothing of the pod is left, or until the agent stops (the pod then goes on without it).
@@ -198,7 +205,8 @@ impl Worker {
             let message = eviction::rank::refuse(pod, *self.context.pressure.borrow())?;
             (phase != Some("Running")).then_some(("Evicted".to_owned(), message))
         };
-        let refused = admission::refuse(pod).or_else(under_pressure).or_else(|| self.claim_ports(pod));
+        let refused = admission::refuse(pod).or_else(|| self.misfit.clone());
+        let refused = refused.or_else(under_pressure).or_else(|| self.claim_ports(pod));
         let (reason, message) = refused?;
         self.context.recorder.record_named(pod, reason.clone(), message.clone());
         Some(PodFailure { reason, message: format!("Pod was rejected: {message}"), grace: None, is_disruption: false })
