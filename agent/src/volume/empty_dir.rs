@@ -71,6 +71,8 @@ impl Volume for EmptyDir {
         }
         // New files inherit the group of a set-group-ID folder.
         let mode = if self.group.is_some() { 0o2777 } else { 0o777 };
+        // Sticky like any tmpfs, as upstream: some programs accept no other folder as their `/tmp`.
+        let mode = if self.in_memory { mode | 0o1000 } else { mode };
         lchown(path, None, self.group).map_err(VolumeError::io("chown", path))?;
         fs::set_permissions(path, Permissions::from_mode(mode)).map_err(VolumeError::io("chmod", path))
     }
