@@ -65,12 +65,16 @@ fn slow_starters_limited_greedy_and_static_pods_are_dealt_with() {
     });
 }
 
+fn create_pod(server: &Server, name: &str, spec: Value) {
+    server.apply(&json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}).to_string());
+}
+
 /// Starts a pod whose container `c` sleeps and has these further fields.
 fn start_sleeper(server: &Server, name: &str, mut container: Value) {
     (container["name"], container["image"], container["command"]) =
         (json!("c"), json!("shell:1"), json!(["sleep", "1000000"]));
     let spec = json!({"terminationGracePeriodSeconds": 1, "containers": [container]});
-    server.apply(&json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}).to_string());
+    create_pod(server, name, spec);
     server.kubectl(&["wait", "pod", name, "--for=condition=Ready", "--timeout=60s"]);
 }
 
@@ -179,7 +183,7 @@ fn variables_come_from_an_init_containers_file_and_the_pods_limits() {
         "containers": [{"name": "c", "image": "shell:1", "command": ["sh", "-c", "echo $A ${B-unset} $LIMIT"],
             "env": [variable("A"), variable("B"), {"name": "LIMIT", "valueFrom": {"resourceFieldRef": {"resource": "limits.memory"}}}]}],
         "resources": {"limits": {"memory": "64Mi"}}});
-    server.apply(&json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p"}, "spec": spec}).to_string());
+    create_pod(&server, "p", spec);
     wait_until_shown(&server, "pod/p", "{.status.phase}", "Succeeded");
     assert_eq!(server.kubectl(&["logs", "p", "-c", "c"]), "from a file unset 67108864");
 }
@@ -191,7 +195,7 @@ fn a_pod_does_not_run_without_the_resources_or_devices_that_it_asks_for() {
     let create = |name: &str, mut spec: Value, cpu: &str| {
         spec["containers"] = json!([{"name": "c", "image": "shell:1", "command": ["sleep", "1000000"],
             "resources": {"requests": {"cpu": cpu}}}]);
-        server.apply(&json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}).to_string());
+        create_pod(&server, name, spec);
     };
     start_sleeper(&server, "first", json!({}));
     let all = server.kubectl(&["get", "node/n1", "-o=jsonpath={.status.allocatable.cpu}"]);
@@ -211,4 +215,28 @@ fn a_pod_does_not_run_without_the_resources_or_devices_that_it_asks_for() {
     wait_until_shown(&server, "pod/waiting", "{.status.conditions[0].reason}", "Unschedulable");
     create("placed", json!({"resourceClaims": claims, "nodeName": "n1"}), "0");
     wait_until_shown(&server, "pod/placed", "{.status.phase}", "Failed");
+}
+
+#[test]
+fn a_pod_that_asks_for_another_runtime_does_not_start() {
+    let server = Server::start(&[]);
+    import_shell(&server);
+    for name in ["runsc", "runc"] {
+        let metadata = json!({"name": name});
+        let class =
+            json!({"apiVersion": "node.k8s.io/v1", "kind": "RuntimeClass", "metadata": metadata, "handler": name});
+        server.apply(&class.to_string());
+        let spec = json!({"runtimeClassName": name, "restartPolicy": "Never",
+            "volumes": [{"name": "v", "emptyDir": {"medium": "Memory"}}],
+            "containers": [{"name": "c", "image": "shell:1", "command": ["stat", "-c", "%a", "/v"],
+                "volumeMounts": [{"name": "v", "mountPath": "/v"}]}]});
+        create_pod(&server, name, spec);
+    }
+    wait_until_shown(&server, "pod/runc", "{.status.phase}", "Succeeded");
+    assert_eq!(server.kubectl(&["logs", "runc"]), "1777", "a volume in memory is sticky");
+    assert_eventually!(60, "the reason", {
+        let events = server.kubectl(&["events", "--for=pod/runsc"]);
+        if events.contains(r#"no runtime for "runsc" is configured"#) { Ok(()) } else { Err(events) }
+    });
+    wait_until_shown(&server, "pod/runsc", "{.status.phase}", "Pending");
 }

@@ -6,6 +6,7 @@
 //! | [`node`], [`node_sync`], [`addresses`] | the Node object, its registration, status and lease |
 //! | [`manager`], [`static_pods`], [`mirror`] | which pods there are: from the API, from files, from durable copies |
 //! | [`admission`], [`resize`] | pods and resizes that the node refuses (pure) |
+//! | [`runtime_class`] | pods that ask for another container runtime |
 //! | [`worker`] | the task of one pod around a pure state machine: `step(event) -> actions` |
 //! | [`observed`], [`plan`] | what is known of a pod, and what to do next (pure) |
 //! | [`status`], [`conditions`], [`container_status`] | the status in the API (pure) |
@@ -74,6 +75,7 @@ pub mod qos;
 pub mod reads;
 pub mod report;
 pub mod resize;
+pub mod runtime_class;
 pub mod server;
 pub mod service_env;
 pub mod static_pods;

@@ -19,7 +19,7 @@ use super::metrics::measured;
 use super::observed::{Observed, WaitReason};
 use super::plan::Step;
 use super::stop::{self, StopRequest};
-use super::{env_file, hooks, image_pull, pod_logs, qos, service_env};
+use super::{env_file, hooks, image_pull, pod_logs, qos, runtime_class, service_env};
 use crate::image::Image;
 use crate::runtime::{ContainerState, RuntimeError};
 use crate::volume::{PodVolumes, subpath};
@@ -158,6 +158,12 @@ impl Run {
                 tracing::warn!(%error, sandbox = sandbox.id, "sandbox not stopped");
             }
         }
+        let failed = |error: String| {
+            let message = format!("Failed to create pod sandbox: {error}");
+            self.context.recorder.pod(pod, EventType::Warning, "FailedCreatePodSandBox", message);
+            NodeFailure
+        };
+        runtime_class::check(&self.context.volumes.reads(pod), pod).await.map_err(failed)?;
         self.set_up_volumes(tools).await?;
         let names = files::hostname(&self.context, pod).map_err(|message| {
             self.context.recorder.pod(pod, EventType::Warning, "FailedCreatePodSandBox", message);
@@ -165,11 +171,8 @@ impl Run {
         })?;
         let dns = files::dns(&self.context, pod);
         let log_dir = self.context.log_dir(pod);
-        if let Err(error) = pod_logs::claim(&log_dir, &self.context.pod_dir(pod)) {
-            let message = format!("Failed to create pod sandbox: link to the folder of its logs: {error}");
-            self.context.recorder.pod(pod, EventType::Warning, "FailedCreatePodSandBox", message);
-            return Err(NodeFailure);
-        }
+        pod_logs::claim(&log_dir, &self.context.pod_dir(pod))
+            .map_err(|error| failed(format!("link to the folder of its logs: {error}")))?;
         let input = SandboxInput {
             attempt,
             cgroup_root: &self.context.cgroup_root,
@@ -185,14 +188,7 @@ impl Run {
             let status = self.context.runtime.pod_sandbox_status(&id).await.map_err(|error| error.to_string())?;
             files::write(&self.context, pod, &names, &dns, &status.ips).map_err(|error| error.to_string())
         };
-        match made.await {
-            Ok(()) => Ok(()),
-            Err(error) => {
-                let message = format!("Failed to create pod sandbox: {error}");
-                self.context.recorder.pod(pod, EventType::Warning, "FailedCreatePodSandBox", message);
-                Err(NodeFailure)
-            }
-        }
+        made.await.map_err(failed)
     }
 
     /// Volumes come before the sandbox, as upstream.
