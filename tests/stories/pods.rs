@@ -240,3 +240,18 @@ fn a_pod_that_asks_for_another_runtime_does_not_start() {
     });
     wait_until_shown(&server, "pod/runsc", "{.status.phase}", "Pending");
 }
+
+#[test]
+fn an_extended_resource_in_a_nodes_capacity_can_be_requested_until_it_is_withdrawn() {
+    let server = Server::start(&[]);
+    import_shell(&server);
+    server.kubectl(&["wait", "node/n1", "--for=create", "--timeout=60s"]);
+    let advertise = |amount: Value| {
+        let patch = json!({"status": {"capacity": {"example.com/dongle": amount}}}).to_string();
+        server.kubectl(&["patch", "node/n1", "--subresource=status", "-p", &patch]);
+    };
+    advertise(json!("4"));
+    start_sleeper(&server, "p", json!({"resources": {"limits": {"example.com/dongle": "3"}}}));
+    advertise(Value::Null);
+    wait_until_shown(&server, "node/n1", r"{.status.allocatable.example\.com/dongle}", "");
+}

@@ -15,7 +15,7 @@ use crate::AgentConfig;
 use crate::image::Image;
 use crate::runtime::{RuntimeStatus, RuntimeVersion};
 use coracle_apimachinery::quantity::{Notation, Quantity as Amount};
-use coracle_apimachinery::resource::ApiResourceList;
+use coracle_apimachinery::resource::{ApiResourceList, is_extended};
 
 /// What the kubelet calls itself.
 pub const KUBELET_VERSION: &str = "v1.35.4+coracle";
@@ -203,7 +203,7 @@ pub fn status(input: &Input<'_>) -> NodeStatus {
     });
     NodeStatus {
         addresses: Some(addresses),
-        allocatable: Some(input.machine.allocatable(input.config.max_pods)),
+        allocatable: Some(allocatable(input)),
         capacity: Some(input.machine.capacity(input.config.max_pods)),
         conditions: Some(conditions(input)),
         daemon_endpoints: Some(NodeDaemonEndpoints {
@@ -219,6 +219,24 @@ pub fn status(input: &Input<'_>) -> NodeStatus {
 }
 
 /// The one way to run containers that a node has, and what it can do.
+/// The machine's, and all of the extended resources that somebody has added to the capacity.
+fn allocatable(input: &Input<'_>) -> ApiResourceList {
+    let advertised = input.old.and_then(|old| old.capacity.clone()).into_iter().flatten();
+    let mut all = input.machine.allocatable(input.config.max_pods);
+    all.extend(advertised.filter(|(name, _)| is_extended(name)));
+    all
+}
+
+/// Extended resources that are still allocatable although the capacity no longer has them.
+pub fn withdrawn(held: &NodeStatus) -> impl Iterator<Item = &String> {
+    let is_advertised = |name: &str| held.capacity.as_ref().is_some_and(|capacity| capacity.contains_key(name));
+    held.allocatable
+        .iter()
+        .flatten()
+        .map(|(name, _)| name)
+        .filter(move |name| is_extended(name) && !is_advertised(name))
+}
+
 fn runtime_handlers(runtime: &RuntimeStatus) -> Vec<NodeRuntimeHandler> {
     let features = NodeRuntimeHandlerFeatures {
         recursive_read_only_mounts: Some(true),
@@ -304,6 +322,7 @@ pub fn says(held: &NodeStatus, wanted: &NodeStatus) -> bool {
     };
     resources(held.capacity.as_ref(), wanted.capacity.as_ref())
         && resources(held.allocatable.as_ref(), wanted.allocatable.as_ref())
+        && withdrawn(held).next().is_none()
         && wanted.conditions.iter().flatten().all(condition)
         && held.addresses == wanted.addresses
         && held.images.as_deref().unwrap_or_default() == wanted.images.as_deref().unwrap_or_default()

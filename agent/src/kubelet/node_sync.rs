@@ -191,6 +191,9 @@ impl NodeSync {
             // Addresses are merged by type, of which there can be several.
             addresses.push(json!({"$patch": "replace"}));
         }
+        for name in node::withdrawn(&self.status) {
+            body["allocatable"][name] = Value::Null;
+        }
         let path = format!("{}/status", self.path());
         let _: IgnoredAny = self.context.api.patch(&path, PatchKind::Strategic, &json!({"status": body})).await?;
         let before = std::mem::replace(&mut self.status, wanted);
