@@ -2,7 +2,8 @@
 //!
 //! A file has lines `NAME='value'`. A value is literal and may span lines; `#` starts a comment, also after a value.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
 use std::path::Path;
 
@@ -34,6 +35,7 @@ pub fn selectors(container: &Container) -> Vec<FileKeySelector> {
 /// name a file that does not exist.
 pub fn read(selectors: &[FileKeySelector], volumes: &BTreeMap<String, Mounted>) -> Result<Values, String> {
     let (mut files, mut values) = (HashMap::new(), Values::new());
+    let keys = selectors.iter().map(|selector| selector.key.as_str()).collect();
     // Files and the variables made of them count alike, which bounds what any number of references can cost.
     let mut room = expansion::ROOM;
     let mut take = |bytes: usize| {
@@ -44,14 +46,14 @@ pub fn read(selectors: &[FileKeySelector], volumes: &BTreeMap<String, Mounted>) 
     for selector in selectors {
         let FileKeySelector { volume_name, path, key, optional } = selector;
         let fault = |why: &dyn std::fmt::Display| format!("couldn't parse env file {path:?}: {why}");
-        if !files.contains_key(&(volume_name, path)) {
+        if let Entry::Vacant(unread) = files.entry((volume_name, path)) {
             let missing = || format!("cannot find the volume {volume_name:?} referenced by FileKeyRef");
             let text = match text_of(&volumes.get(volume_name).ok_or_else(missing)?.path, path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound && *optional == Some(true) => continue,
                 text => text.map_err(|error| fault(&error))?,
             };
             take(text.len())?;
-            files.insert((volume_name, path), parse(&text));
+            unread.insert(parse(&text, &keys));
         }
         let Some((variables, malformed)) = files.get(&(volume_name, path)) else { continue };
         match (variables.get(key), malformed) {
@@ -71,8 +73,8 @@ fn text_of(volume: &Path, path: &str) -> io::Result<String> {
     String::from_utf8(bytes).map_err(|_| io::Error::other("it is not UTF-8"))
 }
 
-/// The first value of each name, up to the first fault. That is described without quoting the file, which may hold secrets.
-fn parse(text: &str) -> (HashMap<String, String>, Option<String>) {
+/// The first value of each of `keys`, up to the first fault. That is described without quoting the file, which may hold secrets.
+fn parse(text: &str, keys: &HashSet<&str>) -> (HashMap<String, String>, Option<String>) {
     let mut variables = HashMap::new();
     let mut lines = text.lines().zip(1..);
     while let Some((line, number)) = lines.next() {
@@ -81,7 +83,8 @@ fn parse(text: &str) -> (HashMap<String, String>, Option<String>) {
             continue;
         }
         match assignment(line, lines.by_ref().map(|(line, _)| line)) {
-            Ok((name, value)) => drop(variables.entry(name.to_owned()).or_insert(value)),
+            Ok((name, value)) if keys.contains(name) => drop(variables.entry(name.to_owned()).or_insert(value)),
+            Ok(_) => {}
             Err(why) => {
                 return (variables, Some(format!("invalid environment variable format at line {number}: {why}")));
             }
@@ -128,13 +131,14 @@ mod tests {
 
     #[test]
     fn values_are_literal_and_the_first_one_counts() {
+        let keys = HashSet::from(["A", "B", "C", "E"]);
         let (found, fault) =
-            parse("# note\n\n  A='$x \\n' # why\nB='one\n# two'\nC= 'x'\nA='again'\nD=plain\nE='late'\n");
+            parse("# note\n\n  A='$x \\n' # why\nB='one\n# two'\nC= 'x'\nA='again'\nD=plain\nE='late'\n", &keys);
         let found: BTreeMap<_, _> = found.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
         assert_eq!(found, BTreeMap::from([("A", "$x \\n"), ("B", "one\n# two"), ("C", "")]));
         assert!(fault.unwrap().ends_with("line 8: value must be enclosed in single quotes"));
         for line in ["A", "='x'", "A ='x'", "A='x' y", "A='x", "A="] {
-            assert!(parse(line).1.is_some(), "{line}");
+            assert!(parse(line, &keys).1.is_some(), "{line}");
         }
     }
 
