@@ -387,10 +387,9 @@ fn daemon_set_strategy(strategy: &mut Object) {
 
 fn stateful_set_spec(spec: &mut Object) {
     for claim in objects(spec, "volumeClaimTemplates") {
-        if text(claim, "apiVersion").is_empty() && text(claim, "kind").is_empty() {
-            claim.insert("apiVersion".to_owned(), "v1".into());
-            claim.insert("kind".to_owned(), "PersistentVolumeClaim".into());
-        }
+        // Whatever the client wrote, as upstream.
+        claim.insert("apiVersion".to_owned(), "v1".into());
+        claim.insert("kind".to_owned(), "PersistentVolumeClaim".into());
     }
     default(spec, "updateStrategy", json!({}));
     let Some(strategy) = object(spec, "updateStrategy") else { return };

@@ -395,6 +395,13 @@ fn stateful_set_update(context: &Context<'_>, new: &Value, old: &Value) -> Error
         if let Some(map) = spec.as_object_mut() {
             map.retain(|key, _| !MUTABLE.contains(&key.as_str()));
         }
+        // They say nothing, and a stored template may have only one of them.
+        for claim in spec.get_mut("volumeClaimTemplates").and_then(Value::as_array_mut).into_iter().flatten() {
+            claim
+                .as_object_mut()
+                .into_iter()
+                .for_each(|claim| claim.retain(|key, _| key != "apiVersion" && key != "kind"));
+        }
         spec
     };
     if fixed(new) != fixed(old) {
