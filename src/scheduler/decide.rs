@@ -28,6 +28,8 @@ pub enum Decision {
         plugins: HashSet<Plugin>,
         /// Pods that are to go for it, and where.
         preemption: Option<Preemption>,
+        /// The node that it is promised from now on. A promise without victims ends, or promised pods would block each other.
+        nominated: Option<Box<str>>,
     },
 }
 
@@ -42,17 +44,22 @@ pub fn decide(world: &ClusterSnapshot, nominations: &Nominations, pod: &PodInfo,
     let all = world.node_count();
     if all == 0 {
         let message = "no nodes available to schedule pods".to_owned();
-        return Decision::Unschedulable { message, plugins: HashSet::new(), preemption: None };
+        return Decision::Unschedulable { message, plugins: HashSet::new(), preemption: None, nominated: None };
     }
     if pod.rules.as_ref().is_some_and(|rules| rules.wants_devices) {
         let message =
             "spec.resourceClaims: this scheduler allocates no devices (dynamic resource allocation)".to_owned();
-        return Decision::Unschedulable { message, plugins: HashSet::new(), preemption: None };
+        return Decision::Unschedulable { message, plugins: HashSet::new(), preemption: None, nominated: None };
     }
     if let Some(obstacle) = volumes::obstacle(world, pod) {
         let preempting = format!("preemption: {}", unhelpful(all, all));
         let message = format!("0/{all} nodes are available: {obstacle}. {preempting}");
-        return Decision::Unschedulable { message, plugins: HashSet::from([Plugin::VolumeBinding]), preemption: None };
+        return Decision::Unschedulable {
+            message,
+            plugins: HashSet::from([Plugin::VolumeBinding]),
+            preemption: None,
+            nominated: None,
+        };
     }
     let state = PodState::new(world, pod);
     if let Some(node) = pod.nominated.as_deref().and_then(|name| world.node(name))
@@ -128,7 +135,9 @@ fn unschedulable(
             None
         }
     };
-    Decision::Unschedulable { message, plugins, preemption }
+    let kept = || pod.nominated.clone().filter(|_| preempt::awaits_victims(world, pod, rejections));
+    let nominated = preemption.as_ref().map(|preemption| preemption.node.clone()).or_else(kept);
+    Decision::Unschedulable { message, plugins, preemption, nominated }
 }
 
 /// `0/3 nodes are available: 1 Insufficient cpu, 2 Too many pods.`

@@ -19,6 +19,14 @@ pub struct Preemption {
     violations: usize,
 }
 
+/// Whether preempted pods are still leaving the node that the pod was promised.
+pub fn awaits_victims(world: &ClusterSnapshot, pod: &PodInfo, rejections: &BTreeMap<Box<str>, Rejection>) -> bool {
+    let Some(node) = pod.nominated.as_deref().and_then(|name| world.node(name)) else { return false };
+    let unresolvable = rejections.get(&node.name).is_some_and(|rejection| rejection.unresolvable);
+    let leaving = |other: &Arc<PodInfo>| other.priority < pod.priority && other.deleting && other.preempted;
+    !unresolvable && node.pods.iter().any(leaving)
+}
+
 /// Plans a preemption; else reports why there is none, in upstream's words.
 pub fn plan(
     world: &ClusterSnapshot,
@@ -30,12 +38,8 @@ pub fn plan(
     if pod.never_preempts {
         return Err("not eligible due to preemptionPolicy=Never.".to_owned());
     }
-    if let Some(node) = pod.nominated.as_deref().and_then(|name| world.node(name)) {
-        let unresolvable = rejections.get(&node.name).is_some_and(|rejection| rejection.unresolvable);
-        let leaving = |other: &Arc<PodInfo>| other.priority < pod.priority && other.deleting && other.preempted;
-        if !unresolvable && node.pods.iter().any(leaving) {
-            return Err("not eligible due to a terminating pod on the nominated node.".to_owned());
-        }
+    if awaits_victims(world, pod, rejections) {
+        return Err("not eligible due to a terminating pod on the nominated node.".to_owned());
     }
     let mut candidates = Vec::new();
     let mut reasons: Vec<String> = Vec::new();

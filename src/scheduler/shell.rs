@@ -198,7 +198,7 @@ impl Scheduler {
 
     fn forget_pod(&mut self, uid: &str) {
         self.queue.remove(uid);
-        self.withdraw_nomination(uid);
+        self.withdraw_nomination(uid, None);
         if self.world.remove_pod(uid) {
             self.queue.hint(Hint::PodGone, Instant::now());
         }
@@ -218,7 +218,7 @@ impl Scheduler {
         let first = known.is_none();
         let pod = PodInfo::new(&object.decode::<Pod>()?);
         self.queue.remove(&object.uid);
-        self.withdraw_nomination(&object.uid);
+        self.withdraw_nomination(&object.uid, pod.node.as_deref());
         self.world.set_pod(pod);
         self.queue.hint(if first { Hint::PodPlaced } else { Hint::PodGone }, Instant::now());
         Ok(())
@@ -233,19 +233,31 @@ impl Scheduler {
             self.forget_pod(&object.uid);
             return Ok(());
         }
-        self.withdraw_nomination(&pod.uid);
-        if let Some(node) = &pod.nominated {
-            self.nominations.entry(node.clone()).or_default().push(pod.clone());
-        }
+        self.nominate(&pod, pod.nominated.as_deref());
         self.queue.put(pod, Instant::now());
         Ok(())
     }
 
-    fn withdraw_nomination(&mut self, uid: &str) {
-        self.nominations.retain(|_, pods| {
+    /// Promises a pod this node and no other.
+    fn nominate(&mut self, pod: &Arc<PodInfo>, node: Option<&str>) {
+        self.withdraw_nomination(&pod.uid, node);
+        if let Some(node) = node {
+            self.nominations.entry(node.into()).or_default().push(pod.clone());
+        }
+    }
+
+    /// Ends the promise to a pod. Others may then have room, unless the pod `stays` on that node.
+    fn withdraw_nomination(&mut self, uid: &str, stays: Option<&str>) {
+        let mut frees = false;
+        self.nominations.retain(|node, pods| {
+            let before = pods.len();
             pods.retain(|pod| *pod.uid != *uid);
+            frees |= pods.len() < before && stays != Some(node);
             !pods.is_empty()
         });
+        if frees {
+            self.queue.hint(Hint::PodGone, Instant::now());
+        }
     }
 
     fn observe_node(&mut self, delta: &Delta) -> Result<(), serde_json::Error> {
@@ -325,9 +337,9 @@ impl Scheduler {
         metrics::DURATION.observe(&[result, NAME], begin.elapsed());
         match decision {
             Decision::Bind(node) => self.bind(pod, node),
-            Decision::Unschedulable { message, plugins, preemption } => {
+            Decision::Unschedulable { message, plugins, preemption, nominated } => {
                 self.queue.unschedulable(&pod.uid, plugins, Instant::now());
-                self.refuse(&pod, message, preemption);
+                self.refuse(&pod, message, preemption, nominated);
             }
         }
         true
@@ -352,14 +364,16 @@ impl Scheduler {
         );
     }
 
-    fn refuse(&mut self, pod: &Arc<PodInfo>, message: String, preemption: Option<Preemption>) {
+    fn refuse(
+        &mut self,
+        pod: &Arc<PodInfo>,
+        message: String,
+        preemption: Option<Preemption>,
+        nominated: Option<Box<str>>,
+    ) {
         let Some(object) = self.pods.get(&pod.key).filter(|object| object.uid == pod.uid) else { return };
         self.events.record(&PODS, &object, EventType::Warning, "FailedScheduling", message.clone());
-        let nominated = preemption.as_ref().map(|preemption| preemption.node.clone());
-        if let Some(node) = &nominated {
-            self.withdraw_nomination(&pod.uid);
-            self.nominations.entry(node.clone()).or_default().push(pod.clone());
-        }
+        self.nominate(pod, nominated.as_deref());
         let victims = preemption.map(|preemption| preemption.victims).unwrap_or_default();
         let victims: Vec<Arc<Object>> = victims.iter().filter_map(|victim| self.pods.get(&victim.key)).collect();
         let (api, events, pod) = (self.api.clone(), self.events.clone(), pod.clone());
@@ -426,7 +440,7 @@ async fn report_unschedulable(
             && condition.reason.as_deref() == Some("Unschedulable")
             && condition.message.as_deref() == Some(message)
     });
-    if same && (nominated.is_none() || status.nominated_node_name.as_deref() == nominated) {
+    if same && status.nominated_node_name.as_deref() == nominated {
         return Ok(());
     }
     let since = present.filter(|condition| condition.status == "False").and_then(|c| c.last_transition_time);
@@ -437,9 +451,7 @@ async fn report_unschedulable(
             "message": message, "lastProbeTime": Value::Null, "lastTransitionTime": since,
             "observedGeneration": pod.metadata.generation}]},
     });
-    if let Some(node) = nominated {
-        patch["status"]["nominatedNodeName"] = json!(node);
-    }
+    patch["status"]["nominatedNodeName"] = json!(nominated);
     api.patch(&PODS, &object.key, "status", PatchKind::Strategic, &patch).await.map(drop)
 }
 

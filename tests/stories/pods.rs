@@ -255,3 +255,26 @@ fn an_extended_resource_in_a_nodes_capacity_can_be_requested_until_it_is_withdra
     advertise(Value::Null);
     wait_until_shown(&server, "node/n1", r"{.status.allocatable.example\.com/dongle}", "");
 }
+
+#[test]
+fn pods_that_were_promised_the_same_room_do_not_block_each_other() {
+    let server = Server::start(&[]);
+    import_shell(&server);
+    start_sleeper(&server, "holder", json!({"ports": [{"containerPort": 80, "hostPort": 8080}]}));
+    for name in ["a", "b"] {
+        let container = json!({"name": "c", "image": "shell:1", "ports": [{"containerPort": 80, "hostPort": 8080}]});
+        create_pod(&server, name, json!({"containers": [container]}));
+        wait_until_shown(&server, &format!("pod/{name}"), "{.status.conditions[0].reason}", "Unschedulable");
+        server.kubectl(&[
+            "patch",
+            "pod",
+            name,
+            "--subresource=status",
+            "-p",
+            r#"{"status": {"nominatedNodeName": "n1"}}"#,
+        ]);
+    }
+    server.kubectl(&["delete", "pod/holder"]);
+    wait_until_shown(&server, "pods", "{.items[*].spec.nodeName}", "n1");
+    wait_until_shown(&server, "pods", "{.items[*].status.nominatedNodeName}", "");
+}
