@@ -347,6 +347,8 @@ impl Scheduler {
 
     fn bind(&mut self, pod: Arc<PodInfo>, node: Box<str>) {
         self.world.assume(&pod, &node);
+        // Or it would count twice until the API shows it there.
+        self.withdraw_nomination(&pod.uid, Some(&node));
         let waiting = volumes::waiting(&self.world, &pod);
         let attempts = self.queue.attempts(&pod.uid);
         let api = self.api.clone();
@@ -408,6 +410,7 @@ impl Scheduler {
                 tracing::debug!(pod = %pod.key, %error, "binding failed");
                 if self.world.is_assumed(&pod.uid) {
                     self.world.remove_pod(&pod.uid);
+                    self.queue.hint(Hint::PodGone, Instant::now());
                 }
                 let object = self.pods.get(&pod.key).filter(|object| object.uid == pod.uid);
                 if let (BindError::Volumes(_), Some(object)) = (&error, &object) {
