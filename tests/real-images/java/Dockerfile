@@ -1,0 +1,2 @@
+FROM localhost/debian
+RUN install-packages default-jre-headless

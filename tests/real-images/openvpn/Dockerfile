@@ -1,0 +1,4 @@
+FROM localhost/debian
+RUN install-packages openvpn
+WORKDIR /etc/openvpn
+ENTRYPOINT ["openvpn"]
