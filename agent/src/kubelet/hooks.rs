@@ -3,13 +3,14 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{Container, LifecycleHandler};
+use k8s_openapi::api::core::v1::{Container, HTTPGetAction, LifecycleHandler, Pod};
 
-use super::http_get::{self, GetError};
-use crate::runtime::{Runtime, RuntimeError};
+use super::context::Context;
+use super::dial::EndpointError;
+use super::events::EventType;
+use super::http_get::{Cause, GetError, Request};
+use crate::runtime::RuntimeError;
 
-/// A hook over HTTP gets this long.
-const HTTP_TIMEOUT: Duration = Duration::from_secs(60);
 const AGENT: &str = "kube-lifecycle/1.35";
 
 /// A hook that failed.
@@ -28,37 +29,39 @@ pub enum HookError {
     /// The command could not be run.
     #[error(transparent)]
     Runtime(#[from] RuntimeError),
-    /// The request failed.
+    /// The request has no destination.
+    #[error(transparent)]
+    Endpoint(#[from] EndpointError),
+    /// The request got no response.
     #[error(transparent)]
     Http(#[from] GetError),
-    /// The request was answered with an error.
-    #[error("HTTP lifecycle hook failed with status {0}")]
-    Status(u16),
-    /// No handler that this node knows.
+    /// No handler that this node knows; upstream has no `tcpSocket` for hooks either.
     #[error("invalid handler")]
     Invalid,
 }
 
-/// Whom a hook is for.
+/// The container that a hook or a probe is for.
 pub struct Target<'a> {
-    /// Runs commands.
-    pub runtime: &'a dyn Runtime,
+    /// The node.
+    pub context: &'a Context,
+    /// Its pod.
+    pub pod: &'a Pod,
     /// The specification.
     pub container: &'a Container,
-    /// The container.
+    /// Container id.
     pub id: &'a str,
     /// Address of the pod.
     pub ip: Option<IpAddr>,
 }
 
-/// Runs a hook to its end.
+/// Runs a hook to its end. It has no timeout of its own: the deletion of the pod, or its grace period, ends it.
 ///
 /// # Errors
 /// When it fails; the caller kills the container (postStart) or goes on (preStop).
 pub async fn run(hook: &LifecycleHandler, target: &Target<'_>) -> Result<(), HookError> {
     if let Some(action) = &hook.exec {
         let command = action.command.clone().unwrap_or_default();
-        let done = target.runtime.exec_sync(target.id, &command, None).await?;
+        let done = target.context.runtime.exec_sync(target.id, &command, None).await?;
         if done.exit_code == 0 {
             return Ok(());
         }
@@ -67,8 +70,8 @@ pub async fn run(hook: &LifecycleHandler, target: &Target<'_>) -> Result<(), Hoo
         return Err(HookError::Exit { command: command.join(" "), code: done.exit_code, output });
     }
     if let Some(action) = &hook.http_get {
-        let answer = http_get::get(action, target.container, target.ip, AGENT, HTTP_TIMEOUT).await?;
-        return if answer.status >= 400 { Err(HookError::Status(answer.status)) } else { Ok(()) };
+        // Boxed, so that the futures of pods without such a hook stay small.
+        return Box::pin(http(action, target)).await;
     }
     if let Some(action) = &hook.sleep {
         let seconds = u64::try_from(action.seconds).unwrap_or(0);
@@ -76,4 +79,25 @@ pub async fn run(hook: &LifecycleHandler, target: &Target<'_>) -> Result<(), Hoo
         return Ok(());
     }
     Err(HookError::Invalid)
+}
+
+/// Any response is a success, whatever its status.
+async fn http(action: &HTTPGetAction, target: &Target<'_>) -> Result<(), HookError> {
+    let Target { context, pod, container, ip, .. } = *target;
+    let (request, resolver) = (Request::new(action, container, ip, AGENT)?, &context.volumes.resolver);
+    let response = match request.send(resolver).await {
+        // Before Kubernetes 1.26 the scheme of a hook was ignored, and manifests depend on it.
+        Err(error @ GetError { cause: Cause::NotTls, .. }) => {
+            let request = request.without_tls();
+            let response = request.send(resolver).await.map_err(|_| error)?;
+            let host = &request.endpoint;
+            let message = format!("request to HTTPS lifecycle hook {host} got HTTP response, retry with HTTP succeeded");
+            context.recorder.pod(pod, EventType::Warning, "LifecycleHTTPFallback", message);
+            response
+        }
+        result => result?,
+    };
+    // The handler may still be at work while it sends the body.
+    let _ = response.text().await;
+    Ok(())
 }

@@ -1,268 +1,254 @@
-//! One HTTP GET to a pod: what probes and hooks send.
+//! The HTTP request of a probe or hook. It behaves as Go's client does under upstream's kubelet.
+//!
+//! # Layout
+//! | module | what it holds |
+//! | --- | --- |
+//! | here | headers, redirects, one exchange |
+//! | `target` | from `httpGet.path` to the request line (pure) |
+//! | `tls` | HTTPS without verification |
 
-use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
-use std::time::Duration;
+mod target;
+mod tls;
+
+use std::net::IpAddr;
 
 use bytes::Bytes;
-use http::{HeaderName, HeaderValue, Request, header};
-use http_body_util::{BodyExt, Empty, Limited};
-use hyper_util::rt::TokioIo;
-use k8s_openapi::api::core::v1::{Container, HTTPGetAction};
-use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use http::{HeaderMap, HeaderName, HeaderValue, header};
+use http_body_util::{BodyExt, Empty};
+use hyper::body::Incoming;
+use hyper::client::conn::{http1, http2};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use k8s_openapi::api::core::v1::{Container, HTTPGetAction, HTTPHeader};
+use url::Url;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
+use tokio_util::task::AbortOnDropHandle;
 
-/// Bytes of an answer that are checked.
+use super::dial::{DialError, Endpoint, EndpointError};
+use crate::servers::resolve::Resolver;
+
+/// Bytes of a response that are read.
 const MAX_BODY: usize = 10 * 1024;
-/// Hops that are followed.
-const MAX_REDIRECTS: usize = 10;
+/// Requests of one attempt, redirects included.
+const MAX_REQUESTS: usize = 10;
+const REDIRECTS: [u16; 5] = [301, 302, 303, 307, 308];
 
-/// Why there was no answer. Texts are like Go's, tools show them.
+/// A request without a response. Texts are like Go's, tools show them.
 #[derive(Debug, thiserror::Error)]
-pub enum GetError {
-    /// The port is no number and no port of the container.
-    #[error("couldn't find port: {0}")]
-    Port(String),
-    /// The container has no address.
-    #[error("failed to find networking container: no address")]
-    NoAddress,
-    /// `host` is a name that this node cannot resolve.
-    #[error("Get {url:?}: dial tcp: lookup {host}: no such host")]
-    Host {
-        /// The request.
-        url: String,
-        /// The name.
-        host: String,
-    },
+#[error("Get {url:?}: {cause}")]
+pub struct GetError {
+    /// The request that failed.
+    pub url: String,
+    /// Why.
+    pub cause: Cause,
+}
+
+/// Why a request has no response.
+#[derive(Debug, thiserror::Error)]
+pub enum Cause {
     /// No connection.
-    #[error("Get {url:?}: dial tcp {address}: connect: {why}")]
-    Connect {
-        /// The request.
-        url: String,
-        /// Where to.
-        address: SocketAddr,
-        /// In the words of the kernel.
-        why: String,
-    },
-    /// No answer in time.
-    #[error("Get {url:?}: context deadline exceeded (Client.Timeout exceeded while awaiting headers)")]
-    Timeout {
-        /// The request.
-        url: String,
-    },
-    /// Something else that is no HTTP.
-    #[error("Get {url:?}: {why}")]
-    Protocol {
-        /// The request.
-        url: String,
-        /// What happened.
-        why: String,
-    },
+    #[error(transparent)]
+    Dial(#[from] DialError),
+    /// The server does not speak TLS.
+    #[error("http: server gave HTTP response to HTTPS client")]
+    NotTls,
+    /// No response in time.
+    #[error("context deadline exceeded (Client.Timeout exceeded while awaiting headers)")]
+    Timeout,
+    /// Anything else.
+    #[error("{0}")]
+    Protocol(String),
 }
 
-/// An answer.
-#[derive(Debug)]
-pub struct Answer {
-    /// Status code.
-    pub status: u16,
-    /// The first bytes.
-    pub body: String,
+fn protocol(error: impl std::fmt::Display) -> Cause {
+    Cause::Protocol(error.to_string())
 }
 
-/// A port by number or by name in `container`.
-///
-/// # Errors
-/// [`GetError::Port`].
-pub fn port(port: &IntOrString, container: &Container) -> Result<u16, GetError> {
-    let unknown = |text: &str| GetError::Port(text.to_owned());
-    match port {
-        IntOrString::Int(number) => {
-            u16::try_from(*number).ok().filter(|n| *n > 0).ok_or_else(|| unknown(&number.to_string()))
+/// A GET request.
+#[derive(Debug, Clone)]
+pub struct Request {
+    /// Where it goes.
+    pub endpoint: Endpoint,
+    is_https: bool,
+    /// Path and query.
+    target: String,
+    headers: Vec<HTTPHeader>,
+    user_agent: &'static str,
+}
+
+/// A response whose body has not been read.
+pub struct Response {
+    inner: http::Response<Incoming>,
+    _connection: AbortOnDropHandle<hyper::Result<()>>,
+}
+
+impl Request {
+    /// The request that `action` describes.
+    ///
+    /// # Errors
+    /// See [`EndpointError`].
+    pub fn new(
+        action: &HTTPGetAction,
+        container: &Container,
+        pod_ip: Option<IpAddr>,
+        user_agent: &'static str,
+    ) -> Result<Self, EndpointError> {
+        Ok(Self {
+            endpoint: Endpoint::new(action.host.as_deref(), &action.port, container, pod_ip)?,
+            is_https: action.scheme.as_deref() == Some("HTTPS"),
+            target: target::of(action.path.as_deref().unwrap_or_default()),
+            headers: action.http_headers.clone().unwrap_or_default(),
+            user_agent,
+        })
+    }
+
+    /// The same request over plain HTTP, which must not carry its credentials.
+    #[must_use]
+    pub fn without_tls(mut self) -> Self {
+        self.is_https = false;
+        self.remove_header(&header::AUTHORIZATION);
+        self
+    }
+
+    /// The error of this request.
+    pub fn error(&self, cause: Cause) -> GetError {
+        GetError { url: self.url(), cause }
+    }
+
+    /// Sends it and follows redirects to the same host, whatever their port and scheme. The caller sets the timeout.
+    ///
+    /// # Errors
+    /// When there is no response.
+    pub async fn send(&self, resolver: &Resolver) -> Result<Response, GetError> {
+        let (mut request, mut referer) = (self.clone(), None);
+        for _ in 0..MAX_REQUESTS {
+            let response = request.once(resolver, referer).await.map_err(|cause| request.error(cause))?;
+            let Some(next) = request.redirected(&response).map_err(|cause| request.error(cause))? else {
+                return Ok(response);
+            };
+            referer = (next.is_https || !request.is_https).then(|| request.url());
+            request = next;
         }
-        IntOrString::String(name) => {
-            let named = container.ports.iter().flatten().find(|port| port.name.as_deref() == Some(name));
-            match named {
-                Some(port) => u16::try_from(port.container_port).map_err(|_| unknown(name)),
-                None => name.parse().map_err(|_| unknown(name)),
+        Err(request.error(protocol(format!("stopped after {MAX_REQUESTS} redirects"))))
+    }
+
+    fn url(&self) -> String {
+        format!("{}://{}{}", if self.is_https { "https" } else { "http" }, self.endpoint, self.target)
+    }
+
+    fn remove_header(&mut self, name: &HeaderName) {
+        self.headers.retain(|header| !header.name.eq_ignore_ascii_case(name.as_str()));
+    }
+
+    /// The next request; none if the response is final or leads to another host.
+    fn redirected(&self, response: &Response) -> Result<Option<Self>, Cause> {
+        let location = response.inner.headers().get(header::LOCATION).filter(|location| !location.is_empty());
+        let Some(location) = location.filter(|_| REDIRECTS.contains(&response.status())) else { return Ok(None) };
+        let location = String::from_utf8_lossy(location.as_bytes());
+        let base = Url::parse(&self.url()).map_err(protocol)?;
+        let url = base.join(&location);
+        let url = url.map_err(|error| protocol(format!("failed to parse Location header {location:?}: {error}")))?;
+        if url.host() != base.host() {
+            return Ok(None);
+        }
+        let port = url.port_or_known_default().filter(|_| matches!(url.scheme(), "http" | "https"));
+        let mut next = self.clone();
+        next.endpoint.port = port.ok_or_else(|| protocol(format!("unsupported protocol scheme {:?}", url.scheme())))?;
+        next.is_https = url.scheme() == "https";
+        next.target = url.query().map_or_else(|| url.path().to_owned(), |query| format!("{}?{query}", url.path()));
+        // A `Host` of the pod's own outlives only relative redirects.
+        if Url::parse(&location).is_ok() {
+            next.remove_header(&header::HOST);
+        }
+        Ok(Some(next))
+    }
+
+    fn headers(&self, referer: Option<String>) -> Result<HeaderMap, Cause> {
+        let mut headers = HeaderMap::new();
+        for own in &self.headers {
+            let invalid = || protocol(format!("net/http: invalid header field value for {:?}", own.name));
+            let name = HeaderName::try_from(&own.name).map_err(|_| invalid())?;
+            let value = HeaderValue::try_from(own.value.trim_matches([' ', '\t'])).map_err(|_| invalid())?;
+            let is_framing = [header::CONTENT_LENGTH, header::TRANSFER_ENCODING, header::TRAILER].contains(&name);
+            let is_repeated = [header::HOST, header::USER_AGENT].contains(&name) && headers.contains_key(&name);
+            if !is_framing && !is_repeated {
+                headers.try_append(name, value).map_err(protocol)?;
             }
         }
-    }
-}
-
-/// Sends the request and follows redirects on the same host.
-///
-/// # Errors
-/// When there is no complete answer within `timeout`.
-pub async fn get(
-    action: &HTTPGetAction,
-    container: &Container,
-    ip: Option<IpAddr>,
-    agent: &str,
-    timeout: Duration,
-) -> Result<Answer, GetError> {
-    let port = port(&action.port, container)?;
-    let secure = action.scheme.as_deref() == Some("HTTPS");
-    let scheme = if secure { "https" } else { "http" };
-    let host = match action.host.as_deref().filter(|host| !host.is_empty()) {
-        Some(host) => host.to_owned(),
-        None => ip.ok_or(GetError::NoAddress)?.to_string(),
-    };
-    let path = action.path.as_deref().filter(|path| !path.is_empty()).unwrap_or("/");
-    let mut path = if path.starts_with('/') { path.to_owned() } else { format!("/{path}") };
-    let shown = if host.contains(':') { format!("[{host}]") } else { host.clone() };
-    let url = format!("{scheme}://{shown}:{port}{path}");
-    // `host` may be the node's own name for itself; a static binary resolves no others.
-    let ip: IpAddr = match host.as_str() {
-        "localhost" => IpAddr::from([127, 0, 0, 1]),
-        text => text.parse().map_err(|_| GetError::Host { url: url.clone(), host: host.clone() })?,
-    };
-    let address = SocketAddr::new(ip, port);
-    let work = async {
-        for _ in 0..=MAX_REDIRECTS {
-            let (answer, location) = once(action, address, secure, &shown, &path, agent, &url).await?;
-            let same = location.as_deref().and_then(|location| same_host(location, scheme, &shown, port));
-            match same {
-                Some(next) if (300..400).contains(&answer.status) => path = next,
-                _ => return Ok(answer),
+        let value = |text: &str| HeaderValue::try_from(text).map_err(protocol);
+        if headers.get(header::HOST).is_none_or(HeaderValue::is_empty) {
+            headers.try_insert(header::HOST, value(&self.endpoint.to_string())?).map_err(protocol)?;
+        }
+        let defaults = [(header::USER_AGENT, self.user_agent), (header::ACCEPT, "*/*"), (header::CONNECTION, "close")];
+        for (name, default) in defaults.into_iter().chain(referer.as_deref().map(|url| (header::REFERER, url))) {
+            // An empty value suppresses the default.
+            match headers.get(&name).map(HeaderValue::is_empty) {
+                None => drop(headers.try_insert(name, value(default)?).map_err(protocol)?),
+                Some(true) => drop(headers.remove(name)),
+                Some(false) => {}
             }
         }
-        Err(GetError::Protocol { url: url.clone(), why: "stopped after 10 redirects".to_owned() })
-    };
-    match tokio::time::timeout(timeout, work).await {
-        Ok(result) => result,
-        Err(_) => Err(GetError::Timeout { url: url.clone() }),
+        Ok(headers)
     }
-}
 
-/// The path of a redirect that stays here; one that leads elsewhere is not followed and counts as success.
-fn same_host(location: &str, scheme: &str, host: &str, port: u16) -> Option<String> {
-    if location.starts_with('/') && !location.starts_with("//") {
-        return Some(location.to_owned());
-    }
-    let rest = location.strip_prefix(&format!("{scheme}://{host}"))?;
-    let rest = rest.strip_prefix(&format!(":{port}")).unwrap_or(rest);
-    if rest.is_empty() { Some("/".to_owned()) } else { rest.starts_with('/').then(|| rest.to_owned()) }
-}
-
-async fn once(
-    action: &HTTPGetAction,
-    address: SocketAddr,
-    secure: bool,
-    host: &str,
-    path: &str,
-    agent: &str,
-    url: &str,
-) -> Result<(Answer, Option<String>), GetError> {
-    let protocol = |why: String| GetError::Protocol { url: url.to_owned(), why };
-    let mut request = Request::get(path)
-        .header(header::HOST, format!("{host}:{}", address.port()))
-        .header(header::USER_AGENT, agent)
-        .header(header::ACCEPT, "*/*")
-        .header(header::CONNECTION, "close")
-        .body(Empty::<Bytes>::new())
-        .map_err(|error| protocol(error.to_string()))?;
-    for own in action.http_headers.iter().flatten() {
-        let (Ok(name), Ok(value)) = (HeaderName::try_from(&own.name), HeaderValue::try_from(&own.value)) else {
-            continue;
-        };
-        // An empty Accept or User-Agent asks to send none.
-        if value.is_empty() && (name == header::ACCEPT || name == header::USER_AGENT) {
-            request.headers_mut().remove(name);
-        } else {
-            request.headers_mut().insert(name, value);
+    async fn once(&self, resolver: &Resolver, referer: Option<String>) -> Result<Response, Cause> {
+        let mut request = http::Request::get(&self.target).body(Empty::new()).map_err(protocol)?;
+        *request.headers_mut() = self.headers(referer)?;
+        let stream = self.endpoint.connect(resolver).await?;
+        if !self.is_https {
+            return exchange(stream, request).await.map_err(protocol);
         }
+        let stream = tls::connect(&self.endpoint.host, stream).await?;
+        if stream.get_ref().1.alpn_protocol() != Some(tls::HTTP2) {
+            return exchange(stream, request).await.map_err(protocol);
+        }
+        let host = request.headers_mut().remove(header::HOST);
+        let host = host.as_ref().and_then(|host| host.to_str().ok()).unwrap_or_default();
+        *request.uri_mut() = format!("https://{host}{}", self.target).parse().map_err(protocol)?;
+        let (mut sender, connection) =
+            http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await.map_err(protocol)?;
+        let _connection = AbortOnDropHandle::new(tokio::spawn(connection));
+        Ok(Response { inner: sender.send_request(request).await.map_err(protocol)?, _connection })
     }
-    let stream = TcpStream::connect(address).await.map_err(|error| GetError::Connect {
-        url: url.to_owned(),
-        address,
-        why: kernel_text(&error),
-    })?;
-    if !secure {
-        return exchange(stream, request).await.map_err(protocol);
-    }
-    let connector = tokio_rustls::TlsConnector::from(tls_config().map_err(|error| protocol(error.to_string()))?);
-    let name = ServerName::IpAddress(address.ip().into());
-    let stream = connector.connect(name, stream).await.map_err(|error| protocol(error.to_string()))?;
-    exchange(stream, request).await.map_err(protocol)
 }
 
-async fn exchange<S>(stream: S, request: Request<Empty<Bytes>>) -> Result<(Answer, Option<String>), String>
+impl Response {
+    /// The status code.
+    pub fn status(&self) -> u16 {
+        self.inner.status().as_u16()
+    }
+
+    /// The first 10 KiB of the body.
+    ///
+    /// # Errors
+    /// When the body ends before it should.
+    pub async fn text(mut self) -> hyper::Result<String> {
+        let headers = self.inner.headers();
+        // Other bodies end with their connection, and many servers close that without a TLS alert.
+        let is_framed = headers.contains_key(header::CONTENT_LENGTH) || headers.contains_key(header::TRANSFER_ENCODING);
+        let mut bytes = Vec::new();
+        while bytes.len() < MAX_BODY {
+            match self.inner.body_mut().frame().await {
+                Some(Ok(frame)) => bytes.extend(frame.into_data().unwrap_or_default()),
+                Some(Err(error)) if is_framed => return Err(error),
+                _ => break,
+            }
+        }
+        bytes.truncate(MAX_BODY);
+        Ok(String::from_utf8_lossy(&bytes).into_owned())
+    }
+}
+
+async fn exchange<S>(stream: S, request: http::Request<Empty<Bytes>>) -> hyper::Result<Response>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())?;
-    let connection = tokio::spawn(connection);
-    let result = async {
-        let response = sender.send_request(request).await.map_err(|error| error.to_string())?;
-        let status = response.status().as_u16();
-        let location =
-            response.headers().get(header::LOCATION).and_then(|value| value.to_str().ok()).map(ToOwned::to_owned);
-        let body = Limited::new(response.into_body(), MAX_BODY).collect().await;
-        let body = body.map(|body| String::from_utf8_lossy(&body.to_bytes()).into_owned()).unwrap_or_default();
-        Ok((Answer { status, body }, location))
-    };
-    let result = result.await;
-    connection.abort();
-    result
-}
-
-/// `connection refused` instead of `Connection refused (os error 111)`.
-pub fn kernel_text(error: &std::io::Error) -> String {
-    let text = error.to_string();
-    let text = text.split(" (os error").next().unwrap_or_default();
-    let mut chars = text.chars();
-    chars.next().map_or_else(String::new, |first| first.to_lowercase().chain(chars).collect())
-}
-
-/// Probes check that something answers, not who it is: as upstream, certificates are not verified.
-fn tls_config() -> Result<Arc<rustls::ClientConfig>, rustls::Error> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let config = rustls::ClientConfig::builder_with_provider(provider.clone())
-        .with_safe_default_protocol_versions()?
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(AcceptAnyCertificate(provider)))
-        .with_no_client_auth();
-    Ok(Arc::new(config))
-}
-
-#[derive(Debug)]
-struct AcceptAnyCertificate(Arc<rustls::crypto::CryptoProvider>);
-
-impl ServerCertVerifier for AcceptAnyCertificate {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &rustls::DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Ok(HandshakeSignatureValid::assertion())
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &rustls::DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Ok(HandshakeSignatureValid::assertion())
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<rustls::SignatureScheme> {
-        self.0.signature_verification_algorithms.supported_schemes()
-    }
+    // Small servers compare header names by case, and write responses that only a lenient parser reads.
+    let (mut sender, connection) = http1::Builder::new()
+        .title_case_headers(true)
+        .allow_spaces_after_header_name_in_responses(true)
+        .allow_obsolete_multiline_headers_in_responses(true)
+        .handshake(TokioIo::new(stream))
+        .await?;
+    let _connection = AbortOnDropHandle::new(tokio::spawn(connection));
+    Ok(Response { inner: sender.send_request(request).await?, _connection })
 }

@@ -5,7 +5,7 @@
 //! | --- | --- |
 //! | [`node`], [`node_sync`], [`addresses`] | the Node object, its registration, status and lease |
 //! | [`manager`], [`static_pods`], [`mirror`] | which pods there are: from the API, from files, from durable copies |
-//! | [`admission`], [`resize`] | pods and resizes that the node refuses (pure) |
+//! | [`admission`], [`sysctl`], [`resize`] | pods and resizes that the node refuses |
 //! | [`runtime_class`] | pods that ask for another container runtime |
 //! | [`worker`] | the task of one pod around a pure state machine: `step(event) -> actions` |
 //! | [`observed`], [`plan`] | what is known of a pod, and what to do next (pure) |
@@ -14,9 +14,10 @@
 //! | [`report`] | the patch that brings a status into the API |
 //! | [`config`], [`labels`], [`apparmor`] | configurations for the runtime (pure) |
 //! | [`env`], [`env_file`], [`service_env`], [`expansion`], [`field_ref`] | variables of containers |
-//! | [`hosts`], [`files`] | hosts, hostname, resolver configuration; termination messages; durable copies |
+//! | [`hosts`], [`resolv_conf`], [`files`] | hosts, hostname, resolver configuration; termination messages; durable copies |
+//! | `propagation` | shared mounts for volumes with `mountPropagation` |
 //! | [`pod_logs`] | where containers log, and the links that collectors of logs find them by |
-//! | [`probe`], [`hooks`], [`http_get`] | probes and lifecycle hooks |
+//! | [`probe`], [`hooks`], [`http_get`], [`dial`] | probes and lifecycle hooks |
 //! | [`qos`], [`backoff`], [`containers`] | rules that follow from the specification |
 //! | [`addresses`], [`node_address`] | which addresses the machine has; those of the node as they change |
 //! | [`events`], [`object_watch`] | events; ConfigMaps and Secrets that pods mount |
@@ -48,12 +49,15 @@ pub mod config;
 pub mod container_status;
 pub mod containers;
 pub mod context;
+pub mod dial;
 pub mod env;
 pub mod env_file;
 pub mod events;
 pub mod eviction;
 pub mod expansion;
 pub mod field_ref;
+#[cfg(test)]
+mod field_tests;
 pub mod files;
 pub mod hooks;
 pub mod hosts;
@@ -71,10 +75,12 @@ pub mod observed;
 pub mod plan;
 pub mod pod_logs;
 pub mod probe;
+mod propagation;
 pub mod qos;
 pub mod reads;
 pub mod report;
 pub mod resize;
+pub mod resolv_conf;
 pub mod runtime_class;
 pub mod server;
 pub mod service_env;
@@ -82,6 +88,7 @@ pub mod static_pods;
 pub mod status;
 pub mod steps;
 pub mod stop;
+pub mod sysctl;
 #[cfg(test)]
 pub mod testing;
 pub mod usage;

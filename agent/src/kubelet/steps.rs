@@ -19,9 +19,9 @@ use super::metrics::measured;
 use super::observed::{Observed, WaitReason};
 use super::plan::Step;
 use super::stop::{self, StopRequest};
-use super::{env_file, hooks, image_pull, pod_logs, qos, runtime_class, service_env};
+use super::{env_file, hooks, image_pull, pod_logs, propagation, qos, runtime_class, service_env};
 use crate::image::Image;
-use crate::runtime::{ContainerState, RuntimeError};
+use crate::runtime::{ContainerState, RuntimeError, capabilities};
 use crate::volume::{PodVolumes, subpath};
 
 /// What a worker lends to its steps and gets back.
@@ -36,7 +36,9 @@ pub struct Tools {
 /// What steps report while they run.
 #[derive(Debug)]
 pub enum Progress {
-    /// A container has started.
+    /// The container of this id is about to start, and has a `postStart` hook.
+    InHook(String),
+    /// A container has started, and its hook has ended.
     Started(String),
     /// A container could not be started and is to be tried again after the delay.
     Failed(String, WaitReason, Duration),
@@ -249,6 +251,9 @@ impl Run {
         if let Err(error) = pod_logs::announce(&self.context.log_dir(&self.pod), &self.pod, name, attempt, &id) {
             tracing::warn!(%error, pod = containers::describe(&self.pod), container = name, "no link to a container's log");
         }
+        if container.lifecycle.as_ref().is_some_and(|hooks| hooks.post_start.is_some()) {
+            let _ = self.progress.send(Progress::InHook(id.clone()));
+        }
         if let Err(error) = measured("start_container", self.context.runtime.start_container(&id)).await {
             let message = error.to_string();
             let event = format!("Error: {message}");
@@ -256,8 +261,9 @@ impl Run {
             return Err(Failure::new("RunContainerError", message).into());
         }
         self.context.recorder.container(&self.pod, name, EventType::Normal, "Started", "Container started");
+        self.post_start(container, &id, &sandbox.1).await?;
         let _ = self.progress.send(Progress::Started(name.to_owned()));
-        self.post_start(container, &id, &sandbox.1).await
+        Ok(())
     }
 
     /// Applies as much as it can; the pod is limited at every moment. The error is for people.
@@ -393,7 +399,11 @@ impl Run {
         let message_file = setup.termination_message.clone();
         let sub_paths = setup.sub_paths.clone();
         let name = container.name.clone();
+        let requests = propagation::requests(pod, container, tools.volumes.mounted());
         let prepared = tokio::task::spawn_blocking(move || {
+            // Before the subPaths, whose mounts inherit the propagation.
+            let warnings: Result<Vec<_>, _> = requests.iter().map(propagation::Request::prepare).collect();
+            let warnings = warnings.map_err(|error| error.to_string())?;
             files::make_termination_message(&message_file).map_err(|error| error.to_string())?;
             for sub_path in &sub_paths {
                 if let Err(error) = subpath::bind(&sub_path.root, &sub_path.path, &sub_path.target) {
@@ -405,12 +415,19 @@ impl Run {
                     ));
                 }
             }
-            Ok(())
+            Ok(warnings)
         });
-        prepared
+        let warnings = prepared
             .await
             .unwrap_or_else(|error| Err(error.to_string()))
             .map_err(|error| failed("CreateContainerConfigError", error))?;
+        let warn = |reason, message| {
+            self.context.recorder.container(pod, &container.name, EventType::Warning, reason, message);
+        };
+        warnings.into_iter().flatten().for_each(|message| warn("MountNotShared", message));
+        if let Some(name) = capabilities::unknown(&setup.config.linux.security_context.capabilities).next() {
+            warn("UnknownCapability", format!("capability {name:?} does not exist and is ignored; see capabilities(7)"));
+        }
         measured("create_container", self.context.runtime.create_container(sandbox, &setup.config)).await.map_err(
             |error| {
                 let reason = match error {
@@ -428,7 +445,8 @@ impl Run {
         };
         let host_ips = self.context.host_ips();
         let target = hooks::Target {
-            runtime: self.context.runtime.as_ref(),
+            context: &self.context,
+            pod: &self.pod,
             container,
             id,
             ip: config::pod_ips(&self.pod, ips, &host_ips).first().copied(),

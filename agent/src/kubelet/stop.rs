@@ -160,7 +160,7 @@ async fn end(
     let left = |begun: Instant| Duration::from_secs(grace).saturating_sub(begun.elapsed());
     if let Some(hook) = container.lifecycle.as_ref().and_then(|hooks| hooks.pre_stop.as_ref()) {
         let ip = pod_ip(context, pod, id).await;
-        let target = hooks::Target { runtime: context.runtime.as_ref(), container, id, ip };
+        let target = hooks::Target { context, pod, container, id, ip };
         match tokio::time::timeout(left(begun), hooks::run(hook, &target)).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {

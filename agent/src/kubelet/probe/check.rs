@@ -1,20 +1,27 @@
 //! One attempt of a probe.
 
-use std::net::{IpAddr, SocketAddr};
+use std::collections::HashMap;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{Container, Probe};
-use tokio::net::TcpStream;
+use k8s_openapi::api::core::v1::{Container, HTTPGetAction, Probe};
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use tokio::time::{Instant, timeout_at};
 
 use super::grpc;
-use crate::kubelet::http_get;
-use crate::runtime::{Runtime, RuntimeError};
+use crate::kubelet::backoff::go_duration;
+use crate::kubelet::dial::{Endpoint, EndpointError};
+use crate::kubelet::expansion::{self, ExpansionError, expand};
+use crate::kubelet::hooks::Target;
+use crate::kubelet::http_get::{Cause, Request};
+use crate::runtime::RuntimeError;
 
-const AGENT: &str = "kube-probe/1.35";
+pub(super) const AGENT: &str = "kube-probe/1.35";
 /// Bytes of a command's output that are shown.
 const MAX_OUTPUT: usize = 10 * 1024;
+/// How often a probe that cannot run is tried before its result is unknown.
+const TRIES: usize = 3;
 
-/// What an attempt said.
+/// The result of an attempt.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
     /// As it should be.
@@ -23,81 +30,72 @@ pub enum Outcome {
     Warning(String),
     /// Not as it should be.
     Failure(String),
-    /// The probe could not run; counts as failure.
+    /// The probe could not run. That is no evidence about the container: it counts as neither success nor failure.
     Error(String),
-}
-
-/// What is probed.
-pub struct Target<'a> {
-    /// Runs commands.
-    pub runtime: &'a dyn Runtime,
-    /// The specification.
-    pub container: &'a Container,
-    /// Container id.
-    pub id: &'a str,
-    /// Address of the pod.
-    pub ip: Option<IpAddr>,
 }
 
 /// Probes once.
 pub async fn check(probe: &Probe, target: &Target<'_>, timeout: Duration) -> Outcome {
+    let mut outcome = Outcome::Success;
+    for _ in 0..TRIES {
+        outcome = once(probe, target, timeout).await.unwrap_or_else(|error| Outcome::Error(error.to_string()));
+        if !matches!(outcome, Outcome::Error(_)) {
+            break;
+        }
+    }
+    outcome
+}
+
+async fn once(probe: &Probe, target: &Target<'_>, timeout: Duration) -> Result<Outcome, EndpointError> {
+    let resolver = &target.context.volumes.resolver;
     if let Some(action) = &probe.exec {
-        return command(&action.command.clone().unwrap_or_default(), target, timeout).await;
+        return Ok(command(action.command.as_deref().unwrap_or_default(), target, timeout).await);
     }
     if let Some(action) = &probe.http_get {
-        return match http_get::get(action, target.container, target.ip, AGENT, timeout).await {
-            Ok(answer) if (200..300).contains(&answer.status) => Outcome::Success,
-            // A redirect to another host: something answers.
-            Ok(answer) if (300..400).contains(&answer.status) => {
-                Outcome::Warning(format!("Probe terminated redirects, Response body: {}", answer.body))
-            }
-            Ok(answer) => Outcome::Failure(format!("HTTP probe failed with statuscode: {}", answer.status)),
-            Err(error @ http_get::GetError::Port(_)) => Outcome::Error(error.to_string()),
-            Err(error) => Outcome::Failure(error.to_string()),
-        };
+        // Boxed, so that a task that sleeps between attempts stays small.
+        return Box::pin(http(action, target, timeout)).await;
     }
     if let Some(action) = &probe.tcp_socket {
-        let port = match http_get::port(&action.port, target.container) {
-            Ok(port) => port,
-            Err(error) => return Outcome::Error(error.to_string()),
-        };
-        return match address(action.host.as_deref(), target.ip, port) {
-            Ok(address) => tcp(address, timeout).await,
-            Err(outcome) => outcome,
-        };
+        let endpoint = Endpoint::new(action.host.as_deref(), &action.port, target.container, target.ip)?;
+        return Ok(match tokio::time::timeout(timeout, Box::pin(endpoint.connect(resolver))).await {
+            Ok(Ok(_)) => Outcome::Success,
+            Ok(Err(error)) => Outcome::Failure(error.to_string()),
+            Err(_) => Outcome::Failure(format!("dial tcp {endpoint}: i/o timeout")),
+        });
     }
     if let Some(action) = &probe.grpc {
-        let port = u16::try_from(action.port).unwrap_or(0);
-        return match address(None, target.ip, port) {
-            Ok(address) => grpc::check(address, action.service.as_deref().unwrap_or_default(), timeout).await,
-            Err(outcome) => outcome,
-        };
+        let endpoint = Endpoint::new(None, &IntOrString::Int(action.port), target.container, target.ip)?;
+        let service = action.service.as_deref().unwrap_or_default();
+        return Ok(Box::pin(grpc::check(&endpoint, resolver, service, timeout)).await);
     }
-    Outcome::Error("missing probe handler".to_owned())
+    Ok(Outcome::Error("missing probe handler".to_owned()))
 }
 
-fn address(host: Option<&str>, ip: Option<IpAddr>, port: u16) -> Result<SocketAddr, Outcome> {
-    let ip = match host.filter(|host| !host.is_empty()) {
-        Some("localhost") => Some(IpAddr::from([127, 0, 0, 1])),
-        Some(host) => match host.parse() {
-            Ok(ip) => Some(ip),
-            Err(_) => return Err(Outcome::Failure(format!("dial tcp: lookup {host}: no such host"))),
-        },
-        None => ip,
+async fn http(action: &HTTPGetAction, target: &Target<'_>, timeout: Duration) -> Result<Outcome, EndpointError> {
+    let request = Request::new(action, target.container, target.ip, AGENT)?;
+    let deadline = Instant::now() + timeout;
+    let response = timeout_at(deadline, request.send(&target.context.volumes.resolver)).await;
+    let response = match response.unwrap_or_else(|_| Err(request.error(Cause::Timeout))) {
+        Ok(response) => response,
+        Err(error) => return Ok(Outcome::Failure(error.to_string())),
     };
-    ip.map(|ip| SocketAddr::new(ip, port)).ok_or_else(|| Outcome::Error("the pod has no address".to_owned()))
-}
-
-async fn tcp(address: SocketAddr, timeout: Duration) -> Outcome {
-    match tokio::time::timeout(timeout, TcpStream::connect(address)).await {
-        Ok(Ok(_)) => Outcome::Success,
-        Ok(Err(error)) => Outcome::Failure(format!("dial tcp {address}: connect: {}", http_get::kernel_text(&error))),
-        Err(_) => Outcome::Failure(format!("dial tcp {address}: i/o timeout")),
-    }
+    let status = response.status();
+    Ok(match (status, timeout_at(deadline, response.text()).await) {
+        (_, Err(_)) => Outcome::Error("context deadline exceeded (Client.Timeout while reading body)".to_owned()),
+        (_, Ok(Err(error))) => Outcome::Error(error.to_string()),
+        (200..300, _) => Outcome::Success,
+        // A redirect to another host: something responds.
+        (300..400, Ok(Ok(body))) => Outcome::Warning(format!("Probe terminated redirects, Response body: {body}")),
+        _ => Outcome::Failure(format!("HTTP probe failed with statuscode: {status}")),
+    })
 }
 
 async fn command(command: &[String], target: &Target<'_>, timeout: Duration) -> Outcome {
-    match target.runtime.exec_sync(target.id, command, Some(timeout)).await {
+    let command = match expanded(command, target.container) {
+        Ok(command) => command,
+        Err(error) => return Outcome::Error(error.to_string()),
+    };
+    match target.context.runtime.exec_sync(target.id, &command, Some(timeout)).await {
         Ok(done) if done.exit_code == 0 => Outcome::Success,
         Ok(done) => {
             let mut output = done.stdout;
@@ -105,7 +103,18 @@ async fn command(command: &[String], target: &Target<'_>, timeout: Duration) -> 
             output.truncate(MAX_OUTPUT);
             Outcome::Failure(String::from_utf8_lossy(&output).into_owned())
         }
-        Err(error @ RuntimeError::Timeout { .. }) => Outcome::Failure(error.to_string()),
+        Err(RuntimeError::Timeout { command }) => {
+            Outcome::Failure(format!("command timed out: {command:?} timed out after {}", go_duration(timeout)))
+        }
         Err(error) => Outcome::Error(error.to_string()),
     }
+}
+
+/// As upstream, `$(VAR)` sees only the literal `value` of `env`: a variable with `valueFrom` is empty, `envFrom` is unknown.
+fn expanded(command: &[String], container: &Container) -> Result<Vec<String>, ExpansionError> {
+    let variables = container.env.iter().flatten();
+    let values: HashMap<_, _> =
+        variables.map(|variable| (variable.name.as_str(), variable.value.as_deref().unwrap_or_default())).collect();
+    let mut room = expansion::ROOM;
+    command.iter().map(|word| expand(word, &mut room, |name| values.get(name).copied())).collect()
 }

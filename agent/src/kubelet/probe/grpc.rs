@@ -1,31 +1,28 @@
 //! `grpc.health.v1.Health/Check`.
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
-use tokio::net::TcpStream;
-
-use super::check::Outcome;
+use super::check::{AGENT, Outcome};
 use crate::grpc::{self, GrpcError};
-use crate::kubelet::http_get::kernel_text;
+use crate::kubelet::backoff::go_duration;
+use crate::kubelet::dial::Endpoint;
+use crate::servers::resolve::Resolver;
 
-/// Asks for the health of `service` (empty: the server as a whole).
-pub async fn check(address: SocketAddr, service: &str, timeout: Duration) -> Outcome {
-    let seconds = timeout.as_secs();
-    match tokio::time::timeout(timeout, request(address, service)).await {
+/// Requests the health of `service` (empty: the server as a whole).
+pub async fn check(address: &Endpoint, resolver: &Resolver, service: &str, timeout: Duration) -> Outcome {
+    match tokio::time::timeout(timeout, request(address, resolver, service)).await {
         Ok(outcome) => outcome,
-        Err(_) => Outcome::Failure(format!("timeout: health rpc did not complete within {seconds}s")),
+        Err(_) => Outcome::Failure(format!("timeout: health rpc did not complete within {}", go_duration(timeout))),
     }
 }
 
-async fn request(address: SocketAddr, service: &str) -> Outcome {
-    let connect = |text: String| Outcome::Failure(format!("error: failed to connect service at \"{address}\": {text}"));
-    let stream = match TcpStream::connect(address).await {
+async fn request(address: &Endpoint, resolver: &Resolver, service: &str) -> Outcome {
+    let stream = match address.connect(resolver).await {
         Ok(stream) => stream,
-        Err(error) => return connect(kernel_text(&error)),
+        Err(error) => return Outcome::Failure(format!("error: failed to connect service at \"{address}\": {error}")),
     };
     let url = format!("http://{address}/grpc.health.v1.Health/Check");
-    match grpc::call(stream, &url, "kube-probe/1.35", &message(service)).await {
+    match grpc::call(stream, &url, AGENT, &message(service)).await {
         Ok(response) => verdict(&response),
         Err(GrpcError::Status { code: "Unimplemented", message }) => Outcome::Failure(format!(
             "error: this server does not implement the grpc health protocol (grpc.health.v1.Health): {message}"

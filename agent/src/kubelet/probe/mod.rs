@@ -10,6 +10,10 @@
 pub mod check;
 pub mod grpc;
 pub mod schedule;
+#[cfg(test)]
+mod tests;
+#[cfg(test)]
+mod wire_tests;
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -26,7 +30,9 @@ use super::config;
 use super::containers::{self, ContainerKind};
 use super::context::Context;
 use super::events::EventType;
+use super::hooks::Target;
 use super::observed::{Observed, ProbeKind, ProbeResults};
+use super::worker::state::PodState;
 use check::Outcome;
 use schedule::{Counter, Schedule};
 
@@ -63,14 +69,15 @@ impl Probes {
     }
 
     /// Starts the probes that should run and ends the others. `stopping` pods keep only their readiness probes.
-    pub fn sync(&mut self, pod: &Arc<Pod>, observed: &Observed, results: &ProbeResults, stopping: bool) {
+    pub fn sync(&mut self, state: &PodState) {
+        let (pod, observed, results, stopping) = (state.pod(), state.observed(), state.probes(), state.is_stopping());
         let mut wanted = HashMap::new();
         for found in containers::containers(pod) {
             if !matches!(found.kind, ContainerKind::Sidecar | ContainerKind::Regular) {
                 continue;
             }
             let Some(status) = observed.latest(&found.container.name) else { continue };
-            if status.state != crate::runtime::ContainerState::Running {
+            if status.state != crate::runtime::ContainerState::Running || state.is_in_hook(&status.id) {
                 continue;
             }
             for kind in kinds(&found.container, &status.id, results, stopping) {
@@ -168,8 +175,10 @@ impl Task {
         loop {
             let begun = Instant::now();
             let success = self.once(&spec, timeout, schedule.is_early()).await;
-            let due = begun + schedule.next(success);
-            if let Some(verdict) = counter.count(success)
+            // Extra attempts must not bring the failure threshold nearer.
+            let counted = success.filter(|success| *success || !schedule.is_early());
+            let due = begun + schedule.next(success == Some(true));
+            if let Some(verdict) = counted.and_then(|success| counter.count(success))
                 && reported.replace(verdict) != Some(verdict)
             {
                 let verdict = Verdict { id: self.id.clone(), kind: self.kind, success: verdict };
@@ -181,10 +190,11 @@ impl Task {
         }
     }
 
-    /// One attempt. The failure of an `early` one is no event: the container has only just started.
-    async fn once(&self, spec: &Probe, timeout: Duration, early: bool) -> bool {
-        let target = check::Target {
-            runtime: self.context.runtime.as_ref(),
+    /// One attempt; `None` if it could not run. The failure of an `early` one is no event: the container has only just started.
+    async fn once(&self, spec: &Probe, timeout: Duration, early: bool) -> Option<bool> {
+        let target = Target {
+            context: &self.context,
+            pod: &self.pod,
             container: &self.container,
             id: &self.id,
             ip: self.ip,
@@ -196,23 +206,23 @@ impl Task {
             Outcome::Failure(_) => "failed",
             Outcome::Error(_) => "unknown",
         }));
-        let (reason, message) = match outcome {
-            Outcome::Success => return true,
+        let (result, message) = match outcome {
+            Outcome::Success => return Some(true),
             Outcome::Warning(text) => {
                 let message = format!("{title} probe warning: {text}");
                 let recorder = &self.context.recorder;
                 recorder.container(&self.pod, &self.container.name, EventType::Warning, "ProbeWarning", message);
-                return true;
+                return Some(true);
             }
-            Outcome::Failure(text) => ("Unhealthy", format!("{title} probe failed: {text}")),
+            Outcome::Failure(text) => (Some(false), format!("{title} probe failed: {text}")),
             Outcome::Error(text) => {
-                ("Unhealthy", format!("{title} probe errored and resulted in unknown state: {text}"))
+                (None, format!("{title} probe errored and resulted in unknown state: {text}"))
             }
         };
         if !early {
             let name = &self.container.name;
-            self.context.recorder.container(&self.pod, name, EventType::Warning, reason, message);
+            self.context.recorder.container(&self.pod, name, EventType::Warning, "Unhealthy", message);
         }
-        false
+        result
     }
 }

@@ -14,9 +14,10 @@ use tokio::time::Instant;
 use super::Wanted;
 use super::api_status::ApiStatus;
 use crate::kubelet::backoff::Backoffs;
+use crate::kubelet::container_status::ID_SCHEME;
 use crate::kubelet::context::Facts;
 use crate::kubelet::events::EventType;
-use crate::kubelet::observed::{Observed, ProbeResults, WaitReasons, api_time};
+use crate::kubelet::observed::{Observed, ProbeKind, ProbeResults, WaitReasons, api_time};
 use crate::kubelet::plan::{self, Step};
 use crate::kubelet::probe::Verdict;
 use crate::kubelet::resize::{self, PendingResize};
@@ -158,6 +159,8 @@ pub struct PodState {
     stage: Stage,
     observed: Observed,
     probes: ProbeResults,
+    /// Id of the container whose `postStart` hook runs. Until that ends it is not shown as running, nor probed.
+    in_hook: Option<String>,
     /// Why containers could not be started, and when that is tried again.
     failures: WaitReasons,
     not_before: BTreeMap<String, Instant>,
@@ -191,7 +194,8 @@ impl PodState {
             removed: wanted.removed,
             stage: Stage::Running,
             observed: Observed::default(),
-            probes: ProbeResults::default(),
+            probes: passed_startup(shown),
+            in_hook: None,
             failures: WaitReasons::new(),
             not_before: BTreeMap::new(),
             backing_off: WaitReasons::new(),
@@ -245,6 +249,16 @@ impl PodState {
         self.stage != Stage::Running
     }
 
+    /// Whether nothing of the pod runs any more.
+    pub fn is_stopped(&self) -> bool {
+        self.stage == Stage::Stopped
+    }
+
+    /// Whether the `postStart` hook of this container has not ended.
+    pub fn is_in_hook(&self, id: &str) -> bool {
+        self.in_hook.as_deref() == Some(id)
+    }
+
     /// Takes in what happened and answers what to do.
     pub fn step(&mut self, event: Event, facts: &Facts) -> Vec<Action> {
         let mut actions = Vec::new();
@@ -271,11 +285,14 @@ impl PodState {
                     self.failure.get_or_insert(failure);
                 }
             }
+            Event::Progress(Progress::InHook(id)) => self.in_hook = Some(id),
             Event::Progress(Progress::Started(name)) => {
+                self.in_hook = None;
                 self.failures.remove(&name);
                 self.not_before.remove(&name);
             }
             Event::Progress(Progress::Failed(name, reason, delay)) => {
+                self.in_hook = None;
                 self.not_before.insert(name.clone(), facts.instant + delay);
                 self.failures.insert(name, reason);
             }
@@ -343,7 +360,7 @@ impl PodState {
     }
 
     fn end(&mut self, outcome: Outcome, facts: &Facts) {
-        self.running = None;
+        (self.running, self.in_hook) = (None, None);
         let complete = match outcome {
             Outcome::Steps { ended, renew_at } => {
                 self.renew_at = renew_at;
@@ -428,7 +445,7 @@ impl PodState {
         // Between create and start a container is neither what it was nor what it will be.
         let mut shown = self.observed.clone();
         if self.running.is_some() {
-            shown.containers.retain(|container| container.state != ContainerState::Created);
+            shown.containers.retain(|container| container.state != ContainerState::Created && !self.is_in_hook(&container.id));
         }
         let mut waiting = self.failures.clone();
         waiting.extend(self.backing_off.clone());
@@ -547,6 +564,18 @@ impl PodState {
             actions.push(Action::Delete);
         }
     }
+}
+
+/// The startup probes that an earlier agent saw succeed. They are not repeated: what they check may hold only at the start.
+fn passed_startup(shown: Option<&Pod>) -> ProbeResults {
+    let mut results = ProbeResults::default();
+    let Some(status) = shown.and_then(|pod| pod.status.as_ref()) else { return results };
+    let all = status.container_statuses.iter().chain(&status.init_container_statuses).flatten();
+    let started = all.filter(|container| container.started == Some(true));
+    for id in started.filter_map(|container| container.container_id.as_deref()?.strip_prefix(ID_SCHEME)) {
+        results.set(id, ProbeKind::Startup, true);
+    }
+    results
 }
 
 #[cfg(test)]
