@@ -8,6 +8,7 @@ use anyhow::Context;
 use coracle_agent::image::ImageOptions;
 use coracle_agent::join::{JoinOptions, Membership, Token};
 use coracle_agent::kubelet::eviction::signals::Thresholds;
+use coracle_agent::kubelet::sysctl::SysctlPattern;
 use coracle_agent::servers::Pool;
 use coracle_agent::{Access, AgentConfig, LogOptions};
 use k8s_openapi::api::core::v1::Taint;
@@ -16,8 +17,8 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::lock;
 use crate::metrics::{Component, port};
+use crate::{lock, process};
 
 /// What the command line decided for the node of this machine, checked; a server has one, too.
 #[derive(Debug, Clone)]
@@ -42,6 +43,8 @@ pub struct NodeSettings {
     pub seccomp_default: bool,
     /// Run containers under the SELinux options of their pods.
     pub selinux: bool,
+    /// What pods may set beside the safe sysctls.
+    pub allowed_unsafe_sysctls: Vec<SysctlPattern>,
     /// Folder for volumes of the storage class `local-path`; none: `DATA/storage`.
     pub storage_dir: Option<PathBuf>,
     /// The folder shared with CSI drivers; none: `DATA/agent/kubelet`.
@@ -58,6 +61,8 @@ pub struct NodeSettings {
     pub service_proxy: bool,
     /// Enforce NetworkPolicies.
     pub network_policy: bool,
+    /// Keep accept rules in the host's iptables.
+    pub firewall_rules: bool,
 }
 
 impl NodeSettings {
@@ -73,6 +78,7 @@ impl NodeSettings {
             resolv_conf: self.resolv_conf.clone(),
             seccomp_default: self.seccomp_default,
             selinux: self.selinux,
+            allowed_unsafe_sysctls: self.allowed_unsafe_sysctls.clone(),
             kubelet_root: self.kubelet_root.clone(),
             storage_dir: self.storage_dir.clone(),
             has_metrics_port: self.metrics_address.is_some(),
@@ -81,6 +87,7 @@ impl NodeSettings {
             dns: self.dns,
             service_proxy: self.service_proxy,
             network_policy: self.network_policy,
+            firewall_rules: self.firewall_rules,
             shim: crate::programs::SHIM,
             hello: crate::programs::SHIM,
             ..AgentConfig::new(data_dir.to_owned(), self.name.clone())
@@ -108,7 +115,8 @@ pub struct Settings {
 pub async fn run(settings: Settings) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    let _lock = lock::DataDirLock::take(&settings.data_dir)?;
+    process::use_all_descriptors();
+    let lock = lock::DataDirLock::take(&settings.data_dir)?;
     let shutdown = CancellationToken::new();
     let stop = shutdown.clone();
     let signals = tokio::spawn(async move {
@@ -119,13 +127,18 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
         tracing::info!("stopping; pods go on");
         stop.cancel();
     });
-    let outcome = Box::pin(run_until(settings, shutdown.clone())).await;
-    shutdown.cancel();
+    let outcome = Box::pin(run_until(settings, shutdown.child_token())).await;
     signals.abort();
-    outcome
+    if outcome? && !shutdown.is_cancelled() {
+        drop(lock);
+        return process::restart();
+    }
+    Ok(())
 }
 
-async fn run_until(settings: Settings, shutdown: CancellationToken) -> anyhow::Result<()> {
+/// Returns whether the node has stopped because the cluster's settings changed.
+async fn run_until(settings: Settings, shutdown: CancellationToken) -> anyhow::Result<bool> {
+    let _stop_tasks = shutdown.clone().drop_guard();
     let mut config = settings.node.agent_config(&settings.data_dir);
     let options = JoinOptions {
         server: settings.server,
@@ -139,7 +152,7 @@ async fn run_until(settings: Settings, shutdown: CancellationToken) -> anyhow::R
     tasks.spawn(rotate_on_signal(rotate.clone(), shutdown.clone())?);
     let membership = match Membership::open(options, &shutdown).await {
         Ok(membership) => membership,
-        Err(coracle_agent::join::MembershipError::Stopped) => return Ok(()),
+        Err(coracle_agent::join::MembershipError::Stopped) => return Ok(false),
         Err(error) => return Err(error).context("join the cluster"),
     };
     let cluster = membership.settings.clone();
@@ -148,12 +161,21 @@ async fn run_until(settings: Settings, shutdown: CancellationToken) -> anyhow::R
     config.cluster_dns = cluster.cluster_dns;
     config.backend = cluster.flannel_backend;
     config.cluster_domain = cluster.cluster_domain;
+    config.dns &= !cluster.disable_dns;
 
     let (servers, keys) = (membership.servers.clone(), membership.keys.clone());
     let pool = Pool::new(servers.clone());
     let client = pool.client();
     tasks.spawn(pool.run(shutdown.clone()));
-    tasks.spawn(membership.keep(client.clone(), rotate, shutdown.clone()));
+    let (keep, stop) = (membership.keep(client.clone(), rotate, shutdown.clone()), shutdown.clone());
+    let changed = tasks.spawn(async move {
+        let changed = keep.await;
+        if changed {
+            tracing::info!("the cluster's settings have changed");
+            stop.cancel();
+        }
+        changed
+    });
     let link = match settings.node.metrics_address {
         Some(ip) => {
             let (link, listener) = coracle_agent::node_link();
@@ -168,7 +190,8 @@ async fn run_until(settings: Settings, shutdown: CancellationToken) -> anyhow::R
     shutdown.cancel();
     tasks.close();
     tasks.wait().await;
-    outcome
+    outcome?;
+    Ok(changed.await?)
 }
 
 /// The signal by which `coracle certificate rotate` asks a running agent for another certificate.

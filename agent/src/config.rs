@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::Taint;
 use crate::image::ImageOptions;
 use crate::kubelet::eviction::signals::Thresholds;
 use crate::kubelet::node_address::NodeAddresses;
+use crate::kubelet::sysctl::SysctlPattern;
 use crate::net::OverlayBackend;
 
 /// The logs of containers. Defaults are the kubelet's, but for the folder: instances must not share one by accident.
@@ -59,6 +60,8 @@ pub struct AgentConfig {
     pub seccomp_default: bool,
     /// Containers run under the `seLinuxOptions` of their pods (`--selinux`).
     pub selinux: bool,
+    /// What pods may set beside the safe sysctls (`--allowed-unsafe-sysctls`).
+    pub allowed_unsafe_sysctls: Vec<SysctlPattern>,
     /// The shim's program; the agent runs it from memory.
     pub shim: &'static [u8],
     /// Program of the built-in image `coracle.local/hello`.
@@ -79,6 +82,8 @@ pub struct AgentConfig {
     pub service_proxy: bool,
     /// Enforce NetworkPolicies (`false` with `--disable-network-policy`).
     pub network_policy: bool,
+    /// Keep accept rules in the host's iptables (`false` with `--disable firewall-rules`).
+    pub firewall_rules: bool,
     /// `--flannel-backend`: how pods of different nodes reach each other.
     pub backend: OverlayBackend,
     /// Run the DNS responder (`false` with `--disable coredns`).
@@ -106,6 +111,7 @@ impl AgentConfig {
             resolv_conf: PathBuf::from("/etc/resolv.conf"),
             seccomp_default: true,
             selinux: false,
+            allowed_unsafe_sysctls: Vec::new(),
             shim: &[],
             hello: &[],
             storage_dir: None,
@@ -116,6 +122,7 @@ impl AgentConfig {
             eviction: Thresholds::default(),
             service_proxy: true,
             network_policy: true,
+            firewall_rules: true,
             backend: OverlayBackend::default(),
             dns: true,
             images: ImageOptions::default(),

@@ -1,5 +1,6 @@
 //! Labels and the selectors over them (upstream's `k8s.io/apimachinery/pkg/labels`), for objects in JSON, in bytes and typed.
 
+pub mod node;
 mod parse;
 
 use std::collections::BTreeMap;

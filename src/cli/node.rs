@@ -13,12 +13,14 @@ use k8s_openapi::api::core::v1::Taint;
 use super::args::{CONFIG, DATA_DIR};
 use super::settings::{Faults, node_name};
 use crate::node::NodeSettings;
+use crate::server::cluster_settings::named::NONE;
+use crate::server::join::agreement::CLUSTER_COMPONENTS;
 use coracle_apimachinery::names;
 
 /// Port of a server whose URL names none.
 const PORT: u16 = 6443;
-/// Components that `--disable` knows.
-const COMPONENTS: [&str; 5] = ["coredns", "kube-proxy", "local-storage", "network-policy", "servicelb"];
+/// Components that `--disable` turns off on one machine.
+pub(super) const MACHINE_COMPONENTS: [&str; 3] = ["firewall-rules", "kube-proxy", "network-policy"];
 /// Names that k3s users disable and that Coracle never had: accepted, nothing to do.
 const ABSENT: [&str; 3] = ["traefik", "metrics-server", "runtimes"];
 
@@ -87,6 +89,15 @@ pub struct NodeArgs {
     /// Run containers under their pod's seLinuxOptions, where the kernel has SELinux
     #[arg(long, env = "CORACLE_SELINUX", value_parser = clap::builder::BoolishValueParser::new(), num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false", action = ArgAction::Set, help_heading = "Node")]
     pub selinux: bool,
+    /// Namespaced sysctls that pods may set beside the safe ones, by name or by a prefix that ends in "*"; may be repeated
+    #[arg(
+        long,
+        env = "CORACLE_ALLOWED_UNSAFE_SYSCTLS",
+        value_delimiter = ',',
+        value_name = "PATTERN",
+        help_heading = "Node"
+    )]
+    pub allowed_unsafe_sysctls: Vec<String>,
     /// Folder for volumes of the storage class local-path (default: DATA/storage); only root enters it
     #[arg(long, env = "CORACLE_DEFAULT_LOCAL_STORAGE_PATH", value_name = "DIR", help_heading = "Node")]
     pub default_local_storage_path: Option<PathBuf>,
@@ -106,7 +117,8 @@ pub struct NodeArgs {
     /// A flag of upstream's kubelet, NAME=VALUE; may be repeated. Those work that are flags here
     #[arg(long, value_name = "NAME=VALUE", help_heading = "Node")]
     pub kubelet_arg: Vec<String>,
-    /// Leave a component out: coredns, kube-proxy, local-storage, network-policy or servicelb; may be repeated
+    /// Leave a component out; may be repeated. On this machine: firewall-rules (accept rules for pods in the host's iptables),
+    /// kube-proxy, network-policy. In the whole cluster, until a server gives another list or none: coredns, local-storage, servicelb
     #[arg(long, env = "CORACLE_DISABLE", value_delimiter = ',', value_name = "NAME")]
     pub disable: Vec<String>,
     /// Log more; twice for everything. CORACLE_LOG takes filters, such as "info,coracle::scheduler=debug"
@@ -141,6 +153,8 @@ impl NodeArgs {
             .eviction_hard
             .as_ref()
             .and_then(|text| faults.check("eviction-hard", text, text.parse::<Thresholds>()));
+        let patterns = self.allowed_unsafe_sysctls.iter().filter(|text| !text.is_empty());
+        let sysctls = patterns.filter_map(|text| faults.check("allowed-unsafe-sysctls", text, text.parse())).collect();
         let logs = self.logs.check(&self.data_dir, faults);
         let images = self.images.check(faults);
         self.check_components(faults);
@@ -156,6 +170,7 @@ impl NodeArgs {
             resolv_conf: self.resolv_conf.clone(),
             seccomp_default: self.seccomp_default,
             selinux: self.selinux,
+            allowed_unsafe_sysctls: sysctls,
             storage_dir: self.default_local_storage_path.clone(),
             kubelet_root: self.kubelet_root_dir.clone().or(well_known),
             metrics_address: self.metrics_bind_address,
@@ -164,6 +179,7 @@ impl NodeArgs {
             dns: !disabled("coredns"),
             service_proxy: !disabled("kube-proxy"),
             network_policy: !disabled("network-policy"),
+            firewall_rules: !disabled("firewall-rules"),
         }))
     }
 
@@ -179,11 +195,12 @@ impl NodeArgs {
     }
 
     fn check_components(&self, faults: &mut Faults) {
-        for name in &self.disable {
+        let components = [&CLUSTER_COMPONENTS[..], &MACHINE_COMPONENTS].concat();
+        for name in self.disable.iter().filter(|name| !["", NONE].contains(&name.as_str())) {
             if ABSENT.contains(&name.as_str()) {
                 tracing::warn!(name, "nothing to disable, Coracle does not have this component");
-            } else if !COMPONENTS.contains(&name.as_str()) {
-                faults.0.push(format!("--disable {name:?}: no such component; there are {}", COMPONENTS.join(", ")));
+            } else if !components.contains(&name.as_str()) {
+                faults.0.push(format!("--disable {name:?}: no such component; there are {}", components.join(", ")));
             }
         }
     }

@@ -6,11 +6,10 @@ use std::sync::{Arc, LazyLock};
 use coracle_apimachinery::client::Key;
 use coracle_apimachinery::quantity::{Notation, Quantity};
 use coracle_apimachinery::resource::{PodResources, ResourceList};
+pub use coracle_apimachinery::selector::node::NodeTerm;
 use coracle_apimachinery::selector::{Labels, Operator, Requirement, Selector};
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{
-    NodeSelectorTerm, Pod, PodAffinityTerm, PodSpec, Toleration, TopologySpreadConstraint,
-};
+use k8s_openapi::api::core::v1::{Pod, PodAffinityTerm, PodSpec, Toleration, TopologySpreadConstraint};
 
 /// Amounts of resources.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -81,54 +80,6 @@ impl HostPort {
         self.port == other.port
             && self.protocol == other.protocol
             && (self.ip == other.ip || everywhere(&self.ip) || everywhere(&other.ip))
-    }
-}
-
-/// One term of a node selector: all requirements must hold.
-#[derive(Clone, Debug, Default)]
-pub struct NodeTerm {
-    labels: Selector,
-    fields: Selector,
-    empty: bool,
-    weight: i32,
-}
-
-impl NodeTerm {
-    /// Reads a term; what cannot be read matches nothing.
-    pub fn new(term: &NodeSelectorTerm, weight: i32) -> NodeTerm {
-        let read = |requirements: &Option<Vec<k8s_openapi::api::core::v1::NodeSelectorRequirement>>| {
-            requirements
-                .iter()
-                .flatten()
-                .map(|requirement| {
-                    Some(Requirement {
-                        key: requirement.key.as_str().into(),
-                        operator: Operator::parse(&requirement.operator)?,
-                        values: requirement.values.iter().flatten().map(|value| value.as_str().into()).collect(),
-                    })
-                })
-                .collect::<Option<Vec<_>>>()
-                .map(Selector::new)
-        };
-        match (read(&term.match_expressions), read(&term.match_fields)) {
-            (Some(labels), Some(fields)) => {
-                let empty = labels.is_empty() && fields.is_empty();
-                NodeTerm { labels, fields, empty, weight }
-            }
-            _ => NodeTerm { empty: true, weight, ..NodeTerm::default() },
-        }
-    }
-
-    /// Whether a node matches. An empty term matches none.
-    pub fn matches(&self, name: &str, labels: &Labels) -> bool {
-        !self.empty
-            && self.labels.matches(labels)
-            && self.fields.matches(&Labels::from_pairs([("metadata.name", name)]))
-    }
-
-    /// Weight of a preferred term.
-    pub fn weight(&self) -> i32 {
-        self.weight
     }
 }
 

@@ -1,67 +1,144 @@
-//! What the node refuses although the scheduler has sent it: such a pod fails at once.
+//! What the node refuses although a pod is bound to it: such a pod fails at once. Reasons and their order are upstream's.
+//!
+//! A pod is admitted once. [`unsupported`] holds for every pod, also after a restart of the agent; [`admit`] only for new ones,
+//! so that a label, a taint or a capacity that changes later never ends a pod that runs.
+//!
+//! # Layout
+//! | module | what it holds |
+//! | --- | --- |
+//! | here | the rules (pure) |
+//! | [`preemption`] | which pods make room for a critical one (pure) |
+//! | [`queue`] | new pods that wait for the current Node object |
 
-use coracle_apimachinery::resource::{PodResources, ResourceList};
-use k8s_openapi::api::core::v1::Pod;
+pub mod preemption;
+pub mod queue;
+#[cfg(test)]
+mod tests;
 
+use std::collections::BTreeMap;
+
+use coracle_apimachinery::resource::{self, PodResources, ResourceList, is_extended};
+use coracle_apimachinery::selector::{Labels, node::admits_node};
+use coracle_apimachinery::taint::find_untolerated;
+use k8s_openapi::api::core::v1::{Node, Pod};
+
+use super::eviction::rank;
+use super::node::Pressure;
+use super::sysctl::{self, SysctlPattern};
 use super::{config, containers};
 use crate::net::overlay::plan::PORT as OVERLAY_PORT;
 use crate::runtime::{PortMapping, Protocol, apparmor};
 
-/// Kernel settings that belong to a namespace of the pod alone.
-const SAFE_SYSCTLS: [&str; 12] = [
-    "kernel.shm_rmid_forced",
-    "net.ipv4.ip_local_port_range",
-    "net.ipv4.ip_local_reserved_ports",
-    "net.ipv4.ip_unprivileged_port_start",
-    "net.ipv4.ping_group_range",
-    "net.ipv4.tcp_fin_timeout",
-    "net.ipv4.tcp_keepalive_intvl",
-    "net.ipv4.tcp_keepalive_probes",
-    "net.ipv4.tcp_keepalive_time",
-    "net.ipv4.tcp_rmem",
-    "net.ipv4.tcp_syncookies",
-    "net.ipv4.tcp_wmem",
-];
+/// The resources that every node has, in the order in which they are checked.
+const BASIC: [&str; 4] = ["pods", "cpu", "memory", "ephemeral-storage"];
 
-/// (reason, message) of a pod that cannot run here.
-pub fn refuse(pod: &Pod) -> Option<(String, String)> {
+/// Why a pod does not run here: `status.reason` and the message.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Refusal {
+    /// `OutOfcpu`, `NodeAffinity`, ...
+    pub reason: String,
+    /// For people.
+    pub message: String,
+}
+
+impl Refusal {
+    fn new(reason: impl Into<String>, message: impl Into<String>) -> Self {
+        Self { reason: reason.into(), message: message.into() }
+    }
+
+    fn predicate(name: &str, why: &str) -> Self {
+        Self::new(name, format!("Predicate {name} failed: {why}"))
+    }
+}
+
+/// What this node cannot do for any pod, or must not.
+pub fn unsupported(pod: &Pod, sysctls: &[SysctlPattern]) -> Option<Refusal> {
     let spec = containers::spec(pod);
-    let os = spec.os.as_ref().map_or("linux", |os| os.name.as_str());
-    if os != "linux" {
-        let message =
-            format!("Failed to admit pod as the OS field doesn't match node OS; pod OS: {os}, node OS: linux");
-        return Some(("PodOSNotSupported".to_owned(), message));
+    if let Some(message) = sysctl::forbidden(spec, sysctls) {
+        return Some(Refusal::new("SysctlForbidden", message));
+    }
+    if spec.os.as_ref().is_some_and(|os| os.name != "linux") {
+        return Some(Refusal::new("PodOSNotSupported", "Failed to admit pod as the OS field doesn't match node OS"));
     }
     if spec.resource_claims.as_ref().is_some_and(|claims| !claims.is_empty()) {
         let message = "spec.resourceClaims: this node prepares no devices (dynamic resource allocation)";
-        return Some(("UnexpectedAdmissionError".to_owned(), message.to_owned()));
-    }
-    let sysctls = spec.security_context.as_ref().and_then(|context| context.sysctls.as_deref()).unwrap_or_default();
-    for sysctl in sysctls {
-        let name = sysctl.name.replace('/', ".");
-        let why = if !SAFE_SYSCTLS.contains(&name.as_str()) {
-            "not allowlisted"
-        } else if name.starts_with("net.") && spec.host_network == Some(true) {
-            "not allowed with host net enabled"
-        } else if name.starts_with("kernel.") && spec.host_ipc == Some(true) {
-            "not allowed with host ipc enabled"
-        } else {
-            continue;
-        };
-        return Some(("SysctlForbidden".to_owned(), format!("forbidden sysctl: {name:?} {why}")));
+        return Some(Refusal::new("UnexpectedAdmissionError", message));
     }
     let is_overlay = |port: PortMapping| (port.protocol, port.host_port) == (Protocol::Udp, OVERLAY_PORT);
     if spec.host_network != Some(true) && config::host_ports(pod).any(is_overlay) {
         let message = format!("host port {OVERLAY_PORT}/UDP carries the traffic between nodes: choose another port");
-        return Some(("NodePorts".to_owned(), message));
+        return Some(Refusal::new("NodePorts", message));
     }
     let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
     if matches!(phase, None | Some("Pending"))
         && let Err(why) = super::apparmor::validate(pod, apparmor::is_enabled())
     {
-        return Some(("AppArmor".to_owned(), format!("Cannot enforce AppArmor: {why}")));
+        return Some(Refusal::new("AppArmor", format!("Cannot enforce AppArmor: {why}")));
     }
     None
+}
+
+/// The node as a new pod finds it.
+pub struct Situation<'a> {
+    /// Its object; none for a static pod, or if it could not be read. Labels, taints and extended resources are not checked then.
+    pub node: Option<&'a Node>,
+    /// What the machine has.
+    pub allocatable: &'a ResourceList,
+    /// What it is short of.
+    pub pressure: Pressure,
+    /// The pods that hold resources and ports.
+    pub others: &'a [&'a Pod],
+}
+
+/// Admits a new pod; the result names the pods that must end for it, which only a critical pod has.
+///
+/// # Errors
+/// Why it does not fit.
+pub fn admit<'a>(pod: &Pod, situation: &Situation<'a>) -> Result<Vec<&'a Pod>, Refusal> {
+    if let Some(message) = rank::refuse(pod, situation.pressure) {
+        return Err(Refusal::new("Evicted", message));
+    }
+    if pod.metadata.labels.as_ref().and_then(|labels| labels.get("kubernetes.io/os")).is_some_and(|os| os != "linux") {
+        let message = "Failed to admit pod as the `kubernetes.io/os` label doesn't match node label";
+        return Err(Refusal::new("PodOSSelectorNodeLabelDoesNotMatch", message));
+    }
+    let shortages = shortages(pod, situation.others, &allocatable(situation));
+    if let Some(shortage) = shortages.first().filter(|_| !rank::is_critical(pod)) {
+        return Err(Refusal::new(format!("OutOf{}", shortage.resource), shortage.to_string()));
+    }
+    predicates(pod, situation)?;
+    preemption::victims(pod, situation.others, &shortages).map_err(|error| {
+        let message = format!("Unexpected error while attempting to recover from admission failure: {error}");
+        Refusal::new("UnexpectedAdmissionError", message)
+    })
+}
+
+/// What no preemption can change.
+fn predicates(pod: &Pod, situation: &Situation<'_>) -> Result<(), Refusal> {
+    let spec = containers::spec(pod);
+    if let Some(Node { metadata, .. }) = situation.node {
+        let labels = Labels::from_map(metadata.labels.as_ref());
+        if !admits_node(spec, metadata.name.as_deref().unwrap_or_default(), &labels) {
+            return Err(Refusal::predicate("NodeAffinity", "node(s) didn't match Pod's node affinity/selector"));
+        }
+    }
+    if situation.others.iter().any(|other| shares_port(pod, other)) {
+        return Err(Refusal::predicate("NodePorts", "node(s) didn't have free ports for the requested pod ports"));
+    }
+    let taints = situation.node.and_then(|node| node.spec.as_ref()?.taints.as_deref()).unwrap_or_default();
+    let tolerations = spec.tolerations.as_deref().unwrap_or_default();
+    if !containers::is_static(pod) && find_untolerated(taints, tolerations, &["NoExecute"]).is_some() {
+        return Err(Refusal::predicate("TaintToleration", "node(s) had taints that the pod didn't tolerate"));
+    }
+    Ok(())
+}
+
+/// The machine's resources, and the extended ones that others advertise for it.
+fn allocatable(situation: &Situation<'_>) -> ResourceList {
+    let mut all = resource::from_api(situation.node.and_then(|node| node.status.as_ref()?.allocatable.as_ref()));
+    all.retain(|name, _| is_extended(name));
+    all.extend(situation.allocatable.clone());
+    all
 }
 
 /// Milli-CPU, bytes or a number.
@@ -69,89 +146,58 @@ pub(super) fn amount(list: &ResourceList, name: &str) -> i128 {
     list.get(name).map_or(0, |amount| if name == "cpu" { amount.milli_value() } else { amount.value() }).into()
 }
 
-/// What a pod takes of a resource, in the unit of [`amount`].
+/// What a pod takes of each resource, overhead included, in the unit of [`amount`].
+fn requests(pod: &Pod) -> BTreeMap<String, i128> {
+    let list = PodResources::from_spec(containers::spec(pod)).with_defaults().requests();
+    list.keys().map(|name| (name.clone(), amount(&list, name))).chain([("pods".to_owned(), 1)]).collect()
+}
+
+/// What a pod takes of one resource.
 pub(super) fn request(pod: &Pod, name: &str) -> i128 {
-    if name == "pods" { 1 } else { amount(&PodResources::from_spec(containers::spec(pod)).requests(), name) }
+    requests(pod).get(name).copied().unwrap_or(0)
 }
 
-/// Upstream's words when the other pods leave too little of a resource for this one.
-pub(super) fn shortage(pod: &Pod, others: &[&Pod], allocatable: &ResourceList, name: &str) -> Option<String> {
-    let (requested, capacity) =
-        (Some(request(pod, name)).filter(|requested| *requested > 0)?, amount(allocatable, name));
-    let used: i128 = others.iter().map(|other| request(other, name)).sum();
-    (requested + used > capacity).then(|| {
-        format!("Node didn't have enough resource: {name}, requested: {requested}, used: {used}, capacity: {capacity}")
-    })
+/// A resource of which the other pods leave too little.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Shortage {
+    /// Its name.
+    pub resource: String,
+    requested: i128,
+    used: i128,
+    capacity: i128,
 }
 
-/// (reason, message) of a pod for which the node has no room: one that named its node itself, or lost a race with such a pod.
-pub fn misfit(pod: &Pod, others: &[&Pod], allocatable: &ResourceList) -> Option<(String, String)> {
-    let mut known =
-        ["pods", "cpu", "memory", "ephemeral-storage"].into_iter().filter(|name| allocatable.contains_key(*name));
-    known.find_map(|name| Some((format!("OutOf{name}"), shortage(pod, others, allocatable, name)?)))
+impl std::fmt::Display for Shortage {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Self { resource, requested, used, capacity } = self;
+        let amounts = format_args!("requested: {requested}, used: {used}, capacity: {capacity}");
+        write!(f, "Node didn't have enough resource: {resource}, {amounts}")
+    }
 }
 
-/// (reason, message) of a pod whose host ports another pod of this node has.
-pub fn conflict<'a>(pod: &Pod, others: impl Iterator<Item = &'a Pod>) -> Option<(String, String)> {
-    let wanted: Vec<_> = config::host_ports(pod).collect();
-    let mut others = others.filter(|other| containers::uid(other) != containers::uid(pod));
-    let taken = !wanted.is_empty()
-        && others.any(|other| config::host_ports(other).any(|port| wanted.iter().any(|own| same_port(own, &port))));
-    taken.then(|| {
-        let message = "Predicate NodePorts failed: node(s) didn't have free ports for the requested pod ports";
-        ("NodePorts".to_owned(), message.to_owned())
-    })
+/// All that the pod lacks. An extended resource that the node does not list is not the node's to count: it may be one of the
+/// whole cluster.
+pub(super) fn shortages(pod: &Pod, others: &[&Pod], allocatable: &ResourceList) -> Vec<Shortage> {
+    let others: Vec<_> = others.iter().map(|other| requests(other)).collect();
+    let is_counted = |name: &str| allocatable.contains_key(name) || resource::is_huge_pages(name);
+    let wanted = requests(pod).into_iter().filter(|(name, requested)| *requested > 0 && is_counted(name));
+    let all = wanted.map(|(resource, requested)| {
+        let used = others.iter().filter_map(|other| other.get(&resource)).sum();
+        Shortage { capacity: amount(allocatable, &resource), resource, requested, used }
+    });
+    let mut short: Vec<_> = all.filter(|one| one.requested + one.used > one.capacity).collect();
+    short.sort_by_key(|one| BASIC.iter().position(|name| *name == one.resource).unwrap_or(BASIC.len()));
+    short
 }
 
-/// Two mappings of one protocol and port meet unless they are of different addresses.
-fn same_port(one: &PortMapping, other: &PortMapping) -> bool {
+/// Whether two pods want one host port: the same protocol and number, unless on different addresses.
+pub fn shares_port(pod: &Pod, other: &Pod) -> bool {
     let everywhere = |ip: &str| ip.is_empty() || ip == "0.0.0.0" || ip == "::";
-    one.host_port == other.host_port
-        && one.protocol == other.protocol
-        && (everywhere(&one.host_ip) || everywhere(&other.host_ip) || one.host_ip == other.host_ip)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_host_port_is_given_once() {
-        let pod = |uid: &str, ip: &str, port: u16| -> Pod {
-            let ports = serde_json::json!([{"containerPort": 80, "hostPort": port, "hostIP": ip, "protocol": "TCP"}]);
-            serde_json::from_value(serde_json::json!({"metadata": {"uid": uid},
-                "spec": {"containers": [{"name": "c", "ports": ports}]}}))
-            .unwrap()
-        };
-        let (first, second) = (pod("a", "", 8080), pod("b", "10.0.0.1", 8080));
-        assert_eq!(conflict(&second, [&first].into_iter()).unwrap().0, "NodePorts");
-        assert_eq!(conflict(&first, [&first].into_iter()), None);
-        assert_eq!(conflict(&second, [&pod("c", "10.0.0.2", 8080), &pod("d", "", 8081)].into_iter()), None);
-    }
-
-    #[test]
-    fn no_pod_gets_the_packets_between_nodes() {
-        let refused = |port: u16, protocol: &str| {
-            let ports = serde_json::json!([{"containerPort": 80, "hostPort": port, "protocol": protocol}]);
-            let spec = serde_json::json!({"containers": [{"name": "c", "ports": ports}]});
-            refuse(&serde_json::from_value(serde_json::json!({"spec": spec, "status": {"phase": "Running"}})).unwrap())
-        };
-        assert_eq!(refused(8472, "UDP").unwrap().0, "NodePorts");
-        assert_eq!((refused(8472, "TCP"), refused(8473, "UDP")), (None, None));
-    }
-
-    #[test]
-    fn only_settings_of_the_pods_own_namespaces_are_let_through() {
-        let pod = |name: &str, host: bool| -> Pod {
-            let spec = serde_json::json!({"containers": [], "hostNetwork": host, "securityContext": {"sysctls": [{"name": name, "value": "1"}]}});
-            serde_json::from_value(serde_json::json!({"spec": spec})).unwrap()
-        };
-        assert_eq!(refuse(&pod("kernel.shm_rmid_forced", false)), None);
-        let (reason, message) = refuse(&pod("kernel.msgmax", false)).unwrap();
-        assert_eq!(
-            (reason.as_str(), message.as_str()),
-            ("SysctlForbidden", "forbidden sysctl: \"kernel.msgmax\" not allowlisted")
-        );
-        assert!(refuse(&pod("net.ipv4.tcp_syncookies", true)).unwrap().1.contains("host net"));
-    }
+    let mut wanted: BTreeMap<u16, Vec<PortMapping>> = BTreeMap::new();
+    config::host_ports(pod).for_each(|port| wanted.entry(port.host_port).or_default().push(port));
+    config::host_ports(other).any(|port| {
+        let same = wanted.get(&port.host_port).into_iter().flatten();
+        same.filter(|own| own.protocol == port.protocol)
+            .any(|own| everywhere(&own.host_ip) || everywhere(&port.host_ip) || own.host_ip == port.host_ip)
+    })
 }

@@ -1,25 +1,26 @@
 //! Gives every pod of this node its worker: pods of the API, static pods, and after a restart without an API server the
 //! durable copies of pods. What is left over from pods that nobody wants any more is cleaned up here.
 
+mod admit;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::client::watch::{Event, Target, Watcher};
 use coracle_apimachinery::client::{Backoff, Client};
-use coracle_apimachinery::resource::{self, ResourceList};
 use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use super::admission::queue::Queue;
 use super::containers;
 use super::context::Context;
-use super::eviction::rank;
 use super::static_pods::StaticPods;
-use super::worker::{Handle, PodStatuses, Wanted, Worker};
-use super::{admission, files, mirror, pod_logs, resize, status};
+use super::worker::{Admission, Handle, PodStatuses, Wanted, Worker};
+use super::{admission, files, mirror, pod_logs, resize};
 use crate::runtime::PodSandboxFilter;
 use crate::tree;
 
@@ -47,6 +48,8 @@ pub struct Manager {
     mirrors: BTreeMap<String, Arc<Pod>>,
     /// Static pods that wait until another one of their name has ended, by uid.
     successors: BTreeMap<String, Pod>,
+    /// New pods of the API that have not been judged yet.
+    queue: Queue,
     /// Pods whose resize has not been admitted, as the API has them; the longest waiting first.
     resizes: Vec<Arc<Pod>>,
     /// Which sources have been read as a whole.
@@ -58,6 +61,7 @@ impl Manager {
     /// No pods yet.
     pub fn new(context: Arc<Context>, statuses: PodStatuses, shutdown: CancellationToken) -> Self {
         Self {
+            queue: Queue::new(context.api.clone(), &context.config.node_name),
             context,
             statuses,
             shutdown,
@@ -86,6 +90,10 @@ impl Manager {
         loop {
             tokio::select! {
                 Some(event) = changes.recv() => self.handle(event).await,
+                (node, pods) = self.queue.next(), if self.may_admit() => {
+                    pods.into_iter().for_each(|pod| self.admit(Wanted::new(pod), node.as_ref()));
+                    self.admit_resizes();
+                }
                 event = events.recv() => match event {
                     Ok(event) => self.wake(Some(&event.pod_uid)),
                     // Some events were missed: every worker observes its pod.
@@ -151,6 +159,7 @@ impl Manager {
             }
             Event::Synced => {
                 let listed = self.listed.take().unwrap_or_default();
+                self.queue.retain(|uid| listed.contains(uid));
                 let gone = |uid: &&String| !listed.contains(*uid);
                 for uid in self.mirrors.keys().filter(gone).cloned().collect::<Vec<_>>() {
                     self.forget_mirror(&uid);
@@ -165,7 +174,10 @@ impl Manager {
                 }
             }
         }
-        self.admit_resizes();
+        // The scheduler has counted on the room of the pods that wait.
+        if self.queue.is_empty() {
+            self.admit_resizes();
+        }
     }
 
     /// A pod exists or has changed.
@@ -193,6 +205,7 @@ impl Manager {
         self.resizes.retain(|other| containers::uid(other) != uid);
         match self.workers.get(&uid) {
             Some(handle) => drop(handle.wanted.send_replace(Wanted::new(pod))),
+            None if self.is_new(&pod) => self.queue.push(pod),
             None => self.start(uid, Wanted::new(pod)),
         }
     }
@@ -230,28 +243,6 @@ impl Manager {
         fits
     }
 
-    /// Calls `judge` with the pods that hold resources besides `uid`, and what the node has. Pods free theirs in the order of the
-    /// API's changes, so what the scheduler saw as free is free here too.
-    fn beside_others<T>(&self, uid: &str, judge: impl FnOnce(&[&Pod], &ResourceList) -> T) -> T {
-        let holders = self.workers.iter().filter(|(other, handle)| *other != uid && handle.has_room);
-        let wanted = holders.map(|(_, handle)| handle.wanted.borrow()).filter(|wanted| !wanted.removed);
-        let all: Vec<_> = wanted.map(|wanted| wanted.pod.clone()).collect();
-        let is_live = |pod: &&Pod| !status::is_terminal(pod.status.as_ref().and_then(|status| status.phase.as_deref()));
-        let others: Vec<_> = all.iter().map(Arc::as_ref).filter(is_live).collect();
-        let allocatable = resource::from_api(Some(&self.context.node.read().allocatable));
-        judge(&others, &allocatable)
-    }
-
-    /// Why there is no room for a new pod. Critical pods always get in; so do all during a list, which shows only at its end
-    /// which of the known pods are gone.
-    fn misfit(&self, pod: &Pod) -> Option<(String, String)> {
-        let was_admitted = pod.status.as_ref().is_some_and(|status| status.start_time.is_some());
-        if was_admitted || rank::is_critical(pod) || !self.synced || self.listed.is_some() {
-            return None;
-        }
-        self.beside_others(containers::uid(pod), |others, allocatable| admission::misfit(pod, others, allocatable))
-    }
-
     /// A file has a new static pod. Another one of its name ends first: it may have the same ports.
     fn apply_static(&mut self, pod: Pod) {
         let is_in_the_way = |handle: &Handle| {
@@ -266,7 +257,9 @@ impl Manager {
             return;
         }
         let mirror = self.mirror_of(&pod);
-        self.start(uid, Wanted { mirror, ..Wanted::new(pod) });
+        let wanted = Wanted { mirror, ..Wanted::new(pod) };
+        // It does not wait for the API, which may need it.
+        if self.is_new(&wanted.pod) { self.admit(wanted, None) } else { self.start(uid, wanted) }
     }
 
     /// A deleted mirror may still be known when its successor comes.
@@ -320,6 +313,7 @@ impl Manager {
 
     /// A pod is gone from its source.
     fn remove(&mut self, uid: &str, last: Option<Pod>) {
+        self.queue.remove(uid);
         let Some(handle) = self.workers.get(uid) else { return };
         handle.wanted.send_modify(|wanted| {
             wanted.removed = true;
@@ -341,14 +335,22 @@ impl Manager {
         self.remove_orphaned_mirrors();
     }
 
+    /// Gives its worker to a pod that was admitted before, or that is ending.
     fn start(&mut self, uid: String, wanted: Wanted) {
-        let misfit = self.misfit(&wanted.pod);
+        let refusal = admission::unsupported(&wanted.pod, &self.context.config.allowed_unsafe_sysctls);
+        let refusal = refusal.filter(|_| !wanted.removed && !admit::is_terminal(&wanted.pod));
+        self.spawn(uid, wanted, refusal.map_or(Admission::After(Vec::new()), Admission::Refused));
+    }
+
+    fn spawn(&mut self, uid: String, wanted: Wanted, admission: Admission) {
+        self.queue.remove(&uid);
+        let has_room = matches!(admission, Admission::After(_));
         let (worker, handle) =
-            Worker::new(self.context.clone(), self.statuses.clone(), wanted, misfit, self.shutdown.clone());
+            Worker::new(self.context.clone(), self.statuses.clone(), wanted, has_room, self.shutdown.clone());
         let finished = self.finished.0.clone();
         let name = uid.clone();
         self.tasks.spawn(async move {
-            Box::pin(worker.run()).await;
+            Box::pin(worker.run(admission)).await;
             let _ = finished.send(name);
         });
         self.workers.insert(uid, handle);
@@ -379,9 +381,10 @@ impl Manager {
             .map(|pod| (containers::uid(&pod).to_owned(), pod))
             .collect();
         let sandboxes = self.context.runtime.list_pod_sandboxes(&PodSandboxFilter::default()).await.unwrap_or_default();
+        let queued: BTreeSet<String> = self.queue.uids().cloned().collect();
         for sandbox in sandboxes {
             let uid = &sandbox.metadata.uid;
-            if self.workers.contains_key(uid) {
+            if self.workers.contains_key(uid) || queued.contains(uid) {
                 continue;
             }
             match copies.get(uid) {
@@ -398,13 +401,13 @@ impl Manager {
         }
         // Their drivers may not have registered yet; a worker retries.
         for uid in self.context.volumes.csi.pods() {
-            if !self.workers.contains_key(&uid) {
+            if !self.workers.contains_key(&uid) && !queued.contains(&uid) {
                 let mut pod = copies.get(&uid).cloned().unwrap_or_default();
                 pod.metadata.uid = Some(uid.clone());
                 self.start(uid, Wanted { removed: true, ..Wanted::new(pod) });
             }
         }
-        let keep: BTreeSet<String> = self.workers.keys().cloned().collect();
+        let keep: BTreeSet<String> = self.workers.keys().cloned().chain(queued).collect();
         let folders = [&self.context.volumes.pods_dir, &self.context.volumes.memory_dir];
         let entries = folders.into_iter().filter_map(|folder| std::fs::read_dir(folder).ok()).flatten().flatten();
         let left: BTreeSet<String> = entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();

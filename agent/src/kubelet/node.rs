@@ -5,7 +5,7 @@ use std::path::Path;
 
 use coracle_apimachinery::metrics::KUBELET_PORT;
 use k8s_openapi::api::core::v1::{
-    ContainerImage, DaemonEndpoint, Node, NodeAddress, NodeCondition, NodeDaemonEndpoints, NodeRuntimeHandler,
+    ContainerImage, DaemonEndpoint, Node, NodeAddress, NodeCondition, NodeDaemonEndpoints, NodeFeatures, NodeRuntimeHandler,
     NodeRuntimeHandlerFeatures, NodeSpec, NodeStatus, NodeSystemInfo,
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
@@ -211,6 +211,7 @@ pub fn status(input: &Input<'_>) -> NodeStatus {
                 port: if input.config.has_metrics_port { KUBELET_PORT.into() } else { 0 },
             }),
         }),
+        features: Some(NodeFeatures { supplemental_groups_policy: Some(true) }),
         images: Some(images.collect()),
         node_info: Some(input.machine.info.clone()),
         runtime_handlers: input.runtime.as_ref().ok().map(runtime_handlers),

@@ -8,7 +8,7 @@ use coracle_apimachinery::qos::QosClass;
 use coracle_apimachinery::resource::ResourceList;
 use k8s_openapi::api::core::v1::{Container, Pod};
 
-use super::admission::{amount, request, shortage};
+use super::admission::{amount, request, shortages};
 use super::{containers, qos};
 
 /// What can be resized.
@@ -60,7 +60,8 @@ pub fn refuse(desired: &Pod, allocated: &Pod, others: &[&Pod], allocatable: &Res
                 format!("Node didn't have enough capacity: {name}, requested: {requested}, capacity: {capacity}");
             return Some(PendingResize { reason: "Infeasible", message });
         }
-        shortage(desired, others, allocatable, name).map(|message| PendingResize { reason: "Deferred", message })
+        let shortage = shortages(desired, others, allocatable).into_iter().find(|one| one.resource == name)?;
+        Some(PendingResize { reason: "Deferred", message: shortage.to_string() })
     });
     refusals.min_by_key(|refusal| refusal.reason != "Infeasible")
 }

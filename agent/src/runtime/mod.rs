@@ -19,8 +19,11 @@
 //! | [`record`] | the files that the next agent finds everything by |
 //! | [`shim`] | starting and asking a pod's shim |
 //! | [`helper`] | this program run once more to create one container with libcontainer |
+//! | [`link_sysctls`] | sysctls that wait for the pod's link |
 //! | `kubelet_process` | the process by which installers find the kubelet's root folder |
-//! | `late_mounts` | `Bidirectional` mounts and the node's `/dev`, which the helper attaches itself |
+//! | [`root_plan`], `root_setup` | volumes, masks and the read-only root, which the helper applies itself |
+//! | `mount_point` | creating mount points behind the symbolic links of an image |
+//! | `image_volumes` | writable copies of an image's `VOLUME` folders |
 //! | `stage` | the root that the helper starts from when the pod has a user namespace |
 //! | [`userns`] | ids of the host for pods with a user namespace; whether the node can do it |
 //! | [`spec`] | the OCI specification of a container, as a pure function |
@@ -44,11 +47,15 @@ pub mod embedded;
 pub mod fake;
 mod freeze;
 pub mod helper;
+mod image_volumes;
 mod kubelet_process;
-mod late_mounts;
+pub mod link_sysctls;
+mod mount_point;
 pub mod project_quota;
 mod purge;
 pub mod record;
+pub mod root_plan;
+mod root_setup;
 mod sandbox;
 pub mod seccomp;
 pub mod selinux;
@@ -65,6 +72,7 @@ pub use cri::*;
 pub use embedded::{Embedded, RuntimeOptions};
 pub use helper::helper_main_if_requested;
 pub use purge::purge;
+pub use sandbox::sysctl_namespace;
 pub use service::{ContainerManager, PodSandboxManager, Runtime, StatsProvider, StreamServer};
 
 /// What a [`Runtime`] call answers with.

@@ -10,6 +10,7 @@ use nix::mount::{MsFlags, mount};
 use tokio::sync::mpsc;
 
 use super::embedded::{Embedded, Sandbox, end_of_orphan, no_sandbox, step, unmount};
+use super::link_sysctls;
 use super::record::{self, SandboxRecord};
 use super::shim::Shim;
 use super::{
@@ -91,6 +92,7 @@ impl Embedded {
             let request = network_request(&record.config, &folder.join("ns/net"));
             let addresses = self.inner.network.attach(&request).await;
             record.ips = addresses.map_err(|error| RuntimeError::Network(explain(&error)))?.ips;
+            link_sysctls::apply(folder.join("ns/net"), &record.config.linux.sysctls).await?;
             record::save(&folder.join("sandbox.json"), &record).map_err(step("record the sandbox"))?;
         }
         let mut state = self.inner.state.lock();
@@ -141,12 +143,14 @@ impl Embedded {
             self.inner.cgroups.create(&init, false).map_err(step("create the cgroup of the pod's init"))?;
             init_cgroup_procs = self.inner.cgroups.procs(&init);
         }
+        let mut sysctls = record.config.linux.sysctls.clone();
+        sysctls.retain(|name, _| link_sysctls::file(name).is_none());
         Ok(PodSpec {
             dir: self.sandbox_dir(&record.id),
             hostname: record.config.hostname.clone(),
             namespaces,
             shared_pid,
-            sysctls: record.config.linux.sysctls.clone(),
+            sysctls,
             cgroup_procs: self.inner.cgroups.procs(&format!("{}/shims", self.inner.options.cgroup)),
             init_cgroup_procs,
             host_ids: record.host_ids,
@@ -410,7 +414,7 @@ fn network_request(config: &PodSandboxConfig, netns: &Path) -> PodNetworkRequest
 }
 
 /// The namespace that a sysctl belongs to, as upstream's list of them.
-fn sysctl_namespace(name: &str) -> Option<&'static str> {
+pub fn sysctl_namespace(name: &str) -> Option<&'static str> {
     let name = name.replace('/', ".");
     match name.as_str() {
         "kernel.sem" => Some("ipc"),

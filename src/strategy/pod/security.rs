@@ -3,6 +3,7 @@
 use std::collections::HashSet;
 
 use coracle_apimachinery::field::{ErrorList, FieldError};
+use coracle_apimachinery::names;
 use serde_json::Value;
 
 use super::volume::descending_path;
@@ -11,7 +12,6 @@ use crate::strategy::internal;
 
 const PROFILE_TYPES: [&str; 3] = ["Localhost", "RuntimeDefault", "Unconfined"];
 const PROFILE_MAX: usize = 4095;
-const SYSCTL_MAX: usize = 253;
 /// Kernel settings of the pod's IPC namespace, besides those that begin with `fs.mqueue.`.
 const IPC_SYSCTLS: [&str; 8] = [
     "kernel.sem",
@@ -55,7 +55,7 @@ fn sysctls(spec: &Field, sysctls: &Field, errors: &mut ErrorList) {
         let name = sysctl.get("name");
         if name.is_empty() {
             errors.push(name.required(""));
-        } else if !is_sysctl_name(name.text()) {
+        } else if !names::is_sysctl(name.text()) {
             let why = "must have at most 253 characters and match regex ^([a-z0-9]([-_a-z0-9]*[a-z0-9])?[\\./])*[a-z0-9]([-_a-z0-9]*[a-z0-9])?$";
             errors.push(name.invalid(why));
         } else if seen.contains(name.text()) {
@@ -69,17 +69,6 @@ fn sysctls(spec: &Field, sysctls: &Field, errors: &mut ErrorList) {
             errors.push(name.invalid("may not be specified when 'hostIPC' is true"));
         }
     }
-}
-
-fn is_sysctl_name(name: &str) -> bool {
-    let edge = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit();
-    let segment = |segment: &str| {
-        let bytes = segment.as_bytes();
-        let ends = [bytes.first(), bytes.last()];
-        ends.iter().all(|end| end.is_some_and(|b| edge(*b)))
-            && bytes.iter().all(|b| edge(*b) || matches!(b, b'-' | b'_'))
-    };
-    name.len() <= SYSCTL_MAX && name.split(['.', '/']).all(segment)
 }
 
 /// `securityContext` of a container. `host_users`: the pod has no user namespace of its own.

@@ -32,12 +32,13 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use super::admission::Refusal;
 use super::context::Context;
 use super::observed::Observed;
 use super::probe::{Probes, Verdict};
 use super::resize::PendingResize;
 use super::steps::{Progress, Tools};
-use super::{admission, containers, eviction, files, metrics, mirror, status};
+use super::{containers, files, metrics, mirror};
 use crate::runtime::{ContainerFilter, PodSandboxFilter};
 use state::{Action, Event, Outcome, PodFailure, PodState};
 
@@ -83,10 +84,22 @@ pub struct Published {
 /// Where a worker publishes.
 pub type PodStatuses = Arc<RwLock<BTreeMap<String, Published>>>;
 
+/// Whether a pod may run.
+pub enum Admission {
+    /// It may, once these pods have stopped: see [`Handle::stopped`].
+    After(Vec<CancellationToken>),
+    /// It only reports why not.
+    Refused(Refusal),
+}
+
 /// The manager's end of a worker.
 pub struct Handle {
-    /// False for a pod that was refused for lack of resources.
+    /// False for a pod that was refused or preempted.
     pub has_room: bool,
+    /// Cancelled when nothing of the pod runs any more.
+    pub stopped: CancellationToken,
+    /// Ends the pod although it is wanted.
+    pub fail: mpsc::UnboundedSender<PodFailure>,
     /// Takes what the pod should be.
     pub wanted: watch::Sender<Wanted>,
     /// The runtime has news about the pod.
@@ -101,8 +114,7 @@ pub struct Worker {
     context: Arc<Context>,
     statuses: PodStatuses,
     shutdown: CancellationToken,
-    /// See [`admission::misfit`].
-    misfit: Option<(String, String)>,
+    stopped: CancellationToken,
     wanted: watch::Receiver<Wanted>,
     wake: Arc<Notify>,
     failures: (mpsc::UnboundedSender<PodFailure>, mpsc::UnboundedReceiver<PodFailure>),
@@ -123,20 +135,19 @@ pub struct Worker {
 }
 
 impl Worker {
-    /// A worker for a pod, and the way to reach it. With a `misfit` it only reports that.
+    /// A worker for a pod, and the way to reach it.
     pub fn new(
         context: Arc<Context>,
         statuses: PodStatuses,
         wanted: Wanted,
-        misfit: Option<(String, String)>,
+        has_room: bool,
         shutdown: CancellationToken,
     ) -> (Self, Handle) {
         let (sender, receiver) = watch::channel(wanted);
         let wake = Arc::new(Notify::new());
         let (probes, verdicts) = Probes::new(context.clone());
-        let has_room = misfit.is_none();
         let worker = Self {
-            misfit,
+            stopped: CancellationToken::new(),
             statuses,
             shutdown,
             wanted: receiver,
@@ -154,13 +165,18 @@ impl Worker {
             deletion: None,
             context,
         };
-        (worker, Handle { wanted: sender, wake, has_room })
+        let (stopped, fail) = (worker.stopped.clone(), worker.failures.0.clone());
+        (worker, Handle { wanted: sender, wake, has_room, stopped, fail })
     }
 
     /// Runs until nothing of the pod is left, or until the agent stops (the pod then goes on without it).
-    pub async fn run(mut self) {
+    pub async fn run(mut self, admission: Admission) {
+        let _stopped = self.stopped.clone().drop_guard();
+        let refused = self.enter(admission).await;
+        if self.shutdown.is_cancelled() {
+            return;
+        }
         let wanted = self.wanted.borrow_and_update().clone();
-        let refused = self.refuse(&wanted);
         let is_running = |status: &PodStatus| status.phase.as_deref() == Some("Running");
         let mut starting_since = (!wanted.pod.status.as_ref().is_some_and(is_running)).then(Instant::now);
         let mut state = PodState::new(wanted, refused);
@@ -183,7 +199,10 @@ impl Worker {
             if let Some(since) = starting_since.take_if(|_| is_running(state.status())) {
                 metrics::POD_START.observe(&[], since.elapsed());
             }
-            self.probes.sync(state.pod(), state.observed(), state.probes(), state.is_stopping());
+            if state.is_stopped() {
+                self.stopped.cancel();
+            }
+            self.probes.sync(&state);
             let published = self.published(state.pod(), state.status());
             self.statuses.write().insert(containers::uid(state.pod()).to_owned(), published);
             let wake_at = state.wake_at(&self.context.facts());
@@ -194,37 +213,23 @@ impl Worker {
         }
     }
 
-    /// Why the pod must not run here. One that is ending anyway is not checked.
-    fn refuse(&self, wanted: &Wanted) -> Option<PodFailure> {
-        let pod = &wanted.pod;
-        let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
-        if wanted.removed || status::is_terminal(phase) {
-            return None;
-        }
-        let under_pressure = || {
-            let message = eviction::rank::refuse(pod, *self.context.pressure.borrow())?;
-            (phase != Some("Running")).then_some(("Evicted".to_owned(), message))
+    /// Reports a refusal, or waits until the pods in the way have stopped.
+    async fn enter(&mut self, admission: Admission) -> Option<PodFailure> {
+        let others = match admission {
+            Admission::After(others) => others,
+            Admission::Refused(Refusal { reason, message }) => {
+                self.context.recorder.record_named(&self.wanted.borrow().pod, reason.clone(), message.clone());
+                let message = format!("Pod was rejected: {message}");
+                return Some(PodFailure { reason, message, grace: None, is_disruption: false });
+            }
         };
-        let refused = admission::refuse(pod).or_else(|| self.misfit.clone());
-        let refused = refused.or_else(under_pressure).or_else(|| self.claim_ports(pod));
-        let (reason, message) = refused?;
-        self.context.recorder.record_named(pod, reason.clone(), message.clone());
-        Some(PodFailure { reason, message: format!("Pod was rejected: {message}"), grace: None, is_disruption: false })
-    }
-
-    /// Shows the pod to the others at once, so that of two pods with one host port exactly one gets it; the other is
-    /// refused. One that runs already has its ports.
-    fn claim_ports(&self, pod: &Arc<Pod>) -> Option<(String, String)> {
-        let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
-        let mut statuses = self.statuses.write();
-        let live = |published: &&Published| !status::is_terminal(published.status.phase.as_deref());
-        let others = statuses.values().filter(live).map(|published| &*published.pod);
-        let conflict = if phase == Some("Running") { None } else { admission::conflict(pod, others) };
-        if conflict.is_none() {
-            let status = Arc::new(pod.status.clone().unwrap_or_default());
-            statuses.insert(containers::uid(pod).to_owned(), self.published(pod, &status));
+        let is_ending = |wanted: &Wanted| wanted.removed || wanted.pod.metadata.deletion_timestamp.is_some();
+        tokio::select! {
+            _ = futures::future::join_all(others.iter().map(CancellationToken::cancelled)) => {}
+            _ = async { self.wanted.wait_for(is_ending).await.is_ok() } => {}
+            () = self.shutdown.cancelled() => {}
         }
-        conflict
+        None
     }
 
     fn published(&self, pod: &Arc<Pod>, status: &Arc<PodStatus>) -> Published {
