@@ -14,7 +14,7 @@ pub enum ExpansionError {
     #[error("references expand to more than a program can be started with")]
     TooLong,
     /// A reference that must have a value has none.
-    #[error("missing value for {0:?}")]
+    #[error("missing value for {0}")]
     Missing(String),
 }
 
@@ -30,7 +30,7 @@ pub fn expand<'a>(
     try_expand(text, room, |name| Ok(lookup(name)))
 }
 
-/// As [`expand`], but an unknown reference is an error.
+/// As [`expand`], but a reference that is unknown or empty is an error: as a subPath it would mount more of the volume.
 ///
 /// # Errors
 /// See [`ExpansionError`].
@@ -39,7 +39,10 @@ pub fn expand_strict<'a>(
     room: &mut usize,
     lookup: impl Fn(&str) -> Option<&'a str>,
 ) -> Result<String, ExpansionError> {
-    try_expand(text, room, |name| lookup(name).map(Some).ok_or_else(|| ExpansionError::Missing(name.to_owned())))
+    try_expand(text, room, |name| {
+        let value = lookup(name).filter(|value| !value.is_empty());
+        value.map(Some).ok_or_else(|| ExpansionError::Missing(name.to_owned()))
+    })
 }
 
 fn try_expand<'a>(
@@ -99,6 +102,7 @@ mod tests {
             assert_eq!(expand(text, &mut 100, lookup).unwrap(), expected, "{text}");
         }
         assert_eq!(expand_strict("x/$(B)", &mut 100, lookup), Err(ExpansionError::Missing("B".to_owned())));
+        assert_eq!(expand_strict("$(E)", &mut 100, |_| Some("")).unwrap_err().to_string(), "missing value for E");
     }
 
     #[test]

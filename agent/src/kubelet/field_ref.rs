@@ -56,7 +56,7 @@ pub fn field(pod: &Pod, path: &str, pod_ips: &[IpAddr], node: &NodeFacts) -> Res
         "metadata.uid" => containers::uid(pod).to_owned(),
         "metadata.labels" => format_map(pod.metadata.labels.as_ref()),
         "metadata.annotations" => format_map(pod.metadata.annotations.as_ref()),
-        "spec.nodeName" => spec.node_name.clone().unwrap_or_default(),
+        "spec.nodeName" | "spec.host" => spec.node_name.clone().unwrap_or_default(),
         "spec.serviceAccountName" => spec.service_account_name.clone().unwrap_or_default(),
         "status.hostIP" => first(&node.host_ips),
         "status.hostIPs" => join(&node.host_ips),
@@ -99,7 +99,8 @@ pub fn resource(
     let (list, name) = selector.resource.split_once('.').ok_or_else(unsupported)?;
     let resources = container.resources.clone().unwrap_or_default();
     let quantity = match list {
-        // The container's, else the pod's, else all that the node has.
+        // The container's, else the pod's, else all that the node has. Huge pages have no such default.
+        "limits" if name.starts_with("hugepages-") => resources.limits.unwrap_or_default().remove(name),
         "limits" => {
             let of_pod = containers::spec(pod).resources.as_ref().and_then(|resources| resources.limits.as_ref());
             let lists = [resources.limits.as_ref(), of_pod, Some(&node.allocatable)].into_iter().flatten();
@@ -125,17 +126,17 @@ mod tests {
     fn fields_read_as_upstream_reads_them() {
         let pod: Pod = serde_json::from_value(serde_json::json!({
             "metadata": {"name": "p", "labels": {"b": "x\"y", "a": "1"}},
-            "spec": {"containers": [{"name": "c", "resources": {"limits": {"cpu": "1250m"}, "requests": {"memory": "32Mi"}}}]}
+            "spec": {"nodeName": "n", "containers": [{"name": "c", "resources": {"limits": {"cpu": "1250m"}, "requests": {"memory": "32Mi"}}}]}
         }))
         .unwrap();
         let node = NodeFacts {
             host_ips: vec![IpAddr::from([10, 0, 0, 1])],
-            allocatable: [("memory".to_owned(), k8s_openapi::apimachinery::pkg::api::resource::Quantity("1Gi".into()))]
-                .into(),
+            allocatable: serde_json::from_value(serde_json::json!({"memory": "1Gi", "hugepages-2Mi": "4Mi"})).unwrap(),
         };
         assert_eq!(field(&pod, "metadata.labels", &[], &node).unwrap(), "a=\"1\"\nb=\"x\\\"y\"");
         assert_eq!(field(&pod, "metadata.labels['a']", &[], &node).unwrap(), "1");
         assert_eq!(field(&pod, "status.hostIP", &[], &node).unwrap(), "10.0.0.1");
+        assert_eq!(field(&pod, "spec.host", &[], &node).unwrap(), "n");
         assert!(field(&pod, "spec.hostname", &[], &node).is_err());
         let read = |resource: &str, divisor: &str| {
             let selector = ResourceFieldSelector {
@@ -146,6 +147,7 @@ mod tests {
             super::resource(&pod, None, &selector, &node).unwrap()
         };
         assert_eq!(read("limits.cpu", "0"), "2");
+        assert_eq!(read("limits.hugepages-2Mi", "0"), "0");
         assert_eq!(read("limits.cpu", "1m"), "1250");
         assert_eq!(read("requests.memory", "1Mi"), "32");
         assert_eq!(read("limits.memory", "0"), (1_u64 << 30).to_string());

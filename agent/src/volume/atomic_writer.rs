@@ -45,7 +45,8 @@ pub fn write(
         Err(error) => return Err(VolumeError::io("read link", target.join(DATA))(error)),
     };
     if current.as_deref().is_some_and(|current| is_current(current, payload)) {
-        return Ok(false);
+        // An agent may have died before it made the links.
+        return link_names(target, payload).map(|()| false);
     }
     let fresh = make_folder(target)?;
     let written = write_files(&fresh, payload).and_then(|()| prepare(&fresh)).and_then(|()| show(target, &fresh));
@@ -152,7 +153,8 @@ fn link_names(target: &Path, payload: &Payload) -> Result<(), VolumeError> {
     for entry in entries.flatten() {
         let name = entry.file_name();
         let name = name.to_string_lossy();
-        if !name.starts_with("..") && !wanted.contains(name.as_ref()) {
+        let is_link = entry.file_type().is_ok_and(|kind| kind.is_symlink());
+        if is_link && !name.starts_with("..") && !wanted.contains(name.as_ref()) {
             let _ = fs::remove_file(entry.path());
         }
     }

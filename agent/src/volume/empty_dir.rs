@@ -1,4 +1,4 @@
-//! Scratch space that lives as long as its pod, on disk or in memory.
+//! Scratch space that lives as long as its pod, on disk, in memory or in huge pages.
 
 use std::fs::{self, DirBuilder, Permissions};
 use std::io::ErrorKind;
@@ -6,6 +6,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, lchown};
 use std::path::{Path, PathBuf};
 
 use coracle_apimachinery::quantity;
+use coracle_apimachinery::resource::ResourceList;
 use k8s_openapi::api::core::v1::EmptyDirVolumeSource;
 use nix::mount::{MsFlags, mount};
 use serde::{Deserialize, Serialize};
@@ -21,6 +22,9 @@ pub struct EmptyDir {
     size: Option<i64>,
     /// `fsGroup`
     group: Option<u32>,
+    /// Bytes of a page, for a volume of huge pages.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    page_size: Option<i64>,
 }
 
 impl EmptyDir {
@@ -40,7 +44,29 @@ impl EmptyDir {
             medium => return Err(VolumeError::Unsupported(format!("emptyDir medium {medium:?}"))),
         };
         let limit = source.size_limit.as_ref().map(quantity::value).filter(|bytes| *bytes > 0);
-        Ok(Self { path, in_memory, size: [limit, memory_limit].into_iter().flatten().min(), group })
+        Ok(Self { path, in_memory, size: [limit, memory_limit].into_iter().flatten().min(), group, page_size: None })
+    }
+
+    /// The volume of the medium `HugePages` or `HugePages-<size>`, for a pod with these requests.
+    ///
+    /// # Errors
+    /// When the pod requests no pages of that size, or the size is ambiguous.
+    pub fn of_huge_pages(
+        path: PathBuf,
+        medium: &str,
+        requests: &ResourceList,
+        group: Option<u32>,
+    ) -> Result<Self, VolumeError> {
+        let bytes = |size: &str| quantity::Quantity::parse(size).map_or(0, |size| size.value());
+        let wanted = medium.strip_prefix("HugePages-").map(bytes);
+        let requested = requests.keys().filter_map(|name| name.strip_prefix("hugepages-")).map(bytes);
+        let sizes: Vec<_> = requested.filter(|size| wanted.is_none_or(|wanted| wanted == *size)).collect();
+        let why = match sizes[..] {
+            [size] => return Ok(Self { path, in_memory: false, size: None, group, page_size: Some(size) }),
+            [] => "there is no resource request for such huge pages",
+            _ => "the pod requests multiple huge page sizes; name one, such as HugePages-2Mi",
+        };
+        Err(VolumeError::Invalid(format!("medium {medium}: {why}")))
     }
 }
 
@@ -65,6 +91,13 @@ impl Volume for EmptyDir {
             mount(Some("tmpfs"), path, Some("tmpfs"), MsFlags::empty(), Some(options.as_str()))
                 .map_err(|errno| VolumeError::io("mount tmpfs on", path)(errno.into()))?;
         }
+        if let Some(size) = self.page_size
+            && !mounts::is_mounted(path)?
+        {
+            let options = format!("mode=0,pagesize={size}");
+            mount(Some("nodev"), path, Some("hugetlbfs"), MsFlags::empty(), Some(options.as_str()))
+                .map_err(|errno| VolumeError::io("mount hugetlbfs on", path)(errno.into()))?;
+        }
         let data = fs::symlink_metadata(path).map_err(VolumeError::io("stat", path))?;
         if data.mode() & 0o777 != 0 {
             return Ok(());
@@ -78,9 +111,8 @@ impl Volume for EmptyDir {
     }
 
     fn tear_down(&self) -> Result<(), VolumeError> {
-        if self.in_memory {
-            mounts::detach(&self.path)?;
-        }
+        // Its tmpfs, its shared mount, and what a container has mounted into it.
+        mounts::detach_below(&self.path)?;
         remove_folder(&self.path)
     }
 

@@ -1,5 +1,6 @@
 //! Folders and disks of this node as PersistentVolumes. Pods come and go, the data stays.
 
+use std::os::unix::fs::FileTypeExt;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
@@ -13,6 +14,9 @@ pub struct Local {
     pub path: PathBuf,
     /// Containers may only read it.
     pub read_only: bool,
+    /// `volumeMode: Block`: the path is a device.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub block: bool,
     /// `fsGroup`
     pub group: Option<u32>,
     /// `fsGroupChangePolicy: OnRootMismatch`
@@ -21,15 +25,21 @@ pub struct Local {
 
 impl Volume for Local {
     fn mounted(&self) -> Mounted {
-        Mounted { path: self.path.clone(), read_only: self.read_only, block: false }
+        Mounted { path: self.path.clone(), read_only: self.read_only, block: self.block }
     }
 
     fn set_up(&self) -> Result<(), VolumeError> {
-        if !self.path.is_dir() {
+        let why = match self.path.metadata().map(|found| found.file_type()) {
             // Never made here: an empty folder in the place of somebody's data would pass for lost data.
-            return Err(VolumeError::Invalid(format!("path {:?} does not exist", self.path)));
-        }
-        ownership::apply(&self.path, self.group.filter(|_| !self.read_only), self.only_on_mismatch)
+            Err(_) => "does not exist",
+            Ok(kind) if self.block && kind.is_block_device() => return Ok(()),
+            Ok(_) if self.block => "is not a block device",
+            Ok(kind) if kind.is_dir() => {
+                return ownership::apply(&self.path, self.group.filter(|_| !self.read_only), self.only_on_mismatch);
+            }
+            Ok(_) => "is not a directory, and this node does not format or mount disks (local.fsType): name its mount point",
+        };
+        Err(VolumeError::Invalid(format!("path {:?} {why}", self.path)))
     }
 
     /// The owners of files are set once per pod: its containers may have changed them since then.
@@ -42,6 +52,9 @@ impl Volume for Local {
     }
 
     fn usage(&self) -> Result<Usage, VolumeError> {
+        if self.block {
+            return Err(VolumeError::Unsupported("the usage of a block device".to_owned()));
+        }
         usage::of_file_system(&self.path)
     }
 }
@@ -54,7 +67,7 @@ mod tests {
     fn data_that_is_missing_is_not_replaced_by_an_empty_folder() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("data");
-        let volume = Local { path: path.clone(), read_only: false, group: None, only_on_mismatch: false };
+        let volume = Local { path: path.clone(), read_only: false, block: false, group: None, only_on_mismatch: false };
         let refused = volume.set_up().unwrap_err().to_string();
         assert!(refused.ends_with("/data\" does not exist") && !path.exists(), "{refused}");
         std::fs::create_dir(&path).unwrap();

@@ -164,6 +164,15 @@ impl VolumeError {
         matches!(self, Self::Api(error) if error.is_no_answer())
     }
 
+    /// For a pod's volume, or the specification of a PersistentVolume, of a kind that has no plug-in here.
+    fn unsupported_source(source: &impl serde::Serialize) -> Self {
+        let fields = serde_json::to_value(source).unwrap_or_default();
+        let mut objects = fields.as_object().into_iter().flatten().filter(|(_, value)| value.is_object());
+        let kind = objects.find(|(name, _)| !["capacity", "claimRef", "nodeAffinity"].contains(&name.as_str()));
+        let kind = kind.map_or("(none)", |(name, _)| name);
+        Self::Invalid(format!("the volume source {kind} is not supported by this node: use a CSI driver"))
+    }
+
     /// The gRPC status with which a driver refused.
     fn driver_code(&self) -> Option<&'static str> {
         match self {

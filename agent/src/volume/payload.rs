@@ -106,6 +106,11 @@ pub fn payload(volume: &Volume, input: &Input<'_>) -> Result<Payload, VolumeErro
     Ok(files)
 }
 
+/// `./a//b/` is `a/b`.
+fn clean(path: &str) -> String {
+    path.split('/').filter(|part| !matches!(*part, "" | ".")).collect::<Vec<_>>().join("/")
+}
+
 fn mode(bits: Option<i32>) -> u32 {
     bits.and_then(|bits| u32::try_from(bits).ok()).unwrap_or(DEFAULT_MODE) & 0o7777
 }
@@ -133,7 +138,7 @@ impl List<'_> {
                 return Err(VolumeError::NoKey { kind, key: item.key.clone() });
             };
             let mode = item.mode.map_or(self.mode, |bits| mode(Some(bits)));
-            files.insert(item.path.clone(), File { data: data.clone(), mode, owner: None });
+            files.insert(clean(&item.path), File { data: data.clone(), mode, owner: None });
         }
         Ok(())
     }
@@ -176,7 +181,7 @@ fn add_downward(
             continue;
         };
         let mode = item.mode.map_or(default, |bits| mode(Some(bits)));
-        files.insert(item.path.clone(), File { data: value.into_bytes(), mode, owner: None });
+        files.insert(clean(&item.path), File { data: value.into_bytes(), mode, owner: None });
     }
     Ok(())
 }
@@ -198,7 +203,7 @@ fn add_projected(files: &mut Payload, input: &Input<'_>, source: &ProjectedVolum
             let fs_group = containers::spec(input.pod).security_context.as_ref().and_then(|context| context.fs_group);
             // The group gets its bit from the volume's ownership.
             let mode = if owner.is_some() || fs_group.is_some() { 0o600 } else { default };
-            files.insert(source.path.clone(), File { data: token.into_bytes(), mode, owner });
+            files.insert(clean(&source.path), File { data: token.into_bytes(), mode, owner });
         } else if source.cluster_trust_bundle.is_some() {
             return Err(VolumeError::Unsupported("projection of clusterTrustBundle".to_owned()));
         } else if source.pod_certificate.is_some() {

@@ -2,7 +2,8 @@
 
 use std::path::PathBuf;
 
-use k8s_openapi::api::core::v1::{NFSVolumeSource, PersistentVolume, PersistentVolumeClaim, PersistentVolumeSpec, Pod};
+use coracle_apimachinery::selector::{self, Labels};
+use k8s_openapi::api::core::v1::{NFSVolumeSource, Node, PersistentVolume, PersistentVolumeClaim, PersistentVolumeSpec, Pod};
 
 use super::VolumeError;
 use super::csi::CsiVolume;
@@ -60,7 +61,25 @@ pub async fn resolve(host: &VolumeHost, pod: &Pod, wanted: Use<'_>) -> Result<Re
     if claim_uid.is_some() && claim_uid != object.metadata.uid {
         return Err(VolumeError::Invalid(format!("PV {name} is bound to another claim")));
     }
+    check_node(host, pod, &spec, &name).await?;
     record(host, pod, spec, &name, wanted).await
+}
+
+/// A pod that names its node has passed no scheduler: the same path on another node is not its data.
+async fn check_node(host: &VolumeHost, pod: &Pod, spec: &PersistentVolumeSpec, name: &str) -> Result<(), VolumeError> {
+    let Some(required) = spec.node_affinity.as_ref().and_then(|affinity| affinity.required.as_ref()) else {
+        return Ok(());
+    };
+    let node_name = containers::spec(pod).node_name.as_deref().unwrap_or_default();
+    let node: Node = match host.api.get(&format!("/api/v1/nodes/{node_name}")).await {
+        // Without a server only pods start whose claims were read before.
+        Err(error) if error.is_no_answer() => return Ok(()),
+        result => result?,
+    };
+    if selector::node::matches(required, node_name, &Labels::from_map(node.metadata.labels.as_ref())) {
+        return Ok(());
+    }
+    Err(VolumeError::Invalid(format!("NodeAffinity check failed: PV {name} is not available on node {node_name}")))
 }
 
 fn is_owned_by(claim: &PersistentVolumeClaim, pod: &Pod) -> bool {
@@ -102,7 +121,7 @@ async fn record(
     if spec.csi.is_some() {
         return Ok(Record::Csi(Box::pin(CsiVolume::persistent(host, pod, name, spec, &wanted)).await?.into()));
     }
-    if block {
+    if block && spec.local.is_none() {
         return Err(VolumeError::Unsupported(format!("volumeMode Block of persistent volume {name:?}")));
     }
     if let Some(source) = spec.host_path {
@@ -112,6 +131,7 @@ async fn record(
         return Ok(Record::Local(Local {
             path: PathBuf::from(source.path),
             read_only,
+            block,
             group: ownership::fs_group(pod),
             only_on_mismatch: ownership::only_on_mismatch(pod),
         }));
@@ -120,7 +140,7 @@ async fn record(
         let source = NFSVolumeSource { read_only: Some(read_only || source.read_only == Some(true)), ..source };
         return nfs(host, source, wanted.path, spec.mount_options.unwrap_or_default()).await;
     }
-    Err(VolumeError::Unsupported(format!("the kind of persistent volume {name:?}")))
+    Err(VolumeError::unsupported_source(&spec))
 }
 
 /// An NFS volume, its server's name resolved.

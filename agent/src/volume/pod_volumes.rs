@@ -6,8 +6,10 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use coracle_apimachinery::client::ApiError;
+use coracle_apimachinery::quantity;
+use coracle_apimachinery::resource::PodResources;
 use coracle_apimachinery::volume::claim_name;
-use k8s_openapi::api::core::v1::{ImageVolumeSource, Pod, Volume};
+use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, ImageVolumeSource, Pod, Volume};
 
 use super::csi::{self, CsiVolume};
 use super::empty_dir::EmptyDir;
@@ -19,7 +21,7 @@ use super::projection::Projection;
 use super::record::{self, Record};
 use super::token::Tokens;
 use super::{Mounted, VolumeError, mounts, ownership, remove_folder};
-use crate::kubelet::{containers, metrics, qos};
+use crate::kubelet::{containers, env_file, metrics, qos};
 
 /// An object whose changes show in a pod's volumes.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -47,15 +49,9 @@ impl PodVolumes {
         &self.mounted
     }
 
-    /// Whether every volume of the pod is ready.
-    pub fn is_complete(&self, pod: &Pod) -> bool {
-        containers::spec(pod).volumes.iter().flatten().all(|volume| self.mounted.contains_key(&volume.name))
-    }
-
     /// Image volumes that lack their image: name of the volume, what to pull. [`PodVolumes::found_image`] takes it.
     pub fn missing_images<'a>(&self, pod: &'a Pod) -> Vec<(&'a str, &'a ImageVolumeSource)> {
-        let volumes = containers::spec(pod).volumes.iter().flatten();
-        let images = volumes.filter_map(|volume| Some((volume.name.as_str(), volume.image.as_ref()?)));
+        let images = used(pod).filter_map(|volume| Some((volume.name.as_str(), volume.image.as_ref()?)));
         images.filter(|(name, _)| !self.mounted.contains_key(*name) && !self.images.contains_key(*name)).collect()
     }
 
@@ -72,7 +68,7 @@ impl PodVolumes {
     /// Sets up what is not ready. Answers the failures by volume; calling again tries those again.
     pub async fn set_up(&mut self, host: &VolumeHost, pod: &Pod, ips: &[IpAddr]) -> Vec<(String, VolumeError)> {
         let mut failures = Vec::new();
-        for volume in containers::spec(pod).volumes.iter().flatten() {
+        for volume in used(pod) {
             if self.mounted.contains_key(&volume.name) {
                 continue;
             }
@@ -89,7 +85,7 @@ impl PodVolumes {
     /// Brings computed files up to date: an object, a label or the clock has changed. Failures keep the old files.
     pub async fn refresh(&mut self, host: &VolumeHost, pod: &Pod, ips: &[IpAddr]) -> Vec<(String, VolumeError)> {
         let mut failures = Vec::new();
-        for volume in containers::spec(pod).volumes.iter().flatten().filter(|volume| payload::is_computed(volume)) {
+        for volume in used(pod).filter(|volume| payload::is_computed(volume)) {
             if let Err(error) = self.set_up_one(host, pod, volume, ips).await {
                 failures.push((volume.name.clone(), error));
             }
@@ -138,14 +134,14 @@ impl PodVolumes {
             let node = host.node.read().clone();
             let files =
                 payload::payload(volume, &payload::Input { pod, objects: &objects, pod_ips: ips, node: &node })?;
-            return Ok(Record::Projection(Projection::new(files_dir(host, pod, volume), group, files)));
+            let projection = Projection::new(files_dir(host, pod, volume), group, files);
+            return Ok(Record::Projection(projection.in_memory(volume.config_map.is_none())));
         }
         if let Some(source) = volume.host_path.clone() {
             return Ok(Record::HostPath(HostPath { source, read_only: false }));
         }
         if let Some(source) = &volume.empty_dir {
-            let limit = qos::pod_resources(pod).memory_limit_in_bytes;
-            return Ok(Record::EmptyDir(EmptyDir::new(path("empty-dir"), source, limit, group)?));
+            return empty_dir(host, pod, source, path("empty-dir")).map(Record::EmptyDir);
         }
         if volume.image.is_some() {
             let Some(image) = self.images.get(&volume.name) else {
@@ -160,7 +156,7 @@ impl PodVolumes {
             return Ok(Record::Csi(Box::pin(CsiVolume::inline(host, pod, &volume.name, source)).await?.into()));
         }
         let Some(claim) = &claim_name(pod, volume) else {
-            return Err(VolumeError::Unsupported(format!("the kind of volume {:?}", volume.name)));
+            return Err(VolumeError::unsupported_source(volume));
         };
         let read_only = volume.persistent_volume_claim.as_ref().is_some_and(|claim| claim.read_only == Some(true));
         // As upstream names the folders of its plug-ins; only NFS mounts anything there.
@@ -191,6 +187,30 @@ impl PodVolumes {
     }
 }
 
+/// The volumes that a container refers to. As upstream the others are not made, so that one with a missing Secret holds nothing up.
+fn used(pod: &Pod) -> impl Iterator<Item = &Volume> {
+    let mut names = BTreeSet::new();
+    for found in containers::containers(pod) {
+        let container = &found.container;
+        names.extend(container.volume_mounts.iter().flatten().map(|mount| mount.name.clone()));
+        names.extend(container.volume_devices.iter().flatten().map(|device| device.name.clone()));
+        names.extend(env_file::selectors(container).into_iter().map(|selector| selector.volume_name));
+    }
+    containers::spec(pod).volumes.iter().flatten().filter(move |volume| names.contains(&volume.name))
+}
+
+/// An emptyDir; one in memory may hold what its pod may use.
+fn empty_dir(host: &VolumeHost, pod: &Pod, source: &EmptyDirVolumeSource, path: PathBuf) -> Result<EmptyDir, VolumeError> {
+    let (medium, group) = (source.medium.as_deref().unwrap_or_default(), ownership::fs_group(pod));
+    if medium == "HugePages" || medium.starts_with("HugePages-") {
+        let requests = PodResources::from_spec(containers::spec(pod)).with_defaults().requests();
+        return EmptyDir::of_huge_pages(path, medium, &requests, group);
+    }
+    let of_node = host.node.read().allocatable.get("memory").map(quantity::value);
+    let limit = qos::pod_resources(pod).memory_limit_in_bytes.into_iter().chain(of_node).min();
+    EmptyDir::new(path, source, limit, group)
+}
+
 fn optional<T>(result: Result<T, ApiError>) -> Result<Option<T>, VolumeError> {
     match result {
         Ok(object) => Ok(Some(object)),
@@ -203,7 +223,7 @@ fn optional<T>(result: Result<T, ApiError>) -> Result<Option<T>, VolumeError> {
 pub fn watched(pod: &Pod) -> BTreeSet<Watched> {
     let namespace = containers::namespace(pod);
     let mut all = BTreeSet::new();
-    for volume in containers::spec(pod).volumes.iter().flatten() {
+    for volume in used(pod) {
         let references = payload::references(volume);
         let watched = |resource| move |name| Watched { resource, namespace: namespace.to_owned(), name };
         all.extend(references.config_maps.into_iter().map(watched("configmaps")));
@@ -265,6 +285,10 @@ pub fn tear_down(pods_dir: &Path, memory_dir: &Path, uid: &str) -> Result<(), Vo
 }
 
 #[cfg(test)]
+#[path = "source_tests.rs"]
+mod source_tests;
+
+#[cfg(test)]
 mod tests {
     use super::*;
     use crate::volume::local::Local;
@@ -280,7 +304,7 @@ mod tests {
         fs::write(&file, "").unwrap();
         let mode = || fs::metadata(&file).unwrap().permissions().mode() & 0o777;
         let close = || fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();
-        let volume = Record::Local(Local { path: data.clone(), read_only: false, group, only_on_mismatch: false });
+        let volume = Record::Local(Local { path: data.clone(), read_only: false, block: false, group, only_on_mismatch: false });
         close();
         set_up(&dir.path().join("first"), "data", &volume).unwrap();
         assert_eq!(mode(), 0o660);

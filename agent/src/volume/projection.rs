@@ -15,6 +15,9 @@ pub struct Projection {
     path: PathBuf,
     /// `fsGroup`
     group: Option<u32>,
+    /// Upstream makes a tmpfs for such files, whose root is sticky.
+    #[serde(skip)]
+    in_memory: bool,
     /// Secrets are among them, so they are no part of the record. Empty in a volume that was read from it.
     #[serde(skip)]
     files: Payload,
@@ -23,7 +26,13 @@ pub struct Projection {
 impl Projection {
     /// `files` at `path`, for a group to read.
     pub fn new(path: PathBuf, group: Option<u32>, files: Payload) -> Self {
-        Self { path, group, files }
+        Self { path, group, files, in_memory: false }
+    }
+
+    /// The same for files that stay in memory.
+    #[must_use]
+    pub fn in_memory(self, in_memory: bool) -> Self {
+        Self { in_memory, ..self }
     }
 }
 
@@ -35,7 +44,8 @@ impl Volume for Projection {
     fn set_up(&self) -> Result<(), VolumeError> {
         let path = &self.path;
         fs::create_dir_all(path).map_err(VolumeError::io("create", path))?;
-        fs::set_permissions(path, Permissions::from_mode(0o777)).map_err(VolumeError::io("chmod", path))?;
+        let sticky = if self.in_memory { 0o1000 } else { 0 };
+        fs::set_permissions(path, Permissions::from_mode(0o777 | sticky)).map_err(VolumeError::io("chmod", path))?;
         let give = |folder: &Path| self.group.map_or(Ok(()), |group| ownership::give(folder, group, true));
         atomic_writer::write(path, &self.files, give)?;
         match self.group.filter(|group| !ownership::is_given(path, *group, true)) {

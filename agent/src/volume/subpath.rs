@@ -43,11 +43,24 @@ fn open_beneath(root: &OwnedFd, path: &Path, flags: OFlag) -> nix::Result<OwnedF
     openat2(root, path, how)
 }
 
+/// Opens `path` of the volume. A link that is absolute, or passes through the parent, may still end inside: it is resolved by
+/// name first. That result is not trusted; only the kernel's walk below the volume opens anything.
+fn open_entry(volume: &OwnedFd, path: &Path, flags: OFlag) -> nix::Result<OwnedFd> {
+    match open_beneath(volume, path, flags) {
+        Err(nix::Error::EXDEV) => {}
+        result => return result,
+    }
+    let real = |path: PathBuf| path.canonicalize().map_err(|error| error.try_into().unwrap_or(nix::Error::EXDEV));
+    let (root, entry) = (real(link_to(volume))?, real(link_to(volume).join(path))?);
+    let inside = entry.strip_prefix(root).map_err(|_| nix::Error::EXDEV)?;
+    open_beneath(volume, &Path::new(".").join(inside), flags)
+}
+
 /// Opens `path` below `root`, making folders that are missing with the volume's own mode.
 fn open_or_create(root: &Path, path: &str) -> Result<OwnedFd, VolumeError> {
     let error = |what| move |errno: nix::Error| VolumeError::io(what, PathBuf::from(path))(errno.into());
     let volume = open_volume(root).map_err(error("open"))?;
-    match open_beneath(&volume, Path::new(path), OFlag::O_PATH) {
+    match open_entry(&volume, Path::new(path), OFlag::O_PATH) {
         Ok(found) => return Ok(found),
         Err(nix::Error::ENOENT) => {}
         Err(errno) => return Err(error("open")(errno)),
@@ -61,7 +74,7 @@ fn open_or_create(root: &Path, path: &str) -> Result<OwnedFd, VolumeError> {
         let Component::Normal(part) = part else { continue };
         walked.push(part);
         // Always from the volume: a link inside it may lead sideways, never out.
-        match open_beneath(&volume, &walked, OFlag::O_PATH | OFlag::O_DIRECTORY) {
+        match open_entry(&volume, &walked, OFlag::O_PATH | OFlag::O_DIRECTORY) {
             Ok(found) => current = found,
             Err(nix::Error::ENOENT) => {
                 mkdirat(&current, part, mode).map_err(error("create"))?;
@@ -152,6 +165,26 @@ mod tests {
             assert!(open_or_create(&volume, path).is_err(), "{path}");
         }
         assert_eq!(fs::read_dir(dir.path().join("outside")).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn links_that_end_inside_the_volume_are_followed_whatever_their_way() {
+        let dir = tempfile::tempdir().unwrap();
+        let (volume, alias) = (dir.path().join("volume"), dir.path().join("alias"));
+        fs::create_dir_all(volume.join("real")).unwrap();
+        symlink("volume", &alias).unwrap();
+        symlink(alias.join("real"), volume.join("absolute")).unwrap();
+        symlink("../volume/real", volume.join("around")).unwrap();
+        symlink(&volume, volume.join("top")).unwrap();
+        symlink(volume.join("absent"), volume.join("dangling")).unwrap();
+        let opened = |path: &str| open_or_create(&alias, path).map(|found| fs::read_link(link_to(&found)).unwrap());
+        let real = volume.canonicalize().unwrap().join("real");
+        for path in ["absolute", "around", "top/real"] {
+            assert_eq!(opened(path).unwrap(), real, "{path}");
+        }
+        assert_eq!(opened("absolute/made/deep").unwrap(), real.join("made/deep"));
+        assert_eq!(opened("top").unwrap(), real.parent().unwrap());
+        assert!(opened("dangling").is_err() && !volume.join("absent").exists());
     }
 
     #[test]

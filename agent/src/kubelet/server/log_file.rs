@@ -43,11 +43,13 @@ pub struct Wanted {
     pub timestamps: bool,
     /// Only this stream.
     pub stream: Option<String>,
+    /// The last piece did not end its line: the next one gets no time of its own.
+    pub is_mid_line: bool,
 }
 
 impl Wanted {
     /// Appends what a reader of `line` sees.
-    pub fn append(&self, line: &[u8], out: &mut Vec<u8>) {
+    pub fn append(&mut self, line: &[u8], out: &mut Vec<u8>) {
         let Some(line) = parse(line) else { return };
         if self.stream.as_deref().is_some_and(|stream| stream != line.stream) {
             return;
@@ -57,7 +59,7 @@ impl Wanted {
         {
             return;
         }
-        if self.timestamps {
+        if !std::mem::replace(&mut self.is_mid_line, !line.complete) && self.timestamps {
             out.extend_from_slice(line.time.as_bytes());
             out.push(b' ');
         }
@@ -175,7 +177,7 @@ mod tests {
     }
 
     fn all(reader: &mut LogReader, wanted: &Wanted) -> String {
-        let mut out = Vec::new();
+        let (mut wanted, mut out) = (wanted.clone(), Vec::new());
         while reader.read(|line| wanted.append(line, &mut out)).unwrap() {}
         String::from_utf8(out).unwrap()
     }
@@ -210,11 +212,13 @@ mod tests {
     #[test]
     fn lines_show_time_and_stream_on_request() {
         let mut out = Vec::new();
-        let wanted = Wanted { timestamps: true, stream: Some("stderr".into()), ..Wanted::default() };
+        let mut wanted = Wanted { timestamps: true, stream: Some("stderr".into()), ..Wanted::default() };
         wanted.append(b"2026-01-01T00:00:00Z stdout F no", &mut out);
         wanted.append(b"2026-01-01T00:00:00Z stderr P par", &mut out);
-        assert_eq!(out, b"2026-01-01T00:00:00Z par");
-        let since = Wanted { since: Some("2026-01-01T00:00:01Z".parse().unwrap()), ..Wanted::default() };
+        wanted.append(b"2026-01-01T00:00:01Z stderr F ts", &mut out);
+        wanted.append(b"2026-01-01T00:00:02Z stderr F next", &mut out);
+        assert_eq!(out, b"2026-01-01T00:00:00Z parts\n2026-01-01T00:00:02Z next\n");
+        let mut since = Wanted { since: Some("2026-01-01T00:00:01Z".parse().unwrap()), ..Wanted::default() };
         out.clear();
         since.append(b"2026-01-01T00:00:00Z stdout F early", &mut out);
         since.append(b"2026-01-01T00:00:01Z stdout F late", &mut out);

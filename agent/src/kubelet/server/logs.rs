@@ -65,7 +65,7 @@ impl Options {
             previous: query.is_set("previous"),
             tail,
             limit: number("limitBytes").transpose()?.and_then(|limit| usize::try_from(limit).ok()),
-            wanted: Wanted { since, timestamps: query.is_set("timestamps"), stream },
+            wanted: Wanted { since, timestamps: query.is_set("timestamps"), stream, is_mid_line: false },
         })
     }
 }
@@ -143,7 +143,7 @@ struct Stream {
 }
 
 impl Stream {
-    async fn run(mut self, mut reader: LogReader, wanted: Wanted, follow: bool) {
+    async fn run(mut self, mut reader: LogReader, mut wanted: Wanted, follow: bool) {
         let changes = if follow { self.path.parent().and_then(|folder| watch(folder).ok()) } else { None };
         loop {
             // Asked before the last read: what was written before it ended is still read.
