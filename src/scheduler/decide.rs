@@ -245,4 +245,14 @@ mod tests {
         assert_eq!(in_first_half, std::array::from_fn(|turn| turn % 2 == 0));
         assert_eq!(&*place(json!({"spec": {"nodeSelector": {"kubernetes.io/hostname": "n099"}}})), "n099");
     }
+
+    #[test]
+    fn a_pod_whose_policy_is_never_preempts_none() {
+        let cluster = world(&[node("a", json!({}))], &[using("low", "4", 1, json!("a"))]);
+        for (policy, preempts) in [("PreemptLowerPriority", true), ("Never", false)] {
+            let containers = json!([{"name": "c", "resources": {"requests": {"cpu": "1"}}}]);
+            let pod = pod("p", json!({"spec": {"priority": 9, "preemptionPolicy": policy, "containers": containers}}));
+            assert_eq!(failure(&cluster, &pod).1.is_some(), preempts);
+        }
+    }
 }

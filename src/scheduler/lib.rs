@@ -35,6 +35,8 @@ pub mod volumes;
 pub mod world;
 
 #[cfg(test)]
+mod field_tests;
+#[cfg(test)]
 mod testing;
 
 pub use shell::start;

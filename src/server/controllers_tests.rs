@@ -1,5 +1,8 @@
 //! The loops over the real API service in this process: stories about what users see.
 
+#[path = "field_tests.rs"]
+mod field_tests;
+
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -66,6 +69,7 @@ impl Cluster {
         let client_for = move |user: &str| client(&server, Identity::task(user));
         let settings = Settings {
             cluster_cidrs: vec!["10.42.0.0/16".parse().unwrap()],
+            node_mask_sizes: coracle_controllers::NodeMaskSizes::default(),
             root_ca_pem: tokio::sync::watch::channel("PEM".into()).1,
             local_storage: true,
             load_balancers: LoadBalancers::Nodes { api_port: 6443 },
@@ -375,4 +379,21 @@ async fn custom_kinds_get_names_owners_quotas_and_go_with_their_definition() {
     assert!(cluster.get("/apis/example.com/v1/widgets").await.is_string());
     cluster.post(DEFINITIONS, definition("widgets", "Widget")).await;
     cluster.eventually(&widgets, |widgets| widgets["status"]["conditions"].is_array()).await;
+}
+
+#[tokio::test]
+async fn a_pending_pod_of_a_stateful_set_gets_its_deleted_claim_again() {
+    let cluster = Cluster::start().await;
+    let claim = json!({"metadata": {"name": "data"}, "spec": {
+        "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}});
+    let set = json!({"metadata": {"name": "db"}, "spec": {
+        "selector": {"matchLabels": {"app": "db"}}, "volumeClaimTemplates": [claim],
+        "template": {"metadata": {"labels": {"app": "db"}}, "spec": {
+            "nodeSelector": {"no": "node"}, "containers": [{"name": "c", "image": "db"}]}}}});
+    cluster.post("/apis/apps/v1/namespaces/default/statefulsets", set).await;
+    cluster.eventually(&format!("{PODS}/db-0"), |pod| pod["status"]["conditions"].is_array()).await;
+    let path = "/api/v1/namespaces/default/persistentvolumeclaims/data-db-0";
+    let first = cluster.eventually(path, Value::is_object).await;
+    cluster.delete(path, Value::Null).await;
+    cluster.eventually(path, |claim| claim.is_object() && claim["metadata"]["uid"] != first["metadata"]["uid"]).await;
 }

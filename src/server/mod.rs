@@ -5,6 +5,7 @@
 //! | file | what it holds |
 //! | --- | --- |
 //! | [`settings`] | what the command line decided |
+//! | [`cluster_settings`] | the settings that the whole cluster shares, in the store |
 //! | [`open`] | from a folder to a member: found, join, or go on |
 //! | [`startup_listener`] | the open port of a server that has no keys yet |
 //! | [`address`] | where this server is reached, as it changes |
@@ -39,6 +40,7 @@
 //! | rotation | the phase of a rotation, while this server leads | with the listener | with `shutdown` |
 //! | access | the configuration of authentication and authorization | with the listener | with `shutdown` |
 //! | token uses | the last-used label of token Secrets | with the listener | with `shutdown` |
+//! | settings | nothing | once the API is ready | with `shutdown`, or by restarting the server |
 //! | peering | nothing | with the listener | with `shutdown` |
 //! | address | nothing | with the listener | with `shutdown` |
 //! | agent (crate `coracle-agent`) | the node | when the API is open, or soon after the start | with `shutdown`; pods go on |
@@ -58,6 +60,7 @@ pub mod admin;
 pub mod api_endpoints;
 pub mod bootstrap;
 pub mod cluster;
+pub mod cluster_settings;
 pub mod encryption;
 pub mod flow_objects;
 pub mod housekeeping;
@@ -90,10 +93,9 @@ use anyhow::{Context, bail};
 use coracle_agent::servers::resolve::Resolver;
 use coracle_raft::MembershipStatus;
 use futures::future::FutureExt;
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use serde::{Deserialize, Serialize};
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tower::util::BoxCloneSyncService;
 
@@ -106,9 +108,9 @@ use crate::apiserver::audit::Auditor;
 use crate::apiserver::protocols::{self, Protocols};
 use crate::apiserver::{ApiServer, service::Parts};
 use crate::auth::{Identity, legacy_token};
-use crate::lock;
 use crate::server::security::Security;
 use crate::strategy::service::allocation::ServiceNetwork;
+use crate::{lock, process};
 
 pub use self::settings::{Settings, admin_kubeconfig, user_kubeconfig_link};
 
@@ -166,6 +168,8 @@ pub enum RestartAction {
     Forget,
     /// The administrator wants the state of a snapshot.
     Restore(PathBuf),
+    /// Nothing: the cluster's settings have changed.
+    Reload,
 }
 
 /// Runs a server until SIGTERM or SIGINT, or until something happens that it must not survive.
@@ -174,7 +178,7 @@ pub enum RestartAction {
 /// It cannot start, or the store has failed.
 pub async fn run(settings: Settings) -> anyhow::Result<()> {
     let mut signals = Signals::new()?;
-    use_all_descriptors();
+    process::use_all_descriptors();
     let lock = lock::DataDirLock::take(&settings.data_dir)?;
     if settings.cluster_reset || settings.restore_path.is_some() {
         return reset::run(&settings).await;
@@ -182,7 +186,7 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
     check_port(settings.listen())?;
     reset::act_on_note(&settings.data_dir).await?;
     let (shutdown, restart) = (CancellationToken::new(), Arc::new(watch::Sender::new(None)));
-    let started = tokio::select! {
+    let mut started = tokio::select! {
         started = Server::start(settings.clone(), restart.clone(), shutdown.clone()) => started?,
         () = signals.any() => {
             tracing::info!("stopped before the start was done");
@@ -194,26 +198,20 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
     let outcome = tokio::select! {
         () = signals.any() => Ok(()),
         why = fatal.stopped() => Err(anyhow::anyhow!("the store has stopped: {why}")),
-        () = started.failed.cancelled() => Err(anyhow::anyhow!("the server cannot start; the log says why")),
+        Ok(error) = &mut started.failed => Err(error.context("the server cannot start")),
         action = wanted.wait_for(Option::is_some) => action.map(drop).map_err(Into::into),
     };
     tracing::info!("stopping; pods go on");
     started.stop(shutdown).await;
     let action = restart.borrow().clone();
     if let (Ok(()), Some(action)) = (&outcome, action) {
-        reset::note(&settings.data_dir, &action)?;
+        if action != RestartAction::Reload {
+            reset::note(&settings.data_dir, &action)?;
+        }
         drop(lock);
-        return restart_process();
+        return process::restart();
     }
     outcome
-}
-
-/// A shell allows 1,024 open files where the machine allows hundreds of thousands; connections are bounded by the listener.
-fn use_all_descriptors() {
-    let files = Resource::RLIMIT_NOFILE;
-    if let Err(error) = getrlimit(files).and_then(|(_, hard)| setrlimit(files, hard, hard)) {
-        tracing::warn!(%error, "the limit of open files stays as it is");
-    }
 }
 
 struct Signals {
@@ -234,16 +232,6 @@ impl Signals {
     }
 }
 
-/// Becomes a fresh run of the same program with the same arguments and pid, as a supervisor would start it.
-fn restart_process() -> anyhow::Result<()> {
-    use std::os::unix::process::CommandExt;
-    let mut args = std::env::args_os();
-    let name = args.next().unwrap_or_else(|| "coracle".into());
-    tracing::info!("restarting");
-    let error = std::process::Command::new("/proc/self/exe").arg0(name).args(args).exec();
-    Err(error).context("restart")
-}
-
 /// An early check, so that a port in use is reported before anything is written.
 fn check_port(listen: SocketAddr) -> anyhow::Result<()> {
     match std::net::TcpListener::bind(listen) {
@@ -259,8 +247,8 @@ struct Server {
     cluster: Cluster,
     readiness: Readiness,
     auditor: Option<Auditor>,
-    /// Cancelled when something that must be there cannot be made.
-    failed: CancellationToken,
+    /// Why the start cannot be completed.
+    failed: oneshot::Receiver<anyhow::Error>,
     tasks: Vec<(&'static str, tokio::task::JoinHandle<()>)>,
 }
 
@@ -277,7 +265,7 @@ struct Running {
 
 impl Server {
     async fn start(
-        settings: Settings,
+        mut settings: Settings,
         restart: Arc<watch::Sender<Option<RestartAction>>>,
         shutdown: CancellationToken,
     ) -> anyhow::Result<Server> {
@@ -287,7 +275,8 @@ impl Server {
             None => None,
         };
         let clock = Arc::new(watch::Sender::new(None));
-        let Opened { cluster, earliest } = Box::pin(open::open(&settings, settings.follow_address(), &clock)).await?;
+        let own = settings.follow_address();
+        let Opened { cluster, earliest } = Box::pin(open::open(&mut settings, own, &clock)).await?;
         let backend = encryption::backend(&cluster, settings.secrets_encryption);
         let resolver = Resolver::new(settings.node.resolv_conf.clone());
         let (keys, plugins) = (cluster.keyring.keys.clone(), settings.admission.clone());
@@ -308,7 +297,7 @@ impl Server {
         }
         let readiness = Readiness::new(clock);
         readiness.register(api.health(), &cluster);
-        let (failed, protocols) = (CancellationToken::new(), Protocols::new(earliest));
+        let protocols = Protocols::new(earliest);
         protocols.on(protocols::PEER, serve_peers(&cluster));
         protocols.on(protocols::LINK, api.links().handler());
         protocols.on_path(coracle_agent::join::protocol::PREFIX, join::handler::handler(cluster.clone()));
@@ -349,17 +338,14 @@ impl Server {
         ];
         let running = Running { settings, cluster, security, api, readiness, shutdown };
         running.start_background(&restart, &mut tasks);
-        let (raised, failing) = (running.clone(), failed.clone());
+        let (raised, (failing, failed)) = (running.clone(), oneshot::channel());
         tasks.push((
             "start",
             tokio::spawn(async move {
-                match raised.shutdown.clone().run_until_cancelled(raised.raise(begin)).await {
+                match raised.shutdown.clone().run_until_cancelled(raised.raise(begin, restart)).await {
                     None => {}
                     Some(Ok(tasks)) => drop(futures::future::join_all(tasks).await),
-                    Some(Err(error)) => {
-                        tracing::error!(error = format!("{error:#}"), "the server cannot start");
-                        failing.cancel();
-                    }
+                    Some(Err(error)) => drop(failing.send(error)),
                 }
             }),
         ));
@@ -406,6 +392,20 @@ impl Server {
             "stopped"
         );
     }
+}
+
+/// Restarts this server after another one has changed the cluster's settings.
+async fn follow_settings(cluster: Cluster, settings: Settings, restart: Arc<watch::Sender<Option<RestartAction>>>) {
+    loop {
+        cluster_settings::changed(&cluster).await;
+        match cluster_settings::reconcile(&cluster, &settings).await {
+            Ok(true) => {}
+            Ok(false) => break,
+            Err(error) => tracing::error!(error = explain(error.as_ref()), "failed to follow the cluster's settings"),
+        }
+    }
+    tracing::info!("the cluster's settings have changed");
+    restart.send_replace(Some(RestartAction::Reload));
 }
 
 /// Connections of other servers go to the consensus engine, which answers removed ones that they are.
@@ -468,12 +468,20 @@ impl Running {
     }
 
     /// From the open port to readiness; returns what was started on the way.
-    async fn raise(self, begin: std::time::Instant) -> anyhow::Result<Vec<tokio::task::JoinHandle<()>>> {
+    async fn raise(self, begin: std::time::Instant, restart: Arc<watch::Sender<Option<RestartAction>>>) -> anyhow::Result<Vec<tokio::task::JoinHandle<()>>> {
         let Running { settings, cluster, security, api, readiness, shutdown } = self;
         startup::open_api(&api, &cluster, &readiness).await;
         let own = identities::at_start(&api);
         let leadership = cluster.node.leadership();
-        startup::namespaces(&own, &readiness).await;
+        let reconciled = cluster_settings::reconcile(&cluster, &settings);
+        let (is_current, ()) = tokio::join!(reconciled, startup::namespaces(&own, &readiness));
+        if !is_current? {
+            tracing::info!("the cluster's settings have changed");
+            restart.send_replace(Some(RestartAction::Reload));
+            return Ok(Vec::new());
+        }
+        let follow = follow_settings(cluster.clone(), settings.clone(), restart);
+        let follow = tokio::spawn(shutdown.clone().run_until_cancelled_owned(follow).map(drop));
         let context =
             coracle_controller_runtime::Context { client_for: identities::client_for(&api), leadership, shutdown };
         // Before all others: servers wait for these endpoints until they are ready.
@@ -488,6 +496,7 @@ impl Running {
         settings::remember_kubeconfig(&settings)?;
         let wanted = coracle_controllers::Settings {
             cluster_cidrs: settings.cluster_cidr.clone(),
+            node_mask_sizes: settings.node_mask_sizes,
             root_ca_pem: cluster.keyring.root_ca.subscribe(),
             local_storage: settings.local_storage,
             load_balancers: load_balancer::source(&settings, api.links()),
@@ -512,7 +521,7 @@ impl Running {
             milliseconds = begin.elapsed().as_millis() as u64,
             "the API is ready"
         );
-        Ok(vec![endpoints, controllers])
+        Ok(vec![endpoints, controllers, follow])
     }
 
     /// The name of this machine's node is nobody else's. Without a leader that cannot be asked, and the node of before goes on.
@@ -547,3 +556,5 @@ impl Running {
 
 #[cfg(test)]
 mod controllers_tests;
+#[cfg(test)]
+mod field_table_tests;

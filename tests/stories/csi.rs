@@ -13,7 +13,8 @@ use crate::image::ImageFiles;
 
 const PROGRAM: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/csi");
 const CLAIM: &str = "persistentVolumeClaim: {claimName: data}";
-const INLINE: &str = "csi: {driver: disks, nodePublishSecretRef: {name: key}}";
+const INLINE: &str = 
+    "csi: {driver: disks, nodePublishSecretRef: {name: key}, fsType: xfs, readOnly: true, volumeAttributes: {size: s}}";
 
 const OBJECTS: &str = "
 apiVersion: v1
@@ -31,7 +32,9 @@ items:
     accessModes: [ReadWriteOnce]
     capacity: {storage: 1Gi}
     mountOptions: [noatime]
-    csi: {driver: disks, volumeHandle: disk-1, fsType: ext4, nodeStageSecretRef: {name: key, namespace: default}}
+    csi: {driver: disks, volumeHandle: disk-1, fsType: ext4, volumeAttributes: {tier: gold},
+      nodeStageSecretRef: {name: key, namespace: default}, nodePublishSecretRef: {name: key, namespace: default},
+      nodeExpandSecretRef: {name: key, namespace: default}}
 - apiVersion: v1
   kind: PersistentVolumeClaim
   metadata: {name: data}
@@ -156,6 +159,7 @@ fn a_disk_follows_its_pods_through_restarts_of_agent_and_driver() {
     );
     let context = &node.calls("NodePublishVolume")[0]["volume_context"];
     assert_eq!(context["csi.storage.k8s.io/pod.name"], "a");
+    assert_eq!([&context["tier"], &node.calls("NodePublishVolume")[0]["secrets"]["password"]], ["gold", "hush"]);
     assert!(context["csi.storage.k8s.io/serviceAccount.tokens"].as_str().unwrap().starts_with("{\"vault\":"));
 
     // A new agent finds the volume, republishes it and finishes its expansion.
@@ -165,6 +169,7 @@ fn a_disk_follows_its_pods_through_restarts_of_agent_and_driver() {
     node.server.start_again();
     node.shows("pvc/data", ".status.capacity.storage", "2Gi");
     assert_eq!(node.calls("NodeExpandVolume")[0]["capacity_range"]["required_bytes"], 2_u64 << 30);
+    assert_eq!(node.calls("NodeExpandVolume")[0]["secrets"]["password"], "hush");
     assert!(node.calls("NodePublishVolume").len() > 2);
     node.kubectl("delete pod/a --timeout=120s");
     assert!(node.calls("NodeUnstageVolume").is_empty(), "b uses it");
@@ -232,6 +237,8 @@ fn a_faulty_driver_delays_only_its_own_pods_and_loses_no_data() {
     node.pod("waiting", "n1", INLINE);
     let publish = assert_eventually!(120, "the call", node.calls("NodePublishVolume").pop().ok_or(String::new()));
     assert_eq!(publish["secrets"]["password"], "hush");
+    let fs_type = &publish["volume_capability"]["AccessType"]["Mount"]["fs_type"];
+    assert_eq!(json!([fs_type, publish["readonly"], publish["volume_context"]["size"]]), json!(["xfs", true, "s"]));
     node.kubectl("delete pod/waiting --wait=false");
     node.server.apply("apiVersion: storage.k8s.io/v1\nkind: CSIDriver\nmetadata: {name: other}\nspec: {volumeLifecycleModes: [Ephemeral]}");
     node.shows("pod/unaffected", ".status.phase", "Running");

@@ -245,7 +245,11 @@ impl FakeApi {
                 let items = pods.collect::<Vec<_>>();
                 (200, json!({"metadata": {"resourceVersion": state.version.to_string()}, "items": items}))
             }
-            Method::GET if path.ends_with("/services") => (200, json!({"items": []})),
+            Method::GET if path.ends_with("/services") => {
+                let state = self.state.lock();
+                let services = state.objects.iter().filter(|(own, _)| own.starts_with(path));
+                (200, json!({"items": services.map(|(_, service)| service).collect::<Vec<_>>()}))
+            }
             Method::GET => match self.get(path) {
                 Some(object) => (200, object),
                 None if path.contains("/pods/") => status(403, "Forbidden"),
@@ -331,10 +335,14 @@ impl Images for AllImages {
     fn resolve<'a>(
         &'a self,
         reference: &'a str,
-        _: PullPolicy,
+        policy: PullPolicy,
         _: &'a [PullCredentials],
     ) -> BoxFuture<'a, ImageResult<Option<Image>>> {
-        Box::pin(std::future::ready(Ok(image(reference).ok())))
+        Box::pin(std::future::ready(match (policy, image(reference).ok()) {
+            (PullPolicy::Always, _) => Ok(None),
+            (PullPolicy::Never, None) => Err(ImageError::NeverPull { image: reference.to_owned() }),
+            (_, found) => Ok(found),
+        }))
     }
 
     fn pull<'a>(

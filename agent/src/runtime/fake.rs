@@ -55,6 +55,9 @@ struct State {
     failures: BTreeMap<String, String>,
     exit_codes: BTreeMap<String, i32>,
     stubborn: BTreeSet<String>,
+    /// The last configuration of each name.
+    sandbox_configs: BTreeMap<String, PodSandboxConfig>,
+    container_configs: BTreeMap<String, ContainerConfig>,
 }
 
 struct Process {
@@ -261,8 +264,19 @@ impl FakeRuntime {
         found.ok_or_else(|| RuntimeError::NotFound { kind: "container", id: id.to_owned() })
     }
 
+    /// What the last sandbox of this pod was made from.
+    pub fn sandbox_config(&self, pod: &str) -> Option<PodSandboxConfig> {
+        self.machine.state.lock().sandbox_configs.get(pod).cloned()
+    }
+
+    /// What the last container of this name was made from.
+    pub fn container_config(&self, name: &str) -> Option<ContainerConfig> {
+        self.machine.state.lock().container_configs.get(name).cloned()
+    }
+
     fn make_sandbox(&self, config: &PodSandboxConfig) -> String {
         let mut state = self.machine.state.lock();
+        state.sandbox_configs.insert(config.metadata.name.clone(), config.clone());
         state.made += 1;
         let id = format!("s{}", state.made);
         let own_network = config.linux.namespace_options.network != NamespaceMode::Node;
@@ -282,6 +296,7 @@ impl FakeRuntime {
 
     fn make_container(&self, sandbox: &str, config: &ContainerConfig) -> RuntimeResult<String> {
         let mut state = self.machine.state.lock();
+        state.container_configs.insert(config.metadata.name.clone(), config.clone());
         if state.sandboxes.get(sandbox).is_none_or(|sandbox| sandbox.state != PodSandboxState::Ready) {
             return Err(RuntimeError::WrongState("the sandbox is not ready".to_owned()));
         }

@@ -102,6 +102,8 @@ fn golden_files_of_what_services_want_in_the_kernel() {
     golden("internal-local-elsewhere", internal, &[THERE]);
     let sticky = r#""spec":{"clusterIP":"10.43.0.5","sessionAffinity":"ClientIP","ports":[{"port":80}]}"#;
     golden("session-affinity", sticky, &[HERE, THERE]);
+    let brief = sticky.replace(r#""ports""#, r#""sessionAffinityConfig":{"clientIP":{"timeoutSeconds":60}},"ports""#);
+    golden("session-affinity-timeout", &brief, &[HERE]);
     let dns = r#""spec":{"clusterIP":"10.43.0.10","ports":[{"port":53,"protocol":"UDP"}]}"#;
     golden("cluster-dns", dns, &[HERE]);
 }

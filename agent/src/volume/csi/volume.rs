@@ -214,4 +214,13 @@ mod tests {
         assert!(always.changes_ownership());
         assert!(!CsiVolume { driver_applies_group: true, ..always }.changes_ownership());
     }
+
+    #[test]
+    fn a_read_only_source_is_published_and_mounted_read_only() {
+        for read_only in [true, false] {
+            let source = CSIPersistentVolumeSource { read_only: Some(read_only), ..Default::default() };
+            let volume = CsiVolume { source, ..CsiVolume::default() };
+            assert_eq!([volume.is_published_read_only(), volume.mounted().read_only], [read_only; 2]);
+        }
+    }
 }
