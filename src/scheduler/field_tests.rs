@@ -10,8 +10,11 @@ use super::world::ClusterSnapshot;
 
 /// Nodes a, b and c, each in a zone of its own; c is tainted. On a runs `web` of version 1, on b `web` of another namespace.
 fn cluster() -> ClusterSnapshot {
-    let zoned = |name: &str, taints: Value| node(name, json!({"metadata": {"labels": {"zone": name}}, "spec": {"taints": taints}}));
-    let nodes = [zoned("a", json!([])), zoned("b", json!([])), zoned("c", json!([{"key": "k", "effect": "NoSchedule"}]))];
+    let zoned = |name: &str, taints: Value| {
+        node(name, json!({"metadata": {"labels": {"zone": name}}, "spec": {"taints": taints}}))
+    };
+    let nodes =
+        [zoned("a", json!([])), zoned("b", json!([])), zoned("c", json!([{"key": "k", "effect": "NoSchedule"}]))];
     let web = |name: &str, namespace: &str| {
         let labels = json!({"app": "web", "version": "1"});
         pod(name, json!({"metadata": {"namespace": namespace, "labels": labels}, "spec": {"nodeName": name}}))
@@ -35,7 +38,8 @@ fn fitting(cluster: &ClusterSnapshot, spec: Value) -> String {
 #[test]
 fn a_term_chooses_pods_by_labels_namespaces_and_keys() {
     let web = json!({"matchLabels": {"app": "web"}});
-    let expression = |operator: &str| json!({"matchExpressions": [{"key": "app", "operator": operator, "values": ["web"]}]});
+    let expression =
+        |operator: &str| json!({"matchExpressions": [{"key": "app", "operator": operator, "values": ["web"]}]});
     for (mut term, expected) in [
         (json!({"labelSelector": web}), "b"),
         (json!({"labelSelector": {"matchLabels": {"app": "db"}}}), "ab"),
@@ -65,9 +69,7 @@ fn the_heavier_preference_wins() {
         let term = json!({"labelSelector": {}, "namespaces": [namespace], "topologyKey": "zone"});
         json!({"weight": weight, "podAffinityTerm": term})
     };
-    let of_nodes = |weight: i32, zone: &str| {
-        json!({"weight": weight, "preference": {"matchExpressions": [{"key": "zone", "operator": "In", "values": [zone]}]}})
-    };
+    let of_nodes = |weight: i32, zone: &str| json!({"weight": weight, "preference": {"matchExpressions": [{"key": "zone", "operator": "In", "values": [zone]}]}});
     for (a, b) in [(90, 10), (10, 90)] {
         assert_eq!(best("nodeAffinity", json!([of_nodes(a, "a"), of_nodes(b, "b")])), a.cmp(&b));
         assert_eq!(best("podAffinity", json!([of_pods(a, "n"), of_pods(b, "other")])), a.cmp(&b));

@@ -8,7 +8,8 @@ const TABLE: &str = "tests/fields.txt";
 const ROOTS: [&str; 3] = ["PodSpec", "ServiceSpec", "PersistentVolumeSource"];
 
 fn read(path: &str) -> Result<String, String> {
-    std::fs::read_to_string(format!("{}/{path}", env!("CARGO_MANIFEST_DIR"))).map_err(|error| format!("{path}: {error}"))
+    std::fs::read_to_string(format!("{}/{path}", env!("CARGO_MANIFEST_DIR")))
+        .map_err(|error| format!("{path}: {error}"))
 }
 
 /// `Type.field` of all that is reachable from the roots, except below the fields that `is_closed` names.

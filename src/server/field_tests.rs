@@ -112,7 +112,10 @@ async fn a_service_decides_its_node_ports_its_balancer_and_its_hints() {
     let hints = json!({"forZones": [{"name": "z"}], "forNodes": [{"name": "one"}]});
     let slices = format!("{SLICES}?labelSelector=kubernetes.io/service-name=own");
     let slices = cluster.running_until(&slices, |slices| slices["items"][0]["endpoints"][0]["hints"] == hints).await;
-    assert_eq!(slices["items"][0]["ports"], json!([{"name": "web", "port": 8080, "protocol": "TCP", "appProtocol": "http"}]));
+    assert_eq!(
+        slices["items"][0]["ports"],
+        json!([{"name": "web", "port": 8080, "protocol": "TCP", "appProtocol": "http"}])
+    );
     let has_address = |service: &Value| service["status"]["loadBalancer"]["ingress"].is_array();
     cluster.eventually(&format!("{SERVICES}/own"), has_address).await;
     assert!(!has_address(&cluster.get(&format!("{SERVICES}/foreign")).await));

@@ -13,7 +13,7 @@ use crate::image::ImageFiles;
 
 const PROGRAM: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/csi");
 const CLAIM: &str = "persistentVolumeClaim: {claimName: data}";
-const INLINE: &str = 
+const INLINE: &str =
     "csi: {driver: disks, nodePublishSecretRef: {name: key}, fsType: xfs, readOnly: true, volumeAttributes: {size: s}}";
 
 const OBJECTS: &str = "

@@ -87,14 +87,18 @@ async fn the_security_context_of_a_container_overrides_that_of_its_pod() {
         let spec = with(json!({"securityContext": of_pod}), json!({"securityContext": own}));
         let found = configured(&TestNode::new(), spec).await.linux.security_context;
         assert_eq!((found.run_as_user, found.run_as_group), (Some(id), Some(id + 1)));
-        assert!(matches!(&found.seccomp, SecurityProfile::Localhost(path) if path.ends_with(Path::new("seccomp").join(word))));
+        assert!(
+            matches!(&found.seccomp, SecurityProfile::Localhost(path) if path.ends_with(Path::new("seccomp").join(word)))
+        );
         let label = found.selinux.unwrap();
         assert_eq!([label.user, label.role, label.type_, label.level], [word, "r", "t", "s0"]);
         assert_eq!(found.supplemental_groups, [5, 6]);
         assert_eq!(found.supplemental_groups_policy, SupplementalGroupsPolicy::Strict);
     }
-    let own = json!({"capabilities": {"add": ["NET_ADMIN"], "drop": ["ALL"]}, "privileged": true, "procMount": "Unmasked"});
-    let found = configured(&TestNode::new(), with(json!({}), json!({"securityContext": own}))).await.linux.security_context;
+    let own =
+        json!({"capabilities": {"add": ["NET_ADMIN"], "drop": ["ALL"]}, "privileged": true, "procMount": "Unmasked"});
+    let found =
+        configured(&TestNode::new(), with(json!({}), json!({"securityContext": own}))).await.linux.security_context;
     assert_eq!([found.capabilities.add_capabilities, found.capabilities.drop_capabilities], [["NET_ADMIN"], ["ALL"]]);
     assert_eq!((found.privileged, found.masked_paths), (true, Some(Vec::new())));
     let (node, root) = (TestNode::new(), json!({"securityContext": {"runAsNonRoot": true}}));
@@ -118,13 +122,17 @@ async fn namespaces_names_and_ports_of_a_pod_reach_its_sandbox() {
     assert_eq!(modes(json!({})).await, [NamespaceMode::Pod, NamespaceMode::Container, NamespaceMode::Pod]);
     for (spec, expected) in [
         (json!({"hostname": "web", "subdomain": "shop"}), "web"),
-        (json!({"hostname": "web", "subdomain": "shop", "setHostnameAsFQDN": true}), "web.shop.default.svc.cluster.local"),
+        (
+            json!({"hostname": "web", "subdomain": "shop", "setHostnameAsFQDN": true}),
+            "web.shop.default.svc.cluster.local",
+        ),
         (json!({"hostname": "web", "hostnameOverride": "other.test"}), "other.test"),
     ] {
         assert_eq!(sandbox(spec, json!({})).await.hostname, expected);
     }
     let ports = json!({"ports": [{"containerPort": 53, "hostPort": 5353, "hostIP": "192.0.2.1", "protocol": "UDP"}]});
-    let mapping = PortMapping { protocol: Protocol::Udp, container_port: 53, host_port: 5353, host_ip: "192.0.2.1".into() };
+    let mapping =
+        PortMapping { protocol: Protocol::Udp, container_port: 53, host_port: 5353, host_ip: "192.0.2.1".into() };
     assert_eq!(sandbox(json!({}), ports).await.port_mappings, [mapping]);
 }
 
@@ -144,12 +152,16 @@ async fn optional_sources_may_be_missing_and_service_links_can_be_turned_off() {
         assert!(configured(&TestNode::new(), with(json!({}), optional)).await.envs.is_empty());
         let node = TestNode::new();
         node.start("p", with(json!({}), required));
-        node.until("refused", |node| node.api.events().iter().any(|event| event.ends_with("\"absent\" not found"))).await;
+        node.until("refused", |node| node.api.events().iter().any(|event| event.ends_with("\"absent\" not found")))
+            .await;
     }
     for links in [true, false] {
         let node = TestNode::new();
         let spec = json!({"clusterIP": "10.43.0.9", "ports": [{"port": 80}]});
-        node.api.put("/api/v1/namespaces/default/services/db", json!({"metadata": {"name": "db", "namespace": "default"}, "spec": spec}));
+        node.api.put(
+            "/api/v1/namespaces/default/services/db",
+            json!({"metadata": {"name": "db", "namespace": "default"}, "spec": spec}),
+        );
         let config = configured(&node, with(json!({"enableServiceLinks": links}), json!({}))).await;
         assert_eq!(variables(&config).contains(&"DB_SERVICE_HOST=10.43.0.9".to_owned()), links);
     }

@@ -91,7 +91,8 @@ async fn http(action: &HTTPGetAction, target: &Target<'_>) -> Result<(), HookErr
             let request = request.without_tls();
             let response = request.send(resolver).await.map_err(|_| error)?;
             let host = &request.endpoint;
-            let message = format!("request to HTTPS lifecycle hook {host} got HTTP response, retry with HTTP succeeded");
+            let message =
+                format!("request to HTTPS lifecycle hook {host} got HTTP response, retry with HTTP succeeded");
             context.recorder.pod(pod, EventType::Warning, "LifecycleHTTPFallback", message);
             response
         }

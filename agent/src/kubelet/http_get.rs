@@ -19,9 +19,9 @@ use hyper::body::Incoming;
 use hyper::client::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use k8s_openapi::api::core::v1::{Container, HTTPGetAction, HTTPHeader};
-use url::Url;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::task::AbortOnDropHandle;
+use url::Url;
 
 use super::dial::{DialError, Endpoint, EndpointError};
 use crate::servers::resolve::Resolver;

@@ -37,7 +37,9 @@ impl Volume for Local {
             Ok(kind) if kind.is_dir() => {
                 return ownership::apply(&self.path, self.group.filter(|_| !self.read_only), self.only_on_mismatch);
             }
-            Ok(_) => "is not a directory, and this node does not format or mount disks (local.fsType): name its mount point",
+            Ok(_) => {
+                "is not a directory, and this node does not format or mount disks (local.fsType): name its mount point"
+            }
         };
         Err(VolumeError::Invalid(format!("path {:?} {why}", self.path)))
     }

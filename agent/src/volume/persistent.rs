@@ -3,7 +3,9 @@
 use std::path::PathBuf;
 
 use coracle_apimachinery::selector::{self, Labels};
-use k8s_openapi::api::core::v1::{NFSVolumeSource, Node, PersistentVolume, PersistentVolumeClaim, PersistentVolumeSpec, Pod};
+use k8s_openapi::api::core::v1::{
+    NFSVolumeSource, Node, PersistentVolume, PersistentVolumeClaim, PersistentVolumeSpec, Pod,
+};
 
 use super::VolumeError;
 use super::csi::CsiVolume;

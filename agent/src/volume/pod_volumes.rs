@@ -200,7 +200,12 @@ fn used(pod: &Pod) -> impl Iterator<Item = &Volume> {
 }
 
 /// An emptyDir; one in memory may hold what its pod may use.
-fn empty_dir(host: &VolumeHost, pod: &Pod, source: &EmptyDirVolumeSource, path: PathBuf) -> Result<EmptyDir, VolumeError> {
+fn empty_dir(
+    host: &VolumeHost,
+    pod: &Pod,
+    source: &EmptyDirVolumeSource,
+    path: PathBuf,
+) -> Result<EmptyDir, VolumeError> {
     let (medium, group) = (source.medium.as_deref().unwrap_or_default(), ownership::fs_group(pod));
     if medium == "HugePages" || medium.starts_with("HugePages-") {
         let requests = PodResources::from_spec(containers::spec(pod)).with_defaults().requests();
@@ -304,7 +309,8 @@ mod tests {
         fs::write(&file, "").unwrap();
         let mode = || fs::metadata(&file).unwrap().permissions().mode() & 0o777;
         let close = || fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();
-        let volume = Record::Local(Local { path: data.clone(), read_only: false, block: false, group, only_on_mismatch: false });
+        let volume =
+            Record::Local(Local { path: data.clone(), read_only: false, block: false, group, only_on_mismatch: false });
         close();
         set_up(&dir.path().join("first"), "data", &volume).unwrap();
         assert_eq!(mode(), 0o660);

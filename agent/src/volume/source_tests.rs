@@ -16,7 +16,8 @@ fn pod(mut source: Value, spec: &Value) -> Pod {
     let container = json!({"name": "c", "volumeMounts": [{"name": "v", "mountPath": "/v"}]});
     let mut whole = json!({"nodeName": "node", "containers": [container], "volumes": [source]});
     spec.as_object().unwrap().iter().for_each(|(key, value)| whole[key] = value.clone());
-    serde_json::from_value(json!({"metadata": {"name": "p", "namespace": "default", "uid": "u"}, "spec": whole})).unwrap()
+    serde_json::from_value(json!({"metadata": {"name": "p", "namespace": "default", "uid": "u"}, "spec": whole}))
+        .unwrap()
 }
 
 /// A pod whose claim is bound to a PersistentVolume of this specification.
@@ -53,7 +54,8 @@ async fn a_source_without_a_plugin_is_refused_by_name() {
         let names = schema.fields(id).iter().map(|field| schema.field_name(field));
         names.filter(move |name| !supported.split(' ').any(|known| known == *name))
     };
-    let supported = "configMap csi downwardAPI emptyDir ephemeral hostPath image nfs persistentVolumeClaim projected secret";
+    let supported =
+        "configMap csi downwardAPI emptyDir ephemeral hostPath image nfs persistentVolumeClaim projected secret";
     for name in sources("VolumeSource", supported) {
         let error = made(&node, &pod(json!({name: {}}), &json!({}))).await.unwrap_err();
         assert!(error.starts_with(&format!("the volume source {name} is not supported")), "{error}");
@@ -71,7 +73,8 @@ async fn a_source_without_a_plugin_is_refused_by_name() {
 #[tokio::test(start_paused = true)]
 async fn a_volume_that_no_container_uses_holds_nothing_up() {
     let node = TestNode::new();
-    let volumes = json!([{"name": "s", "secret": {"secretName": "absent"}}, {"name": "i", "image": {"reference": "missing/i"}}]);
+    let volumes =
+        json!([{"name": "s", "secret": {"secretName": "absent"}}, {"name": "i", "image": {"reference": "missing/i"}}]);
     node.start("p", json!({"containers": [{"name": "a", "image": "app"}], "volumes": volumes}));
     node.until("running", |node| node.runtime.running_containers() == ["a"]).await;
     assert!(watched(&node.api.pod("p").unwrap()).is_empty());
@@ -96,9 +99,14 @@ async fn a_token_is_requested_for_the_account_audience_and_lifetime() {
     let node = TestNode::new();
     let token = json!({"serviceAccountToken": {"path": "t", "audience": "vault", "expirationSeconds": 700}});
     // This API stores the request and issues nothing.
-    made(&node, &pod(json!({"projected": {"sources": [token]}}), &json!({"serviceAccountName": "app"}))).await.unwrap_err();
+    made(&node, &pod(json!({"projected": {"sources": [token]}}), &json!({"serviceAccountName": "app"})))
+        .await
+        .unwrap_err();
     let request = node.api.get("/api/v1/namespaces/default/serviceaccounts/app/token/app").unwrap();
-    assert_eq!((&request["spec"]["audiences"], &request["spec"]["expirationSeconds"]), (&json!(["vault"]), &json!(700)));
+    assert_eq!(
+        (&request["spec"]["audiences"], &request["spec"]["expirationSeconds"]),
+        (&json!(["vault"]), &json!(700))
+    );
 }
 
 #[tokio::test]
@@ -155,7 +163,8 @@ async fn a_volume_of_another_node_is_not_mounted() {
     node.api.put("/api/v1/nodes/node", json!({"metadata": {"name": "node", "labels": {"rack": "a"}}}));
     for (rack, is_mounted) in [("b", false), ("a", true)] {
         let terms = json!([{"matchExpressions": [{"key": "rack", "operator": "In", "values": [rack]}]}]);
-        let volume = json!({"local": {"path": folder.path()}, "nodeAffinity": {"required": {"nodeSelectorTerms": terms}}});
+        let volume =
+            json!({"local": {"path": folder.path()}, "nodeAffinity": {"required": {"nodeSelectorTerms": terms}}});
         assert_eq!(made(&node, &claiming(&node, &volume, false, &json!({}))).await.is_ok(), is_mounted);
     }
 }

@@ -70,7 +70,8 @@ impl Queue {
         });
         let (node, last) = (request.await, *last);
         self.request = None;
-        let mut ready: Vec<_> = self.pods.extract_if(.., |_, (arrival, _)| *arrival <= last).map(|(_, pod)| pod).collect();
+        let mut ready: Vec<_> =
+            self.pods.extract_if(.., |_, (arrival, _)| *arrival <= last).map(|(_, pod)| pod).collect();
         ready.sort_by_key(|(arrival, pod)| (pod.metadata.creation_timestamp.clone(), *arrival));
         (node, ready.into_iter().map(|(_, pod)| pod).collect())
     }

@@ -112,7 +112,10 @@ async fn what_the_node_cannot_do_is_refused_with_an_event() {
     assert_eq!(verdict(&node, "c", json!({}), port(OVERLAY_PORT, "UDP")).await, "NodePorts");
     assert_eq!(verdict(&node, "d", json!({}), port(OVERLAY_PORT, "TCP")).await, "Running");
     let metadata = json!({"name": "e", "namespace": "default", "uid": "e", "labels": {"kubernetes.io/os": "windows"}});
-    node.api.put("/api/v1/namespaces/default/pods/e", json!({"metadata": metadata, "spec": spec("e", json!({}), json!({}))}));
+    node.api.put(
+        "/api/v1/namespaces/default/pods/e",
+        json!({"metadata": metadata, "spec": spec("e", json!({}), json!({}))}),
+    );
     assert_eq!(outcome(&node, "e").await, "PodOSSelectorNodeLabelDoesNotMatch");
     let event = "UnexpectedAdmissionError: spec.resourceClaims";
     node.until("reported", |node| node.api.events().iter().any(|known| known.starts_with(event))).await;
@@ -121,9 +124,7 @@ async fn what_the_node_cannot_do_is_refused_with_an_event() {
 #[tokio::test(start_paused = true)]
 async fn a_host_port_is_given_once_and_again_when_its_pod_has_stopped() {
     let node = node(&json!({}));
-    let port = |ip: &str, protocol: &str| {
-        json!({"ports": [{"containerPort": 80, "hostPort": 80, "hostIP": ip, "protocol": protocol}]})
-    };
+    let port = |ip: &str, protocol: &str| json!({"ports": [{"containerPort": 80, "hostPort": 80, "hostIP": ip, "protocol": protocol}]});
     assert_eq!(verdict(&node, "a", json!({}), port("10.0.0.1", "TCP")).await, "Running");
     assert_eq!(verdict(&node, "b", json!({}), port("", "TCP")).await, "NodePorts");
     assert_eq!(verdict(&node, "c", json!({}), port("10.0.0.2", "TCP")).await, "Running");
@@ -181,7 +182,8 @@ fn victims_are_of_the_lowest_class_and_as_small_as_will_do() {
     let others: Vec<_> = pods.iter().collect();
     let victims = |amount: &str, slots: &str| {
         let allocatable = resource::from_json(Some(&json!({"cpu": "4", "pods": slots})));
-        let situation = Situation { node: None, allocatable: &allocatable, pressure: Pressure::default(), others: &others };
+        let situation =
+            Situation { node: None, allocatable: &allocatable, pressure: Pressure::default(), others: &others };
         let victims = admit(&pod("new", json!({"priority": CRITICAL}), cpu(amount)), &situation).ok()?;
         Some(victims.into_iter().map(containers::name).collect::<Vec<_>>().join(" "))
     };

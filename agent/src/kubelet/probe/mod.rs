@@ -192,13 +192,8 @@ impl Task {
 
     /// One attempt; `None` if it could not run. The failure of an `early` one is no event: the container has only just started.
     async fn once(&self, spec: &Probe, timeout: Duration, early: bool) -> Option<bool> {
-        let target = Target {
-            context: &self.context,
-            pod: &self.pod,
-            container: &self.container,
-            id: &self.id,
-            ip: self.ip,
-        };
+        let target =
+            Target { context: &self.context, pod: &self.pod, container: &self.container, id: &self.id, ip: self.ip };
         let title = self.kind.title();
         let outcome = check::check(spec, &target, timeout).await;
         ATTEMPTS.add(&self.labels(match outcome {
@@ -215,9 +210,7 @@ impl Task {
                 return Some(true);
             }
             Outcome::Failure(text) => (Some(false), format!("{title} probe failed: {text}")),
-            Outcome::Error(text) => {
-                (None, format!("{title} probe errored and resulted in unknown state: {text}"))
-            }
+            Outcome::Error(text) => (None, format!("{title} probe errored and resulted in unknown state: {text}")),
         };
         if !early {
             let name = &self.container.name;

@@ -32,7 +32,8 @@ fn has_event(node: &TestNode, start: &str) -> bool {
 #[tokio::test(start_paused = true)]
 async fn a_command_sees_the_literal_variables_of_its_container() {
     let node = TestNode::new();
-    let env = json!([{"name": "A", "value": "1"}, {"name": "B", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}}]);
+    let env =
+        json!([{"name": "A", "value": "1"}, {"name": "B", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}}]);
     start(&node, json!({"env": env, "readinessProbe": exec("test $(A)/$(B)/$(C)/$$(A)")}));
     node.until("ready", is_ready).await;
     assert_eq!(count(&node, "exec a test 1//$(C)/$(A)"), 1, "{:?}", node.runtime.calls());

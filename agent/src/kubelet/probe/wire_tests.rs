@@ -79,7 +79,12 @@ fn closed_port() -> (TcpSocket, u16) {
 }
 
 /// Calls `act` for a container at `ip` whose port `web` is `port`.
-async fn on_container<T>(node: &TestNode, ip: Option<[u8; 4]>, port: u16, act: impl AsyncFnOnce(&Target<'_>) -> T) -> T {
+async fn on_container<T>(
+    node: &TestNode,
+    ip: Option<[u8; 4]>,
+    port: u16,
+    act: impl AsyncFnOnce(&Target<'_>) -> T,
+) -> T {
     let container = from_value(json!({"name": "c", "ports": [{"name": "web", "containerPort": port}]})).unwrap();
     let pod = from_value(json!({"metadata": {"name": "p", "namespace": "default", "uid": "p"}})).unwrap();
     act(&Target { context: &node.context, pod: &pod, container: &container, id: "c", ip: ip.map(Into::into) }).await
@@ -108,7 +113,8 @@ async fn a_probe_sends_the_path_and_the_headers_of_its_pod() {
     let server = Server::start(None).await;
     assert_eq!(get(&server, "a b?c=d").await, Outcome::Success);
     let host = format!("Host: 127.0.0.1:{}", server.port);
-    let defaults = ["Accept: */*", "Connection: close", "GET /a%20b?c=d HTTP/1.1", &host, "User-Agent: kube-probe/1.35"];
+    let defaults =
+        ["Accept: */*", "Connection: close", "GET /a%20b?c=d HTTP/1.1", &host, "User-Agent: kube-probe/1.35"];
     assert_eq!(server.last(), defaults);
     let headers = [("x-key", "1"), ("X-Key", "2"), ("host", "shop.test"), ("Accept", ""), ("User-Agent", "")];
     let headers = headers.map(|(name, value)| json!({"name": name, "value": value}));

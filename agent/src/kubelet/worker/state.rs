@@ -445,7 +445,9 @@ impl PodState {
         // Between create and start a container is neither what it was nor what it will be.
         let mut shown = self.observed.clone();
         if self.running.is_some() {
-            shown.containers.retain(|container| container.state != ContainerState::Created && !self.is_in_hook(&container.id));
+            shown
+                .containers
+                .retain(|container| container.state != ContainerState::Created && !self.is_in_hook(&container.id));
         }
         let mut waiting = self.failures.clone();
         waiting.extend(self.backing_off.clone());
