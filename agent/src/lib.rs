@@ -14,6 +14,7 @@
 //! | [`runtime`] | the container runtime: CRI-shaped trait and the embedded one behind it (shim per pod) |
 //! | [`image`] | content store, unpacking, import |
 //! | [`registry`] | pulling images: registries, credentials, transfers |
+//! | [`tls`] | the one verifier for servers outside the cluster: registries, webhooks, OIDC issuers |
 //! | [`net`] | pod attachment, addresses, service proxy over nftables |
 //! | [`dns`] | the cluster DNS responder |
 //! | [`grpc`] | unary calls, for probes and plug-ins |
@@ -21,7 +22,7 @@
 //! | [`idmap`] | mounts that show files under the ids of a pod's user namespace |
 //! | [`malloc`] | settings of glibc's allocator |
 //! | `files` | files that must be whole or not there; changes of folders |
-//! | [`tree`] | removing folders that others filled |
+//! | [`tree`] | removing, walking and copying folders that others filled |
 
 pub mod agent;
 pub mod config;
@@ -39,10 +40,12 @@ pub mod net;
 pub mod registry;
 pub mod runtime;
 pub mod servers;
+pub mod tls;
 pub mod tree;
 pub mod volume;
 pub mod websocket;
 
 pub use agent::{Access, AgentError, run};
 pub use config::{AgentConfig, LogOptions};
+pub use coracle_shim::program::reset_umask;
 pub use link::{NodeLink, NodeLinkListener, node_link};

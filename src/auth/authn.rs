@@ -85,7 +85,8 @@ impl External {
         let audiences: Vec<String> = api.iter().filter(|audience| wanted.contains(audience)).cloned().collect();
         let issuer = jwt::unverified_issuer(token).filter(|_| !audiences.is_empty());
         let mut refusal = Ok(None);
-        if let Some(oidc) = self.config.jwt.iter().find(|oidc| Some(oidc.url()) == issuer.as_deref()) {
+        if let Some(oidc) = self.config.jwt.iter().find(|oidc| issuer.as_deref().is_some_and(|iss| oidc.is_issuer(iss)))
+        {
             match oidc.authenticate(token, &self.dialer).await {
                 Ok(user) => return Ok(Some(AcceptedToken { user, audiences })),
                 Err(why) => refusal = Err(format!("oidc: {why}")),

@@ -2,6 +2,7 @@
 
 use super::dial::{Dialer, Target};
 use bytes::Bytes;
+use coracle_agent::tls::HandshakeError;
 use coracle_apimachinery::body::Body;
 use http::{Request, Response};
 use hyper::body::Incoming;
@@ -100,7 +101,7 @@ impl Connections {
         if let Some((tls, name)) = &self.tls {
             let secured = tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.connect(name.clone(), stream)).await;
             let secured = secured.map_err(|_| "net/http: TLS handshake timeout".to_owned())?;
-            stream = Box::new(secured.map_err(|error| format!("tls: failed to verify certificate: {error}"))?);
+            stream = Box::new(secured.map_err(|error| HandshakeError::from(error).to_string())?);
         }
         let (sender, connection) = handshake(TokioIo::new(stream)).await.map_err(|error| explain(&error))?;
         tokio::spawn(connection.with_upgrades());

@@ -1,16 +1,16 @@
 //! The kubeconfig of a webhook: where it is, whom it must prove to be, who we are to it.
 
-use super::tls::AUTHORITIES;
+use super::tls::of_bundle;
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use coracle_agent::servers::resolve::Resolver;
+use coracle_agent::tls::{ConfigError, HandshakeError, OwnCertificate};
 use http::{HeaderValue, Uri};
 use http_body_util::Full;
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper_util::rt::TokioIo;
-use rustls::{ClientConfig, RootCertStore};
-use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::ClientConfig;
+use rustls_pki_types::ServerName;
 use serde::Deserialize;
 use std::fmt;
 use std::io;
@@ -36,7 +36,7 @@ pub enum KubeconfigError {
     #[error("{0} is damaged")]
     Damaged(&'static str),
     #[error("TLS: {0}")]
-    Tls(#[from] rustls::Error),
+    Tls(#[from] ConfigError),
 }
 
 #[derive(Deserialize)]
@@ -175,7 +175,7 @@ impl Kubeconfig {
             Some("https") => {
                 let name = cluster.tls_server_name.as_deref().unwrap_or(host).trim_matches(['[', ']']).to_owned();
                 let name = ServerName::try_from(name).map_err(|_| KubeconfigError::Damaged("server"))?;
-                Some((Arc::new(tls(folder, &cluster, &user)?), name))
+                Some((tls(folder, &cluster, &user)?, name))
             }
             _ => return Err(KubeconfigError::Damaged("server")),
         };
@@ -207,7 +207,8 @@ impl Kubeconfig {
             tokio::spawn(connection);
             return Ok(sender);
         };
-        let stream = TlsConnector::from(tls.clone()).connect(name.clone(), stream).await?;
+        let stream =
+            TlsConnector::from(tls.clone()).connect(name.clone(), stream).await.map_err(HandshakeError::from)?;
         let (sender, connection) = handshake(TokioIo::new(stream)).await?;
         tokio::spawn(connection);
         Ok(sender)
@@ -233,28 +234,17 @@ fn credential(folder: &Path, user: &User) -> Result<Credential, KubeconfigError>
     HeaderValue::from_str(&format!("Basic {pair}")).map(Credential::Header).map_err(damaged)
 }
 
-fn tls(folder: &Path, cluster: &Cluster, user: &User) -> Result<ClientConfig, KubeconfigError> {
+fn tls(folder: &Path, cluster: &Cluster, user: &User) -> Result<Arc<ClientConfig>, KubeconfigError> {
     const CA: &str = "certificate-authority";
     let named = bytes(folder, cluster.certificate_authority_data.as_ref(), cluster.certificate_authority.as_ref(), CA)?;
-    let system = || AUTHORITIES.iter().find_map(|path| std::fs::read(path).ok());
-    let pem = named.or_else(system).ok_or_else(|| KubeconfigError::Missing(CA.to_owned()))?;
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(CertificateDer::pem_slice_iter(&pem).filter_map(Result::ok));
-    if roots.is_empty() {
-        return Err(KubeconfigError::Damaged(CA));
-    }
-    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-    let builder = builder.with_safe_default_protocol_versions()?.with_root_certificates(roots);
+    let trust = of_bundle(&named.unwrap_or_default()).ok_or(KubeconfigError::Damaged(CA))?;
     const CHAIN: &str = "client-certificate";
     const KEY: &str = "client-key";
     let chain = bytes(folder, user.client_certificate_data.as_ref(), user.client_certificate.as_ref(), CHAIN)?;
-    let Some(chain) = chain else { return Ok(builder.with_no_client_auth()) };
+    let Some(chain) = chain else { return Ok(coracle_agent::tls::config(trust, None)?) };
     let key = bytes(folder, user.client_key_data.as_ref(), user.client_key.as_ref(), KEY)?;
     let key = key.ok_or_else(|| KubeconfigError::Missing(KEY.to_owned()))?;
-    let chain = CertificateDer::pem_slice_iter(&chain).collect::<Result<Vec<_>, _>>();
-    let chain = chain.map_err(|_| KubeconfigError::Damaged(CHAIN))?;
-    let key = PrivateKeyDer::from_pem_slice(&key).map_err(|_| KubeconfigError::Damaged(KEY))?;
-    Ok(builder.with_client_auth_cert(chain, key)?)
+    Ok(coracle_agent::tls::config(trust, Some(&OwnCertificate::from_pem(&chain, &key)?))?)
 }
 
 #[cfg(test)]

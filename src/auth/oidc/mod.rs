@@ -50,6 +50,11 @@ impl JwtAuthenticator {
         &self.issuer.location.url
     }
 
+    /// Whether the claim `iss` names this issuer.
+    pub(super) fn is_issuer(&self, iss: &str) -> bool {
+        issuer_url(iss) == self.url()
+    }
+
     /// The user of a token whose `iss` is [`JwtAuthenticator::url`].
     pub(super) async fn authenticate(&self, token: &str, dialer: &Dialer) -> Result<UserInfo, String> {
         let token = Unverified::parse(token).map_err(|error| error.to_string())?;
@@ -60,5 +65,19 @@ impl JwtAuthenticator {
             return Err("failed to verify id token signature".to_owned());
         }
         self.rules.user(&jwks::document(&token.claims)?, jiff::Timestamp::now().as_duration().as_secs_f64())
+    }
+}
+
+/// Google alone may omit the scheme (OpenID Connect Core, 15.6.2).
+fn issuer_url(iss: &str) -> &str {
+    if iss == "accounts.google.com" { "https://accounts.google.com" } else { iss }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn only_googles_issuer_may_lack_its_scheme() {
+        let urls = ["accounts.google.com", "id.example.com"].map(super::issuer_url);
+        assert_eq!(urls, ["https://accounts.google.com", "id.example.com"]);
     }
 }
