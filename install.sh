@@ -26,8 +26,8 @@
 #   INSTALL_CORACLE_TIMEOUT          how many seconds to wait for the API, the node and the example (300)
 #   INSTALL_CORACLE_SKIP_SYSTEMD      true: start it detached, also where systemd runs
 #   CORACLE_*                         settings of the server or agent (CORACLE_DATA_DIR, CORACLE_NODE_NAME, ...), kept for
-#                                     its service, as are HTTP_PROXY, HTTPS_PROXY and NO_PROXY. A token goes into a file
-#                                     that root alone can read, also when it is an argument
+#                                     its service, as are HTTP_PROXY, HTTPS_PROXY and NO_PROXY, also with the prefix
+#                                     CONTAINERD_. A token goes into a file that root alone can read, also when it is an argument
 #
 # To sign a release, once:     openssl ecparam -name prime256v1 -genkey -noout -out release.key
 #                              openssl ec -in release.key -pubout -out release.pub     (also fits into PUBLIC_KEY below)
@@ -263,7 +263,7 @@ write_if_changed() { # file mode: takes the content from standard input, which i
 
 # As systemd's EnvironmentFile reads them.
 settings() {
-	env | grep -E '^(CORACLE_[A-Z_]+|(NO|HTTP|HTTPS)_PROXY|(no|http|https)_proxy)=' | sort |
+	env | grep -E '^(CORACLE_[A-Z_]+|(CONTAINERD_)?((NO|HTTP|HTTPS)_PROXY|(no|http|https)_proxy))=' | sort |
 		sed 's/[\\"`$]/\\&/g; s/=/="/; s/$/"/' || true
 }
 

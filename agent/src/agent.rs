@@ -82,6 +82,7 @@ pub async fn run(mut config: AgentConfig, access: Access, shutdown: Cancellation
     let Access { client, link, servers, keys } = access;
     let client = client.with_metrics(&crate::kubelet::metrics::API_REQUESTS);
     let agent_dir = config.agent_dir();
+    crate::reset_umask();
     // Secrets of pods lie below, and files of images with any owner and mode.
     make_dir(config.data_dir.clone(), crate::files::private_folder)?;
     make_dir(agent_dir.clone(), crate::files::private_folder)?;
@@ -120,6 +121,9 @@ pub async fn run(mut config: AgentConfig, access: Access, shutdown: Cancellation
     forget_lost_pods(&network, &*runtime).await;
 
     let context = make_context(&config, &instance, client.clone(), runtime, (images, store), keys, &shutdown);
+    if let Some(problem) = crate::kubelet::resolv_conf::check(&config) {
+        context.recorder.node(&config.node_name, EventType::Warning, "CheckLimitsForResolvConf", problem);
+    }
     tasks.spawn(follow_addresses(addresses.clone(), network.clone(), context.clone(), shutdown.clone()));
     tasks.spawn(collector.run(report_images(context.clone()), shutdown.clone()));
     tasks.spawn(volume::csi::run(context.clone(), shutdown.clone()));
@@ -186,7 +190,12 @@ async fn start_network(
         cluster_domain: config.cluster_domain.clone(),
         backend: config.backend,
     };
-    let parts = Parts { service_proxy: config.service_proxy, dns: config.dns, network_policy: config.network_policy };
+    let parts = Parts {
+        service_proxy: config.service_proxy,
+        dns: config.dns,
+        network_policy: config.network_policy,
+        firewall_rules: config.firewall_rules,
+    };
     Network::start(network, parts, client, shutdown).await.map_err(AgentError::Network)
 }
 
@@ -205,7 +214,11 @@ async fn open_images(config: &AgentConfig) -> Result<Arc<ImageStore>, AgentError
 
 fn make_puller(config: &AgentConfig, store: Arc<ImageStore>) -> Result<Arc<Puller>, AgentError> {
     let registries = Registries::new(config.images.registries.clone(), config.resolv_conf.clone());
-    Ok(Arc::new(Puller::new(store, Arc::new(registries.map_err(AgentError::Registries)?))))
+    let mut registries = registries.map_err(AgentError::Registries)?;
+    // As in k3s: no proxy can reach a registry that runs in the cluster.
+    registries.bypass_proxy(config.cluster_cidr.iter().chain(&config.service_cidr).map(ToString::to_string));
+    registries.bypass_proxy([".svc".to_owned(), format!(".{}", config.cluster_domain)]);
+    Ok(Arc::new(Puller::new(store, Arc::new(registries))))
 }
 
 /// Archives and lists dropped in `DATA/agent/images`; a folder that cannot be watched does not stop the node.

@@ -18,6 +18,7 @@ const REFRESH: (Duration, Duration) = (Duration::from_millis(200), Duration::fro
 
 /// Runs the command.
 pub fn run(args: ImagesArgs) -> anyhow::Result<ExitCode> {
+    coracle_agent::reset_umask();
     if !args.data_dir.exists() {
         bail!(
             "--data-dir {:?}: there is no such folder; start a server first or name its folder",
@@ -65,6 +66,9 @@ fn import(store: &ImageStore, files: &[impl AsRef<Path>]) -> anyhow::Result<Exit
         };
         eprintln!("importing {shown} ({} of {})", i + 1, files.len());
         let imported = store.import(file).with_context(|| format!("import {shown}"))?;
+        for warning in imported.warnings {
+            eprintln!("warning: {warning}");
+        }
         for name in imported.names {
             println!("{name}");
         }
@@ -75,6 +79,9 @@ fn import(store: &ImageStore, files: &[impl AsRef<Path>]) -> anyhow::Result<Exit
 /// Pulls one image after the other. They are for all pods, like imported ones.
 async fn pull(store: Arc<ImageStore>, args: PullArgs) -> anyhow::Result<ExitCode> {
     let registries = Registries::new(args.registries.options(), args.resolv_conf).map_err(anyhow::Error::msg)?;
+    for warning in registries.warnings() {
+        eprintln!("coracle: warning: registries.yaml: {warning}");
+    }
     let puller = Puller::new(store, Arc::new(registries));
     let credentials = match &args.username {
         Some(username) => {

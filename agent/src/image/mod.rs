@@ -4,16 +4,26 @@
 //! | module | what it holds |
 //! | --- | --- |
 //! | [`reference`] | names of images and how short ones are completed |
-//! | [`archive`] | reading OCI layouts and docker archives |
+//! | `compression` | gzip, zstd, bzip2 and lz4, recognised by content |
+//! | `tar_reader` | tar streams, read as Go reads them |
+//! | [`json`] | JSON, read as Go reads it |
+//! | [`platform`] | which images run on this machine |
+//! | [`archive`] | the files of an OCI layout or docker archive |
+//! | [`catalog`] | the images in an archive and their names |
 //! | [`bounds`] | what an image may make us hold and write |
 //! | [`config`] | reading an image's configuration |
 //! | [`unpack`] | one layer's tar into one folder, whiteouts included, nothing outside of it |
+//! | `marks` | what unpacking records on a layer's folders |
+//! | `folder_layer` | an extra layer for folders that inherit their attributes from lower layers |
 //! | [`store`] | the content-addressed store: names, configurations, who may use what |
 //! | `layers` | unpacked layers: who needs them, and when they go |
 //! | `import` | images from archives |
 //! | [`pull`] | images from registries |
+//! | `pull_queue` | one pull at a time for a name and its credentials |
+//! | `pull_stored` | pulls that the store can satisfy once the digest is known |
 //! | [`collect`] | removes unused images when the disk fills |
 //! | [`access`] | which pods may use an image that was pulled with credentials |
+//! | [`overlay`] | mounts layers with overlayfs |
 //! | [`rootfs`] | root filesystems of containers |
 //! | [`builtin`] | the image inside the program |
 //! | [`folder`] | the watched folder of archives |
@@ -22,15 +32,27 @@ pub mod access;
 pub mod archive;
 mod bounds;
 mod builtin;
+pub mod catalog;
 pub mod collect;
+mod compression;
 pub mod config;
 pub mod folder;
+mod folder_layer;
 mod import;
+pub mod json;
 mod layers;
+mod marks;
+pub mod overlay;
+pub mod platform;
 pub mod pull;
+mod pull_queue;
+mod pull_stored;
 pub mod reference;
 pub mod rootfs;
 pub mod store;
+mod tar_reader;
+#[cfg(test)]
+mod testing;
 pub mod unpack;
 
 pub use access::{PullCredentials, SecretRef};
@@ -130,6 +152,7 @@ pub struct ImageConfig {
     /// `user`, `uid`, `user:group`, `uid:gid`; empty is root.
     pub user: String,
     pub env: Vec<String>,
+    #[serde(deserialize_with = "config::stored_entrypoint")]
     pub entrypoint: Vec<String>,
     pub cmd: Vec<String>,
     pub working_dir: String,
@@ -157,6 +180,8 @@ pub struct Imported {
     pub archive: PathBuf,
     /// Names (or ids of nameless images) that now are in the store.
     pub names: Vec<String>,
+    /// What was left out or may not run on this machine.
+    pub warnings: Vec<String>,
 }
 
 /// The images of a node. Calls may run in parallel.
@@ -184,7 +209,7 @@ pub trait Images: Send + Sync + 'static {
         progress: &'a Progress,
     ) -> BoxFuture<'a, ImageResult<Image>>;
 
-    /// Imports an archive (OCI layout or docker; tar, gzip or zstd; one or many images). All or nothing per image.
+    /// Imports an archive (OCI layout or docker; tar, plain or compressed; one or many images). All or nothing per image.
     fn import<'a>(&'a self, archive: &'a Path) -> BoxFuture<'a, ImageResult<Imported>>;
 
     /// Removes a name, or by id the whole image with all its names. Layers that nothing uses any more go, too.

@@ -3,21 +3,23 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Instant;
 
 use futures::{StreamExt, TryStreamExt, stream};
 use http::{HeaderMap, Method};
-use oci_client::manifest::{OciDescriptor, OciImageManifest};
 use tokio::sync::Semaphore;
 
 use super::access::PullCredentials;
 use super::archive::{MAX_JSON, architecture, decompressed, digest_of};
 use super::bounds::check_room;
 use super::import::{ATTEMPTS, checked_config};
+use super::platform::Fit;
+use super::pull_queue::PullQueue;
 use super::store::NewImage;
 use super::{Image, ImageError, ImageResult, ImageStore, Reference};
 use crate::registry::download::{Blob, Locks, Partial, Progress, download};
-use crate::registry::manifest::{MAX_MANIFEST, Manifest, accept, choose};
-use crate::registry::{Attempt, Credentials, Registries, RegistryError};
+use crate::registry::manifest::{Descriptor, ImageManifest, MAX_MANIFEST, Manifest, Search, accept};
+use crate::registry::{Attempt, Credentials, Failures, Registries, RegistryError};
 
 /// Layers of one image on their way at once.
 const LAYERS: usize = 3;
@@ -26,10 +28,15 @@ const TRANSFERS: usize = 6;
 /// Layers unpacked at once: each may need 128 MiB to decompress.
 const UNPACKS: usize = 2;
 
+/// What pulls share that can stand in for each other: full name, credentials, whether it is for a pod, and the list.
+type PullKey = (String, Vec<Credentials>, bool, Option<PathBuf>);
+
 /// Brings images from registries into the store.
 pub struct Puller {
     store: Arc<ImageStore>,
     registries: Arc<Registries>,
+    /// Results hold the reason of a failure.
+    queue: PullQueue<PullKey, Result<Image, String>>,
     locks: Locks,
     transfers: Semaphore,
     unpacks: Semaphore,
@@ -71,7 +78,7 @@ impl Requester<'_> {
 struct Found {
     /// Digest that the name stands for: of an index, if there is one.
     digest: String,
-    manifest: Box<OciImageManifest>,
+    manifest: Box<ImageManifest>,
 }
 
 impl Puller {
@@ -79,7 +86,7 @@ impl Puller {
     #[must_use]
     pub fn new(store: Arc<ImageStore>, registries: Arc<Registries>) -> Self {
         let (transfers, unpacks) = (Semaphore::new(TRANSFERS), Semaphore::new(UNPACKS));
-        Self { store, registries, locks: Locks::default(), transfers, unpacks }
+        Self { store, registries, queue: PullQueue::default(), locks: Locks::default(), transfers, unpacks }
     }
 
     /// Where the images go.
@@ -96,51 +103,67 @@ impl Puller {
     /// [`ImageError::InvalidName`], or [`ImageError::Pull`] with the registry's reason.
     pub async fn pull(&self, reference: &str, requester: Requester<'_>, progress: &Progress) -> ImageResult<Image> {
         let name = Reference::parse(reference)?;
-        let result = self.pull_named(&name, requester, progress).await;
-        result.map_err(|error| match error {
-            ImageError::Pull { .. } => error,
-            other => ImageError::Pull { image: reference.to_owned(), why: other.to_string() },
-        })
-    }
-
-    async fn pull_named(&self, name: &Reference, requester: Requester<'_>, progress: &Progress) -> ImageResult<Image> {
         let full = name.digested().or_else(|| name.tagged()).unwrap_or_default();
-        let refused = |error: RegistryError| {
-            let why = if error.is_not_found() { format!("{full}: not found") } else { error.to_string() };
-            ImageError::Pull { image: full.clone(), why: format!("failed to resolve reference {full:?}: {why}") }
-        };
-        let attempts = self.registries.attempts(name, &requester.credentials()).await.map_err(refused)?;
-        let mut best: Option<RegistryError> = None;
-        for (index, attempt) in attempts.iter().enumerate() {
-            let error = match self.current(name, attempt).await {
-                Ok(Some(id)) => {
-                    let (pulled, keeper) = (requester.pulled(name, attempt), requester.keeper());
-                    return self.blocking(move |store| store.grant(&id, pulled, keeper)).await;
+        let key = (full.clone(), requester.credentials(), matches!(requester, Requester::Pod(_)), requester.keeper());
+        let (arrived, mut queued) = (Instant::now(), None);
+        let pull = Box::pin(async {
+            queued = Some(arrived.elapsed());
+            self.pull_named(&name, &full, requester, progress).await.map_err(|why| {
+                match self.registries.warnings().first() {
+                    Some(warning) => format!("{why} (registries.yaml: {warning})"),
+                    None => why,
                 }
-                Err(error @ RegistryError::Transport { .. }) => error,
-                // A refusal has its reason only in the answer to a GET.
-                Ok(None) | Err(_) => match find_manifest(name, attempt).await {
-                    Ok(found) => return self.complete(name, requester, found, &attempts[index..], progress).await,
-                    Err(error) => error,
-                },
-            };
-            tracing::debug!(%error, image = full, "endpoint does not have the image");
-            if best.as_ref().is_none_or(|best| best.weight() <= error.weight()) {
-                best = Some(error);
-            }
-        }
-        Err(refused(best.unwrap_or_else(|| RegistryError::Config("no endpoint".to_owned()))))
+            })
+        });
+        let result = self.queue.run(key, pull).await;
+        let queued = queued.unwrap_or_else(|| arrived.elapsed());
+        progress.queued.store(u64::try_from(queued.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
+        result.map_err(|why| ImageError::Pull { image: full, why })
     }
 
-    /// The id of the image when the name still leads to what is in the store. Registries count this less than a pull.
-    async fn current(&self, name: &Reference, attempt: &Attempt) -> Result<Option<String>, RegistryError> {
-        let full = name.digested().or_else(|| name.tagged()).unwrap_or_default();
-        let known = self.store.find(&full).ok().flatten().filter(|image| !image.repo_digests.is_empty());
-        let (Some(image), Some(wanted)) = (known, name.digest.as_ref().or(name.tag.as_ref())) else { return Ok(None) };
-        let response = attempt.session.request(Method::HEAD, "manifests", wanted, &accept()).await?;
-        let digest = response.headers().get("docker-content-digest").and_then(|digest| digest.to_str().ok());
-        let same = digest.is_some_and(|digest| image.repo_digests.contains(&format!("{}@{digest}", name.name)));
-        Ok(same.then_some(image.id))
+    async fn pull_named(
+        &self,
+        name: &Reference,
+        full: &str,
+        requester: Requester<'_>,
+        progress: &Progress,
+    ) -> Result<Image, String> {
+        let unresolved = |why: String| format!("failed to resolve reference {full:?}: {why}");
+        let attempts = self.registries.attempts(name, &requester.credentials()).await;
+        let attempts = attempts.map_err(|error| unresolved(error.to_string()))?;
+        let (mut failures, mut unreachable) = (Failures::default(), None);
+        for (index, attempt) in attempts.iter().enumerate() {
+            let endpoint = &attempt.session.endpoint().base;
+            if unreachable == Some(endpoint) {
+                continue;
+            }
+            let found = match find_digest(name, attempt).await {
+                Ok(None) => find_manifest(name, attempt).await,
+                Ok(Some(digest)) => {
+                    let (own, pulled, keeper) = (name.clone(), requester.pulled(name, attempt), requester.keeper());
+                    let stored = self.blocking(move |store| store.adopt(&own, &digest, pulled, keeper)).await;
+                    match stored.map_err(|error| error.to_string())? {
+                        Some(image) => return Ok(image),
+                        None => find_manifest(name, attempt).await,
+                    }
+                }
+                Err(error) => Err(error),
+            };
+            let error = match found {
+                Ok(found) => {
+                    let completed = self.complete(name, requester, found, &attempts[index..], progress).await;
+                    return completed.map_err(|error| error.to_string());
+                }
+                Err(error) => error,
+            };
+            if attempt.session.endpoint().has_fallback && !error.is_not_found() {
+                tracing::warn!(%error, image = full, "pull from a mirror failed");
+            }
+            // Other credentials would only wait as long again.
+            unreachable = matches!(error, RegistryError::Transport { .. }).then_some(endpoint);
+            failures.push(error);
+        }
+        Err(unresolved(if failures.is_not_found() { format!("{full}: not found") } else { failures.to_string() }))
     }
 
     /// Brings configuration and layers, then names the image.
@@ -239,14 +262,14 @@ impl Puller {
         let _permit = self.transfers.acquire().await;
         let file = partial.open().and_then(|file| check_room(file, blob.size.saturating_sub(partial.length())));
         file.map_err(|source| ImageError::Io { what: format!("transfer a layer of {} bytes", blob.size), source })?;
-        let mut last = None;
+        let mut failures = Failures::default();
         for attempt in attempts {
             match download(&attempt.session, blob, partial, progress).await {
                 Ok(()) => return Ok(()),
-                Err(error) => last = Some(error),
+                Err(error) => failures.push(error),
             }
         }
-        Err(damaged(from, &last.unwrap_or_else(|| RegistryError::Config("no endpoint".to_owned()))))
+        Err(damaged(from, &failures))
     }
 
     async fn claim(&self, diff_id: &str) -> ImageResult<bool> {
@@ -262,29 +285,51 @@ impl Puller {
     }
 }
 
-fn damaged(from: &str, error: &RegistryError) -> ImageError {
+fn damaged(from: &str, error: &Failures) -> ImageError {
     ImageError::Damaged { what: from.to_owned(), why: error.to_string() }
 }
 
-fn blob(descriptor: &OciDescriptor) -> Blob {
+fn blob(descriptor: &Descriptor) -> Blob {
     Blob { digest: descriptor.digest.clone(), size: u64::try_from(descriptor.size).unwrap_or(0) }
+}
+
+/// The digest that the name stands for, by a HEAD, which registries do not count as a pull. `None` when it takes a GET to find
+/// out: not every registry implements HEAD, and only the response to a GET explains a refusal.
+async fn find_digest(name: &Reference, attempt: &Attempt) -> Result<Option<String>, RegistryError> {
+    let wanted = name.digest.as_ref().or(name.tag.as_ref()).map_or("latest", String::as_str);
+    match attempt.session.request(Method::HEAD, "manifests", wanted, &accept()).await {
+        Ok(response) if response.status().is_success() => {
+            let announced = response.headers().get("docker-content-digest").and_then(|digest| digest.to_str().ok());
+            Ok(name.digest.as_deref().or(announced).map(str::to_owned))
+        }
+        Err(error @ (RegistryError::Transport { .. } | RegistryError::Token(_)))
+            if !error.is_passing() || (error.is_timeout() && attempt.session.endpoint().has_fallback) =>
+        {
+            Err(error)
+        }
+        _ => Ok(None),
+    }
 }
 
 /// Follows the name to the manifest for this machine.
 async fn find_manifest(name: &Reference, attempt: &Attempt) -> Result<Found, RegistryError> {
     let wanted = name.digest.as_ref().or(name.tag.as_ref()).map_or("latest", String::as_str);
-    let (digest, manifest) = fetch_manifest(attempt, wanted, name.digest.as_deref()).await?;
-    match manifest {
-        Manifest::Image(manifest) => Ok(Found { digest, manifest }),
-        Manifest::Index(index) => {
-            let entry = choose(&index).ok_or_else(|| {
-                RegistryError::Damaged(format!("no match for platform linux/{} in manifest", architecture()))
-            })?;
-            match fetch_manifest(attempt, &entry.digest, Some(&entry.digest)).await? {
-                (_, Manifest::Image(manifest)) => Ok(Found { digest, manifest }),
-                (_, Manifest::Index(_)) => Err(RegistryError::Damaged("an index leads to an index".to_owned())),
+    let (digest, mut manifest) = fetch_manifest(attempt, wanted, name.digest.as_deref()).await?;
+    let mut search = Search::new(Fit::Unstated);
+    loop {
+        match manifest {
+            Manifest::Index(entries) => search.enter(entries),
+            Manifest::Image(manifest) if !search.needs_config() => return Ok(Found { digest, manifest }),
+            Manifest::Image(manifest) => {
+                if search.accepts(&fetch_config(&manifest.config, std::slice::from_ref(attempt)).await?) {
+                    return Ok(Found { digest, manifest });
+                }
             }
         }
+        let next = search.next_digest().ok_or_else(|| {
+            RegistryError::Damaged(format!("no match for platform linux/{} in manifest", architecture()))
+        })?;
+        manifest = fetch_manifest(attempt, &next, Some(&next)).await?.1;
     }
 }
 
@@ -301,20 +346,20 @@ async fn fetch_manifest(
     Ok((digest, Manifest::parse(&text).map_err(RegistryError::Damaged)?))
 }
 
-async fn fetch_config(config: &OciDescriptor, attempts: &[Attempt]) -> Result<Vec<u8>, RegistryError> {
-    let mut last = RegistryError::Config("no endpoint".to_owned());
+async fn fetch_config(config: &Descriptor, attempts: &[Attempt]) -> Result<Vec<u8>, Failures> {
+    let mut failures = Failures::default();
     for attempt in attempts {
         match attempt.session.document("blobs", &config.digest, &HeaderMap::new(), MAX_JSON).await {
             Ok(text) if digest_of(&text) == config.digest => return Ok(text),
             Ok(_) => {
                 let error =
                     format!("configuration {} of the registry has other content than its digest says", config.digest);
-                last = RegistryError::Damaged(error);
+                failures.push(RegistryError::Damaged(error));
             }
-            Err(error) => last = error,
+            Err(error) => failures.push(error),
         }
     }
-    Err(last)
+    Err(failures)
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ use crate::image::folder::import_new;
 use crate::image::{PullPolicy, SecretRef};
 use crate::registry::RegistryOptions;
 use crate::registry::testing::{Answer, FakeRegistry};
+use crate::tls::testing::Identity;
 
 /// What a registry holds: by the last part of the path.
 type Content = Arc<Mutex<BTreeMap<String, Vec<u8>>>>;
@@ -116,6 +117,68 @@ async fn an_image_is_pulled_once_and_found_by_tag_and_digest() {
     assert_eq!(node.store.find(&name).unwrap().unwrap().id, newer.id);
 }
 
+fn manifest_gets(registry: &FakeRegistry) -> usize {
+    registry.requests().iter().filter(|request| request.starts_with("GET") && request.contains("/manifests/")).count()
+}
+
+#[tokio::test]
+async fn replicas_and_other_names_of_an_image_cost_one_pull() {
+    let content = Content::default();
+    push(&content, "1", &["a"]);
+    let index = content.lock()["1"].clone();
+    push(&content, "latest", &["b"]);
+    let (registry, node) = (registry(&content, false).await, Node::new());
+    let [first, latest, other] = ["app:1", "app:latest", "other:1"].map(|name| format!("{}/{name}", registry.host));
+    let images = futures::future::try_join_all((0..10).map(|_| node.pull(&first, &[]))).await.unwrap();
+    assert_eq!(manifest_gets(&registry), 2, "the index and the manifest: {:?}", registry.requests());
+    assert_eq!(registry.requests().iter().filter(|request| request.starts_with("HEAD")).count(), 2);
+    let old = node.pull(&latest, &[]).await.unwrap();
+    content.lock().insert("latest".to_owned(), index);
+    for name in [&latest, &other] {
+        assert_eq!(node.pull(name, &[]).await.unwrap().id, images[9].id);
+        assert_eq!(node.store.resolve(name, PullPolicy::Never, &[]).unwrap().unwrap().id, images[9].id);
+    }
+    assert_eq!(manifest_gets(&registry), 4);
+    assert!(node.store.find(&old.id).unwrap().unwrap().repo_tags.is_empty());
+}
+
+#[tokio::test]
+async fn claiming_the_digest_of_a_private_image_does_not_open_it() {
+    let content = Content::default();
+    push(&content, "1", &["a"]);
+    let (private, node) = (registry(&content, true).await, Node::new());
+    let (name, login) = (format!("{}/app:1", private.host), [credentials("p")]);
+    let (with, without) = tokio::join!(node.pull(&name, &login), node.pull(&name, &[]));
+    assert!(with.is_ok() && without.is_err());
+    let digest = digest_of(&content.lock()["1"]);
+    let liar = FakeRegistry::start(move |_, _| Answer::ok("{}").header("docker-content-digest", digest.clone())).await;
+    assert!(node.pull(&format!("{}/app:1", liar.host), &[]).await.is_err());
+}
+
+#[tokio::test]
+async fn the_errors_of_mirror_and_registry_and_a_stray_key_are_all_shown() {
+    let own = Identity::new("127.0.0.1", None, |_| {});
+    let content = Content::default();
+    push(&content, "1", &["a"]);
+    let mirror = FakeRegistry::start_with(Some(own.acceptor(own.der())), move |request, _| {
+        let found = content.lock().get(request.uri.path().rsplit('/').next().unwrap()).cloned();
+        found.filter(|_| request.method != Method::HEAD).map_or_else(|| Answer::status(405), Answer::ok)
+    })
+    .await;
+    let (registry, node) = (FakeRegistry::start(|_, _| Answer::status(403)).await, Node::new());
+    let (file, ca) = (node.folder.path().join("registries.yaml"), node.folder.path().join("ca.pem"));
+    let text = format!("stray: 1\nmirrors: {{'{}': {{endpoint: ['https://{}']}}}}\n", registry.host, mirror.host);
+    fs::write(&file, &text).unwrap();
+    let name = format!("{}/app:1", registry.host);
+    let error = node.pull(&name, &[]).await.unwrap_err().to_string();
+    for part in [mirror.host.as_str(), "signed by unknown authority", "403 Forbidden", "unknown key stray"] {
+        assert!(error.contains(part), "{error}");
+    }
+    fs::write(&ca, own.certificate.pem()).unwrap();
+    fs::write(&file, format!("{text}configs: {{'{}': {{tls: {{ca_file: {ca:?}}}}}}}", mirror.host)).unwrap();
+    node.pull(&name, &[]).await.unwrap();
+}
+
 #[tokio::test]
 async fn an_image_that_needed_a_secret_is_for_those_who_have_it() {
     let content = Content::default();
@@ -178,4 +241,38 @@ async fn what_is_not_what_it_claims_to_be_leaves_nothing_behind() {
         assert_eq!((node.count("layers"), node.count("ingest")), (0, 0));
         assert!(node.store.list().unwrap().is_empty());
     }
+}
+
+#[tokio::test]
+async fn nested_indexes_and_entries_without_a_platform_lead_to_this_machines_image() {
+    let (content, node) = (Content::default(), Node::new());
+    let registry = registry(&content, false).await;
+    let document = |value: serde_json::Value| put(&content, value.to_string().into_bytes());
+    let image = |architecture: &str| {
+        let config = document(json!({"architecture": architecture, "config": {"Cmd": [architecture]}}));
+        document(json!({"config": config}))
+    };
+    let inner = document(json!({"manifests": [image("s390x"), image(architecture())]}));
+    let outer = document(json!({"manifests": [inner]}));
+    for (entry, command) in [(outer, architecture()), (image("s390x"), "s390x")] {
+        let name = format!("{}/app@{}", registry.host, entry["digest"].as_str().unwrap());
+        let pulled = node.puller.pull(&name, Requester::Pod(&[]), &Progress::default()).await.unwrap();
+        assert_eq!((pulled.reference(), pulled.config.cmd.concat().as_str()), (name.as_str(), command));
+    }
+}
+
+#[tokio::test]
+async fn archives_in_subfolders_are_imported_and_satisfy_a_list() {
+    let (content, node) = (Content::default(), Node::new());
+    let registry = registry(&content, false).await;
+    let (folder, name) = (node.folder.path().join("images"), format!("{}/app:1", registry.host));
+    fs::create_dir_all(folder.join("a/b")).unwrap();
+    let archive = |name: &str| crate::image::testing::docker_archive(&[name], &[&layer(&name[..1])]);
+    fs::write(folder.join("a/b/app.TAR"), archive(&name)).unwrap();
+    fs::write(folder.join("a/other.bak"), archive("other")).unwrap();
+    fs::write(folder.join("list.TXT"), &name).unwrap();
+    let mut known = BTreeMap::new();
+    assert_eq!(import_new(&node.puller, &folder, &mut known, true).await, None);
+    assert_eq!(known.keys().collect::<Vec<_>>(), ["a/b/app.TAR", "list.TXT"]);
+    assert_eq!(node.store.list().unwrap()[0].repo_tags, [name]);
 }

@@ -3,6 +3,7 @@
 //! ```text
 //! images-store/index.json      names, configurations, layers; replaced by rename
 //!              layers/<hex>/   one unpacked layer each (name: first 32 digits of its diff id)
+//!              layers/folders-<hex>/  folders that inherit their attributes, see `folder_layer`
 //!              downloads/<hex> blobs on their way from a registry, by their digest; continued after a crash
 //!              ingest/         what is being unpacked; emptied when nobody else has the store open
 //!              lock            held while the index is read and written: several processes may use the store
@@ -36,6 +37,11 @@ pub(super) struct Stored {
     pub(super) image: Image,
     /// Diff ids, lowest first.
     pub(super) layers: Vec<String>,
+    /// Id of the layer that is mounted on top of them to give implied folders their attributes, if one is needed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) folder_layer: Option<String>,
+    /// Whether `folder_layer` has been determined. If not, the image's next use does that.
+    pub(super) folders_checked: bool,
     /// Who may use it, by repository. `None`: no pod pulled it, it is for all.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) access: Option<BTreeMap<String, Access>>,
@@ -184,7 +190,12 @@ impl ImageStore {
 
     /// Names an image whose layers have been claimed. `None` when one of them has gone meanwhile.
     pub(super) fn insert(&self, new: NewImage) -> ImageResult<Option<Image>> {
-        let layers = &new.parsed.diff_ids;
+        let diff_ids = &new.parsed.diff_ids;
+        if !diff_ids.iter().all(|layer| self.layer_path(layer).is_dir()) {
+            return Ok(None);
+        }
+        let folder_layer = self.folder_layer(diff_ids)?;
+        let layers = &[diff_ids, folder_layer.as_slice()].concat();
         self.write_back(layers)?;
         self.change(|index| {
             let distinct: BTreeSet<&String> = layers.iter().collect();
@@ -209,7 +220,8 @@ impl ImageStore {
                 pinned: new.pinned,
                 config: new.parsed.config.clone(),
             };
-            let stored = Stored { image, layers: layers.clone(), access, keeper };
+            let stored =
+                Stored { image, layers: diff_ids.clone(), folder_layer, folders_checked: true, access, keeper };
             Ok(Some(insert(index, stored)))
         })
     }
@@ -309,7 +321,12 @@ impl ImageStore {
 }
 
 impl Stored {
-    fn is_for_all(&self) -> bool {
+    /// The layers to mount, lowest first.
+    pub(super) fn all_layers(&self) -> impl Iterator<Item = &String> {
+        self.layers.iter().chain(&self.folder_layer)
+    }
+
+    pub(super) fn is_for_all(&self) -> bool {
         self.access.as_ref().is_none_or(|access| access.values().any(|access| access.everyone))
     }
 
@@ -343,6 +360,7 @@ pub(super) fn find<'a>(index: &'a Index, reference: &str) -> Option<&'a Stored> 
 fn insert(index: &mut Index, mut stored: Stored) -> Image {
     for other in index.images.values_mut() {
         other.image.repo_tags.retain(|tag| !stored.image.repo_tags.contains(tag));
+        other.image.repo_digests.retain(|digest| !stored.image.repo_digests.contains(digest));
     }
     if let Some(known) = index.images.get(&stored.image.id) {
         let (tags, digests) = (&mut stored.image.repo_tags, &mut stored.image.repo_digests);

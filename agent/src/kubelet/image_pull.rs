@@ -115,10 +115,11 @@ async fn pull(
             }
         }
     };
-    let took = go_milliseconds(begin.elapsed());
+    let (elapsed, queued) = (begin.elapsed(), Duration::from_millis(progress.queued.load(Ordering::Relaxed)));
+    let (took, total) = (go_milliseconds(elapsed.saturating_sub(queued)), go_milliseconds(elapsed));
     let size = image.size;
     let message = format!(
-        "Successfully pulled image {reference:?} in {took} ({took} including waiting). Image size: {size} bytes."
+        "Successfully pulled image {reference:?} in {took} ({total} including waiting). Image size: {size} bytes."
     );
     event(EventType::Normal, "Pulled", message);
     Ok(image)
@@ -132,7 +133,8 @@ async fn credentials(context: &Context, pod: &Pod, image: &str) -> Vec<PullCrede
     };
     let (reads, namespace) = (context.volumes.reads(pod), containers::namespace(pod));
     let (mut found, mut missing) = (Vec::new(), Vec::new());
-    for secret in secrets {
+    // Validation admits empty names, which charts write when no Secret is configured.
+    for secret in secrets.iter().filter(|secret| !secret.name.is_empty()) {
         let path = format!("/api/v1/namespaces/{namespace}/secrets/{}", secret.name);
         match reads.get::<Secret>(&path).await.map_err(|error| error.to_string()).and_then(|secret| keyring(&secret)) {
             Ok((source, keyring)) => found.extend(

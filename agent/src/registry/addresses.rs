@@ -1,12 +1,14 @@
 //! Where requests may go: names of registries become addresses here, and what a registry refers to must not be this node.
 
+use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::path::PathBuf;
+use std::task::{Context, Poll};
 
-use reqwest::Url;
-use reqwest::dns::{Addrs, Name, Resolve, Resolving};
+use futures::future::BoxFuture;
+use hyper_util::client::legacy::connect::dns::Name;
+use tower::Service;
+use url::Url;
 
-use crate::kubelet::hosts::parse_resolv_conf;
 use crate::servers::resolve::Resolver;
 
 /// Which addresses a request may go to.
@@ -53,7 +55,7 @@ const ALIBABA_METADATA: Ipv4Addr = Ipv4Addr::new(100, 100, 100, 200);
 const AMAZON_METADATA: Ipv6Addr = Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254);
 
 /// The address in a URL that has one instead of a name.
-fn literal(url: &Url) -> Option<IpAddr> {
+pub(super) fn literal(url: &Url) -> Option<IpAddr> {
     url.host_str()?.trim_matches(['[', ']']).parse().ok()
 }
 
@@ -67,65 +69,53 @@ fn is_localhost(name: &str) -> bool {
     name == "localhost" || name.ends_with(".localhost")
 }
 
+/// `host:port`, with the scheme's port if the URL names none.
+pub(super) fn host_and_port(url: &Url) -> String {
+    const SOCKS_PORT: u16 = 1080;
+    format!("{}:{}", url.host_str().unwrap_or_default(), url.port_or_known_default().unwrap_or(SOCKS_PORT))
+}
+
 /// Resolves names without the C library and refuses forbidden addresses.
+#[derive(Clone)]
 pub struct Names {
     pub resolver: Resolver,
-    /// For search domains, which single words need.
-    pub resolv_conf: PathBuf,
     pub reach: AddressScope,
 }
 
-impl Resolve for Names {
-    fn resolve(&self, name: Name) -> Resolving {
-        let (resolver, resolv_conf, reach) = (self.resolver.clone(), self.resolv_conf.clone(), self.reach);
+impl Service<Name> for Names {
+    type Response = std::vec::IntoIter<SocketAddr>;
+    type Error = io::Error;
+    type Future = BoxFuture<'static, io::Result<Self::Response>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, name: Name) -> Self::Future {
+        let Self { resolver, reach } = self.clone();
         Box::pin(async move {
             let name = name.as_str();
-            // The proxy that the administrator set may well be on this machine.
-            let reach = if is_proxy(name) { AddressScope::Named } else { reach };
             let found: Vec<IpAddr> = if is_localhost(name) {
                 vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()]
             } else {
-                lookup(&resolver, &resolv_conf, name).await?
+                // The port is only there to satisfy the grammar.
+                resolver
+                    .resolve(&format!("{name}:1"))
+                    .await
+                    .map_err(io::Error::other)?
+                    .iter()
+                    .map(SocketAddr::ip)
+                    .collect()
             };
-            let allowed: Vec<IpAddr> = found.into_iter().filter(|ip| reach.allows(*ip)).collect();
-            if allowed.is_empty() {
-                return Err(format!("{name} has an address that a registry must not refer to").into());
-            }
             // Port 0 stands for the URL's.
-            Ok(Box::new(allowed.into_iter().map(|ip| SocketAddr::new(ip, 0))) as Addrs)
+            let allowed: Vec<_> =
+                found.into_iter().filter(|ip| reach.allows(*ip)).map(|ip| SocketAddr::new(ip, 0)).collect();
+            if allowed.is_empty() {
+                return Err(io::Error::other(format!("{name} has an address that a registry must not refer to")));
+            }
+            Ok(allowed.into_iter())
         })
     }
-}
-
-/// Whether the environment names this host as a proxy.
-fn is_proxy(name: &str) -> bool {
-    ["https_proxy", "HTTPS_PROXY", "http_proxy", "HTTP_PROXY", "all_proxy", "ALL_PROXY"].iter().any(|variable| {
-        let value = std::env::var(variable).unwrap_or_default();
-        let url = if value.contains("://") { value } else { format!("http://{value}") };
-        Url::parse(&url).is_ok_and(|url| url.host_str() == Some(name))
-    })
-}
-
-async fn lookup(
-    resolver: &Resolver,
-    resolv_conf: &std::path::Path,
-    name: &str,
-) -> Result<Vec<IpAddr>, Box<dyn std::error::Error + Send + Sync>> {
-    let mut candidates = Vec::new();
-    if !name.contains('.') {
-        let text = tokio::fs::read_to_string(resolv_conf).await.unwrap_or_default();
-        candidates.extend(parse_resolv_conf(&text).searches.iter().map(|domain| format!("{name}.{domain}")));
-    }
-    candidates.push(name.to_owned());
-    let mut last = None;
-    for candidate in candidates {
-        // The port is only there to satisfy the grammar.
-        match resolver.resolve(&format!("{candidate}:1")).await {
-            Ok(found) => return Ok(found.into_iter().map(|address| address.ip()).collect()),
-            Err(error) => last = Some(error),
-        }
-    }
-    Err(last.map_or_else(|| "no name".into(), Into::into))
 }
 
 #[cfg(test)]
@@ -162,9 +152,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_name_that_leads_to_the_node_is_refused_too() {
-        let names = |reach| Names { resolver: Resolver::new("/none".into()), resolv_conf: "/none".into(), reach };
+        let names = |reach| Names { resolver: Resolver::new("/none".into()), reach };
         let name = || "localhost".parse::<Name>().unwrap();
-        assert_eq!(names(AddressScope::Named).resolve(name()).await.unwrap().count(), 2);
-        assert!(names(AddressScope::Referred { loopback: false }).resolve(name()).await.is_err());
+        assert_eq!(names(AddressScope::Named).call(name()).await.unwrap().count(), 2);
+        assert!(names(AddressScope::Referred { loopback: false }).call(name()).await.is_err());
     }
 }

@@ -8,56 +8,19 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use regex::Regex;
-use reqwest::Url;
-use serde::Deserialize;
+use serde_json::Value;
+use url::{Position, Url};
 
-use super::addresses;
 use super::credentials::{Credentials, decode_auth};
+use super::{addresses, yaml};
 use crate::image::Reference;
 
-/// The file as written. Unknown keys are errors: a misspelled mirror must not be ignored.
-#[derive(Debug, Default, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-struct File {
-    mirrors: Option<BTreeMap<String, Option<Mirror>>>,
-    configs: Option<BTreeMap<String, Option<HostConfig>>>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-struct Mirror {
-    endpoint: Option<Vec<String>>,
-    rewrite: Option<BTreeMap<String, String>>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-struct HostConfig {
-    auth: Option<Auth>,
-    tls: Option<Tls>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-struct Auth {
-    username: String,
-    password: String,
-    auth: String,
-    identity_token: String,
-}
-
-impl std::fmt::Debug for Auth {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Auth").field("username", &self.username).finish_non_exhaustive()
-    }
-}
-
 /// How a registry is trusted, and how this node shows who it is.
-#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
-#[serde(deny_unknown_fields, default)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Tls {
     pub ca_file: Option<PathBuf>,
     pub cert_file: Option<PathBuf>,
+    /// Without it the key is in `cert_file`.
     pub key_file: Option<PathBuf>,
     pub insecure_skip_verify: bool,
 }
@@ -76,6 +39,10 @@ pub struct Endpoint {
     /// Whether credentials for the image's registry may be shown here.
     pub takes_pod_credentials: bool,
     pub tls: Tls,
+    /// The other scheme is tried when the server does not speak that of `base`, as containerd does where either may be meant.
+    pub either_scheme: bool,
+    /// Another endpoint is tried after this one.
+    pub has_fallback: bool,
 }
 
 /// The checked file.
@@ -83,6 +50,8 @@ pub struct Endpoint {
 pub struct Config {
     mirrors: BTreeMap<String, CheckedMirror>,
     hosts: BTreeMap<String, (Option<Credentials>, Tls)>,
+    /// What is ignored, and why. They hold no secrets.
+    pub warnings: Vec<String>,
 }
 
 #[derive(Debug, Default)]
@@ -92,42 +61,87 @@ struct CheckedMirror {
 }
 
 impl Config {
-    /// Understands the text of the file.
+    /// Understands the text of the file. A mistake in one entry is a warning and leaves the others working.
     ///
     /// # Errors
-    /// The text names the key that is wrong; never a secret.
+    /// When it is not YAML of the right shape. The text never shows a secret.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let file: Option<File> = serde_yaml::from_str(text).map_err(|error| describe(&error))?;
-        let file = file.unwrap_or_default();
-        let mut config = Self::default();
-        for (host, entry) in file.configs.unwrap_or_default() {
-            let entry = entry.unwrap_or_default();
-            let credentials = entry.auth.map(|auth| credentials(&host, auth)).transpose()?;
-            if host == "*" && credentials.is_some() {
-                return Err("configs.\"*\".auth would be sent to whatever host an image names; name the hosts".into());
+        let (file, warnings) = yaml::parse(text)?;
+        let mut config = Self { warnings, ..Self::default() };
+        for section in ["configs", "mirrors"] {
+            let add = if section == "configs" { Self::add_host } else { Self::add_mirror };
+            for (host, entry) in file[section].as_object().into_iter().flatten() {
+                if host.contains(['/', '@']) || (host.contains('*') && host != "*") {
+                    let host = host.rsplit('@').next().unwrap_or_default();
+                    config.warnings.push(format!("{section}.{host:?} is ignored: expected HOST, HOST:PORT or \"*\""));
+                } else {
+                    // The name that containerd has for the wildcard.
+                    add(&mut config, if host == "_default" { "*" } else { host }, entry);
+                }
             }
-            let tls = entry.tls.unwrap_or_default();
-            if tls.cert_file.is_some() != tls.key_file.is_some() {
-                return Err(format!("configs.{host:?}.tls: cert_file and key_file belong together"));
-            }
-            config.hosts.insert(host, (credentials, tls));
-        }
-        for (host, mirror) in file.mirrors.unwrap_or_default() {
-            let mirror = mirror.unwrap_or_default();
-            let mut checked = CheckedMirror::default();
-            for endpoint in mirror.endpoint.unwrap_or_default() {
-                checked.endpoints.push(
-                    endpoint_url(&endpoint).ok_or_else(|| format!("mirrors.{host:?}: {endpoint:?} is not a URL"))?,
-                );
-            }
-            for (pattern, replacement) in mirror.rewrite.unwrap_or_default() {
-                let regex = Regex::new(&pattern)
-                    .map_err(|error| format!("mirrors.{host:?}.rewrite: {pattern:?} is no pattern: {error}"))?;
-                checked.rewrites.push((regex, replacement));
-            }
-            config.mirrors.insert(host, checked);
         }
         Ok(config)
+    }
+
+    fn add_host(&mut self, host: &str, entry: &Value) {
+        let mut warn = |text: &str| self.warnings.push(format!("configs.{host:?}.{text}"));
+        let credentials = match credentials(&entry["auth"]) {
+            Ok(Some(_)) if host == "*" => Err("auth is ignored: it would be sent to whatever host an image names"),
+            other => other,
+        };
+        let credentials = credentials.map_err(&mut warn).unwrap_or_default();
+        let file = |key: &str| text(&entry["tls"][key]).map(PathBuf::from);
+        // The booleans of YAML 1.1.
+        let insecure_skip_verify = match text(&entry["tls"]["insecure_skip_verify"]).map(str::to_lowercase).as_deref() {
+            Some("true" | "yes" | "on" | "y") => true,
+            None | Some("false" | "no" | "off" | "n") => false,
+            Some(_) => {
+                warn("tls.insecure_skip_verify is ignored: expected true or false");
+                false
+            }
+        };
+        let tls = Tls {
+            ca_file: file("ca_file"),
+            cert_file: file("cert_file"),
+            key_file: file("key_file"),
+            insecure_skip_verify,
+        };
+        if tls.key_file.is_some() && tls.cert_file.is_none() {
+            warn("tls.key_file is ignored without cert_file");
+        }
+        if entry["auth"].is_object() || entry["tls"].is_object() {
+            self.hosts.insert(host.to_owned(), (credentials, tls));
+        }
+    }
+
+    fn add_mirror(&mut self, host: &str, entry: &Value) {
+        let mut warn = |text: String| self.warnings.push(format!("mirrors.{host:?}.{text}"));
+        let mut mirror = CheckedMirror::default();
+        let mut listed = entry["endpoint"].as_array().into_iter().flatten().filter_map(text).peekable();
+        let has_endpoints = listed.peek().is_some();
+        for endpoint in listed {
+            match endpoint_url(endpoint) {
+                Some(found) if mirror.endpoints.iter().any(|(known, _)| *known == found.0) => {}
+                Some(found) => mirror.endpoints.push(found),
+                None => {
+                    let shown = endpoint.rsplit('@').next().and_then(|rest| rest.split('?').next()).unwrap_or_default();
+                    warn(format!(
+                        "endpoint {shown:?} is ignored: expected [http[s]://]HOST[:PORT][/PATH] without user or query"
+                    ));
+                }
+            }
+        }
+        for (pattern, replacement) in entry["rewrite"].as_object().into_iter().flatten() {
+            match Regex::new(pattern) {
+                Ok(regex) => mirror.rewrites.push((regex, text(replacement).unwrap_or_default().to_owned())),
+                Err(_) => warn(format!("rewrite {pattern:?} is ignored: it is not a regular expression")),
+            }
+        }
+        if has_endpoints {
+            self.mirrors.insert(host.to_owned(), mirror);
+        } else if !mirror.rewrites.is_empty() {
+            warn("rewrite is ignored without an endpoint".to_owned());
+        }
     }
 
     /// Where to look for an image, in this order. The registry itself comes last, unless `default_endpoint` forbids it
@@ -148,22 +162,27 @@ impl Config {
         for (base, host) in mirror.iter().flat_map(|mirror| &mirror.endpoints) {
             let (credentials, tls) = self.host(host, base).cloned().unwrap_or_default();
             let itself = same_place(base, &own);
+            let may_be_https = itself || tls != Tls::default() || addresses::is_loopback(base);
             endpoints.push(Endpoint {
                 base: base.clone(),
                 repository: mirror.map_or_else(|| repository.to_owned(), |mirror| mirror.rewritten(repository)),
                 mirrored: (!itself).then(|| registry.to_owned()),
                 credentials,
                 takes_pod_credentials: named.is_some() || itself,
+                either_scheme: base.scheme() == "http" && base.port().is_some() && may_be_https,
+                has_fallback: true,
                 tls,
             });
         }
-        if (default_endpoint || mirror.is_none()) && !endpoints.iter().any(|endpoint| same_place(&endpoint.base, &own))
-        {
+        let is_listed =
+            endpoints.iter().any(|endpoint| same_place(&endpoint.base, &own) && endpoint.base.path() == own.path());
+        if (default_endpoint || mirror.is_none()) && !is_listed {
             let found = self.host(&own_host, &own).or_else(|| self.hosts.get("*"));
             let (credentials, tls) = found.cloned().unwrap_or_default();
+            // Only a registry on this machine gets plain HTTP unless the file says so.
+            let either_scheme = own.scheme() == "http" && own.port().is_some();
             let mut base = own;
-            if tls != Tls::default() {
-                // Plain HTTP is only for what nothing is configured for.
+            if either_scheme && tls != Tls::default() {
                 let _ = base.set_scheme("https");
             }
             endpoints.push(Endpoint {
@@ -173,18 +192,25 @@ impl Config {
                 credentials,
                 takes_pod_credentials: true,
                 tls,
+                either_scheme,
+                has_fallback: false,
             });
+        }
+        if let Some(last) = endpoints.last_mut() {
+            last.has_fallback = false;
         }
         Ok(endpoints)
     }
 
+    /// The file's credentials for a server that a registry redirected to. They need HTTPS, since the file did not choose the scheme.
+    pub(super) fn credentials_after_redirect(&self, url: &Url) -> Option<&Credentials> {
+        let (_, host) = endpoint_url(&url[Position::BeforeHost..Position::AfterPort])?;
+        self.host(&host, url).filter(|_| url.scheme() == "https")?.0.as_ref()
+    }
+
     /// What is configured for a host, by the name that users know or the one it is reached by.
     fn host(&self, host: &str, base: &Url) -> Option<&(Option<Credentials>, Tls)> {
-        let reached = base.host_str().map(|name| match base.port() {
-            Some(port) => format!("{name}:{port}"),
-            None => name.to_owned(),
-        });
-        reached.and_then(|name| self.hosts.get(&name)).or_else(|| self.hosts.get(host))
+        self.hosts.get(&base[Position::BeforeHost..Position::AfterPort]).or_else(|| self.hosts.get(host))
     }
 }
 
@@ -196,15 +222,25 @@ impl CheckedMirror {
     }
 }
 
-fn credentials(host: &str, auth: Auth) -> Result<Credentials, String> {
-    if !auth.identity_token.is_empty() {
-        return Ok(Credentials { username: String::new(), secret: auth.identity_token });
+/// A value that is set and not empty.
+fn text(value: &Value) -> Option<&str> {
+    value.as_str().filter(|text| !text.is_empty())
+}
+
+/// The first form that is set, in containerd's order.
+fn credentials(auth: &Value) -> Result<Option<Credentials>, &'static str> {
+    let pair = |username: &str, secret: &str| {
+        Ok(Some(Credentials { username: username.to_owned(), secret: secret.to_owned() }))
+    };
+    match ["username", "password", "identity_token", "auth"].map(|key| text(&auth[key])) {
+        [Some(username), password, ..] => pair(username, password.unwrap_or_default()),
+        [_, _, Some(token), _] => pair("", token),
+        [.., Some(auth)] => {
+            decode_auth(auth).map(Some).ok_or("auth.auth is ignored: it is not base64 of username:password")
+        }
+        [_, Some(token), ..] => pair("", token),
+        _ => Ok(None),
     }
-    if !auth.auth.is_empty() {
-        return decode_auth(&auth.auth)
-            .ok_or_else(|| format!("configs.{host:?}.auth.auth is not base64 of username:password"));
-    }
-    Ok(Credentials { username: auth.username, secret: auth.password })
 }
 
 /// Whether both are the same server, however it is spoken to.
@@ -221,14 +257,15 @@ fn endpoint_url(text: &str) -> Option<(Url, String)> {
     let host = rest.split('/').next().filter(|host| !host.is_empty())?;
     let shown = if host == "registry-1.docker.io" { "docker.io" } else { host };
     let reached = if host == "docker.io" { "registry-1.docker.io" } else { host };
-    let mut url = Url::parse(&format!("https://{reached}{}", &rest[host.len()..])).ok()?;
-    let scheme = match scheme {
-        Some(scheme @ ("http" | "https")) => scheme,
+    let parse = |scheme: &str| Url::parse(&format!("{scheme}://{reached}{}", &rest[host.len()..])).ok();
+    let mut url = match scheme.map(str::to_lowercase).as_deref() {
+        Some(scheme @ ("http" | "https")) => parse(scheme)?,
         Some(_) => return None,
-        None if addresses::is_loopback(&url) && url.port().is_some() => "http",
-        None => "https",
+        None => match parse("https")? {
+            url if addresses::is_loopback(&url) && url.port().is_some() => parse("http")?,
+            url => url,
+        },
     };
-    url.set_scheme(scheme).ok()?;
     if !url.username().is_empty() || url.password().is_some() || url.query().is_some() || url.fragment().is_some() {
         return None;
     }
@@ -240,17 +277,6 @@ fn endpoint_url(text: &str) -> Option<(Url, String)> {
         }
     }
     Some((url, shown.to_owned()))
-}
-
-/// What is wrong and where. The parser quotes values of a wrong type, which may be secrets.
-fn describe(error: &serde_yaml::Error) -> String {
-    let text = error.to_string();
-    match error.location() {
-        Some(place) if text.contains("invalid type") || text.contains("invalid value") => {
-            format!("a value of the wrong type at line {} column {}", place.line(), place.column())
-        }
-        _ => text,
-    }
 }
 
 /// Inode and times of the file as last read.
@@ -291,7 +317,11 @@ impl ConfigFile {
         };
         let result = result.map(Arc::new).map_err(|error| format!("{}: {error}", self.path.display()));
         match &result {
-            Ok(_) => tracing::debug!(path = %self.path.display(), "configuration of registries read"),
+            Ok(config) => {
+                for warning in &config.warnings {
+                    tracing::warn!(path = %self.path.display(), warning, "part of the configuration of registries is ignored");
+                }
+            }
             Err(error) => tracing::error!(%error, "configuration of registries is not usable"),
         }
         *read = Some((stamp, result.clone()));
@@ -358,7 +388,8 @@ configs:
         let others = config.endpoints(&Reference::parse("a.example/x").unwrap(), true).unwrap();
         assert!(!others[0].takes_pod_credentials, "secrets for one registry are not shown to a mirror of all");
         assert_eq!(urls(&config, "quiet.example/x"), ["https://quiet.example/v2/x"]);
-        assert_eq!(urls(&config, "embedded.example/x"), ["https://embedded.example/v2/x"]);
+        assert_eq!(urls(&config, "embedded.example/x"), ["https://all.example/v2/x", "https://embedded.example/v2/x"]);
+        assert_eq!(others.iter().map(|endpoint| endpoint.has_fallback).collect::<Vec<_>>(), [true, false]);
     }
 
     #[test]
@@ -369,20 +400,78 @@ configs:
     }
 
     #[test]
-    fn mistakes_are_named_and_secrets_are_not() {
-        for (text, word) in [
-            ("mirrors: {a: {endpoints: [x]}}", "endpoints"),
-            ("mirrors: {a: {endpoint: ['ftp://x']}}", "ftp://x"),
-            ("mirrors: {a: {rewrite: {'(': x}}}", "rewrite"),
-            ("configs: {a: {tls: {cert_file: /x}}}", "key_file"),
-            ("configs: {'*': {auth: {username: secret}}}", "whatever host"),
-            ("configs: {a: {auth: {auth: secret}}}", "base64"),
-            ("configs: {a: {auth: secret}}", "wrong type at line 1"),
-        ] {
-            let error = Config::parse(text).unwrap_err();
-            assert!(error.contains(word), "{error}");
-            assert!(!error.contains("secret"), "{error}");
+    fn endpoints_keep_their_port_and_path_and_are_tried_once() {
+        let text = "mirrors: {a.io: {endpoint: ['http://m:443', '', 'a.io/v2/cache/', 'http://m:443/v2']}}";
+        let expected = ["http://m:443/v2/x", "https://a.io/v2/cache/x", "https://a.io/v2/x"];
+        assert_eq!(urls(&Config::parse(text).unwrap(), "a.io/x"), expected);
+    }
+
+    #[test]
+    fn only_a_registry_on_this_machine_falls_back_from_https() {
+        let config = Config::parse("configs: {'*': {tls: {insecure_skip_verify: true}}}").unwrap();
+        for (image, either) in [("localhost:5000/a", true), ("localhost/a", false), ("a.io:5000/a", false)] {
+            let endpoint = config.endpoints(&Reference::parse(image).unwrap(), true).unwrap().remove(0);
+            assert_eq!((endpoint.base.scheme(), endpoint.either_scheme), ("https", either), "{image}");
         }
+    }
+
+    #[test]
+    fn mistakes_are_named_without_secrets_and_leave_the_rest_working() {
+        for (section, entry, word) in [
+            (
+                "mirrors",
+                "a: {endpoints: [x]}",
+                "unknown key mirrors.\"a\".endpoints is ignored (known: endpoint, rewrite)",
+            ),
+            ("mirrors", "a: {endpoint: ['ftp://x']}", "ftp://x"),
+            ("mirrors", "a: {endpoint: ['https://me:secret@x']}", "without user"),
+            ("mirrors", "a: {rewrite: {'(': x}}", "regular expression"),
+            ("mirrors", "a: {rewrite: {x: y}}", "without an endpoint"),
+            ("configs", "'https://a': {}", "expected HOST"),
+            ("configs", "a: {tls: {key_file: /x}}", "without cert_file"),
+            ("configs", "a: {tls: {insecure_skip_verify: maybe}}", "true or false"),
+            ("configs", "'*': {auth: {username: secret}}", "whatever host"),
+            ("configs", "a: {auth: {auth: secret}}", "base64"),
+            ("configs", "a: {auth: {token: secret}}", "auth.token"),
+            ("configs", "a: {auth: {password:secret}}", "auth.password"),
+        ] {
+            let [mirrors, configs] = ["mirrors", "configs"].map(|name| if name == section { entry } else { "" });
+            let config =
+                Config::parse(&format!("configs: {{{configs}}}\nmirrors: {{b.io: {{endpoint: [m]}}, {mirrors}}}"))
+                    .unwrap();
+            let [warning] = &config.warnings[..] else { panic!("{entry}: {:?}", config.warnings) };
+            assert!(warning.contains(word) && !warning.contains("secret"), "{warning}");
+            assert_eq!(urls(&config, "b.io/x"), ["https://m/v2/x", "https://b.io/v2/x"]);
+            assert!(config.hosts.values().all(|(credentials, tls)| credentials.is_none() && !tls.insecure_skip_verify));
+        }
+        let error = Config::parse("configs: {a: {auth: secret}}").unwrap_err();
+        assert!(error.contains("wrong type at line 1") && !error.contains("secret"), "{error}");
+    }
+
+    #[test]
+    fn values_mean_what_they_mean_to_k3s() {
+        let config = Config::parse(
+            r#"---
+mirrors:
+configs:
+  empty: {auth: {username: "", password: null}, tls: {ca_file: "", cert_file: "", key_file: , insecure_skip_verify: yes}}
+  first: {auth: &login {username: 1234, password: 007, auth: eDp5}}
+  merged: {auth: {password: other, <<: [*login]}}
+  twice: {auth: {identity_token: a}, auth: {identity_token: b}}
+"#,
+        )
+        .unwrap();
+        assert_eq!(config.warnings, [""; 0]);
+        assert_eq!(config.hosts["empty"], (None, Tls { insecure_skip_verify: true, ..Tls::default() }));
+        let login =
+            |host: &str| config.hosts[host].0.as_ref().map(|own| format!("{}:{}", own.username, own.secret)).unwrap();
+        assert_eq!(["first", "merged", "twice"].map(login), ["1234:007", "1234:other", ":b"]);
+        assert!(Config::parse("# nothing yet\n").unwrap().warnings.is_empty());
+        let after_redirect = |url: &str| config.credentials_after_redirect(&url.parse().unwrap()).is_some();
+        assert_eq!(
+            ["https://first/x", "http://first/x", "https://first:444/x"].map(after_redirect),
+            [true, false, false]
+        );
     }
 
     #[test]
@@ -392,7 +481,7 @@ configs:
         assert_eq!(urls(&file.current().unwrap(), "a.io/x"), ["https://a.io/v2/x"]);
         fs::write(&file.path, "mirrors: {a.io: {endpoint: [b.io]}}").unwrap();
         assert_eq!(urls(&file.current().unwrap(), "a.io/x")[0], "https://b.io/v2/x");
-        fs::write(&file.path, "mirror: {}").unwrap();
+        fs::write(&file.path, "mirrors: [").unwrap();
         assert!(file.current().unwrap_err().contains("registries.yaml: "));
     }
 }

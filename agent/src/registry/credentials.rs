@@ -6,8 +6,19 @@ use std::fmt;
 use std::path::PathBuf;
 
 use base64::Engine as _;
-use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
-use serde::Deserialize;
+use base64::engine::general_purpose::STANDARD;
+use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
+use serde_json::value::RawValue;
+
+use crate::image::json::{self, Field};
+
+/// Decodes like Go: with or without padding, whatever the unused bits are.
+const LENIENT_BASE64: GeneralPurpose = GeneralPurpose::new(
+    &base64::alphabet::STANDARD,
+    GeneralPurposeConfig::new()
+        .with_decode_allow_trailing_bits(true)
+        .with_decode_padding_mode(DecodePaddingMode::Indifferent),
+);
 
 /// What a registry is shown.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -15,6 +26,13 @@ pub struct Credentials {
     /// Empty when `secret` is an identity token (an OAuth2 refresh token) instead of a password.
     pub username: String,
     pub secret: String,
+}
+
+impl Credentials {
+    /// The value of an authorization header with the scheme `Basic`.
+    pub(super) fn basic(&self) -> String {
+        format!("Basic {}", STANDARD.encode(format!("{}:{}", self.username, self.secret)))
+    }
 }
 
 impl fmt::Debug for Credentials {
@@ -32,20 +50,36 @@ pub enum CredentialsError {
     Auth(String),
 }
 
+/// A docker configuration.
+#[derive(Default)]
+struct DockerConfig {
+    auths: BTreeMap<String, Entry>,
+}
+
+impl Field for DockerConfig {
+    fn read(&mut self, text: &RawValue) -> serde_json::Result<()> {
+        json::fields(text, &mut [("auths", &mut self.auths)])
+    }
+}
+
 /// One entry of a docker configuration.
-#[derive(Default, Deserialize)]
-#[serde(default)]
+#[derive(Default)]
 struct Entry {
     username: String,
     password: String,
     auth: String,
 }
 
-/// Splits docker's `auth`: base64 of `username:password`, padded or not.
+impl Field for Entry {
+    fn read(&mut self, text: &RawValue) -> serde_json::Result<()> {
+        let Self { username, password, auth } = self;
+        json::fields(text, &mut [("username", username), ("password", password), ("auth", auth)])
+    }
+}
+
+/// Splits docker's `auth`: base64 of `username:password`, padded or not, also wrapped in lines as `base64` prints it.
 pub fn decode_auth(auth: &str) -> Option<Credentials> {
-    let auth = auth.trim();
-    let decoded = if auth.ends_with('=') { STANDARD.decode(auth) } else { STANDARD_NO_PAD.decode(auth) };
-    let text = String::from_utf8(decoded.ok()?).ok()?;
+    let text = String::from_utf8(LENIENT_BASE64.decode(auth.trim().replace(['\r', '\n'], "")).ok()?).ok()?;
     let (username, secret) = text.split_once(':')?;
     Some(Credentials { username: username.to_owned(), secret: secret.to_owned() })
 }
@@ -60,13 +94,7 @@ impl Keyring {
     /// # Errors
     /// When it is not what it should be.
     pub fn from_config_json(text: &[u8]) -> Result<Self, CredentialsError> {
-        #[derive(Deserialize)]
-        struct Config {
-            #[serde(default)]
-            auths: BTreeMap<String, Entry>,
-        }
-        let config: Config = serde_json::from_slice(text).map_err(|_| CredentialsError::Json)?;
-        Self::from_entries(config.auths)
+        Self::from_entries(json::parse::<DockerConfig>(text).map_err(|_| CredentialsError::Json)?.auths)
     }
 
     /// `kubernetes.io/dockercfg`: `{"host": {...}}`.
@@ -74,19 +102,19 @@ impl Keyring {
     /// # Errors
     /// When it is not what it should be.
     pub fn from_dockercfg(text: &[u8]) -> Result<Self, CredentialsError> {
-        Self::from_entries(serde_json::from_slice(text).map_err(|_| CredentialsError::Json)?)
+        Self::from_entries(json::parse(text).map_err(|_| CredentialsError::Json)?)
     }
 
-    /// The node's own, from the first docker configuration in these folders that is there. A damaged one is logged.
-    pub fn of_node(folders: impl IntoIterator<Item = PathBuf>) -> Self {
-        let mut files = folders.into_iter().map(|folder| folder.join("config.json"));
-        let Some((text, file)) = files.find_map(|file| Some((std::fs::read(&file).ok()?, file))) else {
-            return Self::default();
+    /// The node's own, from the first usable of these files: `config.json` or `.dockercfg`. A damaged one is logged.
+    pub fn of_node(files: impl IntoIterator<Item = PathBuf>) -> Self {
+        let read = |file: PathBuf| {
+            let parse = if file.ends_with(".dockercfg") { Self::from_dockercfg } else { Self::from_config_json };
+            let parsed = parse(&std::fs::read(&file).ok()?);
+            parsed
+                .inspect_err(|error| tracing::error!(%error, path = %file.display(), "docker configuration not usable"))
+                .ok()
         };
-        Self::from_config_json(&text).unwrap_or_else(|error| {
-            tracing::error!(%error, path = %file.display(), "docker configuration not usable");
-            Self::default()
-        })
+        files.into_iter().find_map(read).unwrap_or_default()
     }
 
     fn from_entries(entries: BTreeMap<String, Entry>) -> Result<Self, CredentialsError> {
@@ -194,7 +222,7 @@ mod tests {
     #[test]
     fn a_node_may_have_a_docker_configuration_of_its_own() {
         let dir = tempfile::tempdir().unwrap();
-        let folders = || ["none", "docker"].map(|name| dir.path().join(name));
+        let folders = || ["none/config.json", "docker/config.json", ".dockercfg"].map(|name| dir.path().join(name));
         assert!(Keyring::of_node(folders()).find("a.io/x").is_empty());
         std::fs::create_dir(dir.path().join("docker")).unwrap();
         let text = r#"{"auths": {"a.io": {"username": "node", "password": "p"}, "b.io": {}}, "credsStore": "pass"}"#;
@@ -202,6 +230,22 @@ mod tests {
         let keyring = Keyring::of_node(folders());
         assert_eq!(names(&keyring, "a.io/x"), ["node"]);
         assert!(keyring.find("b.io/x").is_empty());
+        std::fs::write(dir.path().join("docker/config.json"), "damaged").unwrap();
+        std::fs::write(dir.path().join(".dockercfg"), r#"{"a.io": {"username": "legacy", "password": "p"}}"#).unwrap();
+        assert_eq!(names(&Keyring::of_node(folders()), "a.io/x"), ["legacy"]);
+    }
+
+    #[test]
+    fn secrets_are_read_as_leniently_as_go_reads_them() {
+        for text in [
+            r#"{"Auths": {"a.io": {"Username": "me", "Password": "pass", "auth": null}, "b.io": null}}"#,
+            r#"{"auths": {"a.io": {"auth": "bWU6\ncGFzcw==\n", "email": null}}}"#,
+            r#"{"auths": {"a.io": {"auth": "bWU6cGFzcx"}}}"#,
+        ] {
+            let keyring = Keyring::from_config_json(text.as_bytes()).unwrap();
+            assert_eq!(keyring.find("a.io/x")[0].basic(), "Basic bWU6cGFzcw==", "{text}");
+        }
+        assert!(Keyring::from_config_json(br#"{"auths": null}"#).unwrap().find("a.io/x").is_empty());
     }
 
     #[test]

@@ -12,15 +12,15 @@ use std::time::{Duration, Instant};
 
 use coracle_apimachinery::client::Backoff;
 use http::header::{CONTENT_RANGE, RANGE};
-use http::{HeaderMap, HeaderValue};
+use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use nix::fcntl::{Flock, FlockArg};
 use parking_lot::Mutex;
-use reqwest::{Method, Response, StatusCode};
 use sha2::{Digest, Sha256};
 use tokio::sync::OwnedMutexGuard;
 
 use super::client::Session;
 use super::error::RegistryError;
+use super::transport::Response;
 
 /// What is gathered before it is hashed and written.
 const PIECE: usize = 1 << 20;
@@ -47,6 +47,8 @@ pub struct Progress {
     pub layers: AtomicU32,
     /// Layers that are unpacked or were there before.
     pub complete: AtomicU32,
+    /// Milliseconds spent behind other pulls of the same image.
+    pub queued: AtomicU64,
 }
 
 /// One task of this process works on a blob at a time.
@@ -233,7 +235,7 @@ async fn transfer(session: &Session, blob: &Blob, partial: &Partial, progress: &
     if !continues(&response, begin) {
         partial.restart(progress)?;
         if response.status() != StatusCode::OK {
-            return Err(RegistryError::refused(format!("range of blob {}", blob.digest), response).await);
+            return Err(RegistryError::refused(response).await);
         }
     }
     receive(response, blob, partial, progress).await
@@ -266,11 +268,10 @@ async fn receive(
         progress.received.fetch_add(piece.len() as u64, Ordering::Relaxed);
         piece = partial.append(piece).await?;
         since = Instant::now();
-        let broken =
-            |why: &str| RegistryError::Transport { request: request.clone(), why: why.to_owned(), connected: true };
+        let broken = |why: &str| RegistryError::interrupted(request.clone(), why);
         match chunk {
             _ if length == blob.size => return Ok(()),
-            Err(error) => return Err(RegistryError::transport(request, error)),
+            Err(error) => return Err(error),
             Ok(None) => return Err(broken("the answer ended early")),
             Ok(Some(_)) if slow => return Err(broken("the transfer is too slow")),
             Ok(Some(_)) => {}

@@ -2,10 +2,7 @@ use std::sync::atomic::AtomicBool;
 
 use super::*;
 use crate::image::archive::digest_of;
-use crate::registry::client::Clients;
-use crate::registry::config::{Endpoint, Tls};
-use crate::registry::testing::{Answer, FakeRegistry};
-use crate::servers::resolve::Resolver;
+use crate::registry::testing::{Answer, FakeRegistry, SessionBuilder};
 
 struct Place {
     folder: tempfile::TempDir,
@@ -20,17 +17,7 @@ impl Place {
 
     /// What is on the disk afterwards, or why nothing is.
     async fn fetch(&self, registry: &FakeRegistry, blob: &Blob) -> Result<Vec<u8>, RegistryError> {
-        let endpoint = Endpoint {
-            base: format!("http://{}/v2", registry.host).parse().unwrap(),
-            repository: "a".to_owned(),
-            mirrored: None,
-            credentials: None,
-            takes_pod_credentials: true,
-            tls: Tls::default(),
-        };
-        let tls = Tls { insecure_skip_verify: true, ..Tls::default() };
-        let clients = Clients::new(&tls, true, &Resolver::new("/none".into()), "/none".as_ref()).unwrap();
-        let session = Session::new(endpoint, Arc::new(clients), Arc::default(), None);
+        let session = SessionBuilder::new(&format!("http://{}", registry.host)).build();
         let partial = Partial::claim(self.folder.path(), &self.locks, blob, &self.progress).await.unwrap();
         download(&session, blob, &partial, &self.progress).await?;
         let content = fs::read(&partial.path).unwrap();

@@ -4,11 +4,16 @@
 //! | module | what it holds |
 //! | --- | --- |
 //! | [`config`] | `registries.yaml`: which endpoints an image may be had from |
+//! | `yaml` | the syntax of that file |
 //! | [`credentials`] | who may pull what: docker configurations and the images they fit |
 //! | [`provider`] | credential provider plug-ins |
 //! | [`addresses`] | where requests may go |
+//! | [`proxy`] | which proxy they go through |
+//! | `connect` | connections: TCP, tunnels, TLS |
+//! | [`transport`] | single exchanges and their bounds |
 //! | [`challenge`] | how a registry wants to be authorized |
-//! | [`client`] | requests to one endpoint: authorization, redirects, retries, bounds |
+//! | `token` | bearer tokens from a token service |
+//! | [`client`] | requests to one endpoint: authorization, redirects, retries |
 //! | [`manifest`] | manifests and indexes, the entry for this machine |
 //! | [`download`] | blobs on their way to the disk |
 //! | [`error`] | what went wrong, in words that may be shown to users of pods |
@@ -20,13 +25,18 @@ pub mod addresses;
 pub mod challenge;
 pub mod client;
 pub mod config;
+mod connect;
 pub mod credentials;
 pub mod download;
 pub mod error;
 pub mod manifest;
 pub mod provider;
+pub mod proxy;
 #[cfg(test)]
 pub mod testing;
+mod token;
+pub mod transport;
+mod yaml;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -35,12 +45,14 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 
 pub use credentials::{Credentials, Keyring};
-pub use error::RegistryError;
+pub use error::{Failures, RegistryError};
 
 use self::addresses::is_loopback;
-use self::client::{Clients, Pauses, Session};
+use self::client::{Pauses, Session};
 use self::config::{ConfigFile, Endpoint, Tls};
 use self::provider::Providers;
+use self::proxy::Proxies;
+use self::transport::Clients;
 use crate::image::Reference;
 use crate::servers::resolve::Resolver;
 
@@ -73,8 +85,8 @@ impl Default for RegistryOptions {
 pub struct Registries {
     config: ConfigFile,
     default_endpoint: bool,
-    resolv_conf: PathBuf,
     resolver: Resolver,
+    proxies: Arc<Proxies>,
     providers: Providers,
     pauses: Arc<Pauses>,
     /// Connections and trusted certificates, as long as a pull needs them.
@@ -102,12 +114,24 @@ impl Registries {
         Ok(Self {
             config,
             default_endpoint: options.default_endpoint,
-            resolver: Resolver::new(resolv_conf.clone()),
-            resolv_conf,
+            resolver: Resolver::new(resolv_conf),
+            proxies: Arc::new(Proxies::new(|name| std::env::var(name).ok())),
             providers,
             pauses: Arc::default(),
             clients: Mutex::default(),
         })
+    }
+
+    /// Reaches these hosts, domains or networks without a proxy, in addition to those in `NO_PROXY`.
+    pub fn bypass_proxy(&mut self, entries: impl IntoIterator<Item = String>) {
+        for entry in entries {
+            Arc::make_mut(&mut self.proxies).except(&entry);
+        }
+    }
+
+    /// What is ignored in `registries.yaml`, and why.
+    pub fn warnings(&self) -> Vec<String> {
+        self.config.current().map(|config| config.warnings.clone()).unwrap_or_default()
     }
 
     /// All ways to get an image, in the order in which they are to be tried. `pod` are credentials that fit it.
@@ -119,8 +143,8 @@ impl Registries {
         image: &Reference,
         pod: &[Credentials],
     ) -> Result<Vec<Attempt>, RegistryError> {
-        let mut provided = self.providers.find(&image.name).await;
-        provided.extend(node_keyring().find(&image.name).into_iter().cloned());
+        let mut provided: Vec<_> = node_keyring().find(&image.name).into_iter().cloned().collect();
+        provided.extend(self.providers.find(&image.name).await);
         let (registries, image, pod) = (self.clone(), image.clone(), pod.to_vec());
         // Certificates are read from files.
         tokio::task::spawn_blocking(move || registries.prepare(&image, &pod, &provided))
@@ -135,12 +159,14 @@ impl Registries {
         pod: &[Credentials],
         provided: &[Credentials],
     ) -> Result<Vec<Attempt>, String> {
-        let endpoints = self.config.current()?.endpoints(image, self.default_endpoint)?;
+        let config = self.config.current()?;
+        let endpoints = config.endpoints(image, self.default_endpoint)?;
         let mut attempts = Vec::new();
         for endpoint in endpoints {
             let clients = self.clients(&endpoint)?;
             for (credentials, pod_credentials) in order(&endpoint, pod, provided) {
-                let session = Session::new(endpoint.clone(), clients.clone(), self.pauses.clone(), credentials);
+                let session =
+                    Session::new(endpoint.clone(), clients.clone(), self.pauses.clone(), config.clone(), credentials);
                 attempts.push(Attempt { session, pod_credentials });
             }
         }
@@ -154,7 +180,7 @@ impl Registries {
         if let Some(known) = clients.get(&key).and_then(Weak::upgrade) {
             return Ok(known);
         }
-        let made = Arc::new(Clients::new(&key.0, key.1, &self.resolver, &self.resolv_conf)?);
+        let made = Arc::new(Clients::new(&key.0, key.1, &self.resolver, self.proxies.clone())?);
         clients.insert(key, Arc::downgrade(&made));
         Ok(made)
     }
@@ -162,8 +188,10 @@ impl Registries {
 
 /// Where the kubelet looks for credentials of its own, and what `docker login` of this user left.
 fn node_keyring() -> Keyring {
-    let home = std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".docker"));
-    Keyring::of_node([Some("/var/lib/kubelet".into()), home, Some("/.docker".into())].into_iter().flatten())
+    let homes = || std::env::var_os("HOME").map(PathBuf::from).into_iter().chain([PathBuf::from("/")]);
+    let kubelet = |name: &str| std::iter::once(PathBuf::from("/var/lib/kubelet").join(name));
+    let current = kubelet("config.json").chain(homes().map(|home| home.join(".docker/config.json")));
+    Keyring::of_node(current.chain(kubelet(".dockercfg")).chain(homes().map(|home| home.join(".dockercfg"))))
 }
 
 /// Credentials to try at an endpoint, with the index of the pod's. Nobody's, when there are none.
@@ -201,6 +229,8 @@ mod tests {
             credentials: own.map(credentials),
             takes_pod_credentials: takes,
             tls: Tls::default(),
+            either_scheme: false,
+            has_fallback: false,
         };
         let pod: Vec<_> = pod.iter().map(|name| credentials(name)).collect();
         let order = order(&endpoint, &pod, &[credentials("cloud")]);

@@ -3,7 +3,7 @@
 //! Configuration and protocol are upstream's (`CredentialProviderConfig` of `kubelet.config.k8s.io/v1`,
 //! `credentialprovider.kubelet.k8s.io/v1`).
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -85,11 +85,24 @@ struct Plugin {
 pub struct Providers(Vec<Plugin>);
 
 impl Providers {
-    /// Reads the configuration. Without the file there are none.
+    /// Reads the configuration: a file, or the JSON and YAML files of a folder. Without either there are none.
     ///
     /// # Errors
     /// The text names what is wrong, for whoever starts the node.
     pub fn load(config: &Path, folder: &Path) -> Result<Self, String> {
+        let Ok(entries) = fs::read_dir(config) else { return Self::load_file(config, folder) };
+        let is_config = |path: &PathBuf| {
+            path.is_file() && path.extension().is_some_and(|end| end == "json" || end == "yaml" || end == "yml")
+        };
+        let files: BTreeSet<PathBuf> = entries.flatten().map(|entry| entry.path()).filter(is_config).collect();
+        if files.is_empty() {
+            return Err(format!("{}: the folder has no *.json, *.yaml or *.yml", config.display()));
+        }
+        let loaded = files.iter().map(|file| Self::load_file(file, folder)).collect::<Result<Vec<_>, _>>()?;
+        Ok(Self(loaded.into_iter().flat_map(|providers| providers.0).collect()))
+    }
+
+    fn load_file(config: &Path, folder: &Path) -> Result<Self, String> {
         let text = match fs::read_to_string(config) {
             Ok(text) => text,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Self::default()),
@@ -279,6 +292,15 @@ providers:
         assert!(providers.find("docker.io/library/a").await.is_empty());
         let log = fs::read_to_string(dir.path().join("cloud.log")).unwrap();
         assert_eq!(log.matches("CredentialProviderRequest").count(), 1, "{log}");
+    }
+
+    #[test]
+    fn a_folder_of_configurations_is_read_as_one() {
+        let (dir, config) = place("true");
+        fs::write(dir.path().join("more.yml"), CONFIG.replace("*.cloud", "*.other")).unwrap();
+        assert_eq!(Providers::load(dir.path(), dir.path()).unwrap().0.len(), 2);
+        fs::remove_file(config).and_then(|()| fs::remove_file(dir.path().join("more.yml"))).unwrap();
+        assert!(Providers::load(dir.path(), dir.path()).unwrap_err().contains("has no *.json"));
     }
 
     #[tokio::test]

@@ -16,6 +16,49 @@ use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
+use tokio_rustls::TlsAcceptor;
+use tokio_util::either::Either;
+
+use super::Credentials;
+use super::client::{Pauses, Session};
+use super::config::{Config, Endpoint, Tls};
+use super::proxy::Proxies;
+use super::transport::Clients;
+use crate::servers::resolve::Resolver;
+
+/// A session for the repository `a/b`. Certificates are not verified.
+pub struct SessionBuilder {
+    pub endpoint: Endpoint,
+    pub credentials: Option<Credentials>,
+    /// Whether the registry counts as one on this machine.
+    pub loopback: bool,
+    pub proxies: Proxies,
+    pub pauses: Arc<Pauses>,
+    pub config: Arc<Config>,
+}
+
+impl SessionBuilder {
+    pub fn new(origin: &str) -> Self {
+        let endpoint = Endpoint {
+            base: format!("{origin}/v2").parse().unwrap(),
+            repository: "a/b".to_owned(),
+            mirrored: None,
+            credentials: None,
+            takes_pod_credentials: true,
+            tls: Tls { insecure_skip_verify: true, ..Tls::default() },
+            either_scheme: false,
+            has_fallback: false,
+        };
+        let (proxies, pauses, config) = Default::default();
+        Self { endpoint, credentials: None, loopback: true, proxies, pauses, config }
+    }
+
+    pub fn build(self) -> Session {
+        let resolver = Resolver::new("/none".into());
+        let clients = Clients::new(&self.endpoint.tls, self.loopback, &resolver, Arc::new(self.proxies)).unwrap();
+        Session::new(self.endpoint, Arc::new(clients), self.pauses, self.config, self.credentials)
+    }
+}
 
 /// What the registry answers.
 #[derive(Debug, Clone, Default)]
@@ -53,7 +96,14 @@ pub struct FakeRegistry {
 impl FakeRegistry {
     /// `answer` gets the request and the host of this registry.
     pub async fn start(answer: impl Fn(&Parts, &str) -> Answer + Send + Sync + 'static) -> Self {
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        Self::start_with(None, answer).await
+    }
+
+    /// The same, with TLS if there is an acceptor.
+    pub async fn start_with(
+        tls: Option<TlsAcceptor>,
+        answer: impl Fn(&Parts, &str) -> Answer + Send + Sync + 'static,
+    ) -> Self {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
         let host = listener.local_addr().unwrap().to_string();
         let requests: Arc<Mutex<Vec<String>>> = Arc::default();
@@ -71,7 +121,15 @@ impl FakeRegistry {
                         Ok::<_, Infallible>(respond(answer(&parts, &own)))
                     }
                 });
+                let tls = tls.clone();
                 tokio::spawn(async move {
+                    let stream = match tls {
+                        Some(tls) => {
+                            let Ok(stream) = tls.accept(stream).await else { return };
+                            Either::Left(stream)
+                        }
+                        None => Either::Right(stream),
+                    };
                     let _ = hyper::server::conn::http1::Builder::new()
                         .serve_connection(TokioIo::new(stream), service)
                         .await;
@@ -95,7 +153,7 @@ impl Drop for FakeRegistry {
 
 fn describe(parts: &Parts, body: &[u8]) -> String {
     let mut text = format!("{} {}", parts.method, parts.uri);
-    for name in ["range", "authorization"] {
+    for name in ["range", "authorization", "proxy-authorization"] {
         if let Some(value) = parts.headers.get(name) {
             text = format!("{text} {}", value.to_str().unwrap());
         }
