@@ -1,27 +1,31 @@
 //! Image archives: an OCI layout or what `docker save` writes, in a tar that may be compressed.
 
+use std::cell::Cell;
 use std::collections::HashMap;
 use std::fs::{self, File};
-use std::io::{self, BufReader, Read, Seek, SeekFrom};
+use std::io::{self, Read, Seek};
 use std::os::unix::fs::FileExt;
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 
-use serde::Deserialize;
 use sha2::{Digest, Sha256};
 
-use super::bounds::{Allowance, SMALL, check_room};
-use super::{ImageError, ImageResult, Reference};
+use super::bounds::{SMALL, check_room};
+use super::compression::{Compression, MAGIC_LENGTH};
+use super::tar_reader::{Kind, Reader, clean, invalid};
+use super::{ImageError, ImageResult};
 
 /// Largest manifest, index or configuration.
 pub(super) const MAX_JSON: u64 = 8 << 20;
+/// Bytes of all documents that are read from one archive, which may refer to the same one any number of times.
+const MAX_DOCUMENTS: u64 = 128 << 20;
 
 /// An image found in an archive.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ArchivedImage {
-    /// Normalised `name:tag`s.
+    /// Normalised names: `name:tag`, or `name@digest` where the archive gives no tag.
     pub names: Vec<String>,
-    /// Digest of its manifest (OCI layouts only).
-    pub manifest: Option<String>,
+    /// Every `name@digest` that leads to it, the one that a registry would show first.
+    pub digests: Vec<String>,
     /// The configuration as it is; its digest is the image's id.
     pub config: Vec<u8>,
     /// Entries of the archive, lowest layer first.
@@ -34,44 +38,8 @@ pub struct Archive {
     file: File,
     /// Offset and length of each file's data.
     entries: HashMap<String, (u64, u64)>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Descriptor {
-    #[serde(default)]
-    media_type: String,
-    digest: String,
-    #[serde(default)]
-    annotations: HashMap<String, String>,
-    platform: Option<Platform>,
-}
-
-#[derive(Deserialize)]
-struct Platform {
-    #[serde(default)]
-    architecture: String,
-    #[serde(default)]
-    os: String,
-}
-
-/// An image index or manifest: which of the fields are there decides.
-#[derive(Deserialize)]
-struct Manifest {
-    #[serde(default)]
-    manifests: Vec<Descriptor>,
-    config: Option<Descriptor>,
-    #[serde(default)]
-    layers: Vec<Descriptor>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct DockerImage {
-    config: String,
-    #[serde(default)]
-    repo_tags: Option<Vec<String>>,
-    layers: Vec<String>,
+    /// Bytes of the documents read so far.
+    documents: Cell<u64>,
 }
 
 impl Archive {
@@ -82,141 +50,15 @@ impl Archive {
         if !file.metadata().map_err(io_error)?.is_file() {
             file = spool(file, scratch).map_err(io_error)?;
         }
-        if compression(&file).map_err(io_error)? != Compression::None {
+        if compression(&file, 0, u64::MAX).map_err(io_error)? != Compression::None {
             let source = decompressed(file).map_err(io_error)?;
             file = spool(source, scratch).map_err(|error| match error.raw_os_error() {
                 Some(_) => io_error(error),
                 None => damaged(path, format!("cannot be decompressed: {error}")),
             })?;
         }
-        let mut archive = Self { path: path.to_owned(), file, entries: HashMap::new() };
-        archive.scan().map_err(|error| damaged(path, format!("not a readable tar archive: {error}")))?;
-        Ok(archive)
-    }
-
-    fn scan(&mut self) -> io::Result<()> {
-        let mut reader = self.file.try_clone()?;
-        let length = reader.seek(SeekFrom::End(0))?;
-        reader.rewind()?;
-        let (allowance, reader) = Allowance::of(reader);
-        let mut tar = tar::Archive::new(reader);
-        let mut entries = tar.entries_with_seek()?;
-        let mut links = Vec::new();
-        loop {
-            // The data between entries is not read.
-            allowance.headers();
-            let Some(entry) = entries.next() else { break };
-            let entry = entry?;
-            let name = clean(&entry.path()?);
-            match entry.header().entry_type() {
-                tar::EntryType::Regular | tar::EntryType::Continuous => {
-                    let (start, size) = (entry.raw_file_position(), entry.size());
-                    if start.checked_add(size).is_none_or(|end| end > length) {
-                        return Err(io::Error::new(io::ErrorKind::UnexpectedEof, format!("{name} is cut off")));
-                    }
-                    self.entries.insert(name, (start, size));
-                }
-                // `docker save` stores a layer that several images share once and links to it.
-                tar::EntryType::Symlink | tar::EntryType::Link => {
-                    if let Some(target) = entry.link_name()? {
-                        let relative = Path::new(&name).parent().map(|folder| clean(&folder.join(&target)));
-                        links.push((name, clean(&target), relative));
-                    }
-                }
-                _ => {}
-            }
-        }
-        for (name, absolute, relative) in links {
-            let found = relative.and_then(|path| self.entries.get(&path)).or_else(|| self.entries.get(&absolute));
-            if let Some(place) = found.copied() {
-                self.entries.insert(name, place);
-            }
-        }
-        Ok(())
-    }
-
-    /// Every image in the archive.
-    pub fn images(&self) -> ImageResult<Vec<ArchivedImage>> {
-        let images = if self.entries.contains_key("index.json") {
-            self.oci_images()?
-        } else if self.entries.contains_key("manifest.json") {
-            self.docker_images()?
-        } else {
-            return Err(damaged(&self.path, "neither index.json (OCI layout) nor manifest.json (docker save) in it"));
-        };
-        if images.is_empty() {
-            return Err(damaged(&self.path, format!("no image for linux/{} in it", architecture())));
-        }
-        Ok(images)
-    }
-
-    fn oci_images(&self) -> ImageResult<Vec<ArchivedImage>> {
-        let index: Manifest = self.json("index.json")?;
-        // An archive that is both kinds at once may have its names only in docker's part.
-        let docker: Vec<DockerImage> =
-            if self.entries.contains_key("manifest.json") { self.json("manifest.json")? } else { Vec::new() };
-        let mut images: Vec<ArchivedImage> = Vec::new();
-        for descriptor in &index.manifests {
-            let mut names = annotated_name(descriptor).into_iter().collect::<Vec<_>>();
-            let Some((digest, manifest)) = self.choose(descriptor, 0)? else { continue };
-            let config = manifest.config.as_ref().ok_or_else(|| damaged(&self.path, "a manifest without config"))?;
-            if names.is_empty() {
-                let path = blob(&config.digest);
-                let same = docker.iter().filter(|image| clean(Path::new(&image.config)) == path);
-                names.extend(same.flat_map(|image| image.repo_tags.iter().flatten().cloned()));
-            }
-            let names = normalise_names(names)?;
-            if let Some(known) = images.iter_mut().find(|image| image.manifest.as_ref() == Some(&digest)) {
-                known.names.extend(names);
-                continue;
-            }
-            images.push(ArchivedImage {
-                names,
-                config: self.verified(&config.digest)?,
-                layers: manifest.layers.iter().map(|layer| blob(&layer.digest)).collect(),
-                manifest: Some(digest),
-            });
-        }
-        Ok(images)
-    }
-
-    /// Follows indexes to the manifest for this machine.
-    fn choose(&self, descriptor: &Descriptor, depth: u8) -> ImageResult<Option<(String, Manifest)>> {
-        let fits = descriptor.platform.as_ref().is_none_or(|platform| {
-            (platform.os.is_empty() || platform.os == "linux")
-                && (platform.architecture.is_empty() || platform.architecture == architecture())
-        });
-        // An archive for one platform may leave out the others' blobs.
-        if !fits || depth > 4 || (depth > 0 && !self.entries.contains_key(&blob(&descriptor.digest))) {
-            return Ok(None);
-        }
-        let text = self.verified(&descriptor.digest)?;
-        let manifest: Manifest = parse(&self.path, &descriptor.digest, &text)?;
-        if manifest.config.is_some() && manifest.manifests.is_empty() {
-            let artifact = descriptor.media_type.contains("in-toto");
-            return Ok((!artifact).then(|| (descriptor.digest.clone(), manifest)));
-        }
-        for inner in &manifest.manifests {
-            if let Some(found) = self.choose(inner, depth + 1)? {
-                return Ok(Some(found));
-            }
-        }
-        Ok(None)
-    }
-
-    fn docker_images(&self) -> ImageResult<Vec<ArchivedImage>> {
-        let images: Vec<DockerImage> = self.json("manifest.json")?;
-        images
-            .into_iter()
-            .map(|image| {
-                Ok(ArchivedImage {
-                    names: normalise_names(image.repo_tags.unwrap_or_default())?,
-                    manifest: None,
-                    config: self.bytes(&clean(Path::new(&image.config)))?,
-                    layers: image.layers.iter().map(|layer| clean(Path::new(layer))).collect(),
-                })
-            })
-            .collect()
+        let entries = scan(&file).map_err(|error| damaged(path, format!("not a readable tar archive: {error}")))?;
+        Ok(Self { path: path.to_owned(), file, entries, documents: Cell::new(0) })
     }
 
     /// The uncompressed tar stream of a layer.
@@ -224,20 +66,23 @@ impl Archive {
         let (start, length) = self.place(name)?;
         let io_error = |source| ImageError::Io { what: format!("read {name} of {}", self.path.display()), source };
         let file = self.file.try_clone().map_err(io_error)?;
-        let section = Section { file, position: start, end: start + length };
-        let mut magic = [0; 4];
-        let read = self.file.read_at(&mut magic[..length.min(4) as usize], start).map_err(io_error)?;
-        decoder(Compression::of(&magic[..read]), section).map_err(io_error)
+        let compression = compression(&file, start, length).map_err(io_error)?;
+        compression.decoder(Section { file, position: start, end: start + length }).map_err(io_error)
     }
 
-    fn place(&self, name: &str) -> ImageResult<(u64, u64)> {
-        self.entries.get(name).copied().ok_or_else(|| damaged(&self.path, format!("{name} is missing")))
+    pub(super) fn contains(&self, name: &str) -> bool {
+        self.entries.contains_key(name)
     }
 
-    fn bytes(&self, name: &str) -> ImageResult<Vec<u8>> {
+    /// The bytes of a manifest, index or configuration.
+    pub(super) fn document(&self, name: &str) -> ImageResult<Vec<u8>> {
         let (start, length) = self.place(name)?;
         if length > MAX_JSON {
-            return Err(damaged(&self.path, format!("{name} is too large")));
+            return Err(self.damaged(format!("{name} is too large")));
+        }
+        self.documents.set(self.documents.get() + length);
+        if self.documents.get() > MAX_DOCUMENTS {
+            return Err(self.damaged(format!("its manifests and configurations exceed {} MiB", MAX_DOCUMENTS >> 20)));
         }
         let mut bytes = vec![0; length as usize];
         self.file
@@ -246,19 +91,50 @@ impl Archive {
         Ok(bytes)
     }
 
-    fn json<T: serde::de::DeserializeOwned>(&self, name: &str) -> ImageResult<T> {
-        parse(&self.path, name, &self.bytes(name)?)
+    pub(super) fn damaged(&self, why: impl Into<String>) -> ImageError {
+        damaged(&self.path, why)
     }
 
-    /// A blob whose content has the digest it is named by.
-    fn verified(&self, digest: &str) -> ImageResult<Vec<u8>> {
-        let bytes = self.bytes(&blob(digest))?;
-        let found = digest_of(&bytes);
-        if found != digest {
-            return Err(damaged(&self.path, format!("blob {digest} has the content of {found}")));
-        }
-        Ok(bytes)
+    fn place(&self, name: &str) -> ImageResult<(u64, u64)> {
+        self.entries.get(name).copied().ok_or_else(|| self.damaged(format!("{name} is missing")))
     }
+}
+
+/// Finds the data of each file without reading it.
+fn scan(mut file: &File) -> io::Result<HashMap<String, (u64, u64)>> {
+    let length = file.metadata()?.len();
+    file.rewind()?;
+    let mut reader = Reader::new(file);
+    let (mut entries, mut links) = (HashMap::new(), Vec::new());
+    while let Some(entry) = reader.next_entry()? {
+        let name = entry_name(&entry.path);
+        let (start, size) = reader.seek_over_data()?;
+        if start.saturating_add(size) > length {
+            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, format!("{name} is cut off")));
+        }
+        match entry.kind {
+            Kind::File if entry.extents.is_some() => {
+                return Err(invalid(format!("{name} is stored as a sparse file; pack the archive without --sparse")));
+            }
+            Kind::File => drop(entries.insert(name, (start, size))),
+            // `docker save` stores a layer that several images share once and links to it.
+            Kind::Symlink | Kind::HardLink => {
+                let relative = entry_name(Path::new(&name).with_file_name(&entry.link));
+                let absolute = entry_name(&entry.link);
+                links.push((
+                    name,
+                    if entry.kind == Kind::Symlink { [relative, absolute] } else { [absolute, relative] },
+                ));
+            }
+            _ => {}
+        }
+    }
+    for (name, targets) in links {
+        if let Some(place) = targets.iter().find_map(|target| entries.get(target)).copied() {
+            entries.insert(name, place);
+        }
+    }
+    Ok(entries)
 }
 
 /// `sha256:…` of the bytes.
@@ -275,56 +151,13 @@ pub fn architecture() -> &'static str {
     }
 }
 
-fn parse<T: serde::de::DeserializeOwned>(path: &Path, name: &str, text: &[u8]) -> ImageResult<T> {
-    serde_json::from_slice(text).map_err(|error| damaged(path, format!("{name} cannot be understood: {error}")))
-}
-
-fn annotated_name(descriptor: &Descriptor) -> Option<String> {
-    // containerd writes the full name; the OCI annotation may hold just a tag, which names nothing.
-    let full = descriptor.annotations.get("io.containerd.image.name");
-    let reference = descriptor.annotations.get("org.opencontainers.image.ref.name");
-    full.or_else(|| reference.filter(|name| name.contains(['/', ':']))).cloned()
-}
-
-fn normalise_names(names: Vec<String>) -> ImageResult<Vec<String>> {
-    names.iter().map(|name| Ok(Reference::parse(name)?.tagged())).filter_map(Result::transpose).collect()
-}
-
-fn blob(digest: &str) -> String {
-    format!("blobs/{}", digest.replacen(':', "/", 1))
-}
-
-fn clean(path: &Path) -> String {
-    let mut parts: Vec<&std::ffi::OsStr> = Vec::new();
-    for part in path.components() {
-        match part {
-            Component::Normal(name) => parts.push(name),
-            Component::ParentDir => drop(parts.pop()),
-            _ => {}
-        }
-    }
-    parts.iter().map(|part| part.to_string_lossy()).collect::<Vec<_>>().join("/")
+/// The name under which an [`Archive`] knows the entry at a path.
+pub(super) fn entry_name(path: impl AsRef<Path>) -> String {
+    clean(path.as_ref()).to_string_lossy().into_owned()
 }
 
 fn damaged(path: &Path, why: impl Into<String>) -> ImageError {
     ImageError::Damaged { what: path.display().to_string(), why: why.into() }
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Compression {
-    None,
-    Gzip,
-    Zstd,
-}
-
-impl Compression {
-    fn of(magic: &[u8]) -> Self {
-        match magic {
-            [0x1f, 0x8b, ..] => Compression::Gzip,
-            [0x28, 0xb5, 0x2f, 0xfd, ..] => Compression::Zstd,
-            _ => Compression::None,
-        }
-    }
 }
 
 /// Keeps a stream in a file without a name. How much comes is known only at the end.
@@ -339,25 +172,16 @@ fn spool(mut source: impl Read, scratch: &Path) -> io::Result<File> {
     Ok(file)
 }
 
-fn compression(file: &File) -> io::Result<Compression> {
-    let mut magic = [0; 4];
-    let length = file.read_at(&mut magic, 0)?;
-    Ok(Compression::of(&magic[..length]))
+/// The compression of a part of a file.
+fn compression(file: &File, start: u64, length: u64) -> io::Result<Compression> {
+    let mut magic = [0; MAGIC_LENGTH];
+    let read = file.read_at(&mut magic[..length.min(MAGIC_LENGTH as u64) as usize], start)?;
+    Ok(Compression::of(&magic[..read]))
 }
 
 /// The content of a file that may be compressed, read from where the file stands: its start.
 pub(super) fn decompressed(file: File) -> io::Result<Box<dyn Read>> {
-    let kind = compression(&file)?;
-    decoder(kind, file)
-}
-
-fn decoder(kind: Compression, source: impl Read + 'static) -> io::Result<Box<dyn Read>> {
-    let source = BufReader::with_capacity(64 * 1024, source);
-    Ok(match kind {
-        Compression::None => Box::new(source),
-        Compression::Gzip => Box::new(flate2::bufread::MultiGzDecoder::new(source)),
-        Compression::Zstd => Box::new(zstd::stream::read::Decoder::with_buffer(source)?),
-    })
+    compression(&file, 0, u64::MAX)?.decoder(file)
 }
 
 /// A part of a file; reading does not move the file's own position, which other readers share.

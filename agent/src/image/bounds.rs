@@ -1,16 +1,16 @@
 //! What an image may make this process hold and write.
 
-use std::cell::Cell;
-use std::io::{self, Read, Seek, SeekFrom};
+use std::io::{self, Read};
 use std::os::fd::AsFd;
-use std::rc::Rc;
 
 use nix::errno::Errno;
 
 use crate::kubelet::eviction::signals::is_short_of_disk;
 
-/// Names, links and attributes of one entry of a tar archive together, in bytes.
-const MAX_HEADERS: u64 = 1 << 20;
+/// Bytes of an archive that belong to no file, and that may follow its end.
+pub const MAX_FILL: u64 = 16 << 20;
+/// Memory for the names of a layer's or an image's folders.
+pub const MAX_FOLDERS: usize = 64 << 20;
 /// So much may be written however little room there is: the built-in image must fit a full disk.
 pub const SMALL: u64 = 64 << 20;
 
@@ -26,46 +26,10 @@ pub fn check_room(folder: impl AsFd, bytes: u64) -> io::Result<()> {
     if fits { Ok(()) } else { Err(Errno::ENOSPC.into()) }
 }
 
-/// How much may still be read from a [`Bounded`].
-#[derive(Clone)]
-pub struct Allowance(Rc<Cell<u64>>);
-
-impl Allowance {
-    /// A reader that follows the allowance, which begins without bound.
-    pub fn of<R>(inner: R) -> (Allowance, Bounded<R>) {
-        let left = Rc::new(Cell::new(u64::MAX));
-        (Allowance(left.clone()), Bounded { inner, left })
+/// Reads what is not needed, such as the zeros behind an archive. Compressed, they could go on for ever.
+pub fn drain(rest: &mut impl Read) -> io::Result<()> {
+    if io::copy(&mut rest.take(MAX_FILL + 1), &mut io::sink())? > MAX_FILL {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "there is too much data that belongs to no file"));
     }
-
-    /// What comes next describes an entry: the tar library keeps all of that in memory.
-    pub fn headers(&self) {
-        self.0.set(MAX_HEADERS);
-    }
-
-    /// What comes next is copied piece by piece.
-    pub fn data(&self) {
-        self.0.set(u64::MAX);
-    }
-}
-
-/// Ends with an error where the allowance ends.
-pub struct Bounded<R> {
-    inner: R,
-    left: Rc<Cell<u64>>,
-}
-
-impl<R: Read> Read for Bounded<R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let read = self.inner.read(buffer)?;
-        let left = self.left.get().checked_sub(read as u64);
-        let too_long = || io::Error::new(io::ErrorKind::InvalidData, "an entry's name or attributes are too long");
-        self.left.set(left.ok_or_else(too_long)?);
-        Ok(read)
-    }
-}
-
-impl<R: Seek> Seek for Bounded<R> {
-    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
-        self.inner.seek(to)
-    }
+    Ok(())
 }

@@ -35,7 +35,8 @@ impl ImageStore {
             return Ok(());
         }
         let names = ["latest", env!("CARGO_PKG_VERSION")].map(|tag| format!("{BUILTIN_PREFIX}hello:{tag}"));
-        let image = ArchivedImage { names: names.into(), manifest: None, config, layers: vec!["layer".to_owned()] };
+        let image =
+            ArchivedImage { names: names.into(), digests: Vec::new(), config, layers: vec!["layer".to_owned()] };
         let layer: Arc<[u8]> = layer.into();
         let open = |_: &str| Ok(Box::new(Cursor::new(layer.clone())) as Box<dyn Read>);
         self.add(&image, open, Origin::Builtin)?;

@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
+use super::folder_layer;
 use super::layers::short;
 use super::{ImageResult, ImageStore, format_size};
 
@@ -129,7 +130,11 @@ impl Collector {
 
     /// Images that may go, those not used for the longest time first.
     fn candidates(&self, now: SystemTime) -> ImageResult<Vec<(String, Seen)>> {
-        let held: BTreeSet<String> = self.store.held.lock().values().cloned().collect();
+        // A container may have started before its image got a folder layer.
+        let own_layers = |held: &String| {
+            held.split(':').filter(|layer| !layer.starts_with(folder_layer::PREFIX)).collect::<Vec<_>>().join(":")
+        };
+        let held: BTreeSet<String> = self.store.held.lock().values().map(own_layers).collect();
         let images = self.store.read(|index| {
             let describe = |(id, stored): (&String, &super::store::Stored)| {
                 let layers: Vec<String> = stored.layers.iter().map(|layer| short(layer)).collect();

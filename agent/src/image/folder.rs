@@ -1,5 +1,5 @@
-//! The images folder: archives put there are imported, and what lists (`*.txt`, as k3s has them) name is pulled, at start
-//! and while the agent runs.
+//! The images folder and its subfolders: archives put there are imported, and what lists (`*.txt`, as k3s has them) name is
+//! pulled, at start and while the agent runs.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,7 +14,7 @@ use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 use tokio::io::unix::AsyncFd;
 use tokio_util::sync::CancellationToken;
 
-use super::{ImageError, ImageResult, ImageStore, Progress, Puller, Requester};
+use super::{ImageError, ImageResult, ImageStore, Progress, PullPolicy, Puller, Requester};
 
 /// A file is left alone until it has not been touched for this long, unless its writer closed it.
 const SETTLED: Duration = Duration::from_secs(2);
@@ -23,6 +23,12 @@ const SETTLED: Duration = Duration::from_secs(2);
 const LIST_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// Largest list that is read, in bytes.
 const MAX_LIST: u64 = 1 << 20;
+/// Levels of subfolders that are searched.
+const MAX_DEPTH: usize = 8;
+/// In subfolders only files with these endings count, which are k3s's. In the images folder itself every file does.
+const ENDINGS: [&str; 9] = [".txt", ".tar", ".tar.gz", ".tgz", ".tar.zst", ".tzst", ".tar.bz2", ".tbz", ".tar.lz4"];
+const EVENTS: AddWatchFlags =
+    AddWatchFlags::IN_CLOSE_WRITE.union(AddWatchFlags::IN_MOVED_TO).union(AddWatchFlags::IN_CREATE);
 
 /// Inode, size and times of a file: what shows that it was imported already.
 type Mark = (u64, u64, i64, i64);
@@ -39,9 +45,7 @@ pub async fn watch_folder(
     let inotify = Inotify::init(InitFlags::IN_NONBLOCK | InitFlags::IN_CLOEXEC)
         .map_err(|errno| failed("watch the images folder")(errno.into()))?;
     // Watched before the first scan, so that nothing falls between.
-    inotify
-        .add_watch(&folder, AddWatchFlags::IN_CLOSE_WRITE | AddWatchFlags::IN_MOVED_TO | AddWatchFlags::IN_CREATE)
-        .map_err(|errno| failed("watch the images folder")(errno.into()))?;
+    inotify.add_watch(&folder, EVENTS).map_err(|errno| failed("watch the images folder")(errno.into()))?;
     let events = inotify.as_fd().try_clone_to_owned().map_err(failed("watch the images folder"))?;
     // SAFETY: an owned descriptor stays open and the same one as long as it is registered.
     let events = unsafe { AsyncFd::register(events) }
@@ -50,6 +54,11 @@ pub async fn watch_folder(
         fs::read(&marks).ok().and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default();
     let mut first = true;
     loop {
+        for subfolder in folders(&folder).iter().skip(1) {
+            if let Err(error) = inotify.add_watch(subfolder, EVENTS) {
+                tracing::warn!(folder = %subfolder.display(), %error, "failed to watch a subfolder of the images folder");
+            }
+        }
         let import = import_new(&puller, &folder, &mut known, first);
         let Some(again) = shutdown.run_until_cancelled(import).await else { return Ok(()) };
         first = false;
@@ -88,6 +97,25 @@ fn complete(inotify: &Inotify) -> bool {
     whole
 }
 
+/// The images folder and its subfolders, without hidden ones. Links to folders are not followed.
+fn folders(root: &Path) -> Vec<PathBuf> {
+    let (mut folders, mut searched) = (vec![root.to_owned()], 0);
+    for _ in 0..MAX_DEPTH {
+        let entries = folders[searched..].iter().flat_map(fs::read_dir).flatten().flatten();
+        let inner: Vec<PathBuf> = entries
+            .filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()) && !is_hidden(entry))
+            .map(|entry| entry.path())
+            .collect();
+        searched = folders.len();
+        folders.extend(inner);
+    }
+    folders
+}
+
+fn is_hidden(entry: &fs::DirEntry) -> bool {
+    entry.file_name().as_encoded_bytes().starts_with(b".")
+}
+
 /// Brings what is new into the store, archives before lists. Says when to check again at what could not be done yet.
 pub(super) async fn import_new(
     puller: &Puller,
@@ -96,11 +124,15 @@ pub(super) async fn import_new(
     first: bool,
 ) -> Option<Duration> {
     let mut files: Vec<(bool, String, PathBuf, fs::Metadata)> = Vec::new();
-    for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
-        let name = entry.file_name().to_string_lossy().into_owned();
-        let Ok(data) = fs::metadata(entry.path()) else { continue };
-        if data.is_file() && !name.starts_with('.') && ![".part", ".tmp"].iter().any(|end| name.ends_with(end)) {
-            files.push((name.ends_with(".txt"), name, entry.path(), data));
+    for entry in folders(folder).iter().flat_map(fs::read_dir).flatten().flatten() {
+        let path = entry.path();
+        let name = path.strip_prefix(folder).unwrap_or(&path).to_string_lossy().into_owned();
+        let Ok(data) = fs::metadata(&path) else { continue };
+        let lower_case = name.to_ascii_lowercase();
+        let ends_with = |endings: &[&str]| endings.iter().any(|end| lower_case.ends_with(end));
+        let counts = if name.contains('/') { ends_with(&ENDINGS) } else { !ends_with(&[".part", ".tmp"]) };
+        if data.is_file() && counts && !is_hidden(&entry) {
+            files.push((ends_with(&[".txt"]), name, path, data));
         }
     }
     files.sort_by(|(list, name, ..), (other_list, other, ..)| (list, name).cmp(&(other_list, other)));
@@ -131,6 +163,9 @@ async fn import(store: Arc<ImageStore>, path: &Path, fresh: bool, first: bool) -
     let archive = path.to_owned();
     match tokio::task::spawn_blocking(move || store.preload(&archive)).await {
         Ok(Ok(imported)) => {
+            for warning in imported.warnings {
+                tracing::warn!(archive = %path.display(), warning, "archive imported with a warning");
+            }
             tracing::info!(archive = %path.display(), images = ?imported.names, "images imported");
             None
         }
@@ -162,6 +197,10 @@ async fn pull_list(puller: &Puller, path: &Path) -> Option<Duration> {
     for image in text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#')) {
         match puller.pull(image, Requester::List(path), &Progress::default()).await {
             Ok(_) => tracing::info!(list = %path.display(), image, "image pulled"),
+            // Without a network a list may name what an archive has brought.
+            Err(error) if keep_present(puller, image, path).await => {
+                tracing::info!(list = %path.display(), %error, "image not pulled; keeping the one on this node");
+            }
             Err(error) => {
                 tracing::warn!(list = %path.display(), %error, "image of the list not pulled");
                 if !matches!(error, ImageError::InvalidName { .. }) {
@@ -171,4 +210,17 @@ async fn pull_list(puller: &Puller, path: &Path) -> Option<Duration> {
         }
     }
     retry
+}
+
+/// Keeps an image for a list if it is in the store already and every pod may use it.
+async fn keep_present(puller: &Puller, image: &str, list: &Path) -> bool {
+    let (image, list) = (image.to_owned(), list.to_owned());
+    let keep = move |store: &ImageStore| match store.resolve(&image, PullPolicy::Never, &[])? {
+        Some(present) => store.change(|index| {
+            let stored = index.images.get_mut(&present.id);
+            Ok(stored.map(|stored| stored.keeper.get_or_insert(list)).is_some())
+        }),
+        None => Ok(false),
+    };
+    super::blocking(puller.store(), keep).await.unwrap_or(false)
 }

@@ -3,8 +3,11 @@
 use std::io::Read;
 use std::path::Path;
 
-use super::archive::{Archive, ArchivedImage, architecture, digest_of};
+use super::archive::{Archive, ArchivedImage, digest_of};
+use super::catalog::Catalog;
 use super::config::{ParsedConfig, parse_config};
+use super::overlay::MAX_LAYERS;
+use super::reference::is_digest;
 use super::store::NewImage;
 use super::{Image, ImageError, ImageResult, ImageStore, Imported};
 
@@ -35,7 +38,7 @@ impl ImageStore {
     /// Imports every image of an archive.
     ///
     /// # Errors
-    /// When it is damaged or for another machine; nothing of the image at fault stays.
+    /// When it is damaged or has no image for this machine. Images that are not at fault are imported all the same.
     pub fn import(&self, path: &Path) -> ImageResult<Imported> {
         self.import_from(path, Origin::Archive(path))
     }
@@ -51,13 +54,16 @@ impl ImageStore {
     fn import_from(&self, path: &Path, origin: Origin<'_>) -> ImageResult<Imported> {
         let _one = self.importing.lock();
         let archive = Archive::open(path, &self.folder.join("ingest"))?;
-        let mut names = Vec::new();
-        for image in archive.images()? {
-            let shown = if image.names.is_empty() { vec![digest_of(&image.config)] } else { image.names.clone() };
-            self.add(&image, |layer| archive.layer(layer), origin)?;
-            names.extend(shown);
+        let Catalog { images, warnings } = archive.catalog()?;
+        let (mut names, mut first_error) = (Vec::new(), None);
+        for image in images {
+            match self.add(&image, |layer| archive.layer(layer), origin) {
+                Ok(added) if image.names.is_empty() => names.push(added.id),
+                Ok(_) => names.extend(image.names),
+                Err(error) => first_error = first_error.or(Some(error)),
+            }
         }
-        Ok(Imported { archive: path.to_owned(), names })
+        first_error.map_or_else(|| Ok(Imported { archive: path.to_owned(), names, warnings }), Err)
     }
 
     /// Adds one image whose layers `open` reads.
@@ -79,8 +85,8 @@ impl ImageStore {
             }
             let inserted = self.insert(NewImage {
                 id: id.clone(),
-                names: image.names.clone(),
-                digests: digests(image),
+                names: image.names.iter().filter(|name| !name.contains('@')).cloned().collect(),
+                digests: image.digests.clone(),
                 parsed,
                 pinned: matches!(origin, Origin::Builtin),
                 keeper: if let Origin::Folder(path) = origin { Some(path.to_owned()) } else { None },
@@ -97,13 +103,16 @@ impl ImageStore {
     }
 }
 
-/// Reads a configuration and checks that it belongs to an image with so many layers for this machine.
+/// Reads a configuration and checks that it belongs to an image with so many layers.
 pub(super) fn checked_config(config: &[u8], layers: usize, image: &str, from: &str) -> ImageResult<ParsedConfig> {
     let damaged = |why: String| ImageError::Damaged { what: from.to_owned(), why };
     let parsed = parse_config(config)
         .map_err(|error| damaged(format!("configuration of {image} cannot be understood: {error}")))?;
-    if !parsed.architecture.is_empty() && parsed.architecture != architecture() {
-        return Err(damaged(format!("{image} is for {}, this machine is {}", parsed.architecture, architecture())));
+    if layers > MAX_LAYERS {
+        return Err(damaged(format!("image {image} has {layers} layers, more than {MAX_LAYERS}")));
+    }
+    if let Some(diff_id) = parsed.diff_ids.iter().find(|diff_id| !is_digest(diff_id)) {
+        return Err(damaged(format!("layer {diff_id:?} is not named by a sha256 digest")));
     }
     if parsed.diff_ids.len() != layers {
         let counts = format!("{layers} layers, its configuration {}", parsed.diff_ids.len());
@@ -112,9 +121,6 @@ pub(super) fn checked_config(config: &[u8], layers: usize, image: &str, from: &s
     Ok(parsed)
 }
 
-fn digests(image: &ArchivedImage) -> Vec<String> {
-    let Some(manifest) = &image.manifest else { return Vec::new() };
-    let names: std::collections::BTreeSet<&str> =
-        image.names.iter().filter_map(|name| name.rsplit_once(':').map(|(repository, _)| repository)).collect();
-    names.into_iter().map(|name| format!("{name}@{manifest}")).collect()
-}
+#[cfg(test)]
+#[path = "import_tests.rs"]
+mod tests;

@@ -1,17 +1,17 @@
 //! Unpacked layers: who needs them, and when they go.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File};
+use std::fs::{self, File, Permissions};
 use std::io::{self, Read};
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use nix::fcntl::{Flock, FlockArg};
 use sha2::{Digest, Sha256};
 
-use super::reference::is_digest;
+use super::bounds::drain;
 use super::store::{Index, failed, find};
 use super::{ImageError, ImageResult, ImageStore, unpack};
 use crate::tree;
@@ -35,6 +35,9 @@ impl ImageStore {
             let layers = &index.layers;
             index.claimed.retain(|layer, claimed| *claimed == boot && layers.contains_key(layer));
             index.images.retain(|id, stored| {
+                if stored.folder_layer.take_if(|layer| !layers.contains_key(layer)).is_some() {
+                    stored.folders_checked = false;
+                }
                 let whole = stored.layers.iter().all(|layer| layers.contains_key(layer));
                 if !whole {
                     tracing::warn!(image = %id, "image has lost a layer and is dropped");
@@ -65,27 +68,37 @@ impl ImageStore {
     /// Unpacks and claims a layer whose uncompressed tar is `stream`. `from` names its origin in errors.
     pub(super) fn unpack_layer(&self, diff_id: &str, stream: Box<dyn Read>, from: &str) -> ImageResult<u64> {
         let damaged = |why: String| ImageError::Damaged { what: from.to_owned(), why };
-        if !is_digest(diff_id) {
-            return Err(damaged(format!("layer {diff_id:?} is not named by a sha256 digest")));
-        }
-        let work = self.folder.join("ingest").join(format!("{:016x}", rand::random::<u64>()));
-        let result = (|| {
-            let io_error = |source| failed(format!("create {}", work.display()), source);
-            fs::create_dir(&work).map_err(io_error)?;
-            // While it is held nobody takes the folder for a left-over.
-            let _lock = Flock::lock(File::open(&work).map_err(io_error)?, FlockArg::LockExclusive)
-                .map_err(|(_, errno)| io_error(errno.into()))?;
+        self.create_layer(diff_id, |folder| {
             let mut hashed = Hashed { inner: stream, hash: Sha256::new() };
-            let size = unpack::unpack(&mut hashed, &work).map_err(|error| match error.raw_os_error() {
+            let size = unpack::unpack(&mut hashed, folder).map_err(|error| match error.raw_os_error() {
                 Some(_) => failed(format!("unpack layer {diff_id}"), error),
                 None => damaged(format!("layer {diff_id} does not unpack: {error}")),
             })?;
-            unpack::drain(&mut hashed).map_err(|error| damaged(format!("layer {diff_id}: {error}")))?;
+            drain(&mut hashed).map_err(|error| damaged(format!("layer {diff_id}: {error}")))?;
             let found = format!("sha256:{:x}", hashed.hash.finalize());
             if found != diff_id {
                 return Err(damaged(format!("layer {diff_id} has the content of {found}")));
             }
-            self.place(diff_id, &work, size)
+            Ok(size)
+        })
+    }
+
+    /// Creates and claims a layer. `fill` writes it into an empty folder and returns its size.
+    pub(super) fn create_layer(
+        &self,
+        id: &str,
+        fill: impl FnOnce(&std::path::Path) -> ImageResult<u64>,
+    ) -> ImageResult<u64> {
+        let work = self.folder.join("ingest").join(format!("{:016x}", rand::random::<u64>()));
+        let result = (|| {
+            let io_error = |source| failed(format!("create {}", work.display()), source);
+            fs::create_dir(&work).map_err(io_error)?;
+            // The root of an image volume, whatever the umask.
+            fs::set_permissions(&work, Permissions::from_mode(0o755)).map_err(io_error)?;
+            // While it is held nobody takes the folder for a left-over.
+            let _lock = Flock::lock(File::open(&work).map_err(io_error)?, FlockArg::LockExclusive)
+                .map_err(|(_, errno)| io_error(errno.into()))?;
+            self.place(id, &work, fill(&work)?)
         })();
         // Gone already when it was placed.
         let _ = tree::remove(&work);
@@ -179,11 +192,32 @@ impl ImageStore {
     /// # Errors
     /// When there is no such image.
     pub fn hold(&self, image: &str, container: &str) -> ImageResult<Vec<String>> {
+        // The image still runs as it was stored.
+        if let Err(error) = self.check_folders(image) {
+            tracing::warn!(%error, image, "failed to restore the attributes of implied folders");
+        }
         let layers: Vec<String> = self
-            .read(|index| find(index, image).map(|stored| stored.layers.iter().map(|layer| short(layer)).collect()))?
+            .read(|index| find(index, image).map(|stored| stored.all_layers().map(|layer| short(layer)).collect()))?
             .ok_or_else(|| ImageError::NotFound(image.to_owned()))?;
         self.held.lock().insert(container.to_owned(), layers.join(":"));
         Ok(layers)
+    }
+
+    /// Gives an image its folder layer if the index does not record whether it needs one.
+    fn check_folders(&self, image: &str) -> ImageResult<()> {
+        let unchecked = self.read(|index| find(index, image).filter(|stored| !stored.folders_checked).cloned())?;
+        let Some(unchecked) = unchecked else { return Ok(()) };
+        let folder_layer = self.folder_layer(&unchecked.layers)?;
+        self.write_back(folder_layer.as_slice())?;
+        self.change(|index| {
+            if let Some(layer) = &folder_layer {
+                index.claimed.remove(layer);
+            }
+            if let Some(stored) = index.images.get_mut(&unchecked.image.id) {
+                (stored.folder_layer, stored.folders_checked) = (folder_layer, true);
+            }
+            Ok(())
+        })
     }
 
     /// Keeps the layers of a container that is found running, see [`ImageStore::held_by`].
@@ -231,7 +265,7 @@ fn remove_all(paths: impl IntoIterator<Item = PathBuf>) {
 }
 
 fn used(index: &Index) -> BTreeSet<String> {
-    index.images.values().flat_map(|stored| stored.layers.iter().cloned()).collect()
+    index.images.values().flat_map(|stored| stored.all_layers().cloned()).collect()
 }
 
 pub(super) fn short(diff_id: &str) -> String {

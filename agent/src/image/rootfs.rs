@@ -1,13 +1,11 @@
 //! Root filesystems of containers: an image's layers below, a folder of the container's own on top.
 
-use std::fs::{self, File};
+use std::fs::{self, Permissions};
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::unix::fs::chown;
+use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::Path;
 
-use nix::mount::{MsFlags, mount};
-
+use super::overlay::{self, Upper};
 use super::store::failed;
 use super::{ImageResult, ImageStore};
 use crate::idmap::{Attached, UserNamespace};
@@ -52,7 +50,10 @@ impl ImageStore {
         for folder in [&upper, &work, target] {
             fs::create_dir_all(folder).map_err(io_error("create the container's folders"))?;
         }
-        let (mut folder, mut names) = (self.folder.join("layers"), layers.iter().map(String::as_str).collect());
+        // It becomes the container's `/`, whatever the umask.
+        fs::set_permissions(&upper, Permissions::from_mode(0o755))
+            .map_err(io_error("create the container's folders"))?;
+        let (mut folder, mut names) = (self.layers_folder(), overlay::stack(layers));
         if layers.is_empty() {
             fs::create_dir_all(&empty).map_err(io_error("create the container's folders"))?;
             (folder, names) = (empty, vec!["."]);
@@ -68,28 +69,8 @@ impl ImageStore {
             folder = attached.path().to_owned();
             shifted = Some(attached);
         }
-        // The mount options must fit a page: descriptors are shorter than paths, whatever the data directory.
-        let mut lower = Vec::new();
-        for name in names.iter().rev() {
-            lower.push(OwnedFd::from(File::open(folder.join(name)).map_err(io_error("open a layer"))?));
-        }
-        let upper = File::open(upper).map_err(io_error("open the writable layer"))?;
-        let work = File::open(work).map_err(io_error("open the writable layer"))?;
-        let path = |fd: i32| format!("/proc/self/fd/{fd}");
-        let lower_paths: Vec<String> = lower.iter().map(|fd| path(fd.as_raw_fd())).collect();
-        let (upper, work) = (path(upper.as_raw_fd()), path(work.as_raw_fd()));
-        let mut options = format!("lowerdir={},upperdir={upper},workdir={work}", lower_paths.join(":"));
-        if let Some(label) = label {
-            // One SELinux context for all files; it may hold commas.
-            options.push_str(&format!(",context=\"{label}\""));
-        }
-        // `volatile`: what a container wrote to its own layer need not survive a power cut, so unmounting never waits
-        // for the disk. Kernels before 5.10 do not know it.
-        let volatile = format!("{options},volatile");
-        let attempt = |options: &str| mount(Some("overlay"), target, Some("overlay"), MsFlags::empty(), Some(options));
-        let mounted = attempt(&volatile)
-            .or_else(|_| attempt(&options))
-            .map_err(|errno| failed("mount the container's root filesystem".to_owned(), errno.into()));
+        let mounted = overlay::mount(&folder, &names, Some(Upper { folder: &upper, work: &work, label }), target)
+            .map_err(io_error("mount the container's root filesystem"));
         drop(shifted);
         mounted
     }
@@ -103,3 +84,7 @@ pub fn remove_writable(folder: &Path) -> io::Result<()> {
     Attached::clean(folder.join(SHIFTED));
     tree::remove(folder)
 }
+
+#[cfg(test)]
+#[path = "rootfs_tests.rs"]
+mod tests;

@@ -1,44 +1,12 @@
 use std::fs;
 use std::io::Write;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use serde_json::json;
 
 use super::*;
 use crate::image::archive::{architecture, digest_of};
-
-/// A tar with files.
-fn tar_of(files: &[(&str, &[u8])]) -> Vec<u8> {
-    let mut tar = tar::Builder::new(Vec::new());
-    for (path, data) in files {
-        let mut header = tar::Header::new_gnu();
-        header.set_size(data.len() as u64);
-        header.set_mode(0o644);
-        header.set_uid(0);
-        header.set_gid(0);
-        header.set_mtime(0);
-        tar.append_data(&mut header, path, *data).unwrap();
-    }
-    tar.into_inner().unwrap()
-}
-
-fn config_of(layers: &[&[u8]]) -> Vec<u8> {
-    let ids: Vec<String> = layers.iter().map(|layer| digest_of(layer)).collect();
-    json!({"architecture": architecture(), "os": "linux", "config": {"Cmd": ["/x"], "Env": null},
-           "rootfs": {"type": "layers", "diff_ids": ids}})
-    .to_string()
-    .into_bytes()
-}
-
-/// What `docker save` writes.
-fn docker_archive(names: &[&str], layers: &[&[u8]]) -> Vec<u8> {
-    let config = config_of(layers);
-    let paths: Vec<String> = (0..layers.len()).map(|number| format!("{number}/layer.tar")).collect();
-    let manifest = json!([{"Config": "c.json", "RepoTags": names, "Layers": paths}]).to_string();
-    let mut files: Vec<(&str, &[u8])> = vec![("manifest.json", manifest.as_bytes()), ("c.json", &config)];
-    files.extend(paths.iter().map(String::as_str).zip(layers.iter().copied()));
-    tar_of(&files)
-}
+use crate::image::testing::{Place, config_of, docker_archive, tar_of};
 
 /// An OCI layout with one image per (name, layer), layers gzipped.
 fn oci_archive(images: &[(&str, &[u8])]) -> Vec<u8> {
@@ -66,29 +34,6 @@ fn oci_archive(images: &[(&str, &[u8])]) -> Vec<u8> {
     let mut files: Vec<(&str, &[u8])> = vec![("index.json", index.as_bytes())];
     files.extend(blobs.iter().map(|(path, bytes)| (path.as_str(), bytes.as_slice())));
     tar_of(&files)
-}
-
-struct Place {
-    folder: tempfile::TempDir,
-    store: ImageStore,
-}
-
-impl Place {
-    fn new() -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let store = ImageStore::open(&folder.path().join("store"), true).unwrap();
-        Self { folder, store }
-    }
-
-    fn file(&self, name: &str, bytes: &[u8]) -> PathBuf {
-        let path = self.folder.path().join(name);
-        fs::write(&path, bytes).unwrap();
-        path
-    }
-
-    fn count(&self, part: &str) -> usize {
-        fs::read_dir(self.folder.path().join("store").join(part)).unwrap().count()
-    }
 }
 
 #[test]
@@ -128,14 +73,12 @@ fn damaged_archives_leave_nothing_behind() {
     let mut flipped = good.clone();
     let at = flipped.len() - 4000;
     flipped[at] ^= 1;
-    let foreign = String::from_utf8_lossy(&good).replace(architecture(), "mips1");
     for (name, bytes) in [
         ("cut.tar", &good[..good.len() / 2]),
         ("flipped.tar", &flipped),
         ("text.tar", b"hello, this is no archive"),
         ("empty.tar", b""),
         ("other.tar", &tar_of(&[("readme", b"x")])),
-        ("foreign.tar", foreign.as_bytes()),
         ("half.gz", &[0x1f, 0x8b, 8, 0, 0, 0]),
     ] {
         let error = place.store.import(&place.file(name, bytes)).unwrap_err();

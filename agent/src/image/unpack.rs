@@ -1,186 +1,196 @@
 //! Unpacking one layer into a folder of its own, as overlayfs wants it.
 //!
-//! Every path is resolved by `openat2(2)` with `RESOLVE_IN_ROOT`: whatever symbolic links a layer contains, nothing is
-//! read or written outside of the folder. Whiteouts become the character device 0:0, opaque folders the attribute
-//! `trusted.overlay.opaque` (image-spec, "Layer filesystem changeset"; Documentation/filesystems/overlayfs).
+//! Every path is resolved with the folder as its root: whatever symbolic links a layer contains, nothing is read or written
+//! outside of it. Whiteouts become the character device 0:0, opaque folders the attribute `trusted.overlay.opaque`
+//! (image-spec, "Layer filesystem changeset"; Documentation/filesystems/overlayfs). Where the specification leaves room, the
+//! result is that of containerd's `pkg/archive`.
 
-use std::ffi::{CString, OsStr};
+use std::ffi::{CString, OsStr, OsString};
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 
-use nix::fcntl::AT_FDCWD;
-use nix::sys::stat::{Mode, SFlag, makedev};
-use tar::{Archive, Entry, EntryType};
+use nix::errno::Errno;
+use nix::fcntl::{AT_FDCWD, AtFlags};
+use nix::sys::stat::{FchmodatFlags, Mode, SFlag, UtimensatFlags, makedev};
+use nix::sys::time::TimeSpec;
 
-use super::bounds::{Allowance, SMALL, check_room};
+use super::bounds::{MAX_FOLDERS, SMALL, check_room};
+use super::marks::Mark;
+use super::tar_reader::{Entry, Kind, Reader, Time, clean, invalid};
 
+/// Flags that open a folder.
+pub(super) const FOLDER: i32 = libc::O_DIRECTORY | libc::O_RDONLY;
 const WHITEOUT: &[u8] = b".wh.";
 const OPAQUE: &[u8] = b".wh..wh..opq";
-/// Bytes of an archive that belong to no file, and that may follow its end.
-const MAX_FILL: u64 = 16 << 20;
-/// Memory for the names of a layer's folders, whose times are set last.
-const MAX_FOLDERS: usize = 64 << 20;
-/// The disk's free inodes are checked after so many entries: empty files need nothing else.
-const ENTRIES: usize = 4096;
+/// The disk is checked after so many new inodes: empty files and folders need nothing else.
+const INODES_PER_CHECK: usize = 4096;
+/// Symbolic links in one path, as in the kernel.
+const MAX_LINKS: usize = 40;
 
-/// Unpacks the tar stream into `root`, an existing empty folder. Answers the bytes of all files. Fails before it fills the disk.
+/// A layer that is being unpacked. No other process writes to its folder.
+struct Unpacker {
+    root: OwnedFd,
+    /// Folders with their access and modification times, which are set last.
+    folders: Vec<(PathBuf, [TimeSpec; 2])>,
+    /// Bytes that `folders` takes.
+    memory: usize,
+    inodes: usize,
+}
+
+/// Unpacks the tar stream into `root`, an existing empty folder. Returns the bytes of all files. Fails before it fills the disk.
 pub fn unpack(layer: impl Read, root: &Path) -> io::Result<u64> {
-    let root = open_folder(root)?;
-    let (allowance, layer) = Allowance::of(layer);
-    let mut archive = Archive::new(layer);
-    let mut entries = archive.entries()?;
-    let mut folders = Vec::new();
-    let (mut size, mut kept) = (0_u64, 0);
-    for count in 1.. {
-        allowance.headers();
-        let Some(entry) = entries.next() else { break };
-        allowance.data();
-        let mut entry = entry?;
-        let path = entry.path()?.into_owned();
-        size = size.saturating_add(entry.size());
-        if size > SMALL || count % ENTRIES == 0 {
-            check_room(&root, entry.size())?;
+    let mut unpacker = Unpacker { root: open_folder(root)?, folders: Vec::new(), memory: 0, inodes: 0 };
+    let mut reader = Reader::new(layer);
+    let mut size = 0_u64;
+    while let Some(entry) = reader.next_entry()? {
+        size = size.saturating_add(entry.size);
+        if size > SMALL {
+            check_room(&unpacker.root, entry.size)?;
         }
-        let before = folders.len();
-        place(&root, &mut entry, &path, &mut folders)
-            .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))?;
-        kept += folders[before..].iter().map(|(path, _)| path.as_os_str().len() + 64).sum::<usize>();
-        if kept > MAX_FOLDERS {
-            return Err(invalid("there are too many folders"));
-        }
-        // Data that belongs to no file must not count as the next entry's headers.
-        drain(&mut entry)?;
+        unpacker.count_inode()?;
+        unpacker
+            .place(&entry, &mut reader)
+            .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", entry.path.display())))?;
     }
-    // Making what is inside changes a folder's time, so the times come last.
-    for (path, time) in folders.into_iter().rev() {
-        let folder = resolve(&root, &path, libc::O_DIRECTORY | libc::O_RDONLY)?;
-        set_time(&folder, time)?;
-    }
+    unpacker.finish()?;
     Ok(size)
 }
 
-/// Reads what nobody needs, such as the zeros behind an archive. Compressed, they could go on for ever.
-pub fn drain(rest: &mut impl Read) -> io::Result<()> {
-    if io::copy(&mut rest.take(MAX_FILL + 1), &mut io::sink())? > MAX_FILL {
-        return Err(invalid("there is too much data that belongs to no file"));
-    }
-    Ok(())
-}
-
-fn place<R: Read>(
-    root: &OwnedFd,
-    entry: &mut Entry<'_, R>,
-    path: &Path,
-    folders: &mut Vec<(PathBuf, u64)>,
-) -> io::Result<()> {
-    let Some(clean) = normalise(path)? else {
-        // The root itself: only its attributes matter.
-        if entry.header().entry_type().is_dir() {
-            apply_owner_and_mode(root, entry)?;
+impl Unpacker {
+    fn place(&mut self, entry: &Entry, data: &mut Reader<impl Read>) -> io::Result<()> {
+        let path = clean(&entry.path);
+        // An entry for the root is ignored.
+        let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { return Ok(()) };
+        let parent = self.open_parent(parent)?;
+        if name.as_bytes() == OPAQUE {
+            return Mark::Opaque.set(&parent);
         }
-        return Ok(());
-    };
-    let (Some(parent_path), Some(name)) = (clean.parent(), clean.file_name()) else {
-        return Err(invalid("no file name"));
-    };
-    if matches!(entry.header().entry_type(), EntryType::XGlobalHeader) {
-        return Ok(());
+        if let Some(hidden) = name.as_bytes().strip_prefix(WHITEOUT) {
+            return self.white_out(&parent, OsStr::from_bytes(hidden));
+        }
+        let merges = entry.kind == Kind::Folder && file_type(&parent, name) == Ok(SFlag::S_IFDIR);
+        if !merges {
+            remove(&parent, name)?;
+        }
+        match entry.kind {
+            Kind::Folder if merges => Mark::Implied.clear(&open_at(&parent, name, FOLDER, 0)?)?,
+            Kind::Folder => nix::sys::stat::mkdirat(&parent, name, Mode::S_IRWXU)?,
+            Kind::File => {
+                let file = open_at(&parent, name, libc::O_WRONLY | libc::O_CREAT | libc::O_EXCL, 0o600)?;
+                data.copy_to(entry, &mut File::from(file))?;
+            }
+            Kind::Symlink => nix::unistd::symlinkat(&entry.link, &parent, name)?,
+            Kind::HardLink => self.link(&entry.link, &parent, name)?,
+            Kind::CharDevice => make_node(&parent, name, SFlag::S_IFCHR, entry.device)?,
+            Kind::BlockDevice => make_node(&parent, name, SFlag::S_IFBLK, entry.device)?,
+            Kind::Fifo => make_node(&parent, name, SFlag::S_IFIFO, (0, 0))?,
+            Kind::Other(flag) => {
+                return Err(invalid(format!("the entry type {:?} is not supported", char::from(flag))));
+            }
+        }
+        apply_attributes(&parent, name, entry)?;
+        let times = [entry.accessed.max(entry.modified), entry.modified].map(time_spec);
+        if entry.kind != Kind::Folder {
+            return Ok(nix::sys::stat::utimensat(
+                &parent,
+                name,
+                &times[0],
+                &times[1],
+                UtimensatFlags::NoFollowSymlink,
+            )?);
+        }
+        self.memory += path.as_os_str().len() + 64;
+        if self.memory > MAX_FOLDERS {
+            return Err(invalid("there are too many folders"));
+        }
+        self.folders.push((path, times));
+        Ok(())
     }
-    let parent = make_folders(root, parent_path)?;
-    if name.as_bytes() == OPAQUE {
-        return set_attribute(&parent, "trusted.overlay.opaque", b"y");
-    }
-    if let Some(hidden) = name.as_bytes().strip_prefix(WHITEOUT) {
-        if hidden.is_empty() || hidden == b"." || hidden == b".." {
+
+    fn white_out(&self, parent: &OwnedFd, hidden: &OsStr) -> io::Result<()> {
+        if matches!(hidden.as_bytes(), b"" | b"." | b"..") {
             return Err(invalid("a whiteout without a name"));
         }
-        let hidden = OsStr::from_bytes(hidden);
-        remove(&parent, hidden)?;
-        return make_node(&parent, hidden, SFlag::S_IFCHR, 0, 0);
+        remove(parent, hidden)?;
+        make_node(parent, hidden, SFlag::S_IFCHR, (0, 0))?;
+        Mark::Whiteouts.set(parent)?;
+        Mark::AnyWhiteouts.set(&self.root)
     }
-    let kind = entry.header().entry_type();
-    if !(kind.is_dir() && is_folder(&parent, name)) {
-        remove(&parent, name)?;
-    }
-    match kind {
-        EntryType::Directory => {
-            make_folder(&parent, name)?;
-            folders.push((clean.clone(), entry.header().mtime().unwrap_or(0)));
-            let folder = open_at(&parent, name, libc::O_DIRECTORY | libc::O_RDONLY | libc::O_NOFOLLOW, 0)?;
-            apply_owner_and_mode(&folder, entry)
-        }
-        // A few bytes can stand for any amount of zeros; the image specification advises against them.
-        EntryType::GNUSparse => Err(invalid("sparse files are not supported")),
-        EntryType::Regular | EntryType::Continuous => {
-            let flags = libc::O_WRONLY | libc::O_CREAT | libc::O_EXCL | libc::O_NOFOLLOW;
-            let mut file = File::from(open_at(&parent, name, flags, 0o600)?);
-            io::copy(entry, &mut file)?;
-            let file = OwnedFd::from(file);
-            apply_owner_and_mode(&file, entry)?;
-            set_time(&file, entry.header().mtime().unwrap_or(0))
-        }
-        EntryType::Symlink => {
-            let target = entry.link_name()?.ok_or_else(|| invalid("a symbolic link without target"))?;
-            nix::unistd::symlinkat(target.as_os_str(), &parent, name)?;
-            change_owner(&parent, name, entry)
-        }
-        EntryType::Link => {
-            let target = entry.link_name()?.ok_or_else(|| invalid("a hard link without target"))?;
-            let target = normalise(&target)?.ok_or_else(|| invalid("a hard link to the root"))?;
-            let (Some(folder), Some(file)) = (target.parent(), target.file_name()) else {
-                return Err(invalid("a hard link without target"));
-            };
-            let folder = resolve(root, folder, libc::O_DIRECTORY | libc::O_PATH)?;
-            nix::unistd::linkat(&folder, file, &parent, name, nix::fcntl::AtFlags::empty())?;
-            Ok(())
-        }
-        EntryType::Char | EntryType::Block | EntryType::Fifo => {
-            let header = entry.header();
-            let flag = match kind {
-                EntryType::Char => SFlag::S_IFCHR,
-                EntryType::Block => SFlag::S_IFBLK,
-                _ => SFlag::S_IFIFO,
-            };
-            let (major, minor) = (header.device_major()?.unwrap_or(0), header.device_minor()?.unwrap_or(0));
-            make_node(&parent, name, flag, major, minor)?;
-            change_owner(&parent, name, entry)?;
-            let mode = Mode::from_bits_truncate(entry.header().mode()? & 0o7777);
-            let flags = nix::sys::stat::FchmodatFlags::FollowSymlink;
-            Ok(nix::sys::stat::fchmodat(&parent, name, mode, flags)?)
-        }
-        _ => Ok(()),
-    }
-}
 
-/// The path without root, `.` and empty parts; `None` for the root itself. `..` is refused.
-fn normalise(path: &Path) -> io::Result<Option<PathBuf>> {
-    let mut clean = PathBuf::new();
-    for part in path.components() {
-        match part {
-            Component::Normal(name) => clean.push(name),
-            Component::RootDir | Component::CurDir => {}
-            Component::ParentDir | Component::Prefix(_) => return Err(invalid("the path leaves the layer")),
-        }
+    fn link(&self, target: &Path, parent: &OwnedFd, name: &OsStr) -> io::Result<()> {
+        let target = clean(target);
+        let (Some(folder), Some(file)) = (target.parent(), target.file_name()) else {
+            return Err(invalid("a hard link without target"));
+        };
+        let linked = resolve(&self.root, folder, FOLDER)
+            .and_then(|folder| Ok(nix::unistd::linkat(&folder, file, parent, name, AtFlags::empty())?));
+        linked.map_err(|error| match error.kind() {
+            io::ErrorKind::NotFound => invalid(format!("the hard link's target {target:?} is not in the same layer")),
+            _ => error,
+        })
     }
-    Ok((!clean.as_os_str().is_empty()).then_some(clean))
-}
 
-/// Opens the folder, making what is missing on the way.
-fn make_folders(root: &OwnedFd, path: &Path) -> io::Result<OwnedFd> {
-    if path.as_os_str().is_empty() {
-        return root.try_clone();
+    /// Opens a folder and creates what is missing on the way, also behind a dangling link.
+    fn open_parent(&mut self, path: &Path) -> io::Result<OwnedFd> {
+        match resolve(&self.root, path, FOLDER) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            other => return other,
+        }
+        let reversed = |path: &Path| path.iter().rev().map(OsStr::to_owned).collect::<Vec<OsString>>();
+        let (mut folder, mut pending) = (self.root.try_clone()?, reversed(path));
+        // `folder` is `depth` levels below the root, so `..` never leaves the layer.
+        let (mut depth, mut links) = (0_usize, 0);
+        while let Some(name) = pending.pop() {
+            match name.as_bytes() {
+                b"." => {}
+                b"/" => (folder, depth) = (self.root.try_clone()?, 0),
+                b".." if depth == 0 => {}
+                b".." => (folder, depth) = (open_at(&folder, &name, FOLDER, 0)?, depth - 1),
+                _ => match file_type(&folder, &name) {
+                    Ok(SFlag::S_IFLNK) if links == MAX_LINKS => return Err(Errno::ELOOP.into()),
+                    Ok(SFlag::S_IFLNK) => {
+                        links += 1;
+                        pending.extend(reversed(Path::new(&nix::fcntl::readlinkat(&folder, name.as_os_str())?)));
+                    }
+                    Err(Errno::ENOENT) => (folder, depth) = (self.imply(&folder, &name)?, depth + 1),
+                    _ => (folder, depth) = (open_at(&folder, &name, FOLDER, 0)?, depth + 1),
+                },
+            }
+        }
+        Ok(folder)
     }
-    match resolve(root, path, libc::O_DIRECTORY | libc::O_RDONLY) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        other => return other,
+
+    /// Creates a folder that the layer has no entry for so far.
+    fn imply(&mut self, parent: &OwnedFd, name: &OsStr) -> io::Result<OwnedFd> {
+        self.count_inode()?;
+        nix::sys::stat::mkdirat(parent, name, Mode::S_IRWXU)?;
+        let folder = open_at(parent, name, FOLDER, 0)?;
+        nix::sys::stat::fchmod(&folder, Mode::from_bits_truncate(0o755))?;
+        Mark::Implied.set(&folder)?;
+        Mark::AnyImplied.set(&self.root)?;
+        Ok(folder)
     }
-    let (Some(above), Some(name)) = (path.parent(), path.file_name()) else { return Err(invalid("no parent")) };
-    let parent = make_folders(root, above)?;
-    make_folder(&parent, name)?;
-    resolve(root, path, libc::O_DIRECTORY | libc::O_RDONLY)
+
+    fn count_inode(&mut self) -> io::Result<()> {
+        self.inodes += 1;
+        if self.inodes.is_multiple_of(INODES_PER_CHECK) { check_room(&self.root, 0) } else { Ok(()) }
+    }
+
+    /// Creating something in a folder changes its time, so the times come last.
+    fn finish(self) -> io::Result<()> {
+        for (path, [accessed, modified]) in &self.folders {
+            match resolve(&self.root, path, FOLDER | libc::O_NOFOLLOW) {
+                Ok(folder) => nix::sys::stat::futimens(&folder, accessed, modified)?,
+                // A later entry has replaced it.
+                Err(error) if matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ENOTDIR | libc::ELOOP)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Mark::Complete.set(&self.root)
+    }
 }
 
 /// Opens a path with `root` as `/`.
@@ -214,24 +224,18 @@ pub fn open_folder(path: &Path) -> io::Result<OwnedFd> {
     Ok(nix::fcntl::openat(AT_FDCWD, path, flags, Mode::empty())?)
 }
 
+/// Opens a name in a folder; never follows a link.
 fn open_at(folder: &OwnedFd, name: &OsStr, flags: i32, mode: u32) -> io::Result<OwnedFd> {
-    let flags = nix::fcntl::OFlag::from_bits_retain(flags | libc::O_CLOEXEC);
+    let flags = nix::fcntl::OFlag::from_bits_retain(flags | libc::O_CLOEXEC | libc::O_NOFOLLOW);
     Ok(nix::fcntl::openat(folder, name, flags, Mode::from_bits_truncate(mode))?)
 }
 
-fn is_folder(parent: &OwnedFd, name: &OsStr) -> bool {
-    nix::sys::stat::fstatat(parent, name, nix::fcntl::AtFlags::AT_SYMLINK_NOFOLLOW)
-        .is_ok_and(|stat| SFlag::from_bits_truncate(stat.st_mode) & SFlag::S_IFMT == SFlag::S_IFDIR)
+fn file_type(parent: &OwnedFd, name: &OsStr) -> nix::Result<SFlag> {
+    let stat = nix::sys::stat::fstatat(parent, name, AtFlags::AT_SYMLINK_NOFOLLOW)?;
+    Ok(SFlag::from_bits_truncate(stat.st_mode) & SFlag::S_IFMT)
 }
 
-fn make_folder(parent: &OwnedFd, name: &OsStr) -> io::Result<()> {
-    match nix::sys::stat::mkdirat(parent, name, Mode::from_bits_truncate(0o755)) {
-        Ok(()) | Err(nix::Error::EEXIST) => Ok(()),
-        Err(errno) => Err(errno.into()),
-    }
-}
-
-fn make_node(parent: &OwnedFd, name: &OsStr, kind: SFlag, major: u32, minor: u32) -> io::Result<()> {
+fn make_node(parent: &OwnedFd, name: &OsStr, kind: SFlag, (major, minor): (u32, u32)) -> io::Result<()> {
     let device = makedev(u64::from(major), u64::from(minor));
     Ok(nix::sys::stat::mknodat(parent, name, kind, Mode::from_bits_truncate(0o600), device)?)
 }
@@ -244,203 +248,35 @@ fn remove(parent: &OwnedFd, name: &OsStr) -> io::Result<()> {
     }
 }
 
-fn apply_owner_and_mode<R: Read>(file: &OwnedFd, entry: &mut Entry<'_, R>) -> io::Result<()> {
-    let (uid, gid, mode) = (entry.header().uid()?, entry.header().gid()?, entry.header().mode()?);
-    let (uid, gid) = (narrow(uid)?, narrow(gid)?);
-    nix::unistd::fchown(file, Some(uid.into()), Some(gid.into()))?;
-    // After the owner, whose change clears the set-user-id bit; attributes last, for file capabilities go the same way.
-    nix::sys::stat::fchmod(file, Mode::from_bits_truncate(mode & 0o7777))?;
-    for extension in entry.pax_extensions()?.into_iter().flatten() {
-        let extension = extension?;
-        let Some(name) = extension.key().ok().and_then(|key| key.strip_prefix("SCHILY.xattr.")) else { continue };
-        // An archive must not speak overlayfs itself.
-        if name.starts_with("trusted.overlay.") || name.starts_with("user.overlay.") {
-            continue;
-        }
-        match set_attribute(file, name, extension.value_bytes()) {
-            Err(error) if error.raw_os_error() == Some(libc::ENOTSUP) => {}
-            other => other?,
+/// Sets the owner first, because that clears file capabilities and the set-user-id bit.
+fn apply_attributes(parent: &OwnedFd, name: &OsStr, entry: &Entry) -> io::Result<()> {
+    nix::unistd::fchownat(parent, name, Some(entry.uid.into()), Some(entry.gid.into()), AtFlags::AT_SYMLINK_NOFOLLOW)?;
+    // The `trusted` namespace controls overlayfs.
+    for (key, value) in entry.attributes.iter().filter(|(key, _)| !key.starts_with(b"trusted.")) {
+        let path = Path::new(&format!("/proc/self/fd/{}", parent.as_raw_fd())).join(name);
+        match rustix::fs::lsetxattr(path, key.as_slice(), value, rustix::fs::XattrFlags::empty()) {
+            Ok(()) | Err(rustix::io::Errno::NOTSUP) => {}
+            // Only files and folders can have these (xattr(7)).
+            Err(rustix::io::Errno::PERM)
+                if key.starts_with(b"user.") && !matches!(entry.kind, Kind::File | Kind::Folder) => {}
+            Err(errno) => return Err(io::Error::other(format!("set attribute {}: {errno}", key.escape_ascii()))),
         }
     }
-    Ok(())
+    // chmod follows a symbolic link, possibly out of the layer, and a hard link may be a second name of one.
+    if matches!(entry.kind, Kind::Symlink | Kind::HardLink) && file_type(parent, name)? == SFlag::S_IFLNK {
+        return Ok(());
+    }
+    Ok(nix::sys::stat::fchmodat(parent, name, Mode::from_bits_truncate(entry.mode), FchmodatFlags::FollowSymlink)?)
 }
 
-fn change_owner<R: Read>(parent: &OwnedFd, name: &OsStr, entry: &Entry<'_, R>) -> io::Result<()> {
-    let (uid, gid) = (narrow(entry.header().uid()?)?, narrow(entry.header().gid()?)?);
-    let flags = nix::fcntl::AtFlags::AT_SYMLINK_NOFOLLOW;
-    Ok(nix::unistd::fchownat(parent, name, Some(uid.into()), Some(gid.into()), flags)?)
-}
-
-fn set_time(file: &OwnedFd, seconds: u64) -> io::Result<()> {
-    let time = nix::sys::time::TimeSpec::new(seconds as i64, 0);
-    Ok(nix::sys::stat::futimens(file, &time, &time)?)
-}
-
-fn set_attribute(file: &OwnedFd, name: &str, value: &[u8]) -> io::Result<()> {
-    let name = CString::new(name)?;
-    // SAFETY: name and value outlive the call.
-    let result = unsafe { libc::fsetxattr(file.as_raw_fd(), name.as_ptr(), value.as_ptr().cast(), value.len(), 0) };
-    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
-}
-
-fn narrow(id: u64) -> io::Result<u32> {
-    id.try_into().map_err(|_| invalid("a user or group id is too large"))
-}
-
-fn invalid(why: &'static str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, why)
+/// Times that Go cannot express in nanoseconds since 1970 become 1970, as with containerd.
+fn time_spec((seconds, nanoseconds): Time) -> TimeSpec {
+    match seconds {
+        0..=9_223_372_036 => TimeSpec::new(seconds, nanoseconds),
+        _ => TimeSpec::new(0, 0),
+    }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use std::fs;
-    use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
-    use tar::{Builder, Header};
-
-    struct Layer(Builder<Vec<u8>>);
-
-    impl Layer {
-        fn new() -> Self {
-            Self(Builder::new(Vec::new()))
-        }
-
-        fn add(mut self, kind: EntryType, path: &str, link: &str, data: &[u8]) -> Self {
-            let mut header = Header::new_gnu();
-            // Written raw: the builder itself would refuse hostile paths.
-            header.as_old_mut().name[..path.len()].copy_from_slice(path.as_bytes());
-            header.as_old_mut().linkname[..link.len()].copy_from_slice(link.as_bytes());
-            header.set_entry_type(kind);
-            header.set_mode(0o4755);
-            header.set_uid(1000);
-            header.set_gid(1001);
-            header.set_mtime(1_000_000);
-            header.set_size(data.len() as u64);
-            header.set_cksum();
-            self.0.append(&header, data).unwrap();
-            self
-        }
-
-        fn unpack(self, root: &Path) -> io::Result<u64> {
-            unpack(&self.0.into_inner().unwrap()[..], root)
-        }
-    }
-
-    fn roots() -> (tempfile::TempDir, PathBuf) {
-        let folder = tempfile::tempdir().unwrap();
-        let root = folder.path().join("root");
-        fs::create_dir(&root).unwrap();
-        fs::write(folder.path().join("outside"), "safe").unwrap();
-        (folder, root)
-    }
-
-    #[test]
-    fn names_without_end_and_files_of_nothing_are_refused() {
-        let (_keep, root) = roots();
-        let name = vec![b'a'; 2 << 20];
-        let long =
-            Layer::new().add(EntryType::GNULongName, "././@LongLink", "", &name).add(EntryType::Regular, "f", "", b"");
-        assert!(long.unpack(&root).unwrap_err().to_string().contains("too long"));
-        let mut header = Header::new_gnu();
-        header.set_path("f").unwrap();
-        header.set_entry_type(EntryType::GNUSparse);
-        header.as_gnu_mut().unwrap().realsize = *b"00000000000\0";
-        header.set_size(0);
-        header.set_cksum();
-        let mut sparse = Layer::new();
-        sparse.0.append(&header, &b""[..]).unwrap();
-        assert!(sparse.unpack(&root).unwrap_err().to_string().contains("sparse files"));
-    }
-
-    #[test]
-    fn data_that_belongs_to_no_file_has_an_end() {
-        let (_keep, root) = roots();
-        let fill = vec![0; usize::try_from(MAX_FILL).unwrap() + 1];
-        let error = Layer::new().add(EntryType::Directory, "d/", "", &fill).unpack(&root).unwrap_err();
-        assert!(error.to_string().contains("belongs to no file"), "{error}");
-        assert!(drain(&mut io::repeat(0)).is_err() && drain(&mut io::empty()).is_ok());
-    }
-
-    #[test]
-    fn owners_modes_times_and_links_are_kept() {
-        let (_keep, root) = roots();
-        let size = Layer::new()
-            .add(EntryType::Directory, "./d/", "", b"")
-            .add(EntryType::Regular, "d/f", "", b"hello")
-            .add(EntryType::Link, "d/g", "d/f", b"")
-            .add(EntryType::Symlink, "s", "/d", b"")
-            .add(EntryType::Regular, "s/through", "", b"x")
-            .unpack(&root)
-            .unwrap();
-        assert_eq!(size, 6);
-        let file = fs::metadata(root.join("d/f")).unwrap();
-        assert_eq!((file.uid(), file.gid(), file.permissions().mode() & 0o7777), (1000, 1001, 0o4755));
-        assert_eq!((file.mtime(), file.nlink()), (1_000_000, 2));
-        assert_eq!(fs::metadata(root.join("d")).unwrap().mtime(), 1_000_000);
-        assert!(root.join("d/through").exists(), "absolute links are relative to the layer's root");
-    }
-
-    #[test]
-    fn whiteouts_and_opaque_folders_become_overlayfs_ones() {
-        let (_keep, root) = roots();
-        Layer::new()
-            .add(EntryType::Regular, "a/.wh.gone", "", b"")
-            .add(EntryType::Regular, "a/.wh..wh..opq", "", b"")
-            .unpack(&root)
-            .unwrap();
-        let node = fs::metadata(root.join("a/gone")).unwrap();
-        assert!(node.file_type().is_char_device() && node.rdev() == 0);
-        let mut value = [0u8; 4];
-        let path = CString::new(root.join("a").as_os_str().as_bytes()).unwrap();
-        // SAFETY: the buffer is as long as said.
-        let length = unsafe {
-            libc::getxattr(path.as_ptr(), c"trusted.overlay.opaque".as_ptr(), value.as_mut_ptr().cast(), value.len())
-        };
-        assert_eq!((length, value[0]), (1, b'y'));
-    }
-
-    #[test]
-    fn nothing_leaves_the_layer() {
-        let (keep, root) = roots();
-        assert!(Layer::new().add(EntryType::Regular, "../outside", "", b"bad").unpack(&root).is_err());
-        let _ = Layer::new()
-            .add(EntryType::Symlink, "up", "..", b"")
-            .add(EntryType::Regular, "up/outside", "", b"bad")
-            .unpack(&root);
-        let _ = Layer::new()
-            .add(EntryType::Symlink, "outside2", "../outside", b"")
-            .add(EntryType::Regular, "outside2", "", b"bad")
-            .unpack(&root);
-        let _ = Layer::new().add(EntryType::Link, "hard", "../outside", b"").unpack(&root);
-        assert!(
-            Layer::new()
-                .add(EntryType::Symlink, "e", "/etc", b"")
-                .add(EntryType::Link, "p", "e/passwd", b"")
-                .unpack(&root)
-                .is_err()
-        );
-        assert_eq!(fs::read_to_string(keep.path().join("outside")).unwrap(), "safe");
-        assert_eq!(fs::metadata(keep.path().join("outside")).unwrap().nlink(), 1);
-    }
-
-    #[test]
-    fn later_entries_replace_earlier_ones() {
-        let (_keep, root) = roots();
-        Layer::new()
-            .add(EntryType::Regular, "d/inner/file", "", b"1")
-            .add(EntryType::Regular, "d", "", b"22")
-            .add(EntryType::Symlink, "l", "d", b"")
-            .add(EntryType::Directory, "l", "", b"")
-            .unpack(&root)
-            .unwrap();
-        assert_eq!(fs::read_to_string(root.join("d")).unwrap(), "22");
-        assert!(fs::symlink_metadata(root.join("l")).unwrap().is_dir());
-    }
-
-    #[test]
-    fn a_cut_archive_is_an_error() {
-        let (_keep, root) = roots();
-        let whole = Layer::new().add(EntryType::Regular, "f", "", &[7; 4000]).0.into_inner().unwrap();
-        assert!(unpack(&whole[..2000], &root).is_err());
-    }
-}
+#[path = "unpack_tests.rs"]
+mod tests;

@@ -1,20 +1,24 @@
-//! Manifests and indexes as registries send them.
+//! Manifests and indexes, from registries and archives, and the search for this machine's image in them.
+
+use std::collections::BTreeMap;
 
 use http::header::ACCEPT;
 use http::{HeaderMap, HeaderValue};
 use oci_client::manifest::{
-    IMAGE_MANIFEST_LIST_MEDIA_TYPE, IMAGE_MANIFEST_MEDIA_TYPE, ImageIndexEntry, OCI_IMAGE_INDEX_MEDIA_TYPE,
-    OCI_IMAGE_MEDIA_TYPE, OciImageIndex, OciImageManifest,
+    IMAGE_MANIFEST_LIST_MEDIA_TYPE, IMAGE_MANIFEST_MEDIA_TYPE, OCI_IMAGE_INDEX_MEDIA_TYPE, OCI_IMAGE_MEDIA_TYPE,
 };
-use serde::Deserialize;
+use serde_json::value::RawValue;
 
-use crate::image::archive::architecture;
+use crate::image::config::parse_config;
+use crate::image::json::{self, Field, fields};
+use crate::image::overlay::MAX_LAYERS;
+use crate::image::platform::{Fit, Platform};
 use crate::image::reference::is_digest;
 
 /// Largest manifest or index, as in the distribution specification.
 pub const MAX_MANIFEST: u64 = 4 << 20;
-/// More do not fit the options of an overlayfs mount, which are one page.
-pub const MAX_LAYERS: usize = 200;
+/// Manifests and nested indexes that one [`Search`] reads.
+const MAX_VISITS: usize = 16;
 
 /// The `Accept` header for manifests. In one line, for some registries read no further.
 pub fn accept() -> HeaderMap {
@@ -27,9 +31,35 @@ pub fn accept() -> HeaderMap {
 /// What the name of an image leads to.
 #[derive(Debug, Clone)]
 pub enum Manifest {
-    Image(Box<OciImageManifest>),
+    Image(Box<ImageManifest>),
     /// Images for several platforms.
-    Index(OciImageIndex),
+    Index(Vec<Descriptor>),
+}
+
+/// The parts of one image.
+#[derive(Debug, Clone)]
+pub struct ImageManifest {
+    pub config: Descriptor,
+    /// Lowest first.
+    pub layers: Vec<Descriptor>,
+}
+
+/// A reference to a blob or another manifest.
+#[derive(Debug, Clone, Default)]
+pub struct Descriptor {
+    pub media_type: String,
+    pub digest: String,
+    pub size: i64,
+    pub platform: Option<Platform>,
+    pub annotations: BTreeMap<String, String>,
+}
+
+/// An image or an index. Its content decides which, because the media type is optional.
+#[derive(Default)]
+struct Document {
+    manifests: Option<Vec<Descriptor>>,
+    config: Option<Descriptor>,
+    layers: Vec<Descriptor>,
 }
 
 impl Manifest {
@@ -38,85 +68,218 @@ impl Manifest {
     /// # Errors
     /// The text says what is wrong with it.
     pub fn parse(text: &[u8]) -> Result<Self, String> {
-        /// One document must not mean an image to one reader and an index to another (CVE-2021-41190).
-        #[derive(Deserialize)]
-        struct Kind {
-            manifests: Option<serde::de::IgnoredAny>,
-            layers: Option<serde::de::IgnoredAny>,
-            config: Option<serde::de::IgnoredAny>,
-        }
-        let unreadable = |error: serde_json::Error| format!("manifest cannot be understood: {error}");
-        let kind: Kind = serde_json::from_slice(text).map_err(unreadable)?;
-        match (kind.manifests.is_some(), kind.layers.is_some() || kind.config.is_some()) {
-            (true, false) => Ok(Self::Index(serde_json::from_slice(text).map_err(unreadable)?)),
-            (false, true) => {
-                let image: OciImageManifest = serde_json::from_slice(text).map_err(unreadable)?;
-                check(&image)?;
-                Ok(Self::Image(Box::new(image)))
+        let Document { manifests, config, layers } =
+            json::parse(text).map_err(|error| format!("manifest cannot be understood: {error}"))?;
+        let is_image = config.is_some() || !layers.is_empty();
+        match manifests {
+            // One document must not mean an image to one reader and an index to another (CVE-2021-41190).
+            Some(entries) if is_image && !entries.is_empty() => {
+                Err("manifest is an image and an index at once".to_owned())
             }
-            (true, true) => Err("manifest is an image and an index at once".to_owned()),
-            (false, false) => Err("manifest is neither an image nor an index (schema 1 is not supported)".to_owned()),
+            _ if is_image => Ok(Self::Image(Box::new(ImageManifest::new(config.unwrap_or_default(), layers)?))),
+            Some(entries) => Ok(Self::Index(entries)),
+            None => Err("manifest is neither an image nor an index (schema 1 is not supported)".to_owned()),
         }
     }
 }
 
-fn check(image: &OciImageManifest) -> Result<(), String> {
-    if image.layers.len() > MAX_LAYERS {
-        return Err(format!("image has {} layers, more than {MAX_LAYERS}", image.layers.len()));
-    }
-    for part in image.layers.iter().chain([&image.config]) {
-        if !is_digest(&part.digest) || part.size < 0 {
-            return Err(format!("manifest names a blob {:?} of {} bytes", part.digest, part.size));
+impl ImageManifest {
+    fn new(config: Descriptor, mut layers: Vec<Descriptor>) -> Result<Self, String> {
+        // Other blobs may be listed between the layers; they have no diff id.
+        if layers.iter().any(Descriptor::is_layer) {
+            layers.retain(Descriptor::is_layer);
         }
+        if layers.len() > MAX_LAYERS {
+            return Err(format!("image has {} layers, more than {MAX_LAYERS}", layers.len()));
+        }
+        for part in layers.iter().chain([&config]) {
+            if !is_digest(&part.digest) || part.size < 0 {
+                return Err(format!("manifest names a blob {:?} of {} bytes", part.digest, part.size));
+            }
+        }
+        Ok(Self { config, layers })
     }
-    Ok(())
+
+    /// Whether it holds something other than a file system: an attestation, a signature, a chart.
+    #[must_use]
+    pub fn is_artifact(&self) -> bool {
+        self.layers.first().is_some_and(|blob| !blob.is_layer())
+    }
 }
 
-/// The entry of an index that runs on this machine; else one that does not say where it runs.
-pub fn choose(index: &OciImageIndex) -> Option<&ImageIndexEntry> {
-    let fitting = index.manifests.iter().find(|entry| {
-        // `v1` and `v8` are what every processor of the architecture can do.
-        entry.platform.as_ref().is_some_and(|platform| {
-            platform.os.to_string() == "linux"
-                && platform.architecture.to_string() == architecture()
-                && matches!(platform.variant.as_deref(), None | Some("" | "v1" | "v8"))
-        })
-    });
-    fitting.or_else(|| index.manifests.iter().find(|entry| entry.platform.is_none()))
+impl Descriptor {
+    /// How well the platform that it states suits this machine.
+    #[must_use]
+    pub fn fit(&self) -> Fit {
+        self.platform.as_ref().map_or(Fit::Unstated, Platform::fit)
+    }
+
+    fn is_layer(&self) -> bool {
+        let families = ["application/vnd.oci.image.layer.", "application/vnd.docker.image.rootfs."];
+        self.media_type.is_empty() || families.iter().any(|family| self.media_type.starts_with(family))
+    }
+}
+
+impl Field for Descriptor {
+    fn read(&mut self, json: &RawValue) -> serde_json::Result<()> {
+        fields(
+            json,
+            &mut [
+                ("mediatype", &mut self.media_type),
+                ("digest", &mut self.digest),
+                ("size", &mut self.size),
+                ("platform", &mut self.platform),
+                ("annotations", &mut self.annotations),
+            ],
+        )
+    }
+}
+
+impl Field for Document {
+    fn read(&mut self, json: &RawValue) -> serde_json::Result<()> {
+        fields(
+            json,
+            &mut [("manifests", &mut self.manifests), ("config", &mut self.config), ("layers", &mut self.layers)],
+        )
+    }
+}
+
+/// A depth-first search through an index and those nested in it, best platform first. The caller reads the documents.
+///
+/// The platform of an index entry is trusted. An image's own configuration counts only if its entry states no platform:
+/// cross-compiled images often carry that of the machine that built them.
+pub struct Search {
+    /// The worst fit that is acceptable.
+    worst: Fit,
+    /// Entries still to visit, the next one last.
+    pending: Vec<Descriptor>,
+    visits: usize,
+    unstated: bool,
+}
+
+impl Search {
+    #[must_use]
+    pub fn new(worst: Fit) -> Self {
+        Self { worst, pending: Vec::new(), visits: 0, unstated: false }
+    }
+
+    /// Adds the entries of an index. They are visited before those of the index that contains it.
+    pub fn enter(&mut self, mut entries: Vec<Descriptor>) {
+        entries.retain(|entry| entry.fit() <= self.worst && is_digest(&entry.digest));
+        entries.sort_by_cached_key(Descriptor::fit);
+        entries.truncate(MAX_VISITS);
+        self.pending.extend(entries.into_iter().rev());
+    }
+
+    /// The digest of the next document to read; `None` if no image matches.
+    pub fn next_digest(&mut self) -> Option<String> {
+        let entry = self.pending.pop().filter(|_| self.visits < MAX_VISITS)?;
+        self.visits += 1;
+        self.unstated = entry.fit() == Fit::Unstated;
+        Some(entry.digest)
+    }
+
+    /// Whether the image just read is the result only if [`Search::accepts`] its configuration.
+    #[must_use]
+    pub fn needs_config(&self) -> bool {
+        self.unstated
+    }
+
+    /// Whether the image just read, which has this configuration, is the result.
+    #[must_use]
+    pub fn accepts(&self, config: &[u8]) -> bool {
+        // A configuration that cannot be parsed is reported by whoever uses the image.
+        !self.unstated || parse_config(config).ok().is_none_or(|parsed| parsed.platform.fit() <= self.worst)
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use serde_json::json;
+    use serde_json::{Value, json};
 
-    fn descriptor(digit: &str) -> serde_json::Value {
-        json!({"mediaType": "x", "digest": format!("sha256:{}", digit.repeat(64)), "size": 1})
+    use super::*;
+    use crate::image::archive::architecture;
+
+    fn descriptor(digit: &str) -> Value {
+        json!({"digest": format!("sha256:{}", digit.repeat(64)), "size": 1})
     }
 
-    fn parse(manifest: &serde_json::Value) -> Result<Manifest, String> {
+    fn entry(digit: &str, platform: Value) -> Value {
+        let mut entry = descriptor(digit);
+        entry["platform"] = platform;
+        entry
+    }
+
+    fn parse(manifest: &Value) -> Result<Manifest, String> {
         Manifest::parse(manifest.to_string().as_bytes())
+    }
+
+    fn index(entries: &[Value]) -> Vec<Descriptor> {
+        let Ok(Manifest::Index(entries)) = parse(&json!({"Manifests": entries, "layers": null})) else {
+            panic!("not an index")
+        };
+        entries
+    }
+
+    /// The digits of the digests that are left, in the order of their visits.
+    fn visits(search: &mut Search) -> String {
+        std::iter::from_fn(|| search.next_digest()?.pop()).collect()
     }
 
     #[test]
     fn an_index_leads_to_the_image_for_this_machine() {
-        let entry = |digit: &str, platform: serde_json::Value| {
-            let mut entry = descriptor(digit);
-            entry["platform"] = platform;
-            entry
-        };
-        let index = json!({"schemaVersion": 2, "manifests": [
+        let entries = index(&[
+            entry("0", Value::Null),
             entry("1", json!({"os": "linux", "architecture": "s390x"})),
             entry("2", json!({"os": "unknown", "architecture": "unknown"})),
             entry("3", json!({"os": "linux", "architecture": architecture(), "variant": "v3"})),
-            entry("4", json!({"os": "linux", "architecture": architecture()})),
-        ]});
-        let Ok(Manifest::Index(index)) = parse(&index) else { panic!("not an index") };
-        assert_eq!(choose(&index).unwrap().digest, format!("sha256:{}", "4".repeat(64)));
-        let Ok(Manifest::Index(plain)) = parse(&json!({"schemaVersion": 2, "manifests": [descriptor("5")]})) else {
-            panic!("not an index")
+            entry("4", json!({"os": "linux", "architecture": architecture(), "os.features": ["erofs"]})),
+            entry("5", json!({"OS": "linux", "Architecture": architecture()})),
+            entry("6", json!({"architecture": std::env::consts::ARCH})),
+        ]);
+        for (worst, order) in [(Fit::Unstated, "560"), (Fit::Extended, "5603")] {
+            let mut search = Search::new(worst);
+            search.enter(entries.clone());
+            assert_eq!(visits(&mut search), order);
+        }
+    }
+
+    #[test]
+    fn a_configuration_decides_only_where_the_index_states_no_platform() {
+        let foreign = br#"{"architecture":"s390x"}"#;
+        let mut search = Search::new(Fit::Unstated);
+        assert!(search.accepts(foreign), "without an index");
+        search.enter(index(&[entry("1", json!({"architecture": architecture()})), descriptor("2")]));
+        search.next_digest().unwrap();
+        assert!(!search.needs_config() && search.accepts(foreign));
+        search.next_digest().unwrap();
+        assert!(search.needs_config() && !search.accepts(foreign));
+        assert!(search.accepts(json!({"architecture": architecture()}).to_string().as_bytes()));
+    }
+
+    #[test]
+    fn nested_indexes_are_searched_depth_first_and_not_for_ever() {
+        let mut search = Search::new(Fit::Unstated);
+        search.enter(index(&[descriptor("1"), descriptor("2")]));
+        search.next_digest().unwrap();
+        search.enter(index(&[descriptor("3")]));
+        assert_eq!(visits(&mut search), "32");
+        search.enter(index(&vec![descriptor("4"); 100]));
+        assert_eq!(visits(&mut search).len(), MAX_VISITS - 3);
+    }
+
+    #[test]
+    fn blobs_that_are_not_layers_are_left_out() {
+        let mut note = descriptor("3");
+        note["mediaType"] = "application/vnd.in-toto+json".into();
+        let image = |layers: Value| match parse(&json!({"config": descriptor("1"), "layers": layers, "manifests": []}))
+        {
+            Ok(Manifest::Image(image)) => (image.layers.len(), image.is_artifact()),
+            other => panic!("{other:?}"),
         };
-        assert_eq!(choose(&plain).unwrap().digest, format!("sha256:{}", "5".repeat(64)));
+        assert_eq!(image(json!([note, descriptor("2")])), (1, false));
+        assert_eq!(image(json!([note])), (1, true));
+        assert_eq!(image(Value::Null), (0, false));
     }
 
     #[test]
@@ -124,11 +287,11 @@ mod tests {
         let image = json!({"schemaVersion": 2, "config": descriptor("1"), "layers": [descriptor("2")]});
         assert!(matches!(parse(&image), Ok(Manifest::Image(_))));
         let mut both = image.clone();
-        both["manifests"] = json!([]);
+        both["MANIFESTS"] = json!([descriptor("3")]);
         assert!(parse(&both).unwrap_err().contains("at once"));
         let mut many = image.clone();
-        many["layers"] = vec![descriptor("2"); 201].into();
-        assert!(parse(&many).unwrap_err().contains("201 layers"));
+        many["layers"] = vec![descriptor("2"); 500].into();
+        assert!(parse(&many).unwrap_err().contains("500 layers"));
         let mut path = image.clone();
         path["layers"][0]["digest"] = "sha256:../../x".into();
         assert!(parse(&path).unwrap_err().contains("names a blob"));

@@ -1,13 +1,13 @@
 //! The files of an image as a volume, only to be read.
 
-use std::fs::{self, File};
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::fs;
 use std::path::{Path, PathBuf};
 
 use nix::mount::{MsFlags, mount};
 use serde::{Deserialize, Serialize};
 
 use super::{Mounted, Usage, Volume, VolumeError, mounts, usage};
+use crate::image::overlay;
 
 /// An image volume. The image store keeps the layers for as long as the volume is there.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -34,19 +34,12 @@ impl ImageVolume {
     fn mount(&self) -> Result<(), VolumeError> {
         let failed = |errno: nix::Error| VolumeError::io("mount an image at", &self.path)(errno.into());
         let (path, bind) = (&self.path, MsFlags::MS_BIND);
-        match self.layers.as_slice() {
+        match overlay::stack(&self.layers).as_slice() {
             [] => mount(Some(path), path, None::<&str>, bind, None::<&str>).map_err(failed),
             // The kernel merges two layers or more.
             [layer] => mount(Some(&self.folder.join(layer)), path, None::<&str>, bind, None::<&str>).map_err(failed),
-            layers => {
-                // The options must fit a page: descriptors are shorter than paths.
-                let open = |layer: &String| File::open(self.folder.join(layer)).map(OwnedFd::from);
-                let open: Result<Vec<OwnedFd>, _> = layers.iter().rev().map(open).collect();
-                let open = open.map_err(VolumeError::io("open a layer in", &self.folder))?;
-                let lower: Vec<String> = open.iter().map(|fd| format!("/proc/self/fd/{}", fd.as_raw_fd())).collect();
-                let options = format!("lowerdir={}", lower.join(":"));
-                mount(Some("overlay"), path, Some("overlay"), MsFlags::MS_RDONLY, Some(options.as_str()))
-                    .map_err(failed)
+            stack => {
+                overlay::mount(&self.folder, stack, None, path).map_err(VolumeError::io("mount an image at", path))
             }
         }
     }

@@ -3,15 +3,16 @@
 use std::io::Cursor;
 use std::sync::LazyLock;
 
-use coracle_agent::dns::{answer, index};
-use coracle_agent::image::{archive::Archive, config::parse_config, unpack::unpack};
+use coracle_agent::dns::config::Config;
+use coracle_agent::dns::{answer, corefile, index, wire};
+use coracle_agent::image::{archive::Archive, config::parse_config, platform::Fit, unpack::unpack};
 use coracle_agent::kubelet::server::channel::Protocol;
 use coracle_agent::kubelet::server::{log_file, query, spdy};
 use coracle_agent::kubelet::{env, expansion, field_ref::NodeFacts, hosts};
 use coracle_agent::net::{netlink, nodes, policy, proxy::model};
 use coracle_agent::registry::Keyring;
 use coracle_agent::registry::challenge::Challenge;
-use coracle_agent::registry::manifest::{Manifest, choose};
+use coracle_agent::registry::manifest::{Manifest, Search};
 use coracle_agent::runtime::{LinuxContainerSecurityContext, user::UserFiles};
 use coracle_agent::tree;
 use futures::StreamExt;
@@ -50,15 +51,22 @@ fn dns(bytes: &[u8]) {
         }
         index
     });
-    let Some(query) = answer::read(bytes) else { return };
-    let limit = answer::udp_limit(&query);
-    if let answer::Reply::Done(reply) | answer::Reply::Chase(reply, _) = answer::decide(&query, &INDEX, true) {
-        for limit in [limit, u16::MAX] {
-            assert!(answer::encode(&reply, limit).is_none_or(|bytes| bytes.len() <= usize::from(limit)));
-        }
+    static CONFIG: LazyLock<Config> = LazyLock::new(|| {
+        let text = "rewrite name suffix .n .n.svc.cluster.local\nhosts {\n192.0.2.1 a\n}\n\
+                    template IN A local {\nmatch ^x\nanswer \"{{ .Name }} CNAME a\"\nfallthrough\n}";
+        Config::parse(&[("a.override".to_owned(), text.to_owned())].into(), "cluster.local", &[]).0
+    });
+    let Some(query) = wire::read(bytes) else { return drop(wire::format_error(bytes)) };
+    let Some(mut resolution) = answer::decide(&query, &INDEX, &CONFIG, true) else { return };
+    let limit = wire::udp_limit(&query);
+    // The response of an upstream server goes on to the client.
+    if resolution.request.is_some() {
+        resolution.add_upstream(Some(query));
     }
-    // An answer of the host's servers goes on to the client.
-    let _ = answer::encode(&query, limit);
+    let response = resolution.finish();
+    for limit in [limit, u16::MAX] {
+        assert!(wire::encode(&response, limit).is_none_or(|bytes| bytes.len() <= usize::from(limit)));
+    }
 }
 
 pub const DNS: Target = Target {
@@ -187,7 +195,7 @@ fn archive(bytes: &[u8]) {
     let plain = bytes.starts_with(&[0x1f, 0x8b]) || bytes.starts_with(&[0x28, 0xb5]);
     std::fs::write(&path, if plain { bytes.to_vec() } else { with_checksums(bytes) }).unwrap();
     let Ok(archive) = Archive::open(&path, folder.path()) else { return };
-    for image in archive.images().unwrap_or_default() {
+    for image in archive.catalog().unwrap_or_default().images {
         let _ = parse_config(&image.config);
         for layer in image.layers {
             let _ = archive.layer(&layer).map(|mut layer| std::io::copy(&mut layer, &mut std::io::sink()));
@@ -215,7 +223,9 @@ pub const ARCHIVE: Target = Target {
 /// What a registry answers before any of it is verified, and what pods bring to log in there.
 fn registry(bytes: &[u8]) {
     if let Ok(Manifest::Index(index)) = Manifest::parse(bytes) {
-        let _ = choose(&index);
+        let mut search = Search::new(Fit::Unstated);
+        search.enter(index);
+        while search.next_digest().is_some() {}
     }
     if let Ok(value) = http::HeaderValue::from_bytes(bytes) {
         let _ = Challenge::of(&HeaderMap::from_iter([(http::header::WWW_AUTHENTICATE, value)]));
@@ -256,7 +266,9 @@ fn text(bytes: &[u8]) {
     bytes.split(|byte| *byte == b'\n').for_each(|line| wanted.append(line, &mut out));
     let text = String::from_utf8_lossy(bytes);
     let _ = query::Query::parse(&text).get("a");
-    let _ = hosts::parse_resolv_conf(&text);
+    let _ = coracle_agent::kubelet::resolv_conf::parse(&text);
+    let _ = coracle_agent::dns::resolv_conf::ResolvConf::parse(&text, "");
+    let _ = corefile::parse(&text);
     let _ = expansion::expand(&text, &mut (1 << 20), |name| (name == "A").then_some("1"));
     let files = UserFiles { passwd: text.to_string(), group: text.to_string() };
     for name in ["", "0", "web", "web:web", "1:2"] {
