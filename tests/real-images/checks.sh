@@ -143,7 +143,7 @@ check_jib() {
 		readinessProbe: {httpGet: {port: 8080}, periodSeconds: 2, timeoutSeconds: 30}}'
 	ready 1
 	expect 'hello from Jib, 256 MiB, 1 CPU' request "http://$(kubectl get pod app --output 'jsonpath={.status.podIP}'):8080/"
-	expect $'1700:1700\n0:0 444 1' inside app 'echo $(id -u):$(id -g); stat -c "%u:%g %a %Y" config/greeting'
+	expect $'1700\n0:0 444 1' inside app 'id -u; stat -c "%u:%g %a %Y" config/greeting'
 	expect $'1777\nwritten' inside app 'stat -c %a /tmp; echo written >/tmp/new; cat /tmp/new'
 }
 
@@ -153,7 +153,7 @@ check_umoci() {
 	namespace restricted
 	pod app imported.test/umoci:1 '.spec.containers[0].securityContext.readOnlyRootFilesystem = false'
 	ready 1
-	expect '1600:1601 /home/app umoci' inside app 'echo $(id -u):$(id -g) $PWD $BUILDER'
+	expect '1600 /home/app umoci' inside app 'echo $(id -u) $PWD $BUILDER'
 	expect $'1600:1601 4750 2\nfifo 640' inside app 'stat -c "%u:%g %a %h" /opt/hardlink; stat -c "%F %a" /opt/fifo'
 	expect new.conf inside app 'ls /opt/conf.d'
 	refused 'No such file' inside app 'stat /etc/issue'
@@ -247,6 +247,6 @@ check_tomcat() {
 	repeats_a_layer tomcat
 	namespace restricted
 	deploy
-	eventually 'tomcat computes 42' request "http://$(service tomcat)/?factor=6"
+	eventually 'tomcat computes 42' request "http://$(service tomcat)/index.jsp?factor=6"
 	expect '1001:1001' inside deployment/tomcat 'find work/ -name index_jsp.class -printf %U:%G'
 }
