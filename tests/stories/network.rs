@@ -19,7 +19,7 @@ fn pods_find_services_by_name() {
     assert_eq!(String::from_utf8_lossy(&missing.stdout).trim(), "rcode 3");
 }
 
-fn dig(server: &Server, name: &str) -> Result<String, String> {
+pub fn dig(server: &Server, name: &str) -> Result<String, String> {
     let output = server.host.command("python3").args(["-c", DNS_QUERY, name]).output().unwrap();
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
     if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }

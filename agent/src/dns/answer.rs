@@ -1,356 +1,314 @@
-//! Messages: a query in, an answer or the decision to query upstream out. Pure.
+//! The way of a query through rewrites, templates, fixed hosts, the cluster zone and forwarders, in the order of CoreDNS's
+//! plug-ins. Pure.
 
-use std::net::IpAddr;
+use std::sync::Arc;
 
-use hickory_proto::op::{Edns, Message, MessageType, Metadata, OpCode, ResponseCode};
-use hickory_proto::rr::rdata::{A, AAAA, CNAME, NS, PTR, SOA, SRV, TXT};
-use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
-use hickory_proto::serialize::binary::{BinEncodable, BinEncoder};
+use hickory_proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
+use hickory_proto::rr::{DNSClass, Name, RecordType};
+use rand::seq::SliceRandom;
 
-use super::index::{Answer, Data, Index, Kind};
+use super::config::{Block, Config};
+use super::index::Index;
+use super::relay::Request;
+use super::rewrite::{self, Applied};
+use super::upstream::{Forward, Servers};
+use super::{wire, zone};
 
-/// Seconds that a cluster record may be kept.
-const TTL: u32 = 5;
-/// What we take by UDP, and the most that we send: fits every link without fragments (DNS flag day 2020).
-const PAYLOAD: u16 = 1232;
-/// Without EDNS (RFC 1035).
-const SMALLEST: u16 = 512;
-/// Aliases that are followed within the cluster.
-const ALIASES: usize = 8;
+/// Aliases, and forwards to this responder itself, that one query may follow.
+const MAX_HOPS: usize = 10;
 
-/// What to do with a query.
+/// A response that [`Resolution::finish`] completes.
 #[derive(Debug)]
-pub enum Reply {
-    /// Send this.
-    Done(Box<Message>),
-    /// Nobody here knows: ask upstream what was asked.
-    Upstream,
-    /// Send this after adding what upstream knows about the alias's target.
-    Chase(Box<Message>, Name),
-    /// Not a query: answer nothing.
-    Silence,
+pub struct Resolution {
+    response: Message,
+    rewrites: Vec<Applied>,
+    shuffle: bool,
+    /// The client understands the AD bit (RFC 6840 section 5.8).
+    wants_authentic: bool,
+    /// What upstream has to add.
+    pub request: Option<Request>,
+    /// The zone of the server block that received the query.
+    pub zone: Arc<str>,
+    /// CoreDNS's name for the source of the response.
+    pub plugin: &'static str,
+    /// Whether the query is to be logged.
+    pub log: bool,
 }
 
-/// Reads a message. The library makes room for as many records as the head announces, so a message too short for them is refused
-/// before.
-pub fn read(bytes: &[u8]) -> Option<Message> {
-    let count = |at: usize| bytes.get(at..at + 2).map_or(0, |two| usize::from(two[0]) << 8 | usize::from(two[1]));
-    // The shortest question is a root name, type and class; the shortest record has a time to live and a length, too.
-    let least = 12 + count(4) * 5 + (count(6) + count(8) + count(10)) * 11;
-    if bytes.len() < least { None } else { Message::from_vec(bytes).ok() }
+/// How a server block continues with a question.
+enum Step {
+    Done,
+    Alias(Name),
+    Forward(Arc<Forward>),
 }
 
-/// Decides on a query. `ready` is false until the cluster's objects were listed once.
-pub fn decide(query: &Message, index: &Index, ready: bool) -> Reply {
+/// Resolves a query as far as this node can; `None` for a message that is not a query. `ready` is false until the cluster's
+/// objects were listed once.
+pub fn decide(query: &Message, index: &Index, config: &Config, ready: bool) -> Option<Resolution> {
     if query.metadata.message_type != MessageType::Query {
-        return Reply::Silence;
+        return None;
     }
-    if query.metadata.op_code != OpCode::Query {
-        return Reply::Done(Box::new(failure(query, ResponseCode::NotImp)));
-    }
-    let [question] = query.queries.as_slice() else {
-        return Reply::Done(Box::new(failure(query, ResponseCode::FormErr)));
+    let (zone, block) = config.block(query.queries.first().map_or(&Name::root(), Query::name));
+    let mut resolution = Resolution {
+        response: wire::response(query, ResponseCode::NoError),
+        rewrites: Vec::new(),
+        shuffle: block.shuffle,
+        wants_authentic: query.metadata.authentic_data || wire::dnssec_ok(query),
+        request: None,
+        zone: zone.clone(),
+        plugin: "",
+        log: block.log,
     };
+    match question(query) {
+        Ok(question) => resolution.resolve(question.clone(), index, config, ready),
+        Err(code) => resolution.fail(code),
+    }
+    Some(resolution)
+}
+
+fn question(query: &Message) -> Result<&Query, ResponseCode> {
+    if query.metadata.op_code != OpCode::Query {
+        return Err(ResponseCode::NotImp);
+    }
+    let [question] = query.queries.as_slice() else { return Err(ResponseCode::FormErr) };
     if query.edns.as_ref().is_some_and(|edns| edns.version() != 0) {
-        return Reply::Done(Box::new(failure(query, ResponseCode::BADVERS)));
+        return Err(ResponseCode::BADVERS);
     }
-    if question.query_class() != DNSClass::IN || matches!(question.query_type(), RecordType::AXFR | RecordType::IXFR) {
-        return Reply::Done(Box::new(failure(query, ResponseCode::Refused)));
+    if question.query_class != DNSClass::IN || matches!(question.query_type, RecordType::AXFR | RecordType::IXFR) {
+        return Err(ResponseCode::Refused);
     }
-    let labels = labels(question.name());
-    if index.is_ours(&labels) {
-        if !ready {
-            return Reply::Done(Box::new(failure(query, ResponseCode::ServFail)));
-        }
-        return within(query, labels, index);
-    }
-    match reverse(question.name()).and_then(|ip| index.names_of(ip)) {
-        Some(names) => Reply::Done(Box::new(pointers(query, names, index))),
-        None => Reply::Upstream,
-    }
+    Ok(question)
 }
 
-/// Lower-case labels, leftmost first.
-fn labels(name: &Name) -> Vec<String> {
-    name.iter().map(|label| String::from_utf8_lossy(label).to_ascii_lowercase()).collect()
-}
-
-/// The address whose PTR name this is.
-fn reverse(name: &Name) -> Option<IpAddr> {
-    let net = name.parse_arpa_name().ok()?;
-    (net.prefix_len() == net.max_prefix_len()).then(|| net.addr())
-}
-
-fn kind(record_type: RecordType) -> Kind {
-    match record_type {
-        RecordType::A => Kind::A,
-        RecordType::AAAA => Kind::Aaaa,
-        RecordType::SRV => Kind::Srv,
-        RecordType::PTR => Kind::Ptr,
-        RecordType::TXT => Kind::Txt,
-        RecordType::NS => Kind::Ns,
-        _ => Kind::Other,
-    }
-}
-
-/// An answer without records.
-fn empty(query: &Message, code: ResponseCode) -> Message {
-    let mut answer = Message::response(query.metadata.id, query.metadata.op_code);
-    answer.metadata = Metadata::response_from_request(&query.metadata);
-    answer.metadata.response_code = code;
-    answer.metadata.recursion_available = true;
-    answer.queries.clone_from(&query.queries);
-    if query.edns.is_some() {
-        let mut edns = Edns::new();
-        edns.set_max_payload(PAYLOAD);
-        answer.edns = Some(edns);
-    }
-    answer
-}
-
-/// An answer that only reports what is wrong.
-pub fn failure(query: &Message, code: ResponseCode) -> Message {
-    empty(query, code)
-}
-
-/// Answers for a name below the cluster's domain.
-fn within(query: &Message, mut labels: Vec<String>, index: &Index) -> Reply {
-    let Some(question) = query.queries.first() else { return Reply::Silence };
-    let mut answer = empty(query, ResponseCode::NoError);
-    answer.metadata.authoritative = true;
-    let mut owner = question.name().clone();
-    for _ in 0..ALIASES {
-        match index.lookup(&labels, kind(question.query_type())) {
-            Answer::NoName => {
-                // After an alias the first name does exist.
-                if answer.answers.is_empty() {
-                    answer.metadata.response_code = ResponseCode::NXDomain;
-                }
-                return Reply::Done(Box::new(with_authority(answer, index)));
+impl Resolution {
+    fn resolve(&mut self, mut question: Query, index: &Index, config: &Config, ready: bool) {
+        for _ in 0..MAX_HOPS {
+            let (_, block) = config.block(&question.name);
+            let first_answer = self.response.answers.len();
+            if !rewrite::apply(&block.rewrites, &mut question, first_answer, &mut self.rewrites) {
+                break;
             }
-            Answer::Data(data) => {
-                add(&mut answer, &owner, &data);
-                return Reply::Done(Box::new(with_authority(answer, index)));
-            }
-            Answer::Alias(target) => {
-                let Ok(target) = name(&target) else { break };
-                let record = Record::from_rdata(owner, TTL, RData::CNAME(CNAME(target.clone())));
-                answer.add_answer(record);
-                if question.query_type() == RecordType::CNAME {
-                    return Reply::Done(Box::new(answer));
+            match self.step(block, &question, index, ready) {
+                Some(Step::Done) => {
+                    self.response.metadata.authoritative = true;
+                    return;
                 }
-                labels = self::labels(&target);
-                if !index.is_ours(&labels) {
-                    return Reply::Chase(Box::new(answer), target);
+                Some(Step::Alias(target)) => {
+                    self.response.metadata.authoritative = true;
+                    question.name = target;
                 }
-                owner = target;
+                Some(Step::Forward(forward)) if matches!(forward.servers, Servers::Own) => {}
+                Some(Step::Forward(forward)) => {
+                    let dnssec_ok = wire::dnssec_ok(&self.response);
+                    let checking_disabled = self.response.metadata.checking_disabled;
+                    let cache = block.cache;
+                    self.request = Some(Request { forward, question, dnssec_ok, checking_disabled, cache });
+                    return;
+                }
+                None => break,
             }
         }
+        self.fail(ResponseCode::ServFail);
     }
-    Reply::Done(Box::new(failure(query, ResponseCode::ServFail)))
-}
 
-fn add(answer: &mut Message, owner: &Name, data: &[Data]) {
-    let mut seen = std::collections::BTreeSet::new();
-    for item in data {
-        let record = match item {
-            Data::Address(ip) => Some(address(*ip)),
-            Data::Pointer(target) => name(target).ok().map(|target| RData::PTR(PTR(target))),
-            Data::NameServer(target) => name(target).ok().map(|target| RData::NS(NS(target))),
-            Data::Text(text) => Some(RData::TXT(TXT::new(vec![text.clone()]))),
-            Data::Server { port, weight, target, addresses } => name(target).ok().map(|target| {
-                if seen.insert(target.clone()) {
-                    for ip in addresses {
-                        answer.add_additional(Record::from_rdata(target.clone(), TTL, address(*ip)));
+    /// `None` when the block has nothing for the question.
+    fn step(&mut self, block: &Block, question: &Query, index: &Index, ready: bool) -> Option<Step> {
+        let response = &mut self.response;
+        self.plugin = "template";
+        if !block.templates.is_empty() {
+            let name = wire::text(&question.name);
+            for template in block.templates.iter().filter(|template| template.covers(question)) {
+                match template.captures(&name) {
+                    Some(captures) => {
+                        let alias = template.answer(response, question, &name, &captures).ok()?;
+                        return Some(alias.map_or(Step::Done, Step::Alias));
                     }
+                    None if template.fallthrough.contains(&question.name) => {}
+                    None => return None,
                 }
-                RData::SRV(SRV::new(0, *weight, *port, target))
-            }),
+            }
+        }
+        self.plugin = "hosts";
+        let labels = zone::labels(&question.name);
+        if block.hosts.iter().any(|hosts| hosts.answer(response, question))
+            || (block.nodes && zone::answer_node(response, question, &labels, index))
+        {
+            return Some(Step::Done);
+        }
+        if block.hosts.iter().any(|hosts| hosts.is_final(question)) {
+            return None;
+        }
+        self.plugin = "kubernetes";
+        if block.cluster && index.is_ours(&labels) {
+            return ready.then(|| zone::answer(response, question, &labels, index).map_or(Step::Done, Step::Alias));
+        }
+        if block.cluster && zone::answer_reverse(response, question, index) {
+            return Some(Step::Done);
+        }
+        self.plugin = "forward";
+        block.forwards.iter().find(|forward| forward.covers(&question.name)).cloned().map(Step::Forward)
+    }
+
+    /// Replaces all that was found by an error.
+    pub fn fail(&mut self, code: ResponseCode) {
+        self.response.answers.clear();
+        self.response.metadata.authoritative = false;
+        self.response.metadata.response_code = code;
+    }
+
+    /// Adds upstream's response to [`Self::request`], or the lack of one.
+    pub fn add_upstream(&mut self, upstream: Option<Message>) {
+        let response = &mut self.response;
+        if !response.answers.is_empty() {
+            // The alias itself is known, whatever became of its target.
+            response.add_answers(upstream.into_iter().flat_map(|upstream| upstream.answers));
+            return;
+        }
+        // Extended codes are about the hop to upstream, and a client without EDNS cannot receive them.
+        let Some(upstream) = upstream.filter(|upstream| upstream.metadata.response_code.high() == 0) else {
+            return self.fail(ResponseCode::ServFail);
         };
-        if let Some(record) = record {
-            answer.add_answer(Record::from_rdata(owner.clone(), TTL, record));
+        response.metadata.response_code = upstream.metadata.response_code;
+        response.metadata.authoritative = upstream.metadata.authoritative;
+        response.metadata.authentic_data =
+            upstream.metadata.authentic_data && self.wants_authentic && self.rewrites.is_empty();
+        response.answers = upstream.answers;
+        response.authorities = upstream.authorities;
+        response.additionals = upstream.additionals;
+    }
+
+    /// The response for the client.
+    pub fn finish(mut self) -> Message {
+        let Message { queries, answers, .. } = &mut self.response;
+        self.rewrites.iter().rev().for_each(|applied| applied.revert(answers));
+        // Names compare without case; clients that randomize it expect their own spelling.
+        if let Some(question) = queries.first() {
+            answers.iter_mut().filter(|it| it.name == question.name).for_each(|it| it.name.clone_from(&question.name));
         }
-    }
-    // Clients that take the first address share the load.
-    let length = answer.answers.len();
-    if length > 1 {
-        answer.answers.rotate_left(rand::random_range(0..length));
-    }
-}
-
-fn address(ip: IpAddr) -> RData {
-    match ip {
-        IpAddr::V4(ip) => RData::A(A(ip)),
-        IpAddr::V6(ip) => RData::AAAA(AAAA(ip)),
-    }
-}
-
-/// An answer without data reports how long that may be believed (RFC 2308).
-fn with_authority(mut answer: Message, index: &Index) -> Message {
-    let asks_soa = answer.queries.first().is_some_and(|question| question.query_type() == RecordType::SOA);
-    let apex = answer.queries.first().is_some_and(|question| labels(question.name()) == labels_of(&index.domain()));
-    if answer.answers.is_empty()
-        && let Some(record) = authority(index)
-    {
-        if asks_soa && apex {
-            answer.add_answer(record);
-        } else {
-            answer.add_authority(record);
+        if self.shuffle && answers.len() > 1 {
+            // Clients that take the first address share the load. glibc needs each alias before what it leads to.
+            let is_address = |code| matches!(code, RecordType::A | RecordType::AAAA);
+            answers.sort_by_key(|record| is_address(record.record_type()));
+            let first = answers.partition_point(|record| !is_address(record.record_type()));
+            answers[first..].shuffle(&mut rand::rng());
         }
+        self.response
     }
-    answer
-}
-
-fn labels_of(domain: &str) -> Vec<String> {
-    domain.split('.').map(str::to_owned).collect()
-}
-
-fn authority(index: &Index) -> Option<Record> {
-    let domain = index.domain();
-    let zone = name(&domain).ok()?;
-    let server = name(&format!("ns.dns.{domain}")).ok()?;
-    let person = name(&format!("hostmaster.{domain}")).ok()?;
-    let serial =
-        std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).map_or(0, |now| now.as_secs() as u32);
-    Some(Record::from_rdata(zone, TTL, RData::SOA(SOA::new(server, person, serial, 7200, 1800, 86400, TTL))))
-}
-
-fn pointers(query: &Message, names: Vec<String>, index: &Index) -> Message {
-    let mut answer = empty(query, ResponseCode::NoError);
-    answer.metadata.authoritative = true;
-    if let Some(question) = query.queries.first()
-        && matches!(question.query_type(), RecordType::PTR | RecordType::ANY)
-    {
-        let data: Vec<Data> = names.into_iter().map(Data::Pointer).collect();
-        add(&mut answer, question.name(), &data);
-    }
-    with_authority(answer, index)
-}
-
-fn name(text: &str) -> Result<Name, hickory_proto::ProtoError> {
-    let mut name = Name::from_ascii(text)?;
-    name.set_fqdn(true);
-    Ok(name)
-}
-
-/// Bytes to send by TCP (`limit` of 65535) or by UDP to a client that announced `limit`.
-pub fn encode(answer: &Message, limit: u16) -> Option<Vec<u8>> {
-    let mut bytes = Vec::with_capacity(512);
-    let mut encoder = BinEncoder::new(&mut bytes);
-    encoder.set_max_size(limit);
-    answer.emit(&mut encoder).ok()?;
-    Some(bytes)
-}
-
-/// Bytes that a client takes by UDP.
-pub fn udp_limit(query: &Message) -> u16 {
-    query.edns.as_ref().map_or(SMALLEST, |edns| edns.max_payload().clamp(SMALLEST, PAYLOAD))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::index::{Service, Slice};
+    use std::collections::BTreeSet;
+
+    use super::super::testing::{index, lines, query, record, resolve};
     use super::*;
-    use hickory_proto::op::Query;
 
-    fn index() -> Index {
-        let mut index = Index::new("cluster.local", Vec::new());
-        index.set_namespace("n", true);
-        let service = |ips: &[&str], external: Option<&str>| Service {
-            ips: ips.iter().map(|ip| ip.parse().unwrap()).collect(),
-            external_name: external.map(str::to_owned),
-            ports: Vec::new(),
-        };
-        let key = |name: &str| ("n".to_owned(), name.to_owned());
-        index.set_service(&key("web"), Some(service(&["10.43.0.5"], None)));
-        index.set_service(&key("in"), Some(service(&[], Some("web.n.svc.cluster.local"))));
-        index.set_service(&key("out"), Some(service(&[], Some("example.org"))));
-        index.set_service(&key("loop"), Some(service(&[], Some("loop.n.svc.cluster.local"))));
-        index.set_service(&key("many"), Some(service(&[], None)));
-        let endpoints = (0..100).map(|n| (format!("h{n}"), vec![IpAddr::from([10, 42, 0, n])])).collect();
-        index.set_slice(&key("many-1"), Some(Slice { service: "many".into(), endpoints, ports: Vec::new() }));
-        index
+    fn decided(query: &Message) -> Resolution {
+        decide(query, &index(), &Config::default(), true).unwrap()
     }
 
-    fn query(text: &str, record_type: RecordType) -> Message {
-        let mut message = Message::query();
-        message.add_query(Query::query(Name::from_ascii(text).unwrap(), record_type));
-        message
+    fn local(name: &str, record_type: RecordType) -> String {
+        resolve(&Config::default(), name, record_type)
     }
 
-    fn done(text: &str, record_type: RecordType) -> Message {
-        match decide(&query(text, record_type), &index(), true) {
-            Reply::Done(answer) => *answer,
-            other => panic!("{other:?}"),
+    #[test]
+    fn the_question_keeps_its_spelling_and_negative_responses_carry_the_soa() {
+        let response = decided(&query("WEB.n.svc.cluster.LOCAL.", RecordType::A)).finish();
+        assert_eq!(lines(&response.answers), ["WEB.n.svc.cluster.LOCAL. 5 IN A 10.43.0.5"]);
+        assert!(response.metadata.authoritative && response.authorities.is_empty());
+        for (name, code) in [("web", ResponseCode::NoError), ("absent", ResponseCode::NXDomain)] {
+            let response = decided(&query(&format!("{name}.n.svc.cluster.local."), RecordType::AAAA)).finish();
+            assert_eq!((response.metadata.response_code, response.authorities.len()), (code, 1));
         }
     }
 
     #[test]
-    fn the_question_comes_back_as_it_was_spelled_and_negative_answers_carry_the_authority() {
-        let answer = done("WEB.n.svc.cluster.LOCAL.", RecordType::A);
-        assert_eq!(answer.answers[0].name.to_ascii(), "WEB.n.svc.cluster.LOCAL.");
-        assert!(answer.metadata.authoritative && answer.authorities.is_empty());
-        let answer = done("web.n.svc.cluster.local.", RecordType::AAAA);
-        assert_eq!((answer.metadata.response_code, answer.authorities.len()), (ResponseCode::NoError, 1));
-        let answer = done("absent.n.svc.cluster.local.", RecordType::AAAA);
-        assert_eq!((answer.metadata.response_code, answer.authorities.len()), (ResponseCode::NXDomain, 1));
+    fn aliases_come_first_and_in_order_while_addresses_are_shuffled() {
+        let mut firsts = BTreeSet::new();
+        for _ in 0..20 {
+            let answers = lines(&decided(&query("twice.n.svc.cluster.local.", RecordType::A)).finish().answers);
+            assert_eq!(answers[0], "twice.n.svc.cluster.local. 5 IN CNAME once.n.svc.cluster.local.");
+            assert_eq!(answers[1], "once.n.svc.cluster.local. 5 IN CNAME many.n.svc.cluster.local.");
+            assert_eq!(answers.len(), 102);
+            firsts.insert(answers[2].clone());
+        }
+        assert!(firsts.len() > 1);
     }
 
     #[test]
-    fn aliases_are_followed_inside_chased_outside_and_loops_end() {
-        let answer = done("in.n.svc.cluster.local.", RecordType::A);
-        assert_eq!(answer.answers.len(), 2);
-        assert!(matches!(
-            decide(&query("out.n.svc.cluster.local.", RecordType::A), &index(), true),
-            Reply::Chase(_, target) if target.to_ascii() == "example.org."
-        ));
-        assert_eq!(done("loop.n.svc.cluster.local.", RecordType::A).metadata.response_code, ResponseCode::ServFail);
+    fn external_names_are_resolved_upstream_for_addresses_only_and_loops_end() {
+        assert_eq!(local("out.n.svc.cluster.local.", RecordType::A), "forward example.org. A to the host's servers");
+        assert_eq!(local("out.n.svc.cluster.local.", RecordType::TXT), "NoError");
+        assert_eq!(local("loop.n.svc.cluster.local.", RecordType::A), "ServFail");
+        let mut resolution = decided(&query("out.n.svc.cluster.local.", RecordType::A));
+        let mut upstream = Message::query();
+        upstream.add_answer(record("example.org. 9 A 192.0.2.9"));
+        resolution.add_upstream(Some(upstream));
+        let expected = ["out.n.svc.cluster.local. 5 IN CNAME example.org.", "example.org. 9 IN A 192.0.2.9"];
+        assert_eq!(lines(&resolution.finish().answers), expected);
     }
 
     #[test]
-    fn what_does_not_fit_is_cut_and_says_so() {
-        let answer = done("many.n.svc.cluster.local.", RecordType::A);
-        assert_eq!(answer.answers.len(), 100);
-        let bytes = encode(&answer, 512).unwrap();
-        assert!(bytes.len() <= 512);
-        assert!(Message::from_vec(&bytes).unwrap().metadata.truncation);
-        let whole = Message::from_vec(&encode(&answer, u16::MAX).unwrap()).unwrap();
-        assert_eq!((whole.metadata.truncation, whole.answers.len()), (false, 100));
+    fn nodes_have_names_that_cannot_replace_a_service() {
+        assert_eq!(local("Node-1.", RecordType::A), "Node-1. 30 IN A 192.0.2.1");
+        assert_eq!(local("node-1.", RecordType::AAAA), "NoError");
+        assert_eq!(local("1.2.0.192.in-addr.arpa.", RecordType::PTR), "1.2.0.192.in-addr.arpa. 30 IN PTR node-1.");
+        let mut index = index();
+        index.set_node("web.n.svc.cluster.local", vec!["192.0.2.66".parse().unwrap()]);
+        index.set_node("node-1", Vec::new());
+        let decide = |name| decide(&query(name, RecordType::A), &index, &Config::default(), true).unwrap();
+        assert_eq!(decide("web.n.svc.cluster.local.").finish().answers[0].data.to_string(), "10.43.0.5");
+        assert!(decide("node-1.").request.is_some());
     }
 
     #[test]
-    fn names_of_others_go_upstream_and_pointers_of_ours_do_not() {
-        assert!(matches!(decide(&query("example.org.", RecordType::A), &index(), true), Reply::Upstream));
-        let unknown = query("9.9.9.9.in-addr.arpa.", RecordType::PTR);
-        assert!(matches!(decide(&unknown, &index(), true), Reply::Upstream));
-        let answer = done("5.0.43.10.in-addr.arpa.", RecordType::PTR);
-        assert_eq!(answer.answers[0].data.to_string(), "web.n.svc.cluster.local.");
+    fn only_unknown_addresses_are_looked_up_upstream() {
+        assert!(local("9.9.9.9.in-addr.arpa.", RecordType::PTR).starts_with("forward"));
+        assert!(local("5.0.43.10.in-addr.arpa.", RecordType::PTR).ends_with("PTR web.n.svc.cluster.local."));
+    }
+
+    #[test]
+    fn upstream_flags_reach_only_clients_that_understand_them() {
+        let mut upstream = Message::query();
+        upstream.metadata.authentic_data = true;
+        upstream.edns = Some(wire::edns(true));
+        upstream.add_answer(record("example.org. 9 A 192.0.2.9"));
+        for dnssec in [false, true] {
+            let mut query = query("eXample.ORG.", RecordType::A);
+            query.edns = dnssec.then(|| wire::edns(true));
+            query.metadata.checking_disabled = dnssec;
+            let mut resolution = decided(&query);
+            let request = resolution.request.take().unwrap();
+            assert_eq!((request.dnssec_ok, request.checking_disabled), (dnssec, dnssec));
+            resolution.add_upstream(Some(upstream.clone()));
+            let response = resolution.finish();
+            let Message { metadata, edns, .. } = &response;
+            let flags =
+                [metadata.authentic_data, metadata.checking_disabled, edns.is_some(), wire::dnssec_ok(&response)];
+            assert_eq!(flags, [dnssec; 4]);
+            assert_eq!(lines(&response.answers), ["eXample.ORG. 9 IN A 192.0.2.9"]);
+        }
     }
 
     #[test]
     fn before_the_first_list_the_cluster_domain_is_not_denied() {
-        let Reply::Done(answer) = decide(&query("web.n.svc.cluster.local.", RecordType::A), &index(), false) else {
-            panic!()
-        };
-        assert_eq!(answer.metadata.response_code, ResponseCode::ServFail);
+        let query = query("web.n.svc.cluster.local.", RecordType::A);
+        let response = decide(&query, &index(), &Config::default(), false).unwrap().finish();
+        assert_eq!(response.metadata.response_code, ResponseCode::ServFail);
     }
 
     #[test]
-    fn odd_messages_get_the_code_that_their_rfc_says() {
-        let mut two = query("a.", RecordType::A);
-        two.add_query(Query::query(Name::root(), RecordType::A));
-        let mut update = query("a.", RecordType::A);
-        update.metadata.op_code = OpCode::Update;
-        for (message, code) in [
-            (two, ResponseCode::FormErr),
-            (update, ResponseCode::NotImp),
-            (query("cluster.local.", RecordType::AXFR), ResponseCode::Refused),
-        ] {
-            let Reply::Done(answer) = decide(&message, &index(), true) else { panic!() };
-            assert_eq!(answer.metadata.response_code, code);
-        }
-        let mut response = query("a.", RecordType::A);
-        response.metadata.message_type = MessageType::Response;
-        assert!(matches!(decide(&response, &index(), true), Reply::Silence));
+    fn unusual_messages_get_the_code_of_their_rfc() {
+        let changed = |change: fn(&mut Message)| {
+            let mut message = query("a.", RecordType::A);
+            change(&mut message);
+            decide(&message, &index(), &Config::default(), true).map(|it| it.finish().metadata.response_code)
+        };
+        assert_eq!(changed(|it| it.queries.push(Query::new())), Some(ResponseCode::FormErr));
+        assert_eq!(changed(|it| it.queries.clear()), Some(ResponseCode::FormErr));
+        assert_eq!(changed(|it| it.metadata.op_code = OpCode::Update), Some(ResponseCode::NotImp));
+        assert_eq!(changed(|it| it.queries[0].query_type = RecordType::AXFR), Some(ResponseCode::Refused));
+        assert_eq!(changed(|it| it.edns = Some(wire::edns(false).set_version(1).clone())), Some(ResponseCode::BADVERS));
+        assert_eq!(changed(|it| it.metadata.message_type = MessageType::Response), None);
     }
 }

@@ -8,8 +8,6 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
-use serde::Deserialize;
-
 /// `namespace/name`.
 pub type Key = (String, String);
 
@@ -81,7 +79,12 @@ pub enum Data {
     /// TXT.
     Text(String),
     /// NS.
-    NameServer(String),
+    NameServer {
+        /// Name.
+        target: String,
+        /// Addresses of the name.
+        addresses: Vec<IpAddr>,
+    },
 }
 
 /// Types of query that the cluster's names answer.
@@ -118,6 +121,8 @@ pub struct Index {
     slices: HashMap<Key, BTreeMap<String, Arc<Slice>>>,
     slice_owner: HashMap<Key, Key>,
     namespaces: HashSet<String>,
+    /// Internal addresses by the name of the node.
+    nodes: BTreeMap<String, Vec<IpAddr>>,
     /// Names of addresses.
     reverse: HashMap<IpAddr, BTreeSet<String>>,
     /// Addresses of the responder.
@@ -206,6 +211,30 @@ impl Index {
         }
     }
 
+    /// All nodes that have an address.
+    pub fn node_keys(&self) -> Vec<String> {
+        self.nodes.keys().cloned().collect()
+    }
+
+    /// A node has these addresses; none when it is gone.
+    pub fn set_node(&mut self, name: &str, ips: Vec<IpAddr>) {
+        if ips.is_empty() {
+            self.nodes.remove(name);
+        } else {
+            self.nodes.insert(name.to_owned(), ips);
+        }
+    }
+
+    /// The addresses of a node.
+    pub fn node(&self, name: &str) -> Option<&[IpAddr]> {
+        self.nodes.get(name).map(Vec::as_slice)
+    }
+
+    /// The node that has an address.
+    pub fn node_at(&self, ip: IpAddr) -> Option<String> {
+        self.nodes.iter().find(|(_, ips)| ips.contains(&ip)).map(|(name, _)| name.clone())
+    }
+
     fn forget_name(&mut self, ip: IpAddr, name: &str) {
         if let Some(names) = self.reverse.get_mut(&ip) {
             names.remove(name);
@@ -238,12 +267,15 @@ impl Index {
         let Some(below) = labels.strip_suffix(self.zone.as_slice()) else { return Answer::NoName };
         let below: Vec<&str> = below.iter().map(String::as_str).collect();
         match below.as_slice() {
-            [] if kind == Kind::Ns => Answer::Data(vec![Data::NameServer(format!("ns.dns.{}", self.domain()))]),
+            [] if kind == Kind::Ns => {
+                let target = format!("kube-dns.kube-system.svc.{}", self.domain());
+                Answer::Data(vec![Data::NameServer { target, addresses: self.own.clone() }])
+            }
             [] | ["svc" | "pod" | "dns"] => Answer::Data(Vec::new()),
             ["dns-version"] => Answer::Data(if kind == Kind::Txt { vec![Data::Text(VERSION.into())] } else { vec![] }),
             ["ns", "dns"] => addresses(&self.own, kind),
             [namespace, "svc" | "pod"] => self.namespace(namespace),
-            [address, namespace, "pod"] => self.pod(address, namespace, kind),
+            [above @ .., address, namespace, "pod"] if above.len() <= 2 => self.pod(address, namespace, kind),
             [service, namespace, "svc"] => self.service(service, namespace, kind),
             [host, service, namespace, "svc"] => self.endpoint(host, service, namespace, kind),
             [port, protocol, service, namespace, "svc"] => self.port(port, protocol, service, namespace, kind),
@@ -280,18 +312,20 @@ impl Index {
     fn service(&self, service: &str, namespace: &str, kind: Kind) -> Answer {
         let Some((key, found)) = self.find(service, namespace) else { return Answer::NoName };
         if let Some(target) = &found.external_name {
-            return Answer::Alias(target.clone());
+            // An address in place of a name is valid in the API; CoreDNS serves nothing for it.
+            return if target.parse::<IpAddr>().is_ok() { Answer::NoName } else { Answer::Alias(target.clone()) };
         }
-        if kind == Kind::Srv {
-            return self.servers(&key, &found, |_| true);
+        let ips: BTreeSet<IpAddr> = if found.ips.is_empty() {
+            self.slices_of(&key).flat_map(|slice| &slice.endpoints).flat_map(|(_, ips)| ips).copied().collect()
+        } else {
+            found.ips.iter().copied().collect()
+        };
+        match kind {
+            // A headless Service without any endpoint has no name, as with CoreDNS.
+            _ if ips.is_empty() => Answer::NoName,
+            Kind::Srv => weighted(self.servers(&key, &found, |_| true)),
+            _ => addresses(&Vec::from_iter(ips), kind),
         }
-        if !found.ips.is_empty() {
-            return addresses(&found.ips, kind);
-        }
-        let ips: BTreeSet<IpAddr> =
-            self.slices_of(&key).flat_map(|slice| &slice.endpoints).flat_map(|(_, ips)| ips).copied().collect();
-        // A headless Service without any endpoint has no name, as with CoreDNS.
-        if ips.is_empty() { Answer::NoName } else { addresses(&ips.into_iter().collect::<Vec<_>>(), kind) }
     }
 
     fn endpoint(&self, host: &str, service: &str, namespace: &str, kind: Kind) -> Answer {
@@ -315,167 +349,74 @@ impl Index {
             return Answer::NoName;
         }
         if kind == Kind::Srv {
-            let target = self.endpoint_name(&key, host);
-            let ports = self.slices_of(&key).flat_map(|slice| &slice.ports).collect::<BTreeSet<_>>();
-            let servers = ports.into_iter().map(|port| (port.port, target.clone(), ips.iter().copied().collect()));
-            return Answer::Data(weighted(servers.collect()));
+            return weighted(self.endpoint_servers(&key, Some(host), |_| true));
         }
         addresses(&ips.into_iter().collect::<Vec<_>>(), kind)
     }
 
     fn port(&self, port: &str, protocol: &str, service: &str, namespace: &str, kind: Kind) -> Answer {
-        let (Some(port), Some(protocol)) = (port.strip_prefix('_'), protocol.strip_prefix('_')) else {
-            return Answer::NoName;
-        };
+        // CoreDNS does not insist on the underscores.
+        let [port, protocol] = [port, protocol].map(|label| label.strip_prefix('_').unwrap_or(label));
         let Some((key, found)) = self.find(service, namespace) else { return Answer::NoName };
         if found.external_name.is_some() {
             return Answer::NoName;
         }
-        match self.servers(&key, &found, |candidate| candidate.name == port && candidate.protocol == protocol) {
-            Answer::Data(data) if data.is_empty() => Answer::NoName,
-            Answer::Data(_) if kind != Kind::Srv => Answer::Data(Vec::new()),
-            answer => answer,
+        let servers = self.servers(&key, &found, |candidate| candidate.name == port && candidate.protocol == protocol);
+        match kind {
+            _ if servers.is_empty() => Answer::NoName,
+            Kind::Srv => weighted(servers),
+            _ => addresses(&Vec::from_iter(servers.into_values().flat_map(|it| it.1).collect::<BTreeSet<_>>()), kind),
         }
     }
 
-    /// SRV records: one a port for a Service with an address, one a port and endpoint for a headless one.
-    fn servers(&self, key: &Key, service: &Service, wanted: impl Fn(&Port) -> bool) -> Answer {
-        if !service.ips.is_empty() {
-            let target = self.service_name(key);
-            let ports = service.ports.iter().filter(|port| wanted(port));
-            let servers = ports.map(|port| (port.port, target.clone(), service.ips.clone()));
-            return Answer::Data(weighted(servers.collect()));
+    /// One target for a Service with an address, one for each endpoint of a headless one.
+    fn servers(&self, key: &Key, service: &Service, wanted: impl Fn(&Port) -> bool) -> Targets {
+        if service.ips.is_empty() {
+            return self.endpoint_servers(key, None, wanted);
         }
-        let mut servers = Vec::new();
+        let ports: BTreeSet<u16> = service.ports.iter().filter(|port| wanted(port)).map(|port| port.port).collect();
+        let target =
+            (!ports.is_empty()).then(|| (self.service_name(key), (ports, service.ips.iter().copied().collect())));
+        target.into_iter().collect()
+    }
+
+    /// An endpoint of both families is in two slices, and is one target.
+    fn endpoint_servers(&self, key: &Key, only: Option<&str>, wanted: impl Fn(&Port) -> bool) -> Targets {
+        let mut targets = Targets::new();
         for slice in self.slices_of(key) {
-            for port in slice.ports.iter().filter(|port| wanted(port)) {
-                for (host, ips) in &slice.endpoints {
-                    servers.push((port.port, self.endpoint_name(key, host), ips.clone()));
-                }
+            let ports: Vec<u16> = slice.ports.iter().filter(|port| wanted(port)).map(|port| port.port).collect();
+            let is_wanted = |host: &str| !ports.is_empty() && only.is_none_or(|only| only == host);
+            for (host, ips) in slice.endpoints.iter().filter(|(host, _)| is_wanted(host)) {
+                let target = targets.entry(self.endpoint_name(key, host)).or_default();
+                target.0.extend(&ports);
+                target.1.extend(ips);
             }
         }
-        if servers.is_empty() { Answer::NoName } else { Answer::Data(weighted(servers)) }
+        targets
     }
 }
+
+/// Ports and addresses by the target of SRV records.
+type Targets = BTreeMap<String, (BTreeSet<u16>, BTreeSet<IpAddr>)>;
 
 fn addresses(ips: &[IpAddr], kind: Kind) -> Answer {
     Answer::Data(ips.iter().filter(|ip| kind.wants(**ip)).map(|ip| Data::Address(*ip)).collect())
 }
 
-fn weighted(servers: Vec<(u16, String, Vec<IpAddr>)>) -> Vec<Data> {
-    let weight = u16::try_from(100 / servers.len().max(1)).unwrap_or(1).max(1);
-    let data = servers.into_iter().map(|(port, target, addresses)| Data::Server { port, weight, target, addresses });
-    data.collect()
+fn weighted(targets: Targets) -> Answer {
+    let count: usize = targets.values().map(|(ports, _)| ports.len()).sum();
+    let weight = u16::try_from(100 / count.max(1)).unwrap_or(1).max(1);
+    let data = targets.iter().flat_map(|(target, (ports, ips))| {
+        let addresses = || ips.iter().copied().collect();
+        ports.iter().map(move |&port| Data::Server { port, weight, target: target.clone(), addresses: addresses() })
+    });
+    Answer::Data(data.collect())
 }
 
 /// `10-42-0-7`, `fd00-42--7`.
 fn pod_address(name: &str) -> Option<IpAddr> {
     let four = name.replace('-', ".").parse::<Ipv4Addr>().map(IpAddr::from);
     four.or_else(|_| name.replace('-', ":").parse::<Ipv6Addr>().map(IpAddr::from)).ok()
-}
-
-/// The host name that an endpoint without one gets.
-fn dashed(ip: IpAddr) -> String {
-    ip.to_string().replace(['.', ':'], "-")
-}
-
-#[derive(Deserialize, Default)]
-#[serde(default)]
-struct RawService {
-    spec: RawSpec,
-}
-
-#[derive(Deserialize, Default)]
-#[serde(rename_all = "camelCase", default)]
-struct RawSpec {
-    #[serde(rename = "type")]
-    kind: String,
-    #[serde(rename = "clusterIP")]
-    cluster_ip: String,
-    #[serde(rename = "clusterIPs")]
-    cluster_ips: Option<Vec<String>>,
-    external_name: String,
-    ports: Option<Vec<RawPort>>,
-}
-
-#[derive(Deserialize, Default)]
-#[serde(default)]
-struct RawPort {
-    name: Option<String>,
-    protocol: Option<String>,
-    port: Option<u16>,
-}
-
-#[derive(Deserialize, Default)]
-#[serde(default)]
-struct RawSlice {
-    metadata: RawMeta,
-    ports: Option<Vec<RawPort>>,
-    endpoints: Option<Vec<RawEndpoint>>,
-}
-
-#[derive(Deserialize, Default)]
-#[serde(default)]
-struct RawMeta {
-    labels: Option<BTreeMap<String, String>>,
-}
-
-#[derive(Deserialize, Default)]
-#[serde(default)]
-struct RawEndpoint {
-    addresses: Vec<String>,
-    hostname: Option<String>,
-    conditions: Option<RawConditions>,
-}
-
-#[derive(Deserialize, Default)]
-#[serde(default)]
-struct RawConditions {
-    ready: Option<bool>,
-}
-
-fn ports(raw: Option<Vec<RawPort>>) -> Vec<Port> {
-    let port = |raw: RawPort| {
-        Some(Port {
-            name: raw.name.unwrap_or_default().to_ascii_lowercase(),
-            protocol: raw.protocol.unwrap_or_else(|| "TCP".into()).to_ascii_lowercase(),
-            port: raw.port?,
-        })
-    };
-    raw.unwrap_or_default().into_iter().filter_map(port).collect()
-}
-
-impl Service {
-    /// Reads a Service.
-    pub fn parse(json: &[u8]) -> Result<Self, serde_json::Error> {
-        let raw: RawService = serde_json::from_slice(json)?;
-        let texts = raw.spec.cluster_ips.filter(|ips| !ips.is_empty()).unwrap_or_else(|| vec![raw.spec.cluster_ip]);
-        let external = raw.spec.kind == "ExternalName";
-        Ok(Self {
-            ips: texts.iter().filter_map(|text| text.parse().ok()).collect(),
-            external_name: external.then(|| raw.spec.external_name.trim_end_matches('.').to_owned()),
-            ports: ports(raw.spec.ports),
-        })
-    }
-}
-
-impl Slice {
-    /// Reads an EndpointSlice; `None` when it belongs to no Service.
-    pub fn parse(json: &[u8]) -> Result<Option<Self>, serde_json::Error> {
-        let raw: RawSlice = serde_json::from_slice(json)?;
-        let Some(service) = raw.metadata.labels.unwrap_or_default().remove("kubernetes.io/service-name") else {
-            return Ok(None);
-        };
-        let endpoint = |raw: RawEndpoint| {
-            let ready = raw.conditions.and_then(|conditions| conditions.ready).unwrap_or(true);
-            let ips: Vec<IpAddr> = raw.addresses.iter().filter_map(|text| text.parse().ok()).collect();
-            let host = raw.hostname.filter(|name| !name.is_empty()).map(|name| name.to_ascii_lowercase());
-            let host = host.or_else(|| ips.first().map(|ip| dashed(*ip)))?;
-            (ready && !ips.is_empty()).then_some((host, ips))
-        };
-        let endpoints = raw.endpoints.unwrap_or_default().into_iter().filter_map(endpoint).collect();
-        Ok(Some(Self { service, endpoints, ports: ports(raw.ports) }))
-    }
 }
 
 #[cfg(test)]
@@ -532,7 +473,8 @@ mod tests {
             ("x.n.pod.cluster.local", Kind::A, Answer::NoName),
             ("out.n.svc.cluster.local", Kind::A, Answer::Alias("example.org".into())),
             ("dns-version.cluster.local", Kind::Txt, Answer::Data(vec![Data::Text("1.1.0".into())])),
-            ("_http._tcp.web.n.svc.cluster.local", Kind::A, ips(&[])),
+            ("_http._tcp.web.n.svc.cluster.local", Kind::A, ips(&["10.43.0.5"])),
+            ("http.tcp.web.n.svc.cluster.local", Kind::Other, ips(&[])),
             ("_http._udp.web.n.svc.cluster.local", Kind::Srv, Answer::NoName),
             ("a.b.c.d.e.f.svc.cluster.local", Kind::A, Answer::NoName),
         ] {
@@ -558,7 +500,26 @@ mod tests {
                 _ => panic!(),
             })
             .collect();
-        assert_eq!(targets, [("db-0.db.n.svc.cluster.local", 50), ("10-42-0-8.db.n.svc.cluster.local", 50)]);
+        assert_eq!(targets, [("10-42-0-8.db.n.svc.cluster.local", 50), ("db-0.db.n.svc.cluster.local", 50)]);
+    }
+
+    #[test]
+    fn endpoints_of_both_families_without_ports_and_with_several_addresses_are_named_as_by_coredns() {
+        let mut index = index();
+        let six = r#"{"metadata":{"labels":{"kubernetes.io/service-name":"db"}},"ports":[{"name":"sql","port":5432}],
+            "endpoints":[{"addresses":["fd42::7"],"hostname":"db-0"},{"addresses":["fd42::8","fd42:1::"]}]}"#;
+        index.set_slice(&key("db-6"), Slice::parse(six.as_bytes()).unwrap());
+        let (target, addresses) =
+            ("db-0.db.n.svc.cluster.local", ["10.42.0.7", "fd42::7"].map(|ip| ip.parse().unwrap()));
+        let server = Data::Server { port: 5432, weight: 100, target: target.into(), addresses: addresses.into() };
+        assert_eq!(query(&index, target, Kind::Srv), Answer::Data(vec![server]));
+        assert_eq!(query(&index, "fd42-1--0.db.n.svc.cluster.local", Kind::Aaaa), ips(&["fd42:1::"]));
+        index.set_service(&key("bare"), Some(Service::default()));
+        let endpoints = vec![("a".to_owned(), vec![addresses[0]])];
+        index.set_slice(&key("bare-1"), Some(Slice { service: "bare".into(), endpoints, ports: Vec::new() }));
+        assert_eq!(query(&index, "bare.n.svc.cluster.local", Kind::Srv), ips(&[]));
+        index.set_service(&key("ip"), Some(Service { external_name: Some("192.0.2.1".into()), ..Service::default() }));
+        assert_eq!(query(&index, "ip.n.svc.cluster.local", Kind::A), Answer::NoName);
     }
 
     #[test]

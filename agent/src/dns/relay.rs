@@ -1,212 +1,288 @@
-//! What the cluster does not know, the host's own servers do: relay with a small cache.
+//! Queries for names outside the cluster: the cache, then upstream servers in turn.
 
 use std::collections::HashMap;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
-use std::time::{Duration, Instant, SystemTime};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use hickory_proto::op::{Message, Query, ResponseCode};
-use hickory_proto::rr::{Name, RData, RecordType};
+use hickory_proto::rr::RecordType;
 use parking_lot::Mutex;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpStream, UdpSocket};
+use tokio::sync::OnceCell;
 
-use super::answer;
+use super::cache::{Cache, Key, Lifetimes};
+use super::exchange::{Response, exchange};
+use super::resolv_conf::ResolvConf;
+use super::upstream::{Forward, Server, Servers};
+use super::{PORT, metrics, wire};
 
-/// How long one server may take.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
-/// Rounds over all servers.
+/// How long all servers together may take, as in CoreDNS.
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// Rounds over the servers that do not respond.
 const ROUNDS: usize = 2;
-/// How often the file is checked.
+/// How often the host's file is read at most.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
-/// Longest that an answer is kept, like k3s's CoreDNS.
-const LONGEST: u32 = 30;
-/// Answers kept.
-const ENTRIES: usize = 1024;
-/// resolv.conf(5): more are ignored.
-const SERVERS: usize = 3;
-const PORT: u16 = 53;
+/// Least time between two warnings about failed exchanges.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Asks the servers of a resolv.conf.
+/// A question for upstream.
+#[derive(Debug, Clone)]
+pub struct Request {
+    /// Where it goes.
+    pub forward: Arc<Forward>,
+    /// The question.
+    pub question: Query,
+    /// The DO bit.
+    pub dnssec_ok: bool,
+    /// The CD bit.
+    pub checking_disabled: bool,
+    /// `None` when the server block has no cache.
+    pub cache: Option<Lifetimes>,
+}
+
+impl Request {
+    fn key(&self) -> Key {
+        let flags = (self.dnssec_ok, self.checking_disabled);
+        Key { forward: self.forward.id, question: self.question.clone(), flags }
+    }
+
+    fn message(&self) -> Message {
+        let mut query = Message::query();
+        query.add_query(self.question.clone());
+        query.metadata.recursion_desired = true;
+        // The response is shared with clients that may want the bit.
+        query.metadata.authentic_data = true;
+        query.metadata.checking_disabled = self.checking_disabled;
+        query.edns = Some(wire::edns(self.dnssec_ok));
+        query
+    }
+}
+
+/// Sends requests upstream.
 #[derive(Debug)]
 pub struct Relay {
     file: PathBuf,
-    /// Addresses of the responder itself: asking them would ask for ever.
+    /// Addresses of the responder itself, which the host's file may name.
     own: Vec<IpAddr>,
-    servers: Mutex<Servers>,
+    /// The host's servers, and when the file was read.
+    host: Mutex<(Vec<Arc<Server>>, Option<Instant>)>,
     cache: Mutex<Cache>,
-}
-
-#[derive(Debug, Default)]
-struct Servers {
-    checked: Option<Instant>,
-    modified: Option<SystemTime>,
-    addresses: Vec<IpAddr>,
-}
-
-type Cache = HashMap<(Query, bool), Cached>;
-
-#[derive(Debug)]
-struct Cached {
-    stored: Instant,
-    seconds: u32,
-    answer: Message,
+    /// Equal requests share one exchange. This also ends a forwarding loop: a query that comes back waits for itself until the
+    /// timeout and is not sent again.
+    pending: Mutex<HashMap<Key, Arc<OnceCell<Option<Message>>>>>,
+    warned: Mutex<Option<Instant>>,
 }
 
 impl Relay {
-    /// `file` is read again when it changes; it need not exist.
+    /// `file` is the host's resolv.conf, whose changes are followed.
     pub fn new(file: PathBuf, own: Vec<IpAddr>) -> Self {
-        Self { file, own, servers: Mutex::default(), cache: Mutex::default() }
+        let (host, cache, pending, warned) = Default::default();
+        Self { file, own, host, cache, pending, warned }
     }
 
-    /// What the host's servers answer, with the query's id; `None` when none of them does.
-    pub async fn query(&self, query: &Message) -> Option<Message> {
-        let question = query.queries.first()?;
-        let key = (question.clone(), query.edns.as_ref().is_some_and(|edns| edns.flags().dnssec_ok));
-        if let Some(mut answer) = self.cached(&key) {
-            answer.metadata.id = query.metadata.id;
-            return Some(answer);
+    /// The response from the cache.
+    pub fn cached(&self, request: &Request) -> Option<Message> {
+        request.cache?;
+        let found = self.cache.lock().get(&request.key(), Instant::now());
+        metrics::count_cache(found.as_ref().map(|(_, denial)| *denial));
+        found.map(|(message, _)| message)
+    }
+
+    /// The numbers of cached responses with data, and of denials.
+    pub fn cache_counts(&self) -> (usize, usize) {
+        self.cache.lock().counts(Instant::now())
+    }
+
+    /// The response from upstream; `None` when no server responds.
+    pub async fn query(&self, request: &Request) -> Option<Message> {
+        let key = request.key();
+        let shared = self.pending.lock().entry(key.clone()).or_default().clone();
+        let fetch = || async {
+            let response = self.try_servers(request).await;
+            let message = response.map(|response| match request.cache {
+                Some(lifetimes) => self.cache.lock().insert(key.clone(), response, lifetimes, Instant::now()),
+                None => response.message,
+            });
+            self.pending.lock().remove(&key);
+            message
+        };
+        shared.get_or_init(fetch).await.clone()
+    }
+
+    async fn try_servers(&self, request: &Request) -> Option<Response> {
+        let forward = &request.forward;
+        let mut servers = match &forward.servers {
+            Servers::Listed(servers) => servers.clone(),
+            Servers::Host | Servers::Own => self.host_servers(),
+        };
+        forward.order(&mut servers);
+        // A check is a query for the root: one that comes back through a loop must not cause the next.
+        let checks = servers.len() > 1 && !request.question.name.is_root();
+        servers.iter().filter(|server| checks && server.is_down()).for_each(|server| server.check(forward.tcp));
+        if servers.iter().all(|server| server.is_down()) {
+            metrics::ALL_DOWN.add(&[]);
         }
-        let servers = self.servers();
-        for server in std::iter::repeat_n(&servers, ROUNDS).flatten() {
-            match tokio::time::timeout(QUERY_TIMEOUT, exchange(SocketAddr::new(*server, PORT), query)).await {
-                Ok(Ok(answer)) if answer.metadata.response_code != ResponseCode::ServFail => {
-                    self.store(key, &answer);
-                    return Some(answer);
+        let (deadline, mut rejection) = (tokio::time::Instant::now() + TIMEOUT, None);
+        for (attempt, server) in std::iter::repeat_n(&servers, ROUNDS).flatten().enumerate() {
+            // Another healthy server may know better, but a rejection does not wait for one that is down.
+            if rejection.is_some() && (attempt >= servers.len() || server.is_down()) {
+                break;
+            }
+            let (started, exchange) = (Instant::now(), exchange(server.address, request.message(), forward.tcp));
+            let Ok(result) = tokio::time::timeout_at(deadline, exchange).await else { break };
+            server.set_down(result.is_err());
+            match result {
+                Ok(response) => {
+                    let code = response.message.metadata.response_code;
+                    metrics::count_exchange(server.address, code, started.elapsed());
+                    if !matches!(code, ResponseCode::ServFail | ResponseCode::Refused) {
+                        return Some(response);
+                    }
+                    rejection = Some(response);
                 }
-                Ok(Ok(_)) => {}
-                Ok(Err(error)) => tracing::debug!(%server, %error, "upstream DNS server failed"),
-                Err(_) => tracing::debug!(%server, "upstream DNS server is silent"),
+                Err(error) => {
+                    self.warn(server.address, &error);
+                    if checks {
+                        server.check(forward.tcp);
+                    }
+                }
             }
         }
-        None
+        rejection
     }
 
-    fn cached(&self, key: &(Query, bool)) -> Option<Message> {
-        let mut cache = self.cache.lock();
-        let cached = cache.get(key)?;
-        let age = u32::try_from(cached.stored.elapsed().as_secs()).unwrap_or(u32::MAX);
-        if age >= cached.seconds {
-            cache.remove(key);
-            return None;
+    fn warn(&self, server: SocketAddr, error: &std::io::Error) {
+        let mut warned = self.warned.lock();
+        if warned.is_none_or(|warned| warned.elapsed() >= WARNING_INTERVAL) {
+            *warned = Some(Instant::now());
+            tracing::warn!(%server, %error, "upstream DNS server failed");
         }
-        let mut answer = cached.answer.clone();
-        for record in answer.answers.iter_mut().chain(&mut answer.authorities).chain(&mut answer.additionals) {
-            record.decrement_ttl(age);
-        }
-        Some(answer)
     }
 
-    fn store(&self, key: (Query, bool), answer: &Message) {
-        let seconds = keep(answer);
-        if seconds == 0 || answer.metadata.truncation {
-            return;
+    fn host_servers(&self) -> Vec<Arc<Server>> {
+        let (servers, read) = &mut *self.host.lock();
+        if read.is_none_or(|read| read.elapsed() >= RELOAD_INTERVAL) {
+            *read = Some(Instant::now());
+            let addresses = ResolvConf::read(&self.file).servers.into_iter().filter(|it| !self.own.contains(&it.ip()));
+            // A server that stays keeps its health.
+            let known = |address| servers.iter().find(|server| server.address == address).cloned();
+            *servers = addresses.map(|address| known(address).unwrap_or_else(|| Server::new(address))).collect();
         }
-        let mut cache = self.cache.lock();
-        if cache.len() >= ENTRIES {
-            cache.retain(|_, cached| cached.stored.elapsed().as_secs() < u64::from(cached.seconds));
-            if cache.len() >= ENTRIES {
-                cache.clear();
-            }
-        }
-        cache.insert(key, Cached { stored: Instant::now(), seconds, answer: answer.clone() });
-    }
-
-    fn servers(&self) -> Vec<IpAddr> {
-        let mut servers = self.servers.lock();
-        if servers.checked.is_none_or(|checked| checked.elapsed() >= RELOAD_INTERVAL) {
-            servers.checked = Some(Instant::now());
-            let modified = std::fs::metadata(&self.file).and_then(|metadata| metadata.modified()).ok();
-            if servers.modified != modified || modified.is_none() {
-                servers.modified = modified;
-                let text = std::fs::read_to_string(&self.file).unwrap_or_default();
-                servers.addresses = parse(&text, &self.own);
-            }
-        }
-        servers.addresses.clone()
+        servers.clone()
     }
 }
 
-/// The servers that a resolv.conf names, without our own.
-fn parse(text: &str, own: &[IpAddr]) -> Vec<IpAddr> {
-    let lines = text.lines().filter_map(|line| line.trim().strip_prefix("nameserver"));
-    let addresses = lines.filter_map(|rest| rest.split_whitespace().next()?.parse::<IpAddr>().ok());
-    addresses.filter(|ip| !own.contains(ip)).take(SERVERS).collect()
-}
-
-/// Seconds that an answer may be kept.
-fn keep(answer: &Message) -> u32 {
-    let least = answer.answers.iter().map(|record| record.ttl).min();
-    let negative = answer.authorities.iter().find_map(|record| match &record.data {
-        RData::SOA(soa) => Some(record.ttl.min(soa.minimum)),
-        _ => None,
-    });
-    match answer.metadata.response_code {
-        ResponseCode::NoError | ResponseCode::NXDomain => least.or(negative).unwrap_or(0).min(LONGEST),
-        _ => 0,
-    }
-}
-
-/// Whether the cluster's responder at `server` knows the API's Service; why not.
+/// Checks that the cluster's responder at `server` knows the API's Service.
 ///
 /// # Errors
-/// What it answers instead, in words.
+/// What it responds instead, in words.
 pub async fn check(server: IpAddr, domain: &str) -> Result<(), String> {
-    let name = Name::from_ascii(format!("kubernetes.default.svc.{domain}.")).map_err(|error| error.to_string())?;
+    let name =
+        wire::name(&format!("kubernetes.default.svc.{domain}")).ok_or("the cluster domain is not a valid name")?;
     let mut query = Message::query();
     query.add_query(Query::query(name, RecordType::A));
-    match tokio::time::timeout(QUERY_TIMEOUT, exchange(SocketAddr::new(server, PORT), &query)).await {
-        Ok(Ok(answer)) if answer.metadata.response_code == ResponseCode::NoError => Ok(()),
-        Ok(Ok(answer)) => Err(answer.metadata.response_code.to_string()),
-        Ok(Err(error)) => Err(error.to_string()),
-        Err(_) => Err(format!("no answer within {} s", QUERY_TIMEOUT.as_secs())),
+    let response = exchange(SocketAddr::new(server, PORT), query, false).await.map_err(|error| error.to_string())?;
+    match response.message.metadata.response_code {
+        ResponseCode::NoError => Ok(()),
+        code => Err(code.to_string()),
     }
-}
-
-/// Asks one server, by TCP when its answer does not fit a datagram.
-async fn exchange(server: SocketAddr, query: &Message) -> std::io::Result<Message> {
-    let mut own = query.clone();
-    // An id that the client cannot know, and a port that the kernel draws for each query.
-    own.metadata.id = rand::random();
-    own.metadata.recursion_desired = true;
-    let bytes = own.to_vec().map_err(std::io::Error::other)?;
-    let any: IpAddr = if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let socket = UdpSocket::bind(SocketAddr::new(any, 0)).await?;
-    socket.connect(server).await?;
-    socket.send(&bytes).await?;
-    let mut buffer = vec![0; 4096];
-    let mut answer = loop {
-        let length = socket.recv(&mut buffer).await?;
-        // Anything that is no answer to this very question was not sent by the server that we asked.
-        match answer::read(buffer.get(..length).unwrap_or_default()) {
-            Some(answer) if answer.metadata.id == own.metadata.id && answer.queries == own.queries => break answer,
-            _ => {}
-        }
-    };
-    if answer.metadata.truncation {
-        answer = exchange_stream(server, &bytes).await?;
-    }
-    answer.metadata.id = query.metadata.id;
-    Ok(answer)
-}
-
-async fn exchange_stream(server: SocketAddr, query: &[u8]) -> std::io::Result<Message> {
-    let mut stream = TcpStream::connect(server).await?;
-    let length = u16::try_from(query.len()).map_err(std::io::Error::other)?;
-    stream.write_all(&[&length.to_be_bytes()[..], query].concat()).await?;
-    let mut bytes = vec![0; usize::from(stream.read_u16().await?)];
-    stream.read_exact(&mut bytes).await?;
-    answer::read(&bytes).ok_or_else(|| std::io::ErrorKind::InvalidData.into())
 }
 
 #[cfg(test)]
 mod tests {
+    use super::super::testing::{FakeServer, config, eventually, query, record, with_address};
     use super::*;
 
+    fn relay() -> Relay {
+        Relay::new("/dev/null".into(), Vec::new())
+    }
+
+    /// Makes requests that go to these servers in turn.
+    fn requests(servers: &[&FakeServer], options: &str) -> impl Fn(&str) -> Request + use<> {
+        let addresses: Vec<String> = servers.iter().map(|server| server.address.to_string()).collect();
+        let text = format!("forward . {} {{\n policy sequential\n {options}\n}}", addresses.join(" "));
+        let (config, _) = config(&[("a.override", &text)]);
+        let (_, block) = config.block(&hickory_proto::rr::Name::root());
+        let (forward, cache) = (block.forwards[0].clone(), block.cache);
+        move |name| {
+            let question = query(name, RecordType::A).queries.remove(0);
+            Request { forward: forward.clone(), question, dnssec_ok: false, checking_disabled: false, cache }
+        }
+    }
+
+    async fn first_address(relay: &Relay, request: Request) -> String {
+        relay.query(&request).await.unwrap().answers[0].data.to_string()
+    }
+
+    #[tokio::test]
+    async fn a_dead_server_is_passed_over_until_a_health_check_succeeds() {
+        let alive = Arc::new(std::sync::atomic::AtomicBool::new(false));
+        let switch = alive.clone();
+        let first = FakeServer::start(move |query, _| {
+            switch.load(std::sync::atomic::Ordering::Relaxed).then(|| with_address(query, "192.0.2.1"))
+        });
+        let second = FakeServer::start(|query, _| Some(with_address(query, "192.0.2.2")));
+        let (relay, request) = (relay(), requests(&[&first, &second], ""));
+        for name in ["a.test.", "b.test.", "c.test."] {
+            assert_eq!(first_address(&relay, request(name)).await, "192.0.2.2");
+        }
+        assert_eq!(first.names().into_iter().filter(|name| name != ".").collect::<Vec<_>>(), ["a.test."]);
+        alive.store(true, std::sync::atomic::Ordering::Relaxed);
+        eventually(async || first_address(&relay, request("d.test.")).await == "192.0.2.1").await;
+    }
+
+    #[tokio::test]
+    async fn a_rejection_is_returned_only_if_no_other_server_knows_better() {
+        let refusing = FakeServer::start(|query, _| Some(wire::response(query, ResponseCode::Refused)));
+        let good = FakeServer::start(|query, _| Some(with_address(query, "192.0.2.2")));
+        assert_eq!(first_address(&relay(), requests(&[&refusing, &good], "")("a.test.")).await, "192.0.2.2");
+        let response = relay().query(&requests(&[&refusing], "")("b.test.")).await.unwrap();
+        assert_eq!(response.metadata.response_code, ResponseCode::Refused);
+        assert_eq!(refusing.names(), ["a.test.", "b.test."]);
+    }
+
+    #[tokio::test]
+    async fn truncation_leads_to_tcp_and_formerr_to_a_query_without_edns() {
+        let server = FakeServer::start(|query, tcp| {
+            if query.edns.is_some() {
+                let mut rejection = wire::response(query, ResponseCode::FormErr);
+                (rejection.edns, rejection.queries) = (None, Vec::new());
+                return Some(rejection);
+            }
+            let mut response = wire::response(query, ResponseCode::NoError);
+            response.metadata.truncation = !tcp;
+            response.add_answers((0..200).filter(|_| tcp).map(|n| record(&format!("a.test. 9 A 192.0.2.{n}"))));
+            Some(response)
+        });
+        assert_eq!(relay().query(&requests(&[&server], "")("a.test.")).await.unwrap().answers.len(), 200);
+        let only_tcp = FakeServer::start(|query, tcp| tcp.then(|| with_address(query, "192.0.2.3")));
+        assert_eq!(first_address(&relay(), requests(&[&only_tcp], "force_tcp")("a.test.")).await, "192.0.2.3");
+    }
+
+    #[tokio::test]
+    async fn equal_requests_share_one_exchange_and_then_the_cache() {
+        let server = FakeServer::start(|query, _| {
+            let flags = (wire::dnssec_ok(query), query.metadata.checking_disabled);
+            Some(with_address(query, if flags == (true, true) { "192.0.2.11" } else { "192.0.2.1" }))
+        });
+        let (relay, request) = (relay(), requests(&[&server], ""));
+        let (lower, upper) = (request("a.test."), request("A.TEST."));
+        assert!(relay.cached(&lower).is_none());
+        let (one, other) = tokio::join!(relay.query(&lower), relay.query(&upper));
+        assert!(one.is_some() && one == other && relay.cached(&upper).is_some());
+        assert_eq!(server.names(), ["a.test."]);
+        let validating = Request { dnssec_ok: true, checking_disabled: true, ..lower };
+        assert!(relay.cached(&validating).is_none());
+        assert_eq!(first_address(&relay, validating).await, "192.0.2.11");
+        assert!(relay.pending.lock().is_empty());
+    }
+
     #[test]
-    fn own_addresses_and_what_is_no_address_are_not_asked() {
-        let text = "# c\nsearch a b\nnameserver 10.43.0.10\nnameserver 9.9.9.9 \n nameserver fd00::1\nnameserver x\n";
-        let own: Vec<IpAddr> = vec!["10.43.0.10".parse().unwrap()];
-        assert_eq!(parse(text, &own), ["9.9.9.9".parse::<IpAddr>().unwrap(), "fd00::1".parse().unwrap()]);
+    fn the_responder_is_not_its_own_upstream() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "nameserver 10.43.0.10\nnameserver 192.0.2.53\n").unwrap();
+        let servers = Relay::new(file.path().to_owned(), vec!["10.43.0.10".parse().unwrap()]).host_servers();
+        assert_eq!(servers.iter().map(|server| server.address.to_string()).collect::<Vec<_>>(), ["192.0.2.53:53"]);
     }
 }

@@ -61,6 +61,7 @@ pub fn write(text: &mut Text, node: &str, statuses: &PodStatuses) {
     text.gauge("kubelet_node_name", "Always 1; rules join on it to name an instance.", &[("node", node)], 1);
     write_pods(text, statuses);
     API_REQUESTS.write(text);
+    crate::dns::metrics::write(text);
     for counter in [&EVICTIONS, &RUNTIME_CALLS, &RUNTIME_ERRORS] {
         counter.write(text);
     }

@@ -52,6 +52,13 @@ pub const NODES: Collection = Collection {
     keep: &[&["spec", "podCIDR"], &["spec", "podCIDRs"], &["status", "addresses"]],
 };
 
+/// The settings of the cluster DNS: the one ConfigMap that every node may read.
+pub const CUSTOM_DNS: Collection = Collection {
+    path: "/api/v1/namespaces/kube-system/configmaps?fieldSelector=metadata.name%3Dcoredns-custom",
+    folder: "coredns-custom",
+    keep: &[&["data"]],
+};
+
 /// What the network reads of an object's metadata.
 const METADATA: [&[&str]; 4] =
     [&["metadata", "name"], &["metadata", "namespace"], &["metadata", "uid"], &["metadata", "labels"]];

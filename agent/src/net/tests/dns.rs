@@ -39,7 +39,12 @@ fn names_are_answered_on_the_cluster_address_by_datagram_and_stream() {
             block_on(async move {
                 let own: Vec<IpAddr> = vec!["10.43.0.10".parse().unwrap()];
                 let shutdown = tokio_util::sync::CancellationToken::new();
-                crate::dns::start("cluster.local", &own, resolv_conf, events, &shutdown);
+                // A name server of the host has port 53 on all addresses.
+                let _host =
+                    (UdpSocket::bind("0.0.0.0:53").unwrap(), std::net::TcpListener::bind("0.0.0.0:53").unwrap());
+                let (client, _) = coracle_apimachinery::client::testing::scripted(Vec::new());
+                let listen = (own.as_slice(), &[crate::dns::LISTEN_PORT][..]);
+                crate::dns::start("cluster.local", listen, resolv_conf, client, events, &shutdown);
                 std::future::pending::<()>().await;
             });
         });

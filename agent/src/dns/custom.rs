@@ -1,0 +1,101 @@
+//! Follows the ConfigMap `kube-system/coredns-custom`, and reports on it what has no effect.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use coracle_apimachinery::client::Client;
+use coracle_apimachinery::client::watch::{Event, RawObject};
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
+
+use super::config::Config;
+
+/// Events for one version of the ConfigMap.
+const MAX_EVENTS: usize = 10;
+
+#[derive(Deserialize, Default)]
+#[serde(default)]
+struct ConfigMap {
+    data: Option<BTreeMap<String, String>>,
+}
+
+/// The state of the ConfigMap.
+pub(super) struct Custom {
+    domain: String,
+    own: Vec<IpAddr>,
+    /// Creates the events.
+    client: Client,
+    data: BTreeMap<String, String>,
+    problems: Vec<String>,
+    /// The list in progress has not shown the ConfigMap.
+    unseen: bool,
+}
+
+impl Custom {
+    pub(super) fn new(domain: &str, own: &[IpAddr], client: Client) -> Self {
+        let (domain, own) = (domain.to_owned(), own.to_vec());
+        Self { domain, own, client, data: BTreeMap::new(), problems: Vec::new(), unseen: false }
+    }
+
+    /// Returns the new configuration if the event changes it.
+    pub(super) fn take(&mut self, event: Event) -> Option<Config> {
+        match event {
+            Event::Restarted => {
+                self.unseen = true;
+                None
+            }
+            Event::Synced if !self.unseen => None,
+            Event::Synced | Event::Deleted(_) => self.set(BTreeMap::new()),
+            Event::Applied(object) => {
+                self.unseen = false;
+                let parsed = serde_json::from_slice::<ConfigMap>(&object.json);
+                let parsed = parsed.inspect_err(|error| tracing::warn!(%error, "cannot read coredns-custom")).ok()?;
+                let config = self.set(parsed.data.unwrap_or_default());
+                // Also when nothing changed: the first version may have come from disk while no server was reachable.
+                if !self.problems.is_empty() {
+                    let events = self.problems.iter().map(|message| warning(&object, message)).collect();
+                    tokio::spawn(create(self.client.clone(), events));
+                }
+                config
+            }
+        }
+    }
+
+    fn set(&mut self, data: BTreeMap<String, String>) -> Option<Config> {
+        if data == self.data {
+            return None;
+        }
+        let (config, mut problems) = Config::parse(&data, &self.domain, &self.own);
+        if problems.len() > MAX_EVENTS {
+            let more = problems.drain(MAX_EVENTS - 1..).count();
+            problems.push(format!("{more} more lines are ignored"));
+        }
+        problems.iter().for_each(|problem| tracing::warn!(problem, "part of coredns-custom has no effect"));
+        (self.data, self.problems) = (data, problems);
+        Some(config)
+    }
+}
+
+/// The name follows from the content, so that all nodes together create one event.
+fn warning(object: &RawObject, message: &str) -> Value {
+    let RawObject { namespace, name, uid, .. } = object;
+    let now = jiff::Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
+    json!({
+        "apiVersion": "v1", "kind": "Event",
+        "metadata": {"namespace": namespace, "name": format!("{name}.{:.16x}", Sha256::digest(format!("{uid} {message}")))},
+        "involvedObject": {"apiVersion": "v1", "kind": "ConfigMap", "namespace": namespace, "name": name, "uid": uid},
+        "type": "Warning", "reason": "DNSConfigIgnored", "message": message,
+        "source": {"component": "cluster-dns"}, "count": 1, "firstTimestamp": now, "lastTimestamp": now,
+    })
+}
+
+async fn create(client: Client, events: Vec<Value>) {
+    for event in events {
+        match client.create::<_, IgnoredAny>("/api/v1/namespaces/kube-system/events", &event).await {
+            Err(error) if !error.is_already_exists() => tracing::debug!(%error, "event not written"),
+            _ => {}
+        }
+    }
+}
