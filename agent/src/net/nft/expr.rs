@@ -15,6 +15,8 @@ const META_NFPROTO: u32 = 15;
 const META_L4PROTO: u32 = 16;
 const CT_STATE: u32 = 0;
 const CT_STATUS: u32 = 2;
+const CT_DST_IP: u32 = 20;
+const CT_DST_IP6: u32 = 22;
 /// `IPS_DST_NAT`.
 const STATUS_DNAT: u32 = 1 << 5;
 /// `NF_NAT_RANGE_PROTO_RANDOM_FULLY`.
@@ -92,6 +94,8 @@ pub enum Expr {
     NoReversePath,
     /// Go on if the destination of the connection was rewritten.
     WasDnat,
+    /// Load the destination address that the connection had before it was rewritten.
+    OriginalDestination(Register),
     /// Load the packet's family, as [`Family::number`].
     Family(Register),
     /// Load the three bytes of a UDP packet in which VXLAN has its network identifier (RFC 7348 section 5).
@@ -144,7 +148,7 @@ fn number(register: Register) -> u32 {
 }
 
 /// Writes an expression's name and attributes.
-fn expression(list: &mut Writer<'_>, name: &str, write: impl FnOnce(&mut Writer<'_>)) {
+pub(super) fn expression(list: &mut Writer<'_>, name: &str, write: impl FnOnce(&mut Writer<'_>)) {
     list.nest(NFTA_LIST_ELEM, |element| {
         element.attr_str(NFTA_EXPR_NAME, name);
         element.nest(NFTA_EXPR_DATA, write);
@@ -238,6 +242,12 @@ impl Expr {
                 Self::Bitwise(0, STATUS_DNAT.to_ne_bytes().to_vec(), vec![0; 4]).write(list, family);
                 compare(list, 0, 1, &[0; 4]);
             }
+            Self::OriginalDestination(register) => expression(list, "ct", |data| {
+                data.attr_be32(1, number(*register));
+                data.attr_be32(2, if family == Family::Ip { CT_DST_IP } else { CT_DST_IP6 });
+                // `IP_CT_DIR_ORIGINAL`.
+                data.attr(3, &[0]);
+            }),
             Self::DestinationIsLocal => route_test(list, FIB_DADDR, FIB_ADDRTYPE, ADDRTYPE_LOCAL),
             Self::NoReversePath => route_test(list, FIB_SADDR | FIB_IIF, FIB_OIF, 0),
             Self::Random(modulus, register) => expression(list, "numgen", |data| {

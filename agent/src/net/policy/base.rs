@@ -1,12 +1,13 @@
 //! The part of the policy table that does not depend on policies: base chains, and the sets that say which pods are isolated.
 //!
 //! Pods are recognized by their link, so no choice of source address or address family gets around their rules. Each direction
-//! has a base chain of its own: `accept` ends only that one. All run after destination NAT and before source NAT. What the node
-//! itself sends passes none of them.
+//! has a base chain of its own: `accept` ends only that one. All run after destination NAT and before source NAT, except that
+//! queries to the cluster DNS are filtered before their port is rewritten. What the node itself sends passes none of them.
 
-use super::directory::DNS_PORT;
 use super::model::Direction;
 use super::ruleset::{ANY, Chain, Ruleset, Set, Statement};
+use crate::dns::PORT as DNS_PORT;
+use crate::net::netlink::route::octets;
 use crate::net::nft::expr::{Address, Expr, STATE_ESTABLISHED, STATE_RELATED};
 use crate::net::nft::{ElementData, Family, Hook, KeyType, SetData, SetSpec};
 use crate::net::overlay::plan::{PORT, VNI};
@@ -17,6 +18,10 @@ use crate::net::{NetworkConfig, OverlayBackend};
 const HAIRPIN: &str = "hairpin";
 /// Before connection tracking, so that a forged packet cannot pass as part of another pod's connection.
 const RAW_PRIORITY: i32 = -300;
+/// After connection tracking, before destination NAT.
+const BEFORE_NAT_PRIORITY: i32 = -110;
+/// The egress filter, for queries to the cluster DNS.
+const DNS_EGRESS: &str = "dns-egress";
 /// After the filter chains of the service proxy, which reject connections to Services without endpoints.
 const FILTER_PRIORITY: i32 = 10;
 
@@ -33,10 +38,13 @@ pub fn ruleset(config: &NetworkConfig) -> Ruleset {
         add_set(isolated_set(direction), &[KeyType::Link], SetData::None);
     }
     let hairpin = vec![(ANY, vec![Expr::InName(0), Expr::OutName(4), Expr::InSet(0, HAIRPIN.into()), Expr::Accept])];
-    let to_node = filter(Direction::Egress, [protect_overlay(config), only_dns(config)].concat());
+    let to_node =
+        filter(Direction::Egress, [protect_overlay(config), rewritten_dns(config), only_dns(config)].concat());
     let egress = filter(Direction::Egress, [protect_overlay(config), hairpin.clone()].concat());
     ruleset.chains.extend([source_check()]);
+    ruleset.chains.insert(DNS_EGRESS.into(), Chain { hook: None, rules: filter(Direction::Egress, Vec::new()) });
     for (name, number, priority, rules) in [
+        ("prerouting-egress", NF_PREROUTING, BEFORE_NAT_PRIORITY, to_dns(config)),
         ("input-egress", NF_INPUT, FILTER_PRIORITY, to_node),
         ("forward-egress", NF_FORWARD, FILTER_PRIORITY, egress),
         ("forward-ingress", NF_FORWARD, FILTER_PRIORITY + 1, filter(Direction::Ingress, hairpin)),
@@ -103,6 +111,24 @@ fn protect_overlay(config: &NetworkConfig) -> Vec<Statement> {
         Expr::Equal(0, VNI.to_be_bytes()[1..].to_vec()),
     ];
     [from_pod(true), vec![Expr::WasDnat]].map(|origin| (ANY, [&is_overlay[..], &origin, &[Expr::Drop]].concat())).into()
+}
+
+/// Policies name port 53, which a query no longer has when it reaches the node's sockets.
+fn to_dns(config: &NetworkConfig) -> Vec<Statement> {
+    let rule =
+        |ip| vec![Expr::Address(Address::Destination, 0), Expr::Equal(0, octets(ip)), Expr::Jump(DNS_EGRESS.into())];
+    config.cluster_dns.iter().map(|&ip| of_family(Family::of(ip), rule(ip))).collect()
+}
+
+/// Queries whose port was rewritten have passed [`to_dns`].
+fn rewritten_dns(config: &NetworkConfig) -> Vec<Statement> {
+    let rule = |ip| {
+        let address = [Expr::Address(Address::Destination, 0), Expr::Equal(0, octets(ip))];
+        let port = [Expr::DestinationPort(0), Expr::Equal(0, crate::dns::LISTEN_PORT.to_be_bytes().to_vec())];
+        let origin = [Expr::OriginalDestination(0), Expr::Equal(0, octets(ip)), Expr::WasDnat, Expr::Accept];
+        [&address[..], &port, &origin].concat()
+    };
+    config.cluster_dns.iter().map(|&ip| of_family(Family::of(ip), rule(ip))).collect()
 }
 
 /// The cluster DNS address is one of the node's: a rule that allows all ports of `kube-dns` must not open those of the node.

@@ -14,9 +14,6 @@ use crate::net::ipam::Attachment;
 use crate::net::proxy::desired::protocol_number;
 use crate::net::proxy::model::Key;
 
-/// The port of the DNS responder.
-pub const DNS_PORT: u16 = 53;
-
 /// Rules are planned again after so many changes of members, because growing sets count towards the budgets of namespaces.
 const MEMBER_CHANGES_MAX: usize = 10_000;
 
@@ -174,7 +171,11 @@ impl Directory {
         let dns = Pod {
             labels: Labels::from_pairs([("k8s-app", "kube-dns")]),
             ips: cluster_dns.into(),
-            ports: [("dns".into(), Protocol::Udp, DNS_PORT), ("dns-tcp".into(), Protocol::Tcp, DNS_PORT)].into(),
+            ports: [
+                ("dns".into(), Protocol::Udp, crate::dns::PORT),
+                ("dns-tcp".into(), Protocol::Tcp, crate::dns::PORT),
+            ]
+            .into(),
             ..Pod::default()
         };
         Self { pods: Pods { dns, ..Pods::default() }, ..Self::default() }

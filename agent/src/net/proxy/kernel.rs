@@ -121,6 +121,7 @@ impl Kernel {
             return Ok(0);
         }
         let udp = protocol_number(super::super::Protocol::Udp);
+        let addresses = Socket::route()?.addresses()?;
         let mut count = 0;
         for settings in &self.families {
             let any = match settings.family {
@@ -128,7 +129,10 @@ impl Kernel {
                 Family::Ip6 => std::net::Ipv6Addr::UNSPECIFIED.into(),
             };
             let flows = self.socket.flows(any, udp)?;
-            let stale: Vec<_> = flows.iter().filter(|flow| is_stale(flow, settings.family, diff)).collect();
+            let is_node = |ip: IpAddr| {
+                Some(ip) != settings.cluster_dns && (ip.is_loopback() || addresses.iter().any(|(_, own)| *own == ip))
+            };
+            let stale: Vec<_> = flows.iter().filter(|flow| is_stale(flow, is_node, diff)).collect();
             count += stale.len();
             self.socket.delete_flows(stale.into_iter())?;
         }
@@ -168,9 +172,11 @@ impl Kernel {
     }
 }
 
-fn is_stale(flow: &conntrack::Flow, family: Family, diff: &Diff) -> bool {
+/// A port of the node concerns only flows to the node: others to the same port, such as 53, only pass through.
+fn is_stale(flow: &conntrack::Flow, is_node: impl Fn(IpAddr) -> bool, diff: &Diff) -> bool {
     let (ip, port) = (flow.original.destination, flow.original.destination_port);
-    [FrontendAddress::Cluster(ip), FrontendAddress::External(ip), FrontendAddress::Node(family)].into_iter().any(|at| {
+    let node = is_node(ip).then(|| FrontendAddress::Node(Family::of(ip)));
+    [FrontendAddress::Cluster(ip), FrontendAddress::External(ip)].into_iter().chain(node).any(|at| {
         let frontend = Frontend { at, protocol: super::super::Protocol::Udp, port };
         let to = (flow.reply.source, flow.reply.source_port);
         diff.datagrams.get(&frontend).is_some_and(|endpoints| !endpoints.contains(&to))

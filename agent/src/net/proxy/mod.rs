@@ -349,7 +349,7 @@ impl Worker {
     /// Brings the kernel to what the plan says.
     fn sync(&mut self) {
         let started = Instant::now();
-        let diff = self.plan.take();
+        let mut diff = self.plan.take();
         if self.built && diff.is_empty() && diff.datagrams.is_empty() {
             return;
         }
@@ -369,6 +369,7 @@ impl Worker {
             }
             self.refused = None;
             self.built = true;
+            self.plan.expect_dns(&mut diff);
             self.guard_tables();
             self.sysctls.take().inspect(host::set_conntrack_timeouts);
         }

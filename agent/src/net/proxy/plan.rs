@@ -42,6 +42,8 @@ pub struct Plan {
     /// Frontends for UDP that each changed Service had before the change.
     datagrams: BTreeSet<Frontend>,
     pods_before: Option<BTreeMap<ElementKey, ElementData>>,
+    /// Where the UDP `hostPort`s led before pods changed.
+    host_datagrams: BTreeMap<Frontend, (IpAddr, u16)>,
     /// Shared chains that exist; they stay.
     balancers: BTreeSet<(Family, Balancer, u32)>,
 }
@@ -121,6 +123,7 @@ impl Plan {
         }
         if self.pods_before.is_none() {
             self.pods_before = Some(self.pod_elements());
+            self.host_datagrams = self.udp_host_ports();
         }
         match pod {
             Some(pod) => self.pods.insert(uid.to_owned(), pod),
@@ -208,6 +211,10 @@ impl Plan {
         if let Some(old) = self.pods_before.take() {
             diff.old.elements.extend(old);
             diff.new.elements.extend(self.pod_elements());
+            let (old, new) = (std::mem::take(&mut self.host_datagrams), self.udp_host_ports());
+            for (frontend, _) in missing(&old, &new).chain(missing(&new, &old)) {
+                diff.datagrams.entry(*frontend).or_default().extend(new.get(frontend));
+            }
         }
         diff.old.balancers.clone_from(&self.balancers);
         self.balancers.extend(&diff.new.balancers);
@@ -276,25 +283,53 @@ impl Plan {
         }
     }
 
-    fn pod_elements(&self) -> BTreeMap<ElementKey, ElementData> {
-        let mut elements = BTreeMap::new();
+    /// Adds the cluster DNS to the UDP frontends: flows that began before its rule was there lead to port 53 of the node.
+    pub fn expect_dns(&self, diff: &mut Diff) {
+        for &ip in &self.node.cluster_dns {
+            let frontend =
+                Frontend { at: FrontendAddress::Cluster(ip), protocol: Protocol::Udp, port: crate::dns::PORT };
+            diff.datagrams.insert(frontend, [(ip, crate::dns::LISTEN_PORT)].into());
+        }
+    }
+
+    /// Where each `hostPort` leads.
+    fn host_ports(&self) -> BTreeMap<Frontend, (IpAddr, u16)> {
+        let mut targets = BTreeMap::new();
         for pod in self.pods.values() {
             for ip in pod.ips.iter().filter(|ip| self.node.families.contains(&Family::of(**ip))) {
                 for port in &pod.ports {
-                    let (family, value) = (Family::of(*ip), ElementData::Value(target(*ip, port.container_port)));
-                    let key = match port.host_ip.filter(|ip| !ip.is_unspecified()) {
-                        None => (family, Map::HostPorts, port_key(port.protocol, port.host_port)),
-                        Some(at) if Family::of(at) == family => {
-                            (family, Map::HostPortsByAddress, address_key(at, port.protocol, port.host_port))
-                        }
+                    let at = match port.host_ip.filter(|ip| !ip.is_unspecified()) {
+                        None => FrontendAddress::Node(Family::of(*ip)),
+                        Some(at) if Family::of(at) == Family::of(*ip) => FrontendAddress::External(at),
                         Some(_) => continue,
                     };
                     // The scheduler keeps two pods with one port apart; while one replaces the other the first stays.
-                    elements.entry(key).or_insert(value);
+                    let frontend = Frontend { at, protocol: port.protocol, port: port.host_port };
+                    targets.entry(frontend).or_insert((*ip, port.container_port));
                 }
-                let pair = octets(*ip).repeat(2);
-                elements.insert((Family::of(*ip), Map::Hairpin, pair), ElementData::None);
             }
+        }
+        targets
+    }
+
+    fn udp_host_ports(&self) -> BTreeMap<Frontend, (IpAddr, u16)> {
+        self.host_ports().into_iter().filter(|(frontend, _)| frontend.protocol == Protocol::Udp).collect()
+    }
+
+    fn pod_elements(&self) -> BTreeMap<ElementKey, ElementData> {
+        let mut elements = BTreeMap::new();
+        for (Frontend { at, protocol, port }, (ip, to)) in self.host_ports() {
+            let (map, key) = match at {
+                FrontendAddress::Node(_) => (Map::HostPorts, port_key(protocol, port)),
+                FrontendAddress::Cluster(at) | FrontendAddress::External(at) => {
+                    (Map::HostPortsByAddress, address_key(at, protocol, port))
+                }
+            };
+            elements.insert((Family::of(ip), map, key), ElementData::Value(target(ip, to)));
+        }
+        let ips = self.pods.values().flat_map(|pod| &pod.ips);
+        for ip in ips.filter(|ip| self.node.families.contains(&Family::of(**ip))) {
+            elements.insert((Family::of(*ip), Map::Hairpin, octets(*ip).repeat(2)), ElementData::None);
         }
         elements
     }
@@ -412,6 +447,27 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn udp_flows_of_a_host_port_follow_its_pod() {
+        let mut plan = Plan::new(NodeFacts { families: vec![Family::Ip], ..NodeFacts::default() });
+        let ip = |last| IpAddr::from([10, 42, 0, last]);
+        let pod = |last, protocol| {
+            let port = HostPort { protocol, host_ip: None, host_port: 5353, container_port: 53 };
+            Some(LocalPod { ips: vec![ip(last)], ports: vec![port] })
+        };
+        let frontend = Frontend { at: FrontendAddress::Node(Family::Ip), protocol: Protocol::Udp, port: 5353 };
+        for (uid, pod, expected) in [
+            ("a", pod(2, Protocol::Udp), Some(vec![(ip(2), 53)])),
+            ("b", pod(3, Protocol::Tcp), None),
+            ("a", None, Some(Vec::new())),
+            ("c", pod(4, Protocol::Udp), Some(vec![(ip(4), 53)])),
+        ] {
+            plan.set_pod(uid, pod);
+            let expected = expected.map(|targets| (frontend, BTreeSet::from_iter(targets)));
+            assert_eq!(plan.take().datagrams, BTreeMap::from_iter(expected));
+        }
+    }
 
     #[test]
     fn a_node_whose_endpoints_all_terminate_fails_its_health_check() {

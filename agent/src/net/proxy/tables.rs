@@ -11,6 +11,7 @@ use ipnet::IpNet;
 use super::super::names::{LINK_PREFIX, POD_GATEWAY_V4, POD_GATEWAY_V6};
 use super::super::nft::expr::{Address, Expr, Register, STATE_INVALID, STATE_NEW};
 use super::super::nft::{Family, Hook, KeyType, SetData, SetSpec, Transaction};
+use crate::dns;
 
 /// The bit that marks packets whose source must become the node's, kube-proxy's own choice.
 pub const MASQUERADE_MARK: u32 = 0x4000;
@@ -327,7 +328,27 @@ impl Settings {
         let mut host_port = self.to_node();
         host_port.extend(port_key().0);
         host_port.extend(rewrite(Map::HostPorts));
-        vec![frontends, node_ports, host_address, host_port]
+        [self.to_responder(), vec![frontends, node_ports, host_address, host_port]].concat()
+    }
+
+    /// Port 53 of the cluster DNS address leads to the port that the responder listens on.
+    fn to_responder(&self) -> Vec<Vec<Expr>> {
+        let Some(address) = self.cluster_dns.map(super::super::netlink::route::octets) else { return Vec::new() };
+        let port = address_registers(self.family);
+        let rule = |protocol: i32| {
+            vec![
+                Expr::Address(Address::Destination, 0),
+                Expr::Equal(0, address.clone()),
+                Expr::L4Proto(0),
+                Expr::Equal(0, vec![protocol as u8]),
+                Expr::DestinationPort(0),
+                Expr::Equal(0, dns::PORT.to_be_bytes().to_vec()),
+                Expr::Immediate(0, address.clone()),
+                Expr::Immediate(port, dns::LISTEN_PORT.to_be_bytes().to_vec()),
+                Expr::Dnat(0, port),
+            ]
+        };
+        vec![rule(libc::IPPROTO_UDP), rule(libc::IPPROTO_TCP)]
     }
 
     /// The packet is for an address of this node that is not the DNS responder's.

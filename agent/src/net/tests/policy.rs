@@ -79,11 +79,15 @@ fn policies_apply_across_nodes_and_behind_services_but_not_to_the_own_node_or_ha
 fn the_usual_rules_for_kube_dns_open_the_responder_and_nothing_else_of_the_node() {
     let Some(cluster) = Cluster::for_policies("0000a02", 1) else { return };
     let (pod, dns) = (cluster.pod(0, "a"), ips(&["10.43.0.10", "fd43::a"]));
-    for address in ["[::]:53", "[::]:22"] {
+    for address in ["[::]:53", "[::]:10253", "[::]:22"] {
         cluster.hosts[0].node.serve(address.parse().unwrap(), "node");
     }
     cluster.policy("a", "egress: []");
     pod.is_denied(&dns, 53);
+    // The port that the responder listens on is not the one that policies mean.
+    cluster.policy("a", "egress: [{ports: [{port: 1024, endPort: 65535}]}]");
+    pod.is_denied(&dns, 53);
+    pod.is_denied(&dns, crate::dns::LISTEN_PORT);
     for rule in [
         "ports: [{port: 53}]",
         "to: [{namespaceSelector: {}, podSelector: {matchLabels: {k8s-app: kube-dns}}}], ports: [{port: dns-tcp}]",
