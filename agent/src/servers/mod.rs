@@ -5,7 +5,7 @@
 //! | --- | --- |
 //! | [`list`] | where the servers are: configured, learnt, persisted at `DATA/agent/servers.json` |
 //! | [`learn`] | follows the endpoints of `default/kubernetes` into the list |
-//! | [`resolve`] | names of servers, without the C library |
+//! | [`resolve`], [`name_server`] | names of servers, without the C library |
 //! | [`identity`] | the node's client certificate, swapped while connections live |
 //! | [`dial`] | TLS to one server: the cluster's CA, any address |
 //! | [`channel`] | one HTTP/2 connection to one server |
@@ -23,6 +23,7 @@ pub mod dial;
 pub mod identity;
 pub mod learn;
 pub mod list;
+pub mod name_server;
 pub mod pool;
 pub mod resolve;
 #[cfg(test)]
@@ -44,6 +45,8 @@ pub struct Servers {
     pub dialer: Dialer,
     /// Where the server of this process is, which is not dialed.
     pub own: Option<ServerAddress>,
+    /// Notified whenever a tunnel to one of them is established.
+    pub connected: std::sync::Arc<tokio::sync::Notify>,
 }
 
 /// An error with its causes.

@@ -1,14 +1,15 @@
-//! Names of servers become addresses without the C library, whose static form cannot load NSS: `/etc/hosts`, then the
-//! servers of a resolv.conf.
+//! Names become addresses as with glibc, but without it, since its static form cannot load NSS: `/etc/hosts`, then the search
+//! domains and servers of a resolv.conf.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use hickory_proto::op::{Message, Query};
-use hickory_proto::rr::{Name, RData, RecordType};
+use hickory_proto::rr::Name;
+use parking_lot::Mutex;
 
-use crate::dns::relay::Relay;
+use super::name_server::{Failure, NameServer};
+use crate::dns::resolv_conf::ResolvConf;
 
 /// `host:port` does not lead anywhere.
 #[derive(Debug, thiserror::Error)]
@@ -19,20 +20,31 @@ pub enum ResolveError {
     /// No address for the name.
     #[error("no address found for the name {0:?}")]
     Unknown(String),
+    /// It is not known whether the name exists.
+    #[error("no address found for the name {0:?}: {1}")]
+    Failed(String, Failure),
 }
 
-/// Resolves `host:port`. Clones share one cache.
+/// Resolves names. Clones share one cache.
 #[derive(Debug, Clone)]
 pub struct Resolver {
-    relay: Arc<Relay>,
+    resolv_conf: PathBuf,
     hosts: PathBuf,
+    /// Built by the first query, and again when the file has changed.
+    servers: Arc<Mutex<Option<Arc<NameServers>>>>,
+}
+
+#[derive(Debug)]
+struct NameServers {
+    conf: ResolvConf,
+    servers: Vec<NameServer>,
 }
 
 impl Resolver {
-    /// Asks the servers of `resolv_conf`, which need not exist.
+    /// Follows `resolv_conf`, which need not exist.
     #[must_use]
     pub fn new(resolv_conf: PathBuf) -> Resolver {
-        Resolver { relay: Arc::new(Relay::new(resolv_conf, Vec::new())), hosts: PathBuf::from("/etc/hosts") }
+        Resolver { resolv_conf, hosts: PathBuf::from("/etc/hosts"), servers: Arc::default() }
     }
 
     /// All addresses of `host:port`, the better ones first.
@@ -41,32 +53,69 @@ impl Resolver {
     /// When it has none.
     pub async fn resolve(&self, address: &str) -> Result<Vec<SocketAddr>, ResolveError> {
         let (host, port) = split(address)?;
-        if let Ok(ip) = host.parse::<IpAddr>() {
-            return Ok(vec![SocketAddr::new(ip, port)]);
-        }
-        let mut ips = from_hosts(&self.hosts, host);
-        if ips.is_empty() {
-            let (four, six) = tokio::join!(self.query(host, RecordType::A), self.query(host, RecordType::AAAA));
-            ips = [four, six].concat();
-        }
-        if ips.is_empty() {
-            return Err(ResolveError::Unknown(host.to_owned()));
-        }
-        Ok(ips.into_iter().map(|ip| SocketAddr::new(ip, port)).collect())
+        Ok(self.lookup(host).await?.into_iter().map(|ip| SocketAddr::new(ip, port)).collect())
     }
 
-    async fn query(&self, host: &str, kind: RecordType) -> Vec<IpAddr> {
-        let Ok(mut name) = Name::from_utf8(host) else { return Vec::new() };
-        name.set_fqdn(true);
-        let mut question = Message::query();
-        question.add_query(Query::query(name, kind));
-        let Some(answer) = self.relay.query(&question).await else { return Vec::new() };
-        let address = |data: &RData| match data {
-            RData::A(four) => Some(IpAddr::V4(four.0)),
-            RData::AAAA(six) => Some(IpAddr::V6(six.0)),
-            _ => None,
-        };
-        answer.answers.iter().filter_map(|record| address(&record.data)).collect()
+    /// All addresses of a host, the better ones first.
+    ///
+    /// # Errors
+    /// When it has none.
+    pub async fn lookup(&self, host: &str) -> Result<Vec<IpAddr>, ResolveError> {
+        if let Ok(ip) = host.parse() {
+            return Ok(vec![ip]);
+        }
+        let mut ips = from_hosts(&self.hosts, host.strip_suffix('.').unwrap_or(host));
+        if ips.is_empty() && !host.is_empty() {
+            let failed = |failure| ResolveError::Failed(host.to_owned(), failure);
+            let servers = self.name_servers().map_err(failed)?;
+            ips = Box::pin(servers.search(host)).await.map_err(failed)?;
+        }
+        if ips.is_empty() { Err(ResolveError::Unknown(host.to_owned())) } else { Ok(ips) }
+    }
+
+    fn name_servers(&self) -> Result<Arc<NameServers>, Failure> {
+        let conf = ResolvConf::read(&self.resolv_conf);
+        let mut current = self.servers.lock();
+        match current.as_ref().filter(|current| current.conf == conf) {
+            Some(current) => Ok(current.clone()),
+            None => Ok(current.insert(Arc::new(NameServers::new(conf)?)).clone()),
+        }
+    }
+}
+
+impl NameServers {
+    fn new(conf: ResolvConf) -> Result<Self, Failure> {
+        let servers = conf.servers.iter().map(|address| NameServer::new(*address, &conf)).collect::<Result<_, _>>()?;
+        Ok(Self { conf, servers })
+    }
+
+    /// The addresses of the first candidate that has any.
+    async fn search(&self, host: &str) -> Result<Vec<IpAddr>, Failure> {
+        let mut outcome = Ok(Vec::new());
+        for name in self.conf.candidates(host).iter().filter_map(|name| Name::from_str_relaxed(name).ok()) {
+            match self.query(&name).await {
+                Ok(ips) if ips.is_empty() => {}
+                // One broken search domain must not hide the others.
+                Err(failure @ Failure::Rejected(..)) => outcome = Err(failure),
+                result => return result,
+            }
+        }
+        outcome
+    }
+
+    /// The first response that is not an error.
+    async fn query(&self, name: &Name) -> Result<Vec<IpAddr>, Failure> {
+        let mut servers: Vec<&NameServer> = self.servers.iter().collect();
+        servers.sort_by_cached_key(|server| server.is_silent());
+        let mut outcome = Ok(Vec::new());
+        for server in std::iter::repeat_n(&servers, self.conf.attempts).flatten() {
+            match server.lookup(name).await {
+                Ok(ips) => return Ok(ips),
+                Err(_) if matches!(outcome, Err(Failure::Rejected(..))) => {}
+                failure => outcome = failure,
+            }
+        }
+        outcome
     }
 }
 
@@ -101,7 +150,50 @@ fn from_hosts(file: &Path, host: &str) -> Vec<IpAddr> {
 
 #[cfg(test)]
 mod tests {
+    use hickory_proto::op::ResponseCode;
+
     use super::*;
+    use crate::dns::testing::{FakeServer, with_address};
+    use crate::dns::wire;
+
+    fn name_servers(text: &str, servers: &[&FakeServer]) -> NameServers {
+        let servers = servers.iter().map(|server| server.address).collect();
+        NameServers::new(ResolvConf { servers, ..ResolvConf::parse(text, "") }).unwrap()
+    }
+
+    /// Knows `nas.lan.test`, over TCP only, and fails for `broken.test`.
+    fn lan() -> FakeServer {
+        FakeServer::start(|query, tcp| {
+            let mut response = match wire::text(&query.queries[0].name).as_str() {
+                "nas.lan.test." => with_address(query, "192.0.2.7"),
+                name if name.ends_with("broken.test.") => return Some(wire::response(query, ResponseCode::ServFail)),
+                _ => return Some(wire::response(query, ResponseCode::NXDomain)),
+            };
+            response.metadata.truncation = !tcp;
+            response.answers.retain(|_| tcp);
+            Some(response)
+        })
+    }
+
+    #[tokio::test]
+    async fn a_short_name_is_found_past_a_refusing_server_and_a_broken_search_domain() {
+        let refusing = FakeServer::start(|query, _| Some(wire::response(query, ResponseCode::Refused)));
+        let servers = name_servers("search other.test broken.test lan.test", &[&refusing, &lan()]);
+        assert_eq!(servers.search("nas").await.unwrap(), [IpAddr::from([192, 0, 2, 7])]);
+        assert!(servers.search("absent.lan.test.").await.unwrap().is_empty());
+        let failure = name_servers("", &[&refusing]).search("nas").await.unwrap_err();
+        assert_eq!(failure.to_string(), "the name server 127.0.0.1 responded with REFUSED");
+    }
+
+    #[tokio::test]
+    async fn a_silent_server_delays_only_the_first_query() {
+        let silent = FakeServer::start(|_, _| None);
+        let servers = name_servers("search other.test lan.test\noptions timeout:1", &[&silent, &lan()]);
+        assert_eq!(servers.search("nas").await.unwrap(), [IpAddr::from([192, 0, 2, 7])]);
+        let mut names = silent.names();
+        names.dedup();
+        assert_eq!(names, ["nas.other.test."]);
+    }
 
     #[test]
     fn hosts_and_ports_are_told_apart() {
@@ -121,6 +213,7 @@ mod tests {
         let found = resolver.resolve("two:1").await.unwrap();
         assert_eq!(found, ["192.0.2.7:1".parse::<SocketAddr>().unwrap(), "[fd00::7]:1".parse().unwrap()]);
         assert_eq!(resolver.resolve("192.0.2.1:5").await.unwrap().len(), 1);
+        assert!(resolver.servers.lock().is_none(), "nothing is built before the first query");
         assert!(matches!(resolver.resolve("three:1").await, Err(ResolveError::Unknown(_))));
     }
 }
