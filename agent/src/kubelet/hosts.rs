@@ -1,11 +1,10 @@
-//! `/etc/hosts`, the hostname and the resolver configuration of a pod.
+//! `/etc/hosts` and the hostname of a pod.
 
 use std::net::IpAddr;
 
 use k8s_openapi::api::core::v1::{HostAlias, Pod};
 
 use super::containers;
-use crate::runtime::DnsConfig;
 
 /// Longest label of a hostname.
 const MAX_LABEL: usize = 63;
@@ -87,97 +86,6 @@ fn alias_lines(aliases: &[HostAlias]) -> String {
     lines
 }
 
-/// What the resolver of the cluster is.
-#[derive(Debug, Clone)]
-pub struct ClusterDns<'a> {
-    /// Its addresses.
-    pub servers: &'a [IpAddr],
-    /// `cluster.local`.
-    pub domain: &'a str,
-}
-
-/// The resolver configuration that `dnsPolicy` and `dnsConfig` ask for; `host` is the node's.
-pub fn dns(pod: &Pod, cluster: &ClusterDns<'_>, host: &DnsConfig) -> DnsConfig {
-    let spec = containers::spec(pod);
-    let policy = spec.dns_policy.as_deref().unwrap_or("ClusterFirst");
-    let in_cluster = match policy {
-        "ClusterFirstWithHostNet" => true,
-        "ClusterFirst" => !containers::is_host_network(pod),
-        _ => false,
-    };
-    let mut config = match policy {
-        "None" => DnsConfig::default(),
-        _ if in_cluster && !cluster.servers.is_empty() => {
-            let namespace = containers::namespace(pod);
-            let domain = cluster.domain;
-            let mut searches = vec![format!("{namespace}.svc.{domain}"), format!("svc.{domain}"), domain.to_owned()];
-            searches.extend(host.searches.iter().cloned());
-            DnsConfig {
-                servers: cluster.servers.iter().map(ToString::to_string).collect(),
-                searches,
-                options: vec!["ndots:5".to_owned()],
-            }
-        }
-        _ => host.clone(),
-    };
-    if let Some(own) = &spec.dns_config {
-        config.servers.extend(own.nameservers.iter().flatten().cloned());
-        config.searches.extend(own.searches.iter().flatten().cloned());
-        for option in own.options.iter().flatten() {
-            let name = option.name.as_deref().unwrap_or_default();
-            config.options.retain(|other| other.split(':').next() != Some(name));
-            config.options.push(match &option.value {
-                Some(value) => format!("{name}:{value}"),
-                None => name.to_owned(),
-            });
-        }
-    }
-    dedup(&mut config.servers);
-    dedup(&mut config.searches);
-    config.servers.truncate(3);
-    config
-}
-
-fn dedup(list: &mut Vec<String>) {
-    let mut seen = std::collections::BTreeSet::new();
-    list.retain(|item| seen.insert(item.clone()));
-}
-
-/// Reads a resolver configuration; what is not understood is skipped.
-pub fn parse_resolv_conf(text: &str) -> DnsConfig {
-    let mut config = DnsConfig::default();
-    for line in text.lines() {
-        let line = line.split(['#', ';']).next().unwrap_or_default();
-        let mut words = line.split_ascii_whitespace();
-        match words.next() {
-            Some("nameserver") => config.servers.extend(words.next().map(ToOwned::to_owned)),
-            // The last search line counts; a trailing dot is only spelling.
-            Some("search") => {
-                config.searches =
-                    words.map(|word| if word == "." { word } else { word.trim_end_matches('.') }.to_owned()).collect();
-            }
-            Some("options") => config.options.extend(words.map(ToOwned::to_owned)),
-            _ => {}
-        }
-    }
-    config
-}
-
-/// Writes a resolver configuration.
-pub fn format_resolv_conf(config: &DnsConfig) -> String {
-    let mut text = String::new();
-    if !config.searches.is_empty() {
-        text.push_str(&format!("search {}\n", config.searches.join(" ")));
-    }
-    for server in &config.servers {
-        text.push_str(&format!("nameserver {server}\n"));
-    }
-    if !config.options.is_empty() {
-        text.push_str(&format!("options {}\n", config.options.join(" ")));
-    }
-    text
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -185,23 +93,6 @@ mod tests {
     fn pod(spec: serde_json::Value) -> Pod {
         serde_json::from_value(serde_json::json!({"metadata": {"name": "web-0", "namespace": "n"}, "spec": spec}))
             .unwrap()
-    }
-
-    #[test]
-    fn cluster_first_searches_the_cluster_then_the_host() {
-        let servers = [IpAddr::from([10, 43, 0, 10])];
-        let cluster = ClusterDns { servers: &servers, domain: "cluster.local" };
-        let host = parse_resolv_conf("nameserver 1.1.1.1\nsearch example.com.\noptions edns0 # x\n");
-        let config = dns(&pod(serde_json::json!({"containers": []})), &cluster, &host);
-        assert_eq!(
-            format_resolv_conf(&config),
-            "search n.svc.cluster.local svc.cluster.local cluster.local example.com\nnameserver 10.43.0.10\noptions ndots:5\n"
-        );
-        let own = pod(serde_json::json!({"containers": [], "dnsPolicy": "None",
-            "dnsConfig": {"nameservers": ["9.9.9.9"], "options": [{"name": "ndots", "value": "2"}]}}));
-        assert_eq!(format_resolv_conf(&dns(&own, &cluster, &host)), "nameserver 9.9.9.9\noptions ndots:2\n");
-        let default = pod(serde_json::json!({"containers": [], "dnsPolicy": "Default"}));
-        assert_eq!(dns(&default, &cluster, &host), host);
     }
 
     #[test]
