@@ -406,7 +406,7 @@ fn convert<'a>(to: &str, value: &Value<'a>) -> Outcome<'a> {
 fn calendar<'a>(getter: &str, time: Timestamp, zone: &[Value<'a>]) -> Outcome<'a> {
     let zone = match zone {
         [] => TimeZone::UTC,
-        [Value::String(name)] => match TimeZone::get(name) {
+        [Value::String(name)] => match coracle_apimachinery::timezone::load(name) {
             Ok(zone) => zone,
             Err(_) if matches!(&**name, "" | "UTC" | "Z") => TimeZone::UTC,
             Err(_) => {

@@ -45,6 +45,7 @@ fn the_language() {
         "self.f > 1 && self.a < 1.5",
         "timestamp('2024-02-29T12:30:00Z').getDayOfMonth() == 28 && timestamp('2024-01-01T00:00:00Z').getFullYear() == 2024",
         "timestamp('2024-01-01T00:00:00Z') + duration('1h') == timestamp('2024-01-01T01:00:00Z')",
+        "timestamp('2026-07-01T10:00:00Z').getHours('Europe/Berlin') == 12",
         "duration('90m').getHours() == 1 && duration('1h') > duration('59m')",
         "size('héllo') == 5 && 'héllo'.size() == 5 && size([1, 2]) == 2",
         "self.name.matches('^[a-z]+-[0-9]+$') && self.name.startsWith('web') && self.name.contains('b-')",
