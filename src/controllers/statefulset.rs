@@ -1,10 +1,12 @@
 //! StatefulSets: pods with names and claims of their own, made and replaced in order.
 
+mod claims;
+
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use coracle_apimachinery::client::resource::{CONTROLLER_REVISIONS, PERSISTENT_VOLUME_CLAIMS, PODS, STATEFUL_SETS};
-use coracle_apimachinery::client::{Api, Informer, Key, Object, PatchKind};
+use coracle_apimachinery::client::{Api, Informer, Key, Object};
 use coracle_controller_runtime::{
     Controller, EventType, Events, Next, Queue, Reconcile, ReconcileError, Term, enqueue_owner, enqueue_self,
 };
@@ -12,9 +14,8 @@ use futures::future::{BoxFuture, FutureExt};
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{StatefulSet, StatefulSetSpec, StatefulSetStatus};
 use k8s_openapi::api::core::v1::{PersistentVolumeClaimVolumeSource, PodTemplateSpec, Volume};
-use serde_json::json;
 
-use super::retention::{Retention, is_going};
+use self::claims::claim_name;
 use super::workload::history::{self, History, REVISION_HASH};
 use super::workload::owner::claim_all;
 use super::workload::template::{PodName, controller_reference, pod};
@@ -26,7 +27,11 @@ pub fn start(term: &Term) {
     let (sets, pods) = (term.informers.of(&STATEFUL_SETS), term.informers.of(&PODS));
     let (revisions, claims) = (term.informers.of(&CONTROLLER_REVISIONS), term.informers.of(&PERSISTENT_VOLUME_CLAIMS));
     let api = term.api("statefulset-controller");
-    let subscriptions = vec![enqueue_self(&queue, &sets), enqueue_owner(&queue, &STATEFUL_SETS, &sets, &pods)];
+    let subscriptions = vec![
+        enqueue_self(&queue, &sets),
+        enqueue_owner(&queue, &STATEFUL_SETS, &sets, &pods),
+        claims::enqueue_on_deletion(&queue, &sets, &claims),
+    ];
     let reconcile = Arc::new(StatefulSets {
         events: term.recorder.events(&api, "statefulset-controller"),
         api,
@@ -227,6 +232,7 @@ impl StatefulSets {
                     break;
                 }
             }
+            result = result.and(self.restore_claims(&object, spec, &desired).await);
         }
         let members = self.members(&object, min_ready);
         let new = new_status(&object, spec, &status, &members, &desired, history.collisions);
@@ -296,79 +302,6 @@ impl StatefulSets {
             }
         }
     }
-
-    /// Gives the claims of all pods the owners that follow from the retention policy.
-    async fn keep_claims_owned(
-        &self,
-        object: &Object,
-        spec: &StatefulSetSpec,
-        desired: &Desired,
-    ) -> Result<(), ReconcileError> {
-        let templates = spec.volume_claim_templates.as_deref().unwrap_or_default();
-        if templates.is_empty() {
-            return Ok(());
-        }
-        let (retention, set) = (Retention::of(spec), controller_reference(&STATEFUL_SETS, object));
-        let pods: Vec<Arc<Object>> = self.pods.read().controlled_by(&object.uid).cloned().collect();
-        for pod in &pods {
-            let Some(ordinal) = ordinal(object.key.name(), pod.key.name()) else { continue };
-            let scaled_away = !(desired.start..desired.start.saturating_add(desired.replicas)).contains(&ordinal);
-            for template in templates {
-                let name = template.metadata.name.as_deref().unwrap_or_default();
-                let key = Key::new(object.key.namespace(), &claim_name(name, object.key.name(), ordinal));
-                let Some(claim) = self.claims.get(&key) else { continue };
-                let owner = controller_reference(&PODS, pod);
-                let Some(owners) = retention.owners(&claim.owners, &set, &owner, scaled_away) else { continue };
-                let version = claim.resource_version.to_string();
-                let patch = json!({"metadata": {"resourceVersion": version, "ownerReferences": owners}});
-                self.api.patch(&PERSISTENT_VOLUME_CLAIMS, &key, "", PatchKind::Merge, &patch).await?;
-            }
-        }
-        Ok(())
-    }
-
-    async fn ensure_claims(
-        &self,
-        object: &Object,
-        spec: &StatefulSetSpec,
-        ordinal: i32,
-        pod: &str,
-    ) -> Result<(), ReconcileError> {
-        let (name, namespace) = (object.key.name(), object.key.namespace());
-        for template in spec.volume_claim_templates.iter().flatten() {
-            let mut claim = template.clone();
-            let claim_name = claim_name(template.metadata.name.as_deref().unwrap_or_default(), name, ordinal);
-            if let Some(claim) = self.claims.get(&Key::new(namespace, &claim_name)) {
-                if claim.deleting.is_some() || is_going(&claim.owners, pod, None) {
-                    return Err(ReconcileError::NotYet(format!("claim {claim_name} is being deleted")));
-                }
-                continue;
-            }
-            claim.metadata.name = Some(claim_name.clone());
-            claim.metadata.namespace = Some(namespace.to_owned());
-            claim.status = None;
-            let labels = claim.metadata.labels.get_or_insert_default();
-            labels.extend(spec.selector.match_labels.clone().unwrap_or_default());
-            match self.api.create(&PERSISTENT_VOLUME_CLAIMS, namespace, &claim).await {
-                Ok(_) => {
-                    let message = format!("create Claim {claim_name} Pod {pod} in StatefulSet {name} success");
-                    self.events.record(&STATEFUL_SETS, object, EventType::Normal, "SuccessfulCreate", message);
-                }
-                Err(error) if error.is_already_exists() => {}
-                Err(error) => {
-                    let message =
-                        format!("create Claim {claim_name} for Pod {pod} in StatefulSet {name} failed error: {error}");
-                    self.events.record(&STATEFUL_SETS, object, EventType::Warning, "FailedCreate", message);
-                    return Err(error.into());
-                }
-            }
-        }
-        Ok(())
-    }
-}
-
-fn claim_name(template: &str, set: &str, ordinal: i32) -> String {
-    format!("{template}-{set}-{ordinal}")
 }
 
 fn desired(spec: &StatefulSetSpec, status: &StatefulSetStatus, history: &History) -> Desired {
