@@ -389,6 +389,9 @@ async fn attempt(
 /// The part of a transaction that brings the reservations of `old` to those of `new`; none is an object that does not exist.
 pub(super) fn reservations(resource: &Resource, old: Option<&Value>, new: Option<&Value>) -> Txn {
     let mut txn = Txn::default();
+    if let (Some(key), Some(old), None) = (resource.strategy.deleted_with, old, new) {
+        txn.then.push(Op::Delete { key: key(meta(old, "name")) });
+    }
     let Some(reservations) = resource.strategy.reservations else { return txn };
     let now = metadata::now();
     let [mut had, has] = [old, new].map(|object| object.map(|object| reservations(object, &now)).unwrap_or_default());

@@ -137,6 +137,8 @@ pub struct Strategy {
     /// The records by which an object holds what `allocate` chose for it; `now` is the time for new ones. The transaction that
     /// writes or deletes the object writes and deletes them too, and fails if another object has one of them.
     pub reservations: Option<fn(object: &Value, now: &str) -> Reservations>,
+    /// Key of a record, if it exists, that the transaction which deletes the object of this name deletes too.
+    pub deleted_with: Option<fn(name: &str) -> Bytes>,
     pub names: NameRule,
     /// Whether `metadata.generation` counts changes outside `metadata` and `status`.
     pub generation: bool,
@@ -181,6 +183,7 @@ impl Strategy {
         status_warnings: |_, _| {},
         allocate: None,
         reservations: None,
+        deleted_with: None,
         names: NameRule::Subdomain,
         generation: false,
         counted_metadata: None,
