@@ -17,6 +17,7 @@
 //! | [`overlay`] | the way to pods of other nodes |
 //! | [`proxy`] | Services and EndpointSlices to nftables |
 //! | [`policy`] | NetworkPolicies to nftables |
+//! | `firewall` | accept rules in the host's iptables |
 //! | [`nft`] | nftables transactions |
 //! | [`netlink`] | sockets, messages, links, routes, conntrack |
 //! | `feed` | one watch per collection for all who follow it |
@@ -33,6 +34,7 @@ pub mod check;
 pub mod config;
 mod contain;
 mod feed;
+mod firewall;
 pub mod host;
 pub mod ipam;
 mod mailbox;

@@ -70,6 +70,8 @@ pub struct Parts {
     pub dns: bool,
     /// Enforcement of NetworkPolicies.
     pub network_policy: bool,
+    /// Accept rules in the host's iptables.
+    pub firewall_rules: bool,
 }
 
 impl Network {
@@ -96,6 +98,7 @@ impl Network {
         let failed = |step: &str, source| NetworkError::Kernel { step: step.to_owned(), source };
         let policy = start_policy(&config, parts, &ipam).await?;
         let policy = policy.map(|policy| policy.follow(client.clone(), shutdown.clone()));
+        start_firewall(&config, parts, shutdown).await?;
         let relist = Relist::new();
         let proxy = if parts.service_proxy {
             let (health, followed) = watch::channel(Default::default());
@@ -170,10 +173,11 @@ impl Network {
         let own: Follower = Box::new(move |event| network.take_own_node(&event));
         let all: Follower = Box::new(move |event| overlay.send(overlay::Input::Node(event)));
         let sources = [
-            (recall::SERVICES, [to_proxy(proxy::Input::Service), to_dns(dns::Source::Services)]),
-            (recall::SLICES, [to_proxy(proxy::Input::Slice), to_dns(dns::Source::Slices)]),
-            (recall::NAMESPACES, [None, to_dns(dns::Source::Namespaces)]),
-            (recall::NODES, [Some(own), Some(all)]),
+            (recall::SERVICES, vec![to_proxy(proxy::Input::Service), to_dns(dns::Source::Services)]),
+            (recall::SLICES, vec![to_proxy(proxy::Input::Slice), to_dns(dns::Source::Slices)]),
+            (recall::NAMESPACES, vec![to_dns(dns::Source::Namespaces)]),
+            (recall::NODES, vec![Some(own), Some(all), to_dns(dns::Source::Nodes)]),
+            (recall::CUSTOM_DNS, vec![to_dns(dns::Source::Custom)]),
         ];
         let collections: Vec<_> = sources.iter().map(|(collection, _)| *collection).collect();
         let (recorder, known) = recall::recall(&config.agent_dir.join("net"), &collections)
@@ -183,7 +187,10 @@ impl Network {
             feed.follow(client, followers.into_iter().flatten().collect(), relist, shutdown);
         }
         if parts.dns {
-            dns::start(&config.cluster_domain, &config.cluster_dns, config.resolv_conf.clone(), events, shutdown);
+            // Without the proxy nothing rewrites the port, unless its tables are left from an earlier run.
+            let ports = if parts.service_proxy { &[dns::LISTEN_PORT][..] } else { &[dns::LISTEN_PORT, dns::PORT] };
+            let (file, addresses) = (config.resolv_conf.clone(), config.cluster_dns.as_slice());
+            dns::start(&config.cluster_domain, (addresses, ports), file, client.clone(), events, shutdown);
         }
         Ok(())
     }
@@ -343,6 +350,28 @@ async fn start_policy(config: &NetworkConfig, parts: Parts, ipam: &Ipam) -> Resu
         } else {
             policy::disable(&config).map(|()| None)
         }
+    })
+    .await
+}
+
+async fn start_firewall(
+    config: &NetworkConfig,
+    parts: Parts,
+    shutdown: &CancellationToken,
+) -> Result<(), NetworkError> {
+    let (config, shutdown) = (config.clone(), shutdown.clone());
+    on_thread(move || {
+        let outcome = if parts.firewall_rules {
+            let step = "follow the host's firewall".to_owned();
+            super::firewall::start(&config, shutdown).map_err(|source| NetworkError::Kernel { step, source })
+        } else {
+            super::firewall::remove(&config.instance_id)
+        };
+        // Most hosts need no such rules, so the node starts without.
+        if let Err(error) = outcome {
+            tracing::error!(error = super::describe(&error), "failed to update the host's firewall");
+        }
+        Ok(())
     })
     .await
 }

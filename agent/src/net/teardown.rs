@@ -58,6 +58,15 @@ pub(super) fn remember(config: &NetworkConfig) -> Result<(), NetworkError> {
     write_by_rename(&path, &record).map_err(|source| NetworkError::Storage { step: "write", path, source })
 }
 
+/// The ranges of pods and Services that the node of this folder last ran with.
+pub fn last_ranges(agent_dir: &Path) -> Option<(Vec<IpNet>, Vec<IpNet>)> {
+    let record: Record = serde_json::from_slice(&std::fs::read(agent_dir.join(FILE)).ok()?).ok()?;
+    let parse = |texts: &[String]| {
+        texts.iter().map(|text| text.parse().ok()).collect::<Option<Vec<IpNet>>>().filter(|ranges| !ranges.is_empty())
+    };
+    parse(&record.cluster_cidrs).zip(parse(&record.service_cidrs))
+}
+
 /// Removes links, tables, routes, addresses and changed settings of a stopped instance, wherever it ran. Blocking, goes
 /// on after errors and returns them all. A namespace that is gone has taken everything with it.
 ///
@@ -102,6 +111,7 @@ fn remove_all(instance_id: &str, agent_dir: &Path, record: Option<&Record>) -> V
         .and_then(|mut kernel| kernel.delete());
     errors.extend(tables.err().map(NetworkError::from));
     errors.extend(super::policy::delete_table(instance_id).err());
+    errors.extend(super::firewall::remove(instance_id).err());
     let parsed = |texts: fn(&Record) -> &[String]| -> Vec<IpNet> {
         record.map(texts).unwrap_or_default().iter().filter_map(|text| text.parse().ok()).collect()
     };

@@ -5,10 +5,12 @@
 //! | module | what it holds |
 //! | --- | --- |
 //! | [`expr`] | the expressions that rules are made of |
+//! | [`foreign`] | single rules in chains of iptables-nft |
 //! | `read` | what the kernel holds, and what others delete of it |
 //! | (here) | transactions: tables, chains, rules, sets, elements |
 
 pub mod expr;
+pub mod foreign;
 mod read;
 
 use super::netlink::message::{APPEND, Batch, CREATE, Writer};

@@ -29,7 +29,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Peers that are probed at a time. Each takes a socket and a neighbour entry, so of more new peers a random sample is probed.
 const PENDING_MAX: usize = 32;
 /// Port of the discard service (RFC 863), which nobody runs.
-const CLOSED_PORT: u16 = 9;
+pub(in crate::net) const CLOSED_PORT: u16 = 9;
 const ECHO_HEADER: usize = 8;
 
 /// A node that is to be asked.

@@ -9,6 +9,7 @@
 //! | `cluster` | stories of several nodes |
 //! | `announce` | addresses of load balancers |
 //! | `policy_cluster`, `policy`, `cyclonus` | NetworkPolicies: the harness, our stories, the cases of cyclonus |
+//! | `firewall` | hosts whose iptables drop |
 //! | `figures` | what large clusters cost |
 
 mod announce;
@@ -16,6 +17,7 @@ mod cluster;
 mod cyclonus;
 mod dns;
 mod figures;
+mod firewall;
 mod lifecycle;
 mod node;
 mod policy;
