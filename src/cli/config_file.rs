@@ -60,6 +60,18 @@ pub fn merge(command: &clap::Command, argv: Vec<OsString>) -> anyhow::Result<Mer
     done(merged, merging.ignored)
 }
 
+/// The data folder that the file or its drop-ins name.
+///
+/// # Errors
+/// They cannot be read, or the value is no path.
+pub fn data_dir(path: &Path, must_exist: bool) -> anyhow::Result<Option<PathBuf>> {
+    match read(path, must_exist)?.remove("data-dir") {
+        None => Ok(None),
+        Some((Value::String(folder), _)) if !folder.is_empty() => Ok(Some(folder.into())),
+        Some((_, file)) => bail!("{}: key \"data-dir\": expected the path of a folder", file.display()),
+    }
+}
+
 /// Whether the command line or the environment sets a flag.
 fn is_given(matches: &ArgMatches, id: &str) -> bool {
     matches!(matches.value_source(id), Some(ValueSource::CommandLine | ValueSource::EnvVariable))
@@ -102,7 +114,8 @@ impl<'a> Merging<'a> {
 
     /// The flags that a key of the file stands for; none when something stronger has set it.
     fn setting(&mut self, key: &str, value: &Value, chosen: &ArgMatches) -> Result<Vec<OsString>, String> {
-        if let Some(flag) = self.find(key) {
+        // Keys of k3s may be empty.
+        if let Some(flag) = self.find(key).filter(|_| !value.is_null() || k3s::find(key).is_none()) {
             let flags = as_flags(key, value, flag.get_action())?;
             return Ok(if is_given(chosen, flag.get_id().as_str()) { Vec::new() } else { flags });
         }
@@ -137,11 +150,11 @@ impl<'a> Merging<'a> {
         }
     }
 
-    /// Our flags for `--kubelet-arg` and `--kube-apiserver-arg`, unless they are set themselves.
+    /// Our flags for `--kubelet-arg` and its like, unless they are set themselves.
     fn component_flags(&mut self, chosen: &ArgMatches) -> Vec<OsString> {
         let mut found = Vec::new();
-        for (component, id) in [("kubelet-arg", "kubelet_arg"), ("kube-apiserver-arg", "kube_apiserver_arg")] {
-            let given = chosen.try_get_many::<String>(id).ok().flatten();
+        for component in ["kubelet-arg", "kube-apiserver-arg", "kube-controller-manager-arg"] {
+            let given = chosen.try_get_many::<String>(&component.replace('-', "_")).ok().flatten();
             for text in given.into_iter().flatten() {
                 let (name, value) = text.trim_start_matches('-').split_once('=').unwrap_or((text, "true"));
                 let flag = k3s::of_component(component, name, self.flags).and_then(|name| self.find(&name));

@@ -1,17 +1,21 @@
 //! `coracle uninstall`: stops an instance and removes everything it made. Goes on after errors and reports them all.
 
-use std::io::ErrorKind;
+mod data;
+mod target;
+
+use std::io::{ErrorKind, IsTerminal};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use coracle_agent::instance::Instance;
-use coracle_agent::volume::{csi, mounts};
+use coracle_agent::volume::csi;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::args::{DATA_DIR, KUBECONFIG, UninstallArgs};
+use self::target::{Layout, Selection, Target};
+use super::args::{CONFIG, DATA_DIR, KUBECONFIG, UninstallArgs};
 use super::kubectl;
 use super::node_logs::POD_LOGS;
 use crate::lock::DataDirLock;
@@ -27,14 +31,30 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
     if !nix::unistd::geteuid().is_root() {
         bail!("uninstall needs root: run it with sudo");
     }
-    let whole = args.data_dir.is_none();
-    let data_dir = args.data_dir.unwrap_or_else(|| PathBuf::from(DATA_DIR));
+    let layout =
+        Layout { units: UNITS.as_ref(), binary: BINARY.as_ref(), config: CONFIG.as_ref(), data_dir: DATA_DIR.as_ref() };
+    let is_explicit = args.data_dir.is_some();
+    let Target { data_dir, installed: whole, others } = match args.data_dir {
+        Some(data_dir) => Target { data_dir, installed: false, others: Vec::new() },
+        None => {
+            let data_dir = std::env::var_os("CORACLE_DATA_DIR").filter(|value| !value.is_empty()).map(PathBuf::from);
+            layout.target(Selection { data_dir, config: args.config })?
+        }
+    };
     if !whole && !data_dir.exists() {
         bail!("--data-dir {:?}: there is no such folder", data_dir.display());
     }
+    let exclusive = is_explicit || data_dir == layout.data_dir;
+    let holds_other_files = || std::fs::read_dir(&data_dir).is_ok_and(|mut entries| entries.next().is_some());
+    if !exclusive && !whole && !data_dir.join("server").exists() && holds_other_files() {
+        bail!("the data folder {:?} holds no instance of Coracle; nothing was removed", data_dir.display());
+    }
+    if !args.yes && std::io::stdin().is_terminal() && std::io::stderr().is_terminal() {
+        confirm(&data::volumes_with_data(&data_dir))?;
+    }
     let mut errors = Vec::new();
     if whole {
-        stop_units(&mut errors);
+        stop_units(&layout.units(), &mut errors);
     }
     // The name of an instance follows from its folder, so it is taken before the folder goes.
     let instance = Instance::of(&data_dir);
@@ -54,13 +74,12 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
         csi::root::remove_empty(Path::new(csi::root::WELL_KNOWN));
         coracle_agent::kubelet::pod_logs::remove_empty(Path::new(POD_LOGS));
     }
-    if let Err(error) = mounts::detach_below(&data_dir.canonicalize().unwrap_or_else(|_| data_dir.clone())) {
-        errors.push(error.to_string());
-    }
     if let Some(kubeconfig) = own_kubeconfig(&data_dir) {
         remove(&kubeconfig, &mut errors);
     }
-    remove(&data_dir, &mut errors);
+    for place in data::remove_data(&data_dir, exclusive, &mut errors).iter().chain(&others) {
+        println!("not removed, and may hold data or keys: {}", place.display());
+    }
     if whole {
         for path in [Path::new(KUBECONFIG).parent().unwrap_or(Path::new("/etc/coracle")), Path::new(BINARY)] {
             remove(path, &mut errors);
@@ -89,29 +108,30 @@ fn own_kubeconfig(data_dir: &Path) -> Option<PathBuf> {
     (authority(&path)? == ours).then_some(path)
 }
 
-/// The units that install.sh made for the installed binary: `coracle`, `coracle-agent` or another name.
-fn units(dir: &Path) -> Vec<String> {
-    let Ok(entries) = std::fs::read_dir(dir) else { return Vec::new() };
-    let ours = |path: &Path| {
-        let start = format!("ExecStart={BINARY} ");
-        std::fs::read_to_string(path).is_ok_and(|text| text.lines().any(|line| line.starts_with(&start)))
-    };
-    let names = entries.flatten().filter_map(|entry| {
-        let name = entry.file_name().into_string().ok()?;
-        (name.starts_with("coracle") && name.ends_with(".service") && ours(&entry.path())).then_some(name)
-    });
-    names.collect()
+/// Requests confirmation before the data of `volumes` is deleted.
+fn confirm(volumes: &[PathBuf]) -> anyhow::Result<()> {
+    if volumes.is_empty() {
+        return Ok(());
+    }
+    eprintln!("These volumes hold data:");
+    volumes.iter().for_each(|volume| eprintln!("  {}", volume.display()));
+    eprint!("Delete them with the instance? [y/N] ");
+    let mut response = String::new();
+    std::io::stdin().read_line(&mut response)?;
+    if !["y", "yes"].contains(&response.trim().to_lowercase().as_str()) {
+        bail!("nothing was removed");
+    }
+    Ok(())
 }
 
-fn stop_units(errors: &mut Vec<String>) {
-    let units = units(Path::new(UNITS));
+fn stop_units(units: &[String], errors: &mut Vec<String>) {
     let systemctl = kubectl::find("systemctl");
     let control = |args: &[&str]| {
         if let Some(systemctl) = &systemctl {
             let _ = Command::new(systemctl).args(args).output();
         }
     };
-    for unit in &units {
+    for unit in units {
         control(&["disable", "--now", unit]);
         control(&["reset-failed", unit]);
         for path in [format!("{UNITS}/{unit}"), format!("{UNITS}/{unit}.env")] {
@@ -147,24 +167,5 @@ fn remove(path: &Path, errors: &mut Vec<String>) {
     match coracle_agent::tree::remove(path) {
         Err(error) if error.kind() != ErrorKind::NotFound => errors.push(format!("remove {}: {error}", path.display())),
         _ => {}
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_units_of_the_installed_binary_are_removed() {
-        let dir = tempfile::tempdir().unwrap();
-        let write = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).unwrap();
-        write("coracle.service", "[Service]\nExecStart=/usr/local/bin/coracle server \n");
-        write("coracle-agent.service", "[Service]\nExecStart=/usr/local/bin/coracle agent '--node-name=a'\n");
-        write("coracle-other.service", "[Service]\nExecStart=/opt/bin/coracle server\n");
-        write("coracles.service.env", "ExecStart=/usr/local/bin/coracle server\n");
-        write("else.service", "[Service]\nExecStart=/usr/local/bin/coracle server\n");
-        let mut found = units(dir.path());
-        found.sort();
-        assert_eq!(found, ["coracle-agent.service", "coracle.service"]);
     }
 }

@@ -1,0 +1,96 @@
+//! Removal of the data folder, which may be a link to another disk or hold such links.
+
+use std::path::{Path, PathBuf};
+
+use coracle_agent::volume::mounts;
+
+use super::remove;
+
+/// What an instance and install.sh put into a data folder.
+const OWN_ENTRIES: [&str; 5] = ["server", "agent", "storage", "join-token", "credentialprovider"];
+/// Folders with data or keys that people move to another disk.
+const MOVABLE: [&str; 7] =
+    ["server", "server/db", "server/snapshots", "agent", "agent/store", "agent/images", "storage"];
+
+/// Removes the data; returns the places where something stays.
+///
+/// Only a folder that is `exclusive` and no link goes whole. Any other may be a disk or a home that holds more than this instance.
+pub(super) fn remove_data(data_dir: &Path, exclusive: bool, errors: &mut Vec<String>) -> Vec<PathBuf> {
+    // Without a final slash, which would make a link look like its target.
+    let data_dir: PathBuf = data_dir.components().collect();
+    let Ok(real) = data_dir.canonicalize() else {
+        remove(&data_dir, errors);
+        return Vec::new();
+    };
+    let links = MOVABLE.iter().map(|name| real.join(name)).filter(|path| path.is_symlink());
+    let mut left: Vec<PathBuf> = links.filter_map(|link| link.canonicalize().ok()).collect();
+    let whole = exclusive && !data_dir.is_symlink();
+    // The content first: the folder may be the mount point of a disk, which would keep the data once it is detached.
+    let entries = std::fs::read_dir(&real).into_iter().flatten().flatten();
+    for entry in entries.filter(|entry| whole || OWN_ENTRIES.iter().any(|name| entry.file_name() == *name)) {
+        errors.extend(mounts::detach_below(&entry.path()).err().map(|error| error.to_string()));
+        remove(&entry.path(), errors);
+    }
+    if whole {
+        errors.extend(mounts::detach_below(&real).err().map(|error| error.to_string()));
+        remove(&real, errors);
+    } else if std::fs::remove_dir(&real).is_err() {
+        left.push(real);
+    }
+    if data_dir.is_symlink() {
+        remove(&data_dir, errors);
+    }
+    left.retain(|folder| has_entries(folder));
+    left
+}
+
+/// The volumes of the storage class `local-path` that hold data.
+pub(super) fn volumes_with_data(data_dir: &Path) -> Vec<PathBuf> {
+    let storage = data_dir.join("storage");
+    if storage.is_symlink() {
+        return Vec::new();
+    }
+    let volumes = std::fs::read_dir(storage).into_iter().flatten().flatten().map(|entry| entry.path());
+    volumes.filter(|volume| has_entries(volume)).collect()
+}
+
+fn has_entries(folder: &Path) -> bool {
+    std::fs::read_dir(folder).is_ok_and(|mut entries| entries.next().is_some())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::symlink;
+
+    fn fill(folder: &Path, files: &[&str]) {
+        for file in files.iter().map(|file| folder.join(file)) {
+            std::fs::create_dir_all(file.parent().unwrap()).unwrap();
+            std::fs::write(file, "x").unwrap();
+        }
+    }
+
+    #[test]
+    fn data_behind_a_link_goes_and_files_of_others_stay() {
+        let dir = tempfile::tempdir().unwrap();
+        let (disk, link) = (dir.path().canonicalize().unwrap().join("disk"), dir.path().join("data"));
+        let mut errors = Vec::new();
+        fill(&disk, &["server/cluster.key", "agent/node.secret", "storage/pvc-1/file", "join-token"]);
+        std::fs::create_dir(disk.join("storage/pvc-2")).unwrap();
+        symlink(&disk, &link).unwrap();
+        assert_eq!(volumes_with_data(&link), [link.join("storage/pvc-1")]);
+        assert_eq!(remove_data(&link.join(""), true, &mut errors), [Path::new(""); 0]);
+        assert!(!disk.exists() && !link.is_symlink());
+
+        fill(&disk, &["server/cluster.key", "photos/cat.jpg"]);
+        symlink(&disk, &link).unwrap();
+        assert_eq!(remove_data(&link, true, &mut errors), [disk.as_path()]);
+        assert!(!disk.join("server").exists() && disk.join("photos/cat.jpg").exists());
+
+        fill(&link, &["server/cluster.key", "notes"]);
+        symlink(&disk, link.join("storage")).unwrap();
+        assert_eq!(remove_data(&link, true, &mut errors), [disk.as_path()]);
+        assert!(!link.exists());
+        assert_eq!(errors, [""; 0]);
+    }
+}

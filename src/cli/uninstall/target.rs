@@ -1,0 +1,184 @@
+//! Which instance `coracle uninstall` removes: the one that a server with the same flags, environment and configuration would run.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use crate::cli::config_file;
+
+/// Where install.sh puts things.
+pub(super) struct Layout<'a> {
+    pub units: &'a Path,
+    pub binary: &'a Path,
+    pub config: &'a Path,
+    pub data_dir: &'a Path,
+}
+
+/// What the caller's environment and `--config` name.
+#[derive(Default)]
+pub(super) struct Selection {
+    pub data_dir: Option<PathBuf>,
+    pub config: Option<PathBuf>,
+}
+
+/// What is removed.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Target {
+    pub data_dir: PathBuf,
+    /// It is the installed instance: units, binary and configuration go with it.
+    pub installed: bool,
+    /// Data folders of other units, which stay.
+    pub others: Vec<PathBuf>,
+}
+
+impl Layout<'_> {
+    /// The units that install.sh made for the installed binary: `coracle`, `coracle-agent` or another name.
+    pub fn units(&self) -> Vec<String> {
+        let Ok(entries) = std::fs::read_dir(self.units) else { return Vec::new() };
+        let names = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok());
+        let ours =
+            |name: &String| name.starts_with("coracle") && name.ends_with(".service") && self.start(name).is_some();
+        names.filter(ours).collect()
+    }
+
+    /// The arguments in a unit's `ExecStart`, if it runs the installed binary.
+    fn start(&self, unit: &str) -> Option<Vec<String>> {
+        let text = std::fs::read_to_string(self.units.join(unit)).ok()?;
+        let start = format!("ExecStart={} ", self.binary.display());
+        let line = text.lines().find_map(|line| line.strip_prefix(&start))?;
+        Some(words(&line.replace("%%", "%").replace("$$", "$")))
+    }
+
+    /// The data folder that a unit runs with.
+    fn data_dir_of(&self, unit: &str) -> anyhow::Result<PathBuf> {
+        let arguments = self.start(unit).unwrap_or_default();
+        let environment = std::fs::read_to_string(self.units.join(format!("{unit}.env"))).unwrap_or_default();
+        let setting = |long, short, variable: &str| {
+            let assigned = environment.lines().rev().find_map(|line| line.strip_prefix(variable)?.strip_prefix('='));
+            let value = flag(&arguments, long, short).or_else(|| words(assigned?).pop());
+            // A unit's working directory is the root.
+            value.map(|value| Path::new("/").join(value))
+        };
+        if let Some(data_dir) = setting("--data-dir", "-d", "CORACLE_DATA_DIR") {
+            return Ok(data_dir);
+        }
+        let config = setting("--config", "-c", "CORACLE_CONFIG_FILE");
+        Ok(Path::new("/").join(self.configured(config.as_deref())?))
+    }
+
+    /// The data folder by a configuration file, or by the default one.
+    fn configured(&self, config: Option<&Path>) -> anyhow::Result<PathBuf> {
+        let named = config_file::data_dir(config.unwrap_or(self.config), config.is_some())?;
+        Ok(named.unwrap_or_else(|| self.data_dir.to_owned()))
+    }
+
+    /// The instance to remove when `--data-dir` is not given.
+    ///
+    /// # Errors
+    /// A configuration file cannot be read: a guess could delete another instance.
+    pub fn target(&self, selection: Selection) -> anyhow::Result<Target> {
+        let units = self.units();
+        let mut installed: BTreeSet<_> = units.iter().map(|unit| self.data_dir_of(unit)).collect::<Result<_, _>>()?;
+        if installed.is_empty() {
+            installed.insert(self.configured(None)?);
+        }
+        let selected = match selection {
+            Selection { data_dir: Some(data_dir), .. } => data_dir,
+            Selection { config: Some(config), .. } => self.configured(Some(&config))?,
+            Selection { .. } => {
+                let only = installed.first().filter(|_| installed.len() == 1).cloned();
+                let data_dir = only.map_or_else(|| self.configured(None), Ok)?;
+                installed.remove(&data_dir);
+                return Ok(Target { data_dir, installed: true, others: installed.into_iter().collect() });
+            }
+        };
+        let resolved = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
+        let installed = installed.iter().all(|data_dir| resolved(data_dir) == resolved(&selected));
+        Ok(Target { data_dir: selected, installed, others: Vec::new() })
+    }
+}
+
+/// The last value of a flag.
+fn flag(arguments: &[String], long: &str, short: &str) -> Option<String> {
+    let value = |(index, argument): (usize, &String)| {
+        if argument == long || argument == short {
+            return arguments.get(index + 1).cloned();
+        }
+        let attached = argument.strip_prefix(short).map(|rest| rest.strip_prefix('=').unwrap_or(rest));
+        attached.or_else(|| argument.strip_prefix(long)?.strip_prefix('=')).map(str::to_owned)
+    };
+    arguments.iter().enumerate().rev().find_map(value)
+}
+
+/// Splits a line that install.sh has quoted.
+fn words(line: &str) -> Vec<String> {
+    let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
+    let mut characters = line.chars();
+    while let Some(character) = characters.next() {
+        match (quote, character) {
+            (None, ' ' | '\t') => words.extend(word.take()),
+            (None, '\'' | '"') => quote = Some(character),
+            (Some(open), _) if open == character => quote = None,
+            (None | Some('"'), '\\') => word.get_or_insert_default().extend(characters.next()),
+            _ => word.get_or_insert_default().push(character),
+        }
+    }
+    words.extend(word);
+    words
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn with_layout(test: impl FnOnce(&Layout<'_>, &dyn Fn(&str, &str))) {
+        let dir = tempfile::tempdir().unwrap();
+        let config = dir.path().join("config.yaml");
+        let binary = Path::new("/usr/local/bin/coracle");
+        let layout = Layout { units: dir.path(), binary, config: &config, data_dir: Path::new("/default") };
+        test(&layout, &|name, text| std::fs::write(dir.path().join(name), text).unwrap());
+    }
+
+    #[test]
+    fn only_units_of_the_installed_binary_are_removed() {
+        with_layout(|layout, write| {
+            write("coracle.service", "[Service]\nExecStart=/usr/local/bin/coracle server \n");
+            write("coracle-agent.service", "[Service]\nExecStart=/usr/local/bin/coracle agent '--node-name=a'\n");
+            write("coracle-other.service", "[Service]\nExecStart=/opt/bin/coracle server\n");
+            write("coracles.service.env", "ExecStart=/usr/local/bin/coracle server\n");
+            write("else.service", "[Service]\nExecStart=/usr/local/bin/coracle server\n");
+            let mut found = layout.units();
+            found.sort();
+            assert_eq!(found, ["coracle-agent.service", "coracle.service"]);
+        });
+    }
+
+    #[test]
+    fn the_instance_is_the_one_that_a_server_would_run() {
+        with_layout(|layout, write| {
+            let target = |data_dir: Option<&str>, config: Option<&str>| {
+                let config = config.map(|name| layout.units.join(name));
+                let target = layout.target(Selection { data_dir: data_dir.map(PathBuf::from), config }).unwrap();
+                (target.data_dir.display().to_string(), target.installed)
+            };
+            assert_eq!(target(None, None), ("/default".into(), true));
+            assert_eq!(target(Some("/second"), None), ("/second".into(), false));
+            write("other.yaml", "data-dir: /other\n");
+            assert_eq!(target(None, Some("other.yaml")), ("/other".into(), false));
+            assert_eq!(target(Some("/second"), Some("other.yaml")), ("/second".into(), false));
+            write("config.yaml", "data-dir: /configured\n");
+            assert_eq!(target(None, None), ("/configured".into(), true));
+            assert_eq!(target(Some("/default"), None), ("/default".into(), false));
+            write("coracle.service", "ExecStart=/usr/local/bin/coracle server '--disable=x' \n");
+            write("coracle.service.env", "CORACLE_DATA_DIR=\"/by \\$env\"\n");
+            assert_eq!(target(None, None), ("/by $env".into(), true));
+            assert_eq!(target(Some("/by $env"), None), ("/by $env".into(), true));
+            write("coracle.service", "ExecStart=/usr/local/bin/coracle server '-d' '/it'\\''s 5%%' \n");
+            assert_eq!(target(None, None), ("/it's 5%".into(), true));
+            write("coracle-two.service", "ExecStart=/usr/local/bin/coracle server \n");
+            assert_eq!(layout.target(Selection::default()).unwrap().others, [Path::new("/it's 5%")]);
+            assert_eq!(target(Some("/configured"), None), ("/configured".into(), false));
+            write("config.yaml", "data-dir: [");
+            assert!(layout.target(Selection::default()).is_err());
+        });
+    }
+}
