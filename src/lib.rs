@@ -23,6 +23,7 @@
 //! | [`component_config`] | strict reading of the configuration files of upstream's API server |
 //! | [`catalog`] | compressed tables of text: descriptions of fields and columns |
 //! | [`heavy`] | long computations away from the async workers |
+//! | [`process`] | limits and restart of the own process |
 //! | [`lock`] | one process for each data folder |
 //!
 //! Modules import only from those below them: `order_tests` has the order.
@@ -38,6 +39,7 @@ pub mod heavy;
 pub mod lock;
 pub mod metrics;
 pub mod node;
+pub mod process;
 pub mod programs;
 pub mod server;
 pub mod storage;

@@ -3,11 +3,12 @@
 use std::path::{Path, PathBuf};
 
 /// From the lowest to the highest.
-const ORDER: [&str; 14] = [
+const ORDER: [&str; 15] = [
     "component_config",
     "catalog",
     "heavy",
     "lock",
+    "process",
     "programs",
     "storage",
     "webhook",

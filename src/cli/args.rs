@@ -47,7 +47,7 @@ pub enum Command {
     SecretsEncrypt(super::secrets_encrypt::SecretsEncryptArgs),
     /// Check that this machine's kernel has what Coracle needs
     CheckConfig,
-    /// Stop an instance and remove everything it made; asks nothing
+    /// Stop an instance and remove everything it made
     Uninstall(UninstallArgs),
     /// Print a completion script for a shell
     Completion {
@@ -145,64 +145,6 @@ pub struct ServerArgs {
         help_heading = "Listener"
     )]
     pub max_mutating_requests_inflight: u32,
-    /// Address range of pods; for dual stack one of each family, such as "10.42.0.0/16,fd42::/56"
-    #[arg(
-        long,
-        env = "CORACLE_CLUSTER_CIDR",
-        default_value = "10.42.0.0/16",
-        value_name = "CIDR",
-        help_heading = "Network"
-    )]
-    pub cluster_cidr: String,
-    /// Address range of Services; for dual stack one of each family, such as "10.43.0.0/16,fd43::/112"
-    #[arg(
-        long,
-        env = "CORACLE_SERVICE_CIDR",
-        default_value = "10.43.0.0/16",
-        value_name = "CIDR",
-        help_heading = "Network"
-    )]
-    pub service_cidr: String,
-    /// Ports of NodePort Services
-    #[arg(
-        long,
-        env = "CORACLE_SERVICE_NODE_PORT_RANGE",
-        default_value = "30000-32767",
-        value_name = "FROM-TO",
-        help_heading = "Network"
-    )]
-    pub service_node_port_range: String,
-    /// Addresses of the cluster DNS (default: the tenth of each Service range)
-    #[arg(long, env = "CORACLE_CLUSTER_DNS", value_delimiter = ',', value_name = "IP", help_heading = "Network")]
-    pub cluster_dns: Vec<IpAddr>,
-    /// Addresses for Services of type LoadBalancer, which one ready node each announces by ARP and NDP: ranges and networks such as
-    /// "192.0.2.100-192.0.2.120,2001:db8::/120" (default: such Services get addresses of nodes)
-    #[arg(
-        long,
-        env = "CORACLE_LOADBALANCER_POOL",
-        value_delimiter = ',',
-        value_name = "RANGE",
-        help_heading = "Network"
-    )]
-    pub loadbalancer_pool: Vec<String>,
-    /// How pods of different nodes reach each other: vxlan, host-gw (all nodes on one L2 segment) or none
-    #[arg(
-        long,
-        env = "CORACLE_FLANNEL_BACKEND",
-        default_value = "vxlan",
-        value_name = "BACKEND",
-        help_heading = "Network"
-    )]
-    pub flannel_backend: String,
-    /// DNS domain of the cluster
-    #[arg(
-        long,
-        env = "CORACLE_CLUSTER_DOMAIN",
-        default_value = "cluster.local",
-        value_name = "DOMAIN",
-        help_heading = "Network"
-    )]
-    pub cluster_domain: String,
     /// File to write the administrator's kubeconfig to
     #[arg(long, short = 'o', env = "CORACLE_KUBECONFIG_OUTPUT", default_value = KUBECONFIG, value_name = "FILE", help_heading = "Client")]
     pub write_kubeconfig: PathBuf,
@@ -215,7 +157,13 @@ pub struct ServerArgs {
     /// A flag of upstream's API server, NAME=VALUE; may be repeated. Those work that are flags here
     #[arg(long, value_name = "NAME=VALUE")]
     pub kube_apiserver_arg: Vec<String>,
-    /// What is recorded of the requests to the API. Groups come last: their heading in the help would hold for whatever follows.
+    /// A flag of upstream's controller manager, NAME=VALUE; may be repeated. Supported: node-cidr-mask-size[-ipv4|-ipv6]
+    #[arg(long, value_name = "NAME=VALUE", allow_hyphen_values = true)]
+    pub kube_controller_manager_arg: Vec<String>,
+    /// What the whole cluster shares. Groups come last: their heading in the help would hold for whatever follows.
+    #[command(flatten)]
+    pub cluster: super::cluster::ClusterArgs,
+    /// What is recorded of the requests to the API.
     #[command(flatten)]
     pub audit: super::audit::AuditArgs,
     /// Authentication and authorization.
@@ -293,7 +241,14 @@ pub struct KubectlArgs {
 /// `coracle uninstall`.
 #[derive(Debug, Args)]
 pub struct UninstallArgs {
-    /// Remove only the instance of this folder (default: the installed one, with binary, unit and /etc/coracle)
+    /// Remove only the instance of this folder (default: that of CORACLE_DATA_DIR, the configuration file or the unit; the
+    /// installed one goes with binary, unit and /etc/coracle)
     #[arg(long, short, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
+    /// Configuration file whose data-dir names the instance (default: /etc/coracle/config.yaml)
+    #[arg(long, short, env = "CORACLE_CONFIG_FILE", value_name = "FILE")]
+    pub config: Option<PathBuf>,
+    /// Delete volumes that hold data without confirmation, which is requested on a terminal only
+    #[arg(long, short)]
+    pub yes: bool,
 }

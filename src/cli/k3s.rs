@@ -115,8 +115,11 @@ pub fn find(name: &str) -> Option<(bool, Meaning)> {
     FLAGS.iter().find(|(known, ..)| *known == name).map(|(_, takes_value, meaning)| (*takes_value, *meaning))
 }
 
-/// The flag of ours that a flag of upstream's kubelet or API server stands for, if there is one.
+/// The flag of ours that a flag of upstream's kubelet, API server or controller manager stands for, if there is one.
 pub fn of_component(component: &str, name: &str, flags: &clap::Command) -> Option<String> {
+    if (component == "kube-controller-manager-arg") != name.starts_with("node-cidr-mask-size") {
+        return None;
+    }
     let headings: &[&str] =
         if component == "kubelet-arg" { &["Node"] } else { &["Access", "Admission", "Audit", "Listener", "Network"] };
     let name = match name {
@@ -164,6 +167,8 @@ mod tests {
             ("kube-apiserver-arg", "audit-log-batch-buffer-size", Some("audit-log-batch-buffer-size")),
             ("kube-apiserver-arg", "max-requests-inflight", Some("max-requests-inflight")),
             ("kube-apiserver-arg", "feature-gates", None),
+            ("kube-controller-manager-arg", "node-cidr-mask-size-ipv6", Some("node-cidr-mask-size-ipv6")),
+            ("kube-controller-manager-arg", "bind-address", None),
         ] {
             assert_eq!(of_component(component, name, server).as_deref(), expected, "{component} {name}");
         }

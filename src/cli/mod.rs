@@ -8,6 +8,7 @@
 //! | [`access`] | flags of authentication and authorization |
 //! | [`admission`] | flags of the admission plug-ins |
 //! | [`audit`] | flags of the audit log |
+//! | [`cluster`] | flags of the cluster-wide settings |
 //! | [`config_file`] | the YAML file and its drop-ins; keys are the flag names |
 //! | [`k3s`] | what flags and keys of k3s come to |
 //! | [`node_images`] | flags about the images of a node |
@@ -34,6 +35,7 @@ pub mod audit;
 pub mod certificate;
 pub mod check_config;
 pub mod client;
+pub mod cluster;
 pub mod config_file;
 pub mod images;
 pub mod k3s;

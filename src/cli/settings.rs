@@ -3,17 +3,14 @@
 use std::net::IpAddr;
 
 use anyhow::bail;
-use coracle_agent::net::OverlayBackend;
-use coracle_apimachinery::load_balancer::AddressPool;
 use coracle_apimachinery::names;
 use coracle_apimachinery::schedule::Schedule;
-use ipnet::IpNet;
 use nix::sys::socket::{getsockopt, sockopt};
 
 use super::args::ServerArgs;
 use super::node::secret;
-use crate::server::Settings;
-use crate::server::settings::Snapshots;
+use crate::server::cluster_settings::{self, values};
+use crate::server::settings::{Settings, Snapshots};
 
 /// What is wrong with the flags, one line each.
 #[derive(Default)]
@@ -35,36 +32,30 @@ impl Faults {
 pub fn check(args: ServerArgs) -> anyhow::Result<Settings> {
     let mut faults = Faults::default();
     let node = args.node.check(&mut faults)?;
-    let cluster_cidr = faults.check("cluster-cidr", &args.cluster_cidr, cidrs(&args.cluster_cidr, 22, 64));
-    let service_cidr = faults.check("service-cidr", &args.service_cidr, cidrs(&args.service_cidr, 28, 124));
-    if let (Some(pods), Some(services)) = (&cluster_cidr, &service_cidr) {
-        check_ranges(pods, services, &mut faults);
-    }
-    let ranges: Vec<IpNet> = cluster_cidr.iter().chain(&service_cidr).flatten().copied().collect();
-    let pool = args.loadbalancer_pool.join(",");
-    let pool = faults.check("loadbalancer-pool", &pool, load_balancer_pool(&pool, &ranges)).unwrap_or_default();
-    let backend =
-        faults.check("flannel-backend", &args.flannel_backend, args.flannel_backend.parse::<OverlayBackend>());
-    let range = &args.service_node_port_range;
-    let node_ports = faults.check("service-node-port-range", range, port_range(range));
+    let named = args.cluster.check(&args.node.disable, &mut faults);
+    let server = args.node.check_server(&mut faults);
+    // With stored settings, or those of a cluster to join, the named ones are compared once the store is open.
+    let shared = cluster_settings::last_known(&args.node.data_dir).unwrap_or_else(|| {
+        let initial = cluster_settings::initial(&args.node.data_dir, &named);
+        if server.is_none() {
+            faults.0.extend(values::conflicts(&initial));
+        }
+        initial
+    });
     let mode = &args.write_kubeconfig_mode;
     let kubeconfig_mode = faults.check("write-kubeconfig-mode", mode, file_mode(mode));
-    let domain = args.cluster_domain.trim_end_matches('.').to_owned();
-    faults.check("cluster-domain", &domain, domain_name(&domain));
-    let dns = service_cidr.as_deref().map(|ranges| cluster_dns(&args.cluster_dns, ranges, &mut faults));
     for san in &args.tls_san {
         let valid = san.parse::<IpAddr>().is_ok() || domain_name(san.strip_prefix("*.").unwrap_or(san)).is_ok();
         let valid = if valid { Ok(()) } else { Err("expected a DNS name or an IP address") };
         faults.check("tls-san", san, valid);
     }
-    let server = args.node.check_server(&mut faults);
     let token = args.node.check_token(&mut faults);
     let agent_token = secret("agent-token", args.agent_token.as_deref(), args.agent_token_file.as_deref(), &mut faults);
     let cron = args.snapshot_schedule_cron.trim();
     let parsed = (!cron.is_empty()).then(|| Schedule::parse(cron, jiff::tz::TimeZone::UTC));
     let schedule =
         parsed.and_then(|parsed| faults.check("snapshot-schedule-cron", cron, parsed)).map(|_| cron.to_owned());
-    let access = args.access.check(&domain, &mut faults);
+    let access = args.access.check(&shared.cluster_domain, &mut faults);
     let admission = args.admission.check(&mut faults).into();
     let audit = args.audit.check(&args.node.data_dir, &mut faults);
     if args.https_listen_port == 0 {
@@ -75,17 +66,7 @@ pub fn check(args: ServerArgs) -> anyhow::Result<Settings> {
         let text = "--max-requests-inflight and --max-mutating-requests-inflight: expected more than 0 in all";
         faults.0.push(text.to_owned());
     }
-    let (
-        Some(node),
-        Some(cluster_cidr),
-        Some(service_cidr),
-        Some(node_ports),
-        Some(kubeconfig_mode),
-        Some(dns),
-        Some(backend),
-        true,
-    ) = (node, cluster_cidr, service_cidr, node_ports, kubeconfig_mode, dns, backend, faults.0.is_empty())
-    else {
+    let (Some(node), Some(kubeconfig_mode), true) = (node, kubeconfig_mode, faults.0.is_empty()) else {
         bail!("the settings are not usable:\n  {}", faults.0.join("\n  "));
     };
     let snapshots = Snapshots {
@@ -93,10 +74,7 @@ pub fn check(args: ServerArgs) -> anyhow::Result<Settings> {
         retention: args.snapshot_retention,
         dir: args.snapshot_dir.clone().unwrap_or_else(|| args.node.data_dir.join("server/snapshots")),
     };
-    Ok(Settings {
-        local_storage: !args.node.disable.iter().any(|name| name == "local-storage"),
-        load_balancer_pool: pool,
-        service_lb: !args.node.disable.iter().any(|name| name == "servicelb"),
+    let mut settings = Settings {
         data_dir: args.node.data_dir,
         node,
         bind_address: args.bind_address.unwrap_or_else(everywhere),
@@ -109,12 +87,7 @@ pub fn check(args: ServerArgs) -> anyhow::Result<Settings> {
         agent_token,
         secrets_encryption: args.secrets_encryption,
         kms_endpoint: args.kms_endpoint.clone(),
-        cluster_cidr,
-        service_cidr,
-        backend,
-        node_ports,
-        cluster_dns: dns,
-        cluster_domain: domain,
+        named,
         kubeconfig: args.write_kubeconfig,
         kubeconfig_mode,
         agent: !args.disable_agent,
@@ -124,7 +97,20 @@ pub fn check(args: ServerArgs) -> anyhow::Result<Settings> {
         audit,
         cluster_reset: args.cluster_reset,
         restore_path: args.cluster_reset_restore_path,
-    })
+        // The rest is cluster-wide and set below.
+        cluster_cidr: Vec::new(),
+        node_mask_sizes: Default::default(),
+        service_cidr: Vec::new(),
+        backend: Default::default(),
+        node_ports: 0..=0,
+        load_balancer_pool: Default::default(),
+        cluster_dns: Vec::new(),
+        cluster_domain: String::new(),
+        local_storage: true,
+        service_lb: true,
+    };
+    shared.apply_to(&mut settings)?;
+    Ok(settings)
 }
 
 /// All addresses: a socket of IPv6 takes connections over IPv4 too, unless the kernel has no IPv6 or keeps them apart
@@ -143,94 +129,11 @@ pub(crate) fn node_name(name: &str) -> Result<String, String> {
     Ok(name.to_owned())
 }
 
-fn domain_name(name: &str) -> Result<(), String> {
+pub(super) fn domain_name(name: &str) -> Result<(), String> {
     if names::dns1123_subdomain(name).is_empty() {
         return Ok(());
     }
     Err("expected lower case letters, digits, '-' and '.', such as \"node-1\" or \"node-1.example.com\"".to_owned())
-}
-
-/// One range, or one of each family with the primary one first; a prefix may be as long as given for its family.
-fn cidrs(text: &str, longest_v4: u8, longest_v6: u8) -> Result<Vec<IpNet>, String> {
-    let parse = |text: &str| -> Result<IpNet, String> {
-        let expected = "expected a range such as \"10.42.0.0/16\", or one of each family, \"10.42.0.0/16,fd42::/56\"";
-        let net: IpNet = text.trim().parse().map_err(|_| expected.to_owned())?;
-        let longest = if net.addr().is_ipv4() { longest_v4 } else { longest_v6 };
-        if net.prefix_len() > longest {
-            return Err(format!("{net} is too small; give a range of at least /{longest}"));
-        }
-        Ok(net.trunc())
-    };
-    let nets = text.split(',').map(parse).collect::<Result<Vec<_>, _>>()?;
-    match nets.as_slice() {
-        [_] => Ok(nets),
-        [first, second] if first.addr().is_ipv4() != second.addr().is_ipv4() => Ok(nets),
-        _ => Err("give at most one IPv4 and one IPv6 range".to_owned()),
-    }
-}
-
-/// Addresses outside of the cluster's own `ranges`, in families that the cluster has.
-fn load_balancer_pool(text: &str, ranges: &[IpNet]) -> Result<AddressPool, String> {
-    let pool: AddressPool = text.parse()?;
-    if let Some(range) = ranges.iter().find(|range| pool.overlaps(range)) {
-        return Err(format!(
-            "overlaps {range}, where pods or Services have their addresses; choose free ones of the nodes' network"
-        ));
-    }
-    for (ipv6, family) in [(false, "IPv4"), (true, "IPv6")] {
-        if pool.has_family(ipv6) && !ranges.iter().any(|range| range.addr().is_ipv6() == ipv6) {
-            return Err(format!("has {family} addresses, but --cluster-cidr and --service-cidr have none"));
-        }
-    }
-    Ok(pool)
-}
-
-fn check_ranges(pods: &[IpNet], services: &[IpNet], faults: &mut Faults) {
-    for (pods, services) in pods.iter().flat_map(|pods| services.iter().map(move |services| (pods, services))) {
-        if pods.contains(services) || services.contains(pods) {
-            faults.0.push(format!(
-                "--cluster-cidr {pods} and --service-cidr {services} overlap; choose two separate ranges"
-            ));
-        }
-    }
-    let families = |ranges: &[IpNet]| ranges.iter().map(|range| range.addr().is_ipv4()).collect::<Vec<_>>();
-    if families(pods) != families(services) {
-        faults.0.push(
-            "--cluster-cidr and --service-cidr must have ranges of the same families, in the same order".to_owned(),
-        );
-    }
-}
-
-/// The addresses given, or the tenth of each range.
-fn cluster_dns(given: &[IpAddr], ranges: &[IpNet], faults: &mut Faults) -> Vec<IpAddr> {
-    let chosen: Vec<IpAddr> = match given {
-        [] => ranges.iter().filter_map(|range| nth(*range, 10)).collect(),
-        given => given.to_vec(),
-    };
-    for dns in &chosen {
-        if !ranges.iter().any(|range| range.contains(dns)) {
-            let ranges: Vec<String> = ranges.iter().map(ToString::to_string).collect();
-            faults.0.push(format!("--cluster-dns {dns}: must lie in --service-cidr {}", ranges.join(",")));
-        }
-    }
-    chosen
-}
-
-fn nth(range: IpNet, n: u8) -> Option<IpAddr> {
-    let ip = match range.network() {
-        IpAddr::V4(ip) => IpAddr::from(std::net::Ipv4Addr::from_bits(ip.to_bits().checked_add(u32::from(n))?)),
-        IpAddr::V6(ip) => IpAddr::from(std::net::Ipv6Addr::from_bits(ip.to_bits().checked_add(u128::from(n))?)),
-    };
-    range.contains(&ip).then_some(ip)
-}
-
-fn port_range(text: &str) -> Result<std::ops::RangeInclusive<u16>, String> {
-    let parse = |text: &str| text.trim().parse::<u16>().ok().filter(|p| *p > 0);
-    let range = text.split_once('-').and_then(|(from, to)| Some((parse(from)?, parse(to)?)));
-    match range {
-        Some((from, to)) if from <= to => Ok(from..=to),
-        _ => Err("expected two ports such as \"30000-32767\"".to_owned()),
-    }
 }
 
 fn file_mode(text: &str) -> Result<u32, String> {
@@ -244,10 +147,12 @@ fn file_mode(text: &str) -> Result<u32, String> {
 mod tests {
     use super::*;
     use crate::cli::args::{Cli, Command};
+    use crate::server::join::agreement::Agreement;
     use clap::Parser;
+    use coracle_agent::net::OverlayBackend;
 
     fn parse(flags: &[&str]) -> anyhow::Result<Settings> {
-        let argv = ["coracle", "server", "--node-name=n1"].iter().chain(flags);
+        let argv = ["coracle", "server", "--node-name=n1", "--data-dir=/nonexistent"].iter().chain(flags);
         match Cli::try_parse_from(argv)?.command {
             Command::Server(args) => check(*args),
             other => bail!("{other:?}"),
@@ -283,6 +188,45 @@ mod tests {
         ] {
             let text = parse(flags).unwrap_err().to_string();
             assert!(text.contains(part), "{part} is missing in: {text}");
+        }
+    }
+
+    #[test]
+    fn mask_sizes_of_nodes_fit_their_family_and_the_cluster() {
+        let sizes = |flags: &[&str]| parse(flags).map(|all| (all.node_mask_sizes.ipv4, all.node_mask_sizes.ipv6));
+        assert_eq!(sizes(&["--node-cidr-mask-size=22"]).unwrap(), (22, 64));
+        assert_eq!(sizes(&["--node-cidr-mask-size=27", "--cluster-cidr=10.42.0.0/25"]).unwrap(), (27, 64));
+        let ipv6 = ["--node-cidr-mask-size=112", "--cluster-cidr=fd42::/104", "--service-cidr=fd43::/112"];
+        assert_eq!(sizes(&ipv6).unwrap(), (24, 112));
+        for (flags, part) in [
+            (&["--node-cidr-mask-size=31"][..], "--node-cidr-mask-size \"31\": leaves no address"),
+            (&["--node-cidr-mask-size-ipv6=127"], "at most 126"),
+            (&["--node-cidr-mask-size-ipv4=15"], "a mask size of 16 or more"),
+            (&["--node-cidr-mask-size=22", "--node-cidr-mask-size-ipv4=23"], "contradicts"),
+        ] {
+            let text = sizes(flags).unwrap_err().to_string();
+            assert!(text.contains(part), "{part} is missing in: {text}");
+        }
+    }
+
+    #[test]
+    fn a_server_starts_with_the_stored_settings_and_knows_which_it_names() {
+        let dir = tempfile::tempdir().unwrap();
+        let stored = Agreement::of(&parse(&["--service-cidr=10.53.0.0/16", "--disable=servicelb,coredns"]).unwrap());
+        assert_eq!((stored.disable.len(), &stored.cluster_dns[..]), (2, &[IpAddr::from([10, 53, 0, 10])][..]));
+        cluster_settings::keep_received(dir.path(), stored.clone()).unwrap();
+        let data_dir = format!("--data-dir={}", dir.path().display());
+        for (flag, expected) in [
+            ("--disable=network-policy", None),
+            ("--disable=none", Some("disable=none")),
+            ("--disable=traefik,servicelb", Some("disable=servicelb")),
+            ("--loadbalancer-pool=none", Some("loadbalancer-pool=none")),
+            ("--cluster-dns=10.53.0.11", Some("cluster-dns=10.53.0.11")),
+        ] {
+            let settings = parse(&[&data_dir, flag]).unwrap();
+            assert_eq!(Agreement::of(&settings), stored);
+            let named = settings.named.texts().pop_first().map(|(flag, value)| format!("{flag}={value}"));
+            assert_eq!(named.as_deref(), expected);
         }
     }
 

@@ -57,11 +57,15 @@ use coracle_controller_runtime::{Discovery, INFORMER_USER, Term};
 use ipnet::IpNet;
 use tokio::sync::watch;
 
+pub use nodecidr::NodeMaskSizes;
+
 /// What some controllers need to know of the cluster.
 #[derive(Clone)]
 pub struct Settings {
     /// Pod ranges of the cluster, from which nodes get theirs; empty: nodes get none.
     pub cluster_cidrs: Vec<IpNet>,
+    /// How large those of nodes are.
+    pub node_mask_sizes: NodeMaskSizes,
     /// The CA bundle that pods verify the API with, as it is now.
     pub root_ca_pem: watch::Receiver<Arc<str>>,
     /// Provision volumes of the storage class `local-path`.
@@ -85,7 +89,7 @@ pub fn start(term: &Term, settings: &Settings) {
     garbage::start(term, &discovery);
     autoscaler::start(term, &discovery);
     node::start(term);
-    nodecidr::start(term, &settings.cluster_cidrs);
+    nodecidr::start(term, &settings.cluster_cidrs, settings.node_mask_sizes);
     eviction::start(term);
     podgc::start(term);
     job::start(term);

@@ -1,6 +1,7 @@
 //! Every node gets a range of pod addresses out of the cluster's ranges.
 
 use std::collections::{BTreeSet, HashMap};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use coracle_apimachinery::client::resource::NODES;
@@ -14,20 +15,29 @@ use k8s_openapi::api::core::v1::NodeSpec;
 use parking_lot::Mutex;
 use serde_json::json;
 
-/// Length of a node's prefix.
-const NODE_PREFIX_V4: u8 = 24;
-const NODE_PREFIX_V6: u8 = 64;
-/// Ranges of a cluster that are used at most, as upstream.
-const RANGES_MAX: usize = 1 << 16;
+/// Prefix lengths of the ranges that nodes get from now on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NodeMaskSizes {
+    /// Of IPv4 ranges.
+    pub ipv4: u8,
+    /// Of IPv6 ranges.
+    pub ipv6: u8,
+}
+
+impl Default for NodeMaskSizes {
+    fn default() -> Self {
+        NodeMaskSizes { ipv4: 24, ipv6: 64 }
+    }
+}
 
 /// Starts the loop, unless the cluster has no ranges.
-pub fn start(term: &Term, cluster: &[IpNet]) {
+pub fn start(term: &Term, cluster: &[IpNet], masks: NodeMaskSizes) {
     if cluster.is_empty() {
         return;
     }
     let queue = Arc::new(Queue::default());
     let nodes = term.informers.of(&NODES);
-    let assigned: Arc<Mutex<Assigned>> = Arc::default();
+    let assigned: Arc<Mutex<Assigned>> = Arc::new(Mutex::new(Assigned { masks, ..Assigned::default() }));
     let subscriptions = vec![follow_ranges(&nodes, assigned.clone()), enqueue_self(&queue, &nodes)];
     let api = term.api("node-controller");
     let reconcile = Arc::new(NodeCidrs {
@@ -43,6 +53,7 @@ pub fn start(term: &Term, cluster: &[IpNet]) {
 /// The ranges that cannot be given to another node.
 #[derive(Default)]
 struct Assigned {
+    masks: NodeMaskSizes,
     /// With their nodes, in the order of their addresses.
     ranges: BTreeSet<(IpNet, Key)>,
     /// Chosen, and among `ranges` until the node has any or is gone: a write that failed may have taken effect.
@@ -63,7 +74,8 @@ impl Assigned {
     /// One range out of each of the cluster's, the same ones until they are observed; `None` when one of those is full.
     fn reserve(&mut self, node: &Key, cluster: &[IpNet]) -> Option<Vec<IpNet>> {
         if !self.reserved.contains_key(node) {
-            let choose = |cluster: &IpNet| first_free(*cluster, self.ranges.iter().map(|(range, _)| *range));
+            let choose =
+                |cluster: &IpNet| first_free(*cluster, self.masks, self.ranges.iter().map(|(range, _)| *range));
             let chosen: Vec<IpNet> = cluster.iter().map(choose).collect::<Option<_>>()?;
             self.ranges.extend(chosen.iter().map(|range| (*range, node.clone())));
             self.reserved.insert(node.clone(), chosen);
@@ -86,12 +98,27 @@ fn follow_ranges(nodes: &Arc<Informer>, assigned: Arc<Mutex<Assigned>>) -> Subsc
 }
 
 /// The first range of a node's size in `cluster` that overlaps none of `used`, which must be sorted.
-pub fn first_free(cluster: IpNet, used: impl IntoIterator<Item = IpNet>) -> Option<IpNet> {
-    let length = if cluster.addr().is_ipv4() { NODE_PREFIX_V4 } else { NODE_PREFIX_V6 };
-    let mut used = used.into_iter().peekable();
-    cluster.subnets(length.max(cluster.prefix_len())).ok()?.take(RANGES_MAX).find(|range| {
-        while used.next_if(|other| other.broadcast() < range.network()).is_some() {}
-        used.peek().is_none_or(|other| other.network() > range.broadcast())
+pub fn first_free(cluster: IpNet, masks: NodeMaskSizes, used: impl IntoIterator<Item = IpNet>) -> Option<IpNet> {
+    let length = if cluster.addr().is_ipv4() { masks.ipv4 } else { masks.ipv6 };
+    let length = length.max(cluster.prefix_len());
+    let mut candidate = IpNet::new(cluster.network(), length).ok()?;
+    for taken in used {
+        if taken.network() > candidate.broadcast() {
+            break;
+        }
+        if taken.broadcast() >= candidate.network() {
+            // Behind all of it at once: a range of an earlier size may cover very many of this one.
+            let last = IpNet::new(taken.broadcast(), length).ok()?.broadcast();
+            candidate = IpNet::new(successor(last)?, length).ok()?;
+        }
+    }
+    cluster.contains(&candidate).then_some(candidate)
+}
+
+fn successor(ip: IpAddr) -> Option<IpAddr> {
+    Some(match ip {
+        IpAddr::V4(ip) => Ipv4Addr::from_bits(ip.to_bits().checked_add(1)?).into(),
+        IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits().checked_add(1)?).into(),
     })
 }
 
@@ -153,6 +180,20 @@ mod tests {
     use super::*;
 
     #[test]
+    fn ranges_of_another_size_go_around_those_that_nodes_have() {
+        let used = ["10.42.0.0/24", "10.42.5.0/24", "fd42::/64"].map(|text| text.parse::<IpNet>().unwrap());
+        for (cluster, (ipv4, ipv6), expected) in [
+            ("10.42.0.0/16", (22, 64), "10.42.8.0/22"),
+            ("10.42.0.0/16", (27, 64), "10.42.1.0/27"),
+            ("fd42::/48", (24, 56), "fd42:0:0:100::/56"),
+            ("fd42::/48", (24, 112), "fd42:0:0:1::/112"),
+        ] {
+            let found = first_free(cluster.parse().unwrap(), NodeMaskSizes { ipv4, ipv6 }, used);
+            assert_eq!(found, Some(expected.parse().unwrap()));
+        }
+    }
+
+    #[test]
     fn a_chosen_range_goes_to_nobody_else_until_its_node_has_another_or_is_gone() {
         let range = |text: &str| vec![text.parse::<IpNet>().unwrap()];
         let (cluster, [a, b, c]) = (range("10.42.0.0/23"), ["a", "b", "c"].map(|name| Key::new("", name)));
@@ -174,14 +215,14 @@ mod tests {
         let cluster: IpNet = "10.42.0.0/22".parse().unwrap();
         let mut used = BTreeSet::from(["10.42.1.0/24".parse().unwrap(), "10.42.2.128/25".parse().unwrap()]);
         let mut got = Vec::new();
-        while let Some(range) = first_free(cluster, used.clone()) {
+        while let Some(range) = first_free(cluster, NodeMaskSizes::default(), used.clone()) {
             used.insert(range);
             got.push(range.to_string());
         }
         assert_eq!(got, ["10.42.0.0/24", "10.42.3.0/24"]);
         used.insert("fd00:42::/63".parse().unwrap());
         used.insert("fd00:42::/64".parse().unwrap());
-        let six = first_free("fd00:42::/56".parse().unwrap(), used).unwrap();
+        let six = first_free("fd00:42::/56".parse().unwrap(), NodeMaskSizes::default(), used).unwrap();
         assert_eq!(six.to_string(), "fd00:42:0:2::/64");
     }
 }

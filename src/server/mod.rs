@@ -468,7 +468,11 @@ impl Running {
     }
 
     /// From the open port to readiness; returns what was started on the way.
-    async fn raise(self, begin: std::time::Instant, restart: Arc<watch::Sender<Option<RestartAction>>>) -> anyhow::Result<Vec<tokio::task::JoinHandle<()>>> {
+    async fn raise(
+        self,
+        begin: std::time::Instant,
+        restart: Arc<watch::Sender<Option<RestartAction>>>,
+    ) -> anyhow::Result<Vec<tokio::task::JoinHandle<()>>> {
         let Running { settings, cluster, security, api, readiness, shutdown } = self;
         startup::open_api(&api, &cluster, &readiness).await;
         let own = identities::at_start(&api);

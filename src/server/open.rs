@@ -32,12 +32,12 @@ pub struct Opened {
     pub earliest: SystemTime,
 }
 
-/// Opens the data folder of the server at `own`.
+/// Opens the data folder of the server at `own`. A server that joins takes the cluster's settings into `settings`.
 ///
 /// # Errors
 /// It cannot be used, or the cluster to join refuses this server.
 pub async fn open(
-    settings: &Settings,
+    settings: &mut Settings,
     own: ServerAddress,
     clock_state: &watch::Sender<Option<String>>,
 ) -> anyhow::Result<Opened> {
@@ -55,6 +55,9 @@ pub async fn open(
     match &keys {
         None if !begun => {
             begin(settings, id, &address, clock_state).await?;
+            if let Some(received) = super::cluster_settings::last_known(&settings.data_dir) {
+                received.apply_to(settings)?;
+            }
             keys = Keyring::cached(&settings.data_dir)?;
         }
         Some(keys) => check_still_ours(settings, keys, begun)?,
@@ -113,7 +116,9 @@ async fn begin(
             false => None,
         };
         let member = Member::new(id, &settings.node.name, address);
-        let request = ServerRequest { member, settings: Agreement::of(settings), node_secret };
+        let named = Some(settings.named.texts().into_keys().collect());
+        let request =
+            ServerRequest { member, settings: settings.named.over(Agreement::of(settings)), named, node_secret };
         let resolver = Resolver::new(settings.node.resolv_conf.clone());
         tracing::info!(server, "joining a cluster");
         client::join(&resolver, server, token, &request, &settings.data_dir, clock_state).await?;

@@ -122,7 +122,7 @@ fn other_servers(
     let renewal = renew(dialer.clone(), keys.clone(), generation.clone(), config.node_name.clone());
     tokio::spawn(shutdown.clone().run_until_cancelled_owned(renewal));
     let list = ServerList::open(&config.agent_dir(), None);
-    Ok(Servers { list, dialer, own: Some(own.clone()) })
+    Ok(Servers { list, dialer, own: Some(own.clone()), connected: std::sync::Arc::default() })
 }
 
 /// Every server holds the CA's key: its node's certificate needs no request.

@@ -129,6 +129,7 @@ pub async fn act_on_note(data_dir: &Path) -> anyhow::Result<()> {
         bytes => bytes.with_context(|| path.display().to_string())?,
     };
     match serde_json::from_slice(&bytes).with_context(|| path.display().to_string())? {
+        RestartAction::Reload => {}
         RestartAction::Forget => {
             let db = settings::db(data_dir);
             let forgotten = tokio::task::spawn_blocking(move || coracle_raft::forget(&db)).await?;

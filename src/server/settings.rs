@@ -38,6 +38,10 @@ pub struct Settings {
     pub secrets_encryption: bool,
     /// What encrypts the file of the cluster key; none leaves the file as it is.
     pub kms_endpoint: Option<super::encryption::kms::KmsEndpoint>,
+    /// The cluster-wide settings that this server's own configuration names. The fields below hold those in effect.
+    pub named: super::cluster_settings::named::Named,
+    /// Prefix lengths of the pod ranges of new nodes.
+    pub node_mask_sizes: coracle_controllers::NodeMaskSizes,
     /// Addresses of pods, at most one range per family, the primary family first.
     pub cluster_cidr: Vec<IpNet>,
     /// Addresses of Services, likewise.

@@ -159,9 +159,15 @@ impl Membership {
         Ok(kept)
     }
 
-    /// Keeps the certificate good until shutdown; `rotate` asks for another one at once.
-    pub async fn keep(self, client: Client, rotate: Arc<Notify>, shutdown: CancellationToken) {
-        shutdown.run_until_cancelled(self.keep_good(client.with_user_agent("coracle-kubelet"), &rotate)).await;
+    /// Keeps the certificate good; `rotate` asks for another one at once. Returns false at shutdown, and true when the cluster's
+    /// settings have changed: the node must then start again.
+    pub async fn keep(self, client: Client, rotate: Arc<Notify>, shutdown: CancellationToken) -> bool {
+        let api = client.with_user_agent("coracle-kubelet");
+        tokio::select! {
+            () = self.keep_good(api.clone(), &rotate) => false,
+            () = super::settings::changed(&self.settings, &self.credentials, &api, &self.servers.connected) => true,
+            () = shutdown.cancelled() => false,
+        }
     }
 
     async fn keep_good(&self, api: Client, rotate: &Notify) {
@@ -264,7 +270,7 @@ fn connectable(
     list: ServerList,
 ) -> Result<Servers, rustls::Error> {
     let dialer = Dialer::new(roots, NodeIdentity::default(), resolver.clone())?;
-    Ok(Servers { list, dialer, own: None })
+    Ok(Servers { list, dialer, own: None, connected: Arc::default() })
 }
 
 /// Asks until a server answers.

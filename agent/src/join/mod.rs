@@ -11,6 +11,7 @@
 //! | [`admission`] | the agent's request to be let in, and what its refusals mean |
 //! | [`generation`] | how far the node has followed a rotation of the cluster's keys |
 //! | [`renewal`] | another certificate while the old one is good |
+//! | `settings` | following changes of the cluster's settings |
 //! | [`membership`] | a member from the first start to the last: admission, renewal, admission anew |
 //!
 //! What a node needs of its cluster is kept, so that an agent starts again without any server; the token is not.
@@ -23,6 +24,7 @@ pub mod pinned;
 pub mod protocol;
 pub mod renewal;
 pub mod request;
+mod settings;
 pub mod token;
 
 pub use admission::AdmissionError;

@@ -17,6 +17,8 @@ pub const PREFIX: &str = "/coracle/v1/join/";
 pub const AGENT_PATH: &str = "/coracle/v1/join/agent";
 /// Where servers join.
 pub const SERVER_PATH: &str = "/coracle/v1/join/server";
+/// Where a member reads the current [`ClusterSettings`].
+pub const SETTINGS_PATH: &str = "/coracle/v1/join/settings";
 
 /// What an agent sends.
 #[derive(Debug, Serialize, Deserialize)]
@@ -65,6 +67,9 @@ pub struct ClusterSettings {
     /// How pods of different nodes reach each other.
     #[serde(default)]
     pub flannel_backend: OverlayBackend,
+    /// `--disable coredns`: no node runs the DNS responder.
+    #[serde(default)]
+    pub disable_dns: bool,
     /// Generation of the cluster's keys: how often its CAs were replaced.
     #[serde(default)]
     pub key_generation: u64,

@@ -67,6 +67,7 @@ async fn keep(servers: Servers, address: String, service: NodeService, mark: Mar
             Ok(stream) => {
                 tracing::debug!(server = address, "tunnel stands");
                 mark.set(false);
+                servers.connected.notify_one();
                 tokio::select! {
                     result = serve::serve(stream, service.clone()) => {
                         mark.set(true);

@@ -135,6 +135,8 @@ pub async fn collect(admin: &Admin) -> StatusView {
         cluster.address.machine.problem().map(|(what, remedy)| problem(what, remedy)).into_iter().collect();
     problems.extend(of_members(&members, &own_id, role));
     problems.extend(of_disk(&disk));
+    let in_vain = crate::server::cluster_settings::without_effect(&admin.settings);
+    problems.extend(in_vain.into_iter().map(|(what, remedy)| problem(what, remedy)));
     let (objects, now) = (Objects::new(cluster.node.store().clone()), jiff::Timestamp::now());
     let workloads = tokio::task::spawn_blocking(move || workloads::problems(&objects, now.as_second()));
     problems.extend(match workloads.await {

@@ -1,17 +1,26 @@
 //! Settings that all servers of a cluster share: any of them may lead, and what it does must not depend on which.
 
-use std::net::IpAddr;
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr};
 
 use coracle_agent::join::protocol::ranges;
 use coracle_agent::net::OverlayBackend;
-use ipnet::IpNet;
+use coracle_controllers::NodeMaskSizes;
+use ipnet::{IpNet, Ipv4Net};
 use serde::{Deserialize, Serialize};
 
 use crate::server::Settings;
+use crate::server::cluster_settings::values::port_range;
 
-/// What servers compare.
+/// The components that `--disable` turns off for the whole cluster; the others are turned off per machine.
+pub const CLUSTER_COMPONENTS: [&str; 3] = [COREDNS, LOCAL_STORAGE, SERVICELB];
+const COREDNS: &str = "coredns";
+const LOCAL_STORAGE: &str = "local-storage";
+const SERVICELB: &str = "servicelb";
+
+/// The cluster-wide settings, as they are stored and sent to servers that join.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
+#[serde(rename_all = "camelCase", default)]
 pub struct Agreement {
     /// Address ranges of pods.
     #[serde(with = "ranges")]
@@ -24,17 +33,44 @@ pub struct Agreement {
     /// Ports of NodePort Services.
     pub service_node_port_range: String,
     /// Addresses for Services of type LoadBalancer.
-    #[serde(default)]
     pub loadbalancer_pool: String,
     /// Addresses of the cluster DNS.
     pub cluster_dns: Vec<IpAddr>,
     /// DNS domain.
     pub cluster_domain: String,
+    /// Prefix length of a new node's IPv4 pod range.
+    pub node_cidr_mask_size_ipv4: u8,
+    /// Prefix length of a new node's IPv6 pod range.
+    pub node_cidr_mask_size_ipv6: u8,
+    /// Those of [`CLUSTER_COMPONENTS`] that are off.
+    pub disable: BTreeSet<String>,
+}
+
+/// The defaults of k3s.
+impl Default for Agreement {
+    fn default() -> Self {
+        let range = |second| vec![IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(10, second, 0, 0), 16))];
+        let masks = NodeMaskSizes::default();
+        Agreement {
+            cluster_cidr: range(42),
+            service_cidr: range(43),
+            flannel_backend: OverlayBackend::default(),
+            service_node_port_range: "30000-32767".to_owned(),
+            loadbalancer_pool: String::new(),
+            cluster_dns: vec![IpAddr::from([10, 43, 0, 10])],
+            cluster_domain: "cluster.local".to_owned(),
+            node_cidr_mask_size_ipv4: masks.ipv4,
+            node_cidr_mask_size_ipv6: masks.ipv6,
+            disable: BTreeSet::new(),
+        }
+    }
 }
 
 impl Agreement {
-    /// What this server was configured with.
+    /// What this server runs with.
     pub fn of(settings: &Settings) -> Agreement {
+        let components =
+            [(COREDNS, settings.node.dns), (LOCAL_STORAGE, settings.local_storage), (SERVICELB, settings.service_lb)];
         Agreement {
             cluster_cidr: settings.cluster_cidr.clone(),
             service_cidr: settings.service_cidr.clone(),
@@ -43,64 +79,35 @@ impl Agreement {
             loadbalancer_pool: settings.load_balancer_pool.to_string(),
             cluster_dns: settings.cluster_dns.clone(),
             cluster_domain: settings.cluster_domain.clone(),
+            node_cidr_mask_size_ipv4: settings.node_mask_sizes.ipv4,
+            node_cidr_mask_size_ipv6: settings.node_mask_sizes.ipv6,
+            disable: components.into_iter().filter(|(_, on)| !on).map(|(name, _)| name.to_owned()).collect(),
         }
     }
 
-    /// Each flag in which a joiner differs, with both values.
-    pub fn differences(&self, joiner: &Agreement) -> Vec<String> {
-        let pairs = [
-            ("cluster-cidr", joined(&self.cluster_cidr), joined(&joiner.cluster_cidr)),
-            ("service-cidr", joined(&self.service_cidr), joined(&joiner.service_cidr)),
-            ("flannel-backend", self.flannel_backend.to_string(), joiner.flannel_backend.to_string()),
-            ("service-node-port-range", self.service_node_port_range.clone(), joiner.service_node_port_range.clone()),
-            ("loadbalancer-pool", or_none(&self.loadbalancer_pool), or_none(&joiner.loadbalancer_pool)),
-            ("cluster-dns", joined(&self.cluster_dns), joined(&joiner.cluster_dns)),
-            ("cluster-domain", self.cluster_domain.clone(), joiner.cluster_domain.clone()),
-        ];
-        let differ = pairs.into_iter().filter(|(_, cluster, joiner)| cluster != joiner);
-        differ
-            .map(|(flag, cluster, joiner)| format!("--{flag}: the cluster has {cluster}, this server {joiner}"))
-            .collect()
+    /// The reverse of [`Agreement::of`].
+    ///
+    /// # Errors
+    /// The port range or the pool does not parse.
+    pub fn apply_to(&self, settings: &mut Settings) -> anyhow::Result<()> {
+        let (ports, pool) = (&self.service_node_port_range, &self.loadbalancer_pool);
+        settings.node_ports = port_range(ports).map_err(|why| anyhow::anyhow!("node port range {ports:?}: {why}"))?;
+        settings.load_balancer_pool = pool.parse().map_err(|why| anyhow::anyhow!("address pool {pool:?}: {why}"))?;
+        settings.cluster_cidr.clone_from(&self.cluster_cidr);
+        settings.service_cidr.clone_from(&self.service_cidr);
+        settings.backend = self.flannel_backend;
+        settings.cluster_dns.clone_from(&self.cluster_dns);
+        settings.cluster_domain.clone_from(&self.cluster_domain);
+        settings.node_mask_sizes =
+            NodeMaskSizes { ipv4: self.node_cidr_mask_size_ipv4, ipv6: self.node_cidr_mask_size_ipv6 };
+        settings.node.dns = !self.disables_dns();
+        settings.local_storage = !self.disable.contains(LOCAL_STORAGE);
+        settings.service_lb = !self.disable.contains(SERVICELB);
+        Ok(())
     }
-}
 
-fn or_none(text: &str) -> String {
-    if text.is_empty() { "none".to_owned() } else { text.to_owned() }
-}
-
-fn joined<T: ToString>(values: &[T]) -> String {
-    values.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn every_difference_is_named_with_both_values() {
-        let cluster = Agreement {
-            cluster_cidr: vec!["10.42.0.0/16".parse().unwrap()],
-            service_cidr: vec!["10.43.0.0/16".parse().unwrap()],
-            flannel_backend: OverlayBackend::Vxlan,
-            service_node_port_range: "30000-32767".into(),
-            loadbalancer_pool: String::new(),
-            cluster_dns: vec!["10.43.0.10".parse().unwrap()],
-            cluster_domain: "cluster.local".into(),
-        };
-        assert!(cluster.differences(&cluster).is_empty());
-        let joiner = Agreement {
-            cluster_cidr: vec!["10.50.0.0/16".parse().unwrap()],
-            loadbalancer_pool: "192.0.2.9".into(),
-            cluster_domain: "example.org".into(),
-            ..cluster.clone()
-        };
-        assert_eq!(
-            cluster.differences(&joiner),
-            [
-                "--cluster-cidr: the cluster has 10.42.0.0/16, this server 10.50.0.0/16",
-                "--loadbalancer-pool: the cluster has none, this server 192.0.2.9",
-                "--cluster-domain: the cluster has cluster.local, this server example.org",
-            ]
-        );
+    /// Whether nodes leave the address of the cluster DNS to a Service.
+    pub fn disables_dns(&self) -> bool {
+        self.disable.contains(COREDNS)
     }
 }

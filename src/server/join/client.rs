@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use super::protocol::{ServerRequest, ServerResponse};
 use crate::auth::pki::{CLUSTER_KEY, ClusterKey, PkiError, record};
 use crate::server::cluster::remembered;
-use crate::server::explain;
+use crate::server::{cluster_settings, explain};
 
 /// Delays between attempts while no server answers.
 const RETRY: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(15));
@@ -176,6 +176,7 @@ fn keep(server: &str, answer: ServerResponse, data_dir: &Path) -> Result<(), Joi
     let key = ClusterKey::install(&data_dir.join(CLUSTER_KEY), &answer.cluster_key)?;
     record::open(&key, &sealed).map_err(|_| wrong())?;
     remembered::write(data_dir, &answer.members)?;
+    cluster_settings::keep_received(data_dir, answer.settings)?;
     record::write_cache(data_dir, &sealed)?;
     Ok(())
 }
@@ -225,15 +226,7 @@ mod tests {
             cluster_key: key.text(),
             keys: STANDARD.encode(keys),
             members: vec![Member::new(1, "n1", "10.0.0.1:6443")],
-            settings: Agreement {
-                cluster_cidr: vec!["10.42.0.0/16".parse().unwrap()],
-                service_cidr: vec!["10.43.0.0/16".parse().unwrap()],
-                flannel_backend: Default::default(),
-                service_node_port_range: "30000-32767".into(),
-                loadbalancer_pool: String::new(),
-                cluster_dns: vec!["10.43.0.10".parse().unwrap()],
-                cluster_domain: "cluster.local".into(),
-            },
+            settings: Agreement::default(),
         };
         assert!(matches!(keep("s:1", answer(b"nonsense"), here.path()), Err(JoinError::Answer(_))));
         assert!(!record::cache_path(here.path()).exists());

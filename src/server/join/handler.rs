@@ -6,13 +6,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
-use coracle_agent::join::protocol::{AGENT_PATH, AgentRequest, AgentResponse, ClusterSettings, SERVER_PATH};
+use coracle_agent::join::protocol::{
+    AGENT_PATH, AgentRequest, AgentResponse, ClusterSettings, SERVER_PATH, SETTINGS_PATH,
+};
 use futures::future::FutureExt;
 use http::{Method, Request, Response, StatusCode};
 use serde::de::DeserializeOwned;
 use tokio::sync::Semaphore;
 
-use super::agreement::Agreement;
 use super::claims;
 use super::grade::{TokenRole, login, refused};
 use super::limiter::Limiter;
@@ -23,8 +24,9 @@ use crate::auth::PeerCertificate;
 use crate::auth::bootstrap_token::BootstrapTokens;
 use crate::auth::certificates::{self, CertificateRequest, KUBELET_CLIENT};
 use crate::auth::jwt;
-use crate::auth::pki::sign;
+use crate::auth::pki::{ClusterKeys, sign};
 use crate::server::cluster::Cluster;
+use crate::server::cluster_settings::{self, change};
 use crate::storage::objects::Objects;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::names;
@@ -74,6 +76,12 @@ impl JoinHandler {
             self.limiter.failed(address.ip(), Instant::now());
         }
         let grade = grade?;
+        if parts.method == Method::GET && parts.uri.path() == SETTINGS_PATH {
+            // A server that lags behind would make the node return to earlier settings.
+            self.cluster.node.read_barrier().await.map_err(|error| Status::unavailable(error.to_string()))?;
+            let settings = serde_json::to_vec(&self.node_settings(&self.cluster.keyring.keys.current())?);
+            return Ok(respond(StatusCode::OK, "application/json", settings.map_err(Status::internal)?.into()));
+        }
         if parts.method != Method::POST {
             return Err(Status::method_not_allowed());
         }
@@ -108,7 +116,8 @@ impl JoinHandler {
     }
 
     async fn server(&self, request: ServerRequest) -> Result<ServerResponse, Status> {
-        let differences = self.cluster.agreement.differences(&request.settings);
+        let settings = cluster_settings::current(&self.cluster).map_err(Status::internal)?;
+        let differences = change::join_refusals(&settings, &request.settings, request.named.as_deref());
         if !differences.is_empty() {
             let why = format!("all servers of a cluster need the same settings: {}", differences.join("; "));
             return Err(Status::new(StatusCode::CONFLICT, "Conflict", why));
@@ -131,7 +140,7 @@ impl JoinHandler {
             cluster_key: self.cluster.keyring.cluster_key.text(),
             keys: STANDARD.encode(self.cluster.keyring.sealed().map_err(Status::internal)?),
             members,
-            settings: Agreement::clone(&self.cluster.agreement),
+            settings,
         })
     }
 
@@ -155,20 +164,25 @@ impl JoinHandler {
         let certificate = sign::sign_between(&keys.client_ca, &asked, &usages, now - BACKDATE, now + LIFETIME);
         let certificate = certificate.map_err(Status::internal)?;
         tracing::info!(name = request.node_name, "an agent joins");
-        let shared = &self.cluster.agreement;
         Ok(AgentResponse {
             certificate: jwt::pem("CERTIFICATE", &certificate),
             ca: keys.server_ca.certificate_pem().to_owned(),
-            settings: ClusterSettings {
-                cluster_cidrs: shared.cluster_cidr.clone(),
-                service_cidrs: shared.service_cidr.clone(),
-                cluster_dns: shared.cluster_dns.clone(),
-                cluster_domain: shared.cluster_domain.clone(),
-                flannel_backend: shared.flannel_backend,
-                key_generation: keys.generation,
-                former_cas: keys.former_cas.clone(),
-            },
+            settings: self.node_settings(&keys)?,
             servers: self.cluster.members().into_iter().map(|member| member.address).collect(),
+        })
+    }
+
+    fn node_settings(&self, keys: &ClusterKeys) -> Result<ClusterSettings, Status> {
+        let shared = cluster_settings::current(&self.cluster).map_err(Status::internal)?;
+        Ok(ClusterSettings {
+            disable_dns: shared.disables_dns(),
+            cluster_cidrs: shared.cluster_cidr,
+            service_cidrs: shared.service_cidr,
+            cluster_dns: shared.cluster_dns,
+            cluster_domain: shared.cluster_domain,
+            flannel_backend: shared.flannel_backend,
+            key_generation: keys.generation,
+            former_cas: keys.former_cas.clone(),
         })
     }
 }

@@ -11,6 +11,7 @@ use base64::engine::general_purpose::STANDARD;
 use coracle::auth::certificates::{self, CertificateRequest};
 use coracle::auth::pki::{ClusterKeys, sign};
 use coracle::auth::x509::ClientCertificates;
+use coracle::server::cluster_settings::change::join_refusals;
 use coracle::server::join::grade::login;
 use coracle::server::join::protocol::{ServerRequest, ServerResponse};
 use coracle_agent::join::protocol::{AgentRequest, AgentResponse};
@@ -150,7 +151,8 @@ fn join(bytes: &[u8]) {
     let _ = serde_json::from_str::<AgentResponse>(body);
     let _ = serde_json::from_str::<AgentRequest>(body);
     if let Ok(request) = serde_json::from_str::<ServerRequest>(body) {
-        let _ = (request.member.peer(), request.settings.differences(&request.settings));
+        let _ =
+            (request.member.peer(), join_refusals(&Default::default(), &request.settings, request.named.as_deref()));
     }
 }
 

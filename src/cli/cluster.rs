@@ -1,0 +1,147 @@
+//! Flags of the settings that the whole cluster shares. None has a default here: what a server does not name comes from the store.
+
+use std::net::IpAddr;
+
+use clap::Args;
+use coracle_agent::net::OverlayBackend;
+use coracle_apimachinery::load_balancer::AddressPool;
+use ipnet::IpNet;
+
+use super::node::MACHINE_COMPONENTS;
+use super::settings::{Faults, domain_name};
+use crate::server::cluster_settings::named::{NONE, Named, Setting};
+use crate::server::cluster_settings::values::port_range;
+use crate::server::join::agreement::CLUSTER_COMPONENTS;
+
+/// The longest prefixes of a node's pod range that leave an address for a pod, of IPv4 and IPv6.
+const LONGEST_NODE_PREFIX: (u8, u8) = (30, 126);
+/// The longest prefixes of a Service range that include the default address of the cluster DNS.
+const LONGEST_SERVICE_PREFIX: (u8, u8) = (28, 124);
+
+/// The cluster-wide settings.
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Network")]
+pub struct ClusterArgs {
+    /// Address range of pods; for dual stack one of each family, such as "10.42.0.0/16,fd42::/56" (default: the cluster's, at first
+    /// 10.42.0.0/16)
+    #[arg(long, env = "CORACLE_CLUSTER_CIDR", value_name = "CIDR")]
+    pub cluster_cidr: Option<String>,
+    /// Prefix length of a new node's pod range: up to 32 for IPv4, above for IPv6. Existing nodes keep their ranges
+    #[arg(long, env = "CORACLE_NODE_CIDR_MASK_SIZE", value_name = "BITS")]
+    pub node_cidr_mask_size: Option<u8>,
+    /// Prefix length of a new node's IPv4 pod range (default: the cluster's, at first 24)
+    #[arg(long, env = "CORACLE_NODE_CIDR_MASK_SIZE_IPV4", value_name = "BITS")]
+    pub node_cidr_mask_size_ipv4: Option<u8>,
+    /// Prefix length of a new node's IPv6 pod range (default: the cluster's, at first 64)
+    #[arg(long, env = "CORACLE_NODE_CIDR_MASK_SIZE_IPV6", value_name = "BITS")]
+    pub node_cidr_mask_size_ipv6: Option<u8>,
+    /// Address range of Services; for dual stack one of each family, such as "10.43.0.0/16,fd43::/112" (default: the cluster's, at
+    /// first 10.43.0.0/16)
+    #[arg(long, env = "CORACLE_SERVICE_CIDR", value_name = "CIDR")]
+    pub service_cidr: Option<String>,
+    /// Ports of NodePort Services (default: the cluster's, at first 30000-32767)
+    #[arg(long, env = "CORACLE_SERVICE_NODE_PORT_RANGE", value_name = "FROM-TO")]
+    pub service_node_port_range: Option<String>,
+    /// Addresses of the cluster DNS (default: the cluster's, at first the tenth of each Service range)
+    #[arg(long, env = "CORACLE_CLUSTER_DNS", value_delimiter = ',', value_name = "IP")]
+    pub cluster_dns: Vec<IpAddr>,
+    /// Addresses for Services of type LoadBalancer, which one ready node each announces by ARP and NDP: ranges and networks such as
+    /// "192.0.2.100-192.0.2.120,2001:db8::/120", or none: such Services get addresses of nodes (default: the cluster's, at first none)
+    #[arg(long, env = "CORACLE_LOADBALANCER_POOL", value_delimiter = ',', value_name = "RANGE")]
+    pub loadbalancer_pool: Vec<String>,
+    /// How pods of different nodes reach each other: vxlan, host-gw (all nodes on one L2 segment) or none (default: the cluster's, at
+    /// first vxlan)
+    #[arg(long, env = "CORACLE_FLANNEL_BACKEND", value_name = "BACKEND")]
+    pub flannel_backend: Option<String>,
+    /// DNS domain of the cluster (default: the cluster's, at first cluster.local)
+    #[arg(long, env = "CORACLE_CLUSTER_DOMAIN", value_name = "DOMAIN")]
+    pub cluster_domain: Option<String>,
+}
+
+impl ClusterArgs {
+    /// The values that are named and well-formed; the others are noted. `disable` is the list of `--disable`.
+    pub(super) fn check(&self, disable: &[String], faults: &mut Faults) -> Named {
+        let mut named = Named::default();
+        let pods = parse(Setting::ClusterCidr, &self.cluster_cidr, faults, |text| cidrs(text, LONGEST_NODE_PREFIX));
+        named.set(Setting::ClusterCidr, pods, |all| &mut all.cluster_cidr);
+        let services =
+            parse(Setting::ServiceCidr, &self.service_cidr, faults, |text| cidrs(text, LONGEST_SERVICE_PREFIX));
+        named.set(Setting::ServiceCidr, services, |all| &mut all.service_cidr);
+        let backend = parse(Setting::Backend, &self.flannel_backend, faults, str::parse::<OverlayBackend>);
+        named.set(Setting::Backend, backend, |all| &mut all.flannel_backend);
+        let ports = parse(Setting::NodePorts, &self.service_node_port_range, faults, port_range);
+        let ports = ports.map(|ports| format!("{}-{}", ports.start(), ports.end()));
+        named.set(Setting::NodePorts, ports, |all| &mut all.service_node_port_range);
+        let pool = (!self.loadbalancer_pool.is_empty()).then(|| self.loadbalancer_pool.join(","));
+        let pool =
+            parse(Setting::Pool, &pool, faults, |text| if text == NONE { "" } else { text }.parse::<AddressPool>());
+        named.set(Setting::Pool, pool.map(|pool| pool.to_string()), |all| &mut all.loadbalancer_pool);
+        let dns = (!self.cluster_dns.is_empty()).then(|| self.cluster_dns.clone());
+        named.set(Setting::Dns, dns, |all| &mut all.cluster_dns);
+        let domain = self.cluster_domain.as_ref().map(|domain| domain.trim_end_matches('.').to_owned());
+        let domain = parse(Setting::Domain, &domain, faults, |text| domain_name(text).map(|()| text.to_owned()));
+        named.set(Setting::Domain, domain, |all| &mut all.cluster_domain);
+        let (ipv4, ipv6) = self.mask_sizes(faults);
+        named.set(Setting::MaskIpv4, ipv4, |all| &mut all.node_cidr_mask_size_ipv4);
+        named.set(Setting::MaskIpv6, ipv6, |all| &mut all.node_cidr_mask_size_ipv6);
+        // A list of this machine's components alone turns none of the cluster's on again.
+        let is_for_cluster = disable.iter().any(|name| !MACHINE_COMPONENTS.contains(&name.as_str()));
+        let off = disable.iter().filter(|name| CLUSTER_COMPONENTS.contains(&name.as_str())).cloned();
+        named.set(Setting::Disable, is_for_cluster.then(|| off.collect()), |all| &mut all.disable);
+        named
+    }
+
+    /// Of IPv4 and IPv6. As upstream, 0 is no value.
+    fn mask_sizes(&self, faults: &mut Faults) -> (Option<u8>, Option<u8>) {
+        let [either, ipv4, ipv6] =
+            [self.node_cidr_mask_size, self.node_cidr_mask_size_ipv4, self.node_cidr_mask_size_ipv6]
+                .map(|size| size.filter(|size| *size != 0));
+        let mut choose = |family: &str, own: Option<u8>, either: Option<u8>, longest: u8| {
+            let (flag, size) = match (own, either) {
+                (Some(own), _) => (format!("node-cidr-mask-size-{family}"), own),
+                (None, either) => ("node-cidr-mask-size".to_owned(), either?),
+            };
+            let checked = match either {
+                Some(other) if other != size => {
+                    Err(format!("contradicts --node-cidr-mask-size {other}; give one of them"))
+                }
+                _ if size > longest => Err(format!("leaves no address for a pod; expected at most {longest}")),
+                _ => Ok(size),
+            };
+            faults.check(&flag, &size.to_string(), checked)
+        };
+        (
+            choose("ipv4", ipv4, either.filter(|size| *size <= 32), LONGEST_NODE_PREFIX.0),
+            choose("ipv6", ipv6, either.filter(|size| *size > 32), LONGEST_NODE_PREFIX.1),
+        )
+    }
+}
+
+fn parse<T, E: std::fmt::Display>(
+    setting: Setting,
+    text: &Option<String>,
+    faults: &mut Faults,
+    parser: impl FnOnce(&str) -> Result<T, E>,
+) -> Option<T> {
+    let text = text.as_deref()?;
+    faults.check(setting.flag(), text, parser(text))
+}
+
+/// One range, or one of each family with the primary one first; a prefix may be as long as given for its family.
+fn cidrs(text: &str, (longest_v4, longest_v6): (u8, u8)) -> Result<Vec<IpNet>, String> {
+    let parse = |text: &str| -> Result<IpNet, String> {
+        let expected = "expected a range such as \"10.42.0.0/16\", or one of each family, \"10.42.0.0/16,fd42::/56\"";
+        let net: IpNet = text.trim().parse().map_err(|_| expected.to_owned())?;
+        let longest = if net.addr().is_ipv4() { longest_v4 } else { longest_v6 };
+        if net.prefix_len() > longest {
+            return Err(format!("{net} is too small; give a range of at least /{longest}"));
+        }
+        Ok(net.trunc())
+    };
+    let nets = text.split(',').map(parse).collect::<Result<Vec<_>, _>>()?;
+    match nets.as_slice() {
+        [_] => Ok(nets),
+        [first, second] if first.addr().is_ipv4() != second.addr().is_ipv4() => Ok(nets),
+        _ => Err("give at most one IPv4 and one IPv6 range".to_owned()),
+    }
+}

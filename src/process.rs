@@ -1,0 +1,27 @@
+//! What the process of a server and of an agent both do to themselves.
+
+use std::os::unix::process::CommandExt;
+
+use anyhow::Context;
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+
+/// A shell allows 1,024 open files where the machine allows hundreds of thousands. Containers inherit the raised limit, as they do
+/// from containerd.
+pub fn use_all_descriptors() {
+    let files = Resource::RLIMIT_NOFILE;
+    if let Err(error) = getrlimit(files).and_then(|(_, hard)| setrlimit(files, hard, hard)) {
+        tracing::warn!(%error, "the limit of open files stays as it is");
+    }
+}
+
+/// Becomes a fresh run of the same program with the same arguments and pid, as a supervisor would start it.
+///
+/// # Errors
+/// It returns only when the program cannot be executed.
+pub fn restart() -> anyhow::Result<()> {
+    let mut args = std::env::args_os();
+    let name = args.next().unwrap_or_else(|| "coracle".into());
+    tracing::info!("restarting");
+    let error = std::process::Command::new("/proc/self/exe").arg0(name).args(args).exec();
+    Err(error).context("restart")
+}

@@ -1,0 +1,95 @@
+//! Which values of the cluster-wide settings fit together.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::ops::RangeInclusive;
+
+use coracle_apimachinery::load_balancer::AddressPool;
+use ipnet::IpNet;
+
+use super::named::joined;
+use crate::server::join::agreement::Agreement;
+
+/// The cluster DNS has this address of each Service range by default.
+const DNS_OFFSET: u8 = 10;
+
+/// Everything in which the settings contradict each other, one line each.
+pub fn conflicts(settings: &Agreement) -> Vec<String> {
+    let (pods, services) = (&settings.cluster_cidr, &settings.service_cidr);
+    let mut faults = Vec::new();
+    for (pods, services) in pods.iter().flat_map(|pods| services.iter().map(move |services| (pods, services))) {
+        if pods.contains(services) || services.contains(pods) {
+            faults.push(format!(
+                "--cluster-cidr {pods} and --service-cidr {services} overlap; choose two separate ranges"
+            ));
+        }
+    }
+    if families(pods) != families(services) {
+        faults.push(
+            "--cluster-cidr and --service-cidr must have ranges of the same families, in the same order".to_owned(),
+        );
+    }
+    for range in pods {
+        let (family, mask) = match range {
+            IpNet::V4(_) => ("ipv4", settings.node_cidr_mask_size_ipv4),
+            IpNet::V6(_) => ("ipv6", settings.node_cidr_mask_size_ipv6),
+        };
+        if range.prefix_len() > mask {
+            faults.push(format!(
+                "--cluster-cidr {range} is smaller than the range of one node (--node-cidr-mask-size-{family} {mask}); give a \
+                 range of at least /{mask}, or a mask size of {} or more",
+                range.prefix_len()
+            ));
+        }
+    }
+    for dns in settings.cluster_dns.iter().filter(|dns| !services.iter().any(|range| range.contains(*dns))) {
+        faults.push(format!("--cluster-dns {dns}: must lie in --service-cidr {}", joined(services)));
+    }
+    let pool = &settings.loadbalancer_pool;
+    if let Err(why) = check_pool(pool, &[&pods[..], services].concat()) {
+        faults.push(format!("--loadbalancer-pool {pool:?}: {why}"));
+    }
+    faults
+}
+
+/// For each range, whether it is one of IPv4.
+pub(super) fn families(ranges: &[IpNet]) -> Vec<bool> {
+    ranges.iter().map(|range| range.addr().is_ipv4()).collect()
+}
+
+/// Addresses outside of the cluster's own `ranges`, in families that the cluster has.
+fn check_pool(text: &str, ranges: &[IpNet]) -> Result<(), String> {
+    let pool: AddressPool = text.parse()?;
+    if let Some(range) = ranges.iter().find(|range| pool.overlaps(range)) {
+        return Err(format!(
+            "overlaps {range}, where pods or Services have their addresses; choose free ones of the nodes' network"
+        ));
+    }
+    for (ipv6, family) in [(false, "IPv4"), (true, "IPv6")] {
+        if pool.has_family(ipv6) && !ranges.iter().any(|range| range.addr().is_ipv6() == ipv6) {
+            return Err(format!("has {family} addresses, but --cluster-cidr and --service-cidr have none"));
+        }
+    }
+    Ok(())
+}
+
+/// The addresses of the cluster DNS when none is named.
+pub(super) fn default_dns(ranges: &[IpNet]) -> Vec<IpAddr> {
+    let address = |range: &IpNet| match range.network() {
+        IpAddr::V4(ip) => IpAddr::from(Ipv4Addr::from_bits(ip.to_bits() | u32::from(DNS_OFFSET))),
+        IpAddr::V6(ip) => IpAddr::from(Ipv6Addr::from_bits(ip.to_bits() | u128::from(DNS_OFFSET))),
+    };
+    ranges.iter().map(address).collect()
+}
+
+/// Parses `FROM-TO`.
+///
+/// # Errors
+/// What would do.
+pub fn port_range(text: &str) -> Result<RangeInclusive<u16>, String> {
+    let parse = |text: &str| text.trim().parse::<u16>().ok().filter(|p| *p > 0);
+    let range = text.split_once('-').and_then(|(from, to)| Some((parse(from)?, parse(to)?)));
+    match range {
+        Some((from, to)) if from <= to => Ok(from..=to),
+        _ => Err("expected two ports such as \"30000-32767\"".to_owned()),
+    }
+}
