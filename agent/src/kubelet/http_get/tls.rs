@@ -14,7 +14,7 @@ use crate::tls::{self, Trust};
 pub(super) const HTTP2: &[u8] = b"h2";
 
 /// The handshake. A `host` that is a name is sent as SNI.
-pub(super) async fn connect(host: &str, stream: TcpStream) -> Result<TlsStream<TcpStream>, Cause> { if std::env::var_os("KBREAK").is_some() { return Err(Cause::NotTls); }
+pub(super) async fn connect(host: &str, stream: TcpStream) -> Result<TlsStream<TcpStream>, Cause> {
     let mut config = Arc::unwrap_or_clone(tls::config(Trust::Anybody, None).map_err(protocol)?);
     config.alpn_protocols = vec![HTTP2.to_vec(), b"http/1.1".to_vec()];
     let name = ServerName::try_from(host.to_owned()).map_err(protocol)?;
