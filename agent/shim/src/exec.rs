@@ -3,13 +3,12 @@
 //! Two forks: the first child enters the namespaces, the second one is in the process-id namespace and, by
 //! `CLONE_PARENT`, a child of the shim.
 
-use std::ffi::{CStr, CString};
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
-use std::os::unix::ffi::OsStrExt;
 
 use coracle_shim::privileges;
+use coracle_shim::program::{self, Program};
 use coracle_shim::protocol::Exec;
 use coracle_shim::wire::send_with_fds;
 use nix::sched::{CloneFlags, setns};
@@ -163,18 +162,21 @@ fn prepare(request: &Exec, filter: Option<&[u8]>, fds: Vec<OwnedFd>) -> Result<(
         checked(unsafe { libc::setrlimit(limit.resource as _, &value) })
             .map_err(|error| format!("set rlimit {}: {error}", limit.resource))?;
     }
-    if let (Some(filter), false) = (filter, request.no_new_privileges) {
-        // Needs CAP_SYS_ADMIN, so it comes before the capabilities go.
-        privileges::load_filter(filter)?;
-    }
-    privileges::take(request.uid, request.gid, &request.groups, &request.capabilities)?;
-    let cwd = if request.cwd.is_empty() { "/" } else { &request.cwd };
-    std::env::set_current_dir(cwd).map_err(|error| format!("chdir to cwd ({cwd:?}) failed: {error}"))
+    program::reset_umask();
+    program::leave_session_keyring();
+    program::enter_directory(&request.cwd, || {
+        if let (Some(filter), false) = (filter, request.no_new_privileges) {
+            // Needs CAP_SYS_ADMIN, so it comes before the capabilities go.
+            privileges::load_filter(filter)?;
+        }
+        privileges::take(request.uid, request.gid, &request.groups, &request.capabilities)
+    })
 }
 
 /// In the second child: returns only with an error.
 fn become_command(request: &Exec, filter: Option<&[u8]>) -> String {
-    let lead = || -> Result<(), String> {
+    let lead = || -> Result<Program, String> {
+        let program = Program::find(&request.args, &request.env)?;
         setsid().map_err(|errno| format!("setsid: {}", errno.desc()))?;
         if request.tty {
             // SAFETY: plain numbers; standard input is the terminal.
@@ -185,13 +187,10 @@ fn become_command(request: &Exec, filter: Option<&[u8]>) -> String {
             // As late as can be: what it forbids may be needed until here.
             filter.map_or(Ok(()), privileges::load_filter)?;
         }
-        Ok(())
+        Ok(program)
     };
     match lead() {
-        Ok(()) => {
-            coracle_shim::reset_signals();
-            execute(&request.args, &request.env)
-        }
+        Ok(program) => program.execute(),
         Err(message) => message,
     }
 }
@@ -247,46 +246,6 @@ pub fn standard_streams(streams: [&OwnedFd; 3]) -> io::Result<()> {
     }
     Ok(())
 }
-
-/// Executes `args` with `env`, searching its PATH. Returns only with an error, worded as runc does.
-fn execute(args: &[String], env: &[String]) -> String {
-    let convert = |list: &[String]| list.iter().map(|text| CString::new(text.as_str())).collect::<Result<Vec<_>, _>>();
-    let (Ok(argv), Ok(envp)) = (convert(args), convert(env)) else {
-        return "an argument or variable contains a NUL".to_owned();
-    };
-    let name = &args[0];
-    let path = env.iter().rev().find_map(|variable| variable.strip_prefix("PATH=")).unwrap_or(DEFAULT_PATH);
-    let candidates: Vec<CString> = if name.contains('/') {
-        argv[..1].to_vec()
-    } else {
-        path.split(':')
-            .map(|folder| if folder.is_empty() { "." } else { folder })
-            .filter_map(|folder| CString::new(std::path::Path::new(folder).join(name).as_os_str().as_bytes()).ok())
-            .collect()
-    };
-    let mut failure = None;
-    for candidate in &candidates {
-        match execve(candidate, &argv, &envp) {
-            nix::Error::ENOENT | nix::Error::ENOTDIR => {}
-            errno => failure = failure.or(Some(errno)),
-        }
-    }
-    match failure {
-        None if name.contains('/') => format!("exec: {name:?}: stat {name}: no such file or directory"),
-        None => format!("exec: {name:?}: executable file not found in $PATH"),
-        Some(errno) => format!("exec: {name:?}: {}", errno.desc().to_lowercase()),
-    }
-}
-
-fn execve(path: &CStr, argv: &[CString], envp: &[CString]) -> nix::Error {
-    match nix::unistd::execve(path, argv, envp) {
-        Ok(never) => match never {},
-        Err(errno) => errno,
-    }
-}
-
-/// Where programs are looked for when the container's environment has no PATH.
-const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 fn checked(result: i32) -> io::Result<()> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }

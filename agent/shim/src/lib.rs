@@ -9,12 +9,14 @@
 //! | [`protocol`] | requests, replies and events: JSON lines over the socket, descriptors beside them |
 //! | [`wire`] | sending and receiving such lines together with file descriptors (SCM_RIGHTS) |
 //! | [`privileges`] | taking a container's rights, and no others |
+//! | [`program`] | entering the working directory, finding and executing a container's program |
 //! | [`log_folder`] | log files, which pods that collect them may have replaced |
 //! | `main` | the shim program: `pod` and `userns` (namespaces), `init` (process 1 of a shared process-id namespace), `server` (the one loop), `container`, `exec`, `log` |
 //! | `hello` | the program of the built-in image |
 
 pub mod log_folder;
 pub mod privileges;
+pub mod program;
 pub mod protocol;
 pub mod wire;
 

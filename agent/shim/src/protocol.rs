@@ -147,8 +147,7 @@ pub struct Exec {
     pub seccomp: Option<PathBuf>,
     pub oom_score_adj: Option<i32>,
     pub cgroup_procs: Vec<PathBuf>,
-    /// Owner of the standard streams on the host when the pod has a user namespace: not even its root could open
-    /// `/dev/stdout` otherwise.
+    /// Owner of the standard streams on the host, so that the command can open `/dev/stdout`.
     #[serde(default)]
     pub stream_owner: Option<u32>,
     /// The AppArmor profile that the command runs under.
