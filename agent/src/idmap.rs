@@ -3,7 +3,7 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
@@ -37,13 +37,24 @@ impl UserNamespace {
 /// # Errors
 /// `InvalidInput` when the kernel or the file system cannot do it.
 pub fn copy(source: &Path, owners: Option<&File>, recursive: bool) -> io::Result<OwnedFd> {
+    copy_at(libc::AT_FDCWD, source, owners, recursive)
+}
+
+/// [`copy`] of a path below an open file; the empty path is that file.
+///
+/// # Errors
+/// As [`copy`].
+pub fn copy_at(base: RawFd, source: &Path, owners: Option<&File>, recursive: bool) -> io::Result<OwnedFd> {
     let calls = create_syscall();
     let path = source.to_str().ok_or(io::ErrorKind::InvalidInput)?;
     let mut flags = libc::OPEN_TREE_CLONE | libc::OPEN_TREE_CLOEXEC;
+    if path.is_empty() && base != libc::AT_FDCWD {
+        flags |= AT_EMPTY_PATH;
+    }
     if recursive {
         flags |= libc::AT_RECURSIVE as u32;
     }
-    let mount = calls.open_tree(libc::AT_FDCWD, Some(path), flags).map_err(plain)?;
+    let mount = calls.open_tree(base, Some(path), flags).map_err(plain)?;
     if let Some(owners) = owners {
         let attributes = MountAttr {
             attr_set: libc::MOUNT_ATTR_IDMAP,
@@ -64,9 +75,21 @@ pub fn copy(source: &Path, owners: Option<&File>, recursive: bool) -> io::Result
 /// What the kernel says.
 pub fn change(mount: &OwnedFd, attr_set: u64, propagation: MsFlags, recursive: bool) -> io::Result<()> {
     let attributes = MountAttr { attr_set, attr_clr: 0, propagation: propagation.bits(), userns_fd: 0 };
+    set_attributes(mount, &attributes, recursive)
+}
+
+/// Clears `MOUNT_ATTR_*` flags of a mount of [`copy`], but not of the mounts below it.
+///
+/// # Errors
+/// `EPERM` when one of them is locked.
+pub fn clear(mount: &OwnedFd, attr_clr: u64) -> io::Result<()> {
+    set_attributes(mount, &MountAttr { attr_set: 0, attr_clr, propagation: 0, userns_fd: 0 }, false)
+}
+
+fn set_attributes(mount: &OwnedFd, attributes: &MountAttr, recursive: bool) -> io::Result<()> {
     let flags = AT_EMPTY_PATH | if recursive { libc::AT_RECURSIVE as u32 } else { 0 };
     create_syscall()
-        .mount_setattr(mount.as_fd(), Path::new(""), flags, &attributes, size_of::<MountAttr>())
+        .mount_setattr(mount.as_fd(), Path::new(""), flags, attributes, size_of::<MountAttr>())
         .map_err(plain)
 }
 
@@ -80,7 +103,14 @@ pub fn attach(mount: &OwnedFd, target: &Path) -> io::Result<()> {
     } else if !target.exists() {
         File::create(target)?;
     }
-    let target = OwnedFd::from(fs::OpenOptions::new().read(true).custom_flags(libc::O_PATH).open(target)?);
+    attach_at(mount, &fs::OpenOptions::new().read(true).custom_flags(libc::O_PATH).open(target)?.into())
+}
+
+/// Attaches a mount of [`copy`] to an open file.
+///
+/// # Errors
+/// The kernel's error.
+pub fn attach_at(mount: &OwnedFd, target: &OwnedFd) -> io::Result<()> {
     let flags = MOVE_MOUNT_F_EMPTY_PATH | MOVE_MOUNT_T_EMPTY_PATH;
     create_syscall().move_mount(mount.as_fd(), None, target.as_fd(), None, flags).map_err(plain)
 }

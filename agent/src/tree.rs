@@ -6,8 +6,10 @@
 //! What is mounted there belongs to somebody else and is never entered: a mount that was left behind would take its source
 //! with it.
 
+mod copy;
 mod walk;
 
+pub use copy::copy;
 pub use walk::walk;
 
 use std::ffi::{CStr, CString, OsStr};

@@ -1,6 +1,6 @@
 //! Capabilities by name and number, and the set that a container gets.
 
-use super::{Capabilities, RuntimeError};
+use super::Capabilities;
 
 /// Names by number, `linux/capability.h`.
 const NAMES: [&str; 41] = [
@@ -86,10 +86,10 @@ impl CapabilitySet {
         )
     }
 
-    /// The set of a container.
-    pub fn of_container(changes: &Capabilities, privileged: bool) -> Result<CapabilitySet, RuntimeError> {
+    /// The set of a container. [`unknown`] names change nothing, as under runc.
+    pub fn of_container(changes: &Capabilities, privileged: bool) -> CapabilitySet {
         if privileged {
-            return Ok(Self::ALL);
+            return Self::ALL;
         }
         let all = |list: &[String]| list.iter().any(|name| name.eq_ignore_ascii_case("ALL"));
         let mut mask = DEFAULT.iter().filter_map(|name| bit(name)).fold(0, |mask, bit| mask | bit);
@@ -99,24 +99,24 @@ impl CapabilitySet {
         if all(&changes.drop_capabilities) {
             mask = 0;
         }
-        for name in changes.add_capabilities.iter().filter(|name| !name.eq_ignore_ascii_case("ALL")) {
-            mask |= known(name)?;
-        }
-        for name in changes.drop_capabilities.iter().filter(|name| !name.eq_ignore_ascii_case("ALL")) {
-            mask &= !known(name)?;
-        }
-        Ok(CapabilitySet(mask))
+        let named = |list: &[String]| list.iter().filter_map(|name| known(name)).fold(0, |mask, bit| mask | bit);
+        CapabilitySet((mask | named(&changes.add_capabilities)) & !named(&changes.drop_capabilities))
     }
+}
+
+/// The names that are not capabilities.
+pub fn unknown(changes: &Capabilities) -> impl Iterator<Item = &String> {
+    let names = changes.add_capabilities.iter().chain(&changes.drop_capabilities);
+    names.filter(|name| !name.eq_ignore_ascii_case("ALL") && known(name).is_none())
 }
 
 fn bit(name: &str) -> Option<u64> {
     NAMES.iter().position(|known| *known == name).map(|number| 1 << number)
 }
 
-fn known(name: &str) -> Result<u64, RuntimeError> {
+fn known(name: &str) -> Option<u64> {
     let upper = name.to_ascii_uppercase();
     bit(upper.strip_prefix("CAP_").unwrap_or(&upper))
-        .ok_or_else(|| RuntimeError::Invalid(format!("unknown capability {name:?}")))
 }
 
 #[cfg(test)]
@@ -126,7 +126,7 @@ mod tests {
     fn set(add: &[&str], drop: &[&str]) -> CapabilitySet {
         let list = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
         let changes = Capabilities { add_capabilities: list(add), drop_capabilities: list(drop) };
-        CapabilitySet::of_container(&changes, false).unwrap()
+        CapabilitySet::of_container(&changes, false)
     }
 
     #[test]
@@ -138,6 +138,7 @@ mod tests {
         assert!(!set(&[], &["mknod"]).contains("MKNOD"));
         assert_eq!(CapabilitySet::ALL.0.count_ones(), 41);
         let wrong = Capabilities { add_capabilities: vec!["NOPE".into()], drop_capabilities: vec![] };
-        assert!(CapabilitySet::of_container(&wrong, false).is_err());
+        assert_eq!(CapabilitySet::of_container(&wrong, false), set(&[], &[]));
+        assert_eq!(unknown(&wrong).collect::<Vec<_>>(), ["NOPE"]);
     }
 }

@@ -7,22 +7,20 @@ use std::path::Path;
 use std::time::Duration;
 
 use coracle_shim::protocol::{CapabilitySets, Create, Exit, LogSpec, Report, Request};
-use nix::fcntl::AtFlags;
-use nix::unistd::{Gid, Uid};
 use tokio::sync::watch;
 
 use super::embedded::{Container, Embedded, Phase, no_container, no_sandbox, step, unmount};
 use super::record::{self, ContainerRecord, End, ExecTemplate, SandboxRecord};
+use super::root_plan::{self, RootPlan};
 use super::shim::CallError;
 use super::spec::{self, SpecInput};
 use super::stage::Stage;
 use super::user::UserFiles;
 use super::{
     ContainerConfig, ContainerEventKind, LinuxContainerResources, NamespaceMode, RuntimeError, RuntimeResult,
-    device_nodes, late_mounts, seccomp, selinux, userns,
+    device_nodes, helper, image_volumes, seccomp, selinux, userns,
 };
 use crate::files;
-use crate::image::unpack::{open_folder, resolve};
 use crate::image::{Image, ImageError};
 use crate::tree;
 
@@ -78,19 +76,21 @@ impl Embedded {
         if let Some(namespace) = &namespace {
             userns::check_user(&user, namespace.ids)?;
         }
-        let capabilities = spec::capabilities(&config, self.inner.host_capabilities)?;
+        let capabilities = spec::capabilities(&config, self.inner.host_capabilities);
         let profiles = self.inner.options.agent_dir.join("seccomp");
         let profile = seccomp::profile(&context.seccomp, &profiles, capabilities, context.privileged)?;
-        for mount in &config.mounts {
-            self.check_mount(mount)?;
+        config.mounts.iter().try_for_each(|mount| self.check_mount(mount))?;
+        let owner = namespace.as_ref().map(|namespace| namespace.ids.first);
+        let image_volumes =
+            image_volumes::create(&image.config.volumes, &config.mounts, &rootfs, &self.writable_dir(id), owner)?;
+        for mount in config.mounts.iter().chain(&image_volumes) {
             // What the node made for the pod; other files keep their labels, as upstream.
             if let Some(label) = label.filter(|_| mount.host_path.starts_with(&self.inner.options.agent_dir)) {
                 selinux::relabel(&mount.host_path, label).map_err(step(format!("label {:?}", mount.host_path)))?;
             }
         }
         let cwd = spec::working_dir(&config, &image.config);
-        let owner = namespace.as_ref().map(|namespace| namespace.ids.first);
-        make_working_dir(&rootfs, &cwd, owner).map_err(step(format!("create working directory {cwd:?}")))?;
+        remove_dev_link(&rootfs).map_err(step("replace the image's /dev"))?;
         let input = SpecInput {
             config: &config,
             image: &image.config,
@@ -106,17 +106,21 @@ impl Embedded {
             cgroup_folders: self.inner.cgroups.folders(&self.cgroup_of(sandbox, id)),
             devices: device_nodes::of_container(&config)?,
             mount_label: label.map(str::to_owned),
+            image_volumes,
+            thermal_paths: thermal_paths(),
         };
         let mut spec = spec::spec(&input)?;
+        let plan = RootPlan::new(&input);
+        record::save(&folder.join(root_plan::FILE), &plan).map_err(step("plan the container's mounts"))?;
         if namespace.is_some() {
-            if !late_mounts::select(&config.mounts).is_empty() {
+            if plan.reaches_node() {
                 let why = "a pod with `hostUsers: false` can have neither Bidirectional mounts nor the node's /dev";
                 return Err(RuntimeError::Invalid(why.to_owned()));
             }
-            let stage = Stage::plan(&mut spec, input.namespaces.join("user"));
+            let stage = Stage::plan(&mut spec);
             stage.save(&folder).map_err(step("plan the container's mounts"))?;
         }
-        // The environment may hold secrets.
+        // The arguments may hold secrets.
         files::write(&folder.join("config.json"), spec.to_string().as_bytes(), 0o600)
             .map_err(step("write the container's specification"))?;
         if let Some(profile) = &profile {
@@ -174,9 +178,6 @@ impl Embedded {
 
     /// What is mounted must be there; a folder of the node is made, as upstream's runtimes do.
     fn check_mount(&self, mount: &super::Mount) -> RuntimeResult<()> {
-        if mount.container_path.is_empty() || mount.container_path.trim_matches('/').is_empty() {
-            return Err(RuntimeError::Invalid(format!("mount path {:?} is not possible", mount.container_path)));
-        }
         match fs::symlink_metadata(&mount.host_path) {
             Ok(_) => Ok(()),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -420,9 +421,8 @@ fn summary(said: &str) -> String {
     let said = said.split(". error during cleanup: ").next().unwrap_or(said);
     let lines: Vec<&str> = said.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
     match (lines.first(), lines.last()) {
-        (Some(first), Some(last)) => match last.find("exec: ").or_else(|| last.find("stat ")) {
-            // What is wrong with the command needs no history.
-            Some(at) => last[at..].to_owned(),
+        (Some(first), Some(last)) => match last.split_once(helper::CAUSE) {
+            Some((_, cause)) => cause.to_owned(),
             None if lines.len() > 1 && !last.contains(first) => format!("{last}: {first}"),
             None => (*last).to_owned(),
         },
@@ -469,27 +469,16 @@ pub(super) fn signal_number(name: &str) -> i32 {
     format!("SIG{bare}").parse::<nix::sys::signal::Signal>().map_or(libc::SIGTERM, |signal| signal as i32)
 }
 
-/// The working directory is made inside of the root filesystem when the image lacks it, as runc does. `owner`: the host's
-/// id of the pod's root, when it isn't the host's own.
-fn make_working_dir(rootfs: &Path, cwd: &str, owner: Option<u32>) -> io::Result<()> {
-    let mut folder = open_folder(rootfs)?;
-    let root = open_folder(rootfs)?;
-    let mut path = std::path::PathBuf::new();
-    for part in Path::new(cwd).components() {
-        let std::path::Component::Normal(name) = part else { continue };
-        path.push(name);
-        folder = match resolve(&root, &path, libc::O_DIRECTORY | libc::O_PATH) {
-            Ok(found) => found,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                nix::sys::stat::mkdirat(&folder, name, nix::sys::stat::Mode::from_bits_truncate(0o755))?;
-                let (uid, gid) = (owner.map(Uid::from_raw), owner.map(Gid::from_raw));
-                nix::unistd::fchownat(&folder, name, uid, gid, AtFlags::AT_SYMLINK_NOFOLLOW)?;
-                resolve(&root, &path, libc::O_DIRECTORY | libc::O_PATH)?
-            }
-            Err(error) => return Err(error),
-        };
-    }
-    Ok(())
+/// libcontainer writes to `rootfs/dev` before it enters the root, where a link of the image would lead to the node.
+fn remove_dev_link(rootfs: &Path) -> io::Result<()> {
+    let dev = rootfs.join("dev");
+    if dev.is_symlink() { fs::remove_file(dev) } else { Ok(()) }
+}
+
+fn thermal_paths() -> Vec<String> {
+    let cpus = fs::read_dir("/sys/devices/system/cpu").into_iter().flatten().flatten();
+    let paths = cpus.map(|cpu| cpu.path().join("thermal_throttle")).filter(|path| path.exists());
+    paths.map(|path| path.to_string_lossy().into_owned()).collect()
 }
 
 #[cfg(test)]
@@ -498,7 +487,7 @@ mod tests {
 
     #[test]
     fn a_refusal_is_about_its_cause_alone() {
-        let said = "failed to validate\nexec failed with error exec: \"/etc\": permission denied. error during cleanup: \
+        let said = "failed to validate\nexec failed with error cause: exec: \"/etc\": permission denied. error during cleanup: \
                     failed to cleanup container: could not delete";
         assert_eq!(summary(said), "exec: \"/etc\": permission denied");
     }

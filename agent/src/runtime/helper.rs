@@ -3,17 +3,17 @@
 //! libcontainer clones without care for threads and changes the working directory of the whole process, so it never
 //! runs inside the agent. The shim starts the helper and, as a subreaper, inherits the container's first process.
 
-use std::ffi::{CString, OsStr};
+use std::cell::RefCell;
+use std::ffi::OsStr;
 use std::fmt::Write as _;
 use std::fs;
 use std::io::Write as _;
 use std::os::fd::{FromRawFd, OwnedFd};
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use coracle_shim::privileges;
+use coracle_shim::program::{self, Program};
 use coracle_shim::protocol::{HELPER_NAME, HELPER_STATUS_FD, HELPER_STDERR_FD, HELPER_STDIN_FD, HELPER_STDOUT_FD};
 use libcontainer::container::builder::ContainerBuilder;
 use libcontainer::oci_spec::runtime::Spec;
@@ -22,11 +22,14 @@ use libcontainer::workload::{Executor, ExecutorError, ExecutorSetEnvsError, Exec
 use nix::mount::{MsFlags, mount};
 
 use super::embedded::unmount;
-use super::late_mounts::LateMounts;
 use super::record::{self, ContainerRecord, ExecTemplate};
+use super::root_setup::RootSetup;
 use super::shim::ShimProgram;
 use super::stage;
 use super::user::User;
+
+/// Marks where a complete message of ours begins in libcontainer's chain of errors.
+pub(super) const CAUSE: &str = "cause: ";
 
 /// This program, opened at the start, so that replacing the file does not matter, and through a read-only mount.
 ///
@@ -65,10 +68,14 @@ pub fn helper_main_if_requested() {
     }
     let arguments: Vec<PathBuf> = arguments.map(PathBuf::from).collect();
     let [_container, bundle, console] = arguments.as_slice() else { std::process::exit(2) };
-    let created = confine(bundle).and_then(|()| stage::enter(bundle)).and_then(|place| {
+    let created = initialize().and_then(|()| {
+        let process = Process::read(bundle)?;
+        // The container's program is the next one that a child of this process executes.
+        privileges::confine_next_program(process.rights.apparmor.as_deref(), process.rights.selinux.as_deref())?;
+        let place = stage::enter(bundle)?;
         // Below the bundle, too.
         let console = console.strip_prefix(bundle).map_or_else(|_| console.clone(), |name| place.join(name));
-        create(&place, &console)
+        create(&place, &console, process)
     });
     let code = match created {
         Ok(()) => 0,
@@ -80,14 +87,9 @@ pub fn helper_main_if_requested() {
     std::process::exit(code);
 }
 
-/// Has the container's program, the next one that a child of this process executes, run under its profile and context.
-fn confine(bundle: &Path) -> Result<(), String> {
-    let record: ContainerRecord = record::load(&bundle.join("container.json"))
-        .map_err(|error| format!("read the container's record: {error}"))?;
-    privileges::confine_next_program(record.exec.apparmor.as_deref(), record.exec.selinux.as_deref())
-}
-
-fn create(bundle: &Path, console: &Path) -> Result<(), String> {
+/// Must precede every open, which could take [`ERROR_FD`].
+fn initialize() -> Result<(), String> {
+    program::reset_umask();
     // Its children are in the container's namespaces before they have its rights: nobody there may trace them or see
     // at what they have open. Executing the container's program ends it.
     // SAFETY: prctl with plain numbers.
@@ -104,10 +106,13 @@ fn create(bundle: &Path, console: &Path) -> Result<(), String> {
     }
     // The causes of an error stay in libcontainer's log; its processes write them where the shim reads.
     let _ = tracing::subscriber::set_global_default(ErrorLog);
-    let program = Program::read(bundle).map_err(|error| format!("read what the container may do: {error}"))?;
+    Ok(())
+}
+
+fn create(bundle: &Path, console: &Path, process: Process) -> Result<(), String> {
     let terminal = !console.as_os_str().is_empty();
     let mut builder = ContainerBuilder::new("c".to_owned(), SyscallType::default())
-        .with_executor(program)
+        .with_executor(process)
         .with_pid_file(Some(bundle.join("pid")))
         .and_then(|builder| builder.with_root_path(bundle.join("state")))
         .map_err(|error| explain(&error))?;
@@ -182,24 +187,35 @@ impl tracing::Subscriber for ErrorLog {
     fn exit(&self, _: &tracing::span::Id) {}
 }
 
-/// Executes the container's program, the way runc words its errors.
+/// The container's first process, from where libcontainer has entered its root.
 ///
 /// It takes the container's rights itself, as commands do: libcontainer would compile the seccomp filter anew each time.
 #[derive(Clone)]
-struct Program {
+struct Process {
     user: User,
     rights: ExecTemplate,
     filter: Option<Vec<u8>>,
-    mounts: Rc<LateMounts>,
+    /// Taken when it is applied, which closes its descriptors.
+    root: Rc<RefCell<Option<RootSetup>>>,
 }
 
-impl Program {
+impl Process {
     /// From the folder of the container, which is out of reach later.
-    fn read(bundle: &Path) -> std::io::Result<Self> {
-        let record: ContainerRecord = record::load(&bundle.join("container.json"))?;
-        let filter = record.exec.seccomp.then(|| fs::read(bundle.join("seccomp.bpf"))).transpose()?;
-        let mounts = Rc::new(LateMounts::open(&record.config.mounts)?);
-        Ok(Self { user: record.user, rights: record.exec, filter, mounts })
+    fn read(bundle: &Path) -> Result<Self, String> {
+        let failed = |error| format!("read the container's record: {error}");
+        let record: ContainerRecord = record::load(&bundle.join("container.json")).map_err(failed)?;
+        let filter = record.exec.seccomp.then(|| fs::read(bundle.join("seccomp.bpf"))).transpose().map_err(failed)?;
+        let root = Rc::new(RefCell::new(Some(RootSetup::open(bundle)?)));
+        Ok(Self { user: record.user, rights: record.exec, filter, root })
+    }
+
+    fn prepare(&self, spec: &Spec) -> Result<(), String> {
+        if let Some(root) = self.root.take() {
+            root.apply(&self.rights.cwd, spec.linux().as_ref().and_then(|linux| linux.mount_label().as_deref()))?;
+        }
+        program::leave_session_keyring();
+        program::enter_directory(&self.rights.cwd, || self.take_rights())?;
+        self.program(spec).map(drop)
     }
 
     fn take_rights(&self) -> Result<(), String> {
@@ -210,23 +226,26 @@ impl Program {
         privileges::take(self.user.uid, self.user.gid, &self.user.groups, &self.rights.capabilities)
     }
 
+    fn program(&self, spec: &Spec) -> Result<Program, String> {
+        let args = spec.process().as_ref().and_then(|process| process.args().as_deref());
+        Program::find(args.unwrap_or_default(), &self.rights.env)
+    }
+
     /// Becomes the program; returns only with the reason why not.
-    fn run(&self, spec: &Spec) -> String {
+    fn run(&self, spec: &Spec) -> Result<std::convert::Infallible, String> {
+        let program = self.program(spec)?;
         if self.rights.no_new_privileges {
             // As late as can be: what it forbids may be needed until here.
-            let restricted =
-                privileges::forbid_new().and_then(|()| self.filter.as_deref().map_or(Ok(()), privileges::load_filter));
-            if let Err(message) = restricted {
-                return message;
-            }
+            privileges::forbid_new()?;
+            self.filter.as_deref().map_or(Ok(()), privileges::load_filter)?;
         }
-        execute(spec)
+        program.execute()
     }
 }
 
-impl Executor for Program {
+impl Executor for Process {
     fn exec(&self, spec: &Spec) -> Result<(), ExecutorError> {
-        let message = self.run(spec);
+        let Err(message) = self.run(spec);
         // SAFETY: the status descriptor is open in this process until it executes.
         let mut status = unsafe { fs::File::from_raw_fd(HELPER_STATUS_FD) };
         let _ = status.write_all(message.as_bytes());
@@ -235,81 +254,11 @@ impl Executor for Program {
 
     /// The last step before the container counts as created: the process is inside and has every capability.
     fn validate(&self, spec: &Spec) -> Result<(), ExecutorValidationError> {
-        self.mounts.attach(&self.rights.cwd).map_err(ExecutorValidationError::ArgValidationError)?;
-        self.take_rights().map_err(ExecutorValidationError::ArgValidationError)?;
-        let (args, env) = words(spec);
-        let name = args.first().map_or("", String::as_str);
-        match candidates(name, &env).iter().map(|path| usable(path)).find(|found| *found != Usable::Missing) {
-            Some(Usable::Yes) => Ok(()),
-            Some(_) => Err(ExecutorValidationError::ArgValidationError(format!("exec: {name:?}: permission denied"))),
-            None => Err(ExecutorValidationError::ArgValidationError(missing(name))),
-        }
+        self.prepare(spec).map_err(|message| ExecutorValidationError::ArgValidationError(format!("{CAUSE}{message}")))
     }
 
     fn setup_envs(&self, _: std::collections::HashMap<String, String>) -> Result<(), ExecutorSetEnvsError> {
-        // The environment is handed to execve in the order of the specification, see `execute`.
+        // The environment is passed to execve in the order of the record.
         Ok(())
-    }
-}
-
-fn words(spec: &Spec) -> (Vec<String>, Vec<String>) {
-    let process = spec.process().as_ref();
-    let list = |list: Option<&Option<Vec<String>>>| list.cloned().flatten().unwrap_or_default();
-    (list(process.map(|process| process.args())), list(process.map(|process| process.env())))
-}
-
-#[derive(PartialEq, Eq)]
-enum Usable {
-    Yes,
-    No,
-    Missing,
-}
-
-fn usable(path: &Path) -> Usable {
-    match fs::metadata(path) {
-        Ok(data) if data.is_dir() || data.permissions().mode() & 0o111 == 0 => Usable::No,
-        Ok(_) => Usable::Yes,
-        Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => Usable::No,
-        Err(_) => Usable::Missing,
-    }
-}
-
-fn candidates(name: &str, env: &[String]) -> Vec<PathBuf> {
-    if name.contains('/') {
-        return vec![PathBuf::from(name)];
-    }
-    let path = env.iter().rev().find_map(|variable| variable.strip_prefix("PATH=")).unwrap_or("");
-    path.split(':').map(|folder| Path::new(if folder.is_empty() { "." } else { folder }).join(name)).collect()
-}
-
-fn missing(name: &str) -> String {
-    if name.contains('/') {
-        format!("exec: {name:?}: stat {name}: no such file or directory")
-    } else {
-        format!("exec: {name:?}: executable file not found in $PATH")
-    }
-}
-
-/// Becomes the program; returns only with the reason why not.
-fn execute(spec: &Spec) -> String {
-    let (args, env) = words(spec);
-    let convert = |list: &[String]| list.iter().map(|text| CString::new(text.as_str())).collect::<Result<Vec<_>, _>>();
-    let (Ok(argv), Ok(envp)) = (convert(&args), convert(&env)) else {
-        return "an argument or variable contains a NUL".to_owned();
-    };
-    let name = args.first().map_or("", String::as_str);
-    coracle_shim::reset_signals();
-    let mut failure = None;
-    for path in candidates(name, &env) {
-        let Ok(path) = CString::new(path.as_os_str().as_bytes()) else { continue };
-        match nix::unistd::execve(&path, &argv, &envp) {
-            Err(nix::Error::ENOENT | nix::Error::ENOTDIR) => {}
-            Err(errno) => failure = failure.or(Some(errno)),
-            Ok(never) => match never {},
-        }
-    }
-    match failure {
-        Some(errno) => format!("exec: {name:?}: {}", errno.desc().to_lowercase()),
-        None => missing(name),
     }
 }

@@ -6,8 +6,9 @@
 //! /run/coracle/<id>/pods/<sandbox>/sandbox.json, shim.json, shim.sock, ns/{user,net,ipc,uts,pid}, shm/
 //!                        <container>.exit                  written by the shim
 //!                        <container>/container.json        this agent's record
-//!                        <container>/{config.json,stage.json,rootfs/,state/,pid,seccomp.bpf}
+//!                        <container>/{config.json,root.json,stage.json,rootfs/,state/,pid,seccomp.bpf}
 //! DATA/agent/containers/<container>/{upper,work}           the writable layer
+//! DATA/agent/containers/<container>/volumes/<number>       copies of the image's `VOLUME` folders
 //! ```
 
 use std::fs;

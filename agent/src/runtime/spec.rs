@@ -1,15 +1,18 @@
 //! The OCI runtime specification of a container, as a pure function of what is wanted and what the node is.
 //!
-//! Limits are not in it: [`super::cgroup`] writes them. Nor are capabilities and seccomp: [`super::helper`] takes them. libcontainer 0.7 is reported only what it does right.
+//! Limits are not in it: [`super::cgroup`] writes them. Nor are capabilities and seccomp: [`super::helper`] takes them.
+//! Nor are volumes and masks: see [`super::root_plan`]. libcontainer 0.7 is given only what it does right.
 
+use std::collections::HashMap;
 use std::path::PathBuf;
 
+use coracle_shim::program::DEFAULT_PATH;
 use serde_json::{Value, json};
 
 use super::capabilities::CapabilitySet;
-use super::late_mounts::is_node_dev;
+use super::root_plan::clean;
 use super::user::User;
-use super::{ContainerConfig, KeyValue, MountPropagation, NamespaceMode, RuntimeError};
+use super::{ContainerConfig, KeyValue, Mount, NamespaceMode, RuntimeError};
 use crate::image::ImageConfig;
 
 /// Everything that decides the specification.
@@ -36,6 +39,16 @@ pub struct SpecInput<'a> {
     pub devices: Vec<DeviceNode>,
     /// SELinux context of what is mounted for the container alone.
     pub mount_label: Option<String>,
+    /// Copies of the image's `VOLUME` folders.
+    pub image_volumes: Vec<Mount>,
+    /// The `thermal_throttle` folders of the node's CPUs, a side channel.
+    pub thermal_paths: Vec<String>,
+}
+
+impl SpecInput<'_> {
+    pub fn has_user_namespace(&self) -> bool {
+        self.config.linux.security_context.namespace_options.user == NamespaceMode::Pod
+    }
 }
 
 /// A device node for a container.
@@ -53,26 +66,6 @@ pub struct DeviceNode {
     pub access: String,
 }
 
-/// What `/proc` hides unless the pod says `procMount: Unmasked`.
-pub const MASKED_PATHS: [&str; 11] = [
-    "/proc/acpi",
-    "/proc/asound",
-    "/proc/kcore",
-    "/proc/keys",
-    "/proc/latency_stats",
-    "/proc/timer_list",
-    "/proc/timer_stats",
-    "/proc/sched_debug",
-    "/proc/scsi",
-    "/sys/firmware",
-    "/sys/devices/virtual/powercap",
-];
-
-/// What of `/proc` cannot be written.
-pub const READONLY_PATHS: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
-
-const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-
 /// Command line: the pod's words where it has them, else the image's.
 pub fn arguments(config: &ContainerConfig, image: &ImageConfig) -> Result<Vec<String>, RuntimeError> {
     let (command, args) = (&config.command, &config.args);
@@ -88,19 +81,29 @@ pub fn arguments(config: &ContainerConfig, image: &ImageConfig) -> Result<Vec<St
     Ok(words)
 }
 
-/// Environment: the image's, then the pod's, each name once; HOME, PATH and HOSTNAME are always there.
+/// Environment: the image's, then the pod's, each name once; PATH and HOSTNAME have defaults, and HOME is never empty.
 pub fn environment(input: &SpecInput<'_>) -> Vec<String> {
     let mut variables: Vec<KeyValue> = vec![variable("PATH", DEFAULT_PATH), variable("HOSTNAME", input.hostname)];
     if input.config.tty {
         variables.push(variable("TERM", "xterm"));
     }
-    let image = input.image.env.iter().filter_map(|line| line.split_once('=')).map(|(key, value)| variable(key, value));
-    for new in image.chain(input.config.envs.iter().cloned()) {
-        match variables.iter_mut().find(|known| known.key == new.key) {
-            Some(known) => known.value = new.value,
-            None => variables.push(new),
+    let image =
+        input.image.env.iter().map(|line| line.split_once('=').map_or((line.as_str(), None), |(k, v)| (k, Some(v))));
+    let pod = input.config.envs.iter().map(|variable| (variable.key.as_str(), Some(variable.value.as_str())));
+    let mut positions: HashMap<String, usize> = variables.iter().map(|known| known.key.clone()).zip(0..).collect();
+    for (key, value) in image.chain(pod) {
+        match (positions.get(key), value) {
+            (Some(&at), Some(value)) => variables[at] = variable(key, value),
+            // A name without `=` removes the variable.
+            (Some(&at), None) => variables[at].key.clear(),
+            (None, Some(value)) => {
+                positions.insert(key.to_owned(), variables.len());
+                variables.push(variable(key, value));
+            }
+            (None, None) => {}
         }
     }
+    variables.retain(|known| !known.key.is_empty() && (known.key != "HOME" || !known.value.is_empty()));
     if !variables.iter().any(|known| known.key == "HOME") {
         variables.push(variable("HOME", &input.user.home));
     }
@@ -118,10 +121,9 @@ pub fn working_dir(config: &ContainerConfig, image: &ImageConfig) -> String {
 }
 
 /// The capabilities that the container has in the end.
-pub fn capabilities(config: &ContainerConfig, host: CapabilitySet) -> Result<CapabilitySet, RuntimeError> {
+pub fn capabilities(config: &ContainerConfig, host: CapabilitySet) -> CapabilitySet {
     let context = &config.linux.security_context;
-    let wanted = CapabilitySet::of_container(&context.capabilities, context.privileged)?;
-    Ok(CapabilitySet(wanted.0 & host.0))
+    CapabilitySet(CapabilitySet::of_container(&context.capabilities, context.privileged).0 & host.0)
 }
 
 /// The specification.
@@ -130,14 +132,10 @@ pub fn spec(input: &SpecInput<'_>) -> Result<Value, RuntimeError> {
     let context = &config.linux.security_context;
     let mut process = json!({
         "terminal": config.tty,
-        "user": {
-            "uid": input.user.uid,
-            "gid": input.user.gid,
-            "additionalGids": input.user.groups,
-        },
+        // The helper mounts the volumes as root, and then enters the working directory and becomes the user.
+        "user": {"uid": 0, "gid": 0},
         "args": arguments(config, input.image)?,
-        "env": environment(input),
-        "cwd": working_dir(config, input.image),
+        "cwd": "/",
     });
     // Present and false makes libcontainer load the filter after the capabilities are gone, which fails.
     if context.no_new_privs {
@@ -146,16 +144,8 @@ pub fn spec(input: &SpecInput<'_>) -> Result<Value, RuntimeError> {
     let mut linux = json!({
         "cgroupsPath": input.cgroup,
         "namespaces": namespaces(input),
-        "rootfsPropagation": propagation(config),
+        "rootfsPropagation": "private",
     });
-    if !context.privileged {
-        let list = |wanted: &Option<Vec<String>>, default: &[&str]| match wanted {
-            Some(paths) => json!(paths),
-            None => json!(default),
-        };
-        linux["maskedPaths"] = list(&context.masked_paths, &MASKED_PATHS);
-        linux["readonlyPaths"] = list(&context.readonly_paths, &READONLY_PATHS);
-    }
     if let Some(label) = &input.mount_label {
         linux["mountLabel"] = json!(label);
     }
@@ -164,7 +154,7 @@ pub fn spec(input: &SpecInput<'_>) -> Result<Value, RuntimeError> {
     }
     Ok(json!({
         "ociVersion": "1.2.0",
-        "root": { "path": input.rootfs, "readonly": context.readonly_rootfs },
+        "root": { "path": input.rootfs, "readonly": false },
         "process": process,
         "mounts": mounts(input),
         "linux": linux,
@@ -175,7 +165,7 @@ fn namespaces(input: &SpecInput<'_>) -> Value {
     let options = input.config.linux.security_context.namespace_options;
     let pinned = |kind: &str, file: &str| json!({"type": kind, "path": input.namespaces.join(file)});
     let mut list = vec![json!({"type": "mount"})];
-    if options.user == NamespaceMode::Pod {
+    if input.has_user_namespace() {
         list.push(pinned("user", "user"));
     }
     match (input.pid_target, options.pid) {
@@ -198,11 +188,7 @@ fn namespaces(input: &SpecInput<'_>) -> Value {
     Value::Array(list)
 }
 
-/// Root propagation must let through what the volumes ask for. The way back to the node is opened by `late_mounts`.
-fn propagation(config: &ContainerConfig) -> &'static str {
-    if config.mounts.iter().all(|mount| mount.propagation == MountPropagation::Private) { "private" } else { "slave" }
-}
-
+/// The kernel's file systems.
 fn mounts(input: &SpecInput<'_>) -> Value {
     let context = &input.config.linux.security_context;
     let cgroup_and_sys = if context.privileged { "rw" } else { "ro" };
@@ -213,55 +199,23 @@ fn mounts(input: &SpecInput<'_>) -> Value {
         entry("/dev/pts", "devpts", &["nosuid", "noexec", "newinstance", "ptmxmode=0666", "mode=0620", "gid=5"]),
         entry("/dev/mqueue", "mqueue", &["nosuid", "noexec", "nodev"]),
         entry("/sys", "sysfs", &["nosuid", "noexec", "nodev", cgroup_and_sys]),
-        entry("/sys/fs/cgroup", "cgroup", &["nosuid", "noexec", "nodev", "relatime", cgroup_and_sys]),
+        if input.cgroup_v2 {
+            entry("/sys/fs/cgroup", "cgroup", &["nosuid", "noexec", "nodev", "relatime", cgroup_and_sys])
+        } else {
+            entry("/sys/fs/cgroup", "tmpfs", &["nosuid", "noexec", "nodev", "mode=755"])
+        },
     ];
-    let shm = input.shm.clone().unwrap_or_else(|| PathBuf::from("/dev/shm"));
-    list.push(json!({"destination": "/dev/shm", "type": "bind", "source": shm, "options": ["rbind", "rw", "nosuid", "noexec", "nodev"]}));
-    let mut wanted: Vec<_> = input.config.mounts.iter().filter(|mount| !is_node_dev(mount)).collect();
-    // What the pod mounts itself replaces the default of the same place.
-    let clean = |path: &str| format!("/{}", path.trim_matches('/'));
-    list.retain(|default| {
-        let place = default["destination"].as_str().unwrap_or("");
-        !wanted.iter().any(|mount| clean(&mount.container_path) == place)
-    });
-    // libcontainer 0.7 finds the cgroups of version 1 by a process id that is only right in the node's own namespace.
-    let foreign_ids = input.pid_target.is_some() || context.namespace_options.pid == NamespaceMode::Pod;
-    if foreign_ids && let Some(at) = list.iter().position(|mount| mount["type"] == "cgroup" && !input.cgroup_v2) {
-        list[at] = entry("/sys/fs/cgroup", "tmpfs", &["nosuid", "noexec", "nodev", "mode=755", "size=64k"]);
-        list.extend(input.cgroup_folders.iter().filter_map(|folder| {
-            // `/sys/fs/cgroup/<controllers>/<cgroup>`
-            let mount = folder.to_str()?.strip_suffix(&input.cgroup)?.trim_end_matches('/');
-            let options = ["bind", "nosuid", "noexec", "nodev", cgroup_and_sys];
-            Some(json!({"destination": format!("/sys/fs/cgroup/{}", mount.rsplit('/').next()?), "type": "bind", "source": folder, "options": options}))
-        }));
-    }
-    // Outer before inner, so that none is hidden.
-    wanted.sort_by_key(|mount| clean(&mount.container_path).matches('/').count());
-    for mount in wanted {
-        let mut options = vec!["rbind"];
-        options.push(match mount.propagation {
-            MountPropagation::Private => "rprivate",
-            MountPropagation::HostToContainer | MountPropagation::Bidirectional => "rslave",
-        });
-        options.push(match (mount.readonly, mount.recursive_read_only) {
-            (true, true) => "rro",
-            (true, false) => "ro",
-            _ => "rw",
-        });
-        list.push(json!({
-            "destination": clean(&mount.container_path), "type": "bind", "source": mount.host_path, "options": options,
-        }));
-    }
-    for device in input.config.devices.iter().filter(|device| !is_in_dev(&device.container_path)) {
-        // Read-only protects the node's file from chmod(2); access to the device is for the cgroup to decide.
-        let (path, source) = (&device.container_path, &device.host_path);
-        list.push(json!({"destination": path, "type": "bind", "source": source, "options": ["bind", "ro"]}));
+    // A volume replaces the default of the same place. libcontainer itself uses the others, which are mounted over.
+    let replaceable = |place: &str| place == "/dev/mqueue" || (place == "/sys/fs/cgroup" && input.cgroup_v2);
+    for place in input.config.mounts.iter().map(|mount| clean(&mount.container_path)).filter(|place| replaceable(place))
+    {
+        list.retain(|default| default["destination"] != place.as_str());
     }
     Value::Array(list)
 }
 
 /// libcontainer 0.7 creates devices only there; others are bound.
-fn is_in_dev(path: &str) -> bool {
+pub(super) fn is_in_dev(path: &str) -> bool {
     path.starts_with("/dev/")
 }
 
@@ -275,6 +229,7 @@ fn device(node: &DeviceNode) -> Value {
 /// Lines for `devices.allow`: what every container may use, and its own devices.
 pub fn device_rules(devices: &[DeviceNode]) -> Vec<String> {
     // Making nodes is harmless; null, zero, full, random, urandom, tty, console, ptmx and the terminals may be used.
+    // So may tun, as under runc: creating an interface with it needs NET_ADMIN.
     let mut rules: Vec<String> = [
         "c *:* m",
         "b *:* m",
@@ -286,6 +241,7 @@ pub fn device_rules(devices: &[DeviceNode]) -> Vec<String> {
         "c 5:0 rwm",
         "c 5:1 rwm",
         "c 5:2 rwm",
+        "c 10:200 rwm",
         "c 136:* rwm",
     ]
     .map(str::to_owned)

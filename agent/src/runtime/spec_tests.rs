@@ -8,13 +8,13 @@ fn golden(name: &str, value: &Value) {
 
 fn made(config: &ContainerConfig) -> Value {
     let image = ImageConfig {
-        env: vec!["PATH=/bin".into(), "KEEP=image".into()],
+        env: vec!["PATH=/bin".into(), "KEEP=image".into(), "HOME=".into(), "GONE=1".into(), "GONE".into()],
         entrypoint: vec!["/entry".into()],
         cmd: vec!["default".into()],
         ..ImageConfig::default()
     };
     let user = User { uid: 33, gid: 34, groups: vec![34, 50], home: "/home".into() };
-    spec(&SpecInput {
+    let input = SpecInput {
         config,
         image: &image,
         user: &user,
@@ -25,11 +25,16 @@ fn made(config: &ContainerConfig) -> Value {
         shm: Some("/run/pod/shm".into()),
         cgroup: "coracle-1/kubepods/pod1/c".into(),
         cgroup_v2: false,
-        cgroup_folders: vec!["/sys/fs/cgroup/memory/coracle-1/kubepods/pod1/c".into()],
+        cgroup_folders: vec!["/sys/fs/cgroup/cpu,cpuacct/coracle-1/kubepods/pod1/c".into()],
         devices: Vec::new(),
         mount_label: None,
-    })
-    .unwrap()
+        image_volumes: Vec::new(),
+        thermal_paths: vec!["/sys/devices/system/cpu/cpu0/thermal_throttle".into()],
+    };
+    let mut made = spec(&input).unwrap();
+    made["environment"] = json!(environment(&input));
+    made["plan"] = json!(root_plan::RootPlan::new(&input));
+    made
 }
 
 #[test]

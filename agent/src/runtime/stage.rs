@@ -2,15 +2,15 @@
 //!
 //! libcontainer enters the user namespace first and mounts afterwards, as a user who may neither walk to the pod's files
 //! nor change their owners. So the helper, while it is still the host's root, binds all that is needed into a small file
-//! system in a mount namespace of its own, the volumes under the ids of the pod, and makes that its root:
+//! system in a mount namespace of its own, and makes that its root:
 //!
 //! ```text
 //! /bundle/     the container's folder        /proc, /sys          the node's
 //! /rootfs/     its root filesystem           /dev/                the container's devices
-//! /ns/<kind>   the pod's namespaces          /mounts/<number>     volumes and files
+//! /ns/<kind>   the pod's namespaces
 //! ```
 
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt;
@@ -35,8 +35,6 @@ const BUNDLE: &str = "/bundle";
 /// What is bound where.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stage {
-    /// The pinned user namespace.
-    user: PathBuf,
     binds: Vec<Bind>,
     devices: Vec<Device>,
 }
@@ -45,8 +43,6 @@ pub struct Stage {
 struct Bind {
     source: PathBuf,
     target: PathBuf,
-    /// Show the files under the pod's ids.
-    map: bool,
 }
 
 /// A device node; its owner stays the host's, so that the pod's root may use only what everybody may.
@@ -74,27 +70,21 @@ const DEVICES: [(&str, u64, u64); 6] = [
 ];
 
 impl Stage {
-    /// Points a specification to the new root. `user`: the pinned user namespace.
-    pub fn plan(spec: &mut Value, user: PathBuf) -> Self {
+    /// Points a specification to the new root.
+    pub fn plan(spec: &mut Value) -> Self {
         let mut binds = Vec::new();
-        let mut stage = |place: &mut Value, target: String, map| {
+        let mut stage = |place: &mut Value, target: String| {
             let source = place.as_str().unwrap_or_default().into();
-            binds.push(Bind { source, target: PathBuf::from(&target), map });
+            binds.push(Bind { source, target: PathBuf::from(&target) });
             *place = json!(target);
         };
         // Its files have the pod's ids already.
-        stage(&mut spec["root"]["path"], "/rootfs".to_owned(), false);
+        stage(&mut spec["root"]["path"], "/rootfs".to_owned());
         for namespace in spec["linux"]["namespaces"].as_array_mut().into_iter().flatten() {
             let kind = namespace["type"].as_str().unwrap_or_default().to_owned();
             if let Some(path) = namespace.get_mut("path") {
-                stage(path, format!("/ns/{kind}"), false);
+                stage(path, format!("/ns/{kind}"));
             }
-        }
-        // What lies below `/sys` keeps the host's owners, which the kernel cannot map, and its place.
-        let of_kernel = |mount: &Value| mount["source"].as_str().is_some_and(|source| source.starts_with("/sys/"));
-        let mounts = spec["mounts"].as_array_mut().into_iter().flatten();
-        for (number, mount) in mounts.filter(|mount| mount["type"] == "bind" && !of_kernel(mount)).enumerate() {
-            stage(&mut mount["source"], format!("/mounts/{number}"), true);
         }
         let mut devices: Vec<Device> = serde_json::from_value(spec["linux"]["devices"].clone()).unwrap_or_default();
         for (path, major, minor) in DEVICES {
@@ -103,7 +93,7 @@ impl Stage {
                 devices.push(Device { path: path.into(), kind, major, minor, file_mode: 0o666, ..Device::default() });
             }
         }
-        Self { user, binds, devices }
+        Self { binds, devices }
     }
 
     /// Writes the plan down for [`enter`].
@@ -128,17 +118,16 @@ pub fn enter(bundle: &Path) -> Result<PathBuf, String> {
     };
     let kernel = |what: &'static str| move |errno: nix::Error| format!("{what}: {}", errno.desc());
     unshare(CloneFlags::CLONE_NEWNS).map_err(kernel("unshare mnt"))?;
-    // Mounts that the host makes later still arrive in volumes that ask for it; none of these go to the host.
+    // None of the following mounts may reach the host.
     let none = None::<&str>;
     mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_SLAVE, none).map_err(kernel("separate mounts"))?;
-    let owners = File::open(&stage.user).map_err(|error| format!("open the user namespace: {error}"))?;
     let mut copies = Vec::new();
     for place in ["/proc", "/sys"] {
-        copies.push((copy(Path::new(place), None, true)?, PathBuf::from(place)));
+        copies.push((copy(Path::new(place), true)?, PathBuf::from(place)));
     }
-    copies.push((copy(bundle, None, false)?, PathBuf::from(BUNDLE)));
+    copies.push((copy(bundle, false)?, PathBuf::from(BUNDLE)));
     for bind in stage.binds {
-        copies.push((copy(&bind.source, bind.map.then_some(&owners), true)?, bind.target));
+        copies.push((copy(&bind.source, true)?, bind.target));
     }
     let root = bundle.join("stage");
     fs::create_dir_all(&root).map_err(|error| format!("create {}: {error}", root.display()))?;
@@ -176,13 +165,8 @@ fn make_device(device: &Device, target: &Path) -> io::Result<()> {
     fs::set_permissions(target, fs::Permissions::from_mode(device.file_mode))
 }
 
-fn copy(source: &Path, owners: Option<&File>, recursive: bool) -> Result<OwnedFd, String> {
-    idmap::copy(source, owners, recursive).map_err(|error| match error.raw_os_error() {
-        Some(libc::EINVAL) if owners.is_some() => {
-            format!("{}: its file system does not support volumes of pods with `hostUsers: false`", source.display())
-        }
-        _ => format!("bind {}: {error}", source.display()),
-    })
+fn copy(source: &Path, recursive: bool) -> Result<OwnedFd, String> {
+    idmap::copy(source, None, recursive).map_err(|error| format!("bind {}: {error}", source.display()))
 }
 
 #[cfg(test)]
@@ -190,28 +174,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_path_of_the_host_moves_to_the_new_root_and_volumes_change_owners() {
+    fn every_path_of_the_host_moves_to_the_new_root() {
         let mut spec = json!({
             "root": {"path": "/run/c/rootfs"},
             "linux": {"devices": [{"path": "/dev/null", "type": "c", "major": 9, "minor": 9}], "namespaces": [{"type": "mount"}, {"type": "user", "path": "/run/ns/user"}, {"type": "pid"}]},
-            "mounts": [
-                {"destination": "/proc", "type": "proc", "source": "proc"},
-                {"destination": "/cgroup", "type": "bind", "source": "/sys/fs/cgroup/memory"},
-                {"destination": "/data", "type": "bind", "source": "/srv/data"},
-            ],
         });
-        let stage = Stage::plan(&mut spec, "/run/ns/user".into());
+        let stage = Stage::plan(&mut spec);
         assert_eq!(spec["root"]["path"], "/rootfs");
         assert_eq!(spec["linux"]["namespaces"][1]["path"], "/ns/user");
-        assert_eq!(spec["mounts"][0]["source"], "proc");
-        assert_eq!(spec["mounts"][1]["source"], "/sys/fs/cgroup/memory");
-        assert_eq!(spec["mounts"][2]["source"], "/mounts/0");
-        let bind = |source: &str, target: &str, map| Bind { source: source.into(), target: target.into(), map };
-        let expected = [
-            bind("/run/c/rootfs", "/rootfs", false),
-            bind("/run/ns/user", "/ns/user", false),
-            bind("/srv/data", "/mounts/0", true),
-        ];
+        let bind = |source: &str, target: &str| Bind { source: source.into(), target: target.into() };
+        let expected = [bind("/run/c/rootfs", "/rootfs"), bind("/run/ns/user", "/ns/user")];
         assert_eq!(stage.binds, expected);
         let devices: Vec<_> =
             stage.devices.iter().map(|device| (device.path.to_str().unwrap(), device.major)).collect();

@@ -30,7 +30,7 @@ impl Embedded {
         let usage = tokio::task::spawn_blocking(move || this.inner.cgroups.stats(&cgroup)).await;
         let usage = usage.unwrap_or_else(|error| Err(std::io::Error::other(error)));
         let usage = usage.map_err(step("read the container's cgroup"))?;
-        let layer = self.writable_dir(&record.id).join("upper");
+        let layer = self.writable_dir(&record.id);
         let disk = self.inner.disk_usages.get(&record.id, move || measure_container(&layer, &log)).await;
         Ok(ContainerStats {
             id: record.id,

@@ -109,7 +109,7 @@ impl Embedded {
             seccomp: template.seccomp.then(|| self.container_dir(record).join("seccomp.bpf")),
             oom_score_adj: record.config.linux.resources.oom_score_adj.and_then(|value| i32::try_from(value).ok()),
             cgroup_procs: self.inner.cgroups.procs(&record.cgroup),
-            stream_owner: self.host_uid(record),
+            stream_owner: Some(self.host_uid(record).unwrap_or(record.user.uid)),
             apparmor: template.apparmor.clone(),
             selinux: template.selinux.clone(),
         }

@@ -86,7 +86,7 @@ impl UserFiles {
                 Ok(gid) => gid,
                 Err(_) => self
                     .group_id(group)
-                    .ok_or_else(|| RuntimeError::Invalid(format!("no users found for group {group:?} in the image")))?,
+                    .ok_or_else(|| RuntimeError::Create(format!("no group {group:?} in the image's /etc/group")))?,
             },
             _ => entry.as_ref().map_or(0, |entry| entry.gid),
         };
@@ -94,7 +94,10 @@ impl UserFiles {
         if context.supplemental_groups_policy == SupplementalGroupsPolicy::Merge
             && let Some(entry) = &entry
         {
-            let member = |group: &Group<'_>| group.members.split(',').any(|name| name.trim() == entry.name);
+            // containerd takes a group with the user's name for the primary one and leaves it out.
+            let member = |group: &Group<'_>| {
+                group.name != entry.name && group.members.split(',').any(|name| name.trim() == entry.name)
+            };
             groups.extend(self.group.lines().filter_map(Group::parse).filter(member).map(|group| group.gid));
         }
         for id in &context.supplemental_groups {
@@ -108,7 +111,7 @@ impl UserFiles {
 
     fn named(&self, name: &str) -> Result<Passwd<'_>, RuntimeError> {
         self.user(|other, _| other == name).ok_or_else(|| {
-            RuntimeError::Invalid(format!("unable to find user {name}: no matching entries in passwd file"))
+            RuntimeError::Create(format!("unable to find user {name}: no matching entries in passwd file"))
         })
     }
 }
@@ -122,7 +125,7 @@ struct Passwd<'a> {
 
 impl<'a> Passwd<'a> {
     fn parse(line: &'a str) -> Option<Self> {
-        let mut fields = line.split(':');
+        let mut fields = line.trim().split(':');
         let name = fields.next()?;
         let uid = fields.nth(1)?.parse().ok()?;
         let gid = fields.next()?.parse().ok()?;
@@ -138,7 +141,7 @@ struct Group<'a> {
 
 impl<'a> Group<'a> {
     fn parse(line: &'a str) -> Option<Self> {
-        let mut fields = line.split(':');
+        let mut fields = line.trim().split(':');
         let name = fields.next()?;
         let gid = fields.nth(1)?.parse().ok()?;
         Some(Self { name, gid, members: fields.next().unwrap_or("") })

@@ -102,7 +102,7 @@ impl Node {
         let images = Arc::new(ImageStore::open(&folder.path().join("agent/images-store"), true).unwrap());
         images.add_builtin(program("coracle-shim")).unwrap();
         let archive = folder.path().join("busybox.tar");
-        std::fs::write(&archive, busybox()).unwrap();
+        std::fs::write(&archive, busybox("busybox", &[], "")).unwrap();
         images.import(&archive).unwrap();
         let network = Arc::new(FakeNetwork::default());
         let runtime = start(folder.path(), &name, &images, &network).await;
@@ -127,6 +127,15 @@ impl Node {
 
     pub fn image(&self, name: &str) -> String {
         self.images.find(name).unwrap().unwrap().id
+    }
+
+    /// Imports busybox with further entries, owned by user 33, and further members of its configuration; returns its id.
+    pub fn image_with(&self, entries: &[Entry], config: &str) -> String {
+        let name = format!("image-{:08x}", rand::random::<u32>());
+        let archive = self.folder.path().join(&name);
+        std::fs::write(&archive, busybox(&name, entries, config)).unwrap();
+        self.images.import(&archive).unwrap();
+        self.image(&name)
     }
 
     pub fn pod(&self) -> PodSandboxConfig {
@@ -281,15 +290,18 @@ async fn start(folder: &Path, name: &str, images: &Arc<ImageStore>, network: &Ar
     Embedded::start(options, Arc::clone(images), Arc::clone(network) as Arc<dyn PodNetwork>).await.unwrap()
 }
 
+/// Type, path, mode, and the content or the link's target.
+pub type Entry = (tar::EntryType, &'static str, u32, &'static str);
+
 /// A docker archive with the machine's static busybox in it.
-fn busybox() -> Vec<u8> {
+fn busybox(name: &str, entries: &[Entry], more_config: &str) -> Vec<u8> {
     let program = std::fs::read("/bin/busybox").expect("the tests need the package busybox-static");
     let mut layer = tar::Builder::new(Vec::new());
     let mut add = |kind, path: &str, mode, link: &str, data: &[u8]| {
         let mut header = tar::Header::new_ustar();
         header.set_entry_type(kind);
         header.set_mode(mode);
-        header.set_uid(0);
+        header.set_uid(if entries.iter().any(|entry| entry.1 == path) { 33 } else { 0 });
         header.set_gid(0);
         header.set_mtime(0);
         header.set_size(data.len() as u64);
@@ -311,13 +323,16 @@ fn busybox() -> Vec<u8> {
     for name in String::from_utf8_lossy(&list.stdout).lines().filter(|name| *name != "busybox") {
         add(Link, &format!("bin/{name}"), 0o755, "bin/busybox", b"");
     }
+    for &(kind, path, mode, text) in entries {
+        if kind == Regular { add(kind, path, mode, "", text.as_bytes()) } else { add(kind, path, mode, text, b"") }
+    }
     let layer = layer.into_inner().unwrap();
     let id = coracle_agent::image::archive::digest_of(&layer);
     let config = format!(
-        r#"{{"architecture":"{}","config":{{"Env":["PATH=/bin","FROM_IMAGE=yes"],"Cmd":["sh"]}},"rootfs":{{"type":"layers","diff_ids":["{id}"]}}}}"#,
+        r#"{{"architecture":"{}","config":{{"Env":["PATH=/bin","FROM_IMAGE=yes"],"Cmd":["sh"]{more_config}}},"rootfs":{{"type":"layers","diff_ids":["{id}"]}}}}"#,
         coracle_agent::image::archive::architecture()
     );
-    let manifest = r#"[{"Config":"c.json","RepoTags":["busybox:latest"],"Layers":["l.tar"]}]"#;
+    let manifest = format!(r#"[{{"Config":"c.json","RepoTags":["{name}:latest"],"Layers":["l.tar"]}}]"#);
     let mut tar = tar::Builder::new(Vec::new());
     for (path, data) in [("manifest.json", manifest.as_bytes()), ("c.json", config.as_bytes()), ("l.tar", &layer)] {
         let mut header = tar::Header::new_ustar();

@@ -189,8 +189,8 @@ pub async fn working_directories_do_not_lead_out() {
 
 pub async fn masked_and_read_only_paths_hold() {
     let node = Node::new().await;
-    let masked = spec::MASKED_PATHS.join(" ");
-    let read_only = spec::READONLY_PATHS.join(" ");
+    let masked = root_plan::MASKED_PATHS.join(" ");
+    let read_only = root_plan::READONLY_PATHS.join(" ");
     // Masked files are the null device, masked folders are empty; neither comes off.
     let script = format!(
         "for p in {masked}; do [ -e $p ] || continue; umount $p 2>/dev/null && echo unmounted $p; \

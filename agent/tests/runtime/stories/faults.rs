@@ -27,7 +27,7 @@ pub async fn what_cannot_start_says_why() {
         (&["nope"], "exec: \"nope\": executable file not found in $PATH"),
         (&["/no/such"], "exec: \"/no/such\": stat /no/such: no such file or directory"),
         (&["/etc/plain"], "exec: \"/etc/plain\": permission denied"),
-        (&["/etc"], "exec: \"/etc\": permission denied"),
+        (&["/etc"], "exec: \"/etc\": is a directory"),
     ];
     for (command, text) in cases {
         let mut config = node.script("");
@@ -51,8 +51,9 @@ pub async fn what_cannot_start_says_why() {
     std::fs::set_permissions(&text, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
     config.mounts = vec![Mount { container_path: "/text".into(), host_path: text, ..Default::default() }];
     let id = node.runtime.create_container(&sandbox, &config).await.unwrap();
-    let error = node.runtime.start_container(&id).await.unwrap_err();
-    assert!(error.to_string().contains("exec format error"), "{error}");
+    node.runtime.start_container(&id).await.unwrap();
+    let status = node.wait(&id, ContainerState::Exited).await;
+    assert_eq!((status.exit_code, node.log(&status).as_str()), (255, "exec /text: exec format error\n"));
     config.image = "sha256:0000".into();
     let error = node.runtime.create_container(&sandbox, &config).await.unwrap_err();
     assert!(matches!(error, RuntimeError::Image(_)), "{error}");

@@ -11,6 +11,7 @@ mod escape;
 mod faults;
 mod figures;
 mod isolation;
+mod root;
 mod streams;
 mod userns;
 
@@ -33,6 +34,12 @@ stories![
     isolation::volumes_and_devices,
     isolation::namespaces_are_shared_as_asked,
     isolation::limits_are_in_the_cgroup,
+    root::mounts_follow_dangling_links_and_stay_out_of_proc,
+    root::volumes_of_the_image_are_writable_copies,
+    root::the_working_directory_is_made_and_entered_as_root,
+    root::each_mount_has_its_own_flags,
+    root::the_agents_umask_does_not_reach_containers,
+    root::tun_opens_and_cgroups_are_read_only,
     streams::a_terminal_is_one,
     streams::standard_input_and_attach,
     streams::commands_have_streams,
