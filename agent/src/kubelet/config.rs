@@ -290,15 +290,17 @@ fn add_managed_files(
     mounts: &mut Vec<cri::Mount>,
 ) {
     let message_path = container.termination_message_path.as_deref().filter(|path| !path.is_empty());
+    let readonly_root = container.security_context.as_ref().and_then(|own| own.read_only_root_filesystem) == Some(true);
     let files = [
-        ("/etc/hosts", input.pod_dir.join("etc-hosts")),
-        ("/etc/resolv.conf", input.pod_dir.join("resolv.conf")),
-        ("/etc/hostname", input.pod_dir.join("hostname")),
-        (message_path.unwrap_or(TERMINATION_LOG), termination_message.to_owned()),
+        // Upstream's kubelet mounts this one writable; the next two are containerd's.
+        ("/etc/hosts", input.pod_dir.join("etc-hosts"), false),
+        ("/etc/resolv.conf", input.pod_dir.join("resolv.conf"), readonly_root),
+        ("/etc/hostname", input.pod_dir.join("hostname"), readonly_root),
+        (message_path.unwrap_or(TERMINATION_LOG), termination_message.to_owned(), false),
     ];
-    for (path, host_path) in files {
-        if mounts.iter().all(|mount| mount.container_path.trim_end_matches('/') != path) {
-            mounts.push(cri::Mount { container_path: path.to_owned(), host_path, ..cri::Mount::default() });
+    for (path, host_path, readonly) in files {
+        if mounts.iter().all(|mount| Path::new(&mount.container_path) != Path::new(path)) {
+            mounts.push(cri::Mount { container_path: path.to_owned(), host_path, readonly, ..cri::Mount::default() });
         }
     }
 }
@@ -340,6 +342,8 @@ fn security_context(
     let privileged = own.privileged == Some(true);
     let mut groups = shared.supplemental_groups.unwrap_or_default();
     groups.extend(shared.fs_group);
+    // As upstream, only the user of the image's `USER user:group` counts: the group is the one in /etc/passwd, else 0.
+    let run_as_user = own.run_as_user.or(shared.run_as_user).or(input.image.config.uid());
     let unmasked = own.proc_mount.as_deref() == Some("Unmasked");
     cri::LinuxContainerSecurityContext {
         capabilities: cri::Capabilities {
@@ -349,9 +353,9 @@ fn security_context(
         privileged,
         namespace_options: namespaces(pod),
         pid_target: None,
-        run_as_user: own.run_as_user.or(shared.run_as_user),
+        run_as_user,
         run_as_group: own.run_as_group.or(shared.run_as_group),
-        run_as_username: String::new(),
+        run_as_username: if run_as_user.is_none() { input.image.config.username().to_owned() } else { String::new() },
         readonly_rootfs: own.read_only_root_filesystem == Some(true),
         supplemental_groups: groups,
         supplemental_groups_policy: match shared.supplemental_groups_policy.as_deref() {
@@ -432,6 +436,27 @@ mod tests {
         assert_eq!(made.config.mounts[0].host_path, Path::new("/pods/u/volume-subpaths/v/c/0"));
         let targets: Vec<_> = made.config.mounts.iter().map(|mount| mount.container_path.as_str()).collect();
         assert_eq!(targets, ["/data", "/etc/hosts", "/etc/resolv.conf", "/etc/hostname", TERMINATION_LOG]);
+    }
+
+    #[test]
+    fn only_the_user_of_the_image_reaches_the_runtime() {
+        let user = |text: &str| {
+            let mut image = Image::default();
+            image.config.user = text.into();
+            let context = setup(json!({"containers": [{"name": "c"}]}), &image).unwrap().config.linux.security_context;
+            (context.run_as_user, context.run_as_username, context.run_as_group)
+        };
+        assert_eq!(user("1700:1701"), (Some(1700), String::new(), None));
+        assert_eq!(user("web:extra"), (None, "web".to_owned(), None));
+    }
+
+    #[test]
+    fn a_read_only_root_includes_the_resolver_configuration_and_the_hostname() {
+        let spec = json!({"containers": [{"name": "c", "securityContext": {"readOnlyRootFilesystem": true}}]});
+        let mounts = setup(spec, &Image::default()).unwrap().config.mounts;
+        let read_only: Vec<_> =
+            mounts.iter().filter(|mount| mount.readonly).map(|mount| &mount.container_path).collect();
+        assert_eq!(read_only, ["/etc/resolv.conf", "/etc/hostname"]);
     }
 
     #[test]

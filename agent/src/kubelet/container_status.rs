@@ -17,6 +17,9 @@ pub const ID_SCHEME: &str = "coracle://";
 const LOST_EXIT_CODE: i32 = 137;
 const LOST_REASON: &str = "ContainerStatusUnknown";
 
+/// Bytes of termination messages in one pod's status, divided evenly among its containers.
+const POD_MESSAGE_BYTES: usize = 12 << 10;
+
 /// Everything the statuses of one list of containers follow from.
 pub(super) struct Input<'a> {
     pub pod: &'a Pod,
@@ -31,9 +34,16 @@ pub(super) fn statuses<'a>(
     kinds: impl Iterator<Item = (ContainerKind, &'a Container)>,
     old: &[ApiStatus],
 ) -> Vec<ApiStatus> {
-    kinds
-        .map(|(kind, container)| status(input, kind, container, old.iter().find(|s| s.name == container.name)))
-        .collect()
+    let share = POD_MESSAGE_BYTES / containers::containers(input.pod).len().max(1);
+    let one = |(kind, container): (ContainerKind, &Container)| {
+        let mut status = status(input, kind, container, old.iter().find(|s| s.name == container.name));
+        let states = [&mut status.state, &mut status.last_state].into_iter().flatten();
+        for message in states.filter_map(|state| state.terminated.as_mut()?.message.as_mut()) {
+            message.truncate(message.floor_char_boundary(share));
+        }
+        status
+    };
+    kinds.map(one).collect()
 }
 
 fn status(input: &Input<'_>, kind: ContainerKind, container: &Container, old: Option<&ApiStatus>) -> ApiStatus {

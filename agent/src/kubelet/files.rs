@@ -10,11 +10,12 @@ use coracle_shim::log_folder::open_log;
 use k8s_openapi::api::core::v1::Pod;
 
 use super::context::Context;
-use super::hosts::{self, ClusterDns, Hostname};
+use super::hosts::{self, Hostname};
+use super::resolv_conf;
 use super::{containers, labels};
 use crate::runtime::{ContainerState, ContainerStatus, DnsConfig};
 
-/// Bytes of a termination message; what is longer is cut.
+/// Bytes of a termination message; of a longer one the end is kept.
 const MESSAGE_BYTES: u64 = 4096;
 /// Bytes and lines of the log that stand in for a missing message.
 const FALLBACK_BYTES: u64 = 2048;
@@ -29,11 +30,13 @@ pub fn hostname(context: &Context, pod: &Pod) -> Result<Hostname, String> {
     hosts::hostname(pod, &context.config.cluster_domain, &node)
 }
 
-/// A pod's resolver configuration; the node's is read each time, it may change.
+/// A pod's resolver configuration; an event reports what does not fit into it.
 pub fn dns(context: &Context, pod: &Pod) -> DnsConfig {
-    let own = fs::read_to_string(&context.config.resolv_conf).unwrap_or_default();
-    let cluster = ClusterDns { servers: &context.config.cluster_dns, domain: &context.config.cluster_domain };
-    hosts::dns(pod, &cluster, &hosts::parse_resolv_conf(&own))
+    let (config, warnings) = resolv_conf::of_pod(&context.config, pod);
+    for warning in warnings {
+        context.recorder.pod(pod, super::events::EventType::Warning, "DNSConfigForming", warning);
+    }
+    config
 }
 
 /// Writes hosts, hostname and resolver configuration. Files that are there change in place: containers have them
@@ -50,11 +53,9 @@ pub fn write(context: &Context, pod: &Pod, names: &Hostname, dns: &DnsConfig, ip
     } else {
         hosts::pod_hosts(ips, names, aliases)
     };
-    for (name, text) in [
-        ("etc-hosts", hosts),
-        ("hostname", format!("{}\n", names.hostname)),
-        ("resolv.conf", hosts::format_resolv_conf(dns)),
-    ] {
+    for (name, text) in
+        [("etc-hosts", hosts), ("hostname", format!("{}\n", names.hostname)), ("resolv.conf", resolv_conf::format(dns))]
+    {
         let path = folder.join(name);
         fs::write(&path, text)?;
         fs::set_permissions(&path, fs::Permissions::from_mode(0o644))?;
@@ -87,7 +88,9 @@ pub fn fill_messages(containers: &mut [ContainerStatus]) {
 fn message(container: &ContainerStatus) -> String {
     let Some(path) = container.annotations.get(labels::TERMINATION_MESSAGE) else { return String::new() };
     let mut text = Vec::new();
-    if let Ok(file) = fs::File::open(path) {
+    if let Ok(mut file) = fs::File::open(path) {
+        let length = file.metadata().map_or(0, |metadata| metadata.len());
+        let _ = file.seek(SeekFrom::Start(length.saturating_sub(MESSAGE_BYTES)));
         let _ = file.take(MESSAGE_BYTES).read_to_end(&mut text);
     }
     let fallback =
@@ -168,6 +171,15 @@ pub fn load_copy(pod_dir: &Path) -> Option<Pod> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_end_of_a_long_message_is_kept() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(&file, "x".repeat(5000) + "cause").unwrap();
+        let mut container = crate::kubelet::plan::tests::container("a", 0, ContainerState::Exited, 1);
+        container.annotations.insert(labels::TERMINATION_MESSAGE.to_owned(), file.path().display().to_string());
+        assert_eq!(message(&container), "x".repeat(4091) + "cause");
+    }
 
     #[test]
     fn the_log_stands_in_for_a_missing_message() {

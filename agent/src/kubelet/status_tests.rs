@@ -73,6 +73,15 @@ fn a_pod_without_a_sandbox_is_pending() {
 }
 
 #[test]
+fn the_containers_of_a_pod_share_twelve_kibibytes_of_messages() {
+    let names = ["a", "b", "c", "d"];
+    let ended = names.map(|name| ContainerStatus { message: "x".repeat(4096), ..container(name, 0, Exited, 0) });
+    let status = World::new(json!({"containers": names.map(|name| json!({"name": name}))}), ended.into()).status();
+    let messages = status.container_statuses.unwrap().into_iter().map(|one| one.state?.terminated?.message);
+    assert_eq!(messages.map(|message| message.unwrap().len()).collect::<Vec<_>>(), [3072; 4]);
+}
+
+#[test]
 fn a_running_pod_is_ready_and_has_its_addresses() {
     let status = World::new(json!({"containers": [{"name": "c"}]}), vec![container("c", 0, Running, 0)]).status();
     assert_eq!(status.phase.as_deref(), Some("Running"));

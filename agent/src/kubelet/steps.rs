@@ -426,7 +426,10 @@ impl Run {
         };
         warnings.into_iter().flatten().for_each(|message| warn("MountNotShared", message));
         if let Some(name) = capabilities::unknown(&setup.config.linux.security_context.capabilities).next() {
-            warn("UnknownCapability", format!("capability {name:?} does not exist and is ignored; see capabilities(7)"));
+            warn(
+                "UnknownCapability",
+                format!("capability {name:?} does not exist and is ignored; see capabilities(7)"),
+            );
         }
         measured("create_container", self.context.runtime.create_container(sandbox, &setup.config)).await.map_err(
             |error| {

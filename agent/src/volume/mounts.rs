@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, OFlag, OpenHow, ResolveFlag, openat2};
-use nix::mount::{MntFlags, umount2};
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
 use super::VolumeError;
 
@@ -26,18 +26,42 @@ pub fn is_mounted(path: &Path) -> Result<bool, VolumeError> {
     Ok(points()?.iter().any(|point| point == path))
 }
 
-/// Whether the mount that holds `path` propagates mounts to its peers. `path` must not lead through links.
+/// A mount and its propagation, see mount_namespaces(7).
+#[derive(Debug, Default)]
+pub struct Holder {
+    pub point: PathBuf,
+    pub is_shared: bool,
+    pub is_slave: bool,
+}
+
+/// The mount that holds `path`, which must not lead through links.
 ///
 /// # Errors
 /// When the mount table cannot be read.
-pub fn is_shared(path: &Path) -> Result<bool, VolumeError> {
+pub fn holder(path: &Path) -> Result<Holder, VolumeError> {
     let table = fs::read(TABLE).map_err(VolumeError::io("read", TABLE))?;
     let above = table.split(|byte| *byte == b'\n').filter_map(|line| {
         let mut fields = line.split(|byte| *byte == b' ');
         let point = fields.nth(4).map(unescape).filter(|point| path.starts_with(point))?;
-        Some((point, fields.take_while(|field| field != b"-").any(|field| field.starts_with(b"shared:"))))
+        let has = |tag: &[u8]| fields.clone().take_while(|field| field != b"-").any(|field| field.starts_with(tag));
+        Some(Holder { point, is_shared: has(b"shared:"), is_slave: has(b"master:") })
     });
-    Ok(above.max_by_key(|(point, _)| point.as_os_str().len()).is_some_and(|(_, shared)| shared))
+    Ok(above.max_by_key(|holder| holder.point.as_os_str().len()).unwrap_or_default())
+}
+
+/// Makes `folder` a shared mount, binding it onto itself unless it is a mount point. It must not lead through links.
+///
+/// # Errors
+/// When the kernel refuses.
+pub fn make_shared(folder: &Path) -> Result<(), VolumeError> {
+    let change = |flags| {
+        let result = mount(Some(folder), folder, None::<&str>, flags | MsFlags::MS_REC, None::<&str>);
+        result.map_err(|errno: Errno| VolumeError::io("make a shared mount of", folder)(errno.into()))
+    };
+    if !is_mounted(folder)? {
+        change(MsFlags::MS_BIND)?;
+    }
+    change(MsFlags::MS_SHARED)
 }
 
 /// Detaches every mount at or below `folder`, the deepest first. `folder` must not lead through links.

@@ -13,9 +13,6 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
-use nix::errno::Errno;
-use nix::mount::{MsFlags, mount};
-
 use super::Csi;
 use crate::volume::{VolumeError, mounts};
 
@@ -42,20 +39,15 @@ pub(in crate::volume) fn share(csi: &Csi, host_path: &Path) -> Result<(), Volume
     }
     let _guard = ONE_AT_A_TIME.lock();
     let root = fs::canonicalize(&csi.root).map_err(VolumeError::io("open", &csi.root))?;
-    if mounts::is_shared(&root)? {
+    if mounts::holder(&root)?.is_shared {
         return Ok(());
     }
-    let change = |flags| {
-        let result = mount(Some(&root), &root, None::<&str>, flags | MsFlags::MS_REC, None::<&str>);
-        result.map_err(|errno: Errno| VolumeError::io("make a shared mount of", &root)(errno.into()))
-    };
     if !mounts::is_mounted(&root)? {
         let link = csi.pods_dir.with_file_name(BIND_LINK);
         let _ = fs::remove_file(&link);
         std::os::unix::fs::symlink(&root, &link).map_err(VolumeError::io("create", link))?;
-        change(MsFlags::MS_BIND)?;
     }
-    change(MsFlags::MS_SHARED)
+    mounts::make_shared(&root)
 }
 
 /// Removes a mount point and up to `parents` empty folders above it. Files that a driver left there are kept.
