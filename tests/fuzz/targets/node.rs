@@ -261,7 +261,7 @@ pub const REGISTRY: Target = Target {
 
 /// Texts that containers and images write: logs, users, references; and those that clients send to a node.
 fn text(bytes: &[u8]) {
-    let wanted = log_file::Wanted { timestamps: true, ..Default::default() };
+    let mut wanted = log_file::Wanted { timestamps: true, ..Default::default() };
     let mut out = Vec::new();
     bytes.split(|byte| *byte == b'\n').for_each(|line| wanted.append(line, &mut out));
     let text = String::from_utf8_lossy(bytes);
@@ -310,7 +310,7 @@ fn object(bytes: &[u8]) {
     let _ = (model::Service::parse(bytes), model::Slice::parse(bytes, "n"));
     let _ = (policy::model::Policy::parse(bytes), policy::model::Pod::parse(bytes));
     let Ok(pod) = serde_json::from_slice::<Pod>(bytes) else { return };
-    let _ = coracle_agent::kubelet::admission::refuse(&pod);
+    let _ = coracle_agent::kubelet::admission::unsupported(&pod, &[]);
     let _ = hosts::hostname(&pod, "cluster.local", "n");
     let _ = coracle_agent::kubelet::qos::pod_resources(&pod);
     for container in pod.spec.iter().flat_map(|spec| &spec.containers) {
