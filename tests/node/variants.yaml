@@ -271,7 +271,7 @@ variants:
     containers: [{run: cat /dev/shm/file; grep -h added /etc/hosts /etc/resolv.conf}]
   shared-processes-signal:
     shareProcessNamespace: true
-    containers: [{command: [sleep, "601"]}, {run: "until pkill -x sleep; do usleep 100000; done; cat /proc/1/comm"}]
+    containers: [{command: [sleep, "601"]}, {run: "until killall -q sleep; do usleep 100000; done; cat /proc/1/comm"}]
   ping-as-user: {containers: [{run: "ping -c1 127.0.0.1 >/dev/null 2>&1; echo $?"}, {run: "cat /proc/sys/net/ipv4/ping_group_range", securityContext: {runAsUser: 1000}}]}
 
   # Names and network.

@@ -153,11 +153,17 @@ fn convert(found: &ContainerStatus, container: &Container, old: Option<&ApiStatu
             linux: Some(api::LinuxContainerUser {
                 uid: i64::from(user.uid),
                 gid: i64::from(user.gid),
-                supplemental_groups: Some(user.supplemental_groups.iter().copied().map(i64::from).collect()),
+                supplemental_groups: Some(sorted(&user.supplemental_groups)),
             }),
         }),
         ..ApiStatus::default()
     }
+}
+
+fn sorted(groups: &[u32]) -> Vec<i64> {
+    let mut groups: Vec<i64> = groups.iter().copied().map(i64::from).collect();
+    groups.sort_unstable();
+    groups
 }
 
 fn terminated(found: &ContainerStatus, id: &str) -> ContainerStateTerminated {

@@ -15,7 +15,7 @@
 //! | [`config`], [`labels`], [`apparmor`] | configurations for the runtime (pure) |
 //! | [`env`], [`env_file`], [`service_env`], [`expansion`], [`field_ref`] | variables of containers |
 //! | [`hosts`], [`resolv_conf`], [`files`] | hosts, hostname, resolver configuration; termination messages; durable copies |
-//! | `propagation` | shared mounts for volumes with `mountPropagation` |
+//! | `propagation`, `nested_mounts` | shared mounts for `mountPropagation`; mount points inside read-only volumes |
 //! | [`pod_logs`] | where containers log, and the links that collectors of logs find them by |
 //! | [`probe`], [`hooks`], [`http_get`], [`dial`] | probes and lifecycle hooks |
 //! | [`qos`], [`backoff`], [`containers`] | rules that follow from the specification |
@@ -67,6 +67,7 @@ pub mod labels;
 pub mod manager;
 pub mod metrics;
 pub mod mirror;
+mod nested_mounts;
 pub mod node;
 pub mod node_address;
 pub mod node_sync;

@@ -19,7 +19,7 @@ use super::metrics::measured;
 use super::observed::{Observed, WaitReason};
 use super::plan::Step;
 use super::stop::{self, StopRequest};
-use super::{env_file, hooks, image_pull, pod_logs, propagation, qos, runtime_class, service_env};
+use super::{env_file, hooks, image_pull, nested_mounts, pod_logs, propagation, qos, runtime_class, service_env};
 use crate::image::Image;
 use crate::runtime::{ContainerState, RuntimeError, capabilities};
 use crate::volume::{PodVolumes, subpath};
@@ -400,7 +400,11 @@ impl Run {
         let sub_paths = setup.sub_paths.clone();
         let name = container.name.clone();
         let requests = propagation::requests(pod, container, tools.volumes.mounted());
+        let mount_points = nested_mounts::mount_points(pod, container, tools.volumes.mounted());
         let prepared = tokio::task::spawn_blocking(move || {
+            for point in mount_points.iter().filter(|point| !point.exists()) {
+                std::fs::create_dir_all(point).map_err(|error| format!("create the mount point {point:?}: {error}"))?;
+            }
             // Before the subPaths, whose mounts inherit the propagation.
             let warnings: Result<Vec<_>, _> = requests.iter().map(propagation::Request::prepare).collect();
             let warnings = warnings.map_err(|error| error.to_string())?;

@@ -137,7 +137,7 @@ fn cgroup_hierarchies<'a>(input: &'a SpecInput<'_>) -> impl Iterator<Item = (&'a
 }
 
 /// The absolute form of a path in the container, without `.`, `..` and repeated slashes.
-pub(super) fn clean(path: &str) -> String {
+pub fn clean(path: &str) -> String {
     let mut cleaned = PathBuf::from("/");
     for part in Path::new(path).components() {
         match part {

@@ -88,7 +88,10 @@ impl Volume for EmptyDir {
         if self.in_memory && !mounts::is_mounted(path)? {
             let size = self.size.map_or_else(String::new, |size| format!(",size={size}"));
             let options = format!("mode=0{size}");
-            mount(Some("tmpfs"), path, Some("tmpfs"), MsFlags::empty(), Some(options.as_str()))
+            let attempt = |options: &str| mount(Some("tmpfs"), path, Some("tmpfs"), MsFlags::empty(), Some(options));
+            // Kernels before 6.4 cannot keep a tmpfs out of swap.
+            attempt(&format!("{options},noswap"))
+                .or_else(|_| attempt(&options))
                 .map_err(|errno| VolumeError::io("mount tmpfs on", path)(errno.into()))?;
         }
         if let Some(size) = self.page_size
