@@ -11,9 +11,9 @@ use std::path::{Path, PathBuf};
 use nix::fcntl::AT_FDCWD;
 use nix::sys::stat::{Mode, SFlag, UtimensatFlags, mknod, utimensat};
 use nix::sys::time::TimeSpec;
-use rustix::fs::{XattrFlags, lgetxattr, llistxattr, lsetxattr};
+use rustix::fs::{XattrFlags, lgetxattr, llistxattr, llistxattr_query, lsetxattr};
 
-/// The kernel's limit for an attribute's value and for the list of names.
+/// The kernel's limit for an attribute's value.
 const XATTR_MAX: usize = 64 << 10;
 
 /// Copies the content and the attributes of `source` to the empty folder `target`. Links are not followed.
@@ -80,7 +80,7 @@ fn copy_attributes(from: &Path, to: &Path) -> io::Result<()> {
 }
 
 fn copy_xattrs(from: &Path, to: &Path) -> rustix::io::Result<()> {
-    let mut names = vec![0; llistxattr(from, &mut [0u8; 0])?];
+    let mut names = vec![0; llistxattr_query(from)?];
     if names.is_empty() {
         return Ok(());
     }
