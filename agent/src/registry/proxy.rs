@@ -66,7 +66,10 @@ impl Proxies {
                 names.find_map(|name| Some((variable(&name)?, name))).filter(|(value, _)| !value.is_empty())
             })
         };
-        let proxy = |upper| first_set(upper).map(|(value, name)| Proxy::parse(value.trim()).ok_or(InvalidProxy(name)));
+        // Go does not read ALL_PROXY; earlier releases did, so it stays as the last choice.
+        let is_cleared = |upper: &str| variable(&format!("CONTAINERD_{upper}")).is_some();
+        let chosen = |upper| first_set(upper).or_else(|| first_set("ALL_PROXY").filter(|_| !is_cleared(upper)));
+        let proxy = |upper| chosen(upper).map(|(value, name)| Proxy::parse(value.trim()).ok_or(InvalidProxy(name)));
         let mut proxies = Self { http: proxy("HTTP_PROXY"), https: proxy("HTTPS_PROXY"), exceptions: Vec::new() };
         proxies.except(&first_set("NO_PROXY").unwrap_or_default().0);
         proxies
@@ -206,7 +209,8 @@ mod tests {
     #[test]
     fn variables_have_the_precedence_of_go_and_k3s() {
         let https = |variables: &[(&str, &str)]| way(variables, "https://r/");
-        assert_eq!(https(&[("HTTP_PROXY", "a"), ("ALL_PROXY", "a")]), "direct");
+        assert_eq!(https(&[("HTTP_PROXY", "a")]), "direct");
+        assert_eq!(https(&[("HTTP_PROXY", "a"), ("ALL_PROXY", "b")]), "http://b:80");
         assert_eq!(way(&[("http_proxy", "a"), ("HTTPS_PROXY", "b")], "http://r/"), "http://a:80");
         assert_eq!(https(&[("HTTPS_PROXY", "https://a"), ("https_proxy", "b")]), "https://a:443");
         assert_eq!(https(&[("HTTPS_PROXY", ""), ("https_proxy", "socks5://b")]), "socks5://b:1080");
