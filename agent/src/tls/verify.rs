@@ -122,9 +122,8 @@ impl Verifier {
             let checked = checked.and_then(|()| {
                 // A renewed root has the subject and key of the expired one beside it.
                 let same = roots.iter().zip(&anchors).filter(|(_, anchor)| *anchor == path.anchor());
-                same.fold(Err(Rejection::UnknownAuthority), |result, (root, _)| {
-                    result.or_else(|_| check_root(root, now))
-                })
+                let results = same.map(|(root, _)| check_root(root, now));
+                results.reduce(Result::or).unwrap_or(Err(Rejection::UnknownAuthority))
             });
             checked.map_err(|why| {
                 rejection.set(Some(why));

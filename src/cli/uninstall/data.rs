@@ -79,7 +79,7 @@ mod tests {
         std::fs::create_dir(disk.join("storage/pvc-2")).unwrap();
         symlink(&disk, &link).unwrap();
         assert_eq!(volumes_with_data(&link), [link.join("storage/pvc-1")]);
-        assert_eq!(remove_data(&link.join(""), true, &mut errors), [Path::new(""); 0]);
+        assert!(remove_data(&link.join(""), true, &mut errors).is_empty());
         assert!(!disk.exists() && !link.is_symlink());
 
         fill(&disk, &["server/cluster.key", "photos/cat.jpg"]);
