@@ -72,7 +72,8 @@ impl Embedded {
         let label = labels.as_ref().map(|labels| labels.files.as_str());
         self.inner.images.mount_rootfs(&image.id, id, &self.writable_dir(id), &rootfs, namespace.as_ref(), label)?;
         let files = UserFiles::read(&rootfs).map_err(step("read the image's users"))?;
-        let user = files.resolve(context, &image.config.user)?;
+        let mut user = files.resolve(context, &image.config.user)?;
+        user.home = UserFiles::mounted_home(&config.mounts, user.uid).unwrap_or(user.home);
         if let Some(namespace) = &namespace {
             userns::check_user(&user, namespace.ids)?;
         }

@@ -121,13 +121,14 @@ impl Embedded {
         command: &[String],
         timeout: Option<Duration>,
     ) -> RuntimeResult<ExecSyncResponse> {
-        let (stdout, stdout_fd) = output_pipe()?;
-        let (stderr, stderr_fd) = output_pipe()?;
+        let (mut stdout, stdout_fd) = output_pipe()?;
+        let (mut stderr, stderr_fd) = output_pipe()?;
         let fds = vec![null()?, stdout_fd, stderr_fd];
         let mut running = self.execute_command(id, command, false, fds).await?;
         let (mut out, mut err) = (Vec::new(), Vec::new());
         let work = async {
-            let mut output = Box::pin(async { tokio::join!(collect(stdout, &mut out), collect(stderr, &mut err)) });
+            let mut output =
+                Box::pin(async { tokio::join!(collect(&mut stdout, &mut out), collect(&mut stderr, &mut err)) });
             let code = tokio::select! {
                 code = running.wait() => {
                     let _ = tokio::time::timeout(DRAIN_TIMEOUT, output).await;
@@ -138,12 +139,20 @@ impl Embedded {
             };
             code
         };
-        let code = match timeout.filter(|timeout| !timeout.is_zero()) {
+        let timeout = timeout.filter(|timeout| !timeout.is_zero());
+        let code = match timeout {
             Some(timeout) => tokio::time::timeout(timeout, work)
                 .await
                 .map_err(|_| RuntimeError::Timeout { command: command.join(" ") })?,
             None => work.await,
         }?;
+        // A process that a hook leaves behind would get SIGPIPE at its next write. The reader ends with the container at the
+        // latest. Probes, which have a timeout, repeat and would accumulate readers.
+        if timeout.is_none() {
+            for mut stream in [stdout, stderr] {
+                tokio::spawn(async move { tokio::io::copy(&mut stream, &mut tokio::io::sink()).await });
+            }
+        }
         Ok(ExecSyncResponse { stdout: out, stderr: err, exit_code: code })
     }
 
@@ -288,7 +297,7 @@ impl Embedded {
 }
 
 /// Reads to the end, keeping at most [`MAX_OUTPUT`].
-async fn collect(mut stream: pipe::Receiver, into: &mut Vec<u8>) {
+async fn collect(stream: &mut pipe::Receiver, into: &mut Vec<u8>) {
     let mut chunk = vec![0; 16 * 1024];
     while let Ok(length) = stream.read(&mut chunk).await {
         if length == 0 {

@@ -4,9 +4,10 @@
 
 use std::fs::File;
 use std::io::{self, Read};
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::Path;
 
-use super::{LinuxContainerSecurityContext, RuntimeError, SupplementalGroupsPolicy};
+use super::{LinuxContainerSecurityContext, Mount, RuntimeError, SupplementalGroupsPolicy};
 use crate::image::unpack::{open_folder, resolve};
 
 /// Largest user file that is read.
@@ -33,21 +34,23 @@ impl UserFiles {
     /// Reads the files below a root filesystem; links in there cannot lead outside.
     pub fn read(rootfs: &Path) -> io::Result<Self> {
         let root = open_folder(rootfs)?;
-        let read = |path: &str| -> io::Result<String> {
-            match resolve(&root, Path::new(path), libc::O_RDONLY | libc::O_NONBLOCK) {
-                Ok(file) => {
-                    let mut bytes = Vec::new();
-                    let file = File::from(file);
-                    if !file.metadata()?.is_file() {
-                        return Ok(String::new());
-                    }
-                    file.take(MAX_FILE).read_to_end(&mut bytes)?;
-                    Ok(String::from_utf8_lossy(&bytes).into_owned())
-                }
-                Err(_) => Ok(String::new()),
-            }
+        Ok(Self {
+            passwd: read_file(&root, Path::new("etc/passwd"))?,
+            group: read_file(&root, Path::new("etc/group"))?,
+        })
+    }
+
+    /// The home of `uid` in an `/etc/passwd` that a volume provides. runc looks it up after mounting, so the image's does not count.
+    pub fn mounted_home(mounts: &[Mount], uid: u32) -> Option<String> {
+        let at = |path: &str| mounts.iter().find(|mount| Path::new(&mount.container_path) == Path::new(path));
+        let (folder, name) = match at("/etc/passwd") {
+            Some(file) => (Path::new("/"), file.host_path.as_path()),
+            None => (at("/etc")?.host_path.as_path(), Path::new("passwd")),
         };
-        Ok(Self { passwd: read("etc/passwd")?, group: read("etc/group")? })
+        let passwd = open_folder(folder).and_then(|folder| read_file(&folder, name)).unwrap_or_default();
+        let files = Self { passwd, group: String::new() };
+        let home = files.user(|_, other| other == uid).map(|entry| entry.home).filter(|home| !home.is_empty());
+        Some(home.unwrap_or("/").to_owned())
     }
 
     fn user(&self, fits: impl Fn(&str, u32) -> bool) -> Option<Passwd<'_>> {
@@ -116,6 +119,18 @@ impl UserFiles {
     }
 }
 
+/// Empty unless it is a regular file. Links do not lead out of `root`.
+fn read_file(root: &OwnedFd, path: &Path) -> io::Result<String> {
+    // Opening a device can have effects, so the type is checked first.
+    let Ok(found) = resolve(root, path, libc::O_PATH).map(File::from) else { return Ok(String::new()) };
+    if !found.metadata()?.is_file() {
+        return Ok(String::new());
+    }
+    let mut bytes = Vec::new();
+    File::open(format!("/proc/self/fd/{}", found.as_raw_fd()))?.take(MAX_FILE).read_to_end(&mut bytes)?;
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
+}
+
 struct Passwd<'a> {
     name: &'a str,
     uid: u32,
@@ -126,7 +141,7 @@ struct Passwd<'a> {
 impl<'a> Passwd<'a> {
     fn parse(line: &'a str) -> Option<Self> {
         let mut fields = line.trim().split(':');
-        let name = fields.next()?;
+        let name = fields.next().filter(|name| !name.starts_with('#'))?;
         let uid = fields.nth(1)?.parse().ok()?;
         let gid = fields.next()?.parse().ok()?;
         Some(Self { name, uid, gid, home: fields.nth(1).unwrap_or("") })
@@ -142,7 +157,7 @@ struct Group<'a> {
 impl<'a> Group<'a> {
     fn parse(line: &'a str) -> Option<Self> {
         let mut fields = line.trim().split(':');
-        let name = fields.next()?;
+        let name = fields.next().filter(|name| !name.starts_with('#'))?;
         let gid = fields.nth(1)?.parse().ok()?;
         Some(Self { name, gid, members: fields.next().unwrap_or("") })
     }
@@ -155,7 +170,7 @@ mod tests {
     fn files() -> UserFiles {
         UserFiles {
             passwd: "root:x:0:0:root:/root:/bin/sh\n#\nbroken\nweb:x:33:34:Web:/var/www:/bin/false\n".into(),
-            group: "root:x:0:\nweb:x:34:\nextra:x:50:web,root\nmore:x:51: web\n".into(),
+            group: "root:x:0:\nweb:x:34:\nextra:x:50:web,root\nmore:x:51: web\n#old:x:52:web\n".into(),
         }
     }
 
@@ -176,6 +191,20 @@ mod tests {
             (stranger.uid, stranger.gid, stranger.groups, stranger.home.as_str()),
             (1000, 1001, vec![1001], "/")
         );
+    }
+
+    #[test]
+    fn a_mounted_passwd_decides_the_home() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("passwd"), "me:x:1234:1::/own:/bin/sh\n").unwrap();
+        let home = |path: &str, source: &str, uid| {
+            let mount = Mount { container_path: path.into(), host_path: dir.path().join(source), ..Mount::default() };
+            UserFiles::mounted_home(&[mount], uid)
+        };
+        assert_eq!(home("/etc/passwd", "passwd", 1234).as_deref(), Some("/own"));
+        assert_eq!(home("/etc/", "", 1234).as_deref(), Some("/own"));
+        assert_eq!(home("/etc/passwd", "passwd", 1).as_deref(), Some("/"));
+        assert_eq!(home("/data", "", 1234), None);
     }
 
     #[test]

@@ -145,6 +145,10 @@ async fn commands_run_inside() {
     let (sandbox, id) = node.run(&node.pod(), &node.script("sleep 1000")).await;
     assert_eq!(node.sh(&id, "echo $FROM_IMAGE; hostname; exit 7").await, (7, "yes\nmy-pod\n".into()));
     assert_eq!(node.sh(&id, "cat /proc/1/cmdline | tr '\\0' ' '").await.1, "sleep 1000 ");
+    // What a hook leaves in the background can still write when the hook has ended.
+    node.sh(&id, "(until test -e /tmp/go; do sleep 0.05; done; echo late; touch /tmp/alive) &").await;
+    let alive = "touch /tmp/go; for i in $(seq 200); do test -e /tmp/alive && exit 0; sleep 0.05; done; exit 1";
+    assert_eq!(node.sh(&id, alive).await.0, 0);
     let missing = node.runtime.exec_sync(&id, &["nope".into()], None).await.unwrap_err();
     assert!(missing.to_string().contains("exec: \"nope\": executable file not found in $PATH"), "{missing}");
     let slow = ["sleep".to_owned(), "100".to_owned()];
