@@ -39,6 +39,10 @@ fn commands_get_their_input_and_return_output_and_exit_code_over_websocket_and_s
         let (code, out, errors) = kubectl(&["exec", "-i", "p", "--", "cat"], &large);
         assert!(code == Some(0) && out == large, "WebSocket {websocket}: {} bytes, {errors}", out.len());
 
+        let unread = ["exec", "-i", "p", "--", "sh", "-c", "head -c1; exit 3"];
+        let (code, out, errors) = kubectl(&unread, &vec![b'y'; 20 << 20]);
+        assert_eq!((code, &out[..]), (Some(3), &b"y"[..]), "WebSocket {websocket}: {errors}");
+
         let (code, _, errors) = kubectl(&["exec", "p", "--", "missing"], b"");
         assert!(code == Some(1) && errors.contains("error executing command in container"), "{errors}");
 

@@ -238,6 +238,9 @@ impl Response {
     }
 }
 
+/// Headers of a response; hyper's default is 100, and Go has no such limit.
+const MAX_HEADERS: usize = 1024;
+
 async fn exchange<S>(stream: S, request: http::Request<Empty<Bytes>>) -> hyper::Result<Response>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -247,6 +250,8 @@ where
         .title_case_headers(true)
         .allow_spaces_after_header_name_in_responses(true)
         .allow_obsolete_multiline_headers_in_responses(true)
+        .ignore_invalid_headers_in_responses(true)
+        .max_headers(MAX_HEADERS)
         .handshake(TokioIo::new(stream))
         .await?;
     let _connection = AbortOnDropHandle::new(tokio::spawn(connection));

@@ -54,7 +54,9 @@ async fn respond(mut stream: impl AsyncRead + AsyncWrite + Unpin, requests: &Mut
     let head = String::from_utf8_lossy(&buffer[..length]).into_owned();
     let target = head.strip_prefix("GET /").and_then(|rest| rest.split(' ').next()).unwrap_or("400");
     let (status, location) = target.split_once('?').unwrap_or((target, ""));
-    let response = format!("HTTP/1.0 {} X\r\nLocation: {location}\r\n\r\nbody", status.parse().unwrap_or(200));
+    // Go reads a malformed name and more headers than hyper does by default.
+    let odd = "Bad Name : b\r\n".to_owned() + &"Set-Cookie: a\r\n".repeat(150);
+    let response = format!("HTTP/1.0 {} X\r\n{odd}Location: {location}\r\n\r\nbody", status.parse().unwrap_or(200));
     requests.lock().push(head);
     let _ = stream.write_all(response.as_bytes()).await;
     let _ = stream.flush().await;

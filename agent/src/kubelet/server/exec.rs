@@ -1,6 +1,7 @@
 //! `/exec` and `/attach`: the streams of a process over a WebSocket, or [over SPDY](stream_exec).
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::{join3, ready};
@@ -20,6 +21,9 @@ use super::{Body, Refusal, spdy, stream_exec};
 use crate::runtime::{
     AttachRequest, BoxRead, BoxWrite, ExecRequest, RuntimeError, StreamServer, StreamSession, TerminalSize,
 };
+
+/// How long the client may take to confirm the end of a WebSocket.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 const STDIN: u8 = 0;
 pub(super) const STDOUT: u8 = 1;
@@ -92,7 +96,7 @@ pub fn answer(
 }
 
 async fn over_websocket(socket: Socket, protocol: Protocol, session: Session) {
-    let (sink, source) = socket.split();
+    let (sink, mut source) = socket.split();
     let sink = &Mutex::new(sink);
     let send =
         |channel: u8, data: Bytes| async move { sink.lock().await.send(protocol.encode(channel, &data)).await.is_ok() };
@@ -105,7 +109,8 @@ async fn over_websocket(socket: Socket, protocol: Protocol, session: Session) {
         ERROR
     };
     send(first, Bytes::new()).await;
-    let messages = source.take_while(|message| ready(message.as_ref().is_ok_and(|message| !message.is_close())));
+    let messages =
+        source.by_ref().take_while(|message| ready(message.as_ref().is_ok_and(|message| !message.is_close())));
     let input = messages.filter_map(move |message| {
         ready(match message.ok().and_then(|message| protocol.decode(&message)) {
             Some((STDIN, data)) => Some(Input::Stdin(data)),
@@ -118,6 +123,8 @@ async fn over_websocket(socket: Socket, protocol: Protocol, session: Session) {
     let mut sink = sink.lock().await;
     let _ = sink.send(crate::websocket::goodbye()).await;
     let _ = sink.close().await;
+    // Closing with unread input resets the connection, and the client would lose the output and the exit code.
+    let _ = tokio::time::timeout(CLOSE_TIMEOUT, async { while let Some(Ok(_)) = source.next().await {} }).await;
 }
 
 /// What a client sends.
