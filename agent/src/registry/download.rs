@@ -11,7 +11,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use coracle_apimachinery::client::Backoff;
-use http::header::{CONTENT_RANGE, RANGE};
+use http::header::{ACCEPT_ENCODING, CONTENT_RANGE, RANGE};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use nix::fcntl::{Flock, FlockArg};
 use parking_lot::Mutex;
@@ -226,6 +226,8 @@ async fn transfer(session: &Session, blob: &Blob, partial: &Partial, progress: &
         return Ok(());
     }
     let mut headers = HeaderMap::new();
+    // Without this header a server may choose any encoding (RFC 9110, 12.5.3).
+    headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
     if begin > 0
         && let Ok(range) = HeaderValue::from_str(&format!("bytes={begin}-"))
     {

@@ -65,6 +65,7 @@ impl Clients {
         let client = |reach| {
             let connector = Connector::new(resolver, reach, proxies.clone(), config.clone());
             let mut builder = Client::builder(TokioExecutor::new());
+            builder.http1_ignore_invalid_headers_in_responses(true);
             builder.pool_timer(TokioTimer::new()).http1_title_case_headers(true).build(connector)
         };
         let reach = AddressScope::Referred { loopback };
