@@ -54,13 +54,23 @@ impl TestNode {
         Self::on(FakeRuntime::default(), FakeApi::default(), tempfile::tempdir().unwrap())
     }
 
-    fn on(runtime: FakeRuntime, api: FakeApi, folder: tempfile::TempDir) -> Self {
+    /// For tests that set up volumes themselves: the manager would remove them as leftovers of an unknown pod.
+    pub fn without_manager() -> Self {
+        Self::idle(FakeRuntime::default(), FakeApi::default(), tempfile::tempdir().unwrap())
+    }
+
+    fn idle(runtime: FakeRuntime, api: FakeApi, folder: tempfile::TempDir) -> Self {
         let (agent, statuses) = (CancellationToken::new(), PodStatuses::default());
         let context = context(&runtime, &api, folder.path(), &agent);
-        let static_pods = StaticPods::new(context.config.agent_dir().join("pod-manifests"), "node".to_owned());
-        let manager = Manager::new(context.clone(), statuses.clone(), agent.clone());
-        tokio::spawn(manager.run(api.client(), static_pods));
         Self { runtime, api, context, statuses, agent, folder }
+    }
+
+    fn on(runtime: FakeRuntime, api: FakeApi, folder: tempfile::TempDir) -> Self {
+        let node = Self::idle(runtime, api, folder);
+        let static_pods = StaticPods::new(node.context.config.agent_dir().join("pod-manifests"), "node".to_owned());
+        let manager = Manager::new(node.context.clone(), node.statuses.clone(), node.agent.clone());
+        tokio::spawn(manager.run(node.api.client(), static_pods));
+        node
     }
 
     /// The agent was killed; another one starts on the same machine.

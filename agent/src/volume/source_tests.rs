@@ -48,7 +48,7 @@ fn mode(path: impl AsRef<Path>) -> u32 {
 
 #[tokio::test]
 async fn a_source_without_a_plugin_is_refused_by_name() {
-    let (node, schema) = (TestNode::new(), coracle_schema::builtin());
+    let (node, schema) = (TestNode::without_manager(), coracle_schema::builtin());
     let sources = |of: &str, supported: &'static str| {
         let (.., id) = schema.structs().find(|(_, name, _)| *name == of).unwrap();
         let names = schema.fields(id).iter().map(|field| schema.field_name(field));
@@ -82,7 +82,7 @@ async fn a_volume_that_no_container_uses_holds_nothing_up() {
 
 #[tokio::test]
 async fn paths_of_items_are_cleaned_and_secrets_lie_in_a_sticky_folder() {
-    let node = TestNode::new();
+    let node = TestNode::without_manager();
     node.api.put("/api/v1/namespaces/default/secrets/s", json!({"data": {"key": "YQ=="}}));
     let items = json!([{"key": "key", "path": "./one", "mode": 0o400}, {"key": "key", "path": "dir//./two/"}]);
     let pod = pod(json!({"secret": {"secretName": "s", "items": items}}), &json!({}));
@@ -96,7 +96,7 @@ async fn paths_of_items_are_cleaned_and_secrets_lie_in_a_sticky_folder() {
 
 #[tokio::test]
 async fn a_token_is_requested_for_the_account_audience_and_lifetime() {
-    let node = TestNode::new();
+    let node = TestNode::without_manager();
     let token = json!({"serviceAccountToken": {"path": "t", "audience": "vault", "expirationSeconds": 700}});
     // This API stores the request and issues nothing.
     made(&node, &pod(json!({"projected": {"sources": [token]}}), &json!({"serviceAccountName": "app"})))
@@ -111,7 +111,7 @@ async fn a_token_is_requested_for_the_account_audience_and_lifetime() {
 
 #[tokio::test]
 async fn the_medium_and_the_limits_decide_what_an_empty_dir_is() {
-    let node = TestNode::new();
+    let node = TestNode::without_manager();
     node.context.node.write().allocatable = serde_json::from_value(json!({"memory": "1Gi"})).unwrap();
     let of = async |source: Value, resources: Value| {
         let spec = json!({"containers": [{"name": "c", "resources": {"limits": resources}}]});
@@ -131,7 +131,7 @@ async fn the_medium_and_the_limits_decide_what_an_empty_dir_is() {
 
 #[tokio::test]
 async fn a_claim_leads_to_a_folder_or_an_export() {
-    let (node, folder) = (TestNode::new(), tempfile::tempdir().unwrap());
+    let (node, folder) = (TestNode::without_manager(), tempfile::tempdir().unwrap());
     for (kind, read_only) in [("hostPath", true), ("local", false), ("local", true)] {
         let pod = claiming(&node, &json!({kind: {"path": folder.path()}}), read_only, &json!({}));
         assert_eq!(made(&node, &pod).await, Ok(Mounted { path: folder.path().to_owned(), read_only, block: false }));
@@ -146,7 +146,7 @@ async fn a_claim_leads_to_a_folder_or_an_export() {
 
 #[tokio::test]
 async fn a_local_volume_is_a_folder_or_a_raw_device_and_is_never_formatted() {
-    let (node, folder) = (TestNode::new(), tempfile::tempdir().unwrap());
+    let (node, folder) = (TestNode::without_manager(), tempfile::tempdir().unwrap());
     let file = folder.path().join("disk");
     fs::write(&file, "").unwrap();
     let formatted = claiming(&node, &json!({"local": {"path": file, "fsType": "ext4"}}), false, &json!({}));
@@ -159,7 +159,7 @@ async fn a_local_volume_is_a_folder_or_a_raw_device_and_is_never_formatted() {
 
 #[tokio::test]
 async fn a_volume_of_another_node_is_not_mounted() {
-    let (node, folder) = (TestNode::new(), tempfile::tempdir().unwrap());
+    let (node, folder) = (TestNode::without_manager(), tempfile::tempdir().unwrap());
     node.api.put("/api/v1/nodes/node", json!({"metadata": {"name": "node", "labels": {"rack": "a"}}}));
     for (rack, is_mounted) in [("b", false), ("a", true)] {
         let terms = json!([{"matchExpressions": [{"key": "rack", "operator": "In", "values": [rack]}]}]);
@@ -177,7 +177,7 @@ async fn the_change_policy_spares_a_volume_whose_root_has_the_group() {
     for (policy, expected) in [("OnRootMismatch", 0o660), ("OnRootMismatch", 0o600), ("Always", 0o660)] {
         fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();
         let security = json!({"fsGroup": nix::unistd::getgid().as_raw(), "fsGroupChangePolicy": policy});
-        let (node, volume) = (TestNode::new(), json!({"local": {"path": folder.path()}}));
+        let (node, volume) = (TestNode::without_manager(), json!({"local": {"path": folder.path()}}));
         made(&node, &claiming(&node, &volume, false, &json!({"securityContext": security}))).await.unwrap();
         assert_eq!(mode(&file), expected, "{policy}");
     }

@@ -80,10 +80,13 @@ fn the_log_goes_on_over_many_segments_and_purging_frees_them() {
     let vote = Vote { term: 1, member: 5, committed: true };
     wait(|done| wal.save_vote(vote, done)).unwrap();
     append(&wal, 1, 0..3000);
-    assert!(segment::list(dir.path()).unwrap().len() > 3);
+    // `segment::list` also removes an unfinished spare, which an open log may be filling.
+    let is_segment = |entry: &std::fs::DirEntry| entry.path().extension().is_some_and(|ending| ending == "wal");
+    let segments = || std::fs::read_dir(dir.path()).unwrap().flatten().filter(is_segment).count();
+    assert!(segments() > 3);
     wait(|done| wal.purge(id(1, 2900), done)).unwrap();
     append(&wal, 1, 3000..3010);
-    assert!(segment::list(dir.path()).unwrap().len() < 4);
+    assert!(segments() < 4);
     // The spare may be on its way (a thread of its own fills it), or be wanted only when the segment is half full again.
     let mut end = 3010;
     let deadline = std::time::Instant::now() + std::time::Duration::from_secs(30);
