@@ -306,10 +306,10 @@ variants:
   probe-path-forms: {until: Ready, containers: [{run: *web, readinessProbe: {httpGet: {port: 8080, path: "index.html?a=b%20c#d"}, initialDelaySeconds: 3, periodSeconds: 2, timeoutSeconds: 10}}]}
   probe-request:
     until: Running
-    settle: 12
+    settle: 20
     containers:
       - run: "sleep 5 | nc -l -p 8080 | tr -d '\\r' | sort; exec sleep 600"
-        readinessProbe: {httpGet: {port: 8080, path: /a b, httpHeaders: [{name: x-twice, value: a}, {name: X-Twice, value: b}, {name: Host, value: own}, {name: Accept, value: ""}]}, initialDelaySeconds: 2, periodSeconds: 60}
+        readinessProbe: {httpGet: {port: 8080, path: /a b, httpHeaders: [{name: x-twice, value: a}, {name: X-Twice, value: b}, {name: Host, value: own}, {name: Accept, value: ""}]}, initialDelaySeconds: 3, periodSeconds: 2}
   probe-grpc-closed: {until: Running, settle: 8, containers: [{run: exec sleep 600, readinessProbe: {grpc: {port: 81}, periodSeconds: 2}}]}
   probe-own-grace:
     terminationGracePeriodSeconds: 600
