@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::Context;
+use coracle_agent::findings::Findings;
 use coracle_agent::image::ImageOptions;
 use coracle_agent::join::{JoinOptions, Membership, Token};
 use coracle_agent::kubelet::eviction::signals::Thresholds;
@@ -63,6 +64,8 @@ pub struct NodeSettings {
     pub network_policy: bool,
     /// Keep accept rules in the host's iptables.
     pub firewall_rules: bool,
+    /// Where every part of this process records lasting faults.
+    pub findings: Findings,
 }
 
 impl NodeSettings {
@@ -88,6 +91,7 @@ impl NodeSettings {
             service_proxy: self.service_proxy,
             network_policy: self.network_policy,
             firewall_rules: self.firewall_rules,
+            findings: self.findings.clone(),
             shim: crate::programs::SHIM,
             hello: crate::programs::SHIM,
             ..AgentConfig::new(data_dir.to_owned(), self.name.clone())

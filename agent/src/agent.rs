@@ -96,6 +96,7 @@ pub async fn run(mut config: AgentConfig, access: Access, shutdown: Cancellation
     let addresses = config.node_addresses.clone().unwrap_or_else(follow);
     config.node_ips = addresses.now();
     let tasks = TaskTracker::new();
+    tasks.spawn(shutdown.clone().run_until_cancelled_owned(config.findings.clone().keep_file(instance.run_dir())));
 
     let network = start_network(&config, &instance, client.clone(), &shutdown).await?;
     let store = open_images(&config).await?;

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Taint;
 
+use crate::findings::Findings;
 use crate::image::ImageOptions;
 use crate::kubelet::eviction::signals::Thresholds;
 use crate::kubelet::node_address::NodeAddresses;
@@ -90,6 +91,8 @@ pub struct AgentConfig {
     pub dns: bool,
     /// Where images come from and when they go.
     pub images: ImageOptions,
+    /// Where lasting faults of this machine are recorded.
+    pub findings: Findings,
 }
 
 impl AgentConfig {
@@ -126,6 +129,7 @@ impl AgentConfig {
             backend: OverlayBackend::default(),
             dns: true,
             images: ImageOptions::default(),
+            findings: Findings::default(),
         }
     }
 

@@ -5,6 +5,7 @@
 //! | --- | --- |
 //! | [`agent`] | [`run`]: puts the parts below together |
 //! | [`config`] | [`AgentConfig`], what the command line decided for this node |
+//! | [`findings`] | lasting faults of this machine, for the Node's condition and `coracle status` |
 //! | [`instance`] | the names that keep two instances on one machine apart |
 //! | [`join`] | becoming a member: token, client certificate, renewal |
 //! | [`servers`] | the servers of the cluster: where they are, connections to them, the API over whichever is well |
@@ -28,6 +29,7 @@ pub mod agent;
 pub mod config;
 pub mod dns;
 mod files;
+pub mod findings;
 pub mod grpc;
 pub mod idmap;
 pub mod image;

@@ -180,6 +180,7 @@ impl NodeArgs {
             service_proxy: !disabled("kube-proxy"),
             network_policy: !disabled("network-policy"),
             firewall_rules: !disabled("firewall-rules"),
+            findings: coracle_agent::findings::Findings::default(),
         }))
     }
 

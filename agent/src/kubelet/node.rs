@@ -247,7 +247,10 @@ fn runtime_handlers(runtime: &RuntimeStatus) -> Vec<NodeRuntimeHandler> {
 }
 
 fn conditions(input: &Input<'_>) -> Vec<NodeCondition> {
+    let blocking = input.config.findings.list().into_iter().filter(|finding| finding.blocking);
+    let obstacles: Vec<_> = blocking.map(|finding| format!("{}: {}", finding.what, finding.remedy)).collect();
     let ready = match &input.runtime {
+        _ if !obstacles.is_empty() => Err(obstacles.join("; ")),
         Ok(status) if status.runtime_ready && status.network_ready => Ok("kubelet is posting ready status".to_owned()),
         Ok(status) if !status.runtime_ready => Err(format!("container runtime not ready: {}", status.message)),
         Ok(status) => Err(format!(

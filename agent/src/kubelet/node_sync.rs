@@ -20,6 +20,7 @@ use super::context::Context;
 use super::events::EventType;
 use super::node::{self, Machine};
 use super::observed::api_time;
+use crate::findings::{self, Finding};
 
 const LEASE_PERIOD: Duration = Duration::from_secs(10);
 const LEASE_SECONDS: i32 = 40;
@@ -68,9 +69,10 @@ impl NodeSync {
         let work = async {
             let mut retry = Backoff::new(Duration::from_millis(50), Duration::from_secs(10));
             while let Err(error) = self.register().await {
-                tracing::debug!(%error, "node not registered");
+                self.report_registration(Some(&error));
                 tokio::time::sleep(retry.delay()).await;
             }
+            self.report_registration(None);
             self.record("Starting", "Starting kubelet.");
             let runtime = self.context.runtime.status().await.unwrap_or_default();
             if let Some(reason) = runtime.no_user_namespaces {
@@ -80,6 +82,7 @@ impl NodeSync {
             retry.reset();
             let (mut pressure, mut addresses) = (self.context.pressure.subscribe(), self.addresses.clone());
             let mut volumes = self.context.volumes.csi.changes();
+            let mut findings = self.context.config.findings.changes();
             let mut not_ready = Backoff::new(INITIAL_POLL_INTERVAL, MAX_POLL_INTERVAL);
             loop {
                 let wait = match self.turn().await {
@@ -92,9 +95,8 @@ impl NodeSync {
                     Err(error) if error.is_not_found() => {
                         // Somebody deleted the node: come back.
                         self.written_at = None;
-                        if let Err(error) = self.register().await {
-                            tracing::debug!(%error, "node not registered");
-                        }
+                        let registered = self.register().await;
+                        self.report_registration(registered.err().as_ref());
                         retry.delay()
                     }
                     Err(error) => {
@@ -106,6 +108,7 @@ impl NodeSync {
                     () = tokio::time::sleep(wait) => {}
                     _ = pressure.changed() => {}
                     _ = volumes.changed() => {}
+                    _ = findings.changed() => {}
                     // Without anybody who follows them they stay as they are.
                     Ok(()) = addresses.changed() => {}
                 }
@@ -115,6 +118,28 @@ impl NodeSync {
             () = work => {}
             () = shutdown.cancelled() => {}
         }
+    }
+
+    /// A refusal does not heal by a retry; a server that is starting does.
+    fn report_registration(&self, error: Option<&ApiError>) {
+        tracing::debug!(?error, "registration of the node");
+        let refusal = error.filter(|error| matches!(error.code(), Some(400 | 403 | 422))).map(|error| {
+            let remedy =
+                "correct --node-name, --node-label or --node-taint, or the admission rule that the message names";
+            Finding::blocking(format!("the node cannot register: {error}"), remedy)
+        });
+        self.context.config.findings.set("registration", refusal);
+    }
+
+    /// Keeps the findings in the Node's annotation, which `held` is the current value of.
+    async fn publish_findings(&self, held: Option<&String>) -> Result<(), ApiError> {
+        let list = self.context.config.findings.list();
+        let wanted = (!list.is_empty()).then(|| serde_json::to_string(&list)).transpose().map_err(ApiError::Json)?;
+        if wanted.as_ref() != held {
+            let body = json!({"metadata": {"annotations": {findings::ANNOTATION: wanted}}});
+            let _: IgnoredAny = self.context.api.patch(&self.path(), PatchKind::Merge, &body).await?;
+        }
+        Ok(())
     }
 
     fn path(&self) -> String {
@@ -180,7 +205,7 @@ impl NodeSync {
             self.write(wanted).await?;
             self.written_at = Some(now);
         }
-        Ok(())
+        self.publish_findings(held.metadata.annotations.as_ref().and_then(|all| all.get(findings::ANNOTATION))).await
     }
 
     async fn write(&mut self, wanted: NodeStatus) -> Result<(), ApiError> {
