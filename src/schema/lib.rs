@@ -15,7 +15,8 @@
 //! | [`table`] | reads `table.txt` (written by `generate.py`, reviewable) into that graph, once, about 1 ms |
 //! | [`decode`] | request bodies (JSON, YAML) to values: group, version and kind, strict fields, upstream's error texts |
 //! | [`syntax`] | Go's texts for malformed JSON |
-//! | [`yaml`] | YAML documents to JSON values |
+//! | [`text`] | files that people write: encodings, line ends, errors with file and line |
+//! | [`yaml`] | the one reader of YAML, for request bodies and files |
 //! | [`typed`] | the walk under it: what Go's decoder and encoder make of a value of a type |
 //! | `keys` | keys of maps and structs |
 //! | [`default`] | static defaults of the table and the conditional ones |
@@ -40,6 +41,7 @@ pub mod proto;
 pub mod structural;
 pub mod syntax;
 pub mod table;
+pub mod text;
 pub mod typed;
 pub mod yaml;
 

@@ -1,0 +1,1 @@
+//! Right values are those of `sigs.k8s.io/yaml` v1.6.0.
