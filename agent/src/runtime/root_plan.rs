@@ -7,6 +7,7 @@ use std::path::{Component, Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+use super::kernel_mounts::KernelMounts;
 use super::spec::{SpecInput, is_in_dev};
 use super::{Mount, MountPropagation};
 
@@ -38,6 +39,9 @@ pub const READONLY_PATHS: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/p
 pub struct RootPlan {
     /// The pod's pinned user namespace.
     pub user_namespace: Option<PathBuf>,
+    /// What libcontainer cannot mount on this kernel.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub kernel_mounts: Option<KernelMounts>,
     /// Symbolic links to create, as (path, target).
     pub links: Vec<(PathBuf, PathBuf)>,
     /// Outer before inner, so that none is hidden.
@@ -109,6 +113,7 @@ impl RootPlan {
         };
         let masked = MASKED_PATHS.map(str::to_owned).into_iter().chain(input.thermal_paths.iter().cloned());
         Self {
+            kernel_mounts: None,
             links,
             binds: cgroups.into_iter().chain(binds).collect(),
             readonly_root: context.readonly_rootfs,

@@ -9,12 +9,12 @@ use std::path::Path;
 use nix::mount::{MsFlags, mount};
 
 use super::MountPropagation;
+use super::kernel_mounts::KernelMounts;
+use super::mount_flags::{MountFlags, READ_ONLY, RESTRICTIONS};
 use super::mount_point::{self, Kind};
 use super::record;
 use super::root_plan::{self, Bind, RootPlan};
 use crate::idmap;
-
-const RESTRICTIONS: u64 = libc::MOUNT_ATTR_NOSUID | libc::MOUNT_ATTR_NODEV | libc::MOUNT_ATTR_NOEXEC;
 
 /// Files of `/proc` that runc allows to be replaced, for lxcfs and the like. A mount on any other could fake a security setting.
 const REPLACEABLE_IN_PROC: [&str; 10] = [
@@ -37,14 +37,19 @@ pub(super) struct RootSetup {
 }
 
 impl RootSetup {
-    /// To be called in the node's mount namespace.
+    /// To be called in the node's mount namespace, which the process may have left afterwards.
     pub fn open(bundle: &Path) -> Result<Self, String> {
         let plan: RootPlan = record::load(&bundle.join(root_plan::FILE))
             .map_err(|error| format!("read {}: {error}", root_plan::FILE))?;
         let owners = plan.user_namespace.as_ref().map(fs::File::open).transpose();
         let owners = owners.map_err(|error| format!("open the user namespace: {error}"))?;
         let open = |bind: &Bind| {
-            open_source(bind, owners.as_ref().filter(|_| bind.map_ids)).map_err(|error| match error.raw_os_error() {
+            let copy = idmap::copy(&bind.mount.host_path, owners.as_ref().filter(|_| bind.map_ids), true);
+            let configured = copy.and_then(|copy| match plan.kernel_mounts {
+                None => configure(&MountFlags::Attributes, bind, &copy).map(|()| copy),
+                Some(_) => Ok(copy),
+            });
+            configured.map_err(|error| match error.raw_os_error() {
                 Some(libc::EINVAL) if bind.map_ids => format!(
                     "{}: its file system does not support volumes of pods with `hostUsers: false`",
                     bind.mount.host_path.display()
@@ -53,6 +58,7 @@ impl RootSetup {
             })
         };
         let sources = plan.binds.iter().map(open).collect::<Result<_, _>>()?;
+        plan.kernel_mounts.as_ref().map(KernelMounts::mount_outside).transpose()?;
         Ok(Self { plan, sources })
     }
 
@@ -60,6 +66,13 @@ impl RootSetup {
     pub fn apply(self, cwd: &str, mount_label: Option<&str>) -> Result<(), String> {
         let failed = |what: String| move |error: io::Error| format!("{what}: {error}");
         let root = mount_point::open(Path::new("/")).map_err(failed("open the root".to_owned()))?;
+        let flags = match &self.plan.kernel_mounts {
+            None => MountFlags::Attributes,
+            Some(mounts) => {
+                mounts.mount_inside()?;
+                MountFlags::by_remount().map_err(failed("open /proc".to_owned()))?
+            }
+        };
         // libcontainer has just created and verified it; a volume may replace it.
         let null = mount_point::open(Path::new("/dev/null")).map_err(failed("open /dev/null".to_owned()))?;
         // libcontainer misnames this link. Nothing depends on it.
@@ -69,6 +82,9 @@ impl RootSetup {
         }
         for (bind, source) in self.plan.binds.iter().zip(self.sources) {
             attach(&root, bind, &source).map_err(|error| mount_error(bind, &error))?;
+            if matches!(flags, MountFlags::Remount { .. }) {
+                configure(&flags, bind, &source).map_err(|error| mount_error(bind, &error))?;
+            }
         }
         match mount_point::create(&root, Path::new(cwd), Kind::Folder) {
             // A file system that squashes root: the container's user may still enter.
@@ -76,11 +92,11 @@ impl RootSetup {
             created => drop(created.map_err(failed(format!("create working directory {cwd:?}")))?),
         }
         if self.plan.readonly_root {
-            idmap::change(&root, libc::MOUNT_ATTR_RDONLY, MsFlags::empty(), false)
-                .map_err(failed("make the root read-only".to_owned()))?;
+            flags.set(&root, READ_ONLY, false).map_err(failed("make the root read-only".to_owned()))?;
         }
         for path in &self.plan.readonly_paths {
-            if_present(path, make_readonly).map_err(failed(format!("make {path} read-only")))?;
+            if_present(path, |target| make_readonly(&flags, target))
+                .map_err(failed(format!("make {path} read-only")))?;
         }
         for path in &self.plan.masked_paths {
             if_present(path, |target| mask(path, target, &null, mount_label))
@@ -94,28 +110,28 @@ fn mount_error(bind: &Bind, error: &io::Error) -> String {
     format!("error mounting {:?} to rootfs at {:?}: {error}", bind.mount.host_path, bind.mount.container_path)
 }
 
-fn open_source(bind: &Bind, owners: Option<&fs::File>) -> io::Result<OwnedFd> {
+/// Gives the copy of a source its propagation and its flags.
+fn configure(flags: &MountFlags, bind: &Bind, copy: &OwnedFd) -> io::Result<()> {
     let mount = &bind.mount;
-    let copy = idmap::copy(&mount.host_path, owners, true)?;
     let propagation = match mount.propagation {
         MountPropagation::Private => MsFlags::MS_PRIVATE,
         MountPropagation::HostToContainer => MsFlags::MS_SLAVE,
         MountPropagation::Bidirectional => MsFlags::MS_SHARED,
     };
-    idmap::change(&copy, 0, propagation, true)?;
+    flags.propagate(copy, propagation)?;
     if bind.restricted {
-        idmap::change(&copy, RESTRICTIONS, MsFlags::empty(), false)?;
+        flags.set(copy, RESTRICTIONS, false)?;
     } else {
-        match idmap::clear(&copy, RESTRICTIONS) {
+        match flags.clear(copy, RESTRICTIONS) {
             // The node is a container itself, and the flags are locked.
             Err(error) if error.raw_os_error() == Some(libc::EPERM) => {}
             cleared => cleared?,
         }
     }
     if mount.readonly {
-        idmap::change(&copy, libc::MOUNT_ATTR_RDONLY, MsFlags::empty(), mount.recursive_read_only)?;
+        flags.set(copy, READ_ONLY, mount.recursive_read_only)?;
     }
-    Ok(copy)
+    Ok(())
 }
 
 fn attach(root: &OwnedFd, bind: &Bind, source: &OwnedFd) -> io::Result<()> {
@@ -149,10 +165,10 @@ fn if_present(path: &str, act: impl FnOnce(&OwnedFd) -> io::Result<()>) -> io::R
     }
 }
 
-fn make_readonly(target: &OwnedFd) -> io::Result<()> {
+fn make_readonly(flags: &MountFlags, target: &OwnedFd) -> io::Result<()> {
     let copy = idmap::copy_at(target.as_raw_fd(), Path::new(""), None, true)?;
-    idmap::change(&copy, libc::MOUNT_ATTR_RDONLY, MsFlags::empty(), false)?;
-    idmap::attach_at(&copy, target)
+    idmap::attach_at(&copy, target)?;
+    flags.set(&copy, READ_ONLY, false)
 }
 
 /// A folder becomes empty, a file the null device.

@@ -1,6 +1,6 @@
 //! Stories about the embedded runtime on real processes, in a network namespace of their own.
 //!
-//! Needs root. `cargo test --workspace --test runtime -- [PART OF A NAME] [--skip PART OF A NAME]`
+//! Needs root. `cargo test --workspace --test runtime -- [PART OF A NAME] [--skip PART OF A NAME] [--linux-5.10]`
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a story fails by panicking")]
 
@@ -18,6 +18,7 @@ fn main() {
                 std::thread::park();
             },
             "--skip" => skipped = arguments.next(),
+            "--linux-5.10" => hide_calls_after_5_10(),
             flag if flag.starts_with('-') => {}
             _ => wanted = Some(argument),
         }
@@ -27,4 +28,18 @@ fn main() {
             && skipped.as_ref().is_none_or(|part| !name.contains(part))
     };
     std::process::exit(harness::run(stories::ALL, fits));
+}
+
+/// From here on this process and its descendants find only the system calls of Linux 5.10.
+fn hide_calls_after_5_10() {
+    let step = |code: u32, jf, k| libc::sock_filter { code: code as u16, jt: 0, jf, k };
+    let mut steps = [
+        step(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0),
+        step(libc::BPF_JMP | libc::BPF_JGE | libc::BPF_K, 1, libc::SYS_epoll_pwait2 as u32),
+        step(libc::BPF_RET, 0, libc::SECCOMP_RET_ERRNO | libc::ENOSYS as u32),
+        step(libc::BPF_RET, 0, libc::SECCOMP_RET_ALLOW),
+    ];
+    let filter = libc::sock_fprog { len: steps.len() as u16, filter: steps.as_mut_ptr() };
+    // SAFETY: the filter and its steps outlive the call.
+    assert_eq!(unsafe { libc::prctl(libc::PR_SET_SECCOMP, libc::SECCOMP_MODE_FILTER, &raw const filter) }, 0);
 }
