@@ -4,10 +4,16 @@
 //! file, and on every server through an annotation of the Node. A blocking one also makes the node NotReady.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
+use coracle_apimachinery::client::{ApiError, Client, PatchKind};
+use k8s_openapi::api::core::v1::Node;
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::instance::Instance;
 
 /// The annotation of a Node that holds its findings as a JSON list.
 pub const ANNOTATION: &str = "coracle.io/findings";
@@ -51,12 +57,29 @@ fn bounded(mut text: String) -> String {
 
 /// The findings of one process; clones share them.
 #[derive(Debug, Clone, Default)]
-pub struct Findings(watch::Sender<BTreeMap<String, Finding>>);
+pub struct Findings(watch::Sender<State>);
+
+/// The content of [`Findings`].
+#[derive(Debug, Default)]
+pub struct State {
+    all: BTreeMap<String, Finding>,
+    node_ready: Option<bool>,
+}
+
+/// What the process tells commands on its machine.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Report {
+    pid: u32,
+    /// Whether the API has the node as Ready; none without a node.
+    pub node_ready: Option<bool>,
+    /// As [`Findings::list`].
+    pub findings: Vec<Finding>,
+}
 
 impl Findings {
     /// Records the fault of `key`, or with `None` that it has none. Only a change is logged and published.
     pub fn set(&self, key: &str, finding: Option<Finding>) {
-        self.0.send_if_modified(|all| {
+        self.0.send_if_modified(|State { all, .. }| {
             if all.get(key) == finding.as_ref() {
                 return false;
             }
@@ -74,10 +97,16 @@ impl Findings {
         });
     }
 
+    /// Records whether the API has the node as Ready.
+    pub fn set_node_ready(&self, ready: bool) {
+        self.0.send_if_modified(|state| state.node_ready.replace(ready) != Some(ready));
+    }
+
     /// The current findings, blocking ones first. Those past the limit are counted in a last one.
     #[must_use]
     pub fn list(&self) -> Vec<Finding> {
-        let all = self.0.borrow();
+        let state = self.0.borrow();
+        let all = &state.all;
         let ordered = all.values().filter(|one| one.blocking).chain(all.values().filter(|one| !one.blocking));
         let mut list: Vec<Finding> = ordered.take(MAX_PUBLISHED).cloned().collect();
         if all.len() > list.len() {
@@ -88,15 +117,30 @@ impl Findings {
 
     /// Signals each change.
     #[must_use]
-    pub fn changes(&self) -> watch::Receiver<BTreeMap<String, Finding>> {
+    pub fn changes(&self) -> watch::Receiver<State> {
         self.0.subscribe()
     }
 
-    /// Keeps the file in the instance's `run_dir` current. Never returns.
-    pub async fn keep_file(self, run_dir: PathBuf) {
+    /// Keeps the [`Report`] of the instance in `data_dir`, which must exist, current until the handle is dropped.
+    #[must_use]
+    pub fn keep_report(&self, data_dir: &Path, has_node: bool) -> AbortOnDropHandle<()> {
+        if has_node {
+            self.set_node_ready(false);
+        }
+        AbortOnDropHandle::new(tokio::spawn(self.clone().keep_file(Instance::of(data_dir))))
+    }
+
+    async fn keep_file(self, instance: Instance) {
+        // A server without a node may run as any user.
+        if let Err(error) = instance.prepare_run_dir() {
+            return tracing::info!(%error, "no report for `coracle ready`");
+        }
+        let run_dir = instance.run_dir();
         let mut changes = self.changes();
         loop {
-            let text = serde_json::to_vec(&self.list()).unwrap_or_default();
+            let node_ready = changes.borrow_and_update().node_ready;
+            let report = Report { pid: std::process::id(), node_ready, findings: self.list() };
+            let text = serde_json::to_vec(&report).unwrap_or_default();
             let (path, temporary) = (run_dir.join(FILE), run_dir.join("findings.new"));
             if let Err(error) = std::fs::write(&temporary, text).and_then(|()| std::fs::rename(&temporary, &path)) {
                 tracing::warn!(%error, path = %path.display(), "findings not written");
@@ -107,7 +151,7 @@ impl Findings {
     }
 }
 
-/// The findings in an annotation or a file. Their author may be a compromised node, so the limits apply again.
+/// The findings in an annotation. Their author may be a compromised node, so the limits apply again.
 #[must_use]
 pub fn parse(text: &str) -> Vec<Finding> {
     let list: Vec<Finding> = serde_json::from_str(text).unwrap_or_default();
@@ -115,10 +159,27 @@ pub fn parse(text: &str) -> Vec<Finding> {
     list.into_iter().take(MAX_PUBLISHED + 1).map(within).collect()
 }
 
-/// The findings that the process of an instance last wrote to its `run_dir`.
+/// The report that the process `pid` last wrote to its instance's `run_dir`.
 #[must_use]
-pub fn read_file(run_dir: &Path) -> Vec<Finding> {
-    parse(&std::fs::read_to_string(run_dir.join(FILE)).unwrap_or_default())
+pub fn read_file(run_dir: &Path, pid: i32) -> Option<Report> {
+    let report: Report = serde_json::from_slice(&std::fs::read(run_dir.join(FILE)).ok()?).ok()?;
+    (i64::from(report.pid) == i64::from(pid)).then_some(report)
+}
+
+/// Brings the annotation of the Node at `path` up to date; `held` is that Node as the API has it.
+pub(crate) async fn publish(
+    api: &Client,
+    path: &str,
+    findings: &Findings,
+    held: Option<&Node>,
+) -> Result<(), ApiError> {
+    let list = findings.list();
+    let wanted = (!list.is_empty()).then(|| serde_json::to_string(&list)).transpose().map_err(ApiError::Json)?;
+    if wanted.as_ref() != held.and_then(|node| node.metadata.annotations.as_ref()?.get(ANNOTATION)) {
+        let body = serde_json::json!({"metadata": {"annotations": {ANNOTATION: wanted}}});
+        let _: IgnoredAny = api.patch(path, PatchKind::Merge, &body).await?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -132,7 +193,7 @@ mod tests {
         findings.set("a", None);
         assert!(!changes.has_changed().unwrap());
         findings.set("a", Some(Finding::new("broken", "mend")));
-        assert_eq!(changes.borrow_and_update().len(), 1);
+        assert_eq!(changes.borrow_and_update().all.len(), 1);
         findings.set("a", Some(Finding::new("broken", "mend")));
         assert!(!changes.has_changed().unwrap());
         findings.set("a", None);

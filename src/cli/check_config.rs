@@ -1,127 +1,86 @@
-//! `coracle check-config`: what the kernel must have, and the remedy for what it lacks.
+//! `coracle check-config`: tries what a node needs of the machine, and prints the remedy for what fails.
 
-use std::path::Path;
 use std::process::ExitCode;
 
-/// One requirement: how to see that it is there, and what to do when it is not.
-struct Requirement {
-    name: &'static str,
-    met: fn() -> bool,
-    remedy: &'static str,
-    /// Without an optional one some features are refused, the rest works.
-    optional: bool,
-}
+use coracle_agent::machine_check::{self, OLDEST_KERNEL};
+use coracle_agent::net::check::Fact;
+use coracle_agent::runtime::cgroup_check;
 
-const REQUIREMENTS: &[Requirement] = &[
-    Requirement { name: "root", met: || nix::unistd::geteuid().is_root(), remedy: "run it as root", optional: false },
-    Requirement {
-        name: "kernel 5.10 or newer",
-        met: || kernel_version().is_none_or(|v| v >= (5, 10)),
-        remedy: "install a newer kernel (Debian 11 and later have one)",
-        optional: false,
-    },
-    Requirement { name: "network namespaces", met: || namespace("net"), remedy: "CONFIG_NET_NS", optional: false },
-    Requirement { name: "mount namespaces", met: || namespace("mnt"), remedy: "CONFIG_NAMESPACES", optional: false },
-    Requirement { name: "pid namespaces", met: || namespace("pid"), remedy: "CONFIG_PID_NS", optional: false },
-    Requirement { name: "ipc namespaces", met: || namespace("ipc"), remedy: "CONFIG_IPC_NS", optional: false },
-    Requirement { name: "uts namespaces", met: || namespace("uts"), remedy: "CONFIG_UTS_NS", optional: false },
-    Requirement {
-        name: "overlayfs",
-        met: || filesystem("overlay"),
-        remedy: "modprobe overlay, or CONFIG_OVERLAY_FS",
-        optional: false,
-    },
-    Requirement {
-        name: "cgroup: cpu",
-        met: || cgroup("cpu"),
-        remedy: "CONFIG_CGROUP_SCHED; remove cgroup_disable=cpu from the kernel's command line",
-        optional: false,
-    },
-    Requirement {
-        name: "cgroup: memory",
-        met: || cgroup("memory"),
-        remedy: "add cgroup_enable=memory to the kernel's command line (on a Raspberry Pi: /boot/firmware/cmdline.txt) and reboot",
-        optional: false,
-    },
-    Requirement { name: "cgroup: pids", met: || cgroup("pids"), remedy: "CONFIG_CGROUP_PIDS", optional: false },
-    Requirement { name: "cgroup: cpuset", met: || cgroup("cpuset"), remedy: "CONFIG_CPUSETS", optional: true },
-    Requirement {
-        name: "seccomp",
-        met: || Path::new("/proc/sys/kernel/seccomp").exists(),
-        remedy: "CONFIG_SECCOMP_FILTER",
-        optional: false,
-    },
-    Requirement { name: "tmpfs", met: || filesystem("tmpfs"), remedy: "CONFIG_TMPFS", optional: false },
-    Requirement {
-        name: "IPv4 forwarding can be set",
-        met: || Path::new("/proc/sys/net/ipv4/ip_forward").exists(),
-        remedy: "CONFIG_INET and a writable /proc/sys",
-        optional: false,
-    },
-    Requirement { name: "mqueue", met: || filesystem("mqueue"), remedy: "CONFIG_POSIX_MQUEUE", optional: true },
-];
+use super::client::{Instance, print_line};
+
+const FORWARDING: &str = "/proc/sys/net/ipv4/ip_forward";
 
 /// Prints a line for each requirement; fails when one that is not optional is missing.
-pub fn run() -> anyhow::Result<ExitCode> {
-    let mut missing = 0;
-    let rows = REQUIREMENTS.iter().map(|r| (r.name.to_owned(), (r.met)(), r.remedy.to_owned(), r.optional));
-    let network = coracle_agent::net::check::facts().into_iter().map(|f| {
-        let remedy =
-            f.lack.iter().fold(f.remedy.to_owned(), |remedy, lack| format!("{remedy} (the kernel says: {lack})"));
-        (f.name.to_owned(), f.lack.is_none(), remedy, f.optional)
-    });
-    for (name, met, remedy, optional) in rows.chain(network) {
-        match (met, optional) {
-            (true, _) => println!("ok       {name}"),
-            (false, true) => println!("lacking  {name} (optional): {remedy}"),
-            (false, false) => {
-                missing += 1;
-                println!("MISSING  {name}: {remedy}");
-            }
+pub fn run(instance: &Instance) -> anyhow::Result<ExitCode> {
+    let mut facts = vec![kernel_release()];
+    facts.extend(machine_check::facts(&instance.data_dir));
+    facts.push(forwarding());
+    for fact in coracle_agent::net::check::facts() {
+        if facts.iter().all(|known| known.name != fact.name) {
+            facts.push(fact);
         }
     }
+    let mut missing = 0;
+    let mut print = |name: &str, failure: Option<String>, optional: bool| match (failure, optional) {
+        (None, _) => print_line(format_args!("ok       {name}")),
+        (Some(remedy), true) => print_line(format_args!("lacking  {name} (optional): {remedy}")),
+        (Some(remedy), false) => {
+            missing += 1;
+            print_line(format_args!("MISSING  {name}: {remedy}"));
+        }
+    };
+    for Fact { name, lack, remedy, optional } in facts {
+        print(name, lack.map(|lack| format!("{remedy} ({lack})")), optional);
+    }
+    let controllers = cgroup_check::missing_controllers();
+    if controllers.is_empty() {
+        print("cgroup controllers", None, true);
+    }
+    for finding in controllers {
+        print("cgroup controllers", Some(format!("{}: {}", finding.what, finding.remedy)), !finding.blocking);
+    }
     if missing == 0 {
-        println!("This machine can run Coracle.");
+        print_line("This machine can run Coracle.");
         return Ok(ExitCode::SUCCESS);
     }
-    println!("{missing} missing: Coracle cannot run here until that is mended.");
+    print_line(format_args!("{missing} missing: Coracle cannot run here until that is mended."));
     Ok(ExitCode::FAILURE)
 }
 
-fn kernel_version() -> Option<(u32, u32)> {
-    let uname = nix::sys::utsname::uname().ok()?;
-    let mut parts = uname.release().to_str()?.split(|c: char| !c.is_ascii_digit());
-    Some((parts.next()?.parse().ok()?, parts.next()?.parse().ok()?))
-}
-
-fn namespace(kind: &str) -> bool {
-    Path::new("/proc/self/ns").join(kind).exists()
-}
-
-/// Whether the kernel has the filesystem now. One that is a module counts once it can be loaded.
-fn filesystem(name: &str) -> bool {
-    let listed = std::fs::read_to_string("/proc/filesystems").unwrap_or_default();
-    listed.lines().any(|line| line.split_whitespace().last() == Some(name)) || module(name)
-}
-
-fn module(name: &str) -> bool {
-    let Ok(uname) = nix::sys::utsname::uname() else { return false };
-    let dir = Path::new("/lib/modules").join(uname.release());
-    ["modules.dep", "modules.builtin"].iter().any(|file| {
-        let text = std::fs::read_to_string(dir.join(file)).unwrap_or_default();
-        text.lines().any(|line| line.split(':').next().is_some_and(|path| path.contains(&format!("/{name}.ko"))))
-    })
-}
-
-/// Whether a controller is enabled, in either version of cgroups.
-fn cgroup(controller: &str) -> bool {
-    let v2 = std::fs::read_to_string("/sys/fs/cgroup/cgroup.controllers").unwrap_or_default();
-    if v2.split_whitespace().any(|c| c == controller) {
-        return true;
+/// An older kernel may have the system calls as backports, and still lacks what no trial covers.
+fn kernel_release() -> Fact {
+    let release = nix::sys::utsname::uname().map(|name| name.release().to_string_lossy().into_owned());
+    Fact {
+        name: "kernel 5.10 or newer",
+        lack: release.ok().filter(|release| is_too_old(release)).map(|release| format!("this is Linux {release}")),
+        remedy: "install a newer kernel (Debian 11 and later have one)",
+        optional: false,
     }
-    let v1 = std::fs::read_to_string("/proc/cgroups").unwrap_or_default();
-    v1.lines().any(|line| {
-        let mut fields = line.split_whitespace();
-        fields.next() == Some(controller) && fields.last() == Some("1")
-    })
+}
+
+fn is_too_old(release: &str) -> bool {
+    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(|number| number.parse::<u32>().ok());
+    numbers.next().flatten().zip(numbers.next().flatten()).is_some_and(|version| version < OLDEST_KERNEL)
+}
+
+/// Opening the file changes nothing.
+fn forwarding() -> Fact {
+    let opened = std::fs::File::options().write(true).open(FORWARDING);
+    Fact {
+        name: "IPv4 forwarding can be set",
+        lack: opened.err().map(|error| format!("{FORWARDING}: {error}")),
+        remedy: "make /proc/sys writable; inside a container, use a privileged one",
+        optional: std::fs::read_to_string(FORWARDING).is_ok_and(|value| value.trim() == "1"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn releases_are_compared_as_numbers() {
+        let releases = ["4.19.0-27-arm64", "5.4.0", "5.9.16+", "5.10.120-tegra", "6.1.0-rpi7-rpi-v8", "odd"];
+        assert_eq!(releases.map(is_too_old), [true, true, true, false, false, false]);
+    }
 }

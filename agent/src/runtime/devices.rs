@@ -33,6 +33,17 @@ const MAJOR: u8 = 4;
 const MINOR: u8 = 5;
 const SCRATCH: u8 = 6;
 
+/// Loads a program without attaching it, where the machine's cgroups need one.
+///
+/// # Errors
+/// The kernel's error.
+pub fn probe() -> io::Result<()> {
+    if super::cgroup::Hierarchy::detect().is_ok_and(|cgroups| cgroups.is_v2()) {
+        load(&compile(&[])?)?;
+    }
+    Ok(())
+}
+
 /// Attaches rules, written as for `devices.allow` of version 1, to the cgroup in `folder`.
 pub fn attach(folder: &Path, rules: &[String]) -> io::Result<()> {
     let program = load(&compile(rules)?)?;

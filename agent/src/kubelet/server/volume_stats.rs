@@ -46,18 +46,8 @@ pub async fn metrics(context: &Context, statuses: &PodStatuses) -> String {
     let pods: Vec<_> = statuses.read().values().map(|published| published.pod.clone()).collect();
     let mut claims = BTreeMap::new();
     for pod in pods {
-        let volumes = containers::spec(&pod).volumes.iter().flatten();
-        let names: BTreeMap<String, String> =
-            volumes.filter_map(|volume| Some((volume.name.clone(), claim_name(&pod, volume)?))).collect();
-        if names.is_empty() {
-            continue;
-        }
-        let wanted = names.clone();
-        for (volume, usage) in context.volumes.usage(containers::uid(&pod), move |name| wanted.contains_key(name)).await
-        {
-            if let Some(claim) = names.get(&volume) {
-                claims.insert((containers::namespace(&pod).to_owned(), claim.clone()), usage);
-            }
+        for (claim, usage) in crate::kubelet::full_volumes::of_claims(context, &pod).await {
+            claims.insert((containers::namespace(&pod).to_owned(), claim), usage);
         }
     }
     render(&claims)

@@ -1,0 +1,40 @@
+//! `coracle ready`: whether this machine's server and node are up, for scripts that wait.
+
+use std::process::ExitCode;
+
+use coracle_agent::findings;
+use http::Method;
+
+use super::agent_status;
+use super::client::{Client, Instance, print_line};
+use crate::lock::DataDirLock;
+use crate::server::admin::status::Problem;
+
+/// Exit code while the node has a blocking finding.
+const BLOCKED: u8 = 3;
+
+/// Exits with 0 when the API is ready and the node, if there is one, is Ready. Prints the machine's findings.
+pub fn run(instance: &Instance) -> anyhow::Result<ExitCode> {
+    let run_dir = coracle_agent::instance::Instance::of(&instance.data_dir).run_dir();
+    let Some(pid) = DataDirLock::holder(&instance.data_dir) else {
+        anyhow::bail!("nothing is running in {}", instance.data_dir.display());
+    };
+    let Some(report) = findings::read_file(&run_dir, pid) else {
+        anyhow::bail!("the process with pid {pid} is starting, or has not joined its cluster yet");
+    };
+    if !report.findings.is_empty() {
+        let problems: Vec<Problem> = report.findings.iter().cloned().map(Problem::from).collect();
+        agent_status::print_problems(&problems);
+    }
+    if report.findings.iter().any(|finding| finding.blocking) {
+        return Ok(ExitCode::from(BLOCKED));
+    }
+    if !agent_status::is_agent(&instance.data_dir) {
+        Client::open(instance)?.send(Method::GET, "/readyz", &())?;
+    }
+    if report.node_ready == Some(false) {
+        print_line("the node is not Ready yet");
+        return Ok(ExitCode::FAILURE);
+    }
+    Ok(ExitCode::SUCCESS)
+}
