@@ -9,6 +9,7 @@
 #
 # The first argument may be `server` or `agent` (default: server, or agent when CORACLE_URL is set); other arguments than
 # --quickstart are that command's. Run it again to upgrade or to change settings: the service restarts if something changed.
+# It checks the settings and the machine first, and exits with 0 only when the node is Ready.
 # Environment:
 #   INSTALL_CORACLE_URL               folder with coracle-linux-<amd64|arm64>, its .sha256 and, if releases are signed, its .sig;
 #                                     the binary may be packed (.xz, .gz), sum and signature are of the unpacked one
@@ -16,18 +17,18 @@
 #   INSTALL_CORACLE_PUBLIC_KEY        key that the download must be signed with: a PEM file, or its text
 #   INSTALL_CORACLE_EXEC              command and arguments, before those given as arguments
 #   INSTALL_CORACLE_NAME              the service is coracle-NAME (default: coracle, or coracle-agent)
-#   INSTALL_CORACLE_BIN_DIR           where the binary goes (/usr/local/bin)
+#   INSTALL_CORACLE_BIN_DIR           where the binary goes (/usr/local/bin, or /opt/bin when that is read-only)
 #   INSTALL_CORACLE_BIN_DIR_READ_ONLY true: that folder cannot be written to, use the binary that is there
 #   INSTALL_CORACLE_SYSTEMD_DIR       where the unit goes (/etc/systemd/system)
 #   INSTALL_CORACLE_SKIP_DOWNLOAD     true: use the binary that is there
 #   INSTALL_CORACLE_SKIP_ENABLE       true: neither enable nor start the service
 #   INSTALL_CORACLE_SKIP_START        true: do not start it
 #   INSTALL_CORACLE_FORCE_RESTART     true: restart it even when nothing changed
-#   INSTALL_CORACLE_TIMEOUT          how many seconds to wait for the API, the node and the example (300)
-#   INSTALL_CORACLE_SKIP_SYSTEMD      true: start it detached, also where systemd runs
+#   INSTALL_CORACLE_TIMEOUT           how many seconds to wait for the API, the node and the example (300)
+#   INSTALL_CORACLE_SKIP_SYSTEMD      true: start it detached, also where systemd or OpenRC runs
 #   CORACLE_*                         settings of the server or agent (CORACLE_DATA_DIR, CORACLE_NODE_NAME, ...), kept for
 #                                     its service, as are HTTP_PROXY, HTTPS_PROXY and NO_PROXY, also with the prefix
-#                                     CONTAINERD_. A token goes into a file that root alone can read, also when it is an argument
+#                                     CONTAINERD_. Tokens go into files that root alone can read, also when they are arguments
 #
 # To sign a release, once:     openssl ecparam -name prime256v1 -genkey -noout -out release.key
 #                              openssl ec -in release.key -pubout -out release.pub     (also fits into PUBLIC_KEY below)
@@ -39,28 +40,42 @@ set -eu
 PUBLIC_KEY=
 BIN_DIR=${INSTALL_CORACLE_BIN_DIR:-/usr/local/bin}
 SYSTEMD_DIR=${INSTALL_CORACLE_SYSTEMD_DIR:-/etc/systemd/system}
+# The binary's `show-config` replaces these three with what arguments and configuration file set.
 DATA_DIR=${CORACLE_DATA_DIR:-/var/lib/coracle}
 KUBECONFIG_FILE=${CORACLE_KUBECONFIG_OUTPUT:-/etc/coracle/coracle.yaml}
 PORT=${CORACLE_HTTPS_LISTEN_PORT:-6443}
-BIN=$BIN_DIR/coracle
 HERE=$(dirname "$0")
 WAIT_TIMEOUT=${INSTALL_CORACLE_TIMEOUT:-300}
-TOKEN_FILE=$DATA_DIR/join-token
 TMP=
+STAGED=
 
 say() { printf '%s\n' "$*"; }
 die() { printf 'install.sh: %s\n' "$*" >&2; exit 1; }
 is() { [ "$1" = true ] || [ "$1" = 1 ]; }
 have() { command -v "$1" >/dev/null 2>&1; }
-cleanup() { [ -z "$TMP" ] || rm -rf "$TMP"; }
+cleanup() {
+	[ -z "$TMP" ] || rm -rf "$TMP"
+	[ -z "$STAGED" ] || rm -f "$STAGED"
+}
 trap cleanup EXIT
 trap 'exit 130' INT TERM
 
 scratch() { [ -n "$TMP" ] || TMP=$(mktemp -d); }
 in_checkout() { [ -f "$HERE/Cargo.toml" ] && grep -q '^name = "coracle"' "$HERE/Cargo.toml"; }
 on_systemd() { ! is "${INSTALL_CORACLE_SKIP_SYSTEMD:-}" && [ -d /run/systemd/system ] && have systemctl; }
-# Arguments as one line that `eval` and systemd read back as the same arguments.
+on_openrc() { ! is "${INSTALL_CORACLE_SKIP_SYSTEMD:-}" && ! on_systemd && [ -d /run/openrc ] && have rc-service; }
+will_start() { ! is "${INSTALL_CORACLE_SKIP_START:-}" && ! is "${INSTALL_CORACLE_SKIP_ENABLE:-}"; }
+uses_binary_in_place() { is "${INSTALL_CORACLE_SKIP_DOWNLOAD:-}" || is "${INSTALL_CORACLE_BIN_DIR_READ_ONLY:-}"; }
+# Binaries of older releases lack some commands.
+has_command() { "$1" "$2" --help >/dev/null 2>&1; } # binary command
+# Arguments as one line that `eval` reads back as the same arguments.
 quote() { for arg; do printf "'%s' " "$(printf '%s' "$arg" | sed "s/'/'\\\\''/g")"; done; }
+# The same for systemd, which expands %, $ and backslashes also in quotes.
+quote_for_systemd() { for arg; do quote "$(printf '%s' "$arg" | sed 's/\\/\\\\/g; s/%/%%/g; s/\$/$$/g')"; done; }
+# A line break would end the line of a service's file, and the rest would be a directive.
+one_line() { # what, value
+	[ "$(printf '%s' "$2" | tr -d '\n\r')x" = "${2}x" ] || die "$1 holds a line break: give it as one line"
+}
 # INSTALL_CORACLE_EXEC is split like a command line, with quotes; nothing in it is run or expanded.
 escape() { printf '%s' "$1" | sed 's/[][!#$%&()*;<=>?\\_`{|}~]/\\&/g'; }
 
@@ -82,6 +97,21 @@ check_machine() {
 	esac
 }
 
+is_writable() { (mkdir -p "$1" && : >"$1/coracle.new" && rm "$1/coracle.new") 2>/dev/null; } # folder
+
+# Sets BIN_DIR and BIN.
+choose_folder() {
+	if [ -z "${INSTALL_CORACLE_BIN_DIR:-}" ] && [ ! -e "$BIN_DIR/coracle" ]; then
+		if [ -e /opt/bin/coracle ] || { ! uses_binary_in_place && ! is_writable "$BIN_DIR"; }; then BIN_DIR=/opt/bin; fi
+	fi
+	BIN=$BIN_DIR/coracle
+	if on_systemd || on_openrc; then
+		case $BIN_DIR in
+		[!/]* | *[!A-Za-z0-9/._+@:-]*) die "INSTALL_CORACLE_BIN_DIR is '$BIN_DIR': a service needs an absolute path of letters, digits and /._+@:-" ;;
+		esac
+	fi
+}
+
 # What to run: sets COMMAND, ARGS (quoted), SERVICE.
 choose() {
 	case ${1:-} in
@@ -98,28 +128,79 @@ choose() {
 		https://?*) ;;
 		*) die "CORACLE_URL is $CORACLE_URL, expected https://SERVER:6443" ;;
 		esac
-		[ -n "$TOKEN$HAS_TOKEN_FILE" ] || [ -s "$TOKEN_FILE" ] ||
-			die "CORACLE_URL is set but neither CORACLE_TOKEN nor CORACLE_TOKEN_FILE is: the token is in $DATA_DIR/server/token of any server"
-	elif [ "$COMMAND" = agent ]; then
-		case " $ARGS" in
-		*" '--server"* | *" '-s'"*) ;;
-		*) die "an agent needs a server to join: set CORACLE_URL=https://SERVER:6443 and CORACLE_TOKEN" ;;
-		esac
-	fi
-	# The file that an earlier run wrote does for an upgrade.
-	if [ -n "$TOKEN" ] || { [ -z "$HAS_TOKEN_FILE" ] && [ -s "$TOKEN_FILE" ]; }; then
-		ARGS="$ARGS$(quote --token-file "$TOKEN_FILE")"
 	fi
 	if [ "$COMMAND" = agent ]; then other=coracle SERVICE=coracle-agent; else other=coracle-agent SERVICE=coracle; fi
 	if [ -n "${INSTALL_CORACLE_NAME:-}" ]; then
+		case $INSTALL_CORACLE_NAME in
+		pods | *-pods | *[!A-Za-z0-9._-]*) die "INSTALL_CORACLE_NAME is '$INSTALL_CORACLE_NAME': use letters, digits and ._-, and another ending than pods" ;;
+		esac
 		SERVICE=coracle-$INSTALL_CORACLE_NAME
-	elif [ -f "$SYSTEMD_DIR/$other.service" ]; then
-		die "this machine has $other.service: to upgrade it, give the same variables as at its installation; to change its role, run 'coracle uninstall' first"
+	elif [ -f "$SYSTEMD_DIR/$other.service" ] || { on_openrc && [ -f "/etc/init.d/$other" ]; }; then
+		die "this machine has the service $other: to upgrade it, give the same variables as at its installation; to change its role, run 'coracle uninstall' first"
 	fi
 	UNIT=$SYSTEMD_DIR/$SERVICE.service
 	ENV_FILE=$UNIT.env
+}
+
+# --- settings and machine ----------------------------------------------------------------------------------------------
+
+# Who only installs may prepare an image for another machine, or write the configuration later.
+refuse() {
+	! will_start || die "$1; nothing was installed"
+	say "warning: $1"
+}
+
+# shellcheck disable=SC2030 # Only this one command gets the tokens.
+show_config() ( # arguments
+	[ -z "$TOKEN" ] || export CORACLE_TOKEN="$TOKEN"
+	[ -z "$AGENT_TOKEN" ] || export CORACLE_AGENT_TOKEN="$AGENT_TOKEN"
+	"$CANDIDATE" show-config "$COMMAND" "$@" </dev/null
+)
+shown() { printf '%s\n' "$CONFIG" | sed -n "s/^$1=//p" | head -n1 | grep . || printf '%s\n' "${2:-}"; } # key, default
+
+# Has the new binary read arguments, environment and configuration file, as its service will.
+read_config() {
+	CONFIG=
+	if has_command "$CANDIDATE" show-config; then
+		CONFIG=$(eval "show_config $ARGS") || refuse "the settings are not usable, see above"
+	fi
+	DATA_DIR=$(shown data-dir "$DATA_DIR")
+	KUBECONFIG_FILE=$(shown write-kubeconfig "$KUBECONFIG_FILE")
+	PORT=$(shown https-listen-port "$PORT")
+	one_line "the data folder" "$DATA_DIR"
+	case $DATA_DIR in /*) ;; *) if on_systemd || on_openrc; then die "the data folder is '$DATA_DIR': a service needs an absolute path"; fi ;; esac
+	TOKEN_FILE=$DATA_DIR/join-token
+	AGENT_TOKEN_FILE=$DATA_DIR/agent-join-token
 	PID_FILE=$DATA_DIR/server/coracle.pid
 	LOG=$DATA_DIR/$COMMAND/coracle.log
+	has_token=$(shown has-token "${HAS_TOKEN_FILE:+true}")
+	if [ -n "${CORACLE_URL:-}" ]; then
+		[ -n "$TOKEN" ] || is "$has_token" || [ -s "$TOKEN_FILE" ] ||
+			die "CORACLE_URL is set but neither CORACLE_TOKEN nor CORACLE_TOKEN_FILE is: the token is in $DATA_DIR/server/token of any server"
+	elif [ "$COMMAND" = agent ] && [ -z "$(shown server)" ]; then
+		case " $ARGS" in
+		*" '--server"* | *" '-s'"*) ;;
+		*) refuse "an agent needs a server to join: set CORACLE_URL=https://SERVER:6443 and CORACLE_TOKEN" ;;
+		esac
+	fi
+	# The file that an earlier run wrote does for an upgrade.
+	if [ -n "$TOKEN" ] || { ! is "$has_token" && [ -s "$TOKEN_FILE" ]; }; then
+		ARGS="$ARGS$(quote --token-file "$TOKEN_FILE")"
+	fi
+	[ -z "$AGENT_TOKEN" ] || ARGS="$ARGS$(quote --agent-token-file "$AGENT_TOKEN_FILE")"
+}
+
+try_machine() {
+	! is "$(shown disable-agent)" || return 0
+	# Alpine mounts no cgroups by default.
+	if on_openrc && will_start; then rc-service --ifexists --ifstopped cgroups start >/dev/null 2>&1 || true; fi
+	if tried=$(CORACLE_DATA_DIR=$DATA_DIR "$CANDIDATE" check-config 2>&1 </dev/null); then
+		# A running node reports these itself.
+		will_start || printf '%s\n' "$tried" | grep '^lacking  cgroup' || true
+	else
+		printf '%s\n' "$tried" | grep -v -e '^ok ' -e '^lacking ' -e '^[0-9]* missing' >&2 || true
+		refuse "this machine cannot run a node, see above"
+	fi
 }
 
 # --- the binary --------------------------------------------------------------------------------------------------------
@@ -163,7 +244,7 @@ download() {
 	got=$(sha256 "$TMP/coracle")
 	[ "$got" = "$want" ] || die "the download's SHA-256 is $got, expected $want; nothing was installed"
 	check_signature "$TMP/coracle"
-	place "$TMP/coracle"
+	stage "$TMP/coracle"
 }
 
 sha256() { sha256sum <"$1" | cut -d' ' -f1; }
@@ -189,16 +270,21 @@ check_signature() { # file: must be signed with the public key, if there is one
 		die "$url/$name is not signed with the given public key; nothing was installed"
 }
 
-place() { # file: by rename, so that a running binary is never half written
+stage() { # file: beside its place, since the folder for temporary files may be noexec
 	if [ -x "$BIN" ] && cmp -s "$1" "$BIN"; then
 		say "$BIN is up to date"
 		return
 	fi
-	mkdir -p "$BIN_DIR"
-	cp "$1" "$BIN.new"
-	chmod 0755 "$BIN.new"
-	mv -f "$BIN.new" "$BIN"
-	CHANGED=true
+	is_writable "$BIN_DIR" || die "$BIN_DIR cannot be written: name another folder with INSTALL_CORACLE_BIN_DIR; nothing was installed"
+	STAGED=$BIN.new CANDIDATE=$BIN.new
+	cp "$1" "$STAGED" || die "there is no room for the binary in $BIN_DIR; nothing was installed"
+	chmod 0755 "$STAGED"
+}
+
+place() { # by rename, so that a running binary is never half written
+	[ -n "$STAGED" ] || return 0
+	mv -f "$STAGED" "$BIN"
+	STAGED='' CHANGED=true
 	say "installed $BIN"
 }
 
@@ -233,8 +319,10 @@ build() {
 	(cd "$HERE" && cargo build --release --locked --package coracle) || die "the build failed"
 }
 
+# Sets CANDIDATE, the binary that is to run.
 get_binary() {
-	if is "${INSTALL_CORACLE_SKIP_DOWNLOAD:-}" || is "${INSTALL_CORACLE_BIN_DIR_READ_ONLY:-}"; then
+	CANDIDATE=$BIN
+	if uses_binary_in_place; then
 		[ -x "$BIN" ] || die "there is no $BIN, and it shall not be downloaded or written"
 		check_pin "$BIN"
 	elif [ -n "${INSTALL_CORACLE_URL:-}" ]; then
@@ -242,7 +330,7 @@ get_binary() {
 	elif in_checkout; then
 		built >/dev/null || build
 		check_pin "$(built)"
-		place "$(built)"
+		stage "$(built)"
 	else
 		die "set INSTALL_CORACLE_URL to the folder that holds coracle-linux-$ARCH, or run it in a checkout"
 	fi
@@ -261,38 +349,38 @@ write_if_changed() { # file mode: takes the content from standard input, which i
 	CHANGED=true
 }
 
-# As systemd's EnvironmentFile reads them.
+# As systemd's EnvironmentFile and a shell read them.
 settings() {
-	env | grep -E '^(CORACLE_[A-Z_]+|(CONTAINERD_)?((NO|HTTP|HTTPS)_PROXY|(no|http|https)_proxy))=' | sort |
+	env | grep -E '^(CORACLE_[A-Z0-9_]+|(CONTAINERD_)?((NO|HTTP|HTTPS)_PROXY|(no|http|https)_proxy))=' | sort |
 		sed 's/[\\"`$]/\\&/g; s/=/="/; s/$/"/' || true
 }
 
-write_token() {
-	[ -n "$TOKEN" ] || return 0
+write_token() { # file token
+	[ -n "$2" ] || return 0
 	(umask 077 && mkdir -p "$DATA_DIR")
-	write_if_changed "$TOKEN_FILE" 0600 <<-TOKEN
-	$TOKEN
+	write_if_changed "$1" 0600 <<-TOKEN
+	$2
 	TOKEN
 }
 
 write_unit() {
-	if grep -Eq "^ExecStart=.* '(--token'|--token=|-t)" "$UNIT" 2>/dev/null; then
+	if grep -Eq "^ExecStart=.* '(--(agent-)?token['=]|--cluster-secret|-t)" "$UNIT" 2>/dev/null; then
 		say "every user of this machine could read the join token in $UNIT: it is removed there, but replace it with 'coracle token rotate' on a server"
 	fi
 	write_if_changed "$ENV_FILE" 0600 <<-SETTINGS
 	$(settings)
 	SETTINGS
-	# systemd expands % and $ also in quotes.
 	write_if_changed "$UNIT" 0644 <<-UNIT
 	[Unit]
 	Description=Coracle: Kubernetes you can carry
 	After=network-online.target
-	Wants=network-online.target
+	Wants=network-online.target $SERVICE-pods.service
+	RequiresMountsFor=$(quote "$DATA_DIR" | sed 's/%/%%/g')
 
 	[Service]
 	Type=exec
 	EnvironmentFile=-$ENV_FILE
-	ExecStart=$BIN $COMMAND $(printf '%s' "$ARGS" | sed 's/%/%%/g; s/\$/$$/g')
+	ExecStart=$BIN $COMMAND $(eval "quote_for_systemd $ARGS")
 	# Containers live on while the process is restarted.
 	KillMode=process
 	Delegate=yes
@@ -305,6 +393,63 @@ write_unit() {
 	[Install]
 	WantedBy=multi-user.target
 	UNIT
+	# Only a shutdown stops this unit, and units stop in the reverse of their order.
+	write_if_changed "$SYSTEMD_DIR/$SERVICE-pods.service" 0644 <<-UNIT
+	[Unit]
+	Description=Coracle: stop pods before the machine shuts down
+	After=$SERVICE.service network-online.target remote-fs.target
+	RequiresMountsFor=$(quote "$DATA_DIR" | sed 's/%/%%/g')
+
+	[Service]
+	Type=oneshot
+	RemainAfterExit=yes
+	ExecStop=$BIN stop-pods $(quote_for_systemd --data-dir "$DATA_DIR")
+	# The command is bounded by --shutdown-grace-period.
+	TimeoutStopSec=infinity
+	UNIT
+}
+
+write_openrc_service() {
+	mkdir -p "$(dirname "$LOG")"
+	chmod 0700 "$DATA_DIR"
+	write_if_changed "/etc/conf.d/$SERVICE" 0600 <<-SETTINGS
+	set -a
+	$(settings)
+	set +a
+	SETTINGS
+	write_if_changed "/etc/init.d/$SERVICE" 0755 <<-SERVICE
+	#!/sbin/openrc-run
+	description="Coracle: Kubernetes you can carry"
+	supervisor=supervise-daemon
+	command=$(quote "$BIN")
+	command_args=$(quote "$COMMAND $ARGS")
+	output_log=$(quote "$(quote "$LOG")")
+	error_log=\$output_log
+	respawn_delay=2
+	respawn_max=0
+	retry=TERM/20/KILL/5
+	# Containers live on while the process is restarted.
+	rc_cgroup_cleanup=NO
+
+	depend() {
+	  need localmount
+	  want cgroups
+	  after net netmount firewall
+	}
+
+	stop_pre() {
+	  if yesno "\${RC_GOINGDOWN:-no}"; then "\$command" stop-pods $(quote --data-dir "$DATA_DIR"); fi
+	  return 0
+	}
+	SERVICE
+	[ ! -d /etc/logrotate.d ] || write_if_changed "/etc/logrotate.d/$SERVICE" 0644 <<-ROTATION
+	"$LOG" {
+	  size 10M
+	  rotate 2
+	  missingok
+	  copytruncate
+	}
+	ROTATION
 }
 
 running() { # prints the pid of the process of this data folder
@@ -341,6 +486,22 @@ start_on_systemd() {
 	STARTED=unit
 }
 
+start_on_openrc() {
+	write_openrc_service
+	rc-update add "$SERVICE" default >/dev/null
+	will_start || return 0
+	if pid=$(running); then
+		if ! rc-service "$SERVICE" status >/dev/null 2>&1; then
+			stop_detached "$pid"
+		elif ! is "$CHANGED" && ! outdated "$pid"; then
+			say "the service $SERVICE runs already, nothing has changed"
+			return
+		fi
+	fi
+	say "starting the service $SERVICE; log in $LOG"
+	rc-service "$SERVICE" restart </dev/null >/dev/null || fail_with_log "OpenRC could not start $SERVICE"
+}
+
 spawn() { # arguments
 	setsid "$BIN" "$COMMAND" "$@" >>"$LOG" 2>&1 </dev/null &
 	STARTED=$!
@@ -361,17 +522,21 @@ start_detached() {
 	fi
 	mkdir -p "$(dirname "$LOG")"
 	chmod 0700 "$DATA_DIR"
-	say "no systemd here: starting the $COMMAND detached; pid in $PID_FILE, log in $LOG"
+	say "neither systemd nor OpenRC here: starting the $COMMAND detached; pid in $PID_FILE, log in $LOG"
+	say "it will NOT start at boot: have this machine's init system run: $BIN $COMMAND $ARGS"
 	eval "spawn $ARGS"
 }
 
 start_service() {
 	is "${INSTALL_CORACLE_FORCE_RESTART:-}" && CHANGED=true
-	write_token
+	write_token "$TOKEN_FILE" "$TOKEN"
+	write_token "$AGENT_TOKEN_FILE" "$AGENT_TOKEN"
 	if is "${INSTALL_CORACLE_SKIP_ENABLE:-}"; then
-		on_systemd && write_unit
+		if on_systemd; then write_unit; elif on_openrc; then write_openrc_service; fi
 	elif on_systemd; then
 		start_on_systemd
+	elif on_openrc; then
+		start_on_openrc
 	elif ! is "${INSTALL_CORACLE_SKIP_START:-}"; then
 		start_detached
 	fi
@@ -431,6 +596,7 @@ wait_for() { # what test-function
 		fi
 		if [ $(($(date +%s) - begin)) -ge "$WAIT_TIMEOUT" ]; then
 			say
+			[ -z "${READINESS:-}" ] || say "$READINESS" >&2
 			say_why
 			fail_with_log "gave up waiting for $1 after $WAIT_TIMEOUT s"
 		fi
@@ -440,17 +606,41 @@ wait_for() { # what test-function
 	say " done after $(($(date +%s) - begin)) s"
 }
 
-# Without curl only the kubeconfig tells: it is written when the API is there.
+# For binaries without `ready`. Without curl only the kubeconfig tells: it is written when the API is there.
 is_ready() { [ -s "$KUBECONFIG_FILE" ] && { ! have curl || [ "$(api GET /readyz 2>/dev/null)" = ok ]; }; }
 # The list of servers is kept once the node is a member.
 has_joined() { [ -s "$DATA_DIR/agent/servers.json" ]; }
-node_is_ready() { api GET /api/v1/nodes 2>/dev/null | tr -d ' \n' | grep -Eq '"status":"True","type":"Ready"|"type":"Ready","status":"True"|"type":"Ready"[^}]*"status":"True"|"status":"True"[^}]*"type":"Ready"'; }
+is_up() {
+	code=0
+	READINESS=$("$BIN" ready --data-dir "$DATA_DIR" 2>&1 </dev/null) || code=$?
+	if [ "$code" = 3 ]; then BLOCKED=$((${BLOCKED:-0} + 1)); else BLOCKED=0; fi
+	# A fault of the first moments may pass by itself.
+	if [ "$BLOCKED" -ge 20 ]; then
+		say
+		say "$READINESS" >&2
+		die "the node is not Ready, see above; the $COMMAND keeps running and retries"
+	fi
+	[ "$code" = 0 ]
+}
+
+wait_until_up() {
+	if has_command "$BIN" ready; then
+		if is "$(shown disable-agent)"; then wait_for "the API" is_up; else wait_for "the node to be Ready" is_up; fi
+		[ -z "$READINESS" ] || say "$READINESS"
+		READINESS=
+	elif [ "$COMMAND" = server ]; then
+		wait_for "the API" is_ready
+	else
+		wait_for "the cluster to take this machine in" has_joined
+	fi
+}
+
 web_is_ready() { api GET /apis/apps/v1/namespaces/default/deployments/web 2>/dev/null | tr -d ' \n' | grep -q '"availableReplicas":3'; }
 
 quickstart() {
 	manifest=$HERE/examples/web.yaml
-	wait_for "the API" is_ready
-	wait_for "the node to be Ready" node_is_ready
+	wait_until_up
+	scratch
 	if have kubectl; then
 		kubectl --kubeconfig "$KUBECONFIG_FILE" apply -f "$manifest"
 	else
@@ -485,19 +675,23 @@ quickstart() {
 
 main() {
 	QUICKSTART=false CHANGED=false
-	TOKEN=${CORACLE_TOKEN:-} HAS_TOKEN_FILE=${CORACLE_TOKEN_FILE:-} flag=
-	# From here on it is in no environment and no list of processes.
-	unset CORACLE_TOKEN
+	# shellcheck disable=SC2031
+	TOKEN=${CORACLE_TOKEN:-} AGENT_TOKEN=${CORACLE_AGENT_TOKEN:-} HAS_TOKEN_FILE=${CORACLE_TOKEN_FILE:-} flag=
+	# From here on they are in no service's environment and no list of processes.
+	unset CORACLE_TOKEN CORACLE_AGENT_TOKEN
 	eval "set -- $(escape "${INSTALL_CORACLE_EXEC:-}") $(quote "$@")"
 	rest=
 	for arg; do
-		if [ "$flag" = --token ]; then
-			TOKEN=$arg flag=
+		if [ -n "$flag" ]; then
+			if [ "$flag" = --token ]; then TOKEN=$arg; else AGENT_TOKEN=$arg; fi
+			flag=
 			continue
 		fi
 		case $arg in
-		--token | -t) flag=--token ;;
-		--token=*) TOKEN=${arg#--token=} ;;
+		--token | -t | --cluster-secret) flag=--token ;;
+		--token=* | --cluster-secret=*) TOKEN=${arg#*=} ;;
+		--agent-token) flag=$arg ;;
+		--agent-token=*) AGENT_TOKEN=${arg#*=} ;;
 		-t?*) TOKEN=${arg#-t} TOKEN=${TOKEN#=} ;;
 		--quickstart) QUICKSTART=true ;;
 		-h | --help)
@@ -505,11 +699,14 @@ main() {
 			sed -n '2,/^set -eu/{/^set -eu/d;s/^# \{0,1\}//p;}' "$0"
 			exit 0
 			;;
-		*) rest="$rest $(quote "$arg")" ;;
+		*)
+			one_line "the argument ${arg%%[!A-Za-z0-9-]*}" "$arg"
+			rest="$rest $(quote "$arg")"
+			;;
 		esac
 	done
 	eval "set -- $rest"
-	[ -z "$flag" ] || die "--token needs a value"
+	[ -z "$flag" ] || die "$flag needs a value"
 	case " $rest" in *" '--token-file"*)
 		[ -z "$TOKEN" ] || die "there are a token and --token-file: give either"
 		HAS_TOKEN_FILE=true
@@ -517,22 +714,24 @@ main() {
 	esac
 	check_machine
 	choose "$@"
+	# An agent has no use for it, and a variable may be set for all machines.
+	[ "$COMMAND" = server ] || AGENT_TOKEN=
 	if is "$QUICKSTART"; then
 		[ "$COMMAND" = server ] || die "--quickstart needs a server: an agent joins a cluster that runs elsewhere"
 		[ -f "$HERE/examples/web.yaml" ] || die "--quickstart needs examples/web.yaml: run it in a checkout"
 		have curl || install_packages "fetching the page" curl
 	fi
+	choose_folder
 	get_binary
+	read_config
+	try_machine
+	place
 	start_service
 	if is "$QUICKSTART"; then
 		quickstart
-	elif is "${INSTALL_CORACLE_SKIP_START:-}" || is "${INSTALL_CORACLE_SKIP_ENABLE:-}"; then
-		return
-	elif [ "$COMMAND" = server ]; then
-		wait_for "the API" is_ready
-		say "the administrator's kubeconfig is $KUBECONFIG_FILE"
-	else
-		wait_for "the cluster to take this machine in" has_joined
+	elif will_start; then
+		wait_until_up
+		[ "$COMMAND" = agent ] || say "the administrator's kubeconfig is $KUBECONFIG_FILE"
 	fi
 }
 

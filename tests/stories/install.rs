@@ -11,14 +11,14 @@ const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/install.sh");
 const ARCH: &str = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
 
 /// A machine without Coracle, and a web server beyond it that has a release.
-struct Machine {
-    host: Host,
+pub struct Machine {
+    pub host: Host,
     dir: tempfile::TempDir,
     web: Child,
 }
 
 impl Machine {
-    fn new() -> Machine {
+    pub fn new() -> Machine {
         let host = Host::new();
         let dir = tempfile::Builder::new().prefix("coracle-install-").tempdir().unwrap();
         std::fs::create_dir(dir.path().join("www")).unwrap();
@@ -38,19 +38,19 @@ impl Machine {
         format!("http://{beyond}:8000/")
     }
 
-    fn path(&self, name: &str) -> PathBuf {
+    pub fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
 
     /// Puts a release on the web server: the binary under test, with a few bytes more.
-    fn publish(&self, more: &str) {
+    pub fn publish(&self, more: &str) {
         let mut bytes = std::fs::read(binary()).unwrap();
         bytes.extend_from_slice(more.as_bytes());
         self.publish_file(&bytes);
     }
 
     /// Puts a release on the web server that is installed but never run.
-    fn publish_file(&self, bytes: &[u8]) {
+    pub fn publish_file(&self, bytes: &[u8]) {
         let file = self.path("www").join(format!("coracle-linux-{ARCH}"));
         std::fs::write(&file, bytes).unwrap();
         let sum = Command::new("sha256sum").arg(&file).output().unwrap();
@@ -58,7 +58,7 @@ impl Machine {
     }
 
     /// `curl … | SHELL -s - ARGS` with settings; its output, or what it complains about.
-    fn install(&self, shell: &[&str], settings: &[(&str, &str)], args: &[&str]) -> Result<String, String> {
+    pub fn install(&self, shell: &[&str], settings: &[(&str, &str)], args: &[&str]) -> Result<String, String> {
         self.run(&[shell, &["-s", "-"], args].concat(), settings)
     }
 
@@ -86,7 +86,7 @@ impl Machine {
         std::fs::read_to_string(self.path("data/server/coracle.pid")).unwrap().trim().to_owned()
     }
 
-    fn installed(&self) -> bool {
+    pub fn installed(&self) -> bool {
         self.path("bin/coracle").exists() || self.path("bin/coracle.new").exists()
     }
 }
@@ -112,10 +112,11 @@ fn a_second_run_changes_nothing_and_an_upgrade_restarts() {
     let server = ["--disable-agent", "--node-label=note=it's a \"$HOME\""];
     let refused = machine.install(&["dash"], &[], &server).unwrap_err();
     assert!(refused.contains(r#"note=it's a \"$HOME\""#), "arguments arrive as they were given: {refused}");
+    assert!(!machine.installed());
 
     let server = ["--disable-agent", "--node-name=given"];
     let first = machine.install(&["busybox", "sh"], &[], &server).unwrap();
-    assert!(first.contains("is up to date") && first.contains("the administrator's kubeconfig is"), "{first}");
+    assert!(first.contains("installed") && first.contains("the administrator's kubeconfig is"), "{first}");
     let (pid, binary) = (machine.pid(), inode(&machine.path("bin/coracle")));
     let command = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap();
     assert!(String::from_utf8_lossy(&command).contains("--node-name=given"));
@@ -198,7 +199,7 @@ fn a_quick_start_that_gives_up_says_what_stands_in_the_way() {
 }
 
 /// Runs the rest of the line as if systemd ran the machine: it has a `systemctl` that does nothing and says nothing.
-const SYSTEMD: [&str; 6] = [
+pub const SYSTEMD: [&str; 6] = [
     "unshare",
     "--mount",
     "sh",

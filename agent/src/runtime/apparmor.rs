@@ -75,6 +75,24 @@ impl AppArmor {
     }
 }
 
+/// Unloads the default profile, unless a process still runs under it: that one would become unconfined.
+///
+/// # Errors
+/// The kernel's error.
+pub fn unload_default() -> std::io::Result<()> {
+    let interface = Path::new(INTERFACE);
+    if !fs::read_to_string(interface.join("profiles")).is_ok_and(|list| lists(&list, DEFAULT_PROFILE)) {
+        return Ok(());
+    }
+    let is_confined = |process: fs::DirEntry| {
+        fs::read_to_string(process.path().join("attr/current")).is_ok_and(|label| lists(&label, DEFAULT_PROFILE))
+    };
+    if fs::read_dir("/proc")?.flatten().any(is_confined) {
+        return Ok(());
+    }
+    fs::File::options().write(true).open(interface.join(".remove"))?.write_all(DEFAULT_PROFILE.as_bytes())
+}
+
 /// Whether the kernel enforces profiles, by the signs that upstream's kubelet goes by.
 pub fn is_enabled() -> bool {
     let is_on = |text: Vec<u8>| text.starts_with(b"Y");

@@ -1,0 +1,40 @@
+//! Stops and removes the services that install.sh has set up, of systemd and of OpenRC.
+
+use std::path::Path;
+use std::process::Command;
+
+use super::remove;
+use super::target::Layout;
+use crate::cli::kubectl;
+
+/// Removes every service of the installed binary.
+pub(super) fn remove_all(layout: &Layout<'_>, errors: &mut Vec<String>) {
+    for service in layout.units() {
+        match service.strip_suffix(".service") {
+            Some(name) => {
+                // Without its file the unit no longer waits for the grace periods of pods, which are killed anyway.
+                let pods = format!("{name}-pods.service");
+                remove(&layout.units.join(&pods), errors);
+                control("systemctl", &["daemon-reload"]);
+                control("systemctl", &["stop", &pods]);
+                control("systemctl", &["disable", "--now", &service]);
+                control("systemctl", &["reset-failed", &service]);
+            }
+            None => {
+                control("rc-service", &[&service, "stop"]);
+                control("rc-update", &["--all", "delete", &service]);
+                remove(&Path::new("/etc/logrotate.d").join(&service), errors);
+            }
+        }
+        remove(&layout.file_of(&service), errors);
+        remove(&layout.environment_of(&service), errors);
+        control("systemctl", &["daemon-reload"]);
+    }
+}
+
+/// A service manager that is missing or not running has nothing to stop; the process is ended by its pid afterwards.
+fn control(program: &str, args: &[&str]) {
+    if let Some(program) = kubectl::find(program) {
+        let _ = Command::new(program).args(args).output();
+    }
+}

@@ -1,0 +1,128 @@
+//! Machines that are not a clean Debian: installer and node work there, or name the cause.
+
+use std::os::unix::fs::PermissionsExt;
+use std::process::Command;
+
+use crate::assert_eventually;
+use crate::harness::{Server, binary, run};
+use crate::install::{Machine, SYSTEMD};
+
+/// A shell that runs the installer in a mount namespace of its own, between two scripts.
+fn between(before: &str, after: &str) -> Vec<String> {
+    let script = format!("set -e; {before}; dash \"$@\"; {after}");
+    ["unshare", "--mount", "sh", "-c", &script, "sh"].map(str::to_owned).into()
+}
+
+fn install(machine: &Machine, shell: &[String], settings: &[(&str, &str)], args: &[&str]) -> Result<String, String> {
+    machine.install(&shell.iter().map(String::as_str).collect::<Vec<_>>(), settings, args)
+}
+
+/// A command that mounts overlayfs at `target`, with its layers in the current folder.
+fn overlay(target: &str) -> String {
+    format!("mkdir -p l u w {target} && mount -t overlay -o lowerdir=l,upperdir=u,workdir=w overlay {target}")
+}
+
+#[test]
+fn the_installer_follows_the_configuration_file_and_waits_for_the_node() {
+    let machine = Machine::new();
+    machine.publish("1");
+    let (config, data) = (machine.path("config.yaml"), machine.path("data"));
+    let text = format!("\u{feff}data-dir: {}\r\nhttps-listen-port: 7443\r\nnode-name: n1\r\n", data.display());
+    std::fs::write(&config, text).unwrap();
+    let shell = ["env", "-u", "CORACLE_DATA_DIR", "dash"];
+    let output = machine.install(&shell, &[("CORACLE_CONFIG_FILE", config.to_str().unwrap())], &[]).unwrap();
+    assert!(output.contains("NOT start at boot") && output.contains("the node to be Ready"), "{output}");
+    let mut kubectl = machine.host.command("kubectl");
+    kubectl.arg("--kubeconfig").arg(machine.path("kubeconfig")).env("KUBECACHEDIR", machine.path("cache"));
+    let ready = run(kubectl.args(["get", "node/n1", "-o=jsonpath={.status.conditions[?(@.type=='Ready')].status}"]));
+    assert_eq!(ready.stdout, b"True");
+}
+
+#[test]
+fn a_machine_that_cannot_run_pods_gets_nothing_installed() {
+    let machine = Machine::new();
+    machine.publish("1");
+    let data = machine.path("root/data");
+    let settings = [("CORACLE_DATA_DIR", data.to_str().unwrap())];
+    let refusal = install(&machine, &between(&overlay("root"), ":"), &settings, &[]).unwrap_err();
+    assert!(refusal.contains("MISSING  overlayfs on the data folder's file system: put --data-dir on"), "{refusal}");
+    assert!(!machine.installed());
+}
+
+#[test]
+fn a_node_that_cannot_start_is_not_ready_with_the_cause_until_it_is_gone() {
+    struct Mounted(std::path::PathBuf);
+    impl Drop for Mounted {
+        fn drop(&mut self) {
+            let _ = Command::new("umount").arg("--lazy").arg(&self.0).status();
+        }
+    }
+    let mut server = Server::start(&["--disable-agent"]);
+    run(Command::new("sh").args(["-c", &overlay("data/agent/containers")]).current_dir(server.dir.path()));
+    let mounted = Mounted(server.data_dir().join("agent/containers"));
+    server.restart_with(&[]);
+    let condition = |wanted: &str| {
+        let path = "-o=jsonpath={.status.conditions[?(@.type=='Ready')]['status','message']}";
+        let found = server.kubectl_try(&["get", "node/n1", path])?;
+        if found.starts_with(wanted) { Ok(()) } else { Err(found) }
+    };
+    assert_eventually!(30, "the cause", condition("False the check \"overlayfs on the data folder's file system\""));
+    let ready = || server.host.command(binary()).args(["ready", "-d"]).arg(server.data_dir()).output().unwrap();
+    assert_eq!(ready().status.code(), Some(3));
+    let status = server.coracle(&["status"]);
+    assert!(status.contains("  do     put --data-dir on ext4"), "{status}");
+    drop(mounted);
+    assert_eventually!(60, "the node starts", condition("True"));
+    assert_eventually!(30, "ready", if ready().status.success() { Ok(()) } else { Err(format!("{:?}", ready())) });
+}
+
+#[test]
+fn with_a_read_only_usr_the_binary_goes_to_opt() {
+    let machine = Machine::new();
+    machine.publish_file(b"#!/bin/true\n");
+    let shell = between("mount -t tmpfs -o ro t /usr/local/bin; mount -t tmpfs t /opt", "test -x /opt/bin/coracle");
+    let settings = |folder| [("INSTALL_CORACLE_SKIP_START", "true"), ("INSTALL_CORACLE_BIN_DIR", folder)];
+    let output = install(&machine, &shell, &settings(""), &[]).unwrap();
+    assert!(output.contains("installed /opt/bin/coracle"), "{output}");
+    let named = install(&machine, &shell, &settings("/usr/local/bin"), &[]).unwrap_err();
+    assert!(named.contains("/usr/local/bin cannot be written: name another folder"), "{named}");
+}
+
+const SERVICE_ONLY: [(&str, &str); 2] = [("INSTALL_CORACLE_SKIP_SYSTEMD", ""), ("INSTALL_CORACLE_SKIP_START", "true")];
+
+#[test]
+fn a_unit_holds_no_agent_token_and_arguments_stay_text() {
+    let machine = Machine::new();
+    machine.publish_file(b"#!/bin/true\n");
+    let shell = [&SYSTEMD[..], &["dash"]].concat();
+    let unit = |name: &str| std::fs::read_to_string(machine.path("systemd").join(name)).unwrap();
+    for token in [&["--agent-token", "secret"][..], &["--agent-token=secret"]] {
+        machine.install(&shell, &SERVICE_ONLY, &[token, &[r"--tls-san=a\n%h$b"]].concat()).unwrap();
+        let file = machine.path("data/agent-join-token");
+        let start = format!(r"server '--tls-san=a\\n%%h$$b' '--agent-token-file' '{}'", file.display());
+        assert!(unit("coracle.service").contains(&start), "{}", unit("coracle.service"));
+        assert!(!(unit("coracle.service") + &unit("coracle.service.env")).contains("secret"));
+        assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+        assert_eq!(std::fs::read_to_string(&file).unwrap(), "secret\n");
+        std::fs::remove_file(file).unwrap();
+    }
+    assert!(unit("coracle-pods.service").contains("coracle stop-pods '--data-dir' "));
+    let broken = machine.install(&shell, &SERVICE_ONLY, &["--tls-san=a\nExecStartPre=/x"]).unwrap_err();
+    assert!(broken.contains("the argument --tls-san holds a line break"), "{broken}");
+}
+
+#[test]
+fn openrc_gets_a_service_with_the_same_arguments_and_environment() {
+    let machine = Machine::new();
+    machine.publish_file(b"#!/bin/true\n");
+    let before = "mount -t tmpfs t /run; mkdir /run/openrc /run/bin /run/u /run/w; PATH=/run/bin:$PATH
+        mount -t overlay -o lowerdir=/etc,upperdir=/run/u,workdir=/run/w overlay /etc
+        printf '#!/bin/sh\\necho \"$@\" >>/run/calls\\n' >/run/bin/rc-update; chmod +x /run/bin/rc-update
+        ln -s rc-update /run/bin/rc-service";
+    // openrc-run sources both files and evaluates the arguments.
+    let after = "cat /run/calls; env -i sh -c '. /etc/conf.d/coracle; . /etc/init.d/coracle
+        eval printf \"[%s]\" \"$command_args\"; printenv CORACLE_NODE_NAME'";
+    let settings = [&SERVICE_ONLY[..], &[("CORACLE_NODE_NAME", "$n \"1\"")]].concat();
+    let output = install(&machine, &between(before, after), &settings, &["--tls-san=it's $(x)"]).unwrap();
+    assert!(output.ends_with("add coracle default\n[server][--tls-san=it's $(x)]$n \"1\""), "{output}");
+}
