@@ -24,6 +24,7 @@
 //! | [`catalog`] | compressed tables of text: descriptions of fields and columns |
 //! | [`heavy`] | long computations away from the async workers |
 //! | [`process`] | limits and restart of the own process |
+//! | [`init`], [`shutdown`] | process 1 of a container; whether a signal also ends the pods |
 //! | [`lock`] | one process for each data folder |
 //!
 //! Modules import only from those below them: `order_tests` has the order.
@@ -36,12 +37,14 @@ pub mod catalog;
 pub mod cli;
 pub mod component_config;
 pub mod heavy;
+pub mod init;
 pub mod lock;
 pub mod metrics;
 pub mod node;
 pub mod process;
 pub mod programs;
 pub mod server;
+pub mod shutdown;
 pub mod storage;
 pub mod strategy;
 pub mod webhook;

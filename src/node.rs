@@ -7,9 +7,12 @@ use std::sync::Arc;
 use anyhow::Context;
 use coracle_agent::findings::Findings;
 use coracle_agent::image::ImageOptions;
-use coracle_agent::join::{JoinOptions, Membership, Token};
+use coracle_agent::join::{JoinOptions, JoinToken, Membership};
 use coracle_agent::kubelet::eviction::signals::Thresholds;
+use coracle_agent::kubelet::reserves::Reserves;
+use coracle_agent::kubelet::shutdown::GracePeriods;
 use coracle_agent::kubelet::sysctl::SysctlPattern;
+use coracle_agent::net::conflicts;
 use coracle_agent::servers::Pool;
 use coracle_agent::{Access, AgentConfig, LogOptions};
 use k8s_openapi::api::core::v1::Taint;
@@ -18,6 +21,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::admission::node_restriction::is_forbidden;
 use crate::metrics::{Component, port};
 use crate::{lock, process};
 
@@ -30,6 +34,12 @@ pub struct NodeSettings {
     pub ips: Vec<IpAddr>,
     /// Addresses that others reach it at from outside.
     pub external_ips: Vec<IpAddr>,
+    /// Its DNS names, each with its type of address.
+    pub dns_names: Vec<(&'static str, String)>,
+    /// The `spec.providerID` that it registers with.
+    pub provider_id: Option<String>,
+    /// Devices belong to the user of their container.
+    pub nonroot_devices: bool,
     /// Labels it registers with.
     pub labels: Vec<(String, String)>,
     /// Taints it registers with.
@@ -38,6 +48,10 @@ pub struct NodeSettings {
     pub max_pods: u32,
     /// How little it may have left before it evicts pods.
     pub eviction: Thresholds,
+    /// What pods leave to the system and to this process.
+    pub reserves: Reserves,
+    /// How long pods get to stop when the machine shuts down.
+    pub shutdown: GracePeriods,
     /// The host's resolver file.
     pub resolv_conf: PathBuf,
     /// Confine containers that name no seccomp profile.
@@ -74,10 +88,16 @@ impl NodeSettings {
         AgentConfig {
             node_ips: self.ips.clone(),
             node_external_ips: self.external_ips.clone(),
-            node_labels: self.labels.clone(),
+            node_dns_names: self.dns_names.clone(),
+            provider_id: self.provider_id.clone(),
+            nonroot_devices: self.nonroot_devices,
+            // A server sets the others on its own node.
+            node_labels: self.labels.iter().filter(|(key, _)| !is_forbidden(key)).cloned().collect(),
             node_taints: self.taints.clone(),
             max_pods: self.max_pods,
             eviction: self.eviction.clone(),
+            reserves: self.reserves,
+            shutdown: self.shutdown,
             resolv_conf: self.resolv_conf.clone(),
             seccomp_default: self.seccomp_default,
             selinux: self.selinux,
@@ -107,7 +127,7 @@ pub struct Settings {
     /// `host:port` of a server; may be missing once the node has joined.
     pub server: Option<String>,
     /// What the node joins with; may be missing once it has.
-    pub token: Option<Token>,
+    pub token: Option<JoinToken>,
     /// The node.
     pub node: NodeSettings,
 }
@@ -121,13 +141,17 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     process::use_all_descriptors();
     let lock = lock::DataDirLock::take(&settings.data_dir)?;
+    let _report = settings.node.findings.keep_report(&settings.data_dir, true);
+    let _quarantine = coracle_agent::quarantine::open(&settings.data_dir, &settings.node.findings);
     let shutdown = CancellationToken::new();
     let stop = shutdown.clone();
+    let data_dir = settings.data_dir.clone();
     let signals = tokio::spawn(async move {
         tokio::select! {
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
         }
+        crate::shutdown::stop_pods_if_going_down(&data_dir).await;
         tracing::info!("stopping; pods go on");
         stop.cancel();
     });
@@ -166,6 +190,7 @@ async fn run_until(settings: Settings, shutdown: CancellationToken) -> anyhow::R
     config.backend = cluster.flannel_backend;
     config.cluster_domain = cluster.cluster_domain;
     config.dns &= !cluster.disable_dns;
+    conflicts::check_new_node(&config.agent_dir(), &config.cluster_cidr, &config.service_cidr, config.backend)?;
 
     let (servers, keys) = (membership.servers.clone(), membership.keys.clone());
     let pool = Pool::new(servers.clone());

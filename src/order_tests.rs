@@ -3,12 +3,14 @@
 use std::path::{Path, PathBuf};
 
 /// From the lowest to the highest.
-const ORDER: [&str; 15] = [
+const ORDER: [&str; 17] = [
     "component_config",
     "catalog",
     "heavy",
     "lock",
     "process",
+    "init",
+    "shutdown",
     "programs",
     "storage",
     "webhook",

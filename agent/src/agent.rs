@@ -16,6 +16,7 @@ use crate::join::KeyGeneration;
 use crate::kubelet::context::Context;
 use crate::kubelet::events::{EventType, Recorder};
 use crate::kubelet::eviction::EvictionManager;
+use crate::kubelet::eviction::ceiling::Ceiling;
 use crate::kubelet::field_ref::NodeFacts;
 use crate::kubelet::manager::Manager;
 use crate::kubelet::node::Machine;
@@ -29,8 +30,9 @@ use crate::kubelet::worker;
 use crate::net::announce::Announcer;
 use crate::net::{Network, NetworkConfig, Parts, PodNetwork};
 use crate::registry::Registries;
-use crate::runtime::{Embedded, PodSandboxFilter, Runtime, RuntimeOptions};
+use crate::runtime::{Embedded, PodSandboxFilter, PodSandboxState, Runtime, RuntimeOptions};
 use crate::servers::Servers;
+use crate::startup::Startup;
 use crate::volume::{self, VolumeHost};
 use crate::{AgentConfig, NodeLinkListener};
 
@@ -74,10 +76,10 @@ pub struct Access {
 
 /// Runs the node until `shutdown` is cancelled; pods keep running after it returns.
 ///
-/// A failure of servers is waited out, never returned.
+/// A failure of servers is waited out, never returned. So is a fault of the machine, during which the node is NotReady.
 ///
 /// # Errors
-/// Only what cannot heal by itself: an unusable data directory or a kernel without what containers need.
+/// Only what cannot heal by itself: an unusable data directory or configuration.
 pub async fn run(mut config: AgentConfig, access: Access, shutdown: CancellationToken) -> Result<(), AgentError> {
     let Access { client, link, servers, keys } = access;
     let client = client.with_metrics(&crate::kubelet::metrics::API_REQUESTS);
@@ -96,10 +98,16 @@ pub async fn run(mut config: AgentConfig, access: Access, shutdown: Cancellation
     let addresses = config.node_addresses.clone().unwrap_or_else(follow);
     config.node_ips = addresses.now();
     let tasks = TaskTracker::new();
-    tasks.spawn(shutdown.clone().run_until_cancelled_owned(config.findings.clone().keep_file(instance.run_dir())));
 
-    let network = start_network(&config, &instance, client.clone(), &shutdown).await?;
-    let store = open_images(&config).await?;
+    let startup = Startup { config: &config, client: &client, shutdown: &shutdown };
+    let Some(()) = startup.check_machine().await else { return Ok(()) };
+    let network = startup.step(|| async {
+        // What a failed attempt has started ends with it.
+        let attempt = shutdown.child_token();
+        start_network(&config, &instance, client.clone(), &attempt).await.inspect_err(|_| attempt.cancel())
+    });
+    let Some(network) = Box::pin(network).await else { return Ok(()) };
+    let Some(store) = startup.step(|| open_images(&config)).await else { return Ok(()) };
     // Before the runtime looks for layers that nobody uses.
     volume::host::keep_layers(&agent_dir.join("pods"), &store);
     let puller = make_puller(&config, store.clone())?;
@@ -117,9 +125,17 @@ pub async fn run(mut config: AgentConfig, access: Access, shutdown: Cancellation
         selinux: config.selinux,
     };
     let pod_network: Arc<dyn PodNetwork> = Arc::new(network.clone());
-    let runtime = Embedded::start(options, store.clone(), pod_network).await.map_err(AgentError::Runtime)?;
+    let runtime = startup.step(|| async {
+        Embedded::start(options.clone(), store.clone(), pod_network.clone()).await.map_err(AgentError::Runtime)
+    });
+    let Some(runtime) = Box::pin(runtime).await else { return Ok(()) };
     let runtime = Arc::new(runtime);
     forget_lost_pods(&network, &*runtime).await;
+    let machine = Machine::read(&config.data_dir, &runtime.version());
+    config.reserves.pod_max_pids = Some(config.reserves.pod_pids(&machine));
+    let ceiling = divide_machine(&config, &instance, &machine, &runtime);
+    let swap = crate::runtime::swap::watch(instance.run_dir(), config.findings.clone());
+    tasks.spawn(shutdown.clone().run_until_cancelled_owned(swap));
 
     let context = make_context(&config, &instance, client.clone(), runtime, (images, store), keys, &shutdown);
     if let Some(problem) = crate::kubelet::resolv_conf::check(&config) {
@@ -129,9 +145,11 @@ pub async fn run(mut config: AgentConfig, access: Access, shutdown: Cancellation
     tasks.spawn(collector.run(report_images(context.clone()), shutdown.clone()));
     tasks.spawn(volume::csi::run(context.clone(), shutdown.clone()));
     let statuses: worker::PodStatuses = Arc::default();
-    let static_pods = StaticPods::new(agent_dir.join("pod-manifests"), config.node_name.clone());
-    let machine = Machine::read(&config.data_dir, &context.runtime.version());
+    let static_pods =
+        StaticPods::new(agent_dir.join("pod-manifests"), config.node_name.clone(), config.findings.clone());
     tasks.spawn(NodeSync::new(context.clone(), machine, addresses.changes()).run(shutdown.clone()));
+    let full_volumes = crate::kubelet::full_volumes::watch(context.clone(), statuses.clone());
+    tasks.spawn(shutdown.clone().run_until_cancelled_owned(full_volumes));
     let usage = Usage::default();
     tasks.spawn(usage.clone().run(context.clone(), shutdown.clone()));
     let announcer = Announcer::start(addresses.changes(), shutdown.clone());
@@ -145,12 +163,29 @@ pub async fn run(mut config: AgentConfig, access: Access, shutdown: Cancellation
         tasks.spawn(network.clone().avoid_servers(lost.subscribe(), shutdown.clone()));
         tasks.spawn(crate::link::dial::run(servers, service, lost, shutdown.clone()));
     }
-    let eviction = EvictionManager::new(context.clone(), statuses.clone(), config.eviction.clone());
+    let stop_requests = crate::kubelet::shutdown::serve(context.clone(), statuses.clone(), instance.run_dir());
+    tasks.spawn(shutdown.clone().run_until_cancelled_owned(stop_requests));
+    let eviction = EvictionManager::new(context.clone(), statuses.clone(), config.eviction.clone(), Some(ceiling));
     tasks.spawn(eviction.run(shutdown.clone()));
     tasks.spawn(Manager::new(context, statuses, shutdown.clone()).run(client, static_pods));
     tasks.close();
     tasks.wait().await;
     Ok(())
+}
+
+/// Limits the pods as a whole, protects this process from them, and reports what the kernel lacks for that.
+fn divide_machine(
+    config: &AgentConfig,
+    instance: &crate::instance::Instance,
+    machine: &Machine,
+    runtime: &Embedded,
+) -> Ceiling {
+    let pods = format!("{}/kubepods", instance.scoped_name());
+    for (number, finding) in crate::runtime::cgroup_check::missing_at(&pods).into_iter().enumerate() {
+        config.findings.set(&format!("cgroup-{number}"), Some(finding));
+    }
+    crate::runtime::own_process::protect(u64::try_from(config.reserves.kube_memory(machine)).unwrap_or(0));
+    Ceiling::enforce(runtime.cgroups().clone(), pods, config, machine)
 }
 
 fn make_dir(path: PathBuf, make: impl Fn(&Path) -> std::io::Result<()>) -> Result<(), AgentError> {
@@ -190,6 +225,7 @@ async fn start_network(
         cluster_dns: config.cluster_dns.clone(),
         cluster_domain: config.cluster_domain.clone(),
         backend: config.backend,
+        findings: config.findings.clone(),
     };
     let parts = Parts {
         service_proxy: config.service_proxy,
@@ -202,8 +238,10 @@ async fn start_network(
 
 async fn open_images(config: &AgentConfig) -> Result<Arc<ImageStore>, AgentError> {
     let (folder, hello) = (config.image_store_dir(), config.hello);
+    let extra_registries = config.images.extra_registries.clone();
     let opened = tokio::task::spawn_blocking(move || {
-        let store = ImageStore::open(&folder, true)?;
+        let mut store = ImageStore::open(&folder, true)?;
+        store.extra_registries = extra_registries;
         if !hello.is_empty() {
             store.add_builtin(hello)?;
         }
@@ -241,7 +279,9 @@ fn report_images(context: Arc<Context>) -> impl Fn(String) {
 /// Addresses of pods that did not outlive the last agent go back.
 async fn forget_lost_pods(network: &Network, runtime: &dyn Runtime) {
     let sandboxes = runtime.list_pod_sandboxes(&PodSandboxFilter::default()).await.unwrap_or_default();
-    let live: BTreeSet<String> = sandboxes.into_iter().map(|sandbox| sandbox.metadata.uid).collect();
+    // Those of an earlier boot have no addresses.
+    let attached = sandboxes.into_iter().filter(|one| one.state == PodSandboxState::Ready || !one.ips.is_empty());
+    let live: BTreeSet<String> = attached.map(|sandbox| sandbox.metadata.uid).collect();
     if let Err(error) = network.retain(&live).await {
         tracing::warn!(%error, "addresses of lost pods not given back");
     }
@@ -260,7 +300,7 @@ fn make_context(
     let machine = Machine::read(&config.data_dir, &runtime.version());
     let node = Arc::new(RwLock::new(NodeFacts {
         host_ips: config.node_ips.clone(),
-        allocatable: machine.allocatable(config.max_pods),
+        allocatable: machine.allocatable(config),
     }));
     let volumes = VolumeHost::new(api.clone(), config, &instance.run_dir(), node.clone(), keys).with_images(store);
     Arc::new(Context {
@@ -278,6 +318,7 @@ fn make_context(
         moved: watch::Sender::default(),
         memory: machine.memory,
         pressure: watch::Sender::default(),
+        shutdown_turn: watch::Sender::default(),
         clock: Arc::new(std::time::SystemTime::now),
     })
 }

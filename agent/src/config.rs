@@ -10,6 +10,8 @@ use crate::findings::Findings;
 use crate::image::ImageOptions;
 use crate::kubelet::eviction::signals::Thresholds;
 use crate::kubelet::node_address::NodeAddresses;
+use crate::kubelet::reserves::Reserves;
+use crate::kubelet::shutdown::GracePeriods;
 use crate::kubelet::sysctl::SysctlPattern;
 use crate::net::OverlayBackend;
 
@@ -43,6 +45,12 @@ pub struct AgentConfig {
     pub node_addresses: Option<NodeAddresses>,
     /// `--node-external-ip`: addresses of type ExternalIP in the node's status.
     pub node_external_ips: Vec<IpAddr>,
+    /// `--node-internal-dns` and `--node-external-dns`, each with its type of address.
+    pub node_dns_names: Vec<(&'static str, String)>,
+    /// `--provider-id`, set when the node registers.
+    pub provider_id: Option<String>,
+    /// Devices belong to the user and group of their container (`--nonroot-devices`).
+    pub nonroot_devices: bool,
     /// `--node-label`, set when the node registers.
     pub node_labels: Vec<(String, String)>,
     /// `--node-taint`, set when the node registers.
@@ -63,6 +71,8 @@ pub struct AgentConfig {
     pub selinux: bool,
     /// What pods may set beside the safe sysctls (`--allowed-unsafe-sysctls`).
     pub allowed_unsafe_sysctls: Vec<SysctlPattern>,
+    /// Copies of the Secrets of pods stay off the disk. After a reboot such pods then wait for the API.
+    pub secrets_in_memory: bool,
     /// The shim's program; the agent runs it from memory.
     pub shim: &'static [u8],
     /// Program of the built-in image `coracle.local/hello`.
@@ -79,6 +89,10 @@ pub struct AgentConfig {
     pub max_pods: u32,
     /// How little the node may have left before it evicts pods (`--eviction-hard`).
     pub eviction: Thresholds,
+    /// What pods leave to the system and to this process.
+    pub reserves: Reserves,
+    /// How long pods get to stop when the machine shuts down.
+    pub shutdown: GracePeriods,
     /// Run the service proxy (`false` with `--disable-kube-proxy`).
     pub service_proxy: bool,
     /// Enforce NetworkPolicies (`false` with `--disable-network-policy`).
@@ -105,6 +119,9 @@ impl AgentConfig {
             node_ips: Vec::new(),
             node_addresses: None,
             node_external_ips: Vec::new(),
+            node_dns_names: Vec::new(),
+            provider_id: None,
+            nonroot_devices: false,
             node_labels: Vec::new(),
             node_taints: Vec::new(),
             cluster_cidr: "10.42.0.0/16".parse().into_iter().collect(),
@@ -115,6 +132,7 @@ impl AgentConfig {
             seccomp_default: true,
             selinux: false,
             allowed_unsafe_sysctls: Vec::new(),
+            secrets_in_memory: false,
             shim: &[],
             hello: &[],
             storage_dir: None,
@@ -123,6 +141,8 @@ impl AgentConfig {
             logs: LogOptions::default(),
             max_pods: 110,
             eviction: Thresholds::default(),
+            reserves: Reserves::default(),
+            shutdown: GracePeriods::default(),
             service_proxy: true,
             network_policy: true,
             firewall_rules: true,

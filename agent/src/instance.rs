@@ -1,5 +1,6 @@
 //! The names that keep two instances on one machine apart: all derive from the data directory.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use nix::mount::{MsFlags, mount};
@@ -37,22 +38,32 @@ impl Instance {
         Path::new("/run/coracle").join(&self.id)
     }
 
-    /// Creates [`Instance::run_dir`] in memory, also where `/run` is on disk: it holds the Secrets of pods, and most of the files
-    /// that starting one writes. A folder on disk that running pods still use is not covered.
+    /// Creates [`Instance::run_dir`] in memory, also where `/run` is on disk, and out of swap's reach where the kernel allows
+    /// (6.4): it holds the Secrets of pods, and most of the files that starting one writes. A folder that running pods still use is
+    /// not covered.
     ///
     /// # Errors
     /// The folder cannot be created or mounted.
     pub fn prepare_run_dir(&self) -> std::io::Result<()> {
         let path = self.run_dir();
         crate::files::private_folder(&path)?;
-        if statfs(&path)?.filesystem_type() == TMPFS_MAGIC {
+        if std::fs::metadata(&path)?.dev() != std::fs::metadata(path.join(".."))?.dev() {
             return Ok(());
         }
+        let in_memory = statfs(&path)?.filesystem_type() == TMPFS_MAGIC;
         if std::fs::read_dir(path.join("pods")).is_ok_and(|mut pods| pods.next().is_some()) {
-            tracing::warn!(path = %path.display(), "this folder stays on disk until the node starts without pods");
+            if !in_memory {
+                tracing::warn!(path = %path.display(), "this folder stays on disk until the node starts without pods");
+            }
             return Ok(());
         }
-        Ok(mount(Some("coracle"), &path, Some("tmpfs"), MsFlags::MS_NOSUID | MsFlags::MS_NODEV, Some("mode=700"))?)
+        let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
+        let attempt = |options: &str| mount(Some("coracle"), &path, Some("tmpfs"), flags, Some(options));
+        // The size is systemd's for `/run`.
+        if attempt("mode=700,size=20%,noswap").is_err() && !in_memory {
+            attempt("mode=700")?;
+        }
+        Ok(())
     }
 
     /// Name of the instance's top cgroup and of its nftables table: `coracle-<id>`.

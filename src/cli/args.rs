@@ -37,6 +37,8 @@ pub enum Command {
     Status(super::status::StatusArgs),
     /// List and remove the servers of the cluster
     Member(super::member::MemberArgs),
+    /// Revoke the credentials of a node
+    Node(super::revoke::NodeCommandArgs),
     /// Make, list, delete and rotate tokens for joining
     Token(super::token::TokenArgs),
     /// Save, list, prune and restore snapshots of the cluster's state
@@ -45,8 +47,14 @@ pub enum Command {
     Certificate(super::certificate::CertificateArgs),
     /// Show, enable and rotate the encryption of Secrets at rest
     SecretsEncrypt(super::secrets_encrypt::SecretsEncryptArgs),
-    /// Check that this machine's kernel has what Coracle needs
-    CheckConfig,
+    /// Try what Coracle needs of this machine
+    CheckConfig(super::client::Instance),
+    /// Exit with 0 when this machine's server and node are ready, 1 when not yet, 3 when a fault keeps the node from it
+    Ready(super::client::Instance),
+    /// Stop this node's pods in order, as before a shutdown; they start again with the next start of Coracle
+    StopPods(super::stop_pods::StopPodsArgs),
+    /// Check the configuration of a server or an agent as its start does, and print what it comes to
+    ShowConfig(super::start::ShowConfigArgs),
     /// Stop an instance and remove everything it made
     Uninstall(UninstallArgs),
     /// Print a completion script for a shell
@@ -90,7 +98,7 @@ pub struct ServerArgs {
         help_heading = "Snapshots"
     )]
     pub snapshot_schedule_cron: String,
-    /// How many scheduled snapshots to keep
+    /// How many scheduled snapshots to keep; 0 keeps all
     #[arg(
         long,
         alias = "etcd-snapshot-retention",
@@ -100,6 +108,9 @@ pub struct ServerArgs {
         help_heading = "Snapshots"
     )]
     pub snapshot_retention: usize,
+    /// What the names of scheduled snapshots begin with
+    #[arg(long, alias = "etcd-snapshot-name", env = "CORACLE_SNAPSHOT_NAME", default_value = crate::server::snapshots::SCHEDULED, value_name = "NAME", help_heading = "Snapshots")]
+    pub snapshot_name: String,
     /// Folder of the snapshots (default: DATA/server/snapshots)
     #[arg(
         long,
@@ -151,13 +162,28 @@ pub struct ServerArgs {
     /// Its file mode, octal
     #[arg(long, env = "CORACLE_KUBECONFIG_MODE", default_value = "0600", value_name = "MODE", help_heading = "Client")]
     pub write_kubeconfig_mode: String,
+    /// Group that owns the kubeconfig, by name or number
+    #[arg(long, env = "CORACLE_KUBECONFIG_GROUP", value_name = "GROUP", help_heading = "Client")]
+    pub write_kubeconfig_group: Option<String>,
+    /// Name of the cluster, the user and the context in the kubeconfig
+    #[arg(
+        long,
+        env = "CORACLE_KUBECONFIG_NAME",
+        default_value = "default",
+        value_name = "NAME",
+        help_heading = "Client"
+    )]
+    pub write_kubeconfig_name: String,
+    /// How long events are kept
+    #[arg(long, default_value = "1h", value_parser = super::control_plane::positive_duration, value_name = "TIME", help_heading = "Storage")]
+    pub event_ttl: std::time::Duration,
     /// Run no node on this server
     #[arg(long, env = "CORACLE_DISABLE_AGENT", value_parser = clap::builder::BoolishValueParser::new(), num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false", action = ArgAction::Set)]
     pub disable_agent: bool,
-    /// A flag of upstream's API server, NAME=VALUE; may be repeated. Those work that are flags here
+    /// A flag of upstream's API server, NAME=VALUE; may be repeated. See docs/coming-from-k3s.md
     #[arg(long, value_name = "NAME=VALUE")]
     pub kube_apiserver_arg: Vec<String>,
-    /// A flag of upstream's controller manager, NAME=VALUE; may be repeated. Supported: node-cidr-mask-size[-ipv4|-ipv6]
+    /// A flag of upstream's controller manager, NAME=VALUE; may be repeated. See docs/coming-from-k3s.md
     #[arg(long, value_name = "NAME=VALUE", allow_hyphen_values = true)]
     pub kube_controller_manager_arg: Vec<String>,
     /// What the whole cluster shares. Groups come last: their heading in the help would hold for whatever follows.
@@ -169,6 +195,12 @@ pub struct ServerArgs {
     /// Authentication and authorization.
     #[command(flatten)]
     pub access: super::access::AccessArgs,
+    /// Service account tokens.
+    #[command(flatten)]
+    pub tokens: super::control_plane::TokenArgs,
+    /// The controllers.
+    #[command(flatten)]
+    pub controllers: super::control_plane::ControllerArgs,
     /// Admission plug-ins.
     #[command(flatten)]
     pub admission: super::admission::AdmissionArgs,
@@ -177,9 +209,9 @@ pub struct ServerArgs {
 /// `coracle images`.
 #[derive(Debug, Args)]
 pub struct ImagesArgs {
-    /// Folder of the instance
-    #[arg(long, short, global = true, env = "CORACLE_DATA_DIR", default_value = DATA_DIR, value_name = "DIR")]
-    pub data_dir: PathBuf,
+    /// Which instance.
+    #[command(flatten)]
+    pub instance: super::client::Instance,
     /// What to do with them.
     #[command(subcommand)]
     pub command: ImagesCommand,

@@ -9,21 +9,31 @@
 //! | [`admission`] | flags of the admission plug-ins |
 //! | [`audit`] | flags of the audit log |
 //! | [`cluster`] | flags of the cluster-wide settings |
-//! | [`config_file`] | the YAML file and its drop-ins; keys are the flag names |
+//! | [`control_plane`] | flags of service account tokens and of the controllers |
+//! | [`configuration`] | command line, environment and configuration files, merged |
 //! | [`k3s`] | what flags and keys of k3s come to |
+//! | [`node_identity`] | flags about the names of a node |
+//! | [`kubeconfig`] | checks of the flags about the users' kubeconfig |
+//! | [`logging`] | the log of a server or an agent |
 //! | [`node_images`] | flags about the images of a node |
 //! | [`node_logs`] | flags about the logs of its containers |
+//! | [`node_resources`] | flags about its reserves and its shutdown |
 //! | [`settings`] | raw flags become checked [`crate::server::Settings`], all faults reported together |
 //! | [`node`] | flags that server and agent share |
 //! | [`agent`] | `coracle agent` |
+//! | [`start`] | from the configuration to a running process; `coracle show-config` |
+//! | [`instance`] | how the other commands find their instance |
 //! | [`client`] | the way to the running server of an instance |
+//! | [`terminal`] | escapes what is printed and logged |
 //! | [`status`], [`member`], [`token`], [`snapshot`], [`certificate`] | the commands of these names |
+//! | [`revoke`] | `coracle node revoke` |
 //! | [`rotate_ca`] | `coracle certificate rotate-ca` |
 //! | [`secrets_encrypt`] | `coracle secrets-encrypt` |
 //! | [`agent_status`] | `coracle status` where only an agent runs |
 //! | [`images`] | `coracle images` |
 //! | [`kubectl`] | `coracle kubectl` |
-//! | [`check_config`] | `coracle check-config` |
+//! | [`check_config`], [`ready`] | `coracle check-config`, `coracle ready` |
+//! | [`stop_pods`] | `coracle stop-pods` |
 //! | [`uninstall`] | `coracle uninstall` |
 
 pub mod access;
@@ -36,33 +46,43 @@ pub mod certificate;
 pub mod check_config;
 pub mod client;
 pub mod cluster;
-pub mod config_file;
+pub mod configuration;
+pub mod control_plane;
 pub mod images;
+pub mod instance;
 pub mod k3s;
+pub mod kubeconfig;
 pub mod kubectl;
+pub mod logging;
 pub mod member;
 pub mod node;
+pub mod node_identity;
 pub mod node_images;
 pub mod node_logs;
+pub mod node_resources;
+pub mod ready;
+pub mod revoke;
 pub mod rotate_ca;
 pub mod secrets_encrypt;
 pub mod settings;
 pub mod snapshot;
+pub mod start;
 pub mod status;
+pub mod stop_pods;
+pub mod terminal;
 pub mod token;
 pub mod uninstall;
 
 #[cfg(test)]
 mod golden_tests;
 
-use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use anyhow::Context;
-use clap::{CommandFactory, FromArgMatches};
-use tracing_subscriber::EnvFilter;
+use clap::CommandFactory;
 
 use args::{Cli, Command};
+use configuration::Role;
 
 /// The real `main`: helper processes first, then the command.
 pub fn main() -> ExitCode {
@@ -75,7 +95,10 @@ pub fn main() -> ExitCode {
     match run() {
         Ok(code) => code,
         Err(error) => {
-            eprintln!("coracle: {}", explain(&error));
+            if let Some(usage) = error.downcast_ref::<clap::Error>() {
+                usage.exit();
+            }
+            terminal::print_error(explain(&error));
             ExitCode::FAILURE
         }
     }
@@ -88,30 +111,32 @@ fn explain(error: &anyhow::Error) -> String {
 
 fn run() -> anyhow::Result<ExitCode> {
     let argv: Vec<_> = std::env::args_os().collect();
-    let merged = config_file::merge(&Cli::command(), argv)?;
-    let matches = Cli::command().get_matches_from(merged.argv);
-    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|e| e.exit());
-    match cli.command {
-        Command::Server(args) => {
-            start_logging(args.node.verbose, &merged.ignored);
-            let settings = settings::check(*args)?;
-            runtime()?.block_on(crate::server::run(settings))?;
+    if let Some(role) =
+        [Role::Server, Role::Agent].into_iter().find(|role| argv.get(1).is_some_and(|name| name == role.name()))
+    {
+        if crate::init::is_needed() {
+            return crate::init::run();
         }
-        Command::Agent(args) => {
-            start_logging(args.verbose, &merged.ignored);
-            let settings = agent::check(*args)?;
-            runtime()?.block_on(crate::node::run(settings))?;
-        }
+        let text =
+            |argument: &std::ffi::OsString| argument.to_str().map(str::to_owned).context("an argument is not UTF-8");
+        return start::run(role, &argv[2..].iter().map(text).collect::<Result<Vec<_>, _>>()?);
+    }
+    match instance::parse(argv)?.command {
+        Command::Server(_) | Command::Agent(_) => anyhow::bail!("the command must be the first argument"),
+        Command::ShowConfig(args) => return start::show_config(&args),
         Command::Images(args) => return images::run(args),
+        Command::StopPods(args) => return stop_pods::run(&args),
         Command::Uninstall(args) => return uninstall::run(args),
         Command::Kubectl(args) => return kubectl::run(args),
         Command::Status(args) => return status::run(args),
         Command::Member(args) => return member::run(args),
+        Command::Node(args) => return revoke::run(args),
         Command::Token(args) => return token::run(args),
         Command::Snapshot(args) => return snapshot::run(args),
         Command::Certificate(args) => return certificate::run(args),
         Command::SecretsEncrypt(args) => return secrets_encrypt::run(&args),
-        Command::CheckConfig => return check_config::run(),
+        Command::CheckConfig(instance) => return check_config::run(&instance),
+        Command::Ready(instance) => return ready::run(&instance),
         Command::Completion { shell } => {
             clap_complete::generate(shell, &mut Cli::command(), "coracle", &mut std::io::stdout());
         }
@@ -132,22 +157,4 @@ fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
         .enable_all()
         .build()
         .context("start the async runtime")
-}
-
-/// Logs go to standard error; `CORACLE_LOG` takes `tracing` filter directives. Begins with the settings that have no effect.
-fn start_logging(verbose: u8, ignored: &BTreeMap<String, String>) {
-    let level = match verbose {
-        0 => "info,openraft=error",
-        1 => "info,openraft=error,coracle=debug,coracle_agent=debug,coracle_raft=debug",
-        _ => "debug",
-    };
-    let filter = EnvFilter::try_from_env("CORACLE_LOG").unwrap_or_else(|_| EnvFilter::new(level));
-    tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_writer(std::io::stderr)
-        .with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr()))
-        .init();
-    for (setting, reason) in ignored {
-        tracing::warn!(setting, reason, "a setting has no effect");
-    }
 }

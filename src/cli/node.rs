@@ -22,7 +22,7 @@ const PORT: u16 = 6443;
 /// Components that `--disable` turns off on one machine.
 pub(super) const MACHINE_COMPONENTS: [&str; 3] = ["firewall-rules", "kube-proxy", "network-policy"];
 /// Names that k3s users disable and that Coracle never had: accepted, nothing to do.
-const ABSENT: [&str; 3] = ["traefik", "metrics-server", "runtimes"];
+pub(super) const ABSENT: [&str; 4] = ["traefik", "metrics-server", "runtimes", "gateway-api-crd"];
 
 /// Flags that a server and an agent have; the keys of the configuration file are the same names.
 #[derive(Debug, Args)]
@@ -37,7 +37,7 @@ pub struct NodeArgs {
     #[arg(long, short, env = "CORACLE_URL", value_name = "URL", help_heading = "Cluster")]
     pub server: Option<String>,
     /// Token to join with: a server's DATA/server/token lets servers and agents in, its DATA/server/agent-token and `coracle token
-    /// create` agents. On the first server of a cluster: the secret of the server token that is made
+    /// create` agents; the secret alone will do. On the first server of a cluster: the secret of the server token that is made
     #[arg(long, short, env = "CORACLE_TOKEN", value_name = "TOKEN", hide_env_values = true, help_heading = "Cluster")]
     pub token: Option<String>,
     /// File that holds the token
@@ -71,7 +71,7 @@ pub struct NodeArgs {
     #[arg(long, env = "CORACLE_MAX_PODS", default_value_t = 110, value_name = "N", help_heading = "Node")]
     pub max_pods: u32,
     /// Evict pods when the node has less, such as "memory.available<100Mi,nodefs.available<10%"; signals that are not named are not
-    /// watched (default: 100Mi of memory, 5 % or 2Gi of a disk, 5 % of its inodes, 10 % of process ids)
+    /// watched (default: 10 % or 100Mi of memory, 5 % or 2Gi of a disk, 5 % of its inodes, 10 % of process ids)
     #[arg(long, env = "CORACLE_EVICTION_HARD", value_name = "THRESHOLDS", help_heading = "Node")]
     pub eviction_hard: Option<String>,
     /// The host's resolver file, for pods with dnsPolicy Default and for names outside the cluster
@@ -108,13 +108,22 @@ pub struct NodeArgs {
     /// kube-prometheus scrapes: 10250, on servers also 10257 and 10259 (default: closed)
     #[arg(long, env = "CORACLE_METRICS_BIND_ADDRESS", value_name = "IP", help_heading = "Node")]
     pub metrics_bind_address: Option<IpAddr>,
+    /// What its pods leave to the machine.
+    #[command(flatten)]
+    pub resources: super::node_resources::NodeResourceArgs,
+    /// Devices of block volumes belong to the user and group that the container runs as
+    #[arg(long, env = "CORACLE_NONROOT_DEVICES", value_parser = clap::builder::BoolishValueParser::new(), num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false", action = ArgAction::Set, help_heading = "Node")]
+    pub nonroot_devices: bool,
+    /// Its other names.
+    #[command(flatten)]
+    pub identity: super::node_identity::NodeIdentityArgs,
     /// The logs of its containers.
     #[command(flatten)]
     pub logs: super::node_logs::NodeLogArgs,
     /// The node's images.
     #[command(flatten)]
     pub images: super::node_images::NodeImageArgs,
-    /// A flag of upstream's kubelet, NAME=VALUE; may be repeated. Those work that are flags here
+    /// A flag of upstream's kubelet, NAME=VALUE; may be repeated. See docs/coming-from-k3s.md
     #[arg(long, value_name = "NAME=VALUE", help_heading = "Node")]
     pub kubelet_arg: Vec<String>,
     /// Leave a component out; may be repeated. On this machine: firewall-rules (accept rules for pods in the host's iptables),
@@ -124,12 +133,18 @@ pub struct NodeArgs {
     /// Log more; twice for everything. CORACLE_LOG takes filters, such as "info,coracle::scheduler=debug"
     #[arg(long = "verbose", short, action = ArgAction::Count)]
     pub verbose: u8,
+    /// Where the log goes.
+    #[command(flatten)]
+    pub logging: super::logging::LoggingArgs,
 }
 
 impl NodeArgs {
     /// The node's settings; what is wrong is noted. `None` without a usable name.
     pub(super) fn check(&self, faults: &mut Faults) -> anyhow::Result<Option<NodeSettings>> {
         let name = self.node_name.clone().map_or_else(host_name, Ok)?;
+        // As the kubelet treats it.
+        let name = self.identity.name(name.to_lowercase(), &self.data_dir);
+        let dns_names = self.identity.dns_names(faults);
         let name = faults.check("node-name", &name, node_name(&name));
         let labels = self.node_label.iter().filter_map(|text| faults.check("node-label", text, label(text))).collect();
         let taints = self.node_taint.iter().filter_map(|text| faults.check("node-taint", text, taint(text))).collect();
@@ -157,16 +172,23 @@ impl NodeArgs {
         let sysctls = patterns.filter_map(|text| faults.check("allowed-unsafe-sysctls", text, text.parse())).collect();
         let logs = self.logs.check(&self.data_dir, faults);
         let images = self.images.check(faults);
+        let (reserves, shutdown) =
+            (self.resources.reserves(&self.data_dir, faults), self.resources.grace_periods(faults));
         self.check_components(faults);
         let disabled = |name: &str| self.disable.iter().any(|disabled| disabled == name);
         Ok(name.map(|name| NodeSettings {
             name,
             ips,
             external_ips: self.node_external_ip.clone(),
+            dns_names,
+            provider_id: self.identity.provider_id.clone(),
+            nonroot_devices: self.nonroot_devices,
             labels,
             taints,
             max_pods: self.max_pods,
             eviction: eviction.unwrap_or_default(),
+            reserves,
+            shutdown,
             resolv_conf: self.resolv_conf.clone(),
             seccomp_default: self.seccomp_default,
             selinux: self.selinux,
@@ -198,9 +220,7 @@ impl NodeArgs {
     fn check_components(&self, faults: &mut Faults) {
         let components = [&CLUSTER_COMPONENTS[..], &MACHINE_COMPONENTS].concat();
         for name in self.disable.iter().filter(|name| !["", NONE].contains(&name.as_str())) {
-            if ABSENT.contains(&name.as_str()) {
-                tracing::warn!(name, "nothing to disable, Coracle does not have this component");
-            } else if !components.contains(&name.as_str()) {
+            if !ABSENT.contains(&name.as_str()) && !components.contains(&name.as_str()) {
                 faults.0.push(format!("--disable {name:?}: no such component; there are {}", components.join(", ")));
             }
         }
@@ -218,8 +238,8 @@ pub(super) fn secret(
         return Some(text.to_owned());
     }
     let file = file?;
-    let text = faults.check(&format!("{flag}-file"), &file.to_string_lossy(), std::fs::read_to_string(file))?;
-    Some(text.trim().to_owned()).filter(|text| !text.is_empty())
+    let read = coracle_schema::text::read_trimmed(file).map_err(|error| error.without_file());
+    faults.check(&format!("{flag}-file"), &file.to_string_lossy(), read).filter(|text| !text.is_empty())
 }
 
 /// `https://host[:port]` as `host:port`.

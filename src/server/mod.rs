@@ -19,6 +19,8 @@
 //! | [`join`] | machines that join, and this server's own way in |
 //! | [`startup`] | what follows once there is a leader, and `/readyz` |
 //! | [`own_node`] | the agent in this process |
+//! | [`own_name`] | its claim to the node name |
+//! | [`revocation`] | ending the credentials of a node |
 //! | [`identities`] | in-process clients under their own identities |
 //! | [`bootstrap`], [`flow_objects`] | what every cluster has from its first second |
 //! | [`api_endpoints`] | the servers behind `default/kubernetes` |
@@ -72,10 +74,12 @@ pub mod manifests;
 pub mod metrics;
 pub mod metrics_services;
 pub mod open;
+pub mod own_name;
 pub mod own_node;
 pub mod peering;
 pub mod peers;
 pub mod reset;
+pub mod revocation;
 pub mod rotation;
 pub mod security;
 pub mod settings;
@@ -184,11 +188,15 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
         return reset::run(&settings).await;
     }
     check_port(settings.listen())?;
-    reset::act_on_note(&settings.data_dir).await?;
+    check_ranges(&settings)?;
+    reset::act_on_note(&settings.data_dir, &settings.node.findings).await?;
+    let _report = settings.node.findings.keep_report(&settings.data_dir, settings.agent);
+    let _quarantine = coracle_agent::quarantine::open(&settings.data_dir, &settings.node.findings);
     let (shutdown, restart) = (CancellationToken::new(), Arc::new(watch::Sender::new(None)));
     let mut started = tokio::select! {
         started = Server::start(settings.clone(), restart.clone(), shutdown.clone()) => started?,
         () = signals.any() => {
+            crate::shutdown::stop_pods_if_going_down(&settings.data_dir).await;
             tracing::info!("stopped before the start was done");
             return Ok(());
         }
@@ -196,7 +204,10 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
     let fatal = started.cluster.node.clone();
     let mut wanted = restart.subscribe();
     let outcome = tokio::select! {
-        () = signals.any() => Ok(()),
+        () = signals.any() => {
+            crate::shutdown::stop_pods_if_going_down(&settings.data_dir).await;
+            Ok(())
+        }
         why = fatal.stopped() => Err(anyhow::anyhow!("the store has stopped: {why}")),
         Ok(error) = &mut started.failed => Err(error.context("the server cannot start")),
         action = wanted.wait_for(Option::is_some) => action.map(drop).map_err(Into::into),
@@ -230,6 +241,16 @@ impl Signals {
             _ = self.interrupt.recv() => {}
         }
     }
+}
+
+/// Before a new cluster stores its ranges, which cannot change afterwards.
+fn check_ranges(settings: &Settings) -> anyhow::Result<()> {
+    if settings.agent && settings.server.is_none() && !settings::db(&settings.data_dir).join("wal").exists() {
+        let (agent_dir, pods, services) =
+            (settings.data_dir.join("agent"), &settings.cluster_cidr, &settings.service_cidr);
+        coracle_agent::net::conflicts::check_new_node(&agent_dir, pods, services, settings.backend)?;
+    }
+    Ok(())
 }
 
 /// An early check, so that a port in use is reported before anything is written.
@@ -280,7 +301,14 @@ impl Server {
         let backend = encryption::backend(&cluster, settings.secrets_encryption);
         let resolver = Resolver::new(settings.node.resolv_conf.clone());
         let (keys, plugins) = (cluster.keyring.keys.clone(), settings.admission.clone());
-        let security = Security::assemble(keys, backend.clone(), &settings.cluster_domain, resolver, plugins)?;
+        let security = Security::assemble(
+            keys,
+            backend.clone(),
+            &settings.cluster_domain,
+            settings.access.tokens.clone(),
+            resolver,
+            plugins,
+        )?;
         settings.access.apply(&security);
         let api = ApiServer::new(Parts {
             backend,
@@ -291,8 +319,10 @@ impl Server {
             shutdown: shutdown.clone(),
         });
         api.close("the server is starting and does not know the newest state of its cluster yet");
+        api.set_event_ttl(settings.event_ttl);
         security.attach(&api, &cluster.address);
         if let Some(auditor) = &auditor {
+            auditor.report_to(&settings.node.findings);
             api.set_auditor(auditor.clone());
         }
         let readiness = Readiness::new(clock);
@@ -301,6 +331,7 @@ impl Server {
         protocols.on(protocols::PEER, serve_peers(&cluster));
         protocols.on(protocols::LINK, api.links().handler());
         protocols.on_path(coracle_agent::join::protocol::PREFIX, join::handler::handler(cluster.clone()));
+        crate::apiserver::health::serve_ping(&protocols);
         protocols.on_path(peering::PREFIX, peering::handler(cluster.clone()));
         let names = address::certificate_names(&settings, &cluster);
         let (listener, leaf) = security.listen(settings.listen(), names, protocols).await?;
@@ -314,7 +345,7 @@ impl Server {
         admin.clone().attach(&api);
         rotation::follow::at_start(&admin)?;
         let path = admin_kubeconfig(&settings.data_dir);
-        security.write_admin_kubeconfig(&path, 0o600, &settings.local_url())?;
+        security.write_admin_kubeconfig(&path, 0o600, &settings)?;
 
         let service = BoxCloneSyncService::new(api.clone());
         let follow = rotation::follow::run(admin.clone(), shutdown.clone());
@@ -438,9 +469,14 @@ impl Running {
         let own = crate::apiserver::client(&self.api, Identity::apiserver());
         let uses = self.security.authenticator.legacy.clone().record_uses(own);
         tasks.push(("token uses", tokio::spawn(shutdown.clone().run_until_cancelled_owned(uses).map(drop))));
-        let kms = encryption::kms::follow(cluster.keyring.cluster_key.clone());
+        let kms = encryption::kms::follow(cluster.keyring.cluster_key.clone(), settings.node.findings.clone());
         tasks.push(("KMS", tokio::spawn(shutdown.clone().run_until_cancelled_owned(kms).map(drop))));
-        let scheduled = snapshots::run(cluster.clone(), settings.snapshots.clone(), shutdown.clone());
+        let scheduled = snapshots::run(
+            cluster.clone(),
+            settings.snapshots.clone(),
+            settings.node.findings.clone(),
+            shutdown.clone(),
+        );
         tasks.push(("snapshots", tokio::spawn(scheduled)));
         let superseded = CancellationToken::new();
         let (api, readiness) = (self.api.clone(), self.readiness.clone());
@@ -494,30 +530,34 @@ impl Running {
             coracle_controller_runtime::run(context.clone(), move |term| api_endpoints::start(term, &client, &node));
         startup::bootstrap(&own, &api, &settings, &cluster, &readiness).await;
         let path = &settings.kubeconfig;
+        settings.make_kubeconfig_folder().with_context(|| format!("--write-kubeconfig {:?}", path.display()))?;
         security
-            .write_admin_kubeconfig(path, settings.kubeconfig_mode, &settings.local_url())
+            .write_admin_kubeconfig(path, settings.kubeconfig_mode, &settings)
+            .and_then(|()| settings.share_kubeconfig())
             .with_context(|| format!("--write-kubeconfig {:?}", path.display()))?;
         settings::remember_kubeconfig(&settings)?;
         let wanted = coracle_controllers::Settings {
             cluster_cidrs: settings.cluster_cidr.clone(),
             node_mask_sizes: settings.node_mask_sizes,
             root_ca_pem: cluster.keyring.root_ca.subscribe(),
+            node_monitor: settings.node_monitor,
+            terminated_pods_kept: settings.terminated_pods_kept,
             local_storage: settings.local_storage,
             load_balancers: load_balancer::source(&settings, api.links()),
         };
         let (node, has_metrics_ports) = (cluster.node.clone(), settings.node.metrics_address.is_some());
-        let data_dir = settings.data_dir.clone();
+        let (data_dir, findings) = (settings.data_dir.clone(), settings.node.findings.clone());
         let controllers = coracle_controller_runtime::run(context, move |term| {
             coracle_controllers::start(term, &wanted);
             coracle_scheduler::start(term);
             security.start_signer(term);
             legacy_token::controller::start(term, &security.authenticator.legacy, settings.access.legacy_token_period);
-            encryption::start(term, api.backend(), &security.keys);
+            encryption::start(term, api.backend(), &security.keys, &findings);
             aggregation::start(term, api.aggregator(), &security.keys);
             flow_objects::start_statuses(term, &own);
-            housekeeping::start(term, &api);
+            housekeeping::start(term, &api, &node);
             metrics_services::start(term, &own, &node, has_metrics_ports);
-            manifests::start(term, &api, &data_dir);
+            manifests::start(term, &api, &data_dir, &findings);
         });
         readiness.waiting.send_replace(None);
         tracing::info!(
@@ -528,18 +568,6 @@ impl Running {
         Ok(vec![endpoints, controllers, follow])
     }
 
-    /// The name of this machine's node is nobody else's. Without a leader that cannot be asked, and the node of before goes on.
-    async fn claim_node_name(&self) -> anyhow::Result<()> {
-        let secret = node_secret(&self.settings.data_dir)?;
-        let claimed = join::claims::claim(&self.cluster.node, &self.settings.node.name, &secret);
-        match tokio::time::timeout(AGENT_TIMEOUT, claimed).await {
-            Ok(Err(status)) if status.code() == 403 => bail!("{}", status.message()),
-            Ok(Err(status)) => tracing::warn!(error = status.message(), "the name of the node was not confirmed"),
-            Ok(Ok(())) | Err(_) => {}
-        }
-        Ok(())
-    }
-
     /// Runs the node of this machine.
     async fn run_agent(self) {
         let mut waiting = self.readiness.waiting.subscribe();
@@ -548,8 +576,8 @@ impl Running {
             return;
         }
         let (settings, shutdown) = (&self.settings, &self.shutdown);
-        if let Err(error) = self.claim_node_name().await {
-            return tracing::error!(error = explain(error.as_ref()), "the server goes on without a node");
+        if shutdown.run_until_cancelled(Box::pin(own_name::claim(&self.cluster, settings))).await.is_none() {
+            return;
         }
         let agent = own_node::start(&self.api, &self.security, settings, &self.cluster.address, shutdown);
         if let Err(error) = agent.await {
@@ -562,3 +590,5 @@ impl Running {
 mod controllers_tests;
 #[cfg(test)]
 mod field_table_tests;
+#[cfg(test)]
+mod security_page_tests;

@@ -52,6 +52,8 @@ pub struct Context {
     pub memory: i64,
     /// What the node is short of.
     pub pressure: watch::Sender<Pressure>,
+    /// Which pods are being stopped because the machine shuts down.
+    pub shutdown_turn: watch::Sender<Option<super::shutdown::Turn>>,
     /// `SystemTime::now`, unless a test says otherwise.
     pub clock: Clock,
 }

@@ -6,6 +6,7 @@
 //! | [`node`], [`node_sync`], [`addresses`] | the Node object, its registration, status and lease |
 //! | [`manager`], [`static_pods`], [`mirror`] | which pods there are: from the API, from files, from durable copies |
 //! | [`admission`], [`sysctl`], [`resize`] | pods and resizes that the node refuses |
+//! | [`limits`] | what one pod may cost |
 //! | [`runtime_class`] | pods that ask for another container runtime |
 //! | [`worker`] | the task of one pod around a pure state machine: `step(event) -> actions` |
 //! | [`observed`], [`plan`] | what is known of a pod, and what to do next (pure) |
@@ -23,9 +24,11 @@
 //! | [`events`], [`object_watch`] | events; ConfigMaps and Secrets that pods mount |
 //! | [`reads`] | what pods need of the API, with copies for times without a server |
 //! | [`metrics`] | what the kubelet counts of its own work |
-//! | [`usage`] | what node and pods use now |
+//! | [`usage`], [`full_volumes`] | what node and pods use now; claims without room |
 //! | [`server`] | the node's HTTP service: logs, exec, attach, port-forward, statistics |
 //! | [`eviction`] | ends pods when the node runs short, or when they store more than they may |
+//! | [`reserves`] | what the node keeps from pods |
+//! | [`shutdown`] | stops the pods in order before the machine goes down |
 //! | [`context`] | what all workers share |
 //! | `testing` | a node without a kernel, for tests |
 //!
@@ -37,6 +40,7 @@
 //! | probe | one probe of one container | when it runs | when it ends |
 //! | node | Node object and lease | with the agent | with the agent |
 //! | eviction | the node's shortages | with the agent | with the agent |
+//! | shutdown | the socket of `coracle stop-pods` | with the agent | with the agent |
 //! | events | counts of events | with the agent | with the agent |
 //! | object watch | followers of one ConfigMap or Secret | first volume that shows it | last one |
 
@@ -59,11 +63,13 @@ pub mod field_ref;
 #[cfg(test)]
 mod field_tests;
 pub mod files;
+pub mod full_volumes;
 pub mod hooks;
 pub mod hosts;
 pub mod http_get;
 pub mod image_pull;
 pub mod labels;
+pub mod limits;
 pub mod manager;
 pub mod metrics;
 pub mod mirror;
@@ -80,11 +86,13 @@ mod propagation;
 pub mod qos;
 pub mod reads;
 pub mod report;
+pub mod reserves;
 pub mod resize;
 pub mod resolv_conf;
 pub mod runtime_class;
 pub mod server;
 pub mod service_env;
+pub mod shutdown;
 pub mod static_pods;
 pub mod status;
 pub mod steps;

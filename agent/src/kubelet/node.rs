@@ -11,8 +11,10 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 
+use super::eviction::signals::{self, Signal};
 use crate::AgentConfig;
 use crate::image::Image;
+use crate::runtime::cgroup::Hierarchy;
 use crate::runtime::{RuntimeStatus, RuntimeVersion};
 use coracle_apimachinery::quantity::{Notation, Quantity as Amount};
 use coracle_apimachinery::resource::{ApiResourceList, is_extended};
@@ -31,6 +33,8 @@ pub struct Machine {
     pub memory: i64,
     /// Bytes of the file system that holds the data directory.
     pub storage: i64,
+    /// Processes and threads that can exist at once.
+    pub pids: i64,
     /// Sizes of huge pages (`2Mi`) to bytes set aside.
     pub huge_pages: Vec<(String, i64)>,
     info: NodeSystemInfo,
@@ -40,14 +44,6 @@ impl Machine {
     /// Reads `/proc`, `/sys` and `/etc`; what cannot be read stays empty.
     pub fn read(data_dir: &Path, runtime: &RuntimeVersion) -> Self {
         let text = |path: &str| std::fs::read_to_string(path).unwrap_or_default().trim().to_owned();
-        let meminfo = text("/proc/meminfo");
-        let total = meminfo
-            .lines()
-            .find_map(|line| line.strip_prefix("MemTotal:")?.split_whitespace().next()?.parse::<i64>().ok());
-        let cpus = nix::unistd::sysconf(nix::unistd::SysconfVar::_NPROCESSORS_ONLN).ok().flatten().unwrap_or(1);
-        let storage = nix::sys::statvfs::statvfs(data_dir)
-            .map(|stat| i64::try_from(stat.blocks() * stat.fragment_size()).unwrap_or(i64::MAX))
-            .unwrap_or(0);
         let kernel =
             nix::sys::utsname::uname().map(|name| name.release().to_string_lossy().into_owned()).unwrap_or_default();
         let os = text("/etc/os-release");
@@ -56,10 +52,6 @@ impl Machine {
         let machine_id = text("/etc/machine-id");
         let uuid = text("/sys/class/dmi/id/product_uuid");
         Self {
-            cpus,
-            memory: total.unwrap_or(0) * 1024,
-            storage,
-            huge_pages: huge_pages(),
             info: NodeSystemInfo {
                 architecture: architecture().to_owned(),
                 boot_id: text("/proc/sys/kernel/random/boot_id"),
@@ -73,7 +65,38 @@ impl Machine {
                 os_image: os_image.to_owned(),
                 swap: None,
             },
+            ..Self::read_capacity(data_dir)
         }
+    }
+
+    /// The amounts alone. Inside a container, the limits of its cgroup bound them.
+    pub fn read_capacity(data_dir: &Path) -> Self {
+        let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
+        let total = meminfo
+            .lines()
+            .find_map(|line| line.strip_prefix("MemTotal:")?.split_whitespace().next()?.parse::<u64>().ok());
+        let cpus = nix::unistd::sysconf(nix::unistd::SysconfVar::_NPROCESSORS_ONLN).ok().flatten().unwrap_or(1);
+        let storage = nix::sys::statvfs::statvfs(data_dir)
+            .map(|stat| i64::try_from(stat.blocks() * stat.fragment_size()).unwrap_or(i64::MAX))
+            .unwrap_or(0);
+        let cgroups = Hierarchy::detect().ok();
+        let least = |own: Option<u64>, limit: fn(&Hierarchy, &str) -> Option<u64>| {
+            let limit = cgroups.as_ref().and_then(|cgroups| limit(cgroups, ""));
+            own.into_iter().chain(limit).min().and_then(|amount| i64::try_from(amount).ok()).unwrap_or(0)
+        };
+        Self {
+            cpus,
+            memory: least(total.map(|kibibytes| kibibytes * 1024), Hierarchy::memory_limit),
+            storage,
+            pids: least(signals::pid_capacity(), Hierarchy::pids_limit),
+            huge_pages: huge_pages(),
+            info: NodeSystemInfo::default(),
+        }
+    }
+
+    /// Bytes of memory that are set aside as huge pages.
+    pub fn huge_page_bytes(&self) -> i64 {
+        self.huge_pages.iter().map(|(_, bytes)| bytes).sum()
     }
 
     /// `status.capacity`.
@@ -89,10 +112,19 @@ impl Machine {
         list
     }
 
-    /// `status.allocatable`: all but the part of the disk that eviction keeps free.
-    pub fn allocatable(&self, max_pods: u32) -> ApiResourceList {
-        let mut list = self.capacity(max_pods);
-        list.insert("ephemeral-storage".to_owned(), Quantity((self.storage / 100 * 95).to_string()));
+    /// `status.allocatable`: the capacity less the reserves and what eviction keeps free.
+    pub fn allocatable(&self, config: &AgentConfig) -> ApiResourceList {
+        let share = config.reserves.pod_share(self);
+        let above_threshold = |amount: i64, signal, capacity: i64| {
+            let threshold = config.eviction.amount(signal, u64::try_from(capacity).unwrap_or(0));
+            amount.saturating_sub_unsigned(threshold).max(0)
+        };
+        let memory = above_threshold(share.memory - self.huge_page_bytes(), Signal::Memory, self.memory);
+        let storage = above_threshold(share.storage, Signal::NodeFs, self.storage);
+        let mut list = self.capacity(config.max_pods);
+        list.insert("cpu".to_owned(), Amount::from_milli(share.milli_cpu).into());
+        list.insert("memory".to_owned(), Quantity(format!("{}Ki", memory / 1024)));
+        list.insert("ephemeral-storage".to_owned(), Quantity(storage.to_string()));
         list
     }
 }
@@ -106,7 +138,7 @@ pub fn architecture() -> &'static str {
     }
 }
 
-fn huge_pages() -> Vec<(String, i64)> {
+pub(crate) fn huge_pages() -> Vec<(String, i64)> {
     let mut pages = Vec::new();
     for entry in std::fs::read_dir("/sys/kernel/mm/hugepages").into_iter().flatten().flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
@@ -182,7 +214,11 @@ pub fn node(input: &Input<'_>) -> Node {
         },
         spec: Some(NodeSpec {
             taints: (!input.config.node_taints.is_empty()).then(|| input.config.node_taints.clone()),
-            provider_id: Some(format!("coracle://{}", input.config.node_name)),
+            provider_id: input
+                .config
+                .provider_id
+                .clone()
+                .or_else(|| Some(format!("coracle://{}", input.config.node_name))),
             ..NodeSpec::default()
         }),
         status: Some(status(input)),
@@ -196,6 +232,8 @@ pub fn status(input: &Input<'_>) -> NodeStatus {
     };
     let mut addresses = of_type("InternalIP", input.ips);
     addresses.extend(of_type("ExternalIP", &input.config.node_external_ips));
+    let names = input.config.node_dns_names.iter();
+    addresses.extend(names.map(|(type_, name)| NodeAddress { type_: (*type_).to_owned(), address: name.clone() }));
     addresses.push(NodeAddress { type_: "Hostname".to_owned(), address: input.config.node_name.clone() });
     let images = input.images.iter().take(MAX_IMAGES).map(|image| ContainerImage {
         names: Some(image.repo_digests.iter().chain(&image.repo_tags).take(5).cloned().collect()),
@@ -223,7 +261,7 @@ pub fn status(input: &Input<'_>) -> NodeStatus {
 /// The machine's, and all of the extended resources that somebody has added to the capacity.
 fn allocatable(input: &Input<'_>) -> ApiResourceList {
     let advertised = input.old.and_then(|old| old.capacity.clone()).into_iter().flatten();
-    let mut all = input.machine.allocatable(input.config.max_pods);
+    let mut all = input.machine.allocatable(input.config);
     all.extend(advertised.filter(|(name, _)| is_extended(name)));
     all
 }

@@ -16,7 +16,7 @@ use k8s_openapi::api::core::v1::Pod;
 pub struct Observed {
     /// Newest first.
     pub sandboxes: Vec<PodSandboxStatus>,
-    /// Newest first, of all sandboxes.
+    /// Of all sandboxes; of each name the newest first.
     pub containers: Vec<ContainerStatus>,
 }
 
@@ -24,7 +24,8 @@ impl Observed {
     /// Sorts what the runtime listed.
     pub fn new(mut sandboxes: Vec<PodSandboxStatus>, mut containers: Vec<ContainerStatus>) -> Self {
         sandboxes.sort_by_key(|s| std::cmp::Reverse((s.metadata.attempt, s.created_at)));
-        containers.sort_by_key(|c| std::cmp::Reverse((c.created_at, c.metadata.attempt)));
+        // The attempt comes first: a machine without a battery boots with its clock behind.
+        containers.sort_by_key(|c| std::cmp::Reverse((c.metadata.attempt, c.created_at)));
         Self { sandboxes, containers }
     }
 

@@ -127,9 +127,7 @@ fn plan_new_sandbox(input: &Input<'_>, attempt: u32) -> Plan {
     if leftovers {
         steps.push(Step::StopPod);
     }
-    let never = containers::restart_policy(pod) == "Never"
-        && containers::spec(pod).containers.iter().all(|container| container.restart_policy.is_none());
-    if never && attempt != 0 && !input.observed.containers.is_empty() {
+    if is_over(pod, input.observed) {
         return Plan { steps, ..Plan::default() };
     }
     let wanted: Vec<&Container> = containers::spec(pod)
@@ -151,6 +149,19 @@ fn plan_new_sandbox(input: &Input<'_>, attempt: u32) -> Plan {
     }
     steps.push(Step::CreateSandbox { attempt });
     Plan { steps, ..Plan::default() }
+}
+
+/// Whether a pod ends with its first sandbox.
+pub fn never_restarts(pod: &Pod) -> bool {
+    containers::restart_policy(pod) == "Never"
+        && containers::spec(pod).containers.iter().all(|container| container.restart_policy.is_none())
+}
+
+/// Whether a pod has had containers and has lost the only sandbox that it may have.
+pub fn is_over(pod: &Pod, observed: &Observed) -> bool {
+    never_restarts(pod)
+        && observed.sandbox_change(pod).is_some_and(|attempt| attempt != 0)
+        && !observed.containers.is_empty()
 }
 
 fn succeeded(status: &ContainerStatus) -> bool {

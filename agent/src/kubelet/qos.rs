@@ -15,6 +15,8 @@ const CPU_PERIOD: u64 = 100_000;
 const MIN_SHARES: i64 = 2;
 const MAX_SHARES: i64 = 262_144;
 const MIN_QUOTA: i64 = 1_000;
+/// On cgroup v2 the kernel kills a container as a whole, and none swaps (upstream's `NoSwap`).
+const UNIFIED: [(&str, &str); 2] = [("memory.oom.group", "1"), ("memory.swap.max", "0")];
 
 /// The pod's class: what the API has written down, and what follows from the specification before that.
 pub fn class(pod: &Pod) -> QosClass {
@@ -70,6 +72,7 @@ pub fn container_resources(pod: &Pod, container: &Container, node_memory: i64) -
         memory_swap_limit_in_bytes: memory_limit,
         oom_score_adj: Some(oom_score_adj(pod, container, node_memory)),
         hugepage_limits: huge_pages.collect::<BTreeMap<_, _>>(),
+        unified: UNIFIED.iter().map(|(file, value)| ((*file).to_owned(), (*value).to_owned())).collect(),
         ..LinuxContainerResources::default()
     }
 }

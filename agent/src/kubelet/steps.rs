@@ -1,5 +1,6 @@
 //! Carries out the steps of a plan, one after the other: the shell around [`super::plan`].
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,13 +16,14 @@ use super::env::{self, Environment};
 use super::events::EventType;
 use super::files;
 use super::image_pull::FailedPulls;
+use super::limits::{self, Budget, Exceeded};
 use super::metrics::measured;
 use super::observed::{Observed, WaitReason};
 use super::plan::Step;
 use super::stop::{self, StopRequest};
 use super::{env_file, hooks, image_pull, nested_mounts, pod_logs, propagation, qos, runtime_class, service_env};
 use crate::image::Image;
-use crate::runtime::{ContainerState, RuntimeError, capabilities};
+use crate::runtime::{ContainerConfig, ContainerState, RuntimeError, capabilities};
 use crate::volume::{PodVolumes, subpath};
 
 /// What a worker lends to its steps and gets back.
@@ -31,6 +33,22 @@ pub struct Tools {
     pub volumes: PodVolumes,
     /// Images that could not be pulled.
     pub failed_pulls: FailedPulls,
+    /// Bytes of command, arguments and environment by container: the runtime keeps them.
+    programs: BTreeMap<String, usize>,
+}
+
+impl Tools {
+    /// Counts a container against [`limits::PROGRAM_BYTES`].
+    fn count_program(&mut self, config: &ContainerConfig) -> Result<(), Exceeded> {
+        let words = config.command.iter().chain(&config.args).map(String::len);
+        let variables = config.envs.iter().map(|variable| variable.key.len() + variable.value.len() + env::OVERHEAD);
+        let size: usize = words.chain(variables).sum();
+        self.programs.remove(&config.metadata.name);
+        let mut budget = Budget::new("the arguments and environments of all containers", limits::PROGRAM_BYTES);
+        budget.take(size + self.programs.values().sum::<usize>())?;
+        self.programs.insert(config.metadata.name.clone(), size);
+        Ok(())
+    }
 }
 
 /// What steps report while they run.
@@ -139,7 +157,8 @@ impl Run {
             tracing::warn!(%error, container = id, "container not removed");
             return Err(NodeFailure);
         }
-        if let Some(found) = found {
+        // The log of an init container's last run stays: it is the previous one of the next run, and provides its restart count.
+        if let Some(found) = found.filter(|found| self.observed.latest(&found.metadata.name) != Some(*found)) {
             let (folder, name) = (self.context.log_dir(&self.pod), &found.metadata.name);
             pod_logs::remove(&folder, &self.pod, name, found.metadata.attempt, id);
         }
@@ -182,7 +201,8 @@ impl Run {
             hostname: names.hostname.clone(),
             dns: dns.clone(),
         };
-        let wanted = config::sandbox(pod, input);
+        let mut wanted = config::sandbox(pod, input);
+        wanted.linux.resources.pids_limit = self.context.config.reserves.pod_max_pids;
         let made = async {
             let id = measured("run_podsandbox", self.context.runtime.run_pod_sandbox(&wanted))
                 .await
@@ -369,7 +389,7 @@ impl Run {
         image: &Image,
         environment: &Environment,
         sandbox: &str,
-        tools: &Tools,
+        tools: &mut Tools,
     ) -> Result<String, StartError> {
         let pod = &self.pod;
         let failed = |reason: &str, message: String| {
@@ -391,6 +411,8 @@ impl Run {
         };
         let mut setup =
             config::container(pod, container, &input).map_err(|error| failed("CreateContainerConfigError", error))?;
+        tools.count_program(&setup.config).map_err(|error| failed("CreateContainerConfigError", error.to_string()))?;
+        setup.config.devices.iter_mut().for_each(|device| device.is_users = self.context.config.nonroot_devices);
         if let Some(target) = containers::target(pod, &container.name) {
             let running = self.observed.of(target).find(|found| found.state == ContainerState::Running);
             let missing = || failed("CreateContainerConfigError", format!("unable to find target container {target}"));
@@ -504,5 +526,23 @@ impl Failure {
 
     fn after(reason: &str, message: String, retry: Duration) -> Self {
         Self { waiting: WaitReason { reason: reason.to_owned(), message }, retry }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_environments_of_a_pods_containers_share_a_limit() {
+        let mut tools = Tools::default();
+        let mut count = |name: usize, bytes: usize| {
+            let mut config = ContainerConfig { args: vec!["x".repeat(bytes)], ..ContainerConfig::default() };
+            config.metadata.name = name.to_string();
+            tools.count_program(&config)
+        };
+        // A restart counts once.
+        (0..8).chain([0]).for_each(|name| count(name, 4 << 20).unwrap());
+        assert!(count(8, 1).unwrap_err().to_string().ends_with("exceed the limit of 32 MiB"));
     }
 }

@@ -67,7 +67,11 @@ impl TestNode {
 
     fn on(runtime: FakeRuntime, api: FakeApi, folder: tempfile::TempDir) -> Self {
         let node = Self::idle(runtime, api, folder);
-        let static_pods = StaticPods::new(node.context.config.agent_dir().join("pod-manifests"), "node".to_owned());
+        let static_pods = StaticPods::new(
+            node.context.config.agent_dir().join("pod-manifests"),
+            "node".to_owned(),
+            node.context.config.findings.clone(),
+        );
         let manager = Manager::new(node.context.clone(), node.statuses.clone(), node.agent.clone());
         tokio::spawn(manager.run(node.api.client(), static_pods));
         node
@@ -127,6 +131,7 @@ fn context(runtime: &FakeRuntime, api: &FakeApi, folder: &Path, agent: &Cancella
         moved: watch::Sender::default(),
         memory: 1 << 34,
         pressure: watch::Sender::default(),
+        shutdown_turn: watch::Sender::default(),
         clock: Arc::new(move || clock.now()),
         config,
     })

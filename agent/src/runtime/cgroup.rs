@@ -1,13 +1,28 @@
 //! Control groups, in whichever of the three set-ups the machine has: version 1, hybrid (version 1 with an empty
 //! unified hierarchy) or version 2. Paths are relative to the controllers' roots: `coracle-<id>/kubepods/…`.
+//!
+//! # Layout
+//! | module | what it holds |
+//! | --- | --- |
+//! | here | finding the hierarchies; creating, emptying and removing cgroups |
+//! | `delegation` | version 2: enabling controllers, also in a container's cgroup namespace |
+//! | `limits` | limits as files; which ones the kernel cannot enforce |
+//! | `usage` | statistics |
+
+mod delegation;
+mod limits;
+#[cfg(test)]
+pub mod testing;
+mod usage;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::io;
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
-use super::{CgroupStats, LinuxContainerResources};
+pub(super) use delegation::LEAF;
+use delegation::hand_down;
 
 /// How the machine has its cgroups mounted.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,9 +47,6 @@ const V1_CONTROLLERS: [&str; 12] = [
     "net_cls",
     "freezer",
 ];
-
-/// Controllers of version 2 that are handed down to pods and containers.
-const V2_CONTROLLERS: [&str; 6] = ["cpu", "memory", "pids", "cpuset", "hugetlb", "io"];
 
 impl Hierarchy {
     /// Checks this machine's mounts.
@@ -127,43 +139,9 @@ impl Hierarchy {
         Ok(())
     }
 
-    /// Writes the limits. A controller that the machine does not have is an error only when a limit needs it.
-    pub fn apply(&self, path: &str, resources: &LinuxContainerResources) -> io::Result<()> {
-        for write in plan(self.is_v2(), resources) {
-            let Some(folder) = self.folder(write.controller, path) else {
-                if write.optional {
-                    continue;
-                }
-                let text = format!("the machine has no cgroup controller {}", write.controller);
-                return Err(io::Error::new(io::ErrorKind::Unsupported, text));
-            };
-            let file = folder.join(&write.file);
-            match fs::write(&file, &write.value) {
-                Err(error) if write.optional && error.kind() == io::ErrorKind::NotFound => {}
-                // Limits of memory and of memory with swap depend on each other: the other order may do.
-                Err(error) if write.retry => {
-                    tracing::debug!(file = %file.display(), %error, "limit is written again after the others");
-                    self.retry(path, &write, resources)?;
-                }
-                other => other.map_err(|error| {
-                    io::Error::new(error.kind(), format!("write {:?} to {}: {error}", write.value, file.display()))
-                })?,
-            }
-        }
-        Ok(())
-    }
-
-    fn retry(&self, path: &str, first: &Write, resources: &LinuxContainerResources) -> io::Result<()> {
-        let writes = plan(self.is_v2(), resources).into_iter().filter(|write| write.retry);
-        let folder = self.folder(first.controller, path).unwrap_or_default();
-        let mut last = Ok(());
-        for write in writes.rev_collected() {
-            last = match fs::write(folder.join(&write.file), &write.value) {
-                Err(error) if write.optional && error.kind() == io::ErrorKind::NotFound => Ok(()),
-                other => other,
-            };
-        }
-        last.map_err(|error| io::Error::new(error.kind(), format!("set memory limit: {error}")))
+    /// Whether the cgroup has this file of a controller.
+    fn has_file(&self, controller: &str, path: &str, file: &str) -> bool {
+        self.folder(controller, path).is_some_and(|folder| folder.join(file).exists())
     }
 
     /// Every process in the cgroup and below it.
@@ -208,10 +186,10 @@ impl Hierarchy {
         result
     }
 
-    /// Removes the cgroups above `path` up to `top` as far as they are empty.
+    /// Removes the cgroups between `path` and `top` as far as they are empty.
     pub fn remove_empty_above(&self, path: &str, top: &str) {
         let mut path = Path::new(path);
-        while let Some(above) = path.parent().filter(|above| above.starts_with(top) && !above.as_os_str().is_empty()) {
+        while let Some(above) = path.parent().filter(|above| above.starts_with(top) && *above != Path::new(top)) {
             for folder in self.folders(&above.to_string_lossy()) {
                 let _ = fs::remove_dir(folder);
             }
@@ -224,48 +202,6 @@ impl Hierarchy {
         let Some(folder) = self.folder("memory", path) else { return 0 };
         let file = if self.is_v2() { "memory.events" } else { "memory.oom_control" };
         fields(&folder.join(file)).get("oom_kill").copied().unwrap_or(0)
-    }
-
-    /// Reads what the cgroup counts.
-    pub fn stats(&self, path: &str) -> io::Result<CgroupStats> {
-        let folder = |controller: &str| {
-            self.folder(controller, path)
-                .ok_or_else(|| io::Error::new(io::ErrorKind::Unsupported, "no such controller"))
-        };
-        let memory = folder("memory")?;
-        let counters = fields(&memory.join("memory.stat"));
-        let counter = |name: &str| counters.get(name).copied().unwrap_or(0);
-        let times = folder("cpu").map(|cpu| fields(&cpu.join("cpu.stat"))).unwrap_or_default();
-        let time = |name: &str| times.get(name).copied().unwrap_or(0);
-        let (usage, inactive, rss, limit, cpu);
-        if self.is_v2() {
-            usage = number(&memory.join("memory.current"))?;
-            (inactive, rss) = (counter("inactive_file"), counter("anon"));
-            limit = number(&memory.join("memory.max")).ok();
-            cpu = Duration::from_micros(time("usage_usec"));
-        } else {
-            usage = number(&memory.join("memory.usage_in_bytes"))?;
-            (inactive, rss) = (counter("total_inactive_file"), counter("total_rss"));
-            // Version 1 shows no limit as the largest number of whole pages.
-            limit = number(&memory.join("memory.limit_in_bytes")).ok().filter(|limit| *limit < 1 << 62);
-            cpu = Duration::from_nanos(number(&folder("cpuacct")?.join("cpuacct.usage"))?);
-        }
-        let total = |name: &str| if self.is_v2() { counter(name) } else { counter(&format!("total_{name}")) };
-        Ok(CgroupStats {
-            at: SystemTime::now(),
-            cpu,
-            quota_periods: time("nr_periods"),
-            throttled_periods: time("nr_throttled"),
-            memory_usage_bytes: usage,
-            memory_working_set_bytes: usage.saturating_sub(inactive),
-            memory_rss_bytes: rss,
-            memory_swap_bytes: number(&memory.join("memory.swap.current")).unwrap_or_else(|_| counter("total_swap")),
-            memory_limit_bytes: limit,
-            page_faults: total("pgfault"),
-            major_page_faults: total("pgmajfault"),
-            process_count: folder("pids").and_then(|pids| number(&pids.join("pids.current"))).unwrap_or(0),
-            block_io: super::block_io::read(self, path),
-        })
     }
 
     /// Gives a container its devices: lines for `devices.allow`, or all of them.
@@ -284,104 +220,9 @@ impl Hierarchy {
     }
 }
 
-trait RevCollected: Iterator {
-    fn rev_collected(self) -> std::iter::Rev<std::vec::IntoIter<Self::Item>>;
-}
-
-impl<I: Iterator> RevCollected for I {
-    fn rev_collected(self) -> std::iter::Rev<std::vec::IntoIter<I::Item>> {
-        self.collect::<Vec<_>>().into_iter().rev()
-    }
-}
-
-/// One file to write.
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct Write {
-    controller: &'static str,
-    file: String,
-    value: String,
-    /// May be missing: swap accounting, page sizes.
-    optional: bool,
-    /// Order matters and depends on the current value.
-    retry: bool,
-}
-
-/// Which files to write for these limits.
-fn plan(v2: bool, resources: &LinuxContainerResources) -> Vec<Write> {
-    let mut writes = Vec::new();
-    let mut add = |controller, file: &str, value: String, optional, retry| {
-        writes.push(Write { controller, file: file.to_owned(), value, optional, retry });
-    };
-    let r = resources;
-    if let Some(shares) = r.cpu_shares.filter(|shares| *shares > 0) {
-        if v2 {
-            add("cpu", "cpu.weight", weight(shares).to_string(), false, false)
-        } else {
-            add("cpu", "cpu.shares", shares.to_string(), false, false)
-        }
-    }
-    let quota = r.cpu_quota.filter(|quota| *quota != 0);
-    if v2 {
-        if quota.is_some() || r.cpu_period.is_some() {
-            let quota = quota.filter(|quota| *quota > 0).map_or("max".to_owned(), |quota| quota.to_string());
-            add(
-                "cpu",
-                "cpu.max",
-                format!("{quota} {}", r.cpu_period.filter(|p| *p > 0).unwrap_or(100_000)),
-                false,
-                false,
-            );
-        }
-    } else {
-        if let Some(period) = r.cpu_period.filter(|period| *period > 0) {
-            add("cpu", "cpu.cfs_period_us", period.to_string(), false, false);
-        }
-        if let Some(quota) = quota {
-            add("cpu", "cpu.cfs_quota_us", quota.to_string(), false, false);
-        }
-    }
-    if let Some(limit) = r.memory_limit_in_bytes.filter(|limit| *limit != 0) {
-        let file = if v2 { "memory.max" } else { "memory.limit_in_bytes" };
-        add("memory", file, unlimited(v2, limit), false, !v2);
-    }
-    if let Some(both) = r.memory_swap_limit_in_bytes.filter(|limit| *limit != 0) {
-        if v2 {
-            let swap = if both < 0 { both } else { (both - r.memory_limit_in_bytes.unwrap_or(0).max(0)).max(0) };
-            add("memory", "memory.swap.max", unlimited(v2, swap), true, false);
-        } else {
-            add("memory", "memory.memsw.limit_in_bytes", both.to_string(), true, true);
-        }
-    }
-    if let Some(limit) = r.pids_limit.filter(|limit| *limit != 0) {
-        add("pids", "pids.max", if limit < 0 { "max".to_owned() } else { limit.to_string() }, false, false);
-    }
-    if !r.cpuset_cpus.is_empty() {
-        add("cpuset", "cpuset.cpus", r.cpuset_cpus.clone(), false, false);
-    }
-    if !r.cpuset_mems.is_empty() {
-        add("cpuset", "cpuset.mems", r.cpuset_mems.clone(), false, false);
-    }
-    for (size, limit) in &r.hugepage_limits {
-        let file = if v2 { format!("hugetlb.{size}.max") } else { format!("hugetlb.{size}.limit_in_bytes") };
-        add("hugetlb", &file, limit.to_string(), true, false);
-    }
-    if v2 {
-        for (file, value) in &r.unified {
-            if !file.contains('/') {
-                add("unified", file, value.clone(), false, false);
-            }
-        }
-    }
-    writes
-}
-
-fn unlimited(v2: bool, value: i64) -> String {
-    if v2 && value < 0 { "max".to_owned() } else { value.to_string() }
-}
-
-/// Shares of version 1 (2..=262144) as a weight of version 2 (1..=10000), the formula of KEP-2254.
-fn weight(shares: u64) -> u64 {
-    1 + (shares.clamp(2, 262_144) - 2) * 9_999 / 262_142
+/// Writes a file that exists. cgroupfs reports an attempt to create one as a lack of permission, not as a missing file.
+pub(super) fn write_file(file: &Path, value: &str) -> io::Result<()> {
+    fs::OpenOptions::new().write(true).truncate(true).open(file)?.write_all(value.as_bytes())
 }
 
 fn make(folder: &Path) -> io::Result<()> {
@@ -399,18 +240,6 @@ fn inherit_cpuset(above: &Path, folder: &Path) -> io::Result<()> {
         }
     }
     Ok(())
-}
-
-/// Enables what the parent has, one by one: one refused controller must not cost the others.
-fn hand_down(folder: &Path) {
-    let available = fs::read_to_string(folder.join("cgroup.controllers")).unwrap_or_default();
-    let enabled = fs::read_to_string(folder.join("cgroup.subtree_control")).unwrap_or_default();
-    for controller in V2_CONTROLLERS {
-        let has = |list: &str| list.split_whitespace().any(|name| name == controller);
-        if has(&available) && !has(&enabled) {
-            let _ = fs::write(folder.join("cgroup.subtree_control"), format!("+{controller}"));
-        }
-    }
 }
 
 fn collect_pids(folder: &Path, found: &mut BTreeSet<i32>) {
@@ -438,7 +267,7 @@ fn remove_tree(folder: &Path) -> io::Result<()> {
     result.and(Err(io::Error::from_raw_os_error(libc::EBUSY)))
 }
 
-fn subfolders(folder: &Path) -> impl Iterator<Item = PathBuf> {
+pub(super) fn subfolders(folder: &Path) -> impl Iterator<Item = PathBuf> {
     fs::read_dir(folder)
         .into_iter()
         .flatten()
@@ -447,7 +276,7 @@ fn subfolders(folder: &Path) -> impl Iterator<Item = PathBuf> {
         .map(|entry| entry.path())
 }
 
-fn number(file: &Path) -> io::Result<u64> {
+pub(super) fn number(file: &Path) -> io::Result<u64> {
     fs::read_to_string(file)?.trim().parse().map_err(|_| io::ErrorKind::InvalidData.into())
 }
 
@@ -477,46 +306,5 @@ mod tests {
             Some(Hierarchy::V2("/sys/fs/cgroup".into()))
         );
         assert_eq!(Hierarchy::parse("5 0 0:5 / / rw - ext4 /dev/vda rw"), None);
-    }
-
-    #[test]
-    fn limits_become_files() {
-        let resources = LinuxContainerResources {
-            cpu_shares: Some(1024),
-            cpu_quota: Some(50_000),
-            cpu_period: Some(100_000),
-            memory_limit_in_bytes: Some(1 << 20),
-            memory_swap_limit_in_bytes: Some(1 << 20),
-            pids_limit: Some(-1),
-            hugepage_limits: [("2MB".to_owned(), 4 << 20)].into(),
-            unified: [("memory.high".to_owned(), "5".to_owned())].into(),
-            ..Default::default()
-        };
-        let shown = |v2| plan(v2, &resources).iter().map(|w| format!("{}={}", w.file, w.value)).collect::<Vec<_>>();
-        assert_eq!(
-            shown(true),
-            [
-                "cpu.weight=39",
-                "cpu.max=50000 100000",
-                "memory.max=1048576",
-                "memory.swap.max=0",
-                "pids.max=max",
-                "hugetlb.2MB.max=4194304",
-                "memory.high=5"
-            ]
-        );
-        assert_eq!(
-            shown(false),
-            [
-                "cpu.shares=1024",
-                "cpu.cfs_period_us=100000",
-                "cpu.cfs_quota_us=50000",
-                "memory.limit_in_bytes=1048576",
-                "memory.memsw.limit_in_bytes=1048576",
-                "pids.max=max",
-                "hugetlb.2MB.limit_in_bytes=4194304"
-            ]
-        );
-        assert!(plan(true, &LinuxContainerResources::default()).is_empty());
     }
 }

@@ -10,6 +10,7 @@ use coracle_shim::protocol::{CapabilitySets, Create, Exit, LogSpec, Report, Requ
 use tokio::sync::watch;
 
 use super::embedded::{Container, Embedded, Phase, no_container, no_sandbox, step, unmount};
+use super::kernel_mounts::KernelMounts;
 use super::record::{self, ContainerRecord, End, ExecTemplate, SandboxRecord};
 use super::root_plan::{self, RootPlan};
 use super::shim::CallError;
@@ -60,6 +61,10 @@ impl Embedded {
 
     /// Root filesystem, user, specification: everything that can be wrong without running anything.
     fn prepare(&self, id: &str, sandbox: &SandboxRecord, config: ContainerConfig) -> RuntimeResult<ContainerRecord> {
+        let pods = format!("{}/kubepods", self.inner.options.cgroup);
+        if let Some(reason) = self.inner.cgroups.unenforceable(&pods, &config.linux.resources) {
+            return Err(RuntimeError::Invalid(reason));
+        }
         let image: Image =
             self.inner.images.find(&config.image)?.ok_or_else(|| ImageError::NotFound(config.image.clone()))?;
         let folder = self.sandbox_dir(&sandbox.id).join(id);
@@ -111,7 +116,11 @@ impl Embedded {
             thermal_paths: thermal_paths(),
         };
         let mut spec = spec::spec(&input)?;
-        let plan = RootPlan::new(&input);
+        let mut plan = RootPlan::new(&input);
+        if !super::mount_flags::has_mount_setattr() {
+            let mounts = KernelMounts::take(&mut spec).map_err(|error| RuntimeError::Create(error.to_string()))?;
+            plan.kernel_mounts = Some(mounts);
+        }
         record::save(&folder.join(root_plan::FILE), &plan).map_err(step("plan the container's mounts"))?;
         if namespace.is_some() {
             if plan.reaches_node() {
@@ -161,6 +170,7 @@ impl Embedded {
             config: config.clone(),
         };
         record::save(&folder.join("container.json"), &record).map_err(step("record the container"))?;
+        super::history::save_created(&self.writable_dir(id), sandbox, &record);
         Ok(record)
     }
 

@@ -22,6 +22,7 @@ use super::apparmor::AppArmor;
 use super::capabilities::CapabilitySet;
 use super::cgroup::Hierarchy;
 use super::disk_usage::DiskUsages;
+use super::history;
 use super::kubelet_process::KubeletProcess;
 use super::record::{self, ContainerRecord, End, SandboxRecord};
 use super::shim::{Shim, ShimEvent, ShimProgram};
@@ -33,6 +34,7 @@ use crate::net::PodNetwork;
 const EVENTS: usize = 1024;
 
 /// What the runtime is given once.
+#[derive(Clone)]
 pub struct RuntimeOptions {
     /// `/run/coracle/<id>`.
     pub run_dir: PathBuf,
@@ -111,6 +113,12 @@ pub(super) enum Phase {
 }
 
 impl Embedded {
+    /// Name and version, which are known before the runtime has started.
+    #[must_use]
+    pub fn own_version() -> RuntimeVersion {
+        RuntimeVersion { runtime_name: "coracle".to_owned(), runtime_version: env!("CARGO_PKG_VERSION").to_owned() }
+    }
+
     /// Takes up the runtime: finds the pods of an earlier agent and cleans up what is left of dead ones.
     pub async fn start(
         options: RuntimeOptions,
@@ -125,7 +133,9 @@ impl Embedded {
         fs::create_dir_all(options.run_dir.join("pods")).map_err(failed("create the runtime's folder"))?;
         fs::create_dir_all(options.agent_dir.join("containers")).map_err(failed("create the containers' folder"))?;
         let cgroups = Hierarchy::detect().map_err(failed("find the cgroups"))?;
-        cgroups.create(&options.cgroup, true).map_err(failed("create the instance's cgroup"))?;
+        cgroups.vacate_root();
+        let pods = format!("{}/kubepods", options.cgroup);
+        cgroups.create(&pods, true).map_err(failed("create the instance's cgroup"))?;
         let shims = format!("{}/shims", options.cgroup);
         cgroups.create(&shims, false).map_err(failed("create the shims' cgroup"))?;
         let program = ShimProgram::new(options.shim).map_err(failed("prepare the shim's program"))?;
@@ -167,6 +177,11 @@ impl Embedded {
             tracing::warn!(%error, "unused image layers stay");
         }
         Ok(runtime)
+    }
+
+    /// The machine's cgroups.
+    pub fn cgroups(&self) -> &Hierarchy {
+        &self.inner.cgroups
     }
 
     pub(super) fn sandbox_dir(&self, id: &str) -> PathBuf {
@@ -261,12 +276,13 @@ impl Embedded {
             container.phase = Phase::Exited;
             container.pid = None;
             container.started_at = container.started_at.or(end.exit.started_at);
-            container.record.end = Some(end);
+            container.record.end = Some(end.clone());
             (container.record.clone(), container.ended.clone())
         };
         if let Err(error) = record::save(&self.container_dir(&record).join("container.json"), &record) {
             tracing::warn!(container = %id, %error, "the end of a container could not be recorded");
         }
+        history::save_end(&self.writable_dir(id), &end);
         ended.send_replace(true);
         self.emit(ContainerEventKind::ContainerStopped, &record.sandbox, id);
     }
@@ -489,7 +505,7 @@ impl ContainerManager for Embedded {
 
 impl Runtime for Embedded {
     fn version(&self) -> RuntimeVersion {
-        RuntimeVersion { runtime_name: "coracle".to_owned(), runtime_version: env!("CARGO_PKG_VERSION").to_owned() }
+        Self::own_version()
     }
 
     fn status(&self) -> BoxFuture<'_, RuntimeResult<RuntimeStatus>> {

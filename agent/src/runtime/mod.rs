@@ -22,6 +22,7 @@
 //! | [`link_sysctls`] | sysctls that wait for the pod's link |
 //! | `kubelet_process` | the process by which installers find the kubelet's root folder |
 //! | [`root_plan`], `root_setup` | volumes, masks and the read-only root, which the helper applies itself |
+//! | `kernel_mounts`, `mount_flags` | mounts on kernels before 5.12, which lack `mount_setattr(2)` |
 //! | `mount_point` | creating mount points behind the symbolic links of an image |
 //! | `image_volumes` | writable copies of an image's `VOLUME` folders |
 //! | `stage` | the root that the helper starts from when the pod has a user namespace |
@@ -32,11 +33,16 @@
 //! | [`block_io`] | reads and writes of a cgroup, by device |
 //! | [`project_quota`] | size limits of folders on XFS and ext4 |
 //! | [`cgroup`] | limits, statistics and the end of control groups: version 1, hybrid and 2 |
+//! | [`cgroup_check`], [`swap`] | findings about missing controllers, and about Secrets that can be swapped out |
+//! | [`own_process`] | keeps this process responsive when memory runs out |
+//! | `history` | what is known of containers after a reboot |
+//! | [`halt`] | ending containers and shims from outside the agent |
 
 pub mod apparmor;
 pub mod block_io;
 pub mod capabilities;
 pub mod cgroup;
+pub mod cgroup_check;
 mod container;
 pub mod cri;
 mod device_nodes;
@@ -46,11 +52,16 @@ pub mod embedded;
 #[cfg(test)]
 pub mod fake;
 mod freeze;
+pub mod halt;
 pub mod helper;
+mod history;
 mod image_volumes;
+mod kernel_mounts;
 mod kubelet_process;
 pub mod link_sysctls;
+mod mount_flags;
 mod mount_point;
+pub mod own_process;
 pub mod project_quota;
 mod purge;
 pub mod record;
@@ -65,6 +76,7 @@ pub mod spec;
 mod stage;
 pub mod stats;
 mod stream;
+pub mod swap;
 pub mod user;
 pub mod userns;
 

@@ -8,6 +8,7 @@
 //!                        <container>/container.json        this agent's record
 //!                        <container>/{config.json,root.json,stage.json,rootfs/,state/,pid,seccomp.bpf}
 //! DATA/agent/containers/<container>/{upper,work}           the writable layer
+//! DATA/agent/containers/<container>/{created,end}.json     see `history`
 //! DATA/agent/containers/<container>/volumes/<number>       copies of the image's `VOLUME` folders
 //! ```
 

@@ -76,7 +76,8 @@ impl Embedded {
             self.check_cgroup(cgroup)?;
             let cgroups = &self.inner.cgroups;
             cgroups.create(cgroup, true).map_err(step("create the pod's cgroup"))?;
-            cgroups.apply(cgroup, &config.linux.resources).map_err(step("limit the pod's cgroup"))?;
+            // Its containers report the limits that the kernel cannot enforce.
+            cgroups.apply_supported(cgroup, &config.linux.resources).map_err(step("limit the pod's cgroup"))?;
         }
         self.show_kubelet_process(config);
         self.inner.program.start(&self.pod_spec(&record)?).await?;
@@ -106,7 +107,7 @@ impl Embedded {
     }
 
     /// A cgroup outside of the instance's own is never touched.
-    fn check_cgroup(&self, cgroup: &str) -> RuntimeResult<()> {
+    pub(super) fn check_cgroup(&self, cgroup: &str) -> RuntimeResult<()> {
         let path = Path::new(cgroup);
         let ours = path.starts_with(&self.inner.options.cgroup)
             && path.components().all(|part| matches!(part, std::path::Component::Normal(_)));
@@ -164,7 +165,7 @@ impl Embedded {
             let sandbox = state.sandboxes.get(id).ok_or_else(|| no_sandbox(id))?;
             sandbox.record.config.linux.cgroup_parent.clone()
         };
-        self.inner.cgroups.apply(&cgroup, resources).map_err(step("limit the pod"))
+        self.inner.cgroups.apply_supported(&cgroup, resources).map_err(step("limit the pod"))
     }
 
     pub(super) async fn stop_sandbox(&self, id: &str) -> RuntimeResult<()> {
@@ -285,10 +286,10 @@ impl Embedded {
             }
         }
         fs::write(&mark, boot).map_err(step("mark the start of the kernel"))?;
-        // Writable layers that no container owns.
+        // Writable layers of an earlier boot, and those that no container owns.
         for entry in fs::read_dir(self.inner.options.agent_dir.join("containers")).into_iter().flatten().flatten() {
             let id = entry.file_name().to_string_lossy().into_owned();
-            let known = self.inner.state.lock().containers.contains_key(&id);
+            let known = self.inner.state.lock().containers.contains_key(&id) || self.restore(&id, &entry.path());
             if !known && let Err(error) = remove_writable(&entry.path()) {
                 tracing::warn!(container = %id, %error, "files of a container that is gone stay");
             }
@@ -355,6 +356,10 @@ impl Embedded {
         let file = folder.with_file_name(format!("{id}.exit"));
         let known_end = record.end.is_some();
         self.inner.images.hold_layers(&id, &record.layers);
+        let sandbox = self.inner.state.lock().sandboxes.get(&record.sandbox).map(|found| found.record.clone());
+        if let Some(sandbox) = sandbox {
+            super::history::save_created(&self.writable_dir(&id), &sandbox, &record);
+        }
         self.insert(record, report);
         if known_end {
             return;

@@ -47,7 +47,8 @@ impl Embedded {
         for status in super::PodSandboxManager::list_pod_sandboxes(self, filter).await? {
             let (cgroup, containers) = {
                 let state = self.inner.state.lock();
-                let Some(sandbox) = state.sandboxes.get(&status.id) else { continue };
+                // A stopped one would count its pod twice.
+                let Some(sandbox) = state.sandboxes.get(&status.id).filter(|sandbox| sandbox.ready) else { continue };
                 let running = state
                     .containers
                     .values()

@@ -4,18 +4,22 @@
 //! | module | what it holds |
 //! | --- | --- |
 //! | [`signals`] | what is measured, thresholds, the node's conditions |
+//! | [`ceiling`] | the limits of all pods together, and what is left below them |
 //! | [`rank`] | which pod is evicted, and its message; storage limits; what a node under pressure admits (pure) |
 //! | here | the tasks: one measures and reclaims, the other enforces what pods may store |
 
+pub mod ceiling;
 pub mod rank;
 pub mod signals;
 
 use std::collections::HashSet;
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::Volume;
+use tokio::io::unix::AsyncFd;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -25,11 +29,15 @@ use super::worker::state::PodFailure;
 use super::worker::{PodStatuses, Published};
 use super::{containers, status};
 use crate::runtime::PodSandboxFilter;
+use ceiling::Ceiling;
 use rank::{ContainerUsage, PodUsage};
-use signals::{Conditions, Observations, Resource, Shortage, Thresholds};
+use signals::{Conditions, Observations, Resource, Shortage, Signal, Thresholds};
 
 /// How often the node is measured.
 const INTERVAL: Duration = Duration::from_secs(10);
+/// The same while memory is within [`NEAR`] times its threshold, and the least time between two measurements.
+const SHORT_INTERVAL: Duration = Duration::from_millis(500);
+const NEAR: u64 = 2;
 /// How long an evicted pod may take to end before the next one goes, and how often that is checked.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(1);
@@ -43,21 +51,27 @@ pub struct EvictionManager {
     context: Arc<Context>,
     statuses: PodStatuses,
     thresholds: Thresholds,
+    ceiling: Option<Arc<Ceiling>>,
 }
 
 impl EvictionManager {
     /// Nothing was measured yet.
-    pub fn new(context: Arc<Context>, statuses: PodStatuses, thresholds: Thresholds) -> Self {
-        Self { context, statuses, thresholds }
+    pub fn new(context: Arc<Context>, statuses: PodStatuses, thresholds: Thresholds, ceiling: Option<Ceiling>) -> Self {
+        Self { context, statuses, thresholds, ceiling: ceiling.map(Arc::new) }
     }
 
     /// Runs until the agent stops. Measuring what pods store may take long: the node does not wait for it.
     pub async fn run(self, shutdown: CancellationToken) {
         let node = async {
             let mut conditions = Conditions::default();
+            let events = self.ceiling.as_ref().and_then(|ceiling| ceiling.events());
             loop {
-                let evicted = self.relieve(&self.measure().await, &mut conditions).await;
-                self.pause(&evicted.into_iter().collect::<Vec<_>>()).await;
+                let observations = self.measure().await;
+                match self.relieve(&observations, &mut conditions).await {
+                    Some(evicted) => self.pause(&[evicted]).await,
+                    None if self.is_near_shortage(&observations) => tokio::time::sleep(SHORT_INTERVAL).await,
+                    None => wait_for_limit(events.as_ref()).await,
+                }
             }
         };
         let pods = async {
@@ -75,7 +89,23 @@ impl EvictionManager {
 
     async fn measure(&self) -> Observations {
         let agent = self.context.config.agent_dir();
-        tokio::task::spawn_blocking(move || signals::read(&agent, &agent.join("store"))).await.unwrap_or_default()
+        let ceiling = self.ceiling.clone();
+        let read = move || {
+            let mut observations = signals::read(&agent, &agent.join("store"));
+            observations.extend(ceiling.and_then(|ceiling| Some((Signal::PodsMemory, ceiling.observe()?))));
+            observations
+        };
+        tokio::task::spawn_blocking(read).await.unwrap_or_default()
+    }
+
+    /// Whether memory may run short well before the next regular measurement. A shortage that eviction cannot end is not hurried.
+    fn is_near_shortage(&self, observations: &Observations) -> bool {
+        let is_near = |signal: Signal| {
+            observations.get(&signal).is_some_and(|found| {
+                found.available < self.thresholds.amount(signal, found.capacity).saturating_mul(NEAR)
+            })
+        };
+        (is_near(Signal::Memory) || is_near(Signal::PodsMemory)) && self.thresholds.met(observations).is_empty()
     }
 
     fn active(&self) -> Vec<Published> {
@@ -120,6 +150,12 @@ impl EvictionManager {
         }
         let active = self.active();
         let usages = join_all(active.iter().map(|found| self.usage(found))).await;
+        // The kernel may have killed the culprit meanwhile, and the next pod in rank has done nothing.
+        if shortage.signal == Signal::PodsMemory
+            && !self.thresholds.met(&self.measure().await).iter().any(|still| still.signal == shortage.signal)
+        {
+            return None;
+        }
         let pods: Vec<_> = active.iter().map(|found| &*found.pod).zip(usages).collect();
         let Some((pod, usage)) = rank::first(resource, &pods) else {
             tracing::warn!(%resource, "the node is short and has no pod to evict");
@@ -186,8 +222,18 @@ impl EvictionManager {
     }
 }
 
+/// Waits for the regular interval, or until the pods reach their common limit. A full page cache reaches it all the time.
+async fn wait_for_limit(events: Option<&AsyncFd<OwnedFd>>) {
+    let Some(events) = events else { return tokio::time::sleep(INTERVAL).await };
+    let earliest = Instant::now() + SHORT_INTERVAL;
+    let _ = tokio::time::timeout(INTERVAL, crate::files::changed(events)).await;
+    tokio::time::sleep_until(earliest).await;
+}
+
+/// A pod that is being deleted counts while it runs: eviction cuts its grace period short.
 fn is_active(found: &Published) -> bool {
-    !status::is_terminal(found.status.phase.as_deref()) && found.pod.metadata.deletion_timestamp.is_none()
+    let is_leaving = found.pod.metadata.deletion_timestamp.is_some() && !status::has_running_container(&found.status);
+    !status::is_terminal(found.status.phase.as_deref()) && !is_leaving
 }
 
 #[cfg(test)]
@@ -198,7 +244,7 @@ mod tests {
     use serde_json::json;
 
     fn manager(node: &TestNode) -> EvictionManager {
-        EvictionManager::new(node.context.clone(), node.statuses.clone(), Thresholds::default())
+        EvictionManager::new(node.context.clone(), node.statuses.clone(), Thresholds::default(), None)
     }
 
     fn reason(node: &TestNode, pod: &str) -> Option<String> {
@@ -219,6 +265,19 @@ mod tests {
         assert_eq!(manager.enforce_storage_limits().await, ["uid-p"]);
         node.until("evicted", |node| reason(node, "p").as_deref() == Some("Evicted")).await;
         assert!(node.status("p").message.unwrap().contains("exceeds the limit"));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn eviction_cuts_the_grace_period_of_a_deleted_pod_short() {
+        let node = TestNode::new();
+        node.start("p", json!({"containers": [{"name": "c", "image": "app"}]}));
+        node.runtime.ignores_signals("c");
+        node.until("running", |node| node.status("p").phase.as_deref() == Some("Running")).await;
+        node.api.delete_pod("p", 1_000_000);
+        node.until("stopping", |node| node.api.events().iter().any(|event| event.starts_with("Killing"))).await;
+        let short = Observations::from([(Signal::Memory, Observation { available: 0, capacity: 1 << 30 })]);
+        assert_eq!(manager(&node).relieve(&short, &mut Conditions::default()).await.as_deref(), Some("uid-p"));
+        node.until("gone", |node| node.runtime.running_containers().is_empty()).await;
     }
 
     #[tokio::test(start_paused = true)]

@@ -18,6 +18,8 @@ const TRANSITION_PERIOD: Duration = Duration::from_secs(300);
 pub enum Signal {
     /// `memory.available`: bytes of memory.
     Memory,
+    /// `allocatableMemory.available`: bytes below the pods' common limit. It has the threshold of [`Signal::Memory`].
+    PodsMemory,
     /// `nodefs.available`: bytes where volumes and logs lie.
     NodeFs,
     /// `nodefs.inodesFree`
@@ -63,12 +65,21 @@ impl fmt::Display for Resource {
 impl Signal {
     /// As `--eviction-hard` spells it.
     pub fn name(self) -> &'static str {
+        if self == Signal::PodsMemory {
+            return "allocatableMemory.available";
+        }
         SIGNALS.iter().find(|(signal, ..)| *signal == self).map_or("", |(_, name, _)| name)
     }
 
     /// What is reclaimed when there is too little.
     pub fn resource(self) -> Resource {
-        SIGNALS.iter().find(|(signal, ..)| *signal == self).map_or(Resource::Disk, |(_, _, resource)| *resource)
+        let named = self.named_as();
+        SIGNALS.iter().find(|(signal, ..)| *signal == named).map_or(Resource::Disk, |(_, _, resource)| *resource)
+    }
+
+    /// The signal of `--eviction-hard` whose threshold applies.
+    fn named_as(self) -> Signal {
+        if self == Signal::PodsMemory { Signal::Memory } else { self }
     }
 }
 
@@ -122,10 +133,10 @@ pub fn is_short_of_disk(available: u64, size: u64) -> bool {
 pub struct Thresholds(BTreeMap<Signal, Threshold>);
 
 impl Default for Thresholds {
-    /// Upstream's for memory and inodes, k3s's for disks.
+    /// Upstream's for inodes and, from 1 GB on, for memory; k3s's for disks.
     fn default() -> Self {
         Self(BTreeMap::from([
-            (Signal::Memory, Threshold::Amount(100 << 20)),
+            (Signal::Memory, Threshold::Percent(10.0, 100 << 20)),
             (Signal::NodeFs, DISK),
             (Signal::NodeFsInodes, Threshold::Percent(5.0, u64::MAX)),
             (Signal::ImageFs, DISK),
@@ -184,12 +195,16 @@ pub struct Shortage {
 impl Thresholds {
     /// What there is too little of, the most urgent first.
     pub fn met(&self, observations: &Observations) -> Vec<Shortage> {
-        let check = |(signal, threshold): (&Signal, &Threshold)| {
-            let Observation { available, capacity } = *observations.get(signal)?;
-            let threshold = threshold.amount(capacity);
-            (available < threshold).then_some(Shortage { signal: *signal, threshold, available })
+        let check = |(&signal, &Observation { available, capacity }): (&Signal, &Observation)| {
+            let threshold = self.amount(signal, capacity);
+            (available < threshold).then_some(Shortage { signal, threshold, available })
         };
-        self.0.iter().filter_map(check).collect()
+        observations.iter().filter_map(check).collect()
+    }
+
+    /// The threshold of a signal at this capacity; 0 for one that is not watched.
+    pub fn amount(&self, signal: Signal, capacity: u64) -> u64 {
+        self.0.get(&signal.named_as()).map_or(0, |threshold| threshold.amount(capacity))
     }
 }
 
@@ -241,13 +256,18 @@ pub fn read(node_fs: &Path, image_fs: &Path) -> Observations {
             observations.insert(inodes, Observation { available: found.files_available(), capacity: found.files() });
         }
     }
-    let most: Option<u64> = text("/proc/sys/kernel/pid_max").trim().parse().ok();
     let taken = text("/proc/loadavg");
     let taken: Option<u64> = taken.split_whitespace().nth(3).and_then(|pair| pair.split_once('/')?.1.parse().ok());
-    if let Some((capacity, taken)) = most.zip(taken) {
+    if let Some((capacity, taken)) = pid_capacity().zip(taken) {
         observations.insert(Signal::Pid, Observation { available: capacity.saturating_sub(taken), capacity });
     }
     observations
+}
+
+/// How many processes and threads the kernel allows. On small machines `threads-max` is by far the lower limit.
+pub fn pid_capacity() -> Option<u64> {
+    let read = |name: &str| std::fs::read_to_string(format!("/proc/sys/kernel/{name}")).ok()?.trim().parse().ok();
+    ["pid_max", "threads-max"].into_iter().filter_map(read).min()
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use super::Manager;
 use crate::kubelet::admission::{self, Situation};
 use crate::kubelet::events::EventType;
 use crate::kubelet::worker::state::PodFailure;
-use crate::kubelet::worker::{Admission, Wanted};
+use crate::kubelet::worker::{Admission, Wanted, set_aside};
 use crate::kubelet::{containers, files, status};
 
 const PREEMPTED: &str = "Preempted in order to admit critical pod";
@@ -31,11 +31,20 @@ impl Manager {
 
     /// New pods wait during a list: only its end shows which pods hold room and which are gone.
     pub(super) fn may_admit(&self) -> bool {
-        self.synced && self.listed.is_none() && !self.queue.is_empty()
+        self.synced && self.listed.is_none() && !self.queue.is_empty() && self.context.shutdown_turn.borrow().is_none()
     }
 
     /// Judges a new pod and gives it its worker.
     pub(super) fn admit(&mut self, wanted: Wanted, node: Option<&Node>) {
+        let pod = wanted.pod.clone();
+        if set_aside::holds(&self.context, &pod) {
+            // Not refused: its controller would replace it with an equal pod.
+            return self.start(containers::uid(&pod).to_owned(), wanted);
+        }
+        set_aside::run(&pod, || self.judge(wanted, node));
+    }
+
+    fn judge(&mut self, wanted: Wanted, node: Option<&Node>) {
         let (pod, uid) = (wanted.pod.clone(), containers::uid(&wanted.pod).to_owned());
         let pressure = *self.context.pressure.borrow();
         let verdict = match admission::unsupported(&pod, &self.context.config.allowed_unsafe_sysctls) {

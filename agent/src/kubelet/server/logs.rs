@@ -80,16 +80,16 @@ pub async fn answer(
     let options = Options::parse(query)?;
     let id = container_id(published, container, options.previous).map_err(Refusal::bad_request)?;
     let events = context.runtime.events();
-    let status = context
-        .runtime
-        .container_status(&id)
-        .await
-        .map_err(|_| Refusal::bad_request(format!("unable to retrieve container logs for {ID_SCHEME}{id}")))?;
-    let reader = LogReader::open(&status.log_path, options.tail);
+    let path = match context.runtime.container_status(&id).await {
+        Ok(status) => Some(status.log_path),
+        Err(_) => earlier_log(context, published, container).filter(|_| options.previous),
+    };
+    let path =
+        path.ok_or_else(|| Refusal::bad_request(format!("unable to retrieve container logs for {ID_SCHEME}{id}")))?;
+    let reader = LogReader::open(&path, options.tail);
     let reader = reader.map_err(|error| Refusal(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
     let (sender, receiver) = mpsc::channel(AHEAD);
-    let stream =
-        Stream { runtime: context.runtime.clone(), id, path: status.log_path, events, sender, left: options.limit };
+    let stream = Stream { runtime: context.runtime.clone(), id, path, events, sender, left: options.limit };
     tokio::spawn(stream.run(reader, options.wanted, options.follow));
     let frames = futures::stream::unfold(receiver, |mut receiver| async move {
         receiver.recv().await.map(|chunk| (chunk, receiver))
@@ -98,6 +98,13 @@ pub async fn answer(
     let mut response = Response::new(BodyExt::boxed(body));
     response.headers_mut().insert(header::CONTENT_TYPE, header::HeaderValue::from_static("text/plain"));
     Ok(response)
+}
+
+/// The log of an init container's run in the pod's previous sandbox, which the runtime no longer knows.
+fn earlier_log(context: &Context, published: &Published, container: &str) -> Option<PathBuf> {
+    let found = published.status.init_container_statuses.iter().flatten().find(|status| status.name == container)?;
+    let path = context.log_dir(&published.pod).join(container).join(format!("{}.log", found.restart_count - 1));
+    path.exists().then_some(path)
 }
 
 /// The container whose log is meant, or upstream's words for why there is none.

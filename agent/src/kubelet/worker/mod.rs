@@ -13,10 +13,12 @@
 //! | [`state`] | the decisions: `step(event) -> actions` (pure) |
 //! | [`api_status`] | what the API shows of the pod, and when to write (pure) |
 //! | here | the task: events in, actions out |
+//! | [`set_aside`] | pods whose processing has ended the process |
 //! | `perform` | what the actions do |
 
 pub mod api_status;
 mod perform;
+pub mod set_aside;
 pub mod state;
 #[cfg(test)]
 mod tests;
@@ -37,6 +39,7 @@ use super::context::Context;
 use super::observed::Observed;
 use super::probe::{Probes, Verdict};
 use super::resize::PendingResize;
+use super::shutdown::Turn;
 use super::steps::{Progress, Tools};
 use super::{containers, files, metrics, mirror};
 use crate::runtime::{ContainerFilter, PodSandboxFilter};
@@ -77,6 +80,8 @@ pub struct Published {
     pub pod: Arc<Pod>,
     /// The status computed last.
     pub status: Arc<PodStatus>,
+    /// Whether the API has that status.
+    pub is_reported: bool,
     /// Ends the pod although it is wanted.
     pub fail: mpsc::UnboundedSender<PodFailure>,
 }
@@ -124,11 +129,14 @@ pub struct Worker {
     keys: watch::Receiver<u64>,
     /// The node has other addresses, which the pod's status names.
     moved: watch::Receiver<()>,
+    shutdown_turn: watch::Receiver<Option<Turn>>,
     probes: Probes,
     verdicts: mpsc::UnboundedReceiver<Verdict>,
     progress: (mpsc::UnboundedSender<Progress>, mpsc::UnboundedReceiver<Progress>),
     /// Lent to steps while they run.
     tools: Tools,
+    /// The pod is past a limit, or set aside and ending: see [`super::limits::stripped`].
+    is_stripped: bool,
     action: Option<(BoxFuture<'static, ActionEnd>, CancellationToken)>,
     report: Option<BoxFuture<'static, Result<Option<Pod>, ApiError>>>,
     deletion: Option<BoxFuture<'static, Result<(), ApiError>>>,
@@ -156,10 +164,12 @@ impl Worker {
             object_wake: Arc::new(Notify::new()),
             keys: context.volumes.keys.changes(),
             moved: context.moved.subscribe(),
+            shutdown_turn: context.shutdown_turn.subscribe(),
             probes,
             verdicts,
             progress: mpsc::unbounded_channel(),
             tools: Tools::default(),
+            is_stripped: false,
             action: None,
             report: None,
             deletion: None,
@@ -173,16 +183,17 @@ impl Worker {
     pub async fn run(mut self, admission: Admission) {
         let _stopped = self.stopped.clone().drop_guard();
         let refused = self.enter(admission).await;
+        self.wait_while_set_aside(refused.is_some()).await;
         if self.shutdown.is_cancelled() {
             return;
         }
-        let wanted = self.wanted.borrow_and_update().clone();
+        let wanted = self.read_wanted();
         let is_running = |status: &PodStatus| status.phase.as_deref() == Some("Running");
         let mut starting_since = (!wanted.pod.status.as_ref().is_some_and(is_running)).then(Instant::now);
         let mut state = PodState::new(wanted, refused);
         self.perform(Action::Watch, &state);
         let shutdown = self.shutdown.clone();
-        let mut event = Event::Woken;
+        let mut event = self.shutdown_event();
         loop {
             let mut is_stale = false;
             for action in state.step(event, &self.context.facts()) {
@@ -203,7 +214,7 @@ impl Worker {
                 self.stopped.cancel();
             }
             self.probes.sync(&state);
-            let published = self.published(state.pod(), state.status());
+            let published = self.published(&state);
             self.statuses.write().insert(containers::uid(state.pod()).to_owned(), published);
             let wake_at = state.wake_at(&self.context.facts());
             event = tokio::select! {
@@ -232,8 +243,16 @@ impl Worker {
         None
     }
 
-    fn published(&self, pod: &Arc<Pod>, status: &Arc<PodStatus>) -> Published {
-        Published { pod: pod.clone(), status: status.clone(), fail: self.failures.0.clone() }
+    fn published(&self, state: &PodState) -> Published {
+        let (pod, status) = (state.pod().clone(), state.status().clone());
+        Published { pod, status, is_reported: state.is_status_written(), fail: self.failures.0.clone() }
+    }
+
+    /// What the machine's shutdown means for the pod now, if there is one.
+    fn shutdown_event(&mut self) -> Event {
+        let turn = *self.shutdown_turn.borrow_and_update();
+        let periods = self.context.config.shutdown;
+        turn.map_or(Event::Woken, |turn| Event::Suspended(turn.suspension(&self.wanted.borrow().pod, periods)))
     }
 
     /// Waits for something to happen. What steps have reported comes before their end.
@@ -242,10 +261,11 @@ impl Worker {
         tokio::select! {
             biased;
             changed = self.wanted.changed() => match changed {
-                Ok(()) => Event::Updated(self.wanted.borrow_and_update().clone()),
+                Ok(()) => Event::Updated(self.read_wanted()),
                 // The manager is gone: the agent stops.
                 Err(_) => std::future::pending().await,
             },
+            Ok(()) = self.shutdown_turn.changed() => self.shutdown_event(),
             Some(failure) = self.failures.1.recv() => Event::Failed(failure),
             Some(progress) = self.progress.1.recv() => Event::Progress(progress),
             (tools, outcome) = poll_opt(action) => {

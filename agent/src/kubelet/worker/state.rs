@@ -47,6 +47,8 @@ pub enum Event {
     Probed(Verdict),
     /// The node ends the pod.
     Failed(PodFailure),
+    /// The machine shuts down.
+    Suspended(Suspension),
     /// A step has started a container, or failed to.
     Progress(Progress),
     /// The one action at a time has ended.
@@ -84,6 +86,15 @@ pub struct PodFailure {
     pub grace: Option<u64>,
     /// The node lacked something; the pod did nothing wrong. Jobs count such failures apart.
     pub is_disruption: bool,
+}
+
+/// What the machine's shutdown means for a pod. It stays wanted, and the next agent starts it again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Suspension {
+    /// Its containers go on, but none is started.
+    Hold,
+    /// Its containers end within at most this many seconds.
+    Stop(u64),
 }
 
 /// What the worker has to do. `Run`, `RefreshVolumes`, `Stop` and `TearDown` never run beside each other, and end with
@@ -169,6 +180,9 @@ pub struct PodState {
     backing_off_until: Option<Instant>,
     backoffs: Backoffs,
     failure: Option<PodFailure>,
+    suspension: Option<Suspension>,
+    /// The most seconds that eviction or shutdown leave to its containers.
+    grace_limit: u64,
     pending_resize: Option<PendingResize>,
     /// Why the admitted resources could not be applied.
     resize_error: Option<String>,
@@ -202,6 +216,8 @@ impl PodState {
             backing_off_until: None,
             backoffs: Backoffs::default(),
             failure: refused,
+            suspension: None,
+            grace_limit: u64::MAX,
             status: Arc::new(shown.and_then(|pod| pod.status.clone()).unwrap_or_default()),
             api: ApiStatus::new(shown),
             running: None,
@@ -246,7 +262,12 @@ impl PodState {
 
     /// Whether the pod's containers are to end.
     pub fn is_stopping(&self) -> bool {
-        self.stage != Stage::Running
+        self.stage != Stage::Running || matches!(self.suspension, Some(Suspension::Stop(_)))
+    }
+
+    /// Whether the API has the status computed last, or takes none.
+    pub fn is_status_written(&self) -> bool {
+        !self.is_reported() || self.api.is_settled(&self.status)
     }
 
     /// Whether nothing of the pod runs any more.
@@ -280,7 +301,9 @@ impl PodState {
             Event::Probed(verdict) => {
                 self.probes.set(&verdict.id, verdict.kind, verdict.success);
             }
+            Event::Suspended(suspension) => self.suspend(suspension, &mut actions),
             Event::Failed(failure) => {
+                self.grace_limit = self.grace_limit.min(failure.grace.unwrap_or(u64::MAX));
                 if self.stage == Stage::Running {
                     self.failure.get_or_insert(failure);
                 }
@@ -318,7 +341,7 @@ impl PodState {
         let idle = self.running.is_none();
         let is_wanted = self.stage == Stage::Running;
         // Nothing is started or renewed before a retry is due.
-        let free = idle && is_wanted && self.retry_at.is_none();
+        let free = idle && is_wanted && self.retry_at.is_none() && self.suspension.is_none();
         let starts = self.not_before.values().copied().chain(self.backing_off_until).min().filter(|_| free);
         let renewal = self.renew_at.filter(|_| free).map(|at| facts.instant_of(at));
         let deadline = self.deadline().filter(|_| is_wanted).map(|at| facts.instant_of(at));
@@ -335,6 +358,25 @@ impl PodState {
     fn try_later(&mut self, facts: &Facts) {
         let longest = if self.resize_error.is_some() { RESIZE_RETRY_DELAY } else { Duration::MAX };
         self.retry_at = Some(facts.instant + self.retry.delay().min(longest));
+    }
+
+    fn suspend(&mut self, suspension: Suspension, actions: &mut Vec<Action>) {
+        (self.suspension, self.retry_at) = (Some(suspension), None);
+        if self.running == Some(Running::Steps) {
+            actions.push(Action::Cancel);
+        }
+        let Suspension::Stop(limit) = suspension else { return };
+        self.grace_limit = self.grace_limit.min(limit);
+        // Its containers may exit with 0 without having done their work.
+        if self.stage == Stage::Running && plan::never_restarts(&self.pod) && self.observed.running().next().is_some() {
+            let message = "Pod was terminated in response to imminent node shutdown.".to_owned();
+            self.failure.get_or_insert(PodFailure {
+                reason: "Terminated".to_owned(),
+                message,
+                grace: None,
+                is_disruption: true,
+            });
+        }
     }
 
     fn update(&mut self, wanted: Wanted, actions: &mut Vec<Action>) {
@@ -438,6 +480,7 @@ impl PodState {
         self.removed
             || self.pod.metadata.deletion_timestamp.is_some()
             || self.failure.is_some()
+            || plan::is_over(&self.pod, &self.observed)
             || phases.into_iter().any(status::is_terminal)
     }
 
@@ -484,7 +527,11 @@ impl PodState {
         }
         self.retry_at = None;
         match self.stage {
-            Stage::Running => self.keep(facts, actions),
+            Stage::Running => match self.suspension {
+                None => self.keep(facts, actions),
+                Some(Suspension::Hold) => {}
+                Some(Suspension::Stop(_)) => _ = self.stop_containers(actions),
+            },
             Stage::Stopping => self.stop(facts, actions),
             Stage::Stopped => self.settle(actions),
         }
@@ -535,17 +582,22 @@ impl PodState {
 
     /// Seconds that the containers get.
     fn grace(&self) -> u64 {
-        let grace = stop::grace(&self.pod);
-        let limit = self.failure.as_ref().and_then(|failure| failure.grace);
-        limit.map_or(grace, |limit| limit.max(1).min(grace))
+        stop::grace(&self.pod).min(self.grace_limit.max(1))
     }
 
-    fn stop(&mut self, facts: &Facts, actions: &mut Vec<Action>) {
+    /// False when nothing is left to stop.
+    fn stop_containers(&mut self, actions: &mut Vec<Action>) -> bool {
         let busy = self.observed.running().next().is_some() || self.observed.ready_sandbox().is_some();
         if busy {
             let grace = self.grace();
             self.running = Some(Running::Stop { grace });
             actions.push(Action::Stop(grace));
+        }
+        busy
+    }
+
+    fn stop(&mut self, facts: &Facts, actions: &mut Vec<Action>) {
+        if self.stop_containers(actions) {
             return;
         }
         self.stage = Stage::Stopped;

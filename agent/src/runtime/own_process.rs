@@ -1,0 +1,95 @@
+//! Keeps this process responsive when pods use up the machine's memory.
+//!
+//! Under pressure the kernel evicts the pages of programs long before it kills anything. This process holds the API and the
+//! eviction manager, so it must not wait for the disk to get its own code back.
+
+use std::fs;
+use std::path::Path;
+
+use super::cgroup::{Hierarchy, LEAF, number, write_file};
+
+/// That of upstream's kubelet. Shims and containers set their own.
+const OOM_SCORE_ADJ: &str = "-999";
+
+/// Applies each protection that the machine permits. `reserve`: bytes that reclaim should leave to this process.
+pub fn protect(reserve: u64) {
+    if let Err(error) = fs::write("/proc/self/oom_score_adj", OOM_SCORE_ADJ) {
+        tracing::debug!(%error, "failed to lower oom_score_adj");
+    }
+    lock_program();
+    let membership = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    if let (Ok(cgroups), Some(own)) =
+        (Hierarchy::detect(), own_cgroup(&membership, std::os::unix::process::parent_id()))
+    {
+        protect_cgroup(&cgroups, own, reserve);
+    }
+}
+
+/// Keeps the pages of the program that are or become resident; none is read in for it. Needs no cgroup controller.
+fn lock_program() {
+    let maps = fs::read_to_string("/proc/self/maps").unwrap_or_default();
+    for (start, end) in read_only_ranges(&maps, lock_program as fn() as usize) {
+        // SAFETY: the call changes no content, and the kernel checks the range.
+        if unsafe { libc::mlock2(start as *const libc::c_void, end - start, libc::MLOCK_ONFAULT) } < 0 {
+            return tracing::debug!(error = %std::io::Error::last_os_error(), "failed to lock the program in memory");
+        }
+    }
+}
+
+/// The read-only mappings of the file that is mapped at `address`.
+fn read_only_ranges(maps: &str, address: usize) -> Vec<(usize, usize)> {
+    let mappings = maps.lines().filter_map(|line| {
+        let [range, access, _, device, inode, ..] = line.split_whitespace().collect::<Vec<_>>()[..] else {
+            return None;
+        };
+        let (start, end) = range.split_once('-')?;
+        let range = (usize::from_str_radix(start, 16).ok()?, usize::from_str_radix(end, 16).ok()?);
+        (access.starts_with("r-") && inode != "0").then_some((range, (device, inode)))
+    });
+    let mappings: Vec<_> = mappings.collect();
+    let own = mappings.iter().find(|((start, end), _)| (*start..*end).contains(&address)).map(|(_, file)| *file);
+    mappings.iter().filter(|(_, file)| Some(*file) == own).map(|(range, _)| *range).collect()
+}
+
+/// The cgroup of this process if it is there for this process: a service whose main process it is, or a container's leaf.
+fn own_cgroup(membership: &str, parent: u32) -> Option<&str> {
+    let path = membership.lines().find_map(|line| line.strip_prefix("0::/"))?;
+    (parent == 1 && (path == LEAF || path.ends_with(".service"))).then_some(path)
+}
+
+/// A cgroup's protection is limited by that of its ancestors, so theirs is raised too, and never lowered.
+fn protect_cgroup(cgroups: &Hierarchy, path: &str, bytes: u64) {
+    let Hierarchy::V2(root) = cgroups else { return };
+    for cgroup in Path::new(path).ancestors().filter(|cgroup| !cgroup.as_os_str().is_empty()) {
+        let file = root.join(cgroup).join("memory.min");
+        if number(&file).is_ok_and(|current| current < bytes)
+            && let Err(error) = write_file(&file, &bytes.to_string())
+        {
+            tracing::debug!(%error, file = %file.display(), "failed to protect this process from reclaim");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::cgroup::testing::FakeTree;
+    use super::*;
+
+    #[test]
+    fn only_the_code_and_constants_of_the_program_are_locked() {
+        let maps = "1000-2000 r--p 0 fe:00 7 /bin/coracle\n2000-3000 r-xp 0 fe:00 7 /bin/coracle\n\
+                    3000-4000 rw-p 0 fe:00 7 /bin/coracle\n5000-6000 r--p 0 fe:00 8 /data\n7000-8000 r--p 0 00:00 0\n";
+        assert_eq!(read_only_ranges(maps, 0x2800), [(0x1000, 0x2000), (0x2000, 0x3000)]);
+    }
+
+    #[test]
+    fn a_service_is_protected_with_its_slices_and_a_login_session_is_not() {
+        assert_eq!(own_cgroup("0::/user.slice/session-1.scope\n", 1), None);
+        assert_eq!(own_cgroup("0::/system.slice/ssh.service\n", 77), None);
+        let own = own_cgroup("0::/a.slice/b.slice/c.service\n", 1).unwrap();
+        let files = ["a.slice/memory.min", "a.slice/b.slice/memory.min", "a.slice/b.slice/c.service/memory.min"];
+        let tree = FakeTree::v2(&[(files[0], "900"), (files[1], "0"), (files[2], "0")]);
+        protect_cgroup(&tree.cgroups, own, 500);
+        assert_eq!(files.map(|file| tree.read(file)), ["900", "500", "500"]);
+    }
+}

@@ -1,0 +1,120 @@
+//! Flags about what pods leave to the machine, and how long they get at its shutdown. Names are the kubelet's.
+
+use std::path::Path;
+use std::time::Duration;
+
+use clap::Args;
+use coracle_agent::kubelet::node::Machine;
+use coracle_agent::kubelet::reserves::{Reserved, Reserves};
+use coracle_agent::kubelet::shutdown::GracePeriods;
+
+use super::settings::Faults;
+use crate::component_config::duration;
+
+/// The largest value that the kernel accepts in `pids.max`.
+const MAX_PIDS: i64 = 4 << 20;
+
+/// Reserves, limits of processes, and grace periods at shutdown.
+#[derive(Debug, Clone, Default, Args)]
+pub struct NodeResourceArgs {
+    /// Resources that pods leave to the operating system, such as "cpu=100m,memory=200Mi,ephemeral-storage=1Gi,pid=1000" (default:
+    /// 64Mi plus 2 % of the memory, at most 1Gi; 10 % of the process ids)
+    #[arg(
+        long,
+        env = "CORACLE_SYSTEM_RESERVED",
+        value_delimiter = ',',
+        value_name = "NAME=AMOUNT",
+        help_heading = "Node"
+    )]
+    pub system_reserved: Vec<String>,
+    /// Resources that pods leave to Coracle, written like --system-reserved (default: 64Mi plus 4 % of the memory, at most 1Gi)
+    #[arg(
+        long,
+        env = "CORACLE_KUBE_RESERVED",
+        value_delimiter = ',',
+        value_name = "NAME=AMOUNT",
+        help_heading = "Node"
+    )]
+    pub kube_reserved: Vec<String>,
+    /// Most processes and threads of one pod; -1 for no limit (default: half of what all pods may have)
+    #[arg(long, env = "CORACLE_POD_MAX_PIDS", allow_negative_numbers = true, value_name = "N", help_heading = "Node")]
+    pub pod_max_pids: Option<i64>,
+    /// Time that all pods together get to stop when the machine shuts down (default: 30s)
+    #[arg(long, env = "CORACLE_SHUTDOWN_GRACE_PERIOD", value_name = "DURATION", help_heading = "Node")]
+    pub shutdown_grace_period: Option<String>,
+    /// The last part of --shutdown-grace-period, in which critical pods stop (default: a third, at most 10s)
+    #[arg(long, env = "CORACLE_SHUTDOWN_GRACE_PERIOD_CRITICAL_PODS", value_name = "DURATION", help_heading = "Node")]
+    pub shutdown_grace_period_critical_pods: Option<String>,
+}
+
+impl NodeResourceArgs {
+    /// The reserves on the machine that holds `data_dir`; what is wrong is noted.
+    pub(super) fn reserves(&self, data_dir: &Path, faults: &mut Faults) -> Reserves {
+        let mut parse = |flag: &str, parts: &[String]| {
+            let text = parts.join(",");
+            faults.check(flag, &text, text.parse::<Reserved>()).unwrap_or_default()
+        };
+        let system = parse("system-reserved", &self.system_reserved);
+        let kube = parse("kube-reserved", &self.kube_reserved);
+        if let Some(limit) = self.pod_max_pids.filter(|limit| !(-1..=MAX_PIDS).contains(limit)) {
+            faults.0.push(format!("--pod-max-pids {limit}: expected -1 for no limit, or a number up to {MAX_PIDS}"));
+        }
+        let reserves = Reserves { system, kube, pod_max_pids: self.pod_max_pids };
+        let existing = data_dir.ancestors().find(|folder| folder.exists()).unwrap_or(Path::new("."));
+        if reserves != Reserves::default()
+            && let Err(why) = reserves.check(&Machine::read_capacity(existing))
+        {
+            faults.0.push(format!("--system-reserved and --kube-reserved: {why}"));
+        }
+        reserves
+    }
+
+    /// The grace periods; what is wrong is noted.
+    pub(super) fn grace_periods(&self, faults: &mut Faults) -> GracePeriods {
+        let mut parse =
+            |flag: &str, text: &Option<String>| text.as_ref().and_then(|text| faults.check(flag, text, duration(text)));
+        let default = GracePeriods::default();
+        let total = parse("shutdown-grace-period", &self.shutdown_grace_period);
+        let total = total.unwrap_or(default.ordinary + default.critical);
+        let critical = parse("shutdown-grace-period-critical-pods", &self.shutdown_grace_period_critical_pods);
+        let critical = critical.unwrap_or(Duration::from_secs(total.as_secs() / 3).min(default.critical));
+        if critical > total {
+            faults.0.push(format!(
+                "--shutdown-grace-period-critical-pods {critical:?}: expected at most --shutdown-grace-period, which is {total:?}"
+            ));
+        }
+        GracePeriods { ordinary: total.saturating_sub(critical), critical }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_critical_pods_get_the_end_of_the_shutdown_grace_period() {
+        let periods = |total: Option<&str>, critical: Option<&str>| {
+            let args = NodeResourceArgs {
+                shutdown_grace_period: total.map(str::to_owned),
+                shutdown_grace_period_critical_pods: critical.map(str::to_owned),
+                ..NodeResourceArgs::default()
+            };
+            let mut faults = Faults::default();
+            let periods = args.grace_periods(&mut faults);
+            faults.0.is_empty().then_some((periods.ordinary.as_secs(), periods.critical.as_secs()))
+        };
+        assert_eq!(periods(None, None), Some((20, 10)));
+        assert_eq!(periods(Some("9s"), None), Some((6, 3)));
+        assert_eq!(periods(Some("2m"), Some("30s")), Some((90, 30)));
+        assert_eq!([periods(None, Some("1m")), periods(Some("soon"), None)], [None, None]);
+    }
+
+    #[test]
+    fn a_reserve_beyond_the_machine_is_refused() {
+        let system_reserved = vec!["memory=1Pi".to_owned()];
+        let args = NodeResourceArgs { system_reserved, pod_max_pids: Some(-2), ..NodeResourceArgs::default() };
+        let mut faults = Faults::default();
+        args.reserves(Path::new("/nowhere/data"), &mut faults);
+        assert!(matches!(&faults.0[..], [pids, memory] if pids.contains("-2") && memory.contains("no memory")));
+    }
+}

@@ -1,0 +1,31 @@
+//! `coracle stop-pods`: what a service manager runs before the machine goes down.
+
+use std::process::ExitCode;
+
+use anyhow::{Context, bail};
+use clap::Args;
+use coracle_agent::kubelet::shutdown::request;
+
+use super::client::Instance;
+
+/// Flags of `coracle stop-pods`.
+#[derive(Debug, Args)]
+pub struct StopPodsArgs {
+    /// Which instance.
+    #[command(flatten)]
+    pub instance: Instance,
+}
+
+/// Runs the command.
+pub fn run(args: &StopPodsArgs) -> anyhow::Result<ExitCode> {
+    if !nix::unistd::geteuid().is_root() {
+        bail!("stop-pods needs root: run it with sudo");
+    }
+    let data_dir = &args.instance.data_dir;
+    if !data_dir.is_dir() {
+        bail!("--data-dir {:?}: there is no such folder", data_dir.display());
+    }
+    request::stop_pods(data_dir).context("stop the pods")?;
+    println!("the pods of this node are stopped; they start again with the next start of Coracle");
+    Ok(ExitCode::SUCCESS)
+}
