@@ -5,10 +5,15 @@
 //! | --- | --- |
 //! | long computations at once | half of the processors, at least one; as many that are [`SLOW`] |
 //! | bytes that all of them together are about | 8 MiB, and as many: decoded, a body takes many times its length |
+//! | the same for writes, which may wait for webhooks | see [`shares`] |
 
+mod shares;
+
+use coracle_apimachinery::json::Shape;
 use http::HeaderMap;
 use http::header::CONTENT_TYPE;
 use serde::de::IgnoredAny;
+use shares::Shares;
 use std::cell::Cell;
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
@@ -29,6 +34,8 @@ pub const SLOW: usize = 512 * 1024;
 pub const COPIED: usize = 64;
 /// How much more expensive YAML is to decode than JSON.
 const YAML: usize = 8;
+/// A decoded object or list costs as much as this many bytes of ordinary JSON.
+const CONTAINER: usize = 64;
 /// Kibibytes that long computations may be about at once.
 const HELD: u32 = 8 * 1024;
 
@@ -53,6 +60,12 @@ fn turns() -> usize {
 static SHORT_LANE: LazyLock<Lane> = LazyLock::new(Lane::new);
 static SLOW_LANE: LazyLock<Lane> = LazyLock::new(Lane::new);
 
+static SHARES: LazyLock<Shares> = LazyLock::new(Shares::default);
+
+fn lane(bytes: usize) -> &'static Lane {
+    if bytes < SLOW { &SHORT_LANE } else { &SLOW_LANE }
+}
+
 thread_local! {
     /// This thread runs a long computation, and is no async worker until it ends.
     static AWAY: Cell<bool> = const { Cell::new(false) };
@@ -76,17 +89,34 @@ pub fn cost_of_body(headers: &HeaderMap, body: &[u8]) -> usize {
     }
 }
 
+/// What a JSON document of this length and shape costs once it is decoded.
+pub fn cost_of_json(bytes: usize, shape: Shape) -> usize {
+    bytes.max(shape.containers * CONTAINER)
+}
+
 /// Runs work on so many bytes. When that takes long, each step of it runs while another thread does what else this worker has
 /// to do; between the steps, while the work waits for something, it holds no thread.
 ///
 /// Takes `pin!(work)`, so that the work, which may be as large as a whole request, is not copied.
-pub async fn run<F: Future + Unpin>(bytes: usize, mut work: F) -> F::Output {
+pub async fn run<F: Future + Unpin>(bytes: usize, work: F) -> F::Output {
     if bytes < LONG || AWAY.get() || !can_leave() {
         return work.await;
     }
     let held = u32::try_from(bytes / 1024).unwrap_or(HELD).min(HELD);
-    let lane = if bytes < SLOW { &SHORT_LANE } else { &SLOW_LANE };
-    let _held = lane.held.acquire_many(held).await;
+    let _held = lane(bytes).held.acquire_many(held).await;
+    in_turns(lane(bytes), work).await
+}
+
+/// As [`run`], for work that may wait for something slow, such as a webhook: its memory counts against `owner`, not against the lane.
+pub async fn run_for<F: Future + Unpin>(owner: &str, bytes: usize, work: F) -> F::Output {
+    if bytes < LONG || AWAY.get() || !can_leave() {
+        return work.await;
+    }
+    let _reservation = SHARES.reserve(owner, bytes).await;
+    in_turns(lane(bytes), work).await
+}
+
+async fn in_turns<F: Future + Unpin>(lane: &Lane, mut work: F) -> F::Output {
     let mut turns = PollSemaphore::new(lane.turns.clone());
     poll_fn(|context| {
         let _turn = ready!(turns.poll_acquire(context));
@@ -198,6 +228,20 @@ mod tests {
             sender.send(()).unwrap();
             task.await.unwrap();
         }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn a_write_that_waits_holds_no_lane() {
+        let (started, has_started) = tokio::sync::oneshot::channel();
+        let waiting = async move {
+            started.send(()).unwrap();
+            std::future::pending::<()>().await;
+        };
+        let stalled = tokio::spawn(async { run_for("stalled", usize::MAX, pin!(waiting)).await });
+        has_started.await.unwrap();
+        tokio::spawn(async { run(usize::MAX, pin!(async {})).await }).await.unwrap();
+        tokio::spawn(async { run_for("other", usize::MAX, pin!(async {})).await }).await.unwrap();
+        stalled.abort();
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -2,14 +2,19 @@
 
 use super::pod::{items, text};
 use super::{Request, World};
+use crate::storage::objects::{decode, prefix};
 use coracle_apimachinery::quantity::Quantity;
 use coracle_apimachinery::resource::{PodResources, Requirements, ResourceList, from_json};
 use coracle_apimachinery::status::Status;
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
 
 const ANNOTATION: &str = "kubernetes.io/limit-ranger";
 /// Largest amount that still has room for thousandths in 64 bits.
 const MAX_MILLI_VALUE: i64 = i64::MAX / 1000;
+
+/// Containers of a pod times the amounts that the LimitRanges of its namespace name for containers.
+const PAIRS_MAX: usize = 50_000;
 
 fn concerns(request: &Request<'_>) -> bool {
     let resized = request.is_sub("", "pods", "resize") && request.updates();
@@ -24,7 +29,10 @@ pub fn mutate(world: &World, request: &mut Request<'_>) -> Result<(), Status> {
     if !concerns(request) || request.resource != "pods" || request.updates() {
         return Ok(());
     }
-    for range in world.list::<Value>("", "limitranges", request.namespace)? {
+    let mut pairs = 0;
+    for range in ranges(world, request.namespace)? {
+        let range = range?;
+        count_pairs(request, &range, &mut pairs)?;
         apply_defaults(request.object, &range);
     }
     Ok(())
@@ -35,7 +43,10 @@ pub fn validate(world: &World, request: &Request<'_>) -> Result<(), Status> {
     if !concerns(request) {
         return Ok(());
     }
-    for range in world.list::<Value>("", "limitranges", request.namespace)? {
+    let mut pairs = 0;
+    for range in ranges(world, request.namespace)? {
+        let range = range?;
+        count_pairs(request, &range, &mut pairs)?;
         let problems = if request.resource == "pods" {
             pod_problems(&request.object["spec"], &range)
         } else {
@@ -50,24 +61,48 @@ pub fn validate(world: &World, request: &Request<'_>) -> Result<(), Status> {
     Ok(())
 }
 
+/// The LimitRanges of a namespace, decoded one at a time.
+fn ranges(world: &World, namespace: &str) -> Result<impl Iterator<Item = Result<Value, Status>> + use<>, Status> {
+    let rows = world.authorizer.objects().rows(&prefix("", "limitranges", namespace)).map_err(Status::internal)?;
+    Ok(rows.into_iter().map(|row| decode(&row).map_err(Status::internal)))
+}
+
+fn for_containers(range: &Value) -> impl Iterator<Item = &Value> {
+    items(&range["spec"]["limits"]).filter(|limit| limit["type"] == "Container")
+}
+
+/// Adds the work that a LimitRange causes for the request's pod to `pairs`.
+fn count_pairs(request: &Request<'_>, range: &Value, pairs: &mut usize) -> Result<(), Status> {
+    let spec = &request.object["spec"];
+    let containers = items(&spec["containers"]).chain(items(&spec["initContainers"])).count();
+    let lists = for_containers(range).filter_map(Value::as_object).flat_map(|limit| limit.values());
+    let amounts: usize = lists.filter_map(Value::as_object).map(serde_json::Map::len).sum();
+    *pairs += containers * amounts.max(1);
+    if *pairs > PAIRS_MAX {
+        return Err(request.forbidden(format_args!(
+            "{containers} containers times the amounts in the namespace's LimitRanges exceed the limit of {PAIRS_MAX}"
+        )));
+    }
+    Ok(())
+}
+
 fn apply_defaults(pod: &mut Value, range: &Value) {
+    let limits: Vec<&Value> = for_containers(range).collect();
     let mut notes = Vec::new();
     for (list, what) in [("containers", "container"), ("initContainers", "init container")] {
         let containers = pod["spec"].get_mut(list).and_then(Value::as_array_mut);
         for container in containers.into_iter().flatten() {
             for (field, default, word) in [("requests", "defaultRequest", "request"), ("limits", "default", "limit")] {
-                let mut set: Vec<&String> = Vec::new();
-                for limit in items(&range["spec"]["limits"]).filter(|limit| limit["type"] == "Container") {
+                let mut set: BTreeSet<&String> = BTreeSet::new();
+                for limit in &limits {
                     for (name, amount) in limit[default].as_object().into_iter().flatten() {
                         if container["resources"][field].get(name).is_none() || set.contains(&name) {
                             container["resources"][field][name.as_str()] = amount.clone();
-                            set.push(name);
+                            set.insert(name);
                         }
                     }
                 }
                 if !set.is_empty() {
-                    set.sort();
-                    set.dedup();
                     let names = set.iter().map(|name| name.as_str()).collect::<Vec<_>>().join(", ");
                     notes.push(format!("{names} {word} for {what} {}", text(container, "name")));
                 }

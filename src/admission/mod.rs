@@ -193,7 +193,7 @@ impl Admission {
         when!(world, TaintNodesByCondition, defaults::taint_new_node(request));
         when!(world, AlwaysPullImages, optional::set_pull_policy(request));
         when!(world, Priority, priority::mutate(world, request)?);
-        when!(world, DefaultTolerationSeconds, defaults::toleration_seconds(request));
+        when!(world, DefaultTolerationSeconds, defaults::toleration_seconds(request, world.plugins.toleration_seconds));
         when!(world, DefaultStorageClass, defaults::storage_class(world, request)?);
         when!(world, StorageObjectInUseProtection, defaults::protect_storage(request));
         when!(world, RuntimeClass, defaults::runtime_class(world, request)?);
@@ -216,7 +216,7 @@ impl Admission {
         when!(world, PersistentVolumeClaimResize, claim_resize::validate(world, request)?);
         certificates::validate(world, request)?;
         when!(world, DenyServiceExternalIPs, optional::deny_external_ips(request)?);
-        rbac_escalation::check(world, request)?;
+        rbac_escalation::check(world, request).await?;
         policy::authorization::check(world, request)?;
         let configured = self.configured(request)?;
         let (policies, hooks) = (&configured.validating_policies, &configured.validating_webhooks);

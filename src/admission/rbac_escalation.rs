@@ -5,20 +5,27 @@ use super::pod::text;
 use super::{Request, World};
 use crate::auth::Attributes;
 use crate::auth::identity::SYSTEM_MASTERS;
-use crate::auth::rbac::{PolicyRule, missing_rules};
+use crate::auth::rbac::{PolicyRule, coverage};
+use crate::heavy;
 use coracle_apimachinery::status::Status;
+use serde::Deserialize;
 use serde_json::Value;
+use std::pin::pin;
 
 const GROUP: &str = "rbac.authorization.k8s.io";
 
-pub fn check(world: &World, request: &Request<'_>) -> Result<(), Status> {
+/// Steps of a comparison of rules on an async worker, and at most; some tens of nanoseconds each.
+const QUICK_STEPS: usize = 20_000;
+const STEPS_MAX: usize = 2_000_000;
+
+pub async fn check(world: &World, request: &Request<'_>) -> Result<(), Status> {
     let concerned = request.group == GROUP && (request.creates() || request.updates());
     if !concerned || request.identity.user().in_group(SYSTEM_MASTERS) {
         return Ok(());
     }
     match request.resource {
-        "roles" | "clusterroles" => check_role(world, request),
-        "rolebindings" | "clusterrolebindings" => check_binding(world, request),
+        "roles" | "clusterroles" => Box::pin(check_role(world, request)).await,
+        "rolebindings" | "clusterrolebindings" => Box::pin(check_binding(world, request)).await,
         _ => Ok(()),
     }
 }
@@ -28,7 +35,7 @@ fn aggregates(role: &Value) -> bool {
 }
 
 /// Labels count as much as rules do: they are what aggregation selects by.
-fn check_role(world: &World, request: &Request<'_>) -> Result<(), Status> {
+async fn check_role(world: &World, request: &Request<'_>) -> Result<(), Status> {
     let escalate = Attributes {
         verb: "escalate",
         group: GROUP,
@@ -43,8 +50,9 @@ fn check_role(world: &World, request: &Request<'_>) -> Result<(), Status> {
     if world.authorizer.authorize(request.identity, &escalate).allowed || request.only_collects() {
         return Ok(());
     }
-    let rules = serde_json::from_value::<Option<Vec<PolicyRule>>>(request.object["rules"].clone());
-    confirm(world, request, &rules.map_err(|error| Status::bad_request(error.to_string()))?.unwrap_or_default())?;
+    let rules = Option::<Vec<PolicyRule>>::deserialize(&request.object["rules"]);
+    let rules = rules.map_err(|error| Status::bad_request(error.to_string()))?.unwrap_or_default();
+    confirm(world, request, &rules).await?;
     if !aggregates(request.object) && !request.old.is_some_and(aggregates) {
         return Ok(());
     }
@@ -53,10 +61,11 @@ fn check_role(world: &World, request: &Request<'_>) -> Result<(), Status> {
     let resources = PolicyRule { api_groups: all(), resources: all(), verbs: all(), ..PolicyRule::default() };
     let urls = PolicyRule { non_resource_urls: all(), verbs: all(), ..PolicyRule::default() };
     confirm(world, request, &[resources, urls])
+        .await
         .map_err(|_| request.forbidden("must have cluster-admin privileges to use the aggregationRule"))
 }
 
-fn check_binding(world: &World, request: &Request<'_>) -> Result<(), Status> {
+async fn check_binding(world: &World, request: &Request<'_>) -> Result<(), Status> {
     if request.only_collects() {
         return Ok(());
     }
@@ -77,15 +86,24 @@ fn check_binding(world: &World, request: &Request<'_>) -> Result<(), Status> {
     }
     let rules = world.authorizer.rbac().map_err(Status::internal)?.role_rules(kind, name, request.namespace).cloned();
     match rules {
-        Some(rules) => confirm(world, request, &rules),
+        Some(rules) => confirm(world, request, &rules).await,
         None => Err(Status::not_found(GROUP, bind.resource, name)),
     }
 }
 
-fn confirm(world: &World, request: &Request<'_>, wanted: &[PolicyRule]) -> Result<(), Status> {
+async fn confirm(world: &World, request: &Request<'_>, wanted: &[PolicyRule]) -> Result<(), Status> {
     let user = request.identity.user();
     let (own, errors) = world.authorizer.rules_for(user, request.namespace).map_err(Status::internal)?;
-    let missing = missing_rules(&own, wanted);
+    let compare = |steps| coverage::missing(own.iter().flat_map(|rules| rules.iter()), wanted, steps);
+    let missing = match compare(QUICK_STEPS) {
+        Ok(missing) => missing,
+        Err(_) => heavy::run(heavy::SLOW, pin!(async { compare(STEPS_MAX) })).await.map_err(|_| {
+            request.forbidden(format_args!(
+"comparing the rules with those of user {:?} exceeds the limit of {STEPS_MAX} steps; use fewer or shorter rules",
+user.name
+))
+        })?,
+    };
     if missing.is_empty() {
         return Ok(());
     }
@@ -94,7 +112,7 @@ fn confirm(world: &World, request: &Request<'_>, wanted: &[PolicyRule]) -> Resul
         "user {:?} (groups=[{}]) is attempting to grant RBAC permissions not currently held:\n{}",
         user.name,
         groups.join(" "),
-        missing.join("\n")
+        missing.lines().join("\n")
     );
     if !errors.is_empty() {
         why.push_str(&format!("; resolution errors: [{}]", errors.join(", ")));

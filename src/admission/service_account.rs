@@ -5,6 +5,7 @@ use super::{Request, World};
 use crate::auth::service_account::WARN_ONLY_EXPIRATION;
 use coracle_apimachinery::{names, status::Status};
 use serde_json::{Value, json};
+use std::collections::HashSet;
 use std::time::Duration;
 
 const DEFAULT: &str = "default";
@@ -133,7 +134,10 @@ pub(super) fn pod_secrets(spec: &Value) -> Vec<&str> {
 
 fn unlisted_secret(account: &Value, spec: &Value, ephemeral: bool) -> Option<String> {
     let owner = text(&account["metadata"], "name");
-    let listed = |list: &str, name: &str| items(&account[list]).any(|secret| secret["name"] == name);
+    let of =
+        |list: &'static str| items(&account[list]).filter_map(move |secret| Some((list, secret["name"].as_str()?)));
+    let known: HashSet<(&str, &str)> = of("secrets").chain(of("imagePullSecrets")).collect();
+    let listed = |list: &str, name: &str| known.contains(&(list, name));
     let refused = format!("is not allowed because service account {owner} does not reference that");
     if !ephemeral {
         for name in items(&spec["volumes"]).filter_map(|volume| volume["secret"]["secretName"].as_str()) {
@@ -183,7 +187,9 @@ fn unlisted_secret(account: &Value, spec: &Value, ephemeral: bool) -> Option<Str
 
 /// Mounts the token volume in every container that mounts nothing else there; adds the volume if one needs it.
 fn mount_token(spec: &mut Value) {
-    let existing = items(&spec["volumes"]).map(|volume| text(volume, "name")).find(|name| name.starts_with(VOLUME));
+    // A longer name is refused later, and would be copied into every container first.
+    let is_token = |name: &&str| name.starts_with(VOLUME) && name.len() <= names::LABEL_MAX;
+    let existing = items(&spec["volumes"]).map(|volume| text(volume, "name")).find(is_token);
     let (name, exists) = match existing {
         Some(name) => (name.to_owned(), true),
         None => (names::generate(VOLUME), false),

@@ -1,8 +1,15 @@
 //! Field errors of validation (upstream's `field.Error`) and their exact texts.
 
+mod list;
+
+pub use list::{ERRORS_MAX, ERRORS_SIZE_MAX, ErrorList};
+
 use serde_json::Value;
 use std::collections::HashSet;
-use std::fmt;
+use std::{fmt, io};
+
+/// Bytes of the path, the value and the detail of an error, each.
+const TEXT_MAX: usize = 64 * 1024;
 
 /// What is wrong with a field; [`ErrorType::cause`] is its `metav1.CauseType`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -62,15 +69,45 @@ pub struct FieldError {
     pub detail: String,
 }
 
-/// All that is wrong with an object, in upstream's order.
-pub type ErrorList = Vec<FieldError>;
-
-/// A value as upstream prints it in a field error: strings as Go's `%q`, everything else as JSON.
-fn print(value: &Value) -> String {
-    match value {
-        Value::String(text) => quote(text),
-        other => other.to_string(),
+/// Shortens a text to `max` bytes, of which the last ones name that limit.
+pub fn clip(text: &mut String, max: usize) {
+    if text.len() > max {
+        let note = format!("... (cut at {max} bytes)");
+        text.truncate(text.floor_char_boundary(max.saturating_sub(note.len())));
+        text.push_str(&note);
+        text.shrink_to_fit();
     }
+}
+
+/// Ends serialization once it has more bytes than an error shows.
+struct Prefix(Vec<u8>);
+
+impl io::Write for Prefix {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let taken = bytes.len().min(TEXT_MAX + 1 - self.0.len());
+        self.0.extend_from_slice(&bytes[..taken]);
+        Ok(taken)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// A value as upstream prints it in a field error: strings as Go's `%q`, everything else as JSON. The cost does not depend on what
+/// lies beyond the part that is shown.
+fn print(value: &Value) -> String {
+    let mut text = match value {
+        Value::String(text) => quote(&text[..text.floor_char_boundary(TEXT_MAX + 4)]),
+        other => {
+            let mut prefix = Prefix(Vec::new());
+            // Fails only when the prefix is complete.
+            let _ = serde_json::to_writer(&mut prefix, other);
+            String::from_utf8_lossy(&prefix.0).into_owned()
+        }
+    };
+    clip(&mut text, TEXT_MAX);
+    text
 }
 
 /// Go's `strconv.Quote`.
@@ -102,6 +139,11 @@ pub fn quote(text: &str) -> String {
 impl FieldError {
     fn new(kind: ErrorType, field: impl Into<String>, value: Option<String>, detail: impl Into<String>) -> FieldError {
         FieldError { kind, field: field.into(), value, detail: detail.into() }
+    }
+
+    /// An error about a value that may be large, which is not copied.
+    pub fn showing(kind: ErrorType, field: impl Into<String>, value: &Value, detail: impl Into<String>) -> FieldError {
+        FieldError::new(kind, field, Some(print(value)), detail)
     }
 
     /// `Required value[: detail]`.

@@ -14,12 +14,14 @@
 //! | [`volume`] | names of claims, CSI volumes and their attachments | `pkg/volume/csi` |
 //! | [`names`] | names of objects, labels and annotations | `apimachinery/pkg/util/validation` |
 //! | [`regexp`] | regular expressions in Go's syntax | `regexp` |
+//! | [`json`] | depth and size of documents; reading of deep ones | |
 //! | [`field_selector`] | the grammar of `fieldSelector=` | `apimachinery/pkg/fields` |
 //! | [`field`] | field errors of validation | `apimachinery/pkg/util/validation/field` |
 //! | [`status`] | `metav1.Status`: what a failure looks like outside | `apimachinery/pkg/api/errors` |
 //! | [`schedule`], [`timezone`] | when a CronJob runs | `robfig/cron` |
 //! | [`metrics`] | counters and the text format of Prometheus | `component-base/metrics` |
 //! | [`client`] | requests, watches and shared caches: one client for all | `client-go` |
+//! | [`quarantine`] | sets aside objects whose processing ends the process | |
 //! | [`body`] | the one type of request and answer bodies | |
 #![forbid(unsafe_code)]
 
@@ -29,11 +31,13 @@ pub mod client;
 pub mod conditions;
 pub mod field;
 pub mod field_selector;
+pub mod json;
 pub mod load_balancer;
 pub mod metrics;
 pub mod names;
 pub mod qos;
 pub mod quantity;
+pub mod quarantine;
 pub mod quota;
 pub mod regexp;
 pub mod resource;

@@ -220,11 +220,15 @@ pub fn environment_variable(name: &str) -> Vec<String> {
 pub fn domain_prefixed_path(field: &str, value: &str) -> ErrorList {
     const OTHERS: &[u8] = b"/-._~%!$&'()*+,;=:";
     if value.is_empty() {
-        return vec![FieldError::required(field, "")];
+        return ErrorList::from([FieldError::required(field, "")]);
     }
     let (domain, path) = value.split_once('/').unwrap_or_default();
     if domain.is_empty() || path.is_empty() {
-        return vec![FieldError::invalid(field, value, "must be a domain-prefixed path (such as \"acme.io/foo\")")];
+        return ErrorList::from([FieldError::invalid(
+            field,
+            value,
+            "must be a domain-prefixed path (such as \"acme.io/foo\")",
+        )]);
     }
     let mut errors: ErrorList =
         dns1123_subdomain(domain).into_iter().map(|why| FieldError::invalid(field, domain, why)).collect();

@@ -4,7 +4,7 @@ use crate::qos::QosClass;
 use crate::quantity::Quantity;
 use crate::resource::{PodResources, Requirements, ResourceList, add, from_json, is_huge_pages, is_native};
 use serde_json::Value;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Resources of a pod that a quota may name, besides prefixed ones.
 const POD: [&str; 10] = [
@@ -143,13 +143,14 @@ impl Evaluator {
 
     /// Whether all scopes of the quota take in the object.
     pub fn in_scope(&self, quota_spec: &Value, object: &Value) -> bool {
-        let named = items(&quota_spec["scopes"])
-            .all(|scope| self.matches_scope(scope.as_str().unwrap_or(""), "Exists", &[], object));
-        named
-            && items(&quota_spec["scopeSelector"]["matchExpressions"]).all(|expression| {
-                let values: Vec<&str> = items(&expression["values"]).filter_map(Value::as_str).collect();
-                self.matches_scope(text(expression, "scopeName"), text(expression, "operator"), &values, object)
-            })
+        let named = items(&quota_spec["scopes"]).map(|scope| (scope.as_str().unwrap_or(""), "Exists", Vec::new()));
+        let selected = items(&quota_spec["scopeSelector"]["matchExpressions"]).map(|expression| {
+            let values: Vec<&str> = items(&expression["values"]).filter_map(Value::as_str).collect();
+            (text(expression, "scopeName"), text(expression, "operator"), values)
+        });
+        // Scopes may repeat, and some take a pass over the whole pod.
+        let distinct: BTreeSet<_> = named.chain(selected).collect();
+        distinct.iter().all(|(scope, operator, values)| self.matches_scope(scope, operator, values, object))
     }
 
     fn matches_scope(&self, scope: &str, operator: &str, values: &[&str], object: &Value) -> bool {

@@ -1,7 +1,7 @@
 //! What containers and pods request and are limited to: one calculation for defaults, admission, quota, scheduler and kubelet
 //! (upstream's `k8s.io/component-helpers/resource`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use k8s_openapi::api::core::v1 as api;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
@@ -170,12 +170,14 @@ impl PodResources {
         let Some(spec) = pod.get("spec").and_then(Value::as_object) else { return PodResources::default() };
         let mut resources = PodResources::from_json_spec(spec);
         let items = |at: &str| pod.pointer(at).and_then(Value::as_array).into_iter().flatten();
+        let mut observed = HashMap::new();
         for status in items("/status/containerStatuses").chain(items("/status/initContainerStatuses")) {
             if let (Some(name), Some(own)) = (status.get("name").and_then(Value::as_str), status.get("resources")) {
                 let allocated = from_json(status.get("allocatedResources"));
-                resources.observe(name, Observed { resources: Requirements::from_json(Some(own)), allocated });
+                observed.insert(name, Observed { resources: Requirements::from_json(Some(own)), allocated });
             }
         }
+        resources.observe(observed);
         resources.resize_infeasible = conditions::find_json(pod, "PodResizePending")
             .filter(|condition| {
                 is_current(condition["observedGeneration"].as_i64(), pod["metadata"]["generation"].as_i64())
@@ -205,12 +207,15 @@ impl PodResources {
     pub fn from_pod(pod: &api::Pod) -> PodResources {
         let mut resources = pod.spec.as_ref().map(PodResources::from_spec).unwrap_or_default();
         let Some(status) = &pod.status else { return resources };
+        let mut observed = HashMap::new();
         for status in status.container_statuses.iter().chain(&status.init_container_statuses).flatten() {
             if let Some(own) = &status.resources {
                 let allocated = from_api(status.allocated_resources.as_ref());
-                resources.observe(&status.name, Observed { resources: Requirements::from_api(Some(own)), allocated });
+                observed
+                    .insert(status.name.as_str(), Observed { resources: Requirements::from_api(Some(own)), allocated });
             }
         }
+        resources.observe(observed);
         resources.resize_infeasible = conditions::find(&status.conditions, "PodResizePending")
             .filter(|condition| is_current(condition.observed_generation, pod.metadata.generation))
             .is_some_and(|condition| condition.reason.as_deref() == Some("Infeasible"));
@@ -218,10 +223,10 @@ impl PodResources {
     }
 
     /// Only what goes on running can be resized.
-    fn observe(&mut self, name: &str, observed: Observed) {
+    fn observe(&mut self, mut observed: HashMap<&str, Observed>) {
         let sidecars = self.init_containers.iter_mut().filter(|container| container.is_sidecar);
-        if let Some(container) = self.containers.iter_mut().chain(sidecars).find(|container| container.name == name) {
-            container.observed = Some(observed);
+        for container in self.containers.iter_mut().chain(sidecars) {
+            container.observed = observed.remove(container.name.as_str());
         }
     }
 
@@ -334,10 +339,15 @@ impl PodResources {
             if container.is_sidecar {
                 add(&mut total, &step);
             }
-            add(&mut step, &sidecars);
+            // What only sidecars name has been counted when the last of them started.
+            for (name, amount) in &mut step {
+                if let Some(running) = sidecars.get(name) {
+                    amount.add(*running);
+                }
+            }
             raise(&mut most, &step);
             if container.is_sidecar {
-                sidecars = step;
+                sidecars.extend(step);
             }
         }
         raise(&mut total, &most);

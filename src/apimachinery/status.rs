@@ -2,7 +2,7 @@
 //! (`k8s.io/apimachinery/pkg/api/errors`): tools match on them.
 
 use super::body::{Body, CollectError};
-use super::field::{ErrorList, aggregate, quote};
+use super::field::{ERRORS_MAX, ERRORS_SIZE_MAX, ErrorList, FieldError, aggregate, clip, quote};
 use http::{HeaderValue, Response, StatusCode, header};
 use serde_json::{Map, Value, json};
 use std::borrow::Cow;
@@ -12,8 +12,8 @@ use std::fmt;
 pub const OBJECT_MODIFIED: &str =
     "the object has been modified; please apply your changes to the latest version and try again";
 
-/// Field errors that are reported at most; a body may have a million.
-const ERRORS_MAX: usize = 1000;
+/// Bytes of a message. Many quote a part of the request, some of them repeatedly.
+const MESSAGE_MAX: usize = 1024 * 1024;
 
 /// A failure on its way to the client. `Display` is the message.
 #[derive(Clone, Debug, PartialEq)]
@@ -39,10 +39,12 @@ pub fn qualified(group: &str, resource: &str) -> String {
 impl Status {
     /// A failure with nothing but code, reason and message.
     pub fn new(code: StatusCode, reason: &'static str, message: impl Into<String>) -> Status {
+        let mut message = message.into();
+        clip(&mut message, MESSAGE_MAX);
         Status(Box::new(Inner {
             code: code.as_u16(),
             reason: reason.into(),
-            message: message.into(),
+            message,
             details: Map::new(),
             empty_details: false,
             continue_token: String::new(),
@@ -173,14 +175,17 @@ impl Status {
         Status::new(StatusCode::BAD_REQUEST, "BadRequest", message)
     }
 
-    /// 422 of field errors; `kind` is the Kind. The first [`ERRORS_MAX`] of them are reported.
-    pub fn invalid(group: &str, kind: &str, name: &str, errors: &ErrorList) -> Status {
-        let errors = &errors[..errors.len().min(ERRORS_MAX)];
+    /// 422 of field errors; `kind` is the Kind. As many are reported as an [`ErrorList`] holds.
+    pub fn invalid(group: &str, kind: &str, name: &str, errors: &[FieldError]) -> Status {
+        let errors: ErrorList = errors.iter().cloned().collect();
         let what = qualified(group, kind);
-        let message = match aggregate(errors.iter().map(ToString::to_string)) {
+        let mut message = match aggregate(errors.iter().map(ToString::to_string)) {
             None => format!("{what} {} is invalid", quote(name)),
             Some(all) => format!("{what} {} is invalid: {all}", quote(name)),
         };
+        if errors.is_full() {
+            message += &format!("; no more than {ERRORS_MAX} errors or {ERRORS_SIZE_MAX} bytes of them are listed");
+        }
         let causes =
             errors.iter().map(|e| json!({ "reason": e.kind.cause(), "message": e.body(), "field": e.field })).collect();
         Status::new(StatusCode::UNPROCESSABLE_ENTITY, "Invalid", message).of(group, kind, name).with_causes(causes)
@@ -390,7 +395,7 @@ mod tests {
             Status::modified("", "pods", "x").message(),
             "Operation cannot be fulfilled on pods \"x\": the object has been modified; please apply your changes to the latest version and try again"
         );
-        let invalid = Status::invalid("", "Pod", "p", &vec![FieldError::required("spec", "")]);
+        let invalid = Status::invalid("", "Pod", "p", &[FieldError::required("spec", "")]);
         assert_eq!(invalid.message(), r#"Pod "p" is invalid: spec: Required value"#);
         assert_eq!(
             invalid.to_value()["details"]["causes"][0],

@@ -9,6 +9,7 @@ use super::request::RequestInfo;
 use super::resources::{Resource, Subresource};
 use super::service::ApiServer;
 use super::table;
+use crate::auth::identity::SYSTEM_MASTERS;
 use crate::auth::{Attributes, Identity};
 use crate::storage::object;
 use crate::webhook::Dialer;
@@ -47,6 +48,13 @@ impl Call<'_> {
     /// The store key of the named object.
     pub fn key(&self) -> Bytes {
         self.resource.key(self.namespace(), &self.info.name)
+    }
+
+    /// Whose share of memory a large write takes: the namespace's, since a tenant can have any number of accounts. Administrators and
+    /// writes outside of namespaces use the caller's.
+    pub fn owner(&self) -> &str {
+        let user = self.identity.user();
+        if self.info.namespace.is_empty() || user.in_group(SYSTEM_MASTERS) { &user.name } else { self.info.namespace }
     }
 
     /// The name of the subresource; empty for the resource itself.

@@ -221,7 +221,7 @@ pub fn copies(resource: &Resource, version: &str, accepted: Accepted) -> bool {
 /// # Errors
 /// 500 when the bytes are not JSON.
 pub fn to_yaml(json: &[u8]) -> Result<Vec<u8>, Status> {
-    let value: Value = serde_json::from_slice(json).map_err(Status::internal)?;
+    let value: Value = coracle_apimachinery::json::from_slice(json).map_err(Status::internal)?;
     Ok(yaml::write(&value).into_bytes())
 }
 

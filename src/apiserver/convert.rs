@@ -113,7 +113,7 @@ fn take_annotation(object: &mut Value, key: &str) -> Option<Value> {
     if empty && let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
         metadata.remove("annotations");
     }
-    serde_json::from_str(text.as_str()?).ok()
+    coracle_apimachinery::json::from_embedded(text.as_str()?).ok()
 }
 
 fn take(object: &mut Value, part: &str, field: &str) -> Option<Value> {

@@ -13,6 +13,7 @@ use crate::admission::{Operation, Request};
 use crate::heavy;
 use crate::storage::object::{self, finalizers, meta, metadata_mut};
 use coracle_apimachinery::body::Body;
+use coracle_apimachinery::json::{Shape, from_slice};
 use coracle_apimachinery::status::{self, Status};
 use coracle_store::{Compare, KeyValue, Op};
 use http::{Response, StatusCode};
@@ -375,14 +376,16 @@ pub async fn delete_collection(call: &Call<'_>, body: Body) -> Result<Response<B
     while let Some(kvs) = page.objects.next().await? {
         for kv in &kvs {
             let (namespace, name) = names_of(call.resource, kv);
-            match remove(call, &name, &namespace, &options).await {
+            let cost = heavy::cost_of_json(kv.value.len(), Shape::of(&kv.value));
+            match heavy::run_for(call.owner(), cost, pin!(remove(call, &name, &namespace, &options))).await {
                 Ok(_) if listed >= LISTED_MAX => omitted += 1,
                 Ok(deleted) => {
                     let mut object = deleted.object;
                     conversion::convert(call.dialer(), call.resource, call.info.version, from_mut(&mut object)).await?;
                     codec::from_storage(call.resource, call.info.version, &mut object);
-                    items.push(as_item(call.resource, object));
-                    listed += kv.value.len();
+                    // Kept as text until the end, which takes a fraction of the memory.
+                    items.push(as_item(call.resource, object).to_string());
+                    listed += cost;
                 }
                 Err(status) if status.reason() == "NotFound" => {}
                 Err(status) => return Err(status),
@@ -394,15 +397,14 @@ pub async fn delete_collection(call: &Call<'_>, body: Body) -> Result<Response<B
     if !page.continue_token.is_empty() {
         meta["continue"] = json!(page.continue_token);
     }
-    call.value(
-        StatusCode::OK,
-        &json!({
-            "kind": call.resource.list_kind,
-            "apiVersion": call.resource.api_version(call.info.version),
-            "metadata": meta,
-            "items": items,
-        }),
-    )
+    let respond = async {
+        let items: Result<Value, _> = items.iter().map(|item| from_slice::<Value>(item.as_bytes())).collect();
+        let api_version = call.resource.api_version(call.info.version);
+        let mut list = json!({ "kind": call.resource.list_kind, "apiVersion": api_version, "metadata": meta });
+        list["items"] = items.map_err(Status::internal)?;
+        call.value(StatusCode::OK, &list)
+    };
+    heavy::run(listed, pin!(respond)).await
 }
 
 /// Namespace and name in a key.

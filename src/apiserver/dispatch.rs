@@ -5,9 +5,10 @@ use super::codec;
 use super::resources::{SubresourceKind, Virtual};
 use super::reviews;
 use super::subresource::{self, connect::Incoming};
-use super::{delete, list, patch, read, usage, watch, write};
+use super::{bounds, delete, list, patch, read, usage, watch, write};
 use crate::heavy;
 use coracle_apimachinery::body::Body;
+use coracle_apimachinery::json::Shape;
 use coracle_apimachinery::status::Status;
 use http::{Method, Response};
 use http_body::Body as _;
@@ -32,12 +33,23 @@ pub async fn connect(call: &Call<'_>, incoming: Incoming) -> Result<Response<Bod
 /// # Errors
 /// What the verb refuses.
 pub async fn work_on(call: &Call<'_>, body: Body) -> Result<Response<Body>, Status> {
-    if body.is_end_stream() {
+    let deletes = call.info.verb == "delete";
+    if body.is_end_stream() && !deletes {
         return dispatch(call, body).await;
     }
     let bytes = body.collect(codec::BODY_MAX).await?;
-    let cost = heavy::cost_of_body(call.headers, &bytes);
-    heavy::run(cost, pin!(dispatch(call, Body::full(bytes)))).await
+    // Other formats are bounded by their decoders.
+    let is_json = matches!(bytes.trim_ascii_start().first(), Some(b'{' | b'['));
+    let shape = if is_json { Shape::of(&bytes) } else { Shape::default() };
+    let mut cost = heavy::cost_of_json(heavy::cost_of_body(call.headers, &bytes), shape);
+    // A small update counts the stored object when it reads it.
+    if deletes || cost >= heavy::LONG {
+        let stored = if call.info.name.is_empty() { None } else { call.server.backend().get(&call.key())? };
+        let stored = stored.as_ref().map(|kv| &*kv.value);
+        bounds::check_body(shape, stored)?;
+        cost = cost.max(stored.map_or(0, |json| heavy::cost_of_json(json.len(), Shape::of(json))));
+    }
+    heavy::run_for(call.owner(), cost, pin!(dispatch(call, Body::full(bytes)))).await
 }
 
 /// Verbs are boxed, so that a request does not allocate and copy the state of the largest of them.

@@ -10,6 +10,7 @@ use coracle_apimachinery::field::{ErrorList, FieldError};
 use coracle_apimachinery::names;
 pub use coracle_apimachinery::time::now;
 use serde_json::Value;
+use std::collections::HashSet;
 
 const IMMUTABLE: &str = "field is immutable";
 
@@ -89,6 +90,9 @@ fn validate_owners(object: &Value, errors: &mut ErrorList) {
     let Some(owners) = object["metadata"].get("ownerReferences") else { return };
     let mut controller: Option<String> = None;
     for owner in owners.as_array().into_iter().flatten() {
+        if errors.is_full() {
+            return;
+        }
         let text = |key: &str| owner.get(key).and_then(Value::as_str).unwrap_or_default();
         let api_version = text("apiVersion");
         let version = api_version.rsplit('/').next().unwrap_or_default();
@@ -111,7 +115,7 @@ fn validate_owners(object: &Value, errors: &mut ErrorList) {
                 let why = format!(
                     "Only one reference can have Controller set to true. Found \"true\" in references for {first} and {this}"
                 );
-                errors.push(FieldError::invalid(PATH, owners.clone(), why));
+                errors.push(Field::new(owners, PATH).invalid(why));
             } else {
                 controller = Some(this);
             }
@@ -137,7 +141,7 @@ pub fn validate_update(new: &Value, old: &Value) -> ErrorList {
     let mut errors = ErrorList::new();
     let get = |object: &Value, key: &str| object.get("metadata").and_then(|m| m.get(key)).cloned();
     if get(old, "deletionTimestamp").is_some() {
-        let before = finalizers(old);
+        let before: HashSet<&str> = finalizers(old).into_iter().collect();
         let mut extra: Vec<&str> = finalizers(new).into_iter().filter(|f| !before.contains(f)).collect();
         extra.sort_unstable();
         if !extra.is_empty() {

@@ -10,6 +10,7 @@
 //! | [`places`] | who may stay connected when not everybody can |
 //! | [`protocols`] | protocols of our own on the same port |
 //! | [`service`] | [`ApiServer`]: the whole API as one `tower::Service` |
+//! | [`confidential`] | which refusals stay out of logs |
 //! | [`failures`] | the log of requests that fail for a reason of the server's own |
 //! | [`audit`] | the audit log |
 //! | [`metrics`] | what is counted of requests |
@@ -31,10 +32,12 @@
 //! | [`write`], [`patch`], [`delete`] | create and update, patch, delete and deletecollection |
 //! | [`prepare`] | what every write passes on its way to the store |
 //! | [`admit`], [`forms`] | the way into admission; objects in the versions that webhooks and policies ask for |
+//! | [`bounds`] | limits on the size and shape of bodies and stored objects |
 //! | [`confine`] | what an update may not change |
 //! | [`subresource`] | what lies below an object's path |
 //! | [`relay`] | requests that go on to somebody else's server |
 //! | [`links`] | which nodes can be reached, and how |
+//! | `node_streams` | shares of the streams to a node |
 //! | [`reviews`] | kinds that are questions, and token requests |
 //! | [`usage`] | `metrics.k8s.io` |
 //! | [`metadata`], [`tracking`] | what every object has, filled in and checked; `managedFields` |
@@ -44,9 +47,11 @@
 pub mod admit;
 pub mod aggregation;
 pub mod audit;
+pub mod bounds;
 pub mod call;
 pub mod codec;
 pub mod collection;
+pub mod confidential;
 pub mod confine;
 pub mod convert;
 pub mod deadline;
@@ -67,6 +72,7 @@ pub mod metadata;
 pub mod metrics;
 pub mod negotiate;
 pub mod node_index;
+mod node_streams;
 pub mod openapi;
 pub mod options;
 pub mod patch;
@@ -102,9 +108,13 @@ mod access_tests;
 #[cfg(test)]
 mod admission_tests;
 #[cfg(test)]
+mod bounds_tests;
+#[cfg(test)]
 mod collection_tests;
 #[cfg(test)]
 mod golden_tests;
+#[cfg(test)]
+mod pod_change_tests;
 #[cfg(test)]
 pub(crate) mod tests;
 #[cfg(test)]

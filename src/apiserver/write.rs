@@ -1,5 +1,6 @@
 //! create and update: the walk of a write from a decoded object to a transaction. Patches and most subresources end here too.
 
+use super::bounds;
 use super::call::Call;
 use super::codec::{self, BodyFormat};
 use super::confine::completes_deletion;
@@ -16,6 +17,7 @@ use crate::storage::scan;
 use bytes::Bytes;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::field::FieldError;
+use coracle_apimachinery::json::Shape;
 use coracle_apimachinery::names;
 use coracle_apimachinery::status::Status;
 use coracle_store::{Compare, KeyValue, Op, Txn};
@@ -29,8 +31,6 @@ use std::pin::pin;
 const ATTEMPTS: usize = 64;
 /// Attempts to find a free name for `generateName`.
 const NAME_ATTEMPTS: usize = 8;
-/// Largest stored object, in bytes (etcd's limit of a request).
-const OBJECT_MAX: usize = 1536 * 1024;
 
 /// What a write left behind.
 pub struct Written {
@@ -182,6 +182,7 @@ async fn insert_once(
     let name = meta(&object, "name").to_owned();
     let key = resource.key(call.namespace(), &name);
     let value = encode(resource, &*conversion::close(call.dialer(), resource, &object).await?)?;
+    bounds::check_object(&value, None)?;
     if options.dry_run {
         if let Some(existing) = call.server.backend().get(&key)? {
             return Err(already_exists(resource, &name, &existing));
@@ -204,17 +205,13 @@ fn already_exists(resource: &Resource, name: &str, existing: &KeyValue) -> Statu
     if deleting { status.prefixed("object is being deleted: ") } else { status }
 }
 
-/// The stored bytes, refused when they are too many.
+/// The stored bytes. They are not checked against [`bounds`]: marking an object for deletion must succeed at any size.
 pub fn encode(resource: &Resource, object: &Value) -> Result<Bytes, Status> {
     let mut stored = Cow::Borrowed(object);
     if resource.definition().is_some() && object["apiVersion"] != resource.storage_api_version() {
         codec::from_storage(resource, &resource.storage_version, stored.to_mut());
     }
-    let value = object::encode(resource.head(), &stored)?;
-    if value.len() > OBJECT_MAX {
-        return Err(Status::too_large(format!("limit is {OBJECT_MAX}")));
-    }
-    Ok(value)
+    object::encode(resource.head(), &stored)
 }
 
 /// The verb update, also of status-like subresources.
@@ -298,7 +295,8 @@ pub async fn modify_or(
             None => Ok(Attempt::Lost(false)),
             // The object may be far larger than what the caller sent.
             Some(existing) => {
-                heavy::run(existing.value.len(), pin!(attempt(call, options, change, &key, existing))).await
+                let cost = heavy::cost_of_json(existing.value.len(), Shape::of(&existing.value));
+                heavy::run_for(call.owner(), cost, pin!(attempt(call, options, change, &key, existing))).await
             }
         };
         match attempt {
@@ -339,7 +337,7 @@ async fn attempt(
         "" | "0" => {
             let error = FieldError::invalid("metadata.resourceVersion", 0, "must be specified for an update");
             let name = &call.info.name;
-            return Err(Status::invalid(&resource.group, &resource.plural, name, &vec![error]));
+            return Err(Status::invalid(&resource.group, &resource.plural, name, &[error]));
         }
         version if version == existing.mod_revision.to_string() => {}
         _ => return Ok(Attempt::Lost(true)),
@@ -363,6 +361,7 @@ async fn attempt(
             value = existing.value.clone();
             return Ok(Attempt::Done(Written { value, revision: existing.mod_revision, created: false }));
         }
+        bounds::check_object(&value, Some(&existing.value))?;
     }
     if options.dry_run {
         return Ok(Attempt::Done(Written { value, revision: existing.mod_revision, created: false }));
@@ -424,6 +423,7 @@ pub async fn direct(
         if let Some(existing) = server.backend().get(&key)? {
             match change(object::decode_kv(&existing)?).and_then(|object| encode(resource, &object)) {
                 Ok(value) => {
+                    bounds::check_object(&value, Some(&existing.value))?;
                     if dry_run || value == existing.value {
                         return Ok(Written { value, revision: existing.mod_revision, created: false });
                     }

@@ -3,8 +3,24 @@
 
 use serde_json::Value;
 
+/// Bytes of indentation, which grows with lines times depth. Beyond it the document is written as JSON, which is YAML too.
+const INDENTATION_MAX: usize = 16 * 1024 * 1024;
+
+/// An upper bound of the bytes that indent the lines of a value.
+fn indentation(value: &Value, depth: usize) -> usize {
+    let line = |value| 2 * depth + indentation(value, depth + 1);
+    match value {
+        Value::Object(map) => map.values().map(line).sum(),
+        Value::Array(list) => list.iter().map(line).sum(),
+        _ => 0,
+    }
+}
+
 /// The document of a value.
 pub fn write(value: &Value) -> String {
+    if indentation(value, 0) > INDENTATION_MAX {
+        return format!("{value}\n");
+    }
     let mut out = String::new();
     match value {
         Value::Object(map) if !map.is_empty() => block(&mut out, value, 0),
@@ -108,6 +124,13 @@ fn text(out: &mut String, text: &str) {
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn many_deep_lines_are_not_indented() {
+        let deep = |lines: usize| (0..100).fold(Value::from(vec![0; lines]), |inner, _| Value::from(vec![inner]));
+        assert!(write(&deep(80_000)).starts_with("-\n"));
+        assert_eq!(write(&deep(90_000)), format!("{}\n", deep(90_000)));
+    }
 
     #[test]
     fn another_reader_gets_the_same_value() {

@@ -2,7 +2,7 @@
 
 use super::authz_config::{AuthorizationConfig, Mode};
 use super::node::{self, NodeGraph};
-use super::rbac::{self, PolicyRule, RbacIndex, Verdict};
+use super::rbac::{self, RbacIndex, Rules, Verdict};
 use super::{Attributes, Decision, Identity, UserInfo, identity};
 use crate::storage::live::Live;
 use crate::storage::objects::{ObjectError, Objects};
@@ -114,7 +114,7 @@ impl Authorizer {
     fn by_node(&self, user: &UserInfo, attributes: &Attributes<'_>) -> Result<Decision, ObjectError> {
         let Some(name) = user.as_node() else { return Ok(Decision::default()) };
         let (rbac, graph) = (self.rbac()?, self.inner.graph.read()?);
-        let rules = rbac.role_rules("ClusterRole", NODE_ROLE, "").map(Vec::as_slice).unwrap_or_default();
+        let rules = rbac.role_rules("ClusterRole", NODE_ROLE, "").map(|rules| rules.as_slice()).unwrap_or_default();
         node::authorize(&graph, &self.inner.objects, rules, name, attributes)
     }
 
@@ -142,7 +142,7 @@ impl Authorizer {
     }
 
     /// Every RBAC rule that applies to `user` in `namespace`, and what could not be resolved.
-    pub fn rules_for(&self, user: &UserInfo, namespace: &str) -> Result<(Vec<PolicyRule>, Vec<String>), ObjectError> {
+    pub fn rules_for(&self, user: &UserInfo, namespace: &str) -> Result<(Vec<Rules>, Vec<String>), ObjectError> {
         Ok(self.rbac()?.rules_for(user, namespace))
     }
 }

@@ -126,7 +126,24 @@ struct Kubernetes {
 pub struct ServiceAccountTokens {
     keys: LiveKeys,
     objects: Objects,
+    /// The default issuer and audience. Both stay valid beside configured ones, since running pods hold such tokens.
     issuer: Arc<str>,
+    policy: Arc<TokenPolicy>,
+}
+
+/// What the administrator has chosen instead of the defaults.
+#[derive(Clone, Debug, Default)]
+pub struct TokenPolicy {
+    /// The first is that of new tokens.
+    pub issuers: Vec<String>,
+    /// The audiences that mean this API server; empty for the issuers.
+    pub audiences: Vec<String>,
+    /// Where the discovery document says that the keys are.
+    pub jwks_uri: Option<String>,
+    /// The longest life of a requested token.
+    pub max_seconds: Option<i64>,
+    /// The tokens that pods mount live only as long as requested.
+    pub is_never_extended: bool,
 }
 
 fn seconds_now() -> i64 {
@@ -136,16 +153,27 @@ fn seconds_now() -> i64 {
 impl ServiceAccountTokens {
     /// `issuer` is `https://kubernetes.default.svc.<cluster domain>`; it is also the audience of the API server.
     pub fn new(keys: impl Into<LiveKeys>, objects: Objects, issuer: &str) -> ServiceAccountTokens {
-        ServiceAccountTokens { keys: keys.into(), objects, issuer: issuer.into() }
+        ServiceAccountTokens { keys: keys.into(), objects, issuer: issuer.into(), policy: Arc::default() }
+    }
+
+    /// The same under a policy.
+    #[must_use]
+    pub fn with_policy(self, policy: TokenPolicy) -> ServiceAccountTokens {
+        ServiceAccountTokens { policy: Arc::new(policy), ..self }
+    }
+
+    pub fn policy(&self) -> &TokenPolicy {
+        &self.policy
     }
 
     pub fn issuer(&self) -> &str {
-        &self.issuer
+        self.policy.issuers.first().map_or(&*self.issuer, String::as_str)
     }
 
     /// The audiences that mean this API server.
     pub fn api_audiences(&self) -> Vec<String> {
-        vec![self.issuer.to_string()]
+        let configured = [&self.policy.audiences, &self.policy.issuers].into_iter().find(|all| !all.is_empty());
+        configured.cloned().unwrap_or_else(|| vec![self.issuer.to_string()])
     }
 
     /// Signs a token.
@@ -165,7 +193,7 @@ impl ServiceAccountTokens {
             kubernetes["warnafter"] = (now + spec.warn_after).into();
         }
         let claims = json!({
-            "aud": spec.audiences, "exp": now + spec.expiration, "iat": now, "iss": &*self.issuer, "jti": names::uuid(),
+            "aud": spec.audiences, "exp": now + spec.expiration, "iat": now, "iss": self.issuer(), "jti": names::uuid(),
             "kubernetes.io": kubernetes, "nbf": now,
             "sub": format!("system:serviceaccount:{}:{}", spec.namespace, spec.service_account.name),
         });
@@ -174,7 +202,8 @@ impl ServiceAccountTokens {
 
     /// Whether `token` claims to be one of ours; only then [`ServiceAccountTokens::authenticate`] has a say.
     pub fn claims(&self, token: &str) -> bool {
-        jwt::unverified_issuer(token).is_some_and(|issuer| issuer == *self.issuer)
+        jwt::unverified_issuer(token)
+            .is_some_and(|issuer| issuer == *self.issuer || self.policy.issuers.contains(&issuer))
     }
 
     /// The account that `token` speaks for, and the audiences that it and `wanted` (none: the API server) share.
@@ -184,12 +213,17 @@ impl ServiceAccountTokens {
 
     fn authenticate_at(&self, token: &str, wanted: &[String], now: i64) -> Result<(UserInfo, Vec<String>), TokenError> {
         let claims: Claims = jwt::verify(token, &self.keys.current().service_account)?;
-        let audiences = match claims.aud {
+        let mut audiences = match claims.aud {
             Audience::One(audience) => vec![audience],
             Audience::Many(audiences) => audiences,
         };
+        if audiences.iter().any(|audience| *audience == *self.issuer) {
+            let api: Vec<String> = self.api_audiences().into_iter().filter(|one| !audiences.contains(one)).collect();
+            audiences.extend(api);
+        }
         let wanted = if wanted.is_empty() { self.api_audiences() } else { wanted.to_vec() };
-        let shared: Vec<String> = audiences.iter().filter(|a| wanted.contains(a)).cloned().collect();
+        let known: std::collections::HashSet<&String> = wanted.iter().collect();
+        let shared: Vec<String> = audiences.iter().filter(|a| known.contains(a)).cloned().collect();
         if shared.is_empty() {
             return Err(TokenError::Audience { token: audiences, wanted });
         }
@@ -201,6 +235,10 @@ impl ServiceAccountTokens {
         }
         if now < claims.iat.saturating_sub(LEEWAY) {
             return Err(TokenError::FromTheFuture);
+        }
+        let node = claims.kubernetes.node.as_ref();
+        if node.is_some_and(|node| self.keys.current().revocations.bars_token(&node.name, claims.iat)) {
+            return Err(TokenError::Invalidated);
         }
         self.check_bound(&claims.kubernetes, now)?;
         Ok((user(&claims.kubernetes, &claims.jti), shared))
@@ -309,6 +347,25 @@ mod tests {
         assert!(matches!(fails(&[], NOW - LEEWAY - 1), TokenError::NotYet));
         let other = super::tests::tokens(&world);
         assert!(matches!(other.authenticate_at(&token, &[], NOW), Err(TokenError::Jwt(JwtError::UnknownKey))));
+    }
+
+    #[test]
+    fn tokens_of_the_default_issuer_stay_valid_beside_a_configured_one() {
+        let mut world = World::new();
+        world.put("", "serviceaccounts", account("u1"));
+        let default = tokens(&world);
+        let policy = TokenPolicy { issuers: vec!["https://id.test".into()], ..TokenPolicy::default() };
+        let configured = default.clone().with_policy(policy);
+        let issue = |tokens: &ServiceAccountTokens, audiences| {
+            tokens.issue_at(&TokenSpec { audiences, ..spec() }, NOW).unwrap()
+        };
+        let new = issue(&configured, configured.api_audiences());
+        for token in [&issue(&default, default.api_audiences()), &new] {
+            assert!(configured.claims(token));
+            assert_eq!(configured.authenticate_at(token, &[], NOW).unwrap().1, ["https://id.test"]);
+        }
+        assert!(!default.claims(&new));
+        assert!(configured.authenticate_at(&issue(&configured, vec!["vault".into()]), &[], NOW).is_err());
     }
 
     #[test]

@@ -158,7 +158,7 @@ struct MetadataItem {
 pub async fn list_metadata(api: &Api, resource: &Resource, namespace: &str) -> Result<Vec<ObjectMeta>, ApiError> {
     match api.client().list_metadata(&resource.collection(namespace)).await {
         Ok(bytes) => {
-            let list: MetadataList = serde_json::from_slice(&bytes)?;
+            let list: MetadataList = coracle_apimachinery::json::from_slice(&bytes)?;
             Ok(list.items.into_iter().flatten().map(|item| item.metadata).collect())
         }
         Err(error) if error.is_not_found() || error.code() == Some(405) => Ok(Vec::new()),

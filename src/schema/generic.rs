@@ -7,7 +7,7 @@ use serde::de::{DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 
 use super::syntax;
-use super::typed::MAX_STRICT_ERRORS;
+use super::typed::{MAX_STRICT_ERRORS, MAX_STRICT_TEXT};
 use coracle_apimachinery::field::quote;
 
 /// The document and `duplicate field "a.b"` for each field that stands twice; the last one wins.
@@ -25,9 +25,9 @@ pub fn parse(body: &[u8]) -> Result<(Value, Vec<String>), String> {
 /// # Errors
 /// The source's own.
 pub fn read<'de, D: Deserializer<'de>>(source: D) -> Result<(Value, Vec<String>), D::Error> {
-    let duplicates = RefCell::new(Vec::new());
+    let duplicates = RefCell::new(Duplicates::default());
     let value = Seed { duplicates: &duplicates, path: &Path::Root }.deserialize(source)?;
-    Ok((value, duplicates.into_inner()))
+    Ok((value, duplicates.into_inner().texts))
 }
 
 /// The same for a document that must be an object.
@@ -70,8 +70,21 @@ impl Path<'_> {
     }
 }
 
+#[derive(Default)]
+struct Duplicates {
+    texts: Vec<String>,
+    /// Bytes of all paths that were written, repeated ones too: a path may be as long as the document.
+    written: usize,
+}
+
+impl Duplicates {
+    fn has_room(&self) -> bool {
+        self.texts.len() < MAX_STRICT_ERRORS && self.written < MAX_STRICT_TEXT
+    }
+}
+
 struct Seed<'a> {
-    duplicates: &'a RefCell<Vec<String>>,
+    duplicates: &'a RefCell<Duplicates>,
     path: &'a Path<'a>,
 }
 
@@ -130,13 +143,14 @@ impl<'de> Visitor<'de> for Seed<'_> {
         while let Some(key) = access.next_key::<String>()? {
             let path = Path::Key { parent: self.path, key: &key };
             let value = access.next_value_seed(Seed { duplicates: self.duplicates, path: &path })?;
-            if map.contains_key(&key) && self.duplicates.borrow().len() < MAX_STRICT_ERRORS {
+            if map.contains_key(&key) && self.duplicates.borrow().has_room() {
                 let mut full = String::new();
                 path.write(&mut full);
                 let text = format!("duplicate field {}", quote(&full));
                 let mut duplicates = self.duplicates.borrow_mut();
-                if !duplicates.contains(&text) {
-                    duplicates.push(text);
+                duplicates.written += text.len();
+                if !duplicates.texts.contains(&text) {
+                    duplicates.texts.push(text);
                 }
             }
             map.insert(key, value);

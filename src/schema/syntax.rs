@@ -1,7 +1,7 @@
 //! What Go's JSON scanner says about a malformed document. Only errors come here.
 
 /// Upstream's bound on nesting is far beyond what the parser's own allows; both are an error of the client.
-const TOO_DEEP: &str = "exceeded max depth";
+const TOO_DEEP: &str = "exceeded max depth of 127 levels";
 
 /// Go's text for a document that serde_json refused with `error`.
 pub fn describe(body: &[u8], error: &serde_json::Error) -> String {
@@ -64,7 +64,7 @@ impl Scanner<'_> {
 
     fn nested(&mut self, inner: fn(&mut Self) -> Result<(), Fault>) -> Result<(), Fault> {
         self.depth += 1;
-        if self.depth > 128 {
+        if self.depth > coracle_apimachinery::json::DECODER_DEPTH {
             return Err(Fault::Depth);
         }
         self.at += 1;

@@ -17,7 +17,7 @@ use coracle_apimachinery::{quantity, time};
 /// Upstream stops collecting strict errors here.
 pub(super) const MAX_STRICT_ERRORS: usize = 100;
 /// Text that may go into strict errors, in bytes: each names its path, which may be as long as the body.
-const MAX_STRICT_TEXT: usize = 1024 * 1024;
+pub(super) const MAX_STRICT_TEXT: usize = 1024 * 1024;
 /// What empty objects of a body may grow to by fields that Go always writes, in bytes; no larger object can be stored.
 pub(super) const MAX_FILLED: usize = 1536 * 1024;
 pub(super) const TOO_LARGE: &str = "Request entity too large: limit is 1572864";

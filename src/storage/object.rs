@@ -121,9 +121,7 @@ pub fn splice_metadata(
 /// # Errors
 /// 500 when the bytes are not what this program writes.
 pub fn decode(value: &[u8], revision: u64) -> Result<Value, Status> {
-    // One check of the encoding costs less than one for each string.
-    let text = std::str::from_utf8(value).map_err(Status::internal)?;
-    let mut object: Value = serde_json::from_str(text).map_err(Status::internal)?;
+    let mut object: Value = coracle_apimachinery::json::from_slice(value).map_err(Status::internal)?;
     set_revision(&mut object, revision);
     Ok(object)
 }

@@ -102,7 +102,7 @@ impl Objects {
 
 /// Decodes a stored row.
 pub fn decode<T: DeserializeOwned>(row: &KeyValue) -> Result<T, ObjectError> {
-    serde_json::from_slice(&row.value)
+    coracle_apimachinery::json::from_slice(&row.value)
         .map_err(|source| ObjectError::Damaged { key: String::from_utf8_lossy(&row.key).into_owned(), source })
 }
 

@@ -64,7 +64,7 @@ pub static RANGE: Strategy = Strategy {
             errors.extend(ranges(new));
             return errors;
         }
-        vec![FieldError::invalid("spec.cidrs", now.to_vec(), IMMUTABLE)]
+        ErrorList::from([FieldError::invalid("spec.cidrs", now.to_vec(), IMMUTABLE)])
     },
     ..Strategy::DEFAULT
 };
@@ -72,11 +72,11 @@ pub static RANGE: Strategy = Strategy {
 fn ranges(object: &Value) -> ErrorList {
     let cidrs = list(object, "/spec/cidrs");
     match cidrs.len() {
-        0 => return vec![FieldError::required("spec.cidrs", "at least one CIDR required")],
+        0 => return ErrorList::from([FieldError::required("spec.cidrs", "at least one CIDR required")]),
         1 | 2 => {}
         _ => {
             let why = "may only hold up to 2 values";
-            return vec![FieldError::invalid("spec.cidrs", object["spec"].clone(), why)];
+            return ErrorList::from([FieldError::invalid("spec.cidrs", object["spec"].clone(), why)]);
         }
     }
     let mut errors = ErrorList::new();

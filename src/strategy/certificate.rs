@@ -1,5 +1,7 @@
 //! CertificateSigningRequests: what may be requested, and which subresource may say what about it.
 
+use std::collections::{HashMap, HashSet};
+
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
@@ -72,8 +74,9 @@ fn stamp(context: &Context<'_>, new: &mut Value, old: &Value) {
     let kept: Vec<&str> =
         ["Approved", "Denied"].into_iter().filter(|kind| signs && count(new, kind) == count(old, kind)).collect();
     let Some(all) = new.pointer_mut("/status/conditions").and_then(Value::as_array_mut) else { return };
+    let stored: HashMap<&str, &Value> = conditions(old).iter().rev().map(|one| (text(one, "/type"), one)).collect();
     for condition in all {
-        let before = conditions(old).iter().find(|before| before["type"] == condition["type"]);
+        let before = stored.get(text(condition, "/type")).copied();
         if let Some(before) = before.filter(|_| kept.contains(&text(condition, "/type"))) {
             *condition = before.clone();
             continue;
@@ -117,7 +120,8 @@ fn spec(spec: &Value) -> ErrorList {
     let at = |i: usize| format!("spec.usages[{i}]");
     let odd = usages.iter().enumerate().filter(|(_, usage)| !USAGES.contains(usage));
     errors.extend(odd.map(|(i, usage)| FieldError::not_supported(at(i), *usage, &USAGES)));
-    let again = usages.iter().enumerate().filter(|(i, usage)| usages[..*i].contains(usage));
+    let mut seen = HashSet::new();
+    let again = usages.iter().enumerate().filter(|(_, usage)| !seen.insert(**usage));
     errors.extend(again.map(|(i, usage)| FieldError::duplicate(at(i), *usage)));
     let signer = text(spec, "/signerName");
     if signer == LEGACY_UNKNOWN {
@@ -136,13 +140,13 @@ fn spec(spec: &Value) -> ErrorList {
 fn signer_name(name: &str) -> ErrorList {
     const FIELD: &str = "spec.signerName";
     if name.is_empty() {
-        return vec![FieldError::required(FIELD, "")];
+        return ErrorList::from([FieldError::required(FIELD, "")]);
     }
     let (domain, path) = match name.split('/').collect::<Vec<_>>()[..] {
         [domain, path] => (domain, path),
         _ => {
             let why = "must be a fully qualified domain and path of the form 'example.com/signer-name'";
-            return vec![FieldError::invalid(FIELD, name, why)];
+            return ErrorList::from([FieldError::invalid(FIELD, name, why)]);
         }
     };
     let mut errors = ErrorList::new();
@@ -178,6 +182,7 @@ fn status_conditions(new: &Value, old: Option<&Value>) -> ErrorList {
         return ErrorList::new();
     }
     let mut errors = ErrorList::new();
+    let mut seen = HashSet::new();
     for (i, condition) in all.iter().enumerate() {
         let (kind, status) = (text(condition, "/type"), text(condition, "/status"));
         if kind.is_empty() {
@@ -189,12 +194,12 @@ fn status_conditions(new: &Value, old: Option<&Value>) -> ErrorList {
         } else if !known.contains(&status) {
             errors.push(FieldError::not_supported(format!("{FIELD}[{i}].status"), status, known));
         }
-        let before = |kind: &str| all[..i].iter().any(|other| other["type"] == kind);
+        let before = |kind: &str| seen.contains(kind);
         if (kind == "Approved" && before("Denied")) || (kind == "Denied" && before("Approved")) {
             let why = "Approved and Denied conditions are mutually exclusive";
             errors.push(FieldError::invalid(FIELD, kind, why));
         }
-        if before(kind) {
+        if !seen.insert(kind) {
             errors.push(FieldError::duplicate(format!("{FIELD}[{i}].type"), kind));
         }
     }

@@ -1,5 +1,7 @@
 //! ConfigMaps and Secrets: keys, size, immutability, and what a Secret's type requires.
 
+use std::collections::BTreeMap;
+
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
@@ -132,7 +134,7 @@ fn secret(object: &Value) -> ErrorList {
             match decoded(key) {
                 None => errors.push(required(key)),
                 Some(bytes) => {
-                    if let Err(e) = serde_json::from_slice::<serde_json::Map<String, Value>>(&bytes) {
+                    if let Err(e) = serde_json::from_slice::<BTreeMap<String, serde::de::IgnoredAny>>(&bytes) {
                         errors.push(FieldError::invalid(
                             format!("data[{key}]"),
                             REDACTED,

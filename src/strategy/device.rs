@@ -44,7 +44,7 @@ pub static TEMPLATE: Strategy = Strategy {
     gated: &[gated::device_claim("spec.spec.devices")],
     validate_create: |context, new| {
         let spec = Field::new(&new["spec"], "spec");
-        [template_metadata(&spec.get("metadata")), claim(context, &spec.get("spec.devices"))].concat()
+        ErrorList::from([template_metadata(&spec.get("metadata")), claim(context, &spec.get("spec.devices"))])
     },
     ..Strategy::DEFAULT
 };
@@ -54,7 +54,7 @@ pub static SLICE: Strategy = Strategy {
     gated: gated::DEVICE_SLICE,
     validate_create: |_, new| slice(&Field::new(&new["spec"], "spec")),
     validate_update: |context, new, old| {
-        [fixed::changes(context, new, old), slice(&Field::new(&new["spec"], "spec"))].concat()
+        ErrorList::from([fixed::changes(context, new, old), slice(&Field::new(&new["spec"], "spec"))])
     },
     warnings: warnings::cluster::resource_slice,
     generation: true,

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use coracle_apimachinery::field::{ErrorList, FieldError};
+use coracle_apimachinery::field::{ErrorList, ErrorType, FieldError};
 use coracle_apimachinery::quantity::Quantity;
 use coracle_apimachinery::regexp;
 use serde_json::Value;
@@ -139,7 +139,7 @@ impl<'v, 'p> Field<'v, 'p> {
     }
 
     pub fn invalid(&self, detail: impl Into<String>) -> FieldError {
-        FieldError::invalid(self.to_string(), self.value.clone(), detail)
+        FieldError::showing(ErrorType::Invalid, self.to_string(), self.value, detail)
     }
 
     pub fn forbidden(&self, detail: impl Into<String>) -> FieldError {
@@ -147,11 +147,11 @@ impl<'v, 'p> Field<'v, 'p> {
     }
 
     pub fn duplicate(&self) -> FieldError {
-        FieldError::duplicate(self.to_string(), self.value.clone())
+        FieldError::showing(ErrorType::Duplicate, self.to_string(), self.value, "")
     }
 
     pub fn not_found(&self) -> FieldError {
-        FieldError::not_found(self.to_string(), self.value.clone())
+        FieldError::showing(ErrorType::NotFound, self.to_string(), self.value, "")
     }
 
     /// The values in upstream's order.

@@ -177,7 +177,7 @@ fn lease(spec: &Field) -> ErrorList {
 /// ControllerRevisions.
 pub static REVISION: Strategy = Strategy {
     validate_create: |_, new| revision(&Field::new(new, "")),
-    validate_update: |context, new, old| [revision(&Field::new(new, "")), changes(context, new, old)].concat(),
+    validate_update: |context, new, old| ErrorList::from([revision(&Field::new(new, "")), changes(context, new, old)]),
     ..Strategy::DEFAULT
 };
 

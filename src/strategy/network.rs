@@ -1,5 +1,7 @@
 //! Ingresses, IngressClasses and NetworkPolicies.
 
+use std::collections::HashSet;
+
 use coracle_apimachinery::field::{ErrorList, FieldError};
 use coracle_apimachinery::names;
 use serde_json::Value;
@@ -240,7 +242,7 @@ fn policy(new: &Value, old: Option<&Value>) -> ErrorList {
 }
 
 /// The ranges that a policy names already: they stay valid.
-fn ranges(policy: &Value) -> Vec<&str> {
+fn ranges(policy: &Value) -> HashSet<&str> {
     let rules = |direction: &str, peers: &'static str| {
         let rules = policy["spec"][direction].as_array().into_iter().flatten();
         rules.flat_map(move |rule| rule[peers].as_array().into_iter().flatten())
@@ -277,7 +279,7 @@ fn policy_port(port: &Field, errors: &mut ErrorList) {
     }
 }
 
-fn peer(peer: &Field, known: &[&str], errors: &mut ErrorList) {
+fn peer(peer: &Field, known: &HashSet<&str>, errors: &mut ErrorList) {
     let block = peer.get("ipBlock");
     let selectors = ["podSelector", "namespaceSelector"].into_iter().filter(|key| peer.get(key).is_set());
     let mut count = 0;
@@ -295,9 +297,9 @@ fn peer(peer: &Field, known: &[&str], errors: &mut ErrorList) {
     }
 }
 
-fn ip_block(block: &Field, known: &[&str], errors: &mut ErrorList) {
+fn ip_block(block: &Field, known: &HashSet<&str>, errors: &mut ErrorList) {
     let check = |range: &Field, errors: &mut ErrorList| {
-        if !known.contains(&range.text()) {
+        if !known.contains(range.text()) {
             range.check(errors, range_faults);
         }
         parse_range(range.text())

@@ -1,5 +1,7 @@
 //! Nodes and what is said of them: taints, tolerations, RuntimeClasses.
 
+use std::collections::HashSet;
+
 use coracle_apimachinery::field::{ErrorList, FieldError};
 use coracle_apimachinery::names;
 use serde_json::{Value, json};
@@ -75,7 +77,8 @@ fn node_update(new: &Value, old: &Value) -> ErrorList {
     let mut errors = amounts(new);
     let (is, was) = (&new["spec"], &old["spec"]);
     let addresses = new["status"]["addresses"].as_array().map(Vec::as_slice).unwrap_or_default();
-    for (i, address) in addresses.iter().enumerate().filter(|(i, address)| addresses[..*i].contains(address)) {
+    let mut seen = HashSet::new();
+    for (i, address) in addresses.iter().enumerate().filter(|(_, address)| !seen.insert(*address)) {
         errors.push(FieldError::duplicate(format!("status.addresses[{i}]"), address.clone()));
     }
     if was["podCIDRs"].as_array().is_some_and(|ranges| !ranges.is_empty()) && was["podCIDRs"] != is["podCIDRs"] {
@@ -92,7 +95,7 @@ fn node_update(new: &Value, old: &Value) -> ErrorList {
 
 fn taints(taints: &Field) -> ErrorList {
     let mut errors = ErrorList::new();
-    let mut seen = Vec::new();
+    let mut seen = HashSet::new();
     for taint in taints.items() {
         let (key, value, effect) = (taint.get("key"), taint.get("value"), taint.get("effect"));
         key.check(&mut errors, names::qualified_name);
@@ -105,12 +108,11 @@ fn taints(taints: &Field) -> ErrorList {
         } else {
             effect.check_one_of(&mut errors, &EFFECTS);
         }
-        if seen.contains(&(key.text(), effect.text())) {
+        if !seen.insert((key.text(), effect.text())) {
             let mut error = internal::shown_as("core.Taint", taint.duplicate());
             error.detail = "taints must be unique by key and effect pair".to_owned();
             errors.push(error);
         }
-        seen.push((key.text(), effect.text()));
     }
     errors
 }
@@ -169,10 +171,9 @@ fn runtime_class(class: &Field) -> ErrorList {
     errors.extend(labels(&class.get("scheduling.nodeSelector")));
     let all = class.get("scheduling.tolerations");
     errors.extend(tolerations(&all));
-    let same =
-        |one: &Value, other: &Value| ["key", "operator", "value", "effect"].iter().all(|key| one[key] == other[key]);
-    for (i, toleration) in all.items().enumerate() {
-        if all.list()[..i].iter().any(|other| same(other, toleration.value)) {
+    let mut seen = HashSet::new();
+    for toleration in all.items() {
+        if !seen.insert(["key", "operator", "value", "effect"].map(|key| &toleration.value[key])) {
             errors.push(toleration.duplicate());
         }
     }

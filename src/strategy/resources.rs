@@ -12,6 +12,9 @@ use super::field::Field;
 use super::value::null_if_empty;
 use super::{Context, Strategy, warnings};
 
+/// Names of a pod's claims that an error lists.
+const CLAIMS_SHOWN: usize = 32;
+
 /// Resources that are counted in whole ones.
 const COUNTED: [&str; 9] = [
     "configmaps",
@@ -128,7 +131,7 @@ fn within_limit(name: &str, request: &Field, requests: &Field, limits: &Field, e
 }
 
 fn claim_names(claims: &Field, known: &BTreeSet<&str>, errors: &mut ErrorList) {
-    let mut seen: Vec<(&str, &str)> = Vec::new();
+    let mut seen: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for claim in claims.items() {
         let (name, request) = (claim.get("name").text(), claim.get("request"));
         if name.is_empty() {
@@ -136,15 +139,14 @@ fn claim_names(claims: &Field, known: &BTreeSet<&str>, errors: &mut ErrorList) {
             continue;
         }
         request.check_set(errors, names::dns1123_label);
-        let overlaps = |(other, part): &(&str, &str)| {
-            *other == name && (part.is_empty() || request.is_empty() || *part == request.text())
-        };
-        if seen.iter().any(overlaps) {
+        let requests = seen.entry(name).or_default();
+        if requests.contains("") || requests.contains(request.text()) || (request.is_empty() && !requests.is_empty()) {
             errors.push(FieldError::duplicate(claim.to_string(), name));
         }
-        seen.push((name, request.text()));
-        if !known.contains(name) {
-            let all: Vec<&str> = known.iter().copied().collect();
+        requests.insert(request.text());
+        if !known.contains(name) && !errors.is_full() {
+            let all: Vec<&str> =
+                known.iter().copied().take(CLAIMS_SHOWN).filter(|name| name.len() <= names::LABEL_MAX).collect();
             let which = if all.is_empty() { " which is empty".to_owned() } else { format!(": {}", all.join(", ")) };
             let mut error = FieldError::not_found(claim.to_string(), name);
             error.detail = format!("must be one of the names in pod.spec.resourceClaims{which}");
@@ -328,8 +330,8 @@ fn scope_allows(scope: &str, resource: &str) -> bool {
 fn quota(spec: &Field) -> ErrorList {
     let mut errors = quota_amounts(spec);
     let hard = spec.get("hard");
-    let unfit =
-        |scope: &str| hard.entries().filter(|(name, _)| is_quota_resource(name) && !scope_allows(scope, name)).count();
+    let standard: Vec<&str> = hard.entries().map(|(name, _)| name).filter(|name| is_quota_resource(name)).collect();
+    let unfit = |scope: &str| standard.iter().filter(|name| !scope_allows(scope, name)).count();
     let is_known =
         |scope: &str| POD_SCOPES.contains(&scope) || matches!(scope, "PriorityClass" | "VolumeAttributesClass");
     let conflict = |all: &[&str]| {
@@ -339,6 +341,9 @@ fn quota(spec: &Field) -> ErrorList {
     let scopes = spec.get("scopes");
     let all: Vec<&str> = scopes.list().iter().filter_map(Value::as_str).collect();
     for scope in &all {
+        if errors.is_full() {
+            return errors;
+        }
         if !is_known(scope) {
             errors.push(scopes.invalid("unsupported scope"));
         }
@@ -348,6 +353,9 @@ fn quota(spec: &Field) -> ErrorList {
     let expressions = spec.get("scopeSelector.matchExpressions");
     let mut selected = Vec::new();
     for requirement in expressions.items() {
+        if errors.is_full() {
+            return errors;
+        }
         // Upstream blames the list instead of the item.
         let at = |key: &str| format!("{expressions}.{key}");
         let (scope, operator) = (requirement.get("scopeName").text(), requirement.get("operator").text());

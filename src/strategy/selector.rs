@@ -85,7 +85,7 @@ fn requirement(requirement: &Field, of_node: bool) -> ErrorList {
 pub fn node_selector(selector: &Field) -> ErrorList {
     let terms = selector.get("nodeSelectorTerms");
     if terms.is_empty() {
-        return vec![terms.required("must have at least one node selector term")];
+        return ErrorList::from([terms.required("must have at least one node selector term")]);
     }
     terms.items().flat_map(|term| node_selector_term(&term, true)).collect()
 }

@@ -24,7 +24,7 @@ macro_rules! checked {
         Strategy {
             validate_create: |_, new| $check(&Field::new(new, "")),
             validate_update: |context: &Context<'_>, new, old| {
-                [$check(&Field::new(new, "")), fixed::changes(context, new, old)].concat()
+                ErrorList::from([$check(&Field::new(new, "")), fixed::changes(context, new, old)])
             },
             ..Strategy::DEFAULT
         }
@@ -45,7 +45,7 @@ pub static DRIVER: Strategy = Strategy {
 };
 /// CSINodes.
 pub static NODE: Strategy = Strategy {
-    validate_update: |_, new, old| [node(&Field::new(new, "")), changed_drivers(new, old)].concat(),
+    validate_update: |_, new, old| ErrorList::from([node(&Field::new(new, "")), changed_drivers(new, old)]),
     unconditional_update: false,
     ..checked!(node)
 };
@@ -64,13 +64,12 @@ fn storage_class(class: &Field) -> ErrorList {
         class.get("reclaimPolicy").check_one_of(&mut errors, &["Delete", "Retain"]);
     }
     class.get("volumeBindingMode").check_one_of(&mut errors, &["Immediate", "WaitForFirstConsumer"]);
-    let mut seen: Vec<BTreeMap<&str, BTreeSet<&str>>> = Vec::new();
+    let mut seen = BTreeSet::new();
     for term in class.get("allowedTopologies").items() {
         let labels = topology(&term.get("matchLabelExpressions"), &mut errors);
-        if seen.contains(&labels) {
+        if !seen.insert(labels) {
             errors.push(FieldError::duplicate(term.get("matchLabelExpressions").to_string(), ""));
         }
-        seen.push(labels);
     }
     errors
 }

@@ -54,7 +54,7 @@ pub fn check(world: &World, request: &Request<'_>) -> Result<(), Status> {
         }
         _ => None,
     };
-    refused.map_or(Ok(()), |error| Err(Status::invalid(request.group, request.kind, request.name, &vec![error])))
+    refused.map_or(Ok(()), |error| Err(Status::invalid(request.group, request.kind, request.name, &[error])))
 }
 
 fn kind_of(kind: &Value) -> (&str, &str) {

@@ -57,7 +57,7 @@ impl Api {
     /// Reads one object from the API (not from a cache).
     pub async fn get<T: DeserializeOwned>(&self, resource: &Resource, key: &Key) -> Result<T, ApiError> {
         let bytes = self.get_path(&resource.object(key.namespace(), key.name())).await?;
-        Ok(serde_json::from_slice(&bytes)?)
+        Ok(crate::json::from_slice(&bytes)?)
     }
 
     /// Reads any path.
@@ -98,7 +98,7 @@ impl Api {
         object: &Object,
         status: &impl Serialize,
     ) -> Result<Arc<Object>, ApiError> {
-        let mut body: Value = serde_json::from_slice(&object.bytes)?;
+        let mut body: Value = crate::json::from_slice(&object.bytes)?;
         if let Some(fields) = body.as_object_mut() {
             fields.insert("status".to_owned(), serde_json::to_value(status)?);
             fields.entry("apiVersion").or_insert_with(|| resource.api_version().into());
@@ -187,6 +187,6 @@ fn subresource_path(resource: &Resource, key: &Key, subresource: &str) -> String
 
 /// Whether an object that is marked as deleted has neither a grace period nor a finalizer left, and so is gone already.
 fn is_removed(answer: &[u8]) -> bool {
-    let object: Value = serde_json::from_slice(answer).unwrap_or_default();
+    let object: Value = crate::json::from_slice(answer).unwrap_or_default();
     object["metadata"]["deletionGracePeriodSeconds"] == 0 && object["metadata"]["finalizers"].is_null()
 }

@@ -159,7 +159,7 @@ impl Client {
         content_type: &str,
         body: Vec<u8>,
     ) -> ApiResult<T> {
-        Ok(serde_json::from_slice(&self.send(method, path, content_type, body).await?)?)
+        Ok(crate::json::from_slice(&self.send(method, path, content_type, body).await?)?)
     }
 
     /// GET of an object or list.

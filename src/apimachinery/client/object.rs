@@ -106,7 +106,7 @@ pub struct Object {
 impl Object {
     /// Decodes the whole object.
     pub fn decode<T: DeserializeOwned>(&self) -> Result<T, serde_json::Error> {
-        serde_json::from_slice(&self.bytes)
+        crate::json::from_slice(&self.bytes)
     }
 
     /// Whether the JSON contains a text: a cheap test for a rare field before [`Object::decode`].

@@ -131,8 +131,11 @@ fn accept(before: &Value, mut after: Value, api_version: &str) -> Result<Value, 
         match &new[key] {
             Value::Null => drop(metadata.as_object_mut().and_then(|metadata| metadata.remove(key))),
             Value::Object(entries) if entries.values().all(Value::is_string) => {
-                let faults =
-                    if key == "labels" { labels(&Field::new(&new[key], "metadata.labels")) } else { Vec::new() };
+                let faults = if key == "labels" {
+                    labels(&Field::new(&new[key], "metadata.labels"))
+                } else {
+                    Default::default()
+                };
                 if let Some(fault) = faults.first() {
                     return Err(format!("invalid metadata: {fault}"));
                 }
@@ -182,7 +185,8 @@ pub async fn open<'a>(
         return Ok(());
     }
     let mut values: Vec<&mut Bytes> = values.into_iter().filter(|value| !value.is_empty()).collect();
-    let read = values.iter().map(|value| serde_json::from_slice(value)).collect::<Result<Vec<Value>, _>>();
+    let read =
+        values.iter().map(|value| coracle_apimachinery::json::from_slice(value)).collect::<Result<Vec<Value>, _>>();
     let mut objects = read.map_err(Status::internal)?;
     Box::pin(convert(dialer, resource, version, &mut objects)).await?;
     for (value, object) in values.iter_mut().zip(objects) {

@@ -26,7 +26,7 @@ pub struct Definition {
 impl Definition {
     /// A definition from its JSON in Go form, and that JSON.
     pub fn new(stored: Bytes, revision: u64) -> (Definition, Value) {
-        let value: Value = serde_json::from_slice(&stored).unwrap_or_default();
+        let value: Value = coracle_apimachinery::json::from_slice(&stored).unwrap_or_default();
         let mut shape = Sha256::new();
         // Writing to a digest does not fail.
         let _ = serde_json::to_writer(&mut shape, &value["spec"]);
@@ -36,7 +36,7 @@ impl Definition {
     }
 
     fn read(&self) -> Value {
-        serde_json::from_slice(&self.stored).unwrap_or_default()
+        coracle_apimachinery::json::from_slice(&self.stored).unwrap_or_default()
     }
 
     /// The types of all versions.

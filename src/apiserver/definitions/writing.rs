@@ -16,8 +16,8 @@ use coracle_schema::structural;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
-/// From so many errors on the objects within an object are not checked any more.
-const ERRORS_MAX: usize = 1000;
+/// Finalizers of one object that get a warning; fewer fit into the headers of a response.
+const WARNED_MAX: usize = 100;
 
 /// CustomResourceDefinitions.
 pub static DEFINITION: Strategy = Strategy {
@@ -81,7 +81,7 @@ fn finalizer_warnings(object: &Value) -> Vec<String> {
             quote(name)
         )
     };
-    plain.map(text).collect()
+    plain.take(WARNED_MAX).map(text).collect()
 }
 
 /// What the schema and the rules of a version say of a custom resource.
@@ -95,7 +95,7 @@ pub fn check(resource: &Resource, version: &str, subresource: &str, new: &Value,
     };
     check_replicas(resource, new, &mut errors);
     for (path, object) in structural::embedded(schema, new) {
-        if errors.len() < ERRORS_MAX {
+        if !errors.is_full() {
             check_embedded(&path, object, &mut errors);
         }
     }
@@ -107,7 +107,7 @@ pub fn check(resource: &Resource, version: &str, subresource: &str, new: &Value,
         use ErrorType::{NotSupported, Required, TooLong, TooMany, TypeInvalid};
         matches!(error.kind, NotSupported | Required | TooLong | TooMany | TypeInvalid)
     };
-    if errors.iter().any(blocks) {
+    if errors.is_full() || errors.iter().any(blocks) {
         let why = "some validation rules were not checked because the object was invalid; correct the existing errors to complete validation";
         errors.push(FieldError::invalid("<nil>", Value::Null, why));
     } else {

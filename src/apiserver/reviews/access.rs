@@ -9,6 +9,10 @@ use coracle_apimachinery::field::FieldError;
 use coracle_apimachinery::status::Status;
 use serde_json::{Map, Value, json};
 
+/// Bytes of the rules in a SelfSubjectRulesReview, and what each of their items counts beside its length.
+const RULES_SIZE_MAX: usize = 2 * 1024 * 1024;
+const ITEM_SIZE: usize = 32;
+
 const NON_RESOURCE: &str = "authorization.NonResourceAttributes";
 const AUTHORIZATION: &str = "authorization.k8s.io";
 
@@ -117,7 +121,15 @@ impl Answers {
             errors.push("webhook authorizer does not support user rule resolution".to_owned());
         }
         let (mut resources, mut paths) = (Vec::new(), Vec::new());
-        for rule in rules {
+        let (mut size, mut is_cut) = (0, false);
+        for rule in rules.iter().flat_map(|rules| rules.iter()) {
+            let lists = [&rule.verbs, &rule.api_groups, &rule.resources, &rule.resource_names, &rule.non_resource_urls];
+            size += lists.into_iter().flatten().map(|item| ITEM_SIZE + item.len()).sum::<usize>();
+            if size > RULES_SIZE_MAX {
+                errors.push(format!("the rules exceed the limit of {RULES_SIZE_MAX} bytes"));
+                is_cut = true;
+                break;
+            }
             let mut value = Map::from_iter([("verbs".to_owned(), json!(rule.verbs))]);
             if rule.non_resource_urls.is_empty() {
                 value.insert("apiGroups".to_owned(), json!(rule.api_groups));
@@ -131,8 +143,7 @@ impl Answers {
                 paths.push(Value::Object(value));
             }
         }
-        let mut status =
-            json!({ "resourceRules": resources, "nonResourceRules": paths, "incomplete": is_node || has_webhooks });
+        let mut status = json!({ "resourceRules": resources, "nonResourceRules": paths, "incomplete": is_node || has_webhooks || is_cut });
         if !errors.is_empty() {
             status["evaluationError"] = errors.join(", ").into();
         }

@@ -53,7 +53,7 @@ pub async fn issue(
         let given = text(&request["metadata"], key);
         if !given.is_empty() && given != wanted {
             let why = format!("must match the service account {key} if specified");
-            let errors = vec![FieldError::invalid(format!("metadata.{key}"), given, why)];
+            let errors = [FieldError::invalid(format!("metadata.{key}"), given, why)];
             return Err(Status::invalid(GROUP, KIND, name, &errors));
         }
     }
@@ -89,9 +89,17 @@ pub async fn issue(
         ..TokenSpec::default()
     };
     bind(answers, &request["spec"]["boundObjectRef"], &mut spec)?;
+    let policy = answers.tokens.policy();
+    if let Some(limit) = policy.max_seconds.filter(|limit| *limit < spec.expiration) {
+        (spec.expiration, request["spec"]["expirationSeconds"]) = (limit, limit.into());
+    }
     let asked = spec.expiration;
     let api = answers.tokens.api_audiences();
-    if spec.pod.is_some() && asked == WARN_ONLY_EXPIRATION && spec.audiences.iter().all(|a| api.contains(a)) {
+    if !policy.is_never_extended
+        && spec.pod.is_some()
+        && asked == WARN_ONLY_EXPIRATION
+        && spec.audiences.iter().all(|a| api.contains(a))
+    {
         (spec.warn_after, spec.expiration) = (asked, EXTENDED_EXPIRATION);
     }
     let token =
@@ -122,7 +130,7 @@ fn prepare(request: &mut Value, account: &Meta, namespace: &str) -> Result<(), S
     } else {
         return Ok(());
     };
-    let errors = vec![FieldError::invalid("spec.expirationSeconds", seconds, why)];
+    let errors = [FieldError::invalid("spec.expirationSeconds", seconds, why)];
     Err(Status::invalid(GROUP, KIND, "", &errors))
 }
 

@@ -130,6 +130,10 @@ fn budgets_of(call: &Call<'_>, pod: &Value) -> Result<Vec<Value>, Status> {
         if selector.is_some_and(|s| s.matches(labels)) {
             budgets.push(budget);
         }
+        // A second one already fails the eviction.
+        if budgets.len() > 1 {
+            break;
+        }
     }
     Ok(budgets)
 }

@@ -67,7 +67,7 @@ pub fn write_back(call: &Call<'_>, scale: &Value, old: &Value) -> Result<Value, 
     let replicas = scale.pointer("/spec/replicas").and_then(Value::as_i64).unwrap_or(0);
     if replicas < 0 {
         let why = "must be greater than or equal to 0";
-        let errors = vec![FieldError::invalid("spec.replicas", replicas, why)];
+        let errors = [FieldError::invalid("spec.replicas", replicas, why)];
         return Err(Status::invalid("autoscaling", "Scale", &call.info.name, &errors));
     }
     let mut object = old.clone();

@@ -1,6 +1,8 @@
 //! How everything else is printed: network, nodes, access, policy.
 
-use super::format::{age, flag, human_duration, items, labels, name, number, or, scalar, selector, since, some, text};
+use super::format::{
+    age, first_of, flag, human_duration, items, labels, name, number, or, scalar, selector, since, some, text,
+};
 use super::{Column, Printer};
 use crate::storage::object::meta;
 use serde_json::{Value, json};
@@ -99,20 +101,23 @@ pub const INGRESS_CLASS: Printer = Printer {
 pub const ENDPOINTS: Printer = Printer {
     columns: &[Column::NAME, Column::text("Endpoints"), AGE],
     cells: |endpoints| {
-        let mut all = Vec::new();
+        const SHOWN: usize = 3;
+        let (mut first, mut count) = (Vec::new(), 0);
         for subset in items(endpoints, "/subsets") {
             let addresses = || items(subset, "/addresses").map(|a| text(a, "/ip"));
-            if items(subset, "/ports").len() == 0 {
-                all.extend(addresses().map(str::to_owned));
+            let ports = items(subset, "/ports").len();
+            count += addresses().count() * ports.max(1);
+            if ports == 0 {
+                first.extend(addresses().take(SHOWN).map(str::to_owned));
             }
-            for port in items(subset, "/ports") {
+            for port in items(subset, "/ports").take(SHOWN) {
                 let port = number(port, "/port");
-                all.extend(
-                    addresses().map(|a| if a.contains(':') { format!("[{a}]:{port}") } else { format!("{a}:{port}") }),
-                );
+                let pair = |a: &str| if a.contains(':') { format!("[{a}]:{port}") } else { format!("{a}:{port}") };
+                first.extend(addresses().take(SHOWN).map(pair));
             }
+            first.truncate(SHOWN);
         }
-        vec![name(endpoints), json!(some(&all, 3, "<none>")), age(endpoints)]
+        vec![name(endpoints), json!(first_of(&first, count, "<none>")), age(endpoints)]
     },
 };
 

@@ -106,10 +106,15 @@ pub fn containers(object: &Value, pointer: &str) -> [Value; 2] {
 
 /// The first `max` items and how many more there are; `<unset>` (or what `empty` says) when there are none.
 pub fn some(all: &[String], max: usize, empty: &str) -> String {
-    if all.len() > max {
-        return format!("{} + {} more...", all[..max].join(","), all.len() - max);
+    first_of(&all[..all.len().min(max)], all.len(), empty)
+}
+
+/// The same of `count` items, of which only those that are shown exist.
+pub fn first_of(shown: &[String], count: usize, empty: &str) -> String {
+    if count > shown.len() {
+        return format!("{} + {} more...", shown.join(","), count - shown.len());
     }
-    or(&all.join(","), empty).to_owned()
+    or(&shown.join(","), empty).to_owned()
 }
 
 pub use coracle_apimachinery::conditions::is_true_json as condition;

@@ -3,6 +3,7 @@
 use super::format::{age, condition, flag, items, name, number, or, since, text};
 use super::{Column, Printer};
 use serde_json::{Value, json};
+use std::collections::{HashMap, HashSet};
 
 pub const POD: Printer = Printer {
     columns: &[
@@ -40,7 +41,10 @@ fn cells(pod: &Value) -> Vec<Value> {
     let gates = match gates.len() {
         0 => "<none>".to_owned(),
         all => {
-            let open = gates.filter(|g| condition(pod, text(g, "/conditionType"))).count();
+            // Of several conditions of one type, the first counts.
+            let conditions = items(pod, "/status/conditions").rev();
+            let states: HashMap<&str, &str> = conditions.map(|c| (text(c, "/type"), text(c, "/status"))).collect();
+            let open = gates.filter(|g| states.get(text(g, "/conditionType")) == Some(&"True")).count();
             format!("{open}/{all}")
         }
     };
@@ -55,10 +59,6 @@ fn cells(pod: &Value) -> Vec<Value> {
         json!(or(text(pod, "/status/nominatedNodeName"), "<none>")),
         json!(gates),
     ]
-}
-
-fn is_sidecar(pod: &Value, name: &str) -> bool {
-    items(pod, "/spec/initContainers").any(|c| c["name"] == name && c["restartPolicy"] == "Always")
 }
 
 fn summarize(pod: &Value) -> Summary {
@@ -111,8 +111,10 @@ fn later(end: &mut String, container: &Value) {
 fn init_containers(pod: &Value, summary: &mut Summary) -> (bool, i64, String) {
     let (mut sidecar_restarts, mut sidecar_end) = (0, String::new());
     let total = items(pod, "/spec/initContainers").len();
+    let sidecars = items(pod, "/spec/initContainers").filter(|c| c["restartPolicy"] == "Always");
+    let sidecars: HashSet<&str> = sidecars.map(|c| text(c, "/name")).collect();
     for (index, container) in items(pod, "/status/initContainerStatuses").enumerate() {
-        let sidecar = is_sidecar(pod, text(container, "/name"));
+        let sidecar = sidecars.contains(text(container, "/name"));
         summary.restarts += number(container, "/restartCount");
         later(&mut summary.last_end, container);
         if sidecar {

@@ -2,6 +2,7 @@
 //! What an administrator added stays; an object whose annotation `rbac.authorization.kubernetes.io/autoupdate` is `false`
 //! is left alone.
 
+use super::coverage;
 use super::rule::PolicyRule;
 use coracle_apimachinery::client::{ApiError, ApiResult, Client};
 use futures::{StreamExt, TryStreamExt};
@@ -178,9 +179,9 @@ fn repaired(existing: &Value, wanted: &Value) -> Option<Value> {
     } else if wanted.get("rules").is_some() {
         let have: Vec<PolicyRule> = serde_json::from_value(existing["rules"].clone()).unwrap_or_default();
         let want: Vec<PolicyRule> = serde_json::from_value(wanted["rules"].clone()).unwrap_or_default();
-        let missing = want.iter().flat_map(PolicyRule::atoms).filter(|atom| !have.iter().any(|r| r.covers_atom(atom)));
-        let missing: Vec<Value> =
-            super::rule::compact(missing.collect()).iter().filter_map(|rule| serde_json::to_value(rule).ok()).collect();
+        // No limit: the wanted rules are few and fixed.
+        let missing = coverage::missing(&have, &want, usize::MAX).unwrap_or_default().rules();
+        let missing: Vec<Value> = missing.iter().filter_map(|rule| serde_json::to_value(rule).ok()).collect();
         if !missing.is_empty() {
             let mut rules = existing["rules"].as_array().cloned().unwrap_or_default();
             rules.extend(missing);

@@ -5,14 +5,21 @@ use crate::auth::{Attributes, UserInfo};
 use crate::storage::live::Fold;
 use coracle_store::KeyValue;
 use serde::Deserialize;
-use std::collections::{BTreeMap, HashMap};
+use std::cmp::Ordering;
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 /// Key prefix of everything RBAC.
 pub const PREFIX: &str = "/registry/rbac.authorization.k8s.io/";
 
+/// Missing roles that a refusal names.
+const MISSING_MAX: usize = 10;
+
+/// The rules of one role.
+pub type Rules = Arc<Vec<PolicyRule>>;
+
 /// `RoleRef` of a binding.
-#[derive(Clone, Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize)]
 #[serde(default)]
 pub struct RoleRef {
     pub kind: String,
@@ -52,26 +59,40 @@ struct Binding {
     subjects: Vec<Subject>,
 }
 
-/// Bindings of one namespace, or of the cluster.
+/// A binding as it applies to one of its subjects.
+struct Grant {
+    binding: Arc<Binding>,
+    /// Index into its subjects.
+    subject: usize,
+}
+
+/// Bindings of one namespace, or of the cluster. The grants of a user or group are sorted by [`Binding::key`], so that a request
+/// skips all but the first of each role, and a binding is found by binary search.
 #[derive(Default)]
 struct Scope {
     bindings: BTreeMap<String, Arc<Binding>>,
-    users: HashMap<String, Vec<Arc<Binding>>>,
-    groups: HashMap<String, Vec<Arc<Binding>>>,
+    users: HashMap<String, Vec<Grant>>,
+    groups: HashMap<String, Vec<Grant>>,
 }
 
 impl Scope {
+    /// The map that has the grants of a subject, and its key there.
+    fn place(&mut self, subject: &Subject, namespace: &str) -> Option<(&mut HashMap<String, Vec<Grant>>, String)> {
+        match subject.user(namespace) {
+            Some(user) => Some((&mut self.users, user)),
+            None if subject.kind == "Group" => Some((&mut self.groups, subject.name.clone())),
+            None => None,
+        }
+    }
+
     fn insert(&mut self, binding: Binding) {
         self.remove(&binding.name);
         let binding = Arc::new(binding);
-        for subject in &binding.subjects {
-            let of = match subject.user(&binding.namespace) {
-                Some(user) => self.users.entry(user).or_default(),
-                None if subject.kind == "Group" => self.groups.entry(subject.name.clone()).or_default(),
-                None => continue,
-            };
-            if !of.iter().any(|known| Arc::ptr_eq(known, &binding)) {
-                of.push(binding.clone());
+        for (index, subject) in binding.subjects.iter().enumerate() {
+            let Some((map, name)) = self.place(subject, &binding.namespace) else { continue };
+            let grants = map.entry(name).or_default();
+            if let Err(at) = position(grants, &binding) {
+                grants.insert(at, Grant { binding: binding.clone(), subject: index });
             }
         }
         self.bindings.insert(binding.name.clone(), binding);
@@ -79,25 +100,38 @@ impl Scope {
 
     fn remove(&mut self, name: &str) {
         let Some(binding) = self.bindings.remove(name) else { return };
-        for map in [&mut self.users, &mut self.groups] {
-            map.retain(|_, bindings| {
-                bindings.retain(|known| !Arc::ptr_eq(known, &binding));
-                !bindings.is_empty()
-            });
+        for subject in &binding.subjects {
+            let Some((map, name)) = self.place(subject, &binding.namespace) else { continue };
+            let Some(grants) = map.get_mut(&name) else { continue };
+            if let Ok(at) = position(grants, &binding) {
+                grants.remove(at);
+            }
+            if grants.is_empty() {
+                map.remove(&name);
+            }
         }
     }
 
-    /// Bindings that apply to `user`, each once.
-    fn applying(&self, user: &UserInfo) -> Vec<&Arc<Binding>> {
-        let groups = user.groups.iter().filter_map(|group| self.groups.get(group));
-        let mut found: Vec<&Arc<Binding>> = Vec::new();
-        for binding in self.users.get(&user.name).into_iter().chain(groups).flatten() {
-            if !found.iter().any(|known| Arc::ptr_eq(known, binding)) {
-                found.push(binding);
-            }
-        }
-        found
+    /// One grant for each role that `user` has by name, and one for each role of each of its groups.
+    fn applying<'s>(&'s self, user: &'s UserInfo) -> impl Iterator<Item = &'s Grant> {
+        // An access review may repeat a group any number of times.
+        let mut seen = HashSet::new();
+        let groups = user.groups.iter().filter_map(move |group| self.groups.get(group).filter(|_| seen.insert(group)));
+        self.users.get(&user.name).into_iter().chain(groups).flat_map(|grants| {
+            let mut rest = grants.as_slice();
+            std::iter::from_fn(move || {
+                let first = rest.first()?;
+                rest = &rest[rest.partition_point(|grant| grant.binding.role_ref == first.binding.role_ref)..];
+                Some(first)
+            })
+        })
     }
+}
+
+fn position(grants: &[Grant], binding: &Arc<Binding>) -> Result<usize, usize> {
+    grants.binary_search_by(|grant| {
+        if Arc::ptr_eq(&grant.binding, binding) { Ordering::Equal } else { grant.binding.key().cmp(&binding.key()) }
+    })
 }
 
 impl Subject {
@@ -123,13 +157,13 @@ impl Subject {
 }
 
 impl Binding {
-    /// Upstream's words for why `user` was allowed.
-    fn describe(&self, user: &UserInfo) -> String {
-        let subject = self.subjects.iter().find(|subject| match subject.user(&self.namespace) {
-            Some(name) => name == user.name,
-            None => subject.kind == "Group" && user.in_group(&subject.name),
-        });
-        let subject = subject.map(|s| s.describe(&self.namespace)).unwrap_or_default();
+    fn key(&self) -> (&RoleRef, &str) {
+        (&self.role_ref, &self.name)
+    }
+
+    /// Upstream's words for why one of the subjects was allowed.
+    fn describe(&self, subject: usize) -> String {
+        let subject = self.subjects[subject].describe(&self.namespace);
         let RoleRef { kind, name } = &self.role_ref;
         if self.namespace.is_empty() {
             format!("ClusterRoleBinding \"{}\" of {kind} \"{name}\" to {subject}", self.name)
@@ -142,9 +176,9 @@ impl Binding {
 /// The whole of RBAC.
 #[derive(Default)]
 pub struct RbacIndex {
-    cluster_roles: HashMap<String, Vec<PolicyRule>>,
+    cluster_roles: HashMap<String, Rules>,
     /// By namespace, then name.
-    roles: HashMap<String, HashMap<String, Vec<PolicyRule>>>,
+    roles: HashMap<String, HashMap<String, Rules>>,
     cluster: Scope,
     namespaces: HashMap<String, Scope>,
 }
@@ -162,16 +196,15 @@ impl RbacIndex {
     /// Evaluates one request.
     pub fn authorize(&self, user: &UserInfo, request: &Attributes<'_>) -> Verdict {
         let mut missing = Vec::new();
-        for (binding, rules) in self.applying(user, request.namespace) {
+        for (grant, rules) in self.applying(user, request.namespace) {
             match rules {
                 Some(rules) if rules.iter().any(|rule| rule.allows(request)) => {
-                    return Verdict::Allowed(format!("RBAC: allowed by {}", binding.describe(user)));
+                    return Verdict::Allowed(format!("RBAC: allowed by {}", grant.binding.describe(grant.subject)));
                 }
                 Some(_) => {}
-                None => missing.push(not_found(&binding.role_ref)),
+                None => note_missing(&mut missing, &grant.binding.role_ref),
             }
         }
-        missing.dedup();
         Verdict::NoOpinion(match missing.as_slice() {
             [] => String::new(),
             [one] => format!("RBAC: {one}"),
@@ -179,20 +212,20 @@ impl RbacIndex {
         })
     }
 
-    /// Every rule that `user` has in `namespace` (empty: cluster wide only), and what could not be resolved.
-    pub fn rules_for(&self, user: &UserInfo, namespace: &str) -> (Vec<PolicyRule>, Vec<String>) {
+    /// The rules of every role that `user` has in `namespace` (empty: cluster wide only), and what could not be resolved.
+    pub fn rules_for(&self, user: &UserInfo, namespace: &str) -> (Vec<Rules>, Vec<String>) {
         let (mut all, mut missing) = (Vec::new(), Vec::new());
-        for (binding, rules) in self.applying(user, namespace) {
+        for (grant, rules) in self.applying(user, namespace) {
             match rules {
-                Some(rules) => all.extend_from_slice(rules),
-                None => missing.push(not_found(&binding.role_ref)),
+                Some(rules) => all.push(rules.clone()),
+                None => note_missing(&mut missing, &grant.binding.role_ref),
             }
         }
         (all, missing)
     }
 
     /// The rules of the role that a binding in `namespace` (empty: a ClusterRoleBinding) refers to.
-    pub fn role_rules(&self, kind: &str, name: &str, namespace: &str) -> Option<&Vec<PolicyRule>> {
+    pub fn role_rules(&self, kind: &str, name: &str, namespace: &str) -> Option<&Rules> {
         match kind {
             "ClusterRole" => self.cluster_roles.get(name),
             "Role" => self.roles.get(namespace)?.get(name),
@@ -200,20 +233,26 @@ impl RbacIndex {
         }
     }
 
-    fn applying(
-        &self,
-        user: &UserInfo,
+    /// Each role that `user` has in `namespace`, once, with a grant of it.
+    fn applying<'s>(
+        &'s self,
+        user: &'s UserInfo,
         namespace: &str,
-    ) -> impl Iterator<Item = (&Arc<Binding>, Option<&Vec<PolicyRule>>)> {
+    ) -> impl Iterator<Item = (&'s Grant, Option<&'s Rules>)> {
         let local = (!namespace.is_empty()).then(|| self.namespaces.get(namespace)).flatten();
-        let scopes = std::iter::once(&self.cluster).chain(local);
-        let bindings: Vec<_> = scopes.flat_map(|scope| scope.applying(user)).collect();
-        bindings.into_iter().map(|b| (b, self.role_rules(&b.role_ref.kind, &b.role_ref.name, &b.namespace)))
+        let grants = std::iter::once(&self.cluster).chain(local).flat_map(move |scope| scope.applying(user));
+        let mut seen = HashSet::new();
+        grants.filter_map(move |grant: &'s Grant| {
+            let (role, namespace) = (&grant.binding.role_ref, &grant.binding.namespace);
+            seen.insert(role).then(|| (grant, self.role_rules(&role.kind, &role.name, namespace)))
+        })
     }
 }
 
-fn not_found(role: &RoleRef) -> String {
-    format!("{}.rbac.authorization.k8s.io \"{}\" not found", role.kind.to_lowercase(), role.name)
+fn note_missing(missing: &mut Vec<String>, role: &RoleRef) {
+    if missing.len() < MISSING_MAX {
+        missing.push(format!("{}.rbac.authorization.k8s.io \"{}\" not found", role.kind.to_lowercase(), role.name));
+    }
 }
 
 impl Fold for RbacIndex {
@@ -224,10 +263,10 @@ impl Fold for RbacIndex {
         let (plural, first, second) = (parts.next().unwrap_or(""), parts.next().unwrap_or(""), parts.next());
         let decoded = match (plural, second) {
             ("clusterroles", None) => serde_json::from_slice::<Role>(&row.value).map(|role| {
-                self.cluster_roles.insert(first.to_owned(), role.rules);
+                self.cluster_roles.insert(first.to_owned(), Arc::new(role.rules));
             }),
             ("roles", Some(name)) => serde_json::from_slice::<Role>(&row.value).map(|role| {
-                self.roles.entry(first.to_owned()).or_default().insert(name.to_owned(), role.rules);
+                self.roles.entry(first.to_owned()).or_default().insert(name.to_owned(), Arc::new(role.rules));
             }),
             ("clusterrolebindings", None) => binding(row, "", first).map(|b| self.cluster.insert(b)),
             ("rolebindings", Some(name)) => {
@@ -291,6 +330,25 @@ mod tests {
     fn role_binding(namespace: &str, name: &str, role: (&str, &str), subject: Value) -> Value {
         json!({ "metadata": { "namespace": namespace, "name": name },
             "roleRef": { "kind": role.0, "name": role.1 }, "subjects": [subject] })
+    }
+
+    #[test]
+    fn many_bindings_of_one_role_are_evaluated_once_and_leave_one_by_one() {
+        let mut index = RbacIndex::default();
+        let subject = |kind: &str, name: &str| Subject { kind: kind.into(), name: name.into(), ..Subject::default() };
+        for n in 0..3000 {
+            let role_ref = RoleRef { kind: "ClusterRole".into(), name: format!("r{}", n % 30) };
+            let subjects = vec![subject("Group", "dev"), subject("User", "jane"), subject("Group", "dev")];
+            index.cluster.insert(Binding { name: format!("b{n}"), namespace: String::new(), role_ref, subjects });
+        }
+        let jane = UserInfo { name: "jane".into(), groups: vec!["dev".into(); 5], ..UserInfo::default() };
+        assert_eq!((index.cluster.applying(&jane).count(), index.applying(&jane, "").count()), (60, 30));
+        assert_eq!(index.rules_for(&jane, "").1.len(), MISSING_MAX);
+        (1..3000).for_each(|n| index.cluster.remove(&format!("b{n}")));
+        let left: Vec<&str> = index.cluster.applying(&jane).map(|grant| grant.binding.name.as_str()).collect();
+        assert_eq!(left, ["b0", "b0"]);
+        index.cluster.remove("b0");
+        assert!(index.cluster.users.is_empty() && index.cluster.groups.is_empty());
     }
 
     #[test]

@@ -69,58 +69,6 @@ impl PolicyRule {
             && self.resources.iter().any(|r| resource_matches(r, request.resource, request.subresource))
             && (self.resource_names.is_empty() || holds(&self.resource_names, request.name))
     }
-
-    /// Splits the rule into ones with a single verb on a single thing, of which cover checks are made.
-    pub(super) fn atoms(&self) -> Vec<PolicyRule> {
-        let one = |text: &String| vec![text.clone()];
-        let mut atoms = Vec::new();
-        for group in &self.api_groups {
-            for resource in &self.resources {
-                for verb in &self.verbs {
-                    let atom = PolicyRule {
-                        api_groups: one(group),
-                        resources: one(resource),
-                        verbs: one(verb),
-                        ..PolicyRule::default()
-                    };
-                    if self.resource_names.is_empty() {
-                        atoms.push(atom);
-                    } else {
-                        let named = |name| PolicyRule { resource_names: one(name), ..atom.clone() };
-                        atoms.extend(self.resource_names.iter().map(named));
-                    }
-                }
-            }
-        }
-        for url in &self.non_resource_urls {
-            for verb in &self.verbs {
-                atoms.push(PolicyRule { non_resource_urls: one(url), verbs: one(verb), ..PolicyRule::default() });
-            }
-        }
-        atoms
-    }
-
-    /// Whether everything that `atom` allows is allowed by this rule. Literal comparison, as upstream's: `*` in the atom is
-    /// only covered by `*`.
-    pub(super) fn covers_atom(&self, atom: &PolicyRule) -> bool {
-        let all = |mine: &[String], theirs: &[String]| holds(mine, "*") || theirs.iter().all(|t| holds(mine, t));
-        let resource = |wanted: &String| {
-            holds_or_all(&self.resources, wanted)
-                || wanted.split_once('/').is_some_and(|(_, sub)| holds(&self.resources, &format!("*/{sub}")))
-        };
-        let names = self.resource_names.is_empty()
-            || (!atom.resource_names.is_empty() && atom.resource_names.iter().all(|n| holds(&self.resource_names, n)));
-        let url = |wanted: &String| {
-            self.non_resource_urls
-                .iter()
-                .any(|mine| mine == wanted || mine.strip_suffix('*').is_some_and(|prefix| wanted.starts_with(prefix)))
-        };
-        all(&self.verbs, &atom.verbs)
-            && all(&self.api_groups, &atom.api_groups)
-            && atom.resources.iter().all(resource)
-            && names
-            && atom.non_resource_urls.iter().all(url)
-    }
 }
 
 /// Joins atoms that differ only in their verb, as upstream does before it shows missing rights.
@@ -147,17 +95,9 @@ pub(super) fn compact(atoms: Vec<PolicyRule>) -> Vec<PolicyRule> {
     rules
 }
 
-/// What of `wanted` the rules in `own` do not cover, described and sorted as upstream does.
-pub fn missing_rules(own: &[PolicyRule], wanted: &[PolicyRule]) -> Vec<String> {
-    let uncovered = |atom: &PolicyRule| !own.iter().any(|rule| rule.covers_atom(atom));
-    let missing = compact(wanted.iter().flat_map(PolicyRule::atoms).filter(uncovered).collect());
-    let texts: std::collections::BTreeSet<String> = missing.iter().map(PolicyRule::describe).collect();
-    texts.into_iter().collect()
-}
-
 impl PolicyRule {
     /// `{APIGroups:[""], Resources:["pods"], Verbs:["get"]}`
-    fn describe(&self) -> String {
+    pub(super) fn describe(&self) -> String {
         let fields = [
             ("APIGroups", &self.api_groups),
             ("Resources", &self.resources),
@@ -221,7 +161,9 @@ mod tests {
             rule(json!({ "apiGroups": ["apps"], "resources": ["*"], "verbs": ["*"], "resourceNames": ["a"] })),
             rule(json!({ "nonResourceURLs": ["/x/*"], "verbs": ["get"] })),
         ];
-        let missing = |wanted: serde_json::Value| missing_rules(&own, &[rule(wanted)]);
+        let missing = |wanted: serde_json::Value| {
+            super::super::coverage::missing(&own, &[rule(wanted)], usize::MAX).unwrap().lines()
+        };
         let none: [&str; 0] = [];
         assert_eq!(missing(json!({ "apiGroups": [""], "resources": ["pods"], "verbs": ["get", "list"] })), none);
         assert_eq!(missing(json!({ "apiGroups": [""], "resources": ["rc/scale"], "verbs": ["get"] })), none);

@@ -11,6 +11,7 @@ mod managers;
 mod set;
 mod walk;
 
+use coracle_apimachinery::field::{ERRORS_MAX, ERRORS_SIZE_MAX};
 use coracle_apimachinery::status::Status;
 use serde_json::{Map, Value, json};
 
@@ -363,21 +364,25 @@ fn check_patch(schema: &Schema, id: TypeId, patch: &Value, operation: &Operation
 }
 
 fn conflict_error(conflicts: &[(ManagerId, Set)]) -> ApplyError {
-    let mut causes = Vec::new();
-    for (manager, set) in conflicts {
+    let (mut causes, mut lines, mut size) = (Vec::new(), Vec::new(), 0);
+    'listing: for (manager, set) in conflicts {
         let message = format!("conflict with {manager}");
-        causes.extend(set.printed().into_iter().map(|field| Cause { message: message.clone(), field }));
+        lines.push(format!("conflicts with {manager}:"));
+        for field in set.printed() {
+            if causes.len() >= ERRORS_MAX || size >= ERRORS_SIZE_MAX {
+                lines.push(format!(
+                    "and more; at most {ERRORS_MAX} conflicts or {ERRORS_SIZE_MAX} bytes of them are listed"
+                ));
+                break 'listing;
+            }
+            size += message.len() + field.len();
+            lines.push(format!("- {field}"));
+            causes.push(Cause { message: message.clone(), field });
+        }
     }
     let message = match causes.as_slice() {
         [single] => format!("Apply failed with 1 conflict: {}: {}", single.message, single.field),
-        many => {
-            let mut lines = Vec::new();
-            for (manager, set) in conflicts {
-                lines.push(format!("conflicts with {manager}:"));
-                lines.extend(set.printed().into_iter().map(|field| format!("- {field}")));
-            }
-            format!("Apply failed with {} conflicts: {}", many.len(), lines.join("\n"))
-        }
+        many => format!("Apply failed with {} conflicts: {}", many.len(), lines.join("\n")),
     };
     ApplyError::Conflict { message, causes }
 }

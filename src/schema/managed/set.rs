@@ -30,8 +30,11 @@ impl Element {
                 format!("missing colon: {text}")
             });
         };
-        let canonical =
-            |rest: &str| serde_json::from_str::<Value>(rest).map(|v| v.to_string()).map_err(|e| format!("{text}: {e}"));
+        let canonical = |rest: &str| {
+            coracle_apimachinery::json::from_embedded::<Value>(rest)
+                .map(|v| v.to_string())
+                .map_err(|e| format!("{text}: {e}"))
+        };
         match kind {
             "f" => Ok(Element::field(rest)),
             "k" => canonical(rest).map(Element::Key),

@@ -326,16 +326,17 @@ pub(super) fn merge(
 }
 
 fn merge_maps(schema: &Schema, id: TypeId, live: Option<&Value>, applied: &Value) -> Result<Option<Value>, String> {
-    let mut out = live.and_then(Value::as_object).cloned().unwrap_or_default();
-    for (key, value) in applied.as_object().into_iter().flatten() {
+    let none = Map::new();
+    let (live, applied) = (live.and_then(Value::as_object).unwrap_or(&none), applied.as_object().unwrap_or(&none));
+    // Only what is not merged is copied here: a copy of everything at each level would multiply size and depth.
+    let kept = live.iter().filter(|(key, _)| !applied.contains_key(*key));
+    let mut out: Map<String, Value> = kept.map(|(key, value)| (key.clone(), value.clone())).collect();
+    for (key, value) in applied {
         let merged = match child(schema, id, key) {
-            Some(child) => merge(schema, child, out.get(key), Some(value))?,
+            Some(child) => merge(schema, child, live.get(key), Some(value))?,
             None => Some(value.clone()),
         };
-        match merged {
-            Some(value) => out.insert(key.clone(), value),
-            None => out.remove(key),
-        };
+        out.extend(merged.map(|value| (key.clone(), value)));
     }
     Ok((!out.is_empty()).then_some(Value::Object(out)))
 }

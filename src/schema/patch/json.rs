@@ -1,6 +1,7 @@
 //! JSON patch (RFC 6902) as `gopkg.in/evanphx/json-patch.v4` does it: negative indexes count from the end, `replace` of an
 //! absent member adds it, and its error texts. (The crate `json-patch` differs in all three.)
 
+use coracle_apimachinery::json::{CONTAINERS_MAX, READ_DEPTH};
 use serde_json::{Map, Value};
 
 /// Upstream's bound on what `copy` operations may add up to (the request body's bound, 3 MiB).
@@ -12,6 +13,59 @@ const MOVED_LIMIT: usize = 50_000_000;
 const MISSING: &str = "missing value";
 const INVALID_INDEX: &str = "invalid index referenced";
 const TEST_FAILED: &str = "test failed";
+
+/// Why operations were not applied.
+#[derive(Debug, thiserror::Error)]
+pub enum Failure {
+    /// One does not fit the document.
+    #[error("{0}")]
+    Operation(String),
+    /// Together they cost too much.
+    #[error("{0}")]
+    Limit(String),
+}
+
+/// What a value that an operation places consists of.
+#[derive(Default)]
+struct Measure {
+    depth: usize,
+    containers: usize,
+    values: usize,
+}
+
+impl Measure {
+    fn add(&mut self, value: &Value, above: usize) {
+        self.values += 1;
+        if value.is_object() || value.is_array() {
+            self.depth = self.depth.max(above + 1);
+        }
+        let members = value.as_object().into_iter().flat_map(Map::values);
+        let mut children = members.chain(value.as_array().into_iter().flatten()).peekable();
+        self.containers += usize::from(children.peek().is_some());
+        children.for_each(|child| self.add(child, above + 1));
+    }
+}
+
+/// Measures what an operation would place, at its destination. Copies double the depth of a document, and moves add to it.
+fn measure(document: &Value, kind: &str, operation: &Map<String, Value>) -> Measure {
+    let levels = |path: Option<&str>| path.unwrap_or_default().matches('/').count();
+    let source = || {
+        let (container, key) = resolve(document, from(operation)?)?;
+        get(container, &key).ok().flatten()
+    };
+    let above = levels(path(operation));
+    let placed = match kind {
+        "add" | "replace" => operation.get("value"),
+        "copy" => source(),
+        "move" if above > levels(from(operation)) => source(),
+        _ => None,
+    };
+    let mut measure = Measure::default();
+    if let Some(value) = placed {
+        measure.add(value, above);
+    }
+    measure
+}
 
 /// The operations of a patch document.
 ///
@@ -46,21 +100,33 @@ pub fn strict_findings(operations: &[Map<String, Value>]) -> Vec<String> {
 ///
 /// # Errors
 /// The text of the first operation that fails.
-pub fn apply(mut document: Value, operations: &[Map<String, Value>]) -> Result<Value, String> {
-    let (mut copied, mut moved) = (0, 0);
+pub fn apply(mut document: Value, operations: &[Map<String, Value>]) -> Result<Value, Failure> {
+    let (mut copied, mut moved, mut containers) = (0, 0, 0);
     for operation in operations {
         let kind = operation.get("op").and_then(Value::as_str).unwrap_or("unknown");
-        match kind {
-            "add" => add(&mut document, operation, &mut moved)?,
-            "remove" => remove(&mut document, operation, &mut moved)?,
-            "replace" => replace(&mut document, operation)?,
-            "move" => relocate(&mut document, operation, &mut moved)?,
-            "copy" => copy(&mut document, operation, &mut copied, &mut moved)?,
-            "test" => test(&document, operation)?,
-            _ => return Err(format!("Unexpected kind: {kind}")),
+        let placed = measure(&document, kind, operation);
+        moved += placed.values;
+        containers += if kind == "move" { 0 } else { placed.containers };
+        if placed.depth > READ_DEPTH {
+            return Err(Failure::Limit(format!("the operations nest the object deeper than {READ_DEPTH} levels")));
         }
+        if containers > CONTAINERS_MAX {
+            return Err(Failure::Limit(format!(
+                "the operations add more than {CONTAINERS_MAX} non-empty objects and lists"
+            )));
+        }
+        match kind {
+            "add" => add(&mut document, operation, &mut moved),
+            "remove" => remove(&mut document, operation, &mut moved),
+            "replace" => replace(&mut document, operation),
+            "move" => relocate(&mut document, operation, &mut moved),
+            "copy" => copy(&mut document, operation, &mut copied, &mut moved),
+            "test" => test(&document, operation),
+            _ => Err(format!("Unexpected kind: {kind}")),
+        }
+        .map_err(Failure::Operation)?;
         if moved > MOVED_LIMIT {
-            return Err(format!("the operations move more than {MOVED_LIMIT} items of lists"));
+            return Err(Failure::Limit(format!("the operations move more than {MOVED_LIMIT} items of lists")));
         }
     }
     Ok(document)
@@ -270,7 +336,7 @@ mod tests {
     use serde_json::json;
 
     fn run(document: Value, patch: Value) -> Result<Value, String> {
-        apply(document, &operations(patch)?)
+        apply(document, &operations(patch)?).map_err(|failure| failure.to_string())
     }
 
     #[test]

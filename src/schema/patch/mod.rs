@@ -113,7 +113,7 @@ type Patched = Result<(Value, Vec<String>), PatchError>;
 /// # Errors
 /// The text of the first operation that fails; `test failed` when the patch is not for this document.
 pub fn run_operations(document: &Value, patch: Value) -> Result<Value, String> {
-    json::apply(document.clone(), &json::operations(patch)?)
+    json::apply(document.clone(), &json::operations(patch)?).map_err(|failure| failure.to_string())
 }
 
 fn json_patch(current: &Value, body: &[u8], strict: bool) -> Patched {
@@ -129,7 +129,10 @@ fn json_patch(current: &Value, body: &[u8], strict: bool) -> Patched {
         )));
     }
     let found = if strict { json::strict_findings(&operations) } else { Vec::new() };
-    let patched = json::apply(current.clone(), &operations).map_err(PatchError::Unprocessable)?;
+    let patched = json::apply(current.clone(), &operations).map_err(|failure| match failure {
+        json::Failure::Operation(text) => PatchError::Unprocessable(text),
+        json::Failure::Limit(text) => PatchError::TooLarge(text),
+    })?;
     Ok((patched, found))
 }
 
@@ -213,7 +216,7 @@ impl From<PatchError> for Status {
             )
             .with_empty_details(),
             PatchError::Invalid { value, detail } => {
-                Status::invalid("", "", "", &vec![FieldError::invalid("patch", value, detail)])
+                Status::invalid("", "", "", &[FieldError::invalid("patch", value, detail)])
             }
             PatchError::Internal(text) => Status::new(StatusCode::INTERNAL_SERVER_ERROR, "", text),
         }

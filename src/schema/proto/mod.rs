@@ -42,6 +42,8 @@ pub enum ProtoError {
     Value(String),
     #[error("exceeded max depth")]
     Depth,
+    #[error("more than {} non-empty objects and lists", coracle_apimachinery::json::CONTAINERS_MAX)]
+    TooMany,
     /// No object that large can be stored.
     #[error("{}", super::typed::TOO_LARGE)]
     TooLarge,

@@ -10,19 +10,22 @@ use super::ProtoError;
 use super::wire::{BYTES, Reader, VARINT};
 use crate::node::{Kind, Schema, Text, TypeId};
 use crate::{structural, typed};
+use coracle_apimachinery::json::{CONTAINERS_MAX, Shape};
 use coracle_apimachinery::{quantity, time};
 
 /// Only JSON schemas nest deeper than a few levels.
 const MAX_DEPTH: usize = 128;
 
 pub fn message(schema: &Schema, id: TypeId, bytes: &[u8]) -> Result<Value, ProtoError> {
-    Decoder { schema, filled: Cell::new(0) }.message(id, bytes, 0)
+    Decoder { schema, filled: Cell::new(0), containers: Cell::new(0) }.message(id, bytes, 0)
 }
 
 struct Decoder<'s> {
     schema: &'s Schema,
     /// What messages have grown by; see [`typed::MAX_FILLED`].
     filled: Cell<usize>,
+    /// Non-empty objects and lists so far.
+    containers: Cell<usize>,
 }
 
 /// Where the value of a field number goes.
@@ -50,7 +53,14 @@ impl<'s> Decoder<'s> {
         if self.filled.get() > typed::MAX_FILLED {
             return Err(ProtoError::TooLarge);
         }
+        let is_list = |value: &&Value| value.as_array().is_some_and(|items| !items.is_empty());
+        self.count(usize::from(!map.is_empty()) + map.values().filter(is_list).count())?;
         Ok(Value::Object(map))
+    }
+
+    fn count(&self, containers: usize) -> Result<(), ProtoError> {
+        self.containers.set(self.containers.get() + containers);
+        if self.containers.get() > CONTAINERS_MAX { Err(ProtoError::TooMany) } else { Ok(()) }
     }
 
     fn target(&self, id: TypeId, number: u32) -> Target<'s> {
@@ -218,7 +228,10 @@ impl<'s> Decoder<'s> {
             Kind::SchemaOrStrings => schema.unwrap_or(Value::Array(strings)),
             // JSON inside protobuf; anything else cannot be shown as JSON.
             _ => match text.filter(|t| !t.is_empty()) {
-                Some(text) => serde_json::from_slice(text).map_err(|e| ProtoError::Value(format!("{name}: {e}")))?,
+                Some(text) => {
+                    self.count(Shape::of(text).containers)?;
+                    serde_json::from_slice(text).map_err(|e| ProtoError::Value(format!("{name}: {e}")))?
+                }
                 None => Value::Null,
             },
         })

@@ -38,7 +38,11 @@ const AT_ROOT: [(&str, &str); 22] = [
 /// status subresource.
 pub fn check(schema: &Value, path: &str, has_status: bool) -> ErrorList {
     if levels(schema) > LEVELS_MAX {
-        return vec![FieldError::invalid(path, "", format!("must not be more than {LEVELS_MAX} levels deep"))];
+        return ErrorList::from([FieldError::invalid(
+            path,
+            "",
+            format!("must not be more than {LEVELS_MAX} levels deep"),
+        )]);
     }
     let mut errors = ErrorList::new();
     if has_status {

@@ -8,6 +8,10 @@ use super::Structural;
 /// grows by this much is refused for its size when it is stored.
 const ADDED_MAX: usize = 8 * 1024 * 1024;
 
+/// What an object or list that gets its first member counts: its memory is far more than its text. With this, whatever uses up
+/// [`ADDED_MAX`] has too many of them to be stored, or too many bytes.
+const CONTAINER: usize = 48;
+
 /// Sets what is not there, or null where null may not be.
 pub(super) fn apply(schema: &Structural, value: &mut Value) {
     below(schema, value, &mut { ADDED_MAX });
@@ -21,6 +25,7 @@ fn below(schema: &Structural, value: &mut Value, room: &mut usize) {
                     && map.get(name).is_none_or(|value| missing(property, value))
                     && fits(default, room)
                 {
+                    *room = room.saturating_sub(if map.is_empty() { CONTAINER } else { 0 });
                     map.insert(name.to_owned(), (**default).clone());
                 }
             }
@@ -55,15 +60,19 @@ fn missing(schema: &Structural, value: &Value) -> bool {
 
 /// Takes the room that a copy needs.
 fn fits(default: &Value, room: &mut usize) -> bool {
-    *room = room.saturating_sub(size(default));
+    if *room > 0 {
+        *room = room.saturating_sub(size(default));
+    }
     *room > 0
 }
 
 fn size(value: &Value) -> usize {
     8 + match value {
         Value::String(text) => text.len(),
-        Value::Array(items) => items.iter().map(size).sum(),
-        Value::Object(map) => map.iter().map(|(name, value)| name.len() + size(value)).sum(),
+        Value::Array(items) if !items.is_empty() => CONTAINER + items.iter().map(size).sum::<usize>(),
+        Value::Object(map) if !map.is_empty() => {
+            CONTAINER + map.iter().map(|(name, value)| name.len() + size(value)).sum::<usize>()
+        }
         _ => 0,
     }
 }

@@ -9,8 +9,6 @@ use serde_json::{Number, Value};
 
 use super::{Additional, Items, Limits, Object, Path, Structural, Type};
 
-/// Errors that are collected for one value.
-const ERRORS_MAX: usize = 1000;
 /// Pairs of value and schema node that are checked: alternatives multiply what a short schema asks for. Long texts count more, and
 /// so do errors with long paths.
 const STEPS_MAX: u64 = 5_000_000;
@@ -40,7 +38,7 @@ fn run(schema: &Structural, value: &Value, old: Option<&Value>, at: &str) -> Err
     let walk = Walk { at, steps: Cell::new(0) };
     let mut found = walk.value(schema, value, old, &Path::Root);
     if walk.is_over() {
-        return vec![FieldError::invalid(null_path(at), "", "takes too long to validate")];
+        return ErrorList::from([FieldError::invalid(null_path(at), "", "takes too long to validate")]);
     }
     let mut seen = HashSet::new();
     found.errors.retain(|error| seen.insert(error.to_string()));
@@ -61,15 +59,12 @@ struct Found {
 
 impl Found {
     fn merge(&mut self, other: Found) {
-        let room = ERRORS_MAX.saturating_sub(self.errors.len());
-        self.errors.extend(other.errors.into_iter().take(room));
+        self.errors.extend(other.errors);
         self.matches += other.matches;
     }
 
     fn add(&mut self, error: FieldError) {
-        if self.errors.len() < ERRORS_MAX {
-            self.errors.push(error);
-        }
+        self.errors.push(error);
     }
 
     /// Adds what a validator found, which counts `matches` for having been asked.
@@ -120,6 +115,7 @@ impl Walk<'_> {
             return found;
         }
         let limits = schema.limits.as_deref();
+        self.step(limits.map_or(0, |limits| limits.choices.len() / 16));
         match self.type_error(schema, value, path) {
             Some(error) => found.add(error),
             None if schema.ty.is_some() || schema.int_or_string => found.matches += 1,
@@ -140,7 +136,7 @@ impl Walk<'_> {
         {
             let choices: Vec<String> = limits.choices.iter().map(print).collect();
             let choices: Vec<&str> = choices.iter().map(String::as_str).collect();
-            self.step(value.as_str().map_or(0, str::len));
+            self.step(value.as_str().map_or(0, str::len) + choices.len());
             found.add(FieldError::not_supported(self.path(path), value.clone(), &choices));
         }
         if !found.errors.is_empty() {

@@ -119,7 +119,7 @@ fn subject(subject: &Value, at: &str) -> ErrorList {
     let kind = text(subject, "/kind");
     let Some((_, own)) = SUBJECTS.iter().find(|(k, _)| *k == kind) else {
         let supported = ["Group", "ServiceAccount", "User"];
-        return vec![FieldError::not_supported(format!("{at}.kind"), kind, &supported)];
+        return ErrorList::from([FieldError::not_supported(format!("{at}.kind"), kind, &supported)]);
     };
     if !subject[*own].is_object() {
         let text = format!("{own} is required when subject kind is '{kind}'");
@@ -278,7 +278,7 @@ fn limits(limited: &Value) -> ErrorList {
     // Upstream checks the response between the shares and the percentage.
     let mut errors = seats(limited, "spec.limited");
     let after_shares = errors.iter().filter(|error| error.field.ends_with("Shares")).count();
-    errors.splice(after_shares..after_shares, response(&limited["limitResponse"], "spec.limited.limitResponse"));
+    errors.insert_all(after_shares, response(&limited["limitResponse"], "spec.limited.limitResponse"));
     if let Some(percent) = int(limited, "/borrowingLimitPercent").filter(|percent| *percent < 0) {
         let text = "if specified, must be a non-negative integer";
         errors.push(FieldError::invalid("spec.limited.borrowingLimitPercent", percent, text));
@@ -289,15 +289,17 @@ fn limits(limited: &Value) -> ErrorList {
 fn response(response: &Value, at: &str) -> ErrorList {
     let (kind, queuing, queuing_at) = (text(response, "/type"), &response["queuing"], format!("{at}.queuing"));
     match kind {
-        "Reject" if queuing.is_object() => {
-            vec![FieldError::forbidden(queuing_at, "must be nil if limited.limitResponse.type is not Limited")]
-        }
+        "Reject" if queuing.is_object() => ErrorList::from([FieldError::forbidden(
+            queuing_at,
+            "must be nil if limited.limitResponse.type is not Limited",
+        )]),
         "Reject" => ErrorList::new(),
         "Queue" if queuing.is_object() => queues(queuing, &queuing_at),
-        "Queue" => {
-            vec![FieldError::required(queuing_at, "must not be empty if limited.limitResponse.type is Limited")]
-        }
-        other => vec![FieldError::not_supported(format!("{at}.type"), other, &["Queue", "Reject"])],
+        "Queue" => ErrorList::from([FieldError::required(
+            queuing_at,
+            "must not be empty if limited.limitResponse.type is Limited",
+        )]),
+        other => ErrorList::from([FieldError::not_supported(format!("{at}.type"), other, &["Queue", "Reject"])]),
     }
 }
 

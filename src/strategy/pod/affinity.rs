@@ -1,8 +1,9 @@
 //! Where a pod wants to be: affinity to nodes and pods, topology spread.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 use coracle_apimachinery::field::{ErrorList, FieldError};
+use coracle_apimachinery::json::CONTAINERS_MAX;
 use coracle_apimachinery::names;
 use serde_json::{Value, json};
 
@@ -73,10 +74,12 @@ fn label_keys(of: &Field, lists: &[&str], errors: &mut ErrorList) {
         keys.items().for_each(|key| key.check(errors, names::qualified_name));
     }
     let matching = of.get("matchLabelKeys");
+    let places: HashMap<&str, usize> =
+        matching.list().iter().enumerate().rev().filter_map(|(i, key)| Some((key.as_str()?, i))).collect();
     let mut selected: HashSet<&str> = selector.get("matchLabels").entries().map(|(key, _)| key).collect();
     for expression in selector.get("matchExpressions").items() {
         let key = expression.get("key").text();
-        if let Some(i) = matching.list().iter().position(|own| own == key)
+        if let Some(i) = places.get(key)
             && selected.contains(key)
         {
             errors.push(FieldError::invalid(
@@ -87,14 +90,20 @@ fn label_keys(of: &Field, lists: &[&str], errors: &mut ErrorList) {
         }
         selected.insert(key);
     }
-    let others = of.get("mismatchLabelKeys");
-    for key in matching.items().filter(|key| others.list().contains(key.value)) {
+    let others: HashSet<&Value> = of.get("mismatchLabelKeys").list().iter().collect();
+    for key in matching.items().filter(|key| others.contains(key.value)) {
         errors.push(key.invalid("exists in both matchLabelKeys and mismatchLabelKeys"));
     }
 }
 
 /// `spec.topologySpreadConstraints`.
 pub(super) fn spread(constraints: &Field, errors: &mut ErrorList) {
+    let last: HashMap<[&Value; 2], usize> = constraints
+        .list()
+        .iter()
+        .enumerate()
+        .map(|(i, one)| ([&one["topologyKey"], &one["whenUnsatisfiable"]], i))
+        .collect();
     for (i, constraint) in constraints.items().enumerate() {
         let (skew, key) = (constraint.get("maxSkew"), constraint.get("topologyKey"));
         let (when, domains) = (constraint.get("whenUnsatisfiable"), constraint.get("minDomains"));
@@ -107,8 +116,7 @@ pub(super) fn spread(constraints: &Field, errors: &mut ErrorList) {
         if !["DoNotSchedule", "ScheduleAnyway"].contains(&when.text()) {
             errors.push(when.not_supported(&["DoNotSchedule", "ScheduleAnyway"]));
         }
-        let is_same = |other: &Value| other["topologyKey"] == *key.value && other["whenUnsatisfiable"] == *when.value;
-        if constraints.list()[i + 1..].iter().any(is_same) {
+        if last.get(&[key.value, when.value]).is_some_and(|last| *last > i) {
             let at = format!("{constraint}.{{topologyKey, whenUnsatisfiable}}");
             errors.push(FieldError::duplicate(at, format!("{{{}, {}}}", key.text(), when.text())));
         }
@@ -132,13 +140,21 @@ pub(super) fn merge_label_keys(pod: &mut Value) {
     // Values that are too long are refused later; copying them first would multiply the body.
     let label =
         |key: &Value| pod["metadata"]["labels"][key.as_str()?].as_str().filter(|value| value.len() <= names::LABEL_MAX);
+    // An expression is an object and a list: a pod with this many is refused when it is stored.
+    let mut room = CONTAINERS_MAX / 2;
     for path in super::POD_TERMS.iter().chain(&["topologySpreadConstraints[]"]) {
         each_mut(&mut spec, path, &mut |term| {
+            if !term["labelSelector"].is_object() {
+                return;
+            }
             let mut expressions = list(term, "/labelSelector/matchExpressions").to_vec();
             for (keys, operator) in [("/matchLabelKeys", "In"), ("/mismatchLabelKeys", "NotIn")] {
                 let known = list(term, keys).iter().filter_map(|key| Some((key, label(key)?)));
-                expressions
-                    .extend(known.map(|(key, value)| json!({"key": key, "operator": operator, "values": [value]})));
+                let known: Vec<_> = known.take(room).collect();
+                room -= known.len();
+                expressions.extend(
+                    known.into_iter().map(|(key, value)| json!({"key": key, "operator": operator, "values": [value]})),
+                );
             }
             if let Some(Value::Object(selector)) = term.get_mut("labelSelector") {
                 selector.insert("matchExpressions".to_owned(), expressions.into());

@@ -12,8 +12,7 @@ use crate::strategy::volume::source::no_backsteps;
 /// `volumeMounts`.
 pub(super) fn mounts(container: &Field, around: &Surroundings, errors: &mut ErrorList) {
     let (mounts, devices) = (container.get("volumeMounts"), container.get("volumeDevices"));
-    let taken =
-        |key: &str, text: &str| devices.items().any(|device| !text.is_empty() && device.get(key).text() == text);
+    let (device_names, device_paths) = (texts(&devices, "name"), texts(&devices, "devicePath"));
     let mut points = HashSet::new();
     for mount in mounts.items() {
         let (name, point) = (mount.get("name"), mount.get("mountPath"));
@@ -29,10 +28,10 @@ pub(super) fn mounts(container: &Field, around: &Surroundings, errors: &mut Erro
         if !points.insert(point.text()) {
             errors.push(point.invalid("must be unique"));
         }
-        if taken("name", name.text()) {
+        if device_names.contains(name.text()) {
             errors.push(name.invalid("must not already exist in volumeDevices"));
         }
-        if taken("devicePath", point.text()) {
+        if device_paths.contains(point.text()) {
             errors.push(point.invalid("must not already exist as a path in volumeDevices"));
         }
         let (path, expression) = (mount.get("subPath"), mount.get("subPathExpr"));
@@ -44,6 +43,11 @@ pub(super) fn mounts(container: &Field, around: &Surroundings, errors: &mut Erro
         descending_path(&expression.below(&mounts), errors);
         propagation(&mount, &mounts, container.get("securityContext.privileged").truth(), errors);
     }
+}
+
+/// The non-empty values of a field in the items of a list.
+fn texts<'v>(list: &Field<'v, '_>, key: &str) -> HashSet<&'v str> {
+    list.list().iter().filter_map(|item| item[key].as_str()).filter(|text| !text.is_empty()).collect()
 }
 
 fn propagation(mount: &Field, mounts: &Field, privileged: bool, errors: &mut ErrorList) {
@@ -67,8 +71,11 @@ fn propagation(mount: &Field, mounts: &Field, privileged: bool, errors: &mut Err
 
 /// `volumeDevices`.
 pub(super) fn devices(container: &Field, around: &Surroundings, errors: &mut ErrorList) {
+    if container.get("volumeDevices").is_empty() {
+        return;
+    }
     let mounts = container.get("volumeMounts");
-    let taken = |key: &str, text: &str| mounts.items().any(|mount| !text.is_empty() && mount.get(key).text() == text);
+    let (mount_names, mount_paths) = (texts(&mounts, "name"), texts(&mounts, "mountPath"));
     let (mut names, mut paths) = (HashSet::new(), HashSet::new());
     for device in container.get("volumeDevices").items() {
         let (name, path) = (device.get("name"), device.get("devicePath"));
@@ -95,10 +102,10 @@ pub(super) fn devices(container: &Field, around: &Surroundings, errors: &mut Err
         } else if !paths.insert(path.text()) {
             errors.push(path.invalid("must be unique"));
         }
-        if taken("name", name.text()) {
+        if mount_names.contains(name.text()) {
             errors.push(name.invalid("must not already exist in volumeMounts"));
         }
-        if taken("mountPath", path.text()) {
+        if mount_paths.contains(path.text()) {
             errors.push(path.invalid("must not already exist as a path in volumeMounts"));
         }
     }

@@ -117,10 +117,17 @@ pub(super) fn agreement(pod: &Field, errors: &mut ErrorList) {
         return;
     }
     SECCOMP.check_agreement(&annotations.key(POD_SECCOMP), &spec.get(SECCOMP.field), errors);
+    // Repeated names are refused anyway; each would parse the same annotation again.
+    let mut seen = HashSet::new();
     each_container(&spec, &mut |container| {
-        SECCOMP.check_agreement(&annotations.key(&SECCOMP.key(container)), &container.get(SECCOMP.field), errors);
+        if seen.insert(container.get("name").text()) {
+            SECCOMP.check_agreement(&annotations.key(&SECCOMP.key(container)), &container.get(SECCOMP.field), errors);
+        }
     });
     each_container(&spec, &mut |container| {
+        if !seen.remove(container.get("name").text()) {
+            return;
+        }
         let own = container.get(APP_ARMOR.field);
         let effective = if own.is_set() { own } else { own.with(spec.get(APP_ARMOR.field).value) };
         APP_ARMOR.check_agreement(&annotations.key(&APP_ARMOR.key(container)), &effective, errors);

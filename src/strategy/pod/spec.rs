@@ -1,5 +1,7 @@
 //! A pod's spec, in the order of upstream's `ValidatePodSpec`.
 
+use std::collections::{HashMap, HashSet};
+
 use coracle_apimachinery::field::{ErrorList, FieldError};
 use coracle_apimachinery::names;
 use coracle_apimachinery::resource::{PodResources, is_huge_pages};
@@ -84,16 +86,15 @@ pub(super) fn spec(spec: &Field, pod: Option<&str>, errors: &mut ErrorList) {
 }
 
 fn resource_claims(claims: &Field, errors: &mut ErrorList) {
-    let mut seen = Vec::new();
+    let mut seen = HashSet::new();
     for claim in claims.items() {
         let (name, own, template) =
             (claim.get("name"), claim.get("resourceClaimName"), claim.get("resourceClaimTemplateName"));
-        if seen.contains(&name.text()) && !name.is_empty() {
+        if !seen.insert(name.text()) && !name.is_empty() {
             errors.push(name.duplicate());
         } else {
             name.check_required(errors, names::dns1123_label);
         }
-        seen.push(name.text());
         match (own.is_set(), template.is_set()) {
             (true, true) => {
                 let why = "at most one of `resourceClaimName` or `resourceClaimTemplateName` may be specified";
@@ -200,11 +201,12 @@ fn dns_config(spec: &Field, errors: &mut ErrorList) {
 }
 
 fn scheduling_gates(gates: &Field, errors: &mut ErrorList) {
-    for (i, gate) in gates.items().enumerate() {
+    let mut seen = HashSet::new();
+    for gate in gates.items() {
         let name = gate.get("name").text();
         let faults = names::qualified_name(name).into_iter();
         errors.extend(faults.map(|why| FieldError::invalid(gate.to_string(), name, why)));
-        if gates.list()[..i].iter().any(|other| other["name"] == name) {
+        if !seen.insert(name) {
             errors.push(FieldError::duplicate(gate.to_string(), name));
         }
     }
@@ -238,7 +240,9 @@ fn host_aliases(aliases: &Field, errors: &mut ErrorList) {
 
 /// Variables from files: those lie in volumes that the pod's own containers fill.
 fn file_references(spec: &Field, errors: &mut ErrorList) {
-    let volumes = spec.get("volumes").list();
+    // Of several volumes with one name, the first counts.
+    let volumes = spec.get("volumes").list().iter().rev();
+    let volumes: HashMap<&str, _> = volumes.filter_map(|volume| Some((volume["name"].as_str()?, volume))).collect();
     for list in ["initContainers", "containers", "ephemeralContainers"] {
         for container in spec.get(list).items() {
             for variable in container.get("env").items() {
@@ -247,7 +251,7 @@ fn file_references(spec: &Field, errors: &mut ErrorList) {
                 if !reference.is_set() {
                     continue;
                 }
-                match volumes.iter().find(|volume| volume["name"] == name.text()) {
+                match volumes.get(name.text()) {
                     None => errors.push(FieldError::not_found(name.to_string(), name.text())),
                     Some(volume) if volume["emptyDir"].is_null() => {
                         errors.push(name.invalid("referenced volume must be of type emptyDir"));

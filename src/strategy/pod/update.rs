@@ -28,7 +28,7 @@ pub(super) fn validate(context: &Context<'_>, new: &Value, old: &Value) -> Error
 }
 
 /// Annotations that never change: the mark of a mirror pod, and AppArmor profiles, which were admitted with the pod.
-fn fixed_annotations(new: &Value, old: &Value) -> ErrorList {
+pub(super) fn fixed_annotations(new: &Value, old: &Value) -> ErrorList {
     let [new, old] = [new, old].map(|pod| Field::new(&pod["metadata"]["annotations"], "metadata.annotations"));
     let changed =
         old.entries().filter(|(key, was)| new.key(key).value != was.value).map(|one| (one, "remove or update"));
@@ -50,7 +50,9 @@ fn narrower_affinity(new: &Value, old: &Value) -> ErrorList {
     let (new, had) = (Field::new(new, "spec"), Field::new(old, "").get(TERMS).list());
     let terms = new.get(TERMS);
     if !had.is_empty() && had.len() != terms.list().len() {
-        return vec![terms.invalid("no additions/deletions to non-empty NodeSelectorTerms list are allowed")];
+        return ErrorList::from([
+            terms.invalid("no additions/deletions to non-empty NodeSelectorTerms list are allowed")
+        ]);
     }
     // An empty term matches no node: any addition would widen it.
     let is_narrower = |term: &Field, old: &Value| {
@@ -165,7 +167,7 @@ fn is_mirror(pod: &Value) -> bool {
 
 fn ephemeral(new: &Value, old: &Value) -> ErrorList {
     if is_mirror(old) {
-        return vec![FieldError::forbidden("", "static pods do not support ephemeral containers")];
+        return ErrorList::from([FieldError::forbidden("", "static pods do not support ephemeral containers")]);
     }
     let mut errors = whole(new);
     let now: HashMap<&str, &Value> =
@@ -190,7 +192,7 @@ fn ephemeral(new: &Value, old: &Value) -> ErrorList {
 /// In-place resize: only cpu and memory of what goes on running, and the quality of service class stays.
 fn resize(new: &Value, old: &Value) -> ErrorList {
     if is_mirror(old) {
-        return vec![FieldError::forbidden("", "static pods cannot be resized")];
+        return ErrorList::from([FieldError::forbidden("", "static pods cannot be resized")]);
     }
     let mut errors = whole(new);
     let class = QosClass::parse(text(old, "/status/qosClass")).unwrap_or_else(|| qos_class(&old["spec"]));

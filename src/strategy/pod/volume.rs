@@ -59,6 +59,8 @@ const OF_PODS: &[Source] = &[
 
 /// Checks all volumes of a pod (`pod` is its name, empty in a template) and returns those that mounts may name.
 pub(super) fn all<'v>(volumes: &Field<'v, '_>, pod: &str, errors: &mut ErrorList) -> HashMap<&'v str, &'v Value> {
+    // A longer name is refused anyway, and would be copied for each volume.
+    let pod = &pod[..pod.floor_char_boundary(2 * names::SUBDOMAIN_MAX)];
     let mut valid = HashMap::new();
     let made: HashSet<String> = volumes
         .items()
@@ -79,7 +81,7 @@ pub(super) fn all<'v>(volumes: &Field<'v, '_>, pod: &str, errors: &mut ErrorList
         if faults.is_empty() {
             valid.insert(name.text(), volume.value);
         }
-        errors.append(&mut faults);
+        errors.extend(faults);
         let claimed = volume.get("persistentVolumeClaim.claimName");
         if made.contains(claimed.text()) {
             errors.push(claimed.invalid("must not reference a PVC that gets created for an ephemeral volume"));
@@ -171,7 +173,7 @@ fn projected(volume: &Field, errors: &mut ErrorList) {
             let own = ["path", "credentialBundlePath", "keyPath", "certificateChainPath"];
             let own = own.iter().filter(|_| kind != "serviceAccountToken").map(|key| source.get(key).value);
             for path in files.chain(own).filter_map(Value::as_str).filter(|path| !path.is_empty()) {
-                if !paths.insert(path) {
+                if !paths.insert(path) && !errors.is_full() {
                     let blamed = if matches!(kind, "secret" | "configMap") { source.get("name").text() } else { path };
                     errors.push(FieldError::invalid(volume.to_string(), blamed, "conflicting duplicate paths"));
                 }

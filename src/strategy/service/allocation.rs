@@ -86,7 +86,7 @@ pub(super) fn allocate<'a>(
 }
 
 fn invalid(context: &Context<'_>, error: FieldError) -> Status {
-    Status::invalid("", "Service", context.name, &vec![error])
+    Status::invalid("", "Service", context.name, &[error])
 }
 
 /// An address of each family of the Service; those that it had stay.

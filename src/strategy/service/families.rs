@@ -202,7 +202,7 @@ fn infer(spec: &mut Value, cluster: &[&'static str]) -> ErrorList {
     let mut families = list(spec, "/ipFamilies").to_vec();
     let known = families.len();
     for (i, ip) in list(spec, "/clusterIPs").iter().filter_map(Value::as_str).enumerate() {
-        if ip == "None" {
+        if ip == "None" || errors.is_full() {
             break;
         }
         let family = family_of_text(ip);
@@ -251,7 +251,7 @@ pub(super) fn related(spec: &Value) -> ErrorList {
         if !family.as_str().is_some_and(|family| FAMILIES.contains(&family)) {
             errors.push(FieldError::not_supported(field.clone(), family.clone(), &FAMILIES));
         }
-        if families[..i].contains(family) {
+        if !errors.is_full() && families[..i].contains(family) {
             errors.push(FieldError::duplicate(field, family.clone()));
         }
     }

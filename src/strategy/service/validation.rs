@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use serde_json::{Value, json};
 
+use super::allocation::ServiceNetwork;
 use super::{TOPOLOGY_HINTS, TOPOLOGY_MODE, families, has_health_check, is_balancer, is_exposed, is_headless};
 use crate::strategy::address::{NO_ADDRESS, NO_RANGE};
 use crate::strategy::field::Field;
@@ -14,7 +15,7 @@ use crate::strategy::value::list;
 use crate::strategy::{Context, internal};
 use coracle_apimachinery::address::not_endpoint;
 use coracle_apimachinery::field::{ErrorList, FieldError};
-use coracle_apimachinery::load_balancer::AddressPool;
+use coracle_apimachinery::load_balancer::SOURCE_RANGES_ANNOTATION;
 use coracle_apimachinery::names::{self, port_name};
 
 const TYPES: [&str; 4] = ["ClusterIP", "ExternalName", "LoadBalancer", "NodePort"];
@@ -25,7 +26,7 @@ pub(super) fn create(context: &Context<'_>, new: &Value) -> ErrorList {
     match families::init(&mut new["spec"].clone(), None, &context.services.families()) {
         Ok(()) => {
             let mut errors = service(new);
-            errors.extend(pool_addresses(&new["spec"], &Value::Null, &context.services.load_balancer_pool));
+            errors.extend(allocated_addresses(&new["spec"], &Value::Null, context.services));
             errors
         }
         Err(errors) => errors,
@@ -36,7 +37,9 @@ pub(super) fn update(context: &Context<'_>, new: &Value, old: &Value) -> ErrorLi
     if context.subresource == "status" {
         let balancer = Field::new(&new["status"]["loadBalancer"], "status.loadBalancer");
         if !is_balancer(&new["spec"]) && !balancer.get("ingress").is_empty() {
-            return vec![balancer.get("ingress").forbidden("may only be used when `spec.type` is 'LoadBalancer'")];
+            return ErrorList::from([balancer
+                .get("ingress")
+                .forbidden("may only be used when `spec.type` is 'LoadBalancer'")]);
         }
         return balancer_status(&balancer);
     }
@@ -52,19 +55,26 @@ pub(super) fn update(context: &Context<'_>, new: &Value, old: &Value) -> ErrorLi
         errors.push(FieldError::forbidden("spec.healthCheckNodePort", "field is immutable"));
     }
     errors.extend(service(new));
-    errors.extend(pool_addresses(is, was, &context.services.load_balancer_pool));
+    errors.extend(allocated_addresses(is, was, context.services));
     errors
 }
 
-/// Whoever may write Services would get the traffic of others by naming their load balancers' addresses: those of the pool are given
-/// by the controller alone.
-fn pool_addresses(spec: &Value, old: &Value, pool: &AddressPool) -> ErrorList {
-    let had = list(old, "/externalIPs");
-    let named = list(spec, "/externalIPs").iter().enumerate().filter(|(_, ip)| !had.contains(ip));
+/// Whoever may write Services would get the traffic of others by naming their addresses: those of the pool and cluster
+/// addresses are only allocated. What only nodes know is refused by their service proxies.
+fn allocated_addresses(spec: &Value, old: &Value, network: &ServiceNetwork) -> ErrorList {
+    let had: HashSet<Option<&str>> = list(old, "/externalIPs").iter().map(Value::as_str).collect();
+    let named = list(spec, "/externalIPs").iter().enumerate().filter(|(_, ip)| !had.contains(&ip.as_str()));
     let named = named.filter_map(|(i, ip)| Some((i, ip.as_str()?, ip.as_str()?.parse::<IpAddr>().ok()?)));
-    let why = "belongs to --loadbalancer-pool: a Service of type LoadBalancer may ask for it by spec.loadBalancerIP";
-    let in_pool = named.filter(|(.., ip)| pool.contains(*ip));
-    in_pool.map(|(i, text, _)| FieldError::invalid(format!("spec.externalIPs[{i}]"), text, why)).collect()
+    let why = |ip: IpAddr| {
+        let of_pool =
+            "belongs to --loadbalancer-pool: a Service of type LoadBalancer may ask for it by spec.loadBalancerIP";
+        let of_services = "belongs to --service-cidr: a Service may ask for it by spec.clusterIP";
+        let is_of_services = network.ranges.iter().any(|range| range.contains(&ip));
+        network.load_balancer_pool.contains(ip).then_some(of_pool).or(is_of_services.then_some(of_services))
+    };
+    named
+        .filter_map(|(i, text, ip)| Some(FieldError::invalid(format!("spec.externalIPs[{i}]"), text, why(ip)?)))
+        .collect()
 }
 
 fn service(object: &Value) -> ErrorList {
@@ -157,11 +167,7 @@ fn port_conflicts(spec: &Field, errors: &mut ErrorList) {
 /// What only Services of type LoadBalancer have.
 fn balancer(spec: &Field, annotations: &Field, errors: &mut ErrorList) {
     let listed = spec.get("LoadBalancerSourceRanges").with(spec.get("loadBalancerSourceRanges").value);
-    let ranges = if listed.is_set() {
-        listed
-    } else {
-        annotations.key("service.beta.kubernetes.io/load-balancer-source-ranges")
-    };
+    let ranges = if listed.is_set() { listed } else { annotations.key(SOURCE_RANGES_ANNOTATION) };
     let forbidden =
         |field: &Field| (field.is_set() && !is_balancer(spec.value)).then(|| field.forbidden(ONLY_BALANCERS));
     errors.extend(forbidden(&ranges));
@@ -200,11 +206,14 @@ mod tests {
 
     #[test]
     fn nobody_takes_an_address_of_the_pool_by_external_ips() {
-        let pool: AddressPool = "192.0.2.200-192.0.2.210".parse().unwrap();
-        let spec = json!({"externalIPs": ["198.51.100.1", "192.0.2.205"]});
-        let faults = pool_addresses(&spec, &Value::Null, &pool);
-        assert_eq!(faults.len(), 1);
+        let (ranges, load_balancer_pool) =
+            (vec!["10.43.0.0/16".parse().unwrap()], "192.0.2.200-192.0.2.210".parse().unwrap());
+        let network = ServiceNetwork { ranges, node_ports: 30000..=32767, load_balancer_pool };
+        let spec = json!({"externalIPs": ["198.51.100.1", "192.0.2.205", "10.43.0.1"]});
+        let faults = allocated_addresses(&spec, &Value::Null, &network);
+        assert_eq!(faults.len(), 2);
+        assert!(faults[1].to_string().contains("--service-cidr"), "{}", faults[1]);
         assert!(faults[0].to_string().contains("spec.externalIPs[1]"), "{}", faults[0]);
-        assert!(pool_addresses(&spec, &spec, &pool).is_empty(), "what was there before stays");
+        assert!(allocated_addresses(&spec, &spec, &network).is_empty(), "what was there before stays");
     }
 }

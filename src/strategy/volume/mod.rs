@@ -266,7 +266,7 @@ pub fn claim(spec: &Field) -> ErrorList {
     let mut errors = access_modes(&modes, "at least 1 access mode is required");
     // Upstream's order: missing modes, the selector, wrong modes.
     let place = usize::from(modes.is_empty());
-    errors.splice(place..place, label_selector(&spec.get("selector")));
+    errors.insert_all(place, label_selector(&spec.get("selector")));
     let size = spec.get("resources.requests.storage");
     let at = format!("{spec}.resources[storage]");
     if !size.is_set() {

@@ -57,11 +57,6 @@ fn problem(reason: impl Into<String>, detail: String) -> Found {
     Some(Problem { reason: reason.into(), detail })
 }
 
-/// Whether an annotation stands for a seccomp or AppArmor profile.
-pub fn is_profile_annotation(key: &str) -> bool {
-    key == SECCOMP_POD || key.starts_with(SECCOMP_CONTAINER) || key.starts_with(APPARMOR)
-}
-
 /// What is wrong with the pod at this level, as `reason (detail)`.
 pub fn evaluate(at: LevelVersion, pod: &Value) -> Vec<String> {
     let text = |p: Problem| if p.detail.is_empty() { p.reason } else { format!("{} ({})", p.reason, p.detail) };
@@ -374,11 +369,9 @@ impl<'a> Check<'a> {
     fn seccomp_annotations(&self) -> Found {
         let valid =
             |value: &str| matches!(value, "runtime/default" | "docker/default") || value.starts_with("localhost/");
+        let names: BTreeSet<&str> = containers(self.spec).map(|c| text(c, "name")).collect();
         let mine = |key: &str| {
-            key == SECCOMP_POD
-                || key
-                    .strip_prefix(SECCOMP_CONTAINER)
-                    .is_some_and(|name| containers(self.spec).any(|c| c["name"] == name))
+            key == SECCOMP_POD || key.strip_prefix(SECCOMP_CONTAINER).is_some_and(|name| names.contains(name))
         };
         let found: BTreeSet<String> = self
             .annotations()

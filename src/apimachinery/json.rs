@@ -1,0 +1,134 @@
+//! The shape of JSON documents, which decides what decoding them costs, and decoding of those that nest too deep for `serde_json`.
+
+use serde::de::DeserializeOwned;
+use serde_json::value::RawValue;
+use serde_json::{Map, Value};
+use std::collections::BTreeMap;
+
+/// Levels that `serde_json` decodes.
+pub const DECODER_DEPTH: usize = 127;
+/// Levels that [`from_slice`] decodes; it reads what lies deeper as `null`, so that no recursion over a value exhausts the stack.
+pub const READ_DEPTH: usize = 256;
+/// Non-empty objects and lists in a request or a stored object. Each takes up to 640 bytes when decoded, but as few as two in JSON.
+pub const CONTAINERS_MAX: usize = 100_000;
+
+/// What a document is made of.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Shape {
+    /// Levels of objects and lists; `{}` has one.
+    pub depth: usize,
+    /// Objects and lists that are not empty.
+    pub containers: usize,
+}
+
+impl Shape {
+    /// Measures a document without decoding it. Of malformed JSON, measures at least the part that a decoder would read.
+    pub fn of(json: &[u8]) -> Shape {
+        let (mut shape, mut depth, mut at) = (Shape::default(), 0_usize, 0);
+        while let Some(byte) = json.get(at) {
+            at += 1;
+            match byte {
+                b'"' => at = end_of_string(json, at),
+                b'{' | b'[' => {
+                    depth += 1;
+                    shape.depth = shape.depth.max(depth);
+                    let next = json[at..].trim_ascii_start().first();
+                    shape.containers += usize::from(!matches!(next, Some(b'}' | b']')));
+                }
+                b'}' | b']' => depth = depth.saturating_sub(1),
+                _ => {}
+            }
+        }
+        shape
+    }
+}
+
+/// The position after the closing quote of the string whose content starts at `at`.
+fn end_of_string(json: &[u8], mut at: usize) -> usize {
+    while let Some(found) = json.get(at..).and_then(|rest| memchr::memchr2(b'"', b'\\', rest)) {
+        if json[at + found] == b'"' {
+            return at + found + 1;
+        }
+        at += found + 2;
+    }
+    json.len()
+}
+
+/// Decodes stored objects and responses that contain them. Earlier versions stored objects deeper than [`DECODER_DEPTH`], and lists
+/// add levels; both must stay readable. Not for requests: each level beyond the decoder's takes another pass.
+///
+/// # Errors
+/// The document is malformed, or is no `T`.
+pub fn from_slice<T: DeserializeOwned>(json: &[u8]) -> serde_json::Result<T> {
+    // One check of the encoding costs less than one for each string.
+    let text = std::str::from_utf8(json).map_err(<serde_json::Error as serde::de::Error>::custom)?;
+    match serde_json::from_str(text) {
+        Err(_) if Shape::of(json).depth > DECODER_DEPTH => serde_json::from_value(by_level(text, READ_DEPTH)?),
+        result => result,
+    }
+}
+
+/// Decodes JSON that a request carries inside a string, where the check of its body does not see it.
+///
+/// # Errors
+/// It is malformed, is no `T`, or exceeds [`CONTAINERS_MAX`].
+pub fn from_embedded<T: DeserializeOwned>(text: &str) -> serde_json::Result<T> {
+    if text.len() > CONTAINERS_MAX && Shape::of(text.as_bytes()).containers > CONTAINERS_MAX {
+        return Err(serde::de::Error::custom(format!("more than {CONTAINERS_MAX} non-empty objects and lists")));
+    }
+    serde_json::from_str(text)
+}
+
+/// Splits off outer levels until the decoder can take the rest. Raw values are skipped without recursion, at any depth.
+fn by_level(text: &str, levels: usize) -> serde_json::Result<Value> {
+    if Shape::of(text.as_bytes()).depth <= DECODER_DEPTH.min(levels) {
+        return serde_json::from_str(text);
+    }
+    if levels == 0 {
+        return Ok(Value::Null);
+    }
+    if text.trim_start().starts_with('[') {
+        let items: Vec<&RawValue> = serde_json::from_str(text)?;
+        return items.iter().map(|item| by_level(item.get(), levels - 1)).collect();
+    }
+    let mut map = Map::new();
+    for (key, member) in serde_json::from_str::<BTreeMap<String, &RawValue>>(text)? {
+        map.insert(key, by_level(member.get(), levels - 1)?);
+    }
+    Ok(Value::Object(map))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn nested(levels: usize, core: &str) -> String {
+        r#"{"a":["#.repeat(levels / 2) + core + &"]}".repeat(levels / 2)
+    }
+
+    #[test]
+    fn brackets_in_strings_and_empty_containers_do_not_count() {
+        let shape = Shape::of(br#"{"a\"{": "[[\\", "b": [{ }, [], [1]]}"#);
+        assert_eq!(shape, Shape { depth: 3, containers: 3 });
+        assert_eq!(Shape::of(br#"]]["\"#), Shape { depth: 1, containers: 1 });
+    }
+
+    #[test]
+    fn embedded_documents_have_the_limit_of_requests() {
+        let read = |lists: usize| from_embedded::<Value>(&format!("[{}0]", "[0],".repeat(lists - 1)));
+        assert!(read(CONTAINERS_MAX).is_ok());
+        assert!(read(CONTAINERS_MAX + 1).unwrap_err().to_string().contains("more than 100000"));
+    }
+
+    #[test]
+    fn deep_documents_are_read_whole_up_to_the_limit_and_cut_beyond_it() {
+        let read = |text: &str| from_slice::<Value>(text.as_bytes()).map(|value| value.to_string());
+        for levels in [126, 128, READ_DEPTH] {
+            assert_eq!(read(&nested(levels, "7")).unwrap(), nested(levels, "7"));
+        }
+        for levels in [READ_DEPTH + 2, 2000] {
+            assert_eq!(read(&nested(levels, "7")).unwrap(), nested(READ_DEPTH, "null"));
+        }
+        assert!(read(&nested(200, "x")).is_err());
+    }
+}
