@@ -1,6 +1,7 @@
-//! `/livez`, `/readyz`, `/healthz`, `/version`.
+//! `/livez`, `/readyz`, `/healthz`, `/ping`, `/version`.
 
 use super::call::respond;
+use super::protocols::Protocols;
 use super::query::Query;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::metrics::Text;
@@ -102,6 +103,18 @@ impl Health {
             None => text(StatusCode::OK, "ok".to_owned()),
         })
     }
+}
+
+/// Serves k3s's `/ping`, which load balancers and playbooks poll: without credentials, and as soon as the port is open.
+pub fn serve_ping(protocols: &Protocols) {
+    const PATH: &str = "/ping";
+    let handler = |request: http::Request<Body>, _, _| -> futures::future::BoxFuture<'static, Response<Body>> {
+        Box::pin(std::future::ready(match request.uri().path() {
+            PATH => text(StatusCode::OK, "pong".to_owned()),
+            _ => text(StatusCode::NOT_FOUND, "404 page not found\n".to_owned()),
+        }))
+    };
+    protocols.on_path(PATH, Arc::new(handler));
 }
 
 fn text(code: StatusCode, body: String) -> Response<Body> {

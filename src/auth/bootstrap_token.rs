@@ -44,9 +44,7 @@ impl Secret {
 
 /// Splits `[a-z0-9]{6}.[a-z0-9]{16}`.
 fn parse(token: &str) -> Option<(&str, &str)> {
-    let (id, secret) = token.split_once('.')?;
-    let plain = |text: &str| text.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit());
-    (id.len() == 6 && secret.len() == 16 && plain(id) && plain(secret)).then_some((id, secret))
+    coracle_agent::join::token::bootstrap_id(token).and(token.split_once('.'))
 }
 
 /// Comparison whose time does not depend on where the texts differ.
@@ -75,6 +73,14 @@ impl BootstrapTokens {
             secret.kind == SECRET_TYPE && at.is_some_and(|at| at < time)
         };
         Ok(secrets.into_iter().filter(over).map(|secret| secret.metadata.name).collect())
+    }
+
+    /// The token that is stored under an id, whether or not it is valid.
+    pub fn token_of(&self, id: &str) -> Result<Option<String>, ObjectError> {
+        let stored: Option<Secret> =
+            self.objects.get("", "secrets", "kube-system", &format!("bootstrap-token-{id}"))?;
+        let secret = stored.filter(|stored| stored.kind == SECRET_TYPE).and_then(|stored| stored.text("token-secret"));
+        Ok(secret.map(|secret| format!("{id}.{secret}")))
     }
 
     /// What there is to say about a token to somebody who shows it.

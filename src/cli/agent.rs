@@ -1,18 +1,25 @@
 //! `coracle agent`: its flags, checked.
 
 use anyhow::bail;
-use coracle_agent::join::Token;
+use coracle_agent::join::JoinToken;
 
 use super::node::NodeArgs;
 use super::settings::Faults;
+use crate::admission::node_restriction::is_forbidden;
 use crate::node::Settings;
 
 /// Checks all flags; every fault is reported in one go.
 pub fn check(args: NodeArgs) -> anyhow::Result<Settings> {
     let mut faults = Faults::default();
     let node = args.check(&mut faults)?;
+    for (key, value) in node.iter().flat_map(|node| &node.labels).filter(|(key, _)| is_forbidden(key)) {
+        faults.0.push(format!(
+            "--node-label \"{key}={value}\": a node may not give itself this label; remove it here, and once the node has joined run \
+             `kubectl label node NAME {key}={value}`"
+        ));
+    }
     let server = args.check_server(&mut faults);
-    let token = args.check_token(&mut faults).and_then(|text| match Token::parse(&text) {
+    let token = args.check_token(&mut faults).and_then(|text| match JoinToken::parse(&text) {
         Ok(token) => Some(token),
         Err(error) => {
             faults.0.push(format!("--token: {error}"));

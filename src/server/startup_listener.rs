@@ -5,12 +5,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use http::Request;
+use http::{Request, Response};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tower::service_fn;
 
-use crate::apiserver::health::Health;
+use crate::apiserver::health::{self, Health};
 use crate::apiserver::listener::{ApiService, Limits, Listener};
 use crate::apiserver::places::ConnectionLimits;
 use crate::apiserver::protocols::Protocols;
@@ -23,6 +23,18 @@ use coracle_apimachinery::status::Status;
 
 /// Connections at once: only health checks come.
 const CONNECTIONS: usize = 64;
+
+fn starting() -> Response<Body> {
+    Status::unavailable("the server is starting").into_response()
+}
+
+/// Machines that join through this server too early must retry, not give up.
+fn protocols() -> Protocols {
+    let protocols = Protocols::default();
+    health::serve_ping(&protocols);
+    protocols.on_path(coracle_agent::join::protocol::PREFIX, Arc::new(|_, _, _| Box::pin(async { starting() })));
+    protocols
+}
 
 /// The open port.
 pub struct StartupListener {
@@ -48,14 +60,14 @@ impl StartupListener {
         let leaf = ServerLeaf::issue(keys, names, now)?;
         let room = ConnectionLimits { handshakes: CONNECTIONS, callers: CONNECTIONS, members: CONNECTIONS };
         let limits = Limits { room, ..Limits::default() };
-        let listener = Listener::bind(listen, leaf, authenticator, authorizer, limits, Protocols::default()).await?;
+        let listener = Listener::bind(listen, leaf, authenticator, authorizer, limits, protocols()).await?;
         let health = Arc::new(Health::default());
         health.add_ready("start", Arc::new(move || Err(why.borrow().clone().unwrap_or_else(|| "starting".to_owned()))));
         let service = ApiService::new(service_fn(move |request: Request<Body>| {
             let health = health.clone();
             async move {
                 let answer = health.answer(request.uri().path(), &Query::parse(request.uri().query()));
-                Ok(answer.unwrap_or_else(|| Status::unavailable("the server is starting").into_response()))
+                Ok(answer.unwrap_or_else(starting))
             }
         }));
         let shutdown = CancellationToken::new();

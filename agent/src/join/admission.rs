@@ -5,10 +5,10 @@ use http::StatusCode;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
-use super::pinned::{self, ConnectError};
+use super::pinned::ConnectError;
 use super::protocol::{AGENT_PATH, AgentRequest, AgentResponse, ClusterSettings};
 use super::request::{RequestError, post};
-use super::token::Token;
+use super::token::JoinToken;
 use crate::servers::resolve::Resolver;
 
 /// What an admitted agent gets.
@@ -81,11 +81,11 @@ impl AdmissionError {
 pub async fn request(
     resolver: &Resolver,
     server: &str,
-    token: &Token,
+    token: &JoinToken,
     request: &AgentRequest,
 ) -> Result<Admitted, AdmissionError> {
-    let connection = pinned::connect(resolver, server, token.ca_hash).await?;
-    let response = post::<AgentResponse>(connection, AGENT_PATH, &token.login, request).await;
+    let (connection, login) = token.connect(resolver, server).await?;
+    let response = post::<AgentResponse>(connection, AGENT_PATH, &login, request).await;
     let response = response.map_err(|error| meaning(server, error))?;
     Admitted::read(response).ok_or_else(|| AdmissionError::Answer(server.to_owned()))
 }

@@ -27,7 +27,7 @@ use super::generation::KeyGeneration;
 use super::pinned::ConnectError;
 use super::protocol::{AgentRequest, ClusterSettings};
 use super::renewal;
-use super::token::{CaHash, Token};
+use super::token::{CaHash, JoinToken};
 use crate::servers::resolve::Resolver;
 use crate::servers::{Dialer, NodeIdentity, ServerList, Servers, explain};
 
@@ -46,7 +46,7 @@ pub struct JoinOptions {
     /// `--server` as `host:port`.
     pub server: Option<String>,
     /// `--token`.
-    pub token: Option<Token>,
+    pub token: Option<JoinToken>,
     /// `--node-name`.
     pub node_name: String,
     /// `DATA/agent`.
@@ -233,7 +233,13 @@ impl Membership {
         let key = FreshKey::make(&self.options.node_name).map_err(|error| explain(&error))?;
         let (node_name, csr) = (self.options.node_name.clone(), key.csr.clone());
         let request = AgentRequest { node_name, node_secret, csr, known_cas: Vec::new() };
-        let admitted = admission::request_again(api, &request).await.map_err(|error| explain(&error))?;
+        let admitted = match admission::request_again(api, &request).await {
+            // After the deletion of its Node a machine needs a token again.
+            Err(refusal) if refusal.code() == Some(403) && self.options.token.is_some() => {
+                return self.readmit().await.map_err(|error| format!("{}; {error}", explain(&refusal)));
+            }
+            admitted => admitted.map_err(|error| explain(&error))?,
+        };
         let admitted = admitted.ok_or_else(|| "the server's answer is not understood".to_owned())?;
         keep(&self.credentials, &self.options.node_name, &key, &admitted).map_err(|error| explain(&error))?;
         self.use_what_is_kept(&admitted).map_err(|error| explain(&error))
@@ -258,8 +264,9 @@ impl Membership {
     }
 }
 
-/// Whether the token was made for a CA that the cluster of this node has or had.
-fn is_known(token: &Token, roots: &[CertificateDer<'static>], settings: Option<&ClusterSettings>) -> bool {
+/// Whether the token was made for a CA that the cluster of this node has or had. A short one names none.
+fn is_known(token: &JoinToken, roots: &[CertificateDer<'static>], settings: Option<&ClusterSettings>) -> bool {
+    let JoinToken::Full(token) = token else { return true };
     let former = settings.is_some_and(|settings| settings.former_cas.contains(&token.ca_hash));
     former || roots.iter().any(|root| CaHash::of(root) == token.ca_hash)
 }
@@ -279,7 +286,7 @@ async fn first_admission(
     credentials: &Credentials,
     resolver: &Resolver,
     list: &ServerList,
-    token: &Token,
+    token: &JoinToken,
 ) -> Result<Admitted, MembershipError> {
     let mut retry = Backoff::new(ADMISSION.0, ADMISSION.1);
     loop {
@@ -313,7 +320,7 @@ async fn admit(
     credentials: &Credentials,
     resolver: &Resolver,
     list: &ServerList,
-    token: &Token,
+    token: &JoinToken,
 ) -> Result<Admitted, MembershipError> {
     let node_secret = credentials.node_secret()?;
     let key = FreshKey::make(&options.node_name)?;

@@ -3,9 +3,10 @@
 //! # Layout
 //! | module | what it holds |
 //! | --- | --- |
-//! | [`token`] | `K10<hash>::<user>:<secret>` and `K10<hash>::<id>.<secret>` |
+//! | [`token`] | `K10<hash>::<user>:<secret>` and `K10<hash>::<id>.<secret>`, or a secret alone |
 //! | [`protocol`] | what a joining machine and a server send each other |
 //! | [`pinned`] | TLS to a server of which only the hash of its CA is known; nothing is sent before it matches |
+//! | [`exchange`] | the key exchange that turns a secret alone into a full token |
 //! | [`request`] | one JSON request over such a connection |
 //! | [`credentials`] | key, certificate, CA and cluster settings below `DATA/agent` |
 //! | [`admission`] | the agent's request to be let in, and what its refusals mean |
@@ -18,6 +19,7 @@
 
 pub mod admission;
 pub mod credentials;
+pub mod exchange;
 pub mod generation;
 pub mod membership;
 pub mod pinned;
@@ -31,4 +33,4 @@ pub use admission::AdmissionError;
 pub use generation::KeyGeneration;
 pub use membership::{JoinOptions, Membership, MembershipError};
 pub use protocol::ClusterSettings;
-pub use token::{BadToken, CaHash, Login, Token};
+pub use token::{BadToken, CaHash, JoinToken, Login, Token};

@@ -32,6 +32,19 @@ pub enum ConnectError {
          the tokens of now are in DATA/server/token and DATA/server/agent-token on its servers"
     )]
     OtherCluster(String),
+    /// The key exchange of a short token has failed.
+    #[error(
+        "{0} did not prove that it knows the token: the token is wrong or was rotated, this is another cluster, or a proxy \
+         in between ends TLS. The token was not sent. The current ones are in DATA/server/token and DATA/server/agent-token \
+         on the cluster's servers"
+    )]
+    Unproved(String),
+    /// It has no key exchange.
+    #[error(
+        "{0} does not accept a short token: it is an earlier version or no Coracle server. Use the full token (K10...) from \
+         DATA/server/token or DATA/server/agent-token of a server"
+    )]
+    NoExchange(String),
     /// The certificate is not good.
     #[error("{0} shows a certificate that does not hold")]
     Certificate(String, #[source] std::io::Error),
@@ -44,7 +57,7 @@ impl ConnectError {
     /// Whether trying again cannot help.
     #[must_use]
     pub fn is_final(&self) -> bool {
-        matches!(self, ConnectError::OtherCluster(_))
+        matches!(self, ConnectError::OtherCluster(_) | ConnectError::Unproved(_) | ConnectError::NoExchange(_))
     }
 }
 
@@ -61,11 +74,17 @@ pub struct PinnedConnection {
 /// # Errors
 /// See [`ConnectError`].
 pub async fn connect(resolver: &Resolver, address: &str, ca_hash: CaHash) -> Result<PinnedConnection, ConnectError> {
-    let verifier = Arc::new(ByHash {
-        hash: ca_hash,
-        provider: Arc::new(rustls::crypto::ring::default_provider()),
-        root: OnceLock::new(),
-    });
+    handshake(resolver, address, Some(ca_hash)).await
+}
+
+/// A session with a server whose CA is not known yet, for [`super::exchange`] only, which authenticates it.
+pub(super) async fn connect_unproved(resolver: &Resolver, address: &str) -> Result<TlsStream<TcpStream>, ConnectError> {
+    Ok(handshake(resolver, address, None).await?.stream)
+}
+
+async fn handshake(resolver: &Resolver, address: &str, hash: Option<CaHash>) -> Result<PinnedConnection, ConnectError> {
+    let verifier =
+        Arc::new(ByHash { hash, provider: Arc::new(rustls::crypto::ring::default_provider()), root: OnceLock::new() });
     let mut config = ClientConfig::builder_with_provider(verifier.provider.clone())
         .with_safe_default_protocol_versions()
         .map_err(ConnectError::Tls)?
@@ -86,7 +105,9 @@ pub async fn connect(resolver: &Resolver, address: &str, ca_hash: CaHash) -> Res
         let of_tls = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
         match of_tls {
             Some(rustls::Error::InvalidCertificate(CertificateError::Other(other))) if other.0.is::<WrongHash>() => {
-                ConnectError::OtherCluster(address.to_owned())
+                hash.map_or(ConnectError::NoExchange(address.to_owned()), |_| {
+                    ConnectError::OtherCluster(address.to_owned())
+                })
             }
             Some(rustls::Error::InvalidCertificate(_)) => ConnectError::Certificate(address.to_owned(), error),
             _ => ConnectError::Connect(address.to_owned(), error),
@@ -101,10 +122,10 @@ pub async fn connect(resolver: &Resolver, address: &str, ca_hash: CaHash) -> Res
 #[error("the CA does not have the hash of the token")]
 struct WrongHash;
 
-/// Trusts the one root that has the hash.
+/// Trusts the one root that has the hash; without a hash, the last one that the server sends.
 #[derive(Debug)]
 struct ByHash {
-    hash: CaHash,
+    hash: Option<CaHash>,
     provider: Arc<CryptoProvider>,
     root: OnceLock<CertificateDer<'static>>,
 }
@@ -119,7 +140,8 @@ impl ServerCertVerifier for ByHash {
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
         let wrong = || CertificateError::Other(OtherError(Arc::new(WrongHash)));
-        let root = intermediates.iter().find(|ca| CaHash::of(ca) == self.hash).ok_or_else(wrong)?;
+        let root =
+            intermediates.iter().rfind(|ca| self.hash.is_none_or(|hash| CaHash::of(ca) == hash)).ok_or_else(wrong)?;
         let mut roots = RootCertStore::empty();
         roots.add(root.clone().into_owned())?;
         let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), self.provider.clone())

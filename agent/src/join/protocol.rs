@@ -17,6 +17,8 @@ pub const PREFIX: &str = "/coracle/v1/join/";
 pub const AGENT_PATH: &str = "/coracle/v1/join/agent";
 /// Where servers join.
 pub const SERVER_PATH: &str = "/coracle/v1/join/server";
+/// Where a machine with a short token learns the hash of the CA.
+pub const EXCHANGE_PATH: &str = "/coracle/v1/join/exchange";
 /// Where a member reads the current [`ClusterSettings`].
 pub const SETTINGS_PATH: &str = "/coracle/v1/join/settings";
 

@@ -7,6 +7,8 @@ use hyper_util::rt::TokioIo;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use tokio::net::TcpStream;
+use tokio_rustls::client::TlsStream;
 
 use super::pinned::PinnedConnection;
 use super::token::Login;
@@ -43,14 +45,26 @@ pub async fn post<T: DeserializeOwned>(
     login: &Login,
     body: &impl Serialize,
 ) -> Result<T, RequestError> {
+    send(to.stream, path, Some(login), body).await
+}
+
+/// A `login` may only go over a pinned connection.
+pub(super) async fn send<T: DeserializeOwned>(
+    stream: TlsStream<TcpStream>,
+    path: &str,
+    login: Option<&Login>,
+    body: &impl Serialize,
+) -> Result<T, RequestError> {
     let broke = |error: hyper::Error| RequestError::Http(error.into());
     let bytes = serde_json::to_vec(body).map_err(|error| RequestError::Http(error.into()))?;
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(to.stream)).await.map_err(broke)?;
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(broke)?;
     let driver = tokio::spawn(connection);
-    let request = Request::post(path)
+    let mut request = Request::post(path);
+    if let Some(login) = login {
+        request = request.header(header::AUTHORIZATION, login.authorization());
+    }
+    let request = request
         .header(header::HOST, crate::servers::dial::SERVER_NAME)
-        .header(header::AUTHORIZATION, login.authorization())
         .header(header::CONTENT_TYPE, "application/json")
         .header(header::ACCEPT, "application/json")
         .body(Full::new(Bytes::from(bytes)))

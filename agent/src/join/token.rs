@@ -1,5 +1,5 @@
 //! Join tokens: `K10<hash of the CA>::<user>:<secret>` and `K10<hash of the CA>::<id>.<secret>`, and the `Authorization` header
-//! that their secret part becomes.
+//! that their secret part becomes. A short token is the secret alone.
 
 use std::fmt;
 use std::str::FromStr;
@@ -11,6 +11,9 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::credentials::to_pem;
+use super::exchange;
+use super::pinned::{self, ConnectError, PinnedConnection};
+use crate::servers::resolve::Resolver;
 
 const PREFIX: &str = "K10";
 const FORM: &str = "K10<64 hexadecimal digits>::<user>:<secret> or K10<64 hexadecimal digits>::<id>.<secret>";
@@ -152,6 +155,62 @@ impl Token {
     }
 }
 
+/// What `--token` gives a machine that joins.
+#[derive(Clone, PartialEq, Eq)]
+pub enum JoinToken {
+    /// With the hash of the CA.
+    Full(Token),
+    /// A secret of the cluster or a bootstrap token, without a hash.
+    Short(String),
+}
+
+/// Secrets don't reach logs.
+impl fmt::Debug for JoinToken {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            JoinToken::Full(token) => token.fmt(f),
+            JoinToken::Short(_) => f.write_str("Short"),
+        }
+    }
+}
+
+impl JoinToken {
+    /// Reads a token of either form. A damaged full token is never taken for a short one: no secret begins with `K10`.
+    ///
+    /// # Errors
+    /// See [`BadToken`].
+    pub fn parse(text: &str) -> Result<JoinToken, BadToken> {
+        let text = text.trim();
+        match Token::parse(text) {
+            Err(BadToken::NoHash) if text.starts_with(PREFIX) || text.contains(char::is_whitespace) => {
+                Err(BadToken::Malformed)
+            }
+            Err(BadToken::NoHash) => Ok(JoinToken::Short(text.to_owned())),
+            parsed => parsed.map(JoinToken::Full),
+        }
+    }
+
+    /// A connection to `address` once that server is proved by this token, and what to send it.
+    ///
+    /// # Errors
+    /// See [`ConnectError`].
+    pub async fn connect(&self, resolver: &Resolver, address: &str) -> Result<(PinnedConnection, Login), ConnectError> {
+        let token = match self {
+            JoinToken::Full(token) => token.clone(),
+            JoinToken::Short(secret) => Box::pin(exchange::complete(resolver, address, secret)).await?,
+        };
+        Ok((pinned::connect(resolver, address, token.ca_hash).await?, token.login))
+    }
+}
+
+/// The id of a bootstrap token, `[a-z0-9]{6}.[a-z0-9]{16}`.
+#[must_use]
+pub fn bootstrap_id(token: &str) -> Option<&str> {
+    let (id, secret) = token.split_once('.')?;
+    let plain = |text: &str| text.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit());
+    (id.len() == 6 && secret.len() == 16 && plain(id) && plain(secret)).then_some(id)
+}
+
 impl Login {
     /// Value of the `Authorization` header.
     #[must_use]
@@ -205,5 +264,15 @@ mod tests {
         }
         let text = format!("{:?}", Token::parse(&format!("K10{hash}::node:s3cret")).unwrap());
         assert!(!text.contains("s3cret"), "{text}");
+    }
+
+    #[test]
+    fn a_secret_alone_is_a_short_token_and_a_damaged_full_one_is_not() {
+        let short = JoinToken::parse(" s3cret\n").unwrap();
+        assert!(short == JoinToken::Short("s3cret".to_owned()) && !format!("{short:?}").contains("s3cret"));
+        assert!(matches!(JoinToken::parse(&format!("K10{}::node:x", "ab".repeat(32))), Ok(JoinToken::Full(_))));
+        for bad in ["K10abab", "K10ab::node:x", "two words"] {
+            assert_eq!(JoinToken::parse(bad), Err(BadToken::Malformed), "{bad}");
+        }
     }
 }

@@ -46,6 +46,11 @@ impl Authority {
         Authority { ca, config: Arc::new(config) }
     }
 
+    /// TLS with this CA's serving certificate.
+    pub fn acceptor(&self) -> TlsAcceptor {
+        TlsAcceptor::from(self.config.clone())
+    }
+
     /// A server that answers every request with its address, once it is ready.
     pub async fn server(&self) -> Server {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -56,7 +61,7 @@ impl Authority {
             requests: Arc::default(),
             stop: CancellationToken::new(),
         };
-        let acceptor = TlsAcceptor::from(self.config.clone());
+        let acceptor = self.acceptor();
         let running = server.clone();
         tokio::spawn(server.stop.clone().run_until_cancelled_owned(async move {
             loop {

@@ -66,7 +66,7 @@ fn holds(path: &Path, bytes: &[u8], mode: u32) -> bool {
     same_mode && std::fs::read(path).is_ok_and(|old| old == bytes)
 }
 
-/// Writes `server/tls/{server-ca,client-ca,request-header-ca}.crt`, `server/token` and `server/agent-token` under
+/// Writes `server/tls/{server-ca,client-ca,request-header-ca}.crt`, `server/{token,node-token,agent-token}` under
 /// `data_dir`. Private keys of the authorities are not among them: they exist on disk only sealed.
 pub fn write_data_dir(data_dir: &Path, keys: &ClusterKeys) -> Result<(), PkiError> {
     let server = data_dir.join("server");
@@ -78,9 +78,12 @@ pub fn write_data_dir(data_dir: &Path, keys: &ClusterKeys) -> Result<(), PkiErro
         write_copy(&server.join("tls").join(name), bundle(&roots).as_bytes(), 0o644)?;
     }
     let ca_hash = CaHash::of_pem(keys.server_ca.certificate_pem());
-    for (name, user, secret) in
-        [("token", SERVER_USER, &keys.server_secret), ("agent-token", AGENT_USER, &keys.agent_secret)]
-    {
+    for (name, user, secret) in [
+        ("token", SERVER_USER, &keys.server_secret),
+        // k3s has the server token under this name too, and playbooks read it there.
+        ("node-token", SERVER_USER, &keys.server_secret),
+        ("agent-token", AGENT_USER, &keys.agent_secret),
+    ] {
         let token = Token { ca_hash, login: Login::User(user.to_owned(), secret.clone()) };
         let token = format!("{}\n", token.to_text());
         write_copy(&server.join(name), token.as_bytes(), 0o600)?;
@@ -94,13 +97,19 @@ pub struct KubeconfigUser<'a> {
     pub name: &'a str,
     /// O of the client certificate.
     pub group: Option<&'a str>,
+    /// The name of the cluster, the user and the context in the file; printable ASCII.
+    pub context: &'a str,
 }
 
 /// The administrator of the cluster: member of `system:masters`.
-pub const ADMIN: KubeconfigUser<'static> =
-    KubeconfigUser { name: "system:admin", group: Some(crate::auth::identity::SYSTEM_MASTERS) };
+pub const ADMIN: KubeconfigUser<'static> = KubeconfigUser {
+    name: "system:admin",
+    group: Some(crate::auth::identity::SYSTEM_MASTERS),
+    context: DEFAULT_CONTEXT,
+};
+const DEFAULT_CONTEXT: &str = "default";
 
-/// A kubeconfig with a fresh client certificate, all credentials inline, one context `default`.
+/// A kubeconfig with a fresh client certificate, all credentials inline, one context.
 pub fn kubeconfig(
     keys: &ClusterKeys,
     server_url: &str,
@@ -114,12 +123,16 @@ pub fn kubeconfig(
     let chain = format!("{}{intermediates}{}", leaf.certificate_pem, keys.client_ca.certificate_pem());
     let chain = STANDARD.encode(chain);
     let key = STANDARD.encode(leaf.key_pem());
-    Ok(format!(
-        "apiVersion: v1\nclusters:\n- cluster:\n    certificate-authority-data: {ca}\n    server: {server_url}\n  \
-         name: default\ncontexts:\n- context:\n    cluster: default\n    user: default\n  name: default\n\
-         current-context: default\nkind: Config\nusers:\n- name: default\n  user:\n    \
-         client-certificate-data: {chain}\n    client-key-data: {key}\n"
-    ))
+    let name = user.context;
+    let config = serde_json::json!({
+        "apiVersion": "v1",
+        "clusters": [{"cluster": {"certificate-authority-data": ca, "server": server_url}, "name": name}],
+        "contexts": [{"context": {"cluster": name, "user": name}, "name": name}],
+        "current-context": name,
+        "kind": "Config",
+        "users": [{"name": name, "user": {"client-certificate-data": chain, "client-key-data": key}}],
+    });
+    serde_yaml::to_string(&config).map_err(PkiError::Kubeconfig)
 }
 
 /// Writes the kubeconfig to `path` with `mode` unless the file there still serves: same server, same authorities,
@@ -132,7 +145,12 @@ pub fn write_kubeconfig(
     user: &KubeconfigUser<'_>,
     now: SystemTime,
 ) -> Result<(), PkiError> {
-    if std::fs::read_to_string(path).is_ok_and(|text| still_serves(&text, keys, server_url, now)) {
+    // Without a configured name, one that the user gave the context with kubectl stays.
+    let has_name = |text: &str| {
+        let name = field(text, "current-context").map(|name| name.trim_matches(['"', '\'']));
+        user.context == DEFAULT_CONTEXT || name == Some(user.context)
+    };
+    if std::fs::read_to_string(path).is_ok_and(|text| has_name(&text) && still_serves(&text, keys, server_url, now)) {
         let metadata = std::fs::metadata(path).map_err(failed(path))?;
         if metadata.permissions().mode() & 0o7777 != mode {
             std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).map_err(failed(path))?;
@@ -152,7 +170,7 @@ pub fn renew_kubeconfig(
     user: &KubeconfigUser<'_>,
     now: SystemTime,
 ) -> Result<(), PkiError> {
-    let Ok(text) = std::fs::read_to_string(path) else { return Ok(()) };
+    let Ok(text) = coracle_schema::text::read(path) else { return Ok(()) };
     let Some(good) = good_for_months(&text, keys, now) else { return Ok(()) };
     if good && !has_outdated_ca(&text, keys) {
         return Ok(());

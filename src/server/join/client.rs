@@ -1,15 +1,15 @@
-//! This server joins a cluster: the CA is proved by the token's hash before anything is sent, then the keys of the cluster come back
+//! This server joins a cluster: the CA is proved by the token before anything is sent, then the keys of the cluster come back
 //! and are kept, and with them this server is a member whatever happens next.
 
 use std::path::Path;
 use std::time::Duration;
 
 use base64::{Engine, engine::general_purpose::STANDARD};
-use coracle_agent::join::pinned::{self, ConnectError};
+use coracle_agent::join::pinned::ConnectError;
 use coracle_agent::join::protocol::SERVER_PATH;
 use coracle_agent::join::request::{RequestError, post};
 use coracle_agent::join::token::SERVER_USER;
-use coracle_agent::join::{BadToken, Login, Token};
+use coracle_agent::join::{BadToken, JoinToken, Login};
 use coracle_agent::servers::resolve::Resolver;
 use coracle_apimachinery::client::Backoff;
 use http::StatusCode;
@@ -99,10 +99,17 @@ impl JoinError {
 ///
 /// # Errors
 /// It is none, or not one for servers.
-pub fn server_token(text: Option<&str>) -> Result<Token, JoinError> {
-    let token = Token::parse(text.ok_or(JoinError::NoToken)?)?;
-    match &token.login {
-        Login::User(user, _) if user == SERVER_USER => Ok(token),
+pub fn server_token(text: Option<&str>) -> Result<JoinToken, JoinError> {
+    let token = JoinToken::parse(text.ok_or(JoinError::NoToken)?)?;
+    if let JoinToken::Full(token) = &token {
+        check_login(&token.login)?;
+    }
+    Ok(token)
+}
+
+fn check_login(login: &Login) -> Result<(), JoinError> {
+    match login {
+        Login::User(user, _) if user == SERVER_USER => Ok(()),
         Login::User(..) | Login::Bootstrap(_) => Err(JoinError::AgentToken),
     }
 }
@@ -114,7 +121,7 @@ pub fn server_token(text: Option<&str>) -> Result<Token, JoinError> {
 pub async fn join(
     resolver: &Resolver,
     server: &str,
-    token: &Token,
+    token: &JoinToken,
     request: &ServerRequest,
     data_dir: &Path,
     state: &watch::Sender<Option<String>>,
@@ -137,14 +144,15 @@ pub async fn join(
 async fn attempt(
     resolver: &Resolver,
     server: &str,
-    token: &Token,
+    token: &JoinToken,
     request: &ServerRequest,
 ) -> Result<ServerResponse, JoinError> {
-    let connection = pinned::connect(resolver, server, token.ca_hash).await.map_err(|error| match &error {
+    let (connection, login) = token.connect(resolver, server).await.map_err(|error| match &error {
         ConnectError::Connect(_, io) if speaks_no_tls(io) => JoinError::NotTls(server.to_owned()),
         _ => error.into(),
     })?;
-    let answer = post::<ServerResponse>(connection, SERVER_PATH, &token.login, request).await;
+    check_login(&login)?;
+    let answer = post::<ServerResponse>(connection, SERVER_PATH, &login, request).await;
     answer.map_err(|error| meaning(server, error))
 }
 
@@ -194,7 +202,7 @@ mod tests {
         let hash = "ab".repeat(32);
         assert!(server_token(Some(&format!("K10{hash}::server:secret"))).is_ok());
         assert!(matches!(server_token(None), Err(JoinError::NoToken)));
-        assert!(matches!(server_token(Some("secret")), Err(JoinError::BadToken(BadToken::NoHash))));
+        assert!(matches!(server_token(Some("secret")), Ok(JoinToken::Short(_))));
         for token in ["node:secret", "abcdef.0123456789abcdef"] {
             let token = format!("K10{hash}::{token}");
             assert!(matches!(server_token(Some(&token)), Err(JoinError::AgentToken)), "{token}");

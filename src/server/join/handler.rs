@@ -6,27 +6,30 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
+use coracle_agent::join::exchange::SessionBinding;
 use coracle_agent::join::protocol::{
-    AGENT_PATH, AgentRequest, AgentResponse, ClusterSettings, SERVER_PATH, SETTINGS_PATH,
+    AGENT_PATH, AgentRequest, AgentResponse, ClusterSettings, EXCHANGE_PATH, SERVER_PATH, SETTINGS_PATH,
 };
 use futures::future::FutureExt;
 use http::{Method, Request, Response, StatusCode};
 use serde::de::DeserializeOwned;
 use tokio::sync::Semaphore;
 
-use super::claims;
 use super::grade::{TokenRole, login, refused};
 use super::limiter::Limiter;
 use super::protocol::{ServerRequest, ServerResponse};
+use super::short_token;
 use crate::apiserver::call::respond;
 use crate::apiserver::protocols::{self, UnauthenticatedHandler};
 use crate::auth::PeerCertificate;
 use crate::auth::bootstrap_token::BootstrapTokens;
 use crate::auth::certificates::{self, CertificateRequest, KUBELET_CLIENT};
 use crate::auth::jwt;
+use crate::auth::node_claims::Proof;
 use crate::auth::pki::{ClusterKeys, sign};
 use crate::server::cluster::Cluster;
 use crate::server::cluster_settings::{self, change};
+use crate::server::revocation;
 use crate::storage::objects::Objects;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::names;
@@ -34,6 +37,8 @@ use coracle_apimachinery::status::Status;
 
 /// The largest request, in bytes.
 const MAX_REQUEST: usize = 64 * 1024;
+/// The same for a key exchange, which needs no credentials.
+const MAX_EXCHANGE: usize = 1024;
 /// Requests worked on at once.
 const AT_ONCE: usize = 32;
 /// Life of a node's certificate, and how far its beginning lies in the past: clocks of machines differ.
@@ -44,6 +49,8 @@ struct JoinHandler {
     cluster: Cluster,
     bootstrap: BootstrapTokens,
     limiter: Limiter,
+    /// Every key exchange counts: the server does not learn whether its guess was right.
+    exchanges: Limiter,
     turns: Semaphore,
 }
 
@@ -51,7 +58,8 @@ struct JoinHandler {
 pub fn handler(cluster: Cluster) -> UnauthenticatedHandler {
     let bootstrap = BootstrapTokens::new(Objects::new(cluster.node.store().clone()));
     let turns = Semaphore::new(AT_ONCE);
-    let handler = Arc::new(JoinHandler { cluster, bootstrap, limiter: Limiter::default(), turns });
+    let handler =
+        Arc::new(JoinHandler { cluster, bootstrap, limiter: Limiter::default(), exchanges: Limiter::default(), turns });
     Arc::new(move |request, certificate, address| {
         let handler = handler.clone();
         async move { handler.answer(request, certificate, address).await.unwrap_or_else(Status::into_response) }.boxed()
@@ -68,6 +76,9 @@ impl JoinHandler {
         let (parts, body) = request.into_parts();
         if let Some(seconds) = self.limiter.wait(address.ip(), Instant::now()) {
             return Err(Status::too_many_requests("too many wrong tokens from this address", seconds));
+        }
+        if parts.method == Method::POST && parts.uri.path() == EXCHANGE_PATH {
+            return self.exchange(parts.extensions.get().copied(), body, address).await;
         }
         let _turn =
             self.turns.try_acquire().map_err(|_| Status::too_many_requests("too many machines join at once", 1))?;
@@ -97,11 +108,42 @@ impl JoinHandler {
                     let why = "nodeName: the certificate is another node's";
                     return Err(Status::new(StatusCode::FORBIDDEN, "Forbidden", why));
                 }
-                serde_json::to_vec(&self.agent(request).await?)
+                let proof = if matches!(grade, TokenRole::Node(_)) { Proof::Certificate } else { Proof::Token };
+                serde_json::to_vec(&self.agent(request, proof).await?)
             }
             _ => return Err(Status::new(StatusCode::NOT_FOUND, "NotFound", "nobody joins here")),
         };
         Ok(respond(StatusCode::OK, "application/json", answer.map_err(Status::internal)?.into()))
+    }
+
+    /// Takes no turn: a stranger who is slow to send the body must not keep others from joining.
+    async fn exchange(
+        &self,
+        session: Option<SessionBinding>,
+        body: Body,
+        address: SocketAddr,
+    ) -> Result<Response<Body>, Status> {
+        let session =
+            session.ok_or_else(|| Status::bad_request("a short token needs TLS 1.3 without a client certificate"))?;
+        let request = parse(&body.collect(MAX_EXCHANGE).await?)?;
+        if let Some(seconds) = self.exchanges.take(address.ip(), Instant::now()) {
+            return Err(Status::too_many_requests("too many short tokens from this address", seconds));
+        }
+        let response = short_token::respond(&request, session, &self.stored_keys()?, &self.bootstrap)?;
+        Ok(respond(StatusCode::OK, "application/json", serde_json::to_vec(&response).map_err(Status::internal)?.into()))
+    }
+
+    fn stored_keys(&self) -> Result<ClusterKeys, Status> {
+        self.cluster
+            .keyring
+            .current()
+            .map_err(|_| Status::unavailable("this server has not caught up with its cluster yet"))
+    }
+
+    /// With every revocation that was acknowledged before this call.
+    async fn newest_keys(&self) -> Result<ClusterKeys, Status> {
+        self.cluster.node.read_barrier().await.map_err(|error| Status::unavailable(error.to_string()))?;
+        self.stored_keys()
     }
 
     fn grade(&self, headers: &http::HeaderMap, certificate: PeerCertificate) -> Result<TokenRole, Status> {
@@ -110,9 +152,7 @@ impl JoinHandler {
             let node = identity.as_ref().and_then(|identity| identity.node_name()).map(str::to_owned);
             return node.map(TokenRole::Node).ok_or_else(|| refused("a token is needed to join".to_owned()));
         };
-        let keys = self.cluster.keyring.current();
-        let keys = keys.map_err(|_| Status::unavailable("this server has not caught up with its cluster yet"))?;
-        TokenRole::of(&login, &keys, &self.bootstrap, jiff::Timestamp::now())
+        TokenRole::of(&login, &self.stored_keys()?, &self.bootstrap, jiff::Timestamp::now())
     }
 
     async fn server(&self, request: ServerRequest) -> Result<ServerResponse, Status> {
@@ -128,7 +168,7 @@ impl JoinHandler {
         }
         check_name("name", &peer.name)?;
         if let Some(secret) = &request.node_secret {
-            claims::claim(&self.cluster.node, &peer.name, secret).await?;
+            revocation::admit_node(&self.cluster, &self.newest_keys().await?, &peer.name, secret, Proof::Token).await?;
         }
         self.cluster.admit(peer.clone()).await?;
         let mut members = self.cluster.members();
@@ -144,7 +184,7 @@ impl JoinHandler {
         })
     }
 
-    async fn agent(&self, request: AgentRequest) -> Result<AgentResponse, Status> {
+    async fn agent(&self, request: AgentRequest, proof: Proof) -> Result<AgentResponse, Status> {
         check_name("nodeName", &request.node_name)?;
         let asked = CertificateRequest::from_pem(request.csr.as_bytes());
         let asked = asked.map_err(|error| Status::bad_request(format!("csr: {error}")))?;
@@ -160,8 +200,11 @@ impl JoinHandler {
                        `coracle uninstall --data-dir`";
             return Err(Status::new(StatusCode::CONFLICT, "Conflict", why));
         }
-        claims::claim(&self.cluster.node, &request.node_name, &request.node_secret).await?;
-        let certificate = sign::sign_between(&keys.client_ca, &asked, &usages, now - BACKDATE, now + LIFETIME);
+        let newest = self.newest_keys().await?;
+        revocation::admit_node(&self.cluster, &newest, &request.node_name, &request.node_secret, proof).await?;
+        let marker = newest.revocations.marker(&asked.common_name);
+        let certificate =
+            sign::sign_between(&keys.client_ca, &asked, &usages, (now - BACKDATE, now + LIFETIME), marker);
         let certificate = certificate.map_err(Status::internal)?;
         tracing::info!(name = request.node_name, "an agent joins");
         Ok(AgentResponse {

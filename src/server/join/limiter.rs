@@ -1,4 +1,4 @@
-//! How often one address may show a wrong token: guessing is hopeless anyway, this keeps it cheap for us.
+//! How often one address may guess a token.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -25,6 +25,15 @@ impl Limiter {
         let (count, since) = failures.get(&address)?;
         let left = WINDOW.checked_sub(now.saturating_duration_since(*since)).filter(|left| !left.is_zero())?;
         (*count >= FAILURES).then(|| left.as_secs() + 1)
+    }
+
+    /// Counts an attempt, unless the address has to wait: then returns the seconds.
+    pub fn take(&self, address: IpAddr, now: Instant) -> Option<u64> {
+        let wait = self.wait(address, now);
+        if wait.is_none() {
+            self.failed(address, now);
+        }
+        wait
     }
 
     /// The address showed a wrong token.
@@ -62,5 +71,11 @@ mod tests {
         assert_eq!(limiter.wait(bad, begin + WINDOW), None);
         limiter.failed(bad, begin + WINDOW);
         assert_eq!(limiter.wait(bad, begin + WINDOW), None, "a new window");
+    }
+
+    #[test]
+    fn attempts_of_unknown_outcome_all_count() {
+        let (limiter, address, now) = (Limiter::default(), IpAddr::from([10, 0, 0, 1]), Instant::now());
+        assert_eq!((0..100).filter(|_| limiter.take(address, now).is_none()).count(), FAILURES as usize);
     }
 }

@@ -8,14 +8,14 @@
 //! | [`handler`] | `POST /coracle/v1/join/{agent,server}` |
 //! | [`grade`] | what the token of a request lets in |
 //! | [`limiter`] | how often an address may be wrong |
-//! | [`claims`] | node names belong to the machine that had them first |
+//! | [`short_token`] | the key exchange for a token without a hash |
 //! | [`agreement`] | settings that all servers of a cluster share |
 //! | [`client`] | this server joins a cluster |
 
 pub mod agreement;
-pub mod claims;
 pub mod client;
 pub mod grade;
 pub mod handler;
 pub mod limiter;
 pub mod protocol;
+pub mod short_token;
