@@ -88,6 +88,8 @@ pub struct Restored {
     pub revision: u64,
     /// Keys.
     pub keys: u64,
+    /// Names of the members in the snapshot.
+    pub former_members: Vec<String>,
 }
 
 /// Replaces everything in a data directory by a snapshot, as a new cluster of this one member (whose identity stays).
@@ -105,6 +107,7 @@ pub fn restore(data_dir: &Path, snapshot_file: &Path) -> Result<Restored, Offlin
     let reader = Reader::open(snapshot_file).map_err(damaged)?;
     member.reincarnate(reader.file.applied.cluster);
     let known = reader.file.applied.membership.membership().get_node(&member.id).cloned();
+    let former_members = reader.file.applied.membership.membership().nodes().map(|(_, it)| it.name.clone()).collect();
     let position = LogId { term: 1, index: 1 };
     let applied = Applied {
         last: Some(position),
@@ -114,8 +117,9 @@ pub fn restore(data_dir: &Path, snapshot_file: &Path) -> Result<Restored, Offlin
     let revision = reader.meta.revision + JUMP;
     let meta = SnapshotMeta { revision, leases: reader.meta.leases.clone(), meta: applied.encode() };
     let restored = data_dir.join(RESTORED);
-    snapshot::write_rows(&restored, &meta, applied, reader)?;
-    let unfinished = begin(data_dir, "a restore")?;
+    let written = snapshot::write_rows(&restored, &meta, applied, reader).map_err(OfflineError::from);
+    // The part that was written must not keep a full disk full.
+    let unfinished = written.and_then(|_| begin(data_dir, "a restore")).inspect_err(|_| drop(remove(&restored)))?;
     wipe(data_dir)?;
     let dir = snapshot_dir(data_dir);
     files::create_dir(&dir).map_err(io_error("creating", &dir))?;
@@ -125,7 +129,7 @@ pub fn restore(data_dir: &Path, snapshot_file: &Path) -> Result<Restored, Offlin
     member.save(data_dir).map_err(io_error("writing the identity in", data_dir))?;
     remove(&restored)?;
     end(data_dir, &unfinished)?;
-    Ok(Restored { id: member.id, revision, keys })
+    Ok(Restored { id: member.id, revision, keys, former_members })
 }
 
 /// Reads a snapshot to its end and answers how many keys it holds.

@@ -37,6 +37,7 @@ pub(crate) struct Reads {
 }
 
 /// What a round needs.
+#[derive(Clone)]
 pub(crate) struct Rounds {
     pub raft: Engine,
     pub peers: Arc<Peers>,
@@ -78,16 +79,8 @@ impl Rounds {
         let deadline = Instant::now() + READ_TIMEOUT;
         loop {
             let now = *self.leader.borrow();
-            let asked = async {
-                match now.id {
-                    None => Err(ProposeError::NotLeader { leader: None }),
-                    Some(id) if id == self.peers.identity.id => read_index(&self.raft).await,
-                    Some(id) => self.request_position(id).await,
-                }
-            };
             let begun = Instant::now();
-            let position = tokio::time::timeout(READ_INDEX_TIMEOUT, asked).await;
-            match position.unwrap_or(Err(ProposeError::NotLeader { leader: None })) {
+            match self.position(now).await {
                 Ok(position) => {
                     let index = from_raft_id(position).index;
                     let applied = self.pending.applied_at_least(index);
@@ -104,6 +97,20 @@ impl Rounds {
             let mut changes = self.leader.clone();
             let _ = tokio::time::timeout(RETRY_DELAY, changes.wait_for(|leader| *leader != now)).await;
         }
+    }
+
+    /// One attempt at a read position, from the member that is taken for the leader.
+    pub async fn position(&self, leader: Leader) -> Result<RaftLogId, ProposeError> {
+        let requested = async {
+            match leader.id {
+                None => Err(ProposeError::NotLeader { leader: None }),
+                Some(id) if id == self.peers.identity.id => read_index(&self.raft).await,
+                Some(id) => self.request_position(id).await,
+            }
+        };
+        tokio::time::timeout(READ_INDEX_TIMEOUT, requested)
+            .await
+            .unwrap_or(Err(ProposeError::NotLeader { leader: None }))
     }
 
     async fn request_position(&self, leader: u64) -> Result<RaftLogId, ProposeError> {

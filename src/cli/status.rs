@@ -10,7 +10,8 @@ use super::client::{Client, Instance, Output, age, print_line, print_table};
 use super::{agent_status, rotate_ca};
 use crate::lock::DataDirLock;
 use crate::server::admin::PREFIX;
-use crate::server::admin::status::{MemberHealth, StatusView};
+use crate::server::admin::member_health::MemberHealth;
+use crate::server::admin::status::StatusView;
 
 /// `coracle status`.
 #[derive(Debug, Args)]
@@ -35,7 +36,7 @@ pub fn run(args: StatusArgs) -> anyhow::Result<ExitCode> {
     }
     let status: StatusView = client.call(Method::GET, &format!("{PREFIX}status"), &())?;
     match args.output {
-        Output::Json => print_line(format_args!("{}", serde_json::to_string_pretty(&status)?)),
+        Output::Json => super::terminal::print_json(&status)?,
         Output::Table => print(&status),
     }
     Ok(if status.problems.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })

@@ -72,6 +72,11 @@ pub enum TokenCommand {
 /// Runs the command.
 pub fn run(args: TokenArgs) -> anyhow::Result<ExitCode> {
     let client = Client::open(&args.instance)?;
+    match client.call::<Value>(Method::GET, &format!("{PREFIX}majority"), &()) {
+        // A server of an earlier version has no such path.
+        Err(error) if error.downcast_ref::<Refused>().is_none_or(|refused| refused.code != 404) => return Err(error),
+        _ => {}
+    }
     match args.command {
         TokenCommand::Create { ttl, description, usages, groups } => {
             create(&client, ttl, &description, &usages, &groups)?
@@ -201,7 +206,7 @@ fn list(client: &Client, output: Output) -> anyhow::Result<()> {
     let now = Timestamp::now();
     let tokens: Vec<Value> = secrets["items"].as_array().into_iter().flatten().map(|s| describe(s, now)).collect();
     if output == Output::Json {
-        print_line(format_args!("{}", serde_json::to_string_pretty(&tokens)?));
+        super::terminal::print_json(&tokens)?;
         return Ok(());
     }
     let row = |token: &Value| {

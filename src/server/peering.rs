@@ -55,6 +55,9 @@ pub struct State {
     /// How far it has followed the cluster's keys; none if its version does not say.
     #[serde(default)]
     pub keys: Option<KeyState>,
+    /// Version of its program; earlier ones do not report it.
+    #[serde(default)]
+    pub version: Option<String>,
 }
 
 /// The handler of [`PREFIX`].
@@ -116,6 +119,7 @@ fn state(cluster: &Cluster) -> State {
         leader: cluster.leader().map(cluster::to_text),
         members: members.iter().map(|m| (Member::new(m.id, &m.name, &m.address), m.matched)).collect(),
         keys: Some(cluster.keyring.state()),
+        version: Some(super::VERSION.to_owned()),
     }
 }
 
@@ -262,6 +266,7 @@ mod tests {
             leader: Some(cluster::to_text(1)),
             members: vec![(member(1), Some(200)), (member(2), own)],
             keys: None,
+            version: None,
         };
         let own = cluster::to_text(2);
         assert_eq!(percent(&state(None), &own), Some(0));

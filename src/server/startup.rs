@@ -53,12 +53,15 @@ impl Readiness {
 
     /// Adds the checks.
     pub fn register(&self, health: &Health, cluster: &Cluster) {
-        let (leader, standing) = (cluster.node.leader(), cluster.node.standing());
+        let (leader, standing, node) = (cluster.node.leader(), cluster.node.standing(), cluster.node.clone());
         health.add_ready(
             "store",
             Arc::new(move || match *standing.borrow() {
                 MembershipStatus::Removed => Err("this server was removed from the cluster".to_owned()),
                 MembershipStatus::Superseded => Err("the cluster was restored or reset without this server".to_owned()),
+                MembershipStatus::Member if !node.has_majority() => {
+                    Err("no leader: no majority of the servers is reachable".to_owned())
+                }
                 MembershipStatus::Member if leader.borrow().is_none() => Err("no leader".to_owned()),
                 MembershipStatus::Member => Ok(()),
             }),

@@ -12,7 +12,9 @@ use std::time::Instant;
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
     /// No leader confirmed the request in time: nothing was written.
-    #[error("the server is currently unable to handle the request: it has no contact with a leader")]
+    #[error(
+        "the server is currently unable to handle the request: it has no contact with a leader, which needs a majority of the servers (see `coracle status`)"
+    )]
     NoLeader,
     /// This server is shutting down: nothing was written.
     #[error("the server is currently unable to handle the request")]

@@ -21,7 +21,7 @@ pub(super) fn observe(operation: &str, begin: Instant, failed: bool) {
 pub fn write(text: &mut Text, node: &Node) {
     DURATION.write(text);
     ERRORS.write(text);
-    let (store, has_leader) = (node.store(), node.leader().borrow().is_some());
+    let (store, has_leader) = (node.store(), node.has_majority() && node.leader().borrow().is_some());
     text.gauge("etcd_server_has_leader", "1 if this server knows a leader.", &[], has_leader.into());
     text.gauge("etcd_server_is_leader", "1 if this server leads.", &[], node.is_leader().into());
     text.gauge("etcd_debugging_mvcc_current_revision", "The newest revision.", &[], store.revision());

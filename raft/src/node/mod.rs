@@ -24,6 +24,7 @@ pub use self::options::{Options, StartError};
 use crate::entry::TypeConfig;
 use crate::leadership::Leader;
 use crate::machine::{ApplyThread, StateMachine};
+use crate::majority::Majority;
 use crate::member::Hold;
 use crate::members::{Change, MemberState, Members, MembershipError, transfer};
 use crate::membership::Peer;
@@ -52,6 +53,7 @@ pub(crate) struct Inner {
     store: Store,
     proposer: Proposer,
     reads: Reads,
+    majority: Arc<Majority>,
     peers: Arc<Peers>,
     members: Arc<Members>,
     serving: Arc<Serving>,
@@ -170,6 +172,16 @@ impl Node {
         self.inner.leader_id.clone()
     }
 
+    /// False once this member has been without a leader that has a majority for a few seconds. Sends nothing.
+    pub fn has_majority(&self) -> bool {
+        self.inner.majority.holds()
+    }
+
+    /// Has a leader confirm its majority now. Waits out an election; false at once when the majority is known to be lost.
+    pub async fn confirm_majority(&self) -> bool {
+        self.inner.majority.confirm().await
+    }
+
     /// Whether this member has a vote (not before it was added and has caught up), and its changes.
     pub fn voter(&self) -> watch::Receiver<bool> {
         self.inner.voter.clone()
@@ -186,9 +198,11 @@ impl Node {
         self.inner.peers.identity.cluster()
     }
 
-    /// All members as this one knows them, ordered by name.
+    /// All members as this one knows them, ordered by name. Without a majority none is the leader.
     pub fn members(&self) -> Vec<MemberState> {
-        self.inner.members.states()
+        let has_majority = self.has_majority();
+        let states = self.inner.members.states().into_iter();
+        states.map(|state| MemberState { leader: state.leader && has_majority, ..state }).collect()
     }
 
     /// Adds a member, as a learner; the leader gives it a vote when it has caught up. A member of the same name or

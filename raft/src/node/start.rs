@@ -22,6 +22,7 @@ use crate::forward::Forwards;
 use crate::leadership::{Contacts, Follower, LEASE, Leader, Watches, elections};
 use crate::log::{Growth, Log};
 use crate::machine::{ApplyThread, Snapshots, StateMachine};
+use crate::majority::Majority;
 use crate::member::{self, Hold, Identity, Member};
 use crate::members::{Change, Members};
 use crate::membership::Contact;
@@ -145,6 +146,14 @@ impl Node {
             store: store.clone(),
             leader: leader_watch.clone(),
         };
+        let majority = Arc::new(Majority {
+            rounds: rounds.clone(),
+            contacts: contacts.clone(),
+            leads: leads_watch.clone(),
+            sole: sole.clone(),
+            lost: false.into(),
+        });
+        tasks.spawn(majority.clone().run());
         let (reads, read) = Reads::new(rounds);
         tasks.spawn(read);
 
@@ -173,6 +182,7 @@ impl Node {
             store,
             proposer,
             reads,
+            majority,
             peers,
             members,
             serving: Arc::new(serving),

@@ -2,6 +2,7 @@
 
 mod cluster;
 mod faults;
+mod majority;
 mod network;
 mod offline;
 mod several;

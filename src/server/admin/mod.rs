@@ -7,13 +7,19 @@
 //! | --- | --- |
 //! | [`members`] | `members`: who is in the cluster, and removal |
 //! | [`status`] | `status`: what is wrong and what to do |
+//! | [`member_health`] | its part about the servers and their majority |
 //! | [`disk_usage`] | its part about what takes disk space |
 //! | `workloads` | its part about nodes, pods and volumes |
+//! | `endpoints` | its part about Services without ready endpoints |
+//! | `network` | its part about the data path |
 //! | [`certificates`] | `certificates`: when they end, and new ones |
 
 pub mod certificates;
 pub mod disk_usage;
+mod endpoints;
+pub mod member_health;
 pub mod members;
+mod network;
 pub mod status;
 mod workloads;
 
@@ -27,7 +33,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::cluster::Cluster;
-use super::{RestartAction, Settings, encryption, rotation, snapshots};
+use super::{RestartAction, Settings, encryption, revocation, rotation, snapshots};
 use crate::apiserver::ApiServer;
 use crate::apiserver::call::respond;
 use crate::apiserver::links::NodeLinks;
@@ -86,7 +92,12 @@ impl Admin {
         let (parts, body) = request.into_parts();
         let path = parts.uri.path().strip_prefix(PREFIX).unwrap_or_default().trim_end_matches('/');
         let parts_of_path: Vec<&str> = path.split('/').collect();
+        if needs_majority(&parts.method, &parts_of_path) {
+            member_health::require_majority(&self.cluster).await?;
+        }
         match (&parts.method, &parts_of_path[..]) {
+            (&Method::GET, ["majority"]) => json(&serde_json::json!({})),
+            (&Method::POST, ["nodes", name, "revoke"]) => json(&revocation::revoke(&self.cluster, name).await?),
             (&Method::GET, ["members"]) => json(&members::list(&self.cluster)),
             (&Method::DELETE, ["members", who]) => json(&members::remove(&self.cluster, who).await?),
             (&Method::GET, ["status"]) => json(&status::collect(self).await),
@@ -139,7 +150,7 @@ impl Admin {
             }
             "prune" => {
                 let keep = request.keep.unwrap_or(self.settings.snapshots.retention);
-                let name = request.name.as_deref().unwrap_or(snapshots::SCHEDULED);
+                let name = request.name.as_deref().unwrap_or(&self.settings.snapshots.name);
                 json(&snapshots::prune(&dir, name, keep).map_err(failed)?)
             }
             _ => {
@@ -156,6 +167,15 @@ impl Admin {
                 json(&serde_json::json!({}))
             }
         }
+    }
+}
+
+/// `majority` is for commands that go on to the Kubernetes API, which waits for a leader before it fails.
+fn needs_majority(method: &Method, path: &[&str]) -> bool {
+    match path {
+        ["majority" | "tokens" | "nodes" | "secrets-encrypt", ..] => true,
+        ["members", _] | ["certificates", "rotation"] => method != Method::GET,
+        _ => false,
     }
 }
 

@@ -1,0 +1,96 @@
+//! Whether this member is part of a majority that has a leader.
+//!
+//! The engine's own idea of the leader does not tell: a leader that is cut off stays one, and a follower keeps its last leader until
+//! an election succeeds. While the usual traffic shows a majority, nothing is sent. Otherwise the leader is probed for a read
+//! position, which it can only return with a majority behind it.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use openraft::async_runtime::WatchReceiver;
+use tokio::sync::watch;
+
+use crate::leadership::Contacts;
+use crate::read::Rounds;
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// Longer than an election, so that a change of leader does not count as a loss.
+const LOSS_TIMEOUT: Duration = Duration::from_secs(3);
+/// Longer than it takes to detect a loss.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(8);
+
+pub(crate) struct Majority {
+    pub rounds: Rounds,
+    pub contacts: Arc<Contacts>,
+    pub leads: watch::Receiver<bool>,
+    pub sole: Arc<AtomicBool>,
+    pub lost: AtomicBool,
+}
+
+impl Majority {
+    /// False once no majority has been seen for [`LOSS_TIMEOUT`].
+    pub fn holds(&self) -> bool {
+        !self.lost.load(Ordering::Relaxed) || self.is_evident()
+    }
+
+    /// Probes until a majority responds or counts as lost.
+    pub async fn confirm(&self) -> bool {
+        let probes = async {
+            while self.holds() {
+                if self.probe().await {
+                    return true;
+                }
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+            false
+        };
+        tokio::time::timeout(CONFIRM_TIMEOUT, probes).await.unwrap_or(false)
+    }
+
+    /// Keeps [`Majority::holds`] current. A sole voter has no timer.
+    pub async fn run(self: Arc<Self>) {
+        let mut leads = self.leads.clone();
+        loop {
+            // `leads` is signalled after every change of `sole`.
+            while self.sole.load(Ordering::Acquire) {
+                if leads.changed().await.is_err() {
+                    return;
+                }
+            }
+            if tokio::time::timeout(LOSS_TIMEOUT, self.seen()).await.is_err() {
+                tracing::warn!("no majority of the servers is reachable");
+                self.lost.store(true, Ordering::Relaxed);
+                self.seen().await;
+                self.lost.store(false, Ordering::Relaxed);
+                tracing::info!("a majority of the servers is reachable");
+            }
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    async fn seen(&self) {
+        while !self.is_evident() && !self.probe().await {
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+
+    async fn probe(&self) -> bool {
+        let leader = *self.rounds.leader.borrow();
+        self.sole.load(Ordering::Acquire) || self.rounds.position(leader).await.is_ok()
+    }
+
+    /// A leader without a majority still sends heartbeats, so a follower also counts the voters that it reaches.
+    fn is_evident(&self) -> bool {
+        if *self.leads.borrow() {
+            return true;
+        }
+        let peers = &self.rounds.peers;
+        let own = peers.identity.id;
+        let metrics = self.rounds.raft.server_metrics();
+        let voters: Vec<u64> = metrics.borrow_watched().membership_config.voter_ids().collect();
+        let reached = voters.iter().filter(|id| **id == own || peers.is_reachable(**id)).count();
+        reached * 2 > voters.len() && self.contacts.has_leader_besides(own)
+    }
+}

@@ -1,0 +1,283 @@
+//! The part of `coracle status` about the servers: their health, and whether they are a majority.
+
+use std::time::SystemTime;
+
+use bytes::Bytes;
+use coracle_apimachinery::status::Status;
+use coracle_raft::MembershipStatus;
+use http::{Request, StatusCode, header};
+use http_body_util::Full;
+use serde::{Deserialize, Serialize};
+
+use super::members::{self, MemberView};
+use super::status::{Problem, problem};
+use crate::server::cluster::{self, Cluster};
+use crate::server::peering;
+
+/// Clocks that are further apart are worth a warning, in seconds.
+const SKEW: i64 = 5;
+/// A member that lacks more entries is worth a warning.
+const FAR_BEHIND: u64 = 10_000;
+const REMOVED: &str = "removed from the cluster";
+const NOT_ADMITTED: &str = "waiting to be let in";
+const START_OTHERS: &str = "start the other servers, or see that they reach each other on port 6443";
+/// Stands for the version of a server that reports none.
+const EARLIER_VERSION: &str = "an earlier one";
+
+/// A server and whether it is well.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct MemberHealth {
+    /// Who.
+    #[serde(flatten)]
+    pub member: MemberView,
+    /// `ready`, `not ready: ...` or `unreachable: ...`.
+    pub health: String,
+    /// How far its clock is ahead of this machine's, in seconds.
+    pub clock_ahead: Option<i64>,
+    /// Version of its program; none when it is not reachable.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<String>,
+}
+
+/// Probes all servers. None is the leader unless a majority confirms it now.
+pub(super) async fn collect(cluster: &Cluster) -> Vec<MemberHealth> {
+    let has_majority = cluster.node.confirm_majority().await;
+    let views =
+        members::list(cluster).into_iter().map(|view| MemberView { leader: view.leader && has_majority, ..view });
+    futures::future::join_all(views.map(|view| probe(cluster, view))).await
+}
+
+/// The role of this server.
+pub(super) fn role(cluster: &Cluster, members: &[MemberHealth]) -> &'static str {
+    let own_id = cluster::to_text(cluster.node.id());
+    let standing = *cluster.node.standing().borrow();
+    match (standing, members.iter().find(|m| m.member.id == own_id)) {
+        (MembershipStatus::Removed, _) => REMOVED,
+        (MembershipStatus::Superseded, _) => "left behind by a restored cluster",
+        (MembershipStatus::Member, Some(own)) if own.member.leader => "leader",
+        (MembershipStatus::Member, Some(own)) if own.member.learner => "learner",
+        (MembershipStatus::Member, Some(_)) => "follower",
+        (MembershipStatus::Member, None) => NOT_ADMITTED,
+    }
+}
+
+/// For commands that need a majority: fails with what `status` reports, at once if the loss is known.
+///
+/// # Errors
+/// 503.
+pub(super) async fn require_majority(cluster: &Cluster) -> Result<(), Status> {
+    if cluster.node.confirm_majority().await {
+        return Ok(());
+    }
+    let voters: Vec<_> = cluster.node.members().into_iter().filter(|member| !member.learner).collect();
+    let Problem { what, remedy } = match *cluster.node.standing().borrow() {
+        MembershipStatus::Removed => removed(),
+        _ => no_leader(voters.iter().filter(|member| member.reachable).count(), voters.len()),
+    };
+    Err(Status::unavailable(format!("{what}; {remedy}")))
+}
+
+/// Requests a server's readiness; its clock is in the header of every response.
+async fn probe(cluster: &Cluster, member: MemberView) -> MemberHealth {
+    let address = member.address.trim_start_matches("https://").to_owned();
+    let request = Request::get("/readyz").header("host", "kubernetes").body(Full::new(Bytes::new()));
+    let (Some(id), Ok(request)) = (cluster::from_text(&member.id), request) else {
+        return MemberHealth { member, health: "unknown".to_owned(), clock_ahead: None, version: None };
+    };
+    let begin = SystemTime::now();
+    let response = match cluster.peers.request(id, &address, request).await {
+        Ok(response) => response,
+        Err(error) => {
+            return MemberHealth { member, health: format!("unreachable: {error}"), clock_ahead: None, version: None };
+        }
+    };
+    let date = response.headers().get(header::DATE).and_then(|date| date.to_str().ok()).and_then(seconds_of);
+    let here = begin.duration_since(SystemTime::UNIX_EPOCH).map(|d| d.as_secs() as i64).unwrap_or_default();
+    let health = match response.status() {
+        StatusCode::OK => "ready".to_owned(),
+        _ => format!("not ready: {}", reasons(&String::from_utf8_lossy(response.body()))),
+    };
+    let state = peering::state_of(cluster, id, &address).await.ok();
+    let version = state.map(|state| state.version.unwrap_or_else(|| EARLIER_VERSION.to_owned()));
+    MemberHealth { member, health, clock_ahead: date.map(|there| there - here), version }
+}
+
+/// Seconds since 1970 of an HTTP date (RFC 9110, 5.6.7).
+fn seconds_of(date: &str) -> Option<i64> {
+    let parsed = jiff::fmt::rfc2822::DateTimeParser::new().parse_timestamp(date.replace("GMT", "+0000")).ok()?;
+    Some(parsed.as_second())
+}
+
+/// What failed, out of the text of `/readyz`.
+fn reasons(text: &str) -> String {
+    let failed = text.lines().filter_map(|line| line.strip_prefix("[-]")?.split_once(" failed: "));
+    failed.map(|(name, why)| format!("{name}: {why}")).collect::<Vec<_>>().join("; ")
+}
+
+fn removed() -> Problem {
+    problem(
+        "this server was removed from the cluster",
+        "stop it for good (`coracle uninstall`), or after that start it with --server and --token to join anew",
+    )
+}
+
+/// A reset is advised only where no majority is left: otherwise it would make two clusters.
+fn no_leader(reached: usize, voters: usize) -> Problem {
+    let needed = voters / 2 + 1;
+    if reached >= needed {
+        return problem(
+            format!("no leader is confirmed by a majority, although {reached} of {voters} servers are reached"),
+            "see that the servers reach each other in both directions, and that their disks respond; their logs have the cause",
+        );
+    }
+    problem(
+        format!(
+            "there is no majority, so the API is down: {reached} of {voters} servers are reached, {needed} are needed"
+        ),
+        format!(
+            "{START_OTHERS}; only if they are lost for good, stop this server and run `coracle server --cluster-reset` here"
+        ),
+    )
+}
+
+/// `own`: the id of this server.
+pub(super) fn problems(members: &[MemberHealth], own: &str, role: &str) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    let voters = members.iter().filter(|m| !m.member.learner).count();
+    let reached = |m: &&MemberHealth| m.member.id == own || !m.health.starts_with("unreachable");
+    let alive = members.iter().filter(|m| !m.member.learner).filter(reached).count();
+    let has_leader = members.iter().any(|m| m.member.leader);
+    match role {
+        // What it knows of the others is of the past.
+        REMOVED => return vec![removed()],
+        NOT_ADMITTED => problems.push(problem("this server is in no cluster yet", START_OTHERS)),
+        _ if !has_leader => problems.push(no_leader(alive, voters)),
+        _ => {}
+    }
+    for m in members {
+        problems.extend(of_health(m, own, has_leader));
+        let name = &m.member.name;
+        if let Some(ahead) = m.clock_ahead.filter(|ahead| ahead.abs() > SKEW) {
+            let what = format!("the clock of server {name} differs from this machine's by {ahead} s");
+            problems.push(problem(what, "set both clocks by NTP"));
+        }
+        if let Some(lag) = m.member.lag.filter(|lag| *lag > FAR_BEHIND) {
+            problems
+                .push(problem(format!("server {name} lacks {lag} entries of the log"), "wait, or look at its disk"));
+        }
+    }
+    problems.extend(of_versions(members));
+    if voters == 2 && has_leader {
+        let what = "the cluster has two servers: it stops when either of them is lost";
+        problems.push(problem(what, "add a third server"));
+    }
+    problems
+}
+
+/// A member can be removed only while there is a leader.
+fn of_health(m: &MemberHealth, own: &str, has_leader: bool) -> Option<Problem> {
+    let name = &m.member.name;
+    let remove = format!("coracle member remove {name}");
+    Some(match (m.health.strip_prefix("unreachable: "), m.health.strip_prefix("not ready: ")) {
+        (Some(_), _) if m.member.id == own => problem(
+            format!("this server does not reach itself at {}, where others look for it", m.member.address),
+            "see that --advertise-address and --node-ip are addresses that lead to this machine",
+        ),
+        (Some(why), _) if has_leader => problem(
+            format!("server {name} is not reached: {why}"),
+            format!("start it, or remove it if it is gone for good: {remove}"),
+        ),
+        (Some(why), _) => problem(format!("server {name} is not reached: {why}"), "start it, or repair the network"),
+        // The missing leader is the cause, and is reported already.
+        (None, Some(_)) if m.member.id == own && !has_leader => return None,
+        (None, _) if m.member.learner && has_leader => problem(
+            format!("server {name} has no vote until it has caught up ({})", m.health),
+            format!("wait; if it makes no progress, check its disk and that the leader reaches it, or run: {remove}"),
+        ),
+        (None, why) => problem(format!("server {name} is not ready: {}", why?), "see its log"),
+    })
+}
+
+fn of_versions(members: &[MemberHealth]) -> Option<Problem> {
+    let known: Vec<_> = members.iter().filter_map(|m| Some((&m.member.name, m.version.as_ref()?))).collect();
+    let differ = known.windows(2).any(|pair| pair[0].1 != pair[1].1);
+    let list: Vec<_> = known.iter().map(|(name, version)| format!("{name} {version}")).collect();
+    let what = format!("the servers run different versions: {}", list.join(", "));
+    differ.then(|| problem(what, "finish the upgrade, one server at a time"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn member(name: &str, leader: bool, health: &str) -> MemberHealth {
+        let member = MemberView {
+            name: name.into(),
+            id: name.into(),
+            address: String::new(),
+            leader,
+            learner: false,
+            lag: None,
+            reachable: None,
+        };
+        MemberHealth { member, health: health.into(), clock_ahead: Some(0), version: Some("1".into()) }
+    }
+
+    fn healthy() -> [MemberHealth; 3] {
+        [member("a", true, "ready"), member("b", false, "ready"), member("c", false, "ready")]
+    }
+
+    #[test]
+    fn a_healthy_cluster_has_no_problems_and_each_fault_has_a_remedy() {
+        assert_eq!(problems(&healthy(), "a", "leader"), []);
+        let mut ill = healthy();
+        ill[2].health = "unreachable: connection refused".into();
+        ill[1].clock_ahead = Some(-3600);
+        let text = format!("{:?}", problems(&ill, "a", "leader"));
+        for part in ["server c is not reached", "member remove c", "differs from this machine's by -3600 s"] {
+            assert!(text.contains(part), "{part} is missing in {text}");
+        }
+        let itself = format!("{:?}", problems(&ill, "c", "follower"));
+        assert!(itself.contains("does not reach itself") && !itself.contains("member remove"), "{itself}");
+    }
+
+    #[test]
+    fn a_reset_is_advised_only_without_a_majority_and_a_removal_only_with_one() {
+        let mut all = [
+            member("a", false, "not ready: store: x"),
+            member("b", false, "unreachable: x"),
+            member("c", false, "ready"),
+        ];
+        let text = format!("{:?}", problems(&all, "a", "follower"));
+        assert!(
+            text.contains("no leader") && !text.contains("cluster-reset") && !text.contains("member remove"),
+            "{text}"
+        );
+        all[2].health = "unreachable: x".into();
+        let text = format!("{:?}", problems(&all, "a", "follower"));
+        for part in ["no majority", "1 of 3 servers are reached, 2 are needed", "--cluster-reset"] {
+            assert!(text.contains(part), "{part} is missing in {text}");
+        }
+        assert!(!text.contains("member remove"), "{text}");
+    }
+
+    #[test]
+    fn mixed_versions_and_learners_are_reported() {
+        let mut all = healthy().to_vec();
+        all[1].version = Some("2".into());
+        all.push(member("d", false, "not ready: member: joining: 40 %"));
+        all[3].member.learner = true;
+        let text = format!("{:?}", problems(&all, "a", "leader"));
+        for part in ["different versions: a 1, b 2, c 1", "server d has no vote", "40 %", "member remove d"] {
+            assert!(text.contains(part), "{part} is missing in {text}");
+        }
+    }
+
+    #[test]
+    fn reasons_and_dates_are_read() {
+        assert_eq!(reasons("[+]ping ok\n[-]store failed: no leader\nreadyz check failed\n"), "store: no leader");
+        assert_eq!(seconds_of("Sun, 06 Nov 1994 08:49:37 GMT"), Some(784_111_777));
+        assert_eq!(seconds_of("yesterday"), None);
+    }
+}
