@@ -21,7 +21,9 @@ use super::traffic::{Placed, Traffic};
 use crate::auth::authn::{self, KeyChanges, Unauthenticated};
 use crate::auth::identity::SYSTEM_ANONYMOUS;
 use crate::auth::pki::{PkiError, ServerLeaf};
+use crate::auth::token_nodes::TokenNodes;
 use crate::auth::{Authenticator, Authorizer, PeerCertificate, UserInfo, impersonation};
+use coracle_agent::join::exchange::SessionBinding;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::status::Status;
 use futures::stream::FuturesUnordered;
@@ -268,11 +270,14 @@ impl Connection {
         tls.get_mut().1.set_buffer_limit(Some(MAX_ENCRYPTED));
         let changes = self.shared.authenticator.key_changes();
         let peer = self.judge(&tls);
-        let distrusted = self.distrusted(changes, &peer, &tls);
+        let distrusted = self.distrusted(changes.clone(), &peer, &tls);
+        let token_nodes = Arc::new(TokenNodes::default());
         self.place.promote(rank(&peer, self.address));
         let traffic = Arc::new(Traffic::default());
         let gate = Arc::new(Gate {
             shared: self.shared.clone(),
+            session: matches!(peer, PeerCertificate::None).then(|| SessionBinding::of(tls.get_ref().1)).flatten(),
+            token_nodes: token_nodes.clone(),
             peer,
             address: self.address,
             place: self.place.clone(),
@@ -305,6 +310,9 @@ impl Connection {
                 // What was begun under a certificate that is worth nothing any more does not go on.
                 () = distrusted => {
                     tracing::info!(address = %self.address, "closing a connection: its certificate is not trusted any more");
+                }
+                () = token_nodes.revoked(changes) => {
+                    tracing::info!(address = %self.address, "closing a connection: the node of its token is revoked");
                 }
                 () = traffic.ended() => tracing::debug!(address = %self.address, "a connection was idle"),
             }
@@ -342,7 +350,7 @@ impl Connection {
         self.shared.authenticator.judge(tls.get_ref().1.peer_certificates(), self.shared.protocols.now())
     }
 
-    /// Returns when the certificate, if it was good, is so no more because the client CA was replaced.
+    /// Returns when the certificate, if it was good, is so no more: it was revoked, or the client CA replaced.
     fn distrusted(
         &self,
         changes: KeyChanges,
@@ -386,6 +394,9 @@ impl Connection {
 struct Gate {
     shared: Arc<Shared>,
     peer: PeerCertificate,
+    /// For machines that join; they have no certificate yet.
+    session: Option<SessionBinding>,
+    token_nodes: Arc<TokenNodes>,
     address: SocketAddr,
     place: Arc<ConnectionSlot>,
     traffic: Arc<Traffic>,
@@ -394,6 +405,9 @@ struct Gate {
 impl Gate {
     async fn answer(&self, mut request: Request<Body>, mut service: ApiService) -> Response<Body> {
         if let Some(handler) = self.shared.protocols.unauthenticated_handler(request.uri().path()) {
+            if let Some(session) = self.session {
+                request.extensions_mut().insert(session);
+            }
             let answer = handler(request, self.peer.clone(), self.address);
             return match tokio::time::timeout(deadline::LONGEST, AssertUnwindSafe(answer).catch_unwind()).await {
                 Ok(Ok(response)) => response,
@@ -428,6 +442,7 @@ impl Gate {
         let (headers, path) = (request.headers(), request.uri().path());
         let caller = self.shared.authenticator.authenticate(&self.peer, headers, path, now).await;
         let caller = caller.map_err(|why| unauthenticated(why, request))?;
+        self.token_nodes.note(caller.user());
         if caller.user().name != SYSTEM_ANONYMOUS {
             self.place.promote(Rank::Caller);
         }

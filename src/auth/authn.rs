@@ -134,7 +134,7 @@ impl Authenticator {
     pub fn judge(&self, chain: Option<&[CertificateDer<'_>]>, now: SystemTime) -> PeerCertificate {
         match chain {
             None | Some([]) => PeerCertificate::None,
-            Some(chain) => match self.certificates.current().verify(chain, now) {
+            Some(chain) => match self.certificates.verify(chain, now) {
                 Ok((user, not_after)) => PeerCertificate::Verified { user: Arc::new(user), not_after },
                 Err(error) => {
                     tracing::debug!(%error, "client certificate refused");
@@ -144,7 +144,7 @@ impl Authenticator {
         }
     }
 
-    /// Returns when a chain that was good is good no more, because its authority was replaced and is not trusted any longer.
+    /// Returns when a chain that was good is good no more, because it was revoked or its authority is not trusted any longer.
     /// `changes` was taken before the chain was judged.
     pub async fn distrusts(
         &self,
@@ -153,7 +153,7 @@ impl Authenticator {
         now: impl Fn() -> SystemTime,
     ) {
         while changes.changed().await.is_ok() {
-            if self.certificates.current().verify(chain, now()).is_err() {
+            if self.certificates.verify(chain, now()).is_err() {
                 return;
             }
         }

@@ -9,6 +9,7 @@
 //! | [`authn`] | [`Authenticator`]: credentials to [`Identity`] |
 //! | [`x509`] | client certificates |
 //! | [`service_account`], [`jwt`] | service-account tokens and their form |
+//! | [`token_nodes`] | connections that end with the revocation of a node |
 //! | [`legacy_token`] | service-account tokens that are kept in Secrets |
 //! | [`bootstrap_token`] | tokens for joining machines |
 //! | [`authn_config`], [`oidc`] | the AuthenticationConfiguration; tokens of other issuers |
@@ -19,6 +20,7 @@
 //! | [`attributes`] | [`Attributes`] of a request, [`Decision`], upstream's forbidden texts |
 //! | [`authorizer`], [`authz_config`] | [`Authorizer`]: the chain of authorizers; the AuthorizationConfiguration |
 //! | [`node`] | the node authorizer |
+//! | [`node_claims`] | node names belong to the machine that had them first |
 //! | [`rbac`] | roles, bindings, the bootstrap policy |
 //! | [`front_proxy`] | the client towards aggregated API servers |
 //! | [`certificates`], [`signer`] | certificate signing requests; the built-in signers |
@@ -37,11 +39,13 @@ pub mod impersonation;
 pub mod jwt;
 pub mod legacy_token;
 pub mod node;
+pub mod node_claims;
 pub mod oidc;
 pub mod pki;
 pub mod rbac;
 pub mod service_account;
 pub mod signer;
+pub mod token_nodes;
 pub mod webhooks;
 pub mod x509;
 

@@ -1,8 +1,8 @@
 //! The built-in signers: approves the certificate requests of kubelets that may have them, signs what is approved.
 
 use super::certificates::{self, CertificateRequest, KUBELET_CLIENT, KUBELET_SERVING};
-use super::pki::{LiveKeys, sign};
-use super::{Attributes, Authorizer, UserInfo};
+use super::pki::{ClusterKeys, LiveKeys, revocations, sign};
+use super::{Attributes, Authorizer, UserInfo, node_claims};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use coracle_apimachinery::client::resource::CERTIFICATE_SIGNING_REQUESTS;
 use coracle_apimachinery::client::{Api, Informer, Key};
@@ -145,6 +145,21 @@ impl Signer {
         (subresource, csr)
     }
 
+    /// A request is no way around a revocation, nor to a new CA for a node that was deleted.
+    fn check_node(&self, keys: &ClusterKeys, user: &str) -> Result<(), String> {
+        let Some(node) = revocations::node_of(user) else { return Ok(()) };
+        if keys.revocations.bars(node) {
+            return Err(format!("the node {node:?} is revoked"));
+        }
+        let store = self.authorizer.objects().store();
+        if keys.rotation.is_some()
+            && node_claims::was_deleted(store, node).map_err(|status| status.message().to_owned())?
+        {
+            return Err(node_claims::deleted_message(node));
+        }
+        Ok(())
+    }
+
     fn sign(&self, csr: &Value) -> Result<String, String> {
         let request = CertificateRequest::of(csr).map_err(|error| error.to_string())?;
         let serving = csr["spec"]["signerName"] == KUBELET_SERVING;
@@ -152,7 +167,10 @@ impl Signer {
         let authority = if serving { &keys.server_ca } else { &keys.client_ca };
         let asked = csr["spec"]["expirationSeconds"].as_u64().map(Duration::from_secs);
         let lifetime = asked.unwrap_or(LIFETIME.0).clamp(LIFETIME.1, LIFETIME.0);
-        let der = sign::sign(authority, &request, &usages(csr), lifetime, SystemTime::now())
+        self.check_node(&keys, &request.common_name)?;
+        let (validity, marker) =
+            (sign::validity(lifetime, SystemTime::now()), keys.revocations.marker(&request.common_name));
+        let der = sign::sign_between(authority, &request, &usages(csr), validity, marker)
             .map_err(|error| error.to_string())?;
         Ok(super::jwt::pem("CERTIFICATE", &der))
     }
@@ -162,7 +180,6 @@ impl Signer {
 mod tests {
     use super::*;
     use crate::auth::certificates::testing::request_pem;
-    use crate::auth::pki::ClusterKeys;
     use crate::storage::objects::testing::World;
 
     #[test]
@@ -189,5 +206,21 @@ mod tests {
         let mut done = approved.clone();
         done["status"]["certificate"] = "x".into();
         assert_eq!(signer.plan(&done), None);
+    }
+
+    #[test]
+    fn nothing_is_signed_for_a_revoked_node() {
+        let mut keys = ClusterKeys::generate(SystemTime::now()).unwrap();
+        keys.revoke("a1", None, jiff::Timestamp::now()).unwrap();
+        let signer =
+            Signer { keys: Arc::new(keys).into(), authorizer: Authorizer::new(World::new().objects.store().clone()) };
+        let sign = |user: &str| {
+            let request = STANDARD.encode(request_pem(user, "system:nodes", &[]).0);
+            signer.sign(
+                &json!({ "spec": { "signerName": KUBELET_CLIENT, "usages": ["client auth"], "request": request } }),
+            )
+        };
+        assert!(sign("system:node:a1").unwrap_err().contains("revoked"));
+        sign("system:node:a2").unwrap();
     }
 }

@@ -25,6 +25,8 @@ pub enum CertificateError {
     Malformed,
     #[error("the certificate has no common name")]
     NoName,
+    #[error("the certificate is revoked")]
+    Revoked,
     #[error("the clock is before 1970")]
     Clock,
 }
@@ -78,7 +80,24 @@ impl LiveCertificates {
         Ok(LiveCertificates { keys, current })
     }
 
-    pub fn current(&self) -> Arc<ClientCertificates> {
+    /// [`ClientCertificates::verify`], and the certificate is not revoked.
+    pub fn verify(
+        &self,
+        chain: &[CertificateDer<'_>],
+        now: SystemTime,
+    ) -> Result<(UserInfo, SystemTime), CertificateError> {
+        let (user, not_after) = self.current().verify(chain, now)?;
+        let keys = self.keys.current();
+        if keys.revocations.marker(&user.name).is_some() {
+            let leaf = chain.first().and_then(|leaf| x509_parser::parse_x509_certificate(leaf).ok());
+            if leaf.is_none_or(|(_, leaf)| keys.revocations.bars_certificate(&user.name, leaf.raw_serial())) {
+                return Err(CertificateError::Revoked);
+            }
+        }
+        Ok((user, not_after))
+    }
+
+    fn current(&self) -> Arc<ClientCertificates> {
         let keys = self.keys.current();
         let id = keys.authorities_id();
         {

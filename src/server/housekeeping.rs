@@ -19,12 +19,15 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 const EXPIRED_KEPT: SignedDuration = SignedDuration::from_hours(1);
 
 /// Starts the periodic tasks for a term of leadership.
-pub fn start(term: &Term, api: &ApiServer) {
-    let api = api.clone();
-    term.start_task("upkeep", move || run(api.clone()));
+pub fn start(term: &Term, api: &ApiServer, node: &coracle_raft::Node) {
+    let (api, node) = (api.clone(), node.clone());
+    term.start_task("upkeep", move || run(api.clone(), node.clone()));
 }
 
-async fn run(api: ApiServer) {
+async fn run(api: ApiServer, node: coracle_raft::Node) {
+    if let Err(status) = crate::auth::node_claims::migrate(&node).await {
+        tracing::warn!(error = status.message(), "failed to write admission records for earlier nodes");
+    }
     let mut suspects = Vec::new();
     let cleaner = client(&api, Identity::controller("token-cleaner"));
     let own = client(&api, Identity::apiserver());

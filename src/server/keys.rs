@@ -33,7 +33,7 @@ pub struct Keyring {
 }
 
 /// How far a server has followed the record of the keys.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct KeyState {
     /// Revision of the record that its certificates and files are of.
@@ -43,6 +43,9 @@ pub struct KeyState {
     /// Whether its version reads encrypted Secrets.
     #[serde(default)]
     pub decrypts: bool,
+    /// Whether its version enforces revocations.
+    #[serde(default)]
+    pub revokes: bool,
 }
 
 impl Keyring {
@@ -137,6 +140,7 @@ impl Keyring {
             revision: self.followed.load(Ordering::Acquire),
             sealing_key: !self.lacks_sealing_key(),
             decrypts: true,
+            revokes: true,
         }
     }
 
@@ -149,7 +153,7 @@ impl Keyring {
 }
 
 /// The record, unless the keys that were set aside before a snapshot was restored are of a later generation. The data keys of
-/// both are kept: the restored Secrets need the one, later snapshots the other.
+/// both are kept: the restored Secrets need the one, later snapshots the other. So are revocations.
 async fn open_newest(
     data_dir: &Path,
     node: &coracle_raft::Node,
@@ -161,7 +165,8 @@ async fn open_newest(
     if let Some(mut aside) = record::read_aside(data_dir, cluster_key)? {
         match &mut stored {
             Ok(Some(stored)) if stored.generation >= aside.generation => {
-                if stored.data.merge(&aside.data) {
+                let revoked = stored.keep_revocations(&aside);
+                if stored.data.merge(&aside.data) || revoked {
                     record::supersede(node, cluster_key, stored).await?;
                 }
             }

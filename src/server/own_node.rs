@@ -1,9 +1,11 @@
 //! The agent in this process. Its own API is a call away; to the other servers it keeps tunnels, so that they reach its
 //! node without this server.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use anyhow::Context;
+use coracle_agent::findings::Finding;
 use coracle_agent::join::KeyGeneration;
 use coracle_agent::kubelet::node_address::ServerAddress;
 use coracle_agent::servers::resolve::Resolver;
@@ -18,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::Settings;
 use super::bootstrap::get;
+use crate::admission::node_restriction::is_forbidden;
 use crate::apiserver::ApiServer;
 use crate::auth::Identity;
 use crate::auth::pki::{ClusterKeys, LeafRequest, LiveKeys, Usage};
@@ -44,6 +47,7 @@ pub fn start(
 ) -> JoinHandle<()> {
     let config = AgentConfig {
         node_addresses: Some(own.machine.clone()),
+        secrets_in_memory: true,
         cluster_cidr: settings.cluster_cidr.clone(),
         service_cidr: settings.service_cidr.clone(),
         cluster_dns: settings.cluster_dns.clone(),
@@ -61,7 +65,9 @@ pub fn start(
         .inspect_err(|error| tracing::error!(error = format!("{error:#}"), "no tunnels to other servers"))
         .ok();
     let access = Access { client, link: Some(listener), servers, keys };
-    let labels = label_role(crate::apiserver::client(api, Identity::apiserver()), settings.node.name.clone());
+    let restricted = settings.node.labels.iter().filter(|(key, _)| is_forbidden(key)).cloned();
+    let labels = [(ROLE.to_owned(), "true".to_owned())].into_iter().chain(restricted).collect();
+    let labels = label_role(crate::apiserver::client(api, Identity::apiserver()), settings.node.name.clone(), labels);
     tokio::spawn(shutdown.clone().run_until_cancelled_owned(labels));
     let shutdown = shutdown.clone();
     tokio::spawn(async move {
@@ -71,17 +77,18 @@ pub fn start(
         {
             tracing::error!(error = format!("{error:#}"), "the node runs without its metrics port");
         }
-        if let Err(error) = coracle_agent::run(config, access, shutdown).await {
-            let error = anyhow::Error::from(error);
-            tracing::error!(error = format!("{error:#}"), "the agent cannot run; the server goes on without a node");
+        let findings = config.findings.clone();
+        if let Err(error) = Box::pin(coracle_agent::run(config, access, shutdown)).await {
+            let what = format!("the agent cannot run, so the server has no node: {:#}", anyhow::Error::from(error));
+            findings.set("start", Some(Finding::blocking(what, "remove that cause and restart the server")));
         }
     })
 }
 
-/// Keeps the role's label on the node.
-async fn label_role(client: Client, node: String) {
+/// Keeps the labels on the node that it may not set itself.
+async fn label_role(client: Client, node: String, labels: BTreeMap<String, String>) {
     loop {
-        let pause = match label_once(&client, &node).await {
+        let pause = match label_once(&client, &node, &labels).await {
             Ok(true) => LABEL.1,
             Ok(false) => LABEL.0,
             Err(error) => {
@@ -93,14 +100,16 @@ async fn label_role(client: Client, node: String) {
     }
 }
 
-/// Whether the node exists and bears the label.
-async fn label_once(client: &Client, node: &str) -> anyhow::Result<bool> {
+/// Whether the node exists and bears the labels.
+async fn label_once(client: &Client, node: &str, labels: &BTreeMap<String, String>) -> anyhow::Result<bool> {
     let path = format!("/api/v1/nodes/{node}");
     let Some(object) = get(client, &path).await? else { return Ok(false) };
-    if object["metadata"]["labels"].get(ROLE).is_some() {
+    let missing: BTreeMap<_, _> =
+        labels.iter().filter(|(key, _)| object["metadata"]["labels"].get(key.as_str()).is_none()).collect();
+    if missing.is_empty() {
         return Ok(true);
     }
-    let patch = json!({ "metadata": { "labels": { ROLE: "true" } } });
+    let patch = json!({ "metadata": { "labels": missing } });
     client.patch::<_, IgnoredAny>(&path, PatchKind::Merge, &patch).await?;
     Ok(true)
 }
@@ -130,7 +139,10 @@ fn issue(identity: &NodeIdentity, keys: &ClusterKeys, node_name: &str) -> anyhow
     let user = format!("system:node:{node_name}");
     let request =
         LeafRequest { common_name: &user, organization: Some("system:nodes"), names: &[], usage: Usage::Client };
-    let leaf = keys.client_ca.issue(&request, SystemTime::now()).context("issue the node's certificate")?;
+    let leaf = keys
+        .client_ca
+        .issue_marked(&request, keys.revocations.marker(&user), SystemTime::now())
+        .context("issue the node's certificate")?;
     let chain = [vec![leaf.certificate.clone()], keys.client_intermediates()].concat();
     identity.set(chain, &leaf.key_der()).context("use the node's certificate")
 }

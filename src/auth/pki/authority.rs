@@ -1,11 +1,11 @@
 //! A certificate authority of the cluster and the leaves it issues.
 
 use super::PkiError;
+use super::revocations::{Marker, serial_number};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, SanType, SerialNumber,
 };
-use ring::rand::{SecureRandom, SystemRandom};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
@@ -72,12 +72,8 @@ impl std::fmt::Debug for Authority {
     }
 }
 
-fn random_serial() -> Result<SerialNumber, PkiError> {
-    let mut bytes = [0u8; 16];
-    SystemRandom::new().fill(&mut bytes).map_err(|_| PkiError::Random)?;
-    // A positive number that keeps its length (RFC 5280, 4.1.2.2).
-    bytes[0] = (bytes[0] & 0x7f) | 0x40;
-    Ok(SerialNumber::from_slice(&bytes))
+fn random_serial(marker: Option<Marker>) -> Result<SerialNumber, PkiError> {
+    serial_number(marker).map(SerialNumber::from)
 }
 
 impl Authority {
@@ -150,12 +146,22 @@ impl Authority {
 
     /// A fresh key with a certificate for a year from `now`, never beyond this authority's own end.
     pub fn issue(&self, request: &LeafRequest<'_>, now: SystemTime) -> Result<Leaf, PkiError> {
+        self.issue_marked(request, None, now)
+    }
+
+    /// [`Authority::issue`] for a node, whose name may have been revoked before.
+    pub fn issue_marked(
+        &self,
+        request: &LeafRequest<'_>,
+        marker: Option<Marker>,
+        now: SystemTime,
+    ) -> Result<Leaf, PkiError> {
         let key = KeyPair::generate()?;
         let not_after = (now + LEAF_LIFETIME).min(self.not_after);
         let mut params = CertificateParams::default();
         params.not_before = (now - BACKDATE).max(self.not_before).into();
         params.not_after = not_after.into();
-        params.serial_number = Some(random_serial()?);
+        params.serial_number = Some(random_serial(marker)?);
         params.use_authority_key_identifier_extension = true;
         params.distinguished_name = DistinguishedName::new();
         if let Some(organization) = request.organization {
@@ -183,7 +189,7 @@ fn authority_params(common_name: &str, from: SystemTime, until: SystemTime) -> R
     let mut params = CertificateParams::default();
     params.not_before = from.into();
     params.not_after = until.into();
-    params.serial_number = Some(random_serial()?);
+    params.serial_number = Some(random_serial(None)?);
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, common_name);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);

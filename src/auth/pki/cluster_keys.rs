@@ -1,5 +1,6 @@
 //! Everything secret that the servers of a cluster share.
 
+use super::revocations::Revocations;
 use super::rotation::{Phase, Rotation};
 use super::seal::to_hex;
 use super::{Authority, DataKeys, PkiError};
@@ -40,6 +41,8 @@ pub struct ClusterKeys {
     pub generation: u64,
     /// Hashes of the server CAs of before, as join tokens carry them.
     pub former_cas: Vec<CaHash>,
+    /// Nodes whose credentials are revoked.
+    pub revocations: Revocations,
     /// Certificates by the old server, client and request-header CA for the new ones.
     pub(super) vouched: Option<[CertificateDer<'static>; 3]>,
 }
@@ -86,6 +89,8 @@ struct Record {
     generation: u64,
     #[serde(default)]
     former_cas: Vec<CaHash>,
+    #[serde(default, skip_serializing_if = "Revocations::is_empty")]
+    revocations: Revocations,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -171,6 +176,7 @@ impl ClusterKeys {
             other: None,
             generation: 0,
             former_cas: Vec::new(),
+            revocations: Revocations::default(),
             vouched: None,
         })
     }
@@ -224,6 +230,24 @@ impl ClusterKeys {
         now.iter().any(|ca| CaHash::of_pem(ca.certificate_pem()) == *hash) || self.former_cas.contains(hash)
     }
 
+    /// Revokes everything that was issued for `node` so far, and the node secret with this hash.
+    pub fn revoke(&mut self, node: &str, secret: Option<String>, now: jiff::Timestamp) -> Result<(), PkiError> {
+        let oldest_trusted = self.generation.saturating_sub(u64::from(self.rotation.is_some()));
+        self.revocations.add(node, secret, (self.generation, oldest_trusted), now)
+    }
+
+    /// Keeps the revocations of `newer` in keys that a snapshot brought back, and with them its join tokens: the revoked machines
+    /// hold those of the snapshot. Returns whether anything changed.
+    pub fn keep_revocations(&mut self, newer: &ClusterKeys) -> bool {
+        let changed = self.revocations.merge(&newer.revocations);
+        if changed {
+            self.server_secret.clone_from(&newer.server_secret);
+            self.agent_secret.clone_from(&newer.agent_secret);
+            self.old_secrets.clone_from(&newer.old_secrets);
+        }
+        changed
+    }
+
     /// Replaces the secrets of both join tokens; what they let in before stays.
     pub(super) fn renew_secrets(&mut self) -> Result<(), PkiError> {
         self.server_secret = random_secret()?;
@@ -263,6 +287,7 @@ impl ClusterKeys {
             other,
             generation: self.generation,
             former_cas: self.former_cas.clone(),
+            revocations: self.revocations.clone(),
         };
         let format = if record.data.is_empty() { &[] } else { WITH_DATA_KEYS };
         Ok([format, &serde_json::to_vec(&record).map_err(PkiError::BadRecord)?].concat())
@@ -293,6 +318,7 @@ impl ClusterKeys {
             other: record.other.as_ref().map(Pairs::open).transpose()?,
             generation: record.generation,
             former_cas: record.former_cas,
+            revocations: record.revocations,
             vouched: None,
         };
         keys.vouch()?;

@@ -12,6 +12,7 @@
 //! | [`cluster_keys`] | [`ClusterKeys`]: everything secret the cluster shares, and its record form |
 //! | [`data_keys`] | [`DataKeys`]: what encrypts Secrets at rest |
 //! | [`rotation`] | how all of it is replaced: phases, and what comes next |
+//! | [`revocations`] | nodes whose credentials are revoked |
 //! | [`live_keys`] | [`LiveKeys`]: the keys as they are now |
 //! | [`seal`] | [`ClusterKey`]: the AEAD key in `DATA/server/cluster.key` |
 //! | [`kms`] | encryption of that file by an external key management service |
@@ -30,6 +31,7 @@ pub mod files;
 pub mod kms;
 pub mod live_keys;
 pub mod record;
+pub mod revocations;
 pub mod rotation;
 pub mod seal;
 pub mod server_leaf;
@@ -55,6 +57,8 @@ pub enum PkiError {
     BadAuthority,
     #[error("a key was refused")]
     BadKey,
+    #[error("writing a kubeconfig")]
+    Kubeconfig(#[source] serde_yaml::Error),
     #[error("the system's random number generator failed")]
     Random,
     #[error("accessing {}", path.display())]
@@ -82,6 +86,11 @@ pub enum PkiError {
     Rotating,
     #[error("the cluster's keys are being changed by somebody else all the time")]
     Busy,
+    #[error(
+        "{} nodes were revoked within a year, which is the limit; `coracle certificate rotate-ca` makes room",
+        revocations::MAX_REVOCATIONS
+    )]
+    TooManyRevocations,
     #[error("`{0}` is neither a DNS name nor an IP address")]
     BadName(String),
     #[error("the TLS library refused our certificate")]

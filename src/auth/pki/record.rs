@@ -33,6 +33,11 @@ fn aside_path(data_dir: &Path) -> PathBuf {
     data_dir.join("server/keys.aside")
 }
 
+/// Whether a server has run in the folder: there is a copy, be it set aside.
+pub fn has_copy(data_dir: &Path) -> bool {
+    cache_path(data_dir).exists() || aside_path(data_dir).exists()
+}
+
 /// Sets the copy aside: the state of a snapshot comes back, but not keys that were replaced since.
 pub fn set_aside(data_dir: &Path) -> Result<(), PkiError> {
     let path = cache_path(data_dir);

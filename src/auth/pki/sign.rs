@@ -1,9 +1,10 @@
 //! Certificates for keys that others hold. The subject of a request goes into the certificate byte for byte (a name may carry
 //! several organizations, which are groups, and rcgen keeps one), so the certificate is put together here (RFC 5280).
 
+use super::revocations::{Marker, serial_number};
 use super::{Authority, PkiError};
 use crate::auth::certificates::CertificateRequest;
-use ring::rand::{SecureRandom, SystemRandom};
+use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair};
 use rustls_pki_types::CertificateDer;
 use std::time::{Duration, SystemTime};
@@ -125,8 +126,12 @@ pub fn sign(
     lifetime: Duration,
     now: SystemTime,
 ) -> Result<CertificateDer<'static>, PkiError> {
-    let until = if lifetime < LONG { now + lifetime } else { now + lifetime - BACKDATE };
-    sign_between(authority, request, usages, now - BACKDATE, until)
+    sign_between(authority, request, usages, validity(lifetime, now), None)
+}
+
+/// Beginning and end of a certificate that is signed `now`.
+pub fn validity(lifetime: Duration, now: SystemTime) -> (SystemTime, SystemTime) {
+    (now - BACKDATE, if lifetime < LONG { now + lifetime } else { now + lifetime - BACKDATE })
 }
 
 /// Signs for this time, as far as it lies within the authority's own.
@@ -134,8 +139,8 @@ pub fn sign_between(
     authority: &Authority,
     request: &CertificateRequest,
     usages: &[&str],
-    from: SystemTime,
-    until: SystemTime,
+    (from, until): (SystemTime, SystemTime),
+    marker: Option<Marker>,
 ) -> Result<CertificateDer<'static>, PkiError> {
     let (_, parsed) =
         x509_parser::parse_x509_certificate(authority.certificate()).map_err(|_| PkiError::BadAuthority)?;
@@ -145,9 +150,7 @@ pub fn sign_between(
         _ => None,
     });
     let rng = SystemRandom::new();
-    let mut serial = [0u8; 16];
-    rng.fill(&mut serial).map_err(|_| PkiError::Random)?;
-    serial[0] = (serial[0] & 0x7f) | 0x40;
+    let serial = serial_number(marker)?;
 
     let mut extensions: Vec<Vec<u8>> = Vec::new();
     extensions.extend(key_usage(usages).map(|value| extension(15, true, &value)));

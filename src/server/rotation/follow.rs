@@ -3,6 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use coracle_agent::findings::Finding;
 use coracle_store::{WatchRequest, prefix_end};
 use tokio_util::sync::CancellationToken;
 
@@ -39,6 +40,14 @@ async fn take_over(admin: &Admin) -> bool {
     let (work, cluster) = (admin.clone(), &admin.cluster);
     // Files: a disk that hangs must not hold up a worker.
     let taken = tokio::task::spawn_blocking(move || now(&work)).await;
+    let finding = match &taken {
+        Ok(Err(PkiError::WrongClusterKey(_)) | Ok(())) | Err(_) => None,
+        Ok(Err(error)) => Some(Finding::new(
+            format!("this server does not follow the cluster's keys, tokens and revocations: {}", explain(error)),
+            "see that its data folder can be written",
+        )),
+    };
+    admin.settings.node.findings.set("cluster-keys", finding);
     match taken {
         Ok(Ok(())) if !cluster.keyring.lacks_sealing_key() => return true,
         Ok(Ok(()) | Err(PkiError::WrongClusterKey(_))) => peering::fetch_sealing_keys(cluster).await,

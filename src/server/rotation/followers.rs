@@ -10,6 +10,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use crate::apiserver::links::NodeLinks;
+use crate::auth::node_claims;
 use crate::auth::pki::rotation::{Phase, Progress};
 use crate::auth::pki::{ClusterKeys, PkiError, record};
 use crate::server::admin::Admin;
@@ -92,7 +93,14 @@ pub async fn all(admin: &Admin, keys: &ClusterKeys) -> Result<Vec<Follower>, Pki
     let issues = keys.rotation.as_ref().is_some_and(|rotation| rotation.phase == Phase::Issue);
     // A node that asked a server which is behind would get the old ones again.
     let ready = issues && !all.iter().any(|server| server.progress == Progress::Behind);
-    all.extend(nodes(admin, keys.generation, ready).await);
+    let mut nodes = nodes(admin, keys.generation, ready).await;
+    if keys.rotation.as_ref().is_some_and(|rotation| rotation.early) {
+        // A deleted node needs a token to follow, and the tokens have ended: it must not keep the old keys trusted.
+        let store = admin.cluster.node.store();
+        let is_server = |name: &str| all.iter().any(|server| server.name == name);
+        nodes.retain(|node| is_server(&node.name) || !node_claims::was_deleted(store, &node.name).unwrap_or(false));
+    }
+    all.extend(nodes);
     Ok(all)
 }
 

@@ -1,0 +1,255 @@
+//! A node's name belongs to the machine that had it first. The machine proves itself by a secret it made; the cluster keeps the
+//! secret's hash. A name is free again as soon as its Node object is deleted. The claim outlasts the deletion: a machine that still
+//! runs registers its Node again, and the name is then protected as before. But its certificate no longer proves that it is
+//! wanted: it needs a token to get one of a new CA.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_store::{Compare, KeyValue, Op, Store, Txn};
+use http::StatusCode;
+use serde::{Deserialize, Serialize};
+
+use crate::auth::bootstrap_token::same;
+use crate::auth::pki::seal::to_hex;
+use crate::storage::objects::{Objects, prefix};
+use crate::strategy::node::admission_key;
+use coracle_apimachinery::status::Status;
+
+/// What the records' keys begin with.
+pub const PREFIX: &str = "/coracle/nodes/";
+/// So long a machine that was let in may take to register its Node; until then nobody else gets the name.
+const GRACE: Duration = Duration::from_secs(300);
+/// Bounds on the length of a secret, in bytes.
+const LENGTHS: std::ops::RangeInclusive<usize> = 16..=256;
+
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Claim {
+    /// SHA-256 of the secret, hexadecimal.
+    secret: String,
+    /// When the machine was let in.
+    at: jiff::Timestamp,
+    /// An admission record was written with it, so that a missing one means a deletion. Earlier versions wrote none.
+    #[serde(default)]
+    tracked: bool,
+}
+
+/// Why a machine may claim a name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Proof {
+    /// It has a valid token, or is a server.
+    Token,
+    /// It has a certificate of that node.
+    Certificate,
+    /// It is a server that was restored from a snapshot, in place of the server of that name.
+    Restore,
+}
+
+/// What is to be done about a claim.
+#[derive(Debug, PartialEq, Eq)]
+enum Verdict {
+    /// It stands already.
+    Known,
+    /// It is to be written.
+    New,
+    /// The name is another machine's.
+    Taken,
+}
+
+/// The Node object of a name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Registration {
+    /// Not created since the claim was made.
+    Awaited,
+    Exists,
+    /// Deleted since the claim was made.
+    Deleted,
+}
+
+/// The form in which a node secret is stored.
+pub fn hash(secret: &str) -> String {
+    to_hex(ring::digest::digest(&ring::digest::SHA256, secret.as_bytes()).as_ref())
+}
+
+fn judge(stored: Option<&Claim>, node: Registration, secret: &str, now: jiff::Timestamp) -> Verdict {
+    match stored {
+        None => Verdict::New,
+        Some(claim) if same(&claim.secret, &hash(secret)) => Verdict::Known,
+        Some(claim) => {
+            let fresh = now.duration_since(claim.at).unsigned_abs() < GRACE;
+            match node {
+                Registration::Exists => Verdict::Taken,
+                Registration::Awaited if fresh => Verdict::Taken,
+                Registration::Awaited | Registration::Deleted => Verdict::New,
+            }
+        }
+    }
+}
+
+/// A record that cannot be read is an error: it must not give the name away.
+fn read(store: &Store, name: &str) -> Result<Option<(Claim, u64)>, Status> {
+    let row = store.get(format!("{PREFIX}{name}").as_bytes()).map_err(Status::internal)?;
+    let decode = |row: KeyValue| serde_json::from_slice(&row.value).map(|claim| (claim, row.mod_revision));
+    row.map(decode).transpose().map_err(Status::internal)
+}
+
+fn exists(store: &Store, key: &[u8]) -> Result<bool, Status> {
+    store.get(key).map(|row| row.is_some()).map_err(Status::internal)
+}
+
+fn node_key(name: &str) -> Bytes {
+    Bytes::from(prefix("", "nodes", "") + name)
+}
+
+fn unavailable(error: coracle_raft::ProposeError) -> Status {
+    Status::unavailable(error.to_string())
+}
+
+/// The transaction that writes `claim` over the one of `revision`, with its admission record.
+fn admission(name: &str, claim: &Claim, revision: u64) -> Result<Txn, Status> {
+    let key = Bytes::from(format!("{PREFIX}{name}"));
+    let value = serde_json::to_vec(claim).map_err(Status::internal)?.into();
+    let compare = vec![Compare::ModRevision { key: key.clone(), equals: revision }];
+    let admitted = Op::Put { key: admission_key(name), value: Bytes::from_static(b"{}"), lease: 0 };
+    Ok(Txn { compare, then: vec![Op::Put { key, value, lease: 0 }, admitted], or_else: vec![] })
+}
+
+/// The hash of the secret of the machine that has the name.
+///
+/// # Errors
+/// The store cannot be read.
+pub fn secret_hash(store: &Store, name: &str) -> Result<Option<String>, Status> {
+    Ok(read(store, name)?.map(|(claim, _)| claim.secret))
+}
+
+/// Whether the Node was deleted since its machine last joined with a token, even if it has registered again.
+///
+/// # Errors
+/// The store cannot be read.
+pub fn was_deleted(store: &Store, name: &str) -> Result<bool, Status> {
+    Ok(read(store, name)?.is_some_and(|(claim, _)| claim.tracked) && !exists(store, &admission_key(name))?)
+}
+
+/// Why such a node gets no certificate of a new CA.
+pub fn deleted_message(name: &str) -> String {
+    format!(
+        "the node {name:?} was deleted since it joined: it gets a certificate of the new CA only with a valid --token"
+    )
+}
+
+/// Claims a node's name for the machine with this secret.
+///
+/// # Errors
+/// 403 when the name is another machine's or `proof` is not enough, 400 for a secret that is none, 503 without a leader.
+pub async fn claim(node: &coracle_raft::Node, name: &str, secret: &str, proof: Proof) -> Result<(), Status> {
+    if !LENGTHS.contains(&secret.len()) {
+        return Err(Status::bad_request("nodeSecret: expected 16 to 256 characters"));
+    }
+    node.read_barrier().await.map_err(unavailable)?;
+    let (store, now) = (node.store(), jiff::Timestamp::now());
+    let forbidden = |why: String| Status::new(StatusCode::FORBIDDEN, "Forbidden", why);
+    let (stored, revision) = read(store, name)?.unzip();
+    let is_admitted = exists(store, &admission_key(name))?;
+    if proof == Proof::Certificate && !is_admitted && stored.as_ref().is_some_and(|claim| claim.tracked) {
+        return Err(forbidden(deleted_message(name)));
+    }
+    let registration = match (exists(store, &node_key(name))?, is_admitted) {
+        (true, _) => Registration::Exists,
+        (false, true) => Registration::Awaited,
+        (false, false) => Registration::Deleted,
+    };
+    let taken = || {
+        forbidden(format!(
+            "the node name {name:?} belongs to another machine: choose another --node-name, or delete that node \
+             (kubectl delete node {name}) if the machine is gone"
+        ))
+    };
+    let mut txn = admission(name, &Claim { secret: hash(secret), at: now, tracked: true }, revision.unwrap_or(0))?;
+    match judge(stored.as_ref(), registration, secret, now) {
+        Verdict::Known if is_admitted => return Ok(()),
+        Verdict::Taken if proof != Proof::Restore => return Err(taken()),
+        // The previous owner may be registering again just now.
+        Verdict::New if stored.is_some() => txn.compare.push(Compare::ModRevision { key: node_key(name), equals: 0 }),
+        _ => {}
+    }
+    let succeeded = node.txn(txn).await.map_err(unavailable)?.succeeded;
+    // Another request was faster with this very name.
+    if succeeded || secret_hash(store, name)?.is_some_and(|now| same(&now, &hash(secret))) {
+        Ok(())
+    } else {
+        Err(taken())
+    }
+}
+
+/// Ends the admission of a name, as the deletion of its Node does.
+///
+/// # Errors
+/// 503 without a leader.
+pub async fn release(node: &coracle_raft::Node, name: &str) -> Result<(), Status> {
+    let txn = Txn { then: vec![Op::Delete { key: admission_key(name) }], ..Txn::default() };
+    node.txn(txn).await.map(drop).map_err(unavailable)
+}
+
+/// Writes admission records for the registered nodes that joined under an earlier version.
+///
+/// # Errors
+/// The store cannot be read; 503 without a leader.
+pub async fn migrate(node: &coracle_raft::Node) -> Result<(), Status> {
+    for row in Objects::new(node.store().clone()).rows(PREFIX).map_err(Status::internal)? {
+        let name = String::from_utf8_lossy(&row.key[PREFIX.len()..]);
+        let claim: Claim = serde_json::from_slice(&row.value).map_err(Status::internal)?;
+        if !claim.tracked && exists(node.store(), &node_key(&name))? {
+            node.txn(admission(&name, &Claim { tracked: true, ..claim }, row.mod_revision)?)
+                .await
+                .map_err(unavailable)?;
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_stays_with_its_machine_until_the_node_is_deleted() {
+        let now: jiff::Timestamp = "2026-01-01T01:00:00Z".parse().unwrap();
+        let claim = |at: &str| Claim { secret: hash("mine"), at: at.parse().unwrap(), tracked: true };
+        let old = claim("2026-01-01T00:00:00Z");
+        assert_eq!(judge(None, Registration::Awaited, "mine", now), Verdict::New);
+        assert_eq!(judge(Some(&old), Registration::Exists, "mine", now), Verdict::Known);
+        assert_eq!(judge(Some(&old), Registration::Exists, "other", now), Verdict::Taken);
+        assert_eq!(judge(Some(&old), Registration::Awaited, "other", now), Verdict::New);
+        let fresh = claim("2026-01-01T00:59:00Z");
+        assert_eq!(
+            judge(Some(&fresh), Registration::Awaited, "other", now),
+            Verdict::Taken,
+            "it may still be registering"
+        );
+        assert_eq!(judge(Some(&fresh), Registration::Deleted, "other", now), Verdict::New);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_node_of_an_earlier_version_counts_as_deleted_only_after_a_deletion() {
+        const SECRET: &str = "0123456789abcdef";
+        let dir = tempfile::tempdir().unwrap();
+        let node = coracle_raft::Node::start(coracle_raft::Options::new(dir.path())).await.unwrap();
+        let earlier = format!(r#"{{"secret":"{}","at":"2026-01-01T00:00:00Z"}}"#, hash(SECRET));
+        let put = |key: Bytes, value: String| Op::Put { key, value: value.into(), lease: 0 };
+        let then = vec![put(format!("{PREFIX}a1").into(), earlier), put(node_key("a1"), "{}".into())];
+        node.txn(Txn { then, ..Txn::default() }).await.unwrap();
+        let deleted = || was_deleted(node.store(), "a1").unwrap();
+        assert!(!deleted());
+        migrate(&node).await.unwrap();
+        assert!(!deleted());
+        release(&node, "a1").await.unwrap();
+        migrate(&node).await.unwrap();
+        assert!(deleted());
+        assert_eq!(claim(&node, "a1", SECRET, Proof::Certificate).await.unwrap_err().code(), 403);
+        claim(&node, "a1", SECRET, Proof::Token).await.unwrap();
+        assert!(!deleted());
+        assert_eq!(claim(&node, "a1", "another machine's", Proof::Token).await.unwrap_err().code(), 403);
+        claim(&node, "a1", "another machine's", Proof::Restore).await.unwrap();
+        node.shutdown().await;
+    }
+}

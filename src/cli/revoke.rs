@@ -1,0 +1,62 @@
+//! `coracle node revoke`.
+
+use std::process::ExitCode;
+
+use anyhow::{Context, bail};
+use clap::{Args, Subcommand};
+use coracle_apimachinery::names;
+use http::Method;
+use serde_json::Value;
+
+use super::client::{Client, Instance, Refused, print_line};
+use crate::server::admin::PREFIX;
+use crate::server::revocation::Revoked;
+
+/// `coracle node`.
+#[derive(Debug, Args)]
+pub struct NodeCommandArgs {
+    /// Which instance.
+    #[command(flatten)]
+    pub instance: Instance,
+    /// What to do.
+    #[command(subcommand)]
+    pub command: NodeCommand,
+}
+
+/// What to do with a node.
+#[derive(Debug, Subcommand)]
+pub enum NodeCommand {
+    /// End the certificates, connections and pod tokens of a stolen or retired node, and delete it
+    Revoke {
+        /// Name of the node; it may be deleted already
+        #[arg(value_name = "NAME")]
+        name: String,
+    },
+}
+
+/// Runs the command.
+pub fn run(args: NodeCommandArgs) -> anyhow::Result<ExitCode> {
+    let NodeCommand::Revoke { name } = args.command;
+    if !names::dns1123_subdomain(&name).is_empty() {
+        bail!("{name:?} is not a node name: `kubectl get nodes` lists them");
+    }
+    let client = Client::open(&args.instance)?;
+    let revoked: Revoked = client.call(Method::POST, &format!("{PREFIX}nodes/{name}/revoke"), &())?;
+    print_line(format_args!(
+        "Node {name} is revoked: its certificates, its node secret and its pods' tokens are invalid."
+    ));
+    for server in &revoked.unconfirmed {
+        print_line(format_args!("Server {server} has not confirmed it, and accepts them until it has caught up."));
+    }
+    print_line("The machine may still hold a join token, with which it can join as a new node. Do this now:");
+    print_line(
+        "  coracle token rotate      and, if it joined with a token of `coracle token create`, coracle token delete ID",
+    );
+    print_line("  change the Secrets that its pods used");
+    match client.call::<Value>(Method::DELETE, &format!("/api/v1/nodes/{name}"), &()) {
+        Err(error) if error.downcast_ref::<Refused>().is_none_or(|refused| refused.code != 404) => {
+            Err(error).with_context(|| format!("the Node is not deleted yet (kubectl delete node {name})"))
+        }
+        _ => Ok(ExitCode::SUCCESS),
+    }
+}

@@ -1,0 +1,112 @@
+//! `coracle node revoke`, and the admission of a node as far as revocations decide it. What a revocation covers is in
+//! [`crate::auth::pki::revocations`].
+
+use std::time::Duration;
+
+use coracle_apimachinery::status::Status;
+use http::StatusCode;
+use serde::{Deserialize, Serialize};
+
+use super::cluster::Cluster;
+use super::keys::KeyState;
+use super::{explain, peering};
+use crate::auth::node_claims::{self, Proof};
+use crate::auth::pki::{ClusterKeys, PkiError, record};
+use crate::storage::objects::Objects;
+
+/// How long the other servers may take to confirm a revocation.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The result of a revocation.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Revoked {
+    /// Servers that have not confirmed it; they enforce it when they have caught up.
+    pub unconfirmed: Vec<String>,
+}
+
+/// Revokes the credentials of the node `name` and frees the name. The caller deletes the Node.
+///
+/// # Errors
+/// 404 for a name that was never a node's; 409 for a server's, while a server is too old, or when the list is full.
+pub async fn revoke(cluster: &Cluster, name: &str) -> Result<Revoked, Status> {
+    let conflict = |why: String| Status::new(StatusCode::CONFLICT, "Conflict", why);
+    let (node, keyring) = (&cluster.node, &cluster.keyring);
+    if node.members().iter().any(|member| member.name == name) {
+        return Err(conflict(format!(
+            "{name} is a server and holds the keys of the cluster: run `coracle member remove {name}` on another server, then \
+             `coracle certificate rotate-ca --now`"
+        )));
+    }
+    node.read_barrier().await.map_err(|error| Status::unavailable(explain(&error)))?;
+    let secret = node_claims::secret_hash(node.store(), name)?;
+    let object = Objects::new(node.store().clone()).row("", "nodes", "", name).map_err(Status::internal)?;
+    if secret.is_none() && object.is_none() {
+        let why = format!("there is no node {name:?}, and no machine has joined under that name");
+        return Err(Status::new(StatusCode::NOT_FOUND, "NotFound", why));
+    }
+    let states = key_states(cluster).await;
+    if let Some((server, _)) = states.iter().find(|(_, state)| state.as_ref().is_some_and(|state| !state.revokes)) {
+        return Err(conflict(format!("the server {server} runs a version that ignores revocations: upgrade it first")));
+    }
+    let add = |keys: &mut ClusterKeys| keys.revoke(name, secret.clone(), jiff::Timestamp::now());
+    record::change(node, &keyring.cluster_key, add).await.map_err(|error| match error {
+        PkiError::TooManyRevocations => conflict(error.to_string()),
+        error => Status::unavailable(explain(&error)),
+    })?;
+    let revision = keyring.take_over().map_err(Status::internal)?.unwrap_or_default();
+    tracing::warn!(node = name, "the credentials of a node are revoked");
+    node_claims::release(node, name).await?;
+    let deadline = tokio::time::Instant::now() + CONFIRM_TIMEOUT;
+    loop {
+        let mut behind = key_states(cluster).await;
+        behind.retain(|(_, state)| state.as_ref().is_none_or(|state| state.revision < revision));
+        if behind.iter().all(|(_, state)| state.is_none()) || tokio::time::Instant::now() >= deadline {
+            return Ok(Revoked { unconfirmed: behind.into_iter().map(|(server, _)| server).collect() });
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// The other servers by name; `None` for one that is not reachable.
+async fn key_states(cluster: &Cluster) -> Vec<(String, Option<KeyState>)> {
+    let others = cluster.node.members().into_iter().filter(|member| member.id != cluster.node.id());
+    let request = |member: coracle_raft::MemberState| async move {
+        let state = peering::state_of(cluster, member.id, &member.address).await.ok();
+        (member.name, state.map(|state| state.keys.unwrap_or_default()))
+    };
+    futures::future::join_all(others.map(request)).await
+}
+
+/// Gives the node name to the machine with this secret. A certificate for it must take its marker from the same `keys`, so that a
+/// revocation in between covers it.
+///
+/// # Errors
+/// 403 for a revoked machine; those of [`node_claims::claim`].
+pub async fn admit_node(
+    cluster: &Cluster,
+    keys: &ClusterKeys,
+    name: &str,
+    secret: &str,
+    proof: Proof,
+) -> Result<(), Status> {
+    let is_barred = keys.revocations.bars(name);
+    if keys.revocations.bars_secret(&node_claims::hash(secret)) || (is_barred && proof == Proof::Certificate) {
+        let why = "the credentials of this machine were revoked; to join again run `coracle uninstall` on it, then start it with \
+                   a valid token";
+        return Err(Status::new(StatusCode::FORBIDDEN, "Forbidden", why));
+    }
+    node_claims::claim(&cluster.node, name, secret, proof).await?;
+    if is_barred {
+        let user = format!("system:node:{name}");
+        let readmit = |current: &mut ClusterKeys| {
+            if current.revocations.marker(&user) == keys.revocations.marker(&user) {
+                current.revocations.readmit(name);
+            }
+            Ok(())
+        };
+        let changed = record::change(&cluster.node, &cluster.keyring.cluster_key, readmit).await;
+        changed.map_err(|error| Status::unavailable(explain(&error)))?;
+    }
+    Ok(())
+}
