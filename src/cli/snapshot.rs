@@ -8,7 +8,7 @@ use clap::{Args, Subcommand};
 use http::Method;
 
 use super::client::{Client, Instance, Output, print_line, print_table};
-use crate::auth::pki::{CLUSTER_KEY, ClusterKey};
+use crate::auth::pki::CLUSTER_KEY;
 use crate::lock::DataDirLock;
 use crate::server::admin::{PREFIX, SnapshotRequest};
 use crate::server::reset;
@@ -101,16 +101,12 @@ pub fn run(args: SnapshotArgs) -> anyhow::Result<ExitCode> {
 fn restore(instance: &Instance, file: &std::path::Path, cluster_key: Option<PathBuf>) -> anyhow::Result<()> {
     let file = std::fs::canonicalize(file).with_context(|| file.display().to_string())?;
     let data_dir = &instance.data_dir;
-    let key = data_dir.join(CLUSTER_KEY);
-    if let Some(from) = cluster_key {
-        let text = std::fs::read_to_string(&from).with_context(|| from.display().to_string())?;
-        match ClusterKey::load(&key)? {
-            None => drop(ClusterKey::install(&key, &text)?),
-            Some(there) if there.text() == ClusterKey::parse(&from, &text)?.text() => {}
-            Some(_) => bail!("{} holds another key already; restore into an empty --data-dir", key.display()),
-        }
-    }
     if DataDirLock::holder(data_dir).is_some() {
+        if let Some(key_file) = &cluster_key
+            && reset::key_to_install(data_dir, key_file)?.is_some()
+        {
+            bail!("--cluster-key: a server is running in {} with another key; stop it first", data_dir.display());
+        }
         let request = SnapshotRequest { file: Some(file.clone()), ..SnapshotRequest::default() };
         let path = format!("{PREFIX}snapshots/restore");
         let _: serde_json::Value = Client::open(instance)?.call(Method::POST, &path, &request)?;
@@ -123,7 +119,7 @@ fn restore(instance: &Instance, file: &std::path::Path, cluster_key: Option<Path
     }
     let lock = DataDirLock::take(data_dir)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(reset::restore(data_dir, &file))?;
+    runtime.block_on(reset::restore(data_dir, &file, cluster_key.as_deref()))?;
     drop(lock);
     print_line(format_args!(
         "The state of {} is restored. Start the server as usual; the other servers follow by themselves.",
@@ -134,7 +130,7 @@ fn restore(instance: &Instance, file: &std::path::Path, cluster_key: Option<Path
 
 fn print(all: &[Snapshot], output: Output) -> anyhow::Result<()> {
     if output == Output::Json {
-        print_line(format_args!("{}", serde_json::to_string_pretty(all)?));
+        super::terminal::print_json(all)?;
         return Ok(());
     }
     let row = |s: &Snapshot| [s.name.clone(), s.path.display().to_string(), size(s.size), s.created.clone()];

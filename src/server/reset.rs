@@ -1,11 +1,12 @@
 //! Beginning anew, with no server running in the folder: one member again (`coracle server --cluster-reset`), or one member with
 //! the state of a snapshot. The other servers notice by themselves that their cluster has a new incarnation and join that.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
 use bytes::Bytes;
+use coracle_agent::findings::{Finding, Findings};
 use http::Request;
 use http_body_util::Full;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use std::time::SystemTime;
 use super::cluster::{Member, from_text, remembered};
 use super::keys::Keyring;
 use super::peers::Peers;
-use super::{RestartAction, Settings, encryption, settings};
+use super::{RestartAction, Settings, encryption, own_name, settings};
 use crate::auth::pki::{CLUSTER_KEY, ClusterKey, files, record};
 
 /// What is to be done at the next start, under the data folder.
@@ -29,7 +30,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 pub async fn run(settings: &Settings) -> anyhow::Result<()> {
     let db = settings.db();
     if let Some(file) = &settings.restore_path {
-        restore(&settings.data_dir, file).await?;
+        restore(&settings.data_dir, file, None).await?;
         println!(
             "The state of {} is restored. Start the server as usual, without --cluster-reset; the other servers join it by \
              themselves.",
@@ -87,27 +88,61 @@ async fn is_alive(peers: &Peers, id: u64, member: &Member) -> bool {
     matches!(tokio::time::timeout(ANSWER_TIMEOUT, peers.request(id, &member.address, request)).await, Ok(Ok(_)))
 }
 
-/// Gives the folder the state of a snapshot.
+/// Gives the folder the state of a snapshot, and the key in `key_file` if it has none in use. Nothing is written before both are
+/// checked.
 ///
 /// # Errors
-/// The file is no snapshot, the cluster key is missing, or the folder cannot be used.
-pub async fn restore(data_dir: &Path, file: &Path) -> anyhow::Result<()> {
-    let key = data_dir.join(CLUSTER_KEY);
-    let Some(cluster_key) = ClusterKey::load(&key)? else {
+/// The file is no snapshot, the cluster key is missing or wrong, or the folder cannot be used.
+pub async fn restore(data_dir: &Path, file: &Path, key_file: Option<&Path>) -> anyhow::Result<()> {
+    let (dir, from, key_file) = (data_dir.to_owned(), file.to_owned(), key_file.map(Path::to_owned));
+    let restored = tokio::task::spawn_blocking(move || restore_now(&dir, &from, key_file.as_deref()));
+    restored.await?.with_context(|| format!("restore {}", file.display()))
+}
+
+fn restore_now(data_dir: &Path, file: &Path, key_file: Option<&Path>) -> anyhow::Result<()> {
+    let path = data_dir.join(CLUSTER_KEY);
+    let given = key_file.map(|key_file| key_to_install(data_dir, key_file)).transpose()?.flatten();
+    let had_key = path.exists();
+    if let Some((key, text)) = &given {
+        encryption::check_snapshot(data_dir, key, file)?;
+        ClusterKey::install(&path, text)?;
+    } else if let Some(key) = ClusterKey::load(&path)? {
+        encryption::check_snapshot(data_dir, &key, file)?;
+    } else {
         bail!(
-            "{} is missing: put the cluster.key of the cluster there that the snapshot was taken of (it lies in DATA/server of \
-             any of its servers); without it the snapshot's keys cannot be opened",
-            key.display()
+            "{} is missing: use `coracle snapshot restore FILE --cluster-key KEY`, where KEY is a copy of DATA/server/cluster.key \
+             of a server of that cluster. A token does not open a snapshot",
+            path.display()
         );
-    };
-    let (dir, from): (PathBuf, PathBuf) = (data_dir.to_owned(), file.to_owned());
-    let restored = tokio::task::spawn_blocking(move || {
-        encryption::check_snapshot(&dir, &cluster_key, &from)?;
-        anyhow::Ok(coracle_raft::restore(&settings::db(&dir), &from)?)
-    });
-    restored.await?.with_context(|| format!("restore {}", file.display()))?;
-    // The copy may be newer than the snapshot; the tokens of then are good again, unless the keys were replaced since.
-    record::set_aside(data_dir).context("set the copy of the keys aside")
+    }
+    let restored = coracle_raft::restore(&settings::db(data_dir), file).inspect_err(|_| {
+        if !had_key {
+            // If this fails too, the next restore replaces the key.
+            let _ = std::fs::remove_file(&path);
+        }
+    })?;
+    // The copy may be newer than the snapshot; the tokens of then are good again, unless keys were replaced or nodes revoked since.
+    record::set_aside(data_dir).context("set the copy of the keys aside")?;
+    own_name::note_restored(data_dir, &restored.former_members)
+}
+
+/// The key in `key_file` and the file's text; `None` when the folder has that key already. A key under which no server has run is
+/// replaceable.
+///
+/// # Errors
+/// The file holds no key, or the folder has another one in use.
+pub fn key_to_install(data_dir: &Path, key_file: &Path) -> anyhow::Result<Option<(ClusterKey, String)>> {
+    let text = coracle_schema::text::read(key_file)?;
+    let (given, path) = (ClusterKey::parse(key_file, &text)?, data_dir.join(CLUSTER_KEY));
+    match ClusterKey::load(&path)? {
+        Some(own) if own.text() == given.text() => Ok(None),
+        Some(_) if record::has_copy(data_dir) => bail!(
+            "{} is in use and is another key than --cluster-key. To restore a snapshot of this cluster leave --cluster-key out; \
+             to replace this cluster by another, run `coracle uninstall` first or choose an empty --data-dir",
+            path.display()
+        ),
+        _ => Ok(Some((given, text))),
+    }
 }
 
 /// Notes what is to be done with the folder when the program starts again; until then nothing has changed.
@@ -118,11 +153,11 @@ pub fn note(data_dir: &Path, action: &RestartAction) -> anyhow::Result<()> {
     files::write_durably(&data_dir.join(NOTE), &serde_json::to_vec(action)?, 0o600).context("note what is to be done")
 }
 
-/// Does what was noted. A snapshot that cannot be restored is logged and leaves everything as it was.
+/// Does what was noted. A snapshot that cannot be restored is a finding and leaves everything as it was.
 ///
 /// # Errors
 /// The folder cannot be used.
-pub async fn act_on_note(data_dir: &Path) -> anyhow::Result<()> {
+pub async fn act_on_note(data_dir: &Path, findings: &Findings) -> anyhow::Result<()> {
     let path = data_dir.join(NOTE);
     let bytes = match std::fs::read(&path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
@@ -136,11 +171,14 @@ pub async fn act_on_note(data_dir: &Path) -> anyhow::Result<()> {
             forgotten.context("forget the data of the cluster's past")?;
             tracing::info!("the data of the cluster's past is gone; this server joins its cluster anew");
         }
-        RestartAction::Restore(file) => match restore(data_dir, &file).await {
+        RestartAction::Restore(file) => match restore(data_dir, &file, None).await {
             Ok(()) => tracing::info!(file = %file.display(), "the snapshot is restored"),
             Err(error) => {
-                let error = super::explain(error.as_ref());
-                tracing::error!(error, "the snapshot was not restored; the server goes on as before");
+                let what = format!("the snapshot was not restored, the server has its earlier state: {error:#}");
+                findings.set(
+                    "restore",
+                    Some(Finding::new(what, "correct that and restore it again, or restart the server")),
+                );
             }
         },
     }

@@ -17,6 +17,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_agent::findings::{Finding, Findings};
 use coracle_apimachinery::client::Backoff;
 use coracle_apimachinery::status::Status;
 use coracle_controller_runtime::Term;
@@ -137,22 +138,42 @@ async fn scan(store: &Store, active: Option<&str>) -> Result<(usize, Vec<Bytes>)
 }
 
 /// Rewrites pending Secrets for a term of leadership: at its start, and whenever the keys change.
-pub fn start(term: &Term, backend: &StoreHandle, keys: &LiveKeys) {
-    let (backend, keys) = (backend.clone(), keys.clone());
-    term.start_task("secrets-encryption", move || run(backend.clone(), keys.clone()));
+pub fn start(term: &Term, backend: &StoreHandle, keys: &LiveKeys, findings: &Findings) {
+    let (backend, keys, findings) = (backend.clone(), keys.clone(), findings.clone());
+    term.start_task("secrets-encryption", move || run(backend.clone(), keys.clone(), TermFinding(findings.clone())));
 }
 
-async fn run(backend: StoreHandle, keys: LiveKeys) {
+/// The finding of the leader's task; it ends with the term.
+struct TermFinding(Findings);
+
+impl TermFinding {
+    fn set(&self, finding: Option<Finding>) {
+        self.0.set("secrets-encryption", finding);
+    }
+}
+
+impl Drop for TermFinding {
+    fn drop(&mut self) {
+        self.set(None);
+    }
+}
+
+async fn run(backend: StoreHandle, keys: LiveKeys, finding: TermFinding) {
     let (mut changes, mut retry) = (keys.changes(), Backoff::new(RETRY_DELAY.0, RETRY_DELAY.1));
     loop {
         let current = changes.borrow_and_update().clone();
         if let Some(active) = current.data.active()
             && let Err(status) = rewrite_pending(&backend, active).await
         {
-            tracing::warn!(error = status.message(), "re-encrypting Secrets failed; retrying");
+            let what = format!("Secrets cannot be encrypted with the current key: {}", status.message());
+            finding.set(Some(Finding::new(
+                what,
+                "it is retried; `coracle secrets-encrypt status` shows how many are left",
+            )));
             tokio::time::sleep(retry.delay()).await;
             continue;
         }
+        finding.set(None);
         retry.reset();
         // Cannot fail: `keys` holds the sender.
         let _ = changes.changed().await;
@@ -177,11 +198,14 @@ async fn rewrite(backend: &StoreHandle, key: Bytes) -> Result<(), Status> {
 /// Reads a whole snapshot before it replaces the state in `data_dir`. Blocks.
 ///
 /// # Errors
-/// It is no snapshot, or has Secrets whose key is neither in a record that `cluster_key` opens nor known to this server.
+/// It is no snapshot, or its keys or Secrets cannot be opened with `cluster_key` and what this server knows.
 pub fn check_snapshot(data_dir: &Path, cluster_key: &ClusterKey, file: &Path) -> anyhow::Result<()> {
     let own = record::read_cache(data_dir, cluster_key).transpose();
     let own = own.or_else(|| record::read_aside(data_dir, cluster_key).transpose());
-    let mut keys = own.and_then(Result::ok).map(|keys| keys.data).unwrap_or_default();
+    let own = own.and_then(Result::ok);
+    // After a rotation the cluster key no longer opens the cluster's own earlier snapshots; the current keys replace theirs.
+    let mut has_keys = own.as_ref().is_some_and(|own| own.generation > 0);
+    let mut keys = own.map(|keys| keys.data).unwrap_or_default();
     let mut needed = BTreeSet::new();
     coracle_raft::read_snapshot(file, |kv| {
         if kv.key.starts_with(SECRETS) {
@@ -190,11 +214,12 @@ pub fn check_snapshot(data_dir: &Path, cluster_key: &ClusterKey, file: &Path) ->
             && let Ok(carried) = record::open(cluster_key, &kv.value)
         {
             keys.merge(&carried.data);
+            has_keys = true;
         }
     })?;
     anyhow::ensure!(
-        needed.iter().all(|id| keys.has(id)),
-        "the Secrets of the snapshot cannot be decrypted with {}: restore into an empty --data-dir, with --cluster-key naming \
+        has_keys && needed.iter().all(|id| keys.has(id)),
+        "the snapshot cannot be decrypted with {}; nothing was changed. Restore into an empty --data-dir, with --cluster-key naming \
          the cluster.key from when the snapshot was taken",
         cluster_key.path().display()
     );
