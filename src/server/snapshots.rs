@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use coracle_agent::findings::{Finding, Findings};
 use coracle_apimachinery::schedule::Schedule;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
@@ -18,7 +19,7 @@ use super::settings::Snapshots;
 
 /// What snapshot files end with.
 const SUFFIX: &str = ".snapshot";
-/// What scheduled ones begin with; only they are pruned by the schedule.
+/// What scheduled ones begin with unless configured otherwise; only they are pruned by the schedule.
 pub const SCHEDULED: &str = "scheduled";
 /// What those on demand begin with unless configured otherwise.
 pub const ON_DEMAND: &str = "on-demand";
@@ -43,9 +44,8 @@ pub struct Snapshot {
 /// # Errors
 /// The name is none, the file cannot be written, or the store has stopped.
 pub async fn save(cluster: &Cluster, dir: &Path, prefix: &str) -> anyhow::Result<Snapshot> {
-    let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
-    if prefix.is_empty() || prefix.starts_with('.') || !prefix.chars().all(plain) {
-        bail!("the name {prefix:?} cannot be part of a file name: use letters, digits, '-', '_' and '.'");
+    if let Err(why) = check_name(prefix) {
+        bail!("the name {prefix:?} {why}");
     }
     make_dir(dir)?;
     // One after the other: a name that is free stays free until its file is there.
@@ -54,6 +54,18 @@ pub async fn save(cluster: &Cluster, dir: &Path, prefix: &str) -> anyhow::Result
     let path = free(dir, &format!("{prefix}-{}", cluster.name), Timestamp::now().as_second());
     cluster.node.save_snapshot(&path).await.with_context(|| format!("write {}", path.display()))?;
     describe(&path).with_context(|| format!("{} is not there after it was written", path.display()))
+}
+
+/// Whether the names of snapshots may begin with this.
+///
+/// # Errors
+/// What would do.
+pub fn check_name(prefix: &str) -> Result<(), &'static str> {
+    let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
+    if prefix.is_empty() || prefix.starts_with('.') || !prefix.chars().all(plain) {
+        return Err("cannot be part of a file name: use letters, digits, '-', '_' and '.'");
+    }
+    Ok(())
 }
 
 /// The first path from a second on that no snapshot has.
@@ -109,7 +121,7 @@ pub fn prune(dir: &Path, prefix: &str, keep: usize) -> anyhow::Result<Vec<Snapsh
 }
 
 /// Takes snapshots by the schedule until `shutdown`; every server takes its own.
-pub async fn run(cluster: Cluster, settings: Snapshots, shutdown: CancellationToken) {
+pub async fn run(cluster: Cluster, settings: Snapshots, findings: Findings, shutdown: CancellationToken) {
     let Some(text) = &settings.schedule else { return };
     let schedule = match Schedule::parse(text, TimeZone::system()) {
         Ok(schedule) => schedule,
@@ -127,16 +139,21 @@ pub async fn run(cluster: Cluster, settings: Snapshots, shutdown: CancellationTo
                 return;
             }
         }
-        match scheduled(&cluster, &settings).await {
-            Ok(snapshot) => tracing::info!(path = %snapshot.path.display(), bytes = snapshot.size, "snapshot written"),
-            Err(error) => tracing::error!(error = format!("{error:#}"), "the scheduled snapshot failed"),
+        let saved = scheduled(&cluster, &settings).await;
+        if let Ok(snapshot) = &saved {
+            tracing::info!(path = %snapshot.path.display(), bytes = snapshot.size, "snapshot written");
         }
+        let remedy = "make room in --snapshot-dir or correct it; `coracle snapshot save` tries it, the next scheduled one clears this";
+        findings.set(
+            "snapshots",
+            saved.err().map(|error| Finding::new(format!("the last scheduled snapshot failed: {error:#}"), remedy)),
+        );
     }
 }
 
 async fn scheduled(cluster: &Cluster, settings: &Snapshots) -> anyhow::Result<Snapshot> {
-    let snapshot = save(cluster, &settings.dir, SCHEDULED).await?;
-    prune(&settings.dir, SCHEDULED, settings.retention)?;
+    let snapshot = save(cluster, &settings.dir, &settings.name).await?;
+    prune(&settings.dir, &settings.name, settings.retention)?;
     Ok(snapshot)
 }
 

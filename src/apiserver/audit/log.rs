@@ -112,7 +112,10 @@ impl Writer {
         };
         match &written {
             Ok(()) => self.losses.recovered(),
-            Err(error) => self.losses.add(entries.len(), error),
+            Err(error) => {
+                self.losses.failing(error);
+                self.losses.add(entries.len(), error);
+            }
         }
         for entry in entries.drain(..) {
             entry.settle(written.is_ok());
@@ -153,7 +156,10 @@ mod tests {
         let blocking = start(&settings("/dev/full", Mode::Blocking)).unwrap();
         assert!(blocking.put(event("a")).await);
         let batch = start(&settings("/dev/full", Mode::Batch)).unwrap();
+        let findings = coracle_agent::findings::Findings::default();
+        batch.report_to(&findings);
         assert!(batch.put(event("a")).await);
         batch.flush().await;
+        assert!(findings.list()[0].what.contains("the audit log records no events: No space left"));
     }
 }

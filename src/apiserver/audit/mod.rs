@@ -82,12 +82,15 @@ pub fn refusal(extensions: &http::Extensions) -> Status {
     extensions.get::<Refused>().map_or_else(Status::unauthorized, |refused| refused.status.clone())
 }
 
+/// The annotation with the verdict of authorization.
+const DECISION: &str = "authorization.k8s.io/decision";
+
 /// Notes what the authorizer said about the request that this task works on.
 pub fn authorized(decision: &Decision) {
     if !is_recorded() {
         return;
     }
-    annotate("authorization.k8s.io/decision", || if decision.allowed { "allow" } else { "forbid" }.to_owned());
+    annotate(DECISION, || if decision.allowed { "allow" } else { "forbid" }.to_owned());
     annotate("authorization.k8s.io/reason", || decision.reason.clone());
 }
 
@@ -117,6 +120,11 @@ impl Auditor {
             queues.push(webhook::start(webhook, resolver));
         }
         Ok(Auditor { inner: Arc::new(Inner { policy: settings.policy.clone(), queues }) })
+    }
+
+    /// From now on a backend that fails is a finding.
+    pub fn report_to(&self, findings: &coracle_agent::findings::Findings) {
+        self.inner.queues.iter().for_each(|queue| queue.report_to(findings));
     }
 
     fn policy(&self) -> &Policy {

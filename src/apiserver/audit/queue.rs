@@ -7,9 +7,10 @@
 //! | `blocking-strict` | likewise | likewise, and requests are refused whose arrival could not be recorded |
 
 use super::event::Event;
+use coracle_agent::findings::{Finding, Findings};
 use parking_lot::Mutex;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, oneshot};
 
@@ -80,8 +81,18 @@ impl Queue {
         length: usize,
     ) -> (Queue, mpsc::Receiver<Message>, Arc<DroppedEvents>) {
         let (sender, receiver) = mpsc::channel(length);
-        let losses = Arc::new(DroppedEvents { backend, count: AtomicU64::new(0), reported: Mutex::new(None) });
+        let losses = Arc::new(DroppedEvents {
+            backend,
+            count: AtomicU64::new(0),
+            reported: Mutex::new(None),
+            findings: OnceLock::new(),
+        });
         (Queue { sender, mode, held: Arc::default(), losses: losses.clone() }, receiver, losses)
+    }
+
+    /// From now on a backend that fails is a finding.
+    pub fn report_to(&self, findings: &Findings) {
+        self.losses.findings.get_or_init(|| findings.clone());
     }
 
     /// Hands an event over as the mode says. False when the request may not go on.
@@ -127,6 +138,7 @@ pub struct DroppedEvents {
     /// Not reported yet.
     count: AtomicU64,
     reported: Mutex<Option<Instant>>,
+    findings: OnceLock<Findings>,
 }
 
 impl DroppedEvents {
@@ -140,8 +152,21 @@ impl DroppedEvents {
         }
     }
 
+    /// The backend takes no events. Whoever reads Nodes reads the finding, so `why` must hold no credential.
+    pub fn failing(&self, why: &dyn std::fmt::Display) {
+        let what = format!("the audit {} records no events: {why}", self.backend);
+        self.set_finding(Some(Finding::new(what, "repair it; the server's log has the details")));
+    }
+
+    fn set_finding(&self, finding: Option<Finding>) {
+        if let Some(findings) = self.findings.get() {
+            findings.set(&format!("audit-{}", self.backend), finding);
+        }
+    }
+
     /// Reports what was lost since the last report, once the backend works again.
     pub fn recovered(&self) {
+        self.set_finding(None);
         if self.reported.lock().take().is_some() {
             let events = self.count.swap(0, Ordering::Relaxed);
             tracing::info!(backend = self.backend, more_lost = events, "audit events are recorded again");

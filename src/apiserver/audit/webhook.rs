@@ -141,7 +141,7 @@ impl Sender {
         let mut retry = Backoff::new(self.settings.initial_backoff, RETRY_DELAY_MAX);
         let mut attempt = 1;
         let is_sent = loop {
-            match self.post(list.clone()).await {
+            match self.post(list.clone()).await.inspect_err(|_| self.losses.failing(&"requests to it fail")) {
                 Ok(()) => {
                     self.losses.recovered();
                     break true;

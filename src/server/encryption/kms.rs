@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_agent::findings::{Finding, Findings};
 use coracle_apimachinery::client::Backoff;
 
 use crate::auth::pki::kms::{Envelope, current_key_id};
@@ -73,12 +74,12 @@ fn rewrap(key: &ClusterKey, socket: &Path) -> Result<(), PkiError> {
 }
 
 /// Follows rotations of the plug-in's key; returns at once without a plug-in.
-pub async fn follow(key: Arc<ClusterKey>) {
+pub async fn follow(key: Arc<ClusterKey>, findings: Findings) {
     while let Some(wrapped) = key.wrapped() {
         tokio::time::sleep(POLL_INTERVAL).await;
         let key = key.clone();
-        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || rewrap(&key, &wrapped.socket)).await {
-            tracing::warn!(%error, "this server keeps running, but may not be able to start again");
-        }
+        let Ok(result) = tokio::task::spawn_blocking(move || rewrap(&key, &wrapped.socket)).await else { continue };
+        let remedy = "repair the KMS plug-in before this server restarts: it cannot start without it";
+        findings.set("kms", result.err().map(|error| Finding::new(crate::server::explain(&error), remedy)));
     }
 }
