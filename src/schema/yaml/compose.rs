@@ -7,8 +7,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use libyaml_safer::{Encoding, ErrorKind, Event, EventData, Parser, ScalarStyle};
 use serde_json::Value;
 
-use super::MAX_DEPTH;
 use super::scalar::{self, CORE_TAGS, Meaning};
+use super::{MAX_COLLECTIONS, MAX_DEPTH};
 
 /// Duplicate keys that are named; a document of nothing else would make a message many times its size.
 pub(super) const MAX_DUPLICATES: usize = 100;
@@ -189,6 +189,8 @@ struct Measured<T> {
     size: Size,
     /// Levels of collections.
     height: usize,
+    /// Collections that are not empty.
+    collections: usize,
 }
 
 /// A key and its value in a mapping that is being read.
@@ -210,6 +212,8 @@ struct Composer<'a, T> {
     /// What may still be copied for aliases and for anchors.
     alias_budget: Size,
     anchor_budget: Size,
+    /// Those of this document that are not empty.
+    collections: usize,
     duplicates: Vec<(usize, String)>,
 }
 
@@ -228,6 +232,7 @@ impl<'a, T: Tree> Composer<'a, T> {
             anchors: HashMap::new(),
             alias_budget: Size { values, text: ALIASED_TEXT },
             anchor_budget: Size { values, text: ALIASED_TEXT + text.len() },
+            collections: 0,
             duplicates: Vec::new(),
         }
     }
@@ -247,7 +252,7 @@ impl<'a, T: Tree> Composer<'a, T> {
             match self.next()?.data {
                 EventData::StreamEnd => break,
                 EventData::DocumentStart { .. } => {
-                    self.anchors = HashMap::new();
+                    (self.anchors, self.collections) = (HashMap::new(), 0);
                     let event = self.next()?;
                     let root = self.node(event, 0)?.tree;
                     if !root.is_null() {
@@ -264,8 +269,8 @@ impl<'a, T: Tree> Composer<'a, T> {
 
     /// The value that begins with the last event, inside `depth` collections.
     fn node(&mut self, event: Event, depth: usize) -> Result<Measured<T>, Fault> {
-        let line = self.line;
-        let (anchor, node) = match event.data {
+        let (line, before) = (self.line, self.collections);
+        let (anchor, mut node) = match event.data {
             EventData::Alias { anchor } => return self.alias(&anchor, depth),
             EventData::Scalar { anchor, tag, mut value, style, .. } => {
                 if event.end_mark.index as usize > self.text.len() && value.ends_with(FINAL_BREAK) {
@@ -284,6 +289,8 @@ impl<'a, T: Tree> Composer<'a, T> {
             }
             _ => return Err(Fault::new(line, "did not find expected node content")),
         };
+        self.count_collections(usize::from(node.height > 0 && node.size.values > 1))?;
+        node.collections = self.collections - before;
         if let Some(anchor) = anchor {
             self.anchor_budget.spend(node.size, line)?;
             self.anchors.insert(anchor, Some(node.clone()));
@@ -302,6 +309,15 @@ impl<'a, T: Tree> Composer<'a, T> {
         self.check_depth(depth + 1)
     }
 
+    fn count_collections(&mut self, more: usize) -> Result<(), Fault> {
+        self.collections += more;
+        if self.collections > MAX_COLLECTIONS {
+            let problem = format!("the document has more than {MAX_COLLECTIONS} mappings and lists");
+            return Err(Fault::new(self.line, problem).with_upstream_line());
+        }
+        Ok(())
+    }
+
     fn check_depth(&self, depth: usize) -> Result<(), Fault> {
         if depth > MAX_DEPTH {
             return Err(Fault::new(self.line, format!("exceeded max depth of {MAX_DEPTH}")).with_upstream_line());
@@ -317,7 +333,9 @@ impl<'a, T: Tree> Composer<'a, T> {
         };
         self.check_depth(depth + node.height)?;
         self.alias_budget.spend(node.size, self.line)?;
-        Ok(node.clone())
+        let node = node.clone();
+        self.count_collections(node.collections)?;
+        Ok(node)
     }
 
     fn scalar(&self, text: String, style: ScalarStyle, tag: Option<&str>) -> Result<Measured<T>, Fault> {
@@ -325,7 +343,7 @@ impl<'a, T: Tree> Composer<'a, T> {
         let meaning = scalar::resolve(&text, style == ScalarStyle::Plain, tag);
         let tree = T::scalar(self.line, text, meaning.map_err(|problem| Fault::new(self.line, problem))?);
         let tree = tree.ok_or_else(|| Fault::new(self.line, "JSON has no .inf and .nan; put the value in quotes"))?;
-        Ok(Measured { tree, size, height: 0 })
+        Ok(Measured { tree, size, height: 0, collections: 0 })
     }
 
     fn sequence(&mut self, depth: usize) -> Result<Measured<T>, Fault> {
@@ -334,7 +352,7 @@ impl<'a, T: Tree> Composer<'a, T> {
             let event = self.next()?;
             if event.data == EventData::SequenceEnd {
                 items.shrink_to_fit();
-                return Ok(Measured { tree: T::sequence(line, items), size, height: height + 1 });
+                return Ok(Measured { tree: T::sequence(line, items), size, height: height + 1, collections: 0 });
             }
             let item = self.node(event, depth)?;
             size.add(item.size);
@@ -349,7 +367,7 @@ impl<'a, T: Tree> Composer<'a, T> {
             let (event, line) = (self.next()?, self.line);
             if event.data == EventData::MappingEnd {
                 let entries = self.override_merged(pairs).map(|pair| (pair.key, pair.line, pair.value));
-                return Ok(Measured { tree: T::mapping(start, entries), size, height: height + 1 });
+                return Ok(Measured { tree: T::mapping(start, entries), size, height: height + 1, collections: 0 });
             }
             let is_merge = is_merge_key(&event.data);
             let key = self.node(event, depth)?;

@@ -27,7 +27,9 @@ use crate::generic;
 use crate::text::{self, Error};
 
 /// Collections within collections; the same as in JSON bodies.
-pub const MAX_DEPTH: usize = 128;
+pub const MAX_DEPTH: usize = 127;
+/// Mappings and lists that are not empty in one document, with aliases expanded; the same as in JSON bodies.
+const MAX_COLLECTIONS: usize = coracle_apimachinery::json::CONTAINERS_MAX;
 
 /// The first document of a request body, and what a strict reader reports about duplicate keys (none when there are none).
 ///
@@ -142,7 +144,7 @@ fn explain(fault: &Fault, text: &str) -> Error {
     let rest = fault.offset.and_then(|offset| text.get(offset..)).unwrap_or_default();
     let remedy = match fault.problem.as_str() {
         _ if rest.starts_with('\t') => "; indent with spaces, not tabs",
-        "found character that cannot start any token" => "; put the value in quotes",
+        "found character that cannot start any token" | "found unexpected ':'" => "; put the value in quotes",
         "mapping values are not allowed in this context" => {
             "; check the indentation, and put a value that contains \": \" in quotes"
         }
