@@ -4,6 +4,7 @@ use std::fmt::Display;
 use std::path::Path;
 use std::time::Duration;
 
+use coracle_schema::{text, yaml};
 use serde_json::Value;
 
 /// The `apiVersion`s of the authentication and authorization configurations, which all have the same fields.
@@ -13,12 +14,10 @@ pub const API_VERSIONS: [&str; 3] =
 /// Reads a file of YAML or JSON.
 ///
 /// # Errors
-/// It cannot be read or parsed, or has a key twice.
+/// It cannot be read or parsed, or has a key twice or a second document.
 pub fn read(path: &Path) -> Result<Value, String> {
-    let bytes = std::fs::read(path).map_err(|error| error.to_string())?;
-    // Only this type refuses duplicate keys.
-    serde_yaml::from_slice::<serde_yaml::Value>(&bytes).map_err(|error| error.to_string())?;
-    serde_yaml::from_slice(&bytes).map_err(|error| error.to_string())
+    let document = text::read(path).and_then(|content| yaml::parse_strict(&content));
+    Ok(document.map_err(|error| error.without_file().to_string())?.to_value())
 }
 
 /// Parses a duration in Go's syntax that is not negative.
@@ -78,7 +77,10 @@ impl<'a> Section<'a> {
 
     /// A string that may be missing.
     pub fn text(&self) -> Result<&'a str, String> {
-        self.require(self.value.is_null() || self.value.is_string(), "expected a string")?;
+        self.require(
+            self.value.is_null() || self.value.is_string(),
+            "expected a string; put a number, yes or no in quotes",
+        )?;
         Ok(self.value.as_str().unwrap_or_default())
     }
 
@@ -119,5 +121,23 @@ impl<'a> Section<'a> {
     /// A list of strings that are not empty.
     pub fn strings(&self) -> Result<Vec<String>, String> {
         self.items()?.iter().map(|item| item.required().map(str::to_owned)).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_file_may_be_in_any_saved_form_but_has_no_key_twice() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for (form, bytes) in text::saved_forms("a: &a {enabled: yes}\nb: {<<: *a}\n---\n") {
+            std::fs::write(file.path(), bytes).unwrap();
+            assert_eq!(read(file.path()), Ok(json!({"a": {"enabled": true}, "b": {"enabled": true}})), "{form}");
+        }
+        std::fs::write(file.path(), "a: 1\na: 2\n").unwrap();
+        assert!(read(file.path()).unwrap_err().starts_with("line 2: duplicate key \"a\""));
     }
 }

@@ -5,6 +5,7 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use coracle_agent::servers::resolve::Resolver;
 use coracle_agent::tls::{ConfigError, HandshakeError, OwnCertificate};
+use coracle_schema::{text, yaml};
 use http::{HeaderValue, Uri};
 use http_body_util::Full;
 use hyper::client::conn::http1::{SendRequest, handshake};
@@ -12,8 +13,8 @@ use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use std::fmt;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::net::TcpStream;
@@ -23,10 +24,10 @@ use tower::BoxError;
 /// Why a kubeconfig cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum KubeconfigError {
-    #[error("read {}: {source}", path.display())]
-    Read { path: PathBuf, source: io::Error },
+    #[error("read {0}")]
+    Read(text::Error),
     #[error("it is no kubeconfig: {0}")]
-    Syntax(#[from] serde_yaml::Error),
+    Syntax(#[from] text::Error),
     #[error("it has no {0}")]
     Missing(String),
     #[error("{0} is not supported")]
@@ -93,8 +94,8 @@ struct User {
     token_file: Option<PathBuf>,
     username: Option<String>,
     password: Option<String>,
-    exec: Option<serde_yaml::Value>,
-    auth_provider: Option<serde_yaml::Value>,
+    exec: Option<IgnoredAny>,
+    auth_provider: Option<IgnoredAny>,
 }
 
 #[derive(Clone)]
@@ -120,10 +121,6 @@ impl fmt::Debug for Kubeconfig {
     }
 }
 
-fn read_file(path: &Path) -> Result<Vec<u8>, KubeconfigError> {
-    std::fs::read(path).map_err(|source| KubeconfigError::Read { path: path.to_owned(), source })
-}
-
 /// Data in the file itself, or in another one beside it.
 fn bytes(
     folder: &Path,
@@ -131,9 +128,13 @@ fn bytes(
     file: Option<&PathBuf>,
     name: &'static str,
 ) -> Result<Option<Vec<u8>>, KubeconfigError> {
-    match (data, file) {
-        (Some(data), _) => STANDARD.decode(data.trim()).map(Some).map_err(|_| KubeconfigError::Damaged(name)),
-        (None, Some(file)) => read_file(&folder.join(file)).map(Some),
+    match (data.filter(|data| !data.is_empty()), file.filter(|file| !file.as_os_str().is_empty())) {
+        (Some(data), _) => {
+            // `base64` wraps its output in lines.
+            let data: String = data.split_whitespace().collect();
+            STANDARD.decode(data).map(Some).map_err(|_| KubeconfigError::Damaged(name))
+        }
+        (None, Some(file)) => text::read_bytes(&folder.join(file)).map(Some).map_err(KubeconfigError::Read),
         (None, None) => Ok(None),
     }
 }
@@ -150,7 +151,7 @@ impl Kubeconfig {
     /// It lacks something, asks for what is not supported, or switches the check of the server's certificate off.
     pub fn read(path: &Path) -> Result<Kubeconfig, KubeconfigError> {
         let folder = path.parent().unwrap_or(Path::new("/"));
-        let file: File = serde_yaml::from_slice(&read_file(path)?)?;
+        let file: File = yaml::from_str(&text::read(path).map_err(KubeconfigError::Read)?)?;
         if file.clusters.iter().any(|named| named.cluster.insecure_skip_tls_verify) {
             return Err(KubeconfigError::Insecure);
         }
@@ -190,7 +191,7 @@ impl Kubeconfig {
         match &self.credential {
             Credential::None => Ok(None),
             Credential::Header(value) => Ok(Some(value.clone())),
-            Credential::TokenFile(path) => Ok(Some(bearer(std::fs::read_to_string(path)?.trim())?)),
+            Credential::TokenFile(path) => Ok(Some(bearer(&text::read_trimmed(path)?)?)),
         }
     }
 
@@ -263,6 +264,20 @@ mod tests {
         let config = Kubeconfig::read(&file)?;
         config.authorization().map_err(|_| KubeconfigError::Damaged("token"))?;
         Ok(config)
+    }
+
+    #[test]
+    fn the_file_and_its_token_may_be_in_any_saved_form() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = "current-context: c\ncontexts: [{name: c, context: {cluster: c, user: u}}]\npreferences:\n\
+                      clusters: [{name: c, cluster: {server: 'http://a', insecure-skip-tls-verify: no}}]\n\
+                      users: [{name: u, user: {tokenFile: token}}]\n---\n";
+        for ((form, config), (_, token)) in text::saved_forms(config).into_iter().zip(text::saved_forms("secret\n")) {
+            std::fs::write(dir.path().join("kubeconfig"), config).unwrap();
+            std::fs::write(dir.path().join("token"), token).unwrap();
+            let config = Kubeconfig::read(&dir.path().join("kubeconfig")).unwrap();
+            assert_eq!(config.authorization().unwrap().unwrap(), "Bearer secret", "{form}");
+        }
     }
 
     #[test]

@@ -36,9 +36,9 @@ impl ResolvConf {
     /// Reads a file. No `nameserver` line means this machine, except that a path that was chosen in place of the default and is
     /// not a file (`/dev/null`) means no server.
     pub fn read(file: &Path) -> Self {
-        let text = std::fs::read(file).unwrap_or_default();
+        let text = coracle_schema::text::read_lossy(file).unwrap_or_default();
         let hostname = nix::unistd::gethostname().unwrap_or_default();
-        let mut conf = Self::parse(&String::from_utf8_lossy(&text), &hostname.to_string_lossy());
+        let mut conf = Self::parse(&text, &hostname.to_string_lossy());
         if conf.servers.is_empty() && (file == Path::new(DEFAULT_FILE) || file.is_file()) {
             conf.servers.push(SocketAddr::new(Ipv4Addr::LOCALHOST.into(), PORT));
         }

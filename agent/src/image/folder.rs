@@ -3,13 +3,13 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::Read;
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_schema::text;
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 use tokio::io::unix::AsyncFd;
 use tokio_util::sync::CancellationToken;
@@ -21,8 +21,6 @@ const SETTLED: Duration = Duration::from_secs(2);
 
 /// When images of a list that could not be pulled are tried again.
 const LIST_RETRY_DELAY: Duration = Duration::from_secs(60);
-/// Largest list that is read, in bytes.
-const MAX_LIST: u64 = 1 << 20;
 /// Levels of subfolders that are searched.
 const MAX_DEPTH: usize = 8;
 /// In subfolders only files with these endings count, which are k3s's. In the images folder itself every file does.
@@ -187,14 +185,12 @@ async fn import(store: Arc<ImageStore>, path: &Path, fresh: bool, first: bool) -
 
 /// Pulls what a list names, one image a line. Says when to try again if something could not be had.
 async fn pull_list(puller: &Puller, path: &Path) -> Option<Duration> {
-    let mut text = String::new();
-    let read = fs::File::open(path).and_then(|file| file.take(MAX_LIST).read_to_string(&mut text));
-    if let Err(error) = read {
-        tracing::warn!(list = %path.display(), %error, "list of images cannot be read");
-        return None;
-    }
+    let list =
+        text::read_lossy(path).inspect_err(|error| tracing::warn!(%error, "list of images cannot be read")).ok()?;
     let mut retry = None;
-    for image in text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#')) {
+    for (_, line) in text::lines(&list) {
+        // No name of an image has a `#`.
+        let image = line.split('#').next().unwrap_or_default().trim_end();
         match puller.pull(image, Requester::List(path), &Progress::default()).await {
             Ok(_) => tracing::info!(list = %path.display(), image, "image pulled"),
             // Without a network a list may name what an archive has brought.

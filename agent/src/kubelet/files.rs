@@ -49,7 +49,7 @@ pub fn write(context: &Context, pod: &Pod, names: &Hostname, dns: &DnsConfig, ip
     fs::create_dir_all(&folder)?;
     let aliases = containers::spec(pod).host_aliases.as_deref().unwrap_or_default();
     let hosts = if containers::is_host_network(pod) {
-        hosts::node_hosts(&fs::read_to_string("/etc/hosts").unwrap_or_default(), aliases)
+        hosts::node_hosts(&coracle_schema::text::decode_lossy(&fs::read("/etc/hosts").unwrap_or_default()), aliases)
     } else {
         hosts::pod_hosts(ips, names, aliases)
     };

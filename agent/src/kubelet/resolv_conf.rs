@@ -48,7 +48,7 @@ pub fn check(config: &AgentConfig) -> Option<String> {
 }
 
 fn of_host(config: &AgentConfig, host_network: bool) -> DnsConfig {
-    let read = |file: &Path| parse(&String::from_utf8_lossy(&std::fs::read(file).unwrap_or_default()));
+    let read = |file: &Path| parse(&coracle_schema::text::read_lossy(file).unwrap_or_default());
     let own = read(&config.resolv_conf);
     if config.resolv_conf != Path::new(DEFAULT_FILE) {
         return own;
@@ -102,20 +102,27 @@ fn compose(pod: &Pod, cluster_dns: &[IpAddr], domain: &str, host: DnsConfig) -> 
         }
         _ => host,
     };
+    let mut warnings = Vec::new();
     if let Some(own) = &spec.dns_config {
         config.servers.extend(own.nameservers.iter().flatten().cloned());
         config.searches.extend(own.searches.iter().flatten().cloned());
         for option in own.options.iter().flatten() {
             let name = option.name.as_deref().unwrap_or_default();
             let value = option.value.as_deref().filter(|value| !value.is_empty());
-            set_option(&mut config.options, value.map_or_else(|| name.to_owned(), |value| format!("{name}:{value}")));
+            let option = value.map_or_else(|| name.to_owned(), |value| format!("{name}:{value}"));
+            // The API accepts any text. A line break would add name servers that no admission policy has seen.
+            if !option.contains(char::is_control) {
+                set_option(&mut config.options, option);
+            } else if warnings.is_empty() {
+                warnings.push("Options in dnsConfig that contain control characters have been omitted".to_owned());
+            }
         }
     }
     for list in [&mut config.servers, &mut config.searches] {
         let mut seen = BTreeSet::new();
         list.retain(|item| seen.insert(item.clone()));
     }
-    let warnings = fit_limits(&mut config);
+    warnings.extend(fit_limits(&mut config));
     (config, warnings)
 }
 
@@ -257,5 +264,13 @@ mod tests {
                 "{own}, {resolved}"
             );
         }
+    }
+
+    #[test]
+    fn an_option_cannot_add_a_line() {
+        let options =
+            json!([{"name": "a\nnameserver 192.0.2.9"}, {"name": "b", "value": "1\rsearch x"}, {"name": "rotate"}]);
+        let (config, warnings) = composed(json!({"dnsPolicy": "None", "dnsConfig": {"options": options}}), "");
+        assert_eq!((format(&config).as_str(), warnings.len()), ("options rotate\n", 1));
     }
 }

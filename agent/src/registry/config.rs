@@ -66,7 +66,7 @@ impl Config {
     /// # Errors
     /// When it is not YAML of the right shape. The text never shows a secret.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let (file, warnings) = yaml::parse(text)?;
+        let (file, warnings) = yaml::parse(text).map_err(|error| error.to_string())?;
         let mut config = Self { warnings, ..Self::default() };
         for section in ["configs", "mirrors"] {
             let add = if section == "configs" { Self::add_host } else { Self::add_mirror };
@@ -310,10 +310,10 @@ impl ConfigFile {
         {
             return result.clone();
         }
-        let result = match fs::read_to_string(&self.path) {
+        let result = match coracle_schema::text::read(&self.path) {
             Ok(text) => Config::parse(&text),
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Config::default()),
-            Err(error) => Err(error.to_string()),
+            Err(error) if error.is_not_found() => Ok(Config::default()),
+            Err(error) => Err(error.without_file().to_string()),
         };
         let result = result.map(Arc::new).map_err(|error| format!("{}: {error}", self.path.display()));
         match &result {
@@ -445,7 +445,10 @@ configs:
             assert!(config.hosts.values().all(|(credentials, tls)| credentials.is_none() && !tls.insecure_skip_verify));
         }
         let error = Config::parse("configs: {a: {auth: secret}}").unwrap_err();
-        assert!(error.contains("wrong type at line 1") && !error.contains("secret"), "{error}");
+        assert_eq!(error, "line 1: configs.a.auth: expected a mapping, found a string");
+        let error = Config::parse("mirrors:\n  a:\n    endpoint: https://m").unwrap_err();
+        assert_eq!(error, "line 3: mirrors.a.endpoint: expected a list, found a string");
+        assert!(Config::parse("mirrors:\n---\nconfigs:\n").unwrap().warnings[0].contains("first document"));
     }
 
     #[test]
@@ -456,7 +459,7 @@ mirrors:
 configs:
   empty: {auth: {username: "", password: null}, tls: {ca_file: "", cert_file: "", key_file: , insecure_skip_verify: yes}}
   first: {auth: &login {username: 1234, password: 007, auth: eDp5}}
-  merged: {auth: {password: other, <<: [*login]}}
+  merged: {auth: {<<: [*login], password: other}}
   twice: {auth: {identity_token: a}, auth: {identity_token: b}}
 "#,
         )
@@ -472,6 +475,17 @@ configs:
             ["https://first/x", "http://first/x", "https://first:444/x"].map(after_redirect),
             [true, false, false]
         );
+    }
+
+    #[test]
+    fn the_file_may_be_in_any_saved_form() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("registries.yaml");
+        for (form, bytes) in coracle_schema::text::saved_forms("mirrors:\n  a.io:\n    endpoint: [m]\n---\n") {
+            fs::write(&path, bytes).unwrap();
+            let config = ConfigFile::new(path.clone()).current().unwrap();
+            assert_eq!((&*urls(&config, "a.io/x")[0], config.warnings.len()), ("https://m/v2/x", 0), "{form}");
+        }
     }
 
     #[test]

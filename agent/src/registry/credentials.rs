@@ -109,7 +109,7 @@ impl Keyring {
     pub fn of_node(files: impl IntoIterator<Item = PathBuf>) -> Self {
         let read = |file: PathBuf| {
             let parse = if file.ends_with(".dockercfg") { Self::from_dockercfg } else { Self::from_config_json };
-            let parsed = parse(&std::fs::read(&file).ok()?);
+            let parsed = parse(coracle_schema::text::read_lossy(&file).ok()?.as_bytes());
             parsed
                 .inspect_err(|error| tracing::error!(%error, path = %file.display(), "docker configuration not usable"))
                 .ok()

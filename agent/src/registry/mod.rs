@@ -4,7 +4,7 @@
 //! | module | what it holds |
 //! | --- | --- |
 //! | [`config`] | `registries.yaml`: which endpoints an image may be had from |
-//! | `yaml` | the syntax of that file |
+//! | `yaml` | the keys of that file |
 //! | [`credentials`] | who may pull what: docker configurations and the images they fit |
 //! | [`provider`] | credential provider plug-ins |
 //! | [`addresses`] | where requests may go |

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
+use coracle_schema::{text, yaml};
 use serde::Deserialize;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -47,6 +48,7 @@ struct Provider {
 #[derive(Debug, Deserialize)]
 struct Variable {
     name: String,
+    #[serde(default)]
     value: String,
 }
 
@@ -91,9 +93,7 @@ impl Providers {
     /// The text names what is wrong, for whoever starts the node.
     pub fn load(config: &Path, folder: &Path) -> Result<Self, String> {
         let Ok(entries) = fs::read_dir(config) else { return Self::load_file(config, folder) };
-        let is_config = |path: &PathBuf| {
-            path.is_file() && path.extension().is_some_and(|end| end == "json" || end == "yaml" || end == "yml")
-        };
+        let is_config = |path: &PathBuf| path.is_file() && text::has_extension(path, &["json", "yaml", "yml"]);
         let files: BTreeSet<PathBuf> = entries.flatten().map(|entry| entry.path()).filter(is_config).collect();
         if files.is_empty() {
             return Err(format!("{}: the folder has no *.json, *.yaml or *.yml", config.display()));
@@ -103,15 +103,17 @@ impl Providers {
     }
 
     fn load_file(config: &Path, folder: &Path) -> Result<Self, String> {
-        let text = match fs::read_to_string(config) {
+        let text = match text::read(config) {
             Ok(text) => text,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Self::default()),
-            Err(error) => return Err(format!("{}: {error}", config.display())),
+            Err(error) if error.is_not_found() => return Ok(Self::default()),
+            Err(error) => return Err(error.to_string()),
         };
         let wrong = |why: String| format!("{}: {why}", config.display());
-        let file: File = serde_yaml::from_str(&text).map_err(|error| wrong(error.to_string()))?;
+        let file = yaml::parse_strict(&text).and_then(|document| document.deserialize::<File>());
+        let file = file.map_err(|error| wrong(error.to_string()))?;
         if file.kind != "CredentialProviderConfig" || !file.api_version.starts_with("kubelet.config.k8s.io/v1") {
-            return Err(wrong(format!("is a {} of {}", file.kind, file.api_version)));
+            let expected = "expected a CredentialProviderConfig of kubelet.config.k8s.io/v1";
+            return Err(wrong(format!("is a {} of {}; {expected}", file.kind, file.api_version)));
         }
         let plugins = file.providers.into_iter().map(|provider| Plugin::new(provider, folder).map_err(wrong));
         Ok(Self(plugins.collect::<Result<_, _>>()?))

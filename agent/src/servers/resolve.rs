@@ -138,7 +138,9 @@ pub fn split(address: &str) -> Result<(&str, u16), ResolveError> {
 
 /// hosts(5): an address, then its names.
 fn from_hosts(file: &Path, host: &str) -> Vec<IpAddr> {
-    let text = std::fs::read_to_string(file).unwrap_or_default();
+    // Not bounded: lists that block advertisements make this file large.
+    let bytes = std::fs::read(file).unwrap_or_default();
+    let text = coracle_schema::text::decode_lossy(&bytes);
     let lines = text.lines().map(|line| line.split('#').next().unwrap_or_default());
     let found = lines.filter_map(|line| {
         let mut words = line.split_whitespace();
@@ -155,6 +157,26 @@ mod tests {
     use super::*;
     use crate::dns::testing::{FakeServer, with_address};
     use crate::dns::wire;
+
+    #[test]
+    fn hosts_and_resolv_conf_are_read_in_any_saved_form() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let mut forms = coracle_schema::text::saved_forms("192.0.2.7 nas\n");
+        forms.push(("Latin-1", b"# caf\xe9\n192.0.2.7 nas\n".to_vec()));
+        for (form, bytes) in forms {
+            std::fs::write(file.path(), bytes).unwrap();
+            assert_eq!(from_hosts(file.path(), "nas"), [IpAddr::from([192, 0, 2, 7])], "{form}");
+        }
+        for (form, bytes) in coracle_schema::text::saved_forms("nameserver 192.0.2.1\nsearch lan\n") {
+            std::fs::write(file.path(), bytes).unwrap();
+            let conf = ResolvConf::read(file.path());
+            assert_eq!(
+                (conf.servers[0].to_string(), conf.search),
+                ("192.0.2.1:53".into(), vec!["lan".into()]),
+                "{form}"
+            );
+        }
+    }
 
     fn name_servers(text: &str, servers: &[&FakeServer]) -> NameServers {
         let servers = servers.iter().map(|server| server.address).collect();

@@ -73,7 +73,8 @@ impl OwnCertificate {
         if chain.is_empty() {
             return Err(ConfigError::NoCertificate);
         }
-        Ok(Self { chain, key: PrivateKeyDer::from_pem_slice(key).map_err(|_| ConfigError::NoKey)? })
+        let key = coracle_schema::text::decode_lossy(key);
+        Ok(Self { chain, key: PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(|_| ConfigError::NoKey)? })
     }
 
     /// rustls's own comparison refuses X.509 version 1, which `openssl x509 -req` writes and servers accept.

@@ -22,7 +22,7 @@ const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 
 /// The certificates in a PEM text, in order. Other blocks, damaged ones and text between them are skipped.
 pub fn certificates(pem: &[u8]) -> Vec<CertificateDer<'static>> {
-    let text = String::from_utf8_lossy(pem);
+    let text = coracle_schema::text::decode_lossy(pem);
     let blocks = text.split(BEGIN).skip(1).map(|rest| format!("{BEGIN}{rest}"));
     let decoded = blocks.filter_map(|block| CertificateDer::from_pem_slice(block.as_bytes()).ok());
     decoded.filter(|der| x509_parser::parse_x509_certificate(der).is_ok()).collect()

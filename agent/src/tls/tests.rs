@@ -173,3 +173,13 @@ fn a_client_certificate_needs_its_own_key() {
     assert!(matches!(with(other.issuer.key().serialize_pem()), Err(ConfigError::KeyMismatch)));
     assert!(matches!(with(String::new()), Err(ConfigError::NoKey)));
 }
+
+#[test]
+fn pem_may_be_in_any_saved_form() {
+    let own = plain("a.test", None);
+    let pem = format!("{}{}", own.issuer.key().serialize_pem(), own.certificate.pem());
+    for (form, bytes) in coracle_schema::text::saved_forms(&pem) {
+        assert_eq!(certificates(&bytes), [own.der()], "{form}");
+        assert!(OwnCertificate::from_pem(&bytes, &bytes).is_ok(), "{form}");
+    }
+}

@@ -3,7 +3,8 @@
 use crate::auth::{Attributes, UserInfo};
 use coracle_apimachinery::field::{ErrorList, FieldError};
 use coracle_apimachinery::names;
-use serde::de::{Deserializer, IgnoredAny};
+use coracle_schema::{text, yaml};
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
 
@@ -37,10 +38,10 @@ pub enum Stage {
 #[derive(Debug, thiserror::Error)]
 pub enum PolicyError {
     #[error("cannot be read: {0}")]
-    Read(#[source] std::io::Error),
+    Read(#[source] text::Error),
     /// Names the line, and what would do.
     #[error("{0}")]
-    Syntax(#[source] serde_yaml::Error),
+    Syntax(#[source] text::Error),
     #[error("{0}")]
     Invalid(String),
 }
@@ -53,9 +54,9 @@ pub struct Policy {
     kind: String,
     #[serde(default, rename = "metadata")]
     _metadata: Option<IgnoredAny>,
-    #[serde(default, deserialize_with = "list")]
+    #[serde(default)]
     rules: Vec<Rule>,
-    #[serde(default, deserialize_with = "list")]
+    #[serde(default)]
     omit_stages: Vec<Stage>,
     #[serde(default)]
     omit_managed_fields: Option<bool>,
@@ -65,19 +66,19 @@ pub struct Policy {
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct Rule {
     level: Level,
-    #[serde(default, deserialize_with = "list")]
+    #[serde(default)]
     users: Vec<String>,
-    #[serde(default, deserialize_with = "list")]
+    #[serde(default)]
     user_groups: Vec<String>,
-    #[serde(default, deserialize_with = "list")]
+    #[serde(default)]
     verbs: Vec<String>,
-    #[serde(default, deserialize_with = "list")]
+    #[serde(default)]
     resources: Vec<GroupResources>,
-    #[serde(default, deserialize_with = "list")]
+    #[serde(default)]
     namespaces: Vec<String>,
-    #[serde(default, rename = "nonResourceURLs", deserialize_with = "list")]
+    #[serde(default, rename = "nonResourceURLs")]
     non_resource_urls: Vec<String>,
-    #[serde(default, deserialize_with = "list")]
+    #[serde(default)]
     omit_stages: Vec<Stage>,
     #[serde(default)]
     omit_managed_fields: Option<bool>,
@@ -88,15 +89,10 @@ struct Rule {
 struct GroupResources {
     #[serde(default)]
     group: String,
-    #[serde(default, deserialize_with = "list")]
+    #[serde(default)]
     resources: Vec<String>,
-    #[serde(default, deserialize_with = "list")]
+    #[serde(default)]
     resource_names: Vec<String>,
-}
-
-/// A list that may also be `null`, as Go reads it.
-fn list<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Vec<T>, D::Error> {
-    Ok(Option::deserialize(deserializer)?.unwrap_or_default())
 }
 
 /// What the policy says about one request.
@@ -121,11 +117,12 @@ impl Policy {
     /// # Errors
     /// What is wrong, where, and what would do.
     pub fn read(path: &Path) -> Result<Policy, PolicyError> {
-        Policy::parse(&std::fs::read_to_string(path).map_err(PolicyError::Read)?)
+        Policy::parse(&text::read(path).map_err(|error| PolicyError::Read(error.without_file()))?)
     }
 
     fn parse(text: &str) -> Result<Policy, PolicyError> {
-        let policy: Policy = serde_yaml::from_str(text).map_err(PolicyError::Syntax)?;
+        let policy = yaml::parse_strict(text).and_then(|document| document.deserialize());
+        let policy: Policy = policy.map_err(PolicyError::Syntax)?;
         let mut faults: Vec<String> = policy.validate().iter().map(ToString::to_string).collect();
         if policy.api_version != API_VERSION || policy.kind != "Policy" {
             let found = format!("apiVersion {:?}, kind {:?}", policy.api_version, policy.kind);
@@ -323,13 +320,28 @@ mod tests {
     }
 
     #[test]
+    fn a_policy_may_be_in_any_saved_form() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let policy = "apiVersion: audit.k8s.io/v1\nkind: Policy\nomitManagedFields: yes\nomitStages:\n\
+                      rules: [&a {level: None, users: ~}, {<<: *a, verbs: [get]}]\n---\n";
+        for (form, bytes) in text::saved_forms(policy) {
+            std::fs::write(file.path(), bytes).unwrap();
+            let policy = Policy::read(file.path()).unwrap();
+            assert_eq!((policy.omit_managed_fields, policy.rules[1].level), (Some(true), Level::None), "{form}");
+        }
+    }
+
+    #[test]
     fn a_broken_policy_names_the_place_and_what_would_do() {
         let head = "apiVersion: audit.k8s.io/v1\nkind: Policy\n";
         for (text, parts) in [
-            (format!("{head}rules:\n- level: All\n"), &["All", "`Metadata`", "line 4"][..]),
-            (format!("{head}rules:\n- level: None\n  verb: [get]\n"), &["unknown field `verb`", "`verbs`", "line 5"]),
-            (format!("{head}rules:\n- users: [a]\n"), &["missing field `level`", "line 4"]),
-            (format!("{head}omitStages: [Received]\nrules: []\n"), &["Received", "`RequestReceived`", "line 3"]),
+            (format!("{head}rules:\n- level: All\n"), &["All", "one of None, Metadata", "line 4"][..]),
+            (
+                format!("{head}rules:\n- level: None\n  verb: [get]\n"),
+                &["rules[0].verb: unknown key", "verbs", "line 5"],
+            ),
+            (format!("{head}rules:\n- users: [a]\n"), &["the key level is required", "line 4"]),
+            (format!("{head}omitStages: [Received]\nrules: []\n"), &["Received", "RequestReceived", "line 3"]),
             (head.to_owned(), &["rules: there are none"]),
             ("apiVersion: audit.k8s.io/v1beta1\nkind: Policy\nrules: [{level: None}]".into(), &["v1beta1", "expected"]),
             (

@@ -79,7 +79,7 @@ impl ClusterKey {
 
     /// Reads the key; none when there is no such file.
     pub fn load(path: &Path) -> Result<Option<ClusterKey>, PkiError> {
-        match std::fs::read_to_string(path) {
+        match coracle_schema::text::read(path).map_err(|error| std::io::Error::from(error.without_file())) {
             Ok(text) => ClusterKey::parse(path, &text).map(Some),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
             Err(source) => Err(PkiError::File { path: path.to_owned(), source }),
