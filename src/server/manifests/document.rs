@@ -1,19 +1,18 @@
 //! Files of manifests: which there are, and the objects in them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use anyhow::{Context, bail};
-use serde::Deserialize;
+use coracle_schema::text::{self, Error};
+use coracle_schema::yaml::{self, Content, Node};
 use serde_json::Value;
 
-/// Larger files are no manifests.
-const MAX_FILE: u64 = 16 << 20;
 /// Folders within folders that are read.
 const MAX_DEPTH: usize = 8;
+/// What `kubectl get -o yaml` prints of another cluster's object, and an apply must not have.
+const ASSIGNED_METADATA: [&str; 4] = ["creationTimestamp", "managedFields", "resourceVersion", "uid"];
 
 /// An object as the record of a manifest names it; text: `apps/v1 deployments default/web`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -51,7 +50,7 @@ impl FromStr for ObjectRef {
     type Err = ();
 
     fn from_str(line: &str) -> Result<ObjectRef, ()> {
-        let [api_version, plural, name] = line.split(' ').collect::<Vec<_>>()[..] else { return Err(()) };
+        let [api_version, plural, name] = line.splitn(3, ' ').collect::<Vec<_>>()[..] else { return Err(()) };
         let (namespace, name) = name.split_once('/').unwrap_or(("", name));
         Ok(ObjectRef {
             api_version: api_version.to_owned(),
@@ -62,60 +61,84 @@ impl FromStr for ObjectRef {
     }
 }
 
-/// The texts of all manifests below a folder.
-///
-/// # Errors
-/// The folder cannot be read. A file that cannot be read is reported and left out.
-pub fn list(root: &Path) -> io::Result<BTreeMap<PathBuf, String>> {
+/// The text of a manifest, or why a file or folder cannot be read.
+pub type Source = Result<String, Error>;
+
+/// All manifests below a folder.
+pub fn list(root: &Path) -> BTreeMap<PathBuf, Source> {
     let mut found = BTreeMap::new();
     let mut folders = vec![(root.to_owned(), 0)];
     while let Some((folder, depth)) = folders.pop() {
-        let mut names: Vec<PathBuf> = std::fs::read_dir(&folder)?.flatten().map(|entry| entry.path()).collect();
-        names.retain(|path| !path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b".")));
-        for path in &names {
-            let mut skip = path.clone().into_os_string();
-            skip.push(".skip");
-            let is_manifest = path.extension().is_some_and(|end| end == "yaml" || end == "yml" || end == "json");
-            match std::fs::metadata(path) {
-                Ok(data) if data.is_dir() && depth < MAX_DEPTH => folders.push((path.clone(), depth + 1)),
-                Ok(data) if data.is_file() && is_manifest && !names.contains(&PathBuf::from(skip)) => {
-                    let is_small = data.len() <= MAX_FILE;
-                    let text =
-                        if is_small { std::fs::read_to_string(path) } else { Err(io::ErrorKind::FileTooLarge.into()) };
-                    match text {
-                        Ok(text) => drop(found.insert(path.clone(), text)),
-                        Err(error) => tracing::warn!(%error, file = %path.display(), "a manifest cannot be read"),
-                    }
-                }
-                _ => {}
+        let entries = match std::fs::read_dir(&folder).map_err(Error::from) {
+            Ok(_) if depth > MAX_DEPTH => Err(Error::new(format!("folders are read only {MAX_DEPTH} levels deep"))),
+            entries => entries,
+        };
+        let names: BTreeSet<PathBuf> = match entries {
+            Ok(entries) => entries.flatten().map(|entry| entry.path()).collect(),
+            Err(error) => {
+                found.extend((!error.is_not_found()).then_some((folder, Err(error))));
+                continue;
             }
+        };
+        let is_hidden = |path: &Path| path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."));
+        for path in names.iter().filter(|path| !is_hidden(path)) {
+            let is_manifest = text::has_extension(path, &["yaml", "yml", "json"])
+                && !names.contains(&path.with_added_extension("skip"));
+            let source = match std::fs::metadata(path) {
+                Ok(data) if data.is_dir() => {
+                    folders.push((path.clone(), depth + 1));
+                    continue;
+                }
+                Ok(data) if data.is_file() && is_manifest => text::read(path).map_err(Error::without_file),
+                Err(error) if is_manifest => Err(error.into()),
+                _ => continue,
+            };
+            found.insert(path.clone(), source);
         }
     }
-    Ok(found)
+    found
 }
 
-/// The objects of a manifest, lists taken apart; namespaces and definitions of kinds come first.
+/// The objects of a manifest with their lines, lists taken apart; namespaces and definitions of kinds come first.
 ///
 /// # Errors
-/// It is no YAML, or something in it is no object.
-pub fn parse(text: &str) -> anyhow::Result<Vec<Value>> {
+/// It is not YAML, or something in it is not an object.
+pub fn parse(text: &str) -> Result<Vec<(usize, Value)>, Error> {
     let mut objects = Vec::new();
-    for document in serde_yaml::Deserializer::from_str(text) {
-        match Value::deserialize(document).context("the file is no YAML")? {
-            Value::Null => {}
-            Value::Object(list) if list.get("items").is_some_and(Value::is_array) => {
-                objects.extend(list["items"].as_array().into_iter().flatten().cloned());
-            }
-            object @ Value::Object(_) => objects.push(object),
-            _ => bail!("a document is no object"),
-        }
+    for document in yaml::documents(text)? {
+        collect(&document, None, &mut objects)?;
     }
-    objects.sort_by_key(|object| match object["kind"].as_str() {
+    objects.sort_by_key(|(_, object)| match object["kind"].as_str() {
         Some("Namespace") => 0,
         Some("CustomResourceDefinition") => 1,
         _ => 2,
     });
     Ok(objects)
+}
+
+fn collect(node: &Node, list: Option<&Node>, objects: &mut Vec<(usize, Value)>) -> Result<(), Error> {
+    if !matches!(node.content, Content::Mapping(_)) {
+        return Err(node.expected("an object with apiVersion, kind and metadata"));
+    }
+    let item_kind = |list: &Node| Some(list.get("kind")?.text()?.strip_suffix("List")?.to_owned());
+    match node.get("items") {
+        Some(Node { content: Content::Sequence(items), .. }) => {
+            return items.iter().try_for_each(|item| collect(item, Some(node), objects));
+        }
+        Some(items) if items.is_null() && item_kind(node).is_some() => return Ok(()),
+        _ => {}
+    }
+    let mut object = node.to_value();
+    // The items of a ConfigMapList, as the API returns them, do not repeat their kind.
+    if let Some(list) = list.filter(|_| object["kind"].is_null() && object["apiVersion"].is_null()) {
+        object["kind"] = item_kind(list).into();
+        object["apiVersion"] = list.get("apiVersion").and_then(Node::text).into();
+    }
+    if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
+        metadata.retain(|key, _| !ASSIGNED_METADATA.contains(&key.as_str()));
+    }
+    objects.push((node.line, object));
+    Ok(())
 }
 
 #[cfg(test)]
@@ -127,10 +150,15 @@ mod tests {
     fn objects_come_out_of_documents_and_lists_with_what_others_need_first() {
         let text =
             "# comment\n---\nkind: Deployment\n---\n---\nkind: List\nitems: [{kind: Service}, {kind: Namespace}]\n";
-        let kinds: Vec<_> = parse(text).unwrap().iter().map(|o| o["kind"].as_str().unwrap().to_owned()).collect();
+        let kinds: Vec<_> = parse(text).unwrap().iter().map(|(_, o)| o["kind"].as_str().unwrap().to_owned()).collect();
         assert_eq!(kinds, ["Namespace", "Deployment", "Service"]);
         assert!(parse("").unwrap().is_empty());
-        assert!(parse("a: [").is_err() && parse("text").is_err());
+        assert!(parse("kind: List\nitems:\n").unwrap().is_empty());
+        let typed = parse("apiVersion: v1\nkind: SecretList\nitems:\n- type: a").unwrap();
+        assert_eq!(typed, [(4, serde_json::json!({"apiVersion": "v1", "kind": "Secret", "type": "a"}))]);
+        assert!(parse("a: [").is_err());
+        let error = parse("kind: Pod\n---\ntext").unwrap_err().to_string();
+        assert_eq!(error, "line 3: expected an object with apiVersion, kind and metadata, found a string");
     }
 
     #[test]
@@ -148,10 +176,11 @@ mod tests {
     fn skipped_hidden_and_other_files_are_left_out() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("more")).unwrap();
-        for name in ["a.yaml", "b.yaml", "b.yaml.skip", ".c.yaml", "d.txt", "more/e.json"] {
+        for name in ["a.yaml", "b.yaml", "b.yaml.skip", ".c.yaml", "d.txt", "more/e.JSON"] {
             fs::write(dir.path().join(name), name).unwrap();
         }
-        let found = list(dir.path()).unwrap();
-        assert_eq!(found.values().collect::<Vec<_>>(), ["a.yaml", "more/e.json"]);
+        std::os::unix::fs::symlink("nowhere", dir.path().join("link.yaml")).unwrap();
+        let found: Vec<_> = list(dir.path()).into_values().map(|source| source.map_err(|e| e.is_not_found())).collect();
+        assert_eq!(found, [Ok("a.yaml".to_owned()), Err(true), Ok("more/e.JSON".to_owned())]);
     }
 }

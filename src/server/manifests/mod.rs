@@ -4,21 +4,28 @@
 //! file described that is gone stays, so empty a file before you remove it. `NAME.skip` beside a file has it ignored.
 //!
 //! The ConfigMap `kube-system/manifest-<file>` lists what a file has brought, and its events say what went wrong.
+//! A file that fails is also a finding, until it is corrected or removed.
 
 pub mod document;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context;
+use coracle_agent::findings::{Finding, Findings};
 use coracle_apimachinery::client::{Backoff, Client};
+use coracle_apimachinery::names;
 use coracle_controller_runtime::Term;
+use coracle_schema::text;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 
-use self::document::{ObjectRef, parse};
+use self::document::{ObjectRef, Source, parse};
 use super::bootstrap;
 use crate::apiserver::{ApiServer, client};
 use crate::auth::Identity;
@@ -30,6 +37,8 @@ const RETRY_DELAY: (Duration, Duration) = (Duration::from_secs(4), Duration::fro
 const CONFIG_MAPS: &str = "/api/v1/namespaces/kube-system/configmaps";
 const EVENTS: &str = "/api/v1/namespaces/kube-system/events";
 const LABEL: &str = "coracle.io/manifest";
+/// Failed objects of one file that are named.
+const MAX_ERRORS: usize = 10;
 
 /// The folder of an instance.
 pub fn folder(data_dir: &Path) -> PathBuf {
@@ -37,15 +46,14 @@ pub fn folder(data_dir: &Path) -> PathBuf {
 }
 
 /// Applies the files for a term of leadership.
-pub fn start(term: &Term, api: &ApiServer, data_dir: &Path) {
-    let (api, folder) = (api.clone(), folder(data_dir));
+pub fn start(term: &Term, api: &ApiServer, data_dir: &Path, findings: &Findings) {
+    let (api, folder, findings) = (api.clone(), folder(data_dir), findings.clone());
     if let Err(error) = std::fs::create_dir_all(&folder) {
         tracing::warn!(%error, folder = %folder.display(), "no folder for manifests");
     }
     term.start_task("manifests", move || {
         // A new leader applies everything once: its files are the ones that count now.
-        let client = client(&api, Identity::apiserver());
-        let mut manifests = Manifests { api: api.clone(), client, files: BTreeMap::new() };
+        let mut manifests = Manifests::new(&api, findings.clone());
         let folder = folder.clone();
         async move {
             loop {
@@ -60,34 +68,53 @@ pub fn start(term: &Term, api: &ApiServer, data_dir: &Path) {
 struct Manifests {
     api: ApiServer,
     client: Client,
+    findings: Findings,
     files: BTreeMap<PathBuf, Applied>,
+}
+
+/// The findings end with the term: the next leader has files of its own.
+impl Drop for Manifests {
+    fn drop(&mut self) {
+        self.files.keys().for_each(|path| self.findings.set(&finding_key(path), None));
+    }
 }
 
 /// What was last done with a file.
 struct Applied {
-    text: String,
+    source: Source,
     /// What went wrong, and when it is tried again.
     failure: Option<(String, Instant)>,
     delay: Backoff,
 }
 
 impl Manifests {
+    fn new(api: &ApiServer, findings: Findings) -> Manifests {
+        Manifests { api: api.clone(), client: client(api, Identity::apiserver()), findings, files: BTreeMap::new() }
+    }
+
     async fn step(&mut self, folder: &Path) {
         let root = folder.to_owned();
-        let found = tokio::task::spawn_blocking(move || document::list(&root)).await;
-        let files = match found.map_err(std::io::Error::other).flatten() {
+        let files = match tokio::task::spawn_blocking(move || document::list(&root)).await {
             Ok(files) => files,
             Err(error) => return tracing::warn!(%error, folder = %folder.display(), "reading the manifests failed"),
         };
-        self.files.retain(|path, _| files.contains_key(path));
-        let mut changed = Vec::new();
-        for (path, text) in files {
-            let known = self.files.get(&path).filter(|known| known.text == text);
+        for (path, _) in self.files.extract_if(.., |path, _| !files.contains_key(path)) {
+            self.findings.set(&finding_key(&path), None);
+        }
+        let (mut changed, mut owners) = (Vec::new(), BTreeMap::new());
+        for (path, mut source) in files {
+            let name = record_name(path.strip_prefix(folder).unwrap_or(&path));
+            // Files that shared a record would delete each other's objects.
+            let owner = owners.entry(name.clone()).or_insert_with(|| path.clone());
+            if *owner != path {
+                let problem = format!("it would share the record {name} with {}; rename it", owner.display());
+                source = Err(text::Error::new(problem));
+            }
+            let known = self.files.get(&path).filter(|known| known.source == source);
             let is_due = known.is_none_or(|known| known.failure.as_ref().is_some_and(|(_, at)| *at <= Instant::now()));
             if is_due {
-                let name = record_name(path.strip_prefix(folder).unwrap_or(&path));
-                let applied = self.apply(&name, &path, &text).await;
-                self.note(&name, path, text, applied.as_ref().err().map(|error| format!("{error:#}"))).await;
+                let applied = self.apply(&name, &path, &source).await;
+                self.note(&name, path, source, applied.as_ref().err().map(|error| format!("{error:#}"))).await;
                 changed.extend(applied.ok().map(|objects| (name, objects)));
             }
         }
@@ -103,25 +130,27 @@ impl Manifests {
         }
     }
 
-    /// Applies what a file describes; answers what that is.
-    async fn apply(&self, name: &str, path: &Path, text: &str) -> anyhow::Result<Vec<ObjectRef>> {
-        let objects = parse(text).context("parse")?;
-        let mut refs: Vec<ObjectRef> = Vec::new();
-        let mut paths = Vec::new();
-        for object in &objects {
-            let found = self.locate(object)?;
-            paths.push(found.path());
-            refs.push(found);
-        }
+    /// Applies what a file describes and returns what that is. An object that fails does not hold back the others: it may be
+    /// of a kind that they define.
+    async fn apply(&self, name: &str, path: &Path, source: &Source) -> anyhow::Result<Vec<ObjectRef>> {
+        let text = source.clone()?;
+        let objects = tokio::task::spawn_blocking(move || parse(&text)).await??;
+        let places: Vec<_> = objects.iter().map(|(_, object)| self.locate(object)).collect();
+        let refs: Vec<ObjectRef> = places.iter().flatten().cloned().collect();
         // Written first, so that nothing is forgotten if this process ends half-way.
         let mut all = self.recorded(name).await?;
         all.extend(refs.iter().cloned());
         self.record(name, path, all).await?;
         let mut errors = Vec::new();
-        for ((object, path), found) in objects.iter().zip(&paths).zip(&refs) {
-            if let Err(error) = bootstrap::apply(&self.client, path, object).await {
-                errors.push(format!("{found}: {error}"));
-            }
+        for ((line, object), place) in objects.iter().zip(places) {
+            let error = match place {
+                Ok(place) => match bootstrap::apply(&self.client, &place.path(), object).await {
+                    Ok(()) => continue,
+                    Err(error) => format!("{place}: {}", plain_words(&error.to_string())),
+                },
+                Err(error) => error.to_string(),
+            };
+            errors.extend((errors.len() < MAX_ERRORS).then(|| format!("document at line {line}: {error}")));
         }
         anyhow::ensure!(errors.is_empty(), "{}", errors.join("; "));
         Ok(refs)
@@ -149,12 +178,18 @@ impl Manifests {
         let (group, version) = api_version.rsplit_once('/').unwrap_or(("", &api_version));
         let registry = self.api.registry().snapshot();
         let resource = registry.find_kind(group, version, &kind);
-        let resource = resource.with_context(|| format!("no matches for kind {kind:?} in version {api_version:?}"))?;
+        anyhow::ensure!(!kind.is_empty() && !api_version.is_empty(), "the keys apiVersion and kind are required");
+        let remedy = match group {
+            "helm.cattle.io" => "there is no Helm controller, so install the chart with helm",
+            _ => "check the spelling, or add its CustomResourceDefinition",
+        };
+        let resource =
+            resource.with_context(|| format!("no matches for kind {kind:?} in version {api_version:?}; {remedy}"))?;
         let name = text(&object["metadata"]["name"]);
-        anyhow::ensure!(!name.is_empty(), "{kind}: metadata.name: Required value");
+        anyhow::ensure!(!name.is_empty(), "{kind}: metadata.name: Required value; put a number, yes or no in quotes");
         let namespace = match (resource.is_namespaced(), object["metadata"]["namespace"].as_str()) {
             (false, _) => String::new(),
-            (true, namespace) => namespace.unwrap_or("default").to_owned(),
+            (true, namespace) => namespace.filter(|name| !name.is_empty()).unwrap_or("default").to_owned(),
         };
         Ok(ObjectRef { api_version, plural: resource.plural.to_string(), namespace, name })
     }
@@ -177,8 +212,8 @@ impl Manifests {
     }
 
     /// Remembers how it went; what is new goes to the log and becomes an event.
-    async fn note(&mut self, name: &str, path: PathBuf, text: String, error: Option<String>) {
-        let before = self.files.remove(&path).filter(|before| before.text == text);
+    async fn note(&mut self, name: &str, path: PathBuf, source: Source, error: Option<String>) {
+        let before = self.files.remove(&path).filter(|before| before.source == source);
         let (known, mut delay) = match before {
             Some(before) => (before.failure.map(|(error, _)| error), before.delay),
             None => (None, Backoff::new(RETRY_DELAY.0, RETRY_DELAY.1)),
@@ -191,14 +226,18 @@ impl Manifests {
             }
         };
         if error.is_none() || error != known {
-            match &error {
-                None => tracing::info!(%file, "manifest applied"),
-                Some(error) => tracing::warn!(%file, error, "a manifest could not be applied; trying on"),
+            if error.is_none() {
+                tracing::info!(%file, "manifest applied");
             }
             self.event(name, kind, reason, &message).await;
         }
+        let finding = error.as_ref().map(|error| {
+            let remedy = "correct or remove the file; it is applied again by itself";
+            Finding::new(format!("manifest {file} is not applied: {error}"), remedy)
+        });
+        self.findings.set(&finding_key(&path), finding);
         let failure = error.map(|error| (error, Instant::now() + delay.delay()));
-        self.files.insert(path, Applied { text, failure, delay });
+        self.files.insert(path, Applied { source, failure, delay });
     }
 
     async fn event(&self, name: &str, kind: &str, reason: &str, message: &str) {
@@ -218,11 +257,46 @@ impl Manifests {
     }
 }
 
-/// Name of the ConfigMap for a file.
+fn finding_key(path: &Path) -> String {
+    format!("manifest {}", path.display())
+}
+
+/// An error of the API on one line. Upstream's texts for a wrong type print the value, which may be a secret, in Go's notation.
+fn plain_words(message: &str) -> String {
+    const TYPES: [(&str, &str); 6] = [
+        ("expected string, got ", "expected a string; put the value in quotes"),
+        ("expected numeric (int or float), got ", "expected a number without quotes"),
+        ("expected boolean, got ", "expected true or false without quotes"),
+        ("expected any scalar, got ", "expected a single value"),
+        ("expected list, got ", "expected a list"),
+        ("expected map, got ", "expected a mapping"),
+    ];
+    let typed = message.strip_prefix("failed to create typed patch object (").and_then(|rest| rest.split_once("): "));
+    let Some((_, faults)) = typed else { return message.split_whitespace().collect::<Vec<_>>().join(" ") };
+    let mut plain = Vec::new();
+    for fault in faults.lines().map(str::trim).filter(|line| *line != "errors:") {
+        match TYPES.iter().find_map(|(theirs, ours)| Some((fault.split_once(theirs)?.0, ours))) {
+            Some((field, ours)) => {
+                // The value may go on over the following lines.
+                plain.push(format!("{field}{ours}"));
+                break;
+            }
+            None => plain.push(fault.to_owned()),
+        }
+    }
+    plain.join(", ")
+}
+
+/// Name of the ConfigMap for a file; a digest where the letters of the path do not make one.
 fn record_name(path: &Path) -> String {
     let plain = |c: char| if c.is_ascii_alphanumeric() || c == '.' { c.to_ascii_lowercase() } else { '-' };
     let name: String = path.to_string_lossy().chars().map(plain).collect();
-    format!("manifest-{}", name.trim_matches(['-', '.']))
+    let name = format!("manifest-{}", name.trim_matches(['-', '.']));
+    if path.as_os_str().is_ascii() && names::dns1123_subdomain(&name).is_empty() {
+        return name;
+    }
+    let digest = Sha256::digest(path.as_os_str().as_encoded_bytes());
+    format!("manifest-{}", digest[..8].iter().map(|byte| format!("{byte:02x}")).collect::<String>())
 }
 
 fn objects_of(records: &[&Value]) -> Vec<ObjectRef> {
@@ -234,15 +308,4 @@ fn own_source(list: Option<&Value>, name: &str) -> String {
     let mut records = list.and_then(|list| list["items"].as_array()).into_iter().flatten();
     let own = records.find(|record| record["metadata"]["name"] == name);
     own.and_then(|record| record["data"]["source"].as_str()).unwrap_or_default().to_owned()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn each_file_has_a_record_whose_name_the_api_takes() {
-        assert_eq!(record_name(Path::new("Web_App.yaml")), "manifest-web-app.yaml");
-        assert_eq!(record_name(Path::new("shop/db.yml")), "manifest-shop-db.yml");
-    }
 }
