@@ -9,6 +9,14 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use crate::address::not_endpoint;
+use crate::metrics::{CONTROLLER_MANAGER_PORT, KUBELET_PORT, SCHEDULER_PORT};
+
+/// Counts as `spec.loadBalancerSourceRanges`, separated by commas, where that is empty.
+pub const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
+
+/// SSH and the metrics ports, which no Service gets on a node's address: whoever may create Services must not be able to take the way
+/// into a machine, nor to receive the token of Prometheus.
+pub const MACHINE_TCP_PORTS: [u16; 4] = [22, KUBELET_PORT, CONTROLLER_MANAGER_PORT, SCHEDULER_PORT];
 
 /// Where a node's HTTP service answers with [`Announcements`]; `PUT` with a list of addresses has it announce these and no others.
 pub const ANNOUNCEMENTS_PATH: &str = "/coracle/load-balancer";

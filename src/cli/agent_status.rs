@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use coracle_agent::join::credentials::Credentials;
+use coracle_agent::net::diagnosis::{self, Target};
 use coracle_agent::servers::channel::Channel;
 use coracle_agent::servers::resolve::Resolver;
 use coracle_agent::servers::{Dialer, NodeIdentity, ServerList};
@@ -54,8 +55,17 @@ pub fn run(data_dir: &Path, output: Output) -> anyhow::Result<ExitCode> {
         problems: Vec::new(),
     };
     view.problems = problems(&view);
+    let run_dir = coracle_agent::instance::Instance::of(data_dir).run_dir();
+    if let Some(report) = view.pid.and_then(|pid| coracle_agent::findings::read_file(&run_dir, pid)) {
+        if report.node_ready == Some(false) && !report.findings.iter().any(|finding| finding.blocking) {
+            let remedy = "see the log, and `coracle status` on a server".to_owned();
+            view.problems.push(Problem { what: "the node is not Ready".to_owned(), remedy });
+        }
+        view.problems.extend(report.findings.into_iter().map(Problem::from));
+    }
+    view.problems.extend(network_problems(&view));
     match output {
-        Output::Json => print_line(format_args!("{}", serde_json::to_string_pretty(&view)?)),
+        Output::Json => super::terminal::print_json(&view)?,
         Output::Table => print(&view),
     }
     Ok(if view.problems.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
@@ -100,11 +110,27 @@ fn problems(view: &AgentView) -> Vec<Problem> {
         Some(_) => {}
     }
     if !view.servers.iter().any(|server| server.ready) {
-        let remedy = "see that one of them runs and that TCP port 6443 of it is reached from here; \
-                      `coracle agent --server` names another one";
-        add("no server is ready for this node; its pods go on", remedy);
+        let port =
+            view.servers.iter().find_map(|server| server.address.rsplit_once(':')).map_or("6443", |(_, port)| port);
+        let remedy = format!(
+            "see that one of them runs and that TCP port {port} of it is reached from here (there: `ufw allow {port}/tcp`, or \
+             `firewall-cmd --add-port={port}/tcp` and again with --permanent); `coracle agent --server` names another one"
+        );
+        add("no server is ready for this node; its pods go on", &remedy);
     }
     problems
+}
+
+/// Without a server its Service cannot work, and a machine that does not respond at all may be off.
+fn network_problems(view: &AgentView) -> Vec<Problem> {
+    let Some(pid) = view.pid else { return Vec::new() };
+    let failures = diagnosis::run(&view.data_dir.join("agent"), pid.cast_unsigned());
+    let counted = failures.into_iter().filter(|failure| match failure.target {
+        Target::Service => view.servers.iter().any(|server| server.ready),
+        Target::Node { is_up, .. } => is_up,
+        Target::Pod | Target::Dns => true,
+    });
+    counted.map(|failure| Problem { what: failure.what, remedy: failure.remedy }).collect()
 }
 
 fn print(view: &AgentView) {
@@ -126,7 +152,7 @@ pub fn print_problems(problems: &[Problem]) {
         print_line("Nothing is wrong.");
     }
     for problem in problems {
-        print_line(format_args!("WRONG    {}", problem.what));
+        print_line(format_args!("WRONG    {}", super::terminal::excerpt(&problem.what)));
         print_line(format_args!("  do     {}", problem.remedy));
     }
 }

@@ -15,6 +15,7 @@ mod custom;
 mod database;
 mod dns;
 mod healing;
+mod host_network;
 mod image;
 mod images;
 mod install;

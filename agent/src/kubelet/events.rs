@@ -15,6 +15,8 @@ use super::containers::{self, ContainerKind};
 
 /// Events that wait to be written; more are dropped.
 const QUEUE: usize = 1000;
+/// Bytes of a message; the output of a probe fits.
+const MAX_MESSAGE: usize = 12 << 10;
 /// Distinct events that are remembered for counting.
 const REMEMBERED: usize = 1024;
 /// Events an object may have at once, and how often one more.
@@ -43,7 +45,7 @@ struct Occurrence {
 }
 
 /// Accepts events from everywhere; never waits.
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub struct Recorder {
     sender: mpsc::Sender<Occurrence>,
 }
@@ -66,7 +68,10 @@ impl Recorder {
         self.send(pod_reference(pod, None), EventType::Warning, Cow::Owned(reason), message);
     }
 
-    fn send(&self, object: ObjectReference, kind: EventType, reason: Cow<'static, str>, message: String) {
+    fn send(&self, object: ObjectReference, kind: EventType, reason: Cow<'static, str>, mut message: String) {
+        if message.len() > MAX_MESSAGE {
+            message = format!("{}...", &message[..message.floor_char_boundary(MAX_MESSAGE)]);
+        }
         let event = Occurrence { object, kind, reason, message, at: Timestamp::now() };
         if let Err(error) = self.sender.try_send(event) {
             tracing::debug!(%error, "event dropped");

@@ -53,7 +53,7 @@ fn probe() -> Vec<Fact> {
     let rules = |family, address: &str| rules(family, address).map_err(|error| text(&error));
     let persistent = owned_tables().map_err(|error| text(&error));
     vec![
-        fact("veth links", veth().map_err(|error| text(&error)), "modprobe veth, or CONFIG_VETH", false),
+        veth_fact(),
         fact("VXLAN links", link_kind("vxlan"), "modprobe vxlan, or CONFIG_VXLAN (several nodes need it)", true),
         fact(
             "nftables for IPv4: maps, NAT, numgen, fib, reject",
@@ -86,6 +86,11 @@ fn probe() -> Vec<Fact> {
             false,
         ),
     ]
+}
+
+/// Creates a pair of links, so the calling thread must be in a network namespace that is thrown away.
+pub(crate) fn veth_fact() -> Fact {
+    fact("veth links", veth().map_err(|error| text(&error)), "modprobe veth, or CONFIG_VETH", false)
 }
 
 fn veth() -> Result<(), NetlinkError> {

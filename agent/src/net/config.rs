@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use ipnet::IpNet;
 
 use super::overlay::OverlayBackend;
+use crate::findings::Findings;
 
 /// Configuration of the node's network. The node's own pod ranges are not here: they come from `Node.spec.podCIDRs`
 /// after registration.
@@ -31,4 +32,6 @@ pub struct NetworkConfig {
     pub cluster_domain: String,
     /// `--flannel-backend`: how pods of different nodes reach each other.
     pub backend: OverlayBackend,
+    /// Where lasting faults are recorded.
+    pub findings: Findings,
 }

@@ -36,7 +36,9 @@ pub fn prepare(config: &NetworkConfig) -> Result<HostFacts, NetworkError> {
     let sysctls = Sysctls::new(config.agent_dir.join(SYSCTL_FILE));
     sysctls.set(FORWARD_V4, "1")?;
     if config.cluster_cidrs.iter().any(|cidr| cidr.addr().is_ipv6()) {
-        keep_advertised_routes(&sysctls)?;
+        // Where forwarding is on already, we take no routes away.
+        keep_advertised_routes(&sysctls)
+            .or_else(|error| if sysctl::has(FORWARD_V6, "1") { Ok(()) } else { Err(error) })?;
         sysctls.set(FORWARD_V6, "1")?;
     }
     let mut socket = Socket::route().map_err(NetlinkError::from)?;
@@ -184,7 +186,12 @@ fn is_local(addresses: &[(u32, IpAddr)], ip: IpAddr) -> bool {
 
 /// Takes back what [`prepare`] did in the namespace of the calling thread. Gathers errors.
 pub fn restore(agent_dir: &std::path::Path, service_cidrs: &[IpNet], cluster_dns: &[IpAddr]) -> Vec<NetworkError> {
-    let mut errors = Sysctls::new(agent_dir.join(SYSCTL_FILE)).restore();
+    let user = super::conflicts::forwarding_user().unwrap_or_else(|error| Some(super::describe(&error)));
+    if let Some(reason) = &user {
+        tracing::info!(reason, "forwarding stays as it is: something else may rely on it");
+    }
+    let is_forwarding = |name: &str| [FORWARD_V4, FORWARD_V6].contains(&name) || name.ends_with("/accept_ra");
+    let mut errors = Sysctls::new(agent_dir.join(SYSCTL_FILE)).restore(|name| user.is_some() && is_forwarding(name));
     let undo = || -> Result<(), NetworkError> {
         let mut socket = Socket::route().map_err(NetlinkError::from)?;
         let Some(loopback) = socket.link(LOOPBACK)? else { return Ok(()) };

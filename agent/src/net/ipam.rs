@@ -75,8 +75,7 @@ impl Ipam {
             }
             let bytes = std::fs::read(&path).map_err(storage("read"))?;
             if path.file_name().is_some_and(|name| name == RANGES) {
-                let texts: Vec<String> = serde_json::from_slice(&bytes).unwrap_or_default();
-                ipam.ranges = texts.iter().filter_map(|text| text.parse().ok()).collect();
+                ipam.ranges = parse_ranges(&bytes);
                 continue;
             }
             match serde_json::from_slice::<Attachment>(&bytes) {
@@ -170,6 +169,16 @@ impl Ipam {
         }
         write_by_rename(&path, value).map_err(|source| NetworkError::Storage { step: "write", path, source })
     }
+}
+
+/// The node's ranges as the running network has them in `directory`.
+pub(super) fn stored_ranges(directory: &Path) -> Vec<IpNet> {
+    parse_ranges(&std::fs::read(directory.join(RANGES)).unwrap_or_default())
+}
+
+fn parse_ranges(bytes: &[u8]) -> Vec<IpNet> {
+    let texts: Vec<String> = serde_json::from_slice(bytes).unwrap_or_default();
+    texts.iter().filter_map(|text| text.parse().ok()).collect()
 }
 
 /// Writes JSON so that readers see the old or the new content.

@@ -11,13 +11,16 @@
 //! | [`sysctl`] | changed kernel settings and what they were |
 //! | [`ipam`] | pod addresses and attachments on disk |
 //! | `repair` | puts back what others take away of the three above |
+//! | `routing` | policy routing rules, beside those of VPNs |
+//! | [`conflicts`] | networks and programs of the machine that collide with ours |
+//! | [`diagnosis`] | the probes of `coracle status` |
 //! | [`attach`] | one pod's veth pair |
 //! | [`announce`] | ARP and NDP for addresses of load balancers |
 //! | [`nodes`] | what is kept of Node objects |
 //! | [`overlay`] | the way to pods of other nodes |
 //! | [`proxy`] | Services and EndpointSlices to nftables |
 //! | [`policy`] | NetworkPolicies to nftables |
-//! | `firewall` | accept rules in the host's iptables |
+//! | `firewall` | accept rules in the host's iptables and firewalld |
 //! | [`nft`] | nftables transactions |
 //! | [`netlink`] | sockets, messages, links, routes, conntrack |
 //! | `feed` | one watch per collection for all who follow it |
@@ -32,7 +35,9 @@ pub mod announce;
 pub mod attach;
 pub mod check;
 pub mod config;
+pub mod conflicts;
 mod contain;
+pub mod diagnosis;
 mod feed;
 mod firewall;
 pub mod host;
@@ -48,6 +53,7 @@ pub mod policy;
 pub mod proxy;
 pub mod recall;
 mod repair;
+mod routing;
 pub mod sysctl;
 pub mod teardown;
 
@@ -143,6 +149,9 @@ pub enum NetworkError {
     /// The pod's rules are not in the kernel, for this reason; it gets no link without them.
     #[error("cannot enforce network policies: {0}")]
     Policy(String),
+    /// A network of the machine lies in a range of the cluster.
+    #[error("{0}")]
+    Overlap(conflicts::Overlap),
     /// The namespace could not be opened or entered.
     #[error("cannot enter network namespace {path}")]
     Namespace {
@@ -173,6 +182,10 @@ pub enum NetworkError {
         source: std::io::Error,
     },
 }
+
+/// What helps when the kernel refuses one of our nftables tables.
+const NFTABLES_REMEDY: &str = "`coracle check-config` names the kernel modules that are missing (after an upgrade of the kernel, reboot); \
+    if none is, `nft list ruleset` shows the program that owns the table";
 
 /// An error with its causes.
 pub(crate) fn describe(error: &dyn std::error::Error) -> String {

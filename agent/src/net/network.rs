@@ -22,12 +22,15 @@ use super::ipam::{Attachment, Ipam};
 use super::mailbox::Mailbox;
 use super::netlink::route::Link;
 use super::netlink::{NetlinkError, Socket};
-use super::nodes::Node;
+use super::nodes::{AddressTracker, Node};
 use super::policy::{self, Enforcer};
 use super::proxy::plan::LocalPod;
 use super::repair::{self, Attached, AttachedPod};
-use super::{NetworkError, PodAddresses, PodNetwork, PodNetworkRequest, names, overlay, proxy, recall};
+use super::{
+    NetworkError, PodAddresses, PodNetwork, PodNetworkRequest, conflicts, diagnosis, names, overlay, proxy, recall,
+};
 use crate::dns;
+use crate::kubelet::events::Recorder;
 
 /// How long a sandbox may wait for the node's range.
 const POD_CIDR_TIMEOUT: Duration = Duration::from_secs(30);
@@ -89,6 +92,7 @@ impl Network {
             config.cluster_dns.clear();
         }
         let (config, facts, ipam) = on_thread(move || {
+            conflicts::check_new_node(&config.agent_dir, &config.cluster_cidrs, &config.service_cidrs, config.backend)?;
             let ipam = Ipam::load(config.agent_dir.join("ipam"))?;
             let facts = host::prepare(&config)?;
             super::teardown::remember(&config)?;
@@ -103,10 +107,13 @@ impl Network {
         let proxy = if parts.service_proxy {
             let (health, followed) = watch::channel(Default::default());
             tokio::spawn(proxy::health::serve(followed));
-            let (config, relist) = (config.clone(), relist.clone());
+            let (node_name, config, relist) = (config.node_name.clone(), config.clone(), relist.clone());
             let started =
                 on_thread(move || Ok(proxy::start(&config, health, Box::new(move || relist.request())))).await?;
-            Some(started.map_err(|source| failed("start the service proxy", source))?)
+            let step = "start the service proxy, which needs nftables (modprobe nf_tables)";
+            let proxy = started.map_err(|source| failed(step, source))?;
+            proxy.send(proxy::Input::Recorder(Recorder::start(client.clone(), node_name, shutdown.clone())));
+            Some(proxy)
         } else {
             None
         };
@@ -121,6 +128,9 @@ impl Network {
         let network = Self::assemble(config, facts, ipam, attached, threads);
         network.announce_all();
         network.follow(parts, overlay, &client, &relist, shutdown)?;
+        if let Err(error) = diagnosis::publish(&network.inner.config, parts.service_proxy, facts.mtu) {
+            tracing::error!(error = super::describe(&error), "`coracle status` cannot probe this node's network");
+        }
         Ok(network)
     }
 
@@ -172,11 +182,19 @@ impl Network {
         let network = self.clone();
         let own: Follower = Box::new(move |event| network.take_own_node(&event));
         let all: Follower = Box::new(move |event| overlay.send(overlay::Input::Node(event)));
+        let addresses = self.inner.threads.proxy.clone().map(|proxy| {
+            let tracker = Mutex::new(AddressTracker::default());
+            Box::new(move |event: Event| {
+                if let Some(addresses) = tracker.lock().take(&event) {
+                    proxy.send(proxy::Input::Nodes(addresses));
+                }
+            }) as Follower
+        });
         let sources = [
             (recall::SERVICES, vec![to_proxy(proxy::Input::Service), to_dns(dns::Source::Services)]),
             (recall::SLICES, vec![to_proxy(proxy::Input::Slice), to_dns(dns::Source::Slices)]),
             (recall::NAMESPACES, vec![to_dns(dns::Source::Namespaces)]),
-            (recall::NODES, vec![Some(own), Some(all), to_dns(dns::Source::Nodes)]),
+            (recall::NODES, vec![Some(own), Some(all), addresses, to_dns(dns::Source::Nodes)]),
             (recall::CUSTOM_DNS, vec![to_dns(dns::Source::Custom)]),
         ];
         let collections: Vec<_> = sources.iter().map(|(collection, _)| *collection).collect();
@@ -365,11 +383,11 @@ async fn start_firewall(
             let step = "follow the host's firewall".to_owned();
             super::firewall::start(&config, shutdown).map_err(|source| NetworkError::Kernel { step, source })
         } else {
-            super::firewall::remove(&config.instance_id)
+            super::firewall::remove(&config.instance_id, &config.agent_dir)
         };
         // Most hosts need no such rules, so the node starts without.
-        if let Err(error) = outcome {
-            tracing::error!(error = super::describe(&error), "failed to update the host's firewall");
+        if outcome.is_err() {
+            super::firewall::report(&config.findings, "firewall", outcome);
         }
         Ok(())
     })

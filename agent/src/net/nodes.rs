@@ -1,7 +1,9 @@
 //! What the network keeps of Node objects, read from their JSON.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use coracle_apimachinery::client::watch::Event;
 use ipnet::IpNet;
 use serde::Deserialize;
 
@@ -33,7 +35,7 @@ struct RawNode {
 #[serde(default)]
 struct RawMeta {
     name: String,
-    labels: Option<std::collections::BTreeMap<String, String>>,
+    labels: Option<BTreeMap<String, String>>,
 }
 
 #[derive(Deserialize, Default)]
@@ -81,6 +83,50 @@ impl Node {
     /// The first internal address of a family.
     pub fn internal_ip(&self, ipv6: bool) -> Option<IpAddr> {
         self.internal_ips.iter().copied().find(|ip| ip.is_ipv6() == ipv6)
+    }
+}
+
+/// Addresses of nodes.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Addresses {
+    /// Of type `InternalIP`.
+    pub internal: BTreeSet<IpAddr>,
+    /// Of any type.
+    pub all: BTreeSet<IpAddr>,
+}
+
+/// Follows the addresses of all nodes.
+#[derive(Debug, Default)]
+pub(super) struct AddressTracker {
+    by_node: BTreeMap<String, Vec<(IpAddr, bool)>>,
+    is_listing: bool,
+}
+
+impl AddressTracker {
+    /// Returns all addresses when they may have changed.
+    pub(super) fn take(&mut self, event: &Event) -> Option<Addresses> {
+        let changed = match event {
+            Event::Restarted => {
+                *self = Self { is_listing: true, ..Self::default() };
+                false
+            }
+            Event::Synced => {
+                self.is_listing = false;
+                true
+            }
+            Event::Applied(object) => {
+                let raw: RawNode = serde_json::from_slice(&object.json).ok()?;
+                let parse = |one: RawAddress| Some((one.address.parse().ok()?, one.kind == "InternalIP"));
+                let own: Vec<_> = raw.status.addresses.into_iter().flatten().filter_map(parse).collect();
+                self.by_node.insert(object.name.clone(), own.clone()) != Some(own)
+            }
+            Event::Deleted(object) => self.by_node.remove(&object.name).is_some(),
+        };
+        let all = self.by_node.values().flatten();
+        (changed && !self.is_listing).then(|| Addresses {
+            internal: all.clone().filter(|(_, is_internal)| *is_internal).map(|(ip, _)| *ip).collect(),
+            all: all.map(|(ip, _)| *ip).collect(),
+        })
     }
 }
 

@@ -35,8 +35,16 @@ pub struct Collection {
 }
 
 /// Services.
-pub const SERVICES: Collection =
-    Collection { path: "/api/v1/services", folder: "services", keep: &[&["spec"], &["status", "loadBalancer"]] };
+pub const SERVICES: Collection = Collection {
+    path: "/api/v1/services",
+    folder: "services",
+    keep: &[
+        &["spec"],
+        &["status", "loadBalancer"],
+        &["metadata", "creationTimestamp"],
+        &["metadata", "annotations", coracle_apimachinery::load_balancer::SOURCE_RANGES_ANNOTATION],
+    ],
+};
 /// EndpointSlices.
 pub const SLICES: Collection = Collection {
     path: "/apis/discovery.k8s.io/v1/endpointslices",
@@ -106,6 +114,12 @@ fn project(json: &[u8], keep: &[&[&str]]) -> Option<Vec<u8>> {
         *place = value.clone();
     }
     serde_json::to_vec(&kept).ok()
+}
+
+/// The files of a collection, for a reader beside the process that writes them. Not all of them are objects.
+pub(super) fn stored(root: &Path, collection: &Collection) -> Vec<Vec<u8>> {
+    let files = std::fs::read_dir(root.join(collection.folder)).into_iter().flatten().flatten();
+    files.filter_map(|file| std::fs::read(file.path()).ok()).collect()
 }
 
 /// An object from what was kept of it.

@@ -1,5 +1,6 @@
 //! Puts back what others take away of the node's part of the network: forwarding, the cluster DNS address, the routes to Services,
-//! and the links, routes and neighbours of pods. (The overlay and the service proxy do the same for theirs.)
+//! and the links, routes and neighbours of pods. (The overlay and the service proxy do the same for theirs.) Also keeps our
+//! routing rules, and reports what collides with the cluster's network.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -16,15 +17,17 @@ use super::contain::contain;
 use super::mailbox::{Inbox, Mailbox, Nothing, mailbox};
 use super::netlink::changes::{self, HOST_GROUPS};
 use super::netlink::route::is_loss;
+use super::netlink::rule::concerns_routing;
 use super::netlink::{NetlinkError, Socket};
-use super::{NetworkError, host};
+use super::{NetworkError, conflicts, host, routing};
+use crate::findings::Finding;
 
 /// A read of the kernel begins when nothing new came for so long …
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(10);
 /// … or so long after the first news.
 const MAX_DEBOUNCE_DELAY: Duration = Duration::from_millis(100);
 /// First and longest pause after something was refused.
-const RETRY_DELAY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+const RETRY_DELAY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(15));
 
 /// A pod that has the rights to may remove its own link again and again: it gets it back at most so often.
 const POD_REPAIR_INTERVAL: Duration = Duration::from_secs(5);
@@ -32,7 +35,7 @@ const POD_REPAIR_INTERVAL: Duration = Duration::from_secs(5);
 /// What the thread receives.
 #[derive(Debug, Clone)]
 pub(super) enum Input {
-    /// Something was removed.
+    /// Something was removed, or another program has changed the routing.
     Disturbed,
     /// The node has these addresses now.
     NodeIps(Vec<IpAddr>),
@@ -54,9 +57,13 @@ pub(super) struct AttachedPod {
 /// No netlink socket or no thread.
 pub(super) fn start(config: &NetworkConfig, pods: Attached) -> io::Result<Mailbox<Input>> {
     let (sender, inbox) = mailbox();
-    let relevant = |header: &super::netlink::Header, payload: &[u8]| is_loss(header.kind, payload);
+    let ranges = [&config.cluster_cidrs[..], &config.service_cidrs].concat();
+    let relevant = move |header: &super::netlink::Header, payload: &[u8]| {
+        is_loss(header.kind, payload) || concerns_routing(header.kind, payload, &ranges)
+    };
     changes::listen("host-changes", Socket::route()?, &HOST_GROUPS, relevant, sender.informer(), Input::Disturbed)?;
-    let worker = Worker { config: config.clone(), pods, mended: BTreeMap::new(), reported: None, retry: None };
+    let worker = Worker { config: config.clone(), pods, mended: BTreeMap::new(), retry: None };
+    sender.send(Input::Disturbed);
     std::thread::Builder::new()
         .name("host-network".into())
         .spawn(move || contain("host-network", worker, |worker| worker.run(&inbox), |_| ()))?;
@@ -68,8 +75,6 @@ struct Worker {
     pods: Attached,
     /// When links of pods were put back.
     mended: BTreeMap<String, Instant>,
-    /// The last failure in the log, while it lasts.
-    reported: Option<String>,
     /// When to check again although nothing is new.
     retry: Option<Duration>,
 }
@@ -91,11 +96,14 @@ impl Worker {
                 (Err(_), Some(last)) => Some((last * 2).min(RETRY_DELAY.1)),
                 (Err(_), None) => Some(RETRY_DELAY.0),
             };
-            let failure = outcome.err().map(|error| super::describe(&error));
-            if failure.is_some() && failure != self.reported {
-                tracing::error!(error = failure, "parts of the node's network that were removed cannot be put back");
-            }
-            self.reported = failure;
+            let finding = outcome.err().map(|(error, is_blocking)| {
+                let what = format!("the node's network cannot be repaired: {}", super::describe(&error));
+                Finding {
+                    blocking: is_blocking,
+                    ..Finding::new(what, "run `coracle check-config`; the repair is retried")
+                }
+            });
+            self.config.findings.set("network-repair", finding);
         }
     }
 
@@ -105,13 +113,31 @@ impl Worker {
         }
     }
 
-    /// True when a pod has to wait.
-    fn repair(&mut self) -> Result<bool, NetworkError> {
+    /// True when a pod has to wait. An error comes with whether it concerns all pods.
+    fn repair(&mut self) -> Result<bool, (NetworkError, bool)> {
+        self.repair_host().map_err(|error| (error, true))?;
+        let routing = self.check_routing().map_err(NetworkError::from);
+        routing.and(self.repair_pods()).map_err(|error| (error, false))
+    }
+
+    fn check_routing(&self) -> Result<(), NetlinkError> {
+        let NetworkConfig { cluster_cidrs, service_cidrs, backend, findings, .. } = &self.config;
+        let overlap = conflicts::overlap(cluster_cidrs, service_cidrs, *backend)?;
+        findings.set("network-overlap", overlap.map(|found| found.finding()));
+        findings.set("network-manager", conflicts::managed_link()?);
+        routing::protect(&[&cluster_cidrs[..], service_cidrs].concat())
+    }
+
+    fn repair_host(&self) -> Result<(), NetworkError> {
         let missing = host::missing(&self.config)?;
         if !missing.is_empty() {
             host::prepare(&self.config)?;
             tracing::warn!(what = missing.join(", "), "parts of the node's network were removed; they are back");
         }
+        Ok(())
+    }
+
+    fn repair_pods(&mut self) -> Result<bool, NetworkError> {
         let mut socket = Socket::route().map_err(NetlinkError::from)?;
         let pods = self.pods.lock();
         self.mended.retain(|_, at| at.elapsed() < POD_REPAIR_INTERVAL);

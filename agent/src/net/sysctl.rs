@@ -1,7 +1,8 @@
 //! Kernel settings that the network needs, and what they were before.
 
 use std::collections::BTreeMap;
-use std::io;
+use std::fs::File;
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use super::NetworkError;
@@ -33,11 +34,14 @@ impl Sysctls {
     /// network namespace of the calling thread.
     pub fn set(&self, name: &str, value: &str) -> Result<(), NetworkError> {
         let path = Path::new(ROOT).join(name);
-        let failed = |source| NetworkError::Kernel { step: format!("set {name} to {value}"), source };
+        let step = || format!("set {} to {value} (make {ROOT} writable, or set it from outside)", path.display());
+        let failed = |source| NetworkError::Kernel { step: step(), source };
         let old = std::fs::read_to_string(&path).map_err(failed)?.trim().to_owned();
         if old == value {
             return Ok(());
         }
+        // Before the old value is recorded: what the administrator sets instead is not ours to restore.
+        let mut setting = File::options().write(true).open(&path).map_err(failed)?;
         let mut changed = self.read();
         changed.entry(name.to_owned()).or_insert_with(|| (old, value.to_owned()));
         write_by_rename(&self.file, &changed).map_err(|source| NetworkError::Storage {
@@ -45,13 +49,13 @@ impl Sysctls {
             path: self.file.clone(),
             source,
         })?;
-        std::fs::write(&path, value).map_err(failed)
+        setting.write_all(value.as_bytes()).map_err(failed)
     }
 
-    /// Puts back what was, where nobody else has changed it since. Gathers errors.
-    pub fn restore(&self) -> Vec<NetworkError> {
+    /// Puts back what was, where nobody else has changed it since, except the settings to `keep`. Gathers errors.
+    pub fn restore(&self, keep: impl Fn(&str) -> bool) -> Vec<NetworkError> {
         let mut errors = Vec::new();
-        for (name, (old, set)) in self.read() {
+        for (name, (old, set)) in self.read().into_iter().filter(|(name, _)| !keep(name)) {
             let path = Path::new(ROOT).join(&name);
             let result = std::fs::read_to_string(&path)
                 .and_then(|now| if now.trim() == set { std::fs::write(&path, &old) } else { Ok(()) });

@@ -111,7 +111,11 @@ fn remove_all(instance_id: &str, agent_dir: &Path, record: Option<&Record>) -> V
         .and_then(|mut kernel| kernel.delete());
     errors.extend(tables.err().map(NetworkError::from));
     errors.extend(super::policy::delete_table(instance_id).err());
-    errors.extend(super::firewall::remove(instance_id).err());
+    errors.extend(super::firewall::remove(instance_id, agent_dir).err());
+    // Rules do not name their instance, so they go only with one that ran here.
+    if record.is_some() {
+        errors.extend(super::routing::remove().err().map(NetworkError::from));
+    }
     let parsed = |texts: fn(&Record) -> &[String]| -> Vec<IpNet> {
         record.map(texts).unwrap_or_default().iter().filter_map(|text| text.parse().ok()).collect()
     };

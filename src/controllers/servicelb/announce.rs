@@ -19,7 +19,7 @@ use k8s_openapi::api::core::v1::Node;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use super::{candidates, ingress, is_load_balancer, may_balance, only_nodes};
+use super::{by_service, candidates, ingress, is_load_balancer, may_balance, only_nodes};
 
 /// How often nodes that announce addresses are polled, and how long they may take to answer.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -137,8 +137,9 @@ impl Worker {
             tracing::warn!(%error, "a Service cannot be read; no address of the pool is announced anew");
             Vec::new()
         });
+        let slices = by_service(&self.slices);
         for (object, service) in services.iter().filter(|(_, service)| is_load_balancer(service)) {
-            let only = only_nodes(&self.slices, object, service).unwrap_or_default();
+            let only = only_nodes(&slices, object, service).unwrap_or_default();
             for ip in ingress(service).into_iter().filter(|ip| self.pool.contains(*ip)) {
                 wanted.insert(ip, Address { service: object.key.clone(), only: only.clone() });
             }

@@ -80,6 +80,7 @@ pub fn start(term: &Term, source: &LoadBalancers) {
             slices,
             source: source.clone(),
             refused: Mutex::default(),
+            held: Mutex::default(),
         }),
     });
 }
@@ -99,6 +100,8 @@ struct ServiceLb {
     source: LoadBalancers,
     /// The last refusal of each Service, by uid: an event is recorded when it changes.
     refused: Mutex<HashMap<Box<str>, String>>,
+    /// The ports of the Services that were not refused in the last pass, by uid.
+    held: Mutex<HashMap<Box<str>, Ports>>,
 }
 
 /// Whether load balancers may use a node.
@@ -123,10 +126,19 @@ fn is_load_balancer(service: &Service) -> bool {
     service.spec.as_ref().and_then(|spec| spec.type_.as_deref()) == Some("LoadBalancer")
 }
 
-/// Who comes first when two Services ask for one port or address. Creation times are whole seconds: of those made within the same
-/// one, who already has addresses keeps them.
-fn rank<'a>(object: &'a Object, service: &Service) -> impl Ord + use<'a> {
-    (object.created, ingress(service).is_empty(), object.key.as_str())
+/// Protocols and numbers.
+type Ports = BTreeSet<(Option<String>, i32)>;
+
+fn ports(service: &Service) -> Ports {
+    let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
+    ports.map(|port| (port.protocol.clone(), port.port)).collect()
+}
+
+/// Who comes first when two Services ask for one port or address: one that only keeps what it `held`, one that has addresses, then
+/// the older. So no Service takes a port from another by a change of its own.
+fn rank(object: &Object, service: &Service, held: Option<&Ports>) -> impl Ord + use<> {
+    let keeps = held.is_some_and(|held| ports(service).is_subset(held));
+    (!keeps, ingress(service).is_empty(), object.created, object.key.to_string())
 }
 
 /// Services that have a load balancer or had one, unless another controller serves them.
@@ -148,19 +160,29 @@ fn candidates(services: &Informer) -> Result<Vec<(Arc<Object>, Service)>, serde_
     Ok(ours)
 }
 
+/// EndpointSlices by the key of their Service.
+type Slices = HashMap<String, Vec<Arc<Object>>>;
+
+fn by_service(slices: &Informer) -> Slices {
+    let mut found = Slices::new();
+    for slice in slices.read().iter() {
+        if let Some(name) = slice.labels.get("kubernetes.io/service-name") {
+            found.entry(format!("{}/{name}", slice.key.namespace())).or_default().push(Arc::clone(slice));
+        }
+    }
+    found
+}
+
 /// With `externalTrafficPolicy: Local` the nodes with ready endpoints, as no other may answer.
 fn only_nodes(
-    slices: &Informer,
+    slices: &Slices,
     object: &Object,
     service: &Service,
 ) -> Result<Option<BTreeSet<String>>, serde_json::Error> {
     if service.spec.as_ref().and_then(|spec| spec.external_traffic_policy.as_deref()) != Some("Local") {
         return Ok(None);
     }
-    let cache = slices.read();
-    let own = cache
-        .namespace(object.key.namespace())
-        .filter(|slice| slice.labels.get("kubernetes.io/service-name") == Some(object.key.name()));
+    let own = slices.get(&format!("{}/{}", object.key.namespace(), object.key.name())).into_iter().flatten();
     let mut nodes = BTreeSet::new();
     for slice in own {
         let slice: EndpointSlice = slice.decode()?;
@@ -186,8 +208,11 @@ impl ServiceLb {
             self.refused.lock().clear();
             return result;
         }
-        balanced.sort_by(|(a, of_a), (b, of_b)| rank(a, of_a).cmp(&rank(b, of_b)));
-        for ((object, service), addresses) in balanced.iter().zip(self.assign(&balanced)?) {
+        balanced.sort_by_cached_key(|(object, service)| rank(object, service, self.held.lock().get(&object.uid)));
+        let assigned = self.assign(&balanced)?;
+        let placed = balanced.iter().zip(&assigned).filter(|(_, addresses)| addresses.is_ok());
+        *self.held.lock() = placed.map(|((object, service), _)| (object.uid.clone(), ports(service))).collect();
+        for ((object, service), addresses) in balanced.iter().zip(assigned) {
             if let Err(error) = self.write(object, service, addresses).await {
                 result = Err(error);
             }
@@ -222,8 +247,9 @@ impl ServiceLb {
         let nodes: Vec<Option<nodes::Candidate>> =
             nodes.iter().map(|node| nodes::candidate(node)).collect::<Result<_, _>>()?;
         let nodes: Vec<nodes::Candidate> = nodes.into_iter().flatten().collect();
+        let slices = by_service(&self.slices);
         let request = |(object, service): &(Arc<Object>, Service)| {
-            Ok(nodes::Request::of(object, service, only_nodes(&self.slices, object, service)?))
+            Ok(nodes::Request::of(object, service, only_nodes(&slices, object, service)?))
         };
         let requests: Vec<nodes::Request> = services.iter().map(request).collect::<Result<_, serde_json::Error>>()?;
         Ok(nodes::assign(&requests, &nodes, api_port))
@@ -277,7 +303,7 @@ mod tests {
     use coracle_apimachinery::client::object::parse;
 
     #[test]
-    fn of_services_made_within_one_second_the_one_with_addresses_keeps_its_port() {
+    fn a_service_that_has_a_port_keeps_it_against_older_ones() {
         let service = |name: &str, created: &str, addresses: serde_json::Value| {
             let value = json!({"metadata": {"name": name, "namespace": "n", "uid": name, "creationTimestamp": created},
                 "status": {"loadBalancer": {"ingress": addresses}}});
@@ -291,7 +317,14 @@ mod tests {
             service("b-new", first, json!([])),
             service("c-has", first, json!([{"ip": "192.0.2.1"}])),
         ];
-        all.sort_by(|(a, of_a), (b, of_b)| rank(a, of_a).cmp(&rank(b, of_b)));
-        assert_eq!(all.map(|(object, _)| object.key.to_string()), ["n/c-has", "n/b-new", "n/a-later"]);
+        let mut order = |holder: &str| {
+            let held = Ports::new();
+            all.sort_by_cached_key(|(object, service)| {
+                rank(object, service, (&*object.uid == holder).then_some(&held))
+            });
+            all.each_ref().map(|(object, _)| object.key.to_string())
+        };
+        assert_eq!(order(""), ["n/c-has", "n/a-later", "n/b-new"]);
+        assert_eq!(order("a-later"), ["n/a-later", "n/c-has", "n/b-new"]);
     }
 }

@@ -3,28 +3,21 @@
 //! A node's external addresses, else its internal ones; with a node labelled `svccontroller.k3s.cattle.io/enablelb=true` only such
 //! nodes, and of these, for a Service labelled `svccontroller.k3s.cattle.io/lbpool`, those with the same label.
 //!
-//! A port of a node belongs to one Service, the oldest that asks for it. Ports that lead to the machine itself are never given away.
+//! A port of a node belongs to one Service, the one that has it, else the oldest that asks for it. Ports that lead to the machine itself are never given away.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 
 use coracle_apimachinery::client::Object;
-use coracle_apimachinery::metrics::{CONTROLLER_MANAGER_PORT, KUBELET_PORT, SCHEDULER_PORT};
+use coracle_apimachinery::load_balancer::MACHINE_TCP_PORTS;
 use k8s_openapi::api::core::v1::{Node, Service};
 
 use super::{OVERLAY_PORT, addresses, may_balance};
 
 const ENABLED: &str = "svccontroller.k3s.cattle.io/enablelb";
 const POOL: &str = "svccontroller.k3s.cattle.io/lbpool";
-/// SSH, the metrics ports and the packets between nodes: who may create Services must not be able to take the way into a machine, nor to
-/// receive the traffic of all pods or the token of Prometheus.
-const RESERVED_PORTS: [(&str, i32); 5] = [
-    ("TCP", 22),
-    ("TCP", KUBELET_PORT as i32),
-    ("TCP", CONTROLLER_MANAGER_PORT as i32),
-    ("TCP", SCHEDULER_PORT as i32),
-    OVERLAY_PORT,
-];
+/// Ports of all load balancers of a namespace: each is recorded for each node.
+const NAMESPACE_PORTS_MAX: usize = 20_000;
 
 /// What matters of a node.
 #[derive(Debug, Default)]
@@ -50,7 +43,7 @@ pub(super) struct Request {
 /// Which Service has a port: by node, protocol and port.
 type Taken<'a> = HashMap<(&'a str, &'a str, i32), &'a str>;
 
-/// The addresses of each Service, or why it has none. Services come oldest first.
+/// The addresses of each Service, or why it has none. Services come in the order of their rank.
 pub(super) fn assign<'a>(
     services: &'a [Request],
     nodes: &'a [Candidate],
@@ -58,13 +51,23 @@ pub(super) fn assign<'a>(
 ) -> Vec<Result<Vec<IpAddr>, String>> {
     let restricted = nodes.iter().any(|node| node.enabled);
     let mut taken = Taken::new();
-    let reserved =
-        |protocol: &str, port: i32| RESERVED_PORTS.contains(&(protocol, port)) || (protocol, port) == ("TCP", api_port);
+    let reserved = |protocol: &str, port: i32| {
+        let is_of_machine = port == api_port || MACHINE_TCP_PORTS.map(i32::from).contains(&port);
+        protocol == "TCP" && is_of_machine || (protocol, port) == OVERLAY_PORT
+    };
+    let mut counted = HashMap::<&str, usize>::new();
     let one = |service: &'a Request| match service.ports.iter().find(|(protocol, port)| reserved(protocol, *port)) {
         Some((protocol, port)) => {
             Err(format!("port {port}/{protocol} of the nodes leads to the machines themselves: choose another port"))
         }
-        None => place(service, nodes, restricted, &mut taken),
+        None => {
+            let count = counted.entry(service.name.split('/').next().unwrap_or_default()).or_default();
+            if *count + service.ports.len() > NAMESPACE_PORTS_MAX {
+                return Err(format!("the load balancers of a namespace may have {NAMESPACE_PORTS_MAX} ports in all"));
+            }
+            *count += service.ports.len();
+            place(service, nodes, restricted, &mut taken)
+        }
     };
     services.iter().map(one).collect()
 }
@@ -171,6 +174,15 @@ mod tests {
         assert_eq!(found[0], "192.0.2.1 192.0.2.2");
         assert_eq!(found[1], "port 80/TCP of the nodes is taken by Service n/old");
         assert_eq!(found[2], "192.0.2.1 192.0.2.2");
+    }
+
+    #[test]
+    fn the_ports_of_a_namespace_are_bounded() {
+        let ports = (30_000..).take(NAMESPACE_PORTS_MAX).map(|port| ("TCP".to_owned(), port)).collect();
+        let services = [Request { ports, ..service("n/many", 0) }, service("n/one", 80), service("other/one", 80)];
+        let found = assigned(&services, &[node("a", "192.0.2.1", &[])]);
+        assert_eq!([&found[0], &found[2]], ["192.0.2.1"; 2]);
+        assert!(found[1].contains("20000 ports"), "{}", found[1]);
     }
 
     #[test]

@@ -118,7 +118,7 @@ fn place<'a>(
     }
     let (mut found, mut exhausted) = (Vec::new(), None);
     for ipv6 in [false, true].into_iter().filter(|ipv6| service.wants(*ipv6)) {
-        let own = owners.iter().find(|(ip, owner)| ip.is_ipv6() == ipv6 && **owner == service.name).map(|(ip, _)| *ip);
+        let own = service.kept(ipv6, |ip| owners.get(&ip).is_some_and(|owner| *owner == service.name));
         let ip = match (own, service.asked_for(ipv6)) {
             (Some(own), _) => Some(own),
             (None, Some(asked)) => Some(available(asked, pool, nodes, owners)?),

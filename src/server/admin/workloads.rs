@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use coracle_agent::findings;
 use coracle_apimachinery::conditions::{find_json, is_true_json};
 use coracle_apimachinery::time::epoch;
 use serde_json::Value;
@@ -64,13 +65,18 @@ const KINDS: [Kind; 7] = [
     ("", "services", "service", of_load_balancer),
 ];
 
-/// Everything that is wrong with the cluster's objects.
+/// Everything that is wrong with the cluster's objects. The findings of `own_node` are left to the caller, whose are newer.
 ///
 /// # Errors
 /// The store cannot be read.
-pub fn problems(objects: &Objects, now: i64) -> Result<Vec<Problem>, ObjectError> {
+pub fn problems(objects: &Objects, now: i64, own_node: Option<&str>) -> Result<Vec<Problem>, ObjectError> {
     let nodes = objects.list::<Value>("", "nodes", "")?;
     let mut problems: Vec<Problem> = nodes.iter().flat_map(of_node).collect();
+    let is_own = |node: &&Value| Some(text(node, "/metadata/name")) == own_node;
+    problems.extend(nodes.iter().filter(|node| !is_own(node)).flat_map(findings_of));
+    if let Some(name) = own_node.filter(|_| !nodes.iter().any(|node| is_own(&node))) {
+        problems.push(problem(format!("this server's node {name} is not registered"), "see the log"));
+    }
     let classes = objects.list::<Value>("storage.k8s.io", "storageclasses", "")?;
     let late = classes.iter().filter(|class| class["volumeBindingMode"] == "WaitForFirstConsumer");
     let facts = Facts { now, late: late.map(|class| text(class, "/metadata/name").to_owned()).collect() };
@@ -100,6 +106,7 @@ pub fn problems(objects: &Objects, now: i64) -> Result<Vec<Problem>, ObjectError
             problems.push(problem(format!("{more} more {plural} are like these"), remedy));
         }
     }
+    problems.extend(super::endpoints::problems(objects, now)?);
     Ok(problems)
 }
 
@@ -155,6 +162,15 @@ fn since(object: &Value, path: &str, now: i64) -> i64 {
     epoch(text(object, path)).map_or(0, |(then, _)| now - then)
 }
 
+fn findings_of(node: &Value) -> Vec<Problem> {
+    let list = findings::parse(node["metadata"]["annotations"][findings::ANNOTATION].as_str().unwrap_or_default());
+    let name = text(node, "/metadata/name");
+    let on_node = |found: findings::Finding| {
+        problem(format!("node {name} reports: {}", found.what), format!("node {name} suggests: {}", found.remedy))
+    };
+    list.into_iter().map(on_node).collect()
+}
+
 fn of_node(node: &Value) -> Vec<Problem> {
     let name = text(node, "/metadata/name");
     let mut problems = Vec::new();
@@ -208,7 +224,10 @@ fn of_pod(pod: &Value, facts: &Facts) -> Option<Finding> {
         let (name, message) = (text(container, "/name"), text(container, "/state/waiting/message"));
         let why = Diagnosis::Known(format!("container {name}: {reason}: {message}"));
         let command = match reason {
-            "CrashLoopBackOff" => format!("logs {} -c {name} --previous", text(pod, "/metadata/name")),
+            // The command is meant to be pasted, and names in a status are not validated.
+            "CrashLoopBackOff" if coracle_apimachinery::names::dns1123_label(name).is_empty() => {
+                format!("logs {} -c {name} --previous", text(pod, "/metadata/name"))
+            }
             _ => String::new(),
         };
         return Some(Finding { what: "does not start", why, command });
@@ -262,7 +281,7 @@ mod tests {
     const NOW: &str = "2026-01-01T01:00:00Z";
 
     fn found(world: &World) -> Vec<String> {
-        problems(&world.objects, epoch(NOW).unwrap().0).unwrap().into_iter().map(|problem| problem.what).collect()
+        problems(&world.objects, epoch(NOW).unwrap().0, None).unwrap().into_iter().map(|problem| problem.what).collect()
     }
 
     fn object(name: &str, rest: Value) -> Value {
@@ -359,5 +378,20 @@ mod tests {
         let found = found(&world);
         assert_eq!(found[0], "pod shop/p00 does not end: it should have 120 s ago");
         assert_eq!((found.len(), found[SHOWN].as_str()), (SHOWN + 1, "5 more pods are like these"));
+    }
+
+    #[test]
+    fn a_name_in_a_status_never_becomes_part_of_a_command() {
+        let mut world = World::new();
+        for (pod, container) in [("a", "web"), ("b", "x; reboot")] {
+            let statuses = json!([{"name": container, "state": {"waiting": {"reason": "CrashLoopBackOff"}}}]);
+            world.put("", "pods", object(pod, json!({"status": {"phase": "Running", "containerStatuses": statuses}})));
+        }
+        let found = problems(&world.objects, 0, None).unwrap();
+        let commands: Vec<&str> = found.iter().map(|problem| problem.remedy.as_str()).collect();
+        assert_eq!(
+            commands,
+            ["coracle kubectl -n shop logs a -c web --previous", "coracle kubectl -n shop describe pod b"]
+        );
     }
 }

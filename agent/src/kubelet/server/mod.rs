@@ -14,6 +14,7 @@
 //! | [`local_path`] | `/coracle/local-path/<folder>`: volumes of the storage class `local-path` |
 //! | here | `/coracle/usage`: what `metrics.k8s.io` is made of |
 //! | here | `/coracle/load-balancer`: addresses that this node announces |
+//! | here | `/coracle/network`: the probes of `coracle status` |
 //! | [`cadvisor`] | `/metrics/cadvisor` |
 //! | here | `/metrics/probes` |
 //! | [`stats`], [`volume_stats`] | `/stats/summary`, `/metrics`, `/metrics/resource` |
@@ -53,6 +54,7 @@ use super::probe::ATTEMPTS;
 use super::usage::Usage;
 use super::worker::{PodStatuses, Published};
 use crate::net::announce::Announcer;
+use crate::net::diagnosis;
 use crate::runtime::{ContainerFilter, ContainerState, ContainerStatus};
 use crate::volume::local_path;
 use query::Query;
@@ -122,6 +124,7 @@ impl NodeService {
                 Ok(local_path::respond(&self.context.volumes, request.method(), folder, &query).await)
             }
             ["coracle", "usage"] => self.usage(),
+            _ if path == diagnosis::PATH => self.probe_network().await,
             _ if path == ANNOUNCEMENTS_PATH => self.announce(request).await,
             ["metrics", "cadvisor"] => cadvisor::metrics(&self.context, &self.statuses).await,
             ["stats", "summary"] => stats::summary(&self.context, &self.statuses).await,
@@ -164,6 +167,13 @@ impl NodeService {
         let text =
             announced.ok_or_else(|| Refusal(StatusCode::SERVICE_UNAVAILABLE, "it announces nothing".to_owned()))?;
         Ok(answer(StatusCode::OK, "application/json", text))
+    }
+
+    async fn probe_network(&self) -> Result<Response<Body>, Refusal> {
+        let agent_dir = self.context.config.agent_dir();
+        let failures = tokio::task::spawn_blocking(move || diagnosis::run(&agent_dir, std::process::id())).await;
+        let failures = failures.map_err(|error| Refusal(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
+        Ok(answer(StatusCode::OK, "application/json", json!(failures).to_string()))
     }
 
     /// What `metrics.k8s.io` says about this node and its pods.

@@ -7,6 +7,7 @@
 //! | --- | --- |
 //! | [`message`] | encoding of messages and attributes, decoding of attributes |
 //! | [`route`] | links, addresses and routes (rtnetlink) |
+//! | [`rule`] | policy routing rules; routes and links of other programs |
 //! | [`neighbour`] | neighbours and forwarding entries |
 //! | [`vxlan`] | VXLAN links |
 //! | [`changes`] | what others change: a socket that listens |
@@ -17,6 +18,7 @@ pub mod conntrack;
 pub mod message;
 pub mod neighbour;
 pub mod route;
+pub mod rule;
 pub mod vxlan;
 
 use std::io;
@@ -280,7 +282,8 @@ pub fn read_all_ways(datagram: &[u8]) {
         let _ = route::notice(header.kind, payload);
         let _ = (route::link(payload), route::address(payload), route::route(payload));
         let _ = (neighbour::entry(payload), vxlan::found(payload), conntrack::flow(payload));
-        let _ = super::nft::elements(payload);
+        let _ = (rule::foreign_route(payload), super::nft::elements(payload));
+        rule::Rules::default().take(payload);
     });
 }
 

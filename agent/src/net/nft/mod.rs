@@ -4,11 +4,13 @@
 //!
 //! | module | what it holds |
 //! | --- | --- |
+//! | [`chains`] | the chains and rules of all programs |
 //! | [`expr`] | the expressions that rules are made of |
 //! | [`foreign`] | single rules in chains of iptables-nft |
 //! | `read` | what the kernel holds, and what others delete of it |
 //! | (here) | transactions: tables, chains, rules, sets, elements |
 
+pub mod chains;
 pub mod expr;
 pub mod foreign;
 mod read;

@@ -37,6 +37,7 @@ use super::netlink::changes;
 use super::netlink::route::{Notice, notice};
 use super::netlink::{NetlinkError, Socket};
 use super::nodes::Node;
+use crate::findings::{Finding, Findings};
 use coracle_apimachinery::client::watch::Event;
 use kernel::{Kernel, Outcome, Refusal};
 use plan::{Desired, Own, Underlay};
@@ -98,6 +99,7 @@ pub(super) fn start(config: &NetworkConfig, relist: Box<dyn Fn() + Send>) -> std
         listed: false,
         dirty: true,
         reported: BTreeSet::new(),
+        findings: config.findings.clone(),
         retry: None,
         relist,
         probe: None,
@@ -139,6 +141,7 @@ struct Worker {
     dirty: bool,
     /// What has been logged and is still so.
     reported: BTreeSet<Refusal>,
+    findings: Findings,
     /// When to check again although nothing is new.
     retry: Option<Duration>,
     /// Has the nodes listed anew.
@@ -228,6 +231,13 @@ impl Worker {
                         "routes to pods of other nodes follow the nodes"
                     );
                 }
+                // A single node needs no overlay.
+                let refusal = outcome.refusals.first().filter(|_| self.nodes.len() > 1);
+                let finding = refusal.map(|refusal| {
+                    let remedy = if refusal.remedy.is_empty() { "see the log" } else { refusal.remedy };
+                    Finding::new(format!("pods of other nodes cannot all be reached: cannot {}", refusal.what), remedy)
+                });
+                self.findings.set("network-overlay", finding);
                 let unreachable = desired.unreachable.into_iter().map(|(node, range, why)| Refusal {
                     what: format!("no way to {range} of node {node}: {why}"),
                     remedy: "",

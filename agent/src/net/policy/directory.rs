@@ -141,8 +141,9 @@ impl Owner<'_> {
                 if matches { vec![(self.ip, 0, 0)] } else { Vec::new() }
             }
             Query::Ports(scope, names) if scope.contains(self.namespace, self.namespace_labels) => {
-                let named =
-                    self.pod.ports.iter().filter(|port| names.iter().any(|one| one.0 == port.1 && *one.1 == *port.0));
+                let named = self.pod.ports.iter().filter(|(name, protocol, _)| {
+                    names.binary_search_by(|one| (one.0, one.1.as_str()).cmp(&(*protocol, &**name))).is_ok()
+                });
                 named.map(|(_, protocol, number)| (self.ip, protocol_number(*protocol), *number)).collect()
             }
             Query::Ports(..) => Vec::new(),
@@ -184,6 +185,11 @@ impl Directory {
     /// The pods of this node.
     pub fn local(&self) -> impl Iterator<Item = &LocalPod> {
         self.pods.local.values()
+    }
+
+    /// The number of pods that a new group is evaluated for.
+    pub fn pod_count(&self) -> usize {
+        self.pods.reported.len() + self.pods.local.len()
     }
 
     /// The pods that the API has reported.

@@ -69,7 +69,10 @@ impl Enforcer {
     /// Enforces what was last known, in the network namespace of the calling thread. Blocking.
     pub(super) fn start(config: &NetworkConfig, attached: &[Attachment]) -> Result<Self, NetworkError> {
         let relist = Relist::new();
-        let failed = |source| NetworkError::Kernel { step: "start enforcing network policies".into(), source };
+        let failed = |source| NetworkError::Kernel {
+            step: "start enforcing network policies, which needs nftables (modprobe nf_tables)".into(),
+            source,
+        };
         Ok(Self { worker: worker::start(config, attached, relist.clone()).map_err(failed)?, relist, api: None })
     }
 
@@ -134,6 +137,13 @@ pub(super) fn disable(config: &NetworkConfig) -> Result<(), NetworkError> {
         Err(source) if source.kind() != io::ErrorKind::NotFound => {
             Err(NetworkError::Storage { step: "remove", path, source })
         }
-        _ => delete_table(&config.instance_id),
+        _ => {
+            super::routing::quarantine(std::iter::empty())?;
+            // The setting is the remedy for a kernel that refuses this table.
+            if let Err(error) = delete_table(&config.instance_id) {
+                tracing::warn!(error = super::describe(&error), "failed to delete the table of network policies");
+            }
+            Ok(())
+        }
     }
 }

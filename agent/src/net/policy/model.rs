@@ -14,6 +14,9 @@ use crate::net::Protocol;
 use crate::net::names::content_hash;
 use crate::net::nft::Family;
 
+/// The JSON of a peer with one label.
+const SELECTOR_BYTES: usize = 64;
+
 /// The direction of a connection, seen from the pod that a policy selects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Direction {
@@ -79,6 +82,8 @@ pub struct Group {
     pub name: String,
     /// What belongs to it.
     pub query: Query,
+    /// The work of testing one pod, in units of a short selector.
+    pub weight: usize,
 }
 
 /// What belongs to a [`Group`].
@@ -86,7 +91,7 @@ pub struct Group {
 pub enum Query {
     /// The addresses of pods that match any of these.
     Pods(Vec<(Namespaces, Selector)>),
-    /// Address, protocol and number of container ports with any of these names.
+    /// Address, protocol and number of container ports with any of these names, which are sorted.
     Ports(Namespaces, Vec<(Protocol, String)>),
 }
 
@@ -163,7 +168,9 @@ fn pod_group(peers: &[Value], namespace: &str) -> Option<Arc<Group>> {
     };
     let selectors: Vec<_> = peers.iter().filter_map(select).collect();
     let name = format!("pods-{}", content_hash(&identity));
-    (!selectors.is_empty()).then(|| Arc::new(Group { name, query: Query::Pods(selectors) }))
+    (!selectors.is_empty()).then(|| {
+        Arc::new(Group { name, query: Query::Pods(selectors), weight: identity.len().div_ceil(SELECTOR_BYTES) })
+    })
 }
 
 fn blocks(peers: &[Value]) -> Vec<(Family, Ranges)> {
@@ -199,7 +206,8 @@ impl Ports {
             let name = format!("named-ports-{}", content_hash(&format!("{namespace:?}{names:?}")));
             let scope =
                 namespace.map_or(Namespaces::Selected(Selector::default()), |own| Namespaces::Named(own.into()));
-            Arc::new(Group { name, query: Query::Ports(scope, names) })
+            names.sort_unstable();
+            Arc::new(Group { name, query: Query::Ports(scope, names), weight: 1 })
         });
         Self { numbered: numbered.into_iter().map(|(protocol, all)| (protocol, Ranges::new(all))).collect(), named }
     }

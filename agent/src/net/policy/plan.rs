@@ -23,6 +23,8 @@ const NAMESPACE_BUDGET: usize = 400_000;
 /// The cost of an nftables rule and of a set, in set elements.
 const RULE_COST: usize = 20;
 const SET_COST: usize = 100;
+/// So many tests of a pod against a short selector cost as much as a set element.
+const TESTS_PER_ELEMENT: usize = 100;
 /// Names of chains have at most 255 bytes; namespace and name of a policy can have more.
 const READABLE_NAME_MAX: usize = 200;
 
@@ -161,6 +163,10 @@ impl Planner<'_> {
     fn group(&mut self, group: Option<&Arc<Group>>, load: &dyn Fn(Family) -> Vec<Expr>) -> Vec<Match> {
         let Some(group) = group else { return Vec::new() };
         if !self.ruleset.groups.contains_key(&group.name) {
+            self.cost += group.weight.saturating_mul(self.directory.pod_count()) / TESTS_PER_ELEMENT;
+            if self.is_over_budget() {
+                return Vec::new();
+            }
             let membership = self.directory.membership(group, self.inherited);
             self.cost += SET_COST + membership.members.len();
             self.ruleset.groups.insert(group.name.clone(), membership);

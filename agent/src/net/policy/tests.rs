@@ -115,6 +115,21 @@ fn a_namespace_over_its_budget_stays_isolated_and_does_not_affect_others() {
     assert_eq!(node.isolated(), 2);
 }
 
+#[test]
+fn peers_times_pods_count_towards_the_budget() {
+    for (peers, is_over) in [(15_000, false), (20_000, true)] {
+        // Each peer is as long as a short selector, with the namespace.
+        let peer = json!({ "podSelector": { "matchLabels": { "app": "a".repeat(21) } } });
+        let mut node = Node::with_policy(json!({ "ingress": [{ "from": vec![peer; peers] }] }));
+        for n in 0..2_400 {
+            node.report(&format!("o/p{n}"), "", &format!("10.42.{}.{}", 1 + n / 200, 2 + n % 200));
+        }
+        let (ruleset, over_budget) = node.plan();
+        assert_eq!((!over_budget.is_empty(), ruleset.groups.is_empty()), (is_over, is_over));
+        assert_eq!(node.isolated(), 1);
+    }
+}
+
 fn list(items: Value) -> (u16, String) {
     (200, json!({ "metadata": { "resourceVersion": "9" }, "items": items }).to_string())
 }

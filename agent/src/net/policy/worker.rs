@@ -9,16 +9,18 @@ use coracle_apimachinery::client::Backoff;
 use coracle_apimachinery::client::watch::Event;
 use tokio::sync::mpsc::Sender;
 
-use super::directory::Change;
+use super::directory::{Change, LocalPod};
 use super::kernel::Kernel;
 use super::objects::{Objects, Source};
 use super::plan::plan;
+use crate::findings::Finding;
 use crate::net::contain::contain;
 use crate::net::feed::Relist;
 use crate::net::ipam::Attachment;
 use crate::net::mailbox::{Inbox, Informer, Mailbox, Nothing, mailbox};
 use crate::net::netlink::NetlinkError;
-use crate::net::{NetworkConfig, describe, nft};
+use crate::net::proxy::model::Key;
+use crate::net::{NFTABLES_REMEDY, NetworkConfig, describe, nft, routing};
 
 /// Inputs that are queued already share a transaction, for at most so long.
 const BATCH_MAX: Duration = Duration::from_millis(25);
@@ -26,6 +28,7 @@ const BATCH_MAX: Duration = Duration::from_millis(25);
 const RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));
 /// Connections of released addresses are deleted at most so often, because that reads all connections of the node.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+const BUDGET_FINDING: &str = "network-policy-budget";
 
 /// What the thread receives.
 #[derive(Debug, Clone)]
@@ -56,7 +59,7 @@ pub fn start(config: &NetworkConfig, attached: &[Attachment], relist: Relist) ->
         assigned: BTreeSet::new(),
         swept: Instant::now(),
         barriers: Vec::new(),
-        over_budget: BTreeSet::new(),
+        failures: None,
         informer: Some(sender.informer()),
     };
     let recover = move |worker: &mut Worker| {
@@ -81,8 +84,8 @@ struct Worker {
     /// When connections were last deleted.
     swept: Instant,
     barriers: Vec<Sender<Result<(), String>>>,
-    /// Namespaces that have been logged.
-    over_budget: BTreeSet<String>,
+    /// Failed attempts since the last success; none before the first attempt.
+    failures: Option<u32>,
     /// For the thread that listens for foreign changes, until it is started.
     informer: Option<Informer<Input>>,
 }
@@ -97,13 +100,15 @@ impl Worker {
             // Until all policies are known a table from before the restart stays as it is.
             if self.objects.has_policies && !can_wait {
                 let outcome = self.sync().map_err(|error| describe(&error));
-                if let Err(error) = &outcome {
-                    tracing::error!(error, "cannot update network policies; no pod starts on this node meanwhile");
+                self.report(outcome.as_ref().err());
+                if outcome.is_err() {
                     timeout = Some(backoff.delay());
                 } else {
                     backoff.reset();
                     timeout = (!self.objects.directory.released.is_empty()).then_some(SWEEP_INTERVAL);
                 }
+                // Without policies there is nothing to enforce.
+                let outcome = if self.objects.policies.is_empty() { Ok(()) } else { outcome };
                 self.barriers.drain(..).for_each(|barrier| drop(barrier.try_send(outcome.clone())));
             }
             match inbox.receive(timeout) {
@@ -115,6 +120,37 @@ impl Worker {
                 return;
             }
         }
+    }
+
+    /// From the second failure on, pods that a policy selects are cut off, so that none stays open.
+    fn report(&mut self, error: Option<&String>) {
+        let failures = error.map_or(0, |_| self.failures.unwrap_or_default().saturating_add(1));
+        if self.failures.replace(failures) == Some(0) && failures == 0 || failures == 1 {
+            return;
+        }
+        let Objects { policies, directory, .. } = &self.objects;
+        let is_selected = |local: &&LocalPod| {
+            let first = Key { namespace: local.key.namespace.clone(), name: String::new() };
+            let mut own = policies.range(first..).take_while(|(key, _)| key.namespace == local.key.namespace);
+            error.is_some() && own.any(|(_, policy)| policy.selector.matches(&local.pod.labels))
+        };
+        let pods = directory.local().filter(is_selected);
+        let quarantined =
+            routing::quarantine(pods.flat_map(|local| local.pod.ips.iter().map(|ip| (&*local.link, *ip))));
+        if let Err(error) = &quarantined {
+            tracing::error!(error = describe(error), "failed to update the routing rules that cut off pods");
+        }
+        let finding = error.map(|error| {
+            let effect = match (policies.is_empty(), quarantined.is_ok()) {
+                (true, _) => "none could be enforced",
+                (false, true) => "no pod starts, and running pods that a policy selects are cut off",
+                (false, false) => "no pod starts, and running pods keep the rules that they had",
+            };
+            let what = format!("the kernel refuses the nftables table of NetworkPolicies, so {effect}: {error}");
+            let remedy = format!("{NFTABLES_REMEDY}. To do without policies: --disable network-policy");
+            Finding { blocking: !policies.is_empty(), ..Finding::new(what, remedy) }
+        });
+        self.config.findings.set("network-policy", finding);
     }
 
     fn take(&mut self, input: Input) {
@@ -144,6 +180,7 @@ impl Worker {
             self.objects.directory.track(BTreeMap::new());
             self.objects.directory.released.clear();
             self.assigned.clear();
+            self.config.findings.set(BUDGET_FINDING, None);
             if !was_current || self.kernel.applied.is_some() {
                 self.kernel.delete()?;
             }
@@ -161,10 +198,12 @@ impl Worker {
         let (ruleset, over_budget) = plan(&self.config, policies, directory, &mut |group| {
             if *has_pods { Vec::new() } else { self.kernel.members(group) }
         });
-        for namespace in over_budget.difference(&self.over_budget) {
-            tracing::error!(namespace, "network policies exceed the limit of a namespace; further rules allow nothing");
-        }
-        self.over_budget = over_budget;
+        let finding = over_budget.first().map(|namespace| {
+            let what =
+                format!("the NetworkPolicies of namespace {namespace} exceed its limit: further rules allow nothing");
+            Finding::new(what, "use fewer rules and peers there (docs/limits.md)")
+        });
+        self.config.findings.set(BUDGET_FINDING, finding);
         directory.track(ruleset.groups.clone());
         self.kernel.apply(ruleset)?;
         if let Some(informer) = self.informer.take_if(|_| self.kernel.flags == 0) {

@@ -98,26 +98,24 @@ pub fn target(ip: IpAddr, port: u16) -> Vec<u8> {
     value
 }
 
-/// Every frontend that a Service asks for, `families` being those that have tables.
-pub fn frontends(service: &Service, families: &[Family]) -> Vec<Frontend> {
+/// Every frontend that a Service asks for on one port, `families` being those that have tables.
+pub fn frontends(service: &Service, port: &ServicePort, families: &[Family]) -> Vec<Frontend> {
     let mut found = Vec::new();
-    for port in &service.ports {
-        let mut add = |at, number| {
-            let frontend = Frontend { at, protocol: port.protocol, port: number };
-            if families.contains(&frontend.family()) {
-                found.push(frontend);
-            }
-        };
-        service.cluster_ips.iter().for_each(|ip| add(FrontendAddress::Cluster(*ip), port.port));
-        // An external address may be a node's: whoever got the packets between nodes would see the traffic of all pods.
-        if (port.protocol, port.port) != (Protocol::Udp, OVERLAY_PORT) {
-            service.external_ips.iter().for_each(|ip| add(FrontendAddress::External(*ip), port.port));
+    let mut add = |at, number| {
+        let frontend = Frontend { at, protocol: port.protocol, port: number };
+        if families.contains(&frontend.family()) {
+            found.push(frontend);
         }
-        if let Some(node_port) = port.node_port {
-            // Node ports answer in the families that the Service has.
-            let own: BTreeSet<Family> = service.cluster_ips.iter().map(|ip| Family::of(*ip)).collect();
-            own.into_iter().for_each(|family| add(FrontendAddress::Node(family), node_port));
-        }
+    };
+    service.cluster_ips.iter().for_each(|ip| add(FrontendAddress::Cluster(*ip), port.port));
+    // An external address may be a node's: whoever got the packets between nodes would see the traffic of all pods.
+    if (port.protocol, port.port) != (Protocol::Udp, OVERLAY_PORT) {
+        service.external_ips.iter().for_each(|ip| add(FrontendAddress::External(*ip), port.port));
+    }
+    if let Some(node_port) = port.node_port {
+        // Node ports answer in the families that the Service has.
+        let own: BTreeSet<Family> = service.cluster_ips.iter().map(|ip| Family::of(*ip)).collect();
+        own.into_iter().for_each(|family| add(FrontendAddress::Node(family), node_port));
     }
     found
 }
@@ -133,7 +131,7 @@ pub enum EndpointScope<'a> {
 
 /// The endpoints that a port's traffic goes to: ready ones, or, when there is none, those that still serve while they
 /// terminate (KEP-1669).
-pub fn usable(endpoints: &[(Endpoint, u16)], reach: EndpointScope<'_>) -> Vec<(IpAddr, u16)> {
+fn usable(endpoints: &[(&Endpoint, u16)], reach: EndpointScope<'_>) -> Vec<(IpAddr, u16)> {
     let hinted = match reach {
         EndpointScope::Node => Hinted::Nobody,
         EndpointScope::Cluster(node) => hints(endpoints, node),
@@ -169,8 +167,8 @@ impl Hinted<'_> {
 }
 
 /// Hints are followed when every ready endpoint has one and one of them is for us (KEP-2433, KEP-3015).
-fn hints<'a>(endpoints: &[(Endpoint, u16)], node: &'a NodeFacts) -> Hinted<'a> {
-    let ready = || endpoints.iter().map(|(endpoint, _)| endpoint).filter(|endpoint| endpoint.ready);
+fn hints<'a>(endpoints: &[(&Endpoint, u16)], node: &'a NodeFacts) -> Hinted<'a> {
+    let ready = || endpoints.iter().map(|(endpoint, _)| *endpoint).filter(|endpoint| endpoint.ready);
     let holds = |hinted: Hinted<'_>, hints: fn(&Endpoint) -> &[String]| {
         ready().all(|endpoint| !hints(endpoint).is_empty()) && ready().any(|endpoint| hinted.gives(endpoint))
     };
@@ -183,21 +181,74 @@ fn hints<'a>(endpoints: &[(Endpoint, u16)], node: &'a NodeFacts) -> Hinted<'a> {
     }
 }
 
-/// Endpoints of one port in one family, with their port numbers.
-pub fn endpoints_of<'a>(
-    port: &ServicePort,
-    family: Family,
-    slices: impl Iterator<Item = &'a Slice>,
-) -> Vec<(Endpoint, u16)> {
-    let mut found = Vec::new();
-    for slice in slices {
-        let numbers = slice.ports.iter().filter(|other| other.name == port.name && other.protocol == port.protocol);
-        for number in numbers {
-            let own = slice.endpoints.iter().filter(|endpoint| Family::of(endpoint.ip) == family);
-            found.extend(own.map(|endpoint| (endpoint.clone(), number.port)));
+/// Endpoints that are considered for all ports of a Service together: ten times what its budget holds.
+const SCANNED_MAX: usize = 1_000_000;
+
+/// Addresses and ports of endpoints.
+pub type Targets = Vec<(IpAddr, u16)>;
+
+/// Slices, each with its number of a port.
+type PortSlices<'a> = Vec<(&'a Slice, u16)>;
+
+/// The slices of a Service by its ports.
+#[derive(Debug)]
+pub struct Endpoints<'a> {
+    by_port: BTreeMap<(&'a str, Protocol, Family), PortSlices<'a>>,
+    /// Those that have a port of the Service.
+    slices: Vec<&'a Slice>,
+    /// For each port.
+    scanned: usize,
+}
+
+impl<'a> Endpoints<'a> {
+    /// Takes time linear in the size of the objects.
+    pub fn new(service: &'a Service, slices: impl Iterator<Item = &'a Slice>) -> Self {
+        let ports: BTreeSet<(&str, Protocol)> = service.ports.iter().map(|port| (&*port.name, port.protocol)).collect();
+        let mut found =
+            Self { by_port: BTreeMap::new(), slices: Vec::new(), scanned: SCANNED_MAX / ports.len().max(1) };
+        for slice in slices {
+            let families: BTreeSet<Family> = slice.endpoints.iter().map(|endpoint| Family::of(endpoint.ip)).collect();
+            let mut own = slice.ports.iter().filter(|port| ports.contains(&(&*port.name, port.protocol))).peekable();
+            found.slices.extend(own.peek().map(|_| slice));
+            for (port, family) in own.flat_map(|port| families.iter().map(move |family| (port, *family))) {
+                found.by_port.entry((&port.name, port.protocol, family)).or_default().push((slice, port.port));
+            }
         }
+        found
     }
-    found
+
+    /// Each endpoint of each slice, whatever its ports.
+    pub fn all(&self) -> impl Iterator<Item = &'a Endpoint> {
+        self.slices.iter().flat_map(|slice| &slice.endpoints)
+    }
+
+    /// Whether there are endpoints and all their addresses pass the test.
+    pub fn are_all(&self, test: impl Fn(IpAddr) -> bool) -> bool {
+        self.all().next().is_some() && self.all().all(|endpoint| test(endpoint.ip))
+    }
+
+    /// The most that a port has in one family.
+    pub fn most(&self) -> usize {
+        let count = |slices: &Vec<(&Slice, u16)>| slices.iter().map(|(slice, _)| slice.endpoints.len()).sum::<usize>();
+        self.by_port.values().map(count).max().unwrap_or_default()
+    }
+
+    /// Where a port leads in the cluster and on this node: at most `limit` endpoints each, and other ones on each node.
+    pub fn targets(&self, port: &'a ServicePort, family: Family, node: &NodeFacts, limit: usize) -> [Targets; 2] {
+        let slices = self.by_port.get(&(&*port.name, port.protocol, family)).into_iter().flatten();
+        let all = slices.flat_map(|(slice, number)| slice.endpoints.iter().map(move |endpoint| (endpoint, *number)));
+        let all: Vec<_> = all.filter(|(endpoint, _)| Family::of(endpoint.ip) == family).take(self.scanned).collect();
+        [EndpointScope::Cluster(node), EndpointScope::Node].map(|scope| {
+            let mut targets = usable(&all, scope);
+            if targets.len() > limit {
+                let digest = Sha256::digest(&node.name);
+                let offset = usize::from(u16::from_be_bytes([digest[0], digest[1]])) % targets.len();
+                targets.rotate_left(offset);
+                targets.truncate(limit);
+            }
+            targets
+        })
+    }
 }
 
 /// What depends on the node only.
@@ -213,23 +264,22 @@ pub struct NodeFacts {
     pub zone: Option<String>,
 }
 
-/// What `service` wants in the kernel, given its slices, for the frontends that it has been granted.
+/// What `service` wants in the kernel, given its endpoints, for the frontends that it has been granted with at most
+/// `limit` endpoints each.
 pub fn contribution<'a>(
     key: &Key,
-    service: &Service,
-    slices: impl Iterator<Item = &'a Slice> + Clone,
+    service: &'a Service,
+    endpoints: &Endpoints<'a>,
     node: &NodeFacts,
+    limit: usize,
     granted: impl Fn(&Frontend) -> bool,
 ) -> Contribution {
     let mut out = Contribution::default();
     for family in &node.families {
         for port in &service.ports {
-            let all = endpoints_of(port, *family, slices.clone());
-            let cluster = usable(&all, EndpointScope::Cluster(node));
-            let local = usable(&all, EndpointScope::Node);
+            let [cluster, local] = endpoints.targets(port, *family, node, limit);
             let mut builder = Builder { key, service, port, family: *family, out: &mut out };
-            let own = Service { ports: vec![port.clone()], ..service.clone() };
-            for frontend in frontends(&own, &[*family]).into_iter().filter(|frontend| granted(frontend)) {
+            for frontend in frontends(service, port, &[*family]).into_iter().filter(|frontend| granted(frontend)) {
                 let (balancer, local_balancer) = match frontend.at {
                     FrontendAddress::Cluster(ip) => {
                         if !node.cluster_dns.contains(&ip) {
@@ -243,7 +293,7 @@ pub fn contribution<'a>(
                         continue;
                     }
                     FrontendAddress::External(ip) => {
-                        if service.load_balancer_ips.contains(&ip) && !service.source_ranges.is_empty() {
+                        if service.is_load_balancer_ip(ip) && !service.source_ranges.is_empty() {
                             builder.firewall(&frontend);
                         }
                         (Balancer::External, Balancer::LocalExternal)
@@ -291,20 +341,25 @@ impl Builder<'_> {
         self.out.elements.insert((self.family, map, key), ElementData::Goto(balancer.chain(count)));
     }
 
-    /// `loadBalancerSourceRanges`.
+    /// `loadBalancerSourceRanges`: one chain for all ports, named after the first.
     fn firewall(&mut self, frontend: &Frontend) {
-        let chain = format!("firewall-{}", self.hash(""));
+        let chain = format!("firewall-{}", self.hash_of(self.service.ports.first().unwrap_or(self.port), ""));
         let own = self.service.source_ranges.iter().filter(|range| Family::of(range.addr()) == self.family);
-        let mut rules: Vec<Vec<Expr>> =
-            own.map(|range| [within(Address::Source, *range, true), vec![Expr::Accept]].concat()).collect();
-        rules.push(vec![Expr::Drop]);
-        self.out.chains.insert((self.family, chain.clone()), rules);
+        let rules = own.map(|range| [within(Address::Source, *range, true), vec![Expr::Accept]].concat());
+        self.out
+            .chains
+            .entry((self.family, chain.clone()))
+            .or_insert_with(|| rules.chain([vec![Expr::Drop]]).collect());
         self.out.elements.insert((self.family, Map::Firewall, frontend.key()), ElementData::Goto(chain));
     }
 
     /// Names chains and sets of the Service's port.
     fn hash(&self, more: &str) -> String {
-        let text = format!("{}:{}:{:?}{more}", self.key, self.port.name, self.port.protocol);
+        self.hash_of(self.port, more)
+    }
+
+    fn hash_of(&self, port: &ServicePort, more: &str) -> String {
+        let text = format!("{}:{}:{:?}{more}", self.key, port.name, port.protocol);
         let digest = Sha256::digest(text);
         digest[..6].iter().map(|byte| format!("{byte:02x}")).collect()
     }
@@ -335,9 +390,24 @@ impl Builder<'_> {
             Balancer::LocalExternal | Balancer::LocalNodePort => "local",
         };
         let of_service = self.hash(&format!(":{scope}"));
+        let service_chain = format!("affinity-{of_service}");
+        if !self.out.chains.contains_key(&(self.family, service_chain.clone())) {
+            let rules = self.sticky_endpoints(scope, endpoints, seconds);
+            self.out.chains.insert((self.family, service_chain.clone()), rules);
+        }
+        if !balancer.masquerades() {
+            return service_chain;
+        }
+        let external = format!("affinity-external-{of_service}");
+        let steps = vec![mark_for_masquerade(), vec![Expr::Goto(service_chain)]];
+        self.out.chains.insert((self.family, external.clone()), steps);
+        external
+    }
+
+    /// Adds a chain and a set for each endpoint; returns the rules that choose among them.
+    fn sticky_endpoints(&mut self, scope: &str, endpoints: &[(IpAddr, u16)], seconds: u32) -> Vec<Vec<Expr>> {
         let of_endpoint = |(ip, port): &(IpAddr, u16)| self.hash(&format!(":{scope}:{ip}:{port}"));
         let ids: Vec<String> = endpoints.iter().map(of_endpoint).collect();
-        let service_chain = format!("affinity-{of_service}");
         let mut rules = Vec::new();
         for (endpoint, id) in endpoints.iter().zip(&ids) {
             let (chain, set) = (format!("endpoint-{id}"), format!("clients-{id}"));
@@ -365,14 +435,7 @@ impl Builder<'_> {
             };
             rules.push(rule);
         }
-        self.out.chains.insert((self.family, service_chain.clone()), rules);
-        if !balancer.masquerades() {
-            return service_chain;
-        }
-        let external = format!("affinity-external-{of_service}");
-        let steps = vec![mark_for_masquerade(), vec![Expr::Goto(service_chain)]];
-        self.out.chains.insert((self.family, external.clone()), steps);
-        external
+        rules
     }
 }
 
@@ -385,7 +448,8 @@ mod tests {
         let ports = r#"[{"name":"a","port":8472,"protocol":"UDP"},{"name":"b","port":8473,"protocol":"UDP"}]"#;
         let spec = format!(r#"{{"clusterIP":"10.43.0.5","externalIPs":["192.0.2.1"],"ports":{ports}}}"#);
         let json = format!(r#"{{"metadata":{{"namespace":"n","name":"s"}},"spec":{spec}}}"#);
-        let found = frontends(&Service::parse(json.as_bytes()).unwrap().unwrap(), &[Family::Ip]);
+        let service = Service::parse(json.as_bytes()).unwrap().unwrap();
+        let found: Vec<_> = service.ports.iter().flat_map(|port| frontends(&service, port, &[Family::Ip])).collect();
         let external = found.iter().filter(|frontend| matches!(frontend.at, FrontendAddress::External(_)));
         assert_eq!(external.map(|frontend| frontend.port).collect::<Vec<_>>(), [8473]);
     }

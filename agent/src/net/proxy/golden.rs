@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 use std::net::IpAddr;
 
-use super::desired::{Contribution, NodeFacts, contribution};
+use super::desired::{Contribution, Endpoints, NodeFacts, contribution};
 use super::model::{Key, Service, Slice};
 use crate::net::nft::{ElementData, Family, KeyType, SetData};
 
@@ -74,7 +74,8 @@ fn golden(name: &str, spec: &str, endpoints: &[&str]) {
         zone: Some("z1".into()),
     };
     let key = Key { namespace: "n".into(), name: "s".into() };
-    let text = render(&contribution(&key, &service, slices.iter(), &node, |_| true));
+    let text =
+        render(&contribution(&key, &service, &Endpoints::new(&service, slices.iter()), &node, usize::MAX, |_| true));
     coracle_golden::check(format!("src/net/proxy/golden/{name}.txt"), &text);
 }
 

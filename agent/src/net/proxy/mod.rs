@@ -4,6 +4,8 @@
 //! | --- | --- |
 //! | [`model`] | what is kept of the API objects |
 //! | [`desired`] | what one Service wants in the kernel (pure) |
+//! | [`machine`] | addresses and ports that no Service may take |
+//! | [`grants`] | which Service gets a frontend, and the limits of cost (pure) |
 //! | [`plan`] | the state of all, and the difference to the kernel's (pure) |
 //! | [`tables`] | the fixed maps, chains and rules |
 //! | [`health`] | `healthCheckNodePort` |
@@ -18,11 +20,15 @@
 pub mod desired;
 #[cfg(test)]
 mod golden;
+pub mod grants;
 pub mod health;
 pub mod kernel;
+pub mod machine;
 pub mod model;
 pub mod plan;
 pub mod tables;
+#[cfg(test)]
+mod tenant_tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -33,10 +39,15 @@ use super::contain::contain;
 use super::host;
 use super::mailbox::{Inbox, Informer, Mailbox, Nothing, mailbox};
 use super::nft::{self, Family};
+use super::nodes::Addresses;
 use super::sysctl::Sysctls;
+use crate::findings::{Finding, Findings};
+use crate::kubelet::events::{EventType, Recorder};
 use coracle_apimachinery::client::watch::Event;
 use desired::NodeFacts;
+use k8s_openapi::api::core::v1::ObjectReference;
 use kernel::Kernel;
+use machine::{Machine, Port, Sockets};
 use model::{Key, Service, Slice};
 use plan::{LocalPod, Plan};
 use tables::Settings;
@@ -47,6 +58,8 @@ const DEBOUNCE_DELAY: Duration = Duration::from_millis(4);
 const MAX_DEBOUNCE_DELAY: Duration = Duration::from_millis(25);
 /// Pause after the kernel refused a rebuild.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The kernel reports no new listeners: they are read so often, while a Service has an external address or a pod a host port.
+const SOCKETS_INTERVAL: Duration = Duration::from_secs(15);
 
 /// What the proxy's thread receives.
 #[derive(Debug, Clone)]
@@ -63,6 +76,10 @@ pub(super) enum Input {
     Lost(BTreeSet<SocketAddr>),
     /// The node has these addresses now.
     NodeIps(Vec<IpAddr>),
+    /// The addresses of all nodes.
+    Nodes(Addresses),
+    /// Where events about Services go.
+    Recorder(Recorder),
     /// Another program changed our tables.
     Disturbed,
     /// Tables that others can flush, as on kernels before 6.9.
@@ -105,6 +122,12 @@ pub(super) fn start(
         barriers: Vec::new(),
         health,
         refused: None,
+        findings: config.findings.clone(),
+        recorder: None,
+        machine: Machine { ranges: [&config.cluster_cidrs[..], &config.service_cidrs].concat(), ..Machine::default() },
+        node_ips: config.node_ips.clone(),
+        exposed: BTreeSet::new(),
+        sockets_read: Instant::now(),
         relist,
         informer: Some(sender.informer()),
     };
@@ -164,6 +187,14 @@ struct Worker {
     health: tokio::sync::watch::Sender<health::Health>,
     /// Why the kernel does not hold what the plan says.
     refused: Option<String>,
+    findings: Findings,
+    recorder: Option<Recorder>,
+    /// Without what is known of servers and of this node's configuration.
+    machine: Machine,
+    node_ips: Vec<IpAddr>,
+    /// The ports whose listeners were last read, and when.
+    exposed: BTreeSet<Port>,
+    sockets_read: Instant,
     /// Has Services and EndpointSlices listed anew.
     relist: Box<dyn Fn() + Send>,
     /// For the thread that listens for foreign changes, until it was started.
@@ -187,7 +218,8 @@ impl Worker {
     fn run(&mut self, inbox: &Inbox<Input>) {
         self.before_first_list();
         loop {
-            match inbox.receive(self.wants_rebuild().then_some(RETRY_DELAY)) {
+            let poll = (!self.exposed.is_empty()).then(|| SOCKETS_INTERVAL.saturating_sub(self.sockets_read.elapsed()));
+            match inbox.receive(self.wants_rebuild().then_some(RETRY_DELAY).or(poll)) {
                 Ok(input) => self.take(input),
                 Err(Nothing::Yet) => {}
                 Err(Nothing::Ever) => return,
@@ -210,12 +242,67 @@ impl Worker {
             Ok(true) => {}
             Ok(false) => {
                 let everything = self.plan.everything();
-                if let Err(error) = self.kernel.rebuild(&everything) {
-                    tracing::error!(error = %super::describe(&error), "cannot write nftables");
-                }
+                let refused = self.kernel.rebuild(&everything).err();
+                self.set_refused(refused.as_ref());
             }
-            Err(error) => tracing::error!(error = %super::describe(&error), "cannot read nftables"),
+            Err(error) => self.set_refused(Some(&error)),
         }
+    }
+
+    fn set_refused(&mut self, error: Option<&super::netlink::NetlinkError>) {
+        self.refused = error.map(|error| super::describe(error));
+        let finding = self.refused.as_ref().map(|error| {
+            let what = format!("the kernel refuses the nftables table {} of Services: {error}", self.kernel.table());
+            Finding::blocking(what, super::NFTABLES_REMEDY)
+        });
+        self.findings.set("service-proxy", finding);
+    }
+
+    /// Gives the plan what belongs to the machines now.
+    fn observe_machine(&mut self) {
+        let exposed = self.plan.exposed_ports();
+        if exposed != self.exposed || self.sockets_read.elapsed() >= SOCKETS_INTERVAL {
+            self.machine.sockets = Sockets::read(&exposed);
+            (self.exposed, self.sockets_read) = (exposed, Instant::now());
+        }
+        let mut machine = self.machine.clone();
+        machine.nodes.all.extend(&self.node_ips);
+        for slice in self.servers.values() {
+            machine.nodes.all.extend(slice.endpoints.iter().map(|endpoint| endpoint.ip));
+            machine.api_ports.extend(slice.ports.iter().map(|port| port.port));
+        }
+        self.plan.set_machine(machine);
+    }
+
+    /// An event for the Service's owner, and a finding for the administrator.
+    fn report_withheld(&mut self) {
+        for (key, uid, notice) in std::mem::take(&mut self.plan.warnings) {
+            let object = ObjectReference {
+                api_version: Some("v1".into()),
+                kind: Some("Service".into()),
+                namespace: Some(key.namespace),
+                name: Some(key.name),
+                uid: Some(uid),
+                ..ObjectReference::default()
+            };
+            if let Some(recorder) = &self.recorder {
+                recorder.record(object, EventType::Warning, "NotFullyServed", notice);
+            }
+        }
+        let notices = self.plan.notices();
+        let services = notices.first_key_value().map(|(key, notice)| {
+            let more =
+                if notices.len() > 1 { format!(" (and {} more Services)", notices.len() - 1) } else { String::new() };
+            let remedy =
+                "change that Service; `coracle kubectl get events -A --field-selector reason=NotFullyServed` lists all";
+            Finding::new(format!("service {key}: {notice}{more}"), remedy)
+        });
+        self.findings.set("services-withheld", services);
+        let host_ports = self.plan.withheld_host_ports().first().map(|(_, port)| {
+            let what = format!("host port {port} does not lead to its pod: a process of the host listens there");
+            Finding::new(what, "choose another hostPort, or stop that process (`ss -tulpn` names it)")
+        });
+        self.findings.set("host-ports-withheld", host_ports);
     }
 
     fn is_ready(&self) -> bool {
@@ -241,8 +328,12 @@ impl Worker {
             Input::NodeIps(ips) => {
                 self.gone.extend(self.kernel.set_node_ips(&ips));
                 self.gone.retain(|ip| !ips.contains(ip));
-                self.built = false;
+                // The machine's addresses are read with the listeners.
+                self.exposed.clear();
+                (self.node_ips, self.built) = (ips, false);
             }
+            Input::Nodes(addresses) => self.machine.nodes = addresses,
+            Input::Recorder(recorder) => self.recorder = Some(recorder),
             Input::Disturbed => self.built = false,
             #[cfg(test)]
             Input::Unprotected => {
@@ -349,7 +440,9 @@ impl Worker {
     /// Brings the kernel to what the plan says.
     fn sync(&mut self) {
         let started = Instant::now();
+        self.observe_machine();
         let mut diff = self.plan.take();
+        self.report_withheld();
         if self.built && diff.is_empty() && diff.datagrams.is_empty() {
             return;
         }
@@ -362,12 +455,10 @@ impl Worker {
         if !self.built {
             let everything = self.plan.everything();
             if let Err(error) = self.kernel.rebuild(&everything) {
-                let error = super::describe(&error);
-                tracing::error!(%error, "cannot write nftables");
-                self.refused = Some(error);
+                self.set_refused(Some(&error));
                 return;
             }
-            self.refused = None;
+            self.set_refused(None);
             self.built = true;
             self.plan.expect_dns(&mut diff);
             self.guard_tables();

@@ -1,8 +1,9 @@
 //! What the proxy keeps of Services and EndpointSlices, read from their JSON.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
+use coracle_apimachinery::load_balancer::SOURCE_RANGES_ANNOTATION;
 use ipnet::IpNet;
 use serde::Deserialize;
 
@@ -26,13 +27,21 @@ impl std::fmt::Display for Key {
 /// A Service that has addresses to answer on.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Service {
+    /// `metadata.uid`.
+    pub uid: String,
+    /// `metadata.creationTimestamp`, whose texts sort as its times do.
+    pub created: String,
+    /// It has a `spec.loadBalancerClass`.
+    pub has_class: bool,
+    /// External addresses past [`EXTERNAL_FRONTENDS_MAX`].
+    pub ignored_addresses: usize,
     /// `spec.clusterIPs`.
     pub cluster_ips: Vec<IpAddr>,
     /// `spec.externalIPs` and the addresses of `status.loadBalancer`.
     pub external_ips: Vec<IpAddr>,
-    /// The addresses of `status.loadBalancer` alone.
+    /// The addresses of `status.loadBalancer` alone, sorted.
     pub load_balancer_ips: Vec<IpAddr>,
-    /// `spec.loadBalancerSourceRanges`: who may use the load balancer's addresses, everybody when empty.
+    /// `spec.loadBalancerSourceRanges` or its annotation: who may use the load balancer's addresses, everybody when empty.
     pub source_ranges: Vec<IpNet>,
     /// `spec.healthCheckNodePort`, with `externalTrafficPolicy: Local`.
     pub health_port: Option<u16>,
@@ -112,7 +121,10 @@ struct RawService {
 #[serde(rename_all = "camelCase", default)]
 struct RawMeta {
     namespace: String,
-    labels: Option<std::collections::BTreeMap<String, String>>,
+    uid: String,
+    creation_timestamp: Option<String>,
+    labels: Option<BTreeMap<String, String>>,
+    annotations: Option<BTreeMap<String, String>>,
 }
 
 #[derive(Deserialize, Default)]
@@ -132,6 +144,7 @@ struct RawSpec {
     internal_traffic_policy: String,
     external_traffic_policy: String,
     load_balancer_source_ranges: Option<Vec<String>>,
+    load_balancer_class: Option<String>,
     health_check_node_port: u16,
 }
 
@@ -178,6 +191,8 @@ struct RawIngress {
     mode: Option<String>,
 }
 
+/// Ports times external addresses of a Service. One address is always served.
+pub const EXTERNAL_FRONTENDS_MAX: usize = 20_000;
 /// `DEFAULT_CLIENT_IP_SERVICE_AFFINITY_SECONDS` of upstream.
 const AFFINITY_SECONDS: u32 = 10_800;
 /// A range that holds no sender.
@@ -191,6 +206,11 @@ fn ips(texts: Option<Vec<String>>) -> Vec<IpAddr> {
 }
 
 impl Service {
+    /// Whether an external address is one of its load balancer.
+    pub fn is_load_balancer_ip(&self, ip: IpAddr) -> bool {
+        self.load_balancer_ips.binary_search(&ip).is_ok()
+    }
+
     /// Reads a Service; `None` when it has no addresses that this proxy is to answer on.
     pub fn parse(json: &[u8]) -> Result<Option<Self>, serde_json::Error> {
         let raw: RawService = serde_json::from_slice(json)?;
@@ -210,9 +230,13 @@ impl Service {
             let answered_here = ingress.iter().filter(|ingress| ingress.mode.as_deref() != Some("Proxy"));
             load_balancer_ips.extend(answered_here.filter_map(|ingress| ingress.ip.parse::<IpAddr>().ok()));
         }
+        load_balancer_ips.sort_unstable();
         external_ips.extend(&load_balancer_ips);
-        external_ips.sort_unstable();
+        external_ips.sort_unstable_by_key(|ip| (load_balancer_ips.binary_search(ip).is_err(), *ip));
         external_ips.dedup();
+        let most = (EXTERNAL_FRONTENDS_MAX / raw.spec.ports.as_ref().map_or(0, Vec::len).max(1)).max(1);
+        let ignored_addresses = external_ips.len().saturating_sub(most);
+        external_ips.truncate(most);
         let ports = raw.spec.ports.unwrap_or_default().into_iter().map(|port| ServicePort {
             name: port.name,
             protocol: port.protocol.unwrap_or(Protocol::Tcp),
@@ -223,9 +247,17 @@ impl Service {
             .then(|| raw.spec.session_affinity_config.client_ip.timeout_seconds.unwrap_or(AFFINITY_SECONDS));
         let external_local = raw.spec.external_traffic_policy == "Local";
         // A range that cannot be read admits nobody: the list is not taken to be empty.
-        let source_ranges = raw.spec.load_balancer_source_ranges.unwrap_or_default();
+        let mut source_ranges = raw.spec.load_balancer_source_ranges.unwrap_or_default();
+        let annotation = raw.metadata.annotations.unwrap_or_default().remove(SOURCE_RANGES_ANNOTATION);
+        if let Some(text) = annotation.filter(|text| source_ranges.is_empty() && !text.trim().is_empty()) {
+            source_ranges.extend(text.split(',').map(str::to_owned));
+        }
         let source_ranges = source_ranges.iter().map(|text| text.trim().parse().unwrap_or(NOBODY)).collect();
         Ok(Some(Self {
+            uid: raw.metadata.uid,
+            created: raw.metadata.creation_timestamp.unwrap_or_default(),
+            has_class: raw.spec.load_balancer_class.is_some(),
+            ignored_addresses,
             cluster_ips,
             external_ips,
             load_balancer_ips,

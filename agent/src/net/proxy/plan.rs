@@ -7,10 +7,12 @@ use super::super::netlink::route::octets;
 use super::super::nft::{ElementData, Family, Transaction};
 use super::super::{HostPort, Protocol};
 use super::desired::{
-    Contribution, ElementKey, EndpointScope, Frontend, FrontendAddress, NodeFacts, address_key, contribution,
-    endpoints_of, frontends, port_key, target, usable,
+    Contribution, ElementKey, Endpoints, Frontend, FrontendAddress, NodeFacts, address_key, contribution, frontends,
+    port_key, target,
 };
+use super::grants::{Grant, Grants};
 use super::health::Health;
+use super::machine::{Machine, Port};
 use super::model::{Key, Service, Slice};
 use super::tables::{Balancer, Map};
 
@@ -33,10 +35,10 @@ pub struct Plan {
     /// Which Service a slice was filed under.
     slice_owner: HashMap<Key, Key>,
     pods: BTreeMap<String, LocalPod>,
-    /// Who has which frontend.
-    claims: HashMap<Frontend, Key>,
-    /// Services that want a frontend of another one.
-    waiting: BTreeSet<Key>,
+    machine: Machine,
+    grants: Grants,
+    /// New reasons why a Service is not served in full, with its uid; the caller takes them.
+    pub warnings: Vec<(Key, String, String)>,
     /// What each changed Service had in the kernel before the change.
     before: BTreeMap<Key, Contribution>,
     /// Frontends for UDP that each changed Service had before the change.
@@ -52,7 +54,7 @@ pub struct Plan {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Diff {
     old: Contribution,
-    new: Contribution,
+    pub(super) new: Contribution,
     /// UDP frontends whose flows must go to these endpoints only.
     pub datagrams: BTreeMap<Frontend, BTreeSet<(IpAddr, u16)>>,
 }
@@ -65,8 +67,8 @@ impl Plan {
 
     /// What was received, without anything that was concluded from it.
     pub fn renewed(self) -> Self {
-        let Self { node, services, slices, slice_owner, pods, .. } = self;
-        let mut fresh = Self { node, slices, slice_owner, pods, ..Self::default() };
+        let Self { node, services, slices, slice_owner, pods, machine, .. } = self;
+        let mut fresh = Self { node, slices, slice_owner, pods, machine, ..Self::default() };
         // Claims are made anew by the first check.
         services.into_iter().for_each(|(key, service)| fresh.set_service(&key, Some(service)));
         fresh
@@ -121,10 +123,7 @@ impl Plan {
         if self.pods.get(uid) == pod.as_ref() {
             return;
         }
-        if self.pods_before.is_none() {
-            self.pods_before = Some(self.pod_elements());
-            self.host_datagrams = self.udp_host_ports();
-        }
+        self.touch_pods();
         match pod {
             Some(pod) => self.pods.insert(uid.to_owned(), pod),
             None => self.pods.remove(uid),
@@ -136,18 +135,60 @@ impl Plan {
         self.services.keys().cloned().collect()
     }
 
+    /// The ports on which external addresses and host ports can collide with something else.
+    pub fn exposed_ports(&self) -> BTreeSet<Port> {
+        let ports = self.services.values().filter(|one| !one.external_ips.is_empty()).flat_map(|one| &one.ports);
+        ports.map(|port| (port.protocol, port.port)).chain(self.pod_ports()).collect()
+    }
+
+    fn pod_ports(&self) -> impl Iterator<Item = Port> {
+        self.pods.values().flat_map(|pod| &pod.ports).map(|port| (port.protocol, port.host_port))
+    }
+
+    /// What belongs to the machines now. Node ports and host ports are filled in here.
+    pub fn set_machine(&mut self, mut machine: Machine) {
+        let exposed = self.exposed_ports();
+        machine.host_ports = self.pod_ports().collect();
+        for (key, service) in self.services.iter().filter(|_| !exposed.is_empty()) {
+            let ports = service.ports.iter().filter_map(|port| Some((port.protocol, port.node_port?)));
+            machine.node_ports.extend(ports.filter(|port| exposed.contains(port)).map(|port| (port, key.clone())));
+        }
+        if machine == self.machine {
+            return;
+        }
+        let external = self.services.iter().filter(|(_, service)| !service.external_ips.is_empty());
+        for key in external.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
+            self.touch(&key);
+        }
+        self.touch_pods();
+        self.machine = machine;
+    }
+
+    /// Why Services are not served in full.
+    pub fn notices(&self) -> &BTreeMap<Key, String> {
+        &self.grants.notices
+    }
+
+    /// Host ports of pods on which a process of the host listens.
+    pub fn withheld_host_ports(&self) -> BTreeSet<Port> {
+        let ports = self.pods.values().flat_map(|pod| &pod.ports);
+        ports.filter(|port| self.is_withheld(port)).map(|port| (port.protocol, port.host_port)).collect()
+    }
+
+    fn is_withheld(&self, port: &HostPort) -> bool {
+        self.machine.is_listened((port.protocol, port.host_port), port.host_ip.filter(|ip| !ip.is_unspecified()))
+    }
+
     /// Services whose endpoints on this node load balancers ask for.
     pub fn health(&self) -> Health {
         let asked = self.services.iter().filter_map(|(key, service)| Some((key, service, service.health_port?)));
         let health = asked.map(|(key, service, port)| {
-            let ips: BTreeSet<IpAddr> = service
-                .ports
-                .iter()
-                .flat_map(|port| self.node.families.iter().map(move |family| (port, *family)))
-                .flat_map(|(port, family)| endpoints_of(port, family, self.slices_of(key)))
+            let ips: BTreeSet<IpAddr> = Endpoints::new(service, self.slices_of(key))
+                .all()
                 // Terminating endpoints still get traffic, but the load balancer is to stop sending it.
-                .filter(|(endpoint, _)| endpoint.local && endpoint.ready)
-                .map(|(endpoint, _)| endpoint.ip)
+                .filter(|endpoint| endpoint.local && endpoint.ready)
+                .map(|endpoint| endpoint.ip)
+                .filter(|ip| self.node.families.contains(&Family::of(*ip)))
                 .collect();
             (port, (key.clone(), ips.len()))
         });
@@ -165,19 +206,29 @@ impl Plan {
             return;
         }
         let old = self.contribution(key);
-        if let Some(service) = self.services.get(key) {
-            self.datagrams.extend(
-                frontends(service, &self.node.families)
-                    .into_iter()
-                    .filter(|frontend| frontend.protocol == Protocol::Udp && self.claims.get(frontend) == Some(key)),
-            );
+        if let Some(grant) = self.grants.get(key) {
+            self.datagrams.extend(grant.frontends().filter(|frontend| frontend.protocol == Protocol::Udp));
         }
         self.before.insert(key.clone(), old);
     }
 
+    /// Remembers what the pods have in the kernel, before it changes.
+    fn touch_pods(&mut self) {
+        if self.pods_before.is_none() {
+            self.pods_before = Some(self.pod_elements());
+            self.host_datagrams = self.udp_host_ports();
+        }
+    }
+
     fn contribution(&self, key: &Key) -> Contribution {
-        let Some(service) = self.services.get(key) else { return Contribution::default() };
-        contribution(key, service, self.slices_of(key), &self.node, |frontend| self.claims.get(frontend) == Some(key))
+        let Some((service, grant)) = self.served(key) else { return Contribution::default() };
+        let endpoints = Endpoints::new(service, self.slices_of(key));
+        contribution(key, service, &endpoints, &self.node, grant.endpoints, |frontend| grant.has(frontend))
+    }
+
+    /// A Service that has any frontend.
+    fn served(&self, key: &Key) -> Option<(&Service, &Grant)> {
+        self.services.get(key).zip(self.grants.get(key).filter(|grant| grant.frontends().next().is_some()))
     }
 
     fn slices_of(&self, key: &Key) -> impl Iterator<Item = &Slice> + Clone {
@@ -191,12 +242,7 @@ impl Plan {
 
     /// Settles who owns which frontend and returns what has to change; the changes count as done.
     pub fn take(&mut self) -> Diff {
-        if self.settle_claims() {
-            for key in std::mem::take(&mut self.waiting) {
-                self.touch(&key);
-            }
-            self.settle_claims();
-        }
+        self.settle_claims();
         let mut diff = Diff::default();
         let before = std::mem::take(&mut self.before);
         for (key, old) in before {
@@ -233,49 +279,45 @@ impl Plan {
         diff
     }
 
-    /// Releases the claims of changed Services and hands them out again. True when one became free that another
-    /// Service waits for.
-    fn settle_claims(&mut self) -> bool {
-        let changed: Vec<Key> = self.before.keys().cloned().collect();
-        let held = self.claims.len();
-        let changed_set: BTreeSet<&Key> = changed.iter().collect();
-        self.claims.retain(|_, owner| !changed_set.contains(owner));
-        let released = held - self.claims.len();
-        let mut taken = 0;
-        for key in &changed {
-            let Some(service) = self.services.get(key) else { continue };
-            for frontend in frontends(service, &self.node.families) {
-                match self.claims.entry(frontend) {
-                    std::collections::hash_map::Entry::Vacant(entry) => {
-                        entry.insert(key.clone());
-                        taken += 1;
-                    }
-                    std::collections::hash_map::Entry::Occupied(entry) if entry.get() == key => {}
-                    std::collections::hash_map::Entry::Occupied(entry) => {
-                        tracing::warn!(service = %key, owner = %entry.get(), ?frontend, "address and port belong to another Service");
-                        self.waiting.insert(key.clone());
-                    }
-                }
+    /// Renews the claims of changed Services, oldest first, then of those for which that has made room.
+    fn settle_claims(&mut self) {
+        let mut changed: Vec<Key> = self.before.keys().cloned().collect();
+        changed.sort_by_key(|key| self.services.get(key).map(|service| &service.created));
+        let spent: BTreeMap<&str, usize> =
+            changed.iter().map(|key| (&*key.namespace, self.grants.spent(&key.namespace))).collect();
+        changed.iter().for_each(|key| self.claim(key));
+        for (namespace, before) in spent {
+            if self.grants.spent(namespace) < before {
+                self.grants.starved(namespace).iter().for_each(|key| self.claim(key));
             }
         }
-        !self.waiting.is_empty() && released != taken
+        for key in self.before.keys() {
+            if let Some((notice, service)) = self.grants.settle(key).zip(self.services.get(key)) {
+                self.warnings.push((key.clone(), service.uid.clone(), notice));
+            }
+        }
+    }
+
+    fn claim(&mut self, key: &Key) {
+        self.touch(key);
+        let service = self.services.get(key);
+        let slices = self.slices.get(key).into_iter().flat_map(BTreeMap::values);
+        let endpoints = service.map(|service| Endpoints::new(service, slices));
+        let affected = self.grants.claim(key, service.zip(endpoints.as_ref()), &self.node.families, &self.machine);
+        affected.iter().for_each(|other| self.touch(other));
     }
 
     fn expect_datagrams(&self, key: &Key, diff: &mut Diff) {
-        let Some(service) = self.services.get(key) else { return };
+        let Some((service, grant)) = self.served(key) else { return };
+        let endpoints = Endpoints::new(service, self.slices_of(key));
         for port in service.ports.iter().filter(|port| port.protocol == Protocol::Udp) {
             for family in &self.node.families {
-                let all = endpoints_of(port, *family, self.slices_of(key));
-                let targets: BTreeSet<_> = usable(&all, EndpointScope::Cluster(&self.node))
-                    .into_iter()
-                    .chain(usable(&all, EndpointScope::Node))
-                    .collect();
-                let own = Service { ports: vec![port.clone()], ..service.clone() };
-                for frontend in frontends(&own, &[*family]) {
-                    let ours = self.claims.get(&frontend) == Some(key);
+                let targets: BTreeSet<_> =
+                    endpoints.targets(port, *family, &self.node, grant.endpoints).into_iter().flatten().collect();
+                for frontend in frontends(service, port, &[*family]) {
                     let dns =
                         matches!(frontend.at, FrontendAddress::Cluster(ip) if self.node.cluster_dns.contains(&ip));
-                    if ours && !dns {
+                    if grant.has(&frontend) && !dns {
                         diff.datagrams.insert(frontend, targets.clone());
                     }
                 }
@@ -297,7 +339,7 @@ impl Plan {
         let mut targets = BTreeMap::new();
         for pod in self.pods.values() {
             for ip in pod.ips.iter().filter(|ip| self.node.families.contains(&Family::of(**ip))) {
-                for port in &pod.ports {
+                for port in pod.ports.iter().filter(|port| !self.is_withheld(port)) {
                     let at = match port.host_ip.filter(|ip| !ip.is_unspecified()) {
                         None => FrontendAddress::Node(Family::of(*ip)),
                         Some(at) if Family::of(at) == Family::of(*ip) => FrontendAddress::External(at),
@@ -326,6 +368,15 @@ impl Plan {
                 }
             };
             elements.insert((Family::of(ip), map, key), ElementData::Value(target(ip, to)));
+        }
+        // A listener on one address, such as a resolver on 127.0.0.53, keeps that address: it leads to itself.
+        for (&(protocol, port), bound) in &self.machine.sockets.listeners {
+            for ip in bound.iter().filter(|ip| !ip.is_unspecified()) {
+                if elements.contains_key(&(Family::of(*ip), Map::HostPorts, port_key(protocol, port))) {
+                    let key = (Family::of(*ip), Map::HostPortsByAddress, address_key(*ip, protocol, port));
+                    elements.insert(key, ElementData::Value(target(*ip, port)));
+                }
+            }
         }
         let ips = self.pods.values().flat_map(|pod| &pod.ips);
         for ip in ips.filter(|ip| self.node.families.contains(&Family::of(**ip))) {

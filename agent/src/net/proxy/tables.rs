@@ -323,7 +323,9 @@ impl Settings {
         node_ports.extend(port_key().0);
         node_ports.push(Expr::VerdictMap(0, Map::NodePorts.name().into()));
         let rewrite = |map: Map| [Expr::Map(0, map.name().into(), 0), Expr::Dnat(0, address_registers(self.family))];
-        let (mut host_address, _) = address_key(self.family);
+        // A pod chooses its `hostIP` freely: it must not take an address that is not the node's.
+        let mut host_address = self.to_node();
+        host_address.extend(address_key(self.family).0);
         host_address.extend(rewrite(Map::HostPortsByAddress));
         let mut host_port = self.to_node();
         host_port.extend(port_key().0);

@@ -82,7 +82,8 @@ fn pods_work_behind_a_firewall(instance: &'static str, iptables: &str, ip6tables
     run(iptables, "-D FORWARD 2");
     until("the rule is back", || run(iptables, "-S") == complete);
     shutdown.cancel();
-    world.node.run(move || crate::net::firewall::remove(instance).unwrap());
+    let folder = world.config.agent_dir.clone();
+    world.node.run(move || crate::net::firewall::remove(instance, &folder).unwrap());
     assert_eq!([iptables, ip6tables].map(|program| run(program, "-S")), before);
 }
 

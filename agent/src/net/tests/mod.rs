@@ -10,6 +10,7 @@
 //! | `announce` | addresses of load balancers |
 //! | `policy_cluster`, `policy`, `cyclonus` | NetworkPolicies: the harness, our stories, the cases of cyclonus |
 //! | `firewall` | hosts whose iptables drop |
+//! | `hosts` | VPNs, foreign networks, refused tables, the probes of `status` |
 //! | `figures` | what large clusters cost |
 
 mod announce;
@@ -18,6 +19,7 @@ mod cyclonus;
 mod dns;
 mod figures;
 mod firewall;
+mod hosts;
 mod lifecycle;
 mod node;
 mod policy;
@@ -30,7 +32,7 @@ use super::proxy::Input;
 use super::*;
 use coracle_apimachinery::client::watch::{Event, RawObject};
 use node::{Host, World};
-use space::Space;
+pub(super) use space::Space;
 
 const NODE: &str = "192.0.2.1";
 const CLIENT: &str = "192.0.2.2";
@@ -47,10 +49,11 @@ pub fn config(instance: &str, name: &str, directory: &std::path::Path) -> Networ
         cluster_dns: vec!["10.43.0.10".parse().unwrap()],
         cluster_domain: "cluster.local".into(),
         backend: OverlayBackend::Vxlan,
+        findings: crate::findings::Findings::default(),
     }
 }
 
-fn is_root() -> bool {
+pub(super) fn is_root() -> bool {
     let root = nix::unistd::geteuid().is_root();
     if !root {
         eprintln!("skipped: needs root");

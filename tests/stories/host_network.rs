@@ -1,0 +1,39 @@
+//! Machines with networks and firewalls of their own: the start is refused, or `coracle status` names the cause.
+
+use crate::assert_eventually;
+use crate::harness::{Host, Server, binary, run};
+
+#[test]
+fn a_lan_in_the_pod_range_is_refused_before_anything_is_stored() {
+    let (host, folder) = (Host::new(), tempfile::tempdir().unwrap());
+    run(host.command("ip").args(["address", "add", "10.42.0.1/24", "dev", "eth0"]));
+    let mut command = host.command("timeout");
+    command.arg("20").arg(binary()).args(["server", "--config", "/dev/null", "--data-dir"]).arg(folder.path());
+    let output = command.arg("--write-kubeconfig").arg(folder.path().join("kubeconfig")).output().unwrap();
+    let has_stored = folder.path().join("server").exists();
+    run(host.command(binary()).args(["uninstall", "--data-dir"]).arg(folder.path()));
+    let refusal = String::from_utf8_lossy(&output.stderr);
+    assert!(refusal.contains("10.42.0.1/24 on eth0 overlaps --cluster-cidr 10.42.0.0/16"), "{refusal}");
+    assert!(!has_stored);
+}
+
+#[test]
+fn status_sends_probes_and_prints_the_rules_that_a_firewall_needs() {
+    let server = Server::start(&[]);
+    let nft = |script: &str| run(server.host.command("nft").arg(script));
+    let status = |wanted: &str| {
+        let text = server.coracle(&["status"]);
+        if text.contains(wanted) { Ok(text) } else { Err(text) }
+    };
+    nft("add table inet own; add chain inet own input { type filter hook input priority 0; policy drop; }; \
+         add rule inet own input iifname lo accept");
+    let text = assert_eventually!(60, "the probes fail", status("does not reach the cluster's DNS"));
+    let rule = "insert rule inet own input ip saddr 10.42.0.0/16 accept";
+    assert!(
+        text.contains("does not reach the Service kubernetes") && text.contains(&format!("`nft {rule}`")),
+        "{text}"
+    );
+    nft(rule);
+    let text = server.coracle(&["status"]);
+    assert!(!text.contains("does not reach"), "{text}");
+}
