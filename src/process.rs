@@ -22,6 +22,7 @@ pub fn restart() -> anyhow::Result<()> {
     let mut args = std::env::args_os();
     let name = args.next().unwrap_or_else(|| "coracle".into());
     tracing::info!("restarting");
+    coracle_apimachinery::quarantine::close();
     let error = std::process::Command::new("/proc/self/exe").arg0(name).args(args).exec();
     Err(error).context("restart")
 }

@@ -4,8 +4,10 @@
 //! | module | what it holds |
 //! | --- | --- |
 //! | [`agent`] | [`run`]: puts the parts below together |
+//! | [`machine_check`], `startup` | trials of the machine; a NotReady node with the cause while it cannot start |
 //! | [`config`] | [`AgentConfig`], what the command line decided for this node |
 //! | [`findings`] | lasting faults of this machine, for the Node's condition and `coracle status` |
+//! | [`quarantine`] | sets up the marks by which objects that end the process are set aside |
 //! | [`instance`] | the names that keep two instances on one machine apart |
 //! | [`join`] | becoming a member: token, client certificate, renewal |
 //! | [`servers`] | the servers of the cluster: where they are, connections to them, the API over whichever is well |
@@ -37,11 +39,14 @@ pub mod instance;
 pub mod join;
 pub mod kubelet;
 pub mod link;
+pub mod machine_check;
 pub mod malloc;
 pub mod net;
+pub mod quarantine;
 pub mod registry;
 pub mod runtime;
 pub mod servers;
+mod startup;
 pub mod tls;
 pub mod tree;
 pub mod volume;

@@ -15,6 +15,7 @@ use hyper_util::rt::TokioIo;
 use parking_lot::RwLock;
 use tokio::sync::watch;
 
+use super::node_streams::NodeStreams;
 use super::protocols::Handler;
 use crate::webhook::{Pod, PodNetwork, Stream};
 
@@ -28,6 +29,7 @@ pub struct NodeLinks {
 struct Inner {
     nodes: RwLock<HashMap<String, Entry>>,
     next: AtomicU64,
+    streams: NodeStreams,
     /// Changes when a node comes or goes.
     changes: watch::Sender<u64>,
 }
@@ -43,6 +45,11 @@ impl NodeLinks {
     #[must_use]
     pub fn get(&self, node: &str) -> Option<NodeLink> {
         self.inner.nodes.read().get(node).map(|entry| entry.link.clone())
+    }
+
+    /// The streams that are open to pods.
+    pub(super) fn streams(&self) -> &NodeStreams {
+        &self.inner.streams
     }
 
     /// Names of the nodes that can be reached, in order.
@@ -114,6 +121,8 @@ impl PodNetwork for NodeLinks {
         async move {
             let Pod { node, namespace, name } = pod;
             let link = self.get(node).ok_or_else(|| format!("no connection to node {node:?}"))?;
+            // Webhooks and proxied requests to a namespace count as one user.
+            let permit = self.streams().open(node, namespace, "").map_err(|error| error.to_string())?;
             let request = Request::get(format!("/portForward/{namespace}/{name}?port={port}"))
                 .header(header::HOST, "node")
                 .header(header::CONNECTION, "Upgrade")
@@ -125,7 +134,7 @@ impl PodNetwork for NodeLinks {
                 return Err(format!("node {node:?} answered {}", response.status()));
             }
             let stream = hyper::upgrade::on(&mut response).await.map_err(|error| error.to_string())?;
-            Ok(Box::new(TokioIo::new(stream)) as Box<dyn Stream>)
+            Ok(Box::new(permit.attach(TokioIo::new(stream))) as Box<dyn Stream>)
         }
         .boxed()
     }

@@ -50,7 +50,7 @@ struct CronJobs {
 pub fn due(schedule: &Schedule, spec: &CronJobSpec, since: Timestamp, now: Timestamp) -> Option<(Timestamp, bool)> {
     let mut earliest = since;
     if let Some(deadline) = spec.starting_deadline_seconds {
-        earliest = earliest.max(now - jiff::SignedDuration::from_secs(deadline));
+        earliest = earliest.max(now.checked_sub(jiff::SignedDuration::from_secs(deadline)).unwrap_or(earliest));
     }
     let (mut last, mut count) = (None, 0u32);
     let mut time = schedule.next(earliest)?;
@@ -163,7 +163,7 @@ impl CronJobs {
                 "too many missed start times. Set or decrease .spec.startingDeadlineSeconds or check clock skew";
             self.record(object, EventType::Warning, "TooManyMissedTimes", message.to_owned());
         }
-        let late = spec.starting_deadline_seconds.is_some_and(|allowed| time.as_second() + allowed < now.as_second());
+        let late = spec.starting_deadline_seconds.is_some_and(|allowed| allowed < now.as_second() - time.as_second());
         if late {
             let when = jiff::fmt::strtime::format("%a, %d %b %Y %H:%M:%S UTC", time).unwrap_or_default();
             self.record(

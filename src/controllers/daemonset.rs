@@ -20,7 +20,7 @@ use k8s_openapi::api::core::v1::{
 use super::workload::history::{self, REVISION_HASH};
 use super::workload::owner::claim_all;
 use super::workload::template::{PodName, controller_reference, pod};
-use super::workload::{next_available, scaled};
+use super::workload::{next_available, pace, scaled};
 use coracle_scheduler::pod_info::PodInfo;
 
 /// Most pods created in one go.
@@ -362,7 +362,7 @@ impl DaemonSets {
         let bodies: Vec<serde_json::Value> = plan
             .create
             .iter()
-            .take(BURST)
+            .take(pace::allowed(&self.events, &DAEMON_SETS, object, &self.pods, plan.create.len().min(BURST)))
             .map(|node| pod(&pinned(template, node), PodName::Prefix(object.key.name()), namespace, &owner))
             .collect::<Result<_, _>>()?;
         let mut failure = None;

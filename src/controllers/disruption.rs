@@ -32,7 +32,7 @@ pub fn start(term: &Term) {
         .collect();
     let api = term.api("disruption-controller");
     let subscriptions = vec![enqueue_self(&queue, &budgets), enqueue_budgets(&queue, &budgets, &pods)];
-    let needs: Vec<Arc<Informer>> = owners.iter().cloned().chain([budgets.clone(), pods.clone()]).collect();
+    let needs: Vec<Arc<Informer>> = [budgets.clone(), pods.clone()].into_iter().chain(owners.iter().cloned()).collect();
     let reconcile =
         Arc::new(Disruption { events: term.recorder.events(&api, "controllermanager"), api, budgets, pods, owners });
     term.start(Controller { name: "disruption", queue, concurrency: 4, needs, subscriptions, reconcile });
@@ -161,7 +161,7 @@ impl Disruption {
 
     /// Replicas that the controllers of the pods ask for; a pod without one counts itself.
     fn scale(&self, pods: &[&Arc<Object>]) -> Result<i32, serde_json::Error> {
-        let (mut seen, mut total) = (HashSet::new(), 0);
+        let (mut seen, mut total) = (HashSet::new(), 0_i64);
         for pod in pods {
             let Some(owner) = pod.controller() else {
                 total += 1;
@@ -172,12 +172,12 @@ impl Disruption {
                 top = self.find(&above.kind, pod.key.namespace(), &above.name).or(top);
             }
             match top {
-                Some(top) if seen.insert(top.uid.clone()) => total += replicas(&top)?,
+                Some(top) if seen.insert(top.uid.clone()) => total += i64::from(replicas(&top)?),
                 Some(_) => {}
                 None => total += 1,
             }
         }
-        Ok(total)
+        Ok(i32::try_from(total).unwrap_or(i32::MAX))
     }
 
     fn find(&self, kind: &str, namespace: &str, name: &str) -> Option<Arc<Object>> {
@@ -205,8 +205,9 @@ fn replicas(object: &Object) -> Result<i32, serde_json::Error> {
 
 /// Pods whose eviction was allowed and that have not gone yet.
 fn still_disrupted(old: &PodDisruptionBudgetStatus, pods: &[Arc<Object>], now: Timestamp) -> BTreeMap<String, Time> {
+    let present: HashSet<&str> = pods.iter().filter(|pod| pod.deleting.is_none()).map(|pod| pod.key.name()).collect();
     let waiting = old.disrupted_pods.iter().flatten().filter(|(name, since)| {
-        let there = pods.iter().any(|pod| pod.key.name() == name.as_str() && pod.deleting.is_none());
+        let there = present.contains(name.as_str());
         there && since.0.as_second() + DISRUPTED_FOR > now.as_second()
     });
     waiting.map(|(name, since)| (name.clone(), since.clone())).collect()

@@ -128,7 +128,8 @@ impl TaintEviction {
             return Ok(Next::Done);
         };
         let since = self.since(&pod);
-        let due = since + allowed;
+        // Later than any clock can hold.
+        let Some(due) = since.checked_add(allowed) else { return Ok(Next::Done) };
         let now = Instant::now();
         if due > now {
             return Ok(Next::After(due - now));

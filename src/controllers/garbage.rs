@@ -52,6 +52,12 @@ struct Graph {
 }
 
 impl Graph {
+    /// A key is the uid of an object in its namespace, so that namespaces take turns.
+    fn enqueue(&self, queue: &Queue, uids: &[Uid]) {
+        let keys = uids.iter().filter_map(|uid| Some(Key::new(self.nodes.get(uid)?.key.namespace(), uid)));
+        keys.for_each(|key| queue.add(key));
+    }
+
     /// Takes in a change; answers the uids to check.
     fn apply(&mut self, resource: &Arc<Resource>, delta: &Delta) -> Vec<Uid> {
         let mut wake = Vec::new();
@@ -230,8 +236,9 @@ fn watch(
         }
         let (queue, graph, shared) = (queue.clone(), graph.clone(), Arc::new(resource.clone()));
         let subscription = informers.metadata_of(resource).subscribe(move |delta| {
-            let wake = graph.lock().apply(&shared, delta);
-            wake.iter().for_each(|uid| queue.add(Key::new("", uid)));
+            let mut graph = graph.lock();
+            let wake = graph.apply(&shared, delta);
+            graph.enqueue(&queue, &wake);
         });
         watched.insert(resource.clone(), subscription);
     }
@@ -253,8 +260,9 @@ async fn complete(
             tracing::warn!(%resource, "garbage collection goes on without a list of this resource");
         }
     }
-    let wake = graph.lock().completed();
-    wake.iter().for_each(|uid| queue.add(Key::new("", uid)));
+    let mut graph = graph.lock();
+    let wake = graph.completed();
+    graph.enqueue(queue, &wake);
 }
 
 struct Garbage {

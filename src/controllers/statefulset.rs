@@ -19,7 +19,10 @@ use self::claims::claim_name;
 use super::workload::history::{self, History, REVISION_HASH};
 use super::workload::owner::claim_all;
 use super::workload::template::{PodName, controller_reference, pod};
-use super::workload::{next_available, scaled};
+use super::workload::{next_available, pace, scaled};
+
+/// Pods and claims that one pass creates at most.
+const BURST: usize = 500;
 
 /// Starts the loop.
 pub fn start(term: &Term) {
@@ -107,7 +110,7 @@ pub fn plan(desired: &Desired, members: &[Member]) -> Vec<Change> {
         match by_ordinal.get(&ordinal) {
             None => {
                 changes.push(Change::Create { ordinal, updated: !wants_current(desired, ordinal) });
-                if desired.ordered {
+                if desired.ordered || changes.len() >= BURST {
                     return changes;
                 }
             }
@@ -155,7 +158,7 @@ fn update(desired: &Desired, members: &BTreeMap<i32, &Member>, range: std::ops::
     let missing = |member: &&Member| member.terminating || !member.available;
     let unavailable = members.range(range.clone()).filter(|(_, member)| missing(member)).count();
     let mut budget = desired.max_unavailable - i32::try_from(unavailable).unwrap_or(i32::MAX);
-    let from = desired.start + desired.partition.unwrap_or(0);
+    let from = desired.start.saturating_add(desired.partition.unwrap_or(0));
     for (ordinal, member) in members.range(range).rev().filter(|(ordinal, _)| **ordinal >= from) {
         let outdated = member.revision != desired.update && !member.terminating;
         // One that does not become ready is replaced whatever the budget, else a bad revision could never be left.
@@ -174,8 +177,8 @@ fn update(desired: &Desired, members: &BTreeMap<i32, &Member>, range: std::ops::
 fn wants_current(desired: &Desired, ordinal: i32) -> bool {
     desired.rolling
         && match desired.partition {
-            None => ordinal < desired.start + desired.current_replicas,
-            Some(partition) => ordinal < desired.start + partition,
+            None => ordinal < desired.start.saturating_add(desired.current_replicas),
+            Some(partition) => ordinal < desired.start.saturating_add(partition),
         }
 }
 
@@ -226,7 +229,11 @@ impl StatefulSets {
         if object.deleting.is_none() {
             self.keep_claims_owned(&object, spec, &desired).await?;
             let changes = plan(&desired, &self.members(&object, min_ready));
-            for change in changes {
+            let is_creation = |change: &Change| matches!(change, Change::Create { .. });
+            let claims = spec.volume_claim_templates.as_ref().map_or(0, Vec::len);
+            let wanted = changes.iter().filter(|change| is_creation(change)).count().min(BURST.div_ceil(1 + claims));
+            let mut allowed = 0..pace::allowed(&self.events, &STATEFUL_SETS, &object, &self.pods, wanted);
+            for change in changes.into_iter().filter(|change| !is_creation(change) || allowed.next().is_some()) {
                 result = self.apply(&change, &object, spec, &desired, &history).await;
                 if result.is_err() {
                     break;
@@ -374,26 +381,22 @@ fn with_identity(
     let pod = template.spec.get_or_insert_default();
     pod.hostname = Some(name);
     pod.subdomain = spec.service_name.clone().filter(|name| !name.is_empty());
-    let volumes = pod.volumes.get_or_insert_default();
+    let claims = spec.volume_claim_templates.iter().flatten();
+    let mut names = HashSet::new();
+    let claims =
+        claims.map(|claim| claim.metadata.name.as_deref().unwrap_or_default()).filter(|name| names.insert(*name));
+    let volume = |name: &str| Volume {
+        persistent_volume_claim: Some(PersistentVolumeClaimVolumeSource {
+            claim_name: claim_name(name, set, ordinal),
+            read_only: Some(false),
+        }),
+        name: name.to_owned(),
+        ..Volume::default()
+    };
     // Claims come first, as upstream.
-    for claim in spec.volume_claim_templates.iter().flatten().rev() {
-        let volume = claim.metadata.name.clone().unwrap_or_default();
-        volumes.retain(|present| present.name != volume);
-        volumes.insert(
-            0,
-            Volume {
-                persistent_volume_claim: Some(PersistentVolumeClaimVolumeSource {
-                    claim_name: claim_name(&volume, set, ordinal),
-                    read_only: Some(false),
-                }),
-                name: volume,
-                ..Volume::default()
-            },
-        );
-    }
-    if volumes.is_empty() {
-        pod.volumes = None;
-    }
+    let mut volumes: Vec<Volume> = claims.map(volume).collect();
+    volumes.extend(pod.volumes.take().into_iter().flatten().filter(|own| !names.contains(own.name.as_str())));
+    pod.volumes = Some(volumes).filter(|volumes| !volumes.is_empty());
     template
 }
 
@@ -453,5 +456,13 @@ mod tests {
         // Below the partition the old revision is made again.
         let lost = Desired { partition: Some(2), ..desired(3) };
         assert_eq!(plan(&lost, &[]), [Change::Create { ordinal: 0, updated: false }]);
+    }
+
+    #[test]
+    fn a_parallel_set_of_any_size_plans_one_burst() {
+        let parallel = |replicas| Desired { ordered: false, ..desired(replicas) };
+        assert_eq!([500, 501, 2_000_000].map(|replicas| plan(&parallel(replicas), &[]).len()), [500; 3]);
+        let last = Desired { start: i32::MAX - 1, partition: Some(i32::MAX), ..parallel(i32::MAX) };
+        assert_eq!(plan(&last, &[]), [Change::Create { ordinal: i32::MAX - 1, updated: false }]);
     }
 }

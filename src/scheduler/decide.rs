@@ -51,6 +51,9 @@ pub fn decide(world: &ClusterSnapshot, nominations: &Nominations, pod: &PodInfo,
             "spec.resourceClaims: this scheduler allocates no devices (dynamic resource allocation)".to_owned();
         return Decision::Unschedulable { message, plugins: HashSet::new(), preemption: None, nominated: None };
     }
+    if let Some(message) = pod.rules.as_ref().and_then(|rules| rules.exceeded.clone()) {
+        return Decision::Unschedulable { message, plugins: HashSet::new(), preemption: None, nominated: None };
+    }
     if let Some(obstacle) = volumes::obstacle(world, pod) {
         let preempting = format!("preemption: {}", unhelpful(all, all));
         let message = format!("0/{all} nodes are available: {obstacle}. {preempting}");

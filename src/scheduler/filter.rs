@@ -129,8 +129,8 @@ fn affinity(pod: &PodInfo, node: &Node) -> Result<(), Rejection> {
 }
 
 fn ports(pod: &PodInfo, node: &Node) -> Result<(), Rejection> {
-    let taken = |port| node.pods.iter().flat_map(|other| &other.host_ports).any(|other| other.conflicts(port));
-    if pod.host_ports.iter().any(taken) {
+    let mut taken = node.pods.iter().flat_map(|other| &other.host_ports);
+    if !pod.host_ports.is_empty() && taken.any(|port| port.conflicts_with_any(&pod.host_ports)) {
         let reason = "node(s) didn't have free ports for the requested pod ports";
         return Err(Rejection::new(Plugin::NodePorts, reason, false));
     }

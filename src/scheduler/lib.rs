@@ -6,6 +6,7 @@
 //! | module | what it holds |
 //! | --- | --- |
 //! | [`pod_info`] | a pod as the scheduler sees it |
+//! | [`limits`] | what one pod may cost |
 //! | [`queue`] | pods that wait: to be tried, for a backoff, for a change |
 //! | [`world`] | nodes and what is on them, assumed pods included |
 //! | [`decide`] | where a pod goes, or why nowhere |
@@ -24,6 +25,7 @@ pub mod csi;
 pub mod decide;
 pub mod filter;
 pub mod interpod;
+pub mod limits;
 pub mod metrics;
 pub mod pod_info;
 pub mod preempt;

@@ -53,11 +53,15 @@ impl Resources {
 
     /// Takes away.
     pub fn subtract(&mut self, other: &Resources) {
-        self.milli_cpu -= other.milli_cpu;
-        self.memory -= other.memory;
-        self.ephemeral_storage -= other.ephemeral_storage;
+        let less = |sum: i64, amount: i64| sum.saturating_sub(amount).max(0);
+        self.milli_cpu = less(self.milli_cpu, other.milli_cpu);
+        self.memory = less(self.memory, other.memory);
+        self.ephemeral_storage = less(self.ephemeral_storage, other.ephemeral_storage);
         for (name, amount) in &other.scalars {
-            *self.scalars.entry(name.clone()).or_default() -= amount;
+            match less(self.scalars.get(name).copied().unwrap_or(0), *amount) {
+                0 => self.scalars.remove(name),
+                rest => self.scalars.insert(name.clone(), rest),
+            };
         }
     }
 }
@@ -74,6 +78,19 @@ pub struct HostPort {
 }
 
 impl HostPort {
+    fn order(&self) -> (i32, &str, &str) {
+        (self.port, &self.protocol, &self.ip)
+    }
+
+    /// Whether it conflicts with one of a pod's [`PodInfo::host_ports`].
+    pub fn conflicts_with_any(&self, sorted: &[HostPort]) -> bool {
+        // The first with the same port conflicts with a wildcard; the others are those that conflict with one address.
+        ["", &self.ip, "0.0.0.0", "::"].into_iter().any(|ip| {
+            let at = sorted.partition_point(|other| other.order() < (self.port, &*self.protocol, ip));
+            sorted.get(at).is_some_and(|other| self.conflicts(other))
+        })
+    }
+
     /// Whether two pods on one node cannot have both.
     pub fn conflicts(&self, other: &HostPort) -> bool {
         let everywhere = |ip: &str| ip == "0.0.0.0" || ip == "::";
@@ -101,6 +118,7 @@ impl PodTerm {
         if namespaces.is_empty() && term.namespace_selector.is_none() {
             namespaces.push(pod.metadata.namespace.as_deref().unwrap_or_default().into());
         }
+        namespaces.sort_unstable();
         let selector = Selector::of_label_selector(term.label_selector.as_ref());
         PodTerm {
             selector: selector.map(|selector| {
@@ -115,7 +133,7 @@ impl PodTerm {
 
     /// Whether a pod is one the term speaks of. `namespace_labels` are those of the pod's namespace.
     pub fn matches(&self, pod: &PodInfo, namespace_labels: &Labels) -> bool {
-        let in_namespace = self.namespaces.iter().any(|name| **name == *pod.key.namespace())
+        let in_namespace = self.namespaces.binary_search_by(|name| (**name).cmp(pod.key.namespace())).is_ok()
             || self.namespace_selector.as_ref().is_some_and(|selector| selector.matches(namespace_labels));
         in_namespace && self.selector.as_ref().is_some_and(|selector| selector.matches(&pod.labels))
     }
@@ -127,9 +145,9 @@ fn with_label_keys(
     matching: Option<&Vec<String>>,
     mismatching: Option<&Vec<String>>,
 ) -> Selector {
-    let labels = Labels::from_map(pod.metadata.labels.as_ref());
+    let labels = pod.metadata.labels.as_ref();
     let requirement = |key: &String, operator| {
-        Some(Requirement { key: key.as_str().into(), operator, values: vec![labels.get(key)?.into()] })
+        Some(Requirement { key: key.as_str().into(), operator, values: vec![labels?.get(key)?.as_str().into()] })
     };
     let matching = matching.into_iter().flatten().filter_map(|key| requirement(key, Operator::In));
     let mismatching = mismatching.into_iter().flatten().filter_map(|key| requirement(key, Operator::NotIn));
@@ -189,6 +207,8 @@ pub struct Rules {
     pub claims: Vec<Key>,
     /// It has `spec.resourceClaims`.
     pub wants_devices: bool,
+    /// The limit that the pod passes; it then has no rules about other pods.
+    pub exceeded: Option<String>,
 }
 
 /// A pod as the scheduler sees it.
@@ -225,6 +245,7 @@ pub struct PodInfo {
     /// Tolerations.
     pub tolerations: Vec<Toleration>,
     /// Ports taken on the node.
+    /// Sorted by port, protocol and address.
     pub host_ports: Vec<HostPort>,
     /// Images of its containers.
     pub images: Vec<Box<str>>,
@@ -306,6 +327,11 @@ fn rules(spec: &PodSpec, pod: &Pod) -> Option<Rules> {
         let preferred = node.preferred_during_scheduling_ignored_during_execution.iter().flatten();
         rules.node_preferred = preferred.map(|term| NodeTerm::new(&term.preference, term.weight)).collect();
     }
+    // Node affinity stays: a DaemonSet chooses its nodes by it.
+    rules.exceeded = super::limits::exceeded(spec);
+    if rules.exceeded.is_some() {
+        return Some(rules);
+    }
     if let Some(together) = affinity.and_then(|affinity| affinity.pod_affinity.as_ref()) {
         let required = together.required_during_scheduling_ignored_during_execution.iter().flatten();
         rules.affinity = required.map(|term| PodTerm::new(term, pod, 0)).collect();
@@ -345,7 +371,7 @@ fn host_ports(spec: &PodSpec) -> Vec<HostPort> {
         .containers
         .iter()
         .chain(spec.init_containers.iter().flatten().filter(|init| init.restart_policy.as_deref() == Some("Always")));
-    containers
+    let mut ports: Vec<HostPort> = containers
         .flat_map(|container| container.ports.iter().flatten())
         .filter_map(|port| {
             Some(HostPort {
@@ -354,7 +380,9 @@ fn host_ports(spec: &PodSpec) -> Vec<HostPort> {
                 port: port.host_port.filter(|port| *port > 0)?,
             })
         })
-        .collect()
+        .collect();
+    ports.sort_by(|a, b| a.order().cmp(&b.order()));
+    ports
 }
 
 #[cfg(test)]
@@ -367,5 +395,14 @@ mod tests {
         assert!(port("0.0.0.0").conflicts(&port("10.0.0.1")));
         assert!(!port("10.0.0.2").conflicts(&port("10.0.0.1")));
         assert!(!port("10.0.0.1").conflicts(&HostPort { protocol: "UDP".into(), ..port("10.0.0.1") }));
+    }
+
+    #[test]
+    fn a_conflict_is_found_among_sorted_ports() {
+        let port = |ip: &str, port| HostPort { ip: ip.into(), protocol: "TCP".into(), port };
+        let sorted = [port("10.0.0.1", 80), port("10.0.0.3", 80), port("10.0.0.1", 81), port("::", 81)];
+        let taken = |ip, number| port(ip, number).conflicts_with_any(&sorted);
+        assert!(taken("10.0.0.3", 80) && taken("0.0.0.0", 80) && taken("10.0.0.2", 81));
+        assert!(!taken("10.0.0.2", 80) && !taken("0.0.0.0", 79) && !taken("::", 82));
     }
 }

@@ -67,8 +67,8 @@ enum QueueState {
     Taken,
 }
 
-/// Higher priority first, then who waits longer.
-type Rank = (Reverse<i32>, u64);
+/// Priority, namespace and arrival. Namespaces take turns within a priority, so that the pods of one do not delay those of another.
+type Rank = (Reverse<i32>, Box<str>, u64);
 
 struct Entry {
     pod: Arc<PodInfo>,
@@ -81,7 +81,7 @@ struct Entry {
 
 impl Entry {
     fn active(&self) -> QueueState {
-        QueueState::Active((Reverse(self.pod.priority), self.arrival))
+        QueueState::Active((Reverse(self.pod.priority), self.pod.key.namespace().into(), self.arrival))
     }
 
     fn backoff_end(&self) -> Instant {
@@ -108,13 +108,25 @@ struct Order {
     /// The unschedulable ones by who rejected them, and their number.
     rejected: HashMap<Option<Plugin>, HashSet<Box<str>>>,
     unschedulable: usize,
+    /// The namespace that had the last turn.
+    last: Box<str>,
 }
 
 impl Order {
+    /// The active pod whose turn it is.
+    fn next_active(&mut self) -> Option<Box<str>> {
+        let first = self.active.first_key_value()?;
+        let priority = first.0.0;
+        let later = self.active.range((priority, self.last.clone(), u64::MAX)..).next();
+        let (rank, uid) = later.filter(|(rank, _)| rank.0 == priority).unwrap_or(first);
+        self.last.clone_from(&rank.1);
+        Some(uid.clone())
+    }
+
     fn insert(&mut self, entry: &Entry) {
         let uid = || entry.pod.uid.clone();
         match &entry.place {
-            QueueState::Active(rank) => drop(self.active.insert(*rank, uid())),
+            QueueState::Active(rank) => drop(self.active.insert(rank.clone(), uid())),
             QueueState::Backoff { until, is_skippable } => {
                 self.due.insert((*until, entry.arrival), uid());
                 self.skippable.extend(is_skippable.then(|| ((*until, entry.arrival), uid())));
@@ -202,7 +214,7 @@ impl SchedulingQueue {
             let uid = due.remove();
             self.activate(&uid);
         }
-        let uid = self.order.active.values().chain(self.order.skippable.values()).next()?.clone();
+        let uid = self.order.next_active().or_else(|| self.order.skippable.values().next().cloned())?;
         let entry = self.enter(&uid, |_| QueueState::Taken)?;
         entry.attempts += 1;
         entry.first_try.get_or_insert(now);
@@ -366,5 +378,17 @@ mod tests {
         queue.unschedulable("g", HashSet::from([Plugin::NodePorts]), start);
         assert_eq!(popped(&mut queue, start + Duration::from_secs(299)), None);
         assert_eq!(popped(&mut queue, start + MAX_UNSCHEDULABLE_DELAY), Some("g".to_owned()));
+    }
+
+    #[test]
+    fn namespaces_take_turns_within_a_priority() {
+        let now = Instant::now();
+        let mut queue = SchedulingQueue::default();
+        for (name, namespace, priority) in
+            [("a", "busy", 1), ("b", "busy", 1), ("c", "busy", 1), ("d", "quiet", 1), ("e", "z", 0)]
+        {
+            queue.put(pod(name, json!({"metadata": {"namespace": namespace}, "spec": {"priority": priority}})), now);
+        }
+        assert_eq!(std::iter::from_fn(|| popped(&mut queue, now)).collect::<Vec<_>>(), ["a", "d", "b", "c", "e"]);
     }
 }

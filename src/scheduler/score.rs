@@ -69,9 +69,9 @@ fn preferred(pod: &PodInfo, node: &Node) -> i64 {
 }
 
 fn least_allocated(pod: &PodInfo, node: &Node) -> i64 {
-    let free = |used: i64, all: i64| if all == 0 || used > all { 0 } else { (all - used) * MAX / all };
-    let cpu = free(node.estimated.0 + pod.estimated.0, node.allocatable.milli_cpu);
-    let memory = free(node.estimated.1 + pod.estimated.1, node.allocatable.memory);
+    let free = |used: i64, all: i64| if all == 0 || !(0..=all).contains(&used) { 0 } else { (all - used) * MAX / all };
+    let cpu = free(node.estimated.0.saturating_add(pod.estimated.0), node.allocatable.milli_cpu);
+    let memory = free(node.estimated.1.saturating_add(pod.estimated.1), node.allocatable.memory);
     (cpu + memory) / 2
 }
 

@@ -10,6 +10,7 @@ use coracle_apimachinery::client::resource::{
     POD_DISRUPTION_BUDGETS, PODS, STORAGE_CLASSES,
 };
 use coracle_apimachinery::client::{Api, ApiError, Informer, Informers, Object, PatchKind, Resource};
+use coracle_apimachinery::quarantine::{self, Verdict, Work};
 use coracle_controller_runtime::{EventType, Events, Term};
 use futures::future::{BoxFuture, FutureExt, join_all};
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -31,6 +32,8 @@ use super::{metrics, volumes};
 
 /// Name that pods ask for in `spec.schedulerName`.
 const NAME: &str = "default-scheduler";
+/// The scheduler in [`quarantine`].
+const COMPONENT: &str = "scheduler";
 /// Decisions in a row before others get their turn on this thread.
 const TURN: usize = 32;
 
@@ -88,6 +91,7 @@ async fn run(informers: Arc<Informers>, api: Api, events: Events) {
         informer.subscribe(move |delta| drop(sender.send((source, delta.clone()))))
     });
     let pods = informers.of(&PODS);
+    let _reports = quarantine::Reports(COMPONENT);
     let mut scheduler = Scheduler {
         api,
         events,
@@ -149,6 +153,19 @@ struct Scheduler {
 }
 
 impl Scheduler {
+    /// Observes a pod unless it is set aside, and then forgets it.
+    fn observe_marked(&mut self, delta: &Delta) -> Result<(), serde_json::Error> {
+        let Some(pod) = delta.latest() else { return Ok(()) };
+        let work = Work { component: COMPONENT, key: pod.key.as_str() };
+        let version = || delta.new.as_deref().map(quarantine::version_of).unwrap_or_default();
+        let Verdict::SetAside(message) = work.check(version) else { return work.run(|| self.observe_pod(delta)) };
+        if let Some(message) = message {
+            self.events.record(&PODS, pod, EventType::Warning, quarantine::REASON, message);
+        }
+        self.forget_pod(&pod.uid);
+        Ok(())
+    }
+
     fn has_work(&mut self) -> bool {
         self.queue.has_active()
     }
@@ -163,7 +180,7 @@ impl Scheduler {
 
     fn observe(&mut self, source: Source, delta: &Delta) {
         let result = match source {
-            Source::Pod => self.observe_pod(delta),
+            Source::Pod => self.observe_marked(delta),
             Source::Node => self.observe_node(delta),
             Source::Namespace => self.observe_namespace(delta),
             Source::Claim | Source::Volume | Source::Class | Source::CsiNode | Source::CsiDriver | Source::Capacity => {
@@ -330,7 +347,9 @@ impl Scheduler {
     fn schedule_one(&mut self) -> bool {
         let Some(pod) = self.queue.pop(Instant::now()) else { return false };
         let begin = std::time::Instant::now();
-        let decision = decide(&self.world, &self.nominations, &pod, &mut self.last_node);
+        let work = Work { component: COMPONENT, key: pod.key.as_str() };
+        let decision = work.run(|| decide(&self.world, &self.nominations, &pod, &mut self.last_node));
+        work.finished();
         let result = if matches!(decision, Decision::Bind(_)) { "scheduled" } else { "unschedulable" };
         metrics::ALGORITHM.observe(&[], begin.elapsed());
         metrics::ATTEMPTS.add(&[result, NAME]);

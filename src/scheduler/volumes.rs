@@ -90,7 +90,7 @@ pub fn waiting(world: &ClusterSnapshot, pod: &PodInfo) -> Vec<Key> {
 /// A pod's claims of mode ReadWriteOncePod, and how many other pods use one of them.
 #[derive(Clone)]
 pub struct ExclusiveClaims {
-    claims: Vec<Key>,
+    claims: std::collections::HashSet<Key>,
     users: isize,
 }
 

@@ -71,8 +71,8 @@ impl Node {
     /// Puts a pod on the node.
     pub fn add(&mut self, pod: Arc<PodInfo>) {
         self.requested.add(&pod.requests);
-        self.estimated.0 += pod.estimated.0;
-        self.estimated.1 += pod.estimated.1;
+        self.estimated.0 = self.estimated.0.saturating_add(pod.estimated.0);
+        self.estimated.1 = self.estimated.1.saturating_add(pod.estimated.1);
         self.pods.push(pod);
     }
 
@@ -81,8 +81,8 @@ impl Node {
         let index = self.pods.iter().position(|pod| *pod.uid == *uid)?;
         let pod = self.pods.swap_remove(index);
         self.requested.subtract(&pod.requests);
-        self.estimated.0 -= pod.estimated.0;
-        self.estimated.1 -= pod.estimated.1;
+        self.estimated.0 = self.estimated.0.saturating_sub(pod.estimated.0);
+        self.estimated.1 = self.estimated.1.saturating_sub(pod.estimated.1);
         Some(pod)
     }
 }

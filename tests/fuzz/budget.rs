@@ -13,9 +13,33 @@ const MOST: usize = 2 << 30;
 thread_local! {
     /// Bytes held now (fewer than none, when another thread allocated what this one freed) and at most.
     static HELD: Cell<(isize, isize)> = const { Cell::new((0, 0)) };
+    static TOTAL: Cell<Allocated> = const { Cell::new(Allocated { bytes: 0, count: 0 }) };
+}
+
+/// Allocations, whether they were freed or not.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Allocated {
+    pub bytes: usize,
+    pub count: usize,
+}
+
+impl Allocated {
+    /// What was added since `before`.
+    pub fn since(self, before: Allocated) -> Allocated {
+        Allocated { bytes: self.bytes - before.bytes, count: self.count - before.count }
+    }
+}
+
+/// All allocations of this thread so far.
+pub fn allocated() -> Allocated {
+    TOTAL.get()
 }
 
 fn count(change: isize) {
+    if change > 0 {
+        let Allocated { bytes, count } = TOTAL.get();
+        TOTAL.set(Allocated { bytes: bytes + change as usize, count: count + 1 });
+    }
     HELD.with(|held| {
         let (now, most) = held.get();
         let now = now.saturating_add(change);

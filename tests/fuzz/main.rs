@@ -7,6 +7,7 @@
 //! | `budget` | what a call took from the heap and of the processor |
 //! | `mutate` | variations of known inputs, by structure |
 //! | `run` | the corpus, the worst cases, variations; what fails is made small and kept |
+//! | `growth` | whole objects with scaled fields, through API, controllers, scheduler and kubelet |
 //! | `coverage` | which code an input reached, when the build counts it |
 //!
 //! `cargo test --workspace --test fuzz` takes a second for each target, with the same variations every time. To search for longer,
@@ -18,6 +19,7 @@
 
 mod budget;
 mod coverage;
+mod growth;
 mod mutate;
 mod run;
 mod targets;

@@ -122,7 +122,16 @@ impl Host {
 
     /// A listener of this process on that other machine.
     pub fn listen_outside(&self, address: &str) -> std::net::TcpListener {
-        let (namespace, address) = (format!("/run/netns/{}", self.beyond), address.to_owned());
+        Self::listen(&self.beyond, address)
+    }
+
+    /// The same on the machine itself.
+    pub fn listen_inside(&self, address: &str) -> std::net::TcpListener {
+        Self::listen(&self.inside, address)
+    }
+
+    fn listen(namespace: &str, address: &str) -> std::net::TcpListener {
+        let (namespace, address) = (format!("/run/netns/{namespace}"), address.to_owned());
         // Only the thread moves there, and it ends; the listener stays where it was made.
         let listener = std::thread::spawn(move || {
             let namespace = std::fs::File::open(namespace).unwrap();
@@ -227,6 +236,15 @@ impl Server {
     pub fn kill9(&mut self) {
         let mut child = self.child.take().expect("the server runs");
         child.kill().unwrap();
+        child.wait().unwrap();
+    }
+
+    /// Ends it as a failed allocation or a stack overflow does.
+    pub fn abort(&mut self) {
+        let mut child = self.child.take().expect("the server runs");
+        let pid = child.id().to_string();
+        run(Command::new("prlimit").args(["--core=0", "--pid", &pid]));
+        run(Command::new("kill").args(["-ABRT", &pid]));
         child.wait().unwrap();
     }
 

@@ -13,6 +13,8 @@ pub type Key = (String, String);
 
 /// Version of the specification, as `dns-version` reports it.
 pub const VERSION: &str = "1.1.0";
+/// Records that are made for one question: no message of 64 KiB holds more.
+const MAX_RECORDS: usize = 4096;
 
 /// A Service's part of the index.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -259,7 +261,7 @@ impl Index {
 
     /// Names of an address; `None` when the cluster does not know it.
     pub fn names_of(&self, ip: IpAddr) -> Option<Vec<String>> {
-        self.reverse.get(&ip).map(|names| names.iter().cloned().collect())
+        self.reverse.get(&ip).map(|names| names.iter().take(MAX_RECORDS).cloned().collect())
     }
 
     /// Answers for a name below the cluster's domain (lower-case labels, leftmost first).
@@ -315,16 +317,13 @@ impl Index {
             // An address in place of a name is valid in the API; CoreDNS serves nothing for it.
             return if target.parse::<IpAddr>().is_ok() { Answer::NoName } else { Answer::Alias(target.clone()) };
         }
-        let ips: BTreeSet<IpAddr> = if found.ips.is_empty() {
-            self.slices_of(&key).flat_map(|slice| &slice.endpoints).flat_map(|(_, ips)| ips).copied().collect()
-        } else {
-            found.ips.iter().copied().collect()
-        };
+        let headless = self.slices_of(&key).filter(|_| found.ips.is_empty());
+        let mut ips = headless.flat_map(|slice| &slice.endpoints).flat_map(|(_, ips)| ips).chain(&found.ips).peekable();
         match kind {
             // A headless Service without any endpoint has no name, as with CoreDNS.
-            _ if ips.is_empty() => Answer::NoName,
+            _ if ips.peek().is_none() => Answer::NoName,
             Kind::Srv => weighted(self.servers(&key, &found, |_| true)),
-            _ => addresses(&Vec::from_iter(ips), kind),
+            _ => distinct_addresses(ips, kind),
         }
     }
 
@@ -334,24 +333,22 @@ impl Index {
             return Answer::NoName;
         }
         // `_tcp.web.default.svc` is the empty node above its ports.
-        let protocols: BTreeSet<String> = found.ports.iter().map(|port| format!("_{}", port.protocol)).collect();
-        if protocols.contains(host) {
+        if host.strip_prefix('_').is_some_and(|protocol| found.ports.iter().any(|port| port.protocol == protocol)) {
             return Answer::Data(Vec::new());
         }
         let slices = self.slices_of(&key);
-        let ips: BTreeSet<IpAddr> = slices
+        let mut ips = slices
             .flat_map(|slice| &slice.endpoints)
             .filter(|(name, _)| name == host)
             .flat_map(|(_, ips)| ips)
-            .copied()
-            .collect();
-        if ips.is_empty() {
+            .peekable();
+        if ips.peek().is_none() {
             return Answer::NoName;
         }
         if kind == Kind::Srv {
             return weighted(self.endpoint_servers(&key, Some(host), |_| true));
         }
-        addresses(&ips.into_iter().collect::<Vec<_>>(), kind)
+        distinct_addresses(ips, kind)
     }
 
     fn port(&self, port: &str, protocol: &str, service: &str, namespace: &str, kind: Kind) -> Answer {
@@ -382,14 +379,19 @@ impl Index {
 
     /// An endpoint of both families is in two slices, and is one target.
     fn endpoint_servers(&self, key: &Key, only: Option<&str>, wanted: impl Fn(&Port) -> bool) -> Targets {
-        let mut targets = Targets::new();
+        // Twice the records, for endpoints that are in the slices of both families.
+        let (mut targets, mut room) = (Targets::new(), 2 * MAX_RECORDS);
         for slice in self.slices_of(key) {
             let ports: Vec<u16> = slice.ports.iter().filter(|port| wanted(port)).map(|port| port.port).collect();
             let is_wanted = |host: &str| !ports.is_empty() && only.is_none_or(|only| only == host);
             for (host, ips) in slice.endpoints.iter().filter(|(host, _)| is_wanted(host)) {
                 let target = targets.entry(self.endpoint_name(key, host)).or_default();
-                target.0.extend(&ports);
+                target.0.extend(ports.iter().take(room));
                 target.1.extend(ips);
+                room = room.saturating_sub(ports.len());
+                if room == 0 {
+                    return targets;
+                }
             }
         }
         targets
@@ -403,6 +405,11 @@ fn addresses(ips: &[IpAddr], kind: Kind) -> Answer {
     Answer::Data(ips.iter().filter(|ip| kind.wants(**ip)).map(|ip| Data::Address(*ip)).collect())
 }
 
+fn distinct_addresses<'a>(ips: impl Iterator<Item = &'a IpAddr>, kind: Kind) -> Answer {
+    let ips: BTreeSet<IpAddr> = ips.filter(|ip| kind.wants(**ip)).take(MAX_RECORDS).copied().collect();
+    addresses(&Vec::from_iter(ips), kind)
+}
+
 fn weighted(targets: Targets) -> Answer {
     let count: usize = targets.values().map(|(ports, _)| ports.len()).sum();
     let weight = u16::try_from(100 / count.max(1)).unwrap_or(1).max(1);
@@ -410,7 +417,7 @@ fn weighted(targets: Targets) -> Answer {
         let addresses = || ips.iter().copied().collect();
         ports.iter().map(move |&port| Data::Server { port, weight, target: target.clone(), addresses: addresses() })
     });
-    Answer::Data(data.collect())
+    Answer::Data(data.take(MAX_RECORDS).collect())
 }
 
 /// `10-42-0-7`, `fd00-42--7`.
@@ -533,5 +540,21 @@ mod tests {
         assert_eq!(names(&index, "10.43.0.5"), None);
         assert_eq!(names(&index, "10.42.0.7"), None);
         assert_eq!(query(&index, "db.n.svc.cluster.local", Kind::A), Answer::NoName);
+    }
+
+    #[test]
+    fn an_answer_has_no_more_records_than_a_message_holds() {
+        let records = |ports: u16, endpoints: u32, kind| {
+            let mut index = index();
+            index.set_service(&key("wide"), Some(Service::parse(br#"{"spec":{"clusterIP":"None"}}"#).unwrap()));
+            let ports = (1..=ports).map(|port| Port { name: String::new(), protocol: "tcp".into(), port }).collect();
+            let endpoints = (0..endpoints).map(|n| (format!("h{n}"), vec![Ipv4Addr::from_bits(n).into()])).collect();
+            index.set_slice(&key("wide-1"), Some(Slice { service: "wide".into(), endpoints, ports }));
+            let labels = ["wide", "n", "svc", "cluster", "local"].map(str::to_owned);
+            let Answer::Data(data) = index.lookup(&labels, kind) else { panic!("no data") };
+            data.len()
+        };
+        assert_eq!([records(64, 64, Kind::Srv), records(1000, 1000, Kind::Srv)], [4096; 2]);
+        assert_eq!([records(1, 4096, Kind::A), records(1, 4097, Kind::A)], [4096; 2]);
     }
 }

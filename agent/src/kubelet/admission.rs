@@ -15,7 +15,7 @@ pub mod queue;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_apimachinery::resource::{self, PodResources, ResourceList, is_extended};
 use coracle_apimachinery::selector::{Labels, node::admits_node};
@@ -25,7 +25,7 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use super::eviction::rank;
 use super::node::Pressure;
 use super::sysctl::{self, SysctlPattern};
-use super::{config, containers};
+use super::{config, containers, limits};
 use crate::net::overlay::plan::PORT as OVERLAY_PORT;
 use crate::runtime::{PortMapping, Protocol, apparmor};
 
@@ -54,6 +54,9 @@ impl Refusal {
 /// What this node cannot do for any pod, or must not.
 pub fn unsupported(pod: &Pod, sysctls: &[SysctlPattern]) -> Option<Refusal> {
     let spec = containers::spec(pod);
+    if let Some(message) = limits::exceeded(pod) {
+        return Some(Refusal::new(limits::REASON, message));
+    }
     if let Some(message) = sysctl::forbidden(spec, sysctls) {
         return Some(Refusal::new("SysctlForbidden", message));
     }
@@ -193,11 +196,13 @@ pub(super) fn shortages(pod: &Pod, others: &[&Pod], allocatable: &ResourceList) 
 /// Whether two pods want one host port: the same protocol and number, unless on different addresses.
 pub fn shares_port(pod: &Pod, other: &Pod) -> bool {
     let everywhere = |ip: &str| ip.is_empty() || ip == "0.0.0.0" || ip == "::";
-    let mut wanted: BTreeMap<u16, Vec<PortMapping>> = BTreeMap::new();
-    config::host_ports(pod).for_each(|port| wanted.entry(port.host_port).or_default().push(port));
+    let mut wanted: BTreeMap<(u16, u8), BTreeSet<String>> = BTreeMap::new();
+    for port in config::host_ports(pod) {
+        let ip = if everywhere(&port.host_ip) { String::new() } else { port.host_ip };
+        wanted.entry((port.host_port, port.protocol as u8)).or_default().insert(ip);
+    }
     config::host_ports(other).any(|port| {
-        let same = wanted.get(&port.host_port).into_iter().flatten();
-        same.filter(|own| own.protocol == port.protocol)
-            .any(|own| everywhere(&own.host_ip) || everywhere(&port.host_ip) || own.host_ip == port.host_ip)
+        let ips = wanted.get(&(port.host_port, port.protocol as u8));
+        ips.is_some_and(|ips| everywhere(&port.host_ip) || ips.contains("") || ips.contains(&port.host_ip))
     })
 }

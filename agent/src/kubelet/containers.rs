@@ -64,7 +64,16 @@ pub fn target<'a>(pod: &'a Pod, name: &str) -> Option<&'a str> {
 
 /// The container of this name, of any kind.
 pub fn find<'a>(pod: &'a Pod, name: &str) -> Option<PodContainer<'a>> {
-    containers(pod).into_iter().find(|found| found.container.name == name)
+    let (spec, is_it) = (spec(pod), |container: &&Container| container.name == name);
+    if let Some(container) = init_containers(pod).iter().find(is_it) {
+        let kind = if is_sidecar(container) { ContainerKind::Sidecar } else { ContainerKind::Init };
+        return Some(PodContainer { kind, container: Cow::Borrowed(container) });
+    }
+    if let Some(container) = spec.containers.iter().find(is_it) {
+        return Some(PodContainer { kind: ContainerKind::Regular, container: Cow::Borrowed(container) });
+    }
+    let container = spec.ephemeral_containers.iter().flatten().find(|container| container.name == name)?;
+    Some(PodContainer { kind: ContainerKind::Ephemeral, container: Cow::Owned(from_ephemeral(container)) })
 }
 
 /// An init container that runs beside the others.

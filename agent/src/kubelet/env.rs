@@ -1,6 +1,6 @@
 //! The environment of a container: `envFrom`, `env` with its sources, Services; later entries win.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 
 use coracle_apimachinery::client::ApiError;
@@ -8,10 +8,14 @@ use k8s_openapi::api::core::v1::{ConfigMap, Container, EnvVarSource, Pod, Secret
 
 use super::expansion::{self, ExpansionError, expand};
 use super::field_ref::{self, NodeFacts};
+use super::limits::{Budget, Exceeded};
 use super::reads::Reads;
-use super::service_env::{ServiceFacts, service_environment};
+use super::service_env::{self, ServiceFacts, service_environment};
 use super::{containers, env_file};
 use crate::runtime::KeyValue;
+
+/// Bytes that a variable counts beside its name and value. Every definition counts, also one that a later one replaces.
+pub const OVERHEAD: usize = 32;
 
 /// Why the environment cannot be made; the text is the container's waiting message.
 #[derive(Debug, thiserror::Error)]
@@ -53,6 +57,9 @@ pub enum EnvError {
     /// References expand to too much.
     #[error(transparent)]
     Expansion(#[from] ExpansionError),
+    /// The variables, or the objects they come from, are too large.
+    #[error(transparent)]
+    TooLarge(#[from] Exceeded),
     /// The API did not answer.
     #[error(transparent)]
     Api(ApiError),
@@ -93,14 +100,14 @@ pub fn references(container: &Container) -> (BTreeSet<&str>, BTreeSet<&str>) {
 pub async fn fetch(reads: &Reads, pod: &Pod, container: &Container) -> Result<Sources, EnvError> {
     let namespace = containers::namespace(pod);
     let (config_maps, secrets) = references(container);
-    let mut sources = Sources::default();
+    let (mut sources, mut budget) = (Sources::default(), Budget::of_objects());
     for name in config_maps {
-        let object = optional(reads.get(&format!("/api/v1/namespaces/{namespace}/configmaps/{name}")).await)?;
-        sources.config_maps.insert(name.to_owned(), object);
+        let object = optional(reads.config_map(namespace, name).await)?;
+        sources.config_maps.insert(name.to_owned(), object.map(|map| budget.config_map(map)).transpose()?);
     }
     for name in secrets {
-        let object = optional(reads.get(&format!("/api/v1/namespaces/{namespace}/secrets/{name}")).await)?;
-        sources.secrets.insert(name.to_owned(), object);
+        let object = optional(reads.secret(namespace, name).await)?;
+        sources.secrets.insert(name.to_owned(), object.map(|secret| budget.secret(secret)).transpose()?);
     }
     Ok(sources)
 }
@@ -143,7 +150,7 @@ impl Environment {
 /// Computes the environment.
 ///
 /// # Errors
-/// When something that is not optional is missing.
+/// When something that is not optional is missing, or the variables pass [`expansion::ROOM`].
 pub fn environment(
     pod: &Pod,
     container: &Container,
@@ -152,9 +159,12 @@ pub fn environment(
     node: &NodeFacts,
 ) -> Result<Environment, EnvError> {
     let links = containers::spec(pod).enable_service_links.unwrap_or(true);
+    let mut budget =
+        Budget::new("the environment variables, with those for Services (enableServiceLinks),", expansion::ROOM);
+    budget.take(service_env::size(&sources.services))?;
     let services = service_environment(&sources.services, containers::namespace(pod), links);
     let (mut environment, mut room) = (Environment::default(), expansion::ROOM);
-    from_objects(pod, container, sources, &mut environment)?;
+    from_objects(pod, container, sources, &mut environment, &mut budget)?;
     for variable in container.env.iter().flatten() {
         let value = match &variable.value_from {
             None => {
@@ -165,6 +175,7 @@ pub fn environment(
             Some(source) => from_source(pod, container, source, sources, pod_ips, node)?,
         };
         if let Some(value) = value {
+            budget.take(variable.name.len() + value.len() + OVERHEAD)?;
             environment.set(variable.name.clone(), value);
         }
     }
@@ -176,32 +187,39 @@ pub fn environment(
     Ok(environment)
 }
 
-fn from_objects(pod: &Pod, container: &Container, sources: &Sources, into: &mut Environment) -> Result<(), EnvError> {
+fn from_objects(
+    pod: &Pod,
+    container: &Container,
+    sources: &Sources,
+    into: &mut Environment,
+    budget: &mut Budget,
+) -> Result<(), EnvError> {
     let namespace = containers::namespace(pod);
     for source in container.env_from.iter().flatten() {
         let prefix = source.prefix.as_deref().unwrap_or_default();
-        let (kind, name, pairs) = if let Some(reference) = &source.config_map_ref {
+        let (kind, name, pairs): (_, _, Vec<(&String, &[u8])>) = if let Some(reference) = &source.config_map_ref {
             let Some(object) = sources.config_maps.get(&reference.name).and_then(Option::as_ref) else {
                 missing(reference.optional, "configmap", &reference.name)?;
                 continue;
             };
-            ("configMap", &reference.name, object.data.clone().unwrap_or_default())
+            (
+                "configMap",
+                &reference.name,
+                object.data.iter().flatten().map(|(key, value)| (key, value.as_bytes())).collect(),
+            )
         } else if let Some(reference) = &source.secret_ref {
             let Some(object) = sources.secrets.get(&reference.name).and_then(Option::as_ref) else {
                 missing(reference.optional, "secret", &reference.name)?;
                 continue;
             };
-            let mut pairs = BTreeMap::new();
-            for (key, value) in object.data.iter().flatten() {
-                pairs.insert(key.clone(), text(&value.0, key, &reference.name)?);
-            }
-            ("secret", &reference.name, pairs)
+            ("secret", &reference.name, object.data.iter().flatten().map(|(key, value)| (key, &value.0[..])).collect())
         } else {
             continue;
         };
         let mut invalid = Vec::new();
         for (key, value) in pairs {
-            let key = format!("{prefix}{key}");
+            budget.take(prefix.len() + key.len() + value.len() + OVERHEAD)?;
+            let (value, key) = (text(value, key, name)?, format!("{prefix}{key}"));
             if is_valid_name(&key) { into.set(key, value) } else { invalid.push(key) }
         }
         if !invalid.is_empty() {
@@ -339,5 +357,28 @@ mod tests {
         };
         assert_eq!(fail(&refer("none", "A")), "configmap \"none\" not found");
         assert_eq!(fail(&refer("m", "zz")), "couldn't find key zz in ConfigMap n/m");
+    }
+
+    #[test]
+    fn every_source_of_variables_counts_against_the_limit() {
+        // With the name `k`, a variable takes one mebibyte.
+        let value = "x".repeat((1 << 20) - 1 - OVERHEAD);
+        let map = serde_json::from_value(json!({"data": {"k": value}})).unwrap();
+        let mut sources = Sources { config_maps: [("m".to_owned(), Some(map))].into(), ..Sources::default() };
+        let made = |sources: &Sources, list: &str, entry: &serde_json::Value, count: usize| {
+            let container = container(json!({"name": "c", list: vec![entry; count]}));
+            environment(&pod(), &container, sources, &[], &NodeFacts::default())
+                .map(drop)
+                .map_err(|error| error.to_string())
+        };
+        let whole = json!({"configMapRef": {"name": "m"}});
+        let one_key = json!({"name": "k", "valueFrom": {"configMapKeyRef": {"name": "m", "key": "k"}}});
+        for (list, entry) in [("envFrom", &whole), ("env", &one_key)] {
+            assert_eq!(made(&sources, list, entry, 6), Ok(()));
+            assert!(made(&sources, list, entry, 7).unwrap_err().ends_with("exceed the limit of 6 MiB"), "{list}");
+        }
+        let service = json!({"metadata": {"name": "s", "namespace": "n"}, "spec": {"clusterIP": "10.43.0.2", "ports": [{"port": 80}]}});
+        sources.services.push(serde_json::from_value(service).unwrap());
+        assert!(made(&sources, "envFrom", &whole, 6).unwrap_err().contains("enableServiceLinks"));
     }
 }

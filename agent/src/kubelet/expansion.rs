@@ -11,7 +11,9 @@ pub const ROOM: usize = 6 << 20;
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ExpansionError {
     /// No program could start with it.
-    #[error("references expand to more than a program can be started with")]
+    #[error(
+        "variables and references expand to more than the limit (6 MiB for a container, 128 KiB for a probe, 4 KiB for a path)"
+    )]
     TooLong,
     /// A reference that must have a value has none.
     #[error("missing value for {0}")]

@@ -97,16 +97,18 @@ pub fn resource(
     };
     let unsupported = || FieldError::Resource(selector.resource.clone());
     let (list, name) = selector.resource.split_once('.').ok_or_else(unsupported)?;
-    let resources = container.resources.clone().unwrap_or_default();
+    let limits = container.resources.as_ref().and_then(|resources| resources.limits.as_ref());
     let quantity = match list {
         // The container's, else the pod's, else all that the node has. Huge pages have no such default.
-        "limits" if name.starts_with("hugepages-") => resources.limits.unwrap_or_default().remove(name),
+        "limits" if name.starts_with("hugepages-") => limits.and_then(|limits| limits.get(name)).cloned(),
         "limits" => {
             let of_pod = containers::spec(pod).resources.as_ref().and_then(|resources| resources.limits.as_ref());
-            let lists = [resources.limits.as_ref(), of_pod, Some(&node.allocatable)].into_iter().flatten();
+            let lists = [limits, of_pod, Some(&node.allocatable)].into_iter().flatten();
             lists.filter_map(|list| list.get(name)).find(|limit| Quantity::from(*limit).nanos() != 0).cloned()
         }
-        "requests" => resources.requests.unwrap_or_default().remove(name),
+        "requests" => {
+            container.resources.as_ref().and_then(|resources| resources.requests.as_ref()?.get(name)).cloned()
+        }
         _ => return Err(unsupported()),
     };
     if !matches!(name, "cpu" | "memory" | "ephemeral-storage") && !name.starts_with("hugepages-") {

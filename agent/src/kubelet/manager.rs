@@ -19,7 +19,7 @@ use super::admission::queue::Queue;
 use super::containers;
 use super::context::Context;
 use super::static_pods::StaticPods;
-use super::worker::{Admission, Handle, PodStatuses, Wanted, Worker};
+use super::worker::{Admission, Handle, PodStatuses, Wanted, Worker, set_aside};
 use super::{admission, files, mirror, pod_logs, resize};
 use crate::runtime::PodSandboxFilter;
 use crate::tree;
@@ -349,8 +349,9 @@ impl Manager {
             Worker::new(self.context.clone(), self.statuses.clone(), wanted, has_room, self.shutdown.clone());
         let finished = self.finished.0.clone();
         let name = uid.clone();
+        let run = set_aside::drive(&handle.wanted.borrow().pod, worker.run(admission));
         self.tasks.spawn(async move {
-            Box::pin(worker.run(admission)).await;
+            run.await;
             let _ = finished.send(name);
         });
         self.workers.insert(uid, handle);

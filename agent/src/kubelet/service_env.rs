@@ -99,6 +99,15 @@ pub fn service_environment(services: &[ServiceFacts], namespace: &str, links: bo
     variables
 }
 
+/// About the bytes that the variables of `services` take, without making them.
+pub fn size(services: &[ServiceFacts]) -> usize {
+    let of = |service: &ServiceFacts| {
+        let variable = service.metadata.name.len() + "_PORT_80_TCP_ADDR".len() + super::env::OVERHEAD;
+        (3 + 4 * service.spec.ports.len()) * variable
+    };
+    services.iter().filter(|service| has_address(service)).map(of).sum()
+}
+
 fn has_address(service: &ServiceFacts) -> bool {
     !service.spec.cluster_ip.is_empty() && service.spec.cluster_ip != "None" && !service.spec.ports.is_empty()
 }

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use super::config::{self, ContainerInput, SandboxInput};
 use super::containers::{self, ContainerKind};
 use super::context::Context;
-use super::env::{self, Environment};
+use super::env::{self, EnvError, Environment};
 use super::events::EventType;
 use super::files;
 use super::image_pull::FailedPulls;
@@ -25,6 +25,8 @@ use super::{env_file, hooks, image_pull, nested_mounts, pod_logs, propagation, q
 use crate::image::Image;
 use crate::runtime::{ContainerConfig, ContainerState, RuntimeError, capabilities};
 use crate::volume::{PodVolumes, subpath};
+
+const TOO_LARGE_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// What a worker lends to its steps and gets back.
 #[derive(Default)]
@@ -362,7 +364,11 @@ impl Run {
         let services = service_env::fetch(&shared, containers::namespace(pod), links);
         let sources = env::fetch(&own, pod, container);
         let (services, sources) = futures::future::join(services, sources).await;
-        let mut sources = sources.map_err(|error| config_error(error.to_string()))?;
+        let env_error = |error: EnvError| match error {
+            EnvError::TooLarge(_) | EnvError::Expansion(_) => config_error(error.to_string()).too_large(),
+            _ => config_error(error.to_string()),
+        };
+        let mut sources = sources.map_err(env_error)?;
         sources.services = services.map_err(|error| config_error(error.to_string()))?;
         let selectors = env_file::selectors(container);
         if !selectors.is_empty() {
@@ -371,8 +377,7 @@ impl Run {
             sources.files = read.unwrap_or_else(|error| Err(error.to_string())).map_err(config_error)?;
         }
         let facts = self.context.node.read().clone();
-        let made =
-            env::environment(pod, container, &sources, ips, &facts).map_err(|error| config_error(error.to_string()))?;
+        let made = env::environment(pod, container, &sources, ips, &facts).map_err(env_error)?;
         for message in &made.invalid {
             let reason = "InvalidEnvironmentVariableNames";
             self.context.recorder.container(pod, &container.name, EventType::Warning, reason, message.clone());
@@ -411,7 +416,9 @@ impl Run {
         };
         let mut setup =
             config::container(pod, container, &input).map_err(|error| failed("CreateContainerConfigError", error))?;
-        tools.count_program(&setup.config).map_err(|error| failed("CreateContainerConfigError", error.to_string()))?;
+        tools
+            .count_program(&setup.config)
+            .map_err(|error| failed("CreateContainerConfigError", error.to_string()).too_large())?;
         setup.config.devices.iter_mut().for_each(|device| device.is_users = self.context.config.nonroot_devices);
         if let Some(target) = containers::target(pod, &container.name) {
             let running = self.observed.of(target).find(|found| found.state == ContainerState::Running);
@@ -504,6 +511,16 @@ enum StartError {
     Cancelled,
     Node,
     Failed(Failure),
+}
+
+impl StartError {
+    /// Every attempt spends a whole budget, so there are few.
+    fn too_large(self) -> Self {
+        match self {
+            Self::Failed(failure) => Self::Failed(Failure { retry: TOO_LARGE_RETRY_DELAY, ..failure }),
+            other => other,
+        }
+    }
 }
 
 impl From<Failure> for StartError {

@@ -35,8 +35,10 @@ pub type LinkBody = UnsyncBoxBody<Bytes, BoxError>;
 
 /// How often the other end of an idle tunnel is asked whether it lives, and how long it may take to answer.
 const PING: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(10));
-/// Bytes in flight per stream and per connection.
-const WINDOW: (u32, u32) = (256 << 10, 1 << 20);
+/// Requests at once on one tunnel. The API server gives each tenant a share of them.
+const MAX_STREAMS: u32 = 8000;
+/// Bytes in flight per stream and per connection. The latter covers all streams, so that those that nobody reads block no other.
+const WINDOW: (u32, u32) = (256 << 10, MAX_STREAMS * (256 << 10));
 
 /// The node is not reachable.
 #[derive(Debug, thiserror::Error)]

@@ -11,10 +11,10 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tower::Service;
 
-use super::{BoxError, PING, WINDOW};
+use super::{BoxError, MAX_STREAMS, PING, WINDOW};
 
-/// Requests at once on one tunnel.
-const MAX_STREAMS: u32 = 1000;
+/// Bytes of a response that wait for the stream's window.
+const SEND_BUFFER: usize = 64 << 10;
 /// Bytes of headers, the path included: twice what the API server takes, since the command of an exec may grow by encoding.
 const MAX_HEADERS: u32 = 128 * 1024;
 
@@ -46,6 +46,7 @@ where
         .keep_alive_interval(PING.0)
         .keep_alive_timeout(PING.1)
         .max_concurrent_streams(MAX_STREAMS)
+        .max_send_buf_size(SEND_BUFFER)
         .max_header_list_size(MAX_HEADERS)
         .initial_stream_window_size(WINDOW.0)
         .initial_connection_window_size(WINDOW.1);

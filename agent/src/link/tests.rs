@@ -17,6 +17,9 @@ async fn answer(mut request: Request<Incoming>) -> Result<Answer, Infallible> {
     if request.uri().path() == "/refused" {
         return Ok(text(StatusCode::NOT_FOUND, "no such pod"));
     }
+    if request.uri().path() == "/long" {
+        return Ok(Response::new(Full::new(Bytes::from_static(&[0; 1 << 20])).boxed()));
+    }
     let Some(protocol) = wanted_protocol(request.headers()) else {
         return Ok(text(StatusCode::OK, "ok"));
     };
@@ -105,4 +108,18 @@ async fn a_tunnel_whose_agent_has_gone_refuses() {
     drop(agent);
     let _ = connection.await.unwrap();
     assert!(NodeLink::Tunnel(tunnel).send(request("/", false)).await.is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn responses_that_are_not_read_block_no_other() {
+    let link = tunnel().await;
+    let mut unread = Vec::new();
+    for _ in 0..40 {
+        unread.push(link.send(request("/long", false)).await.unwrap());
+    }
+    // The clock moves only when every stream has sent what it can.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let body = link.send(request("/long", false)).await.unwrap().into_body().collect();
+    let body = tokio::time::timeout(Duration::from_secs(5), body).await.expect("the tunnel is blocked");
+    assert_eq!(body.unwrap().to_bytes().len(), 1 << 20);
 }

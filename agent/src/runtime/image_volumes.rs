@@ -16,8 +16,9 @@ use crate::tree;
 /// Holds the copies, in the container's writable folder.
 pub(super) const FOLDER: &str = "volumes";
 
-/// Each one is copied, and all may name the same folder.
 const MAX_VOLUMES: usize = 64;
+/// How often one folder is copied: volumes may lie inside each other, and links may lead all to one folder.
+const MAX_COPIES: usize = 4;
 
 /// Copies the `declared` folders from `rootfs`, except where one of the pod's `mounts` takes precedence.
 ///
@@ -34,14 +35,30 @@ pub(super) fn create(
         let message = format!("the image declares {} volumes; at most {MAX_VOLUMES} are supported", paths.len());
         return Err(RuntimeError::Create(message));
     }
+    let paths: Vec<String> = paths.into_iter().filter(|path| !is_provided(path, mounts)).collect();
+    let copies = most_copies(rootfs, &paths);
+    if copies > MAX_COPIES {
+        let message = format!("{copies} volumes of the image hold the same folder; the limit is {MAX_COPIES}");
+        return Err(RuntimeError::Create(message));
+    }
     let mut volumes = Vec::new();
-    for path in paths.into_iter().filter(|path| !is_provided(path, mounts)) {
+    for path in paths {
         let host_path = writable.join(FOLDER).join(volumes.len().to_string());
         if copy(rootfs, &path, &host_path, owner).map_err(step(format!("copy the image's volume {path:?}")))? {
             volumes.push(Mount { container_path: path, host_path, ..Mount::default() });
         }
     }
     Ok(volumes)
+}
+
+/// The largest number of `paths` that hold one folder of the image.
+fn most_copies(rootfs: &Path, paths: &[String]) -> usize {
+    let real = |path: &String| {
+        let folder = resolve(&open_folder(rootfs).ok()?, Path::new(path), libc::O_PATH | libc::O_DIRECTORY).ok()?;
+        fs::read_link(format!("/proc/self/fd/{}", folder.as_raw_fd())).ok()
+    };
+    let folders: Vec<PathBuf> = paths.iter().filter_map(real).collect();
+    folders.iter().map(|folder| folders.iter().filter(|outer| folder.starts_with(outer)).count()).max().unwrap_or(0)
 }
 
 /// Whether a volume of the pod is at `path`, or above it and must stay visible there.
@@ -112,5 +129,17 @@ mod tests {
         assert_eq!(fs::read(volumes[2].host_path.join("seed")).unwrap(), b"seed");
         let many: Vec<_> = (0..=MAX_VOLUMES).map(|number| number.to_string()).collect();
         assert!(create(&many).unwrap_err().to_string().contains("declares 65 volumes"));
+    }
+
+    #[test]
+    fn one_folder_of_an_image_is_copied_four_times_at_most() {
+        let dir = tempfile::tempdir().unwrap();
+        let rootfs = dir.path().join("rootfs");
+        fs::create_dir_all(rootfs.join("data/inner")).unwrap();
+        ["a", "b", "c"].iter().for_each(|link| std::os::unix::fs::symlink("/data", rootfs.join(link)).unwrap());
+        let declared = ["/a", "/b", "/c", "/data/inner", "/data"].map(str::to_owned);
+        let create = |count: usize| create(&declared[..count], &[], &rootfs, &dir.path().join(count.to_string()), None);
+        assert_eq!(create(4).unwrap().len(), 4);
+        assert!(create(5).unwrap_err().to_string().contains("5 volumes of the image hold the same folder"));
     }
 }

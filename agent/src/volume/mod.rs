@@ -129,6 +129,9 @@ pub enum VolumeError {
     /// A downward API field cannot be read.
     #[error(transparent)]
     Field(#[from] crate::kubelet::field_ref::FieldError),
+    /// The files of the pod, or the objects they come from, are too large.
+    #[error(transparent)]
+    TooLarge(#[from] crate::kubelet::limits::Exceeded),
     /// A hostPath is not of its type, or a path leads out of its volume.
     #[error("{0}")]
     Invalid(String),

@@ -11,9 +11,33 @@ use super::VolumeError;
 use super::atomic_writer::{File, Payload};
 use crate::kubelet::containers;
 use crate::kubelet::field_ref::{self, NodeFacts};
+use crate::kubelet::limits::Budget;
 
 /// Default permission bits of files.
 const DEFAULT_MODE: u32 = 0o644;
+/// Bytes of the computed files of one pod. Most lie in memory that no limit of the pod covers.
+const POD_BYTES: usize = 32 << 20;
+/// What a file or folder takes at least.
+const BLOCK: usize = 4096;
+
+/// The budget for the computed files of one pod.
+pub fn budget() -> Budget {
+    Budget::new("the files of the pod's configMap, secret, downwardAPI and projected volumes", POD_BYTES)
+}
+
+/// A payload in the making.
+struct Files<'a> {
+    payload: Payload,
+    budget: &'a mut Budget,
+}
+
+impl Files<'_> {
+    fn add(&mut self, path: String, data: &[u8], mode: u32, owner: Option<u32>) -> Result<(), VolumeError> {
+        self.budget.take(data.len().next_multiple_of(BLOCK).max(BLOCK) + path.matches('/').count() * BLOCK)?;
+        self.payload.insert(path, File { data: data.to_vec(), mode, owner });
+        Ok(())
+    }
+}
 
 /// A token that a volume projects.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -89,9 +113,9 @@ pub struct Input<'a> {
 /// Computes the files of `volume`.
 ///
 /// # Errors
-/// When something that is not optional is missing.
-pub fn payload(volume: &Volume, input: &Input<'_>) -> Result<Payload, VolumeError> {
-    let mut files = Payload::new();
+/// When something that is not optional is missing, or the files pass the `budget`.
+pub fn payload(volume: &Volume, input: &Input<'_>, budget: &mut Budget) -> Result<Payload, VolumeError> {
+    let mut files = Files { payload: Payload::new(), budget };
     if let Some(source) = &volume.config_map {
         let list = List { items: source.items.as_deref(), mode: mode(source.default_mode), optional: source.optional };
         add_config_map(&mut files, input, &source.name, &list)?;
@@ -103,7 +127,7 @@ pub fn payload(volume: &Volume, input: &Input<'_>) -> Result<Payload, VolumeErro
     } else if let Some(source) = &volume.projected {
         add_projected(&mut files, input, source)?;
     }
-    Ok(files)
+    Ok(files.payload)
 }
 
 /// `./a//b/` is `a/b`.
@@ -122,23 +146,29 @@ struct List<'a> {
 }
 
 impl List<'_> {
-    /// Files from `data`: all of it, or the chosen items.
-    fn add(&self, files: &mut Payload, data: BTreeMap<String, Vec<u8>>, kind: &'static str) -> Result<(), VolumeError> {
+    /// Files from the data of an object: `all` of it, or the chosen items, which `get` finds.
+    fn add<'d>(
+        &self,
+        files: &mut Files<'_>,
+        all: impl Iterator<Item = (&'d String, &'d [u8])>,
+        get: impl Fn(&str) -> Option<&'d [u8]>,
+        kind: &'static str,
+    ) -> Result<(), VolumeError> {
         let Some(items) = self.items.filter(|items| !items.is_empty()) else {
-            for (key, data) in data {
-                files.insert(key, File { data, mode: self.mode, owner: None });
+            for (key, data) in all {
+                files.add(key.clone(), data, self.mode, None)?;
             }
             return Ok(());
         };
         for item in items {
-            let Some(data) = data.get(&item.key) else {
+            let Some(data) = get(&item.key) else {
                 if self.optional == Some(true) {
                     continue;
                 }
                 return Err(VolumeError::NoKey { kind, key: item.key.clone() });
             };
             let mode = item.mode.map_or(self.mode, |bits| mode(Some(bits)));
-            files.insert(clean(&item.path), File { data: data.clone(), mode, owner: None });
+            files.add(clean(&item.path), data, mode, None)?;
         }
         Ok(())
     }
@@ -148,26 +178,29 @@ impl List<'_> {
     }
 }
 
-fn add_config_map(files: &mut Payload, input: &Input<'_>, name: &str, list: &List<'_>) -> Result<(), VolumeError> {
+fn add_config_map(files: &mut Files<'_>, input: &Input<'_>, name: &str, list: &List<'_>) -> Result<(), VolumeError> {
     let Some(object) = input.objects.config_maps.get(name).and_then(Option::as_ref) else {
         return list.missing("configmap", name);
     };
-    let mut data: BTreeMap<String, Vec<u8>> = BTreeMap::new();
-    data.extend(object.data.iter().flatten().map(|(key, value)| (key.clone(), value.clone().into_bytes())));
-    data.extend(object.binary_data.iter().flatten().map(|(key, value)| (key.clone(), value.0.clone())));
-    list.add(files, data, "config")
+    let texts = object.data.iter().flatten().map(|(key, value)| (key, value.as_bytes()));
+    let binary = object.binary_data.iter().flatten().map(|(key, value)| (key, &value.0[..]));
+    let get = |key: &str| {
+        let binary = object.binary_data.as_ref().and_then(|data| data.get(key));
+        binary.map(|value| &value.0[..]).or_else(|| Some(object.data.as_ref()?.get(key)?.as_bytes()))
+    };
+    list.add(files, texts.chain(binary), get, "config")
 }
 
-fn add_secret(files: &mut Payload, input: &Input<'_>, name: &str, list: &List<'_>) -> Result<(), VolumeError> {
+fn add_secret(files: &mut Files<'_>, input: &Input<'_>, name: &str, list: &List<'_>) -> Result<(), VolumeError> {
     let Some(object) = input.objects.secrets.get(name).and_then(Option::as_ref) else {
         return list.missing("secret", name);
     };
-    let data = object.data.iter().flatten().map(|(key, value)| (key.clone(), value.0.clone())).collect();
-    list.add(files, data, "secret")
+    let all = object.data.iter().flatten().map(|(key, value)| (key, &value.0[..]));
+    list.add(files, all, |key| Some(&object.data.as_ref()?.get(key)?.0[..]), "secret")
 }
 
 fn add_downward(
-    files: &mut Payload,
+    files: &mut Files<'_>,
     input: &Input<'_>,
     items: &[DownwardAPIVolumeFile],
     default: u32,
@@ -181,12 +214,12 @@ fn add_downward(
             continue;
         };
         let mode = item.mode.map_or(default, |bits| mode(Some(bits)));
-        files.insert(clean(&item.path), File { data: value.into_bytes(), mode, owner: None });
+        files.add(clean(&item.path), value.as_bytes(), mode, None)?;
     }
     Ok(())
 }
 
-fn add_projected(files: &mut Payload, input: &Input<'_>, source: &ProjectedVolumeSource) -> Result<(), VolumeError> {
+fn add_projected(files: &mut Files<'_>, input: &Input<'_>, source: &ProjectedVolumeSource) -> Result<(), VolumeError> {
     let default = mode(source.default_mode);
     for source in source.sources.iter().flatten() {
         if let Some(source) = &source.config_map {
@@ -203,7 +236,7 @@ fn add_projected(files: &mut Payload, input: &Input<'_>, source: &ProjectedVolum
             let fs_group = containers::spec(input.pod).security_context.as_ref().and_then(|context| context.fs_group);
             // The group gets its bit from the volume's ownership.
             let mode = if owner.is_some() || fs_group.is_some() { 0o600 } else { default };
-            files.insert(clean(&source.path), File { data: token.into_bytes(), mode, owner });
+            files.add(clean(&source.path), token.as_bytes(), mode, owner)?;
         } else if source.cluster_trust_bundle.is_some() {
             return Err(VolumeError::Unsupported("projection of clusterTrustBundle".to_owned()));
         } else if source.pod_certificate.is_some() {
@@ -239,7 +272,7 @@ mod tests {
     fn compute(volume: &Volume, pod: serde_json::Value) -> Result<Payload, VolumeError> {
         let pod: Pod = serde_json::from_value(pod).unwrap();
         let node = NodeFacts::default();
-        payload(volume, &Input { pod: &pod, objects: &objects(), pod_ips: &[], node: &node })
+        payload(volume, &Input { pod: &pod, objects: &objects(), pod_ips: &[], node: &node }, &mut budget())
     }
 
     #[test]
@@ -278,5 +311,17 @@ mod tests {
         let file = |user| compute(&token, pod(user)).unwrap().remove("t").unwrap();
         assert_eq!((file(7).owner, file(7).mode), (Some(7), 0o600));
         assert_eq!((file(8).owner, file(8).mode), (None, 0o644));
+    }
+
+    #[test]
+    fn the_files_of_a_pod_have_a_limit() {
+        let copies = |count: usize, path: &str| {
+            let items: Vec<_> = (0..count).map(|n| json!({"key": "a", "path": format!("{path}{n}")})).collect();
+            let volume = volume(json!({"name": "v", "configMap": {"name": "m", "items": items}}));
+            compute(&volume, json!({})).map(|files| files.len()).map_err(|error| error.to_string())
+        };
+        assert_eq!((copies(8192, ""), copies(4096, "folder/")), (Ok(8192), Ok(4096)));
+        assert!(copies(8193, "").unwrap_err().ends_with("exceed the limit of 32 MiB"));
+        assert!(copies(4097, "folder/").is_err());
     }
 }

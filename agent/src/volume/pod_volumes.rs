@@ -21,6 +21,7 @@ use super::projection::Projection;
 use super::record::{self, Record};
 use super::token::Tokens;
 use super::{Mounted, VolumeError, mounts, ownership, remove_folder};
+use crate::kubelet::limits::Budget;
 use crate::kubelet::{containers, env_file, metrics, qos};
 
 /// An object whose changes show in a pod's volumes.
@@ -41,6 +42,20 @@ pub struct PodVolumes {
     tokens: Tokens,
     /// Ids of the images of image volumes, by volume name.
     images: BTreeMap<String, String>,
+    /// What the computed files of each volume have taken of [`payload::budget`].
+    sizes: BTreeMap<String, usize>,
+}
+
+/// The objects that one pass over the volumes has read; volumes may share them.
+struct Fetched {
+    objects: Objects,
+    budget: Budget,
+}
+
+impl Default for Fetched {
+    fn default() -> Self {
+        Self { objects: Objects::default(), budget: Budget::of_objects() }
+    }
 }
 
 impl PodVolumes {
@@ -67,27 +82,34 @@ impl PodVolumes {
 
     /// Sets up what is not ready. Answers the failures by volume; calling again tries those again.
     pub async fn set_up(&mut self, host: &VolumeHost, pod: &Pod, ips: &[IpAddr]) -> Vec<(String, VolumeError)> {
-        let mut failures = Vec::new();
-        for volume in used(pod) {
-            if self.mounted.contains_key(&volume.name) {
-                continue;
-            }
-            match self.set_up_one(host, pod, volume, ips).await {
-                Ok(mounted) => {
-                    self.mounted.insert(volume.name.clone(), mounted);
-                }
-                Err(error) => failures.push((volume.name.clone(), error)),
-            }
-        }
-        failures
+        let missing = used(pod).filter(|volume| !self.mounted.contains_key(&volume.name)).collect();
+        self.set_up_each(host, pod, missing, ips).await
     }
 
     /// Brings computed files up to date: an object, a label or the clock has changed. Failures keep the old files.
     pub async fn refresh(&mut self, host: &VolumeHost, pod: &Pod, ips: &[IpAddr]) -> Vec<(String, VolumeError)> {
-        let mut failures = Vec::new();
-        for volume in used(pod).filter(|volume| payload::is_computed(volume)) {
-            if let Err(error) = self.set_up_one(host, pod, volume, ips).await {
-                failures.push((volume.name.clone(), error));
+        self.set_up_each(host, pod, used(pod).filter(|volume| payload::is_computed(volume)).collect(), ips).await
+    }
+
+    async fn set_up_each(
+        &mut self,
+        host: &VolumeHost,
+        pod: &Pod,
+        volumes: Vec<&Volume>,
+        ips: &[IpAddr],
+    ) -> Vec<(String, VolumeError)> {
+        let (mut failures, mut fetched) = (Vec::new(), Fetched::default());
+        for volume in volumes {
+            match self.set_up_one(host, pod, volume, ips, &mut fetched).await {
+                Ok(mounted) => drop(self.mounted.insert(volume.name.clone(), mounted)),
+                Err(error) => {
+                    let is_too_large = matches!(error, VolumeError::TooLarge(_));
+                    failures.push((volume.name.clone(), error));
+                    // Every other volume would spend the rest of the budget again.
+                    if is_too_large {
+                        break;
+                    }
+                }
             }
         }
         failures
@@ -99,11 +121,12 @@ impl PodVolumes {
         pod: &Pod,
         volume: &Volume,
         ips: &[IpAddr],
+        fetched: &mut Fetched,
     ) -> Result<Mounted, VolumeError> {
         if let Some(mounted) = host.csi.published(containers::uid(pod), &volume.name) {
             return Ok(mounted);
         }
-        let record = self.resolve(host, pod, volume, ips).await?;
+        let record = self.resolve(host, pod, volume, ips, fetched).await?;
         let (plugin, begin) = (record.plugin(), std::time::Instant::now());
         let make = async {
             match &record {
@@ -126,14 +149,19 @@ impl PodVolumes {
         pod: &Pod,
         volume: &Volume,
         ips: &[IpAddr],
+        fetched: &mut Fetched,
     ) -> Result<Record, VolumeError> {
         let path = |kind: &str| volume_dir(&host.pods_dir, pod, kind, &volume.name);
         let group = ownership::fs_group(pod);
         if payload::is_computed(volume) {
-            let objects = self.fetch(host, pod, volume).await?;
+            self.fetch(host, pod, volume, fetched).await?;
             let node = host.node.read().clone();
-            let files =
-                payload::payload(volume, &payload::Input { pod, objects: &objects, pod_ips: ips, node: &node })?;
+            let others = self.sizes.iter().filter(|(name, _)| **name != volume.name).map(|(_, size)| size).sum();
+            let mut budget = payload::budget();
+            budget.take(others)?;
+            let input = payload::Input { pod, objects: &fetched.objects, pod_ips: ips, node: &node };
+            let files = payload::payload(volume, &input, &mut budget)?;
+            self.sizes.insert(volume.name.clone(), budget.spent() - others);
             let projection = Projection::new(files_dir(host, pod, volume), group, files);
             return Ok(Record::Projection(projection.in_memory(volume.config_map.is_none())));
         }
@@ -166,24 +194,36 @@ impl PodVolumes {
         Box::pin(persistent::resolve(host, pod, used)).await
     }
 
-    async fn fetch(&mut self, host: &VolumeHost, pod: &Pod, volume: &Volume) -> Result<Objects, VolumeError> {
+    async fn fetch(
+        &mut self,
+        host: &VolumeHost,
+        pod: &Pod,
+        volume: &Volume,
+        fetched: &mut Fetched,
+    ) -> Result<(), VolumeError> {
         let namespace = containers::namespace(pod);
         let wanted = payload::references(volume);
         let reads = host.reads(pod);
-        let mut objects = Objects::default();
+        let Fetched { objects, budget } = fetched;
         for name in wanted.config_maps {
-            let object = optional(reads.get(&format!("/api/v1/namespaces/{namespace}/configmaps/{name}")).await)?;
-            objects.config_maps.insert(name, object);
+            if objects.config_maps.contains_key(&name) {
+                continue;
+            }
+            let object = optional(reads.config_map(namespace, &name).await)?;
+            objects.config_maps.insert(name, object.map(|map| budget.config_map(map)).transpose()?);
         }
         for name in wanted.secrets {
-            let object = optional(reads.get(&format!("/api/v1/namespaces/{namespace}/secrets/{name}")).await)?;
-            objects.secrets.insert(name, object);
+            if objects.secrets.contains_key(&name) {
+                continue;
+            }
+            let object = optional(reads.secret(namespace, &name).await)?;
+            objects.secrets.insert(name, object.map(|secret| budget.secret(secret)).transpose()?);
         }
         for spec in wanted.tokens {
             let token = self.tokens.get(&reads, &host.keys, pod, &spec).await?;
             objects.tokens.insert(spec, token);
         }
-        Ok(objects)
+        Ok(())
     }
 }
 

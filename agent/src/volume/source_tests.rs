@@ -38,7 +38,7 @@ async fn made(node: &TestNode, pod: &Pod) -> Result<Mounted, String> {
 /// The record of the volume, which is all that its mount is made from.
 async fn record(node: &TestNode, pod: &Pod) -> Result<Value, String> {
     let volume = &containers::spec(pod).volumes.as_ref().unwrap()[0];
-    let record = PodVolumes::default().resolve(&node.context.volumes, pod, volume, &[]).await;
+    let record = PodVolumes::default().resolve(&node.context.volumes, pod, volume, &[], &mut Fetched::default()).await;
     record.map(|record| json!(record)).map_err(|error| error.to_string())
 }
 

@@ -4,9 +4,11 @@
 use crate::admission::{Operation, Request as AdmissionRequest};
 use crate::apiserver::audit;
 use crate::apiserver::call::Call;
+use crate::apiserver::node_streams::Permit;
 use crate::apiserver::query;
 use crate::apiserver::resources::SubresourceKind;
 use crate::apiserver::subresource::log_socket;
+use crate::auth::identity::SYSTEM_MASTERS;
 use crate::storage::object::{self, meta};
 use coracle_agent::{NodeLink, websocket};
 use coracle_apimachinery::body::Body;
@@ -111,6 +113,16 @@ pub fn link(call: &Call<'_>, node: &str) -> Result<NodeLink, Status> {
     })
 }
 
+/// Counts a stream to a pod on `node`. Administrators have no share, so that no tenant can use it up.
+fn permit(call: &Call<'_>, node: &str) -> Result<Option<Permit>, Status> {
+    let user = call.identity.user();
+    if user.in_group(SYSTEM_MASTERS) {
+        return Ok(None);
+    }
+    let opened = call.server.links().streams().open(node, call.namespace(), &user.name);
+    opened.map(Some).map_err(|error| Status::too_many_requests(error.to_string(), 1))
+}
+
 const LOG_PARAMETERS: [&str; 8] =
     ["follow", "previous", "sinceSeconds", "sinceTime", "timestamps", "tailLines", "limitBytes", "stream"];
 
@@ -144,14 +156,16 @@ async fn log(call: &Call<'_>, pod: &Value, incoming: Incoming) -> Result<Respons
     for name in [header::ACCEPT_ENCODING, header::CONNECTION, header::UPGRADE] {
         headers.remove(name);
     }
+    let permit = permit(call, node)?;
     let response = send(&link(call, node)?, &path, http::Method::GET, headers, Body::empty()).await?;
     if !response.status().is_success() {
         return Err(node_error(response).await);
     }
+    let log = Body::new(response.into_body()).holding(permit);
     if let Some(form) = socket {
-        return log_socket::answer(&incoming.headers, form, incoming.upgrade, response.into_body());
+        return log_socket::answer(&incoming.headers, form, incoming.upgrade, log);
     }
-    let mut answer = Response::new(Body::new(response.into_body()));
+    let mut answer = Response::new(log);
     answer.headers_mut().insert(header::CONTENT_TYPE, header::HeaderValue::from_static("text/plain"));
     Ok(answer)
 }
@@ -213,7 +227,7 @@ async fn stream(call: &Call<'_>, pod: &Value, incoming: Incoming) -> Result<Resp
         .collect();
     parameters.extend(command.iter().map(|c| format!("command={}", query::encode(c))));
     let path = path(call.subresource_name(), pod, &[&container], &parameters);
-    upgrade(&link(call, node)?, &path, incoming).await
+    upgrade(&link(call, node)?, &path, incoming, permit(call, node)?).await
 }
 
 /// `pods/portforward`
@@ -222,7 +236,7 @@ async fn port_forward(call: &Call<'_>, pod: &Value, incoming: Incoming) -> Resul
     let ports: Vec<&str> = call.query.all("ports").collect();
     admit(call, &mut json!({ "apiVersion": "v1", "kind": "PodPortForwardOptions", "ports": ports })).await?;
     let parameters: Vec<String> = ports.iter().map(|p| format!("port={}", query::encode(p))).collect();
-    upgrade(&link(call, node)?, &path("portForward", pod, &[], &parameters), incoming).await
+    upgrade(&link(call, node)?, &path("portForward", pod, &[], &parameters), incoming, permit(call, node)?).await
 }
 
 /// The node of a pod; 400 when it has none.
@@ -280,7 +294,12 @@ async fn node_error(response: Response<hyper::body::Incoming>) -> Status {
 }
 
 /// Sends a request that switches protocols, and splices both connections once it has.
-pub async fn upgrade(link: &NodeLink, path: &str, incoming: Incoming) -> Result<Response<Body>, Status> {
+pub(super) async fn upgrade(
+    link: &NodeLink,
+    path: &str,
+    incoming: Incoming,
+    permit: Option<Permit>,
+) -> Result<Response<Body>, Status> {
     let Incoming { method, headers, upgrade, body, .. } = incoming;
     let wants = headers.get(header::CONNECTION).and_then(|h| h.to_str().ok()).unwrap_or_default();
     if !wants.to_ascii_lowercase().contains("upgrade") || !headers.contains_key(header::UPGRADE) {
@@ -298,7 +317,10 @@ pub async fn upgrade(link: &NodeLink, path: &str, incoming: Incoming) -> Result<
     let mut answer = Response::new(Body::empty());
     *answer.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
     *answer.headers_mut() = response.headers().clone();
-    tokio::spawn(audit::lasting(splice(client, node)));
+    tokio::spawn(audit::lasting(async move {
+        let _permit = permit;
+        splice(client, node).await;
+    }));
     Ok(answer)
 }
 

@@ -55,7 +55,7 @@ pub fn answer(
     headers: &HeaderMap,
     form: Form,
     upgrade: Option<hyper::upgrade::OnUpgrade>,
-    log: hyper::body::Incoming,
+    log: Body,
 ) -> Result<Response<Body>, Status> {
     let refused = || Status::bad_request("this connection cannot be upgraded");
     let response = websocket::switch::<Empty<Bytes>>(headers, form.protocol).ok_or_else(refused)?;
@@ -72,7 +72,7 @@ pub fn answer(
     Ok(response.map(|_| Body::empty()))
 }
 
-async fn send<S>(socket: WebSocketStream<S>, form: Form, log: hyper::body::Incoming)
+async fn send<S>(socket: WebSocketStream<S>, form: Form, log: Body)
 where
     S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin,
 {

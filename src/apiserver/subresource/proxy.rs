@@ -100,7 +100,7 @@ async fn to_node(call: &Call<'_>, node: &str, target: &str, incoming: Incoming) 
     }
     let link = connect::link(call, node)?;
     if incoming.headers.contains_key(header::UPGRADE) {
-        return connect::upgrade(&link, target, incoming).await;
+        return connect::upgrade(&link, target, incoming, None).await;
     }
     let response = connect::send(&link, target, incoming.method, incoming.headers, incoming.body).await?;
     Ok(response.map(Body::new))

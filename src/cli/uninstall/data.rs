@@ -7,7 +7,8 @@ use coracle_agent::volume::mounts;
 use super::remove;
 
 /// What an instance and install.sh put into a data folder.
-const OWN_ENTRIES: [&str; 5] = ["server", "agent", "storage", "join-token", "credentialprovider"];
+const OWN_ENTRIES: [&str; 6] =
+    ["server", "agent", "storage", "join-token", "credentialprovider", coracle_agent::quarantine::FOLDER];
 /// Folders with data or keys that people move to another disk.
 const MOVABLE: [&str; 7] =
     ["server", "server/db", "server/snapshots", "agent", "agent/store", "agent/images", "storage"];

@@ -14,6 +14,8 @@ use coracle_apimachinery::quantity::{self, milli_value as milli};
 
 /// Upstream's default.
 const TOLERANCE: f64 = 0.1;
+/// Metrics of one autoscaler: each is a request about all its pods, in every period.
+const MAX_METRICS: usize = 64;
 
 /// What is scaled.
 pub struct Workload<'a> {
@@ -46,6 +48,9 @@ impl Workload<'_> {
     /// Asks every metric.
     pub async fn compute(&self, from: &Autoscalers, spec: &HorizontalPodAutoscalerSpec, now: Timestamp) -> Outcome {
         let (mut outcome, metrics) = (Outcome::default(), spec.metrics.as_deref().unwrap_or_default());
+        if let Some(refused) = too_many(metrics.len()) {
+            return refused;
+        }
         let (tolerance, mut first) = (tolerance(spec), None);
         for metric in metrics {
             match self.one(from, metric, tolerance, now).await {
@@ -203,6 +208,13 @@ impl Workload<'_> {
     }
 }
 
+/// The outcome for more metrics than are read.
+fn too_many(metrics: usize) -> Option<Outcome> {
+    let summary =
+        (metrics > MAX_METRICS).then(|| format!("spec.metrics has {metrics} entries; the limit is {MAX_METRICS}"))?;
+    Some(Outcome { failures: vec![("TooManyMetrics", summary.clone())], summary, ..Outcome::default() })
+}
+
 fn unable(metric: &MetricIdentifier, why: &str) -> String {
     format!("unable to get metric {}: {why}", metric.name)
 }
@@ -230,5 +242,17 @@ fn tolerance(spec: &HorizontalPodAutoscalerSpec) -> Tolerance {
     Tolerance {
         down: own(behavior.and_then(|behavior| behavior.scale_down.as_ref())),
         up: own(behavior.and_then(|behavior| behavior.scale_up.as_ref())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_autoscaler_with_too_many_metrics_names_the_limit() {
+        assert!(too_many(64).is_none());
+        let refused = too_many(65).unwrap();
+        assert_eq!((refused.wanted, refused.summary.as_str()), (None, "spec.metrics has 65 entries; the limit is 64"));
     }
 }

@@ -1,5 +1,7 @@
 //! What a Service has behind it: its pods as endpoints. Shared by EndpointSlices and Endpoints.
 
+use std::cmp::Ordering;
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -78,7 +80,75 @@ pub struct ServicePod {
     pub serving: bool,
     /// The pod is being deleted.
     pub terminating: bool,
-    pub ports: Vec<BackendPort>,
+    pub ports: Ports,
+}
+
+/// The ports of a backend. Backends with the same ports share one list.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Ports(pub Arc<[BackendPort]>);
+
+impl Ord for Ports {
+    fn cmp(&self, other: &Ports) -> Ordering {
+        if Arc::ptr_eq(&self.0, &other.0) { Ordering::Equal } else { self.0.cmp(&other.0) }
+    }
+}
+
+impl PartialOrd for Ports {
+    fn partial_cmp(&self, other: &Ports) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl std::ops::Deref for Ports {
+    type Target = [BackendPort];
+
+    fn deref(&self) -> &[BackendPort] {
+        &self.0
+    }
+}
+
+/// Ports in all different lists of one Service. Named target ports can give each pod a list of its own.
+pub const MAX_PORTS: usize = 50_000;
+
+/// The numbers that a pod gives to named target ports, by name and protocol.
+type NamedPorts = BTreeMap<(String, String), i32>;
+
+/// The different lists of ports of one Service.
+struct PortLists<'a> {
+    spec: &'a ServiceSpec,
+    /// Names and protocols of its named target ports.
+    named: HashSet<(&'a str, &'a str)>,
+    lists: HashMap<NamedPorts, Ports>,
+}
+
+impl<'a> PortLists<'a> {
+    fn new(spec: &'a ServiceSpec) -> Self {
+        let named = spec.ports.iter().filter_map(|port| match &port.target_port {
+            Some(TargetPort::Name(name)) => Some((name.as_str(), port.protocol.as_deref().unwrap_or("TCP"))),
+            _ => None,
+        });
+        PortLists { spec, named: named.collect(), lists: HashMap::new() }
+    }
+
+    /// The ports of a pod with these containers; `None` for a list past [`MAX_PORTS`].
+    fn of(&mut self, containers: &[&Container]) -> Option<Ports> {
+        let mut numbers = NamedPorts::new();
+        for port in containers.iter().flat_map(|container| &container.ports) {
+            let (name, protocol) = (port.name.as_str(), port.protocol.as_deref().unwrap_or("TCP"));
+            if self.named.contains(&(name, protocol)) {
+                numbers.entry((name.to_owned(), protocol.to_owned())).or_insert(port.container_port);
+            }
+        }
+        if let Some(known) = self.lists.get(&numbers) {
+            return Some(known.clone());
+        }
+        if (self.lists.len() + 1) * self.spec.ports.len() > MAX_PORTS {
+            return None;
+        }
+        let ports = Ports(self.spec.ports.iter().filter_map(|port| backend_port(port, &numbers)).collect());
+        self.lists.insert(numbers, ports.clone());
+        Some(ports)
+    }
 }
 
 /// A port of a backend.
@@ -137,10 +207,15 @@ struct PodIp {
     ip: String,
 }
 
-/// The pods that a Service's selector finds and that have an address and have not ended, ordered by name.
-pub fn backends(service: &Object, spec: &ServiceSpec, pods: &Informer) -> Result<Vec<ServicePod>, serde_json::Error> {
+/// The pods that a Service's selector finds and that have an address and have not ended, ordered by name; and whether
+/// some were left out for [`MAX_PORTS`].
+pub fn backends(
+    service: &Object,
+    spec: &ServiceSpec,
+    pods: &Informer,
+) -> Result<(Vec<ServicePod>, bool), serde_json::Error> {
     let Some(selector) = service.selector.as_deref().filter(|selector| !selector.is_empty()) else {
-        return Ok(Vec::new());
+        return Ok((Vec::new(), false));
     };
     let found: Vec<Arc<Object>> = pods
         .read()
@@ -148,10 +223,18 @@ pub fn backends(service: &Object, spec: &ServiceSpec, pods: &Informer) -> Result
         .filter(|pod| pod.pod.ip.is_some() && !pod.is_finished() && selector.matches(&pod.labels))
         .cloned()
         .collect();
-    found.iter().map(|pod| backend(service, spec, pod)).collect()
+    let mut lists = PortLists::new(spec);
+    let all = found.iter().filter_map(|pod| backend(service, &mut lists, pod).transpose());
+    let backends: Vec<ServicePod> = all.collect::<Result<_, _>>()?;
+    let is_cut = backends.len() < found.len();
+    Ok((backends, is_cut))
 }
 
-fn backend(service: &Object, spec: &ServiceSpec, object: &Object) -> Result<ServicePod, serde_json::Error> {
+fn backend(
+    service: &Object,
+    lists: &mut PortLists<'_>,
+    object: &Object,
+) -> Result<Option<ServicePod>, serde_json::Error> {
     let pod: Pod = object.decode()?;
     let mut ips: Vec<String> = pod.status.pod_ips.into_iter().map(|ip| ip.ip).collect();
     if ips.is_empty() {
@@ -162,7 +245,8 @@ fn backend(service: &Object, spec: &ServiceSpec, object: &Object) -> Result<Serv
     let ours = pod.spec.subdomain.as_deref() == Some(service.key.name());
     let sidecars = pod.spec.init_containers.iter().filter(|init| init.restart_policy.as_deref() == Some("Always"));
     let containers: Vec<&Container> = pod.spec.containers.iter().chain(sidecars).collect();
-    Ok(ServicePod {
+    let Some(ports) = lists.of(&containers) else { return Ok(None) };
+    Ok(Some(ServicePod {
         name: object.key.name().to_owned(),
         uid: object.uid.to_string(),
         ips,
@@ -170,23 +254,17 @@ fn backend(service: &Object, spec: &ServiceSpec, object: &Object) -> Result<Serv
         hostname: pod.spec.hostname.filter(|hostname| ours && !hostname.is_empty()),
         serving: object.pod.ready,
         terminating: object.deleting.is_some(),
-        ports: spec.ports.iter().filter_map(|port| backend_port(port, &containers)).collect(),
-    })
+        ports,
+    }))
 }
 
 /// `None` when no container has a port of the wanted name.
-fn backend_port(port: &ServicePort, containers: &[&Container]) -> Option<BackendPort> {
+fn backend_port(port: &ServicePort, numbers: &NamedPorts) -> Option<BackendPort> {
     let protocol = port.protocol.as_deref().unwrap_or("TCP");
     let number = match &port.target_port {
         None | Some(TargetPort::Number(0)) => port.port,
         Some(TargetPort::Number(number)) => *number,
-        Some(TargetPort::Name(name)) => {
-            let all = containers.iter().flat_map(|container| &container.ports);
-            let mut named = all.filter(|candidate| {
-                candidate.name == *name && candidate.protocol.as_deref().unwrap_or("TCP") == protocol
-            });
-            named.next()?.container_port
-        }
+        Some(TargetPort::Name(name)) => *numbers.get(&(name.clone(), protocol.to_owned()))?,
     };
     Some(BackendPort {
         name: port.name.clone(),
@@ -238,9 +316,27 @@ mod tests {
             "containers": [{"ports": [{"name": "web", "containerPort": 8080}]}]},
             "status": {"podIP": "10.0.0.1", "podIPs": [{"ip": "10.0.0.1"}, {"ip": "fd00::1"}]}});
         let pod = parse(&PODS, pod.to_string().as_bytes(), false).unwrap();
-        let backend = backend(&service, &spec, &pod).unwrap();
+        let backend = backend(&service, &mut PortLists::new(&spec), &pod).unwrap().unwrap();
         let ports: Vec<(&str, i32)> = backend.ports.iter().map(|port| (port.name.as_str(), port.port)).collect();
         assert_eq!(ports, [("http", 8080), ("raw", 7), ("same", 5)]);
         assert_eq!((backend.hostname.as_deref(), backend.ips.len()), (Some("h"), 2));
+    }
+
+    #[test]
+    fn pods_share_their_lists_of_ports_and_different_ones_are_bounded() {
+        let mut ports = vec![serde_json::json!({"port": 80}); 9999];
+        ports.push(serde_json::json!({"port": 81, "targetPort": "web"}));
+        let spec: ServiceSpec = serde_json::from_value(serde_json::json!({"ports": ports})).unwrap();
+        let mut lists = PortLists::new(&spec);
+        let mut of = |number: i32| {
+            let ports = vec![ContainerPort { name: "web".to_owned(), container_port: number, protocol: None }];
+            lists.of(&[&Container { ports, restart_policy: None }])
+        };
+        let first = of(1).unwrap();
+        assert_eq!(
+            (2..=6).map(|number| Some(of(number)?[9999].port)).collect::<Vec<_>>(),
+            [Some(2), Some(3), Some(4), Some(5), None]
+        );
+        assert!(Arc::ptr_eq(&first.0, &of(1).unwrap().0));
     }
 }

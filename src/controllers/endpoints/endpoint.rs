@@ -10,7 +10,7 @@ use futures::future::{BoxFuture, FutureExt};
 use k8s_openapi::api::core::v1::{EndpointAddress, EndpointPort, EndpointSubset, Endpoints, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use super::backend::{BackendPort, ServicePod, ServiceSpec, backends, enqueue_services};
+use super::backend::{BackendPort, Ports, ServicePod, ServiceSpec, backends, enqueue_services};
 use super::slices::HEADLESS;
 
 /// Addresses of one Endpoints object; more are left out.
@@ -54,7 +54,7 @@ struct EndpointsOfServices {
 
 /// The subsets of a Service's backends: one per set of ports.
 pub fn subsets(namespace: &str, spec: &ServiceSpec, backends: &[ServicePod]) -> (Vec<EndpointSubset>, bool) {
-    let mut groups: BTreeMap<Vec<BackendPort>, (Vec<EndpointAddress>, Vec<EndpointAddress>)> = BTreeMap::new();
+    let mut groups: BTreeMap<Ports, (Vec<EndpointAddress>, Vec<EndpointAddress>)> = BTreeMap::new();
     let six = spec.ip_families.first().is_some_and(|family| family == "IPv6")
         || (spec.ip_families.is_empty() && spec.cluster_ip.contains(':'));
     let mut count = 0;
@@ -135,7 +135,7 @@ impl EndpointsOfServices {
         if spec.kind == "ExternalName" {
             return Ok(Next::Done);
         }
-        let backends = backends(&service, &spec, &self.pods)?;
+        let (backends, is_cut) = backends(&service, &spec, &self.pods)?;
         let (subsets, truncated) = subsets(key.namespace(), &spec, &backends);
         let stored: Option<Endpoints> = current.as_ref().map(|current| current.decode()).transpose()?;
         let mut wanted = stored.clone().unwrap_or_else(|| Endpoints {
@@ -149,7 +149,7 @@ impl EndpointsOfServices {
         wanted.subsets = Some(subsets).filter(|subsets| !subsets.is_empty());
         wanted.metadata.labels = Some(labels(&service, &spec));
         let annotations = wanted.metadata.annotations.get_or_insert_default();
-        if truncated {
+        if truncated || is_cut {
             annotations.insert(OVER_CAPACITY.to_owned(), "truncated".to_owned());
         } else {
             annotations.remove(OVER_CAPACITY);
@@ -192,7 +192,7 @@ mod tests {
             ips: vec![ip.to_owned()],
             serving,
             terminating,
-            ports: vec![port.clone()],
+            ports: Ports([port.clone()].into()),
             ..ServicePod::default()
         };
         let backends =

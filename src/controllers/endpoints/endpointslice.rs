@@ -15,8 +15,10 @@ use k8s_openapi::api::discovery::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use super::backend::{BackendPort, ServicePod, ServiceSpec, backends, enqueue_services};
-use super::slices::{Changes, Group, HEADLESS, MANAGED_BY, SERVICE_NAME, Slices, enqueue_service_of_slice, name, plan};
+use super::backend::{BackendPort, MAX_PORTS, Ports, ServicePod, ServiceSpec, backends, enqueue_services};
+use super::slices::{
+    Changes, Group, HEADLESS, MANAGED_BY, SERVICE_NAME, Slices, enqueue_service_of_slice, fit, name, plan,
+};
 use crate::workload::template::controller_reference;
 
 const MANAGER: &str = "endpointslice-controller.k8s.io";
@@ -105,7 +107,7 @@ fn groups(
     family: &str,
     zone_of: &dyn Fn(&str) -> Option<String>,
 ) -> Vec<Group> {
-    let mut groups: BTreeMap<Vec<BackendPort>, Vec<Endpoint>> = BTreeMap::new();
+    let mut groups: BTreeMap<Ports, Vec<Endpoint>> = BTreeMap::new();
     for backend in backends {
         let addresses: Vec<String> =
             backend.ips.iter().filter(|ip| ip.contains(':') == (family == "IPv6")).take(1).cloned().collect();
@@ -212,7 +214,13 @@ impl EndpointSlices {
         if spec.kind == "ExternalName" {
             return Ok(Next::Done);
         }
-        let backends = backends(&service, &spec, &self.pods)?;
+        let (backends, is_cut) = backends(&service, &spec, &self.pods)?;
+        let warn = |message| self.events.record(&SERVICES, &service, EventType::Warning, "EndpointsLeftOut", message);
+        if is_cut {
+            warn(format!(
+                "some pods are left out: their different lists of ports exceed the limit of {MAX_PORTS} ports"
+            ));
+        }
         let mut existing = self.slices.of(key)?;
         let mut changes = Changes::default();
         for family in families(&spec, &backends) {
@@ -220,8 +228,10 @@ impl EndpointSlices {
             existing = others;
             let zone_of =
                 |node: &str| self.nodes.read().get(node).and_then(|node| node.labels.get(ZONE).map(str::to_owned));
-            let groups = groups(service.key.namespace(), &spec, &backends, family, &zone_of);
-            let planned = plan(&skeleton(&service, &spec, family), groups, own);
+            let mut groups = groups(service.key.namespace(), &spec, &backends, family, &zone_of);
+            let skeleton = skeleton(&service, &spec, family);
+            fit(&skeleton, &mut groups).unwrap_or_else(warn);
+            let planned = plan(&skeleton, groups, own);
             changes.create.extend(planned.create);
             changes.update.extend(planned.update);
             changes.delete.extend(planned.delete);

@@ -5,13 +5,15 @@ use std::sync::Arc;
 
 use coracle_apimachinery::client::resource::{ENDPOINT_SLICES, ENDPOINTS, SERVICES};
 use coracle_apimachinery::client::{Informer, Key, Object};
-use coracle_controller_runtime::{Controller, Next, Queue, Reconcile, ReconcileError, Term, enqueue_self};
+use coracle_controller_runtime::{
+    Controller, EventType, Events, Next, Queue, Reconcile, ReconcileError, Term, enqueue_self,
+};
 use futures::future::{BoxFuture, FutureExt};
 use k8s_openapi::api::core::v1::{EndpointAddress, EndpointSubset, Endpoints};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use super::slices::{Changes, Group, HEADLESS, MANAGED_BY, SERVICE_NAME, Slices, enqueue_service_of_slice, plan};
+use super::slices::{Changes, Group, HEADLESS, MANAGED_BY, SERVICE_NAME, Slices, enqueue_service_of_slice, fit, plan};
 use crate::workload::template::controller_reference;
 
 const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
@@ -29,16 +31,19 @@ pub fn start(term: &Term) {
         enqueue_self(&queue, &services),
         enqueue_service_of_slice(&queue, &slices, MANAGER),
     ];
+    let api = term.api("endpointslicemirroring-controller");
     let reconcile = Arc::new(Mirroring {
+        events: term.recorder.events(&api, "endpoint-slice-mirroring-controller"),
         services: services.clone(),
         endpoints: endpoints.clone(),
-        slices: Slices { api: term.api("endpointslicemirroring-controller"), slices: slices.clone(), manager: MANAGER },
+        slices: Slices { api, slices: slices.clone(), manager: MANAGER },
     });
-    let needs = vec![services, endpoints, slices];
+    let needs = vec![endpoints, services, slices];
     term.start(Controller { name: "endpointslice-mirroring", queue, concurrency: 4, needs, subscriptions, reconcile });
 }
 
 struct Mirroring {
+    events: Events,
     services: Arc<Informer>,
     endpoints: Arc<Informer>,
     slices: Slices,
@@ -134,13 +139,16 @@ impl Mirroring {
                 let (own, others): (Vec<_>, Vec<_>) =
                     existing.into_iter().partition(|slice: &EndpointSlice| slice.address_type == family);
                 existing = others;
-                let groups = groups(&subsets, family);
+                let (mut groups, skeleton) = (groups(&subsets, family), skeleton(object, family));
+                if let Err(message) = fit(&skeleton, &mut groups) {
+                    self.events.record(&ENDPOINTS, object, EventType::Warning, "EndpointsLeftOut", message);
+                }
                 if groups.is_empty() {
                     // No endpoints, no slice: a mirror has no placeholder.
                     existing.extend(own);
                     continue;
                 }
-                let planned = plan(&skeleton(object, family), groups, own);
+                let planned = plan(&skeleton, groups, own);
                 changes.create.extend(planned.create);
                 changes.update.extend(planned.update);
                 changes.delete.extend(planned.delete);

@@ -12,6 +12,10 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 /// Endpoints of one slice.
 const MAX_ENDPOINTS: usize = 100;
+/// Bytes of what the slices of one Service and family repeat: metadata and ports.
+const MAX_REPEATED: usize = 8 << 20;
+/// What a slice, a label and a port take beside their texts.
+const OVERHEAD: (usize, usize, usize) = (1024, 16, 64);
 /// Label that names the Service of a slice.
 pub const SERVICE_NAME: &str = "kubernetes.io/service-name";
 /// Label that names the manager of a slice.
@@ -94,7 +98,10 @@ pub struct Group {
 /// `skeleton` is an empty slice as a new one should begin.
 pub fn plan(skeleton: &EndpointSlice, groups: Vec<Group>, existing: Vec<EndpointSlice>) -> Changes {
     let mut changes = Changes::default();
-    let mut rest = existing;
+    let mut by_ports: BTreeMap<BTreeSet<String>, Vec<EndpointSlice>> = BTreeMap::new();
+    for slice in existing {
+        by_ports.entry(port_key(slice.ports.as_deref())).or_default().push(slice);
+    }
     let groups = if groups.iter().all(|group| group.endpoints.is_empty()) && groups.len() <= 1 {
         // Without endpoints one empty slice says so.
         groups.into_iter().chain([Group { ports: Vec::new(), endpoints: Vec::new() }]).take(1).collect()
@@ -102,13 +109,11 @@ pub fn plan(skeleton: &EndpointSlice, groups: Vec<Group>, existing: Vec<Endpoint
         groups
     };
     for group in groups {
-        let (own, others): (Vec<_>, Vec<_>) =
-            rest.into_iter().partition(|slice| port_key(slice.ports.as_deref()) == port_key(Some(&group.ports)));
-        rest = others;
+        let own = by_ports.remove(&port_key(Some(&group.ports))).unwrap_or_default();
         plan_group(skeleton, group, own, &mut changes);
     }
     // Rather than deleting a slice and creating another, the one becomes the other.
-    for slice in rest {
+    for slice in by_ports.into_values().flatten() {
         match changes.create.pop() {
             Some(new) => changes.update.push(EndpointSlice { metadata: renewed(&slice, skeleton), ..new }),
             None => changes.delete.push(name(&slice).to_owned()),
@@ -165,6 +170,31 @@ fn plan_group(skeleton: &EndpointSlice, group: Group, existing: Vec<EndpointSlic
 /// Its name.
 pub fn name(slice: &EndpointSlice) -> &str {
     slice.metadata.name.as_deref().unwrap_or_default()
+}
+
+/// Drops the endpoints whose slices would pass [`MAX_REPEATED`].
+///
+/// # Errors
+/// The message for an event, when some were dropped.
+pub fn fit(skeleton: &EndpointSlice, groups: &mut Vec<Group>) -> Result<(), String> {
+    let labels = skeleton.metadata.labels.iter().flatten().map(|(key, value)| key.len() + value.len() + OVERHEAD.1);
+    let metadata = OVERHEAD.0 + labels.sum::<usize>();
+    let length = |text: &Option<String>| text.as_ref().map_or(0, String::len);
+    let (mut room, mut is_cut) = (MAX_REPEATED, false);
+    groups.retain_mut(|group| {
+        let ports = group.ports.iter().map(|port| length(&port.name) + length(&port.app_protocol) + OVERHEAD.2);
+        let size = metadata + ports.sum::<usize>();
+        let needed = group.endpoints.len().div_ceil(MAX_ENDPOINTS);
+        let slices = needed.min(room / size);
+        room -= slices * size;
+        is_cut |= slices < needed;
+        group.endpoints.truncate(slices * MAX_ENDPOINTS);
+        slices > 0 || needed == 0
+    });
+    let limit = MAX_REPEATED >> 20;
+    let message =
+        || format!("some endpoints are left out: the labels and ports of all slices exceed the limit of {limit} MiB");
+    if is_cut { Err(message()) } else { Ok(()) }
 }
 
 fn endpoint_key(endpoint: &Endpoint) -> String {
@@ -240,5 +270,16 @@ mod tests {
         assert_eq!((name(&grown.update[0]), grown.update[0].endpoints.len()), ("half", 60));
         let shrunk = planned(group(100), existing);
         assert_eq!((shrunk.delete, shrunk.update.len()), (vec!["half".to_owned()], 0));
+    }
+
+    #[test]
+    fn what_the_slices_of_a_service_repeat_is_bounded() {
+        // One slice takes a mebibyte.
+        let ports = vec![EndpointPort::default(); ((1 << 20) - OVERHEAD.0) / OVERHEAD.2];
+        let group = |count: usize| Group { ports: ports.clone(), endpoints: vec![Endpoint::default(); count] };
+        assert_eq!(fit(&EndpointSlice::default(), &mut vec![group(700), group(100)]), Ok(()));
+        let mut groups = vec![group(700), group(101), group(1)];
+        assert!(fit(&EndpointSlice::default(), &mut groups).unwrap_err().ends_with("limit of 8 MiB"));
+        assert_eq!(groups.iter().map(|group| group.endpoints.len()).collect::<Vec<_>>(), [700, 100]);
     }
 }

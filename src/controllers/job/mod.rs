@@ -19,6 +19,7 @@ use serde_json::json;
 
 use self::completion::{Failures, INDEX, INDEX_FAILURES, JobPod, NewPod, TRACKING, is_finished, plan};
 use super::workload::owner::claim_all;
+use super::workload::pace;
 use super::workload::template::{PodName, controller_reference, pod};
 
 /// Pods created at once at first; doubled after each batch without a failure.
@@ -208,7 +209,8 @@ impl Jobs {
     /// Creates pods; also says how many are missing in the end.
     async fn create(&self, object: &Object, job: &Job, wanted: &[NewPod]) -> (i32, Result<(), ApiError>) {
         let mut created = 0;
-        let result = self.create_in_batches(object, job, wanted, &mut created).await;
+        let allowed = pace::allowed(&self.events, &JOBS, object, &self.pods, wanted.len());
+        let result = self.create_in_batches(object, job, &wanted[..allowed], &mut created).await;
         (i32::try_from(wanted.len() - created).unwrap_or(i32::MAX), result)
     }
 

@@ -18,9 +18,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde::Deserialize;
 
 use self::ranking::{first_to_go, rank};
-use super::workload::next_available;
 use super::workload::owner::claim_all;
 use super::workload::template::{PodName, controller_reference, pod};
+use super::workload::{next_available, pace};
 
 /// Most pods created or deleted in one go.
 const BURST: usize = 500;
@@ -150,7 +150,10 @@ impl ReplicaSets {
         let active: Vec<Arc<Object>> = pods.iter().filter(|pod| pod.is_active()).cloned().collect();
         if object.deleting.is_none() {
             let result = match plan(wanted, active.len()) {
-                Some(Change::Create(count)) => self.create(&object, &set, count).await,
+                Some(Change::Create(count)) => {
+                    let count = pace::allowed(&self.events, self.resource, &object, &self.pods, count);
+                    self.create(&object, &set, count).await
+                }
                 Some(Change::Delete(count)) => self.delete(&object, &active, count).await,
                 None => Ok(()),
             };

@@ -1,17 +1,21 @@
 //! Events: what loops report to people. Repeats of an event raise its count instead of making a new one.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 
 use coracle_apimachinery::client::resource::EVENTS;
 use coracle_apimachinery::client::{Api, Key, Object, PatchKind, Resource};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
+use parking_lot::Mutex;
 use serde_json::json;
 use tokio::sync::mpsc;
 
 /// Events that may wait to be written; more are dropped.
-const BACKLOG: usize = 1024;
+const BACKLOG: usize = 4096;
+/// Those of one namespace, so that its flood does not drop the events of others.
+const SHARE: usize = 1024;
 /// Events whose repeats are recognised.
 const REMEMBERED: usize = 2048;
 
@@ -47,12 +51,40 @@ struct Record {
     about: ObjectReference,
     identity: Identity,
     at: Timestamp,
+    _share: Share,
+}
+
+/// How many events of each namespace wait.
+type Waiting = Arc<Mutex<HashMap<Option<String>, usize>>>;
+
+/// The place of one event among those of its namespace.
+struct Share {
+    waiting: Waiting,
+    namespace: Option<String>,
+}
+
+impl Share {
+    fn take(waiting: &Waiting, namespace: Option<String>) -> Option<Share> {
+        let count = *waiting.lock().entry(namespace.clone()).and_modify(|count| *count += 1).or_insert(1);
+        Some(Share { waiting: waiting.clone(), namespace }).filter(|_| count <= SHARE)
+    }
+}
+
+impl Drop for Share {
+    fn drop(&mut self) {
+        let mut waiting = self.waiting.lock();
+        match waiting.get_mut(&self.namespace) {
+            Some(count) if *count > 1 => *count -= 1,
+            _ => drop(waiting.remove(&self.namespace)),
+        }
+    }
 }
 
 /// Takes events of all loops to the API, in the background.
 #[derive(Clone)]
 pub struct Recorder {
     queue: mpsc::Sender<Record>,
+    waiting: Waiting,
 }
 
 /// A loop's way to record events: its identity and its component name.
@@ -67,7 +99,7 @@ impl Recorder {
     /// A recorder and the task that writes what it is given.
     pub fn new() -> (Recorder, impl Future<Output = ()> + Send) {
         let (queue, records) = mpsc::channel(BACKLOG);
-        (Recorder { queue }, write_all(records))
+        (Recorder { queue, waiting: Waiting::default() }, write_all(records))
     }
 
     /// A loop's own view of the recorder.
@@ -86,8 +118,10 @@ impl Events {
     pub fn record_about(&self, about: ObjectReference, kind: EventType, reason: &'static str, message: String) {
         let uid = about.uid.clone().unwrap_or_default().into();
         let identity = Identity { component: self.component, uid, kind, reason, message: truncated(message) };
-        let record = Record { api: self.api.clone(), about, identity, at: Timestamp::now() };
-        if self.recorder.queue.try_send(record).is_err() {
+        let share = Share::take(&self.recorder.waiting, about.namespace.clone());
+        let record =
+            share.map(|_share| Record { api: self.api.clone(), about, identity, at: Timestamp::now(), _share });
+        if record.is_none_or(|record| self.recorder.queue.try_send(record).is_err()) {
             tracing::debug!(reason, "an event was dropped");
         }
     }
@@ -177,5 +211,15 @@ mod tests {
         let cut = truncated("ä".repeat(1000));
         assert!(cut.len() <= 1024 && cut.ends_with("..."));
         assert_eq!(truncated("short".to_owned()), "short");
+    }
+
+    #[test]
+    fn a_flood_of_events_drops_only_those_of_its_namespace() {
+        let waiting = Waiting::default();
+        let take = |namespace: &str| Share::take(&waiting, Some(namespace.to_owned()));
+        let flood: Vec<Share> = std::iter::from_fn(|| take("busy")).collect();
+        assert!(flood.len() == 1024 && take("quiet").is_some());
+        drop(flood);
+        assert!(waiting.lock().is_empty());
     }
 }

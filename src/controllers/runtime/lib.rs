@@ -94,11 +94,12 @@ impl Term {
 
     /// Runs a controller until the term ends; a panic ends only the reconcile it happened in.
     pub fn start(&self, controller: Controller) {
+        let events = self.recorder.events(&self.api_as(INFORMER_USER), controller.name);
         let controller = Arc::new(controller);
         let cancel = self.cancel.clone();
         self.tasks.spawn(runner::supervise(controller.name, cancel.clone(), move || {
-            let (controller, cancel) = (controller.clone(), cancel.clone());
-            async move { controller.run(cancel).await }
+            let (controller, events, cancel) = (controller.clone(), events.clone(), cancel.clone());
+            async move { controller.run(&events, cancel).await }
         }));
     }
 

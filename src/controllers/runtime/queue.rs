@@ -1,6 +1,8 @@
-//! A work queue of keys: each key waits at most once and is never worked on twice at the same time.
+//! A work queue of keys: each key waits at most once and is never worked on twice at the same time. Namespaces take turns, so
+//! that the keys of one do not delay those of another.
 
-use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
+use std::ops::Bound;
 use std::time::Duration;
 
 use coracle_apimachinery::client::{Backoff, Key};
@@ -10,6 +12,8 @@ use tokio::time::Instant;
 
 const RETRY_BASE: Duration = Duration::from_millis(5);
 const RETRY_CAP: Duration = Duration::from_secs(60);
+/// Objects state deadlines that no clock can hold. A key that comes early only sets its delay again.
+const LONGEST_DELAY: Duration = Duration::from_secs(365 * 86_400);
 
 /// The queue of one loop. Anyone adds; one runner takes.
 #[derive(Default)]
@@ -18,10 +22,38 @@ pub struct Queue {
     changed: Notify,
 }
 
+/// The keys that wait for a worker.
+#[derive(Default)]
+struct Ready {
+    /// By namespace, each with the time at which it became ready. No list is empty.
+    keys: BTreeMap<Box<str>, VecDeque<(Key, Instant)>>,
+    /// The namespace that had the last turn.
+    last: Box<str>,
+    len: usize,
+}
+
+impl Ready {
+    fn push(&mut self, key: Key) {
+        self.len += 1;
+        self.keys.entry(key.namespace().into()).or_default().push_back((key, Instant::now()));
+    }
+
+    fn pop(&mut self) -> Option<(Key, Instant)> {
+        let mut later = self.keys.range::<str, _>((Bound::Excluded(&*self.last), Bound::Unbounded));
+        self.last = later.next().or_else(|| self.keys.first_key_value())?.0.clone();
+        let keys = self.keys.get_mut(&self.last)?;
+        let next = keys.pop_front();
+        if keys.is_empty() {
+            self.keys.remove(&self.last);
+        }
+        self.len -= 1;
+        next
+    }
+}
+
 #[derive(Default)]
 struct Inner {
-    /// With the time at which each became ready.
-    ready: VecDeque<(Key, Instant)>,
+    ready: Ready,
     /// Asked for and not yet taken.
     dirty: HashSet<Key>,
     running: HashSet<Key>,
@@ -34,7 +66,7 @@ struct Inner {
 impl Inner {
     fn add(&mut self, key: Key) {
         if self.dirty.insert(key.clone()) && !self.running.contains(&key) {
-            self.ready.push_back((key, Instant::now()));
+            self.ready.push(key);
         }
     }
 
@@ -68,7 +100,7 @@ impl Queue {
         if delay.is_zero() {
             return self.add(key);
         }
-        let due = Instant::now() + delay;
+        let due = Instant::now() + delay.min(LONGEST_DELAY);
         let mut inner = self.inner.lock();
         if inner.due.get(&key).is_some_and(|planned| *planned <= due) {
             return;
@@ -97,7 +129,7 @@ impl Queue {
 
     /// How many keys are ready and wait.
     pub fn len(&self) -> usize {
-        self.inner.lock().ready.len()
+        self.inner.lock().ready.len
     }
 
     /// Whether none is ready.
@@ -113,7 +145,7 @@ impl Queue {
             let next_due = {
                 let mut inner = self.inner.lock();
                 let next_due = inner.promote(Instant::now());
-                if let Some((key, since)) = inner.ready.pop_front() {
+                if let Some((key, since)) = inner.ready.pop() {
                     inner.dirty.remove(&key);
                     inner.running.insert(key.clone());
                     return (key, since.elapsed());
@@ -135,9 +167,8 @@ impl Queue {
         let mut inner = self.inner.lock();
         let lost: Vec<Key> = inner.running.drain().collect();
         for key in lost {
-            if inner.dirty.insert(key.clone()) || !inner.ready.iter().any(|(ready, _)| *ready == key) {
-                inner.ready.push_back((key, Instant::now()));
-            }
+            inner.dirty.insert(key.clone());
+            inner.ready.push(key);
         }
     }
 
@@ -146,7 +177,7 @@ impl Queue {
         let mut inner = self.inner.lock();
         inner.running.remove(key);
         if inner.dirty.contains(key) {
-            inner.ready.push_back((key.clone(), Instant::now()));
+            inner.ready.push(key.clone());
             drop(inner);
             self.changed.notify_one();
         }
@@ -210,5 +241,17 @@ mod tests {
         }
         assert!(waits[5] > Duration::from_millis(75), "{waits:?}");
         assert!(waits[6] <= Duration::from_millis(10), "{waits:?}");
+    }
+
+    #[tokio::test]
+    async fn namespaces_take_turns() {
+        let queue = Queue::default();
+        (0..1000).for_each(|n| queue.add(Key::new("busy", &n.to_string())));
+        queue.add(Key::new("quiet", "a"));
+        queue.add_after(Key::new("quiet", "never"), Duration::MAX);
+        for expected in ["busy/0", "quiet/a", "busy/1", "busy/2"] {
+            assert_eq!(taken(&queue).await.unwrap().as_str(), expected);
+        }
+        assert_eq!(queue.len(), 997);
     }
 }

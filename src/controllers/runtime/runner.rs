@@ -2,17 +2,23 @@
 
 use std::future::Future;
 use std::panic::AssertUnwindSafe;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coracle_apimachinery::client::{ApiError, Backoff, Informer, Key, Subscription};
+use coracle_apimachinery::quarantine::{self, Verdict, Work};
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
+use super::event::{EventType, Events};
 use super::metrics;
 use super::queue::Queue;
+
+/// How often a key that is set aside is compared with its object: not every change enqueues it.
+const SET_ASIDE_POLL: Duration = Duration::from_secs(15);
 
 /// What a loop wants next for a key that went well.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,7 +57,7 @@ pub struct Controller {
     pub queue: Arc<Queue>,
     /// How many keys are worked on at once.
     pub concurrency: usize,
-    /// Caches that must be filled before the first key is taken.
+    /// Caches that must be filled before the first key is taken. The first that has a key holds the object it stands for.
     pub needs: Vec<Arc<Informer>>,
     /// Kept as long as the loop runs.
     pub subscriptions: Vec<Subscription>,
@@ -61,7 +67,7 @@ pub struct Controller {
 
 impl Controller {
     /// Runs until cancelled.
-    pub async fn run(&self, cancel: CancellationToken) {
+    pub async fn run(&self, events: &Events, cancel: CancellationToken) {
         for informer in &self.needs {
             tokio::select! {
                 () = cancel.cancelled() => return,
@@ -70,6 +76,8 @@ impl Controller {
         }
         // A run that panicked left keys behind.
         self.queue.recover();
+        let _reports = quarantine::Reports(self.name);
+        quarantine::set_aside(self.name).iter().for_each(|key| self.queue.add(Key::new("", key)));
         let mut running = FuturesUnordered::new();
         loop {
             tokio::select! {
@@ -78,10 +86,25 @@ impl Controller {
                 Some((key, outcome)) = running.next(), if !running.is_empty() => self.finish(&key, outcome),
                 (key, waited) = self.queue.next(), if running.len() < self.concurrency => {
                     metrics::WAIT.observe(&[self.name], waited);
-                    running.push(self.work(key));
+                    if self.is_set_aside(&key, events) {
+                        self.finish(&key, Some(Ok(Next::After(SET_ASIDE_POLL))));
+                    } else {
+                        running.push(self.work(key));
+                    }
                 }
             }
         }
+    }
+
+    fn is_set_aside(&self, key: &Key, events: &Events) -> bool {
+        let object = || self.needs.iter().find_map(|informer| Some((informer.resource(), informer.get(key)?)));
+        let version = || object().map(|(_, object)| quarantine::version_of(&object)).unwrap_or_default();
+        let work = Work { component: self.name, key: key.as_str() };
+        let Verdict::SetAside(message) = work.check(version) else { return false };
+        if let Some((message, (resource, object))) = message.zip(object()) {
+            events.record(resource, &object, EventType::Warning, quarantine::REASON, message);
+        }
+        true
     }
 
     fn work(&self, key: Key) -> BoxFuture<'static, (Key, Option<Result<Next, ReconcileError>>)> {
@@ -92,7 +115,10 @@ impl Controller {
         metrics::DEPTH.set(&labels, i64::try_from(self.queue.len()).unwrap_or(i64::MAX));
         async move {
             let begin = Instant::now();
-            let outcome = AssertUnwindSafe(reconcile.reconcile(&key)).catch_unwind().await.ok();
+            let outcome = {
+                let reconciled = pin!(AssertUnwindSafe(async { reconcile.reconcile(&key).await }).catch_unwind());
+                Work { component: labels[0], key: key.as_str() }.drive(reconciled).await.ok()
+            };
             metrics::WORK.observe(&labels, begin.elapsed());
             (key, outcome)
         }

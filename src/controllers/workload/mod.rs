@@ -4,12 +4,14 @@
 //! | --- | --- |
 //! | [`owner`] | adopting and releasing what a selector matches |
 //! | [`template`] | pods from templates, comparison of templates |
+//! | [`pace`] | how many pods one pass may create |
 //! | [`hash`] | hashes of templates |
 //! | [`history`] | ControllerRevisions |
 
 pub mod hash;
 pub mod history;
 pub mod owner;
+pub mod pace;
 pub mod template;
 
 use std::sync::Arc;

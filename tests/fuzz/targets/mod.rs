@@ -18,7 +18,7 @@ mod identity;
 mod machines;
 mod node;
 mod plugins;
-mod requests;
+pub mod requests;
 
 use super::budget::Budget;
 

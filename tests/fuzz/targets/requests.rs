@@ -225,7 +225,7 @@ impl Log for Memory {
 }
 
 /// A backend that holds what requests need.
-fn backend() -> StoreHandle {
+pub fn backend() -> StoreHandle {
     let (store, writer) = Store::open(Options::memory()).unwrap();
     let backend = StoreHandle::new(store.clone(), Arc::new(Memory { store, writer: Mutex::new(writer) }));
     let object = |kind: &str, name: &str| json!({ "apiVersion": "v1", "kind": kind, "metadata": { "namespace": "default", "name": name, "uid": "u" } });
@@ -247,6 +247,17 @@ fn authenticator(backend: &StoreHandle) -> Authenticator {
     let objects = Objects::new(backend.store().clone());
     let tokens = ServiceAccountTokens::new(KEYS.clone(), objects.clone(), "https://kubernetes.default.svc");
     Authenticator::new(KEYS.clone(), tokens, objects).unwrap()
+}
+
+/// A user with a client certificate.
+pub fn identity(backend: &StoreHandle, name: &str, group: &str) -> Identity {
+    let user = Arc::new(UserInfo { name: name.to_owned(), groups: vec![group.to_owned()], ..UserInfo::default() });
+    let peer = PeerCertificate::Verified { user, not_after: SystemTime::now() + Duration::from_secs(60) };
+    authenticator(backend)
+        .authenticate(&peer, &HeaderMap::new(), "/", SystemTime::now())
+        .now_or_never()
+        .unwrap()
+        .unwrap()
 }
 
 /// A token as it stands, and one with these claims that is signed by the right key.
@@ -304,14 +315,7 @@ fn request(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     let backend = backend();
     let authorizer = Authorizer::new(backend.store().clone());
-    let admin = UserInfo { name: "admin".to_owned(), groups: vec!["system:masters".to_owned()], ..UserInfo::default() };
-    let peer =
-        PeerCertificate::Verified { user: Arc::new(admin), not_after: SystemTime::now() + Duration::from_secs(60) };
-    let identity: Identity = authenticator(&backend)
-        .authenticate(&peer, &HeaderMap::new(), "/", SystemTime::now())
-        .now_or_never()
-        .unwrap()
-        .unwrap();
+    let identity = identity(&backend, "admin", "system:masters");
     let server = ApiServer::new(Parts {
         admission: Admission::new(backend.clone(), authorizer.clone(), Resolver::new("/dev/null".into())),
         authorizer,

@@ -10,7 +10,7 @@ use tokio::time::{Instant, timeout_at};
 use super::grpc;
 use crate::kubelet::backoff::go_duration;
 use crate::kubelet::dial::{Endpoint, EndpointError};
-use crate::kubelet::expansion::{self, ExpansionError, expand};
+use crate::kubelet::expansion::{ExpansionError, expand};
 use crate::kubelet::hooks::Target;
 use crate::kubelet::http_get::{Cause, Request};
 use crate::runtime::RuntimeError;
@@ -20,6 +20,8 @@ pub(super) const AGENT: &str = "kube-probe/1.35";
 const MAX_OUTPUT: usize = 10 * 1024;
 /// How often a probe that cannot run is tried before its result is unknown.
 const TRIES: usize = 3;
+/// Bytes that references add to a command. It is expanded in every period.
+const EXPANSION: usize = 128 << 10;
 
 /// The result of an attempt.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -115,6 +117,21 @@ fn expanded(command: &[String], container: &Container) -> Result<Vec<String>, Ex
     let variables = container.env.iter().flatten();
     let values: HashMap<_, _> =
         variables.map(|variable| (variable.name.as_str(), variable.value.as_deref().unwrap_or_default())).collect();
-    let mut room = expansion::ROOM;
+    let mut room = command.iter().map(String::len).sum::<usize>() + EXPANSION;
     command.iter().map(|word| expand(word, &mut room, |name| values.get(name).copied())).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn references_add_a_bounded_text_to_the_command_of_a_probe() {
+        let command = |bytes: usize| {
+            let container = serde_json::json!({"name": "c", "env": [{"name": "A", "value": "x".repeat(bytes)}]});
+            expanded(&["$(A)".to_owned()], &serde_json::from_value(container).unwrap())
+        };
+        assert!(command(EXPANSION + "$(A)".len()).is_ok());
+        assert_eq!(command(EXPANSION + "$(A)".len() + 1), Err(ExpansionError::TooLong));
+    }
 }

@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use tokio_util::sync::CancellationToken;
 
 use super::state::{Action, Outcome, PodState};
-use super::{ActionEnd, Worker};
+use super::{ActionEnd, Worker, set_aside};
 use crate::kubelet::events::EventType;
 use crate::kubelet::plan::Step;
 use crate::kubelet::steps::{Ended, Run, Tools};
@@ -63,7 +63,7 @@ impl Worker {
         work: impl Future<Output = ActionEnd> + Send + 'static,
         died: Outcome,
     ) {
-        let task = tokio::spawn(work);
+        let task = tokio::spawn(set_aside::drive(&self.wanted.borrow().pod, work));
         let action = async move {
             task.await.unwrap_or_else(|error| {
                 tracing::error!(%error, "an action on a pod died");
@@ -183,6 +183,7 @@ impl Worker {
         });
         let _ = removed.await;
         self.statuses.write().remove(containers::uid(pod));
+        set_aside::forget(pod);
     }
 }
 

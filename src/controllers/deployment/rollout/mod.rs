@@ -188,7 +188,7 @@ impl Rollout<'_> {
     }
 
     fn total(&self) -> i32 {
-        self.all().map(replicas).sum()
+        self.all().map(replicas).fold(0, i32::saturating_add)
     }
 
     fn available(&self) -> i32 {
@@ -245,7 +245,7 @@ impl Rollout<'_> {
         set_replicas(&mut set, count);
         let next = self.old.iter().map(revision).max().unwrap_or(0) + 1;
         annotate(self.deployment, &mut set, next);
-        annotate_replicas(&mut set, self.wanted(), self.wanted() + self.max_surge());
+        annotate_replicas(&mut set, self.wanted(), self.wanted().saturating_add(self.max_surge()));
         let created = name(&set.metadata).to_owned();
         self.plan.changes.push(Change::Create(Box::new(set.clone())));
         if count > 0 {
@@ -266,7 +266,7 @@ impl Rollout<'_> {
         }
         let rolling = self.spec.strategy.as_ref().and_then(|strategy| strategy.rolling_update.as_ref());
         let surge = scaled(rolling.and_then(|rolling| rolling.max_surge.as_ref()), self.wanted(), true);
-        let room = self.wanted() + surge - total;
+        let room = self.wanted().saturating_add(surge) - total;
         if room <= 0 { replicas(set) } else { replicas(set) + room.min(self.wanted() - replicas(set)) }
     }
 
@@ -407,7 +407,7 @@ impl Rollout<'_> {
             .chain(self.current.iter().map(|set| (None, set.clone())))
             .filter(|(_, set)| replicas(set) > 0)
             .collect();
-        let allowed = if self.wanted() > 0 { self.wanted() + self.max_surge() } else { 0 };
+        let allowed = if self.wanted() > 0 { self.wanted().saturating_add(self.max_surge()) } else { 0 };
         let add = allowed - sets.iter().map(|(_, set)| replicas(set)).sum::<i32>();
         if add > 0 {
             sets.sort_by_key(|(_, set)| (Reverse(replicas(set)), Reverse(owned_age(set))));
@@ -453,20 +453,21 @@ impl Rollout<'_> {
         if before == 0 {
             return 0;
         }
-        let size = f64::from(replicas(set)) * f64::from(self.wanted() + self.max_surge()) / f64::from(before);
+        let size =
+            f64::from(replicas(set)) * f64::from(self.wanted().saturating_add(self.max_surge())) / f64::from(before);
         #[expect(clippy::cast_possible_truncation, reason = "sizes of sets are far below the limits of i32")]
         let rounded = size.round() as i32;
         rounded - replicas(set)
     }
 
     fn resize_old(&mut self, index: usize, size: i32) -> bool {
-        let (max, wanted) = (self.wanted() + self.max_surge(), self.wanted());
+        let (max, wanted) = (self.wanted().saturating_add(self.max_surge()), self.wanted());
         let Some((set, from)) = resized(&mut self.old[index], size, wanted, max) else { return false };
         self.record_resize(set, from, size)
     }
 
     fn resize_current(&mut self, size: i32) -> bool {
-        let (max, wanted) = (self.wanted() + self.max_surge(), self.wanted());
+        let (max, wanted) = (self.wanted().saturating_add(self.max_surge()), self.wanted());
         let Some(current) = self.current.as_mut() else { return false };
         let created = current.metadata.uid.is_none();
         let Some((set, from)) = resized(current, size, wanted, max) else { return false };

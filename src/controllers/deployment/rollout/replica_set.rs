@@ -133,9 +133,12 @@ pub(super) fn remember(annotations: &mut BTreeMap<String, String>, revision: &st
     let history = annotations.get(REVISION_HISTORY).cloned().unwrap_or_default();
     let mut revisions: Vec<&str> = history.split(',').filter(|revision| !revision.is_empty()).collect();
     revisions.push(revision);
-    let length = |revisions: &[&str]| revisions.iter().map(|revision| revision.len() + 1).sum::<usize>();
-    while revisions.len() > 1 && length(&revisions) > MAX_HISTORY_CHARS {
-        revisions.remove(0);
-    }
+    let mut length = 0;
+    let fitting = revisions.iter().rev().take_while(|revision| {
+        length += revision.len() + 1;
+        length <= MAX_HISTORY_CHARS
+    });
+    let excess = revisions.len() - fitting.count().max(1);
+    revisions.drain(..excess);
     annotations.insert(REVISION_HISTORY.to_owned(), revisions.join(","));
 }

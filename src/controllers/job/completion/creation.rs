@@ -49,11 +49,15 @@ impl Work<'_> {
             })
             .filter_map(JobPod::index)
             .collect();
-        let free: Vec<i32> = (0..self.completions)
-            .filter(|index| !self.succeeded.has(*index) && !taken.contains(index))
-            .filter(|index| self.failed.as_ref().is_none_or(|failed| !failed.has(*index)))
-            .take(missing)
-            .collect();
+        let (mut free, mut index) = (Vec::new(), 0);
+        while index < self.completions && free.len() < missing {
+            match self.succeeded.end_of(index).or_else(|| self.failed.as_ref()?.end_of(index)) {
+                Some(last) => index = last,
+                None if taken.contains(&index) => {}
+                None => free.push(index),
+            }
+            index = index.saturating_add(1);
+        }
         for index in free {
             let failures = self.failed.is_some().then(|| self.index_failures(index));
             if let Some((count, last)) = failures {
@@ -70,7 +74,10 @@ impl Work<'_> {
     /// Failures of an index so far, and when the last one was.
     pub(super) fn index_failures(&self, index: i32) -> (i32, i64) {
         let failed = self.pods.iter().filter(|pod| pod.index() == Some(index) && pod.has_failed(self.only_failed));
-        failed.map(|pod| (pod.failures_before() + i32::from(self.counts(pod)), pod.ended())).max().unwrap_or((0, 0))
+        failed
+            .map(|pod| (pod.failures_before().saturating_add(self.counts(pod).into()), pod.ended()))
+            .max()
+            .unwrap_or((0, 0))
     }
 
     /// Pods of one index too many, or beyond the completions, and as many as are too many.
@@ -90,7 +97,7 @@ impl Work<'_> {
             }
         }
         for pod in order {
-            if doomed.len() >= excess {
+            if doomed.len() >= excess.min(BURST) {
                 break;
             }
             if !doomed.iter().any(|name| name == pod.name()) {

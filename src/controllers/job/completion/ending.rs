@@ -44,7 +44,7 @@ impl Work<'_> {
         if let (Some(seconds), Some(start), false) =
             (self.spec.active_deadline_seconds, &self.plan.status.start_time, suspended)
         {
-            let left = start.0.as_second() + seconds - self.now.as_second();
+            let left = (start.0.as_second() - self.now.as_second()).saturating_add(seconds);
             if left <= 0 {
                 let message = "Job was active longer than specified deadline".to_owned();
                 return Some(("FailureTarget", "DeadlineExceeded", message));
@@ -80,11 +80,11 @@ impl Work<'_> {
             let matching = match &rule.succeeded_indexes {
                 Some(text) => {
                     let wanted = Indexes::parse(text, self.completions);
-                    let done = wanted.0.iter().filter(|index| self.succeeded.has(**index)).count();
+                    let done = wanted.common(&self.succeeded);
                     if rule.succeeded_count.is_none() {
-                        return !wanted.0.is_empty() && done == wanted.0.len();
+                        return done > 0 && done == wanted.len();
                     }
-                    i32::try_from(done).unwrap_or(0)
+                    done
                 }
                 None => self.succeeded.len(),
             };

@@ -151,8 +151,8 @@ impl Work<'_> {
             self.manage(&active, terminating, suspended);
         }
         let removed = i32::try_from(self.plan.delete.len()).unwrap_or(0);
-        let removed_ready =
-            active.iter().filter(|pod| pod.facts.ready && self.plan.delete.iter().any(|name| name == pod.name()));
+        let deleted: HashSet<&str> = self.plan.delete.iter().map(String::as_str).collect();
+        let removed_ready = active.iter().filter(|pod| pod.facts.ready && deleted.contains(pod.name()));
         ready -= i32::try_from(removed_ready.count()).unwrap_or(0);
         active_count += i32::try_from(self.plan.create.len()).unwrap_or(0) - removed;
         terminating += removed;
@@ -214,7 +214,7 @@ impl Work<'_> {
             if pod.phase() == "Succeeded" {
                 last_success = last_success.max(pod.ended());
                 match pod.index().filter(|index| self.indexed && *index < self.completions) {
-                    Some(index) => drop(self.succeeded.0.insert(index)),
+                    Some(index) => self.succeeded.insert(index),
                     None if self.indexed => {}
                     None if known(&uncounted.succeeded) || known(&uncounted.failed) => {}
                     None => uncounted.succeeded.get_or_insert_default().push(pod.uid().to_owned()),
@@ -284,8 +284,8 @@ impl Work<'_> {
             let Some(index) = pod.index().filter(|index| *index < self.completions) else { continue };
             let rule = self.matching_rule(pod).map(|(_, rule, _)| rule.action.as_str());
             let counted = i32::from(rule != Some("Ignore"));
-            if pod.failures_before() + counted > limit || rule == Some("FailIndex") {
-                failed.0.insert(index);
+            if pod.failures_before().saturating_add(counted) > limit || rule == Some("FailIndex") {
+                failed.insert(index);
             }
         }
         failed
@@ -295,10 +295,11 @@ impl Work<'_> {
     fn kept_for_index(&self) -> HashSet<String> {
         let mut newest: BTreeMap<i32, &JobPod> = BTreeMap::new();
         let Some(failed) = &self.failed else { return HashSet::new() };
+        let active: HashSet<i32> = self.pods.iter().filter(|pod| pod.is_active()).filter_map(JobPod::index).collect();
         for pod in self.pods.iter().filter(|pod| pod.is_tracked() && pod.has_failed(self.only_failed)) {
             let Some(index) = pod.index() else { continue };
             let done = failed.has(index) || self.succeeded.has(index);
-            let taken_over = self.pods.iter().any(|other| other.index() == Some(index) && other.is_active());
+            let taken_over = active.contains(&index);
             if !done
                 && !taken_over
                 && newest.get(&index).is_none_or(|best| best.failures_before() <= pod.failures_before())

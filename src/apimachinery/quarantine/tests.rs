@@ -1,0 +1,34 @@
+//! What follows from the marks of a death. The agent's `quarantine` has the tests with processes that die.
+
+use super::*;
+
+fn mark(key: &str, stage: Stage, deaths: u8) -> Mark {
+    Mark { stage, deaths, component: "job".to_owned(), key: key.to_owned(), version: "1".to_owned() }
+}
+
+fn set_aside(records: &[Record]) -> Vec<&str> {
+    records.iter().filter(|record| record.is_set_aside).map(|record| record.key.as_str()).collect()
+}
+
+#[test]
+fn only_the_suspect_on_trial_is_set_aside() {
+    let first = after_death(Vec::new(), vec![mark("a", Stage::Executing, 0), mark("b", Stage::Executing, 0)]);
+    assert_eq!((first.len(), set_aside(&first).len()), (2, 0));
+    let marks = vec![mark("a", Stage::Harmful, 1), mark("a", Stage::Executing, 1), mark("b", Stage::Executing, 9)];
+    assert_eq!(set_aside(&after_death(first, marks)), ["a"]);
+}
+
+#[test]
+fn without_evidence_four_deaths_in_a_row_are_needed() {
+    assert!(set_aside(&after_death(Vec::new(), vec![mark("a", Stage::OnTrial, 2)])).is_empty());
+    assert_eq!(set_aside(&after_death(Vec::new(), vec![mark("a", Stage::OnTrial, 3)])), ["a"]);
+    let suspect = after_death(Vec::new(), vec![mark("a", Stage::OnTrial, 2)]);
+    assert_eq!(after_death(suspect, Vec::new())[0].deaths, 0);
+}
+
+#[test]
+fn suspects_do_not_displace_what_is_set_aside() {
+    let records = after_death(Vec::new(), vec![mark("a", Stage::Harmful, 1)]);
+    let records = after_death(records, (0..100).map(|n| mark(&n.to_string(), Stage::Executing, 0)).collect());
+    assert_eq!((records.len(), set_aside(&records)), (REMEMBERED + 1, vec!["a"]));
+}
