@@ -11,22 +11,22 @@ use serde_json::{Value, json};
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
 const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 /// How long a pod stays on a node that is gone unless it says otherwise (seconds).
-const TOLERATION_SECONDS: i64 = 300;
+const TOLERATION_SECONDS: u32 = 300;
 
-/// DefaultTolerationSeconds: pods leave a node that is not ready or unreachable after five minutes.
-pub fn toleration_seconds(request: &mut Request<'_>) {
+/// DefaultTolerationSeconds: pods leave a node that is not ready or unreachable after the `configured` times.
+pub fn toleration_seconds(request: &mut Request<'_>, configured: [Option<u32>; 2]) {
     if !request.is("", "pods") || !(request.creates() || request.updates()) {
         return;
     }
     let spec = &mut request.object["spec"];
-    for taint in [NOT_READY, UNREACHABLE] {
+    for (taint, seconds) in [NOT_READY, UNREACHABLE].into_iter().zip(configured) {
         let tolerated = items(&spec["tolerations"]).any(|toleration| {
             let (key, effect) = (text(toleration, "key"), text(toleration, "effect"));
             (key == taint || key.is_empty()) && (effect == "NoExecute" || effect.is_empty())
         });
         if !tolerated {
             let toleration = json!({
-                "key": taint, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": TOLERATION_SECONDS,
+                "key": taint, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": seconds.unwrap_or(TOLERATION_SECONDS),
             });
             push(spec, "tolerations", toleration);
         }

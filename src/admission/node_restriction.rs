@@ -371,7 +371,8 @@ fn forbidden_labels(new: &Map<String, Value>, old: &Map<String, Value>) -> Vec<S
     changed.into_iter().filter(|label| is_forbidden(label)).cloned().collect()
 }
 
-fn is_forbidden(label: &str) -> bool {
+/// Whether a node may not give itself this label.
+pub fn is_forbidden(label: &str) -> bool {
     let namespace = label.split_once('/').map_or("", |(namespace, _)| namespace);
     let within =
         |domain: &str| namespace == domain || namespace.strip_suffix(domain).is_some_and(|head| head.ends_with('.'));

@@ -58,6 +58,8 @@ enum State {
 #[derive(Debug, Default)]
 pub struct Plugins {
     chosen: Vec<(Plugin, bool)>,
+    /// Of DefaultTolerationSeconds, for a node that is not ready and for one that is unreachable.
+    pub toleration_seconds: [Option<u32>; 2],
     pub(super) pod_security: PodSecurityConfig,
     pub(super) event_rate: Option<EventRateLimit>,
 }

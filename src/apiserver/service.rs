@@ -77,6 +77,8 @@ struct Inner {
     lease: Mutex<Option<(u64, u64, Instant)>>,
     answers: OnceLock<Answers>,
     auditor: OnceLock<Auditor>,
+    /// In seconds, for the kinds that expire, which are those of events.
+    event_ttl: OnceLock<u64>,
     links: NodeLinks,
     usage: UsageCache,
     aggregator: Arc<Aggregator>,
@@ -106,6 +108,7 @@ impl ApiServer {
                 lease: Mutex::new(None),
                 answers: OnceLock::new(),
                 auditor: OnceLock::new(),
+                event_ttl: OnceLock::new(),
                 links: NodeLinks::default(),
                 usage: UsageCache::default(),
                 aggregator,
@@ -224,15 +227,20 @@ impl ApiServer {
         self.inner.parts.shutdown.clone()
     }
 
+    /// Keeps events for this time instead of the one in their rows.
+    pub fn set_event_ttl(&self, ttl: Duration) {
+        let _ = self.inner.event_ttl.set(ttl.as_secs());
+    }
+
     /// The lease for objects of a kind that expires; 0 for all others.
     ///
     /// # Errors
     /// 503 when the lease cannot be made.
     pub async fn lease_for(&self, resource: &Resource) -> Result<u64, Status> {
-        let ttl = resource.ttl_seconds;
-        if ttl == 0 {
+        if resource.ttl_seconds == 0 {
             return Ok(0);
         }
+        let ttl = self.inner.event_ttl.get().copied().unwrap_or(resource.ttl_seconds);
         let now = Instant::now();
         if let Some((id, of, since)) = *self.inner.lease.lock()
             && of == ttl

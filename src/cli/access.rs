@@ -12,6 +12,7 @@ use super::settings::Faults;
 use crate::auth::authn_config::{self, AuthenticationConfig};
 use crate::auth::authz_config::{self, AuthorizationConfig};
 use crate::auth::oidc::jwks::ALGORITHMS;
+use crate::auth::service_account::TokenPolicy;
 use crate::auth::webhooks::VERSIONS;
 use crate::auth::webhooks::token::TokenWebhook;
 use crate::component_config::{self, API_VERSIONS};
@@ -87,13 +88,15 @@ pub struct AccessArgs {
 
 impl AccessArgs {
     /// Reads and checks all files that the flags name.
-    pub(super) fn check(&self, cluster_domain: &str, faults: &mut Faults) -> AccessSettings {
+    pub(super) fn check(&self, cluster_domain: &str, tokens: TokenPolicy, faults: &mut Faults) -> AccessSettings {
+        let own_issuer = tokens.issuers.first().cloned().unwrap_or_else(|| security::issuer(cluster_domain));
         let mut settings = AccessSettings {
+            tokens,
             no_anonymous: !self.anonymous_auth,
             legacy_token_period: self.legacy_service_account_token_clean_up_period,
             ..AccessSettings::default()
         };
-        self.check_authentication(&security::issuer(cluster_domain), &mut settings, faults);
+        self.check_authentication(&own_issuer, &mut settings, faults);
         self.check_authorization(&mut settings, faults);
         if let Some(file) = &self.authentication_token_webhook_config_file {
             let (version, ttl) =
@@ -143,7 +146,7 @@ impl AccessArgs {
             return Err("the --oidc-* flags need both --oidc-issuer-url and --oidc-client-id".to_owned());
         };
         let read =
-            |file: &PathBuf| std::fs::read_to_string(file).map_err(|error| format!("--oidc-ca-file {file:?}: {error}"));
+            |file: &PathBuf| coracle_schema::text::read_lossy(file).map_err(|error| format!("--oidc-ca-file {error}"));
         let ca = self.oidc_ca_file.as_ref().map(read).transpose()?;
         let claim = self.oidc_username_claim.as_deref().unwrap_or("sub");
         let prefix = match self.oidc_username_prefix.as_deref().unwrap_or_default() {

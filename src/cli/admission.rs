@@ -20,11 +20,19 @@ pub struct AdmissionArgs {
     /// Defaults and exemptions of PodSecurity and limits of EventRateLimit, an AdmissionConfiguration
     #[arg(long, env = "CORACLE_ADMISSION_CONTROL_CONFIG_FILE", value_name = "FILE")]
     admission_control_config_file: Option<PathBuf>,
+    /// How long a pod stays on a node that is not ready, unless it has a toleration of its own (default: 300)
+    #[arg(long, value_name = "SECONDS")]
+    default_not_ready_toleration_seconds: Option<u32>,
+    /// How long a pod stays on a node that is unreachable, unless it has a toleration of its own (default: 300)
+    #[arg(long, value_name = "SECONDS")]
+    default_unreachable_toleration_seconds: Option<u32>,
 }
 
 impl AdmissionArgs {
     pub(super) fn check(&self, faults: &mut Faults) -> Plugins {
         let mut plugins = Plugins::default();
+        plugins.toleration_seconds =
+            [self.default_not_ready_toleration_seconds, self.default_unreachable_toleration_seconds];
         for (flag, names, on) in [
             ("enable-admission-plugins", &self.enable_admission_plugins, true),
             ("disable-admission-plugins", &self.disable_admission_plugins, false),

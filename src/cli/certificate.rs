@@ -18,7 +18,7 @@ use crate::server::admin::PREFIX;
 use crate::server::admin::certificates::CertificateView;
 
 /// The certificate and key of an agent, in its data folder.
-const AGENT_CERTIFICATE: &str = "agent/client.pem";
+pub(super) const AGENT_CERTIFICATE: &str = "agent/client.pem";
 /// How long a running agent may take to get another certificate, and how often that is checked.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

@@ -23,6 +23,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 use super::args::DATA_DIR;
+use super::terminal;
 use crate::auth::jwt;
 use crate::lock::DataDirLock;
 use crate::server::admin_kubeconfig;
@@ -36,9 +37,12 @@ const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Which instance.
 #[derive(Clone, Debug, Args)]
 pub struct Instance {
-    /// Folder of the instance
+    /// Folder of the instance, unless the configuration or the installed service names another
     #[arg(long, short, global = true, env = "CORACLE_DATA_DIR", default_value = DATA_DIR, value_name = "DIR")]
     pub data_dir: PathBuf,
+    /// Configuration file of the instance (default: /etc/coracle/config.yaml)
+    #[arg(long, short, global = true, env = "CORACLE_CONFIG_FILE", value_name = "FILE")]
+    pub config: Option<PathBuf>,
 }
 
 /// A server said no.
@@ -71,16 +75,17 @@ impl Client {
         if super::agent_status::is_agent(&data_dir) {
             bail!("{} is the folder of an agent: run this on a server of its cluster", data_dir.display());
         }
-        let text = std::fs::read_to_string(&path).map_err(|error| {
+        let text = coracle_schema::text::read(&path).map_err(|error| {
+            let error = error.without_file();
             anyhow!(
                 "no server was ever started in {}: {} cannot be read ({error}); use sudo, or name the folder with --data-dir",
                 data_dir.display(),
                 path.display()
             )
         })?;
-        let config: serde_yaml::Value = serde_yaml::from_str(&text).with_context(|| path.display().to_string())?;
+        let config = coracle_schema::yaml::parse(&text).map_err(|error| error.in_file(&path))?.to_value();
         let damaged = || anyhow!("{} is damaged: start the server again to have it written anew", path.display());
-        let decoded = |value: &serde_yaml::Value| value.as_str().and_then(|text| STANDARD.decode(text).ok());
+        let decoded = |value: &Value| value.as_str().and_then(|text| STANDARD.decode(text).ok());
         let (cluster, user) = (&config["clusters"][0]["cluster"], &config["users"][0]["user"]);
         let ca = decoded(&cluster["certificate-authority-data"]).ok_or_else(damaged)?;
         let chain = decoded(&user["client-certificate-data"]).ok_or_else(damaged)?;
@@ -109,11 +114,18 @@ impl Client {
     /// # Errors
     /// The server is not running, or says no ([`Refused`]).
     pub fn call<T: DeserializeOwned>(&self, method: Method, path: &str, body: &impl Serialize) -> anyhow::Result<T> {
+        serde_json::from_slice(&self.send(method, path, body)?).context("the server's answer is not understood")
+    }
+
+    /// As [`Client::call`], for a response of any type.
+    ///
+    /// # Errors
+    /// As [`Client::call`].
+    pub fn send(&self, method: Method, path: &str, body: &impl Serialize) -> anyhow::Result<Bytes> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let body = serde_json::to_value(body)?;
         let body = if body.is_null() { Bytes::new() } else { Bytes::from(body.to_string()) };
-        let answer = runtime.block_on(self.exchange(method, path, body))?;
-        serde_json::from_slice(&answer).context("the server's answer is not understood")
+        runtime.block_on(self.exchange(method, path, body))
     }
 
     async fn exchange(&self, method: Method, path: &str, body: Bytes) -> anyhow::Result<Bytes> {
@@ -145,7 +157,7 @@ impl Client {
             }
             let status: Value = serde_json::from_slice(&body).unwrap_or_default();
             let text = String::from_utf8_lossy(&body);
-            let message = status["message"].as_str().unwrap_or_else(|| text.trim()).to_owned();
+            let message = terminal::escape(status["message"].as_str().unwrap_or_else(|| text.trim()));
             Err(Refused { code: code.as_u16(), message }.into())
         };
         tokio::time::timeout(EXCHANGE_TIMEOUT, exchange).await.context("the server did not answer in time")?
@@ -174,16 +186,17 @@ pub fn require_stopped(data_dir: &Path) -> anyhow::Result<()> {
     }
 }
 
-/// Prints a line; whoever reads no further (`| head`) is no fault.
+/// Prints one line, [escaped](terminal::escape); whoever reads no further (`| head`) is no fault.
 pub fn print_line(text: impl std::fmt::Display) {
     use std::io::Write;
-    let _ = writeln!(std::io::stdout(), "{text}");
+    let _ = writeln!(std::io::stdout(), "{}", terminal::escape(text));
 }
 
 /// Prints rows below a heading, columns aligned.
 pub fn print_table<const N: usize>(heading: [&str; N], rows: &[[String; N]]) {
+    let rows: Vec<[String; N]> = rows.iter().map(|row| row.each_ref().map(|cell| terminal::excerpt(cell))).collect();
     let mut widths = heading.map(str::len);
-    for row in rows {
+    for row in &rows {
         for (width, cell) in widths.iter_mut().zip(row) {
             *width = (*width).max(cell.chars().count());
         }
@@ -232,7 +245,7 @@ mod tests {
     #[test]
     fn a_folder_without_a_server_is_named() {
         let dir = tempfile::tempdir().unwrap();
-        let text = Client::open(&Instance { data_dir: dir.path().to_owned() }).err().unwrap().to_string();
+        let text = Client::open(&Instance { data_dir: dir.path().to_owned(), config: None }).err().unwrap().to_string();
         assert!(text.contains("no server was ever started in") && text.contains("--data-dir"), "{text}");
     }
 }

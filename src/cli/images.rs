@@ -12,6 +12,7 @@ use coracle_agent::image::{ImageStore, Progress, Puller, Requester, format_size}
 use coracle_agent::registry::{Credentials, Registries};
 
 use super::args::{ImagesArgs, ImagesCommand, PullArgs};
+use super::terminal::{escape, print_error};
 
 /// How often the progress of a pull is shown: on a terminal, and elsewhere.
 const REFRESH: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
@@ -19,13 +20,13 @@ const REFRESH: (Duration, Duration) = (Duration::from_millis(200), Duration::fro
 /// Runs the command.
 pub fn run(args: ImagesArgs) -> anyhow::Result<ExitCode> {
     coracle_agent::reset_umask();
-    if !args.data_dir.exists() {
+    if !args.instance.data_dir.exists() {
         bail!(
             "--data-dir {:?}: there is no such folder; start a server first or name its folder",
-            args.data_dir.display()
+            args.instance.data_dir.display()
         );
     }
-    let folder = args.data_dir.join("agent/store");
+    let folder = args.instance.data_dir.join("agent/store");
     let store =
         ImageStore::open(&folder, false).with_context(|| format!("open the image store {}", folder.display()))?;
     match args.command {
@@ -43,7 +44,7 @@ fn list(store: &ImageStore, digests: bool) -> anyhow::Result<ExitCode> {
         let id = if digests { id } else { id.chars().take(13).collect() };
         let names = if image.repo_tags.is_empty() { &image.repo_digests } else { &image.repo_tags };
         let names = if names.is_empty() { &vec!["<none>".to_owned()] } else { names };
-        rows.extend(names.iter().map(|name| (name.clone(), id.clone(), format_size(image.size))));
+        rows.extend(names.iter().map(|name| (escape(name), id.clone(), format_size(image.size))));
     }
     rows.sort();
     let width = |column: fn(&(String, String, String)) -> &String, title: &str| {
@@ -67,10 +68,10 @@ fn import(store: &ImageStore, files: &[impl AsRef<Path>]) -> anyhow::Result<Exit
         eprintln!("importing {shown} ({} of {})", i + 1, files.len());
         let imported = store.import(file).with_context(|| format!("import {shown}"))?;
         for warning in imported.warnings {
-            eprintln!("warning: {warning}");
+            eprintln!("warning: {}", escape(warning));
         }
         for name in imported.names {
-            println!("{name}");
+            println!("{}", escape(name));
         }
     }
     Ok(ExitCode::SUCCESS)
@@ -98,7 +99,7 @@ async fn pull(store: Arc<ImageStore>, args: PullArgs) -> anyhow::Result<ExitCode
         match show_progress(image, &progress, pull).await {
             Ok(pulled) => println!("{}", pulled.repo_digests.first().unwrap_or(&pulled.id)),
             Err(error) => {
-                eprintln!("coracle: {}", super::explain(&error.into()));
+                print_error(escape(super::explain(&error.into())));
                 code = ExitCode::FAILURE;
             }
         }
@@ -144,7 +145,7 @@ fn remove(store: &ImageStore, images: &[String]) -> anyhow::Result<ExitCode> {
         match store.remove(image) {
             Ok(_) => println!("removed {image}"),
             Err(error) => {
-                eprintln!("coracle: {image}: {}", super::explain(&error.into()));
+                print_error(format_args!("{image}: {}", super::explain(&error.into())));
                 code = ExitCode::FAILURE;
             }
         }

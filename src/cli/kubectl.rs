@@ -6,7 +6,8 @@ use std::process::{Command, ExitCode};
 
 use anyhow::{Context, bail};
 
-use super::args::{DATA_DIR, KubectlArgs};
+use super::args::{DATA_DIR, KUBECONFIG, KubectlArgs};
+use super::instance::Lookup;
 use crate::server::admin_kubeconfig;
 
 const HOW_TO_GET_ONE: &str = "there is no kubectl on this machine's PATH. Get one with
@@ -20,19 +21,32 @@ pub fn run(args: KubectlArgs) -> anyhow::Result<ExitCode> {
     let mut command = Command::new(program);
     command.args(args.args);
     if std::env::var_os("KUBECONFIG").is_none() {
-        let data_dir = std::env::var_os("CORACLE_DATA_DIR").map_or_else(|| PathBuf::from(DATA_DIR), PathBuf::from);
-        let config = admin_kubeconfig(&data_dir);
-        if std::fs::metadata(&config).is_err() {
-            bail!(
-                "no server was ever started in {}: {} is missing or not yours to read (try sudo; set CORACLE_DATA_DIR for \
-                 another folder)",
-                data_dir.display(),
-                config.display()
-            );
-        }
-        command.env("KUBECONFIG", config);
+        command.env("KUBECONFIG", kubeconfig()?);
     }
     Err(command.exec()).context("start kubectl")
+}
+
+/// The instance's own kubeconfig; for a user who may not read that, the one that its server writes for users.
+fn kubeconfig() -> anyhow::Result<PathBuf> {
+    let (lookup, is_root) = (Lookup::new(None, None), nix::unistd::geteuid().is_root());
+    // Other users may be unable to read the configuration.
+    let data_dir = lookup.data_dir().or_else(|error| if is_root { Err(error) } else { Ok(DATA_DIR.into()) })?;
+    let own = admin_kubeconfig(&data_dir);
+    let shared = match std::fs::File::open(&own) {
+        Ok(_) => return Ok(own),
+        Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => {
+            Some(lookup.kubeconfig().unwrap_or_else(|_| KUBECONFIG.into()))
+        }
+        Err(_) => None,
+    };
+    shared.filter(|path| std::fs::File::open(path).is_ok()).with_context(|| {
+        format!(
+            "no server was ever started in {}: {} is missing or not yours to read (try sudo; set CORACLE_DATA_DIR for \
+             another folder)",
+            data_dir.display(),
+            own.display()
+        )
+    })
 }
 
 /// The first executable of that name on PATH.

@@ -282,6 +282,16 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_token_file_may_be_in_any_saved_form() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for (form, bytes) in coracle_schema::text::saved_forms("chosen \n\n") {
+            std::fs::write(file.path(), bytes).unwrap();
+            let read = secret("token", None, Some(file.path()), &mut Faults::default());
+            assert_eq!(read.as_deref(), Some("chosen"), "{form}");
+        }
+    }
+
+    #[test]
     fn a_server_is_an_https_url_with_or_without_port() {
         for (url, address) in [
             ("https://a.example:7443/", "a.example:7443"),

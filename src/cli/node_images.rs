@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use clap::{ArgAction, Args};
-use coracle_agent::image::ImageOptions;
 use coracle_agent::image::collect::Thresholds;
+use coracle_agent::image::{ImageOptions, Reference};
 use coracle_agent::registry::RegistryOptions;
 
 use super::settings::Faults;
@@ -80,6 +80,15 @@ pub struct NodeImageArgs {
         help_heading = "Node"
     )]
     pub image_gc_low_threshold: u8,
+    /// How long an unused image stays at least
+    #[arg(long, default_value = "2m", value_parser = crate::component_config::duration, value_name = "TIME", help_heading = "Node")]
+    pub minimum_image_ttl_duration: std::time::Duration,
+    /// Also name the images of archives in DATA/agent/images as if they came from this registry
+    #[arg(long, value_name = "HOST", help_heading = "Node")]
+    pub system_default_registry: Option<String>,
+    /// More registries like --system-default-registry; may be repeated
+    #[arg(long, value_delimiter = ',', value_name = "HOST", help_heading = "Node")]
+    pub airgap_extra_registry: Vec<String>,
 }
 
 impl NodeImageArgs {
@@ -90,9 +99,21 @@ impl NodeImageArgs {
             let text = "expected at most 100, and the low one below the high one";
             faults.0.push(format!("--image-gc-high-threshold {high} --image-gc-low-threshold {low}: {text}"));
         }
+        let default = self.system_default_registry.iter().map(|host| ("system-default-registry", host));
+        let hosts = default.chain(self.airgap_extra_registry.iter().map(|host| ("airgap-extra-registry", host)));
+        let extra_registries = hosts.filter_map(|(flag, host)| faults.check(flag, host, registry(host))).collect();
         ImageOptions {
+            extra_registries,
             registries: self.registries.options(),
-            collection: Thresholds { high, low, ..Thresholds::default() },
+            collection: Thresholds { high, low, minimum_age: self.minimum_image_ttl_duration },
         }
     }
+}
+
+/// What can stand before the path of an image.
+fn registry(text: &str) -> Result<String, &'static str> {
+    let host = text.trim_end_matches('/');
+    let name = format!("{host}/a/b");
+    let is_host = Reference::parse(&name).is_ok_and(|reference| reference.name == name);
+    is_host.then(|| host.to_owned()).ok_or("expected a host such as \"registry.example.com:5000\"")
 }

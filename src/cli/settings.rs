@@ -8,6 +8,7 @@ use coracle_apimachinery::schedule::Schedule;
 use nix::sys::socket::{getsockopt, sockopt};
 
 use super::args::ServerArgs;
+use super::kubeconfig;
 use super::node::secret;
 use crate::server::cluster_settings::{self, values};
 use crate::server::settings::{Settings, Snapshots};
@@ -43,7 +44,13 @@ pub fn check(args: ServerArgs) -> anyhow::Result<Settings> {
         initial
     });
     let mode = &args.write_kubeconfig_mode;
-    let kubeconfig_mode = faults.check("write-kubeconfig-mode", mode, file_mode(mode));
+    let kubeconfig_mode = faults.check("write-kubeconfig-mode", mode, kubeconfig::mode(mode));
+    let group = args.write_kubeconfig_group.as_deref();
+    let kubeconfig_group = group.and_then(|group| {
+        faults.check("write-kubeconfig-group", group, kubeconfig::group(group, "/etc/group".as_ref()))
+    });
+    faults.check("write-kubeconfig-name", &args.write_kubeconfig_name, kubeconfig::name(&args.write_kubeconfig_name));
+    faults.check("snapshot-name", &args.snapshot_name, crate::server::snapshots::check_name(&args.snapshot_name));
     for san in &args.tls_san {
         let valid = san.parse::<IpAddr>().is_ok() || domain_name(san.strip_prefix("*.").unwrap_or(san)).is_ok();
         let valid = if valid { Ok(()) } else { Err("expected a DNS name or an IP address") };
@@ -55,7 +62,7 @@ pub fn check(args: ServerArgs) -> anyhow::Result<Settings> {
     let parsed = (!cron.is_empty()).then(|| Schedule::parse(cron, jiff::tz::TimeZone::UTC));
     let schedule =
         parsed.and_then(|parsed| faults.check("snapshot-schedule-cron", cron, parsed)).map(|_| cron.to_owned());
-    let access = args.access.check(&shared.cluster_domain, &mut faults);
+    let access = args.access.check(&shared.cluster_domain, args.tokens.check(&mut faults), &mut faults);
     let admission = args.admission.check(&mut faults).into();
     let audit = args.audit.check(&args.node.data_dir, &mut faults);
     if args.https_listen_port == 0 {
@@ -71,7 +78,8 @@ pub fn check(args: ServerArgs) -> anyhow::Result<Settings> {
     };
     let snapshots = Snapshots {
         schedule,
-        retention: args.snapshot_retention,
+        name: args.snapshot_name.clone(),
+        retention: if args.snapshot_retention == 0 { usize::MAX } else { args.snapshot_retention },
         dir: args.snapshot_dir.clone().unwrap_or_else(|| args.node.data_dir.join("server/snapshots")),
     };
     let mut settings = Settings {
@@ -90,6 +98,11 @@ pub fn check(args: ServerArgs) -> anyhow::Result<Settings> {
         named,
         kubeconfig: args.write_kubeconfig,
         kubeconfig_mode,
+        kubeconfig_group,
+        kubeconfig_name: args.write_kubeconfig_name,
+        event_ttl: args.event_ttl,
+        node_monitor: args.controllers.node_monitor(),
+        terminated_pods_kept: args.controllers.terminated_pods_kept(),
         agent: !args.disable_agent,
         snapshots,
         access,
@@ -134,13 +147,6 @@ pub(super) fn domain_name(name: &str) -> Result<(), String> {
         return Ok(());
     }
     Err("expected lower case letters, digits, '-' and '.', such as \"node-1\" or \"node-1.example.com\"".to_owned())
-}
-
-fn file_mode(text: &str) -> Result<u32, String> {
-    u32::from_str_radix(text, 8)
-        .ok()
-        .filter(|mode| mode & !0o777 == 0 && mode & 0o400 != 0)
-        .ok_or_else(|| "expected an octal mode that the owner can read, such as \"0600\"".to_owned())
 }
 
 #[cfg(test)]

@@ -1,11 +1,12 @@
 //! `coracle uninstall`: stops an instance and removes everything it made. Goes on after errors and reports them all.
 
 mod data;
+mod service;
 mod target;
 
 use std::io::{ErrorKind, IsTerminal};
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode};
+use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
@@ -16,23 +17,47 @@ use nix::unistd::Pid;
 
 use self::target::{Layout, Selection, Target};
 use super::args::{CONFIG, DATA_DIR, KUBECONFIG, UninstallArgs};
-use super::kubectl;
 use super::node_logs::POD_LOGS;
 use crate::lock::DataDirLock;
 use crate::server::{admin_kubeconfig, user_kubeconfig_link};
 
 const UNITS: &str = "/etc/systemd/system";
+const SCRIPTS: &str = "/etc/init.d";
 const BINARY: &str = "/usr/local/bin/coracle";
+/// Where install.sh puts the binary when `/usr` is read-only.
+const OTHER_BINARY: &str = "/opt/bin/coracle";
 /// How long a server may take to stop before it is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+
+fn layout() -> Layout<'static> {
+    let is_elsewhere = !Path::new(BINARY).exists() && Path::new(OTHER_BINARY).exists();
+    Layout {
+        units: UNITS.as_ref(),
+        scripts: SCRIPTS.as_ref(),
+        binary: if is_elsewhere { OTHER_BINARY } else { BINARY }.as_ref(),
+        config: CONFIG.as_ref(),
+        data_dir: DATA_DIR.as_ref(),
+    }
+}
+
+/// The data folder that `config` names; without one, that of the installed service or of the default configuration.
+pub(super) fn installed_data_dir(config: Option<PathBuf>) -> anyhow::Result<PathBuf> {
+    layout().data_dir_with(config.as_deref())
+}
+
+/// The value that the only installed service gives a flag.
+pub(super) fn installed_setting(long: &str, short: Option<char>, variable: &str) -> Option<String> {
+    let (layout, long) = (layout(), format!("--{long}"));
+    let [unit] = &layout.units()[..] else { return None };
+    layout.setting(unit, &long, short.map(|letter| format!("-{letter}")).as_deref(), variable)
+}
 
 /// Runs the command.
 pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
     if !nix::unistd::geteuid().is_root() {
         bail!("uninstall needs root: run it with sudo");
     }
-    let layout =
-        Layout { units: UNITS.as_ref(), binary: BINARY.as_ref(), config: CONFIG.as_ref(), data_dir: DATA_DIR.as_ref() };
+    let layout = layout();
     let is_explicit = args.data_dir.is_some();
     let Target { data_dir, installed: whole, others } = match args.data_dir {
         Some(data_dir) => Target { data_dir, installed: false, others: Vec::new() },
@@ -54,7 +79,7 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
     }
     let mut errors = Vec::new();
     if whole {
-        stop_units(&layout.units(), &mut errors);
+        service::remove_all(&layout, &mut errors);
     }
     // The name of an instance follows from its folder, so it is taken before the folder goes.
     let instance = Instance::of(&data_dir);
@@ -81,18 +106,22 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
         println!("not removed, and may hold data or keys: {}", place.display());
     }
     if whole {
-        for path in [Path::new(KUBECONFIG).parent().unwrap_or(Path::new("/etc/coracle")), Path::new(BINARY)] {
+        for path in [Path::new(KUBECONFIG).parent().unwrap_or(Path::new("/etc/coracle")), layout.binary] {
             remove(path, &mut errors);
         }
     }
     // Shared by all instances: it goes with the last one.
-    let _ = std::fs::remove_dir("/run/coracle");
+    if std::fs::remove_dir("/run/coracle").is_ok()
+        && let Err(error) = coracle_agent::runtime::apparmor::unload_default()
+    {
+        errors.push(format!("unload the AppArmor profile: {error}"));
+    }
     if errors.is_empty() {
         println!("removed the instance of {}", data_dir.display());
         return Ok(ExitCode::SUCCESS);
     }
     for error in &errors {
-        eprintln!("coracle: {error}");
+        super::terminal::print_error(error);
     }
     Ok(ExitCode::FAILURE)
 }
@@ -114,7 +143,7 @@ fn confirm(volumes: &[PathBuf]) -> anyhow::Result<()> {
         return Ok(());
     }
     eprintln!("These volumes hold data:");
-    volumes.iter().for_each(|volume| eprintln!("  {}", volume.display()));
+    volumes.iter().for_each(|volume| eprintln!("  {}", super::terminal::escape(volume.display())));
     eprint!("Delete them with the instance? [y/N] ");
     let mut response = String::new();
     std::io::stdin().read_line(&mut response)?;
@@ -122,25 +151,6 @@ fn confirm(volumes: &[PathBuf]) -> anyhow::Result<()> {
         bail!("nothing was removed");
     }
     Ok(())
-}
-
-fn stop_units(units: &[String], errors: &mut Vec<String>) {
-    let systemctl = kubectl::find("systemctl");
-    let control = |args: &[&str]| {
-        if let Some(systemctl) = &systemctl {
-            let _ = Command::new(systemctl).args(args).output();
-        }
-    };
-    for unit in units {
-        control(&["disable", "--now", unit]);
-        control(&["reset-failed", unit]);
-        for path in [format!("{UNITS}/{unit}"), format!("{UNITS}/{unit}.env")] {
-            remove(Path::new(&path), errors);
-        }
-    }
-    if !units.is_empty() {
-        control(&["daemon-reload"]);
-    }
 }
 
 fn stop_server(data_dir: &Path, errors: &mut Vec<String>) {

@@ -57,6 +57,7 @@ use coracle_controller_runtime::{Discovery, INFORMER_USER, Term};
 use ipnet::IpNet;
 use tokio::sync::watch;
 
+pub use node::NodeMonitor;
 pub use nodecidr::NodeMaskSizes;
 
 /// What some controllers need to know of the cluster.
@@ -66,6 +67,10 @@ pub struct Settings {
     pub cluster_cidrs: Vec<IpNet>,
     /// How large those of nodes are.
     pub node_mask_sizes: NodeMaskSizes,
+    /// When a silent node is NotReady.
+    pub node_monitor: NodeMonitor,
+    /// How many ended pods are kept.
+    pub terminated_pods_kept: usize,
     /// The CA bundle that pods verify the API with, as it is now.
     pub root_ca_pem: watch::Receiver<Arc<str>>,
     /// Provision volumes of the storage class `local-path`.
@@ -88,10 +93,10 @@ pub fn start(term: &Term, settings: &Settings) {
     quota::start(term, &discovery);
     garbage::start(term, &discovery);
     autoscaler::start(term, &discovery);
-    node::start(term);
+    node::start(term, settings.node_monitor);
     nodecidr::start(term, &settings.cluster_cidrs, settings.node_mask_sizes);
     eviction::start(term);
-    podgc::start(term);
+    podgc::start(term, settings.terminated_pods_kept);
     job::start(term);
     statefulset::start(term);
     daemonset::start(term);

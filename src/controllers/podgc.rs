@@ -18,20 +18,31 @@ use serde_json::json;
 
 /// How long a node has to be gone before its pods are.
 const QUARANTINE_PERIOD: Duration = Duration::from_secs(40);
-/// Ended pods that are kept (upstream's default).
-const KEPT: usize = 12_500;
 
-/// Starts the loop.
-pub fn start(term: &Term) {
+/// Starts the loop, which leaves `kept` ended pods.
+pub fn start(term: &Term, kept: usize) {
     let queue = Arc::new(Queue::default());
     let (pods, nodes) = (term.informers.of(&PODS), term.informers.of(&NODES));
     let ended: Arc<Mutex<Ended>> = Arc::default();
-    let counted = ended.clone();
-    let census = pods.subscribe(move |delta| counted.lock().apply(delta));
+    let (counted, excess) = (ended.clone(), queue.clone());
+    let census = pods.subscribe(move |delta| {
+        let mut ended = counted.lock();
+        let before = ended.0.len();
+        ended.apply(delta);
+        // One more ended pod pushes an older one over the limit.
+        if let Some(key) = (ended.0.len() > before).then(|| ended.newest_excess(kept)).flatten() {
+            excess.add(key.clone());
+        }
+    });
     let subscriptions =
         vec![census, enqueue_pods(&queue, &pods, &nodes), enqueue_on_node_change(&queue, &pods, &nodes)];
-    let reconcile =
-        Arc::new(PodGc { api: term.api("pod-garbage-collector"), pods: pods.clone(), nodes: nodes.clone(), ended });
+    let reconcile = Arc::new(PodGc {
+        api: term.api("pod-garbage-collector"),
+        pods: pods.clone(),
+        nodes: nodes.clone(),
+        ended,
+        kept,
+    });
     term.start(Controller { name: "podgc", queue, concurrency: 4, needs: vec![nodes, pods], subscriptions, reconcile });
 }
 
@@ -76,9 +87,14 @@ impl Ended {
         self.0.extend(delta.new.iter().filter(|pod| pod.is_finished()).map(|new| (new.created, new.key.clone())));
     }
 
+    /// The last of those that are too many.
+    fn newest_excess(&self, kept: usize) -> Option<&Key> {
+        self.0.iter().nth(self.0.len().checked_sub(kept)?.checked_sub(1)?).map(|(_, key)| key)
+    }
+
     /// Whether there are too many and this is one of the oldest.
-    fn is_excess(&self, pod: &Object) -> bool {
-        self.0.iter().take(self.0.len().saturating_sub(KEPT)).any(|(_, key)| *key == pod.key)
+    fn is_excess(&self, pod: &Object, kept: usize) -> bool {
+        self.0.iter().take(self.0.len().saturating_sub(kept)).any(|(_, key)| *key == pod.key)
     }
 }
 
@@ -87,6 +103,7 @@ struct PodGc {
     pods: Arc<Informer>,
     nodes: Arc<Informer>,
     ended: Arc<Mutex<Ended>>,
+    kept: usize,
 }
 
 /// Why a pod goes.
@@ -121,7 +138,7 @@ impl PodGc {
             (Some(_), Some(node)) if pod.deleting.is_some() && is_out_of_service(&node.decode()?) => {
                 Reason::OutOfService
             }
-            _ if pod.is_finished() && self.ended.lock().is_excess(&pod) => Reason::Excess,
+            _ if pod.is_finished() && self.ended.lock().is_excess(&pod, self.kept) => Reason::Excess,
             _ => return Ok(Next::Done),
         };
         match self.remove(&pod, &reason).await {
@@ -173,9 +190,10 @@ mod tests {
         };
         let mut ended = Ended::default();
         ended.apply(&Delta { old: None, new: Some(pod(0, "Running")) });
-        (1..=KEPT + 2).for_each(|n| ended.apply(&Delta { old: None, new: Some(pod(n, "Failed")) }));
-        let excess = |ended: &Ended| [0, 1, 2, 3].map(|n| ended.is_excess(&pod(n, "Failed")));
+        (1..=12).for_each(|n| ended.apply(&Delta { old: None, new: Some(pod(n, "Failed")) }));
+        let excess = |ended: &Ended| [0, 1, 2, 3].map(|n| ended.is_excess(&pod(n, "Failed"), 10));
         assert_eq!(excess(&ended), [false, true, true, false]);
+        assert_eq!([10, 12].map(|kept| ended.newest_excess(kept).map(Key::name)), [Some("00002"), None]);
         ended.apply(&Delta { old: Some(pod(9, "Failed")), new: None });
         assert_eq!(excess(&ended), [false, true, false, false]);
     }

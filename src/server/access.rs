@@ -23,6 +23,8 @@ pub struct AccessSettings {
     pub authentication_file: Option<WatchedFile>,
     /// `--anonymous-auth=false`, which outlasts reloads.
     pub no_anonymous: bool,
+    /// How service account tokens are issued.
+    pub tokens: crate::auth::service_account::TokenPolicy,
     pub token_webhook: Option<Arc<TokenWebhook>>,
     /// How long a legacy token may be unused before it is cleaned up.
     pub legacy_token_period: Duration,

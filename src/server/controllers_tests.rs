@@ -71,6 +71,8 @@ impl Cluster {
             cluster_cidrs: vec!["10.42.0.0/16".parse().unwrap()],
             node_mask_sizes: coracle_controllers::NodeMaskSizes::default(),
             root_ca_pem: tokio::sync::watch::channel("PEM".into()).1,
+            node_monitor: coracle_controllers::NodeMonitor::default(),
+            terminated_pods_kept: 12_500,
             local_storage: true,
             load_balancers: LoadBalancers::Nodes { api_port: 6443 },
         };

@@ -13,6 +13,7 @@ use crate::apiserver::listener::{Limits, ListenError, Listener};
 use crate::apiserver::protocols::Protocols;
 use crate::apiserver::{Answers, ApiServer};
 use crate::auth::pki::{LiveKeys, PkiError, ServerLeaf, files};
+use crate::auth::service_account::TokenPolicy;
 use crate::auth::signer::{self, Signer};
 use crate::auth::{Authenticator, Authorizer, ServiceAccountTokens};
 use crate::storage::backend::StoreHandle;
@@ -52,13 +53,14 @@ impl Security {
         keys: LiveKeys,
         backend: StoreHandle,
         cluster_domain: &str,
+        policy: TokenPolicy,
         resolver: Resolver,
         plugins: Arc<Plugins>,
     ) -> Result<Security, SecurityError> {
         let authorizer = Authorizer::new(backend.store().clone());
         let objects = authorizer.objects().clone();
         let issuer = issuer(cluster_domain);
-        let tokens = ServiceAccountTokens::new(keys.clone(), objects.clone(), &issuer);
+        let tokens = ServiceAccountTokens::new(keys.clone(), objects.clone(), &issuer).with_policy(policy);
         let authenticator = Authenticator::new(&keys, tokens.clone(), objects).map_err(SecurityError::Tls)?;
         let admission = Admission::with_plugins(backend, authorizer.clone(), resolver, plugins);
         Ok(Security { keys, authenticator, authorizer, admission, tokens })
@@ -74,10 +76,11 @@ impl Security {
         self.admission.set_pod_network(Arc::new(server.links().clone()));
         server.aggregator().set_keys(self.keys.clone());
         let (address, issuer) = (address.clone(), self.tokens.issuer().to_owned());
+        let jwks_uri = self.tokens.policy().jwks_uri.clone();
         let configuration = move || {
             let configuration = json!({
                 "issuer": issuer,
-                "jwks_uri": format!("https://{address}/openid/v1/jwks"),
+                "jwks_uri": jwks_uri.clone().unwrap_or_else(|| format!("https://{address}/openid/v1/jwks")),
                 "response_types_supported": ["id_token"],
                 "subject_types_supported": ["public"],
                 "id_token_signing_alg_values_supported": ["ES256"],
@@ -113,8 +116,15 @@ impl Security {
     }
 
     /// Writes the administrator's kubeconfig, by rename.
-    pub fn write_admin_kubeconfig(&self, path: &Path, mode: u32, server_url: &str) -> Result<(), PkiError> {
-        files::write_kubeconfig(path, mode, &self.keys.current(), server_url, &files::ADMIN, SystemTime::now())
+    pub fn write_admin_kubeconfig(&self, path: &Path, mode: u32, settings: &super::Settings) -> Result<(), PkiError> {
+        files::write_kubeconfig(
+            path,
+            mode,
+            &self.keys.current(),
+            &settings.local_url(),
+            &settings.kubeconfig_user(),
+            SystemTime::now(),
+        )
     }
 }
 

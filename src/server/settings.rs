@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
@@ -11,6 +12,8 @@ use coracle_apimachinery::load_balancer::AddressPool;
 use ipnet::IpNet;
 
 use crate::apiserver::audit;
+use crate::auth::pki::PkiError;
+use crate::auth::pki::files::{self, KubeconfigUser};
 use crate::node::NodeSettings;
 
 /// Everything the command line decided, checked.
@@ -62,6 +65,16 @@ pub struct Settings {
     pub kubeconfig: PathBuf,
     /// Its mode.
     pub kubeconfig_mode: u32,
+    /// The group that owns it.
+    pub kubeconfig_group: Option<u32>,
+    /// The name of its cluster, user and context.
+    pub kubeconfig_name: String,
+    /// How long events are kept.
+    pub event_ttl: std::time::Duration,
+    /// When a silent node is NotReady.
+    pub node_monitor: coracle_controllers::NodeMonitor,
+    /// How many ended pods are kept.
+    pub terminated_pods_kept: usize,
     /// The node of this machine; its name is the server's, too.
     pub node: NodeSettings,
     /// Run a node.
@@ -87,6 +100,8 @@ pub struct Settings {
 pub struct Snapshots {
     /// A cron schedule; none: only on demand.
     pub schedule: Option<String>,
+    /// What the names of scheduled ones begin with.
+    pub name: String,
     /// How many scheduled ones are kept.
     pub retention: usize,
     /// The folder.
@@ -97,6 +112,26 @@ impl Settings {
     /// The folder of the consensus log.
     pub fn db(&self) -> PathBuf {
         db(&self.data_dir)
+    }
+
+    /// Whom this server's kubeconfigs log in.
+    pub fn kubeconfig_user(&self) -> KubeconfigUser<'_> {
+        KubeconfigUser { context: &self.kubeconfig_name, ..files::ADMIN }
+    }
+
+    /// Makes the missing folders of the users' kubeconfig, open to those who may read it.
+    pub(super) fn make_kubeconfig_folder(&self) -> std::io::Result<()> {
+        let mode = if self.kubeconfig_mode & 0o044 == 0 { 0o700 } else { 0o755 };
+        let folder = self.kubeconfig.parent().unwrap_or(Path::new(""));
+        std::fs::DirBuilder::new().recursive(true).mode(mode).create(folder)
+    }
+
+    /// Gives the users' kubeconfig to its group. Each write replaces the file, so this follows each.
+    pub(super) fn share_kubeconfig(&self) -> Result<(), PkiError> {
+        let differs = |group: &u32| std::fs::metadata(&self.kubeconfig).is_ok_and(|file| file.gid() != *group);
+        let Some(group) = self.kubeconfig_group.filter(differs) else { return Ok(()) };
+        std::os::unix::fs::chown(&self.kubeconfig, None, Some(group))
+            .map_err(|source| PkiError::File { path: self.kubeconfig.clone(), source })
     }
 
     /// Where the listener listens.

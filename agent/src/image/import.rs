@@ -1,5 +1,6 @@
 //! Images from archives and from the program itself.
 
+use std::collections::BTreeSet;
 use std::io::Read;
 use std::path::Path;
 
@@ -56,7 +57,14 @@ impl ImageStore {
         let archive = Archive::open(path, &self.folder.join("ingest"))?;
         let Catalog { images, warnings } = archive.catalog()?;
         let (mut names, mut first_error) = (Vec::new(), None);
-        for image in images {
+        for mut image in images {
+            if matches!(origin, Origin::Folder(_)) {
+                let paths = image.names.iter().filter_map(|name| Some(name.split_once('/')?.1));
+                let more = paths
+                    .flat_map(|path| self.extra_registries.iter().map(move |registry| format!("{registry}/{path}")));
+                let more: BTreeSet<String> = more.filter(|name| !image.names.contains(name)).collect();
+                image.names.extend(more);
+            }
             match self.add(&image, |layer| archive.layer(layer), origin) {
                 Ok(added) if image.names.is_empty() => names.push(added.id),
                 Ok(_) => names.extend(image.names),

@@ -160,3 +160,13 @@ fn too_many_layers_are_refused_before_any_is_unpacked() {
     assert!(error.to_string().contains("500 layers, more than 499"), "{error}");
     assert_eq!(place.count("layers"), 0);
 }
+
+#[test]
+fn images_of_the_images_folder_get_names_in_the_extra_registries() {
+    let mut place = Place::new();
+    place.store.extra_registries = vec!["mirror.test:5000".to_owned()];
+    let archive = place.file("a.tar", &docker_archive(&["team/app:1"], &[&tar_of(&[("a", b"1")])]));
+    assert_eq!(place.store.import(&archive).unwrap().names, ["docker.io/team/app:1"]);
+    place.store.preload(&archive).unwrap();
+    assert!(place.store.find("mirror.test:5000/team/app:1").unwrap().is_some());
+}

@@ -228,6 +228,8 @@ pub struct ImageOptions {
     pub registries: RegistryOptions,
     /// When they go.
     pub collection: collect::Thresholds,
+    /// Images of archives in the images folder are also named as if they came from these registries.
+    pub extra_registries: Vec<String>,
 }
 
 /// The images of the embedded runtime: an [`ImageStore`], what fills it and what empties it.

@@ -87,6 +87,8 @@ pub struct ImageStore {
     pub(super) importing: Mutex<()>,
     /// Whether this process runs the containers and may delete layers.
     pub(super) agent: Option<Flock<File>>,
+    /// See [`super::ImageOptions::extra_registries`].
+    pub extra_registries: Vec<String>,
     _users: Flock<File>,
 }
 
@@ -127,6 +129,7 @@ impl ImageStore {
             held: Mutex::default(),
             importing: Mutex::default(),
             agent,
+            extra_registries: Vec::new(),
             _users: users,
         };
         if store.agent.is_some() {

@@ -225,7 +225,12 @@ fn volume_devices(container: &Container, input: &ContainerInput<'_>) -> Result<V
         let volume =
             volume.ok_or_else(|| format!("volume {:?} in volumeDevices is not of volumeMode Block", device.name))?;
         let permissions = if volume.read_only { "r" } else { "rwm" }.to_owned();
-        Ok(cri::Device { container_path: absolute(&device.device_path), host_path: volume.path.clone(), permissions })
+        Ok(cri::Device {
+            container_path: absolute(&device.device_path),
+            host_path: volume.path.clone(),
+            permissions,
+            is_users: false,
+        })
     });
     devices.collect()
 }
@@ -322,6 +327,10 @@ fn verify_non_root(pod: &Pod, container: &Container, image: &Image) -> Result<()
         (Some(_), _) => Ok(()),
         (None, Some(0)) => Err(format!(
             "container has runAsNonRoot and image will run as root (pod: {described:?}, container: {name})"
+        )),
+        (None, Some(uid)) if !(1..=i64::from(i32::MAX)).contains(&uid) => Err(format!(
+            "container has runAsNonRoot and image has an invalid user id ({uid}). (Must be 1-({max})): must be between 0 and {max}, inclusive (pod: {described:?}, container: {name})",
+            max = i32::MAX
         )),
         (None, Some(_)) => Ok(()),
         (None, None) => Err(format!(
@@ -467,6 +476,10 @@ mod tests {
         let mut image = Image::default();
         image.config.user = "web".into();
         assert!(setup(spec.clone(), &image).unwrap_err().contains("non-numeric user (web)"));
+        for user in ["4294967295", "4294967296", "2147483648:1", "-7", "+0", "00", ":1", " 1", "99999999999999999999"] {
+            image.config.user = user.into();
+            assert!(setup(spec.clone(), &image).unwrap_err().starts_with("container has runAsNonRoot"), "{user}");
+        }
         image.config.user = "1000".into();
         assert!(setup(spec, &image).is_ok());
     }

@@ -248,6 +248,9 @@ pub struct Device {
     pub container_path: String,
     pub host_path: PathBuf,
     pub permissions: String,
+    /// It belongs to the container's user and group, not to its owner on the node.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_users: bool,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]

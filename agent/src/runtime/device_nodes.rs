@@ -16,7 +16,15 @@ pub(super) fn of_container(config: &ContainerConfig) -> RuntimeResult<Vec<Device
         let access = if device.permissions.is_empty() { "rwm" } else { &device.permissions };
         let node = device_node(&device.host_path, &device.container_path, access)
             .map_err(step(format!("failed to inspect device {:?}", device.host_path)))?;
-        found.push(node.ok_or_else(|| RuntimeError::Invalid(format!("{:?} is not a device", device.host_path)))?);
+        let mut node = node.ok_or_else(|| RuntimeError::Invalid(format!("{:?} is not a device", device.host_path)))?;
+        if device.is_users {
+            // As under containerd, root's ids leave the owner as it is.
+            let id = |id: Option<i64>| id.and_then(|id| u32::try_from(id).ok()).filter(|id| *id != 0);
+            let context = &config.linux.security_context;
+            (node.uid, node.gid) =
+                (id(context.run_as_user).unwrap_or(node.uid), id(context.run_as_group).unwrap_or(node.gid));
+        }
+        found.push(node);
     }
     if config.linux.security_context.privileged {
         host_devices(Path::new("/dev"), &mut found);
@@ -60,5 +68,20 @@ fn host_devices(folder: &Path, found: &mut Vec<DeviceNode>) {
         {
             found.push(node);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::runtime::cri::Device;
+
+    #[test]
+    fn a_device_belongs_to_the_containers_user_on_request() {
+        let device = |is_users| Device { host_path: "/dev/null".into(), is_users, ..Device::default() };
+        let mut config = ContainerConfig { devices: vec![device(true), device(false)], ..ContainerConfig::default() };
+        (config.linux.security_context.run_as_user, config.linux.security_context.run_as_group) = (Some(7), Some(8));
+        let owners: Vec<_> = of_container(&config).unwrap().iter().map(|node| (node.uid, node.gid)).collect();
+        assert_eq!(owners, [(7, 8), (0, 0)]);
     }
 }

@@ -3,11 +3,13 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use crate::cli::config_file;
+use crate::cli::configuration;
 
 /// Where install.sh puts things.
 pub(super) struct Layout<'a> {
     pub units: &'a Path,
+    /// The folder of OpenRC's services.
+    pub scripts: &'a Path,
     pub binary: &'a Path,
     pub config: &'a Path,
     pub data_dir: &'a Path,
@@ -31,32 +33,61 @@ pub(super) struct Target {
 }
 
 impl Layout<'_> {
-    /// The units that install.sh made for the installed binary: `coracle`, `coracle-agent` or another name.
+    /// The services that install.sh made for the installed binary: `coracle`, `coracle-agent` or another name. Those of
+    /// systemd end in `.service`.
     pub fn units(&self) -> Vec<String> {
-        let Ok(entries) = std::fs::read_dir(self.units) else { return Vec::new() };
+        let entries = [self.units, self.scripts].into_iter().flat_map(std::fs::read_dir).flatten();
         let names = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok());
-        let ours =
-            |name: &String| name.starts_with("coracle") && name.ends_with(".service") && self.start(name).is_some();
-        names.filter(ours).collect()
+        names.filter(|name| name.starts_with("coracle") && self.start(name).is_some()).collect()
     }
 
-    /// The arguments in a unit's `ExecStart`, if it runs the installed binary.
+    /// The file that defines a service.
+    pub fn file_of(&self, unit: &str) -> PathBuf {
+        if unit.ends_with(".service") { self.units } else { self.scripts }.join(unit)
+    }
+
+    /// The file with its environment.
+    pub fn environment_of(&self, unit: &str) -> PathBuf {
+        if unit.ends_with(".service") {
+            self.units.join(format!("{unit}.env"))
+        } else {
+            self.scripts.with_file_name("conf.d").join(unit)
+        }
+    }
+
+    /// The arguments of a service, if it runs the installed binary.
     fn start(&self, unit: &str) -> Option<Vec<String>> {
-        let text = std::fs::read_to_string(self.units.join(unit)).ok()?;
-        let start = format!("ExecStart={} ", self.binary.display());
-        let line = text.lines().find_map(|line| line.strip_prefix(&start))?;
-        Some(words(&line.replace("%%", "%").replace("$$", "$")))
+        let text = std::fs::read_to_string(self.file_of(unit)).ok()?;
+        let value = |key: &str| text.lines().find_map(|line| line.strip_prefix(key));
+        if unit.ends_with(".service") {
+            let line = value(&format!("ExecStart={} ", self.binary.display()))?;
+            return Some(words(&line.replace("%%", "%").replace("$$", "$").replace(r"\\", r"\")));
+        }
+        let command = words(value("command=")?).pop().filter(|command| Path::new(command) == self.binary);
+        command.and(Some(words(&words(value("command_args=")?).pop()?)))
+    }
+
+    /// The value of a flag in a unit's arguments or environment.
+    pub fn setting(&self, unit: &str, long: &str, short: Option<&str>, variable: &str) -> Option<String> {
+        let environment = std::fs::read_to_string(self.environment_of(unit)).unwrap_or_default();
+        let assigned = environment.lines().rev().find_map(|line| line.strip_prefix(variable)?.strip_prefix('='));
+        let value = flag(&self.start(unit).unwrap_or_default(), long, short).or_else(|| words(assigned?).pop());
+        value.filter(|value| !value.is_empty())
+    }
+
+    /// The data folder by `config`; without one, that of the installed instance.
+    pub fn data_dir_with(&self, config: Option<&Path>) -> anyhow::Result<PathBuf> {
+        match config {
+            Some(config) => self.configured(Some(config)),
+            None => Ok(self.target(Selection::default())?.data_dir),
+        }
     }
 
     /// The data folder that a unit runs with.
     fn data_dir_of(&self, unit: &str) -> anyhow::Result<PathBuf> {
-        let arguments = self.start(unit).unwrap_or_default();
-        let environment = std::fs::read_to_string(self.units.join(format!("{unit}.env"))).unwrap_or_default();
-        let setting = |long, short, variable: &str| {
-            let assigned = environment.lines().rev().find_map(|line| line.strip_prefix(variable)?.strip_prefix('='));
-            let value = flag(&arguments, long, short).or_else(|| words(assigned?).pop());
-            // A unit's working directory is the root.
-            value.map(|value| Path::new("/").join(value))
+        // A unit's working directory is the root.
+        let setting = |long, short, variable| {
+            self.setting(unit, long, Some(short), variable).map(|value| Path::new("/").join(value))
         };
         if let Some(data_dir) = setting("--data-dir", "-d", "CORACLE_DATA_DIR") {
             return Ok(data_dir);
@@ -67,7 +98,7 @@ impl Layout<'_> {
 
     /// The data folder by a configuration file, or by the default one.
     fn configured(&self, config: Option<&Path>) -> anyhow::Result<PathBuf> {
-        let named = config_file::data_dir(config.unwrap_or(self.config), config.is_some())?;
+        let named = configuration::data_dir(config.unwrap_or(self.config), config.is_some())?;
         Ok(named.unwrap_or_else(|| self.data_dir.to_owned()))
     }
 
@@ -98,12 +129,25 @@ impl Layout<'_> {
 }
 
 /// The last value of a flag.
-fn flag(arguments: &[String], long: &str, short: &str) -> Option<String> {
+fn flag(arguments: &[String], long: &str, short: Option<&str>) -> Option<String> {
     let value = |(index, argument): (usize, &String)| {
-        if argument == long || argument == short {
-            return arguments.get(index + 1).cloned();
+        // One hyphen is enough, as for k3s.
+        let argument = if argument.starts_with(&long[1..]) { &format!("-{argument}") } else { argument };
+        if argument == long || Some(argument.as_str()) == short {
+            // A switch has no value.
+            return Some(
+                arguments
+                    .get(index + 1)
+                    .filter(|next| !next.starts_with('-'))
+                    .map_or("true", String::as_str)
+                    .to_owned(),
+            );
         }
-        let attached = argument.strip_prefix(short).map(|rest| rest.strip_prefix('=').unwrap_or(rest));
+        let is_long = || configuration::is_long_flag(argument);
+        let attached = short
+            .and_then(|short| argument.strip_prefix(short))
+            .filter(|_| !is_long())
+            .map(|rest| rest.strip_prefix('=').unwrap_or(rest));
         attached.or_else(|| argument.strip_prefix(long)?.strip_prefix('=')).map(str::to_owned)
     };
     arguments.iter().enumerate().rev().find_map(value)
@@ -134,7 +178,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let config = dir.path().join("config.yaml");
         let binary = Path::new("/usr/local/bin/coracle");
-        let layout = Layout { units: dir.path(), binary, config: &config, data_dir: Path::new("/default") };
+        let scripts = dir.path().join("init.d");
+        for folder in ["init.d", "conf.d"] {
+            std::fs::create_dir(dir.path().join(folder)).unwrap();
+        }
+        let layout =
+            Layout { units: dir.path(), scripts: &scripts, binary, config: &config, data_dir: Path::new("/default") };
         test(&layout, &|name, text| std::fs::write(dir.path().join(name), text).unwrap());
     }
 
@@ -149,6 +198,19 @@ mod tests {
             let mut found = layout.units();
             found.sort();
             assert_eq!(found, ["coracle-agent.service", "coracle.service"]);
+        });
+    }
+
+    #[test]
+    fn a_service_of_openrc_names_its_data_folder() {
+        with_layout(|layout, write| {
+            let script = |args: &str| format!("command='/usr/local/bin/coracle' \ncommand_args={args}\n");
+            write("init.d/coracle", &script("'server '"));
+            write("conf.d/coracle", "set -a\nCORACLE_DATA_DIR=\"/by env\"\nset +a\n");
+            assert_eq!(layout.units(), ["coracle"]);
+            assert_eq!(layout.target(Selection::default()).unwrap().data_dir, Path::new("/by env"));
+            write("init.d/coracle", &script(r"'server '\''--data-dir=/a b'\'' '"));
+            assert_eq!(layout.target(Selection::default()).unwrap().data_dir, Path::new("/a b"));
         });
     }
 

@@ -24,11 +24,6 @@ use tokio::time::Instant;
 
 use self::zone::{Count, EvictionRateLimiter, Zone};
 
-/// How often each node is checked.
-const PERIOD: Duration = Duration::from_secs(5);
-/// Silence after which a node is Unknown (upstream's defaults, 1.35).
-const GRACE: Duration = Duration::from_secs(50);
-const STARTUP_GRACE: Duration = Duration::from_secs(60);
 /// Where kubelets renew their leases.
 const LEASE_NAMESPACE: &str = "kube-node-lease";
 
@@ -43,8 +38,26 @@ const PRESSURES: [(&str, &str); 4] = [
     ("NetworkUnavailable", "node.kubernetes.io/network-unavailable"),
 ];
 
+/// The times by which nodes are judged.
+#[derive(Debug, Clone, Copy)]
+pub struct NodeMonitor {
+    /// How often each node is checked.
+    pub period: Duration,
+    /// Silence after which a node is Unknown.
+    pub grace: Duration,
+    /// The same for one that has never reported.
+    pub startup_grace: Duration,
+}
+
+impl Default for NodeMonitor {
+    /// Upstream's, 1.35.
+    fn default() -> Self {
+        Self { period: Duration::from_secs(5), grace: Duration::from_secs(50), startup_grace: Duration::from_secs(60) }
+    }
+}
+
 /// Starts the loop.
-pub fn start(term: &Term) {
+pub fn start(term: &Term, monitor: NodeMonitor) {
     let queue = Arc::new(Queue::default());
     let (nodes, leases, pods) = (term.informers.of(&NODES), term.informers.of(&LEASES), term.informers.of(&PODS));
     let api = term.api("node-controller");
@@ -61,6 +74,7 @@ pub fn start(term: &Term) {
         seen: Mutex::default(),
         zones,
         turns: Mutex::default(),
+        monitor,
     });
     let needs = vec![nodes, leases, pods];
     term.start(Controller { name: "node-lifecycle", queue, concurrency: 4, needs, subscriptions, reconcile });
@@ -121,6 +135,7 @@ struct NodeLifecycle {
     seen: Mutex<HashMap<Key, Seen>>,
     zones: Arc<Mutex<HashMap<Zone, Count>>>,
     turns: Mutex<EvictionRateLimiter>,
+    monitor: NodeMonitor,
 }
 
 fn condition<'a>(node: &'a Node, kind: &str) -> Option<&'a NodeCondition> {
@@ -210,11 +225,11 @@ impl NodeLifecycle {
             return Ok(Next::Done);
         };
         if self.is_still_healthy(&object) {
-            return Ok(Next::After(PERIOD));
+            return Ok(Next::After(self.monitor.period));
         }
         let mut node: Node = object.decode()?;
         let silence = self.silence(&object, &node);
-        let grace = if condition(&node, "Ready").is_none() { STARTUP_GRACE } else { GRACE };
+        let grace = if condition(&node, "Ready").is_none() { self.monitor.startup_grace } else { self.monitor.grace };
         if silence > grace
             && let Some(conditions) = silent_conditions(&node, Timestamp::now())
         {
@@ -244,7 +259,7 @@ impl NodeLifecycle {
         {
             seen.healthy_version = object.resource_version;
         }
-        Ok(Next::After(PERIOD))
+        Ok(Next::After(self.monitor.period))
     }
 
     /// Whether a node that needed nothing is unchanged and renews its lease. Most checks end here, without decoding it.
@@ -252,7 +267,7 @@ impl NodeLifecycle {
         let lease_revision = self.lease_revision(object);
         let mut seen = self.seen.lock();
         let known = seen.get_mut(&object.key).filter(|known| known.healthy_version == object.resource_version);
-        known.is_some_and(|known| known.silence(lease_revision, known.heartbeat.clone()) <= GRACE)
+        known.is_some_and(|known| known.silence(lease_revision, known.heartbeat.clone()) <= self.monitor.grace)
     }
 
     fn lease_revision(&self, node: &Object) -> u64 {

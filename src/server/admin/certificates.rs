@@ -92,10 +92,15 @@ pub fn rotate(admin: &Admin) -> Result<(), PkiError> {
     admin.cluster.peers.renew()?;
     let url = admin.settings.local_url();
     for (path, mode) in kubeconfigs(admin) {
-        let text = files::kubeconfig(&admin.cluster.keyring.keys.current(), &url, &files::ADMIN, SystemTime::now())?;
+        let text = files::kubeconfig(
+            &admin.cluster.keyring.keys.current(),
+            &url,
+            &admin.settings.kubeconfig_user(),
+            SystemTime::now(),
+        )?;
         files::write_durably(&path, text.as_bytes(), mode)?;
     }
-    Ok(())
+    admin.settings.share_kubeconfig()
 }
 
 /// The administrator's files, and their modes.
@@ -127,9 +132,16 @@ pub fn renew_due(admin: &Admin, now: SystemTime) -> Result<(), PkiError> {
     admin.cluster.peers.renew_if_due()?;
     let url = admin.settings.local_url();
     for (path, mode) in kubeconfigs(admin) {
-        files::renew_kubeconfig(&path, mode, &admin.cluster.keyring.keys.current(), &url, &files::ADMIN, now)?;
+        files::renew_kubeconfig(
+            &path,
+            mode,
+            &admin.cluster.keyring.keys.current(),
+            &url,
+            &admin.settings.kubeconfig_user(),
+            now,
+        )?;
     }
-    Ok(())
+    admin.settings.share_kubeconfig()
 }
 
 #[cfg(test)]

@@ -81,14 +81,19 @@ pub(super) fn default_dns(ranges: &[IpNet]) -> Vec<IpAddr> {
     ranges.iter().map(address).collect()
 }
 
-/// Parses `FROM-TO`.
+/// Parses `FROM-TO`, `FROM+COUNT` or one port.
 ///
 /// # Errors
 /// What would do.
 pub fn port_range(text: &str) -> Result<RangeInclusive<u16>, String> {
-    let parse = |text: &str| text.trim().parse::<u16>().ok().filter(|p| *p > 0);
-    let range = text.split_once('-').and_then(|(from, to)| Some((parse(from)?, parse(to)?)));
-    match range {
+    let parse = |text: &str| text.trim().parse::<u16>().ok();
+    let range = match (text.split_once('-'), text.split_once('+')) {
+        (Some((from, to)), _) => parse(from).zip(parse(to)),
+        (_, Some((from, more))) => parse(from).and_then(|from| Some((from, from.checked_add(parse(more)?)?))),
+        _ => parse(text).map(|port| (port, port)),
+    };
+    // Port 0 is never allocated.
+    match range.map(|(from, to)| (from.max(1), to)) {
         Some((from, to)) if from <= to => Ok(from..=to),
         _ => Err("expected two ports such as \"30000-32767\"".to_owned()),
     }

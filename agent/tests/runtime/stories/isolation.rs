@@ -168,8 +168,12 @@ pub async fn volumes_and_devices() {
         mount("/one", &volume.join("file"), false),
         mount("/made", &volume.join("made/by/us"), false),
     ];
-    config.devices =
-        vec![Device { container_path: "/dev/mine".into(), host_path: "/dev/zero".into(), permissions: "r".into() }];
+    config.devices = vec![Device {
+        container_path: "/dev/mine".into(),
+        host_path: "/dev/zero".into(),
+        permissions: "r".into(),
+        is_users: false,
+    }];
     let (log, _) = node.run_to_end(config).await;
     assert_eq!(log, "content\ncontent\nrw\nro\ndevice\n3\n");
     assert!(volume.join("new").exists() && volume.join("made/by/us").is_dir());

@@ -1,0 +1,93 @@
+//! The configuration file and its drop-ins: YAML mappings whose keys are the flag names. Drop-ins (`FILE.d/*.yaml`, in order of their
+//! names) replace the value of a key, or add to it with `key+`.
+
+use std::path::{Path, PathBuf};
+
+use coracle_schema::text::{self, Error};
+use coracle_schema::yaml::{self, Content, Entry, Node};
+
+use super::sources::find_flag;
+use super::value::{Layer, Origin, Value};
+
+/// What the files hold.
+#[derive(Debug, Default)]
+pub struct Files {
+    pub settings: Layer,
+    /// Values of a form that no key takes, by key.
+    pub faults: Vec<(String, String)>,
+    /// Where further documents begin, which k3s does not read either.
+    pub unread: Vec<Origin>,
+}
+
+/// Reads a file and its drop-ins. `server` is the command with all flags. A file that was named must exist, unless it has drop-ins.
+///
+/// # Errors
+/// One cannot be read, or is no mapping.
+pub fn read(server: &clap::Command, path: &Path, is_named: bool) -> Result<Files, Error> {
+    let mut folder = path.as_os_str().to_owned();
+    folder.push(".d");
+    let mut paths = files_in(folder.as_ref(), &["yaml", "yml"]);
+    if path.exists() || (is_named && paths.is_empty()) {
+        paths.insert(0, path.to_owned());
+    }
+    let mut files = Files::default();
+    for path in paths {
+        let documents = yaml::documents(&text::read(&path)?).map_err(|error| error.in_file(&path))?;
+        let Some(first) = documents.first() else { continue };
+        let Content::Mapping(entries) = &first.content else {
+            let problem = format!("expected lines such as \"node-name: one\", found {}", first.describe());
+            return Err(Error::new(problem).at_line(first.line).in_file(&path));
+        };
+        entries.iter().for_each(|entry| files.add(server, &path, entry));
+        files.unread.extend(documents.get(1).map(|next| Origin::File { path, line: next.line }));
+    }
+    Ok(files)
+}
+
+/// The files of a folder with one of these endings, in order of their names.
+pub fn files_in(folder: &Path, endings: &[&str]) -> Vec<PathBuf> {
+    let fits = |path: &PathBuf| {
+        path.is_file()
+            && path.extension().is_some_and(|end| endings.iter().any(|known| end.eq_ignore_ascii_case(known)))
+    };
+    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
+    let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).filter(fits).collect();
+    paths.sort();
+    paths
+}
+
+impl Files {
+    fn add(&mut self, server: &clap::Command, path: &Path, entry: &Entry) {
+        let key = entry.key.strip_suffix('+').unwrap_or(&entry.key);
+        let name = find_flag(server, key).and_then(clap::Arg::get_long).unwrap_or(key);
+        let at = |line: usize| Value::new(key, "", Origin::File { path: path.to_owned(), line });
+        let items: Vec<(usize, &Node)> = match &entry.value.content {
+            Content::Sequence(items) => items.iter().map(|item| (item.line, item)).collect(),
+            _ => vec![(entry.line, &entry.value)],
+        };
+        let values = self.settings.entry(name.to_owned()).or_default();
+        if !entry.key.ends_with('+') {
+            values.clear();
+        }
+        for (line, item) in items.into_iter().filter(|(_, item)| !item.is_null()) {
+            if let Content::Scalar { text, value } = &item.content {
+                values.push(Value { text: text.clone(), number: value.as_i64(), ..at(line) });
+            } else {
+                let expected = "expected a value or a list of values, such as [a=1, b=2]";
+                self.faults
+                    .push((name.to_owned(), format!("{}: {expected}, found {}", at(line).place(), item.describe())));
+            }
+        }
+    }
+
+    /// The last value of a key, unless it is empty.
+    ///
+    /// # Errors
+    /// It has a form that no key takes.
+    pub fn value(&self, name: &str) -> anyhow::Result<Option<&Value>> {
+        if let Some((_, fault)) = self.faults.iter().find(|(key, _)| key == name) {
+            anyhow::bail!("{fault}");
+        }
+        Ok(self.settings.get(name).and_then(|values| values.last()).filter(|value| !value.text.is_empty()))
+    }
+}

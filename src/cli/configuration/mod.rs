@@ -1,0 +1,311 @@
+//! What a server or an agent is started with. The command line wins over the environment, that over the drop-ins, and those over the
+//! configuration file; a list is replaced as a whole.
+//!
+//! | file | what it holds |
+//! | --- | --- |
+//! | [`value`] | a value, where it was given, and the forms that flags accept |
+//! | [`sources`] | the command line and the environment |
+//! | [`file`] | the configuration file and its drop-ins |
+//! | [`translate`] | settings of k3s and of upstream's components become our flags |
+
+pub mod file;
+pub mod sources;
+mod translate;
+pub mod value;
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use anyhow::{anyhow, bail};
+use clap::{CommandFactory, FromArgMatches};
+use coracle_agent::findings::{Finding, Findings};
+
+use self::sources::{Environment, find_flag};
+use self::translate::{Fault, Translation};
+use self::value::{Layer, Origin, Value};
+use super::args::{CONFIG, Cli, Command, DATA_DIR};
+use super::k3s::{Class, keys};
+use super::node::NodeArgs;
+use super::{agent, explain, node_identity, settings};
+
+/// Flags that a machine can do without. A bad value stops a first start; on a member of a cluster it is a finding, so that a
+/// configuration that once started the machine always does.
+const DISPENSABLE: [&str; 27] = [
+    "airgap-extra-registry",
+    "alsologtostderr",
+    "api-audiences",
+    "default-not-ready-toleration-seconds",
+    "default-unreachable-toleration-seconds",
+    "event-ttl",
+    "kube-reserved",
+    "minimum-image-ttl-duration",
+    "node-label",
+    "node-monitor-grace-period",
+    "node-monitor-period",
+    "node-startup-grace-period",
+    "pod-max-pids",
+    "provider-id",
+    "service-account-extend-token-expiration",
+    "service-account-issuer",
+    "service-account-jwks-uri",
+    "service-account-max-token-expiration",
+    "shutdown-grace-period",
+    "shutdown-grace-period-critical-pods",
+    "snapshot-name",
+    "system-default-registry",
+    "system-reserved",
+    "terminated-pod-gc-threshold",
+    "with-node-id",
+    "write-kubeconfig-group",
+    "write-kubeconfig-name",
+];
+
+/// Which command is configured.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum Role {
+    Server,
+    Agent,
+}
+
+impl Role {
+    /// The name of its command.
+    pub fn name(self) -> &'static str {
+        match self {
+            Role::Server => "server",
+            Role::Agent => "agent",
+        }
+    }
+}
+
+/// Why a setting has no effect.
+#[derive(Debug, Clone)]
+pub struct Note {
+    pub class: Class,
+    /// The setting and where it was given.
+    pub place: String,
+    pub reason: String,
+}
+
+/// The settings to start with.
+pub enum Checked {
+    Server(Box<crate::server::Settings>),
+    Agent(Box<crate::node::Settings>),
+}
+
+/// All sources, merged and translated.
+#[derive(Debug)]
+pub struct Configuration {
+    role: Role,
+    flags: Layer,
+    /// Whether the data folder belongs to a cluster already.
+    is_member: bool,
+    /// The settings without effect.
+    pub notes: BTreeMap<String, Note>,
+    /// Bad values that were left out.
+    pub dropped: Vec<String>,
+}
+
+impl Configuration {
+    /// Reads all sources. `arguments` are those behind the name of the command.
+    ///
+    /// # Errors
+    /// A [`clap::Error`] for `--help` and for an unknown flag; else every bad key and value in one message.
+    pub fn load(role: Role, arguments: &[String], environment: Environment<'_>) -> anyhow::Result<Configuration> {
+        let cli = Cli::command();
+        let (command, server) = (subcommand(&cli, role)?, subcommand(&cli, Role::Server)?);
+        let mut given = sources::environment(command, environment);
+        given.extend(sources::command_line(command, arguments).map_err(|argument| usage(role, &argument))?);
+        let named = last_path(&given, "config");
+        let mut files = file::read(server, named.as_deref().unwrap_or(CONFIG.as_ref()), named.is_some())
+            .map_err(|error| anyhow!("read configuration {error}"))?;
+        let mut translation = Translation::new(role, command, server);
+        if let Some(value) = files.settings.remove("config").and_then(|mut values| values.pop()) {
+            translation.note(&value, Class::Moot, "a configuration file cannot name another one");
+        }
+        for origin in files.unread {
+            let value = Value::new("---", "", origin);
+            translation.note(&value, Class::Unsupported, "only the first YAML document of a file is read");
+        }
+        let mut settings = files.settings;
+        settings.extend(given);
+        let data_dir = last_path(&settings, "data-dir").unwrap_or_else(|| DATA_DIR.into());
+        translation.run(&settings, &data_dir);
+        let is_member = is_member(&data_dir);
+        let (mut faults, mut dropped) = (Vec::new(), Vec::new());
+        let of_files =
+            files.faults.into_iter().map(|(key, text)| Fault { flag: keys::find(&key).is_none().then_some(key), text });
+        for fault in of_files.chain(std::mem::take(&mut translation.faults)) {
+            let is_dispensable = fault.flag.as_deref().is_none_or(|flag| DISPENSABLE.contains(&flag));
+            if is_member && is_dispensable { dropped.push(fault.text) } else { faults.push(fault.text) }
+        }
+        let misleading = translation.notes.values().filter(|note| note.class == Class::Misleading && !is_member);
+        faults.extend(misleading.map(|note| format!("{}: not supported: {}; remove it", note.place, note.reason)));
+        if !faults.is_empty() {
+            bail!("the configuration is not usable:\n  {}", faults.join("\n  "));
+        }
+        if let Some(value) = translation.flags.get("with-node-id").and_then(|values| values.last()).cloned()
+            && value.text == "true"
+            && is_member
+            && node_identity::read_id(&data_dir).is_none()
+        {
+            translation.note(&value, Class::Moot, "this node has joined without an id and keeps its name");
+        }
+        Ok(Configuration { role, flags: translation.flags, is_member, notes: translation.notes, dropped })
+    }
+
+    /// Whether the data folder belongs to a cluster already.
+    pub fn is_member(&self) -> bool {
+        self.is_member
+    }
+
+    /// The flags of the command.
+    fn parse(&self) -> anyhow::Result<Command> {
+        let without_variables = |command: clap::Command| command.mut_args(|flag| flag.env(None));
+        let cli = Cli::command().mut_subcommand(self.role.name(), without_variables);
+        let command = subcommand(&cli, self.role)?;
+        let mut arguments = vec!["coracle".to_owned(), self.role.name().to_owned()];
+        for (name, values) in &self.flags {
+            let Some(flag) = find_flag(command, name) else { continue };
+            arguments.extend(values.iter().flat_map(|value| value::arguments(flag, value)));
+        }
+        Ok(Cli::from_arg_matches(&cli.try_get_matches_from(arguments)?)?.command)
+    }
+
+    /// The flags that servers and agents share, not yet checked.
+    ///
+    /// # Errors
+    /// A flag on the command line has a value of the wrong type.
+    pub fn node_args(&self) -> anyhow::Result<NodeArgs> {
+        match self.parse()? {
+            Command::Server(args) => Ok(args.node),
+            Command::Agent(args) => Ok(*args),
+            _ => bail!("`coracle {}` has no node", self.role.name()),
+        }
+    }
+
+    /// Checks all settings; nothing is written.
+    ///
+    /// # Errors
+    /// Every fault in one message.
+    pub fn check(&mut self) -> anyhow::Result<Checked> {
+        loop {
+            let checked = match self.parse()? {
+                Command::Server(args) => settings::check(*args).map(|all| Checked::Server(Box::new(all))),
+                Command::Agent(args) => agent::check(*args).map(|all| Checked::Agent(Box::new(all))),
+                _ => bail!("`coracle {}` has no settings", self.role.name()),
+            };
+            match checked {
+                Err(error) if self.is_member && self.drop_dispensable(&explain(&error)) => {}
+                checked => return checked.map_err(|error| self.locate(&error)),
+            }
+        }
+    }
+
+    /// Leaves out one dispensable value that `message` complains about; returns whether there was one.
+    fn drop_dispensable(&mut self, message: &str) -> bool {
+        let found = message.lines().find_map(|line| {
+            let (name, index) = self.subject(line)?;
+            if !DISPENSABLE.contains(&name) && !self.flags.get(name)?.get(index)?.is_dispensable {
+                return None;
+            }
+            Some((name, index, self.locate_line(line.trim_start())))
+        });
+        let Some((name, index, text)) = found else { return false };
+        self.dropped.push(text);
+        self.flags.get_mut(name).map(|values| values.remove(index)).is_some()
+    }
+
+    /// The flag that a line of a message begins with, and which of its values the line is about.
+    fn subject<'a>(&self, line: &'a str) -> Option<(&'a str, usize)> {
+        let name = line.trim_start().strip_prefix("--")?.split([' ', ':', '=']).next()?;
+        let values = self.flags.get(name)?;
+        let quoted = values.iter().position(|value| line.contains(&format!("{:?}", value.text)));
+        Some((name, quoted.or(values.len().checked_sub(1))?))
+    }
+
+    fn locate_line(&self, line: &str) -> String {
+        let value = self.subject(line).and_then(|(name, index)| Some((name, self.flags.get(name)?.get(index)?)));
+        match value {
+            Some((name, value)) if value.origin != Origin::CommandLine => {
+                line.replacen(&format!("--{name}"), &value.place(), 1)
+            }
+            _ => line.to_owned(),
+        }
+    }
+
+    /// Rewrites an error that names flags, so that it names the file and line or the variable that set them.
+    pub fn locate(&self, error: &anyhow::Error) -> anyhow::Error {
+        anyhow!(explain(error).lines().map(|line| self.locate_line(line)).collect::<Vec<_>>().join("\n"))
+    }
+
+    /// Logs the moot settings, and records the others without effect as findings.
+    pub fn report(&self, findings: &Findings) {
+        for (setting, Note { class, place, reason }) in &self.notes {
+            if *class == Class::Moot {
+                tracing::info!(setting, reason, "a setting has no effect");
+            } else {
+                let finding =
+                    Finding::new(format!("{place} is not supported: {reason}"), "remove the setting and restart");
+                findings.set(&format!("setting {setting}"), Some(finding));
+            }
+        }
+        for (index, fault) in self.dropped.iter().enumerate() {
+            let finding = Finding::new(format!("a setting is ignored: {fault}"), "correct or remove it and restart");
+            findings.set(&format!("setting {index}"), Some(finding));
+        }
+    }
+}
+
+/// The data folder that a file or its drop-ins name.
+///
+/// # Errors
+/// They cannot be read, or the value is no path.
+pub fn data_dir(path: &Path, is_named: bool) -> anyhow::Result<Option<PathBuf>> {
+    Ok(read_file(path, is_named)?.value("data-dir")?.map(|value| PathBuf::from(&value.text)))
+}
+
+/// A configuration file with its drop-ins, for commands that need single keys.
+///
+/// # Errors
+/// They cannot be read.
+pub fn read_file(path: &Path, is_named: bool) -> anyhow::Result<file::Files> {
+    let cli = Cli::command();
+    file::read(subcommand(&cli, Role::Server)?, path, is_named).map_err(|error| anyhow!("read configuration {error}"))
+}
+
+/// Whether an argument is a whole name behind one hyphen, as `-debug` and `-disable=x` are, and no letter with its value.
+pub fn is_long_flag(argument: &str) -> bool {
+    let name = argument.trim_start_matches('-').split('=').next().unwrap_or_default();
+    let is_ours = || subcommand(&Cli::command(), Role::Server).is_ok_and(|server| find_flag(server, name).is_some());
+    name.len() > 1 && (keys::find(name).is_some() || is_ours())
+}
+
+/// The environment of this process.
+pub fn process_environment(name: &str) -> Option<String> {
+    std::env::var_os(name).map(|value| value.to_string_lossy().into_owned())
+}
+
+fn subcommand(cli: &clap::Command, role: Role) -> anyhow::Result<&clap::Command> {
+    cli.find_subcommand(role.name()).ok_or_else(|| anyhow!("there is no command {}", role.name()))
+}
+
+fn last_path(layer: &Layer, name: &str) -> Option<PathBuf> {
+    layer.get(name)?.last().filter(|value| !value.text.is_empty()).map(|value| PathBuf::from(&value.text))
+}
+
+/// What the parser of the command line has to say about an argument: help, the version, or an error with a suggestion.
+fn usage(role: Role, argument: &str) -> anyhow::Error {
+    let name = argument.trim_start_matches('-');
+    match Cli::command().try_get_matches_from(["coracle", role.name(), argument]) {
+        Err(error) if keys::find(name).is_none() || !argument.starts_with('-') => error.into(),
+        _ => anyhow!("{argument}: expected a flag with its value; see `coracle {} --help`", role.name()),
+    }
+}
+
+fn is_member(data_dir: &Path) -> bool {
+    let server = [crate::server::settings::db(data_dir).join("wal"), crate::auth::pki::record::cache_path(data_dir)];
+    server.iter().any(|path| path.exists()) || data_dir.join(super::certificate::AGENT_CERTIFICATE).exists()
+}
+
+#[cfg(test)]
+mod tests;

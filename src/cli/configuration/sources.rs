@@ -1,0 +1,100 @@
+//! The command line and the environment of `coracle server` and `coracle agent`, read as k3s reads them.
+
+use clap::Arg;
+
+use super::value::{Layer, Origin, Value, is_count, is_switch, may_be_empty};
+use crate::cli::k3s::keys;
+
+/// Reads an environment variable.
+pub type Environment<'a> = &'a dyn Fn(&str) -> Option<String>;
+
+/// The flag of a command that a key names: by its name, the name that k3s has for it, or its letter.
+pub fn find_flag<'a>(command: &'a clap::Command, key: &str) -> Option<&'a Arg> {
+    // To k3s `v` is a level, not a count.
+    let letter = key.parse::<char>().ok().filter(|letter| *letter != 'v');
+    command.get_arguments().find(|flag| {
+        flag.get_long() == Some(key)
+            || flag.get_all_aliases().is_some_and(|aliases| aliases.contains(&key))
+            || (letter.is_some() && flag.get_short() == letter)
+    })
+}
+
+/// The name under which a setting is merged, and whether it takes a value.
+fn describe<'a>(command: &'a clap::Command, key: &str) -> Option<(&'a str, bool)> {
+    match find_flag(command, key) {
+        Some(flag) => Some((flag.get_long()?, !is_switch(flag) && !is_count(flag))),
+        None => keys::find(key).map(|key| (key.name, key.takes_value)),
+    }
+}
+
+/// The settings on a command line.
+///
+/// # Errors
+/// The first argument that is no setting, such as `--help`, or that lacks its value.
+pub fn command_line(command: &clap::Command, arguments: &[String]) -> Result<Layer, String> {
+    let (mut layer, mut verbose) = (Layer::new(), 0_usize);
+    let mut arguments = arguments.iter().peekable();
+    while let Some(argument) = arguments.next() {
+        let Some(flag) = argument.strip_prefix('-') else { return Err(argument.clone()) };
+        let is_level = flag == "v" && arguments.peek().is_some_and(|next| next.parse::<u8>().is_ok());
+        if flag == "-verbose" || (!is_level && !flag.is_empty() && flag.bytes().all(|letter| letter == b'v')) {
+            verbose += if flag == "-verbose" { 1 } else { flag.len() };
+            continue;
+        }
+        let (key, attached) = split(command, flag);
+        let Some((name, takes_value)) = describe(command, key) else { return Err(argument.clone()) };
+        let text = match attached {
+            Some(text) => text,
+            None if takes_value => {
+                // A value that a script left out must not swallow the next flag.
+                let is_value = |next: &&String| name.ends_with("-arg") || !next.starts_with("--");
+                arguments.next_if(is_value).ok_or_else(|| argument.clone())?.as_str()
+            }
+            None => "true",
+        };
+        layer.entry(name.to_owned()).or_default().push(Value::new(name, text, Origin::CommandLine));
+    }
+    if verbose > 0 {
+        layer.insert(
+            "verbose".to_owned(),
+            vec![Value::new("verbose", &verbose.min(2).to_string(), Origin::CommandLine)],
+        );
+    }
+    Ok(layer)
+}
+
+/// The key and the attached value of an argument without its first hyphen: `-name=value`, `name=value`, `d=value`, `dvalue`.
+fn split<'a>(command: &clap::Command, flag: &'a str) -> (&'a str, Option<&'a str>) {
+    let long = flag.strip_prefix('-').unwrap_or(flag);
+    let (key, value) = long.split_once('=').map_or((long, None), |(key, value)| (key, Some(value)));
+    match flag.split_at_checked(1) {
+        Some((letter, rest)) if letter != "-" && describe(command, key).is_none() => (letter, Some(rest)),
+        _ => (key, value),
+    }
+}
+
+/// The variable of a flag.
+pub fn variable(flag: &Arg) -> Option<String> {
+    match flag.get_env() {
+        Some(name) => name.to_str().map(str::to_owned),
+        // CORACLE_LOG holds the filter of the log.
+        None => flag.get_long().filter(|name| *name != "log").map(variable_of),
+    }
+}
+
+fn variable_of(key: &str) -> String {
+    format!("CORACLE_{}", key.to_ascii_uppercase().replace('-', "_"))
+}
+
+/// The settings in the environment. An empty variable is not set, as in a Compose file that passes an unset one on.
+pub fn environment(command: &clap::Command, environment: Environment<'_>) -> Layer {
+    let ours = command.get_arguments().filter_map(|flag| Some((flag.get_long()?, variable(flag)?)));
+    let foreign = keys::all().filter(|key| find_flag(command, key.name).is_none());
+    let mut layer = Layer::new();
+    for (name, variable) in ours.chain(foreign.map(|key| (key.name, variable_of(key.name)))) {
+        if let Some(text) = environment(&variable).filter(|text| !text.trim().is_empty() || may_be_empty(name)) {
+            layer.insert(name.to_owned(), vec![Value::new(name, &text, Origin::Variable(variable))]);
+        }
+    }
+    layer
+}

@@ -1,0 +1,280 @@
+use std::time::Duration;
+
+use super::*;
+use crate::server::Settings;
+
+/// A folder with a configuration file and a data folder.
+struct Machine(tempfile::TempDir);
+
+impl Machine {
+    fn with(config: &str) -> Machine {
+        let machine = Machine(tempfile::tempdir().unwrap());
+        machine.write("config.yaml", config);
+        machine
+    }
+
+    fn write(&self, name: &str, text: &str) -> String {
+        let path = self.0.path().join(name);
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(&path, text).unwrap();
+        path.display().to_string()
+    }
+
+    fn load(&self, role: Role, flags: &[&str], variables: &[(&str, &str)]) -> Result<(Configuration, Checked), String> {
+        let dir = self.0.path().display().to_string();
+        let mut arguments = vec![format!("--config={dir}/config.yaml"), format!("--data-dir={dir}/data")];
+        arguments.extend(flags.iter().map(ToString::to_string));
+        let environment =
+            |name: &str| variables.iter().find(|(known, _)| *known == name).map(|(_, text)| text.to_string());
+        let load = || {
+            let mut configuration = Configuration::load(role, &arguments, &environment)?;
+            configuration.check().map(|checked| (configuration, checked))
+        };
+        load().map_err(|error| error.to_string().replace(&format!("{dir}/"), ""))
+    }
+
+    fn server(&self, flags: &[&str], variables: &[(&str, &str)]) -> Result<Settings, String> {
+        match self.load(Role::Server, flags, variables)?.1 {
+            Checked::Server(settings) => Ok(*settings),
+            Checked::Agent(_) => panic!("an agent"),
+        }
+    }
+
+    fn findings(&self, role: Role) -> Result<Vec<String>, String> {
+        let findings = Findings::default();
+        self.load(role, &[], &[])?.0.report(&findings);
+        Ok(findings.list().into_iter().map(|finding| finding.what).collect())
+    }
+}
+
+fn server(config: &str) -> Result<Settings, String> {
+    Machine::with(config).server(&[], &[])
+}
+
+#[test]
+fn flags_win_over_the_environment_that_over_drop_ins_and_those_over_the_file() {
+    let machine =
+        Machine::with("node-name: file\nnode-label: [a=1, b=2]\nhttps-listen-port: 7443\ndisable-agent: true\n");
+    machine.write("config.yaml.d/10.YML", "node-name: dropin\n");
+    machine.write("config.yaml.d/20.yaml.bak", "node-name: backup\n");
+    let settings = machine.server(&[], &[("CORACLE_NODE_NAME", ""), ("CORACLE_MAX_PODS", "")]).unwrap();
+    assert_eq!(
+        (&*settings.node.name, settings.node.labels.len(), settings.port, settings.agent),
+        ("dropin", 2, 7443, false)
+    );
+    let variables = [("CORACLE_NODE_NAME", "variable"), ("CORACLE_DISABLE_AGENT", "Off")];
+    let settings = machine.server(&[], &variables).unwrap();
+    assert_eq!((&*settings.node.name, settings.agent), ("variable", true));
+    let settings = machine.server(&["--node-name", "flag", "--node-label", "c=3"], &variables).unwrap();
+    assert_eq!((&*settings.node.name, settings.node.labels), ("flag", vec![("c".to_owned(), "3".to_owned())]));
+}
+
+#[test]
+fn booleans_have_all_spellings_in_every_source_and_no_others() {
+    for (text, on) in
+        [("no", false), ("off", false), ("0", false), ("False", false), ("YES", true), ("1", true), ("t", true)]
+    {
+        let (empty, flag) = (Machine::with(""), format!("--disable-network-policy={text}"));
+        for settings in [
+            server(&format!("disable-network-policy: {text}")),
+            server(&format!("disable-network-policy: \"{text}\"")),
+            empty.server(&[&flag], &[]),
+            empty.server(&[], &[("CORACLE_DISABLE_NETWORK_POLICY", text)]),
+        ] {
+            assert_eq!(settings.unwrap().node.network_policy, !on, "{text}");
+        }
+    }
+    let text = server("\ndisable-network-policy: maybe").unwrap_err();
+    assert!(text.contains("config.yaml: line 2: disable-network-policy \"maybe\": expected true or false"), "{text}");
+    let machine = Machine::with("disable-network-policy: true\ndisable: [servicelb]\ncluster-reset: false");
+    let settings = machine.server(&["--disable-network-policy=false", "--disable-kube-proxy"], &[]).unwrap();
+    assert!(
+        settings.node.network_policy && !settings.node.service_proxy && !settings.service_lb && !settings.cluster_reset
+    );
+}
+
+#[test]
+fn modes_and_tokens_are_read_as_they_are_spelled() {
+    for (text, mode) in [("644", 0o644), ("0644", 0o644), ("\"0644\"", 0o644), ("0o640", 0o640), ("'0o600'", 0o600)] {
+        assert_eq!(server(&format!("write-kubeconfig-mode: {text}")).unwrap().kubeconfig_mode, mode, "{text}");
+    }
+    for token in ["0123", "1e5", "0x1F", "1_000", "12345678901234567890123", "no", "1.10"] {
+        assert_eq!(server(&format!("token: {token}")).unwrap().token.as_deref(), Some(token));
+    }
+    assert_eq!(server("max-pods: 1_000").unwrap().node.max_pods, 1000);
+}
+
+#[test]
+fn lists_have_all_forms() {
+    let machine = Machine::with(
+        "tls-san: a.test, b.test,\ncluster-cidr:\n- 10.52.0.0/16\n- fd52::/56\nservice-cidr: 10.53.0.0/16, fd53::/112\n\
+         disable:\n#- servicelb\nnode-label: [a=1]\nnode-taint: ''\nnode-ip:\nservice-node-port-range: 0-32767\nt: secret\n---\n",
+    );
+    machine.write("config.yaml.d/1.yaml", "tls-san+: c.test\nnode-label: []\n");
+    machine.write("config.yaml.d/2.yml", "tls-san+: [d.test]\nnode-label+: [b=2]\n");
+    let settings = machine.server(&[], &[]).unwrap();
+    assert_eq!(settings.tls_san, ["a.test", "b.test", "c.test", "d.test"]);
+    assert_eq!((settings.cluster_cidr.len(), settings.service_cidr.len(), settings.node_ports), (2, 2, 1..=32767));
+    assert_eq!((settings.node.labels, settings.token.as_deref()), (vec![("b".into(), "2".into())], Some("secret")));
+    let ranges =
+        |second: &str| machine.server(&["--cluster-cidr=10.1.0.0/16", second], &[]).map(|all| all.cluster_cidr);
+    assert_eq!(ranges("--cluster-cidr=fd01::/56").unwrap().len(), 2);
+    assert_eq!(ranges("--cluster-cidr=10.2.0.0/16,fd02::/56").unwrap()[0].to_string(), "10.2.0.0/16");
+}
+
+#[test]
+fn the_command_line_has_the_forms_of_k3s() {
+    let machine = Machine::with("");
+    let flags = ["-token", "a", "-v", "2", "-o/k", "-i=192.0.2.1", "--kubelet-arg", "--max-pods=7", "-vv", "--debug"];
+    let (configuration, _) = machine.load(Role::Server, &flags, &[]).unwrap();
+    assert_eq!(configuration.node_args().unwrap().verbose, 2);
+    let settings = machine.server(&flags, &[]).unwrap();
+    assert_eq!((settings.token.as_deref(), settings.kubeconfig.to_str()), (Some("a"), Some("/k")));
+    assert_eq!((settings.node.ips.len(), settings.node.max_pods), (1, 7));
+    for flags in [&["--token", "--selinux"][..], &["--nonsense"], &["--snapshotter"], &["stray"]] {
+        let text = machine.server(flags, &[]).unwrap_err();
+        assert!(text.contains(flags[0]), "{text}");
+    }
+}
+
+#[test]
+fn faults_name_file_line_key_and_what_would_do() {
+    let text = server(
+        "node-nmae: x\nnode-name: [a, b]\nnode-label: {a: b}\nmax-pods: many\nnode-ip: [192.0.2.1,\n  eth0]\n\
+         kube-apiserver-arg: [event-ttl=5]\naudit-log-mode: fast",
+    );
+    let text = text.unwrap_err();
+    for part in [
+        "config.yaml: line 1: node-nmae: unknown key; the nearest is \"node-name\"",
+        "line 2: node-name: expected one value",
+        "line 3: node-label: expected a value or a list of values",
+        "line 4: max-pods \"many\": expected a whole number",
+        "line 6: node-ip \"eth0\": expected an IP address",
+        "line 7: kube-apiserver-arg event-ttl \"5\": expected a duration",
+        "line 8: audit-log-mode \"fast\": expected one of",
+    ] {
+        assert!(text.contains(part), "{part} is missing in: {text}");
+    }
+    let machine = Machine::with("tls-san:\n- '-'\n- a.test\n");
+    let text = machine.server(&["--node-taint=x"], &[("CORACLE_CLUSTER_DOMAIN", "X")]).unwrap_err();
+    for part in ["config.yaml: line 2: tls-san \"-\": expected", "CORACLE_CLUSTER_DOMAIN \"X\"", "--node-taint \"x\""] {
+        assert!(text.contains(part), "{part} is missing in: {text}");
+    }
+    let text = machine.server(&["--config=/nonexistent/config.yaml"], &[]).unwrap_err();
+    assert!(text.contains("read configuration /nonexistent/config.yaml"), "{text}");
+}
+
+#[test]
+fn a_configuration_of_k3s_works_and_what_has_no_effect_is_known() {
+    let machine = Machine::with(
+        "cluster-init: true\nrootless: false\nsnapshotter: overlayfs\ndisable: [traefik, servicelb]\nembedded-registry: true\n\
+         kubelet-arg: [max-pods=250, sync-frequency=1m]\netcd-snapshot-retention: 7\netcd-snapshot-name: nightly\n\
+         kube-apiserver-arg: [service-account-issuer=https://id.test, event-ttl=2h]\n\
+         kube-controller-arg: node-monitor-grace-period=20s\nkube-controller-manager-arg: terminated-pod-gc-threshold=10\n\
+         kube-scheduler-arg: bind-address=0.0.0.0\n---\nselinux: true\n",
+    );
+    let (configuration, _) = machine.load(Role::Server, &[], &[]).unwrap();
+    let notes: Vec<_> = configuration.notes.iter().map(|(name, note)| format!("{name}: {:?}", note.class)).collect();
+    let expected = [
+        "---: Unsupported",
+        "cluster-init: Moot",
+        "disable traefik: Moot",
+        "embedded-registry: Unsupported",
+        "kube-scheduler-arg bind-address: Unsupported",
+        "kubelet-arg sync-frequency: Moot",
+        "snapshotter: Moot",
+    ];
+    assert_eq!(notes, expected);
+    assert_eq!(machine.findings(Role::Server).unwrap().len(), 3);
+    let settings = machine.server(&[], &[]).unwrap();
+    assert_eq!((settings.node.max_pods, settings.snapshots.retention, &*settings.snapshots.name), (250, 7, "nightly"));
+    assert_eq!((settings.node_monitor.grace, settings.terminated_pods_kept), (Duration::from_secs(20), 10));
+    assert_eq!((settings.event_ttl.as_secs(), &*settings.access.tokens.issuers[0]), (7200, "https://id.test"));
+}
+
+#[test]
+fn a_misleading_setting_stops_a_first_start_and_is_a_finding_on_a_member() {
+    let machine =
+        Machine::with("datastore-endpoint: postgres://user:hunter2@db\nwrite-kubeconfig-group: no-such-group\n");
+    let text = machine.findings(Role::Server).unwrap_err();
+    assert!(text.contains("line 1: datastore-endpoint: not supported") && !text.contains("hunter2"), "{text}");
+    machine.write("data/server/db/wal/1", "");
+    machine.write("config.yaml.d/1.yaml", "kubelet-arg: config=/nonexistent\nwith-node-id: true\nnode-name: n1");
+    let findings = machine.findings(Role::Server).unwrap().join("\n");
+    for part in
+        ["datastore-endpoint is not supported", "line 2: write-kubeconfig-group \"no-such-group\"", "/nonexistent"]
+    {
+        assert!(findings.contains(part) && !findings.contains("hunter2"), "{part} is missing in: {findings}");
+    }
+    assert_eq!(machine.server(&[], &[]).unwrap().node.name, "n1");
+    assert!(machine.server(&["--kube-apiserver-arg=anonymous-auth=flase"], &[]).is_err());
+}
+
+#[test]
+fn an_agent_ignores_the_keys_of_servers() {
+    let machine = Machine::with(
+        "tls-san: [a]\ncluster-cidr: nonsense\ndatastore-endpoint: x\netcd-s3: true\netcd-snapshot-dir: /x\nno-flannel: true\n\
+         kube-apiserver-arg: [a=b]\nkube-controller-manager-arg: [a=b]\netcd-disable-snapshots: true\nmax-pods: 9\n",
+    );
+    let (configuration, checked) = machine.load(Role::Agent, &[], &[]).unwrap();
+    assert!(matches!(checked, Checked::Agent(settings) if settings.node.max_pods == 9));
+    assert_eq!(configuration.notes.values().filter(|note| note.class == Class::Moot).count(), 9);
+    assert!(machine.load(Role::Agent, &["--docker"], &[]).is_err());
+}
+
+#[test]
+fn an_agent_refuses_a_label_that_no_node_may_set() {
+    let machine = Machine::with("node-label: [node-role.kubernetes.io/worker=true, disk=ssd]");
+    let text = machine.findings(Role::Agent).unwrap_err();
+    assert!(
+        text.contains("node-label \"node-role.kubernetes.io/worker=true\"") && text.contains("kubectl label"),
+        "{text}"
+    );
+    machine.write("data/agent/client.pem", "");
+    assert_eq!(machine.findings(Role::Agent).unwrap().len(), 1);
+    let (_, checked) = machine.load(Role::Agent, &[], &[]).unwrap();
+    assert!(
+        matches!(checked, Checked::Agent(settings) if settings.node.labels == [("disk".to_owned(), "ssd".to_owned())])
+    );
+}
+
+#[test]
+fn the_kubelets_configuration_files_yield_to_its_flags() {
+    let machine = Machine::with("");
+    let head = "apiVersion: kubelet.config.k8s.io/v1beta1\nkind: KubeletConfiguration\n";
+    let fields = "maxPods: 5\nimageGCHighThresholdPercent: 95\nevictionHard: {memory.available: 1Mi}\ncpuCFSQuota: true\n\
+                  registerWithTaints: [{key: a, effect: NoSchedule}]\ncpuManagerPolicy: static\nimageMinimumGCAge: 1h\n";
+    let flag = format!("--kubelet-arg=config={}", machine.write("kubelet.yaml", &format!("{head}{fields}")));
+    machine.write("data/agent/etc/kubelet.conf.d/10.conf", &format!("{head}maxPods: 6\n"));
+    let node = machine.server(&[&flag], &[]).unwrap().node;
+    assert_eq!((node.max_pods, node.images.collection.high, node.taints.len()), (6, 95, 1));
+    assert_eq!(
+        (node.eviction, node.images.collection.minimum_age.as_secs()),
+        ("memory.available<1Mi".parse().unwrap(), 3600)
+    );
+    let (configuration, checked) = machine.load(Role::Agent, &["--kubelet-arg=max-pods=7", &flag], &[]).unwrap();
+    assert!(matches!(checked, Checked::Agent(settings) if settings.node.max_pods == 7));
+    let notes: Vec<_> = configuration.notes.iter().map(|(name, note)| (name.as_str(), note.class)).collect();
+    assert_eq!(notes, [("cpuCFSQuota", Class::Moot), ("cpuManagerPolicy", Class::Unsupported)]);
+}
+
+#[test]
+fn a_member_starts_without_bad_fields_of_the_kubelets_configuration() {
+    let machine = Machine::with("supervisor-port: 6443\ndatastore-endpoint: sqlite:///db\n");
+    assert_eq!(machine.findings(Role::Server).unwrap(), [""; 0]);
+    machine.write(
+        "data/agent/etc/kubelet.conf.d/1.conf",
+        "kind: KubeletConfiguration\nmaxPods: x\nevictionHard: {a: 1}\n",
+    );
+    machine.write("config.yaml", "kube-proxy-arg: [proxy-mode: ipvs]");
+    assert!(machine.findings(Role::Server).unwrap_err().contains("1.conf: line 2: maxPods \"x\""));
+    machine.write("data/server/db/wal/1", "");
+    assert_eq!(machine.findings(Role::Server).unwrap().len(), 3);
+}
+
+#[test]
+fn dispensable_settings_are_flags() {
+    let cli = Cli::command();
+    let missing = DISPENSABLE.iter().filter(|name| find_flag(subcommand(&cli, Role::Server).unwrap(), name).is_none());
+    assert_eq!(missing.count(), 0);
+}

@@ -1,0 +1,230 @@
+//! Merged settings become values of our flags, notes on what has no effect, and faults.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use clap::Arg;
+
+use super::file::files_in;
+use super::sources::find_flag;
+use super::value::{Layer, Origin, Value, is_list};
+use super::{Note, Role};
+use crate::cli::k3s::components::{self, Component};
+use crate::cli::k3s::keys::{self, Key, SERVERS_ONLY};
+use crate::cli::k3s::{Class, Meaning, kubelet_config};
+use crate::cli::node::ABSENT;
+
+/// Flags that take a list as one text with commas.
+const RANGES: [&str; 2] = ["cluster-cidr", "service-cidr"];
+/// Keys of k3s for further ports of the API.
+const PORTS: [&str; 2] = ["advertise-port", "supervisor-port"];
+/// Where k3s looks for drop-ins of the kubelet's configuration, below the data folder.
+const KUBELET_DROP_INS: &str = "agent/etc/kubelet.conf.d";
+
+/// A bad value.
+#[derive(Debug)]
+pub struct Fault {
+    /// Our flag that it was meant for; `None` if a member of a cluster starts without it in any case.
+    pub flag: Option<String>,
+    pub text: String,
+}
+
+/// The state of a translation.
+pub struct Translation<'a> {
+    role: Role,
+    /// The command whose flags are set.
+    command: &'a clap::Command,
+    server: &'a clap::Command,
+    pub flags: Layer,
+    pub notes: BTreeMap<String, Note>,
+    pub faults: Vec<Fault>,
+}
+
+impl<'a> Translation<'a> {
+    pub fn new(role: Role, command: &'a clap::Command, server: &'a clap::Command) -> Self {
+        Translation { role, command, server, flags: Layer::new(), notes: BTreeMap::new(), faults: Vec::new() }
+    }
+
+    /// Translates all settings: our own first, since those of k3s and of components yield to them.
+    pub fn run(&mut self, settings: &Layer, data_dir: &Path) {
+        for (name, values) in settings {
+            if let Some(flag) = find_flag(self.command, name) {
+                self.own(flag, values);
+            }
+        }
+        for (name, values) in settings {
+            let (None, Some(last)) = (find_flag(self.command, name), values.last()) else { continue };
+            match keys::find(name) {
+                Some(key) => self.foreign(key, values),
+                None if find_flag(self.server, name).is_some() => self.note(last, Class::Moot, SERVERS_ONLY),
+                None => self.unknown(name, last),
+            }
+        }
+        for component in &components::ALL {
+            let mut values = self.flags.remove(component.key).unwrap_or_default();
+            values.retain(|value| !value.text.trim().is_empty());
+            self.component(component, &values, data_dir);
+        }
+        let disabled = self.flags.get("disable").cloned().unwrap_or_default();
+        for value in disabled.iter().filter(|value| ABSENT.contains(&value.text.as_str())) {
+            let named = Value { key: format!("disable {}", value.text), ..value.clone() };
+            self.note(&named, Class::Moot, "Coracle runs no pods for this component");
+        }
+    }
+
+    /// Records that a setting has no effect. Of several values the gravest counts.
+    pub fn note(&mut self, value: &Value, class: Class, reason: &str) {
+        if self.notes.get(&value.key).is_none_or(|known| known.class < class) {
+            self.notes.insert(value.key.clone(), Note { class, place: value.place(), reason: reason.to_owned() });
+        }
+    }
+
+    fn own(&mut self, flag: &Arg, values: &[Value]) {
+        let (name, Some(last)) = (flag.get_long().unwrap_or_default(), values.last()) else { return };
+        let is_repeated_flag = last.origin == Origin::CommandLine;
+        let is_dual_stack = |[one, other]: &[Value; 2]| {
+            one.text.contains(':') != other.text.contains(':') && !one.text.contains(',') && !other.text.contains(',')
+        };
+        if is_list(flag) {
+            values.iter().for_each(|value| self.set(flag, value));
+        } else if RANGES.contains(&name)
+            && (!is_repeated_flag || <&[Value; 2]>::try_from(values).is_ok_and(is_dual_stack))
+        {
+            let texts: Vec<&str> = values.iter().map(|value| value.text.trim()).collect();
+            self.set(flag, &last.with_text(&texts.join(",")));
+        } else if values.len() > 1 && !is_repeated_flag {
+            let text = format!("{}: expected one value, found a list of {}", last.place(), values.len());
+            self.faults.push(Fault { flag: Some(name.to_owned()), text });
+        } else {
+            self.set(flag, last);
+        }
+    }
+
+    /// Adds a value to a list, or replaces the value of any other flag.
+    fn set(&mut self, flag: &Arg, value: &Value) {
+        let name = flag.get_long().unwrap_or_default().to_owned();
+        match value.for_flag(flag) {
+            Ok(values) if values.is_empty() => {}
+            Ok(values) if is_list(flag) => self.flags.entry(name).or_default().extend(values),
+            Ok(values) => drop(self.flags.insert(name, values)),
+            Err(text) => self.faults.push(Fault { flag: (!value.is_dispensable).then_some(name), text }),
+        }
+    }
+
+    /// The same for a setting that only stands for a flag: that flag's own value wins.
+    fn set_weakly(&mut self, name: &str, value: &Value) {
+        if let Some(flag) = find_flag(self.command, name).filter(|flag| is_list(flag) || !self.flags.contains_key(name))
+        {
+            self.set(flag, value);
+        }
+    }
+
+    fn foreign(&mut self, key: Key, values: &[Value]) {
+        let first = if key.takes_value { 0 } else { values.len().saturating_sub(1) };
+        for value in values[first..].iter().filter(|value| !value.text.trim().is_empty()) {
+            if !key.takes_value {
+                match value.boolean() {
+                    Ok(false) if !key.row.is_on_by_default() => continue,
+                    Ok(_) => {}
+                    Err(text) => return self.faults.push(Fault { flag: None, text }),
+                }
+            }
+            match key.row.meaning(&value.text) {
+                _ if key.is_for_servers && self.role == Role::Agent => self.note(value, Class::Moot, SERVERS_ONLY),
+                _ if PORTS.contains(&key.name) && value.text.trim() == self.listen_port() => {
+                    self.note(value, Class::Moot, "it is the same as https-listen-port");
+                }
+                Meaning::Flag(name) => self.set_weakly(name, value),
+                // As in k3s, no schedule turns snapshots on again.
+                Meaning::Switch(name, "") => drop(self.flags.insert(name.to_owned(), vec![value.with_text("")])),
+                Meaning::Switch(name, text) => self.set_weakly(name, &value.with_text(text)),
+                Meaning::Component => self.flags.entry(key.name.to_owned()).or_default().push(value.clone()),
+                Meaning::NoEffect(class, reason) => self.note(value, class, reason),
+            }
+        }
+    }
+
+    fn listen_port(&self) -> &str {
+        let default = || find_flag(self.server, "https-listen-port")?.get_default_values().first()?.to_str();
+        let given = self.flags.get("https-listen-port").and_then(|values| values.last());
+        given.map(|value| value.text.as_str()).or_else(default).unwrap_or_default()
+    }
+
+    fn unknown(&mut self, name: &str, value: &Value) {
+        let typed = name.trim_start_matches('-').to_lowercase();
+        let likeness = |known: &&str| (strsim::jaro_winkler(&typed, known) * 1e6) as u32;
+        let mut known: Vec<&str> = self.server.get_arguments().filter_map(Arg::get_long).collect();
+        for key in keys::all() {
+            known.push(key.name);
+        }
+        let nearest = known.into_iter().max_by_key(likeness).unwrap_or_default();
+        let command = self.command.get_name();
+        let text = format!(
+            "{}: unknown key; the nearest is {nearest:?}, and `coracle {command} --help` lists all",
+            value.place()
+        );
+        self.faults.push(Fault { flag: Some(name.to_owned()), text });
+    }
+
+    /// Of several values for one flag the last counts, as in the component; its configuration files come first.
+    fn component(&mut self, component: &Component, arguments: &[Value], data_dir: &Path) {
+        let mut given: Vec<(String, Value)> = arguments.iter().map(|value| component_flag(component, value)).collect();
+        if component.key == "kubelet-arg" {
+            given = self.with_kubelet_files(given, data_dir);
+        }
+        let stronger: Vec<String> = self.flags.keys().cloned().collect();
+        for (name, value) in given {
+            let flag = match (component.own_flag(&name, self.command), component.meaning(&name, &value.text)) {
+                (Some(flag), _) => Some(flag),
+                (None, Meaning::Flag(ours)) => find_flag(self.command, ours),
+                (None, Meaning::NoEffect(class, reason)) => {
+                    self.note(&value, class, reason);
+                    None
+                }
+                (None, Meaning::Switch(..) | Meaning::Component) => None,
+            };
+            let is_free = |flag: &&Arg| is_list(flag) || !stronger.iter().any(|name| flag.get_long() == Some(name));
+            if let Some(flag) = flag.filter(is_free) {
+                self.set(flag, &value);
+            }
+        }
+    }
+
+    /// Puts the fields of the kubelet's configuration files in the place of the flags that name them.
+    fn with_kubelet_files(&mut self, given: Vec<(String, Value)>, data_dir: &Path) -> Vec<(String, Value)> {
+        let (naming, flags): (Vec<_>, Vec<_>) =
+            given.into_iter().partition(|(name, _)| name == "config" || name == "config-dir");
+        let named =
+            |flag: &str| naming.iter().rfind(|(name, _)| name == flag).map(|(_, value)| PathBuf::from(&value.text));
+        let mut paths = Vec::from_iter(named("config"));
+        if let Some(folder) = named("config-dir") {
+            if !folder.is_dir() {
+                let text = format!("kubelet-arg config-dir {folder:?}: there is no such folder");
+                self.faults.push(Fault { flag: None, text });
+            }
+            paths.extend(files_in(&folder, &["conf"]));
+        }
+        paths.extend(files_in(&data_dir.join(KUBELET_DROP_INS), &["conf"]));
+        let mut fields = BTreeMap::new();
+        for path in paths {
+            match kubelet_config::read(&path) {
+                Ok(read) => fields.extend(read.into_iter().map(|field| {
+                    let origin = Origin::File { path: path.clone(), line: field.line };
+                    (field.flag, Value { is_dispensable: true, ..Value::new(&field.name, &field.value, origin) })
+                })),
+                Err(error) => self.faults.push(Fault { flag: None, text: format!("kubelet configuration {error}") }),
+            }
+        }
+        fields.into_iter().chain(flags).collect()
+    }
+}
+
+/// The name and the value in `[--]NAME[=VALUE]`.
+fn component_flag(component: &Component, argument: &Value) -> (String, Value) {
+    let text = argument.text.trim().trim_start_matches('-');
+    let (name, text) = text.split_once(['=', ' ']).unwrap_or((text, "true"));
+    // k3s has `NAME+=VALUE` for adding to its own value; upstream's flags may be written with underscores.
+    let name = name.trim_end_matches('+').replace('_', "-");
+    let value = Value::new(&format!("{} {name}", component.key), text, argument.origin.clone());
+    (name, value)
+}

@@ -1,0 +1,161 @@
+//! Flags of upstream's components, as `kubelet-arg` and its like pass them. A name that ends in `*` is a prefix; the first row that
+//! fits counts. A flag without a row is unsupported.
+
+use super::{Class, Meaning, Row, flag, moot, unsupported};
+
+const NO_EQUIVALENT: &str = "Coracle has no setting that means the same";
+const METRICS: &str = "set metrics-bind-address instead, which opens the metrics ports of all components";
+const LOOPBACK: &str = "127.0.0.1 ::1";
+const TUNING: &str = "it tunes a mechanism that Coracle does not have";
+
+/// What all components have.
+const COMMON: &[Row] = &[
+    moot(
+        "v vmodule log-* logging logging-format logtostderr alsologtostderr stderrthreshold",
+        "--verbose, --log and CORACLE_LOG control the log",
+    ),
+    unsupported(
+        "profiling contention-profiling enable-profiling* enable-debug-flags-handler",
+        "there are no Go profiles",
+    )
+    .unless("false"),
+    moot("kube-api-qps kube-api-burst kube-api-content-type leader-elect*", TUNING),
+    moot("tls-cipher-suites", "Coracle offers only AEAD ciphers with forward secrecy, and the list is fixed"),
+    unsupported("tls-min-version", "Coracle accepts TLS 1.2 and 1.3").unless("VersionTLS10 VersionTLS11 VersionTLS12"),
+    unsupported("cloud-provider cloud-config", "nodes do not wait for a cloud controller"),
+    unsupported("feature-gates", "feature gates are fixed; see docs/compatibility.md").unless(
+        "EphemeralContainers=true GracefulNodeShutdown=true ImageVolume=true InPlacePodVerticalScaling=true \
+         MixedProtocolLBService=true MutatingAdmissionPolicy=true RotateKubeletServerCertificate=true \
+         SidecarContainers=true TTLAfterFinished=true UserNamespacesSupport=true ValidatingAdmissionPolicy=true",
+    ),
+];
+
+const KUBELET: &[Row] = &[
+    flag("hostname-override", "node-name"),
+    flag("node-labels", "node-label"),
+    flag("register-with-taints", "node-taint"),
+    flag("root-dir", "kubelet-root-dir"),
+    moot(
+        "address port healthz-* anonymous-auth authentication* authorization* client-ca-file rotate-certificates \
+         rotate-server-certificates server-tls-bootstrap tls-cert-file tls-private-key-file",
+        "the kubelet's API is reached through the API server only",
+    ),
+    unsupported("read-only-port", "nothing is served without authentication").unless("0"),
+    moot(
+        "sync-frequency file-check-frequency http-check-frequency housekeeping-interval node-status-update-frequency \
+         node-status-report-frequency runtime-request-timeout volume-stats-agg-period event-qps event-burst \
+         event-record-qps registry-qps registry-pull-qps registry-burst serialize-image-pulls max-parallel-image-pulls \
+         streaming-connection-idle-timeout container-log-max-workers container-log-monitor-interval max-open-files",
+        TUNING,
+    ),
+    moot(
+        "cgroup-driver kubelet-cgroups runtime-cgroups oom-score-adj",
+        "Coracle manages its cgroups and processes itself",
+    ),
+    moot("make-iptables-util-chains hairpin-mode", "the pod network is built in"),
+    moot("pod-infra-container-image", "pods need no pause container"),
+    moot("protect-kernel-defaults", "Coracle does not set the kernel parameters that it protects"),
+    moot("volume-plugin-dir", "there are no FlexVolume drivers"),
+    unsupported("fail-swap-on fail-cgroupv1", "Coracle starts on such machines").unless("false"),
+    unsupported("enforce-node-allocatable", "only the pods together are limited").unless("pods"),
+    unsupported("cgroups-per-qos cpu-cfs-quota register-node enable-controller-attach-detach", "it is always on")
+        .unless("true"),
+    unsupported(
+        "cpu-manager-policy memory-manager-policy topology-manager-policy",
+        "pods are not pinned to CPUs or memory",
+    )
+    .unless("none"),
+    unsupported(
+        "cluster-dns cluster-domain",
+        "all nodes use the cluster's value; set the key of this name on a server",
+    ),
+    unsupported("eviction-soft* eviction-max-pod-grace-period", "only eviction-hard evicts pods"),
+    unsupported("pod-manifest-path", "static pods are read from DATA/agent/pod-manifests"),
+];
+
+const API_SERVER: &[Row] = &[
+    flag("service-cluster-ip-range", "service-cidr"),
+    moot(
+        "watch-cache* default-watch-cache-size delete-collection-workers goaway-chance etcd-compaction-interval \
+         etcd-count-metric-poll-period http2-max-streams-per-connection storage-backend storage-media-type",
+        TUNING,
+    ),
+    moot("kubelet-* enable-aggregator-routing", "servers reach nodes and pods over the nodes' own connections"),
+    unsupported("allow-privileged", "use Pod Security to forbid privileged pods").unless("true"),
+    unsupported("service-account-lookup enable-bootstrap-token-auth enable-priority-and-fairness", "it is always on")
+        .unless("true"),
+    unsupported("request-timeout", "the timeouts of requests are fixed").unless("60s 1m 1m0s"),
+    unsupported("encryption-provider-config*", "Secrets are encrypted by --secrets-encryption and --kms-endpoint"),
+    unsupported(
+        "service-account-key-file service-account-signing-key-file client-ca-file tls-cert-file tls-private-key-file",
+        "the cluster's keys are its own; see `coracle certificate`",
+    ),
+    unsupported("runtime-config", "the served API versions are fixed"),
+    unsupported("secure-port", "set https-listen-port instead"),
+];
+
+const CONTROLLER_MANAGER: &[Row] = &[
+    flag("legacy-service-account-token-clean-up-period", "legacy-service-account-token-clean-up-period"),
+    flag("node-cidr-mask-size", "node-cidr-mask-size"),
+    flag("node-cidr-mask-size-ipv4", "node-cidr-mask-size-ipv4"),
+    flag("node-cidr-mask-size-ipv6", "node-cidr-mask-size-ipv6"),
+    moot("concurrent-* min-resync-period", TUNING),
+    moot("pod-eviction-timeout", "Kubernetes has removed it; see default-unreachable-toleration-seconds"),
+    moot("flex-volume-plugin-dir", "there are no FlexVolume drivers"),
+    unsupported("allocate-node-cidrs use-service-account-credentials", "it is always on").unless("true"),
+    unsupported("configure-cloud-routes", "Coracle has no cloud controller").unless("false"),
+    unsupported("bind-address", METRICS).unless(LOOPBACK),
+    unsupported("secure-port", METRICS).unless("10257"),
+    unsupported("horizontal-pod-autoscaler-*", "set spec.behavior of the HorizontalPodAutoscaler instead"),
+];
+
+const SCHEDULER: &[Row] = &[
+    unsupported("bind-address", METRICS).unless(LOOPBACK),
+    unsupported("secure-port", METRICS).unless("10259"),
+    unsupported("config", "the scheduler has the default profile only"),
+];
+
+const PROXY: &[Row] = &[
+    moot("proxy-mode ipvs-strict-arp", "Services are programmed with nftables"),
+    moot("iptables-sync-period iptables-min-sync-period ipvs-sync-period ipvs-min-sync-period", TUNING),
+    unsupported("ipvs-scheduler", "connections are spread evenly over the endpoints").unless("rr"),
+    unsupported("metrics-bind-address healthz-bind-address", "the service proxy has no port of its own")
+        .unless("127.0.0.1 127.0.0.1:10249 127.0.0.1:10256"),
+    unsupported("conntrack-*", "set the sysctl net.netfilter.nf_conntrack_* on the host").unless("0 0s"),
+];
+
+/// A component whose flags a key passes.
+pub struct Component {
+    pub key: &'static str,
+    /// Our flags under these headings of `--help` are the component's flags of the same name.
+    headings: &'static [&'static str],
+    pub(super) rows: &'static [Row],
+}
+
+/// Every component.
+pub const ALL: [Component; 5] = [
+    Component { key: "kubelet-arg", headings: &["Node"], rows: KUBELET },
+    Component {
+        key: "kube-apiserver-arg",
+        headings: &["Access", "Admission", "Audit", "Listener", "Network", "Storage"],
+        rows: API_SERVER,
+    },
+    Component { key: "kube-controller-manager-arg", headings: &["Controllers"], rows: CONTROLLER_MANAGER },
+    Component { key: "kube-scheduler-arg", headings: &[], rows: SCHEDULER },
+    Component { key: "kube-proxy-arg", headings: &[], rows: PROXY },
+];
+
+impl Component {
+    /// The flag of `ours` that has the same name and meaning.
+    pub fn own_flag<'a>(&self, name: &str, ours: &'a clap::Command) -> Option<&'a clap::Arg> {
+        let flag = ours.get_arguments().find(|flag| flag.get_long() == Some(name) && !name.ends_with("-arg"))?;
+        flag.get_help_heading().is_some_and(|heading| self.headings.contains(&heading)).then_some(flag)
+    }
+
+    /// What any other flag comes to.
+    pub fn meaning(&self, name: &str, value: &str) -> Meaning {
+        let fits = |known: &str| known.strip_suffix('*').map_or(known == name, |prefix| name.starts_with(prefix));
+        let row = self.rows.iter().chain(COMMON).find(|row| row.names.split_whitespace().any(fits));
+        row.map_or(Meaning::NoEffect(Class::Unsupported, NO_EQUIVALENT), |row| row.meaning(value))
+    }
+}

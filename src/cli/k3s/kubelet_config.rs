@@ -1,0 +1,85 @@
+//! A `KubeletConfiguration` as flags of the kubelet, so that one table decides about both.
+
+use std::path::Path;
+
+use coracle_schema::text::Error;
+use coracle_schema::yaml::{self, Content, Node};
+
+/// Fields whose flag is not their name with hyphens.
+const RENAMED: [(&str, &str); 7] = [
+    ("failCgroupV1", "fail-cgroupv1"),
+    ("imageGCHighThresholdPercent", "image-gc-high-threshold"),
+    ("imageGCLowThresholdPercent", "image-gc-low-threshold"),
+    ("imageMinimumGCAge", "minimum-image-ttl-duration"),
+    ("makeIPTablesUtilChains", "make-iptables-util-chains"),
+    ("podPidsLimit", "pod-max-pids"),
+    ("staticPodPath", "pod-manifest-path"),
+];
+
+/// One field.
+#[derive(Debug)]
+pub struct Field {
+    /// Its name in the file.
+    pub name: String,
+    pub line: usize,
+    /// The kubelet's flag for it.
+    pub flag: String,
+    /// The value as that flag takes it.
+    pub value: String,
+}
+
+/// The fields of a file that are set.
+///
+/// # Errors
+/// It cannot be read, or is no `KubeletConfiguration`.
+pub fn read(path: &Path) -> Result<Vec<Field>, Error> {
+    let document = yaml::read(path)?;
+    let (Content::Mapping(entries), Some("KubeletConfiguration")) =
+        (&document.content, document.get("kind").and_then(Node::text))
+    else {
+        return Err(Error::new("expected kind: KubeletConfiguration").in_file(path));
+    };
+    let set = entries.iter().filter(|entry| !["apiVersion", "kind"].contains(&&*entry.key) && !entry.value.is_null());
+    let fields = set.map(|entry| Field {
+        name: entry.key.clone(),
+        line: entry.line,
+        flag: flag_name(&entry.key),
+        value: flag_value(&entry.key, &entry.value),
+    });
+    Ok(fields.collect())
+}
+
+/// `clusterDNS` is `cluster-dns`, `cpuCFSQuota` is `cpu-cfs-quota`.
+fn flag_name(field: &str) -> String {
+    if let Some((_, flag)) = RENAMED.iter().find(|(known, _)| *known == field) {
+        return (*flag).to_owned();
+    }
+    let letters: Vec<char> = field.chars().collect();
+    let mut name = String::new();
+    for (index, letter) in letters.iter().enumerate() {
+        let next_is_lower = letters.get(index + 1).is_some_and(char::is_ascii_lowercase);
+        if index > 0 && letter.is_ascii_uppercase() && (next_is_lower || !letters[index - 1].is_ascii_uppercase()) {
+            name.push('-');
+        }
+        name.push(letter.to_ascii_lowercase());
+    }
+    name
+}
+
+fn flag_value(field: &str, node: &Node) -> String {
+    let items: Vec<String> = match &node.content {
+        Content::Scalar { .. } => return node.text().unwrap_or_default().to_owned(),
+        Content::Sequence(items) if field == "registerWithTaints" => items.iter().map(taint).collect(),
+        Content::Sequence(items) => items.iter().map(|item| flag_value(field, item)).collect(),
+        Content::Mapping(entries) => {
+            let sign = if ["evictionHard", "evictionSoft"].contains(&field) { '<' } else { '=' };
+            entries.iter().map(|entry| format!("{}{sign}{}", entry.key, flag_value(field, &entry.value))).collect()
+        }
+    };
+    items.join(",")
+}
+
+fn taint(node: &Node) -> String {
+    let [key, value, effect] = ["key", "value", "effect"].map(|name| node.get(name).and_then(Node::text).unwrap_or(""));
+    format!("{key}={value}:{effect}")
+}

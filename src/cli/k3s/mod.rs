@@ -1,0 +1,97 @@
+//! The settings of k3s and of upstream's components that are no flags of `coracle`: what stands for each, or why it has no effect.
+//!
+//! | file | what it holds |
+//! | --- | --- |
+//! | [`keys`] | flags and configuration keys of k3s |
+//! | [`components`] | values of `kubelet-arg` and its like |
+//! | [`kubelet_config`] | the fields of a `KubeletConfiguration`, as flags of the kubelet |
+
+pub mod components;
+pub mod keys;
+pub mod kubelet_config;
+
+use coracle_schema::text::parse_bool;
+
+/// How much it matters that a setting has no effect.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Class {
+    /// Nothing is missing. It is logged once.
+    Moot,
+    /// The user does not get what it stands for. It is a finding of `coracle status`.
+    Unsupported,
+    /// Unsupported, and the cluster would not be the one that the user means: none is founded or joined with it.
+    Misleading,
+}
+
+/// What a setting comes to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Meaning {
+    /// This flag of ours, with the same value.
+    Flag(&'static str),
+    /// When it is on, this flag of ours with this value.
+    Switch(&'static str, &'static str),
+    /// Its values are flags of a component of upstream.
+    Component,
+    /// It has no effect, for this reason.
+    NoEffect(Class, &'static str),
+}
+
+/// Settings with one meaning.
+#[derive(Debug, Clone, Copy)]
+pub struct Row {
+    /// Separated by blanks.
+    names: &'static str,
+    meaning: Meaning,
+    /// Values that describe what Coracle does anyway, separated by blanks. One that ends in `:` is the scheme of a URL.
+    harmless: &'static str,
+}
+
+impl Row {
+    const fn new(names: &'static str, meaning: Meaning) -> Row {
+        Row { names, meaning, harmless: "" }
+    }
+
+    const fn unless(self, harmless: &'static str) -> Row {
+        Row { harmless, ..self }
+    }
+
+    /// What the setting comes to with this value. A list is harmless if each item is.
+    pub fn meaning(&self, value: &str) -> Meaning {
+        let is_harmless = |item: &str| {
+            let same = |known: &str| match known {
+                "true" | "false" => parse_bool(item) == parse_bool(known),
+                _ if known.ends_with(':') => item.trim().starts_with(known),
+                _ => known.eq_ignore_ascii_case(item.trim()),
+            };
+            self.harmless.split_whitespace().any(same)
+        };
+        if value.split(',').all(is_harmless) {
+            return Meaning::NoEffect(Class::Moot, "Coracle works this way already");
+        }
+        self.meaning
+    }
+
+    /// Whether turning this switch off requests something.
+    pub fn is_on_by_default(&self) -> bool {
+        self.harmless == "true"
+    }
+}
+
+const fn flag(names: &'static str, ours: &'static str) -> Row {
+    Row::new(names, Meaning::Flag(ours))
+}
+
+const fn moot(names: &'static str, reason: &'static str) -> Row {
+    Row::new(names, Meaning::NoEffect(Class::Moot, reason))
+}
+
+const fn unsupported(names: &'static str, reason: &'static str) -> Row {
+    Row::new(names, Meaning::NoEffect(Class::Unsupported, reason))
+}
+
+const fn misleading(names: &'static str, reason: &'static str) -> Row {
+    Row::new(names, Meaning::NoEffect(Class::Misleading, reason))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,73 @@
+//! `coracle server`, `coracle agent` and `coracle show-config`: from the configuration to a running process, or to its description.
+
+use std::process::ExitCode;
+
+use clap::Args;
+
+use super::client::print_line;
+use super::configuration::{Checked, Configuration, Role, process_environment};
+use super::k3s::Class;
+use super::{logging, node_identity, runtime};
+
+/// `coracle show-config`.
+#[derive(Debug, Args)]
+pub struct ShowConfigArgs {
+    /// The command to check
+    #[arg(value_enum)]
+    pub role: Role,
+    /// Its flags
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "FLAGS")]
+    pub flags: Vec<String>,
+}
+
+/// Runs a server or an agent until it is stopped.
+pub fn run(role: Role, arguments: &[String]) -> anyhow::Result<ExitCode> {
+    let mut configuration = Configuration::load(role, arguments, &process_environment)?;
+    let node = configuration.node_args()?;
+    let log_fault = logging::start(node.verbose, &node.logging);
+    if node.identity.with_node_id && !configuration.is_member() {
+        node_identity::create_id(&node.data_dir).map_err(|error| configuration.locate(&error))?;
+    }
+    let checked = configuration.check()?;
+    let findings = match &checked {
+        Checked::Server(settings) => &settings.node.findings,
+        Checked::Agent(settings) => &settings.node.findings,
+    };
+    findings.set("log", log_fault);
+    configuration.report(findings);
+    let outcome = match checked {
+        Checked::Server(settings) => runtime()?.block_on(crate::server::run(*settings)),
+        Checked::Agent(settings) => runtime()?.block_on(crate::node::run(*settings)),
+    };
+    outcome.map(|()| ExitCode::SUCCESS).map_err(|error| configuration.locate(&error))
+}
+
+/// Checks the configuration as a start does, and prints `NAME=VALUE` lines without secrets.
+pub fn show_config(args: &ShowConfigArgs) -> anyhow::Result<ExitCode> {
+    let mut configuration = Configuration::load(args.role, &args.flags, &process_environment)?;
+    let checked = configuration.check()?;
+    let (data_dir, node, server, has_token, has_node) = match &checked {
+        Checked::Server(all) => (&all.data_dir, &all.node, &all.server, all.token.is_some(), all.agent),
+        Checked::Agent(all) => (&all.data_dir, &all.node, &all.server, all.token.is_some(), true),
+    };
+    print_line(format_args!("data-dir={}", data_dir.display()));
+    if let Checked::Server(settings) = &checked {
+        print_line(format_args!("write-kubeconfig={}", settings.kubeconfig.display()));
+        print_line(format_args!("https-listen-port={}", settings.port));
+    }
+    print_line(format_args!("node-name={}", node.name));
+    print_line(format_args!(
+        "server={}",
+        server.as_ref().map(|address| format!("https://{address}")).unwrap_or_default()
+    ));
+    print_line(format_args!("has-token={has_token}"));
+    print_line(format_args!("disable-agent={}", !has_node));
+    for (setting, note) in &configuration.notes {
+        let class = if note.class == Class::Moot { "moot" } else { "unsupported" };
+        print_line(format_args!("{class}={setting}: {}", note.reason));
+    }
+    for fault in &configuration.dropped {
+        print_line(format_args!("unsupported={fault}"));
+    }
+    Ok(ExitCode::SUCCESS)
+}
