@@ -65,7 +65,7 @@ pub fn run(args: MemberArgs) -> anyhow::Result<ExitCode> {
 
 fn print(members: &[MemberView], output: Output) -> anyhow::Result<()> {
     if output == Output::Json {
-        print_line(format_args!("{}", serde_json::to_string_pretty(members)?));
+        super::terminal::print_json(members)?;
         return Ok(());
     }
     let row = |member: &MemberView| {

@@ -48,7 +48,7 @@ pub fn run(instance: &Instance, args: &RotateCaArgs) -> anyhow::Result<ExitCode>
     let before: RotationView = Client::open(instance)?.call(Method::GET, &path, &())?;
     if args.status {
         match args.output {
-            Output::Json => print_line(format_args!("{}", serde_json::to_string_pretty(&before)?)),
+            Output::Json => super::terminal::print_json(&before)?,
             Output::Table => print(&before),
         }
         return Ok(ExitCode::SUCCESS);

@@ -42,7 +42,7 @@ enum Action {
 pub fn run(args: &SecretsEncryptArgs) -> anyhow::Result<ExitCode> {
     let client = Client::open(&args.instance)?;
     match args.action {
-        Action::Status { output: Output::Json } => print_line(serde_json::to_string_pretty(&status(&client)?)?),
+        Action::Status { output: Output::Json } => super::terminal::print_json(&status(&client)?)?,
         Action::Status { output: Output::Table } => {
             let status = status(&client)?;
             print_line(summary(&status));

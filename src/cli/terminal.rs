@@ -1,0 +1,128 @@
+//! What commands and the log print. Much of it quotes tenants, nodes and registries, and it is read by root in a terminal: no
+//! character of theirs may move the cursor, begin a line or reorder text.
+
+use std::fmt::{self, Display, Write as _};
+use std::io::Write as _;
+
+use serde::Serialize;
+use tracing_subscriber::field::RecordFields;
+use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
+
+/// Characters of a printed line, and of the fields of a log entry.
+const LINE_MAX: usize = 16 * 1024;
+/// Characters of a table cell or of a message that shares the screen with others.
+const EXCERPT_MAX: usize = 1024;
+
+/// Control characters, and the invisible ones that separate lines or change the direction of text (Unicode Standard Annex #9).
+fn is_unsafe(character: char) -> bool {
+    character.is_control()
+        || matches!(character, '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{2069}' | '\u{feff}')
+}
+
+fn escape_up_to(mut characters: impl Iterator<Item = char>, limit: usize) -> String {
+    let mut escaped = String::new();
+    for character in characters.by_ref().take(limit) {
+        if is_unsafe(character) {
+            escaped.extend(character.escape_default());
+        } else {
+            escaped.push(character);
+        }
+    }
+    if characters.next().is_some() {
+        escaped.push_str("...");
+    }
+    escaped
+}
+
+/// The text as one line of visible characters; the others are spelled as `\n` or `\u{1b}`.
+pub fn escape(text: impl Display) -> String {
+    escape_up_to(text.to_string().chars(), LINE_MAX)
+}
+
+/// Like [`escape`], but short, and with one blank for each run of them: padding would let wrapped text pass for a line of its own.
+pub fn excerpt(text: &str) -> String {
+    let words = text.split(|character: char| character.is_whitespace() && !is_unsafe(character));
+    let spaced = words.filter(|word| !word.is_empty()).flat_map(|word| std::iter::once(' ').chain(word.chars()));
+    escape_up_to(spaced.skip(1), EXCERPT_MAX)
+}
+
+/// Prints a value for programs. A reader that stops early (`| head`) is no fault.
+///
+/// # Errors
+/// The value has no form in JSON.
+pub fn print_json(value: &(impl Serialize + ?Sized)) -> serde_json::Result<()> {
+    let _ = writeln!(std::io::stdout(), "{}", to_json(value)?);
+    Ok(())
+}
+
+/// JSON escapes only ASCII's control characters by itself. The rest can only occur in strings, where `\uXXXX` means the same.
+fn to_json(value: &(impl Serialize + ?Sized)) -> serde_json::Result<String> {
+    let mut json = String::new();
+    for character in serde_json::to_string_pretty(value)?.chars() {
+        if character != '\n' && is_unsafe(character) {
+            let _ = write!(json, "\\u{:04x}", u32::from(character));
+        } else {
+            json.push(character);
+        }
+    }
+    Ok(json)
+}
+
+/// Prints to standard error. A message may list its faults on further lines; those are always indented.
+pub fn print_error(message: impl Display) {
+    let _ = writeln!(std::io::stderr(), "coracle: {}", indented(&message.to_string()));
+}
+
+fn indented(message: &str) -> String {
+    let lines = message.split('\n').map(|line| escape(line.strip_prefix("  ").unwrap_or(line)));
+    lines.collect::<Vec<_>>().join("\n  ")
+}
+
+/// Formats the message and the fields of a log entry as one line.
+pub struct LogFields;
+
+impl<'writer> FormatFields<'writer> for LogFields {
+    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'writer>, fields: R) -> fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        writer.write_str(&escape(text))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FORGED: &str = "a\x1b[2J\r\n  do     b\u{9b}\u{202e}\x7f é";
+
+    #[test]
+    fn text_becomes_one_bounded_line_of_visible_characters() {
+        assert_eq!(escape(FORGED), r"a\u{1b}[2J\r\n  do     b\u{9b}\u{202e}\u{7f} é");
+        assert_eq!(excerpt(FORGED), r"a\u{1b}[2J\r\n do b\u{9b}\u{202e}\u{7f} é");
+        assert_eq!(excerpt(" a \u{a0}\u{3000} b "), "a b");
+        assert_eq!(excerpt(&"x".repeat(EXCERPT_MAX)).len(), EXCERPT_MAX);
+        assert_eq!(excerpt(&"x".repeat(1 << 20)), "x".repeat(EXCERPT_MAX) + "...");
+        assert_eq!(escape("x".repeat(1 << 20)).len(), LINE_MAX + 3);
+        assert_eq!(indented("faults:\n  one\ncoracle: two\x07"), "faults:\n  one\n  coracle: two\\u{7}");
+    }
+
+    #[test]
+    fn json_keeps_its_value_without_unsafe_characters() {
+        let json = to_json(&[FORGED]).unwrap();
+        assert!(json.lines().count() == 3 && !json.lines().any(|line| line.contains(is_unsafe)), "{json:?}");
+        assert_eq!(serde_json::from_str::<Vec<String>>(&json).unwrap(), [FORGED]);
+    }
+
+    #[test]
+    fn a_log_entry_is_one_line() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let log = tracing_subscriber::fmt().with_writer(file.reopen().unwrap()).with_ansi(false).fmt_fields(LogFields);
+        tracing::subscriber::with_default(log.finish(), || {
+            let _span = tracing::warn_span!("pod", name = %FORGED).entered();
+            tracing::warn!(error = %FORGED, "failed: {FORGED}");
+        });
+        let written = std::fs::read_to_string(file.path()).unwrap();
+        assert!(!written.trim_end().contains(is_unsafe), "{written:?}");
+        assert_eq!(written.matches(r"\r\n  do").count(), 3, "{written:?}");
+    }
+}
