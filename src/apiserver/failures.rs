@@ -1,6 +1,9 @@
 //! Logs the requests that fail for a reason of the server's own (429 and 5xx), with the cause. `apiserver_request_total` counts
 //! them by code.
 
+use super::confidential::{WITHHELD, is_confidential_write};
+use super::query::{self, Query};
+use super::request::RequestInfo;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::status::ServerFailure;
 use http::{Method, Response, StatusCode, Uri};
@@ -22,6 +25,7 @@ impl FailureLog {
     pub fn observe(&self, method: &Method, uri: &Uri, response: &Response<Body>) {
         let Some(ServerFailure(cause)) = response.extensions().get() else { return };
         let Some(suppressed) = self.admit(response.status(), Instant::now()) else { return };
+        let cause = if may_quote_object(method, uri, response.status()) { WITHHELD } else { cause.as_str() };
         let [path, cause] = [uri.path(), cause].map(|text| text.chars().take(TEXT_MAX).collect::<String>());
         tracing::warn!(%method, path, code = response.status().as_u16(), cause, suppressed, "a request failed");
     }
@@ -39,6 +43,14 @@ impl FailureLog {
     }
 }
 
+/// Applies that do not fit their kind, and patches of webhooks, fail with 500 and the offending value.
+fn may_quote_object(method: &Method, uri: &Uri, code: StatusCode) -> bool {
+    let path = query::decode(uri.path(), false).unwrap_or_default();
+    code == StatusCode::INTERNAL_SERVER_ERROR
+        && RequestInfo::new(method, &path, &Query::parse(uri.query()))
+            .is_ok_and(|info| is_confidential_write(info.verb, info.group, info.resource, info.subresource))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -50,5 +62,20 @@ mod tests {
         assert_eq!(flood, [Some(0), None, None]);
         assert_eq!(log.admit(StatusCode::SERVICE_UNAVAILABLE, now), Some(0));
         assert_eq!(log.admit(StatusCode::TOO_MANY_REQUESTS, now + LOG_INTERVAL), Some(2));
+    }
+
+    #[test]
+    fn causes_that_may_quote_a_secret_are_not_logged() {
+        for (method, path, code, expected) in [
+            (Method::PATCH, "/api/v1/namespaces/a/secrets/s", 500, true),
+            (Method::PATCH, "/api/v1/namespaces/a/%73ecrets/s", 500, true),
+            (Method::POST, "/apis/authentication.k8s.io/v1/tokenreviews", 500, true),
+            (Method::PATCH, "/api/v1/namespaces/a/secrets/s", 503, false),
+            (Method::GET, "/api/v1/namespaces/a/secrets/s", 500, false),
+            (Method::PATCH, "/api/v1/namespaces/secrets/pods/p", 500, false),
+        ] {
+            let code = StatusCode::from_u16(code).unwrap();
+            assert_eq!(may_quote_object(&method, &Uri::from_static(path), code), expected, "{method} {path} {code}");
+        }
     }
 }

@@ -125,6 +125,9 @@ fn act(
                 "Validation failed for ValidatingAdmissionPolicy '{policy}' with binding '{name}': {message}"
             )),
             "Audit" => {
+                // Errors of evaluation and message expressions quote the object.
+                let is_withheld = request.is("", "secrets") && !request.interfaces.records_objects();
+                let message = if is_withheld { "" } else { message };
                 let failure = json!([{
                     "message": message, "policy": policy, "binding": name, "expressionIndex": index,
                     "validationActions": binding.actions,

@@ -3,6 +3,7 @@
 
 use super::payload::Payload;
 use super::policy::{API_VERSION, Level, Stage};
+use crate::apiserver::confidential::{WITHHELD, is_confidential_write};
 use crate::apiserver::request::RequestInfo;
 use crate::auth::{Identity, UserInfo};
 use http::{HeaderMap, header};
@@ -166,9 +167,27 @@ impl Event {
                 json!({ "status": "Failure", "message": "APIServer panic'd", "reason": "InternalError" })
             }
         };
+        if status["message"].is_string() && self.withholds_message(outcome.code()) {
+            status["message"] = json!(WITHHELD);
+            if let Some(details) = status.get_mut("details").and_then(Value::as_object_mut) {
+                details.remove("causes");
+            }
+        }
         status["metadata"] = json!({});
         status["code"] = json!(outcome.code());
         Some(status)
+    }
+
+    /// Whether the message of a refusal may quote an object that the level leaves out. Before authorization the body is unread.
+    fn withholds_message(&self, code: u16) -> bool {
+        let origin = &self.origin;
+        let is_authorized = self.annotations.get(super::DECISION).is_some_and(|decision| decision == "allow");
+        let is_confidential = origin.object.as_ref().is_some_and(|object| {
+            is_confidential_write(&origin.verb, &object.api_group, &object.resource, &object.subresource)
+        });
+        // A patch of any kind that does not apply or decode is reported with the whole result.
+        let is_failed_patch = origin.verb == "patch" && matches!(code, 400 | 422 | 500);
+        origin.level < Level::Request && is_authorized && code >= 400 && (is_confidential || is_failed_patch)
     }
 }
 

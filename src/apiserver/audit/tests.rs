@@ -197,3 +197,34 @@ async fn the_patch_of_a_webhook_is_recorded_only_where_objects_are() {
         assert_eq!(annotations["patch.webhook.admission.k8s.io/round_0_index_0"].is_string(), has_patch);
     }
 }
+
+#[tokio::test]
+async fn refused_writes_leave_no_value_of_a_secret_in_the_log() {
+    const SECRETS: &str = "/api/v1/namespaces/default/secrets";
+    let scene = Scene::new("omitStages: [RequestReceived]\nrules: [{level: Metadata}]").await;
+    // "c3RvcmVk" is "stored".
+    let secret = json!({"metadata": {"name": "s"}, "data": {"password": "c3RvcmVk"}});
+    assert_eq!(scene.harness.post(SECRETS, secret).await.0, 201);
+    let applied =
+        json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "s"}, "data": {"pin": [987_654_321]}});
+    let mut quoted = 0;
+    for (media_type, body) in [
+        ("merge-patch+json", json!({"data": {"user": "not base64"}})),
+        ("strategic-merge-patch+json", json!({"stringdata": {"password": "987654321"}})),
+        ("json-patch+json", json!([{"op": "add", "path": "/data/pin", "value": 987_654_321}])),
+        ("apply-patch+yaml", applied),
+    ] {
+        let url = format!("{SECRETS}/s?fieldManager=test&fieldValidation=Strict");
+        let media_type = format!("application/{media_type}");
+        let (code, status) = scene.harness.send("PATCH", &url, &[("content-type", &media_type)], body).await;
+        assert!(code >= 400, "{status}");
+        quoted += usize::from(["c3RvcmVk", "987654321"].iter().any(|value| status.to_string().contains(value)));
+    }
+    assert!(quoted >= 2, "the caller is shown what was wrong");
+    scene.harness.send_as(&Identity::in_process("jane", &[]), "POST", SECRETS, &[], json!({})).await;
+    let events = scene.events().await;
+    let log = json!(events).to_string();
+    assert!(!log.contains("c3RvcmVk") && !log.contains("987654321"), "{log}");
+    assert_eq!(events[1]["responseStatus"]["reason"], "Invalid");
+    assert!(events[5]["responseStatus"]["message"].as_str().unwrap().contains("\"jane\" cannot create"), "{log}");
+}
