@@ -102,32 +102,13 @@ fn template_of<'a>(request: &'a Request<'_>) -> Option<&'a Value> {
     template["spec"].is_object().then_some(template)
 }
 
-/// Whether an update changes anything that checks read: all but images, times and tolerations of the spec, and the
-/// annotations that stand for profiles.
+/// Whether an update runs another program with the pod's rights: a container is new, or has another image. Other updates pass, as
+/// upstream, so that pods older than their namespace's level can still be scheduled, resized and deleted.
 fn is_significant(request: &Request<'_>) -> bool {
-    let Some(old) = request.old else { return true };
-    let strip = |pod: &Value| {
-        let mut spec = pod["spec"].clone();
-        if let Some(fields) = spec.as_object_mut() {
-            fields.remove("activeDeadlineSeconds");
-            fields.remove("tolerations");
-        }
-        for list in ["containers", "initContainers", "ephemeralContainers"] {
-            for container in spec[list].as_array_mut().into_iter().flatten() {
-                if let Some(fields) = container.as_object_mut() {
-                    fields.remove("image");
-                    fields.remove("resources");
-                }
-            }
-        }
-        let annotations = pod["metadata"]["annotations"].as_object().into_iter().flatten();
-        let profiles: Vec<(String, Value)> = annotations
-            .filter(|(key, _)| checks::is_profile_annotation(key))
-            .map(|(key, value)| (key.clone(), value.clone()))
-            .collect();
-        (spec, profiles)
-    };
-    strip(old) != strip(request.object)
+    fn programs(pod: &Value) -> impl Iterator<Item = (&Value, &Value)> {
+        containers(&pod["spec"]).map(|container| (&container["name"], &container["image"]))
+    }
+    request.old.is_none_or(|old| !programs(old).eq(programs(request.object)))
 }
 
 fn validate_namespace(world: &World, request: &Request<'_>) -> Result<Warnings, Status> {

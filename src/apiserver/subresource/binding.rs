@@ -88,15 +88,24 @@ fn assign(mut pod: Value, binding: &Value, name: &str, now: &str) -> Result<Valu
     if let Some(status) = pod.get_mut("status").and_then(Value::as_object_mut) {
         status.remove("nominatedNodeName");
     }
+    add_metadata(&mut pod, binding, name)?;
+    set_condition(&mut pod, json!({ "type": "PodScheduled", "status": "True" }), now);
+    Ok(pod)
+}
+
+/// Copies the labels and annotations of a binding. Upstream does not check them; here they must pass as an update of the pod would.
+fn add_metadata(pod: &mut Value, binding: &Value, name: &str) -> Result<(), Status> {
+    let mut old = None;
     for key in ["annotations", "labels"] {
-        let Some(more) = binding.pointer(&format!("/metadata/{key}")).and_then(Value::as_object) else { continue };
-        let target = metadata_mut(&mut pod).entry(key).or_insert_with(|| json!({}));
+        let Some(more) = binding["metadata"][key].as_object() else { continue };
+        old.get_or_insert_with(|| json!({ "metadata": pod["metadata"] }));
+        let target = metadata_mut(pod).entry(key).or_insert_with(|| json!({}));
         for (name, value) in more {
             target[name] = value.clone();
         }
     }
-    set_condition(&mut pod, json!({ "type": "PodScheduled", "status": "True" }), now);
-    Ok(pod)
+    let errors = old.map(|old| crate::strategy::pod::bound_metadata(pod, &old)).unwrap_or_default();
+    if errors.is_empty() { Ok(()) } else { Err(Status::invalid("", "Binding", name, &errors)) }
 }
 
 /// Sets a condition of a pod; the transition time stays when the status does.

@@ -159,6 +159,24 @@ fn pod_annotations(annotations: &Field, spec: &Field, errors: &mut ErrorList) {
     profiles::annotations(annotations, spec, errors);
 }
 
+/// What is wrong with the labels and annotations of a pod after a Binding has added its own. `old` needs only its metadata.
+pub(crate) fn bound_metadata(new: &Value, old: &Value) -> ErrorList {
+    let faults = |pod: &Value| {
+        let metadata = Field::new(&pod["metadata"], "metadata");
+        let mut errors = labels(&metadata.get("labels"));
+        errors.extend(annotations(&metadata.get("annotations")));
+        pod_annotations(&metadata.get("annotations"), &Field::new(&new["spec"], "spec"), &mut errors);
+        errors
+    };
+    let mut errors = faults(new);
+    // A pod that an earlier version accepted must still get a node.
+    if !errors.is_empty() && errors == faults(old) {
+        errors.clear();
+    }
+    errors.extend(update::fixed_annotations(new, old));
+    errors
+}
+
 /// The template of a workload's pods.
 pub(crate) fn template(template: &Field) -> ErrorList {
     let (metadata, spec) = (template.get("metadata"), template.get("spec"));
