@@ -149,9 +149,13 @@ fn volume_for(claim: &PersistentVolumeClaim, class: &StorageClass, node: &Node, 
         other => return Err(format!("{other:?} is not a recognised volume type")),
     };
     let node_name = text(&node.metadata.name);
-    let host = node.metadata.labels.as_ref().and_then(|labels| labels.get(HOSTNAME)).unwrap_or(&node_name);
     let spec = claim.spec.clone().unwrap_or_default();
-    let term = json!({"matchExpressions": [{"key": HOSTNAME, "operator": "In", "values": [host]}]});
+    let only_this = |key: &str| json!([{"key": key, "operator": "In", "values": [node_name]}]);
+    // A node chooses its own labels and could claim another's, so its name decides. Tools written for k3s read the label.
+    let mut term = json!({"matchFields": only_this("metadata.name")});
+    if node.metadata.labels.as_ref().and_then(|labels| labels.get(HOSTNAME)) == Some(&node_name) {
+        term["matchExpressions"] = only_this(HOSTNAME);
+    }
     Ok(json!({
         "apiVersion": "v1", "kind": "PersistentVolume",
         "metadata": {
@@ -174,6 +178,19 @@ fn volume_for(claim: &PersistentVolumeClaim, class: &StorageClass, node: &Node, 
             source: details,
         },
     }))
+}
+
+/// Refuses a path in a node's response that is not the requested folder in some storage folder.
+fn check_path(path: &str, folder: &str) -> Result<(), String> {
+    /// PATH_MAX
+    const LENGTH_MAX: usize = 4096;
+    let is_plain =
+        path.len() < LENGTH_MAX && !path.contains(char::is_control) && path.split('/').all(|part| part != "..");
+    if is_plain && path.starts_with('/') && path.rsplit('/').next() == Some(folder) {
+        return Ok(());
+    }
+    let shown: String = path.chars().take(FOLDER_MAX).collect();
+    Err(format!("the node reports the path {shown:?}: expected an absolute path that ends in {folder:?}"))
 }
 
 fn volume_name(claim: &PersistentVolumeClaim) -> String {
@@ -304,6 +321,7 @@ impl Provisioner {
         let bytes = requested_size(claim).map_or(0, quantity::value);
         let answer = self.request(Method::POST, name, &format!("{folder}?bytes={bytes}")).await?;
         let made: Provisioned = serde_json::from_slice(&answer)?;
+        check_path(&made.path, &folder).map_err(ReconcileError::NotYet)?;
         let volume = volume_for(claim, class, &node, &made.path).map_err(ReconcileError::NotYet)?;
         match self.api.create(&PERSISTENT_VOLUMES, "", &volume).await {
             Err(error) if !error.is_already_exists() => Err(error.into()),
@@ -479,13 +497,25 @@ mod tests {
         assert_eq!(made["spec"]["capacity"]["storage"], "1Gi");
         assert_eq!(made["spec"]["persistentVolumeReclaimPolicy"], "Retain");
         assert_eq!(made["spec"]["claimRef"]["uid"], "u");
-        let terms = "/spec/nodeAffinity/required/nodeSelectorTerms/0/matchExpressions/0/values/0";
-        assert_eq!(made.pointer(terms).unwrap(), "host-1");
+        let term = json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": ["n1"]}]});
+        assert_eq!(
+            made["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"],
+            json!([term]),
+            "not the label host-1"
+        );
         assert_eq!(folder("pvc-u", "shop", "data-db-0"), "pvc-u_shop_data-db-0");
         assert_eq!(folder("pvc-u", "shop", &"x".repeat(253)).len(), 255);
 
         assert_eq!(refusal(&claim(json!({})), &class), None);
         let shared = refusal(&claim(json!({"spec": {"accessModes": ["ReadWriteMany"]}})), &class).unwrap();
         assert!(shared.starts_with("NodePath only supports ReadWriteOnce"), "{shared}");
+    }
+
+    #[test]
+    fn a_node_cannot_name_another_path_than_the_requested_folder() {
+        assert_eq!(check_path("/var/lib/coracle/storage/pvc-u_a_b", "pvc-u_a_b"), Ok(()));
+        for path in ["/", "/etc", "pvc-u_a_b", "/s/pvc-u_a_b/..", "/s/../pvc-u_a_b", "/s/pvc-v_a_b", "/s\n/pvc-u_a_b"] {
+            assert!(check_path(path, "pvc-u_a_b").is_err(), "{path}");
+        }
     }
 }
