@@ -21,7 +21,7 @@ pub fn default_addresses(pods: &[IpNet], services: &[IpNet]) -> Vec<IpAddr> {
 }
 
 /// Every address of the machine, with the name of its link.
-pub(super) fn of_links() -> Vec<(String, IpAddr)> {
+pub(crate) fn of_links() -> Vec<(String, IpAddr)> {
     let links = nix::ifaddrs::getifaddrs().into_iter().flatten();
     links.filter_map(|link| Some((link.interface_name.clone(), address(link)?))).collect()
 }

@@ -22,13 +22,22 @@ pub enum AddressScope {
         /// The registry itself is on this machine, so what it refers to may be, too.
         loopback: bool,
     },
+    /// The same for a registry at another address of this machine, whose token service is often beside it.
+    ReferredByNode,
 }
 
 impl AddressScope {
     /// Whether this address may be connected to.
     pub fn allows(self, ip: IpAddr) -> bool {
-        let Self::Referred { loopback } = self else { return true };
-        let ip = ip.to_canonical();
+        self.allows_given(ip.to_canonical(), is_own)
+    }
+
+    fn allows_given(self, ip: IpAddr, is_own: impl Fn(IpAddr) -> bool) -> bool {
+        let (loopback, own) = match self {
+            Self::Named => return true,
+            Self::Referred { loopback } => (loopback, loopback),
+            Self::ReferredByNode => (false, true),
+        };
         if ip.is_loopback() {
             return loopback;
         }
@@ -39,7 +48,7 @@ impl AddressScope {
             }
             IpAddr::V6(six) => six.is_unicast_link_local() || six == AMAZON_METADATA,
         };
-        !forbidden && !ip.is_unspecified() && !ip.is_multicast()
+        !forbidden && !ip.is_unspecified() && !ip.is_multicast() && (own || !is_own(ip))
     }
 
     /// Whether the URL may be requested. Other names are checked once they are resolved.
@@ -53,6 +62,11 @@ impl AddressScope {
 
 const ALIBABA_METADATA: Ipv4Addr = Ipv4Addr::new(100, 100, 100, 200);
 const AMAZON_METADATA: Ipv6Addr = Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254);
+
+/// Whether a link of this machine has the address.
+pub(super) fn is_own(ip: IpAddr) -> bool {
+    crate::kubelet::addresses::of_links().iter().any(|(_, own)| *own == ip.to_canonical())
+}
 
 /// The address in a URL that has one instead of a name.
 pub(super) fn literal(url: &Url) -> Option<IpAddr> {
@@ -156,5 +170,18 @@ mod tests {
         let name = || "localhost".parse::<Name>().unwrap();
         assert_eq!(names(AddressScope::Named).call(name()).await.unwrap().count(), 2);
         assert!(names(AddressScope::Referred { loopback: false }).call(name()).await.is_err());
+    }
+
+    #[test]
+    fn only_a_registry_on_the_node_may_refer_to_its_addresses() {
+        let (own, other) = (IpAddr::from([192, 0, 2, 1]), IpAddr::from([192, 0, 2, 2]));
+        for (scope, expected) in [
+            (AddressScope::Referred { loopback: false }, [false, false, true]),
+            (AddressScope::ReferredByNode, [false, true, true]),
+            (AddressScope::Referred { loopback: true }, [true, true, true]),
+        ] {
+            let allowed = [Ipv4Addr::LOCALHOST.into(), own, other].map(|ip| scope.allows_given(ip, |ip| ip == own));
+            assert_eq!(allowed, expected, "{scope:?}");
+        }
     }
 }

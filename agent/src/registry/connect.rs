@@ -1,6 +1,7 @@
 //! Connections for pulls: direct or through a proxy, with or without TLS.
 
 use std::io;
+use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -17,6 +18,7 @@ use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tower::{Service, ServiceExt};
 use url::Url;
@@ -58,7 +60,12 @@ pub(super) struct Stream {
     io: Box<dyn Io>,
     /// It ends at a proxy that forwards plain requests, which therefore carry whole URLs.
     forwarded: bool,
+    peer: Peer,
 }
+
+/// The address that a response came from, as its extension; none behind a proxy.
+#[derive(Clone, Copy)]
+pub(super) struct Peer(pub Option<IpAddr>);
 
 /// Opens connections to the addresses of one [`AddressScope`].
 #[derive(Clone)]
@@ -84,22 +91,27 @@ impl Connector {
     async fn connect(self, uri: Uri) -> Result<Stream, ConnectError> {
         let url = Url::parse(&uri.to_string()).map_err(failed)?;
         let (target, secure) = (host_and_port(&url), url.scheme() == "https");
-        let io = match self.proxies.find(&url).map_err(failed)? {
-            None => dial(&self.direct, &target).await?,
+        let mut peer = Peer(None);
+        let io: Box<dyn Io> = match self.proxies.find(&url).map_err(failed)? {
+            None => {
+                let tcp = dial(&self.direct, &target).await?;
+                peer = Peer(tcp.peer_addr().ok().map(|address| address.ip()));
+                tcp
+            }
             Some(proxy) if proxy.protocol == Protocol::Socks5 => self.socks(proxy, &target).await?,
             Some(proxy) => {
                 let io = self.open_proxy(proxy).await.map_err(|error| ConnectError::Proxy(Box::new(error)))?;
                 if !secure {
-                    return Ok(Stream { io, forwarded: true });
+                    return Ok(Stream { io, forwarded: true, peer });
                 }
                 tunnel(io, proxy, &target).await?
             }
         };
-        Ok(Stream { io: if secure { self.handshake(io, &target).await? } else { io }, forwarded: false })
+        Ok(Stream { io: if secure { self.handshake(io, &target).await? } else { io }, forwarded: false, peer })
     }
 
     async fn open_proxy(&self, proxy: &Proxy) -> Result<Box<dyn Io>, ConnectError> {
-        let io = dial(&self.to_proxy, &proxy.address).await?;
+        let io: Box<dyn Io> = dial(&self.to_proxy, &proxy.address).await?;
         if proxy.protocol == Protocol::Https { self.handshake(io, &proxy.address).await } else { Ok(io) }
     }
 
@@ -142,7 +154,7 @@ fn tcp_uri(address: &str) -> Result<Uri, ConnectError> {
     format!("http://{address}").parse().map_err(failed::<http::uri::InvalidUri>)
 }
 
-async fn dial(tcp: &HttpConnector<Names>, address: &str) -> Result<Box<dyn Io>, ConnectError> {
+async fn dial(tcp: &HttpConnector<Names>, address: &str) -> Result<Box<TcpStream>, ConnectError> {
     Ok(Box::new(tcp.clone().oneshot(tcp_uri(address)?).await.map_err(failed)?.into_inner()))
 }
 
@@ -166,7 +178,7 @@ async fn tunnel(io: Box<dyn Io>, proxy: &Proxy, target: &str) -> Result<Box<dyn 
 
 impl Connection for Stream {
     fn connected(&self) -> Connected {
-        Connected::new().proxy(self.forwarded)
+        Connected::new().proxy(self.forwarded).extra(self.peer)
     }
 }
 

@@ -1,5 +1,6 @@
 //! Single HTTP exchanges with an endpoint and with the servers that it refers to.
 
+use std::collections::HashMap;
 use std::error::Error;
 use std::path::Path;
 use std::sync::Arc;
@@ -12,11 +13,12 @@ use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
+use parking_lot::Mutex;
 use url::{Position, Url};
 
-use super::addresses::AddressScope;
+use super::addresses::{self, AddressScope};
 use super::config::Tls;
-use super::connect::{AGENT, ConnectError, Connector};
+use super::connect::{AGENT, ConnectError, Connector, Peer};
 use super::error::{Fault, RegistryError, with_causes};
 use super::proxy::{Protocol, Proxies};
 use crate::servers::resolve::Resolver;
@@ -52,6 +54,10 @@ pub struct Clients {
     named: Client<Connector, Full<Bytes>>,
     referred: Client<Connector, Full<Bytes>>,
     reach: AddressScope,
+    referred_by_node: Client<Connector, Full<Bytes>>,
+    /// By endpoint: whether all its responses came from an address of this machine. What its name resolves to is no evidence,
+    /// because its owner can change that between two requests.
+    on_node: Mutex<HashMap<String, bool>>,
     proxies: Arc<Proxies>,
 }
 
@@ -69,14 +75,22 @@ impl Clients {
             builder.pool_timer(TokioTimer::new()).http1_title_case_headers(true).build(connector)
         };
         let reach = AddressScope::Referred { loopback };
-        Ok(Self { named: client(AddressScope::Named), referred: client(reach), reach, proxies })
+        Ok(Self {
+            named: client(AddressScope::Named),
+            referred: client(reach),
+            reach,
+            referred_by_node: client(AddressScope::ReferredByNode),
+            on_node: Mutex::default(),
+            proxies,
+        })
     }
 
     /// Sends a request on behalf of the endpoint `base`, unless it goes where a registry must not send this node. Redirects are
     /// not followed; `first` is the URL with which they began.
     pub(super) async fn send(&self, base: &Url, first: &Url, request: &Request) -> Result<Response, RegistryError> {
         let url = &request.url;
-        let client = if is_same_server(base, url) { &self.named } else { self.referred(base, request)? };
+        let is_named = is_same_server(base, url);
+        let client = if is_named { &self.named } else { self.referred(base, request)? };
         let mut shown = describe(&request.method, first);
         if url.origin() != first.origin() {
             // Path and query of storage behind a registry hold signatures.
@@ -99,7 +113,12 @@ impl Clients {
             }
         }
         match tokio::time::timeout(READ_TIMEOUT, client.request(outgoing)).await {
-            Ok(Ok(inner)) => Ok(Response { request: shown, inner }),
+            Ok(Ok(inner)) => {
+                if is_named {
+                    self.record_peer(base, inner.extensions().get());
+                }
+                Ok(Response { request: shown, inner })
+            }
             Ok(Err(error)) => Err(transport_error(shown, &error)),
             Err(_) => {
                 let why = "timed out while waiting for a response".to_owned();
@@ -108,12 +127,24 @@ impl Clients {
         }
     }
 
+    fn record_peer(&self, base: &Url, peer: Option<&Peer>) {
+        let address = peer.and_then(|peer| peer.0).or_else(|| addresses::literal(base));
+        let is_own = || address.is_some_and(|ip| !ip.to_canonical().is_loopback() && addresses::is_own(ip));
+        let mut on_node = self.on_node.lock();
+        let known = on_node.entry(origin(base)).or_insert(true);
+        *known = *known && is_own();
+    }
+
     fn referred(&self, base: &Url, request: &Request) -> Result<&Client<Connector, Full<Bytes>>, RegistryError> {
         let url = &request.url;
+        let (reach, client) = match self.on_node.lock().get(&origin(base)) {
+            Some(true) => (AddressScope::ReferredByNode, &self.referred_by_node),
+            _ => (self.reach, &self.referred),
+        };
         let why = match url.scheme() {
-            _ if !self.reach.allows_url(url) => "the address belongs to this machine or its infrastructure",
-            "https" => return Ok(&self.referred),
-            "http" if request.allows_plain || base.scheme() == "http" => return Ok(&self.referred),
+            _ if !reach.allows_url(url) => "the address belongs to this machine or its infrastructure",
+            "https" => return Ok(client),
+            "http" if request.allows_plain || base.scheme() == "http" => return Ok(client),
             "http" => "credentials and tags of an HTTPS registry need HTTPS",
             _ => "the scheme is not supported",
         };
