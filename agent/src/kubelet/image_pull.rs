@@ -135,8 +135,8 @@ async fn credentials(context: &Context, pod: &Pod, image: &str) -> Vec<PullCrede
     let (mut found, mut missing) = (Vec::new(), Vec::new());
     // Validation admits empty names, which charts write when no Secret is configured.
     for secret in secrets.iter().filter(|secret| !secret.name.is_empty()) {
-        let path = format!("/api/v1/namespaces/{namespace}/secrets/{}", secret.name);
-        match reads.get::<Secret>(&path).await.map_err(|error| error.to_string()).and_then(|secret| keyring(&secret)) {
+        let found_secret = reads.secret(namespace, &secret.name).await;
+        match found_secret.map_err(|error| error.to_string()).and_then(|secret| keyring(&secret)) {
             Ok((source, keyring)) => found.extend(
                 keyring
                     .find(&name)

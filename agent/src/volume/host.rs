@@ -21,7 +21,7 @@ use crate::image::ImageStore;
 use crate::join::KeyGeneration;
 use crate::kubelet::containers;
 use crate::kubelet::field_ref::NodeFacts;
-use crate::kubelet::reads::Reads;
+use crate::kubelet::reads::{self, Reads};
 use crate::servers::resolve::Resolver;
 
 /// One lock per pod, for as long as somebody holds or awaits it.
@@ -49,6 +49,8 @@ pub struct VolumeHost {
     /// Layers of image volumes; none in tests without a store.
     images: Option<Arc<ImageStore>>,
     locks: Arc<Locks>,
+    /// See [`AgentConfig::secrets_in_memory`].
+    secrets_in_memory: bool,
 }
 
 impl VolumeHost {
@@ -63,11 +65,16 @@ impl VolumeHost {
         // As the mount table spells them.
         let real = |path: PathBuf| std::fs::canonicalize(&path).unwrap_or(path);
         let pods_dir = real(config.agent_dir().join("pods"));
+        let memory_dir = real(run_dir.to_owned()).join("volumes");
+        if config.secrets_in_memory {
+            reads::move_secrets(&pods_dir, &memory_dir);
+        }
         Self {
             api,
             csi: Arc::new(Csi::load(config.kubelet_root_dir(), pods_dir.clone())),
             pods_dir,
-            memory_dir: real(run_dir.to_owned()).join("volumes"),
+            memory_dir,
+            secrets_in_memory: config.secrets_in_memory,
             storage_dir: config.storage_dir.clone().unwrap_or_else(|| config.data_dir.join("storage")),
             node,
             keys,
@@ -91,7 +98,9 @@ impl VolumeHost {
 
     /// The API as a pod reads it.
     pub fn reads(&self, pod: &Pod) -> Reads {
-        Reads::new(self.api.clone(), self.pods_dir.join(containers::uid(pod)).join("objects"))
+        let below = |root: &Path| root.join(containers::uid(pod)).join(reads::FOLDER);
+        let in_memory = self.secrets_in_memory.then(|| below(&self.memory_dir));
+        Reads::new(self.api.clone(), below(&self.pods_dir)).with_secrets_in(in_memory)
     }
 
     /// The API for what the pods of a namespace share.

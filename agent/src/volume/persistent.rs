@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use coracle_apimachinery::client::resource::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
 use coracle_apimachinery::selector::{self, Labels};
 use k8s_openapi::api::core::v1::{
     NFSVolumeSource, Node, PersistentVolume, PersistentVolumeClaim, PersistentVolumeSpec, Pod,
@@ -38,7 +39,7 @@ pub struct Use<'a> {
 pub async fn resolve(host: &VolumeHost, pod: &Pod, wanted: Use<'_>) -> Result<Record, VolumeError> {
     let (reads, namespace) = (host.reads(pod), containers::namespace(pod));
     let claim = wanted.claim;
-    let path = format!("/api/v1/namespaces/{namespace}/persistentvolumeclaims/{claim}");
+    let path = PERSISTENT_VOLUME_CLAIMS.object(namespace, claim);
     let object: PersistentVolumeClaim = match reads.get(&path).await {
         Ok(object) => object,
         Err(error) if error.is_not_found() => {
@@ -57,7 +58,7 @@ pub async fn resolve(host: &VolumeHost, pod: &Pod, wanted: Use<'_>) -> Result<Re
     let bound = object.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Bound");
     let name = object.spec.as_ref().and_then(|spec| spec.volume_name.clone()).filter(|_| bound);
     let Some(name) = name else { return Err(VolumeError::Invalid("PVC is not bound".to_owned())) };
-    let volume: PersistentVolume = reads.get(&format!("/api/v1/persistentvolumes/{name}")).await?;
+    let volume: PersistentVolume = reads.get(&PERSISTENT_VOLUMES.object("", &name)).await?;
     let spec = volume.spec.unwrap_or_default();
     let claim_uid = spec.claim_ref.as_ref().and_then(|reference| reference.uid.clone());
     if claim_uid.is_some() && claim_uid != object.metadata.uid {

@@ -59,7 +59,7 @@ impl Resource {
         let root = if self.group.is_empty() { "/api/" } else { "/apis/" };
         let group = if self.group.is_empty() { String::new() } else { format!("{}/", self.group) };
         if self.namespaced && !namespace.is_empty() {
-            format!("{root}{group}{}/namespaces/{namespace}/{}", self.version, self.plural)
+            format!("{root}{group}{}/namespaces/{}/{}", self.version, segment_escape(namespace), self.plural)
         } else {
             format!("{root}{group}{}/{}", self.version, self.plural)
         }
@@ -80,7 +80,7 @@ impl fmt::Display for Resource {
 
 /// A name as one segment of a path. The server decodes a path before it splits it, so `/` is encoded twice: what arrives is a name
 /// that no object can have.
-fn segment_escape(name: &str) -> Cow<'_, str> {
+pub fn segment_escape(name: &str) -> Cow<'_, str> {
     if name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._~:".contains(&byte)) {
         return Cow::Borrowed(name);
     }
@@ -100,6 +100,7 @@ resources! {
     SERVICES = namespaced k8s_openapi::api::core::v1::Service;
     ENDPOINTS = namespaced k8s_openapi::api::core::v1::Endpoints;
     CONFIG_MAPS = namespaced k8s_openapi::api::core::v1::ConfigMap;
+    SECRETS = namespaced k8s_openapi::api::core::v1::Secret;
     EVENTS = namespaced k8s_openapi::api::core::v1::Event;
     SERVICE_ACCOUNTS = namespaced k8s_openapi::api::core::v1::ServiceAccount;
     REPLICATION_CONTROLLERS = namespaced k8s_openapi::api::core::v1::ReplicationController;
@@ -155,6 +156,7 @@ mod tests {
         );
         assert_eq!(NODES.object("", "n/proxy/x"), "/api/v1/nodes/n%252Fproxy%252Fx");
         assert_eq!(PODS.object("a", "?watch=true"), "/api/v1/namespaces/a/pods/%3Fwatch%3Dtrue");
+        assert_eq!(SECRETS.object("a?", "b"), "/api/v1/namespaces/a%3F/secrets/b");
         assert_eq!(PODS.object("a", "x%2Flog"), "/api/v1/namespaces/a/pods/x%25252Flog");
     }
 }

@@ -1,5 +1,6 @@
 //! Where samples come from: the APIs for resource, custom and external metrics.
 
+use coracle_apimachinery::client::resource::segment_escape;
 use coracle_apimachinery::client::{Client, query_escape};
 use coracle_apimachinery::selector;
 use jiff::{SignedDuration, Timestamp};
@@ -115,7 +116,11 @@ impl Metrics {
     /// # Errors
     /// As [`Metrics::resource`].
     pub async fn pods(&self, namespace: &str, selector: &str, metric: &MetricIdentifier) -> Result<Samples, String> {
-        let path = format!("/namespaces/{namespace}/pods/*/{}?labelSelector={}", metric.name, query_escape(selector));
+        let path = format!(
+            "/namespaces/{namespace}/pods/*/{}?labelSelector={}",
+            segment_escape(&metric.name),
+            query_escape(selector)
+        );
         let list = self.custom(&path, metric).await?;
         if list.items.is_empty() {
             return Err("no metrics returned from custom metrics API".to_owned());
@@ -140,8 +145,12 @@ impl Metrics {
     ) -> Result<i64, String> {
         let path = match resource {
             // Whatever name is given: an autoscaler sees only its own namespace.
-            "namespaces" => format!("/namespaces/{namespace}/metrics/{}", metric.name),
-            _ => format!("/namespaces/{namespace}/{resource}/{}/{}", object.name, metric.name),
+            "namespaces" => format!("/namespaces/{namespace}/metrics/{}", segment_escape(&metric.name)),
+            _ => format!(
+                "/namespaces/{namespace}/{resource}/{}/{}",
+                segment_escape(&object.name),
+                segment_escape(&metric.name)
+            ),
         };
         let list = self.custom(&path, metric).await?;
         let first = list.items.first().ok_or("no metrics returned from custom metrics API")?;
@@ -154,7 +163,11 @@ impl Metrics {
     /// As [`Metrics::resource`].
     pub async fn external(&self, namespace: &str, metric: &MetricIdentifier) -> Result<i64, String> {
         let labels = metric.selector.as_ref().map(selector::format).unwrap_or_default();
-        let path = format!("{EXTERNAL}/namespaces/{namespace}/{}?labelSelector={}", metric.name, query_escape(&labels));
+        let path = format!(
+            "{EXTERNAL}/namespaces/{namespace}/{}?labelSelector={}",
+            segment_escape(&metric.name),
+            query_escape(&labels)
+        );
         let list: List<ExternalValue> = self.get("external", &path).await?;
         if list.items.is_empty() {
             return Err("no metrics returned from external metrics API".to_owned());

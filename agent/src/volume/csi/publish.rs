@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::client::Backoff;
+use coracle_apimachinery::client::resource::SECRETS;
 use coracle_apimachinery::client::resource::{NODES, VOLUME_ATTACHMENTS};
 use coracle_apimachinery::volume::attachment_name;
 use k8s_openapi::api::core::v1::{Node, Pod, Secret, SecretReference};
@@ -164,7 +165,7 @@ pub(super) async fn secrets(host: &VolumeHost, reference: Option<&SecretReferenc
     let Some(SecretReference { name: Some(name), namespace: Some(namespace) }) = reference else {
         return Ok(Map::new());
     };
-    let secret: Secret = host.api.get(&format!("/api/v1/namespaces/{namespace}/secrets/{name}")).await?;
+    let secret: Secret = host.api.get(&SECRETS.object(namespace, name)).await?;
     // Never converted lossily: it may be the passphrase of a disk.
     let entries = secret.data.into_iter().flatten().map(|(key, value)| match String::from_utf8(value.0) {
         Ok(text) => Ok((key, text)),
