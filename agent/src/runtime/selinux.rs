@@ -40,6 +40,7 @@ pub fn contexts(wanted: Option<&SelinuxOptions>, privileged: bool) -> RuntimeRes
     let Some(wanted) = wanted.filter(|_| !privileged && is_enabled()) else { return Ok(None) };
     let contexts = apply(&policy(), wanted);
     for context in [&contexts.process, &contexts.files] {
+        check_characters(context)?;
         // The kernel answers whether it is one.
         let checked = fs::File::options().read(true).write(true).open(Path::new(INTERFACE).join("context"));
         checked.and_then(|mut file| file.write_all(format!("{context}\0").as_bytes())).map_err(|error| {
@@ -47,6 +48,14 @@ pub fn contexts(wanted: Option<&SelinuxOptions>, privileged: bool) -> RuntimeRes
         })?;
     }
     Ok(Some(contexts))
+}
+
+/// A context becomes a quoted mount option, and the kernel checks it only up to the first NUL.
+fn check_characters(context: &str) -> RuntimeResult<()> {
+    if context.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-.,:".contains(&byte)) {
+        return Ok(());
+    }
+    Err(RuntimeError::Invalid(format!("SELinux context {context:?}: expected letters, digits and _-.,: only")))
 }
 
 /// What the node's policy has for containers.
@@ -115,5 +124,13 @@ mod tests {
         let wanted = SelinuxOptions { type_: "spc_t".to_owned(), ..SelinuxOptions::default() };
         let found = apply(&contexts_of(""), &wanted);
         assert_eq!((&*found.process, &*found.files), ("system_u:system_r:spc_t:s0", DEFAULTS.files));
+    }
+
+    #[test]
+    fn a_context_cannot_end_its_mount_option() {
+        assert!(check_characters("system_u:object_r:container_file_t:s0-s0:c1,c2.c5").is_ok());
+        for level in ["s0\",upperdir=/etc,x=\"", "s0\0", "s0\n", "s0\\"] {
+            assert!(check_characters(&format!("u:r:t:{level}")).is_err(), "{level:?}");
+        }
     }
 }

@@ -106,6 +106,10 @@ impl UserFiles {
         for id in &context.supplemental_groups {
             groups.push(number(*id, "supplementalGroups")?);
         }
+        // To setresuid(2) and setresgid(2) this value means "unchanged": the process would stay root.
+        if uid == u32::MAX || groups.contains(&u32::MAX) {
+            return Err(RuntimeError::Invalid(format!("the user or group id {} is out of range", u32::MAX)));
+        }
         let mut seen = std::collections::HashSet::new();
         groups.retain(|group| seen.insert(*group));
         let home = entry.map_or("/", |entry| entry.home);
@@ -230,5 +234,17 @@ mod tests {
         assert!(resolve(LinuxContainerSecurityContext::default(), "web:ghost").is_err());
         let context = LinuxContainerSecurityContext { run_as_user: Some(-1), ..Default::default() };
         assert!(resolve(context, "").is_err());
+    }
+
+    #[test]
+    fn the_id_that_would_leave_a_process_root_is_refused_wherever_it_comes_from() {
+        let files = UserFiles {
+            passwd: "user:x:4294967295:1::/:\ngroup:x:7:4294967295::/:\n".into(),
+            group: "largest:x:4294967295:\n".into(),
+        };
+        for user in ["4294967295", "1:4294967295", "user", "group", "7", "1:largest"] {
+            let error = files.resolve(&LinuxContainerSecurityContext::default(), user).unwrap_err();
+            assert!(error.to_string().contains("4294967295 is out of range"), "{user}: {error}");
+        }
     }
 }
