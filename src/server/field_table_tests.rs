@@ -7,7 +7,7 @@ use coracle_schema::{Kind, TypeId};
 const TABLE: &str = "tests/fields.txt";
 const ROOTS: [&str; 3] = ["PodSpec", "ServiceSpec", "PersistentVolumeSource"];
 
-fn read(path: &str) -> Result<String, String> {
+pub(super) fn read(path: &str) -> Result<String, String> {
     std::fs::read_to_string(format!("{}/{path}", env!("CARGO_MANIFEST_DIR")))
         .map_err(|error| format!("{path}: {error}"))
 }
@@ -38,7 +38,7 @@ fn fields(is_closed: impl Fn(&str) -> bool) -> BTreeSet<String> {
 }
 
 /// Whether the test exists. One of this project must also mention the field, in any letter case, somewhere in its file.
-fn check_test(field: &str, test: &str) -> Result<(), String> {
+pub(super) fn check_test(field: &str, test: &str) -> Result<(), String> {
     if let Some(name) = test.strip_prefix("conformance: ") {
         let is_it = |line: &str| line.split_once("] ").is_some_and(|(_, line)| line.starts_with(&format!("{name} [")));
         return read("tests/conformance.txt")?.lines().any(is_it).then_some(()).ok_or(format!("no test {name:?}"));

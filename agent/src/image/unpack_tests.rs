@@ -69,6 +69,12 @@ fn data_that_belongs_to_no_file_has_an_end() {
 }
 
 #[test]
+fn a_file_that_would_fill_the_disk_is_refused_before_it_is_written() {
+    let error = error_of(tar().pax(&[("size", b"1000000000000000000")]).file("f", ""));
+    assert!(error.contains("No space left"), "{error}");
+}
+
+#[test]
 fn owners_modes_times_and_links_are_kept() {
     let layer = tar()
         .folder("./d/", 0o2750)
