@@ -7,6 +7,7 @@
 //! A file that fails is also a finding, until it is corrected or removed.
 
 pub mod document;
+mod message;
 #[cfg(test)]
 mod tests;
 
@@ -26,6 +27,7 @@ use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 
 use self::document::{ObjectRef, Source, parse};
+use self::message::plain_words;
 use super::bootstrap;
 use crate::apiserver::{ApiServer, client};
 use crate::auth::Identity;
@@ -259,32 +261,6 @@ impl Manifests {
 
 fn finding_key(path: &Path) -> String {
     format!("manifest {}", path.display())
-}
-
-/// An error of the API on one line. Upstream's texts for a wrong type print the value, which may be a secret, in Go's notation.
-fn plain_words(message: &str) -> String {
-    const TYPES: [(&str, &str); 6] = [
-        ("expected string, got ", "expected a string; put the value in quotes"),
-        ("expected numeric (int or float), got ", "expected a number without quotes"),
-        ("expected boolean, got ", "expected true or false without quotes"),
-        ("expected any scalar, got ", "expected a single value"),
-        ("expected list, got ", "expected a list"),
-        ("expected map, got ", "expected a mapping"),
-    ];
-    let typed = message.strip_prefix("failed to create typed patch object (").and_then(|rest| rest.split_once("): "));
-    let Some((_, faults)) = typed else { return message.split_whitespace().collect::<Vec<_>>().join(" ") };
-    let mut plain = Vec::new();
-    for fault in faults.lines().map(str::trim).filter(|line| *line != "errors:") {
-        match TYPES.iter().find_map(|(theirs, ours)| Some((fault.split_once(theirs)?.0, ours))) {
-            Some((field, ours)) => {
-                // The value may go on over the following lines.
-                plain.push(format!("{field}{ours}"));
-                break;
-            }
-            None => plain.push(fault.to_owned()),
-        }
-    }
-    plain.join(", ")
 }
 
 /// Name of the ConfigMap for a file; a digest where the letters of the path do not make one.
