@@ -143,7 +143,9 @@ fn a_refused_policy_table_lets_pods_run_without_policies_and_never_fails_open() 
     if !is_root() {
         return;
     }
-    let node = Space::new();
+    let (node, neighbour) = (Space::new(), Space::new());
+    node.wire("wire", &neighbour, "wire".into());
+    node.address("wire", &format!("{NODE}/24"));
     let owner = Owner::of(&node, "inet coracle-0000e005-policy");
     let host = Host::new(node, "0000e005", "me", |_| ());
     host.network.set_pod_cidrs(&["10.42.0.0/24".parse().unwrap()]).unwrap();
