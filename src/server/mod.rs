@@ -212,7 +212,7 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
         Ok(error) = &mut started.failed => Err(error.context("the server cannot start")),
         action = wanted.wait_for(Option::is_some) => action.map(drop).map_err(Into::into),
     };
-    tracing::info!("stopping; pods go on");
+    tracing::info!("stopping; running pods go on");
     started.stop(shutdown).await;
     let action = restart.borrow().clone();
     if let (Ok(()), Some(action)) = (&outcome, action) {

@@ -137,6 +137,12 @@ fn pods_leave_the_reserves_and_the_one_that_outgrows_them_is_evicted() {
     assert_eq!(read(pods_file(&server, "pids", &format!("besteffort/pod{uid}"), "pids.max")), "50");
     assert_eq!(read(format!("/proc/{}/oom_score_adj", container_of(&uid).unwrap()).into()), "1000");
 
+    let mounts = std::fs::read_to_string(format!("/proc/{}/mounts", container_of(&uid).unwrap())).unwrap();
+    let token = mounts.lines().find(|line| line.contains("/serviceaccount ")).unwrap();
+    let release = read("/proc/sys/kernel/osrelease".into());
+    let version: Vec<u32> = release.split(['.', '-']).map_while(|part| part.parse().ok()).collect();
+    assert_eq!(token.contains("noswap"), version >= vec![6, 4], "{token}");
+
     let greedy = script(
         "c",
         "a=x; for i in 1 2 3 4 5; do a=$a$a$a$a$a$a$a$a; done; \

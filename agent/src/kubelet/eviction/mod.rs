@@ -35,9 +35,8 @@ use signals::{Conditions, Observations, Resource, Shortage, Signal, Thresholds};
 
 /// How often the node is measured.
 const INTERVAL: Duration = Duration::from_secs(10);
-/// The same while memory is within [`NEAR`] times its threshold, and the least time between two measurements.
+/// The same while memory is about to run short, and the least time between two measurements.
 const SHORT_INTERVAL: Duration = Duration::from_millis(500);
-const NEAR: u64 = 2;
 /// How long an evicted pod may take to end before the next one goes, and how often that is checked.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(1);
@@ -65,11 +64,15 @@ impl EvictionManager {
         let node = async {
             let mut conditions = Conditions::default();
             let events = self.ceiling.as_ref().and_then(|ceiling| ceiling.events());
+            let mut last = (Observations::new(), Instant::now());
             loop {
                 let observations = self.measure().await;
+                let intervals = INTERVAL.div_duration_f64(last.1.elapsed().max(SHORT_INTERVAL));
+                let is_urgent = self.thresholds.is_memory_nearly_short(&last.0, &observations, intervals);
+                last = (observations.clone(), Instant::now());
                 match self.relieve(&observations, &mut conditions).await {
                     Some(evicted) => self.pause(&[evicted]).await,
-                    None if self.is_near_shortage(&observations) => tokio::time::sleep(SHORT_INTERVAL).await,
+                    None if is_urgent => tokio::time::sleep(SHORT_INTERVAL).await,
                     None => wait_for_limit(events.as_ref()).await,
                 }
             }
@@ -96,16 +99,6 @@ impl EvictionManager {
             observations
         };
         tokio::task::spawn_blocking(read).await.unwrap_or_default()
-    }
-
-    /// Whether memory may run short well before the next regular measurement. A shortage that eviction cannot end is not hurried.
-    fn is_near_shortage(&self, observations: &Observations) -> bool {
-        let is_near = |signal: Signal| {
-            observations.get(&signal).is_some_and(|found| {
-                found.available < self.thresholds.amount(signal, found.capacity).saturating_mul(NEAR)
-            })
-        };
-        (is_near(Signal::Memory) || is_near(Signal::PodsMemory)) && self.thresholds.met(observations).is_empty()
     }
 
     fn active(&self) -> Vec<Published> {

@@ -202,6 +202,19 @@ impl Thresholds {
         observations.iter().filter_map(check).collect()
     }
 
+    /// Whether memory falls below twice its threshold if the change since `before` repeats itself that many `times`. A shortage
+    /// that exists already does not count: one that eviction cannot end would keep the node busy.
+    #[allow(clippy::cast_precision_loss, reason = "an estimate")]
+    pub fn is_memory_nearly_short(&self, before: &Observations, now: &Observations, times: f64) -> bool {
+        let is_near = |signal: Signal| {
+            let Some(&Observation { available, capacity }) = now.get(&signal) else { return false };
+            let decrease = before.get(&signal).map_or(0, |before| before.available.saturating_sub(available));
+            let threshold = self.amount(signal, capacity) as f64;
+            threshold > 0.0 && available as f64 - decrease as f64 * times < 2.0 * threshold
+        };
+        (is_near(Signal::Memory) || is_near(Signal::PodsMemory)) && self.met(now).is_empty()
+    }
+
     /// The threshold of a signal at this capacity; 0 for one that is not watched.
     pub fn amount(&self, signal: Signal, capacity: u64) -> u64 {
         self.0.get(&signal.named_as()).map_or(0, |threshold| threshold.amount(capacity))
@@ -291,6 +304,15 @@ mod tests {
         {
             assert!(bad.parse::<Thresholds>().is_err(), "{bad}");
         }
+    }
+
+    #[test]
+    fn memory_that_is_low_or_falls_fast_is_nearly_short() {
+        let thresholds: Thresholds = "memory.available<100".parse().unwrap();
+        let left = |available| observed(Signal::PodsMemory, available, 10_000);
+        let is_near = |before, now| thresholds.is_memory_nearly_short(&left(before), &left(now), 10.0);
+        assert_eq!([is_near(1000, 990), is_near(500, 1000), is_near(50, 50)], [false; 3]);
+        assert_eq!([is_near(1000, 900), is_near(150, 150)], [true; 2]);
     }
 
     #[test]
