@@ -67,7 +67,8 @@ pub async fn patch(call: &Call<'_>, body: Body) -> Result<Response<Body>, Status
     let change = |old: Option<&Value>| {
         let current = old.map(|old| {
             let mut current = Cow::Borrowed(old);
-            if !codec::is_stored_form(call.resource, call.info.version) || call.resource.definition().is_some() {
+            // A custom resource is in the request's version already.
+            if call.resource.definition().is_none() && !codec::is_stored_form(call.resource, call.info.version) {
                 codec::from_storage(call.resource, call.info.version, current.to_mut());
             }
             current
