@@ -1,0 +1,59 @@
+//! Every row of docs/limits.md has a test: a trial in [`api`], or the test that `elsewhere.txt` names (`ROW | TEST`).
+
+mod api;
+mod client;
+mod latency;
+
+use crate::harness::Server;
+use client::Client;
+use std::collections::BTreeSet;
+use std::path::Path;
+
+const PAGE: &str = include_str!("../../../../docs/limits.md");
+const ELSEWHERE: &str = include_str!("elsewhere.txt");
+/// Memory of the server, in MiB.
+const MEMORY_MAX: usize = 256;
+
+#[test]
+fn each_limit_of_the_api_holds_and_costs_little_memory() {
+    let server = Server::start(&["--disable-agent"]);
+    let admin = Client::administrator(&server);
+    admin.define_nests();
+    for (row, trial) in api::TRIALS {
+        trial(&admin);
+        let peak = admin.peak_memory();
+        println!("{row}: {peak} MiB so far");
+        assert!(peak < MEMORY_MAX, "{row}: the server took {peak} MiB");
+    }
+}
+
+/// Adds the names of the functions in the Rust files below a folder.
+fn collect_functions(folder: &Path, names: &mut BTreeSet<String>) {
+    for path in std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()) {
+        if path.is_dir() && !path.ends_with("target") {
+            collect_functions(&path, names);
+        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            let text = std::fs::read_to_string(&path).unwrap();
+            names.extend(text.split("fn ").filter_map(|rest| Some(rest.split_once("()")?.0.to_owned())));
+        }
+    }
+}
+
+#[test]
+fn each_documented_limit_has_a_test() {
+    let cells = PAGE.lines().filter_map(|line| line.strip_prefix("| ")?.split(" | ").next());
+    let mut documented: Vec<&str> = cells.filter(|cell| !matches!(*cell, "limit" | "---")).collect();
+    let elsewhere: Vec<(&str, &str)> = ELSEWHERE.lines().map(|line| line.split_once(" | ").unwrap()).collect();
+    let mut tested: Vec<&str> = elsewhere.iter().map(|(row, _)| *row).collect();
+    tested.extend(api::TRIALS.iter().map(|(row, _)| *row));
+    documented.sort_unstable();
+    tested.sort_unstable();
+    assert_eq!(documented, tested, "the rows of docs/limits.md, and those that have a test");
+
+    let mut functions = BTreeSet::new();
+    for folder in ["src", "agent", "raft", "store", "tests"] {
+        collect_functions(&Path::new(env!("CARGO_MANIFEST_DIR")).join(folder), &mut functions);
+    }
+    let missing: Vec<_> = elsewhere.iter().filter(|(_, test)| !functions.contains(*test)).collect();
+    assert!(missing.is_empty(), "no such tests: {missing:?}");
+}
