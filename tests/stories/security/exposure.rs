@@ -129,7 +129,7 @@ fn only_a_registry_on_the_node_leads_to_the_nodes_own_address() {
             let mut pull = host.command(binary());
             pull.env_clear().env("PATH", std::env::var_os("PATH").unwrap());
             pull.args(["images", "pull", &format!("{registry}/app:1"), "--private-registry"]).arg(&config);
-            let output = pull.arg("--data-dir").arg(dir.path().join("data")).output().unwrap();
+            let output = pull.arg("--data-dir").arg(dir.path()).output().unwrap();
             let error = String::from_utf8_lossy(&output.stderr);
             assert_eq!(service.try_iter().count() > 0, is_followed, "{registry}: {error}");
             assert_eq!(error.contains("belongs to this machine"), !is_followed, "{registry}: {error}");
