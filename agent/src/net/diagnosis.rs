@@ -76,6 +76,8 @@ pub struct Failure {
 #[derive(Debug, Serialize, Deserialize)]
 struct Setup {
     pid: u32,
+    /// See [`own_namespace`].
+    namespace: Option<PathBuf>,
     instance_id: String,
     node_name: String,
     cluster_cidrs: Vec<String>,
@@ -91,6 +93,7 @@ struct Setup {
 pub(super) fn publish(config: &NetworkConfig, has_proxy: bool, mtu: u32) -> Result<(), NetworkError> {
     let setup = Setup {
         pid: std::process::id(),
+        namespace: own_namespace(),
         instance_id: config.instance_id.clone(),
         node_name: config.node_name.clone(),
         cluster_cidrs: config.cluster_cidrs.iter().map(ToString::to_string).collect(),
@@ -115,6 +118,11 @@ pub fn run(agent_dir: &Path, pid: u32) -> Vec<Failure> {
             File::open(&path)
                 .and_then(|file| enter(&file))
                 .map_err(|source| NetworkError::Namespace { path, source })?;
+        }
+        // The pid of a node in a container is another process out here, whose network must stay untouched.
+        if own_namespace() != setup.namespace {
+            let source = io::Error::other("the node runs in another pid namespace: run this command there");
+            return Err(NetworkError::Kernel { step: "find the node's network namespace".into(), source });
         }
         shared(&agent_dir.join(LOCK_FILE), || {
             let failures = setup.probe(agent_dir)?;
@@ -352,6 +360,11 @@ impl Drop for ProbePod {
         // The end of the namespace removes the link too, but only some time later.
         let _ = Socket::route().map(|mut socket| attach::remove(&mut socket, &self.link.name));
     }
+}
+
+/// Identifies the network namespace of the calling thread.
+fn own_namespace() -> Option<PathBuf> {
+    std::fs::read_link("/proc/thread-self/ns/net").ok()
 }
 
 fn enter(namespace: &File) -> io::Result<()> {

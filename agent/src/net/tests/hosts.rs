@@ -16,7 +16,8 @@ impl Host {
 
     /// The harness runs no DNS responder. The network counts as started long ago.
     fn diagnose(&self, has_proxy: bool) -> Vec<Failure> {
-        diagnosis::publish(&NetworkConfig { cluster_dns: Vec::new(), ..self.config.clone() }, has_proxy, 1450).unwrap();
+        let config = NetworkConfig { cluster_dns: Vec::new(), ..self.config.clone() };
+        self.node.run(move || diagnosis::publish(&config, has_proxy, 1450).unwrap());
         let folder = self.config.agent_dir.clone();
         std::fs::File::open(folder.join("probes.json")).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
         self.node.run(move || diagnosis::run(&folder, std::process::id()))
@@ -215,6 +216,9 @@ fn probes_name_the_rules_that_a_native_firewall_needs_and_leave_nothing() {
     world.await_policies();
     let before = world.node.command("ip link");
     assert_eq!(world.diagnose(true), []);
+    let folder = world.config.agent_dir.clone();
+    let elsewhere = world.client.run(move || diagnosis::run(&folder, std::process::id()));
+    assert!(elsewhere[0].what.contains("cannot find the node's network namespace"), "{elsewhere:?}");
     world.node.command("nft add table inet own");
     for hook in ["input", "forward"] {
         world
