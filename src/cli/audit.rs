@@ -206,7 +206,9 @@ mod tests {
         let flags = [format!("--audit-policy-file={policy}"), format!("--audit-webhook-config-file={webhook}")];
         let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
         let text = parse(&[&flags[..], &["--audit-webhook-batch-max-wait=soon"]].concat()).unwrap_err().to_string();
-        for part in [&policy, "line 4", "`Metadata`", &webhook, "certificate-authority", "\"soon\"", "\"1m30s\""] {
+        for part in
+            [&policy, "line 4", "one of None, Metadata", &webhook, "certificate-authority", "\"soon\"", "\"1m30s\""]
+        {
             assert!(text.contains(part), "{part} is missing in: {text}");
         }
     }
