@@ -6,9 +6,10 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use openraft::async_runtime::WatchReceiver;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::leadership::Contacts;
@@ -26,13 +27,20 @@ pub(crate) struct Majority {
     pub contacts: Arc<Contacts>,
     pub leads: watch::Receiver<bool>,
     pub sole: Arc<AtomicBool>,
-    pub lost: AtomicBool,
+    /// When it was found to be lost.
+    pub lost: Mutex<Option<Instant>>,
 }
 
 impl Majority {
     /// False once no majority has been seen for [`LOSS_TIMEOUT`].
     pub fn holds(&self) -> bool {
-        !self.lost.load(Ordering::Relaxed) || self.is_evident()
+        self.lost_for().is_none()
+    }
+
+    /// For how long [`Majority::holds`] has been false.
+    pub fn lost_for(&self) -> Option<Duration> {
+        let since = *self.lost.lock();
+        since.filter(|_| !self.is_evident()).map(|since| since.elapsed())
     }
 
     /// Probes until a majority responds or counts as lost.
@@ -61,9 +69,9 @@ impl Majority {
             }
             if tokio::time::timeout(LOSS_TIMEOUT, self.seen()).await.is_err() {
                 tracing::warn!("no majority of the servers is reachable");
-                self.lost.store(true, Ordering::Relaxed);
+                *self.lost.lock() = Some(Instant::now());
                 self.seen().await;
-                self.lost.store(false, Ordering::Relaxed);
+                *self.lost.lock() = None;
                 tracing::info!("a majority of the servers is reachable");
             }
             tokio::time::sleep(CHECK_INTERVAL).await;

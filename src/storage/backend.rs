@@ -8,14 +8,20 @@ use futures::future::BoxFuture;
 use std::sync::Arc;
 use std::time::Instant;
 
+/// Requests wait for a leader until the majority has been lost for this long; then they fail at once.
+const OUTAGE_GRACE: std::time::Duration = std::time::Duration::from_secs(5);
+
 /// Why the log did not take a command.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
     /// No leader confirmed the request in time: nothing was written.
-    #[error(
-        "the server is currently unable to handle the request: it has no contact with a leader, which needs a majority of the servers (see `coracle status`)"
-    )]
+    #[error("the server is currently unable to handle the request: it has no contact with a leader")]
     NoLeader,
+    /// The same for so long that waiting is pointless.
+    #[error(
+        "the server is currently unable to handle the request: it reaches no majority of the servers (see `coracle status`)"
+    )]
+    NoMajority,
     /// This server is shutting down: nothing was written.
     #[error("the server is currently unable to handle the request")]
     Unavailable(#[source] Box<dyn std::error::Error + Send + Sync>),
@@ -45,7 +51,7 @@ pub struct StoreHandle {
 impl From<LogError> for Status {
     fn from(error: LogError) -> Status {
         match error {
-            LogError::NoLeader => Status::unavailable(error.to_string()),
+            LogError::NoLeader | LogError::NoMajority => Status::unavailable(error.to_string()),
             LogError::Unavailable(ref cause) => Status::unavailable(format!("{error}: {cause}")),
             LogError::Unknown(_) => Status::timeout("request did not complete within the allotted timeout", 1),
             LogError::Refused(source) => Status::internal(source),
@@ -137,13 +143,23 @@ impl StoreHandle {
     }
 }
 
+fn check_majority(node: &coracle_raft::Node) -> Result<(), LogError> {
+    if node.majority_lost_for().is_some_and(|lost| lost > OUTAGE_GRACE) { Err(LogError::NoMajority) } else { Ok(()) }
+}
+
 impl Log for coracle_raft::Node {
     fn propose(&self, command: Command) -> BoxFuture<'_, Result<Response, LogError>> {
-        Box::pin(async move { coracle_raft::Node::propose(self, command).await.map_err(LogError::from) })
+        Box::pin(async move {
+            check_majority(self)?;
+            coracle_raft::Node::propose(self, command).await.map_err(LogError::from)
+        })
     }
 
     fn read_barrier(&self) -> BoxFuture<'_, Result<u64, LogError>> {
-        Box::pin(async move { coracle_raft::Node::read_barrier(self).await.map_err(LogError::from) })
+        Box::pin(async move {
+            check_majority(self)?;
+            coracle_raft::Node::read_barrier(self).await.map_err(LogError::from)
+        })
     }
 }
 

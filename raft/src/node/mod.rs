@@ -177,6 +177,11 @@ impl Node {
         self.inner.majority.holds()
     }
 
+    /// For how long [`Node::has_majority`] has been false.
+    pub fn majority_lost_for(&self) -> Option<Duration> {
+        self.inner.majority.lost_for()
+    }
+
     /// Has a leader confirm its majority now. Waits out an election; false at once when the majority is known to be lost.
     pub async fn confirm_majority(&self) -> bool {
         self.inner.majority.confirm().await

@@ -151,7 +151,7 @@ impl Node {
             contacts: contacts.clone(),
             leads: leads_watch.clone(),
             sole: sole.clone(),
-            lost: false.into(),
+            lost: Mutex::default(),
         });
         tasks.spawn(majority.clone().run());
         let (reads, read) = Reads::new(rounds);
