@@ -8,6 +8,9 @@ use coracle_agent::net::diagnosis::{self, Target};
 use coracle_agent::servers::channel::Channel;
 use coracle_agent::servers::resolve::Resolver;
 use coracle_agent::servers::{Dialer, NodeIdentity, ServerList};
+use http::StatusCode;
+use rustls_pki_types::pem::PemObject;
+use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use serde::Serialize;
 
 use super::certificate;
@@ -16,6 +19,9 @@ use crate::lock::DataDirLock;
 use crate::server::admin::certificates::CertificateView;
 use crate::server::admin::status::Problem;
 use crate::server::explain;
+
+/// The health of a server that responds with 401.
+const REFUSES: &str = "refuses this node's certificate";
 
 /// What is known of an agent.
 #[derive(Debug, Serialize)]
@@ -75,17 +81,18 @@ pub fn run(data_dir: &Path, output: Output) -> anyhow::Result<ExitCode> {
 async fn servers(agent_dir: &Path) -> anyhow::Result<Vec<ServerView>> {
     let roots = Credentials::new(agent_dir.to_owned()).roots()?;
     let resolver = Resolver::new("/etc/resolv.conf".into());
-    let dialer = Dialer::new(&roots, NodeIdentity::default(), resolver)?;
+    let dialer = Dialer::new(&roots, identity(agent_dir), resolver)?;
     let ask = |address: String| {
         let dialer = dialer.clone();
         async move {
             let answer = match Channel::open(&dialer, &address).await {
-                Ok(channel) => channel.is_ready().await,
+                Ok(channel) => channel.readiness().await,
                 Err(error) => Err(error),
             };
             let (ready, health) = match answer {
-                Ok(true) => (true, "ready".to_owned()),
-                Ok(false) => (false, "not ready".to_owned()),
+                Ok(StatusCode::OK) => (true, "ready".to_owned()),
+                Ok(StatusCode::UNAUTHORIZED) => (false, REFUSES.to_owned()),
+                Ok(_) => (false, "not ready".to_owned()),
                 Err(error) => (false, explain(&error)),
             };
             ServerView { address, ready, health }
@@ -95,6 +102,16 @@ async fn servers(agent_dir: &Path) -> anyhow::Result<Vec<ServerView>> {
     Ok(futures::future::join_all(known.into_iter().map(ask)).await)
 }
 
+/// The node's certificate, if it has one that can be used.
+fn identity(agent_dir: &Path) -> NodeIdentity {
+    let (identity, pem) = (NodeIdentity::default(), std::fs::read(agent_dir.join("client.pem")).unwrap_or_default());
+    if let Ok(key) = PrivateKeyDer::from_pem_slice(&pem) {
+        // Without it the servers are probed anonymously.
+        let _ = identity.set(CertificateDer::pem_slice_iter(&pem).flatten().collect(), &key);
+    }
+    identity
+}
+
 fn problems(view: &AgentView) -> Vec<Problem> {
     let mut problems = Vec::new();
     let mut add =
@@ -102,14 +119,19 @@ fn problems(view: &AgentView) -> Vec<Problem> {
     if view.pid.is_none() {
         add("the agent is not running; its pods go on", "start it");
     }
+    let is_refused = view.servers.iter().any(|server| server.health == REFUSES);
     match &view.certificate {
         None => add("this machine has no certificate", "start the agent with --server and --token"),
         Some(node) if node.state == "expired" => {
             add("the node's certificate has ended", "start the agent with --token to have it admitted again");
         }
+        Some(_) if is_refused => add(
+            "the servers refuse this node's certificate: the node was revoked, or the clocks differ by days",
+            "check the clocks; a revoked machine joins again after `coracle uninstall`, with a valid --token",
+        ),
         Some(_) => {}
     }
-    if !view.servers.iter().any(|server| server.ready) {
+    if !is_refused && !view.servers.iter().any(|server| server.ready) {
         let port =
             view.servers.iter().find_map(|server| server.address.rsplit_once(':')).map_or("6443", |(_, port)| port);
         let remedy = format!(

@@ -136,10 +136,18 @@ impl Channel {
     /// # Errors
     /// No answer at all.
     pub async fn is_ready(&self) -> Result<bool, ChannelError> {
+        Ok(self.readiness().await? == StatusCode::OK)
+    }
+
+    /// The status of `/readyz`: 401 when the server refuses this node's certificate.
+    ///
+    /// # Errors
+    /// No response at all.
+    pub async fn readiness(&self) -> Result<StatusCode, ChannelError> {
         let mut request = Request::new(Full::default());
         *request.uri_mut() = http::Uri::from_static("/readyz");
         let answer = tokio::time::timeout(READY_TIMEOUT, self.send(request)).await;
         let answer = answer.map_err(|_| ChannelError::Timeout)?.map_err(|(error, _)| ChannelError::Http(error))?;
-        Ok(answer.status() == StatusCode::OK)
+        Ok(answer.status())
     }
 }
