@@ -8,7 +8,7 @@
 //! - `hosts`: machines on it, and what runs there
 //! - `disks`: disks that stall, fail and lose power
 //! - `client`, `load`, `history`: clients, their responses, and whether that can be
-//! - `form`, `kill`, `partition`, `disk`, `address`, `agents`, `watch`, `families`, `load_balancer`, `network_policy`, `settings`: the stories
+//! - `form`, `kill`, `partition`, `disk`, `address`, `agents`, `watch`, `families`, `load_balancer`, `network_policy`, `settings`, `operations`: the stories
 
 mod client;
 mod disks;
@@ -25,6 +25,7 @@ mod form;
 mod kill;
 mod load_balancer;
 mod network_policy;
+mod operations;
 mod partition;
 mod settings;
 mod storage;
