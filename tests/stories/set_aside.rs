@@ -1,5 +1,6 @@
 //! An object that ends the server twice is set aside.
 
+use std::path::PathBuf;
 use std::process::Command;
 
 use crate::assert_eventually;
@@ -21,6 +22,16 @@ fn abort_while_stuck(server: &mut Server) {
     server.start_again();
 }
 
+/// A FIFO. Dropping it releases its reader, without which the server could not end.
+struct Fifo(PathBuf);
+
+impl Drop for Fifo {
+    fn drop(&mut self) {
+        let _writer = std::fs::File::options().read(true).write(true).open(&self.0);
+        let _ = std::fs::remove_file(&self.0);
+    }
+}
+
 fn pod(name: &str) -> String {
     format!(
         "{{apiVersion: v1, kind: Pod, metadata: {{name: {name}}}, spec: {{terminationGracePeriodSeconds: 1, \
@@ -39,6 +50,7 @@ fn a_pod_that_ends_the_server_twice_is_set_aside_and_can_be_deleted() {
     let fifo = message.with_extension("fifo");
     run(Command::new("mkfifo").arg(&fifo));
     std::fs::rename(fifo, &message).unwrap();
+    let fifo = Fifo(message);
     crate::harness::kill9(crate::harness::container_of(&uid).unwrap());
 
     abort_while_stuck(&mut server);
@@ -53,7 +65,7 @@ fn a_pod_that_ends_the_server_twice_is_set_aside_and_can_be_deleted() {
     });
     assert_eq!(server.log().matches(" aside: ").count(), 1, "{}", server.log());
 
-    std::fs::remove_file(&message).unwrap();
+    drop(fifo);
     server.kubectl(&["delete", "pod", "stuck", "--timeout=60s"]);
     assert_eventually!(60, "the finding is gone", {
         let status = server.coracle(&["status"]);

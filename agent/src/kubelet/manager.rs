@@ -192,6 +192,7 @@ impl Manager {
         if self.tombstones.contains(&uid) {
             return;
         }
+        set_aside::announce(&self.context, &pod);
         let waiting = self.resizes.iter().position(|other| containers::uid(other) == uid);
         if let Some(allocated) = self.allocated(&pod).filter(|allocated| resize::is_resize(&pod, allocated)) {
             if !self.workers.contains_key(&uid) {
@@ -349,6 +350,7 @@ impl Manager {
             Worker::new(self.context.clone(), self.statuses.clone(), wanted, has_room, self.shutdown.clone());
         let finished = self.finished.0.clone();
         let name = uid.clone();
+        set_aside::announce(&self.context, &handle.wanted.borrow().pod);
         let run = set_aside::drive(&handle.wanted.borrow().pod, worker.run(admission));
         self.tasks.spawn(async move {
             run.await;

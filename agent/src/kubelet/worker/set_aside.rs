@@ -30,6 +30,13 @@ pub fn holds(context: &Context, pod: &Pod) -> bool {
     true
 }
 
+/// Records the version of a suspect. It has to precede the work on that version, whose mark names it.
+pub fn announce(context: &Context, pod: &Pod) {
+    if pod.metadata.deletion_timestamp.is_none() {
+        holds(context, pod);
+    }
+}
+
 /// Marks the pod while `call` executes.
 pub fn run<T>(pod: &Pod, call: impl FnOnce() -> T) -> T {
     work(&key(pod)).run(call)
@@ -73,9 +80,6 @@ impl Worker {
         let mut wanted = self.wanted.borrow_and_update().clone();
         if self.is_stripped {
             wanted.pod = Arc::new(limits::stripped(&wanted.pod));
-        } else {
-            // A suspect is judged by its latest version.
-            holds(&self.context, &wanted.pod);
         }
         wanted
     }
