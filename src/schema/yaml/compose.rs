@@ -146,9 +146,37 @@ pub(super) fn read<T: Tree>(text: &str, extent: Extent) -> Result<Stream<T>, Fau
             Fault::new(line, format!("found more than {MAX_TAG_DIRECTIVES} %TAG directives")).with_upstream_line()
         );
     }
+    // The parser panics on a comma directly behind a tag, as in `[!a, b]`. Only it can tell a tag from other text, so a copy in
+    // which such commas stand apart goes first.
+    if let Some(spaced) = space_before_commas(text) {
+        compose::<T>(&spaced, extent, true).map_err(|fault| Fault { offset: None, ..fault })?;
+    }
+    compose(text, extent, false)
+}
+
+/// The text with a space before each comma that may end a tag; none when there is no such comma.
+fn space_before_commas(text: &str) -> Option<String> {
+    let (mut spaced, mut copied, mut in_tag, mut in_brackets) = (String::new(), 0, false, false);
+    for (at, byte) in text.bytes().enumerate() {
+        match byte {
+            b'!' => (in_tag, in_brackets) = (true, text[at..].starts_with("!<")),
+            b'>' => in_brackets = false,
+            b' ' | b'\t' | b'\n' | b'"' => in_tag = false,
+            // `!<tag:yaml.org,2002:str>` has a comma of its own.
+            b',' if in_tag && !in_brackets => {
+                spaced.extend([&text[copied..at], " "]);
+                (copied, in_tag) = (at, false);
+            }
+            _ => {}
+        }
+    }
+    (copied > 0).then(|| spaced + &text[copied..])
+}
+
+fn compose<T: Tree>(text: &str, extent: Extent, refuses_bare_tags: bool) -> Result<Stream<T>, Fault> {
     let (mut text, mut reparsed) = (std::borrow::Cow::Borrowed(text), 0);
     loop {
-        let result = Composer::new(&text).stream(extent);
+        let result = Composer::new(&text, refuses_bare_tags).stream(extent);
         let fault = result.as_ref().err().filter(|fault| fault.problem == "found unknown escape character");
         reparsed += text.len();
         // go-yaml takes `\'` between double quotes, which is not YAML.
@@ -204,6 +232,8 @@ struct Pair<T> {
 
 struct Composer<'a, T> {
     text: &'a str,
+    /// Whether a tag without a value is a fault.
+    refuses_bare_tags: bool,
     parser: Parser<BufReader<Chain<&'a [u8], &'static [u8]>>>,
     /// The line of the last event.
     line: usize,
@@ -218,7 +248,7 @@ struct Composer<'a, T> {
 }
 
 impl<'a, T: Tree> Composer<'a, T> {
-    fn new(text: &'a str) -> Self {
+    fn new(text: &'a str, refuses_bare_tags: bool) -> Self {
         let mut parser = Parser::new();
         let end = if text.ends_with('\n') { "" } else { FINAL_BREAK };
         parser.set_encoding(Encoding::Utf8);
@@ -227,6 +257,7 @@ impl<'a, T: Tree> Composer<'a, T> {
         let values = text.len().saturating_mul(ALIASED_VALUES_PER_BYTE).min(ALIASED_VALUES);
         Self {
             text,
+            refuses_bare_tags,
             parser,
             line: 1,
             anchors: HashMap::new(),
@@ -238,9 +269,9 @@ impl<'a, T: Tree> Composer<'a, T> {
     }
 
     fn next(&mut self) -> Result<Event, Fault> {
-        // The parser panics on a comma directly behind a tag, as in `[!a, b]`. It is not used again after a fault.
+        // The known panics of the parser are avoided; another must not end a task. It is not used again after a fault.
         let parsed = catch_unwind(AssertUnwindSafe(|| self.parser.parse()));
-        let parsed = parsed.map_err(|_| Fault::new(self.line, "did not find expected whitespace or line break"))?;
+        let parsed = parsed.map_err(|_| Fault::new(self.line, "unknown problem parsing YAML content"))?;
         let event = parsed.map_err(|error| Fault::of_parser(&error, self.text))?;
         self.line = event.start_mark.line as usize + 1;
         Ok(event)
@@ -275,6 +306,12 @@ impl<'a, T: Tree> Composer<'a, T> {
             EventData::Scalar { anchor, tag, mut value, style, .. } => {
                 if event.end_mark.index as usize > self.text.len() && value.ends_with(FINAL_BREAK) {
                     value.pop();
+                }
+                if self.refuses_bare_tags && tag.is_some() && value.is_empty() && style == ScalarStyle::Plain {
+                    return Err(Fault::new(
+                        line,
+                        "found a tag without a value; put a value that begins with ! in quotes",
+                    ));
                 }
                 self.charge_tag(tag.as_deref())?;
                 (anchor, self.scalar(value, style, tag.as_deref())?)

@@ -32,6 +32,12 @@ fn documents_mean_what_they_mean_upstream() {
 }
 
 #[test]
+fn text_that_resembles_a_tag_before_a_comma_keeps_its_value() {
+    let read = to_json(b"- ['a!',b!,!<tag:yaml.org,2002:str> 1]\n- f(!c, d) # !e,\n");
+    assert_eq!(read, Ok((json!([["a!", "b!", "1"], "f(!c, d)"]), None)));
+}
+
+#[test]
 fn a_body_may_be_in_any_saved_form() {
     for document in ["a: no\nb: |\n  é\n", "{\"a\": false,\n\"b\": \"é\\n\"}\n"] {
         for (form, bytes) in text::saved_forms(document) {
@@ -87,7 +93,7 @@ fn syntax_errors_have_the_true_line_and_a_remedy() {
         ("a: 1\nb: *c\n", 2, "begins with * in quotes"),
         ("a: 1\nb: @c\n", 2, "put the value in quotes"),
         ("a: 1\nb: [fd00::, c]\n", 2, "put the value in quotes"),
-        ("a: 1\nb: [!c, d]\n", 2, "whitespace"),
+        ("a: 1\nb: [!c, d]\n", 2, "begins with ! in quotes"),
         ("a: 1\nb: \u{1b}[0m\n", 2, "control characters"),
     ] {
         let error = parse(text).unwrap_err().to_string();
@@ -171,10 +177,10 @@ fn depth_and_collections_are_bounded_also_through_aliases() {
     let aliased = format!("- &a {}\n- {}", nested(100, ""), nested(100, "*a"));
     assert_eq!(to_json(aliased.as_bytes()).unwrap_err(), "yaml: line 2: exceeded max depth of 127");
     let lists =
-        |count: usize| format!("- &a [[1], [1]]\n{}{}", "- *a\n".repeat(33_000), "- [1]\n".repeat(count - 99_004));
+        |count: usize| format!("- &a [[1], [1]]\n{}{}", "- *a\n".repeat(21_000), "- [1]\n".repeat(count - 63_004));
     assert!(to_json(lists(MAX_COLLECTIONS).as_bytes()).is_ok());
     assert!(
-        to_json(lists(MAX_COLLECTIONS + 1).as_bytes()).unwrap_err().contains("more than 100000 mappings and lists")
+        to_json(lists(MAX_COLLECTIONS + 1).as_bytes()).unwrap_err().contains("more than 65536 mappings and lists")
     );
 }
 
