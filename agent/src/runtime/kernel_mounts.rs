@@ -5,7 +5,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use nix::mount::{MsFlags, mount};
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -43,22 +43,23 @@ impl KernelMounts {
     }
 
     /// Mounts what libcontainer fills with devices and terminals, in a mount namespace that only the container inherits.
+    /// It also gets the node's processes at `/proc`, where it lists its descriptors on kernels before 5.11.
     pub(super) fn mount_outside(&self) -> Result<(), String> {
         let none = None::<&str>;
         unshare(CloneFlags::CLONE_NEWNS)
             .and_then(|()| mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_SLAVE, none))
             .map_err(|errno| format!("separate mounts: {}", errno.desc()))?;
-        self.mount_all(&self.rootfs, true)
+        self.mount_all(&self.rootfs, |one| one.holds_devices() || one.kind == "proc")
     }
 
     /// Mounts the file systems that show the namespaces of the calling process. No volume may be attached yet.
     pub(super) fn mount_inside(&self) -> Result<(), String> {
-        self.mount_all(Path::new("/"), false)
+        umount2("/proc", MntFlags::MNT_DETACH).map_err(|errno| format!("remove the node's /proc: {}", errno.desc()))?;
+        self.mount_all(Path::new("/"), |one| !one.holds_devices())
     }
 
-    fn mount_all(&self, root: &Path, outside: bool) -> Result<(), String> {
-        let is_outside = |one: &KernelMount| one.destination == Path::new("/dev") || one.kind == "devpts";
-        self.mounts.iter().filter(|one| is_outside(one) == outside).try_for_each(|one| {
+    fn mount_all(&self, root: &Path, chosen: impl Fn(&KernelMount) -> bool) -> Result<(), String> {
+        self.mounts.iter().filter(|one| chosen(one)).try_for_each(|one| {
             one.mount(root, self.label.as_deref())
                 .map_err(|error| format!("mount {} at {}: {error}", one.kind, one.destination.display()))
         })
@@ -66,6 +67,10 @@ impl KernelMounts {
 }
 
 impl KernelMount {
+    fn holds_devices(&self) -> bool {
+        self.destination == Path::new("/dev") || self.kind == "devpts"
+    }
+
     fn mount(&self, root: &Path, label: Option<&str>) -> io::Result<()> {
         // Only the image has written to this root, so a path that is free of links stays so.
         let (_, path) = mount_point::create(&mount_point::open(root)?, &self.destination, Kind::Folder)?;

@@ -117,7 +117,7 @@ fn points() -> Result<Vec<PathBuf>, VolumeError> {
 }
 
 /// Mount points of proc_pid_mountinfo(5): the fifth field. They need not be UTF-8.
-fn parse(table: &[u8]) -> Vec<PathBuf> {
+pub(crate) fn parse(table: &[u8]) -> Vec<PathBuf> {
     let lines = table.split(|byte| *byte == b'\n');
     lines.filter_map(|line| line.split(|byte| *byte == b' ').nth(4)).map(unescape).collect()
 }

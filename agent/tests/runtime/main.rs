@@ -37,6 +37,11 @@ fn hide_calls_after_5_10() {
         step(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0),
         step(libc::BPF_JMP | libc::BPF_JGE | libc::BPF_K, 1, libc::SYS_epoll_pwait2 as u32),
         step(libc::BPF_RET, 0, libc::SECCOMP_RET_ERRNO | libc::ENOSYS as u32),
+        // The flags of close_range, its third argument, had no `CLOSE_RANGE_CLOEXEC` yet.
+        step(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, 3, libc::SYS_close_range as u32),
+        step(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 32),
+        step(libc::BPF_JMP | libc::BPF_JSET | libc::BPF_K, 1, libc::CLOSE_RANGE_CLOEXEC),
+        step(libc::BPF_RET, 0, libc::SECCOMP_RET_ERRNO | libc::EINVAL as u32),
         step(libc::BPF_RET, 0, libc::SECCOMP_RET_ALLOW),
     ];
     let filter = libc::sock_fprog { len: steps.len() as u16, filter: steps.as_mut_ptr() };
