@@ -373,7 +373,7 @@ write_unit() {
 	write_if_changed "$UNIT" 0644 <<-UNIT
 	[Unit]
 	Description=Coracle: Kubernetes you can carry
-	After=network-online.target
+	After=network-online.target remote-fs.target
 	Wants=network-online.target $SERVICE-pods.service
 	RequiresMountsFor=$(quote "$DATA_DIR" | sed 's/%/%%/g')
 
@@ -384,6 +384,8 @@ write_unit() {
 	# Containers live on while the process is restarted.
 	KillMode=process
 	Delegate=yes
+	# Pods that take all memory must not push the API out of it.
+	MemoryMin=64M
 	LimitNOFILE=1048576
 	TasksMax=infinity
 	TimeoutStopSec=20
