@@ -131,17 +131,6 @@ impl NodeSync {
         self.context.config.findings.set("registration", refusal);
     }
 
-    /// Keeps the findings in the Node's annotation, which `held` is the current value of.
-    async fn publish_findings(&self, held: Option<&String>) -> Result<(), ApiError> {
-        let list = self.context.config.findings.list();
-        let wanted = (!list.is_empty()).then(|| serde_json::to_string(&list)).transpose().map_err(ApiError::Json)?;
-        if wanted.as_ref() != held {
-            let body = json!({"metadata": {"annotations": {findings::ANNOTATION: wanted}}});
-            let _: IgnoredAny = self.context.api.patch(&self.path(), PatchKind::Merge, &body).await?;
-        }
-        Ok(())
-    }
-
     fn path(&self) -> String {
         format!("/api/v1/nodes/{}", self.context.config.node_name)
     }
@@ -196,16 +185,18 @@ impl NodeSync {
         }
         // The node life cycle controller sets conditions to Unknown while no lease arrives: only the API knows.
         let held: Node = self.context.api.get(&self.path()).await?;
-        self.uid = held.metadata.uid.unwrap_or_default();
+        self.uid = held.metadata.uid.clone().unwrap_or_default();
         self.context.volumes.csi.set_node_uid(&self.uid);
-        self.status = held.status.unwrap_or_default();
+        self.status = held.status.clone().unwrap_or_default();
         let wanted = self.wanted().await.status.unwrap_or_default();
         let due = age(self.written_at).is_none_or(|age| age >= STATUS_PERIOD);
         if due || !node::says(&self.status, &wanted) {
             self.write(wanted).await?;
             self.written_at = Some(now);
         }
-        self.publish_findings(held.metadata.annotations.as_ref().and_then(|all| all.get(findings::ANNOTATION))).await
+        let found = &self.context.config.findings;
+        found.set_node_ready(is_true(&self.status.conditions, "Ready"));
+        findings::publish(&self.context.api, &self.path(), found, Some(&held)).await
     }
 
     async fn write(&mut self, wanted: NodeStatus) -> Result<(), ApiError> {
