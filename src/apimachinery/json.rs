@@ -10,7 +10,8 @@ pub const DECODER_DEPTH: usize = 127;
 /// Levels that [`from_slice`] decodes; it reads what lies deeper as `null`, so that no recursion over a value exhausts the stack.
 pub const READ_DEPTH: usize = 256;
 /// Non-empty objects and lists in a request or a stored object. Each takes up to 640 bytes when decoded, but as few as two in JSON.
-pub const CONTAINERS_MAX: usize = 100_000;
+/// A patch holds about four copies; the largest object that can be stored has room for this many of 24 bytes.
+pub const CONTAINERS_MAX: usize = 65_536;
 
 /// What a document is made of.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -117,7 +118,7 @@ mod tests {
     fn embedded_documents_have_the_limit_of_requests() {
         let read = |lists: usize| from_embedded::<Value>(&format!("[{}0]", "[0],".repeat(lists - 1)));
         assert!(read(CONTAINERS_MAX).is_ok());
-        assert!(read(CONTAINERS_MAX + 1).unwrap_err().to_string().contains("more than 100000"));
+        assert!(read(CONTAINERS_MAX + 1).unwrap_err().to_string().contains("more than 65536"));
     }
 
     #[test]

@@ -106,9 +106,9 @@ fn containers(admin: &Client) {
         let spec = json!({"l": vec![json!({"a": 0}); count]});
         json!({"apiVersion": "example.com/v1", "kind": "Nest", "metadata": {"name": "many"}, "spec": spec})
     };
-    let room = 100_001 - Shape::of(admin.dry_run(NESTS, &of(1)).accepted().text.as_bytes()).containers;
-    admin.post(NESTS, &of(room + 1)).refused(413, "100001 non-empty objects and lists, limit is 100000");
-    admin.post(NESTS, &of(380_000)).refused(413, "limit is 100000");
+    let room = 65_537 - Shape::of(admin.dry_run(NESTS, &of(1)).accepted().text.as_bytes()).containers;
+    admin.post(NESTS, &of(room + 1)).refused(413, "65537 non-empty objects and lists, limit is 65536");
+    admin.post(NESTS, &of(380_000)).refused(413, "limit is 65536");
     admin.post(NESTS, &of(room)).accepted();
     // A patch holds the most copies of an object.
     let path = format!("{NESTS}/many");
