@@ -110,7 +110,10 @@ pub async fn run(mut config: AgentConfig, access: Access, shutdown: Cancellation
     let Some(store) = startup.step(|| open_images(&config)).await else { return Ok(()) };
     // Before the runtime looks for layers that nobody uses.
     volume::host::keep_layers(&agent_dir.join("pods"), &store);
-    let puller = make_puller(&config, store.clone())?;
+    let registries = make_registries(&config)?;
+    let report = report_registries(registries.clone(), config.findings.clone());
+    tasks.spawn(shutdown.clone().run_until_cancelled_owned(report));
+    let puller = Arc::new(Puller::new(store.clone(), registries));
     let collector = Arc::new(Collector::new(store.clone(), config.images.collection));
     let images: Arc<dyn Images> = Arc::new(LocalImages::new(puller.clone(), collector.clone()));
     tasks.spawn(import_images(puller, agent_dir.clone(), shutdown.clone()));
@@ -251,13 +254,21 @@ async fn open_images(config: &AgentConfig) -> Result<Arc<ImageStore>, AgentError
     opened.await.unwrap_or_else(|error| Err(died(error))).map_err(AgentError::Images)
 }
 
-fn make_puller(config: &AgentConfig, store: Arc<ImageStore>) -> Result<Arc<Puller>, AgentError> {
+fn make_registries(config: &AgentConfig) -> Result<Arc<Registries>, AgentError> {
     let registries = Registries::new(config.images.registries.clone(), config.resolv_conf.clone());
     let mut registries = registries.map_err(AgentError::Registries)?;
     // As in k3s: no proxy can reach a registry that runs in the cluster.
     registries.bypass_proxy(config.cluster_cidr.iter().chain(&config.service_cidr).map(ToString::to_string));
     registries.bypass_proxy([".svc".to_owned(), format!(".{}", config.cluster_domain)]);
-    Ok(Arc::new(Puller::new(store, Arc::new(registries))))
+    Ok(Arc::new(registries))
+}
+
+/// An unchanged file costs one `stat(2)` each time.
+async fn report_registries(registries: Arc<Registries>, findings: crate::findings::Findings) {
+    loop {
+        findings.set("registries", registries.finding());
+        tokio::time::sleep(std::time::Duration::from_secs(15)).await;
+    }
 }
 
 /// Archives and lists dropped in `DATA/agent/images`; a folder that cannot be watched does not stop the node.

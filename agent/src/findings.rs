@@ -122,7 +122,6 @@ impl Findings {
     }
 
     /// Keeps the [`Report`] of the instance in `data_dir`, which must exist, current until the handle is dropped.
-    #[must_use]
     pub fn keep_report(&self, data_dir: &Path, has_node: bool) -> AbortOnDropHandle<()> {
         if has_node {
             self.set_node_ready(false);

@@ -13,7 +13,6 @@ use serde::{Deserialize, Serialize};
 use crate::auth::bootstrap_token::same;
 use crate::auth::pki::seal::to_hex;
 use crate::storage::objects::{Objects, prefix};
-use crate::strategy::node::admission_key;
 use coracle_apimachinery::status::Status;
 
 /// What the records' keys begin with.
@@ -112,6 +111,11 @@ fn admission(name: &str, claim: &Claim, revision: u64) -> Result<Txn, Status> {
     let compare = vec![Compare::ModRevision { key: key.clone(), equals: revision }];
     let admitted = Op::Put { key: admission_key(name), value: Bytes::from_static(b"{}"), lease: 0 };
     Ok(Txn { compare, then: vec![Op::Put { key, value, lease: 0 }, admitted], or_else: vec![] })
+}
+
+/// Key of the record that a machine was admitted under this name and its Node has not been deleted since.
+pub fn admission_key(name: &str) -> Bytes {
+    format!("/coracle/admitted/{name}").into()
 }
 
 /// The hash of the secret of the machine that has the name.

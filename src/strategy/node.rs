@@ -26,14 +26,9 @@ pub static NODE: Strategy = Strategy {
         errors.extend(node_update(new, old));
         errors
     },
-    deleted_with: Some(admission_key),
+    deleted_with: Some(crate::auth::node_claims::admission_key),
     ..Strategy::DEFAULT
 };
-
-/// Key of the record that a machine was admitted under this name and its Node has not been deleted since.
-pub fn admission_key(name: &str) -> bytes::Bytes {
-    format!("/coracle/admitted/{name}").into()
-}
 
 /// What replaces a beta label of nodes, and since which version.
 pub fn label_successor(label: &str) -> Option<(&'static str, &'static str)> {

@@ -295,3 +295,16 @@ async fn tunnels_of_http_and_socks_proxies_reach_the_registry_without_the_proxys
     }
     assert_eq!(registry.requests(), ["GET /v2/a/b/manifests/1"; 2]);
 }
+
+#[test]
+fn a_broken_configuration_is_a_finding_until_it_is_corrected() {
+    let dir = tempfile::tempdir().unwrap();
+    let config_file = dir.path().join("registries.yaml");
+    let options = crate::registry::RegistryOptions { config_file: config_file.clone(), ..Default::default() };
+    let registries = crate::registry::Registries::new(options, dir.path().join("resolv.conf")).unwrap();
+    assert_eq!(registries.finding(), None);
+    std::fs::write(&config_file, "mirrors: [").unwrap();
+    assert!(registries.finding().unwrap().what.contains("registries.yaml"));
+    std::fs::write(&config_file, "mirrors: {}\n").unwrap();
+    assert_eq!(registries.finding(), None);
+}

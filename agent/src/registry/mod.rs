@@ -53,6 +53,7 @@ use self::config::{ConfigFile, Endpoint, Tls};
 use self::provider::Providers;
 use self::proxy::Proxies;
 use self::transport::Clients;
+use crate::findings::Finding;
 use crate::image::Reference;
 use crate::servers::resolve::Resolver;
 
@@ -127,6 +128,16 @@ impl Registries {
         for entry in entries {
             Arc::make_mut(&mut self.proxies).except(&entry);
         }
+    }
+
+    /// The fault of `registries.yaml` as it is now, or what is ignored in it.
+    pub fn finding(&self) -> Option<Finding> {
+        let what = match self.config.current() {
+            Err(error) => format!("no image can be pulled: {error}"),
+            Ok(config) if config.warnings.is_empty() => return None,
+            Ok(config) => format!("parts of registries.yaml are ignored: {}", config.warnings.join("; ")),
+        };
+        Some(Finding::new(what, "correct the file; it needs no restart"))
     }
 
     /// What is ignored in `registries.yaml`, and why.

@@ -13,7 +13,7 @@ use super::workloads;
 use crate::auth::pki::clock;
 use crate::auth::pki::rotation::Progress;
 use crate::server::rotation::followers::{self, Kind, RotationView};
-use crate::server::{VERSION, cluster};
+use crate::server::{VERSION, cluster, manifests};
 use crate::storage::objects::Objects;
 
 /// Less than this free is worth a warning.
@@ -113,6 +113,11 @@ pub async fn collect(admin: &Admin) -> StatusView {
     let in_vain = crate::server::cluster_settings::without_effect(&admin.settings);
     problems.extend(in_vain.into_iter().map(|(what, remedy)| problem(what, remedy)));
     let (objects, now) = (Objects::new(cluster.node.store().clone()), jiff::Timestamp::now());
+    if role == "follower" {
+        let (folder, objects) = (manifests::folder(&admin.settings.data_dir), objects.clone());
+        let unapplied = tokio::task::spawn_blocking(move || manifests::unapplied(&folder, &objects)).await;
+        problems.extend(unapplied.ok().flatten().map(Problem::from));
+    }
     let own_node = admin.settings.agent.then(|| admin.settings.node.name.clone());
     let workloads =
         tokio::task::spawn_blocking(move || workloads::problems(&objects, now.as_second(), own_node.as_deref()));

@@ -31,6 +31,7 @@ use self::message::plain_words;
 use super::bootstrap;
 use crate::apiserver::{ApiServer, client};
 use crate::auth::Identity;
+use crate::storage::objects::Objects;
 
 /// How often the folder is read.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -64,6 +65,18 @@ pub fn start(term: &Term, api: &ApiServer, data_dir: &Path, findings: &Findings)
             }
         }
     });
+}
+
+/// For a server that does not lead: its files that no leader has ever applied.
+pub fn unapplied(folder: &Path, objects: &Objects) -> Option<Finding> {
+    let is_unknown = |path: &PathBuf| {
+        let name = record_name(path.strip_prefix(folder).unwrap_or(path));
+        objects.row("", "configmaps", "kube-system", &name).is_ok_and(|record| record.is_none())
+    };
+    let files = document::list(folder).into_keys().filter(is_unknown);
+    let files: Vec<_> = files.map(|path| path.display().to_string()).collect();
+    let what = format!("manifests are not applied, since only the leader's folder counts: {}", files.join(", "));
+    (!files.is_empty()).then(|| Finding::new(what, "give every server the same files"))
 }
 
 /// What was done in this term.

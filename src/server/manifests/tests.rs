@@ -113,3 +113,12 @@ fn each_file_has_a_record_whose_name_the_api_takes() {
         assert_eq!(names::dns1123_subdomain(&record_name(Path::new(name))), [""; 0], "{name}");
     }
 }
+
+#[test]
+fn a_file_that_only_a_follower_has_is_a_finding() {
+    let (dir, mut world) = (tempfile::tempdir().unwrap(), crate::storage::objects::testing::World::new());
+    fs::write(dir.path().join("app.yaml"), "").unwrap();
+    assert!(unapplied(dir.path(), &world.objects).unwrap().what.ends_with("/app.yaml"));
+    world.put("", "configmaps", json!({"metadata": {"name": "manifest-app.yaml", "namespace": "kube-system"}}));
+    assert_eq!(unapplied(dir.path(), &world.objects), None);
+}
