@@ -43,6 +43,18 @@ async fn pod_security_checks_every_update_that_runs_another_program() {
 }
 
 #[tokio::test]
+async fn ephemeral_containers_count_against_the_limit_of_a_pod() {
+    let h = with_pod(json!({"containers": [{"name": "c", "image": "i"}]})).await;
+    let add = async |names: std::ops::Range<u32>| {
+        let containers: Vec<_> = names.map(|n| json!({"name": format!("e{n}"), "image": "i"})).collect();
+        patch(&h, &format!("{PODS}/p/ephemeralcontainers"), json!({"spec": {"ephemeralContainers": containers}})).await
+    };
+    assert_eq!(add(0..255).await.0, 200);
+    let (code, refusal) = add(255..256).await;
+    assert!(code == 422 && refusal.to_string().contains("257 containers; the limit is 256"), "{refusal}");
+}
+
+#[tokio::test]
 async fn a_binding_adds_only_what_an_update_could_add() {
     let h = with_pod(json!({"containers": [{"name": "c", "image": "i"}]})).await;
     let large = json!({"metadata": {"annotations": {"first": "x".repeat(200 << 10)}}});

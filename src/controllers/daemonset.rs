@@ -274,6 +274,7 @@ impl DaemonSets {
         let template = dressed(spec, &set, &history.update.hash);
         let nodes = self.takes(&template)?;
         let hash = &history.update.hash;
+        let began = Timestamp::now();
         let first = plan(&nodes, &self.daemons(&object, spec, hash)?, rolling(spec, &nodes));
         let result = self.apply(&object, &template, &first).await;
         let daemons = self.daemons(&object, spec, hash)?;
@@ -292,7 +293,7 @@ impl DaemonSets {
         let limit = spec.revision_history_limit.unwrap_or(10);
         history::clean_up(&self.api, key.namespace(), &history.old, &live, limit).await?;
         let min_ready = spec.min_ready_seconds.unwrap_or(0);
-        Ok(next_available(&owned, min_ready, Timestamp::now()).map_or(Next::Done, Next::After))
+        Ok(pace::Hold::FIRST.next(&owned, began, next_available(&owned, min_ready, Timestamp::now())))
     }
 
     /// What every node makes of a pod of the template.
@@ -332,7 +333,7 @@ impl DaemonSets {
                     bound: pod.node.is_some(),
                     updated: pod.labels.get(REVISION_HASH) == Some(hash),
                     terminating: pod.deleting.is_some(),
-                    phase: pod.phase().to_owned(),
+                    phase: pace::Hold::FIRST.left(pod, now).map_or(pod.phase(), |_| "Pending").to_owned(),
                     ready: pod.pod.ready,
                     available: pod.is_available(min_ready, now),
                     created: pod.created,
@@ -365,8 +366,9 @@ impl DaemonSets {
             .take(pace::allowed(&self.events, &DAEMON_SETS, object, &self.pods, plan.create.len().min(BURST)))
             .map(|node| pod(&pinned(template, node), PodName::Prefix(object.key.name()), namespace, &owner))
             .collect::<Result<_, _>>()?;
+        let kept = bodies.iter().take_while(|body| pace::would_keep(&self.events, &DAEMON_SETS, object, body));
         let mut failure = None;
-        for result in join_all(bodies.iter().map(|body| self.api.create(&PODS, namespace, body))).await {
+        for result in join_all(kept.map(|body| self.api.create(&PODS, namespace, body))).await {
             match result {
                 Ok(pod) => {
                     let message = format!("Created pod: {}", pod.key.name());

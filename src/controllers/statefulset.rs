@@ -201,7 +201,7 @@ fn member(set: &Object, pod: &Object, min_ready: i32, now: Timestamp) -> Option<
         ordinal: ordinal(set.key.name(), pod.key.name())?,
         revision: pod.labels.get(REVISION_HASH).unwrap_or_default().to_owned(),
         terminating: pod.deleting.is_some(),
-        ended: pod.is_finished(),
+        ended: pod.is_finished() && pace::Hold::FIRST.left(pod, now).is_none(),
         ready: running && pod.pod.ready,
         available: running && pod.is_available(min_ready, now),
     })
@@ -225,7 +225,7 @@ impl StatefulSets {
         let history = history::sync(&self.api, &STATEFUL_SETS, &object, &self.revisions, collisions).await?;
         let desired = desired(spec, &status, &history);
         let min_ready = spec.min_ready_seconds.unwrap_or(0);
-        let mut result = Ok(());
+        let (mut result, began) = (Ok(()), Timestamp::now());
         if object.deleting.is_none() {
             self.keep_claims_owned(&object, spec, &desired).await?;
             let changes = plan(&desired, &self.members(&object, min_ready));
@@ -255,7 +255,7 @@ impl StatefulSets {
         let limit = spec.revision_history_limit.unwrap_or(10);
         history::clean_up(&self.api, key.namespace(), &history.old, &live, limit).await?;
         let owned: Vec<Arc<Object>> = self.pods.read().controlled_by(&object.uid).cloned().collect();
-        Ok(next_available(&owned, min_ready, Timestamp::now()).map_or(Next::Done, Next::After))
+        Ok(pace::Hold::FIRST.next(&owned, began, next_available(&owned, min_ready, Timestamp::now())))
     }
 
     fn members(&self, set: &Object, min_ready: i32) -> Vec<Member> {

@@ -399,3 +399,42 @@ async fn a_pending_pod_of_a_stateful_set_gets_its_deleted_claim_again() {
     cluster.delete(path, Value::Null).await;
     cluster.eventually(path, |claim| claim.is_object() && claim["metadata"]["uid"] != first["metadata"]["uid"]).await;
 }
+
+fn workload(name: &str, labels: Value) -> Value {
+    let spec = json!({"containers": [{"name": "c", "image": "i"}]});
+    json!({"metadata": {"name": name},
+        "spec": {"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": spec}}})
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_owner_creates_nothing_that_its_selector_would_lose() {
+    let cluster = Cluster::start().await;
+    for (kind, label) in [("deployments", "pod-template-hash"), ("daemonsets", "controller-revision-hash")] {
+        cluster.post(&format!("/apis/apps/v1/namespaces/default/{kind}"), workload(kind, json!({label: "x"}))).await;
+        let events = format!("/api/v1/namespaces/default/events?fieldSelector=involvedObject.name={kind}");
+        cluster.eventually(&events, |events| events.to_string().contains("spec.selector does not match")).await;
+    }
+    assert_eq!(cluster.items("/apis/apps/v1/namespaces/default/replicasets").await.len(), 0);
+    assert_eq!(cluster.items("/api/v1/namespaces/default/pods").await.len(), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pod_that_fails_at_once_is_replaced_only_after_a_delay() {
+    let cluster = Cluster::start().await;
+    let replaced = async |kind: &str| {
+        cluster.post(&format!("/apis/apps/v1/namespaces/default/{kind}"), workload(kind, json!({"app": kind}))).await;
+        let pods = format!("/api/v1/namespaces/default/pods?labelSelector=app={kind}");
+        let first =
+            cluster.eventually(&pods, |list| list["items"][0].is_object()).await["items"][0]["metadata"].clone();
+        let status = format!("/api/v1/namespaces/default/pods/{}/status", first["name"].as_str().unwrap());
+        cluster.merge(&status, json!({"status": {"phase": "Failed"}})).await;
+        let next = |list: &Value| {
+            list["items"].as_array()?.iter().map(|pod| pod["metadata"].clone()).find(|pod| pod["uid"] != first["uid"])
+        };
+        let second = next(&cluster.eventually(&pods, |list| next(list).is_some()).await).unwrap();
+        let created =
+            |pod: &Value| coracle_apimachinery::time::epoch(pod["creationTimestamp"].as_str().unwrap()).unwrap().0;
+        assert!(created(&second) - created(&first) >= 5, "{kind}");
+    };
+    tokio::join!(replaced("replicasets"), replaced("statefulsets"), replaced("daemonsets"));
+}

@@ -94,6 +94,11 @@ pub fn exceeded(pod: &Pod) -> Option<String> {
     if pod.status.as_ref().is_some_and(|status| status.phase.as_deref() == Some("Running")) {
         return None;
     }
+    past_limit(pod)
+}
+
+/// The limit that a pod's specification passes. The API applies it to ephemeral containers, which join a running pod.
+pub fn past_limit(pod: &Pod) -> Option<String> {
     let spec = containers::spec(pod);
     let all = containers::containers(pod);
     let all = || all.iter().map(|found| &*found.container);

@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 
 use self::rollout::{Change, Observed, REVISION, new_condition, plan, set_condition};
 use super::workload::owner::claim_all;
+use super::workload::pace;
 use super::workload::template::{canonical, controller_reference};
 
 /// Starts the loop.
@@ -147,6 +148,9 @@ impl Deployments {
         deployment: &Deployment,
         latest: &mut Arc<Object>,
     ) -> Result<bool, ReconcileError> {
+        if !pace::would_keep(&self.events, &DEPLOYMENTS, latest, &json!({"metadata": set.metadata})) {
+            return Ok(false);
+        }
         let error = match self.api.create(&REPLICA_SETS, latest.key.namespace(), set).await {
             Ok(_) => return Ok(true),
             Err(error) => error,

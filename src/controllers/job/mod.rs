@@ -236,6 +236,9 @@ impl Jobs {
                     pod(&template, PodName::Prefix(&prefix), namespace, &owner)
                 })
                 .collect::<Result<_, _>>()?;
+            if !bodies.iter().all(|body| pace::would_keep(&self.events, &JOBS, object, body)) {
+                return Ok(());
+            }
             let mut failure = None;
             for result in join_all(bodies.iter().map(|body| self.api.create(&PODS, namespace, body))).await {
                 match result {

@@ -148,9 +148,11 @@ impl ReplicaSets {
         let pods = claim_all(&self.api, self.resource, &object, selector, &self.pods).await?;
         let mut failure = None;
         let active: Vec<Arc<Object>> = pods.iter().filter(|pod| pod.is_active()).cloned().collect();
+        let (hold, began) = (pace::Hold::after(&pods, wanted), Timestamp::now());
         if object.deleting.is_none() {
             let result = match plan(wanted, active.len()) {
                 Some(Change::Create(count)) => {
+                    let count = count.saturating_sub(pods.iter().filter_map(|pod| hold.left(pod, began)).count());
                     let count = pace::allowed(&self.events, self.resource, &object, &self.pods, count);
                     self.create(&object, &set, count).await
                 }
@@ -183,7 +185,7 @@ impl ReplicaSets {
         if let Some(failure) = failure {
             return Err(failure.into());
         }
-        Ok(next_available(&active, set.spec.min_ready_seconds, now).map_or(Next::Done, Next::After))
+        Ok(hold.next(&pods, began, next_available(&active, set.spec.min_ready_seconds, now)))
     }
 
     async fn write_status(&self, object: &Object, status: &ReplicaSetStatus) -> Result<(), ReconcileError> {

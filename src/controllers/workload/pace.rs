@@ -2,9 +2,13 @@
 //! no faster than they find nodes. Every pod that is created or placed enqueues its owner again.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use coracle_apimachinery::client::{Informer, Object, Resource};
-use coracle_controller_runtime::{EventType, Events};
+use coracle_apimachinery::selector::Labels;
+use coracle_controller_runtime::{EventType, Events, Next};
+use jiff::Timestamp;
+use serde_json::Value;
 
 /// Pods of one owner that may wait for a node, and their bytes.
 const UNSCHEDULED: (usize, usize) = (5000, 16 << 20);
@@ -28,6 +32,52 @@ pub fn allowed(events: &Events, resource: &Resource, owner: &Object, pods: &Info
         events.record(resource, owner, EventType::Warning, "FailedCreate", message);
     }
     room.min(wanted)
+}
+
+/// Whether `owner` may create `child`. A selector can exclude a label that the controller adds; the owner would then release each
+/// child and create the next without end, so an event names the cause instead.
+pub fn would_keep(events: &Events, resource: &Resource, owner: &Object, child: &Value) -> bool {
+    let labels = child["metadata"]["labels"].as_object().into_iter().flatten();
+    let labels = Labels::from_pairs(labels.map(|(key, value)| (key.as_str(), value.as_str().unwrap_or_default())));
+    let is_selected = owner.selector.as_deref().is_none_or(|selector| selector.matches(&labels));
+    if !is_selected {
+        let message = "Error creating: spec.selector does not match the labels that the controller adds, such as \
+                       pod-template-hash or controller-revision-hash; select by other labels";
+        events.record(resource, owner, EventType::Warning, "FailedCreate", message.to_owned());
+    }
+    is_selected
+}
+
+/// The age up to which a failed pod keeps its place. A node refuses a pod within milliseconds, and would refuse each replacement.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Hold {
+    seconds: i64,
+}
+
+impl Hold {
+    /// For owners that delete their failed pods.
+    pub const FIRST: Hold = Hold { seconds: 5 };
+    const MAX_SECONDS: i64 = 60;
+
+    /// For owners that keep them: it doubles each time that all `wanted` pods have failed.
+    pub fn after(pods: &[Arc<Object>], wanted: i32) -> Hold {
+        let failed = pods.iter().filter(|pod| pod.phase() == "Failed").count();
+        let rounds = failed / usize::try_from(wanted).unwrap_or(1).max(1);
+        Hold { seconds: (Self::FIRST.seconds << rounds.saturating_sub(1).min(8)).min(Self::MAX_SECONDS) }
+    }
+
+    /// How long `pod` still keeps its place.
+    pub fn left(self, pod: &Object, now: Timestamp) -> Option<Duration> {
+        // A clock that was set back must not hold a pod for longer.
+        let age = Some(now.as_second() - pod.created).filter(|age| (0..self.seconds).contains(age))?;
+        (pod.phase() == "Failed" && pod.deleting.is_none())
+            .then(|| Duration::from_secs((self.seconds - age).unsigned_abs()))
+    }
+
+    /// The owner's next pass: after `otherwise`, or earlier when a place becomes free. `now` is when the pass began.
+    pub fn next(self, pods: &[Arc<Object>], now: Timestamp, otherwise: Option<Duration>) -> Next {
+        pods.iter().filter_map(|pod| self.left(pod, now)).chain(otherwise).min().map_or(Next::Done, Next::After)
+    }
 }
 
 /// The pods of about `size` bytes that may join those that wait.

@@ -2,6 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 
+use coracle_agent::kubelet::limits::past_limit;
 use coracle_apimachinery::field::{ErrorList, FieldError};
 use coracle_apimachinery::qos::QosClass;
 use serde_json::Value;
@@ -185,6 +186,10 @@ fn ephemeral(new: &Value, old: &Value) -> ErrorList {
             Some(_) => continue,
         };
         errors.push(FieldError::forbidden("spec.ephemeralContainers", why));
+    }
+    if now.len() > list(old, "/spec/ephemeralContainers").len() {
+        let past = serde::Deserialize::deserialize(new).ok().and_then(|pod| past_limit(&pod));
+        errors.extend(past.map(|why| FieldError::forbidden("spec.ephemeralContainers", why)));
     }
     errors
 }
