@@ -76,8 +76,24 @@ quote_for_systemd() { for arg; do quote "$(printf '%s' "$arg" | sed 's/\\/\\\\/g
 one_line() { # what, value
 	[ "$(printf '%s' "$2" | tr -d '\n\r')x" = "${2}x" ] || die "$1 holds a line break: give it as one line"
 }
-# INSTALL_CORACLE_EXEC is split like a command line, with quotes; nothing in it is run or expanded.
-escape() { printf '%s' "$1" | sed 's/[][!#$%&()*;<=>?\\_`{|}~]/\\&/g'; }
+# Splits a text at blanks and line breaks outside of quotes, and prints the words as `quote` does. Nothing is run or expanded.
+split_words() {
+	text="$1 " word='' begun='' open=''
+	while [ -n "$text" ]; do
+		c=${text%"${text#?}"} text=${text#?}
+		case $open$c in
+		\'\' | \"\") open= ;;
+		\' | \") open=$c begun=true ;;
+		[[:space:]])
+			# A backslash of its own continues the line.
+			[ -z "$begun" ] || [ "$word" = "\\" ] || quote "$word"
+			word='' begun=''
+			;;
+		*) word=$word$c begun=true ;;
+		esac
+	done
+	[ -z "$open" ] || die "INSTALL_CORACLE_EXEC has a quote ($open) that is not closed"
+}
 
 check_machine() {
 	[ "$(id -u)" = 0 ] || die "needs root: run it with sudo"
@@ -681,7 +697,8 @@ main() {
 	TOKEN=${CORACLE_TOKEN:-} AGENT_TOKEN=${CORACLE_AGENT_TOKEN:-} HAS_TOKEN_FILE=${CORACLE_TOKEN_FILE:-} flag=
 	# From here on they are in no service's environment and no list of processes.
 	unset CORACLE_TOKEN CORACLE_AGENT_TOKEN
-	eval "set -- $(escape "${INSTALL_CORACLE_EXEC:-}") $(quote "$@")"
+	first=$(split_words "${INSTALL_CORACLE_EXEC:-}")
+	eval "set -- $first $(quote "$@")"
 	rest=
 	for arg; do
 		if [ -n "$flag" ]; then

@@ -112,6 +112,25 @@ fn a_unit_holds_no_agent_token_and_arguments_stay_text() {
 }
 
 #[test]
+fn the_command_variable_is_split_at_blanks_and_line_breaks_outside_of_quotes() {
+    let machine = Machine::new();
+    machine.publish_file(b"#!/bin/true\n");
+    let install = |shell: &[&str], text| {
+        machine.install(
+            &[&SYSTEMD[..], shell].concat(),
+            &[&SERVICE_ONLY[..], &[("INSTALL_CORACLE_EXEC", text)]].concat(),
+            &[],
+        )
+    };
+    for shell in [&["dash"][..], &["busybox", "sh"]] {
+        install(shell, "server \\\n  --a='b=c<1 *'\r\n--d \"e_'f\" `g`\n").unwrap();
+        let unit = std::fs::read_to_string(machine.path("systemd/coracle.service")).unwrap();
+        assert!(unit.contains(r"coracle server '--a=b=c<1 *' '--d' 'e_'\''f' '`g`' "), "{unit}");
+        assert!(install(shell, "server 'a").unwrap_err().contains("is not closed"));
+    }
+}
+
+#[test]
 fn openrc_gets_a_service_with_the_same_arguments_and_environment() {
     let machine = Machine::new();
     machine.publish_file(b"#!/bin/true\n");
