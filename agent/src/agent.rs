@@ -10,6 +10,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::findings::Findings;
 use crate::image::folder::watch_folder;
 use crate::image::{Collector, ImageError, ImageStore, Images, LocalImages, Puller};
 use crate::join::KeyGeneration;
@@ -116,7 +117,7 @@ pub async fn run(mut config: AgentConfig, access: Access, shutdown: Cancellation
     let puller = Arc::new(Puller::new(store.clone(), registries));
     let collector = Arc::new(Collector::new(store.clone(), config.images.collection));
     let images: Arc<dyn Images> = Arc::new(LocalImages::new(puller.clone(), collector.clone()));
-    tasks.spawn(import_images(puller, agent_dir.clone(), shutdown.clone()));
+    tasks.spawn(import_images(puller, agent_dir.clone(), config.findings.clone(), shutdown.clone()));
     let options = RuntimeOptions {
         run_dir: instance.run_dir(),
         agent_dir: agent_dir.clone(),
@@ -264,7 +265,7 @@ fn make_registries(config: &AgentConfig) -> Result<Arc<Registries>, AgentError> 
 }
 
 /// An unchanged file costs one `stat(2)` each time.
-async fn report_registries(registries: Arc<Registries>, findings: crate::findings::Findings) {
+async fn report_registries(registries: Arc<Registries>, findings: Findings) {
     loop {
         findings.set("registries", registries.finding());
         tokio::time::sleep(std::time::Duration::from_secs(15)).await;
@@ -272,9 +273,9 @@ async fn report_registries(registries: Arc<Registries>, findings: crate::finding
 }
 
 /// Archives and lists dropped in `DATA/agent/images`; a folder that cannot be watched does not stop the node.
-async fn import_images(puller: Arc<Puller>, agent_dir: PathBuf, shutdown: CancellationToken) {
+async fn import_images(puller: Arc<Puller>, agent_dir: PathBuf, findings: Findings, shutdown: CancellationToken) {
     let marks = agent_dir.join("imported.json");
-    if let Err(error) = watch_folder(puller, agent_dir.join("images"), marks, shutdown).await {
+    if let Err(error) = watch_folder(puller, agent_dir.join("images"), marks, findings, shutdown).await {
         tracing::error!(%error, "images folder not watched");
     }
 }

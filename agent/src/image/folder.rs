@@ -15,6 +15,7 @@ use tokio::io::unix::AsyncFd;
 use tokio_util::sync::CancellationToken;
 
 use super::{ImageError, ImageResult, ImageStore, Progress, PullPolicy, Puller, Requester};
+use crate::findings::{Finding, Findings};
 
 /// A file is left alone until it has not been touched for this long, unless its writer closed it.
 const SETTLED: Duration = Duration::from_secs(2);
@@ -25,8 +26,11 @@ const LIST_RETRY_DELAY: Duration = Duration::from_secs(60);
 const MAX_DEPTH: usize = 8;
 /// In subfolders only files with these endings count, which are k3s's. In the images folder itself every file does.
 const ENDINGS: [&str; 9] = [".txt", ".tar", ".tar.gz", ".tgz", ".tar.zst", ".tzst", ".tar.bz2", ".tbz", ".tar.lz4"];
-const EVENTS: AddWatchFlags =
-    AddWatchFlags::IN_CLOSE_WRITE.union(AddWatchFlags::IN_MOVED_TO).union(AddWatchFlags::IN_CREATE);
+const EVENTS: AddWatchFlags = AddWatchFlags::IN_CLOSE_WRITE
+    .union(AddWatchFlags::IN_MOVED_TO)
+    .union(AddWatchFlags::IN_CREATE)
+    .union(AddWatchFlags::IN_DELETE)
+    .union(AddWatchFlags::IN_MOVED_FROM);
 
 /// Inode, size and times of a file: what shows that it was imported already.
 type Mark = (u64, u64, i64, i64);
@@ -36,6 +40,7 @@ pub async fn watch_folder(
     puller: Arc<Puller>,
     folder: PathBuf,
     marks: PathBuf,
+    findings: Findings,
     shutdown: CancellationToken,
 ) -> ImageResult<()> {
     let failed = |what: &'static str| move |source| ImageError::Io { what: what.to_owned(), source };
@@ -50,17 +55,22 @@ pub async fn watch_folder(
         .map_err(|error| failed("watch the images folder")(std::io::Error::other(error.to_string())))?;
     let mut known: BTreeMap<String, Mark> =
         fs::read(&marks).ok().and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default();
-    let mut first = true;
+    let (mut first, mut damaged) = (true, BTreeMap::new());
     loop {
         for subfolder in folders(&folder).iter().skip(1) {
             if let Err(error) = inotify.add_watch(subfolder, EVENTS) {
                 tracing::warn!(folder = %subfolder.display(), %error, "failed to watch a subfolder of the images folder");
             }
         }
-        let import = import_new(&puller, &folder, &mut known, first);
+        let import = import_new(&puller, &folder, &mut known, &mut damaged, first);
         let Some(again) = shutdown.run_until_cancelled(import).await else { return Ok(()) };
         first = false;
-        if let Ok(text) = serde_json::to_vec(&known) {
+        let causes: Vec<_> = damaged.iter().map(|(name, error)| format!("{name}: {error}")).collect();
+        let what = format!("archives in {} cannot be imported: {}", folder.display(), causes.join("; "));
+        findings.set("archives", (!causes.is_empty()).then(|| Finding::new(what, "replace or remove them")));
+        // The next start tries damaged archives again, and so reports them again.
+        let imported: BTreeMap<_, _> = known.iter().filter(|(name, _)| !damaged.contains_key(*name)).collect();
+        if let Ok(text) = serde_json::to_vec(&imported) {
             let _ = fs::write(&marks, text);
         }
         // Files found half-written at the start have no writer that would cause an event: poll again.
@@ -119,6 +129,7 @@ pub(super) async fn import_new(
     puller: &Puller,
     folder: &Path,
     known: &mut BTreeMap<String, Mark>,
+    damaged: &mut BTreeMap<String, String>,
     first: bool,
 ) -> Option<Duration> {
     let mut files: Vec<(bool, String, PathBuf, fs::Metadata)> = Vec::new();
@@ -143,7 +154,11 @@ pub(super) async fn import_new(
         } else if list {
             pull_list(puller, &path).await
         } else {
-            import(puller.store().clone(), &path, fresh, first).await
+            damaged.remove(&name);
+            import(puller.store().clone(), &path, fresh, first).await.unwrap_or_else(|cause| {
+                damaged.insert(name.clone(), cause);
+                None
+            })
         };
         match retry {
             None => {
@@ -152,12 +167,13 @@ pub(super) async fn import_new(
             Some(retry) => again = Some(again.map_or(retry, |other: Duration| other.min(retry))),
         }
     }
+    damaged.retain(|name, _| seen.contains_key(name));
     *known = seen;
     again
 }
 
 /// Imports an archive. Says when to try again if it may still be growing.
-async fn import(store: Arc<ImageStore>, path: &Path, fresh: bool, first: bool) -> Option<Duration> {
+async fn import(store: Arc<ImageStore>, path: &Path, fresh: bool, first: bool) -> Result<Option<Duration>, String> {
     let archive = path.to_owned();
     match tokio::task::spawn_blocking(move || store.preload(&archive)).await {
         Ok(Ok(imported)) => {
@@ -165,20 +181,20 @@ async fn import(store: Arc<ImageStore>, path: &Path, fresh: bool, first: bool) -
                 tracing::warn!(archive = %path.display(), warning, "archive imported with a warning");
             }
             tracing::info!(archive = %path.display(), images = ?imported.names, "images imported");
-            None
+            Ok(None)
         }
         // Perhaps its writer is not done; the close of the file or the next scan decides.
         Ok(Err(error)) if fresh && (first || error.reason() == "ImageInspectError") => {
             tracing::debug!(archive = %path.display(), %error, "archive is not complete yet");
-            Some(SETTLED)
+            Ok(Some(SETTLED))
         }
         Ok(Err(error)) => {
             tracing::warn!(archive = %path.display(), %error, "archive cannot be imported");
-            None
+            Err(error.to_string())
         }
         Err(error) => {
             tracing::error!(archive = %path.display(), %error, "import panicked");
-            None
+            Err(error.to_string())
         }
     }
 }

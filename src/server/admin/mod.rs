@@ -10,13 +10,14 @@
 //! | [`member_health`] | its part about the servers and their majority |
 //! | [`disk_usage`] | its part about what takes disk space |
 //! | `workloads` | its part about nodes, pods and volumes |
-//! | `endpoints` | its part about Services without ready endpoints |
+//! | `endpoints`, `leftovers` | its parts about Services without ready endpoints, and objects whose add-on is missing |
 //! | `network` | its part about the data path |
 //! | [`certificates`] | `certificates`: when they end, and new ones |
 
 pub mod certificates;
 pub mod disk_usage;
 mod endpoints;
+mod leftovers;
 pub mod member_health;
 pub mod members;
 mod network;

@@ -107,6 +107,7 @@ pub fn problems(objects: &Objects, now: i64, own_node: Option<&str>) -> Result<V
         }
     }
     problems.extend(super::endpoints::problems(objects, now)?);
+    problems.extend(super::leftovers::problems(objects, now)?);
     Ok(problems)
 }
 
@@ -149,7 +150,7 @@ fn latest_events(objects: &Objects, namespace: &str) -> Result<Events, ObjectErr
     Ok(latest)
 }
 
-fn text<'a>(object: &'a Value, path: &str) -> &'a str {
+pub(super) fn text<'a>(object: &'a Value, path: &str) -> &'a str {
     object.pointer(path).and_then(Value::as_str).unwrap_or_default()
 }
 
@@ -158,7 +159,7 @@ fn number(object: &Value, path: &str, otherwise: i64) -> i64 {
 }
 
 /// Seconds since the time at `path`; 0 without one.
-fn since(object: &Value, path: &str, now: i64) -> i64 {
+pub(super) fn since(object: &Value, path: &str, now: i64) -> i64 {
     epoch(text(object, path)).map_or(0, |(then, _)| now - then)
 }
 
