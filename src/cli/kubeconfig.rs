@@ -10,6 +10,11 @@ pub(super) fn mode(text: &str) -> Result<u32, &'static str> {
         .ok()
         .filter(|mode| mode & !0o777 == 0 && mode & 0o400 != 0)
         .ok_or("expected an octal mode that the owner can read, such as \"0600\"")
+        // A template that renders an unquoted 0644 writes 420, which as an octal mode lets the group replace the credential.
+        .and_then(|mode| match (mode & 0o200, mode & 0o022) {
+            (0, 1..) => Err("others could write the file and its owner not; write the mode in octal, such as \"0644\""),
+            _ => Ok(mode),
+        })
 }
 
 /// `--write-kubeconfig-group`: a number, or a name in `groups`. A static program cannot load the host's other name services.

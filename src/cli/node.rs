@@ -22,7 +22,8 @@ const PORT: u16 = 6443;
 /// Components that `--disable` turns off on one machine.
 pub(super) const MACHINE_COMPONENTS: [&str; 3] = ["firewall-rules", "kube-proxy", "network-policy"];
 /// Names that k3s users disable and that Coracle never had: accepted, nothing to do.
-pub(super) const ABSENT: [&str; 4] = ["traefik", "metrics-server", "runtimes", "gateway-api-crd"];
+pub(super) const ABSENT: [&str; 7] =
+    ["traefik", "metrics-server", "runtimes", "gateway-api-crd", "ccm", "rolebindings", "flannel"];
 
 /// Flags that a server and an agent have; the keys of the configuration file are the same names.
 #[derive(Debug, Args)]

@@ -52,7 +52,9 @@ pub fn check(args: ServerArgs) -> anyhow::Result<Settings> {
     faults.check("write-kubeconfig-name", &args.write_kubeconfig_name, kubeconfig::name(&args.write_kubeconfig_name));
     faults.check("snapshot-name", &args.snapshot_name, crate::server::snapshots::check_name(&args.snapshot_name));
     for san in &args.tls_san {
-        let valid = san.parse::<IpAddr>().is_ok() || domain_name(san.strip_prefix("*.").unwrap_or(san)).is_ok();
+        // Docker Compose names hosts with underscores, and clients accept them.
+        let name = san.strip_prefix("*.").unwrap_or(san).replace('_', "a");
+        let valid = san.parse::<IpAddr>().is_ok() || domain_name(&name).is_ok();
         let valid = if valid { Ok(()) } else { Err("expected a DNS name or an IP address") };
         faults.check("tls-san", san, valid);
     }

@@ -130,7 +130,7 @@ async fn begin(
 }
 
 /// The secrets that `--token` and `--agent-token` give a new cluster. With `--server` they are those of the cluster to join.
-fn join_secrets(settings: &Settings) -> anyhow::Result<JoinSecrets> {
+pub(crate) fn join_secrets(settings: &Settings) -> anyhow::Result<JoinSecrets> {
     if settings.server.is_some() {
         return Ok(JoinSecrets::default());
     }

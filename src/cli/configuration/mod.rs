@@ -30,7 +30,7 @@ use super::{agent, explain, node_identity, settings};
 
 /// Flags that a machine can do without. A bad value stops a first start; on a member of a cluster it is a finding, so that a
 /// configuration that once started the machine always does.
-const DISPENSABLE: [&str; 27] = [
+const DISPENSABLE: [&str; 28] = [
     "airgap-extra-registry",
     "alsologtostderr",
     "api-audiences",
@@ -57,6 +57,7 @@ const DISPENSABLE: [&str; 27] = [
     "terminated-pod-gc-threshold",
     "with-node-id",
     "write-kubeconfig-group",
+    "write-kubeconfig-mode",
     "write-kubeconfig-name",
 ];
 
@@ -196,6 +197,10 @@ impl Configuration {
             };
             match checked {
                 Err(error) if self.is_member && self.drop_dispensable(&explain(&error)) => {}
+                Ok(Checked::Server(settings)) if !self.is_member && settings.restore_path.is_none() => {
+                    crate::server::open::join_secrets(&settings).map_err(|error| self.locate(&error))?;
+                    return Ok(Checked::Server(settings));
+                }
                 checked => return checked.map_err(|error| self.locate(&error)),
             }
         }

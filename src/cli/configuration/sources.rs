@@ -1,6 +1,7 @@
 //! The command line and the environment of `coracle server` and `coracle agent`, read as k3s reads them.
 
 use clap::Arg;
+use coracle_schema::text::parse_bool;
 
 use super::value::{Layer, Origin, Value, is_count, is_switch, may_be_empty};
 use crate::cli::k3s::keys;
@@ -50,7 +51,7 @@ pub fn command_line(command: &clap::Command, arguments: &[String]) -> Result<Lay
                 let is_value = |next: &&String| name.ends_with("-arg") || !next.starts_with("--");
                 arguments.next_if(is_value).ok_or_else(|| argument.clone())?.as_str()
             }
-            None => "true",
+            None => arguments.next_if(|next| parse_bool(next).is_some()).map_or("true", String::as_str),
         };
         layer.entry(name.to_owned()).or_default().push(Value::new(name, text, Origin::CommandLine));
     }

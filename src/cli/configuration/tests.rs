@@ -278,3 +278,13 @@ fn dispensable_settings_are_flags() {
     let missing = DISPENSABLE.iter().filter(|name| find_flag(subcommand(&cli, Role::Server).unwrap(), name).is_none());
     assert_eq!(missing.count(), 0);
 }
+
+#[test]
+fn forms_of_public_configurations_work_or_are_refused_before_the_start() {
+    let machine = Machine::with("disable: [flannel, ccm]\ntls-san: [k3s_server]\n");
+    let settings =
+        machine.server(&["--cluster-init", "true", "--disable-agent", "false", "--node-name", "n"], &[]).unwrap();
+    assert!(settings.agent && settings.node.name == "n");
+    assert!(server("write-kubeconfig-mode: 420").err().unwrap().contains("write the mode in octal"));
+    assert!(server("token: two words").err().unwrap().contains("a secret has no blanks"));
+}
