@@ -58,7 +58,6 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
         bail!("uninstall needs root: run it with sudo");
     }
     let layout = layout();
-    let is_explicit = args.data_dir.is_some();
     let Target { data_dir, installed: whole, others } = match args.data_dir {
         Some(data_dir) => Target { data_dir, installed: false, others: Vec::new() },
         None => {
@@ -69,9 +68,8 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
     if !whole && !data_dir.exists() {
         bail!("--data-dir {:?}: there is no such folder", data_dir.display());
     }
-    let exclusive = is_explicit || data_dir == layout.data_dir;
-    let holds_other_files = || std::fs::read_dir(&data_dir).is_ok_and(|mut entries| entries.next().is_some());
-    if !exclusive && !whole && !data_dir.join("server").exists() && holds_other_files() {
+    let exclusive = data_dir == layout.data_dir;
+    if !exclusive && !whole && !data::holds_instance(&data_dir) {
         bail!("the data folder {:?} holds no instance of Coracle; nothing was removed", data_dir.display());
     }
     if !args.yes && std::io::stdin().is_terminal() && std::io::stderr().is_terminal() {

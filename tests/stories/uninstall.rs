@@ -36,6 +36,16 @@ fn uninstall_leaves_no_trace() {
 }
 
 #[test]
+fn a_mistyped_data_folder_loses_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("photo"), "x").unwrap();
+    let host = crate::harness::Host::new();
+    let output =
+        host.command(crate::harness::binary()).args(["uninstall", "--data-dir"]).arg(dir.path()).output().unwrap();
+    assert!(String::from_utf8_lossy(&output.stderr).contains("holds no instance") && dir.path().join("photo").exists());
+}
+
+#[test]
 fn two_instances_live_side_by_side_and_leave_each_other_alone() {
     let mut one = Server::start(&[]);
     let two =

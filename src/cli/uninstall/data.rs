@@ -7,11 +7,27 @@ use coracle_agent::volume::mounts;
 use super::remove;
 
 /// What an instance and install.sh put into a data folder.
-const OWN_ENTRIES: [&str; 6] =
-    ["server", "agent", "storage", "join-token", "credentialprovider", coracle_agent::quarantine::FOLDER];
+const OWN_ENTRIES: [&str; 7] = [
+    "server",
+    "agent",
+    "storage",
+    "join-token",
+    "agent-join-token",
+    "credentialprovider",
+    coracle_agent::quarantine::FOLDER,
+];
 /// Folders with data or keys that people move to another disk.
 const MOVABLE: [&str; 7] =
     ["server", "server/db", "server/snapshots", "agent", "agent/store", "agent/images", "storage"];
+
+/// Whether an instance has run in the folder, or it holds only what was prepared for one. A mistyped path must delete nothing.
+pub(super) fn holds_instance(data_dir: &Path) -> bool {
+    let is_own = |entry: std::fs::DirEntry| OWN_ENTRIES.iter().any(|name| entry.file_name() == *name);
+    let has_run = crate::lock::pid_file(data_dir).exists();
+    has_run
+        || (!data_dir.join("storage").exists()
+            && std::fs::read_dir(data_dir).into_iter().flatten().flatten().all(is_own))
+}
 
 /// Removes the data; returns the places where something stays.
 ///
@@ -69,6 +85,19 @@ mod tests {
             std::fs::create_dir_all(file.parent().unwrap()).unwrap();
             std::fs::write(file, "x").unwrap();
         }
+    }
+
+    #[test]
+    fn a_folder_of_other_files_is_no_instance_and_keeps_them_beside_one() {
+        let dir = tempfile::tempdir().unwrap();
+        fill(dir.path(), &["agent/images/app.tar"]);
+        assert!(holds_instance(dir.path()));
+        fill(dir.path(), &["photos/cat.jpg", "server/other"]);
+        assert!(!holds_instance(dir.path()));
+        fill(dir.path(), &["server/coracle.pid"]);
+        assert!(holds_instance(dir.path()));
+        assert_eq!(remove_data(dir.path(), false, &mut Vec::new()).len(), 1);
+        assert!(dir.path().join("photos/cat.jpg").exists() && !dir.path().join("server").exists());
     }
 
     #[test]
