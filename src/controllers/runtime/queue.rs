@@ -38,9 +38,10 @@ impl Ready {
         self.keys.entry(key.namespace().into()).or_default().push_back((key, Instant::now()));
     }
 
-    fn pop(&mut self) -> Option<(Key, Instant)> {
-        let mut later = self.keys.range::<str, _>((Bound::Excluded(&*self.last), Bound::Unbounded));
-        self.last = later.next().or_else(|| self.keys.first_key_value())?.0.clone();
+    fn pop(&mut self, is_eligible: impl Fn(&str) -> bool) -> Option<(Key, Instant)> {
+        let later = self.keys.range::<str, _>((Bound::Excluded(&*self.last), Bound::Unbounded));
+        self.last =
+            later.chain(&self.keys).map(|(namespace, _)| namespace).find(|namespace| is_eligible(namespace))?.clone();
         let keys = self.keys.get_mut(&self.last)?;
         let next = keys.pop_front();
         if keys.is_empty() {
@@ -139,13 +140,20 @@ impl Queue {
 
     /// The next key to work on, and how long it has waited. Whoever takes it calls [`Queue::done`] afterwards.
     pub async fn next(&self) -> (Key, Duration) {
+        self.next_of(false).await
+    }
+
+    /// As [`Queue::next`]; with `only_idle`, from the namespaces that have no key in progress.
+    pub(crate) async fn next_of(&self, only_idle: bool) -> (Key, Duration) {
         // A new leader checks every object, and most need no request that would make the runner wait.
         tokio::task::coop::consume_budget().await;
         loop {
             let next_due = {
                 let mut inner = self.inner.lock();
                 let next_due = inner.promote(Instant::now());
-                if let Some((key, since)) = inner.ready.pop() {
+                let Inner { ready, running, .. } = &mut *inner;
+                let is_idle = |namespace: &str| running.iter().all(|key| key.namespace() != namespace);
+                if let Some((key, since)) = ready.pop(|namespace| !only_idle || is_idle(namespace)) {
                     inner.dirty.remove(&key);
                     inner.running.insert(key.clone());
                     return (key, since.elapsed());
@@ -253,5 +261,18 @@ mod tests {
             assert_eq!(taken(&queue).await.unwrap().as_str(), expected);
         }
         assert_eq!(queue.len(), 997);
+    }
+
+    #[tokio::test]
+    async fn a_spare_worker_takes_only_a_namespace_without_work_in_progress() {
+        use futures::FutureExt;
+        let queue = Queue::default();
+        for name in ["a", "b"] {
+            queue.add(Key::new("busy", name));
+        }
+        queue.next().await;
+        assert!(queue.next_of(true).now_or_never().is_none());
+        queue.add(Key::new("another", "a"));
+        assert_eq!(queue.next_of(true).await.0.namespace(), "another");
     }
 }

@@ -79,12 +79,15 @@ impl Controller {
         let _reports = quarantine::Reports(self.name);
         quarantine::set_aside(self.name).iter().for_each(|key| self.queue.add(Key::new("", key)));
         let mut running = FuturesUnordered::new();
+        // Long passes of one namespace can hold every worker, so others get spare ones. A loop with one worker relies on that.
+        let spare = if self.concurrency > 1 { self.concurrency } else { 0 };
         loop {
+            let is_full = running.len() >= self.concurrency;
             tokio::select! {
                 biased;
                 () = cancel.cancelled() => return,
                 Some((key, outcome)) = running.next(), if !running.is_empty() => self.finish(&key, outcome),
-                (key, waited) = self.queue.next(), if running.len() < self.concurrency => {
+                (key, waited) = self.queue.next_of(is_full), if running.len() < self.concurrency + spare => {
                     metrics::WAIT.observe(&[self.name], waited);
                     if self.is_set_aside(&key, events) {
                         self.finish(&key, Some(Ok(Next::After(SET_ASIDE_POLL))));

@@ -113,6 +113,10 @@ impl StatefulSets {
         pod: &str,
     ) -> Result<(), ReconcileError> {
         let (name, claim_name) = (object.key.name(), key.name());
+        // A pass may create hundreds of claims, and they would outlive the set.
+        if self.sets.get(&object.key).is_none_or(|set| set.uid != object.uid || set.deleting.is_some()) {
+            return Err(ReconcileError::NotYet(format!("statefulset {name} is being deleted")));
+        }
         let mut claim = template.clone();
         claim.metadata.name = Some(claim_name.to_owned());
         claim.metadata.namespace = Some(key.namespace().to_owned());
