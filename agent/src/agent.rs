@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::findings::Findings;
+use crate::findings::{Finding, Findings};
 use crate::image::folder::watch_folder;
 use crate::image::{Collector, ImageError, ImageStore, Images, LocalImages, Puller};
 use crate::join::KeyGeneration;
@@ -112,7 +112,7 @@ pub async fn run(mut config: AgentConfig, access: Access, shutdown: Cancellation
     // Before the runtime looks for layers that nobody uses.
     volume::host::keep_layers(&agent_dir.join("pods"), &store);
     let registries = make_registries(&config)?;
-    let report = report_registries(registries.clone(), config.findings.clone());
+    let report = report_settings(registries.clone(), addresses.clone(), &config);
     tasks.spawn(shutdown.clone().run_until_cancelled_owned(report));
     let puller = Arc::new(Puller::new(store.clone(), registries));
     let collector = Arc::new(Collector::new(store.clone(), config.images.collection));
@@ -264,11 +264,23 @@ fn make_registries(config: &AgentConfig) -> Result<Arc<Registries>, AgentError> 
     Ok(Arc::new(registries))
 }
 
-/// An unchanged file costs one `stat(2)` each time.
-async fn report_registries(registries: Arc<Registries>, findings: Findings) {
-    loop {
-        findings.set("registries", registries.finding());
-        tokio::time::sleep(std::time::Duration::from_secs(15)).await;
+/// Reports settings that name what is missing or broken. A round costs two `stat(2)`, and with `--node-ip` a list of addresses.
+fn report_settings(
+    registries: Arc<Registries>,
+    addresses: NodeAddresses,
+    config: &AgentConfig,
+) -> impl Future<Output = ()> + use<> {
+    let (findings, resolv_conf) = (config.findings.clone(), config.resolv_conf.clone());
+    async move {
+        loop {
+            findings.set("registries", registries.finding());
+            findings.set("node-ip", addresses.problem().map(|(what, remedy)| Finding::new(what, remedy)));
+            // A machine without any name server is in order.
+            let is_missing = resolv_conf != Path::new("/etc/resolv.conf") && !resolv_conf.exists();
+            let what = || format!("--resolv-conf {resolv_conf:?} does not exist: pods resolve no outside names");
+            findings.set("resolv-conf", is_missing.then(|| Finding::new(what(), "name a file that exists, or none")));
+            tokio::time::sleep(std::time::Duration::from_secs(15)).await;
+        }
     }
 }
 

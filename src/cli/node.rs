@@ -149,7 +149,8 @@ impl NodeArgs {
         let name = faults.check("node-name", &name, node_name(&name));
         let labels = self.node_label.iter().filter_map(|text| faults.check("node-label", text, label(text))).collect();
         let taints = self.node_taint.iter().filter_map(|text| faults.check("node-taint", text, taint(text))).collect();
-        let mut ips = self.node_ip.clone();
+        // To the kubelet an unspecified address means the machine's default one.
+        let mut ips: Vec<_> = self.node_ip.iter().copied().filter(|ip| !ip.is_unspecified()).collect();
         if let (Some(link), true) = (&self.flannel_iface, ips.is_empty()) {
             let found = addresses::of_link(link);
             let found = if found.is_empty() { Err("there is no such link with an address") } else { Ok(found) };

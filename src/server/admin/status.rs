@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
+use coracle_agent::findings::Finding;
 use serde::{Deserialize, Serialize};
 
 use super::Admin;
@@ -78,8 +79,8 @@ pub struct Problem {
     pub remedy: String,
 }
 
-impl From<coracle_agent::findings::Finding> for Problem {
-    fn from(finding: coracle_agent::findings::Finding) -> Self {
+impl From<Finding> for Problem {
+    fn from(finding: Finding) -> Self {
         Self { what: finding.what, remedy: finding.remedy }
     }
 }
@@ -105,11 +106,12 @@ pub async fn collect(admin: &Admin) -> StatusView {
     let born = cluster.keyring.keys.current().server_ca.not_before();
     let clock_problem = clock::problem(SystemTime::now(), clock::earliest(Some(born)));
     let certificates = certificates::list(admin);
-    let mut problems: Vec<Problem> =
-        cluster.address.machine.problem().map(|(what, remedy)| problem(what, remedy)).into_iter().collect();
-    problems.extend(member_health::problems(&members, &own_id, role));
+    let mut problems = member_health::problems(&members, &own_id, role);
     problems.extend(of_disk(&disk));
-    problems.extend(admin.settings.node.findings.list().into_iter().map(Problem::from));
+    // The node's own record of its address may be seconds old.
+    let findings = &admin.settings.node.findings;
+    findings.set("node-ip", cluster.address.machine.problem().map(|(what, remedy)| Finding::new(what, remedy)));
+    problems.extend(findings.list().into_iter().map(Problem::from));
     let in_vain = crate::server::cluster_settings::without_effect(&admin.settings);
     problems.extend(in_vain.into_iter().map(|(what, remedy)| problem(what, remedy)));
     let (objects, now) = (Objects::new(cluster.node.store().clone()), jiff::Timestamp::now());

@@ -85,7 +85,8 @@ pub(super) fn found(payload: &[u8]) -> Option<Found> {
         vni: attribute(data, IFLA_VXLAN_ID).map_or(0, |value| u32_at(value, 0)),
         // One that learns is none that we made: it is known by a port that nobody wants.
         port: if learns { 0 } else { u16::from_be_bytes(attribute(data, IFLA_VXLAN_PORT)?.try_into().ok()?) },
-        local: ip(local?)?,
+        // The kernel omits an unspecified address.
+        local: local.and_then(ip).unwrap_or(std::net::Ipv4Addr::UNSPECIFIED.into()),
         mtu: attribute(attributes, IFLA_MTU).map_or(0, |value| u32_at(value, 0)),
     };
     Some(Found { index: u32_at(payload, 4), is_up: u32_at(payload, 8) & IFF_UP != 0, vxlan })
