@@ -75,7 +75,7 @@ fn a_server_with_a_broken_policy_does_not_start_and_says_where() {
     let output = command.arg(format!("--audit-policy-file={}", policy.display())).output().unwrap();
     let error = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success());
-    for part in [&*policy.to_string_lossy(), "unknown field `verb`", "`verbs`", "line 5"] {
+    for part in [&*policy.to_string_lossy(), "rules[0].verb: unknown key", " verbs,", "line 5"] {
         assert!(error.contains(part), "{part} is missing in: {error}");
     }
 }
