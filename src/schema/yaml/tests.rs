@@ -179,9 +179,7 @@ fn depth_and_collections_are_bounded_also_through_aliases() {
     let lists =
         |count: usize| format!("- &a [[1], [1]]\n{}{}", "- *a\n".repeat(21_000), "- [1]\n".repeat(count - 63_004));
     assert!(to_json(lists(MAX_COLLECTIONS).as_bytes()).is_ok());
-    assert!(
-        to_json(lists(MAX_COLLECTIONS + 1).as_bytes()).unwrap_err().contains("more than 65536 mappings and lists")
-    );
+    assert!(to_json(lists(MAX_COLLECTIONS + 1).as_bytes()).unwrap_err().contains("more than 65536 mappings and lists"));
 }
 
 #[test]
