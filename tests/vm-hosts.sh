@@ -53,7 +53,8 @@ works_beside() { # services
 start_later() {
 	on 1 "systemctl enable --now $*"
 	case " $* " in *" ufw "*) on 1 'ufw allow 6443/tcp && ufw --force enable' ;; esac
-	case " $* " in *" firewalld "*) on 1 'firewall-cmd --permanent --add-port=6443/tcp && firewall-cmd --reload' ;; esac
+	# Docker registers its bridge only with a firewalld that ran first.
+	case " $* " in *" firewalld "*) on 1 'firewall-cmd --permanent --add-port=6443/tcp && firewall-cmd --reload && systemctl restart docker' ;; esac
 	works_beside "$@"
 }
 reboot_beside() { vm reboot "$prefix-1"; works_beside "$@"; }
