@@ -77,7 +77,7 @@ mod tests {
 
     #[test]
     fn texts_of_a_type_and_its_fields() {
-        let descriptions = Catalog::unpack(include_bytes!("apiserver/openapi/descriptions.txt.gz"));
+        let descriptions = Catalog::unpack(include_bytes!("../apiserver/openapi/descriptions.txt.gz"));
         let (own, fields) = descriptions.of("io.k8s.api.core.v1.PodSpec");
         assert_eq!(own.as_deref(), Some("PodSpec is a description of a pod."));
         assert!(fields["nodeName"].starts_with("NodeName indicates"));

@@ -147,7 +147,12 @@ pub async fn run(mut config: AgentConfig, access: Access, shutdown: Cancellation
     }
     tasks.spawn(follow_addresses(addresses.clone(), network.clone(), context.clone(), shutdown.clone()));
     tasks.spawn(collector.run(report_images(context.clone()), shutdown.clone()));
-    tasks.spawn(volume::csi::run(context.clone(), shutdown.clone()));
+    tasks.spawn(volume::csi::run(
+        context.volumes.clone(),
+        context.recorder.clone(),
+        context.config.node_name.clone(),
+        shutdown.clone(),
+    ));
     let statuses: worker::PodStatuses = Arc::default();
     let static_pods =
         StaticPods::new(agent_dir.join("pod-manifests"), config.node_name.clone(), config.findings.clone());
@@ -326,7 +331,8 @@ fn make_context(
         host_ips: config.node_ips.clone(),
         allocatable: machine.allocatable(config),
     }));
-    let volumes = VolumeHost::new(api.clone(), config, &instance.run_dir(), node.clone(), keys).with_images(store);
+    let volumes =
+        VolumeHost::new(api.clone(), config.volumes(), &instance.run_dir(), node.clone(), keys).with_images(store);
     Arc::new(Context {
         config: config.clone(),
         cgroup_root: instance.scoped_name(),

@@ -14,6 +14,7 @@ use crate::kubelet::reserves::Reserves;
 use crate::kubelet::shutdown::GracePeriods;
 use crate::kubelet::sysctl::SysctlPattern;
 use crate::net::OverlayBackend;
+use crate::volume::VolumeOptions;
 
 /// The logs of containers. Defaults are the kubelet's, but for the folder: instances must not share one by accident.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -110,6 +111,17 @@ pub struct AgentConfig {
 }
 
 impl AgentConfig {
+    /// The settings that concern volumes.
+    pub fn volumes(&self) -> VolumeOptions {
+        VolumeOptions {
+            pods_dir: self.agent_dir().join("pods"),
+            storage_dir: self.storage_dir.clone().unwrap_or_else(|| self.data_dir.join("storage")),
+            kubelet_root: self.kubelet_root_dir(),
+            resolv_conf: self.resolv_conf.clone(),
+            secrets_in_memory: self.secrets_in_memory,
+        }
+    }
+
     /// Defaults of k3s for everything that has one.
     #[must_use]
     pub fn new(data_dir: PathBuf, node_name: String) -> Self {

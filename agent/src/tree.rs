@@ -117,7 +117,7 @@ mod tests {
         std::os::unix::fs::symlink(&outside, root.join("link")).unwrap();
         // Deeper than a path can be long, than there are descriptors, and than the stack of a test.
         let name = c"d";
-        let mut folder = crate::image::unpack::open_folder(&root).unwrap();
+        let mut folder = std::os::fd::OwnedFd::from(std::fs::File::open(&root).unwrap());
         for _ in 0..20_000 {
             nix::sys::stat::mkdirat(&folder, name, Mode::S_IRWXU).unwrap();
             folder = open(&folder, name).unwrap();

@@ -52,6 +52,7 @@ mod files;
 #[doc(hidden)]
 pub mod foreign;
 mod forward;
+pub mod id_text;
 mod leadership;
 mod log;
 mod machine;

@@ -112,10 +112,16 @@ mod bounds_tests;
 #[cfg(test)]
 mod collection_tests;
 #[cfg(test)]
+mod defaults_tests;
+#[cfg(test)]
+mod flow_rules_tests;
+#[cfg(test)]
 mod golden_tests;
 #[cfg(test)]
 mod pod_change_tests;
 #[cfg(test)]
-pub(crate) mod tests;
+pub mod testing;
+#[cfg(test)]
+mod tests;
 #[cfg(test)]
 mod upstream_tests;

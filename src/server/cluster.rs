@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use coracle_agent::kubelet::node_address::ServerAddress;
+use coracle_raft::id_text::{from_text, to_text};
 use coracle_raft::{MemberState, MembershipError, Node, Peer};
 use coracle_store::{Op, Txn};
 use http::StatusCode;
@@ -41,17 +42,6 @@ impl Member {
         let id = from_text(&self.id)?;
         Some(Peer { id, name: self.name.clone(), address: self.address.clone() })
     }
-}
-
-/// An id as people and wires see it.
-pub fn to_text(id: u64) -> String {
-    format!("{id:016x}")
-}
-
-/// The id in a text of 16 hexadecimal digits.
-pub fn from_text(text: &str) -> Option<u64> {
-    let plain = text.len() == 16 && text.bytes().all(|b| b.is_ascii_hexdigit());
-    if plain { u64::from_str_radix(text, 16).ok() } else { None }
 }
 
 /// Everything that the endpoints between servers, for joiners and for the administrator work on. Cheap to clone.

@@ -73,6 +73,7 @@ pub mod load_balancer;
 pub mod manifests;
 pub mod metrics;
 pub mod metrics_services;
+pub mod objects;
 pub mod open;
 pub mod own_name;
 pub mod own_node;
@@ -553,7 +554,9 @@ impl Running {
             security.start_signer(term);
             legacy_token::controller::start(term, &security.authenticator.legacy, settings.access.legacy_token_period);
             encryption::start(term, api.backend(), &security.keys, &findings);
-            aggregation::start(term, api.aggregator(), &security.keys);
+            crate::apiserver::aggregation::availability::start(term, api.aggregator());
+            crate::apiserver::aggregation::registration::start(term);
+            crate::apiserver::aggregation::trust::start(term, &security.keys);
             flow_objects::start_statuses(term, &own);
             housekeeping::start(term, &api, &node);
             metrics_services::start(term, &own, &node, has_metrics_ports);

@@ -45,7 +45,7 @@ async fn send(server: SocketAddr, query: &mut Message, tcp: bool) -> io::Result<
         return Ok(response);
     }
     let mut stream = TcpStream::connect(server).await?;
-    stream.write_all(&framed(&bytes)?).await?;
+    stream.write_all(&wire::framed(&bytes)?).await?;
     let mut bytes = vec![0; usize::from(stream.read_u16().await?)];
     stream.read_exact(&mut bytes).await?;
     response_to(query, &bytes).ok_or_else(|| io::ErrorKind::InvalidData.into())
@@ -81,10 +81,4 @@ fn response_to(query: &Message, bytes: &[u8]) -> Option<Response> {
     let is_response =
         message.metadata.message_type == MessageType::Response && message.metadata.id == query.metadata.id;
     (is_response && (rejected || message.queries == query.queries)).then(|| Response { message, bytes: bytes.to_vec() })
-}
-
-/// A message as TCP carries it.
-pub fn framed(message: &[u8]) -> io::Result<Vec<u8>> {
-    let length = u16::try_from(message.len()).map_err(io::Error::other)?;
-    Ok([&length.to_be_bytes()[..], message].concat())
 }

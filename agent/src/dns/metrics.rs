@@ -10,7 +10,7 @@ use hickory_proto::rr::RecordType;
 use parking_lot::Mutex;
 
 use super::server::Shared;
-use super::wire;
+use super::wire::{self, code_label};
 
 const SERVER: &str = "dns://:53";
 const SECONDS: &[f64] = &[
@@ -138,10 +138,4 @@ fn type_label(record_type: RecordType) -> &'static str {
         | SRV | SVCB | TXT => record_type.into(),
         _ => "other",
     }
-}
-
-/// The usual name of a response code.
-pub fn code_label(code: ResponseCode) -> &'static str {
-    const NAMES: [&str; 6] = ["NOERROR", "FORMERR", "SERVFAIL", "NXDOMAIN", "NOTIMP", "REFUSED"];
-    NAMES.get(usize::from(u16::from(code))).unwrap_or(&"other")
 }

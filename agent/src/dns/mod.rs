@@ -27,6 +27,8 @@ pub mod config;
 pub mod corefile;
 mod custom;
 pub mod exchange;
+#[cfg(test)]
+pub mod fake;
 pub mod hosts;
 pub mod index;
 pub mod metrics;
@@ -58,9 +60,8 @@ use custom::Custom;
 use index::{Index, Key, Service, Slice};
 use relay::Relay;
 use server::Shared;
+pub use wire::PORT;
 
-/// The port of DNS.
-pub const PORT: u16 = 53;
 /// The port that the responder listens on: among those of Kubernetes, below node ports and ephemeral ports.
 pub const LISTEN_PORT: u16 = 10253;
 

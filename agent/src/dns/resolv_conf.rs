@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV6};
 use std::path::Path;
 use std::time::Duration;
 
-use super::PORT;
+use super::wire::PORT;
 
 /// The file of the host.
 pub const DEFAULT_FILE: &str = "/etc/resolv.conf";

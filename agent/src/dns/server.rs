@@ -208,6 +208,6 @@ async fn connection(shared: &Shared, mut stream: TcpStream, peer: SocketAddr) ->
             Progress::Waiting(waiting) => shared.complete(waiting).await,
         };
         let Some(response) = response else { return Ok(()) };
-        tokio::time::timeout(IDLE_TIMEOUT, stream.write_all(&exchange::framed(&response)?)).await??;
+        tokio::time::timeout(IDLE_TIMEOUT, stream.write_all(&wire::framed(&response)?)).await??;
     }
 }

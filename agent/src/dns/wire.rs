@@ -149,13 +149,36 @@ pub fn text(name: &Name) -> String {
     name.to_ascii().to_ascii_lowercase()
 }
 
+/// The usual name of a response code.
+pub fn code_label(code: ResponseCode) -> &'static str {
+    const NAMES: [&str; 6] = ["NOERROR", "FORMERR", "SERVFAIL", "NXDOMAIN", "NOTIMP", "REFUSED"];
+    NAMES.get(usize::from(u16::from(code))).unwrap_or(&"other")
+}
+
+/// A message as TCP carries it.
+pub fn framed(message: &[u8]) -> std::io::Result<Vec<u8>> {
+    let length = u16::try_from(message.len()).map_err(std::io::Error::other)?;
+    Ok([&length.to_be_bytes()[..], message].concat())
+}
+
+/// The port of DNS.
+pub const PORT: u16 = 53;
+
 #[cfg(test)]
 mod tests {
-    use super::super::testing::{query, record};
+    use super::super::fake::query;
     use super::*;
 
     fn addresses(count: u8) -> Vec<Record> {
-        (0..count).map(|n| record(&format!("many.test. 5 A 192.0.2.{n}"))).collect()
+        (0..count)
+            .map(|n| {
+                Record::from_rdata(
+                    Name::from_ascii("many.test.").unwrap(),
+                    5,
+                    RData::A(std::net::Ipv4Addr::new(192, 0, 2, n).into()),
+                )
+            })
+            .collect()
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::os::fd::AsFd;
 
 use nix::errno::Errno;
 
-use crate::kubelet::eviction::signals::is_short_of_disk;
+use crate::threshold::is_short_of_disk;
 
 /// Bytes of an archive that belong to no file, and that may follow its end.
 pub const MAX_FILL: u64 = 16 << 20;

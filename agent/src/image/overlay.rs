@@ -89,3 +89,19 @@ fn mount_with(options: &str, writable: bool, target: &Path) -> nix::Result<()> {
         other => other,
     }
 }
+
+/// Mounts the merged `layers` of `folder` at `path`, without a writable one. The caller makes the mount read-only.
+///
+/// # Errors
+/// When the kernel refuses the mount.
+pub fn mount_view(folder: &Path, layers: &[String], path: &Path) -> std::io::Result<()> {
+    let bind = |from: &Path| {
+        Ok(nix::mount::mount(Some(from), path, None::<&str>, nix::mount::MsFlags::MS_BIND, None::<&str>)?)
+    };
+    match stack(layers).as_slice() {
+        [] => bind(path),
+        // The kernel merges two layers or more.
+        [layer] => bind(&folder.join(layer)),
+        stack => mount(folder, stack, None, path),
+    }
+}

@@ -10,7 +10,6 @@ use crate::image::marks::Mark;
 use crate::image::testing::{Place, Tar, attribute, docker_archive};
 use crate::image::unpack::open_folder;
 use crate::image::{Collector, collect::Thresholds};
-use crate::volume::{Volume, image::ImageVolume};
 
 /// A mount that is removed when this is dropped.
 struct View(PathBuf);
@@ -53,7 +52,8 @@ impl Place {
         let views = [View(path("root")), View(path("volume"))];
         self.store.mount_rootfs(name, name, &path("writable"), &views[0].0, None, None).unwrap();
         let layers = self.store.hold(name, name).unwrap();
-        ImageVolume::new(views[1].0.clone(), self.store.layers_folder(), layers).set_up().unwrap();
+        fs::create_dir_all(&views[1].0).unwrap();
+        crate::image::overlay::mount_view(&self.store.layers_folder(), &layers, &views[1].0).unwrap();
         views
     }
 }

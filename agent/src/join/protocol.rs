@@ -102,3 +102,6 @@ pub mod ranges {
         texts.iter().map(|text| text.parse().map_err(|_| D::Error::custom(format!("{text:?} is no range")))).collect()
     }
 }
+
+/// A name that the serving certificate of every server carries.
+pub const SERVER_NAME: &str = "kubernetes";

@@ -14,6 +14,7 @@ use super::hosts::{self, Hostname};
 use super::resolv_conf;
 use super::{containers, labels};
 use crate::runtime::{ContainerState, ContainerStatus, DnsConfig};
+use crate::volume::pod_copy::{self, load_copy};
 
 /// Bytes of a termination message; of a longer one the end is kept.
 const MESSAGE_BYTES: u64 = 4096;
@@ -143,7 +144,7 @@ pub fn last_log(folder: &Path) -> Option<u32> {
 
 /// The durable copy of a pod, from which it starts when no API server answers.
 pub fn durable_path(pods_dir: &Path, uid: &str) -> PathBuf {
-    pods_dir.join(uid).join("pod.json")
+    pods_dir.join(uid).join(pod_copy::FILE)
 }
 
 /// Writes the durable copy by rename.
@@ -158,14 +159,6 @@ pub fn save_durable(pods_dir: &Path, pod: &Pod) -> io::Result<()> {
 pub fn load_durable(pods_dir: &Path) -> Vec<Pod> {
     let entries = fs::read_dir(pods_dir).into_iter().flatten().flatten();
     entries.filter_map(|entry| load_copy(&entry.path())).collect()
-}
-
-/// The durable copy in one pod's folder.
-pub fn load_copy(pod_dir: &Path) -> Option<Pod> {
-    let bytes = fs::read(pod_dir.join("pod.json")).ok()?;
-    serde_json::from_slice(&bytes)
-        .inspect_err(|error| tracing::warn!(%error, path = %pod_dir.display(), "damaged copy of a pod"))
-        .ok()
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ use coracle_apimachinery::metrics::{Counter, Histogram, SECONDS, Text};
 use super::containers;
 use super::worker::PodStatuses;
 use crate::runtime::RuntimeResult;
+use crate::volume::metrics::STORAGE;
 
 const OPERATION: &[&str] = &["operation_type"];
 
@@ -24,13 +25,6 @@ pub static POD_START: Histogram =
 /// One pass over the steps of a pod: `create` if it had no sandbox, else `sync`.
 pub static POD_WORKER: Histogram =
     Histogram::new("kubelet_pod_worker_duration_seconds", "Time to sync one pod.", OPERATION, SECONDS);
-/// Attempts to set up a volume.
-pub static STORAGE: Histogram = Histogram::new(
-    "storage_operation_duration_seconds",
-    "Duration of operations on volumes.",
-    &["operation_name", "status", "volume_plugin"],
-    SECONDS,
-);
 static RUNTIME_CALLS: Counter = Counter::new("kubelet_runtime_operations_total", "Calls of the runtime.", OPERATION);
 static RUNTIME_ERRORS: Counter =
     Counter::new("kubelet_runtime_operations_errors_total", "Failed calls of the runtime.", OPERATION);

@@ -13,6 +13,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 
 use super::eviction::signals::{self, Signal};
 use crate::AgentConfig;
+use crate::huge_pages::huge_pages;
 use crate::image::Image;
 use crate::runtime::cgroup::Hierarchy;
 use crate::runtime::{RuntimeStatus, RuntimeVersion};
@@ -136,22 +137,6 @@ pub fn architecture() -> &'static str {
         "aarch64" => "arm64",
         other => other,
     }
-}
-
-pub(crate) fn huge_pages() -> Vec<(String, i64)> {
-    let mut pages = Vec::new();
-    for entry in std::fs::read_dir("/sys/kernel/mm/hugepages").into_iter().flatten().flatten() {
-        let name = entry.file_name().to_string_lossy().into_owned();
-        let Some(kib) = name.strip_prefix("hugepages-").and_then(|rest| rest.strip_suffix("kB")?.parse::<i64>().ok())
-        else {
-            continue;
-        };
-        let count = std::fs::read_to_string(entry.path().join("nr_hugepages")).ok();
-        let count: i64 = count.and_then(|count| count.trim().parse().ok()).unwrap_or(0);
-        pages.push((Amount::from_int(kib * 1024, Notation::Binary).to_string(), count * kib * 1024));
-    }
-    pages.sort();
-    pages
 }
 
 /// What the machine is short of.

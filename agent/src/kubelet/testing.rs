@@ -116,7 +116,8 @@ fn context(runtime: &FakeRuntime, api: &FakeApi, folder: &Path, agent: &Cancella
     let (client, clock) = (api.client(), runtime.clone());
     let node = Arc::new(RwLock::new(NodeFacts { host_ips: vec![[192, 168, 0, 1].into()], ..NodeFacts::default() }));
     std::fs::create_dir_all(config.agent_dir().join("pods")).unwrap();
-    let volumes = VolumeHost::new(client.clone(), &config, &folder.join("run"), node.clone(), KeyGeneration::default());
+    let volumes =
+        VolumeHost::new(client.clone(), config.volumes(), &folder.join("run"), node.clone(), KeyGeneration::default());
     Arc::new(Context {
         cgroup_root: "coracle-test".to_owned(),
         recorder: Recorder::start(client.clone(), config.node_name.clone(), agent.clone()),

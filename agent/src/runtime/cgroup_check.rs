@@ -33,7 +33,7 @@ pub fn missing_at(path: &str) -> Vec<Finding> {
         let remedy = "mount them: `mount -t cgroup2 none /sys/fs/cgroup` (OpenRC: `rc-update add cgroups boot`)";
         return vec![Finding::blocking("no cgroups are mounted", remedy)];
     };
-    let huge_pages = crate::kubelet::node::huge_pages().iter().any(|(_, bytes)| *bytes > 0);
+    let huge_pages = crate::huge_pages::huge_pages().iter().any(|(_, bytes)| *bytes > 0);
     missing(&cgroups, path, InUse { swap: !super::swap::devices().is_empty(), huge_pages })
 }
 

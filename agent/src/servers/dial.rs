@@ -14,9 +14,8 @@ use tokio_rustls::client::TlsStream;
 
 use super::identity::NodeIdentity;
 use super::resolve::{ResolveError, Resolver};
+use crate::join::protocol::SERVER_NAME;
 
-/// A name that the serving certificate of every server carries.
-pub const SERVER_NAME: &str = "kubernetes";
 /// How long TCP and TLS may take together.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 

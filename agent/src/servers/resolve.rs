@@ -155,7 +155,7 @@ mod tests {
     use hickory_proto::op::ResponseCode;
 
     use super::*;
-    use crate::dns::testing::{FakeServer, with_address};
+    use crate::dns::fake::{FakeServer, with_address};
     use crate::dns::wire;
 
     #[test]

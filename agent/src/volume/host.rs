@@ -16,7 +16,6 @@ use super::csi::{self, Csi};
 use super::image::ImageVolume;
 use super::record::{self, Record};
 use super::{Mounted, Usage, VolumeError, pod_volumes};
-use crate::AgentConfig;
 use crate::image::ImageStore;
 use crate::join::KeyGeneration;
 use crate::kubelet::containers;
@@ -49,36 +48,50 @@ pub struct VolumeHost {
     /// Layers of image volumes; none in tests without a store.
     images: Option<Arc<ImageStore>>,
     locks: Arc<Locks>,
-    /// See [`AgentConfig::secrets_in_memory`].
+    /// See [`VolumeOptions::secrets_in_memory`].
     secrets_in_memory: bool,
+}
+
+/// The settings of the node that concern volumes.
+pub struct VolumeOptions {
+    /// Holds one folder for each pod.
+    pub pods_dir: PathBuf,
+    /// Holds the volumes of the storage class `local-path`.
+    pub storage_dir: PathBuf,
+    /// The folder below which CSI drivers register.
+    pub kubelet_root: PathBuf,
+    /// Names the servers that resolve the hosts of network volumes.
+    pub resolv_conf: PathBuf,
+    /// Copies of Secrets stay off the disk.
+    pub secrets_in_memory: bool,
 }
 
 impl VolumeHost {
     /// `run_dir` is the instance's folder in memory. Folders are made when needed.
     pub fn new(
         api: Client,
-        config: &AgentConfig,
+        options: VolumeOptions,
         run_dir: &Path,
         node: Arc<RwLock<NodeFacts>>,
         keys: KeyGeneration,
     ) -> Self {
         // As the mount table spells them.
         let real = |path: PathBuf| std::fs::canonicalize(&path).unwrap_or(path);
-        let pods_dir = real(config.agent_dir().join("pods"));
+        let pods_dir = real(options.pods_dir);
         let memory_dir = real(run_dir.to_owned()).join("volumes");
-        if config.secrets_in_memory {
+        if options.secrets_in_memory {
             reads::move_secrets(&pods_dir, &memory_dir);
         }
         Self {
             api,
-            csi: Arc::new(Csi::load(config.kubelet_root_dir(), pods_dir.clone())),
+            csi: Arc::new(Csi::load(options.kubelet_root, pods_dir.clone())),
             pods_dir,
             memory_dir,
-            secrets_in_memory: config.secrets_in_memory,
-            storage_dir: config.storage_dir.clone().unwrap_or_else(|| config.data_dir.join("storage")),
+            secrets_in_memory: options.secrets_in_memory,
+            storage_dir: options.storage_dir,
             node,
             keys,
-            resolver: Resolver::new(config.resolv_conf.clone()),
+            resolver: Resolver::new(options.resolv_conf),
             images: None,
             locks: Arc::default(),
         }

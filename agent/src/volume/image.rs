@@ -30,19 +30,6 @@ impl ImageVolume {
     pub fn held(&self) -> String {
         self.layers.join(":")
     }
-
-    fn mount(&self) -> Result<(), VolumeError> {
-        let failed = |errno: nix::Error| VolumeError::io("mount an image at", &self.path)(errno.into());
-        let (path, bind) = (&self.path, MsFlags::MS_BIND);
-        match overlay::stack(&self.layers).as_slice() {
-            [] => mount(Some(path), path, None::<&str>, bind, None::<&str>).map_err(failed),
-            // The kernel merges two layers or more.
-            [layer] => mount(Some(&self.folder.join(layer)), path, None::<&str>, bind, None::<&str>).map_err(failed),
-            stack => {
-                overlay::mount(&self.folder, stack, None, path).map_err(VolumeError::io("mount an image at", path))
-            }
-        }
-    }
 }
 
 impl Volume for ImageVolume {
@@ -54,7 +41,8 @@ impl Volume for ImageVolume {
         let path = &self.path;
         if !mounts::is_mounted(path)? {
             fs::create_dir_all(path).map_err(VolumeError::io("create", path))?;
-            self.mount()?;
+            overlay::mount_view(&self.folder, &self.layers, path)
+                .map_err(VolumeError::io("mount an image at", path))?;
         }
         // Other pods share the layers: nothing may write to them, whatever a container's own mount says.
         let flags =

@@ -8,40 +8,16 @@ use std::num::NonZeroU64;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use http::{Method, Response, StatusCode};
 use serde_json::{Value, json};
 
 use super::host::VolumeHost;
 use super::record::{self, Record};
 use super::{VolumeError, remove_folder};
 use crate::kubelet::server::query::Query;
-use crate::kubelet::server::{Body, answer};
 use crate::runtime::project_quota;
 
-/// Answers a request about the folder `name`; each may be repeated.
-///
-/// | request | effect |
-/// | --- | --- |
-/// | `POST ?bytes=N` | creates it; returns its `path`, and whether it is `limited` to that size |
-/// | `POST ?bytes=N&expand=true` | the same for a folder that must exist: lost data is not replaced by an empty one |
-/// | `DELETE` | removes it |
-pub async fn respond(host: &VolumeHost, method: &Method, name: &str, query: &Query) -> Response<Body> {
-    let result = match *method {
-        Method::POST => provision(host, name, query).await,
-        Method::DELETE => remove(host, name).await.map(|()| json!({})),
-        _ => return answer(StatusCode::METHOD_NOT_ALLOWED, "text/plain", "POST or DELETE"),
-    };
-    let (code, body) = match result {
-        Ok(body) => (StatusCode::OK, body),
-        Err(error) => {
-            let body = json!({"kind": "Status", "apiVersion": "v1", "status": "Failure", "message": error.to_string()});
-            (StatusCode::INTERNAL_SERVER_ERROR, body)
-        }
-    };
-    answer(code, "application/json", body.to_string())
-}
-
-async fn provision(host: &VolumeHost, name: &str, query: &Query) -> Result<Value, VolumeError> {
+/// Creates or expands the folder `name` as the query specifies.
+pub async fn provision(host: &VolumeHost, name: &str, query: &Query) -> Result<Value, VolumeError> {
     let (storage, name) = (host.storage_dir.clone(), checked(name)?.to_owned());
     let (bytes, expand) = (query.get("bytes").unwrap_or_default(), query.is_set("expand"));
     let invalid = |_| VolumeError::Invalid(format!("bytes {bytes:?}: expected a positive number"));
@@ -55,7 +31,8 @@ async fn provision(host: &VolumeHost, name: &str, query: &Query) -> Result<Value
     .await
 }
 
-async fn remove(host: &VolumeHost, name: &str) -> Result<(), VolumeError> {
+/// Removes the folder `name` unless a pod uses it.
+pub async fn remove(host: &VolumeHost, name: &str) -> Result<(), VolumeError> {
     let (storage, pods, name) = (host.storage_dir.clone(), host.pods_dir.clone(), checked(name)?.to_owned());
     host.exclusively(&name.clone(), move || {
         let path = storage.join(&name);

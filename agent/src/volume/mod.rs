@@ -35,14 +35,18 @@ pub mod host_path;
 pub mod image;
 pub mod local;
 pub mod local_path;
+pub mod metrics;
 pub mod mounts;
 pub mod nfs;
 pub mod ownership;
 pub mod payload;
 pub mod persistent;
+pub mod pod_copy;
 pub mod pod_volumes;
 pub mod projection;
 pub mod record;
+#[cfg(test)]
+mod source_tests;
 pub mod subpath;
 pub mod token;
 pub mod usage;
@@ -50,7 +54,7 @@ pub mod usage;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-pub use host::VolumeHost;
+pub use host::{VolumeHost, VolumeOptions};
 pub use pod_volumes::PodVolumes;
 pub use usage::Usage;
 
@@ -159,6 +163,12 @@ pub enum VolumeError {
         /// The kernel's error.
         source: std::io::Error,
     },
+}
+
+impl From<mounts::MountError> for VolumeError {
+    fn from(mounts::MountError { what, path, source }: mounts::MountError) -> Self {
+        Self::Io { what, path, source }
+    }
 }
 
 impl VolumeError {

@@ -14,7 +14,23 @@ use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, OFlag, OpenHow, ResolveFlag, openat2};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
-use super::VolumeError;
+/// The kernel refused an operation on a mount.
+#[derive(Debug, thiserror::Error)]
+#[error("{what} {path}: {source}")]
+pub struct MountError {
+    /// The operation.
+    pub what: &'static str,
+    /// Its target.
+    pub path: PathBuf,
+    /// The kernel's error.
+    pub source: std::io::Error,
+}
+
+impl MountError {
+    fn io(what: &'static str, path: impl AsRef<Path>) -> impl FnOnce(std::io::Error) -> Self {
+        move |source| Self { what, path: path.as_ref().to_owned(), source }
+    }
+}
 
 const TABLE: &str = "/proc/self/mountinfo";
 
@@ -22,7 +38,7 @@ const TABLE: &str = "/proc/self/mountinfo";
 ///
 /// # Errors
 /// When the mount table cannot be read.
-pub fn is_mounted(path: &Path) -> Result<bool, VolumeError> {
+pub fn is_mounted(path: &Path) -> Result<bool, MountError> {
     Ok(points()?.iter().any(|point| point == path))
 }
 
@@ -38,8 +54,8 @@ pub struct Holder {
 ///
 /// # Errors
 /// When the mount table cannot be read.
-pub fn holder(path: &Path) -> Result<Holder, VolumeError> {
-    let table = fs::read(TABLE).map_err(VolumeError::io("read", TABLE))?;
+pub fn holder(path: &Path) -> Result<Holder, MountError> {
+    let table = fs::read(TABLE).map_err(MountError::io("read", TABLE))?;
     let above = table.split(|byte| *byte == b'\n').filter_map(|line| {
         let mut fields = line.split(|byte| *byte == b' ');
         let point = fields.nth(4).map(unescape).filter(|point| path.starts_with(point))?;
@@ -53,10 +69,10 @@ pub fn holder(path: &Path) -> Result<Holder, VolumeError> {
 ///
 /// # Errors
 /// When the kernel refuses.
-pub fn make_shared(folder: &Path) -> Result<(), VolumeError> {
+pub fn make_shared(folder: &Path) -> Result<(), MountError> {
     let change = |flags| {
         let result = mount(Some(folder), folder, None::<&str>, flags | MsFlags::MS_REC, None::<&str>);
-        result.map_err(|errno: Errno| VolumeError::io("make a shared mount of", folder)(errno.into()))
+        result.map_err(|errno: Errno| MountError::io("make a shared mount of", folder)(errno.into()))
     };
     if !is_mounted(folder)? {
         change(MsFlags::MS_BIND)?;
@@ -68,7 +84,7 @@ pub fn make_shared(folder: &Path) -> Result<(), VolumeError> {
 ///
 /// # Errors
 /// When the kernel refuses one; the others are gone then.
-pub fn detach_below(folder: &Path) -> Result<(), VolumeError> {
+pub fn detach_below(folder: &Path) -> Result<(), MountError> {
     let mut points: Vec<PathBuf> = points()?.into_iter().filter(|point| point.starts_with(folder)).collect();
     points.sort_by_key(|point| std::cmp::Reverse(point.components().count()));
     let mut result = Ok(());
@@ -83,7 +99,7 @@ pub fn detach_below(folder: &Path) -> Result<(), VolumeError> {
 ///
 /// # Errors
 /// When the kernel refuses.
-pub fn detach(point: &Path) -> Result<(), VolumeError> {
+pub fn detach(point: &Path) -> Result<(), MountError> {
     let (Some(parent), Some(name)) = (point.parent(), point.file_name()) else { return Ok(()) };
     let how = OpenHow::new()
         .flags(OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC)
@@ -91,12 +107,12 @@ pub fn detach(point: &Path) -> Result<(), VolumeError> {
     let parent = match openat2(AT_FDCWD, parent, how) {
         Ok(parent) => parent,
         Err(Errno::ENOENT | Errno::ENOTDIR) => return Ok(()),
-        Err(errno) => return Err(VolumeError::io("open", parent)(errno.into())),
+        Err(errno) => return Err(MountError::io("open", parent)(errno.into())),
     };
     let found = Path::new("/proc/self/fd").join(parent.as_raw_fd().to_string()).join(name);
     match umount2(&found, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW) {
         Ok(()) | Err(Errno::EINVAL | Errno::ENOENT) => Ok(()),
-        Err(errno) => Err(VolumeError::io("unmount", point)(errno.into())),
+        Err(errno) => Err(MountError::io("unmount", point)(errno.into())),
     }
 }
 
@@ -104,15 +120,15 @@ pub fn detach(point: &Path) -> Result<(), VolumeError> {
 ///
 /// # Errors
 /// When something is still mounted there, or in it.
-pub fn remove_point(point: &Path) -> Result<(), VolumeError> {
+pub fn remove_point(point: &Path) -> Result<(), MountError> {
     match fs::remove_dir(point) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(VolumeError::io("remove", point)(error)),
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(MountError::io("remove", point)(error)),
         _ => Ok(()),
     }
 }
 
-fn points() -> Result<Vec<PathBuf>, VolumeError> {
-    let table = fs::read(TABLE).map_err(VolumeError::io("read", TABLE))?;
+fn points() -> Result<Vec<PathBuf>, MountError> {
+    let table = fs::read(TABLE).map_err(MountError::io("read", TABLE))?;
     Ok(parse(&table))
 }
 

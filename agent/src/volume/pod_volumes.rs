@@ -22,7 +22,8 @@ use super::record::{self, Record};
 use super::token::Tokens;
 use super::{Mounted, VolumeError, mounts, ownership, remove_folder};
 use crate::kubelet::limits::Budget;
-use crate::kubelet::{containers, env_file, metrics, qos};
+use crate::kubelet::{containers, env_file, qos};
+use crate::volume::metrics;
 
 /// An object whose changes show in a pod's volumes.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -328,10 +329,6 @@ pub fn tear_down(pods_dir: &Path, memory_dir: &Path, uid: &str) -> Result<(), Vo
     }
     Ok(())
 }
-
-#[cfg(test)]
-#[path = "source_tests.rs"]
-mod source_tests;
 
 #[cfg(test)]
 mod tests {

@@ -5,8 +5,11 @@ use std::os::unix::fs::PermissionsExt;
 
 use serde_json::{Value, json};
 
-use super::*;
+use k8s_openapi::api::core::v1::Pod;
+
+use crate::kubelet::containers;
 use crate::kubelet::testing::TestNode;
+use crate::volume::{Mounted, PodVolumes};
 
 const CLAIM: &str = "/api/v1/namespaces/default/persistentvolumeclaims/claim";
 

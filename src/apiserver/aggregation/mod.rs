@@ -12,9 +12,6 @@
 //! | [`api_service`] | one APIService, and the way to its server |
 //! | [`forward`] | requests on their way there, answers on their way back |
 //! | [`documents`] | what those servers say of themselves, for discovery and OpenAPI |
-//! | [`availability`] | a controller: can a server be reached? |
-//! | [`registration`] | a controller: the APIServices of what this server answers for itself |
-//! | [`trust`] | a controller: what aggregated servers must know to believe us |
 
 pub mod api_service;
 pub mod availability;
@@ -32,7 +29,6 @@ use crate::storage::live::Fold;
 use crate::webhook::Dialer;
 use api_service::ApiService;
 use coracle_apimachinery::status::Status;
-use coracle_controller_runtime::Term;
 use coracle_store::KeyValue;
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -95,11 +91,4 @@ impl Aggregator {
     fn front_proxy(&self) -> Result<&FrontProxy, Status> {
         self.front_proxy.get().ok_or_else(|| Status::unavailable("the server is starting"))
     }
-}
-
-/// Starts the controllers for a term of leadership.
-pub fn start(term: &Term, aggregator: &Arc<Aggregator>, keys: &LiveKeys) {
-    availability::start(term, aggregator);
-    registration::start(term);
-    trust::start(term, keys);
 }

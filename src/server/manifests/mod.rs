@@ -28,7 +28,7 @@ use tokio::time::Instant;
 
 use self::document::{ObjectRef, Source, parse};
 use self::message::plain_words;
-use super::bootstrap;
+use super::objects;
 use crate::apiserver::{ApiServer, client};
 use crate::auth::Identity;
 use crate::storage::objects::Objects;
@@ -159,7 +159,7 @@ impl Manifests {
         let mut errors = Vec::new();
         for ((line, object), place) in objects.iter().zip(places) {
             let error = match place {
-                Ok(place) => match bootstrap::apply(&self.client, &place.path(), object).await {
+                Ok(place) => match objects::apply(&self.client, &place.path(), object).await {
                     Ok(()) => continue,
                     Err(error) => format!("{place}: {}", plain_words(&error.to_string())),
                 },
@@ -173,14 +173,14 @@ impl Manifests {
 
     /// Deletes what the file had and no file has any more.
     async fn prune(&self, name: &str, objects: &[ObjectRef]) -> anyhow::Result<()> {
-        let list = bootstrap::get(&self.client, &format!("{CONFIG_MAPS}?labelSelector={LABEL}%3Dtrue")).await?;
+        let list = objects::get(&self.client, &format!("{CONFIG_MAPS}?labelSelector={LABEL}%3Dtrue")).await?;
         let records = list.as_ref().and_then(|list| list["items"].as_array()).into_iter().flatten();
         let (own, others): (Vec<&Value>, Vec<&Value>) = records.partition(|record| record["metadata"]["name"] == name);
         let (own, others) = (objects_of(&own), objects_of(&others));
         let gone = own.iter().filter(|object| !objects.contains(object));
         for object in gone.filter(|object| !others.contains(object)) {
             tracing::info!(%object, manifest = name, "deleting what the manifest no longer has");
-            bootstrap::delete(&self.client, &object.path()).await?;
+            objects::delete(&self.client, &object.path()).await?;
         }
         let source = own_source(list.as_ref(), name);
         self.record(name, Path::new(&source), objects.to_vec()).await
@@ -210,7 +210,7 @@ impl Manifests {
     }
 
     async fn recorded(&self, name: &str) -> anyhow::Result<Vec<ObjectRef>> {
-        let record = bootstrap::get(&self.client, &format!("{CONFIG_MAPS}/{name}")).await?;
+        let record = objects::get(&self.client, &format!("{CONFIG_MAPS}/{name}")).await?;
         Ok(objects_of(&record.iter().collect::<Vec<_>>()))
     }
 
@@ -223,7 +223,7 @@ impl Manifests {
             "metadata": {"name": name, "namespace": "kube-system", "labels": {LABEL: "true"}},
             "data": {"source": source.display().to_string(), "objects": objects.join("\n")},
         });
-        bootstrap::apply(&self.client, &format!("{CONFIG_MAPS}/{name}"), &map).await.context("record the manifest")
+        objects::apply(&self.client, &format!("{CONFIG_MAPS}/{name}"), &map).await.context("record the manifest")
     }
 
     /// Remembers how it went; what is new goes to the log and becomes an event.

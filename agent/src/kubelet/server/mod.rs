@@ -23,6 +23,7 @@ pub mod cadvisor;
 pub mod channel;
 pub mod channel_forward;
 pub mod exec;
+pub mod local_path;
 pub mod log_file;
 pub mod logs;
 pub mod port_forward;
@@ -56,7 +57,6 @@ use super::worker::{PodStatuses, Published};
 use crate::net::announce::Announcer;
 use crate::net::diagnosis;
 use crate::runtime::{ContainerFilter, ContainerState, ContainerStatus};
-use crate::volume::local_path;
 use query::Query;
 
 /// The longest list of addresses, in bytes.

@@ -11,11 +11,10 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
 use super::protocol::{Capability, Driver};
-use super::{CsiVolume, VolumeKey, publish};
-use crate::kubelet::context::Context;
+use super::{Context, CsiVolume, VolumeKey, publish};
+use crate::kubelet::containers;
 use crate::kubelet::events::EventType;
-use crate::kubelet::{containers, files};
-use crate::volume::{VolumeError, VolumeHost};
+use crate::volume::{VolumeError, VolumeHost, pod_copy};
 
 /// Upstream's sync period. A node may not watch claims.
 const INTERVAL: Duration = Duration::from_secs(60);
@@ -46,7 +45,7 @@ async fn maintain(context: Arc<Context>, (uid, name): VolumeKey, volume: Arc<Csi
     let Ok(_guard) = tokio::time::timeout(INTERVAL, host.lock(&volume.unique_name()).lock_owned()).await else {
         return;
     };
-    let Some(pod) = host.csi.published(&uid, &name).and_then(|_| files::load_copy(&host.pods_dir.join(&uid))) else {
+    let Some(pod) = host.csi.published(&uid, &name).and_then(|_| pod_copy::load_copy(&host.pods_dir.join(&uid))) else {
         return;
     };
     let warn = |reason, operation: &str, error: VolumeError| {

@@ -32,7 +32,7 @@ pub(super) use self::publish::{set_up, tear_down};
 pub use self::volume::CsiVolume;
 use super::record::{self, Record};
 use super::{Mounted, Volume, VolumeError};
-use crate::kubelet::context::Context;
+use crate::kubelet::events::Recorder;
 
 /// The uid of a pod and the name of one of its volumes.
 type VolumeKey = (String, String);
@@ -104,8 +104,21 @@ impl Csi {
     }
 }
 
+/// What registration and maintenance need of the node.
+struct Context {
+    volumes: super::VolumeHost,
+    recorder: Recorder,
+    node_name: String,
+}
+
 /// Registers drivers and maintains their volumes until `shutdown`. The node runs on without a usable root folder.
-pub fn run(context: Arc<Context>, shutdown: CancellationToken) -> impl Future<Output = ()> {
+pub fn run(
+    volumes: super::VolumeHost,
+    recorder: Recorder,
+    node_name: String,
+    shutdown: CancellationToken,
+) -> impl Future<Output = ()> {
+    let context = Arc::new(Context { volumes, recorder, node_name });
     // Before the first pod starts: drivers expect the folders.
     let created = root::create(&context.volumes.csi.root);
     async move {

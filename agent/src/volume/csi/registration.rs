@@ -15,10 +15,10 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use super::Context;
 use super::protocol::{self, Driver, Map};
 use super::root;
 use crate::files;
-use crate::kubelet::context::Context;
 use crate::kubelet::events::EventType;
 use crate::volume::VolumeError;
 
@@ -108,7 +108,7 @@ async fn register(context: &Context, socket: &Socket) -> Result<(), VolumeError>
         Err(error) if is_transient(&error) => Err(error),
         Err(error) => {
             let message = format!("Plug-in at {:?} not registered: {error}", socket.path);
-            context.recorder.node(&context.config.node_name, EventType::Warning, "FailedPluginRegistration", message);
+            context.recorder.node(&context.node_name, EventType::Warning, "FailedPluginRegistration", message);
             protocol::notify(&socket.path, Some(&error)).await.and(Err(error))
         }
     }
@@ -118,11 +118,11 @@ async fn register(context: &Context, socket: &Socket) -> Result<(), VolumeError>
 async fn announce(context: &Context, name: &str) -> Result<(), VolumeError> {
     let _guard = context.volumes.lock("CSINode").lock_owned().await;
     let driver = context.volumes.csi.driver(name).ok();
-    let path = NODES.object("", &context.config.node_name);
-    let node: Value = context.api.get(&path).await?;
+    let path = NODES.object("", &context.node_name);
+    let node: Value = context.volumes.api.get(&path).await?;
     let patch = node_patch(&node["metadata"], name, driver.as_deref())?;
-    let _: Value = context.api.patch(&path, PatchKind::Merge, &patch).await?;
-    write_csi_node(&context.api, &node["metadata"], name, driver.as_deref()).await
+    let _: Value = context.volumes.api.patch(&path, PatchKind::Merge, &patch).await?;
+    write_csi_node(&context.volumes.api, &node["metadata"], name, driver.as_deref()).await
 }
 
 fn node_patch(node: &Value, name: &str, driver: Option<&Driver>) -> Result<Value, VolumeError> {

@@ -1,0 +1,34 @@
+//! The amount of a resource below which the node is short of it.
+
+/// An amount below which pods are evicted at once (a "hard" threshold).
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub enum Threshold {
+    /// Bytes, inodes or process ids.
+    Amount(u64),
+    /// Percent of the capacity, but not more than the amount.
+    Percent(f64, u64),
+}
+
+impl Threshold {
+    /// The amount on a node of this capacity.
+    pub fn amount(self, capacity: u64) -> u64 {
+        match self {
+            Threshold::Amount(amount) => amount,
+            #[allow(
+                clippy::cast_possible_truncation,
+                clippy::cast_sign_loss,
+                clippy::cast_precision_loss,
+                reason = "a share"
+            )]
+            Threshold::Percent(percent, most) => ((capacity as f64 * percent / 100.0) as u64).min(most),
+        }
+    }
+}
+
+/// 5 % of a big disk is room for months, so 2 GiB are enough.
+pub const DISK: Threshold = Threshold::Percent(5.0, 2 << 30);
+
+/// Whether that much of a disk of this size is too little; bytes.
+pub fn is_short_of_disk(available: u64, size: u64) -> bool {
+    available < DISK.amount(size)
+}
