@@ -1,0 +1,53 @@
+# shellcheck shell=bash disable=SC2154
+# Machines with an old kernel, little memory or no memory controller.
+
+has_been_killed() { kube get pod "$1" -o 'jsonpath={.status}' | grep -E 'OOMKilled|Evicted'; }
+memory_hog() {
+	local pid begin slowest=0 end=$((SECONDS + 600))
+	pid=$(on 1 'systemctl show -p MainPID --value coracle')
+	busybox_pod hog "/busybox tail /dev/zero"
+	until begin=$SECONDS; has_been_killed hog; do
+		slowest=$((SECONDS - begin > slowest ? SECONDS - begin : slowest))
+		[ $SECONDS -lt $end ]; sleep 1
+	done
+	echo "the slowest request took $slowest s" >>"$dir/figures"
+	kube delete pod hog --now
+	[ "$(on 1 'systemctl show -p MainPID --value coracle')" = "$pid" ]
+	eventually 300 network_works
+}
+without_memory_controller() {
+	set_up
+	grep 'cmdline.txt' "$dir/installed"
+	on 1 'coracle status; true' | grep 'cgroup_enable=memory'
+}
+limit_is_refused() { kube get pod limited -o 'jsonpath={.status}' | grep -i 'memory.*\(cgroup\|controller\)\|\(cgroup\|controller\).*memory'; }
+no_silent_limit() { busybox_pod limited "/busybox sleep 999" 'resources: {limits: {memory: 64Mi}},'; eventually 300 limit_is_refused; }
+old_kernel() {
+	on 1 'uname -r | grep "^5\.10\."'
+	set_up
+	kube exec client -- /busybox sh -c '! /busybox touch /busybox && ! echo 1 >/proc/sys/kernel/domainname && ! /busybox mkdir /sys/fs/cgroup/x'
+	eventually 120 status_is_clean
+}
+
+part_kernels() {
+	local -x VMRIG_DIR=$rigs-bullseye VMRIG_SUITE=bullseye VMRIG_PACKAGES=busybox-static
+	# The rig takes the kernel that apt offers.
+	mkdir -p "$dir/apt/lists/partial"
+	echo 'deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] http://deb.debian.org/debian bullseye main' >"$dir/apt/sources.list"
+	printf 'Dir::%s "%s";\n' Etc::SourceList "$dir/apt/sources.list" Etc::SourceParts /dev/null State::Lists "$dir/apt/lists" \
+		State::Status /dev/null Cache "$dir/apt" >"$dir/apt/conf"
+	APT_CONFIG=$dir/apt/conf apt-get update -qq
+	APT_CONFIG=$dir/apt/conf vm build
+	vm up "$prefix-1" --mem 512M
+	serve
+	story "Debian 11 with Linux 5.10 runs pods" old_kernel
+	story "a pod that takes all memory is killed, and the server stays" memory_hog
+	story "after a reboot pods start again" reboot_beside
+	story "pods stopped before the network, and have their last state" pods_ended_in_order
+	vm down "$prefix-1"
+	vm up "$prefix-1" --mem 512M --append cgroup_disable=memory
+	serve
+	story "without the memory controller pods run, and the remedy is printed" without_memory_controller
+	story "a memory limit is not silently ignored there" no_silent_limit
+	[ -n "${KEEP:-}" ] || vm down "$prefix-1"
+}
