@@ -1,4 +1,4 @@
-// Command load puts a cluster made by tests/hosts under load and prints what that costs. tests/figures runs it.
+// Command load puts a cluster made by tests/hosts under load and prints what that costs. tests/benchmarks/figures runs it.
 //
 //	load -dir DIR soak MINUTES   churn of objects, watches, exec, logs, images and leaders; fails when a process keeps growing
 //	load -dir DIR scale NODES    hollow nodes with 30 pods each: latencies, scheduling rate, memory, loss of the leader

@@ -1,4 +1,4 @@
-# For `tests/figures race`: ten rules of the usual sorts, which the load client's ConfigMaps pass.
+# For `figures race`: ten rules of the usual sorts, which the load client's ConfigMaps pass.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata: {name: race}
