@@ -1,5 +1,6 @@
-// Prints how upstream's API server reads URLs: request_table.txt, which the tests of request.rs compare with. In a folder of its own:
-// go mod init table && go get k8s.io/apiserver/pkg/endpoints/request@v0.35.4 && go run request_table.go 2>/dev/null >request_table.txt
+// Prints how upstream's API server parses URLs, for the tests of request.rs. It uses the Go module of the conformance tests:
+//
+//	go run -C tests/conformance ../generators/request_table.go >src/apiserver/routing/request_table.txt
 package main
 
 import (

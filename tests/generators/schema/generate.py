@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Writes table.txt (all API types of Kubernetes 1.35) from published sources; generate_texts.py writes their descriptions.
+"""Writes src/schema/table.txt (all API types of Kubernetes 1.35) from published sources; generate_texts.py writes their descriptions.
 
-    python3 src/schema/generate.py            # reads ~/go/pkg/mod, fetched by `go mod download MODULE@VERSION`
+    python3 tests/generators/schema/generate.py    # reads ~/go/pkg/mod, fetched by `go mod download MODULE@VERSION`
 
 Inputs, all from the Go module proxy (`go mod download` checks them against sum.golang.org; the files that are read are
 pinned below once more, by sha256 over name and content of each):
@@ -29,10 +29,15 @@ Table format, one line each (see table.rs for the reader):
   list=    map:KEY,KEY | set | atomic      map= atomic | granular      patch= STRATEGY[,STRATEGY][:MERGEKEY]
   =        default that OpenAPI shows and the server sets       :=  default that only the server sets
 """
-import glob, hashlib, json, os, re, sys
+import glob
+import hashlib
+import json
+import os
+import re
+import sys
 
 MODCACHE = os.path.join(os.environ.get("GOMODCACHE", os.path.expanduser("~/go/pkg/mod")), "k8s.io")
-HERE = os.path.dirname(os.path.abspath(__file__))
+SRC = os.path.join(os.path.dirname(os.path.abspath(__file__)), "../../../src")
 PINS = {
     "kubernetes@v1.35.4/pkg/apis": "63115d5a61d115f9e6dce66a2ae51570d11400dc6db34be9ed461f7440122e61",
     "kubernetes@v1.35.4/pkg/generated/openapi": "f6e518bbcd4522525eb74cde5c859fb950c9814bbb8bf71765ce6ac1ec68480a",
@@ -339,7 +344,7 @@ class Writer:
 def static_defaults():
     """defaults.txt: `ALIAS.Type` lines followed by ` field JSON` lines."""
     result, current = {}, None
-    for line in open(os.path.join(HERE, "defaults.txt")):
+    for line in open(os.path.join(SRC, "schema/defaults.txt")):
         line = line.rstrip("\n")
         if not line.strip() or line.startswith("#"):
             continue
@@ -355,8 +360,8 @@ def static_defaults():
 def main():
     schemas = openapi_schemas()
     lines = Writer(schemas).table(static_defaults())
-    with open(os.path.join(HERE, "table.txt"), "w") as f:
-        f.write("# Written by generate.py from Kubernetes 1.35.4; the format is described there. Do not edit.\n")
+    with open(os.path.join(SRC, "schema/table.txt"), "w") as f:
+        f.write("# Written by tests/generators/schema/generate.py from Kubernetes 1.35.4; the format is described there. Do not edit.\n")
         f.write("\n".join(lines) + "\n")
     if "--repin" in sys.argv:
         print(json.dumps(PINS, indent=4))

@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
 """Writes the compressed tables of what clients read word for word, from the sources that generate.py pins. Read them with zcat.
 
-    python3 src/schema/generate_texts.py
+    python3 -B tests/generators/schema/generate_texts.py
 
-All have the format of src/catalog.rs: `=SECTION TEXT`, then `KEY TEXT` lines, with backslash and newline escaped.
+All have the format of src/strategy/catalog.rs: `=SECTION TEXT`, then `KEY TEXT` lines, with backslash and newline escaped.
 
   apiserver/openapi/descriptions.txt.gz   a section per type, a key per field. `FIELD+` holds further OpenAPI keywords of a field
                                           (enums) as JSON, `+` those of the type. Sections `?` and `?SUBRESOURCE` hold query
@@ -13,15 +13,19 @@ All have the format of src/catalog.rs: `=SECTION TEXT`, then `KEY TEXT` lines, w
 
 It also writes controllers/workload/go_types.txt, the Go types of a pod template; see controllers/workload/hash.rs.
 """
-import gzip, json, os, re, sys
+import gzip
+import json
+import os
+import re
+import sys
 
-sys.dont_write_bytecode = True
-from generate import HERE, META, MODCACHE, PINS, openapi_schemas, pinned
+from generate import META, MODCACHE, PINS, SRC, openapi_schemas, pinned
 
 KUBERNETES = "kubernetes@v1.35.4/"
 STRING = r'"(?:[^"\\]|\\.)*"'
 # Groups whose errors show structs, and their storage versions.
-GROUPS = dict.fromkeys("core apps authorization batch networking node policy rbac resource storage flowcontrol".split(), "v1") | {"autoscaling": "v2"}
+GROUPS = dict.fromkeys("core apps authorization batch networking node policy rbac resource storage flowcontrol".split(), "v1")
+GROUPS["autoscaling"] = "v2"
 ZEROS = {"string": '""', "bool": "false", "int": "0", "int32": "0", "int64": "0", "types.UID": '""', "types.NodeName": '""',
          "resource.Quantity": '"0"', "intstr.IntOrString": "0"}
 
@@ -37,12 +41,14 @@ def source(folder, pattern):
 
 def write(path, sections):
     """sections: {name: (text, {key: text})}"""
-    escape = lambda text: text.replace("\\", "\\\\").replace("\n", "\\n")
+    def escape(text):
+        return text.replace("\\", "\\\\").replace("\n", "\\n")
+
     lines = []
     for name, (own, entries) in sorted(sections.items()):
         lines.append(f"={name} {escape(own)}" if own else f"={name}")
         lines += [f"{key} {escape(text)}" for key, text in entries.items() if text]
-    with open(os.path.join(HERE, "..", path), "wb") as f:
+    with open(os.path.join(SRC, path), "wb") as f:
         f.write(gzip.compress(("\n".join(lines) + "\n").encode(), 9, mtime=0))
 
 
@@ -103,7 +109,9 @@ def columns():
         found = re.search(rf'^\t"{field}": +({STRING})', re.search(rf"^var map_{name} = .*?^\}}", docs, re.S | re.M)[0], re.M)
         return found and json.loads(found[1])
 
-    meta = lambda field: evaluate(f'metav1.ObjectMeta{{}}.SwaggerDoc()["{field}"]')
+    def meta(field):
+        return evaluate(f'metav1.ObjectMeta{{}}.SwaggerDoc()["{field}"]')
+
     common = {"Name": meta("name"), "Age": meta("creationTimestamp"), "Created_At": meta("creationTimestamp")}
     sections, entries = {"*": ("", common)}, {}
     for line in text.splitlines():
@@ -168,7 +176,9 @@ def internal():
 
     old = go_types(open(f"{MODCACHE}/api@v0.35.4/autoscaling/v1/types.go").read(), "autoscalingv1")
     types |= {k: v for k, v in old.items() if re.search("Metric|Condition|Reference", k)}
-    wanted = lambda name: isinstance(types[name], list) and not re.search(r"(List|(Pod|Proxy)\w*Options)$", name)
+    def wanted(name):
+        return isinstance(types[name], list) and not re.search(r"(List|(Pod|Proxy)\w*Options)$", name)
+
     return {name: ("", dict((annotation_fields if name in old else fields)(name))) for name in types if wanted(name)}
 
 
@@ -185,14 +195,15 @@ def template_types():
             lines[name] = " ".join(f"{field or go.split('.')[-1]}:{tag.split(',')[0]}:{go}" for field, go, tag in types[name])
         wanted += re.findall(r"\w+\.\w+", lines[name])
     text = "".join(f"{name} {line}\n" for name, line in sorted(lines.items()) if line != "string")
-    return "# Written by schema/generate_texts.py; the format is described in hash.rs. Do not edit.\n" + text.replace("metav1.", "v1.")
+    header = "# Written by tests/generators/schema/generate_texts.py; the format is described in hash.rs. Do not edit.\n"
+    return header + text.replace("metav1.", "v1.")
 
 
 if __name__ == "__main__":
     write("apiserver/openapi/descriptions.txt.gz", descriptions(openapi_schemas()))
     write("apiserver/table/columns.txt.gz", columns())
     write("strategy/internal.txt.gz", internal())
-    with open(os.path.join(HERE, "../controllers/workload/go_types.txt"), "w") as f:
+    with open(os.path.join(SRC, "controllers/workload/go_types.txt"), "w") as f:
         f.write(template_types())
     if "--repin" in sys.argv:
         print(json.dumps(PINS, indent=4))
