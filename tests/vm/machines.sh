@@ -1,13 +1,15 @@
 # shellcheck shell=bash disable=SC2154
 # Commands on the virtual machines, and the web server from which they install Coracle.
 
+vm() { "$here/rig" "$@"; }
 on() { local n=$1; shift; vm exec --timeout 600 "$prefix-$n" "$*"; }
 eventually() { # seconds command...
 	local end=$((SECONDS + $1)); shift
-	until "$@"; do [ $SECONDS -lt $end ] || { echo "not within the time: $*"; return 1; }; sleep 2; done
+	until "$@"; do [ $SECONDS -lt $end ] || { echo "timed out: $*"; return 1; }; sleep 2; done
 }
 address() { vm list | awk -v n="$prefix-$1" '$1 == n { for (i = 2; i <= NF; i++) if ($i ~ /^10\.77\./) print $i }' | head -n1; }
 
+stop_serving() { [ ! -s "$dir/httpd.pid" ] || kill "$(cat "$dir/httpd.pid")" 2>/dev/null || true; }
 # What a release folder and a checkout hold, reachable from the VMs; their network is there while one of them runs.
 serve() {
 	stop_serving; rm -rf "$dir/www" "$dir/co"

@@ -42,5 +42,4 @@ part_hosts() {
 		on 1 'ufw disable; systemctl disable --now ufw dnsmasq' >/dev/null 2>&1
 	done
 	story "a server runs as the first process of a Docker container" inside_docker
-	[ -n "${KEEP:-}" ] || vm down "$prefix-1"
 }

@@ -31,13 +31,6 @@ old_kernel() {
 
 part_kernels() {
 	local -x VMRIG_DIR=$rigs-bullseye VMRIG_SUITE=bullseye VMRIG_PACKAGES=busybox-static
-	# The rig takes the kernel that apt offers.
-	mkdir -p "$dir/apt/lists/partial"
-	echo 'deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] http://deb.debian.org/debian bullseye main' >"$dir/apt/sources.list"
-	printf 'Dir::%s "%s";\n' Etc::SourceList "$dir/apt/sources.list" Etc::SourceParts /dev/null State::Lists "$dir/apt/lists" \
-		State::Status /dev/null Cache "$dir/apt" >"$dir/apt/conf"
-	APT_CONFIG=$dir/apt/conf apt-get update -qq
-	APT_CONFIG=$dir/apt/conf vm build
 	vm up "$prefix-1" --mem 512M
 	serve
 	story "Debian 11 with Linux 5.10 runs pods" old_kernel
@@ -49,5 +42,4 @@ part_kernels() {
 	serve
 	story "without the memory controller pods run, and the remedy is printed" without_memory_controller
 	story "a memory limit is not silently ignored there" no_silent_limit
-	[ -n "${KEEP:-}" ] || vm down "$prefix-1"
 }

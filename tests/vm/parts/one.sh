@@ -69,5 +69,4 @@ part_one() {
 	story "after a power cut pods start again by themselves" power_cut_starts_pods
 	story "uninstall leaves nothing behind" uninstall
 	story "uninstall puts changed sysctls back" unchanged_sysctls
-	vm down "$prefix-1"
 }

@@ -87,5 +87,4 @@ part_storage() {
 	story "on ext4 a volume holds what its claim requests, and grows" quota_ext4
 	story "on XFS a volume holds what its claim requests, and grows" quota_xfs
 	story "two pods share an NFS export, whose data stays" nfs_volume
-	[ -n "${KEEP:-}" ] || vm down "$prefix-1"
 }

@@ -131,7 +131,7 @@ part_three() {
 	story "power cut of the leader" cut_leader
 	story "power cut of all three" cut_all
 	story "the leader's disk stalls for 10 s" stalled_disk
-	story "the leader is parted from the others" partition
+	story "the leader is partitioned from the others" partition
 	story "clocks jump by a day and back" wrong_clock
 	story "a boot with a wrong clock and no default route" wrong_clock_at_boot
 	kill "$load"; wait "$load" 2>/dev/null || true
