@@ -1,69 +1,12 @@
-//! Builds the small program that the binary carries: the shim of a pod, which is the program of the built-in image, too.
-//!
-//! It is a Rust program of this workspace with a profile of its own (size before speed, abort on panic), so a
-//! nested cargo builds it, in a target folder of its own: the outer one is locked.
-//!
-//! Also passes `cold.ld`, the order of functions in a release build, to the linker.
+//! Passes `cold.ld`, the order of functions in an optimized build, to the linker.
 
-use std::env;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::env::var;
 
 fn main() {
-    build_shim();
-    separate_cold_code();
-}
-
-fn variable(name: &str) -> String {
-    env::var(name).unwrap_or_else(|error| panic!("{name}: {error}"))
-}
-
-/// Links a release build with `cold.ld`, unless another linker was chosen: gold and mold do not read such scripts.
-fn separate_cold_code() {
-    if variable("PROFILE") == "release" && !variable("CARGO_ENCODED_RUSTFLAGS").contains("-fuse-ld") {
-        println!("cargo::rerun-if-changed=src/cold.ld");
-        println!("cargo::rustc-link-arg-bins=-T{}/src/cold.ld", variable("CARGO_MANIFEST_DIR"));
+    println!("cargo::rerun-if-changed=src/cold.ld");
+    // gold and mold do not read such scripts.
+    let has_other_linker = var("CARGO_ENCODED_RUSTFLAGS").is_ok_and(|flags| flags.contains("-fuse-ld"));
+    if var("PROFILE").is_ok_and(|profile| profile == "release") && !has_other_linker {
+        println!("cargo::rustc-link-arg-bins=-T{}/src/cold.ld", env!("CARGO_MANIFEST_DIR"));
     }
-}
-
-fn build_shim() {
-    for path in ["agent/shim", "Cargo.toml", "Cargo.lock", ".cargo/config.toml"] {
-        println!("cargo::rerun-if-changed={path}");
-    }
-    let target = variable("TARGET");
-    let out = PathBuf::from(variable("OUT_DIR"));
-    // One for all profiles of the outer build.
-    let folder = target_root(&out).unwrap_or(&out).join("shim");
-    let status = Command::new(variable("CARGO"))
-        .args([
-            "build",
-            "--package",
-            "coracle-shim",
-            "--bins",
-            "--profile",
-            "shim",
-            "--target",
-            &target,
-            "--target-dir",
-        ])
-        .arg(&folder)
-        .args(env::var_os("CARGO_NET_OFFLINE").map(|_| "--offline"))
-        .current_dir(variable("CARGO_MANIFEST_DIR"))
-        // The outer cargo's flags and wrappers are not for this build; it reads `.cargo/config.toml` itself.
-        .env_remove("CARGO_ENCODED_RUSTFLAGS")
-        .env_remove("RUSTC_WORKSPACE_WRAPPER")
-        .env_remove("RUSTC_WRAPPER")
-        .env_remove("CARGO_INCREMENTAL")
-        .status();
-    match status {
-        Ok(status) if status.success() => {}
-        Ok(status) => panic!("building the shim failed: {status}"),
-        Err(error) => panic!("cargo could not be run: {error}"),
-    }
-    println!("cargo::rustc-env=CORACLE_SHIM={}", folder.join(&target).join("shim").join("coracle-shim").display());
-}
-
-/// The outer build's target folder: cargo marks it.
-fn target_root(out: &Path) -> Option<&Path> {
-    out.ancestors().find(|folder| folder.join("CACHEDIR.TAG").exists())
 }

@@ -8,16 +8,18 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
-use coracle_agent::servers::resolve::Resolver;
 use coracle_agent::servers::{Dialer, NodeIdentity, Pool, ServerList, Servers};
-use coracle_agent::{Access, AgentConfig, node_link, run};
+use coracle_agent::{Access, run};
+use coracle_common::dns::resolve::Resolver;
+use coracle_common::link::node_link;
+use coracle_kubelet::AgentConfig;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_util::sync::CancellationToken;
 
 fn main() -> anyhow::Result<()> {
     // Containers are made by this program run again.
-    coracle_agent::runtime::helper_main_if_requested();
+    coracle_runtime::helper_main_if_requested();
     tracing_subscriber::fmt().with_env_filter(tracing_subscriber::EnvFilter::from_default_env()).init();
     tokio::runtime::Runtime::new()?.block_on(node())
 }

@@ -5,37 +5,38 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use coracle_apimachinery::client::Client;
+use coracle_common::findings::{Finding, Findings};
+use coracle_common::link::NodeLinkListener;
+use coracle_host::events::{EventType, Recorder};
+use coracle_host::field_ref::NodeFacts;
+use coracle_host::key_generation::KeyGeneration;
+use coracle_images::folder::watch_folder;
+use coracle_images::registry::Registries;
+use coracle_images::{Collector, ImageError, ImageStore, Images, LocalImages, Puller};
+use coracle_kubelet::AgentConfig;
+use coracle_kubelet::context::Context;
+use coracle_kubelet::eviction::EvictionManager;
+use coracle_kubelet::eviction::ceiling::Ceiling;
+use coracle_kubelet::manager::Manager;
+use coracle_kubelet::manager::static_pods::StaticPods;
+use coracle_kubelet::node::Machine;
+use coracle_kubelet::node::address::NodeAddresses;
+use coracle_kubelet::node::sync::NodeSync;
+use coracle_kubelet::node::usage::Usage;
+use coracle_kubelet::object_watch::ObjectWatches;
+use coracle_kubelet::server::NodeService;
+use coracle_kubelet::worker;
+use coracle_network::announce::Announcer;
+use coracle_network::{Network, NetworkConfig, Parts, PodNetwork};
+use coracle_runtime::{Embedded, PodSandboxFilter, PodSandboxState, Runtime, RuntimeOptions};
+use coracle_volumes::VolumeHost;
 use parking_lot::RwLock;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::findings::{Finding, Findings};
-use crate::image::folder::watch_folder;
-use crate::image::{Collector, ImageError, ImageStore, Images, LocalImages, Puller};
-use crate::join::KeyGeneration;
-use crate::kubelet::context::Context;
-use crate::kubelet::events::{EventType, Recorder};
-use crate::kubelet::eviction::EvictionManager;
-use crate::kubelet::eviction::ceiling::Ceiling;
-use crate::kubelet::field_ref::NodeFacts;
-use crate::kubelet::manager::Manager;
-use crate::kubelet::node::Machine;
-use crate::kubelet::node_address::NodeAddresses;
-use crate::kubelet::node_sync::NodeSync;
-use crate::kubelet::object_watch::ObjectWatches;
-use crate::kubelet::server::NodeService;
-use crate::kubelet::static_pods::StaticPods;
-use crate::kubelet::usage::Usage;
-use crate::kubelet::worker;
-use crate::net::announce::Announcer;
-use crate::net::{Network, NetworkConfig, Parts, PodNetwork};
-use crate::registry::Registries;
-use crate::runtime::{Embedded, PodSandboxFilter, PodSandboxState, Runtime, RuntimeOptions};
 use crate::servers::Servers;
 use crate::startup::Startup;
-use crate::volume::{self, VolumeHost};
-use crate::{AgentConfig, NodeLinkListener};
 
 /// Why the agent could not start.
 #[derive(Debug, thiserror::Error)]
@@ -51,16 +52,16 @@ pub enum AgentError {
     },
     /// The image store could not be opened.
     #[error("open the image store")]
-    Images(#[source] crate::image::ImageError),
+    Images(#[source] coracle_images::ImageError),
     /// The credential provider plug-ins are not usable.
     #[error("read the configuration of registries: {0}")]
     Registries(String),
     /// The network could not be prepared.
     #[error("prepare the network")]
-    Network(#[source] crate::net::NetworkError),
+    Network(#[source] coracle_network::NetworkError),
     /// The container runtime could not be started.
     #[error("start the container runtime")]
-    Runtime(#[source] crate::runtime::RuntimeError),
+    Runtime(#[source] coracle_runtime::RuntimeError),
 }
 
 /// How the node and the servers of its cluster reach each other.
@@ -83,17 +84,17 @@ pub struct Access {
 /// Only what cannot heal by itself: an unusable data directory or configuration.
 pub async fn run(mut config: AgentConfig, access: Access, shutdown: CancellationToken) -> Result<(), AgentError> {
     let Access { client, link, servers, keys } = access;
-    let client = client.with_metrics(&crate::kubelet::metrics::API_REQUESTS);
+    let client = client.with_metrics(&coracle_kubelet::metrics::API_REQUESTS);
     let agent_dir = config.agent_dir();
     crate::reset_umask();
     // Secrets of pods lie below, and files of images with any owner and mode.
-    make_dir(config.data_dir.clone(), crate::files::private_folder)?;
-    make_dir(agent_dir.clone(), crate::files::private_folder)?;
+    make_dir(config.data_dir.clone(), coracle_common::files::private_folder)?;
+    make_dir(agent_dir.clone(), coracle_common::files::private_folder)?;
     for folder in ["pods", "images", "pod-manifests"] {
         make_dir(agent_dir.join(folder), |path| std::fs::create_dir_all(path))?;
     }
     // From here on every name derives from the directory that now exists.
-    let instance = crate::instance::Instance::of(&config.data_dir);
+    let instance = coracle_common::instance::Instance::of(&config.data_dir);
     instance.prepare_run_dir().map_err(|source| AgentError::CreateDir { path: instance.run_dir(), source })?;
     let follow = || NodeAddresses::follow(&config.node_ips, &config.cluster_cidr, &config.service_cidr);
     let addresses = config.node_addresses.clone().unwrap_or_else(follow);
@@ -110,7 +111,7 @@ pub async fn run(mut config: AgentConfig, access: Access, shutdown: Cancellation
     let Some(network) = Box::pin(network).await else { return Ok(()) };
     let Some(store) = startup.step(|| open_images(&config)).await else { return Ok(()) };
     // Before the runtime looks for layers that nobody uses.
-    volume::host::keep_layers(&agent_dir.join("pods"), &store);
+    coracle_volumes::host::keep_layers(&agent_dir.join("pods"), &store);
     let registries = make_registries(&config)?;
     let report = report_settings(registries.clone(), addresses.clone(), &config);
     tasks.spawn(shutdown.clone().run_until_cancelled_owned(report));
@@ -138,16 +139,16 @@ pub async fn run(mut config: AgentConfig, access: Access, shutdown: Cancellation
     let machine = Machine::read(&config.data_dir, &runtime.version());
     config.reserves.pod_max_pids = Some(config.reserves.pod_pids(&machine));
     let ceiling = divide_machine(&config, &instance, &machine, &runtime);
-    let swap = crate::runtime::swap::watch(instance.run_dir(), config.findings.clone());
+    let swap = coracle_runtime::swap::watch(instance.run_dir(), config.findings.clone());
     tasks.spawn(shutdown.clone().run_until_cancelled_owned(swap));
 
     let context = make_context(&config, &instance, client.clone(), runtime, (images, store), keys, &shutdown);
-    if let Some(problem) = crate::kubelet::resolv_conf::check(&config) {
+    if let Some(problem) = coracle_kubelet::setup::resolv_conf::check(&config) {
         context.recorder.node(&config.node_name, EventType::Warning, "CheckLimitsForResolvConf", problem);
     }
     tasks.spawn(follow_addresses(addresses.clone(), network.clone(), context.clone(), shutdown.clone()));
     tasks.spawn(collector.run(report_images(context.clone()), shutdown.clone()));
-    tasks.spawn(volume::csi::run(
+    tasks.spawn(coracle_volumes::csi::run(
         context.volumes.clone(),
         context.recorder.clone(),
         context.config.node_name.clone(),
@@ -157,7 +158,7 @@ pub async fn run(mut config: AgentConfig, access: Access, shutdown: Cancellation
     let static_pods =
         StaticPods::new(agent_dir.join("pod-manifests"), config.node_name.clone(), config.findings.clone());
     tasks.spawn(NodeSync::new(context.clone(), machine, addresses.changes()).run(shutdown.clone()));
-    let full_volumes = crate::kubelet::full_volumes::watch(context.clone(), statuses.clone());
+    let full_volumes = coracle_kubelet::node::full_volumes::watch(context.clone(), statuses.clone());
     tasks.spawn(shutdown.clone().run_until_cancelled_owned(full_volumes));
     let usage = Usage::default();
     tasks.spawn(usage.clone().run(context.clone(), shutdown.clone()));
@@ -168,11 +169,11 @@ pub async fn run(mut config: AgentConfig, access: Access, shutdown: Cancellation
     }
     if let Some(servers) = servers {
         tasks.spawn(crate::servers::learn::run(client.clone(), servers.list.clone(), shutdown.clone()));
-        let lost = crate::link::dial::Lost::default();
+        let lost = crate::servers::tunnels::Lost::default();
         tasks.spawn(network.clone().avoid_servers(lost.subscribe(), shutdown.clone()));
-        tasks.spawn(crate::link::dial::run(servers, service, lost, shutdown.clone()));
+        tasks.spawn(crate::servers::tunnels::run(servers, service, lost, shutdown.clone()));
     }
-    let stop_requests = crate::kubelet::shutdown::serve(context.clone(), statuses.clone(), instance.run_dir());
+    let stop_requests = coracle_kubelet::shutdown::serve(context.clone(), statuses.clone(), instance.run_dir());
     tasks.spawn(shutdown.clone().run_until_cancelled_owned(stop_requests));
     let eviction = EvictionManager::new(context.clone(), statuses.clone(), config.eviction.clone(), Some(ceiling));
     tasks.spawn(eviction.run(shutdown.clone()));
@@ -185,15 +186,15 @@ pub async fn run(mut config: AgentConfig, access: Access, shutdown: Cancellation
 /// Limits the pods as a whole, protects this process from them, and reports what the kernel lacks for that.
 fn divide_machine(
     config: &AgentConfig,
-    instance: &crate::instance::Instance,
+    instance: &coracle_common::instance::Instance,
     machine: &Machine,
     runtime: &Embedded,
 ) -> Ceiling {
     let pods = format!("{}/kubepods", instance.scoped_name());
-    for (number, finding) in crate::runtime::cgroup_check::missing_at(&pods).into_iter().enumerate() {
+    for (number, finding) in coracle_runtime::cgroup_check::missing_at(&pods).into_iter().enumerate() {
         config.findings.set(&format!("cgroup-{number}"), Some(finding));
     }
-    crate::runtime::own_process::protect(u64::try_from(config.reserves.kube_memory(machine)).unwrap_or(0));
+    coracle_runtime::own_process::protect(u64::try_from(config.reserves.kube_memory(machine)).unwrap_or(0));
     Ceiling::enforce(runtime.cgroups().clone(), pods, config, machine)
 }
 
@@ -219,7 +220,7 @@ async fn follow_addresses(
 
 async fn start_network(
     config: &AgentConfig,
-    instance: &crate::instance::Instance,
+    instance: &coracle_common::instance::Instance,
     client: Client,
     shutdown: &CancellationToken,
 ) -> Result<Network, AgentError> {
@@ -318,7 +319,7 @@ async fn forget_lost_pods(network: &Network, runtime: &dyn Runtime) {
 
 fn make_context(
     config: &AgentConfig,
-    instance: &crate::instance::Instance,
+    instance: &coracle_common::instance::Instance,
     client: Client,
     runtime: Arc<Embedded>,
     (images, store): (Arc<dyn Images>, Arc<ImageStore>),

@@ -5,12 +5,11 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use coracle_images::overlay::{self, Upper};
+use coracle_network::check::Fact;
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
-
-use crate::image::overlay::{self, Upper};
-use crate::net::check::Fact;
 
 /// The oldest kernel that is supported.
 pub const OLDEST_KERNEL: (u32, u32) = (5, 10);
@@ -27,12 +26,12 @@ pub fn facts(data_dir: &Path) -> Vec<Fact> {
         fact("seccomp", seccomp(), "use a kernel with CONFIG_SECCOMP_FILTER"),
         fact(
             "cgroups can be created",
-            crate::runtime::cgroup_check::probe(),
+            coracle_runtime::cgroup_check::probe(),
             "mount /sys/fs/cgroup writable (with OpenRC: rc-service cgroups start); inside a container, use a privileged one",
         ),
         fact(
             "cgroup: devices",
-            crate::runtime::devices::probe(),
+            coracle_runtime::devices::probe(),
             "use a kernel with CONFIG_CGROUP_BPF and CONFIG_BPF_SYSCALL, or boot with systemd.unified_cgroup_hierarchy=0",
         ),
     ];
@@ -100,7 +99,7 @@ fn in_namespaces(data_dir: &Path) -> Vec<Fact> {
         enter("network namespaces", CloneFlags::CLONE_NEWNET, "use a kernel with CONFIG_NET_NS"),
     ];
     if facts.iter().all(|fact| fact.lack.is_none()) {
-        facts.push(crate::net::check::veth_fact());
+        facts.push(coracle_network::check::veth_fact());
         facts.extend(file_systems(data_dir));
     }
     // Last, because the thread cannot start another afterwards.
@@ -176,7 +175,7 @@ impl Scratch {
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        if let Err(error) = crate::tree::remove(&self.0) {
+        if let Err(error) = coracle_host::tree::remove(&self.0) {
             tracing::warn!(%error, path = %self.0.display(), "scratch folder not removed");
         }
     }

@@ -5,10 +5,9 @@ use std::path::Path;
 use std::sync::atomic::{AtomicI32, Ordering};
 
 use coracle_apimachinery::quarantine::{self, ABORTED};
+use coracle_common::findings::{Finding, Findings};
+use coracle_common::instance::Instance;
 use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction};
-
-use crate::findings::{Finding, Findings};
-use crate::instance::Instance;
 
 /// The state, in the data folder.
 pub const FOLDER: &str = "quarantine";
@@ -39,8 +38,8 @@ fn open_in(data_dir: &Path, run_dir: Option<&Path>, findings: &Findings) -> Guar
     let findings = findings.clone();
     let report = move |key: &str, what: Option<String>| findings.set(key, what.map(|what| Finding::new(what, REMEDY)));
     let folder = data_dir.join(FOLDER);
-    let opened =
-        crate::files::private_folder(&folder).and_then(|()| quarantine::open(&folder, run_dir, Box::new(report)));
+    let opened = coracle_common::files::private_folder(&folder)
+        .and_then(|()| quarantine::open(&folder, run_dir, Box::new(report)));
     if let Err(error) = opened.and_then(|marks| marks.map_or(Ok(()), record_abort_in)) {
         tracing::warn!(%error, "objects that end the process may not be set aside");
     }

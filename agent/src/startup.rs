@@ -5,16 +5,15 @@ use std::time::{Duration, SystemTime};
 
 use coracle_apimachinery::client::error::optional;
 use coracle_apimachinery::client::{ApiError, Client, PatchKind};
+use coracle_common::findings::{self, Finding};
+use coracle_kubelet::AgentConfig;
+use coracle_kubelet::lifecycle::observed::api_time;
+use coracle_kubelet::node::{self, Machine};
+use coracle_runtime::Embedded;
 use k8s_openapi::api::core::v1::Node;
 use serde::de::IgnoredAny;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
-
-use crate::AgentConfig;
-use crate::findings::{self, Finding};
-use crate::kubelet::node::{self, Machine};
-use crate::kubelet::observed::api_time;
-use crate::runtime::Embedded;
 
 /// Shorter than the grace period of the node life cycle controller, since the report is the node's only heartbeat.
 const RETRY_INTERVAL: Duration = Duration::from_secs(15);

@@ -1,9 +1,9 @@
 //! CertificateApproval, CertificateSigning, CertificateSubjectRestriction; and who asked, which only the server says.
 
 use super::{Request, World};
-use crate::auth::Attributes;
-use crate::auth::certificates::{CertificateRequest, KUBE_APISERVER_CLIENT, check_client_subject};
 use coracle_apimachinery::status::Status;
+use coracle_auth::Attributes;
+use coracle_auth::certificates::{CertificateRequest, KUBE_APISERVER_CLIENT, check_client_subject};
 
 const GROUP: &str = "certificates.k8s.io";
 const RESOURCE: &str = "certificatesigningrequests";

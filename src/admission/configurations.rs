@@ -4,8 +4,8 @@
 use super::policy::Bound;
 use super::policy::definition::{Binding, Policy};
 use super::webhooks::Hook;
-use crate::storage::live::{Fold, Live};
 use coracle_apimachinery::status::Status;
+use coracle_storage::live::{Fold, Live};
 use coracle_store::{KeyValue, Store};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -114,7 +114,7 @@ impl Fold for Index {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::objects::testing::World;
+    use coracle_storage::objects::testing::World;
     use serde_json::json;
 
     #[test]

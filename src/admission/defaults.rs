@@ -3,9 +3,9 @@
 
 use super::pod::{items, push, text};
 use super::{Request, World};
-use crate::storage::scan::RawLabels;
 use coracle_apimachinery::selector::Lookup;
 use coracle_apimachinery::status::Status;
+use coracle_storage::scan::RawLabels;
 use serde_json::{Value, json};
 
 const NOT_READY: &str = "node.kubernetes.io/not-ready";

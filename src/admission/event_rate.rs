@@ -5,12 +5,12 @@ use std::hash::BuildHasher;
 use std::time::Instant;
 
 use coracle_apimachinery::status::Status;
+use coracle_auth::component_config::Section;
 use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::Request;
 use super::pod::text;
-use crate::component_config::Section;
 
 const DEFAULT_CACHE_SIZE: u32 = 4096;
 
@@ -30,7 +30,7 @@ struct Limit {
 }
 
 impl EventRateLimit {
-    pub(super) fn parse(document: &Value) -> Result<EventRateLimit, String> {
+    pub(crate) fn parse(document: &Value) -> Result<EventRateLimit, String> {
         let version = ["eventratelimit.admission.k8s.io/v1alpha1"];
         let list = Section::document(document, &version, "Configuration", &["limits"])?.get("limits");
         let limits: Vec<Limit> = list.items()?.iter().map(Limit::parse).collect::<Result<_, _>>()?;
@@ -39,7 +39,7 @@ impl EventRateLimit {
     }
 
     /// 429 for an Event beyond a limit.
-    pub(super) fn check(&self, request: &Request<'_>) -> Result<(), Status> {
+    pub(crate) fn check(&self, request: &Request<'_>) -> Result<(), Status> {
         let is_event = request.is("", "events") || request.is("events.k8s.io", "events");
         if !is_event || request.dry_run || !(request.creates() || request.updates()) {
             return Ok(());

@@ -99,7 +99,8 @@ pub trait ObjectInterfaces: Send + Sync {
     ) -> BoxFuture<'a, Result<Option<Value>, Status>>;
 }
 
-#[cfg(test)]
+#[cfg(any(test, feature = "testing"))]
+#[allow(clippy::unwrap_used, clippy::expect_used, reason = "for tests")]
 pub mod testing {
     //! No API server: the fake beside [`ObjectInterfaces`].
 

@@ -2,10 +2,10 @@
 
 use super::pod::{items, text};
 use super::{Request, World};
-use crate::storage::objects::{decode, prefix};
 use coracle_apimachinery::quantity::Quantity;
 use coracle_apimachinery::resource::{PodResources, Requirements, ResourceList, from_json};
 use coracle_apimachinery::status::Status;
+use coracle_storage::objects::{decode, prefix};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 

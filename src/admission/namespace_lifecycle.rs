@@ -1,9 +1,9 @@
 //! NamespaceLifecycle: nothing is made in a namespace that is missing or going away, and the system's own stay.
 
 use super::{Operation, Request, World};
-use crate::storage::live::Fact;
-use crate::storage::scan;
 use coracle_apimachinery::status::Status;
+use coracle_storage::live::Fact;
+use coracle_storage::scan;
 use serde_json::json;
 
 const IMMORTAL: [&str; 3] = ["default", "kube-system", "kube-public"];

@@ -3,8 +3,8 @@
 use super::pod::{self, MIRROR, items, text};
 use super::service_account::pod_secrets;
 use super::{Operation, Request, World};
-use crate::auth::Attributes;
 use coracle_apimachinery::status::Status;
+use coracle_auth::Attributes;
 use serde_json::{Map, Value};
 use std::collections::BTreeSet;
 
@@ -355,7 +355,7 @@ impl Check<'_> {
         if !matches!(signer, "kubernetes.io/kubelet-serving" | "kubernetes.io/kube-apiserver-client-kubelet") {
             return Ok(());
         }
-        let subject = crate::auth::certificates::request_common_name(self.request.object);
+        let subject = coracle_auth::certificates::request_common_name(self.request.object);
         let node = format!("system:node:{}", self.node);
         match subject {
             Ok(name) => self.require(name == node, format_args!("can only create a node CSR with CN={node}")),

@@ -2,11 +2,11 @@
 
 use std::path::Path;
 
+use coracle_auth::component_config::{self, Section};
 use serde_json::Value;
 
 use super::event_rate::EventRateLimit;
 use super::pod_security::config::PodSecurityConfig;
-use crate::component_config::{self, Section};
 
 macro_rules! plugins {
     ($($name:ident: $state:ident,)*) => {
@@ -60,8 +60,8 @@ pub struct Plugins {
     chosen: Vec<(Plugin, bool)>,
     /// Of DefaultTolerationSeconds, for a node that is not ready and for one that is unreachable.
     pub toleration_seconds: [Option<u32>; 2],
-    pub(super) pod_security: PodSecurityConfig,
-    pub(super) event_rate: Option<EventRateLimit>,
+    pub(crate) pod_security: PodSecurityConfig,
+    pub(crate) event_rate: Option<EventRateLimit>,
 }
 
 impl Plugins {

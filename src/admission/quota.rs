@@ -3,11 +3,11 @@
 //! usage, so a charge for a write that then failed does not stay.
 
 use super::{Operation, Request, World};
-use crate::storage::object;
-use crate::storage::objects::{decode, prefix};
 use coracle_apimachinery::quota::Evaluator;
 use coracle_apimachinery::resource::{ResourceList, add, from_json, to_json};
 use coracle_apimachinery::status::Status;
+use coracle_storage::object;
+use coracle_storage::objects::{decode, prefix};
 use coracle_store::{Compare, KeyValue, Op, Txn};
 use serde_json::Value;
 
@@ -131,11 +131,11 @@ async fn commit(world: &World, charges: Vec<Charge<'_>>) -> Result<bool, Status>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::admission::Admission;
-    use crate::admission::interfaces::testing::ConfigMapsOnly;
-    use crate::auth::{Authorizer, Identity};
-    use crate::storage::backend::{StoreHandle, memory};
-    use coracle_agent::servers::resolve::Resolver;
+    use crate::Admission;
+    use crate::interfaces::testing::ConfigMapsOnly;
+    use coracle_auth::{Authorizer, Identity};
+    use coracle_common::dns::resolve::Resolver;
+    use coracle_storage::backend::{StoreHandle, memory};
     use serde_json::json;
 
     async fn put(backend: &StoreHandle, quota: Value) {

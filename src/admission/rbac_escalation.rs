@@ -3,11 +3,11 @@
 
 use super::pod::text;
 use super::{Request, World};
-use crate::auth::Attributes;
-use crate::auth::identity::SYSTEM_MASTERS;
-use crate::auth::rbac::{PolicyRule, coverage};
-use crate::heavy;
 use coracle_apimachinery::status::Status;
+use coracle_auth::Attributes;
+use coracle_auth::identity::SYSTEM_MASTERS;
+use coracle_auth::rbac::{PolicyRule, coverage};
+use coracle_storage::heavy;
 use serde::Deserialize;
 use serde_json::Value;
 use std::pin::pin;

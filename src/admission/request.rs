@@ -1,8 +1,8 @@
 //! One write on its way through admission.
 
 use super::interfaces::ObjectInterfaces;
-use crate::auth::Identity;
 use coracle_apimachinery::status::Status;
+use coracle_auth::Identity;
 use serde_json::Value;
 
 /// What the write does.

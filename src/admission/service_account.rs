@@ -2,8 +2,8 @@
 
 use super::pod::{self, is_mirror, items, push, text};
 use super::{Request, World};
-use crate::auth::service_account::WARN_ONLY_EXPIRATION;
 use coracle_apimachinery::{names, status::Status};
+use coracle_auth::service_account::WARN_ONLY_EXPIRATION;
 use serde_json::{Value, json};
 use std::collections::HashSet;
 use std::time::Duration;
@@ -113,7 +113,7 @@ fn check_mirror(request: &Request<'_>) -> Result<(), Status> {
 }
 
 /// Names of secrets in the places a pod spec can name them.
-pub(super) fn pod_secrets(spec: &Value) -> Vec<&str> {
+pub(crate) fn pod_secrets(spec: &Value) -> Vec<&str> {
     let mut found: Vec<&str> = items(&spec["imagePullSecrets"]).map(|secret| text(secret, "name")).collect();
     for (_, container) in pod::containers(spec) {
         found.extend(items(&container["env"]).map(|e| text(&e["valueFrom"]["secretKeyRef"], "name")));

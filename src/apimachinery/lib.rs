@@ -22,6 +22,7 @@
 //! | [`metrics`] | counters and the text format of Prometheus | `component-base/metrics` |
 //! | [`client`] | requests, watches and shared caches: one client for all | `client-go` |
 //! | [`quarantine`] | sets aside objects whose processing ends the process | |
+//! | [`error_chain`] | an error with its causes as one line | |
 //! | [`body`] | the one type of request and answer bodies | |
 #![forbid(unsafe_code)]
 
@@ -29,6 +30,7 @@ pub mod address;
 pub mod body;
 pub mod client;
 pub mod conditions;
+pub mod error_chain;
 pub mod field;
 pub mod field_selector;
 pub mod json;

@@ -1,10 +1,10 @@
 //! `/api`, `/apis` and below: what is served, plain and aggregated (`apidiscovery.k8s.io`), with ETags.
 
 use super::aggregation::Aggregator;
-use super::call::respond;
-use super::negotiate::{Format, clauses};
-use super::registry::{Group, Snapshot};
-use super::resources::Resource;
+use crate::kinds::registry::{Group, Snapshot};
+use crate::kinds::resources::Resource;
+use crate::routing::call::respond;
+use crate::routing::negotiate::{Format, clauses};
 use base64::Engine;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::status::Status;
@@ -264,14 +264,14 @@ pub fn aggregate(list: &Value, group: &str, version: &str) -> Vec<Value> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::apiserver::registry::Registry;
-    use coracle_agent::servers::resolve::Resolver;
+    use crate::kinds::registry::Registry;
+    use coracle_common::dns::resolve::Resolver;
 
     #[tokio::test]
     async fn discovery_is_plain_or_aggregated() {
         let snapshot = Registry::default().snapshot();
-        let objects = crate::storage::objects::testing::World::new().objects;
-        let aggregator = Aggregator::new(crate::webhook::Dialer::new(objects, Resolver::new("/dev/null".into())));
+        let objects = coracle_storage::objects::testing::World::new().objects;
+        let aggregator = Aggregator::new(coracle_webhook::Dialer::new(objects, Resolver::new("/dev/null".into())));
         let read = async |path: &str, accept: &str| {
             let mut headers = HeaderMap::new();
             headers.insert(header::ACCEPT, accept.parse().unwrap());

@@ -2,8 +2,8 @@
 //! them by code.
 
 use super::confidential::{WITHHELD, is_confidential_write};
-use super::query::{self, Query};
-use super::request::RequestInfo;
+use crate::routing::query::{self, Query};
+use crate::routing::request::RequestInfo;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::status::ServerFailure;
 use http::{Method, Response, StatusCode, Uri};

@@ -1,8 +1,8 @@
 //! `/livez`, `/readyz`, `/healthz`, `/ping`, `/version`.
 
-use super::call::respond;
-use super::protocols::Protocols;
-use super::query::Query;
+use crate::routing::call::respond;
+use crate::routing::query::Query;
+use crate::transport::protocols::Protocols;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::metrics::Text;
 use http::{HeaderValue, Response, StatusCode, header};

@@ -1,7 +1,7 @@
 //! What the API server counts of its requests, under upstream's names.
 
-use super::registry::Snapshot;
-use super::request::RequestInfo;
+use crate::kinds::registry::Snapshot;
+use crate::routing::request::RequestInfo;
 use coracle_apimachinery::metrics::{Counter, Histogram, Text};
 use http::StatusCode;
 use std::time::{Instant, SystemTime};

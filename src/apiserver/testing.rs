@@ -1,12 +1,12 @@
 //! An API server over a store in memory, for tests.
 
 use super::{ApiServer, Parts};
-use crate::auth::Identity;
-use crate::storage::backend::memory;
-use crate::strategy::service::allocation::ServiceNetwork;
-use coracle_agent::servers::resolve::Resolver;
 use coracle_apimachinery::body::Body;
+use coracle_auth::Identity;
+use coracle_common::dns::resolve::Resolver;
+use coracle_storage::backend::memory;
 use coracle_store::{Op, Txn};
+use coracle_strategy::service::allocation::ServiceNetwork;
 use futures::FutureExt;
 use http::{Request, Response};
 use serde_json::{Value, json};
@@ -34,9 +34,9 @@ impl Harness {
             let written = backend.txn(Txn { then: vec![put], ..Txn::default() }).now_or_never();
             written.unwrap().unwrap();
         }
-        let authorizer = crate::auth::Authorizer::new(backend.store().clone());
+        let authorizer = coracle_auth::Authorizer::new(backend.store().clone());
         let server = ApiServer::new(Parts {
-            admission: crate::admission::Admission::new(
+            admission: coracle_admission::Admission::new(
                 backend.clone(),
                 authorizer.clone(),
                 Resolver::new("/dev/null".into()),

@@ -90,12 +90,12 @@ pub struct Decision {
 }
 
 impl Decision {
-    pub(super) fn deny(reason: &str) -> Decision {
+    pub(crate) fn deny(reason: &str) -> Decision {
         Decision { allowed: false, denied: true, reason: reason.to_owned() }
     }
 
     /// This decision, followed by that of the next authorizer if it is no opinion.
-    pub(super) fn or_else(self, next: impl FnOnce() -> Decision) -> Decision {
+    pub(crate) fn or_else(self, next: impl FnOnce() -> Decision) -> Decision {
         if self.allowed || self.denied {
             return self;
         }

@@ -8,8 +8,8 @@ use super::pki::{ClusterKeys, LiveKeys};
 use super::service_account::{ServiceAccountTokens, TokenError};
 use super::webhooks::token::TokenWebhook;
 use super::{Identity, UserInfo, jwt, x509};
-use crate::storage::objects::Objects;
-use crate::webhook::Dialer;
+use coracle_storage::objects::Objects;
+use coracle_webhook::Dialer;
 use http::{HeaderMap, HeaderValue, header};
 use parking_lot::RwLock;
 use rustls_pki_types::CertificateDer;
@@ -260,7 +260,7 @@ fn is_anonymous_path(path: &str) -> bool {
 
 /// The token of `Authorization: Bearer` or of the WebSocket sub-protocol. A header that is there but is no bearer token (Basic,
 /// say) is a wrong credential, not a missing one.
-pub(crate) fn bearer_token(headers: &HeaderMap) -> Result<Option<String>, Unauthenticated> {
+pub fn bearer_token(headers: &HeaderMap) -> Result<Option<String>, Unauthenticated> {
     if let Some(value) = headers.get(header::AUTHORIZATION) {
         let text = value.to_str().map_err(|_| Unauthenticated::Invalid)?;
         let (scheme, token) = text.trim().split_once(' ').ok_or(Unauthenticated::Invalid)?;
@@ -303,9 +303,9 @@ pub fn remove_credential(headers: &mut HeaderMap) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::auth::pki::{LeafRequest, Usage};
-    use crate::auth::service_account::{ObjectRef, TokenSpec};
-    use crate::storage::objects::testing::World;
+    use crate::pki::{LeafRequest, Usage};
+    use crate::service_account::{ObjectRef, TokenSpec};
+    use coracle_storage::objects::testing::World;
     use futures::FutureExt;
     use serde_json::json;
     use std::time::Duration;

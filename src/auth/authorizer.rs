@@ -4,10 +4,10 @@ use super::authz_config::{AuthorizationConfig, Mode};
 use super::node::{self, NodeGraph};
 use super::rbac::{self, RbacIndex, Rules, Verdict};
 use super::{Attributes, Decision, Identity, UserInfo, identity};
-use crate::storage::live::Live;
-use crate::storage::objects::{ObjectError, Objects};
-use crate::webhook::Dialer;
+use coracle_storage::live::Live;
+use coracle_storage::objects::{ObjectError, Objects};
 use coracle_store::Store;
+use coracle_webhook::Dialer;
 use parking_lot::{RwLock, RwLockReadGuard};
 use std::sync::Arc;
 use tokio::sync::Semaphore;
@@ -72,7 +72,7 @@ impl Authorizer {
     pub fn authorize_user(&self, user: &UserInfo, attributes: &Attributes<'_>) -> Decision {
         let Some((config, dialer)) = self.chain_for(user) else { return self.built_in(user, attributes) };
         let decision = std::pin::pin!(self.by_chain(&config, &dialer, user, attributes));
-        crate::heavy::block_on(&self.inner.blocked, decision)
+        coracle_storage::heavy::block_on(&self.inner.blocked, decision)
             .unwrap_or_else(|| Decision::deny("too many requests are waiting for authorization webhooks"))
     }
 
@@ -126,18 +126,18 @@ impl Authorizer {
     }
 
     /// The objects that decisions are made by.
-    pub(crate) fn objects(&self) -> &Objects {
+    pub fn objects(&self) -> &Objects {
         &self.inner.objects
     }
 
     /// The keys of the pods bound to a node, and the revision that this holds for.
-    pub(crate) fn pod_keys(&self, node: &str) -> Result<(Vec<bytes::Bytes>, u64), ObjectError> {
+    pub fn pod_keys(&self, node: &str) -> Result<(Vec<bytes::Bytes>, u64), ObjectError> {
         let (graph, revision) = self.inner.graph.read_with_revision()?;
         Ok((graph.pod_keys(node), revision))
     }
 
     /// Roles and bindings, as of now.
-    pub(crate) fn rbac(&self) -> Result<RwLockReadGuard<'_, RbacIndex>, ObjectError> {
+    pub fn rbac(&self) -> Result<RwLockReadGuard<'_, RbacIndex>, ObjectError> {
         self.inner.rbac.read()
     }
 
@@ -155,7 +155,7 @@ fn unreadable(error: ObjectError) -> Decision {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::objects::testing::World;
+    use coracle_storage::objects::testing::World;
     use serde_json::json;
 
     #[test]

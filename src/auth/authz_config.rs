@@ -11,14 +11,14 @@ pub const KIND: &str = "AuthorizationConfiguration";
 pub const TYPES: [&str; 3] = ["Node", "RBAC", "Webhook"];
 
 /// One authorizer.
-pub(super) enum Mode {
+pub(crate) enum Mode {
     Node,
     Rbac,
     Webhook(Box<AccessWebhook>),
 }
 
 /// A checked configuration.
-pub struct AuthorizationConfig(pub(super) Vec<Mode>);
+pub struct AuthorizationConfig(pub(crate) Vec<Mode>);
 
 impl AuthorizationConfig {
     /// Checks a document and reads the kubeconfigs that it names.

@@ -1,8 +1,8 @@
 //! Bootstrap tokens: `<id>.<secret>`, kept as Secrets `kube-system/bootstrap-token-<id>`.
 
 use super::UserInfo;
-use crate::storage::objects::{ObjectError, Objects};
 use base64::{Engine, engine::general_purpose::STANDARD};
+use coracle_storage::objects::{ObjectError, Objects};
 use serde::Deserialize;
 use std::collections::BTreeMap;
 
@@ -29,7 +29,7 @@ pub struct BootstrapTokens {
 #[derive(Deserialize)]
 struct Secret {
     #[serde(default)]
-    metadata: crate::storage::objects::Meta,
+    metadata: coracle_storage::objects::Meta,
     #[serde(rename = "type", default)]
     kind: String,
     #[serde(default)]
@@ -44,11 +44,11 @@ impl Secret {
 
 /// Splits `[a-z0-9]{6}.[a-z0-9]{16}`.
 fn parse(token: &str) -> Option<(&str, &str)> {
-    coracle_agent::join::token::bootstrap_id(token).and(token.split_once('.'))
+    coracle_common::join::token::bootstrap_id(token).and(token.split_once('.'))
 }
 
 /// Comparison whose time does not depend on where the texts differ.
-pub(crate) fn same(left: &str, right: &str) -> bool {
+pub fn same(left: &str, right: &str) -> bool {
     left.len() == right.len() && left.bytes().zip(right.bytes()).fold(0, |difference, (l, r)| difference | (l ^ r)) == 0
 }
 
@@ -117,7 +117,7 @@ impl BootstrapTokens {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::objects::testing::World;
+    use coracle_storage::objects::testing::World;
     use serde_json::json;
 
     #[test]

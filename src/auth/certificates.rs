@@ -229,8 +229,9 @@ fn check_kubelet_serving(request: &CertificateRequest, usages: &[&str]) -> Resul
     check_common_name(request)
 }
 
-#[cfg(test)]
-pub(crate) mod testing {
+#[cfg(any(test, feature = "testing"))]
+#[allow(clippy::unwrap_used, clippy::expect_used, reason = "for tests")]
+pub mod testing {
     //! Requests made with rcgen.
 
     use rcgen::{Attribute, CertificateParams, DistinguishedName, DnType, KeyPair};

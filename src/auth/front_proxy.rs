@@ -3,7 +3,7 @@
 
 use super::UserInfo;
 use super::pki::{Authority, ClusterKeys, LeafRequest, LiveKeys, PkiError, Usage, cluster_keys::bundle};
-use crate::webhook::tls::OwnCertificate;
+use coracle_webhook::tls::OwnCertificate;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use parking_lot::Mutex;
 use serde_json::{Value, json};

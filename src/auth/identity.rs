@@ -103,40 +103,40 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// A checked credential; only [`crate::auth`]'s authentication calls this, on behalf of the listener.
-    pub(in crate::auth) fn authenticated(user: impl Into<Arc<UserInfo>>) -> Identity {
+    /// A checked credential; only [`crate`]'s authentication calls this, on behalf of the listener.
+    pub(crate) fn authenticated(user: impl Into<Arc<UserInfo>>) -> Identity {
         Identity { user: user.into(), impersonator: None }
     }
 
     /// The same connection acting as `user`, after authorization of each impersonated attribute.
-    pub(in crate::auth) fn acting_as(&self, user: UserInfo) -> Identity {
+    pub(crate) fn acting_as(&self, user: UserInfo) -> Identity {
         Identity { user: Arc::new(user), impersonator: Some(self.user.clone()) }
     }
 
     /// A task of this process, e.g. `system:kube-scheduler`; `system:authenticated` is added to `groups`.
-    pub(crate) fn in_process(name: &str, groups: &[&str]) -> Identity {
+    pub fn in_process(name: &str, groups: &[&str]) -> Identity {
         let groups = groups.iter().copied().chain([SYSTEM_AUTHENTICATED]).map(str::to_owned).collect();
         Identity::authenticated(UserInfo { name: name.to_owned(), groups, ..UserInfo::default() })
     }
 
     /// A controller of this process under its own service account in `kube-system`, e.g. `deployment-controller`:
     /// the bootstrap policy binds `system:controller:<name>` to it.
-    pub(crate) fn controller(name: &str) -> Identity {
+    pub fn controller(name: &str) -> Identity {
         Identity::authenticated(UserInfo::service_account("kube-system", name, ""))
     }
 
     /// The agent of this process: `system:node:<name>`.
-    pub(crate) fn node(name: &str) -> Identity {
+    pub fn node(name: &str) -> Identity {
         Identity::in_process(&format!("system:node:{name}"), &[SYSTEM_NODES])
     }
 
     /// The server itself (bootstrap of namespaces, RBAC, the `kubernetes` Service).
-    pub(crate) fn apiserver() -> Identity {
+    pub fn apiserver() -> Identity {
         Identity::in_process("system:apiserver", &[SYSTEM_MASTERS])
     }
 
     /// A task of this process by its user name.
-    pub(crate) fn task(user: &str) -> Identity {
+    pub fn task(user: &str) -> Identity {
         match user.strip_prefix("system:serviceaccount:kube-system:") {
             Some(controller) => Identity::controller(controller),
             None if user == "system:apiserver" => Identity::apiserver(),

@@ -141,7 +141,7 @@ fn unescape(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::objects::testing::World;
+    use coracle_storage::objects::testing::World;
     use futures::FutureExt;
     use serde_json::json;
 
@@ -200,7 +200,7 @@ mod tests {
         let admin = Identity::apiserver();
         let robot = ask(&admin, &[(USER, "system:serviceaccount:a:robot")]).unwrap();
         assert!(robot.user().in_group("system:serviceaccounts:a"));
-        assert!(!robot.user().in_group(crate::auth::identity::SYSTEM_MASTERS));
+        assert!(!robot.user().in_group(crate::identity::SYSTEM_MASTERS));
         assert!(ask(&bob, &[]).unwrap().impersonator().is_none());
     }
 }

@@ -100,7 +100,7 @@ impl SigningKey {
 }
 
 #[derive(Deserialize)]
-pub(super) struct Header {
+pub(crate) struct Header {
     pub alg: String,
     #[serde(default)]
     pub kid: String,
@@ -109,12 +109,12 @@ pub(super) struct Header {
 
 /// The parts of a token whose signature has not been checked.
 pub struct Unverified<'a> {
-    pub(super) header: Header,
+    pub(crate) header: Header,
     /// What the signature covers.
-    pub(super) signed: &'a str,
-    pub(super) signature: Vec<u8>,
+    pub(crate) signed: &'a str,
+    pub(crate) signature: Vec<u8>,
     /// JSON.
-    pub(super) claims: Vec<u8>,
+    pub(crate) claims: Vec<u8>,
 }
 
 impl Unverified<'_> {
@@ -171,7 +171,7 @@ pub fn verify<T: serde::de::DeserializeOwned>(token: &str, keys: &[SigningKey]) 
 }
 
 /// PEM of a DER value.
-pub(crate) fn pem(label: &str, der: &[u8]) -> String {
+pub fn pem(label: &str, der: &[u8]) -> String {
     let body = base64::engine::general_purpose::STANDARD.encode(der);
     let mut text = format!("-----BEGIN {label}-----\n");
     for line in body.as_bytes().chunks(64) {

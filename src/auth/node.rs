@@ -2,8 +2,8 @@
 
 use super::rbac::PolicyRule;
 use super::{Attributes, Decision};
-use crate::storage::live::Fold;
-use crate::storage::objects::{ObjectError, Objects};
+use coracle_storage::live::Fold;
+use coracle_storage::objects::{ObjectError, Objects};
 use coracle_store::KeyValue;
 use serde::Deserialize;
 use serde_json::Value;
@@ -95,7 +95,7 @@ impl NodeGraph {
 impl Fold for NodeGraph {
     fn put(&mut self, key: &str, row: &KeyValue) {
         self.remove(key);
-        if crate::storage::scan::find(&row.value, &["spec", "nodeName"]).is_none() {
+        if coracle_storage::scan::find(&row.value, &["spec", "nodeName"]).is_none() {
             return;
         }
         let Ok(pod) = serde_json::from_slice::<PodObject>(&row.value) else {
@@ -411,8 +411,8 @@ impl NodeRequest<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::live::Live;
-    use crate::storage::objects::testing::World;
+    use coracle_storage::live::Live;
+    use coracle_storage::objects::testing::World;
     use serde_json::json;
 
     #[test]

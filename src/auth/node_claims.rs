@@ -6,14 +6,14 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_apimachinery::status::Status;
+use coracle_storage::objects::{Objects, prefix};
 use coracle_store::{Compare, KeyValue, Op, Store, Txn};
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
 
-use crate::auth::bootstrap_token::same;
-use crate::auth::pki::seal::to_hex;
-use crate::storage::objects::{Objects, prefix};
-use coracle_apimachinery::status::Status;
+use crate::bootstrap_token::same;
+use crate::pki::seal::to_hex;
 
 /// What the records' keys begin with.
 pub const PREFIX: &str = "/coracle/nodes/";

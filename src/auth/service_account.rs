@@ -4,8 +4,8 @@
 use super::UserInfo;
 use super::jwt::{self, JwtError};
 use super::pki::LiveKeys;
-use crate::storage::objects::{Meta, Metadata, ObjectError, Objects};
 use coracle_apimachinery::names;
+use coracle_storage::objects::{Meta, Metadata, ObjectError, Objects};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::sync::Arc;
@@ -303,8 +303,8 @@ fn user(claims: &Kubernetes, jti: &str) -> UserInfo {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::auth::pki::ClusterKeys;
-    use crate::storage::objects::testing::World;
+    use crate::pki::ClusterKeys;
+    use coracle_storage::objects::testing::World;
     use std::time::SystemTime;
 
     const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";

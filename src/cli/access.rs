@@ -6,18 +6,18 @@ use std::sync::Arc;
 
 use clap::builder::BoolishValueParser;
 use clap::{ArgAction, Args};
+use coracle_auth::authn_config::{self, AuthenticationConfig};
+use coracle_auth::authz_config::{self, AuthorizationConfig};
+use coracle_auth::component_config::{self, API_VERSIONS};
+use coracle_auth::oidc::jwks::ALGORITHMS;
+use coracle_auth::service_account::TokenPolicy;
+use coracle_auth::webhooks::VERSIONS;
+use coracle_auth::webhooks::token::TokenWebhook;
+use coracle_server::access::{AccessSettings, WatchedFile};
+use coracle_server::security;
 use serde_json::{Value, json};
 
 use super::settings::Faults;
-use crate::auth::authn_config::{self, AuthenticationConfig};
-use crate::auth::authz_config::{self, AuthorizationConfig};
-use crate::auth::oidc::jwks::ALGORITHMS;
-use crate::auth::service_account::TokenPolicy;
-use crate::auth::webhooks::VERSIONS;
-use crate::auth::webhooks::token::TokenWebhook;
-use crate::component_config::{self, API_VERSIONS};
-use crate::server::access::{AccessSettings, WatchedFile};
-use crate::server::security;
 
 /// Who may call, and who decides what they may do. Combinations are checked after parsing, because parts of them may come from the
 /// configuration file and from `--kube-apiserver-arg`.

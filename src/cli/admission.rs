@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use coracle_admission::plugins::Plugins;
 
 use super::settings::Faults;
-use crate::admission::plugins::Plugins;
 
 /// Which plug-ins run, and how.
 #[derive(Debug, Args)]

@@ -1,12 +1,12 @@
 //! `coracle agent`: its flags, checked.
 
 use anyhow::bail;
-use coracle_agent::join::JoinToken;
+use coracle_admission::node_restriction::is_forbidden;
+use coracle_common::join::JoinToken;
+use coracle_node::Settings;
 
 use super::node::NodeArgs;
 use super::settings::Faults;
-use crate::admission::node_restriction::is_forbidden;
-use crate::node::Settings;
 
 /// Checks all flags; every fault is reported in one go.
 pub fn check(args: NodeArgs) -> anyhow::Result<Settings> {

@@ -3,11 +3,15 @@
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use coracle_agent::join::credentials::Credentials;
-use coracle_agent::net::diagnosis::{self, Target};
 use coracle_agent::servers::channel::Channel;
-use coracle_agent::servers::resolve::Resolver;
 use coracle_agent::servers::{Dialer, NodeIdentity, ServerList};
+use coracle_apimachinery::error_chain::explain;
+use coracle_common::dns::resolve::Resolver;
+use coracle_common::join::credentials::Credentials;
+use coracle_network::diagnosis::{self, Target};
+use coracle_node::lock::DataDirLock;
+use coracle_server::admin::certificates::CertificateView;
+use coracle_server::admin::status::Problem;
 use http::StatusCode;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
@@ -15,10 +19,6 @@ use serde::Serialize;
 
 use super::certificate;
 use super::client::{Output, age, print_line, print_table};
-use crate::lock::DataDirLock;
-use crate::server::admin::certificates::CertificateView;
-use crate::server::admin::status::Problem;
-use crate::server::explain;
 
 /// The health of a server that responds with 401.
 const REFUSES: &str = "refuses this node's certificate";
@@ -47,7 +47,7 @@ struct ServerView {
 
 /// Whether the folder is an agent's.
 pub fn is_agent(data_dir: &Path) -> bool {
-    data_dir.join("agent/servers.json").exists() && !crate::server::admin_kubeconfig(data_dir).exists()
+    data_dir.join("agent/servers.json").exists() && !coracle_server::admin_kubeconfig(data_dir).exists()
 }
 
 /// Prints it; fails when something is wrong.
@@ -61,8 +61,8 @@ pub fn run(data_dir: &Path, output: Output) -> anyhow::Result<ExitCode> {
         problems: Vec::new(),
     };
     view.problems = problems(&view);
-    let run_dir = coracle_agent::instance::Instance::of(data_dir).run_dir();
-    if let Some(report) = view.pid.and_then(|pid| coracle_agent::findings::read_file(&run_dir, pid)) {
+    let run_dir = coracle_common::instance::Instance::of(data_dir).run_dir();
+    if let Some(report) = view.pid.and_then(|pid| coracle_common::findings::read_file(&run_dir, pid)) {
         if report.node_ready == Some(false) && !report.findings.iter().any(|finding| finding.blocking) {
             let remedy = "see the log, and `coracle status` on a server".to_owned();
             view.problems.push(Problem { what: "the node is not Ready".to_owned(), remedy });

@@ -15,7 +15,7 @@ pub const KUBECONFIG: &str = "/etc/coracle/coracle.yaml";
 
 /// Kubernetes you can carry: one static binary that is a whole cluster.
 #[derive(Debug, Parser)]
-#[command(name = "coracle", version = crate::server::VERSION, propagate_version = true, arg_required_else_help = true, args_override_self = true)]
+#[command(name = "coracle", version = coracle_server::VERSION, propagate_version = true, arg_required_else_help = true, args_override_self = true)]
 pub struct Cli {
     /// What to do.
     #[command(subcommand)]
@@ -81,7 +81,7 @@ pub struct ServerArgs {
     pub secrets_encryption: bool,
     /// Encrypt this server's cluster.key with a KMS v2 plug-in, unix:///PATH; `none` stores it in the clear again
     #[arg(long, env = "CORACLE_KMS_ENDPOINT", value_name = "ENDPOINT", help_heading = "Cluster")]
-    pub kms_endpoint: Option<crate::server::encryption::kms::KmsEndpoint>,
+    pub kms_endpoint: Option<coracle_server::encryption::kms::KmsEndpoint>,
     /// Make this one server a cluster of its own again, when the others are lost for good; then end
     #[arg(long, help_heading = "Cluster")]
     pub cluster_reset: bool,
@@ -109,7 +109,7 @@ pub struct ServerArgs {
     )]
     pub snapshot_retention: usize,
     /// What the names of scheduled snapshots begin with
-    #[arg(long, alias = "etcd-snapshot-name", env = "CORACLE_SNAPSHOT_NAME", default_value = crate::server::snapshots::SCHEDULED, value_name = "NAME", help_heading = "Snapshots")]
+    #[arg(long, alias = "etcd-snapshot-name", env = "CORACLE_SNAPSHOT_NAME", default_value = coracle_server::snapshots::SCHEDULED, value_name = "NAME", help_heading = "Snapshots")]
     pub snapshot_name: String,
     /// Folder of the snapshots (default: DATA/server/snapshots)
     #[arg(

@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use clap::builder::BoolishValueParser;
 use clap::{ArgAction, Args};
+use coracle_apiserver::audit::log::{self, Format};
+use coracle_apiserver::audit::policy::{API_VERSION, Policy};
+use coracle_apiserver::audit::queue::Mode;
+use coracle_apiserver::audit::rotate::Rotation;
+use coracle_apiserver::audit::{Settings, webhook};
+use coracle_apiserver::routing::deadline;
+use coracle_webhook::kubeconfig::Kubeconfig;
 
 use super::settings::Faults;
-use crate::apiserver::audit::log::{self, Format};
-use crate::apiserver::audit::policy::{API_VERSION, Policy};
-use crate::apiserver::audit::queue::Mode;
-use crate::apiserver::audit::rotate::Rotation;
-use crate::apiserver::audit::{Settings, webhook};
-use crate::apiserver::deadline;
-use crate::webhook::kubeconfig::Kubeconfig;
 
 /// What is recorded, and where it goes. Any of the first four switches recording on.
 #[derive(Debug, Args)]

@@ -3,8 +3,8 @@
 use std::process::ExitCode;
 
 use coracle_agent::machine_check::{self, OLDEST_KERNEL};
-use coracle_agent::net::check::Fact;
-use coracle_agent::runtime::cgroup_check;
+use coracle_network::check::Fact;
+use coracle_runtime::cgroup_check;
 
 use super::client::{Instance, print_line};
 
@@ -15,7 +15,7 @@ pub fn run(instance: &Instance) -> anyhow::Result<ExitCode> {
     let mut facts = vec![kernel_release()];
     facts.extend(machine_check::facts(&instance.data_dir));
     facts.push(forwarding());
-    for fact in coracle_agent::net::check::facts() {
+    for fact in coracle_network::check::facts() {
         if facts.iter().all(|known| known.name != fact.name) {
             facts.push(fact);
         }

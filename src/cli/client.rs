@@ -9,7 +9,10 @@ use anyhow::{Context, anyhow, bail};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use clap::Args;
-use coracle_agent::join::CaHash;
+use coracle_auth::jwt;
+use coracle_common::join::CaHash;
+use coracle_node::lock::DataDirLock;
+use coracle_server::admin_kubeconfig;
 use http::{Method, Request, header};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper_util::rt::TokioIo;
@@ -24,9 +27,6 @@ use tokio_rustls::TlsConnector;
 
 use super::args::DATA_DIR;
 use super::terminal;
-use crate::auth::jwt;
-use crate::lock::DataDirLock;
-use crate::server::admin_kubeconfig;
 
 /// The longest answer, in bytes.
 const MAX_ANSWER: usize = 64 << 20;

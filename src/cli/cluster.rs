@@ -3,15 +3,16 @@
 use std::net::IpAddr;
 
 use clap::Args;
-use coracle_agent::net::OverlayBackend;
 use coracle_apimachinery::load_balancer::AddressPool;
+use coracle_common::overlay::{BackendError, OverlayBackend};
+use coracle_network::check::has_link_kind;
+use coracle_server::cluster_settings::named::{NONE, Named, Setting};
+use coracle_server::cluster_settings::values::port_range;
+use coracle_server::join::agreement::CLUSTER_COMPONENTS;
 use ipnet::IpNet;
 
 use super::node::MACHINE_COMPONENTS;
 use super::settings::{Faults, domain_name};
-use crate::server::cluster_settings::named::{NONE, Named, Setting};
-use crate::server::cluster_settings::values::port_range;
-use crate::server::join::agreement::CLUSTER_COMPONENTS;
 
 /// The longest prefixes of a node's pod range that leave an address for a pod, of IPv4 and IPv6.
 const LONGEST_NODE_PREFIX: (u8, u8) = (30, 126);
@@ -67,7 +68,7 @@ impl ClusterArgs {
         let services =
             parse(Setting::ServiceCidr, &self.service_cidr, faults, |text| cidrs(text, LONGEST_SERVICE_PREFIX));
         named.set(Setting::ServiceCidr, services, |all| &mut all.service_cidr);
-        let backend = parse(Setting::Backend, &self.flannel_backend, faults, str::parse::<OverlayBackend>);
+        let backend = parse(Setting::Backend, &self.flannel_backend, faults, parse_backend);
         named.set(Setting::Backend, backend, |all| &mut all.flannel_backend);
         let ports = parse(Setting::NodePorts, &self.service_node_port_range, faults, port_range);
         let ports = ports.map(|ports| format!("{}-{}", ports.start(), ports.end()));
@@ -144,4 +145,11 @@ fn cidrs(text: &str, (longest_v4, longest_v6): (u8, u8)) -> Result<Vec<IpNet>, S
         [first, second] if first.addr().is_ipv4() != second.addr().is_ipv4() => Ok(nets),
         _ => Err("give at most one IPv4 and one IPv6 range".to_owned()),
     }
+}
+
+fn parse_backend(text: &str) -> Result<OverlayBackend, BackendError> {
+    text.parse().map_err(|error| match error {
+        BackendError::Wireguard if !has_link_kind("wireguard") => BackendError::KernelLacksWireguard,
+        error => error,
+    })
 }

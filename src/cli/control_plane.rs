@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use clap::builder::BoolishValueParser;
 use clap::{ArgAction, Args};
+use coracle_auth::component_config::duration;
+use coracle_auth::service_account::TokenPolicy;
 use coracle_controllers::NodeMonitor;
 
 use super::settings::Faults;
-use crate::auth::service_account::TokenPolicy;
-use crate::component_config::duration;
 
 /// The shortest limit that upstream allows for the life of tokens.
 const MIN_TOKEN_LIMIT: Duration = Duration::from_secs(3600);

@@ -8,8 +8,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use coracle_agent::image::{ImageStore, Progress, Puller, Requester, format_size};
-use coracle_agent::registry::{Credentials, Registries};
+use coracle_apimachinery::error_chain::explain;
+use coracle_images::registry::{Credentials, Registries};
+use coracle_images::{ImageStore, Progress, Puller, Requester, format_size};
 
 use super::args::{ImagesArgs, ImagesCommand, PullArgs};
 use super::terminal::{escape, print_error};
@@ -99,7 +100,7 @@ async fn pull(store: Arc<ImageStore>, args: PullArgs) -> anyhow::Result<ExitCode
         match show_progress(image, &progress, pull).await {
             Ok(pulled) => println!("{}", pulled.repo_digests.first().unwrap_or(&pulled.id)),
             Err(error) => {
-                print_error(escape(super::explain(&error.into())));
+                print_error(escape(explain(&error)));
                 code = ExitCode::FAILURE;
             }
         }
@@ -145,7 +146,7 @@ fn remove(store: &ImageStore, images: &[String]) -> anyhow::Result<ExitCode> {
         match store.remove(image) {
             Ok(_) => println!("removed {image}"),
             Err(error) => {
-                print_error(format_args!("{image}: {}", super::explain(&error.into())));
+                print_error(format_args!("{image}: {}", explain(&error)));
                 code = ExitCode::FAILURE;
             }
         }

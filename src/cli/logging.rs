@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{ArgAction, Args};
-use coracle_agent::findings::Finding;
+use coracle_apiserver::audit::rotate::{LogFile, Rotation};
+use coracle_common::findings::Finding;
 use parking_lot::Mutex;
 use tracing_subscriber::EnvFilter;
 
 use super::terminal;
-use crate::apiserver::audit::rotate::{LogFile, Rotation};
 
 /// The limits of k3s.
 const ROTATION: Rotation = Rotation { size_max: 50 << 20, age_max_days: 28, backups_max: 3, compress: true };

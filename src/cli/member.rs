@@ -3,11 +3,11 @@
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
+use coracle_server::admin::PREFIX;
+use coracle_server::admin::members::MemberView;
 use http::Method;
 
 use super::client::{Client, Instance, Output, print_line, print_table};
-use crate::server::admin::PREFIX;
-use crate::server::admin::members::MemberView;
 
 /// `coracle member`.
 #[derive(Debug, Args)]

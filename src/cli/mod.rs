@@ -18,7 +18,7 @@
 //! | [`node_images`] | flags about the images of a node |
 //! | [`node_logs`] | flags about the logs of its containers |
 //! | [`node_resources`] | flags about its reserves and its shutdown |
-//! | [`settings`] | raw flags become checked [`crate::server::Settings`], all faults reported together |
+//! | [`settings`] | raw flags become checked [`coracle_server::Settings`], all faults reported together |
 //! | [`node`] | flags that server and agent share |
 //! | [`agent`] | `coracle agent` |
 //! | [`start`] | from the configuration to a running process; `coracle show-config` |
@@ -80,6 +80,7 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::CommandFactory;
+use coracle_apimachinery::error_chain::explain;
 
 use args::{Cli, Command};
 use configuration::Role;
@@ -87,7 +88,7 @@ use configuration::Role;
 /// The real `main`: helper processes first, then the command.
 pub fn main() -> ExitCode {
     // A re-exec of this binary that sets up a container must not have touched anything yet.
-    coracle_agent::runtime::helper_main_if_requested();
+    coracle_runtime::helper_main_if_requested();
     if rustls::crypto::ring::default_provider().install_default().is_err() {
         eprintln!("coracle: a TLS provider is installed already");
         return ExitCode::FAILURE;
@@ -98,15 +99,10 @@ pub fn main() -> ExitCode {
             if let Some(usage) = error.downcast_ref::<clap::Error>() {
                 usage.exit();
             }
-            terminal::print_error(explain(&error));
+            terminal::print_error(explain(error.as_ref()));
             ExitCode::FAILURE
         }
     }
-}
-
-/// The error and its causes on one line.
-fn explain(error: &anyhow::Error) -> String {
-    crate::server::explain(error.as_ref())
 }
 
 fn run() -> anyhow::Result<ExitCode> {

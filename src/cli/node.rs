@@ -4,18 +4,18 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use clap::{ArgAction, Args};
-use coracle_agent::kubelet::addresses;
-use coracle_agent::kubelet::eviction::signals::Thresholds;
-use coracle_agent::servers::resolve;
-use coracle_agent::volume::csi;
+use coracle_apimachinery::names;
+use coracle_common::dns::resolve;
+use coracle_host::addresses;
+use coracle_kubelet::eviction::signals::Thresholds;
+use coracle_node::NodeSettings;
+use coracle_server::cluster_settings::named::NONE;
+use coracle_server::join::agreement::CLUSTER_COMPONENTS;
+use coracle_volumes::csi;
 use k8s_openapi::api::core::v1::Taint;
 
 use super::args::{CONFIG, DATA_DIR};
 use super::settings::{Faults, node_name};
-use crate::node::NodeSettings;
-use crate::server::cluster_settings::named::NONE;
-use crate::server::join::agreement::CLUSTER_COMPONENTS;
-use coracle_apimachinery::names;
 
 /// Port of a server whose URL names none.
 const PORT: u16 = 6443;
@@ -204,7 +204,7 @@ impl NodeArgs {
             service_proxy: !disabled("kube-proxy"),
             network_policy: !disabled("network-policy"),
             firewall_rules: !disabled("firewall-rules"),
-            findings: coracle_agent::findings::Findings::default(),
+            findings: coracle_common::findings::Findings::default(),
         }))
     }
 

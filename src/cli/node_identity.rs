@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use clap::{ArgAction, Args};
+use coracle_auth::pki::files;
+use coracle_node::lock::DataDirLock;
 
 use super::settings::{Faults, domain_name};
-use crate::auth::pki::files;
-use crate::lock::DataDirLock;
 
 /// How a node is known beside its name and addresses.
 #[derive(Debug, Args)]

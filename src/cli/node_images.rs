@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 
 use clap::{ArgAction, Args};
-use coracle_agent::image::collect::Thresholds;
-use coracle_agent::image::{ImageOptions, Reference};
-use coracle_agent::registry::RegistryOptions;
+use coracle_images::collect::Thresholds;
+use coracle_images::registry::RegistryOptions;
+use coracle_images::{ImageOptions, Reference};
 
 use super::settings::Faults;
 
@@ -81,7 +81,7 @@ pub struct NodeImageArgs {
     )]
     pub image_gc_low_threshold: u8,
     /// How long an unused image stays at least
-    #[arg(long, default_value = "2m", value_parser = crate::component_config::duration, value_name = "TIME", help_heading = "Node")]
+    #[arg(long, default_value = "2m", value_parser = coracle_auth::component_config::duration, value_name = "TIME", help_heading = "Node")]
     pub minimum_image_ttl_duration: std::time::Duration,
     /// Also name the images of archives in DATA/agent/images as if they came from this registry
     #[arg(long, value_name = "HOST", help_heading = "Node")]

@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use coracle_agent::LogOptions;
 use coracle_apimachinery::quantity::Quantity;
+use coracle_kubelet::LogOptions;
 
 use super::args::DATA_DIR;
 use super::settings::Faults;

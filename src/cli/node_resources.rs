@@ -4,12 +4,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
-use coracle_agent::kubelet::node::Machine;
-use coracle_agent::kubelet::reserves::{Reserved, Reserves};
-use coracle_agent::kubelet::shutdown::GracePeriods;
+use coracle_auth::component_config::duration;
+use coracle_kubelet::node::Machine;
+use coracle_kubelet::node::reserves::{Reserved, Reserves};
+use coracle_kubelet::shutdown::GracePeriods;
 
 use super::settings::Faults;
-use crate::component_config::duration;
 
 /// The largest value that the kernel accepts in `pids.max`.
 const MAX_PIDS: i64 = 4 << 20;

@@ -2,20 +2,20 @@
 
 use std::process::ExitCode;
 
-use coracle_agent::findings;
+use coracle_common::findings;
+use coracle_node::lock::DataDirLock;
+use coracle_server::admin::status::Problem;
 use http::Method;
 
 use super::agent_status;
 use super::client::{Client, Instance, print_line};
-use crate::lock::DataDirLock;
-use crate::server::admin::status::Problem;
 
 /// Exit code while the node has a blocking finding.
 const BLOCKED: u8 = 3;
 
 /// Exits with 0 when the API is ready and the node, if there is one, is Ready. Prints the machine's findings.
 pub fn run(instance: &Instance) -> anyhow::Result<ExitCode> {
-    let run_dir = coracle_agent::instance::Instance::of(&instance.data_dir).run_dir();
+    let run_dir = coracle_common::instance::Instance::of(&instance.data_dir).run_dir();
     let Some(pid) = DataDirLock::holder(&instance.data_dir) else {
         anyhow::bail!("nothing is running in {}", instance.data_dir.display());
     };

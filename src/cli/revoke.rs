@@ -5,12 +5,12 @@ use std::process::ExitCode;
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
 use coracle_apimachinery::names;
+use coracle_server::admin::PREFIX;
+use coracle_server::revocation::Revoked;
 use http::Method;
 use serde_json::Value;
 
 use super::client::{Client, Instance, Refused, print_line};
-use crate::server::admin::PREFIX;
-use crate::server::revocation::Revoked;
 
 /// `coracle node`.
 #[derive(Debug, Args)]

@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use clap::Args;
+use coracle_auth::pki::rotation::{Phase, Progress};
+use coracle_server::admin::PREFIX;
+use coracle_server::rotation::Request;
+use coracle_server::rotation::followers::{Follower, Kind, RotationView};
 use http::Method;
 
 use super::agent_status::is_agent;
 use super::client::{Client, Instance, Output, age, print_line, print_table};
-use crate::auth::pki::rotation::{Phase, Progress};
-use crate::server::admin::PREFIX;
-use crate::server::rotation::Request;
-use crate::server::rotation::followers::{Follower, Kind, RotationView};
 
 /// How often and how long progress is shown; the cluster goes on without us.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);

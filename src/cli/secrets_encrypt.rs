@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use clap::{Args, Subcommand};
+use coracle_server::admin::PREFIX;
+use coracle_server::encryption::EncryptionStatus;
 use http::Method;
 
 use super::client::{Client, Instance, Output, print_line};
-use crate::server::admin::PREFIX;
-use crate::server::encryption::EncryptionStatus;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The command gives up when nothing has changed for so long.

@@ -5,13 +5,13 @@ use std::net::IpAddr;
 use anyhow::bail;
 use coracle_apimachinery::names;
 use coracle_apimachinery::schedule::Schedule;
+use coracle_server::cluster_settings::{self, values};
+use coracle_server::settings::{Settings, Snapshots};
 use nix::sys::socket::{getsockopt, sockopt};
 
 use super::args::ServerArgs;
 use super::kubeconfig;
 use super::node::secret;
-use crate::server::cluster_settings::{self, values};
-use crate::server::settings::{Settings, Snapshots};
 
 /// What is wrong with the flags, one line each.
 #[derive(Default)]
@@ -50,7 +50,7 @@ pub fn check(args: ServerArgs) -> anyhow::Result<Settings> {
         faults.check("write-kubeconfig-group", group, kubeconfig::group(group, "/etc/group".as_ref()))
     });
     faults.check("write-kubeconfig-name", &args.write_kubeconfig_name, kubeconfig::name(&args.write_kubeconfig_name));
-    faults.check("snapshot-name", &args.snapshot_name, crate::server::snapshots::check_name(&args.snapshot_name));
+    faults.check("snapshot-name", &args.snapshot_name, coracle_server::snapshots::check_name(&args.snapshot_name));
     for san in &args.tls_san {
         // Docker Compose names hosts with underscores, and clients accept them.
         let name = san.strip_prefix("*.").unwrap_or(san).replace('_', "a");
@@ -155,9 +155,9 @@ pub(super) fn domain_name(name: &str) -> Result<(), String> {
 mod tests {
     use super::*;
     use crate::cli::args::{Cli, Command};
-    use crate::server::join::agreement::Agreement;
     use clap::Parser;
-    use coracle_agent::net::OverlayBackend;
+    use coracle_common::overlay::OverlayBackend;
+    use coracle_server::join::agreement::Agreement;
 
     fn parse(flags: &[&str]) -> anyhow::Result<Settings> {
         let argv = ["coracle", "server", "--node-name=n1", "--data-dir=/nonexistent"].iter().chain(flags);

@@ -5,14 +5,14 @@ use std::process::ExitCode;
 
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
+use coracle_auth::pki::CLUSTER_KEY;
+use coracle_node::lock::DataDirLock;
+use coracle_server::admin::{PREFIX, SnapshotRequest};
+use coracle_server::reset;
+use coracle_server::snapshots::Snapshot;
 use http::Method;
 
 use super::client::{Client, Instance, Output, print_line, print_table};
-use crate::auth::pki::CLUSTER_KEY;
-use crate::lock::DataDirLock;
-use crate::server::admin::{PREFIX, SnapshotRequest};
-use crate::server::reset;
-use crate::server::snapshots::Snapshot;
 
 /// `coracle snapshot`.
 #[derive(Debug, Args)]

@@ -36,8 +36,8 @@ pub fn run(role: Role, arguments: &[String]) -> anyhow::Result<ExitCode> {
     findings.set("log", log_fault);
     configuration.report(findings);
     let outcome = match checked {
-        Checked::Server(settings) => runtime()?.block_on(crate::server::run(*settings)),
-        Checked::Agent(settings) => runtime()?.block_on(crate::node::run(*settings)),
+        Checked::Server(settings) => runtime()?.block_on(coracle_server::run(*settings)),
+        Checked::Agent(settings) => runtime()?.block_on(coracle_node::run(*settings)),
     };
     outcome.map(|()| ExitCode::SUCCESS).map_err(|error| configuration.locate(&error))
 }

@@ -4,14 +4,14 @@ use std::process::ExitCode;
 
 use anyhow::bail;
 use clap::Args;
+use coracle_node::lock::DataDirLock;
+use coracle_server::admin::PREFIX;
+use coracle_server::admin::member_health::MemberHealth;
+use coracle_server::admin::status::StatusView;
 use http::Method;
 
 use super::client::{Client, Instance, Output, age, print_line, print_table};
 use super::{agent_status, rotate_ca};
-use crate::lock::DataDirLock;
-use crate::server::admin::PREFIX;
-use crate::server::admin::member_health::MemberHealth;
-use crate::server::admin::status::StatusView;
 
 /// `coracle status`.
 #[derive(Debug, Args)]

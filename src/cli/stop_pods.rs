@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, bail};
 use clap::Args;
-use coracle_agent::kubelet::shutdown::request;
+use coracle_kubelet::shutdown::request;
 
 use super::client::Instance;
 

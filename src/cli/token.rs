@@ -7,14 +7,14 @@ use std::time::Duration;
 use anyhow::{anyhow, bail};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use clap::{Args, Subcommand};
-use coracle_agent::join::{Login, Token};
+use coracle_common::join::{Login, Token};
+use coracle_server::admin::PREFIX;
 use http::Method;
 use jiff::Timestamp;
 use rand::RngExt;
 use serde_json::{Value, json};
 
 use super::client::{Client, Instance, Output, Refused, age, print_line, print_table};
-use crate::server::admin::PREFIX;
 
 const SECRETS: &str = "/api/v1/namespaces/kube-system/secrets";
 const TYPE: &str = "bootstrap.kubernetes.io/token";

@@ -10,16 +10,17 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
-use coracle_agent::instance::Instance;
-use coracle_agent::volume::csi;
+use coracle_apimachinery::error_chain::explain;
+use coracle_common::instance::Instance;
+use coracle_node::lock::DataDirLock;
+use coracle_server::{admin_kubeconfig, user_kubeconfig_link};
+use coracle_volumes::csi;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use self::target::{Layout, Selection, Target};
 use super::args::{CONFIG, DATA_DIR, KUBECONFIG, UninstallArgs};
 use super::node_logs::POD_LOGS;
-use crate::lock::DataDirLock;
-use crate::server::{admin_kubeconfig, user_kubeconfig_link};
 
 const UNITS: &str = "/etc/systemd/system";
 const SCRIPTS: &str = "/etc/init.d";
@@ -82,20 +83,20 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
     // The name of an instance follows from its folder, so it is taken before the folder goes.
     let instance = Instance::of(&data_dir);
     stop_server(&data_dir, &mut errors);
-    let report = |errors: &mut Vec<String>, error: anyhow::Error| errors.push(super::explain(&error));
-    for error in coracle_agent::runtime::purge(&instance.run_dir(), &instance.scoped_name()) {
+    let report = |errors: &mut Vec<String>, error: anyhow::Error| errors.push(explain(error.as_ref()));
+    for error in coracle_runtime::purge(&instance.run_dir(), &instance.scoped_name()) {
         report(&mut errors, error.into());
     }
-    for error in coracle_agent::net::teardown(instance.id(), &data_dir.join("agent")) {
+    for error in coracle_network::teardown(instance.id(), &data_dir.join("agent")) {
         report(&mut errors, error.into());
     }
-    for error in coracle_agent::kubelet::pod_logs::purge(&data_dir.join("agent/pods")) {
+    for error in coracle_kubelet::setup::pod_logs::purge(&data_dir.join("agent/pods")) {
         errors.push(format!("remove the logs of a pod: {error}"));
     }
     errors.extend(csi::root::purge(&data_dir.join("agent/pods")).iter().map(ToString::to_string));
     if whole {
         csi::root::remove_empty(Path::new(csi::root::WELL_KNOWN));
-        coracle_agent::kubelet::pod_logs::remove_empty(Path::new(POD_LOGS));
+        coracle_kubelet::setup::pod_logs::remove_empty(Path::new(POD_LOGS));
     }
     if let Some(kubeconfig) = own_kubeconfig(&data_dir) {
         remove(&kubeconfig, &mut errors);
@@ -110,7 +111,7 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
     }
     // Shared by all instances: it goes with the last one.
     if std::fs::remove_dir("/run/coracle").is_ok()
-        && let Err(error) = coracle_agent::runtime::apparmor::unload_default()
+        && let Err(error) = coracle_runtime::apparmor::unload_default()
     {
         errors.push(format!("unload the AppArmor profile: {error}"));
     }
@@ -172,7 +173,7 @@ fn stop_server(data_dir: &Path, errors: &mut Vec<String>) {
 }
 
 fn remove(path: &Path, errors: &mut Vec<String>) {
-    match coracle_agent::tree::remove(path) {
+    match coracle_host::tree::remove(path) {
         Err(error) if error.kind() != ErrorKind::NotFound => errors.push(format!("remove {}: {error}", path.display())),
         _ => {}
     }

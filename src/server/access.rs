@@ -4,15 +4,15 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_auth::authn::External;
+use coracle_auth::authn_config::AuthenticationConfig;
+use coracle_auth::authz_config::AuthorizationConfig;
+use coracle_auth::component_config;
+use coracle_auth::webhooks::token::TokenWebhook;
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
 use super::security::Security;
-use crate::auth::authn::External;
-use crate::auth::authn_config::AuthenticationConfig;
-use crate::auth::authz_config::AuthorizationConfig;
-use crate::auth::webhooks::token::TokenWebhook;
-use crate::component_config;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -24,7 +24,7 @@ pub struct AccessSettings {
     /// `--anonymous-auth=false`, which outlasts reloads.
     pub no_anonymous: bool,
     /// How service account tokens are issued.
-    pub tokens: crate::auth::service_account::TokenPolicy,
+    pub tokens: coracle_auth::service_account::TokenPolicy,
     pub token_webhook: Option<Arc<TokenWebhook>>,
     /// How long a legacy token may be unused before it is cleaned up.
     pub legacy_token_period: Duration,

@@ -2,13 +2,14 @@
 
 use std::time::SystemTime;
 
+use coracle_apimachinery::error_chain::explain;
+use coracle_apiserver::ApiServer;
+use coracle_auth::pki::{server_leaf, server_name};
 use tokio_util::sync::CancellationToken;
 
 use super::admin::Admin;
 use super::cluster::Cluster;
 use super::{Settings, service_network};
-use crate::apiserver::ApiServer;
-use crate::auth::pki::{server_leaf, server_name};
 
 /// The names and addresses in the serving certificate.
 pub fn certificate_names(settings: &Settings, cluster: &Cluster) -> Vec<String> {
@@ -29,7 +30,7 @@ pub async fn follow(admin: Admin, api: ApiServer, shutdown: CancellationToken) {
         let address = cluster.address.to_string();
         // Before anybody is led here.
         if let Err(error) = leaf.rename(certificate_names(settings, cluster), SystemTime::now()) {
-            tracing::error!(error = super::explain(&error), address, "the certificate lacks this server's new address");
+            tracing::error!(error = explain(&error), address, "the certificate lacks this server's new address");
         }
         api.set_address(&address);
         cluster.node.set_own_address(&address);

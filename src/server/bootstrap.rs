@@ -3,15 +3,12 @@
 
 use std::net::IpAddr;
 
-use anyhow::Context;
-use coracle_apimachinery::client::error::optional;
-use coracle_apimachinery::client::{ApiError, Client, PatchKind};
-use serde::de::IgnoredAny;
+use coracle_apimachinery::client::Client;
+use coracle_controllers::local_path;
+use coracle_system_controllers::objects::create;
 use serde_json::{Value, json};
 
 use super::Settings;
-use super::objects::{apply, create, delete, get, put};
-use coracle_controllers::local_path;
 
 /// The namespaces that upstream's API server makes.
 pub const NAMESPACES: [&str; 4] = ["default", "kube-system", "kube-public", "kube-node-lease"];
@@ -22,7 +19,7 @@ pub async fn namespaces(client: &Client) -> anyhow::Result<()> {
     futures::future::try_join_all(objects.map(|object| create(client, "/api/v1/namespaces", object))).await.map(drop)
 }
 
-/// Makes what is missing. Repeatable. What is behind the `kubernetes` Service is [`super::api_endpoints`]'s to write.
+/// Makes what is missing. Repeatable. What is behind the `kubernetes` Service is [`coracle_system_controllers::api_endpoints`]'s to write.
 pub async fn ensure(client: &Client, settings: &Settings) -> anyhow::Result<()> {
     for (name, value, what) in [
         (

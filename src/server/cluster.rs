@@ -4,7 +4,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coracle_agent::kubelet::node_address::ServerAddress;
+use coracle_apimachinery::error_chain::explain;
+use coracle_apimachinery::status::Status;
+use coracle_auth::pki::files;
+use coracle_kubelet::node::address::ServerAddress;
 use coracle_raft::id_text::{from_text, to_text};
 use coracle_raft::{MemberState, MembershipError, Node, Peer};
 use coracle_store::{Op, Txn};
@@ -14,8 +17,6 @@ use serde::{Deserialize, Serialize};
 use super::join::agreement::Agreement;
 use super::keys::Keyring;
 use super::peers::Peers;
-use crate::auth::pki::files;
-use coracle_apimachinery::status::Status;
 
 /// Keys of the records of servers that were removed.
 const REMOVED: &str = "/coracle/removed/";
@@ -129,7 +130,7 @@ impl Cluster {
 
 /// What a refused change of the membership means to whoever asked for it.
 fn unchanged(error: MembershipError) -> Status {
-    let text = super::explain(&error);
+    let text = explain(&error);
     match error {
         MembershipError::Taken { .. } => Status::new(StatusCode::CONFLICT, "AlreadyExists", text),
         MembershipError::NotAMember { .. } => Status::new(StatusCode::NOT_FOUND, "NotFound", text),
@@ -161,7 +162,7 @@ pub mod remembered {
     ///
     /// # Errors
     /// The file cannot be written.
-    pub fn write(data_dir: &Path, members: &[Member]) -> Result<(), crate::auth::pki::PkiError> {
+    pub fn write(data_dir: &Path, members: &[Member]) -> Result<(), coracle_auth::pki::PkiError> {
         let bytes = serde_json::to_vec_pretty(members).unwrap_or_default();
         files::write_if_changed(&path(data_dir), &bytes, 0o600)
     }
@@ -174,7 +175,7 @@ pub fn remember(cluster: &Cluster, data_dir: &Path) {
         return;
     }
     if let Err(error) = remembered::write(data_dir, &members) {
-        tracing::warn!(error = super::explain(&error), "noting the servers of the cluster");
+        tracing::warn!(error = explain(&error), "noting the servers of the cluster");
     }
 }
 

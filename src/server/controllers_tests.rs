@@ -7,18 +7,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coracle_apimachinery::client::Client;
+use coracle_apiserver::{ApiServer, Parts, client};
+use coracle_auth::Identity;
+use coracle_common::dns::resolve::Resolver;
 use coracle_controller_runtime::Context;
+use coracle_controllers::servicelb::LoadBalancers;
+use coracle_controllers::{Settings, start};
+use coracle_storage::backend::memory;
+use coracle_strategy::service::allocation::ServiceNetwork;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-
-use crate::apiserver::{ApiServer, Parts, client};
-use crate::auth::Identity;
-use crate::storage::backend::memory;
-use crate::strategy::service::allocation::ServiceNetwork;
-use coracle_agent::servers::resolve::Resolver;
-use coracle_controllers::servicelb::LoadBalancers;
-use coracle_controllers::{Settings, start};
 
 /// How long a busy machine may take.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -43,9 +42,9 @@ impl Cluster {
         let _another_test_did = tracing_subscriber::fmt().with_env_filter(filter).with_test_writer().try_init();
         let shutdown = CancellationToken::new();
         let backend = memory::backend();
-        let authorizer = crate::auth::Authorizer::new(backend.store().clone());
+        let authorizer = coracle_auth::Authorizer::new(backend.store().clone());
         let server = ApiServer::new(Parts {
-            admission: crate::admission::Admission::new(
+            admission: coracle_admission::Admission::new(
                 backend.clone(),
                 authorizer.clone(),
                 Resolver::new("/dev/null".into()),
@@ -64,7 +63,7 @@ impl Cluster {
         for namespace in ["default", "kube-system", "kube-public", "kube-node-lease"] {
             own.create::<_, Value>("/api/v1/namespaces", &json!({"metadata": {"name": namespace}})).await.unwrap();
         }
-        crate::auth::rbac::bootstrap::reconcile(&own).await.unwrap();
+        coracle_auth::rbac::bootstrap::reconcile(&own).await.unwrap();
         let (sender, leadership) = watch::channel(true);
         let client_for = move |user: &str| client(&server, Identity::task(user));
         let settings = Settings {

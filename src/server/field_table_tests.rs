@@ -7,8 +7,8 @@ use coracle_schema::{Kind, TypeId};
 const TABLE: &str = "tests/fields.txt";
 const ROOTS: [&str; 3] = ["PodSpec", "ServiceSpec", "PersistentVolumeSource"];
 
-pub(super) fn read(path: &str) -> Result<String, String> {
-    std::fs::read_to_string(format!("{}/{path}", env!("CARGO_MANIFEST_DIR")))
+pub(crate) fn read(path: &str) -> Result<String, String> {
+    std::fs::read_to_string(format!("{}/../../{path}", env!("CARGO_MANIFEST_DIR")))
         .map_err(|error| format!("{path}: {error}"))
 }
 
@@ -38,13 +38,17 @@ fn fields(is_closed: impl Fn(&str) -> bool) -> BTreeSet<String> {
 }
 
 /// Whether the test exists. One of this project must also mention the field, in any letter case, somewhere in its file.
-pub(super) fn check_test(field: &str, test: &str) -> Result<(), String> {
+pub(crate) fn check_test(field: &str, test: &str) -> Result<(), String> {
     if let Some(name) = test.strip_prefix("conformance: ") {
         let is_it = |line: &str| line.split_once("] ").is_some_and(|(_, line)| line.starts_with(&format!("{name} [")));
-        return read("tests/conformance.txt")?.lines().any(is_it).then_some(()).ok_or(format!("no test {name:?}"));
+        return read("tests/conformance/names.txt")?
+            .lines()
+            .any(is_it)
+            .then_some(())
+            .ok_or(format!("no test {name:?}"));
     }
     let text = if let Some(name) = test.strip_prefix("variant: ") {
-        let all: serde_yaml::Value = serde_yaml::from_str(&read("tests/node/variants.yaml")?).unwrap();
+        let all: serde_yaml::Value = serde_yaml::from_str(&read("tests/reference-node/variants.yaml")?).unwrap();
         serde_yaml::to_string(all["variants"].get(name).ok_or(format!("no variant {name:?}"))?).unwrap()
     } else {
         let (path, name) = test.split_once("::").ok_or(format!("{test:?} is not FILE::FUNCTION"))?;

@@ -6,11 +6,10 @@ use std::time::Duration;
 
 use coracle_apimachinery::body::{Body, BoxError};
 use coracle_apimachinery::client::{Backoff, Client};
+use coracle_apiserver::{ApiServer, client};
+use coracle_auth::Identity;
 use http::{Request, Response, StatusCode};
 use tower::Service;
-
-use crate::apiserver::{ApiServer, client};
-use crate::auth::Identity;
 
 /// Delays before a request that the API has no capacity for is sent again.
 const RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(2));

@@ -7,13 +7,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::SystemTime;
 
 use bytes::Bytes;
+use coracle_auth::pki::cluster_keys::bundle;
+use coracle_auth::pki::{CLUSTER_KEY, ClusterKey, ClusterKeys, JoinSecrets, LiveKeys, PkiError, files, record};
 use coracle_store::Store;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-
-use crate::auth::pki::cluster_keys::bundle;
-use crate::auth::pki::{CLUSTER_KEY, ClusterKey, ClusterKeys, JoinSecrets, LiveKeys, PkiError, files, record};
 
 /// The cluster key and what it opens.
 #[derive(Clone)]

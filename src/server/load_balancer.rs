@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use coracle_apimachinery::load_balancer::{ANNOUNCEMENTS_PATH, Announcements};
+use coracle_apiserver::nodes::links::NodeLinks;
 use coracle_controllers::servicelb::LoadBalancers;
 use coracle_controllers::servicelb::announce::Announcers;
 use futures::future::{BoxFuture, FutureExt};
@@ -14,7 +15,6 @@ use http_body_util::{BodyExt, Full, Limited};
 use tokio::sync::watch;
 
 use super::Settings;
-use crate::apiserver::links::NodeLinks;
 
 /// The longest answer of a node, in bytes.
 const MAX_ANSWER: usize = 512 << 10;

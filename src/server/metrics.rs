@@ -8,16 +8,16 @@ use std::sync::Arc;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::metrics::{MEDIA_TYPE, Text};
 use coracle_apimachinery::status::Status;
+use coracle_apiserver::routing::call::respond;
+use coracle_apiserver::routing::query::Query;
+use coracle_apiserver::{ApiServer, metrics};
 use coracle_controller_runtime::INFORMER_USER;
+use coracle_node::metrics::{Component, SLIS_PATH, port, process};
 use coracle_raft::Node;
 use futures::FutureExt;
 use http::{Request, Response, StatusCode, Uri};
 
 use super::identities;
-use crate::apiserver::call::respond;
-use crate::apiserver::query::Query;
-use crate::apiserver::{ApiServer, metrics};
-use crate::metrics::{Component, SLIS_PATH, port, process};
 
 /// Serves them all.
 pub fn attach(api: &ApiServer, node: &Node) {
@@ -36,7 +36,7 @@ fn answer(api: &ApiServer, node: &Node, uri: &Uri) -> Response<Body> {
         "" | "apiserver" => {
             metrics::write(&mut text, &api.registry().snapshot());
             text.append(&api.flow().metrics());
-            crate::storage::metrics::write(&mut text, node);
+            coracle_storage::metrics::write(&mut text, node);
             process::write(&mut text);
         }
         "controller-manager" => coracle_controller_runtime::metrics::write(&mut text),

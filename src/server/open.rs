@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use anyhow::{Context, bail};
-use coracle_agent::join::Token;
-use coracle_agent::kubelet::node_address::ServerAddress;
-use coracle_agent::servers::resolve::Resolver;
+use coracle_auth::pki::{CLUSTER_KEY, ClusterKeys, JoinSecrets, PkiError, clock, record};
+use coracle_common::dns::resolve::Resolver;
+use coracle_common::join::Token;
+use coracle_kubelet::node::address::ServerAddress;
 use coracle_raft::Node;
 use tokio::sync::watch;
 
@@ -19,7 +20,6 @@ use super::join::protocol::ServerRequest;
 use super::keys::Keyring;
 use super::peers::{Peers, RaftDialer};
 use super::startup_listener::StartupListener;
-use crate::auth::pki::{CLUSTER_KEY, ClusterKeys, JoinSecrets, PkiError, clock, record};
 
 /// Shorter secrets can be guessed.
 const SHORT_SECRET: usize = 16;
@@ -78,7 +78,7 @@ pub async fn open(
         dial: Some(Arc::new(RaftDialer(peers.clone()))),
         // Who has keys was in a cluster: if its log is gone, the others have it.
         join: keys.is_some(),
-        watch_index: Some(crate::apiserver::node_index::WATCH_INDEX),
+        watch_index: Some(coracle_apiserver::reading::node_index::WATCH_INDEX),
         ..coracle_raft::Options::new(&db)
     });
     let node = node.await.context("start the store")?;
@@ -130,7 +130,7 @@ async fn begin(
 }
 
 /// The secrets that `--token` and `--agent-token` give a new cluster. With `--server` they are those of the cluster to join.
-pub(crate) fn join_secrets(settings: &Settings) -> anyhow::Result<JoinSecrets> {
+pub fn join_secrets(settings: &Settings) -> anyhow::Result<JoinSecrets> {
     if settings.server.is_some() {
         return Ok(JoinSecrets::default());
     }

@@ -4,12 +4,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context;
-use coracle_agent::findings::Finding;
+use coracle_auth::node_claims::Proof;
+use coracle_auth::pki::files;
+use coracle_common::findings::Finding;
 
 use super::cluster::Cluster;
 use super::{Settings, node_secret, revocation};
-use crate::auth::node_claims::Proof;
-use crate::auth::pki::files;
 
 /// Without a leader the claim cannot be checked, and the node starts as before: its pods need none.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(2);

@@ -5,13 +5,20 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use anyhow::Context;
-use coracle_agent::findings::Finding;
-use coracle_agent::join::KeyGeneration;
-use coracle_agent::kubelet::node_address::ServerAddress;
-use coracle_agent::servers::resolve::Resolver;
+use coracle_admission::node_restriction::is_forbidden;
+use coracle_agent::Access;
 use coracle_agent::servers::{Dialer, NodeIdentity, ServerList, Servers};
-use coracle_agent::{Access, AgentConfig};
 use coracle_apimachinery::client::{Client, PatchKind};
+use coracle_apiserver::ApiServer;
+use coracle_auth::Identity;
+use coracle_auth::pki::{ClusterKeys, LeafRequest, LiveKeys, Usage};
+use coracle_common::dns::resolve::Resolver;
+use coracle_common::findings::Finding;
+use coracle_host::key_generation::KeyGeneration;
+use coracle_kubelet::AgentConfig;
+use coracle_kubelet::node::address::ServerAddress;
+use coracle_node::metrics::{Component, port};
+use coracle_system_controllers::objects::get;
 use rustls_pki_types::CertificateDer;
 use serde::de::IgnoredAny;
 use serde_json::json;
@@ -19,13 +26,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::Settings;
-use super::bootstrap::get;
-use crate::admission::node_restriction::is_forbidden;
-use crate::apiserver::ApiServer;
-use crate::auth::Identity;
-use crate::auth::pki::{ClusterKeys, LeafRequest, LiveKeys, Usage};
-use crate::metrics::{Component, port};
-use crate::server::security::Security;
+use crate::security::Security;
 
 /// A certificate for tunnels is replaced this often; it lives a year.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(60 * 24 * 3600);
@@ -55,8 +56,8 @@ pub fn start(
         cluster_domain: settings.cluster_domain.clone(),
         ..settings.node.agent_config(&settings.data_dir)
     };
-    let client = crate::apiserver::client(api, Identity::node(&settings.node.name));
-    let (link, listener) = coracle_agent::node_link();
+    let client = coracle_apiserver::client(api, Identity::node(&settings.node.name));
+    let (link, listener) = coracle_common::link::node_link();
     let kubelet = Component::Kubelet { node: settings.node.name.clone(), link: link.clone(), reports_process: false };
     let metrics_address = settings.node.metrics_address;
     let registration = api.links().register(&settings.node.name, link);
@@ -67,7 +68,7 @@ pub fn start(
     let access = Access { client, link: Some(listener), servers, keys };
     let restricted = settings.node.labels.iter().filter(|(key, _)| is_forbidden(key)).cloned();
     let labels = [(ROLE.to_owned(), "true".to_owned())].into_iter().chain(restricted).collect();
-    let labels = label_role(crate::apiserver::client(api, Identity::apiserver()), settings.node.name.clone(), labels);
+    let labels = label_role(coracle_apiserver::client(api, Identity::apiserver()), settings.node.name.clone(), labels);
     tokio::spawn(shutdown.clone().run_until_cancelled_owned(labels));
     let shutdown = shutdown.clone();
     tokio::spawn(async move {

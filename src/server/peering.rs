@@ -11,8 +11,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_agent::servers::resolve::Resolver;
+use coracle_apimachinery::body::Body;
 use coracle_apimachinery::client::Backoff;
+use coracle_apimachinery::error_chain::explain;
+use coracle_apimachinery::status::Status;
+use coracle_apiserver::routing::call::respond;
+use coracle_apiserver::transport::protocols::{self, UnauthenticatedHandler};
+use coracle_auth::PeerCertificate;
+use coracle_common::dns::resolve::Resolver;
 use futures::future::FutureExt;
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::Full;
@@ -22,11 +28,6 @@ use tokio_util::sync::CancellationToken;
 use super::cluster::{self, Cluster, Member};
 use super::keys::KeyState;
 use super::peers::OtherCa;
-use crate::apiserver::call::respond;
-use crate::apiserver::protocols::{self, UnauthenticatedHandler};
-use crate::auth::PeerCertificate;
-use coracle_apimachinery::body::Body;
-use coracle_apimachinery::status::Status;
 
 /// What all paths between servers begin with.
 pub const PREFIX: &str = "/coracle/v1/peer/";
@@ -116,7 +117,7 @@ fn state(cluster: &Cluster) -> State {
     let members = cluster.node.members();
     State {
         member: own_member(cluster),
-        leader: cluster.leader().map(cluster::to_text),
+        leader: cluster.leader().map(coracle_raft::id_text::to_text),
         members: members.iter().map(|m| (Member::new(m.id, &m.name, &m.address), m.matched)).collect(),
         keys: Some(cluster.keyring.state()),
         version: Some(super::VERSION.to_owned()),
@@ -140,7 +141,7 @@ pub async fn fetch_sealing_keys(cluster: &Cluster) {
             Ok(answer) if answer.status() == StatusCode::OK => {
                 let text = String::from_utf8_lossy(answer.body()).into_owned();
                 if let Err(error) = cluster.keyring.cluster_key.accept(&text) {
-                    tracing::error!(error = super::explain(&error), "keeping the sealing keys of another server");
+                    tracing::error!(error = explain(&error), "keeping the sealing keys of another server");
                 }
             }
             Ok(answer) => {
@@ -223,7 +224,7 @@ fn apply_answer(cluster: &Cluster, from: &str, answer: std::io::Result<Response<
     match answer {
         Ok(response) if response.status() == StatusCode::OK => {
             let Ok(state) = serde_json::from_slice::<State>(response.body()) else { return };
-            if let Some(id) = cluster::from_text(&state.member.id).filter(|id| *id != cluster.node.id()) {
+            if let Some(id) = coracle_raft::id_text::from_text(&state.member.id).filter(|id| *id != cluster.node.id()) {
                 cluster.node.learn_address(id, &state.member.address);
             }
         }
@@ -241,7 +242,7 @@ fn apply_answer(cluster: &Cluster, from: &str, answer: std::io::Result<Response<
 
 /// How far this server is in catching up, in percent, as the leader sees it; none while that is not known.
 pub async fn progress(cluster: &Cluster) -> Option<u64> {
-    let own = cluster::to_text(cluster.node.id());
+    let own = coracle_raft::id_text::to_text(cluster.node.id());
     let leader = cluster.leader()?;
     let address = cluster.node.members().into_iter().find(|m| m.id == leader)?.address;
     percent(&state_of(cluster, leader, &address).await.ok()?, &own)
@@ -263,12 +264,12 @@ mod tests {
         let member = |id: u64| Member::new(id, "", "");
         let state = |own: Option<u64>| State {
             member: member(1),
-            leader: Some(cluster::to_text(1)),
+            leader: Some(coracle_raft::id_text::to_text(1)),
             members: vec![(member(1), Some(200)), (member(2), own)],
             keys: None,
             version: None,
         };
-        let own = cluster::to_text(2);
+        let own = coracle_raft::id_text::to_text(2);
         assert_eq!(percent(&state(None), &own), Some(0));
         assert_eq!(percent(&state(Some(84)), &own), Some(42));
         assert_eq!(percent(&state(Some(300)), &own), Some(100));

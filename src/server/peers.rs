@@ -7,6 +7,8 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use coracle_apiserver::transport::protocols;
+use coracle_auth::pki::{LeafRequest, LiveKeys, PkiError, Usage, server_name};
 use coracle_raft::{Connection, Dial, Peer};
 use futures::future::BoxFuture;
 use http::{Request, Response};
@@ -18,9 +20,6 @@ use rustls_pki_types::{ServerName, UnixTime};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
-
-use crate::apiserver::protocols;
-use crate::auth::pki::{LeafRequest, LiveKeys, PkiError, Usage, server_name};
 
 /// How long TCP and TLS may take together.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -48,7 +47,7 @@ enum PeerProtocol {
 
 struct Tls {
     keys: LiveKeys,
-    /// See [`crate::auth::pki::ClusterKeys::authorities_id`].
+    /// See [`coracle_auth::pki::ClusterKeys::authorities_id`].
     authorities: String,
     raft: Arc<ClientConfig>,
     http: Arc<ClientConfig>,

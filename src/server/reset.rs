@@ -2,21 +2,22 @@
 //! the state of a snapshot. The other servers notice by themselves that their cluster has a new incarnation and join that.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
+use std::time::SystemTime;
 
 use anyhow::{Context, bail};
 use bytes::Bytes;
-use coracle_agent::findings::{Finding, Findings};
+use coracle_auth::pki::{CLUSTER_KEY, ClusterKey, files, record};
+use coracle_common::findings::{Finding, Findings};
+use coracle_raft::id_text::from_text;
 use http::Request;
 use http_body_util::Full;
-use std::sync::Arc;
-use std::time::SystemTime;
 
-use super::cluster::{Member, from_text, remembered};
+use super::cluster::{Member, remembered};
 use super::keys::Keyring;
 use super::peers::Peers;
 use super::{RestartAction, Settings, encryption, own_name, settings};
-use crate::auth::pki::{CLUSTER_KEY, ClusterKey, files, record};
 
 /// What is to be done at the next start, under the data folder.
 const NOTE: &str = "server/again.json";

@@ -1,18 +1,19 @@
 //! `coracle node revoke`, and the admission of a node as far as revocations decide it. What a revocation covers is in
-//! [`crate::auth::pki::revocations`].
+//! [`coracle_auth::pki::revocations`].
 
 use std::time::Duration;
 
+use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::status::Status;
+use coracle_auth::node_claims::{self, Proof};
+use coracle_auth::pki::{ClusterKeys, PkiError, record};
+use coracle_storage::objects::Objects;
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
 
 use super::cluster::Cluster;
 use super::keys::KeyState;
-use super::{explain, peering};
-use crate::auth::node_claims::{self, Proof};
-use crate::auth::pki::{ClusterKeys, PkiError, record};
-use crate::storage::objects::Objects;
+use super::peering;
 
 /// How long the other servers may take to confirm a revocation.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);

@@ -7,20 +7,20 @@
 //!    as [`Identity::apiserver`].
 //! 5. [`Security::write_admin_kubeconfig`], and the server is ready.
 
-use crate::admission::Admission;
-use crate::admission::plugins::Plugins;
-use crate::apiserver::listener::{Limits, ListenError, Listener};
-use crate::apiserver::protocols::Protocols;
-use crate::apiserver::{Answers, ApiServer};
-use crate::auth::pki::{LiveKeys, PkiError, ServerLeaf, files};
-use crate::auth::service_account::TokenPolicy;
-use crate::auth::signer::{self, Signer};
-use crate::auth::{Authenticator, Authorizer, ServiceAccountTokens};
-use crate::storage::backend::StoreHandle;
-use coracle_agent::kubelet::node_address::ServerAddress;
-use coracle_agent::servers::resolve::Resolver;
+use coracle_admission::Admission;
+use coracle_admission::plugins::Plugins;
 use coracle_apimachinery::body::Body;
+use coracle_apiserver::transport::listener::{Limits, ListenError, Listener};
+use coracle_apiserver::transport::protocols::Protocols;
+use coracle_apiserver::{Answers, ApiServer};
+use coracle_auth::pki::{LiveKeys, PkiError, ServerLeaf, files};
+use coracle_auth::service_account::TokenPolicy;
+use coracle_auth::{Authenticator, Authorizer, ServiceAccountTokens};
+use coracle_common::dns::resolve::Resolver;
 use coracle_controller_runtime::Term;
+use coracle_kubelet::node::address::ServerAddress;
+use coracle_storage::backend::StoreHandle;
+use coracle_system_controllers::signer::{self, Signer};
 use http::{HeaderValue, Response, header};
 use serde_json::json;
 use std::net::SocketAddr;

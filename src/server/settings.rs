@@ -6,15 +6,14 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use coracle_agent::kubelet::node_address::{NodeAddresses, ServerAddress};
-use coracle_agent::net::OverlayBackend;
 use coracle_apimachinery::load_balancer::AddressPool;
+use coracle_apiserver::audit;
+use coracle_auth::pki::PkiError;
+use coracle_auth::pki::files::{self, KubeconfigUser};
+use coracle_common::overlay::OverlayBackend;
+use coracle_kubelet::node::address::{NodeAddresses, ServerAddress};
+use coracle_node::NodeSettings;
 use ipnet::IpNet;
-
-use crate::apiserver::audit;
-use crate::auth::pki::PkiError;
-use crate::auth::pki::files::{self, KubeconfigUser};
-use crate::node::NodeSettings;
 
 /// Everything the command line decided, checked.
 #[derive(Debug, Clone)]
@@ -84,7 +83,7 @@ pub struct Settings {
     /// Who may call besides the holders of the cluster's own credentials, and who decides what they may do.
     pub access: super::access::AccessSettings,
     /// Which admission plug-ins run, and their configuration.
-    pub admission: std::sync::Arc<crate::admission::plugins::Plugins>,
+    pub admission: std::sync::Arc<coracle_admission::plugins::Plugins>,
     /// What is recorded of the requests to the API.
     pub audit: Option<audit::Settings>,
     /// Run the provisioner of the storage class `local-path`, and make the class.
@@ -120,14 +119,14 @@ impl Settings {
     }
 
     /// Makes the missing folders of the users' kubeconfig, open to those who may read it.
-    pub(super) fn make_kubeconfig_folder(&self) -> std::io::Result<()> {
+    pub(crate) fn make_kubeconfig_folder(&self) -> std::io::Result<()> {
         let mode = if self.kubeconfig_mode & 0o044 == 0 { 0o700 } else { 0o755 };
         let folder = self.kubeconfig.parent().unwrap_or(Path::new(""));
         std::fs::DirBuilder::new().recursive(true).mode(mode).create(folder)
     }
 
     /// Gives the users' kubeconfig to its group. Each write replaces the file, so this follows each.
-    pub(super) fn share_kubeconfig(&self) -> Result<(), PkiError> {
+    pub(crate) fn share_kubeconfig(&self) -> Result<(), PkiError> {
         let differs = |group: &u32| std::fs::metadata(&self.kubeconfig).is_ok_and(|file| file.gid() != *group);
         let Some(group) = self.kubeconfig_group.filter(differs) else { return Ok(()) };
         std::os::unix::fs::chown(&self.kubeconfig, None, Some(group))
@@ -171,7 +170,7 @@ pub fn user_kubeconfig_link(data_dir: &Path) -> PathBuf {
 }
 
 /// Points [`user_kubeconfig_link`] at the kubeconfig of these settings.
-pub(super) fn remember_kubeconfig(settings: &Settings) -> anyhow::Result<()> {
+pub(crate) fn remember_kubeconfig(settings: &Settings) -> anyhow::Result<()> {
     let link = user_kubeconfig_link(&settings.data_dir);
     let target = std::path::absolute(&settings.kubeconfig)?;
     if std::fs::read_link(&link).is_ok_and(|known| known == target) {

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use coracle_agent::findings::{Finding, Findings};
 use coracle_apimachinery::schedule::Schedule;
+use coracle_common::findings::{Finding, Findings};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};

@@ -9,16 +9,18 @@ use std::time::Duration;
 
 use anyhow::Context;
 use coracle_apimachinery::client::{Backoff, Client};
+use coracle_apimachinery::error_chain::explain;
+use coracle_apiserver::ApiServer;
+use coracle_apiserver::health::Health;
+use coracle_auth::pki::clock;
+use coracle_auth::rbac;
 use coracle_raft::MembershipStatus;
+use coracle_system_controllers::{api_endpoints, flow_objects};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::cluster::Cluster;
-use super::{Settings, api_endpoints, bootstrap, explain, flow_objects, peering};
-use crate::apiserver::ApiServer;
-use crate::apiserver::health::Health;
-use crate::auth::pki::clock;
-use crate::auth::rbac;
+use super::{Settings, bootstrap, peering};
 
 /// Delays between attempts at what needs a leader.
 const RETRY: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(2));

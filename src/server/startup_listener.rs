@@ -5,21 +5,20 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use coracle_apimachinery::body::Body;
+use coracle_apimachinery::status::Status;
+use coracle_apiserver::health::{self, Health};
+use coracle_apiserver::routing::query::Query;
+use coracle_apiserver::transport::listener::{ApiService, Limits, Listener};
+use coracle_apiserver::transport::places::ConnectionLimits;
+use coracle_apiserver::transport::protocols::Protocols;
+use coracle_auth::pki::{ClusterKeys, ServerLeaf, clock, server_leaf};
+use coracle_auth::{Authenticator, Authorizer, ServiceAccountTokens};
+use coracle_storage::objects::Objects;
 use http::{Request, Response};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tower::service_fn;
-
-use crate::apiserver::health::{self, Health};
-use crate::apiserver::listener::{ApiService, Limits, Listener};
-use crate::apiserver::places::ConnectionLimits;
-use crate::apiserver::protocols::Protocols;
-use crate::apiserver::query::Query;
-use crate::auth::pki::{ClusterKeys, ServerLeaf, clock, server_leaf};
-use crate::auth::{Authenticator, Authorizer, ServiceAccountTokens};
-use crate::storage::objects::Objects;
-use coracle_apimachinery::body::Body;
-use coracle_apimachinery::status::Status;
 
 /// Connections at once: only health checks come.
 const CONNECTIONS: usize = 64;
@@ -32,7 +31,7 @@ fn starting() -> Response<Body> {
 fn protocols() -> Protocols {
     let protocols = Protocols::default();
     health::serve_ping(&protocols);
-    protocols.on_path(coracle_agent::join::protocol::PREFIX, Arc::new(|_, _, _| Box::pin(async { starting() })));
+    protocols.on_path(coracle_common::join::protocol::PREFIX, Arc::new(|_, _, _| Box::pin(async { starting() })));
     protocols
 }
 

@@ -184,7 +184,8 @@ fn store_status(error: &StoreError) -> Status {
     }
 }
 
-#[cfg(test)]
+#[cfg(any(test, feature = "testing"))]
+#[allow(clippy::unwrap_used, clippy::expect_used, reason = "for tests")]
 pub mod memory {
     //! A log of one member that lives in memory: the fake beside [`Log`].
 

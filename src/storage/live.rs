@@ -177,7 +177,7 @@ fn drain(watcher: &mut Watcher, mut take: impl FnMut(&WatchBatch)) -> Result<boo
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::objects::testing::World;
+    use crate::objects::testing::World;
     use serde_json::json;
     use std::collections::BTreeSet;
 

@@ -10,7 +10,7 @@ static DURATION: Histogram =
 static ERRORS: Counter = Counter::new("etcd_request_errors_total", "Failed requests to the store.", &["operation"]);
 
 /// Counts a request that has ended.
-pub(super) fn observe(operation: &str, begin: Instant, failed: bool) {
+pub(crate) fn observe(operation: &str, begin: Instant, failed: bool) {
     DURATION.observe(&[operation], begin.elapsed());
     if failed {
         ERRORS.add(&[operation]);

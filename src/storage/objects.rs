@@ -106,8 +106,9 @@ pub fn decode<T: DeserializeOwned>(row: &KeyValue) -> Result<T, ObjectError> {
         .map_err(|source| ObjectError::Damaged { key: String::from_utf8_lossy(&row.key).into_owned(), source })
 }
 
-#[cfg(test)]
-pub(crate) mod testing {
+#[cfg(any(test, feature = "testing"))]
+#[allow(clippy::unwrap_used, clippy::expect_used, reason = "for tests")]
+pub mod testing {
     //! A store with objects in it, for tests of everything that reads through [`Objects`].
 
     use super::*;

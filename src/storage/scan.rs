@@ -121,7 +121,7 @@ fn plain_prefix(bytes: &[u8; 16]) -> usize {
 }
 
 /// The index after the value that begins at `at`.
-pub(super) fn skip_value(json: &[u8], at: usize) -> Option<usize> {
+pub(crate) fn skip_value(json: &[u8], at: usize) -> Option<usize> {
     match json.get(at)? {
         b'"' => skip_string(json, at),
         b'{' | b'[' => {

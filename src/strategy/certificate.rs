@@ -4,14 +4,14 @@ use std::collections::{HashMap, HashSet};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use coracle_apimachinery::field::{ErrorList, FieldError, quote};
+use coracle_apimachinery::names;
+use coracle_auth::certificates::{CertificateRequest, LEGACY_UNKNOWN};
 use serde_json::{Value, json};
 use x509_parser::pem::Pem;
 
 use super::value::{int, list, text};
 use super::{Context, NameRule, Strategy};
-use crate::auth::certificates::{CertificateRequest, LEGACY_UNKNOWN};
-use coracle_apimachinery::field::{ErrorList, FieldError, quote};
-use coracle_apimachinery::names;
 
 const USAGES: [&str; 23] = [
     "any",
@@ -251,7 +251,7 @@ fn changes(subresource: &str, new: &Value, old: &Value) -> ErrorList {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::auth::certificates::testing::request_pem;
+    use coracle_auth::certificates::testing::request_pem;
 
     fn texts(errors: &ErrorList) -> Vec<String> {
         errors.iter().map(ToString::to_string).collect()

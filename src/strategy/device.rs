@@ -4,6 +4,7 @@ use std::collections::HashSet;
 
 use coracle_apimachinery::field::{ErrorList, FieldError};
 use coracle_apimachinery::names;
+use coracle_storage::objects::Objects;
 use serde_json::Value;
 
 use super::field::Field;
@@ -11,7 +12,6 @@ use super::gated::{self, Gated};
 use super::selector::{node_selector, template_metadata};
 use super::volume::source::driver_name;
 use super::{Context, Strategy, fixed, warnings};
-use crate::storage::objects::Objects;
 
 /// Requests, constraints, selectors and configurations; attributes and capacities of one device.
 const ITEMS_MAX: usize = 32;

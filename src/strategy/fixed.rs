@@ -1,5 +1,6 @@
 //! Fields that must not change once set, and kinds with few rules of their own.
 
+use coracle_apimachinery::field::{ErrorList, FieldError};
 use serde_json::{Value, json};
 
 use super::field::Field;
@@ -7,7 +8,6 @@ use super::gated::Gated;
 use super::selector::label_selector;
 use super::workload::{at_most_all, count_or_percent};
 use super::{Context, Strategy};
-use coracle_apimachinery::field::{ErrorList, FieldError};
 
 const IMMUTABLE: &str = "field is immutable";
 
@@ -61,7 +61,7 @@ fn at<'a>(object: &'a Value, path: &[&str]) -> &'a Value {
 }
 
 /// The refusals of changes of fixed fields; the default for every kind.
-pub(super) fn changes(context: &Context<'_>, new: &Value, old: &Value) -> ErrorList {
+pub(crate) fn changes(context: &Context<'_>, new: &Value, old: &Value) -> ErrorList {
     let mut errors = ErrorList::new();
     let fixed = if context.subresource.is_empty() { context.fixed } else { &[] };
     for Fixed(path, refusal) in fixed {

@@ -12,7 +12,7 @@ use super::selector::label_selector;
 use super::{Context, Strategy, fixed, warnings};
 
 /// What named the class of an Ingress before `spec.ingressClassName`.
-pub(super) const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
+pub(crate) const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 const CONTROLLER_MAX: usize = 250;
 const PROTOCOLS: [&str; 3] = ["TCP", "UDP", "SCTP"];
 
@@ -152,7 +152,7 @@ fn reference(reference: &Field, errors: &mut ErrorList) {
 }
 
 /// `status.loadBalancer` of an Ingress or a Service.
-pub(super) fn balancer_status(balancer: &Field) -> ErrorList {
+pub(crate) fn balancer_status(balancer: &Field) -> ErrorList {
     let mut errors = ErrorList::new();
     for ingress in balancer.get("ingress").items() {
         let (ip, host) = (ingress.get("ip"), ingress.get("hostname"));

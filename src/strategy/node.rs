@@ -26,7 +26,7 @@ pub static NODE: Strategy = Strategy {
         errors.extend(node_update(new, old));
         errors
     },
-    deleted_with: Some(crate::auth::node_claims::admission_key),
+    deleted_with: Some(coracle_auth::node_claims::admission_key),
     ..Strategy::DEFAULT
 };
 

@@ -177,7 +177,7 @@ fn runs_forever(template: &Field, unsupported: &str, errors: &mut ErrorList) {
 }
 
 /// Whether the selector finds pods of the template; a missing one finds none. `None` when it is wrong itself.
-pub(super) fn finds(selector: &Field, template: &Field) -> Option<bool> {
+pub(crate) fn finds(selector: &Field, template: &Field) -> Option<bool> {
     if !label_selector(selector).is_empty() {
         return None;
     }
@@ -187,7 +187,7 @@ pub(super) fn finds(selector: &Field, template: &Field) -> Option<bool> {
 }
 
 /// Refuses a template whose pods the selector does not find.
-pub(super) fn mismatch(template: &Field, found: bool) -> Option<FieldError> {
+pub(crate) fn mismatch(template: &Field, found: bool) -> Option<FieldError> {
     (!found).then(|| template.get("metadata.labels").invalid("`selector` does not match template `labels`"))
 }
 

@@ -2,8 +2,8 @@
 
 use super::dial::{Dialer, Target};
 use bytes::Bytes;
-use coracle_agent::tls::HandshakeError;
 use coracle_apimachinery::body::Body;
+use coracle_common::tls::HandshakeError;
 use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{SendRequest, handshake};
@@ -36,7 +36,7 @@ impl Connections {
     }
 
     /// Plain HTTP, for a server on this machine.
-    pub(super) fn without_tls(target: Target) -> Connections {
+    pub(crate) fn without_tls(target: Target) -> Connections {
         Connections { target, tls: None, idle: Mutex::default() }
     }
 

@@ -2,8 +2,8 @@
 //! DNS nor a service proxy of its own.
 
 use super::endpoints::{self, Endpoints, Pod, is_reachable};
-use crate::storage::objects::Objects;
-use coracle_agent::servers::resolve::Resolver;
+use coracle_common::dns::resolve::Resolver;
+use coracle_storage::objects::Objects;
 use futures::future::BoxFuture;
 use rand::seq::SliceRandom;
 use std::net::SocketAddr;

@@ -1,8 +1,8 @@
 //! Ready endpoints of Services, read from the store.
 
-use crate::storage::objects::{ObjectError, Objects, decode, prefix};
-use crate::storage::scan;
 use coracle_apimachinery::address::not_endpoint;
+use coracle_storage::objects::{ObjectError, Objects, decode, prefix};
+use coracle_storage::scan;
 use serde::Deserialize;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -172,7 +172,7 @@ pub fn is_reachable(address: &IpAddr) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::objects::testing::World;
+    use coracle_storage::objects::testing::World;
     use serde_json::json;
 
     #[test]

@@ -3,8 +3,8 @@
 use super::tls::of_bundle;
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
-use coracle_agent::servers::resolve::Resolver;
-use coracle_agent::tls::{ConfigError, HandshakeError, OwnCertificate};
+use coracle_common::dns::resolve::Resolver;
+use coracle_common::tls::{ConfigError, HandshakeError, OwnCertificate};
 use coracle_schema::{text, yaml};
 use http::{HeaderValue, Uri};
 use http_body_util::Full;
@@ -111,7 +111,7 @@ enum Credential {
 pub struct Kubeconfig {
     /// Where requests go.
     pub url: Uri,
-    pub(super) tls: Option<(Arc<ClientConfig>, ServerName<'static>)>,
+    pub(crate) tls: Option<(Arc<ClientConfig>, ServerName<'static>)>,
     credential: Credential,
 }
 
@@ -242,10 +242,10 @@ fn tls(folder: &Path, cluster: &Cluster, user: &User) -> Result<Arc<ClientConfig
     const CHAIN: &str = "client-certificate";
     const KEY: &str = "client-key";
     let chain = bytes(folder, user.client_certificate_data.as_ref(), user.client_certificate.as_ref(), CHAIN)?;
-    let Some(chain) = chain else { return Ok(coracle_agent::tls::config(trust, None)?) };
+    let Some(chain) = chain else { return Ok(coracle_common::tls::config(trust, None)?) };
     let key = bytes(folder, user.client_key_data.as_ref(), user.client_key.as_ref(), KEY)?;
     let key = key.ok_or_else(|| KubeconfigError::Missing(KEY.to_owned()))?;
-    Ok(coracle_agent::tls::config(trust, Some(&OwnCertificate::from_pem(&chain, &key)?))?)
+    Ok(coracle_common::tls::config(trust, Some(&OwnCertificate::from_pem(&chain, &key)?))?)
 }
 
 #[cfg(test)]

@@ -1,11 +1,11 @@
 use super::client::Client;
 use super::config::ClientConfig;
 use super::dial::Dialer;
-use crate::storage::objects::testing::World;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use coracle_agent::servers::resolve::Resolver;
+use coracle_common::dns::resolve::Resolver;
+use coracle_storage::objects::testing::World;
 use rustls_pki_types::PrivatePkcs8KeyDer;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -2,11 +2,11 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use coracle_agent::tls;
+use coracle_common::tls;
 use rustls::ClientConfig;
 use std::sync::Arc;
 
-pub use coracle_agent::tls::OwnCertificate;
+pub use coracle_common::tls::OwnCertificate;
 
 /// Who must vouch for a server.
 #[derive(Clone, Copy, Debug)]
@@ -34,7 +34,7 @@ pub fn config(trust: Trust<'_>, own: Option<&OwnCertificate>) -> Result<Arc<Clie
 }
 
 /// A bundle replaces the machine's roots unless it is empty. `None` when it holds no certificate.
-pub(super) fn of_bundle(pem: &[u8]) -> Option<tls::Trust> {
+pub(crate) fn of_bundle(pem: &[u8]) -> Option<tls::Trust> {
     if pem.is_empty() {
         return Some(tls::Trust::SystemAnd(Vec::new()));
     }

@@ -31,7 +31,7 @@ fn secrets_open_only_with_the_kms_and_survive_a_rotation_of_its_key() {
     server.coracle(&["certificate", "rotate-ca", "--now"]);
     let encrypted = std::fs::read_to_string(&file).unwrap();
     assert_ne!(before, encrypted);
-    let refused = coracle::auth::pki::ClusterKey::load(&file).err().unwrap().to_string();
+    let refused = coracle_auth::pki::ClusterKey::load(&file).err().unwrap().to_string();
     assert!(refused.contains("kms.sock: Decrypt"), "{refused}");
 
     for keys in [&["second", "first"][..], &["second"]] {

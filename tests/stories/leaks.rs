@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use coracle_agent::instance::Instance;
+use coracle_common::instance::Instance;
 
 use crate::harness::{Server, binary};
 use crate::registry::Registry;

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use coracle_agent::instance::Instance;
+use coracle_common::instance::Instance;
 use serde_json::{Value, json};
 
 use crate::assert_eventually;
@@ -62,7 +62,7 @@ fn take_log(server: &Server) -> Vec<String> {
 /// What a reboot does to a stopped instance: its processes, cgroups and its folder in `/run` are gone.
 fn reboot(server: &mut Server) {
     let instance = Instance::of(&server.data_dir());
-    let errors = coracle_agent::runtime::purge(&instance.run_dir(), &instance.scoped_name());
+    let errors = coracle_runtime::purge(&instance.run_dir(), &instance.scoped_name());
     assert!(errors.is_empty(), "{errors:?}");
     server.start_again();
 }
@@ -118,7 +118,7 @@ fn pods_file(server: &Server, controller: &str, below: &str, file: &str) -> Path
 
 #[test]
 fn pods_leave_the_reserves_and_the_one_that_outgrows_them_is_evicted() {
-    let machine = coracle_agent::kubelet::node::Machine::read_capacity(Path::new("/"));
+    let machine = coracle_kubelet::node::Machine::read_capacity(Path::new("/"));
     let system = format!("--system-reserved=memory={}", machine.memory - (200 << 20));
     let server = Server::start(&[
         &system,

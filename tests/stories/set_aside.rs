@@ -8,7 +8,7 @@ use crate::harness::{Server, run};
 
 /// Aborts the server once its kubelet executes work for the pod `stuck` and does not get on.
 fn abort_while_stuck(server: &mut Server) {
-    let run_dir = coracle_agent::instance::Instance::of(&server.data_dir()).run_dir();
+    let run_dir = coracle_common::instance::Instance::of(&server.data_dir()).run_dir();
     let is_marked = || {
         let marks = std::fs::read(run_dir.join("in-progress")).unwrap_or_default();
         marks.chunks(512).any(|slot| slot[0] != 0 && slot[2..].starts_with(b"kubelet\0default/stuck\0"))

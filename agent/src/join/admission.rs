@@ -1,15 +1,14 @@
 //! The agent's request to be let into the cluster.
 
 use coracle_apimachinery::client::{ApiResult, Client};
+use coracle_common::dns::resolve::Resolver;
+use coracle_common::join::pinned::ConnectError;
+use coracle_common::join::protocol::{AGENT_PATH, AgentRequest, AgentResponse, ClusterSettings};
+use coracle_common::join::request::{RequestError, post};
+use coracle_common::join::token::JoinToken;
 use http::StatusCode;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
-
-use super::pinned::ConnectError;
-use super::protocol::{AGENT_PATH, AgentRequest, AgentResponse, ClusterSettings};
-use super::request::{RequestError, post};
-use super::token::JoinToken;
-use crate::servers::resolve::Resolver;
 
 /// What an admitted agent gets.
 pub struct Admitted {

@@ -17,18 +17,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use coracle_apimachinery::client::{Backoff, Client};
+use coracle_common::dns::resolve::Resolver;
+use coracle_common::join::credentials::{ClientCertificate, Credentials, CredentialsError, FreshKey};
+use coracle_common::join::pinned::ConnectError;
+use coracle_common::join::protocol::{AgentRequest, ClusterSettings};
+use coracle_common::join::token::{CaHash, JoinToken};
+use coracle_host::key_generation::KeyGeneration;
 use rustls::pki_types::CertificateDer;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::admission::{self, AdmissionError, Admitted};
-use super::credentials::{ClientCertificate, Credentials, CredentialsError, FreshKey};
-use super::generation::KeyGeneration;
-use super::pinned::ConnectError;
-use super::protocol::{AgentRequest, ClusterSettings};
 use super::renewal;
-use super::token::{CaHash, JoinToken};
-use crate::servers::resolve::Resolver;
 use crate::servers::{Dialer, NodeIdentity, ServerList, Servers, explain};
 
 /// How often the certificate's age is checked; jumps of the clock make one long sleep unreliable.

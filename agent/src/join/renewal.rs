@@ -4,11 +4,10 @@
 use std::time::Duration;
 
 use coracle_apimachinery::client::{ApiError, Client};
+use coracle_common::join::credentials::{CredentialsError, FreshKey};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
 use serde_json::json;
-
-use super::credentials::{CredentialsError, FreshKey};
 
 const COLLECTION: &str = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
 /// How often and how long the answer is looked for.

@@ -4,10 +4,10 @@
 use std::time::Duration;
 
 use coracle_apimachinery::client::{Backoff, Client};
+use coracle_common::join::credentials::{Credentials, CredentialsError};
+use coracle_common::join::protocol::{ClusterSettings, SETTINGS_PATH};
 use tokio::sync::Notify;
 
-use super::credentials::{Credentials, CredentialsError};
-use super::protocol::{ClusterSettings, SETTINGS_PATH};
 use crate::servers::explain;
 
 /// Delays between attempts.

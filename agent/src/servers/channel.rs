@@ -117,7 +117,7 @@ impl Channel {
         mut request: Request<Full<Bytes>>,
     ) -> Result<Response<Incoming>, (hyper::Error, Option<Request<Full<Bytes>>>)> {
         let path = request.uri().path_and_query().map_or("/", http::uri::PathAndQuery::as_str);
-        if let Ok(uri) = format!("https://{}{path}", super::dial::SERVER_NAME).parse() {
+        if let Ok(uri) = format!("https://{}{path}", coracle_common::join::protocol::SERVER_NAME).parse() {
             *request.uri_mut() = uri;
         }
         *request.version_mut() = Version::HTTP_2;

@@ -5,6 +5,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_common::dns::resolve::{ResolveError, Resolver};
+use coracle_common::join::protocol::SERVER_NAME;
 use parking_lot::RwLock;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
@@ -13,8 +15,6 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use super::identity::NodeIdentity;
-use super::resolve::{ResolveError, Resolver};
-use crate::join::protocol::SERVER_NAME;
 
 /// How long TCP and TLS may take together.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);

@@ -4,14 +4,13 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use coracle_kubelet::metrics::CERTIFICATE_EXPIRY;
 use parking_lot::RwLock;
 use rustls::client::ResolvesClientCert;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 use rustls::{SignatureScheme, crypto};
 use tokio::sync::watch;
-
-use crate::kubelet::metrics::CERTIFICATE_EXPIRY;
 
 /// What the agent shows to servers; nothing until there is a certificate. Clones are one identity.
 #[derive(Debug, Clone)]

@@ -4,10 +4,9 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use coracle_common::files;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-
-use crate::files;
 
 /// Addresses that left the cluster's list and are still tried, last: an agent that was away while every server moved
 /// finds the way back when one of them is where it once was.

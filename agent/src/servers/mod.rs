@@ -5,36 +5,33 @@
 //! | --- | --- |
 //! | [`list`] | where the servers are: configured, learnt, persisted at `DATA/agent/servers.json` |
 //! | [`learn`] | follows the endpoints of `default/kubernetes` into the list |
-//! | [`resolve`], [`name_server`] | names of servers, without the C library |
 //! | [`identity`] | the node's client certificate, swapped while connections live |
 //! | [`dial`] | TLS to one server: the cluster's CA, any address |
 //! | [`channel`] | one HTTP/2 connection to one server |
 //! | [`pool`] | the API over whichever server is well |
+//! | [`tunnels`] | keeps one tunnel to every known server |
 //!
 //! # Tasks
 //! | task | owns | starts | ends |
 //! | --- | --- | --- | --- |
 //! | pool | which channel is used | with the agent | with the agent |
 //! | learn | the list | with the agent | with the agent |
-//! | link (`crate::link::dial`), one per server | its tunnel | when the server is known | when it is not |
+//! | link (`crate::servers::tunnels`), one per server | its tunnel | when the server is known | when it is not |
 
 pub mod channel;
 pub mod dial;
 pub mod identity;
 pub mod learn;
 pub mod list;
-pub mod name_server;
 pub mod pool;
-pub mod resolve;
-#[cfg(test)]
-pub(crate) mod testing;
+pub mod tunnels;
 
 pub use dial::{DialError, Dialer};
 pub use identity::NodeIdentity;
 pub use list::ServerList;
 pub use pool::Pool;
 
-use crate::kubelet::node_address::ServerAddress;
+use coracle_kubelet::node::address::ServerAddress;
 
 /// What an agent needs to reach servers.
 #[derive(Clone)]

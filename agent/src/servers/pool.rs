@@ -307,10 +307,10 @@ fn attempt(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::servers::resolve::Resolver;
-    use crate::servers::testing::{Authority, Server};
     use crate::servers::{Dialer, NodeIdentity, ServerList};
     use coracle_apimachinery::client::ApiResult;
+    use coracle_common::dns::resolve::Resolver;
+    use coracle_common::join::testing::{Authority, Server};
     use std::sync::atomic::Ordering;
 
     struct Scene {

@@ -10,9 +10,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::{Duration, Instant};
 
-use coracle_agent::image::ImageStore;
-use coracle_agent::net::{NetworkError, PodAddresses, PodNetwork, PodNetworkRequest};
-use coracle_agent::runtime::*;
+use coracle_images::ImageStore;
+use coracle_network::{NetworkError, PodAddresses, PodNetwork, PodNetworkRequest};
+use coracle_runtime::*;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
@@ -327,10 +327,10 @@ fn busybox(name: &str, entries: &[Entry], more_config: &str) -> Vec<u8> {
         if kind == Regular { add(kind, path, mode, "", text.as_bytes()) } else { add(kind, path, mode, text, b"") }
     }
     let layer = layer.into_inner().unwrap();
-    let id = coracle_agent::image::archive::digest_of(&layer);
+    let id = coracle_images::archive::digest_of(&layer);
     let config = format!(
         r#"{{"architecture":"{}","config":{{"Env":["PATH=/bin","FROM_IMAGE=yes"],"Cmd":["sh"]{more_config}}},"rootfs":{{"type":"layers","diff_ids":["{id}"]}}}}"#,
-        coracle_agent::image::archive::architecture()
+        coracle_images::archive::architecture()
     );
     let manifest = format!(r#"[{{"Config":"c.json","RepoTags":["{name}:latest"],"Layers":["l.tar"]}}]"#);
     let mut tar = tar::Builder::new(Vec::new());

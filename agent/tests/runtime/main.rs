@@ -8,7 +8,7 @@ mod harness;
 mod stories;
 
 fn main() {
-    coracle_agent::runtime::helper_main_if_requested();
+    coracle_runtime::helper_main_if_requested();
     let mut arguments = std::env::args().skip(1);
     let (mut wanted, mut skipped) = (None, None);
     while let Some(argument) = arguments.next() {

@@ -1,10 +1,10 @@
 //! Upstream's `PodSecurityConfiguration`: levels for namespaces without labels, and exemptions.
 
+use coracle_auth::component_config::Section;
 use serde_json::Value;
 
 use super::policy::{PREFIX, Policy};
-use crate::admission::Request;
-use crate::component_config::Section;
+use crate::Request;
 
 const VERSIONS: [&str; 3] = [
     "pod-security.admission.config.k8s.io/v1",
@@ -23,7 +23,7 @@ pub struct PodSecurityConfig {
 }
 
 impl PodSecurityConfig {
-    pub(in crate::admission) fn parse(document: &Value) -> Result<PodSecurityConfig, String> {
+    pub(crate) fn parse(document: &Value) -> Result<PodSecurityConfig, String> {
         let root = Section::document(document, &VERSIONS, "PodSecurityConfiguration", &["defaults", "exemptions"])?;
         let (given, exemptions) = (root.get("defaults"), root.get("exemptions"));
         given.only(&DEFAULTS)?;

@@ -1,12 +1,12 @@
 //! Nobody reads through a policy what they may not read: whoever names a kind of parameters, or the parameters themselves, must have
 //! a right to them.
 
-use crate::admission::interfaces::GroupVersion;
-use crate::admission::{Request, World};
-use crate::auth::Attributes;
-use crate::auth::identity::SYSTEM_MASTERS;
+use crate::interfaces::GroupVersion;
+use crate::{Request, World};
 use coracle_apimachinery::field::FieldError;
 use coracle_apimachinery::status::Status;
+use coracle_auth::Attributes;
+use coracle_auth::identity::SYSTEM_MASTERS;
 use serde_json::Value;
 
 /// Refuses policies and bindings that refer to more than their writer may see.

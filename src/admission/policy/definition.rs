@@ -1,10 +1,10 @@
 //! Policies and bindings as they are stored, compiled when the first request meets them.
 
-use crate::admission::expressions::{Declared, Variables, scope};
-use crate::admission::interfaces::GroupVersion;
-use crate::admission::matching::{Criteria, Rule};
-use crate::admission::webhooks::conditions::Conditions;
-use crate::admission::webhooks::hook::without_nulls;
+use crate::expressions::{Declared, Variables, scope};
+use crate::interfaces::GroupVersion;
+use crate::matching::{Criteria, Rule};
+use crate::webhooks::conditions::Conditions;
+use crate::webhooks::hook::without_nulls;
 use coracle_apimachinery::selector::Selector;
 use coracle_cel::Program;
 use coracle_cel::types::Type;

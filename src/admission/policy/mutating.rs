@@ -2,10 +2,10 @@
 
 use super::definition::{Binding, Patch, Policy};
 use super::{Bound, params};
-use crate::admission::expressions::{Context, Facts, POLICY_BUDGET};
-use crate::admission::interfaces::Form;
-use crate::admission::webhooks::mutating::Rounds;
-use crate::admission::{Request, World};
+use crate::expressions::{Context, Facts, POLICY_BUDGET};
+use crate::interfaces::Form;
+use crate::webhooks::mutating::Rounds;
+use crate::{Request, World};
 use coracle_apimachinery::status::Status;
 use coracle_cel::value::Value as Cel;
 use coracle_cel::{Budget, Program};

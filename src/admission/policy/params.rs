@@ -1,7 +1,7 @@
 //! The parameters with which a binding runs its policy.
 
 use super::definition::{Binding, Policy};
-use crate::admission::Request;
+use crate::Request;
 use coracle_apimachinery::selector::Selector;
 use serde_json::Value;
 

@@ -1,8 +1,8 @@
-use crate::admission::interfaces::testing::ConfigMapsOnly;
-use crate::admission::{Admission, Operation, Request};
-use crate::auth::{Authorizer, Identity};
-use crate::storage::backend::{StoreHandle, memory};
-use coracle_agent::servers::resolve::Resolver;
+use crate::interfaces::testing::ConfigMapsOnly;
+use crate::{Admission, Operation, Request};
+use coracle_auth::{Authorizer, Identity};
+use coracle_common::dns::resolve::Resolver;
+use coracle_storage::backend::{StoreHandle, memory};
 use coracle_store::{Op, Txn};
 use serde_json::{Value, json};
 

@@ -2,7 +2,7 @@
 //! advice, and changes nothing about what the policy does.
 
 use super::definition::Policy;
-use crate::admission::interfaces::{GroupVersion, ObjectInterfaces};
+use crate::interfaces::{GroupVersion, ObjectInterfaces};
 use coracle_cel::types::Type;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;

@@ -2,8 +2,8 @@
 
 use super::definition::{Binding, Policy, Validation};
 use super::{Bound, params};
-use crate::admission::expressions::{Context, Facts, POLICY_BUDGET};
-use crate::admission::{Request, Warnings, World};
+use crate::expressions::{Context, Facts, POLICY_BUDGET};
+use crate::{Request, Warnings, World};
 use coracle_apimachinery::status::Status;
 use coracle_cel::value::Value as Cel;
 use coracle_cel::{Budget, Failure, Program};

@@ -1,6 +1,6 @@
 //! `matchConditions` of webhooks and policies.
 
-use crate::admission::expressions::{CONDITIONS_BUDGET, Declared, Facts, scope};
+use crate::expressions::{CONDITIONS_BUDGET, Declared, Facts, scope};
 use coracle_cel::types::Type;
 use coracle_cel::value::Value as Cel;
 use coracle_cel::{Budget, Program};

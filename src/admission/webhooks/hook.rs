@@ -1,9 +1,9 @@
 //! One webhook of a configuration.
 
 use super::conditions::Conditions;
-use crate::admission::matching::{Criteria, Rule};
-use crate::webhook::{Client, ClientConfig};
+use crate::matching::{Criteria, Rule};
 use coracle_apimachinery::selector::Selector;
+use coracle_webhook::{Client, ClientConfig};
 use serde::Deserialize;
 use serde_json::Value;
 use std::time::Duration;

@@ -18,11 +18,11 @@ pub mod validating;
 pub use hook::Hook;
 
 use self::review::{Review, Verdict};
-use crate::admission::expressions::{Context, Variables};
-use crate::admission::interfaces::Form;
-use crate::admission::{Request, World};
-use crate::heavy;
+use crate::expressions::{Context, Variables};
+use crate::interfaces::Form;
+use crate::{Request, World};
 use coracle_apimachinery::status::Status;
+use coracle_storage::heavy;
 use http::StatusCode;
 use serde_json::{Value, json};
 use std::pin::pin;

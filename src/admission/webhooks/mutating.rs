@@ -2,11 +2,11 @@
 
 use super::review::request_value;
 use super::{Hook, Objects, Refusal, annotation, call, concerns, denied};
-use crate::admission::interfaces::Form;
-use crate::admission::{Request, Warnings, World};
-use crate::heavy;
+use crate::interfaces::Form;
+use crate::{Request, Warnings, World};
 use coracle_apimachinery::status::Status;
 use coracle_schema::patch::run_operations;
+use coracle_storage::heavy;
 use serde_json::{Value, json};
 use std::collections::HashSet;
 use std::pin::pin;

@@ -1,8 +1,8 @@
 //! `AdmissionReview`: what a webhook is asked, and what its answer means.
 
 use super::hook::Hook;
-use crate::admission::Request;
-use crate::admission::interfaces::{Form, GroupVersion};
+use crate::Request;
+use crate::interfaces::{Form, GroupVersion};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;

@@ -2,8 +2,8 @@
 
 use super::review::request_value;
 use super::{Hook, Objects, Refusal, annotation, concerns, denied};
-use crate::admission::interfaces::Form;
-use crate::admission::{Request, Warnings, World};
+use crate::interfaces::Form;
+use crate::{Request, Warnings, World};
 use coracle_apimachinery::status::Status;
 use futures::FutureExt;
 use futures::future::BoxFuture;

@@ -1,10 +1,10 @@
 //! One APIService, and the way to its server.
 
 use super::documents::Documents;
-use crate::auth::front_proxy::FrontProxy;
-use crate::webhook::tls::{self, OwnCertificate, Trust};
-use crate::webhook::{Connections, ServiceReference, Target};
 use coracle_apimachinery::conditions::is_true_json;
+use coracle_auth::front_proxy::FrontProxy;
+use coracle_webhook::tls::{self, OwnCertificate, Trust};
+use coracle_webhook::{Connections, ServiceReference, Target};
 use parking_lot::Mutex;
 use rustls_pki_types::ServerName;
 use serde::Deserialize;

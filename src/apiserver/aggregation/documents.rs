@@ -9,11 +9,11 @@
 
 use super::api_service::{Remote, Server};
 use super::{Aggregator, USER, forward};
-use crate::apiserver::discovery;
-use crate::auth::identity::SYSTEM_MASTERS;
-use crate::auth::{UserInfo, front_proxy};
-use crate::heavy;
+use crate::discovery;
 use bytes::Bytes;
+use coracle_auth::identity::SYSTEM_MASTERS;
+use coracle_auth::{UserInfo, front_proxy};
+use coracle_storage::heavy;
 use http::{HeaderMap, HeaderValue, Request, StatusCode, header};
 use http_body_util::{BodyExt, Limited};
 use parking_lot::Mutex;
@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// How long a server may take to say what it serves.
-pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 const ANSWER_MAX: usize = 4 * 1024 * 1024;
 const MAX_AGE: Duration = Duration::from_secs(60);
 const MAX_AGE_OF_FAILURE: Duration = Duration::from_secs(5);

@@ -11,25 +11,24 @@
 //! | --- | --- |
 //! | [`api_service`] | one APIService, and the way to its server |
 //! | [`forward`] | requests on their way there, answers on their way back |
+//! | `probe` | whether a server is reachable |
 //! | [`documents`] | what those servers say of themselves, for discovery and OpenAPI |
 
 pub mod api_service;
-pub mod availability;
 pub mod documents;
 pub mod forward;
-pub mod registration;
-pub mod trust;
+mod probe;
 
 #[cfg(test)]
 mod tests;
 
-use crate::auth::front_proxy::FrontProxy;
-use crate::auth::pki::LiveKeys;
-use crate::storage::live::Fold;
-use crate::webhook::Dialer;
 use api_service::ApiService;
 use coracle_apimachinery::status::Status;
+use coracle_auth::front_proxy::FrontProxy;
+use coracle_auth::pki::LiveKeys;
+use coracle_storage::live::Fold;
 use coracle_store::KeyValue;
+use coracle_webhook::Dialer;
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
@@ -88,7 +87,7 @@ impl Aggregator {
         let _ = self.front_proxy.set(FrontProxy::new(keys));
     }
 
-    fn front_proxy(&self) -> Result<&FrontProxy, Status> {
+    pub fn front_proxy(&self) -> Result<&FrontProxy, Status> {
         self.front_proxy.get().ok_or_else(|| Status::unavailable("the server is starting"))
     }
 }

@@ -1,10 +1,10 @@
 //! Aggregated servers as clients see them, and clients as those servers see them.
 
-use crate::apiserver::tests::Harness;
-use crate::auth::Identity;
-use crate::auth::pki::ClusterKeys;
-use crate::webhook::testing::HttpsPods;
+use crate::testing::Harness;
 use coracle_apimachinery::body::Body;
+use coracle_auth::Identity;
+use coracle_auth::pki::ClusterKeys;
+use coracle_webhook::testing::HttpsPods;
 use http::{Request, Response, StatusCode, header};
 use serde_json::{Value, json};
 use std::sync::Arc;

@@ -3,9 +3,9 @@
 
 use super::payload::Payload;
 use super::policy::{API_VERSION, Level, Stage};
-use crate::apiserver::confidential::{WITHHELD, is_confidential_write};
-use crate::apiserver::request::RequestInfo;
-use crate::auth::{Identity, UserInfo};
+use crate::confidential::{WITHHELD, is_confidential_write};
+use crate::routing::request::RequestInfo;
+use coracle_auth::{Identity, UserInfo};
 use http::{HeaderMap, header};
 use jiff::Timestamp;
 use serde::{Serialize, Serializer};

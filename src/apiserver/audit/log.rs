@@ -128,7 +128,7 @@ impl Writer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::apiserver::audit::testing::event;
+    use crate::audit::testing::event;
 
     fn settings(path: &str, mode: Mode) -> Settings {
         let rotation = Rotation { size_max: 100 << 20, age_max_days: 0, backups_max: 0, compress: false };
@@ -156,7 +156,7 @@ mod tests {
         let blocking = start(&settings("/dev/full", Mode::Blocking)).unwrap();
         assert!(blocking.put(event("a")).await);
         let batch = start(&settings("/dev/full", Mode::Batch)).unwrap();
-        let findings = coracle_agent::findings::Findings::default();
+        let findings = coracle_common::findings::Findings::default();
         batch.report_to(&findings);
         assert!(batch.put(event("a")).await);
         batch.flush().await;

@@ -34,11 +34,11 @@ use self::event::Event;
 use self::policy::Policy;
 use self::queue::Queue;
 use self::record::Record;
-use crate::auth::{Decision, Identity};
-use coracle_agent::servers::resolve::Resolver;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::names;
 use coracle_apimachinery::status::Status;
+use coracle_auth::{Decision, Identity};
+use coracle_common::dns::resolve::Resolver;
 use futures::future::BoxFuture;
 use http::{HeaderValue, Request, Response};
 use std::convert::Infallible;
@@ -123,7 +123,7 @@ impl Auditor {
     }
 
     /// From now on a backend that fails is a finding.
-    pub fn report_to(&self, findings: &coracle_agent::findings::Findings) {
+    pub fn report_to(&self, findings: &coracle_common::findings::Findings) {
         self.inner.queues.iter().for_each(|queue| queue.report_to(findings));
     }
 

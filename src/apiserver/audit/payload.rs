@@ -1,6 +1,6 @@
 //! Copies of bodies for events. The bytes are shared with the request, never copied; they are read when an event is written.
 
-use crate::apiserver::codec::{self, BODY_MAX};
+use crate::encoding::codec::{self, BODY_MAX};
 use bytes::Bytes;
 use coracle_apimachinery::body::{Body, BoxError};
 use http::{HeaderMap, header};

@@ -1,8 +1,8 @@
 //! The audit policy: which requests are recorded, and how much of each. The file is upstream's `Policy` of `audit.k8s.io/v1`.
 
-use crate::auth::{Attributes, UserInfo};
 use coracle_apimachinery::field::{ErrorList, FieldError};
 use coracle_apimachinery::names;
+use coracle_auth::{Attributes, UserInfo};
 use coracle_schema::{text, yaml};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};

@@ -7,7 +7,7 @@
 //! | `blocking-strict` | likewise | likewise, and requests are refused whose arrival could not be recorded |
 
 use super::event::Event;
-use coracle_agent::findings::{Finding, Findings};
+use coracle_common::findings::{Finding, Findings};
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -177,7 +177,7 @@ impl DroppedEvents {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::apiserver::audit::testing::event;
+    use crate::audit::testing::event;
 
     fn settle(message: Option<Message>, is_recorded: bool) {
         let Some(Message::Event(entry)) = message else { panic!("no event") };

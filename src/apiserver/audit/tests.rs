@@ -5,9 +5,9 @@ use super::policy::Policy;
 use super::queue::Mode;
 use super::rotate::Rotation;
 use super::*;
-use crate::apiserver::admission_tests::add_webhooks;
-use crate::apiserver::listener::RemoteAddress;
-use crate::apiserver::tests::Harness;
+use crate::engine_tests::admission::add_webhooks;
+use crate::testing::Harness;
+use crate::transport::listener::RemoteAddress;
 use serde_json::{Value, json};
 use tower::ServiceExt;
 
@@ -179,7 +179,7 @@ async fn who_acts_as_somebody_else_is_recorded_with_both_names() {
     headers.insert("impersonate-user", HeaderValue::from_static("jane"));
     let scene = Scene::new("omitStages: [RequestReceived]\nrules: [{level: Metadata}]").await;
     let jane =
-        crate::auth::impersonation::impersonate(admin, &mut headers, scene.harness.server.authorizer()).await.unwrap();
+        coracle_auth::impersonation::impersonate(admin, &mut headers, scene.harness.server.authorizer()).await.unwrap();
     assert_eq!(scene.get(|extensions| drop(extensions.insert(jane))).await, 403);
     let events = scene.events().await;
     assert_eq!(events[0]["user"]["username"], "system:apiserver");

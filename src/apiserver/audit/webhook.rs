@@ -3,10 +3,10 @@
 
 use super::policy::API_VERSION;
 use super::queue::{DroppedEvents, Entry, Message, Mode, Queue};
-use crate::webhook::kubeconfig::Kubeconfig;
 use bytes::Bytes;
-use coracle_agent::servers::resolve::Resolver;
 use coracle_apimachinery::client::Backoff;
+use coracle_common::dns::resolve::Resolver;
+use coracle_webhook::kubeconfig::Kubeconfig;
 use http::uri::{Authority, PathAndQuery};
 use http::{HeaderValue, Request, StatusCode, header};
 use http_body_util::{BodyExt, Full, Limited};
@@ -210,7 +210,7 @@ impl Sender {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::apiserver::audit::testing::event;
+    use crate::audit::testing::event;
     use http::Response;
     use hyper_util::rt::TokioIo;
     use serde_json::Value;

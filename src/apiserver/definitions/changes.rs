@@ -2,9 +2,9 @@
 //! ends when there is another one; its client resumes from the last event.
 
 use super::PREFIX;
-use crate::apiserver::call::Call;
-use crate::apiserver::resources::Resource;
-use crate::apiserver::service::ApiServer;
+use crate::kinds::resources::Resource;
+use crate::routing::call::Call;
+use crate::service::ApiServer;
 use coracle_apimachinery::status::Status;
 use coracle_store::{WatchRequest, Watcher, key_after};
 use std::sync::Arc;

@@ -3,16 +3,16 @@
 //! Everything else of a conversion is [`codec::from_storage`], which needs no network. Objects pass here first wherever they
 //! leave the store, and before they enter it.
 
-use crate::apiserver::codec;
-use crate::apiserver::resources::Resource;
-use crate::heavy;
-use crate::storage::object::meta;
-use crate::strategy::field::Field;
-use crate::strategy::selector::labels;
-use crate::webhook::{Client, ClientConfig, Dialer};
+use crate::encoding::codec;
+use crate::kinds::resources::Resource;
 use bytes::Bytes;
 use coracle_apimachinery::names;
 use coracle_apimachinery::status::Status;
+use coracle_storage::heavy;
+use coracle_storage::object::meta;
+use coracle_strategy::field::Field;
+use coracle_strategy::selector::labels;
+use coracle_webhook::{Client, ClientConfig, Dialer};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::borrow::Cow;

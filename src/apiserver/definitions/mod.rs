@@ -14,7 +14,7 @@
 //! | [`rules`], `cost` | `x-kubernetes-validations` |
 //! | [`writing`] | the strategies of definitions and of custom resources |
 //!
-//! Names are accepted and objects of deleted definitions removed by [`crate::controllers`].
+//! Names are accepted and objects of deleted definitions removed by [`coracle::controllers`].
 
 mod approval;
 pub mod changes;
@@ -26,8 +26,8 @@ pub mod rules;
 pub mod validation;
 pub mod writing;
 
-use super::resources::Resource;
-use crate::storage::live::Fold;
+use crate::kinds::resources::Resource;
+use coracle_storage::live::Fold;
 use coracle_store::KeyValue;
 use definition::Definition;
 use std::collections::BTreeMap;

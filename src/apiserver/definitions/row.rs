@@ -2,11 +2,9 @@
 
 use super::definition::{Definition, text, versions};
 use super::writing;
-use crate::apiserver::registry::version_rank;
-use crate::apiserver::resources::{
-    Resource, ScalePaths, Scope, Subresource, SubresourceKind, Text, Types, Verbs, builtin,
-};
-use crate::apiserver::table::{PathColumns, Printing};
+use crate::kinds::registry::version_rank;
+use crate::kinds::resources::{Resource, ScalePaths, Scope, Subresource, SubresourceKind, Text, Types, Verbs, builtin};
+use crate::table::{PathColumns, Printing};
 use coracle_apimachinery::conditions::is_true_json;
 use serde_json::Value;
 use std::sync::Arc;

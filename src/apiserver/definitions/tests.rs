@@ -1,8 +1,8 @@
 //! Custom resources as clients see them: definitions and objects through the service.
 
-use crate::apiserver::tests::Harness;
-use crate::webhook::testing::HttpsPods;
+use crate::testing::Harness;
 use coracle_apimachinery::body::Body;
+use coracle_webhook::testing::HttpsPods;
 use http::{Request, Response};
 use serde_json::{Value, json};
 use std::time::Duration;

@@ -5,13 +5,13 @@
 use super::approval;
 use super::definition::{text, versions};
 use super::rules::Rules;
-use crate::apiserver::resources::builtin;
-use crate::strategy::admission::webhooks;
-use crate::strategy::field::Field;
+use crate::kinds::resources::builtin;
 use coracle_apimachinery::conditions::is_true_json;
 use coracle_apimachinery::field::{ErrorList, FieldError};
 use coracle_apimachinery::names::{dns1035_label, dns1123_subdomain};
 use coracle_schema::structural::{self, Structural, field_path};
+use coracle_strategy::admission::webhooks;
+use coracle_strategy::field::Field;
 use serde_json::Value;
 use std::collections::{BTreeSet, HashSet};
 

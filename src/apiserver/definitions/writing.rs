@@ -3,16 +3,16 @@
 use super::approval;
 use super::definition::{text, versions};
 use super::validation;
-use crate::apiserver::metadata::{FINALIZER_FOREGROUND, FINALIZER_ORPHAN};
-use crate::apiserver::resources::Resource;
-use crate::storage::object::{finalizers, metadata_mut};
-use crate::strategy::Strategy;
-use crate::strategy::field::Field;
-use crate::strategy::selector::labels;
+use crate::kinds::resources::Resource;
+use crate::writing::metadata::{FINALIZER_FOREGROUND, FINALIZER_ORPHAN};
 use coracle_apimachinery::conditions;
 use coracle_apimachinery::field::{ErrorList, ErrorType, FieldError, quote};
 use coracle_apimachinery::names::{self, FINALIZER_CLEANUP};
 use coracle_schema::structural;
+use coracle_storage::object::{finalizers, metadata_mut};
+use coracle_strategy::Strategy;
+use coracle_strategy::field::Field;
+use coracle_strategy::selector::labels;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 

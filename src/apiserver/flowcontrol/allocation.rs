@@ -2,7 +2,7 @@
 //! the limits of what it lends and borrows.
 
 use super::demand::Wanted;
-use crate::strategy::flow::rules::{LevelKind, LevelSpec};
+use coracle_strategy::flow::rules::{LevelKind, LevelSpec};
 
 /// How slowly a level gives up seats that it wanted before: the half-life is 5 minutes of adjustments every 10 s.
 const SMOOTHING: f64 = 0.977;

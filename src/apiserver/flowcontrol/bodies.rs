@@ -1,7 +1,7 @@
 //! Bodies are received before a request takes a seat, so that a slow sender keeps nobody waiting but itself. What they may hold in
 //! memory has a bound, of which no sender gets more than it leaves to others.
 
-use crate::apiserver::listener::MAX_BODY;
+use crate::transport::listener::MAX_BODY;
 use coracle_apimachinery::body::{Body, CollectError};
 use coracle_apimachinery::status::Status;
 use parking_lot::Mutex;

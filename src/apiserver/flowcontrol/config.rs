@@ -4,11 +4,11 @@ use super::allocation::{self, Bounds, SmoothedDemand};
 use super::level::Level;
 use super::queues::Queues;
 use super::work;
-use crate::apiserver::request::RequestInfo;
-use crate::auth::UserInfo;
-use crate::strategy::flow::objects;
-use crate::strategy::flow::rules::{Distinguisher, LevelKind, LevelSpec, SchemaSpec};
-use crate::strategy::value::text;
+use crate::routing::request::RequestInfo;
+use coracle_auth::UserInfo;
+use coracle_strategy::flow::objects;
+use coracle_strategy::flow::rules::{Distinguisher, LevelKind, LevelSpec, SchemaSpec};
+use coracle_strategy::value::text;
 use http::HeaderValue;
 use parking_lot::Mutex;
 use serde_json::Value;
@@ -159,8 +159,8 @@ impl Config {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::apiserver::query::Query;
-    use crate::auth::Identity;
+    use crate::routing::query::Query;
+    use coracle_auth::Identity;
     use http::Method;
 
     fn schema_of(config: &Config, caller: &Identity, method: Method, path: &str) -> (String, String) {

@@ -3,7 +3,7 @@
 use super::queues::{Arrival, Called, QueuePosition, Queues, Refusal, Ticket};
 use super::work::Work;
 use super::{RequestRecord, refusals::Refusals};
-use crate::strategy::flow::objects::EXEMPT;
+use coracle_strategy::flow::objects::EXEMPT;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -179,18 +179,18 @@ impl Level {
 mod tests {
     use super::super::config::Config;
     use super::*;
-    use crate::apiserver::query::Query;
-    use crate::apiserver::request::RequestInfo;
-    use crate::auth::Identity;
-    use crate::strategy::flow::rules::LevelKind;
+    use crate::routing::query::Query;
+    use crate::routing::request::RequestInfo;
+    use coracle_auth::Identity;
+    use coracle_strategy::flow::rules::LevelKind;
     use futures::FutureExt;
     use http::Method;
 
     /// The level of users, with one seat.
     fn one_seat() -> (Arc<Level>, impl Fn() -> RequestRecord) {
         let config = Config::new(
-            crate::strategy::flow::objects::suggested_schemas(),
-            crate::strategy::flow::objects::suggested_levels(),
+            coracle_strategy::flow::objects::suggested_schemas(),
+            coracle_strategy::flow::objects::suggested_levels(),
             600,
             None,
         );
@@ -198,7 +198,7 @@ mod tests {
         let info = RequestInfo::new(&Method::GET, "/version", &Query::default()).unwrap();
         let schema = config.classify(caller.user(), &info).unwrap().clone();
         let level = schema.level.clone();
-        let queuing = crate::strategy::flow::rules::Queuing { queues: 4, hand_size: 2, length_limit: 5 };
+        let queuing = coracle_strategy::flow::rules::Queuing { queues: 4, hand_size: 2, length_limit: 5 };
         level.update(|queues, now| queues.configure(LevelKind::Queue(queuing), 1, now));
         (level, move || RequestRecord { schema: schema.clone(), caller: caller.clone(), namespace: String::new() })
     }
@@ -227,7 +227,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn who_waits_behind_a_wide_request_goes_on_when_it_leaves() {
         let (level, note) = one_seat();
-        let queuing = crate::strategy::flow::rules::Queuing { queues: 1, hand_size: 1, length_limit: 5 };
+        let queuing = coracle_strategy::flow::rules::Queuing { queues: 1, hand_size: 1, length_limit: 5 };
         level.update(|queues, now| queues.configure(LevelKind::Queue(queuing), 2, now));
         let enter = |seats| level.enter(7, Work::seats(seats), note(), TIMEOUT);
         let _long = enter(1).await.ok().unwrap();

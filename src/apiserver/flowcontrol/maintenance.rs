@@ -1,11 +1,11 @@
 //! What has to be written so that the objects that every cluster has are there and up to date, and what the status of FlowSchemas
 //! must say. Pure; `server::flow_objects` does the writing.
 
-use crate::strategy::flow::objects::{
+use coracle_strategy::flow::objects::{
     AUTOUPDATE, mandatory_levels, mandatory_schemas, suggested_levels, suggested_schemas,
 };
-use crate::strategy::flow::rules::{LevelSpec, SchemaSpec};
-use crate::strategy::value::{int, list, object_mut, text};
+use coracle_strategy::flow::rules::{LevelSpec, SchemaSpec};
+use coracle_strategy::value::{int, list, object_mut, text};
 use serde_json::{Value, json};
 
 /// The condition that reports whether the priority level of a FlowSchema exists.

@@ -9,7 +9,7 @@
 //! | file | what it holds |
 //! | --- | --- |
 //! | [`maintenance`] | how the objects that every cluster has stay as they should be |
-//! | [`config`] | FlowSchemas and priority levels (see [`crate::strategy::flow`]) put together |
+//! | [`config`] | FlowSchemas and priority levels (see [`coracle_strategy::flow`]) put together |
 //! | [`bodies`] | receives a request's body before it takes a seat |
 //! | [`work`] | how many seats a request needs |
 //! | [`queues`] | seats and fair queues of a level |
@@ -31,6 +31,8 @@ pub mod level;
 pub mod maintenance;
 pub mod queues;
 pub mod refusals;
+#[cfg(test)]
+mod rules_tests;
 pub mod view;
 pub mod work;
 
@@ -40,15 +42,15 @@ use self::bodies::{Bodies, Reserved};
 use self::config::{Config, Schema};
 use self::queues::Refusal;
 use self::work::{Estimator, Work};
-use super::call::plain_error;
-use super::request::RequestInfo;
-use crate::auth::Identity;
-use crate::storage::objects::{ObjectError, Objects};
-use crate::strategy::flow::rules::Distinguisher;
+use crate::routing::call::plain_error;
+use crate::routing::request::RequestInfo;
 use bytes::Bytes;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::status::{ServerFailure, Status};
+use coracle_auth::Identity;
+use coracle_storage::objects::{ObjectError, Objects};
 use coracle_store::{Store, WatchRequest, prefix_end};
+use coracle_strategy::flow::rules::Distinguisher;
 use http::{HeaderName, HeaderValue, Response, StatusCode, header};
 use parking_lot::RwLock;
 use std::hash::{BuildHasher, RandomState};

@@ -7,8 +7,8 @@
 
 use super::demand::{Demand, Wanted};
 use super::work::{ESTIMATE, Work};
-use crate::strategy::flow::rules::{LevelKind, Queuing};
-use crate::strategy::flow::shuffle;
+use coracle_strategy::flow::rules::{LevelKind, Queuing};
+use coracle_strategy::flow::shuffle;
 use slab::Slab;
 use std::collections::{BinaryHeap, VecDeque};
 use std::time::Instant;

@@ -3,7 +3,7 @@
 use super::FlowControl;
 use super::config::{Config, Schema, Share};
 use super::queues::RequestView;
-use crate::apiserver::call::respond;
+use crate::routing::call::respond;
 use coracle_apimachinery::body::Body;
 use http::{Response, StatusCode};
 use std::collections::BTreeMap;

@@ -1,11 +1,11 @@
 //! How much work a request will be, by what is known before it begins.
 
-use crate::apiserver::query::Query;
-use crate::apiserver::request::RequestInfo;
-use crate::apiserver::resources::Resource;
-use crate::strategy::flow::rules::{LevelKind, LevelSpec};
+use crate::kinds::resources::Resource;
+use crate::routing::query::Query;
+use crate::routing::request::RequestInfo;
 use bytes::Bytes;
 use coracle_store::{RangeRequest, Store, prefix_end};
+use coracle_strategy::flow::rules::{LevelKind, LevelSpec};
 use parking_lot::RwLock;
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -153,8 +153,8 @@ fn write(watchers: u32, seats_max: u32) -> Work {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::apiserver::resources::builtin;
-    use crate::storage::objects::testing::World;
+    use crate::kinds::resources::builtin;
+    use coracle_storage::objects::testing::World;
     use coracle_store::WatchRequest;
     use http::Method;
     use serde_json::json;

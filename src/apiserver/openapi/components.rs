@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeSet, HashMap};
 
+use coracle_schema::node::{Field, Kind, ListType, Schema, Text, TypeId};
+use coracle_strategy::catalog::Catalog;
 use serde_json::{Map, Value, json};
 
 use super::META;
-use crate::apiserver::resources::Resource;
-use crate::catalog::Catalog;
-use coracle_schema::node::{Field, Kind, ListType, Schema, Text, TypeId};
+use crate::kinds::resources::Resource;
 
 /// OpenAPI names of the scalars that have a schema of their own.
 fn scalar_name(kind: Kind) -> Option<&'static str> {

@@ -1,10 +1,10 @@
 //! The schemas of custom kinds: what their author wrote, and the parts that all objects have.
 
+use coracle_strategy::catalog::Catalog;
 use serde_json::{Map, Value, json};
 
-use crate::apiserver::resources::{Resource, Virtual};
-use crate::apiserver::usage;
-use crate::catalog::Catalog;
+use crate::kinds::resources::{Resource, Virtual};
+use crate::nodes::usage;
 
 const META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.";
 

@@ -20,13 +20,13 @@ pub use serve::answer;
 
 use std::sync::LazyLock;
 
+use coracle_schema::node::Schema;
+use coracle_strategy::catalog::Catalog;
 use serde::Serialize;
 use serde::ser::{SerializeMap, Serializer};
 use serde_json::{Value, json};
 
-use crate::apiserver::resources::Resource;
-use crate::catalog::Catalog;
-use coracle_schema::node::Schema;
+use crate::kinds::resources::Resource;
 
 /// The version of Kubernetes that the documents describe.
 const VERSION: &str = "1.35";
@@ -137,7 +137,7 @@ impl Serialize for Document<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::apiserver::resources::RESOURCES;
+    use crate::kinds::resources::RESOURCES;
     use coracle_schema::builtin;
 
     fn read(group: &str, version: &str) -> Value {

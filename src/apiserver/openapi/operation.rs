@@ -1,8 +1,7 @@
 //! One path of a document: its operations, their bodies, answers and parameters.
 
+use coracle_strategy::catalog::Catalog;
 use serde_json::{Map, Value, json};
-
-use crate::catalog::Catalog;
 
 /// Media types of objects.
 pub const MEDIA: &[&str] = &["application/json", "application/vnd.kubernetes.protobuf", "application/yaml"];

@@ -2,14 +2,14 @@
 
 use std::collections::BTreeSet;
 
+use coracle_schema::node::Schema;
+use coracle_strategy::catalog::Catalog;
 use serde_json::{Value, json};
 
 use super::components::Names;
 use super::operation::{MEDIA, Operation, path_item};
 use super::{META, custom};
-use crate::apiserver::resources::{Resource, Subresource, SubresourceKind, Verbs, is_builtin_group};
-use crate::catalog::Catalog;
-use coracle_schema::node::Schema;
+use crate::kinds::resources::{Resource, Subresource, SubresourceKind, Verbs, is_builtin_group};
 
 /// The type of `/version`.
 pub const VERSION_INFO: &str = "io.k8s.apimachinery.pkg.version.Info";

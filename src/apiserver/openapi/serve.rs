@@ -1,12 +1,13 @@
 //! `/openapi/v3`: the index and the documents, one per group and version, with hashes for caches; `/openapi/v2`: one for
 //! all, as JSON or protobuf. Aggregated servers add theirs.
 
-use crate::apiserver::aggregation::Aggregator;
-use crate::apiserver::call::respond;
-use crate::apiserver::openapi::{self, v2::GroupVersion};
-use crate::apiserver::query::Query;
-use crate::apiserver::registry::{Group, Snapshot};
-use crate::apiserver::resources::Resource;
+use crate::aggregation::Aggregator;
+use crate::kinds::registry::{Group, Snapshot};
+use crate::kinds::resources::Resource;
+use crate::openapi;
+use crate::openapi::v2::GroupVersion;
+use crate::routing::call::respond;
+use crate::routing::query::Query;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::status::Status;
 use coracle_schema as schema;

@@ -3,6 +3,8 @@
 
 use std::collections::{BTreeSet, HashSet};
 
+use coracle_schema::node::Schema;
+use coracle_strategy::catalog::Catalog;
 use serde::Serialize;
 use serde::ser::{SerializeMap, Serializer};
 use serde_json::{Map, Value, json};
@@ -11,9 +13,7 @@ use super::components::{self, Components};
 use super::custom::{self, Form};
 use super::paths::{self, Paths};
 use super::{DESCRIPTIONS, META, Stream, gnostic};
-use crate::apiserver::resources::Resource;
-use crate::catalog::Catalog;
-use coracle_schema::node::Schema;
+use crate::kinds::resources::Resource;
 
 /// A group and version with the resources it serves.
 pub struct GroupVersion<'a> {
@@ -211,7 +211,7 @@ fn operation(value: Value) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::apiserver::resources::RESOURCES;
+    use crate::kinds::resources::RESOURCES;
     use coracle_schema::builtin;
 
     fn apps() -> Vec<GroupVersion<'static>> {

@@ -1,12 +1,12 @@
 //! Answers to questions: access reviews, token reviews, who am I.
 
-use crate::apiserver::metadata;
-use crate::apiserver::resources::Virtual;
-use crate::auth::{Attributes, Authenticator, Authorizer, Identity, ServiceAccountTokens, UserInfo};
-use crate::strategy::field::Field;
-use crate::strategy::internal;
+use crate::kinds::resources::Virtual;
+use crate::writing::metadata;
 use coracle_apimachinery::field::FieldError;
 use coracle_apimachinery::status::Status;
+use coracle_auth::{Attributes, Authenticator, Authorizer, Identity, ServiceAccountTokens, UserInfo};
+use coracle_strategy::field::Field;
+use coracle_strategy::internal;
 use serde_json::{Map, Value, json};
 
 /// Bytes of the rules in a SelfSubjectRulesReview, and what each of their items counts beside its length.

@@ -10,19 +10,19 @@ pub mod token_request;
 
 pub use access::Answers;
 
-use super::call::Call;
-use super::metadata;
-use super::negotiate::{self, View};
-use super::options::WriteOptions;
-use super::resources::Virtual;
 use super::subresource;
 use super::table;
-use super::tracking;
-use super::write;
-use crate::admission::{Operation, Request};
-use crate::storage::object::metadata_mut;
+use crate::kinds::resources::Virtual;
+use crate::routing::call::Call;
+use crate::routing::negotiate::{self, View};
+use crate::routing::options::WriteOptions;
+use crate::writing::metadata;
+use crate::writing::tracking;
+use crate::writing::write;
+use coracle_admission::{Operation, Request};
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::status::Status;
+use coracle_storage::object::metadata_mut;
 use http::{Response, StatusCode};
 use serde_json::json;
 

@@ -1,15 +1,15 @@
 //! `serviceaccounts/token`: a fresh token for a service account, bound to a pod, secret or node when asked.
 
 use super::Answers;
-use crate::admission::{Operation, Request};
-use crate::apiserver::call::Call;
-use crate::apiserver::metadata;
-use crate::apiserver::options::WriteOptions;
-use crate::auth::service_account::{EXTENDED_EXPIRATION, ObjectRef, TokenSpec, WARN_ONLY_EXPIRATION};
-use crate::storage::objects::{Meta, Metadata, ObjectError};
+use crate::routing::call::Call;
+use crate::routing::options::WriteOptions;
+use crate::writing::metadata;
+use coracle_admission::{Operation, Request};
 use coracle_apimachinery::field::FieldError;
 use coracle_apimachinery::status::Status;
 use coracle_apimachinery::time::from_epoch;
+use coracle_auth::service_account::{EXTENDED_EXPIRATION, ObjectRef, TokenSpec, WARN_ONLY_EXPIRATION};
+use coracle_storage::objects::{Meta, Metadata, ObjectError};
 use serde::Deserialize;
 use serde_json::{Value, json};
 

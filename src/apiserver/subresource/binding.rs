@@ -1,16 +1,16 @@
 //! `pods/binding` (and the old `bindings`): the one way a pod gets its node.
 
 use super::{read_body, success};
-use crate::admission::{Operation, Request};
-use crate::apiserver::call::Call;
-use crate::apiserver::codec::Kind;
-use crate::apiserver::metadata;
-use crate::apiserver::options::WriteOptions;
-use crate::apiserver::write;
-use crate::storage::object::{meta, metadata_mut};
+use crate::encoding::codec::Kind;
+use crate::routing::call::Call;
+use crate::routing::options::WriteOptions;
+use crate::writing::metadata;
+use crate::writing::write;
+use coracle_admission::{Operation, Request};
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::field::{FieldError, aggregate};
 use coracle_apimachinery::status::Status;
+use coracle_storage::object::{meta, metadata_mut};
 use http::Response;
 use serde_json::{Value, json};
 
@@ -104,7 +104,7 @@ fn add_metadata(pod: &mut Value, binding: &Value, name: &str) -> Result<(), Stat
             target[name] = value.clone();
         }
     }
-    let errors = old.map(|old| crate::strategy::pod::bound_metadata(pod, &old)).unwrap_or_default();
+    let errors = old.map(|old| coracle_strategy::pod::bound_metadata(pod, &old)).unwrap_or_default();
     if errors.is_empty() { Ok(()) } else { Err(Status::invalid("", "Binding", name, &errors)) }
 }
 

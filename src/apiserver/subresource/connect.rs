@@ -1,19 +1,20 @@
 //! log, exec, attach and portforward: requests that go on to the node of a pod, and `nodes/proxy`. After a `101` the bytes of both sides are
 //! spliced; WebSocket and SPDY are the node's business.
 
-use crate::admission::{Operation, Request as AdmissionRequest};
-use crate::apiserver::audit;
-use crate::apiserver::call::Call;
-use crate::apiserver::node_streams::Permit;
-use crate::apiserver::query;
-use crate::apiserver::resources::SubresourceKind;
-use crate::apiserver::subresource::log_socket;
-use crate::auth::identity::SYSTEM_MASTERS;
-use crate::storage::object::{self, meta};
-use coracle_agent::{NodeLink, websocket};
+use crate::audit;
+use crate::kinds::resources::SubresourceKind;
+use crate::nodes::node_streams::Permit;
+use crate::routing::call::Call;
+use crate::routing::query;
+use crate::subresource::log_socket;
+use coracle_admission::{Operation, Request as AdmissionRequest};
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::field::FieldError;
 use coracle_apimachinery::status::Status;
+use coracle_auth::identity::SYSTEM_MASTERS;
+use coracle_common::link::NodeLink;
+use coracle_common::websocket;
+use coracle_storage::object::{self, meta};
 use http::{HeaderMap, Request, Response, StatusCode, header};
 use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};

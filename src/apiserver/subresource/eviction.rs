@@ -2,18 +2,18 @@
 
 use super::binding::set_condition;
 use super::{read_body, success};
-use crate::admission::{Operation, Request};
-use crate::apiserver::call::Call;
-use crate::apiserver::codec::Kind;
-use crate::apiserver::delete;
-use crate::apiserver::metadata;
-use crate::apiserver::options::{DeleteOptions, WriteOptions};
-use crate::apiserver::write;
-use crate::storage::object::{self, meta, metadata_mut};
+use crate::encoding::codec::Kind;
+use crate::routing::call::Call;
+use crate::routing::options::{DeleteOptions, WriteOptions};
+use crate::writing::delete;
+use crate::writing::metadata;
+use crate::writing::write;
+use coracle_admission::{Operation, Request};
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::conditions::is_true_json;
 use coracle_apimachinery::selector::Selector;
 use coracle_apimachinery::status::Status;
+use coracle_storage::object::{self, meta, metadata_mut};
 use coracle_store::{RangeRequest, prefix_end};
 use http::{Response, StatusCode};
 use serde_json::{Map, Value, json};

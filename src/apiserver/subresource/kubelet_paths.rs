@@ -1,8 +1,8 @@
 //! Who may reach which path of a kubelet through `nodes/proxy`. Kubelets trust their link, so that what upstream's kubelet
 //! asks of its callers is asked by the API server.
 
-use crate::apiserver::request::RequestInfo;
-use crate::auth::{Attributes, Authorizer, Decision, Identity};
+use crate::routing::request::RequestInfo;
+use coracle_auth::{Attributes, Authorizer, Decision, Identity};
 
 /// What a path of the kubelet is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,7 +3,9 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use coracle_agent::websocket;
+use coracle_apimachinery::body::Body;
+use coracle_apimachinery::status::Status;
+use coracle_common::websocket;
 use futures::{SinkExt, StreamExt};
 use http::{HeaderMap, Response, StatusCode};
 use http_body_util::{BodyExt, BodyStream, Empty};
@@ -11,9 +13,7 @@ use hyper_util::rt::TokioIo;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::protocol::{Message, Role};
 
-use crate::apiserver::audit;
-use coracle_apimachinery::body::Body;
-use coracle_apimachinery::status::Status;
+use crate::audit;
 
 /// What may be offered; the first is meant when nothing is.
 const PROTOCOLS: [&str; 2] = ["binary.k8s.io", "base64.binary.k8s.io"];

@@ -10,6 +10,7 @@
 //! | [`connect`] | log, exec, attach and portforward: requests that go on to a node |
 //! | [`proxy`], [`html`] | HTTP to nodes, pods and Services; links in their pages |
 //! | [`kubelet_paths`] | who may reach which path of a node |
+//! | [`log_socket`] | `pods/log` over a WebSocket, for browsers: the log in messages, binary or base64 |
 
 pub mod binding;
 pub mod connect;
@@ -20,12 +21,13 @@ pub mod log_socket;
 pub mod proxy;
 pub mod scale;
 
-use super::call::Call;
-use super::codec::{self, BodyFormat, Kind};
-use super::options::WriteOptions;
-use super::resources::SubresourceKind;
 use super::reviews::token_request;
-use super::{patch, read, write};
+use crate::encoding::codec::{self, BodyFormat, Kind};
+use crate::kinds::resources::SubresourceKind;
+use crate::reading::read;
+use crate::routing::call::Call;
+use crate::routing::options::WriteOptions;
+use crate::writing::{patch, write};
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::status::Status;
 use http::{Response, StatusCode};

@@ -1,20 +1,20 @@
 //! The scale subresource: `autoscaling/v1` Scale as a window on the replicas of any workload.
 
 use super::read_body;
-use crate::apiserver::call::Call;
-use crate::apiserver::codec::{self, Kind};
-use crate::apiserver::definitions::conversion;
-use crate::apiserver::metadata;
-use crate::apiserver::options::WriteOptions;
-use crate::apiserver::patch;
-use crate::apiserver::read;
-use crate::apiserver::resources::Resource;
-use crate::apiserver::write;
-use crate::storage::object::{self, meta};
+use crate::definitions::conversion;
+use crate::encoding::codec::{self, Kind};
+use crate::kinds::resources::Resource;
+use crate::reading::read;
+use crate::routing::call::Call;
+use crate::routing::options::WriteOptions;
+use crate::writing::metadata;
+use crate::writing::patch;
+use crate::writing::write;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::field::FieldError;
 use coracle_apimachinery::selector;
 use coracle_apimachinery::status::Status;
+use coracle_storage::object::{self, meta};
 use http::{Response, StatusCode};
 use serde_json::{Value, json};
 

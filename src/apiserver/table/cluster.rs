@@ -4,7 +4,7 @@ use super::format::{
     age, first_of, flag, human_duration, items, labels, name, number, or, scalar, selector, since, some, text,
 };
 use super::{Column, Printer};
-use crate::storage::object::meta;
+use coracle_storage::object::meta;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 

@@ -1,6 +1,6 @@
 //! How values read in cells: ages, labels, lists.
 
-use crate::storage::object::meta;
+use coracle_storage::object::meta;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 

@@ -19,12 +19,12 @@ pub mod pod;
 pub mod storage;
 pub mod workloads;
 
-use super::convert::partial_metadata;
-use super::query::Query;
-use super::resources::Resource;
-use crate::catalog::Catalog;
-use crate::storage::object::meta;
+use crate::encoding::convert::partial_metadata;
+use crate::kinds::resources::Resource;
+use crate::routing::query::Query;
 use coracle_apimachinery::status::Status;
+use coracle_storage::object::meta;
+use coracle_strategy::catalog::Catalog;
 pub use paths::PathColumns;
 use serde_json::{Value, json};
 use std::sync::{Arc, LazyLock};
@@ -174,7 +174,7 @@ fn description(kind: &str, column: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::apiserver::resources::RESOURCES;
+    use crate::kinds::resources::RESOURCES;
 
     #[test]
     fn every_row_has_as_many_cells_as_columns() {

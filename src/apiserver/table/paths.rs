@@ -2,7 +2,7 @@
 
 use super::format::since;
 use super::jsonpath::Path;
-use crate::storage::object::meta;
+use coracle_storage::object::meta;
 use serde_json::{Value, json};
 
 /// The columns of a version of a custom kind; the name comes first.

@@ -2,7 +2,7 @@
 
 use super::format::{access_modes, age, flag, items, name, or, scalar, text};
 use super::{Column, Printer};
-use crate::storage::object::meta;
+use coracle_storage::object::meta;
 use serde_json::{Value, json};
 
 const AGE: Column = Column::text("Age");

@@ -3,7 +3,8 @@
 use super::format::{age, condition, containers, items, labels, name, number, or, scalar, selector, since, text};
 use super::format::{between, human_duration};
 use super::{Column, Printer};
-use crate::apiserver::{convert, metadata};
+use crate::encoding::convert;
+use crate::writing::metadata;
 use serde_json::{Value, json};
 use std::borrow::Cow;
 

@@ -12,10 +12,10 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use super::{Leaves, Transcript, flatten};
-use crate::apiserver::resources::{RESOURCES, Resource};
+use crate::kinds::resources::{RESOURCES, Resource};
 
 const CORPUS: &str = "../shared/differential/corpus";
-const RECORDED: &str = "src/apiserver/upstream/corpus.txt";
+const RECORDED: &str = "upstream/corpus.txt";
 /// Their objects would change later answers: they are only created, as dry runs.
 const DRY_RUN_GROUPS: [&str; 3] = ["admissionregistration.k8s.io", "apiextensions.k8s.io", "apiregistration.k8s.io"];
 /// What a server chooses at random, who sent a signing request, and the status that a policy gets at once (docs/compatibility.md).

@@ -12,7 +12,7 @@ use std::process::Command;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::tests::Harness;
+use crate::testing::Harness;
 
 /// Fields that differ between any two servers or runs: only their presence is compared.
 const VOLATILE: [&str; 6] = ["uid", "resourceVersion", "Timestamp", "Time", "clusterIP", "clusterIPs"];
@@ -145,7 +145,7 @@ fn flatten(path: &str, value: &Value, leaves: &mut Leaves) {
 }
 
 async fn answers_as_upstream(name: &str) {
-    let path = |extension: &str| format!("src/apiserver/upstream/{name}.{extension}");
+    let path = |extension: &str| format!("upstream/{name}.{extension}");
     let mut transcript = Transcript::new();
     transcript
         .send("POST", "/api/v1/namespaces/default/serviceaccounts", &json!({"metadata": {"name": "default"}}))
@@ -156,7 +156,7 @@ async fn answers_as_upstream(name: &str) {
     if transcript.upstream.is_some() {
         return std::fs::write(path("txt"), transcript.text).unwrap();
     }
-    let changes = crate::strategy::diff::unified(&std::fs::read_to_string(path("txt")).unwrap(), &transcript.text);
+    let changes = coracle_strategy::diff::unified(&std::fs::read_to_string(path("txt")).unwrap(), &transcript.text);
     assert!(changes.is_empty(), "{}: upstream (-) and we (+) differ\n{changes}", path("txt"));
 }
 

@@ -4,9 +4,9 @@ use coracle_apimachinery::names;
 use coracle_cel::types::Type;
 use serde_json::{Value, json};
 
-use crate::auth::UserInfo;
-use crate::auth::expression::{Expression, Variable};
+use crate::UserInfo;
 use crate::component_config::Section;
+use crate::expression::{Expression, Variable};
 
 /// Seconds by which the issuer's clock may be ahead, as in upstream.
 const LEEWAY: f64 = 60.0;

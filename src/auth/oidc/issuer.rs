@@ -5,14 +5,14 @@ use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use coracle_webhook::{Client, ClientConfig, Dialer};
 use http::Uri;
 use parking_lot::RwLock;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use super::jwks::{self, KeySet};
-use crate::auth::jwt::Unverified;
 use crate::component_config::Section;
-use crate::webhook::{Client, ClientConfig, Dialer};
+use crate::jwt::Unverified;
 
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Between two fetches, however many forged tokens arrive.

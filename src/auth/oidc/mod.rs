@@ -15,12 +15,13 @@ pub mod jwks;
 
 use std::sync::Arc;
 
+use coracle_webhook::Dialer;
+
 use self::claims::ClaimRules;
 use self::issuer::Issuer;
 use super::UserInfo;
 use super::jwt::Unverified;
 use crate::component_config::Section;
-use crate::webhook::Dialer;
 
 /// Accepts the tokens of one issuer.
 pub struct JwtAuthenticator {
@@ -32,7 +33,7 @@ pub struct JwtAuthenticator {
 
 impl JwtAuthenticator {
     /// Of an item of `jwt`. Keeps the keys that one of `previous` has fetched, so that a reload needs no issuer.
-    pub(super) fn parse(section: &Section<'_>, previous: &[JwtAuthenticator]) -> Result<JwtAuthenticator, String> {
+    pub(crate) fn parse(section: &Section<'_>, previous: &[JwtAuthenticator]) -> Result<JwtAuthenticator, String> {
         section.only(&["issuer", "claimValidationRules", "claimMappings", "userValidationRules"])?;
         let issuer = section.get("issuer");
         issuer.only(&["url", "discoveryURL", "certificateAuthority", "audiences", "audienceMatchPolicy"])?;
@@ -46,17 +47,17 @@ impl JwtAuthenticator {
     }
 
     /// The claim `iss` of its tokens.
-    pub(super) fn url(&self) -> &str {
+    pub(crate) fn url(&self) -> &str {
         &self.issuer.location.url
     }
 
     /// Whether the claim `iss` names this issuer.
-    pub(super) fn is_issuer(&self, iss: &str) -> bool {
+    pub(crate) fn is_issuer(&self, iss: &str) -> bool {
         issuer_url(iss) == self.url()
     }
 
     /// The user of a token whose `iss` is [`JwtAuthenticator::url`].
-    pub(super) async fn authenticate(&self, token: &str, dialer: &Dialer) -> Result<UserInfo, String> {
+    pub(crate) async fn authenticate(&self, token: &str, dialer: &Dialer) -> Result<UserInfo, String> {
         let token = Unverified::parse(token).map_err(|error| error.to_string())?;
         if !self.algorithms.contains(&token.header.alg) {
             return Err(format!("id token signed with unsupported algorithm, expected {:?}", self.algorithms));

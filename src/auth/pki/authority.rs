@@ -205,7 +205,7 @@ fn from_unix(seconds: i64) -> SystemTime {
 }
 
 /// `notBefore` and `notAfter` of a certificate.
-pub(crate) fn validity(certificate: &CertificateDer<'_>) -> Option<(SystemTime, SystemTime)> {
+pub fn validity(certificate: &CertificateDer<'_>) -> Option<(SystemTime, SystemTime)> {
     let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
     let validity = parsed.validity();
     Some((from_unix(validity.not_before.timestamp()), from_unix(validity.not_after.timestamp())))

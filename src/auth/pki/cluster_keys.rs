@@ -4,8 +4,8 @@ use super::revocations::Revocations;
 use super::rotation::{Phase, Rotation};
 use super::seal::to_hex;
 use super::{Authority, DataKeys, PkiError};
-use crate::auth::jwt::SigningKey;
-use coracle_agent::join::CaHash;
+use crate::jwt::SigningKey;
+use coracle_common::join::CaHash;
 use ring::rand::{SecureRandom, SystemRandom};
 use rustls_pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
@@ -270,7 +270,7 @@ impl ClusterKeys {
     }
 
     #[cfg(test)]
-    pub(in crate::auth) fn copy(&self) -> Result<ClusterKeys, PkiError> {
+    pub(crate) fn copy(&self) -> Result<ClusterKeys, PkiError> {
         ClusterKeys::from_record(&self.to_record()?)
     }
 

@@ -3,9 +3,9 @@
 
 use super::cluster_keys::bundle;
 use super::{ClusterKeys, LeafRequest, PkiError, Usage};
-use crate::auth::jwt;
+use crate::jwt;
 use base64::{Engine, engine::general_purpose::STANDARD};
-use coracle_agent::join::token::{AGENT_USER, CaHash, Login, SERVER_USER, Token};
+use coracle_common::join::token::{AGENT_USER, CaHash, Login, SERVER_USER, Token};
 use std::io::Write;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -102,11 +102,8 @@ pub struct KubeconfigUser<'a> {
 }
 
 /// The administrator of the cluster: member of `system:masters`.
-pub const ADMIN: KubeconfigUser<'static> = KubeconfigUser {
-    name: "system:admin",
-    group: Some(crate::auth::identity::SYSTEM_MASTERS),
-    context: DEFAULT_CONTEXT,
-};
+pub const ADMIN: KubeconfigUser<'static> =
+    KubeconfigUser { name: "system:admin", group: Some(crate::identity::SYSTEM_MASTERS), context: DEFAULT_CONTEXT };
 const DEFAULT_CONTEXT: &str = "default";
 
 /// A kubeconfig with a fresh client certificate, all credentials inline, one context.

@@ -6,8 +6,8 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use coracle_agent::grpc::{self, Message};
 use coracle_apimachinery::names::uuid;
+use coracle_common::grpc::{self, Message};
 use coracle_schema::proto::wire::Writer;
 use serde::{Deserialize, Serialize};
 

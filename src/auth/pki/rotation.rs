@@ -11,8 +11,8 @@
 
 use super::PkiError;
 use super::cluster_keys::{Authorities, ClusterKeys};
-use crate::auth::jwt::SigningKey;
-use coracle_agent::join::CaHash;
+use crate::jwt::SigningKey;
+use coracle_common::join::CaHash;
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 use std::time::{Duration, SystemTime};
@@ -240,8 +240,8 @@ mod tests {
     /// Every pair of neighbouring states must understand each other: servers are at either while a step spreads.
     #[test]
     fn at_each_step_servers_of_before_and_after_trust_each_other() {
-        use crate::auth::pki::{LeafRequest, Usage};
-        use crate::auth::x509::ClientCertificates;
+        use crate::pki::{LeafRequest, Usage};
+        use crate::x509::ClientCertificates;
         let now = SystemTime::now();
         let mut keys = ClusterKeys::generate(now).unwrap();
         let mut states = vec![keys.copy().unwrap()];
@@ -262,9 +262,9 @@ mod tests {
         for pair in states.windows(2) {
             assert!(knows(&pair[0], &pair[1]) && knows(&pair[1], &pair[0]));
             let token = pair[0].service_account[0].sign(&serde_json::json!({})).unwrap();
-            assert!(crate::auth::jwt::verify::<serde_json::Value>(&token, &pair[1].service_account).is_ok());
+            assert!(crate::jwt::verify::<serde_json::Value>(&token, &pair[1].service_account).is_ok());
             let token = pair[1].service_account[0].sign(&serde_json::json!({})).unwrap();
-            assert!(crate::auth::jwt::verify::<serde_json::Value>(&token, &pair[0].service_account).is_ok());
+            assert!(crate::jwt::verify::<serde_json::Value>(&token, &pair[0].service_account).is_ok());
         }
         let [first, .., issuing, last] = &states[..] else { panic!() };
         assert!(knows(first, issuing), "who was away all the time is reached by its old CA's word for the new one");

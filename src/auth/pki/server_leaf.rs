@@ -112,7 +112,7 @@ impl ResolvesServerCert for ServerLeaf {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::auth::pki::ClusterKeys;
+    use crate::pki::ClusterKeys;
 
     #[test]
     fn is_renewed_after_two_thirds_of_its_life() {

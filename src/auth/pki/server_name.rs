@@ -1,7 +1,7 @@
 //! The names of servers among themselves. A server is its id, whatever its addresses are: its client certificate carries the id
 //! in the common name, its serving certificate in a DNS name that no resolver knows.
 
-use crate::auth::UserInfo;
+use crate::UserInfo;
 
 /// Group of the client certificates of servers; no certificate request of others is granted it.
 pub const GROUP: &str = "system:coracle:servers";

@@ -3,7 +3,7 @@
 
 use super::revocations::{Marker, serial_number};
 use super::{Authority, PkiError};
-use crate::auth::certificates::CertificateRequest;
+use crate::certificates::CertificateRequest;
 use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair};
 use rustls_pki_types::CertificateDer;
@@ -183,9 +183,9 @@ pub fn sign_between(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::auth::certificates::testing::request_pem;
-    use crate::auth::pki::ClusterKeys;
-    use crate::auth::x509::ClientCertificates;
+    use crate::certificates::testing::request_pem;
+    use crate::pki::ClusterKeys;
+    use crate::x509::ClientCertificates;
 
     #[test]
     fn a_signed_request_logs_its_subject_in() {

@@ -290,8 +290,8 @@ mod tests {
 
     #[test]
     fn the_policy_gives_each_caller_its_part() {
-        use crate::auth::{Attributes, Authorizer, Identity, UserInfo};
-        use crate::storage::objects::testing::World;
+        use crate::{Attributes, Authorizer, Identity, UserInfo};
+        use coracle_storage::objects::testing::World;
         let mut world = World::new();
         for o in objects().unwrap() {
             world.put(GROUP, o.plural, o.object);

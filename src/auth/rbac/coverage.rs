@@ -216,7 +216,7 @@ impl Search<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::auth::Attributes;
+    use crate::Attributes;
 
     fn rule([api_groups, resources, resource_names, verbs]: [Vec<String>; 4]) -> PolicyRule {
         PolicyRule { api_groups, resources, resource_names, verbs, ..PolicyRule::default() }

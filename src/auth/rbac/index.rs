@@ -1,8 +1,8 @@
 //! Roles and bindings of the store, indexed by subject.
 
 use super::rule::{PolicyRule, null_as_empty};
-use crate::auth::{Attributes, UserInfo};
-use crate::storage::live::Fold;
+use crate::{Attributes, UserInfo};
+use coracle_storage::live::Fold;
 use coracle_store::KeyValue;
 use serde::Deserialize;
 use std::cmp::Ordering;
@@ -321,8 +321,8 @@ fn binding(row: &KeyValue, namespace: &str, name: &str) -> Result<Binding, serde
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::live::Live;
-    use crate::storage::objects::testing::World;
+    use coracle_storage::live::Live;
+    use coracle_storage::objects::testing::World;
     use serde_json::{Value, json};
 
     const GROUP: &str = "rbac.authorization.k8s.io";

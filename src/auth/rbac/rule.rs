@@ -1,6 +1,6 @@
 //! One rule of a Role or ClusterRole, and what it allows (`rbac.authorization.k8s.io/v1` PolicyRule).
 
-use crate::auth::Attributes;
+use crate::Attributes;
 use serde::{Deserialize, Serialize};
 
 /// Verbs on resources, or verbs on URL paths.

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use coracle_apimachinery::field_selector::{FieldSelector, Term};
 use coracle_cel::types::Type;
+use coracle_webhook::Dialer;
 use serde_json::{Value, json};
 
 use super::{CallError, Reviewer, VERSIONS};
-use crate::auth::expression::{Expression, Variable};
-use crate::auth::{Attributes, Decision, UserInfo};
 use crate::component_config::Section;
-use crate::webhook::Dialer;
+use crate::expression::{Expression, Variable};
+use crate::{Attributes, Decision, UserInfo};
 
 const MAX_TIMEOUT: Duration = Duration::from_secs(30);
 /// Bytes of a field selector that is passed on. Without it the question is about more objects, never fewer.
@@ -43,7 +43,7 @@ pub struct AccessWebhook {
 
 impl AccessWebhook {
     /// Of the field `webhook` of an authorizer.
-    pub(in crate::auth) fn parse(name: &str, section: &Section<'_>) -> Result<AccessWebhook, String> {
+    pub(crate) fn parse(name: &str, section: &Section<'_>) -> Result<AccessWebhook, String> {
         section.only(&FIELDS)?;
         let timeout = section.get("timeout").duration(Duration::ZERO)?;
         section
@@ -74,12 +74,7 @@ impl AccessWebhook {
         })
     }
 
-    pub(in crate::auth) async fn authorize(
-        &self,
-        user: &UserInfo,
-        attributes: &Attributes<'_>,
-        dialer: &Dialer,
-    ) -> Decision {
+    pub(crate) async fn authorize(&self, user: &UserInfo, attributes: &Attributes<'_>, dialer: &Dialer) -> Decision {
         self.call(spec(user, attributes), dialer).await.unwrap_or_else(|error| Decision {
             allowed: false,
             // Flooding the server must not be a way around the webhook.

@@ -16,13 +16,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use coracle_webhook::kubeconfig::Kubeconfig;
+use coracle_webhook::{Client, Dialer};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tokio::sync::Semaphore;
-
-use crate::webhook::kubeconfig::Kubeconfig;
-use crate::webhook::{Client, Dialer};
 
 /// The versions of both reviews.
 pub const VERSIONS: [&str; 2] = ["v1", "v1beta1"];

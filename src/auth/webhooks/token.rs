@@ -3,12 +3,12 @@
 use std::path::Path;
 use std::time::Duration;
 
+use coracle_webhook::Dialer;
 use serde_json::{Value, json};
 
 use super::Reviewer;
-use crate::auth::UserInfo;
-use crate::auth::authn::AcceptedToken;
-use crate::webhook::Dialer;
+use crate::UserInfo;
+use crate::authn::AcceptedToken;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -29,7 +29,7 @@ impl TokenWebhook {
     }
 
     /// The user of a token for one of the `wanted` audiences. A response without audiences stands for those of the `api`.
-    pub(in crate::auth) async fn authenticate(
+    pub(crate) async fn authenticate(
         &self,
         token: &str,
         wanted: &[String],

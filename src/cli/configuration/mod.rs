@@ -18,7 +18,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{anyhow, bail};
 use clap::{CommandFactory, FromArgMatches};
-use coracle_agent::findings::{Finding, Findings};
+use coracle_apimachinery::error_chain::explain;
+use coracle_common::findings::{Finding, Findings};
 
 use self::sources::{Environment, find_flag};
 use self::translate::{Fault, Translation};
@@ -26,7 +27,7 @@ use self::value::{Layer, Origin, Value};
 use super::args::{CONFIG, Cli, Command, DATA_DIR};
 use super::k3s::{Class, keys};
 use super::node::NodeArgs;
-use super::{agent, explain, node_identity, settings};
+use super::{agent, node_identity, settings};
 
 /// Flags that a machine can do without. A bad value stops a first start; on a member of a cluster it is a finding, so that a
 /// configuration that once started the machine always does.
@@ -89,8 +90,8 @@ pub struct Note {
 
 /// The settings to start with.
 pub enum Checked {
-    Server(Box<crate::server::Settings>),
-    Agent(Box<crate::node::Settings>),
+    Server(Box<coracle_server::Settings>),
+    Agent(Box<coracle_node::Settings>),
 }
 
 /// All sources, merged and translated.
@@ -196,9 +197,9 @@ impl Configuration {
                 _ => bail!("`coracle {}` has no settings", self.role.name()),
             };
             match checked {
-                Err(error) if self.is_member && self.drop_dispensable(&explain(&error)) => {}
+                Err(error) if self.is_member && self.drop_dispensable(&explain(error.as_ref())) => {}
                 Ok(Checked::Server(settings)) if !self.is_member && settings.restore_path.is_none() => {
-                    crate::server::open::join_secrets(&settings).map_err(|error| self.locate(&error))?;
+                    coracle_server::open::join_secrets(&settings).map_err(|error| self.locate(&error))?;
                     return Ok(Checked::Server(settings));
                 }
                 checked => return checked.map_err(|error| self.locate(&error)),
@@ -240,7 +241,7 @@ impl Configuration {
 
     /// Rewrites an error that names flags, so that it names the file and line or the variable that set them.
     pub fn locate(&self, error: &anyhow::Error) -> anyhow::Error {
-        anyhow!(explain(error).lines().map(|line| self.locate_line(line)).collect::<Vec<_>>().join("\n"))
+        anyhow!(explain(error.as_ref()).lines().map(|line| self.locate_line(line)).collect::<Vec<_>>().join("\n"))
     }
 
     /// Logs the moot settings, and records the others without effect as findings.
@@ -308,7 +309,7 @@ fn usage(role: Role, argument: &str) -> anyhow::Error {
 }
 
 fn is_member(data_dir: &Path) -> bool {
-    let server = [crate::server::settings::db(data_dir).join("wal"), crate::auth::pki::record::cache_path(data_dir)];
+    let server = [coracle_server::settings::db(data_dir).join("wal"), coracle_auth::pki::record::cache_path(data_dir)];
     server.iter().any(|path| path.exists()) || data_dir.join(super::certificate::AGENT_CERTIFICATE).exists()
 }
 

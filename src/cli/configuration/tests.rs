@@ -1,7 +1,8 @@
 use std::time::Duration;
 
+use coracle_server::Settings;
+
 use super::*;
-use crate::server::Settings;
 
 /// A folder with a configuration file and a data folder.
 struct Machine(tempfile::TempDir);

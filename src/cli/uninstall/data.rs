@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use coracle_agent::volume::mounts;
+use coracle_host::mounts;
 
 use super::remove;
 
@@ -23,7 +23,7 @@ const MOVABLE: [&str; 7] =
 /// Whether an instance has run in the folder, or it holds only what was prepared for one. A mistyped path must delete nothing.
 pub(super) fn holds_instance(data_dir: &Path) -> bool {
     let is_own = |entry: std::fs::DirEntry| OWN_ENTRIES.iter().any(|name| entry.file_name() == *name);
-    let has_run = crate::lock::pid_file(data_dir).exists();
+    let has_run = coracle_node::lock::pid_file(data_dir).exists();
     has_run
         || (!data_dir.join("storage").exists()
             && std::fs::read_dir(data_dir).into_iter().flatten().flatten().all(is_own))

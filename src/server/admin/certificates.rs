@@ -4,13 +4,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use coracle_apimachinery::error_chain::explain;
+use coracle_auth::pki::{PkiError, authority, files};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 use serde::{Deserialize, Serialize};
 
 use super::Admin;
-use crate::auth::pki::{PkiError, authority, files};
-use crate::server::admin_kubeconfig;
+use crate::admin_kubeconfig;
 
 /// Less than this left is worth a warning; everything of ours is renewed long before.
 const EXPIRY_WARNING: Duration = Duration::from_secs(30 * 24 * 60 * 60);
@@ -118,7 +119,7 @@ pub async fn keep(admin: Admin) {
         // Files: a disk that hangs must not hold up a worker.
         let renewed = tokio::task::spawn_blocking(move || renew_due(&admin, SystemTime::now())).await;
         if let Ok(Err(error)) = renewed {
-            tracing::error!(error = crate::server::explain(&error), "renewing certificates; trying on");
+            tracing::error!(error = explain(&error), "renewing certificates; trying on");
         }
     }
 }

@@ -2,11 +2,11 @@
 
 use std::path::Path;
 
-use coracle_agent::runtime::cri::FilesystemUsage;
-use coracle_agent::runtime::stats::measure;
+use coracle_runtime::cri::FilesystemUsage;
+use coracle_runtime::stats::measure;
 use serde::{Deserialize, Serialize};
 
-use crate::server::settings::Settings;
+use crate::settings::Settings;
 
 /// One consumer of disk space.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use coracle_apimachinery::time::epoch;
+use coracle_storage::objects::{ObjectError, Objects, decode, prefix};
 use serde_json::Value;
 
 use super::status::{Problem, problem};
-use crate::storage::objects::{ObjectError, Objects, decode, prefix};
 
 /// Seconds after which a Service should have pods, and after which these should be ready.
 const CREATED: i64 = 10;
@@ -130,7 +130,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::storage::objects::testing::World;
+    use coracle_storage::objects::testing::World;
 
     #[test]
     fn only_services_that_should_have_ready_endpoints_are_reported() {

@@ -1,11 +1,11 @@
 //! The part of `coracle status` about objects that depend on an add-on which is missing, as its removal leaves them.
 
 use coracle_apimachinery::conditions::find_json;
+use coracle_storage::objects::{ObjectError, Objects, decode, prefix};
 use serde_json::Value;
 
 use super::status::{Problem, problem};
 use super::workloads::{since, text};
-use crate::storage::objects::{ObjectError, Objects, decode, prefix};
 
 /// Seconds that an installation may take to create and start all its parts.
 const SETTLED: i64 = 60;
@@ -109,7 +109,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::storage::objects::testing::World;
+    use coracle_storage::objects::testing::World;
 
     #[test]
     fn objects_without_their_add_on_are_reported_once_they_have_settled() {

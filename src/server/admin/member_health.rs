@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use super::members::{self, MemberView};
 use super::status::{Problem, problem};
-use crate::server::cluster::{self, Cluster};
-use crate::server::peering;
+use crate::cluster::Cluster;
+use crate::peering;
 
 /// Clocks that are further apart are worth a warning, in seconds.
 const SKEW: i64 = 5;
@@ -50,7 +50,7 @@ pub(super) async fn collect(cluster: &Cluster) -> Vec<MemberHealth> {
 
 /// The role of this server.
 pub(super) fn role(cluster: &Cluster, members: &[MemberHealth]) -> &'static str {
-    let own_id = cluster::to_text(cluster.node.id());
+    let own_id = coracle_raft::id_text::to_text(cluster.node.id());
     let standing = *cluster.node.standing().borrow();
     match (standing, members.iter().find(|m| m.member.id == own_id)) {
         (MembershipStatus::Removed, _) => REMOVED,
@@ -82,7 +82,7 @@ pub(super) async fn require_majority(cluster: &Cluster) -> Result<(), Status> {
 async fn probe(cluster: &Cluster, member: MemberView) -> MemberHealth {
     let address = member.address.trim_start_matches("https://").to_owned();
     let request = Request::get("/readyz").header("host", "kubernetes").body(Full::new(Bytes::new()));
-    let (Some(id), Ok(request)) = (cluster::from_text(&member.id), request) else {
+    let (Some(id), Ok(request)) = (coracle_raft::id_text::from_text(&member.id), request) else {
         return MemberHealth { member, health: "unknown".to_owned(), clock_ahead: None, version: None };
     };
     let begin = SystemTime::now();

@@ -1,10 +1,11 @@
 //! Who is in the cluster.
 
+use coracle_apimachinery::status::Status;
+use coracle_raft::id_text::{from_text, to_text};
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
 
-use crate::server::cluster::{Cluster, from_text, to_text};
-use coracle_apimachinery::status::Status;
+use crate::cluster::Cluster;
 
 /// A server; the first five fields are promised to scripts, in this order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -27,6 +27,13 @@ mod workloads;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use coracle_apimachinery::body::Body;
+use coracle_apimachinery::error_chain::explain;
+use coracle_apimachinery::status::Status;
+use coracle_apiserver::ApiServer;
+use coracle_apiserver::nodes::links::NodeLinks;
+use coracle_apiserver::routing::call::respond;
+use coracle_auth::pki::{ServerLeaf, record};
 use futures::future::FutureExt;
 use http::{Method, Request, Response, StatusCode};
 use serde::de::DeserializeOwned;
@@ -35,12 +42,6 @@ use tokio::sync::watch;
 
 use super::cluster::Cluster;
 use super::{RestartAction, Settings, encryption, revocation, rotation, snapshots};
-use crate::apiserver::ApiServer;
-use crate::apiserver::call::respond;
-use crate::apiserver::links::NodeLinks;
-use crate::auth::pki::{ServerLeaf, record};
-use coracle_apimachinery::body::Body;
-use coracle_apimachinery::status::Status;
 
 /// What all paths begin with.
 pub const PREFIX: &str = "/coracle/v1/";
@@ -134,7 +135,7 @@ impl Admin {
     async fn rotate_tokens(&self) -> Result<Response<Body>, Status> {
         let keyring = &self.cluster.keyring;
         let rotated = record::rotate_secrets(&self.cluster.node, &keyring.cluster_key).await;
-        rotated.map_err(|error| Status::unavailable(super::explain(&error)))?;
+        rotated.map_err(|error| Status::unavailable(explain(&error)))?;
         // The others follow the record; whoever asked finds the files here changed already.
         keyring.take_over().map_err(Status::internal)?;
         tracing::info!("the join tokens have new secrets");
@@ -162,7 +163,7 @@ impl Admin {
                 let checked =
                     tokio::task::spawn_blocking(move || encryption::check_snapshot(&data_dir, &key, &checked)).await;
                 let checked = checked.map_err(Status::internal)?;
-                checked.map_err(|error| Status::bad_request(super::explain(error.as_ref())))?;
+                checked.map_err(|error| Status::bad_request(explain(error.as_ref())))?;
                 tracing::warn!(file = %file.display(), "restarting with the state of a snapshot");
                 self.restart.send_replace(Some(RestartAction::Restore(file)));
                 json(&serde_json::json!({}))

@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use coracle_agent::net::diagnosis::{self, Failure, Firewalls, Target};
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::conditions::find_json;
+use coracle_network::diagnosis::{self, Failure, Firewalls, Target};
+use coracle_storage::objects::Objects;
 use http::{Request, StatusCode};
 use http_body_util::{BodyExt, Limited};
 use rand::seq::SliceRandom;
@@ -14,7 +15,6 @@ use serde_json::Value;
 use super::Admin;
 use super::member_health::MemberHealth;
 use super::status::{Problem, problem};
-use crate::storage::objects::Objects;
 
 /// Nodes that send probes: this server's own and a random sample of the others.
 const NODES_MAX: usize = 8;

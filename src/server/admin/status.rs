@@ -3,7 +3,11 @@
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
-use coracle_agent::findings::Finding;
+use coracle_auth::pki::clock;
+use coracle_auth::pki::rotation::Progress;
+use coracle_common::findings::Finding;
+use coracle_storage::objects::Objects;
+use coracle_system_controllers::manifests;
 use serde::{Deserialize, Serialize};
 
 use super::Admin;
@@ -11,11 +15,8 @@ use super::certificates::{self, CertificateView};
 use super::disk_usage::{self, DiskUsage};
 use super::member_health::{self, MemberHealth};
 use super::workloads;
-use crate::auth::pki::clock;
-use crate::auth::pki::rotation::Progress;
-use crate::server::rotation::followers::{self, Kind, RotationView};
-use crate::server::{VERSION, cluster, manifests};
-use crate::storage::objects::Objects;
+use crate::VERSION;
+use crate::rotation::followers::{self, Kind, RotationView};
 
 /// Less than this free is worth a warning.
 const LITTLE_SPACE: u64 = 1 << 30;
@@ -101,7 +102,7 @@ pub async fn collect(admin: &Admin) -> StatusView {
     });
     let settings = admin.settings.clone();
     let disk_usage = tokio::task::spawn_blocking(move || disk_usage::measure_all(&settings)).await.unwrap_or_default();
-    let own_id = cluster::to_text(cluster.node.id());
+    let own_id = coracle_raft::id_text::to_text(cluster.node.id());
     let role = member_health::role(cluster, &members);
     let born = cluster.keyring.keys.current().server_ca.not_before();
     let clock_problem = clock::problem(SystemTime::now(), clock::earliest(Some(born)));
@@ -112,7 +113,7 @@ pub async fn collect(admin: &Admin) -> StatusView {
     let findings = &admin.settings.node.findings;
     findings.set("node-ip", cluster.address.machine.problem().map(|(what, remedy)| Finding::new(what, remedy)));
     problems.extend(findings.list().into_iter().map(Problem::from));
-    let in_vain = crate::server::cluster_settings::without_effect(&admin.settings);
+    let in_vain = crate::cluster_settings::without_effect(&admin.settings);
     problems.extend(in_vain.into_iter().map(|(what, remedy)| problem(what, remedy)));
     let (objects, now) = (Objects::new(cluster.node.store().clone()), jiff::Timestamp::now());
     if role == "follower" {
@@ -219,7 +220,7 @@ mod tests {
         let follower = |name: &str, progress| followers::Follower { kind: Kind::Node, name: name.into(), progress };
         let view = |hours| RotationView {
             generation: 1,
-            phase: Some(crate::auth::pki::rotation::Phase::Issue),
+            phase: Some(coracle_auth::pki::rotation::Phase::Issue),
             started: Some(now),
             ends: Some(now + jiff::SignedDuration::from_hours(hours)),
             early: false,

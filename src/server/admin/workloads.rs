@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coracle_agent::findings;
 use coracle_apimachinery::conditions::{find_json, is_true_json};
 use coracle_apimachinery::time::epoch;
+use coracle_common::findings;
+use coracle_storage::objects::{ObjectError, Objects, decode, prefix};
 use serde_json::Value;
 
 use super::status::{Problem, problem};
-use crate::storage::objects::{ObjectError, Objects, decode, prefix};
 
 /// Seconds that an object may take before its state is a problem.
 const SETTLED: i64 = 10;
@@ -276,7 +276,7 @@ fn of_load_balancer(service: &Value, facts: &Facts) -> Option<Finding> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::objects::testing::World;
+    use coracle_storage::objects::testing::World;
     use serde_json::json;
 
     const NOW: &str = "2026-01-01T01:00:00Z";

@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use coracle_storage::objects::{Meta, Objects, prefix};
 use coracle_store::{RangeRequest, prefix_end};
 use ipnet::IpNet;
 use serde::Deserialize;
 
 use super::named::{Named, Setting, joined};
 use super::values::{conflicts, families};
-use crate::server::join::agreement::Agreement;
-use crate::storage::objects::{Meta, Objects, prefix};
+use crate::join::agreement::Agreement;
 
 /// The objects that depend on the settings.
 #[derive(Debug, Default)]
@@ -172,7 +172,7 @@ pub fn join_refusals(cluster: &Agreement, joiner: &Agreement, named: Option<&[St
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::objects::testing::World;
+    use coracle_storage::objects::testing::World;
     use serde_json::json;
 
     fn ranges(text: &str) -> Vec<IpNet> {

@@ -21,6 +21,8 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use bytes::Bytes;
+use coracle_auth::pki::{PkiError, files};
+use coracle_storage::objects::Objects;
 use coracle_store::{Compare, Op, Store, Txn, WatchRequest, prefix_end};
 use serde::{Deserialize, Serialize};
 
@@ -29,8 +31,6 @@ use self::named::{Named, Setting};
 use super::cluster::Cluster;
 use super::join::agreement::Agreement;
 use super::{Settings, settings};
-use crate::auth::pki::{PkiError, files};
-use crate::storage::objects::Objects;
 
 const RECORD: &str = "/coracle/settings";
 /// How much of a pod's resolv.conf is read, in bytes; the pod can write to it.
@@ -80,7 +80,7 @@ pub fn keep_received(data_dir: &Path, cluster: Agreement) -> Result<(), PkiError
 pub fn initial(data_dir: &Path, named: &Named) -> Agreement {
     let mut base = Agreement::default();
     if settings::db(data_dir).join("wal").exists()
-        && let Some((pods, services)) = coracle_agent::net::teardown::last_ranges(&data_dir.join("agent"))
+        && let Some((pods, services)) = coracle_network::teardown::last_ranges(&data_dir.join("agent"))
     {
         (base.cluster_cidr, base.service_cidr) = (pods, services);
     }

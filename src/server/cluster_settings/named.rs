@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::values::default_dns;
-use crate::server::join::agreement::Agreement;
+use crate::join::agreement::Agreement;
 
 /// One cluster-wide setting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -7,7 +7,7 @@ use coracle_apimachinery::load_balancer::AddressPool;
 use ipnet::IpNet;
 
 use super::named::joined;
-use crate::server::join::agreement::Agreement;
+use crate::join::agreement::Agreement;
 
 /// The cluster DNS has this address of each Service range by default.
 const DNS_OFFSET: u8 = 10;

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use coracle_auth::pki::record::{self, KEYS_RECORD};
+use coracle_auth::pki::{ClusterKey, DataKeys, PkiError};
+use coracle_storage::backend::{Log, LogError, StoreHandle};
 use coracle_store::{Command, Compare, KeyValue, Op, Response, Store, Txn};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
 use super::SECRETS;
-use crate::auth::pki::record::{self, KEYS_RECORD};
-use crate::auth::pki::{ClusterKey, DataKeys, PkiError};
-use crate::storage::backend::{Log, LogError, StoreHandle};
 
 /// Attempts at a write while the record of the keys keeps changing.
 const ATTEMPTS: usize = 5;
@@ -104,8 +104,8 @@ impl Log for EncryptingLog {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::auth::pki::{ClusterKeys, data_keys};
-    use crate::storage::backend::memory;
+    use coracle_auth::pki::{ClusterKeys, data_keys};
+    use coracle_storage::backend::memory;
     use coracle_store::{RangeRequest, WatchRequest};
 
     /// A log in which another server's transaction comes first.

@@ -4,11 +4,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_agent::findings::{Finding, Findings};
 use coracle_apimachinery::client::Backoff;
-
-use crate::auth::pki::kms::{Envelope, current_key_id};
-use crate::auth::pki::{CLUSTER_KEY, ClusterKey, PkiError};
+use coracle_apimachinery::error_chain::explain;
+use coracle_auth::pki::kms::{Envelope, current_key_id};
+use coracle_auth::pki::{CLUSTER_KEY, ClusterKey, PkiError};
+use coracle_common::findings::{Finding, Findings};
 
 /// How often the plug-in is asked for its key, as upstream does.
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
@@ -80,6 +80,6 @@ pub async fn follow(key: Arc<ClusterKey>, findings: Findings) {
         let key = key.clone();
         let Ok(result) = tokio::task::spawn_blocking(move || rewrap(&key, &wrapped.socket)).await else { continue };
         let remedy = "repair the KMS plug-in before this server restarts: it cannot start without it";
-        findings.set("kms", result.err().map(|error| Finding::new(crate::server::explain(&error), remedy)));
+        findings.set("kms", result.err().map(|error| Finding::new(explain(&error), remedy)));
     }
 }

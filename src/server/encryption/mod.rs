@@ -17,20 +17,21 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_agent::findings::{Finding, Findings};
 use coracle_apimachinery::client::Backoff;
+use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::status::Status;
+use coracle_auth::pki::data_keys::key_of;
+use coracle_auth::pki::{ClusterKey, ClusterKeys, LiveKeys, record};
+use coracle_common::findings::{Finding, Findings};
 use coracle_controller_runtime::Term;
+use coracle_storage::backend::StoreHandle;
 use coracle_store::{Compare, Op, RangeRequest, Store, Txn, key_after, prefix_end};
 use futures::StreamExt;
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
 
 use super::cluster::Cluster;
-use super::{explain, peering};
-use crate::auth::pki::data_keys::key_of;
-use crate::auth::pki::{ClusterKey, ClusterKeys, LiveKeys, record};
-use crate::storage::backend::StoreHandle;
+use super::peering;
 
 /// The prefix of the store keys whose values are encrypted.
 const SECRETS: &[u8] = b"/registry/core/secrets/";

@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
-use coracle_agent::join::protocol::ranges;
-use coracle_agent::net::OverlayBackend;
+use coracle_common::join::protocol::ranges;
+use coracle_common::overlay::OverlayBackend;
 use coracle_controllers::NodeMaskSizes;
 use ipnet::{IpNet, Ipv4Net};
 use serde::{Deserialize, Serialize};
 
-use crate::server::Settings;
-use crate::server::cluster_settings::values::port_range;
+use crate::Settings;
+use crate::cluster_settings::values::port_range;
 
 /// The components that `--disable` turns off for the whole cluster; the others are turned off per machine.
 pub const CLUSTER_COMPONENTS: [&str; 3] = [COREDNS, LOCAL_STORAGE, SERVICELB];

@@ -5,20 +5,21 @@ use std::path::Path;
 use std::time::Duration;
 
 use base64::{Engine, engine::general_purpose::STANDARD};
-use coracle_agent::join::pinned::ConnectError;
-use coracle_agent::join::protocol::SERVER_PATH;
-use coracle_agent::join::request::{RequestError, post};
-use coracle_agent::join::token::SERVER_USER;
-use coracle_agent::join::{BadToken, JoinToken, Login};
-use coracle_agent::servers::resolve::Resolver;
 use coracle_apimachinery::client::Backoff;
+use coracle_apimachinery::error_chain::explain;
+use coracle_auth::pki::{CLUSTER_KEY, ClusterKey, PkiError, record};
+use coracle_common::dns::resolve::Resolver;
+use coracle_common::join::pinned::ConnectError;
+use coracle_common::join::protocol::SERVER_PATH;
+use coracle_common::join::request::{RequestError, post};
+use coracle_common::join::token::SERVER_USER;
+use coracle_common::join::{BadToken, JoinToken, Login};
 use http::StatusCode;
 use tokio::sync::watch;
 
 use super::protocol::{ServerRequest, ServerResponse};
-use crate::auth::pki::{CLUSTER_KEY, ClusterKey, PkiError, record};
-use crate::server::cluster::remembered;
-use crate::server::{cluster_settings, explain};
+use crate::cluster::remembered;
+use crate::cluster_settings;
 
 /// Delays between attempts while no server answers.
 const RETRY: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(15));
@@ -192,9 +193,9 @@ fn keep(server: &str, answer: ServerResponse, data_dir: &Path) -> Result<(), Joi
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::auth::pki::ClusterKeys;
-    use crate::server::cluster::Member;
-    use crate::server::join::agreement::Agreement;
+    use crate::cluster::Member;
+    use crate::join::agreement::Agreement;
+    use coracle_auth::pki::ClusterKeys;
     use std::time::SystemTime;
 
     #[test]

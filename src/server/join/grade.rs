@@ -1,13 +1,12 @@
 //! The token of a join request. What is wrong with it is said only to those who know its secret; to all others every token is
 //! simply not good.
 
-use coracle_agent::join::Login;
-use coracle_agent::join::token::{AGENT_USER, SERVER_USER};
-use http::{HeaderMap, StatusCode, header};
-
-use crate::auth::bootstrap_token::{BootstrapTokens, Verdict, same};
-use crate::auth::pki::ClusterKeys;
 use coracle_apimachinery::status::Status;
+use coracle_auth::bootstrap_token::{BootstrapTokens, Verdict, same};
+use coracle_auth::pki::ClusterKeys;
+use coracle_common::join::Login;
+use coracle_common::join::token::{AGENT_USER, SERVER_USER};
+use http::{HeaderMap, StatusCode, header};
 
 /// Whom a token lets in.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -91,8 +90,8 @@ impl TokenRole {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::objects::testing::World;
     use base64::{Engine, engine::general_purpose::STANDARD};
+    use coracle_storage::objects::testing::World;
     use serde_json::json;
     use std::time::SystemTime;
 

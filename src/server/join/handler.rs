@@ -6,10 +6,22 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
-use coracle_agent::join::exchange::SessionBinding;
-use coracle_agent::join::protocol::{
+use coracle_apimachinery::body::Body;
+use coracle_apimachinery::names;
+use coracle_apimachinery::status::Status;
+use coracle_apiserver::routing::call::respond;
+use coracle_apiserver::transport::protocols::{self, UnauthenticatedHandler};
+use coracle_auth::PeerCertificate;
+use coracle_auth::bootstrap_token::BootstrapTokens;
+use coracle_auth::certificates::{self, CertificateRequest, KUBELET_CLIENT};
+use coracle_auth::jwt;
+use coracle_auth::node_claims::Proof;
+use coracle_auth::pki::{ClusterKeys, sign};
+use coracle_common::join::exchange::SessionBinding;
+use coracle_common::join::protocol::{
     AGENT_PATH, AgentRequest, AgentResponse, ClusterSettings, EXCHANGE_PATH, SERVER_PATH, SETTINGS_PATH,
 };
+use coracle_storage::objects::Objects;
 use futures::future::FutureExt;
 use http::{Method, Request, Response, StatusCode};
 use serde::de::DeserializeOwned;
@@ -19,21 +31,9 @@ use super::grade::{TokenRole, login, refused};
 use super::limiter::Limiter;
 use super::protocol::{ServerRequest, ServerResponse};
 use super::short_token;
-use crate::apiserver::call::respond;
-use crate::apiserver::protocols::{self, UnauthenticatedHandler};
-use crate::auth::PeerCertificate;
-use crate::auth::bootstrap_token::BootstrapTokens;
-use crate::auth::certificates::{self, CertificateRequest, KUBELET_CLIENT};
-use crate::auth::jwt;
-use crate::auth::node_claims::Proof;
-use crate::auth::pki::{ClusterKeys, sign};
-use crate::server::cluster::Cluster;
-use crate::server::cluster_settings::{self, change};
-use crate::server::revocation;
-use crate::storage::objects::Objects;
-use coracle_apimachinery::body::Body;
-use coracle_apimachinery::names;
-use coracle_apimachinery::status::Status;
+use crate::cluster::Cluster;
+use crate::cluster_settings::{self, change};
+use crate::revocation;
 
 /// The largest request, in bytes.
 const MAX_REQUEST: usize = 64 * 1024;
@@ -54,7 +54,7 @@ struct JoinHandler {
     turns: Semaphore,
 }
 
-/// The handler of [`coracle_agent::join::protocol::PREFIX`].
+/// The handler of [`coracle_common::join::protocol::PREFIX`].
 pub fn handler(cluster: Cluster) -> UnauthenticatedHandler {
     let bootstrap = BootstrapTokens::new(Objects::new(cluster.node.store().clone()));
     let turns = Semaphore::new(AT_ONCE);

@@ -1,9 +1,9 @@
-//! What a joining server sends, and what it gets. Agents and paths: [`coracle_agent::join::protocol`].
+//! What a joining server sends, and what it gets. Agents and paths: [`coracle_common::join::protocol`].
 
 use serde::{Deserialize, Serialize};
 
 use super::agreement::Agreement;
-use crate::server::cluster::Member;
+use crate::cluster::Member;
 
 /// What a server sends.
 #[derive(Debug, Serialize, Deserialize)]

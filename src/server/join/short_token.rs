@@ -1,12 +1,11 @@
-//! The server's side of joining with a short token; the protocol is in [`coracle_agent::join::exchange`].
+//! The server's side of joining with a short token; the protocol is in [`coracle_common::join::exchange`].
 
-use coracle_agent::join::exchange::{self, ExchangeRequest, ExchangeResponse, SessionBinding};
-use coracle_agent::join::token::{AGENT_USER, SERVER_USER};
-use coracle_agent::join::{CaHash, Login};
 use coracle_apimachinery::status::Status;
-
-use crate::auth::bootstrap_token::BootstrapTokens;
-use crate::auth::pki::ClusterKeys;
+use coracle_auth::bootstrap_token::BootstrapTokens;
+use coracle_auth::pki::ClusterKeys;
+use coracle_common::join::exchange::{self, ExchangeRequest, ExchangeResponse, SessionBinding};
+use coracle_common::join::token::{AGENT_USER, SERVER_USER};
+use coracle_common::join::{CaHash, Login};
 
 /// Proves the hash of the CA to a machine that holds one of the cluster's secrets.
 ///

@@ -3,13 +3,14 @@
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use coracle_agent::findings::Finding;
+use coracle_apimachinery::error_chain::explain;
+use coracle_auth::pki::{PkiError, record};
+use coracle_common::findings::Finding;
 use coracle_store::{WatchRequest, prefix_end};
 use tokio_util::sync::CancellationToken;
 
 use super::super::admin::{Admin, certificates};
-use super::super::{explain, peering};
-use crate::auth::pki::{PkiError, record};
+use super::super::peering;
 
 /// Pause before a watch that ended begins anew, and before the others are asked again for a key.
 const RETRY_DELAY: Duration = Duration::from_millis(500);

@@ -3,21 +3,21 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_apiserver::nodes::links::NodeLinks;
+use coracle_auth::node_claims;
+use coracle_auth::pki::rotation::{Phase, Progress};
+use coracle_auth::pki::{ClusterKeys, PkiError, record};
+use coracle_storage::objects::{Metadata, Objects};
 use futures::StreamExt;
 use http::Request;
 use http_body_util::{BodyExt, Full, Limited};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use crate::apiserver::links::NodeLinks;
-use crate::auth::node_claims;
-use crate::auth::pki::rotation::{Phase, Progress};
-use crate::auth::pki::{ClusterKeys, PkiError, record};
-use crate::server::admin::Admin;
-use crate::server::cluster::Cluster;
-use crate::server::keys::KeyState;
-use crate::server::peering;
-use crate::storage::objects::{Metadata, Objects};
+use crate::admin::Admin;
+use crate::cluster::Cluster;
+use crate::keys::KeyState;
+use crate::peering;
 
 /// How long a node may take to answer.
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);

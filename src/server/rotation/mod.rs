@@ -1,5 +1,5 @@
 //! The cluster's keys are replaced while it serves: the leader moves the rotation on, every server follows the record, and takes its
-//! node along. What the phases are and why each is safe says [`crate::auth::pki::rotation`].
+//! node along. What the phases are and why each is safe says [`coracle_auth::pki::rotation`].
 //!
 //! # Layout
 //!
@@ -22,6 +22,10 @@ pub mod followers;
 use std::time::{Duration, SystemTime};
 
 use coracle_apimachinery::client::Backoff;
+use coracle_apimachinery::error_chain::explain;
+use coracle_apimachinery::status::Status;
+use coracle_auth::pki::rotation::{Action, Observed, Phase, Progress, Rotation, step};
+use coracle_auth::pki::{ClusterKeys, PkiError, record};
 use http::StatusCode;
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -29,10 +33,6 @@ use tokio_util::sync::CancellationToken;
 
 use self::followers::{Follower, Kind};
 use super::admin::Admin;
-use super::explain;
-use crate::auth::pki::rotation::{Action, Observed, Phase, Progress, Rotation, step};
-use crate::auth::pki::{ClusterKeys, PkiError, record};
-use coracle_apimachinery::status::Status;
 
 /// How often the leader checks who has followed: often while much happens, seldom while the old authorities live out their time.
 const POLL: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(60));

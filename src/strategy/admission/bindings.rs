@@ -2,9 +2,9 @@
 
 use super::rules::match_resources;
 use super::texts;
-use crate::strategy::field::Field;
-use crate::strategy::selector::label_selector;
-use crate::strategy::value::text;
+use crate::field::Field;
+use crate::selector::label_selector;
+use crate::value::text;
 use coracle_apimachinery::field::{ErrorList, FieldError};
 use coracle_apimachinery::names;
 use serde_json::Value;

@@ -12,7 +12,7 @@ pub mod rules;
 pub mod webhooks;
 
 use super::{Context, Strategy};
-use crate::admission::policy::typecheck;
+use coracle_admission::policy::typecheck;
 use serde_json::{Value, json};
 
 const COMMON: Strategy = Strategy { generation: true, unconditional_update: false, ..Strategy::DEFAULT };

@@ -3,9 +3,9 @@
 
 use super::rules::{choice, match_resources};
 use super::webhooks::{compiles, conditions};
-use crate::admission::policy::definition::Policy;
-use crate::strategy::field::Field;
-use crate::strategy::value::{list, text};
+use crate::field::Field;
+use crate::value::{list, text};
+use coracle_admission::policy::definition::Policy;
 use coracle_apimachinery::field::{ErrorList, FieldError};
 use coracle_apimachinery::names;
 use coracle_cel::types::Type;

@@ -1,9 +1,9 @@
 //! Which requests a webhook or policy names.
 
 use super::texts;
-use crate::strategy::field::Field;
-use crate::strategy::selector::label_selector;
-use crate::strategy::value::list;
+use crate::field::Field;
+use crate::selector::label_selector;
+use crate::value::list;
 use coracle_apimachinery::field::{ErrorList, FieldError};
 use coracle_apimachinery::names;
 use serde_json::Value;

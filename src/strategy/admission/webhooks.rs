@@ -2,10 +2,10 @@
 
 use super::rules::rule;
 use super::texts;
-use crate::admission::expressions::{Declared, scope};
-use crate::strategy::field::Field;
-use crate::strategy::selector::label_selector;
-use crate::strategy::value::{int, list, text};
+use crate::field::Field;
+use crate::selector::label_selector;
+use crate::value::{int, list, text};
+use coracle_admission::expressions::{Declared, scope};
 use coracle_apimachinery::field::{ErrorList, FieldError};
 use coracle_apimachinery::names;
 use coracle_cel::Program;

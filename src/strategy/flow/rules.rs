@@ -1,7 +1,7 @@
 //! Which flow a request belongs to: the specs of FlowSchemas and PriorityLevelConfigurations in the form that decisions use.
 
-use crate::auth::{Attributes, UserInfo};
-use crate::strategy::value::{int, list, text, truth};
+use crate::value::{int, list, text, truth};
+use coracle_auth::{Attributes, UserInfo};
 use serde_json::Value;
 
 /// Upstream's default of `matchingPrecedence`.

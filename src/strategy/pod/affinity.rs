@@ -7,9 +7,9 @@ use coracle_apimachinery::json::CONTAINERS_MAX;
 use coracle_apimachinery::names;
 use serde_json::{Value, json};
 
-use crate::strategy::field::Field;
-use crate::strategy::selector::{label_selector, node_selector, node_selector_term};
-use crate::strategy::value::{each_mut, list};
+use crate::field::Field;
+use crate::selector::{label_selector, node_selector, node_selector_term};
+use crate::value::{each_mut, list};
 
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";

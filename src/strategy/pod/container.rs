@@ -7,8 +7,8 @@ use coracle_apimachinery::names;
 use serde_json::Value;
 
 use super::{env, mounts, probe, security};
-use crate::strategy::field::Field;
-use crate::strategy::resources;
+use crate::field::Field;
+use crate::resources;
 
 const RESTART_POLICIES: [&str; 3] = ["Always", "Never", "OnFailure"];
 const RULES_MAX: usize = 20;

@@ -3,8 +3,8 @@
 use coracle_apimachinery::field::{ErrorList, FieldError};
 use coracle_apimachinery::names;
 
-use crate::strategy::field::Field;
-use crate::strategy::volume::source::no_backsteps;
+use crate::field::Field;
+use crate::volume::source::no_backsteps;
 
 /// Field paths that a variable may take from the pod.
 const VARIABLE_FIELDS: [&str; 9] = [

@@ -20,7 +20,7 @@ mod env;
 mod mounts;
 mod os;
 mod probe;
-pub(super) mod profiles;
+pub(crate) mod profiles;
 mod security;
 mod spec;
 mod update;
@@ -42,7 +42,7 @@ const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 /// Where a spec has containers.
 const CONTAINERS: [&str; 3] = ["initContainers[]", "containers[]", "ephemeralContainers[]"];
 /// Where a spec has terms of affinity to other pods.
-pub(super) const POD_TERMS: [&str; 4] = [
+pub(crate) const POD_TERMS: [&str; 4] = [
     "affinity.podAffinity.requiredDuringSchedulingIgnoredDuringExecution[]",
     "affinity.podAffinity.preferredDuringSchedulingIgnoredDuringExecution[].podAffinityTerm",
     "affinity.podAntiAffinity.requiredDuringSchedulingIgnoredDuringExecution[]",
@@ -160,7 +160,7 @@ fn pod_annotations(annotations: &Field, spec: &Field, errors: &mut ErrorList) {
 }
 
 /// What is wrong with the labels and annotations of a pod after a Binding has added its own. `old` needs only its metadata.
-pub(crate) fn bound_metadata(new: &Value, old: &Value) -> ErrorList {
+pub fn bound_metadata(new: &Value, old: &Value) -> ErrorList {
     let faults = |pod: &Value| {
         let metadata = Field::new(&pod["metadata"], "metadata");
         let mut errors = labels(&metadata.get("labels"));
@@ -194,6 +194,6 @@ pub(crate) fn template(template: &Field) -> ErrorList {
 }
 
 /// Visits all containers of a spec.
-pub(super) fn each_container<'v>(spec: &Field<'v, '_>, visit: &mut dyn FnMut(&Field<'v, '_>)) {
+pub(crate) fn each_container<'v>(spec: &Field<'v, '_>, visit: &mut dyn FnMut(&Field<'v, '_>)) {
     CONTAINERS.iter().for_each(|path| spec.each(path, visit));
 }

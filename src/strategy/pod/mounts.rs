@@ -6,8 +6,8 @@ use coracle_apimachinery::field::ErrorList;
 
 use super::container::Surroundings;
 use super::volume::descending_path;
-use crate::strategy::field::Field;
-use crate::strategy::volume::source::no_backsteps;
+use crate::field::Field;
+use crate::volume::source::no_backsteps;
 
 /// `volumeMounts`.
 pub(super) fn mounts(container: &Field, around: &Surroundings, errors: &mut ErrorList) {

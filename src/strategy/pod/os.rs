@@ -4,7 +4,7 @@ use coracle_apimachinery::field::{ErrorList, FieldError};
 use coracle_apimachinery::names;
 
 use super::each_container;
-use crate::strategy::field::Field;
+use crate::field::Field;
 
 const WINDOWS_OPTIONS: &str = "securityContext.windowsOptions";
 /// What only Linux has in a pod's spec or its security context.

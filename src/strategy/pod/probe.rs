@@ -4,7 +4,7 @@ use coracle_apimachinery::field::{ErrorList, FieldError};
 use coracle_apimachinery::names;
 
 use super::container::Surroundings;
-use crate::strategy::field::Field;
+use crate::field::Field;
 
 const COUNTS: [&str; 5] =
     ["initialDelaySeconds", "timeoutSeconds", "periodSeconds", "successThreshold", "failureThreshold"];

@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 
 use super::volume::descending_path;
 use super::{CONTAINERS, each_container};
-use crate::strategy::field::Field;
-use crate::strategy::value::{each_mut, object_mut, text};
+use crate::field::Field;
+use crate::value::{each_mut, object_mut, text};
 
 /// The annotation for the seccomp profile of a whole pod.
 pub const POD_SECCOMP: &str = "seccomp.security.alpha.kubernetes.io/pod";

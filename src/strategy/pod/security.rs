@@ -7,8 +7,8 @@ use coracle_apimachinery::names;
 use serde_json::Value;
 
 use super::volume::descending_path;
-use crate::strategy::field::Field;
-use crate::strategy::internal;
+use crate::field::Field;
+use crate::internal;
 
 const PROFILE_TYPES: [&str; 3] = ["Localhost", "RuntimeDefault", "Unconfined"];
 const PROFILE_MAX: usize = 4095;

@@ -9,11 +9,11 @@ use serde_json::json;
 
 use super::container::Surroundings;
 use super::{affinity, container, os, security, volume};
-use crate::strategy::address::{NO_ADDRESS, parse_ip};
-use crate::strategy::field::Field;
-use crate::strategy::node::tolerations;
-use crate::strategy::resources;
-use crate::strategy::selector::labels;
+use crate::address::{NO_ADDRESS, parse_ip};
+use crate::field::Field;
+use crate::node::tolerations;
+use crate::resources;
+use crate::selector::labels;
 
 const SEARCHES_MAX: usize = 32;
 const SEARCH_LIST_MAX: usize = 2048;

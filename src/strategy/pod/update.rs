@@ -2,19 +2,19 @@
 
 use std::collections::{HashMap, HashSet};
 
-use coracle_agent::kubelet::limits::past_limit;
 use coracle_apimachinery::field::{ErrorList, FieldError};
 use coracle_apimachinery::qos::QosClass;
+use coracle_common::pod::limits::past_limit;
 use serde_json::Value;
 
 use super::profiles::APP_ARMOR;
 use super::{MIRROR, qos_class, whole};
-use crate::strategy::Context;
-use crate::strategy::address::ip_faults;
-use crate::strategy::field::Field;
-use crate::strategy::internal;
-use crate::strategy::node::tolerations;
-use crate::strategy::value::{int, list, object_mut, text};
+use crate::Context;
+use crate::address::ip_faults;
+use crate::field::Field;
+use crate::internal;
+use crate::node::tolerations;
+use crate::value::{int, list, object_mut, text};
 
 const UPDATABLE: &str = "`spec.containers[*].image`,`spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to existing tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)";
 

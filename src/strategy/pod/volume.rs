@@ -7,10 +7,10 @@ use coracle_apimachinery::names;
 use serde_json::Value;
 
 use super::env::{field_reference, resource_reference};
-use crate::strategy::field::Field;
-use crate::strategy::selector::{label_selector, template_metadata};
-use crate::strategy::volume::claim;
-use crate::strategy::volume::source::{self, Kinds, Source, also, needs, no_backsteps};
+use crate::field::Field;
+use crate::selector::{label_selector, template_metadata};
+use crate::volume::claim;
+use crate::volume::source::{self, Kinds, Source, also, needs, no_backsteps};
 
 const MODE: &str = "must be a number between 0 and 0777 (octal), both inclusive";
 /// Field paths that a file may take from the pod.

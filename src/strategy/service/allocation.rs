@@ -7,6 +7,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
+use coracle_apimachinery::field::FieldError;
+use coracle_apimachinery::load_balancer::AddressPool;
+use coracle_apimachinery::status::Status;
+use coracle_storage::backend::StoreHandle;
+use coracle_storage::objects::prefix;
 use coracle_store::{Op, RangeRequest, Txn, prefix_end};
 use futures::future::BoxFuture;
 use ipnet::IpNet;
@@ -15,13 +20,8 @@ use serde_json::{Value, json};
 
 use super::families::family_of;
 use super::{has_cluster_ip, is_headless, wants_node_ports};
-use crate::storage::backend::StoreHandle;
-use crate::storage::objects::prefix;
-use crate::strategy::value::{int, list, text};
-use crate::strategy::{Context, Reservations};
-use coracle_apimachinery::field::FieldError;
-use coracle_apimachinery::load_balancer::AddressPool;
-use coracle_apimachinery::status::Status;
+use crate::value::{int, list, text};
+use crate::{Context, Reservations};
 
 /// Where Service addresses and node ports come from.
 #[derive(Debug, Clone)]
@@ -70,7 +70,7 @@ fn reserved(range: IpNet) -> u128 {
     (size(range) / 16).clamp(16, 256).min(size(range))
 }
 
-/// See [`crate::strategy::Strategy::allocate`].
+/// See [`crate::Strategy::allocate`].
 pub(super) fn allocate<'a>(
     context: &'a Context<'a>,
     new: &'a mut Value,
@@ -299,7 +299,7 @@ impl NodePorts<'_> {
     }
 }
 
-/// See [`crate::strategy::Strategy::reservations`].
+/// See [`crate::Strategy::reservations`].
 pub(super) fn reservations(service: &Value, now: &str) -> Reservations {
     let (namespace, name) = (text(service, "/metadata/namespace"), text(service, "/metadata/name"));
     let addresses = list(service, "/spec/clusterIPs").iter().filter_map(|ip| ip.as_str()?.parse::<IpAddr>().ok());

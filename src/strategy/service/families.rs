@@ -6,12 +6,12 @@
 
 use std::net::IpAddr;
 
+use coracle_apimachinery::field::{ErrorList, FieldError};
 use serde_json::{Map, Value, json};
 
 use super::{has_cluster_ip, is_headless};
-use crate::strategy::address::NO_ADDRESS;
-use crate::strategy::value::{list, text};
-use coracle_apimachinery::field::{ErrorList, FieldError};
+use crate::address::NO_ADDRESS;
+use crate::value::{list, text};
 
 /// `IPv4`.
 pub const V4: &str = "IPv4";

@@ -18,9 +18,9 @@ use super::value::{each_mut, int, list, object_mut, text};
 use super::{Context, NameRule, Strategy, warnings};
 
 /// The annotation that turns topology-aware routing on.
-pub(super) const TOPOLOGY_MODE: &str = "service.kubernetes.io/topology-mode";
+pub(crate) const TOPOLOGY_MODE: &str = "service.kubernetes.io/topology-mode";
 /// Its deprecated name.
-pub(super) const TOPOLOGY_HINTS: &str = "service.kubernetes.io/topology-aware-hints";
+pub(crate) const TOPOLOGY_HINTS: &str = "service.kubernetes.io/topology-aware-hints";
 
 /// Services.
 pub static SERVICE: Strategy = Strategy {

@@ -3,20 +3,20 @@
 use std::collections::HashSet;
 use std::net::IpAddr;
 
-use serde_json::{Value, json};
-
-use super::allocation::ServiceNetwork;
-use super::{TOPOLOGY_HINTS, TOPOLOGY_MODE, families, has_health_check, is_balancer, is_exposed, is_headless};
-use crate::strategy::address::{NO_ADDRESS, NO_RANGE};
-use crate::strategy::field::Field;
-use crate::strategy::network::balancer_status;
-use crate::strategy::selector::labels;
-use crate::strategy::value::list;
-use crate::strategy::{Context, internal};
 use coracle_apimachinery::address::not_endpoint;
 use coracle_apimachinery::field::{ErrorList, FieldError};
 use coracle_apimachinery::load_balancer::SOURCE_RANGES_ANNOTATION;
 use coracle_apimachinery::names::{self, port_name};
+use serde_json::{Value, json};
+
+use super::allocation::ServiceNetwork;
+use super::{TOPOLOGY_HINTS, TOPOLOGY_MODE, families, has_health_check, is_balancer, is_exposed, is_headless};
+use crate::address::{NO_ADDRESS, NO_RANGE};
+use crate::field::Field;
+use crate::network::balancer_status;
+use crate::selector::labels;
+use crate::value::list;
+use crate::{Context, internal};
 
 const TYPES: [&str; 4] = ["ClusterIP", "ExternalName", "LoadBalancer", "NodePort"];
 const ONLY_BALANCERS: &str = "may only be used when `type` is 'LoadBalancer'";

@@ -17,7 +17,7 @@ use super::{Context, Strategy, internal, node, warnings};
 
 const ACCESS_MODES: [&str; 4] = ["ReadOnlyMany", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod"];
 /// What named the storage class before `spec.storageClassName`.
-pub(super) const OLD_CLASS: &str = "volume.beta.kubernetes.io/storage-class";
+pub(crate) const OLD_CLASS: &str = "volume.beta.kubernetes.io/storage-class";
 const IMMUTABLE: &str = "field is immutable";
 
 const SOURCES: source::Kinds = source::Kinds {

@@ -3,7 +3,7 @@
 use coracle_apimachinery::field::{ErrorList, FieldError};
 use coracle_apimachinery::names;
 
-use crate::strategy::field::Field;
+use crate::field::Field;
 
 /// A kind of volume.
 pub struct Source {

@@ -10,8 +10,8 @@ use x509_parser::asn1_rs::Sequence;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::{Warnings, network};
-use crate::strategy::field::Field;
-use crate::strategy::node::label_successor;
+use crate::field::Field;
+use crate::node::label_successor;
 
 fn deprecation(node_label: &str) -> Option<String> {
     if let Some((successor, since)) = label_successor(node_label) {

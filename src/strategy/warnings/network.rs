@@ -5,10 +5,10 @@ use std::net::IpAddr;
 use serde_json::Value;
 
 use super::Warnings;
-use crate::strategy::address::{parse_ip, parse_range};
-use crate::strategy::field::Field;
-use crate::strategy::network::CLASS_ANNOTATION;
-use crate::strategy::service::{TOPOLOGY_HINTS, TOPOLOGY_MODE, is_headless};
+use crate::address::{parse_ip, parse_range};
+use crate::field::Field;
+use crate::network::CLASS_ANNOTATION;
+use crate::service::{TOPOLOGY_HINTS, TOPOLOGY_MODE, is_headless};
 
 const FUTURE: &str = "will be considered invalid in a future Kubernetes release: use";
 const CANONICAL: &str = "should be in RFC 5952 canonical format";

@@ -7,9 +7,9 @@ use coracle_apimachinery::names;
 use serde_json::Value;
 
 use super::{COMPARED_MAX, Warnings, cluster, network, storage};
-use crate::strategy::field::Field;
-use crate::strategy::pod::profiles::{APP_ARMOR, POD_SECCOMP, SECCOMP};
-use crate::strategy::pod::{POD_TERMS, each_container};
+use crate::field::Field;
+use crate::pod::profiles::{APP_ARMOR, POD_SECCOMP, SECCOMP};
+use crate::pod::{POD_TERMS, each_container};
 
 const NO_SYSCTLS: &str = "non-functional in v1.11+; use the \"sysctls\" field instead";
 const NO_SECCOMP: &str = "non-functional in v1.27+; use the \"seccompProfile\" field instead";

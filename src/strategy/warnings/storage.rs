@@ -3,8 +3,8 @@
 use serde_json::Value;
 
 use super::{COMPARED_MAX, Warnings, cluster};
-use crate::strategy::field::Field;
-use crate::strategy::volume::OLD_CLASS;
+use crate::field::Field;
+use crate::volume::OLD_CLASS;
 
 const USE_CLASS_NAME: &str = "deprecated since v1.8; use \"storageClassName\" attribute instead";
 /// Removed volume plug-ins: field, its name in the warning, and the minor versions that deprecated and removed it.

@@ -2,11 +2,11 @@
 
 use std::sync::LazyLock;
 
-use coracle::apiserver::codec::{self, BodyFormat, Kind};
-use coracle::apiserver::definitions::definition::Definition;
-use coracle::apiserver::definitions::validation;
-use coracle::apiserver::table::PathColumns;
 use coracle_apimachinery::regexp;
+use coracle_apiserver::definitions::definition::Definition;
+use coracle_apiserver::definitions::validation;
+use coracle_apiserver::encoding::codec::{self, BodyFormat, Kind};
+use coracle_apiserver::table::PathColumns;
 use coracle_schema::decode::FieldValidation;
 use coracle_schema::structural;
 use serde_json::{Value, json};

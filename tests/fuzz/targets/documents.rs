@@ -2,7 +2,7 @@
 
 use std::sync::LazyLock;
 
-use coracle::apiserver::codec::{self, BodyFormat, Kind};
+use coracle_apiserver::encoding::codec::{self, BodyFormat, Kind};
 use coracle_schema::decode::FieldValidation;
 use coracle_schema::managed::{self, Operation};
 use coracle_schema::patch::{self, PatchKind};

@@ -1,11 +1,11 @@
 //! What admission webhooks, conversion webhooks and aggregated API servers answer.
 
-use coracle::admission::webhooks::review::Verdict;
-use coracle::apiserver::aggregation::documents;
-use coracle::apiserver::definitions::conversion;
-use coracle::apiserver::discovery;
-use coracle::apiserver::openapi::gnostic;
+use coracle_admission::webhooks::review::Verdict;
 use coracle_apimachinery::status::Status;
+use coracle_apiserver::aggregation::documents;
+use coracle_apiserver::definitions::conversion;
+use coracle_apiserver::discovery;
+use coracle_apiserver::openapi::gnostic;
 use serde_json::{Value, json};
 
 use super::{Target, shape};

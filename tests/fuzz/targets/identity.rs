@@ -2,12 +2,12 @@
 
 use std::sync::LazyLock;
 
-use coracle::auth::authn_config::{AuthenticationConfig, KIND};
-use coracle::auth::authz_config::AuthorizationConfig;
-use coracle::auth::jwt::Unverified;
-use coracle::auth::oidc::jwks::KeySet;
-use coracle::auth::webhooks::{access, read_status, token};
-use coracle::component_config::API_VERSIONS;
+use coracle_auth::authn_config::{AuthenticationConfig, KIND};
+use coracle_auth::authz_config::AuthorizationConfig;
+use coracle_auth::component_config::API_VERSIONS;
+use coracle_auth::jwt::Unverified;
+use coracle_auth::oidc::jwks::KeySet;
+use coracle_auth::webhooks::{access, read_status, token};
 use serde_json::{Value, json};
 
 use super::{Target, shape};

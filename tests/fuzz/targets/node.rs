@@ -3,18 +3,27 @@
 use std::io::Cursor;
 use std::sync::LazyLock;
 
-use coracle_agent::dns::config::Config;
-use coracle_agent::dns::{answer, corefile, index, wire};
-use coracle_agent::image::{archive::Archive, config::parse_config, platform::Fit, unpack::unpack};
-use coracle_agent::kubelet::server::channel::Protocol;
-use coracle_agent::kubelet::server::{log_file, query, spdy};
-use coracle_agent::kubelet::{env, expansion, field_ref::NodeFacts, hosts};
-use coracle_agent::net::{netlink, nodes, policy, proxy::model};
-use coracle_agent::registry::Keyring;
-use coracle_agent::registry::challenge::Challenge;
-use coracle_agent::registry::manifest::{Manifest, Search};
-use coracle_agent::runtime::{LinuxContainerSecurityContext, user::UserFiles};
-use coracle_agent::tree;
+use coracle_common::dns::wire;
+use coracle_common::pod::expansion;
+use coracle_common::query;
+use coracle_host::field_ref::NodeFacts;
+use coracle_host::tree;
+use coracle_images::archive::Archive;
+use coracle_images::config::parse_config;
+use coracle_images::platform::Fit;
+use coracle_images::registry::Keyring;
+use coracle_images::registry::challenge::Challenge;
+use coracle_images::registry::manifest::{Manifest, Search};
+use coracle_images::unpack::unpack;
+use coracle_kubelet::server::channel::Protocol;
+use coracle_kubelet::server::{log_file, spdy};
+use coracle_kubelet::setup::{env, hosts};
+use coracle_network::dns::config::Config;
+use coracle_network::dns::{answer, corefile, index};
+use coracle_network::proxy::model;
+use coracle_network::{netlink, nodes, policy};
+use coracle_runtime::LinuxContainerSecurityContext;
+use coracle_runtime::user::UserFiles;
 use futures::StreamExt;
 use http::HeaderMap;
 use k8s_openapi::api::core::v1::Pod;
@@ -266,8 +275,8 @@ fn text(bytes: &[u8]) {
     bytes.split(|byte| *byte == b'\n').for_each(|line| wanted.append(line, &mut out));
     let text = String::from_utf8_lossy(bytes);
     let _ = query::Query::parse(&text).get("a");
-    let _ = coracle_agent::kubelet::resolv_conf::parse(&text);
-    let _ = coracle_agent::dns::resolv_conf::ResolvConf::parse(&text, "");
+    let _ = coracle_kubelet::setup::resolv_conf::parse(&text);
+    let _ = coracle_common::dns::resolv_conf::ResolvConf::parse(&text, "");
     let _ = corefile::parse(&text);
     let _ = expansion::expand(&text, &mut (1 << 20), |name| (name == "A").then_some("1"));
     let files = UserFiles { passwd: text.to_string(), group: text.to_string() };
@@ -310,12 +319,12 @@ fn object(bytes: &[u8]) {
     let _ = (model::Service::parse(bytes), model::Slice::parse(bytes, "n"));
     let _ = (policy::model::Policy::parse(bytes), policy::model::Pod::parse(bytes));
     let Ok(pod) = serde_json::from_slice::<Pod>(bytes) else { return };
-    let _ = coracle_agent::kubelet::admission::unsupported(&pod, &[]);
+    let _ = coracle_kubelet::admission::unsupported(&pod, &[]);
     let _ = hosts::hostname(&pod, "cluster.local", "n");
-    let _ = coracle_agent::kubelet::qos::pod_resources(&pod);
+    let _ = coracle_runtime::qos::pod_resources(&pod);
     for container in pod.spec.iter().flat_map(|spec| &spec.containers) {
         let _ = env::environment(&pod, container, &env::Sources::default(), &[], &NodeFacts::default());
-        let _ = coracle_agent::kubelet::qos::container_resources(&pod, container, 1 << 30);
+        let _ = coracle_runtime::qos::container_resources(&pod, container, 1 << 30);
     }
 }
 

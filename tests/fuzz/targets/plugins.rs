@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use coracle::auth::pki::kms;
-use coracle_agent::grpc::Message;
-use coracle_agent::volume::csi::protocol::Driver;
+use coracle_auth::pki::kms;
+use coracle_common::grpc::Message;
+use coracle_volumes::csi::protocol::Driver;
 
 use super::{Target, shape};
 use crate::budget::Budget;

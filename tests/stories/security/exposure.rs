@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::mpsc::{self, Receiver};
 
-use coracle_agent::instance::Instance;
+use coracle_common::instance::Instance;
 use serde_json::{Value, json};
 
 use crate::assert_eventually;

@@ -3,7 +3,7 @@
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-use coracle_agent::instance::Instance;
+use coracle_common::instance::Instance;
 
 use crate::harness::Server;
 

@@ -6,8 +6,8 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use coracle_agent::runtime::*;
-use coracle_agent::volume::subpath;
+use coracle_runtime::*;
+use coracle_volumes::subpath;
 
 use crate::harness::Node;
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use coracle_agent::runtime::*;
+use coracle_runtime::*;
 
 use crate::harness::Node;
 
@@ -108,7 +108,7 @@ pub async fn what_a_killed_agent_had_mounted_is_not_emptied() {
     std::fs::write(layers.join("file"), "").unwrap();
     let none = None::<&str>;
     nix::mount::mount(Some(&layers), &lower, none, nix::mount::MsFlags::MS_BIND, none).unwrap();
-    let refused = coracle_agent::tree::remove(&writable).unwrap_err();
+    let refused = coracle_host::tree::remove(&writable).unwrap_err();
     assert_eq!(refused.kind(), std::io::ErrorKind::ResourceBusy);
     assert!(layers.join("file").exists());
     node.restart().await;

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use coracle_agent::runtime::*;
+use coracle_runtime::*;
 
 use crate::harness::Node;
 

@@ -1,6 +1,6 @@
 //! What a container may see and do.
 
-use coracle_agent::runtime::*;
+use coracle_runtime::*;
 
 use crate::harness::Node;
 

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use coracle_agent::runtime::*;
+use coracle_runtime::*;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::harness::{Node, Story};

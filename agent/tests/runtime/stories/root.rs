@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use coracle_agent::runtime::*;
+use coracle_runtime::*;
 use nix::mount::{MsFlags, mount, umount};
 use nix::sys::stat::{Mode, umask};
 use tar::EntryType::{Directory, Regular, Symlink};

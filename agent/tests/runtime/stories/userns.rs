@@ -3,7 +3,7 @@
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 
-use coracle_agent::runtime::*;
+use coracle_runtime::*;
 
 use crate::harness::Node;
 

@@ -5,7 +5,7 @@ mod restricted;
 
 use super::policy::{Level, LevelVersion};
 use super::{containers, quoted};
-use crate::admission::pod::{items, text};
+use crate::pod::{items, text};
 use serde_json::Value;
 use std::collections::BTreeSet;
 

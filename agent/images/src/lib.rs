@@ -1,0 +1,315 @@
+//! Images: what is in the store, what a reference means, how images get here and when they go.
+//!
+//! # Layout
+//! | module | what it holds |
+//! | --- | --- |
+//! | [`reference`] | names of images and how short ones are completed |
+//! | `compression` | gzip, zstd, bzip2 and lz4, recognised by content |
+//! | `tar_reader` | tar streams, read as Go reads them |
+//! | [`json`] | JSON, read as Go reads it |
+//! | [`platform`] | which images run on this machine |
+//! | [`archive`] | the files of an OCI layout or docker archive |
+//! | [`catalog`] | the images in an archive and their names |
+//! | [`bounds`] | what an image may make us hold and write |
+//! | [`config`] | reading an image's configuration |
+//! | [`unpack`] | one layer's tar into one folder, whiteouts included, nothing outside of it |
+//! | `marks` | what unpacking records on a layer's folders |
+//! | `folder_layer` | an extra layer for folders that inherit their attributes from lower layers |
+//! | [`store`] | the content-addressed store: names, configurations, who may use what |
+//! | `layers` | unpacked layers: who needs them, and when they go |
+//! | `import` | images from archives |
+//! | [`pull`] | images from registries |
+//! | `pull_queue` | one pull at a time for a name and its credentials |
+//! | `pull_stored` | pulls that the store can satisfy once the digest is known |
+//! | [`collect`] | removes unused images when the disk fills |
+//! | [`access`] | which pods may use an image that was pulled with credentials |
+//! | [`overlay`] | mounts layers with overlayfs |
+//! | [`rootfs`] | root filesystems of containers |
+//! | [`builtin`] | the image inside the program |
+//! | [`folder`] | the watched folder of archives |
+//! | [`registry`] | Registries: finding an image, the credentials for it, and bringing it onto this node |
+
+pub mod access;
+pub mod archive;
+mod bounds;
+mod builtin;
+pub mod catalog;
+pub mod collect;
+mod compression;
+pub mod config;
+pub mod folder;
+mod folder_layer;
+mod import;
+pub mod json;
+mod layers;
+mod marks;
+pub mod overlay;
+pub mod platform;
+pub mod pull;
+mod pull_queue;
+mod pull_stored;
+pub mod reference;
+pub mod registry;
+pub mod rootfs;
+pub mod store;
+mod tar_reader;
+#[cfg(test)]
+mod testing;
+pub mod unpack;
+
+pub use access::{PullCredentials, SecretRef};
+pub use collect::Collector;
+pub use folder::watch_folder;
+pub use pull::{Puller, Requester};
+pub use reference::Reference;
+pub use store::{BUILTIN_PREFIX, ImageStore};
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use serde::{Deserialize, Serialize};
+
+use crate::registry::RegistryOptions;
+
+pub use crate::registry::download::Progress;
+
+/// What an [`Images`] call answers with.
+pub type ImageResult<T> = Result<T, ImageError>;
+
+/// Why an image is not to be had. [`ImageError::reason`] is the container's waiting reason.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ImageError {
+    /// Not in the store, and `imagePullPolicy: Never` forbids fetching it.
+    #[error("Container image {image:?} is not present with pull policy of Never")]
+    NeverPull { image: String },
+    /// Fetching it failed; the text says why.
+    #[error("failed to pull image {image:?}: {why}")]
+    Pull { image: String, why: String },
+    /// The reference does not follow the grammar of image names.
+    #[error("Failed to apply default image tag {image:?}: couldn't parse image name {image:?}: {why}")]
+    InvalidName { image: String, why: &'static str },
+    /// No such image.
+    #[error("image {0:?} not found")]
+    NotFound(String),
+    /// An archive, manifest, configuration or layer is damaged or not what it claims to be.
+    #[error("{what}: {why}")]
+    Damaged { what: String, why: String },
+    /// Reading or writing the store failed.
+    #[error("{what}: {source}")]
+    Io { what: String, source: std::io::Error },
+}
+
+impl ImageError {
+    /// The reason as upstream spells it in `state.waiting.reason`.
+    pub fn reason(&self) -> &'static str {
+        match self {
+            ImageError::NeverPull { .. } => "ErrImageNeverPull",
+            ImageError::InvalidName { .. } => "InvalidImageName",
+            ImageError::Damaged { .. } | ImageError::Io { .. } => "ImageInspectError",
+            ImageError::Pull { .. } | ImageError::NotFound(_) => "ErrImagePull",
+        }
+    }
+}
+
+/// `imagePullPolicy`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum PullPolicy {
+    Always,
+    #[default]
+    IfNotPresent,
+    Never,
+}
+
+/// An image in the store.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Image {
+    /// Digest of its configuration, `sha256:…`.
+    pub id: String,
+    /// Full names with tags, `docker.io/library/busybox:latest`.
+    pub repo_tags: Vec<String>,
+    /// Full names with digests, `docker.io/library/busybox@sha256:…`.
+    pub repo_digests: Vec<String>,
+    /// Bytes of the unpacked layers.
+    pub size: u64,
+    /// Never removed by garbage collection (`coracle.local/*`).
+    pub pinned: bool,
+    pub config: ImageConfig,
+}
+
+impl Image {
+    /// What `status.containerStatuses[].imageID` shows: the first digest reference, else the id.
+    pub fn reference(&self) -> &str {
+        self.repo_digests.first().map_or(&self.id, |digest| digest)
+    }
+}
+
+/// The part of an image's configuration that running it needs.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ImageConfig {
+    /// `user`, `uid`, `user:group`, `uid:gid`; empty is root.
+    pub user: String,
+    pub env: Vec<String>,
+    #[serde(deserialize_with = "config::stored_entrypoint")]
+    pub entrypoint: Vec<String>,
+    pub cmd: Vec<String>,
+    pub working_dir: String,
+    pub stop_signal: String,
+    pub volumes: Vec<String>,
+    pub labels: BTreeMap<String, String>,
+}
+
+impl ImageConfig {
+    /// The user as a number when it is written as one (CRI's `uid`), for the kubelet's `runAsNonRoot` check.
+    pub fn uid(&self) -> Option<i64> {
+        let user = self.user.split(':').next().unwrap_or("");
+        if user.is_empty() { Some(0) } else { user.parse().ok() }
+    }
+
+    /// The user's name when it is not a number (CRI's `username`).
+    pub fn username(&self) -> &str {
+        if self.uid().is_some() { "" } else { self.user.split(':').next().unwrap_or("") }
+    }
+}
+
+/// What an import did.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Imported {
+    pub archive: PathBuf,
+    /// Names (or ids of nameless images) that now are in the store.
+    pub names: Vec<String>,
+    /// What was left out or may not run on this machine.
+    pub warnings: Vec<String>,
+}
+
+/// The images of a node. Calls may run in parallel.
+pub trait Images: Send + Sync + 'static {
+    fn list(&self) -> BoxFuture<'_, ImageResult<Vec<Image>>>;
+
+    /// Looks an image up by any name, digest reference or id (also a unique prefix of at least 12 digits).
+    fn status<'a>(&'a self, reference: &'a str) -> BoxFuture<'a, ImageResult<Option<Image>>>;
+
+    /// The image, if a pod with these credentials gets it without a pull. `None`: it has to be pulled, because it is
+    /// missing, the policy wants it, or the pod has not shown that it could have pulled it (KEP-2535). With a policy of
+    /// `Never` that is [`ImageError::NeverPull`]. `coracle.local/*` is there whatever the policy.
+    fn resolve<'a>(
+        &'a self,
+        reference: &'a str,
+        policy: PullPolicy,
+        credentials: &'a [PullCredentials],
+    ) -> BoxFuture<'a, ImageResult<Option<Image>>>;
+
+    /// Pulls an image for a pod with these credentials. Dropping the future interrupts it; the next pull continues it.
+    fn pull<'a>(
+        &'a self,
+        reference: &'a str,
+        credentials: &'a [PullCredentials],
+        progress: &'a Progress,
+    ) -> BoxFuture<'a, ImageResult<Image>>;
+
+    /// Imports an archive (OCI layout or docker; tar, plain or compressed; one or many images). All or nothing per image.
+    fn import<'a>(&'a self, archive: &'a Path) -> BoxFuture<'a, ImageResult<Imported>>;
+
+    /// Removes a name, or by id the whole image with all its names. Layers that nothing uses any more go, too.
+    /// An image used by a container stays on disk until the container is removed.
+    fn remove<'a>(&'a self, reference: &'a str) -> BoxFuture<'a, ImageResult<()>>;
+
+    /// Removes every image that no container uses, but for pinned ones and those of the images folder: for eviction, when
+    /// the disk is short. Answers the bytes that became free.
+    fn remove_unused(&self) -> BoxFuture<'_, ImageResult<u64>>;
+}
+
+/// What the command line says about the images of a node.
+#[derive(Debug, Clone, Default)]
+pub struct ImageOptions {
+    /// Where they come from.
+    pub registries: RegistryOptions,
+    /// When they go.
+    pub collection: collect::Thresholds,
+    /// Images of archives in the images folder are also named as if they came from these registries.
+    pub extra_registries: Vec<String>,
+}
+
+/// The images of the embedded runtime: an [`ImageStore`], what fills it and what empties it.
+pub struct LocalImages {
+    store: Arc<ImageStore>,
+    puller: Arc<Puller>,
+    collector: Arc<Collector>,
+}
+
+impl LocalImages {
+    /// What `puller` brings and `collector` removes.
+    #[must_use]
+    pub fn new(puller: Arc<Puller>, collector: Arc<Collector>) -> Self {
+        Self { store: puller.store().clone(), puller, collector }
+    }
+}
+
+/// Bytes for people: `12.3MB`.
+#[must_use]
+pub fn format_size(bytes: u64) -> String {
+    match bytes {
+        0..1_000 => format!("{bytes}B"),
+        1_000..1_000_000 => format!("{:.1}kB", bytes as f64 / 1e3),
+        1_000_000..1_000_000_000 => format!("{:.1}MB", bytes as f64 / 1e6),
+        _ => format!("{:.2}GB", bytes as f64 / 1e9),
+    }
+}
+
+/// Work on the store, away from the async workers.
+async fn blocking<T: Send + 'static>(
+    store: &Arc<ImageStore>,
+    work: impl FnOnce(&ImageStore) -> ImageResult<T> + Send + 'static,
+) -> ImageResult<T> {
+    let store = store.clone();
+    tokio::task::spawn_blocking(move || work(&store)).await.unwrap_or_else(|error| {
+        Err(ImageError::Io { what: "image store".to_owned(), source: std::io::Error::other(error) })
+    })
+}
+
+impl Images for LocalImages {
+    fn list(&self) -> BoxFuture<'_, ImageResult<Vec<Image>>> {
+        Box::pin(std::future::ready(self.store.list()))
+    }
+
+    fn status<'a>(&'a self, reference: &'a str) -> BoxFuture<'a, ImageResult<Option<Image>>> {
+        Box::pin(std::future::ready(self.store.find(reference)))
+    }
+
+    fn resolve<'a>(
+        &'a self,
+        reference: &'a str,
+        policy: PullPolicy,
+        credentials: &'a [PullCredentials],
+    ) -> BoxFuture<'a, ImageResult<Option<Image>>> {
+        Box::pin(std::future::ready(self.store.resolve(reference, policy, credentials)))
+    }
+
+    fn pull<'a>(
+        &'a self,
+        reference: &'a str,
+        credentials: &'a [PullCredentials],
+        progress: &'a Progress,
+    ) -> BoxFuture<'a, ImageResult<Image>> {
+        Box::pin(self.puller.pull(reference, Requester::Pod(credentials), progress))
+    }
+
+    fn import<'a>(&'a self, archive: &'a Path) -> BoxFuture<'a, ImageResult<Imported>> {
+        let archive = archive.to_owned();
+        Box::pin(blocking(&self.store, move |store| store.import(&archive)))
+    }
+
+    fn remove<'a>(&'a self, reference: &'a str) -> BoxFuture<'a, ImageResult<()>> {
+        let reference = reference.to_owned();
+        Box::pin(blocking(&self.store, move |store| store.remove(&reference).map(drop)))
+    }
+
+    fn remove_unused(&self) -> BoxFuture<'_, ImageResult<u64>> {
+        let collector = self.collector.clone();
+        Box::pin(blocking(&self.store, move |_| collector.remove_unused()))
+    }
+}

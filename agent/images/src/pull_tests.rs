@@ -1,0 +1,294 @@
+use std::collections::BTreeMap;
+use std::fs;
+
+use coracle_common::tls::testing::Identity;
+use parking_lot::Mutex;
+use serde_json::json;
+
+use super::*;
+use crate::collect::{Collector, Thresholds};
+use crate::folder::import_new;
+use crate::registry::RegistryOptions;
+use crate::registry::testing::{Answer, FakeRegistry};
+use crate::{PullPolicy, SecretRef};
+
+/// What a registry holds: by the last part of the path.
+type Content = Arc<Mutex<BTreeMap<String, Vec<u8>>>>;
+
+fn put(content: &Content, bytes: Vec<u8>) -> serde_json::Value {
+    let digest = digest_of(&bytes);
+    let descriptor = json!({"mediaType": "x", "digest": digest, "size": bytes.len()});
+    content.lock().insert(digest, bytes);
+    descriptor
+}
+
+fn layer(name: &str) -> Vec<u8> {
+    let mut tar = tar::Builder::new(Vec::new());
+    let mut header = tar::Header::new_gnu();
+    header.set_size(3);
+    header.set_mode(0o644);
+    header.set_uid(0);
+    header.set_gid(0);
+    tar.append_data(&mut header, name, &b"abc"[..]).unwrap();
+    tar.into_inner().unwrap()
+}
+
+/// Pushes an image with an index, its layers compressed by zstd, and names it.
+fn push(content: &Content, tag: &str, layers: &[&str]) {
+    let layers: Vec<Vec<u8>> = layers.iter().map(|name| layer(name)).collect();
+    let ids: Vec<String> = layers.iter().map(|layer| digest_of(layer)).collect();
+    let config = json!({"architecture": architecture(), "rootfs": {"type": "layers", "diff_ids": ids}});
+    let config = put(content, config.to_string().into_bytes());
+    let layers: Vec<_> = layers.iter().map(|layer| put(content, zstd::encode_all(&layer[..], 1).unwrap())).collect();
+    let manifest = json!({"schemaVersion": 2, "config": config, "layers": layers});
+    let mut entry = put(content, manifest.to_string().into_bytes());
+    entry["platform"] = json!({"os": "linux", "architecture": architecture()});
+    let index = json!({"schemaVersion": 2, "manifests": [entry]}).to_string().into_bytes();
+    put(content, index.clone());
+    content.lock().insert(tag.to_owned(), index);
+}
+
+/// Wants `Basic` with the password `p` when `private`.
+async fn registry(content: &Content, private: bool) -> FakeRegistry {
+    let content = content.clone();
+    FakeRegistry::start(move |request, _| {
+        if private && request.headers.get("authorization").is_none_or(|value| value != "Basic dTpw") {
+            return Answer::status(401).header("www-authenticate", "Basic realm=\"x\"");
+        }
+        let name = request.uri.path().rsplit('/').next().unwrap_or_default();
+        match content.lock().get(name) {
+            Some(bytes) => Answer::ok(bytes.clone()).header("docker-content-digest", digest_of(bytes)),
+            None => Answer::status(404),
+        }
+    })
+    .await
+}
+
+struct Node {
+    folder: tempfile::TempDir,
+    store: Arc<ImageStore>,
+    puller: Puller,
+}
+
+impl Node {
+    fn new() -> Self {
+        let folder = tempfile::tempdir().unwrap();
+        let options =
+            RegistryOptions { config_file: folder.path().join("registries.yaml"), ..RegistryOptions::default() };
+        let store = Arc::new(ImageStore::open(&folder.path().join("store"), true).unwrap());
+        let puller = Puller::new(store.clone(), Arc::new(Registries::new(options, "/none".into()).unwrap()));
+        Self { folder, store, puller }
+    }
+
+    async fn pull(&self, image: &str, pod: &[PullCredentials]) -> ImageResult<Image> {
+        self.puller.pull(image, Requester::Pod(pod), &Progress::default()).await
+    }
+
+    fn count(&self, part: &str) -> usize {
+        fs::read_dir(self.folder.path().join("store").join(part)).unwrap().count()
+    }
+}
+
+fn credentials(password: &str) -> PullCredentials {
+    let secret = SecretRef { name: password.to_owned(), ..SecretRef::default() };
+    PullCredentials { credentials: Credentials { username: "u".to_owned(), secret: password.to_owned() }, secret }
+}
+
+#[tokio::test]
+async fn an_image_is_pulled_once_and_found_by_tag_and_digest() {
+    let content = Content::default();
+    push(&content, "1", &["a", "b", "a"]);
+    let registry = registry(&content, false).await;
+    let (node, name) = (Node::new(), format!("{}/team/app:1", registry.host));
+    let progress = Progress::default();
+    let image = node.puller.pull(&name, Requester::Pod(&[]), &progress).await.unwrap();
+    assert_eq!((image.size, image.repo_tags.as_slice()), (6, &[name.clone()][..]));
+    assert_eq!((node.count("layers"), node.count("downloads"), node.count("ingest")), (2, 0, 0));
+    assert_eq!(progress.complete.load(Ordering::Relaxed), 3);
+    assert_eq!(progress.received.load(Ordering::Relaxed), progress.total.load(Ordering::Relaxed));
+    let before = registry.requests().len();
+    assert_eq!(node.pull(&name, &[]).await.unwrap(), image);
+    assert_eq!(registry.requests().len(), before + 1, "an unchanged tag costs one request");
+    let digest = image.repo_digests[0].clone();
+    assert_eq!(node.pull(&digest, &[]).await.unwrap().id, image.id);
+    push(&content, "1", &["c"]);
+    let newer = node.pull(&name, &[]).await.unwrap();
+    assert_ne!(newer.id, image.id);
+    assert_eq!(node.store.find(&name).unwrap().unwrap().id, newer.id);
+}
+
+fn manifest_gets(registry: &FakeRegistry) -> usize {
+    registry.requests().iter().filter(|request| request.starts_with("GET") && request.contains("/manifests/")).count()
+}
+
+#[tokio::test]
+async fn replicas_and_other_names_of_an_image_cost_one_pull() {
+    let content = Content::default();
+    push(&content, "1", &["a"]);
+    let index = content.lock()["1"].clone();
+    push(&content, "latest", &["b"]);
+    let (registry, node) = (registry(&content, false).await, Node::new());
+    let [first, latest, other] = ["app:1", "app:latest", "other:1"].map(|name| format!("{}/{name}", registry.host));
+    let images = futures::future::try_join_all((0..10).map(|_| node.pull(&first, &[]))).await.unwrap();
+    assert_eq!(manifest_gets(&registry), 2, "the index and the manifest: {:?}", registry.requests());
+    assert_eq!(registry.requests().iter().filter(|request| request.starts_with("HEAD")).count(), 2);
+    let old = node.pull(&latest, &[]).await.unwrap();
+    content.lock().insert("latest".to_owned(), index);
+    for name in [&latest, &other] {
+        assert_eq!(node.pull(name, &[]).await.unwrap().id, images[9].id);
+        assert_eq!(node.store.resolve(name, PullPolicy::Never, &[]).unwrap().unwrap().id, images[9].id);
+    }
+    assert_eq!(manifest_gets(&registry), 4);
+    assert!(node.store.find(&old.id).unwrap().unwrap().repo_tags.is_empty());
+}
+
+#[tokio::test]
+async fn claiming_the_digest_of_a_private_image_does_not_open_it() {
+    let content = Content::default();
+    push(&content, "1", &["a"]);
+    let (private, node) = (registry(&content, true).await, Node::new());
+    let (name, login) = (format!("{}/app:1", private.host), [credentials("p")]);
+    let (with, without) = tokio::join!(node.pull(&name, &login), node.pull(&name, &[]));
+    assert!(with.is_ok() && without.is_err());
+    let digest = digest_of(&content.lock()["1"]);
+    let liar = FakeRegistry::start(move |_, _| Answer::ok("{}").header("docker-content-digest", digest.clone())).await;
+    assert!(node.pull(&format!("{}/app:1", liar.host), &[]).await.is_err());
+}
+
+#[tokio::test]
+async fn the_errors_of_mirror_and_registry_and_a_stray_key_are_all_shown() {
+    let own = Identity::new("127.0.0.1", None, |_| {});
+    let content = Content::default();
+    push(&content, "1", &["a"]);
+    let mirror = FakeRegistry::start_with(Some(own.acceptor(own.der())), move |request, _| {
+        let found = content.lock().get(request.uri.path().rsplit('/').next().unwrap()).cloned();
+        found.filter(|_| request.method != Method::HEAD).map_or_else(|| Answer::status(405), Answer::ok)
+    })
+    .await;
+    let (registry, node) = (FakeRegistry::start(|_, _| Answer::status(403)).await, Node::new());
+    let (file, ca) = (node.folder.path().join("registries.yaml"), node.folder.path().join("ca.pem"));
+    let text = format!("stray: 1\nmirrors: {{'{}': {{endpoint: ['https://{}']}}}}\n", registry.host, mirror.host);
+    fs::write(&file, &text).unwrap();
+    let name = format!("{}/app:1", registry.host);
+    let error = node.pull(&name, &[]).await.unwrap_err().to_string();
+    for part in [mirror.host.as_str(), "signed by unknown authority", "403 Forbidden", "unknown key stray"] {
+        assert!(error.contains(part), "{error}");
+    }
+    fs::write(&ca, own.certificate.pem()).unwrap();
+    fs::write(&file, format!("{text}configs: {{'{}': {{tls: {{ca_file: {ca:?}}}}}}}", mirror.host)).unwrap();
+    node.pull(&name, &[]).await.unwrap();
+}
+
+#[tokio::test]
+async fn an_image_that_needed_a_secret_is_for_those_who_have_it() {
+    let content = Content::default();
+    push(&content, "1", &["a"]);
+    let registry = registry(&content, true).await;
+    let (node, name) = (Node::new(), format!("{}/app:1", registry.host));
+    let refused = node.pull(&name, &[]).await.unwrap_err();
+    assert_eq!(refused.reason(), "ErrImagePull");
+    assert!(refused.to_string().contains("no basic auth credentials"), "{refused}");
+    node.pull(&name, &[credentials("wrong"), credentials("p")]).await.unwrap();
+    let resolve = |policy, pod: &[PullCredentials]| node.store.resolve(&name, policy, pod);
+    assert!(resolve(PullPolicy::IfNotPresent, &[credentials("p")]).unwrap().is_some());
+    assert!(resolve(PullPolicy::IfNotPresent, &[]).unwrap().is_none());
+    assert_eq!(resolve(PullPolicy::Never, &[credentials("wrong")]).unwrap_err().reason(), "ErrImageNeverPull");
+    assert!(resolve(PullPolicy::Always, &[credentials("p")]).unwrap().is_none());
+}
+
+#[tokio::test]
+async fn images_of_a_list_are_pulled_and_stay_as_long_as_it() {
+    let content = Content::default();
+    push(&content, "1", &["a"]);
+    let registry = registry(&content, false).await;
+    let (node, folder) = (Node::new(), tempfile::tempdir().unwrap());
+    let list = folder.path().join("list.txt");
+    let host = &registry.host;
+    let mut known = BTreeMap::new();
+    fs::write(&list, format!("# for later\n\n {host}/app:1 \n{host}/app:2\n")).unwrap();
+    let again = import_new(&node.puller, folder.path(), &mut known, &mut BTreeMap::new(), true).await;
+    assert!(again.is_some() && known.is_empty(), "one is missing and is tried again");
+    fs::write(&list, format!("{host}/app:1\n")).unwrap();
+    assert!(import_new(&node.puller, folder.path(), &mut known, &mut BTreeMap::new(), false).await.is_none());
+    let before = registry.requests().len();
+    assert!(import_new(&node.puller, folder.path(), &mut known, &mut BTreeMap::new(), false).await.is_none());
+    assert_eq!(registry.requests().len(), before, "an unchanged list is left alone");
+    let collector = Collector::new(node.store.clone(), Thresholds::default());
+    assert_eq!((collector.remove_unused().unwrap(), node.count("layers")), (0, 1));
+    fs::remove_file(list).unwrap();
+    assert_eq!((collector.remove_unused().unwrap(), node.count("layers")), (3, 0));
+}
+
+#[tokio::test]
+async fn what_is_not_what_it_claims_to_be_leaves_nothing_behind() {
+    let content = Content::default();
+    push(&content, "good", &["a"]);
+    let registry = registry(&content, false).await;
+    let node = Node::new();
+    let missing = node.pull(&format!("{}/app:2", registry.host), &[]).await.unwrap_err().to_string();
+    assert!(missing.ends_with("/app:2: not found"), "{missing}");
+    let blobs: Vec<String> = content.lock().keys().filter(|name| name.starts_with("sha256:")).cloned().collect();
+    for blob in blobs {
+        let good = content.lock().insert(blob.clone(), b"other content".to_vec());
+        let result = node.pull(&format!("{}/app:good", registry.host), &[]).await;
+        // The index is also known by its tag, whose content is unchanged.
+        let index = result.is_ok();
+        assert_eq!(index, content.lock()["good"] == *good.as_ref().unwrap(), "{blob}");
+        content.lock().insert(blob, good.unwrap());
+        if index {
+            node.store.remove(&format!("{}/app:good", registry.host)).unwrap();
+        }
+        assert_eq!((node.count("layers"), node.count("ingest")), (0, 0));
+        assert!(node.store.list().unwrap().is_empty());
+    }
+}
+
+#[tokio::test]
+async fn nested_indexes_and_entries_without_a_platform_lead_to_this_machines_image() {
+    let (content, node) = (Content::default(), Node::new());
+    let registry = registry(&content, false).await;
+    let document = |value: serde_json::Value| put(&content, value.to_string().into_bytes());
+    let image = |architecture: &str| {
+        let config = document(json!({"architecture": architecture, "config": {"Cmd": [architecture]}}));
+        document(json!({"config": config}))
+    };
+    let inner = document(json!({"manifests": [image("s390x"), image(architecture())]}));
+    let outer = document(json!({"manifests": [inner]}));
+    for (entry, command) in [(outer, architecture()), (image("s390x"), "s390x")] {
+        let name = format!("{}/app@{}", registry.host, entry["digest"].as_str().unwrap());
+        let pulled = node.puller.pull(&name, Requester::Pod(&[]), &Progress::default()).await.unwrap();
+        assert_eq!((pulled.reference(), pulled.config.cmd.concat().as_str()), (name.as_str(), command));
+    }
+}
+
+#[tokio::test]
+async fn archives_in_subfolders_are_imported_and_satisfy_a_list() {
+    let (content, node) = (Content::default(), Node::new());
+    let registry = registry(&content, false).await;
+    let (folder, name) = (node.folder.path().join("images"), format!("{}/app:1", registry.host));
+    fs::create_dir_all(folder.join("a/b")).unwrap();
+    let archive = |name: &str| crate::testing::docker_archive(&[name], &[&layer(&name[..1])]);
+    fs::write(folder.join("a/b/app.TAR"), archive(&name)).unwrap();
+    fs::write(folder.join("a/other.bak"), archive("other")).unwrap();
+    fs::write(folder.join("list.TXT"), &name).unwrap();
+    let mut known = BTreeMap::new();
+    assert_eq!(import_new(&node.puller, &folder, &mut known, &mut BTreeMap::new(), true).await, None);
+    assert_eq!(known.keys().collect::<Vec<_>>(), ["a/b/app.TAR", "list.TXT"]);
+    assert_eq!(node.store.list().unwrap()[0].repo_tags, [name]);
+}
+
+#[tokio::test]
+async fn a_damaged_archive_is_reported_until_it_is_removed() {
+    let (node, folder) = (Node::new(), tempfile::tempdir().unwrap());
+    let archive = folder.path().join("broken.tar");
+    fs::write(&archive, [7; 5000]).unwrap();
+    fs::File::options().write(true).open(&archive).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+    let (mut known, mut damaged) = (BTreeMap::new(), BTreeMap::new());
+    for _ in 0..2 {
+        import_new(&node.puller, folder.path(), &mut known, &mut damaged, false).await;
+        assert_eq!(damaged.keys().collect::<Vec<_>>(), ["broken.tar"]);
+    }
+    fs::remove_file(archive).unwrap();
+    import_new(&node.puller, folder.path(), &mut known, &mut damaged, false).await;
+    assert!(damaged.is_empty());
+}

@@ -1,0 +1,192 @@
+//! What the command line decided for this node.
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use coracle_common::findings::Findings;
+use coracle_common::overlay::OverlayBackend;
+use coracle_images::ImageOptions;
+use coracle_volumes::VolumeOptions;
+use ipnet::IpNet;
+use k8s_openapi::api::core::v1::Taint;
+
+use crate::admission::sysctl::SysctlPattern;
+use crate::eviction::signals::Thresholds;
+use crate::node::address::NodeAddresses;
+use crate::node::reserves::Reserves;
+use crate::shutdown::GracePeriods;
+
+/// The logs of containers. Defaults are the kubelet's, but for the folder: instances must not share one by accident.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LogOptions {
+    /// Folder with one folder for each pod; none: below the data directory.
+    pub dir: Option<PathBuf>,
+    /// Size in bytes at which a container's log is rotated.
+    pub max_bytes: u64,
+    /// How many files of a container's log are kept.
+    pub max_files: u32,
+}
+
+impl Default for LogOptions {
+    fn default() -> Self {
+        Self { dir: None, max_bytes: 10 << 20, max_files: 5 }
+    }
+}
+
+/// The checked configuration of one agent. Values are used as they are; the command line has validated them.
+#[derive(Debug, Clone)]
+pub struct AgentConfig {
+    /// The instance's data directory (`/var/lib/coracle`); the agent's own state lives in `agent/` below it.
+    pub data_dir: PathBuf,
+    /// `metadata.name` of this node.
+    pub node_name: String,
+    /// Addresses to register; empty means the address the default route uses, else the first global one, as they change.
+    pub node_ips: Vec<IpAddr>,
+    /// The node's addresses, when the server in this process follows them already.
+    pub node_addresses: Option<NodeAddresses>,
+    /// `--node-external-ip`: addresses of type ExternalIP in the node's status.
+    pub node_external_ips: Vec<IpAddr>,
+    /// `--node-internal-dns` and `--node-external-dns`, each with its type of address.
+    pub node_dns_names: Vec<(&'static str, String)>,
+    /// `--provider-id`, set when the node registers.
+    pub provider_id: Option<String>,
+    /// Devices belong to the user and group of their container (`--nonroot-devices`).
+    pub nonroot_devices: bool,
+    /// `--node-label`, set when the node registers.
+    pub node_labels: Vec<(String, String)>,
+    /// `--node-taint`, set when the node registers.
+    pub node_taints: Vec<Taint>,
+    /// Address ranges of pods, one per family.
+    pub cluster_cidr: Vec<IpNet>,
+    /// Address ranges of Services, one per family.
+    pub service_cidr: Vec<IpNet>,
+    /// Addresses of the cluster DNS; the responder binds them and pods get them.
+    pub cluster_dns: Vec<IpAddr>,
+    /// The DNS domain of the cluster, `cluster.local`.
+    pub cluster_domain: String,
+    /// The host's resolver configuration, followed by pods with `dnsPolicy: Default` and by the DNS relay.
+    pub resolv_conf: PathBuf,
+    /// Containers that name no seccomp profile get the runtime's default one (`--seccomp-default`).
+    pub seccomp_default: bool,
+    /// Containers run under the `seLinuxOptions` of their pods (`--selinux`).
+    pub selinux: bool,
+    /// What pods may set beside the safe sysctls (`--allowed-unsafe-sysctls`).
+    pub allowed_unsafe_sysctls: Vec<SysctlPattern>,
+    /// Copies of the Secrets of pods stay off the disk. After a reboot such pods then wait for the API.
+    pub secrets_in_memory: bool,
+    /// The shim's program; the agent runs it from memory.
+    pub shim: &'static [u8],
+    /// Program of the built-in image `coracle.local/hello`.
+    pub hello: &'static [u8],
+    /// Folder for volumes of the storage class `local-path` (`--default-local-storage-path`); none: `storage` in `data_dir`.
+    pub storage_dir: Option<PathBuf>,
+    /// The folder shared with CSI drivers (`--kubelet-root-dir`); none: `agent/kubelet` in `data_dir`.
+    pub kubelet_root: Option<PathBuf>,
+    /// The process serves this node's metrics on the kubelet's port, which the node's status then names.
+    pub has_metrics_port: bool,
+    /// Where containers log, and how much of it is kept.
+    pub logs: LogOptions,
+    /// How many pods the node admits.
+    pub max_pods: u32,
+    /// How little the node may have left before it evicts pods (`--eviction-hard`).
+    pub eviction: Thresholds,
+    /// What pods leave to the system and to this process.
+    pub reserves: Reserves,
+    /// How long pods get to stop when the machine shuts down.
+    pub shutdown: GracePeriods,
+    /// Run the service proxy (`false` with `--disable-kube-proxy`).
+    pub service_proxy: bool,
+    /// Enforce NetworkPolicies (`false` with `--disable-network-policy`).
+    pub network_policy: bool,
+    /// Keep accept rules in the host's iptables (`false` with `--disable firewall-rules`).
+    pub firewall_rules: bool,
+    /// `--flannel-backend`: how pods of different nodes reach each other.
+    pub backend: OverlayBackend,
+    /// Run the DNS responder (`false` with `--disable coredns`).
+    pub dns: bool,
+    /// Where images come from and when they go.
+    pub images: ImageOptions,
+    /// Where lasting faults of this machine are recorded.
+    pub findings: Findings,
+}
+
+impl AgentConfig {
+    /// The settings that concern volumes.
+    pub fn volumes(&self) -> VolumeOptions {
+        VolumeOptions {
+            pods_dir: self.agent_dir().join("pods"),
+            storage_dir: self.storage_dir.clone().unwrap_or_else(|| self.data_dir.join("storage")),
+            kubelet_root: self.kubelet_root_dir(),
+            resolv_conf: self.resolv_conf.clone(),
+            secrets_in_memory: self.secrets_in_memory,
+        }
+    }
+
+    /// Defaults of k3s for everything that has one.
+    #[must_use]
+    pub fn new(data_dir: PathBuf, node_name: String) -> Self {
+        Self {
+            data_dir,
+            node_name,
+            node_ips: Vec::new(),
+            node_addresses: None,
+            node_external_ips: Vec::new(),
+            node_dns_names: Vec::new(),
+            provider_id: None,
+            nonroot_devices: false,
+            node_labels: Vec::new(),
+            node_taints: Vec::new(),
+            cluster_cidr: "10.42.0.0/16".parse().into_iter().collect(),
+            service_cidr: "10.43.0.0/16".parse().into_iter().collect(),
+            cluster_dns: vec![IpAddr::from([10, 43, 0, 10])],
+            cluster_domain: "cluster.local".to_owned(),
+            resolv_conf: PathBuf::from("/etc/resolv.conf"),
+            seccomp_default: true,
+            selinux: false,
+            allowed_unsafe_sysctls: Vec::new(),
+            secrets_in_memory: false,
+            shim: &[],
+            hello: &[],
+            storage_dir: None,
+            kubelet_root: None,
+            has_metrics_port: false,
+            logs: LogOptions::default(),
+            max_pods: 110,
+            eviction: Thresholds::default(),
+            reserves: Reserves::default(),
+            shutdown: GracePeriods::default(),
+            service_proxy: true,
+            network_policy: true,
+            firewall_rules: true,
+            backend: OverlayBackend::default(),
+            dns: true,
+            images: ImageOptions::default(),
+            findings: Findings::default(),
+        }
+    }
+
+    /// Where the agent keeps its state.
+    #[must_use]
+    pub fn agent_dir(&self) -> PathBuf {
+        self.data_dir.join("agent")
+    }
+
+    /// The folder shared with CSI drivers. The default is spelled as in the mount table.
+    #[must_use]
+    pub fn kubelet_root_dir(&self) -> PathBuf {
+        let agent_dir = self.agent_dir();
+        self.kubelet_root.clone().unwrap_or_else(|| agent_dir.canonicalize().unwrap_or(agent_dir).join("kubelet"))
+    }
+
+    /// Folder of the images and their unpacked layers.
+    #[must_use]
+    pub fn image_store_dir(&self) -> PathBuf {
+        self.agent_dir().join("store")
+    }
+
+    /// Where pods have their folders of logs.
+    #[must_use]
+    pub fn pod_logs_dir(&self) -> PathBuf {
+        self.logs.dir.clone().unwrap_or_else(|| self.agent_dir().join("logs/pods"))
+    }
+}

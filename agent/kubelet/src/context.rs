@@ -1,0 +1,102 @@
+//! What every pod worker shares.
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use coracle_apimachinery::client::Client;
+use coracle_common::pod::containers;
+use coracle_host::events::Recorder;
+use coracle_host::field_ref::NodeFacts;
+use coracle_images::Images;
+use coracle_runtime::{Runtime, StatsProvider, StreamServer};
+use coracle_volumes::VolumeHost;
+use k8s_openapi::api::core::v1::Pod;
+use parking_lot::RwLock;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::node::Pressure;
+use super::object_watch::ObjectWatches;
+use crate::AgentConfig;
+use crate::setup::pod_logs;
+
+/// The node as its pods see it.
+pub struct Context {
+    /// Checked configuration.
+    pub config: AgentConfig,
+    /// Name of the instance's top cgroup.
+    pub cgroup_root: String,
+    /// The API under the node's identity.
+    pub api: Client,
+    /// Runs containers.
+    pub runtime: Arc<dyn Runtime>,
+    /// Connects clients to containers.
+    pub streams: Arc<dyn StreamServer>,
+    /// Measures pods.
+    pub stats: Arc<dyn StatsProvider>,
+    /// Knows images.
+    pub images: Arc<dyn Images>,
+    /// Writes events.
+    pub recorder: Recorder,
+    /// Wakes workers when an object in a volume changes.
+    pub watches: ObjectWatches,
+    /// Makes volumes.
+    pub volumes: VolumeHost,
+    /// Addresses and allocatable resources.
+    pub node: Arc<RwLock<NodeFacts>>,
+    /// Changes when the node has other addresses.
+    pub moved: watch::Sender<()>,
+    /// Bytes of memory of the machine.
+    pub memory: i64,
+    /// What the node is short of.
+    pub pressure: watch::Sender<Pressure>,
+    /// Which pods are being stopped because the machine shuts down.
+    pub shutdown_turn: watch::Sender<Option<super::shutdown::Turn>>,
+    /// `SystemTime::now`, unless a test says otherwise.
+    pub clock: Clock,
+}
+
+/// What decisions about pods depend on beside the pods themselves.
+#[derive(Debug, Clone)]
+pub struct Facts {
+    /// The time of day.
+    pub now: SystemTime,
+    /// The same moment on the clock that only goes forward.
+    pub instant: Instant,
+    /// Addresses of the node, one per family.
+    pub host_ips: Vec<IpAddr>,
+}
+
+impl Facts {
+    /// The moment when the time of day will be `at`; the present for what has passed.
+    pub fn instant_of(&self, at: SystemTime) -> Instant {
+        self.instant + at.duration_since(self.now).unwrap_or_default()
+    }
+}
+
+/// Says what time it is.
+pub type Clock = Arc<dyn Fn() -> SystemTime + Send + Sync>;
+
+impl Context {
+    /// What is so now.
+    pub fn facts(&self) -> Facts {
+        Facts { now: (self.clock)(), instant: Instant::now(), host_ips: self.host_ips() }
+    }
+
+    /// Addresses of the node, one per family.
+    pub fn host_ips(&self) -> Vec<IpAddr> {
+        self.node.read().host_ips.clone()
+    }
+
+    /// `DATA/agent/pods/<uid>`.
+    pub fn pod_dir(&self, pod: &Pod) -> PathBuf {
+        self.volumes.pods_dir.join(containers::uid(pod))
+    }
+
+    /// Folder of a pod's logs.
+    pub fn log_dir(&self, pod: &Pod) -> PathBuf {
+        pod_logs::folder(&self.config.pod_logs_dir(), &self.pod_dir(pod), pod)
+    }
+}

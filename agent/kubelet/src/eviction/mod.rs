@@ -1,0 +1,295 @@
+//! Ends pods before the node ends: when memory, disk, inodes or process ids run out, and when a pod stores more than it may.
+//!
+//! # Layout
+//! | module | what it holds |
+//! | --- | --- |
+//! | [`signals`] | what is measured, thresholds, the node's conditions |
+//! | [`ceiling`] | the limits of all pods together, and what is left below them |
+//! | [`rank`] | which pod is evicted, and its message; storage limits; what a node under pressure admits (pure) |
+//! | here | the tasks: one measures and reclaims, the other enforces what pods may store |
+
+pub mod ceiling;
+pub mod rank;
+pub mod signals;
+
+use std::collections::HashSet;
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_common::pod::containers;
+use coracle_host::events::EventType;
+use coracle_runtime::PodSandboxFilter;
+use futures::future::join_all;
+use k8s_openapi::api::core::v1::Volume;
+use tokio::io::unix::AsyncFd;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::context::Context;
+use super::status;
+use super::worker::state::PodFailure;
+use super::worker::{PodStatuses, Published};
+use ceiling::Ceiling;
+use rank::{ContainerUsage, PodUsage};
+use signals::{Conditions, Observations, Resource, Shortage, Signal, Thresholds};
+
+/// How often the node is measured.
+const INTERVAL: Duration = Duration::from_secs(10);
+/// The same while memory is about to run short, and the least time between two measurements.
+const SHORT_INTERVAL: Duration = Duration::from_millis(500);
+/// How long an evicted pod may take to end before the next one goes, and how often that is checked.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the volumes of a pod may take to say how much they hold: a network file system may have lost its server.
+const USAGE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Seconds that an evicted pod gets.
+const GRACE: u64 = 1;
+
+/// The task that evicts pods.
+pub struct EvictionManager {
+    context: Arc<Context>,
+    statuses: PodStatuses,
+    thresholds: Thresholds,
+    ceiling: Option<Arc<Ceiling>>,
+}
+
+impl EvictionManager {
+    /// Nothing was measured yet.
+    pub fn new(context: Arc<Context>, statuses: PodStatuses, thresholds: Thresholds, ceiling: Option<Ceiling>) -> Self {
+        Self { context, statuses, thresholds, ceiling: ceiling.map(Arc::new) }
+    }
+
+    /// Runs until the agent stops. Measuring what pods store may take long: the node does not wait for it.
+    pub async fn run(self, shutdown: CancellationToken) {
+        let node = async {
+            let mut conditions = Conditions::default();
+            let events = self.ceiling.as_ref().and_then(|ceiling| ceiling.events());
+            let mut last = (Observations::new(), Instant::now());
+            loop {
+                let observations = self.measure().await;
+                let intervals = INTERVAL.div_duration_f64(last.1.elapsed().max(SHORT_INTERVAL));
+                let is_urgent = self.thresholds.is_memory_nearly_short(&last.0, &observations, intervals);
+                last = (observations.clone(), Instant::now());
+                match self.relieve(&observations, &mut conditions).await {
+                    Some(evicted) => self.pause(&[evicted]).await,
+                    None if is_urgent => tokio::time::sleep(SHORT_INTERVAL).await,
+                    None => wait_for_limit(events.as_ref()).await,
+                }
+            }
+        };
+        let pods = async {
+            loop {
+                let evicted = self.enforce_storage_limits().await;
+                self.pause(&evicted).await;
+            }
+        };
+        tokio::select! {
+            () = node => {}
+            () = pods => {}
+            () = shutdown.cancelled() => {}
+        }
+    }
+
+    async fn measure(&self) -> Observations {
+        let agent = self.context.config.agent_dir();
+        let ceiling = self.ceiling.clone();
+        let read = move || {
+            let mut observations = signals::read(&agent, &agent.join("store"));
+            observations.extend(ceiling.and_then(|ceiling| Some((Signal::PodsMemory, ceiling.observe()?))));
+            observations
+        };
+        tokio::task::spawn_blocking(read).await.unwrap_or_default()
+    }
+
+    fn active(&self) -> Vec<Published> {
+        self.statuses.read().values().filter(|pod| is_active(pod)).cloned().collect()
+    }
+
+    /// Acts on a measurement: the node's conditions, and at most one pod, whose uid is the answer.
+    async fn relieve(&self, observations: &Observations, conditions: &mut Conditions) -> Option<String> {
+        let shortages = self.thresholds.met(observations);
+        let pressure = conditions.observe(&shortages, Instant::now());
+        self.context.pressure.send_if_modified(|known| std::mem::replace(known, pressure) != pressure);
+        self.reclaim(shortages.first()?).await
+    }
+
+    /// Evicts the pods that store more than they may; answers their uids.
+    async fn enforce_storage_limits(&self) -> Vec<String> {
+        let mut evicted = Vec::new();
+        for found in self.active().iter().filter(|found| rank::has_storage_limit(&found.pod)) {
+            let usage = self.usage(found).await.unwrap_or_default();
+            if let Some(message) = rank::over_storage_limit(&found.pod, &usage)
+                && !rank::is_critical(&found.pod)
+            {
+                evicted.push(self.evict(found, message, false));
+            }
+        }
+        evicted
+    }
+
+    /// Gets back what the node lacks: unused images first, then one pod.
+    async fn reclaim(&self, shortage: &Shortage) -> Option<String> {
+        let resource = shortage.signal.resource();
+        let node = &self.context.config.node_name;
+        let message = format!("Attempting to reclaim {resource}");
+        self.context.recorder.node(node, EventType::Warning, "EvictionThresholdMet", message);
+        if matches!(resource, Resource::Disk | Resource::Inodes) {
+            if let Err(error) = self.context.images.remove_unused().await {
+                tracing::warn!(%error, "unused images not removed");
+            }
+            if self.thresholds.met(&self.measure().await).is_empty() {
+                return None;
+            }
+        }
+        let active = self.active();
+        let usages = join_all(active.iter().map(|found| self.usage(found))).await;
+        // The kernel may have killed the culprit meanwhile, and the next pod in rank has done nothing.
+        if shortage.signal == Signal::PodsMemory
+            && !self.thresholds.met(&self.measure().await).iter().any(|still| still.signal == shortage.signal)
+        {
+            return None;
+        }
+        let pods: Vec<_> = active.iter().map(|found| &*found.pod).zip(usages).collect();
+        let Some((pod, usage)) = rank::first(resource, &pods) else {
+            tracing::warn!(%resource, "the node is short and has no pod to evict");
+            return None;
+        };
+        let found = active.iter().find(|found| containers::uid(&found.pod) == containers::uid(pod))?;
+        super::metrics::EVICTIONS.add(&[shortage.signal.name()]);
+        Some(self.evict(found, rank::message(shortage, pod, usage.as_ref()), true))
+    }
+
+    fn evict(&self, found: &Published, message: String, is_disruption: bool) -> String {
+        tracing::warn!(pod = containers::describe(&found.pod), message, "pod evicted");
+        self.context.recorder.pod(&found.pod, EventType::Warning, "Evicted", message.clone());
+        let failure = PodFailure { reason: "Evicted".to_owned(), message, grace: Some(GRACE), is_disruption };
+        // A worker that has ended has no pod any more.
+        let _ = found.fail.send(failure);
+        containers::uid(&found.pod).to_owned()
+    }
+
+    /// What a pod uses; `None` when nothing of it runs.
+    async fn usage(&self, found: &Published) -> Option<PodUsage> {
+        let uid = containers::uid(&found.pod);
+        let filter = PodSandboxFilter { pod_uid: Some(uid.to_owned()), ..PodSandboxFilter::default() };
+        let stats = self.context.stats.list_pod_sandbox_stats(&filter).await.unwrap_or_default();
+        let mut usage = PodUsage::default();
+        for sandbox in &stats {
+            usage.memory += sandbox.usage.memory_working_set_bytes;
+            usage.processes += sandbox.usage.process_count;
+            for container in &sandbox.containers {
+                usage.inodes += container.writable_layer.inodes_used + container.logs.inodes_used;
+                let used = ContainerUsage {
+                    memory: container.usage.memory_working_set_bytes,
+                    disk: container.writable_layer.used_bytes + container.logs.used_bytes,
+                };
+                usage.containers.insert(container.metadata.name.clone(), used);
+            }
+        }
+        let volumes = containers::spec(&found.pod).volumes.as_deref().unwrap_or_default();
+        // What lies in memory counts there.
+        let on_disk =
+            |volume: &&Volume| volume.empty_dir.as_ref().is_some_and(|d| d.medium.as_deref() != Some("Memory"));
+        let names: HashSet<String> = volumes.iter().filter(on_disk).map(|volume| volume.name.clone()).collect();
+        let measuring = self.context.volumes.usage(uid, move |name| names.contains(name));
+        for (name, used) in tokio::time::timeout(USAGE_TIMEOUT, measuring).await.unwrap_or_default() {
+            usage.inodes += used.inodes_used;
+            usage.volumes.insert(name, used.used_bytes);
+        }
+        let is_known = !stats.is_empty() || !usage.volumes.is_empty();
+        is_known.then_some(usage)
+    }
+
+    /// Waits for the next turn: until evicted pods have ended, else the usual interval.
+    async fn pause(&self, evicted: &[String]) {
+        if evicted.is_empty() {
+            return tokio::time::sleep(INTERVAL).await;
+        }
+        let mut checks = tokio::time::interval(CLEANUP_INTERVAL);
+        let ended = async {
+            while self.statuses.read().iter().any(|(uid, pod)| evicted.contains(uid) && is_active(pod)) {
+                checks.tick().await;
+            }
+        };
+        let _ = tokio::time::timeout(CLEANUP_TIMEOUT, ended).await;
+    }
+}
+
+/// Waits for the regular interval, or until the pods reach their common limit. A full page cache reaches it all the time.
+async fn wait_for_limit(events: Option<&AsyncFd<OwnedFd>>) {
+    let Some(events) = events else { return tokio::time::sleep(INTERVAL).await };
+    let earliest = Instant::now() + SHORT_INTERVAL;
+    let _ = tokio::time::timeout(INTERVAL, coracle_common::files::changed(events)).await;
+    tokio::time::sleep_until(earliest).await;
+}
+
+/// A pod that is being deleted counts while it runs: eviction cuts its grace period short.
+fn is_active(found: &Published) -> bool {
+    let is_leaving = found.pod.metadata.deletion_timestamp.is_some() && !status::has_running_container(&found.status);
+    !status::is_terminal(found.status.phase.as_deref()) && !is_leaving
+}
+
+#[cfg(test)]
+mod tests {
+    use super::signals::{Observation, Signal};
+    use super::*;
+    use crate::testing::TestNode;
+    use serde_json::json;
+
+    fn manager(node: &TestNode) -> EvictionManager {
+        EvictionManager::new(node.context.clone(), node.statuses.clone(), Thresholds::default(), None)
+    }
+
+    fn reason(node: &TestNode, pod: &str) -> Option<String> {
+        node.status(pod).reason.filter(|_| node.status(pod).phase.as_deref() == Some("Failed"))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_pod_that_fills_its_volume_is_evicted() {
+        let node = TestNode::new();
+        let volumes = json!([{"name": "v", "emptyDir": {"sizeLimit": "1Mi"}}]);
+        let container = json!({"name": "a", "image": "app", "volumeMounts": [{"name": "v", "mountPath": "/v"}]});
+        node.start("p", json!({"containers": [container], "volumes": volumes}));
+        node.until("running", |node| node.runtime.running_containers() == ["a"]).await;
+        let manager = manager(&node);
+        assert!(manager.enforce_storage_limits().await.is_empty());
+        let folder = node.context.volumes.pods_dir.join("uid-p/volumes/kubernetes.io~empty-dir/v");
+        std::fs::write(folder.join("data"), vec![1; 2 << 20]).unwrap();
+        assert_eq!(manager.enforce_storage_limits().await, ["uid-p"]);
+        node.until("evicted", |node| reason(node, "p").as_deref() == Some("Evicted")).await;
+        assert!(node.status("p").message.unwrap().contains("exceeds the limit"));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn eviction_cuts_the_grace_period_of_a_deleted_pod_short() {
+        let node = TestNode::new();
+        node.start("p", json!({"containers": [{"name": "c", "image": "app"}]}));
+        node.runtime.ignores_signals("c");
+        node.until("running", |node| node.status("p").phase.as_deref() == Some("Running")).await;
+        node.api.delete_pod("p", 1_000_000);
+        node.until("stopping", |node| node.api.events().iter().any(|event| event.starts_with("Killing"))).await;
+        let short = Observations::from([(Signal::Memory, Observation { available: 0, capacity: 1 << 30 })]);
+        assert_eq!(manager(&node).relieve(&short, &mut Conditions::default()).await.as_deref(), Some("uid-p"));
+        node.until("gone", |node| node.runtime.running_containers().is_empty()).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_without_memory_evicts_one_pod_after_the_other() {
+        let node = TestNode::new();
+        for (name, priority) in [("low", 0), ("high", 100)] {
+            node.start(name, json!({"priority": priority, "containers": [{"name": name, "image": "app"}]}));
+        }
+        node.until("running", |node| node.runtime.running_containers() == ["high", "low"]).await;
+        let manager = manager(&node);
+        let short = Observations::from([(Signal::Memory, Observation { available: 1 << 20, capacity: 1 << 30 })]);
+        let mut conditions = Conditions::default();
+        assert_eq!(manager.relieve(&short, &mut conditions).await.as_deref(), Some("uid-low"));
+        assert!(node.context.pressure.borrow().memory);
+        node.until("evicted", |node| reason(node, "low").as_deref() == Some("Evicted")).await;
+        let shown = node.status("low").conditions.unwrap();
+        let target = shown.iter().find(|condition| condition.type_ == "DisruptionTarget").unwrap();
+        assert_eq!(target.reason.as_deref(), Some("TerminationByKubelet"));
+        assert_eq!(manager.relieve(&short, &mut conditions).await.as_deref(), Some("uid-high"));
+    }
+}

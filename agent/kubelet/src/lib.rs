@@ -1,0 +1,56 @@
+//! The kubelet: the node and its pods in the API, one task per pod, the node's HTTP service.
+//!
+//! # Layout
+//! | module | what it holds |
+//! | --- | --- |
+//! | [`admission`] | what the node refuses although a pod is bound to it: such a pod fails at once |
+//! | [`config`] | `AgentConfig`, what the command line decided for this node |
+//! | [`context`] | what all workers share |
+//! | [`eviction`] | ends pods before the node ends |
+//! | [`lifecycle`] | starting and stopping the containers of a pod |
+//! | [`manager`] | gives every pod of this node its worker |
+//! | [`metrics`] | what the kubelet counts of its own work |
+//! | [`node`] | the Node object: what this machine is, and how it feels |
+//! | [`object_watch`] | wakes pod workers when a ConfigMap or Secret of theirs changes |
+//! | [`probe`] | Probes: one task per running container and probe |
+//! | [`server`] | the node's HTTP service: what the API server requests |
+//! | [`setup`] | the configuration, environment and files of sandboxes and containers |
+//! | [`shutdown`] | stops the pods in order before the machine goes down |
+//! | [`status`] | `status` of a pod, computed from what was observed |
+//! | [`worker`] | one task owns one pod |
+//!
+//! # Tasks
+//! | task | owns | starts | ends |
+//! | --- | --- | --- | --- |
+//! | manager | the map of workers | with the agent | with the agent |
+//! | worker | one pod | when the pod appears | when nothing of it is left, or with the agent |
+//! | probe | one probe of one container | when it runs | when it ends |
+//! | node | Node object and lease | with the agent | with the agent |
+//! | eviction | the node's shortages | with the agent | with the agent |
+//! | shutdown | the socket of `coracle stop-pods` | with the agent | with the agent |
+//! | events | counts of events | with the agent | with the agent |
+//! | object watch | followers of one ConfigMap or Secret | first volume that shows it | last one |
+
+pub mod admission;
+pub mod config;
+pub mod context;
+pub mod eviction;
+#[cfg(test)]
+mod field_tests;
+pub mod lifecycle;
+pub mod manager;
+pub mod metrics;
+pub mod node;
+pub mod object_watch;
+pub mod probe;
+pub mod server;
+pub mod setup;
+pub mod shutdown;
+pub mod status;
+#[cfg(test)]
+pub mod testing;
+#[cfg(test)]
+mod volume_tests;
+pub mod worker;
+
+pub use config::{AgentConfig, LogOptions};

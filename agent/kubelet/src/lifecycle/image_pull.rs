@@ -1,0 +1,249 @@
+//! Makes sure that a container has its image: whose credentials it may be pulled with, events, delays after failures.
+
+use std::collections::HashMap;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant, SystemTime};
+
+use coracle_common::pod::containers;
+use coracle_host::events::EventType;
+use coracle_images::registry::Keyring;
+use coracle_images::{Image, ImageError, Progress, PullCredentials, PullPolicy, Reference, SecretRef, format_size};
+use k8s_openapi::api::core::v1::{Container, Pod, Secret};
+
+use super::backoff::{Backoffs, INITIAL_RESTART_DELAY, go_duration};
+use crate::context::Context;
+
+/// How often a long pull says how far it is.
+const REPORT_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Failed pulls of one pod.
+#[derive(Default)]
+pub struct FailedPulls {
+    backoffs: Backoffs,
+    /// When and why the last pull failed, by image.
+    last: HashMap<String, (SystemTime, String)>,
+}
+
+/// Why a container has no image: what its state shows, and when to try again.
+#[derive(Debug)]
+pub struct ImageFailure {
+    /// `ErrImagePull`, `ImagePullBackOff`, ...
+    pub reason: &'static str,
+    /// For the user.
+    pub message: String,
+    /// Until the next attempt.
+    pub retry: Duration,
+}
+
+/// Finds or pulls the image of a container. Dropping the future interrupts the pull; the next one continues it.
+///
+/// # Errors
+/// When there is no image now; events say so, too.
+pub async fn ensure(
+    context: &Context,
+    pod: &Pod,
+    container: &Container,
+    failed: &mut FailedPulls,
+) -> Result<Image, ImageFailure> {
+    let reference = container.image.as_deref().unwrap_or_default();
+    let policy = match container.image_pull_policy.as_deref() {
+        Some("Always") => PullPolicy::Always,
+        Some("Never") => PullPolicy::Never,
+        _ => PullPolicy::IfNotPresent,
+    };
+    let event = |kind, reason, message: String| {
+        context.recorder.container(pod, &container.name, kind, reason, message);
+    };
+    let credentials = credentials(context, pod, reference).await;
+    let result = match context.images.resolve(reference, policy, &credentials).await {
+        Ok(Some(image)) => {
+            let message =
+                format!("Container image {reference:?} already present on machine and can be accessed by the pod");
+            event(EventType::Normal, "Pulled", message);
+            return Ok(image);
+        }
+        Ok(None) => {
+            if let Some(waiting) = failed.waiting(reference) {
+                event(EventType::Normal, "BackOff", format!("Back-off pulling image {reference:?}"));
+                event(EventType::Warning, "Failed", "Error: ImagePullBackOff".to_owned());
+                return Err(waiting);
+            }
+            pull(context, reference, &credentials, event).await
+        }
+        Err(error) => Err(error),
+    };
+    let error = match result {
+        Ok(image) => {
+            failed.forget(reference);
+            return Ok(image);
+        }
+        Err(error) => error,
+    };
+    let (reason, message) = (error.reason(), error.to_string());
+    let (first, text) = match &error {
+        ImageError::NeverPull { .. } => ("ErrImageNeverPull", message.clone()),
+        ImageError::InvalidName { .. } => ("InspectFailed", message.clone()),
+        ImageError::Pull { why, .. } => ("Failed", format!("Failed to pull image {reference:?}: {why}")),
+        _ => ("Failed", message.clone()),
+    };
+    event(EventType::Warning, first, text);
+    event(EventType::Warning, "Failed", format!("Error: {reason}"));
+    if reason != "ErrImagePull" {
+        return Err(ImageFailure { reason, message, retry: INITIAL_RESTART_DELAY });
+    }
+    failed.note(reference, message.clone());
+    Err(ImageFailure { reason, message, retry: Duration::from_secs(1) })
+}
+
+async fn pull(
+    context: &Context,
+    reference: &str,
+    credentials: &[PullCredentials],
+    event: impl Fn(EventType, &'static str, String),
+) -> Result<Image, ImageError> {
+    event(EventType::Normal, "Pulling", format!("Pulling image {reference:?}"));
+    let (begin, progress) = (Instant::now(), Progress::default());
+    let mut pull = context.images.pull(reference, credentials, &progress);
+    let image = loop {
+        match tokio::time::timeout(REPORT_INTERVAL, &mut pull).await {
+            Ok(result) => break result?,
+            Err(_) => {
+                let [received, total] =
+                    [&progress.received, &progress.total].map(|bytes| bytes.load(Ordering::Relaxed));
+                let far = format!("{} of {}", format_size(received), format_size(total));
+                event(EventType::Normal, "Pulling", format!("Pulling image {reference:?}: {far}"));
+            }
+        }
+    };
+    let (elapsed, queued) = (begin.elapsed(), Duration::from_millis(progress.queued.load(Ordering::Relaxed)));
+    let (took, total) = (go_milliseconds(elapsed.saturating_sub(queued)), go_milliseconds(elapsed));
+    let size = image.size;
+    let message = format!(
+        "Successfully pulled image {reference:?} in {took} ({total} including waiting). Image size: {size} bytes."
+    );
+    event(EventType::Normal, "Pulled", message);
+    Ok(image)
+}
+
+/// Credentials for the image from the pod's `imagePullSecrets`, among which admission has put those of its service account.
+async fn credentials(context: &Context, pod: &Pod, image: &str) -> Vec<PullCredentials> {
+    let secrets = containers::spec(pod).image_pull_secrets.as_deref().unwrap_or_default();
+    let Some(name) = Reference::parse(image).ok().filter(|_| !secrets.is_empty()).map(|name| name.name) else {
+        return Vec::new();
+    };
+    let (reads, namespace) = (context.volumes.reads(pod), containers::namespace(pod));
+    let (mut found, mut missing) = (Vec::new(), Vec::new());
+    // Validation admits empty names, which charts write when no Secret is configured.
+    for secret in secrets.iter().filter(|secret| !secret.name.is_empty()) {
+        let found_secret = reads.secret(namespace, &secret.name).await;
+        match found_secret.map_err(|error| error.to_string()).and_then(|secret| keyring(&secret)) {
+            Ok((source, keyring)) => found.extend(
+                keyring
+                    .find(&name)
+                    .into_iter()
+                    .map(|credentials| PullCredentials { credentials: credentials.clone(), secret: source.clone() }),
+            ),
+            Err(error) => {
+                tracing::debug!(%error, pod = containers::describe(pod), secret = secret.name, "pull secret not usable");
+                missing.push(secret.name.as_str());
+            }
+        }
+    }
+    if !missing.is_empty() {
+        let message = format!(
+            "Unable to retrieve some image pull secrets ({}); attempting to pull the image may not succeed.",
+            missing.join(", ")
+        );
+        context.recorder.pod(pod, EventType::Warning, "FailedToRetrieveImagePullSecret", message);
+    }
+    found
+}
+
+/// What a Secret of either type holds.
+fn keyring(secret: &Secret) -> Result<(SecretRef, Keyring), String> {
+    let data = |key: &str| secret.data.as_ref().and_then(|data| data.get(key)).map(|bytes| bytes.0.as_slice());
+    let keyring = match (data(".dockerconfigjson"), data(".dockercfg")) {
+        (Some(text), _) => Keyring::from_config_json(text),
+        (None, Some(text)) => Keyring::from_dockercfg(text),
+        (None, None) => return Err("it holds neither .dockerconfigjson nor .dockercfg".to_owned()),
+    };
+    let text = |value: &Option<String>| value.clone().unwrap_or_default();
+    let data = &secret.metadata;
+    let source = SecretRef { namespace: text(&data.namespace), name: text(&data.name), uid: text(&data.uid) };
+    Ok((source, keyring.map_err(|error| error.to_string())?))
+}
+
+impl FailedPulls {
+    fn waiting(&self, image: &str) -> Option<ImageFailure> {
+        let (failed_at, why) = self.last.get(image)?;
+        let waiting = self.backoffs.waiting(image, *failed_at, SystemTime::now())?;
+        let message = format!("Back-off pulling image {image:?}: ErrImagePull: {why}");
+        Some(ImageFailure { reason: "ImagePullBackOff", message, retry: waiting.left })
+    }
+
+    fn note(&mut self, image: &str, why: String) {
+        let now = SystemTime::now();
+        self.backoffs.escalate(image, now, now);
+        self.last.insert(image.to_owned(), (now, why));
+    }
+
+    fn forget(&mut self, image: &str) {
+        self.backoffs.forget(image);
+        self.last.remove(image);
+    }
+}
+
+/// A duration as Go prints it when it is cut to milliseconds: `823ms`, `1.5s`, `1m2.5s`.
+fn go_milliseconds(duration: Duration) -> String {
+    let (seconds, milliseconds) = (duration.as_secs(), duration.subsec_millis());
+    match (seconds, milliseconds) {
+        (0, 0) => "0s".to_owned(),
+        (0, _) => format!("{milliseconds}ms"),
+        (_, 0) => go_duration(duration),
+        _ => {
+            let whole = go_duration(duration);
+            let fraction = format!("{milliseconds:03}");
+            format!("{}.{}s", whole.trim_end_matches('s'), fraction.trim_end_matches('0'))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use k8s_openapi::ByteString;
+
+    #[test]
+    fn durations_look_as_in_upstreams_events() {
+        let shown =
+            [0, 823, 1500, 2000, 62_050].map(|milliseconds| go_milliseconds(Duration::from_millis(milliseconds)));
+        assert_eq!(shown, ["0s", "823ms", "1.5s", "2s", "1m2.05s"]);
+    }
+
+    #[test]
+    fn a_failed_pull_waits_longer_each_time_and_says_why() {
+        let mut failed = FailedPulls::default();
+        assert!(failed.waiting("x").is_none());
+        failed.note("x", "denied".to_owned());
+        let first = failed.waiting("x").unwrap();
+        assert_eq!(first.reason, "ImagePullBackOff");
+        assert_eq!(first.message, "Back-off pulling image \"x\": ErrImagePull: denied");
+        failed.note("x", "denied".to_owned());
+        assert!(failed.waiting("x").unwrap().retry > first.retry && failed.waiting("y").is_none());
+        failed.forget("x");
+        assert!(failed.waiting("x").is_none());
+    }
+
+    #[test]
+    fn secrets_of_both_types_hold_credentials() {
+        let secret = |key: &str, text: &str| Secret {
+            data: Some([(key.to_owned(), ByteString(text.as_bytes().to_vec()))].into()),
+            ..Secret::default()
+        };
+        let entry = r#"{"a.io":{"username":"me","password":"p"}}"#;
+        for secret in [secret(".dockercfg", entry), secret(".dockerconfigjson", &format!("{{\"auths\":{entry}}}"))] {
+            assert_eq!(keyring(&secret).unwrap().1.find("a.io/x")[0].username, "me");
+        }
+        assert!(keyring(&secret("other", entry)).is_err() && keyring(&secret(".dockercfg", "x")).is_err());
+    }
+}

@@ -1,0 +1,569 @@
+//! Carries out the steps of a plan, one after the other: the shell around [`super::plan`].
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_common::pod::containers::{self, ContainerKind};
+use coracle_common::pod::limits::{self, Budget, Exceeded};
+use coracle_host::events::EventType;
+use coracle_images::Image;
+use coracle_runtime::qos;
+use coracle_runtime::{ContainerConfig, ContainerState, RuntimeError, capabilities};
+use coracle_volumes::env_file;
+use coracle_volumes::{PodVolumes, subpath};
+use k8s_openapi::api::core::v1::{Container, Pod};
+use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
+
+use super::image_pull::FailedPulls;
+use super::observed::{Observed, WaitReason};
+use super::plan::Step;
+use super::stop::{self, StopRequest};
+use super::{hooks, image_pull};
+use crate::admission::runtime_class;
+use crate::context::Context;
+use crate::metrics::measured;
+use crate::setup::config::{self, ContainerInput, SandboxInput};
+use crate::setup::env::{self, EnvError, Environment};
+use crate::setup::files;
+use crate::setup::{nested_mounts, pod_logs, propagation, service_env};
+
+const TOO_LARGE_RETRY_DELAY: Duration = Duration::from_secs(60);
+
+/// What a worker lends to its steps and gets back.
+#[derive(Default)]
+pub struct Tools {
+    /// The pod's volumes.
+    pub volumes: PodVolumes,
+    /// Images that could not be pulled.
+    pub failed_pulls: FailedPulls,
+    /// Bytes of command, arguments and environment by container: the runtime keeps them.
+    programs: BTreeMap<String, usize>,
+}
+
+impl Tools {
+    /// Counts a container against [`limits::PROGRAM_BYTES`].
+    fn count_program(&mut self, config: &ContainerConfig) -> Result<(), Exceeded> {
+        let words = config.command.iter().chain(&config.args).map(String::len);
+        let variables = config.envs.iter().map(|variable| variable.key.len() + variable.value.len() + env::OVERHEAD);
+        let size: usize = words.chain(variables).sum();
+        self.programs.remove(&config.metadata.name);
+        let mut budget = Budget::new("the arguments and environments of all containers", limits::PROGRAM_BYTES);
+        budget.take(size + self.programs.values().sum::<usize>())?;
+        self.programs.insert(config.metadata.name.clone(), size);
+        Ok(())
+    }
+}
+
+/// What steps report while they run.
+#[derive(Debug)]
+pub enum Progress {
+    /// The container of this id is about to start, and has a `postStart` hook.
+    InHook(String),
+    /// A container has started, and its hook has ended.
+    Started(String),
+    /// A container could not be started and is to be tried again after the delay.
+    Failed(String, WaitReason, Duration),
+    /// Why new limits could not be applied.
+    ResizeFailed(String),
+}
+
+/// How a run of steps ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Ended {
+    /// Every step has succeeded or reported its failure: plan again at once.
+    Complete,
+    /// The node failed (a volume, the sandbox): try again after a growing delay.
+    Failed,
+    /// The pod stops.
+    Cancelled,
+}
+
+/// The node failed, and has said so.
+struct NodeFailure;
+
+/// One run of steps.
+pub struct Run {
+    /// The node.
+    pub context: Arc<Context>,
+    /// The pod.
+    pub pod: Arc<Pod>,
+    /// What the plan was made from.
+    pub observed: Observed,
+    /// Reported while it goes on.
+    pub progress: mpsc::UnboundedSender<Progress>,
+    /// Stops waiting steps.
+    pub cancel: CancellationToken,
+}
+
+impl Run {
+    /// Carries out `steps`.
+    pub async fn steps(&self, steps: Vec<Step>, tools: &mut Tools) -> Ended {
+        let (mut blocked, mut ended) = (false, Ended::Complete);
+        for step in steps {
+            if self.cancel.is_cancelled() {
+                return Ended::Cancelled;
+            }
+            let result = match step {
+                Step::StopPod => self.stop_pod().await,
+                Step::Remove { id } => self.remove(&id).await,
+                Step::CreateSandbox { attempt } => self.create_sandbox(attempt, tools).await,
+                Step::Kill { id, name, message, cause } => {
+                    let kill = stop::kill(self.context.as_ref(), &self.pod, &id, &name, &message, cause);
+                    tokio::select! {
+                        result = kill => result.map_err(|_| NodeFailure),
+                        () = self.cancel.cancelled() => return Ended::Cancelled,
+                    }
+                }
+                Step::Resize { containers } => {
+                    // Other containers start all the same.
+                    if let Err(why) = self.resize(&containers).await {
+                        self.context.recorder.pod(&self.pod, EventType::Warning, "ResizeError", why.clone());
+                        let _ = self.progress.send(Progress::ResizeFailed(why));
+                        ended = Ended::Failed;
+                    }
+                    continue;
+                }
+                Step::Start { kind, .. } if blocked && kind != ContainerKind::Regular => continue,
+                Step::Start { name, kind } => match self.start(&name, kind, tools).await {
+                    Ok(()) => Ok(()),
+                    Err(StartError::Cancelled) => return Ended::Cancelled,
+                    Err(StartError::Node) => Err(NodeFailure),
+                    Err(StartError::Failed(failure)) => {
+                        let _ = self.progress.send(Progress::Failed(name, failure.waiting, failure.retry));
+                        blocked |= kind == ContainerKind::Init;
+                        continue;
+                    }
+                },
+            };
+            if let Err(NodeFailure) = result {
+                return if self.cancel.is_cancelled() { Ended::Cancelled } else { Ended::Failed };
+            }
+        }
+        ended
+    }
+
+    async fn stop_pod(&self) -> Result<(), NodeFailure> {
+        let grace = stop::grace(&self.pod);
+        let request = StopRequest { context: &self.context, pod: &self.pod, observed: &self.observed, grace };
+        tokio::select! {
+            result = stop::pod(request) => result.map_err(|_| NodeFailure),
+            () = self.cancel.cancelled() => Err(NodeFailure),
+        }
+    }
+
+    async fn remove(&self, id: &str) -> Result<(), NodeFailure> {
+        let found = self.observed.by_id(id);
+        let result = measured("remove_container", self.context.runtime.remove_container(id)).await;
+        if let Err(error) = result
+            && !error.is_not_found()
+        {
+            tracing::warn!(%error, container = id, "container not removed");
+            return Err(NodeFailure);
+        }
+        // The log of an init container's last run stays: it is the previous one of the next run, and provides its restart count.
+        if let Some(found) = found.filter(|found| self.observed.latest(&found.metadata.name) != Some(*found)) {
+            let (folder, name) = (self.context.log_dir(&self.pod), &found.metadata.name);
+            pod_logs::remove(&folder, &self.pod, name, found.metadata.attempt, id);
+        }
+        Ok(())
+    }
+
+    async fn create_sandbox(&self, attempt: u32, tools: &mut Tools) -> Result<(), NodeFailure> {
+        let pod = &self.pod;
+        if attempt > 0 && !self.observed.sandboxes.is_empty() {
+            let message = "Pod sandbox changed, it will be killed and re-created.";
+            self.context.recorder.pod(pod, EventType::Normal, "SandboxChanged", message);
+        }
+        for sandbox in &self.observed.sandboxes {
+            // Its containers keep their logs and statuses; what has stopped needs no sandbox.
+            if let Err(error) = measured("stop_podsandbox", self.context.runtime.stop_pod_sandbox(&sandbox.id)).await
+                && !error.is_not_found()
+            {
+                tracing::warn!(%error, sandbox = sandbox.id, "sandbox not stopped");
+            }
+        }
+        let failed = |error: String| {
+            let message = format!("Failed to create pod sandbox: {error}");
+            self.context.recorder.pod(pod, EventType::Warning, "FailedCreatePodSandBox", message);
+            NodeFailure
+        };
+        runtime_class::check(&self.context.volumes.reads(pod), pod).await.map_err(failed)?;
+        self.set_up_volumes(tools).await?;
+        let names = files::hostname(&self.context, pod).map_err(|message| {
+            self.context.recorder.pod(pod, EventType::Warning, "FailedCreatePodSandBox", message);
+            NodeFailure
+        })?;
+        let dns = files::dns(&self.context, pod);
+        let log_dir = self.context.log_dir(pod);
+        pod_logs::claim(&log_dir, &self.context.pod_dir(pod))
+            .map_err(|error| failed(format!("link to the folder of its logs: {error}")))?;
+        let input = SandboxInput {
+            attempt,
+            cgroup_root: &self.context.cgroup_root,
+            log_dir,
+            hostname: names.hostname.clone(),
+            dns: dns.clone(),
+        };
+        let mut wanted = config::sandbox(pod, input);
+        wanted.linux.resources.pids_limit = self.context.config.reserves.pod_max_pids;
+        let made = async {
+            let id = measured("run_podsandbox", self.context.runtime.run_pod_sandbox(&wanted))
+                .await
+                .map_err(|error| error.to_string())?;
+            let status = self.context.runtime.pod_sandbox_status(&id).await.map_err(|error| error.to_string())?;
+            files::write(&self.context, pod, &names, &dns, &status.ips).map_err(|error| error.to_string())
+        };
+        made.await.map_err(failed)
+    }
+
+    /// Volumes come before the sandbox, as upstream.
+    async fn set_up_volumes(&self, tools: &mut Tools) -> Result<(), NodeFailure> {
+        self.find_images_of_volumes(tools).await?;
+        let ips = self.observed.ips().to_vec();
+        let set_up = tools.volumes.set_up(&self.context.volumes, &self.pod, &ips);
+        let failures = tokio::select! {
+            failures = set_up => failures,
+            () = self.cancel.cancelled() => return Err(NodeFailure),
+        };
+        for (volume, error) in &failures {
+            let message = format!("MountVolume.SetUp failed for volume {volume:?} : {error}");
+            self.context.recorder.pod(&self.pod, EventType::Warning, "FailedMount", message);
+        }
+        if failures.is_empty() { Ok(()) } else { Err(NodeFailure) }
+    }
+
+    async fn find_images_of_volumes(&self, tools: &mut Tools) -> Result<(), NodeFailure> {
+        for (volume, source) in tools.volumes.missing_images(&self.pod) {
+            // Pulled like the image of a container with the volume's name.
+            let container = Container {
+                name: volume.to_owned(),
+                image: source.reference.clone(),
+                image_pull_policy: source.pull_policy.clone(),
+                ..Container::default()
+            };
+            let found = tokio::select! {
+                found = image_pull::ensure(&self.context, &self.pod, &container, &mut tools.failed_pulls) => found,
+                () = self.cancel.cancelled() => return Err(NodeFailure),
+            };
+            match found {
+                Ok(image) => tools.volumes.found_image(volume, image.id),
+                Err(failure) => {
+                    let message = format!("MountVolume.SetUp failed for volume {volume:?} : {}", failure.message);
+                    self.context.recorder.pod(&self.pod, EventType::Warning, "FailedMount", message);
+                    return Err(NodeFailure);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn start(&self, name: &str, kind: ContainerKind, tools: &mut Tools) -> Result<(), StartError> {
+        let Some(found) = containers::find(&self.pod, name) else { return Ok(()) };
+        let container = found.container.as_ref();
+        let sandbox = self.current_sandbox().await?;
+        // An agent that has just started knows the sandbox but not its volumes.
+        self.set_up_volumes(tools).await.map_err(|_| StartError::Node)?;
+        let image = tokio::select! {
+            image = self.image(container, tools) => image?,
+            () = self.cancel.cancelled() => return Err(StartError::Cancelled),
+        };
+        let attempt = self.attempt(container);
+        let environment = self.environment(container, &sandbox.1, &tools.volumes).await?;
+        let id = self.create(container, kind, attempt, &image, &environment, &sandbox.0, tools).await?;
+        self.context.recorder.container(&self.pod, name, EventType::Normal, "Created", "Container created");
+        if let Err(error) = pod_logs::announce(&self.context.log_dir(&self.pod), &self.pod, name, attempt, &id) {
+            tracing::warn!(%error, pod = containers::describe(&self.pod), container = name, "no link to a container's log");
+        }
+        if container.lifecycle.as_ref().is_some_and(|hooks| hooks.post_start.is_some()) {
+            let _ = self.progress.send(Progress::InHook(id.clone()));
+        }
+        if let Err(error) = measured("start_container", self.context.runtime.start_container(&id)).await {
+            let message = error.to_string();
+            let event = format!("Error: {message}");
+            self.context.recorder.container(&self.pod, name, EventType::Warning, "Failed", event);
+            return Err(Failure::new("RunContainerError", message).into());
+        }
+        self.context.recorder.container(&self.pod, name, EventType::Normal, "Started", "Container started");
+        self.post_start(container, &id, &sandbox.1).await?;
+        let _ = self.progress.send(Progress::Started(name.to_owned()));
+        Ok(())
+    }
+
+    /// Applies as much as it can; the pod is limited at every moment. The error is for people.
+    async fn resize(&self, ids: &[(String, String)]) -> Result<(), String> {
+        let runtime = self.context.runtime.as_ref();
+        let Some(sandbox) = self.observed.ready_sandbox() else { return Ok(()) };
+        let (mut wanted, mut refused, mut outcome) = (qos::pod_resources(&self.pod), Vec::new(), Ok(()));
+        for (id, name) in ids {
+            let Some(found) = containers::find(&self.pod, name) else { continue };
+            let mut resources = qos::container_resources(&self.pod, &found.container, self.context.memory);
+            resources.oom_score_adj = None;
+            resources.memory_swap_limit_in_bytes = resources.memory_limit_in_bytes;
+            let stats = self.context.stats.container_stats(id).await;
+            let used = stats.map_or(0, |stats| stats.usage.memory_working_set_bytes);
+            let limit = resources.memory_limit_in_bytes.and_then(|limit| u64::try_from(limit).ok());
+            if let Some(limit) = limit.filter(|limit| *limit < used) {
+                // With cgroup v2 the kernel would kill the container.
+                wanted.memory_limit_in_bytes = None;
+                outcome = Err(format!(
+                    "attempting to set container {name:?} memory limit ({limit}) below current usage ({used})"
+                ));
+            } else if runtime.update_container_resources(id, &resources).await.is_err() {
+                // With cgroup v1 a container cannot grow before its pod has.
+                refused.push((id, resources));
+            }
+        }
+        let failed = |error: RuntimeError| format!("resize of pod failed: {error}");
+        outcome = outcome.and(runtime.update_pod_sandbox_resources(&sandbox.id, &wanted).await.map_err(failed));
+        for (id, resources) in refused {
+            outcome = outcome.and(runtime.update_container_resources(id, &resources).await.map_err(failed));
+        }
+        outcome
+    }
+
+    async fn current_sandbox(&self) -> Result<(String, Vec<IpAddr>), StartError> {
+        let filter = coracle_runtime::PodSandboxFilter {
+            pod_uid: Some(containers::uid(&self.pod).to_owned()),
+            ..coracle_runtime::PodSandboxFilter::default()
+        };
+        let sandboxes = self.context.runtime.list_pod_sandboxes(&filter).await.unwrap_or_default();
+        let observed = Observed::new(sandboxes, Vec::new());
+        match observed.ready_sandbox() {
+            Some(sandbox) => Ok((sandbox.id.clone(), sandbox.ips.clone())),
+            None => Err(StartError::Node),
+        }
+    }
+
+    /// The next restart count: also a runtime that forgot the last container must not start at 0 again.
+    fn attempt(&self, container: &Container) -> u32 {
+        if let Some(found) = self.observed.latest(&container.name) {
+            return found.metadata.attempt + 1;
+        }
+        files::last_log(&self.context.log_dir(&self.pod).join(&container.name)).map_or(0, |last| last + 1)
+    }
+
+    async fn image(&self, container: &Container, tools: &mut Tools) -> Result<Image, StartError> {
+        image_pull::ensure(&self.context, &self.pod, container, &mut tools.failed_pulls)
+            .await
+            .map_err(|failure| Failure::after(failure.reason, failure.message, failure.retry).into())
+    }
+
+    async fn environment(
+        &self,
+        container: &Container,
+        ips: &[IpAddr],
+        volumes: &PodVolumes,
+    ) -> Result<Environment, StartError> {
+        let pod = &self.pod;
+        let config_error = |message: String| {
+            let event = format!("Error: {message}");
+            self.context.recorder.container(pod, &container.name, EventType::Warning, "Failed", event);
+            StartError::from(Failure::new("CreateContainerConfigError", message))
+        };
+        let links = containers::spec(pod).enable_service_links.unwrap_or(true);
+        let (shared, own) = (self.context.volumes.shared_reads(), self.context.volumes.reads(pod));
+        let services = service_env::fetch(&shared, containers::namespace(pod), links);
+        let sources = env::fetch(&own, pod, container);
+        let (services, sources) = futures::future::join(services, sources).await;
+        let env_error = |error: EnvError| match error {
+            EnvError::TooLarge(_) | EnvError::Expansion(_) => config_error(error.to_string()).too_large(),
+            _ => config_error(error.to_string()),
+        };
+        let mut sources = sources.map_err(env_error)?;
+        sources.services = services.map_err(|error| config_error(error.to_string()))?;
+        let selectors = env_file::selectors(container);
+        if !selectors.is_empty() {
+            let mounted = volumes.mounted().clone();
+            let read = tokio::task::spawn_blocking(move || env_file::read(&selectors, &mounted)).await;
+            sources.files = read.unwrap_or_else(|error| Err(error.to_string())).map_err(config_error)?;
+        }
+        let facts = self.context.node.read().clone();
+        let made = env::environment(pod, container, &sources, ips, &facts).map_err(env_error)?;
+        for message in &made.invalid {
+            let reason = "InvalidEnvironmentVariableNames";
+            self.context.recorder.container(pod, &container.name, EventType::Warning, reason, message.clone());
+        }
+        Ok(made)
+    }
+
+    #[allow(clippy::too_many_arguments, reason = "the parts of one call, each made just before")]
+    async fn create(
+        &self,
+        container: &Container,
+        kind: ContainerKind,
+        attempt: u32,
+        image: &Image,
+        environment: &Environment,
+        sandbox: &str,
+        tools: &mut Tools,
+    ) -> Result<String, StartError> {
+        let pod = &self.pod;
+        let failed = |reason: &str, message: String| {
+            let event = format!("Error: {message}");
+            self.context.recorder.container(pod, &container.name, EventType::Warning, "Failed", event);
+            StartError::from(Failure::new(reason, message))
+        };
+        let pod_dir = self.context.pod_dir(pod);
+        let input = ContainerInput {
+            kind,
+            attempt,
+            image,
+            environment,
+            volumes: tools.volumes.mounted(),
+            pod_dir: &pod_dir,
+            seccomp_dir: &self.context.config.agent_dir().join("seccomp"),
+            seccomp_default: self.context.config.seccomp_default,
+            node_memory: self.context.memory,
+        };
+        let mut setup =
+            config::container(pod, container, &input).map_err(|error| failed("CreateContainerConfigError", error))?;
+        tools
+            .count_program(&setup.config)
+            .map_err(|error| failed("CreateContainerConfigError", error.to_string()).too_large())?;
+        setup.config.devices.iter_mut().for_each(|device| device.is_users = self.context.config.nonroot_devices);
+        if let Some(target) = containers::target(pod, &container.name) {
+            let running = self.observed.of(target).find(|found| found.state == ContainerState::Running);
+            let missing = || failed("CreateContainerConfigError", format!("unable to find target container {target}"));
+            setup.config.linux.security_context.pid_target = Some(running.ok_or_else(missing)?.id.clone());
+        }
+        let message_file = setup.termination_message.clone();
+        let sub_paths = setup.sub_paths.clone();
+        let name = container.name.clone();
+        let requests = propagation::requests(pod, container, tools.volumes.mounted());
+        let mount_points = nested_mounts::mount_points(pod, container, tools.volumes.mounted());
+        let prepared = tokio::task::spawn_blocking(move || {
+            for point in mount_points.iter().filter(|point| !point.exists()) {
+                std::fs::create_dir_all(point).map_err(|error| format!("create the mount point {point:?}: {error}"))?;
+            }
+            // Before the subPaths, whose mounts inherit the propagation.
+            let warnings: Result<Vec<_>, _> = requests.iter().map(propagation::Request::prepare).collect();
+            let warnings = warnings.map_err(|error| error.to_string())?;
+            files::make_termination_message(&message_file).map_err(|error| error.to_string())?;
+            for sub_path in &sub_paths {
+                if let Err(error) = subpath::bind(&sub_path.root, &sub_path.path, &sub_path.target) {
+                    // The details could reveal the node's files.
+                    tracing::warn!(%error, "subPath not prepared");
+                    return Err(format!(
+                        "failed to prepare subPath for volumeMount {:?} of container {name:?}",
+                        sub_path.name
+                    ));
+                }
+            }
+            Ok(warnings)
+        });
+        let warnings = prepared
+            .await
+            .unwrap_or_else(|error| Err(error.to_string()))
+            .map_err(|error| failed("CreateContainerConfigError", error))?;
+        let warn = |reason, message| {
+            self.context.recorder.container(pod, &container.name, EventType::Warning, reason, message);
+        };
+        warnings.into_iter().flatten().for_each(|message| warn("MountNotShared", message));
+        if let Some(name) = capabilities::unknown(&setup.config.linux.security_context.capabilities).next() {
+            warn(
+                "UnknownCapability",
+                format!("capability {name:?} does not exist and is ignored; see capabilities(7)"),
+            );
+        }
+        measured("create_container", self.context.runtime.create_container(sandbox, &setup.config)).await.map_err(
+            |error| {
+                let reason = match error {
+                    RuntimeError::Invalid(_) => "CreateContainerConfigError",
+                    _ => "CreateContainerError",
+                };
+                failed(reason, error.to_string())
+            },
+        )
+    }
+
+    async fn post_start(&self, container: &Container, id: &str, ips: &[IpAddr]) -> Result<(), StartError> {
+        let Some(hook) = container.lifecycle.as_ref().and_then(|hooks| hooks.post_start.as_ref()) else {
+            return Ok(());
+        };
+        let host_ips = self.context.host_ips();
+        let target = hooks::Target {
+            context: &self.context,
+            pod: &self.pod,
+            container,
+            id,
+            ip: config::pod_ips(&self.pod, ips, &host_ips).first().copied(),
+        };
+        let result = tokio::select! {
+            result = hooks::run(hook, &target) => result,
+            () = self.cancel.cancelled() => return Err(StartError::Cancelled),
+        };
+        let Err(error) = result else { return Ok(()) };
+        let message = error.to_string();
+        // The event must not leak what the hook printed.
+        self.context.recorder.container(
+            &self.pod,
+            &container.name,
+            EventType::Warning,
+            "FailedPostStartHook",
+            "PostStartHook failed",
+        );
+        let cause = super::plan::KillCause::Other;
+        let _ = stop::kill(&self.context, &self.pod, id, &container.name, "FailedPostStartHook", cause).await;
+        Err(Failure::new("PostStartHookError", message).into())
+    }
+}
+
+enum StartError {
+    Cancelled,
+    Node,
+    Failed(Failure),
+}
+
+impl StartError {
+    /// Every attempt spends a whole budget, so there are few.
+    fn too_large(self) -> Self {
+        match self {
+            Self::Failed(failure) => Self::Failed(Failure { retry: TOO_LARGE_RETRY_DELAY, ..failure }),
+            other => other,
+        }
+    }
+}
+
+impl From<Failure> for StartError {
+    fn from(failure: Failure) -> Self {
+        Self::Failed(failure)
+    }
+}
+
+struct Failure {
+    waiting: WaitReason,
+    retry: Duration,
+}
+
+impl Failure {
+    /// The delay after a failed start comes from the container's own backoff where there is a dead container; this one
+    /// is for containers that could not be made at all.
+    fn new(reason: &str, message: String) -> Self {
+        Self::after(reason, message, Duration::from_secs(2))
+    }
+
+    fn after(reason: &str, message: String, retry: Duration) -> Self {
+        Self { waiting: WaitReason { reason: reason.to_owned(), message }, retry }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_environments_of_a_pods_containers_share_a_limit() {
+        let mut tools = Tools::default();
+        let mut count = |name: usize, bytes: usize| {
+            let mut config = ContainerConfig { args: vec!["x".repeat(bytes)], ..ContainerConfig::default() };
+            config.metadata.name = name.to_string();
+            tools.count_program(&config)
+        };
+        // A restart counts once.
+        (0..8).chain([0]).for_each(|name| count(name, 4 << 20).unwrap());
+        assert!(count(8, 1).unwrap_err().to_string().ends_with("exceed the limit of 32 MiB"));
+    }
+}

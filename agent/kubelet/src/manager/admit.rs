@@ -1,0 +1,88 @@
+//! The manager's part of [`admission`]: which pods are new, which hold room, and what follows from a verdict.
+
+use std::sync::Arc;
+
+use coracle_apimachinery::resource::{self, ResourceList};
+use coracle_common::pod::containers;
+use coracle_host::events::EventType;
+use k8s_openapi::api::core::v1::{Node, Pod};
+
+use super::Manager;
+use crate::admission::{self, Situation};
+use crate::status;
+use crate::worker::state::PodFailure;
+use crate::worker::{Admission, Wanted, set_aside};
+
+const PREEMPTED: &str = "Preempted in order to admit critical pod";
+
+pub(super) fn is_terminal(pod: &Pod) -> bool {
+    status::is_terminal(pod.status.as_ref().and_then(|status| status.phase.as_deref()))
+}
+
+impl Manager {
+    /// Whether a pod has yet to be admitted. The durable copy knows of an admission that the API has not learned of.
+    pub(super) fn is_new(&self, pod: &Pod) -> bool {
+        let has_started = pod.status.as_ref().is_some_and(|status| status.start_time.is_some());
+        let was_admitted = |copy: Pod| !is_terminal(&copy) || copy.status.is_none_or(|status| status.reason.is_none());
+        !has_started
+            && !is_terminal(pod)
+            && pod.metadata.deletion_timestamp.is_none()
+            && !coracle_volumes::pod_copy::load_copy(&self.context.pod_dir(pod)).is_some_and(was_admitted)
+    }
+
+    /// New pods wait during a list: only its end shows which pods hold room and which are gone.
+    pub(super) fn may_admit(&self) -> bool {
+        self.synced && self.listed.is_none() && !self.queue.is_empty() && self.context.shutdown_turn.borrow().is_none()
+    }
+
+    /// Judges a new pod and gives it its worker.
+    pub(super) fn admit(&mut self, wanted: Wanted, node: Option<&Node>) {
+        let pod = wanted.pod.clone();
+        if set_aside::holds(&self.context, &pod) {
+            // Not refused: its controller would replace it with an equal pod.
+            return self.start(containers::uid(&pod).to_owned(), wanted);
+        }
+        set_aside::run(&pod, || self.judge(wanted, node));
+    }
+
+    fn judge(&mut self, wanted: Wanted, node: Option<&Node>) {
+        let (pod, uid) = (wanted.pod.clone(), containers::uid(&wanted.pod).to_owned());
+        let pressure = *self.context.pressure.borrow();
+        let verdict = match admission::unsupported(&pod, &self.context.config.allowed_unsafe_sysctls) {
+            Some(refusal) => Err(refusal),
+            None => self.beside_others(&uid, |others, allocatable| {
+                let victims = admission::admit(&pod, &Situation { node, allocatable, pressure, others })?;
+                Ok(victims.into_iter().map(|victim| containers::uid(victim).to_owned()).collect::<Vec<_>>())
+            }),
+        };
+        let admission = verdict.map_or_else(Admission::Refused, |victims| {
+            victims.iter().for_each(|victim| self.preempt(victim));
+            // A pod that is gone from the API has its ports until it has stopped.
+            let in_the_way = self.workers.iter().filter(|(other, handle)| {
+                victims.contains(other) || admission::shares_port(&pod, &handle.wanted.borrow().pod)
+            });
+            Admission::After(in_the_way.map(|(_, handle)| handle.stopped.clone()).collect())
+        });
+        self.spawn(uid, wanted, admission);
+    }
+
+    fn preempt(&mut self, uid: &str) {
+        let Some(handle) = self.workers.get_mut(uid) else { return };
+        handle.has_room = false;
+        self.context.recorder.pod(&handle.wanted.borrow().pod, EventType::Warning, "Preempting", PREEMPTED);
+        let (reason, message) = ("Preempting".to_owned(), PREEMPTED.to_owned());
+        // A worker that has ended has no pod any more.
+        let _ = handle.fail.send(PodFailure { reason, message, grace: None, is_disruption: true });
+    }
+
+    /// Calls `judge` with the pods that hold resources besides `uid`, and what the node has. Pods free theirs in the order of the
+    /// API's changes, so what the scheduler saw as free is free here too.
+    pub(super) fn beside_others<T>(&self, uid: &str, judge: impl FnOnce(&[&Pod], &ResourceList) -> T) -> T {
+        let holders = self.workers.iter().filter(|(other, handle)| *other != uid && handle.has_room);
+        let wanted = holders.map(|(_, handle)| handle.wanted.borrow()).filter(|wanted| !wanted.removed);
+        let all: Vec<_> = wanted.map(|wanted| wanted.pod.clone()).collect();
+        let others: Vec<_> = all.iter().map(Arc::as_ref).filter(|pod| !is_terminal(pod)).collect();
+        let allocatable = resource::from_api(Some(&self.context.node.read().allocatable));
+        judge(&others, &allocatable)
+    }
+}

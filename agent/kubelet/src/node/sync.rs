@@ -1,0 +1,270 @@
+//! Keeps the Node object and its lease current: registration, a lease every ten seconds, status when the API does not
+//! hold what is so (it has changed, or others have written over it) or every five minutes.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use coracle_apimachinery::client::{ApiError, Backoff, PatchKind};
+use coracle_apimachinery::conditions::is_true;
+use coracle_common::findings::{self, Finding};
+use coracle_host::events::EventType;
+use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
+use k8s_openapi::api::core::v1::{Node, NodeStatus};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta, OwnerReference};
+use k8s_openapi::jiff::Timestamp;
+use serde::de::IgnoredAny;
+use serde_json::{Value, json};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use super::Machine;
+use crate::context::Context;
+use crate::lifecycle::observed::api_time;
+
+const LEASE_PERIOD: Duration = Duration::from_secs(10);
+const LEASE_SECONDS: i32 = 40;
+const STATUS_PERIOD: Duration = Duration::from_secs(300);
+/// Intervals at which the runtime is polled while the node is not ready.
+const INITIAL_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Conditions whose changes are recorded as events, with the reasons for "False" and "True".
+const RECORDED: [(&str, [&str; 2]); 4] = [
+    ("MemoryPressure", ["NodeHasSufficientMemory", "NodeHasInsufficientMemory"]),
+    ("DiskPressure", ["NodeHasNoDiskPressure", "NodeHasDiskPressure"]),
+    ("PIDPressure", ["NodeHasSufficientPID", "NodeHasInsufficientPID"]),
+    ("Ready", ["NodeNotReady", "NodeReady"]),
+];
+
+/// The node's task.
+pub struct NodeSync {
+    context: Arc<Context>,
+    machine: Machine,
+    /// Addresses of the node.
+    addresses: watch::Receiver<Vec<IpAddr>>,
+    uid: String,
+    /// As the API had it after the last request.
+    status: NodeStatus,
+    written_at: Option<SystemTime>,
+    lease_at: Option<SystemTime>,
+}
+
+impl NodeSync {
+    /// A node that is not registered yet.
+    pub fn new(context: Arc<Context>, machine: Machine, addresses: watch::Receiver<Vec<IpAddr>>) -> Self {
+        Self {
+            context,
+            machine,
+            addresses,
+            uid: String::new(),
+            status: NodeStatus::default(),
+            written_at: None,
+            lease_at: None,
+        }
+    }
+
+    /// Runs until the agent stops.
+    pub async fn run(mut self, shutdown: CancellationToken) {
+        let work = async {
+            let mut retry = Backoff::new(Duration::from_millis(50), Duration::from_secs(10));
+            while let Err(error) = self.register().await {
+                self.report_registration(Some(&error));
+                tokio::time::sleep(retry.delay()).await;
+            }
+            self.report_registration(None);
+            self.record("Starting", "Starting kubelet.");
+            let runtime = self.context.runtime.status().await.unwrap_or_default();
+            if let Some(reason) = runtime.no_user_namespaces {
+                let message = format!("Pods with hostUsers false cannot run on this node: {reason}");
+                self.record("UserNamespacesNotSupported", &message);
+            }
+            retry.reset();
+            let (mut pressure, mut addresses) = (self.context.pressure.subscribe(), self.addresses.clone());
+            let mut volumes = self.context.volumes.csi.changes();
+            let mut findings = self.context.config.findings.changes();
+            let mut not_ready = Backoff::new(INITIAL_POLL_INTERVAL, MAX_POLL_INTERVAL);
+            loop {
+                let wait = match self.turn().await {
+                    Ok(()) if is_true(&self.status.conditions, "Ready") => {
+                        retry.reset();
+                        not_ready.reset();
+                        LEASE_PERIOD
+                    }
+                    Ok(()) => not_ready.delay(),
+                    Err(error) if error.is_not_found() => {
+                        // Somebody deleted the node: come back.
+                        self.written_at = None;
+                        let registered = self.register().await;
+                        self.report_registration(registered.err().as_ref());
+                        retry.delay()
+                    }
+                    Err(error) => {
+                        tracing::debug!(%error, "node status not written");
+                        retry.delay()
+                    }
+                };
+                tokio::select! {
+                    () = tokio::time::sleep(wait) => {}
+                    _ = pressure.changed() => {}
+                    _ = volumes.changed() => {}
+                    _ = findings.changed() => {}
+                    // Without anybody who follows them they stay as they are.
+                    Ok(()) = addresses.changed() => {}
+                }
+            }
+        };
+        tokio::select! {
+            () = work => {}
+            () = shutdown.cancelled() => {}
+        }
+    }
+
+    /// A refusal does not heal by a retry; a server that is starting does.
+    fn report_registration(&self, error: Option<&ApiError>) {
+        tracing::debug!(?error, "registration of the node");
+        let refusal = error.filter(|error| matches!(error.code(), Some(400 | 403 | 422))).map(|error| {
+            let remedy =
+                "correct --node-name, --node-label or --node-taint, or the admission rule that the message names";
+            Finding::blocking(format!("the node cannot register: {error}"), remedy)
+        });
+        self.context.config.findings.set("registration", refusal);
+    }
+
+    fn path(&self) -> String {
+        format!("/api/v1/nodes/{}", self.context.config.node_name)
+    }
+
+    async fn wanted(&self) -> Node {
+        let runtime = self.context.runtime.status().await.map_err(|error| error.to_string());
+        let images = self.context.images.list().await.unwrap_or_default();
+        let ips = self.addresses.borrow().clone();
+        let mut node = super::node(&super::Input {
+            config: &self.context.config,
+            machine: &self.machine,
+            ips: &ips,
+            runtime,
+            pressure: *self.context.pressure.borrow(),
+            images: &images,
+            old: Some(&self.status),
+            now: api_time(SystemTime::now()),
+        });
+        node.status.get_or_insert_default().volumes_in_use = Some(self.context.volumes.csi.in_use());
+        node
+    }
+
+    /// Creates the Node, or takes over the one of a former start: labels of the command line are set again.
+    async fn register(&mut self) -> Result<(), ApiError> {
+        let wanted = self.wanted().await;
+        let existing: Node = match self.context.api.create("/api/v1/nodes", &wanted).await {
+            Ok(node) => node,
+            Err(error) if error.is_already_exists() => {
+                let existing: Node = self.context.api.get(&self.path()).await?;
+                let labels = wanted.metadata.labels.clone().unwrap_or_default();
+                let current = existing.metadata.labels.clone().unwrap_or_default();
+                if labels.iter().any(|(key, value)| current.get(key) != Some(value)) {
+                    let body = json!({"metadata": {"labels": labels}});
+                    let _: IgnoredAny = self.context.api.patch(&self.path(), PatchKind::Strategic, &body).await?;
+                }
+                existing
+            }
+            Err(error) => return Err(error),
+        };
+        self.uid = existing.metadata.uid.unwrap_or_default();
+        self.status = existing.status.unwrap_or_default();
+        self.written_at = None;
+        Ok(())
+    }
+
+    async fn turn(&mut self) -> Result<(), ApiError> {
+        let now = SystemTime::now();
+        let age = |at: Option<SystemTime>| at.map(|at| now.duration_since(at).unwrap_or_default());
+        if age(self.lease_at).is_none_or(|age| age + Duration::from_secs(1) >= LEASE_PERIOD) {
+            self.renew().await?;
+            self.lease_at = Some(now);
+        }
+        // The node life cycle controller sets conditions to Unknown while no lease arrives: only the API knows.
+        let held: Node = self.context.api.get(&self.path()).await?;
+        self.uid = held.metadata.uid.clone().unwrap_or_default();
+        self.context.volumes.csi.set_node_uid(&self.uid);
+        self.status = held.status.clone().unwrap_or_default();
+        let wanted = self.wanted().await.status.unwrap_or_default();
+        let due = age(self.written_at).is_none_or(|age| age >= STATUS_PERIOD);
+        if due || !super::says(&self.status, &wanted) {
+            self.write(wanted).await?;
+            self.written_at = Some(now);
+        }
+        let found = &self.context.config.findings;
+        found.set_node_ready(is_true(&self.status.conditions, "Ready"));
+        findings::publish(&self.context.api, &self.path(), found, Some(&held)).await
+    }
+
+    async fn write(&mut self, wanted: NodeStatus) -> Result<(), ApiError> {
+        let mut body = serde_json::to_value(&wanted).map_err(ApiError::Json)?;
+        if let Value::Object(status) = &mut body
+            && let Some(Value::Array(addresses)) = status.get_mut("addresses")
+        {
+            // Addresses are merged by type, of which there can be several.
+            addresses.push(json!({"$patch": "replace"}));
+        }
+        for name in super::withdrawn(&self.status) {
+            body["allocatable"][name] = Value::Null;
+        }
+        let path = format!("{}/status", self.path());
+        let _: IgnoredAny = self.context.api.patch(&path, PatchKind::Strategic, &json!({"status": body})).await?;
+        let before = std::mem::replace(&mut self.status, wanted);
+        for (kind, reasons) in RECORDED {
+            let [was, is] = [&before, &self.status].map(|status| is_true(&status.conditions, kind));
+            if was == is {
+                continue;
+            }
+            let reason = reasons[usize::from(is)];
+            if is == (kind == "Ready") {
+                tracing::info!(node = self.context.config.node_name, reason, "the node's condition has changed");
+            } else {
+                tracing::warn!(node = self.context.config.node_name, reason, "the node's condition has changed");
+            }
+            self.record(reason, &format!("Node {} status is now: {reason}", self.context.config.node_name));
+        }
+        Ok(())
+    }
+
+    fn record(&self, reason: &'static str, message: &str) {
+        self.context.recorder.node(&self.context.config.node_name, EventType::Normal, reason, message);
+    }
+
+    async fn renew(&self) -> Result<(), ApiError> {
+        let name = &self.context.config.node_name;
+        let collection = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
+        let renew_time = MicroTime(Timestamp::now());
+        let body = json!({"spec": {"renewTime": renew_time}});
+        let path = format!("{collection}/{name}");
+        let result: Result<IgnoredAny, _> = self.context.api.patch(&path, PatchKind::Merge, &body).await;
+        match result {
+            Err(error) if error.is_not_found() => {}
+            other => return other.map(|_| ()),
+        }
+        let lease = Lease {
+            metadata: ObjectMeta {
+                name: Some(name.clone()),
+                namespace: Some("kube-node-lease".to_owned()),
+                owner_references: Some(vec![OwnerReference {
+                    api_version: "v1".to_owned(),
+                    kind: "Node".to_owned(),
+                    name: name.clone(),
+                    uid: self.uid.clone(),
+                    ..OwnerReference::default()
+                }]),
+                ..ObjectMeta::default()
+            },
+            spec: Some(LeaseSpec {
+                holder_identity: Some(name.clone()),
+                lease_duration_seconds: Some(LEASE_SECONDS),
+                renew_time: Some(renew_time),
+                ..LeaseSpec::default()
+            }),
+        };
+        let _: IgnoredAny = self.context.api.create(collection, &lease).await?;
+        Ok(())
+    }
+}

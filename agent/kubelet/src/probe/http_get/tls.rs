@@ -1,0 +1,27 @@
+//! HTTPS for probes and hooks. They check that something responds, not who it is: as upstream, certificates are not verified.
+
+use std::sync::Arc;
+
+use coracle_common::tls::{self, Trust};
+use rustls::InvalidMessage;
+use rustls::pki_types::ServerName;
+use tokio::net::TcpStream;
+use tokio_rustls::client::TlsStream;
+
+use super::{Cause, protocol};
+
+/// The ALPN name of HTTP/2.
+pub(super) const HTTP2: &[u8] = b"h2";
+
+/// The handshake. A `host` that is a name is sent as SNI.
+pub(super) async fn connect(host: &str, stream: TcpStream) -> Result<TlsStream<TcpStream>, Cause> {
+    let mut config = Arc::unwrap_or_clone(tls::config(Trust::Anybody, None).map_err(protocol)?);
+    config.alpn_protocols = vec![HTTP2.to_vec(), b"http/1.1".to_vec()];
+    let name = ServerName::try_from(host.to_owned()).map_err(protocol)?;
+    tokio_rustls::TlsConnector::from(Arc::new(config)).connect(name, stream).await.map_err(|error| {
+        match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+            Some(rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType)) => Cause::NotTls,
+            _ => protocol(error),
+        }
+    })
+}

@@ -1,0 +1,287 @@
+//! The node's HTTP service: what the API server requests. Reached only over [`coracle_common::link::NodeLink`].
+//!
+//! # Layout
+//! | module | what it holds |
+//! | --- | --- |
+//! | [`logs`], [`log_file`] | `/containerLogs` |
+//! | [`exec`], [`channel`] | `/exec`, `/attach` over WebSocket |
+//! | `stream_exec` | the same over SPDY streams |
+//! | [`port_forward`] | `/portForward`: which ports, which protocol |
+//! | [`channel_forward`] | ports over the channels of a WebSocket |
+//! | [`stream_forward`], [`spdy`] | ports over SPDY streams, as kubectl does |
+//! | here | `/coracle/keys/<generation>`: how far the node has followed the cluster's keys |
+//! | [`local_path`] | `/coracle/local-path/<folder>`: volumes of the storage class `local-path` |
+//! | here | `/coracle/usage`: what `metrics.k8s.io` is made of |
+//! | here | `/coracle/load-balancer`: addresses that this node announces |
+//! | here | `/coracle/network`: the probes of `coracle status` |
+//! | [`cadvisor`] | `/metrics/cadvisor` |
+//! | here | `/metrics/probes` |
+//! | [`stats`], [`volume_stats`] | `/stats/summary`, `/metrics`, `/metrics/resource` |
+
+pub mod cadvisor;
+pub mod channel;
+pub mod channel_forward;
+pub mod exec;
+pub mod local_path;
+pub mod log_file;
+pub mod logs;
+pub mod port_forward;
+pub mod spdy;
+pub mod stats;
+mod stream_exec;
+pub mod stream_forward;
+pub mod volume_stats;
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::task::{Context as TaskContext, Poll};
+
+use bytes::Bytes;
+use coracle_apimachinery::load_balancer::ANNOUNCEMENTS_PATH;
+use coracle_apimachinery::metrics::{MEDIA_TYPE, Text};
+use coracle_common::pod::containers;
+use coracle_common::query::Query;
+use coracle_network::announce::Announcer;
+use coracle_network::diagnosis;
+use coracle_runtime::{ContainerFilter, ContainerState, ContainerStatus};
+use futures::future::BoxFuture;
+use http::{Method, Request, Response, StatusCode, header};
+use http_body_util::combinators::BoxBody;
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::body::Incoming;
+use k8s_openapi::api::core::v1::{Pod, PodStatus};
+use serde_json::json;
+
+use super::context::Context;
+use super::probe::ATTEMPTS;
+use super::worker::{PodStatuses, Published};
+use crate::node::usage::Usage;
+
+/// The longest list of addresses, in bytes.
+const MAX_ADDRESSES: usize = 256 << 10;
+
+/// Body of every answer.
+pub type Body = BoxBody<Bytes, std::io::Error>;
+
+/// A refusal: plain text, as the kubelet's.
+#[derive(Debug)]
+pub struct Refusal(pub StatusCode, pub String);
+
+impl Refusal {
+    fn not_found(text: impl Into<String>) -> Self {
+        Self(StatusCode::NOT_FOUND, text.into())
+    }
+
+    fn bad_request(text: impl Into<String>) -> Self {
+        Self(StatusCode::BAD_REQUEST, text.into())
+    }
+}
+
+/// A whole answer.
+pub fn answer(status: StatusCode, kind: &str, text: impl Into<Bytes>) -> Response<Body> {
+    let mut response = Response::new(Full::new(text.into()).map_err(|never| match never {}).boxed());
+    *response.status_mut() = status;
+    if let Ok(kind) = kind.parse() {
+        response.headers_mut().insert(header::CONTENT_TYPE, kind);
+    }
+    response
+}
+
+/// `/metrics/probes`
+fn probe_metrics() -> Response<Body> {
+    let mut text = Text::default();
+    ATTEMPTS.write(&mut text);
+    answer(StatusCode::OK, MEDIA_TYPE, text.finish())
+}
+
+/// The service; clones are one.
+#[derive(Clone)]
+pub struct NodeService {
+    context: Arc<Context>,
+    statuses: PodStatuses,
+    usage: Usage,
+    announcer: Announcer,
+}
+
+impl NodeService {
+    /// Serves the pods in `statuses`.
+    pub fn new(context: Arc<Context>, statuses: PodStatuses, usage: Usage, announcer: Announcer) -> Self {
+        Self { context, statuses, usage, announcer }
+    }
+
+    async fn respond(self, request: Request<Incoming>) -> Response<Body> {
+        let path = request.uri().path().to_owned();
+        let query = Query::parse(request.uri().query().unwrap_or_default());
+        let parts: Vec<&str> = path.trim_matches('/').split('/').collect();
+        let result = match parts.as_slice() {
+            ["healthz"] => Ok(answer(StatusCode::OK, "text/plain; charset=utf-8", "ok")),
+            ["pods"] => Ok(self.pods(|_| true)),
+            ["runningpods"] => Ok(self.pods(super::status::has_running_container)),
+            ["coracle", "keys", generation] => self.keys(generation),
+            ["coracle", "local-path", folder] => {
+                Ok(local_path::respond(&self.context.volumes, request.method(), folder, &query).await)
+            }
+            ["coracle", "usage"] => self.usage(),
+            _ if path == diagnosis::PATH => self.probe_network().await,
+            _ if path == ANNOUNCEMENTS_PATH => self.announce(request).await,
+            ["metrics", "cadvisor"] => cadvisor::metrics(&self.context, &self.statuses).await,
+            ["stats", "summary"] => stats::summary(&self.context, &self.statuses).await,
+            ["metrics"] => Ok(stats::metrics(&self.context, &self.statuses).await),
+            ["metrics", "probes"] => Ok(probe_metrics()),
+            ["metrics", "resource"] => stats::resource_metrics(&self.context).await,
+            ["containerLogs", namespace, pod, container] => self.logs(namespace, pod, container, &query).await,
+            ["exec", namespace, pod, container] | ["exec", namespace, pod, _, container] => {
+                self.exec(request, namespace, pod, container, &query, exec::Mode::Exec).await
+            }
+            ["attach", namespace, pod, container] | ["attach", namespace, pod, _, container] => {
+                self.exec(request, namespace, pod, container, &query, exec::Mode::Attach).await
+            }
+            ["portForward", namespace, pod] | ["portForward", namespace, pod, _] => {
+                self.port_forward(request, namespace, pod, &query).await
+            }
+            _ => Err(Refusal::not_found("404 page not found")),
+        };
+        result.unwrap_or_else(|Refusal(status, text)| answer(status, "text/plain; charset=utf-8", text))
+    }
+
+    /// A server names the generation of the cluster's keys; the answer is how far this node has followed.
+    fn keys(&self, generation: &str) -> Result<Response<Body>, Refusal> {
+        let named = generation.parse().map_err(|_| Refusal::bad_request("the generation is no number"))?;
+        Ok(answer(StatusCode::OK, "application/json", self.context.volumes.keys.name(named).to_string()))
+    }
+
+    /// A server says which addresses of load balancers this node announces, or asks.
+    async fn announce(&self, request: Request<Incoming>) -> Result<Response<Body>, Refusal> {
+        let addresses = match *request.method() {
+            Method::PUT => {
+                let body = Limited::new(request.into_body(), MAX_ADDRESSES).collect().await;
+                let body = body.map_err(|error| Refusal::bad_request(error.to_string()))?.to_bytes();
+                Some(serde_json::from_slice(&body).map_err(|error| Refusal::bad_request(error.to_string()))?)
+            }
+            _ => None,
+        };
+        let announced = self.announcer.announce(addresses).await;
+        let announced = announced.and_then(|announced| serde_json::to_string(&announced).ok());
+        let text =
+            announced.ok_or_else(|| Refusal(StatusCode::SERVICE_UNAVAILABLE, "it announces nothing".to_owned()))?;
+        Ok(answer(StatusCode::OK, "application/json", text))
+    }
+
+    async fn probe_network(&self) -> Result<Response<Body>, Refusal> {
+        let agent_dir = self.context.config.agent_dir();
+        let failures = tokio::task::spawn_blocking(move || diagnosis::run(&agent_dir, std::process::id())).await;
+        let failures = failures.map_err(|error| Refusal(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
+        Ok(answer(StatusCode::OK, "application/json", json!(failures).to_string()))
+    }
+
+    /// What `metrics.k8s.io` says about this node and its pods.
+    fn usage(&self) -> Result<Response<Body>, Refusal> {
+        let metrics = self.usage.metrics();
+        let metrics = metrics.ok_or_else(|| Refusal(StatusCode::SERVICE_UNAVAILABLE, "not measured yet".to_owned()))?;
+        Ok(answer(StatusCode::OK, "application/json", metrics.to_string()))
+    }
+
+    fn pods(&self, is_shown: fn(&PodStatus) -> bool) -> Response<Body> {
+        let statuses = self.statuses.read();
+        let items: Vec<Pod> = statuses
+            .values()
+            .filter(|published| is_shown(&published.status))
+            .map(|published| Pod { status: Some((*published.status).clone()), ..(*published.pod).clone() })
+            .collect();
+        drop(statuses);
+        let list = json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": items});
+        answer(StatusCode::OK, "application/json", list.to_string())
+    }
+
+    fn find(&self, namespace: &str, name: &str) -> Result<Published, Refusal> {
+        let statuses = self.statuses.read();
+        let found = statuses.values().filter(|published| {
+            containers::namespace(&published.pod) == namespace && containers::name(&published.pod) == name
+        });
+        // While a pod of the same name comes and another goes, the younger one is meant.
+        let youngest = found.max_by_key(|published| published.pod.metadata.creation_timestamp.clone());
+        youngest.cloned().ok_or_else(|| Refusal::not_found(format!("pod {name:?} does not exist")))
+    }
+
+    /// The newest running container of this name.
+    async fn running(&self, pod: &Pod, name: &str) -> Result<ContainerStatus, Refusal> {
+        let selector = [
+            (coracle_runtime::labels::POD_UID.to_owned(), containers::uid(pod).to_owned()),
+            (coracle_runtime::labels::CONTAINER_NAME.to_owned(), name.to_owned()),
+        ];
+        let filter = ContainerFilter { label_selector: selector.into(), ..ContainerFilter::default() };
+        let listed = self.context.runtime.list_containers(&filter).await;
+        let mut listed = listed.map_err(|error| Refusal(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
+        listed.retain(|container| container.state == ContainerState::Running);
+        listed
+            .into_iter()
+            .max_by_key(|container| container.created_at)
+            .ok_or_else(|| Refusal::not_found(format!("container not found ({name:?})")))
+    }
+
+    async fn logs(
+        &self,
+        namespace: &str,
+        pod: &str,
+        container: &str,
+        query: &Query,
+    ) -> Result<Response<Body>, Refusal> {
+        let published = self.find(namespace, pod)?;
+        if containers::find(&published.pod, container).is_none() {
+            return Err(Refusal::not_found(format!("container {container:?} not found in pod {pod:?}")));
+        }
+        logs::answer(&self.context, &published, container, query).await
+    }
+
+    async fn exec(
+        &self,
+        request: Request<Incoming>,
+        namespace: &str,
+        pod: &str,
+        container: &str,
+        query: &Query,
+        mode: exec::Mode,
+    ) -> Result<Response<Body>, Refusal> {
+        let published = self.find(namespace, pod)?;
+        let found = containers::find(&published.pod, container)
+            .ok_or_else(|| Refusal::not_found(format!("container {container:?} not found in pod {pod:?}")))?;
+        let running = self.running(&published.pod, container).await?;
+        exec::answer(self.context.streams.clone(), request, running.id, query, mode, &found.container)
+    }
+
+    async fn port_forward(
+        &self,
+        request: Request<Incoming>,
+        namespace: &str,
+        pod: &str,
+        query: &Query,
+    ) -> Result<Response<Body>, Refusal> {
+        let published = self.find(namespace, pod)?;
+        port_forward::answer(self.context.clone(), request, &published.pod, query).await
+    }
+}
+
+impl tower::Service<Request<Incoming>> for NodeService {
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Response<Body>, Infallible>>;
+
+    fn poll_ready(&mut self, _: &mut TaskContext<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Incoming>) -> Self::Future {
+        let service = self.clone();
+        Box::pin(async move { Ok(service.respond(request).await) })
+    }
+}
+
+/// The answer that switches a connection to another protocol.
+fn switching_to(protocol: &'static str) -> Response<Body> {
+    let mut response = Response::new(Full::default().map_err(|never| match never {}).boxed());
+    *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
+    let headers = response.headers_mut();
+    headers.insert(header::UPGRADE, header::HeaderValue::from_static(protocol));
+    headers.insert(header::CONNECTION, header::HeaderValue::from_static("Upgrade"));
+    response
+}

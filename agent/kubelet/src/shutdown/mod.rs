@@ -1,0 +1,156 @@
+//! Stops the pods in order before the machine goes down: ordinary ones, then critical ones.
+//!
+//! Unlike upstream's, the pods do not fail: they start again with the next agent. Only one that could not be restarted does.
+//!
+//! # Layout
+//! | module | what it holds |
+//! | --- | --- |
+//! | here | the agent's side: a socket in the instance's folder in `/run`, and the turns |
+//! | [`request`] | the caller's side, which stops the containers itself when no agent does |
+
+pub mod request;
+#[cfg(test)]
+mod tests;
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_common::findings::Finding;
+use coracle_runtime::{PodSandboxFilter, PodSandboxState};
+use k8s_openapi::api::core::v1::Pod;
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::UnixListener;
+
+use super::context::Context;
+use super::eviction::rank;
+use super::status;
+use super::worker::PodStatuses;
+use super::worker::state::Suspension;
+
+const SOCKET: &str = "shutdown.sock";
+/// The agent's [`GracePeriods`], for a caller that has no configuration.
+const PERIODS_FILE: &str = "shutdown.json";
+const REQUEST: &[u8; 5] = b"stop\n";
+const RESPONSE: &[u8; 5] = b"done\n";
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a turn may outlast its grace period: containers get two seconds after their hook, and sandboxes have to go.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the last statuses may take to reach the API, which may be unreachable.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// `--shutdown-grace-period`, divided.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GracePeriods {
+    /// The most that an ordinary pod gets.
+    pub ordinary: Duration,
+    /// The most that a critical pod gets afterwards.
+    pub critical: Duration,
+}
+
+impl Default for GracePeriods {
+    fn default() -> Self {
+        Self { ordinary: Duration::from_secs(20), critical: Duration::from_secs(10) }
+    }
+}
+
+impl GracePeriods {
+    fn of(self, turn: Turn) -> Duration {
+        match turn {
+            Turn::Ordinary => self.ordinary,
+            Turn::Critical => self.critical,
+        }
+    }
+}
+
+/// Which pods are being stopped.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Turn {
+    /// All but the critical ones.
+    Ordinary,
+    /// Static pods and those of the system's priority classes, which the others may need until their end.
+    Critical,
+}
+
+impl Turn {
+    const ALL: [Turn; 2] = [Turn::Ordinary, Turn::Critical];
+
+    fn of(pod: &Pod) -> Self {
+        if rank::is_critical(pod) { Turn::Critical } else { Turn::Ordinary }
+    }
+
+    /// What this turn means for a pod.
+    #[must_use]
+    pub fn suspension(self, pod: &Pod, periods: GracePeriods) -> Suspension {
+        let own = Turn::of(pod);
+        if own <= self { Suspension::Stop(periods.of(own).as_secs()) } else { Suspension::Hold }
+    }
+}
+
+/// Serves requests to stop the pods, one after the other. Returns only when it cannot listen.
+pub async fn serve(context: Arc<Context>, statuses: PodStatuses, run_dir: PathBuf) {
+    let listener = match listen(&run_dir, context.config.shutdown) {
+        Ok(listener) => listener,
+        Err(error) => {
+            let what = format!("preStop hooks will not run at shutdown: listen in {}: {error}", run_dir.display());
+            return context.config.findings.set("shutdown", Some(Finding::new(what, "restart Coracle")));
+        }
+    };
+    loop {
+        let Ok((mut stream, _)) = listener.accept().await else {
+            tokio::time::sleep(REQUEST_TIMEOUT).await;
+            continue;
+        };
+        let mut request = [0; REQUEST.len()];
+        let _ = tokio::time::timeout(REQUEST_TIMEOUT, stream.read_exact(&mut request)).await;
+        if request == *REQUEST {
+            stop_pods(&context, &statuses).await;
+            let _ = stream.write_all(RESPONSE).await;
+        }
+    }
+}
+
+/// Only root enters `run_dir`.
+fn listen(run_dir: &Path, periods: GracePeriods) -> std::io::Result<UnixListener> {
+    coracle_common::files::write(&run_dir.join(PERIODS_FILE), &serde_json::to_vec(&periods)?, 0o600)?;
+    let _ = std::fs::remove_file(run_dir.join(SOCKET));
+    UnixListener::bind(run_dir.join(SOCKET))
+}
+
+/// Makes the node NotReady and stops all pods. Nothing starts afterwards in this process.
+async fn stop_pods(context: &Context, statuses: &PodStatuses) {
+    if context.shutdown_turn.borrow().is_some() {
+        return;
+    }
+    let finding = Finding::blocking("node is shutting down", "its pods start again when Coracle is restarted");
+    context.config.findings.set("shutdown", Some(finding));
+    for turn in Turn::ALL {
+        context.shutdown_turn.send_replace(Some(turn));
+        let stopped = async {
+            while has_sandboxes(context, statuses, turn).await {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        let timeout = context.config.shutdown.of(turn).saturating_add(CLEANUP_TIMEOUT);
+        if tokio::time::timeout(timeout, stopped).await.is_err() {
+            tracing::warn!(?turn, "pods did not stop within their shutdown grace period");
+        }
+    }
+    let reported = async {
+        while !statuses.read().values().all(|pod| pod.is_reported && !status::has_running_container(&pod.status)) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    };
+    let _ = tokio::time::timeout(REPORT_TIMEOUT, reported).await;
+    tracing::info!("pods stopped");
+}
+
+/// Whether a pod of this turn or an earlier one still runs. One that has no worker yet counts as ordinary.
+async fn has_sandboxes(context: &Context, statuses: &PodStatuses, turn: Turn) -> bool {
+    let filter = PodSandboxFilter { state: Some(PodSandboxState::Ready), ..PodSandboxFilter::default() };
+    let sandboxes = context.runtime.list_pod_sandboxes(&filter).await.unwrap_or_default();
+    let statuses = statuses.read();
+    sandboxes.iter().any(|sandbox| statuses.get(&sandbox.metadata.uid).is_none_or(|found| Turn::of(&found.pod) <= turn))
+}

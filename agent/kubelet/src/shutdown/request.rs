@@ -1,0 +1,85 @@
+//! Has the pods of an instance stopped, from any process.
+
+use std::collections::BTreeMap;
+use std::io::{self, Read, Write};
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use coracle_common::instance::Instance;
+use coracle_common::pod::containers::{self, ContainerKind};
+use coracle_runtime::cgroup::Hierarchy;
+use coracle_runtime::halt::{self, LeftContainer};
+use coracle_runtime::labels;
+use coracle_runtime::record;
+use k8s_openapi::api::core::v1::Pod;
+
+use super::{CLEANUP_TIMEOUT, GracePeriods, PERIODS_FILE, REPORT_TIMEOUT, REQUEST, RESPONSE, SOCKET, Turn};
+use crate::lifecycle::stop;
+
+/// Stops all pods and shims of the instance in `data_dir`, and blocks until they are gone. The agent does it if one runs;
+/// otherwise the order and the grace periods are the same, but no preStop hook runs and no status is written.
+///
+/// # Errors
+/// Processes are left.
+pub fn stop_pods(data_dir: &Path) -> io::Result<()> {
+    let instance = Instance::of(data_dir);
+    let (run_dir, cgroup) = (instance.run_dir(), instance.scoped_name());
+    if !run_dir.exists() {
+        return Ok(());
+    }
+    let periods: GracePeriods = record::load(&run_dir.join(PERIODS_FILE)).unwrap_or_default();
+    let cgroups = Hierarchy::detect()?;
+    match request(&run_dir, periods) {
+        Ok(()) => {}
+        // The time is used up.
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+        Err(_) => stop_directly(&LeftContainer::all(&run_dir, &cgroup), &cgroups, &data_dir.join("agent"), periods),
+    }
+    halt::kill_all(&cgroups, &cgroup)
+}
+
+fn request(run_dir: &Path, periods: GracePeriods) -> io::Result<()> {
+    let mut stream = UnixStream::connect(run_dir.join(SOCKET))?;
+    let overhead = (CLEANUP_TIMEOUT + REPORT_TIMEOUT) * 2;
+    stream.set_read_timeout(Some(periods.ordinary.saturating_add(periods.critical).saturating_add(overhead)))?;
+    stream.write_all(REQUEST)?;
+    stream.read_exact(&mut [0; RESPONSE.len()])
+}
+
+/// One thread for each pod; the durable copies provide priorities, grace periods and sidecars.
+fn stop_directly(left: &[LeftContainer], cgroups: &Hierarchy, agent_dir: &Path, periods: GracePeriods) {
+    let mut by_pod: BTreeMap<&String, Vec<&LeftContainer>> = BTreeMap::new();
+    for container in left {
+        if let Some(uid) = container.record.config.labels.get(labels::POD_UID) {
+            by_pod.entry(uid).or_default().push(container);
+        }
+    }
+    let copy =
+        |uid: &String| coracle_volumes::pod_copy::load_copy(&agent_dir.join("pods").join(uid)).unwrap_or_default();
+    let pods: Vec<(Pod, Vec<&LeftContainer>)> = by_pod.into_iter().map(|(uid, left)| (copy(uid), left)).collect();
+    for turn in Turn::ALL {
+        std::thread::scope(|scope| {
+            for (pod, left) in pods.iter().filter(|(pod, _)| Turn::of(pod) == turn) {
+                let grace = Duration::from_secs(stop::grace(pod)).min(periods.of(turn));
+                scope.spawn(move || stop_pod(pod, left, cgroups, agent_dir, Instant::now() + grace));
+            }
+        });
+    }
+}
+
+/// Sidecars follow the other containers, the last one first.
+fn stop_pod(pod: &Pod, left: &[&LeftContainer], cgroups: &Hierarchy, agent_dir: &Path, deadline: Instant) {
+    let all = containers::containers(pod);
+    let place = |left: &LeftContainer| {
+        let name = &left.record.config.metadata.name;
+        all.iter().position(|found| found.kind == ContainerKind::Sidecar && found.container.name == *name)
+    };
+    std::thread::scope(|scope| {
+        for container in left.iter().filter(|container| place(container).is_none()) {
+            scope.spawn(move || container.stop(cgroups, agent_dir, deadline));
+        }
+    });
+    let sidecars: BTreeMap<usize, &LeftContainer> = left.iter().filter_map(|one| Some((place(one)?, *one))).collect();
+    sidecars.values().rev().for_each(|sidecar| sidecar.stop(cgroups, agent_dir, deadline));
+}

@@ -1,0 +1,160 @@
+//! What the API shows of a pod, and when the kubelet writes.
+
+use std::time::Duration;
+
+use coracle_apimachinery::client::{ApiError, Backoff};
+use k8s_openapi::api::core::v1::{Pod, PodStatus};
+use tokio::time::Instant;
+
+use crate::status::report;
+
+/// How long a status waits that says nothing but that a later generation was seen.
+const GENERATION_DELAY: Duration = Duration::from_millis(500);
+
+/// The status of one pod in the API. One write at a time.
+pub struct ApiStatus {
+    /// The status the API is known to have, and the version of the pod that showed it.
+    shown: PodStatus,
+    version: u64,
+    /// Being written.
+    sent: Option<PodStatus>,
+    /// Answered by the API, which shows something else all the same: writing it again would change nothing.
+    answered: Option<PodStatus>,
+    retry: Backoff,
+    /// Nothing is written before.
+    not_before: Option<Instant>,
+    /// When a status that is new only in its generation is written.
+    generation_at: Option<Instant>,
+}
+
+fn version(pod: &Pod) -> u64 {
+    pod.metadata.resource_version.as_deref().and_then(|version| version.parse().ok()).unwrap_or(0)
+}
+
+impl ApiStatus {
+    /// The pod as the API shows it; `None`: not at all.
+    pub fn new(pod: Option<&Pod>) -> Self {
+        Self {
+            shown: pod.and_then(|pod| pod.status.clone()).unwrap_or_default(),
+            version: pod.map_or(0, version),
+            sent: None,
+            answered: None,
+            retry: Backoff::new(Duration::from_millis(200), Duration::from_secs(30)),
+            not_before: None,
+            generation_at: None,
+        }
+    }
+
+    /// The API shows this now. What is older than our own last write says nothing new.
+    pub fn see(&mut self, pod: Option<&Pod>) {
+        let version = pod.map_or(self.version, version);
+        if version < self.version {
+            return;
+        }
+        let status = pod.and_then(|pod| pod.status.clone()).unwrap_or_default();
+        if status != self.shown && (pod.is_none() || version > self.version) {
+            self.answered = None;
+        }
+        self.version = version;
+        self.shown = status;
+    }
+
+    /// Nothing is written before.
+    pub fn hold_back(&mut self, until: Instant) {
+        self.not_before.get_or_insert(until);
+    }
+
+    /// What to write now: (what the API shows, what it should show).
+    pub fn next(&mut self, status: &PodStatus, now: Instant) -> Option<(PodStatus, PodStatus)> {
+        if self.sent.is_some() || self.not_before.is_some_and(|at| at > now) {
+            return None;
+        }
+        let was_held_back = self.not_before.take().is_some();
+        if self.is_settled(status) {
+            self.generation_at = None;
+            return None;
+        }
+        // A writer of the specification would lose a race against each of these.
+        let is_due = was_held_back || self.generation_at.is_some_and(|at| at <= now);
+        if !is_due && report::is_only_newer(&self.shown, status) {
+            self.generation_at.get_or_insert(now + GENERATION_DELAY);
+            return None;
+        }
+        self.generation_at = None;
+        self.sent = Some(status.clone());
+        Some((self.shown.clone(), status.clone()))
+    }
+
+    /// The answer to a write.
+    pub fn answer(&mut self, answer: Result<Option<Pod>, ApiError>, now: Instant) {
+        let sent = self.sent.take();
+        match answer {
+            Ok(pod) => {
+                self.retry.reset();
+                let version = pod.as_ref().map_or(self.version, version);
+                // Else somebody has written since, and that was seen already.
+                if version >= self.version {
+                    self.version = version;
+                    let shown = pod.map(|pod| pod.status.unwrap_or_default());
+                    self.shown = shown.or_else(|| sent.clone()).unwrap_or_default();
+                    self.answered = sent;
+                }
+            }
+            Err(error) => {
+                // Refused as it is: it must not keep the pod from being deleted.
+                if error.is_invalid() {
+                    self.answered = sent;
+                }
+                self.not_before = Some(now + self.retry.delay());
+            }
+        }
+    }
+
+    /// Whether the API knows this status as far as it wants to.
+    pub fn is_settled(&self, status: &PodStatus) -> bool {
+        self.sent.is_none() && (self.answered.as_ref() == Some(status) || !report::differs("", &self.shown, status))
+    }
+
+    /// When the next write is due although nothing happens.
+    pub fn due_at(&self) -> Option<Instant> {
+        self.not_before.into_iter().chain(self.generation_at).min().filter(|_| self.sent.is_none())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    fn pod(version: &str, phase: &str, class: &str) -> Pod {
+        let status = json!({"phase": phase, "qosClass": class});
+        serde_json::from_value(json!({"metadata": {"resourceVersion": version}, "status": status})).unwrap()
+    }
+
+    #[tokio::test]
+    async fn what_the_api_will_not_show_is_written_once() {
+        let now = Instant::now();
+        let mut api = ApiStatus::new(Some(&pod("1", "Pending", "Burstable")));
+        let wanted = pod("", "Running", "Guaranteed").status.unwrap();
+        assert!(api.next(&wanted, now).is_some());
+        assert!(api.next(&wanted, now).is_none(), "one write at a time");
+        api.answer(Ok(Some(pod("2", "Running", "Burstable"))), now);
+        assert!(api.is_settled(&wanted) && api.next(&wanted, now).is_none());
+        api.see(Some(&pod("2", "Running", "Burstable")));
+        assert!(api.is_settled(&wanted), "our own write comes back");
+        api.see(Some(&pod("3", "Unknown", "Burstable")));
+        assert!(api.next(&wanted, now).is_some(), "somebody else has written");
+    }
+
+    #[tokio::test]
+    async fn a_failed_write_is_tried_again_later() {
+        let now = Instant::now();
+        let mut api = ApiStatus::new(None);
+        let wanted = pod("", "Running", "Burstable").status.unwrap();
+        assert!(api.next(&wanted, now).is_some());
+        api.answer(Err(ApiError::Transport("no connection".into())), now);
+        assert!(api.next(&wanted, now).is_none() && !api.is_settled(&wanted));
+        let due = api.due_at().unwrap();
+        assert!(due > now && api.next(&wanted, due).is_some());
+    }
+}

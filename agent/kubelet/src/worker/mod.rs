@@ -1,0 +1,332 @@
+//! One task owns one pod: it passes events to [`state`], performs the actions that returns, and sleeps until something
+//! happens.
+//!
+//! | stage | what it means | ends when |
+//! | --- | --- | --- |
+//! | `Running` | containers are kept as the plan says | the pod is deleted, removed, past its deadline or done |
+//! | `Stopping` | containers are ended with their grace | nothing runs and the sandbox has stopped |
+//! | `Stopped` | volumes are gone, the last status is written | the pod is gone from the API; then nothing is left |
+//!
+//! # Layout
+//! | module | what it holds |
+//! | --- | --- |
+//! | [`state`] | the decisions: `step(event) -> actions` (pure) |
+//! | [`api_status`] | what the API shows of the pod, and when to write (pure) |
+//! | here | the task: events in, actions out |
+//! | [`set_aside`] | pods whose processing has ended the process |
+//! | `perform` | what the actions do |
+
+pub mod api_status;
+mod perform;
+pub mod set_aside;
+pub mod state;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use coracle_apimachinery::client::ApiError;
+use coracle_common::pod::containers;
+use coracle_runtime::{ContainerFilter, PodSandboxFilter};
+use futures::future::BoxFuture;
+use k8s_openapi::api::core::v1::{Pod, PodStatus};
+use parking_lot::RwLock;
+use tokio::sync::{Notify, mpsc, watch};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::admission::Refusal;
+use super::context::Context;
+use super::metrics;
+use super::probe::{Probes, Verdict};
+use super::shutdown::Turn;
+use crate::admission::resize::PendingResize;
+use crate::lifecycle::observed::Observed;
+use crate::lifecycle::steps::{Progress, Tools};
+use crate::manager::mirror;
+use crate::setup::files;
+use state::{Action, Event, Outcome, PodFailure, PodState};
+
+/// What the pod should be now. Later ones replace earlier ones.
+#[derive(Debug, Clone)]
+pub struct Wanted {
+    /// The pod.
+    pub pod: Arc<Pod>,
+    /// It is gone from its source: end it whatever it says.
+    pub removed: bool,
+    /// How the API shows a static pod.
+    pub mirror: Option<Arc<Pod>>,
+    /// Why `pod` does not have the resources that the API asks for.
+    pub pending_resize: Option<PendingResize>,
+}
+
+impl Wanted {
+    /// A pod that is to run.
+    pub fn new(pod: Pod) -> Self {
+        Self { pod: Arc::new(pod), removed: false, mirror: None, pending_resize: None }
+    }
+
+    /// What the API shows of it.
+    pub fn shown(&self) -> Option<&Pod> {
+        match containers::is_static(&self.pod) {
+            true => self.mirror.as_deref().filter(|mirror| mirror::shows(mirror, &self.pod)),
+            false => Some(&self.pod),
+        }
+    }
+}
+
+/// What others may read of a pod.
+#[derive(Debug, Clone)]
+pub struct Published {
+    /// The pod.
+    pub pod: Arc<Pod>,
+    /// The status computed last.
+    pub status: Arc<PodStatus>,
+    /// Whether the API has that status.
+    pub is_reported: bool,
+    /// Ends the pod although it is wanted.
+    pub fail: mpsc::UnboundedSender<PodFailure>,
+}
+
+/// Where a worker publishes.
+pub type PodStatuses = Arc<RwLock<BTreeMap<String, Published>>>;
+
+/// Whether a pod may run.
+pub enum Admission {
+    /// It may, once these pods have stopped: see [`Handle::stopped`].
+    After(Vec<CancellationToken>),
+    /// It only reports why not.
+    Refused(Refusal),
+}
+
+/// The manager's end of a worker.
+pub struct Handle {
+    /// False for a pod that was refused or preempted.
+    pub has_room: bool,
+    /// Cancelled when nothing of the pod runs any more.
+    pub stopped: CancellationToken,
+    /// Ends the pod although it is wanted.
+    pub fail: mpsc::UnboundedSender<PodFailure>,
+    /// Takes what the pod should be.
+    pub wanted: watch::Sender<Wanted>,
+    /// The runtime has news about the pod.
+    pub wake: Arc<Notify>,
+}
+
+/// Tools that were lent come back.
+type ActionEnd = (Option<Tools>, Outcome);
+
+/// One pod's task.
+pub struct Worker {
+    context: Arc<Context>,
+    statuses: PodStatuses,
+    shutdown: CancellationToken,
+    stopped: CancellationToken,
+    wanted: watch::Receiver<Wanted>,
+    wake: Arc<Notify>,
+    failures: (mpsc::UnboundedSender<PodFailure>, mpsc::UnboundedReceiver<PodFailure>),
+    /// An object in a volume has changed.
+    object_wake: Arc<Notify>,
+    /// The cluster has other keys: tokens are renewed.
+    keys: watch::Receiver<u64>,
+    /// The node has other addresses, which the pod's status names.
+    moved: watch::Receiver<()>,
+    shutdown_turn: watch::Receiver<Option<Turn>>,
+    probes: Probes,
+    verdicts: mpsc::UnboundedReceiver<Verdict>,
+    progress: (mpsc::UnboundedSender<Progress>, mpsc::UnboundedReceiver<Progress>),
+    /// Lent to steps while they run.
+    tools: Tools,
+    /// The pod is past a limit, or set aside and ending: see [`coracle_common::pod::limits::stripped`].
+    is_stripped: bool,
+    action: Option<(BoxFuture<'static, ActionEnd>, CancellationToken)>,
+    report: Option<BoxFuture<'static, Result<Option<Pod>, ApiError>>>,
+    deletion: Option<BoxFuture<'static, Result<(), ApiError>>>,
+}
+
+impl Worker {
+    /// A worker for a pod, and the way to reach it.
+    pub fn new(
+        context: Arc<Context>,
+        statuses: PodStatuses,
+        wanted: Wanted,
+        has_room: bool,
+        shutdown: CancellationToken,
+    ) -> (Self, Handle) {
+        let (sender, receiver) = watch::channel(wanted);
+        let wake = Arc::new(Notify::new());
+        let (probes, verdicts) = Probes::new(context.clone());
+        let worker = Self {
+            stopped: CancellationToken::new(),
+            statuses,
+            shutdown,
+            wanted: receiver,
+            wake: wake.clone(),
+            failures: mpsc::unbounded_channel(),
+            object_wake: Arc::new(Notify::new()),
+            keys: context.volumes.keys.changes(),
+            moved: context.moved.subscribe(),
+            shutdown_turn: context.shutdown_turn.subscribe(),
+            probes,
+            verdicts,
+            progress: mpsc::unbounded_channel(),
+            tools: Tools::default(),
+            is_stripped: false,
+            action: None,
+            report: None,
+            deletion: None,
+            context,
+        };
+        let (stopped, fail) = (worker.stopped.clone(), worker.failures.0.clone());
+        (worker, Handle { wanted: sender, wake, has_room, stopped, fail })
+    }
+
+    /// Runs until nothing of the pod is left, or until the agent stops (the pod then goes on without it).
+    pub async fn run(mut self, admission: Admission) {
+        let _stopped = self.stopped.clone().drop_guard();
+        let refused = self.enter(admission).await;
+        self.wait_while_set_aside(refused.is_some()).await;
+        if self.shutdown.is_cancelled() {
+            return;
+        }
+        let wanted = self.read_wanted();
+        let is_running = |status: &PodStatus| status.phase.as_deref() == Some("Running");
+        let mut starting_since = (!wanted.pod.status.as_ref().is_some_and(is_running)).then(Instant::now);
+        let mut state = PodState::new(wanted, refused);
+        self.perform(Action::Watch, &state);
+        let shutdown = self.shutdown.clone();
+        let mut event = self.shutdown_event();
+        loop {
+            let mut is_stale = false;
+            for action in state.step(event, &self.context.facts()) {
+                match action {
+                    Action::Observe => is_stale = true,
+                    Action::Finish => return self.finish(&state).await,
+                    action => self.perform(action, &state),
+                }
+            }
+            if is_stale {
+                event = Event::Observed(observe(&self.context, state.pod()).await);
+                continue;
+            }
+            if let Some(since) = starting_since.take_if(|_| is_running(state.status())) {
+                metrics::POD_START.observe(&[], since.elapsed());
+            }
+            if state.is_stopped() {
+                self.stopped.cancel();
+            }
+            self.probes.sync(&state);
+            let published = self.published(&state);
+            self.statuses.write().insert(containers::uid(state.pod()).to_owned(), published);
+            let wake_at = state.wake_at(&self.context.facts());
+            event = tokio::select! {
+                event = self.next(wake_at) => event,
+                () = shutdown.cancelled() => return,
+            };
+        }
+    }
+
+    /// Reports a refusal, or waits until the pods in the way have stopped.
+    async fn enter(&mut self, admission: Admission) -> Option<PodFailure> {
+        let others = match admission {
+            Admission::After(others) => others,
+            Admission::Refused(Refusal { reason, message }) => {
+                self.context.recorder.record_named(&self.wanted.borrow().pod, reason.clone(), message.clone());
+                let message = format!("Pod was rejected: {message}");
+                return Some(PodFailure { reason, message, grace: None, is_disruption: false });
+            }
+        };
+        let is_ending = |wanted: &Wanted| wanted.removed || wanted.pod.metadata.deletion_timestamp.is_some();
+        tokio::select! {
+            _ = futures::future::join_all(others.iter().map(CancellationToken::cancelled)) => {}
+            _ = async { self.wanted.wait_for(is_ending).await.is_ok() } => {}
+            () = self.shutdown.cancelled() => {}
+        }
+        None
+    }
+
+    fn published(&self, state: &PodState) -> Published {
+        let (pod, status) = (state.pod().clone(), state.status().clone());
+        Published { pod, status, is_reported: state.is_status_written(), fail: self.failures.0.clone() }
+    }
+
+    /// What the machine's shutdown means for the pod now, if there is one.
+    fn shutdown_event(&mut self) -> Event {
+        let turn = *self.shutdown_turn.borrow_and_update();
+        let periods = self.context.config.shutdown;
+        turn.map_or(Event::Woken, |turn| Event::Suspended(turn.suspension(&self.wanted.borrow().pod, periods)))
+    }
+
+    /// Waits for something to happen. What steps have reported comes before their end.
+    async fn next(&mut self, wake_at: Option<Instant>) -> Event {
+        let action = self.action.as_mut().map(|(action, _)| action);
+        tokio::select! {
+            biased;
+            changed = self.wanted.changed() => match changed {
+                Ok(()) => Event::Updated(self.read_wanted()),
+                // The manager is gone: the agent stops.
+                Err(_) => std::future::pending().await,
+            },
+            Ok(()) = self.shutdown_turn.changed() => self.shutdown_event(),
+            Some(failure) = self.failures.1.recv() => Event::Failed(failure),
+            Some(progress) = self.progress.1.recv() => Event::Progress(progress),
+            (tools, outcome) = poll_opt(action) => {
+                self.action = None;
+                if let Some(tools) = tools {
+                    self.tools = tools;
+                }
+                Event::Ended(outcome)
+            }
+            answer = poll_opt(self.report.as_mut()) => {
+                self.report = None;
+                Event::Reported(Box::new(answer))
+            }
+            answer = poll_opt(self.deletion.as_mut()) => {
+                self.deletion = None;
+                Event::Deleted(answer)
+            }
+            Some(verdict) = self.verdicts.recv() => Event::Probed(verdict),
+            () = self.object_wake.notified() => Event::VolumesOutdated,
+            // The node ends before its workers do.
+            Ok(()) = self.keys.changed() => Event::VolumesOutdated,
+            Ok(()) = self.moved.changed() => Event::Woken,
+            () = self.wake.notified() => Event::Woken,
+            () = sleep_until(wake_at) => Event::Woken,
+        }
+    }
+}
+
+/// What the runtime lists of a pod; `None` when it does not answer.
+async fn observe(context: &Context, pod: &Pod) -> Option<Observed> {
+    let uid = containers::uid(pod).to_owned();
+    let sandboxes = PodSandboxFilter { pod_uid: Some(uid.clone()), ..PodSandboxFilter::default() };
+    let selector = [(coracle_runtime::labels::POD_UID.to_owned(), uid)].into();
+    let containers = ContainerFilter { label_selector: selector, ..ContainerFilter::default() };
+    let sandboxes = context.runtime.list_pod_sandboxes(&sandboxes).await;
+    let containers = context.runtime.list_containers(&containers).await;
+    match (sandboxes, containers) {
+        (Ok(sandboxes), Ok(mut containers)) => {
+            files::fill_messages(&mut containers);
+            Some(Observed::new(sandboxes, containers))
+        }
+        (Err(error), _) | (_, Err(error)) => {
+            tracing::warn!(%error, pod = containers::describe(pod), "runtime does not answer");
+            None
+        }
+    }
+}
+
+async fn poll_opt<T>(future: Option<&mut BoxFuture<'static, T>>) -> T {
+    match future {
+        Some(future) => future.await,
+        None => std::future::pending().await,
+    }
+}
+
+async fn sleep_until(at: Option<Instant>) {
+    match at {
+        Some(at) => tokio::time::sleep_until(at).await,
+        None => std::future::pending().await,
+    }
+}

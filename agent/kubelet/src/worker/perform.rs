@@ -1,0 +1,197 @@
+//! What the actions of a pod's [`state`](super::state) do. Those that take long run beside the worker.
+
+use std::sync::Arc;
+
+use coracle_common::pod::containers;
+use coracle_host::events::EventType;
+use coracle_host::tree;
+use coracle_volumes::pod_volumes;
+use k8s_openapi::api::core::v1::{Pod, PodStatus};
+use tokio_util::sync::CancellationToken;
+
+use super::state::{Action, Outcome, PodState};
+use super::{ActionEnd, Worker, set_aside};
+use crate::lifecycle::plan::Step;
+use crate::lifecycle::steps::{Ended, Run, Tools};
+use crate::lifecycle::stop::{self, StopRequest};
+use crate::manager::mirror;
+use crate::metrics;
+use crate::setup::{files, pod_logs};
+use crate::status::report;
+
+impl Worker {
+    /// Starts an action, or does it when it is quick. [`Action::Observe`] and [`Action::Finish`] are the loop's.
+    pub(super) fn perform(&mut self, action: Action, state: &PodState) {
+        let pod = state.pod();
+        match action {
+            Action::Observe | Action::Finish => {}
+            Action::Run(steps) => self.run_steps(steps, state),
+            Action::RefreshVolumes => self.refresh_volumes(state),
+            Action::Stop(grace) => self.stop(grace, state),
+            Action::TearDown => self.tear_down(pod),
+            Action::Cancel => {
+                if let Some((_, cancel)) = &self.action {
+                    cancel.cancel();
+                }
+            }
+            Action::Report(change) => self.report(state, *change),
+            Action::Delete => {
+                let (api, pod) = (self.context.api.clone(), pod.clone());
+                self.deletion = Some(Box::pin(async move {
+                    let path =
+                        format!("/api/v1/namespaces/{}/pods/{}", containers::namespace(&pod), containers::name(&pod));
+                    api.delete_now(&path, containers::uid(&pod)).await
+                }));
+            }
+            Action::Save => {
+                let copy = Pod { status: Some((**state.status()).clone()), ..(**pod).clone() };
+                if let Err(error) = files::save_durable(&self.context.volumes.pods_dir, &copy) {
+                    tracing::warn!(%error, pod = containers::describe(pod), "durable copy not written");
+                }
+            }
+            Action::Watch => {
+                let watched = pod_volumes::watched(pod);
+                self.context.watches.follow(containers::uid(pod), &watched, &self.object_wake);
+            }
+            Action::Record { container, kind, reason, message } => match container {
+                Some(name) => self.context.recorder.container(pod, &name, kind, reason, message),
+                None => self.context.recorder.pod(pod, kind, reason, message),
+            },
+        }
+    }
+
+    /// The task goes on when the worker is dropped: what it does to the pod must not stop half way.
+    fn start(
+        &mut self,
+        cancel: CancellationToken,
+        work: impl Future<Output = ActionEnd> + Send + 'static,
+        died: Outcome,
+    ) {
+        let task = tokio::spawn(set_aside::drive(&self.wanted.borrow().pod, work));
+        let action = async move {
+            task.await.unwrap_or_else(|error| {
+                tracing::error!(%error, "an action on a pod died");
+                (None, died)
+            })
+        };
+        self.action = Some((Box::pin(action), cancel));
+    }
+
+    fn run_steps(&mut self, steps: Vec<Step>, state: &PodState) {
+        let cancel = CancellationToken::new();
+        let run = Run {
+            context: self.context.clone(),
+            pod: state.pod().clone(),
+            observed: state.observed().clone(),
+            progress: self.progress.0.clone(),
+            cancel: cancel.clone(),
+        };
+        let mut tools = std::mem::take(&mut self.tools);
+        let work = async move {
+            let operation = if run.observed.sandboxes.is_empty() { "create" } else { "sync" };
+            let begin = std::time::Instant::now();
+            let ended = run.steps(steps, &mut tools).await;
+            metrics::POD_WORKER.observe(&[operation], begin.elapsed());
+            steps_end(tools, ended)
+        };
+        self.start(cancel, work, Outcome::Steps { ended: Ended::Failed, renew_at: None });
+    }
+
+    /// Files of ConfigMaps, Secrets, labels and tokens follow their sources.
+    fn refresh_volumes(&mut self, state: &PodState) {
+        let mut tools = std::mem::take(&mut self.tools);
+        let (context, pod, ips) = (self.context.clone(), state.pod().clone(), state.observed().ips().to_vec());
+        let work = async move {
+            let failures = tools.volumes.refresh(&context.volumes, &pod, &ips).await;
+            for (volume, error) in &failures {
+                let message = format!("MountVolume.SetUp failed for volume {volume:?} : {error}");
+                context.recorder.pod(&pod, EventType::Warning, "FailedMount", message);
+            }
+            steps_end(tools, if failures.is_empty() { Ended::Complete } else { Ended::Failed })
+        };
+        self.start(CancellationToken::new(), work, Outcome::Steps { ended: Ended::Failed, renew_at: None });
+    }
+
+    fn stop(&mut self, grace: u64, state: &PodState) {
+        let (context, pod, observed) = (self.context.clone(), state.pod().clone(), state.observed().clone());
+        let cancel = CancellationToken::new();
+        let cancelled = cancel.clone();
+        let work = async move {
+            let request = StopRequest { context: &context, pod: &pod, observed: &observed, grace };
+            let complete = tokio::select! {
+                result = stop::pod(request) => result
+                    .inspect_err(|error| tracing::warn!(%error, pod = containers::describe(&pod), "pod not stopped"))
+                    .is_ok(),
+                // What is left gets less time.
+                () = cancelled.cancelled() => true,
+            };
+            (None, Outcome::Stopped(complete))
+        };
+        self.start(cancel, work, Outcome::Stopped(false));
+    }
+
+    fn tear_down(&mut self, pod: &Arc<Pod>) {
+        let (context, uid, pod) = (self.context.clone(), containers::uid(pod).to_owned(), pod.clone());
+        context.watches.forget(&uid);
+        context.volumes.keys.forget_tokens(&uid);
+        let work = async move {
+            let result = context.volumes.tear_down(&uid).await;
+            if let Err(error) = &result {
+                tracing::warn!(%error, uid, "volumes not torn down");
+                context.recorder.pod(&pod, EventType::Warning, "FailedUnmount", error.to_string());
+            }
+            (None, Outcome::TornDown(result.is_ok()))
+        };
+        self.start(CancellationToken::new(), work, Outcome::TornDown(false));
+    }
+
+    fn report(&mut self, state: &PodState, (old, new): (PodStatus, PodStatus)) {
+        let (api, pod) = (self.context.api.clone(), state.pod().clone());
+        let (node, mirror) = (self.context.config.node_name.clone(), state.mirror().cloned());
+        self.report = Some(Box::pin(async move {
+            let answer = if containers::is_static(&pod) {
+                mirror::show(&api, &node, &pod, mirror.as_deref(), &new).await.map(Some)
+            } else {
+                report::write(&api, &pod, &old, &new).await
+            };
+            answer.inspect_err(|error| {
+                let pod = containers::describe(&pod);
+                // Nobody else sees what the API refuses; what it did not answer is tried again.
+                if error.is_no_answer() || error.is_not_found() || error.is_conflict() {
+                    tracing::debug!(%error, pod, "status not written");
+                } else {
+                    tracing::warn!(%error, pod, "the API refuses the status of a pod");
+                }
+            })
+        }));
+    }
+
+    /// The pod is gone: sandboxes, logs, folder.
+    pub(super) async fn finish(self, state: &PodState) {
+        let pod = state.pod();
+        for sandbox in &state.observed().sandboxes {
+            if let Err(error) = self.context.runtime.remove_pod_sandbox(&sandbox.id).await
+                && !error.is_not_found()
+            {
+                tracing::warn!(%error, sandbox = sandbox.id, "sandbox not removed");
+            }
+        }
+        let folder = self.context.pod_dir(pod);
+        let removed = tokio::task::spawn_blocking(move || {
+            // The pod's folder knows its logs: it goes last.
+            if let Err(error) = pod_logs::remove_all(&folder).and_then(|()| tree::remove(&folder))
+                && error.kind() != std::io::ErrorKind::NotFound
+            {
+                tracing::warn!(%error, path = %folder.display(), "folders of a pod not removed");
+            }
+        });
+        let _ = removed.await;
+        self.statuses.write().remove(containers::uid(pod));
+        set_aside::forget(pod);
+    }
+}
+
+fn steps_end(tools: Tools, ended: Ended) -> ActionEnd {
+    let renew_at = tools.volumes.renew_at();
+    (Some(tools), Outcome::Steps { ended, renew_at })
+}

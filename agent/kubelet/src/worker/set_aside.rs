@@ -1,0 +1,87 @@
+//! The kubelet's part of [`quarantine`]: a pod that is set aside is left as it is, until it changes or has to end.
+
+use std::sync::Arc;
+
+use coracle_apimachinery::quarantine::{self, Verdict, Work};
+use coracle_common::pod::{containers, limits};
+use coracle_host::events::EventType;
+use k8s_openapi::api::core::v1::Pod;
+
+use super::{Wanted, Worker};
+use crate::context::Context;
+use crate::status;
+
+const COMPONENT: &str = "kubelet";
+
+fn key(pod: &Pod) -> String {
+    format!("{}/{}", containers::namespace(pod), containers::name(pod))
+}
+
+fn work(key: &str) -> Work<'_> {
+    Work { component: COMPONENT, key }
+}
+
+/// Whether the pod is set aside; the first time, an event reports it.
+pub fn holds(context: &Context, pod: &Pod) -> bool {
+    let version = || quarantine::version(&pod.metadata);
+    let Verdict::SetAside(message) = work(&key(pod)).check(version) else { return false };
+    if let Some(message) = message {
+        context.recorder.pod(pod, EventType::Warning, quarantine::REASON, message);
+    }
+    true
+}
+
+/// Records the version of a suspect. It has to precede the work on that version, whose mark names it.
+pub fn announce(context: &Context, pod: &Pod) {
+    if pod.metadata.deletion_timestamp.is_none() {
+        holds(context, pod);
+    }
+}
+
+/// Marks the pod while `call` executes.
+pub fn run<T>(pod: &Pod, call: impl FnOnce() -> T) -> T {
+    work(&key(pod)).run(call)
+}
+
+/// Marks the pod while `future` is polled.
+pub fn drive<F: Future>(pod: &Pod, future: F) -> impl Future<Output = F::Output> + use<F> {
+    let (key, future) = (key(pod), Box::pin(future));
+    async move { work(&key).drive(future).await }
+}
+
+/// Nothing of the pod is left.
+pub(super) fn forget(pod: &Pod) {
+    work(&key(pod)).check(String::new);
+}
+
+impl Worker {
+    /// Waits while the pod is set aside, and decides whether the worker may see all of it.
+    pub(super) async fn wait_while_set_aside(&mut self, is_refused: bool) {
+        loop {
+            let wanted = self.wanted.borrow_and_update().clone();
+            let pod = &wanted.pod;
+            let has_ended = status::is_terminal(pod.status.as_ref().and_then(|status| status.phase.as_deref()));
+            // Only a pod that will start no container is stripped. Its deletion is no change that releases it.
+            if wanted.removed || pod.metadata.deletion_timestamp.is_some() {
+                self.is_stripped =
+                    quarantine::set_aside(COMPONENT).contains(&key(pod)) || limits::exceeded(pod).is_some();
+                return;
+            } else if !holds(&self.context, pod) {
+                self.is_stripped = (is_refused || has_ended) && limits::exceeded(pod).is_some();
+                return;
+            }
+            if !matches!(self.shutdown.run_until_cancelled(self.wanted.changed()).await, Some(Ok(()))) {
+                return self.shutdown.cancelled().await;
+            }
+        }
+    }
+
+    /// The latest version of the pod, as far as this worker may see it.
+    pub(super) fn read_wanted(&mut self) -> Wanted {
+        let mut wanted = self.wanted.borrow_and_update().clone();
+        if self.is_stripped {
+            wanted.pod = Arc::new(limits::stripped(&wanted.pod));
+        }
+        wanted
+    }
+}

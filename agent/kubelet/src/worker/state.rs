@@ -1,0 +1,639 @@
+//! What a pod's worker does next: a state machine without clock, files or network.
+//!
+//! The worker passes in what happened and performs the actions it returns. It decides only on what the runtime has
+//! just listed: every other event answers [`Action::Observe`], so that nothing is started twice.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use coracle_apimachinery::client::{ApiError, Backoff};
+use coracle_common::pod::containers;
+use coracle_host::events::EventType;
+use coracle_runtime::ContainerState;
+use k8s_openapi::api::core::v1::{Pod, PodStatus};
+use tokio::time::Instant;
+
+use super::Wanted;
+use super::api_status::ApiStatus;
+use crate::admission::resize::{self, PendingResize};
+use crate::context::Facts;
+use crate::lifecycle::backoff::Backoffs;
+use crate::lifecycle::observed::{Observed, ProbeKind, ProbeResults, WaitReasons, api_time};
+use crate::lifecycle::plan::{self, Step};
+use crate::lifecycle::steps::{Ended, Progress};
+use crate::lifecycle::stop;
+use crate::probe::Verdict;
+use crate::status;
+use crate::status::container_status::ID_SCHEME;
+
+/// How long a status is held back while a container is replaced because its definition changed. Upstream polls
+/// containers once a second, so such a pod seldom shows that it was not ready in between, and its Services keep it.
+const REPLACEMENT_DELAY: Duration = Duration::from_secs(1);
+
+/// The longest delay after a failed resize, which may fail for good: restarts wait for it too.
+const RESIZE_RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// Something that happened to a pod.
+#[derive(Debug)]
+pub enum Event {
+    /// The runtime has news, or the time of [`PodState::wake_at`] has come.
+    Woken,
+    /// What the runtime lists of the pod; `None` when it did not answer.
+    Observed(Option<Observed>),
+    /// The pod, or its mirror, has changed at its source.
+    Updated(Wanted),
+    /// An object or a key that volumes show has changed.
+    VolumesOutdated,
+    /// A probe has changed its verdict.
+    Probed(Verdict),
+    /// The node ends the pod.
+    Failed(PodFailure),
+    /// The machine shuts down.
+    Suspended(Suspension),
+    /// A step has started a container, or failed to.
+    Progress(Progress),
+    /// The one action at a time has ended.
+    Ended(Outcome),
+    /// The answer to [`Action::Report`]: the pod as the API then has it.
+    Reported(Box<Result<Option<Pod>, ApiError>>),
+    /// The answer to [`Action::Delete`].
+    Deleted(Result<(), ApiError>),
+}
+
+/// How an action ended.
+#[derive(Debug)]
+pub enum Outcome {
+    /// [`Action::Run`] and [`Action::RefreshVolumes`].
+    Steps {
+        /// Whether to go on.
+        ended: Ended,
+        /// When a token in a volume wants to be renewed.
+        renew_at: Option<SystemTime>,
+    },
+    /// [`Action::Stop`]: whether all has stopped.
+    Stopped(bool),
+    /// [`Action::TearDown`]: whether no volume is left.
+    TornDown(bool),
+}
+
+/// Why the node ends a pod that somebody still wants: `status.reason` and `status.message`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PodFailure {
+    /// `Evicted`, `DeadlineExceeded`, ...
+    pub reason: String,
+    /// For people.
+    pub message: String,
+    /// Seconds that its containers get at most; `None`: as the pod says.
+    pub grace: Option<u64>,
+    /// The node lacked something; the pod did nothing wrong. Jobs count such failures apart.
+    pub is_disruption: bool,
+}
+
+/// What the machine's shutdown means for a pod. It stays wanted, and the next agent starts it again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Suspension {
+    /// Its containers go on, but none is started.
+    Hold,
+    /// Its containers end within at most this many seconds.
+    Stop(u64),
+}
+
+/// What the worker has to do. `Run`, `RefreshVolumes`, `Stop` and `TearDown` never run beside each other, and end with
+/// [`Event::Ended`].
+#[derive(Debug, PartialEq)]
+pub enum Action {
+    /// Ask the runtime for the pod's sandboxes and containers.
+    Observe,
+    /// Carry out steps in order.
+    Run(Vec<Step>),
+    /// Bring the files of volumes up to date.
+    RefreshVolumes,
+    /// End all containers with this grace in seconds, then the sandboxes.
+    Stop(u64),
+    /// Unmount and remove the pod's volumes.
+    TearDown,
+    /// Let the running action end early.
+    Cancel,
+    /// Write a status to the API that shows the first one now.
+    Report(Box<(PodStatus, PodStatus)>),
+    /// Remove the pod from the API.
+    Delete,
+    /// Keep a copy of the pod for times without a server.
+    Save,
+    /// Watch the objects that the pod's volumes show.
+    Watch,
+    /// Write an event, about a container when it is named.
+    Record {
+        /// Container name.
+        container: Option<String>,
+        /// `type`.
+        kind: EventType,
+        /// `reason`.
+        reason: &'static str,
+        /// For people.
+        message: String,
+    },
+    /// Remove what is left: the pod is gone.
+    Finish,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    /// Containers are kept as the plan says.
+    Running,
+    /// Containers are ended with their grace.
+    Stopping,
+    /// Nothing runs: volumes go, the last status is written, then the pod may go from the API.
+    Stopped,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Running {
+    Steps,
+    Stop { grace: u64 },
+    TearDown,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Deletion {
+    NotYet,
+    Requested,
+    Done,
+}
+
+/// All that the decisions about one pod depend on.
+pub struct PodState {
+    pod: Arc<Pod>,
+    /// How the API shows a static pod.
+    mirror: Option<Arc<Pod>>,
+    /// It is gone from its source.
+    removed: bool,
+    stage: Stage,
+    observed: Observed,
+    probes: ProbeResults,
+    /// Id of the container whose `postStart` hook runs. Until that ends it is not shown as running, nor probed.
+    in_hook: Option<String>,
+    /// Why containers could not be started, and when that is tried again.
+    failures: WaitReasons,
+    not_before: BTreeMap<String, Instant>,
+    /// Containers in their restart delay, and when the first of these ends.
+    backing_off: WaitReasons,
+    backing_off_until: Option<Instant>,
+    backoffs: Backoffs,
+    failure: Option<PodFailure>,
+    suspension: Option<Suspension>,
+    /// The most seconds that eviction or shutdown leave to its containers.
+    grace_limit: u64,
+    pending_resize: Option<PendingResize>,
+    /// Why the admitted resources could not be applied.
+    resize_error: Option<String>,
+    status: Arc<PodStatus>,
+    api: ApiStatus,
+    running: Option<Running>,
+    deletion: Deletion,
+    torn_down: bool,
+    volumes_outdated: bool,
+    renew_at: Option<SystemTime>,
+    /// The phase in the durable copy; `None` when the copy is out of date.
+    saved: Option<Option<String>>,
+    retry: Backoff,
+    /// The node failed: nothing is done before.
+    retry_at: Option<Instant>,
+}
+
+impl PodState {
+    /// A pod that nothing is known of but what its source says. `refused`: it must not run here.
+    pub fn new(wanted: Wanted, refused: Option<PodFailure>) -> Self {
+        let shown = wanted.shown();
+        Self {
+            removed: wanted.removed,
+            stage: Stage::Running,
+            observed: Observed::default(),
+            probes: passed_startup(shown),
+            in_hook: None,
+            failures: WaitReasons::new(),
+            not_before: BTreeMap::new(),
+            backing_off: WaitReasons::new(),
+            backing_off_until: None,
+            backoffs: Backoffs::default(),
+            failure: refused,
+            suspension: None,
+            grace_limit: u64::MAX,
+            status: Arc::new(shown.and_then(|pod| pod.status.clone()).unwrap_or_default()),
+            api: ApiStatus::new(shown),
+            running: None,
+            deletion: Deletion::NotYet,
+            torn_down: false,
+            volumes_outdated: false,
+            renew_at: None,
+            saved: None,
+            retry: Backoff::new(Duration::from_millis(500), Duration::from_secs(120)),
+            retry_at: None,
+            resize_error: None,
+            pending_resize: wanted.pending_resize,
+            mirror: wanted.mirror,
+            pod: wanted.pod,
+        }
+    }
+
+    /// The pod as its source has it.
+    pub fn pod(&self) -> &Arc<Pod> {
+        &self.pod
+    }
+
+    /// How the API shows a static pod.
+    pub fn mirror(&self) -> Option<&Arc<Pod>> {
+        self.mirror.as_ref()
+    }
+
+    /// The status computed last.
+    pub fn status(&self) -> &Arc<PodStatus> {
+        &self.status
+    }
+
+    /// What the runtime listed last.
+    pub fn observed(&self) -> &Observed {
+        &self.observed
+    }
+
+    /// The verdicts of the probes.
+    pub fn probes(&self) -> &ProbeResults {
+        &self.probes
+    }
+
+    /// Whether the pod's containers are to end.
+    pub fn is_stopping(&self) -> bool {
+        self.stage != Stage::Running || matches!(self.suspension, Some(Suspension::Stop(_)))
+    }
+
+    /// Whether the API has the status computed last, or takes none.
+    pub fn is_status_written(&self) -> bool {
+        !self.is_reported() || self.api.is_settled(&self.status)
+    }
+
+    /// Whether nothing of the pod runs any more.
+    pub fn is_stopped(&self) -> bool {
+        self.stage == Stage::Stopped
+    }
+
+    /// Whether the `postStart` hook of this container has not ended.
+    pub fn is_in_hook(&self, id: &str) -> bool {
+        self.in_hook.as_deref() == Some(id)
+    }
+
+    /// Takes in what happened and answers what to do.
+    pub fn step(&mut self, event: Event, facts: &Facts) -> Vec<Action> {
+        let mut actions = Vec::new();
+        match event {
+            Event::Observed(observed) => {
+                match observed {
+                    Some(observed) => self.observed = observed,
+                    None => self.try_later(facts),
+                }
+                self.decide(facts, &mut actions);
+                return actions;
+            }
+            Event::Woken => {}
+            Event::Updated(wanted) => self.update(wanted, &mut actions),
+            Event::VolumesOutdated => {
+                self.volumes_outdated = true;
+                self.retry_at = None;
+            }
+            Event::Probed(verdict) => {
+                self.probes.set(&verdict.id, verdict.kind, verdict.success);
+            }
+            Event::Suspended(suspension) => self.suspend(suspension, &mut actions),
+            Event::Failed(failure) => {
+                self.grace_limit = self.grace_limit.min(failure.grace.unwrap_or(u64::MAX));
+                if self.stage == Stage::Running {
+                    self.failure.get_or_insert(failure);
+                }
+            }
+            Event::Progress(Progress::InHook(id)) => self.in_hook = Some(id),
+            Event::Progress(Progress::Started(name)) => {
+                self.in_hook = None;
+                self.failures.remove(&name);
+                self.not_before.remove(&name);
+            }
+            Event::Progress(Progress::Failed(name, reason, delay)) => {
+                self.in_hook = None;
+                self.not_before.insert(name.clone(), facts.instant + delay);
+                self.failures.insert(name, reason);
+            }
+            Event::Progress(Progress::ResizeFailed(why)) => self.resize_error = Some(why),
+            Event::Ended(outcome) => self.end(outcome, facts),
+            Event::Reported(answer) => {
+                let is_gone = answer.as_ref().as_ref().is_err_and(ApiError::is_not_found);
+                self.removed |= is_gone && !containers::is_static(&self.pod);
+                self.api.answer(*answer, facts.instant);
+            }
+            Event::Deleted(Err(error)) if !error.is_not_found() && !error.is_conflict() => {
+                self.deletion = Deletion::NotYet;
+                self.try_later(facts);
+            }
+            Event::Deleted(_) => self.deletion = Deletion::Done,
+        }
+        actions.push(Action::Observe);
+        actions
+    }
+
+    /// When to come back with [`Event::Woken`] although nothing has happened.
+    pub fn wake_at(&self, facts: &Facts) -> Option<Instant> {
+        let idle = self.running.is_none();
+        let is_wanted = self.stage == Stage::Running;
+        // Nothing is started or renewed before a retry is due.
+        let free = idle && is_wanted && self.retry_at.is_none() && self.suspension.is_none();
+        let starts = self.not_before.values().copied().chain(self.backing_off_until).min().filter(|_| free);
+        let renewal = self.renew_at.filter(|_| free).map(|at| facts.instant_of(at));
+        let deadline = self.deadline().filter(|_| is_wanted).map(|at| facts.instant_of(at));
+        let retry = self.retry_at.filter(|_| idle);
+        let report = self.api.due_at().filter(|_| self.is_reported());
+        [starts, renewal, deadline, retry, report].into_iter().flatten().min()
+    }
+
+    /// Whether there is anything in the API to write to.
+    fn is_reported(&self) -> bool {
+        !self.removed && self.deletion != Deletion::Done
+    }
+
+    fn try_later(&mut self, facts: &Facts) {
+        let longest = if self.resize_error.is_some() { RESIZE_RETRY_DELAY } else { Duration::MAX };
+        self.retry_at = Some(facts.instant + self.retry.delay().min(longest));
+    }
+
+    fn suspend(&mut self, suspension: Suspension, actions: &mut Vec<Action>) {
+        (self.suspension, self.retry_at) = (Some(suspension), None);
+        if self.running == Some(Running::Steps) {
+            actions.push(Action::Cancel);
+        }
+        let Suspension::Stop(limit) = suspension else { return };
+        self.grace_limit = self.grace_limit.min(limit);
+        // Its containers may exit with 0 without having done their work.
+        if self.stage == Stage::Running && plan::never_restarts(&self.pod) && self.observed.running().next().is_some() {
+            let message = "Pod was terminated in response to imminent node shutdown.".to_owned();
+            self.failure.get_or_insert(PodFailure {
+                reason: "Terminated".to_owned(),
+                message,
+                grace: None,
+                is_disruption: true,
+            });
+        }
+    }
+
+    fn update(&mut self, wanted: Wanted, actions: &mut Vec<Action>) {
+        self.removed |= wanted.removed;
+        self.api.see(wanted.shown());
+        let (old, new) = (&self.pod.metadata, &wanted.pod.metadata);
+        let changed =
+            old.generation != new.generation || old.labels != new.labels || old.annotations != new.annotations;
+        let is_resized = resize::is_resize(&wanted.pod, &self.pod);
+        self.resize_error.take_if(|_| is_resized);
+        self.pending_resize = wanted.pending_resize;
+        self.pod = wanted.pod;
+        self.mirror = wanted.mirror;
+        if changed || is_resized {
+            self.volumes_outdated = true;
+            self.retry_at = None;
+            self.not_before.clear();
+            if self.stage == Stage::Running && !self.removed {
+                self.saved = None;
+                actions.push(Action::Watch);
+            }
+        }
+    }
+
+    fn end(&mut self, outcome: Outcome, facts: &Facts) {
+        (self.running, self.in_hook) = (None, None);
+        let complete = match outcome {
+            Outcome::Steps { ended, renew_at } => {
+                self.renew_at = renew_at;
+                match ended {
+                    Ended::Cancelled => return,
+                    Ended::Complete => true,
+                    Ended::Failed => false,
+                }
+            }
+            Outcome::Stopped(complete) => complete,
+            Outcome::TornDown(complete) => {
+                self.torn_down = complete;
+                complete
+            }
+        };
+        if complete {
+            self.retry.reset();
+        } else {
+            self.try_later(facts);
+        }
+    }
+
+    fn decide(&mut self, facts: &Facts, actions: &mut Vec<Action>) {
+        self.check_deadline(facts, actions);
+        let observed = &self.observed;
+        self.probes.retain(|id| observed.by_id(id).is_some());
+        self.compute(facts);
+        if self.stage == Stage::Running && self.must_stop() {
+            self.stage = Stage::Stopping;
+            self.retry_at = None;
+            if self.running.is_some() {
+                actions.push(Action::Cancel);
+            }
+        }
+        self.act(facts, actions);
+        if !self.removed && self.saved.as_ref() != Some(&self.status.phase) {
+            self.saved = Some(self.status.phase.clone());
+            actions.push(Action::Save);
+        }
+        if self.is_reported() {
+            let report = self.api.next(&self.status, facts.instant);
+            actions.extend(report.map(|change| Action::Report(Box::new(change))));
+        }
+        if self.removed && self.torn_down && self.running.is_none() {
+            actions.push(Action::Finish);
+        }
+    }
+
+    /// The end of `spec.activeDeadlineSeconds`.
+    fn deadline(&self) -> Option<SystemTime> {
+        let seconds = containers::spec(&self.pod).active_deadline_seconds?;
+        let start = self.status.start_time.as_ref()?;
+        Some(SystemTime::from(start.0) + Duration::from_secs(u64::try_from(seconds).unwrap_or(0)))
+    }
+
+    fn check_deadline(&mut self, facts: &Facts, actions: &mut Vec<Action>) {
+        let passed = self.deadline().is_some_and(|deadline| deadline <= facts.now);
+        if !passed || self.stage != Stage::Running || self.failure.is_some() {
+            return;
+        }
+        let message = "Pod was active on the node longer than the specified deadline".to_owned();
+        let failure = PodFailure {
+            reason: "DeadlineExceeded".to_owned(),
+            message: message.clone(),
+            grace: None,
+            is_disruption: false,
+        };
+        self.failure = Some(failure);
+        actions.push(Action::Record { container: None, kind: EventType::Normal, reason: "DeadlineExceeded", message });
+    }
+
+    fn must_stop(&self) -> bool {
+        let phases =
+            [self.pod.status.as_ref().and_then(|status| status.phase.as_deref()), self.status.phase.as_deref()];
+        self.removed
+            || self.pod.metadata.deletion_timestamp.is_some()
+            || self.failure.is_some()
+            || plan::is_over(&self.pod, &self.observed)
+            || phases.into_iter().any(status::is_terminal)
+    }
+
+    fn compute(&mut self, facts: &Facts) {
+        // Between create and start a container is neither what it was nor what it will be.
+        let mut shown = self.observed.clone();
+        if self.running.is_some() {
+            shown
+                .containers
+                .retain(|container| container.state != ContainerState::Created && !self.is_in_hook(&container.id));
+        }
+        let mut waiting = self.failures.clone();
+        waiting.extend(self.backing_off.clone());
+        let input = status::Input {
+            pod: &self.pod,
+            old: &self.status,
+            observed: &shown,
+            probes: &self.probes,
+            waiting: &waiting,
+            host_ips: &facts.host_ips,
+            stopped: self.stage == Stage::Stopped,
+            failed: self.failure.as_ref().map(|failure| (failure.reason.as_str(), failure.message.as_str())),
+            disruption: self
+                .failure
+                .as_ref()
+                .filter(|failure| failure.is_disruption)
+                .map(|failure| failure.message.as_str()),
+            pending_resize: self.pending_resize.as_ref(),
+            resize_error: self.resize_error.as_deref(),
+            now: api_time(facts.now),
+        };
+        self.status = Arc::new(status::status(&input));
+    }
+
+    fn act(&mut self, facts: &Facts, actions: &mut Vec<Action>) {
+        match self.running {
+            // A second deletion with less grace: stop anew with what is left.
+            Some(Running::Stop { grace }) if self.grace() < grace => return actions.push(Action::Cancel),
+            Some(_) => return,
+            None => {}
+        }
+        if self.retry_at.is_some_and(|at| at > facts.instant) {
+            return;
+        }
+        self.retry_at = None;
+        match self.stage {
+            Stage::Running => match self.suspension {
+                None => self.keep(facts, actions),
+                Some(Suspension::Hold) => {}
+                Some(Suspension::Stop(_)) => _ = self.stop_containers(actions),
+            },
+            Stage::Stopping => self.stop(facts, actions),
+            Stage::Stopped => self.settle(actions),
+        }
+    }
+
+    /// Starts, restarts and kills containers as the plan says.
+    fn keep(&mut self, facts: &Facts, actions: &mut Vec<Action>) {
+        self.not_before.retain(|_, at| *at > facts.instant);
+        let held: BTreeSet<String> = self.not_before.keys().cloned().collect();
+        let plan = plan::plan(&plan::Input {
+            pod: &self.pod,
+            observed: &self.observed,
+            probes: &self.probes,
+            backoffs: &self.backoffs,
+            held: &held,
+            now: facts.now,
+        });
+        for name in plan.waiting.keys().filter(|name| !self.backing_off.contains_key(*name)) {
+            let message =
+                format!("Back-off restarting failed container {name} in pod {}", containers::describe(&self.pod));
+            let container = Some(name.clone());
+            actions.push(Action::Record { container, kind: EventType::Warning, reason: "BackOff", message });
+        }
+        self.backing_off = plan.waiting;
+        self.backing_off_until = plan.wake.map(|wake| facts.instant + wake);
+        if plan.steps.is_empty() {
+            let outdated = self.volumes_outdated || self.renew_at.is_some_and(|at| at <= facts.now);
+            if outdated {
+                self.volumes_outdated = false;
+                self.running = Some(Running::Steps);
+                actions.push(Action::RefreshVolumes);
+            }
+            return;
+        }
+        for step in &plan.steps {
+            if let Step::Start { name, .. } = step
+                && let Some(dead) = self.observed.of(name).find(|found| found.state == ContainerState::Exited)
+            {
+                self.backoffs.escalate(name, dead.finished_at.unwrap_or(dead.created_at), facts.now);
+            }
+        }
+        if plan::replaces(&plan.steps) {
+            self.api.hold_back(facts.instant + REPLACEMENT_DELAY);
+        }
+        self.running = Some(Running::Steps);
+        actions.push(Action::Run(plan.steps));
+    }
+
+    /// Seconds that the containers get.
+    fn grace(&self) -> u64 {
+        stop::grace(&self.pod).min(self.grace_limit.max(1))
+    }
+
+    /// False when nothing is left to stop.
+    fn stop_containers(&mut self, actions: &mut Vec<Action>) -> bool {
+        let busy = self.observed.running().next().is_some() || self.observed.ready_sandbox().is_some();
+        if busy {
+            let grace = self.grace();
+            self.running = Some(Running::Stop { grace });
+            actions.push(Action::Stop(grace));
+        }
+        busy
+    }
+
+    fn stop(&mut self, facts: &Facts, actions: &mut Vec<Action>) {
+        if self.stop_containers(actions) {
+            return;
+        }
+        self.stage = Stage::Stopped;
+        self.compute(facts);
+        self.settle(actions);
+    }
+
+    /// Nothing runs: volumes go, then the pod may go from the API.
+    fn settle(&mut self, actions: &mut Vec<Action>) {
+        if !self.torn_down {
+            self.running = Some(Running::TearDown);
+            actions.push(Action::TearDown);
+            return;
+        }
+        let wanted = self.pod.metadata.deletion_timestamp.is_some() && !self.removed;
+        if wanted && self.deletion == Deletion::NotYet && self.api.is_settled(&self.status) {
+            self.deletion = Deletion::Requested;
+            actions.push(Action::Delete);
+        }
+    }
+}
+
+/// The startup probes that an earlier agent saw succeed. They are not repeated: what they check may hold only at the start.
+fn passed_startup(shown: Option<&Pod>) -> ProbeResults {
+    let mut results = ProbeResults::default();
+    let Some(status) = shown.and_then(|pod| pod.status.as_ref()) else { return results };
+    let all = status.container_statuses.iter().chain(&status.init_container_statuses).flatten();
+    let started = all.filter(|container| container.started == Some(true));
+    for id in started.filter_map(|container| container.container_id.as_deref()?.strip_prefix(ID_SCHEME)) {
+        results.set(id, ProbeKind::Startup, true);
+    }
+    results
+}
+
+#[cfg(test)]
+#[path = "state_tests.rs"]
+mod tests;

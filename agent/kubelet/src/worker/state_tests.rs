@@ -1,0 +1,139 @@
+use std::net::IpAddr;
+
+use coracle_runtime::{PodSandboxMetadata, PodSandboxState, PodSandboxStatus};
+use serde_json::{Value, json};
+
+use super::*;
+
+const UID: &str = "u";
+
+fn facts() -> Facts {
+    let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000);
+    Facts { now, instant: Instant::now(), host_ips: vec![IpAddr::from([192, 168, 0, 1])] }
+}
+
+fn pod(metadata: Value) -> Pod {
+    let mut pod = json!({"metadata": {"name": "p", "namespace": "n", "uid": UID, "generation": 1},
+        "spec": {"containers": [{"name": "c", "image": "i"}]}, "status": {"phase": "Pending"}});
+    for (key, value) in metadata.as_object().unwrap() {
+        pod["metadata"][key] = value.clone();
+    }
+    serde_json::from_value(pod).unwrap()
+}
+
+fn state() -> PodState {
+    PodState::new(Wanted::new(pod(json!({}))), None)
+}
+
+fn sandbox() -> Observed {
+    let sandbox = PodSandboxStatus {
+        id: "s".to_owned(),
+        metadata: PodSandboxMetadata { uid: UID.to_owned(), ..PodSandboxMetadata::default() },
+        state: PodSandboxState::Ready,
+        created_at: SystemTime::UNIX_EPOCH,
+        ips: vec![IpAddr::from([10, 0, 0, 1])],
+        labels: BTreeMap::new(),
+        annotations: BTreeMap::new(),
+    };
+    Observed::new(vec![sandbox], Vec::new())
+}
+
+/// The kinds of actions that take long; reports and copies are left out.
+fn work(actions: Vec<Action>) -> Vec<Action> {
+    let quiet = |action: &Action| matches!(action, Action::Report(_) | Action::Save | Action::Record { .. });
+    actions.into_iter().filter(|action| !quiet(action)).collect()
+}
+
+fn ended(ended: Ended) -> Event {
+    Event::Ended(Outcome::Steps { ended, renew_at: None })
+}
+
+fn deleted(grace: u64) -> Event {
+    let deletion = json!({"deletionTimestamp": "2027-01-15T08:00:00Z", "deletionGracePeriodSeconds": grace});
+    Event::Updated(Wanted::new(pod(deletion)))
+}
+
+#[tokio::test]
+async fn nothing_is_decided_on_an_old_list() {
+    let (mut state, facts) = (state(), facts());
+    assert_eq!(state.step(Event::Woken, &facts), [Action::Observe]);
+    let first = work(state.step(Event::Observed(Some(Observed::default())), &facts));
+    assert_eq!(first, [Action::Run(vec![Step::CreateSandbox { attempt: 0 }])]);
+    assert_eq!(work(state.step(Event::Observed(Some(Observed::default())), &facts)), [], "one action at a time");
+    assert_eq!(state.step(ended(Ended::Complete), &facts), [Action::Observe]);
+    let second = work(state.step(Event::Observed(Some(sandbox())), &facts));
+    assert!(matches!(&second[..], [Action::Run(steps)] if matches!(&steps[..], [Step::Start { .. }])), "{second:?}");
+}
+
+#[tokio::test]
+async fn a_node_that_fails_is_left_alone_for_a_while() {
+    let (mut state, mut facts) = (state(), facts());
+    state.step(Event::Observed(Some(Observed::default())), &facts);
+    state.step(ended(Ended::Failed), &facts);
+    assert_eq!(work(state.step(Event::Observed(Some(Observed::default())), &facts)), []);
+    let wake = state.wake_at(&facts).unwrap();
+    assert!(wake > facts.instant);
+    facts.instant = wake;
+    assert_eq!(work(state.step(Event::Observed(Some(Observed::default())), &facts)).len(), 1);
+}
+
+#[tokio::test]
+async fn deletion_interrupts_what_runs_and_less_grace_interrupts_the_stop() {
+    let (mut state, facts) = (state(), facts());
+    state.step(Event::Observed(Some(Observed::default())), &facts);
+    assert_eq!(state.step(deleted(30), &facts).last(), Some(&Action::Observe));
+    assert_eq!(work(state.step(Event::Observed(Some(sandbox())), &facts)), [Action::Cancel]);
+    state.step(ended(Ended::Cancelled), &facts);
+    assert_eq!(work(state.step(Event::Observed(Some(sandbox())), &facts)), [Action::Stop(30)]);
+    state.step(deleted(30), &facts);
+    assert_eq!(work(state.step(Event::Observed(Some(sandbox())), &facts)), []);
+    state.step(deleted(5), &facts);
+    assert_eq!(work(state.step(Event::Observed(Some(sandbox())), &facts)), [Action::Cancel]);
+    state.step(Event::Ended(Outcome::Stopped(true)), &facts);
+    assert_eq!(work(state.step(Event::Observed(Some(sandbox())), &facts)), [Action::Stop(5)]);
+}
+
+#[tokio::test]
+async fn a_pod_leaves_the_api_after_its_volumes_and_its_last_status() {
+    let (mut state, facts) = (state(), facts());
+    let nothing = || Event::Observed(Some(Observed::default()));
+    state.step(deleted(30), &facts);
+    let actions = state.step(nothing(), &facts);
+    assert!(actions.contains(&Action::TearDown) && actions.iter().any(|action| matches!(action, Action::Report(_))));
+    state.step(Event::Ended(Outcome::TornDown(true)), &facts);
+    assert_eq!(work(state.step(nothing(), &facts)), [], "the status is still being written");
+    // The API knows better which class the pod has: that must not keep it for ever.
+    let mut shown = pod(json!({"resourceVersion": "7"}));
+    shown.status = Some(PodStatus { qos_class: Some("Guaranteed".to_owned()), ..(**state.status()).clone() });
+    state.step(Event::Reported(Box::new(Ok(Some(shown)))), &facts);
+    assert_eq!(work(state.step(nothing(), &facts)), [Action::Delete]);
+    state.step(Event::Deleted(Ok(())), &facts);
+    assert_eq!(work(state.step(nothing(), &facts)), []);
+    state.step(Event::Updated(Wanted { removed: true, ..Wanted::new(pod(json!({}))) }), &facts);
+    assert_eq!(work(state.step(nothing(), &facts)), [Action::Finish]);
+}
+
+#[tokio::test]
+async fn a_pod_that_the_node_ends_fails_with_the_reason_and_gets_no_more_time_than_that() {
+    let (mut state, facts) = (state(), facts());
+    let failure =
+        PodFailure { reason: "Evicted".to_owned(), message: "low".to_owned(), grace: Some(0), is_disruption: true };
+    state.step(Event::Failed(failure), &facts);
+    assert_eq!(work(state.step(Event::Observed(Some(sandbox())), &facts)), [Action::Stop(1)]);
+    state.step(Event::Ended(Outcome::Stopped(true)), &facts);
+    state.step(Event::Observed(Some(Observed::default())), &facts);
+    let status = state.status();
+    assert_eq!((status.phase.as_deref(), status.reason.as_deref()), (Some("Failed"), Some("Evicted")));
+}
+
+#[tokio::test]
+async fn a_worker_sleeps_while_there_is_nothing_to_do() {
+    let (mut state, mut facts) = (state(), facts());
+    state.step(Event::Observed(Some(sandbox())), &facts);
+    state.step(Event::Reported(Box::new(Err(ApiError::Transport("no connection".into())))), &facts);
+    assert!(state.wake_at(&facts).is_some_and(|at| at > facts.instant), "the status is written again");
+    state.step(Event::Updated(Wanted { removed: true, ..Wanted::new(pod(json!({}))) }), &facts);
+    facts.instant += Duration::from_secs(3600);
+    state.step(Event::Observed(Some(sandbox())), &facts);
+    assert_eq!(state.wake_at(&facts), None);
+}

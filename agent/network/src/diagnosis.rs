@@ -1,0 +1,386 @@
+//! The probes of `coracle status`: real packets from pod to pod, to a Service, to the cluster DNS and to other nodes.
+//!
+//! Two network namespaces are attached as pods are, for the duration of a run. They have the first and the last address of the node's
+//! range, which pods do not get, and no NetworkPolicy selects them. All input is on disk, so any process of root can run the probes,
+//! and the namespaces end with it.
+
+use std::fs::File;
+use std::io;
+use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
+use std::os::fd::AsRawFd;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant, SystemTime};
+
+use ipnet::IpNet;
+use nix::sched::{CloneFlags, setns, unshare};
+use rand::seq::SliceRandom;
+use serde::{Deserialize, Serialize};
+
+use super::attach::{self, PodLink};
+pub use super::firewall::advice::Firewalls;
+use super::ipam::{self, write_by_rename};
+use super::netlink::{NetlinkError, Socket};
+use super::nodes::Node;
+use super::overlay::plan::{PORT as OVERLAY_PORT, overlay_address};
+use super::overlay::probe::{self, Answers, Peer};
+use super::{NetworkConfig, NetworkError, describe, names, recall};
+use coracle_common::overlay::OverlayBackend;
+
+/// Where a node's HTTP service runs the probes and responds with a list of [`Failure`]s.
+pub const PATH: &str = "/coracle/network";
+/// Below `DATA/agent`: the [`Setup`], and the lock that holds the last result.
+const SETUP_FILE: &str = "probes.json";
+const LOCK_FILE: &str = "probes.lock";
+/// A probe is retried for so long.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(1800);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(300);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// A failure so soon after the start of the network counts only if it outlasts this time.
+const STARTUP: Duration = Duration::from_secs(4);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(8);
+/// Linux sends one "port unreachable" to an address in this time, after a burst.
+const ICMP_RATE_LIMIT: Duration = Duration::from_secs(1);
+/// Of more nodes a random sample is probed.
+const PEERS_MAX: usize = 16;
+const API_SERVICE_PORT: u16 = 443;
+
+/// Where a probe goes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Target {
+    /// Another pod of the node.
+    Pod,
+    /// The Service `kubernetes`, which needs a running server.
+    Service,
+    /// The cluster DNS.
+    Dns,
+    /// Another node.
+    Node {
+        /// Its name.
+        name: String,
+        /// Its machine responds outside of the overlay. If not it may just be off.
+        is_up: bool,
+    },
+}
+
+/// A probe that failed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Failure {
+    /// Where it went.
+    pub target: Target,
+    /// What happened.
+    pub what: String,
+    /// The likely cause and what helps.
+    pub remedy: String,
+}
+
+/// What the running network records for the probes.
+#[derive(Debug, Serialize, Deserialize)]
+struct Setup {
+    pid: u32,
+    /// See [`own_namespace`].
+    namespace: Option<PathBuf>,
+    instance_id: String,
+    node_name: String,
+    cluster_cidrs: Vec<String>,
+    /// None without a service proxy.
+    api_service: Option<IpAddr>,
+    cluster_dns: Vec<IpAddr>,
+    cluster_domain: String,
+    backend: OverlayBackend,
+    mtu: u32,
+}
+
+/// Records that the network of this process is up.
+pub(crate) fn publish(config: &NetworkConfig, has_proxy: bool, mtu: u32) -> Result<(), NetworkError> {
+    let setup = Setup {
+        pid: std::process::id(),
+        namespace: own_namespace(),
+        instance_id: config.instance_id.clone(),
+        node_name: config.node_name.clone(),
+        cluster_cidrs: config.cluster_cidrs.iter().map(ToString::to_string).collect(),
+        api_service: config.service_cidrs.first().filter(|_| has_proxy).map(|range| overlay_address(*range)),
+        cluster_dns: config.cluster_dns.clone(),
+        cluster_domain: config.cluster_domain.clone(),
+        backend: config.backend,
+        mtu,
+    };
+    let path = config.agent_dir.join(SETUP_FILE);
+    write_by_rename(&path, &setup).map_err(|source| NetworkError::Storage { step: "write", path, source })
+}
+
+/// Probes the network of the node that process `pid` runs. Blocking. A node whose network has not started yet, or that has no pod
+/// range yet, is not probed: it is not Ready.
+pub fn run(agent_dir: &Path, pid: u32) -> Vec<Failure> {
+    let setup = std::fs::read(agent_dir.join(SETUP_FILE)).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
+    let Some(setup) = setup.filter(|setup: &Setup| setup.pid == pid) else { return Vec::new() };
+    let outcome = on_thread(|| {
+        if pid != std::process::id() {
+            let path = PathBuf::from(format!("/proc/{pid}/ns/net"));
+            File::open(&path)
+                .and_then(|file| enter(&file))
+                .map_err(|source| NetworkError::Namespace { path, source })?;
+        }
+        // The pid of a node in a container is another process out here, whose network must stay untouched.
+        if own_namespace() != setup.namespace {
+            let source = io::Error::other("the node runs in another pid namespace: run this command there");
+            return Err(NetworkError::Kernel { step: "find the node's network namespace".into(), source });
+        }
+        shared(&agent_dir.join(LOCK_FILE), || {
+            let failures = setup.probe(agent_dir)?;
+            let started = std::fs::metadata(agent_dir.join(SETUP_FILE)).and_then(|file| file.modified());
+            let age = started.ok().and_then(|started| started.elapsed().ok());
+            match age.filter(|age| !failures.is_empty() && *age < STARTUP + PROBE_TIMEOUT) {
+                Some(age) => {
+                    std::thread::sleep(STARTUP.saturating_sub(age));
+                    setup.probe(agent_dir)
+                }
+                None => Ok(failures),
+            }
+        })
+    });
+    outcome.unwrap_or_else(|error| {
+        let what = format!("the network of pods could not be probed: {}", describe(&error));
+        vec![Failure {
+            target: Target::Pod,
+            what,
+            remedy: "run `coracle check-config` on that machine, as root".into(),
+        }]
+    })
+}
+
+/// One run at a time. Callers that have waited for it get its result.
+fn shared(path: &Path, run: impl FnOnce() -> Result<Vec<Failure>, NetworkError>) -> Result<Vec<Failure>, NetworkError> {
+    let failed = |source| NetworkError::Storage { step: "lock", path: path.to_owned(), source };
+    let (requested, deadline) = (SystemTime::now(), Instant::now() + LOCK_TIMEOUT);
+    let lock = File::options().write(true).create(true).truncate(false).open(path).map_err(failed)?;
+    let mut has_waited = false;
+    while let Err(error) = lock.try_lock() {
+        if Instant::now() >= deadline {
+            return Err(failed(error.into()));
+        }
+        has_waited = true;
+        std::thread::sleep(RETRY_DELAY);
+    }
+    let last = std::fs::read(path).ok().and_then(|bytes| serde_json::from_slice::<(SystemTime, _)>(&bytes).ok());
+    if let Some((_, failures)) = last.filter(|(ended, _)| has_waited && *ended >= requested) {
+        return Ok(failures);
+    }
+    let failures = run()?;
+    // On a full disk the next caller probes for itself.
+    let _ = std::fs::write(path, serde_json::to_vec(&(SystemTime::now(), &failures)).unwrap_or_default());
+    Ok(failures)
+}
+
+impl Setup {
+    fn probe(&self, agent_dir: &Path) -> Result<Vec<Failure>, NetworkError> {
+        let ranges = ipam::stored_ranges(&agent_dir.join("ipam"));
+        if ranges.is_empty() {
+            return Ok(Vec::new());
+        }
+        let routed: Vec<IpNet> =
+            Socket::route().map_err(NetlinkError::from)?.own_routes()?.iter().map(|route| route.to).collect();
+        let client = ProbePod::attach(self, "probe-client", ranges.iter().map(IpNet::network).collect())?;
+        // The last address of a small IPv6 range can be a pod's.
+        let free = ranges.iter().map(IpNet::broadcast).filter(|ip| ip.is_ipv4() || !routed.contains(&(*ip).into()));
+        let server = ProbePod::attach(self, "probe-server", free.collect())?;
+        let listen = |ip: &IpAddr| TcpListener::bind((*ip, 0)).and_then(|socket| Ok((socket.local_addr()?, socket)));
+        let listeners: Vec<_> = server.run(|| server.link.ips.iter().map(listen).collect())?;
+        let peers = self.peers(agent_dir, &routed, &client.link.ips);
+        let reachable = |ip: &IpAddr| client.link.ips.iter().any(|own| own.is_ipv6() == ip.is_ipv6());
+        let pods = listeners.iter().map(|(address, _)| (Target::Pod, *address));
+        let service = self.api_service.map(|ip| (Target::Service, SocketAddr::new(ip, API_SERVICE_PORT)));
+        let dns = self.cluster_dns.iter().map(|ip| (Target::Dns, SocketAddr::new(*ip, crate::dns::PORT)));
+        let targets: Vec<_> = pods.chain(service).chain(dns).filter(|(_, to)| reachable(&to.ip())).collect();
+        let (results, answers) = client.run(|| {
+            std::thread::scope(|scope| {
+                let start = |(target, to): &(Target, SocketAddr)| {
+                    let (target, to) = (target.clone(), *to);
+                    std::thread::Builder::new().spawn_scoped(scope, move || retry(|| self.attempt(&target, to)))
+                };
+                let threads: Vec<_> = targets.iter().map(start).collect::<io::Result<_>>()?;
+                let answers = probe_peers(&peers);
+                let results: Vec<_> =
+                    threads.into_iter().map(|thread| thread.join().unwrap_or_else(|_| Err(ended()))).collect();
+                Ok((results, answers))
+            })
+        })?;
+        let local =
+            targets.into_iter().zip(results).filter_map(|((target, to), result)| Some((target, to, result.err()?)));
+        let mut failures: Vec<Failure> = local.map(|(target, to, error)| self.explain(target, to, &error)).collect();
+        // A node that does not forward reaches no other either.
+        if !failures.iter().any(|failure| failure.target == Target::Pod) {
+            failures.extend(peers.iter().zip(answers).filter_map(|(peer, answers)| self.explain_peer(peer, answers)));
+        }
+        failures.dedup_by(|a, b| a.target == b.target);
+        Ok(failures)
+    }
+
+    fn attempt(&self, target: &Target, to: SocketAddr) -> io::Result<()> {
+        if *target != Target::Dns {
+            return TcpStream::connect_timeout(&to, ATTEMPT_TIMEOUT).map(drop);
+        }
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let query = crate::dns::relay::check(to.ip(), &self.cluster_domain);
+        runtime.block_on(async { tokio::time::timeout(ATTEMPT_TIMEOUT * 2, query).await })?.map_err(io::Error::other)
+    }
+
+    /// The nodes that the overlay has a route to. With other backends a node has no address in its pod range that could respond.
+    fn peers(&self, agent_dir: &Path, routed: &[IpNet], own: &[IpAddr]) -> Vec<Peer> {
+        if self.backend != OverlayBackend::Vxlan {
+            return Vec::new();
+        }
+        let objects = recall::stored(&agent_dir.join("net"), &recall::NODES);
+        let nodes = objects.iter().filter_map(|json| Node::parse(json).ok()).filter(|node| node.name != self.node_name);
+        let peer = |node: Node| {
+            let usable =
+                |range: &&IpNet| routed.contains(range) && own.iter().any(|ip| ip.is_ipv6() == range.addr().is_ipv6());
+            let overlay = overlay_address(*node.pod_cidrs.iter().find(usable)?);
+            let machine = node.internal_ip(overlay.is_ipv6()).or(node.internal_ips.first().copied())?;
+            Some(Peer { node: node.name, machine, overlay, mtu: self.mtu })
+        };
+        let mut peers: Vec<Peer> = nodes.filter_map(peer).collect();
+        peers.shuffle(&mut rand::rng());
+        peers.truncate(PEERS_MAX);
+        peers.sort();
+        peers
+    }
+
+    fn admit_pods(&self, firewalls: &Firewalls) -> Option<String> {
+        firewalls.admit_pods(&self.cluster_cidrs.iter().filter_map(|text| text.parse().ok()).collect::<Vec<_>>())
+    }
+
+    fn explain(&self, target: Target, to: SocketAddr, error: &io::Error) -> Failure {
+        let (destination, otherwise) = match target {
+            Target::Service => (
+                format!("the Service kubernetes at {to}"),
+                "see that a server runs and listens on the address in `kubectl get endpointslice kubernetes` \
+                 (--advertise-address, --bind-address), and that its firewall admits this node",
+            ),
+            Target::Dns => (
+                format!("the cluster's DNS at {}", to.ip()),
+                "see that `lo` has this address (`ip addr show lo`), and the log",
+            ),
+            Target::Pod | Target::Node { .. } => (
+                "another pod of the same node".to_owned(),
+                "see that forwarding is on (`sysctl net.ipv4.conf.default.forwarding`) and that no routing rule or network manager \
+                 diverts the pod range (`ip rule`, `ip route`)",
+            ),
+        };
+        let remedy = match self.admit_pods(&Firewalls::detect()) {
+            Some(commands) => format!(
+                "the machine's firewall is the likely cause: run {commands} there and save the rules; otherwise {otherwise}"
+            ),
+            None => otherwise.to_owned(),
+        };
+        Failure {
+            target,
+            what: format!("a pod on node {} does not reach {destination}: {error}", self.node_name),
+            remedy,
+        }
+    }
+
+    fn explain_peer(&self, peer: &Peer, answers: Answers) -> Option<Failure> {
+        let problem = Answers { machine: true, ..answers }.problem()?;
+        let (own, other) = (&self.node_name, &peer.node);
+        let (mut what, mut remedy) = (problem.what, problem.remedy.to_owned());
+        let is_blocked = !(answers.small || answers.large || answers.datagram);
+        if is_blocked {
+            what = "nothing comes back through the overlay";
+            let firewalls = Firewalls::detect();
+            remedy = format!("see that Coracle runs on {other}, and {remedy}");
+            if let Some(port) = firewalls.open_port(OVERLAY_PORT, "udp") {
+                let pods = self.admit_pods(&firewalls).unwrap_or_default();
+                remedy = format!("on {own} run {port} (if that is not enough, {pods}); {remedy}");
+            }
+        }
+        Some(Failure {
+            target: Target::Node { name: other.clone(), is_up: answers.machine || !is_blocked },
+            what: format!("a pod on node {own} does not reach node {other} ({}): {what}", peer.machine),
+            remedy,
+        })
+    }
+}
+
+/// A peer that fails is probed once more.
+fn probe_peers(peers: &[Peer]) -> Vec<Answers> {
+    let began = Instant::now();
+    let first = probe::probe(peers);
+    if first.iter().all(|answers| Answers { machine: true, ..*answers }.problem().is_none()) {
+        return first;
+    }
+    std::thread::sleep(ICMP_RATE_LIMIT.saturating_sub(began.elapsed()));
+    let either = |(a, b): (Answers, Answers)| Answers {
+        machine: a.machine || b.machine,
+        small: a.small || b.small,
+        large: a.large || b.large,
+        datagram: a.datagram || b.datagram,
+    };
+    first.into_iter().zip(probe::probe(peers)).map(either).collect()
+}
+
+fn retry(attempt: impl Fn() -> io::Result<()>) -> io::Result<()> {
+    let deadline = Instant::now() + PROBE_TIMEOUT;
+    loop {
+        match attempt() {
+            Err(_) if Instant::now() < deadline => std::thread::sleep(RETRY_DELAY),
+            outcome => return outcome,
+        }
+    }
+}
+
+/// A network namespace with a pod's link, which goes when this is dropped.
+struct ProbePod {
+    namespace: File,
+    link: PodLink,
+}
+
+impl ProbePod {
+    fn attach(setup: &Setup, uid: &str, ips: Vec<IpAddr>) -> Result<Self, NetworkError> {
+        let namespace = on_thread(|| {
+            let made = unshare(CloneFlags::CLONE_NEWNET).map_err(io::Error::from);
+            let step = "create a network namespace".to_owned();
+            made.and_then(|()| File::open("/proc/thread-self/ns/net"))
+                .map_err(|source| NetworkError::Kernel { step, source })
+        })?;
+        let (name, alias) = (names::link(&setup.instance_id, uid), names::link_alias(&setup.instance_id, uid));
+        let (node_mac, pod_mac) = names::macs(&setup.instance_id, uid);
+        let pod = Self { namespace, link: PodLink { name, alias, node_mac, pod_mac, ips, mtu: setup.mtu } };
+        let path = PathBuf::from(format!("/proc/self/fd/{}", pod.namespace.as_raw_fd()));
+        on_thread(|| attach::join(&pod.link, &path))?;
+        Ok(pod)
+    }
+
+    fn run<T: Send>(&self, work: impl FnOnce() -> io::Result<T> + Send) -> Result<T, NetworkError> {
+        let failed = |source| NetworkError::Kernel { step: "use the sockets of a probe".into(), source };
+        on_thread(|| enter(&self.namespace).and_then(|()| work()).map_err(failed))
+    }
+}
+
+impl Drop for ProbePod {
+    fn drop(&mut self) {
+        // The end of the namespace removes the link too, but only some time later.
+        let _ = Socket::route().map(|mut socket| attach::remove(&mut socket, &self.link.name));
+    }
+}
+
+/// Identifies the network namespace of the calling thread.
+fn own_namespace() -> Option<PathBuf> {
+    std::fs::read_link("/proc/thread-self/ns/net").ok()
+}
+
+fn enter(namespace: &File) -> io::Result<()> {
+    Ok(setns(namespace, CloneFlags::CLONE_NEWNET)?)
+}
+
+fn ended() -> io::Error {
+    io::Error::other("the thread ended early")
+}
+
+/// Runs work that may change its thread's namespace, and waits for it.
+fn on_thread<T: Send>(work: impl FnOnce() -> Result<T, NetworkError> + Send) -> Result<T, NetworkError> {
+    let failed = |source| NetworkError::Kernel { step: "start a thread".into(), source };
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().name("network-probe".into()).spawn_scoped(scope, work);
+        thread.map_err(failed)?.join().map_err(|_| failed(ended()))?
+    })
+}

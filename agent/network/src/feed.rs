@@ -1,0 +1,114 @@
+//! One watch per collection for all who follow it: the service proxy, the DNS responder, the overlay; and the copy on
+//! disk that they all begin with.
+
+use coracle_apimachinery::client::Client;
+use coracle_apimachinery::client::watch::{Event, RawObject, Target, Watcher};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use super::recall::{Collection, Recorder};
+
+/// Gets every event; must not block.
+pub(crate) type Follower = Box<dyn Fn(Event) + Send + Sync>;
+
+/// Has all collections listed anew: for a follower that cannot trust what it knows.
+#[derive(Debug, Clone)]
+pub(crate) struct Relist(watch::Sender<u64>);
+
+impl Relist {
+    pub(crate) fn new() -> Self {
+        Self(watch::Sender::new(0))
+    }
+
+    pub(crate) fn subscribe(&self) -> watch::Receiver<u64> {
+        self.0.subscribe()
+    }
+
+    pub(crate) fn request(&self) {
+        self.0.send_modify(|count| *count = count.wrapping_add(1));
+    }
+}
+
+/// A collection, what is known of it from before, and who writes it down.
+pub(crate) struct Feed {
+    pub(crate) collection: Collection,
+    /// `None` when it was never listed completely.
+    pub(crate) known: Option<Vec<RawObject>>,
+    pub(crate) recorder: Recorder,
+    /// The collection's number at the recorder.
+    pub(crate) index: usize,
+}
+
+impl Feed {
+    /// Hands what is known to the followers, then watches until shutdown and hands over every event.
+    pub(crate) fn follow(
+        self,
+        client: &Client,
+        followers: Vec<Follower>,
+        relist: &Relist,
+        shutdown: &CancellationToken,
+    ) {
+        if followers.is_empty() {
+            return;
+        }
+        let (client, mut relist, shutdown) = (client.clone(), relist.subscribe(), shutdown.clone());
+        tokio::spawn(async move {
+            let notify = |event: &Event| followers.iter().for_each(|follower| follower(event.clone()));
+            if let Some(known) = self.known {
+                notify(&Event::Restarted);
+                known.into_iter().for_each(|object| notify(&Event::Applied(object)));
+                notify(&Event::Synced);
+            }
+            loop {
+                let mut watcher = Watcher::new(client.clone(), Target::all(self.collection.path));
+                loop {
+                    let event = tokio::select! {
+                        () = shutdown.cancelled() => return,
+                        changed = relist.changed() => match changed {
+                            Ok(()) => break,
+                            Err(_) => return,
+                        },
+                        event = watcher.next() => event,
+                    };
+                    notify(&event);
+                    self.recorder.send((self.index, event));
+                }
+            }
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::recall::{NODES, recall};
+
+    #[tokio::test]
+    async fn without_any_server_followers_get_what_was_last_known() {
+        let root = tempfile::tempdir().unwrap();
+        let object = RawObject {
+            namespace: String::new(),
+            name: "a".into(),
+            uid: String::new(),
+            json: r#"{"metadata":{"name":"a"}}"#.into(),
+        };
+        let (recorder, _) = recall(root.path(), &[NODES]).unwrap();
+        for event in [Event::Restarted, Event::Applied(object), Event::Synced] {
+            recorder.send((0, event));
+        }
+        drop(recorder);
+        let complete = root.path().join("nodes/complete");
+        while !complete.exists() {
+            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+        }
+        let (recorder, mut known) = recall(root.path(), &[NODES]).unwrap();
+        let (client, _) = coracle_apimachinery::client::testing::scripted(Vec::new());
+        let (sender, mut seen) = tokio::sync::mpsc::unbounded_channel();
+        let (relist, shutdown) = (Relist::new(), CancellationToken::new());
+        let feed = Feed { collection: NODES, known: known.remove(0), recorder, index: 0 };
+        feed.follow(&client, vec![Box::new(move |event| drop(sender.send(event)))], &relist, &shutdown);
+        assert!(matches!(seen.recv().await, Some(Event::Restarted)));
+        assert!(matches!(seen.recv().await, Some(Event::Applied(object)) if object.name == "a"));
+        assert!(matches!(seen.recv().await, Some(Event::Synced)));
+    }
+}

@@ -1,0 +1,176 @@
+//! The binary format of a legacy table on 64-bit machines: one array of entries, each a fixed header, its matches and its target.
+//! Chains and jumps are offsets into that array, so all of them move when an entry is added or removed.
+
+use std::collections::HashMap;
+use std::io;
+
+use super::rules::{Chain, Found, Rule, Rules};
+use crate::netlink::message::u32_at;
+use crate::netlink::route::octets;
+use crate::nft::Family;
+use crate::nft::foreign::Extension;
+
+/// `NF_INET_NUMHOOKS`.
+pub const HOOKS: usize = 5;
+/// `struct xt_entry_match` and `struct xt_entry_target`: size, name and revision.
+const EXTENSION_HEADER: usize = 32;
+/// The verdict `-NF_ACCEPT - 1` of the standard target. One that is not negative is the offset to jump to.
+const ACCEPT: i32 = -2;
+/// `XT_MAX_COMMENT_LEN`.
+const COMMENT_SIZE: usize = 256;
+/// `IP6T_F_PROTO`, and where `struct ip6t_ip6` has its flags.
+const TESTS_PROTOCOL: (u8, usize) = (1, 131);
+
+/// A table as the kernel hands it out and takes it.
+#[derive(Debug)]
+pub struct Table {
+    pub family: Family,
+    /// One bit for each hook that has a chain.
+    pub valid_hooks: u32,
+    /// Offset of each hook's first entry.
+    pub heads: [u32; HOOKS],
+    /// Offset of each hook's last entry, its policy.
+    pub policies: [u32; HOOKS],
+    /// Number of entries.
+    pub count: u32,
+    pub entries: Vec<u8>,
+}
+
+/// For each entry of a new table, its index in the old one.
+pub type Origins = Vec<Option<usize>>;
+
+/// Size of `struct ipt_entry` or `struct ip6t_entry`, and where it has the offset of its target, followed by its own size.
+fn layout(family: Family) -> (usize, usize) {
+    if family == Family::Ip { (112, 88) } else { (168, 140) }
+}
+
+fn u16_at(bytes: &[u8], at: usize) -> usize {
+    bytes.get(at..at + 2).map_or(0, |two| u16::from_ne_bytes([two[0], two[1]]).into())
+}
+
+fn malformed() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "the table has an unexpected layout")
+}
+
+impl Table {
+    /// The table with the instance's rules as `rules` has them; none when it has them already.
+    pub fn with(&self, rules: &Rules) -> io::Result<Option<(Table, Origins)>> {
+        let entries = self.split()?;
+        let (mut inserted, mut removed) = (HashMap::new(), Vec::new());
+        for chain in Chain::ALL.into_iter().filter(|chain| self.valid_hooks & (1 << chain.hook()) != 0) {
+            let (head, policy) = (self.heads[chain.hook()], self.policies[chain.hook()]);
+            let (mut found, mut offsets) = (Found::default(), Vec::new());
+            for (offset, entry) in entries.iter().filter(|(offset, _)| (head..=policy).contains(offset)) {
+                if let Some(comment) = rules.comment_in(entry) {
+                    found.own.push(comment);
+                    offsets.push(*offset);
+                } else {
+                    found.may_drop |= *offset != policy || self.verdict(entry).is_none_or(|(_, code)| code != ACCEPT);
+                }
+            }
+            if let Some(wanted) = rules.replacement(self.family, chain, &found) {
+                inserted.insert(head, wanted);
+                removed.extend(offsets);
+            }
+        }
+        if inserted.is_empty() { Ok(None) } else { self.rebuild(&entries, &inserted, &removed).map(Some) }
+    }
+
+    /// The entries with their offsets.
+    fn split(&self) -> io::Result<Vec<(u32, &[u8])>> {
+        let (header, target_offset) = layout(self.family);
+        let (mut entries, mut rest) = (Vec::new(), &self.entries[..]);
+        while !rest.is_empty() {
+            let size = u16_at(rest, target_offset + 2);
+            let (entry, after) = rest.split_at_checked(size).filter(|_| size >= header).ok_or_else(malformed)?;
+            entries.push(((self.entries.len() - rest.len()) as u32, entry));
+            rest = after;
+        }
+        if entries.len() == self.count as usize { Ok(entries) } else { Err(malformed()) }
+    }
+
+    /// Position and value of the verdict, if the entry has the standard target, whose name is empty.
+    fn verdict(&self, entry: &[u8]) -> Option<(usize, i32)> {
+        let target = u16_at(entry, layout(self.family).1);
+        let at = target + EXTENSION_HEADER;
+        (entry.len() >= at + 4 && entry[target + 2] == 0).then(|| (at, u32_at(entry, at).cast_signed()))
+    }
+
+    fn rebuild(
+        &self,
+        entries: &[(u32, &[u8])],
+        inserted: &HashMap<u32, Vec<Rule>>,
+        removed: &[u32],
+    ) -> io::Result<(Table, Origins)> {
+        let (mut bytes, mut origins, mut jumps) = (Vec::new(), Vec::new(), Vec::new());
+        // For each old offset, the new one before and behind the rules that are inserted there.
+        let mut moved = HashMap::new();
+        for (index, (offset, entry)) in entries.iter().enumerate() {
+            let before = bytes.len() as u32;
+            for rule in inserted.get(offset).into_iter().flatten() {
+                bytes.extend(encode(self.family, rule));
+                origins.push(None);
+            }
+            moved.insert(*offset, (before, bytes.len() as u32));
+            if !removed.contains(offset) {
+                let jump = self.verdict(entry).filter(|(_, verdict)| *verdict >= 0);
+                jumps.extend(jump.map(|(at, to)| (bytes.len() + at, to.cast_unsigned())));
+                bytes.extend_from_slice(entry);
+                origins.push(Some(index));
+            }
+        }
+        let moved = |offset: u32| moved.get(&offset).copied().ok_or_else(malformed);
+        for (at, to) in jumps {
+            bytes[at..at + 4].copy_from_slice(&moved(to)?.1.to_ne_bytes());
+        }
+        let mut table = Table { count: origins.len() as u32, entries: bytes, ..*self };
+        for hook in (0..HOOKS).filter(|hook| self.valid_hooks & (1 << hook) != 0) {
+            (table.heads[hook], table.policies[hook]) = (moved(self.heads[hook])?.0, moved(self.policies[hook])?.1);
+        }
+        Ok((table, origins))
+    }
+}
+
+/// The header has source, destination and their masks; incoming link, outgoing link and their masks; then the protocol.
+fn encode(family: Family, rule: &Rule) -> Vec<u8> {
+    let ((header, target_offset), address) = (layout(family), family.address_len());
+    let mut entry = vec![0; header];
+    let mut put = |at: usize, value: &[u8]| entry[at..at + value.len()].copy_from_slice(value);
+    for (index, range) in [rule.source, rule.destination].into_iter().enumerate() {
+        if let Some(range) = range {
+            put(index * address, &octets(range.network()));
+            put((index + 2) * address, &octets(range.netmask()));
+        }
+    }
+    let links = 4 * address;
+    if let Some(prefix) = rule.link {
+        put(links, prefix.as_bytes());
+        // iptables prints and saves the name, not the mask.
+        put(links + prefix.len(), b"+");
+        put(links + 2 * libc::IFNAMSIZ, &vec![0xff; prefix.len()]);
+    }
+    if let Some(protocol) = rule.protocol {
+        put(links + 4 * libc::IFNAMSIZ, &u16::from(protocol).to_ne_bytes());
+        if family == Family::Ip6 {
+            put(TESTS_PROTOCOL.1, &[TESTS_PROTOCOL.0]);
+        }
+    }
+    let mut comment = rule.comment.as_bytes().to_vec();
+    comment.resize(COMMENT_SIZE, 0);
+    let comment = Extension { name: "comment", revision: 0, data: comment };
+    rule.matches.iter().map(|test| test.extension()).chain([comment]).for_each(|test| append(&mut entry, &test));
+    let target = entry.len() as u16;
+    append(&mut entry, &Extension { name: "", revision: 0, data: [ACCEPT.to_ne_bytes(), [0; 4]].concat() });
+    let offsets = [target.to_ne_bytes(), (entry.len() as u16).to_ne_bytes()].concat();
+    entry[target_offset..target_offset + 4].copy_from_slice(&offsets);
+    entry
+}
+
+fn append(entry: &mut Vec<u8>, extension: &Extension) {
+    let start = entry.len();
+    entry.extend(((EXTENSION_HEADER + extension.data.len()) as u16).to_ne_bytes());
+    entry.extend(extension.name.as_bytes());
+    entry.resize(start + EXTENSION_HEADER - 1, 0);
+    entry.push(extension.revision);
+    entry.extend(&extension.data);
+}

@@ -1,0 +1,91 @@
+//! What the kernel holds, and what other programs delete of it.
+
+use super::*;
+use crate::mailbox::Informer;
+use crate::netlink::message::{DUMP, attribute, attributes, text};
+use crate::netlink::{Header, changes};
+
+/// Starts a thread that sends `news` whenever a socket other than `own_port` deletes something of the table.
+pub fn report_losses<T: Clone + Send + 'static>(
+    own_port: u32,
+    table: &str,
+    informer: Informer<T>,
+    news: T,
+) -> std::io::Result<()> {
+    let table = table.to_owned();
+    let relevant =
+        move |header: &Header, payload: &[u8]| header.port != own_port && is_loss(header.kind, payload, &table);
+    changes::listen("nftables-changes", Socket::netfilter()?, &changes::NFTABLES_GROUPS, relevant, informer, news)
+}
+
+/// Whether a notification says that something of the table has gone.
+pub fn is_loss(kind: u16, payload: &[u8], table: &str) -> bool {
+    // The table's name is the first attribute of all of them.
+    [DELTABLE, DELCHAIN, DELRULE, DELSET, DELSETELEM].contains(&kind)
+        && attribute(payload.get(4..).unwrap_or_default(), NFTA_TABLE_NAME).map(text).as_deref() == Some(table)
+}
+
+impl Socket {
+    /// Flags of the table, if it exists.
+    pub fn table(&mut self, family: Family, name: &str) -> Result<Option<u32>, NetlinkError> {
+        self.table_of(family.number(), name)
+    }
+
+    /// As [`Self::table`], of an `inet` table.
+    pub fn inet_table(&mut self, name: &str) -> Result<Option<u32>, NetlinkError> {
+        self.table_of(INET, name)
+    }
+
+    fn table_of(&mut self, family: u8, name: &str) -> Result<Option<u32>, NetlinkError> {
+        let mut batch = Batch::new();
+        batch.push("list the nftables tables", &[], GETTABLE, DUMP, |message| generic(message, family, 0));
+        let mut found = None;
+        self.dump(&mut batch, |kind, payload| {
+            let attributes = payload.get(4..).unwrap_or_default();
+            if kind == NEWTABLE && attribute(attributes, NFTA_TABLE_NAME).map(text).as_deref() == Some(name) {
+                let flags = attribute(attributes, NFTA_TABLE_FLAGS).and_then(|bytes| bytes.try_into().ok());
+                found = Some(flags.map_or(0, u32::from_be_bytes));
+            }
+        })?;
+        Ok(found)
+    }
+
+    /// Keys of a set's elements with the milliseconds left to them. Empty when there is no such set.
+    pub fn elements(&mut self, family: Family, table: &str, set: &str) -> Result<Vec<(Vec<u8>, u64)>, NetlinkError> {
+        self.elements_of(family.number(), table, set)
+    }
+
+    /// As [`Self::elements`], in an `inet` table.
+    pub fn inet_elements(&mut self, table: &str, set: &str) -> Result<Vec<(Vec<u8>, u64)>, NetlinkError> {
+        self.elements_of(INET, table, set)
+    }
+
+    fn elements_of(&mut self, family: u8, table: &str, set: &str) -> Result<Vec<(Vec<u8>, u64)>, NetlinkError> {
+        let mut batch = Batch::new();
+        batch.push("list elements", &[libc::ENOENT], GETSETELEM, DUMP, |message| {
+            generic(message, family, 0);
+            message.attr_str(NFTA_SET_ELEM_LIST_TABLE, table);
+            message.attr_str(NFTA_SET_ELEM_LIST_SET, set);
+        });
+        let mut found = Vec::new();
+        self.dump(&mut batch, |kind, payload| {
+            if kind != NEWSETELEM {
+                return;
+            }
+            found.extend(elements(payload));
+        })?;
+        Ok(found)
+    }
+}
+
+/// Keys of the elements in an answer, with the milliseconds left to them.
+pub fn elements(payload: &[u8]) -> Vec<(Vec<u8>, u64)> {
+    let attributes = payload.get(4..).unwrap_or_default();
+    let list = attribute(attributes, NFTA_SET_ELEM_LIST_ELEMENTS).unwrap_or_default();
+    let element = |(_, element)| {
+        let key = attribute(element, NFTA_SET_ELEM_KEY).and_then(|key| attribute(key, NFTA_DATA_VALUE))?;
+        let left = attribute(element, NFTA_SET_ELEM_EXPIRATION).and_then(|bytes| bytes.try_into().ok());
+        Some((key.to_vec(), left.map_or(0, u64::from_be_bytes)))
+    };
+    self::attributes(list).filter_map(element).collect()
+}

@@ -1,0 +1,279 @@
+//! Pods of different nodes: from Node objects to routes, and with VXLAN to a link, neighbours and forwarding entries.
+//!
+//! Every node works out the same facts from the same objects: a node's hardware address follows from its name, its
+//! address on the overlay is the first of its range. Nothing is learnt from packets and nobody is asked.
+//!
+//! | module | what it holds |
+//! | --- | --- |
+//! | [`plan`] | what the kernel is to hold (pure) |
+//! | [`kernel`] | the difference to what it holds, and the changes |
+//! | [`probe`] | whether packets get through |
+//!
+//! | task | owns | lives |
+//! | --- | --- | --- |
+//! | thread `overlay` | nodes and netlink socket | until every sender is gone |
+//! | thread `overlay-changes` | a listening socket | some seconds longer |
+//! | thread `overlay-probe` | peers that are to be asked | from the first peer on, as long as the thread |
+
+pub mod kernel;
+pub mod plan;
+pub mod probe;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::{Duration, Instant};
+
+use super::config::NetworkConfig;
+use super::contain::contain;
+use super::mailbox::{Inbox, Mailbox, Nothing, mailbox};
+use super::names;
+use super::netlink::changes;
+use super::netlink::route::{Notice, notice};
+use super::netlink::{NetlinkError, Socket};
+use super::nodes::Node;
+use coracle_apimachinery::client::watch::Event;
+use coracle_common::findings::{Finding, Findings};
+use kernel::{Kernel, Outcome, Refusal};
+use plan::{Desired, Own, Underlay};
+use probe::Peer;
+
+/// A read of the kernel begins when nothing new came for so long …
+const DEBOUNCE_DELAY: Duration = Duration::from_millis(10);
+/// … or so long after the first news.
+const MAX_DEBOUNCE_DELAY: Duration = Duration::from_millis(100);
+/// First and longest pause after something was refused.
+const RETRY_DELAY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+
+/// What the thread receives.
+#[derive(Debug, Clone)]
+pub(crate) enum Input {
+    /// From the watch of Nodes.
+    Node(Event),
+    /// The node has these addresses now.
+    NodeIps(Vec<IpAddr>),
+    /// Somebody changed links, addresses or routes.
+    Disturbed,
+    /// Answer when everything said before is in the kernel.
+    #[cfg(test)]
+    Barrier(std::sync::mpsc::Sender<BTreeSet<Refusal>>),
+}
+
+/// Starts the thread, in the namespace of the calling one; it ends when the mailbox is gone. Nothing changes until all
+/// Nodes were listed. `relist` has them listed anew, after a panic.
+///
+/// # Errors
+/// No netlink socket or no thread.
+pub(crate) fn start(config: &NetworkConfig, relist: Box<dyn Fn() + Send>) -> std::io::Result<Mailbox<Input>> {
+    let (sender, inbox) = mailbox();
+    let kernel = Kernel::open(config.cluster_cidrs.clone())?;
+    let own_port = kernel.port()?;
+    let devices = Devices::default();
+    let watched = devices.clone();
+    changes::listen(
+        "overlay-changes",
+        Socket::route()?,
+        &changes::ROUTE_GROUPS,
+        move |header, payload| header.port != own_port && is_relevant(notice(header.kind, payload), &watched),
+        sender.informer(),
+        Input::Disturbed,
+    )?;
+    let own = Own {
+        instance_id: config.instance_id.clone(),
+        node_name: config.node_name.clone(),
+        addresses: Vec::new(),
+        backend: config.backend,
+    };
+    let worker = Worker {
+        own,
+        node_ips: config.node_ips.clone(),
+        kernel,
+        devices,
+        nodes: BTreeMap::new(),
+        unseen: None,
+        listed: false,
+        dirty: true,
+        reported: BTreeSet::new(),
+        findings: config.findings.clone(),
+        retry: None,
+        relist,
+        probe: None,
+        #[cfg(test)]
+        barriers: Vec::new(),
+    };
+    std::thread::Builder::new()
+        .name("overlay".into())
+        .spawn(move || contain("overlay", worker, |worker| worker.run(&inbox), Worker::recover))?;
+    Ok(sender)
+}
+
+/// Indexes of the overlay's links, 0 for none.
+type Devices = Arc<[AtomicU32; 2]>;
+
+/// Links of pods come and go, with their own routes; neighbours of machines do. All else may be the overlay's.
+fn is_relevant(notice: Option<Notice>, devices: &Devices) -> bool {
+    match notice {
+        Some(Notice::Link(link)) => !link.name.starts_with(names::LINK_PREFIX),
+        Some(Notice::RouteGone(route)) => route.to.prefix_len() < route.to.max_prefix_len(),
+        Some(Notice::Address) => true,
+        Some(Notice::NeighbourGone(from)) => devices.iter().any(|device| device.load(Ordering::Relaxed) == from),
+        None => false,
+    }
+}
+
+struct Worker {
+    own: Own,
+    node_ips: Vec<IpAddr>,
+    kernel: Kernel,
+    /// Shared with the thread that listens.
+    devices: Devices,
+    nodes: BTreeMap<String, Node>,
+    /// Nodes that the list in progress has not shown yet.
+    unseen: Option<BTreeSet<String>>,
+    /// All nodes were listed once.
+    listed: bool,
+    /// The kernel may differ from the plan. Most events of Nodes are status updates, which change nothing here.
+    dirty: bool,
+    /// What has been logged and is still so.
+    reported: BTreeSet<Refusal>,
+    findings: Findings,
+    /// When to check again although nothing is new.
+    retry: Option<Duration>,
+    /// Has the nodes listed anew.
+    relist: Box<dyn Fn() + Send>,
+    /// Asks new peers; started with the first one.
+    probe: Option<Mailbox<BTreeSet<Peer>>>,
+    #[cfg(test)]
+    barriers: Vec<std::sync::mpsc::Sender<BTreeSet<Refusal>>>,
+}
+
+impl Worker {
+    /// The event that was being taken is lost, and so the nodes are not all known.
+    fn recover(&mut self) {
+        self.unseen = None;
+        self.retry = Some(RETRY_DELAY.0);
+        (self.relist)();
+    }
+
+    fn run(&mut self, inbox: &Inbox<Input>) {
+        let mut synced = Instant::now();
+        loop {
+            match inbox.receive(self.retry) {
+                Ok(input) => self.take(input),
+                Err(Nothing::Yet) => self.dirty = true,
+                Err(Nothing::Ever) => return,
+            }
+            if !inbox.coalesce(DEBOUNCE_DELAY, MAX_DEBOUNCE_DELAY, |input| self.take(input)) {
+                return;
+            }
+            if self.listed {
+                let is_retry_due = self.retry.is_some_and(|delay| synced.elapsed() >= delay);
+                if std::mem::take(&mut self.dirty) || is_retry_due {
+                    self.sync();
+                    synced = Instant::now();
+                }
+                #[cfg(test)]
+                self.barriers.drain(..).for_each(|barrier| drop(barrier.send(self.reported.clone())));
+            }
+        }
+    }
+
+    fn take(&mut self, input: Input) {
+        match input {
+            Input::Node(event) => self.node(event),
+            Input::NodeIps(ips) => (self.node_ips, self.dirty) = (ips, true),
+            Input::Disturbed => self.dirty = true,
+            #[cfg(test)]
+            Input::Barrier(sender) => self.barriers.push(sender),
+        }
+    }
+
+    fn node(&mut self, event: Event) {
+        match event {
+            Event::Restarted => self.unseen = Some(self.nodes.keys().cloned().collect()),
+            Event::Synced => {
+                (self.listed, self.dirty) = (true, true);
+                for name in self.unseen.take().unwrap_or_default() {
+                    self.nodes.remove(&name);
+                }
+            }
+            Event::Applied(object) => {
+                if let Some(unseen) = &mut self.unseen {
+                    unseen.remove(&object.name);
+                }
+                match Node::parse(&object.json) {
+                    Ok(node) => {
+                        self.dirty |= self.nodes.get(&object.name) != Some(&node);
+                        self.nodes.insert(object.name, node);
+                    }
+                    Err(error) => tracing::warn!(node = object.name, %error, "cannot read Node"),
+                }
+            }
+            Event::Deleted(object) => self.dirty |= self.nodes.remove(&object.name).is_some(),
+        }
+    }
+
+    /// Brings the kernel to what the nodes say.
+    fn sync(&mut self) {
+        let refusals = match self.try_sync() {
+            Ok((desired, outcome)) => {
+                if outcome.changes > 0 {
+                    self.probe(&desired);
+                    tracing::info!(
+                        nodes = self.nodes.len(),
+                        ways = desired.ways.len(),
+                        changes = outcome.changes,
+                        "routes to pods of other nodes follow the nodes"
+                    );
+                }
+                // A single node needs no overlay.
+                let refusal = outcome.refusals.first().filter(|_| self.nodes.len() > 1);
+                let finding = refusal.map(|refusal| {
+                    let remedy = if refusal.remedy.is_empty() { "see the log" } else { refusal.remedy };
+                    Finding::new(format!("pods of other nodes cannot all be reached: cannot {}", refusal.what), remedy)
+                });
+                self.findings.set("network-overlay", finding);
+                let unreachable = desired.unreachable.into_iter().map(|(node, range, why)| Refusal {
+                    what: format!("no way to {range} of node {node}: {why}"),
+                    remedy: "",
+                });
+                outcome.refusals.into_iter().chain(unreachable).collect()
+            }
+            Err(error) => BTreeSet::from([Refusal { what: super::describe(&error), remedy: "" }]),
+        };
+        for new in refusals.difference(&self.reported) {
+            tracing::error!(what = new.what, remedy = new.remedy, "pods of other nodes cannot all be reached");
+        }
+        self.retry = match (refusals.is_empty(), self.retry) {
+            (true, _) => None,
+            (false, Some(last)) => Some((last * 2).min(RETRY_DELAY.1)),
+            (false, None) => Some(RETRY_DELAY.0),
+        };
+        self.reported = refusals;
+    }
+
+    /// Has the other nodes asked whether packets get through.
+    fn probe(&mut self, desired: &Desired) {
+        let peers = desired.peers(&self.nodes);
+        if self.probe.is_none() && !peers.is_empty() {
+            match probe::start() {
+                Ok(mailbox) => self.probe = Some(mailbox),
+                Err(error) => tracing::warn!(%error, "cannot ask other nodes whether packets get through"),
+            }
+        }
+        if let Some(mailbox) = &self.probe {
+            mailbox.send(peers);
+        }
+    }
+
+    fn try_sync(&mut self) -> Result<(Desired, Outcome), NetlinkError> {
+        self.own.addresses = self.kernel.addresses(&self.node_ips)?;
+        let desired = plan::desired(&self.own, &self.nodes);
+        let outcome = self.kernel.sync(&self.own, &desired)?;
+        for (device, underlay) in self.devices.iter().zip(Underlay::ALL) {
+            device.store(outcome.links.get(&underlay).copied().unwrap_or_default(), Ordering::Relaxed);
+        }
+        Ok((desired, outcome))
+    }
+}

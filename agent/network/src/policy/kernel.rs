@@ -1,0 +1,120 @@
+//! The policy table in the kernel. Like the service proxy's it is owned and persistent where the kernel supports that (6.9).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::IpAddr;
+
+use super::directory::{Member, Membership};
+use super::model::Group;
+use super::ruleset::{ANY, Ruleset, decode, set_name};
+use crate::netlink::conntrack::Flow;
+use crate::netlink::{NetlinkError, Socket};
+use crate::nft::{self, Family, TABLE_OWNER, TABLE_PERSIST, Transaction};
+use crate::proxy::desired::protocol_number;
+use crate::{Protocol, describe, names};
+
+/// The table of one instance, and the one socket that may change it.
+#[derive(Debug)]
+pub struct Kernel {
+    pub(super) socket: Socket,
+    pub(super) table: String,
+    /// Those of the table; 0 when others can flush it.
+    pub(super) flags: u32,
+    /// What the table holds; `None` when that is not known or there is no table.
+    pub(super) applied: Option<Ruleset>,
+}
+
+impl Kernel {
+    /// Opens the socket; changes nothing.
+    pub fn open(instance_id: &str) -> io::Result<Self> {
+        let table = names::policy_table(instance_id);
+        Ok(Self { socket: Socket::netfilter()?, table, flags: TABLE_OWNER | TABLE_PERSIST, applied: None })
+    }
+
+    /// Makes the table hold `ruleset`. After an error it holds what it held before.
+    pub fn apply(&mut self, ruleset: Ruleset) -> Result<(), NetlinkError> {
+        let updated = self.applied.take().is_some_and(|applied| {
+            let mut transaction = Transaction::inet(&self.table);
+            ruleset.write(&applied, &mut transaction);
+            let result = transaction.commit(&mut self.socket);
+            result
+                .inspect_err(|error| tracing::warn!(error = describe(error), "policy change refused, rebuilding"))
+                .is_ok()
+        });
+        if !updated {
+            match self.rebuild(&ruleset, self.flags) {
+                Err(error) if self.flags != 0 && nft::is_unknown_flag(&error) => {
+                    self.rebuild(&ruleset, 0)?;
+                    self.flags = 0;
+                }
+                result => result?,
+            }
+        }
+        self.applied = Some(ruleset);
+        Ok(())
+    }
+
+    /// Changes only the members of groups. After an error the next [`Self::apply`] rebuilds the table.
+    pub fn update_members(&mut self, groups: &BTreeMap<String, Membership>) -> Result<(), NetlinkError> {
+        let Some(applied) = &mut self.applied else { return Ok(()) };
+        let mut transaction = Transaction::inet(&self.table);
+        applied.update_members(groups, &mut transaction);
+        transaction.commit(&mut self.socket).inspect_err(|_| self.applied = None)
+    }
+
+    /// Replacing a table is not atomic for a packet in flight: it can pass the new base chain before the commit and the old one
+    /// after it, and find both empty. A copy of the table filters meanwhile.
+    fn rebuild(&mut self, ruleset: &Ruleset, flags: u32) -> Result<(), NetlinkError> {
+        let copy = self.copy_name();
+        let exists = self.socket.inet_table(&self.table)?.is_some();
+        for table in exists.then_some(&copy).into_iter().chain([&self.table]) {
+            let mut transaction = Transaction::inet(table);
+            transaction.replace_table(ANY, flags);
+            ruleset.write(&Ruleset::default(), &mut transaction);
+            transaction.commit(&mut self.socket)?;
+        }
+        self.delete_table(&copy)
+    }
+
+    fn copy_name(&self) -> String {
+        format!("{}-copy", self.table)
+    }
+
+    /// Deletes the table if it exists.
+    pub fn delete(&mut self) -> Result<(), NetlinkError> {
+        self.applied = None;
+        [self.copy_name(), self.table.clone()].iter().try_for_each(|table| self.delete_table(table))
+    }
+
+    fn delete_table(&mut self, table: &str) -> Result<(), NetlinkError> {
+        if self.socket.inet_table(table)?.is_none() {
+            return Ok(());
+        }
+        let mut transaction = Transaction::inet(table);
+        transaction.delete_table(ANY);
+        transaction.commit(&mut self.socket)
+    }
+
+    /// The members that the table has for a group; none when they cannot be read.
+    pub fn members(&mut self, group: &Group) -> Vec<Member> {
+        let of_family = |family| {
+            let elements = self.socket.inet_elements(&self.table, &set_name(&group.name, family));
+            elements.unwrap_or_default().into_iter().filter_map(move |(key, _)| decode(family, &key))
+        };
+        [Family::Ip, Family::Ip6].into_iter().flat_map(of_family).collect()
+    }
+
+    /// Deletes the tracked connections of addresses, so that their next owners do not inherit what was allowed.
+    pub fn forget_connections(&mut self, ips: &BTreeSet<IpAddr>) -> Result<(), NetlinkError> {
+        let protocols = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp].map(protocol_number);
+        let is_stale = |flow: &Flow| {
+            protocols.contains(&flow.original.protocol)
+                && (ips.contains(&flow.original.source) || ips.contains(&flow.reply.source))
+        };
+        for any in [ips.first().filter(|ip| ip.is_ipv4()), ips.last().filter(|ip| ip.is_ipv6())].into_iter().flatten() {
+            let flows = self.socket.flows_where(*any, &is_stale)?;
+            self.socket.delete_flows(flows.iter())?;
+        }
+        Ok(())
+    }
+}

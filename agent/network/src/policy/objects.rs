@@ -1,0 +1,182 @@
+//! The API objects that rules derive from, in memory and on disk.
+//!
+//! Policies, namespaces and this node's pods are written to `DATA/agent/net/policy` before the kernel is changed, so a restart
+//! never goes back to older rules. Pods of other nodes are not written: after a restart the table itself has their addresses.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::PathBuf;
+
+use coracle_apimachinery::client::watch::{Event, RawObject};
+
+use super::directory::{Change, Directory};
+use super::model::{self, Pod, Policy};
+use crate::NetworkConfig;
+use crate::ipam::Attachment;
+use crate::proxy::model::Key;
+use crate::recall::{self, Collection, CollectionDir};
+
+/// A collection that rules derive from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Source {
+    Namespaces,
+    Pods,
+    Policies,
+}
+
+impl Source {
+    /// In the order in which they are written: a policy is never on disk without the labels that it selects.
+    pub const ALL: [Self; 3] = [Self::Namespaces, Self::Pods, Self::Policies];
+
+    /// Where it is in the API and on disk.
+    pub fn collection(self) -> Collection {
+        match self {
+            Self::Namespaces => recall::NAMESPACES,
+            Self::Pods => Collection { path: "/api/v1/pods?view=network", folder: "pods", keep: &[&["network"]] },
+            Self::Policies => Collection {
+                path: "/apis/networking.k8s.io/v1/networkpolicies",
+                folder: "policies",
+                keep: &[&["spec"]],
+            },
+        }
+    }
+}
+
+/// Where the objects are on disk.
+pub fn folder(config: &NetworkConfig) -> PathBuf {
+    config.agent_dir.join("net/policy")
+}
+
+/// Everything that is known.
+#[derive(Debug, Default)]
+pub struct Objects {
+    pub policies: BTreeMap<Key, Policy>,
+    pub directory: Directory,
+    /// The policies are complete, from disk or from a server.
+    pub has_policies: bool,
+    /// A server has listed the pods since this process started.
+    pub has_pods: bool,
+    /// A list of policies is in progress.
+    pub is_listing: bool,
+    changed: bool,
+    node_name: String,
+    /// By source: what the list in progress has not shown yet.
+    unseen: [BTreeSet<Key>; 3],
+    folder: PathBuf,
+    /// By source; empty when the disk cannot be used.
+    stores: Vec<CollectionDir>,
+}
+
+impl Objects {
+    /// What was known when the last process ended.
+    pub fn load(config: &NetworkConfig, attached: &[Attachment]) -> Self {
+        let (directory, node_name) = (Directory::new(&config.cluster_dns), config.node_name.clone());
+        let mut objects = Self { directory, node_name, folder: folder(config), ..Self::default() };
+        for attachment in attached {
+            objects.directory.attach(attachment);
+        }
+        if let Err(error) = Source::ALL.into_iter().try_for_each(|source| objects.load_source(source)) {
+            objects.abandon_disk(&error);
+        }
+        objects
+    }
+
+    fn load_source(&mut self, source: Source) -> io::Result<()> {
+        let (store, known) = CollectionDir::open(&self.folder, &source.collection())?;
+        self.stores.push(store);
+        self.has_policies |= source == Source::Policies && known.is_some();
+        for object in known.unwrap_or_default() {
+            self.insert(source, &object)?;
+        }
+        Ok(())
+    }
+
+    /// Writes what has changed.
+    pub fn save(&mut self) {
+        if let Err(error) = self.stores.iter_mut().try_for_each(CollectionDir::write) {
+            self.abandon_disk(&error);
+        }
+    }
+
+    /// An outdated copy is worse than none: without one the next start leaves the table alone until a server answers.
+    fn abandon_disk(&mut self, error: &io::Error) {
+        self.stores.clear();
+        let removed = std::fs::remove_dir_all(&self.folder).is_ok();
+        tracing::error!(folder = %self.folder.display(), %error, removed, "cannot keep network policies on disk");
+    }
+
+    /// What has changed since the last call.
+    pub fn refresh(&mut self) -> Change {
+        let change = self.directory.refresh();
+        if std::mem::take(&mut self.changed) { Change::Rules } else { change }
+    }
+
+    /// Takes an event of a watch.
+    pub fn take(&mut self, source: Source, mut event: Event) {
+        match &event {
+            Event::Restarted => {
+                self.is_listing |= source == Source::Policies;
+                self.unseen[source as usize] = match source {
+                    Source::Namespaces => self.directory.namespace_keys(),
+                    Source::Pods => self.directory.pod_keys(),
+                    Source::Policies => self.policies.keys().cloned().collect(),
+                };
+            }
+            Event::Applied(object) => match self.insert(source, object) {
+                Ok(true) => {}
+                Ok(false) => event = Event::Deleted(object.clone()),
+                Err(error) => return tracing::warn!(?source, object = %key(object), %error, "cannot read an object"),
+            },
+            Event::Deleted(object) => self.remove(source, key(object)),
+            Event::Synced => {
+                self.is_listing &= source != Source::Policies;
+                std::mem::take(&mut self.unseen[source as usize]).into_iter().for_each(|key| self.remove(source, key));
+                self.has_policies |= source == Source::Policies;
+                if source == Source::Pods && !std::mem::replace(&mut self.has_pods, true) {
+                    // Members that were inherited from the table end here.
+                    self.directory.track(BTreeMap::new());
+                    self.changed = true;
+                }
+            }
+        }
+        if let Some(store) = self.stores.get_mut(source as usize) {
+            store.take(event);
+        }
+    }
+
+    /// Returns whether the object belongs on disk.
+    fn insert(&mut self, source: Source, object: &RawObject) -> serde_json::Result<bool> {
+        let key = key(object);
+        self.unseen[source as usize].remove(&key);
+        match source {
+            Source::Namespaces => {
+                self.directory.set_namespace(&key.name, Some(model::labels(&serde_json::from_slice(&object.json)?)));
+            }
+            Source::Pods => {
+                let (pod, node) = Pod::parse(&object.json)?;
+                let is_local = node == self.node_name;
+                self.directory.set_pod(key, (is_local || !pod.ips.is_empty()).then_some(pod));
+                return Ok(is_local);
+            }
+            Source::Policies => {
+                let policy = Policy::parse(&object.json)?;
+                self.changed |= self.policies.get(&key) != Some(&policy);
+                self.policies.insert(key, policy);
+            }
+        }
+        Ok(true)
+    }
+
+    fn remove(&mut self, source: Source, key: Key) {
+        match source {
+            Source::Namespaces => self.directory.set_namespace(&key.name, None),
+            Source::Pods => self.directory.set_pod(key, None),
+            Source::Policies => self.changed |= self.policies.remove(&key).is_some(),
+        }
+    }
+}
+
+/// Namespace and name of an object.
+pub fn key(object: &RawObject) -> Key {
+    Key { namespace: object.namespace.clone(), name: object.name.clone() }
+}

@@ -1,0 +1,226 @@
+//! The thread that keeps the policy table equal to the plan.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use coracle_apimachinery::client::Backoff;
+use coracle_apimachinery::client::watch::Event;
+use coracle_common::findings::Finding;
+use tokio::sync::mpsc::Sender;
+
+use super::directory::{Change, LocalPod};
+use super::kernel::Kernel;
+use super::objects::{Objects, Source};
+use super::plan::plan;
+use crate::contain::contain;
+use crate::feed::Relist;
+use crate::ipam::Attachment;
+use crate::mailbox::{Inbox, Informer, Mailbox, Nothing, mailbox};
+use crate::netlink::NetlinkError;
+use crate::proxy::model::Key;
+use crate::{NFTABLES_REMEDY, NetworkConfig, describe, nft, routing};
+
+/// Inputs that are queued already share a transaction, for at most so long.
+const BATCH_MAX: Duration = Duration::from_millis(25);
+/// First and longest delay after the kernel refused the table.
+const RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));
+/// Connections of released addresses are deleted at most so often, because that reads all connections of the node.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+const BUDGET_FINDING: &str = "network-policy-budget";
+
+/// What the thread receives.
+#[derive(Debug, Clone)]
+pub enum Input {
+    /// From a watch.
+    Event(Source, Event),
+    /// A pod is about to get its link.
+    Attach(Box<Attachment>),
+    /// The link of the pod with this uid is gone.
+    Detach(String),
+    /// Replies when all earlier inputs are in the kernel, or with the reason why they are not.
+    Barrier(Sender<Result<(), String>>),
+    /// Another program deleted parts of the table.
+    Disturbed,
+    /// Use a table that others can flush, as on kernels before 6.9.
+    #[cfg(test)]
+    Unprotected,
+}
+
+/// Starts the thread, in the network namespace of the calling one; it ends when the mailbox is dropped.
+pub fn start(config: &NetworkConfig, attached: &[Attachment], relist: Relist) -> io::Result<Mailbox<Input>> {
+    let (sender, inbox) = mailbox();
+    let worker = Worker {
+        config: config.clone(),
+        objects: Objects::load(config, attached),
+        kernel: Kernel::open(&config.instance_id)?,
+        is_current: false,
+        assigned: BTreeSet::new(),
+        swept: Instant::now(),
+        barriers: Vec::new(),
+        failures: None,
+        informer: Some(sender.informer()),
+    };
+    let recover = move |worker: &mut Worker| {
+        worker.objects.directory.track(BTreeMap::new());
+        worker.take(Input::Disturbed);
+        relist.request();
+    };
+    std::thread::Builder::new()
+        .name("network-policy".into())
+        .spawn(move || contain("network-policy", worker, |worker| worker.run(&inbox), recover))?;
+    Ok(sender)
+}
+
+struct Worker {
+    config: NetworkConfig,
+    objects: Objects,
+    kernel: Kernel,
+    /// The kernel holds the last plan.
+    is_current: bool,
+    /// Addresses of pods that wait for their link.
+    assigned: BTreeSet<IpAddr>,
+    /// When connections were last deleted.
+    swept: Instant,
+    barriers: Vec<Sender<Result<(), String>>>,
+    /// Failed attempts since the last success; none before the first attempt.
+    failures: Option<u32>,
+    /// For the thread that listens for foreign changes, until it is started.
+    informer: Option<Informer<Input>>,
+}
+
+impl Worker {
+    fn run(&mut self, inbox: &Inbox<Input>) {
+        let mut backoff = Backoff::new(RETRY_DELAY.0, RETRY_DELAY.1);
+        loop {
+            let mut timeout = None;
+            // A list takes effect as a whole, unless a pod waits or the table is damaged.
+            let can_wait = self.objects.is_listing && self.is_current && self.barriers.is_empty();
+            // Until all policies are known a table from before the restart stays as it is.
+            if self.objects.has_policies && !can_wait {
+                let outcome = self.sync().map_err(|error| describe(&error));
+                self.report(outcome.as_ref().err());
+                if outcome.is_err() {
+                    timeout = Some(backoff.delay());
+                } else {
+                    backoff.reset();
+                    timeout = (!self.objects.directory.released.is_empty()).then_some(SWEEP_INTERVAL);
+                }
+                // Without policies there is nothing to enforce.
+                let outcome = if self.objects.policies.is_empty() { Ok(()) } else { outcome };
+                self.barriers.drain(..).for_each(|barrier| drop(barrier.try_send(outcome.clone())));
+            }
+            match inbox.receive(timeout) {
+                Ok(input) => self.take(input),
+                Err(Nothing::Yet) => {}
+                Err(Nothing::Ever) => return,
+            }
+            if !inbox.coalesce(Duration::ZERO, BATCH_MAX, |input| self.take(input)) {
+                return;
+            }
+        }
+    }
+
+    /// From the second failure on, pods that a policy selects are cut off, so that none stays open.
+    fn report(&mut self, error: Option<&String>) {
+        let failures = error.map_or(0, |_| self.failures.unwrap_or_default().saturating_add(1));
+        if self.failures.replace(failures) == Some(0) && failures == 0 || failures == 1 {
+            return;
+        }
+        let Objects { policies, directory, .. } = &self.objects;
+        let is_selected = |local: &&LocalPod| {
+            let first = Key { namespace: local.key.namespace.clone(), name: String::new() };
+            let mut own = policies.range(first..).take_while(|(key, _)| key.namespace == local.key.namespace);
+            error.is_some() && own.any(|(_, policy)| policy.selector.matches(&local.pod.labels))
+        };
+        let pods = directory.local().filter(is_selected);
+        let quarantined =
+            routing::quarantine(pods.flat_map(|local| local.pod.ips.iter().map(|ip| (&*local.link, *ip))));
+        if let Err(error) = &quarantined {
+            tracing::error!(error = describe(error), "failed to update the routing rules that cut off pods");
+        }
+        let finding = error.map(|error| {
+            let effect = match (policies.is_empty(), quarantined.is_ok()) {
+                (true, _) => "none could be enforced",
+                (false, true) => "no pod starts, and running pods that a policy selects are cut off",
+                (false, false) => "no pod starts, and running pods keep the rules that they had",
+            };
+            let what = format!("the kernel refuses the nftables table of NetworkPolicies, so {effect}: {error}");
+            let remedy = format!("{NFTABLES_REMEDY}. To do without policies: --disable network-policy");
+            Finding { blocking: !policies.is_empty(), ..Finding::new(what, remedy) }
+        });
+        self.config.findings.set("network-policy", finding);
+    }
+
+    fn take(&mut self, input: Input) {
+        match input {
+            Input::Event(source, event) => self.objects.take(source, event),
+            Input::Attach(attachment) => {
+                if self.objects.directory.attach(&attachment) {
+                    self.assigned.extend(attachment.ips);
+                }
+            }
+            Input::Detach(uid) => self.objects.directory.detach(&uid),
+            Input::Barrier(reply) => {
+                self.barriers.retain(|waiting| !waiting.is_closed());
+                self.barriers.push(reply);
+            }
+            Input::Disturbed => (self.kernel.applied, self.is_current) = (None, false),
+            #[cfg(test)]
+            Input::Unprotected => self.kernel.flags = 0,
+        }
+    }
+
+    fn sync(&mut self) -> Result<(), NetlinkError> {
+        self.objects.save();
+        let change = self.objects.refresh();
+        let was_current = std::mem::take(&mut self.is_current);
+        if self.objects.policies.is_empty() {
+            self.objects.directory.track(BTreeMap::new());
+            self.objects.directory.released.clear();
+            self.assigned.clear();
+            self.config.findings.set(BUDGET_FINDING, None);
+            if !was_current || self.kernel.applied.is_some() {
+                self.kernel.delete()?;
+            }
+        } else if change == Change::Rules || !was_current {
+            self.apply()?;
+        } else if change == Change::Members {
+            self.kernel.update_members(self.objects.directory.groups())?;
+        }
+        self.is_current = true;
+        self.sweep()
+    }
+
+    fn apply(&mut self) -> Result<(), NetlinkError> {
+        let Objects { policies, directory, has_pods, .. } = &mut self.objects;
+        let (ruleset, over_budget) = plan(&self.config, policies, directory, &mut |group| {
+            if *has_pods { Vec::new() } else { self.kernel.members(group) }
+        });
+        let finding = over_budget.first().map(|namespace| {
+            let what =
+                format!("the NetworkPolicies of namespace {namespace} exceed its limit: further rules allow nothing");
+            Finding::new(what, "use fewer rules and peers there (docs/limits.md)")
+        });
+        self.config.findings.set(BUDGET_FINDING, finding);
+        directory.track(ruleset.groups.clone());
+        self.kernel.apply(ruleset)?;
+        if let Some(informer) = self.informer.take_if(|_| self.kernel.flags == 0) {
+            nft::report_losses(self.kernel.socket.port()?, &self.kernel.table, informer, Input::Disturbed)?;
+        }
+        Ok(())
+    }
+
+    fn sweep(&mut self) -> Result<(), NetlinkError> {
+        let released = &mut self.objects.directory.released;
+        if self.assigned.is_empty() && (released.is_empty() || self.swept.elapsed() < SWEEP_INTERVAL) {
+            return Ok(());
+        }
+        self.assigned.append(released);
+        self.kernel.forget_connections(&self.assigned)?;
+        self.assigned.clear();
+        self.swept = Instant::now();
+        Ok(())
+    }
+}

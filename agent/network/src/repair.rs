@@ -1,0 +1,192 @@
+//! Puts back what others take away of the node's part of the network: forwarding, the cluster DNS address, the routes to Services,
+//! and the links, routes and neighbours of pods. (The overlay and the service proxy do the same for theirs.) Also keeps our
+//! routing rules, and reports what collides with the cluster's network.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use coracle_common::findings::Finding;
+use parking_lot::Mutex;
+
+use super::attach::{self, PodLink};
+use super::config::NetworkConfig;
+use super::contain::contain;
+use super::mailbox::{Inbox, Mailbox, Nothing, mailbox};
+use super::netlink::changes::{self, HOST_GROUPS};
+use super::netlink::route::is_loss;
+use super::netlink::rule::concerns_routing;
+use super::netlink::{NetlinkError, Socket};
+use super::{NetworkError, conflicts, host, routing};
+
+/// A read of the kernel begins when nothing new came for so long …
+const DEBOUNCE_DELAY: Duration = Duration::from_millis(10);
+/// … or so long after the first news.
+const MAX_DEBOUNCE_DELAY: Duration = Duration::from_millis(100);
+/// First and longest pause after something was refused.
+const RETRY_DELAY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(15));
+
+/// A pod that has the rights to may remove its own link again and again: it gets it back at most so often.
+const POD_REPAIR_INTERVAL: Duration = Duration::from_secs(5);
+
+/// What the thread receives.
+#[derive(Debug, Clone)]
+pub(crate) enum Input {
+    /// Something was removed, or another program has changed the routing.
+    Disturbed,
+    /// The node has these addresses now.
+    NodeIps(Vec<IpAddr>),
+}
+
+/// The pods that are attached, by uid. Whoever detaches one takes it out first: as long as the lock is held nothing is mended.
+pub(crate) type Attached = Arc<Mutex<BTreeMap<String, AttachedPod>>>;
+
+/// An attached pod.
+#[derive(Debug, Clone)]
+pub(crate) struct AttachedPod {
+    pub(crate) link: PodLink,
+    pub(crate) netns: PathBuf,
+}
+
+/// Starts the thread, in the namespace of the calling one; it ends when the mailbox is gone.
+///
+/// # Errors
+/// No netlink socket or no thread.
+pub(crate) fn start(config: &NetworkConfig, pods: Attached) -> io::Result<Mailbox<Input>> {
+    let (sender, inbox) = mailbox();
+    let ranges = [&config.cluster_cidrs[..], &config.service_cidrs].concat();
+    let relevant = move |header: &super::netlink::Header, payload: &[u8]| {
+        is_loss(header.kind, payload) || concerns_routing(header.kind, payload, &ranges)
+    };
+    changes::listen("host-changes", Socket::route()?, &HOST_GROUPS, relevant, sender.informer(), Input::Disturbed)?;
+    let worker = Worker { config: config.clone(), pods, mended: BTreeMap::new(), retry: None };
+    sender.send(Input::Disturbed);
+    std::thread::Builder::new()
+        .name("host-network".into())
+        .spawn(move || contain("host-network", worker, |worker| worker.run(&inbox), |_| ()))?;
+    Ok(sender)
+}
+
+struct Worker {
+    config: NetworkConfig,
+    pods: Attached,
+    /// When links of pods were put back.
+    mended: BTreeMap<String, Instant>,
+    /// When to check again although nothing is new.
+    retry: Option<Duration>,
+}
+
+impl Worker {
+    fn run(&mut self, inbox: &Inbox<Input>) {
+        loop {
+            match inbox.receive(self.retry) {
+                Ok(input) => self.take(input),
+                Err(Nothing::Yet) => {}
+                Err(Nothing::Ever) => return,
+            }
+            if !inbox.coalesce(DEBOUNCE_DELAY, MAX_DEBOUNCE_DELAY, |input| self.take(input)) {
+                return;
+            }
+            let outcome = self.repair();
+            self.retry = match (&outcome, self.retry) {
+                (Ok(postponed), _) => postponed.then_some(POD_REPAIR_INTERVAL),
+                (Err(_), Some(last)) => Some((last * 2).min(RETRY_DELAY.1)),
+                (Err(_), None) => Some(RETRY_DELAY.0),
+            };
+            let finding = outcome.err().map(|(error, is_blocking)| {
+                let what = format!("the node's network cannot be repaired: {}", super::describe(&error));
+                Finding {
+                    blocking: is_blocking,
+                    ..Finding::new(what, "run `coracle check-config`; the repair is retried")
+                }
+            });
+            self.config.findings.set("network-repair", finding);
+        }
+    }
+
+    fn take(&mut self, input: Input) {
+        if let Input::NodeIps(ips) = input {
+            self.config.node_ips = ips;
+        }
+    }
+
+    /// True when a pod has to wait. An error comes with whether it concerns all pods.
+    fn repair(&mut self) -> Result<bool, (NetworkError, bool)> {
+        self.repair_host().map_err(|error| (error, true))?;
+        let routing = self.check_routing().map_err(NetworkError::from);
+        routing.and(self.repair_pods()).map_err(|error| (error, false))
+    }
+
+    fn check_routing(&self) -> Result<(), NetlinkError> {
+        let NetworkConfig { cluster_cidrs, service_cidrs, backend, findings, .. } = &self.config;
+        let overlap = conflicts::overlap(cluster_cidrs, service_cidrs, *backend)?;
+        findings.set("network-overlap", overlap.map(|found| found.finding()));
+        findings.set("network-manager", conflicts::managed_link()?);
+        routing::protect(&[&cluster_cidrs[..], service_cidrs].concat())
+    }
+
+    fn repair_host(&self) -> Result<(), NetworkError> {
+        let missing = host::missing(&self.config)?;
+        if !missing.is_empty() {
+            host::prepare(&self.config)?;
+            tracing::warn!(what = missing.join(", "), "parts of the node's network were removed; they are back");
+        }
+        Ok(())
+    }
+
+    fn repair_pods(&mut self) -> Result<bool, NetworkError> {
+        let mut socket = Socket::route().map_err(NetlinkError::from)?;
+        let pods = self.pods.lock();
+        self.mended.retain(|_, at| at.elapsed() < POD_REPAIR_INTERVAL);
+        let mut result = Ok(false);
+        for (uid, pod) in incomplete(&mut socket, &pods)? {
+            // Its end takes the link with it, and is dealt with elsewhere.
+            if !pod.netns.exists() {
+                continue;
+            }
+            if self.mended.contains_key(uid) {
+                result = result.map(|_| true);
+                continue;
+            }
+            self.mended.insert(uid.clone(), Instant::now());
+            match rejoin(pod) {
+                Ok(()) => tracing::warn!(uid, "the link of a pod, or its routes, were removed; they are back"),
+                Err(error) => result = Err(error),
+            }
+        }
+        result
+    }
+}
+
+/// The pods of whose links, routes or neighbours something is missing.
+fn incomplete<'a>(
+    socket: &mut Socket,
+    pods: &'a BTreeMap<String, AttachedPod>,
+) -> Result<Vec<(&'a String, &'a AttachedPod)>, NetworkError> {
+    if pods.is_empty() {
+        return Ok(Vec::new());
+    }
+    let links: BTreeMap<String, u32> =
+        socket.links()?.into_iter().filter(|link| link.is_up).map(|link| (link.name, link.index)).collect();
+    let routes: BTreeSet<(u32, IpAddr)> =
+        socket.own_routes()?.into_iter().map(|route| (route.device, route.to.addr())).collect();
+    let neighbours: BTreeSet<(u32, IpAddr)> =
+        socket.permanent_neighbours()?.into_iter().map(|(device, ip, _)| (device, ip)).collect();
+    let is_whole = |pod: &AttachedPod| {
+        let Some(device) = links.get(&pod.link.name) else { return false };
+        pod.link.ips.iter().all(|ip| routes.contains(&(*device, *ip)) && neighbours.contains(&(*device, *ip)))
+    };
+    Ok(pods.iter().filter(|(_, pod)| !is_whole(pod)).collect())
+}
+
+/// On a thread of its own, which enters the pod's namespace.
+fn rejoin(pod: &AttachedPod) -> Result<(), NetworkError> {
+    let pod = pod.clone();
+    let failed = |source| NetworkError::Kernel { step: "start a thread".into(), source };
+    let thread =
+        std::thread::Builder::new().name("pod-network".into()).spawn(move || attach::join(&pod.link, &pod.netns));
+    thread.map_err(failed)?.join().map_err(|_| failed(io::Error::other("the thread ended early")))?
+}

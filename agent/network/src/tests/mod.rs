@@ -1,0 +1,92 @@
+//! The real kernel, in network namespaces that live as long as a thread of the test. Needs root; `nft` is used to see
+//! that an administrator could read our tables.
+//!
+//! | module | what it holds |
+//! | --- | --- |
+//! | `space` | a network namespace with programs in it |
+//! | `node` | a node |
+//! | `services`, `dns`, `lifecycle` | stories of one node |
+//! | `cluster` | stories of several nodes |
+//! | `announce` | addresses of load balancers |
+//! | `policy_cluster`, `policy`, `cyclonus` | NetworkPolicies: the harness, our stories, the cases of cyclonus |
+//! | `firewall` | hosts whose iptables drop |
+//! | `hosts` | VPNs, foreign networks, refused tables, the probes of `status` |
+//! | `figures` | what large clusters cost |
+
+mod announce;
+mod cluster;
+mod cyclonus;
+mod dns;
+mod figures;
+mod firewall;
+mod hosts;
+mod lifecycle;
+mod node;
+mod policy;
+mod policy_cluster;
+mod services;
+mod space;
+
+use super::mailbox::Mailbox;
+use super::proxy::Input;
+use super::*;
+use coracle_apimachinery::client::watch::{Event, RawObject};
+use coracle_common::overlay::OverlayBackend;
+use node::{Host, World};
+pub(super) use space::Space;
+
+const NODE: &str = "192.0.2.1";
+const CLIENT: &str = "192.0.2.2";
+
+pub fn config(instance: &str, name: &str, directory: &std::path::Path) -> NetworkConfig {
+    NetworkConfig {
+        instance_id: instance.to_owned(),
+        agent_dir: directory.to_owned(),
+        resolv_conf: directory.join("resolv.conf"),
+        node_name: name.into(),
+        node_ips: Vec::new(),
+        cluster_cidrs: vec!["10.42.0.0/16".parse().unwrap()],
+        service_cidrs: vec!["10.43.0.0/16".parse().unwrap()],
+        cluster_dns: vec!["10.43.0.10".parse().unwrap()],
+        cluster_domain: "cluster.local".into(),
+        backend: OverlayBackend::Vxlan,
+        findings: coracle_common::findings::Findings::default(),
+    }
+}
+
+pub(crate) fn is_root() -> bool {
+    let root = nix::unistd::geteuid().is_root();
+    if !root {
+        eprintln!("skipped: needs root");
+    }
+    root
+}
+
+fn block_on<T>(future: impl Future<Output = T>) -> T {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
+}
+
+fn object(name: &str, json: &str) -> RawObject {
+    RawObject {
+        namespace: "n".into(),
+        name: name.into(),
+        uid: String::new(),
+        json: bytes::Bytes::copy_from_slice(json.as_bytes()),
+    }
+}
+
+const TCP_80: &str = r#""ports":[{"port":80,"protocol":"TCP","nodePort":30080}]"#;
+const TO_8080: &str = r#"{"port":8080,"protocol":"TCP"}"#;
+
+fn set(names: &[&str]) -> BTreeSet<String> {
+    names.iter().map(|name| (*name).to_owned()).collect()
+}
+
+/// Waits for a condition that the kernel's notifications bring about.
+fn until(what: &str, mut holds: impl FnMut() -> bool) {
+    let deadline = std::time::Instant::now() + std::time::Duration::from_secs(20);
+    while !holds() {
+        assert!(std::time::Instant::now() < deadline, "in vain: {what}");
+        std::thread::sleep(std::time::Duration::from_millis(20));
+    }
+}

@@ -1,0 +1,141 @@
+//! The container runtime behind traits with the shape of CRI v1.
+//!
+//! The kubelet decides what should run; a [`Runtime`] makes it so and says what is. Names and meanings are those of
+//! `k8s.io/cri-api/pkg/apis/runtime/v1`, so that a second implementation can speak CRI to containerd or CRI-O.
+//!
+//! # Layout
+//! | module | what it holds |
+//! | --- | --- |
+//! | [`service`] | the traits: sandboxes, containers, streams, statistics |
+//! | [`cri`] | their types: sandbox and container configurations, statuses, statistics, events |
+//! | `fake` | a runtime in memory, for tests without a kernel |
+//! | [`embedded`] | the runtime inside the agent: its table of sandboxes and containers, the calls of the traits |
+//! | `sandbox`, `container`, `stream`, `stats` | what those calls do |
+//! | `disk_usage` | how much containers store, measured now and then |
+//! | `device_nodes` | the devices of the node that a container gets |
+//! | [`devices`] | which devices a cgroup of version 2 may open |
+//! | `freeze` | stopping containers for a moment |
+//! | [`purge()`] | the end of an instance: nothing of it stays |
+//! | [`record`] | the files that the next agent finds everything by |
+//! | [`shim`] | starting and asking a pod's shim |
+//! | [`helper`] | this program run once more to create one container with libcontainer |
+//! | [`link_sysctls`] | sysctls that wait for the pod's link |
+//! | `kubelet_process` | the process by which installers find the kubelet's root folder |
+//! | [`root_plan`], `root_setup` | volumes, masks and the read-only root, which the helper applies itself |
+//! | `kernel_mounts`, `mount_flags` | mounts on kernels before 5.12, which lack `mount_setattr(2)` |
+//! | `mount_point` | creating mount points behind the symbolic links of an image |
+//! | `image_volumes` | writable copies of an image's `VOLUME` folders |
+//! | `stage` | the root that the helper starts from when the pod has a user namespace |
+//! | [`userns`] | ids of the host for pods with a user namespace; whether the node can do it |
+//! | [`spec`] | the OCI specification of a container, as a pure function |
+//! | [`capabilities`], [`seccomp`], [`user`] | parts of that specification |
+//! | [`apparmor`], [`selinux`] | what the kernel's security modules are given about a container |
+//! | [`block_io`] | reads and writes of a cgroup, by device |
+//! | [`project_quota`] | size limits of folders on XFS and ext4 |
+//! | [`cgroup`] | limits, statistics and the end of control groups: version 1, hybrid and 2 |
+//! | [`cgroup_check`], [`swap`] | findings about missing controllers, and about Secrets that can be swapped out |
+//! | [`own_process`] | keeps this process responsive when memory runs out |
+//! | `history` | what is known of containers after a reboot |
+//! | [`halt`] | ending containers and shims from outside the agent |
+//! | [`labels`] | labels and annotations on sandboxes and containers |
+//! | `purge` | taking an instance's runtime away, for `coracle uninstall` |
+//! | [`qos`] | what requests, limits and quality of service mean for cgroups (upstream's `pkg/kubelet/qos` and `cm/helpers_linux.go`) |
+
+pub mod apparmor;
+pub mod block_io;
+pub mod capabilities;
+pub mod cgroup;
+pub mod cgroup_check;
+mod container;
+pub mod cri;
+mod device_nodes;
+pub mod devices;
+mod disk_usage;
+pub mod embedded;
+#[cfg(any(test, feature = "testing"))]
+#[allow(clippy::unwrap_used, clippy::expect_used, reason = "for tests")]
+pub mod fake;
+mod freeze;
+pub mod halt;
+pub mod helper;
+mod history;
+mod image_volumes;
+mod kernel_mounts;
+mod kubelet_process;
+pub mod labels;
+pub mod link_sysctls;
+mod mount_flags;
+mod mount_point;
+pub mod own_process;
+pub mod project_quota;
+mod purge;
+pub mod qos;
+pub mod record;
+pub mod root_plan;
+mod root_setup;
+mod sandbox;
+pub mod seccomp;
+pub mod selinux;
+pub mod service;
+pub mod shim;
+pub mod spec;
+mod stage;
+pub mod stats;
+mod stream;
+pub mod swap;
+pub mod user;
+pub mod userns;
+
+pub use cri::*;
+pub use embedded::{Embedded, RuntimeOptions};
+pub use helper::helper_main_if_requested;
+pub use purge::purge;
+pub use sandbox::sysctl_namespace;
+pub use service::{ContainerManager, PodSandboxManager, Runtime, StatsProvider, StreamServer};
+
+/// What a [`Runtime`] call answers with.
+pub type RuntimeResult<T> = Result<T, RuntimeError>;
+
+/// Why a runtime call failed. The texts reach users in pod events and container statuses.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum RuntimeError {
+    /// The sandbox or container does not exist (gRPC `NotFound` in CRI).
+    #[error("{kind} {id:?} not found")]
+    NotFound { kind: &'static str, id: String },
+    /// The request itself cannot be honoured; trying again without changing it will not help.
+    /// The kubelet reports it as `CreateContainerConfigError`.
+    #[error("{0}")]
+    Invalid(String),
+    /// The object is not in a state that allows the call, such as exec in a stopped container.
+    #[error("{0}")]
+    WrongState(String),
+    /// The image of a container is not in the store.
+    #[error(transparent)]
+    Image(#[from] coracle_images::ImageError),
+    /// Attaching or detaching the pod's network failed.
+    #[error("failed to set up sandbox network: {0}")]
+    Network(String),
+    /// The container could not be created; the kubelet reports it as `CreateContainerError`.
+    #[error("failed to create container: {0}")]
+    Create(String),
+    /// The program of the container could not be started; the kubelet reports it as `RunContainerError`.
+    #[error("failed to start container: {0}")]
+    Start(String),
+    /// A command did not finish within its timeout and was killed.
+    #[error("command {command:?} timed out")]
+    Timeout { command: String },
+    /// The pod's shim is gone or does not answer.
+    #[error("the pod's shim does not answer")]
+    Shim(#[source] std::io::Error),
+    /// A file, mount or cgroup operation failed.
+    #[error("{what}: {source}")]
+    Io { what: String, source: std::io::Error },
+}
+
+impl RuntimeError {
+    /// True when the object named in the call does not exist.
+    pub fn is_not_found(&self) -> bool {
+        matches!(self, RuntimeError::NotFound { .. })
+    }
+}

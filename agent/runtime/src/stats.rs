@@ -1,0 +1,165 @@
+//! Statistics of containers and pods.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+use coracle_host::tree;
+use futures::future::join_all;
+use nix::fcntl::AtFlags;
+use nix::sys::stat::fstatat;
+
+use super::disk_usage::DiskUsage;
+use super::embedded::{Embedded, Phase, step};
+use super::{
+    CgroupStats, ContainerStats, FilesystemUsage, NetworkInterfaceUsage, PodSandboxFilter, PodSandboxStats,
+    RuntimeResult,
+};
+
+impl Embedded {
+    pub(crate) async fn stats_of(&self, id: &str) -> RuntimeResult<ContainerStats> {
+        let (record, log) = {
+            let record = self.record(id)?;
+            let state = self.inner.state.lock();
+            let sandbox = state.sandboxes.get(&record.sandbox);
+            let log = sandbox.map(|sandbox| sandbox.record.config.log_directory.join(&record.config.log_path));
+            (record, log.unwrap_or_default())
+        };
+        let (this, cgroup) = (self.clone(), record.cgroup.clone());
+        let usage = tokio::task::spawn_blocking(move || this.inner.cgroups.stats(&cgroup)).await;
+        let usage = usage.unwrap_or_else(|error| Err(std::io::Error::other(error)));
+        let usage = usage.map_err(step("read the container's cgroup"))?;
+        let layer = self.writable_dir(&record.id);
+        let disk = self.inner.disk_usages.get(&record.id, move || measure_container(&layer, &log)).await;
+        Ok(ContainerStats {
+            id: record.id,
+            metadata: record.config.metadata,
+            labels: record.config.labels,
+            usage,
+            writable_layer: disk.writable_layer,
+            logs: disk.logs,
+        })
+    }
+
+    pub(crate) async fn sandbox_stats(&self, filter: &PodSandboxFilter) -> RuntimeResult<Vec<PodSandboxStats>> {
+        let mut found = Vec::new();
+        for status in super::PodSandboxManager::list_pod_sandboxes(self, filter).await? {
+            let (cgroup, containers) = {
+                let state = self.inner.state.lock();
+                // A stopped one would count its pod twice.
+                let Some(sandbox) = state.sandboxes.get(&status.id).filter(|sandbox| sandbox.ready) else { continue };
+                let running = state
+                    .containers
+                    .values()
+                    .filter(|container| container.record.sandbox == status.id && container.phase == Phase::Running);
+                let ids: Vec<String> = running.map(|container| container.record.id.clone()).collect();
+                (sandbox.record.config.linux.cgroup_parent.clone(), ids)
+            };
+            // One that ends meanwhile has no statistics.
+            let containers = join_all(containers.iter().map(|id| self.stats_of(id))).await;
+            let containers = containers.into_iter().filter_map(Result::ok).collect();
+            let usage = match self.inner.cgroups.stats(&cgroup) {
+                Ok(usage) if !cgroup.is_empty() => usage,
+                _ => empty(),
+            };
+            let network = self.network_usage(&status.id);
+            found.push(PodSandboxStats { id: status.id, metadata: status.metadata, usage, network, containers });
+        }
+        let state = self.inner.state.lock();
+        self.inner.disk_usages.retain(|id| state.containers.contains_key(id));
+        Ok(found)
+    }
+
+    /// Counters of the pod's interfaces, read through the network namespace of one of its processes.
+    fn network_usage(&self, sandbox: &str) -> Vec<NetworkInterfaceUsage> {
+        let pid = {
+            let state = self.inner.state.lock();
+            state.containers.values().filter(|container| container.record.sandbox == sandbox).find_map(|c| c.pid)
+        };
+        let table = pid.and_then(|pid| fs::read_to_string(format!("/proc/{pid}/net/dev")).ok()).unwrap_or_default();
+        table.lines().filter_map(interface).filter(|usage| usage.name != "lo").collect()
+    }
+}
+
+/// One line of `/proc/net/dev`.
+fn interface(line: &str) -> Option<NetworkInterfaceUsage> {
+    let (name, rest) = line.split_once(':')?;
+    let numbers: Vec<u64> = rest.split_whitespace().map_while(|field| field.parse().ok()).collect();
+    (numbers.len() >= 12).then(|| NetworkInterfaceUsage {
+        name: name.trim().to_owned(),
+        rx_bytes: numbers[0],
+        rx_packets: numbers[1],
+        rx_errors: numbers[2],
+        rx_dropped: numbers[3],
+        tx_bytes: numbers[8],
+        tx_packets: numbers[9],
+        tx_errors: numbers[10],
+        tx_dropped: numbers[11],
+    })
+}
+
+fn empty() -> CgroupStats {
+    CgroupStats {
+        at: SystemTime::now(),
+        cpu: Duration::ZERO,
+        quota_periods: 0,
+        throttled_periods: 0,
+        memory_usage_bytes: 0,
+        memory_working_set_bytes: 0,
+        memory_rss_bytes: 0,
+        memory_swap_bytes: 0,
+        memory_limit_bytes: None,
+        page_faults: 0,
+        major_page_faults: 0,
+        process_count: 0,
+        block_io: super::block_io::BlockIo::new(),
+    }
+}
+
+fn measure_container(layer: &Path, log: &Path) -> DiskUsage {
+    let mut usage = DiskUsage::default();
+    measure(layer, &mut usage.writable_layer);
+    // Rotated logs have the name of the newest, with an ending.
+    let prefix = log.file_name().unwrap_or_default().as_encoded_bytes();
+    for entry in log.parent().map(fs::read_dir).into_iter().flatten().flatten().flatten() {
+        if entry.file_name().as_encoded_bytes().starts_with(prefix) {
+            measure(&entry.path(), &mut usage.logs);
+        }
+    }
+    usage
+}
+
+/// Adds up blocks and inodes, without following links. A folder that is moved meanwhile ends it: the next time finds it whole.
+pub fn measure(path: &Path, usage: &mut FilesystemUsage) {
+    let mut add = |blocks: u64| {
+        usage.used_bytes += blocks * 512;
+        usage.inodes_used += 1;
+    };
+    let Ok(data) = fs::symlink_metadata(path) else { return };
+    add(data.blocks());
+    if !data.is_dir() {
+        return;
+    }
+    let walked = tree::walk(path, |folder, name| {
+        let Ok(data) = fstatat(folder, name, AtFlags::AT_SYMLINK_NOFOLLOW) else { return Ok(false) };
+        add(u64::try_from(data.st_blocks).unwrap_or(0));
+        Ok(data.st_mode & libc::S_IFMT == libc::S_IFDIR)
+    });
+    if let Err(error) = walked {
+        tracing::debug!(path = %path.display(), %error, "not all of a folder is measured");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn interfaces_are_read() {
+        let usage = interface("  eth0: 10 2 1 0 0 0 0 0 20 4 3 0 0 0 0 0").unwrap();
+        assert_eq!((usage.name.as_str(), usage.rx_bytes, usage.rx_packets, usage.rx_errors), ("eth0", 10, 2, 1));
+        assert_eq!((usage.tx_bytes, usage.tx_packets, usage.tx_errors), (20, 4, 3));
+        assert!(interface("Inter-|   Receive").is_none());
+    }
+}

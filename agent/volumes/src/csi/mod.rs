@@ -1,0 +1,143 @@
+//! Volumes of CSI drivers: the node's side of the Container Storage Interface 1.x.
+//!
+//! Calls of drivers are asynchronous and hold the locks of one pod and one volume, so a driver that hangs takes no thread and
+//! delays only the pods that use it.
+//!
+//! # Layout
+//! | module | what it holds |
+//! | --- | --- |
+//! | [`root`] | the kubelet's root folder, which the node shares with drivers |
+//! | [`protocol`] | the gRPC messages |
+//! | `registration` | from a socket in `plugins_registry` to the CSINode: one task for the folder, one per socket |
+//! | `volume` | [`CsiVolume`], the record of a pod's volume |
+//! | `publish` | wait for the attachment, stage, publish; and the reverse |
+//! | `maintenance` | expansion and `requiresRepublish`: one task, which has no timer while there is no driver |
+
+mod maintenance;
+pub mod protocol;
+mod publish;
+mod registration;
+pub mod root;
+mod volume;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use self::protocol::Driver;
+pub(super) use self::publish::{set_up, tear_down};
+pub use self::volume::CsiVolume;
+use super::record::{self, Record};
+use super::{Mounted, Volume, VolumeError};
+use coracle_host::events::Recorder;
+
+/// The uid of a pod and the name of one of its volumes.
+type VolumeKey = (String, String);
+
+/// The drivers of this node and their volumes.
+pub struct Csi {
+    /// See [`root`].
+    root: PathBuf,
+    pods_dir: PathBuf,
+    /// Oldest first. During an update two sockets may stand for one name.
+    drivers: watch::Sender<BTreeMap<registration::Socket, Arc<Driver>>>,
+    /// Mirrors the records on disk.
+    volumes: watch::Sender<BTreeMap<VolumeKey, Arc<CsiVolume>>>,
+    /// The uid of the Node; empty until it is registered.
+    node_uid: watch::Sender<String>,
+}
+
+impl Csi {
+    /// Reads the records of a previous agent, so that no status of the node ever lacks a mounted volume.
+    pub fn load(root: PathBuf, pods_dir: PathBuf) -> Self {
+        let volumes = watch::Sender::new(recorded(&pods_dir).collect());
+        Self { root, pods_dir, drivers: watch::Sender::default(), volumes, node_uid: watch::Sender::default() }
+    }
+
+    /// `status.volumesInUse` of the Node: what must not be detached.
+    pub fn in_use(&self) -> Vec<String> {
+        let volumes = self.volumes.borrow();
+        let attached = volumes.values().filter(|volume| volume.needs_attachment());
+        attached.map(|volume| volume.unique_name()).collect::<BTreeSet<_>>().into_iter().collect()
+    }
+
+    /// Changes whenever [`Csi::in_use`] may have.
+    pub fn changes(&self) -> watch::Receiver<impl Sized + use<>> {
+        self.volumes.subscribe()
+    }
+
+    /// The uids of the pods that have CSI volumes.
+    pub fn pods(&self) -> BTreeSet<String> {
+        self.volumes.borrow().keys().map(|(uid, _)| uid.clone()).collect()
+    }
+
+    /// A Node that was deleted and created again gets the drivers' labels and its CSINode again.
+    pub fn set_node_uid(&self, uid: &str) {
+        self.node_uid.send_if_modified(|known| std::mem::replace(known, uid.to_owned()) != uid);
+    }
+
+    /// A pod's volume that is completely set up and still mounted. Needs neither driver nor API.
+    pub(crate) fn published(&self, uid: &str, name: &str) -> Option<Mounted> {
+        let volume = self.volumes.borrow().get(&(uid.to_owned(), name.to_owned())).cloned()?;
+        let made = record::is_made(&self.pods_dir.join(uid), name, &Record::Csi(volume.clone()));
+        (made && volume.is_ready()).then(|| volume.mounted())
+    }
+
+    /// Who else uses the same volume on this node.
+    fn other_users(&self, key: &VolumeKey, volume: &CsiVolume) -> Vec<VolumeKey> {
+        let volumes = self.volumes.borrow();
+        let others = volumes.iter().filter(|(user, other)| *user != key && other.unique_name() == volume.unique_name());
+        others.map(|(user, _)| user.clone()).collect()
+    }
+
+    fn driver(&self, name: &str) -> Result<Arc<Driver>, VolumeError> {
+        let found = self.drivers.borrow().values().rfind(|driver| driver.name == name).cloned();
+        found.ok_or_else(|| {
+            let folder = self.root.join(root::REGISTRY);
+            VolumeError::Invalid(format!(
+                "driver name {name} not found in the list of registered CSI drivers ({folder:?})"
+            ))
+        })
+    }
+}
+
+/// What registration and maintenance need of the node.
+struct Context {
+    volumes: super::VolumeHost,
+    recorder: Recorder,
+    node_name: String,
+}
+
+/// Registers drivers and maintains their volumes until `shutdown`. The node runs on without a usable root folder.
+pub fn run(
+    volumes: super::VolumeHost,
+    recorder: Recorder,
+    node_name: String,
+    shutdown: CancellationToken,
+) -> impl Future<Output = ()> {
+    let context = Arc::new(Context { volumes, recorder, node_name });
+    // Before the first pod starts: drivers expect the folders.
+    let created = root::create(&context.volumes.csi.root);
+    async move {
+        let work = async {
+            created?;
+            tokio::select! {
+                result = registration::run(&context) => result,
+                () = maintenance::run(&context) => Ok(()),
+            }
+        };
+        if let Some(Err(error)) = shutdown.run_until_cancelled(work).await {
+            tracing::error!(%error, root = ?context.volumes.csi.root, "CSI drivers cannot register; see --kubelet-root-dir");
+        }
+    }
+}
+
+fn recorded(pods_dir: &Path) -> impl Iterator<Item = (VolumeKey, Arc<CsiVolume>)> {
+    record::load_all(pods_dir).filter_map(|(uid, name, record)| match record {
+        Record::Csi(volume) => Some(((uid, name), volume)),
+        _ => None,
+    })
+}

@@ -1,0 +1,166 @@
+//! Claims: from the name in a pod to the volume behind it.
+
+use std::path::PathBuf;
+
+use coracle_apimachinery::client::resource::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
+use coracle_apimachinery::selector::{self, Labels};
+use coracle_common::pod::containers;
+use k8s_openapi::api::core::v1::{
+    NFSVolumeSource, Node, PersistentVolume, PersistentVolumeClaim, PersistentVolumeSpec, Pod,
+};
+
+use super::VolumeError;
+use super::csi::CsiVolume;
+use super::host::VolumeHost;
+use super::host_path::HostPath;
+use super::local::Local;
+use super::nfs::Nfs;
+use super::ownership;
+use super::record::Record;
+
+/// A claim as a pod uses it.
+pub struct Use<'a> {
+    /// Its name.
+    pub claim: &'a str,
+    /// Name of the pod's volume.
+    pub volume: &'a str,
+    /// The pod only reads.
+    pub read_only: bool,
+    /// The pod brought the claim along (generic ephemeral volume), so it must be the pod's own.
+    pub ephemeral: bool,
+    /// Where the volume is mounted when it is not on the node already.
+    pub path: PathBuf,
+}
+
+/// Follows a claim to its volume.
+///
+/// # Errors
+/// When it is not bound, belongs to another pod, or its volume is of a kind the node cannot mount.
+pub async fn resolve(host: &VolumeHost, pod: &Pod, wanted: Use<'_>) -> Result<Record, VolumeError> {
+    let (reads, namespace) = (host.reads(pod), containers::namespace(pod));
+    let claim = wanted.claim;
+    let path = PERSISTENT_VOLUME_CLAIMS.object(namespace, claim);
+    let object: PersistentVolumeClaim = match reads.get(&path).await {
+        Ok(object) => object,
+        Err(error) if error.is_not_found() => {
+            return Err(VolumeError::NotFound { kind: "persistentvolumeclaim", name: claim.to_owned() });
+        }
+        Err(error) => return Err(error.into()),
+    };
+    if wanted.ephemeral && !is_owned_by(&object, pod) {
+        let pod = containers::name(pod);
+        let why = format!("PVC {namespace}/{claim} was not created for pod {namespace}/{pod} (pod is not owner)");
+        return Err(VolumeError::Invalid(why));
+    }
+    if object.metadata.deletion_timestamp.is_some() {
+        return Err(VolumeError::Invalid("PVC is being deleted".to_owned()));
+    }
+    let bound = object.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Bound");
+    let name = object.spec.as_ref().and_then(|spec| spec.volume_name.clone()).filter(|_| bound);
+    let Some(name) = name else { return Err(VolumeError::Invalid("PVC is not bound".to_owned())) };
+    let volume: PersistentVolume = reads.get(&PERSISTENT_VOLUMES.object("", &name)).await?;
+    let spec = volume.spec.unwrap_or_default();
+    let claim_uid = spec.claim_ref.as_ref().and_then(|reference| reference.uid.clone());
+    if claim_uid.is_some() && claim_uid != object.metadata.uid {
+        return Err(VolumeError::Invalid(format!("PV {name} is bound to another claim")));
+    }
+    check_node(host, pod, &spec, &name).await?;
+    record(host, pod, spec, &name, wanted).await
+}
+
+/// A pod that names its node has passed no scheduler: the same path on another node is not its data.
+async fn check_node(host: &VolumeHost, pod: &Pod, spec: &PersistentVolumeSpec, name: &str) -> Result<(), VolumeError> {
+    let Some(required) = spec.node_affinity.as_ref().and_then(|affinity| affinity.required.as_ref()) else {
+        return Ok(());
+    };
+    let node_name = containers::spec(pod).node_name.as_deref().unwrap_or_default();
+    let node: Node = match host.api.get(&format!("/api/v1/nodes/{node_name}")).await {
+        // Without a server only pods start whose claims were read before.
+        Err(error) if error.is_no_answer() => return Ok(()),
+        result => result?,
+    };
+    if selector::node::matches(required, node_name, &Labels::from_map(node.metadata.labels.as_ref())) {
+        return Ok(());
+    }
+    Err(VolumeError::Invalid(format!("NodeAffinity check failed: PV {name} is not available on node {node_name}")))
+}
+
+fn is_owned_by(claim: &PersistentVolumeClaim, pod: &Pod) -> bool {
+    let mut owners = claim.metadata.owner_references.iter().flatten();
+    owners.any(|owner| owner.controller == Some(true) && owner.uid == containers::uid(pod))
+}
+
+/// Containers must use a device as a device and a file system as a mount.
+fn check_mode(pod: &Pod, volume: &str, block: bool) -> Result<(), VolumeError> {
+    for found in containers::containers(pod) {
+        let (mode, field, wrong) = if block {
+            ("Block", "volumeMounts", found.container.volume_mounts.iter().flatten().any(|one| one.name == volume))
+        } else {
+            (
+                "Filesystem",
+                "volumeDevices",
+                found.container.volume_devices.iter().flatten().any(|one| one.name == volume),
+            )
+        };
+        if wrong {
+            return Err(VolumeError::Invalid(format!(
+                "volume {volume} has volumeMode {mode}, but is specified in {field}"
+            )));
+        }
+    }
+    Ok(())
+}
+
+async fn record(
+    host: &VolumeHost,
+    pod: &Pod,
+    spec: PersistentVolumeSpec,
+    name: &str,
+    wanted: Use<'_>,
+) -> Result<Record, VolumeError> {
+    let read_only = wanted.read_only;
+    let block = spec.volume_mode.as_deref() == Some("Block");
+    check_mode(pod, wanted.volume, block)?;
+    if spec.csi.is_some() {
+        return Ok(Record::Csi(Box::pin(CsiVolume::persistent(host, pod, name, spec, &wanted)).await?.into()));
+    }
+    if block && spec.local.is_none() {
+        return Err(VolumeError::Unsupported(format!("volumeMode Block of persistent volume {name:?}")));
+    }
+    if let Some(source) = spec.host_path {
+        return Ok(Record::HostPath(HostPath { source, read_only }));
+    }
+    if let Some(source) = spec.local {
+        return Ok(Record::Local(Local {
+            path: PathBuf::from(source.path),
+            read_only,
+            block,
+            group: ownership::fs_group(pod),
+            only_on_mismatch: ownership::only_on_mismatch(pod),
+        }));
+    }
+    if let Some(source) = spec.nfs {
+        let source = NFSVolumeSource { read_only: Some(read_only || source.read_only == Some(true)), ..source };
+        return nfs(host, source, wanted.path, spec.mount_options.unwrap_or_default()).await;
+    }
+    Err(VolumeError::unsupported_source(&spec))
+}
+
+/// An NFS volume, its server's name resolved.
+///
+/// # Errors
+/// When the name has no address.
+pub async fn nfs(
+    host: &VolumeHost,
+    source: NFSVolumeSource,
+    path: PathBuf,
+    options: Vec<String>,
+) -> Result<Record, VolumeError> {
+    let server = Nfs::server(&source);
+    let found = host.resolver.resolve(&server).await;
+    let found = found.map_err(|error| VolumeError::Invalid(format!("NFS server {:?}: {error}", source.server)))?;
+    match found.first() {
+        Some(address) => Ok(Record::Nfs(Nfs::new(path, source, address.ip(), options))),
+        None => Err(VolumeError::Invalid(format!("NFS server {:?} has no address", source.server))),
+    }
+}

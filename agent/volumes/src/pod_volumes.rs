@@ -1,0 +1,389 @@
+//! All volumes of one pod.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use coracle_apimachinery::client::ApiError;
+use coracle_apimachinery::quantity;
+use coracle_apimachinery::resource::PodResources;
+use coracle_apimachinery::volume::claim_name;
+use coracle_common::pod::containers;
+use coracle_common::pod::limits::Budget;
+use coracle_host::mounts;
+use coracle_runtime::qos;
+use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, ImageVolumeSource, Pod, Volume};
+
+use super::csi::{self, CsiVolume};
+use super::empty_dir::EmptyDir;
+use super::host::VolumeHost;
+use super::host_path::HostPath;
+use super::payload::{self, Objects};
+use super::persistent::{self, Use};
+use super::projection::Projection;
+use super::record::{self, Record};
+use super::token::Tokens;
+use super::{Mounted, VolumeError, ownership, remove_folder};
+use crate::env_file;
+use crate::metrics;
+
+/// An object whose changes show in a pod's volumes.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct Watched {
+    /// `configmaps` or `secrets`.
+    pub resource: &'static str,
+    /// Its namespace.
+    pub namespace: String,
+    /// Its name.
+    pub name: String,
+}
+
+/// The volumes of one pod. Its worker is the only one that changes them.
+#[derive(Default)]
+pub struct PodVolumes {
+    mounted: BTreeMap<String, Mounted>,
+    tokens: Tokens,
+    /// Ids of the images of image volumes, by volume name.
+    images: BTreeMap<String, String>,
+    /// What the computed files of each volume have taken of [`payload::budget`].
+    sizes: BTreeMap<String, usize>,
+}
+
+/// The objects that one pass over the volumes has read; volumes may share them.
+pub struct Fetched {
+    objects: Objects,
+    budget: Budget,
+}
+
+impl Default for Fetched {
+    fn default() -> Self {
+        Self { objects: Objects::default(), budget: Budget::of_objects() }
+    }
+}
+
+impl PodVolumes {
+    /// What is ready, by volume name.
+    pub fn mounted(&self) -> &BTreeMap<String, Mounted> {
+        &self.mounted
+    }
+
+    /// Image volumes that lack their image: name of the volume, what to pull. [`PodVolumes::found_image`] takes it.
+    pub fn missing_images<'a>(&self, pod: &'a Pod) -> Vec<(&'a str, &'a ImageVolumeSource)> {
+        let images = used(pod).filter_map(|volume| Some((volume.name.as_str(), volume.image.as_ref()?)));
+        images.filter(|(name, _)| !self.mounted.contains_key(*name) && !self.images.contains_key(*name)).collect()
+    }
+
+    /// The image `id` of an image volume is in the store.
+    pub fn found_image(&mut self, volume: &str, id: String) {
+        self.images.insert(volume.to_owned(), id);
+    }
+
+    /// When a token is to be renewed: call [`PodVolumes::refresh`] then.
+    pub fn renew_at(&self) -> Option<SystemTime> {
+        self.tokens.renew_at()
+    }
+
+    /// Sets up what is not ready. Answers the failures by volume; calling again tries those again.
+    pub async fn set_up(&mut self, host: &VolumeHost, pod: &Pod, ips: &[IpAddr]) -> Vec<(String, VolumeError)> {
+        let missing = used(pod).filter(|volume| !self.mounted.contains_key(&volume.name)).collect();
+        self.set_up_each(host, pod, missing, ips).await
+    }
+
+    /// Brings computed files up to date: an object, a label or the clock has changed. Failures keep the old files.
+    pub async fn refresh(&mut self, host: &VolumeHost, pod: &Pod, ips: &[IpAddr]) -> Vec<(String, VolumeError)> {
+        self.set_up_each(host, pod, used(pod).filter(|volume| payload::is_computed(volume)).collect(), ips).await
+    }
+
+    async fn set_up_each(
+        &mut self,
+        host: &VolumeHost,
+        pod: &Pod,
+        volumes: Vec<&Volume>,
+        ips: &[IpAddr],
+    ) -> Vec<(String, VolumeError)> {
+        let (mut failures, mut fetched) = (Vec::new(), Fetched::default());
+        for volume in volumes {
+            match self.set_up_one(host, pod, volume, ips, &mut fetched).await {
+                Ok(mounted) => drop(self.mounted.insert(volume.name.clone(), mounted)),
+                Err(error) => {
+                    let is_too_large = matches!(error, VolumeError::TooLarge(_));
+                    failures.push((volume.name.clone(), error));
+                    // Every other volume would spend the rest of the budget again.
+                    if is_too_large {
+                        break;
+                    }
+                }
+            }
+        }
+        failures
+    }
+
+    async fn set_up_one(
+        &mut self,
+        host: &VolumeHost,
+        pod: &Pod,
+        volume: &Volume,
+        ips: &[IpAddr],
+        fetched: &mut Fetched,
+    ) -> Result<Mounted, VolumeError> {
+        if let Some(mounted) = host.csi.published(containers::uid(pod), &volume.name) {
+            return Ok(mounted);
+        }
+        let record = self.resolve(host, pod, volume, ips, fetched).await?;
+        let (plugin, begin) = (record.plugin(), std::time::Instant::now());
+        let make = async {
+            match &record {
+                Record::Csi(wanted) => Box::pin(csi::set_up(host, pod, &volume.name, wanted.clone())).await?,
+                Record::HostPath(wanted) => csi::root::share(&host.csi, Path::new(&wanted.source.path))?,
+                _ => {}
+            }
+            host.set_up(containers::uid(pod), &volume.name, record).await
+        };
+        let result = make.await;
+        let status = if result.is_ok() { "success" } else { "fail-unknown" };
+        metrics::STORAGE.observe(&["volume_mount", status, plugin], begin.elapsed());
+        result
+    }
+
+    /// Reads from the API what the node needs to make a volume. Makes nothing.
+    pub async fn resolve(
+        &mut self,
+        host: &VolumeHost,
+        pod: &Pod,
+        volume: &Volume,
+        ips: &[IpAddr],
+        fetched: &mut Fetched,
+    ) -> Result<Record, VolumeError> {
+        let path = |kind: &str| volume_dir(&host.pods_dir, pod, kind, &volume.name);
+        let group = ownership::fs_group(pod);
+        if payload::is_computed(volume) {
+            self.fetch(host, pod, volume, fetched).await?;
+            let node = host.node.read().clone();
+            let others = self.sizes.iter().filter(|(name, _)| **name != volume.name).map(|(_, size)| size).sum();
+            let mut budget = payload::budget();
+            budget.take(others)?;
+            let input = payload::Input { pod, objects: &fetched.objects, pod_ips: ips, node: &node };
+            let files = payload::payload(volume, &input, &mut budget)?;
+            self.sizes.insert(volume.name.clone(), budget.spent() - others);
+            let projection = Projection::new(files_dir(host, pod, volume), group, files);
+            return Ok(Record::Projection(projection.in_memory(volume.config_map.is_none())));
+        }
+        if let Some(source) = volume.host_path.clone() {
+            return Ok(Record::HostPath(HostPath { source, read_only: false }));
+        }
+        if let Some(source) = &volume.empty_dir {
+            return empty_dir(host, pod, source, path("empty-dir")).map(Record::EmptyDir);
+        }
+        if volume.image.is_some() {
+            let Some(image) = self.images.get(&volume.name) else {
+                return Err(VolumeError::Invalid("its image has not been pulled".to_owned()));
+            };
+            return host.hold_image(containers::uid(pod), &volume.name, image, path("image"));
+        }
+        if let Some(source) = volume.nfs.clone() {
+            return persistent::nfs(host, source, path("nfs"), Vec::new()).await;
+        }
+        if let Some(source) = volume.csi.clone() {
+            return Ok(Record::Csi(Box::pin(CsiVolume::inline(host, pod, &volume.name, source)).await?.into()));
+        }
+        let Some(claim) = &claim_name(pod, volume) else {
+            return Err(VolumeError::unsupported_source(volume));
+        };
+        let read_only = volume.persistent_volume_claim.as_ref().is_some_and(|claim| claim.read_only == Some(true));
+        // As upstream names the folders of its plug-ins; only NFS mounts anything there.
+        let path = path("nfs");
+        let used = Use { claim, volume: &volume.name, read_only, ephemeral: volume.ephemeral.is_some(), path };
+        // Boxed, so that the futures of pods without claims stay small.
+        Box::pin(persistent::resolve(host, pod, used)).await
+    }
+
+    async fn fetch(
+        &mut self,
+        host: &VolumeHost,
+        pod: &Pod,
+        volume: &Volume,
+        fetched: &mut Fetched,
+    ) -> Result<(), VolumeError> {
+        let namespace = containers::namespace(pod);
+        let wanted = payload::references(volume);
+        let reads = host.reads(pod);
+        let Fetched { objects, budget } = fetched;
+        for name in wanted.config_maps {
+            if objects.config_maps.contains_key(&name) {
+                continue;
+            }
+            let object = optional(reads.config_map(namespace, &name).await)?;
+            objects.config_maps.insert(name, object.map(|map| budget.config_map(map)).transpose()?);
+        }
+        for name in wanted.secrets {
+            if objects.secrets.contains_key(&name) {
+                continue;
+            }
+            let object = optional(reads.secret(namespace, &name).await)?;
+            objects.secrets.insert(name, object.map(|secret| budget.secret(secret)).transpose()?);
+        }
+        for spec in wanted.tokens {
+            let token = self.tokens.get(&reads, &host.keys, pod, &spec).await?;
+            objects.tokens.insert(spec, token);
+        }
+        Ok(())
+    }
+}
+
+/// The volumes that a container refers to. As upstream the others are not made, so that one with a missing Secret holds nothing up.
+fn used(pod: &Pod) -> impl Iterator<Item = &Volume> {
+    let mut names = BTreeSet::new();
+    for found in containers::containers(pod) {
+        let container = &found.container;
+        names.extend(container.volume_mounts.iter().flatten().map(|mount| mount.name.clone()));
+        names.extend(container.volume_devices.iter().flatten().map(|device| device.name.clone()));
+        names.extend(env_file::selectors(container).into_iter().map(|selector| selector.volume_name));
+    }
+    containers::spec(pod).volumes.iter().flatten().filter(move |volume| names.contains(&volume.name))
+}
+
+/// An emptyDir; one in memory may hold what its pod may use.
+fn empty_dir(
+    host: &VolumeHost,
+    pod: &Pod,
+    source: &EmptyDirVolumeSource,
+    path: PathBuf,
+) -> Result<EmptyDir, VolumeError> {
+    let (medium, group) = (source.medium.as_deref().unwrap_or_default(), ownership::fs_group(pod));
+    if medium == "HugePages" || medium.starts_with("HugePages-") {
+        let requests = PodResources::from_spec(containers::spec(pod)).with_defaults().requests();
+        return EmptyDir::of_huge_pages(path, medium, &requests, group);
+    }
+    let of_node = host.node.read().allocatable.get("memory").map(quantity::value);
+    let limit = qos::pod_resources(pod).memory_limit_in_bytes.into_iter().chain(of_node).min();
+    EmptyDir::new(path, source, limit, group)
+}
+
+fn optional<T>(result: Result<T, ApiError>) -> Result<Option<T>, VolumeError> {
+    match result {
+        Ok(object) => Ok(Some(object)),
+        Err(error) if error.is_not_found() => Ok(None),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// The objects whose changes must show in the volumes of `pod`.
+pub fn watched(pod: &Pod) -> BTreeSet<Watched> {
+    let namespace = containers::namespace(pod);
+    let mut all = BTreeSet::new();
+    for volume in used(pod) {
+        let references = payload::references(volume);
+        let watched = |resource| move |name| Watched { resource, namespace: namespace.to_owned(), name };
+        all.extend(references.config_maps.into_iter().map(watched("configmaps")));
+        all.extend(references.secrets.into_iter().map(watched("secrets")));
+    }
+    all
+}
+
+fn volume_dir(pods_dir: &Path, pod: &Pod, kind: &str, name: &str) -> PathBuf {
+    pods_dir.join(containers::uid(pod)).join("volumes").join(format!("kubernetes.io~{kind}")).join(name)
+}
+
+/// ConfigMaps may lie on disk; everything that can hold a secret stays in memory.
+fn files_dir(host: &VolumeHost, pod: &Pod, volume: &Volume) -> PathBuf {
+    if volume.config_map.is_some() {
+        return volume_dir(&host.pods_dir, pod, "configmap", &volume.name);
+    }
+    volume_dir(&host.memory_dir, pod, "projected", &volume.name)
+}
+
+/// Writes the record of a volume and makes it, unless an agent before this one has.
+///
+/// # Errors
+/// When it cannot be made; the record stays for [`tear_down`].
+pub fn set_up(pod_dir: &Path, name: &str, record: &Record) -> Result<Mounted, VolumeError> {
+    let volume = record.volume();
+    if volume.is_ready() && record::is_made(pod_dir, name, record) {
+        return Ok(volume.mounted());
+    }
+    record::save(pod_dir, name, record)?;
+    volume.set_up()?;
+    if volume.is_ready() {
+        record::save_made(pod_dir, name, record)?;
+    }
+    Ok(volume.mounted())
+}
+
+/// Takes all volumes of a pod away, by their records and whatever else lies in `pods_dir/<uid>` and `memory_dir/<uid>`; the
+/// pod's durable copy stays. Nothing may be at work there: [`VolumeHost::tear_down`] sees to it.
+///
+/// # Errors
+/// When something stays; calling again goes on where this ended.
+pub fn tear_down(pods_dir: &Path, memory_dir: &Path, uid: &str) -> Result<(), VolumeError> {
+    let pod_dir = pods_dir.join(uid);
+    let sub_paths = pod_dir.join("volume-subpaths");
+    // They keep their volumes busy.
+    mounts::detach_below(&sub_paths)?;
+    let mut result = Ok(());
+    for (name, record) in record::load(&pod_dir) {
+        let gone = record.volume().tear_down().and_then(|()| record::remove(&pod_dir, &name));
+        result = result.and(gone);
+    }
+    result?;
+    mounts::detach_below(&pod_dir)?;
+    for folder in [pod_dir.join("volumes"), sub_paths, memory_dir.join(uid)] {
+        remove_folder(&folder)?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::local::Local;
+    use std::fs;
+
+    #[test]
+    fn files_of_a_database_keep_their_permissions_when_the_agent_starts_again() {
+        use std::os::unix::fs::PermissionsExt;
+        let dir = tempfile::tempdir().unwrap();
+        let (data, group) = (dir.path().join("data"), Some(nix::unistd::getgid().as_raw()));
+        fs::create_dir(&data).unwrap();
+        let file = data.join("file");
+        fs::write(&file, "").unwrap();
+        let mode = || fs::metadata(&file).unwrap().permissions().mode() & 0o777;
+        let close = || fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();
+        let volume =
+            Record::Local(Local { path: data.clone(), read_only: false, block: false, group, only_on_mismatch: false });
+        close();
+        set_up(&dir.path().join("first"), "data", &volume).unwrap();
+        assert_eq!(mode(), 0o660);
+        close();
+        set_up(&dir.path().join("first"), "data", &volume).unwrap();
+        assert_eq!(mode(), 0o600);
+        set_up(&dir.path().join("second"), "data", &volume).unwrap();
+        assert_eq!(mode(), 0o660, "another pod");
+    }
+
+    #[test]
+    fn a_pod_leaves_nothing_but_its_copy_and_what_is_the_nodes() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path().canonicalize().unwrap();
+        let (pods, memory, node) = (root.join("pods"), root.join("run"), root.join("node"));
+        let pod = pods.join("u");
+        fs::create_dir_all(pod.join("volumes/half-made")).unwrap();
+        fs::create_dir_all(memory.join("u/volumes")).unwrap();
+        fs::create_dir(&node).unwrap();
+        fs::write(pod.join("pod.json"), "{}").unwrap();
+        let scratch = EmptyDir::new(pod.join("volumes/e"), &Default::default(), None, None).unwrap();
+        let source = serde_json::from_value(serde_json::json!({"path": node})).unwrap();
+        for (name, record) in
+            [("e", Record::EmptyDir(scratch)), ("h", Record::HostPath(HostPath { source, read_only: false }))]
+        {
+            record::save(&pod, name, &record).unwrap();
+            record.volume().set_up().unwrap();
+        }
+        std::os::unix::fs::symlink(&node, pod.join("volumes/e/link")).unwrap();
+        fs::write(node.join("file"), "").unwrap();
+        tear_down(&pods, &memory, "u").unwrap();
+        tear_down(&pods, &memory, "u").unwrap();
+        assert!(pod.join("pod.json").exists() && node.join("file").exists());
+        assert!(!pod.join("volumes").exists() && !memory.join("u").exists() && record::load(&pod).is_empty());
+    }
+}

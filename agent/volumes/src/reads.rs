@@ -1,0 +1,245 @@
+//! What pods need of the API, read through to copies on disk: a container starts again, and a pod after a reboot, while no
+//! server answers.
+//!
+//! Copies of a pod lie in its folder and go with it; what all pods of a namespace share lies in `DATA/agent/objects`.
+//! Both are for root alone (0700, files 0600): tokens are among them, and on agents Secrets. A server's node keeps its
+//! copies of Secrets in memory: they would undo the encryption of the store on the same disk.
+
+use std::fs;
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, FileExt};
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use coracle_apimachinery::client::resource::{CONFIG_MAPS, SECRETS};
+use coracle_apimachinery::client::{ApiError, ApiResult, Client, query_escape};
+use coracle_common::files;
+use k8s_openapi::api::core::v1::{ConfigMap, Secret};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use sha2::{Digest, Sha256};
+
+/// Name of the folder of a pod's copies.
+pub const FOLDER: &str = "objects";
+/// Longest name of a copy before its digest replaces the rest; NAME_MAX, less the suffixes of a temporary file.
+const NAME_MAX: usize = 255 - ".json.tmp".len();
+
+/// The API, and the copies of one owner.
+#[derive(Clone)]
+pub struct Reads {
+    /// The API, for what is no read.
+    pub api: Client,
+    folder: PathBuf,
+    /// Takes the copies of Secrets in place of `folder`.
+    secrets_folder: Option<PathBuf>,
+}
+
+impl Reads {
+    /// Copies are kept in `folder`, which is made when needed.
+    #[must_use]
+    pub fn new(api: Client, folder: PathBuf) -> Self {
+        Self { api, folder, secrets_folder: None }
+    }
+
+    /// Keeps the copies of Secrets in another folder, if there is one.
+    #[must_use]
+    pub fn with_secrets_in(self, secrets_folder: Option<PathBuf>) -> Self {
+        Self { secrets_folder, ..self }
+    }
+
+    /// [`Reads::get`] of a Secret; its name may be any text.
+    ///
+    /// # Errors
+    /// Those of [`Reads::get`].
+    pub async fn secret(&self, namespace: &str, name: &str) -> ApiResult<Secret> {
+        self.get(&SECRETS.object(namespace, name)).await
+    }
+
+    /// The same for a ConfigMap.
+    ///
+    /// # Errors
+    /// Those of [`Reads::get`].
+    pub async fn config_map(&self, namespace: &str, name: &str) -> ApiResult<ConfigMap> {
+        self.get(&CONFIG_MAPS.object(namespace, name)).await
+    }
+
+    fn folder_of(&self, file: &str) -> &Path {
+        self.secrets_folder.as_ref().filter(|_| is_secret(file)).unwrap_or(&self.folder)
+    }
+
+    /// GET of an object; its copy while no server answers.
+    ///
+    /// # Errors
+    /// What the API says, or what kept it from answering when there is no copy.
+    pub async fn get<T: DeserializeOwned>(&self, path: &str) -> ApiResult<T> {
+        match self.api.get_bytes(path).await {
+            Ok(bytes) => {
+                let object = serde_json::from_slice(&bytes).map_err(ApiError::Json)?;
+                self.keep_bytes(path, bytes).await;
+                Ok(object)
+            }
+            Err(error) if error.is_no_answer() => self.recall(path).await.ok_or(error),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Keeps something under a name.
+    pub async fn keep<T: Serialize>(&self, name: &str, value: &T) {
+        match serde_json::to_vec(value) {
+            Ok(bytes) => self.keep_bytes(name, bytes.into()).await,
+            Err(error) => tracing::warn!(%error, name, "not kept"),
+        }
+    }
+
+    async fn keep_bytes(&self, name: &str, bytes: Bytes) {
+        let file = file_name(name);
+        let folder = self.folder_of(&file).to_owned();
+        let written = tokio::task::spawn_blocking(move || write_if_changed(&folder, &file, &bytes)).await;
+        if let Err(error) = written.unwrap_or_else(|error| Err(io::Error::other(error))) {
+            tracing::warn!(%error, name, "copy for times without a server not kept");
+        }
+    }
+
+    /// What was kept under a name.
+    pub async fn recall<T: DeserializeOwned>(&self, name: &str) -> Option<T> {
+        let file = file_name(name);
+        let path = self.folder_of(&file).join(&file);
+        let bytes = tokio::fs::read(&path).await.ok()?;
+        tracing::debug!(name, "no server answers; the kept copy is used");
+        serde_json::from_slice(&bytes)
+            .inspect_err(|error| tracing::warn!(%error, path = %path.display(), "damaged copy"))
+            .ok()
+    }
+}
+
+/// A path of the API, or another name, as the name of one file.
+fn file_name(name: &str) -> String {
+    let mut escaped = query_escape(name.trim_start_matches('/'));
+    if escaped.len() > NAME_MAX {
+        let digest: String = Sha256::digest(name).iter().map(|byte| format!("{byte:02x}")).collect();
+        escaped.truncate(NAME_MAX - digest.len());
+        escaped.push_str(&digest);
+    }
+    format!("{escaped}.json")
+}
+
+fn is_secret(file: &str) -> bool {
+    file.strip_prefix("api%2Fv1%2Fnamespaces%2F").is_some_and(|rest| rest.split("%2F").nth(1) == Some("secrets"))
+}
+
+/// Moves the copies of Secrets that the pods in `pods_dir` have on disk to their folders in `memory_dir`.
+pub fn move_secrets(pods_dir: &Path, memory_dir: &Path) {
+    for pod in fs::read_dir(pods_dir).into_iter().flatten().flatten() {
+        let target = memory_dir.join(pod.file_name()).join(FOLDER);
+        for copy in fs::read_dir(pod.path().join(FOLDER)).into_iter().flatten().flatten() {
+            let (path, file) = (copy.path(), copy.file_name().to_string_lossy().into_owned());
+            if is_secret(&file)
+                && let Err(error) = move_copy(&path, &target, &file)
+            {
+                tracing::warn!(%error, path = %path.display(), "failed to remove the copy of a Secret from the disk");
+            }
+        }
+    }
+}
+
+fn move_copy(path: &Path, target: &Path, file: &str) -> io::Result<()> {
+    let bytes = fs::read(path)?;
+    // A move that was interrupted has left zeros behind.
+    if bytes.first().is_some_and(|byte| *byte != 0) {
+        write_if_changed(target, file, &bytes)?;
+    }
+    // File systems that write in place then keep nothing of it in their free blocks.
+    let old = fs::File::options().write(true).open(path)?;
+    old.write_all_at(&vec![0; bytes.len()], 0)?;
+    old.sync_data()?;
+    fs::remove_file(path)
+}
+
+fn write_if_changed(folder: &Path, file: &str, bytes: &[u8]) -> io::Result<()> {
+    let path = folder.join(file);
+    if fs::read(&path).is_ok_and(|known| known == bytes) {
+        return Ok(());
+    }
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+    files::write(&path, bytes, 0o600)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use coracle_apimachinery::body::Body;
+    use serde_json::{Value, json};
+    use std::os::unix::fs::PermissionsExt;
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicU16, Ordering};
+
+    /// An API that answers with this code.
+    fn api(code: &Arc<AtomicU16>) -> Client {
+        let code = code.clone();
+        let service = tower::service_fn(move |_: http::Request<Body>| {
+            let code = code.load(Ordering::SeqCst);
+            async move {
+                if code == 0 {
+                    return Err(io::Error::from(io::ErrorKind::ConnectionRefused));
+                }
+                let body = Body::full(r#"{"data":{"a":"1"}}"#);
+                Ok(http::Response::builder().status(code).body(body).unwrap())
+            }
+        });
+        Client::new(service)
+    }
+
+    #[tokio::test]
+    async fn copies_stand_in_while_no_server_answers_and_only_then() {
+        let dir = tempfile::tempdir().unwrap();
+        let code = Arc::new(AtomicU16::new(0));
+        let reads = Reads::new(api(&code), dir.path().join("objects"));
+        let path = "/api/v1/namespaces/d/secrets/s";
+        assert!(reads.get::<Value>(path).await.is_err());
+        code.store(200, Ordering::SeqCst);
+        reads.get::<Value>(path).await.unwrap();
+        for away in [0, 500, 503, 504] {
+            code.store(away, Ordering::SeqCst);
+            assert_eq!(reads.get::<Value>(path).await.unwrap(), json!({"data": {"a": "1"}}), "{away}");
+        }
+        for answer in [403, 404] {
+            code.store(answer, Ordering::SeqCst);
+            assert_eq!(reads.get::<Value>(path).await.unwrap_err().code(), Some(answer));
+        }
+        let file = dir.path().join("objects/api%2Fv1%2Fnamespaces%2Fd%2Fsecrets%2Fs.json");
+        let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
+        assert_eq!((mode(&file), mode(&dir.path().join("objects"))), (0o600, 0o700));
+    }
+
+    #[tokio::test]
+    async fn copies_of_secrets_move_off_the_disk_and_still_stand_in() {
+        let dir = tempfile::tempdir().unwrap();
+        let (pods, memory) = (dir.path().join("pods"), dir.path().join("memory"));
+        let code = Arc::new(AtomicU16::new(200));
+        let on_disk = Reads::new(api(&code), pods.join("u").join(FOLDER));
+        let reads = on_disk.clone().with_secrets_in(Some(memory.join("u").join(FOLDER)));
+        let (old, new) = (SECRETS.object("d", "old"), SECRETS.object("d", &"n".repeat(253)));
+        let map = CONFIG_MAPS.object("secrets", "secrets");
+        on_disk.get::<Value>(&old).await.unwrap();
+        on_disk.get::<Value>(&map).await.unwrap();
+        move_secrets(&pods, &memory);
+        reads.get::<Value>(&new).await.unwrap();
+        code.store(0, Ordering::SeqCst);
+        for (path, is_on_disk) in [(old, false), (new, false), (map, true)] {
+            assert!(reads.get::<Value>(&path).await.is_ok(), "{path}");
+            assert_eq!(on_disk.get::<Value>(&path).await.is_ok(), is_on_disk, "{path}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_name_in_a_pod_is_one_segment_of_the_path() {
+        let service = tower::service_fn(|request: http::Request<Body>| async move {
+            let body = json!({"metadata": {"name": request.uri().to_string()}}).to_string();
+            Ok::<_, io::Error>(http::Response::new(Body::full(body)))
+        });
+        let dir = tempfile::tempdir().unwrap();
+        let reads = Reads::new(Client::new(service), dir.path().to_owned());
+        let requested = reads.secret("d", "../a?watch=1#").await.unwrap().metadata.name.unwrap();
+        assert!(requested.ends_with("/namespaces/d/secrets/..%252Fa%3Fwatch%3D1%23"), "{requested}");
+    }
+}

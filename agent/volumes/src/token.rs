@@ -1,0 +1,132 @@
+//! Service account tokens: requested for the pod, renewed long before they expire, kept for times without a server.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, SystemTime};
+
+use coracle_apimachinery::client::Client;
+use coracle_common::pod::containers;
+use coracle_host::key_generation::KeyGeneration;
+use k8s_openapi::api::authentication::v1::{TokenRequest, TokenRequestStatus};
+use k8s_openapi::api::core::v1::Pod;
+
+use super::VolumeError;
+use super::payload::TokenSpec;
+use crate::reads::Reads;
+
+/// No token is used longer than this before it is renewed.
+const MAX_AGE: Duration = Duration::from_secs(24 * 3600);
+
+/// When a renewal that failed is tried again.
+const RETRY_DELAY: Duration = Duration::from_secs(30);
+
+/// Where a token is kept for times without a server.
+fn file(spec: &TokenSpec) -> String {
+    format!("token/{}/{}", spec.audience, spec.expiration_seconds)
+}
+
+#[derive(Debug, Clone)]
+struct Issued {
+    token: String,
+    renew_at: SystemTime,
+    /// Of the keys at the time of the request.
+    generation: u64,
+}
+
+/// The tokens of one pod.
+#[derive(Debug, Default)]
+pub struct Tokens {
+    issued: BTreeMap<TokenSpec, Issued>,
+}
+
+impl Tokens {
+    /// A token that is good for a while.
+    ///
+    /// # Errors
+    /// When the API refuses and there is no token yet; a failed renewal keeps the old one, which a restarted agent finds
+    /// among the pod's copies.
+    pub async fn get(
+        &mut self,
+        reads: &Reads,
+        keys: &KeyGeneration,
+        pod: &Pod,
+        spec: &TokenSpec,
+    ) -> Result<String, VolumeError> {
+        let (now, generation) = (SystemTime::now(), keys.certificate());
+        let good = |issued: &&Issued| issued.renew_at > now && issued.generation >= generation;
+        if let Some(issued) = self.issued.get(spec).filter(good) {
+            return Ok(issued.token.clone());
+        }
+        let answer = request(&reads.api, pod, spec).await.map(|status| issued(status, generation));
+        let result = self.take(answer, reads, pod, spec, now).await;
+        keys.note_tokens(containers::uid(pod), self.generation());
+        result
+    }
+
+    /// Keeps an answer; a refusal leaves the token of before.
+    async fn take(
+        &mut self,
+        answer: Result<Issued, VolumeError>,
+        reads: &Reads,
+        pod: &Pod,
+        spec: &TokenSpec,
+        now: SystemTime,
+    ) -> Result<String, VolumeError> {
+        match answer {
+            Ok(issued) => {
+                let token = issued.token.clone();
+                reads.keep(&file(spec), &token).await;
+                self.issued.insert(spec.clone(), issued);
+                Ok(token)
+            }
+            Err(error) => {
+                let known = self.issued.get(spec).map(|issued| (issued.token.clone(), issued.generation));
+                let known = match known {
+                    None if error.is_no_answer() => reads.recall(&file(spec)).await.map(|token| (token, 0)),
+                    known => known,
+                };
+                let Some((token, generation)) = known else { return Err(error) };
+                tracing::warn!(%error, pod = containers::describe(pod), "token not renewed");
+                self.issued
+                    .insert(spec.clone(), Issued { token: token.clone(), renew_at: now + RETRY_DELAY, generation });
+                Ok(token)
+            }
+        }
+    }
+
+    /// Generation of the oldest token.
+    fn generation(&self) -> u64 {
+        self.issued.values().map(|issued| issued.generation).min().unwrap_or(u64::MAX)
+    }
+
+    /// When the first token is to be renewed.
+    pub fn renew_at(&self) -> Option<SystemTime> {
+        self.issued.values().map(|issued| issued.renew_at).min()
+    }
+}
+
+/// A new token that is bound to the pod.
+pub(crate) async fn request(api: &Client, pod: &Pod, spec: &TokenSpec) -> Result<TokenRequestStatus, VolumeError> {
+    let namespace = containers::namespace(pod);
+    let account =
+        containers::spec(pod).service_account_name.as_deref().filter(|name| !name.is_empty()).unwrap_or("default");
+    let audiences: Vec<&str> = if spec.audience.is_empty() { Vec::new() } else { vec![&spec.audience] };
+    let body = serde_json::json!({
+        "apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest",
+        "metadata": {"name": account, "namespace": namespace},
+        "spec": {
+            "audiences": audiences, "expirationSeconds": spec.expiration_seconds,
+            "boundObjectRef": {"apiVersion": "v1", "kind": "Pod", "name": containers::name(pod), "uid": containers::uid(pod)},
+        },
+    });
+    let path = format!("/api/v1/namespaces/{namespace}/serviceaccounts/{account}/token");
+    let answer: TokenRequest = api.create(&path, &body).await?;
+    answer.status.ok_or_else(|| VolumeError::Invalid("the API server answered without a token".to_owned()))
+}
+
+fn issued(status: TokenRequestStatus, generation: u64) -> Issued {
+    let now = SystemTime::now();
+    let life = SystemTime::from(status.expiration_timestamp.0).duration_since(now).unwrap_or_default();
+    // Spread, so that a thousand pods don't renew together.
+    let renew_in = life.mul_f64(rand::random_range(0.78..0.8)).min(MAX_AGE);
+    Issued { token: status.token, renew_at: now + renew_in, generation }
+}

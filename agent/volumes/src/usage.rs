@@ -1,0 +1,53 @@
+//! How much a volume holds.
+
+use std::path::Path;
+
+use coracle_runtime::FilesystemUsage;
+use coracle_runtime::stats::measure;
+use nix::sys::statvfs::statvfs;
+
+use super::VolumeError;
+
+/// Bytes and inodes of a volume, and what its file system has left.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Usage {
+    /// What the volume holds.
+    pub used_bytes: u64,
+    /// Size of its file system.
+    pub capacity_bytes: u64,
+    /// Free for those who are not root.
+    pub available_bytes: u64,
+    /// Files and folders of the volume.
+    pub inodes_used: u64,
+    /// Of its file system.
+    pub inodes: u64,
+    /// Of its file system.
+    pub inodes_free: u64,
+}
+
+/// A volume that is a file system of its own, or whose share of one nobody counts.
+///
+/// # Errors
+/// When the file system does not answer.
+pub fn of_file_system(path: &Path) -> Result<Usage, VolumeError> {
+    let found = statvfs(path).map_err(|errno| VolumeError::io("statfs", path)(errno.into()))?;
+    let block = found.fragment_size();
+    Ok(Usage {
+        used_bytes: (found.blocks() - found.blocks_free()) * block,
+        capacity_bytes: found.blocks() * block,
+        available_bytes: found.blocks_available() * block,
+        inodes_used: found.files() - found.files_free(),
+        inodes: found.files(),
+        inodes_free: found.files_free(),
+    })
+}
+
+/// A folder that shares its file system with others: its files are counted.
+///
+/// # Errors
+/// When the file system does not answer.
+pub fn of_folder(path: &Path) -> Result<Usage, VolumeError> {
+    let mut used = FilesystemUsage::default();
+    measure(path, &mut used);
+    Ok(Usage { used_bytes: used.used_bytes, inodes_used: used.inodes_used, ..of_file_system(path)? })
+}

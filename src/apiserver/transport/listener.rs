@@ -1,0 +1,483 @@
+//! The TLS listener: HTTP/1.1, HTTP/2 and [protocols of our own](super::protocols) on one port, credentials checked before
+//! anything else sees the request, and bounds on all that a stranger can make us hold.
+//!
+//! | bound | value |
+//! | --- | --- |
+//! | connections | [`Limits::room`], by what is known of the other side; see [`places`](super::places) |
+//! | first byte; TLS handshake; first request | 5 s; 10 s; 32 s, each from the end of the one before |
+//! | connection without requests | 100 s; clients of Go's make theirs new after 90 s |
+//! | request head | 64 KiB |
+//! | answer that the client does not read | 64 KiB, 80 KiB more in TLS, and what the kernel buffers |
+//! | request body | 3 MiB, as upstream |
+//! | a request that nobody authenticated | 60 s; [`deadline`] has those of the API |
+
+use super::places::{ConnectionLimits, ConnectionSlot, ConnectionSlots, Rank};
+use super::protocols::{self, Protocols, TlsStream};
+use super::traffic::{Placed, Traffic};
+use crate::audit::Refused;
+use crate::routing::deadline;
+use crate::routing::query::{self, Query};
+use crate::routing::request::RequestInfo;
+use coracle_apimachinery::body::Body;
+use coracle_apimachinery::status::Status;
+use coracle_auth::authn::{self, KeyChanges, Unauthenticated};
+use coracle_auth::identity::SYSTEM_ANONYMOUS;
+use coracle_auth::pki::{PkiError, ServerLeaf};
+use coracle_auth::token_nodes::TokenNodes;
+use coracle_auth::{Authenticator, Authorizer, PeerCertificate, UserInfo, impersonation};
+use coracle_common::join::exchange::SessionBinding;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
+use http::{HeaderMap, Request, Response, header};
+use http_body::Body as _;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::task::JoinSet;
+use tokio_rustls::TlsAcceptor;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tokio_util::task::task_tracker::TaskTrackerToken;
+use tower::Service;
+use tower::util::BoxCloneSyncService;
+
+/// The largest request body, in bytes; upstream's `limit is 3145728`.
+pub const MAX_BODY: usize = 3 * 1024 * 1024;
+const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(32);
+pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(100);
+const MAX_HEAD: usize = 64 * 1024;
+const MAX_STREAMS: u32 = 1000;
+/// What is held of an answer that the client does not read, in bytes.
+const MAX_UNSENT: usize = 64 * 1024;
+/// The same after encryption: a piece of a list is a little longer than 64 KiB, and should take one system call.
+const MAX_ENCRYPTED: usize = 80 * 1024;
+/// How often an idle HTTP/2 peer is asked whether it lives, and how long it may take to answer.
+const PING: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(15));
+/// Connections that may wait in the kernel, up to `net.core.somaxconn`: when a server is lost, all its clients come at once.
+const BACKLOG: u32 = 4096;
+/// Connections that are accepted before all other tasks have their turn. A thousand handshakes at once would keep the workers from
+/// the election that the same loss calls for.
+const ACCEPTS_IN_A_ROW: usize = 16;
+/// Pause after `accept` failed for want of descriptors or memory.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// How much the listener takes on at once.
+#[derive(Clone, Copy, Debug)]
+pub struct Limits {
+    pub room: ConnectionLimits,
+    /// How long open connections may go on after shutdown began.
+    pub drain: Duration,
+}
+
+impl Default for Limits {
+    fn default() -> Limits {
+        // Half of the descriptors that the process may open are for everything else.
+        let descriptors = nix::sys::resource::getrlimit(nix::sys::resource::Resource::RLIMIT_NOFILE);
+        let half = descriptors.map_or(512, |(soft, _)| usize::try_from(soft / 2).unwrap_or(usize::MAX));
+        let part = |of_sixteen: usize, most: usize| (half / 16).saturating_mul(of_sixteen).min(most);
+        let room = ConnectionLimits { handshakes: part(2, 512), callers: part(10, 8192), members: part(4, 16_384) };
+        Limits { room, drain: Duration::from_secs(3) }
+    }
+}
+
+/// What the listener serves: [`crate::ApiServer`], or a fake in tests.
+pub type ApiService = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
+
+/// Address of the caller; a request extension of everything that came over the network.
+#[derive(Clone, Copy, Debug)]
+pub struct RemoteAddress(pub SocketAddr);
+
+/// Why the listener could not start.
+#[derive(Debug, thiserror::Error)]
+pub enum ListenError {
+    #[error("cannot listen on {address}")]
+    Bind {
+        address: SocketAddr,
+        #[source]
+        source: std::io::Error,
+    },
+    #[error("preparing TLS")]
+    Tls(#[source] rustls::Error),
+    #[error("preparing the serving certificate")]
+    Pki(#[from] PkiError),
+}
+
+/// A bound socket with everything needed to serve on it.
+pub struct Listener {
+    socket: TcpListener,
+    shared: Arc<Shared>,
+    acceptor: TlsAcceptor,
+}
+
+struct Shared {
+    authenticator: Authenticator,
+    authorizer: Authorizer,
+    limits: Limits,
+    protocols: Protocols,
+    places: Arc<ConnectionSlots>,
+    /// Connections that may carry requests of the API; these are drained.
+    draining: TaskTracker,
+}
+
+impl Listener {
+    /// Binds `address` (an error is the operator's to see, before anything is served).
+    pub async fn bind(
+        address: SocketAddr,
+        leaf: Arc<ServerLeaf>,
+        authenticator: Authenticator,
+        authorizer: Authorizer,
+        limits: Limits,
+        protocols: Protocols,
+    ) -> Result<Listener, ListenError> {
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let mut config = rustls::ServerConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()
+            .map_err(ListenError::Tls)?
+            .with_client_cert_verifier(authenticator.tls_verifier())
+            .with_cert_resolver(leaf);
+        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+        config.alpn_protocols.extend(protocols::ALL.map(<[u8]>::to_vec));
+        // A resumed session would carry a verdict on a certificate that was never shown again.
+        config.send_tls13_tickets = 0;
+        config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
+        let socket = listen(address).map_err(|source| ListenError::Bind { address, source })?;
+        let shared = Shared {
+            authenticator,
+            authorizer,
+            limits,
+            protocols,
+            places: ConnectionSlots::new(limits.room),
+            draining: TaskTracker::new(),
+        };
+        Ok(Listener { socket, shared: Arc::new(shared), acceptor: TlsAcceptor::from(Arc::new(config)) })
+    }
+
+    /// Where it listens; reports the port when 0 was asked for.
+    pub fn local_address(&self) -> std::io::Result<SocketAddr> {
+        self.socket.local_addr()
+    }
+
+    /// Serves until `shutdown`; then takes nothing new, lets open requests finish for [`Limits::drain`], cuts connections of
+    /// other protocols and returns.
+    pub async fn serve(self, service: ApiService, shutdown: CancellationToken) {
+        let mut open = JoinSet::new();
+        for in_a_row in (0..ACCEPTS_IN_A_ROW).cycle() {
+            if in_a_row == 0 {
+                tokio::task::yield_now().await;
+            }
+            while open.try_join_next().is_some() {}
+            let accepted = tokio::select! {
+                () = shutdown.cancelled() => break,
+                accepted = accept(&self.socket) => accepted,
+            };
+            let Some((stream, address)) = accepted else { continue };
+            let connection = Connection {
+                shared: self.shared.clone(),
+                acceptor: self.acceptor.clone(),
+                address,
+                place: Arc::new(self.shared.places.enter(address.ip())),
+                shutdown: shutdown.clone(),
+                draining: self.shared.draining.token(),
+            };
+            let (service, evicted) = (service.clone(), connection.place.evicted().clone());
+            open.spawn(async move {
+                tokio::select! {
+                    biased;
+                    () = when_woken(evicted.cancelled()) => {
+                        tracing::debug!(%address, "closed a connection in favour of another");
+                    }
+                    () = connection.run(stream, service) => {}
+                }
+            });
+        }
+        drop(self.socket);
+        self.shared.draining.close();
+        if tokio::time::timeout(self.shared.limits.drain, self.shared.draining.wait()).await.is_err() {
+            tracing::info!(connections = self.shared.draining.len(), "closing connections that are still busy");
+        }
+        open.shutdown().await;
+    }
+}
+
+fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG)
+}
+
+/// The next connection; `None`, after a pause, when accepting failed.
+pub async fn accept(socket: &TcpListener) -> Option<(TcpStream, SocketAddr)> {
+    match socket.accept().await {
+        Ok((stream, mut address)) => {
+            // On a socket of both families an IPv4 peer has a mapped address.
+            address.set_ip(address.ip().to_canonical());
+            Some((stream, address))
+        }
+        Err(error) => {
+            tracing::warn!(%error, "accepting a connection failed");
+            tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+            None
+        }
+    }
+}
+
+/// Polls `event` only after its own wake-ups. A connection's task is woken for every request, and what else it waits for takes a
+/// lock at each poll.
+async fn when_woken(event: impl Future<Output = ()>) {
+    FuturesUnordered::from_iter([event]).next().await;
+}
+
+/// One accepted connection.
+struct Connection {
+    shared: Arc<Shared>,
+    acceptor: TlsAcceptor,
+    address: SocketAddr,
+    place: Arc<ConnectionSlot>,
+    shutdown: CancellationToken,
+    draining: TaskTrackerToken,
+}
+
+impl Connection {
+    async fn run(self, stream: TcpStream, service: ApiService) {
+        let _ = stream.set_nodelay(true);
+        // Who says nothing costs no TLS session.
+        let mut byte = [0];
+        let first_byte = tokio::time::timeout(FIRST_BYTE_TIMEOUT, stream.peek(&mut byte));
+        let spoke = self.shutdown.run_until_cancelled(first_byte).await;
+        if !matches!(spoke, Some(Ok(Ok(1)))) {
+            return tracing::debug!(address = %self.address, "a connection was silent");
+        }
+        let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, self.acceptor.accept(stream));
+        let mut tls = tokio::select! {
+            () = self.shutdown.cancelled() => return,
+            result = handshake => match result {
+                Ok(Ok(tls)) => tls,
+                Ok(Err(error)) => return tracing::debug!(%error, address = %self.address, "TLS handshake failed"),
+                Err(_) => return tracing::debug!(address = %self.address, "TLS handshake timed out"),
+            },
+        };
+        if let Some(alpn) = tls.get_ref().1.alpn_protocol().filter(|alpn| protocols::ALL.contains(alpn)) {
+            let alpn = alpn.to_vec();
+            return self.hand_over(&alpn, tls).await;
+        }
+        tls.get_mut().1.set_buffer_limit(Some(MAX_ENCRYPTED));
+        let changes = self.shared.authenticator.key_changes();
+        let peer = self.judge(&tls);
+        let distrusted = self.distrusted(changes.clone(), &peer, &tls);
+        let token_nodes = Arc::new(TokenNodes::default());
+        self.place.promote(rank(&peer, self.address));
+        let traffic = Arc::new(Traffic::default());
+        let gate = Arc::new(Gate {
+            shared: self.shared.clone(),
+            session: matches!(peer, PeerCertificate::None).then(|| SessionBinding::of(tls.get_ref().1)).flatten(),
+            token_nodes: token_nodes.clone(),
+            peer,
+            address: self.address,
+            place: self.place.clone(),
+            traffic: traffic.clone(),
+        });
+        let service = hyper::service::service_fn(move |request: Request<hyper::body::Incoming>| {
+            let (gate, service) = (gate.clone(), service.clone());
+            async move {
+                let busy = gate.traffic.clone().begin();
+                let request = request.map(|body| if body.is_end_stream() { Body::empty() } else { Body::new(body) });
+                let response = gate.answer(request, service).await;
+                Ok::<_, Infallible>(response.map(|body| body.holding(busy)))
+            }
+        });
+        let mut builder = hyper_util::server::conn::auto::Builder::new(TokioExecutor::new());
+        // `traffic` ends a connection whose next request head does not arrive.
+        builder.http1().header_read_timeout(None).max_buf_size(MAX_HEAD);
+        builder
+            .http2()
+            .timer(TokioTimer::new())
+            .max_concurrent_streams(MAX_STREAMS)
+            .max_header_list_size(MAX_HEAD as u32)
+            .max_send_buf_size(MAX_UNSENT)
+            .keep_alive_interval(PING.0)
+            .keep_alive_timeout(PING.1);
+        let stream = Placed { stream: tls, _place: self.place.clone() };
+        let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
+        let closed = when_woken(async {
+            tokio::select! {
+                // What was begun under a certificate that is worth nothing any more does not go on.
+                () = distrusted => {
+                    tracing::info!(address = %self.address, "closing a connection: its certificate is not trusted any more");
+                }
+                () = token_nodes.revoked(changes) => {
+                    tracing::info!(address = %self.address, "closing a connection: the node of its token is revoked");
+                }
+                () = traffic.ended() => tracing::debug!(address = %self.address, "a connection was idle"),
+            }
+        });
+        let shutdown = when_woken(self.shutdown.cancelled()).fuse();
+        tokio::pin!(connection, closed, shutdown);
+        loop {
+            tokio::select! {
+                biased;
+                () = closed.as_mut() => return,
+                () = shutdown.as_mut() => connection.as_mut().graceful_shutdown(),
+                result = connection.as_mut() => {
+                    if let Err(error) = result {
+                        tracing::debug!(%error, address = %self.address, "connection ended with an error");
+                    }
+                    return;
+                }
+            }
+        }
+    }
+}
+
+/// What a certificate and an address say of the other side.
+fn rank(peer: &PeerCertificate, address: SocketAddr) -> Rank {
+    match protocols::identity(peer.clone()) {
+        None => Rank::Stranger,
+        Some(peer) if peer.server_id().is_some() || peer.node_name().is_some() => Rank::Member,
+        Some(_) if address.ip().is_loopback() => Rank::Member,
+        Some(_) => Rank::Caller,
+    }
+}
+
+impl Connection {
+    fn judge(&self, tls: &TlsStream) -> PeerCertificate {
+        self.shared.authenticator.judge(tls.get_ref().1.peer_certificates(), self.shared.protocols.now())
+    }
+
+    /// Returns when the certificate, if it was good, is so no more: it was revoked, or the client CA replaced.
+    fn distrusted(
+        &self,
+        changes: KeyChanges,
+        peer: &PeerCertificate,
+        tls: &TlsStream,
+    ) -> impl Future<Output = ()> + use<> {
+        let chain = tls.get_ref().1.peer_certificates().filter(|_| matches!(peer, PeerCertificate::Verified { .. }));
+        let chain: Option<Vec<_>> = chain.map(|chain| chain.iter().map(|der| der.clone().into_owned()).collect());
+        let shared = self.shared.clone();
+        async move {
+            match chain {
+                Some(chain) => shared.authenticator.distrusts(changes, &chain, || shared.protocols.now()).await,
+                None => std::future::pending().await,
+            }
+        }
+    }
+
+    /// Gives a connection that is no HTTP to its handler, if the peer's certificate is good.
+    async fn hand_over(self, alpn: &[u8], tls: TlsStream) {
+        let changes = self.shared.authenticator.key_changes();
+        let (peer, address) = (self.judge(&tls), self.address);
+        let distrusted = self.distrusted(changes, &peer, &tls);
+        let Some(identity) = protocols::identity(peer) else {
+            return tracing::debug!(%address, "a connection that needs a client certificate came without a good one");
+        };
+        let Some(handler) = self.shared.protocols.handler(alpn) else { return };
+        self.place.promote(Rank::Member);
+        drop(self.draining);
+        tokio::select! {
+            handled = AssertUnwindSafe(handler(tls, identity, address)).catch_unwind() => if handled.is_err() {
+                tracing::error!(%address, "the handler of a connection panicked");
+            },
+            () = distrusted => {
+                tracing::info!(%address, "closing a connection: its certificate is not trusted any more");
+            }
+        }
+    }
+}
+
+/// What every request of one connection passes before the API sees it.
+struct Gate {
+    shared: Arc<Shared>,
+    peer: PeerCertificate,
+    /// For machines that join; they have no certificate yet.
+    session: Option<SessionBinding>,
+    token_nodes: Arc<TokenNodes>,
+    address: SocketAddr,
+    place: Arc<ConnectionSlot>,
+    traffic: Arc<Traffic>,
+}
+
+impl Gate {
+    async fn answer(&self, mut request: Request<Body>, mut service: ApiService) -> Response<Body> {
+        if let Some(handler) = self.shared.protocols.unauthenticated_handler(request.uri().path()) {
+            if let Some(session) = self.session {
+                request.extensions_mut().insert(session);
+            }
+            let answer = handler(request, self.peer.clone(), self.address);
+            return match tokio::time::timeout(deadline::LONGEST, AssertUnwindSafe(answer).catch_unwind()).await {
+                Ok(Ok(response)) => response,
+                Ok(Err(_)) => Status::internal("the request handler panicked").into_response(),
+                Err(_) => deadline::exceeded().into_response(),
+            };
+        }
+        let now = SystemTime::now();
+        if let PeerCertificate::Verified { not_after, .. } = &self.peer {
+            crate::metrics::observe_certificate(*not_after, now);
+        }
+        request.extensions_mut().insert(RemoteAddress(self.address));
+        if let Err(refused) = self.enter(&mut request, now).await {
+            // The API gives this answer, and records it.
+            request.extensions_mut().insert(refused);
+        }
+        // A panic in a handler ends that request alone.
+        match AssertUnwindSafe(async { service.call(request).await }).catch_unwind().await {
+            Ok(Ok(response)) => response,
+            Ok(Err(never)) => match never {},
+            Err(_) => {
+                tracing::error!("a request handler panicked");
+                let text = "This request caused apiserver to panic. Look in the logs for details.";
+                Status::internal(text).into_response()
+            }
+        }
+    }
+
+    /// Size, credentials, impersonation; leaves the identity in the request's extensions.
+    async fn enter(&self, request: &mut Request<Body>, now: SystemTime) -> Result<(), Refused> {
+        // Extensions are ours alone: hyper puts its upgrade handle there and nothing of the peer's.
+        let (headers, path) = (request.headers(), request.uri().path());
+        let caller = self.shared.authenticator.authenticate(&self.peer, headers, path, now).await;
+        let caller = caller.map_err(|why| unauthenticated(why, request))?;
+        self.token_nodes.note(caller.user());
+        if caller.user().name != SYSTEM_ANONYMOUS {
+            self.place.promote(Rank::Caller);
+        }
+        let refused = |status| Refused { caller: Some(caller.clone()), status };
+        let identity = impersonation::impersonate(caller.clone(), request.headers_mut(), &self.shared.authorizer);
+        let identity = identity.await.map_err(refused)?;
+        if declared_length(request.headers()).is_some_and(|length| length > MAX_BODY as u64) {
+            return Err(refused(Status::too_large(format_args!("limit is {MAX_BODY}"))));
+        }
+        // The credential has done its work; nothing behind this gate can leak it.
+        authn::remove_credential(request.headers_mut());
+        request.extensions_mut().insert(identity);
+        Ok(())
+    }
+}
+
+/// The refusal of a request that has no identity. It depends on the request alone, so it reveals nothing of the cluster.
+fn unauthenticated(why: Unauthenticated, request: &Request<Body>) -> Refused {
+    let uri = request.uri();
+    let status = if why == Unauthenticated::Anonymous
+        && let Some(path) = query::decode(uri.path(), false)
+        && let Ok(info) = RequestInfo::new(request.method(), &path, &Query::parse(uri.query()))
+    {
+        info.forbidden(&UserInfo::anonymous(), "")
+    } else {
+        Status::unauthorized()
+    };
+    Refused { caller: None, status }
+}
+
+/// What `Content-Length` says.
+pub fn declared_length(headers: &HeaderMap) -> Option<u64> {
+    headers.get(header::CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
+}
+
+#[cfg(test)]
+#[path = "listener_tests.rs"]
+mod tests;

@@ -1,0 +1,204 @@
+//! TLS to a server of which only the hash of its CA is known. The server sends its root along with its certificate; the handshake
+//! succeeds only when that root has the token's hash and has signed the certificate, so that nothing is sent to anybody else.
+
+use std::sync::{Arc, OnceLock};
+
+use rustls::client::WebPkiServerVerifier;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, OtherError, RootCertStore, SignatureScheme};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+
+use super::token::CaHash;
+use crate::dns::resolve::{ResolveError, Resolver};
+use crate::join::protocol::SERVER_NAME;
+
+/// Why there is no connection.
+#[derive(Debug, thiserror::Error)]
+pub enum ConnectError {
+    /// No address.
+    #[error(transparent)]
+    Resolve(#[from] ResolveError),
+    /// Not reached.
+    #[error("connect to {0}")]
+    Connect(String, #[source] std::io::Error),
+    /// Another cluster, or an impostor.
+    #[error(
+        "{0} belongs to another cluster than the token: its CA does not have the hash that the token names. Nothing was \
+         sent to it. Check the address; if it is the right one, the CAs of the cluster were replaced since the token was made: \
+         the tokens of now are in DATA/server/token and DATA/server/agent-token on its servers"
+    )]
+    OtherCluster(String),
+    /// The key exchange of a short token has failed.
+    #[error(
+        "{0} did not prove that it knows the token: the token is wrong or was rotated, this is another cluster, or a proxy \
+         in between ends TLS. The token was not sent. The current ones are in DATA/server/token and DATA/server/agent-token \
+         on the cluster's servers"
+    )]
+    Unproved(String),
+    /// It has no key exchange.
+    #[error(
+        "{0} does not accept a short token: it is an earlier version or no Coracle server. Use the full token (K10...) from \
+         DATA/server/token or DATA/server/agent-token of a server"
+    )]
+    NoExchange(String),
+    /// The certificate is not good.
+    #[error("{0} shows a certificate that does not hold")]
+    Certificate(String, #[source] std::io::Error),
+    /// TLS cannot be prepared.
+    #[error("prepare TLS")]
+    Tls(#[source] rustls::Error),
+}
+
+impl ConnectError {
+    /// Whether trying again cannot help.
+    #[must_use]
+    pub fn is_final(&self) -> bool {
+        matches!(self, ConnectError::OtherCluster(_) | ConnectError::Unproved(_) | ConnectError::NoExchange(_))
+    }
+}
+
+/// A connection to a server that the token has proved, and its CA. ALPN is `http/1.1`.
+pub struct PinnedConnection {
+    /// After the handshake.
+    pub stream: TlsStream<TcpStream>,
+    /// The root whose hash the token names.
+    pub ca: CertificateDer<'static>,
+}
+
+/// Connects to `address` (`host:port`) and proves it by the hash.
+///
+/// # Errors
+/// See [`ConnectError`].
+pub async fn connect(resolver: &Resolver, address: &str, ca_hash: CaHash) -> Result<PinnedConnection, ConnectError> {
+    handshake(resolver, address, Some(ca_hash)).await
+}
+
+/// A session with a server whose CA is not known yet, for [`super::exchange`] only, which authenticates it.
+pub async fn connect_unproved(resolver: &Resolver, address: &str) -> Result<TlsStream<TcpStream>, ConnectError> {
+    Ok(handshake(resolver, address, None).await?.stream)
+}
+
+async fn handshake(resolver: &Resolver, address: &str, hash: Option<CaHash>) -> Result<PinnedConnection, ConnectError> {
+    let verifier =
+        Arc::new(ByHash { hash, provider: Arc::new(rustls::crypto::ring::default_provider()), root: OnceLock::new() });
+    let mut config = ClientConfig::builder_with_provider(verifier.provider.clone())
+        .with_safe_default_protocol_versions()
+        .map_err(ConnectError::Tls)?
+        .dangerous()
+        .with_custom_certificate_verifier(verifier.clone())
+        .with_no_client_auth();
+    config.alpn_protocols = vec![b"http/1.1".to_vec()];
+    let name = ServerName::try_from(SERVER_NAME).map_err(|_| ConnectError::Tls(rustls::Error::HandshakeNotComplete))?;
+    let mut stream = Err(std::io::ErrorKind::AddrNotAvailable.into());
+    for ip in resolver.resolve(address).await? {
+        stream = TcpStream::connect(ip).await;
+        if stream.is_ok() {
+            break;
+        }
+    }
+    let stream = stream.map_err(|error| ConnectError::Connect(address.to_owned(), error))?;
+    let stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await.map_err(|error| {
+        let of_tls = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
+        match of_tls {
+            Some(rustls::Error::InvalidCertificate(CertificateError::Other(other))) if other.0.is::<WrongHash>() => {
+                hash.map_or(ConnectError::NoExchange(address.to_owned()), |_| {
+                    ConnectError::OtherCluster(address.to_owned())
+                })
+            }
+            Some(rustls::Error::InvalidCertificate(_)) => ConnectError::Certificate(address.to_owned(), error),
+            _ => ConnectError::Connect(address.to_owned(), error),
+        }
+    })?;
+    let ca = verifier.root.get().cloned();
+    let ca = ca.ok_or(ConnectError::Tls(rustls::Error::HandshakeNotComplete))?;
+    Ok(PinnedConnection { stream, ca })
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("the CA does not have the hash of the token")]
+struct WrongHash;
+
+/// Trusts the one root that has the hash; without a hash, the last one that the server sends.
+#[derive(Debug)]
+struct ByHash {
+    hash: Option<CaHash>,
+    provider: Arc<CryptoProvider>,
+    root: OnceLock<CertificateDer<'static>>,
+}
+
+impl ServerCertVerifier for ByHash {
+    fn verify_server_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        server_name: &ServerName<'_>,
+        ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        let wrong = || CertificateError::Other(OtherError(Arc::new(WrongHash)));
+        let root =
+            intermediates.iter().rfind(|ca| self.hash.is_none_or(|hash| CaHash::of(ca) == hash)).ok_or_else(wrong)?;
+        let mut roots = RootCertStore::empty();
+        roots.add(root.clone().into_owned())?;
+        let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), self.provider.clone())
+            .build()
+            .map_err(|error| rustls::Error::General(error.to_string()))?;
+        let verified = verifier.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now)?;
+        self.root.get_or_init(|| root.clone().into_owned());
+        Ok(verified)
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        cert: &CertificateDer<'_>,
+        dss: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls12_signature(message, cert, dss, &self.provider.signature_verification_algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        cert: &CertificateDer<'_>,
+        dss: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls13_signature(message, cert, dss, &self.provider.signature_verification_algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.provider.signature_verification_algorithms.supported_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::join::request::{RequestError, post};
+    use crate::join::testing::Authority;
+    use crate::join::token::Login;
+    use std::sync::atomic::Ordering;
+
+    #[tokio::test]
+    async fn only_the_server_whose_ca_has_the_hash_is_sent_anything() {
+        let authority = Authority::new();
+        let server = authority.server().await;
+        let resolver = Resolver::new("/nonexistent".into());
+        let hash = CaHash::of(&authority.ca);
+        let connection = connect(&resolver, &server.address, hash).await.unwrap();
+        assert_eq!(connection.ca, authority.ca);
+        let login = Login::User("node".to_owned(), "secret".to_owned());
+        // The server answers with text, which is no JSON: the exchange itself stands.
+        let answer = post::<serde_json::Value>(connection, "/x", &login, &serde_json::json!({})).await;
+        assert!(matches!(answer, Err(RequestError::Answer(_))), "{answer:?}");
+        assert_eq!(server.requests.load(Ordering::SeqCst), 1);
+
+        let refused = connect(&resolver, &server.address, CaHash::of_pem("another")).await.err().unwrap();
+        assert!(refused.is_final() && refused.to_string().contains("Nothing was sent"), "{refused}");
+        assert_eq!(server.requests.load(Ordering::SeqCst), 1);
+    }
+}

@@ -1,0 +1,300 @@
+//! `DATA/server/manifests`: what files there describe is applied to the cluster, kept current and cleaned, as k3s does it.
+//!
+//! The leader does it, with its own folder: give all servers the same files. What a file no longer describes is deleted; what a
+//! file described that is gone stays, so empty a file before you remove it. `NAME.skip` beside a file has it ignored.
+//!
+//! The ConfigMap `kube-system/manifest-<file>` lists what a file has brought, and its events say what went wrong.
+//! A file that fails is also a finding, until it is corrected or removed.
+
+pub mod document;
+mod message;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::Context;
+use coracle_apimachinery::client::{Backoff, Client};
+use coracle_apimachinery::names;
+use coracle_apiserver::{ApiServer, client};
+use coracle_auth::Identity;
+use coracle_common::findings::{Finding, Findings};
+use coracle_controller_runtime::Term;
+use coracle_schema::text;
+use coracle_storage::objects::Objects;
+use serde::de::IgnoredAny;
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
+use tokio::time::Instant;
+
+use self::document::{ObjectRef, Source, parse};
+use self::message::plain_words;
+use super::objects;
+
+/// How often the folder is read.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// Delays before a file that could not be applied is tried again.
+const RETRY_DELAY: (Duration, Duration) = (Duration::from_secs(4), Duration::from_secs(60));
+const CONFIG_MAPS: &str = "/api/v1/namespaces/kube-system/configmaps";
+const EVENTS: &str = "/api/v1/namespaces/kube-system/events";
+const LABEL: &str = "coracle.io/manifest";
+/// Failed objects of one file that are named.
+const MAX_ERRORS: usize = 10;
+
+/// The folder of an instance.
+pub fn folder(data_dir: &Path) -> PathBuf {
+    data_dir.join("server/manifests")
+}
+
+/// Applies the files for a term of leadership.
+pub fn start(term: &Term, api: &ApiServer, data_dir: &Path, findings: &Findings) {
+    let (api, folder, findings) = (api.clone(), folder(data_dir), findings.clone());
+    if let Err(error) = std::fs::create_dir_all(&folder) {
+        tracing::warn!(%error, folder = %folder.display(), "no folder for manifests");
+    }
+    term.start_task("manifests", move || {
+        // A new leader applies everything once: its files are the ones that count now.
+        let mut manifests = Manifests::new(&api, findings.clone());
+        let folder = folder.clone();
+        async move {
+            loop {
+                manifests.step(&folder).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        }
+    });
+}
+
+/// For a server that does not lead: its files that no leader has ever applied.
+pub fn unapplied(folder: &Path, objects: &Objects) -> Option<Finding> {
+    let is_unknown = |path: &PathBuf| {
+        let name = record_name(path.strip_prefix(folder).unwrap_or(path));
+        objects.row("", "configmaps", "kube-system", &name).is_ok_and(|record| record.is_none())
+    };
+    let files = document::list(folder).into_keys().filter(is_unknown);
+    let files: Vec<_> = files.map(|path| path.display().to_string()).collect();
+    let what = format!("manifests are not applied, since only the leader's folder counts: {}", files.join(", "));
+    (!files.is_empty()).then(|| Finding::new(what, "give every server the same files"))
+}
+
+/// What was done in this term.
+struct Manifests {
+    api: ApiServer,
+    client: Client,
+    findings: Findings,
+    files: BTreeMap<PathBuf, Applied>,
+}
+
+/// The findings end with the term: the next leader has files of its own.
+impl Drop for Manifests {
+    fn drop(&mut self) {
+        self.files.keys().for_each(|path| self.findings.set(&finding_key(path), None));
+    }
+}
+
+/// What was last done with a file.
+struct Applied {
+    source: Source,
+    /// What went wrong, and when it is tried again.
+    failure: Option<(String, Instant)>,
+    delay: Backoff,
+}
+
+impl Manifests {
+    fn new(api: &ApiServer, findings: Findings) -> Manifests {
+        Manifests { api: api.clone(), client: client(api, Identity::apiserver()), findings, files: BTreeMap::new() }
+    }
+
+    async fn step(&mut self, folder: &Path) {
+        let root = folder.to_owned();
+        let files = match tokio::task::spawn_blocking(move || document::list(&root)).await {
+            Ok(files) => files,
+            Err(error) => return tracing::warn!(%error, folder = %folder.display(), "reading the manifests failed"),
+        };
+        for (path, _) in self.files.extract_if(.., |path, _| !files.contains_key(path)) {
+            self.findings.set(&finding_key(&path), None);
+        }
+        let (mut changed, mut owners) = (Vec::new(), BTreeMap::new());
+        for (path, mut source) in files {
+            let name = record_name(path.strip_prefix(folder).unwrap_or(&path));
+            // Files that shared a record would delete each other's objects.
+            let owner = owners.entry(name.clone()).or_insert_with(|| path.clone());
+            if *owner != path {
+                let problem = format!("it would share the record {name} with {}; rename it", owner.display());
+                source = Err(text::Error::new(problem));
+            }
+            let known = self.files.get(&path).filter(|known| known.source == source);
+            let is_due = known.is_none_or(|known| known.failure.as_ref().is_some_and(|(_, at)| *at <= Instant::now()));
+            if is_due {
+                let applied = self.apply(&name, &path, &source).await;
+                self.note(&name, path, source, applied.as_ref().err().map(|error| format!("{error:#}"))).await;
+                changed.extend(applied.ok().map(|objects| (name, objects)));
+            }
+        }
+        // After all were applied: an object may have moved from one file to another.
+        for (name, objects) in changed {
+            if let Err(error) = self.prune(&name, &objects).await {
+                tracing::warn!(
+                    error = format!("{error:#}"),
+                    manifest = name,
+                    "deleting what a manifest no longer has failed"
+                );
+            }
+        }
+    }
+
+    /// Applies what a file describes and returns what that is. An object that fails does not hold back the others: it may be
+    /// of a kind that they define.
+    async fn apply(&self, name: &str, path: &Path, source: &Source) -> anyhow::Result<Vec<ObjectRef>> {
+        let text = source.clone()?;
+        let objects = tokio::task::spawn_blocking(move || parse(&text)).await??;
+        let places: Vec<_> = objects.iter().map(|(_, object)| self.locate(object)).collect();
+        let refs: Vec<ObjectRef> = places.iter().flatten().cloned().collect();
+        // Written first, so that nothing is forgotten if this process ends half-way.
+        let mut all = self.recorded(name).await?;
+        all.extend(refs.iter().cloned());
+        self.record(name, path, all).await?;
+        let mut errors = Vec::new();
+        for ((line, object), place) in objects.iter().zip(places) {
+            let error = match place {
+                Ok(place) => match objects::apply(&self.client, &place.path(), object).await {
+                    Ok(()) => continue,
+                    Err(error) => format!("{place}: {}", plain_words(&error.to_string())),
+                },
+                Err(error) => error.to_string(),
+            };
+            errors.extend((errors.len() < MAX_ERRORS).then(|| format!("document at line {line}: {error}")));
+        }
+        anyhow::ensure!(errors.is_empty(), "{}", errors.join("; "));
+        Ok(refs)
+    }
+
+    /// Deletes what the file had and no file has any more.
+    async fn prune(&self, name: &str, objects: &[ObjectRef]) -> anyhow::Result<()> {
+        let list = objects::get(&self.client, &format!("{CONFIG_MAPS}?labelSelector={LABEL}%3Dtrue")).await?;
+        let records = list.as_ref().and_then(|list| list["items"].as_array()).into_iter().flatten();
+        let (own, others): (Vec<&Value>, Vec<&Value>) = records.partition(|record| record["metadata"]["name"] == name);
+        let (own, others) = (objects_of(&own), objects_of(&others));
+        let gone = own.iter().filter(|object| !objects.contains(object));
+        for object in gone.filter(|object| !others.contains(object)) {
+            tracing::info!(%object, manifest = name, "deleting what the manifest no longer has");
+            objects::delete(&self.client, &object.path()).await?;
+        }
+        let source = own_source(list.as_ref(), name);
+        self.record(name, Path::new(&source), objects.to_vec()).await
+    }
+
+    /// Where an object belongs.
+    fn locate(&self, object: &Value) -> anyhow::Result<ObjectRef> {
+        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+        let (api_version, kind) = (text(&object["apiVersion"]), text(&object["kind"]));
+        let (group, version) = api_version.rsplit_once('/').unwrap_or(("", &api_version));
+        let registry = self.api.registry().snapshot();
+        let resource = registry.find_kind(group, version, &kind);
+        anyhow::ensure!(!kind.is_empty() && !api_version.is_empty(), "the keys apiVersion and kind are required");
+        let remedy = match group {
+            "helm.cattle.io" => "there is no Helm controller, so install the chart with helm",
+            _ => "check the spelling, or add its CustomResourceDefinition",
+        };
+        let resource =
+            resource.with_context(|| format!("no matches for kind {kind:?} in version {api_version:?}; {remedy}"))?;
+        let name = text(&object["metadata"]["name"]);
+        anyhow::ensure!(!name.is_empty(), "{kind}: metadata.name: Required value; put a number, yes or no in quotes");
+        let namespace = match (resource.is_namespaced(), object["metadata"]["namespace"].as_str()) {
+            (false, _) => String::new(),
+            (true, namespace) => namespace.filter(|name| !name.is_empty()).unwrap_or("default").to_owned(),
+        };
+        Ok(ObjectRef { api_version, plural: resource.plural.to_string(), namespace, name })
+    }
+
+    async fn recorded(&self, name: &str) -> anyhow::Result<Vec<ObjectRef>> {
+        let record = objects::get(&self.client, &format!("{CONFIG_MAPS}/{name}")).await?;
+        Ok(objects_of(&record.iter().collect::<Vec<_>>()))
+    }
+
+    async fn record(&self, name: &str, source: &Path, mut objects: Vec<ObjectRef>) -> anyhow::Result<()> {
+        objects.sort();
+        objects.dedup();
+        let objects: Vec<String> = objects.iter().map(ToString::to_string).collect();
+        let map = json!({
+            "apiVersion": "v1", "kind": "ConfigMap",
+            "metadata": {"name": name, "namespace": "kube-system", "labels": {LABEL: "true"}},
+            "data": {"source": source.display().to_string(), "objects": objects.join("\n")},
+        });
+        objects::apply(&self.client, &format!("{CONFIG_MAPS}/{name}"), &map).await.context("record the manifest")
+    }
+
+    /// Remembers how it went; what is new goes to the log and becomes an event.
+    async fn note(&mut self, name: &str, path: PathBuf, source: Source, error: Option<String>) {
+        let before = self.files.remove(&path).filter(|before| before.source == source);
+        let (known, mut delay) = match before {
+            Some(before) => (before.failure.map(|(error, _)| error), before.delay),
+            None => (None, Backoff::new(RETRY_DELAY.0, RETRY_DELAY.1)),
+        };
+        let file = path.display();
+        let (kind, reason, message) = match &error {
+            None => ("Normal", "AppliedManifest", format!("Applied manifest at \"{file}\"")),
+            Some(error) => {
+                ("Warning", "ApplyManifestFailed", format!("Applying manifest at \"{file}\" failed: {error}"))
+            }
+        };
+        if error.is_none() || error != known {
+            if error.is_none() {
+                tracing::info!(%file, "manifest applied");
+            }
+            self.event(name, kind, reason, &message).await;
+        }
+        let finding = error.as_ref().map(|error| {
+            let remedy = "correct or remove the file; it is applied again by itself";
+            Finding::new(format!("manifest {file} is not applied: {error}"), remedy)
+        });
+        self.findings.set(&finding_key(&path), finding);
+        let failure = error.map(|error| (error, Instant::now() + delay.delay()));
+        self.files.insert(path, Applied { source, failure, delay });
+    }
+
+    async fn event(&self, name: &str, kind: &str, reason: &str, message: &str) {
+        let now = jiff::Timestamp::now();
+        let time = now.strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
+        let event = json!({
+            "apiVersion": "v1", "kind": "Event",
+            "metadata": {"name": format!("{name}.{:x}", now.as_nanosecond()), "namespace": "kube-system"},
+            "involvedObject": {"apiVersion": "v1", "kind": "ConfigMap", "namespace": "kube-system", "name": name},
+            "type": kind, "reason": reason, "message": message.chars().take(1024).collect::<String>(),
+            "source": {"component": "deploy"}, "reportingComponent": "deploy",
+            "firstTimestamp": time, "lastTimestamp": time, "count": 1,
+        });
+        if let Err(error) = self.client.create::<_, IgnoredAny>(EVENTS, &event).await {
+            tracing::debug!(%error, "writing an event about a manifest failed");
+        }
+    }
+}
+
+fn finding_key(path: &Path) -> String {
+    format!("manifest {}", path.display())
+}
+
+/// Name of the ConfigMap for a file; a digest where the letters of the path do not make one.
+fn record_name(path: &Path) -> String {
+    let plain = |c: char| if c.is_ascii_alphanumeric() || c == '.' { c.to_ascii_lowercase() } else { '-' };
+    let name: String = path.to_string_lossy().chars().map(plain).collect();
+    let name = format!("manifest-{}", name.trim_matches(['-', '.']));
+    if path.as_os_str().is_ascii() && names::dns1123_subdomain(&name).is_empty() {
+        return name;
+    }
+    let digest = Sha256::digest(path.as_os_str().as_encoded_bytes());
+    format!("manifest-{}", digest[..8].iter().map(|byte| format!("{byte:02x}")).collect::<String>())
+}
+
+fn objects_of(records: &[&Value]) -> Vec<ObjectRef> {
+    let lines = records.iter().filter_map(|record| record["data"]["objects"].as_str()).flat_map(str::lines);
+    lines.filter_map(|line| line.parse().ok()).collect()
+}
+
+fn own_source(list: Option<&Value>, name: &str) -> String {
+    let mut records = list.and_then(|list| list["items"].as_array()).into_iter().flatten();
+    let own = records.find(|record| record["metadata"]["name"] == name);
+    own.and_then(|record| record["data"]["source"].as_str()).unwrap_or_default().to_owned()
+}

@@ -1,0 +1,124 @@
+use std::fs;
+
+use coracle_apiserver::testing::Harness;
+use coracle_schema::text::saved_forms;
+
+use super::*;
+
+const MAPS: &str = "/api/v1/namespaces/default/configmaps";
+
+struct Folder {
+    api: Harness,
+    manifests: Manifests,
+    findings: Findings,
+    dir: tempfile::TempDir,
+}
+
+impl Folder {
+    async fn new() -> Folder {
+        let (api, findings) = (Harness::new(), Findings::default());
+        assert_eq!(api.post("/api/v1/namespaces", json!({"metadata": {"name": "kube-system"}})).await.0, 201);
+        let manifests = Manifests::new(&api.server, findings.clone());
+        Folder { api, manifests, findings, dir: tempfile::tempdir().unwrap() }
+    }
+
+    fn write(&self, name: &str, content: impl AsRef<[u8]>) {
+        fs::write(self.dir.path().join(name), content).unwrap();
+    }
+
+    /// The findings after one round, without the folder.
+    async fn step(&mut self) -> Vec<String> {
+        self.manifests.step(self.dir.path()).await;
+        let folder = format!("{}/", self.dir.path().display());
+        self.findings.list().iter().map(|finding| finding.what.replace(&folder, "")).collect()
+    }
+
+    async fn data(&self, name: &str) -> Value {
+        self.api.get(&format!("{MAPS}/{name}")).await.1["data"].clone()
+    }
+}
+
+fn map(name: &str) -> String {
+    format!("apiVersion: v1\nkind: ConfigMap\nmetadata: {{name: {name}}}\ndata: {{a: one}}\n")
+}
+
+#[tokio::test]
+async fn files_are_applied_however_they_were_saved_and_named() {
+    let mut folder = Folder::new().await;
+    let forms = saved_forms(&format!("---\n{}---\n", map("form-@")));
+    for index in 0..forms.len() {
+        let (form, bytes) = saved_forms(&format!("---\n{}---\n", map(&format!("form-{index}")))).swap_remove(index);
+        folder.write(&format!("{form} (1).YAML"), bytes);
+    }
+    folder.write("网.yml", map("first"));
+    folder.write("页.yml", map("second"));
+    folder.write(
+        "pod.yaml",
+        "apiVersion: v1\nkind: Pod\nmetadata:\n  name: p\n  namespace: ''\n  resourceVersion: '7'\n  uid: exported\n  \
+         labels: &common {a: one}\nspec:\n  enableServiceLinks: no\n  nodeSelector: {<<: *common}\n  \
+         containers: [{name: c, image: i}]\n  volumes: [{name: v, configMap: {name: m, defaultMode: 0755}}]\n",
+    );
+    assert_eq!(folder.step().await, [""; 0]);
+    for name in (0..forms.len()).map(|index| format!("form-{index}")).chain(["first", "second"].map(str::to_owned)) {
+        assert_eq!(folder.data(&name).await, json!({"a": "one"}), "{name}");
+    }
+    let spec = folder.api.get("/api/v1/namespaces/default/pods/p").await.1["spec"].clone();
+    assert_eq!((&spec["enableServiceLinks"], &spec["nodeSelector"]), (&json!(false), &json!({"a": "one"})));
+    assert_eq!(spec["volumes"][0]["configMap"]["defaultMode"], 0o755);
+}
+
+#[tokio::test]
+async fn a_failure_is_a_finding_until_the_file_is_mended_or_removed() {
+    let mut folder = Folder::new().await;
+    folder.write("a.yaml", "apiVersion: v1\nmetadata: {name: unclosed\n");
+    folder.write("b.yaml", b"# caf\xe9\n");
+    folder.write("c.yaml", format!("apiVersion: helm.cattle.io/v1\nkind: HelmChart\n---\n{}", map("beside")));
+    folder.write("d.yaml", "\napiVersion: v1\nkind: Secret\nmetadata: {name: s}\nstringData: {pin: 987654}\n");
+    let findings = folder.step().await;
+    let expected = [
+        "manifest a.yaml is not applied: line 2: invalid YAML: did not find expected ',' or '}'",
+        "manifest b.yaml is not applied: line 1: the text is neither UTF-8 nor UTF-16; save the file as UTF-8",
+        "manifest c.yaml is not applied: document at line 1: no matches for kind \"HelmChart\" in version \
+         \"helm.cattle.io/v1\"; there is no Helm controller, so install the chart with helm",
+        "manifest d.yaml is not applied: document at line 2: v1 secrets default/s: .stringData.pin: expected a string; \
+         put the value in quotes",
+    ];
+    assert_eq!(findings, expected);
+    assert_eq!(folder.data("beside").await, json!({"a": "one"}));
+    folder.write("a.yaml", map("mended"));
+    folder.write("b.yaml.skip", "");
+    fs::remove_file(folder.dir.path().join("c.yaml")).unwrap();
+    assert_eq!(folder.step().await, expected[3..]);
+    drop(folder.manifests);
+    assert_eq!(folder.findings.list(), [], "the next leader reports its own files");
+}
+
+#[tokio::test]
+async fn a_broken_file_and_a_file_of_a_like_name_delete_nothing() {
+    let mut folder = Folder::new().await;
+    folder.write("web-app.yaml", map("one"));
+    folder.write("web_app.yaml", map("two"));
+    let findings = folder.step().await;
+    assert!(matches!(&findings[..], [one] if one.contains("web_app.yaml") && one.contains("rename")), "{findings:?}");
+    folder.write("web-app.yaml", "kind: [");
+    folder.step().await;
+    assert_eq!(folder.data("one").await, json!({"a": "one"}));
+}
+
+#[test]
+fn each_file_has_a_record_whose_name_the_api_takes() {
+    assert_eq!(record_name(Path::new("Web_App.yaml")), "manifest-web-app.yaml");
+    assert_eq!(record_name(Path::new("shop/db.yml")), "manifest-shop-db.yml");
+    for name in ["app (1).yaml", "a..yaml", "é.yaml", &"x/".repeat(200)] {
+        assert_eq!(names::dns1123_subdomain(&record_name(Path::new(name))), [""; 0], "{name}");
+    }
+}
+
+#[test]
+fn a_file_that_only_a_follower_has_is_a_finding() {
+    let (dir, mut world) = (tempfile::tempdir().unwrap(), coracle_storage::objects::testing::World::new());
+    fs::write(dir.path().join("app.yaml"), "").unwrap();
+    assert!(unapplied(dir.path(), &world.objects).unwrap().what.ends_with("/app.yaml"));
+    world.put("", "configmaps", json!({"metadata": {"name": "manifest-app.yaml", "namespace": "kube-system"}}));
+    assert_eq!(unapplied(dir.path(), &world.objects), None);
+}

@@ -1,0 +1,257 @@
+//! `coracle agent`: a node without a server in its process.
+//!
+//! # Layout
+//! | module | what it holds |
+//! | --- | --- |
+//! | [`lock`] | one process for each data folder |
+//! | [`metrics`] | what Prometheus scrapes of servers and agents alike |
+//! | [`process`] | limits and restart of the own process |
+//! | [`programs`] | the shim and the built-in image's program, carried in the binary |
+//! | [`shutdown`] | whether a signal ends only this process, or the machine or container with it |
+
+pub mod lock;
+pub mod metrics;
+pub mod process;
+pub mod programs;
+pub mod shutdown;
+
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::Context;
+use coracle_admission::node_restriction::is_forbidden;
+use coracle_agent::Access;
+use coracle_agent::join::{JoinOptions, Membership};
+use coracle_agent::servers::Pool;
+use coracle_common::findings::Findings;
+use coracle_common::join::JoinToken;
+use coracle_images::ImageOptions;
+use coracle_kubelet::admission::sysctl::SysctlPattern;
+use coracle_kubelet::eviction::signals::Thresholds;
+use coracle_kubelet::node::reserves::Reserves;
+use coracle_kubelet::shutdown::GracePeriods;
+use coracle_kubelet::{AgentConfig, LogOptions};
+use coracle_network::conflicts;
+use k8s_openapi::api::core::v1::Taint;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use crate::metrics::{Component, port};
+
+/// What the command line decided for the node of this machine, checked; a server has one, too.
+#[derive(Debug, Clone)]
+pub struct NodeSettings {
+    /// Name of the node.
+    pub name: String,
+    /// Its addresses; empty to find them.
+    pub ips: Vec<IpAddr>,
+    /// Addresses that others reach it at from outside.
+    pub external_ips: Vec<IpAddr>,
+    /// Its DNS names, each with its type of address.
+    pub dns_names: Vec<(&'static str, String)>,
+    /// The `spec.providerID` that it registers with.
+    pub provider_id: Option<String>,
+    /// Devices belong to the user of their container.
+    pub nonroot_devices: bool,
+    /// Labels it registers with.
+    pub labels: Vec<(String, String)>,
+    /// Taints it registers with.
+    pub taints: Vec<Taint>,
+    /// How many pods it runs.
+    pub max_pods: u32,
+    /// How little it may have left before it evicts pods.
+    pub eviction: Thresholds,
+    /// What pods leave to the system and to this process.
+    pub reserves: Reserves,
+    /// How long pods get to stop when the machine shuts down.
+    pub shutdown: GracePeriods,
+    /// The host's resolver file.
+    pub resolv_conf: PathBuf,
+    /// Confine containers that name no seccomp profile.
+    pub seccomp_default: bool,
+    /// Run containers under the SELinux options of their pods.
+    pub selinux: bool,
+    /// What pods may set beside the safe sysctls.
+    pub allowed_unsafe_sysctls: Vec<SysctlPattern>,
+    /// Folder for volumes of the storage class `local-path`; none: `DATA/storage`.
+    pub storage_dir: Option<PathBuf>,
+    /// The folder shared with CSI drivers; none: `DATA/agent/kubelet`.
+    pub kubelet_root: Option<PathBuf>,
+    /// Where the metrics ports listen; none: they are closed.
+    pub metrics_address: Option<IpAddr>,
+    /// Where containers log.
+    pub logs: LogOptions,
+    /// Where images come from and when they go.
+    pub images: ImageOptions,
+    /// Run the DNS responder.
+    pub dns: bool,
+    /// Run the service proxy.
+    pub service_proxy: bool,
+    /// Enforce NetworkPolicies.
+    pub network_policy: bool,
+    /// Keep accept rules in the host's iptables.
+    pub firewall_rules: bool,
+    /// Where every part of this process records lasting faults.
+    pub findings: Findings,
+}
+
+impl NodeSettings {
+    /// The agent's configuration, in which only what the whole cluster shares is missing.
+    pub fn agent_config(&self, data_dir: &Path) -> AgentConfig {
+        AgentConfig {
+            node_ips: self.ips.clone(),
+            node_external_ips: self.external_ips.clone(),
+            node_dns_names: self.dns_names.clone(),
+            provider_id: self.provider_id.clone(),
+            nonroot_devices: self.nonroot_devices,
+            // A server sets the others on its own node.
+            node_labels: self.labels.iter().filter(|(key, _)| !is_forbidden(key)).cloned().collect(),
+            node_taints: self.taints.clone(),
+            max_pods: self.max_pods,
+            eviction: self.eviction.clone(),
+            reserves: self.reserves,
+            shutdown: self.shutdown,
+            resolv_conf: self.resolv_conf.clone(),
+            seccomp_default: self.seccomp_default,
+            selinux: self.selinux,
+            allowed_unsafe_sysctls: self.allowed_unsafe_sysctls.clone(),
+            kubelet_root: self.kubelet_root.clone(),
+            storage_dir: self.storage_dir.clone(),
+            has_metrics_port: self.metrics_address.is_some(),
+            logs: self.logs.clone(),
+            images: self.images.clone(),
+            dns: self.dns,
+            service_proxy: self.service_proxy,
+            network_policy: self.network_policy,
+            firewall_rules: self.firewall_rules,
+            findings: self.findings.clone(),
+            shim: crate::programs::SHIM,
+            hello: crate::programs::SHIM,
+            ..AgentConfig::new(data_dir.to_owned(), self.name.clone())
+        }
+    }
+}
+
+/// Everything the command line of `coracle agent` decided, checked.
+#[derive(Debug, Clone)]
+pub struct Settings {
+    /// Folder of all state.
+    pub data_dir: PathBuf,
+    /// `host:port` of a server; may be missing once the node has joined.
+    pub server: Option<String>,
+    /// What the node joins with; may be missing once it has.
+    pub token: Option<JoinToken>,
+    /// The node.
+    pub node: NodeSettings,
+}
+
+/// Runs a node until SIGTERM or SIGINT; its pods go on.
+///
+/// # Errors
+/// What does not heal by itself: a refusal by the cluster, an unusable data directory, a kernel that lacks something.
+pub async fn run(settings: Settings) -> anyhow::Result<()> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    process::use_all_descriptors();
+    let lock = lock::DataDirLock::take(&settings.data_dir)?;
+    let _report = settings.node.findings.keep_report(&settings.data_dir, true);
+    let _quarantine = coracle_agent::quarantine::open(&settings.data_dir, &settings.node.findings);
+    let shutdown = CancellationToken::new();
+    let stop = shutdown.clone();
+    let data_dir = settings.data_dir.clone();
+    let signals = tokio::spawn(async move {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+        crate::shutdown::stop_pods_if_going_down(&data_dir).await;
+        tracing::info!("stopping; running pods go on");
+        stop.cancel();
+    });
+    let outcome = Box::pin(run_until(settings, shutdown.child_token())).await;
+    signals.abort();
+    if outcome? && !shutdown.is_cancelled() {
+        drop(lock);
+        return process::restart();
+    }
+    Ok(())
+}
+
+/// Returns whether the node has stopped because the cluster's settings changed.
+async fn run_until(settings: Settings, shutdown: CancellationToken) -> anyhow::Result<bool> {
+    let _stop_tasks = shutdown.clone().drop_guard();
+    let mut config = settings.node.agent_config(&settings.data_dir);
+    let options = JoinOptions {
+        server: settings.server,
+        token: settings.token,
+        node_name: settings.node.name,
+        agent_dir: config.agent_dir(),
+        resolv_conf: settings.node.resolv_conf,
+    };
+    // First of all: who doesn't listen to the signal is ended by it.
+    let (tasks, rotate) = (TaskTracker::new(), Arc::new(Notify::new()));
+    tasks.spawn(rotate_on_signal(rotate.clone(), shutdown.clone())?);
+    let membership = match Membership::open(options, &shutdown).await {
+        Ok(membership) => membership,
+        Err(coracle_agent::join::MembershipError::Stopped) => return Ok(false),
+        Err(error) => return Err(error).context("join the cluster"),
+    };
+    let cluster = membership.settings.clone();
+    config.cluster_cidr = cluster.cluster_cidrs;
+    config.service_cidr = cluster.service_cidrs;
+    config.cluster_dns = cluster.cluster_dns;
+    config.backend = cluster.flannel_backend;
+    config.cluster_domain = cluster.cluster_domain;
+    config.dns &= !cluster.disable_dns;
+    conflicts::check_new_node(&config.agent_dir(), &config.cluster_cidr, &config.service_cidr, config.backend)?;
+
+    let (servers, keys) = (membership.servers.clone(), membership.keys.clone());
+    let pool = Pool::new(servers.clone());
+    let client = pool.client();
+    tasks.spawn(pool.run(shutdown.clone()));
+    let (keep, stop) = (membership.keep(client.clone(), rotate, shutdown.clone()), shutdown.clone());
+    let changed = tasks.spawn(async move {
+        let changed = keep.await;
+        if changed {
+            tracing::info!("the cluster's settings have changed");
+            stop.cancel();
+        }
+        changed
+    });
+    let link = match settings.node.metrics_address {
+        Some(ip) => {
+            let (link, listener) = coracle_common::link::node_link();
+            let kubelet = Component::Kubelet { node: config.node_name.clone(), link, reports_process: true };
+            port::open(ip, kubelet, client.clone(), &shutdown).await?;
+            Some(listener)
+        }
+        None => None,
+    };
+    let access = Access { client, link, servers: Some(servers), keys };
+    let outcome = coracle_agent::run(config, access, shutdown.clone()).await.context("run the node");
+    shutdown.cancel();
+    tasks.close();
+    tasks.wait().await;
+    outcome?;
+    Ok(changed.await?)
+}
+
+/// The signal by which `coracle certificate rotate` asks a running agent for another certificate.
+pub fn rotate_signal() -> SignalKind {
+    SignalKind::user_defined1()
+}
+
+fn rotate_on_signal(
+    rotate: Arc<Notify>,
+    shutdown: CancellationToken,
+) -> std::io::Result<impl Future<Output = Option<()>>> {
+    let mut asked = signal(rotate_signal())?;
+    Ok(shutdown.run_until_cancelled_owned(async move {
+        while asked.recv().await.is_some() {
+            rotate.notify_one();
+        }
+    }))
+}

@@ -1,0 +1,77 @@
+//! What Prometheus scrapes of servers and agents alike. Each component counts for itself, in its own `metrics.rs`.
+//!
+//! # Layout
+//! | module | what it holds |
+//! | --- | --- |
+//! | here | [`Component`]: upstream's metrics ports and their paths |
+//! | [`port`] | the listener behind `--metrics-bind-address` |
+//! | `review` | who may scrape it |
+//! | [`process`] | CPU, memory and version of this process |
+
+pub mod port;
+pub mod process;
+mod review;
+
+use coracle_apimachinery::body::Body;
+use coracle_apimachinery::metrics::{CONTROLLER_MANAGER_PORT, KUBELET_PORT, SCHEDULER_PORT, Text};
+use coracle_apimachinery::status::Status;
+use coracle_apiserver::health::Health;
+use coracle_common::link::NodeLink;
+use http::Request;
+
+/// Results of health checks (KEP-3466).
+pub const SLIS_PATH: &str = "/metrics/slis";
+const PATHS: [&str; 2] = ["/metrics", SLIS_PATH];
+const KUBELET_PATHS: [&str; 5] = ["/metrics", SLIS_PATH, "/metrics/cadvisor", "/metrics/probes", "/metrics/resource"];
+
+/// What is a process with a port of its own in upstream.
+pub enum Component {
+    ControllerManager,
+    Scheduler,
+    Kubelet {
+        node: String,
+        link: NodeLink,
+        /// Whether it reports the metrics of the process; on a server the API server does.
+        reports_process: bool,
+    },
+}
+
+impl Component {
+    fn port(&self) -> u16 {
+        match self {
+            Component::ControllerManager => CONTROLLER_MANAGER_PORT,
+            Component::Scheduler => SCHEDULER_PORT,
+            Component::Kubelet { .. } => KUBELET_PORT,
+        }
+    }
+
+    fn paths(&self) -> &'static [&'static str] {
+        if matches!(self, Component::Kubelet { .. }) { &KUBELET_PATHS } else { &PATHS }
+    }
+
+    /// The metrics at one of [`Component::paths`]. The link also runs commands in containers, so no byte of a caller's request may
+    /// reach it: hence `'static`.
+    async fn collect(&self, path: &'static str) -> Result<String, Status> {
+        let mut text = Text::default();
+        match self {
+            _ if path == SLIS_PATH => Health::default().write_metrics(&mut text),
+            Component::ControllerManager => coracle_controller_runtime::metrics::write(&mut text),
+            Component::Scheduler => coracle_scheduler::metrics::write(&mut text),
+            Component::Kubelet { link, reports_process, .. } => {
+                text.append(&from_kubelet(link, path).await?);
+                if *reports_process && path == "/metrics" {
+                    process::write(&mut text);
+                }
+            }
+        }
+        Ok(text.finish())
+    }
+}
+
+async fn from_kubelet(link: &NodeLink, path: &str) -> Result<String, Status> {
+    let request = Request::get(path).body(Body::empty()).map_err(Status::internal)?;
+    let (head, body) = link.send(request).await.map_err(Status::internal)?.into_parts();
+    let body = Body::new(body).collect(usize::MAX).await.map_err(Status::internal)?;
+    let text = String::from_utf8_lossy(&body).into_owned();
+    if head.status.is_success() { Ok(text) } else { Err(Status::internal(text)) }
+}

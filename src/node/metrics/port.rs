@@ -1,0 +1,111 @@
+//! The metrics port of one component: HTTPS, GET of its metrics paths with a bearer token, and nothing else.
+//!
+//! A connection carries one request, so one deadline bounds everything that a client can delay. The certificate is self-signed, as
+//! upstream's components have it by default: one of the cluster's CA would let a node pass for a server.
+
+use std::convert::Infallible;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context;
+use coracle_apimachinery::body::Body;
+use coracle_apimachinery::client::Client;
+use coracle_apimachinery::metrics::MEDIA_TYPE;
+use coracle_apimachinery::status::Status;
+use coracle_apiserver::routing::call::respond;
+use coracle_apiserver::transport::listener::accept;
+use coracle_apiserver::transport::places::{ConnectionLimits, ConnectionSlot, ConnectionSlots, Rank};
+use coracle_auth::authn::bearer_token;
+use http::{Method, Request, Response, StatusCode};
+use hyper::body::Incoming;
+use hyper_util::rt::TokioIo;
+use rustls_pki_types::PrivatePkcs8KeyDer;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
+use tokio_rustls::TlsAcceptor;
+use tokio_util::sync::CancellationToken;
+
+use super::{Component, review};
+
+const CONNECTIONS: ConnectionLimits = ConnectionLimits { handshakes: 32, callers: 32, members: 0 };
+/// From accepting a connection to the last byte of its response.
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
+/// The largest request head, in bytes.
+const MAX_HEAD: usize = 16 * 1024;
+/// Concurrent reviews. They use the component's share of the API server, which strangers must not exhaust.
+const MAX_REVIEWS: usize = 2;
+
+struct Port {
+    component: Component,
+    /// The API under the component's own identity.
+    api: Client,
+    acceptor: TlsAcceptor,
+    reviews: Semaphore,
+}
+
+/// Opens the port of a component on `ip` and serves it until `shutdown`.
+///
+/// # Errors
+/// The port is in use, or the machine does not have the address.
+pub async fn open(ip: IpAddr, component: Component, api: Client, shutdown: &CancellationToken) -> anyhow::Result<()> {
+    let address = SocketAddr::new(ip, component.port());
+    let socket = TcpListener::bind(address).await;
+    let socket = socket.with_context(|| format!("--metrics-bind-address {ip}: cannot listen on {address}"))?;
+    let acceptor = self_signed().context("create the certificate of a metrics port")?;
+    let port = Arc::new(Port { component, api, acceptor, reviews: Semaphore::new(MAX_REVIEWS) });
+    tokio::spawn(shutdown.clone().run_until_cancelled_owned(port.serve(socket)));
+    Ok(())
+}
+
+fn self_signed() -> anyhow::Result<TlsAcceptor> {
+    let key = rcgen::KeyPair::generate()?;
+    let certificate = rcgen::CertificateParams::new(["localhost".to_owned()])?.self_signed(&key)?;
+    let config = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        .with_safe_default_protocol_versions()?
+        .with_no_client_auth()
+        .with_single_cert(vec![certificate.der().clone()], PrivatePkcs8KeyDer::from(key.serialize_der()).into())?;
+    Ok(TlsAcceptor::from(Arc::new(config)))
+}
+
+impl Port {
+    async fn serve(self: Arc<Self>, socket: TcpListener) {
+        let (slots, mut connections) = (ConnectionSlots::new(CONNECTIONS), JoinSet::new());
+        loop {
+            let Some((stream, address)) = accept(&socket).await else { continue };
+            while connections.try_join_next().is_some() {}
+            let (port, slot) = (self.clone(), slots.enter(address.ip()));
+            connections.spawn(async move {
+                let served = tokio::time::timeout(CONNECTION_TIMEOUT, Box::pin(port.serve_connection(stream, &slot)));
+                if let Some(Ok(Err(error))) = slot.evicted().run_until_cancelled(served).await {
+                    tracing::debug!(%error, %address, "connection to a metrics port failed");
+                }
+            });
+        }
+    }
+
+    async fn serve_connection(&self, stream: TcpStream, slot: &ConnectionSlot) -> anyhow::Result<()> {
+        let tls = self.acceptor.accept(stream).await?;
+        slot.promote(Rank::Stranger);
+        let service = hyper::service::service_fn(|request: Request<Incoming>| async move {
+            Ok::<_, Infallible>(self.answer(request.map(drop), slot).await.unwrap_or_else(Status::into_response))
+        });
+        let mut http = hyper::server::conn::http1::Builder::new();
+        Ok(http.keep_alive(false).max_buf_size(MAX_HEAD).serve_connection(TokioIo::new(tls), service).await?)
+    }
+
+    async fn answer(&self, request: Request<()>, slot: &ConnectionSlot) -> Result<Response<Body>, Status> {
+        let path = self.component.paths().iter().copied().find(|path| *path == request.uri().path());
+        let path = path.ok_or_else(Status::no_such_resource)?;
+        if request.method() != Method::GET {
+            return Err(Status::method_not_allowed());
+        }
+        let token = bearer_token(request.headers()).ok().flatten().ok_or_else(Status::unauthorized)?;
+        let permit = self.reviews.acquire().await.map_err(Status::internal)?;
+        review::check(&self.api, &self.component, &token, path).await?;
+        drop(permit);
+        slot.promote(Rank::Caller);
+        Ok(respond(StatusCode::OK, MEDIA_TYPE, self.component.collect(path).await?.into()))
+    }
+}

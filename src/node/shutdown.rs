@@ -1,0 +1,51 @@
+//! Whether a signal ends only this process, or the machine or container with it.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+
+use coracle_kubelet::shutdown::request;
+
+/// Programs that, as process 1, exit with their only child.
+const CONTAINER_INITS: [&str; 5] = ["docker-init", "podman-init", "tini", "dumb-init", "catatonit"];
+const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// To be called after SIGTERM or SIGINT, while the node still runs: stops the pods if they cannot outlive this process.
+pub async fn stop_pods_if_going_down(data_dir: &Path) {
+    if !ends_container() && !is_openrc_stopping() && !is_systemd_stopping().await {
+        return;
+    }
+    tracing::info!("the machine or container is shutting down; stopping the pods");
+    let data_dir = data_dir.to_owned();
+    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || request::stop_pods(&data_dir)).await {
+        tracing::warn!(%error, "failed to stop the pods");
+    }
+}
+
+/// Whether the parent is a process 1 that exits with this one: [`coracle::init`] or its like.
+fn ends_container() -> bool {
+    let file = |path: &str| fs::metadata(path).ok().map(|data| (data.dev(), data.ino()));
+    let is_own = || file("/proc/1/exe").is_some_and(|program| Some(program) == file("/proc/self/exe"));
+    let text = |path: &str| fs::read_to_string(path).unwrap_or_default();
+    // Orphans that it has adopted come after the child that it started.
+    let is_first = || text("/proc/1/task/1/children").split(' ').next() == Some(&std::process::id().to_string());
+    let is_known = || CONTAINER_INITS.contains(&text("/proc/1/comm").trim()) && is_first();
+    std::os::unix::process::parent_id() == 1 && (is_own() || is_known())
+}
+
+/// OpenRC enters this runlevel before it stops the services.
+fn is_openrc_stopping() -> bool {
+    fs::read_to_string("/run/openrc/softlevel").is_ok_and(|level| level.trim() == "shutdown")
+}
+
+/// systemd reports `stopping` from the moment that a shutdown is queued.
+async fn is_systemd_stopping() -> bool {
+    if !Path::new("/run/systemd/system").is_dir() {
+        return false;
+    }
+    let mut command = tokio::process::Command::new("systemctl");
+    let output = command.arg("is-system-running").stdin(Stdio::null()).kill_on_drop(true).output();
+    matches!(tokio::time::timeout(SYSTEMCTL_TIMEOUT, output).await, Ok(Ok(output)) if output.stdout.trim_ascii() == b"stopping")
+}

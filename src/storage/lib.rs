@@ -1,0 +1,22 @@
+//! What is written to and read from, below everything that decides about requests.
+//!
+//! # Layout
+//!
+//! | file | what it holds |
+//! | --- | --- |
+//! | [`backend`] | [`backend::StoreHandle`]: the store to read from and the log to write through |
+//! | [`object`] | the stored form of objects: encoding, splicing in the resource version |
+//! | [`metrics`] | latency, size and leader of the store |
+//! | [`scan`] | reads stored bytes without parsing them |
+//! | [`objects`] | [`objects::Objects`]: typed reads for who decides; lists of stored rows |
+//! | [`live`] | indexes that their readers keep up to date |
+//! | [`heavy`] | long computations away from the async workers |
+#![forbid(unsafe_code)]
+
+pub mod backend;
+pub mod heavy;
+pub mod live;
+pub mod metrics;
+pub mod object;
+pub mod objects;
+pub mod scan;
