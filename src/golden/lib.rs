@@ -1,8 +1,10 @@
 //! Golden files: what must not drift is kept as text and reviewed as a diff. A development dependency only.
+//! Tests that the machine cannot run report that with [`skip`].
 //!
 //! `CORACLE_GOLDEN=write` makes the tests write their files anew instead of comparing.
 #![forbid(unsafe_code)]
 
+use std::io::Write;
 use std::path::Path;
 
 /// Compares `text` with the file at `path`, relative to the folder of the package, in which cargo runs its tests.
@@ -33,5 +35,20 @@ pub fn check(path: impl AsRef<Path>, text: &str) {
                 path.display()
             );
         }
+    }
+}
+
+/// Reports that the current test cannot run on this machine, as the line `SKIPPED <test name>: <reason>`, which
+/// `tests/run` counts. Call it on the test's own thread, whose name is the test's, and then return from the test.
+///
+/// # Panics
+/// When the line cannot be written, because the test would otherwise pass unnoticed.
+pub fn skip(reason: &str) {
+    let thread = std::thread::current();
+    // The leading newline ends the harness's unfinished line; a single write keeps parallel tests from interleaving.
+    let line = format!("\nSKIPPED {}: {reason}\n", thread.name().unwrap_or("(unnamed test)"));
+    // The harness captures `eprintln!`, but not writes to the handle.
+    if let Err(error) = std::io::stderr().write_all(line.as_bytes()) {
+        panic!("cannot report a skipped test: {error}");
     }
 }

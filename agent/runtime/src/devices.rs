@@ -201,7 +201,9 @@ mod tests {
             .map(Path::new)
             .into_iter()
             .find(|path| path.join("cgroup.controllers").exists());
-        let Some(root) = root.filter(|_| nix::unistd::geteuid().is_root()) else { return };
+        let Some(root) = root.filter(|_| nix::unistd::geteuid().is_root()) else {
+            return coracle_golden::skip("needs root and a mounted cgroup2");
+        };
         let cgroup = root.join(format!("coracle-test-devices-{}", std::process::id()));
         std::fs::create_dir(&cgroup).unwrap();
         let attached = attach(&cgroup, &["c *:* m".into(), "c 1:3 rw".into(), "c 1:5 r".into()]);

@@ -21,7 +21,11 @@ pub type Story = (&'static str, fn() -> Pin<Box<dyn Future<Output = ()>>>);
 /// Runs the stories one after the other; the number of failed ones is the exit code.
 pub fn run(stories: &[Story], wanted: impl Fn(&str) -> bool) -> i32 {
     if !nix::unistd::geteuid().is_root() {
-        eprintln!("the runtime's tests need root: skipped");
+        for (name, _) in stories.iter().filter(|(name, _)| wanted(name)) {
+            // `skip` takes the name of the test from its thread.
+            let thread = std::thread::Builder::new().name((*name).to_owned());
+            thread.spawn(|| coracle_golden::skip("needs root")).unwrap().join().unwrap();
+        }
         return 0;
     }
     // Building must not count against the first story's timeout.

@@ -162,9 +162,12 @@ pub fn at(ip: impl std::fmt::Display, port: u16) -> String {
 }
 
 pub fn can_vxlan() -> bool {
-    let can = is_root() && check::has_link_kind("vxlan");
+    if !is_root() {
+        return false;
+    }
+    let can = check::has_link_kind("vxlan");
     if !can {
-        eprintln!("skipped: needs root and VXLAN");
+        coracle_golden::skip("needs a kernel with VXLAN");
     }
     can
 }

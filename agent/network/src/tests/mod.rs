@@ -54,10 +54,11 @@ pub fn config(instance: &str, name: &str, directory: &std::path::Path) -> Networ
     }
 }
 
-pub(crate) fn is_root() -> bool {
+/// Whether the test runs as root; if not, it is reported as skipped.
+pub(super) fn is_root() -> bool {
     let root = nix::unistd::geteuid().is_root();
     if !root {
-        eprintln!("skipped: needs root");
+        coracle_golden::skip("needs root");
     }
     root
 }

@@ -293,6 +293,10 @@ pub async fn limits_are_in_the_cgroup() {
             node.cgroups().into_iter().find(|path| path.ends_with(&id) && path.join("cpu.shares").exists()).unwrap();
         assert_eq!(std::fs::read_to_string(cpu.join("cpu.shares")).unwrap().trim(), "512");
         assert_eq!(std::fs::read_to_string(cpu.join("cpu.cfs_quota_us")).unwrap().trim(), "20000");
+    } else {
+        let leaf = node.cgroups().into_iter().find(|path| path.ends_with(&id)).unwrap();
+        assert_eq!(std::fs::read_to_string(leaf.join("memory.max")).unwrap().trim(), (64 << 20).to_string());
+        assert_eq!(std::fs::read_to_string(leaf.join("cpu.max")).unwrap().trim(), "20000 100000");
     }
     // Where the host forbids it, the nearest value; never a failure.
     let score: i32 = std::fs::read_to_string(format!("/proc/{}/oom_score_adj", status.pid.unwrap()))
