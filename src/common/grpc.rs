@@ -17,9 +17,77 @@ use crate::query::unescape;
 const MAX_BODY: usize = 64 * 1024;
 /// A flag for compression and the length of the message.
 const PREFIX: usize = 5;
-/// Status codes by number, as Go prints them.
-const CODES: &str = "OK Canceled Unknown InvalidArgument DeadlineExceeded NotFound AlreadyExists PermissionDenied \
-    ResourceExhausted FailedPrecondition Aborted OutOfRange Unimplemented Internal Unavailable DataLoss Unauthenticated";
+
+/// A gRPC status other than OK. Errors show the variant's name, which is the name that Go prints.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Code {
+    /// The call was canceled.
+    Canceled,
+    /// An error of no other kind, or an undefined code.
+    Unknown,
+    /// The request is invalid in any state.
+    InvalidArgument,
+    /// The call timed out.
+    DeadlineExceeded,
+    /// The entity does not exist.
+    NotFound,
+    /// The entity already exists.
+    AlreadyExists,
+    /// The caller is not authorized.
+    PermissionDenied,
+    /// A quota or another resource is used up.
+    ResourceExhausted,
+    /// The current state does not allow the call.
+    FailedPrecondition,
+    /// The call conflicts with another one.
+    Aborted,
+    /// A value is outside the supported range.
+    OutOfRange,
+    /// The peer does not support the method.
+    Unimplemented,
+    /// The peer had an internal error.
+    Internal,
+    /// The service is temporarily unavailable.
+    Unavailable,
+    /// Data was lost or corrupted.
+    DataLoss,
+    /// The caller has no valid credentials.
+    Unauthenticated,
+}
+
+impl Code {
+    /// The error that a `grpc-status` number stands for; `None` for OK.
+    fn from_number(number: usize) -> Option<Self> {
+        Some(match number {
+            0 => return None,
+            1 => Self::Canceled,
+            3 => Self::InvalidArgument,
+            4 => Self::DeadlineExceeded,
+            5 => Self::NotFound,
+            6 => Self::AlreadyExists,
+            7 => Self::PermissionDenied,
+            8 => Self::ResourceExhausted,
+            9 => Self::FailedPrecondition,
+            10 => Self::Aborted,
+            11 => Self::OutOfRange,
+            12 => Self::Unimplemented,
+            13 => Self::Internal,
+            14 => Self::Unavailable,
+            15 => Self::DataLoss,
+            16 => Self::Unauthenticated,
+            _ => Self::Unknown,
+        })
+    }
+
+    /// Whether the call may still be in progress in the peer.
+    #[must_use]
+    pub fn is_uncertain(self) -> bool {
+        matches!(
+            self,
+            Self::Canceled | Self::DeadlineExceeded | Self::Unavailable | Self::ResourceExhausted | Self::Aborted
+        )
+    }
+}
 
 /// Why a call has no response.
 #[derive(Debug, thiserror::Error)]
@@ -28,8 +96,8 @@ pub enum GrpcError {
     #[error("{0}")]
     Transport(String),
     /// The peer answered with another status than OK.
-    #[error("rpc error: code = {code} desc = {message}")]
-    Status { code: &'static str, message: String },
+    #[error("rpc error: code = {code:?} desc = {message}")]
+    Status { code: Code, message: String },
 }
 
 fn transport(error: impl std::fmt::Display) -> GrpcError {
@@ -60,9 +128,9 @@ where
     let code = find("grpc-status").and_then(|code| code.parse().ok());
     let code: usize =
         code.ok_or_else(|| transport(format!("a response with HTTP status {} and no gRPC status", head.status)))?;
-    if code != 0 {
+    if let Some(code) = Code::from_number(code) {
         let message = unescape(&find("grpc-message").unwrap_or_default().replace('+', "%2B"));
-        return Err(GrpcError::Status { code: CODES.split(' ').nth(code).unwrap_or("Unknown"), message });
+        return Err(GrpcError::Status { code, message });
     }
     let body = body.to_bytes();
     Ok(body.slice(PREFIX.min(body.len())..))
@@ -130,5 +198,21 @@ impl Message {
     /// An integer or enumeration field.
     pub fn int(&self, number: u32) -> i64 {
         self.integers.iter().rfind(|field| field.0 == number).map_or(0, |field| field.1)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn status_codes_are_shown_as_go_prints_them() {
+        assert_eq!(Code::from_number(0), None);
+        for (number, name) in
+            [(1, "Canceled"), (2, "Unknown"), (5, "NotFound"), (16, "Unauthenticated"), (17, "Unknown")]
+        {
+            let error = GrpcError::Status { code: Code::from_number(number).unwrap(), message: "text".to_owned() };
+            assert_eq!(error.to_string(), format!("rpc error: code = {name} desc = text"));
+        }
     }
 }

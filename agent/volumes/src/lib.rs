@@ -61,7 +61,7 @@ pub use host::{VolumeHost, VolumeOptions};
 pub use pod_volumes::PodVolumes;
 pub use usage::Usage;
 
-use coracle_common::grpc::GrpcError;
+use crate::grpc::{Code, GrpcError};
 
 /// A volume of a pod on this node. It holds all that taking it away needs.
 ///
@@ -190,9 +190,9 @@ impl VolumeError {
     }
 
     /// The gRPC status with which a driver refused.
-    fn driver_code(&self) -> Option<&'static str> {
+    fn driver_code(&self) -> Option<Code> {
         match self {
-            Self::Driver { source: GrpcError::Status { code, .. }, .. } => Some(code),
+            Self::Driver { source: GrpcError::Status { code, .. }, .. } => Some(*code),
             _ => None,
         }
     }

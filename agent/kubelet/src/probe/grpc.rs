@@ -25,7 +25,7 @@ async fn request(address: &Endpoint, resolver: &Resolver, service: &str) -> Outc
     let url = format!("http://{address}/grpc.health.v1.Health/Check");
     match grpc::call(stream, &url, AGENT, &message(service)).await {
         Ok(response) => verdict(&response),
-        Err(GrpcError::Status { code: "Unimplemented", message }) => Outcome::Failure(format!(
+        Err(GrpcError::Status { code: grpc::Code::Unimplemented, message }) => Outcome::Failure(format!(
             "error: this server does not implement the grpc health protocol (grpc.health.v1.Health): {message}"
         )),
         Err(error) => Outcome::Failure(format!("error: health rpc probe failed: {error}")),
@@ -53,7 +53,7 @@ fn verdict(message: &[u8]) -> Outcome {
     let status = match message {
         [] => 0,
         [0x08, status, ..] => *status,
-        _ => return Outcome::Failure("error: health rpc probe failed: malformed answer".to_owned()),
+        _ => return Outcome::Failure("error: health rpc probe failed: malformed response".to_owned()),
     };
     let name = match status {
         1 => return Outcome::Success,

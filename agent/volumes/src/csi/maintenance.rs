@@ -13,8 +13,12 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
 use super::protocol::{Capability, Driver};
-use super::{Context, CsiVolume, VolumeKey, publish};
-use crate::{VolumeError, VolumeHost, pod_copy};
+use super::{CsiVolume, VolumeKey, publish};
+use crate::grpc::Code;
+use crate::kubelet::context::Context;
+use crate::kubelet::events::EventType;
+use crate::kubelet::{containers, files};
+use crate::volume::{VolumeError, VolumeHost};
 
 /// Upstream's sync period. A node may not watch claims.
 const INTERVAL: Duration = Duration::from_secs(60);
@@ -94,7 +98,7 @@ pub(super) async fn expand(
 fn note_result(claim: &mut Value, size: &str, result: &Result<(), VolumeError>) {
     let status = &mut claim["status"];
     if let Err(error) = result {
-        if matches!(error.driver_code(), Some("InvalidArgument" | "OutOfRange" | "NotFound")) {
+        if matches!(error.driver_code(), Some(Code::InvalidArgument | Code::OutOfRange | Code::NotFound)) {
             status["allocatedResourceStatuses"]["storage"] = json!("NodeResizeInfeasible");
         }
         return conditions::set_json(claim, "NodeResizeError", true, "", &error.to_string());

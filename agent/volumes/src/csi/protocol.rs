@@ -148,7 +148,7 @@ impl Driver {
     /// A volume that no longer exists must not keep its pod forever. The caller checks that it is unmounted.
     async fn undo(&self, method: &'static str, request: Writer) -> Result<(), VolumeError> {
         match self.call(method, request).await {
-            Err(error) if error.driver_code() != Some("NotFound") => Err(error),
+            Err(error) if error.driver_code() != Some(grpc::Code::NotFound) => Err(error),
             _ => Ok(()),
         }
     }

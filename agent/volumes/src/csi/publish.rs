@@ -24,8 +24,6 @@ use crate::payload::TokenSpec;
 use crate::record::{self, Record};
 use crate::{VolumeError, VolumeHost, token};
 
-/// After these a call may still be in progress in the driver.
-const UNCERTAIN: [&str; 5] = ["Canceled", "DeadlineExceeded", "Unavailable", "ResourceExhausted", "Aborted"];
 const DEFAULT_TOKEN_SECONDS: i64 = 3600;
 
 /// Has the driver mount a volume at its target. If the caller gives up, calls that have begun still run to their end.
@@ -83,7 +81,7 @@ async fn stage_and_publish(
     publish(host, &driver, pod, volume).await?;
     // The volume is usable at its old size; maintenance retries and reports.
     if let Err(error) = maintenance::expand(host, &driver, pod, volume).await {
-        tracing::debug!(%error, volume = volume.unique_name(), "not expanded");
+        tracing::debug!(%error, volume = volume.unique_name(), "failed to expand a volume");
     }
     Ok(())
 }
@@ -129,7 +127,7 @@ async fn in_folder(folder: &Path, call: impl Future<Output = Result<(), VolumeEr
         root::create_folder(folder).map_err(VolumeError::io("create", folder))?;
     }
     call.await.inspect_err(|error| {
-        if first && error.driver_code().is_some_and(|code| !UNCERTAIN.contains(&code)) {
+        if first && error.driver_code().is_some_and(|code| !code.is_uncertain()) {
             let _ = std::fs::remove_dir(folder);
         }
     })
