@@ -4,9 +4,6 @@ use std::collections::BTreeMap;
 
 use http::header::ACCEPT;
 use http::{HeaderMap, HeaderValue};
-use oci_client::manifest::{
-    IMAGE_MANIFEST_LIST_MEDIA_TYPE, IMAGE_MANIFEST_MEDIA_TYPE, OCI_IMAGE_INDEX_MEDIA_TYPE, OCI_IMAGE_MEDIA_TYPE,
-};
 use serde_json::value::RawValue;
 
 use crate::config::parse_config;
@@ -19,12 +16,17 @@ use crate::reference::is_digest;
 pub const MAX_MANIFEST: u64 = 4 << 20;
 /// Manifests and nested indexes that one [`Search`] reads.
 const MAX_VISITS: usize = 16;
+/// Indexes and image manifests, each in its OCI and its Docker form.
+const MEDIA_TYPES: [&str; 4] = [
+    "application/vnd.oci.image.index.v1+json",
+    "application/vnd.docker.distribution.manifest.list.v2+json",
+    "application/vnd.oci.image.manifest.v1+json",
+    "application/vnd.docker.distribution.manifest.v2+json",
+];
 
 /// The `Accept` header for manifests. In one line, for some registries read no further.
 pub fn accept() -> HeaderMap {
-    let kinds =
-        [OCI_IMAGE_INDEX_MEDIA_TYPE, IMAGE_MANIFEST_LIST_MEDIA_TYPE, OCI_IMAGE_MEDIA_TYPE, IMAGE_MANIFEST_MEDIA_TYPE];
-    let value = HeaderValue::from_str(&kinds.join(", "));
+    let value = HeaderValue::from_str(&MEDIA_TYPES.join(", "));
     value.into_iter().map(|value| (ACCEPT, value)).collect()
 }
 
@@ -69,12 +71,12 @@ impl Manifest {
     /// The text says what is wrong with it.
     pub fn parse(text: &[u8]) -> Result<Self, String> {
         let Document { manifests, config, layers } =
-            json::parse(text).map_err(|error| format!("manifest cannot be understood: {error}"))?;
+            json::parse(text).map_err(|error| format!("invalid manifest: {error}"))?;
         let is_image = config.is_some() || !layers.is_empty();
         match manifests {
             // One document must not mean an image to one reader and an index to another (CVE-2021-41190).
             Some(entries) if is_image && !entries.is_empty() => {
-                Err("manifest is an image and an index at once".to_owned())
+                Err("manifest is both an image and an index".to_owned())
             }
             _ if is_image => Ok(Self::Image(Box::new(ImageManifest::new(config.unwrap_or_default(), layers)?))),
             Some(entries) => Ok(Self::Index(entries)),
@@ -94,7 +96,7 @@ impl ImageManifest {
         }
         for part in layers.iter().chain([&config]) {
             if !is_digest(&part.digest) || part.size < 0 {
-                return Err(format!("manifest names a blob {:?} of {} bytes", part.digest, part.size));
+                return Err(format!("manifest references an invalid blob {:?} of {} bytes", part.digest, part.size));
             }
         }
         Ok(Self { config, layers })
@@ -288,13 +290,13 @@ mod tests {
         assert!(matches!(parse(&image), Ok(Manifest::Image(_))));
         let mut both = image.clone();
         both["MANIFESTS"] = json!([descriptor("3")]);
-        assert!(parse(&both).unwrap_err().contains("at once"));
+        assert!(parse(&both).unwrap_err().contains("both an image and an index"));
         let mut many = image.clone();
         many["layers"] = vec![descriptor("2"); 500].into();
         assert!(parse(&many).unwrap_err().contains("500 layers"));
         let mut path = image.clone();
         path["layers"][0]["digest"] = "sha256:../../x".into();
-        assert!(parse(&path).unwrap_err().contains("names a blob"));
+        assert!(parse(&path).unwrap_err().contains("invalid blob"));
         assert!(parse(&json!({"schemaVersion": 1, "fsLayers": []})).unwrap_err().contains("schema 1"));
     }
 }
