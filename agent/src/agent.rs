@@ -54,7 +54,7 @@ pub enum AgentError {
     #[error("open the image store")]
     Images(#[source] coracle_images::ImageError),
     /// The credential provider plug-ins are not usable.
-    #[error("read the configuration of registries: {0}")]
+    #[error("read the registry configuration: {0}")]
     Registries(String),
     /// The network could not be prepared.
     #[error("prepare the network")]
@@ -283,8 +283,11 @@ fn report_settings(
             findings.set("node-ip", addresses.problem().map(|(what, remedy)| Finding::new(what, remedy)));
             // A machine without any name server is in order.
             let is_missing = resolv_conf != Path::new("/etc/resolv.conf") && !resolv_conf.exists();
-            let what = || format!("--resolv-conf {resolv_conf:?} does not exist: pods resolve no outside names");
-            findings.set("resolv-conf", is_missing.then(|| Finding::new(what(), "name a file that exists, or none")));
+            let what = || format!("--resolv-conf {resolv_conf:?} does not exist: pods cannot resolve external names");
+            findings.set(
+                "resolv-conf",
+                is_missing.then(|| Finding::new(what(), "specify an existing file, or omit the option")),
+            );
             tokio::time::sleep(std::time::Duration::from_secs(15)).await;
         }
     }
@@ -294,7 +297,7 @@ fn report_settings(
 async fn import_images(puller: Arc<Puller>, agent_dir: PathBuf, findings: Findings, shutdown: CancellationToken) {
     let marks = agent_dir.join("imported.json");
     if let Err(error) = watch_folder(puller, agent_dir.join("images"), marks, findings, shutdown).await {
-        tracing::error!(%error, "images folder not watched");
+        tracing::error!(%error, "failed to watch the images folder");
     }
 }
 
@@ -313,7 +316,7 @@ async fn forget_lost_pods(network: &Network, runtime: &dyn Runtime) {
     let attached = sandboxes.into_iter().filter(|one| one.state == PodSandboxState::Ready || !one.ips.is_empty());
     let live: BTreeSet<String> = attached.map(|sandbox| sandbox.metadata.uid).collect();
     if let Err(error) = network.retain(&live).await {
-        tracing::warn!(%error, "addresses of lost pods not given back");
+        tracing::warn!(%error, "failed to release the addresses of lost pods");
     }
 }
 

@@ -38,11 +38,11 @@ pub fn facts(data_dir: &Path) -> Vec<Fact> {
     let in_namespaces = std::thread::scope(|scope| {
         let thread = std::thread::Builder::new().name("check-machine".into());
         let trial = thread.spawn_scoped(scope, || in_namespaces(data_dir))?;
-        trial.join().map_err(|_| io::Error::other("the trial panicked"))
+        trial.join().map_err(|_| io::Error::other("the check panicked"))
     });
     match in_namespaces {
         Ok(more) => facts.extend(more),
-        Err(error) => facts.push(fact("threads", Err(error), "raise the limit of processes")),
+        Err(error) => facts.push(fact("threads", Err(error), "raise the process limit")),
     }
     facts
 }
@@ -53,7 +53,7 @@ fn fact(name: &'static str, result: io::Result<()>, remedy: &'static str) -> Fac
 
 fn root() -> io::Result<()> {
     let user = nix::unistd::geteuid();
-    if user.is_root() { Ok(()) } else { Err(io::Error::other(format!("the user is {user}"))) }
+    if user.is_root() { Ok(()) } else { Err(io::Error::other(format!("running as user {user}"))) }
 }
 
 /// Each call gets arguments that it refuses: any other error means that the kernel or a filter does not offer it.
@@ -112,14 +112,13 @@ fn file_systems(data_dir: &Path) -> Vec<Fact> {
         Ok(scratch) => scratch,
         // A full disk is the eviction manager's to clear, which needs a running node.
         Err(error) if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => {
-            return vec![Fact { optional: true, ..fact("room in the data folder", Err(error), "make room") }];
+            return vec![Fact {
+                optional: true,
+                ..fact("free space in the data folder", Err(error), "free some disk space")
+            }];
         }
         Err(error) => {
-            return vec![fact(
-                "a writable data folder",
-                Err(error),
-                "name a folder on a writable disk with --data-dir",
-            )];
+            return vec![fact("a writable data folder", Err(error), "set --data-dir to a folder on a writable disk")];
         }
     };
     let mounts = |kind: &str| {
@@ -149,7 +148,7 @@ fn overlay_in(folder: &Path) -> io::Result<()> {
         fs::remove_file(root.join("removed"))?;
         match fs::read_dir(&root)?.count() {
             1 => Ok(()),
-            _ => Err(io::Error::other("removed files stay visible")),
+            _ => Err(io::Error::other("deleted files remain visible")),
         }
     };
     let used = use_it();
@@ -175,8 +174,8 @@ impl Scratch {
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        if let Err(error) = coracle_host::tree::remove(&self.0) {
-            tracing::warn!(%error, path = %self.0.display(), "scratch folder not removed");
+        if let Err(error) = crate::tree::remove(&self.0) {
+            tracing::warn!(%error, path = %self.0.display(), "failed to remove the temporary folder");
         }
     }
 }

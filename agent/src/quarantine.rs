@@ -41,7 +41,7 @@ fn open_in(data_dir: &Path, run_dir: Option<&Path>, findings: &Findings) -> Guar
     let opened = coracle_common::files::private_folder(&folder)
         .and_then(|()| quarantine::open(&folder, run_dir, Box::new(report)));
     if let Err(error) = opened.and_then(|marks| marks.map_or(Ok(()), record_abort_in)) {
-        tracing::warn!(%error, "objects that end the process may not be set aside");
+        tracing::warn!(%error, "objects that crash the process may not be set aside");
     }
     Guard(())
 }

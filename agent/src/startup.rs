@@ -36,7 +36,7 @@ impl Startup<'_> {
             let facts = tokio::task::spawn_blocking(move || crate::machine_check::facts(&data_dir)).await;
             let facts = facts.map_err(|error| failure(&error))?;
             let lacking = facts.into_iter().filter(|fact| !fact.optional).find_map(|fact| {
-                Some(Finding::blocking(format!("the check \"{}\" fails: {}", fact.name, fact.lack?), fact.remedy))
+                Some(Finding::blocking(format!("the check \"{}\" failed: {}", fact.name, fact.lack?), fact.remedy))
             });
             lacking.map_or(Ok(()), Err)
         })
@@ -64,7 +64,7 @@ impl Startup<'_> {
             self.config.findings.set(KEY, Some(finding));
             let report = async {
                 while let Err(error) = Box::pin(self.report()).await {
-                    tracing::debug!(%error, "node status not written");
+                    tracing::debug!(%error, "failed to update the node status");
                     tokio::time::sleep(REPORT_INTERVAL).await;
                 }
                 std::future::pending::<()>().await;
@@ -101,5 +101,5 @@ impl Startup<'_> {
 fn failure(error: &dyn Error) -> Finding {
     let causes = std::iter::successors(Some(error), |error| (*error).source()).map(ToString::to_string);
     let what = format!("the node cannot start: {}", causes.collect::<Vec<_>>().join(": "));
-    Finding::blocking(what, "remove that cause; `coracle check-config` lists what the machine lacks")
+    Finding::blocking(what, "fix the cause; `coracle check-config` lists the missing requirements")
 }

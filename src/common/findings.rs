@@ -132,7 +132,7 @@ impl Findings {
     async fn keep_file(self, instance: Instance) {
         // A server without a node may run as any user.
         if let Err(error) = instance.prepare_run_dir() {
-            return tracing::info!(%error, "no report for `coracle ready`");
+            return tracing::info!(%error, "cannot create the report for `coracle ready`");
         }
         let run_dir = instance.run_dir();
         let mut changes = self.changes();
@@ -142,7 +142,7 @@ impl Findings {
             let text = serde_json::to_vec(&report).unwrap_or_default();
             let (path, temporary) = (run_dir.join(FILE), run_dir.join("findings.new"));
             if let Err(error) = std::fs::write(&temporary, text).and_then(|()| std::fs::rename(&temporary, &path)) {
-                tracing::warn!(%error, path = %path.display(), "findings not written");
+                tracing::warn!(%error, path = %path.display(), "failed to write the findings");
             }
             // `self` is a sender, so the channel stays open.
             let _ = changes.changed().await;

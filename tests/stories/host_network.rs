@@ -28,13 +28,10 @@ fn status_sends_probes_and_prints_the_rules_that_a_firewall_needs() {
     };
     nft("add table inet own; add chain inet own input { type filter hook input priority 0; policy drop; }; \
          add rule inet own input iifname lo accept");
-    let text = assert_eventually!(60, "the probes fail", status("does not reach the cluster's DNS"));
+    let text = assert_eventually!(60, "the probes fail", status("cannot reach the cluster's DNS"));
     let rule = "insert rule inet own input ip saddr 10.42.0.0/16 accept";
-    assert!(
-        text.contains("does not reach the Service kubernetes") && text.contains(&format!("`nft {rule}`")),
-        "{text}"
-    );
+    assert!(text.contains("cannot reach the Service kubernetes") && text.contains(&format!("`nft {rule}`")), "{text}");
     nft(rule);
     let text = server.coracle(&["status"]);
-    assert!(!text.contains("does not reach"), "{text}");
+    assert!(!text.contains("cannot reach"), "{text}");
 }

@@ -202,7 +202,7 @@ async fn write_all(
         correlator.trim();
         let Some((key, message)) = correlator.admit(&event, now) else { continue };
         if let Err(error) = write(&api, &node_name, &mut correlator, event, key, message).await {
-            tracing::debug!(%error, "event not written");
+            tracing::debug!(%error, "failed to record an event");
         }
     }
 }

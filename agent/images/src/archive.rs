@@ -110,7 +110,7 @@ fn scan(mut file: &File) -> io::Result<HashMap<String, (u64, u64)>> {
         let name = entry_name(&entry.path);
         let (start, size) = reader.seek_over_data()?;
         if start.saturating_add(size) > length {
-            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, format!("{name} is cut off")));
+            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, format!("{name} is truncated")));
         }
         match entry.kind {
             Kind::File if entry.extents.is_some() => {

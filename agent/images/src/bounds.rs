@@ -28,7 +28,7 @@ pub fn check_room(folder: impl AsFd, bytes: u64) -> io::Result<()> {
 /// Reads what is not needed, such as the zeros behind an archive. Compressed, they could go on for ever.
 pub fn drain(rest: &mut impl Read) -> io::Result<()> {
     if io::copy(&mut rest.take(MAX_FILL + 1), &mut io::sink())? > MAX_FILL {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "there is too much data that belongs to no file"));
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "the archive has too much data outside its files"));
     }
     Ok(())
 }

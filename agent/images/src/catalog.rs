@@ -59,19 +59,21 @@ impl Archive {
         } else if has_docker {
             self.docker_images()?
         } else {
-            return Err(self.damaged("neither index.json (OCI layout) nor manifest.json (docker save) in it"));
+            return Err(
+                self.damaged("the archive contains neither index.json (OCI layout) nor manifest.json (docker save)")
+            );
         };
         catalog.add(listed);
         if catalog.images.is_empty() {
             let reason = catalog.warnings.first().map(|warning| format!(": {warning}")).unwrap_or_default();
-            return Err(self.damaged(format!("no image for linux/{} in it{reason}", architecture())));
+            return Err(self.damaged(format!("the archive contains no image for linux/{}{reason}", architecture())));
         }
         Ok(catalog)
     }
 
     fn docker_list(&self) -> ImageResult<Vec<DockerImage>> {
         json::parse(&self.document("manifest.json")?)
-            .map_err(|error| self.damaged(format!("manifest.json cannot be understood: {error}")))
+            .map_err(|error| self.damaged(format!("invalid manifest.json: {error}")))
     }
 
     fn docker_images(&self) -> ImageResult<Vec<Listed>> {
@@ -165,7 +167,7 @@ impl Archive {
         let bytes = self.document(&blob(digest))?;
         let found = digest_of(&bytes);
         if found != digest {
-            return Err(self.damaged(format!("blob {digest} has the content of {found}")));
+            return Err(self.damaged(format!("blob {digest} does not match its digest: got {found}")));
         }
         Ok(bytes)
     }

@@ -71,15 +71,15 @@ impl Collector {
     pub async fn run(self: Arc<Self>, report: impl Fn(String), shutdown: CancellationToken) {
         // Nobody knows how long what is found at the start has been there: long enough.
         if let Err(error) = self.candidates(SystemTime::UNIX_EPOCH) {
-            tracing::warn!(%error, "images not listed");
+            tracing::warn!(%error, "failed to list images");
         }
         while shutdown.run_until_cancelled(tokio::time::sleep(INTERVAL)).await.is_some() {
             let collector = self.clone();
             match tokio::task::spawn_blocking(move || collector.collect()).await {
                 Ok(Ok(Ok(()))) => {}
                 Ok(Ok(Err(too_little))) => report(too_little.to_string()),
-                Ok(Err(error)) => tracing::warn!(%error, "images not collected"),
-                Err(error) => tracing::error!(%error, "collection of images panicked"),
+                Ok(Err(error)) => tracing::warn!(%error, "image garbage collection failed"),
+                Err(error) => tracing::error!(%error, "image garbage collection panicked"),
             }
         }
     }

@@ -184,7 +184,7 @@ async fn import(store: Arc<ImageStore>, path: &Path, fresh: bool, first: bool) -
             Ok(None)
         }
         // Perhaps its writer is not done; the close of the file or the next scan decides.
-        Ok(Err(error)) if fresh && (first || error.reason() == "ImageInspectError") => {
+        Ok(Err(error)) if fresh && (first || matches!(error, ImageError::Damaged { .. } | ImageError::Io { .. })) => {
             tracing::debug!(archive = %path.display(), %error, "archive is not complete yet");
             Ok(Some(SETTLED))
         }
@@ -202,7 +202,7 @@ async fn import(store: Arc<ImageStore>, path: &Path, fresh: bool, first: bool) -
 /// Pulls what a list names, one image a line. Says when to try again if something could not be had.
 async fn pull_list(puller: &Puller, path: &Path) -> Option<Duration> {
     let list =
-        text::read_lossy(path).inspect_err(|error| tracing::warn!(%error, "list of images cannot be read")).ok()?;
+        text::read_lossy(path).inspect_err(|error| tracing::warn!(%error, "failed to read the image list")).ok()?;
     let mut retry = None;
     for (_, line) in text::lines(&list) {
         // No name of an image has a `#`.
@@ -211,10 +211,10 @@ async fn pull_list(puller: &Puller, path: &Path) -> Option<Duration> {
             Ok(_) => tracing::info!(list = %path.display(), image, "image pulled"),
             // Without a network a list may name what an archive has brought.
             Err(error) if keep_present(puller, image, path).await => {
-                tracing::info!(list = %path.display(), %error, "image not pulled; keeping the one on this node");
+                tracing::info!(list = %path.display(), %error, "failed to pull an image; keeping the local copy");
             }
             Err(error) => {
-                tracing::warn!(list = %path.display(), %error, "image of the list not pulled");
+                tracing::warn!(list = %path.display(), %error, "failed to pull a listed image");
                 if !matches!(error, ImageError::InvalidName { .. }) {
                     retry = Some(LIST_RETRY_DELAY);
                 }

@@ -106,7 +106,7 @@ impl ImageStore {
         }
         Err(ImageError::Damaged {
             what: from,
-            why: format!("layers of {shown} are removed as soon as they are unpacked"),
+            why: format!("the layers of {shown} were repeatedly removed right after unpacking"),
         })
     }
 }
@@ -114,8 +114,7 @@ impl ImageStore {
 /// Reads a configuration and checks that it belongs to an image with so many layers.
 pub(crate) fn checked_config(config: &[u8], layers: usize, image: &str, from: &str) -> ImageResult<ParsedConfig> {
     let damaged = |why: String| ImageError::Damaged { what: from.to_owned(), why };
-    let parsed = parse_config(config)
-        .map_err(|error| damaged(format!("configuration of {image} cannot be understood: {error}")))?;
+    let parsed = parse_config(config).map_err(|error| damaged(format!("invalid configuration of {image}: {error}")))?;
     if layers > MAX_LAYERS {
         return Err(damaged(format!("image {image} has {layers} layers, more than {MAX_LAYERS}")));
     }
@@ -123,7 +122,7 @@ pub(crate) fn checked_config(config: &[u8], layers: usize, image: &str, from: &s
         return Err(damaged(format!("layer {diff_id:?} is not named by a sha256 digest")));
     }
     if parsed.diff_ids.len() != layers {
-        let counts = format!("{layers} layers, its configuration {}", parsed.diff_ids.len());
+        let counts = format!("{layers} layers, but its configuration lists {}", parsed.diff_ids.len());
         return Err(damaged(format!("image {image} has {counts}")));
     }
     Ok(parsed)

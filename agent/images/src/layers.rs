@@ -40,7 +40,7 @@ impl ImageStore {
                 }
                 let whole = stored.layers.iter().all(|layer| layers.contains_key(layer));
                 if !whole {
-                    tracing::warn!(image = %id, "image has lost a layer and is dropped");
+                    tracing::warn!(image = %id, "removing an image with a missing layer");
                 }
                 whole
             });
@@ -72,12 +72,12 @@ impl ImageStore {
             let mut hashed = Hashed { inner: stream, hash: Sha256::new() };
             let size = unpack::unpack(&mut hashed, folder).map_err(|error| match error.raw_os_error() {
                 Some(_) => failed(format!("unpack layer {diff_id}"), error),
-                None => damaged(format!("layer {diff_id} does not unpack: {error}")),
+                None => damaged(format!("failed to unpack layer {diff_id}: {error}")),
             })?;
             drain(&mut hashed).map_err(|error| damaged(format!("layer {diff_id}: {error}")))?;
             let found = format!("sha256:{:x}", hashed.hash.finalize());
             if found != diff_id {
-                return Err(damaged(format!("layer {diff_id} has the content of {found}")));
+                return Err(damaged(format!("layer {diff_id} does not match its digest: got {found}")));
             }
             Ok(size)
         })
@@ -259,7 +259,7 @@ impl ImageStore {
 fn remove_all(paths: impl IntoIterator<Item = PathBuf>) {
     for path in paths {
         if let Err(error) = tree::remove(&path) {
-            tracing::warn!(%error, path = %path.display(), "files of a layer not removed");
+            tracing::warn!(%error, path = %path.display(), "failed to remove the files of a layer");
         }
     }
 }

@@ -203,7 +203,10 @@ impl Puller {
                 return Ok(image);
             }
         }
-        Err(ImageError::Damaged { what: from, why: "its layers are removed as soon as they are unpacked".to_owned() })
+        Err(ImageError::Damaged {
+            what: from,
+            why: "its layers were repeatedly removed right after unpacking".to_owned(),
+        })
     }
 
     /// Makes sure that a layer is unpacked.
@@ -341,7 +344,9 @@ async fn fetch_manifest(
     let text = attempt.session.document("manifests", name, &accept(), MAX_MANIFEST).await?;
     let digest = digest_of(&text);
     if expected.is_some_and(|expected| expected != digest) {
-        return Err(RegistryError::Damaged(format!("manifest {name} of the registry has the content of {digest}")));
+        return Err(RegistryError::Damaged(format!(
+            "manifest {name} from the registry does not match its digest: got {digest}"
+        )));
     }
     Ok((digest, Manifest::parse(&text).map_err(RegistryError::Damaged)?))
 }
@@ -352,8 +357,7 @@ async fn fetch_config(config: &Descriptor, attempts: &[Attempt]) -> Result<Vec<u
         match attempt.session.document("blobs", &config.digest, &HeaderMap::new(), MAX_JSON).await {
             Ok(text) if digest_of(&text) == config.digest => return Ok(text),
             Ok(_) => {
-                let error =
-                    format!("configuration {} of the registry has other content than its digest says", config.digest);
+                let error = format!("configuration {} from the registry does not match its digest", config.digest);
                 failures.push(RegistryError::Damaged(error));
             }
             Err(error) => failures.push(error),

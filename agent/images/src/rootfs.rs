@@ -63,7 +63,7 @@ impl ImageStore {
         let mut shifted = None;
         if let Some(user) = user {
             let owner = Some(user.ids.first);
-            chown(&upper, owner, owner).map_err(io_error("give the writable layer to the pod's ids"))?;
+            chown(&upper, owner, owner).map_err(io_error("change the owner of the writable layer to the pod's ids"))?;
             let place = writable.join(SHIFTED);
             let attached =
                 Attached::new(&folder, &user.file, place).map_err(io_error("map the owners of the layers"))?;

@@ -107,7 +107,7 @@ impl ImageStore {
         let agent = match agent {
             true => Some(
                 Flock::lock(open_lock(&folder.join("agent.lock"))?, FlockArg::LockExclusiveNonblock)
-                    .map_err(|(_, errno)| locked("another agent uses the image store", errno))?,
+                    .map_err(|(_, errno)| locked("another agent is using the image store", errno))?,
             ),
             false => None,
         };
@@ -174,7 +174,7 @@ impl ImageStore {
         }
         let name = Reference::parse(reference)?;
         if name.name.starts_with(BUILTIN_PREFIX) {
-            let why = "this program has no such built-in image; coracle.local/hello is one";
+            let why = "no such built-in image; try coracle.local/hello";
             return self.find(reference)?.map(Some).ok_or_else(|| not_found(why));
         }
         if policy == PullPolicy::Always {
@@ -263,7 +263,7 @@ impl ImageStore {
                 .ok_or_else(|| ImageError::NotFound(reference.to_owned()))?;
             let Some(stored) = index.images.get_mut(&id) else { return Ok(()) };
             if stored.image.pinned {
-                let why = "it is part of the program".to_owned();
+                let why = "it is a built-in image".to_owned();
                 return Err(ImageError::Damaged { what: format!("cannot remove {reference}"), why });
             }
             let name = Reference::parse(reference).ok().and_then(|name| name.digested().or_else(|| name.tagged()));

@@ -118,13 +118,13 @@ impl<R: Read> Reader<R> {
             return if block == [0; BLOCK] { Ok(None) } else { Err(invalid("a header follows a block of zeros")) };
         }
         if length < BLOCK {
-            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "a header is cut off"));
+            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "a header is truncated"));
         }
         // Some old programs add the bytes up as signed numbers.
         let bytes = || block[..148].iter().chain(b"        ").chain(&block[156..]);
         let sums: [i64; 2] = [bytes().map(|&b| i64::from(b)).sum(), bytes().map(|&b| i64::from(b as i8)).sum()];
         if !number(&block[148..156]).is_ok_and(|sum| sums.contains(&sum)) {
-            return Err(invalid("a header has a wrong checksum"));
+            return Err(invalid("a header has an invalid checksum"));
         }
         Ok(Some(block))
     }
@@ -261,7 +261,7 @@ impl<R: Read> Read for Reader<R> {
         }
         let length = self.inner.read(&mut buffer[..wanted])?;
         if length == 0 {
-            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "an entry's data is cut off"));
+            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "an entry's data is truncated"));
         }
         self.remaining -= length as u64;
         Ok(length)

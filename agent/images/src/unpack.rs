@@ -112,7 +112,7 @@ impl Unpacker {
 
     fn white_out(&self, parent: &OwnedFd, hidden: &OsStr) -> io::Result<()> {
         if matches!(hidden.as_bytes(), b"" | b"." | b"..") {
-            return Err(invalid("a whiteout without a name"));
+            return Err(invalid("a whiteout has no name"));
         }
         remove(parent, hidden)?;
         make_node(parent, hidden, SFlag::S_IFCHR, (0, 0))?;
@@ -123,7 +123,7 @@ impl Unpacker {
     fn link(&self, target: &Path, parent: &OwnedFd, name: &OsStr) -> io::Result<()> {
         let target = clean(target);
         let (Some(folder), Some(file)) = (target.parent(), target.file_name()) else {
-            return Err(invalid("a hard link without target"));
+            return Err(invalid("a hard link has no target"));
         };
         let linked = resolve(&self.root, folder, FOLDER)
             .and_then(|folder| Ok(nix::unistd::linkat(&folder, file, parent, name, AtFlags::empty())?));

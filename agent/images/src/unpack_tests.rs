@@ -52,7 +52,7 @@ fn what_containerd_refuses_is_refused_with_a_reason() {
         (tar().entry(b'V', "label", b""), "label: the entry type 'V'"),
         (tar().entry(b'x', "pax", b"99 a=b\n").file("f", ""), "PAX header is malformed"),
         (tar().hard_link("g", "lower"), "g: the hard link's target \"lower\" is not in the same layer"),
-        (tar().file("d/.wh...", ""), "a whiteout without a name"),
+        (tar().file("d/.wh...", ""), "a whiteout has no name"),
         (Tar([vec![0; 512], tar().file("f", "").0].concat()), "follows a block of zeros"),
         (tar().symlink("loop", "new/../loop").file("loop/f", ""), "symbolic links"),
     ] {
@@ -64,7 +64,7 @@ fn what_containerd_refuses_is_refused_with_a_reason() {
 #[test]
 fn data_that_belongs_to_no_file_has_an_end() {
     let error = error_of(tar().entry(b'0', ".wh.f", &vec![0; usize::try_from(MAX_FILL).unwrap() + 1]));
-    assert!(error.contains("belongs to no file"), "{error}");
+    assert!(error.contains("outside its files"), "{error}");
     assert!(drain(&mut io::repeat(0)).is_err() && drain(&mut io::empty()).is_ok());
 }
 

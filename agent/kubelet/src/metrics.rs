@@ -20,17 +20,28 @@ pub static CERTIFICATE_EXPIRY: AtomicI64 = AtomicI64::new(0);
 /// Evictions because the node ran short.
 pub static EVICTIONS: Counter = Counter::new("kubelet_evictions", "Evicted pods, by signal.", &["eviction_signal"]);
 /// Pods that were running already when the agent started are not counted.
-pub static POD_START: Histogram =
-    Histogram::new("kubelet_pod_start_duration_seconds", "Time from first seeing a pod until it runs.", &[], SECONDS);
+pub static POD_START: Histogram = Histogram::new(
+    "kubelet_pod_start_duration_seconds",
+    "Time from first seeing a pod until it is running.",
+    &[],
+    SECONDS,
+);
 /// One pass over the steps of a pod: `create` if it had no sandbox, else `sync`.
 pub static POD_WORKER: Histogram =
     Histogram::new("kubelet_pod_worker_duration_seconds", "Time to sync one pod.", OPERATION, SECONDS);
-static RUNTIME_CALLS: Counter = Counter::new("kubelet_runtime_operations_total", "Calls of the runtime.", OPERATION);
+/// Attempts to set up a volume.
+pub static STORAGE: Histogram = Histogram::new(
+    "storage_operation_duration_seconds",
+    "Duration of volume operations.",
+    &["operation_name", "status", "volume_plugin"],
+    SECONDS,
+);
+static RUNTIME_CALLS: Counter = Counter::new("kubelet_runtime_operations_total", "Container runtime calls.", OPERATION);
 static RUNTIME_ERRORS: Counter =
-    Counter::new("kubelet_runtime_operations_errors_total", "Failed calls of the runtime.", OPERATION);
+    Counter::new("kubelet_runtime_operations_errors_total", "Failed container runtime calls.", OPERATION);
 static RUNTIME_DURATION: Histogram = Histogram::new(
     "kubelet_runtime_operations_duration_seconds",
-    "Duration of calls of the runtime.",
+    "Duration of container runtime calls.",
     OPERATION,
     SECONDS,
 );
@@ -52,7 +63,7 @@ pub async fn measured<T>(operation: &str, call: impl Future<Output = RuntimeResu
 
 /// Writes all of it.
 pub fn write(text: &mut Text, node: &str, statuses: &PodStatuses) {
-    text.gauge("kubelet_node_name", "Always 1; rules join on it to name an instance.", &[("node", node)], 1);
+    text.gauge("kubelet_node_name", "Always 1; rules join on it to identify an instance.", &[("node", node)], 1);
     write_pods(text, statuses);
     API_REQUESTS.write(text);
     coracle_network::dns::metrics::write(text);
@@ -67,7 +78,7 @@ pub fn write(text: &mut Text, node: &str, statuses: &PodStatuses) {
         let left = u64::try_from(expiry - jiff::Timestamp::now().as_second()).unwrap_or(0);
         text.gauge(
             "kubelet_certificate_manager_client_ttl_seconds",
-            "Validity left of the node's certificate.",
+            "Remaining validity of the node's certificate.",
             &[],
             left,
         );
@@ -77,11 +88,11 @@ pub fn write(text: &mut Text, node: &str, statuses: &PodStatuses) {
 fn write_pods(text: &mut Text, statuses: &PodStatuses) {
     let pods = statuses.read();
     let running = pods.values().filter(|pod| pod.status.phase.as_deref() == Some("Running")).count();
-    text.gauge("kubelet_running_pods", "Pods that run.", &[], running as u64);
+    text.gauge("kubelet_running_pods", "Running pods.", &[], running as u64);
 
     let from_files = pods.values().filter(|pod| containers::is_static(&pod.pod)).count();
     let name = "kubelet_desired_pods";
-    text.metric(name, "gauge", "Pods that the kubelet is to run.");
+    text.metric(name, "gauge", "Pods that the kubelet should run.");
     text.sample(name, &[("static", "")], pods.len() - from_files);
     text.sample(name, &[("static", "true")], from_files);
 

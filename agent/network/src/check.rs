@@ -54,7 +54,12 @@ fn probe() -> Vec<Fact> {
     let persistent = owned_tables().map_err(|error| text(&error));
     vec![
         veth_fact(),
-        fact("VXLAN links", link_kind("vxlan"), "modprobe vxlan, or CONFIG_VXLAN (several nodes need it)", true),
+        fact(
+            "VXLAN links",
+            link_kind("vxlan"),
+            "modprobe vxlan, or CONFIG_VXLAN (required for multi-node clusters)",
+            true,
+        ),
         fact(
             "nftables for IPv4: maps, NAT, numgen, fib, reject",
             rules(Family::Ip, "192.0.2.1"),
@@ -64,19 +69,20 @@ fn probe() -> Vec<Fact> {
         fact(
             "nftables for IPv6",
             rules(Family::Ip6, "2001:db8::1"),
-            "modprobe nft_fib_ipv6 nft_reject_ipv6, or CONFIG_NF_TABLES_IPV6 (dual-stack clusters need it)",
+            "modprobe nft_fib_ipv6 nft_reject_ipv6, or CONFIG_NF_TABLES_IPV6 (required for dual-stack clusters)",
             true,
         ),
         fact(
             "nftables for NetworkPolicies",
             super::policy::probe().map_err(|error| text(&error)),
-            "modprobe nft_fib_inet, or CONFIG_NF_TABLES_INET and CONFIG_NFT_FIB_INET; without, use --disable network-policy",
+            "modprobe nft_fib_inet, or CONFIG_NF_TABLES_INET and CONFIG_NFT_FIB_INET; otherwise use --disable network-policy",
             true,
         ),
         fact(
-            "nftables tables that others cannot flush",
+            "nftables tables protected from flushing",
             persistent,
-            "Linux 6.9 or newer; without, rules that others flush are gone until the proxy puts them back, some milliseconds later",
+            "Linux 6.9 or newer; on older kernels, rules flushed by other programs are missing for a few milliseconds \
+             until the proxy restores them",
             true,
         ),
         fact(
@@ -157,7 +163,7 @@ mod tests {
 
     #[test]
     fn a_kernel_that_runs_our_other_tests_has_all_that_is_needed() {
-        if nix::unistd::geteuid().is_root() {
+        if crate::net::tests::is_root() {
             let facts = facts();
             assert_eq!(facts.len(), 7);
             assert!(facts.iter().all(|fact| fact.optional || fact.lack.is_none()), "{facts:?}");
@@ -166,7 +172,7 @@ mod tests {
 
     #[test]
     fn an_unknown_kind_of_link_is_seen() {
-        if nix::unistd::geteuid().is_root() {
+        if crate::net::tests::is_root() {
             let seen = std::thread::spawn(|| {
                 unshare(CloneFlags::CLONE_NEWNET).unwrap();
                 link_kind("no-such-kind")

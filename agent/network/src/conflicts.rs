@@ -31,8 +31,11 @@ impl Overlap {
         )
     }
 
-    pub(crate) fn finding(&self) -> Finding {
-        Finding::new(format!("{}: hosts there and the cluster take each other's traffic", self.cause()), self.remedy())
+    pub(super) fn finding(&self) -> Finding {
+        Finding::new(
+            format!("{}: traffic for those hosts and for the cluster can be misrouted", self.cause()),
+            self.remedy(),
+        )
     }
 }
 
@@ -103,7 +106,7 @@ pub(crate) fn managed_link() -> Result<Option<Finding>, NetlinkError> {
     Ok(of_pods.find_map(|link| {
         let (_, ip) = addresses.iter().find(|(on, ip)| *on == link.index && ip.is_ipv4())?;
         Some(Finding::new(
-            format!("a network manager has put the address {ip} on {}, the link of a pod, and may route through it", link.name),
+            format!("a network manager has assigned the address {ip} to {}, the link of a pod, and may route through it", link.name),
             "exclude the links cv* and co[46st]-* from it and restart it. dhcpcd: `denyinterfaces cv* co?-*` in /etc/dhcpcd.conf; \
              NetworkManager: `unmanaged-devices=interface-name:cv*;interface-name:co?-*` under [keyfile]; systemd-networkd: a \
              .network file with `Name=cv* co?-*` and `Unmanaged=yes`",

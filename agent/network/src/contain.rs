@@ -12,18 +12,18 @@ const PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_
 pub fn contain<S>(thread: &'static str, mut state: S, work: impl Fn(&mut S), recover: impl Fn(&mut S)) {
     let mut pause = PAUSE.0;
     while let Err(panic) = catch_unwind(AssertUnwindSafe(|| work(&mut state))) {
-        tracing::error!(thread, panic = text(panic.as_ref()), "a thread of the network has panicked and starts again");
+        tracing::error!(thread, panic = text(panic.as_ref()), "a network thread panicked; restarting it");
         std::thread::sleep(pause);
         pause = (pause * 2).min(PAUSE.1);
         if let Err(panic) = catch_unwind(AssertUnwindSafe(|| recover(&mut state))) {
-            tracing::error!(thread, panic = text(panic.as_ref()), "a thread of the network cannot recover");
+            tracing::error!(thread, panic = text(panic.as_ref()), "a network thread cannot recover");
         }
     }
 }
 
 fn text(panic: &(dyn Any + Send)) -> &str {
     let text = panic.downcast_ref::<&str>().copied();
-    text.or_else(|| panic.downcast_ref::<String>().map(String::as_str)).unwrap_or("no text")
+    text.or_else(|| panic.downcast_ref::<String>().map(String::as_str)).unwrap_or("no panic message")
 }
 
 #[cfg(test)]

@@ -139,7 +139,7 @@ pub fn run(agent_dir: &Path, pid: u32) -> Vec<Failure> {
         })
     });
     outcome.unwrap_or_else(|error| {
-        let what = format!("the network of pods could not be probed: {}", describe(&error));
+        let what = format!("the pod network could not be probed: {}", describe(&error));
         vec![Failure {
             target: Target::Pod,
             what,
@@ -253,17 +253,17 @@ impl Setup {
         let (destination, otherwise) = match target {
             Target::Service => (
                 format!("the Service kubernetes at {to}"),
-                "see that a server runs and listens on the address in `kubectl get endpointslice kubernetes` \
+                "check that a server runs and listens on the address in `kubectl get endpointslice kubernetes` \
                  (--advertise-address, --bind-address), and that its firewall admits this node",
             ),
             Target::Dns => (
                 format!("the cluster's DNS at {}", to.ip()),
-                "see that `lo` has this address (`ip addr show lo`), and the log",
+                "check that `lo` has this address (`ip addr show lo`), and read the log",
             ),
             Target::Pod | Target::Node { .. } => (
-                "another pod of the same node".to_owned(),
-                "see that forwarding is on (`sysctl net.ipv4.conf.default.forwarding`) and that no routing rule or network manager \
-                 diverts the pod range (`ip rule`, `ip route`)",
+                "another pod on the same node".to_owned(),
+                "check that forwarding is enabled (`sysctl net.ipv4.conf.default.forwarding`) and that no routing \
+                 rule or network manager diverts the pod range (`ip rule`, `ip route`)",
             ),
         };
         let remedy = match self.admit_pods(&Firewalls::detect()) {
@@ -274,7 +274,7 @@ impl Setup {
         };
         Failure {
             target,
-            what: format!("a pod on node {} does not reach {destination}: {error}", self.node_name),
+            what: format!("a pod on node {} cannot reach {destination}: {error}", self.node_name),
             remedy,
         }
     }
@@ -285,9 +285,9 @@ impl Setup {
         let (mut what, mut remedy) = (problem.what, problem.remedy.to_owned());
         let is_blocked = !(answers.small || answers.large || answers.datagram);
         if is_blocked {
-            what = "nothing comes back through the overlay";
+            what = "no response through the overlay";
             let firewalls = Firewalls::detect();
-            remedy = format!("see that Coracle runs on {other}, and {remedy}");
+            remedy = format!("check that Coracle is running on {other}, and {remedy}");
             if let Some(port) = firewalls.open_port(OVERLAY_PORT, "udp") {
                 let pods = self.admit_pods(&firewalls).unwrap_or_default();
                 remedy = format!("on {own} run {port} (if that is not enough, {pods}); {remedy}");
@@ -295,7 +295,7 @@ impl Setup {
         }
         Some(Failure {
             target: Target::Node { name: other.clone(), is_up: answers.machine || !is_blocked },
-            what: format!("a pod on node {own} does not reach node {other} ({}): {what}", peer.machine),
+            what: format!("a pod on node {own} cannot reach node {other} ({}): {what}", peer.machine),
             remedy,
         })
     }

@@ -125,7 +125,7 @@ fn services_link(socket: &mut Socket, config: &NetworkConfig, loopback: u32) -> 
         socket.apply(&mut batch)?;
     }
     let (Some(link), Some(other)) = (socket.link(&name)?, socket.link(&other)?) else {
-        return Err(NetlinkError::Answer("create the link of Services").into());
+        return Err(NetlinkError::Answer("create the link for Services").into());
     };
     let mut batch = Batch::new();
     batch.set_alias(link.index, &names::link_alias(&config.instance_id, "services"));
@@ -156,7 +156,7 @@ fn keep_advertised_routes(sysctls: &Sysctls) -> Result<(), NetworkError> {
 pub fn set_conntrack_timeouts(sysctls: &Sysctls) {
     for (state, seconds) in [("close_wait", "3600"), ("established", "86400")] {
         if let Err(error) = sysctls.set(&format!("net/netfilter/nf_conntrack_tcp_timeout_{state}"), seconds) {
-            tracing::warn!(%error, "connection tracking keeps the kernel's timeout");
+            tracing::warn!(%error, "failed to set the connection tracking timeout; keeping the kernel's value");
         }
     }
 }
@@ -188,7 +188,7 @@ fn is_local(addresses: &[(u32, IpAddr)], ip: IpAddr) -> bool {
 pub fn restore(agent_dir: &std::path::Path, service_cidrs: &[IpNet], cluster_dns: &[IpAddr]) -> Vec<NetworkError> {
     let user = super::conflicts::forwarding_user().unwrap_or_else(|error| Some(super::describe(&error)));
     if let Some(reason) = &user {
-        tracing::info!(reason, "forwarding stays as it is: something else may rely on it");
+        tracing::info!(reason, "leaving IP forwarding unchanged: other software may rely on it");
     }
     let is_forwarding = |name: &str| [FORWARD_V4, FORWARD_V6].contains(&name) || name.ends_with("/accept_ra");
     let mut errors = Sysctls::new(agent_dir.join(SYSCTL_FILE)).restore(|name| user.is_some() && is_forwarding(name));

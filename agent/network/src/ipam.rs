@@ -83,7 +83,7 @@ impl Ipam {
                     ipam.attachments.insert(attachment.uid.clone(), attachment);
                 }
                 Err(error) => {
-                    tracing::warn!(path = %path.display(), %error, "address record is damaged, removing it");
+                    tracing::warn!(path = %path.display(), %error, "removing a corrupt address record");
                     std::fs::remove_file(&path).map_err(storage("remove"))?;
                 }
             }

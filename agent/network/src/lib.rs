@@ -185,8 +185,8 @@ pub enum NetworkError {
 }
 
 /// What helps when the kernel refuses one of our nftables tables.
-const NFTABLES_REMEDY: &str = "`coracle check-config` names the kernel modules that are missing (after an upgrade of the kernel, reboot); \
-    if none is, `nft list ruleset` shows the program that owns the table";
+const NFTABLES_REMEDY: &str = "`coracle check-config` lists missing kernel modules (reboot after a kernel upgrade); if none is missing, `nft \
+    list ruleset` shows the program that owns the table";
 
 /// An error with its causes.
 pub(crate) fn describe(error: &dyn std::error::Error) -> String {

@@ -235,7 +235,7 @@ impl Network {
             return;
         }
         if let Err(error) = self.set_pod_cidrs(&node.pod_cidrs) {
-            tracing::error!(error = super::describe(&error), "pod range not taken over");
+            tracing::error!(error = super::describe(&error), "failed to apply the node's pod CIDR");
         }
     }
 
@@ -380,7 +380,7 @@ async fn start_firewall(
     let (config, shutdown) = (config.clone(), shutdown.clone());
     on_thread(move || {
         let outcome = if parts.firewall_rules {
-            let step = "follow the host's firewall".to_owned();
+            let step = "watch the host's firewall".to_owned();
             super::firewall::start(&config, shutdown).map_err(|source| NetworkError::Kernel { step, source })
         } else {
             super::firewall::remove(&config.instance_id, &config.agent_dir)

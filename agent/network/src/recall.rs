@@ -242,7 +242,7 @@ pub fn recall(root: &Path, collections: &[Collection]) -> io::Result<(Recorder, 
                 known.push(objects);
             }
             Err(error) => {
-                tracing::error!(folder = %root.display(), collection = collection.folder, %error, "cannot keep the last known state of the network on disk");
+                tracing::error!(folder = %root.display(), collection = collection.folder, %error, "cannot store the last known network state on disk");
                 shelves.push(None);
                 known.push(None);
             }
@@ -264,7 +264,7 @@ pub fn recall(root: &Path, collections: &[Collection]) -> io::Result<(Recorder, 
             let goes_on = inbox.coalesce(DEBOUNCE_DELAY, MAX_DEBOUNCE_DELAY, |news| take(&mut shelves, news));
             for shelf in shelves.iter_mut().flatten() {
                 if let Err(error) = shelf.write() {
-                    tracing::warn!(folder = %shelf.directory.display(), %error, "cannot write down the last known state of the network");
+                    tracing::warn!(folder = %shelf.directory.display(), %error, "cannot write the last known network state");
                 }
             }
             if !goes_on {

@@ -132,7 +132,7 @@ impl Worker {
         let missing = host::missing(&self.config)?;
         if !missing.is_empty() {
             host::prepare(&self.config)?;
-            tracing::warn!(what = missing.join(", "), "parts of the node's network were removed; they are back");
+            tracing::warn!(what = missing.join(", "), "restored parts of the node's network that had been removed");
         }
         Ok(())
     }
@@ -153,7 +153,7 @@ impl Worker {
             }
             self.mended.insert(uid.clone(), Instant::now());
             match rejoin(pod) {
-                Ok(()) => tracing::warn!(uid, "the link of a pod, or its routes, were removed; they are back"),
+                Ok(()) => tracing::warn!(uid, "restored a pod's link or routes that had been removed"),
                 Err(error) => result = Err(error),
             }
         }

@@ -42,7 +42,7 @@ impl AppArmor {
                 tracing::warn!(
                     %error,
                     profile = DEFAULT_PROFILE,
-                    "the kernel takes no AppArmor profile from this process: containers run without one unless they name it"
+                    "the kernel does not accept AppArmor profiles from this process: containers run without a profile unless they specify one"
                 );
                 Self::WithoutDefault
             }

@@ -8,8 +8,8 @@ use coracle_common::findings::Finding;
 
 use super::cgroup::{Hierarchy, subfolders};
 
-const NO_MEMORY: &str = "the kernel's memory cgroup controller is off: containers with a memory limit do not start, and pods \
-     have no common memory ceiling";
+const NO_MEMORY: &str = "the kernel's memory cgroup controller is off: containers with a memory limit do not start, \
+                         and pods have no overall memory limit";
 const ENABLE_MEMORY: &str = "append `cgroup_enable=memory cgroup_memory=1` to the kernel's command line (Raspberry Pi OS: the \
      one line of /boot/firmware/cmdline.txt, before Bookworm /boot/cmdline.txt), remove `cgroup_disable=memory` from it, and \
      reboot; inside a container, have its host delegate the controller";

@@ -282,12 +282,12 @@ impl Embedded {
         let cgroups = &self.inner.cgroups;
         let config = &record.config;
         cgroups.create(&record.cgroup, false).map_err(step("create the container's cgroup"))?;
-        cgroups.apply(&record.cgroup, &config.linux.resources).map_err(step("limit the container"))?;
+        cgroups.apply(&record.cgroup, &config.linux.resources).map_err(step("set the container's limits"))?;
         let devices = device_nodes::of_container(config)?;
         let all = config.linux.security_context.privileged;
         cgroups
             .allow_devices(&record.cgroup, &spec::device_rules(&devices), all)
-            .map_err(step("give the container its devices"))?;
+            .map_err(step("set up the container's devices"))?;
         let log = (!config.log_path.as_os_str().is_empty()).then(|| LogSpec {
             path: log.to_owned(),
             max_bytes: self.inner.options.log_max_bytes,
@@ -349,7 +349,7 @@ impl Embedded {
             }
             self.kill_cgroup(record.cgroup.clone()).await;
         }
-        Err(RuntimeError::WrongState(format!("container {id:?} does not end after SIGKILL")))
+        Err(RuntimeError::WrongState(format!("container {id:?} did not exit after SIGKILL")))
     }
 
     async fn signal(&self, shim: &super::shim::Shim, id: &str, signal: i32) -> RuntimeResult<()> {
@@ -392,7 +392,7 @@ impl Embedded {
             if let Err(error) = tree::remove(&path)
                 && error.kind() != io::ErrorKind::NotFound
             {
-                tracing::warn!(container = %id, path = %path.display(), %error, "files of a container stay");
+                tracing::warn!(container = %id, path = %path.display(), %error, "failed to remove the files of a container");
             }
         }
         let _ = fs::remove_file(folder.with_file_name(format!("{id}.exit")));
@@ -404,7 +404,10 @@ impl Embedded {
             let mut state = self.inner.state.lock();
             let container = state.containers.get_mut(id).ok_or_else(|| no_container(id))?;
             if container.phase == Phase::Running {
-                self.inner.cgroups.apply(&container.record.cgroup, resources).map_err(step("limit the container"))?;
+                self.inner
+                    .cgroups
+                    .apply(&container.record.cgroup, resources)
+                    .map_err(step("set the container's limits"))?;
             } else if container.phase == Phase::Exited {
                 return Err(RuntimeError::WrongState(format!("container {id:?} is not running")));
             }

@@ -129,7 +129,7 @@ impl Embedded {
             let what = what.to_owned();
             move |source| RuntimeError::Io { what, source }
         };
-        coracle_common::files::private_folder(&options.run_dir).map_err(failed("close the runtime's folder"))?;
+        crate::files::private_folder(&options.run_dir).map_err(failed("restrict access to the runtime's folder"))?;
         fs::create_dir_all(options.run_dir.join("pods")).map_err(failed("create the runtime's folder"))?;
         fs::create_dir_all(options.agent_dir.join("containers")).map_err(failed("create the containers' folder"))?;
         let cgroups = Hierarchy::detect().map_err(failed("find the cgroups"))?;
@@ -144,7 +144,7 @@ impl Embedded {
         let trial = userns::UserNamespaceProbe { options: &options, program: &program, images: &images, cgroup_procs };
         let user_namespaces = userns::try_once(trial).await;
         if let Err(reason) = &user_namespaces {
-            tracing::warn!(%reason, "this node has no user namespaces for pods: it refuses those with hostUsers false");
+            tracing::warn!(%reason, "this node does not support user namespaces: pods with hostUsers false are rejected");
         }
         let (events, _) = broadcast::channel(EVENTS);
         let runtime = Self {
@@ -167,14 +167,14 @@ impl Embedded {
         };
         if !runtime.inner.host_capabilities.contains("SYS_RESOURCE") {
             tracing::info!(
-                "this machine forbids lowering oom_score_adj: containers keep the agent's value where they ask for less"
+                "this machine forbids lowering oom_score_adj: containers that request a lower value keep the agent's"
             );
         }
         runtime.adopt().await?;
         // Now that it is known which layers containers use, the others can go.
         let images = Arc::clone(&runtime.inner.images);
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || images.sweep()).await {
-            tracing::warn!(%error, "unused image layers stay");
+            tracing::warn!(%error, "failed to remove unused image layers");
         }
         Ok(runtime)
     }
@@ -256,7 +256,7 @@ impl Embedded {
             let killed = inner.cgroups.oom_kills(&cgroup) > 0;
             inner.cgroups.kill(&cgroup, Duration::from_secs(5));
             if let Err(error) = inner.cgroups.remove(&cgroup) {
-                tracing::debug!(%cgroup, %error, "cgroup of an ended container stays");
+                tracing::debug!(%cgroup, %error, "failed to remove the cgroup of an exited container");
             }
             killed
         })
@@ -280,7 +280,7 @@ impl Embedded {
             (container.record.clone(), container.ended.clone())
         };
         if let Err(error) = record::save(&self.container_dir(&record).join("container.json"), &record) {
-            tracing::warn!(container = %id, %error, "the end of a container could not be recorded");
+            tracing::warn!(container = %id, %error, "failed to record the exit of a container");
         }
         history::save_end(&self.writable_dir(id), &end);
         ended.send_replace(true);

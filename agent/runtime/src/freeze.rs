@@ -38,7 +38,7 @@ impl Embedded {
         let entrance = self.entrance(&new.sandbox)?;
         let _alone = entrance.write().await;
         let Some(_frozen) = self.freeze_tracers(new).await? else { return launch.await };
-        let late = |_| RuntimeError::Create("it took too long while the pod's other containers stood still".to_owned());
+        let late = |_| RuntimeError::Create("timed out while the pod's other containers were frozen".to_owned());
         let launched = tokio::time::timeout(LAUNCH_TIMEOUT, launch).await.map_err(late).flatten();
         if launched.is_err() {
             // Before the others go on.
@@ -90,7 +90,7 @@ impl Embedded {
         let cgroups = self.inner.cgroups.clone();
         let frozen = tokio::task::spawn_blocking(move || Frozen::new(cgroups, tracers)).await;
         let frozen = frozen.map_err(|error| RuntimeError::Create(error.to_string()))?;
-        frozen.map(Some).map_err(step("stop the pod's other containers for a moment"))
+        frozen.map(Some).map_err(step("freeze the pod's other containers"))
     }
 }
 
@@ -120,7 +120,7 @@ impl Drop for Frozen {
     fn drop(&mut self) {
         for path in &self.paths {
             if let Err(error) = thaw(&self.cgroups, path) {
-                tracing::error!(cgroup = %path, %error, "a container stands still");
+                tracing::error!(cgroup = %path, %error, "failed to thaw a container");
             }
         }
     }
@@ -130,7 +130,7 @@ impl Drop for Frozen {
 fn files(cgroups: &Hierarchy, path: &str) -> io::Result<(PathBuf, [&'static str; 2], PathBuf, &'static str)> {
     let folder = cgroups
         .folder("freezer", path)
-        .ok_or_else(|| io::Error::new(io::ErrorKind::Unsupported, "the machine has no cgroup controller freezer"))?;
+        .ok_or_else(|| io::Error::new(io::ErrorKind::Unsupported, "the machine has no freezer cgroup controller"))?;
     Ok(if cgroups.is_v2() {
         (folder.join("cgroup.freeze"), ["1", "0"], folder.join("cgroup.events"), "frozen 1")
     } else {

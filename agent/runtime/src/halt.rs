@@ -62,7 +62,7 @@ pub fn kill_all(cgroups: &Hierarchy, cgroup: &str) -> io::Result<()> {
     if cgroups.kill(cgroup, KILL_TIMEOUT) {
         return Ok(());
     }
-    Err(io::Error::other(format!("processes {:?} of the cgroup {cgroup} do not end", cgroups.pids(cgroup))))
+    Err(io::Error::other(format!("processes {:?} of the cgroup {cgroup} did not exit", cgroups.pids(cgroup))))
 }
 
 fn wait_until(deadline: Instant, is_done: impl Fn() -> bool) {

@@ -45,7 +45,7 @@ pub(crate) fn open_program(run_dir: &Path) -> std::io::Result<fs::File> {
         Ok(()) => {}
         // An upgrade has replaced it since this process started; what has no name cannot be mounted.
         Err(nix::Error::ENOENT) => {
-            tracing::warn!("this program's file is gone: a copy stays in memory until the next start");
+            tracing::warn!("the executable was deleted: a copy stays in memory until the next start");
             fs::remove_file(&place)?;
             return Ok(ShimProgram::new(&fs::read("/proc/self/exe")?)?.into_file());
         }
@@ -94,7 +94,7 @@ fn initialize() -> Result<(), String> {
     // at what they have open. Executing the container's program ends it.
     // SAFETY: prctl with plain numbers.
     if unsafe { libc::prctl(libc::PR_SET_DUMPABLE, 0, 0, 0, 0) } < 0 {
-        return Err(format!("hide the helper: {}", std::io::Error::last_os_error()));
+        return Err(format!("make the helper non-dumpable: {}", std::io::Error::last_os_error()));
     }
     // SAFETY: the shim opened them for this process alone; number 7 is free.
     let status = unsafe {

@@ -126,7 +126,7 @@ pub enum RuntimeError {
     #[error("command {command:?} timed out")]
     Timeout { command: String },
     /// The pod's shim is gone or does not answer.
-    #[error("the pod's shim does not answer")]
+    #[error("the pod's shim is not responding")]
     Shim(#[source] std::io::Error),
     /// A file, mount or cgroup operation failed.
     #[error("{what}: {source}")]

@@ -17,7 +17,7 @@ pub fn purge(run_dir: &Path, cgroup: &str) -> Vec<std::io::Error> {
     let mut errors = Vec::new();
     if let Ok(cgroups) = Hierarchy::detect() {
         if !cgroups.kill(cgroup, Duration::from_secs(20)) {
-            errors.push(std::io::Error::other(format!("processes of {cgroup} do not end")));
+            errors.push(std::io::Error::other(format!("processes of {cgroup} did not exit")));
         }
         unmount_below(run_dir);
         errors.extend(cgroups.remove(cgroup).err());

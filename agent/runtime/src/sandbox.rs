@@ -41,7 +41,7 @@ impl Embedded {
                 if config.linux.namespace_options.network != NamespaceMode::Node
                     && let Err(error) = self.inner.network.detach(uid).await
                 {
-                    tracing::warn!(%uid, %error, "network of a failed sandbox could not be given back");
+                    tracing::warn!(%uid, %error, "failed to release the network of a failed sandbox");
                 }
                 self.inner.state.lock().sandboxes.remove(&id);
                 Err(error)
@@ -77,7 +77,9 @@ impl Embedded {
             let cgroups = &self.inner.cgroups;
             cgroups.create(cgroup, true).map_err(step("create the pod's cgroup"))?;
             // Its containers report the limits that the kernel cannot enforce.
-            cgroups.apply_supported(cgroup, &config.linux.resources).map_err(step("limit the pod's cgroup"))?;
+            cgroups
+                .apply_supported(cgroup, &config.linux.resources)
+                .map_err(step("set the limits of the pod's cgroup"))?;
         }
         self.show_kubelet_process(config);
         self.inner.program.start(&self.pod_spec(&record)?).await?;
@@ -114,7 +116,7 @@ impl Embedded {
         if ours {
             Ok(())
         } else {
-            Err(RuntimeError::Invalid(format!("cgroup parent {cgroup:?} is not one of this node's")))
+            Err(RuntimeError::Invalid(format!("cgroup parent {cgroup:?} does not belong to this node")))
         }
     }
 
@@ -165,7 +167,7 @@ impl Embedded {
             let sandbox = state.sandboxes.get(id).ok_or_else(|| no_sandbox(id))?;
             sandbox.record.config.linux.cgroup_parent.clone()
         };
-        self.inner.cgroups.apply_supported(&cgroup, resources).map_err(step("limit the pod"))
+        self.inner.cgroups.apply_supported(&cgroup, resources).map_err(step("set the pod's limits"))
     }
 
     pub(crate) async fn stop_sandbox(&self, id: &str) -> RuntimeResult<()> {
@@ -190,7 +192,7 @@ impl Embedded {
         if let Some(shim) = shim {
             // Containers that were created and never started have no process; the others have ended.
             if let Err(error) = shim.call(Request::Shutdown, Vec::new()).await {
-                tracing::debug!(sandbox = %id, error = %error.message(), "shim does not shut down");
+                tracing::debug!(sandbox = %id, error = %error.message(), "the shim did not shut down");
             }
         }
         self.kill_cgroup(record.config.linux.cgroup_parent.clone()).await;
@@ -233,7 +235,7 @@ impl Embedded {
             unmount(&folder.join("shm"));
             if !cgroup.is_empty() {
                 if let Err(error) = inner.cgroups.remove(&cgroup) {
-                    tracing::debug!(%cgroup, %error, "cgroup of a pod stays");
+                    tracing::debug!(%cgroup, %error, "failed to remove the cgroup of a pod");
                 }
                 inner.cgroups.remove_empty_above(&cgroup, &format!("{}/kubepods", inner.options.cgroup));
             }
@@ -263,7 +265,7 @@ impl Embedded {
         if let Ok(Err(error)) = removed.await
             && error.kind() != std::io::ErrorKind::NotFound
         {
-            tracing::warn!(sandbox = %id, %error, "folder of a sandbox stays");
+            tracing::warn!(sandbox = %id, %error, "failed to remove the folder of a sandbox");
         }
     }
 
@@ -280,23 +282,23 @@ impl Embedded {
                 Ok(record) if same_boot && record.id == id => self.adopt_sandbox(record).await,
                 Ok(record) => self.clean_sandbox(&id, &record.config.linux.cgroup_parent).await,
                 Err(error) => {
-                    tracing::warn!(sandbox = %id, %error, "a sandbox without record is removed");
+                    tracing::warn!(sandbox = %id, %error, "removing a sandbox that has no record");
                     self.clean_sandbox(&id, "").await;
                 }
             }
         }
-        fs::write(&mark, boot).map_err(step("mark the start of the kernel"))?;
+        fs::write(&mark, boot).map_err(step("record the boot id"))?;
         // Writable layers of an earlier boot, and those that no container owns.
         for entry in fs::read_dir(self.inner.options.agent_dir.join("containers")).into_iter().flatten().flatten() {
             let id = entry.file_name().to_string_lossy().into_owned();
             let known = self.inner.state.lock().containers.contains_key(&id) || self.restore(&id, &entry.path());
             if !known && let Err(error) = remove_writable(&entry.path()) {
-                tracing::warn!(container = %id, %error, "files of a container that is gone stay");
+                tracing::warn!(container = %id, %error, "failed to remove the files of a deleted container");
             }
         }
         let live = self.inner.state.lock().sandboxes.len();
         if live > 0 {
-            tracing::info!(pods = live, "pods of an earlier start found");
+            tracing::info!(pods = live, "found pods from a previous run");
         }
         Ok(())
     }
@@ -314,7 +316,7 @@ impl Embedded {
                     reports = answer.containers;
                     (shim, follow) = (Some(connected), Some(events));
                 }
-                _ => tracing::warn!(sandbox = %id, "the shim of a pod does not answer"),
+                _ => tracing::warn!(sandbox = %id, "the shim of a pod is not responding"),
             }
         }
         let alive = shim.is_some();
@@ -347,7 +349,7 @@ impl Embedded {
         let record: record::ContainerRecord = match record::load(&folder.join("container.json")) {
             Ok(record) => record,
             Err(error) => {
-                tracing::warn!(folder = %folder.display(), %error, "a container without record is ignored");
+                tracing::warn!(folder = %folder.display(), %error, "ignoring a container that has no record");
                 return;
             }
         };

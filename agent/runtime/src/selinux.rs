@@ -44,7 +44,7 @@ pub fn contexts(wanted: Option<&SelinuxOptions>, privileged: bool) -> RuntimeRes
         // The kernel answers whether it is one.
         let checked = fs::File::options().read(true).write(true).open(Path::new(INTERFACE).join("context"));
         checked.and_then(|mut file| file.write_all(format!("{context}\0").as_bytes())).map_err(|error| {
-            RuntimeError::Invalid(format!("the node's SELinux policy does not know the context {context}: {error}"))
+            RuntimeError::Invalid(format!("the node's SELinux policy does not define the context {context}: {error}"))
         })?;
     }
     Ok(Some(contexts))

@@ -82,7 +82,7 @@ impl ShimProgram {
         match said.trim().split_once(' ') {
             Some(("ready", _)) => Ok(()),
             Some(("error", why)) => Err(failed(io::Error::other(why.to_owned()))),
-            _ => Err(failed(io::Error::other("it ended without a word"))),
+            _ => Err(failed(io::Error::other("it exited without a message"))),
         }
     }
 }
@@ -233,7 +233,7 @@ impl CallError {
     pub fn message(&self) -> String {
         match self {
             CallError::Refused(failure) => failure.message.clone(),
-            CallError::Gone(error) => format!("the pod's shim is gone: {error}"),
+            CallError::Gone(error) => format!("the pod's shim has exited: {error}"),
         }
     }
 }

@@ -185,7 +185,7 @@ impl Embedded {
     }
 
     async fn start_terminal(&self, request: &ExecRequest) -> RuntimeResult<StreamSession> {
-        let (ours, theirs) = UnixStream::pair().map_err(step("make a socket pair"))?;
+        let (ours, theirs) = UnixStream::pair().map_err(step("create a socket pair"))?;
         let mut running =
             self.execute_command(&request.container_id, &request.command, true, vec![theirs.into()]).await?;
         let mut receiver = Receiver::default();
@@ -309,13 +309,13 @@ async fn collect(stream: &mut pipe::Receiver, into: &mut Vec<u8>) {
 }
 
 fn output_pipe() -> RuntimeResult<(pipe::Receiver, OwnedFd)> {
-    let (reader, writer) = io::pipe().map_err(step("make a pipe"))?;
-    Ok((pipe::Receiver::from_owned_fd(reader.into()).map_err(step("make a pipe"))?, writer.into()))
+    let (reader, writer) = io::pipe().map_err(step("create a pipe"))?;
+    Ok((pipe::Receiver::from_owned_fd(reader.into()).map_err(step("create a pipe"))?, writer.into()))
 }
 
 fn input_pipe() -> RuntimeResult<(pipe::Sender, OwnedFd)> {
-    let (reader, writer) = io::pipe().map_err(step("make a pipe"))?;
-    Ok((pipe::Sender::from_owned_fd(writer.into()).map_err(step("make a pipe"))?, reader.into()))
+    let (reader, writer) = io::pipe().map_err(step("create a pipe"))?;
+    Ok((pipe::Sender::from_owned_fd(writer.into()).map_err(step("create a pipe"))?, reader.into()))
 }
 
 fn null() -> RuntimeResult<OwnedFd> {

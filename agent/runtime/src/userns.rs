@@ -55,7 +55,7 @@ impl HostIdRanges {
         }
         // Anywhere, so that what an ended pod may have left behind does not soon belong to another.
         let number = free(&taken, rand::random_range(0..RANGES))
-            .ok_or_else(|| io::Error::other(format!("all {RANGES} ranges of user ids are taken")))?;
+            .ok_or_else(|| io::Error::other(format!("all {RANGES} user id ranges are in use")))?;
         let ids = HostIds { first: FIRST + number * IDS, count: IDS };
         symlink(sandbox, self.folder.join(ids.first.to_string()))?;
         Ok(ids)

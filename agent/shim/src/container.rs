@@ -205,7 +205,7 @@ impl Container {
         let path = self.bundle.join("state/c/notify.sock");
         let here = std::env::current_dir().map_err(|error| format!("cwd: {error}"))?;
         let mut socket = UnixStream::connect(path.strip_prefix(here).unwrap_or(&path))
-            .map_err(|error| format!("reach the container's first process: {error}"))?;
+            .map_err(|error| format!("open the container's init process: {error}"))?;
         socket.write_all(b"start container").map_err(|error| format!("start: {error}"))?;
         self.state = State::Starting;
         Ok(())

@@ -63,7 +63,7 @@ fn open_namespaces(init: Pid) -> Result<Vec<(&'static str, OwnedFd)>, String> {
         let id = match fs::read_link(&theirs) {
             Ok(id) => id,
             Err(error) if error.kind() == io::ErrorKind::NotFound && name == "cgroup" => continue,
-            Err(error) => return Err(format!("the container's first process is gone: {error}")),
+            Err(error) => return Err(format!("the container's init process has exited: {error}")),
         };
         if fs::read_link(ours).is_ok_and(|own| own == id) {
             continue;
@@ -148,7 +148,7 @@ fn own_pipe(fd: &OwnedFd, owner: u32) {
 fn prepare(request: &Exec, filter: Option<&[u8]>, fds: Vec<OwnedFd>) -> Result<(), String> {
     if request.tty {
         let (master, terminal) = open_terminal(request.uid).map_err(|error| format!("open a terminal: {error}"))?;
-        send_with_fds(fds[0].as_raw_fd(), b"\n", &[master]).map_err(|error| format!("hand over terminal: {error}"))?;
+        send_with_fds(fds[0].as_raw_fd(), b"\n", &[master]).map_err(|error| format!("send the terminal: {error}"))?;
         standard_streams([&terminal, &terminal, &terminal]).map_err(|error| format!("connect terminal: {error}"))?;
     } else {
         standard_streams([&fds[0], &fds[1], &fds[2]]).map_err(|error| format!("connect streams: {error}"))?;
@@ -180,7 +180,8 @@ fn become_command(request: &Exec, filter: Option<&[u8]>) -> String {
         setsid().map_err(|errno| format!("setsid: {}", errno.desc()))?;
         if request.tty {
             // SAFETY: plain numbers; standard input is the terminal.
-            checked(unsafe { libc::ioctl(0, libc::TIOCSCTTY, 0) }).map_err(|error| format!("own terminal: {error}"))?;
+            checked(unsafe { libc::ioctl(0, libc::TIOCSCTTY, 0) })
+                .map_err(|error| format!("set the controlling terminal: {error}"))?;
         }
         if request.no_new_privileges {
             privileges::forbid_new()?;
@@ -229,7 +230,7 @@ fn reopen_null(streams: &[OwnedFd]) -> io::Result<()> {
             None => File::options().read(true).write(true).open("/dev/null")?.into(),
         };
         if !is_null(&null)? {
-            return Err(io::Error::other("it is another file"));
+            return Err(io::Error::other("it is not the null device"));
         }
         // SAFETY: dup2 onto a standard number, which no Rust value owns.
         checked(unsafe { libc::dup2(null.as_raw_fd(), number as i32) })?;

@@ -68,7 +68,7 @@ fn run(name: &str, rest: &[String]) -> io::Result<()> {
         }
         "ls" => list(rest.first().map_or(".", String::as_str), &mut out),
         "wget" => fetch(rest.last().map_or("", String::as_str), &mut out),
-        _ => Err(io::Error::new(io::ErrorKind::NotFound, "no such program here; see coracle.local/hello")),
+        _ => Err(io::Error::new(io::ErrorKind::NotFound, "no such program in this image; see coracle.local/hello")),
     }
 }
 

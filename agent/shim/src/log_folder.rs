@@ -85,7 +85,7 @@ impl LogFolder {
         // Without O_NONBLOCK a FIFO would hold the caller up.
         let flags = flags | OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK | OFlag::O_NOCTTY | OFlag::O_CLOEXEC;
         let file = File::from(openat(&self.0, name, flags, Mode::from_bits_truncate(0o640))?);
-        if file.metadata()?.is_file() { Ok(file) } else { Err(io::Error::other("the log is no regular file")) }
+        if file.metadata()?.is_file() { Ok(file) } else { Err(io::Error::other("the log is not a regular file")) }
     }
 
     /// Names of the files that begin with `prefix`, sorted.

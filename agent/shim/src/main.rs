@@ -35,7 +35,7 @@ fn main() {
         _ => return hello::main(),
     }
     let Some(folder) = arguments.next().map(PathBuf::from) else {
-        eprintln!("coracle-shim: started by coracle's agent with the folder of a pod");
+        eprintln!("coracle-shim: internal program, started by the Coracle agent with a pod's folder as its argument");
         std::process::exit(2);
     };
     // SAFETY: the process has one thread.

@@ -178,7 +178,7 @@ pub fn in_child(
             match waitpid(child, None) {
                 Ok(WaitStatus::Exited(_, 0)) => seen,
                 Ok(_) if seen.is_err() => seen,
-                Ok(status) => Err(format!("the child ended with {status:?}")),
+                Ok(status) => Err(format!("the child process exited with {status:?}")),
                 Err(errno) => Err(format!("wait: {}", errno.desc())),
             }
         }

@@ -141,7 +141,7 @@ pub fn load_filter(bytes: &[u8]) -> Result<(), String> {
         })
         .collect();
     if program.len() * INSTRUCTION != bytes.len() {
-        return Err("the seccomp filter is damaged".to_owned());
+        return Err("the seccomp filter is corrupt".to_owned());
     }
     load_program(&mut program)
 }
@@ -149,7 +149,7 @@ pub fn load_filter(bytes: &[u8]) -> Result<(), String> {
 /// Without no_new_privs this needs `SYS_ADMIN`.
 pub fn load_program(program: &mut [libc::sock_filter]) -> Result<(), String> {
     let Some(len) = u16::try_from(program.len()).ok().filter(|len| *len > 0) else {
-        return Err("the seccomp filter is damaged".to_owned());
+        return Err("the seccomp filter is corrupt".to_owned());
     };
     let filter = libc::sock_fprog { len, filter: program.as_mut_ptr() };
     // SAFETY: the program outlives the call.

@@ -239,10 +239,10 @@ impl Server {
             }),
             Request::Create(create) => {
                 if self.containers.iter().any(|container| container.id == create.container) {
-                    return Some(Err(failure(FailureKind::WrongState, "the container exists")));
+                    return Some(Err(failure(FailureKind::WrongState, "the container already exists")));
                 }
                 let Some(program) = fds.pop() else {
-                    return Some(Err(failure(FailureKind::Failed, "no program")));
+                    return Some(Err(failure(FailureKind::Failed, "no program specified")));
                 };
                 match Container::create(create, program) {
                     Ok(mut container) => {
@@ -268,7 +268,7 @@ impl Server {
                 match (container.state, container.pid.or(container.helper)) {
                     (State::Creating, Some(helper)) if signal == libc::SIGKILL => send_signal(helper, signal),
                     (State::Created | State::Starting | State::Running, Some(pid)) => send_signal(pid, signal),
-                    _ => Err(failure(FailureKind::WrongState, "the container does not run")),
+                    _ => Err(failure(FailureKind::WrongState, "the container is not running")),
                 }
             }),
             Request::Exec(request) => self.exec(&request, fds),
@@ -300,12 +300,12 @@ impl Server {
                     let _ = fs::remove_file(format!("{container}.exit"));
                     Ok(Answer::default())
                 }
-                Ok(_) => Err(failure(FailureKind::WrongState, "the container still runs")),
+                Ok(_) => Err(failure(FailureKind::WrongState, "the container is still running")),
                 Err(error) => Err(error),
             },
             Request::Shutdown => {
                 if self.containers.iter().any(|container| !matches!(container.state, State::Exited(_))) {
-                    Err(failure(FailureKind::WrongState, "a container still runs"))
+                    Err(failure(FailureKind::WrongState, "a container is still running"))
                 } else {
                     if let Some(init) = self.init {
                         let _ = kill(init, Signal::SIGKILL);

@@ -47,7 +47,7 @@ impl Receiver {
             return Ok(false);
         }
         if self.buffer.len() + length > MAX_LINE || self.fds.len() > MAX_FDS {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "the peer sends too much"));
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "the peer's message is too large"));
         }
         self.buffer.extend_from_slice(&chunk[..length]);
         Ok(true)

@@ -29,7 +29,7 @@ pub enum AdmissionError {
     #[error(transparent)]
     Connect(#[from] ConnectError),
     /// Wrong, expired or deleted.
-    #[error("{server} refuses the token: {message}. `coracle token list` on a server shows the ones that are good")]
+    #[error("{server} rejected the token: {message}. Run `coracle token list` on a server to see the valid tokens")]
     Token {
         /// Who.
         server: String,
@@ -37,7 +37,7 @@ pub enum AdmissionError {
         message: String,
     },
     /// The name belongs to another machine, or the request is not allowed.
-    #[error("{server} does not let this node in: {message}")]
+    #[error("{server} refused to admit this node: {message}")]
     Refused {
         /// Who.
         server: String,
@@ -45,13 +45,13 @@ pub enum AdmissionError {
         message: String,
     },
     /// It knows nothing of joining.
-    #[error("{0} is no Coracle server that agents can join")]
+    #[error("{0} is not a Coracle server that agents can join")]
     NoServer(String),
     /// It sent something that is no CA.
-    #[error("what {0} sent is not understood; is it of the same version?")]
+    #[error("invalid response from {0}; check that it runs the same version")]
     Answer(String),
     /// The exchange broke, or the server is not ready for it.
-    #[error("{server} gave no answer")]
+    #[error("{server} did not respond")]
     Request {
         /// Who.
         server: String,
@@ -135,6 +135,6 @@ mod tests {
         for code in [429, 500, 503] {
             assert!(!of(code).is_final(), "{code}");
         }
-        assert!(of(401).to_string().contains("refuses the token: no"));
+        assert!(of(401).to_string().contains("rejected the token: no"));
     }
 }

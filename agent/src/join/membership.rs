@@ -59,15 +59,15 @@ pub struct JoinOptions {
 #[derive(Debug, thiserror::Error)]
 pub enum MembershipError {
     /// First start without a server.
-    #[error("this machine has not joined a cluster yet: give --server https://ADDRESS:6443 and --token TOKEN")]
+    #[error("this machine has not joined a cluster yet: specify --server https://ADDRESS:6443 and --token TOKEN")]
     NoServer,
     /// First start without a token.
-    #[error("this machine has not joined a cluster yet: give --token TOKEN (DATA/server/agent-token of a server)")]
+    #[error("this machine has not joined a cluster yet: specify --token TOKEN (DATA/server/agent-token on a server)")]
     NoToken,
     /// The folder is another cluster's.
     #[error(
-        "{agent_dir} belongs to a node of another cluster than the token: choose another --data-dir, or remove this \
-         instance with `coracle uninstall --data-dir`"
+        "{agent_dir} belongs to a node of a different cluster than the token: choose another --data-dir, or remove \
+         this instance with `coracle uninstall --data-dir`"
     )]
     OtherCluster {
         /// The folder.
@@ -83,7 +83,7 @@ pub enum MembershipError {
     #[error("prepare TLS")]
     Tls(#[from] rustls::Error),
     /// Stopped while waiting.
-    #[error("stopped before a server answered")]
+    #[error("stopped before a server responded")]
     Stopped,
 }
 
@@ -125,7 +125,7 @@ impl Membership {
                 }
                 Err(MembershipError::Admission(error)) if error.is_final() => return Err(error.into()),
                 Err(error) => {
-                    tracing::warn!(error = explain(&error), "no server has confirmed the token yet; trying on");
+                    tracing::warn!(error = explain(&error), "no server has confirmed the token yet; retrying");
                     outdated = true;
                 }
             }
@@ -202,12 +202,15 @@ impl Membership {
                         .clamp(MIN_CHECK_INTERVAL, CHECK_INTERVAL)
                 }
                 Err(error) if kept.is_some() => {
-                    tracing::warn!(error, "node certificate not renewed; trying on");
+                    tracing::warn!(error, "failed to renew the node certificate; retrying");
                     if follow { admission_delay.delay() } else { renewal_delay.delay() }
                 }
                 Err(error) => {
                     if !std::mem::replace(&mut complained, true) {
-                        tracing::error!(error, "this node has no good certificate; its pods go on without servers");
+                        tracing::error!(
+                            error,
+                            "this node has no valid certificate; its pods keep running without a server connection"
+                        );
                     }
                     admission_delay.delay()
                 }
@@ -240,7 +243,7 @@ impl Membership {
             }
             admitted => admitted.map_err(|error| explain(&error))?,
         };
-        let admitted = admitted.ok_or_else(|| "the server's answer is not understood".to_owned())?;
+        let admitted = admitted.ok_or_else(|| "invalid response from the server".to_owned())?;
         keep(&self.credentials, &self.options.node_name, &key, &admitted).map_err(|error| explain(&error))?;
         self.use_what_is_kept(&admitted).map_err(|error| explain(&error))
     }
@@ -256,7 +259,7 @@ impl Membership {
     /// Admission of a node that was away for longer than its certificate, or than the cluster trusted its CA.
     async fn readmit(&self) -> Result<(), String> {
         let Some(token) = &self.options.token else {
-            return Err("its certificate has ended: start the agent with --token to have it admitted again".to_owned());
+            return Err("its certificate has expired: start the agent with --token to rejoin the cluster".to_owned());
         };
         let admitted = admit(&self.options, &self.credentials, &self.resolver, &self.servers.list, token).await;
         let admitted = admitted.map_err(|error| explain(&error))?;
@@ -293,7 +296,7 @@ async fn first_admission(
         match admit(options, credentials, resolver, list, token).await {
             Ok(admitted) => return Ok(admitted),
             Err(MembershipError::Admission(error)) if !error.is_final() => {
-                tracing::warn!(error = explain(&error), "not admitted yet; trying on");
+                tracing::warn!(error = explain(&error), "not admitted yet; retrying");
                 tokio::time::sleep(retry.delay()).await;
             }
             Err(error) => return Err(error),

@@ -30,7 +30,7 @@ pub enum ChannelError {
     #[error("HTTP/2")]
     Http(#[source] hyper::Error),
     /// Silence.
-    #[error("no answer in time")]
+    #[error("timed out waiting for a response")]
     Timeout,
 }
 

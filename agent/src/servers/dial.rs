@@ -44,17 +44,17 @@ pub enum DialError {
         source: std::io::Error,
     },
     /// Silence.
-    #[error("{0} did not answer within 5 s")]
+    #[error("{0} did not respond within 5 s")]
     Timeout(String),
     /// Its certificate is by a CA that this node does not know.
     #[error(
-        "{0} shows a certificate of another CA than this node knows: the CAs of the cluster were replaced while this node was \
-         away, or a server of another cluster is there; to join again start the agent with a token of now, from \
-         DATA/server/agent-token on a server"
+        "{0} presented a certificate from a CA that this node does not trust: the cluster's CAs were replaced while \
+         this node was offline, or the server belongs to another cluster; to rejoin, start the agent with a current \
+         token from DATA/server/agent-token on a server"
     )]
     OtherCa(SocketAddr),
     /// It speaks something else.
-    #[error("{0} does not speak the protocol; is it a Coracle server of this version?")]
+    #[error("{0} does not support the protocol; check that it is a Coracle server of this version")]
     Protocol(SocketAddr),
 }
 

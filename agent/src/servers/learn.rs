@@ -30,7 +30,7 @@ pub async fn run(client: Client, list: ServerList, shutdown: CancellationToken) 
             Event::Synced => synced = true,
             Event::Applied(object) => match serde_json::from_slice(&object.json) {
                 Ok(slice) => drop(slices.insert(object.name, addresses(&slice))),
-                Err(error) => tracing::warn!(%error, name = object.name, "endpoints of the API not understood"),
+                Err(error) => tracing::warn!(%error, name = object.name, "failed to decode the API server endpoints"),
             },
             Event::Deleted(object) => drop(slices.remove(&object.name)),
         }

@@ -59,7 +59,7 @@ impl ServerList {
         let known = match std::fs::read(&file).map(|bytes| serde_json::from_slice::<Known>(&bytes)) {
             Ok(Ok(known)) => known,
             Ok(Err(error)) => {
-                tracing::warn!(%error, path = %file.display(), "the kept list of servers is damaged");
+                tracing::warn!(%error, path = %file.display(), "the stored server list is corrupt");
                 Known::default()
             }
             Err(_) => Known::default(),
@@ -100,9 +100,9 @@ impl ServerList {
             .map_err(std::io::Error::other)
             .and_then(|bytes| files::write_durably(&self.inner.file, &bytes, 0o600));
         if let Err(error) = written {
-            tracing::warn!(%error, path = %self.inner.file.display(), "list of servers not kept");
+            tracing::warn!(%error, path = %self.inner.file.display(), "failed to store the server list");
         }
-        tracing::info!(?servers, "servers of the cluster");
+        tracing::info!(?servers, "server list updated");
         self.inner.known.send_replace(known);
     }
 

@@ -48,10 +48,10 @@ const RETRY: (Duration, Duration) = (Duration::from_millis(200), Duration::from_
 #[derive(Debug, thiserror::Error)]
 pub enum PoolError {
     /// No server can be reached.
-    #[error("no server of the cluster answers: {0}")]
+    #[error("no server of the cluster is reachable: {0}")]
     Unreachable(Arc<str>),
     /// The connection broke.
-    #[error("connection to {server} broke")]
+    #[error("connection to {server} was lost")]
     Broken {
         /// Whose.
         server: String,
@@ -60,7 +60,7 @@ pub enum PoolError {
         source: hyper::Error,
     },
     /// Silence.
-    #[error("{server} did not answer in time")]
+    #[error("{server} did not respond in time")]
     Timeout {
         /// Who.
         server: String,
@@ -141,7 +141,7 @@ impl Pool {
                 if !safe && !unsent {
                     return Err(error);
                 }
-                tracing::debug!(%error, "request repeated on another server");
+                tracing::debug!(%error, "retrying the request on another server");
                 let other = self.acquire(patient, Some(&channel)).await?;
                 let answer = attempt(&other, request(), safe).await.map_err(|failure| failure.error)?;
                 Ok(answer.map(Body::new))
@@ -171,7 +171,7 @@ impl Pool {
                 _ => {}
             }
             if state.changed().await.is_err() {
-                return Err(PoolError::Unreachable("the agent stops".into()));
+                return Err(PoolError::Unreachable("the agent is stopping".into()));
             }
         }
     }
@@ -179,7 +179,9 @@ impl Pool {
     /// Keeps a connection until shutdown.
     pub async fn run(self, shutdown: CancellationToken) {
         shutdown.run_until_cancelled(self.keep()).await;
-        if let State::Connected(channel) = self.inner.state.send_replace(State::Unreachable("the agent stops".into())) {
+        if let State::Connected(channel) =
+            self.inner.state.send_replace(State::Unreachable("the agent is stopping".into()))
+        {
             channel.close();
         }
     }
@@ -202,7 +204,7 @@ impl Pool {
                 Err(error) => {
                     let why: Arc<str> = explain(&error).into();
                     if !std::mem::replace(&mut silent, true) {
-                        tracing::warn!(error = %why, "no server of the cluster answers; trying on");
+                        tracing::warn!(error = %why, "no server of the cluster is reachable; retrying");
                     }
                     self.inner.state.send_replace(State::Unreachable(why));
                     tokio::select! {
@@ -235,7 +237,7 @@ impl Pool {
             };
             match self.connect(Some(&channel.address)).await {
                 Ok((other, true)) => {
-                    tracing::info!(from = channel.address, to = other.address, why, "another server is used");
+                    tracing::info!(from = channel.address, to = other.address, why, "switching to another server");
                     self.inner.state.send_replace(State::Connected(other.clone()));
                     channel.close();
                     channel = other;
@@ -273,7 +275,7 @@ impl Pool {
     async fn try_one(&self, address: &str, after: Duration) -> Result<(Channel, bool), ChannelError> {
         tokio::time::sleep(after).await;
         let channel = Channel::open(&self.inner.servers.dialer, address).await.inspect_err(|error| {
-            tracing::debug!(error = explain(error), server = address, "server not reached");
+            tracing::debug!(error = explain(error), server = address, "failed to reach a server");
         })?;
         let ready = channel.is_ready().await?;
         Ok((channel, ready))
@@ -377,7 +379,7 @@ mod tests {
         gone.kill();
         let scene = scene(&authority, &[&gone]);
         let text = explain(&get(&scene.client, false).await.unwrap_err());
-        assert!(text.contains("no server of the cluster answers"), "{text}");
+        assert!(text.contains("no server of the cluster is reachable"), "{text}");
         let client = scene.client.clone();
         let waiting = tokio::spawn(async move { get(&client, true).await });
         scene.pool.inner.servers.list.learn(vec![back.address.clone()]);

@@ -65,14 +65,14 @@ async fn keep(servers: Servers, address: String, service: NodeService, mark: Mar
         let begin = Instant::now();
         match servers.dialer.dial(&address, Protocol::Link).await {
             Ok(stream) => {
-                tracing::debug!(server = address, "tunnel stands");
+                tracing::debug!(server = address, "tunnel established");
                 mark.set(false);
                 servers.connected.notify_one();
                 tokio::select! {
                     result = serve::serve(stream, service.clone()) => {
                         mark.set(true);
                         if let Err(error) = result {
-                            tracing::debug!(error = explain(&error), server = address, "tunnel ended");
+                            tracing::debug!(error = explain(&error), server = address, "tunnel closed");
                         }
                     }
                     // The old certificate would outlive its end.
@@ -82,7 +82,7 @@ async fn keep(servers: Servers, address: String, service: NodeService, mark: Mar
                     }
                 }
             }
-            Err(error) => tracing::debug!(error = explain(&error), server = address, "tunnel not made"),
+            Err(error) => tracing::debug!(error = explain(&error), server = address, "failed to establish the tunnel"),
         }
         if begin.elapsed() >= BACKOFF_RESET_PERIOD {
             retry.reset();

@@ -65,7 +65,7 @@ impl EmptyDir {
         let why = match sizes[..] {
             [size] => return Ok(Self { path, in_memory: false, size: None, group, page_size: Some(size) }),
             [] => "there is no resource request for such huge pages",
-            _ => "the pod requests multiple huge page sizes; name one, such as HugePages-2Mi",
+            _ => "the pod requests multiple huge page sizes; specify one, such as HugePages-2Mi",
         };
         Err(VolumeError::Invalid(format!("medium {medium}: {why}")))
     }

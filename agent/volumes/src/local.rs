@@ -38,7 +38,7 @@ impl Volume for Local {
                 return ownership::apply(&self.path, self.group.filter(|_| !self.read_only), self.only_on_mismatch);
             }
             Ok(_) => {
-                "is not a directory, and this node does not format or mount disks (local.fsType): name its mount point"
+                "is not a directory, and this node does not format or mount disks (local.fsType): specify its mount point"
             }
         };
         Err(VolumeError::Invalid(format!("path {:?} {why}", self.path)))

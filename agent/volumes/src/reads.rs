@@ -87,7 +87,7 @@ impl Reads {
     pub async fn keep<T: Serialize>(&self, name: &str, value: &T) {
         match serde_json::to_vec(value) {
             Ok(bytes) => self.keep_bytes(name, bytes.into()).await,
-            Err(error) => tracing::warn!(%error, name, "not kept"),
+            Err(error) => tracing::warn!(%error, name, "failed to encode an object for the offline cache"),
         }
     }
 
@@ -96,7 +96,7 @@ impl Reads {
         let folder = self.folder_of(&file).to_owned();
         let written = tokio::task::spawn_blocking(move || write_if_changed(&folder, &file, &bytes)).await;
         if let Err(error) = written.unwrap_or_else(|error| Err(io::Error::other(error))) {
-            tracing::warn!(%error, name, "copy for times without a server not kept");
+            tracing::warn!(%error, name, "failed to write the offline cache");
         }
     }
 
@@ -105,9 +105,9 @@ impl Reads {
         let file = file_name(name);
         let path = self.folder_of(&file).join(&file);
         let bytes = tokio::fs::read(&path).await.ok()?;
-        tracing::debug!(name, "no server answers; the kept copy is used");
+        tracing::debug!(name, "no server is reachable; using the cached copy");
         serde_json::from_slice(&bytes)
-            .inspect_err(|error| tracing::warn!(%error, path = %path.display(), "damaged copy"))
+            .inspect_err(|error| tracing::warn!(%error, path = %path.display(), "corrupt cached copy"))
             .ok()
     }
 }

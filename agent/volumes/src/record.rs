@@ -115,7 +115,7 @@ pub fn load(pod_dir: &Path) -> Vec<(String, Record)> {
         let read = fs::read(&file).and_then(|bytes| serde_json::from_slice(&bytes).map_err(Into::into));
         match read {
             Ok(record) => found.push((name.to_owned(), record)),
-            Err(error) => tracing::warn!(%error, file = %file.display(), "record of a volume not readable"),
+            Err(error) => tracing::warn!(%error, file = %file.display(), "failed to read a volume record"),
         }
     }
     found

@@ -117,7 +117,7 @@ pub fn bind(root: &Path, path: &str, target: &Path) -> Result<PathBuf, VolumeErr
 /// When the path leads out of the volume, to more than `most` bytes, or to no regular file: pipes and devices are never opened.
 pub fn read(root: &Path, path: &str, most: usize) -> io::Result<Vec<u8>> {
     let found = open_beneath(&open_volume(root)?, Path::new(path), OFlag::O_PATH).map_err(|errno| match errno {
-        nix::Error::EXDEV => io::Error::other("it leads out of the volume"),
+        nix::Error::EXDEV => io::Error::other("it points outside the volume"),
         errno => errno.into(),
     })?;
     if !fs::metadata(link_to(&found))?.is_file() {

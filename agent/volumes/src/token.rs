@@ -85,7 +85,7 @@ impl Tokens {
                     known => known,
                 };
                 let Some((token, generation)) = known else { return Err(error) };
-                tracing::warn!(%error, pod = containers::describe(pod), "token not renewed");
+                tracing::warn!(%error, pod = containers::describe(pod), "failed to renew a token");
                 self.issued
                     .insert(spec.clone(), Issued { token: token.clone(), renew_at: now + RETRY_DELAY, generation });
                 Ok(token)
@@ -120,7 +120,7 @@ pub(crate) async fn request(api: &Client, pod: &Pod, spec: &TokenSpec) -> Result
     });
     let path = format!("/api/v1/namespaces/{namespace}/serviceaccounts/{account}/token");
     let answer: TokenRequest = api.create(&path, &body).await?;
-    answer.status.ok_or_else(|| VolumeError::Invalid("the API server answered without a token".to_owned()))
+    answer.status.ok_or_else(|| VolumeError::Invalid("the API server's response contains no token".to_owned()))
 }
 
 fn issued(status: TokenRequestStatus, generation: u64) -> Issued {

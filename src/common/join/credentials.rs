@@ -35,10 +35,10 @@ pub enum CredentialsError {
         source: std::io::Error,
     },
     /// A key or request could not be made.
-    #[error("make a certificate request")]
+    #[error("create a certificate request")]
     Request(#[source] rcgen::Error),
     /// The server sent something that is no certificate for us.
-    #[error("the certificate from the server is not one for this node's key and name")]
+    #[error("the certificate from the server does not match this node's key and name")]
     Foreign,
 }
 

@@ -27,26 +27,26 @@ pub enum ConnectError {
     Connect(String, #[source] std::io::Error),
     /// Another cluster, or an impostor.
     #[error(
-        "{0} belongs to another cluster than the token: its CA does not have the hash that the token names. Nothing was \
-         sent to it. Check the address; if it is the right one, the CAs of the cluster were replaced since the token was made: \
-         the tokens of now are in DATA/server/token and DATA/server/agent-token on its servers"
+        "{0} belongs to a different cluster than the token: its CA does not match the hash in the token. Nothing was \
+         sent to it. Check the address; if it is correct, the cluster's CAs were replaced after the token was \
+         created: the current tokens are in DATA/server/token and DATA/server/agent-token on its servers"
     )]
     OtherCluster(String),
     /// The key exchange of a short token has failed.
     #[error(
-        "{0} did not prove that it knows the token: the token is wrong or was rotated, this is another cluster, or a proxy \
-         in between ends TLS. The token was not sent. The current ones are in DATA/server/token and DATA/server/agent-token \
-         on the cluster's servers"
+        "{0} did not prove that it knows the token: the token is wrong or was rotated, this is another cluster, or a \
+         proxy terminates TLS. The token was not sent. The current tokens are in DATA/server/token and \
+         DATA/server/agent-token on the cluster's servers"
     )]
     Unproved(String),
     /// It has no key exchange.
     #[error(
-        "{0} does not accept a short token: it is an earlier version or no Coracle server. Use the full token (K10...) from \
-         DATA/server/token or DATA/server/agent-token of a server"
+        "{0} does not accept a short token: it is an earlier version or not a Coracle server. Use the full token \
+         (K10...) from DATA/server/token or DATA/server/agent-token of a server"
     )]
     NoExchange(String),
     /// The certificate is not good.
-    #[error("{0} shows a certificate that does not hold")]
+    #[error("{0} presented an invalid certificate")]
     Certificate(String, #[source] std::io::Error),
     /// TLS cannot be prepared.
     #[error("prepare TLS")]
@@ -119,7 +119,7 @@ async fn handshake(resolver: &Resolver, address: &str, hash: Option<CaHash>) -> 
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("the CA does not have the hash of the token")]
+#[error("the CA does not match the hash in the token")]
 struct WrongHash;
 
 /// Trusts the one root that has the hash; without a hash, the last one that the server sends.

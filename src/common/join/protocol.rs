@@ -99,7 +99,10 @@ pub mod ranges {
     /// One of them is no range.
     pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<IpNet>, D::Error> {
         let texts = Vec::<String>::deserialize(from)?;
-        texts.iter().map(|text| text.parse().map_err(|_| D::Error::custom(format!("{text:?} is no range")))).collect()
+        texts
+            .iter()
+            .map(|text| text.parse().map_err(|_| D::Error::custom(format!("{text:?} is not a valid CIDR range"))))
+            .collect()
     }
 }
 

@@ -31,7 +31,7 @@ pub enum RequestError {
         message: String,
     },
     /// Not what was expected.
-    #[error("the server's answer is not understood")]
+    #[error("invalid response from the server")]
     Answer(#[source] serde_json::Error),
 }
 

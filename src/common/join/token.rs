@@ -112,11 +112,11 @@ impl fmt::Debug for Token {
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadToken {
     /// Nothing there.
-    #[error("the token is empty; a server prints its tokens into DATA/server/token and DATA/server/agent-token")]
+    #[error("the token is empty; a server writes its tokens to DATA/server/token and DATA/server/agent-token")]
     Empty,
     /// No hash in front.
     #[error(
-        "the token has no CA hash in front, without which a server cannot be distinguished from an impostor; expected {FORM}"
+        "the token does not begin with a CA hash, without which a server cannot be distinguished from an impostor; expected {FORM}"
     )]
     NoHash,
     /// Something else.

@@ -48,7 +48,7 @@ pub enum NodeLinkError {
     #[error("request to the node's HTTP service")]
     Http(#[source] hyper::Error),
     /// A path that no request can have.
-    #[error("not a path")]
+    #[error("invalid path")]
     Path(#[source] http::uri::InvalidUri),
 }
 

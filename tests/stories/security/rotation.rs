@@ -215,7 +215,7 @@ fn three_servers_and_their_agents_follow_whoever_dies_or_is_away() {
     cluster.hosts[late].flags.push(format!("--token={old_token}"));
     cluster.start(late);
     let log = cluster.hosts[late].wait_for_end(60);
-    assert!(log.contains("the tokens of now are in DATA/server/token"), "{log}");
+    assert!(log.contains("the current tokens are in DATA/server/token"), "{log}");
     let token = cluster.token("token");
     *cluster.hosts[late].flags.last_mut().unwrap() = format!("--token={token}");
     cluster.start(late);
@@ -228,7 +228,7 @@ fn three_servers_and_their_agents_follow_whoever_dies_or_is_away() {
     cluster.start(away);
     assert_eventually!(60, "the agent says what is wrong", {
         let log = cluster.hosts[away].log();
-        if log.contains("shows a certificate of another CA than this node knows") { Ok(()) } else { Err(log) }
+        if log.contains("presented a certificate from a CA that this node does not trust") { Ok(()) } else { Err(log) }
     });
     cluster.hosts[away].kill9();
     let token = cluster.token("agent-token");

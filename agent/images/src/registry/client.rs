@@ -159,7 +159,10 @@ impl Session {
         url.set_path(&path);
         // A rewritten name must not climb out of the API.
         if url.path() != path {
-            return Err(RegistryError::Config(format!("{:?} is no name of a repository", self.endpoint.repository)));
+            return Err(RegistryError::Config(format!(
+                "{:?} is not a valid repository name",
+                self.endpoint.repository
+            )));
         }
         if let Some(registry) = &self.endpoint.mirrored {
             url.query_pairs_mut().append_pair("ns", registry);
@@ -176,7 +179,10 @@ impl Session {
             budget = budget.checked_sub(left).ok_or_else(|| RegistryError::Status {
                 request: describe(&request.method, &request.url),
                 status: StatusCode::TOO_MANY_REQUESTS,
-                message: format!(" - the registry wants no requests for {} s", left.as_secs() + 1),
+                message: format!(
+                    " - the registry requires a delay of {} s before the next request",
+                    left.as_secs() + 1
+                ),
                 retry_after: None,
             })?;
             tokio::time::sleep(left).await;

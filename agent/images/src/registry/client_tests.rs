@@ -149,7 +149,7 @@ async fn retry_after_pauses_only_the_credentials_and_method_that_met_the_limit()
     let session =
         |credentials| SessionBuilder { credentials, pauses: pauses.clone(), ..SessionBuilder::new(&origin) }.build();
     assert!(manifest(&session(None)).await.unwrap_err().to_string().ends_with("toomanyrequests: limit reached"));
-    assert!(manifest(&session(None)).await.unwrap_err().to_string().contains("wants no requests"));
+    assert!(manifest(&session(None)).await.unwrap_err().to_string().contains("requires a delay"));
     assert_eq!(registry.requests().len(), 1);
     assert!(session(None).request(Method::HEAD, "manifests", "1", &HeaderMap::new()).await.is_ok());
     assert!(manifest(&session(credentials())).await.unwrap_err().to_string().ends_with("limit reached"));

@@ -86,7 +86,9 @@ impl Config {
     fn add_host(&mut self, host: &str, entry: &Value) {
         let mut warn = |text: &str| self.warnings.push(format!("configs.{host:?}.{text}"));
         let credentials = match credentials(&entry["auth"]) {
-            Ok(Some(_)) if host == "*" => Err("auth is ignored: it would be sent to whatever host an image names"),
+            Ok(Some(_)) if host == "*" => {
+                Err("auth is ignored: it would be sent to any host named in an image reference")
+            }
             other => other,
         };
         let credentials = credentials.map_err(&mut warn).unwrap_or_default();
@@ -319,10 +321,10 @@ impl ConfigFile {
         match &result {
             Ok(config) => {
                 for warning in &config.warnings {
-                    tracing::warn!(path = %self.path.display(), warning, "part of the configuration of registries is ignored");
+                    tracing::warn!(path = %self.path.display(), warning, "part of the registry configuration is ignored");
                 }
             }
-            Err(error) => tracing::error!(%error, "configuration of registries is not usable"),
+            Err(error) => tracing::error!(%error, "the registry configuration is invalid"),
         }
         *read = Some((stamp, result.clone()));
         result
@@ -430,7 +432,7 @@ configs:
             ("configs", "'https://a': {}", "expected HOST"),
             ("configs", "a: {tls: {key_file: /x}}", "without cert_file"),
             ("configs", "a: {tls: {insecure_skip_verify: maybe}}", "true or false"),
-            ("configs", "'*': {auth: {username: secret}}", "whatever host"),
+            ("configs", "'*': {auth: {username: secret}}", "any host"),
             ("configs", "a: {auth: {auth: secret}}", "base64"),
             ("configs", "a: {auth: {token: secret}}", "auth.token"),
             ("configs", "a: {auth: {password:secret}}", "auth.password"),

@@ -111,7 +111,9 @@ impl Keyring {
             let parse = if file.ends_with(".dockercfg") { Self::from_dockercfg } else { Self::from_config_json };
             let parsed = parse(coracle_schema::text::read_lossy(&file).ok()?.as_bytes());
             parsed
-                .inspect_err(|error| tracing::error!(%error, path = %file.display(), "docker configuration not usable"))
+                .inspect_err(
+                    |error| tracing::error!(%error, path = %file.display(), "cannot use the docker configuration"),
+                )
                 .ok()
         };
         files.into_iter().find_map(read).unwrap_or_default()

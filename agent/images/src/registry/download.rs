@@ -121,7 +121,7 @@ impl Partial {
     /// The content is not needed any more.
     pub fn remove(self) {
         if let Err(error) = fs::remove_file(&self.path) {
-            tracing::warn!(%error, path = %self.path.display(), "transferred blob not removed");
+            tracing::warn!(%error, path = %self.path.display(), "failed to remove a downloaded blob");
         }
     }
 
@@ -200,7 +200,7 @@ pub async fn download(
                 // What was there before may have been damaged: once from the start.
                 if !std::mem::take(&mut resumed) {
                     let digest = &blob.digest;
-                    let error = format!("blob {digest} of the registry has other content than its digest says");
+                    let error = format!("blob {digest} from the registry does not match its digest");
                     return Err(RegistryError::Damaged(error));
                 }
             }
@@ -212,7 +212,7 @@ pub async fn download(
                 if !passing || failures >= MAX_FAILURES {
                     return Err(error);
                 }
-                tracing::debug!(%error, digest = blob.digest, length, "transfer is resumed");
+                tracing::debug!(%error, digest = blob.digest, length, "resuming a download");
                 tokio::time::sleep(delays.delay()).await;
             }
         }
@@ -258,7 +258,7 @@ async fn receive(
         if let Ok(Some(chunk)) = &chunk {
             length += chunk.len() as u64;
             if length > blob.size {
-                let error = format!("{request} is larger than the {} bytes of its manifest", blob.size);
+                let error = format!("{request} is larger than the {} bytes stated in its manifest", blob.size);
                 return Err(RegistryError::Damaged(error));
             }
             piece.extend_from_slice(chunk);
@@ -274,7 +274,7 @@ async fn receive(
         match chunk {
             _ if length == blob.size => return Ok(()),
             Err(error) => return Err(error),
-            Ok(None) => return Err(broken("the answer ended early")),
+            Ok(None) => return Err(broken("the response ended early")),
             Ok(Some(_)) if slow => return Err(broken("the transfer is too slow")),
             Ok(Some(_)) => {}
         }

@@ -95,7 +95,7 @@ async fn other_content_and_bodies_without_end_are_refused() {
     let (bytes, blob) = content();
     let mut other = bytes.clone();
     other[7] ^= 1;
-    for (body, word) in [(other, "other content"), ([bytes, vec![0]].concat(), "is larger than")] {
+    for (body, word) in [(other, "does not match its digest"), ([bytes, vec![0]].concat(), "is larger than")] {
         let registry = FakeRegistry::start(move |request, _| part(&body, request)).await;
         let error = Place::new().fetch(&registry, &blob).await.unwrap_err().to_string();
         assert!(error.contains(word), "{error}");

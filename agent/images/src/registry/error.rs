@@ -7,7 +7,7 @@ use http::header::RETRY_AFTER;
 use http::{HeaderMap, StatusCode};
 use serde_json::Value;
 
-use super::transport::Response;
+use super::transport::{Response, Scheme};
 
 /// Largest description of an error that is read.
 const MAX_DESCRIPTION: u64 = 16 << 10;
@@ -103,14 +103,14 @@ impl RegistryError {
 
     /// Reads what the registry says about its refusal.
     pub(super) async fn refused(response: Response) -> Self {
-        let (request, status) = (response.request.clone(), response.status());
+        let (request, scheme, status) = (response.request.clone(), response.scheme, response.status());
         let retry_after = retry_after(response.headers(), SystemTime::now());
         let body = response.read_bounded(MAX_DESCRIPTION).await.unwrap_or_default();
         let message = match description(&body) {
             Some(text) => format!(" - Server message: {text}"),
             // What a server with TLS says to plain HTTP.
-            None if status == StatusCode::BAD_REQUEST && request.contains("request to http://") => {
-                " - if the registry wants https, say so in registries.yaml".to_owned()
+            None if status == StatusCode::BAD_REQUEST && scheme == Scheme::Http => {
+                " - if the registry requires https, configure an https:// endpoint in registries.yaml".to_owned()
             }
             None => String::new(),
         };

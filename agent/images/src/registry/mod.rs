@@ -137,7 +137,7 @@ impl Registries {
             Ok(config) if config.warnings.is_empty() => return None,
             Ok(config) => format!("parts of registries.yaml are ignored: {}", config.warnings.join("; ")),
         };
-        Some(Finding::new(what, "correct the file; it needs no restart"))
+        Some(Finding::new(what, "correct the file; no restart is needed"))
     }
 
     /// What is ignored in `registries.yaml`, and why.

@@ -140,7 +140,7 @@ impl Plugin {
     fn new(config: Provider, folder: &Path) -> Result<Self, String> {
         let name = &config.name;
         if name.is_empty() || name.contains(['/', ' ']) || name == "." || name == ".." {
-            return Err(format!("providers: {name:?} is no name of a program"));
+            return Err(format!("providers: {name:?} is not a valid program name"));
         }
         if config.match_images.is_empty() {
             return Err(format!("provider {name:?}: matchImages is empty"));
@@ -149,10 +149,10 @@ impl Plugin {
             return Err(format!("provider {name:?}: apiVersion {:?} is not supported", config.api_version));
         }
         let cache_duration = duration(&config.default_cache_duration)
-            .ok_or_else(|| format!("provider {name:?}: defaultCacheDuration is no duration"))?;
+            .ok_or_else(|| format!("provider {name:?}: defaultCacheDuration is not a valid duration"))?;
         let program = folder.join(name);
         if !program.is_file() {
-            return Err(format!("provider {name:?}: there is no program {}", program.display()));
+            return Err(format!("provider {name:?}: program {} not found", program.display()));
         }
         Ok(Self { program, cache_duration, config, answers: tokio::sync::Mutex::default() })
     }
@@ -168,12 +168,11 @@ impl Plugin {
         let request =
             json!({"kind": "CredentialProviderRequest", "apiVersion": self.config.api_version, "image": image});
         let run = tokio::time::timeout(TIMEOUT, self.run(request.to_string()));
-        let output = run.await.map_err(|_| "it takes longer than a minute".to_owned())??;
+        let output = run.await.map_err(|_| "it timed out after one minute".to_owned())??;
         // The parser's words could repeat a password.
-        let answer: Answer =
-            serde_json::from_slice(&output).map_err(|_| "its answer cannot be understood".to_owned())?;
+        let answer: Answer = serde_json::from_slice(&output).map_err(|_| "its response is invalid".to_owned())?;
         if answer.kind != "CredentialProviderResponse" || answer.api_version != self.config.api_version {
-            return Err(format!("it answered with a {} of {}", answer.kind, answer.api_version));
+            return Err(format!("it responded with a {} of {}", answer.kind, answer.api_version));
         }
         let mut keyring = Keyring::default();
         for (location, login) in answer.auth.unwrap_or_default() {
@@ -183,7 +182,7 @@ impl Plugin {
             "Image" => image,
             "Registry" => registry,
             "Global" => "",
-            other => return Err(format!("it answered with the cacheKeyType {other:?}")),
+            other => return Err(format!("it responded with the unknown cacheKeyType {other:?}")),
         };
         let kept = answer.cache_duration.map_or(Some(self.cache_duration), |text| duration(&text));
         if let Some(until) = kept.filter(|kept| !kept.is_zero()).and_then(|kept| now.checked_add(kept)) {
@@ -318,8 +317,8 @@ providers:
         let (dir, config) = place("");
         assert!(Providers::load(&dir.path().join("none"), dir.path()).unwrap().0.is_empty());
         for (from, to, word) in [
-            ("name: cloud", "name: other", "no program"),
-            ("name: cloud", "name: ../cloud", "no name"),
+            ("name: cloud", "name: other", "other not found"),
+            ("name: cloud", "name: ../cloud", "not a valid program name"),
             ("12h", "soon", "defaultCacheDuration"),
             ("  args: [get]", "  tokenAttributes: {}", "tokenAttributes"),
         ] {

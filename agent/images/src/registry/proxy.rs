@@ -30,8 +30,8 @@ pub enum Protocol {
 /// A variable does not hold the URL of a proxy. Its value may contain a password and is not shown.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error(
-    "{0} is not a proxy's URL: expected [http|https|socks5]://[USER:PASSWORD@]HOST[:PORT], with / ? and # in the password \
-     percent-encoded"
+    "{0} is not a valid proxy URL: expected [http|https|socks5]://[USER:PASSWORD@]HOST[:PORT], with / ? and # in the \
+     password percent-encoded"
 )]
 pub struct InvalidProxy(String);
 

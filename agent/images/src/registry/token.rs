@@ -53,8 +53,9 @@ pub(super) struct TokenRequest<'a> {
 impl TokenRequest<'_> {
     /// Fetches the token on behalf of the endpoint `base`. A service may implement only one of GET and OAuth2's POST.
     pub(super) async fn fetch(&self, clients: &Clients, base: &Url) -> Result<Token, RegistryError> {
-        let realm = Url::parse(self.realm)
-            .map_err(|_| RegistryError::Damaged("the registry names a token service that is no URL".to_owned()))?;
+        let realm = Url::parse(self.realm).map_err(|_| {
+            RegistryError::Damaged("the registry's token service address is not a valid URL".to_owned())
+        })?;
         let get = self.get(&realm)?;
         let Some(credentials) = self.credentials else { return exchange(clients, base, get).await };
         let post = self.post(&realm, credentials);
@@ -124,7 +125,7 @@ async fn exchange(clients: &Clients, base: &Url, mut request: Request) -> Result
 }
 
 fn read_token(body: &[u8]) -> Result<Token, RegistryError> {
-    let missing = || RegistryError::Damaged("the response of the token service holds no token".to_owned());
+    let missing = || RegistryError::Damaged("the response of the token service contains no token".to_owned());
     let response: TokenResponse = json::parse(body).map_err(|_| missing())?;
     let token =
         [response.access_token, response.token].into_iter().find(|token| !token.is_empty()).ok_or_else(missing)?;

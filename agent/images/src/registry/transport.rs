@@ -42,10 +42,19 @@ pub(super) struct Request {
     pub allows_plain: bool,
 }
 
+/// Whether a request was sent with TLS.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Scheme {
+    Http,
+    Https,
+}
+
 /// A response whose body has not been read.
 pub struct Response {
     /// The request as errors describe it.
     pub request: String,
+    /// The scheme of the URL that was requested first, before any redirect.
+    pub(super) scheme: Scheme,
     inner: http::Response<Incoming>,
 }
 
@@ -117,7 +126,8 @@ impl Clients {
                 if is_named {
                     self.record_peer(base, inner.extensions().get());
                 }
-                Ok(Response { request: shown, inner })
+                let scheme = if first.scheme() == "http" { Scheme::Http } else { Scheme::Https };
+                Ok(Response { request: shown, scheme, inner })
             }
             Ok(Err(error)) => Err(transport_error(shown, &error)),
             Err(_) => {
@@ -170,7 +180,7 @@ impl Response {
         let target = location.and_then(|location| url.join(&location).ok());
         target
             .map(Some)
-            .ok_or_else(|| RegistryError::Damaged(format!("{}: a redirect that leads nowhere", self.request)))
+            .ok_or_else(|| RegistryError::Damaged(format!("{}: redirect without a valid location", self.request)))
     }
 
     /// The next piece of the body; `None` at its end.
@@ -206,7 +216,7 @@ impl Response {
             Ok(body)
         };
         let read = tokio::time::timeout(DOCUMENT_TIMEOUT, read).await;
-        read.unwrap_or_else(|_| Err(RegistryError::interrupted(shown.clone(), "the response takes too long")))
+        read.unwrap_or_else(|_| Err(RegistryError::interrupted(shown.clone(), "the response took too long")))
     }
 }
 
@@ -228,7 +238,7 @@ pub(super) fn describe(method: &Method, url: &Url) -> String {
 /// A header value that is not logged.
 pub(super) fn sensitive(text: &str) -> Result<HeaderValue, RegistryError> {
     let mut value = HeaderValue::from_str(text)
-        .map_err(|_| RegistryError::Damaged("credentials hold characters that HTTP does not allow".to_owned()))?;
+        .map_err(|_| RegistryError::Damaged("credentials contain characters that HTTP does not allow".to_owned()))?;
     value.set_sensitive(true);
     Ok(value)
 }

@@ -71,7 +71,7 @@ pub fn unsupported(pod: &Pod, sysctls: &[SysctlPattern]) -> Option<Refusal> {
         return Some(Refusal::new("PodOSNotSupported", "Failed to admit pod as the OS field doesn't match node OS"));
     }
     if spec.resource_claims.as_ref().is_some_and(|claims| !claims.is_empty()) {
-        let message = "spec.resourceClaims: this node prepares no devices (dynamic resource allocation)";
+        let message = "spec.resourceClaims: this node does not support dynamic resource allocation";
         return Some(Refusal::new("UnexpectedAdmissionError", message));
     }
     let is_overlay = |port: PortMapping| (port.protocol, port.host_port) == (Protocol::Udp, OVERLAY_PORT);

@@ -27,10 +27,12 @@ const SAFE: [&str; 12] = [
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PatternError {
     /// It is no name.
-    #[error("expected the name of a sysctl, or its beginning and \"*\", such as net.core.somaxconn or net.ipv4.*")]
+    #[error("expected a sysctl name, or a prefix followed by \"*\", such as net.core.somaxconn or net.ipv4.*")]
     Syntax,
     /// It would change the whole machine.
-    #[error("not known to be namespaced; those are kernel.shm*, kernel.msg*, kernel.sem, fs.mqueue.* and net.*")]
+    #[error(
+        "not known to be namespaced; namespaced sysctls are kernel.shm*, kernel.msg*, kernel.sem, fs.mqueue.* and net.*"
+    )]
     NotNamespaced,
 }
 

@@ -72,12 +72,12 @@ impl Ceiling {
         let resources = LinuxContainerResources { memory_limit_in_bytes, pids_limit, ..Default::default() };
         let finding = match self.cgroups.apply_supported(&self.path, &resources) {
             Err(error) => Some(Finding::new(
-                format!("the pods' common limits are not in force: {error}"),
+                format!("the overall resource limits for pods are not enforced: {error}"),
                 "check --system-reserved and --kube-reserved, and restart Coracle",
             )),
             Ok(()) if memory > self.wanted => Some(Finding::new(
                 format!(
-                    "running pods need more than the {}Mi of memory that the reserves leave; they keep {}Mi until they use less",
+                    "running pods need more than the {}Mi of memory left after reservations; the limit stays at {}Mi until they use less",
                     self.wanted >> 20,
                     memory >> 20
                 ),

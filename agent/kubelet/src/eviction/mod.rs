@@ -136,7 +136,7 @@ impl EvictionManager {
         self.context.recorder.node(node, EventType::Warning, "EvictionThresholdMet", message);
         if matches!(resource, Resource::Disk | Resource::Inodes) {
             if let Err(error) = self.context.images.remove_unused().await {
-                tracing::warn!(%error, "unused images not removed");
+                tracing::warn!(%error, "failed to remove unused images");
             }
             if self.thresholds.met(&self.measure().await).is_empty() {
                 return None;
@@ -152,7 +152,7 @@ impl EvictionManager {
         }
         let pods: Vec<_> = active.iter().map(|found| &*found.pod).zip(usages).collect();
         let Some((pod, usage)) = rank::first(resource, &pods) else {
-            tracing::warn!(%resource, "the node is short and has no pod to evict");
+            tracing::warn!(%resource, "the node is low on resources and has no pod to evict");
             return None;
         };
         let found = active.iter().find(|found| containers::uid(&found.pod) == containers::uid(pod))?;

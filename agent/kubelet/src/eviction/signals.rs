@@ -121,16 +121,17 @@ impl std::str::FromStr for Thresholds {
     fn from_str(text: &str) -> Result<Self, String> {
         let mut thresholds = BTreeMap::new();
         for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
-            let (name, value) =
-                part.split_once('<').ok_or_else(|| format!("{part:?} is not like memory.available<100Mi"))?;
+            let (name, value) = part
+                .split_once('<')
+                .ok_or_else(|| format!("{part:?}: expected SIGNAL<THRESHOLD, such as memory.available<100Mi"))?;
             let Some((signal, ..)) = SIGNALS.iter().find(|(_, known, _)| *known == name.trim()) else {
                 let known = SIGNALS.map(|(_, name, _)| name).join(", ");
-                return Err(format!("unknown eviction signal {name:?}; there are {known}"));
+                return Err(format!("unknown eviction signal {name:?}; expected one of {known}"));
             };
             let value = value.trim();
             let threshold = match value.strip_suffix('%') {
                 Some(percent) => {
-                    let percent: f64 = percent.parse().map_err(|_| format!("{value:?} is no percentage"))?;
+                    let percent: f64 = percent.parse().map_err(|_| format!("{value:?} is not a percentage"))?;
                     if !(0.0..=100.0).contains(&percent) {
                         return Err(format!("{value:?} is not between 0% and 100%"));
                     }
@@ -142,7 +143,7 @@ impl std::str::FromStr for Thresholds {
                 }
             };
             if thresholds.insert(*signal, threshold).is_some() {
-                return Err(format!("{name:?} is named twice"));
+                return Err(format!("{name:?} is specified twice"));
             }
         }
         Ok(Self(thresholds))

@@ -88,7 +88,7 @@ pub async fn ensure(
     };
     event(EventType::Warning, first, text);
     event(EventType::Warning, "Failed", format!("Error: {reason}"));
-    if reason != "ErrImagePull" {
+    if !matches!(error, ImageError::Pull { .. } | ImageError::NotFound(_)) {
         return Err(ImageFailure { reason, message, retry: INITIAL_RESTART_DELAY });
     }
     failed.note(reference, message.clone());
@@ -144,7 +144,7 @@ async fn credentials(context: &Context, pod: &Pod, image: &str) -> Vec<PullCrede
                     .map(|credentials| PullCredentials { credentials: credentials.clone(), secret: source.clone() }),
             ),
             Err(error) => {
-                tracing::debug!(%error, pod = containers::describe(pod), secret = secret.name, "pull secret not usable");
+                tracing::debug!(%error, pod = containers::describe(pod), secret = secret.name, "cannot use an image pull secret");
                 missing.push(secret.name.as_str());
             }
         }
@@ -165,7 +165,7 @@ fn keyring(secret: &Secret) -> Result<(SecretRef, Keyring), String> {
     let keyring = match (data(".dockerconfigjson"), data(".dockercfg")) {
         (Some(text), _) => Keyring::from_config_json(text),
         (None, Some(text)) => Keyring::from_dockercfg(text),
-        (None, None) => return Err("it holds neither .dockerconfigjson nor .dockercfg".to_owned()),
+        (None, None) => return Err("it contains neither .dockerconfigjson nor .dockercfg".to_owned()),
     };
     let text = |value: &Option<String>| value.clone().unwrap_or_default();
     let data = &secret.metadata;

@@ -160,7 +160,7 @@ impl Run {
         if let Err(error) = result
             && !error.is_not_found()
         {
-            tracing::warn!(%error, container = id, "container not removed");
+            tracing::warn!(%error, container = id, "failed to remove a container");
             return Err(NodeFailure);
         }
         // The log of an init container's last run stays: it is the previous one of the next run, and provides its restart count.
@@ -182,7 +182,7 @@ impl Run {
             if let Err(error) = measured("stop_podsandbox", self.context.runtime.stop_pod_sandbox(&sandbox.id)).await
                 && !error.is_not_found()
             {
-                tracing::warn!(%error, sandbox = sandbox.id, "sandbox not stopped");
+                tracing::warn!(%error, sandbox = sandbox.id, "failed to stop a sandbox");
             }
         }
         let failed = |error: String| {
@@ -199,7 +199,7 @@ impl Run {
         let dns = files::dns(&self.context, pod);
         let log_dir = self.context.log_dir(pod);
         pod_logs::claim(&log_dir, &self.context.pod_dir(pod))
-            .map_err(|error| failed(format!("link to the folder of its logs: {error}")))?;
+            .map_err(|error| failed(format!("create the link to the pod's log folder: {error}")))?;
         let input = SandboxInput {
             attempt,
             cgroup_root: &self.context.cgroup_root,
@@ -275,7 +275,7 @@ impl Run {
         let id = self.create(container, kind, attempt, &image, &environment, &sandbox.0, tools).await?;
         self.context.recorder.container(&self.pod, name, EventType::Normal, "Created", "Container created");
         if let Err(error) = pod_logs::announce(&self.context.log_dir(&self.pod), &self.pod, name, attempt, &id) {
-            tracing::warn!(%error, pod = containers::describe(&self.pod), container = name, "no link to a container's log");
+            tracing::warn!(%error, pod = containers::describe(&self.pod), container = name, "failed to create the link to a container's log");
         }
         if container.lifecycle.as_ref().is_some_and(|hooks| hooks.post_start.is_some()) {
             let _ = self.progress.send(Progress::InHook(id.clone()));
@@ -445,7 +445,7 @@ impl Run {
             for sub_path in &sub_paths {
                 if let Err(error) = subpath::bind(&sub_path.root, &sub_path.path, &sub_path.target) {
                     // The details could reveal the node's files.
-                    tracing::warn!(%error, "subPath not prepared");
+                    tracing::warn!(%error, "failed to prepare a subPath");
                     return Err(format!(
                         "failed to prepare subPath for volumeMount {:?} of container {name:?}",
                         sub_path.name

@@ -168,7 +168,7 @@ async fn end(
                 let name = &container.name;
                 context.recorder.container(pod, name, EventType::Warning, "FailedPreStopHook", "PreStopHook failed");
             }
-            Err(_) => tracing::info!(pod = containers::describe(pod), "preStop hook took the whole grace period"),
+            Err(_) => tracing::info!(pod = containers::describe(pod), "preStop hook used the entire grace period"),
         }
     }
     if let Some(turn) = turn {

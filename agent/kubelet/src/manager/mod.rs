@@ -159,7 +159,7 @@ impl Manager {
                 match read_pod(&object.json) {
                     Ok(pod) => self.apply(pod),
                     Err(error) => {
-                        tracing::error!(%error, namespace = object.namespace, name = object.name, "pod not understood");
+                        tracing::error!(%error, namespace = object.namespace, name = object.name, "failed to decode a pod");
                     }
                 }
             }
@@ -313,7 +313,7 @@ impl Manager {
             self.tasks.spawn(async move {
                 let mut retry = Backoff::new(MIRROR_RETRY.0, MIRROR_RETRY.1);
                 while let Err(error) = mirror::remove(&api, &mirror).await {
-                    tracing::warn!(%error, pod = containers::describe(&mirror), "mirror pod not removed");
+                    tracing::warn!(%error, pod = containers::describe(&mirror), "failed to remove a mirror pod");
                     tokio::select! {
                         () = tokio::time::sleep(retry.delay()) => {}
                         () = shutdown.cancelled() => return,
@@ -378,7 +378,10 @@ impl Manager {
                 && pod.metadata.deletion_timestamp.is_none()
                 && !containers::is_static(&pod)
             {
-                tracing::info!(pod = containers::describe(&pod), "no API server answers; pod started from its copy");
+                tracing::info!(
+                    pod = containers::describe(&pod),
+                    "no API server is reachable; starting a pod from its cached copy"
+                );
                 self.start(uid, Wanted::new(pod));
             }
         }
@@ -407,7 +410,7 @@ impl Manager {
                     let (runtime, id) = (self.context.runtime.clone(), sandbox.id.clone());
                     self.tasks.spawn(async move {
                         if let Err(error) = runtime.remove_pod_sandbox(&id).await {
-                            tracing::warn!(%error, sandbox = id, "orphaned sandbox not removed");
+                            tracing::warn!(%error, sandbox = id, "failed to remove an orphaned sandbox");
                         }
                     });
                 }
@@ -450,7 +453,7 @@ async fn remove_folders(context: Arc<Context>, uids: Vec<String>) {
         if let Err(error) = result
             && error.kind() != std::io::ErrorKind::NotFound
         {
-            tracing::warn!(%error, uid, "folder of a pod that is gone not removed");
+            tracing::warn!(%error, uid, "failed to remove the folder of a deleted pod");
         }
     }
 }

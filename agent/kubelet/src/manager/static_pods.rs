@@ -42,7 +42,7 @@ impl StaticPods {
     /// Watches `folder`, which is made when missing. Without inotify the folder is read once.
     pub fn new(folder: PathBuf, node_name: String, findings: Findings) -> Self {
         let inotify = std::fs::create_dir_all(&folder).and_then(|()| watch(&folder));
-        let inotify = inotify.inspect_err(|error| tracing::warn!(%error, "folder of static pods not watched")).ok();
+        let inotify = inotify.inspect_err(|error| tracing::warn!(%error, "failed to watch the static pod folder")).ok();
         Self { folder, node_name, inotify, known: BTreeMap::new(), started: false, findings, reported: BTreeSet::new() }
     }
 
@@ -88,11 +88,11 @@ impl StaticPods {
                 Ok((pod, unused)) => {
                     current.insert(path, pod);
                     unused.then(|| {
-                        Finding::new(format!("{key}: only the first document is used"), "give each pod a file")
+                        Finding::new(format!("{key}: only the first document is used"), "put each pod in its own file")
                     })
                 }
                 Err(error) => {
-                    let what = format!("{key} does not run: {}", error.without_file());
+                    let what = format!("{key} cannot run: {}", error.without_file());
                     Some(Finding::new(what, "correct or remove the file"))
                 }
             };
@@ -202,7 +202,7 @@ mod tests {
         for (content, words) in [
             (
                 "spec:\n  containers: {name: c}",
-                "a.YAML does not run: line 2: spec.containers: expected a list, found a mapping",
+                "a.YAML cannot run: line 2: spec.containers: expected a list, found a mapping",
             ),
             ("kind: Deployment", "line 1: expected Pod"),
             (&format!("{pod}{pod}"), "only the first document is used"),

@@ -49,7 +49,7 @@ impl NodeAddresses {
             sender.send_if_modified(|known| {
                 let differs = !now.is_empty() && *known != now;
                 if differs {
-                    tracing::info!(before = ?known, ?now, "this machine has other addresses");
+                    tracing::info!(before = ?known, ?now, "the addresses of this machine have changed");
                     *known = now;
                 }
                 differs
@@ -60,7 +60,7 @@ impl NodeAddresses {
         let listening = Socket::route()
             .and_then(|socket| changes::watch("node-address", socket, &ADDRESS_GROUPS, is_address, poll));
         if let Err(error) = listening {
-            tracing::warn!(%error, "another address of this machine is noticed at the next start only");
+            tracing::warn!(%error, "address changes of this machine will only be detected at the next start");
         }
         Self { current, is_given: !given.is_empty() }
     }
@@ -83,9 +83,9 @@ impl NodeAddresses {
         let leads_out = |link: &str, ip: IpAddr| is_global(ip) && link != "lo" && !link.starts_with(OVERLAY_PREFIX);
         let others = machine.iter().filter(|(link, ip)| leads_out(link, *ip));
         let others: Vec<String> = others.map(|(link, ip)| format!("{ip} ({link})")).collect();
-        let what = format!("this machine does not have the address {lost}, which --node-ip (or --flannel-iface) names");
+        let what = format!("this machine does not have the address {lost} set by --node-ip (or --flannel-iface)");
         let remedy = format!(
-            "give it that address again, or restart with another --node-ip or without any; it has {}",
+            "restore that address, or restart with a different --node-ip or without it; current addresses: {}",
             if others.is_empty() { "none".to_owned() } else { others.join(", ") }
         );
         Some((what, remedy))
@@ -124,14 +124,14 @@ impl Follower {
             match (is_there, known) {
                 (true, Some(index)) => {
                     self.chosen.remove(index);
-                    tracing::info!(%ip, "this machine has the address of --node-ip again");
+                    tracing::info!(%ip, "the address set by --node-ip is available again");
                 }
                 (false, None) => {
                     self.chosen.push(Chosen { ip: *ip, link: String::new(), lost: None });
                     tracing::error!(
                         %ip,
-                        "this machine does not have the address that --node-ip names: pods and other machines cannot reach it there; \
-                         give it that address, or restart with another --node-ip or without any"
+                        "this machine does not have the address set by --node-ip: pods and other machines cannot \
+                         reach it there; restore that address, or restart with a different --node-ip or without it"
                     );
                 }
                 _ => {}

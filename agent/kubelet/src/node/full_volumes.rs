@@ -66,7 +66,7 @@ fn finding(claims: &BTreeSet<String>) -> Option<Finding> {
                 "volumes are full, with under {MIN_FREE_PERCENT} % of their space or inodes free: {}",
                 names.join(", ")
             ),
-            "delete data, raise spec.resources.requests.storage of the claim, or make room on the disk that holds it",
+            "delete data, raise spec.resources.requests.storage of the claim, or free space on the underlying disk",
         )
     })
 }

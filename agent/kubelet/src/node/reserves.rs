@@ -30,7 +30,8 @@ impl std::str::FromStr for Reserved {
     fn from_str(text: &str) -> Result<Self, String> {
         let mut reserved = Self::default();
         for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
-            let (name, value) = part.split_once('=').ok_or_else(|| format!("{part:?} is not like memory=200Mi"))?;
+            let (name, value) =
+                part.split_once('=').ok_or_else(|| format!("{part:?}: expected NAME=AMOUNT, such as memory=200Mi"))?;
             let amount = Quantity::parse(value.trim()).ok().filter(|amount| amount.nanos() >= 0);
             let amount = amount.ok_or_else(|| format!("{part:?}: expected an amount of 0 or more, such as 200Mi"))?;
             match name.trim() {
@@ -39,7 +40,9 @@ impl std::str::FromStr for Reserved {
                 "ephemeral-storage" => reserved.storage = Some(amount.value()),
                 "pid" => reserved.pids = Some(amount.value()),
                 other => {
-                    return Err(format!("cannot reserve {other:?}; there are cpu, memory, ephemeral-storage, pid"));
+                    return Err(format!(
+                        "cannot reserve {other:?}; expected one of cpu, memory, ephemeral-storage, pid"
+                    ));
                 }
             }
         }
@@ -121,7 +124,7 @@ impl Reserves {
         ];
         match resources.into_iter().find(|(_, left, unreserved, least, _)| left < least && left < unreserved) {
             Some((name, .., capacity)) => {
-                Err(format!("together they leave pods no {name}; this machine has {capacity}"))
+                Err(format!("the reservations leave no {name} for pods; this machine has {capacity}"))
             }
             None => Ok(()),
         }

@@ -100,7 +100,7 @@ impl NodeSync {
                         retry.delay()
                     }
                     Err(error) => {
-                        tracing::debug!(%error, "node status not written");
+                        tracing::debug!(%error, "failed to update the node status");
                         retry.delay()
                     }
                 };
@@ -122,10 +122,10 @@ impl NodeSync {
 
     /// A refusal does not heal by a retry; a server that is starting does.
     fn report_registration(&self, error: Option<&ApiError>) {
-        tracing::debug!(?error, "registration of the node");
+        tracing::debug!(?error, "node registration");
         let refusal = error.filter(|error| matches!(error.code(), Some(400 | 403 | 422))).map(|error| {
             let remedy =
-                "correct --node-name, --node-label or --node-taint, or the admission rule that the message names";
+                "correct --node-name, --node-label or --node-taint, or the admission rule named in the message";
             Finding::blocking(format!("the node cannot register: {error}"), remedy)
         });
         self.context.config.findings.set("registration", refusal);
@@ -220,9 +220,9 @@ impl NodeSync {
             }
             let reason = reasons[usize::from(is)];
             if is == (kind == "Ready") {
-                tracing::info!(node = self.context.config.node_name, reason, "the node's condition has changed");
+                tracing::info!(node = self.context.config.node_name, reason, "node condition changed");
             } else {
-                tracing::warn!(node = self.context.config.node_name, reason, "the node's condition has changed");
+                tracing::warn!(node = self.context.config.node_name, reason, "node condition changed");
             }
             self.record(reason, &format!("Node {} status is now: {reason}", self.context.config.node_name));
         }

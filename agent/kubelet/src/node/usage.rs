@@ -67,7 +67,7 @@ impl Usage {
         loop {
             match context.stats.list_pod_sandbox_stats(&PodSandboxFilter::default()).await {
                 Ok(pods) => self.add(read(&pods)),
-                Err(error) => tracing::debug!(%error, "pods not measured"),
+                Err(error) => tracing::debug!(%error, "failed to collect pod statistics"),
             }
             if shutdown.run_until_cancelled(tokio::time::sleep(pause)).await.is_none() {
                 return;

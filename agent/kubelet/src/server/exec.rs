@@ -89,7 +89,7 @@ pub fn answer(
     tokio::spawn(async move {
         match socket.await {
             Ok(socket) => over_websocket(socket, protocol, session).await,
-            Err(error) => tracing::debug!(%error, "exec connection not upgraded"),
+            Err(error) => tracing::debug!(%error, "failed to upgrade an exec connection"),
         }
     });
     Ok(response)

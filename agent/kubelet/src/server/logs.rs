@@ -160,7 +160,7 @@ impl Stream {
                 let more = match reader.read(|line| wanted.append(line, &mut chunk)) {
                     Ok(more) => more,
                     Err(error) => {
-                        tracing::debug!(%error, path = %self.path.display(), "log not read");
+                        tracing::debug!(%error, path = %self.path.display(), "failed to read a log");
                         return;
                     }
                 };

@@ -146,7 +146,7 @@ impl NodeService {
 
     /// A server names the generation of the cluster's keys; the answer is how far this node has followed.
     fn keys(&self, generation: &str) -> Result<Response<Body>, Refusal> {
-        let named = generation.parse().map_err(|_| Refusal::bad_request("the generation is no number"))?;
+        let named = generation.parse().map_err(|_| Refusal::bad_request("the generation is not a number"))?;
         Ok(answer(StatusCode::OK, "application/json", self.context.volumes.keys.name(named).to_string()))
     }
 
@@ -162,8 +162,8 @@ impl NodeService {
         };
         let announced = self.announcer.announce(addresses).await;
         let announced = announced.and_then(|announced| serde_json::to_string(&announced).ok());
-        let text =
-            announced.ok_or_else(|| Refusal(StatusCode::SERVICE_UNAVAILABLE, "it announces nothing".to_owned()))?;
+        let text = announced
+            .ok_or_else(|| Refusal(StatusCode::SERVICE_UNAVAILABLE, "this node announces no addresses".to_owned()))?;
         Ok(answer(StatusCode::OK, "application/json", text))
     }
 
@@ -177,7 +177,9 @@ impl NodeService {
     /// What `metrics.k8s.io` says about this node and its pods.
     fn usage(&self) -> Result<Response<Body>, Refusal> {
         let metrics = self.usage.metrics();
-        let metrics = metrics.ok_or_else(|| Refusal(StatusCode::SERVICE_UNAVAILABLE, "not measured yet".to_owned()))?;
+        let metrics = metrics.ok_or_else(|| {
+            Refusal(StatusCode::SERVICE_UNAVAILABLE, "no statistics have been collected yet".to_owned())
+        })?;
         Ok(answer(StatusCode::OK, "application/json", metrics.to_string()))
     }
 

@@ -60,7 +60,7 @@ pub async fn answer(
         tokio::spawn(async move {
             match socket.await {
                 Ok(socket) => tunnel(socket, target).await,
-                Err(error) => tracing::debug!(%error, "port-forward connection not upgraded"),
+                Err(error) => tracing::debug!(%error, "failed to upgrade a port-forward connection"),
             }
         });
         return Ok(response);
@@ -90,7 +90,7 @@ async fn bytes(mut request: Request<Incoming>, query: &Query, target: &Target) -
     tokio::spawn(async move {
         let Ok(upgraded) = upgraded.await else { return };
         if let Err(error) = tokio::io::copy_bidirectional(&mut TokioIo::new(upgraded), &mut connection).await {
-            tracing::debug!(%error, "connection to a port of a pod ended");
+            tracing::debug!(%error, "connection to a pod port closed");
         }
     });
     Ok(super::switching_to(TCP))

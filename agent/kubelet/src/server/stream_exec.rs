@@ -45,7 +45,7 @@ pub(super) fn answer(request: Request<Incoming>, asked: Wanted, session: Session
         let work = async {
             let Ok(Some(streams)) = tokio::time::timeout(STREAM_CREATION_TIMEOUT, accept(opened, expected)).await
             else {
-                return tracing::debug!("an exec client did not open the streams that it asked for");
+                return tracing::debug!("an exec client did not open the streams that it requested");
             };
             run(streams, session, WITH_STATUS.contains(&protocol)).await;
             // The client closes the connection when it has read everything.

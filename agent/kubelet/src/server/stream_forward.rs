@@ -41,7 +41,7 @@ where
         while let Some(stream) = streams.recv().await {
             while connections.try_join_next().is_some() {}
             let Some((request, kind)) = identify(&stream) else {
-                tracing::debug!("a stream without type or request id is of no use");
+                tracing::debug!("a stream has no type or request id");
                 continue;
             };
             match halves.remove(&request) {
@@ -49,7 +49,7 @@ where
                     let (data, error) = if kind == "data" { (stream, other) } else { (other, stream) };
                     connections.spawn(connect(target.clone(), data, error));
                 }
-                _ if halves.len() >= MAX_HALVES => tracing::debug!("too many streams without their other half"),
+                _ if halves.len() >= MAX_HALVES => tracing::debug!("too many unpaired streams"),
                 _ => drop(halves.insert(request, stream)),
             }
         }

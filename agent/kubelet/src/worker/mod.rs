@@ -311,7 +311,7 @@ async fn observe(context: &Context, pod: &Pod) -> Option<Observed> {
             Some(Observed::new(sandboxes, containers))
         }
         (Err(error), _) | (_, Err(error)) => {
-            tracing::warn!(%error, pod = containers::describe(pod), "runtime does not answer");
+            tracing::warn!(%error, pod = containers::describe(pod), "the runtime is not responding");
             None
         }
     }

@@ -46,7 +46,7 @@ impl Worker {
             Action::Save => {
                 let copy = Pod { status: Some((**state.status()).clone()), ..(**pod).clone() };
                 if let Err(error) = files::save_durable(&self.context.volumes.pods_dir, &copy) {
-                    tracing::warn!(%error, pod = containers::describe(pod), "durable copy not written");
+                    tracing::warn!(%error, pod = containers::describe(pod), "failed to write the cached copy of a pod");
                 }
             }
             Action::Watch => {
@@ -70,7 +70,7 @@ impl Worker {
         let task = tokio::spawn(set_aside::drive(&self.wanted.borrow().pod, work));
         let action = async move {
             task.await.unwrap_or_else(|error| {
-                tracing::error!(%error, "an action on a pod died");
+                tracing::error!(%error, "a pod operation terminated unexpectedly");
                 (None, died)
             })
         };
@@ -120,7 +120,7 @@ impl Worker {
             let request = StopRequest { context: &context, pod: &pod, observed: &observed, grace };
             let complete = tokio::select! {
                 result = stop::pod(request) => result
-                    .inspect_err(|error| tracing::warn!(%error, pod = containers::describe(&pod), "pod not stopped"))
+                    .inspect_err(|error| tracing::warn!(%error, pod = containers::describe(&pod), "failed to stop a pod"))
                     .is_ok(),
                 // What is left gets less time.
                 () = cancelled.cancelled() => true,
@@ -137,7 +137,7 @@ impl Worker {
         let work = async move {
             let result = context.volumes.tear_down(&uid).await;
             if let Err(error) = &result {
-                tracing::warn!(%error, uid, "volumes not torn down");
+                tracing::warn!(%error, uid, "failed to tear down volumes");
                 context.recorder.pod(&pod, EventType::Warning, "FailedUnmount", error.to_string());
             }
             (None, Outcome::TornDown(result.is_ok()))
@@ -158,9 +158,9 @@ impl Worker {
                 let pod = containers::describe(&pod);
                 // Nobody else sees what the API refuses; what it did not answer is tried again.
                 if error.is_no_answer() || error.is_not_found() || error.is_conflict() {
-                    tracing::debug!(%error, pod, "status not written");
+                    tracing::debug!(%error, pod, "failed to update the pod status");
                 } else {
-                    tracing::warn!(%error, pod, "the API refuses the status of a pod");
+                    tracing::warn!(%error, pod, "the API server rejected a pod status");
                 }
             })
         }));
@@ -173,7 +173,7 @@ impl Worker {
             if let Err(error) = self.context.runtime.remove_pod_sandbox(&sandbox.id).await
                 && !error.is_not_found()
             {
-                tracing::warn!(%error, sandbox = sandbox.id, "sandbox not removed");
+                tracing::warn!(%error, sandbox = sandbox.id, "failed to remove a sandbox");
             }
         }
         let folder = self.context.pod_dir(pod);
@@ -182,7 +182,7 @@ impl Worker {
             if let Err(error) = pod_logs::remove_all(&folder).and_then(|()| tree::remove(&folder))
                 && error.kind() != std::io::ErrorKind::NotFound
             {
-                tracing::warn!(%error, path = %folder.display(), "folders of a pod not removed");
+                tracing::warn!(%error, path = %folder.display(), "failed to remove the folders of a pod");
             }
         });
         let _ = removed.await;

@@ -132,7 +132,7 @@ impl Worker {
             Ok(segments) => segments,
             Err(error) => {
                 // What is announced stays; without an answer the leading server tries another node.
-                return tracing::warn!(error = super::describe(&error), "the links of this node are not known");
+                return tracing::warn!(error = super::describe(&error), "failed to list the links of this node");
             }
         };
         if let Some(addresses) = order.addresses {
@@ -163,7 +163,7 @@ impl Worker {
             };
             match opened {
                 Ok(group) => {
-                    tracing::info!(%ip, link = segment.name, "announcing an address of a load balancer");
+                    tracing::info!(%ip, link = segment.name, "announcing a load balancer address");
                     let held = Held {
                         link: segment.link,
                         mac: segment.mac,
@@ -174,7 +174,7 @@ impl Worker {
                     };
                     self.held.insert(*ip, held);
                 }
-                Err(error) => tracing::error!(%ip, %error, "cannot announce an address of a load balancer"),
+                Err(error) => tracing::error!(%ip, %error, "cannot announce a load balancer address"),
             }
         }
         self.close_unused();
@@ -239,7 +239,7 @@ impl Worker {
         let now = Instant::now();
         let Some(held) = self.held.get_mut(&ip).filter(|held| held.link == link && held.mac != by) else { return };
         if self.confirmed.is_none_or(|at| now.duration_since(at) > CONFIRMATION_TTL) {
-            tracing::info!(%ip, "another node announces an address of a load balancer: this one gives it up");
+            tracing::info!(%ip, "another node is announcing a load balancer address; releasing it");
             self.held.remove(&ip);
             self.close_unused();
             return;
@@ -276,7 +276,7 @@ fn announce(arp: Option<&PacketSocket>, ndp: Option<&PacketSocket>, ip: IpAddr, 
 /// A link that went down a moment ago is no fault, and the next announcement comes by itself.
 fn log_failure(result: io::Result<()>) {
     if let Err(error) = result {
-        tracing::debug!(%error, "an announcement was not sent");
+        tracing::debug!(%error, "failed to send an address announcement");
     }
 }
 
@@ -309,7 +309,7 @@ async fn receive(socket: Option<&PacketSocket>, buffer: &mut [u8]) -> (usize, u3
             Ok(received) => return received,
             Err(error) => {
                 // The link went down, for example; others go on.
-                tracing::debug!(%error, "cannot receive requests for addresses");
+                tracing::debug!(%error, "cannot receive address resolution requests");
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         }

@@ -127,20 +127,22 @@ impl Parser<'_> {
     fn count(&mut self, directive: &Directive, more: usize) -> Result<(), Problem> {
         self.words += directive.words.len() + more;
         if self.words > MAX_WORDS {
-            return Err(directive.problem(format!("the directives have more than {MAX_WORDS} words in all")));
+            return Err(directive.problem(format!("the directives have more than {MAX_WORDS} words in total")));
         }
         Ok(())
     }
 
     fn server(&mut self, blocks: &mut HashMap<Name, (Arc<str>, Arc<Block>)>, head: &Directive) -> Result<(), Problem> {
         if head.children.is_empty() {
-            return Err(head.problem("expected ZONE { DIRECTIVES }; single directives belong in a key *.override"));
+            return Err(head.problem("expected ZONE { DIRECTIVES }; single directives belong in a *.override key"));
         }
         self.count(head, 0)?;
         let words: Vec<&str> = head.words.iter().flat_map(|word| word.split(',')).filter(|it| !it.is_empty()).collect();
         let Zones(zones) = head.zones(&words)?;
         if let Some(zone) = zones.iter().find(|zone| zone.is_root() || blocks.contains_key(*zone)) {
-            return Err(head.problem(format!("zone {zone} has a block already; keys *.override extend that of \".\"")));
+            return Err(head.problem(format!(
+                "zone {zone} already has a block; use *.override keys to extend the block of \".\""
+            )));
         }
         let mut block = Block::default();
         for directive in &head.children {
@@ -171,9 +173,10 @@ impl Parser<'_> {
                 let is_served =
                     |zone: &&str| [self.domain, "in-addr.arpa", "ip6.arpa"].contains(&zone.trim_end_matches('.'));
                 if !arguments.iter().all(is_served) {
-                    return Err(
-                        directive.problem(format!("expected the zone {}; rewrite gives it other names", self.domain))
-                    );
+                    return Err(directive.problem(format!(
+                        "expected the zone {}; use rewrite to serve it under other names",
+                        self.domain
+                    )));
                 }
                 block.cluster = true;
                 let others = directive
@@ -194,7 +197,7 @@ impl Parser<'_> {
             ("errors" | "loop" | "reload" | "prometheus", _) if plain => {}
             _ => {
                 let known = "forward, hosts, rewrite, template, cache, kubernetes, loadbalance, log, errors, loop, reload, prometheus";
-                return Err(directive.problem(format!("the cluster DNS is not CoreDNS; it understands {known}")));
+                return Err(directive.problem(format!("the cluster DNS is not CoreDNS; it supports {known}")));
             }
         }
         Ok(())
@@ -215,7 +218,7 @@ impl Parser<'_> {
             let in_file = |reason: String| Problem { line: directive.line, reason: format!("{file:.80}: {reason}") };
             match file.strip_prefix(CUSTOM_FOLDER).and_then(|key| self.data.get_key_value(key)) {
                 Some((key, _)) if self.files.contains(key) => {
-                    self.problems.push(in_file("only one hosts can read it".into()))
+                    self.problems.push(in_file("the file is already used by another hosts directive".into()))
                 }
                 Some((key, text)) => {
                     self.files.insert(key.clone());
@@ -374,9 +377,9 @@ mod tests {
             ("z.override", &many, "more than 2048 words"),
             ("z.server", "a.test {\n forward . 192.0.2.1\n", "line 1: { is not closed"),
             ("z.server", "a { b { c { d } } }", "nested too deeply"),
-            ("z.server", "a.test:5353 { log }", "no port but 53"),
-            ("z.server", ".:53 { log }", "has a block already"),
-            ("z.server", "forward . 192.0.2.1", "belong in a key *.override"),
+            ("z.server", "a.test:5353 { log }", "no port other than 53"),
+            ("z.server", ".:53 { log }", "already has a block"),
+            ("z.server", "forward . 192.0.2.1", "belong in a *.override key"),
             ("Corefile", "", "ends in .server or .override"),
         ] {
             let (config, problems) = config(&[("a.override", "hosts { 192.0.2.9 nas }"), (key, text)]);

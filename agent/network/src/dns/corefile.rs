@@ -58,7 +58,7 @@ impl Directive {
             }
             Err(_) => wire::name(bare),
         };
-        let expected = "expected a domain or a network of whole octets, with no port but 53";
+        let expected = "expected a domain or a network of whole octets, with no port other than 53";
         zone.ok_or_else(|| self.problem(format!("zone {word:.80}: {expected}")))
     }
 
@@ -128,14 +128,14 @@ pub fn parse(text: &str) -> Result<Vec<Directive>, Problem> {
             siblings.extend(Some(ended).filter(|ended| !ended.words.is_empty()));
             match token {
                 Some(Token::Open) => {
-                    let owner = siblings.pop().ok_or_else(|| problem("{ follows no directive"))?;
+                    let owner = siblings.pop().ok_or_else(|| problem("{ must follow a directive"))?;
                     open.push(owner);
                     if open.len() >= MAX_DEPTH {
                         return Err(problem("blocks are nested too deeply"));
                     }
                 }
                 Some(Token::Close) => {
-                    let closed = open.pop().ok_or_else(|| problem("} closes no block"))?;
+                    let closed = open.pop().ok_or_else(|| problem("} has no matching opening brace"))?;
                     open.last_mut().map_or(&mut top, |parent| &mut parent.children).push(closed);
                 }
                 _ => {}

@@ -94,7 +94,7 @@ fn warning(object: &RawObject, message: &str) -> Value {
 async fn create(client: Client, events: Vec<Value>) {
     for event in events {
         match client.create::<_, IgnoredAny>("/api/v1/namespaces/kube-system/events", &event).await {
-            Err(error) if !error.is_already_exists() => tracing::debug!(%error, "event not written"),
+            Err(error) if !error.is_already_exists() => tracing::debug!(%error, "failed to record an event"),
             _ => {}
         }
     }

@@ -149,7 +149,7 @@ async fn repeat<F: Future<Output = io::Result<()>>>(
         if let Err(error) = result
             && !std::mem::replace(&mut logged, true)
         {
-            tracing::warn!(transport, %address, %error, "cannot serve DNS, trying again");
+            tracing::warn!(transport, %address, %error, "cannot serve DNS; retrying");
         }
         tokio::select! {
             () = shutdown.cancelled() => return,

@@ -50,7 +50,7 @@ pub fn apply(rules: &Rules, family: Family) -> io::Result<()> {
     let _lock = lock()?;
     let old = kernel.read()?;
     let Some((new, origins)) = old.with(rules)? else { return Ok(()) };
-    tracing::info!(?family, "updating our rules in the host's legacy firewall");
+    tracing::info!(?family, "updating Coracle's rules in the host's legacy firewall");
     kernel.replace(&old, &new, &origins)
 }
 

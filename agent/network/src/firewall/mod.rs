@@ -93,7 +93,7 @@ pub(crate) fn report(findings: &Findings, key: &str, outcome: Result<(), Network
     let finding = outcome.as_ref().err().map(|error| {
         Finding::new(
             format!("the rules for pods in the host's firewall are not up to date: {}", super::describe(error)),
-            "remove that cause, or allow the traffic of pods yourself (docs/host-firewall.md) and use --disable firewall-rules",
+            "fix the cause, or allow pod traffic yourself (docs/host-firewall.md) and use --disable firewall-rules",
         )
     });
     findings.set(key, finding);

@@ -38,7 +38,7 @@ pub fn apply(rules: &Rules, family: Family) -> Result<(), NetlinkError> {
             chain = chain.name(),
             ?family,
             rules = wanted.len(),
-            "updating our rules in the host's firewall"
+            "updating Coracle's rules in the host's firewall"
         );
     }
     transaction.commit(&mut socket)

@@ -67,13 +67,13 @@ fn run(mut socket: Socket, relevant: impl Fn(&Header, &[u8]) -> bool, mut notify
             Ok(()) => {}
             Err(error) => match error.raw_os_error() {
                 Some(libc::ENOBUFS) => {
-                    tracing::debug!("notifications of the kernel were lost, looking at everything again");
+                    tracing::debug!("kernel notifications were lost; resynchronizing");
                     seen = true;
                 }
                 // Nothing for a while: check whether anybody still listens.
                 Some(libc::EAGAIN | libc::EINTR) => {}
                 _ => {
-                    tracing::error!(%error, "cannot listen to the kernel's notifications");
+                    tracing::error!(%error, "cannot subscribe to kernel notifications");
                     return;
                 }
             },

@@ -86,7 +86,7 @@ pub enum NetlinkError {
     #[error("cannot {}", .0.step)]
     Refused(#[source] Refusal),
     /// The kernel's answer is not what its documentation says.
-    #[error("unexpected answer to {0}")]
+    #[error("unexpected response to {0}")]
     Answer(&'static str),
 }
 

@@ -211,7 +211,7 @@ impl Batch {
 
     /// Sets a link's alias (a kernel that ignores it at creation takes it here).
     pub fn set_alias(&mut self, index: u32, alias: &str) {
-        self.push("name the link's owner", &[], RTM_SETLINK, ACK, |message| {
+        self.push("set the link's alias", &[], RTM_SETLINK, ACK, |message| {
             link_header(message, index, 0, 0);
             message.attr(IFLA_IFALIAS, alias.as_bytes());
         });

@@ -102,7 +102,7 @@ impl Kernel {
             batch.add_vxlan(&wanted.vxlan);
             self.change(
                 &mut batch,
-                "modprobe vxlan, or CONFIG_VXLAN; if the link or its network exists, another instance or program on this machine has it",
+                "modprobe vxlan, or CONFIG_VXLAN; if the link or its network exists, another instance or program on this machine is using it",
                 outcome,
             )?;
             found = self.socket.vxlan(name)?;
@@ -201,7 +201,7 @@ impl Kernel {
 
 fn describe(route: &Route) -> String {
     match route.via {
-        Some(via) => format!("{} by {via}", route.to),
+        Some(via) => format!("{} via {via}", route.to),
         None => route.to.to_string(),
     }
 }

@@ -224,18 +224,18 @@ impl Worker {
                         nodes = self.nodes.len(),
                         ways = desired.ways.len(),
                         changes = outcome.changes,
-                        "routes to pods of other nodes follow the nodes"
+                        "updated the routes to pods on other nodes"
                     );
                 }
                 // A single node needs no overlay.
                 let refusal = outcome.refusals.first().filter(|_| self.nodes.len() > 1);
                 let finding = refusal.map(|refusal| {
                     let remedy = if refusal.remedy.is_empty() { "see the log" } else { refusal.remedy };
-                    Finding::new(format!("pods of other nodes cannot all be reached: cannot {}", refusal.what), remedy)
+                    Finding::new(format!("some pods on other nodes are unreachable: cannot {}", refusal.what), remedy)
                 });
                 self.findings.set("network-overlay", finding);
                 let unreachable = desired.unreachable.into_iter().map(|(node, range, why)| Refusal {
-                    what: format!("no way to {range} of node {node}: {why}"),
+                    what: format!("no route to {range} of node {node}: {why}"),
                     remedy: "",
                 });
                 outcome.refusals.into_iter().chain(unreachable).collect()
@@ -243,7 +243,7 @@ impl Worker {
             Err(error) => BTreeSet::from([Refusal { what: super::describe(&error), remedy: "" }]),
         };
         for new in refusals.difference(&self.reported) {
-            tracing::error!(what = new.what, remedy = new.remedy, "pods of other nodes cannot all be reached");
+            tracing::error!(what = new.what, remedy = new.remedy, "some pods on other nodes are unreachable");
         }
         self.retry = match (refusals.is_empty(), self.retry) {
             (true, _) => None,
@@ -259,7 +259,7 @@ impl Worker {
         if self.probe.is_none() && !peers.is_empty() {
             match probe::start() {
                 Ok(mailbox) => self.probe = Some(mailbox),
-                Err(error) => tracing::warn!(%error, "cannot ask other nodes whether packets get through"),
+                Err(error) => tracing::warn!(%error, "cannot probe connectivity to other nodes"),
             }
         }
         if let Some(mailbox) = &self.probe {

@@ -167,7 +167,7 @@ fn through_link(out: &mut Desired, own: &Own, peer: &Node, range: IpNet) {
         let why = if peer.internal_ips.is_empty() || own.addresses.is_empty() {
             "the node has no InternalIP"
         } else {
-            "this node and that one have no address family in common"
+            "the two nodes have no address family in common"
         };
         out.unreachable.insert((peer.name.clone(), range, why));
         return;

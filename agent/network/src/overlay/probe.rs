@@ -68,16 +68,19 @@ pub struct Problem {
 }
 
 const BLOCKED: Problem = Problem {
-    what: "the machine answers, but nothing comes through the overlay",
-    remedy: "let UDP port 8472 pass between the nodes (host firewalls, security groups; some hypervisors use that port themselves), or use --flannel-backend=host-gw on one L2 segment",
+    what: "the machine responds, but no traffic passes through the overlay",
+    remedy: "allow UDP port 8472 between the nodes (host firewalls, security groups; some hypervisors use that port \
+             themselves), or use --flannel-backend=host-gw on one L2 segment",
 };
 const TOO_LARGE: Problem = Problem {
     what: "the overlay carries small packets only",
-    remedy: "the network between the machines carries less than the MTU of their links: lower it there (ip link set LINK mtu N) and restart the agents",
+    remedy: "the path MTU between the machines is below the MTU of their links: lower the link MTU (ip link set LINK \
+             mtu N) and restart the agents",
 };
 const CHECKSUMS: Problem = Problem {
-    what: "the overlay carries echo requests, but no datagrams are answered",
-    remedy: "let traffic of the pod ranges pass the host's firewall; if there is none, the network card makes wrong checksums: ethtool -K LINK tx-checksum-ip-generic off for the link co4-… or co6-…",
+    what: "the overlay carries echo requests, but UDP probes get no response",
+    remedy: "allow the pod ranges in the host's firewall; if there is no firewall, the network card computes wrong \
+             checksums: ethtool -K LINK tx-checksum-ip-generic off for the link co4-… or co6-…",
 };
 
 impl Answers {
@@ -135,7 +138,7 @@ fn probe_due(pending: &mut Pending) {
         });
         let problem = answers.problem();
         if let Some(problem) = problem.filter(|_| last) {
-            tracing::warn!(node = peer.node, machine = %peer.machine, overlay = %peer.overlay, what = problem.what, remedy = problem.remedy, "pods of another node cannot be reached well");
+            tracing::warn!(node = peer.node, machine = %peer.machine, overlay = %peer.overlay, what = problem.what, remedy = problem.remedy, "pods on another node cannot be reached reliably");
         }
         if problem.is_none() || last {
             pending.remove(peer);

@@ -38,7 +38,9 @@ impl Kernel {
             ruleset.write(&applied, &mut transaction);
             let result = transaction.commit(&mut self.socket);
             result
-                .inspect_err(|error| tracing::warn!(error = describe(error), "policy change refused, rebuilding"))
+                .inspect_err(|error| {
+                    tracing::warn!(error = describe(error), "the kernel rejected a policy update; rebuilding")
+                })
                 .is_ok()
         });
         if !updated {

@@ -102,7 +102,7 @@ impl Objects {
     fn abandon_disk(&mut self, error: &io::Error) {
         self.stores.clear();
         let removed = std::fs::remove_dir_all(&self.folder).is_ok();
-        tracing::error!(folder = %self.folder.display(), %error, removed, "cannot keep network policies on disk");
+        tracing::error!(folder = %self.folder.display(), %error, removed, "cannot store network policies on disk");
     }
 
     /// What has changed since the last call.

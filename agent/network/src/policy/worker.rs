@@ -138,16 +138,16 @@ impl Worker {
         let quarantined =
             routing::quarantine(pods.flat_map(|local| local.pod.ips.iter().map(|ip| (&*local.link, *ip))));
         if let Err(error) = &quarantined {
-            tracing::error!(error = describe(error), "failed to update the routing rules that cut off pods");
+            tracing::error!(error = describe(error), "failed to update the routing rules that isolate pods");
         }
         let finding = error.map(|error| {
             let effect = match (policies.is_empty(), quarantined.is_ok()) {
-                (true, _) => "none could be enforced",
-                (false, true) => "no pod starts, and running pods that a policy selects are cut off",
-                (false, false) => "no pod starts, and running pods keep the rules that they had",
+                (true, _) => "no policy could be enforced",
+                (false, true) => "no pod can start, and running pods selected by a policy are isolated",
+                (false, false) => "no pod can start, and running pods keep their previous rules",
             };
-            let what = format!("the kernel refuses the nftables table of NetworkPolicies, so {effect}: {error}");
-            let remedy = format!("{NFTABLES_REMEDY}. To do without policies: --disable network-policy");
+            let what = format!("the kernel rejected the nftables table for NetworkPolicies, so {effect}: {error}");
+            let remedy = format!("{NFTABLES_REMEDY}. To run without policies: --disable network-policy");
             Finding { blocking: !policies.is_empty(), ..Finding::new(what, remedy) }
         });
         self.config.findings.set("network-policy", finding);

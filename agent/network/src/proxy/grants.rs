@@ -201,7 +201,7 @@ impl Grants {
         grant.shortfall = match endpoints {
             None => Some(format!("it is not served: its ports, addresses and source ranges exceed {limit}")),
             Some(used) if used < most => {
-                Some(format!("each node uses {used} of its {most} endpoints: more exceed {limit}"))
+                Some(format!("each node uses {used} of its {most} endpoints: using more would exceed {limit}"))
             }
             Some(_) if service.ignored_addresses > 0 => Some(format!(
                 "{} of its external addresses are not served: ports times addresses exceed {EXTERNAL_FRONTENDS_MAX}",
@@ -224,8 +224,9 @@ impl Grants {
                     self.claims.get(&slot(*frontend)).and_then(|claims| owner(claims)).is_some_and(|one| **one == *key);
                 if !*won {
                     // The owner is not named: it may be another tenant's.
-                    notice
-                        .get_or_insert_with(|| format!("{} is not served: another Service has it", describe(frontend)));
+                    notice.get_or_insert_with(|| {
+                        format!("{} is not served: another Service uses it", describe(frontend))
+                    });
                 }
             }
         }

@@ -73,7 +73,7 @@ impl Kernel {
     pub fn rebuild(&mut self, diff: &Diff) -> Result<(), NetlinkError> {
         match self.try_rebuild(diff) {
             Err(error) if self.is_owner() && nft::is_unknown_flag(&error) => {
-                tracing::debug!(%error, "nftables has no persistent owned tables, going on without");
+                tracing::debug!(%error, "nftables does not support persistent owned tables; continuing without them");
                 self.flags = 0;
                 self.try_rebuild(diff)
             }

@@ -78,7 +78,7 @@ impl Machine {
         }
         let is_reserved = MACHINE_TCP_PORTS.contains(&port.1) || self.api_ports.contains(&port.1);
         if is_node && port.0 == Protocol::Tcp && is_reserved {
-            return Verdict::Refuse("that port leads to the machine itself");
+            return Verdict::Refuse("that port is reserved for the machine itself");
         }
         if self.node_ports.get(&port).is_some_and(|owner| owner != key) {
             return Verdict::Refuse("it is the node port of another Service");
@@ -88,7 +88,7 @@ impl Machine {
         if is_peer && (is_listened || !is_balancer && !service.external_local) {
             Verdict::Forward
         } else if is_listened {
-            Verdict::Refuse("a process of the host listens there")
+            Verdict::Refuse("a host process is listening on it")
         } else if !is_balancer && self.host_ports.contains(&port) {
             Verdict::Refuse("it is the host port of a pod")
         } else {

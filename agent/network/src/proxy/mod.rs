@@ -211,7 +211,7 @@ impl Worker {
         // A fresh socket cannot have half an answer in it; the table that the old one owned can be adopted.
         match self.kernel.reopened() {
             Ok(kernel) => self.kernel = kernel,
-            Err(error) => tracing::error!(%error, "no other netlink socket"),
+            Err(error) => tracing::error!(%error, "failed to open another netlink socket"),
         }
         (self.relist)();
     }
@@ -253,7 +253,7 @@ impl Worker {
     fn set_refused(&mut self, error: Option<&super::netlink::NetlinkError>) {
         self.refused = error.map(|error| super::describe(error));
         let finding = self.refused.as_ref().map(|error| {
-            let what = format!("the kernel refuses the nftables table {} of Services: {error}", self.kernel.table());
+            let what = format!("the kernel rejected the nftables table {} for Services: {error}", self.kernel.table());
             Finding::blocking(what, super::NFTABLES_REMEDY)
         });
         self.findings.set("service-proxy", finding);
@@ -295,13 +295,13 @@ impl Worker {
             let more =
                 if notices.len() > 1 { format!(" (and {} more Services)", notices.len() - 1) } else { String::new() };
             let remedy =
-                "change that Service; `coracle kubectl get events -A --field-selector reason=NotFullyServed` lists all";
+                "change that Service; `coracle kubectl get events -A --field-selector reason=NotFullyServed` lists all affected Services";
             Finding::new(format!("service {key}: {notice}{more}"), remedy)
         });
         self.findings.set("services-withheld", services);
         let host_ports = self.plan.withheld_host_ports().first().map(|(_, port)| {
-            let what = format!("host port {port} does not lead to its pod: a process of the host listens there");
-            Finding::new(what, "choose another hostPort, or stop that process (`ss -tulpn` names it)")
+            let what = format!("host port {port} is not forwarded to its pod: a host process is listening on it");
+            Finding::new(what, "choose another hostPort, or stop that process (`ss -tulpn` shows it)")
         });
         self.findings.set("host-ports-withheld", host_ports);
     }
@@ -420,7 +420,7 @@ impl Worker {
         let listened =
             self.kernel.port().and_then(|own| nft::report_losses(own, self.kernel.table(), informer, Input::Disturbed));
         if let Err(error) = listened {
-            tracing::warn!(%error, "rules that others flush come back with the next change of a Service only");
+            tracing::warn!(%error, "rules flushed by other programs will only be restored at the next Service change");
         }
     }
 
@@ -433,7 +433,7 @@ impl Worker {
             if leads_there(&ip) {
                 self.gone.insert(ip);
             } else if let Err(error) = self.kernel.forget_streams(ip) {
-                tracing::warn!(error = %super::describe(&error), "cannot forget connections to an address that the node lost");
+                tracing::warn!(error = %super::describe(&error), "cannot delete tracked connections to a removed node address");
             }
         }
     }
@@ -450,7 +450,7 @@ impl Worker {
         if self.built
             && let Err(error) = self.kernel.apply(&diff)
         {
-            tracing::warn!(error = %super::describe(&error), "nftables refused a change, rebuilding");
+            tracing::warn!(error = %super::describe(&error), "nftables rejected an update; rebuilding");
             self.built = false;
         }
         if !self.built {
@@ -473,7 +473,9 @@ impl Worker {
                 let (added, removed) = diff.counts();
                 tracing::debug!(added, removed, flows, elapsed = ?started.elapsed(), "services synced");
             }
-            Err(error) => tracing::warn!(error = %super::describe(&error), "cannot forget stale UDP connections"),
+            Err(error) => {
+                tracing::warn!(error = %super::describe(&error), "cannot delete stale tracked UDP connections")
+            }
         }
     }
 }

@@ -112,7 +112,7 @@ fn plan(v2: bool, resources: &LinuxContainerResources) -> Vec<Write> {
         }
     }
     if let Some(limit) = r.pids_limit.filter(|limit| *limit != 0) {
-        add("pids", "pids.max", or_max(limit), (limit > 0).then_some("limit of processes"));
+        add("pids", "pids.max", or_max(limit), (limit > 0).then_some("process limit"));
     }
     for (file, value) in [("cpuset.cpus", &r.cpuset_cpus), ("cpuset.mems", &r.cpuset_mems)] {
         if !value.is_empty() {
@@ -121,7 +121,7 @@ fn plan(v2: bool, resources: &LinuxContainerResources) -> Vec<Write> {
     }
     for (size, limit) in &r.hugepage_limits {
         let file = if v2 { format!("hugetlb.{size}.max") } else { format!("hugetlb.{size}.limit_in_bytes") };
-        add("hugetlb", &file, limit.to_string(), (*limit > 0).then_some("limit of huge pages"));
+        add("hugetlb", &file, limit.to_string(), (*limit > 0).then_some("huge page limit"));
     }
     for (file, value) in r.unified.iter().filter(|(file, _)| v2 && !file.contains('/')) {
         add("unified", file, value.clone(), None);
@@ -157,7 +157,8 @@ mod tests {
         for tree in trees {
             let requests = of_container(json!({"requests": {"cpu": "1", "memory": "1Gi"}}));
             tree.cgroups.apply("c", &requests).unwrap();
-            for (name, word) in [("memory", "memory limit"), ("cpu", "CPU limit"), ("hugepages-2Mi", "huge pages")] {
+            for (name, word) in [("memory", "memory limit"), ("cpu", "CPU limit"), ("hugepages-2Mi", "huge page limit")]
+            {
                 let limited = of_container(json!({"limits": {name: "2Mi"}}));
                 let error = tree.cgroups.apply("c", &limited).unwrap_err().to_string();
                 assert!(error.contains(word) && error.contains("cannot be enforced"), "{error}");

@@ -70,7 +70,7 @@ async fn follow(context: Arc<Context>, socket: Socket, removed: CancellationToke
         let mut node_uid = csi.node_uid.subscribe();
         loop {
             while let Err(error) = register(&context, &socket).await {
-                tracing::debug!(%error, socket = ?socket.path, "plug-in not registered");
+                tracing::debug!(%error, socket = ?socket.path, "failed to register a plug-in");
                 tokio::time::sleep(retry.delay()).await;
             }
             retry.reset();

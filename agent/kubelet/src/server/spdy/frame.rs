@@ -22,7 +22,7 @@ const HEADERS: u16 = 8;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// Another protocol.
-    #[error("SPDY version {0} is not spoken here")]
+    #[error("unsupported SPDY version {0}")]
     Version(u16),
     /// More than 64 KiB.
     #[error("control frame of {0} bytes")]

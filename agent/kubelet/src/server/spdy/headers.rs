@@ -22,7 +22,7 @@ pub type Headers = Vec<(String, String)>;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum HeaderError {
     /// Not deflate, or not with our dictionary.
-    #[error("header block does not inflate")]
+    #[error("cannot decompress the header block")]
     Compression,
     /// More than 16 KiB.
     #[error("header block too long")]

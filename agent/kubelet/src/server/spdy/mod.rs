@@ -42,7 +42,7 @@ const MAX_STREAMS: usize = 512;
 #[derive(Debug, thiserror::Error)]
 pub enum SpdyError {
     /// Underneath.
-    #[error("read or write")]
+    #[error("I/O error")]
     Io(#[from] std::io::Error),
     /// Not SPDY/3.1.
     #[error(transparent)]
@@ -134,7 +134,7 @@ pub(super) fn upgrade(
     let connection = async move {
         upgraded
             .await
-            .inspect_err(|error| tracing::debug!(%error, "connection not upgraded to SPDY"))
+            .inspect_err(|error| tracing::debug!(%error, "failed to upgrade a connection to SPDY"))
             .ok()
             .map(TokioIo::new)
     };
