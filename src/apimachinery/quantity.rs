@@ -352,11 +352,17 @@ mod tests {
 
     #[test]
     fn extremes_are_capped_and_not_overflowed() {
-        for text in ["1e300", "99999999999999999999999999999999999999999", "8192Ei", "1e-300", "9e2147483647"] {
+        for (text, capped) in [
+            ("1e300", i64::MAX),
+            ("99999999999999999999999999999999999999999", i64::MAX),
+            ("8192Ei", i64::MAX),
+            ("9e2147483647", i64::MAX),
+            ("1e-300", 1),
+        ] {
             let quantity = Quantity::parse(text).unwrap();
-            let _ = (quantity.to_string(), quantity.value(), quantity.milli_value());
+            assert_eq!((quantity.value(), quantity.milli_value()), (capped, capped), "{text}");
+            assert_eq!(Quantity::parse(&quantity.to_string()).unwrap().value(), capped, "{text}");
         }
-        assert_eq!(Quantity::parse("8192Ei").unwrap().value(), i64::MAX);
     }
 
     #[test]

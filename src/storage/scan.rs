@@ -221,9 +221,16 @@ mod tests {
 
     #[test]
     fn broken_input_reads_as_absent() {
-        for end in 0..POD.len() {
-            let _ = find(&POD[..end], &["spec", "nodeName"]);
-            let _ = RawLabels::of(&POD[..end]).lookup("app");
+        let end_of = |part: &[u8]| POD.windows(part.len()).position(|window| window == part).unwrap() + part.len();
+        let (node_name, labels) = (br#""n\"1""#.as_slice(), br#"{"app":"web","empty":""}"#.as_slice());
+        // A value is absent until its last byte is in the input.
+        for end in 0..=POD.len() {
+            let cut = &POD[..end];
+            assert_eq!(find(cut, &["spec", "nodeName"]), (end >= end_of(node_name)).then_some(node_name), "{end}");
+            assert_eq!(RawLabels::of(cut).lookup("app"), (end >= end_of(labels)).then_some("web"), "{end}");
+        }
+        for broken in [r#"["a"]"#, r#"{a:"b"}"#, r#"{"a" "b"}"#, r#"{"x":[1,"a":"b""#] {
+            assert!(text(broken.as_bytes(), &["a"]).is_none(), "{broken}");
         }
     }
 }

@@ -97,6 +97,8 @@ struct Search<'a> {
     events: Vec<Event>,
     next: Vec<usize>,
     previous: Vec<usize>,
+    /// How many events the search has visited.
+    steps: usize,
 }
 
 /// Before the first event in the list, and after the last.
@@ -125,7 +127,7 @@ impl<'a> Search<'a> {
         let count = events.len();
         let next = (0..count).map(|at| (at + 1) % count).collect();
         let previous = (0..count).map(|at| (at + count - 1) % count).collect();
-        Search { operations, events, next, previous }
+        Search { operations, events, next, previous, steps: 0 }
     }
 
     fn unlink(&mut self, at: usize) {
@@ -140,13 +142,14 @@ impl<'a> Search<'a> {
         self.previous[after] = at;
     }
 
-    fn run(mut self) -> bool {
+    fn run(&mut self) -> bool {
         let mut done = vec![0u64; self.operations.len().div_ceil(64)];
         let mut state: Option<u64> = None;
         let mut seen: HashSet<(Vec<u64>, Option<u64>)> = HashSet::new();
         let mut taken: Vec<(usize, Option<u64>)> = Vec::new();
         let mut at = self.next[EDGE];
         while self.next[EDGE] != EDGE {
+            self.steps += 1;
             let event = self.events[at];
             let step = event.end.map(|end| (end, step(state, self.operations[event.operation].action)));
             match step {
@@ -229,13 +232,19 @@ mod tests {
     }
 
     #[test]
-    fn many_overlapping_operations_are_searched_in_time() {
+    fn many_overlapping_operations_are_searched_in_quadratic_steps() {
         let mut operations = Vec::new();
         for n in 0..400u64 {
             operations.push(at(n * 10, n * 10 + 45, Action::Write(n)));
             operations.push(at(n * 10 + 44, n * 10 + 60, Action::Read(Some(n))));
         }
-        // Whatever the answer is, it comes.
-        let _ = is_linearizable(&operations);
+        let mut stale = operations.clone();
+        // Only an exhaustive search can reject this read, the last operation.
+        stale.push(at(5000, 5001, Action::Read(Some(0))));
+        for (history, expected) in [(operations, true), (stale, false)] {
+            let mut search = Search::new(&history);
+            assert_eq!(search.run(), expected);
+            assert!(search.steps < history.len().pow(2), "{} steps", search.steps);
+        }
     }
 }

@@ -1,11 +1,13 @@
 //! Sets of fields, and the `fieldsV1` they are stored as. Reference: `structured-merge-diff/v6/fieldpath`.
 
+use std::cmp::Ordering;
 use std::fmt;
+use std::hash::{Hash, Hasher};
 
 use serde_json::{Map, Value};
 
 /// One step from a value to a part of it.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Debug, Eq)]
 pub enum Element {
     /// A field of a struct or a key of a map (`f:name`).
     Field(String),
@@ -17,7 +19,43 @@ pub enum Element {
     Index(i64),
 }
 
+impl PartialEq for Element {
+    fn eq(&self, other: &Element) -> bool {
+        self.sort_key() == other.sort_key()
+    }
+}
+
+impl PartialOrd for Element {
+    fn partial_cmp(&self, other: &Element) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl Ord for Element {
+    fn cmp(&self, other: &Element) -> Ordering {
+        self.sort_key().cmp(&other.sort_key())
+    }
+}
+
+impl Hash for Element {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.sort_key().hash(state);
+    }
+}
+
 impl Element {
+    /// Every comparison and hash goes through here, so that tests can count the work of an operation.
+    fn sort_key(&self) -> (u8, &str, i64) {
+        #[cfg(test)]
+        super::tests::count_step();
+        match self {
+            Element::Field(name) => (0, name.as_str(), 0),
+            Element::Key(json) => (1, json.as_str(), 0),
+            Element::Value(json) => (2, json.as_str(), 0),
+            Element::Index(index) => (3, "", *index),
+        }
+    }
+
     pub(super) fn field(name: &str) -> Element {
         Element::Field(name.to_owned())
     }

@@ -296,28 +296,57 @@ fn an_untracked_object_gets_a_first_entry_when_applied() {
     assert_eq!(names, ["ci", "before-first-apply"]);
 }
 
+thread_local! {
+    static STEPS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+}
+
+/// Counts one use of a path element in a comparison or a hash.
+pub(super) fn count_step() {
+    STEPS.set(STEPS.get() + 1);
+}
+
+/// Four times the size takes about 5 times the steps at n log n, and 16 times at n².
+fn assert_subquadratic(work: impl Fn(usize)) {
+    let [small, large] = [500, 2000].map(|size| {
+        STEPS.set(0);
+        work(size);
+        STEPS.get()
+    });
+    assert!(small >= 500 && large < 8 * small, "{small} steps for 500 items, {large} for 2000");
+}
+
 #[test]
-fn many_managers_and_long_lists_cost_no_more_than_their_length() {
-    // Each manager against each, or each item against each, would take many minutes.
+fn many_managers_take_subquadratic_work() {
     let entry = |n: usize| {
         json!({ "manager": format!("m{n}"), "operation": if n.is_multiple_of(2) { "Apply" } else { "Update" }, "apiVersion": "v1",
             "fieldsType": "FieldsV1", "fieldsV1": { "f:data": { format!("f:k{n}"): {} } } })
     };
-    let managed: Vec<Value> = (0..10_000).map(entry).collect();
-    let data: Map<String, Value> = (0..10_000).map(|n| (format!("k{n}"), json!("v"))).collect();
-    let mut body = config(Value::Object(data));
-    body["metadata"]["managedFields"] = json!(managed);
-    let mut cluster = Cluster::config_maps();
-    cluster.put("a", body);
-    cluster.put("b", config(json!({ "k0": "w" })));
-    cluster.apply_with("c", config(json!({ "k1": "v" })), true).unwrap();
+    assert_subquadratic(|size| {
+        let data: Map<String, Value> = (0..size).map(|n| (format!("k{n}"), json!("v"))).collect();
+        let mut body = config(Value::Object(data));
+        let mut cluster = Cluster::config_maps();
+        // A create would take every field from the listed managers; an update that changes no field keeps them.
+        cluster.put("a", body.clone());
+        body["metadata"]["managedFields"] = Value::Array((0..size).map(entry).collect());
+        cluster.put("a", body);
+        assert!(cluster.entries().len() > size / 2);
+        cluster.apply_with("c", config(json!({ "k1": "w" })), true).unwrap();
+        cluster.apply("c", config(json!({ "k2": "v" })));
+        cluster.put("b", config(json!({ "k0": "w" })));
+    });
+}
 
-    let containers: Vec<Value> = (0..10_000).map(|n| json!({ "name": format!("c{n}") })).collect();
-    let mut long = deployment(None, "i");
-    long["spec"]["template"]["spec"]["containers"] = json!(containers);
-    let mut cluster = Cluster::deployments();
-    cluster.apply("a", long.clone());
-    cluster.apply("a", long);
+#[test]
+fn long_lists_take_subquadratic_work() {
+    assert_subquadratic(|size| {
+        let containers: Vec<Value> = (0..size).map(|n| json!({ "name": format!("c{n}") })).collect();
+        let mut long = deployment(None, "i");
+        long["spec"]["template"]["spec"]["containers"] = json!(containers);
+        let mut cluster = Cluster::deployments();
+        cluster.apply("a", long.clone());
+        let applied = cluster.apply("a", long);
+        assert_eq!(applied["spec"]["template"]["spec"]["containers"].as_array().unwrap().len(), size);
+    });
 }
 
 #[test]
