@@ -150,7 +150,7 @@ pub fn sort(pairs: &mut [(Value<'_>, Value<'_>)]) -> Result<(), Failure> {
         return Err(Failure::Error("list elements must have the same type".to_owned()));
     }
     if order(first, first).is_none() && !matches!(first, Value::Double(_)) {
-        return Err(Failure::Error("no such overload".to_owned()));
+        return Err(Failure::NoSuchOverload);
     }
     // An order of all doubles, those included that are no numbers.
     pairs.sort_by(|(a, _), (b, _)| match (a, b) {

@@ -31,7 +31,7 @@ fn fail<T>(text: impl Into<String>) -> Outcome<T> {
 fn truth(value: &Value<'_>) -> Outcome<bool> {
     match value {
         Value::Bool(value) => Ok(*value),
-        _ => fail("no such overload"),
+        _ => Err(Failure::NoSuchOverload),
     }
 }
 
@@ -61,7 +61,7 @@ impl<'e, 'a> Evaluator<'e, 'a> {
                 let found = self.eval(of)?;
                 match inner(&found) {
                     Some(Value::Map(map)) => Value::Bool(map.field(field).is_some_and(|v| !matches!(v, Value::Null))),
-                    Some(Value::List(_)) => return fail("no such overload"),
+                    Some(Value::List(_)) => return Err(Failure::NoSuchOverload),
                     // Null and scalars have no fields: policies guard with `has(params.spec)` and `has(oldObject.spec)`.
                     _ => Value::Bool(false),
                 }
@@ -114,7 +114,7 @@ impl<'e, 'a> Evaluator<'e, 'a> {
                         Some(duration) => Value::Duration(duration),
                         None => return fail("integer overflow"),
                     },
-                    _ => return fail("no such overload"),
+                    _ => return Err(Failure::NoSuchOverload),
                 }
             }
             Node::Binary(operator, left, right) => {
@@ -175,7 +175,7 @@ impl<'e, 'a> Evaluator<'e, 'a> {
         let is_optional = optional || matches!(found, Value::Optional(_));
         let value = match inner(&found) {
             Some(Value::Map(map)) => map.field(field),
-            Some(Value::List(_)) => return fail("no such overload"),
+            Some(Value::List(_)) => return Err(Failure::NoSuchOverload),
             _ => None,
         };
         if let Some(Value::Bytes(bytes)) = &value {
@@ -199,7 +199,7 @@ impl<'e, 'a> Evaluator<'e, 'a> {
                     Value::Int(at) => usize::try_from(*at).ok(),
                     Value::Uint(at) => usize::try_from(*at).ok(),
                     Value::Double(at) if at.fract() == 0.0 && *at >= 0.0 => Some(*at as usize),
-                    _ => return fail("no such overload"),
+                    _ => return Err(Failure::NoSuchOverload),
                 };
                 (at.and_then(|at| list.get(at)), "index out of bounds")
             }
@@ -222,7 +222,7 @@ impl<'e, 'a> Evaluator<'e, 'a> {
             Some(order) => Ok(Value::Bool(wanted.contains(&order))),
             // Not a number is neither less nor greater.
             None if matches!((a, b), (Value::Double(_), _) | (_, Value::Double(_))) => Ok(Value::Bool(false)),
-            None => fail("no such overload"),
+            None => Err(Failure::NoSuchOverload),
         };
         let read = a.size().min(b.size()).div_ceil(10).max(1);
         match operator {
@@ -240,7 +240,7 @@ impl<'e, 'a> Evaluator<'e, 'a> {
             Binary::In => match b {
                 Value::List(list) => Ok(Value::Bool(compare::position(list, a, self.budget)?.is_some())),
                 Value::Map(map) => Ok(Value::Bool(map.get(a).is_some())),
-                _ => fail("no such overload"),
+                _ => Err(Failure::NoSuchOverload),
             },
             _ => match (operator, a, b) {
                 (Binary::Add, Value::List(a), Value::List(b)) => compare::add(a, b, self.budget),
@@ -258,7 +258,7 @@ impl<'e, 'a> Evaluator<'e, 'a> {
         let alike = library::overloads(name).iter().find(|o| o.args.len() == values.len());
         self.budget.spend(alike.map_or(1, |overload| overload.cost.of(&sizes)).max(1))?;
         if let Some(Value::Host(state)) = values.first() {
-            let Some(host) = self.host else { return fail("there is no authorizer here") };
+            let Some(host) = self.host else { return fail("no authorizer is available in this context") };
             return functions::authorize(host, name, state, &values[1..]);
         }
         functions::call(name, target.is_some(), &values, &mut self.patterns, self.budget)
@@ -277,7 +277,7 @@ impl<'e, 'a> Evaluator<'e, 'a> {
         let outcome = match &range {
             Value::List(list) => self.fold(it, list_entries(list)),
             Value::Map(map) => self.fold(it, map_entries(map, it.key.is_some())),
-            _ => fail("no such overload"),
+            _ => Err(Failure::NoSuchOverload),
         };
         self.locals.truncate(depth);
         outcome
@@ -325,10 +325,10 @@ impl<'e, 'a> Evaluator<'e, 'a> {
                             insert(&mut map, key, value)?;
                         }
                     }
-                    _ => return fail("no such overload"),
+                    _ => return Err(Failure::NoSuchOverload),
                 },
                 Fold::Sort => sorted.push((body?, value)),
-                Fold::Optional | Fold::OptionalFlat => return fail("no such overload"),
+                Fold::Optional | Fold::OptionalFlat => return Err(Failure::NoSuchOverload),
             }
         }
         if let Some(error) = failed {

@@ -29,9 +29,9 @@ pub fn call<'a>(name: &str, is_method: bool, args: &[Value<'a>], budget: &mut Bu
     match catch_unwind(AssertUnwindSafe(|| Foreign::resolve(&expr, &context))) {
         Ok(Ok(value)) => from_foreign(value, budget),
         Ok(Err(ExecutionError::FunctionError { message, .. })) => Err(Failure::Error(message)),
-        Ok(Err(ExecutionError::NoSuchOverload)) => Err(Failure::Error("no such overload".to_owned())),
+        Ok(Err(ExecutionError::NoSuchOverload)) => Err(Failure::NoSuchOverload),
         Ok(Err(error)) => Err(Failure::Error(error.to_string())),
-        Err(_) => Err(Failure::Error(format!("{name} has no value for these arguments"))),
+        Err(_) => Err(Failure::Error(format!("{name} is undefined for these arguments"))),
     }
 }
 
@@ -98,7 +98,7 @@ fn to_foreign(value: &Value<'_>, budget: &mut Budget) -> Result<Foreign, Failure
         Value::Optional(None) => Foreign::Opaque(Arc::new(OptionalValue::none())),
         Value::Optional(Some(inner)) => Foreign::Opaque(Arc::new(OptionalValue::of(to_foreign(&inner.of, budget)?))),
         Value::Foreign(value) => value.clone(),
-        Value::Host(_) => return Err(Failure::Error("no such overload".to_owned())),
+        Value::Host(_) => return Err(Failure::NoSuchOverload),
     })
 }
 
@@ -147,7 +147,7 @@ fn from_foreign<'a>(value: Foreign, budget: &mut Budget) -> Result<Value<'a>, Fa
             }
             None => Value::Foreign(Foreign::Opaque(opaque)),
         },
-        _ => return Err(Failure::Error("no such overload".to_owned())),
+        _ => return Err(Failure::NoSuchOverload),
     })
 }
 

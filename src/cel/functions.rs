@@ -71,7 +71,7 @@ pub fn arithmetic<'a>(operator: Binary, a: &Value<'a>, b: &Value<'a>) -> Outcome
             Binary::Subtract => a - b,
             Binary::Multiply => a * b,
             Binary::Divide => a / b,
-            _ => return fail("no such overload"),
+            _ => return Err(Failure::NoSuchOverload),
         })),
         (Value::String(a), Value::String(b)) if operator == Binary::Add => {
             Ok(Value::string(format!("{}{}", &**a, &**b)))
@@ -100,7 +100,7 @@ fn time<'a>(operator: Binary, a: &Value<'a>, b: &Value<'a>) -> Outcome<'a> {
         (Binary::Subtract, Value::Duration(a), Value::Duration(b)) => {
             a.checked_sub(*b).map(Value::Duration).ok_or_else(overflow)
         }
-        _ => fail("no such overload"),
+        _ => Err(Failure::NoSuchOverload),
     }
 }
 
@@ -195,7 +195,7 @@ pub fn call<'a>(
             "getMinutes" => span.as_mins(),
             "getSeconds" => span.as_secs(),
             "getMilliseconds" => i64::try_from(span.as_millis()).unwrap_or(i64::MAX),
-            _ => return fail("no such overload"),
+            _ => return Err(Failure::NoSuchOverload),
         }),
         (getter, [T(time), zone @ ..]) if getter.starts_with("get") => return calendar(getter, *time, zone),
         ("url", [S(text)]) => return Url::parse(text, budget),
@@ -285,7 +285,7 @@ fn lists<'a>(
         ("optional.unwrap" | "unwrapOpt", []) => {
             let values = list.iter().filter_map(|item| match item {
                 Value::Optional(inner) => inner.map(|inner| Ok(inner.of.clone())),
-                _ => Some(fail("no such overload")),
+                _ => Some(Err(Failure::NoSuchOverload)),
             });
             Value::list(values.collect::<Result<_, _>>()?)?
         }
@@ -399,7 +399,7 @@ fn convert<'a>(to: &str, value: &Value<'a>) -> Outcome<'a> {
         ("timestamp", S(text)) => T(timestamp(text).ok_or_else(conversion)?),
         ("timestamp", Int(seconds)) => T(Timestamp::from_second(*seconds).map_err(|_| range())?),
         ("duration", S(text)) => Duration(duration(text).ok_or_else(conversion)?),
-        _ => return fail("no such overload"),
+        _ => return Err(Failure::NoSuchOverload),
     })
 }
 
@@ -413,7 +413,7 @@ fn calendar<'a>(getter: &str, time: Timestamp, zone: &[Value<'a>]) -> Outcome<'a
                 TimeZone::fixed(offset(name).ok_or_else(|| Failure::Error(format!("unknown time zone {}", &**name)))?)
             }
         },
-        _ => return fail("no such overload"),
+        _ => return Err(Failure::NoSuchOverload),
     };
     let time = time.to_zoned(zone);
     Ok(Value::Int(match getter {
@@ -427,7 +427,7 @@ fn calendar<'a>(getter: &str, time: Timestamp, zone: &[Value<'a>]) -> Outcome<'a
         "getMinutes" => i64::from(time.minute()),
         "getSeconds" => i64::from(time.second()),
         "getMilliseconds" => i64::from(time.millisecond()),
-        _ => return fail("no such overload"),
+        _ => return Err(Failure::NoSuchOverload),
     }))
 }
 
@@ -459,7 +459,7 @@ pub fn authorize<'a>(host: &dyn Host, name: &str, state: &Json, args: &[Value<'a
             next["user"] = json!(format!("system:serviceaccount:{namespace}:{account}"));
         }
         (key, [value]) => next[key] = json!(value),
-        _ => return fail("no such overload"),
+        _ => return Err(Failure::NoSuchOverload),
     }
     Ok(Value::Host(Arc::new(next)))
 }

@@ -68,6 +68,9 @@ pub enum Failure {
     /// The budget is spent.
     #[error("operation cancelled: actual cost limit exceeded")]
     Exceeded,
+    /// The arguments match no signature of the operator or function.
+    #[error("no such overload")]
+    NoSuchOverload,
     /// `no such key: x`, `division by zero`, ...
     #[error("{0}")]
     Error(String),

@@ -257,14 +257,17 @@ impl<'a> Value<'a> {
                 let mut entries = serde_json::Map::new();
                 for (key, value) in map.iter() {
                     let Key::String(key) = key else {
-                        return Err(Failure::Error("keys of JSON objects are strings".to_owned()));
+                        return Err(Failure::Error("keys of JSON objects must be strings".to_owned()));
                     };
                     entries.insert(key.to_string(), value.to_json(budget)?);
                 }
                 Json::Object(entries)
             }
             Value::Type(_) | Value::Foreign(_) | Value::Host(_) => {
-                return Err(Failure::Error(format!("a value of type {} is no JSON", self.type_name())));
+                return Err(Failure::Error(format!(
+                    "a value of type {} cannot be converted to JSON",
+                    self.type_name()
+                )));
             }
         })
     }

@@ -9,7 +9,7 @@ use crate::{Request, World};
 use coracle_apimachinery::status::Status;
 use coracle_cel::value::Value as Cel;
 use coracle_cel::{Budget, Program};
-use coracle_schema::patch::run_operations;
+use coracle_schema::patch::{JsonPatchError, run_operations};
 use serde_json::{Value, json};
 
 /// What a result may cost to be written out: as many values as fit into the largest object.
@@ -121,7 +121,7 @@ async fn invoke(
             }
             Patch::JsonPatch => match run_operations(object, result) {
                 // An operation `test` that fails says that the patch is not for this object.
-                Err(error) if error.contains("test failed") => continue,
+                Err(JsonPatchError::TestFailed(_)) => continue,
                 other => other.map_err(|error| format!("JSON Patch: {error}")),
             },
         };

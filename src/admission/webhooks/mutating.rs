@@ -91,7 +91,11 @@ pub async fn mutate(
                 }
             }
             Err(Refusal::Failed(why)) if hook.ignores_failure => {
-                tracing::warn!(webhook = hook.name, error = why, "calling a webhook failed, the request goes on");
+                tracing::warn!(
+                    webhook = hook.name,
+                    error = why,
+                    "failed to call a webhook; continuing with the request"
+                );
                 request.interfaces.annotate(&annotation(true, round, index), hook.name.clone());
             }
             Err(refusal) => return Err(refusal.status(hook)),
@@ -136,7 +140,7 @@ async fn invoke(
             let note = audit_note(hook, &format!(r#""patch":{patch},"patchType":"JSONPatch""#));
             request.interfaces.annotate(&format!("patch.{key}"), note);
         }
-        run_operations(&objects.new, patch)
+        run_operations(&objects.new, patch).map_err(|error| error.to_string())
     };
     let patched = heavy::run(patch.len(), pin!(work)).await.map_err(internal)?;
     if patched == objects.new {

@@ -60,8 +60,8 @@ impl Failure {
             let text = String::from_utf8_lossy(&body[..body.len().min(TEXT_MAX)]);
             let text = if text.starts_with('{') { "" } else { text.trim() };
             failure.message = match text {
-                "" => format!("the API server answered {code}"),
-                text => format!("the API server answered {code}: {text}"),
+                "" => format!("the API server returned {code}"),
+                text => format!("the API server returned {code}: {text}"),
             };
         }
         failure
@@ -145,7 +145,6 @@ impl ApiError {
         let Some(failure) = self.failure().filter(|failure| failure.code == 403) else { return false };
         let mut causes = failure.details.iter().flat_map(|details| details.causes.iter().flatten());
         causes.any(|cause| cause.reason == "NamespaceTerminating")
-            || failure.message.contains("because it is being terminated")
     }
 }
 
@@ -181,8 +180,8 @@ mod tests {
 
     #[test]
     fn an_answer_that_is_no_status_is_quoted() {
-        assert_eq!(error(502, "bad gateway\n").to_string(), "the API server answered 502: bad gateway");
-        assert_eq!(error(500, "{}").to_string(), "the API server answered 500");
-        assert_eq!(error(500, "").to_string(), "the API server answered 500");
+        assert_eq!(error(502, "bad gateway\n").to_string(), "the API server returned 502: bad gateway");
+        assert_eq!(error(500, "{}").to_string(), "the API server returned 500");
+        assert_eq!(error(500, "").to_string(), "the API server returned 500");
     }
 }

@@ -427,7 +427,7 @@ impl Run {
                 self.errors.push(invalid(format!("'{error}': {why}: {source}")));
                 return Err(CostExceeded);
             }
-            Err(Failure::Error(error)) if error.starts_with("no such overload") => {
+            Err(error @ Failure::NoSuchOverload) => {
                 let why = "call arguments did not match a supported operator, function or macro signature for rule";
                 self.errors.push(invalid(format!("'{error}': {why}: {source}")));
                 return Ok(());

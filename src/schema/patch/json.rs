@@ -12,7 +12,6 @@ const MOVED_LIMIT: usize = 50_000_000;
 
 const MISSING: &str = "missing value";
 const INVALID_INDEX: &str = "invalid index referenced";
-const TEST_FAILED: &str = "test failed";
 
 /// Why operations were not applied.
 #[derive(Debug, thiserror::Error)]
@@ -20,6 +19,9 @@ pub enum Failure {
     /// One does not fit the document.
     #[error("{0}")]
     Operation(String),
+    /// A `test` operation found a different value at this path.
+    #[error("testing value {0} failed: test failed")]
+    TestFailed(String),
     /// Together they cost too much.
     #[error("{0}")]
     Limit(String),
@@ -121,7 +123,10 @@ pub fn apply(mut document: Value, operations: &[Map<String, Value>]) -> Result<V
             "replace" => replace(&mut document, operation),
             "move" => relocate(&mut document, operation, &mut moved),
             "copy" => copy(&mut document, operation, &mut copied, &mut moved),
-            "test" => test(&document, operation),
+            "test" => match test(&document, operation) {
+                Ok(false) => return Err(Failure::TestFailed(path(operation).unwrap_or_default().to_owned())),
+                other => other.map(drop),
+            },
             _ => Err(format!("Unexpected kind: {kind}")),
         }
         .map_err(Failure::Operation)?;
@@ -217,19 +222,19 @@ fn copy(
     insert(container, &key, value, moved).map_err(|e| format!("error while adding value during copy: {e}"))
 }
 
-fn test(document: &Value, operation: &Map<String, Value>) -> Result<(), String> {
+/// Whether the document has the expected value at the path.
+fn test(document: &Value, operation: &Map<String, Value>) -> Result<bool, String> {
     let path = path(operation)
         .ok_or_else(|| format!("test operation failed to decode path: operation missing path field: {MISSING}"))?;
-    let failed = || Err(format!("testing value {path} failed: {TEST_FAILED}"));
     let wanted = operation.get("value").unwrap_or(&Value::Null);
     if path.is_empty() {
-        return if document == wanted { Ok(()) } else { failed() };
+        return Ok(document == wanted);
     }
     let Some((container, key)) = resolve(document, path) else {
         return Err(format!("test operation does not apply: is missing path: {path}: {MISSING}"));
     };
     let found = get(container, &key).map_err(|e| format!("error in test for path: '{path}': {e}"))?;
-    if found.unwrap_or(&Value::Null) == wanted { Ok(()) } else { failed() }
+    Ok(found.unwrap_or(&Value::Null) == wanted)
 }
 
 fn path(operation: &Map<String, Value>) -> Option<&str> {
@@ -365,6 +370,13 @@ mod tests {
         assert!(run(document.clone(), json!([operation])).is_ok());
         let error = run(document, Value::Array(vec![operation; 10_000])).unwrap_err();
         assert!(error.starts_with("the operations move more than"), "{error}");
+    }
+
+    #[test]
+    fn only_a_mismatch_is_a_failed_test() {
+        let failure = |patch: Value| apply(json!({ "a": 1 }), &operations(patch).unwrap()).unwrap_err();
+        assert!(matches!(failure(json!([{"op": "test", "path": "/a", "value": 2}])), Failure::TestFailed(_)));
+        assert!(matches!(failure(json!([{"op": "remove", "path": "/test failed"}])), Failure::Operation(_)));
     }
 
     #[test]

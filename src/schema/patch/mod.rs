@@ -11,6 +11,7 @@ use serde_json::{Map, Value};
 use super::decode::{Decoded, FieldValidation};
 use super::node::{Schema, TypeId};
 use super::{default, generic, typed};
+pub use json::Failure as JsonPatchError;
 
 /// Which patch a body is, by its content type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -111,9 +112,9 @@ type Patched = Result<(Value, Vec<String>), PatchError>;
 /// Runs the operations of a JSON patch that a webhook or policy made.
 ///
 /// # Errors
-/// The text of the first operation that fails; `test failed` when the patch is not for this document.
-pub fn run_operations(document: &Value, patch: Value) -> Result<Value, String> {
-    json::apply(document.clone(), &json::operations(patch)?).map_err(|failure| failure.to_string())
+/// The first operation that fails; [`JsonPatchError::TestFailed`] when the patch is not for this document.
+pub fn run_operations(document: &Value, patch: Value) -> Result<Value, JsonPatchError> {
+    json::apply(document.clone(), &json::operations(patch).map_err(JsonPatchError::Operation)?)
 }
 
 fn json_patch(current: &Value, body: &[u8], strict: bool) -> Patched {
@@ -131,6 +132,7 @@ fn json_patch(current: &Value, body: &[u8], strict: bool) -> Patched {
     let found = if strict { json::strict_findings(&operations) } else { Vec::new() };
     let patched = json::apply(current.clone(), &operations).map_err(|failure| match failure {
         json::Failure::Operation(text) => PatchError::Unprocessable(text),
+        json::Failure::TestFailed(_) => PatchError::Unprocessable(failure.to_string()),
         json::Failure::Limit(text) => PatchError::TooLarge(text),
     })?;
     Ok((patched, found))

@@ -87,11 +87,20 @@ pub(super) struct Fault {
     pub offset: Option<usize>,
     /// What the parser was reading, and the line where that began.
     pub context: Option<(&'static str, usize)>,
+    pub kind: FaultKind,
+}
+
+/// The faults that callers handle specially. libyaml identifies its own faults only by their text.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum FaultKind {
+    UnknownAnchor,
+    UnknownEscape,
+    Other,
 }
 
 impl Fault {
     fn new(line: usize, problem: impl Into<String>) -> Self {
-        Self { line, upstream_line: 0, problem: problem.into(), offset: None, context: None }
+        Self { line, upstream_line: 0, problem: problem.into(), offset: None, context: None, kind: FaultKind::Other }
     }
 
     fn with_upstream_line(self) -> Self {
@@ -118,6 +127,10 @@ impl Fault {
             problem: error.problem().to_owned(),
             offset: Some(mark.index as usize),
             context: error.context().zip(context.map(|index| index + 1)),
+            kind: match error.problem() {
+                "found unknown escape character" => FaultKind::UnknownEscape,
+                _ => FaultKind::Other,
+            },
         }
     }
 }
@@ -177,7 +190,7 @@ fn compose<T: Tree>(text: &str, extent: Extent, refuses_bare_tags: bool) -> Resu
     let (mut text, mut reparsed) = (std::borrow::Cow::Borrowed(text), 0);
     loop {
         let result = Composer::new(&text, refuses_bare_tags).stream(extent);
-        let fault = result.as_ref().err().filter(|fault| fault.problem == "found unknown escape character");
+        let fault = result.as_ref().err().filter(|fault| fault.kind == FaultKind::UnknownEscape);
         reparsed += text.len();
         // go-yaml takes `\'` between double quotes, which is not YAML.
         match fault.and_then(|fault| fault.offset) {
@@ -366,7 +379,10 @@ impl<'a, T: Tree> Composer<'a, T> {
         let node = match self.anchors.get(anchor) {
             Some(Some(node)) => node,
             Some(None) => return Err(Fault::new(self.line, format!("anchor '{anchor}' value contains itself"))),
-            None => return Err(Fault::new(self.line, format!("unknown anchor '{anchor}' referenced"))),
+            None => {
+                let fault = Fault::new(self.line, format!("unknown anchor '{anchor}' referenced"));
+                return Err(Fault { kind: FaultKind::UnknownAnchor, ..fault });
+            }
         };
         self.check_depth(depth + node.height)?;
         self.alias_budget.spend(node.size, self.line)?;

@@ -77,7 +77,7 @@ pub fn parse(text: &str) -> Result<Node, Error> {
 pub fn parse_strict(text: &str) -> Result<Node, Error> {
     let documents = documents(text)?;
     if let Some(second) = documents.get(1) {
-        return Err(Error::new("a second document begins; this file takes only one").at_line(second.line));
+        return Err(Error::new("found a second document; this file must contain only one").at_line(second.line));
     }
     let document = first(documents);
     document.refuse_duplicates()?;
@@ -150,8 +150,8 @@ fn explain(fault: &Fault, text: &str) -> Error {
         }
         "could not find expected ':'" => "; a key ends with a colon and a space",
         "did not find expected key" | "did not find expected '-' indicator" => "; check the indentation and the quotes",
-        "found unknown escape character" => "; put a value with backslashes in single quotes",
-        problem if problem.starts_with("unknown anchor") => "; put a value that begins with * in quotes",
+        _ if fault.kind == compose::FaultKind::UnknownEscape => "; put a value with backslashes in single quotes",
+        _ if fault.kind == compose::FaultKind::UnknownAnchor => "; put a value that begins with * in quotes",
         _ => "",
     };
     let context = fault.context.filter(|(_, line)| *line < fault.line);

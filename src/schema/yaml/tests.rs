@@ -75,7 +75,7 @@ fn a_stream_has_documents_with_or_without_separators() {
 #[test]
 fn a_strict_file_has_one_document_and_no_key_twice() {
     let error = |text| parse_strict(text).unwrap_err().to_string();
-    assert_eq!(error("a: 1\n---\nb: 2\n"), "line 3: a second document begins; this file takes only one");
+    assert_eq!(error("a: 1\n---\nb: 2\n"), "line 3: found a second document; this file must contain only one");
     assert_eq!(error("a:\n- b: 1\n  b: 2\n"), "line 3: duplicate key \"b\", first set on line 2; remove one");
     let merged = parse_strict("a: &a {b: 1, c: 1}\nd: {<<: *a, b: 2}\n---\n").unwrap();
     assert_eq!(merged.to_value()["d"], json!({"b": 2, "c": 1}));
