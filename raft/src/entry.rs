@@ -195,7 +195,7 @@ pub(crate) fn u64_of(bytes: &mut Bytes) -> io::Result<u64> {
 }
 
 pub(crate) fn cut_short() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, "the record is cut short")
+    io::Error::new(io::ErrorKind::InvalidData, "the record is truncated")
 }
 
 #[cfg(test)]

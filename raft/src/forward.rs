@@ -66,9 +66,9 @@ const NOT_DONE: StatusCode = StatusCode::CONFLICT;
 /// Forwarded commands were not done, or it is unknown.
 #[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum ForwardError {
-    #[error("this member does not lead in that term")]
+    #[error("this member is not the leader in that term")]
     NotDone,
-    #[error("leadership was lost with the commands in the log")]
+    #[error("leadership was lost after the commands were appended to the log")]
     Unknown,
     #[error("this member has stopped: {0}")]
     Stopped(String),

@@ -178,7 +178,7 @@ pub(crate) async fn elections(raft: Engine, contacts: Arc<Contacts>, peers: Arc<
         }
         contacts.called();
         if !peers.muted.load(Ordering::Relaxed) {
-            tracing::debug!("no contact with a leader; calling an election");
+            tracing::debug!("no contact with a leader; starting an election");
             if raft.trigger().elect(true).await.is_err() {
                 return;
             }
@@ -289,7 +289,7 @@ impl Follower {
         let stalled = self.log.wal().stalled() > DISK_STALL_TIMEOUT;
         match (stalled, *stalled_since) {
             (true, None) if leading => {
-                tracing::warn!("the disk of the log does not answer; giving leadership up");
+                tracing::warn!("the log disk is unresponsive; giving up leadership");
                 *stalled_since = Some(Instant::now());
                 if let Some(to) = successor(&self.raft, &self.peers) {
                     // An error means that the engine has stopped, which shows by itself.
@@ -302,7 +302,7 @@ impl Follower {
             (true, _) => {}
             (false, Some(since)) => {
                 let seconds = since.elapsed().as_secs_f64();
-                tracing::warn!(seconds, "the disk of the log answers again");
+                tracing::warn!(seconds, "the log disk is responsive again");
                 *stalled_since = None;
                 self.peers.muted.store(false, Ordering::Relaxed);
             }
@@ -316,7 +316,7 @@ impl Follower {
         self.watches.leader.send_modify(|leader| leader.id = None);
         self.watches.leader_id.send_replace(None);
         let reason = self.raft.metrics().borrow_watched().running_state.as_ref().err().map(ToString::to_string);
-        let reason = reason.unwrap_or_else(|| "the consensus engine ended".to_owned());
+        let reason = reason.unwrap_or_else(|| "the consensus engine stopped".to_owned());
         // Whoever runs the member learns it from `stopped`; after a shutdown nobody needs to.
         tracing::debug!(reason, "this member has stopped");
         self.watches.stopped.send_replace(Some(reason));

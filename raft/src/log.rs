@@ -191,8 +191,8 @@ impl Log {
             (cache.first, cache.end())
         };
         let purged = self.shared.wal.purged();
-        tracing::error!(index, first, end, ?cached, ?purged, "an entry that is to be applied is missing");
-        io::Error::other(format!("log entry {index} is to be applied, but the log holds {first} to {end}, without it"))
+        tracing::error!(index, first, end, ?cached, ?purged, "an entry to be applied is missing");
+        io::Error::other(format!("log entry {index} must be applied, but the log only holds entries {first} to {end}"))
     }
 
     fn clamp(&self, range: impl RangeBounds<u64>) -> (u64, u64) {
@@ -218,7 +218,7 @@ async fn durable(request: impl FnOnce(Done)) -> io::Result<()> {
         // Nobody listens any more when the node stopped meanwhile.
         let _ = sender.send(result);
     }));
-    receiver.await.unwrap_or_else(|_| Err(io::Error::other("the log thread is gone")))
+    receiver.await.unwrap_or_else(|_| Err(io::Error::other("the log thread has exited")))
 }
 
 impl RaftLogReader<TypeConfig> for Log {
@@ -357,7 +357,7 @@ mod tests {
         log.save_committed(Some(to_raft_id(LogId { term: 1, index: 12 }))).await.unwrap();
         let found = read(&mut log).await;
         let error = found.last().unwrap().as_ref().unwrap_err().to_string();
-        assert!(found.len() == 6 && error.contains("log entry 10 is to be applied"), "{found:?}");
+        assert!(found.len() == 6 && error.contains("log entry 10 must be applied"), "{found:?}");
         log.purge(to_raft_id(LogId { term: 1, index: 7 })).await.unwrap();
         let found = read(&mut log).await;
         assert!(found.len() == 1 && found[0].is_err(), "{found:?}");

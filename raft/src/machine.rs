@@ -115,7 +115,7 @@ impl ApplyThread {
 
     async fn submit<T>(&self, job: impl FnOnce(oneshot::Sender<T>) -> Job) -> io::Result<T> {
         let (sender, receiver) = oneshot::channel();
-        let gone = || io::Error::other("the apply thread is gone");
+        let gone = || io::Error::other("the apply thread has exited");
         self.jobs.send(job(sender)).map_err(|_| gone())?;
         receiver.await.map_err(|_| gone())
     }
@@ -311,7 +311,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     type SnapshotData = SnapshotFile;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
-        let pinned = self.pinned.take().ok_or_else(|| io::Error::other("the snapshot was built already"))??;
+        let pinned = self.pinned.take().ok_or_else(|| io::Error::other("the snapshot was already built"))??;
         let dir = self.snapshots.dir.clone();
         let write = move || snapshot::write(&dir, &pinned);
         let file = match tokio::task::spawn_blocking(write).await.map_err(io::Error::other)? {

@@ -71,8 +71,8 @@ pub enum MembershipError {
     LastMember,
     /// A majority of those who would be left can't be reached.
     #[error(
-        "without this member only {reachable} of the {voters} members left could be reached, which is no majority: bring \
-         the others back first, or remove those that are gone for good"
+        "without this member only {reachable} of the {voters} remaining members would be reachable, leaving no \
+         majority: bring the others back first, or remove those that are permanently lost"
     )]
     WouldLoseQuorum {
         /// Voters that would be left and can be reached.
@@ -81,7 +81,9 @@ pub enum MembershipError {
         voters: usize,
     },
     /// Another member has this name or address and is alive.
-    #[error("the member {id:016x} has the same name or address ({what}) and is alive; give this one another")]
+    #[error(
+        "the member {id:016x} has the same name or address ({what}) and is alive; use a different one for this member"
+    )]
     Taken {
         /// The other member.
         id: u64,
@@ -89,7 +91,7 @@ pub enum MembershipError {
         what: String,
     },
     /// It was not done in time; it may be done yet.
-    #[error("the change was not confirmed in time; look at the members before trying again")]
+    #[error("the change was not confirmed in time; check the member list before retrying")]
     TimedOut,
     /// The member has stopped.
     #[error("this member has stopped: {0}")]
@@ -184,7 +186,7 @@ impl Members {
         match self.peers.call(leader, "/members", body.into()).await {
             Ok(answer) => serde_json::from_slice(&answer).unwrap_or(Err(MembershipError::TimedOut)),
             Err(error) => {
-                tracing::debug!(%error, leader, "asking for a change of the membership failed");
+                tracing::debug!(%error, leader, "failed to request a membership change");
                 Err(MembershipError::NoLeader)
             }
         }
@@ -303,9 +305,9 @@ impl Members {
     async fn finish_joint(&self) {
         let Ok(_alone) = self.changing.try_lock() else { return };
         if self.membership().get_joint_config().len() > 1 {
-            tracing::info!("ending a change of the membership that was left half done");
+            tracing::info!("completing an interrupted membership change");
             if let Err(error) = self.apply(ChangeMembers::AddVoterIds(BTreeSet::new())).await {
-                tracing::warn!(%error, "the change of the membership is not ended yet");
+                tracing::warn!(%error, "the membership change is not complete yet");
             }
         }
     }
@@ -316,8 +318,13 @@ impl Members {
             return;
         }
         match self.apply(ChangeMembers::AddVoterIds(BTreeSet::from([learner]))).await {
-            Ok(()) => tracing::info!(member = format_args!("{learner:016x}"), "a learner has caught up: it votes now"),
-            Err(error) => tracing::warn!(%error, member = format_args!("{learner:016x}"), "no vote for a learner yet"),
+            Ok(()) => tracing::info!(
+                member = format_args!("{learner:016x}"),
+                "a learner has caught up and was promoted to voter"
+            ),
+            Err(error) => {
+                tracing::warn!(%error, member = format_args!("{learner:016x}"), "failed to promote a learner")
+            }
         }
     }
 
@@ -388,13 +395,13 @@ pub(crate) async fn transfer(raft: &Engine, peers: &Peers, mut leader: watch::Re
     let deadline = Instant::now() + TRANSFER_TIMEOUT;
     while leader.borrow().id == Some(own) {
         let Some(to) = successor(raft, peers) else { return false };
-        tracing::info!(to = format_args!("{to:016x}"), "handing leadership over");
+        tracing::info!(to = format_args!("{to:016x}"), "transferring leadership");
         if raft.trigger().transfer_leader(to).await.is_err() {
             return true;
         }
         let other = leader.wait_for(|now| now.id.is_some_and(|id| id != own));
         if tokio::time::timeout_at(deadline, other).await.is_err() {
-            tracing::warn!("leadership was not taken over in time");
+            tracing::warn!("the leadership transfer timed out");
             return false;
         }
     }

@@ -36,16 +36,16 @@ pub enum OfflineError {
     #[error("the data directory {} is in use: stop the server first", .0.display())]
     InUse(PathBuf),
     /// There is nothing in it.
-    #[error("the data directory {} holds no data of a cluster", .0.display())]
+    #[error("the data directory {} contains no cluster data", .0.display())]
     NoData(PathBuf),
     /// The member has no vote, so it may lack what was acknowledged.
     #[error(
-        "this member was a learner or had been removed: it may lack writes that were acknowledged. Reset a member that \
-         had a vote, or restore a snapshot"
+        "this member was a learner or had been removed: it may lack writes that were acknowledged. Reset a voting \
+         member, or restore a snapshot"
     )]
     NoVote,
     /// It is a cluster of one already.
-    #[error("this member is a cluster of its own already; there is nothing to reset")]
+    #[error("this member is already a single-member cluster; there is nothing to reset")]
     Alone,
     /// The snapshot file is not what was written.
     #[error("the snapshot {} can't be restored: {what}", path.display())]
@@ -217,7 +217,7 @@ pub fn forget(data_dir: &Path) -> Result<(), OfflineError> {
     }
     let _lock = lock(data_dir)?;
     let mut member = Member::load(data_dir).map_err(io_error("reading the identity in", data_dir))?;
-    let unfinished = begin(data_dir, "forgetting the data of a former cluster")?;
+    let unfinished = begin(data_dir, "removing the data of a former cluster")?;
     wipe(data_dir)?;
     // It must not be drawn back in by those who haven't forgotten yet.
     member.leave();
@@ -273,7 +273,7 @@ fn wipe(data_dir: &Path) -> Result<(), OfflineError> {
 
 fn alone(id: u64, contact: Contact) -> Result<Membership, OfflineError> {
     let membership = Membership::new(vec![BTreeSet::from([id])], BTreeMap::from([(id, contact)]));
-    membership.map_err(|error| io_error("making a membership for", Path::new(""))(io::Error::other(error)))
+    membership.map_err(|error| io_error("creating a membership for", Path::new(""))(io::Error::other(error)))
 }
 
 /// The newest membership in the log.
@@ -291,5 +291,5 @@ fn last_membership(wal: &Wal) -> io::Result<Option<Membership>> {
 fn wait(request: impl FnOnce(crate::wal::Done)) -> io::Result<()> {
     let (sender, receiver) = mpsc::channel();
     request(Box::new(move |result| drop(sender.send(result))));
-    receiver.recv().unwrap_or_else(|_| Err(io::Error::other("the log took no entry")))
+    receiver.recv().unwrap_or_else(|_| Err(io::Error::other("the log did not accept the entry")))
 }

@@ -67,7 +67,7 @@ pub enum ProposeError {
     Refused(#[from] Refusal),
     /// The command was on its way when this member lost sight of it: it may or may not be done, or be done later. It
     /// must not be repeated unless doing it twice is harmless.
-    #[error("contact was lost while the command was on its way: it may or may not take effect")]
+    #[error("the connection was lost while the command was in flight: it may or may not take effect")]
     OutcomeUnknown,
     /// The member has stopped.
     #[error("this member has stopped: {reason}")]

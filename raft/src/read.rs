@@ -116,7 +116,7 @@ impl Rounds {
     async fn request_position(&self, leader: u64) -> Result<RaftLogId, ProposeError> {
         let not_leader = || ProposeError::NotLeader { leader: None };
         let mut answer = self.peers.call(leader, "/read", Bytes::new()).await.map_err(|error| {
-            tracing::debug!(%error, leader, "asking for a read position failed");
+            tracing::debug!(%error, leader, "failed to request a read index");
             not_leader()
         })?;
         wire::take_position(&mut answer).ok().flatten().ok_or_else(not_leader)

@@ -57,9 +57,9 @@ pub enum SnapshotError {
     },
     /// The file isn't what was written.
     #[error(
-        "the snapshot {} is damaged: {what}. The log before it is gone, so the server does not start. Re-seed it: with \
-         other servers, remove its data directory and let it join again; with none, restore an older saved snapshot \
-         into a fresh data directory",
+        "the snapshot {} is damaged: {what}. The log before it has been purged, so the server cannot start. Re-seed \
+         it: if there are other servers, remove its data directory and let it join again; otherwise restore an older \
+         saved snapshot into a fresh data directory",
         path.display()
     )]
     Damaged {
@@ -286,12 +286,12 @@ impl Reader {
     pub fn open(path: &Path) -> Result<Reader, SnapshotError> {
         let damaged = |what| SnapshotError::Damaged { path: path.to_path_buf(), what };
         let wrong = |source: io::Error| match source.kind() {
-            io::ErrorKind::UnexpectedEof => damaged("it is cut short"),
+            io::ErrorKind::UnexpectedEof => damaged("it is truncated"),
             _ => io_error("reading", path)(source),
         };
         let mut file = File::open(path).map_err(wrong)?;
         let length = file.metadata().map_err(wrong)?.len();
-        let foot_at = length.checked_sub(FOOT as u64).ok_or_else(|| damaged("it is cut short"))?;
+        let foot_at = length.checked_sub(FOOT as u64).ok_or_else(|| damaged("it is truncated"))?;
         let mut foot = [0; FOOT];
         file.seek(SeekFrom::Start(foot_at)).and_then(|_| file.read_exact(&mut foot)).map_err(wrong)?;
         let mut foot = Bytes::copy_from_slice(&foot);
@@ -303,12 +303,14 @@ impl Reader {
         let mut magic = [0; MAGIC.len()];
         file.seek(SeekFrom::Start(0)).and_then(|_| file.read_exact(&mut magic)).map_err(wrong)?;
         if &magic != MAGIC {
-            return Err(damaged("it does not begin like a snapshot"));
+            return Err(damaged("it is not a snapshot file"));
         }
         let mut input = BufReader::with_capacity(FRAME, file);
-        let head = read_frame(&mut input, HEAD).map_err(wrong)?.ok_or_else(|| damaged("its head does not check"))?;
-        let meta = decode_head(head).map_err(|_| damaged("its head is malformed"))?;
-        let applied = Applied::decode(meta.meta.clone()).map_err(|_| damaged("its head is malformed"))?;
+        let head = read_frame(&mut input, HEAD)
+            .map_err(wrong)?
+            .ok_or_else(|| damaged("its header has a checksum mismatch"))?;
+        let meta = decode_head(head).map_err(|_| damaged("its header is malformed"))?;
+        let applied = Applied::decode(meta.meta.clone()).map_err(|_| damaged("its header is malformed"))?;
         let file = SnapshotFile { path: path.to_path_buf(), applied, live_bytes };
         Ok(Reader { file, meta, input, left: rows, frame: Bytes::new() })
     }
@@ -321,7 +323,7 @@ impl Reader {
         if self.frame.is_empty() {
             let frame = read_frame(&mut self.input, ROWS);
             let frame = frame.map_err(io_error("reading", &self.file.path))?;
-            self.frame = frame.ok_or_else(|| self.damaged("a frame of rows does not check"))?;
+            self.frame = frame.ok_or_else(|| self.damaged("a frame of rows has a checksum mismatch"))?;
         }
         decode_row(&mut self.frame).map_err(|_| self.damaged("a row is malformed"))
     }

@@ -37,7 +37,7 @@ pub(crate) async fn compact(store: Store, proposer: Proposer, leader: watch::Rec
         if *leader.borrow() && turns >= NOTES && due > compacted {
             match proposer.propose(&Command::Compact { revision: due }).await {
                 Ok(_) => tracing::debug!(revision = due, "compacted"),
-                Err(error) => tracing::warn!(%error, "compaction was not done; the next one covers it"),
+                Err(error) => tracing::warn!(%error, "compaction failed; the next one will cover it"),
             }
         }
     }
@@ -57,7 +57,7 @@ pub(crate) async fn expire_leases(
         let now = Instant::now();
         for id in store.expired_leases(now) {
             if let Err(error) = proposer.propose(&Command::LeaseRevoke { id }).await {
-                tracing::warn!(%error, lease = id, "ending a lease failed; it is tried again");
+                tracing::warn!(%error, lease = id, "failed to expire a lease; retrying");
                 tokio::time::sleep(LEASE_CHECK_INTERVAL).await;
                 break;
             }

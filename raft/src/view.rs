@@ -183,7 +183,7 @@ fn reopen(
         return Err("it is behind the snapshot");
     }
     if !fits(applied.last, snapshot.and_then(|snapshot| snapshot.applied.last), wal) {
-        return Err("it does not fit the log");
+        return Err("it does not match the log");
     }
     Ok((store, writer, applied))
 }
@@ -242,7 +242,7 @@ fn remove_others(parent: &Path, keep: &str) {
         }
     };
     if let Err(error) = std::thread::Builder::new().name("coracle-clean".to_owned()).spawn(remove) {
-        tracing::warn!(%error, "no thread to remove abandoned state directories; the next start tries again");
+        tracing::warn!(%error, "failed to start the thread that removes abandoned state directories; retrying at the next start");
     }
 }
 

@@ -78,7 +78,7 @@ impl Plugins {
     pub fn switch(&mut self, name: &str, on: bool) -> Result<(), String> {
         let Some(&(plugin, _, state)) = ALL.iter().find(|(_, known, _)| *known == name) else {
             let names: Vec<&str> = ALL.iter().map(|(_, name, _)| *name).collect();
-            return Err(format!("Coracle has no such plug-in; it has {}", names.join(", ")));
+            return Err(format!("Coracle has no such plug-in; available plug-ins: {}", names.join(", ")));
         };
         if state == State::Required && !on {
             return Err("it is part of authorization and cannot be disabled".to_owned());
@@ -121,7 +121,7 @@ impl Plugins {
             self.event_rate = Some(EventRateLimit::parse(document).map_err(|why| name.error(why))?);
             Plugin::EventRateLimit
         };
-        name.require(self.has(plugin), "the plug-in does not run: see --enable-admission-plugins")
+        name.require(self.has(plugin), "the plug-in is not enabled: see --enable-admission-plugins")
     }
 }
 

@@ -125,7 +125,7 @@ impl<T> HttpBody for GuardedBody<T> {
 pub enum CollectError {
     #[error("limit is {limit}")]
     TooLarge { limit: usize },
-    #[error("the body broke off")]
+    #[error("the body was interrupted")]
     Read(#[source] BoxError),
 }
 

@@ -24,7 +24,7 @@ static DURATION: Histogram = Histogram::new(
 
 static TERMINATIONS: Counter = Counter::new(
     "apiserver_request_terminations_total",
-    "Requests that were refused for overload or ended by their timeout.",
+    "Requests that were rejected because of overload or that timed out.",
     &["verb", "group", "version", "resource", "subresource", "scope", "component", "code"],
 );
 
@@ -32,7 +32,7 @@ const DAY: f64 = 86_400.0;
 
 static CERTIFICATE_LIFETIME: Histogram = Histogram::new(
     "apiserver_client_certificate_expiration_seconds",
-    "Validity left of the client certificates of requests.",
+    "Remaining validity of the client certificates of requests.",
     &[],
     &[0.0, DAY / 24.0, DAY / 4.0, DAY, 2.0 * DAY, 7.0 * DAY, 30.0 * DAY, 90.0 * DAY, 180.0 * DAY, 360.0 * DAY],
 );

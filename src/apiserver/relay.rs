@@ -75,7 +75,11 @@ pub fn answer(
 ) -> Result<Response<Body>, Status> {
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         let Some(client) = client else {
-            return Err(Status::new(StatusCode::BAD_GATEWAY, "", "the backend switched protocols unasked"));
+            return Err(Status::new(
+                StatusCode::BAD_GATEWAY,
+                "",
+                "the backend switched protocols without an upgrade request",
+            ));
         };
         let other = hyper::upgrade::on(&mut response);
         tokio::spawn(audit::lasting(splice(client, other)));

@@ -282,7 +282,7 @@ impl ApiServer {
         let identity = parts.extensions.get::<Identity>().ok_or_else(|| audit::refusal(&parts.extensions))?;
         let query = Query::parse(parts.uri.query());
         let Some(path) = query::decode(parts.uri.path(), false) else {
-            return Err(Status::bad_request("the path does not decode"));
+            return Err(Status::bad_request("the path cannot be decoded"));
         };
         let info = RequestInfo::new(&parts.method, &path, &query).map_err(Status::bad_request)?;
         // While closed there may be no policy yet; health is everybody's to know.

@@ -143,7 +143,7 @@ pub fn is_signed_here(signer: &str) -> bool {
 /// Whether the signer may sign this request with these usages.
 pub fn check(signer: &str, request: &CertificateRequest, usages: &[&str]) -> Result<(), RequestError> {
     if server_name::is_reserved(&request.common_name, &request.organizations, &request.dns_names) {
-        return Err(refused("the names of servers are not given to others"));
+        return Err(refused("server names are reserved for servers"));
     }
     match signer {
         KUBE_APISERVER_CLIENT => {

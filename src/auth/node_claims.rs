@@ -137,7 +137,7 @@ pub fn was_deleted(store: &Store, name: &str) -> Result<bool, Status> {
 /// Why such a node gets no certificate of a new CA.
 pub fn deleted_message(name: &str) -> String {
     format!(
-        "the node {name:?} was deleted since it joined: it gets a certificate of the new CA only with a valid --token"
+        "the node {name:?} was deleted since it joined: a valid --token is required to get a certificate from the new CA"
     )
 }
 

@@ -79,7 +79,7 @@ pub enum TokenError {
     Invalidated,
     #[error("the token has been marked invalid; remove the label {0} from its Secret to use it again")]
     MarkedInvalid(&'static str),
-    #[error("looking up what the token is bound to")]
+    #[error("looking up the object that the token is bound to")]
     Objects(#[from] ObjectError),
 }
 

@@ -113,7 +113,7 @@ impl LiveCertificates {
                 fresh
             }
             Err(error) => {
-                tracing::error!(%error, "the client CA is of no use to TLS; the one of before counts");
+                tracing::error!(%error, "the client CA cannot be used for TLS; keeping the previous one");
                 self.current.read().1.clone()
             }
         }

@@ -257,7 +257,7 @@ async fn complete(
     for resource in wanted {
         let informer = informers.metadata_of(resource);
         if tokio::time::timeout_at(deadline, informer.synced()).await.is_err() {
-            tracing::warn!(%resource, "garbage collection goes on without a list of this resource");
+            tracing::warn!(%resource, "failed to list this resource; garbage collection continues without it");
         }
     }
     let mut graph = graph.lock();

@@ -384,7 +384,7 @@ impl Provisioner {
                     found => found?,
                 };
                 if plan_volume(&volume) != VolumePlan::Delete {
-                    return Err(ReconcileError::NotYet("the cache is behind a volume".to_owned()));
+                    return Err(ReconcileError::NotYet("the cached volume is out of date".to_owned()));
                 }
                 if let Err(error) = self.remove_folder(&volume).await {
                     let message = cause(&error);
@@ -406,7 +406,11 @@ impl Provisioner {
         match self.api.get::<Value>(&NODES, &Key::new("", node)).await {
             Ok(_) => {}
             Err(error) if error.is_not_found() => {
-                tracing::info!(node, folder, "node is gone, the folder of a deleted volume stays there");
+                tracing::info!(
+                    node,
+                    folder,
+                    "the node no longer exists; the directory of a deleted volume remains on it"
+                );
                 return Ok(());
             }
             Err(error) => return Err(error.into()),
@@ -419,7 +423,7 @@ impl Provisioner {
     async fn request(&self, method: Method, node: &str, target: &str) -> Result<Vec<u8>, ReconcileError> {
         let path = format!("{}/proxy/coracle/local-path/{target}", NODES.object("", node));
         let answer = self.api.send(method, &path, JSON, Vec::new());
-        let late = |_| ReconcileError::NotYet(format!("node {node:?} has not answered within {NODE_TIMEOUT:?}"));
+        let late = |_| ReconcileError::NotYet(format!("node {node:?} has not responded within {NODE_TIMEOUT:?}"));
         Ok(tokio::time::timeout(NODE_TIMEOUT, answer).await.map_err(late)??.to_vec())
     }
 

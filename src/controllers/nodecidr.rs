@@ -161,7 +161,7 @@ impl NodeCidrs {
         let Some(chosen) = chosen else {
             let message = format!("Node {} status is now: CIDRNotAvailable", key.name());
             self.events.record(&NODES, &object, EventType::Normal, "CIDRNotAvailable", message);
-            return Err(ReconcileError::NotYet("no range of pod addresses is left".to_owned()));
+            return Err(ReconcileError::NotYet("no range of pod addresses is available".to_owned()));
         };
         let chosen: Vec<String> = chosen.iter().map(ToString::to_string).collect();
         let patch = json!({

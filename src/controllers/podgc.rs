@@ -148,7 +148,7 @@ impl PodGc {
     }
 
     async fn remove(&self, pod: &Object, reason: &Reason) -> Result<(), ApiError> {
-        tracing::info!(pod = %pod.key, ?reason, "removing a pod that nobody finishes");
+        tracing::info!(pod = %pod.key, ?reason, "force-deleting a pod");
         if !pod.is_finished() {
             let mut status = json!({"phase": "Failed"});
             if *reason == Reason::Orphaned {

@@ -288,7 +288,7 @@ impl Binder {
             VolumePlan::Release => {
                 // Data is at stake: the last word has the API, not the cache.
                 if self.claim_exists(&volume).await? {
-                    return Err(ReconcileError::NotYet("the cache is behind the claim of a volume".to_owned()));
+                    return Err(ReconcileError::NotYet("the cached claim of a volume is out of date".to_owned()));
                 }
                 self.release(&object, &volume).await?;
             }

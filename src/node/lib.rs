@@ -168,7 +168,7 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
             _ = interrupt.recv() => {}
         }
         crate::shutdown::stop_pods_if_going_down(&data_dir).await;
-        tracing::info!("stopping; running pods go on");
+        tracing::info!("stopping; pods keep running");
         stop.cancel();
     });
     let outcome = Box::pin(run_until(settings, shutdown.child_token())).await;

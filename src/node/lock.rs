@@ -23,7 +23,7 @@ impl DataDirLock {
     pub fn take(data_dir: &Path) -> anyhow::Result<DataDirLock> {
         let server = data_dir.join("server");
         std::fs::create_dir_all(&server)
-            .with_context(|| format!("--data-dir {:?}: cannot make {}", data_dir.display(), server.display()))?;
+            .with_context(|| format!("--data-dir {:?}: cannot create {}", data_dir.display(), server.display()))?;
         for dir in [data_dir, &server] {
             std::fs::set_permissions(dir, Permissions::from_mode(0o700))
                 .with_context(|| format!("--data-dir {:?}: cannot restrict {}", data_dir.display(), dir.display()))?;
@@ -38,7 +38,7 @@ impl DataDirLock {
                 let mut pid = String::new();
                 let _ = file.read_to_string(&mut pid);
                 bail!(
-                    "--data-dir {:?}: in use by the server with pid {}; stop that one or choose another folder",
+                    "--data-dir {:?}: in use by the server with pid {}; stop that server or choose another directory",
                     data_dir.display(),
                     pid.trim()
                 );

@@ -61,7 +61,7 @@ impl WatchedFile {
         let (file, parsed) = (self.path.display(), content.and_then(|document| parse(&document)));
         match &parsed {
             Ok(_) => tracing::info!(%file, "configuration reloaded"),
-            Err(error) => tracing::error!(%file, error, "configuration not reloaded; the previous one stays"),
+            Err(error) => tracing::error!(%file, error, "failed to reload the configuration; keeping the previous one"),
         }
         parsed.ok().map(Arc::new)
     }

@@ -90,8 +90,8 @@ impl Cluster {
     /// 403 when it was removed, 409 when a living server has its name or address, 503 without a leader.
     pub async fn admit(&self, peer: Peer) -> Result<(), Status> {
         if self.is_removed(peer.id)? {
-            let why = "this server was removed from the cluster; to join again it has to begin anew: `coracle uninstall \
-                       --data-dir` there, then start it with --server and --token";
+            let why = "this server was removed from the cluster; to join again, run `coracle uninstall --data-dir` \
+                       on it, then start it with --server and --token";
             return Err(Status::new(StatusCode::FORBIDDEN, "Forbidden", why));
         }
         let members = self.node.members();
@@ -99,10 +99,10 @@ impl Cluster {
             if known.address == peer.address {
                 return Ok(());
             }
-            tracing::info!(name = peer.name, from = known.address, to = peer.address, "a server has another address");
+            tracing::info!(name = peer.name, from = known.address, to = peer.address, "a server's address has changed");
             return self.node.set_address(peer.id, peer.address).await.map_err(unchanged);
         }
-        tracing::info!(name = peer.name, address = peer.address, "a server joins");
+        tracing::info!(name = peer.name, address = peer.address, "a server is joining");
         self.node.add_member(peer).await.map_err(unchanged)
     }
 
@@ -175,7 +175,7 @@ pub fn remember(cluster: &Cluster, data_dir: &Path) {
         return;
     }
     if let Err(error) = remembered::write(data_dir, &members) {
-        tracing::warn!(error = explain(&error), "noting the servers of the cluster");
+        tracing::warn!(error = super::explain(&error), "failed to save the server list");
     }
 }
 

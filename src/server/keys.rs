@@ -170,7 +170,9 @@ async fn open_newest(
                 }
             }
             older => {
-                tracing::info!("the restored state predates a rotation of the cluster's keys; the current keys stay");
+                tracing::info!(
+                    "the restored state predates a rotation of the cluster's keys; keeping the current keys"
+                );
                 if let Ok(Some(older)) = older {
                     older.data.merge(&aside.data);
                     aside.data = older.data.clone();

@@ -175,8 +175,8 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
     let mut started = tokio::select! {
         started = Server::start(settings.clone(), restart.clone(), shutdown.clone()) => started?,
         () = signals.any() => {
-            coracle_node::shutdown::stop_pods_if_going_down(&settings.data_dir).await;
-            tracing::info!("stopped before the start was done");
+            crate::shutdown::stop_pods_if_going_down(&settings.data_dir).await;
+            tracing::info!("stopped before startup completed");
             return Ok(());
         }
     };
@@ -191,7 +191,7 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
         Ok(error) = &mut started.failed => Err(error.context("the server cannot start")),
         action = wanted.wait_for(Option::is_some) => action.map(drop).map_err(Into::into),
     };
-    tracing::info!("stopping; running pods go on");
+    tracing::info!("stopping; pods keep running");
     started.stop(shutdown).await;
     let action = restart.borrow().clone();
     if let (Ok(()), Some(action)) = (&outcome, action) {
@@ -297,7 +297,7 @@ impl Server {
             services: service_network(&settings),
             shutdown: shutdown.clone(),
         });
-        api.close("the server is starting and does not know the newest state of its cluster yet");
+        api.close("the server is starting and has not caught up with its cluster yet");
         api.set_event_ttl(settings.event_ttl);
         security.attach(&api, &cluster.address);
         if let Some(auditor) = &auditor {
@@ -370,20 +370,20 @@ impl Server {
         if !self.cluster.is_alone() && standing == MembershipStatus::Member {
             let node = self.cluster.node.clone();
             let leave = async {
-                if let Err(error) = coracle_system_controllers::api_endpoints::set_leaving(&node, true).await {
-                    tracing::debug!(%error, "saying that this server leaves");
+                if let Err(error) = api_endpoints::set_leaving(&node, true).await {
+                    tracing::debug!(%error, "failed to announce that this server is leaving");
                 }
                 node.transfer_leadership().await
             };
             if tokio::time::timeout(TRANSFER_TIMEOUT, leave).await.is_err() {
-                tracing::info!("leadership was not handed over in time");
+                tracing::info!("leadership was not transferred in time");
             }
         }
         shutdown.cancel();
         let deadline = tokio::time::Instant::now() + STOP_TIMEOUT;
         for (name, mut task) in self.tasks {
             if tokio::time::timeout_at(deadline, &mut task).await.is_err() {
-                tracing::warn!(task = name, "did not end in time");
+                tracing::warn!(task = name, "did not stop in time");
                 task.abort();
             }
         }
@@ -394,7 +394,7 @@ impl Server {
         }
         let closing = std::time::Instant::now();
         if tokio::time::timeout(CLOSE_TIMEOUT, self.cluster.node.shutdown()).await.is_err() {
-            tracing::warn!("the store did not close in time; the next start reads its log");
+            tracing::warn!("the store did not close in time; the next start replays its log");
         }
         tracing::info!(
             milliseconds = begin.elapsed().as_millis() as u64,
@@ -425,7 +425,7 @@ fn serve_peers(cluster: &Cluster) -> protocols::Handler {
         let cluster = cluster.clone();
         async move {
             let Some(id) = identity.server_id() else {
-                return tracing::warn!(user = identity.user.name, %address, "only servers may speak to servers");
+                return tracing::warn!(user = identity.user.name, %address, "only servers may use the peer API");
             };
             cluster.node.serve_peer(Box::new(tls), id).await;
         }
@@ -567,7 +567,7 @@ impl Running {
         }
         let agent = own_node::start(&self.api, &self.security, settings, &self.cluster.address, shutdown);
         if let Err(error) = agent.await {
-            tracing::error!(%error, "the agent panicked; the server goes on without a node");
+            tracing::error!(%error, "the agent panicked; the server continues without a node");
         }
     }
 }

@@ -122,7 +122,7 @@ async fn begin(
         let resolver = Resolver::new(settings.node.resolv_conf.clone());
         tracing::info!(server, "joining a cluster");
         client::join(&resolver, server, token, &request, &settings.data_dir, clock_state).await?;
-        tracing::info!(server, "let in; catching up");
+        tracing::info!(server, "joined the cluster; catching up");
     }
     listener.close().await;
     clock_state.send_replace(None);
@@ -137,11 +137,11 @@ pub fn join_secrets(settings: &Settings) -> anyhow::Result<JoinSecrets> {
     let secret = |flag: &str, token: &Option<String>| match token.as_deref() {
         None => Ok(None),
         Some(text) if text.starts_with("K10") => bail!(
-            "{flag}: this is a token of a cluster that exists. To join it, give --server as well; for a new cluster give a secret \
-             alone: the whole token is then in DATA/server/token"
+            "{flag}: this is the token of an existing cluster. To join it, pass --server as well; for a new cluster \
+             pass only a secret: the full token is then written to DATA/server/token"
         ),
         Some(text) if text.chars().any(|c| c.is_whitespace() || c.is_control()) => {
-            bail!("{flag}: a secret has no blanks and no control characters")
+            bail!("{flag}: a secret must not contain whitespace or control characters")
         }
         Some(text) => Ok(Some(text.to_owned())),
     };
@@ -159,12 +159,12 @@ fn warn_of_other_secrets(given: &JoinSecrets, keys: &ClusterKeys) {
         match given {
             Some(given) if given != secret => tracing::warn!(
                 flag,
-                "ignored: the cluster has another secret; the tokens of now are in DATA/server/token and DATA/server/agent-token"
+                "ignored: the cluster has a different secret; the current tokens are in DATA/server/token and DATA/server/agent-token"
             ),
             Some(given) if given.len() < SHORT_SECRET => {
                 tracing::warn!(
                     flag,
-                    "a short secret: whoever guesses it joins the cluster; `coracle token rotate` makes a long one"
+                    "a short secret: anyone who guesses it can join the cluster; `coracle token rotate` generates a long one"
                 );
             }
             _ => {}
@@ -178,9 +178,9 @@ fn check_still_ours(settings: &Settings, keys: &ClusterKeys, begun: bool) -> any
     let others = remembered::read(&settings.data_dir).iter().any(|member| member.name != settings.node.name);
     if !begun && !others && settings.server.is_none() {
         bail!(
-            "{data_dir}/server holds the keys of a cluster of this server alone, but its data in {data_dir}/server/db is gone: \
-             restore a snapshot with `coracle snapshot restore FILE --data-dir {data_dir}`, or remove {data_dir}/server to \
-             begin a new cluster"
+            "{data_dir}/server holds the keys of a single-server cluster, but its data in {data_dir}/server/db is \
+             missing: restore a snapshot with `coracle snapshot restore FILE --data-dir {data_dir}`, or remove \
+             {data_dir}/server to create a new cluster"
         );
     }
     if settings.server.is_none() {
@@ -189,13 +189,13 @@ fn check_still_ours(settings: &Settings, keys: &ClusterKeys, begun: bool) -> any
     let token = settings.token.as_deref().and_then(|text| Token::parse(text).ok());
     if token.is_some_and(|token| !keys.knows_ca(&token.ca_hash)) {
         bail!(
-            "{data_dir} belongs to a server of another cluster than the one that --server and --token name, or the cluster's CAs \
-             were replaced while this server was away: choose another --data-dir, or remove this instance with `coracle \
-             uninstall --data-dir {data_dir}` and let it join anew"
+            "{data_dir} belongs to a server of another cluster than the one that --server and --token name, or the \
+             cluster's CAs were replaced while this server was offline: choose another --data-dir, or remove this \
+             instance with `coracle uninstall --data-dir {data_dir}` and join again"
         );
     }
     if !others && begun {
-        tracing::warn!("this server is a cluster of its own already; --server and --token are ignored");
+        tracing::warn!("this server already has its own cluster; --server and --token are ignored");
     }
     Ok(())
 }

@@ -41,7 +41,7 @@ pub async fn claim(cluster: &Cluster, settings: &Settings) {
     let findings = &settings.node.findings;
     while let Err(error) = attempt(cluster, settings).await {
         let what = format!("this server runs no node: {error:#}");
-        findings.set(FINDING, Some(Finding::new(what, "correct that; the node then starts by itself")));
+        findings.set(FINDING, Some(Finding::new(what, "correct the cause; the node then starts automatically")));
         tokio::time::sleep(RETRY_DELAY).await;
     }
     findings.set(FINDING, None);

@@ -81,7 +81,7 @@ pub fn start(
         let findings = config.findings.clone();
         if let Err(error) = Box::pin(coracle_agent::run(config, access, shutdown)).await {
             let what = format!("the agent cannot run, so the server has no node: {:#}", anyhow::Error::from(error));
-            findings.set("start", Some(Finding::blocking(what, "remove that cause and restart the server")));
+            findings.set("start", Some(Finding::blocking(what, "correct the cause and restart the server")));
         }
     })
 }
@@ -93,7 +93,7 @@ async fn label_role(client: Client, node: String, labels: BTreeMap<String, Strin
             Ok(true) => LABEL.1,
             Ok(false) => LABEL.0,
             Err(error) => {
-                tracing::debug!(error = format!("{error:#}"), "the node is not labelled yet");
+                tracing::debug!(error = format!("{error:#}"), "failed to label the node");
                 LABEL.0
             }
         };
@@ -173,7 +173,7 @@ async fn renew(dialer: Dialer, keys: LiveKeys, generation: KeyGeneration, node_n
                 (issued, authorities) = (SystemTime::now(), now.authorities_id());
                 generation.follow(now.generation);
             }
-            Err(error) => tracing::warn!(error = format!("{error:#}"), "node certificate not renewed"),
+            Err(error) => tracing::warn!(error = format!("{error:#}"), "failed to renew the node certificate"),
         }
     }
 }

@@ -84,7 +84,7 @@ async fn answer(
                 return Err(Status::new(
                     StatusCode::FORBIDDEN,
                     "Forbidden",
-                    "only members of the cluster get its keys",
+                    "only members of the cluster may fetch its keys",
                 ));
             }
             return Ok(respond(StatusCode::OK, "text/plain", cluster.keyring.cluster_key.text().into()));
@@ -94,7 +94,7 @@ async fn answer(
             let member: Member = serde_json::from_slice(&body).map_err(|e| Status::bad_request(e.to_string()))?;
             announced(cluster, peer, member).await?;
         }
-        _ => return Err(Status::new(StatusCode::NOT_FOUND, "NotFound", "no such path between servers")),
+        _ => return Err(Status::new(StatusCode::NOT_FOUND, "NotFound", "unknown peer API path")),
     }
     let state = serde_json::to_string(&state(cluster)).map_err(Status::internal)?;
     Ok(respond(StatusCode::OK, "application/json", state.into()))
@@ -102,7 +102,7 @@ async fn answer(
 
 async fn announced(cluster: &Cluster, certified: u64, member: Member) -> Result<(), Status> {
     let peer = member.peer().filter(|peer| peer.id == certified);
-    let peer = peer.ok_or_else(|| Status::bad_request("a server may announce itself only"))?;
+    let peer = peer.ok_or_else(|| Status::bad_request("a server may only announce itself"))?;
     peer.address.parse::<SocketAddr>().map_err(|_| Status::bad_request("address: expected IP:PORT"))?;
     if cluster.is_removed(peer.id)? {
         // The refusal in words.
@@ -141,13 +141,16 @@ pub async fn fetch_sealing_keys(cluster: &Cluster) {
             Ok(answer) if answer.status() == StatusCode::OK => {
                 let text = String::from_utf8_lossy(answer.body()).into_owned();
                 if let Err(error) = cluster.keyring.cluster_key.accept(&text) {
-                    tracing::error!(error = explain(&error), "keeping the sealing keys of another server");
+                    tracing::error!(
+                        error = super::explain(&error),
+                        "failed to save the sealing keys of another server"
+                    );
                 }
             }
             Ok(answer) => {
-                tracing::warn!(server = member.name, code = answer.status().as_u16(), "no sealing keys given")
+                tracing::warn!(server = member.name, code = answer.status().as_u16(), "no sealing keys were provided")
             }
-            Err(error) => tracing::debug!(server = member.name, %error, "no sealing keys given"),
+            Err(error) => tracing::debug!(server = member.name, %error, "no sealing keys were provided"),
         }
     }
 }
@@ -196,7 +199,7 @@ async fn announce_to_all(cluster: &Cluster, data_dir: &std::path::Path, server: 
         if let Some(peer) = own.peer()
             && let Err(status) = cluster.admit(peer).await
         {
-            tracing::warn!(error = status.message(), "noting this server's own address");
+            tracing::warn!(error = status.message(), "failed to save this server's own address");
         }
         return;
     }
@@ -231,12 +234,17 @@ fn apply_answer(cluster: &Cluster, from: &str, answer: std::io::Result<Response<
         Ok(response) => {
             let status: serde_json::Value = serde_json::from_slice(response.body()).unwrap_or_default();
             let message = status["message"].as_str().unwrap_or_default();
-            tracing::warn!(server = from, code = response.status().as_u16(), message, "another server refused us");
+            tracing::warn!(
+                server = from,
+                code = response.status().as_u16(),
+                message,
+                "another server rejected this server"
+            );
         }
         Err(error) if error.get_ref().is_some_and(|inner| inner.is::<OtherCa>()) => {
-            tracing::error!(server = from, %error, "another server does not know this one any more");
+            tracing::error!(server = from, %error, "another server no longer recognizes this server");
         }
-        Err(error) => tracing::debug!(server = from, %error, "another server is not reached"),
+        Err(error) => tracing::debug!(server = from, %error, "another server is unreachable"),
     }
 }
 

@@ -149,7 +149,7 @@ impl Peers {
 
     fn config(&self, speaks: PeerProtocol) -> io::Result<Arc<ClientConfig>> {
         if let Err(error) = self.renew_if_due() {
-            tracing::error!(%error, "renewing the certificate towards the other servers");
+            tracing::error!(%error, "failed to renew the peer certificate");
         }
         let tls = self.tls.read();
         let tls = tls.as_ref().ok_or_else(|| io::Error::other("this server has no keys yet"))?;
@@ -174,11 +174,11 @@ impl Peers {
             stream.set_nodelay(true)?;
             let stream = TlsConnector::from(config.clone()).connect(name, stream).await.map_err(name_other_ca)?;
             if stream.get_ref().1.alpn_protocol() != config.alpn_protocols.first().map(Vec::as_slice) {
-                return Err(io::Error::other("it does not speak the protocol of servers"));
+                return Err(io::Error::other("it does not support the peer protocol"));
             }
             Ok(stream)
         };
-        let late = |_| Err(io::Error::new(io::ErrorKind::TimedOut, "no answer within 3 s"));
+        let late = |_| Err(io::Error::new(io::ErrorKind::TimedOut, "no response within 3 s"));
         tokio::time::timeout(DIAL_TIMEOUT, work).await.unwrap_or_else(late)
     }
 
@@ -203,8 +203,9 @@ impl Peers {
 /// The certificate of another server is by a CA that this server does not know.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "its certificate is by another CA than this server knows: the CAs of the cluster were replaced while this server was away; to \
-     join again remove this instance with `coracle uninstall --data-dir`, then start it with --server and a token of now"
+    "its certificate is signed by a CA that this server does not know: the cluster's CAs were replaced while this \
+     server was offline; to join again, remove this instance with `coracle uninstall --data-dir`, then start it with \
+     --server and a current token"
 )]
 pub struct OtherCa;
 
@@ -249,6 +250,6 @@ pub async fn exchange(stream: TlsStream<TcpStream>, request: Request<Full<Bytes>
         driver.abort();
         answer
     };
-    let late = |_| Err(io::Error::new(io::ErrorKind::TimedOut, "no answer in time"));
+    let late = |_| Err(io::Error::new(io::ErrorKind::TimedOut, "the request timed out"));
     tokio::time::timeout(REQUEST_TIMEOUT, work).await.unwrap_or_else(late)
 }

@@ -33,8 +33,8 @@ pub async fn run(settings: &Settings) -> anyhow::Result<()> {
     if let Some(file) = &settings.restore_path {
         restore(&settings.data_dir, file, None).await?;
         println!(
-            "The state of {} is restored. Start the server as usual, without --cluster-reset; the other servers join it by \
-             themselves.",
+            "The state of {} is restored. Start the server as usual, without --cluster-reset; the other servers \
+             rejoin automatically.",
             file.display()
         );
         return Ok(());
@@ -45,10 +45,10 @@ pub async fn run(settings: &Settings) -> anyhow::Result<()> {
     refuse_if_alive(settings, &db).await?;
     tokio::task::spawn_blocking(move || coracle_raft::reset(&db)).await?.context("--cluster-reset")?;
     // The record may be sealed with a key that only the lost servers had.
-    record::set_aside(&settings.data_dir).context("set the copy of the keys aside")?;
+    record::set_aside(&settings.data_dir).context("move the copy of the keys aside")?;
     println!(
-        "This server is a cluster of one again. Start it as usual, without --cluster-reset; the other servers join it by \
-         themselves when they come back."
+        "This server is now a single-server cluster. Start it as usual, without --cluster-reset; the other servers \
+         rejoin automatically when they come back."
     );
     Ok(())
 }
@@ -59,7 +59,7 @@ async fn refuse_if_alive(settings: &Settings, db: &Path) -> anyhow::Result<()> {
     let Some(keys) = Keyring::cached(&settings.data_dir)? else { return Ok(()) };
     let members = remembered::read(&settings.data_dir);
     if members.len() == 1 {
-        bail!("--cluster-reset: this server is a cluster of one already; start it without that flag");
+        bail!("--cluster-reset: this server is already a single-server cluster; start it without that flag");
     }
     let peers = Peers::new(own, SystemTime::UNIX_EPOCH);
     peers.set_keys(Arc::new(keys))?;
@@ -72,8 +72,8 @@ async fn refuse_if_alive(settings: &Settings, db: &Path) -> anyhow::Result<()> {
     }
     if (alive.len() + 1) * 2 > members.len() {
         bail!(
-            "--cluster-reset: {} of the {} other servers live ({}); together with this one they are a majority, so nothing is \
-             lost: start this server without --cluster-reset",
+            "--cluster-reset: {} of the {} other servers are running ({}); together with this one they are a \
+             majority, so nothing is lost: start this server without --cluster-reset",
             alive.len(),
             members.len() - 1,
             alive.join(", ")
@@ -111,8 +111,8 @@ fn restore_now(data_dir: &Path, file: &Path, key_file: Option<&Path>) -> anyhow:
         encryption::check_snapshot(data_dir, &key, file)?;
     } else {
         bail!(
-            "{} is missing: use `coracle snapshot restore FILE --cluster-key KEY`, where KEY is a copy of DATA/server/cluster.key \
-             of a server of that cluster. A token does not open a snapshot",
+            "{} is missing: use `coracle snapshot restore FILE --cluster-key KEY`, where KEY is a copy of \
+             DATA/server/cluster.key from a server of that cluster. A token cannot decrypt a snapshot",
             path.display()
         );
     }
@@ -123,7 +123,7 @@ fn restore_now(data_dir: &Path, file: &Path, key_file: Option<&Path>) -> anyhow:
         }
     })?;
     // The copy may be newer than the snapshot; the tokens of then are good again, unless keys were replaced or nodes revoked since.
-    record::set_aside(data_dir).context("set the copy of the keys aside")?;
+    record::set_aside(data_dir).context("move the copy of the keys aside")?;
     own_name::note_restored(data_dir, &restored.former_members)
 }
 
@@ -138,8 +138,8 @@ pub fn key_to_install(data_dir: &Path, key_file: &Path) -> anyhow::Result<Option
     match ClusterKey::load(&path)? {
         Some(own) if own.text() == given.text() => Ok(None),
         Some(_) if record::has_copy(data_dir) => bail!(
-            "{} is in use and is another key than --cluster-key. To restore a snapshot of this cluster leave --cluster-key out; \
-             to replace this cluster by another, run `coracle uninstall` first or choose an empty --data-dir",
+            "{} is in use and differs from --cluster-key. To restore a snapshot of this cluster, omit --cluster-key; \
+             to replace this cluster with another, run `coracle uninstall` first or choose an empty --data-dir",
             path.display()
         ),
         _ => Ok(Some((given, text))),
@@ -151,7 +151,8 @@ pub fn key_to_install(data_dir: &Path, key_file: &Path) -> anyhow::Result<Option
 /// # Errors
 /// It cannot be written.
 pub fn note(data_dir: &Path, action: &RestartAction) -> anyhow::Result<()> {
-    files::write_durably(&data_dir.join(NOTE), &serde_json::to_vec(action)?, 0o600).context("note what is to be done")
+    files::write_durably(&data_dir.join(NOTE), &serde_json::to_vec(action)?, 0o600)
+        .context("record the action for the next start")
 }
 
 /// Does what was noted. A snapshot that cannot be restored is a finding and leaves everything as it was.
@@ -169,16 +170,16 @@ pub async fn act_on_note(data_dir: &Path, findings: &Findings) -> anyhow::Result
         RestartAction::Forget => {
             let db = settings::db(data_dir);
             let forgotten = tokio::task::spawn_blocking(move || coracle_raft::forget(&db)).await?;
-            forgotten.context("forget the data of the cluster's past")?;
-            tracing::info!("the data of the cluster's past is gone; this server joins its cluster anew");
+            forgotten.context("remove the outdated cluster data")?;
+            tracing::info!("removed the outdated cluster data; this server is rejoining its cluster");
         }
         RestartAction::Restore(file) => match restore(data_dir, &file, None).await {
             Ok(()) => tracing::info!(file = %file.display(), "the snapshot is restored"),
             Err(error) => {
-                let what = format!("the snapshot was not restored, the server has its earlier state: {error:#}");
+                let what = format!("the snapshot was not restored; the server keeps its previous state: {error:#}");
                 findings.set(
                     "restore",
-                    Some(Finding::new(what, "correct that and restore it again, or restart the server")),
+                    Some(Finding::new(what, "correct the cause and restore it again, or restart the server")),
                 );
             }
         },

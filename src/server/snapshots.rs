@@ -53,7 +53,7 @@ pub async fn save(cluster: &Cluster, dir: &Path, prefix: &str) -> anyhow::Result
     let _writing = WRITING.lock().await;
     let path = free(dir, &format!("{prefix}-{}", cluster.name), Timestamp::now().as_second());
     cluster.node.save_snapshot(&path).await.with_context(|| format!("write {}", path.display()))?;
-    describe(&path).with_context(|| format!("{} is not there after it was written", path.display()))
+    describe(&path).with_context(|| format!("{} is missing after it was written", path.display()))
 }
 
 /// Whether the names of snapshots may begin with this.
@@ -77,7 +77,7 @@ fn free(dir: &Path, start: &str, second: i64) -> PathBuf {
 fn make_dir(dir: &Path) -> anyhow::Result<()> {
     use std::os::unix::fs::DirBuilderExt;
     let made = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
-    made.with_context(|| format!("make the folder {}", dir.display()))
+    made.with_context(|| format!("create the directory {}", dir.display()))
 }
 
 fn describe(path: &Path) -> Option<Snapshot> {
@@ -99,7 +99,7 @@ fn describe(path: &Path) -> Option<Snapshot> {
 pub fn list(dir: &Path) -> anyhow::Result<Vec<Snapshot>> {
     let entries = match std::fs::read_dir(dir) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries.with_context(|| format!("read the folder {}", dir.display()))?,
+        entries => entries.with_context(|| format!("read the directory {}", dir.display()))?,
     };
     let mut all: Vec<Snapshot> = entries.flatten().filter_map(|entry| describe(&entry.path())).collect();
     all.sort_by(|a, b| (&a.created, &a.name).cmp(&(&b.created, &b.name)));
@@ -143,7 +143,7 @@ pub async fn run(cluster: Cluster, settings: Snapshots, findings: Findings, shut
         if let Ok(snapshot) = &saved {
             tracing::info!(path = %snapshot.path.display(), bytes = snapshot.size, "snapshot written");
         }
-        let remedy = "make room in --snapshot-dir or correct it; `coracle snapshot save` tries it, the next scheduled one clears this";
+        let remedy = "free up space in --snapshot-dir or correct the path; test it with `coracle snapshot save`; the next scheduled snapshot clears this problem";
         findings.set(
             "snapshots",
             saved.err().map(|error| Finding::new(format!("the last scheduled snapshot failed: {error:#}"), remedy)),

@@ -114,12 +114,12 @@ pub async fn bootstrap(
 
 /// Does it as often as it takes.
 async fn retry<F: Future<Output = anyhow::Result<()>>>(readiness: &Readiness, attempt: impl Fn() -> F) {
-    readiness.wait_for("system objects are being made");
+    readiness.wait_for("system objects are being created");
     let mut delay = Backoff::new(RETRY.0, RETRY.1);
     while let Err(error) = attempt().await {
         let why = explain(error.as_ref());
-        tracing::warn!(error = why, "making system objects failed; trying on");
-        readiness.wait_for(format!("system objects are being made: {why}"));
+        tracing::warn!(error = why, "failed to create system objects; retrying");
+        readiness.wait_for(format!("system objects are being created: {why}"));
         tokio::time::sleep(delay.delay()).await;
     }
 }
@@ -225,13 +225,13 @@ fn act_on(standing: MembershipStatus, removed: &mut bool, api: &ApiServer, resta
         MembershipStatus::Removed => {
             api.close(REMOVED);
             tracing::error!(
-                "this server was removed from the cluster; stop it, or let it join anew after `coracle uninstall --data-dir`"
+                "this server was removed from the cluster; stop it, or join it again after `coracle uninstall --data-dir`"
             );
             false
         }
         MembershipStatus::Superseded => {
             tracing::warn!(
-                "the cluster was restored or reset without this server, which now begins anew as its member"
+                "the cluster was restored or reset without this server, which now rejoins it as a new member"
             );
             restart.cancel();
             true

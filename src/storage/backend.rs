@@ -19,7 +19,7 @@ pub enum LogError {
     NoLeader,
     /// The same for so long that waiting is pointless.
     #[error(
-        "the server is currently unable to handle the request: it reaches no majority of the servers (see `coracle status`)"
+        "the server is currently unable to handle the request: no majority of the servers is reachable (see `coracle status`)"
     )]
     NoMajority,
     /// This server is shutting down: nothing was written.
@@ -127,7 +127,7 @@ impl StoreHandle {
         match response? {
             Response::Txn(response) => Ok(response),
             Response::Refused(refusal) => Err(Status::internal(refusal)),
-            Response::Done { .. } => Err(Status::internal("the log answered another command")),
+            Response::Done { .. } => Err(Status::internal("the log returned the result of a different command")),
         }
     }
 

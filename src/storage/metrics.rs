@@ -23,7 +23,7 @@ pub fn write(text: &mut Text, node: &Node) {
     ERRORS.write(text);
     let (store, has_leader) = (node.store(), node.has_majority() && node.leader().borrow().is_some());
     text.gauge("etcd_server_has_leader", "1 if this server knows a leader.", &[], has_leader.into());
-    text.gauge("etcd_server_is_leader", "1 if this server leads.", &[], node.is_leader().into());
+    text.gauge("etcd_server_is_leader", "1 if this server is the leader.", &[], node.is_leader().into());
     text.gauge("etcd_debugging_mvcc_current_revision", "The newest revision.", &[], store.revision());
     text.gauge(
         "etcd_debugging_mvcc_compact_revision",

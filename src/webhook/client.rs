@@ -50,7 +50,7 @@ impl Client {
         let host =
             uri.host().filter(|_| uri.scheme_str() == Some("https")).ok_or("webhook URLs must begin with https://")?;
         let bare = host.trim_start_matches('[').trim_end_matches(']').to_owned();
-        let name = ServerName::try_from(bare.clone()).map_err(|_| format!("{host} is no name of a server"))?;
+        let name = ServerName::try_from(bare.clone()).map_err(|_| format!("{host} is not a valid server name"))?;
         let port = uri.port_u16().unwrap_or(443);
         let target = match &config.service {
             Some(service) => Target::Service {
@@ -115,9 +115,9 @@ impl Client {
             let body = match Limited::new(response.into_body(), ANSWER_MAX).collect().await {
                 Ok(body) => body.to_bytes(),
                 Err(error) if error.is::<http_body_util::LengthLimitError>() => {
-                    return Err(failed(&format!("the answer is longer than {ANSWER_MAX} bytes")));
+                    return Err(failed(&format!("the response is longer than {ANSWER_MAX} bytes")));
                 }
-                Err(error) => return Err(failed(&format!("the answer broke off: {error}"))),
+                Err(error) => return Err(failed(&format!("the response was interrupted: {error}"))),
             };
             if code.is_success() {
                 return Ok(body);

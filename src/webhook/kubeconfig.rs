@@ -26,7 +26,7 @@ use tower::BoxError;
 pub enum KubeconfigError {
     #[error("read {0}")]
     Read(text::Error),
-    #[error("it is no kubeconfig: {0}")]
+    #[error("it is not a kubeconfig: {0}")]
     Syntax(#[from] text::Error),
     #[error("it has no {0}")]
     Missing(String),

@@ -96,7 +96,7 @@ async fn silence_ends_with_the_deadline_and_floods_with_the_largest_answer() {
 
     let head = "HTTP/1.1 200 OK\r\nContent-Length: 3000000000\r\n\r\n";
     let flood = Hook::start(head.to_owned() + &"x".repeat(1024 * 1024), true).await;
-    assert!(flood.ask().await.unwrap_err().contains("the answer is longer than"));
+    assert!(flood.ask().await.unwrap_err().contains("the response is longer than"));
 }
 
 #[tokio::test]

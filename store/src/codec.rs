@@ -13,13 +13,13 @@ const NUMBERS: usize = 48;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// The bytes end early.
-    #[error("the command is cut short")]
+    #[error("the command is truncated")]
     Short,
     /// A tag or version that this program does not know.
     #[error("the command has an unknown {what} {value}; it was written by a newer version")]
     Unknown { what: &'static str, value: u8 },
     /// Bytes are left over.
-    #[error("the command has {0} bytes too many")]
+    #[error("the command has {0} trailing bytes")]
     Trailing(usize),
 }
 

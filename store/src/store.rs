@@ -67,7 +67,7 @@ pub enum StoreError {
     #[error("required revision is a future revision")]
     FutureRevision { revision: u64 },
     /// A snapshot is taking the place of the state; nothing can be read for a moment.
-    #[error("the state is being replaced by a snapshot of the leader's; try again")]
+    #[error("the state is being replaced by a snapshot from the leader; try again")]
     Restoring,
     /// A row does not have the form that this program writes.
     #[error("the materialised state is damaged at row {row:?}")]
@@ -129,7 +129,7 @@ impl Store {
         };
         let refused = |why: &str| EngineError { doing: "opening the state", source: why.into() };
         if engine.get(rows::UNFINISHED)?.is_some() {
-            return Err(refused("the last checkpoint was cut off").into());
+            return Err(refused("the last checkpoint was interrupted").into());
         }
         let (format, meta) = (engine.get(rows::FORMAT)?, engine.get(rows::META)?);
         if meta.is_some() && format.as_deref() != Some(rows::VERSION) {

@@ -116,7 +116,7 @@ pub enum Response {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// A key is empty or holds a zero byte.
-    #[error("a key must not be empty or hold a zero byte")]
+    #[error("a key must not be empty or contain a zero byte")]
     InvalidKey,
     /// A transaction writes the same key twice.
     #[error("duplicate key given in txn request")]

@@ -102,7 +102,7 @@ impl Core {
             Value::Gone => Ok(None),
             Value::Plain(row) => Ok(Some(row)),
             Value::Packed(slot) => {
-                let source = "no memory".into();
+                let source = "out of memory".into();
                 let failed = EngineError { doing: "unpacking a superseded value", source };
                 Ok(Some(self.blocks.read(&slot).ok_or(failed)?))
             }

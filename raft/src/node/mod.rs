@@ -334,7 +334,7 @@ impl Node {
         self.transfer_leadership().await;
         // From here on this member must not pass for a leader: peers that it no longer answers would wait for it.
         if let Err(error) = self.inner.raft.shutdown().await {
-            tracing::warn!(%error, "the consensus engine did not end well");
+            tracing::warn!(%error, "the consensus engine did not shut down cleanly");
         }
         self.inner.closing.send_replace(true);
         let mut tasks = std::mem::take(&mut *self.inner.tasks.lock());

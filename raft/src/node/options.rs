@@ -91,7 +91,7 @@ pub enum StartError {
     #[error("the data directory {} is in use by another process", .0.display())]
     InUse(PathBuf),
     /// A restore, a reset or the like was cut off; it has to be done again.
-    #[error("{what} was not finished in the data directory {}: do it again", path.display())]
+    #[error("{what} was interrupted in the data directory {}: run it again", path.display())]
     Unfinished {
         /// What was.
         what: String,

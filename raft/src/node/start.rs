@@ -325,7 +325,7 @@ async fn lead(raft: &Engine) -> Result<(), StartError> {
         match raft.write_blank().await {
             Ok(_) => return Ok(()),
             Err(RaftError::Fatal(fatal)) => return Err(engine(fatal)),
-            Err(RaftError::APIError(not_leader)) => tracing::debug!(%not_leader, "asking for an election"),
+            Err(RaftError::APIError(not_leader)) => tracing::debug!(%not_leader, "requesting an election"),
         }
         raft.trigger().elect(false).await.map_err(engine)?;
         let mut metrics = raft.server_metrics();
@@ -361,12 +361,16 @@ async fn announce(raft: Engine, peers: Arc<Peers>, members: Arc<Members>) {
         }
         match members.change(Change::Contact(own.clone())).await {
             Ok(()) => {
-                tracing::info!(address = own.address, name = own.name, "the cluster knows this member's address");
+                tracing::info!(
+                    address = own.address,
+                    name = own.name,
+                    "this member's address is registered with the cluster"
+                );
                 // It gets here with the log.
                 let _ = tokio::time::timeout(ANNOUNCE_INTERVAL, metrics.changed()).await;
             }
             Err(error) => {
-                tracing::warn!(%error, "the others don't know this member's new address yet");
+                tracing::warn!(%error, "this member's new address is not registered with the cluster yet");
                 tokio::time::sleep(ANNOUNCE_INTERVAL).await;
             }
         }

@@ -58,7 +58,7 @@ fn malformed(error: io::Error) -> RPCError<TypeConfig> {
 }
 
 fn muted() -> RPCError<TypeConfig> {
-    RPCError::Unreachable(Unreachable::from_string("the disk of this member does not answer: it must not lead"))
+    RPCError::Unreachable(Unreachable::from_string("this member's disk is unresponsive, so it must not be the leader"))
 }
 
 impl Network {

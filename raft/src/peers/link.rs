@@ -136,7 +136,7 @@ impl Link {
         let (peer, peers) = (self.peer, peers.clone());
         let attempt = tokio::spawn(async move {
             let connected = tokio::time::timeout(DIAL_TIMEOUT, connect(peer, &peers)).await;
-            let connected = connected.unwrap_or_else(|_| Err(CallError::NotSent("it took too long".to_owned())));
+            let connected = connected.unwrap_or_else(|_| Err(CallError::NotSent("timed out".to_owned())));
             state.note(peer, connected)
         });
         attempt.await.unwrap_or_else(|error| Err(CallError::NotSent(error.to_string())))

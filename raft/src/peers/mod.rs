@@ -232,7 +232,7 @@ impl Peers {
     }
 
     async fn dial(&self, id: u64) -> io::Result<Box<dyn Connection>> {
-        let Some(dial) = &self.dial else { return Err(io::Error::other("this member has no way to reach others")) };
+        let Some(dial) = &self.dial else { return Err(io::Error::other("this member has no peer transport")) };
         let known = self.known(id, None);
         let mut peer = known.peer.lock().clone();
         if let Some(address) = &*known.announced.lock() {
@@ -273,7 +273,12 @@ impl Peers {
             _ => return,
         };
         if self.standing.send_replace(standing) != standing {
-            tracing::warn!(peer = id, reason = refused.text, ?standing, "the other members don't count this one in");
+            tracing::warn!(
+                peer = id,
+                reason = refused.text,
+                ?standing,
+                "the other members do not recognize this member"
+            );
         }
     }
 

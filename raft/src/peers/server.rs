@@ -84,7 +84,7 @@ pub(crate) async fn serve(serving: Arc<Serving>, stream: Box<dyn Connection>, pe
         .await;
     serving.contacts.disconnected(peer);
     if let Err(error) = served {
-        tracing::debug!(peer, %error, "a connection of a peer ended");
+        tracing::debug!(peer, %error, "a peer connection closed");
     }
 }
 
@@ -93,7 +93,9 @@ async fn answer(serving: &Serving, peer: u64, greeted: &AtomicBool, request: Req
     let path = request.uri().path().to_owned();
     let handled = match path.as_str() {
         "/hello" => serving.hello(peer, greeted, request.into_body()).await,
-        _ if !greeted.load(Ordering::Acquire) => Err(refuse(StatusCode::PRECONDITION_REQUIRED, "say hello first")),
+        _ if !greeted.load(Ordering::Acquire) => {
+            Err(refuse(StatusCode::PRECONDITION_REQUIRED, "the handshake must come first"))
+        }
         path => serving.handle(peer, path, request.into_body()).await,
     };
     match handled {
@@ -131,7 +133,10 @@ impl Serving {
         match (hello.cluster, identity.cluster()) {
             (Some(theirs), Some(own)) if theirs == own => {}
             (Some(theirs), _) if identity.replaces(theirs) => {
-                return Err(refuse(SUPERSEDED, "the cluster was restored or reset; forget your data and join again"));
+                return Err(refuse(
+                    SUPERSEDED,
+                    "the cluster was restored or reset; discard the local data and join again",
+                ));
             }
             (Some(_), Some(_)) => return Err(refuse(StatusCode::CONFLICT, "this member belongs to another cluster")),
             (Some(theirs), None) => {
@@ -141,7 +146,9 @@ impl Serving {
                     return Err(refuse(StatusCode::CONFLICT, "this member belongs to another cluster"));
                 }
             }
-            (None, _) => return Err(refuse(NOT_A_MEMBER, "you are in no cluster yet; wait to be added")),
+            (None, _) => {
+                return Err(refuse(NOT_A_MEMBER, "the caller is not in a cluster yet and must wait to be added"));
+            }
         }
         self.peers.announce(peer, &hello.address);
         greeted.store(true, Ordering::Release);
@@ -153,14 +160,14 @@ impl Serving {
             // A leader that this member does not know may be legitimate: members were replaced while this one was
             // away. As long as another one leads it isn't.
             "/raft/append" | "/raft/snapshot" if !self.is_member(peer) && self.contacts.has_leader_besides(peer) => {
-                return Err(refuse(NOT_A_MEMBER, "you are no member of this cluster"));
+                return Err(refuse(NOT_A_MEMBER, "the caller is not a member of this cluster"));
             }
             "/raft/append" => return Ok(self.append(peer, body)),
             "/raft/snapshot" => return self.snapshot(peer, body).await,
             _ => {}
         }
         if !self.is_member(peer) {
-            return Err(refuse(NOT_A_MEMBER, "you are no member of this cluster"));
+            return Err(refuse(NOT_A_MEMBER, "the caller is not a member of this cluster"));
         }
         let body = whole(body).await?;
         let answer = match path {
@@ -197,7 +204,7 @@ impl Serving {
                 let result = self.members.change_as_leader(change).await;
                 serde_json::to_vec(&result).map_err(|e| unavailable(io::Error::from(e)))?.into()
             }
-            _ => return Err(refuse(StatusCode::NOT_FOUND, "no such call")),
+            _ => return Err(refuse(StatusCode::NOT_FOUND, "unknown RPC")),
         };
         Ok(full(answer))
     }
@@ -233,7 +240,7 @@ impl Serving {
         let (vote, file) = transfer::receive(peer, body, arriving.path()).await.map_err(malformed)?;
         // That the sender is of our incarnation was said with the request; its file may be of one before, which a reset keeps.
         if file.applied.last.is_none_or(|last| last.term > vote.leader_id.term) {
-            return Err(refuse(StatusCode::BAD_REQUEST, "the snapshot is none of this cluster's"));
+            return Err(refuse(StatusCode::BAD_REQUEST, "the snapshot does not belong to this cluster"));
         }
         self.contacts.record_leader(peer, vote.leader_id.term);
         let snapshot = crate::machine::to_raft(file);

@@ -107,7 +107,7 @@ pub(crate) fn append_request(mut frame: Bytes) -> io::Result<AppendEntriesReques
         expected.is_some()
     };
     if !entries.iter().all(follows) {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "the entries have a hole"));
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "the entries are not contiguous"));
     }
     Ok(AppendEntriesRequest { vote, prev_log_id, entries, leader_commit })
 }
@@ -138,7 +138,7 @@ pub(crate) fn append_answer(mut frame: Bytes) -> io::Result<StreamAppendResult<T
         MATCHING => Ok(take_position(&mut frame)?),
         CONFLICT => Err(StreamAppendError::Conflict(take_position(&mut frame)?.ok_or_else(cut_short)?)),
         HIGHER_VOTE => Err(StreamAppendError::HigherVote(take_vote(&mut frame)?)),
-        other => return Err(io::Error::other(format!("an answer of unknown kind {other}"))),
+        other => return Err(io::Error::other(format!("a response of unknown kind {other}"))),
     })
 }
 

@@ -39,7 +39,7 @@ pub(crate) struct Index {
 /// A record that doesn't fit what came before it.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum OutOfOrderRecord {
-    #[error("entry {found} follows where entry {expected} belongs")]
+    #[error("found entry {found} where entry {expected} was expected")]
     Hole { expected: u64, found: u64 },
     #[error("a vote record has the wrong size")]
     Vote,

@@ -148,7 +148,7 @@ impl Wal {
             let fits = match previous {
                 None => index.expect(entry.id.index).map_err(io::Error::other),
                 Some(before) if before + 1 == entry.id.index => Ok(()),
-                Some(_) => Err(io::Error::other("the appended entries have a hole")),
+                Some(_) => Err(io::Error::other("the appended entries are not contiguous")),
             };
             fits?;
             previous = Some(entry.id.index);
@@ -267,7 +267,7 @@ impl Wal {
         if let Err(mpsc::SendError(request)) = requests.send(request)
             && let Some(done) = request.done
         {
-            done(Err(io::Error::other("the log thread is gone")));
+            done(Err(io::Error::other("the log thread has exited")));
         }
     }
 }

@@ -25,9 +25,10 @@ pub enum WalError {
     },
     /// Something that had been synced is no longer readable. Starting would silently lose acknowledged writes.
     #[error(
-        "the log is damaged: {} at byte {offset}: {what}. Acknowledged writes may be lost if the server went on, so it \
-         does not start. Keep a copy of the data directory; then re-seed this server: with other servers, remove its \
-         data directory and let it join again; with none, restore the newest saved snapshot into a fresh data directory",
+        "the log is damaged: {} at byte {offset}: {what}. Acknowledged writes could be lost if the server continued, \
+         so it does not start. Keep a copy of the data directory; then re-seed this server: if there are other \
+         servers, remove its data directory and let it join again; otherwise restore the newest saved snapshot into \
+         a fresh data directory",
         path.display()
     )]
     Damaged {
@@ -41,9 +42,9 @@ pub enum WalError {
     /// The log was removed. What this member acknowledged and voted for is forgotten with it, so an empty log in its place
     /// could let the others elect a leader without the writes that it had acknowledged.
     #[error(
-        "the log in {} is gone, though this member belongs to a cluster: acknowledged writes and votes may be gone with it, \
-         so it does not start. Re-seed it: with other servers, remove {} and start again, and it joins them as a new member; \
-         with none, restore the newest saved snapshot",
+        "the log in {} is missing, although this member belongs to a cluster: acknowledged writes and votes may be \
+         lost, so it does not start. Re-seed it: if there are other servers, remove {} and restart, and it joins \
+         them as a new member; otherwise restore the newest saved snapshot",
         path.display(), path.parent().unwrap_or(path).display()
     )]
     Gone {
@@ -145,7 +146,7 @@ fn read_segment(segment: Arc<Segment>, last: bool, found: &mut Recovered) -> Res
     }
     if !sealed {
         if !last {
-            let what = "an unreadable record, though the log goes on in the next segment";
+            let what = "an unreadable record, although the log continues in the next segment";
             return Err(damaged(&segment, u64::from(offset), what.to_owned()));
         }
         cut_tail(&segment, &mut window, offset)?;
@@ -176,10 +177,10 @@ fn cut_tail(segment: &Segment, window: &mut Window<'_>, offset: u32) -> Result<(
         }
     }
     let Some(end) = wipe_to else { return Ok(()) };
-    tracing::warn!(segment = segment.sequence, offset, end, "cutting the torn last write off the log");
+    tracing::warn!(segment = segment.sequence, offset, end, "truncating the torn last write of the log");
     let zeros = vec![0; (end - offset) as usize];
     let wiped = segment.file.write_all_at(&zeros, u64::from(offset)).and_then(|()| segment.file.sync_data());
-    wiped.map_err(WalError::io("cutting the torn last write off", &segment.path))
+    wiped.map_err(WalError::io("truncating the torn last write of", &segment.path))
 }
 
 /// Reads a segment through a buffer, so that a start needs no memory in the size of the log.

@@ -113,7 +113,7 @@ impl Segment {
         let file = OpenOptions::new().read(true).write(true).open(&path).map_err(HeaderError::Read)?;
         // Reading ahead would make large folios.
         if let Err(errno) = posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_RANDOM) {
-            tracing::debug!(%errno, "no advice on reading the log");
+            tracing::debug!(%errno, "fadvise on the log failed");
         }
         let mut raw = [0; BODY as usize];
         match file.read_exact_at(&mut raw, 0) {

@@ -189,14 +189,14 @@ fn a_missing_or_cut_segment_refuses_to_start() {
     let bytes = std::fs::read(&second).unwrap();
     std::fs::write(&second, &bytes[..bytes.len() / 4]).unwrap();
     let error = Wal::open(dir.path(), WalOptions::new(SMALL)).err().unwrap();
-    assert!(error.to_string().contains("the log goes on in the next segment"), "{error}");
+    assert!(error.to_string().contains("the log continues in the next segment"), "{error}");
     std::fs::remove_file(&second).unwrap();
     let error = Wal::open(dir.path(), WalOptions::new(SMALL)).err().unwrap();
     assert!(error.to_string().contains("this segment is missing"), "{error}");
     std::fs::write(&second, &bytes).unwrap();
     std::fs::remove_file(segment::path_of(dir.path(), 1)).unwrap();
     let error = Wal::open(dir.path(), WalOptions::new(SMALL)).err().unwrap();
-    assert!(error.to_string().contains("where entry 0 belongs"), "{error}");
+    assert!(error.to_string().contains("where entry 0 was expected"), "{error}");
 }
 
 #[test]

@@ -118,7 +118,7 @@ impl LogThread {
         if !waiting.is_empty()
             && let Err(error) = self.commit(waiting)
         {
-            tracing::warn!(%error, "the last lazy records of the log were not written");
+            tracing::warn!(%error, "failed to write the last buffered log records");
         }
     }
 
@@ -138,7 +138,7 @@ impl LogThread {
                 Ok(())
             }
             Err(error) => {
-                tracing::error!(%error, "writing the log failed: this member stops");
+                tracing::error!(%error, "failed to write the log; stopping this member");
                 for done in batch.into_iter().filter_map(|request| request.done) {
                     done(Err(copy(&error)));
                 }

@@ -38,7 +38,11 @@ pub async fn validate(hooks: &[Arc<Hook>], world: &World, request: &Request<'_>)
             let verdict = match super::call(hook, world, request, about, objects, false).await {
                 Ok(verdict) => verdict,
                 Err(Refusal::Failed(why)) if hook.ignores_failure => {
-                    tracing::warn!(webhook = hook.name, error = why, "calling a webhook failed, the request goes on");
+                    tracing::warn!(
+                        webhook = hook.name,
+                        error = why,
+                        "failed to call a webhook; continuing with the request"
+                    );
                     request.interfaces.annotate(&annotation(false, 0, index), hook.name.clone());
                     return Ok(Warnings::new());
                 }

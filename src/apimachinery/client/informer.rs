@@ -131,7 +131,7 @@ impl Informer {
     fn decode(&self, raw: &RawObject, metadata_only: bool) -> Option<Object> {
         parse(&self.resource, &raw.json, metadata_only)
             .inspect_err(
-                |error| tracing::warn!(resource = %self.resource, name = raw.name, %error, "object not understood"),
+                |error| tracing::warn!(resource = %self.resource, name = raw.name, %error, "failed to decode an object"),
             )
             .ok()
     }
@@ -205,7 +205,7 @@ impl Informers {
     pub fn observe(&self, resource: &Resource, bytes: &[u8]) {
         match parse(resource, bytes, false) {
             Ok(object) => self.observe_object(resource, &Arc::new(object)),
-            Err(error) => tracing::debug!(%resource, %error, "an answer to a write is not an object"),
+            Err(error) => tracing::debug!(%resource, %error, "the response to a write is not an object"),
         }
     }
 

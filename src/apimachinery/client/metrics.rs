@@ -20,7 +20,7 @@ impl ClientMetrics {
             requests: Counter::new("rest_client_requests_total", "Requests to the API.", &["code", "method"]),
             duration: Histogram::new(
                 "rest_client_request_duration_seconds",
-                "Time until the response of the API begins.",
+                "Time to the first byte of the API response.",
                 &["verb"],
                 SECONDS,
             ),

@@ -134,11 +134,11 @@ enum State {
 enum WatchError {
     #[error(transparent)]
     Api(#[from] ApiError),
-    #[error("the watch broke off")]
+    #[error("the watch was interrupted")]
     Body(#[source] BoxError),
-    #[error("an event is no valid JSON")]
+    #[error("an event is not valid JSON")]
     Json(#[from] serde_json::Error),
-    #[error("the server ended the watch at once")]
+    #[error("the server closed the watch immediately")]
     Short,
     #[error("a line of more than {MAX_LINE} bytes")]
     LongLine,

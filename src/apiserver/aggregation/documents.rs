@@ -80,7 +80,7 @@ impl<T> Document<T> {
         let known = match fetch.await {
             Ok(document) => (Some(Arc::new(document)), true),
             Err(why) => {
-                tracing::debug!(why, "an aggregated server does not say what it serves");
+                tracing::debug!(why, "discovery of an aggregated API server failed");
                 (self.known().and_then(|(document, _)| document), false)
             }
         };
@@ -155,7 +155,7 @@ impl Aggregator {
         };
         tokio::time::timeout(ANSWER_TIMEOUT, exchange)
             .await
-            .unwrap_or_else(|_| Err(format!("{path}: no answer in time")))
+            .unwrap_or_else(|_| Err(format!("{path}: request timed out")))
     }
 }
 
@@ -167,7 +167,7 @@ pub fn request(server: &Server, path: &str) -> Result<Request<Bytes>, String> {
     let own = UserInfo { name: USER.to_owned(), groups: vec![SYSTEM_MASTERS.to_owned()], ..UserInfo::default() };
     let mut headers = HeaderMap::new();
     headers.insert(header::ACCEPT, HeaderValue::from_static("application/json"));
-    front_proxy::set_identity(&mut headers, &own).ok_or("the name of the aggregator is no header")?;
+    front_proxy::set_identity(&mut headers, &own).ok_or("the aggregator's name is not a valid header value")?;
     forward::set_host(&mut headers, server);
     let mut request = Request::get(path).body(Bytes::new()).map_err(|error| error.to_string())?;
     *request.headers_mut() = headers;

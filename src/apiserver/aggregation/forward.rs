@@ -80,7 +80,7 @@ impl Aggregator {
         relay::clean(&mut headers, client);
         set_host(&mut headers, server);
         if front_proxy::set_identity(&mut headers, identity.user()).is_none() {
-            return Err(Status::bad_request("the name, a group or an extra of the user cannot be sent on"));
+            return Err(Status::bad_request("the user's name, groups or extra fields cannot be forwarded as headers"));
         }
         // Written anew from what was authorized, so that both servers read the same.
         let target = format!("{}{}", query::encode_path(info.path), query.to_text());
@@ -141,14 +141,14 @@ impl HttpBody for Bounded {
 
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         if self.end.as_mut().is_some_and(|end| end.as_mut().poll(context).is_ready()) {
-            return Poll::Ready(Some(Err("the aggregated server did not end its answer in time".into())));
+            return Poll::Ready(Some(Err("timed out reading the response of the aggregated server".into())));
         }
         let frame = std::task::ready!(Pin::new(&mut self.body).poll_frame(context));
         if let Some(Ok(frame)) = &frame {
             let length = frame.data_ref().map_or(0, |data| data.len() as u64);
             match self.left.checked_sub(length) {
                 Some(left) => self.left = left,
-                None => return Poll::Ready(Some(Err("the answer of the aggregated server is too long".into()))),
+                None => return Poll::Ready(Some(Err("the response of the aggregated server is too long".into()))),
             }
         }
         Poll::Ready(frame)

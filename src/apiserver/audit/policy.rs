@@ -129,7 +129,7 @@ impl Policy {
             faults.insert(0, format!("{found}: expected apiVersion {API_VERSION:?}, kind \"Policy\""));
         }
         if policy.rules.is_empty() {
-            faults.push("rules: there are none; `- level: Metadata` records everything".to_owned());
+            faults.push("rules: at least one is required; `- level: Metadata` records everything".to_owned());
         }
         if faults.is_empty() { Ok(policy) } else { Err(PolicyError::Invalid(faults.join("; "))) }
     }
@@ -342,7 +342,7 @@ mod tests {
             ),
             (format!("{head}rules:\n- users: [a]\n"), &["the key level is required", "line 4"]),
             (format!("{head}omitStages: [Received]\nrules: []\n"), &["Received", "RequestReceived", "line 3"]),
-            (head.to_owned(), &["rules: there are none"]),
+            (head.to_owned(), &["rules: at least one is required"]),
             ("apiVersion: audit.k8s.io/v1beta1\nkind: Policy\nrules: [{level: None}]".into(), &["v1beta1", "expected"]),
             (
                 format!("{head}rules: [{{level: None, nonResourceURLs: [x, '/a*b'], namespaces: [a]}}]"),

@@ -117,7 +117,7 @@ impl Queue {
         if let Err(error) = self.sender.try_send(Message::Event(entry)) {
             let why = match error {
                 mpsc::error::TrySendError::Full(_) => "the backend is too slow, the queue is full",
-                mpsc::error::TrySendError::Closed(_) => "the backend has ended",
+                mpsc::error::TrySendError::Closed(_) => "the backend has stopped",
             };
             self.losses.add(1, &why);
         }
@@ -155,7 +155,7 @@ impl DroppedEvents {
     /// The backend takes no events. Whoever reads Nodes reads the finding, so `why` must hold no credential.
     pub fn failing(&self, why: &dyn std::fmt::Display) {
         let what = format!("the audit {} records no events: {why}", self.backend);
-        self.set_finding(Some(Finding::new(what, "repair it; the server's log has the details")));
+        self.set_finding(Some(Finding::new(what, "repair the audit backend; see the server's log for details")));
     }
 
     fn set_finding(&self, finding: Option<Finding>) {
@@ -169,7 +169,7 @@ impl DroppedEvents {
         self.set_finding(None);
         if self.reported.lock().take().is_some() {
             let events = self.count.swap(0, Ordering::Relaxed);
-            tracing::info!(backend = self.backend, more_lost = events, "audit events are recorded again");
+            tracing::info!(backend = self.backend, more_lost = events, "audit events are being recorded again");
         }
     }
 }

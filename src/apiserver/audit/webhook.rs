@@ -141,7 +141,7 @@ impl Sender {
         let mut retry = Backoff::new(self.settings.initial_backoff, RETRY_DELAY_MAX);
         let mut attempt = 1;
         let is_sent = loop {
-            match self.post(list.clone()).await.inspect_err(|_| self.losses.failing(&"requests to it fail")) {
+            match self.post(list.clone()).await.inspect_err(|_| self.losses.failing(&"requests to it are failing")) {
                 Ok(()) => {
                     self.losses.recovered();
                     break true;
@@ -153,7 +153,7 @@ impl Sender {
                 Err(error) => {
                     attempt += 1;
                     let delay = retry.delay();
-                    tracing::warn!(%error, ?delay, "the audit webhook did not take events, trying again");
+                    tracing::warn!(%error, ?delay, "failed to send events to the audit webhook; retrying");
                     tokio::time::sleep(delay).await;
                 }
             }

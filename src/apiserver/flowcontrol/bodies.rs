@@ -125,7 +125,7 @@ impl Bodies {
         let deadline = tokio::time::Instant::now() + GRACE + Duration::from_secs((most / BYTES_PER_SECOND) as u64);
         let reserved = tokio::time::timeout_at(deadline, self.reserve(user, is_exempt, most + OVERHEAD));
         let mut reserved = reserved.await.ok().flatten().ok_or_else(|| {
-            Status::too_many_requests("Too many request bodies are on their way, please try again later.", 1)
+            Status::too_many_requests("Too many request bodies are in flight, please try again later.", 1)
         })?;
         let received = tokio::time::timeout_at(deadline, body.collect(MAX_BODY)).await;
         let bytes = received.map_err(|_| Status::timeout("the request body did not arrive in time", 0))??;

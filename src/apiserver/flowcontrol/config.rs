@@ -79,7 +79,7 @@ impl Config {
             let is_usable = level_spec(object).is_some();
             if !is_usable {
                 let name = text(object, "/metadata/name");
-                tracing::warn!(name, "a PriorityLevelConfiguration cannot be used and is left out");
+                tracing::warn!(name, "ignoring an invalid PriorityLevelConfiguration");
             }
             is_usable
         });

@@ -233,7 +233,7 @@ impl FlowControl {
                 *self.config.write() = Arc::new(config);
             }
             Err(error) => {
-                tracing::warn!(%error, "reading FlowSchemas and priority levels failed; what was in force stays")
+                tracing::warn!(%error, "failed to read FlowSchemas and priority levels; keeping the previous configuration")
             }
         }
     }
@@ -245,7 +245,7 @@ fn too_many_requests(seconds: u64) -> Response<Body> {
     response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from(seconds));
     response
         .extensions_mut()
-        .insert(ServerFailure("its priority level has no seat and no room in its queue".to_owned()));
+        .insert(ServerFailure("its priority level has no free seat and its queue is full".to_owned()));
     response
 }
 

@@ -157,7 +157,9 @@ fn metrics(config: &Config) -> String {
     gauge("nominal_limit_seats", "Nominal number of execution seats of a priority level", &|s| s.bounds.nominal);
     gauge("lower_limit_seats", "Lower bound of the execution seats of a priority level", &|s| s.bounds.min);
     gauge("upper_limit_seats", "Upper bound of the execution seats of a priority level", &|s| s.bounds.max);
-    gauge("current_limit_seats", "Execution seats of a priority level at present", &|s| s.level.queues.lock().load().3);
+    gauge("current_limit_seats", "Current number of execution seats of a priority level", &|s| {
+        s.level.queues.lock().load().3
+    });
     // Waiting requests, running requests, their seats.
     let mut now: BTreeMap<String, [u64; 3]> = config.schemas().iter().map(|schema| (labels(schema), [0; 3])).collect();
     for share in config.levels() {
@@ -173,9 +175,9 @@ fn metrics(config: &Config) -> String {
         }
     }
     for (at, name, help) in [
-        (0, "current_inqueue_requests", "Requests that wait in the queues"),
-        (1, "current_executing_requests", "Requests that are executed"),
-        (2, "current_executing_seats", "Seats in use by requests that are executed"),
+        (0, "current_inqueue_requests", "Requests waiting in the queues"),
+        (1, "current_executing_requests", "Requests currently executing"),
+        (2, "current_executing_seats", "Seats occupied by executing requests"),
     ] {
         family(&mut out, name, "gauge", help, now.iter().map(|(labels, counts)| (labels.clone(), counts[at])));
     }

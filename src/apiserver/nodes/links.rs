@@ -92,19 +92,19 @@ impl NodeLinks {
                 };
                 let (tunnel, connection) = match Tunnel::over(stream).await {
                     Ok(both) => both,
-                    Err(error) => return tracing::debug!(%error, %address, node, "tunnel not made"),
+                    Err(error) => return tracing::debug!(%error, %address, node, "failed to establish a tunnel"),
                 };
                 let Some(_registration) = links.register(node, NodeLink::Tunnel(tunnel)) else {
                     return tracing::warn!(%address, node, "another machine uses the name of this server's own node");
                 };
-                tracing::debug!(%address, node, "tunnel stands");
+                tracing::debug!(%address, node, "tunnel established");
                 let left = peer.not_after.duration_since(SystemTime::now()).unwrap_or_default();
                 tokio::select! {
                     ended = connection => if let Err(error) = ended {
-                        tracing::debug!(%error, node, "tunnel ended");
+                        tracing::debug!(%error, node, "tunnel closed");
                     },
                     // Agents renew long before and dial anew.
-                    () = tokio::time::sleep(left) => tracing::debug!(node, "certificate of a tunnel has ended"),
+                    () = tokio::time::sleep(left) => tracing::debug!(node, "the certificate of a tunnel has expired"),
                 }
             }
             .boxed()
@@ -131,7 +131,7 @@ impl PodNetwork for NodeLinks {
                 .map_err(|error| error.to_string())?;
             let mut response = link.send(request).await.map_err(|error| error.to_string())?;
             if response.status() != StatusCode::SWITCHING_PROTOCOLS {
-                return Err(format!("node {node:?} answered {}", response.status()));
+                return Err(format!("node {node:?} returned {}", response.status()));
             }
             let stream = hyper::upgrade::on(&mut response).await.map_err(|error| error.to_string())?;
             Ok(Box::new(permit.attach(TokioIo::new(stream))) as Box<dyn Stream>)

@@ -42,7 +42,7 @@ pub async fn answer(
     let borrowed: Vec<&Resource> = rows.iter().map(|r| &**r).collect();
     let hash = openapi::hash(group, version, &borrowed);
     if let Some(wanted) = query.get("hash").filter(|wanted| *wanted != hash) {
-        tracing::debug!(wanted, hash, "an old OpenAPI document was asked for");
+        tracing::debug!(wanted, hash, "an outdated OpenAPI document was requested");
         let mut response = Response::new(Body::empty());
         *response.status_mut() = StatusCode::MOVED_PERMANENTLY;
         if let Ok(location) = HeaderValue::from_str(&url(group, version, &hash)) {

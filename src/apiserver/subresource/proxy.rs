@@ -213,7 +213,7 @@ async fn to_address(
     if let Ok(path) = HeaderValue::from_str(&encode_path(call.info.path)) {
         headers.insert(FORWARDED_URI.clone(), path);
     }
-    let path: PathAndQuery = target.parse().map_err(|_| Status::bad_request("the path does not decode"))?;
+    let path: PathAndQuery = target.parse().map_err(|_| Status::bad_request("the path cannot be decoded"))?;
     let mut request = Request::builder().method(method).uri(path.as_str()).body(body).map_err(Status::internal)?;
     *request.headers_mut() = headers;
     let response = sender.send_request(request).await.map_err(|error| failed(&error))?;

@@ -190,7 +190,7 @@ impl Listener {
                 tokio::select! {
                     biased;
                     () = when_woken(evicted.cancelled()) => {
-                        tracing::debug!(%address, "closed a connection in favour of another");
+                        tracing::debug!(%address, "closed a connection to make room for another");
                     }
                     () = connection.run(stream, service) => {}
                 }
@@ -252,7 +252,7 @@ impl Connection {
         let first_byte = tokio::time::timeout(FIRST_BYTE_TIMEOUT, stream.peek(&mut byte));
         let spoke = self.shutdown.run_until_cancelled(first_byte).await;
         if !matches!(spoke, Some(Ok(Ok(1)))) {
-            return tracing::debug!(address = %self.address, "a connection was silent");
+            return tracing::debug!(address = %self.address, "closing a connection that sent no data");
         }
         let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, self.acceptor.accept(stream));
         let mut tls = tokio::select! {
@@ -309,12 +309,12 @@ impl Connection {
             tokio::select! {
                 // What was begun under a certificate that is worth nothing any more does not go on.
                 () = distrusted => {
-                    tracing::info!(address = %self.address, "closing a connection: its certificate is not trusted any more");
+                    tracing::info!(address = %self.address, "closing a connection: its certificate is no longer trusted");
                 }
                 () = token_nodes.revoked(changes) => {
                     tracing::info!(address = %self.address, "closing a connection: the node of its token is revoked");
                 }
-                () = traffic.ended() => tracing::debug!(address = %self.address, "a connection was idle"),
+                () = traffic.ended() => tracing::debug!(address = %self.address, "closing an idle connection"),
             }
         });
         let shutdown = when_woken(self.shutdown.cancelled()).fuse();
@@ -374,7 +374,7 @@ impl Connection {
         let (peer, address) = (self.judge(&tls), self.address);
         let distrusted = self.distrusted(changes, &peer, &tls);
         let Some(identity) = protocols::identity(peer) else {
-            return tracing::debug!(%address, "a connection that needs a client certificate came without a good one");
+            return tracing::debug!(%address, "a connection did not present the required valid client certificate");
         };
         let Some(handler) = self.shared.protocols.handler(alpn) else { return };
         self.place.promote(Rank::Member);
@@ -384,7 +384,7 @@ impl Connection {
                 tracing::error!(%address, "the handler of a connection panicked");
             },
             () = distrusted => {
-                tracing::info!(%address, "closing a connection: its certificate is not trusted any more");
+                tracing::info!(%address, "closing a connection: its certificate is no longer trusted");
             }
         }
     }

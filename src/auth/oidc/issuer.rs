@@ -94,7 +94,7 @@ impl Location {
         let discovery = jwks::document(&self.client(&self.discovery)?.get(dialer, FETCH_TIMEOUT).await?)?;
         if discovery["issuer"] != self.url {
             return Err(format!(
-                "the discovery document is that of the issuer {:.200}",
+                "the discovery document belongs to the issuer {:.200}",
                 discovery["issuer"].to_string()
             ));
         }

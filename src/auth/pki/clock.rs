@@ -37,7 +37,7 @@ pub fn last_run(data_dir: &std::path::Path, latest: SystemTime) -> SystemTime {
 pub fn problem(now: SystemTime, earliest: SystemTime) -> Option<String> {
     (now < earliest).then(|| {
         let text = |time: SystemTime| jiff::Timestamp::try_from(time).map(|t| t.to_string()).unwrap_or_default();
-        format!("the system clock is wrong: it says {}, but it is later than {}", text(now), text(earliest))
+        format!("the system clock is wrong: it reads {}, but the time must be later than {}", text(now), text(earliest))
     })
 }
 
@@ -73,7 +73,7 @@ mod tests {
         let soon = SystemTime::now() + Duration::from_millis(300);
         let wait = tokio::spawn(async move { wait_until_plausible(soon, &state).await });
         let reason = receiver.wait_for(Option::is_some).await.unwrap().clone().unwrap();
-        assert!(reason.starts_with("the system clock is wrong: it says "), "{reason}");
+        assert!(reason.starts_with("the system clock is wrong: it reads "), "{reason}");
         // Either the reason is taken back, or the wait is over and with it the sender.
         let _ = receiver.wait_for(Option::is_none).await;
         wait.await.unwrap();

@@ -67,7 +67,11 @@ impl Envelope {
         request.bytes(2, uuid().as_bytes());
         let response = call(socket, "Encrypt", request)?;
         let envelope = Envelope::unwrap_key(WrappedKey::read(socket, &response))?;
-        if envelope.key.text == key { Ok(envelope) } else { Err(failed(socket, "Decrypt does not undo Encrypt")) }
+        if envelope.key.text == key {
+            Ok(envelope)
+        } else {
+            Err(failed(socket, "Decrypt did not return the data given to Encrypt"))
+        }
     }
 
     fn unwrap_key(wrapped: WrappedKey) -> Result<Envelope, PkiError> {
@@ -90,7 +94,7 @@ impl Envelope {
     pub fn read(wrapped: WrappedKey, response: &Message) -> Result<Envelope, PkiError> {
         let key = SealingKey::parse(&to_hex(response.bytes(1)));
         Ok(Envelope {
-            key: key.ok_or_else(|| failed(&wrapped.socket, "Decrypt returned no key of 32 bytes"))?,
+            key: key.ok_or_else(|| failed(&wrapped.socket, "Decrypt did not return a 32-byte key"))?,
             wrapped,
         })
     }

@@ -51,7 +51,7 @@ pub const CLUSTER_KEY: &str = "server/cluster.key";
 /// What can go wrong with keys and certificates.
 #[derive(Debug, thiserror::Error)]
 pub enum PkiError {
-    #[error("making or reading a certificate")]
+    #[error("creating or reading a certificate")]
     Certificate(#[source] rcgen::Error),
     #[error("the certificate of an authority cannot be parsed")]
     BadAuthority,
@@ -82,9 +82,9 @@ pub enum PkiError {
     Store(#[source] coracle_store::StoreError),
     #[error("storing the cluster's keys")]
     Propose(#[source] coracle_raft::ProposeError),
-    #[error("the cluster's keys are being replaced already")]
+    #[error("the cluster's keys are already being replaced")]
     Rotating,
-    #[error("the cluster's keys are being changed by somebody else all the time")]
+    #[error("the cluster's keys could not be updated because of repeated concurrent changes")]
     Busy,
     #[error(
         "{} nodes were revoked within a year, which is the limit; `coracle certificate rotate-ca` makes room",
@@ -93,7 +93,7 @@ pub enum PkiError {
     TooManyRevocations,
     #[error("`{0}` is neither a DNS name nor an IP address")]
     BadName(String),
-    #[error("the TLS library refused our certificate")]
+    #[error("the TLS library rejected this server's certificate")]
     Tls(#[source] rustls::Error),
 }
 

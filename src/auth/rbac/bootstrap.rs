@@ -19,7 +19,7 @@ const PARALLEL: usize = 32;
 /// Why the bootstrap policy could not be put in place.
 #[derive(Debug, thiserror::Error)]
 pub enum BootstrapError {
-    #[error("line {line} of the bootstrap policy is not understood")]
+    #[error("line {line} of the bootstrap policy is invalid")]
     BadTable { line: usize },
     #[error("writing the bootstrap object {name}")]
     Write {

@@ -39,7 +39,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 #[derive(Debug, thiserror::Error)]
 enum CallError {
     /// The webhook was not called.
-    #[error("too many calls of the webhook are waiting")]
+    #[error("too many webhook calls are pending")]
     Overloaded,
     #[error("{0}")]
     Failed(String),

@@ -288,5 +288,5 @@ fn forms_of_public_configurations_work_or_are_refused_before_the_start() {
     assert!(settings.agent && settings.node.name == "n");
     assert!(server("kubelet-arg: [node-ip=0.0.0.0]").unwrap().node.ips.is_empty());
     assert!(server("write-kubeconfig-mode: 420").err().unwrap().contains("write the mode in octal"));
-    assert!(server("token: two words").err().unwrap().contains("a secret has no blanks"));
+    assert!(server("token: two words").err().unwrap().contains("a secret must not contain whitespace"));
 }

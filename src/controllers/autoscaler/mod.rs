@@ -110,7 +110,7 @@ impl Reconcile for Autoscalers {
             let mut period = Period { this: self, object: &object, status: old.clone() };
             // The next period is the next attempt, whatever went wrong.
             if let Err(why) = period.run(&autoscaler.spec.unwrap_or_default()).await {
-                tracing::debug!(%key, why, "a workload was not scaled");
+                tracing::debug!(%key, why, "failed to scale a workload");
             }
             if period.status != old {
                 self.write_status(&object, &period.status).await;

@@ -217,9 +217,7 @@ impl EndpointSlices {
         let (backends, is_cut) = backends(&service, &spec, &self.pods)?;
         let warn = |message| self.events.record(&SERVICES, &service, EventType::Warning, "EndpointsLeftOut", message);
         if is_cut {
-            warn(format!(
-                "some pods are left out: their different lists of ports exceed the limit of {MAX_PORTS} ports"
-            ));
+            warn(format!("some pods are omitted: their distinct port lists exceed the limit of {MAX_PORTS} ports"));
         }
         let mut existing = self.slices.of(key)?;
         let mut changes = Changes::default();

@@ -193,7 +193,7 @@ pub fn fit(skeleton: &EndpointSlice, groups: &mut Vec<Group>) -> Result<(), Stri
     });
     let limit = MAX_REPEATED >> 20;
     let message =
-        || format!("some endpoints are left out: the labels and ports of all slices exceed the limit of {limit} MiB");
+        || format!("some endpoints are omitted: the labels and ports of all slices exceed the limit of {limit} MiB");
     if is_cut { Err(message()) } else { Ok(()) }
 }
 

@@ -33,7 +33,7 @@ pub enum Next {
 #[derive(Debug, thiserror::Error)]
 pub enum ReconcileError {
     /// The API refused or did not answer.
-    #[error("talking to the API")]
+    #[error("calling the API")]
     Api(#[from] ApiError),
     /// An object in the cache cannot be decoded.
     #[error("decoding a cached object")]
@@ -146,19 +146,19 @@ impl Controller {
                     ReconcileError::Api(api)
                         if api.is_conflict() || api.is_not_found() || api.is_namespace_terminating() =>
                     {
-                        tracing::debug!(controller = self.name, %key, %api, "reconcile will be repeated");
+                        tracing::debug!(controller = self.name, %key, %api, "retrying reconcile");
                     }
                     _ => tracing::warn!(
                         controller = self.name,
                         %key,
                         error = &error as &dyn std::error::Error,
-                        "reconcile failed and will be repeated"
+                        "reconcile failed; retrying"
                     ),
                 }
                 self.queue.retry(key.clone());
             }
             None => {
-                tracing::error!(controller = self.name, %key, "reconcile panicked and will be repeated");
+                tracing::error!(controller = self.name, %key, "reconcile panicked; retrying");
                 self.queue.retry(key.clone());
             }
         }
@@ -181,7 +181,7 @@ where
             return;
         }
         if ended.is_err() {
-            tracing::error!(task = name, "a control loop panicked and starts again");
+            tracing::error!(task = name, "a control loop panicked; restarting it");
         }
         tokio::time::sleep(backoff.delay()).await;
     }

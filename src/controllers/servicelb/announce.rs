@@ -134,7 +134,7 @@ impl Worker {
     fn observe(&self) -> (BTreeMap<IpAddr, Address>, BTreeSet<String>) {
         let mut wanted = BTreeMap::new();
         let services = candidates(&self.services).unwrap_or_else(|error| {
-            tracing::warn!(%error, "a Service cannot be read; no address of the pool is announced anew");
+            tracing::warn!(%error, "failed to read a Service; no new pool addresses are announced");
             Vec::new()
         });
         let slices = by_service(&self.slices);
@@ -152,7 +152,7 @@ impl Worker {
     /// Says on Services which node answers for them now.
     fn record(&self, before: &Holders, now: &Holders, wanted: &BTreeMap<IpAddr, Address>) {
         for (ip, node) in now.iter().filter(|(ip, node)| before.get(*ip) != Some(*node)) {
-            tracing::info!(%ip, node, "an address of a load balancer is announced");
+            tracing::info!(%ip, node, "announcing a load balancer address");
             let service = wanted.get(ip).and_then(|address| self.services.get(&address.service));
             let Some(service) = service else { continue };
             // Reason and text are MetalLB's.
@@ -247,7 +247,7 @@ impl State {
             let Some(report) = answer else {
                 all = false;
                 if self.miss(&node) {
-                    tracing::warn!(node, "a node that announces load balancers does not answer; others take over");
+                    tracing::warn!(node, "a node that announces load balancers is unresponsive; other nodes take over");
                     self.holders.retain(|_, holder| *holder != node);
                     self.announced.remove(&node);
                 }

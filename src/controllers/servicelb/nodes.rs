@@ -58,12 +58,14 @@ pub(super) fn assign<'a>(
     let mut counted = HashMap::<&str, usize>::new();
     let one = |service: &'a Request| match service.ports.iter().find(|(protocol, port)| reserved(protocol, *port)) {
         Some((protocol, port)) => {
-            Err(format!("port {port}/{protocol} of the nodes leads to the machines themselves: choose another port"))
+            Err(format!("port {port}/{protocol} is reserved for the nodes themselves: choose another port"))
         }
         None => {
             let count = counted.entry(service.name.split('/').next().unwrap_or_default()).or_default();
             if *count + service.ports.len() > NAMESPACE_PORTS_MAX {
-                return Err(format!("the load balancers of a namespace may have {NAMESPACE_PORTS_MAX} ports in all"));
+                return Err(format!(
+                    "the load balancers of a namespace may have at most {NAMESPACE_PORTS_MAX} ports in total"
+                ));
             }
             *count += service.ports.len();
             place(service, nodes, restricted, &mut taken)
@@ -98,7 +100,7 @@ fn place<'a>(
     match conflict {
         _ if !addresses.is_empty() => Ok(addresses.into_iter().collect()),
         Some(conflict) => Err(conflict),
-        None if eligible == 0 => Err("no ready node may carry it (see the labels of ServiceLB)".to_owned()),
+        None if eligible == 0 => Err("no ready node is eligible for it (see the ServiceLB labels)".to_owned()),
         // With externalTrafficPolicy Local there is nothing to reach yet.
         None if service.only.is_some() => Ok(Vec::new()),
         None => Err("no ready node has an address of its IP families".to_owned()),

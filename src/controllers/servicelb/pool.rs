@@ -71,15 +71,15 @@ impl Request {
 fn asked<'a>(texts: impl Iterator<Item = &'a str>, families: [bool; 2]) -> Result<Vec<IpAddr>, String> {
     let mut found: Vec<IpAddr> = Vec::new();
     for text in texts {
-        let ip: IpAddr = text.parse().map_err(|_| format!("it asks for {text:?}, which is no IP address"))?;
+        let ip: IpAddr = text.parse().map_err(|_| format!("it requests {text:?}, which is not an IP address"))?;
         if found.contains(&ip) {
             continue;
         }
         if !families[usize::from(ip.is_ipv6())] {
-            return Err(format!("it asks for {ip}, but its ipFamilies do not have that family"));
+            return Err(format!("it requests {ip}, but its ipFamilies do not include that family"));
         }
         if let Some(other) = found.iter().find(|other| other.is_ipv6() == ip.is_ipv6()) {
-            return Err(format!("it asks for {other} and for {ip}: a Service gets one address of each family"));
+            return Err(format!("it requests both {other} and {ip}: a Service gets one address of each family"));
         }
         found.push(ip);
     }
@@ -112,7 +112,7 @@ fn place<'a>(
     service.asked.clone()?;
     if service.takes_overlay_port {
         return Err(format!(
-            "port {1}/{0} carries the packets between nodes: choose another port",
+            "port {1}/{0} is used for traffic between nodes: choose another port",
             OVERLAY_PORT.0, OVERLAY_PORT.1
         ));
     }
@@ -143,13 +143,13 @@ fn place<'a>(
 /// An address that was asked for.
 fn available(ip: IpAddr, pool: &AddressPool, nodes: &BTreeSet<IpAddr>, owners: &Owners<'_>) -> Result<IpAddr, String> {
     if !pool.contains(ip) {
-        return Err(format!("it asks for {ip}, which is not in --loadbalancer-pool {pool}"));
+        return Err(format!("it requests {ip}, which is not in --loadbalancer-pool {pool}"));
     }
     if nodes.contains(&ip) {
-        return Err(format!("it asks for {ip}, which is the address of a node"));
+        return Err(format!("it requests {ip}, which is the address of a node"));
     }
     match owners.get(&ip) {
-        Some(owner) => Err(format!("it asks for {ip}, which Service {owner} has")),
+        Some(owner) => Err(format!("it requests {ip}, which is assigned to Service {owner}")),
         None => Ok(ip),
     }
 }
@@ -206,10 +206,10 @@ mod tests {
         let found = assigned("192.0.2.5-192.0.2.9", &services);
         assert_eq!([&found[0], &found[2], &found[6]], ["192.0.2.5", "192.0.2.7", "192.0.2.6"]);
         for (index, part) in [
-            (1, "which Service n/a has"),
+            (1, "which is assigned to Service n/a"),
             (3, "is not in --loadbalancer-pool"),
             (4, "ipFamilies"),
-            (5, "no IP address"),
+            (5, "not an IP address"),
         ] {
             assert!(found[index].contains(part), "{}", found[index]);
         }

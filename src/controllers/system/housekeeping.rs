@@ -35,10 +35,10 @@ async fn run(api: ApiServer, node: coracle_raft::Node) {
     loop {
         tokio::time::sleep(SWEEP_INTERVAL).await;
         if let Err(status) = allocation::sweep(api.backend(), &mut suspects).await {
-            tracing::warn!(error = status.message(), "comparing reservations with Services failed");
+            tracing::warn!(error = status.message(), "failed to reconcile address and port reservations with Services");
         }
         if let Err(error) = flow_objects::ensure(&own, api.authorizer().objects()).await {
-            tracing::warn!(error = format!("{error:#}"), "keeping FlowSchemas and priority levels failed");
+            tracing::warn!(error = format!("{error:#}"), "failed to maintain FlowSchemas and priority levels");
         }
         if let Err(error) = clean(&cleaner, &tokens).await {
             tracing::warn!(error = format!("{error:#}"), "deleting expired bootstrap tokens failed");

@@ -32,7 +32,9 @@ async fn run(client: Client, node: Node, ports_open: bool) {
         match reconcile(&client, &servers, ports_open).await {
             Ok(()) if !ports_open => std::future::pending().await,
             Ok(()) => {}
-            Err(error) => tracing::warn!(error = format!("{error:#}"), "Services of the metrics ports not updated"),
+            Err(error) => {
+                tracing::warn!(error = format!("{error:#}"), "failed to update the Services of the metrics ports")
+            }
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

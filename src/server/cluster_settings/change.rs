@@ -146,7 +146,7 @@ pub fn plan(
         setting.copy(&named.values, &mut wanted);
         if let Some(why) = dependents.obstacle(setting, &wanted) {
             let difference = setting.difference(stored, &wanted);
-            refusals.push(format!("{difference}; {why}. Leave the setting out, or give the cluster's value"));
+            refusals.push(format!("{difference}; {why}. Omit the setting, or use the cluster's value"));
         }
     }
     if refusals.is_empty() {

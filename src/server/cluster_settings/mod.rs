@@ -184,7 +184,7 @@ pub fn without_effect(settings: &Settings) -> Vec<(String, &'static str)> {
     let (cluster, named) = (Agreement::of(settings), &settings.named);
     let overruled = named.differing(&cluster).into_iter().map(|setting| {
         let remedy =
-            "another server changed it since: remove the setting on this server, or give it the cluster's value";
+            "another server has changed it since: remove the setting on this server, or set it to the cluster's value";
         (setting.difference(&cluster, &named.values), remedy)
     });
     let families = values::families(&cluster.cluster_cidr);

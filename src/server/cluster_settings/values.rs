@@ -61,7 +61,7 @@ fn check_pool(text: &str, ranges: &[IpNet]) -> Result<(), String> {
     let pool: AddressPool = text.parse()?;
     if let Some(range) = ranges.iter().find(|range| pool.overlaps(range)) {
         return Err(format!(
-            "overlaps {range}, where pods or Services have their addresses; choose free ones of the nodes' network"
+            "overlaps {range}, which is used for pods or Services; choose unused addresses in the nodes' network"
         ));
     }
     for (ipv6, family) in [(false, "IPv4"), (true, "IPv6")] {

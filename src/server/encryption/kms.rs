@@ -68,7 +68,7 @@ fn rewrap(key: &ClusterKey, socket: &Path) -> Result<(), PkiError> {
     let key_id = current_key_id(socket)?;
     if key.wrapped().is_none_or(|wrapped| wrapped.socket != socket || wrapped.key_id != key_id) {
         key.set_envelope(Some(Envelope::generate(socket)?))?;
-        tracing::info!(key_id, file = %key.path().display(), "encrypted under a new KMS key: back the file up again");
+        tracing::info!(key_id, file = %key.path().display(), "encrypted under a new KMS key: back up the file again");
     }
     Ok(())
 }

@@ -169,7 +169,7 @@ async fn run(backend: StoreHandle, keys: LiveKeys, finding: TermFinding) {
             let what = format!("Secrets cannot be encrypted with the current key: {}", status.message());
             finding.set(Some(Finding::new(
                 what,
-                "it is retried; `coracle secrets-encrypt status` shows how many are left",
+                "retrying automatically; `coracle secrets-encrypt status` shows how many are left",
             )));
             tokio::time::sleep(retry.delay()).await;
             continue;

@@ -45,12 +45,12 @@ pub enum JoinError {
     Connect(#[from] ConnectError),
     /// Something else listens there.
     #[error(
-        "--server {0}: what listens there does not speak TLS (an HTTP proxy, or another program?); give the https:// address of \
-         a Coracle server's port 6443"
+        "--server {0}: the endpoint does not speak TLS (an HTTP proxy, or another program?); use the https:// \
+         address of a Coracle server's port 6443"
     )]
     NotTls(String),
     /// It knows nothing of joining.
-    #[error("--server {0}: this is no Coracle server that servers can join")]
+    #[error("--server {0}: this is not a Coracle server that other servers can join")]
     NoServer(String),
     /// The token's secret is wrong, or was changed.
     #[error("--server {server} refuses the token: {message}")]
@@ -61,7 +61,7 @@ pub enum JoinError {
         message: String,
     },
     /// It says no for another reason.
-    #[error("--server {server} does not let this server in: {message}")]
+    #[error("--server {server} rejected this server: {message}")]
     Refused {
         /// Who.
         server: String,
@@ -69,7 +69,7 @@ pub enum JoinError {
         message: String,
     },
     /// The exchange broke, or the server is not ready for it.
-    #[error("--server {server} gave no answer")]
+    #[error("--server {server} did not respond")]
     Request {
         /// Who.
         server: String,
@@ -78,10 +78,10 @@ pub enum JoinError {
         source: RequestError,
     },
     /// What it sent cannot be used.
-    #[error("what --server {0} sent is not understood; is it of the same version?")]
+    #[error("cannot parse the response of --server {0}; does it run the same version?")]
     Answer(String),
     /// The keys cannot be kept.
-    #[error("keeping the keys of the cluster")]
+    #[error("saving the cluster's keys")]
     Pki(#[from] PkiError),
 }
 
@@ -134,7 +134,7 @@ pub async fn join(
             Err(error) if error.is_final() => return Err(error),
             Err(error) => {
                 let why = explain(&error);
-                tracing::warn!(server, error = why, "not let in yet; trying on");
+                tracing::warn!(server, error = why, "failed to join the cluster; retrying");
                 state.send_replace(Some(format!("joining: {why}")));
                 tokio::time::sleep(retry.delay()).await;
             }

@@ -45,8 +45,8 @@ impl TokenRole {
                 }
                 AGENT_USER if good(secret, &keys.agent_secret, old.map(|(_, agent)| agent)) => Ok(TokenRole::Agent),
                 _ => {
-                    let why = "the token's secret is not, or no longer, one of this cluster: the tokens of now are in \
-                               DATA/server/token and DATA/server/agent-token on its servers";
+                    let why = "the token's secret is not, or no longer, valid for this cluster: the current tokens \
+                               are in DATA/server/token and DATA/server/agent-token on its servers";
                     Err(refused(why.to_owned()))
                 }
             },
@@ -77,8 +77,8 @@ impl TokenRole {
     pub fn admits_server(&self) -> Result<(), Status> {
         let kind = match self {
             TokenRole::Server => return Ok(()),
-            TokenRole::Agent => "this is an agent token, which lets in agents only",
-            TokenRole::Bootstrap => "this is a bootstrap token, which lets in agents only",
+            TokenRole::Agent => "this is an agent token, which is valid for agents only",
+            TokenRole::Bootstrap => "this is a bootstrap token, which is valid for agents only",
             TokenRole::Node(_) => "this is the certificate of a node",
         };
         let why =

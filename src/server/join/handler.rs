@@ -80,8 +80,10 @@ impl JoinHandler {
         if parts.method == Method::POST && parts.uri.path() == EXCHANGE_PATH {
             return self.exchange(parts.extensions.get().copied(), body, address).await;
         }
-        let _turn =
-            self.turns.try_acquire().map_err(|_| Status::too_many_requests("too many machines join at once", 1))?;
+        let _turn = self
+            .turns
+            .try_acquire()
+            .map_err(|_| Status::too_many_requests("too many machines are joining at once", 1))?;
         let grade = self.grade(&parts.headers, certificate);
         if grade.as_ref().is_err_and(|status| status.code() == 401) {
             self.limiter.failed(address.ip(), Instant::now());
@@ -105,13 +107,15 @@ impl JoinHandler {
             AGENT_PATH => {
                 let request: AgentRequest = parse(&body)?;
                 if matches!(&grade, TokenRole::Node(name) if *name != request.node_name) {
-                    let why = "nodeName: the certificate is another node's";
+                    let why = "nodeName: the certificate belongs to another node";
                     return Err(Status::new(StatusCode::FORBIDDEN, "Forbidden", why));
                 }
                 let proof = if matches!(grade, TokenRole::Node(_)) { Proof::Certificate } else { Proof::Token };
                 serde_json::to_vec(&self.agent(request, proof).await?)
             }
-            _ => return Err(Status::new(StatusCode::NOT_FOUND, "NotFound", "nobody joins here")),
+            _ => {
+                return Err(Status::new(StatusCode::NOT_FOUND, "NotFound", "this server does not accept join requests"));
+            }
         };
         Ok(respond(StatusCode::OK, "application/json", answer.map_err(Status::internal)?.into()))
     }
@@ -196,8 +200,8 @@ impl JoinHandler {
         }
         let (keys, now) = (self.cluster.keyring.keys.current(), SystemTime::now());
         if !request.known_cas.is_empty() && !request.known_cas.iter().any(|hash| keys.knows_ca(hash)) {
-            let why = "the node's folder belongs to another cluster: choose another --data-dir, or remove that instance with \
-                       `coracle uninstall --data-dir`";
+            let why = "the node's data directory belongs to another cluster: choose another --data-dir, or remove \
+                       that instance with `coracle uninstall --data-dir`";
             return Err(Status::new(StatusCode::CONFLICT, "Conflict", why));
         }
         let newest = self.newest_keys().await?;
@@ -206,7 +210,7 @@ impl JoinHandler {
         let certificate =
             sign::sign_between(&keys.client_ca, &asked, &usages, (now - BACKDATE, now + LIFETIME), marker);
         let certificate = certificate.map_err(Status::internal)?;
-        tracing::info!(name = request.node_name, "an agent joins");
+        tracing::info!(name = request.node_name, "an agent is joining");
         Ok(AgentResponse {
             certificate: jwt::pem("CERTIFICATE", &certificate),
             ca: keys.server_ca.certificate_pem().to_owned(),
@@ -239,5 +243,5 @@ fn check_name(field: &str, name: &str) -> Result<(), Status> {
 }
 
 fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Status> {
-    serde_json::from_slice(body).map_err(|error| Status::bad_request(format!("the request does not parse: {error}")))
+    serde_json::from_slice(body).map_err(|error| Status::bad_request(format!("the request cannot be parsed: {error}")))
 }

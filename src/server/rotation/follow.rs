@@ -44,16 +44,16 @@ async fn take_over(admin: &Admin) -> bool {
     let finding = match &taken {
         Ok(Err(PkiError::WrongClusterKey(_)) | Ok(())) | Err(_) => None,
         Ok(Err(error)) => Some(Finding::new(
-            format!("this server does not follow the cluster's keys, tokens and revocations: {}", explain(error)),
-            "see that its data folder can be written",
+            format!("this server cannot synchronize the cluster's keys, tokens and revocations: {}", explain(error)),
+            "make sure that its data directory is writable",
         )),
     };
     admin.settings.node.findings.set("cluster-keys", finding);
     match taken {
         Ok(Ok(())) if !cluster.keyring.lacks_sealing_key() => return true,
         Ok(Ok(()) | Err(PkiError::WrongClusterKey(_))) => peering::fetch_sealing_keys(cluster).await,
-        Ok(Err(error)) => tracing::error!(error = explain(&error), "taking over the keys of the cluster; trying on"),
-        Err(error) => tracing::error!(%error, "taking over the keys of the cluster; trying on"),
+        Ok(Err(error)) => tracing::error!(error = explain(&error), "failed to load the cluster's keys; retrying"),
+        Err(error) => tracing::error!(%error, "failed to load the cluster's keys; retrying"),
     }
     false
 }

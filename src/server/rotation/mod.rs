@@ -84,8 +84,8 @@ pub async fn begin(admin: &Admin, request: &Request) -> Result<(), Status> {
     };
     record::change(&admin.cluster.node, &keyring.cluster_key, change).await.map_err(|error| match error {
         PkiError::Rotating => conflict(
-            "the keys are being replaced already: `coracle certificate rotate-ca --status` says how far that is, --now ends it \
-             as soon as everybody has followed"
+            "the keys are already being replaced: `coracle certificate rotate-ca --status` shows the progress, and \
+             --now completes the rotation as soon as all servers and nodes have the new keys"
                 .to_owned(),
         ),
         error => Status::unavailable(explain(&error)),
@@ -107,13 +107,13 @@ fn obstacle(early: bool, rotating: bool, servers: &[Follower]) -> Option<String>
     let (away, outdated) = (those(Progress::Away), those(Progress::Behind));
     if early && !away.is_empty() {
         return Some(format!(
-            "not reached: {away}. A server that was stolen or is gone must be removed first, else it gets the new keys: \
-             `coracle member remove NAME`; start one that is yours"
+            "unreachable: {away}. Remove a stolen or lost server first with `coracle member remove NAME`, otherwise \
+             it receives the new keys; start any server that you still control"
         ));
     }
     let hinders = !rotating && !outdated.is_empty();
     hinders.then(|| {
-        format!("of an earlier version, which cannot take over new keys: {outdated}. Upgrade every server first")
+        format!("running an earlier version that cannot load new keys: {outdated}. Upgrade every server first")
     })
 }
 
@@ -135,7 +135,7 @@ pub async fn run(admin: Admin, shutdown: CancellationToken) {
             let mut wait = None;
             if let Some(rotation) = rotation {
                 if let Err(error) = turn(&admin, &keys, rotation).await {
-                    tracing::warn!(error = explain(&error), "the rotation of the keys does not go on; trying on");
+                    tracing::warn!(error = explain(&error), "failed to advance the key rotation; retrying");
                 }
                 wait = Some(pause(rotation, backoff.delay(), Timestamp::now()));
             }
@@ -218,10 +218,10 @@ async fn turn(admin: &Admin, keys: &ClusterKeys, rotation: &Rotation) -> Result<
             record::change(node, cluster_key, retire).await?;
             let left: Vec<&Follower> = all.iter().filter(|one| one.progress != Progress::Followed).collect();
             let left: Vec<&str> = left.iter().map(|one| one.name.as_str()).collect();
-            tracing::warn!(left_behind = left.join(", "), "the old keys of the cluster are worth nothing any more");
+            tracing::warn!(left_behind = left.join(", "), "the cluster's old keys are no longer valid");
         }
     }
-    tracing::info!(?action, "the rotation of the cluster's keys went on");
+    tracing::info!(?action, "the key rotation advanced");
     Ok(())
 }
 
@@ -233,8 +233,8 @@ mod tests {
     fn every_server_must_be_able_to_follow() {
         let server = |name: &str, progress| Follower { kind: Kind::Server, name: name.into(), progress };
         let servers = [server("s1", Progress::Followed), server("s2", Progress::Behind), server("s3", Progress::Away)];
-        assert!(obstacle(false, false, &servers).unwrap().contains("take over new keys: s2. Upgrade"));
-        assert!(obstacle(true, false, &servers).unwrap().starts_with("not reached: s3."));
+        assert!(obstacle(false, false, &servers).unwrap().contains("load new keys: s2. Upgrade"));
+        assert!(obstacle(true, false, &servers).unwrap().starts_with("unreachable: s3."));
         assert_eq!(obstacle(false, true, &servers), None, "it is still taking them over");
         assert_eq!(obstacle(false, false, &[server("s1", Progress::Followed), server("s3", Progress::Away)]), None);
     }

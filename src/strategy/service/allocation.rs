@@ -347,7 +347,7 @@ pub async fn sweep(backend: &StoreHandle, suspects: &mut Vec<Bytes>) -> Result<(
     // Only what was an orphan the last time too: the reads above are no snapshot.
     let gone: Vec<Bytes> = orphans.iter().filter(|key| suspects.contains(key)).cloned().collect();
     if !gone.is_empty() {
-        tracing::info!(count = gone.len(), "taking back addresses and ports that no Service has");
+        tracing::info!(count = gone.len(), "releasing addresses and ports that no Service uses");
         let then = gone.into_iter().map(|key| Op::Delete { key }).collect();
         backend.txn(Txn { then, ..Txn::default() }).await?;
     }

@@ -67,8 +67,8 @@ fn allocated_addresses(spec: &Value, old: &Value, network: &ServiceNetwork) -> E
     let named = named.filter_map(|(i, ip)| Some((i, ip.as_str()?, ip.as_str()?.parse::<IpAddr>().ok()?)));
     let why = |ip: IpAddr| {
         let of_pool =
-            "belongs to --loadbalancer-pool: a Service of type LoadBalancer may ask for it by spec.loadBalancerIP";
-        let of_services = "belongs to --service-cidr: a Service may ask for it by spec.clusterIP";
+            "belongs to --loadbalancer-pool: a Service of type LoadBalancer can request it with spec.loadBalancerIP";
+        let of_services = "belongs to --service-cidr: a Service can request it with spec.clusterIP";
         let is_of_services = network.ranges.iter().any(|range| range.contains(&ip));
         network.load_balancer_pool.contains(ip).then_some(of_pool).or(is_of_services.then_some(of_services))
     };

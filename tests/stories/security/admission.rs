@@ -43,5 +43,5 @@ fn a_hardened_server_restricts_unlabelled_namespaces_and_runs_the_chosen_plugins
     assert_refused(&server, &[&wrong], "defaults.enforce \"strict\": must be one of");
     assert_refused(&server, &["--enable-admission-plugins=PodNodeSelector"], "no such plug-in");
     assert_refused(&server, &["--disable-admission-plugins=NodeRestriction"], "cannot be disabled");
-    assert_refused(&server, &["--disable-admission-plugins=PodSecurity"], "the plug-in does not run");
+    assert_refused(&server, &["--disable-admission-plugins=PodSecurity"], "the plug-in is not enabled");
 }

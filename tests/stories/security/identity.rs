@@ -118,7 +118,11 @@ fn id_tokens_are_mapped_by_a_file_that_is_reloaded_and_follow_the_issuers_keys()
     assert_eq!(whoami(&server, &token), Err("401".into()));
 
     std::fs::write(&file, "kind: Wrong").unwrap();
-    assert_eventually!(30, "the wrong file is reported", server.log().find("not reloaded").ok_or(String::new()));
+    assert_eventually!(
+        30,
+        "the wrong file is reported",
+        server.log().find("failed to reload the configuration").ok_or(String::new())
+    );
     whoami(&server, &renewed).unwrap();
 
     // The cluster's own keys are published to everybody.

@@ -130,7 +130,7 @@ fn clients_that_know_only_the_old_ca_go_on_until_its_end() {
     let again =
         server.host.command(binary()).args(["certificate", "rotate-ca", "--data-dir"]).arg(server.data_dir()).output();
     let again = String::from_utf8(again.unwrap().stderr).unwrap();
-    assert!(again.contains("being replaced already"), "{again}");
+    assert!(again.contains("already being replaced"), "{again}");
 
     server.kill9();
     server.start_again();

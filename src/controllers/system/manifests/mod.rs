@@ -52,7 +52,7 @@ pub fn folder(data_dir: &Path) -> PathBuf {
 pub fn start(term: &Term, api: &ApiServer, data_dir: &Path, findings: &Findings) {
     let (api, folder, findings) = (api.clone(), folder(data_dir), findings.clone());
     if let Err(error) = std::fs::create_dir_all(&folder) {
-        tracing::warn!(%error, folder = %folder.display(), "no folder for manifests");
+        tracing::warn!(%error, folder = %folder.display(), "failed to create the manifests directory");
     }
     term.start_task("manifests", move || {
         // A new leader applies everything once: its files are the ones that count now.
@@ -75,7 +75,7 @@ pub fn unapplied(folder: &Path, objects: &Objects) -> Option<Finding> {
     };
     let files = document::list(folder).into_keys().filter(is_unknown);
     let files: Vec<_> = files.map(|path| path.display().to_string()).collect();
-    let what = format!("manifests are not applied, since only the leader's folder counts: {}", files.join(", "));
+    let what = format!("manifests are not applied, because only the leader's directory is used: {}", files.join(", "));
     (!files.is_empty()).then(|| Finding::new(what, "give every server the same files"))
 }
 
@@ -139,7 +139,7 @@ impl Manifests {
                 tracing::warn!(
                     error = format!("{error:#}"),
                     manifest = name,
-                    "deleting what a manifest no longer has failed"
+                    "failed to delete objects that were removed from a manifest"
                 );
             }
         }
@@ -179,8 +179,8 @@ impl Manifests {
         let (own, others) = (objects_of(&own), objects_of(&others));
         let gone = own.iter().filter(|object| !objects.contains(object));
         for object in gone.filter(|object| !others.contains(object)) {
-            tracing::info!(%object, manifest = name, "deleting what the manifest no longer has");
-            objects::delete(&self.client, &object.path()).await?;
+            tracing::info!(%object, manifest = name, "deleting objects that were removed from the manifest");
+            bootstrap::delete(&self.client, &object.path()).await?;
         }
         let source = own_source(list.as_ref(), name);
         self.record(name, Path::new(&source), objects.to_vec()).await
@@ -247,7 +247,7 @@ impl Manifests {
             self.event(name, kind, reason, &message).await;
         }
         let finding = error.as_ref().map(|error| {
-            let remedy = "correct or remove the file; it is applied again by itself";
+            let remedy = "correct or remove the file; it is reapplied automatically";
             Finding::new(format!("manifest {file} is not applied: {error}"), remedy)
         });
         self.findings.set(&finding_key(&path), finding);
