@@ -24,64 +24,67 @@ use super::settings::Faults;
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Access")]
 pub struct AccessArgs {
-    /// OIDC issuers and anonymous paths, an AuthenticationConfiguration; reloaded when it changes
+    /// AuthenticationConfiguration file with OIDC issuers and anonymous paths; reloaded when it changes
     #[arg(long, env = "CORACLE_AUTHENTICATION_CONFIG", value_name = "FILE")]
     authentication_config: Option<PathBuf>,
-    /// Accept ID tokens of this issuer (instead of --authentication-config)
+    /// URL of the OIDC issuer whose ID tokens are accepted; an alternative to --authentication-config
     #[arg(long, value_name = "URL")]
     oidc_issuer_url: Option<String>,
-    /// The audience that they must have
+    /// Audience required in OIDC ID tokens
     #[arg(long, value_name = "ID")]
     oidc_client_id: Option<String>,
-    /// The issuer's CA (default: those of this machine)
+    /// CA certificates of the OIDC issuer (default: the system's CAs)
     #[arg(long, value_name = "FILE")]
     oidc_ca_file: Option<PathBuf>,
-    /// The claim with the user's name (default: sub)
+    /// OIDC claim containing the user name (default: sub)
     #[arg(long, value_name = "CLAIM")]
     oidc_username_claim: Option<String>,
-    /// Put before user names, "-" for nothing (default: the issuer's URL and "#", unless the claim is email)
+    /// Prefix for OIDC user names; "-" disables it (default: the issuer's URL and "#", unless the claim is email)
     #[arg(long, value_name = "PREFIX")]
     oidc_username_prefix: Option<String>,
-    /// The claim with the user's groups
+    /// OIDC claim containing the user's groups
     #[arg(long, value_name = "CLAIM")]
     oidc_groups_claim: Option<String>,
-    /// Put before group names
+    /// Prefix for OIDC group names
     #[arg(long, value_name = "PREFIX")]
     oidc_groups_prefix: Option<String>,
-    /// A claim that tokens must have; may be repeated
+    /// Claim required in OIDC ID tokens; may be repeated
     #[arg(long, value_name = "CLAIM=VALUE")]
     oidc_required_claim: Vec<String>,
-    /// Accepted signatures (default: RS256)
+    /// Signing algorithms accepted for OIDC ID tokens (default: RS256)
     #[arg(long, value_delimiter = ',', value_parser = ALGORITHMS, value_name = "ALG")]
     oidc_signing_algs: Vec<String>,
-    /// Serve health and version to callers without credentials
+    /// Serve the health and version endpoints to clients without credentials
     #[arg(long, value_parser = BoolishValueParser::new(), num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "true", action = ArgAction::Set)]
     anonymous_auth: bool,
-    /// Send unknown tokens to the webhook that this kubeconfig names
+    /// Kubeconfig of the webhook that authenticates unknown tokens
     #[arg(long, value_name = "FILE")]
     authentication_token_webhook_config_file: Option<PathBuf>,
-    /// The version of its TokenReviews
+    /// API version of the TokenReviews sent to the authentication webhook
     #[arg(long, default_value = "v1beta1", value_parser = VERSIONS, value_name = "VERSION")]
     authentication_token_webhook_version: String,
-    /// How long its responses are cached
+    /// How long to cache responses of the authentication webhook
     #[arg(long, default_value = "2m", value_parser = component_config::duration, value_name = "TIME")]
     authentication_token_webhook_cache_ttl: std::time::Duration,
-    /// How long a token Secret that its ServiceAccount lists may be unused before it is invalidated
+    /// How long a token Secret listed by its ServiceAccount may remain unused before it is invalidated
     #[arg(long, default_value = "8760h", value_parser = component_config::duration, value_name = "TIME")]
     legacy_service_account_token_clean_up_period: std::time::Duration,
-    /// The chain of authorizers, an AuthorizationConfiguration; reloaded when it changes
+    /// AuthorizationConfiguration file with the chain of authorizers; reloaded when it changes
     #[arg(long, env = "CORACLE_AUTHORIZATION_CONFIG", value_name = "FILE")]
     authorization_config: Option<PathBuf>,
-    /// The same as a list (default: Node,RBAC)
+    /// Ordered list of authorizers; an alternative to --authorization-config (default: Node,RBAC)
     #[arg(long, value_delimiter = ',', value_parser = authz_config::TYPES, value_name = "MODE")]
     authorization_mode: Vec<String>,
-    /// The kubeconfig of the mode Webhook
+    /// Kubeconfig of the authorization webhook, for --authorization-mode=Webhook
     #[arg(long, value_name = "FILE")]
     authorization_webhook_config_file: Option<String>,
+    /// API version of the SubjectAccessReviews sent to the authorization webhook
     #[arg(long, hide = true, default_value = "v1beta1", value_parser = VERSIONS)]
     authorization_webhook_version: String,
+    /// How long to cache responses of the authorization webhook that allow a request
     #[arg(long, hide = true)]
     authorization_webhook_cache_authorized_ttl: Option<String>,
+    /// How long to cache responses of the authorization webhook that do not allow a request
     #[arg(long, hide = true)]
     authorization_webhook_cache_unauthorized_ttl: Option<String>,
 }
@@ -114,8 +117,11 @@ impl AccessArgs {
         let mut config = None;
         if let Some(path) = &self.authentication_config {
             let file = settings.authentication_file.insert(WatchedFile::read(path.clone()));
-            let document =
-                if self.has_oidc() { Err("excludes the --oidc-* flags".to_owned()) } else { file.content.clone() };
+            let document = if self.has_oidc() {
+                Err("cannot be combined with the --oidc-* flags".to_owned())
+            } else {
+                file.content.clone()
+            };
             config = faults.check("authentication-config", &path.to_string_lossy(), document.and_then(parse));
         } else if self.has_oidc() {
             let url = self.oidc_issuer_url.as_deref().unwrap_or_default();
@@ -175,7 +181,7 @@ impl AccessArgs {
         if let Some(path) = &self.authorization_config {
             let file = settings.authorization_file.insert(WatchedFile::read(path.clone()));
             let document = if has_flags {
-                Err("excludes the other --authorization-* flags".to_owned())
+                Err("cannot be combined with the other --authorization-* flags".to_owned())
             } else {
                 file.content.clone()
             };
@@ -190,7 +196,7 @@ impl AccessArgs {
     fn authorization_document(&self) -> Result<Value, String> {
         let file = &self.authorization_webhook_config_file;
         if self.authorization_mode.iter().any(|mode| mode == "Webhook") != file.is_some() {
-            return Err("the mode Webhook and --authorization-webhook-config-file need each other".to_owned());
+            return Err("the Webhook mode and --authorization-webhook-config-file must be used together".to_owned());
         }
         let webhook = json!({
             "timeout": "30s",

@@ -11,13 +11,14 @@ use super::settings::Faults;
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Admission")]
 pub struct AdmissionArgs {
-    /// Plug-ins to run besides the default ones: AlwaysPullImages, DenyServiceExternalIPs, EventRateLimit
+    /// Admission plug-ins to enable in addition to the defaults: AlwaysPullImages, DenyServiceExternalIPs,
+    /// EventRateLimit
     #[arg(long, env = "CORACLE_ENABLE_ADMISSION_PLUGINS", value_delimiter = ',', value_name = "NAME")]
     enable_admission_plugins: Vec<String>,
-    /// Default plug-ins not to run
+    /// Default admission plug-ins to disable
     #[arg(long, env = "CORACLE_DISABLE_ADMISSION_PLUGINS", value_delimiter = ',', value_name = "NAME")]
     disable_admission_plugins: Vec<String>,
-    /// Defaults and exemptions of PodSecurity and limits of EventRateLimit, an AdmissionConfiguration
+    /// AdmissionConfiguration file with PodSecurity defaults and exemptions and EventRateLimit limits
     #[arg(long, env = "CORACLE_ADMISSION_CONTROL_CONFIG_FILE", value_name = "FILE")]
     admission_control_config_file: Option<PathBuf>,
     /// How long a pod stays on a node that is not ready, unless it has a toleration of its own (default: 300)

@@ -14,7 +14,7 @@ pub fn check(args: NodeArgs) -> anyhow::Result<Settings> {
     let node = args.check(&mut faults)?;
     for (key, value) in node.iter().flat_map(|node| &node.labels).filter(|(key, _)| is_forbidden(key)) {
         faults.0.push(format!(
-            "--node-label \"{key}={value}\": a node may not give itself this label; remove it here, and once the node has joined run \
+            "--node-label \"{key}={value}\": a node may not set this label on itself; remove it, and after the node has joined run \
              `kubectl label node NAME {key}={value}`"
         ));
     }
@@ -27,7 +27,7 @@ pub fn check(args: NodeArgs) -> anyhow::Result<Settings> {
         }
     });
     let (Some(node), true) = (node, faults.0.is_empty()) else {
-        bail!("the settings are not usable:\n  {}", faults.0.join("\n  "));
+        bail!("invalid settings:\n  {}", faults.0.join("\n  "));
     };
     Ok(Settings { data_dir: args.data_dir, server, token, node })
 }

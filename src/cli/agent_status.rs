@@ -19,9 +19,10 @@ use serde::Serialize;
 
 use super::certificate;
 use super::client::{Output, age, print_line, print_table};
-
-/// The health of a server that responds with 401.
-const REFUSES: &str = "refuses this node's certificate";
+use crate::lock::DataDirLock;
+use crate::server::admin::certificates::{CertificateState, CertificateView};
+use crate::server::admin::status::Problem;
+use crate::server::explain;
 
 /// What is known of an agent.
 #[derive(Debug, Serialize)]
@@ -41,8 +42,30 @@ struct ServerView {
     address: String,
     /// Whether it answers and calls itself ready.
     ready: bool,
-    /// `ready`, `not ready`, or why it was not reached.
-    health: String,
+    health: ServerHealth,
+}
+
+/// The result of probing a server; one string in JSON.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(into = "String")]
+enum ServerHealth {
+    Ready,
+    NotReady,
+    /// It responded with 401.
+    Unauthorized,
+    /// The probe failed with this error.
+    Unreachable(String),
+}
+
+impl From<ServerHealth> for String {
+    fn from(health: ServerHealth) -> Self {
+        match health {
+            ServerHealth::Ready => "ready".to_owned(),
+            ServerHealth::NotReady => "not ready".to_owned(),
+            ServerHealth::Unauthorized => "refuses this node's certificate".to_owned(),
+            ServerHealth::Unreachable(error) => error,
+        }
+    }
 }
 
 /// Whether the folder is an agent's.
@@ -64,7 +87,7 @@ pub fn run(data_dir: &Path, output: Output) -> anyhow::Result<ExitCode> {
     let run_dir = coracle_common::instance::Instance::of(data_dir).run_dir();
     if let Some(report) = view.pid.and_then(|pid| coracle_common::findings::read_file(&run_dir, pid)) {
         if report.node_ready == Some(false) && !report.findings.iter().any(|finding| finding.blocking) {
-            let remedy = "see the log, and `coracle status` on a server".to_owned();
+            let remedy = "check the log, and run `coracle status` on a server".to_owned();
             view.problems.push(Problem { what: "the node is not Ready".to_owned(), remedy });
         }
         view.problems.extend(report.findings.into_iter().map(Problem::from));
@@ -89,13 +112,13 @@ async fn servers(agent_dir: &Path) -> anyhow::Result<Vec<ServerView>> {
                 Ok(channel) => channel.readiness().await,
                 Err(error) => Err(error),
             };
-            let (ready, health) = match answer {
-                Ok(StatusCode::OK) => (true, "ready".to_owned()),
-                Ok(StatusCode::UNAUTHORIZED) => (false, REFUSES.to_owned()),
-                Ok(_) => (false, "not ready".to_owned()),
-                Err(error) => (false, explain(&error)),
+            let health = match answer {
+                Ok(StatusCode::OK) => ServerHealth::Ready,
+                Ok(StatusCode::UNAUTHORIZED) => ServerHealth::Unauthorized,
+                Ok(_) => ServerHealth::NotReady,
+                Err(error) => ServerHealth::Unreachable(explain(&error)),
             };
-            ServerView { address, ready, health }
+            ServerView { address, ready: health == ServerHealth::Ready, health }
         }
     };
     let known = ServerList::open(agent_dir, None).current();
@@ -117,17 +140,17 @@ fn problems(view: &AgentView) -> Vec<Problem> {
     let mut add =
         |what: &str, remedy: &str| problems.push(Problem { what: what.to_owned(), remedy: remedy.to_owned() });
     if view.pid.is_none() {
-        add("the agent is not running; its pods go on", "start it");
+        add("the agent is not running; its pods keep running", "start the agent");
     }
-    let is_refused = view.servers.iter().any(|server| server.health == REFUSES);
+    let is_refused = view.servers.iter().any(|server| server.health == ServerHealth::Unauthorized);
     match &view.certificate {
         None => add("this machine has no certificate", "start the agent with --server and --token"),
-        Some(node) if node.state == "expired" => {
-            add("the node's certificate has ended", "start the agent with --token to have it admitted again");
+        Some(node) if node.state == CertificateState::Expired => {
+            add("the node's certificate has expired", "start the agent with --token to join again");
         }
         Some(_) if is_refused => add(
             "the servers refuse this node's certificate: the node was revoked, or the clocks differ by days",
-            "check the clocks; a revoked machine joins again after `coracle uninstall`, with a valid --token",
+            "check the clocks; on a revoked machine, run `coracle uninstall` and join again with a valid --token",
         ),
         Some(_) => {}
     }
@@ -135,10 +158,10 @@ fn problems(view: &AgentView) -> Vec<Problem> {
         let port =
             view.servers.iter().find_map(|server| server.address.rsplit_once(':')).map_or("6443", |(_, port)| port);
         let remedy = format!(
-            "see that one of them runs and that TCP port {port} of it is reached from here (there: `ufw allow {port}/tcp`, or \
-             `firewall-cmd --add-port={port}/tcp` and again with --permanent); `coracle agent --server` names another one"
+            "check that a server is running and that its TCP port {port} is reachable from here (on the server: `ufw allow {port}/tcp`, or \
+             `firewall-cmd --add-port={port}/tcp` and again with --permanent); `coracle agent --server` selects another server"
         );
-        add("no server is ready for this node; its pods go on", &remedy);
+        add("no server is ready for this node; its pods keep running", &remedy);
     }
     problems
 }
@@ -159,10 +182,11 @@ fn print(view: &AgentView) {
     let state = view.pid.map_or_else(|| "not running".to_owned(), |pid| format!("running with pid {pid}"));
     print_line(format_args!("Agent    {}, {state}", view.data_dir.display()));
     if let Some(node) = &view.certificate {
-        print_line(format_args!("Certs    the node's certificate ends in {} ({})", age(node.seconds_left), node.state));
+        print_line(format_args!("Certs    node certificate expiry: {} ({})", age(node.seconds_left), node.state));
     }
     print_line("");
-    let rows: Vec<_> = view.servers.iter().map(|server| [server.address.clone(), server.health.clone()]).collect();
+    let rows: Vec<_> =
+        view.servers.iter().map(|server| [server.address.clone(), String::from(server.health.clone())]).collect();
     print_table(["SERVER", "HEALTH"], &rows);
     print_line("");
     print_problems(&view.problems);
@@ -174,8 +198,8 @@ pub fn print_problems(problems: &[Problem]) {
         print_line("Nothing is wrong.");
     }
     for problem in problems {
-        print_line(format_args!("WRONG    {}", super::terminal::excerpt(&problem.what)));
-        print_line(format_args!("  do     {}", problem.remedy));
+        print_line(format_args!("Problem  {}", super::terminal::excerpt(&problem.what)));
+        print_line(format_args!("  Fix    {}", problem.remedy));
     }
 }
 
@@ -185,22 +209,40 @@ mod tests {
 
     #[test]
     fn an_agent_says_what_is_wrong_with_it() {
-        let server = |ready| ServerView { address: "a:1".to_owned(), ready, health: String::new() };
-        let certificate = |state: &str| {
+        let server = |ready: bool| {
+            let health = if ready { ServerHealth::Ready } else { ServerHealth::NotReady };
+            ServerView { address: "a:1".to_owned(), ready, health }
+        };
+        let certificate = |state: CertificateState| {
             let (name, expires) = ("node".to_owned(), String::new());
-            Some(CertificateView { name, expires, seconds_left: 1, state: state.to_owned() })
+            Some(CertificateView { name, expires, seconds_left: 1, state })
         };
         let whats = |pid, servers, certificate| {
             let data_dir = PathBuf::new();
             let view = AgentView { data_dir, pid, servers, certificate, problems: Vec::new() };
             problems(&view).into_iter().map(|problem| problem.what).collect::<Vec<_>>()
         };
-        assert!(whats(Some(1), vec![server(false), server(true)], certificate("ok")).is_empty());
-        let all = whats(None, vec![server(false)], certificate("expired"));
+        assert!(whats(Some(1), vec![server(false), server(true)], certificate(CertificateState::Valid)).is_empty());
+        let all = whats(None, vec![server(false)], certificate(CertificateState::Expired));
         let all: Vec<&str> = all.iter().map(|what| what.split(';').next().unwrap_or_default()).collect();
         let parts =
-            ["the agent is not running", "the node's certificate has ended", "no server is ready for this node"];
+            ["the agent is not running", "the node's certificate has expired", "no server is ready for this node"];
         assert_eq!(all, parts);
         assert_eq!(whats(Some(1), vec![server(true)], None), ["this machine has no certificate"]);
+    }
+
+    #[test]
+    fn the_json_of_an_agent_has_stable_fields() {
+        let servers = vec![ServerView { address: "a:1".to_owned(), ready: false, health: ServerHealth::Unauthorized }];
+        let problems = vec![Problem { what: "broken".to_owned(), remedy: "repair".to_owned() }];
+        let view = AgentView { data_dir: "/d".into(), pid: Some(7), servers, certificate: None, problems };
+        let expected = serde_json::json!({
+            "data_dir": "/d",
+            "pid": 7,
+            "servers": [{"address": "a:1", "ready": false, "health": "refuses this node's certificate"}],
+            "certificate": null,
+            "problems": [{"what": "broken", "remedy": "repair"}],
+        });
+        assert_eq!(serde_json::to_value(&view).unwrap(), expected);
     }
 }

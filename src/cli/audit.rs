@@ -19,38 +19,38 @@ use super::settings::Faults;
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Audit")]
 pub struct AuditArgs {
-    /// Record who does what with the API, by a built-in policy, in DATA/server/logs/audit.log
+    /// Record API requests in DATA/server/logs/audit.log, using the built-in policy
     #[arg(long, env = "CORACLE_AUDIT", value_parser = BoolishValueParser::new(), num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false", action = ArgAction::Set)]
     audit: bool,
-    /// What to record, a Policy of audit.k8s.io/v1 (default: the built-in one)
+    /// File containing an audit.k8s.io/v1 Policy that selects what to record (default: the built-in policy)
     #[arg(long, env = "CORACLE_AUDIT_POLICY_FILE", value_name = "FILE")]
     audit_policy_file: Option<PathBuf>,
-    /// File to write events to, "-" for standard output
+    /// File to write audit events to; "-" selects standard output
     #[arg(long, env = "CORACLE_AUDIT_LOG_PATH", value_name = "FILE")]
     audit_log_path: Option<PathBuf>,
-    /// Send events to a URL, which this file in the form of a kubeconfig names
+    /// Kubeconfig of the webhook that receives audit events
     #[arg(long, env = "CORACLE_AUDIT_WEBHOOK_CONFIG_FILE", value_name = "FILE")]
     audit_webhook_config_file: Option<PathBuf>,
-    /// Days that old log files are kept; 0 for ever
+    /// Days to keep rotated audit logs; 0 sets no limit
     #[arg(long, default_value_t = 30, value_name = "DAYS")]
     audit_log_maxage: u32,
-    /// How many old log files are kept; 0 for all
+    /// Number of rotated audit logs to keep; 0 keeps all
     #[arg(long, default_value_t = 10, value_name = "N")]
     audit_log_maxbackup: usize,
-    /// Megabytes of a log file before the next one is begun
+    /// Size in megabytes at which the audit log is rotated
     #[arg(long, default_value_t = 100, value_name = "MB")]
     audit_log_maxsize: u32,
-    /// Compress old log files with gzip
+    /// Compress rotated audit logs with gzip
     #[arg(long, value_parser = BoolishValueParser::new(), num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false", action = ArgAction::Set)]
     audit_log_compress: bool,
-    /// json, or legacy for one line of text
+    /// Format of the audit log: json, or legacy for one line of text per event
     #[arg(long, value_enum, default_value = "json", value_name = "FORMAT", hide_possible_values = true)]
     audit_log_format: Format,
-    /// batch: requests do not wait, events are lost when the disk cannot keep up; blocking: requests wait until their events are
-    /// written; blocking-strict: and are refused when that fails
+    /// Write mode of the audit log. batch: requests do not wait, and events are dropped if the disk cannot keep up;
+    /// blocking: requests wait until their events are written; blocking-strict: requests also fail if the write fails
     #[arg(long, value_enum, default_value = "batch", value_name = "MODE", hide_possible_values = true)]
     audit_log_mode: Mode,
-    /// The same for the webhook
+    /// Delivery mode of the audit webhook: batch, blocking or blocking-strict, as for --audit-log-mode
     #[arg(long, value_enum, default_value = "batch", value_name = "MODE", hide_possible_values = true)]
     audit_webhook_mode: Mode,
     #[command(flatten)]
@@ -60,28 +60,40 @@ pub struct AuditArgs {
 /// Flags that few need; they are not in the help.
 #[derive(Debug, Args)]
 struct Details {
+    /// API version of the events in the audit log
     #[arg(long = "audit-log-version", hide = true, default_value = API_VERSION, value_parser = [API_VERSION])]
     _log_version: String,
+    /// Number of events buffered for the audit log
     #[arg(long, hide = true, default_value_t = 10_000)]
     audit_log_batch_buffer_size: usize,
+    /// Truncate oversized events in the audit log
     #[arg(long, hide = true, value_parser = BoolishValueParser::new(), num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false", action = ArgAction::Set)]
     audit_log_truncate_enabled: bool,
+    /// Size in bytes above which an event in the audit log is truncated, if truncation is enabled
     #[arg(long, hide = true, default_value_t = 102_400)]
     audit_log_truncate_max_event_size: usize,
+    /// API version of the events sent to the audit webhook
     #[arg(long = "audit-webhook-version", hide = true, default_value = API_VERSION, value_parser = [API_VERSION])]
     _webhook_version: String,
+    /// Delay before the first retry of a failed request to the audit webhook
     #[arg(long, hide = true, alias = "audit-webhook-batch-initial-backoff", default_value = "10s")]
     audit_webhook_initial_backoff: String,
+    /// Number of events buffered for the audit webhook
     #[arg(long, hide = true, default_value_t = 10_000)]
     audit_webhook_batch_buffer_size: usize,
+    /// Maximum number of events in one request to the audit webhook
     #[arg(long, hide = true, default_value_t = 400)]
     audit_webhook_batch_max_size: usize,
+    /// Maximum delay before an incomplete batch is sent to the audit webhook
     #[arg(long, hide = true, default_value = "30s")]
     audit_webhook_batch_max_wait: String,
+    /// Truncate oversized events sent to the audit webhook
     #[arg(long, hide = true, value_parser = BoolishValueParser::new(), num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false", action = ArgAction::Set)]
     audit_webhook_truncate_enabled: bool,
+    /// Size in bytes above which an event for the audit webhook is truncated, if truncation is enabled
     #[arg(long, hide = true, default_value_t = 102_400)]
     audit_webhook_truncate_max_event_size: usize,
+    /// Maximum size in bytes of a batch sent to the audit webhook
     #[arg(long, hide = true, default_value_t = 10_485_760)]
     audit_webhook_truncate_max_batch_size: usize,
 }

@@ -16,6 +16,9 @@ use nix::unistd::Pid;
 use super::agent_status::is_agent;
 use super::client::{Client, Instance, age, print_table};
 use super::rotate_ca::{self, RotateCaArgs};
+use crate::lock::DataDirLock;
+use crate::server::admin::PREFIX;
+use crate::server::admin::certificates::{CertificateState, CertificateView};
 
 /// The certificate and key of an agent, in its data folder.
 pub(super) const AGENT_CERTIFICATE: &str = "agent/client.pem";
@@ -37,11 +40,11 @@ pub struct CertificateArgs {
 /// What to do with certificates.
 #[derive(Debug, Subcommand)]
 pub enum CertificateCommand {
-    /// Show when the certificates of this machine end
+    /// Show when the certificates of this machine expire
     Check,
-    /// Make this machine's certificates anew; nothing restarts
+    /// Renew the certificates of this machine without a restart
     Rotate,
-    /// Replace the CAs, the service-account key and the sealing key of the whole cluster; nothing restarts
+    /// Replace the cluster's CAs, service account key and sealing key without a restart
     RotateCa(RotateCaArgs),
 }
 
@@ -68,7 +71,7 @@ pub fn run(args: CertificateArgs) -> anyhow::Result<ExitCode> {
     };
     all.extend(of_agent(data_dir));
     print(&all);
-    let over = all.iter().any(|certificate| certificate.state == "expired");
+    let over = all.iter().any(|certificate| certificate.state == CertificateState::Expired);
     Ok(if over { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
@@ -76,16 +79,16 @@ pub fn run(args: CertificateArgs) -> anyhow::Result<ExitCode> {
 fn rotate_agent(data_dir: &Path) -> anyhow::Result<()> {
     let dir = data_dir.display();
     let Some(pid) = DataDirLock::holder(data_dir) else {
-        bail!("no agent is running in {dir}; start it first (with --token if its certificate has ended)");
+        bail!("no agent is running in {dir}; start it first (with --token if its certificate has expired)");
     };
     let read = || std::fs::read(data_dir.join(AGENT_CERTIFICATE)).ok();
     let before = read();
-    let signal = coracle_node::rotate_signal().as_raw_value();
-    kill(Pid::from_raw(pid), Signal::try_from(signal)?).with_context(|| format!("ask the agent with pid {pid}"))?;
+    let signal = crate::node::rotate_signal().as_raw_value();
+    kill(Pid::from_raw(pid), Signal::try_from(signal)?).with_context(|| format!("signal the agent with pid {pid}"))?;
     let end = Instant::now() + RENEWAL_TIMEOUT;
     while read() == before {
         if Instant::now() > end {
-            bail!("the agent has no other certificate after {} s; its log says why", RENEWAL_TIMEOUT.as_secs());
+            bail!("the agent did not renew its certificate within {} s; check its log", RENEWAL_TIMEOUT.as_secs());
         }
         std::thread::sleep(POLL_INTERVAL);
     }
@@ -100,6 +103,6 @@ pub fn of_agent(data_dir: &Path) -> Option<CertificateView> {
 
 /// Prints certificates as a table.
 pub fn print(all: &[CertificateView]) {
-    let row = |c: &CertificateView| [c.name.clone(), c.expires.clone(), age(c.seconds_left), c.state.clone()];
+    let row = |c: &CertificateView| [c.name.clone(), c.expires.clone(), age(c.seconds_left), c.state.to_string()];
     print_table(["CERTIFICATE", "EXPIRES", "LEFT", "STATE"], &all.iter().map(row).collect::<Vec<_>>());
 }

@@ -43,7 +43,7 @@ pub fn run(instance: &Instance) -> anyhow::Result<ExitCode> {
         print_line("This machine can run Coracle.");
         return Ok(ExitCode::SUCCESS);
     }
-    print_line(format_args!("{missing} missing: Coracle cannot run here until that is mended."));
+    print_line(format_args!("{missing} missing: Coracle cannot run here until this is fixed."));
     Ok(ExitCode::FAILURE)
 }
 

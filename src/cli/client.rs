@@ -37,7 +37,8 @@ const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Which instance.
 #[derive(Clone, Debug, Args)]
 pub struct Instance {
-    /// Folder of the instance, unless the configuration or the installed service names another
+    /// Data directory of the instance; if omitted, the configuration file or the installed service can override the
+    /// default
     #[arg(long, short, global = true, env = "CORACLE_DATA_DIR", default_value = DATA_DIR, value_name = "DIR")]
     pub data_dir: PathBuf,
     /// Configuration file of the instance (default: /etc/coracle/config.yaml)
@@ -73,18 +74,18 @@ impl Client {
         let data_dir = instance.data_dir.clone();
         let path = admin_kubeconfig(&data_dir);
         if super::agent_status::is_agent(&data_dir) {
-            bail!("{} is the folder of an agent: run this on a server of its cluster", data_dir.display());
+            bail!("{} is the data directory of an agent: run this command on a server", data_dir.display());
         }
         let text = coracle_schema::text::read(&path).map_err(|error| {
             let error = error.without_file();
             anyhow!(
-                "no server was ever started in {}: {} cannot be read ({error}); use sudo, or name the folder with --data-dir",
+                "no server was ever started in {}: {} cannot be read ({error}); use sudo, or specify the directory with --data-dir",
                 data_dir.display(),
                 path.display()
             )
         })?;
         let config = coracle_schema::yaml::parse(&text).map_err(|error| error.in_file(&path))?.to_value();
-        let damaged = || anyhow!("{} is damaged: start the server again to have it written anew", path.display());
+        let damaged = || anyhow!("{} is damaged: restart the server to regenerate it", path.display());
         let decoded = |value: &Value| value.as_str().and_then(|text| STANDARD.decode(text).ok());
         let (cluster, user) = (&config["clusters"][0]["cluster"], &config["users"][0]["user"]);
         let ca = decoded(&cluster["certificate-authority-data"]).ok_or_else(damaged)?;
@@ -114,7 +115,7 @@ impl Client {
     /// # Errors
     /// The server is not running, or says no ([`Refused`]).
     pub fn call<T: DeserializeOwned>(&self, method: Method, path: &str, body: &impl Serialize) -> anyhow::Result<T> {
-        serde_json::from_slice(&self.send(method, path, body)?).context("the server's answer is not understood")
+        serde_json::from_slice(&self.send(method, path, body)?).context("parse the server's response")
     }
 
     /// As [`Client::call`], for a response of any type.
@@ -132,11 +133,11 @@ impl Client {
         let stream = match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(self.address)).await {
             Ok(Ok(stream)) => stream,
             Ok(Err(error)) => return Err(self.not_reached(&error.to_string())),
-            Err(_) => return Err(self.not_reached("no answer")),
+            Err(_) => return Err(self.not_reached("timed out")),
         };
         let name = ServerName::IpAddress(self.address.ip().into());
         let tls = TlsConnector::from(self.tls.clone()).connect(name, stream);
-        let tls = tokio::time::timeout(CONNECT_TIMEOUT, tls).await.map_err(|_| self.not_reached("no answer"))?;
+        let tls = tokio::time::timeout(CONNECT_TIMEOUT, tls).await.map_err(|_| self.not_reached("timed out"))?;
         let tls = tls.with_context(|| format!("https://{} is not this instance's server", self.address))?;
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(tls)).await?;
         tokio::spawn(connection);
@@ -151,7 +152,7 @@ impl Client {
             let response = sender.send_request(request).await?;
             let code = response.status();
             let body = Limited::new(response.into_body(), MAX_ANSWER).collect().await;
-            let body = body.map_err(|error| anyhow!("the server's answer broke off: {error}"))?.to_bytes();
+            let body = body.map_err(|error| anyhow!("the server's response was interrupted: {error}"))?.to_bytes();
             if code.is_success() {
                 return Ok(body);
             }
@@ -160,7 +161,7 @@ impl Client {
             let message = terminal::escape(status["message"].as_str().unwrap_or_else(|| text.trim()));
             Err(Refused { code: code.as_u16(), message }.into())
         };
-        tokio::time::timeout(EXCHANGE_TIMEOUT, exchange).await.context("the server did not answer in time")?
+        tokio::time::timeout(EXCHANGE_TIMEOUT, exchange).await.context("the request to the server timed out")?
     }
 
     fn not_reached(&self, why: &str) -> anyhow::Error {
@@ -168,7 +169,7 @@ impl Client {
         match DataDirLock::holder(&self.data_dir) {
             None => anyhow!("no server is running in {dir}; start it first"),
             Some(pid) => anyhow!(
-                "the server with pid {pid} of {dir} is not reached at https://{}: {why} (is this the same network namespace?)",
+                "the server with pid {pid} in {dir} is unreachable at https://{}: {why} (is this the same network namespace?)",
                 self.address
             ),
         }
@@ -214,9 +215,9 @@ pub fn print_table<const N: usize>(heading: [&str; N], rows: &[[String; N]]) {
 /// How a list is printed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Output {
-    /// For scripts.
+    /// JSON, for scripts
     Json,
-    /// For people.
+    /// Human-readable text
     Table,
 }
 
@@ -224,7 +225,7 @@ pub enum Output {
 pub fn age(seconds: i64) -> String {
     let (days, hours, minutes) = (seconds / 86_400, seconds / 3600, seconds / 60);
     match seconds {
-        ..0 => "over".to_owned(),
+        ..0 => "expired".to_owned(),
         0..60 => format!("{seconds}s"),
         60..3600 => format!("{minutes}m"),
         3600..172_800 => format!("{hours}h{}m", minutes % 60),
@@ -239,7 +240,7 @@ mod tests {
     #[test]
     fn times_are_short() {
         let all = [-1, 5, 300, 86_399, 31_536_000].map(age);
-        assert_eq!(all, ["over", "5s", "5m", "23h59m", "365d"]);
+        assert_eq!(all, ["expired", "5s", "5m", "23h59m", "365d"]);
     }
 
     #[test]

@@ -23,38 +23,42 @@ const LONGEST_SERVICE_PREFIX: (u8, u8) = (28, 124);
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Network")]
 pub struct ClusterArgs {
-    /// Address range of pods; for dual stack one of each family, such as "10.42.0.0/16,fd42::/56" (default: the cluster's, at first
-    /// 10.42.0.0/16)
+    /// Address range of pods (default: the cluster's value, initially 10.42.0.0/16).
+    ///
+    /// For dual stack, give one range per family, such as "10.42.0.0/16,fd42::/56".
     #[arg(long, env = "CORACLE_CLUSTER_CIDR", value_name = "CIDR")]
     pub cluster_cidr: Option<String>,
-    /// Prefix length of a new node's pod range: up to 32 for IPv4, above for IPv6. Existing nodes keep their ranges
+    /// Prefix length of a new node's pod range; values up to 32 apply to IPv4, larger ones to IPv6. Existing nodes keep
+    /// their ranges
     #[arg(long, env = "CORACLE_NODE_CIDR_MASK_SIZE", value_name = "BITS")]
     pub node_cidr_mask_size: Option<u8>,
-    /// Prefix length of a new node's IPv4 pod range (default: the cluster's, at first 24)
+    /// Prefix length of a new node's IPv4 pod range (default: the cluster's value, initially 24)
     #[arg(long, env = "CORACLE_NODE_CIDR_MASK_SIZE_IPV4", value_name = "BITS")]
     pub node_cidr_mask_size_ipv4: Option<u8>,
-    /// Prefix length of a new node's IPv6 pod range (default: the cluster's, at first 64)
+    /// Prefix length of a new node's IPv6 pod range (default: the cluster's value, initially 64)
     #[arg(long, env = "CORACLE_NODE_CIDR_MASK_SIZE_IPV6", value_name = "BITS")]
     pub node_cidr_mask_size_ipv6: Option<u8>,
-    /// Address range of Services; for dual stack one of each family, such as "10.43.0.0/16,fd43::/112" (default: the cluster's, at
-    /// first 10.43.0.0/16)
+    /// Address range of Services (default: the cluster's value, initially 10.43.0.0/16).
+    ///
+    /// For dual stack, give one range per family, such as "10.43.0.0/16,fd43::/112".
     #[arg(long, env = "CORACLE_SERVICE_CIDR", value_name = "CIDR")]
     pub service_cidr: Option<String>,
-    /// Ports of NodePort Services (default: the cluster's, at first 30000-32767)
+    /// Port range of NodePort Services (default: the cluster's value, initially 30000-32767)
     #[arg(long, env = "CORACLE_SERVICE_NODE_PORT_RANGE", value_name = "FROM-TO")]
     pub service_node_port_range: Option<String>,
-    /// Addresses of the cluster DNS (default: the cluster's, at first the tenth of each Service range)
+    /// Addresses of the cluster DNS (default: the cluster's value, initially the tenth address of each Service range)
     #[arg(long, env = "CORACLE_CLUSTER_DNS", value_delimiter = ',', value_name = "IP")]
     pub cluster_dns: Vec<IpAddr>,
-    /// Addresses for Services of type LoadBalancer, which one ready node each announces by ARP and NDP: ranges and networks such as
-    /// "192.0.2.100-192.0.2.120,2001:db8::/120", or none: such Services get addresses of nodes (default: the cluster's, at first none)
+    /// Address pool for LoadBalancer Services, such as "192.0.2.100-192.0.2.120,2001:db8::/120"; one ready node
+    /// announces each address by ARP or NDP. With `none`, these Services use node addresses (default: the cluster's
+    /// value, initially none)
     #[arg(long, env = "CORACLE_LOADBALANCER_POOL", value_delimiter = ',', value_name = "RANGE")]
     pub loadbalancer_pool: Vec<String>,
-    /// How pods of different nodes reach each other: vxlan, host-gw (all nodes on one L2 segment) or none (default: the cluster's, at
-    /// first vxlan)
+    /// Backend for pod traffic between nodes: vxlan, host-gw (all nodes on one L2 segment) or none (default: the
+    /// cluster's value, initially vxlan)
     #[arg(long, env = "CORACLE_FLANNEL_BACKEND", value_name = "BACKEND")]
     pub flannel_backend: Option<String>,
-    /// DNS domain of the cluster (default: the cluster's, at first cluster.local)
+    /// DNS domain of the cluster (default: the cluster's value, initially cluster.local)
     #[arg(long, env = "CORACLE_CLUSTER_DOMAIN", value_name = "DOMAIN")]
     pub cluster_domain: Option<String>,
 }
@@ -104,7 +108,7 @@ impl ClusterArgs {
             };
             let checked = match either {
                 Some(other) if other != size => {
-                    Err(format!("contradicts --node-cidr-mask-size {other}; give one of them"))
+                    Err(format!("contradicts --node-cidr-mask-size {other}; specify only one"))
                 }
                 _ if size > longest => Err(format!("leaves no address for a pod; expected at most {longest}")),
                 _ => Ok(size),
@@ -135,7 +139,7 @@ fn cidrs(text: &str, (longest_v4, longest_v6): (u8, u8)) -> Result<Vec<IpNet>, S
         let net: IpNet = text.trim().parse().map_err(|_| expected.to_owned())?;
         let longest = if net.addr().is_ipv4() { longest_v4 } else { longest_v6 };
         if net.prefix_len() > longest {
-            return Err(format!("{net} is too small; give a range of at least /{longest}"));
+            return Err(format!("{net} is too small; use a range of at least /{longest}"));
         }
         Ok(net.trunc())
     };
@@ -143,7 +147,7 @@ fn cidrs(text: &str, (longest_v4, longest_v6): (u8, u8)) -> Result<Vec<IpNet>, S
     match nets.as_slice() {
         [_] => Ok(nets),
         [first, second] if first.addr().is_ipv4() != second.addr().is_ipv4() => Ok(nets),
-        _ => Err("give at most one IPv4 and one IPv6 range".to_owned()),
+        _ => Err("expected at most one IPv4 and one IPv6 range".to_owned()),
     }
 }
 

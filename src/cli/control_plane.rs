@@ -17,20 +17,20 @@ const MIN_TOKEN_LIMIT: Duration = Duration::from_secs(3600);
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Access")]
 pub struct TokenArgs {
-    /// Issuer of service account tokens; if repeated, the first signs and all are accepted (default:
-    /// https://kubernetes.default.svc.DOMAIN)
+    /// Issuer of service account tokens; if repeated, the first issues new tokens and all are accepted (default:
+    /// `https://kubernetes.default.svc.DOMAIN`)
     #[arg(long, value_name = "URL")]
     service_account_issuer: Vec<String>,
-    /// Audiences that mean this API (default: the issuers)
+    /// Token audiences that the API server accepts (default: the issuers)
     #[arg(long, value_delimiter = ',', value_name = "NAME")]
     api_audiences: Vec<String>,
-    /// Where the issuer's discovery document says that its keys are (default: this server)
+    /// URL of the public keys in the issuer's discovery document (default: this server)
     #[arg(long, value_name = "URL")]
     service_account_jwks_uri: Option<String>,
-    /// Longest life of a requested token (default: no limit)
+    /// Maximum lifetime of a requested service account token (default: no limit)
     #[arg(long, value_parser = duration, value_name = "TIME")]
     service_account_max_token_expiration: Option<Duration>,
-    /// Let the tokens that pods mount live a year, for clients that never reload them
+    /// Extend the lifetime of tokens mounted in pods to one year, for clients that never reload them
     #[arg(long, value_parser = BoolishValueParser::new(), num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "true", action = ArgAction::Set)]
     service_account_extend_token_expiration: bool,
 }
@@ -66,16 +66,16 @@ impl TokenArgs {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Controllers")]
 pub struct ControllerArgs {
-    /// How long a node may be silent before it is NotReady; nodes report every 10s (default: 50s)
+    /// Time without a heartbeat after which a node is NotReady; nodes send one every 10s (default: 50s)
     #[arg(long, value_parser = positive_duration, value_name = "TIME")]
     node_monitor_grace_period: Option<Duration>,
-    /// How long a new node may take for its first report (default: 1m)
+    /// Time allowed for the first heartbeat of a new node (default: 1m)
     #[arg(long, value_parser = positive_duration, value_name = "TIME")]
     node_startup_grace_period: Option<Duration>,
-    /// How often each node is checked (default: 5s)
+    /// Interval between node health checks (default: 5s)
     #[arg(long, value_parser = positive_duration, value_name = "TIME")]
     node_monitor_period: Option<Duration>,
-    /// How many ended pods are kept; 0 keeps all
+    /// Number of terminated pods to keep; 0 keeps all
     #[arg(long, default_value_t = 12_500, allow_negative_numbers = true, value_name = "N")]
     terminated_pod_gc_threshold: i64,
 }

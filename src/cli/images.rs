@@ -23,7 +23,7 @@ pub fn run(args: ImagesArgs) -> anyhow::Result<ExitCode> {
     coracle_agent::reset_umask();
     if !args.instance.data_dir.exists() {
         bail!(
-            "--data-dir {:?}: there is no such folder; start a server first or name its folder",
+            "--data-dir {:?}: no such directory; start a server first or specify its data directory",
             args.instance.data_dir.display()
         );
     }

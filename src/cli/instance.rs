@@ -47,7 +47,10 @@ impl Lookup {
     /// The configuration cannot be read: a guess could reach another instance.
     pub fn data_dir(&self) -> anyhow::Result<PathBuf> {
         let configured = || uninstall::installed_data_dir(self.config.clone());
-        self.data_dir.clone().map_or_else(configured, Ok).context("find the data folder (--data-dir names it)")
+        self.data_dir
+            .clone()
+            .map_or_else(configured, Ok)
+            .context("find the data directory (specify it with --data-dir)")
     }
 
     /// The value of another flag of its server.

@@ -12,7 +12,9 @@ pub(super) fn mode(text: &str) -> Result<u32, &'static str> {
         .ok_or("expected an octal mode that the owner can read, such as \"0600\"")
         // A template that renders an unquoted 0644 writes 420, which as an octal mode lets the group replace the credential.
         .and_then(|mode| match (mode & 0o200, mode & 0o022) {
-            (0, 1..) => Err("others could write the file and its owner not; write the mode in octal, such as \"0644\""),
+            (0, 1..) => Err(
+                "the file would be writable by others but not by its owner; write the mode in octal, such as \"0644\"",
+            ),
             _ => Ok(mode),
         })
 }
@@ -23,7 +25,10 @@ pub(super) fn group(name: &str, groups: &Path) -> Result<u32, String> {
         let all = text::read(groups).ok()?;
         all.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')?.split(':').nth(1)?.parse().ok())
     };
-    name.parse().ok().or_else(listed).ok_or_else(|| format!("expected a group of {} or its number", groups.display()))
+    name.parse()
+        .ok()
+        .or_else(listed)
+        .ok_or_else(|| format!("expected a group name from {} or a numeric ID", groups.display()))
 }
 
 /// `--write-kubeconfig-name`.

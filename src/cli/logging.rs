@@ -24,7 +24,7 @@ pub struct LoggingArgs {
     /// Log to this file instead of standard error; it is rotated at 50 MiB
     #[arg(long, short, value_name = "FILE")]
     pub log: Option<PathBuf>,
-    /// With --log, log to standard error as well
+    /// Log to standard error in addition to the file given by --log
     #[arg(long, value_parser = clap::builder::BoolishValueParser::new(), num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false", action = ArgAction::Set)]
     pub alsologtostderr: bool,
 }
@@ -65,7 +65,7 @@ pub fn start(verbose: u8, args: &LoggingArgs) -> Option<Finding> {
         let rotation = if is_special { Rotation { size_max: u64::MAX, ..ROTATION } } else { ROTATION };
         LogFile::open(path.clone(), rotation).map_err(|error| {
             let what = format!("the log file {path:?} cannot be opened, so the log goes to standard error: {error}");
-            Finding::new(what, "set `log` to a file that can be written and restart")
+            Finding::new(what, "set `log` to a writable file and restart")
         })
     };
     let (file, fault) = match args.log.as_ref().map(open).transpose() {

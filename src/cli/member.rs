@@ -26,14 +26,14 @@ pub enum MemberCommand {
     /// List the servers of the cluster
     #[command(visible_alias = "ls")]
     List {
-        /// How to print them
+        /// Output format
         #[arg(long, short, value_enum, default_value = "table")]
         output: Output,
     },
-    /// Remove a server from the cluster for good
+    /// Permanently remove a server from the cluster
     #[command(visible_alias = "rm")]
     Remove {
-        /// Its name or id
+        /// Name or ID of the server
         #[arg(value_name = "NAME|ID")]
         member: String,
     },
@@ -56,7 +56,7 @@ pub fn run(args: MemberArgs) -> anyhow::Result<ExitCode> {
                 left.len()
             ));
             print_line(
-                "It still holds the cluster's keys: run `coracle uninstall` there. If you cannot, because it was stolen or sold, make them worthless: `coracle certificate rotate-ca --now`.",
+                "The removed server still holds the cluster's keys: run `coracle uninstall` on it. If it was stolen or sold, replace the keys: `coracle certificate rotate-ca --now`.",
             );
         }
     }

@@ -28,38 +28,47 @@ pub(super) const ABSENT: [&str; 7] =
 /// Flags that a server and an agent have; the keys of the configuration file are the same names.
 #[derive(Debug, Args)]
 pub struct NodeArgs {
-    /// Configuration file; drop-ins beside it in FILE.d/*.yaml
+    /// Configuration file.
+    ///
+    /// Drop-in files are read from `FILE.d/*.yaml`.
     #[arg(long, short, env = "CORACLE_CONFIG_FILE", default_value = CONFIG, value_name = "FILE")]
     pub config: PathBuf,
-    /// Folder that holds all state
+    /// Directory for all state
     #[arg(long, short, env = "CORACLE_DATA_DIR", default_value = DATA_DIR, value_name = "DIR")]
     pub data_dir: PathBuf,
-    /// Any server of the cluster to join, https://ADDRESS:6443; not needed once this machine has joined
+    /// URL of a server to join, `https://ADDRESS:6443`.
+    ///
+    /// Any server of the cluster can be used. Not needed after this machine has joined.
     #[arg(long, short, env = "CORACLE_URL", value_name = "URL", help_heading = "Cluster")]
     pub server: Option<String>,
-    /// Token to join with: a server's DATA/server/token lets servers and agents in, its DATA/server/agent-token and `coracle token
-    /// create` agents; the secret alone will do. On the first server of a cluster: the secret of the server token that is made
+    /// Token for joining a cluster.
+    ///
+    /// A server's DATA/server/token admits servers and agents; its DATA/server/agent-token and tokens from `coracle
+    /// token create` admit agents. The secret part alone is sufficient. On the first server of a cluster, this flag
+    /// sets the secret of the server token.
     #[arg(long, short, env = "CORACLE_TOKEN", value_name = "TOKEN", hide_env_values = true, help_heading = "Cluster")]
     pub token: Option<String>,
-    /// File that holds the token
+    /// File containing the join token
     #[arg(long, env = "CORACLE_TOKEN_FILE", value_name = "FILE", help_heading = "Cluster")]
     pub token_file: Option<PathBuf>,
     /// Name of this node (default: the host name)
     #[arg(long, env = "CORACLE_NODE_NAME", value_name = "NAME", help_heading = "Node")]
     pub node_name: Option<String>,
-    /// Address of this node (default: that of the default route's link, else the first global one)
+    /// IP address of this node.
+    ///
+    /// If omitted, the node uses the address of the default route's interface, or else the first global address.
     #[arg(long, short = 'i', env = "CORACLE_NODE_IP", value_delimiter = ',', value_name = "IP", help_heading = "Node")]
     pub node_ip: Vec<IpAddr>,
-    /// Address that others outside of the cluster's network reach this node at
+    /// IP address of this node outside the cluster's network
     #[arg(long, env = "CORACLE_NODE_EXTERNAL_IP", value_delimiter = ',', value_name = "IP", help_heading = "Node")]
     pub node_external_ip: Vec<IpAddr>,
-    /// Link that has this node's address, instead of --node-ip
+    /// Network interface whose address this node uses; an alternative to --node-ip
     #[arg(long, env = "CORACLE_FLANNEL_IFACE", value_name = "LINK", help_heading = "Node")]
     pub flannel_iface: Option<String>,
-    /// Label that this node registers with, KEY=VALUE; may be repeated
+    /// Label to register this node with; may be repeated
     #[arg(long, env = "CORACLE_NODE_LABEL", value_delimiter = ',', value_name = "KEY=VALUE", help_heading = "Node")]
     pub node_label: Vec<String>,
-    /// Taint that this node registers with, KEY=VALUE:EFFECT; may be repeated
+    /// Taint to register this node with; may be repeated
     #[arg(
         long,
         env = "CORACLE_NODE_TAINT",
@@ -68,14 +77,14 @@ pub struct NodeArgs {
         help_heading = "Node"
     )]
     pub node_taint: Vec<String>,
-    /// How many pods this node runs
+    /// Maximum number of pods on this node
     #[arg(long, env = "CORACLE_MAX_PODS", default_value_t = 110, value_name = "N", help_heading = "Node")]
     pub max_pods: u32,
-    /// Evict pods when the node has less, such as "memory.available<100Mi,nodefs.available<10%"; signals that are not named are not
-    /// watched (default: 10 % or 100Mi of memory, 5 % or 2Gi of a disk, 5 % of its inodes, 10 % of process ids)
+    /// Thresholds below which pods are evicted, such as "memory.available<100Mi,nodefs.available<10%"; unlisted signals
+    /// are not monitored (default: 10% or 100Mi of memory, 5% or 2Gi of a disk, 5% of its inodes, 10% of process IDs)
     #[arg(long, env = "CORACLE_EVICTION_HARD", value_name = "THRESHOLDS", help_heading = "Node")]
     pub eviction_hard: Option<String>,
-    /// The host's resolver file, for pods with dnsPolicy Default and for names outside the cluster
+    /// Resolver configuration for pods with dnsPolicy Default and for names outside the cluster
     #[arg(
         long,
         env = "CORACLE_RESOLV_CONF",
@@ -84,13 +93,14 @@ pub struct NodeArgs {
         help_heading = "Node"
     )]
     pub resolv_conf: PathBuf,
-    /// Confine containers that name no seccomp profile by the runtime's default one
+    /// Apply the runtime's default seccomp profile to containers that specify none
     #[arg(long, env = "CORACLE_SECCOMP_DEFAULT", value_parser = clap::builder::BoolishValueParser::new(), num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "true", action = ArgAction::Set, help_heading = "Node")]
     pub seccomp_default: bool,
-    /// Run containers under their pod's seLinuxOptions, where the kernel has SELinux
+    /// Apply the seLinuxOptions of pods if the kernel supports SELinux
     #[arg(long, env = "CORACLE_SELINUX", value_parser = clap::builder::BoolishValueParser::new(), num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false", action = ArgAction::Set, help_heading = "Node")]
     pub selinux: bool,
-    /// Namespaced sysctls that pods may set beside the safe ones, by name or by a prefix that ends in "*"; may be repeated
+    /// Namespaced sysctl that pods may set in addition to the safe ones, as a name or a prefix ending in `*`; may be
+    /// repeated
     #[arg(
         long,
         env = "CORACLE_ALLOWED_UNSAFE_SYSCTLS",
@@ -99,20 +109,21 @@ pub struct NodeArgs {
         help_heading = "Node"
     )]
     pub allowed_unsafe_sysctls: Vec<String>,
-    /// Folder for volumes of the storage class local-path (default: DATA/storage); only root enters it
+    /// Directory for volumes of the local-path storage class, accessible only to root (default: DATA/storage)
     #[arg(long, env = "CORACLE_DEFAULT_LOCAL_STORAGE_PATH", value_name = "DIR", help_heading = "Node")]
     pub default_local_storage_path: Option<PathBuf>,
-    /// Folder where CSI drivers register and mount (default: /var/lib/kubelet; DATA/agent/kubelet with another --data-dir)
+    /// Directory in which CSI drivers register and mount volumes (default: /var/lib/kubelet, or DATA/agent/kubelet with
+    /// a custom --data-dir)
     #[arg(long, env = "CORACLE_KUBELET_ROOT_DIR", value_name = "DIR", help_heading = "Node")]
     pub kubelet_root_dir: Option<PathBuf>,
-    /// Serve metrics, and nothing else, to authorized tokens on this address (0.0.0.0 or :: for all), at the ports that
-    /// kube-prometheus scrapes: 10250, on servers also 10257 and 10259 (default: closed)
+    /// Address for the metrics-only ports that kube-prometheus scrapes: 10250, and on servers also 10257 and 10259.
+    /// Requests need an authorized token; 0.0.0.0 or :: selects all addresses (default: disabled)
     #[arg(long, env = "CORACLE_METRICS_BIND_ADDRESS", value_name = "IP", help_heading = "Node")]
     pub metrics_bind_address: Option<IpAddr>,
     /// What its pods leave to the machine.
     #[command(flatten)]
     pub resources: super::node_resources::NodeResourceArgs,
-    /// Devices of block volumes belong to the user and group that the container runs as
+    /// Make the container's user and group the owner of block volume devices
     #[arg(long, env = "CORACLE_NONROOT_DEVICES", value_parser = clap::builder::BoolishValueParser::new(), num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false", action = ArgAction::Set, help_heading = "Node")]
     pub nonroot_devices: bool,
     /// Its other names.
@@ -124,14 +135,18 @@ pub struct NodeArgs {
     /// The node's images.
     #[command(flatten)]
     pub images: super::node_images::NodeImageArgs,
-    /// A flag of upstream's kubelet, NAME=VALUE; may be repeated. See docs/coming-from-k3s.md
+    /// Flag of the upstream kubelet; may be repeated. See docs/coming-from-k3s.md
     #[arg(long, value_name = "NAME=VALUE", help_heading = "Node")]
     pub kubelet_arg: Vec<String>,
-    /// Leave a component out; may be repeated. On this machine: firewall-rules (accept rules for pods in the host's iptables),
-    /// kube-proxy, network-policy. In the whole cluster, until a server gives another list or none: coredns, local-storage, servicelb
+    /// Component to disable; may be repeated.
+    ///
+    /// On this machine: firewall-rules (accept rules for pods in the host's iptables), kube-proxy, network-policy.
+    /// Cluster-wide, until a server sets another list or `none`: coredns, local-storage, servicelb.
     #[arg(long, env = "CORACLE_DISABLE", value_delimiter = ',', value_name = "NAME")]
     pub disable: Vec<String>,
-    /// Log more; twice for everything. CORACLE_LOG takes filters, such as "info,coracle::scheduler=debug"
+    /// Log debug messages; repeat to include those of libraries.
+    ///
+    /// CORACLE_LOG sets a filter instead, such as "info,coracle_scheduler=debug".
     #[arg(long = "verbose", short, action = ArgAction::Count)]
     pub verbose: u8,
     /// Where the log goes.
@@ -153,11 +168,12 @@ impl NodeArgs {
         let mut ips: Vec<_> = self.node_ip.iter().copied().filter(|ip| !ip.is_unspecified()).collect();
         if let (Some(link), true) = (&self.flannel_iface, ips.is_empty()) {
             let found = addresses::of_link(link);
-            let found = if found.is_empty() { Err("there is no such link with an address") } else { Ok(found) };
+            let found =
+                if found.is_empty() { Err("no network interface with this name has an address") } else { Ok(found) };
             ips = faults.check("flannel-iface", link, found).unwrap_or_default();
         }
         if self.max_pods == 0 {
-            faults.0.push("--max-pods 0: expected more; --disable-agent runs no node".to_owned());
+            faults.0.push("--max-pods 0: expected at least 1; use --disable-agent to run without a node".to_owned());
         }
         if let Some(folder) = self.default_local_storage_path.as_deref().filter(|folder| !folder.is_absolute()) {
             faults.0.push(format!("--default-local-storage-path {folder:?}: expected an absolute path"));
@@ -223,7 +239,9 @@ impl NodeArgs {
         let components = [&CLUSTER_COMPONENTS[..], &MACHINE_COMPONENTS].concat();
         for name in self.disable.iter().filter(|name| !["", NONE].contains(&name.as_str())) {
             if !ABSENT.contains(&name.as_str()) && !components.contains(&name.as_str()) {
-                faults.0.push(format!("--disable {name:?}: no such component; there are {}", components.join(", ")));
+                faults
+                    .0
+                    .push(format!("--disable {name:?}: no such component; expected one of {}", components.join(", ")));
             }
         }
     }
@@ -271,7 +289,7 @@ fn label(text: &str) -> Result<(String, String), String> {
 fn taint(text: &str) -> Result<Taint, String> {
     let (key_value, effect) = text.rsplit_once(':').ok_or("expected KEY=VALUE:EFFECT or KEY:EFFECT")?;
     if !["NoSchedule", "PreferNoSchedule", "NoExecute"].contains(&effect) {
-        return Err(format!("effect {effect:?} is none of NoSchedule, PreferNoSchedule, NoExecute"));
+        return Err(format!("effect {effect:?} is not one of NoSchedule, PreferNoSchedule, NoExecute"));
     }
     let (key, value) = key_value.split_once('=').unwrap_or((key_value, ""));
     let (key, value) = label(&format!("{key}={value}"))?;

@@ -12,7 +12,7 @@ use super::settings::{Faults, domain_name};
 /// How a node is known beside its name and addresses.
 #[derive(Debug, Args)]
 pub struct NodeIdentityArgs {
-    /// Append a random id, chosen at the first start, to the name of this node
+    /// Append a random ID, chosen at the first start, to the name of this node
     #[arg(long, env = "CORACLE_WITH_NODE_ID", value_parser = clap::builder::BoolishValueParser::new(), num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false", action = ArgAction::Set, help_heading = "Node")]
     pub with_node_id: bool,
     /// DNS name of this node inside the cluster's network; may be repeated
@@ -21,7 +21,7 @@ pub struct NodeIdentityArgs {
     /// DNS name of this node outside the cluster's network; may be repeated
     #[arg(long, env = "CORACLE_NODE_EXTERNAL_DNS", value_delimiter = ',', value_name = "NAME", help_heading = "Node")]
     pub node_external_dns: Vec<String>,
-    /// spec.providerID that this node registers with (default: coracle://NAME)
+    /// Value of spec.providerID to register this node with (default: coracle://NAME)
     #[arg(long, env = "CORACLE_PROVIDER_ID", value_name = "ID", help_heading = "Node")]
     pub provider_id: Option<String>,
 }
@@ -67,7 +67,7 @@ pub(super) fn create_id(data_dir: &Path) -> anyhow::Result<()> {
     let _lock = DataDirLock::take(data_dir)?;
     if read_id(data_dir).is_none() {
         let id = format!("{:08x}\n", rand::random::<u32>());
-        files::write_durably(&id_file(data_dir), id.as_bytes(), 0o600).context("--with-node-id: keep the id")?;
+        files::write_durably(&id_file(data_dir), id.as_bytes(), 0o600).context("--with-node-id: save the ID")?;
     }
     Ok(())
 }

@@ -12,7 +12,7 @@ use super::settings::Faults;
 /// Where images come from.
 #[derive(Debug, Clone, Args)]
 pub struct RegistryArgs {
-    /// File with mirrors, credentials and TLS of registries, as k3s has it; read again when it changes
+    /// File with registry mirrors, credentials and TLS settings, in the format of k3s; reloaded when it changes
     #[arg(
         long,
         env = "CORACLE_PRIVATE_REGISTRY",
@@ -21,10 +21,10 @@ pub struct RegistryArgs {
         help_heading = "Node"
     )]
     pub private_registry: PathBuf,
-    /// Pull only from mirrors where a registry has some
+    /// Do not fall back to the default endpoint of a registry that has mirrors
     #[arg(long, env = "CORACLE_DISABLE_DEFAULT_REGISTRY_ENDPOINT", value_parser = clap::builder::BoolishValueParser::new(), num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false", action = ArgAction::Set, help_heading = "Node")]
     pub disable_default_registry_endpoint: bool,
-    /// Configuration of the kubelet's credential provider plug-ins
+    /// Configuration file of the image credential provider plug-ins
     #[arg(
         long,
         env = "CORACLE_IMAGE_CREDENTIAL_PROVIDER_CONFIG",
@@ -33,7 +33,7 @@ pub struct RegistryArgs {
         help_heading = "Node"
     )]
     pub image_credential_provider_config: PathBuf,
-    /// Folder of their programs
+    /// Directory containing the image credential provider plug-ins
     #[arg(
         long,
         env = "CORACLE_IMAGE_CREDENTIAL_PROVIDER_BIN_DIR",
@@ -62,7 +62,7 @@ pub struct NodeImageArgs {
     /// Where they come from.
     #[command(flatten)]
     pub registries: RegistryArgs,
-    /// Percent of the disk in use at which unused images are removed
+    /// Disk usage in percent at which removal of unused images starts
     #[arg(
         long,
         env = "CORACLE_IMAGE_GC_HIGH_THRESHOLD",
@@ -71,7 +71,7 @@ pub struct NodeImageArgs {
         help_heading = "Node"
     )]
     pub image_gc_high_threshold: u8,
-    /// Percent of the disk in use at which that ends
+    /// Disk usage in percent at which removal of unused images stops
     #[arg(
         long,
         env = "CORACLE_IMAGE_GC_LOW_THRESHOLD",
@@ -80,13 +80,13 @@ pub struct NodeImageArgs {
         help_heading = "Node"
     )]
     pub image_gc_low_threshold: u8,
-    /// How long an unused image stays at least
-    #[arg(long, default_value = "2m", value_parser = coracle_auth::component_config::duration, value_name = "TIME", help_heading = "Node")]
+    /// Minimum time to keep an unused image
+    #[arg(long, default_value = "2m", value_parser = crate::component_config::duration, value_name = "TIME", help_heading = "Node")]
     pub minimum_image_ttl_duration: std::time::Duration,
-    /// Also name the images of archives in DATA/agent/images as if they came from this registry
+    /// Registry under which images imported from DATA/agent/images are also tagged
     #[arg(long, value_name = "HOST", help_heading = "Node")]
     pub system_default_registry: Option<String>,
-    /// More registries like --system-default-registry; may be repeated
+    /// Additional registry under which images imported from DATA/agent/images are tagged; may be repeated
     #[arg(long, value_delimiter = ',', value_name = "HOST", help_heading = "Node")]
     pub airgap_extra_registry: Vec<String>,
 }
@@ -96,7 +96,7 @@ impl NodeImageArgs {
     pub(super) fn check(&self, faults: &mut Faults) -> ImageOptions {
         let (high, low) = (self.image_gc_high_threshold, self.image_gc_low_threshold);
         if high > 100 || low >= high {
-            let text = "expected at most 100, and the low one below the high one";
+            let text = "expected at most 100, with the low threshold below the high threshold";
             faults.0.push(format!("--image-gc-high-threshold {high} --image-gc-low-threshold {low}: {text}"));
         }
         let default = self.system_default_registry.iter().map(|host| ("system-default-registry", host));

@@ -15,7 +15,7 @@ pub const POD_LOGS: &str = "/var/log/pods";
 /// Where containers log, and how much of it is kept.
 #[derive(Debug, Clone, Args)]
 pub struct NodeLogArgs {
-    /// Folder of the logs of pods (default: /var/log/pods; DATA/agent/logs/pods with another --data-dir)
+    /// Directory for pod logs (default: /var/log/pods, or DATA/agent/logs/pods with a custom --data-dir)
     #[arg(long, env = "CORACLE_POD_LOGS_DIR", value_name = "DIR", help_heading = "Node")]
     pub pod_logs_dir: Option<PathBuf>,
     /// Size at which a container's log is rotated
@@ -27,7 +27,7 @@ pub struct NodeLogArgs {
         help_heading = "Node"
     )]
     pub container_log_max_size: String,
-    /// How many files of a container's log are kept
+    /// Number of log files to keep per container
     #[arg(long, env = "CORACLE_CONTAINER_LOG_MAX_FILES", default_value_t = 5, value_name = "N", help_heading = "Node")]
     pub container_log_max_files: u32,
 }

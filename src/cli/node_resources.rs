@@ -17,8 +17,8 @@ const MAX_PIDS: i64 = 4 << 20;
 /// Reserves, limits of processes, and grace periods at shutdown.
 #[derive(Debug, Clone, Default, Args)]
 pub struct NodeResourceArgs {
-    /// Resources that pods leave to the operating system, such as "cpu=100m,memory=200Mi,ephemeral-storage=1Gi,pid=1000" (default:
-    /// 64Mi plus 2 % of the memory, at most 1Gi; 10 % of the process ids)
+    /// Resources reserved for the operating system, such as "cpu=100m,memory=200Mi,ephemeral-storage=1Gi,pid=1000"
+    /// (default: 64Mi plus 2% of memory, at most 1Gi; 10% of process IDs)
     #[arg(
         long,
         env = "CORACLE_SYSTEM_RESERVED",
@@ -27,7 +27,7 @@ pub struct NodeResourceArgs {
         help_heading = "Node"
     )]
     pub system_reserved: Vec<String>,
-    /// Resources that pods leave to Coracle, written like --system-reserved (default: 64Mi plus 4 % of the memory, at most 1Gi)
+    /// Resources reserved for Coracle, such as "cpu=100m,memory=200Mi" (default: 64Mi plus 4% of memory, at most 1Gi)
     #[arg(
         long,
         env = "CORACLE_KUBE_RESERVED",
@@ -36,13 +36,13 @@ pub struct NodeResourceArgs {
         help_heading = "Node"
     )]
     pub kube_reserved: Vec<String>,
-    /// Most processes and threads of one pod; -1 for no limit (default: half of what all pods may have)
+    /// Maximum number of processes and threads per pod; -1 sets no limit (default: half of the limit for all pods)
     #[arg(long, env = "CORACLE_POD_MAX_PIDS", allow_negative_numbers = true, value_name = "N", help_heading = "Node")]
     pub pod_max_pids: Option<i64>,
-    /// Time that all pods together get to stop when the machine shuts down (default: 30s)
+    /// Total time allowed for pods to stop when the machine shuts down (default: 30s)
     #[arg(long, env = "CORACLE_SHUTDOWN_GRACE_PERIOD", value_name = "DURATION", help_heading = "Node")]
     pub shutdown_grace_period: Option<String>,
-    /// The last part of --shutdown-grace-period, in which critical pods stop (default: a third, at most 10s)
+    /// Final part of --shutdown-grace-period, reserved for critical pods (default: one third, at most 10s)
     #[arg(long, env = "CORACLE_SHUTDOWN_GRACE_PERIOD_CRITICAL_PODS", value_name = "DURATION", help_heading = "Node")]
     pub shutdown_grace_period_critical_pods: Option<String>,
 }

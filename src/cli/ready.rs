@@ -36,7 +36,7 @@ pub fn run(instance: &Instance) -> anyhow::Result<ExitCode> {
             match failed.as_slice() {
                 [] => error,
                 _ => {
-                    anyhow::anyhow!("the server is not ready: {}; `coracle status` names the remedy", failed.join("; "))
+                    anyhow::anyhow!("the server is not ready: {}; run `coracle status` for a fix", failed.join("; "))
                 }
             }
         })?;

@@ -26,9 +26,9 @@ pub struct NodeCommandArgs {
 /// What to do with a node.
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {
-    /// End the certificates, connections and pod tokens of a stolen or retired node, and delete it
+    /// Revoke the certificates, connections and pod tokens of a stolen or retired node, and delete it
     Revoke {
-        /// Name of the node; it may be deleted already
+        /// Name of the node, which may already be deleted
         #[arg(value_name = "NAME")]
         name: String,
     },
@@ -46,16 +46,18 @@ pub fn run(args: NodeCommandArgs) -> anyhow::Result<ExitCode> {
         "Node {name} is revoked: its certificates, its node secret and its pods' tokens are invalid."
     ));
     for server in &revoked.unconfirmed {
-        print_line(format_args!("Server {server} has not confirmed it, and accepts them until it has caught up."));
+        print_line(format_args!(
+            "Server {server} has not confirmed the revocation and accepts these credentials until it catches up."
+        ));
     }
-    print_line("The machine may still hold a join token, with which it can join as a new node. Do this now:");
+    print_line("The machine may still hold a join token that lets it join as a new node. Next steps:");
     print_line(
-        "  coracle token rotate      and, if it joined with a token of `coracle token create`, coracle token delete ID",
+        "  coracle token rotate      and, if it joined with a token from `coracle token create`, coracle token delete ID",
     );
     print_line("  change the Secrets that its pods used");
     match client.call::<Value>(Method::DELETE, &format!("/api/v1/nodes/{name}"), &()) {
         Err(error) if error.downcast_ref::<Refused>().is_none_or(|refused| refused.code != 404) => {
-            Err(error).with_context(|| format!("the Node is not deleted yet (kubectl delete node {name})"))
+            Err(error).with_context(|| format!("the Node was not deleted (kubectl delete node {name})"))
         }
         _ => Ok(ExitCode::SUCCESS),
     }

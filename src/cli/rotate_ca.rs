@@ -24,17 +24,17 @@ const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// `coracle certificate rotate-ca`.
 #[derive(Debug, Args)]
 pub struct RotateCaArgs {
-    /// Trust in the old ones ends as soon as every server and node has followed: for when somebody has the old keys, such as a
-    /// server that was stolen. Remove that server first
+    /// Stop trusting the old keys as soon as every server and node has the new ones. Use this if the old keys are
+    /// compromised, for example on a stolen server; remove that server first
     #[arg(long, conflicts_with = "status")]
     pub now: bool,
-    /// How long the old ones stay trusted at most, such as 12h or 30d (default: 30d; with --now 1h)
+    /// Maximum time to keep trusting the old keys, such as 12h or 30d (default: 30d, or 1h with --now)
     #[arg(long, value_name = "TIME", value_parser = super::token::duration, conflicts_with = "status")]
     pub trust_old_for: Option<Duration>,
-    /// Only show how far a rotation is
+    /// Show the progress of a rotation without starting one
     #[arg(long)]
     pub status: bool,
-    /// How to print it, with --status
+    /// Output format of --status
     #[arg(long, short, value_enum, default_value = "table")]
     pub output: Output,
 }
@@ -42,7 +42,7 @@ pub struct RotateCaArgs {
 /// Runs the command.
 pub fn run(instance: &Instance, args: &RotateCaArgs) -> anyhow::Result<ExitCode> {
     if is_agent(&instance.data_dir) {
-        bail!("this is the folder of an agent: run this on a server of its cluster");
+        bail!("this is the data directory of an agent: run this command on a server");
     }
     let path = format!("{PREFIX}certificates/rotation");
     let before: RotationView = Client::open(instance)?.call(Method::GET, &path, &())?;
@@ -56,7 +56,7 @@ pub fn run(instance: &Instance, args: &RotateCaArgs) -> anyhow::Result<ExitCode>
     let request = Request { trust_old_for: args.trust_old_for.map(|time| time.as_secs()), now: args.now };
     let _: RotationView = Client::open(instance)?.call(Method::POST, &path, &request)?;
     print_line(
-        "The cluster replaces its CAs, its service-account key and its sealing key. Nothing restarts; it goes on without this command.",
+        "Replacing the cluster's CAs, service account key and sealing key. Nothing restarts, and the rotation continues if this command exits.",
     );
     let signed = before.phase != Some(Phase::Issue);
     watch(instance, &path, before.generation + u64::from(signed))?;
@@ -87,7 +87,7 @@ fn watch(instance: &Instance, path: &str, generation: u64) -> anyhow::Result<()>
         }
     }
     print_line(
-        "It takes longer than usual and goes on by itself: `coracle certificate rotate-ca --status` says how far it is.",
+        "The rotation is taking longer than usual and continues in the background: `coracle certificate rotate-ca --status` shows its progress.",
     );
     Ok(())
 }
@@ -110,32 +110,35 @@ fn left(view: &RotationView, generation: u64) -> Option<Vec<&str>> {
 fn finish(data_dir: &Path, view: &RotationView, left: &[&str]) -> anyhow::Result<()> {
     let server = data_dir.join("server");
     if !left.is_empty() {
-        print_line(format_args!("Away: {}. They follow when they come back before the old ones end.", left.join(", ")));
+        print_line(format_args!(
+            "Unreachable: {}. They receive the new keys if they return before the old keys expire.",
+            left.join(", ")
+        ));
         if view.early {
             print_line(
-                "The old ones end earlier once those are back or removed (coracle member remove, kubectl delete node).",
+                "The old keys expire as soon as these machines return or are removed (coracle member remove, kubectl delete node).",
             );
         }
     }
     match view.ends {
-        None => print_line(
-            "The old ones are worth nothing any more. Restart pods whose processes keep the CA that they read at their start.",
-        ),
+        None => print_line("The old keys are no longer trusted. Restart pods that read the CA only at startup."),
         Some(ends) => {
             print_line(format_args!(
-                "The new ones sign. The old ones are trusted until {ends:.0}; --now ends them earlier."
+                "The new keys are in use. The old keys are trusted until {ends:.0}; --now expires them earlier."
             ));
             print_line(
-                "Until then restart pods whose processes keep the CA that they read at their start, and copy kubeconfigs anew.",
+                "Before then, restart pods that read the CA only at startup, and replace copies of kubeconfigs.",
             );
         }
     }
     print_line(format_args!(
-        "Tokens to join with: {} and {}",
+        "Join tokens: {} and {}",
         server.join("token").display(),
         server.join("agent-token").display()
     ));
-    print_line("Snapshots of before need the old cluster.key on a new machine: coracle snapshot save makes a new one.");
+    print_line(
+        "Restoring an earlier snapshot on a new machine requires the old cluster.key; `coracle snapshot save` creates a new snapshot.",
+    );
     Ok(())
 }
 
@@ -152,7 +155,7 @@ pub fn summary(view: &RotationView) -> String {
         Some(Phase::Seal) => format!("the new sealing key is on {servers}"),
         Some(Phase::Trust) => format!("the new CAs are trusted by {servers}"),
         Some(Phase::Issue) => {
-            format!("the new CAs sign on {servers}, and {} have followed", count(Kind::Node, "nodes"))
+            format!("the new CAs are in use on {servers} and {}", count(Kind::Node, "nodes"))
         }
     }
 }
@@ -160,24 +163,24 @@ pub fn summary(view: &RotationView) -> String {
 fn print(view: &RotationView) {
     if view.phase.is_none() {
         return print_line(format_args!(
-            "No rotation is under way; the CAs have been replaced {} times.",
+            "No rotation is in progress; the CAs have been replaced {} times.",
             view.generation
         ));
     }
-    print_line(format_args!("Begun    {:.0}", view.started.unwrap_or_default()));
+    print_line(format_args!("Started  {:.0}", view.started.unwrap_or_default()));
     print_line(format_args!("Phase    {}", summary(view)));
     if let Some(ends) = view.ends {
         let left = ends.duration_since(jiff::Timestamp::now()).as_secs();
-        let early = if view.early { ", or once everybody has followed" } else { "" };
-        print_line(format_args!("Old ones trusted until {ends:.0} ({}){early}", age(left)));
+        let early = if view.early { ", or until all machines are updated" } else { "" };
+        print_line(format_args!("Old keys trusted until {ends:.0} ({}){early}", age(left)));
     }
     print_line("");
     let row = |one: &Follower| {
         let kind = if one.kind == Kind::Server { "server" } else { "node" };
         let progress = match one.progress {
-            Progress::Followed => "has followed",
-            Progress::Behind => "not yet",
-            Progress::Away => "away",
+            Progress::Followed => "updated",
+            Progress::Behind => "pending",
+            Progress::Away => "unreachable",
         };
         [one.name.clone(), kind.to_owned(), progress.to_owned()]
     };

@@ -26,15 +26,15 @@ pub struct SecretsEncryptArgs {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Show whether Secrets are encrypted, and how many with the active key
+    /// Show whether Secrets are encrypted, and how many use the active key
     Status {
-        /// How to print it
+        /// Output format
         #[arg(long, short, value_enum, default_value = "table")]
         output: Output,
     },
-    /// Encrypt the Secrets of a cluster that does not yet; nothing restarts
+    /// Enable encryption of Secrets without a restart
     Enable,
-    /// Re-encrypt all Secrets with a new key, or wait for a rotation that is under way; nothing restarts
+    /// Re-encrypt all Secrets with a new key without a restart, or wait for a rotation in progress
     RotateKeys,
 }
 
@@ -54,7 +54,7 @@ pub fn run(args: &SecretsEncryptArgs) -> anyhow::Result<ExitCode> {
         Action::Enable => {
             change(&client, "enable")?;
             print_line(
-                "What was written without encryption stays readable in earlier snapshots, and in the servers' files until it is \
+                "Data written before encryption remains readable in earlier snapshots, and in the servers' files until it is \
                  overwritten: change those Secrets if that matters.",
             );
         }
@@ -70,7 +70,7 @@ fn summary(status: &EncryptionStatus) -> String {
     let (all, done) = (status.secrets, status.secrets.saturating_sub(status.pending));
     match &status.active_key {
         None => {
-            format!("Disabled: {all} Secrets are stored in the clear; `coracle secrets-encrypt enable` encrypts them")
+            format!("Disabled: {all} Secrets are stored unencrypted; `coracle secrets-encrypt enable` encrypts them")
         }
         Some(key) => format!("Enabled: {done} of {all} Secrets are encrypted with the active key {key} (AES-256-GCM)"),
     }
@@ -91,5 +91,5 @@ fn change(client: &Client, action: &str) -> anyhow::Result<()> {
         }
         std::thread::sleep(POLL_INTERVAL);
     }
-    bail!("no progress; the cluster keeps trying: see `coracle secrets-encrypt status` and the leader's log")
+    bail!("no progress; the cluster keeps retrying: see `coracle secrets-encrypt status` and the leader's log")
 }

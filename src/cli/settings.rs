@@ -72,11 +72,11 @@ pub fn check(args: ServerArgs) -> anyhow::Result<Settings> {
     }
     let seats = args.max_requests_inflight.saturating_add(args.max_mutating_requests_inflight);
     if seats == 0 {
-        let text = "--max-requests-inflight and --max-mutating-requests-inflight: expected more than 0 in all";
+        let text = "--max-requests-inflight and --max-mutating-requests-inflight: expected a sum greater than 0";
         faults.0.push(text.to_owned());
     }
     let (Some(node), Some(kubeconfig_mode), true) = (node, kubeconfig_mode, faults.0.is_empty()) else {
-        bail!("the settings are not usable:\n  {}", faults.0.join("\n  "));
+        bail!("invalid settings:\n  {}", faults.0.join("\n  "));
     };
     let snapshots = Snapshots {
         schedule,

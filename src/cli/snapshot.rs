@@ -28,37 +28,37 @@ pub struct SnapshotArgs {
 /// What to do with snapshots.
 #[derive(Debug, Subcommand)]
 pub enum SnapshotCommand {
-    /// Write a snapshot now
+    /// Save a snapshot now
     Save {
-        /// What the file's name begins with
+        /// Name prefix of the snapshot file
         #[arg(long, value_name = "NAME")]
         name: Option<String>,
-        /// Folder to write it to (default: the server's --snapshot-dir)
+        /// Directory to save the snapshot in (default: the server's --snapshot-dir)
         #[arg(long, visible_alias = "snapshot-dir", value_name = "DIR")]
         dir: Option<PathBuf>,
     },
     /// List the snapshots of this server
     #[command(visible_alias = "list")]
     Ls {
-        /// How to print them
+        /// Output format
         #[arg(long, short, value_enum, default_value = "table")]
         output: Output,
     },
     /// Delete all but the newest snapshots
     Prune {
-        /// How many to keep (default: the server's --snapshot-retention)
+        /// Number of snapshots to keep (default: the server's --snapshot-retention)
         #[arg(long, visible_alias = "snapshot-retention", value_name = "N")]
         keep: Option<usize>,
-        /// Only those whose names begin with this (default: the scheduled ones)
+        /// Name prefix of the snapshots to prune (default: the prefix of scheduled snapshots)
         #[arg(long, value_name = "NAME")]
         name: Option<String>,
     },
-    /// Go back to the state of a snapshot; the other servers follow by themselves
+    /// Restore the cluster's state from a snapshot; the other servers follow automatically
     Restore {
-        /// The snapshot
+        /// Snapshot file to restore
         #[arg(value_name = "FILE")]
         file: PathBuf,
-        /// On a fresh machine: the cluster.key that goes with it (DATA/server/cluster.key of a server of that cluster)
+        /// Key of the snapshot's cluster, required on a new machine: DATA/server/cluster.key of one of its servers
         #[arg(long, value_name = "FILE")]
         cluster_key: Option<PathBuf>,
     },
@@ -77,7 +77,7 @@ pub fn run(args: SnapshotArgs) -> anyhow::Result<ExitCode> {
             let saved: Snapshot = serde_json::from_value(saved)?;
             print_line(format_args!("{}  {}", saved.path.display(), size(saved.size)));
             print_line(format_args!(
-                "To restore it on a fresh machine you also need {}: keep a copy of it, apart from the snapshot.",
+                "To restore it on a fresh machine you also need {}: keep a copy separately from the snapshot.",
                 instance.data_dir.join(CLUSTER_KEY).display()
             ));
         }
@@ -111,8 +111,8 @@ fn restore(instance: &Instance, file: &std::path::Path, cluster_key: Option<Path
         let path = format!("{PREFIX}snapshots/restore");
         let _: serde_json::Value = Client::open(instance)?.call(Method::POST, &path, &request)?;
         print_line(format_args!(
-            "The server goes back to the state of {} now; `coracle status` shows when it is there. The other servers follow by \
-             themselves.",
+            "The server is restoring {}; `coracle status` shows when it is ready. The other servers follow \
+             automatically.",
             file.display()
         ));
         return Ok(());
@@ -122,7 +122,7 @@ fn restore(instance: &Instance, file: &std::path::Path, cluster_key: Option<Path
     runtime.block_on(reset::restore(data_dir, &file, cluster_key.as_deref()))?;
     drop(lock);
     print_line(format_args!(
-        "The state of {} is restored. Start the server as usual; the other servers follow by themselves.",
+        "The state of {} is restored. Start the server as usual; the other servers follow automatically.",
         file.display()
     ));
     Ok(())

@@ -12,10 +12,10 @@ use super::{logging, node_identity, runtime};
 /// `coracle show-config`.
 #[derive(Debug, Args)]
 pub struct ShowConfigArgs {
-    /// The command to check
+    /// Command whose configuration is validated
     #[arg(value_enum)]
     pub role: Role,
-    /// Its flags
+    /// Flags of `coracle server` or `coracle agent`
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "FLAGS")]
     pub flags: Vec<String>,
 }

@@ -19,7 +19,7 @@ pub struct StatusArgs {
     /// Which instance.
     #[command(flatten)]
     pub instance: Instance,
-    /// How to print it
+    /// Output format
     #[arg(long, short, value_enum, default_value = "table")]
     pub output: Output,
 }
@@ -44,24 +44,20 @@ pub fn run(args: StatusArgs) -> anyhow::Result<ExitCode> {
 
 fn print(status: &StatusView) {
     print_line(format_args!("Server   {} ({}), Coracle {}", status.name, status.address, status.version));
-    print_line(format_args!(
-        "Role     {}, the leader is {}",
-        status.role,
-        status.leader.as_deref().unwrap_or("not known")
-    ));
+    print_line(format_args!("Role     {}, leader: {}", status.role, status.leader.as_deref().unwrap_or("unknown")));
     let sync = status.disk.sync_microseconds.map_or_else(
-        || "cannot be written".to_owned(),
+        || "not writable".to_owned(),
         |took| format!("a durable write takes {}.{} ms", took / 1000, took % 1000 / 100),
     );
     print_line(format_args!("Disk     {} of {} MiB free, {sync}", status.disk.free >> 20, status.disk.size >> 20));
     print_line(format_args!("Clock    {}", status.clock));
     let next = status.certificates.iter().min_by_key(|certificate| certificate.seconds_left);
     if let Some(next) = next {
-        print_line(format_args!("Certs    the next to end is {:?}, in {}", next.name, age(next.seconds_left)));
+        print_line(format_args!("Certs    next expiry: {} ({})", age(next.seconds_left), next.name));
     }
     if let Some(rotation) = &status.rotation {
-        let ends = rotation.ends.map(|ends| format!("; the old ones end at {ends:.0}")).unwrap_or_default();
-        print_line(format_args!("Keys     being replaced: {}{ends}", rotate_ca::summary(rotation)));
+        let ends = rotation.ends.map(|ends| format!("; the old keys expire at {ends:.0}")).unwrap_or_default();
+        print_line(format_args!("Keys     rotating: {}{ends}", rotate_ca::summary(rotation)));
     }
     print_line("");
     let row = |m: &MemberHealth| {
@@ -72,7 +68,7 @@ fn print(status: &StatusView) {
         };
         let lag = m.member.lag.map_or_else(|| "-".to_owned(), |lag| lag.to_string());
         let clock = m.clock_ahead.map_or_else(|| "-".to_owned(), |ahead| format!("{ahead:+}s"));
-        [m.member.name.clone(), m.member.address.clone(), role.to_owned(), lag, clock, m.health.clone()]
+        [m.member.name.clone(), m.member.address.clone(), role.to_owned(), lag, clock, m.health.to_string()]
     };
     let rows: Vec<_> = status.members.iter().map(row).collect();
     print_table(["SERVER", "ADDRESS", "ROLE", "LAG", "CLOCK", "HEALTH"], &rows);
@@ -80,7 +76,7 @@ fn print(status: &StatusView) {
     let parts = status.disk_usage.iter().cloned();
     let rows: Vec<_> =
         parts.map(|part| [part.name, format!("{} MiB", part.used.div_ceil(1 << 20)), part.bound]).collect();
-    print_table(["ON DISK", "USED", "BOUND"], &rows);
+    print_table(["ON DISK", "USED", "LIMIT"], &rows);
     print_line("");
     agent_status::print_problems(&status.problems);
 }

@@ -23,9 +23,9 @@ pub fn run(args: &StopPodsArgs) -> anyhow::Result<ExitCode> {
     }
     let data_dir = &args.instance.data_dir;
     if !data_dir.is_dir() {
-        bail!("--data-dir {:?}: there is no such folder", data_dir.display());
+        bail!("--data-dir {:?}: no such directory", data_dir.display());
     }
     request::stop_pods(data_dir).context("stop the pods")?;
-    println!("the pods of this node are stopped; they start again with the next start of Coracle");
+    println!("the pods of this node are stopped; they start again when Coracle restarts");
     Ok(ExitCode::SUCCESS)
 }

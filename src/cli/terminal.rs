@@ -93,12 +93,12 @@ impl<'writer> FormatFields<'writer> for LogFields {
 mod tests {
     use super::*;
 
-    const FORGED: &str = "a\x1b[2J\r\n  do     b\u{9b}\u{202e}\x7f é";
+    const FORGED: &str = "a\x1b[2J\r\n  Fix    b\u{9b}\u{202e}\x7f é";
 
     #[test]
     fn text_becomes_one_bounded_line_of_visible_characters() {
-        assert_eq!(escape(FORGED), r"a\u{1b}[2J\r\n  do     b\u{9b}\u{202e}\u{7f} é");
-        assert_eq!(excerpt(FORGED), r"a\u{1b}[2J\r\n do b\u{9b}\u{202e}\u{7f} é");
+        assert_eq!(escape(FORGED), r"a\u{1b}[2J\r\n  Fix    b\u{9b}\u{202e}\u{7f} é");
+        assert_eq!(excerpt(FORGED), r"a\u{1b}[2J\r\n Fix b\u{9b}\u{202e}\u{7f} é");
         assert_eq!(excerpt(" a \u{a0}\u{3000} b "), "a b");
         assert_eq!(excerpt(&"x".repeat(EXCERPT_MAX)).len(), EXCERPT_MAX);
         assert_eq!(excerpt(&"x".repeat(1 << 20)), "x".repeat(EXCERPT_MAX) + "...");
@@ -123,6 +123,6 @@ mod tests {
         });
         let written = std::fs::read_to_string(file.path()).unwrap();
         assert!(!written.trim_end().contains(is_unsafe), "{written:?}");
-        assert_eq!(written.matches(r"\r\n  do").count(), 3, "{written:?}");
+        assert_eq!(written.matches(r"\r\n  Fix").count(), 3, "{written:?}");
     }
 }

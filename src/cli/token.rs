@@ -36,36 +36,36 @@ pub struct TokenArgs {
 /// What to do with tokens.
 #[derive(Debug, Subcommand)]
 pub enum TokenCommand {
-    /// Make a token that lets agents join for a time, and print it
+    /// Create and print a temporary join token for agents
     Create {
-        /// How long it is good, such as 30m, 1h or 7d; 0 for ever
+        /// Lifetime of the token, such as 30m, 1h or 7d; 0 never expires
         #[arg(long, default_value = "24h", value_name = "TIME", value_parser = duration)]
         ttl: Duration,
-        /// What it is for, in your own words
+        /// Description of the token's purpose
         #[arg(long, default_value = "", value_name = "TEXT")]
         description: String,
-        /// What it may be used for: authentication (joining), signing
+        /// Permitted uses of the token: authentication (joining), signing
         #[arg(long, value_delimiter = ',', default_values = USAGES, value_name = "USAGE")]
         usages: Vec<String>,
-        /// Groups that it authenticates as, each beginning with system:bootstrappers:
+        /// Groups that the token authenticates as, each starting with system:bootstrappers:
         #[arg(long, value_delimiter = ',', value_name = "GROUP")]
         groups: Vec<String>,
     },
-    /// List the tokens that were created
+    /// List the tokens created with `coracle token create`
     #[command(visible_alias = "ls")]
     List {
-        /// How to print them
+        /// Output format
         #[arg(long, short, value_enum, default_value = "table")]
         output: Output,
     },
     /// Delete tokens
     #[command(visible_alias = "rm")]
     Delete {
-        /// Ids, or whole tokens
+        /// Token IDs or complete tokens
         #[arg(required = true, value_name = "ID")]
         tokens: Vec<String>,
     },
-    /// Give the server token and the agent token new secrets; who has joined stays, nothing restarts
+    /// Replace the secrets of the server and agent tokens without a restart; joined machines are unaffected
     Rotate,
 }
 
@@ -98,7 +98,7 @@ pub fn run(args: TokenArgs) -> anyhow::Result<ExitCode> {
         TokenCommand::Rotate => {
             let _: Value = client.call(Method::POST, &format!("{PREFIX}tokens/rotate"), &())?;
             let server = args.instance.data_dir.join("server");
-            print_line(format_args!("The tokens have new secrets, on every server of the cluster:"));
+            print_line(format_args!("The join tokens have new secrets on every server of the cluster:"));
             print_line(format_args!("  servers and agents  {}", server.join("token").display()));
             print_line(format_args!("  agents              {}", server.join("agent-token").display()));
         }
@@ -108,7 +108,7 @@ pub fn run(args: TokenArgs) -> anyhow::Result<ExitCode> {
 
 /// A number with a unit, as k3s takes it; without one, seconds.
 pub fn duration(text: &str) -> Result<Duration, String> {
-    let form = || "expected a time such as 30m, 1h, 7d or 1h30m".to_owned();
+    let form = || "expected a duration such as 30m, 1h, 7d or 1h30m".to_owned();
     let (mut seconds, mut number) = (0u64, String::new());
     for c in text.chars() {
         if c.is_ascii_digit() {
@@ -149,7 +149,7 @@ fn id_of(token: &str) -> anyhow::Result<String> {
         return Ok(id.to_owned());
     }
     // A whole token is a secret: it is not repeated.
-    bail!("that is no id of a token: expected 6 lower-case letters or digits, as `coracle token list` shows them");
+    bail!("invalid token ID: expected 6 lower-case letters or digits, as shown by `coracle token list`");
 }
 
 fn create(
@@ -160,7 +160,7 @@ fn create(
     groups: &[String],
 ) -> anyhow::Result<()> {
     if let Some(odd) = usages.iter().find(|usage| !USAGES.contains(&usage.as_str())) {
-        bail!("--usages {odd:?}: there are {}", USAGES.join(" and "));
+        bail!("--usages {odd:?}: expected {}", USAGES.join(" or "));
     }
     if let Some(odd) = groups.iter().find(|group| !group.starts_with("system:bootstrappers:")) {
         bail!("--groups {odd:?}: expected a name that begins with system:bootstrappers:");

@@ -67,11 +67,11 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
         }
     };
     if !whole && !data_dir.exists() {
-        bail!("--data-dir {:?}: there is no such folder", data_dir.display());
+        bail!("--data-dir {:?}: no such directory", data_dir.display());
     }
     let exclusive = data_dir == layout.data_dir;
     if !exclusive && !whole && !data::holds_instance(&data_dir) {
-        bail!("the data folder {:?} holds no instance of Coracle; nothing was removed", data_dir.display());
+        bail!("the data directory {:?} contains no Coracle instance; nothing was removed", data_dir.display());
     }
     if !args.yes && std::io::stdin().is_terminal() && std::io::stderr().is_terminal() {
         confirm(&data::volumes_with_data(&data_dir))?;
@@ -116,7 +116,7 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
         errors.push(format!("unload the AppArmor profile: {error}"));
     }
     if errors.is_empty() {
-        println!("removed the instance of {}", data_dir.display());
+        println!("removed the instance in {}", data_dir.display());
         return Ok(ExitCode::SUCCESS);
     }
     for error in &errors {
@@ -162,7 +162,7 @@ fn stop_server(data_dir: &Path, errors: &mut Vec<String>) {
             signal = Signal::SIGKILL;
         }
         if begin.elapsed() > 2 * STOP_TIMEOUT {
-            errors.push(format!("the server with pid {pid} does not end"));
+            errors.push(format!("the server with pid {pid} did not stop"));
             return;
         }
         if begin.elapsed() < Duration::from_millis(10) || signal == Signal::SIGKILL {

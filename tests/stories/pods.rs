@@ -150,7 +150,7 @@ fn a_node_under_pressure_says_so_removes_unused_images_and_evicts() {
         wait_until_shown(&server, &format!("pod/{name}"), "{.status.reason}", "Evicted");
         wait_until_shown(&server, "node/n1", "{.spec.taints[*].key}", &format!("node.kubernetes.io/{taint}-pressure"));
         let (status, images) = (server.coracle(&["status"]), server.coracle(&["images", "ls"]));
-        assert!(status.contains("node n1 is short of"), "{status}");
+        assert!(status.contains("node n1 is low on"), "{status}");
         assert_eq!(images.contains("unused"), taint != "disk", "{images}");
         server.restart_with(&[]);
     }

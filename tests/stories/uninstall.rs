@@ -42,7 +42,10 @@ fn a_mistyped_data_folder_loses_nothing() {
     let host = crate::harness::Host::new();
     let output =
         host.command(crate::harness::binary()).args(["uninstall", "--data-dir"]).arg(dir.path()).output().unwrap();
-    assert!(String::from_utf8_lossy(&output.stderr).contains("holds no instance") && dir.path().join("photo").exists());
+    assert!(
+        String::from_utf8_lossy(&output.stderr).contains("contains no Coracle instance")
+            && dir.path().join("photo").exists()
+    );
 }
 
 #[test]

@@ -122,7 +122,7 @@ impl Configuration {
             .map_err(|error| anyhow!("read configuration {error}"))?;
         let mut translation = Translation::new(role, command, server);
         if let Some(value) = files.settings.remove("config").and_then(|mut values| values.pop()) {
-            translation.note(&value, Class::Moot, "a configuration file cannot name another one");
+            translation.note(&value, Class::Moot, "a configuration file cannot refer to another one");
         }
         for origin in files.unread {
             let value = Value::new("---", "", origin);
@@ -143,14 +143,14 @@ impl Configuration {
         let misleading = translation.notes.values().filter(|note| note.class == Class::Misleading && !is_member);
         faults.extend(misleading.map(|note| format!("{}: not supported: {}; remove it", note.place, note.reason)));
         if !faults.is_empty() {
-            bail!("the configuration is not usable:\n  {}", faults.join("\n  "));
+            bail!("invalid configuration:\n  {}", faults.join("\n  "));
         }
         if let Some(value) = translation.flags.get("with-node-id").and_then(|values| values.last()).cloned()
             && value.text == "true"
             && is_member
             && node_identity::read_id(&data_dir).is_none()
         {
-            translation.note(&value, Class::Moot, "this node has joined without an id and keeps its name");
+            translation.note(&value, Class::Moot, "this node has joined without an ID and keeps its name");
         }
         Ok(Configuration { role, flags: translation.flags, is_member, notes: translation.notes, dropped })
     }

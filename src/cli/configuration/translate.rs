@@ -160,7 +160,7 @@ impl<'a> Translation<'a> {
         let nearest = known.into_iter().max_by_key(likeness).unwrap_or_default();
         let command = self.command.get_name();
         let text = format!(
-            "{}: unknown key; the nearest is {nearest:?}, and `coracle {command} --help` lists all",
+            "{}: unknown key; the nearest is {nearest:?}, and `coracle {command} --help` lists all keys",
             value.place()
         );
         self.faults.push(Fault { flag: Some(name.to_owned()), text });
@@ -199,7 +199,7 @@ impl<'a> Translation<'a> {
         let mut paths = Vec::from_iter(named("config"));
         if let Some(folder) = named("config-dir") {
             if !folder.is_dir() {
-                let text = format!("kubelet-arg config-dir {folder:?}: there is no such folder");
+                let text = format!("kubelet-arg config-dir {folder:?}: no such directory");
                 self.faults.push(Fault { flag: None, text });
             }
             paths.extend(files_in(&folder, &["conf"]));

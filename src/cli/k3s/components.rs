@@ -3,7 +3,7 @@
 
 use super::{Class, Meaning, Row, flag, moot, unsupported};
 
-const NO_EQUIVALENT: &str = "Coracle has no setting that means the same";
+const NO_EQUIVALENT: &str = "Coracle has no equivalent setting";
 const METRICS: &str = "set metrics-bind-address instead, which opens the metrics ports of all components";
 const LOOPBACK: &str = "127.0.0.1 ::1";
 const TUNING: &str = "it tunes a mechanism that Coracle does not have";
@@ -57,7 +57,7 @@ const KUBELET: &[Row] = &[
     moot("protect-kernel-defaults", "Coracle does not set the kernel parameters that it protects"),
     moot("volume-plugin-dir", "there are no FlexVolume drivers"),
     unsupported("fail-swap-on fail-cgroupv1", "Coracle starts on such machines").unless("false"),
-    unsupported("enforce-node-allocatable", "only the pods together are limited").unless("pods"),
+    unsupported("enforce-node-allocatable", "only the total of all pods is limited").unless("pods"),
     unsupported("cgroups-per-qos cpu-cfs-quota register-node enable-controller-attach-detach", "it is always on")
         .unless("true"),
     unsupported(
@@ -67,7 +67,7 @@ const KUBELET: &[Row] = &[
     .unless("none"),
     unsupported(
         "cluster-dns cluster-domain",
-        "all nodes use the cluster's value; set the key of this name on a server",
+        "all nodes use the cluster's value; set the key with the same name on a server",
     ),
     unsupported("eviction-soft* eviction-max-pod-grace-period", "only eviction-hard evicts pods"),
     unsupported("pod-manifest-path", "static pods are read from DATA/agent/pod-manifests"),
@@ -84,11 +84,11 @@ const API_SERVER: &[Row] = &[
     unsupported("allow-privileged", "use Pod Security to forbid privileged pods").unless("true"),
     unsupported("service-account-lookup enable-bootstrap-token-auth enable-priority-and-fairness", "it is always on")
         .unless("true"),
-    unsupported("request-timeout", "the timeouts of requests are fixed").unless("60s 1m 1m0s"),
+    unsupported("request-timeout", "request timeouts are fixed").unless("60s 1m 1m0s"),
     unsupported("encryption-provider-config*", "Secrets are encrypted by --secrets-encryption and --kms-endpoint"),
     unsupported(
         "service-account-key-file service-account-signing-key-file client-ca-file tls-cert-file tls-private-key-file",
-        "the cluster's keys are its own; see `coracle certificate`",
+        "the cluster manages its own keys; see `coracle certificate`",
     ),
     unsupported("runtime-config", "the served API versions are fixed"),
     unsupported("secure-port", "set https-listen-port instead"),

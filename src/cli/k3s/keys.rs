@@ -4,7 +4,7 @@ use super::{Meaning, Row, flag, misleading, moot, unsupported};
 
 /// Why a setting in the file of an agent has no effect.
 pub const SERVERS_ONLY: &str = "only servers use it";
-const RUNTIME: &str = "Coracle runs containers with its own runtime and uses no other";
+const RUNTIME: &str = "Coracle runs containers only with its built-in runtime";
 
 const fn switch(names: &'static str, ours: &'static str, value: &'static str) -> Row {
     Row::new(names, Meaning::Switch(ours, value))
@@ -18,11 +18,11 @@ pub(super) const NODE: &[Row] = &[
     switch("disable-network-policy", "disable", "network-policy"),
     Row::new("kube-proxy-arg=", Meaning::Component),
     moot("disable-selinux", "it is off unless --selinux is given"),
-    moot("disable-apiserver-lb lb-server-port=", "agents reach the servers without a port of their own"),
+    moot("disable-apiserver-lb lb-server-port=", "agents connect to the servers without a local load balancer port"),
     moot("pause-image=", "pods need no pause container"),
     moot("prefer-bundled-bin", "Coracle bundles no programs"),
     moot("protect-kernel-defaults", "Coracle does not set the kernel parameters that it protects"),
-    moot("v= vmodule=", "--verbose and CORACLE_LOG choose how much is logged"),
+    moot("v= vmodule=", "--verbose and CORACLE_LOG set the log level"),
     moot("enable-pprof", "Coracle is not written in Go"),
     unsupported("snapshotter=", "images are always mounted with overlayfs").unless("overlayfs"),
     unsupported("flannel-conf= flannel-cni-conf=", "the pod network is built in; see --flannel-backend"),
@@ -31,7 +31,7 @@ pub(super) const NODE: &[Row] = &[
     misleading("rootless", "Coracle runs as root"),
     misleading(
         "vpn-auth= vpn-auth-file=",
-        "Coracle joins no VPN, so traffic between nodes would bypass it; start the VPN yourself and name its link with --flannel-iface",
+        "Coracle does not join a VPN, so traffic between nodes would bypass it; start the VPN yourself and select its interface with --flannel-iface",
     ),
 ];
 
@@ -49,32 +49,32 @@ pub(super) const SERVER: &[Row] = &[
     moot("etcd-arg=", "the store is built in and needs no tuning"),
     moot("etcd-expose-metrics supervisor-metrics", "these metrics are in /metrics of the API"),
     moot("etcd-snapshot-compress", "snapshots are always compressed"),
-    moot("etcd-snapshot-reconcile-interval=", "`coracle snapshot list` reads the folder itself"),
+    moot("etcd-snapshot-reconcile-interval=", "`coracle snapshot list` reads the directory directly"),
     moot(
         "etcd-s3-access-key= etcd-s3-bucket= etcd-s3-bucket-lookup-type= etcd-s3-config-secret= etcd-s3-endpoint= \
          etcd-s3-endpoint-ca= etcd-s3-folder= etcd-s3-insecure etcd-s3-proxy= etcd-s3-region= etcd-s3-retention= \
          etcd-s3-secret-key= etcd-s3-session-token= etcd-s3-skip-ssl-verify etcd-s3-timeout=",
         "it only applies with etcd-s3",
     ),
-    moot("apiserver-bind-address= apiserver-port=", "the API server has no inner port"),
+    moot("apiserver-bind-address= apiserver-port=", "the API server has no internal port"),
     moot(
         "disable-cloud-controller kube-cloud-controller-arg= kube-cloud-controller-manager-arg=",
         "Coracle has no cloud controller",
     ),
     moot("disable-helm-controller helm-controller-arg= helm-job-image=", "there is no Helm controller"),
     moot("egress-selector-mode=", "servers reach nodes over the nodes' own connections"),
-    moot("flannel-ipv6-masq", "pods reach the outside under the node's address in both families"),
+    moot("flannel-ipv6-masq", "outbound pod traffic is always masqueraded, for IPv4 and IPv6"),
     moot("secrets-encryption-provider=", "Secrets are encrypted with AES-256-GCM"),
     moot("servicelb-namespace=", "load balancers need no pods"),
     unsupported("advertise-port= supervisor-port=", "everything is served and advertised on --https-listen-port")
         .unless("0"),
     unsupported("embedded-registry", "nodes do not share images; each pulls its own"),
     unsupported("flannel-external-ip", "nodes reach each other at --node-ip"),
-    unsupported("tls-san-security", "the certificate gets no names from clients; list them in --tls-san")
+    unsupported("tls-san-security", "names requested by clients are never added to the certificate; list them in --tls-san")
         .unless("true"),
     misleading(
         "datastore-endpoint=",
-        "Coracle keeps the state itself, so servers that share a database would each found a cluster; join them with --server",
+        "Coracle has a built-in store, so servers that share a database would each create a separate cluster; join them with --server",
     )
     .unless("sqlite:"),
     misleading(

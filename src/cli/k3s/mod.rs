@@ -66,7 +66,7 @@ impl Row {
             self.harmless.split_whitespace().any(same)
         };
         if value.split(',').all(is_harmless) {
-            return Meaning::NoEffect(Class::Moot, "Coracle works this way already");
+            return Meaning::NoEffect(Class::Moot, "this is already Coracle's behaviour");
         }
         self.meaning
     }

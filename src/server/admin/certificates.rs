@@ -19,6 +19,30 @@ const EXPIRY_WARNING: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 /// How often certificates are compared with the clock, which may jump, or have gone on while the machine slept.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
+/// How close a certificate is to its expiry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CertificateState {
+    /// Valid beyond the warning period.
+    #[serde(rename = "ok")]
+    Valid,
+    /// Expires within the warning period.
+    #[serde(rename = "expires soon")]
+    ExpiresSoon,
+    /// No longer valid.
+    #[serde(rename = "expired")]
+    Expired,
+}
+
+impl std::fmt::Display for CertificateState {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Valid => "ok",
+            Self::ExpiresSoon => "expires soon",
+            Self::Expired => "expired",
+        })
+    }
+}
+
 /// A certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CertificateView {
@@ -28,8 +52,8 @@ pub struct CertificateView {
     pub expires: String,
     /// Seconds until then; negative afterwards.
     pub seconds_left: i64,
-    /// `ok`, `expires soon` or `expired`.
-    pub state: String,
+    /// How close the expiry is.
+    pub state: CertificateState,
 }
 
 impl CertificateView {
@@ -41,14 +65,14 @@ impl CertificateView {
         };
         let soon = i64::try_from(EXPIRY_WARNING.as_secs()).unwrap_or(i64::MAX);
         let state = match seconds_left {
-            ..=0 => "expired",
-            left if left < soon => "expires soon",
-            _ => "ok",
+            ..=0 => CertificateState::Expired,
+            left if left < soon => CertificateState::ExpiresSoon,
+            _ => CertificateState::Valid,
         };
         let expires = jiff::Timestamp::try_from(not_after).ok();
         let expires = expires.and_then(|at| jiff::Timestamp::from_second(at.as_second()).ok());
         let expires = expires.map(|at| at.to_string()).unwrap_or_default();
-        CertificateView { name: name.to_owned(), expires, seconds_left, state: state.to_owned() }
+        CertificateView { name: name.to_owned(), expires, seconds_left, state }
     }
 
     /// Of the first certificate in a PEM text.
@@ -119,7 +143,7 @@ pub async fn keep(admin: Admin) {
         // Files: a disk that hangs must not hold up a worker.
         let renewed = tokio::task::spawn_blocking(move || renew_due(&admin, SystemTime::now())).await;
         if let Ok(Err(error)) = renewed {
-            tracing::error!(error = explain(&error), "renewing certificates; trying on");
+            tracing::error!(error = crate::server::explain(&error), "failed to renew certificates; retrying");
         }
     }
 }
@@ -154,8 +178,10 @@ mod tests {
         let now = SystemTime::now();
         let day = Duration::from_secs(86_400);
         let state = |end| CertificateView::new("x", end, now).state;
-        assert_eq!((state(now + 31 * day).as_str(), state(now + day).as_str()), ("ok", "expires soon"));
-        assert_eq!(state(now - day), "expired");
+        for (end, text) in [(now + 31 * day, "ok"), (now + day, "expires soon"), (now - day, "expired")] {
+            assert_eq!(state(end).to_string(), text);
+            assert_eq!(serde_json::to_value(state(end)).unwrap(), text);
+        }
         assert!(CertificateView::new("x", now - day, now).seconds_left < 0);
     }
 }

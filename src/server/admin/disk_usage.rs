@@ -31,22 +31,22 @@ pub fn measure_all(settings: &Settings) -> Vec<DiskUsage> {
     let (db, snapshots) = (settings.db(), &settings.snapshots);
     let log = size(&db.join("wal"));
     let mut parts = vec![
-        part("raft log", log, "truncated at each snapshot: 48 MiB, or 32 MiB more than the objects take"),
+        part("raft log", log, "truncated at each snapshot: 48 MiB, or the size of the objects plus 32 MiB"),
         part(
             "objects",
             size(&db).saturating_sub(log),
-            "rewritten beyond 8 MiB and twice their size; events expire after 1h",
+            "compacted above 8 MiB and twice the live size; events expire after 1h",
         ),
         part(
             "snapshots",
             size(&snapshots.dir),
-            &format!("{} scheduled ones, and those saved by hand", snapshots.retention),
+            &format!("{} scheduled snapshots, plus manual ones", snapshots.retention),
         ),
     ];
     if settings.agent {
         let node = settings.node.agent_config(&settings.data_dir);
-        let images = format!("unused ones are removed when the disk is {} % full", node.images.collection.high);
-        let logs = format!("{} files of {} KiB for each container", node.logs.max_files, node.logs.max_bytes >> 10);
+        let images = format!("unused images are removed when the disk is {}% full", node.images.collection.high);
+        let logs = format!("{} files of {} KiB per container", node.logs.max_files, node.logs.max_bytes >> 10);
         parts.push(part("images", size(&node.image_store_dir()), &images));
         parts.push(part("pod logs", size(&node.pod_logs_dir()), &logs));
     }

@@ -26,7 +26,7 @@ const KINDS: [(&str, &str, Judge, &str); 5] = [
         "networking.k8s.io",
         "ingresses",
         of_ingress,
-        "install an ingress controller, or name the class of an installed one",
+        "install an ingress controller, or specify the class of an installed one",
     ),
     ("", "namespaces", of_namespace, "start the controller that owns the finalizers, or remove them from the objects"),
 ];
@@ -46,7 +46,7 @@ pub(super) fn problems(objects: &Objects, now: i64) -> Result<Vec<Problem>, Obje
             let Some(why) = judge(&object, objects, now)? else { continue };
             if problems.len() == before + SHOWN {
                 problems
-                    .push(problem(format!("more {plural} are like these"), format!("coracle kubectl get {plural} -A")));
+                    .push(problem(format!("more {plural} have problems"), format!("coracle kubectl get {plural} -A")));
                 break;
             }
             let name = format!("{}/{}", text(&object, "/metadata/namespace"), text(&object, "/metadata/name"));

@@ -18,11 +18,82 @@ use crate::peering;
 const SKEW: i64 = 5;
 /// A member that lacks more entries is worth a warning.
 const FAR_BEHIND: u64 = 10_000;
-const REMOVED: &str = "removed from the cluster";
-const NOT_ADMITTED: &str = "waiting to be let in";
-const START_OTHERS: &str = "start the other servers, or see that they reach each other on port 6443";
+const START_OTHERS: &str = "start the other servers, or check that they can reach each other on port 6443";
 /// Stands for the version of a server that reports none.
 const EARLIER_VERSION: &str = "an earlier one";
+
+/// The role of this server in its cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Role {
+    Leader,
+    Follower,
+    Learner,
+    NotAdmitted,
+    Removed,
+    Superseded,
+}
+
+impl Role {
+    /// The value of `role` in the status, which scripts may compare.
+    pub(super) fn as_str(self) -> &'static str {
+        match self {
+            Self::Leader => "leader",
+            Self::Follower => "follower",
+            Self::Learner => "learner",
+            Self::NotAdmitted => "waiting to be let in",
+            Self::Removed => "removed from the cluster",
+            Self::Superseded => "left behind by a restored cluster",
+        }
+    }
+}
+
+/// The result of probing a server. It is one string in JSON, which scripts and other versions of the command line read.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "String", into = "String")]
+pub enum Health {
+    /// Its readiness checks pass.
+    Ready,
+    /// It responds, and these readiness checks fail.
+    NotReady(String),
+    /// The probe failed with this error.
+    Unreachable(String),
+    /// It was not probed, or another version reported this state.
+    Other(String),
+}
+
+impl Health {
+    pub(super) fn is_unreachable(&self) -> bool {
+        matches!(self, Self::Unreachable(_))
+    }
+}
+
+impl std::fmt::Display for Health {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Ready => f.write_str("ready"),
+            Self::NotReady(checks) => write!(f, "not ready: {checks}"),
+            Self::Unreachable(error) => write!(f, "unreachable: {error}"),
+            Self::Other(text) => f.write_str(text),
+        }
+    }
+}
+
+impl From<Health> for String {
+    fn from(health: Health) -> Self {
+        health.to_string()
+    }
+}
+
+impl From<String> for Health {
+    fn from(text: String) -> Self {
+        match text.split_once(": ") {
+            None if text == "ready" => Self::Ready,
+            Some(("not ready", checks)) => Self::NotReady(checks.to_owned()),
+            Some(("unreachable", error)) => Self::Unreachable(error.to_owned()),
+            _ => Self::Other(text),
+        }
+    }
+}
 
 /// A server and whether it is well.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -31,8 +102,8 @@ pub struct MemberHealth {
     /// Who.
     #[serde(flatten)]
     pub member: MemberView,
-    /// `ready`, `not ready: ...` or `unreachable: ...`.
-    pub health: String,
+    /// The result of its probe.
+    pub health: Health,
     /// How far its clock is ahead of this machine's, in seconds.
     pub clock_ahead: Option<i64>,
     /// Version of its program; none when it is not reachable.
@@ -49,16 +120,16 @@ pub(super) async fn collect(cluster: &Cluster) -> Vec<MemberHealth> {
 }
 
 /// The role of this server.
-pub(super) fn role(cluster: &Cluster, members: &[MemberHealth]) -> &'static str {
-    let own_id = coracle_raft::id_text::to_text(cluster.node.id());
+pub(super) fn role(cluster: &Cluster, members: &[MemberHealth]) -> Role {
+    let own_id = cluster::to_text(cluster.node.id());
     let standing = *cluster.node.standing().borrow();
     match (standing, members.iter().find(|m| m.member.id == own_id)) {
-        (MembershipStatus::Removed, _) => REMOVED,
-        (MembershipStatus::Superseded, _) => "left behind by a restored cluster",
-        (MembershipStatus::Member, Some(own)) if own.member.leader => "leader",
-        (MembershipStatus::Member, Some(own)) if own.member.learner => "learner",
-        (MembershipStatus::Member, Some(_)) => "follower",
-        (MembershipStatus::Member, None) => NOT_ADMITTED,
+        (MembershipStatus::Removed, _) => Role::Removed,
+        (MembershipStatus::Superseded, _) => Role::Superseded,
+        (MembershipStatus::Member, Some(own)) if own.member.leader => Role::Leader,
+        (MembershipStatus::Member, Some(own)) if own.member.learner => Role::Learner,
+        (MembershipStatus::Member, Some(_)) => Role::Follower,
+        (MembershipStatus::Member, None) => Role::NotAdmitted,
     }
 }
 
@@ -82,21 +153,26 @@ pub(super) async fn require_majority(cluster: &Cluster) -> Result<(), Status> {
 async fn probe(cluster: &Cluster, member: MemberView) -> MemberHealth {
     let address = member.address.trim_start_matches("https://").to_owned();
     let request = Request::get("/readyz").header("host", "kubernetes").body(Full::new(Bytes::new()));
-    let (Some(id), Ok(request)) = (coracle_raft::id_text::from_text(&member.id), request) else {
-        return MemberHealth { member, health: "unknown".to_owned(), clock_ahead: None, version: None };
+    let (Some(id), Ok(request)) = (cluster::from_text(&member.id), request) else {
+        return MemberHealth { member, health: Health::Other("unknown".to_owned()), clock_ahead: None, version: None };
     };
     let begin = SystemTime::now();
     let response = match cluster.peers.request(id, &address, request).await {
         Ok(response) => response,
         Err(error) => {
-            return MemberHealth { member, health: format!("unreachable: {error}"), clock_ahead: None, version: None };
+            return MemberHealth {
+                member,
+                health: Health::Unreachable(error.to_string()),
+                clock_ahead: None,
+                version: None,
+            };
         }
     };
     let date = response.headers().get(header::DATE).and_then(|date| date.to_str().ok()).and_then(seconds_of);
     let here = begin.duration_since(SystemTime::UNIX_EPOCH).map(|d| d.as_secs() as i64).unwrap_or_default();
     let health = match response.status() {
-        StatusCode::OK => "ready".to_owned(),
-        _ => format!("not ready: {}", reasons(&String::from_utf8_lossy(response.body()))),
+        StatusCode::OK => Health::Ready,
+        _ => Health::NotReady(reasons(&String::from_utf8_lossy(response.body()))),
     };
     let state = peering::state_of(cluster, id, &address).await.ok();
     let version = state.map(|state| state.version.unwrap_or_else(|| EARLIER_VERSION.to_owned()));
@@ -118,7 +194,7 @@ fn reasons(text: &str) -> String {
 fn removed() -> Problem {
     problem(
         "this server was removed from the cluster",
-        "stop it for good (`coracle uninstall`), or after that start it with --server and --token to join anew",
+        "run `coracle uninstall`; to join again afterwards, start the server with --server and --token",
     )
 }
 
@@ -127,31 +203,31 @@ fn no_leader(reached: usize, voters: usize) -> Problem {
     let needed = voters / 2 + 1;
     if reached >= needed {
         return problem(
-            format!("no leader is confirmed by a majority, although {reached} of {voters} servers are reached"),
-            "see that the servers reach each other in both directions, and that their disks respond; their logs have the cause",
+            format!("no leader is confirmed by a majority, although {reached} of {voters} servers are reachable"),
+            "check that the servers can reach each other in both directions and that their disks respond; their logs show the cause",
         );
     }
     problem(
         format!(
-            "there is no majority, so the API is down: {reached} of {voters} servers are reached, {needed} are needed"
+            "there is no majority, so the API is down: {reached} of {voters} servers are reachable, {needed} are needed"
         ),
         format!(
-            "{START_OTHERS}; only if they are lost for good, stop this server and run `coracle server --cluster-reset` here"
+            "{START_OTHERS}; only if they are permanently lost, stop this server and run `coracle server --cluster-reset` here"
         ),
     )
 }
 
 /// `own`: the id of this server.
-pub(super) fn problems(members: &[MemberHealth], own: &str, role: &str) -> Vec<Problem> {
+pub(super) fn problems(members: &[MemberHealth], own: &str, role: Role) -> Vec<Problem> {
     let mut problems = Vec::new();
     let voters = members.iter().filter(|m| !m.member.learner).count();
-    let reached = |m: &&MemberHealth| m.member.id == own || !m.health.starts_with("unreachable");
+    let reached = |m: &&MemberHealth| m.member.id == own || !m.health.is_unreachable();
     let alive = members.iter().filter(|m| !m.member.learner).filter(reached).count();
     let has_leader = members.iter().any(|m| m.member.leader);
     match role {
         // What it knows of the others is of the past.
-        REMOVED => return vec![removed()],
-        NOT_ADMITTED => problems.push(problem("this server is in no cluster yet", START_OTHERS)),
+        Role::Removed => return vec![removed()],
+        Role::NotAdmitted => problems.push(problem("this server has not joined a cluster yet", START_OTHERS)),
         _ if !has_leader => problems.push(no_leader(alive, voters)),
         _ => {}
     }
@@ -160,11 +236,10 @@ pub(super) fn problems(members: &[MemberHealth], own: &str, role: &str) -> Vec<P
         let name = &m.member.name;
         if let Some(ahead) = m.clock_ahead.filter(|ahead| ahead.abs() > SKEW) {
             let what = format!("the clock of server {name} differs from this machine's by {ahead} s");
-            problems.push(problem(what, "set both clocks by NTP"));
+            problems.push(problem(what, "synchronize both clocks with NTP"));
         }
         if let Some(lag) = m.member.lag.filter(|lag| *lag > FAR_BEHIND) {
-            problems
-                .push(problem(format!("server {name} lacks {lag} entries of the log"), "wait, or look at its disk"));
+            problems.push(problem(format!("server {name} is {lag} log entries behind"), "wait, or check its disk"));
         }
     }
     problems.extend(of_versions(members));
@@ -179,23 +254,26 @@ pub(super) fn problems(members: &[MemberHealth], own: &str, role: &str) -> Vec<P
 fn of_health(m: &MemberHealth, own: &str, has_leader: bool) -> Option<Problem> {
     let name = &m.member.name;
     let remove = format!("coracle member remove {name}");
-    Some(match (m.health.strip_prefix("unreachable: "), m.health.strip_prefix("not ready: ")) {
-        (Some(_), _) if m.member.id == own => problem(
-            format!("this server does not reach itself at {}, where others look for it", m.member.address),
-            "see that --advertise-address and --node-ip are addresses that lead to this machine",
+    Some(match &m.health {
+        Health::Unreachable(_) if m.member.id == own => problem(
+            format!("this server cannot reach itself at its advertised address {}", m.member.address),
+            "check that --advertise-address and --node-ip are addresses of this machine or are routed to it",
         ),
-        (Some(why), _) if has_leader => problem(
-            format!("server {name} is not reached: {why}"),
-            format!("start it, or remove it if it is gone for good: {remove}"),
+        Health::Unreachable(why) if has_leader => problem(
+            format!("server {name} is unreachable: {why}"),
+            format!("start it, or remove it if it is permanently gone: {remove}"),
         ),
-        (Some(why), _) => problem(format!("server {name} is not reached: {why}"), "start it, or repair the network"),
+        Health::Unreachable(why) => {
+            problem(format!("server {name} is unreachable: {why}"), "start it, or repair the network")
+        }
         // The missing leader is the cause, and is reported already.
-        (None, Some(_)) if m.member.id == own && !has_leader => return None,
-        (None, _) if m.member.learner && has_leader => problem(
+        Health::NotReady(_) if m.member.id == own && !has_leader => return None,
+        _ if m.member.learner && has_leader => problem(
             format!("server {name} has no vote until it has caught up ({})", m.health),
             format!("wait; if it makes no progress, check its disk and that the leader reaches it, or run: {remove}"),
         ),
-        (None, why) => problem(format!("server {name} is not ready: {}", why?), "see its log"),
+        Health::NotReady(why) => problem(format!("server {name} is not ready: {why}"), "check its log"),
+        Health::Ready | Health::Other(_) => return None,
     })
 }
 
@@ -221,7 +299,12 @@ mod tests {
             lag: None,
             reachable: None,
         };
-        MemberHealth { member, health: health.into(), clock_ahead: Some(0), version: Some("1".into()) }
+        MemberHealth {
+            member,
+            health: Health::from(health.to_owned()),
+            clock_ahead: Some(0),
+            version: Some("1".into()),
+        }
     }
 
     fn healthy() -> [MemberHealth; 3] {
@@ -230,16 +313,16 @@ mod tests {
 
     #[test]
     fn a_healthy_cluster_has_no_problems_and_each_fault_has_a_remedy() {
-        assert_eq!(problems(&healthy(), "a", "leader"), []);
+        assert_eq!(problems(&healthy(), "a", Role::Leader), []);
         let mut ill = healthy();
-        ill[2].health = "unreachable: connection refused".into();
+        ill[2].health = Health::Unreachable("connection refused".into());
         ill[1].clock_ahead = Some(-3600);
-        let text = format!("{:?}", problems(&ill, "a", "leader"));
-        for part in ["server c is not reached", "member remove c", "differs from this machine's by -3600 s"] {
+        let text = format!("{:?}", problems(&ill, "a", Role::Leader));
+        for part in ["server c is unreachable", "member remove c", "differs from this machine's by -3600 s"] {
             assert!(text.contains(part), "{part} is missing in {text}");
         }
-        let itself = format!("{:?}", problems(&ill, "c", "follower"));
-        assert!(itself.contains("does not reach itself") && !itself.contains("member remove"), "{itself}");
+        let itself = format!("{:?}", problems(&ill, "c", Role::Follower));
+        assert!(itself.contains("cannot reach itself") && !itself.contains("member remove"), "{itself}");
     }
 
     #[test]
@@ -249,14 +332,14 @@ mod tests {
             member("b", false, "unreachable: x"),
             member("c", false, "ready"),
         ];
-        let text = format!("{:?}", problems(&all, "a", "follower"));
+        let text = format!("{:?}", problems(&all, "a", Role::Follower));
         assert!(
             text.contains("no leader") && !text.contains("cluster-reset") && !text.contains("member remove"),
             "{text}"
         );
-        all[2].health = "unreachable: x".into();
-        let text = format!("{:?}", problems(&all, "a", "follower"));
-        for part in ["no majority", "1 of 3 servers are reached, 2 are needed", "--cluster-reset"] {
+        all[2].health = Health::Unreachable("x".into());
+        let text = format!("{:?}", problems(&all, "a", Role::Follower));
+        for part in ["no majority", "1 of 3 servers are reachable, 2 are needed", "--cluster-reset"] {
             assert!(text.contains(part), "{part} is missing in {text}");
         }
         assert!(!text.contains("member remove"), "{text}");
@@ -268,9 +351,22 @@ mod tests {
         all[1].version = Some("2".into());
         all.push(member("d", false, "not ready: member: joining: 40 %"));
         all[3].member.learner = true;
-        let text = format!("{:?}", problems(&all, "a", "leader"));
+        let text = format!("{:?}", problems(&all, "a", Role::Leader));
         for part in ["different versions: a 1, b 2, c 1", "server d has no vote", "40 %", "member remove d"] {
             assert!(text.contains(part), "{part} is missing in {text}");
+        }
+    }
+
+    #[test]
+    fn health_is_one_string_in_json() {
+        for (health, text) in [
+            (Health::Ready, "ready"),
+            (Health::NotReady("store: no leader".into()), "not ready: store: no leader"),
+            (Health::Unreachable("timed out".into()), "unreachable: timed out"),
+            (Health::Other("draining: 40%".into()), "draining: 40%"),
+        ] {
+            assert_eq!(serde_json::to_value(&health).unwrap(), text);
+            assert_eq!(serde_json::from_value::<Health>(serde_json::json!(text)).unwrap(), health);
         }
     }
 

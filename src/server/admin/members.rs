@@ -58,11 +58,10 @@ pub async fn remove(cluster: &Cluster, who: &str) -> Result<Vec<MemberView>, Sta
         Status::new(StatusCode::NOT_FOUND, "NotFound", why)
     })?;
     if found.next().is_some() {
-        return Err(Status::bad_request(format!("several servers are named {who:?}; give the id")));
+        return Err(Status::bad_request(format!("several servers are named {who:?}; specify the ID")));
     }
     if member.id == cluster.node.id() && members.len() > 1 {
-        let why =
-            format!("this is {} itself, which would not learn how it ended: remove it on another server", member.name);
+        let why = format!("server {} cannot remove itself: run this command on another server", member.name);
         return Err(Status::new(StatusCode::CONFLICT, "Conflict", why));
     }
     cluster.remove(member.id).await?;

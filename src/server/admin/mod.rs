@@ -128,7 +128,7 @@ impl Admin {
                 let request = parse(&body.collect(MAX_REQUEST).await?)?;
                 self.snapshots(what, request).await
             }
-            _ => Err(Status::new(StatusCode::NOT_FOUND, "NotFound", "there is no such path of the server's own")),
+            _ => Err(Status::new(StatusCode::NOT_FOUND, "NotFound", "unknown administration endpoint")),
         }
     }
 
@@ -138,7 +138,7 @@ impl Admin {
         rotated.map_err(|error| Status::unavailable(explain(&error)))?;
         // The others follow the record; whoever asked finds the files here changed already.
         keyring.take_over().map_err(Status::internal)?;
-        tracing::info!("the join tokens have new secrets");
+        tracing::info!("rotated the join tokens");
         json(&serde_json::json!({}))
     }
 
@@ -156,7 +156,7 @@ impl Admin {
                 json(&snapshots::prune(&dir, name, keep).map_err(failed)?)
             }
             _ => {
-                let file = request.file.ok_or_else(|| Status::bad_request("file: which snapshot?"))?;
+                let file = request.file.ok_or_else(|| Status::bad_request("file: a snapshot file is required"))?;
                 // Before the server stops for it.
                 let (checked, data_dir) = (file.clone(), self.settings.data_dir.clone());
                 let key = self.cluster.keyring.cluster_key.clone();
@@ -190,5 +190,5 @@ fn parse<T: DeserializeOwned + Default>(body: &[u8]) -> Result<T, Status> {
     if body.is_empty() {
         return Ok(T::default());
     }
-    serde_json::from_slice(body).map_err(|error| Status::bad_request(format!("the request does not parse: {error}")))
+    serde_json::from_slice(body).map_err(|error| Status::bad_request(format!("invalid request body: {error}")))
 }

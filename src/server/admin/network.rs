@@ -51,19 +51,17 @@ pub(super) async fn problems(admin: &Admin, members: &[MemberHealth]) -> Vec<Pro
             })),
             Err(_) => problems.push(problem(
                 format!("node {name} did not report on its network within {} s", RESPONSE_TIMEOUT.as_secs()),
-                "run `coracle status` there",
+                "run `coracle status` on that node",
             )),
         }
     }
-    let is_missing =
-        |one: &MemberHealth| one.health.starts_with("unreachable") && one.member.name != admin.cluster.name;
+    let is_missing = |one: &MemberHealth| one.health.is_unreachable() && one.member.name != admin.cluster.name;
     if members.iter().any(is_missing) || with_status("Unknown").iter().any(|name| *name != own) {
         let port = admin.settings.port;
         let commands = tokio::task::spawn_blocking(move || Firewalls::detect().open_port(port, "tcp")).await;
         problems.extend(commands.ok().flatten().map(|commands| {
-            let what =
-                format!("other machines are missing, and this one has a firewall that may close port {port}/tcp");
-            problem(what, format!("unless the port is open already, run {commands}"))
+            let what = format!("other machines are unreachable, and this machine's firewall may block port {port}/tcp");
+            problem(what, format!("unless the port is already open, run {commands}"))
         }));
     }
     problems

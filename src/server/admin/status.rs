@@ -11,7 +11,7 @@ use coracle_system_controllers::manifests;
 use serde::{Deserialize, Serialize};
 
 use super::Admin;
-use super::certificates::{self, CertificateView};
+use super::certificates::{self, CertificateState, CertificateView};
 use super::disk_usage::{self, DiskUsage};
 use super::member_health::{self, MemberHealth};
 use super::workloads;
@@ -116,7 +116,7 @@ pub async fn collect(admin: &Admin) -> StatusView {
     let in_vain = crate::cluster_settings::without_effect(&admin.settings);
     problems.extend(in_vain.into_iter().map(|(what, remedy)| problem(what, remedy)));
     let (objects, now) = (Objects::new(cluster.node.store().clone()), jiff::Timestamp::now());
-    if role == "follower" {
+    if role == member_health::Role::Follower {
         let (folder, objects) = (manifests::folder(&admin.settings.data_dir), objects.clone());
         let unapplied = tokio::task::spawn_blocking(move || manifests::unapplied(&folder, &objects)).await;
         problems.extend(unapplied.ok().flatten().map(Problem::from));
@@ -126,14 +126,18 @@ pub async fn collect(admin: &Admin) -> StatusView {
         tokio::task::spawn_blocking(move || workloads::problems(&objects, now.as_second(), own_node.as_deref()));
     problems.extend(match workloads.await {
         Ok(Ok(found)) => found,
-        Ok(Err(error)) => vec![problem(format!("the objects of the cluster cannot be read: {error}"), "see the log")],
-        Err(error) => vec![problem(format!("the objects of the cluster could not be checked: {error}"), "see the log")],
+        Ok(Err(error)) => vec![problem(format!("the objects of the cluster cannot be read: {error}"), "check the log")],
+        Err(error) => {
+            vec![problem(format!("the objects of the cluster could not be checked: {error}"), "check the log")]
+        }
     });
     problems.extend(super::network::problems(admin, &members).await);
     problems
         .extend(clock_problem.iter().map(|why| problem(why.clone(), "set the clock (timedatectl, or an NTP client)")));
-    problems.extend(certificates.iter().filter(|c| c.state != "ok").map(of_certificate));
-    let rotation = followers::view(admin).await.inspect_err(|error| tracing::warn!(%error, "reading the rotation"));
+    problems.extend(certificates.iter().filter(|c| c.state != CertificateState::Valid).map(of_certificate));
+    let rotation = followers::view(admin)
+        .await
+        .inspect_err(|error| tracing::warn!(%error, "failed to read the state of the key rotation"));
     let rotation = rotation.ok().filter(|rotation| rotation.phase.is_some());
     problems.extend(rotation.iter().flat_map(|rotation| of_rotation(rotation, jiff::Timestamp::now())));
     StatusView {
@@ -142,7 +146,7 @@ pub async fn collect(admin: &Admin) -> StatusView {
         id: own_id,
         address: format!("https://{}", cluster.address),
         version: VERSION.to_owned(),
-        role: role.to_owned(),
+        role: role.as_str().to_owned(),
         leader: members.iter().find(|m| m.member.leader).map(|m| m.member.name.clone()),
         disk,
         disk_usage,
@@ -174,13 +178,16 @@ fn measure_disk(data_dir: &Path) -> Disk {
 fn of_disk(disk: &Disk) -> Vec<Problem> {
     let mut problems = Vec::new();
     if disk.free < LITTLE_SPACE {
-        problems.push(problem(format!("{} MiB are free on the disk of the data folder", disk.free >> 20), "make room"));
+        problems.push(problem(
+            format!("only {} MiB are free on the disk of the data directory", disk.free >> 20),
+            "free disk space",
+        ));
     }
     match disk.sync_microseconds {
-        None => problems.push(problem("the data folder cannot be written", "look at the disk (dmesg)")),
+        None => problems.push(problem("the data directory is not writable", "check the disk (dmesg)")),
         Some(took) if Duration::from_micros(took) > SLOW_SYNC => problems.push(problem(
             format!("a durable write takes {} ms: every write to the API waits for one", took / 1000),
-            "use a faster disk for the data folder, or find what else keeps it busy",
+            "use a faster disk for the data directory, or reduce other load on the disk",
         )),
         Some(_) => {}
     }
@@ -198,8 +205,8 @@ fn of_rotation(rotation: &RotationView, now: jiff::Timestamp) -> Vec<Problem> {
         };
         let name = &one.name;
         problem(
-            format!("{what} {name} does not have the new keys of the cluster yet; the old ones end at {ends:.0}"),
-            format!("start it before that, else it has to join again; if it is gone for good: coracle {remedy} {name}"),
+            format!("{what} {name} does not have the new keys of the cluster yet; the old keys expire at {ends:.0}"),
+            format!("start it before then, or it must join again; if it is permanently gone: coracle {remedy} {name}"),
         )
     })
     .collect()

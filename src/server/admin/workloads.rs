@@ -75,7 +75,7 @@ pub fn problems(objects: &Objects, now: i64, own_node: Option<&str>) -> Result<V
     let is_own = |node: &&Value| Some(text(node, "/metadata/name")) == own_node;
     problems.extend(nodes.iter().filter(|node| !is_own(node)).flat_map(findings_of));
     if let Some(name) = own_node.filter(|_| !nodes.iter().any(|node| is_own(&node))) {
-        problems.push(problem(format!("this server's node {name} is not registered"), "see the log"));
+        problems.push(problem(format!("this server's node {name} is not registered"), "check the log"));
     }
     let classes = objects.list::<Value>("storage.k8s.io", "storageclasses", "")?;
     let late = classes.iter().filter(|class| class["volumeBindingMode"] == "WaitForFirstConsumer");
@@ -103,7 +103,7 @@ pub fn problems(objects: &Objects, now: i64, own_node: Option<&str>) -> Result<V
         }
         if more > 0 {
             let remedy = format!("coracle kubectl get {plural} -A");
-            problems.push(problem(format!("{more} more {plural} are like these"), remedy));
+            problems.push(problem(format!("{more} more {plural} have problems"), remedy));
         }
     }
     problems.extend(super::endpoints::problems(objects, now)?);
@@ -181,16 +181,16 @@ fn of_node(node: &Value) -> Vec<Problem> {
         problems.push(problem(
             format!("node {name} is not ready: {why}"),
             format!(
-                "see on it that Coracle runs and reaches a server (`coracle status` there); if it is gone for good: \
+                "run `coracle status` on that node to check that Coracle is running and can reach a server; if it is permanently gone: \
                  coracle kubectl delete node {name}"
             ),
         ));
     }
     for (condition, what) in
-        [("MemoryPressure", "memory"), ("DiskPressure", "disk space"), ("PIDPressure", "process ids")]
+        [("MemoryPressure", "memory"), ("DiskPressure", "disk space"), ("PIDPressure", "process IDs")]
     {
         if is_true_json(node, condition) {
-            let what = format!("node {name} is short of {what}: it evicts pods and takes few new ones");
+            let what = format!("node {name} is low on {what}: it evicts pods and restricts new ones");
             problems.push(problem(what, format!("coracle kubectl describe node {name}")));
         }
     }
@@ -201,7 +201,7 @@ fn of_pod(pod: &Value, facts: &Facts) -> Option<Finding> {
     // The time by which it should have ended.
     let late = since(pod, "/metadata/deletionTimestamp", facts.now);
     if late > OVERDUE {
-        return finding("does not end", Diagnosis::Known(format!("it should have {late} s ago")));
+        return finding("is stuck terminating", Diagnosis::Known(format!("its grace period ended {late} s ago")));
     }
     let phase = text(pod, "/status/phase");
     if matches!(phase, "Succeeded" | "Failed") || pod["metadata"]["deletionTimestamp"].is_string() {
@@ -212,7 +212,7 @@ fn of_pod(pod: &Value, facts: &Facts) -> Option<Finding> {
         return if gated {
             None
         } else {
-            finding("fits no node", Diagnosis::Known(text(scheduled, "/message").to_owned()))
+            finding("cannot be scheduled", Diagnosis::Known(text(scheduled, "/message").to_owned()))
         };
     }
     let lists = ["/status/initContainerStatuses", "/status/containerStatuses"];
@@ -238,19 +238,23 @@ fn of_pod(pod: &Value, facts: &Facts) -> Option<Finding> {
     }
     let ready = find_json(pod, "Ready").filter(|ready| ready["status"] == "False")?;
     let unready = since(ready, "/lastTransitionTime", facts.now) > OVERDUE;
-    if unready { finding("runs and is not ready", Diagnosis::Known(text(ready, "/message").to_owned())) } else { None }
+    if unready {
+        finding("is running but not ready", Diagnosis::Known(text(ready, "/message").to_owned()))
+    } else {
+        None
+    }
 }
 
 /// Whatever makes pods and may not: by quota, Pod Security or a webhook.
 fn lacks_pods(object: &Value, wanted: &str, there: &str) -> Option<Finding> {
     let lacks = number(object, wanted, 1) > number(object, there, 0);
-    if lacks { finding("lacks pods", Diagnosis::Warning) } else { None }
+    if lacks { finding("is missing pods", Diagnosis::Warning) } else { None }
 }
 
 fn of_job(job: &Value, _: &Facts) -> Option<Finding> {
     let idle = number(job, "/status/active", 0) == 0 && job["spec"]["suspend"] != true;
     let ended = is_true_json(job, "Complete") || is_true_json(job, "Failed");
-    if idle && !ended { finding("lacks pods", Diagnosis::Warning) } else { None }
+    if idle && !ended { finding("is missing pods", Diagnosis::Warning) } else { None }
 }
 
 fn of_claim(claim: &Value, facts: &Facts) -> Option<Finding> {
@@ -262,7 +266,11 @@ fn of_claim(claim: &Value, facts: &Facts) -> Option<Finding> {
     let pending = text(claim, "/status/phase") == "Pending"
         && !waits
         && since(claim, "/metadata/creationTimestamp", facts.now) > SETTLED;
-    if pending { finding("has no volume", Diagnosis::Event("no volume fits it, and nobody makes one")) } else { None }
+    if pending {
+        finding("has no volume", Diagnosis::Event("no volume matches, and no provisioner has created one"))
+    } else {
+        None
+    }
 }
 
 fn of_load_balancer(service: &Value, facts: &Facts) -> Option<Finding> {
@@ -270,7 +278,7 @@ fn of_load_balancer(service: &Value, facts: &Facts) -> Option<Finding> {
         && service["spec"]["loadBalancerClass"].is_null()
         && service["status"]["loadBalancer"]["ingress"].as_array().is_none_or(Vec::is_empty)
         && since(service, "/metadata/creationTimestamp", facts.now) > SETTLED;
-    if pending { finding("has no address", Diagnosis::Event("no load balancer has given it one")) } else { None }
+    if pending { finding("has no address", Diagnosis::Event("no load balancer has assigned one")) } else { None }
 }
 
 #[cfg(test)]
@@ -357,12 +365,12 @@ mod tests {
         let expected = [
             "node n1 is not ready: Kubelet stopped posting node status.",
             "pod shop/crashes does not start: container c: CrashLoopBackOff: back-off",
-            "pod shop/large fits no node: 0/1 nodes are available",
+            "pod shop/large cannot be scheduled: 0/1 nodes are available",
             "pod shop/mounts does not start: configmap \"settings\" not found",
-            "pod shop/unready runs and is not ready: containers with unready status: [c]",
-            "statefulset shop/db lacks pods: violates PodSecurity",
-            "pvc shop/data has no volume: no volume fits it, and nobody makes one",
-            "service shop/web has no address: no load balancer has given it one",
+            "pod shop/unready is running but not ready: containers with unready status: [c]",
+            "statefulset shop/db is missing pods: violates PodSecurity",
+            "pvc shop/data has no volume: no volume matches, and no provisioner has created one",
+            "service shop/web has no address: no load balancer has assigned one",
         ];
         assert_eq!(found(&world), expected);
     }
@@ -377,8 +385,8 @@ mod tests {
             world.put("", "pods", pod);
         }
         let found = found(&world);
-        assert_eq!(found[0], "pod shop/p00 does not end: it should have 120 s ago");
-        assert_eq!((found.len(), found[SHOWN].as_str()), (SHOWN + 1, "5 more pods are like these"));
+        assert_eq!(found[0], "pod shop/p00 is stuck terminating: its grace period ended 120 s ago");
+        assert_eq!((found.len(), found[SHOWN].as_str()), (SHOWN + 1, "5 more pods have problems"));
     }
 
     #[test]

@@ -75,7 +75,7 @@ fn an_agent_gets_another_certificate_without_a_restart() {
     let status = assert_eventually!(60, "nothing is wrong", cluster.hosts[agent].coracle(&["status"]));
     assert!(status.contains("running with pid"), "{status}");
     let refused = cluster.hosts[agent].coracle(&["member", "list"]).unwrap_err();
-    assert!(refused.contains("run this on a server of its cluster"), "{refused}");
+    assert!(refused.contains("run this command on a server"), "{refused}");
 }
 
 #[test]

@@ -110,7 +110,7 @@ fn id_tokens_are_mapped_by_a_file_that_is_reloaded_and_follow_the_issuers_keys()
     for wrong in [json!({ "active": false }), json!({ "exp": 1 }), json!({ "iss": "https://other" })] {
         assert_eq!(whoami(&server, &issuer.token(wrong)), Err("401".into()));
     }
-    assert_refused(&server, &["--oidc-client-id=a"], "excludes the --oidc-* flags");
+    assert_refused(&server, &["--oidc-client-id=a"], "cannot be combined with the --oidc-* flags");
 
     *issuer.key.lock() = SigningKey::generate().unwrap();
     let renewed = issuer.token(json!({}));

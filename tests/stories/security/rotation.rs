@@ -74,7 +74,7 @@ fn what_was_stolen_is_worth_nothing_a_moment_later_and_pods_go_on() {
     assert_eq!(by_token(&server, &stolen.join("ca.crt"), &token), Ok("200".into()));
 
     let said = rotate(&server, &["--now"]);
-    assert!(said.contains("worth nothing any more"), "{said}");
+    assert!(said.contains("no longer trusted"), "{said}");
 
     let old = stolen.join("kubeconfig").to_string_lossy().into_owned();
     let refused = server.kubectl_try(&["get", "nodes", "--kubeconfig", &old]).unwrap_err();
@@ -104,7 +104,7 @@ fn what_was_stolen_is_worth_nothing_a_moment_later_and_pods_go_on() {
     assert_eq!(restarts, "0");
     assert!(!server.log().contains("starting again"));
     let status = rotate(&server, &["--status"]);
-    assert!(status.contains("No rotation is under way"), "{status}");
+    assert!(status.contains("No rotation is in progress"), "{status}");
 }
 
 #[test]
@@ -126,7 +126,7 @@ fn clients_that_know_only_the_old_ca_go_on_until_its_end() {
     assert!(said.contains("are trusted until"), "{said}");
     good(&server);
     let status = rotate(&server, &["--status"]);
-    assert!(status.contains("1 of 1 servers, and 1 of 1 nodes have followed"), "{status}");
+    assert!(status.contains("in use on 1 of 1 servers and 1 of 1 nodes"), "{status}");
     let again =
         server.host.command(binary()).args(["certificate", "rotate-ca", "--data-dir"]).arg(server.data_dir()).output();
     let again = String::from_utf8(again.unwrap().stderr).unwrap();
