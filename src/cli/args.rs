@@ -25,21 +25,23 @@ pub struct Cli {
 /// The commands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Run a server: API, controllers, scheduler, and a node unless --disable-agent
+    /// Run a server: the API, the controllers, the scheduler and a node
+    #[command(mut_args = super::help::abridge, after_help = super::help::FOOTER, after_long_help = super::help::LONG_FOOTER)]
     Server(Box<ServerArgs>),
-    /// Run a node that joins the servers of a cluster
+    /// Run a node that joins an existing cluster
+    #[command(mut_args = super::help::abridge, after_help = super::help::FOOTER, after_long_help = super::help::LONG_FOOTER)]
     Agent(Box<super::node::NodeArgs>),
-    /// List, pull, import and remove container images of this machine
+    /// List, pull, import and remove container images on this machine
     Images(ImagesArgs),
-    /// Run kubectl against the server of this machine
+    /// Run kubectl against the server on this machine
     Kubectl(KubectlArgs),
-    /// Show how this server and its cluster are: what is wrong and what to do
+    /// Show the health of this machine and its cluster, with a fix for each problem
     Status(super::status::StatusArgs),
     /// List and remove the servers of the cluster
     Member(super::member::MemberArgs),
     /// Revoke the credentials of a node
     Node(super::revoke::NodeCommandArgs),
-    /// Make, list, delete and rotate tokens for joining
+    /// Create, list, delete and rotate join tokens
     Token(super::token::TokenArgs),
     /// Save, list, prune and restore snapshots of the cluster's state
     Snapshot(super::snapshot::SnapshotArgs),
@@ -47,19 +49,21 @@ pub enum Command {
     Certificate(super::certificate::CertificateArgs),
     /// Show, enable and rotate the encryption of Secrets at rest
     SecretsEncrypt(super::secrets_encrypt::SecretsEncryptArgs),
-    /// Try what Coracle needs of this machine
+    /// Check that this machine meets Coracle's requirements
     CheckConfig(super::client::Instance),
-    /// Exit with 0 when this machine's server and node are ready, 1 when not yet, 3 when a fault keeps the node from it
+    /// Check readiness: exit with 0 if ready, 1 if not yet, 3 if a problem blocks the node
     Ready(super::client::Instance),
-    /// Stop this node's pods in order, as before a shutdown; they start again with the next start of Coracle
+    /// Stop this node's pods gracefully until the next start of Coracle
     StopPods(super::stop_pods::StopPodsArgs),
-    /// Check the configuration of a server or an agent as its start does, and print what it comes to
+    /// Validate the configuration of a server or an agent and print the effective settings
     ShowConfig(super::start::ShowConfigArgs),
-    /// Stop an instance and remove everything it made
+    /// Stop an instance and remove everything it created
     Uninstall(UninstallArgs),
-    /// Print a completion script for a shell
+    /// Print the versions of Coracle and of the Kubernetes API that it implements
+    Version(super::version::VersionArgs),
+    /// Print a shell completion script
     Completion {
-        /// bash, zsh, fish, elvish or powershell
+        /// Shell to generate the script for
         shell: clap_complete::Shell,
     },
 }
@@ -70,25 +74,25 @@ pub struct ServerArgs {
     /// What an agent has, too.
     #[command(flatten)]
     pub node: super::node::NodeArgs,
-    /// On the first server of a cluster: the secret of the token that lets agents in
+    /// Secret of the agent join token; set it on the first server of a cluster
     #[arg(long, env = "CORACLE_AGENT_TOKEN", value_name = "SECRET", hide_env_values = true, help_heading = "Cluster")]
     pub agent_token: Option<String>,
-    /// File that holds it
+    /// File containing the agent token
     #[arg(long, env = "CORACLE_AGENT_TOKEN_FILE", value_name = "FILE", help_heading = "Cluster")]
     pub agent_token_file: Option<PathBuf>,
-    /// On the first server of a new cluster: encrypt Secrets at rest
+    /// Encrypt Secrets at rest; applies to the first server of a new cluster
     #[arg(long, env = "CORACLE_SECRETS_ENCRYPTION", value_parser = clap::builder::BoolishValueParser::new(), num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "true", action = ArgAction::Set, help_heading = "Cluster")]
     pub secrets_encryption: bool,
-    /// Encrypt this server's cluster.key with a KMS v2 plug-in, unix:///PATH; `none` stores it in the clear again
+    /// KMS v2 plug-in that encrypts this server's cluster.key, as unix:///PATH; `none` stores the key unencrypted again
     #[arg(long, env = "CORACLE_KMS_ENDPOINT", value_name = "ENDPOINT", help_heading = "Cluster")]
-    pub kms_endpoint: Option<coracle_server::encryption::kms::KmsEndpoint>,
-    /// Make this one server a cluster of its own again, when the others are lost for good; then end
+    pub kms_endpoint: Option<crate::server::encryption::kms::KmsEndpoint>,
+    /// Make this server the only member of its cluster, then exit; use it when the other servers are permanently lost
     #[arg(long, help_heading = "Cluster")]
     pub cluster_reset: bool,
-    /// Snapshot to begin from when resetting
+    /// Snapshot to restore during --cluster-reset
     #[arg(long, env = "CORACLE_CLUSTER_RESET_RESTORE_PATH", value_name = "FILE", help_heading = "Cluster")]
     pub cluster_reset_restore_path: Option<PathBuf>,
-    /// When to take snapshots of the cluster's state, a cron schedule; empty for never
+    /// Cron schedule for snapshots of the cluster's state; an empty value disables them
     #[arg(
         long,
         alias = "etcd-snapshot-schedule-cron",
@@ -98,7 +102,7 @@ pub struct ServerArgs {
         help_heading = "Snapshots"
     )]
     pub snapshot_schedule_cron: String,
-    /// How many scheduled snapshots to keep; 0 keeps all
+    /// Number of scheduled snapshots to keep; 0 keeps all
     #[arg(
         long,
         alias = "etcd-snapshot-retention",
@@ -108,10 +112,10 @@ pub struct ServerArgs {
         help_heading = "Snapshots"
     )]
     pub snapshot_retention: usize,
-    /// What the names of scheduled snapshots begin with
-    #[arg(long, alias = "etcd-snapshot-name", env = "CORACLE_SNAPSHOT_NAME", default_value = coracle_server::snapshots::SCHEDULED, value_name = "NAME", help_heading = "Snapshots")]
+    /// Name prefix of scheduled snapshots
+    #[arg(long, alias = "etcd-snapshot-name", env = "CORACLE_SNAPSHOT_NAME", default_value = crate::server::snapshots::SCHEDULED, value_name = "NAME", help_heading = "Snapshots")]
     pub snapshot_name: String,
-    /// Folder of the snapshots (default: DATA/server/snapshots)
+    /// Directory for snapshots (default: DATA/server/snapshots)
     #[arg(
         long,
         alias = "etcd-snapshot-dir",
@@ -120,10 +124,10 @@ pub struct ServerArgs {
         help_heading = "Snapshots"
     )]
     pub snapshot_dir: Option<PathBuf>,
-    /// Address to listen on (default: all, of both families)
+    /// Address that the API server listens on (default: all IPv4 and IPv6 addresses)
     #[arg(long, env = "CORACLE_BIND_ADDRESS", value_name = "IP", help_heading = "Listener")]
     pub bind_address: Option<IpAddr>,
-    /// Port of the API
+    /// Port of the API server
     #[arg(
         long,
         env = "CORACLE_HTTPS_LISTEN_PORT",
@@ -132,13 +136,14 @@ pub struct ServerArgs {
         help_heading = "Listener"
     )]
     pub https_listen_port: u16,
-    /// Address that pods and other machines reach this server at (default: the node's address)
+    /// Address at which pods and other machines reach this server (default: the node's address)
     #[arg(long, env = "CORACLE_ADVERTISE_ADDRESS", value_name = "IP", help_heading = "Listener")]
     pub advertise_address: Option<IpAddr>,
-    /// More names or addresses for the server's certificate; may be repeated
+    /// Additional name or address for the server's certificate; may be repeated
     #[arg(long, env = "CORACLE_TLS_SAN", value_delimiter = ',', value_name = "NAME", help_heading = "Listener")]
     pub tls_san: Vec<String>,
-    /// Requests worked on at once, together with the next one; API Priority and Fairness divides them
+    /// Concurrent requests; API Priority and Fairness divides the sum of this limit and
+    /// --max-mutating-requests-inflight
     #[arg(
         long,
         env = "CORACLE_MAX_REQUESTS_INFLIGHT",
@@ -147,7 +152,7 @@ pub struct ServerArgs {
         help_heading = "Listener"
     )]
     pub max_requests_inflight: u32,
-    /// What is added to --max-requests-inflight
+    /// Concurrent requests allowed in addition to --max-requests-inflight
     #[arg(
         long,
         env = "CORACLE_MAX_MUTATING_REQUESTS_INFLIGHT",
@@ -156,10 +161,10 @@ pub struct ServerArgs {
         help_heading = "Listener"
     )]
     pub max_mutating_requests_inflight: u32,
-    /// File to write the administrator's kubeconfig to
+    /// Path of the administrator's kubeconfig
     #[arg(long, short = 'o', env = "CORACLE_KUBECONFIG_OUTPUT", default_value = KUBECONFIG, value_name = "FILE", help_heading = "Client")]
     pub write_kubeconfig: PathBuf,
-    /// Its file mode, octal
+    /// File mode of the kubeconfig, in octal
     #[arg(long, env = "CORACLE_KUBECONFIG_MODE", default_value = "0600", value_name = "MODE", help_heading = "Client")]
     pub write_kubeconfig_mode: String,
     /// Group that owns the kubeconfig, by name or number
@@ -174,16 +179,16 @@ pub struct ServerArgs {
         help_heading = "Client"
     )]
     pub write_kubeconfig_name: String,
-    /// How long events are kept
+    /// How long to keep events
     #[arg(long, default_value = "1h", value_parser = super::control_plane::positive_duration, value_name = "TIME", help_heading = "Storage")]
     pub event_ttl: std::time::Duration,
-    /// Run no node on this server
+    /// Do not run a node on this server
     #[arg(long, env = "CORACLE_DISABLE_AGENT", value_parser = clap::builder::BoolishValueParser::new(), num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false", action = ArgAction::Set)]
     pub disable_agent: bool,
-    /// A flag of upstream's API server, NAME=VALUE; may be repeated. See docs/coming-from-k3s.md
+    /// Flag of the upstream kube-apiserver; may be repeated. See docs/coming-from-k3s.md
     #[arg(long, value_name = "NAME=VALUE")]
     pub kube_apiserver_arg: Vec<String>,
-    /// A flag of upstream's controller manager, NAME=VALUE; may be repeated. See docs/coming-from-k3s.md
+    /// Flag of the upstream kube-controller-manager; may be repeated. See docs/coming-from-k3s.md
     #[arg(long, value_name = "NAME=VALUE", allow_hyphen_values = true)]
     pub kube_controller_manager_arg: Vec<String>,
     /// What the whole cluster shares. Groups come last: their heading in the help would hold for whatever follows.
@@ -220,25 +225,25 @@ pub struct ImagesArgs {
 /// What to do with images.
 #[derive(Debug, Subcommand)]
 pub enum ImagesCommand {
-    /// List the images of this machine
+    /// List the images on this machine
     #[command(visible_alias = "list")]
     Ls {
-        /// Also print digests in full
+        /// Print full digests
         #[arg(long)]
         digests: bool,
     },
-    /// Import OCI or docker archives (tar, gzip or zstd)
+    /// Import OCI or Docker archives (tar, gzip or zstd)
     Import {
-        /// The archives; - is standard input, as in `docker save app | coracle images import -`
+        /// Archives to import; - reads standard input, as in `docker save app | coracle images import -`
         #[arg(required = true, value_name = "FILE")]
         files: Vec<PathBuf>,
     },
-    /// Pull images from their registries, for all pods of this machine
+    /// Pull images from their registries for use by all pods on this machine
     Pull(PullArgs),
     /// Remove images by name or digest
     #[command(visible_alias = "remove")]
     Rm {
-        /// Names or digests
+        /// Names or digests of the images to remove
         #[arg(required = true, value_name = "IMAGE")]
         images: Vec<String>,
     },
@@ -247,13 +252,13 @@ pub enum ImagesCommand {
 /// `coracle images pull`.
 #[derive(Debug, Args)]
 pub struct PullArgs {
-    /// Names, such as busybox:1.37 or registry.example.com/team/app@sha256:...
+    /// Images to pull, such as busybox:1.37 or registry.example.com/team/app@sha256:...
     #[arg(required = true, value_name = "IMAGE")]
     pub images: Vec<String>,
-    /// Log in as this user; the password is read from standard input
+    /// User name for the registry; the password is read from standard input
     #[arg(long, short, value_name = "NAME")]
     pub username: Option<String>,
-    /// Resolver file for the names of registries
+    /// Resolver configuration used to look up registries
     #[arg(long, env = "CORACLE_RESOLV_CONF", default_value = "/etc/resolv.conf", value_name = "FILE")]
     pub resolv_conf: PathBuf,
     /// The same as for the node.
@@ -265,7 +270,7 @@ pub struct PullArgs {
 #[derive(Debug, Args)]
 #[command(disable_help_flag = true)]
 pub struct KubectlArgs {
-    /// What kubectl takes
+    /// Arguments passed to kubectl
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "ARGS")]
     pub args: Vec<OsString>,
 }
@@ -273,14 +278,15 @@ pub struct KubectlArgs {
 /// `coracle uninstall`.
 #[derive(Debug, Args)]
 pub struct UninstallArgs {
-    /// Remove only the instance of this folder (default: that of CORACLE_DATA_DIR, the configuration file or the unit; the
-    /// installed one goes with binary, unit and /etc/coracle)
+    /// Remove only the instance in this directory. Without this flag, the instance is found through CORACLE_DATA_DIR,
+    /// the configuration file or the service; removing the installed instance also removes the binary, the service and
+    /// /etc/coracle
     #[arg(long, short, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
-    /// Configuration file whose data-dir names the instance (default: /etc/coracle/config.yaml)
+    /// Configuration file whose data-dir selects the instance (default: /etc/coracle/config.yaml)
     #[arg(long, short, env = "CORACLE_CONFIG_FILE", value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Delete volumes that hold data without confirmation, which is requested on a terminal only
+    /// Delete volumes that contain data without prompting; the prompt appears only on a terminal
     #[arg(long, short)]
     pub yes: bool,
 }

@@ -5,6 +5,7 @@
 //! | file | what it holds |
 //! | --- | --- |
 //! | [`args`] | every command and flag, once: help, completion and configuration keys follow from it |
+//! | [`help`] | which flags `-h` shows |
 //! | [`access`] | flags of authentication and authorization |
 //! | [`admission`] | flags of the admission plug-ins |
 //! | [`audit`] | flags of the audit log |
@@ -35,6 +36,7 @@
 //! | [`check_config`], [`ready`] | `coracle check-config`, `coracle ready` |
 //! | [`stop_pods`] | `coracle stop-pods` |
 //! | [`uninstall`] | `coracle uninstall` |
+//! | [`version`] | `coracle version` |
 
 pub mod access;
 pub mod admission;
@@ -48,6 +50,7 @@ pub mod client;
 pub mod cluster;
 pub mod configuration;
 pub mod control_plane;
+pub mod help;
 pub mod images;
 pub mod instance;
 pub mod k3s;
@@ -72,9 +75,12 @@ pub mod stop_pods;
 pub mod terminal;
 pub mod token;
 pub mod uninstall;
+pub mod version;
 
 #[cfg(test)]
 mod golden_tests;
+#[cfg(test)]
+mod reference_tests;
 
 use std::process::ExitCode;
 
@@ -90,7 +96,7 @@ pub fn main() -> ExitCode {
     // A re-exec of this binary that sets up a container must not have touched anything yet.
     coracle_runtime::helper_main_if_requested();
     if rustls::crypto::ring::default_provider().install_default().is_err() {
-        eprintln!("coracle: a TLS provider is installed already");
+        eprintln!("coracle: a TLS provider is already installed");
         return ExitCode::FAILURE;
     }
     match run() {
@@ -133,6 +139,7 @@ fn run() -> anyhow::Result<ExitCode> {
         Command::SecretsEncrypt(args) => return secrets_encrypt::run(&args),
         Command::CheckConfig(instance) => return check_config::run(&instance),
         Command::Ready(instance) => return ready::run(&instance),
+        Command::Version(args) => version::run(&args)?,
         Command::Completion { shell } => {
             clap_complete::generate(shell, &mut Cli::command(), "coracle", &mut std::io::stdout());
         }

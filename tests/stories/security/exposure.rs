@@ -70,7 +70,7 @@ spec:
   containers:
   - name: c
     image: coracle.local/hello
-    env: [{name: A, value: "/\e[2J\u202e\n  do     FORGED"}]
+    env: [{name: A, value: "/\e[2J\u202e\n  Fix    FORGED"}]
     volumeMounts: [{name: v, mountPath: /v, subPathExpr: $(A)}]
 "#;
 
@@ -90,11 +90,19 @@ fn a_pod_writes_no_line_of_status_and_no_image_makes_it_root() {
     });
     let json = server.coracle(&["status", "-o", "json"]);
     for text in [&status, &json, &server.log()] {
-        assert!(!text.contains(['\x1b', '\u{202e}']) && !text.contains("\n  do     FORGED"), "{text:?}");
+        assert!(!text.contains(['\x1b', '\u{202e}']) && !text.contains("\n  Fix    FORGED"), "{text:?}");
     }
     let view: Value = serde_json::from_str(&json).unwrap();
-    let is_exact = |problem: &Value| problem["what"].as_str().unwrap().contains("/\x1b[2J\u{202e}\n  do     FORGED");
+    let is_exact = |problem: &Value| problem["what"].as_str().unwrap().contains("/\x1b[2J\u{202e}\n  Fix    FORGED");
     assert!(view["problems"].as_array().unwrap().iter().any(is_exact), "{json}");
+    assert!(status.contains("\nProblem  ") && status.contains("\n  Fix    "), "{status}");
+    assert!(view["role"] == "leader" && view["members"][0]["health"] == "ready", "{json}");
+    assert_eq!(view["certificates"][0]["state"], "ok");
+    let output = server.host.command(binary()).args(["version", "-o", "json"]).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let version: Value = serde_json::from_slice(&output.stdout).unwrap();
+    let api: Value = serde_json::from_str(&server.kubectl(&["get", "--raw", "/version"])).unwrap();
+    assert_eq!((&version["version"], &version["kubernetesVersion"]), (&view["version"], &api["gitVersion"]));
 }
 
 /// Sends this head in response to every request; returns the request lines.

@@ -1,0 +1,160 @@
+//! Generates `docs/reference.md` from the definitions of the commands and flags.
+
+use clap::builder::StyledStr;
+use clap::{Arg, Command, CommandFactory};
+
+use super::args::Cli;
+use super::configuration::sources::{find_flag, variable};
+use super::configuration::value::{is_count, is_switch};
+
+const INTRODUCTION: &str = "\
+# Command and settings reference
+
+This page is generated from the definitions in `src/cli`. To update it, run `CORACLE_GOLDEN=write cargo test -p coracle --lib`.
+
+`DATA` stands for the data directory, `--data-dir`.
+";
+
+const SETTINGS: &str = "
+## Settings
+
+The configuration key of a setting is its long flag without the leading hyphens: `--node-name one` is `node-name: one` in the
+configuration file. Flags take precedence over environment variables, those over drop-in files, and those over the configuration
+file. A boolean flag without a value means true; `--flag=false` turns it off. For the flags and keys of k3s that are also accepted,
+see [Coming from k3s](coming-from-k3s.md).
+";
+
+const COLUMNS: &str = "| Environment variable | Default | Description |\n| --- | --- | --- | --- |\n";
+
+/// Help text as the content of a table cell.
+fn cell(text: Option<&StyledStr>) -> String {
+    let text = text.map(ToString::to_string).unwrap_or_default();
+    text.split_whitespace().collect::<Vec<_>>().join(" ").replace('|', "\\|")
+}
+
+fn code(text: &str) -> String {
+    if text.is_empty() { String::new() } else { format!("`{}`", text.replace('|', "\\|")) }
+}
+
+fn placeholder(flag: &Arg) -> String {
+    flag.get_value_names().and_then(|names| names.first()).map(ToString::to_string).unwrap_or_default()
+}
+
+/// All spellings of a flag, or the placeholder of a positional argument.
+fn names(flag: &Arg) -> String {
+    let Some(long) = flag.get_long() else { return code(&placeholder(flag)) };
+    let value = if is_switch(flag) || is_count(flag) { String::new() } else { format!(" {}", placeholder(flag)) };
+    let mut all = vec![code(&format!("--{long}{value}"))];
+    all.extend(flag.get_short().map(|letter| format!("`-{letter}`")));
+    all.extend(flag.get_all_aliases().unwrap_or_default().iter().map(|alias| format!("`--{alias}`")));
+    all.join(", ")
+}
+
+/// The default and the description. A default that depends on other settings is part of the help: `(default: ...)`.
+fn describe(flag: &Arg) -> (String, String) {
+    let mut help = cell(flag.get_long_help().or(flag.get_help()));
+    assert!(!help.is_empty(), "{} has no help text", flag.get_id());
+    let values = flag.get_possible_values();
+    if !is_switch(flag) && !flag.is_hide_possible_values_set() && !values.is_empty() {
+        let values: Vec<String> = values.iter().map(|value| code(value.get_name())).collect();
+        help = format!("{help}. Values: {}", values.join(", "));
+    }
+    if let Some((before, rest)) = help.split_once(" (default: ")
+        && let Some((default, after)) = rest.split_once(')')
+    {
+        return (default.to_owned(), format!("{before}{after}"));
+    }
+    let defaults: Vec<String> =
+        flag.get_default_values().iter().map(|value| value.to_string_lossy().into_owned()).collect();
+    (code(&defaults.join(",")), help)
+}
+
+fn row(prefix: &str, flag: &Arg, variable: Option<String>) -> String {
+    let (default, description) = describe(flag);
+    format!("| {prefix}{} | {} | {default} | {description} |\n", names(flag), code(&variable.unwrap_or_default()))
+}
+
+/// The row of a flag of any command but `server` and `agent`, which alone derive variables from the names of flags.
+fn option_row(prefix: &str, flag: &Arg) -> String {
+    row(prefix, flag, flag.get_env().map(|name| name.to_string_lossy().into_owned()))
+}
+
+/// Adds the commands without subcommands, each with its full name.
+fn collect_leaves<'a>(parent: &'a Command, prefix: &str, leaves: &mut Vec<(String, &'a Command)>) {
+    for command in parent.get_subcommands() {
+        let path = format!("{prefix}{}", command.get_name());
+        if command.has_subcommands() {
+            collect_leaves(command, &format!("{path} "), leaves);
+        } else {
+            leaves.push((path, command));
+        }
+    }
+}
+
+fn commands(leaves: &[(String, &Command)]) -> String {
+    let mut text = String::from("\n## Commands\n\n| Command | Description |\n| --- | --- |\n");
+    for (path, command) in leaves {
+        let aliases: Vec<String> = command.get_visible_aliases().map(|alias| format!(" (alias `{alias}`)")).collect();
+        text.push_str(&format!("| `coracle {path}`{} | {} |\n", aliases.concat(), cell(command.get_about())));
+    }
+    text
+}
+
+/// One table for each heading of `--help`.
+fn settings(audience: &str, flags: &[&Arg]) -> String {
+    let mut headings: Vec<Option<&str>> = Vec::new();
+    for flag in flags {
+        if !headings.contains(&flag.get_help_heading()) {
+            headings.push(flag.get_help_heading());
+        }
+    }
+    let mut text = String::new();
+    for heading in headings {
+        text.push_str(&format!("\n### {} ({audience})\n\n| Flag and key {COLUMNS}", heading.unwrap_or("General")));
+        for flag in flags.iter().filter(|flag| flag.get_help_heading() == heading) {
+            text.push_str(&row("", flag, variable(flag)));
+        }
+    }
+    text
+}
+
+fn options(cli: &Command, leaves: &[(String, &Command)]) -> String {
+    let has_instance = |command: &&Command| command.get_arguments().any(Arg::is_global_set);
+    let users: Vec<String> = cli.get_subcommands().filter(has_instance).map(|one| code(one.get_name())).collect();
+    let mut text = format!(
+        "\n## Options of the other commands\n\nThese options select the instance for {}.\n\n| Option {COLUMNS}",
+        users.join(", ")
+    );
+    for flag in cli.find_subcommand("status").unwrap().get_arguments().filter(|flag| flag.is_global_set()) {
+        text.push_str(&option_row("", flag));
+    }
+    text.push_str(&format!(
+        "\nThe remaining options and arguments belong to one command.\n\n| Command and option {COLUMNS}"
+    ));
+    for (path, command) in leaves.iter().filter(|(path, _)| !matches!(path.as_str(), "server" | "agent")) {
+        for flag in command.get_arguments().filter(|flag| !flag.is_global_set()) {
+            text.push_str(&option_row(&format!("**{path}** "), flag));
+        }
+    }
+    text
+}
+
+#[test]
+fn the_reference_page_is_current() {
+    let cli = Cli::command();
+    let mut leaves = Vec::new();
+    collect_leaves(&cli, "", &mut leaves);
+    let (server, agent) = (cli.find_subcommand("server").unwrap(), cli.find_subcommand("agent").unwrap());
+    let shared: Vec<&Arg> = agent.get_arguments().collect();
+    let server_only: Vec<&Arg> =
+        server.get_arguments().filter(|flag| find_flag(agent, flag.get_long().unwrap()).is_none()).collect();
+    let parts = [
+        INTRODUCTION.to_owned(),
+        commands(&leaves),
+        SETTINGS.to_owned(),
+        settings("server and agent", &shared),
+        settings("server only", &server_only),
+        options(&cli, &leaves),
+    ];
+    coracle_golden::check("docs/reference.md", &parts.concat());
+}
