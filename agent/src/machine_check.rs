@@ -174,7 +174,7 @@ impl Scratch {
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        if let Err(error) = crate::tree::remove(&self.0) {
+        if let Err(error) = coracle_host::tree::remove(&self.0) {
             tracing::warn!(%error, path = %self.0.display(), "failed to remove the temporary folder");
         }
     }

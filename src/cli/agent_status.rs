@@ -10,7 +10,6 @@ use coracle_common::dns::resolve::Resolver;
 use coracle_common::join::credentials::Credentials;
 use coracle_network::diagnosis::{self, Target};
 use coracle_node::lock::DataDirLock;
-use coracle_server::admin::certificates::CertificateView;
 use coracle_server::admin::status::Problem;
 use http::StatusCode;
 use rustls_pki_types::pem::PemObject;
@@ -19,10 +18,7 @@ use serde::Serialize;
 
 use super::certificate;
 use super::client::{Output, age, print_line, print_table};
-use crate::lock::DataDirLock;
-use crate::server::admin::certificates::{CertificateState, CertificateView};
-use crate::server::admin::status::Problem;
-use crate::server::explain;
+use coracle_server::admin::certificates::{CertificateState, CertificateView};
 
 /// What is known of an agent.
 #[derive(Debug, Serialize)]

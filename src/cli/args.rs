@@ -85,7 +85,7 @@ pub struct ServerArgs {
     pub secrets_encryption: bool,
     /// KMS v2 plug-in that encrypts this server's cluster.key, as unix:///PATH; `none` stores the key unencrypted again
     #[arg(long, env = "CORACLE_KMS_ENDPOINT", value_name = "ENDPOINT", help_heading = "Cluster")]
-    pub kms_endpoint: Option<crate::server::encryption::kms::KmsEndpoint>,
+    pub kms_endpoint: Option<coracle_server::encryption::kms::KmsEndpoint>,
     /// Make this server the only member of its cluster, then exit; use it when the other servers are permanently lost
     #[arg(long, help_heading = "Cluster")]
     pub cluster_reset: bool,
@@ -113,7 +113,7 @@ pub struct ServerArgs {
     )]
     pub snapshot_retention: usize,
     /// Name prefix of scheduled snapshots
-    #[arg(long, alias = "etcd-snapshot-name", env = "CORACLE_SNAPSHOT_NAME", default_value = crate::server::snapshots::SCHEDULED, value_name = "NAME", help_heading = "Snapshots")]
+    #[arg(long, alias = "etcd-snapshot-name", env = "CORACLE_SNAPSHOT_NAME", default_value = coracle_server::snapshots::SCHEDULED, value_name = "NAME", help_heading = "Snapshots")]
     pub snapshot_name: String,
     /// Directory for snapshots (default: DATA/server/snapshots)
     #[arg(

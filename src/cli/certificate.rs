@@ -8,7 +8,6 @@ use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
 use coracle_node::lock::DataDirLock;
 use coracle_server::admin::PREFIX;
-use coracle_server::admin::certificates::CertificateView;
 use http::Method;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -16,9 +15,7 @@ use nix::unistd::Pid;
 use super::agent_status::is_agent;
 use super::client::{Client, Instance, age, print_table};
 use super::rotate_ca::{self, RotateCaArgs};
-use crate::lock::DataDirLock;
-use crate::server::admin::PREFIX;
-use crate::server::admin::certificates::{CertificateState, CertificateView};
+use coracle_server::admin::certificates::{CertificateState, CertificateView};
 
 /// The certificate and key of an agent, in its data folder.
 pub(super) const AGENT_CERTIFICATE: &str = "agent/client.pem";
@@ -83,7 +80,7 @@ fn rotate_agent(data_dir: &Path) -> anyhow::Result<()> {
     };
     let read = || std::fs::read(data_dir.join(AGENT_CERTIFICATE)).ok();
     let before = read();
-    let signal = crate::node::rotate_signal().as_raw_value();
+    let signal = coracle_node::rotate_signal().as_raw_value();
     kill(Pid::from_raw(pid), Signal::try_from(signal)?).with_context(|| format!("signal the agent with pid {pid}"))?;
     let end = Instant::now() + RENEWAL_TIMEOUT;
     while read() == before {

@@ -81,7 +81,7 @@ pub struct NodeImageArgs {
     )]
     pub image_gc_low_threshold: u8,
     /// Minimum time to keep an unused image
-    #[arg(long, default_value = "2m", value_parser = crate::component_config::duration, value_name = "TIME", help_heading = "Node")]
+    #[arg(long, default_value = "2m", value_parser = coracle_auth::component_config::duration, value_name = "TIME", help_heading = "Node")]
     pub minimum_image_ttl_duration: std::time::Duration,
     /// Registry under which images imported from DATA/agent/images are also tagged
     #[arg(long, value_name = "HOST", help_heading = "Node")]

@@ -4,8 +4,8 @@ use clap::Args;
 use serde::Serialize;
 
 use super::client::{Output, print_line};
-use crate::apiserver::health::GIT_VERSION;
-use crate::server::VERSION;
+use coracle_apiserver::health::GIT_VERSION;
+use coracle_server::VERSION;
 
 /// `coracle version`.
 #[derive(Debug, Args)]

@@ -175,7 +175,7 @@ pub fn remember(cluster: &Cluster, data_dir: &Path) {
         return;
     }
     if let Err(error) = remembered::write(data_dir, &members) {
-        tracing::warn!(error = super::explain(&error), "failed to save the server list");
+        tracing::warn!(error = explain(&error), "failed to save the server list");
     }
 }
 

@@ -175,7 +175,7 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
     let mut started = tokio::select! {
         started = Server::start(settings.clone(), restart.clone(), shutdown.clone()) => started?,
         () = signals.any() => {
-            crate::shutdown::stop_pods_if_going_down(&settings.data_dir).await;
+            coracle_node::shutdown::stop_pods_if_going_down(&settings.data_dir).await;
             tracing::info!("stopped before startup completed");
             return Ok(());
         }
@@ -505,9 +505,8 @@ impl Running {
             coracle_controller_runtime::Context { client_for: identities::client_for(&api), leadership, shutdown };
         // Before all others: servers wait for these endpoints until they are ready.
         let (client, node) = (own.clone(), cluster.node.clone());
-        let endpoints = coracle_controller_runtime::run(context.clone(), move |term| {
-            coracle_system_controllers::api_endpoints::start(term, &client, &node)
-        });
+        let endpoints =
+            coracle_controller_runtime::run(context.clone(), move |term| api_endpoints::start(term, &client, &node));
         startup::bootstrap(&own, &api, &settings, &cluster, &readiness).await;
         let path = &settings.kubeconfig;
         settings.make_kubeconfig_folder().with_context(|| format!("--write-kubeconfig {:?}", path.display()))?;

@@ -141,10 +141,7 @@ pub async fn fetch_sealing_keys(cluster: &Cluster) {
             Ok(answer) if answer.status() == StatusCode::OK => {
                 let text = String::from_utf8_lossy(answer.body()).into_owned();
                 if let Err(error) = cluster.keyring.cluster_key.accept(&text) {
-                    tracing::error!(
-                        error = super::explain(&error),
-                        "failed to save the sealing keys of another server"
-                    );
+                    tracing::error!(error = explain(&error), "failed to save the sealing keys of another server");
                 }
             }
             Ok(answer) => {

@@ -1,5 +1,5 @@
 // Prints every step of every case of the cyclonus generator as a line of JSON: the objects that exist, and the connections that
-// cyclonus expects to be allowed. agent/src/net/tests/cyclonus.rs replays them with real packets: `tests/run network-policy`.
+// cyclonus expects to be allowed. agent/network/src/tests/cyclonus.rs replays them with real packets: `tests/run network-policy`.
 package main
 
 import (

@@ -1,7 +1,34 @@
-# Pods that tests/node/compare runs on upstream's node and on Coracle, in addition to those of the reference kit.
-# The kit's table describes the form. Its images and objects are available here.
+# The pods that tests/reference-node/compare runs on upstream's node and on Coracle.
+#
+# A variant is a pod spec (restartPolicy Never unless it says otherwise), with these additions:
+#   until    the state to wait for: Ended (default; also when no container can be created), Restarted, a phase,
+#            a true condition, or a container's waiting reason
+#   settle   seconds to wait after that (default 4); with 0 the status that reached the state is compared
+#   then     kubectl commands to run afterwards, without the pod's name; after `delete` the last status is compared
+# and in a container:
+#   image    a name under `images` (default base), or a reference with a slash
+#   probe    sections of the file `probe` to run as the command
+#   run      a shell script to run as the command
+# Containers are named c0, c1 ... with init containers first.
 
 images:
+  base: {}
+  user:
+    config: {User: app, WorkingDir: /home/app, Env: [PATH=/bin, FROM_IMAGE=1, BOTH=image]}
+  numeric-user: {config: {User: "1234:5678"}}
+  unknown-user: {config: {User: nobody}}
+  no-path: {config: {Env: []}}
+  entrypoint: {config: {Entrypoint: [echo, entrypoint], Cmd: [cmd]}}
+  stop-signal: {config: {StopSignal: SIGUSR1}}
+  volume:
+    config: {User: app, Volumes: {/v/data: {}, /v/absent: {}}}
+    layers: [{v/: {}, v/data/: {owner: 1000}, v/data/seed: {owner: 1000, text: seed}}]
+  implied-parents:
+    layers: [{tmp/note: {}, home/app/conf: {owner: 1000}}]
+  repeated-layer:
+    layers: [{}, {etc/version: {text: one}}, {}]
+  dangling-link:
+    layers: [{etc/: {}, etc/localtime: {link: /usr/share/zoneinfo/UTC}}]
   empty-entrypoint: {config: {Entrypoint: [""], Cmd: [echo, cmd]}}
   lower-case: {config: {user: app, workingdir: /home/app, CMD: [id]}}
   odd-environment: {config: {Env: [PATH=/bin, HOME=, A=1, A=2, B=x=y, HOSTNAME=image, HOSTNAME]}}
@@ -40,6 +67,11 @@ images:
   image-dev: {layers: [{dev/: {}, dev/null: {text: file}, dev/own: {}, proc/: {}, proc/own: {}, sys/: {}, sys/own: {}}]}
 
 objects:
+  - {apiVersion: v1, kind: ConfigMap, metadata: {name: settings}, data: {a: one, b.conf: two, 1st: "x\ny"}}
+  - {apiVersion: v1, kind: Secret, metadata: {name: password}, stringData: {key: word}}
+  - {apiVersion: v1, kind: Service, metadata: {name: my-db}, spec: {ports: [{name: sql-port, port: 5432}, {name: dns, port: 53, protocol: UDP}]}}
+  - {apiVersion: v1, kind: Service, metadata: {name: own}, spec: {selector: {variant: services}, ports: [{port: 80, targetPort: 8080}]}}
+  - {apiVersion: v1, kind: Service, metadata: {name: group}, spec: {selector: {variant: services}, clusterIP: None}}
   - {apiVersion: v1, kind: ConfigMap, metadata: {name: scripts}, data: {run.sh: "#!/bin/sh\necho script\n", hosts: "192.0.2.9 own\n", resolv.conf: "nameserver 192.0.2.9\n"}, binaryData: {raw: AAEC/w==}}
   - {apiVersion: v1, kind: ConfigMap, metadata: {name: nothing}}
   - {apiVersion: v1, kind: Secret, metadata: {name: scripts}, stringData: {run.sh: "#!/bin/sh\necho secret\n"}}
@@ -50,6 +82,327 @@ objects:
   - {apiVersion: v1, kind: Service, metadata: {name: early}, spec: {selector: {variant: service-not-ready}, clusterIP: None, publishNotReadyAddresses: true}}
 
 variants:
+  # What a process sees by default.
+  default-process:
+    containers:
+      - probe: process rlimits descriptors syscalls
+      - command: [grep, "^Sig[BI]", /proc/self/status]
+  default-mounts:
+    containers: [{probe: mounts}]
+  default-devices:
+    containers: [{probe: dev devices}]
+  default-files:
+    containers: [{probe: files modes network /var/run/secrets/kubernetes.io/serviceaccount}]
+  environment:
+    containers:
+      - probe: environment
+      - probe: environment
+        image: user
+        envFrom: [{configMapRef: {name: settings}}, {secretRef: {name: password}, prefix: S_}, {configMapRef: {name: absent, optional: true}}]
+        env:
+          - {name: BOTH, value: pod}
+          - {name: a, value: "$(a) $$(a) $(FROM_IMAGE) $(LATER) $(MY_DB_SERVICE_PORT)"}
+          - {name: LATER, value: first}
+          - {name: LATER, value: second}
+          - {name: HOSTNAME, value: mine}
+          - {name: EMPTY}
+          - {name: IPS, valueFrom: {fieldRef: {fieldPath: status.podIPs}}}
+          - {name: CPU, valueFrom: {resourceFieldRef: {resource: limits.cpu, divisor: 1m}}}
+          - {name: MEMORY, valueFrom: {resourceFieldRef: {resource: requests.memory}}}
+      - {probe: environment, image: no-path}
+  terminal:
+    enableServiceLinks: false
+    containers:
+      - {probe: environment descriptors dev, tty: true, stdin: true}
+      - {probe: descriptors, stdin: true, securityContext: {runAsUser: 1000}}
+  exec:
+    until: Ready
+    securityContext: {runAsUser: 1000, supplementalGroups: [7]}
+    containers: [{run: exec sleep 600, workingDir: /tmp, env: [{name: A, value: b}]}]
+    then:
+      - exec -- probe process rlimits environment descriptors cgroup
+      - exec -- grep ^Sig[BI] /proc/self/status
+      - exec -- sh -c 'echo out; echo err >&2; exit 3'
+      - exec -- sh -c 'kill -9 $$'
+      - exec -- sh -c '(sleep 1; echo late) & echo early'
+      - exec -- sh -c 'echo reopened >/dev/stdout'
+      - exec -- absent
+  services:
+    until: Ready
+    hostname: web
+    subdomain: group
+    containers: [{run: echo served >/tmp/index.html; exec httpd -f -p 8080 -h /tmp}]
+    then:
+      - exec -- timeout 10 wget -qO- http://own
+      - exec -- timeout 10 wget -qO- http://web.group:8080
+      - exec -- hostname -f
+
+  # Security context.
+  users:
+    containers:
+      - {probe: process, image: user}
+      - {probe: process, image: numeric-user}
+      - {probe: process, securityContext: {runAsUser: 1000}}
+      - {probe: process, securityContext: {runAsUser: 4321}}
+      - {probe: process, image: user, securityContext: {runAsGroup: 3000}}
+      - {probe: process, image: numeric-user, securityContext: {runAsUser: 1000}}
+  groups:
+    securityContext: {runAsUser: 1000, runAsGroup: 3000, fsGroup: 4000, supplementalGroups: [5000, 2000]}
+    containers: [{probe: process modes}]
+  groups-strict:
+    securityContext: {runAsUser: 1000, supplementalGroups: [5000], supplementalGroupsPolicy: Strict}
+    containers: [{probe: process}]
+  capabilities:
+    containers:
+      - {probe: process, securityContext: {capabilities: {drop: [ALL]}}}
+      - {probe: process, securityContext: {capabilities: {add: [ALL], drop: [CHOWN]}}}
+      - {probe: process, securityContext: {capabilities: {add: [CAP_NET_ADMIN, sys_time], drop: [CAP_CHOWN, net_raw]}}}
+      - {probe: process, securityContext: {capabilities: {add: [NET_ADMIN], drop: [NET_ADMIN]}}}
+      - {probe: process, securityContext: {runAsUser: 1000, capabilities: {drop: [all], add: [NET_BIND_SERVICE]}}}
+  capability-unknown:
+    containers: [{run: echo ran, securityContext: {capabilities: {drop: [NET_BIND]}}}]
+  restricted:
+    securityContext: {runAsNonRoot: true, runAsUser: 1000, seccompProfile: {type: RuntimeDefault}}
+    containers:
+      - probe: process syscalls modes network root_mounts
+        securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
+  seccomp:
+    securityContext: {seccompProfile: {type: RuntimeDefault}}
+    containers:
+      - {probe: process syscalls}
+      - {probe: process syscalls, securityContext: {capabilities: {add: [SYS_ADMIN]}}}
+      - {probe: process syscalls, securityContext: {seccompProfile: {type: Unconfined}}}
+      - {probe: process, securityContext: {privileged: true}}
+  privileged:
+    containers: [{probe: process mounts dev devices, securityContext: {privileged: true}}]
+  read-only-root:
+    containers: [{probe: modes root_mounts, securityContext: {readOnlyRootFilesystem: true}}]
+  sysctls:
+    securityContext:
+      sysctls: [{name: net.ipv4.ip_unprivileged_port_start, value: "500"}, {name: net/ipv4/ip_local_port_range, value: 2000 3000}]
+    containers: [{probe: network}]
+  shared-processes:
+    shareProcessNamespace: true
+    containers: [{probe: process}]
+  host-namespaces:
+    hostNetwork: true
+    hostPID: true
+    hostIPC: true
+    hostAliases: [{ip: 192.0.2.1, hostnames: [alias]}]
+    containers: [{probe: process files root_mounts}, {run: echo $HOSTNAME}]
+  user-namespace:
+    hostUsers: false
+    volumes: [{name: empty, emptyDir: {}}, {name: secret, secret: {secretName: password}}]
+    containers: [{probe: process modes /v, volumeMounts: [{name: empty, mountPath: /v/empty}, {name: secret, mountPath: /v/secret}]}]
+  names:
+    hostname: web
+    subdomain: group
+    setHostnameAsFQDN: true
+    hostAliases: [{ip: 192.0.2.1, hostnames: [one, two]}]
+    dnsConfig: {nameservers: [192.0.2.53], searches: [example.test], options: [{name: ndots, value: "2"}, {name: edns0}]}
+    containers: [{probe: files}, {run: echo $HOSTNAME}]
+  resources:
+    containers:
+      - probe: cgroup
+      - {probe: cgroup, resources: {requests: {cpu: 50m, memory: 200Mi}}}
+      - {probe: cgroup, resources: {requests: {cpu: 1m, memory: 10Mi}, limits: {cpu: 250m, memory: 100M}}}
+  cgroup-write:
+    containers:
+      - run: >-
+          for file in /sys/fs/cgroup/memory/memory.memsw.limit_in_bytes /sys/fs/cgroup/memory/memory.limit_in_bytes /sys/fs/cgroup/memory.max;
+          do grep -qsx 31457280 $file && { echo 62914560 >$file; cat $file; }; done 2>&1; true
+        resources: {limits: {memory: 30Mi}}
+  resize:
+    until: Ready
+    containers: [{run: exec sleep 600, resources: {requests: {cpu: 10m, memory: 20Mi}, limits: {cpu: 500m, memory: 40Mi}}}]
+    then:
+      - >-
+        patch --subresource resize -p '{"spec": {"containers": [{"name": "c0", "resources": {"limits": {"cpu": "1", "memory": "60Mi"}}}]}}'
+      - wait --for jsonpath={.status.containerStatuses[0].resources.limits.memory}=60Mi
+      - exec -- probe cgroup
+
+  # Volumes.
+  volumes: &volumes
+    volumes:
+      - {name: empty, emptyDir: {}}
+      - {name: memory, emptyDir: {medium: Memory, sizeLimit: 10Mi}}
+      - {name: config, configMap: {name: settings, items: [{key: a, path: dir/a, mode: 0400}, {key: b.conf, path: b}]}}
+      - {name: secret, secret: {secretName: password, defaultMode: 0400}}
+      - {name: optional, secret: {secretName: absent, optional: true}}
+      - {name: downward, downwardAPI: {items: [{path: labels, fieldRef: {fieldPath: metadata.labels}}]}}
+      - {name: projected, projected: {sources: [{serviceAccountToken: {path: token}}, {secret: {name: password}}]}}
+    containers:
+      - probe: volume_mounts /v/empty /v/memory /v/config /v/secret /v/optional /v/downward /v/projected
+        volumeMounts:
+          - {name: empty, mountPath: /v/empty}
+          - {name: memory, mountPath: /v/memory}
+          - {name: config, mountPath: /v/config}
+          - {name: secret, mountPath: /v/secret}
+          - {name: optional, mountPath: /v/optional}
+          - {name: downward, mountPath: /v/downward}
+          - {name: projected, mountPath: /v/projected}
+  volumes-user: {<<: *volumes, securityContext: {runAsUser: 1000}}
+  volumes-fs-group: {<<: *volumes, securityContext: {runAsUser: 1000, fsGroup: 4000}}
+  sub-paths: &sub-paths
+    volumes: [{name: empty, emptyDir: {}}, {name: config, configMap: {name: settings}}]
+    containers:
+      - probe: volume_mounts /v /v/new /v/missing
+        env: [{name: PART, value: part}]
+        volumeMounts:
+          - {name: empty, mountPath: /v/whole, readOnly: true}
+          - {name: empty, mountPath: /v/new, subPath: x/y}
+          - {name: empty, mountPath: /v/expanded, subPathExpr: $(PART)}
+          - {name: config, mountPath: /v/file, subPath: a}
+          - {name: config, mountPath: /v/missing, subPath: missing}
+  sub-paths-fs-group: {<<: *sub-paths, securityContext: {runAsUser: 1000, fsGroup: 4000}}
+  host-paths:
+    volumes: [{name: file, hostPath: {path: /etc/os-release, type: File}}, {name: device, hostPath: {path: /dev/zero, type: CharDevice}}, {name: sys, hostPath: {path: /sys/kernel/mm}}]
+    containers:
+      - probe: volume_mounts
+        volumeMounts:
+          - {name: file, mountPath: /v/file, readOnly: true}
+          - {name: device, mountPath: /v/device}
+          - {name: sys, mountPath: /v/sys, readOnly: true, recursiveReadOnly: IfPossible}
+  propagation:
+    volumes: [{name: shared, emptyDir: {}}]
+    containers:
+      - run: touch /v/up; until test -e /v/mounted; do sleep 1; done; ls /v/inner; touch /v/seen
+        volumeMounts: [{name: shared, mountPath: /v, mountPropagation: HostToContainer}]
+      - run: >-
+          until test -e /v/up; do sleep 1; done; mkdir /v/inner; mount -t tmpfs tmpfs /v/inner; touch /v/inner/propagated /v/mounted;
+          until test -e /v/seen; do sleep 1; done; umount /v/inner
+        volumeMounts: [{name: shared, mountPath: /v, mountPropagation: Bidirectional}]
+        securityContext: {privileged: true}
+  working-directory:
+    volumes: [{name: empty, emptyDir: {}}]
+    securityContext: {runAsUser: 1000}
+    containers:
+      - {run: pwd; stat -c '%A %u:%g' ., workingDir: /new/place}
+      - {run: pwd; stat -c '%A %u:%g' ., workingDir: /v/src, volumeMounts: [{name: empty, mountPath: /v}]}
+
+  # Images.
+  image-volume:
+    containers: [{probe: volume_mounts /v/data /v/absent, image: volume, securityContext: {readOnlyRootFilesystem: true}}]
+  image-layers:
+    volumes: [{name: config, configMap: {name: settings}}]
+    containers:
+      - {run: stat -c '%n %A %u:%g' /tmp /home/app, image: implied-parents}
+      - {run: cat /etc/localtime, image: dangling-link, volumeMounts: [{name: config, mountPath: /etc/localtime, subPath: a}]}
+  image-repeated-layer:
+    containers: [{run: cat /etc/version, image: repeated-layer}]
+  image-command:
+    containers:
+      - {image: entrypoint}
+      - {image: entrypoint, args: [$(A), $$(A), $(B), ""], env: [{name: A, value: a b}]}
+      - {image: entrypoint, command: [echo, command]}
+
+  # Life cycle.
+  exit-codes:
+    containers:
+      - {run: exit 0}
+      - {run: exit 255}
+      - {run: printf 'no newline' >/dev/termination-log; exit 1}
+      - {run: seq 200; exit 1, terminationMessagePolicy: FallbackToLogsOnError}
+      - {run: echo elsewhere >/tmp/end, terminationMessagePath: /tmp/end, securityContext: {runAsUser: 1000}}
+  logs:
+    containers: [{run: "echo one; sleep 1; echo two >&2; sleep 1; printf '\\377\\r\\n\\n'; head -c 40000 /dev/zero | tr '\\0' x; echo; printf unfinished"}]
+    then: [logs --tail 1, logs --tail 2, logs --limit-bytes 5, logs --timestamps, logs --previous]
+  out-of-memory:
+    containers: [{run: exec dd if=/dev/zero of=/dev/null bs=100M count=1, resources: {limits: {memory: 30Mi}}}]
+  out-of-memory-child:
+    containers: [{run: "exec 2>&1; dd if=/dev/zero of=/dev/null bs=100M count=1; echo survived; sleep 2", resources: {limits: {memory: 30Mi}}}]
+  init-failure:
+    initContainers: [{run: echo first}, {run: exit 7}]
+    containers: [{run: echo never}]
+  sidecar:
+    initContainers: [{run: trap 'echo stopped; exit 3' TERM; touch /tmp/up; sleep 600 & wait, restartPolicy: Always, startupProbe: {exec: {command: [cat, /tmp/up]}, periodSeconds: 1, timeoutSeconds: 10, initialDelaySeconds: 2}}]
+    containers: [{run: echo main}]
+  restart:
+    until: Restarted
+    restartPolicy: OnFailure
+    volumes: [{name: empty, emptyDir: {}}]
+    containers: [{run: ls /v /tmp; test -e /v/ran && exec sleep 600; touch /v/ran /tmp/ran; exit 1, volumeMounts: [{name: empty, mountPath: /v}]}]
+    then: [logs --previous]
+  crash-loop:
+    until: CrashLoopBackOff
+    settle: 0
+    restartPolicy: Always
+    containers: [{run: echo crash; exit 2}]
+  deadline:
+    activeDeadlineSeconds: 10
+    containers: [{run: exec sleep 600}]
+  deletion:
+    until: Ready
+    terminationGracePeriodSeconds: 6
+    containers:
+      - run: trap 'echo TERM >>/dev/termination-log; exit 0' TERM; sleep 600 & wait
+        lifecycle: {preStop: {exec: {command: [sh, -c, echo preStop >>/dev/termination-log]}}}
+      - {run: trap 'exit 10' USR1; sleep 600 & wait, image: stop-signal}
+      - {run: exec sleep 600, lifecycle: {preStop: {exec: {command: ["false"]}}}}
+    then: [delete --wait=false --output name]
+  post-start-failure:
+    containers: [{run: exec sleep 600, lifecycle: {postStart: {exec: {command: [sh, -c, echo broken; exit 1]}}}}]
+  liveness-failure:
+    containers: [{run: exec sleep 600, livenessProbe: {exec: {command: [sh, -c, echo sick; exit 1]}, periodSeconds: 1, timeoutSeconds: 10}}]
+  startup-failure:
+    until: Restarted
+    restartPolicy: Always
+    volumes: [{name: empty, emptyDir: {}}]
+    containers:
+      - run: trap 'touch /v/again; exit 0' TERM; sleep 600 & wait
+        volumeMounts: [{name: empty, mountPath: /v}]
+        startupProbe: {exec: {command: [cat, /v/again]}, periodSeconds: 1, timeoutSeconds: 10}
+  liveness-cannot-run:
+    until: Running
+    settle: 10
+    containers:
+      - {run: exec sleep 600, livenessProbe: {exec: {command: [absent]}, periodSeconds: 1, timeoutSeconds: 10}}
+      - {run: exec sleep 600, livenessProbe: {httpGet: {port: absent}, periodSeconds: 1}}
+  readiness:
+    until: Running
+    settle: 10
+    containers:
+      - {run: exec sleep 600, env: [{name: FILE, value: /etc/passwd}], readinessProbe: {exec: {command: [cat, $(FILE)]}, periodSeconds: 2, timeoutSeconds: 10}}
+      - {run: exec sleep 600, readinessProbe: {exec: {command: [sleep, "5"]}, periodSeconds: 2}}
+      - {run: exec sleep 600, readinessProbe: {tcpSocket: {port: 81}, periodSeconds: 2}}
+      - {run: exec httpd -f -p 80, readinessProbe: {httpGet: {port: 80, path: /absent}, periodSeconds: 2, initialDelaySeconds: 3}}
+
+  # Pods that cannot start.
+  start-errors:
+    volumes: [{name: config, configMap: {name: settings}}]
+    containers:
+      - {command: [absent]}
+      - {command: [/etc/passwd]}
+      - {command: [/v/b.conf], volumeMounts: [{name: config, mountPath: /etc/group}]}
+      - {run: pwd, workingDir: /etc/passwd}
+  bad-executable:
+    volumes: [{name: empty, emptyDir: {}}]
+    initContainers:
+      - run: cd /v; echo text >format; echo '#!/absent' >interpreter; chmod +x *
+        volumeMounts: &written [{name: empty, mountPath: /v}]
+    containers: [{command: [/v/format], volumeMounts: *written}, {command: [/v/interpreter], volumeMounts: *written}]
+  create-errors:
+    containers: [{image: base}, {run: id, image: unknown-user}]
+  configuration-errors:
+    containers:
+      - {run: id, securityContext: {runAsNonRoot: true}}
+      - {run: id, securityContext: {runAsNonRoot: true}, image: user}
+      - {run: id, envFrom: [{secretRef: {name: absent}}]}
+      - {run: id, env: [{name: A, valueFrom: {configMapKeyRef: {name: settings, key: absent}}}]}
+  image-errors:
+    containers: [{image: absent}, {image: compare.test/Capitals:1}]
+  pull-failure:
+    until: ImagePullBackOff
+    settle: 0
+    containers: [{image: "127.0.0.1:1/absent:1", imagePullPolicy: Always}]
+  mount-errors:
+    until: ContainerCreating
+    volumes: [{name: secret, secret: {secretName: absent}}, {name: host, hostPath: {path: /absent, type: Directory}}]
+    containers: [{run: id, volumeMounts: [{name: secret, mountPath: /v/secret}, {name: host, mountPath: /v/host}]}]
+  sysctl-forbidden:
+    securityContext: {sysctls: [{name: net.core.somaxconn, value: "1024"}]}
+    containers: [{run: id}]
+
   # Image configurations.
   image-empty-entrypoint: {containers: [{image: empty-entrypoint}, {image: empty-entrypoint, args: [echo, args]}]}
   image-lower-case: {containers: [{image: lower-case}, {image: lower-case, run: pwd}]}
@@ -160,7 +513,7 @@ variants:
       - run: /v/a/run.sh; /v/b/run.sh; cp /bin/busybox /dev/shm/echo; /dev/shm/echo shm
         volumeMounts: [{name: scripts, mountPath: /v/a}, {name: secret, mountPath: /v/b}]
 
-  # Volumes.
+  # Volumes: special cases.
   volume-binary-data:
     volumes: [{name: scripts, configMap: {name: scripts}}, {name: nothing, configMap: {name: nothing}}, {name: secret, secret: {secretName: binary}}]
     containers: [{run: "od -An -tx1 /v/a/raw /v/c/nul /v/c/empty; ls /v/b", volumeMounts: [{name: scripts, mountPath: /v/a}, {name: nothing, mountPath: /v/b}, {name: secret, mountPath: /v/c}]}]
@@ -338,7 +691,7 @@ variants:
     containers: [{run: trap 'exit 4' TERM; sleep 600 & wait, lifecycle: {preStop: {exec: {command: [sleep, "600"]}}}}]
     then: *delete
 
-  # Life cycle.
+  # Life cycle: special cases.
   sidecars-stop-last:
     until: Ready
     terminationGracePeriodSeconds: 20

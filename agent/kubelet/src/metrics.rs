@@ -29,13 +29,6 @@ pub static POD_START: Histogram = Histogram::new(
 /// One pass over the steps of a pod: `create` if it had no sandbox, else `sync`.
 pub static POD_WORKER: Histogram =
     Histogram::new("kubelet_pod_worker_duration_seconds", "Time to sync one pod.", OPERATION, SECONDS);
-/// Attempts to set up a volume.
-pub static STORAGE: Histogram = Histogram::new(
-    "storage_operation_duration_seconds",
-    "Duration of volume operations.",
-    &["operation_name", "status", "volume_plugin"],
-    SECONDS,
-);
 static RUNTIME_CALLS: Counter = Counter::new("kubelet_runtime_operations_total", "Container runtime calls.", OPERATION);
 static RUNTIME_ERRORS: Counter =
     Counter::new("kubelet_runtime_operations_errors_total", "Failed container runtime calls.", OPERATION);

@@ -163,7 +163,7 @@ mod tests {
 
     #[test]
     fn a_kernel_that_runs_our_other_tests_has_all_that_is_needed() {
-        if crate::net::tests::is_root() {
+        if crate::tests::is_root() {
             let facts = facts();
             assert_eq!(facts.len(), 7);
             assert!(facts.iter().all(|fact| fact.optional || fact.lack.is_none()), "{facts:?}");
@@ -172,7 +172,7 @@ mod tests {
 
     #[test]
     fn an_unknown_kind_of_link_is_seen() {
-        if crate::net::tests::is_root() {
+        if crate::tests::is_root() {
             let seen = std::thread::spawn(|| {
                 unshare(CloneFlags::CLONE_NEWNET).unwrap();
                 link_kind("no-such-kind")

@@ -129,7 +129,8 @@ impl Embedded {
             let what = what.to_owned();
             move |source| RuntimeError::Io { what, source }
         };
-        crate::files::private_folder(&options.run_dir).map_err(failed("restrict access to the runtime's folder"))?;
+        coracle_common::files::private_folder(&options.run_dir)
+            .map_err(failed("restrict access to the runtime's folder"))?;
         fs::create_dir_all(options.run_dir.join("pods")).map_err(failed("create the runtime's folder"))?;
         fs::create_dir_all(options.agent_dir.join("containers")).map_err(failed("create the containers' folder"))?;
         let cgroups = Hierarchy::detect().map_err(failed("find the cgroups"))?;

@@ -61,7 +61,7 @@ pub use host::{VolumeHost, VolumeOptions};
 pub use pod_volumes::PodVolumes;
 pub use usage::Usage;
 
-use crate::grpc::{Code, GrpcError};
+use coracle_common::grpc::{Code, GrpcError};
 
 /// A volume of a pod on this node. It holds all that taking it away needs.
 ///

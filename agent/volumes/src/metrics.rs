@@ -5,7 +5,7 @@ use coracle_apimachinery::metrics::{Histogram, SECONDS};
 /// Attempts to set up a volume.
 pub static STORAGE: Histogram = Histogram::new(
     "storage_operation_duration_seconds",
-    "Duration of operations on volumes.",
+    "Duration of volume operations.",
     &["operation_name", "status", "volume_plugin"],
     SECONDS,
 );

@@ -12,6 +12,6 @@ pub const FILE: &str = "pod.json";
 pub fn load_copy(pod_dir: &Path) -> Option<Pod> {
     let bytes = fs::read(pod_dir.join(FILE)).ok()?;
     serde_json::from_slice(&bytes)
-        .inspect_err(|error| tracing::warn!(%error, path = %pod_dir.display(), "damaged copy of a pod"))
+        .inspect_err(|error| tracing::warn!(%error, path = %pod_dir.display(), "the cached copy of a pod is corrupt"))
         .ok()
 }

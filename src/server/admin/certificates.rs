@@ -143,7 +143,7 @@ pub async fn keep(admin: Admin) {
         // Files: a disk that hangs must not hold up a worker.
         let renewed = tokio::task::spawn_blocking(move || renew_due(&admin, SystemTime::now())).await;
         if let Ok(Err(error)) = renewed {
-            tracing::error!(error = crate::server::explain(&error), "failed to renew certificates; retrying");
+            tracing::error!(error = explain(&error), "failed to renew certificates; retrying");
         }
     }
 }

@@ -121,7 +121,7 @@ pub(super) async fn collect(cluster: &Cluster) -> Vec<MemberHealth> {
 
 /// The role of this server.
 pub(super) fn role(cluster: &Cluster, members: &[MemberHealth]) -> Role {
-    let own_id = cluster::to_text(cluster.node.id());
+    let own_id = coracle_raft::id_text::to_text(cluster.node.id());
     let standing = *cluster.node.standing().borrow();
     match (standing, members.iter().find(|m| m.member.id == own_id)) {
         (MembershipStatus::Removed, _) => Role::Removed,
@@ -153,7 +153,7 @@ pub(super) async fn require_majority(cluster: &Cluster) -> Result<(), Status> {
 async fn probe(cluster: &Cluster, member: MemberView) -> MemberHealth {
     let address = member.address.trim_start_matches("https://").to_owned();
     let request = Request::get("/readyz").header("host", "kubernetes").body(Full::new(Bytes::new()));
-    let (Some(id), Ok(request)) = (cluster::from_text(&member.id), request) else {
+    let (Some(id), Ok(request)) = (coracle_raft::id_text::from_text(&member.id), request) else {
         return MemberHealth { member, health: Health::Other("unknown".to_owned()), clock_ahead: None, version: None };
     };
     let begin = SystemTime::now();

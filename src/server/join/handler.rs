@@ -114,7 +114,11 @@ impl JoinHandler {
                 serde_json::to_vec(&self.agent(request, proof).await?)
             }
             _ => {
-                return Err(Status::new(StatusCode::NOT_FOUND, "NotFound", "this server does not accept join requests"));
+                return Err(Status::new(
+                    StatusCode::NOT_FOUND,
+                    "NotFound",
+                    "this server does not accept join requests",
+                ));
             }
         };
         Ok(respond(StatusCode::OK, "application/json", answer.map_err(Status::internal)?.into()))

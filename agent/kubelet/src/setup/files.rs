@@ -162,14 +162,6 @@ pub fn load_durable(pods_dir: &Path) -> Vec<Pod> {
     entries.filter_map(|entry| load_copy(&entry.path())).collect()
 }
 
-/// The durable copy in one pod's folder.
-pub fn load_copy(pod_dir: &Path) -> Option<Pod> {
-    let bytes = fs::read(pod_dir.join("pod.json")).ok()?;
-    serde_json::from_slice(&bytes)
-        .inspect_err(|error| tracing::warn!(%error, path = %pod_dir.display(), "the cached copy of a pod is corrupt"))
-        .ok()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

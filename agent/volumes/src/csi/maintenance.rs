@@ -6,6 +6,7 @@ use std::time::Duration;
 use coracle_apimachinery::client::PatchKind;
 use coracle_apimachinery::client::resource::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
 use coracle_apimachinery::{conditions, quantity};
+use coracle_common::grpc::Code;
 use coracle_common::pod::containers;
 use coracle_host::events::EventType;
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
@@ -13,12 +14,8 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
 use super::protocol::{Capability, Driver};
-use super::{CsiVolume, VolumeKey, publish};
-use crate::grpc::Code;
-use crate::kubelet::context::Context;
-use crate::kubelet::events::EventType;
-use crate::kubelet::{containers, files};
-use crate::volume::{VolumeError, VolumeHost};
+use super::{Context, CsiVolume, VolumeKey, publish};
+use crate::{VolumeError, VolumeHost, pod_copy};
 
 /// Upstream's sync period. A node may not watch claims.
 const INTERVAL: Duration = Duration::from_secs(60);

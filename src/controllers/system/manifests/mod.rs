@@ -180,7 +180,7 @@ impl Manifests {
         let gone = own.iter().filter(|object| !objects.contains(object));
         for object in gone.filter(|object| !others.contains(object)) {
             tracing::info!(%object, manifest = name, "deleting objects that were removed from the manifest");
-            bootstrap::delete(&self.client, &object.path()).await?;
+            objects::delete(&self.client, &object.path()).await?;
         }
         let source = own_source(list.as_ref(), name);
         self.record(name, Path::new(&source), objects.to_vec()).await
