@@ -1,0 +1,42 @@
+"""Compares the observations of both clusters and prints the differences by class."""
+import collections
+import re
+
+WORDING = {"status message", "event message", "error message"}
+
+
+def differences(reference, ours, ignored):
+    """{(class, key, the reference's value, ours): [(pod, container or command)]}"""
+    found = collections.defaultdict(list)
+    for name in reference:
+        pairs = {key: (reference[name].get(key), ours[name].get(key)) for key in sorted(reference[name].keys() | ours[name].keys())}
+        unequal = {key: values for key, values in pairs.items() if values[0] != values[1]}
+        diverged = {part for kind, part, _ in unequal if kind == "outcome"}
+        for (kind, part, key), values in unequal.items():
+            # A different outcome explains the rest of that container and of the pod, and a missing event its text.
+            follows = diverged and part in diverged | {""} and kind != "outcome" and not (part and kind == "status message")
+            follows = follows or kind == "event message" and None in values
+            if not follows and not (ignored and re.search(ignored, f"{kind} {key}")):
+                found[kind, key, *values].append((name, part))
+    return found
+
+
+def first_few(words):
+    return ", ".join(words[:3]) + (f" and {len(words) - 3} more" if len(words) > 3 else "")
+
+
+def report(found, total, width):
+    classes = collections.defaultdict(lambda: collections.defaultdict(list))
+    for (kind, key, *values), places in found.items():
+        classes[kind][tuple(values), tuple(places)].append(key)
+    for kind in sorted(classes, key=lambda kind: (kind != "outcome", kind in WORDING, kind)):
+        print(f"== {kind}: {len(classes[kind])}")
+        for (values, places), keys in classes[kind].items():
+            print(f"{first_few(keys)}  [{first_few(['/'.join(filter(None, place)) for place in places])}]")
+            for side, value in zip(("reference", "coracle"), values, strict=True):
+                print(f"    {side:9}  {'(absent)' if value is None else repr(value)[:width]}")
+    pods = {name for places in found.values() for name, _ in places}
+    beyond_wording = {name for (kind, *_), places in found.items() if kind not in WORDING for name, _ in places}
+    distinct = sum(map(len, classes.values()))
+    print(f"\n{distinct} distinct differences; {len(beyond_wording)} pods differ in more than the wording of a message")
+    print(f"{total} pods, {len(pods)} differ")
