@@ -49,9 +49,9 @@ pub fn run(stories: &[Story], wanted: impl Fn(&str) -> bool) -> i32 {
     failed
 }
 
-/// Builds the shim's programs once, as `src/build.rs` of the server does.
+/// Builds the shim's programs once, as `src/node/build.rs` does and in the same folder.
 fn program(name: &str) -> &'static [u8] {
-    let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap().join("shim-test");
+    let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap().join("shim");
     static BUILT: std::sync::Once = std::sync::Once::new();
     BUILT.call_once(|| {
         let status = Command::new(env!("CARGO"))

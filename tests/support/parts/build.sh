@@ -1,0 +1,40 @@
+# shellcheck shell=bash
+# The parts of tests/run that compile.
+
+# Runs a cargo command on the whole workspace without compiling the dependencies again: they come from the release build. The
+# workspace's own crates are unoptimized and keep their assertions. Final artifacts go to target/tests, so that the
+# unoptimized binary does not replace the release binary.
+cargo_for_tests() { # command, its arguments
+	local command=$1 name setting options=(--config "build.build-dir='$PWD/target'" --target-dir target/tests)
+	shift
+	for name in coracle $(sed -n 's/^\(coracle-[a-z-]*\) = { path.*/\1/p' Cargo.toml); do
+		for setting in opt-level=0 debug-assertions=true overflow-checks=true strip=\"debuginfo\"; do
+			options+=(--config "profile.release.package.$name.$setting")
+		done
+	done
+	cargo "$command" "${options[@]}" --locked --release --workspace "$@"
+}
+
+# Prints the path of a test program. All are built at once: with --package, cargo would select other features and rebuild
+# dependencies.
+test_program() { # the file of its main function
+	cargo_for_tests test --no-run --tests --message-format=json-render-diagnostics | python3 -c 'import json, sys
+for message in map(json.loads, sys.stdin):
+    if message.get("executable") and message["target"]["src_path"] == sys.argv[1]:
+        print(message["executable"])' "$PWD/$1" | grep .
+}
+
+# Exports CORACLE_BIN. Unless the caller has set it, it is the release build of the current sources.
+use_binary() {
+	[ -n "${CORACLE_BIN:-}" ] || cargo build --locked --release --package coracle
+	CORACLE_BIN=$(coracle_binary)
+	export CORACLE_BIN
+}
+
+part_build() {
+	use_binary
+	ls -l "$CORACLE_BIN"
+	! ldd "$CORACLE_BIN" 2>&1 | grep -q '=>' || fail "the binary is not static"
+}
+
+part_compile() { cargo_for_tests test --no-run --lib --bins --examples --tests; }

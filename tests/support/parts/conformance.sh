@@ -1,0 +1,47 @@
+# shellcheck shell=bash disable=SC2154
+# The parts of tests/run that run upstream's tests. $log is set there; PROCS is the number of parallel tests.
+
+conformance_names=tests/conformance/names.txt
+
+kill_leaders() { # folder of the hosts
+	trap 'kill $!; exit 0' TERM
+	while :; do
+		sleep 120 & wait $!
+		echo "== killed after $SECONDS s: $(tests/hosts kill-leader "$1" || true)"
+	done
+}
+
+upstream_tests() { # one | five | five-with-kills, then the selection for tests/conformance/run
+	local cluster=$1 dir=$log/hosts cache client=a1 size=(3 2) killer='' status=0
+	shift
+	[ "$cluster" != one ] || { client=s1 size=(1 0); }
+	use_binary
+	install_kubectl
+	tests/conformance/build test
+	cache=$(tests/conformance/build images | tail -n1)
+	IMAGES=$cache/images/out/all.tar tests/hosts up "$dir" "${size[@]}"
+	# Through the API's Service, as pods connect: it routes to the servers that are up.
+	sed 's#https://127.0.0.1:6443#https://10.43.0.1:443#' "$dir/s1/kubeconfig" >"$dir/service.kubeconfig"
+	[ "$cluster" != five-with-kills ] || { kill_leaders "$dir" & killer=$!; }
+	timeout 7200 tests/conformance/run "$dir/service.kubeconfig" "$@" --procs "${PROCS:-6}" --pod-timeout 90s \
+		--in "$(tests/hosts netns "$dir" "$client")" --out "$log/$part-results" || status=$?
+	[ -z "$killer" ] || { kill "$killer"; wait "$killer" || true; }
+	tests/hosts down "$dir" || status=$?
+	return $status
+}
+
+# All tests, or those that CONFORMANCE_NAMES lists, one in each line.
+chosen_tests() { if [ -n "${CONFORMANCE_NAMES:-}" ]; then echo "$CONFORMANCE_NAMES"; else cat "$conformance_names"; fi >"$log/names"; }
+
+part_conformance() {
+	sed '/^# Beyond/,$d' "$conformance_names" >"$log/names"
+	upstream_tests one --names "$log/names"
+}
+part_conformance-rotating() { # a twentieth of the other tests, chosen by the day of the commit, so that a second run repeats the first
+	local turn=$(($(git log -1 --format=%ct 2>/dev/null || date +%s) / 86400 % 20))
+	sed '1,/^# Beyond/d; /^#/d' "$conformance_names" | awk -v turn=$turn 'NR % 20 == turn' >"$log/names"
+	PROCS=${PROCS:-4} upstream_tests five --names "$log/names"
+}
+part_conformance-ha() { chosen_tests; upstream_tests five --names "$log/names"; }
+part_conformance-ha-kills() { chosen_tests; upstream_tests five-with-kills --names "$log/names"; }
+part_network-policy-e2e() { upstream_tests five --focus 'Netpol (NetworkPolicy between|\[LinuxOnly\]|API)'; }

@@ -1,0 +1,101 @@
+# shellcheck shell=bash disable=SC2154
+# The parts of tests/run that run the project's own tests. $log and $tools are set there.
+
+# The stories that need programs from outside Debian.
+with_clients=(clients:: monitoring:: kms:: csi::)
+
+in_package() { # package folder, main file below it, arguments of the test program
+	local folder=$1 program
+	program=$(test_program "$1/$2")
+	shift 2
+	(cd "$folder" && "$program" "$@")
+}
+runtime() { in_package agent tests/runtime/main.rs "$@"; }
+network() { in_package agent/network src/lib.rs --ignored --nocapture --test-threads=1 "$@"; }
+stories() { # arguments of the test program
+	local program
+	install_kubectl
+	use_binary
+	program=$(test_program tests/stories/main.rs)
+	"$program" "$@"
+}
+
+part_unit() { cargo_for_tests test --no-fail-fast --lib --bins --examples; }
+part_raft() { in_package raft tests/stories/main.rs; }
+part_runtime() {
+	local name
+	runtime --skip escape::
+	# The filter that imitates the old kernel would be visible in the one story that expects no filter.
+	for name in root:: isolation:: streams:: escape::masked; do runtime --linux-5.10 "$name" --skip _and_filters_; done
+}
+part_stories() {
+	stories --test-threads=3 --skip=cluster::disk --skip=security:: "${with_clients[@]/#/--skip=}"
+	# Alone: a disk cannot be removed while it is in the mount namespace of another story's server.
+	stories --test-threads=1 cluster::disk
+}
+part_security() {
+	local fuzz
+	fuzz=$(test_program tests/fuzz/main.rs)
+	"$fuzz" --test-threads=2
+	runtime escape::
+	stories --test-threads=2 security::
+}
+
+# Debian has no helm, and builds Prometheus without discovery in Kubernetes, so both come from conda-forge.
+install_clients() {
+	local go=tests/stories/clients/go
+	require_program micromamba "it installs helm and Prometheus from conda-forge"
+	[ -x "$tools/conda/bin/prometheus" ] || micromamba create -q -y -p "$tools/conda" -c conda-forge kubernetes-helm=4.2.0 prometheus=2.34.0
+	[ -d "$tools/python/kubernetes" ] || pip install -q --root-user-action=ignore --target "$tools/python" kubernetes==35.0.0
+	install_go "$go/go.mod"
+	CGO_ENABLED=0 GOBIN=$tools/go go install -C "$go" -trimpath -ldflags '-s -w' ./...
+	command -v npm >/dev/null || install_packages npm
+	[ -d "$tools/javascript/node_modules/@kubernetes" ] || npm install --ignore-scripts --prefix "$tools/javascript" @kubernetes/client-node@1.4.0
+	cargo install --locked --debug --path tests/stories/clients/kube-rs --target-dir "$tools/kube-rs" --root "$tools/kube-rs"
+	export PATH=$tools/conda/bin:$tools/go:$tools/kube-rs/bin:$PATH PYTHONPATH=$tools/python NODE_PATH=$tools/javascript/node_modules
+}
+part_clients() { install_clients; stories --test-threads=2 --skip=security:: "${with_clients[@]}"; }
+
+part_quickstart() { # the README's first command, on a machine that is a network namespace
+	local host=cqs$$ dir=$log/quickstart status=0
+	use_binary
+	install_kubectl
+	printf '%s\n' "$host" "${host}o" >>"$log/netns"
+	ip netns add "$host"; ip netns add "${host}o"
+	ip -n "$host" link add eth0 type veth peer name eth0 netns "${host}o"
+	ip -n "$host" addr add 10.78.0.1/24 dev eth0; ip -n "${host}o" addr add 10.78.0.2/24 dev eth0
+	ip -n "$host" link set lo up; ip -n "$host" link set eth0 up; ip -n "${host}o" link set eth0 up
+	mkdir -p "$dir"
+	export INSTALL_CORACLE_BIN_DIR=$dir/bin INSTALL_CORACLE_SYSTEMD_DIR=$dir/systemd CORACLE_DATA_DIR=$dir/data
+	export CORACLE_KUBECONFIG_OUTPUT=$dir/coracle.yaml CORACLE_CONFIG_FILE=/dev/null
+	nsenter --net="/run/netns/$host" ./install.sh --quickstart || status=$?
+	"$dir/bin/coracle" uninstall --yes --data-dir "$dir/data" || status=$?
+	[ ! -e "$dir/data" ] || { echo "uninstall left $dir/data"; status=1; }
+	if [ $status = 0 ]; then echo "1 passed, 0 failed"; else echo "0 passed, 1 failed"; fi
+	return $status
+}
+
+part_soak() { use_binary; tests/benchmarks/figures soak 5; }
+part_faults() { stories --test-threads=1 --ignored --nocapture; }
+part_vm() { use_binary; tests/vm/run; }
+part_network-figures() { network tests::figures; }
+part_network-policy() {
+	install_go tests/cyclonus/go.mod
+	CGO_ENABLED=0 go run -C tests/cyclonus -trimpath . >"$log/cyclonus.json"
+	CYCLONUS_STEPS=$log/cyclonus.json network tests::cyclonus
+}
+part_real-images() {
+	local checks
+	install_packages buildah umoci mmdebstrap jq openssl tzdata
+	command -v mvn >/dev/null || install_packages maven
+	command -v javac >/dev/null || install_packages default-jdk-headless
+	install_go tests/real-images/ko/go.mod
+	install_kubectl
+	if [ ! -x "$tools/ko/bin/ko" ]; then
+		if command -v micromamba >/dev/null; then micromamba create -q -y -p "$tools/ko" -c conda-forge ko=0.18.1
+		else GOBIN=$tools/ko/bin go install github.com/google/ko@v0.18.1; fi
+	fi
+	use_binary
+	read -ra checks <<<"${CHECKS:-}"
+	PATH=$tools/ko/bin:$PATH tests/real-images/run "${checks[@]}"
+}
