@@ -3,3 +3,6 @@
 
 pub mod cli;
 pub mod init;
+
+#[cfg(test)]
+mod architecture_tests;

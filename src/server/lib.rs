@@ -96,6 +96,7 @@ use coracle_auth::Identity;
 use coracle_common::dns::resolve::Resolver;
 use coracle_node::{lock, process};
 use coracle_raft::MembershipStatus;
+use coracle_system_controllers::api_endpoints;
 use coracle_strategy::service::allocation::ServiceNetwork;
 use futures::future::FutureExt;
 use serde::{Deserialize, Serialize};
