@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use coracle_apimachinery::client::error::optional;
 use coracle_apimachinery::client::{ApiError, Client, PatchKind};
+use coracle_apimachinery::error_chain::explain;
 use coracle_common::findings::{self, Finding};
 use coracle_kubelet::AgentConfig;
 use coracle_kubelet::lifecycle::observed::api_time;
@@ -99,7 +100,6 @@ impl Startup<'_> {
 }
 
 fn failure(error: &dyn Error) -> Finding {
-    let causes = std::iter::successors(Some(error), |error| (*error).source()).map(ToString::to_string);
-    let what = format!("the node cannot start: {}", causes.collect::<Vec<_>>().join(": "));
+    let what = format!("the node cannot start: {}", explain(error));
     Finding::blocking(what, "fix the cause; `coracle check-config` lists the missing requirements")
 }

@@ -1,6 +1,7 @@
 //! What the kernel must have for the network, found out by trying it in a namespace of its own: what
 //! `coracle check-config` asks.
 
+use coracle_apimachinery::error_chain::explain;
 use nix::sched::{CloneFlags, unshare};
 
 use super::netlink::message::Batch;
@@ -39,19 +40,9 @@ fn fact(name: &'static str, result: Result<(), String>, remedy: &'static str, op
     Fact { name, lack: result.err(), remedy, optional }
 }
 
-fn text(error: &NetlinkError) -> String {
-    let mut text = error.to_string();
-    let mut next = std::error::Error::source(error);
-    while let Some(cause) = next {
-        text = format!("{text}: {cause}");
-        next = cause.source();
-    }
-    text
-}
-
 fn probe() -> Vec<Fact> {
-    let rules = |family, address: &str| rules(family, address).map_err(|error| text(&error));
-    let persistent = owned_tables().map_err(|error| text(&error));
+    let rules = |family, address: &str| rules(family, address).map_err(|error| explain(&error));
+    let persistent = owned_tables().map_err(|error| explain(&error));
     vec![
         veth_fact(),
         fact(
@@ -74,7 +65,7 @@ fn probe() -> Vec<Fact> {
         ),
         fact(
             "nftables for NetworkPolicies",
-            super::policy::probe().map_err(|error| text(&error)),
+            super::policy::probe().map_err(|error| explain(&error)),
             "modprobe nft_fib_inet, or CONFIG_NF_TABLES_INET and CONFIG_NFT_FIB_INET; otherwise use --disable network-policy",
             true,
         ),
@@ -87,7 +78,7 @@ fn probe() -> Vec<Fact> {
         ),
         fact(
             "connection tracking over netlink",
-            conntrack().map_err(|error| text(&error)),
+            conntrack().map_err(|error| explain(&error)),
             "modprobe nf_conntrack_netlink, or CONFIG_NF_CT_NETLINK",
             false,
         ),
@@ -96,7 +87,7 @@ fn probe() -> Vec<Fact> {
 
 /// Creates a pair of links, so the calling thread must be in a network namespace that is thrown away.
 pub fn veth_fact() -> Fact {
-    fact("veth links", veth().map_err(|error| text(&error)), "modprobe veth, or CONFIG_VETH", false)
+    fact("veth links", veth().map_err(|error| explain(&error)), "modprobe veth, or CONFIG_VETH", false)
 }
 
 fn veth() -> Result<(), NetlinkError> {
@@ -121,7 +112,7 @@ fn link_kind(kind: &'static str) -> Result<(), String> {
     batch.add_link_of_kind("probe2", kind);
     let tried = Socket::route().map_err(NetlinkError::from).and_then(|mut socket| socket.apply(&mut batch));
     match tried {
-        Err(error) if error.errno() == Some(libc::EOPNOTSUPP) => Err(text(&error)),
+        Err(error) if error.errno() == Some(libc::EOPNOTSUPP) => Err(explain(&error)),
         // Made, or refused for the parameters that a real one has.
         _ => Ok(()),
     }

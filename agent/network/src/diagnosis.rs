@@ -23,7 +23,8 @@ use super::netlink::{NetlinkError, Socket};
 use super::nodes::Node;
 use super::overlay::plan::{PORT as OVERLAY_PORT, overlay_address};
 use super::overlay::probe::{self, Answers, Peer};
-use super::{NetworkConfig, NetworkError, describe, names, recall};
+use super::{NetworkConfig, NetworkError, names, recall};
+use coracle_apimachinery::error_chain::explain;
 use coracle_common::overlay::OverlayBackend;
 
 /// Where a node's HTTP service runs the probes and responds with a list of [`Failure`]s.
@@ -139,7 +140,7 @@ pub fn run(agent_dir: &Path, pid: u32) -> Vec<Failure> {
         })
     });
     outcome.unwrap_or_else(|error| {
-        let what = format!("the pod network could not be probed: {}", describe(&error));
+        let what = format!("the pod network could not be probed: {}", explain(&error));
         vec![Failure {
             target: Target::Pod,
             what,

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use coracle_apimachinery::error_chain::explain;
 use ipnet::IpNet;
 
 use super::config::NetworkConfig;
@@ -186,7 +187,7 @@ fn is_local(addresses: &[(u32, IpAddr)], ip: IpAddr) -> bool {
 
 /// Takes back what [`prepare`] did in the namespace of the calling thread. Gathers errors.
 pub fn restore(agent_dir: &std::path::Path, service_cidrs: &[IpNet], cluster_dns: &[IpAddr]) -> Vec<NetworkError> {
-    let user = super::conflicts::forwarding_user().unwrap_or_else(|error| Some(super::describe(&error)));
+    let user = super::conflicts::forwarding_user().unwrap_or_else(|error| Some(explain(&error)));
     if let Some(reason) = &user {
         tracing::info!(reason, "leaving IP forwarding unchanged: other software may rely on it");
     }

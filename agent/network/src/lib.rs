@@ -188,16 +188,5 @@ pub enum NetworkError {
 const NFTABLES_REMEDY: &str = "`coracle check-config` lists missing kernel modules (reboot after a kernel upgrade); if none is missing, `nft \
     list ruleset` shows the program that owns the table";
 
-/// An error with its causes.
-pub(crate) fn describe(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut next = error.source();
-    while let Some(cause) = next {
-        text = format!("{text}: {cause}");
-        next = cause.source();
-    }
-    text
-}
-
 #[cfg(test)]
 mod tests;

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use coracle_apimachinery::client::Client;
 use coracle_apimachinery::client::watch::Event;
+use coracle_apimachinery::error_chain::explain;
 use coracle_host::events::Recorder;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -129,7 +130,7 @@ impl Network {
         network.announce_all();
         network.follow(parts, overlay, &client, &relist, shutdown)?;
         if let Err(error) = diagnosis::publish(&network.inner.config, parts.service_proxy, facts.mtu) {
-            tracing::error!(error = super::describe(&error), "`coracle status` cannot probe this node's network");
+            tracing::error!(error = explain(&error), "`coracle status` cannot probe this node's network");
         }
         Ok(network)
     }
@@ -235,7 +236,7 @@ impl Network {
             return;
         }
         if let Err(error) = self.set_pod_cidrs(&node.pod_cidrs) {
-            tracing::error!(error = super::describe(&error), "failed to apply the node's pod CIDR");
+            tracing::error!(error = explain(&error), "failed to apply the node's pod CIDR");
         }
     }
 

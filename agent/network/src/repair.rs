@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use coracle_apimachinery::error_chain::explain;
 use coracle_common::findings::Finding;
 use parking_lot::Mutex;
 
@@ -97,7 +98,7 @@ impl Worker {
                 (Err(_), None) => Some(RETRY_DELAY.0),
             };
             let finding = outcome.err().map(|(error, is_blocking)| {
-                let what = format!("the node's network cannot be repaired: {}", super::describe(&error));
+                let what = format!("the node's network cannot be repaired: {}", explain(&error));
                 Finding {
                     blocking: is_blocking,
                     ..Finding::new(what, "run `coracle check-config`; the repair is retried")

@@ -12,6 +12,7 @@ use std::os::fd::{FromRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
+use coracle_apimachinery::error_chain::explain;
 use coracle_shim::privileges;
 use coracle_shim::program::{self, Program};
 use coracle_shim::protocol::{HELPER_NAME, HELPER_STATUS_FD, HELPER_STDERR_FD, HELPER_STDIN_FD, HELPER_STDOUT_FD};
@@ -129,20 +130,6 @@ fn create(bundle: &Path, console: &Path, process: Process) -> Result<(), String>
             .with_stderr(stream(HELPER_STDERR_FD));
     }
     builder.as_init(bundle).with_systemd(false).with_detach(true).build().map(|_| ()).map_err(|error| explain(&error))
-}
-
-/// The error with its causes, each said once.
-fn explain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(inner) = cause {
-        let message = inner.to_string();
-        if !text.contains(&message) {
-            let _ = write!(text, ": {message}");
-        }
-        cause = inner.source();
-    }
-    text
 }
 
 /// Where [`ErrorLog`] writes: a copy of standard error, which the container's own replaces.

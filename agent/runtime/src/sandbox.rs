@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_apimachinery::error_chain::explain;
 use coracle_host::tree;
 use coracle_images::rootfs::remove_writable;
 use coracle_network::{HostPort, PodNetworkRequest};
@@ -439,15 +440,4 @@ pub(crate) fn unmount_below(folder: &Path) {
     if let Err(error) = coracle_host::mounts::detach_below(folder) {
         tracing::warn!(error = explain(&error), folder = %folder.display(), "a mount was left behind");
     }
-}
-
-/// The error with its causes.
-fn explain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(inner) = cause {
-        text = format!("{text}: {inner}");
-        cause = inner.source();
-    }
-    text
 }

@@ -17,6 +17,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use coracle_apimachinery::client::{Backoff, Client};
+use coracle_apimachinery::error_chain::explain;
 use coracle_common::dns::resolve::Resolver;
 use coracle_common::join::credentials::{ClientCertificate, Credentials, CredentialsError, FreshKey};
 use coracle_common::join::pinned::ConnectError;
@@ -29,7 +30,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::admission::{self, AdmissionError, Admitted};
 use super::renewal;
-use crate::servers::{Dialer, NodeIdentity, ServerList, Servers, explain};
+use crate::servers::{Dialer, NodeIdentity, ServerList, Servers};
 
 /// How often the certificate's age is checked; jumps of the clock make one long sleep unreliable.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);

@@ -4,11 +4,10 @@
 use std::time::Duration;
 
 use coracle_apimachinery::client::{Backoff, Client};
+use coracle_apimachinery::error_chain::explain;
 use coracle_common::join::credentials::{Credentials, CredentialsError};
 use coracle_common::join::protocol::{ClusterSettings, SETTINGS_PATH};
 use tokio::sync::Notify;
-
-use crate::servers::explain;
 
 /// Delays between attempts.
 const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));

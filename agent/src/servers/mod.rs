@@ -45,15 +45,3 @@ pub struct Servers {
     /// Notified whenever a tunnel to one of them is established.
     pub connected: std::sync::Arc<tokio::sync::Notify>,
 }
-
-/// An error with its causes.
-pub(crate) fn explain(error: &(dyn std::error::Error + 'static)) -> String {
-    let mut text = error.to_string();
-    let mut next = error.source();
-    while let Some(cause) = next {
-        text.push_str(": ");
-        text.push_str(&cause.to_string());
-        next = cause.source();
-    }
-    text
-}

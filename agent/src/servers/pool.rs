@@ -20,6 +20,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::client::{Backoff, Client, WaitForServer};
+use coracle_apimachinery::error_chain::explain;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use http::{Method, Request, Response};
@@ -30,8 +31,8 @@ use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
+use super::Servers;
 use super::channel::{Channel, ChannelError};
-use super::{Servers, explain};
 
 /// How often the server in use is asked whether it is ready.
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);

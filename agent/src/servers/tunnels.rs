@@ -5,14 +5,15 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use coracle_apimachinery::client::Backoff;
+use coracle_apimachinery::error_chain::explain;
 use coracle_common::link::serve;
 use coracle_kubelet::server::NodeService;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::servers::Servers;
 use crate::servers::dial::Protocol;
-use crate::servers::{Servers, explain};
 
 /// Delays between attempts at one server.
 const RETRY: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));

@@ -8,6 +8,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_apimachinery::error_chain::explain;
 use coracle_common::dns::resolve::Resolver;
 use coracle_common::tls::HandshakeError;
 use futures::future::BoxFuture;
@@ -26,7 +27,6 @@ use tower::{Service, ServiceExt};
 use url::Url;
 
 use super::addresses::{AddressScope, Names, host_and_port};
-use super::error::with_causes;
 use super::proxy::{Protocol, Proxies, Proxy};
 
 /// How this program introduces itself to registries and proxies.
@@ -146,7 +146,7 @@ impl Service<Uri> for Connector {
 }
 
 fn failed<E: std::error::Error>(error: E) -> ConnectError {
-    ConnectError::Dial(with_causes(&error))
+    ConnectError::Dial(explain(&error))
 }
 
 /// The form in which hyper's connectors take `host:port`.

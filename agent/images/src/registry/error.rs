@@ -1,6 +1,5 @@
 //! Why a registry did not give what was requested.
 
-use std::error::Error;
 use std::time::{Duration, SystemTime};
 
 use http::header::RETRY_AFTER;
@@ -149,17 +148,6 @@ impl std::fmt::Display for Failures {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.0.iter().map(ToString::to_string).collect::<Vec<_>>().join("; then "))
     }
-}
-
-/// An error and its sources on one line.
-pub(super) fn with_causes(error: &dyn Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        text = format!("{text}: {error}");
-        cause = error.source();
-    }
-    text
 }
 
 /// How long to wait, as seconds or as a date (RFC 9110, 10.2.3).

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_apimachinery::error_chain::explain;
 use coracle_common::dns::resolve::Resolver;
 use coracle_common::tls::{self, HandshakeError, OwnCertificate, Trust};
 use http::header::{ACCEPT, LOCATION, PROXY_AUTHORIZATION, USER_AGENT};
@@ -21,7 +22,7 @@ use url::{Position, Url};
 use super::addresses::{self, AddressScope};
 use super::config::Tls;
 use super::connect::{AGENT, ConnectError, Connector, Peer};
-use super::error::{Fault, RegistryError, with_causes};
+use super::error::{Fault, RegistryError};
 use super::proxy::{Protocol, Proxies};
 
 /// Redirects that one request may follow, as in Go.
@@ -192,7 +193,7 @@ impl Response {
             // Trailers end the body.
             Ok(Some(Ok(frame))) => return Ok(frame.into_data().ok()),
             Ok(None) => return Ok(None),
-            Ok(Some(Err(error))) => with_causes(&error),
+            Ok(Some(Err(error))) => explain(&error),
             Err(_) => "timed out while reading the response".to_owned(),
         };
         Err(RegistryError::interrupted(self.request.clone(), &why))
@@ -246,7 +247,7 @@ pub(super) fn sensitive(text: &str) -> Result<HeaderValue, RegistryError> {
 fn transport_error(request: String, error: &hyper_util::client::legacy::Error) -> RegistryError {
     let cause = error.source().unwrap_or(error);
     let Some(connect) = cause.downcast_ref::<ConnectError>() else {
-        return RegistryError::interrupted(request, &with_causes(cause));
+        return RegistryError::interrupted(request, &explain(cause));
     };
     let (fault, hint) = match connect {
         ConnectError::Tls(HandshakeError::NotTls) => {

@@ -23,6 +23,7 @@ use std::io;
 use std::net::{IpAddr, Ipv6Addr, UdpSocket};
 use std::time::Duration;
 
+use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::load_balancer::Announcements;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -132,7 +133,7 @@ impl Worker {
             Ok(segments) => segments,
             Err(error) => {
                 // What is announced stays; without an answer the leading server tries another node.
-                return tracing::warn!(error = super::describe(&error), "failed to list the links of this node");
+                return tracing::warn!(error = explain(&error), "failed to list the links of this node");
             }
         };
         if let Some(addresses) = order.addresses {

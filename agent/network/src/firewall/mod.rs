@@ -24,6 +24,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use coracle_apimachinery::error_chain::explain;
 use coracle_common::findings::{Finding, Findings};
 use tokio_util::sync::CancellationToken;
 
@@ -92,7 +93,7 @@ pub(crate) fn remove(instance_id: &str, agent_dir: &Path) -> Result<(), NetworkE
 pub(crate) fn report(findings: &Findings, key: &str, outcome: Result<(), NetworkError>) -> bool {
     let finding = outcome.as_ref().err().map(|error| {
         Finding::new(
-            format!("the rules for pods in the host's firewall are not up to date: {}", super::describe(error)),
+            format!("the rules for pods in the host's firewall are not up to date: {}", explain(error)),
             "fix the cause, or allow pod traffic yourself (docs/host-firewall.md) and use --disable firewall-rules",
         )
     });

@@ -34,6 +34,7 @@ use super::netlink::route::{Notice, notice};
 use super::netlink::{NetlinkError, Socket};
 use super::nodes::Node;
 use coracle_apimachinery::client::watch::Event;
+use coracle_apimachinery::error_chain::explain;
 use coracle_common::findings::{Finding, Findings};
 use kernel::{Kernel, Outcome, Refusal};
 use plan::{Desired, Own, Underlay};
@@ -240,7 +241,7 @@ impl Worker {
                 });
                 outcome.refusals.into_iter().chain(unreachable).collect()
             }
-            Err(error) => BTreeSet::from([Refusal { what: super::describe(&error), remedy: "" }]),
+            Err(error) => BTreeSet::from([Refusal { what: explain(&error), remedy: "" }]),
         };
         for new in refusals.difference(&self.reported) {
             tracing::error!(what = new.what, remedy = new.remedy, "some pods on other nodes are unreachable");

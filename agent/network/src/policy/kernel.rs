@@ -1,5 +1,6 @@
 //! The policy table in the kernel. Like the service proxy's it is owned and persistent where the kernel supports that (6.9).
 
+use coracle_apimachinery::error_chain::explain;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
@@ -11,7 +12,7 @@ use crate::netlink::conntrack::Flow;
 use crate::netlink::{NetlinkError, Socket};
 use crate::nft::{self, Family, TABLE_OWNER, TABLE_PERSIST, Transaction};
 use crate::proxy::desired::protocol_number;
-use crate::{Protocol, describe, names};
+use crate::{Protocol, names};
 
 /// The table of one instance, and the one socket that may change it.
 #[derive(Debug)]
@@ -39,7 +40,7 @@ impl Kernel {
             let result = transaction.commit(&mut self.socket);
             result
                 .inspect_err(|error| {
-                    tracing::warn!(error = describe(error), "the kernel rejected a policy update; rebuilding")
+                    tracing::warn!(error = explain(error), "the kernel rejected a policy update; rebuilding")
                 })
                 .is_ok()
         });

@@ -36,6 +36,7 @@ use std::io;
 use std::time::Duration;
 
 use coracle_apimachinery::client::Client;
+use coracle_apimachinery::error_chain::explain;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -141,7 +142,7 @@ pub(crate) fn disable(config: &NetworkConfig) -> Result<(), NetworkError> {
             super::routing::quarantine(std::iter::empty())?;
             // The setting is the remedy for a kernel that refuses this table.
             if let Err(error) = delete_table(&config.instance_id) {
-                tracing::warn!(error = super::describe(&error), "failed to delete the table of network policies");
+                tracing::warn!(error = explain(&error), "failed to delete the table of network policies");
             }
             Ok(())
         }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use coracle_apimachinery::client::Backoff;
 use coracle_apimachinery::client::watch::Event;
+use coracle_apimachinery::error_chain::explain;
 use coracle_common::findings::Finding;
 use tokio::sync::mpsc::Sender;
 
@@ -20,7 +21,7 @@ use crate::ipam::Attachment;
 use crate::mailbox::{Inbox, Informer, Mailbox, Nothing, mailbox};
 use crate::netlink::NetlinkError;
 use crate::proxy::model::Key;
-use crate::{NFTABLES_REMEDY, NetworkConfig, describe, nft, routing};
+use crate::{NFTABLES_REMEDY, NetworkConfig, nft, routing};
 
 /// Inputs that are queued already share a transaction, for at most so long.
 const BATCH_MAX: Duration = Duration::from_millis(25);
@@ -99,7 +100,7 @@ impl Worker {
             let can_wait = self.objects.is_listing && self.is_current && self.barriers.is_empty();
             // Until all policies are known a table from before the restart stays as it is.
             if self.objects.has_policies && !can_wait {
-                let outcome = self.sync().map_err(|error| describe(&error));
+                let outcome = self.sync().map_err(|error| explain(&error));
                 self.report(outcome.as_ref().err());
                 if outcome.is_err() {
                     timeout = Some(backoff.delay());
@@ -138,7 +139,7 @@ impl Worker {
         let quarantined =
             routing::quarantine(pods.flat_map(|local| local.pod.ips.iter().map(|ip| (&*local.link, *ip))));
         if let Err(error) = &quarantined {
-            tracing::error!(error = describe(error), "failed to update the routing rules that isolate pods");
+            tracing::error!(error = explain(error), "failed to update the routing rules that isolate pods");
         }
         let finding = error.map(|error| {
             let effect = match (policies.is_empty(), quarantined.is_ok()) {

@@ -35,6 +35,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use coracle_apimachinery::client::watch::Event;
+use coracle_apimachinery::error_chain::explain;
 use coracle_common::findings::{Finding, Findings};
 use coracle_host::events::{EventType, Recorder};
 use k8s_openapi::api::core::v1::ObjectReference;
@@ -251,7 +252,7 @@ impl Worker {
     }
 
     fn set_refused(&mut self, error: Option<&super::netlink::NetlinkError>) {
-        self.refused = error.map(|error| super::describe(error));
+        self.refused = error.map(|error| explain(error));
         let finding = self.refused.as_ref().map(|error| {
             let what = format!("the kernel rejected the nftables table {} for Services: {error}", self.kernel.table());
             Finding::blocking(what, super::NFTABLES_REMEDY)
@@ -338,7 +339,7 @@ impl Worker {
             Input::Disturbed => self.built = false,
             #[cfg(test)]
             Input::Unprotected => {
-                self.refused = self.kernel.unprotect().err().map(|error| super::describe(&error));
+                self.refused = self.kernel.unprotect().err().map(|error| explain(&error));
                 self.built = false;
             }
             #[cfg(test)]
@@ -433,7 +434,7 @@ impl Worker {
             if leads_there(&ip) {
                 self.gone.insert(ip);
             } else if let Err(error) = self.kernel.forget_streams(ip) {
-                tracing::warn!(error = %super::describe(&error), "cannot delete tracked connections to a removed node address");
+                tracing::warn!(error = %explain(&error), "cannot delete tracked connections to a removed node address");
             }
         }
     }
@@ -450,7 +451,7 @@ impl Worker {
         if self.built
             && let Err(error) = self.kernel.apply(&diff)
         {
-            tracing::warn!(error = %super::describe(&error), "nftables rejected an update; rebuilding");
+            tracing::warn!(error = %explain(&error), "nftables rejected an update; rebuilding");
             self.built = false;
         }
         if !self.built {
@@ -474,7 +475,7 @@ impl Worker {
                 tracing::debug!(added, removed, flows, elapsed = ?started.elapsed(), "services synced");
             }
             Err(error) => {
-                tracing::warn!(error = %super::describe(&error), "cannot delete stale tracked UDP connections")
+                tracing::warn!(error = %explain(&error), "cannot delete stale tracked UDP connections")
             }
         }
     }
