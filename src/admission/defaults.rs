@@ -1,8 +1,9 @@
 //! Small plug-ins that only fill something in: DefaultTolerationSeconds, TaintNodesByCondition, DefaultStorageClass,
 //! DefaultIngressClass, StorageObjectInUseProtection, RuntimeClass, PodTopologyLabels.
 
-use super::pod::{items, push, text};
+use super::pod::push;
 use super::{Request, World};
+use coracle_apimachinery::json::{items, text};
 use coracle_apimachinery::selector::Lookup;
 use coracle_apimachinery::status::Status;
 use coracle_storage::scan::RawLabels;

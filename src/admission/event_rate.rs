@@ -4,13 +4,13 @@ use std::collections::HashMap;
 use std::hash::BuildHasher;
 use std::time::Instant;
 
+use coracle_apimachinery::json::text;
 use coracle_apimachinery::status::Status;
 use coracle_auth::component_config::Section;
 use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::Request;
-use super::pod::text;
 
 const DEFAULT_CACHE_SIZE: u32 = 4096;
 

@@ -1,7 +1,7 @@
 //! LimitRanger: defaults and bounds for the resources of containers, pods and volume claims in a namespace.
 
-use super::pod::{items, text};
 use super::{Request, World};
+use coracle_apimachinery::json::{items, text};
 use coracle_apimachinery::quantity::Quantity;
 use coracle_apimachinery::resource::{PodResources, Requirements, ResourceList, from_json};
 use coracle_apimachinery::status::Status;

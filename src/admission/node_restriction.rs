@@ -1,8 +1,9 @@
 //! NodeRestriction: what a kubelet may write about itself, its pods and nothing else.
 
-use super::pod::{self, MIRROR, items, text};
+use super::pod::{self, MIRROR};
 use super::service_account::pod_secrets;
 use super::{Operation, Request, World};
+use coracle_apimachinery::json::{items, text};
 use coracle_apimachinery::status::Status;
 use coracle_auth::Attributes;
 use serde_json::{Map, Value};

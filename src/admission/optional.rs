@@ -2,10 +2,11 @@
 
 use std::collections::HashSet;
 
+use coracle_apimachinery::json::{items, text};
 use coracle_apimachinery::status::Status;
 
 use super::Request;
-use super::pod::{containers, items, text};
+use super::pod::containers;
 
 /// Whether a pod gets an image that it did not have. Other updates of pods that predate the plug-in must go on working.
 fn brings_image(request: &Request<'_>) -> bool {

@@ -1,14 +1,10 @@
 //! Walking pod specs in JSON.
 
+use coracle_apimachinery::json::items;
 use serde_json::Value;
 
 /// Annotation of mirror pods.
 pub const MIRROR: &str = "kubernetes.io/config.mirror";
-
-/// The items of a list; nothing when it is missing.
-pub fn items(value: &Value) -> impl Iterator<Item = &Value> {
-    value.as_array().into_iter().flatten()
-}
 
 /// Containers of all kinds with the name of their list.
 pub fn containers(spec: &Value) -> impl Iterator<Item = (&'static str, &Value)> {
@@ -39,9 +35,4 @@ pub fn push(object: &mut Value, list: &str, item: Value) {
 
 pub fn is_mirror(pod: &Value) -> bool {
     pod["metadata"]["annotations"].get(MIRROR).is_some()
-}
-
-/// Text of a field; empty when it is missing.
-pub fn text<'a>(value: &'a Value, key: &str) -> &'a str {
-    value[key].as_str().unwrap_or("")
 }

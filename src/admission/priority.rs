@@ -1,7 +1,7 @@
 //! Priority: the number behind a pod's priority class, and at most one class that is the default.
 
-use super::pod::text;
 use super::{Request, World};
+use coracle_apimachinery::json::text;
 use coracle_apimachinery::status::Status;
 use serde_json::Value;
 

@@ -1,8 +1,8 @@
 //! Nobody grants what they do not hold: writes of roles and bindings are checked against the writer's own rules, unless the
 //! verb `escalate` (roles) or `bind` (bindings) was granted.
 
-use super::pod::text;
 use super::{Request, World};
+use coracle_apimachinery::json::text;
 use coracle_apimachinery::status::Status;
 use coracle_auth::Attributes;
 use coracle_auth::identity::SYSTEM_MASTERS;

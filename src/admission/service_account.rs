@@ -1,7 +1,8 @@
 //! ServiceAccount: every pod runs as an account that exists, with its pull secrets and its token mounted.
 
-use super::pod::{self, is_mirror, items, push, text};
+use super::pod::{self, is_mirror, push};
 use super::{Request, World};
+use coracle_apimachinery::json::{items, text};
 use coracle_apimachinery::{names, status::Status};
 use coracle_auth::service_account::WARN_ONLY_EXPIRATION;
 use serde_json::{Value, json};

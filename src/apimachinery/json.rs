@@ -1,4 +1,5 @@
-//! The shape of JSON documents, which decides what decoding them costs, and decoding of those that nest too deep for `serde_json`.
+//! JSON documents: access to members, the shape that determines the cost of decoding, and decoding of documents that
+//! nest too deep for `serde_json`.
 
 use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
@@ -12,6 +13,21 @@ pub const READ_DEPTH: usize = 256;
 /// Non-empty objects and lists in a request or a stored object. Each takes up to 640 bytes when decoded, but as few as two in JSON.
 /// A patch holds about four copies; the largest object that can be stored has room for this many of 24 bytes.
 pub const CONTAINERS_MAX: usize = 65_536;
+
+/// The string member `key` of an object; empty if it is missing or has another type.
+pub fn text<'a>(object: &'a Value, key: &str) -> &'a str {
+    object[key].as_str().unwrap_or_default()
+}
+
+/// The string at a JSON pointer; empty if it is missing or has another type.
+pub fn text_at<'a>(value: &'a Value, pointer: &str) -> &'a str {
+    value.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
+}
+
+/// The items of a list; none for any other value.
+pub fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
 
 /// What a document is made of.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -14,7 +14,7 @@
 //! | [`volume`] | names of claims, CSI volumes and their attachments | `pkg/volume/csi` |
 //! | [`names`] | names of objects, labels and annotations | `apimachinery/pkg/util/validation` |
 //! | [`regexp`] | regular expressions in Go's syntax | `regexp` |
-//! | [`json`] | depth and size of documents; reading of deep ones | |
+//! | [`json`] | members, depth and size of documents; reading of deep ones | |
 //! | [`field_selector`] | the grammar of `fieldSelector=` | `apimachinery/pkg/fields` |
 //! | [`field`] | field errors of validation | `apimachinery/pkg/util/validation/field` |
 //! | [`status`] | `metav1.Status`: what a failure looks like outside | `apimachinery/pkg/api/errors` |

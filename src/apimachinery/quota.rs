@@ -1,5 +1,6 @@
 //! What an object uses of a namespace's quota. Pods, services and claims of volumes and devices are measured; everything else is counted.
 
+use crate::json::{items, text};
 use crate::qos::QosClass;
 use crate::quantity::Quantity;
 use crate::resource::{PodResources, Requirements, ResourceList, add, from_json, is_huge_pages, is_native};
@@ -177,14 +178,6 @@ impl Evaluator {
             _ => false,
         }
     }
-}
-
-fn items(value: &Value) -> impl Iterator<Item = &Value> {
-    value.as_array().into_iter().flatten()
-}
-
-fn text<'a>(value: &'a Value, key: &str) -> &'a str {
-    value[key].as_str().unwrap_or("")
 }
 
 fn is_terminating(pod: &Value) -> bool {

@@ -7,6 +7,7 @@ use crate::routing::call::respond;
 use crate::routing::negotiate::{Format, clauses};
 use base64::Engine;
 use coracle_apimachinery::body::Body;
+use coracle_apimachinery::json::text;
 use coracle_apimachinery::status::Status;
 use futures::future::join_all;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
@@ -212,9 +213,6 @@ async fn aggregated(snapshot: &Snapshot, aggregator: &Aggregator, core: bool) ->
 
 /// The resources of a plain list (`APIResourceList`) as aggregated discovery has them. The list may be anybody's.
 pub fn aggregate(list: &Value, group: &str, version: &str) -> Vec<Value> {
-    fn text<'a>(row: &'a Value, key: &str) -> &'a str {
-        row[key].as_str().unwrap_or_default()
-    }
     let texts = |row: &Value, key: &str| {
         let all = row[key].as_array().into_iter().flatten();
         all.filter(|text| text.is_string()).cloned().collect::<Vec<Value>>()

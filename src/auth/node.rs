@@ -2,6 +2,7 @@
 
 use super::rbac::PolicyRule;
 use super::{Attributes, Decision};
+use coracle_apimachinery::json::items;
 use coracle_storage::live::Fold;
 use coracle_storage::objects::{ObjectError, Objects};
 use coracle_store::KeyValue;
@@ -165,10 +166,6 @@ fn references(pod: &PodObject) -> BTreeSet<Reference> {
     }
     add(Referent::ResourceClaim, &pod.status.extended_resource_claim_status["resourceClaimName"]);
     found
-}
-
-fn items(value: &Value) -> impl Iterator<Item = &Value> {
-    value.as_array().into_iter().flatten()
 }
 
 fn allowed() -> Decision {

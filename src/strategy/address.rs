@@ -5,10 +5,11 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde_json::Value;
 
-use super::value::{list, text};
+use super::value::list;
 use super::{Context, NameRule, Strategy, fixed};
 pub use coracle_apimachinery::address::{parse_ip, parse_range};
 use coracle_apimachinery::field::{ErrorList, FieldError};
+use coracle_apimachinery::json::text_at;
 use coracle_apimachinery::names;
 
 const IMMUTABLE: &str = "field is immutable";
@@ -27,13 +28,13 @@ fn parent(parent: &Value) -> ErrorList {
         errors.push(FieldError::required("spec.parentRef", ""));
         return errors;
     }
-    let group = text(parent, "/group");
+    let group = text_at(parent, "/group");
     if !group.is_empty() {
         let faults = names::dns1123_subdomain(group).into_iter();
         errors.extend(faults.map(|why| FieldError::invalid("spec.parentRef.group", group, why)));
     }
     for (key, required) in [("resource", true), ("name", true), ("namespace", false)] {
-        let (value, field) = (text(parent, &format!("/{key}")), format!("spec.parentRef.{key}"));
+        let (value, field) = (text_at(parent, &format!("/{key}")), format!("spec.parentRef.{key}"));
         if value.is_empty() {
             if required {
                 errors.push(FieldError::required(field, ""));

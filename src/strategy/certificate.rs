@@ -5,12 +5,13 @@ use std::collections::{HashMap, HashSet};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use coracle_apimachinery::field::{ErrorList, FieldError, quote};
+use coracle_apimachinery::json::text_at;
 use coracle_apimachinery::names;
 use coracle_auth::certificates::{CertificateRequest, LEGACY_UNKNOWN};
 use serde_json::{Value, json};
 use x509_parser::pem::Pem;
 
-use super::value::{int, list, text};
+use super::value::{int, list};
 use super::{Context, NameRule, Strategy};
 
 const USAGES: [&str; 23] = [
@@ -74,10 +75,10 @@ fn stamp(context: &Context<'_>, new: &mut Value, old: &Value) {
     let kept: Vec<&str> =
         ["Approved", "Denied"].into_iter().filter(|kind| signs && count(new, kind) == count(old, kind)).collect();
     let Some(all) = new.pointer_mut("/status/conditions").and_then(Value::as_array_mut) else { return };
-    let stored: HashMap<&str, &Value> = conditions(old).iter().rev().map(|one| (text(one, "/type"), one)).collect();
+    let stored: HashMap<&str, &Value> = conditions(old).iter().rev().map(|one| (text_at(one, "/type"), one)).collect();
     for condition in all {
-        let before = stored.get(text(condition, "/type")).copied();
-        if let Some(before) = before.filter(|_| kept.contains(&text(condition, "/type"))) {
+        let before = stored.get(text_at(condition, "/type")).copied();
+        if let Some(before) = before.filter(|_| kept.contains(&text_at(condition, "/type"))) {
             *condition = before.clone();
             continue;
         }
@@ -99,8 +100,8 @@ fn request(new: &Value, old: Option<&Value>) -> ErrorList {
         errors.extend(spec(&new["spec"]));
     }
     errors.extend(status_conditions(new, old));
-    let certificate = text(new, "/status/certificate");
-    if old.is_none_or(|old| text(old, "/status/certificate") != certificate)
+    let certificate = text_at(new, "/status/certificate");
+    if old.is_none_or(|old| text_at(old, "/status/certificate") != certificate)
         && let Err(why) = certificates(certificate)
     {
         errors.push(FieldError::invalid("status.certificate", "<certificate data>", why));
@@ -123,7 +124,7 @@ fn spec(spec: &Value) -> ErrorList {
     let mut seen = HashSet::new();
     let again = usages.iter().enumerate().filter(|(_, usage)| !seen.insert(**usage));
     errors.extend(again.map(|(i, usage)| FieldError::duplicate(at(i), *usage)));
-    let signer = text(spec, "/signerName");
+    let signer = text_at(spec, "/signerName");
     if signer == LEGACY_UNKNOWN {
         let why = "the legacy signerName is not allowed via this API version";
         errors.push(FieldError::invalid("spec.signerName", signer, why));
@@ -184,7 +185,7 @@ fn status_conditions(new: &Value, old: Option<&Value>) -> ErrorList {
     let mut errors = ErrorList::new();
     let mut seen = HashSet::new();
     for (i, condition) in all.iter().enumerate() {
-        let (kind, status) = (text(condition, "/type"), text(condition, "/status"));
+        let (kind, status) = (text_at(condition, "/type"), text_at(condition, "/status"));
         if kind.is_empty() {
             errors.push(FieldError::required(format!("{FIELD}[{i}].type"), ""));
         }
@@ -236,7 +237,7 @@ fn changes(subresource: &str, new: &Value, old: &Value) -> ErrorList {
         let more = ["Approved", "Denied"].into_iter().filter(|kind| count(new, kind) > count(old, kind));
         errors.extend(more.map(|kind| forbidden("add", kind)));
     }
-    let (now, before) = (text(new, "/status/certificate"), text(old, "/status/certificate"));
+    let (now, before) = (text_at(new, "/status/certificate"), text_at(old, "/status/certificate"));
     if now != before {
         let field = "status.certificate";
         if subresource != "status" {

@@ -7,9 +7,10 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
 use super::field::Field;
-use super::value::{each_mut, list, object_mut, text, truth};
+use super::value::{each_mut, list, object_mut, truth};
 use super::{Context, Strategy, warnings};
 use coracle_apimachinery::field::{ErrorList, FieldError};
+use coracle_apimachinery::json::text_at;
 use coracle_apimachinery::names::{self, config_key};
 
 /// Bytes that a ConfigMap or Secret may hold.
@@ -100,8 +101,8 @@ fn prepare_secret(new: &mut Value, old: Option<&Value>) {
             data.insert(key, json!(STANDARD.encode(value.as_str().unwrap_or_default())));
         }
     }
-    if text(new, "/type").is_empty() {
-        let kind = old.map(|old| text(old, "/type")).filter(|t| !t.is_empty()).unwrap_or("Opaque");
+    if text_at(new, "/type").is_empty() {
+        let kind = old.map(|old| text_at(old, "/type")).filter(|t| !t.is_empty()).unwrap_or("Opaque");
         new["type"] = json!(kind);
     }
 }
@@ -123,9 +124,9 @@ fn secret(object: &Value) -> ErrorList {
         errors.push(FieldError::too_long("data", MAX_SIZE));
     }
     let required = |key: &str| FieldError::required(format!("data[{key}]"), "");
-    match text(object, "/type") {
+    match text_at(object, "/type") {
         "kubernetes.io/service-account-token"
-            if text(object, "/metadata/annotations/kubernetes.io~1service-account.name").is_empty() =>
+            if text_at(object, "/metadata/annotations/kubernetes.io~1service-account.name").is_empty() =>
         {
             errors.push(FieldError::required("metadata.annotations[kubernetes.io/service-account.name]", ""));
         }
@@ -216,7 +217,7 @@ pub fn standard_finalizer(name: &str) -> Vec<String> {
 }
 
 fn namespace_phase(namespace: &Value) -> ErrorList {
-    let phase = text(namespace, "/status/phase");
+    let phase = text_at(namespace, "/status/phase");
     let (wanted, is) =
         if namespace["metadata"]["deletionTimestamp"].is_null() { ("Active", "is") } else { ("Terminating", "is not") };
     let why = format!("may only be '{wanted}' if `deletionTimestamp` {is} empty");

@@ -8,10 +8,11 @@ use serde_json::Value;
 use super::address::{NO_ADDRESS, address_faults};
 use super::field::{Field, TextRule};
 use super::gated::Gated;
-use super::value::{int, list, null_if_empty, text};
+use super::value::{int, list, null_if_empty};
 use super::{Context, Strategy, fixed, warnings};
 use coracle_apimachinery::address::not_endpoint;
 use coracle_apimachinery::field::{ErrorList, FieldError};
+use coracle_apimachinery::json::text_at;
 use coracle_apimachinery::names;
 
 const PROTOCOLS: [&str; 3] = ["SCTP", "TCP", "UDP"];
@@ -76,7 +77,7 @@ fn subsets(context: &Context<'_>, new: &Value, old: Option<&Value>) -> ErrorList
         let ports = list(subset, "/ports");
         for (j, port) in ports.iter().enumerate() {
             let at = format!("{at}.ports[{j}]");
-            if ports.len() > 1 && text(port, "/name").is_empty() {
+            if ports.len() > 1 && text_at(port, "/name").is_empty() {
                 errors.push(FieldError::required(format!("{at}.name"), ""));
             }
             let number = int(port, "/port").unwrap_or(0);
@@ -94,7 +95,7 @@ fn subsets(context: &Context<'_>, new: &Value, old: Option<&Value>) -> ErrorList
 }
 
 fn endpoint_address(address: &Value, at: &str) -> ErrorList {
-    let (ip, field) = (text(address, "/ip"), format!("{at}.ip"));
+    let (ip, field) = (text_at(address, "/ip"), format!("{at}.ip"));
     let mut errors = ErrorList::new();
     let parsed = ip.parse::<IpAddr>();
     if parsed.is_err() {
@@ -121,7 +122,7 @@ fn host(endpoint: &Value, at: &str, keys: [&str; 2]) -> ErrorList {
 
 /// Name and protocols of a port.
 fn endpoint_port(port: &Value, at: &str) -> ErrorList {
-    let (name, protocol) = (text(port, "/name"), text(port, "/protocol"));
+    let (name, protocol) = (text_at(port, "/name"), text_at(port, "/protocol"));
     let mut errors = ErrorList::new();
     if !name.is_empty() {
         errors.extend(all(&format!("{at}.name"), name, names::dns1123_label(name)));
@@ -139,7 +140,7 @@ fn endpoint_port(port: &Value, at: &str) -> ErrorList {
 
 fn slice(context: &Context<'_>, new: &Value, old: Option<&Value>) -> ErrorList {
     let mut errors = ErrorList::new();
-    let kind = text(new, "/addressType");
+    let kind = text_at(new, "/addressType");
     if kind.is_empty() {
         errors.push(FieldError::required("addressType", ""));
     } else if !ADDRESS_TYPES.contains(&kind) {
@@ -180,8 +181,8 @@ fn slice_ports(ports: &[Value]) -> ErrorList {
     let mut seen = std::collections::HashSet::new();
     for (i, port) in ports.iter().enumerate() {
         let at = format!("ports[{i}]");
-        if !seen.insert(text(port, "/name")) {
-            errors.push(FieldError::duplicate(format!("{at}.name"), text(port, "/name")));
+        if !seen.insert(text_at(port, "/name")) {
+            errors.push(FieldError::duplicate(format!("{at}.name"), text_at(port, "/name")));
         }
         errors.extend(endpoint_port(port, &at));
     }
@@ -228,7 +229,7 @@ fn hints(endpoint: &Value, at: &str) -> ErrorList {
             errors.push(FieldError::too_many(field, hints.len(), HINTS_MAX));
             return errors;
         }
-        let names: Vec<&str> = hints.iter().map(|hint| text(hint, "/name")).collect();
+        let names: Vec<&str> = hints.iter().map(|hint| text_at(hint, "/name")).collect();
         for (i, name) in names.iter().enumerate() {
             let field = format!("{field}[{i}].name");
             if names[..i].contains(name) {

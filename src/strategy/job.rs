@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use coracle_apimachinery::conditions;
 use coracle_apimachinery::field::{ErrorList, FieldError};
+use coracle_apimachinery::json::text_at;
 use coracle_apimachinery::names;
 use coracle_apimachinery::schedule::Schedule;
 use coracle_apimachinery::selector::Selector;
@@ -13,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::field::Field;
 use super::selector::label_selector;
-use super::value::{object_mut, text, truth};
+use super::value::{object_mut, truth};
 use super::workload::{finds, mismatch};
 use super::{Context, Strategy, gated, pod, warnings};
 
@@ -98,7 +99,7 @@ fn manage_default_labels(job: &mut Value) {
 
 /// Pods of a Job are found by its uid, under the label of today and of old.
 fn generate_selector(job: &mut Value) {
-    let (name, uid) = (text(job, "/metadata/name").to_owned(), text(job, "/metadata/uid").to_owned());
+    let (name, uid) = (text_at(job, "/metadata/name").to_owned(), text_at(job, "/metadata/uid").to_owned());
     if !job["spec"]["template"].is_object() {
         return;
     }
@@ -122,7 +123,7 @@ fn job(job: &Value) -> ErrorList {
     }
     let spec = Field::new(&job["spec"], "spec");
     selected_spec(&spec, &mut errors);
-    let (name, completions) = (text(job, "/metadata/name"), spec.get("completions").int().unwrap_or(0));
+    let (name, completions) = (text_at(job, "/metadata/name"), spec.get("completions").int().unwrap_or(0));
     let host = format!("{name}-{}", completions - 1);
     if spec.get("completionMode").text() == "Indexed" && completions > 0 && !names::dns1123_label(&host).is_empty() {
         let why = format!("will not able to create pod with invalid DNS label: {host}");
@@ -391,7 +392,7 @@ fn job_update(new: &Value, old: &Value) -> ErrorList {
     selected_spec(&spec, &mut errors);
     let completions = spec.get("completions");
     if is["completions"] != was["completions"] {
-        if text(is, "/completionMode") != "Indexed" {
+        if text_at(is, "/completionMode") != "Indexed" {
             errors.push(completions.invalid(IMMUTABLE));
         } else if completions.is_set() && is["completions"] != is["parallelism"] {
             errors.push(completions.invalid("can only be modified in tandem with spec.parallelism"));

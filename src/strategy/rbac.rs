@@ -4,9 +4,10 @@ use serde_json::Value;
 
 use super::field::Field;
 use super::selector::label_selector;
-use super::value::{list, text};
+use super::value::list;
 use super::{NameRule, Strategy};
 use coracle_apimachinery::field::{ErrorList, FieldError};
+use coracle_apimachinery::json::text_at;
 use coracle_apimachinery::names;
 
 const GROUP: &str = "rbac.authorization.k8s.io";
@@ -99,7 +100,7 @@ fn rules(role: &Value, namespaced: bool) -> ErrorList {
 fn binding(binding: &Value, namespaced: bool) -> ErrorList {
     let mut errors = ErrorList::new();
     let role = &binding["roleRef"];
-    let (group, kind, name) = (text(role, "/apiGroup"), text(role, "/kind"), text(role, "/name"));
+    let (group, kind, name) = (text_at(role, "/apiGroup"), text_at(role, "/kind"), text_at(role, "/name"));
     if group != GROUP {
         errors.push(FieldError::not_supported("roleRef.apiGroup", group, &[GROUP]));
     }
@@ -119,7 +120,7 @@ fn binding(binding: &Value, namespaced: bool) -> ErrorList {
 fn subject(subject: &Value, at: &str, namespaced: bool) -> ErrorList {
     const KINDS: [&str; 3] = ["ServiceAccount", "User", "Group"];
     let mut errors = ErrorList::new();
-    let (group, kind, name) = (text(subject, "/apiGroup"), text(subject, "/kind"), text(subject, "/name"));
+    let (group, kind, name) = (text_at(subject, "/apiGroup"), text_at(subject, "/kind"), text_at(subject, "/name"));
     if name.is_empty() {
         errors.push(FieldError::required(format!("{at}.name"), ""));
     }
@@ -138,7 +139,7 @@ fn subject(subject: &Value, at: &str, namespaced: bool) -> ErrorList {
     if group != wanted {
         errors.push(FieldError::not_supported(format!("{at}.apiGroup"), group, &[wanted]));
     }
-    if kind == "ServiceAccount" && !namespaced && text(subject, "/namespace").is_empty() {
+    if kind == "ServiceAccount" && !namespaced && text_at(subject, "/namespace").is_empty() {
         errors.push(FieldError::required(format!("{at}.namespace"), ""));
     }
     errors

@@ -14,9 +14,9 @@ pub mod config;
 pub mod policy;
 
 use super::interfaces::ObjectInterfaces;
-use super::pod::items;
 use super::{Request, Warnings, World};
 use coracle_apimachinery::field::FieldError;
+use coracle_apimachinery::json::items;
 use coracle_apimachinery::status::Status;
 use policy::{Level, LevelVersion, Policy};
 use serde_json::Value;

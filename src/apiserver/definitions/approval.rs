@@ -1,8 +1,8 @@
 //! Definitions in the groups of the Kubernetes project need an approval, or the statement that there is none (KEP-2337).
 
-use super::definition::text;
 use coracle_apimachinery::conditions;
 use coracle_apimachinery::field::{FieldError, quote};
+use coracle_apimachinery::json::text;
 use serde_json::Value;
 
 const ANNOTATION: &str = "api-approved.kubernetes.io";

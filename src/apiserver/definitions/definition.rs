@@ -3,6 +3,7 @@
 use super::conversion::Converter;
 use super::rules::Rules;
 use bytes::Bytes;
+use coracle_apimachinery::json::text;
 use coracle_schema::Schema;
 use coracle_schema::structural::{Structural, Version, compile};
 use serde_json::Value;
@@ -87,8 +88,4 @@ impl Definition {
 /// The versions of a definition.
 pub fn versions(definition: &Value) -> impl Iterator<Item = &Value> {
     definition["spec"]["versions"].as_array().into_iter().flatten()
-}
-
-pub(super) fn text<'a>(value: &'a Value, key: &str) -> &'a str {
-    value.get(key).and_then(Value::as_str).unwrap_or_default()
 }

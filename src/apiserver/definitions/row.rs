@@ -1,11 +1,12 @@
 //! From definitions to rows: one row for each version, since versions differ in schema, columns and subresources.
 
-use super::definition::{Definition, text, versions};
+use super::definition::{Definition, versions};
 use super::writing;
 use crate::kinds::registry::version_rank;
 use crate::kinds::resources::{Resource, ScalePaths, Scope, Subresource, SubresourceKind, Text, Types, Verbs, builtin};
 use crate::table::{PathColumns, Printing};
 use coracle_apimachinery::conditions::is_true_json;
+use coracle_apimachinery::json::text;
 use serde_json::Value;
 use std::sync::Arc;
 

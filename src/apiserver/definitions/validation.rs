@@ -3,11 +3,12 @@
 //! What all versions have in common is checked once and reported at `spec`, as upstream's internal form has it.
 
 use super::approval;
-use super::definition::{text, versions};
+use super::definition::versions;
 use super::rules::Rules;
 use crate::kinds::resources::builtin;
 use coracle_apimachinery::conditions::is_true_json;
 use coracle_apimachinery::field::{ErrorList, FieldError};
+use coracle_apimachinery::json::text;
 use coracle_apimachinery::names::{dns1035_label, dns1123_subdomain};
 use coracle_schema::structural::{self, Structural, field_path};
 use coracle_strategy::admission::webhooks;

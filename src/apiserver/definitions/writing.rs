@@ -1,12 +1,13 @@
 //! How definitions and custom resources are written: two strategies among those of the other kinds.
 
 use super::approval;
-use super::definition::{text, versions};
+use super::definition::versions;
 use super::validation;
 use crate::kinds::resources::Resource;
 use crate::writing::metadata::{FINALIZER_FOREGROUND, FINALIZER_ORPHAN};
 use coracle_apimachinery::conditions;
 use coracle_apimachinery::field::{ErrorList, ErrorType, FieldError, quote};
+use coracle_apimachinery::json::text;
 use coracle_apimachinery::names::{self, FINALIZER_CLEANUP};
 use coracle_schema::structural;
 use coracle_storage::object::{finalizers, metadata_mut};

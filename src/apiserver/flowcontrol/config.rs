@@ -5,10 +5,10 @@ use super::level::Level;
 use super::queues::Queues;
 use super::work;
 use crate::routing::request::RequestInfo;
+use coracle_apimachinery::json::text_at;
 use coracle_auth::UserInfo;
 use coracle_strategy::flow::objects;
 use coracle_strategy::flow::rules::{Distinguisher, LevelKind, LevelSpec, SchemaSpec};
-use coracle_strategy::value::text;
 use http::HeaderValue;
 use parking_lot::Mutex;
 use serde_json::Value;
@@ -57,17 +57,17 @@ pub struct Config {
 }
 
 fn uid(object: &Value) -> HeaderValue {
-    HeaderValue::from_str(text(object, "/metadata/uid")).unwrap_or(HeaderValue::from_static(""))
+    HeaderValue::from_str(text_at(object, "/metadata/uid")).unwrap_or(HeaderValue::from_static(""))
 }
 
 /// Objects by name; mandatory ones are there even if nobody made them.
 fn by_name<'a>(stored: impl Iterator<Item = &'a Value>, mandatory: &'a [Value]) -> BTreeMap<&'a str, &'a Value> {
-    mandatory.iter().chain(stored).map(|object| (text(object, "/metadata/name"), object)).collect()
+    mandatory.iter().chain(stored).map(|object| (text_at(object, "/metadata/name"), object)).collect()
 }
 
 /// The spec of a stored priority level; none when it cannot be used.
 fn level_spec(object: &Value) -> Option<LevelSpec> {
-    let is_exempt = text(object, "/metadata/name") == objects::EXEMPT;
+    let is_exempt = text_at(object, "/metadata/name") == objects::EXEMPT;
     LevelSpec::new(&object["spec"]).filter(|spec| (spec.kind == LevelKind::Exempt) == is_exempt)
 }
 
@@ -78,7 +78,7 @@ impl Config {
         let usable = levels.iter().filter(|object| {
             let is_usable = level_spec(object).is_some();
             if !is_usable {
-                let name = text(object, "/metadata/name");
+                let name = text_at(object, "/metadata/name");
                 tracing::warn!(name, "ignoring an invalid PriorityLevelConfiguration");
             }
             is_usable

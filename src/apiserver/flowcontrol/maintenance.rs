@@ -1,11 +1,12 @@
 //! What has to be written so that the objects that every cluster has are there and up to date, and what the status of FlowSchemas
 //! must say. Pure; `server::flow_objects` does the writing.
 
+use coracle_apimachinery::json::text_at;
 use coracle_strategy::flow::objects::{
     AUTOUPDATE, mandatory_levels, mandatory_schemas, suggested_levels, suggested_schemas,
 };
 use coracle_strategy::flow::rules::{LevelSpec, SchemaSpec};
-use coracle_strategy::value::{int, list, object_mut, text};
+use coracle_strategy::value::{int, list, object_mut};
 use serde_json::{Value, json};
 
 /// The condition that reports whether the priority level of a FlowSchema exists.
@@ -40,8 +41,8 @@ fn is_current(stored: &Value, wanted: &Value) -> bool {
         return SchemaSpec::new(spec) == SchemaSpec::new(wanted);
     }
     // How much the exempt level lends is the administrator's to say.
-    text(spec, "/type") == text(wanted, "/type")
-        && (text(wanted, "/type") == "Exempt" && spec["exempt"].is_object()
+    text_at(spec, "/type") == text_at(wanted, "/type")
+        && (text_at(wanted, "/type") == "Exempt" && spec["exempt"].is_object()
             || LevelSpec::new(spec) == LevelSpec::new(wanted))
 }
 
@@ -62,7 +63,7 @@ fn revise(stored: &Value, wanted: &Value, is_mandatory: bool) -> Option<Value> {
 }
 
 fn plan(stored: &[Value], suggested: &[Value], mandatory: &[Value]) -> Vec<Change> {
-    let name = |object: &Value| text(object, "/metadata/name").to_owned();
+    let name = |object: &Value| text_at(object, "/metadata/name").to_owned();
     let wanted = suggested.iter().map(|object| (object, false)).chain(mandatory.iter().map(|object| (object, true)));
     let mut changes: Vec<Change> = wanted
         .clone()
@@ -91,8 +92,8 @@ pub fn plan_schemas(stored: &[Value]) -> Vec<Change> {
 /// Names of FlowSchemas whose status does not say whether their level exists, and the condition that does.
 pub fn conditions(schemas: &[Value], levels: &[Value], now: &str) -> Vec<(String, Value)> {
     let condition = |schema: &Value| {
-        let level = text(schema, "/spec/priorityLevelConfiguration/name");
-        let exists = levels.iter().any(|object| text(object, "/metadata/name") == level);
+        let level = text_at(schema, "/spec/priorityLevelConfiguration/name");
+        let exists = levels.iter().any(|object| text_at(object, "/metadata/name") == level);
         let (status, reason, rest) =
             if exists { ("False", "Found", "it exists") } else { ("True", "NotFound", "there is no such object") };
         let link = if exists { "and" } else { "but" };
@@ -104,7 +105,7 @@ pub fn conditions(schemas: &[Value], levels: &[Value], now: &str) -> Vec<(String
         let condition = json!({
             "type": DANGLING, "status": status, "reason": reason, "message": message, "lastTransitionTime": now,
         });
-        (!is_said).then(|| (text(schema, "/metadata/name").to_owned(), condition))
+        (!is_said).then(|| (text_at(schema, "/metadata/name").to_owned(), condition))
     };
     schemas.iter().filter_map(condition).collect()
 }

@@ -5,6 +5,7 @@
 
 use crate::routing::call::Call;
 use crate::routing::negotiate::{self, Accepted, View};
+use coracle_apimachinery::json::items;
 use coracle_apimachinery::status::Status;
 use serde_json::{Value, json};
 
@@ -39,8 +40,4 @@ pub fn project(pod: &Value) -> Value {
     let shown = ["name", "namespace", "uid", "resourceVersion", "labels", "creationTimestamp", "deletionTimestamp"];
     let metadata: Value = shown.into_iter().filter_map(|key| Some((key, pod["metadata"].get(key)?.clone()))).collect();
     json!({ "metadata": metadata, "network": { "nodeName": spec["nodeName"], "ips": ips, "ports": ports } })
-}
-
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
 }

@@ -6,6 +6,7 @@ use crate::routing::options::WriteOptions;
 use crate::writing::metadata;
 use coracle_admission::{Operation, Request};
 use coracle_apimachinery::field::FieldError;
+use coracle_apimachinery::json::text;
 use coracle_apimachinery::status::Status;
 use coracle_apimachinery::time::from_epoch;
 use coracle_auth::service_account::{EXTENDED_EXPIRATION, ObjectRef, TokenSpec, WARN_ONLY_EXPIRATION};
@@ -34,10 +35,6 @@ struct PodSpec {
 
 fn unreadable(error: ObjectError) -> Status {
     Status::internal(error)
-}
-
-fn text<'a>(value: &'a Value, key: &str) -> &'a str {
-    value[key].as_str().unwrap_or("")
 }
 
 /// Fills in the status of a `TokenRequest` for the service account of the call.

@@ -1,9 +1,10 @@
 //! How everything else is printed: network, nodes, access, policy.
 
 use super::format::{
-    age, first_of, flag, human_duration, items, labels, name, number, or, scalar, selector, since, some, text,
+    age, first_of, flag, human_duration, items, labels, name, number, or, scalar, selector, since, some,
 };
 use super::{Column, Printer};
+use coracle_apimachinery::json::text_at;
 use coracle_storage::object::meta;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -24,14 +25,14 @@ pub const SERVICE: Printer = Printer {
         let ports: Vec<String> = items(service, "/spec/ports")
             .map(|port| {
                 let (number_, protocol, node) =
-                    (number(port, "/port"), text(port, "/protocol"), number(port, "/nodePort"));
+                    (number(port, "/port"), text_at(port, "/protocol"), number(port, "/nodePort"));
                 if node > 0 { format!("{number_}:{node}/{protocol}") } else { format!("{number_}/{protocol}") }
             })
             .collect();
         vec![
             name(service),
-            json!(text(service, "/spec/type")),
-            json!(or(text(service, "/spec/clusterIPs/0"), "<none>")),
+            json!(text_at(service, "/spec/type")),
+            json!(or(text_at(service, "/spec/clusterIPs/0"), "<none>")),
             json!(external(service)),
             json!(or(&ports.join(","), "<none>")),
             age(service),
@@ -42,7 +43,7 @@ pub const SERVICE: Printer = Printer {
 
 fn ingress_addresses(object: &Value) -> Vec<String> {
     let all: BTreeSet<&str> = items(object, "/status/loadBalancer/ingress")
-        .map(|i| or(text(i, "/ip"), text(i, "/hostname")))
+        .map(|i| or(text_at(i, "/ip"), text_at(i, "/hostname")))
         .filter(|a| !a.is_empty())
         .collect();
     all.into_iter().map(str::to_owned).collect()
@@ -51,13 +52,13 @@ fn ingress_addresses(object: &Value) -> Vec<String> {
 fn external(service: &Value) -> String {
     let given: Vec<String> =
         items(service, "/spec/externalIPs").filter_map(|a| a.as_str()).map(str::to_owned).collect();
-    match text(service, "/spec/type") {
+    match text_at(service, "/spec/type") {
         "ClusterIP" | "NodePort" => or(&given.join(","), "<none>").to_owned(),
         "LoadBalancer" => {
             let all: Vec<String> = ingress_addresses(service).into_iter().chain(given).collect();
             or(&all.join(","), "<pending>").to_owned()
         }
-        "ExternalName" => text(service, "/spec/externalName").to_owned(),
+        "ExternalName" => text_at(service, "/spec/externalName").to_owned(),
         _ => "<unknown>".to_owned(),
     }
 }
@@ -73,11 +74,11 @@ pub const INGRESS: Printer = Printer {
     ],
     cells: |ingress| {
         let hosts: Vec<String> =
-            items(ingress, "/spec/rules").map(|r| text(r, "/host").to_owned()).filter(|h| !h.is_empty()).collect();
+            items(ingress, "/spec/rules").map(|r| text_at(r, "/host").to_owned()).filter(|h| !h.is_empty()).collect();
         let ports = if items(ingress, "/spec/tls").len() > 0 { "80, 443" } else { "80" };
         vec![
             name(ingress),
-            json!(or(text(ingress, "/spec/ingressClassName"), "<none>")),
+            json!(or(text_at(ingress, "/spec/ingressClassName"), "<none>")),
             json!(some(&hosts, 3, "*")),
             json!(ingress_addresses(ingress).join(",")),
             json!(ports),
@@ -90,11 +91,11 @@ pub const INGRESS_CLASS: Printer = Printer {
     columns: &[Column::NAME, Column::text("Controller"), Column::text("Parameters"), AGE],
     cells: |class| {
         let parameters = class.pointer("/spec/parameters").map_or("<none>".to_owned(), |p| {
-            let group = text(p, "/apiGroup");
+            let group = text_at(p, "/apiGroup");
             let dot = if group.is_empty() { "" } else { "." };
-            format!("{}{dot}{group}/{}", text(p, "/kind"), text(p, "/name"))
+            format!("{}{dot}{group}/{}", text_at(p, "/kind"), text_at(p, "/name"))
         });
-        vec![name(class), json!(text(class, "/spec/controller")), json!(parameters), age(class)]
+        vec![name(class), json!(text_at(class, "/spec/controller")), json!(parameters), age(class)]
     },
 };
 
@@ -104,7 +105,7 @@ pub const ENDPOINTS: Printer = Printer {
         const SHOWN: usize = 3;
         let (mut first, mut count) = (Vec::new(), 0);
         for subset in items(endpoints, "/subsets") {
-            let addresses = || items(subset, "/addresses").map(|a| text(a, "/ip"));
+            let addresses = || items(subset, "/addresses").map(|a| text_at(a, "/ip"));
             let ports = items(subset, "/ports").len();
             count += addresses().count() * ports.max(1);
             if ports == 0 {
@@ -127,7 +128,7 @@ pub const ENDPOINT_SLICE: Printer = Printer {
         let ports: Vec<String> = items(slice, "/ports")
             .map(|p| match p.get("port").and_then(Value::as_i64) {
                 Some(port) => port.to_string(),
-                None => or(text(p, "/name"), "*").to_owned(),
+                None => or(text_at(p, "/name"), "*").to_owned(),
             })
             .collect();
         let addresses: Vec<String> = items(slice, "/endpoints")
@@ -136,7 +137,7 @@ pub const ENDPOINT_SLICE: Printer = Printer {
             .collect();
         vec![
             name(slice),
-            json!(text(slice, "/addressType")),
+            json!(text_at(slice, "/addressType")),
             json!(some(&ports, 3, "<unset>")),
             json!(some(&addresses, 3, "<unset>")),
             age(slice),
@@ -161,10 +162,14 @@ pub const IP_ADDRESS: Printer = Printer {
     columns: &[Column::NAME, Column::text("ParentRef")],
     cells: |address| {
         let parent = address.pointer("/spec/parentRef").map_or("<none>".to_owned(), |p| {
-            let mut parts =
-                vec![coracle_apimachinery::status::qualified(text(p, "/group"), text(p, "/resource")).to_lowercase()];
+            let mut parts = vec![
+                coracle_apimachinery::status::qualified(text_at(p, "/group"), text_at(p, "/resource")).to_lowercase(),
+            ];
             parts.extend(
-                [text(p, "/namespace"), text(p, "/name")].into_iter().filter(|t| !t.is_empty()).map(str::to_owned),
+                [text_at(p, "/namespace"), text_at(p, "/name")]
+                    .into_iter()
+                    .filter(|t| !t.is_empty())
+                    .map(str::to_owned),
             );
             parts.join("/")
         });
@@ -187,7 +192,7 @@ pub const NODE: Printer = Printer {
     ],
     cells: |node| {
         let ready = items(node, "/status/conditions").find(|c| c["type"] == "Ready");
-        let mut status = match ready.map(|c| text(c, "/status")) {
+        let mut status = match ready.map(|c| text_at(c, "/status")) {
             None => "Unknown".to_owned(),
             Some("True") => "Ready".to_owned(),
             Some(_) => "NotReady".to_owned(),
@@ -197,15 +202,15 @@ pub const NODE: Printer = Printer {
         }
         let address = |kind: &str| {
             let found = items(node, "/status/addresses").find(|a| a["type"] == kind);
-            json!(found.map_or("<none>", |a| text(a, "/address")))
+            json!(found.map_or("<none>", |a| text_at(a, "/address")))
         };
-        let info = |key: &str| json!(or(text(node, &format!("/status/nodeInfo/{key}")), "<unknown>"));
+        let info = |key: &str| json!(or(text_at(node, &format!("/status/nodeInfo/{key}")), "<unknown>"));
         vec![
             name(node),
             json!(status),
             json!(or(&roles(node).join(","), "<none>")),
             age(node),
-            json!(text(node, "/status/nodeInfo/kubeletVersion")),
+            json!(text_at(node, "/status/nodeInfo/kubeletVersion")),
             address("InternalIP"),
             address("ExternalIP"),
             info("osImage"),
@@ -250,14 +255,14 @@ pub const EVENT: Printer = Printer {
 
 fn event(event: &Value) -> Vec<Value> {
     // Both groups' names of the same fields.
-    let either = |core: &str, events: &str| or(text(event, core), text(event, events)).to_owned();
+    let either = |core: &str, events: &str| or(text_at(event, core), text_at(event, events)).to_owned();
     let first = either("/firstTimestamp", "/deprecatedFirstTimestamp");
-    let first = since(or(&first, text(event, "/eventTime")));
+    let first = since(or(&first, text_at(event, "/eventTime")));
     let last = either("/lastTimestamp", "/deprecatedLastTimestamp");
     let mut last = if last.is_empty() { first.clone() } else { since(&last) };
     let mut count = number(event, "/count").max(number(event, "/deprecatedCount")).max(1);
     if let Some(series) = event.get("series").filter(|s| s.is_object()) {
-        last = since(text(series, "/lastObservedTime"));
+        last = since(text_at(series, "/lastObservedTime"));
         count = number(series, "/count");
     }
     let kind = either("/involvedObject/kind", "/regarding/kind").to_lowercase();
@@ -266,13 +271,13 @@ fn event(event: &Value) -> Vec<Value> {
     let component = either("/source/component", "/deprecatedSource/component");
     let controller = either("/reportingComponent", "/reportingController");
     let host = either("/source/host", "/deprecatedSource/host");
-    let host = or(&host, text(event, "/reportingInstance"));
+    let host = or(&host, text_at(event, "/reportingInstance"));
     let component = or(&component, &controller);
     let source = if host.is_empty() { component.to_owned() } else { format!("{component}, {host}") };
     vec![
         json!(last),
-        json!(text(event, "/type")),
-        json!(text(event, "/reason")),
+        json!(text_at(event, "/type")),
+        json!(text_at(event, "/reason")),
         json!(target),
         json!(either("/involvedObject/fieldPath", "/regarding/fieldPath")),
         json!(source),
@@ -285,7 +290,7 @@ fn event(event: &Value) -> Vec<Value> {
 
 pub const NAMESPACE: Printer = Printer {
     columns: &[Column::NAME, Column::text("Status"), AGE],
-    cells: |namespace| vec![name(namespace), json!(text(namespace, "/status/phase")), age(namespace)],
+    cells: |namespace| vec![name(namespace), json!(text_at(namespace, "/status/phase")), age(namespace)],
 };
 
 fn entries(object: &Value, key: &str) -> usize {
@@ -294,7 +299,7 @@ fn entries(object: &Value, key: &str) -> usize {
 
 pub const SECRET: Printer = Printer {
     columns: &[Column::NAME, Column::text("Type"), Column::text("Data"), AGE],
-    cells: |secret| vec![name(secret), json!(text(secret, "/type")), json!(entries(secret, "data")), age(secret)],
+    cells: |secret| vec![name(secret), json!(text_at(secret, "/type")), json!(entries(secret, "data")), age(secret)],
 };
 
 pub const CONFIG_MAP: Printer = Printer {
@@ -319,13 +324,13 @@ pub const BINDING: Printer = Printer {
             let all: Vec<String> = items(binding, "/subjects")
                 .filter(|s| s["kind"] == kind)
                 .map(|s| match kind {
-                    "ServiceAccount" => format!("{}/{}", text(s, "/namespace"), text(s, "/name")),
-                    _ => text(s, "/name").to_owned(),
+                    "ServiceAccount" => format!("{}/{}", text_at(s, "/namespace"), text_at(s, "/name")),
+                    _ => text_at(s, "/name").to_owned(),
                 })
                 .collect();
             json!(all.join(", "))
         };
-        let role = format!("{}/{}", text(binding, "/roleRef/kind"), text(binding, "/roleRef/name"));
+        let role = format!("{}/{}", text_at(binding, "/roleRef/kind"), text_at(binding, "/roleRef/name"));
         vec![name(binding), json!(role), age(binding), of("User"), of("Group"), of("ServiceAccount")]
     },
 };
@@ -349,15 +354,15 @@ pub const SIGNING_REQUEST: Printer = Printer {
         if is("Failed") {
             state.push_str(",Failed");
         }
-        if !text(request, "/status/certificate").is_empty() {
+        if !text_at(request, "/status/certificate").is_empty() {
             state.push_str(",Issued");
         }
         let duration = request.pointer("/spec/expirationSeconds").and_then(Value::as_i64);
         vec![
             name(request),
             age(request),
-            json!(or(text(request, "/spec/signerName"), "<none>")),
-            json!(text(request, "/spec/username")),
+            json!(or(text_at(request, "/spec/signerName"), "<none>")),
+            json!(text_at(request, "/spec/username")),
             json!(duration.map_or("<none>".to_owned(), human_duration)),
             json!(state),
         ]
@@ -366,7 +371,7 @@ pub const SIGNING_REQUEST: Printer = Printer {
 
 pub const LEASE: Printer = Printer {
     columns: &[Column::NAME, Column::text("Holder"), AGE],
-    cells: |lease| vec![name(lease), json!(text(lease, "/spec/holderIdentity")), age(lease)],
+    cells: |lease| vec![name(lease), json!(text_at(lease, "/spec/holderIdentity")), age(lease)],
 };
 
 pub const QUOTA: Printer = Printer {
@@ -396,14 +401,14 @@ pub const PRIORITY_CLASS: Printer = Printer {
             json!(number(class, "/value")),
             json!(flag(class, "/globalDefault")),
             age(class),
-            json!(text(class, "/preemptionPolicy")),
+            json!(text_at(class, "/preemptionPolicy")),
         ]
     },
 };
 
 pub const RUNTIME_CLASS: Printer = Printer {
     columns: &[Column::NAME, Column::text("Handler"), AGE],
-    cells: |class| vec![name(class), json!(text(class, "/handler")), age(class)],
+    cells: |class| vec![name(class), json!(text_at(class, "/handler")), age(class)],
 };
 
 pub const WEBHOOKS: Printer = Printer {
@@ -427,18 +432,19 @@ pub const MUTATING_POLICY: Printer = Printer {
 
 fn param_kind(policy: &Value) -> String {
     let kind = policy.pointer("/spec/paramKind").filter(|k| k.is_object());
-    kind.map_or("<unset>".to_owned(), |k| format!("{}/{}", text(k, "/apiVersion"), text(k, "/kind")))
+    kind.map_or("<unset>".to_owned(), |k| format!("{}/{}", text_at(k, "/apiVersion"), text_at(k, "/kind")))
 }
 
 pub const POLICY_BINDING: Printer = Printer {
     columns: &[Column::NAME, Column::text("PolicyName"), Column::text("ParamRef"), AGE],
     cells: |binding| {
-        let (namespace, param) = (text(binding, "/spec/paramRef/namespace"), text(binding, "/spec/paramRef/name"));
+        let (namespace, param) =
+            (text_at(binding, "/spec/paramRef/namespace"), text_at(binding, "/spec/paramRef/name"));
         let param = match param {
             "" => "<unset>".to_owned(),
             param => format!("{}/{param}", or(namespace, "*")),
         };
-        vec![name(binding), json!(text(binding, "/spec/policyName")), json!(param), age(binding)]
+        vec![name(binding), json!(text_at(binding, "/spec/policyName")), json!(param), age(binding)]
     },
 };
 
@@ -455,11 +461,11 @@ pub const FLOW_SCHEMA: Printer = Printer {
         let dangling = items(schema, "/status/conditions").find(|c| c["type"] == "Dangling");
         vec![
             name(schema),
-            json!(text(schema, "/spec/priorityLevelConfiguration/name")),
+            json!(text_at(schema, "/spec/priorityLevelConfiguration/name")),
             json!(number(schema, "/spec/matchingPrecedence")),
-            json!(or(text(schema, "/spec/distinguisherMethod/type"), "<none>")),
+            json!(or(text_at(schema, "/spec/distinguisherMethod/type"), "<none>")),
             age(schema),
-            json!(dangling.map_or("?", |c| text(c, "/status"))),
+            json!(dangling.map_or("?", |c| text_at(c, "/status"))),
         ]
     },
 };
@@ -479,7 +485,7 @@ pub const PRIORITY_LEVEL: Printer = Printer {
         let queuing = "/spec/limited/limitResponse/queuing";
         vec![
             name(level),
-            json!(text(level, "/spec/type")),
+            json!(text_at(level, "/spec/type")),
             or_none("/spec/limited/nominalConcurrencyShares"),
             or_none(&format!("{queuing}/queues")),
             or_none(&format!("{queuing}/handSize")),
@@ -515,9 +521,9 @@ pub const RESOURCE_SLICE: Printer = Printer {
     cells: |slice| {
         vec![
             name(slice),
-            json!(text(slice, "/spec/nodeName")),
-            json!(text(slice, "/spec/driver")),
-            json!(text(slice, "/spec/pool/name")),
+            json!(text_at(slice, "/spec/nodeName")),
+            json!(text_at(slice, "/spec/driver")),
+            json!(text_at(slice, "/spec/pool/name")),
             age(slice),
         ]
     },
@@ -527,12 +533,13 @@ pub const API_SERVICE: Printer = Printer {
     columns: &[Column::NAME, Column::text("Service"), Column::text("Available"), AGE],
     cells: |service| {
         let backend = service.pointer("/spec/service").filter(|s| s.is_object());
-        let backend = backend.map_or("Local".to_owned(), |s| format!("{}/{}", text(s, "/namespace"), text(s, "/name")));
+        let backend =
+            backend.map_or("Local".to_owned(), |s| format!("{}/{}", text_at(s, "/namespace"), text_at(s, "/name")));
         let available = items(service, "/status/conditions").find(|c| c["type"] == "Available");
         let available = match available {
             None => "Unknown".to_owned(),
             Some(c) if c["status"] == "True" => "True".to_owned(),
-            Some(c) => format!("{} ({})", text(c, "/status"), text(c, "/reason")),
+            Some(c) => format!("{} ({})", text_at(c, "/status"), text_at(c, "/reason")),
         };
         vec![name(service), json!(backend), json!(available), age(service)]
     },
@@ -543,6 +550,6 @@ pub const COMPONENT: Printer = Printer {
     cells: |component| {
         let condition = &component["conditions"][0];
         let status = if condition["status"] == "True" { "Healthy" } else { "Unhealthy" };
-        vec![name(component), json!(status), json!(text(condition, "/message")), json!(text(condition, "/error"))]
+        vec![name(component), json!(status), json!(text_at(condition, "/message")), json!(text_at(condition, "/error"))]
     },
 };

@@ -1,13 +1,9 @@
 //! How values read in cells: ages, labels, lists.
 
+use coracle_apimachinery::json::text_at;
 use coracle_storage::object::meta;
 use jiff::Timestamp;
 use serde_json::{Value, json};
-
-/// An object's member at a JSON pointer as text; empty when absent.
-pub fn text<'a>(object: &'a Value, pointer: &str) -> &'a str {
-    object.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
-}
 
 /// A number; 0 when absent.
 pub fn number(object: &Value, pointer: &str) -> i64 {
@@ -100,7 +96,7 @@ pub fn selector(object: &Value, pointer: &str) -> String {
 
 /// Names and images of containers.
 pub fn containers(object: &Value, pointer: &str) -> [Value; 2] {
-    let join = |key: &str| items(object, pointer).map(|c| text(c, key)).collect::<Vec<_>>().join(",");
+    let join = |key: &str| items(object, pointer).map(|c| text_at(c, key)).collect::<Vec<_>>().join(",");
     [json!(join("/name")), json!(join("/image"))]
 }
 

@@ -1,7 +1,8 @@
 //! How pods are printed: the one kind whose cells are a story.
 
-use super::format::{age, condition, flag, items, name, number, or, since, text};
+use super::format::{age, condition, flag, items, name, number, or, since};
 use super::{Column, Printer};
+use coracle_apimachinery::json::text_at;
 use serde_json::{Value, json};
 use std::collections::{HashMap, HashSet};
 
@@ -43,8 +44,9 @@ fn cells(pod: &Value) -> Vec<Value> {
         all => {
             // Of several conditions of one type, the first counts.
             let conditions = items(pod, "/status/conditions").rev();
-            let states: HashMap<&str, &str> = conditions.map(|c| (text(c, "/type"), text(c, "/status"))).collect();
-            let open = gates.filter(|g| states.get(text(g, "/conditionType")) == Some(&"True")).count();
+            let states: HashMap<&str, &str> =
+                conditions.map(|c| (text_at(c, "/type"), text_at(c, "/status"))).collect();
+            let open = gates.filter(|g| states.get(text_at(g, "/conditionType")) == Some(&"True")).count();
             format!("{open}/{all}")
         }
     };
@@ -54,17 +56,17 @@ fn cells(pod: &Value) -> Vec<Value> {
         json!(summary.reason),
         json!(restarts),
         age(pod),
-        json!(or(text(pod, "/status/podIPs/0/ip"), "<none>")),
-        json!(or(text(pod, "/spec/nodeName"), "<none>")),
-        json!(or(text(pod, "/status/nominatedNodeName"), "<none>")),
+        json!(or(text_at(pod, "/status/podIPs/0/ip"), "<none>")),
+        json!(or(text_at(pod, "/spec/nodeName"), "<none>")),
+        json!(or(text_at(pod, "/status/nominatedNodeName"), "<none>")),
         json!(gates),
     ]
 }
 
 fn summarize(pod: &Value) -> Summary {
-    let phase = text(pod, "/status/phase");
+    let phase = text_at(pod, "/status/phase");
     let mut summary = Summary {
-        reason: or(text(pod, "/status/reason"), phase).to_owned(),
+        reason: or(text_at(pod, "/status/reason"), phase).to_owned(),
         total: items(pod, "/spec/containers").len()
             + items(pod, "/spec/initContainers").filter(|c| c["restartPolicy"] == "Always").count(),
         ..Summary::default()
@@ -81,7 +83,7 @@ fn summarize(pod: &Value) -> Summary {
         containers(pod, &mut summary);
     }
     if pod.pointer("/metadata/deletionTimestamp").is_some() {
-        if text(pod, "/status/reason") == "NodeLost" {
+        if text_at(pod, "/status/reason") == "NodeLost" {
             summary.reason = "Unknown".to_owned();
         } else if !matches!(phase, "Succeeded" | "Failed") {
             summary.reason = "Terminating".to_owned();
@@ -92,7 +94,7 @@ fn summarize(pod: &Value) -> Summary {
 
 /// Why a container ended, in one word.
 fn end_reason(terminated: &Value, prefix: &str) -> String {
-    let reason = text(terminated, "/reason");
+    let reason = text_at(terminated, "/reason");
     match (reason, number(terminated, "/signal")) {
         ("", 0) => format!("{prefix}ExitCode:{}", number(terminated, "/exitCode")),
         ("", signal) => format!("{prefix}Signal:{signal}"),
@@ -101,7 +103,7 @@ fn end_reason(terminated: &Value, prefix: &str) -> String {
 }
 
 fn later(end: &mut String, container: &Value) {
-    let finished = text(container, "/lastState/terminated/finishedAt");
+    let finished = text_at(container, "/lastState/terminated/finishedAt");
     if finished > end.as_str() {
         *end = finished.to_owned();
     }
@@ -112,9 +114,9 @@ fn init_containers(pod: &Value, summary: &mut Summary) -> (bool, i64, String) {
     let (mut sidecar_restarts, mut sidecar_end) = (0, String::new());
     let total = items(pod, "/spec/initContainers").len();
     let sidecars = items(pod, "/spec/initContainers").filter(|c| c["restartPolicy"] == "Always");
-    let sidecars: HashSet<&str> = sidecars.map(|c| text(c, "/name")).collect();
+    let sidecars: HashSet<&str> = sidecars.map(|c| text_at(c, "/name")).collect();
     for (index, container) in items(pod, "/status/initContainerStatuses").enumerate() {
-        let sidecar = sidecars.contains(text(container, "/name"));
+        let sidecar = sidecars.contains(text_at(container, "/name"));
         summary.restarts += number(container, "/restartCount");
         later(&mut summary.last_end, container);
         if sidecar {
@@ -129,7 +131,7 @@ fn init_containers(pod: &Value, summary: &mut Summary) -> (bool, i64, String) {
             summary.ready += usize::from(flag(container, "/ready"));
             continue;
         }
-        let waiting = text(container, "/state/waiting/reason");
+        let waiting = text_at(container, "/state/waiting/reason");
         summary.reason = match terminated {
             Some(terminated) => end_reason(terminated, "Init:"),
             None if !matches!(waiting, "" | "PodInitializing") => format!("Init:{waiting}"),
@@ -145,7 +147,7 @@ fn containers(pod: &Value, summary: &mut Summary) {
     for container in items(pod, "/status/containerStatuses").rev() {
         summary.restarts += number(container, "/restartCount");
         later(&mut summary.last_end, container);
-        let waiting = text(container, "/state/waiting/reason");
+        let waiting = text_at(container, "/state/waiting/reason");
         if !waiting.is_empty() {
             summary.reason = waiting.to_owned();
         } else if let Some(terminated) = container.pointer("/state/terminated") {
@@ -171,7 +173,7 @@ fn containers(pod: &Value, summary: &mut Summary) {
 
 /// The conditions of a pod's row: whether it has ended.
 pub fn conditions(pod: &Value) -> Option<Value> {
-    let (reason, message) = match text(pod, "/status/phase") {
+    let (reason, message) = match text_at(pod, "/status/phase") {
         "Succeeded" => ("Succeeded", "The pod has completed successfully."),
         "Failed" => ("Failed", "The pod failed."),
         _ => return None,

@@ -1,7 +1,8 @@
 //! How storage is printed.
 
-use super::format::{access_modes, age, flag, items, name, or, scalar, text};
+use super::format::{access_modes, age, flag, items, name, or, scalar};
 use super::{Column, Printer};
+use coracle_apimachinery::json::text_at;
 use coracle_storage::object::meta;
 use serde_json::{Value, json};
 
@@ -24,31 +25,35 @@ pub const VOLUME: Printer = Printer {
     cells: |volume| {
         let claim = volume
             .pointer("/spec/claimRef")
-            .map_or(String::new(), |c| format!("{}/{}", text(c, "/namespace"), text(c, "/name")));
+            .map_or(String::new(), |c| format!("{}/{}", text_at(c, "/namespace"), text_at(c, "/name")));
         vec![
             name(volume),
             json!(or(&scalar(volume.pointer("/spec/capacity/storage")), "0")),
             json!(access_modes(volume, "/spec/accessModes")),
-            json!(text(volume, "/spec/persistentVolumeReclaimPolicy")),
+            json!(text_at(volume, "/spec/persistentVolumeReclaimPolicy")),
             json!(phase(volume)),
             json!(claim),
             json!(storage_class(volume)),
-            json!(or(text(volume, "/spec/volumeAttributesClassName"), "<unset>")),
-            json!(text(volume, "/status/reason")),
+            json!(or(text_at(volume, "/spec/volumeAttributesClassName"), "<unset>")),
+            json!(text_at(volume, "/status/reason")),
             age(volume),
-            json!(or(text(volume, "/spec/volumeMode"), "<unset>")),
+            json!(or(text_at(volume, "/spec/volumeMode"), "<unset>")),
         ]
     },
 };
 
 fn phase(object: &Value) -> &str {
-    if object.pointer("/metadata/deletionTimestamp").is_some() { "Terminating" } else { text(object, "/status/phase") }
+    if object.pointer("/metadata/deletionTimestamp").is_some() {
+        "Terminating"
+    } else {
+        text_at(object, "/status/phase")
+    }
 }
 
 fn storage_class(object: &Value) -> &str {
     let annotations = object.pointer("/metadata/annotations");
     let old = annotations.and_then(|a| a.get("volume.beta.kubernetes.io/storage-class")).and_then(Value::as_str);
-    old.unwrap_or_else(|| text(object, "/spec/storageClassName"))
+    old.unwrap_or_else(|| text_at(object, "/spec/storageClassName"))
 }
 
 pub const CLAIM: Printer = Printer {
@@ -64,18 +69,18 @@ pub const CLAIM: Printer = Printer {
         Column::wide("VolumeMode"),
     ],
     cells: |claim| {
-        let bound = !text(claim, "/spec/volumeName").is_empty();
+        let bound = !text_at(claim, "/spec/volumeName").is_empty();
         let capacity = scalar(claim.pointer("/status/capacity/storage"));
         vec![
             name(claim),
             json!(phase(claim)),
-            json!(text(claim, "/spec/volumeName")),
+            json!(text_at(claim, "/spec/volumeName")),
             json!(if bound { or(&capacity, "0") } else { "" }),
             json!(if bound { access_modes(claim, "/status/accessModes") } else { String::new() }),
             json!(storage_class(claim)),
-            json!(or(text(claim, "/spec/volumeAttributesClassName"), "<unset>")),
+            json!(or(text_at(claim, "/spec/volumeAttributesClassName"), "<unset>")),
             age(claim),
-            json!(or(text(claim, "/spec/volumeMode"), "<unset>")),
+            json!(or(text_at(claim, "/spec/volumeMode"), "<unset>")),
         ]
     },
 };
@@ -98,9 +103,9 @@ pub const STORAGE_CLASS: Printer = Printer {
         let mark = if default { " (default)" } else { "" };
         vec![
             json!(format!("{}{mark}", meta(class, "name"))),
-            json!(text(class, "/provisioner")),
-            json!(or(text(class, "/reclaimPolicy"), "Delete")),
-            json!(or(text(class, "/volumeBindingMode"), "Immediate")),
+            json!(text_at(class, "/provisioner")),
+            json!(or(text_at(class, "/reclaimPolicy"), "Delete")),
+            json!(or(text_at(class, "/volumeBindingMode"), "Immediate")),
             json!(flag(class, "/allowVolumeExpansion")),
             age(class),
         ]
@@ -109,7 +114,7 @@ pub const STORAGE_CLASS: Printer = Printer {
 
 pub const ATTRIBUTES_CLASS: Printer = Printer {
     columns: &[Column::NAME, Column::text("DriverName"), AGE],
-    cells: |class| vec![name(class), json!(text(class, "/driverName")), age(class)],
+    cells: |class| vec![name(class), json!(text_at(class, "/driverName")), age(class)],
 };
 
 pub const ATTACHMENT: Printer = Printer {
@@ -124,9 +129,9 @@ pub const ATTACHMENT: Printer = Printer {
     cells: |attachment| {
         vec![
             name(attachment),
-            json!(text(attachment, "/spec/attacher")),
-            json!(text(attachment, "/spec/source/persistentVolumeName")),
-            json!(text(attachment, "/spec/nodeName")),
+            json!(text_at(attachment, "/spec/attacher")),
+            json!(text_at(attachment, "/spec/source/persistentVolumeName")),
+            json!(text_at(attachment, "/spec/nodeName")),
             json!(flag(attachment, "/status/attached")),
             age(attachment),
         ]
@@ -152,7 +157,7 @@ pub const CSI_DRIVER: Printer = Printer {
     cells: |driver| {
         let attach = driver.pointer("/spec/attachRequired").and_then(Value::as_bool).unwrap_or(true);
         let modes: Vec<&str> = items(driver, "/spec/volumeLifecycleModes").filter_map(Value::as_str).collect();
-        let audiences: Vec<&str> = items(driver, "/spec/tokenRequests").map(|t| text(t, "/audience")).collect();
+        let audiences: Vec<&str> = items(driver, "/spec/tokenRequests").map(|t| text_at(t, "/audience")).collect();
         let tokens =
             if driver.pointer("/spec/tokenRequests").is_some() { audiences.join(",") } else { "<unset>".to_owned() };
         vec![

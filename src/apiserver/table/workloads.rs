@@ -1,10 +1,11 @@
 //! How workloads are printed: what makes pods.
 
-use super::format::{age, condition, containers, items, labels, name, number, or, scalar, selector, since, text};
+use super::format::{age, condition, containers, items, labels, name, number, or, scalar, selector, since};
 use super::format::{between, human_duration};
 use super::{Column, Printer};
 use crate::encoding::convert;
 use crate::writing::metadata;
+use coracle_apimachinery::json::text_at;
 use serde_json::{Value, json};
 use std::borrow::Cow;
 
@@ -131,8 +132,8 @@ pub const JOB: Printer = Printer {
             None => format!("{succeeded}/1"),
         };
         let now = metadata::now();
-        let end = or(text(job, "/status/completionTime"), &now);
-        let duration = between(text(job, "/status/startTime"), end).map(human_duration).unwrap_or_default();
+        let end = or(text_at(job, "/status/completionTime"), &now);
+        let duration = between(text_at(job, "/status/startTime"), end).map(human_duration).unwrap_or_default();
         let cells = vec![name(job), json!(job_status(job)), json!(completions), json!(duration), age(job)];
         let mut cells = with_containers(cells, job, TEMPLATE);
         cells.push(json!(selector(job, "/spec/selector")));
@@ -172,14 +173,14 @@ pub const CRON_JOB: Printer = Printer {
             Some(true) => "True",
             Some(false) => "False",
         };
-        let last = match text(job, "/status/lastScheduleTime") {
+        let last = match text_at(job, "/status/lastScheduleTime") {
             "" => "<none>".to_owned(),
             time => since(time),
         };
         let cells = vec![
             name(job),
-            json!(text(job, "/spec/schedule")),
-            json!(or(text(job, "/spec/timeZone"), "<none>")),
+            json!(text_at(job, "/spec/schedule")),
+            json!(or(text_at(job, "/spec/timeZone"), "<none>")),
             json!(suspend),
             json!(items(job, "/status/active").len()),
             json!(last),
@@ -227,10 +228,10 @@ pub const CONTROLLER_REVISION: Printer = Printer {
         let owner = owners.find(|o| o["controller"] == true).map_or_else(
             || "<none>".to_owned(),
             |owner| {
-                let group = text(owner, "/apiVersion").rsplit_once('/').map_or("", |(group, _)| group);
-                let kind = text(owner, "/kind").to_lowercase();
+                let group = text_at(owner, "/apiVersion").rsplit_once('/').map_or("", |(group, _)| group);
+                let kind = text_at(owner, "/kind").to_lowercase();
                 let dot = if group.is_empty() { "" } else { "." };
-                format!("{kind}{dot}{group}/{}", text(owner, "/name"))
+                format!("{kind}{dot}{group}/{}", text_at(owner, "/name"))
             },
         );
         vec![name(revision), json!(owner), json!(number(revision, "/revision")), age(revision)]
@@ -248,8 +249,11 @@ pub const AUTOSCALER: Printer = Printer {
         Column::text("Age"),
     ],
     cells: |scaler| {
-        let reference =
-            format!("{}/{}", text(scaler, "/spec/scaleTargetRef/kind"), text(scaler, "/spec/scaleTargetRef/name"));
+        let reference = format!(
+            "{}/{}",
+            text_at(scaler, "/spec/scaleTargetRef/kind"),
+            text_at(scaler, "/spec/scaleTargetRef/name")
+        );
         let least = scaler.pointer("/spec/minReplicas").and_then(Value::as_i64);
         vec![
             name(scaler),
@@ -272,7 +276,7 @@ fn targets(scaler: &Value) -> String {
     let scaler = &*scaler;
     let mut all = Vec::new();
     for (index, metric) in items(scaler, "/spec/metrics").enumerate() {
-        let kind = text(metric, "/type");
+        let kind = text_at(metric, "/type");
         let mut key = kind.to_owned();
         if let Some(first) = key.get_mut(..1) {
             first.make_ascii_lowercase();
@@ -281,7 +285,7 @@ fn targets(scaler: &Value) -> String {
         let target = metric.pointer(&format!("/{key}/target"));
         let of = |source: Option<&Value>, field: &str| source.and_then(|s| s.get(field)).map(|v| scalar(Some(v)));
         let unknown = || "<unknown>".to_owned();
-        let resource = text(metric, &format!("/{key}/name"));
+        let resource = text_at(metric, &format!("/{key}/name"));
         all.push(match kind {
             "Resource" | "ContainerResource" => match of(target, "averageValue") {
                 Some(wanted) => format!("{resource}: {}/{wanted}", of(current, "averageValue").unwrap_or_else(unknown)),

@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 
 use coracle_apimachinery::field::{ErrorList, FieldError};
+use coracle_apimachinery::json::text;
 use serde_json::Value;
 
 use super::path::field_path;
-use super::{LEVELS_MAX, Structural, entries, flag, is_meta, list, prune, shape, text, validate};
+use super::{LEVELS_MAX, Structural, entries, flag, is_meta, list, prune, shape, validate};
 
 /// Fields that may stand at the root of a schema when there is a status subresource.
 const AT_ROOT: [(&str, &str); 22] = [

@@ -25,6 +25,7 @@ mod validate;
 
 use std::fmt;
 
+use coracle_apimachinery::json::text;
 use serde_json::{Map, Value};
 
 pub use check::{check, unknown_formats};
@@ -171,10 +172,6 @@ const LIMITS: [&str; 19] = [
 
 pub(crate) fn flag(schema: &Value, name: &str) -> bool {
     schema.get(name).and_then(Value::as_bool).unwrap_or(false)
-}
-
-pub(crate) fn text<'a>(schema: &'a Value, name: &str) -> &'a str {
-    schema.get(name).and_then(Value::as_str).unwrap_or_default()
 }
 
 pub(crate) fn list<'a>(schema: &'a Value, name: &str) -> &'a [Value] {

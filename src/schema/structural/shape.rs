@@ -2,10 +2,11 @@
 //! (`apiserver/schema/{validation,complete}.go`).
 
 use coracle_apimachinery::field::{ErrorList, FieldError};
+use coracle_apimachinery::json::text;
 use coracle_apimachinery::regexp;
 use serde_json::{Value, json};
 
-use super::{entries, flag, list, text};
+use super::{entries, flag, list};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Level {

@@ -1,11 +1,12 @@
 //! The part of `coracle status` about objects that depend on an add-on which is missing, as its removal leaves them.
 
 use coracle_apimachinery::conditions::find_json;
+use coracle_apimachinery::json::text_at;
 use coracle_storage::objects::{ObjectError, Objects, decode, prefix};
 use serde_json::Value;
 
 use super::status::{Problem, problem};
-use super::workloads::{since, text};
+use super::workloads::since;
 
 /// Seconds that an installation may take to create and start all its parts.
 const SETTLED: i64 = 60;
@@ -49,7 +50,7 @@ pub(super) fn problems(objects: &Objects, now: i64) -> Result<Vec<Problem>, Obje
                     .push(problem(format!("more {plural} have problems"), format!("coracle kubectl get {plural} -A")));
                 break;
             }
-            let name = format!("{}/{}", text(&object, "/metadata/namespace"), text(&object, "/metadata/name"));
+            let name = format!("{}/{}", text_at(&object, "/metadata/namespace"), text_at(&object, "/metadata/name"));
             problems.push(problem(format!("{plural} {}: {why}", name.trim_start_matches('/')), remedy));
         }
     }
@@ -60,7 +61,7 @@ pub(super) fn problems(objects: &Objects, now: i64) -> Result<Vec<Problem>, Obje
 fn of_webhooks(configuration: &Value, objects: &Objects, _: i64) -> Result<Option<String>, ObjectError> {
     for webhook in configuration["webhooks"].as_array().into_iter().flatten() {
         let (namespace, name) =
-            (text(webhook, "/clientConfig/service/namespace"), text(webhook, "/clientConfig/service/name"));
+            (text_at(webhook, "/clientConfig/service/namespace"), text_at(webhook, "/clientConfig/service/name"));
         if !name.is_empty()
             && webhook["failurePolicy"] != "Ignore"
             && objects.row("", "services", namespace, name)?.is_none()
@@ -76,7 +77,7 @@ fn of_webhooks(configuration: &Value, objects: &Objects, _: i64) -> Result<Optio
 fn of_api_service(service: &Value, _: &Objects, now: i64) -> Result<Option<String>, ObjectError> {
     let failed = find_json(service, "Available").filter(|available| available["status"] == "False");
     let lasting = failed.filter(|available| since(available, "/lastTransitionTime", now) > SETTLED);
-    Ok(lasting.map(|available| format!("not available: {}", text(available, "/message"))))
+    Ok(lasting.map(|available| format!("not available: {}", text_at(available, "/message"))))
 }
 
 /// Some controllers write no address, so that alone is no fault.
@@ -85,7 +86,7 @@ fn of_ingress(ingress: &Value, objects: &Objects, _: i64) -> Result<Option<Strin
         return Ok(None);
     }
     let (group, plural) = ("networking.k8s.io", "ingressclasses");
-    Ok(match text(ingress, "/spec/ingressClassName") {
+    Ok(match text_at(ingress, "/spec/ingressClassName") {
         "" => objects
             .rows(&prefix(group, plural, ""))?
             .is_empty()
@@ -100,7 +101,7 @@ fn of_ingress(ingress: &Value, objects: &Objects, _: i64) -> Result<Option<Strin
 fn of_namespace(namespace: &Value, _: &Objects, now: i64) -> Result<Option<String>, ObjectError> {
     let waited = since(namespace, "/metadata/deletionTimestamp", now);
     let conditions = namespace["status"]["conditions"].as_array().into_iter().flatten();
-    let causes: Vec<_> = conditions.filter(|one| one["status"] == "True").map(|one| text(one, "/message")).collect();
+    let causes: Vec<_> = conditions.filter(|one| one["status"] == "True").map(|one| text_at(one, "/message")).collect();
     Ok((waited > DELETION).then(|| format!("terminating for {waited} s: {}", causes.join("; "))))
 }
 

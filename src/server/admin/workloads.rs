@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_apimachinery::conditions::{find_json, is_true_json};
+use coracle_apimachinery::json::text_at;
 use coracle_apimachinery::time::epoch;
 use coracle_common::findings;
 use coracle_storage::objects::{ObjectError, Objects, decode, prefix};
@@ -72,14 +73,14 @@ const KINDS: [Kind; 7] = [
 pub fn problems(objects: &Objects, now: i64, own_node: Option<&str>) -> Result<Vec<Problem>, ObjectError> {
     let nodes = objects.list::<Value>("", "nodes", "")?;
     let mut problems: Vec<Problem> = nodes.iter().flat_map(of_node).collect();
-    let is_own = |node: &&Value| Some(text(node, "/metadata/name")) == own_node;
+    let is_own = |node: &&Value| Some(text_at(node, "/metadata/name")) == own_node;
     problems.extend(nodes.iter().filter(|node| !is_own(node)).flat_map(findings_of));
     if let Some(name) = own_node.filter(|_| !nodes.iter().any(|node| is_own(&node))) {
         problems.push(problem(format!("this server's node {name} is not registered"), "check the log"));
     }
     let classes = objects.list::<Value>("storage.k8s.io", "storageclasses", "")?;
     let late = classes.iter().filter(|class| class["volumeBindingMode"] == "WaitForFirstConsumer");
-    let facts = Facts { now, late: late.map(|class| text(class, "/metadata/name").to_owned()).collect() };
+    let facts = Facts { now, late: late.map(|class| text_at(class, "/metadata/name").to_owned()).collect() };
     let mut events = BTreeMap::new();
     for (group, plural, singular, judge) in KINDS {
         let mut more = 0;
@@ -94,7 +95,7 @@ pub fn problems(objects: &Objects, now: i64, own_node: Option<&str>) -> Result<V
                 continue;
             }
             shown += 1;
-            let (namespace, name) = (text(&object, "/metadata/namespace"), text(&object, "/metadata/name"));
+            let (namespace, name) = (text_at(&object, "/metadata/namespace"), text_at(&object, "/metadata/name"));
             let command = if found.command.is_empty() { format!("describe {singular} {name}") } else { found.command };
             problems.push(problem(
                 format!("{singular} {namespace}/{name} {}: {why}", found.what),
@@ -126,11 +127,11 @@ fn explain(
         Diagnosis::Warning => None,
         Diagnosis::Event(otherwise) => Some(otherwise.to_owned()),
     };
-    let namespace = text(object, "/metadata/namespace");
+    let namespace = text_at(object, "/metadata/namespace");
     if !events.contains_key(namespace) {
         events.insert(namespace.to_owned(), latest_events(objects, namespace)?);
     }
-    let latest = events.get(namespace).and_then(|events| events.get(text(object, "/metadata/uid")));
+    let latest = events.get(namespace).and_then(|events| events.get(text_at(object, "/metadata/uid")));
     let latest = latest.filter(|(_, warning, _)| *warning || otherwise.is_some());
     Ok(latest.map(|(.., message)| message.clone()).or(otherwise))
 }
@@ -139,19 +140,15 @@ fn latest_events(objects: &Objects, namespace: &str) -> Result<Events, ObjectErr
     let mut latest = Events::new();
     for event in objects.list::<Value>("", "events", namespace)? {
         let times = ["/lastTimestamp", "/series/lastObservedTime", "/eventTime", "/metadata/creationTimestamp"];
-        let at = times.iter().filter_map(|path| epoch(text(&event, path))).max().unwrap_or_default();
+        let at = times.iter().filter_map(|path| epoch(text_at(&event, path))).max().unwrap_or_default();
         // Of two in one second the warning counts.
-        let new = (at, event["type"] == "Warning", text(&event, "/message").to_owned());
-        let known = latest.entry(text(&event, "/involvedObject/uid").to_owned()).or_default();
+        let new = (at, event["type"] == "Warning", text_at(&event, "/message").to_owned());
+        let known = latest.entry(text_at(&event, "/involvedObject/uid").to_owned()).or_default();
         if (new.0, new.1) >= (known.0, known.1) {
             *known = new;
         }
     }
     Ok(latest)
-}
-
-pub(super) fn text<'a>(object: &'a Value, path: &str) -> &'a str {
-    object.pointer(path).and_then(Value::as_str).unwrap_or_default()
 }
 
 fn number(object: &Value, path: &str, otherwise: i64) -> i64 {
@@ -160,12 +157,12 @@ fn number(object: &Value, path: &str, otherwise: i64) -> i64 {
 
 /// Seconds since the time at `path`; 0 without one.
 pub(super) fn since(object: &Value, path: &str, now: i64) -> i64 {
-    epoch(text(object, path)).map_or(0, |(then, _)| now - then)
+    epoch(text_at(object, path)).map_or(0, |(then, _)| now - then)
 }
 
 fn findings_of(node: &Value) -> Vec<Problem> {
     let list = findings::parse(node["metadata"]["annotations"][findings::ANNOTATION].as_str().unwrap_or_default());
-    let name = text(node, "/metadata/name");
+    let name = text_at(node, "/metadata/name");
     let on_node = |found: findings::Finding| {
         problem(format!("node {name} reports: {}", found.what), format!("node {name} suggests: {}", found.remedy))
     };
@@ -173,11 +170,11 @@ fn findings_of(node: &Value) -> Vec<Problem> {
 }
 
 fn of_node(node: &Value) -> Vec<Problem> {
-    let name = text(node, "/metadata/name");
+    let name = text_at(node, "/metadata/name");
     let mut problems = Vec::new();
     if !is_true_json(node, "Ready") {
         let ready = find_json(node, "Ready");
-        let why = ready.map_or("it has not reported yet", |ready| text(ready, "/message"));
+        let why = ready.map_or("it has not reported yet", |ready| text_at(ready, "/message"));
         problems.push(problem(
             format!("node {name} is not ready: {why}"),
             format!(
@@ -203,7 +200,7 @@ fn of_pod(pod: &Value, facts: &Facts) -> Option<Finding> {
     if late > OVERDUE {
         return finding("is stuck terminating", Diagnosis::Known(format!("its grace period ended {late} s ago")));
     }
-    let phase = text(pod, "/status/phase");
+    let phase = text_at(pod, "/status/phase");
     if matches!(phase, "Succeeded" | "Failed") || pod["metadata"]["deletionTimestamp"].is_string() {
         return None;
     }
@@ -212,22 +209,22 @@ fn of_pod(pod: &Value, facts: &Facts) -> Option<Finding> {
         return if gated {
             None
         } else {
-            finding("cannot be scheduled", Diagnosis::Known(text(scheduled, "/message").to_owned()))
+            finding("cannot be scheduled", Diagnosis::Known(text_at(scheduled, "/message").to_owned()))
         };
     }
     let lists = ["/status/initContainerStatuses", "/status/containerStatuses"];
     let containers = lists.iter().filter_map(|path| pod.pointer(path)?.as_array()).flatten();
     for container in containers {
-        let reason = text(container, "/state/waiting/reason");
+        let reason = text_at(container, "/state/waiting/reason");
         if matches!(reason, "" | "ContainerCreating" | "PodInitializing") {
             continue;
         }
-        let (name, message) = (text(container, "/name"), text(container, "/state/waiting/message"));
+        let (name, message) = (text_at(container, "/name"), text_at(container, "/state/waiting/message"));
         let why = Diagnosis::Known(format!("container {name}: {reason}: {message}"));
         let command = match reason {
             // The command is meant to be pasted, and names in a status are not validated.
             "CrashLoopBackOff" if coracle_apimachinery::names::dns1123_label(name).is_empty() => {
-                format!("logs {} -c {name} --previous", text(pod, "/metadata/name"))
+                format!("logs {} -c {name} --previous", text_at(pod, "/metadata/name"))
             }
             _ => String::new(),
         };
@@ -239,7 +236,7 @@ fn of_pod(pod: &Value, facts: &Facts) -> Option<Finding> {
     let ready = find_json(pod, "Ready").filter(|ready| ready["status"] == "False")?;
     let unready = since(ready, "/lastTransitionTime", facts.now) > OVERDUE;
     if unready {
-        finding("is running but not ready", Diagnosis::Known(text(ready, "/message").to_owned()))
+        finding("is running but not ready", Diagnosis::Known(text_at(ready, "/message").to_owned()))
     } else {
         None
     }
@@ -258,12 +255,12 @@ fn of_job(job: &Value, _: &Facts) -> Option<Finding> {
 }
 
 fn of_claim(claim: &Value, facts: &Facts) -> Option<Finding> {
-    if text(claim, "/status/phase") == "Lost" {
+    if text_at(claim, "/status/phase") == "Lost" {
         return finding("has lost its volume", Diagnosis::Event("the volume was deleted"));
     }
-    let waits = facts.late.contains(text(claim, "/spec/storageClassName"))
+    let waits = facts.late.contains(text_at(claim, "/spec/storageClassName"))
         && claim["metadata"]["annotations"]["volume.kubernetes.io/selected-node"].is_null();
-    let pending = text(claim, "/status/phase") == "Pending"
+    let pending = text_at(claim, "/status/phase") == "Pending"
         && !waits
         && since(claim, "/metadata/creationTimestamp", facts.now) > SETTLED;
     if pending {

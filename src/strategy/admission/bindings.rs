@@ -4,8 +4,8 @@ use super::rules::match_resources;
 use super::texts;
 use crate::field::Field;
 use crate::selector::label_selector;
-use crate::value::text;
 use coracle_apimachinery::field::{ErrorList, FieldError};
+use coracle_apimachinery::json::text_at;
 use coracle_apimachinery::names;
 use serde_json::Value;
 use std::collections::HashSet;
@@ -16,7 +16,7 @@ const ACTIONS: [&str; 3] = ["Audit", "Deny", "Warn"];
 pub fn validate(mutates: bool, new: &Value) -> ErrorList {
     let mut errors = ErrorList::new();
     let spec = &new["spec"];
-    let policy = text(spec, "/policyName");
+    let policy = text_at(spec, "/policyName");
     if policy.is_empty() {
         errors.push(FieldError::required("spec.policyName", ""));
     } else {
@@ -36,7 +36,7 @@ pub fn validate(mutates: bool, new: &Value) -> ErrorList {
 }
 
 fn param_ref(own: &Value, errors: &mut ErrorList) {
-    let (name, has_selector) = (text(own, "/name"), own["selector"].is_object());
+    let (name, has_selector) = (text_at(own, "/name"), own["selector"].is_object());
     let exclusive = "name and selector are mutually exclusive";
     if !name.is_empty() {
         let wrong = names::path_segment(name, false);
@@ -54,7 +54,7 @@ fn param_ref(own: &Value, errors: &mut ErrorList) {
     if name.is_empty() && !has_selector {
         errors.push(FieldError::required("spec.paramRef", "one of name or selector must be specified"));
     }
-    match text(own, "/parameterNotFoundAction") {
+    match text_at(own, "/parameterNotFoundAction") {
         "" => errors.push(FieldError::required("spec.paramRef.parameterNotFoundAction", "")),
         "Allow" | "Deny" => {}
         other => {

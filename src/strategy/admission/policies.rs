@@ -4,9 +4,10 @@
 use super::rules::{choice, match_resources};
 use super::webhooks::{compiles, conditions};
 use crate::field::Field;
-use crate::value::{list, text};
+use crate::value::list;
 use coracle_admission::policy::definition::Policy;
 use coracle_apimachinery::field::{ErrorList, FieldError};
+use coracle_apimachinery::json::text_at;
 use coracle_apimachinery::names;
 use coracle_cel::types::Type;
 use coracle_cel::{Program, Scope};
@@ -45,13 +46,13 @@ pub fn validate(mutates: bool, name: &str, new: &Value, old: Option<&Value>) -> 
     let Some(policy) = Policy::new(new) else { return errors };
     let (compiled, faults) = policy.compile(&Type::Dyn, &Type::Dyn);
     for (i, variable) in list(spec, "/variables").iter().enumerate() {
-        let (at, name) = (format!("spec.variables[{i}]"), text(variable, "/name"));
+        let (at, name) = (format!("spec.variables[{i}]"), text_at(variable, "/name"));
         if name.trim().is_empty() {
             errors.push(FieldError::required(format!("{at}.name"), "name is not specified"));
         } else if !is_identifier(name) {
             errors.push(FieldError::invalid(format!("{at}.name"), name, "must be a valid CEL identifier"));
         }
-        let expression = text(variable, "/expression");
+        let expression = text_at(variable, "/expression");
         if expression.trim().is_empty() {
             errors.push(FieldError::required(format!("{at}.expression"), "expression is not specified"));
         } else if let Some(fault) = faults.get(name) {
@@ -74,7 +75,7 @@ pub fn validate(mutates: bool, name: &str, new: &Value, old: Option<&Value>) -> 
     }
     for (i, (own, (program, message))) in validations.iter().zip(&compiled.validations).enumerate() {
         let at = format!("spec.validations[{i}]");
-        let expression = text(own, "/expression");
+        let expression = text_at(own, "/expression");
         if expression.trim().is_empty() {
             errors.push(FieldError::required(format!("{at}.expression"), "expression is not specified"));
         } else {
@@ -88,9 +89,9 @@ pub fn validate(mutates: bool, name: &str, new: &Value, old: Option<&Value>) -> 
     }
     let mut seen = HashSet::new();
     for (i, (own, program)) in annotations.iter().zip(&compiled.annotations).enumerate() {
-        let (at, key) = (format!("spec.auditAnnotations[{i}]"), text(own, "/key"));
+        let (at, key) = (format!("spec.auditAnnotations[{i}]"), text_at(own, "/key"));
         Field::new(&format!("{name}/{key}").into(), &format!("{at}.key")).check(&mut errors, names::qualified_name);
-        let (path, expression) = (format!("{at}.valueExpression"), text(own, "/valueExpression").trim());
+        let (path, expression) = (format!("{at}.valueExpression"), text_at(own, "/valueExpression").trim());
         if expression.is_empty() {
             errors.push(FieldError::required(path, "valueExpression is not specified"));
         } else if expression.len() > VALUE_EXPRESSION_MAX {
@@ -145,7 +146,7 @@ fn mutations(spec: &Value, programs: &[&Compiled], errors: &mut ErrorList) {
         errors.push(FieldError::required("spec.mutations", "mutations must contain at least one item"));
     }
     for (i, (own, program)) in all.iter().zip(programs).enumerate() {
-        let (at, kind) = (format!("spec.mutations[{i}]"), text(own, "/patchType"));
+        let (at, kind) = (format!("spec.mutations[{i}]"), text_at(own, "/patchType"));
         let (key, other, wanted) = match kind {
             "JSONPatch" => ("jsonPatch", "applyConfiguration", vec![]),
             "ApplyConfiguration" => ("applyConfiguration", "jsonPatch", vec![Type::object("Object", [])]),
@@ -158,7 +159,7 @@ fn mutations(spec: &Value, programs: &[&Compiled], errors: &mut ErrorList) {
         if !own[key].is_object() {
             errors.push(FieldError::required(path, format!("must be specified when patchType is {kind}")));
         } else {
-            let expression = text(&own[key], "/expression").trim();
+            let expression = text_at(&own[key], "/expression").trim();
             if expression.is_empty() {
                 errors.push(FieldError::required(format!("{path}.expression"), ""));
             } else {
@@ -173,7 +174,7 @@ fn mutations(spec: &Value, programs: &[&Compiled], errors: &mut ErrorList) {
 }
 
 fn param_kind(kind: &Value, errors: &mut ErrorList) {
-    let (api_version, name) = (text(kind, "/apiVersion"), text(kind, "/kind"));
+    let (api_version, name) = (text_at(kind, "/apiVersion"), text_at(kind, "/kind"));
     let path = "spec.paramKind.apiVersion";
     let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
     if api_version.is_empty() {
@@ -202,7 +203,7 @@ pub fn validate_status(new: &Value) -> ErrorList {
     let mut errors = ErrorList::new();
     for (i, warning) in list(new, "/status/typeChecking/expressionWarnings").iter().enumerate() {
         for key in ["warning", "fieldRef"] {
-            if text(warning, &format!("/{key}")).trim().is_empty() {
+            if text_at(warning, &format!("/{key}")).trim().is_empty() {
                 let at = format!("status.typeChecking.expressionWarnings[{i}].{key}");
                 errors.push(FieldError::required(at, ""));
             }

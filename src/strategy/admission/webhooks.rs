@@ -4,9 +4,10 @@ use super::rules::rule;
 use super::texts;
 use crate::field::Field;
 use crate::selector::label_selector;
-use crate::value::{int, list, text};
+use crate::value::{int, list};
 use coracle_admission::expressions::{Declared, scope};
 use coracle_apimachinery::field::{ErrorList, FieldError};
+use coracle_apimachinery::json::text_at;
 use coracle_apimachinery::names;
 use coracle_cel::Program;
 use coracle_cel::types::Type;
@@ -33,7 +34,7 @@ pub fn validate(mutates: bool, new: &Value, old: Option<&Value>) -> ErrorList {
         let keeps_conditions = before.is_some_and(|before| before["matchConditions"] == webhook["matchConditions"]);
         validate_webhook(webhook, &path, mutates, keeps_conditions, &mut errors);
         review_versions(&webhook["admissionReviewVersions"], &format!("{path}.admissionReviewVersions"), &mut errors);
-        let name = text(webhook, "/name");
+        let name = text_at(webhook, "/name");
         if !name.is_empty() && !seen.insert(name) {
             errors.push(FieldError::duplicate(format!("{path}.name"), name));
         }
@@ -48,7 +49,7 @@ fn optional(webhook: &Value, key: &str, path: &str, supported: &[&str], errors: 
 }
 
 fn validate_webhook(webhook: &Value, path: &str, mutates: bool, keeps_conditions: bool, errors: &mut ErrorList) {
-    qualified(text(webhook, "/name"), &format!("{path}.name"), errors);
+    qualified(text_at(webhook, "/name"), &format!("{path}.name"), errors);
     for (i, own) in list(webhook, "/rules").iter().enumerate() {
         rule(own, &format!("{path}.rules[{i}]"), errors);
     }
@@ -155,7 +156,7 @@ fn url_faults(url: &str, path: &str, errors: &mut ErrorList) {
 
 fn service(service: &Value, path: &str, errors: &mut ErrorList) {
     for key in ["name", "namespace"] {
-        if text(service, &format!("/{key}")).is_empty() {
+        if text_at(service, &format!("/{key}")).is_empty() {
             errors.push(FieldError::required(format!("{path}.{key}"), ""));
         }
     }
@@ -164,7 +165,7 @@ fn service(service: &Value, path: &str, errors: &mut ErrorList) {
         let why = "port is not valid: must be between 1 and 65535, inclusive";
         errors.push(FieldError::invalid(format!("{path}.port"), port, why));
     }
-    let (at, url) = (format!("{path}.path"), text(service, "/path"));
+    let (at, url) = (format!("{path}.path"), text_at(service, "/path"));
     if matches!(url, "" | "/") {
         return;
     }
@@ -193,7 +194,7 @@ pub fn conditions(conditions: &[Value], path: &str, params: bool, errors: &mut E
     let scope = scope(Declared { params, authorizer: true, patches: false }, &Type::Dyn, &Type::Dyn);
     let mut seen = HashSet::new();
     for (i, condition) in conditions.iter().take(CONDITIONS_MAX).enumerate() {
-        let (name, expression) = (text(condition, "/name"), text(condition, "/expression").trim());
+        let (name, expression) = (text_at(condition, "/name"), text_at(condition, "/expression").trim());
         let at = format!("{path}[{i}].expression");
         if expression.is_empty() {
             errors.push(FieldError::required(at, ""));

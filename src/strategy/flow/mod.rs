@@ -14,8 +14,9 @@ use self::objects::{EXEMPT, mandatory_levels, mandatory_schemas};
 use self::rules::{LevelSpec, SchemaSpec};
 use self::shuffle::{HASH_BITS, entropy};
 use super::Strategy;
-use super::value::{int, list, text, truth};
+use super::value::{int, list, truth};
 use coracle_apimachinery::field::{ErrorList, FieldError};
+use coracle_apimachinery::json::text_at;
 use coracle_apimachinery::names::{dns1123_label, dns1123_subdomain};
 use serde_json::Value;
 
@@ -47,7 +48,7 @@ pub static LEVEL: Strategy = Strategy {
 };
 
 fn mandatory<'a>(objects: &'a [Value], name: &str) -> Option<&'a Value> {
-    objects.iter().find(|object| text(object, "/metadata/name") == name)
+    objects.iter().find(|object| text_at(object, "/metadata/name") == name)
 }
 
 fn schema(name: &str, object: &Value) -> ErrorList {
@@ -65,12 +66,12 @@ fn schema(name: &str, object: &Value) -> ErrorList {
         bad("only the schema named 'exempt' may have matchingPrecedence 1".to_owned());
     }
     let method = &spec["distinguisherMethod"];
-    if method.is_object() && !["ByNamespace", "ByUser"].contains(&text(method, "/type")) {
+    if method.is_object() && !["ByNamespace", "ByUser"].contains(&text_at(method, "/type")) {
         let supported = ["ByNamespace", "ByUser"];
         let error = FieldError::not_supported("spec.distinguisherMethod.type", method.clone(), &supported);
         errors.push(super::internal::shown_as("flowcontrol.FlowDistinguisherMethod", error));
     }
-    let (at, level) = ("spec.priorityLevelConfiguration.name", text(spec, "/priorityLevelConfiguration/name"));
+    let (at, level) = ("spec.priorityLevelConfiguration.name", text_at(spec, "/priorityLevelConfiguration/name"));
     if level.is_empty() {
         errors.push(FieldError::required(at, "must reference a priority level"));
     } else {
@@ -116,7 +117,7 @@ const SUBJECTS: [(&str, &str); 3] = [("ServiceAccount", "serviceAccount"), ("Use
 
 fn subject(subject: &Value, at: &str) -> ErrorList {
     let mut errors = ErrorList::new();
-    let kind = text(subject, "/kind");
+    let kind = text_at(subject, "/kind");
     let Some((_, own)) = SUBJECTS.iter().find(|(k, _)| *k == kind) else {
         let supported = ["Group", "ServiceAccount", "User"];
         return ErrorList::from([FieldError::not_supported(format!("{at}.kind"), kind, &supported)]);
@@ -125,14 +126,14 @@ fn subject(subject: &Value, at: &str) -> ErrorList {
         let text = format!("{own} is required when subject kind is '{kind}'");
         errors.push(FieldError::required(format!("{at}.{own}"), text));
     } else {
-        let (name_at, name) = (format!("{at}.{own}.name"), text(&subject[*own], "/name"));
+        let (name_at, name) = (format!("{at}.{own}.name"), text_at(&subject[*own], "/name"));
         if name.is_empty() {
             errors.push(FieldError::required(&name_at, ""));
         } else if kind == "ServiceAccount" && name != "*" {
             errors.extend(dns1123_subdomain(name).into_iter().map(|why| FieldError::invalid(&name_at, name, why)));
         }
         if kind == "ServiceAccount" {
-            let (at, namespace) = (format!("{at}.{own}.namespace"), text(&subject[*own], "/namespace"));
+            let (at, namespace) = (format!("{at}.{own}.namespace"), text_at(&subject[*own], "/namespace"));
             if namespace.is_empty() {
                 errors.push(FieldError::required(&at, "must specify namespace for service account"));
             } else {
@@ -218,7 +219,7 @@ fn resource_rule(rule: &Value, at: &str) -> ErrorList {
 }
 
 fn level(name: &str, object: &Value) -> ErrorList {
-    let (spec, kind) = (&object["spec"], text(&object["spec"], "/type"));
+    let (spec, kind) = (&object["spec"], text_at(&object["spec"], "/type"));
     let mut errors = ErrorList::new();
     if !object["metadata"]["annotations"][ZERO_SHARES].is_null() {
         errors.push(FieldError::forbidden("metadata.annotations", format!("annotation '{ZERO_SHARES}' is forbidden")));
@@ -287,7 +288,7 @@ fn limits(limited: &Value) -> ErrorList {
 }
 
 fn response(response: &Value, at: &str) -> ErrorList {
-    let (kind, queuing, queuing_at) = (text(response, "/type"), &response["queuing"], format!("{at}.queuing"));
+    let (kind, queuing, queuing_at) = (text_at(response, "/type"), &response["queuing"], format!("{at}.queuing"));
     match kind {
         "Reject" if queuing.is_object() => ErrorList::from([FieldError::forbidden(
             queuing_at,
@@ -336,8 +337,8 @@ fn status(object: &Value) -> ErrorList {
     let mut errors = ErrorList::new();
     let conditions = list(object, "/status/conditions");
     for (i, condition) in conditions.iter().enumerate() {
-        let (at, kind) = (format!("status.conditions[{i}].type"), text(condition, "/type"));
-        if conditions[..i].iter().any(|other| text(other, "/type") == kind) {
+        let (at, kind) = (format!("status.conditions[{i}].type"), text_at(condition, "/type"));
+        if conditions[..i].iter().any(|other| text_at(other, "/type") == kind) {
             errors.push(FieldError::duplicate(&at, kind));
         }
         if kind.is_empty() {
@@ -360,10 +361,10 @@ mod tests {
     #[test]
     fn what_every_cluster_has_is_valid() {
         for object in mandatory_schemas().iter().chain(suggested_schemas()) {
-            assert!(schema(text(object, "/metadata/name"), object).is_empty(), "{object}");
+            assert!(schema(text_at(object, "/metadata/name"), object).is_empty(), "{object}");
         }
         for object in mandatory_levels().iter().chain(suggested_levels()) {
-            assert!(level(text(object, "/metadata/name"), object).is_empty(), "{object}");
+            assert!(level(text_at(object, "/metadata/name"), object).is_empty(), "{object}");
         }
     }
 

@@ -1,6 +1,7 @@
 //! Which flow a request belongs to: the specs of FlowSchemas and PriorityLevelConfigurations in the form that decisions use.
 
-use crate::value::{int, list, text, truth};
+use crate::value::{int, list, truth};
+use coracle_apimachinery::json::text_at;
 use coracle_auth::{Attributes, UserInfo};
 use serde_json::Value;
 
@@ -95,14 +96,14 @@ fn strings(object: &Value, pointer: &str) -> Vec<String> {
 impl SchemaSpec {
     /// Reads `spec` of a FlowSchema.
     pub fn new(spec: &Value) -> SchemaSpec {
-        let distinguisher = match text(spec, "/distinguisherMethod/type") {
+        let distinguisher = match text_at(spec, "/distinguisherMethod/type") {
             "ByUser" => Some(Distinguisher::ByUser),
             "ByNamespace" => Some(Distinguisher::ByNamespace),
             _ => None,
         };
         SchemaSpec {
             precedence: int(spec, "/matchingPrecedence").unwrap_or(DEFAULT_PRECEDENCE),
-            level: text(spec, "/priorityLevelConfiguration/name").to_owned(),
+            level: text_at(spec, "/priorityLevelConfiguration/name").to_owned(),
             distinguisher,
             rules: list(spec, "/rules").iter().map(Rule::new).collect(),
         }
@@ -145,18 +146,18 @@ impl Rule {
 
 impl Subject {
     fn new(subject: &Value) -> Option<Subject> {
-        Some(match text(subject, "/kind") {
-            "User" => match text(subject, "/user/name") {
+        Some(match text_at(subject, "/kind") {
+            "User" => match text_at(subject, "/user/name") {
                 "*" => Subject::AnyUser,
                 name => Subject::User(name.to_owned()),
             },
-            "Group" => match text(subject, "/group/name") {
+            "Group" => match text_at(subject, "/group/name") {
                 "*" => Subject::AnyGroup,
                 name => Subject::Group(name.to_owned()),
             },
             "ServiceAccount" => {
-                let prefix = format!("system:serviceaccount:{}:", text(subject, "/serviceAccount/namespace"));
-                match text(subject, "/serviceAccount/name") {
+                let prefix = format!("system:serviceaccount:{}:", text_at(subject, "/serviceAccount/namespace"));
+                match text_at(subject, "/serviceAccount/name") {
                     "*" => Subject::ServiceAccounts(prefix),
                     name => Subject::User(prefix + name),
                 }
@@ -241,7 +242,7 @@ impl LevelSpec {
             None => Some(default),
             Some(value) => u32::try_from(value).ok(),
         };
-        if text(spec, "/type") == "Exempt" {
+        if text_at(spec, "/type") == "Exempt" {
             return Some(LevelSpec {
                 kind: LevelKind::Exempt,
                 shares: number("/exempt/nominalConcurrencyShares", 0)?,
@@ -249,7 +250,7 @@ impl LevelSpec {
                 borrowing_limit_percent: None,
             });
         }
-        let kind = match text(spec, "/limited/limitResponse/type") {
+        let kind = match text_at(spec, "/limited/limitResponse/type") {
             "Reject" => LevelKind::Reject,
             "Queue" => {
                 let queuing = Queuing {

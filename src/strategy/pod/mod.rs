@@ -27,13 +27,14 @@ mod update;
 mod volume;
 
 use coracle_apimachinery::field::{ErrorList, FieldError};
+use coracle_apimachinery::json::text_at;
 use coracle_apimachinery::qos::QosClass;
 use coracle_apimachinery::resource::PodResources;
 use serde_json::{Value, json};
 
 use super::field::Field;
 use super::selector::{annotations, labels};
-use super::value::{list, object_mut, text};
+use super::value::{list, object_mut};
 use super::{Context, Strategy, gated, warnings};
 
 const MIRROR: &str = "kubernetes.io/config.mirror";
@@ -119,7 +120,7 @@ fn create(pod: &Value) -> ErrorList {
     if !list(pod, "/spec/ephemeralContainers").is_empty() {
         errors.push(FieldError::forbidden("spec.ephemeralContainers", "cannot be set on create"));
     }
-    if !text(pod, "/spec/nodeName").is_empty() && !list(pod, "/spec/schedulingGates").is_empty() {
+    if !text_at(pod, "/spec/nodeName").is_empty() && !list(pod, "/spec/schedulingGates").is_empty() {
         let why = "cannot be set until all schedulingGates have been cleared";
         errors.push(FieldError::forbidden("spec.nodeName", why));
     }
@@ -133,7 +134,7 @@ fn whole(pod: &Value) -> ErrorList {
     let root = Field::new(pod, "");
     let (spec, annotations) = (root.get("spec"), root.get("metadata.annotations"));
     pod_annotations(&annotations, &spec, &mut errors);
-    spec::spec(&spec, Some(text(pod, "/metadata/name")), &mut errors);
+    spec::spec(&spec, Some(text_at(pod, "/metadata/name")), &mut errors);
     for volume in spec.get("volumes").items().filter(|_| spec.get("serviceAccountName").is_empty()) {
         for source in volume.get("projected.sources").items() {
             let token = source.get("serviceAccountToken");

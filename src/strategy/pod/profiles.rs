@@ -4,12 +4,13 @@
 use std::collections::HashSet;
 
 use coracle_apimachinery::field::{ErrorList, FieldError, quote};
+use coracle_apimachinery::json::text_at;
 use serde_json::{Value, json};
 
 use super::volume::descending_path;
 use super::{CONTAINERS, each_container};
 use crate::field::Field;
-use crate::value::{each_mut, object_mut, text};
+use crate::value::{each_mut, object_mut};
 
 /// The annotation for the seccomp profile of a whole pod.
 pub const POD_SECCOMP: &str = "seccomp.security.alpha.kubernetes.io/pod";
@@ -73,12 +74,12 @@ pub(super) fn fill_fields(pod: &mut Value) {
         })
         .filter(|(_, profile)| *profile != pod["spec"]["securityContext"]["appArmorProfile"])
         .collect();
-    if named.is_empty() || text(pod, "/spec/os/name") == "windows" {
+    if named.is_empty() || text_at(pod, "/spec/os/name") == "windows" {
         return;
     }
     for path in CONTAINERS {
         each_mut(&mut pod["spec"], path, &mut |container| {
-            if let Some(profile) = named.remove(text(container, "/name")) {
+            if let Some(profile) = named.remove(text_at(container, "/name")) {
                 object_mut(container, "securityContext").entry("appArmorProfile").or_insert(profile);
             }
         });

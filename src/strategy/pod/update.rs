@@ -3,6 +3,7 @@
 use std::collections::{HashMap, HashSet};
 
 use coracle_apimachinery::field::{ErrorList, FieldError};
+use coracle_apimachinery::json::text_at;
 use coracle_apimachinery::qos::QosClass;
 use coracle_common::pod::limits::past_limit;
 use serde_json::Value;
@@ -14,7 +15,7 @@ use crate::address::ip_faults;
 use crate::field::Field;
 use crate::internal;
 use crate::node::tolerations;
-use crate::value::{int, list, object_mut, text};
+use crate::value::{int, list, object_mut};
 
 const UPDATABLE: &str = "`spec.containers[*].image`,`spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to existing tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)";
 
@@ -101,7 +102,7 @@ fn update(new: &Value, old: &Value) -> ErrorList {
     errors.extend(tolerations(&Field::new(&new["tolerations"], "spec.tolerations")));
     let had: HashSet<&Value> = list(old, "/schedulingGates").iter().collect();
     for (i, gate) in list(new, "/schedulingGates").iter().enumerate().filter(|(_, gate)| !had.contains(gate)) {
-        let why = format!("only deletion is allowed, but found new scheduling gate '{}'", text(gate, "/name"));
+        let why = format!("only deletion is allowed, but found new scheduling gate '{}'", text_at(gate, "/name"));
         errors.push(FieldError::forbidden(format!("spec.schedulingGates[{i}].name"), why));
     }
     let gated = !list(old, "/schedulingGates").is_empty();
@@ -171,10 +172,12 @@ fn ephemeral(new: &Value, old: &Value) -> ErrorList {
         return ErrorList::from([FieldError::forbidden("", "static pods do not support ephemeral containers")]);
     }
     let mut errors = whole(new);
-    let now: HashMap<&str, &Value> =
-        list(new, "/spec/ephemeralContainers").iter().map(|container| (text(container, "/name"), container)).collect();
+    let now: HashMap<&str, &Value> = list(new, "/spec/ephemeralContainers")
+        .iter()
+        .map(|container| (text_at(container, "/name"), container))
+        .collect();
     for container in list(old, "/spec/ephemeralContainers") {
-        let name = text(container, "/name");
+        let name = text_at(container, "/name");
         let why = match now.get(name) {
             None => format!("existing ephemeral containers {name:?} may not be removed\n"),
             Some(same) if *same != container => {
@@ -200,10 +203,10 @@ fn resize(new: &Value, old: &Value) -> ErrorList {
         return ErrorList::from([FieldError::forbidden("", "static pods cannot be resized")]);
     }
     let mut errors = whole(new);
-    let class = QosClass::parse(text(old, "/status/qosClass")).unwrap_or_else(|| qos_class(&old["spec"]));
+    let class = QosClass::parse(text_at(old, "/status/qosClass")).unwrap_or_else(|| qos_class(&old["spec"]));
     if class != qos_class(&new["spec"]) {
         let why = "Pod QOS Class may not change as a result of resizing";
-        errors.push(FieldError::invalid("spec", text(new, "/status/qosClass"), why));
+        errors.push(FieldError::invalid("spec", text_at(new, "/status/qosClass"), why));
     }
     let has_own = |pod: &Value| {
         ["requests", "limits"].iter().any(|list| !Field::new(&pod["spec"]["resources"][list], "").is_empty())
@@ -230,7 +233,7 @@ fn resize(new: &Value, old: &Value) -> ErrorList {
             if container["name"] != old["name"] {
                 let why = format!("{key} may not be renamed or reordered on resize");
                 errors.push(FieldError::forbidden(format!("{at}.name"), why));
-            } else if key == "containers" || text(old, "/restartPolicy") == "Always" {
+            } else if key == "containers" || text_at(old, "/restartPolicy") == "Always" {
                 errors.extend(removed(&container["resources"], &old["resources"], &at));
                 keep_compute(container, old);
             } else if container != old {
@@ -289,7 +292,7 @@ fn status(new: &Value, old: &Value) -> ErrorList {
     let nominated = root.get("status.nominatedNodeName");
     if !nominated.is_empty() && *nominated.value != old["status"]["nominatedNodeName"] {
         nominated.check(&mut errors, coracle_apimachinery::names::dns1123_subdomain);
-        if !text(old, "/spec/nodeName").is_empty() {
+        if !text_at(old, "/spec/nodeName").is_empty() {
             errors.push(nominated.forbidden("may not be set on pods that are already bound to a node"));
         }
     }

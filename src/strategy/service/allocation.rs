@@ -8,6 +8,7 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use coracle_apimachinery::field::FieldError;
+use coracle_apimachinery::json::text_at;
 use coracle_apimachinery::load_balancer::AddressPool;
 use coracle_apimachinery::status::Status;
 use coracle_storage::backend::StoreHandle;
@@ -20,7 +21,7 @@ use serde_json::{Value, json};
 
 use super::families::family_of;
 use super::{has_cluster_ip, is_headless, wants_node_ports};
-use crate::value::{int, list, text};
+use crate::value::{int, list};
 use crate::{Context, Reservations};
 
 /// Where Service addresses and node ports come from.
@@ -147,7 +148,7 @@ fn ranges(context: &Context<'_>) -> Result<Vec<IpNet>, Status> {
     let request = RangeRequest { end: prefix_end(&start), start, ..RangeRequest::default() };
     for kv in context.backend.range(&request)?.kvs {
         let Ok(object) = serde_json::from_slice::<Value>(&kv.value) else { continue };
-        if !text(&object, "/metadata/deletionTimestamp").is_empty() {
+        if !text_at(&object, "/metadata/deletionTimestamp").is_empty() {
             continue;
         }
         for range in list(&object, "/spec/cidrs").iter().filter_map(|cidr| cidr.as_str()?.parse::<IpNet>().ok()) {
@@ -301,7 +302,7 @@ impl NodePorts<'_> {
 
 /// See [`crate::Strategy::reservations`].
 pub(super) fn reservations(service: &Value, now: &str) -> Reservations {
-    let (namespace, name) = (text(service, "/metadata/namespace"), text(service, "/metadata/name"));
+    let (namespace, name) = (text_at(service, "/metadata/namespace"), text_at(service, "/metadata/name"));
     let addresses = list(service, "/spec/clusterIPs").iter().filter_map(|ip| ip.as_str()?.parse::<IpAddr>().ok());
     let addresses = addresses.map(|ip| {
         let object = json!({
@@ -330,7 +331,7 @@ pub async fn sweep(backend: &StoreHandle, suspects: &mut Vec<Bytes>) -> Result<(
         let Ok(object) = serde_json::from_slice::<Value>(&kv.value) else { continue };
         if object["metadata"]["labels"][MANAGED_BY].is_string() {
             let parent = &object["spec"]["parentRef"];
-            let owner = format!("{}/{}", text(parent, "/namespace"), text(parent, "/name"));
+            let owner = format!("{}/{}", text_at(parent, "/namespace"), text_at(parent, "/name"));
             by_owner.entry(owner).or_default().push(kv.key);
         }
     }

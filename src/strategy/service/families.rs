@@ -7,11 +7,12 @@
 use std::net::IpAddr;
 
 use coracle_apimachinery::field::{ErrorList, FieldError};
+use coracle_apimachinery::json::text_at;
 use serde_json::{Map, Value, json};
 
 use super::{has_cluster_ip, is_headless};
 use crate::address::NO_ADDRESS;
-use crate::value::{list, text};
+use crate::value::list;
 
 /// `IPv4`.
 pub const V4: &str = "IPv4";
@@ -36,7 +37,7 @@ fn other(family: &str) -> &'static str {
 }
 
 fn policy(spec: &Value) -> &str {
-    text(spec, "/ipFamilyPolicy")
+    text_at(spec, "/ipFamilyPolicy")
 }
 
 fn policy_value(spec: &Value) -> Value {
@@ -81,14 +82,14 @@ fn no_items(value: &Value) -> bool {
 
 /// Makes `clusterIPs` follow `clusterIP` where only the older field carries the client's intent.
 pub(super) fn synchronize(spec: &mut Value, old: Option<&Value>) {
-    let ip = text(spec, "/clusterIP").to_owned();
+    let ip = text_at(spec, "/clusterIP").to_owned();
     let Some(old) = old else {
         if !ip.is_empty() && list(spec, "/clusterIPs").is_empty() {
             set_list(spec, "clusterIPs", vec![json!(ip)]);
         }
         return;
     };
-    let before = text(old, "/clusterIP");
+    let before = text_at(old, "/clusterIP");
     if list(spec, "/clusterIPs").is_empty() && !list(old, "/clusterIPs").is_empty() && ip == before {
         set_list(spec, "clusterIPs", list(old, "/clusterIPs").to_vec());
     }
@@ -124,7 +125,7 @@ pub(super) fn drop_fields(spec: &mut Map<String, Value>, old: &Value) {
 /// A Service that prefers two families stays as it is when the cluster's families change under it.
 fn prefers_as_before(new: &Value, old: &Value) -> bool {
     let prefers = "PreferDualStack";
-    text(new, "/type") == text(old, "/type")
+    text_at(new, "/type") == text_at(old, "/type")
         && policy(new) == prefers
         && ["", prefers].contains(&policy(old))
         && same(new, old, "/clusterIPs")
@@ -238,7 +239,7 @@ pub(super) fn related(spec: &Value) -> ErrorList {
     if !has_cluster_ip(spec) {
         return errors;
     }
-    let (ip, ips, families) = (text(spec, "/clusterIP"), list(spec, "/clusterIPs"), list(spec, "/ipFamilies"));
+    let (ip, ips, families) = (text_at(spec, "/clusterIP"), list(spec, "/clusterIPs"), list(spec, "/ipFamilies"));
     let all = |detail: &str| FieldError::invalid("spec.clusterIPs", ips_value(spec), detail);
     match ips.first() {
         None if !ip.is_empty() => errors.push(FieldError::required("spec.clusterIPs", "")),

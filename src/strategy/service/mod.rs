@@ -12,9 +12,10 @@ pub mod validation;
 
 use std::collections::{HashMap, HashSet};
 
+use coracle_apimachinery::json::text_at;
 use serde_json::{Map, Value, json};
 
-use super::value::{each_mut, int, list, object_mut, text};
+use super::value::{each_mut, int, list, object_mut};
 use super::{Context, NameRule, Strategy, warnings};
 
 /// The annotation that turns topology-aware routing on.
@@ -39,16 +40,16 @@ pub static SERVICE: Strategy = Strategy {
 
 /// Whether the Service has cluster addresses: all but ExternalName.
 pub(crate) fn has_cluster_ip(spec: &Value) -> bool {
-    text(spec, "/type") != "ExternalName"
+    text_at(spec, "/type") != "ExternalName"
 }
 
 pub(crate) fn is_headless(spec: &Value) -> bool {
-    text(spec, "/clusterIP") == "None"
+    text_at(spec, "/clusterIP") == "None"
 }
 
 /// Whether the Service's ports get node ports.
 pub(crate) fn wants_node_ports(spec: &Value) -> bool {
-    match text(spec, "/type") {
+    match text_at(spec, "/type") {
         "NodePort" => true,
         "LoadBalancer" => spec.get("allocateLoadBalancerNodePorts").and_then(Value::as_bool).unwrap_or(true),
         _ => false,
@@ -57,20 +58,20 @@ pub(crate) fn wants_node_ports(spec: &Value) -> bool {
 
 /// Whether the Service may have node ports, allocated or named.
 fn allows_node_ports(spec: &Value) -> bool {
-    matches!(text(spec, "/type"), "NodePort" | "LoadBalancer")
+    matches!(text_at(spec, "/type"), "NodePort" | "LoadBalancer")
 }
 
 /// Whether traffic from outside the cluster reaches the Service.
 fn is_exposed(spec: &Value) -> bool {
-    allows_node_ports(spec) || (text(spec, "/type") == "ClusterIP" && !list(spec, "/externalIPs").is_empty())
+    allows_node_ports(spec) || (text_at(spec, "/type") == "ClusterIP" && !list(spec, "/externalIPs").is_empty())
 }
 
 fn is_balancer(spec: &Value) -> bool {
-    text(spec, "/type") == "LoadBalancer"
+    text_at(spec, "/type") == "LoadBalancer"
 }
 
 fn has_health_check(spec: &Value) -> bool {
-    is_balancer(spec) && text(spec, "/externalTrafficPolicy") == "Local"
+    is_balancer(spec) && text_at(spec, "/externalTrafficPolicy") == "Local"
 }
 
 fn prepare_create(context: &Context<'_>, new: &mut Value) {
@@ -88,7 +89,7 @@ fn prepare_update(context: &Context<'_>, new: &mut Value, old: &Value) {
     let spec = object_mut(new, "spec");
     let old_spec = &old["spec"];
     let is_external = |kind: &str| kind == "ExternalName";
-    let (now, before) = (is_external(&text_of(spec, "type")), is_external(text(old_spec, "/type")));
+    let (now, before) = (is_external(&text_of(spec, "type")), is_external(text_at(old_spec, "/type")));
     if !now && !before {
         families::keep_addresses(spec, old_spec);
     }
@@ -122,9 +123,9 @@ fn keep_node_ports(spec: &mut Value, old: &Value) {
     }
     let used = node_ports(spec);
     let had: HashMap<&str, i64> =
-        list(old, "/ports").iter().filter_map(|port| Some((text(port, "/name"), int(port, "/nodePort")?))).collect();
+        list(old, "/ports").iter().filter_map(|port| Some((text_at(port, "/name"), int(port, "/nodePort")?))).collect();
     each_mut(spec, "ports[]", &mut |port| {
-        let kept = had.get(text(port, "/name")).copied();
+        let kept = had.get(text_at(port, "/name")).copied();
         if let Some(kept) = kept.filter(|kept| port.is_object() && port["nodePort"].is_null() && !used.contains(kept)) {
             port["nodePort"] = json!(kept);
         }

@@ -5,7 +5,7 @@ mod restricted;
 
 use super::policy::{Level, LevelVersion};
 use super::{containers, quoted};
-use crate::pod::{items, text};
+use coracle_apimachinery::json::{items, text};
 use serde_json::Value;
 use std::collections::BTreeSet;
 

@@ -2,7 +2,7 @@
 
 use super::super::quoted;
 use super::{Check, Found, is_bad_seccomp, named, plural, problem, setters};
-use crate::pod::{items, text};
+use coracle_apimachinery::json::{items, text};
 use serde_json::Value;
 use std::collections::BTreeSet;
 
