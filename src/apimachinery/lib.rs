@@ -13,6 +13,7 @@
 //! | [`taint`] | taints and tolerations | `component-helpers/scheduling/corev1` |
 //! | [`volume`] | names of claims, CSI volumes and their attachments | `pkg/volume/csi` |
 //! | [`names`] | names of objects, labels and annotations | `apimachinery/pkg/util/validation` |
+//! | [`duration`] | durations in Go's notation | `time` |
 //! | [`regexp`] | regular expressions in Go's syntax | `regexp` |
 //! | [`json`] | members, depth and size of documents; reading of deep ones | |
 //! | [`field_selector`] | the grammar of `fieldSelector=` | `apimachinery/pkg/fields` |
@@ -30,6 +31,7 @@ pub mod address;
 pub mod body;
 pub mod client;
 pub mod conditions;
+pub mod duration;
 pub mod error_chain;
 pub mod field;
 pub mod field_selector;

@@ -22,7 +22,7 @@ pub fn read(path: &Path) -> Result<Value, String> {
 
 /// Parses a duration in Go's syntax that is not negative.
 pub fn duration(text: &str) -> Result<Duration, &'static str> {
-    let parsed = coracle_cel::value::duration(text).and_then(|signed| signed.try_into().ok());
+    let parsed = coracle_apimachinery::duration::parse(text).and_then(|signed| signed.try_into().ok());
     parsed.ok_or("expected a duration such as \"30s\" or \"1h30m\"")
 }
 

@@ -3,8 +3,9 @@
 use super::ast::Binary;
 use super::compare::{position, sort, within};
 use super::url::{self, Url};
-use super::value::{List, Text, Value, duration, print_duration, timestamp};
+use super::value::{List, Text, Value, print_duration, timestamp};
 use super::{Budget, Failure, Host, foreign};
+use coracle_apimachinery::duration;
 use coracle_apimachinery::regexp::{self, Regex};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
@@ -398,7 +399,7 @@ fn convert<'a>(to: &str, value: &Value<'a>) -> Outcome<'a> {
         ("bytes", S(text)) => Bytes(Arc::new(text.as_bytes().to_vec())),
         ("timestamp", S(text)) => T(timestamp(text).ok_or_else(conversion)?),
         ("timestamp", Int(seconds)) => T(Timestamp::from_second(*seconds).map_err(|_| range())?),
-        ("duration", S(text)) => Duration(duration(text).ok_or_else(conversion)?),
+        ("duration", S(text)) => Duration(duration::parse(text).ok_or_else(conversion)?),
         _ => return Err(Failure::NoSuchOverload),
     })
 }

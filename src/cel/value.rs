@@ -3,6 +3,7 @@
 use super::types::{Merge, Type, escape};
 use super::{Budget, Failure};
 use base64::Engine;
+use coracle_apimachinery::duration;
 use jiff::{SignedDuration, Timestamp};
 use kube_cel::cel::objects::Value as Foreign;
 use serde_json::Value as Json;
@@ -167,7 +168,7 @@ impl<'a> Value<'a> {
                 None => Value::Double(number.as_f64().unwrap_or_default()),
             },
             (Json::String(text), Type::Timestamp) => timestamp(text).map_or(Value::text(text), Value::Timestamp),
-            (Json::String(text), Type::Duration) => duration(text).map_or(Value::text(text), Value::Duration),
+            (Json::String(text), Type::Duration) => duration::parse(text).map_or(Value::text(text), Value::Duration),
             (Json::String(text), Type::Bytes { .. }) => {
                 let bytes = base64::engine::general_purpose::STANDARD.decode(text);
                 bytes.map_or(Value::text(text), |bytes| Value::Bytes(Arc::new(bytes)))
@@ -432,49 +433,6 @@ pub fn timestamp(text: &str) -> Option<Timestamp> {
     text.parse().ok()
 }
 
-/// Go's notation of durations: `1h30m`, `1.5s`, `-3ms`.
-pub fn duration(text: &str) -> Option<SignedDuration> {
-    let (negative, mut rest) = match text.strip_prefix('-') {
-        Some(rest) => (true, rest),
-        None => (false, text.strip_prefix('+').unwrap_or(text)),
-    };
-    if rest == "0" {
-        return Some(SignedDuration::ZERO);
-    }
-    if rest.is_empty() {
-        return None;
-    }
-    let mut total: i128 = 0;
-    while !rest.is_empty() {
-        let end = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
-        let (number, after) = rest.split_at(end);
-        let (unit, nanos) = [
-            ("ns", 1),
-            ("us", 1_000),
-            ("µs", 1_000),
-            ("ms", 1_000_000),
-            ("s", 1_000_000_000),
-            ("m", 60_000_000_000),
-            ("h", 3_600_000_000_000_i128),
-        ]
-        .into_iter()
-        .find(|(unit, _)| after.starts_with(unit))?;
-        let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-        if whole.is_empty() && fraction.is_empty() {
-            return None;
-        }
-        let whole: i128 = if whole.is_empty() { 0 } else { whole.parse().ok()? };
-        total = total.checked_add(whole.checked_mul(nanos)?)?;
-        let digits = fraction.get(..fraction.len().min(18))?;
-        if !digits.is_empty() {
-            total = total.checked_add(digits.parse::<i128>().ok()? * nanos / 10_i128.pow(digits.len() as u32))?;
-        }
-        rest = &after[unit.len()..];
-    }
-    let total = if negative { -total } else { total };
-    i64::try_from(total).ok().map(SignedDuration::from_nanos)
-}
-
 /// As Go prints durations that became strings: seconds.
 pub fn print_duration(duration: SignedDuration) -> String {
     let (seconds, nanos) = (duration.as_secs(), duration.subsec_nanos().unsigned_abs());
@@ -490,13 +448,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_read_as_in_go() {
-        for (text, nanos) in [("1h30m", 5_400_000_000_000), ("1.5s", 1_500_000_000), ("-3ms", -3_000_000), ("0", 0)] {
-            assert_eq!(duration(text), Some(SignedDuration::from_nanos(nanos)), "{text}");
-        }
-        for text in ["", "1", "s", "1x", ".s", "9999999999999h"] {
-            assert_eq!(duration(text), None, "{text}");
-        }
+    fn durations_print_as_seconds() {
         assert_eq!(print_duration(SignedDuration::from_millis(-1500)), "-1.5s");
     }
 }

@@ -1,6 +1,7 @@
 //! `?timeout=`: how long a request may take. Watches, logs and connections that stay open have no such limit.
 
 use super::query::Query;
+use coracle_apimachinery::duration::parse_unsigned;
 use coracle_apimachinery::status::Status;
 use std::future::Future;
 use std::time::Duration;
@@ -40,33 +41,10 @@ pub fn exceeded() -> Status {
     Status::timeout("request did not complete within the allotted timeout", 0)
 }
 
-/// A duration as Go writes it: `1m30s`, `500ms`, `1.5h`, `0`.
+/// A duration as Go writes it: `1m30s`, `500ms`, `1.5h`, `0`. The Greek letter mu stands for the micro sign.
 pub fn parse(text: &str) -> Option<Duration> {
-    if text == "0" {
-        return Some(Duration::ZERO);
-    }
-    let (mut rest, mut total) = (text.strip_prefix('+').unwrap_or(text), 0f64);
-    if rest.is_empty() {
-        return None;
-    }
-    while !rest.is_empty() {
-        let number = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
-        let value: f64 = rest[..number].parse().ok()?;
-        rest = &rest[number..];
-        let unit = rest.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(rest.len());
-        total += value
-            * match &rest[..unit] {
-                "h" => 3600.0,
-                "m" => 60.0,
-                "s" => 1.0,
-                "ms" => 1e-3,
-                "us" | "\u{b5}s" | "\u{3bc}s" => 1e-6,
-                "ns" => 1e-9,
-                _ => return None,
-            };
-        rest = &rest[unit..];
-    }
-    Duration::try_from_secs_f64(total).ok()
+    let unsigned = text.strip_prefix('+').filter(|rest| *rest != "0").unwrap_or(text);
+    parse_unsigned(&unsigned.replace('\u{3bc}', "\u{b5}"))
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
+use coracle_apimachinery::duration::parse_unsigned;
 use coracle_schema::{text, yaml};
 use serde::Deserialize;
 use serde_json::json;
@@ -227,31 +228,9 @@ impl Plugin {
     }
 }
 
-/// A duration as Go writes it: `12h`, `1m30s`, `500ms`.
+/// A duration as Go writes it: `12h`, `1m30s`, `500ms`. It has no sign, and a number after a unit starts with a digit.
 fn duration(text: &str) -> Option<Duration> {
-    let mut rest = text;
-    let mut total = Duration::ZERO;
-    if rest == "0" {
-        return Some(total);
-    }
-    while !rest.is_empty() {
-        let digits = rest.find(|letter: char| !letter.is_ascii_digit() && letter != '.')?;
-        let number: f64 = rest[..digits].parse().ok()?;
-        rest = &rest[digits..];
-        let end = rest.find(|letter: char| letter.is_ascii_digit()).unwrap_or(rest.len());
-        let unit = match &rest[..end] {
-            "h" => 3600.0,
-            "m" => 60.0,
-            "s" => 1.0,
-            "ms" => 1e-3,
-            "us" | "µs" => 1e-6,
-            "ns" => 1e-9,
-            _ => return None,
-        };
-        total = total.checked_add(Duration::try_from_secs_f64(number * unit).ok()?)?;
-        rest = &rest[end..];
-    }
-    (!text.is_empty()).then_some(total)
+    parse_unsigned(text).filter(|_| !["h.", "m.", "s."].iter().any(|pair| text.contains(pair)))
 }
 
 #[cfg(test)]
