@@ -207,7 +207,10 @@ impl Worker {
                 }
             }
             if is_stale {
-                event = Event::Observed(observe(&self.context, state.pod()).await);
+                let observed = observe(&self.context, state.pod()).await;
+                // Steps report a change before they make it, so the list may show one whose report is still queued. Without
+                // that report, a container in its `postStart` hook would count as running. Each report causes a new list.
+                event = self.progress.1.try_recv().map_or(Event::Observed(observed), Event::Progress);
                 continue;
             }
             if let Some(since) = starting_since.take_if(|_| is_running(state.status())) {
