@@ -197,7 +197,13 @@ pub fn from_storage(resource: &Resource, version: &str, value: &mut Value) {
 /// Removes what a version does not know and sets its defaults.
 fn shape(resource: &Resource, version: &str, value: &mut Value) {
     let kind = resource.in_version(version);
-    if let Ok(mut normal) = normalize(kind, value.clone()) {
+    // An object that does not decode stays as it is. Of a custom resource only the metadata can fail, so checking that first
+    // saves a copy of the whole object.
+    let decodes = value.is_object()
+        && type_of(kind).is_ok_and(|node| kind.schema.custom(node).is_some())
+        && schema::structural::metadata_type_error(&value["metadata"]).is_none();
+    let source = if decodes { value.take() } else { value.clone() };
+    if let Ok(mut normal) = normalize(kind, source) {
         default(kind, &mut normal);
         *value = normal;
     }

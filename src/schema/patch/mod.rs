@@ -63,47 +63,56 @@ pub fn apply(
     validation: FieldValidation,
 ) -> Result<Decoded, PatchError> {
     let strict = validation != FieldValidation::Ignore;
-    let (patched, mut found) = match kind {
-        PatchKind::Json => json_patch(current, body, strict)?,
-        PatchKind::Merge => merge_patch(current, body, strict)?,
-        PatchKind::Strategic => {
-            let (patch, found) = generic::parse_object(body).map_err(PatchError::BadRequest)?;
-            let original = current.as_object().cloned().unwrap_or_default();
-            let mut patched = strategic::apply(schema, id, original, patch)?;
-            // `$patch: replace` need not repeat them.
-            for key in ["apiVersion", "kind"] {
-                patched.entry(key).or_insert_with(|| current[key].clone());
-            }
-            (Value::Object(patched), found)
-        }
+    let document = || match kind {
+        PatchKind::Json => json_patch(current, body, strict),
+        PatchKind::Merge => merge_patch(current, body, strict),
+        PatchKind::Strategic => strategic_patch(schema, id, current, body),
     };
-    // What `field.Invalid` shows as the bad value.
-    let bad_value = |patched: &Value| match generic::parse_object(body) {
-        Ok((patch, _)) if kind == PatchKind::Strategic => go_print(&Value::Object(patch)),
-        _ => patched.to_string(),
+    let invalid = |patched: &Value, detail: String| {
+        // What `field.Invalid` shows as the bad value.
+        let value = match generic::parse_object(body) {
+            Ok((patch, _)) if kind == PatchKind::Strategic => go_print(&Value::Object(patch)),
+            _ => patched.to_string(),
+        };
+        PatchError::Invalid { value, detail }
     };
-    let invalid = |value: String, detail: String| PatchError::Invalid { value, detail };
-    check_kind(current, &patched).map_err(|detail| invalid(bad_value(&patched), detail))?;
+    let (patched, mut found) = document()?;
+    check_kind(current, &patched).map_err(|detail| invalid(&patched, detail))?;
     if !strict {
         found.clear();
     }
-    let mut decoded = None;
-    if !typed::is_go_form(schema, id, &patched) {
-        let (value, findings) =
-            typed::decode(schema, id, strict, &patched).map_err(|e| invalid(bad_value(&patched), e.to_string()))?;
-        if let Some(detail) = findings.error {
-            return Err(invalid(bad_value(&patched), detail));
-        }
-        found.extend(findings.strict);
-        decoded = Some(value);
-    }
-    if validation == FieldValidation::Strict && !found.is_empty() {
-        let detail = format!("strict decoding error: {}", found.join(", "));
-        return Err(invalid(bad_value(&patched), detail));
-    }
-    let mut value = decoded.unwrap_or(patched);
+    // Decoding consumes the document, so that no third copy of the object exists. An error builds the document again.
+    let mut value = into_go_form(schema, id, patched, validation, &mut found).map_err(|detail| match document() {
+        Ok((patched, _)) => invalid(&patched, detail),
+        Err(error) => error,
+    })?;
     default::apply(schema, id, &mut value);
     Ok(Decoded { value, warnings: found })
+}
+
+/// Decodes a patched document and adds the strict findings to `found`. The error is the detail of [`PatchError::Invalid`].
+fn into_go_form(
+    schema: &Schema,
+    id: TypeId,
+    patched: Value,
+    validation: FieldValidation,
+    found: &mut Vec<String>,
+) -> Result<Value, String> {
+    let value = if typed::is_go_form(schema, id, &patched) {
+        patched
+    } else {
+        let strict = validation != FieldValidation::Ignore;
+        let (value, findings) = typed::decode(schema, id, strict, patched).map_err(|e| e.to_string())?;
+        if let Some(detail) = findings.error {
+            return Err(detail);
+        }
+        found.extend(findings.strict);
+        value
+    };
+    if validation == FieldValidation::Strict && !found.is_empty() {
+        return Err(format!("strict decoding error: {}", found.join(", ")));
+    }
+    Ok(value)
 }
 
 /// The patched document, not yet of any type, and what a strict reader found in the patch.
@@ -150,6 +159,17 @@ fn merge_patch(current: &Value, body: &[u8], strict: bool) -> Patched {
         return Err(bad());
     }
     Ok((merge(current.clone(), patch), Vec::new()))
+}
+
+fn strategic_patch(schema: &Schema, id: TypeId, current: &Value, body: &[u8]) -> Patched {
+    let (patch, found) = generic::parse_object(body).map_err(PatchError::BadRequest)?;
+    let original = current.as_object().cloned().unwrap_or_default();
+    let mut patched = strategic::apply(schema, id, original, patch)?;
+    // `$patch: replace` need not repeat them.
+    for key in ["apiVersion", "kind"] {
+        patched.entry(key).or_insert_with(|| current[key].clone());
+    }
+    Ok((Value::Object(patched), found))
 }
 
 /// RFC 7386.
