@@ -13,7 +13,6 @@ use http::StatusCode;
 use serde::{Deserialize, Serialize};
 
 use crate::bootstrap_token::same;
-use crate::pki::seal::to_hex;
 
 /// What the records' keys begin with.
 pub const PREFIX: &str = "/coracle/nodes/";
@@ -67,7 +66,7 @@ enum Registration {
 
 /// The form in which a node secret is stored.
 pub fn hash(secret: &str) -> String {
-    to_hex(ring::digest::digest(&ring::digest::SHA256, secret.as_bytes()).as_ref())
+    hex::encode(ring::digest::digest(&ring::digest::SHA256, secret.as_bytes()))
 }
 
 fn judge(stored: Option<&Claim>, node: Registration, secret: &str, now: jiff::Timestamp) -> Verdict {

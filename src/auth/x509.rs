@@ -4,7 +4,7 @@
 
 use super::UserInfo;
 use super::identity::SYSTEM_AUTHENTICATED;
-use super::pki::{ClusterKeys, LiveKeys, authority::validity, seal::to_hex};
+use super::pki::{ClusterKeys, LiveKeys, authority::validity};
 use parking_lot::RwLock;
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
@@ -144,7 +144,7 @@ fn user(leaf: &CertificateDer<'_>) -> Result<UserInfo, CertificateError> {
     if !groups.iter().any(|group| group == SYSTEM_AUTHENTICATED) {
         groups.push(SYSTEM_AUTHENTICATED.to_owned());
     }
-    let fingerprint = to_hex(ring::digest::digest(&ring::digest::SHA256, leaf).as_ref());
+    let fingerprint = hex::encode(ring::digest::digest(&ring::digest::SHA256, leaf));
     let credential = vec![format!("X509SHA256={fingerprint}")];
     let extra = [("authentication.kubernetes.io/credential-id".to_owned(), credential)].into();
     Ok(UserInfo { name, uid: String::new(), groups, extra })

@@ -22,7 +22,7 @@ impl Instance {
             .or_else(|_| std::path::absolute(data_dir))
             .unwrap_or_else(|_| data_dir.to_owned());
         let digest = Sha256::digest(canonical.as_os_str().as_encoded_bytes());
-        let id = digest[..4].iter().map(|byte| format!("{byte:02x}")).collect();
+        let id = hex::encode(&digest[..4]);
         Self { id }
     }
 

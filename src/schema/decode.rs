@@ -388,7 +388,7 @@ fn summary(body: &[u8]) -> String {
     let text = match body.first() {
         None => return "<empty>".to_owned(),
         Some(b'{') => String::from_utf8_lossy(head).into_owned(),
-        Some(_) => head.iter().map(|b| format!("{b:02x}")).collect(),
+        Some(_) => hex::encode(head),
     };
     if body.len() > LIMIT { text + " ..." } else { text }
 }

@@ -70,7 +70,7 @@ pub fn is_ours(alias: &str) -> bool {
 /// The node's end of a pod's link: at most 15 bytes.
 pub fn link(instance_id: &str, uid: &str) -> String {
     let digest = digest(instance_id, uid, "link");
-    digest[..5].iter().fold(LINK_PREFIX.to_owned(), |name, byte| format!("{name}{byte:02x}"))
+    format!("{LINK_PREFIX}{}", hex::encode(&digest[..5]))
 }
 
 /// Hardware addresses of the node's and the pod's end: locally administered, unicast.

@@ -87,11 +87,7 @@ pub(crate) struct CollectionDir {
 }
 
 fn file_name(namespace: &str, name: &str) -> String {
-    hex(&Sha256::digest(format!("{namespace}/{name}"))[..16])
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(&Sha256::digest(format!("{namespace}/{name}"))[..16])
 }
 
 fn fingerprint(content: &[u8]) -> [u8; 8] {

@@ -105,5 +105,5 @@ pub fn time(nanos: u64) -> SystemTime {
 
 /// 64 random hexadecimal digits.
 pub fn new_id() -> String {
-    rand::random::<[u8; 32]>().iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(rand::random::<[u8; 32]>())
 }

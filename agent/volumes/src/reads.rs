@@ -116,7 +116,7 @@ impl Reads {
 fn file_name(name: &str) -> String {
     let mut escaped = query_escape(name.trim_start_matches('/'));
     if escaped.len() > NAME_MAX {
-        let digest: String = Sha256::digest(name).iter().map(|byte| format!("{byte:02x}")).collect();
+        let digest = hex::encode(Sha256::digest(name));
         escaped.truncate(NAME_MAX - digest.len());
         escaped.push_str(&digest);
     }

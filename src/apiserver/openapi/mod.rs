@@ -60,13 +60,13 @@ pub fn hash(group: &str, version: &str, rows: &[&Resource]) -> String {
             digest.update(definition.shape);
         }
     }
-    digest.finalize().iter().map(|b| format!("{b:02X}")).collect()
+    hex::encode_upper(digest.finalize())
 }
 
 /// A short name of a text that changes when the text does.
 pub fn digest(text: impl AsRef<[u8]>) -> String {
     use sha2::{Digest, Sha256};
-    Sha256::digest(text).iter().map(|b| format!("{b:02X}")).collect()
+    hex::encode_upper(Sha256::digest(text))
 }
 
 /// `api/v1`, `apis/apps/v1`: the path below `/openapi/v3/`.

@@ -2,7 +2,6 @@
 
 use super::revocations::Revocations;
 use super::rotation::{Phase, Rotation};
-use super::seal::to_hex;
 use super::{Authority, DataKeys, PkiError};
 use crate::jwt::SigningKey;
 use coracle_common::join::CaHash;
@@ -138,7 +137,7 @@ impl Pair {
 fn random_secret() -> Result<String, PkiError> {
     let mut bytes = [0u8; 16];
     SystemRandom::new().fill(&mut bytes).map_err(|_| PkiError::Random)?;
-    Ok(to_hex(&bytes))
+    Ok(hex::encode(bytes))
 }
 
 impl Authorities {

@@ -12,7 +12,7 @@ use coracle_schema::proto::wire::Writer;
 use serde::{Deserialize, Serialize};
 
 use super::PkiError;
-use super::seal::{SealingKey, from_hex, random_key, to_hex};
+use super::seal::{SealingKey, random_key};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Authenticated with the contents of the file.
@@ -36,9 +36,9 @@ impl WrappedKey {
     pub fn read(socket: &Path, response: &Message) -> WrappedKey {
         WrappedKey {
             socket: socket.to_owned(),
-            ciphertext: to_hex(response.bytes(1)),
+            ciphertext: hex::encode(response.bytes(1)),
             key_id: response.text(2),
-            annotations: response.all(3).map(to_hex).collect(),
+            annotations: response.all(3).map(hex::encode).collect(),
         }
     }
 }
@@ -63,7 +63,7 @@ impl Envelope {
     pub fn generate(socket: &Path) -> Result<Envelope, PkiError> {
         let key = random_key()?;
         let mut request = Writer::default();
-        request.bytes(1, &from_hex(&key).ok_or(PkiError::BadKey)?);
+        request.bytes(1, &hex::decode(&key).map_err(|_| PkiError::BadKey)?);
         request.bytes(2, uuid().as_bytes());
         let response = call(socket, "Encrypt", request)?;
         let envelope = Envelope::unwrap_key(WrappedKey::read(socket, &response))?;
@@ -75,7 +75,7 @@ impl Envelope {
     }
 
     fn unwrap_key(wrapped: WrappedKey) -> Result<Envelope, PkiError> {
-        let bytes = |text: &str| from_hex(text).ok_or(PkiError::BadKey);
+        let bytes = |text: &str| hex::decode(text).map_err(|_| PkiError::BadKey);
         let mut request = Writer::default();
         request.bytes(1, &bytes(&wrapped.ciphertext)?);
         request.bytes(2, uuid().as_bytes());
@@ -92,7 +92,7 @@ impl Envelope {
     /// # Errors
     /// It holds no key.
     pub fn read(wrapped: WrappedKey, response: &Message) -> Result<Envelope, PkiError> {
-        let key = SealingKey::parse(&to_hex(response.bytes(1)));
+        let key = SealingKey::parse(&hex::encode(response.bytes(1)));
         Ok(Envelope {
             key: key.ok_or_else(|| failed(&wrapped.socket, "Decrypt did not return a 32-byte key"))?,
             wrapped,
@@ -103,13 +103,13 @@ impl Envelope {
     pub(super) fn open(text: &str) -> Result<(Option<Envelope>, String), PkiError> {
         let Ok(file) = serde_json::from_str::<File>(text) else { return Ok((None, text.to_owned())) };
         let envelope = Envelope::unwrap_key(file.kms)?;
-        let plain = from_hex(&file.sealed).and_then(|sealed| envelope.key.open(PURPOSE, &sealed));
+        let plain = hex::decode(&file.sealed).ok().and_then(|sealed| envelope.key.open(PURPOSE, &sealed));
         Ok((Some(envelope), plain.and_then(|plain| String::from_utf8(plain).ok()).ok_or(PkiError::BadKey)?))
     }
 
     /// The file for a plain text.
     pub(super) fn seal(&self, plain: &str) -> Result<String, PkiError> {
-        let file = File { kms: self.wrapped.clone(), sealed: to_hex(&self.key.seal(PURPOSE, plain.as_bytes())?) };
+        let file = File { kms: self.wrapped.clone(), sealed: hex::encode(self.key.seal(PURPOSE, plain.as_bytes())?) };
         serde_json::to_string_pretty(&file).map_err(PkiError::BadRecord)
     }
 }

@@ -30,9 +30,9 @@ pub(super) struct SealingKey {
 
 impl SealingKey {
     pub(super) fn parse(text: &str) -> Option<SealingKey> {
-        let bytes = from_hex(text)?;
+        let bytes = hex::decode(text).ok()?;
         let key = LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &bytes).ok()?);
-        let id = to_hex(&digest(&SHA256, &bytes).as_ref()[..8]);
+        let id = hex::encode(&digest(&SHA256, &bytes).as_ref()[..8]);
         Some(SealingKey { id, text: text.to_owned(), key })
     }
 
@@ -58,7 +58,7 @@ impl SealingKey {
 pub(super) fn random_key() -> Result<String, PkiError> {
     let mut bytes = [0u8; 32];
     SystemRandom::new().fill(&mut bytes).map_err(|_| PkiError::Random)?;
-    Ok(to_hex(&bytes))
+    Ok(hex::encode(bytes))
 }
 
 impl ClusterKey {
@@ -218,22 +218,6 @@ impl ClusterKey {
         let opened = keys.iter().find_map(|key| Some((key.open(name.as_bytes(), sealed)?, key.id.clone())));
         opened.ok_or_else(wrong)
     }
-}
-
-/// Lower-case hexadecimal.
-pub(crate) fn to_hex(bytes: &[u8]) -> String {
-    use std::fmt::Write;
-    bytes.iter().fold(String::with_capacity(bytes.len() * 2), |mut text, byte| {
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
-}
-
-pub(super) fn from_hex(text: &str) -> Option<Vec<u8>> {
-    if !text.len().is_multiple_of(2) || !text.is_ascii() {
-        return None;
-    }
-    (0..text.len()).step_by(2).map(|at| u8::from_str_radix(&text[at..at + 2], 16).ok()).collect()
 }
 
 #[cfg(test)]

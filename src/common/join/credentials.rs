@@ -155,7 +155,7 @@ impl Credentials {
             }
         }
         let bytes: [u8; SECRET_BYTES] = rand::random();
-        let secret: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+        let secret = hex::encode(bytes);
         self.write("node.secret", secret.as_bytes(), 0o600)?;
         Ok(secret)
     }

@@ -183,7 +183,7 @@ pub fn hash(container: &Container) -> String {
     digest.update(container.name.as_bytes());
     digest.update([0]);
     digest.update(container.image.as_deref().unwrap_or_default().as_bytes());
-    digest.finalize()[..4].iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(&digest.finalize()[..4])
 }
 
 /// `name_namespace(uid)`: a pod in upstream's messages.

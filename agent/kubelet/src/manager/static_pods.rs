@@ -142,7 +142,7 @@ fn load(path: &Path, node_name: &str) -> Result<(Pod, bool), text::Error> {
     digest.update(node_name.as_bytes());
     digest.update(path.as_os_str().as_encoded_bytes());
     digest.update(&bytes);
-    let hash: String = digest.finalize()[..16].iter().map(|byte| format!("{byte:02x}")).collect();
+    let hash = hex::encode(&digest.finalize()[..16]);
     let meta = &mut pod.metadata;
     let name = meta.name.as_deref().filter(|name| !name.is_empty()).ok_or_else(|| required("metadata.name"))?;
     meta.name = Some(format!("{name}-{node_name}"));

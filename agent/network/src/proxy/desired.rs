@@ -361,7 +361,7 @@ impl Builder<'_> {
     fn hash_of(&self, port: &ServicePort, more: &str) -> String {
         let text = format!("{}:{}:{:?}{more}", self.key, port.name, port.protocol);
         let digest = Sha256::digest(text);
-        digest[..6].iter().map(|byte| format!("{byte:02x}")).collect()
+        hex::encode(&digest[..6])
     }
 
     /// With `internalTrafficPolicy: Local` and endpoints on other nodes only: dropped, not refused.

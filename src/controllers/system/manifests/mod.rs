@@ -285,7 +285,7 @@ fn record_name(path: &Path) -> String {
         return name;
     }
     let digest = Sha256::digest(path.as_os_str().as_encoded_bytes());
-    format!("manifest-{}", digest[..8].iter().map(|byte| format!("{byte:02x}")).collect::<String>())
+    format!("manifest-{}", hex::encode(&digest[..8]))
 }
 
 fn objects_of(records: &[&Value]) -> Vec<ObjectRef> {
