@@ -14,6 +14,7 @@
 //! | [`volume`] | names of claims, CSI volumes and their attachments | `pkg/volume/csi` |
 //! | [`names`] | names of objects, labels and annotations | `apimachinery/pkg/util/validation` |
 //! | [`duration`] | durations in Go's notation | `time` |
+//! | [`percent`] | percent-decoding and query strings | `net/url` |
 //! | [`regexp`] | regular expressions in Go's syntax | `regexp` |
 //! | [`json`] | members, depth and size of documents; reading of deep ones | |
 //! | [`field_selector`] | the grammar of `fieldSelector=` | `apimachinery/pkg/fields` |
@@ -39,6 +40,7 @@ pub mod json;
 pub mod load_balancer;
 pub mod metrics;
 pub mod names;
+pub mod percent;
 pub mod qos;
 pub mod quantity;
 pub mod quarantine;

@@ -6,6 +6,7 @@ use super::pki::{Authority, ClusterKeys, LeafRequest, LiveKeys, PkiError, Usage,
 use coracle_webhook::tls::OwnCertificate;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use parking_lot::Mutex;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -89,8 +90,22 @@ pub fn set_identity(headers: &mut HeaderMap, user: &UserInfo) -> Option<()> {
 
 /// A key as a part of a header's name: what may not stand there, and `%`, as `%xx`.
 fn escape(key: &str) -> String {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"!#$&'*+-.^_`|~".contains(&byte);
-    key.bytes().map(|byte| if is_plain(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") }).collect()
+    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
+        .remove(b'!')
+        .remove(b'#')
+        .remove(b'$')
+        .remove(b'&')
+        .remove(b'\'')
+        .remove(b'*')
+        .remove(b'+')
+        .remove(b'-')
+        .remove(b'.')
+        .remove(b'^')
+        .remove(b'_')
+        .remove(b'`')
+        .remove(b'|')
+        .remove(b'~');
+    utf8_percent_encode(key, ESCAPED).to_string()
 }
 
 /// What aggregated servers need to know to believe us: the data of ConfigMap `kube-system/extension-apiserver-authentication`.

@@ -2,6 +2,7 @@
 
 use super::identity::{SYSTEM_ANONYMOUS, SYSTEM_AUTHENTICATED, SYSTEM_UNAUTHENTICATED};
 use super::{Attributes, Authorizer, Identity, UserInfo};
+use coracle_apimachinery::percent;
 use coracle_apimachinery::status::Status;
 use http::HeaderMap;
 
@@ -118,24 +119,7 @@ impl Wanted {
 
 /// Decodes `%xx`; text that is not well encoded stays as it is.
 fn unescape(text: &str) -> String {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let Some((&byte, after)) = rest.split_first() {
-        rest = after;
-        if byte != b'%' {
-            bytes.push(byte);
-            continue;
-        }
-        let decoded = after.get(..2).and_then(|hex| std::str::from_utf8(hex).ok());
-        match decoded.and_then(|hex| u8::from_str_radix(hex, 16).ok()) {
-            Some(decoded) => {
-                bytes.push(decoded);
-                rest = &after[2..];
-            }
-            None => return text.to_owned(),
-        }
-    }
-    String::from_utf8(bytes).unwrap_or_else(|_| text.to_owned())
+    percent::decode(text).as_deref().unwrap_or(text).to_owned()
 }
 
 #[cfg(test)]

@@ -1,5 +1,8 @@
 //! Query strings.
 
+use coracle_apimachinery::percent;
+use percent_encoding::percent_decode_str;
+
 /// The pairs of a query string, decoded, in order.
 #[derive(Debug, Clone, Default)]
 pub struct Query {
@@ -9,10 +12,7 @@ pub struct Query {
 impl Query {
     /// Reads `a=1&b=2`; what is not well escaped stays as it is.
     pub fn parse(text: &str) -> Self {
-        let pairs = text.split('&').filter(|pair| !pair.is_empty()).map(|pair| {
-            let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-            (unescape(key), unescape(value))
-        });
+        let pairs = percent::query_pairs(text).map(|(key, value)| (unescape(key), unescape(value)));
         Self { pairs: pairs.collect() }
     }
 
@@ -34,23 +34,7 @@ impl Query {
 
 /// Decodes `%XX`, and `+` as a space.
 pub(crate) fn unescape(text: &str) -> String {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let [first, tail @ ..] = rest {
-        let digits = tail.get(..2).and_then(|digits| std::str::from_utf8(digits).ok());
-        let decoded = digits.and_then(|digits| u8::from_str_radix(digits, 16).ok());
-        match (first, decoded) {
-            (b'+', _) => bytes.push(b' '),
-            (b'%', Some(byte)) => {
-                bytes.push(byte);
-                rest = &tail[2..];
-                continue;
-            }
-            _ => bytes.push(*first),
-        }
-        rest = tail;
-    }
-    String::from_utf8_lossy(&bytes).into_owned()
+    percent_decode_str(&text.replace('+', " ")).decode_utf8_lossy().into_owned()
 }
 
 #[cfg(test)]

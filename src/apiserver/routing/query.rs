@@ -1,5 +1,7 @@
 //! The query of a URL: decoded pairs, and Go's reading of booleans and numbers.
 
+use coracle_apimachinery::client::query_escape;
+use coracle_apimachinery::percent;
 use coracle_apimachinery::status::Status;
 use std::borrow::Cow;
 
@@ -10,15 +12,8 @@ pub struct Query<'a>(Vec<(Cow<'a, str>, Cow<'a, str>)>);
 impl<'a> Query<'a> {
     /// Parses what follows the `?`. Pairs that do not decode are left out, as Go does.
     pub fn parse(query: Option<&'a str>) -> Query<'a> {
-        let pairs = query.unwrap_or_default().split('&').filter(|p| !p.is_empty());
-        Query(
-            pairs
-                .filter_map(|pair| {
-                    let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-                    Some((decode(key, true)?, decode(value, true)?))
-                })
-                .collect(),
-        )
+        let pairs = percent::query_pairs(query.unwrap_or_default());
+        Query(pairs.filter_map(|(key, value)| Some((decode(key, true)?, decode(value, true)?))).collect())
     }
 
     /// The first value of a key.
@@ -39,7 +34,7 @@ impl<'a> Query<'a> {
     /// The pairs as a URL has them, with the `?`; empty without any.
     pub fn to_text(&self) -> String {
         let pairs: Vec<String> =
-            self.pairs().map(|(key, value)| format!("{}={}", encode(key), encode(value))).collect();
+            self.pairs().map(|(key, value)| format!("{}={}", query_escape(key), query_escape(value))).collect();
         if pairs.is_empty() { String::new() } else { format!("?{}", pairs.join("&")) }
     }
 
@@ -75,45 +70,15 @@ impl<'a> Query<'a> {
 
 /// Percent-decodes; none when an escape is broken or the result is not UTF-8. `plus` reads `+` as a blank.
 pub fn decode(text: &str, plus: bool) -> Option<Cow<'_, str>> {
-    let bytes = text.as_bytes();
-    if !bytes.iter().any(|c| *c == b'%' || (plus && *c == b'+')) {
-        return Some(Cow::Borrowed(text));
+    if plus && text.contains('+') {
+        return percent::decode(&text.replace('+', " ")).map(|decoded| Cow::Owned(decoded.into_owned()));
     }
-    let digit = |at: usize| bytes.get(at).and_then(|c| char::from(*c).to_digit(16));
-    let mut out = Vec::with_capacity(bytes.len());
-    let mut at = 0;
-    while at < bytes.len() {
-        match bytes[at] {
-            b'%' => {
-                let value = digit(at + 1)? * 16 + digit(at + 2)?;
-                out.push(u8::try_from(value).ok()?);
-                at += 3;
-                continue;
-            }
-            b'+' if plus => out.push(b' '),
-            c => out.push(c),
-        }
-        at += 1;
-    }
-    String::from_utf8(out).ok().map(Cow::Owned)
-}
-
-/// Percent-encodes a query value.
-pub fn encode(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    for c in text.bytes() {
-        if c.is_ascii_alphanumeric() || matches!(c, b'-' | b'_' | b'.' | b'~') {
-            out.push(char::from(c));
-        } else {
-            out.push_str(&format!("%{c:02X}"));
-        }
-    }
-    out
+    percent::decode(text)
 }
 
 /// Percent-encodes each segment of a path.
 pub fn encode_path(path: &str) -> String {
-    path.split('/').map(encode).collect::<Vec<_>>().join("/")
+    path.split('/').map(query_escape).collect::<Vec<_>>().join("/")
 }
 
 #[cfg(test)]
@@ -129,7 +94,7 @@ mod tests {
         assert_eq!(query.get("x"), Some("1 2"));
         assert_eq!(query.get("bad"), None);
         assert_eq!(query.int("limit").unwrap_err().message(), r#"strconv.ParseInt: parsing "q": invalid syntax"#);
-        assert_eq!(encode("a b/ü"), "a%20b%2F%C3%BC");
+        assert_eq!(query_escape("a b/ü"), "a%20b%2F%C3%BC");
         assert_eq!(encode_path("/a b/c"), "/a%20b/c");
         assert_eq!(query.to_text(), "?a=b%3Dc&watch=&x=1%202&limit=q&f=False");
     }

@@ -5,10 +5,10 @@ use crate::audit;
 use crate::kinds::resources::SubresourceKind;
 use crate::nodes::node_streams::Permit;
 use crate::routing::call::Call;
-use crate::routing::query;
 use crate::subresource::log_socket;
 use coracle_admission::{Operation, Request as AdmissionRequest};
 use coracle_apimachinery::body::Body;
+use coracle_apimachinery::client::query_escape;
 use coracle_apimachinery::field::FieldError;
 use coracle_apimachinery::status::Status;
 use coracle_auth::identity::SYSTEM_MASTERS;
@@ -147,7 +147,7 @@ async fn log(call: &Call<'_>, pod: &Value, incoming: Incoming) -> Result<Respons
                     parameters.push(format!("{name}=true"));
                 }
             }
-            _ => parameters.push(format!("{name}={}", query::encode(value))),
+            _ => parameters.push(format!("{name}={}", query_escape(value))),
         }
     }
     let path = path("containerLogs", pod, &[&container], &parameters);
@@ -226,7 +226,7 @@ async fn stream(call: &Call<'_>, pod: &Value, incoming: Incoming) -> Result<Resp
         .filter(|(_, on)| *on)
         .map(|(name, _)| format!("{name}=1"))
         .collect();
-    parameters.extend(command.iter().map(|c| format!("command={}", query::encode(c))));
+    parameters.extend(command.iter().map(|c| format!("command={}", query_escape(c))));
     let path = path(call.subresource_name(), pod, &[&container], &parameters);
     upgrade(&link(call, node)?, &path, incoming, permit(call, node)?).await
 }
@@ -236,7 +236,7 @@ async fn port_forward(call: &Call<'_>, pod: &Value, incoming: Incoming) -> Resul
     let node = host_of(pod)?;
     let ports: Vec<&str> = call.query.all("ports").collect();
     admit(call, &mut json!({ "apiVersion": "v1", "kind": "PodPortForwardOptions", "ports": ports })).await?;
-    let parameters: Vec<String> = ports.iter().map(|p| format!("port={}", query::encode(p))).collect();
+    let parameters: Vec<String> = ports.iter().map(|p| format!("port={}", query_escape(p))).collect();
     upgrade(&link(call, node)?, &path("portForward", pod, &[], &parameters), incoming, permit(call, node)?).await
 }
 

@@ -1,6 +1,7 @@
 //! The request target for `httpGet.path`. Upstream parses the field as a URL with Go's `net/url` and keeps path and query.
 
-use std::fmt::Write;
+use coracle_apimachinery::percent;
+use percent_encoding::percent_encode_byte;
 
 /// What Go leaves alone when it escapes a path, beside letters and digits.
 const UNESCAPED: &[u8] = b"-_.~$&+,/:;=@";
@@ -18,7 +19,7 @@ fn parse(field: &str) -> Option<String> {
     let url = field.split('#').next().filter(|url| !url.bytes().any(|byte| byte.is_ascii_control()))?;
     let (path, query) = url.split_once('?').map_or((url, None), |(path, query)| (path, Some(query)));
     let path = without_authority(path);
-    let decoded = decode(path)?;
+    let decoded = percent::decode_bytes(path)?;
     let is_escaped = path.bytes().all(|byte| is_unescaped(byte) || TOLERATED.contains(&byte));
     let path = if is_escaped { path.to_owned() } else { escape(&decoded, is_unescaped) };
     // Go sends the query as it is. What a request line cannot hold is escaped here.
@@ -35,23 +36,17 @@ fn without_authority(url: &str) -> &str {
     }
 }
 
-/// `None` if a `%` lacks its two digits.
-fn decode(path: &str) -> Option<Vec<u8>> {
-    let (mut bytes, mut decoded) = (path.bytes(), Vec::new());
-    while let Some(byte) = bytes.next() {
-        let mut digit = || char::from(bytes.next()?).to_digit(16);
-        decoded.push(if byte == b'%' { u8::try_from(digit()? * 16 + digit()?).ok()? } else { byte });
-    }
-    Some(decoded)
-}
-
 fn is_unescaped(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || UNESCAPED.contains(&byte)
 }
 
 fn escape(bytes: &[u8], keep: impl Fn(u8) -> bool) -> String {
     bytes.iter().fold(String::new(), |mut text, byte| {
-        let _ = if keep(*byte) { text.write_char(char::from(*byte)) } else { write!(text, "%{byte:02X}") };
+        if keep(*byte) {
+            text.push(char::from(*byte));
+        } else {
+            text.push_str(percent_encode_byte(*byte));
+        }
         text
     })
 }
