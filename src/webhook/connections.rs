@@ -3,6 +3,7 @@
 use super::dial::{Dialer, Target};
 use bytes::Bytes;
 use coracle_apimachinery::body::Body;
+use coracle_apimachinery::error_chain::explain;
 use coracle_common::tls::HandshakeError;
 use http::{Request, Response};
 use hyper::body::Incoming;
@@ -107,9 +108,4 @@ impl Connections {
         tokio::spawn(connection.with_upgrades());
         Ok(sender)
     }
-}
-
-fn explain(error: &hyper::Error) -> String {
-    let cause = std::error::Error::source(error);
-    cause.map_or_else(|| error.to_string(), |cause| format!("{error}: {cause}"))
 }
