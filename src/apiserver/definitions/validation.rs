@@ -8,7 +8,7 @@ use super::rules::Rules;
 use crate::kinds::resources::builtin;
 use coracle_apimachinery::conditions::is_true_json;
 use coracle_apimachinery::field::{ErrorList, FieldError};
-use coracle_apimachinery::json::text;
+use coracle_apimachinery::json::{items, text};
 use coracle_apimachinery::names::{dns1035_label, dns1123_subdomain};
 use coracle_schema::structural::{self, Structural, field_path};
 use coracle_strategy::admission::webhooks;
@@ -114,7 +114,7 @@ fn check_versions(new: &Value, old: Option<&Value>, errors: &mut ErrorList) {
             check_scale(&version["subresources"]["scale"], &format!("{path}.scale"), errors);
         }
         if let Some(path) = path("additionalPrinterColumns", "additionalPrinterColumns") {
-            for (index, column) in list(&version["additionalPrinterColumns"]).enumerate() {
+            for (index, column) in items(&version["additionalPrinterColumns"]).enumerate() {
                 check_column(column, &format!("{path}[{index}]"), errors);
             }
         }
@@ -146,10 +146,6 @@ fn shown(path: &str, definition: &Value, detail: &str) -> FieldError {
         error.value = Some(format!("[{}]", all.join(",")));
     }
     error
-}
-
-fn list(value: &Value) -> impl Iterator<Item = &Value> {
-    value.as_array().into_iter().flatten()
 }
 
 fn check_deprecation(version: &Value, path: &str, errors: &mut ErrorList) {
@@ -239,7 +235,7 @@ fn check_column(column: &Value, path: &str, errors: &mut ErrorList) {
 fn check_selectable(version: &Value, path: &str, errors: &mut ErrorList) {
     let schema = &version["schema"]["openAPIV3Schema"];
     let mut unique = BTreeSet::new();
-    for (index, field) in list(&version["selectableFields"]).enumerate() {
+    for (index, field) in items(&version["selectableFields"]).enumerate() {
         let (path, json_path) = (format!("{path}[{index}].jsonPath"), text(field, "jsonPath"));
         if json_path.is_empty() {
             errors.push(FieldError::required(path, ""));
@@ -281,7 +277,7 @@ fn check_names(names: &Value, path: &str, errors: &mut ErrorList) {
         check(format!("{path}.{field}"), text(names, field), mixed);
     }
     for field in ["shortNames", "categories"] {
-        for (index, value) in list(&names[field]).enumerate() {
+        for (index, value) in items(&names[field]).enumerate() {
             check(format!("{path}.{field}[{index}]"), value.as_str().unwrap_or_default(), false);
         }
     }
@@ -336,16 +332,16 @@ fn check_fixed(new: &Value, old: &Value, is_established: bool, errors: &mut Erro
 fn check_stored_versions(definition: &Value, errors: &mut ErrorList) {
     const PATH: &str = "status.storedVersions";
     let stored = &definition["status"]["storedVersions"];
-    if list(stored).next().is_none() {
+    if items(stored).next().is_none() {
         return errors.push(FieldError::invalid(PATH, stored.clone(), "must have at least one stored version"));
     }
     for version in versions(definition).filter(|version| version["storage"] == true) {
         let name = text(version, "name");
-        if !list(stored).any(|stored| stored == name) {
+        if !items(stored).any(|stored| stored == name) {
             errors.push(FieldError::invalid(PATH, stored.clone(), format!("must have the storage version {name}")));
         }
     }
-    for (index, stored) in list(stored).enumerate() {
+    for (index, stored) in items(stored).enumerate() {
         if !versions(definition).any(|version| version["name"] == *stored) {
             let name = stored.as_str().unwrap_or_default();
             let detail = format!(
