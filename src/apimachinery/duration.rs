@@ -49,7 +49,8 @@ fn nanoseconds(mut rest: &str) -> Option<i128> {
         total = total.checked_add(whole.checked_mul(nanos)?)?;
         let digits = fraction.get(..fraction.len().min(18))?;
         if !digits.is_empty() {
-            total = total.checked_add(digits.parse::<i128>().ok()? * nanos / 10_i128.pow(digits.len() as u32))?;
+            total = total
+                .checked_add(digits.parse::<i128>().ok()? * nanos / 10_i128.pow(u32::try_from(digits.len()).ok()?))?;
         }
         rest = &after[unit.len()..];
     }
