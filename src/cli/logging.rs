@@ -9,9 +9,8 @@ use clap::{ArgAction, Args};
 use coracle_apiserver::audit::rotate::{LogFile, Rotation};
 use coracle_common::findings::Finding;
 use parking_lot::Mutex;
-use tracing_subscriber::EnvFilter;
 
-use super::terminal;
+use super::{log_filter, terminal};
 
 /// The limits of k3s.
 const ROTATION: Rotation = Rotation { size_max: 50 << 20, age_max_days: 28, backups_max: 3, compress: true };
@@ -53,12 +52,8 @@ impl Write for Output {
 
 /// Starts the log; `CORACLE_LOG` takes `tracing` filter directives. Returns a finding if the file cannot be opened.
 pub fn start(verbose: u8, args: &LoggingArgs) -> Option<Finding> {
-    let level = match verbose {
-        0 => "info,openraft=error",
-        1 => "info,openraft=error,coracle=debug,coracle_agent=debug,coracle_raft=debug",
-        _ => "debug",
-    };
-    let filter = EnvFilter::try_from_env("CORACLE_LOG").unwrap_or_else(|_| EnvFilter::new(level));
+    let variable = std::env::var_os("CORACLE_LOG").unwrap_or_default();
+    let (filter, warning) = log_filter::build(verbose, &variable.to_string_lossy());
     let open = |path: &PathBuf| {
         // Rotation would rename a device, a pipe or a link such as /dev/stdout.
         let is_special = path.symlink_metadata().is_ok_and(|found| !found.is_file());
@@ -80,5 +75,8 @@ pub fn start(verbose: u8, args: &LoggingArgs) -> Option<Finding> {
         .fmt_fields(terminal::LogFields)
         .with_ansi(is_terminal)
         .init();
+    if let Some(warning) = warning {
+        tracing::warn!("{warning}");
+    }
     fault
 }

@@ -15,6 +15,7 @@
 //! | [`k3s`] | what flags and keys of k3s come to |
 //! | [`node_identity`] | flags about the names of a node |
 //! | [`kubeconfig`] | checks of the flags about the users' kubeconfig |
+//! | `log_filter` | `--verbose` and `CORACLE_LOG` |
 //! | [`logging`] | the log of a server or an agent |
 //! | [`node_images`] | flags about the images of a node |
 //! | [`node_logs`] | flags about the logs of its containers |
@@ -56,6 +57,7 @@ pub mod instance;
 pub mod k3s;
 pub mod kubeconfig;
 pub mod kubectl;
+mod log_filter;
 pub mod logging;
 pub mod member;
 pub mod node;
