@@ -18,6 +18,7 @@
 //! | [`openapi`] | OpenAPI v3 documents, one per group and version, and v2's single one (`v2`, `gnostic`), written from the table and the rows of `RESOURCES` |
 //! | [`reading`] | the verbs get, list and watch |
 //! | [`relay`] | requests that go on to somebody else's server |
+//! | `request_span` | the span that names a request in the log |
 //! | [`reviews`] | kinds that are questions: reviews of access and of tokens, and token requests |
 //! | [`routing`] | from a URL to a verb |
 //! | [`service`] | `ApiServer`: the whole API as one `tower::Service` |
@@ -44,6 +45,7 @@ pub mod nodes;
 pub mod openapi;
 pub mod reading;
 pub mod relay;
+mod request_span;
 pub mod reviews;
 pub mod routing;
 pub mod service;

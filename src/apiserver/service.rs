@@ -13,7 +13,7 @@ use super::health::{self, Health};
 use super::metrics::Observed;
 use super::reviews::Answers;
 use super::subresource::{self, connect};
-use super::{discovery, openapi};
+use super::{discovery, openapi, request_span};
 use crate::kinds::registry::{Registry, Snapshot};
 use crate::kinds::resources::{Resource, is_builtin_group};
 use crate::nodes::links::NodeLinks;
@@ -502,10 +502,12 @@ impl Service<Request<Body>> for ApiServer {
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let server = self.clone();
-        match self.inner.auditor.get() {
+        let span = request_span::new(&request);
+        let response: Self::Future = match self.inner.auditor.get() {
             None => Box::pin(async move { Ok(server.answer(request).await) }),
             Some(auditor) => auditor.observe(request, |request| Box::pin(async move { server.answer(request).await })),
-        }
+        };
+        request_span::attach(span, response)
     }
 }
 

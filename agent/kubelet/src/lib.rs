@@ -12,6 +12,7 @@
 //! | [`metrics`] | what the kubelet counts of its own work |
 //! | [`node`] | the Node object: what this machine is, and how it feels |
 //! | [`object_watch`] | wakes pod workers when a ConfigMap or Secret of theirs changes |
+//! | `pod_span` | the span that names a pod in the log |
 //! | [`probe`] | Probes: one task per running container and probe |
 //! | [`server`] | the node's HTTP service: what the API server requests |
 //! | [`setup`] | the configuration, environment and files of sandboxes and containers |
@@ -42,6 +43,7 @@ pub mod manager;
 pub mod metrics;
 pub mod node;
 pub mod object_watch;
+mod pod_span;
 pub mod probe;
 pub mod server;
 pub mod setup;

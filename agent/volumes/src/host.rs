@@ -182,10 +182,11 @@ impl VolumeHost {
         work: impl FnOnce() -> Result<T, VolumeError> + Send + 'static,
     ) -> Result<T, VolumeError> {
         let guard = self.lock(name).lock_owned().await;
+        let span = tracing::Span::current();
         let work = tokio::task::spawn_blocking(move || {
             // Held by the work itself: it goes on when the caller does not wait for it any more.
             let _guard = guard;
-            work()
+            span.in_scope(work)
         });
         work.await.unwrap_or_else(|error| Err(VolumeError::io("run", PathBuf::new())(std::io::Error::other(error))))
     }

@@ -25,6 +25,7 @@ use super::{hooks, image_pull};
 use crate::admission::runtime_class;
 use crate::context::Context;
 use crate::metrics::measured;
+use crate::pod_span;
 use crate::setup::config::{self, ContainerInput, SandboxInput};
 use crate::setup::env::{self, EnvError, Environment};
 use crate::setup::files;
@@ -377,7 +378,7 @@ impl Run {
         let selectors = env_file::selectors(container);
         if !selectors.is_empty() {
             let mounted = volumes.mounted().clone();
-            let read = tokio::task::spawn_blocking(move || env_file::read(&selectors, &mounted)).await;
+            let read = pod_span::spawn_blocking(move || env_file::read(&selectors, &mounted)).await;
             sources.files = read.unwrap_or_else(|error| Err(error.to_string())).map_err(config_error)?;
         }
         let facts = self.context.node.read().clone();
@@ -434,7 +435,7 @@ impl Run {
         let name = container.name.clone();
         let requests = propagation::requests(pod, container, tools.volumes.mounted());
         let mount_points = nested_mounts::mount_points(pod, container, tools.volumes.mounted());
-        let prepared = tokio::task::spawn_blocking(move || {
+        let prepared = pod_span::spawn_blocking(move || {
             for point in mount_points.iter().filter(|point| !point.exists()) {
                 std::fs::create_dir_all(point).map_err(|error| format!("create the mount point {point:?}: {error}"))?;
             }

@@ -26,6 +26,7 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use tracing::Instrument as _;
 
 use super::admission;
 use super::admission::queue::Queue;
@@ -33,6 +34,7 @@ use super::context::Context;
 use super::worker::{Admission, Handle, PodStatuses, Wanted, Worker, set_aside};
 use crate::admission::resize;
 use crate::manager::static_pods::StaticPods;
+use crate::pod_span;
 use crate::setup::{files, pod_logs};
 
 /// How long the API server may take before the durable copies are started.
@@ -362,7 +364,8 @@ impl Manager {
         let finished = self.finished.0.clone();
         let name = uid.clone();
         set_aside::announce(&self.context, &handle.wanted.borrow().pod);
-        let run = set_aside::drive(&handle.wanted.borrow().pod, worker.run(admission));
+        let span = pod_span::new(&handle.wanted.borrow().pod);
+        let run = set_aside::drive(&handle.wanted.borrow().pod, worker.run(admission)).instrument(span);
         self.tasks.spawn(async move {
             run.await;
             let _ = finished.send(name);

@@ -31,6 +31,7 @@ use k8s_openapi::api::core::v1::{Container, Pod, Probe};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
+use tracing::Instrument as _;
 
 use super::context::Context;
 use super::worker::state::PodState;
@@ -104,7 +105,7 @@ impl Probes {
                 started_at,
                 verdicts: self.verdicts.clone(),
             };
-            tokio::spawn(task.run(stop.clone()));
+            tokio::spawn(task.run(stop.clone()).in_current_span());
             self.tasks.insert(key, stop.drop_guard());
         }
     }

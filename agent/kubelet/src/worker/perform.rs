@@ -8,6 +8,7 @@ use coracle_host::tree;
 use coracle_volumes::pod_volumes;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument as _;
 
 use super::state::{Action, Outcome, PodState};
 use super::{ActionEnd, Worker, set_aside};
@@ -16,6 +17,7 @@ use crate::lifecycle::steps::{Ended, Run, Tools};
 use crate::lifecycle::stop::{self, StopRequest};
 use crate::manager::mirror;
 use crate::metrics;
+use crate::pod_span;
 use crate::setup::{files, pod_logs};
 use crate::status::report;
 
@@ -67,7 +69,7 @@ impl Worker {
         work: impl Future<Output = ActionEnd> + Send + 'static,
         died: Outcome,
     ) {
-        let task = tokio::spawn(set_aside::drive(&self.wanted.borrow().pod, work));
+        let task = tokio::spawn(set_aside::drive(&self.wanted.borrow().pod, work).in_current_span());
         let action = async move {
             task.await.unwrap_or_else(|error| {
                 tracing::error!(%error, "a pod operation terminated unexpectedly");
@@ -177,7 +179,7 @@ impl Worker {
             }
         }
         let folder = self.context.pod_dir(pod);
-        let removed = tokio::task::spawn_blocking(move || {
+        let removed = pod_span::spawn_blocking(move || {
             // The pod's folder knows its logs: it goes last.
             if let Err(error) = pod_logs::remove_all(&folder).and_then(|()| tree::remove(&folder))
                 && error.kind() != std::io::ErrorKind::NotFound
