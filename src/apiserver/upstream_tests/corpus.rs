@@ -1,10 +1,11 @@
-//! The manifests of public projects in `../shared/differential/corpus` get upstream's answers, from create to delete.
+//! The manifests of public projects get upstream's responses, from create to delete.
+//!
+//! `CORACLE_CORPUS` is the absolute path of a folder of JSON files, each a list of objects in `items`.
 //!
 //! The manifests are not ours, so `upstream/corpus.txt` quotes nothing of them. It has a line for each object of a built-in kind: a
 //! digest of the object, its kind, and `CODE:DIGEST` of the answer to each request.
 
 use std::collections::BTreeMap;
-use std::io::Write as _;
 
 use coracle_apimachinery::regexp;
 use coracle_schema::patch::merge;
@@ -14,7 +15,6 @@ use sha2::{Digest, Sha256};
 use super::{Leaves, Transcript, flatten};
 use crate::kinds::resources::{RESOURCES, Resource};
 
-const CORPUS: &str = "../shared/differential/corpus";
 const RECORDED: &str = "upstream/corpus.txt";
 /// Their objects would change later answers: they are only created, as dry runs.
 const DRY_RUN_GROUPS: [&str; 3] = ["admissionregistration.k8s.io", "apiextensions.k8s.io", "apiregistration.k8s.io"];
@@ -34,10 +34,13 @@ fn digest(text: &str) -> String {
     format!("{:x}", Sha256::digest(text))[..8].to_owned()
 }
 
-/// The objects of built-in kinds by their digests; none without the corpus.
-fn objects() -> Option<BTreeMap<String, (&'static Resource, Value)>> {
+/// The objects of built-in kinds by their digests.
+fn objects() -> BTreeMap<String, (&'static Resource, Value)> {
+    let folder = std::env::var("CORACLE_CORPUS").expect("set CORACLE_CORPUS to the absolute path of the manifests");
+    let files =
+        std::fs::read_dir(&folder).unwrap_or_else(|error| panic!("cannot read CORACLE_CORPUS={folder}: {error}"));
     let mut objects = BTreeMap::new();
-    for file in std::fs::read_dir(CORPUS).ok()? {
+    for file in files {
         let list: Value = serde_json::from_slice(&std::fs::read(file.unwrap().path()).unwrap()).unwrap();
         for object in list["items"].as_array().unwrap() {
             let serves = |row: &&Resource| {
@@ -53,7 +56,8 @@ fn objects() -> Option<BTreeMap<String, (&'static Resource, Value)>> {
             );
         }
     }
-    Some(objects)
+    assert!(!objects.is_empty(), "CORACLE_CORPUS={folder} has no objects of built-in kinds");
+    objects
 }
 
 /// A patch that gives the first container another image; empty for kinds without containers.
@@ -136,14 +140,12 @@ fn summary(answer: &str) -> String {
 }
 
 #[tokio::test]
+#[ignore = "needs a folder of manifests in CORACLE_CORPUS"]
 async fn manifests_of_public_projects_get_the_recorded_answers() {
-    // Unlike `eprintln!`, this is not captured by the test harness.
-    let skip = |why: String| writeln!(std::io::stderr(), "\n{why}: skipped").unwrap();
-    let Some(objects) = objects() else { return skip(format!("no corpus at {CORPUS}")) };
     let recorded = std::fs::read_to_string(RECORDED).unwrap_or_default();
     let mask = regexp::compile(&NOT_COMPARED.join("|")).unwrap();
     let (mut transcript, mut lines, mut different) = (Transcript::new(), String::new(), Vec::new());
-    for (id, (row, object)) in objects {
+    for (id, (row, object)) in objects() {
         play(&mut transcript, &id, row, object).await;
         let text = mask.replace_all(&std::mem::take(&mut transcript.text), "*").into_owned();
         let answers: Vec<&str> = text.trim().split("\n\n").collect();
@@ -156,7 +158,7 @@ async fn manifests_of_public_projects_get_the_recorded_answers() {
             let first = summaries.iter().position(|ours| theirs.next() != Some(ours));
             different.extend(first.map(|step| format!("upstream: {line}\nour answer {}: {}", step + 1, answers[step])));
         } else {
-            skip(format!("{} {id} of the corpus is not in {RECORDED}", row.kind));
+            different.push(format!("{} {id} of the corpus is not in {RECORDED}", row.kind));
         }
     }
     if transcript.upstream.is_some() {
