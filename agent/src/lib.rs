@@ -3,13 +3,13 @@
 //! # Layout
 //! | module | what it holds |
 //! | --- | --- |
-//! | [`agent`] | `run`: puts the parts below together |
-//! | [`join`] | becoming a member of a cluster, and staying one |
-//! | [`machine_check`] | what containers need of the machine, found out by trying it |
+//! | [`agent`] | `run`: starts all parts of a node |
+//! | [`join`] | joins a cluster and maintains the membership |
+//! | [`machine_check`] | tests the host features that containers need |
 //! | [`malloc`] | settings of glibc's allocator |
-//! | [`quarantine`] | sets up the marks by which objects that end the process are set aside |
-//! | [`servers`] | the servers of the cluster as an agent uses them |
-//! | `startup` | a node whose machine keeps it from starting registers as NotReady with the cause, and retries until the cause is gone |
+//! | [`quarantine`] | sets up the quarantine of objects that crash the process |
+//! | [`servers`] | the agent's connections to the servers |
+//! | `startup` | reports a failed start as NotReady, and retries |
 
 pub mod agent;
 pub mod join;

@@ -7,27 +7,27 @@
 //!
 //! | module | what it holds |
 //! | --- | --- |
-//! | [`node`] | [`Node`]: start, propose, read barrier, members, leadership, shutdown |
-//! | [`propose`] | concurrent commands gathered into one log entry and carried to its end |
-//! | [`pending`] | who waits for which answer |
-//! | [`forward`] | commands of a follower on their way to the leader |
-//! | [`read`] | linearizable reads |
-//! | [`entry`] | what a log entry carries, its byte form, openraft's types |
-//! | [`membership`] | who is in the cluster, its byte form |
-//! | [`members`] | changes of the membership |
-//! | [`leadership`] | who leads, elections, a leader with a dead disk |
-//! | [`majority`] | whether this member is part of a majority with a leader |
-//! | [`peers`] | connections to the other members and what is said on them |
-//! | [`log`] | the log as openraft sees it, with its tail in memory |
-//! | [`wal`] | the write-ahead log: segments, records, recovery, one thread |
-//! | [`machine`] | the apply thread, snapshots as openraft sees them |
-//! | [`applied`] | how far the state is, stored with it |
-//! | [`snapshot`] | snapshot files |
-//! | [`view`] | the sled directory: kept or rebuilt |
-//! | [`upkeep`] | compaction, lease expiry, snapshots when due |
-//! | [`member`] | identity, incarnation of the cluster, lock |
-//! | [`offline`] | restore, reset, forget |
-//! | [`files`] | durable names |
+//! | `node` | [`Node`]: start, propose, read barrier, members, leadership, shutdown |
+//! | `propose` | concurrent commands gathered into one log entry and carried to its end |
+//! | `pending` | who waits for which answer |
+//! | `forward` | commands of a follower on their way to the leader |
+//! | `read` | linearizable reads |
+//! | `entry` | what a log entry carries, its byte form, openraft's types |
+//! | `membership` | who is in the cluster, its byte form |
+//! | `members` | changes of the membership |
+//! | `leadership` | who leads, elections, a leader with a dead disk |
+//! | `majority` | whether this member is part of a majority with a leader |
+//! | `peers` | connections to the other members and what is said on them |
+//! | `log` | the log as openraft sees it, with its tail in memory |
+//! | `wal` | the write-ahead log: segments, records, recovery, one thread |
+//! | `machine` | the apply thread, snapshots as openraft sees them |
+//! | `applied` | how far the state is, stored with it |
+//! | `snapshot` | snapshot files |
+//! | `view` | the sled directory: kept or rebuilt |
+//! | `upkeep` | compaction, lease expiry, snapshots when due |
+//! | `member` | identity, incarnation of the cluster, lock |
+//! | `offline` | restore, reset, forget |
+//! | `files` | durable names |
 //! | [`foreign`] | every decoder, for tests that feed them anything |
 //!
 //! # Tasks and threads

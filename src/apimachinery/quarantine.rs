@@ -6,9 +6,9 @@
 //! | state | entered when | effect |
 //! | --- | --- | --- |
 //! | suspect | it was executing when the process died | it runs on trial: one suspect at a time, with its cost measured |
-//! | set aside | the process died in its trial by an abort, after it took [`GROWTH`], or after it hung | it is skipped until it changes |
+//! | set aside | the process died in its trial by an abort, after it took `GROWTH`, or after it hung | it is skipped until it changes |
 //!
-//! A `kill -9` leaves no such evidence, and neither does every fault: without it [`DEATHS`] in a row are needed, between which
+//! A `kill -9` leaves no such evidence, and neither does every fault: without it `DEATHS` in a row are needed, between which
 //! the work never finished.
 
 mod marks;

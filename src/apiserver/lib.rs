@@ -5,24 +5,24 @@
 //! | --- | --- |
 //! | [`aggregation`] | aggregated API servers |
 //! | [`audit`] | the audit log |
-//! | [`confidential`] | which refusals stay out of logs |
+//! | [`confidential`] | error messages that must not be logged |
 //! | [`definitions`] | CustomResourceDefinitions, and the kinds that they define |
 //! | [`discovery`] | `/api`, `/apis` and below |
 //! | [`encoding`] | request and response bodies |
-//! | [`failures`] | the log of requests that fail for a reason of the server's own |
+//! | [`failures`] | the log of server-side request failures |
 //! | [`flowcontrol`] | API Priority and Fairness (KEP-1040) |
 //! | [`health`] | `/livez`, `/readyz`, `/healthz`, `/ping`, `/version` |
 //! | [`kinds`] | the kinds that are served |
-//! | [`metrics`] | what is counted of requests |
+//! | [`metrics`] | request metrics |
 //! | [`nodes`] | requests from the API server to nodes |
-//! | [`openapi`] | OpenAPI v3 documents, one per group and version, and v2's single one (`v2`, `gnostic`), written from the table and the rows of `RESOURCES` |
+//! | [`openapi`] | OpenAPI v2 and v3 documents |
 //! | [`reading`] | the verbs get, list and watch |
-//! | [`relay`] | requests that go on to somebody else's server |
+//! | [`relay`] | requests that are forwarded to another server |
 //! | `request_span` | the span that names a request in the log |
-//! | [`reviews`] | kinds that are questions: reviews of access and of tokens, and token requests |
+//! | [`reviews`] | access reviews, token reviews and token requests |
 //! | [`routing`] | from a URL to a verb |
 //! | [`service`] | `ApiServer`: the whole API as one `tower::Service` |
-//! | [`subresource`] | Subresources: what lies below an object's path |
+//! | [`subresource`] | subresources |
 //! | [`table`] | `meta.k8s.io` Tables: what `kubectl get` prints |
 //! | [`transport`] | connections to the API's port |
 //! | [`writing`] | the verbs create, update, patch and delete |

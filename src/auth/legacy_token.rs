@@ -16,7 +16,7 @@ use super::pki::LiveKeys;
 use super::service_account::TokenError;
 use super::{UserInfo, jwt};
 
-/// The claim `iss` of such tokens; their private claims begin with [`CLAIM`].
+/// The claim `iss` of such tokens; their private claims begin with `CLAIM`.
 pub const ISSUER: &str = "kubernetes/serviceaccount";
 const CLAIM: &str = "kubernetes.io/serviceaccount/";
 /// Labels of the Secret, whose values are days (KEP-2799).

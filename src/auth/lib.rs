@@ -1,4 +1,4 @@
-//! Who is calling and what they may do.
+//! Authentication, authorization and the cluster's PKI.
 //!
 //! # Layout
 //! In the order a request meets them:
@@ -15,12 +15,12 @@
 //! | [`authn_config`], [`oidc`] | the AuthenticationConfiguration; tokens of other issuers |
 //! | [`webhooks`] | authentication and authorization by another server |
 //! | `expression` | CEL in both configurations |
-//! | [`impersonation`] | acting as somebody else |
+//! | [`impersonation`] | acting as another user |
 //! | [`identity`] | [`UserInfo`] and [`Identity`], the request extension that only authentication can make |
 //! | [`attributes`] | [`Attributes`] of a request, [`Decision`], upstream's forbidden texts |
 //! | [`authorizer`], [`authz_config`] | [`Authorizer`]: the chain of authorizers; the AuthorizationConfiguration |
 //! | [`node`] | the node authorizer |
-//! | [`node_claims`] | node names belong to the machine that had them first |
+//! | [`node_claims`] | binds a node name to the first machine that used it |
 //! | [`rbac`] | roles, bindings, the bootstrap policy |
 //! | [`front_proxy`] | the client towards aggregated API servers |
 //! | [`certificates`] | certificate signing requests |

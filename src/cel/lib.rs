@@ -19,9 +19,9 @@
 //! | [`lex`], [`parse`], [`ast`] | text to a tree, macros included |
 //! | [`types`] | types with their largest sizes |
 //! | [`library`] | all functions: signatures and costs |
-//! | [`check`] | names, types, the worst cost |
+//! | `check` | names, types, the worst cost |
 //! | [`value`], [`compare`] | views of JSON and what expressions make of them |
-//! | [`eval`], [`functions`], [`foreign`], [`url`] | evaluation; what functions do |
+//! | `eval`, `functions`, `foreign`, `url` | evaluation; what functions do |
 #![forbid(unsafe_code)]
 
 pub mod ast;

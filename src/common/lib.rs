@@ -4,17 +4,17 @@
 //! | module | what it holds |
 //! | --- | --- |
 //! | [`dns`] | DNS messages, and name resolution without the C library |
-//! | [`files`] | files that must be whole or not there; changes of folders |
-//! | [`findings`] | lasting faults of this machine, for the Node's condition and `coracle status` |
-//! | [`grpc`] | unary calls, for probes and plug-ins |
+//! | [`files`] | atomic file writes and folder changes |
+//! | [`findings`] | persistent problems of this machine, for the Node's condition and `coracle status` |
+//! | [`grpc`] | unary gRPC calls, for probes and plug-ins |
 //! | [`instance`] | the names that keep two instances on one machine apart |
 //! | [`join`] | the protocol by which a machine joins a cluster |
 //! | [`link`] | how the API server reaches a node's HTTP service without a port on the node |
-//! | [`overlay`] | `--flannel-backend` |
-//! | [`pod`] | rules that follow from the specification of a pod alone |
+//! | [`overlay`] | the values of `--flannel-backend` |
+//! | [`pod`] | rules that depend only on a pod's specification |
 //! | [`query`] | query strings |
 //! | [`tls`] | TLS towards servers outside the cluster's own PKI |
-//! | [`websocket`] | the server's side of the handshake |
+//! | [`websocket`] | the server side of the WebSocket handshake |
 #![forbid(unsafe_code)]
 
 pub mod dns;

@@ -1,12 +1,12 @@
-//! `coracle agent`: a node without a server in its process.
+//! `coracle agent`, and the process setup that a server shares with it.
 //!
 //! # Layout
 //! | module | what it holds |
 //! | --- | --- |
 //! | [`lock`] | one process for each data folder |
-//! | [`metrics`] | what Prometheus scrapes of servers and agents alike |
-//! | [`process`] | limits and restart of the own process |
-//! | [`programs`] | the shim and the built-in image's program, carried in the binary |
+//! | [`metrics`] | the metrics common to servers and agents |
+//! | [`process`] | resource limits and restart of this process |
+//! | [`programs`] | the embedded shim and the program of the built-in image |
 //! | [`shutdown`] | whether a signal ends only this process, or the machine or container with it |
 
 pub mod lock;

@@ -24,7 +24,7 @@ pub async fn stop_pods_if_going_down(data_dir: &Path) {
     }
 }
 
-/// Whether the parent is a process 1 that exits with this one: [`coracle::init`] or its like.
+/// Whether the parent is a process 1 that exits with this one: Coracle's own init or a similar one.
 fn ends_container() -> bool {
     let file = |path: &str| fs::metadata(path).ok().map(|data| (data.dev(), data.ino()));
     let is_own = || file("/proc/1/exe").is_some_and(|program| Some(program) == file("/proc/self/exe"));

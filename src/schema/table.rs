@@ -1,4 +1,4 @@
-//! Reads `table.txt`, whose format `generate.py` documents, into the type graph.
+//! Reads `table.txt`, whose format `tests/generators/schema/generate.py` documents, into the type graph.
 
 use std::borrow::Cow;
 use std::collections::HashMap;

@@ -4,28 +4,28 @@
 //!
 //! | file | what it holds |
 //! | --- | --- |
-//! | [`settings`] | what the command line decided |
+//! | [`settings`] | the validated settings |
 //! | [`cluster_settings`] | the settings that the whole cluster shares, in the store |
-//! | [`open`] | from a folder to a member: found, join, or go on |
+//! | [`open`] | opens the data folder: creates, joins or resumes a cluster |
 //! | [`startup_listener`] | the open port of a server that has no keys yet |
-//! | [`address`] | where this server is reached, as it changes |
+//! | [`address`] | this server's current address |
 //! | [`keys`] | the cluster's keys, and the files that copy them |
-//! | [`security`] | keys and all that decide by them, put together in the order of the start |
+//! | [`security`] | builds the keys, authenticators and authorizers in startup order |
 //! | [`access`] | configured authenticators and authorizers, and reloading their files |
-//! | [`rotation`] | the cluster's keys are replaced while it serves |
+//! | [`rotation`] | key rotation without downtime |
 //! | [`encryption`] | Secrets at rest |
 //! | [`peers`], [`peering`] | streams to the other servers; what servers send each other |
-//! | [`cluster`] | who is in the cluster, who may come in |
-//! | [`join`] | machines that join, and this server's own way in |
-//! | [`startup`] | what follows once there is a leader, and `/readyz` |
+//! | [`cluster`] | cluster membership |
+//! | [`join`] | the join endpoints, and this server's own join |
+//! | [`startup`] | the steps after a leader is elected, and `/readyz` |
 //! | [`own_node`] | the agent in this process |
 //! | [`own_name`] | its claim to the node name |
-//! | [`revocation`] | ending the credentials of a node |
+//! | [`revocation`] | revokes the credentials of a node |
 //! | [`identities`] | in-process clients under their own identities |
-//! | [`load_balancer`] | the way to nodes that announce load balancers |
+//! | [`load_balancer`] | requests to nodes that announce load balancers |
 //! | [`snapshots`], [`reset`] | copies of the store on disk; beginning anew from one |
-//! | [`admin`] | what the command line requests of a running server |
-//! | [`bootstrap`] | what every cluster has from its first second |
+//! | [`admin`] | the endpoints for the command line |
+//! | [`bootstrap`] | the initial objects of every cluster |
 //! | [`metrics`] | `/metrics`: those of API server, store and process |
 //!
 //! # Tasks

@@ -4,7 +4,7 @@
 //! 2. `ApiServer::new` with [`Security::authorizer`] and [`Security::admission`], then [`Security::attach`].
 //! 3. [`Security::listen`], and `Listener::serve` as a task.
 //! 4. Namespaces `kube-system`, `kube-public`, `default`, `kube-node-lease`; then `rbac::bootstrap::reconcile` with a client
-//!    as [`Identity::apiserver`].
+//!    as [`coracle_auth::Identity::apiserver`].
 //! 5. [`Security::write_admin_kubeconfig`], and the server is ready.
 
 use coracle_admission::Admission;

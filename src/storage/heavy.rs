@@ -5,7 +5,7 @@
 //! | --- | --- |
 //! | long computations at once | half of the processors, at least one; as many that are [`SLOW`] |
 //! | bytes that all of them together are about | 8 MiB, and as many: decoded, a body takes many times its length |
-//! | the same for writes, which may wait for webhooks | see [`shares`] |
+//! | the same for writes, which may wait for webhooks | see `shares` |
 
 mod shares;
 

@@ -1,4 +1,4 @@
-//! What is written to and read from, below everything that decides about requests.
+//! The API server's access to the store.
 //!
 //! # Layout
 //!
@@ -8,7 +8,7 @@
 //! | [`object`] | the stored form of objects: encoding, splicing in the resource version |
 //! | [`metrics`] | latency, size and leader of the store |
 //! | [`scan`] | reads stored bytes without parsing them |
-//! | [`objects`] | [`objects::Objects`]: typed reads for who decides; lists of stored rows |
+//! | [`objects`] | [`objects::Objects`]: typed reads and lists of stored objects |
 //! | [`live`] | indexes that their readers keep up to date |
 //! | [`heavy`] | long computations away from the async workers |
 #![forbid(unsafe_code)]

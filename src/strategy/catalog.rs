@@ -1,4 +1,4 @@
-//! Compressed tables of text that are compiled in and unpacked on demand; `schema/generate_texts.py` writes them.
+//! Compressed tables of text that are compiled in and unpacked on demand; `tests/generators/schema/generate_texts.py` writes them.
 //!
 //! A line `=SECTION TEXT` opens a section, lines `KEY TEXT` follow; `\n` and `\\` are escaped.
 

@@ -1,22 +1,22 @@
-//! Images: what is in the store, what a reference means, how images get here and when they go.
+//! Container images: references, the store, pulls, imports and garbage collection.
 //!
 //! # Layout
 //! | module | what it holds |
 //! | --- | --- |
-//! | [`reference`] | names of images and how short ones are completed |
+//! | [`mod@reference`] | names of images and how short ones are completed |
 //! | `compression` | gzip, zstd, bzip2 and lz4, recognised by content |
 //! | `tar_reader` | tar streams, read as Go reads them |
 //! | [`json`] | JSON, read as Go reads it |
 //! | [`platform`] | which images run on this machine |
 //! | [`archive`] | the files of an OCI layout or docker archive |
 //! | [`catalog`] | the images in an archive and their names |
-//! | [`bounds`] | what an image may make us hold and write |
+//! | `bounds` | limits on the memory and disk that an image may use |
 //! | [`config`] | reading an image's configuration |
 //! | [`unpack`] | one layer's tar into one folder, whiteouts included, nothing outside of it |
 //! | `marks` | what unpacking records on a layer's folders |
 //! | `folder_layer` | an extra layer for folders that inherit their attributes from lower layers |
 //! | [`store`] | the content-addressed store: names, configurations, who may use what |
-//! | `layers` | unpacked layers: who needs them, and when they go |
+//! | `layers` | unpacked layers and their lifetime |
 //! | `import` | images from archives |
 //! | [`pull`] | images from registries |
 //! | `pull_queue` | one pull at a time for a name and its credentials |
@@ -25,9 +25,9 @@
 //! | [`access`] | which pods may use an image that was pulled with credentials |
 //! | [`overlay`] | mounts layers with overlayfs |
 //! | [`rootfs`] | root filesystems of containers |
-//! | [`builtin`] | the image inside the program |
+//! | `builtin` | the image inside the program |
 //! | [`folder`] | the watched folder of archives |
-//! | [`registry`] | Registries: finding an image, the credentials for it, and bringing it onto this node |
+//! | [`registry`] | the registry client and its credentials |
 
 pub mod access;
 pub mod archive;

@@ -3,22 +3,22 @@
 //! # Layout
 //! | module | what it holds |
 //! | --- | --- |
-//! | [`admission`] | what the node refuses although a pod is bound to it: such a pod fails at once |
-//! | [`config`] | `AgentConfig`, what the command line decided for this node |
+//! | [`admission`] | rejects pods that the node cannot run |
+//! | [`config`] | `AgentConfig`: the settings of this node |
 //! | [`context`] | what all workers share |
-//! | [`eviction`] | ends pods before the node ends |
+//! | [`eviction`] | evicts pods when resources run out |
 //! | [`lifecycle`] | starting and stopping the containers of a pod |
 //! | [`manager`] | gives every pod of this node its worker |
-//! | [`metrics`] | what the kubelet counts of its own work |
-//! | [`node`] | the Node object: what this machine is, and how it feels |
+//! | [`metrics`] | the kubelet's own metrics |
+//! | [`node`] | the Node object: capacity, addresses and conditions |
 //! | [`object_watch`] | wakes pod workers when a ConfigMap or Secret of theirs changes |
 //! | `pod_span` | the span that names a pod in the log |
-//! | [`probe`] | Probes: one task per running container and probe |
-//! | [`server`] | the node's HTTP service: what the API server requests |
+//! | [`probe`] | one task per running container and probe |
+//! | [`server`] | the node's HTTP service for the API server |
 //! | [`setup`] | the configuration, environment and files of sandboxes and containers |
 //! | [`shutdown`] | stops the pods in order before the machine goes down |
 //! | [`status`] | `status` of a pod, computed from what was observed |
-//! | [`worker`] | one task owns one pod |
+//! | [`worker`] | one task per pod |
 //!
 //! # Tasks
 //! | task | owns | starts | ends |

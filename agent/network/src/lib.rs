@@ -10,26 +10,26 @@
 //! | [`host`] | forwarding, the route to Services, the DNS address |
 //! | [`sysctl`] | changed kernel settings and what they were |
 //! | [`ipam`] | pod addresses and attachments on disk |
-//! | `repair` | puts back what others take away of the three above |
+//! | `repair` | restores the state of the three modules above after outside changes |
 //! | `routing` | policy routing rules, beside those of VPNs |
 //! | [`conflicts`] | networks and programs of the machine that collide with ours |
 //! | [`diagnosis`] | the probes of `coracle status` |
 //! | [`attach`] | one pod's veth pair |
 //! | [`announce`] | ARP and NDP for addresses of load balancers |
 //! | [`nodes`] | what is kept of Node objects |
-//! | [`overlay`] | the way to pods of other nodes |
+//! | [`overlay`] | routes to the pods of other nodes |
 //! | [`proxy`] | Services and EndpointSlices to nftables |
 //! | [`policy`] | NetworkPolicies to nftables |
 //! | `firewall` | accept rules in the host's iptables and firewalld |
 //! | [`nft`] | nftables transactions |
 //! | [`netlink`] | sockets, messages, links, routes, conntrack |
-//! | `feed` | one watch per collection for all who follow it |
+//! | `feed` | one shared watch per collection |
 //! | [`recall`] | last known objects on disk, for a start without a server |
 //! | `mailbox` | how threads receive messages |
 //! | `contain` | threads that outlive a panic |
 //! | [`names`] | names of links and tables, gateway addresses |
 //! | [`teardown`] | what `coracle uninstall` calls |
-//! | [`check`] | what the kernel must have |
+//! | [`check`] | the required kernel features |
 //! | [`dns`] | the cluster DNS responder |
 
 pub mod announce;

@@ -62,7 +62,7 @@ pub struct Embedded {
 pub(crate) struct Inner {
     pub options: RuntimeOptions,
     pub program: ShimProgram,
-    /// This program, for helpers; see [`helper::open_program`].
+    /// This program, for helpers; see `helper::open_program`.
     pub helper: fs::File,
     pub kubelet_process: KubeletProcess,
     pub cgroups: Hierarchy,

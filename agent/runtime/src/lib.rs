@@ -15,9 +15,9 @@
 //! | `device_nodes` | the devices of the node that a container gets |
 //! | [`devices`] | which devices a cgroup of version 2 may open |
 //! | `freeze` | stopping containers for a moment |
-//! | [`purge()`] | the end of an instance: nothing of it stays |
-//! | [`record`] | the files that the next agent finds everything by |
-//! | [`shim`] | starting and asking a pod's shim |
+//! | [`purge()`] | removes an instance's runtime state, for `coracle uninstall` |
+//! | [`record`] | the files from which a restarted agent recovers its state |
+//! | [`shim`] | starts and calls a pod's shim |
 //! | [`helper`] | this program run once more to create one container with libcontainer |
 //! | [`link_sysctls`] | sysctls that wait for the pod's link |
 //! | `kubelet_process` | the process by which installers find the kubelet's root folder |
@@ -38,8 +38,7 @@
 //! | `history` | what is known of containers after a reboot |
 //! | [`halt`] | ending containers and shims from outside the agent |
 //! | [`labels`] | labels and annotations on sandboxes and containers |
-//! | `purge` | taking an instance's runtime away, for `coracle uninstall` |
-//! | [`qos`] | what requests, limits and quality of service mean for cgroups (upstream's `pkg/kubelet/qos` and `cm/helpers_linux.go`) |
+//! | [`qos`] | cgroup settings from requests, limits and the QoS class |
 
 pub mod apparmor;
 pub mod block_io;

@@ -23,10 +23,10 @@
 //! | [`token`] | service account tokens and their renewal |
 //! | [`ownership`] | fsGroup |
 //! | [`subpath`] | one entry of a volume, never anything outside of it |
-//! | [`env_file`] | variables from a file in one of the pod's `emptyDir` volumes: `fileKeyRef` (KEP-3721) |
+//! | [`env_file`] | `fileKeyRef`: variables from a file in an `emptyDir` volume |
 //! | [`metrics`] | metrics of volumes, under upstream's names |
-//! | [`pod_copy`] | the durable copy of a pod in its folder, from which work continues while no server is reachable |
-//! | [`reads`] | what pods need of the API, with copies for times without a server |
+//! | [`pod_copy`] | the copy of a pod on disk, used while no server is reachable |
+//! | [`reads`] | API reads for pods, cached for server outages |
 //! | [`usage`] | how much a volume holds |
 //!
 //! Secrets, tokens and downward API files lie below `/run`, so that they never reach a disk.

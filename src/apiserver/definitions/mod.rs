@@ -14,7 +14,7 @@
 //! | [`rules`], `cost` | `x-kubernetes-validations` |
 //! | [`writing`] | the strategies of definitions and of custom resources |
 //!
-//! Names are accepted and objects of deleted definitions removed by [`coracle::controllers`].
+//! Names are accepted and objects of deleted definitions removed by `coracle_controllers`.
 
 mod approval;
 pub mod changes;

@@ -3,9 +3,9 @@
 //! # Layout
 //! | module | what it holds |
 //! | --- | --- |
-//! | [`codec`] | bodies in and out |
-//! | [`convert`] | conversion between served versions and the storage version, for the few kinds that have more than one shape |
-//! | [`yaml`] | answers as YAML |
+//! | [`codec`] | decodes requests and encodes responses |
+//! | [`convert`] | conversion between served versions and the storage version |
+//! | [`yaml`] | YAML responses |
 
 pub mod codec;
 pub mod convert;

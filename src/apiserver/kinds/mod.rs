@@ -3,13 +3,13 @@
 //! # Layout
 //! | module | what it holds |
 //! | --- | --- |
-//! | [`fields`] | which fields of a kind a field selector may name, and what they read as |
+//! | [`fields`] | the fields that field selectors support |
 //! | [`groups`] | the built-in API groups |
-//! | [`registry`] | what is served right now |
+//! | [`registry`] | the kinds that are currently served |
 //! | [`resources`] | `Resource`: one row per kind |
-//! | [`row_builder`] | the builder methods with which `super::rows` are written |
+//! | [`row_builder`] | builder methods for [`rows`] |
 //! | [`rows`] | `RESOURCES`: the rows of all built-in kinds |
-//! | [`verbs`] | what can be done with a kind |
+//! | [`verbs`] | the verbs that a kind supports |
 
 pub mod fields;
 pub mod groups;

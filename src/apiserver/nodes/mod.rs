@@ -4,7 +4,7 @@
 //! | module | what it holds |
 //! | --- | --- |
 //! | [`links`] | which nodes can be reached, and how |
-//! | [`node_streams`] | shares of the streams to a node |
+//! | [`node_streams`] | limits on the streams to a node |
 //! | [`usage`] | `metrics.k8s.io` |
 
 pub mod links;

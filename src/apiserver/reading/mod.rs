@@ -3,12 +3,12 @@
 //! # Layout
 //! | module | what it holds |
 //! | --- | --- |
-//! | [`collection`] | collections as of one revision, read from the store as somebody takes the objects |
+//! | [`collection`] | streams a collection from the store at one revision |
 //! | [`list`] | the verb list |
 //! | [`node_index`] | lists and watches of the pods of one node |
 //! | [`pod_network`] | the view of all pods that nodes get for NetworkPolicies |
-//! | [`read`] | get, and what all reads have in common |
-//! | [`watch`] | watch |
+//! | [`read`] | the verb get, and code common to all reads |
+//! | [`watch`] | the verb watch |
 
 pub mod collection;
 #[cfg(test)]

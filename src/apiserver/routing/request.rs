@@ -204,7 +204,7 @@ mod tests {
         RequestInfo::new(&method, path, &Query::parse(query)).unwrap()
     }
 
-    /// `request_table.txt` is what upstream's own function answers; `request_table.go` makes it.
+    /// `request_table.txt` holds the results of upstream's function; `tests/generators/request_table.go` writes it.
     #[test]
     fn urls_mean_what_they_mean_upstream() {
         for line in include_str!("request_table.txt").lines() {

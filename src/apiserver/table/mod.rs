@@ -8,8 +8,8 @@
 //! | [`workloads`] | what makes pods |
 //! | [`cluster`] | network, nodes, access, policy |
 //! | [`storage`] | volumes and claims |
-//! | [`paths`], [`jsonpath`] | custom kinds: columns by JSON path |
-//! | [`format`] | how values read in cells |
+//! | `paths`, `jsonpath` | custom kinds: columns by JSON path |
+//! | `format` | how values read in cells |
 
 pub mod cluster;
 mod format;

@@ -3,9 +3,9 @@
 //! # Layout
 //! | module | what it holds |
 //! | --- | --- |
-//! | [`listener`] | TLS, HTTP, credentials, bounds on what strangers can make us hold |
-//! | [`places`] | who may stay connected when not everybody can |
-//! | [`protocols`] | protocols of our own on the same port |
+//! | [`listener`] | TLS, HTTP, credentials, and limits for unauthenticated clients |
+//! | [`places`] | which connections are kept at the connection limit |
+//! | [`protocols`] | Coracle's own protocols on the same port |
 //! | [`traffic`] | whether a connection is in use |
 
 pub mod listener;

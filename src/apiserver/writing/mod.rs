@@ -3,16 +3,16 @@
 //! # Layout
 //! | module | what it holds |
 //! | --- | --- |
-//! | [`admit`] | the way into admission, the same for all verbs and subresources |
+//! | [`admit`] | calls admission for all verbs and subresources |
 //! | [`bounds`] | limits on the size and shape of bodies and stored objects |
 //! | [`confine`] | what an update may not change |
 //! | [`delete`] | delete and deletecollection: preconditions, grace, finalizers, propagation |
-//! | [`forms`] | the objects of a request in the versions that webhooks and policies ask for |
-//! | [`metadata`] | `metadata`: what every object has, filled in and checked on each write with upstream's texts |
+//! | [`forms`] | a request's objects in the versions that webhooks and policies require |
+//! | [`metadata`] | defaults and validation of `metadata` |
 //! | [`patch`] | the verb patch |
-//! | [`prepare`] | what every write passes on its way to the store |
-//! | [`tracking`] | `metadata.managedFields`: who wrote which field, updated on every write |
-//! | [`write`] | create and update: the walk of a write from a decoded object to a transaction |
+//! | [`prepare`] | the steps common to all writes |
+//! | [`tracking`] | updates `metadata.managedFields` |
+//! | [`mod@write`] | the verbs create and update |
 
 pub mod admit;
 pub mod bounds;

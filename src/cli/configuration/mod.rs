@@ -5,8 +5,8 @@
 //! | --- | --- |
 //! | [`value`] | a value, where it was given, and the forms that flags accept |
 //! | [`sources`] | the command line and the environment |
-//! | [`file`] | the configuration file and its drop-ins |
-//! | [`translate`] | settings of k3s and of upstream's components become our flags |
+//! | [`mod@file`] | the configuration file and its drop-ins |
+//! | `translate` | settings of k3s and of upstream's components become our flags |
 
 pub mod file;
 pub mod sources;

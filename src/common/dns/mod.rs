@@ -5,8 +5,8 @@
 //! | --- | --- |
 //! | [`name_server`] | one server of the host's resolv.conf, queried by hickory-resolver |
 //! | [`resolv_conf`] | the host's servers and search domains |
-//! | [`resolve`] | names become addresses as with glibc, but without it, since its static form cannot load NSS |
-//! | [`wire`] | messages as bytes (pure) |
+//! | [`resolve`] | name resolution like glibc's, whose static build cannot load NSS |
+//! | [`wire`] | message encoding and decoding (pure) |
 
 #[cfg(any(test, feature = "testing"))]
 #[allow(clippy::unwrap_used, clippy::expect_used, reason = "for tests")]

@@ -7,7 +7,7 @@
 //! | [`exchange`] | the key exchange that turns a secret alone into a full token |
 //! | [`pinned`] | TLS to a server of which only the hash of its CA is known; nothing is sent before it matches |
 //! | [`protocol`] | what a joining machine and a server send each other |
-//! | [`request`] | one JSON request over such a connection |
+//! | [`request`] | one JSON request over a pinned connection |
 //! | [`token`] | `K10<hash>::<user>:<secret>` and `K10<hash>::<id>.<secret>`, or a secret alone |
 
 pub mod credentials;

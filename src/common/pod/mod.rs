@@ -1,11 +1,11 @@
-//! Rules that follow from the specification of a pod alone.
+//! Rules that depend only on a pod's specification.
 //!
 //! # Layout
 //! | module | what it holds |
 //! | --- | --- |
-//! | [`containers`] | the containers of a pod by kind, and the rules that follow from the specification alone |
+//! | [`containers`] | the containers of a pod by kind |
 //! | [`expansion`] | `$(VAR)` in environment values, commands, arguments and subPathExpr |
-//! | [`limits`] | what one pod may cost |
+//! | [`limits`] | limits on the size of a pod |
 
 pub mod containers;
 pub mod expansion;

@@ -2,8 +2,8 @@
 //!
 //! | module | what it holds |
 //! | --- | --- |
-//! | [`nodes`] | the nodes' own addresses, as k3s's ServiceLB gives them |
-//! | [`pool`] | addresses of `--loadbalancer-pool` |
+//! | `nodes` | the nodes' own addresses, as k3s's ServiceLB gives them |
+//! | `pool` | addresses of `--loadbalancer-pool` |
 //! | [`announce`] | which node answers for an address of the pool |
 
 pub mod announce;

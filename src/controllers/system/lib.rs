@@ -3,15 +3,15 @@
 //! # Layout
 //! | module | what it holds |
 //! | --- | --- |
-//! | [`aggregation`] | the loops behind APIServices |
-//! | [`api_endpoints`] | the servers behind `default/kubernetes` |
-//! | [`flow_objects`] | writes what API Priority and Fairness needs in the store |
+//! | [`aggregation`] | the controllers of APIServices |
+//! | [`api_endpoints`] | the endpoints of `default/kubernetes` |
+//! | [`flow_objects`] | the objects of API Priority and Fairness |
 //! | [`housekeeping`] | periodic tasks of the leader |
-//! | [`manifests`] | `DATA/server/manifests` |
+//! | [`manifests`] | applies the files in `DATA/server/manifests` |
 //! | [`metrics_services`] | the Services by which kube-prometheus finds schedulers and controller managers |
 //! | [`objects`] | reads and writes of the objects that the server itself maintains |
-//! | [`signer`] | the built-in signers |
-//! | [`token_secrets`] | fills such Secrets, deletes them with their account, cleans up unused ones |
+//! | [`signer`] | the built-in certificate signers |
+//! | [`token_secrets`] | fills and deletes service account token Secrets |
 #![forbid(unsafe_code)]
 
 pub mod aggregation;

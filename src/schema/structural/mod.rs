@@ -8,7 +8,7 @@
 //! | `decode` | bodies |
 //! | `prune` | removes unknown fields and nulls that may not be there |
 //! | `default` | sets defaults |
-//! | `validate`, [`format`] | values against the schema; errors that an update did not cause are passed over |
+//! | `validate`, [`mod@format`] | values against the schema; errors that an update did not cause are passed over |
 //! | `list` | lists whose items must differ |
 //! | `graph` | the same types for what works on [`super::Schema`]: server-side apply, patches, OpenAPI |
 
@@ -187,7 +187,7 @@ fn strings(schema: &Value, name: &str) -> Vec<String> {
 }
 
 impl Structural {
-    /// Reads an `openAPIV3Schema` that [`check`] found no fault with.
+    /// Reads an `openAPIV3Schema` that `check` found no fault with.
     pub fn read(schema: &Value) -> Structural {
         Structural::at(schema, 0)
     }

@@ -2,17 +2,17 @@
 //!
 //! | file | what it holds |
 //! | --- | --- |
-//! | [`spec`] | a pod's spec |
-//! | [`container`] | containers |
-//! | [`env`] | variables and the references behind them |
-//! | [`mounts`] | volumes in containers |
-//! | [`probe`] | probes and life cycle hooks |
-//! | [`volume`] | volumes |
-//! | [`security`] | security contexts, user namespaces |
-//! | [`profiles`] | annotations for seccomp and AppArmor |
-//! | [`os`] | what only Linux or only Windows has |
-//! | [`affinity`] | affinity and topology spread |
-//! | [`update`] | what of a pod may change, by which subresource |
+//! | `spec` | a pod's spec |
+//! | `container` | containers |
+//! | `env` | variables and the references behind them |
+//! | `mounts` | volumes in containers |
+//! | `probe` | probes and life cycle hooks |
+//! | `volume` | volumes |
+//! | `security` | security contexts, user namespaces |
+//! | `profiles` | annotations for seccomp and AppArmor |
+//! | `os` | what only Linux or only Windows has |
+//! | `affinity` | affinity and topology spread |
+//! | `update` | what of a pod may change, by which subresource |
 
 mod affinity;
 mod container;

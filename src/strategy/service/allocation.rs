@@ -1,5 +1,5 @@
 //! Cluster addresses and node ports. A reservation is a record of its own: an `IPAddress` object for an address (as upstream,
-//! KEP-1880), a system record for a port. [`allocate`] only chooses; the records of [`reservations`] are written and deleted in
+//! KEP-1880), a system record for a port. `allocate` only chooses; the records of `reservations` are written and deleted in
 //! the transaction of their Service, so a refused Service holds nothing and two servers cannot hand out the same value.
 
 use std::collections::{HashMap, HashSet};

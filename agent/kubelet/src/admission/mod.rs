@@ -10,7 +10,7 @@
 //! | [`preemption`] | which pods make room for a critical one (pure) |
 //! | [`queue`] | new pods that wait for the current Node object |
 //! | [`resize`] | admission of in-place resizes (KEP-1287) |
-//! | [`runtime_class`] | pods that ask for another container runtime |
+//! | [`runtime_class`] | pods that request another container runtime |
 //! | [`sysctl`] | the sysctls that pods of this node may set |
 
 pub mod preemption;

@@ -6,10 +6,10 @@
 //! | [`backoff`] | the restart delays that users see as `CrashLoopBackOff` and `ImagePullBackOff` |
 //! | [`hooks`] | lifecycle hooks: `postStart` and `preStop` |
 //! | [`image_pull`] | makes sure that a container has its image |
-//! | [`observed`] | what is known about one pod from the outside world |
+//! | [`observed`] | the observed state of a pod |
 //! | [`plan`] | what to do next for a pod that should run |
-//! | [`steps`] | carries out the steps of a plan, one after the other: the shell around `super::plan`. |
-//! | [`stop`] | ending containers as their specification says |
+//! | [`steps`] | executes the steps of a [`plan`] in order |
+//! | [`stop`] | stops containers with their hooks and grace periods |
 
 pub mod backoff;
 pub mod hooks;

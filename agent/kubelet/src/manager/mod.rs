@@ -6,7 +6,7 @@
 //! | --- | --- |
 //! | `admit` | the manager's part of `admission` |
 //! | [`mirror`] | mirror pods: how the API sees static pods |
-//! | [`static_pods`] | Pods from files: `DATA/agent/pod-manifests` |
+//! | [`static_pods`] | pods from files in `DATA/agent/pod-manifests` |
 
 mod admit;
 pub mod mirror;

@@ -1,13 +1,13 @@
-//! The Node object: what this machine is, and how it feels.
+//! The Node object: capacity, addresses and conditions.
 //!
 //! # Layout
 //! | module | what it holds |
 //! | --- | --- |
 //! | [`address`] | the node's addresses while it runs |
 //! | [`full_volumes`] | reports claims whose volumes are full as a finding |
-//! | [`reserves`] | what the node keeps from pods |
+//! | [`reserves`] | resources reserved for the system |
 //! | [`sync`] | keeps the Node object and its lease current |
-//! | [`usage`] | what the node and its pods use now: cgroup counters read twice, some seconds apart |
+//! | [`usage`] | current resource usage of the node and its pods |
 
 pub mod address;
 pub mod full_volumes;

@@ -4,7 +4,7 @@
 //! | module | what it holds |
 //! | --- | --- |
 //! | [`check`] | one attempt over HTTP, TCP, gRPC or by a command |
-//! | [`schedule`] | when the next attempt is due, and which answers change the verdict (pure) |
+//! | [`schedule`] | when the next attempt is due, and which results change the verdict (pure) |
 //! | [`grpc`] | the gRPC health protocol, as much of it as one request needs |
 //! | [`dial`] | TCP connections of probes and hooks |
 //! | [`http_get`] | the HTTP request of a probe or hook |

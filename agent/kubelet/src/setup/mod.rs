@@ -3,16 +3,16 @@
 //! # Layout
 //! | module | what it holds |
 //! | --- | --- |
-//! | [`apparmor`] | which AppArmor profile a container of a pod runs under, from fields and from the annotations before them |
+//! | [`apparmor`] | the AppArmor profile of a container |
 //! | [`config`] | sandbox and container configurations for the runtime, from a pod's specification |
-//! | [`env`] | the environment of a container |
-//! | [`files`] | files the kubelet writes for a pod below `DATA/agent/pods/<uid>`, and what it reads back from logs |
+//! | [`mod@env`] | the environment of a container |
+//! | [`files`] | a pod's files below `DATA/agent/pods/<uid>` |
 //! | [`hosts`] | `/etc/hosts` and the hostname of a pod |
 //! | [`nested_mounts`] | mount points inside the volumes that the kubelet writes |
-//! | [`pod_logs`] | where containers log, and the links that collectors of logs find them by |
+//! | [`pod_logs`] | log paths, and the links for log collectors |
 //! | [`propagation`] | mount propagation on nodes whose mounts are private, as they are without systemd |
-//! | [`resolv_conf`] | the resolv.conf of a pod, by the rules of upstream's kubelet, from the file of the host that k3s would choose |
-//! | [`service_env`] | environment variables that name the Services a container can reach, as Docker links did |
+//! | [`resolv_conf`] | the resolv.conf of a pod |
+//! | [`service_env`] | environment variables for Services |
 
 pub mod apparmor;
 pub mod config;

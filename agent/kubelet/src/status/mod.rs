@@ -5,7 +5,7 @@
 //! | --- | --- |
 //! | [`conditions`] | the pod conditions that the kubelet owns |
 //! | [`container_status`] | `status.containerStatuses` |
-//! | [`report`] | the patch that brings a status into the API |
+//! | [`report`] | the patch that writes a status to the API |
 
 pub mod conditions;
 pub mod container_status;

@@ -1,5 +1,5 @@
 //! The checks of the Pod Security Standards. Each checks a pod and says what is wrong with it: a reason and a detail.
-//! Those of the baseline level are here, those that the restricted level adds in [`restricted`].
+//! Those of the baseline level are here, those that the restricted level adds in `restricted`.
 
 mod restricted;
 

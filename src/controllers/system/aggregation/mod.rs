@@ -1,10 +1,10 @@
-//! The loops behind APIServices.
+//! The controllers of APIServices.
 //!
 //! # Layout
 //! | module | what it holds |
 //! | --- | --- |
 //! | [`availability`] | the condition `Available` of APIServices |
-//! | [`registration`] | the APIServices of groups and versions that this server answers for itself, so that people and programs find all of them in one list |
+//! | [`registration`] | the APIServices of locally served groups and versions |
 //! | [`trust`] | ConfigMap `kube-system/extension-apiserver-authentication` |
 
 pub mod availability;
