@@ -28,7 +28,7 @@
 //! | `mailbox` | how threads receive messages |
 //! | `contain` | threads that outlive a panic |
 //! | [`names`] | names of links and tables, gateway addresses |
-//! | [`teardown`] | what `coracle uninstall` calls |
+//! | [`mod@teardown`] | what `coracle uninstall` calls |
 //! | [`check`] | the required kernel features |
 //! | [`dns`] | the cluster DNS responder |
 

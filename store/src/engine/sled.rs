@@ -1,6 +1,6 @@
 //! sled as a rebuildable view. Never trusted with durability: its `flush` ends in `sync_file_range`.
 //!
-//! Neither sled nor the file of its [long values](super::values) gives space back. So a tree that has outgrown its rows is written anew beside the old one, which stays until its
+//! Neither sled nor the file of its long values (`values`) gives space back. So a tree that has outgrown its rows is written anew beside the old one, which stays until its
 //! last reader is done. Trees are numbered folders; the newest that is complete counts.
 
 use std::fs;
