@@ -58,7 +58,7 @@ pub use reviews::Answers;
 pub use service::{ApiServer, Parts, client};
 
 #[cfg(any(test, feature = "testing"))]
-#[allow(clippy::unwrap_used, clippy::expect_used, reason = "for tests")]
+#[allow(clippy::unwrap_used, clippy::expect_used, clippy::new_without_default, reason = "for tests")]
 pub mod testing;
 #[cfg(test)]
 mod upstream_tests;

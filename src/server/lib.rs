@@ -96,8 +96,10 @@ use coracle_auth::Identity;
 use coracle_common::dns::resolve::Resolver;
 use coracle_node::{lock, process};
 use coracle_raft::MembershipStatus;
-use coracle_system_controllers::api_endpoints;
 use coracle_strategy::service::allocation::ServiceNetwork;
+use coracle_system_controllers::{
+    aggregation, api_endpoints, flow_objects, housekeeping, manifests, metrics_services, token_secrets,
+};
 use futures::future::FutureExt;
 use serde::{Deserialize, Serialize};
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -334,7 +336,7 @@ impl Server {
         let keep = shutdown.clone().run_until_cancelled_owned(admin::certificates::keep(admin));
         let keep = async move { keep.await.unwrap_or_default() };
         api.flow().set_seats(settings.seats);
-        coracle_system_controllers::flow_objects::attach(&api);
+        flow_objects::attach(&api);
         metrics::attach(&api, &cluster.node);
         if let Some(ip) = settings.node.metrics_address {
             metrics::open_ports(&api, ip).await?;
@@ -531,19 +533,15 @@ impl Running {
             coracle_controllers::start(term, &wanted);
             coracle_scheduler::start(term);
             security.start_signer(term);
-            coracle_system_controllers::token_secrets::start(
-                term,
-                &security.authenticator.legacy,
-                settings.access.legacy_token_period,
-            );
+            token_secrets::start(term, &security.authenticator.legacy, settings.access.legacy_token_period);
             encryption::start(term, api.backend(), &security.keys, &findings);
-            coracle_system_controllers::aggregation::availability::start(term, api.aggregator());
-            coracle_system_controllers::aggregation::registration::start(term);
-            coracle_system_controllers::aggregation::trust::start(term, &security.keys);
-            coracle_system_controllers::flow_objects::start_statuses(term, &own);
-            coracle_system_controllers::housekeeping::start(term, &api, &node);
-            coracle_system_controllers::metrics_services::start(term, &own, &node, has_metrics_ports);
-            coracle_system_controllers::manifests::start(term, &api, &data_dir, &findings);
+            aggregation::availability::start(term, api.aggregator());
+            aggregation::registration::start(term);
+            aggregation::trust::start(term, &security.keys);
+            flow_objects::start_statuses(term, &own);
+            housekeeping::start(term, &api, &node);
+            metrics_services::start(term, &own, &node, has_metrics_ports);
+            manifests::start(term, &api, &data_dir, &findings);
         });
         readiness.waiting.send_replace(None);
         tracing::info!(

@@ -107,7 +107,7 @@ pub fn decode<T: DeserializeOwned>(row: &KeyValue) -> Result<T, ObjectError> {
 }
 
 #[cfg(any(test, feature = "testing"))]
-#[allow(clippy::unwrap_used, clippy::expect_used, reason = "for tests")]
+#[allow(clippy::unwrap_used, clippy::expect_used, clippy::new_without_default, reason = "for tests")]
 pub mod testing {
     //! A store with objects in it, for tests of everything that reads through [`Objects`].
 

@@ -16,7 +16,7 @@ pub mod pinned;
 pub mod protocol;
 pub mod request;
 #[cfg(any(test, feature = "testing"))]
-#[allow(clippy::unwrap_used, clippy::expect_used, reason = "for tests")]
+#[allow(clippy::unwrap_used, clippy::expect_used, clippy::new_without_default, reason = "for tests")]
 pub mod testing;
 pub mod token;
 
