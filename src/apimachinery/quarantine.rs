@@ -1,7 +1,7 @@
 //! Sets aside an object whose processing ends the process, so that the process comes back and the object can be deleted.
 //!
 //! While a thread executes work for an object, a slot of the marks file names the object; work that waits has no mark. The file
-//! is never synced: it only has to outlive the process. What the next process finds there follows from [`after_death`]:
+//! is never synced: it only has to outlive the process. What the next process finds there follows from `after_death`:
 //!
 //! | state | entered when | effect |
 //! | --- | --- | --- |

@@ -249,7 +249,7 @@ impl Set {
         })
     }
 
-    /// Every path in the set as it is printed, in order; no more than [`MAX_PRINTED`] of text.
+    /// Every path in the set as it is printed, in order; no more than `MAX_PRINTED` of text.
     pub fn printed(&self) -> Vec<String> {
         let mut out = Vec::new();
         self.print("", &mut out, &mut MAX_PRINTED.clone());

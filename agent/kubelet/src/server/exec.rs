@@ -1,4 +1,4 @@
-//! `/exec` and `/attach`: the streams of a process over a WebSocket, or [over SPDY](stream_exec).
+//! `/exec` and `/attach`: the streams of a process over a WebSocket, or over SPDY (`stream_exec`).
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -311,7 +311,7 @@ fn machines_that_are_no_neighbours_are_reported_with_the_remedy() {
     cluster.notify(&node_object(2, &["198.51.100.2".to_owned()], &cluster.families.ranges(2)));
     let refusals = cluster.settle();
     let refusal = refusals.first().unwrap();
-    assert!(refusal.what.contains("10.42.2.0/24 by 198.51.100.2") && refusal.remedy.contains("vxlan"), "{refusals:?}");
+    assert!(refusal.what.contains("10.42.2.0/24 via 198.51.100.2") && refusal.remedy.contains("vxlan"), "{refusals:?}");
 }
 
 #[test]
