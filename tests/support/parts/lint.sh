@@ -35,9 +35,10 @@ part_python() {
 }
 
 part_go() {
-	local module
+	local module unformatted
 	install_go tests/benchmarks/api/go.mod
-	! sources '\.go$' | xargs gofmt -d | grep . || fail "run gofmt -w on the files above"
+	unformatted=$(sources '\.go$' | xargs gofmt -l)
+	[ -z "$unformatted" ] || fail "run gofmt -w on: $unformatted"
 	# Vetting tests/conformance would type-check all of Kubernetes for two short files.
 	for module in $(sources '\.go$' | grep -v '^tests/conformance/' | xargs -n1 dirname | sort -u); do go vet -C "$module" .; done
 }
