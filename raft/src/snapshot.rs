@@ -298,7 +298,7 @@ impl Reader {
         let checked = crc32c::crc32c(&foot[..16]);
         let (rows, live_bytes, crc) = (foot.get_u64_le(), foot.get_u64_le(), foot.get_u32_le());
         if crc != checked || foot.as_ref() != END {
-            return Err(damaged("its end is missing"));
+            return Err(damaged("it is truncated or is not a snapshot"));
         }
         let mut magic = [0; MAGIC.len()];
         file.seek(SeekFrom::Start(0)).and_then(|_| file.read_exact(&mut magic)).map_err(wrong)?;
@@ -463,7 +463,7 @@ mod tests {
         }
         fs::write(&file.path, &good[..good.len() - 30]).unwrap();
         let error = Reader::open(&file.path).err().unwrap().to_string();
-        assert!(error.contains("its end is missing") && error.contains("Re-seed"), "{error}");
+        assert!(error.contains("it is truncated or is not a snapshot") && error.contains("Re-seed"), "{error}");
     }
 
     #[test]

@@ -1,5 +1,5 @@
 //! Who is calling. An [`Identity`] exists only when a credential was checked or when this process made it for one of
-//! its own tasks: there is no public constructor.
+//! its own tasks. The public constructors are for those tasks and must never receive a name from a request.
 
 use serde_json::{Value, json};
 use std::collections::BTreeMap;

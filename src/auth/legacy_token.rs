@@ -28,8 +28,8 @@ pub static SECRETS: Resource = Resource::namespaced::<k8s_openapi::api::core::v1
 /// Checks such tokens. Cheap to clone.
 #[derive(Clone)]
 pub struct LegacyTokens {
-    pub keys: LiveKeys,
-    pub objects: Objects,
+    keys: LiveKeys,
+    objects: Objects,
     /// Secrets that were used and lack today's label; each at most once.
     used: Arc<Queue>,
 }
@@ -37,6 +37,16 @@ pub struct LegacyTokens {
 impl LegacyTokens {
     pub(crate) fn new(keys: LiveKeys, objects: Objects) -> LegacyTokens {
         LegacyTokens { keys, objects, used: Arc::default() }
+    }
+
+    /// The keys that sign and verify the tokens.
+    pub fn keys(&self) -> &LiveKeys {
+        &self.keys
+    }
+
+    /// The store that holds their Secrets and service accounts.
+    pub fn objects(&self) -> &Objects {
+        &self.objects
     }
 
     /// The account of a token whose issuer is [`ISSUER`].

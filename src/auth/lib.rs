@@ -16,7 +16,7 @@
 //! | [`webhooks`] | authentication and authorization by another server |
 //! | `expression` | CEL in both configurations |
 //! | [`impersonation`] | acting as another user |
-//! | [`identity`] | [`UserInfo`] and [`Identity`], the request extension that only authentication can make |
+//! | [`identity`] | [`UserInfo`] and [`Identity`], the request extension for an authenticated caller or an in-process task |
 //! | [`attributes`] | [`Attributes`] of a request, [`Decision`], upstream's forbidden texts |
 //! | [`authorizer`], [`authz_config`] | [`Authorizer`]: the chain of authorizers; the AuthorizationConfiguration |
 //! | [`node`] | the node authorizer |
@@ -25,6 +25,7 @@
 //! | [`front_proxy`] | the client towards aggregated API servers |
 //! | [`certificates`] | certificate signing requests |
 //! | [`component_config`] | strict reading of the configuration files of upstream's API server |
+#![forbid(unsafe_code)]
 
 pub mod attributes;
 pub mod authn;

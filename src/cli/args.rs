@@ -55,7 +55,7 @@ pub enum Command {
     Ready(super::client::Instance),
     /// Stop this node's pods gracefully until the next start of Coracle
     StopPods(super::stop_pods::StopPodsArgs),
-    /// Validate the configuration of a server or an agent and print the effective settings
+    /// Validate the configuration of a server or an agent and print the main settings
     ShowConfig(super::start::ShowConfigArgs),
     /// Stop an instance and remove everything it created
     Uninstall(UninstallArgs),

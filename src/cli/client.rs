@@ -169,7 +169,7 @@ impl Client {
         match DataDirLock::holder(&self.data_dir) {
             None => anyhow!("no server is running in {dir}; start it first"),
             Some(pid) => anyhow!(
-                "the server with pid {pid} in {dir} is unreachable at https://{}: {why} (is this the same network namespace?)",
+                "the server with pid {pid} in {dir} is unreachable at https://{}: {why}; it may be starting, or running in another network namespace",
                 self.address
             ),
         }

@@ -69,11 +69,12 @@ pub fn build(verbose: u8, variable: &str) -> (EnvFilter, Option<String>) {
     if variable.trim().is_empty() {
         return (EnvFilter::new(default), None);
     }
-    match EnvFilter::try_new(expand_aliases(variable)) {
+    // Any word is a valid target, so a misspelled filter would otherwise hide all warnings. A level in the filter replaces this one.
+    match EnvFilter::try_new(format!("warn,{}", expand_aliases(variable))) {
         Ok(filter) => (filter, None),
         Err(error) => {
             let warning = format!(
-                "ignoring CORACLE_LOG={variable:?}: {error}; use a filter such as \"info,coracle_scheduler=debug\""
+                "ignoring CORACLE_LOG={variable:?}: {error}; use a filter such as \"info,openraft=error,coracle_scheduler=debug\""
             );
             (EnvFilter::new(default), Some(warning))
         }
@@ -132,6 +133,14 @@ mod tests {
         });
         let written = std::fs::read_to_string(file.path()).unwrap();
         written.lines().filter_map(|line| line.rsplit(' ').next()).collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn a_filter_without_a_level_keeps_the_warnings() {
+        use tracing::level_filters::LevelFilter;
+        let level = |variable| build(0, variable).0.to_string().split(',').find_map(|part| part.parse().ok());
+        assert_eq!(level("coracle_schedular=debug"), Some(LevelFilter::WARN));
+        assert_eq!(level("error"), Some(LevelFilter::ERROR));
     }
 
     #[test]

@@ -146,7 +146,7 @@ pub struct NodeArgs {
     pub disable: Vec<String>,
     /// Log debug messages; repeat to include those of libraries.
     ///
-    /// CORACLE_LOG sets a filter instead, such as "info,coracle_scheduler=debug".
+    /// CORACLE_LOG sets a filter instead, such as "info,openraft=error,coracle_scheduler=debug".
     #[arg(long = "verbose", short, action = ArgAction::Count)]
     pub verbose: u8,
     /// Where the log goes.

@@ -22,7 +22,7 @@ pub struct RegistryArgs {
     )]
     pub private_registry: PathBuf,
     /// Do not fall back to the default endpoint of a registry that has mirrors
-    #[arg(long, env = "CORACLE_DISABLE_DEFAULT_REGISTRY_ENDPOINT", value_parser = clap::builder::BoolishValueParser::new(), num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false", action = ArgAction::Set, help_heading = "Node")]
+    #[arg(long, env = "CORACLE_DISABLE_DEFAULT_REGISTRY_ENDPOINT", value_name = "BOOL", hide_possible_values = true, value_parser = clap::builder::BoolishValueParser::new(), num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false", action = ArgAction::Set, help_heading = "Node")]
     pub disable_default_registry_endpoint: bool,
     /// Configuration file of the image credential provider plug-ins
     #[arg(

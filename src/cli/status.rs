@@ -44,7 +44,10 @@ pub fn run(args: StatusArgs) -> anyhow::Result<ExitCode> {
 
 fn print(status: &StatusView) {
     print_line(format_args!("Server   {} ({}), Coracle {}", status.name, status.address, status.version));
-    print_line(format_args!("Role     {}, leader: {}", status.role, status.leader.as_deref().unwrap_or("unknown")));
+    match status.leader.as_deref() {
+        Some(leader) if leader == status.name => print_line(format_args!("Role     {}", status.role)),
+        leader => print_line(format_args!("Role     {}, leader: {}", status.role, leader.unwrap_or("unknown"))),
+    }
     let sync = status.disk.sync_microseconds.map_or_else(
         || "not writable".to_owned(),
         |took| format!("a durable write takes {}.{} ms", took / 1000, took % 1000 / 100),

@@ -19,6 +19,7 @@
 //! | `servicecidr` | ranges of Service addresses |
 //! | [`servicelb`] | addresses for Services of type LoadBalancer, and who announces them |
 //! | `node`, `nodecidr`, `eviction`, `disruption` | nodes and what has to leave them |
+#![forbid(unsafe_code)]
 
 mod attachment;
 mod autoscaler;

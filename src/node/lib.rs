@@ -8,6 +8,7 @@
 //! | [`process`] | resource limits and restart of this process |
 //! | [`programs`] | the embedded shim and the program of the built-in image |
 //! | [`shutdown`] | whether a signal ends only this process, or the machine or container with it |
+#![forbid(unsafe_code)]
 
 pub mod lock;
 pub mod metrics;

@@ -19,6 +19,7 @@
 //!
 //! All but `shell` is pure. The shell runs as one task from the begin to the end of a term of leadership; requests to the
 //! API run beside it and report back, so that no pod waits for another's binding.
+#![forbid(unsafe_code)]
 
 pub mod bind;
 pub mod csi;

@@ -30,7 +30,11 @@ pub async fn follow(admin: Admin, api: ApiServer, shutdown: CancellationToken) {
         let address = cluster.address.to_string();
         // Before anybody is led here.
         if let Err(error) = leaf.rename(certificate_names(settings, cluster), SystemTime::now()) {
-            tracing::error!(error = explain(&error), address, "the certificate lacks this server's new address");
+            tracing::error!(
+                error = explain(&error),
+                address,
+                "the certificate does not include this server's new address"
+            );
         }
         api.set_address(&address);
         cluster.node.set_own_address(&address);

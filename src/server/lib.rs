@@ -386,7 +386,7 @@ impl Server {
         let deadline = tokio::time::Instant::now() + STOP_TIMEOUT;
         for (name, mut task) in self.tasks {
             if tokio::time::timeout_at(deadline, &mut task).await.is_err() {
-                tracing::warn!(task = name, "did not stop in time");
+                tracing::warn!(task = name, "a task did not stop in time");
                 task.abort();
             }
         }
@@ -401,7 +401,7 @@ impl Server {
         }
         tracing::info!(
             milliseconds = begin.elapsed().as_millis() as u64,
-            of_the_store = closing.elapsed().as_millis() as u64,
+            store_milliseconds = closing.elapsed().as_millis() as u64,
             "stopped"
         );
     }

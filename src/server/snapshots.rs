@@ -126,7 +126,7 @@ pub async fn run(cluster: Cluster, settings: Snapshots, findings: Findings, shut
     let schedule = match Schedule::parse(text, TimeZone::system()) {
         Ok(schedule) => schedule,
         // The command line has checked it.
-        Err(error) => return tracing::error!(%error, "the schedule of snapshots"),
+        Err(error) => return tracing::error!(%error, "invalid snapshot schedule"),
     };
     while let Some(next) = schedule.next(Timestamp::now()) {
         loop {

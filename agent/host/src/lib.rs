@@ -12,6 +12,7 @@
 //! | [`mounts`] | the mount table, and unmounting |
 //! | [`threshold`] | resource thresholds |
 //! | [`tree`] | removes, walks and copies untrusted folders |
+#![forbid(unsafe_code)]
 
 pub mod addresses;
 pub mod events;

@@ -31,6 +31,7 @@
 //! | shutdown | the socket of `coracle stop-pods` | with the agent | with the agent |
 //! | events | counts of events | with the agent | with the agent |
 //! | object watch | followers of one ConfigMap or Secret | first volume that shows it | last one |
+#![forbid(unsafe_code)]
 
 pub mod admission;
 pub mod config;

@@ -30,6 +30,7 @@
 //! | [`usage`] | how much a volume holds |
 //!
 //! Secrets, tokens and downward API files lie below `/run`, so that they never reach a disk.
+#![forbid(unsafe_code)]
 
 pub mod atomic_writer;
 pub mod csi;

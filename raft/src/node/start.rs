@@ -325,7 +325,7 @@ async fn lead(raft: &Engine) -> Result<(), StartError> {
         match raft.write_blank().await {
             Ok(_) => return Ok(()),
             Err(RaftError::Fatal(fatal)) => return Err(engine(fatal)),
-            Err(RaftError::APIError(not_leader)) => tracing::debug!(%not_leader, "requesting an election"),
+            Err(RaftError::APIError(not_leader)) => tracing::debug!(reason = %not_leader, "requesting an election"),
         }
         raft.trigger().elect(false).await.map_err(engine)?;
         let mut metrics = raft.server_metrics();

@@ -148,7 +148,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
             }
         };
         self.peers.set_transfer(self.target, None);
-        tracing::info!(peer = self.target, arrived = sent.is_ok(), "a snapshot was sent");
+        tracing::info!(peer = self.target, succeeded = sent.is_ok(), "snapshot transfer finished");
         Ok(SnapshotResponse::new(sent?))
     }
 

@@ -167,7 +167,7 @@ impl Sender {
         let answered = tokio::time::timeout(ANSWER_TIMEOUT, self.exchange(list)).await?;
         match answered? {
             code if code.is_success() => Ok(()),
-            code => Err(format!("{} answered {code}", self.settings.kubeconfig.url).into()),
+            code => Err(format!("{} returned status {code}", self.settings.kubeconfig.url).into()),
         }
     }
 

@@ -1,5 +1,5 @@
 //! What has to be written so that the objects that every cluster has are there and up to date, and what the status of FlowSchemas
-//! must say. Pure; `server::flow_objects` does the writing.
+//! must say. Pure; `coracle_system_controllers::flow_objects` does the writing.
 
 use coracle_apimachinery::json::text_at;
 use coracle_strategy::flow::objects::{

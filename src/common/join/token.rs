@@ -58,13 +58,8 @@ impl FromStr for CaHash {
     type Err = BadToken;
 
     fn from_str(text: &str) -> Result<CaHash, BadToken> {
-        if text.len() != 64 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-            return Err(BadToken::Malformed);
-        }
         let mut bytes = [0; 32];
-        for (byte, at) in bytes.iter_mut().zip((0..64).step_by(2)) {
-            *byte = u8::from_str_radix(&text[at..at + 2], 16).map_err(|_| BadToken::Malformed)?;
-        }
+        hex::decode_to_slice(text, &mut bytes).map_err(|_| BadToken::Malformed)?;
         Ok(CaHash(bytes))
     }
 }

@@ -40,7 +40,7 @@ pub fn start(term: &Term, tokens: &LegacyTokens, period: Duration) {
             all.read().namespace(old.key.namespace()).for_each(|secret| pending.add(secret.key.clone()));
         }
     });
-    let (keys, all, pending) = (tokens.keys.clone(), secrets.clone(), queue.clone());
+    let (keys, all, pending) = (tokens.keys().clone(), secrets.clone(), queue.clone());
     term.start_task("serviceaccount-token-keys", move || enqueue_on_change(keys.clone(), all.clone(), pending.clone()));
     let (subscriptions, needs) = (vec![enqueue_self(&queue, &secrets), removals], vec![secrets, accounts]);
     let reconcile = Arc::new(TokenSecrets { tokens: tokens.clone(), api: term.api_as(INFORMER_USER), period });
@@ -68,7 +68,7 @@ impl Reconcile for TokenSecrets {
 
 impl TokenSecrets {
     async fn sync(&self, key: &Key) -> Result<Next, ReconcileError> {
-        let objects = &self.tokens.objects;
+        let objects = self.tokens.objects();
         let row = objects.row("", "secrets", key.namespace(), key.name()).map_err(retry)?;
         let Some(row) = row.filter(|row| scan::text(&row.value, &["type"]).as_deref() == Some(TYPE)) else {
             return Ok(Next::Done);
@@ -80,7 +80,7 @@ impl TokenSecrets {
         else {
             return self.delete(key, &secret).await;
         };
-        let mut wanted = filled(&secret, &account, &self.tokens.keys.current()).map_err(retry)?;
+        let mut wanted = filled(&secret, &account, &self.tokens.keys().current()).map_err(retry)?;
         let now = Timestamp::now();
         let cutoff = now.checked_sub(self.period).unwrap_or_default();
         if is_unused(&secret, &account, cutoff) && !self.is_named_by_a_pod(key)? {
@@ -104,7 +104,7 @@ impl TokenSecrets {
 
     /// Any mention counts: a false positive only keeps a token.
     fn is_named_by_a_pod(&self, key: &Key) -> Result<bool, ReconcileError> {
-        let pods = self.tokens.objects.rows(&prefix("", "pods", key.namespace())).map_err(retry)?;
+        let pods = self.tokens.objects().rows(&prefix("", "pods", key.namespace())).map_err(retry)?;
         let quoted = format!("\"{}\"", key.name());
         Ok(pods.iter().any(|pod| String::from_utf8_lossy(&pod.value).contains(&quoted)))
     }

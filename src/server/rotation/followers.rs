@@ -129,7 +129,7 @@ pub async fn servers(cluster: &Cluster, keys: &ClusterKeys, revision: u64) -> Ve
 async fn nodes(admin: &Admin, generation: u64, ready: bool) -> Vec<Follower> {
     let nodes = Objects::new(admin.cluster.node.store().clone()).list::<Metadata>("", "nodes", "");
     let nodes = nodes.unwrap_or_else(|error| {
-        tracing::warn!(%error, "reading the nodes");
+        tracing::warn!(%error, "failed to list the nodes");
         Vec::new()
     });
     let ask = |node: Metadata| async move {

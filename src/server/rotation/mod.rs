@@ -218,7 +218,7 @@ async fn turn(admin: &Admin, keys: &ClusterKeys, rotation: &Rotation) -> Result<
             record::change(node, cluster_key, retire).await?;
             let left: Vec<&Follower> = all.iter().filter(|one| one.progress != Progress::Followed).collect();
             let left: Vec<&str> = left.iter().map(|one| one.name.as_str()).collect();
-            tracing::warn!(left_behind = left.join(", "), "the cluster's old keys are no longer valid");
+            tracing::warn!(not_updated = left.join(", "), "the cluster's old keys are no longer valid");
         }
     }
     tracing::info!(?action, "the key rotation advanced");

@@ -122,7 +122,7 @@ impl NodeSync {
 
     /// A refusal does not heal by a retry; a server that is starting does.
     fn report_registration(&self, error: Option<&ApiError>) {
-        tracing::debug!(?error, "node registration");
+        tracing::debug!(?error, "node registration attempt finished");
         let refusal = error.filter(|error| matches!(error.code(), Some(400 | 403 | 422))).map(|error| {
             let remedy =
                 "correct --node-name, --node-label or --node-taint, or the admission rule named in the message";

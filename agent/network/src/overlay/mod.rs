@@ -223,7 +223,7 @@ impl Worker {
                     self.probe(&desired);
                     tracing::info!(
                         nodes = self.nodes.len(),
-                        ways = desired.ways.len(),
+                        routes = desired.ways.len(),
                         changes = outcome.changes,
                         "updated the routes to pods on other nodes"
                     );

@@ -1,4 +1,4 @@
-//! What needs no kernel. Tests with packets are in `net::tests::policy`.
+//! What needs no kernel. Tests with packets are in `crate::tests::policy`.
 
 use std::collections::BTreeSet;
 
