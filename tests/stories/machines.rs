@@ -85,7 +85,7 @@ fn with_a_read_only_usr_the_binary_goes_to_opt() {
     let output = install(&machine, &shell, &settings(""), &[]).unwrap();
     assert!(output.contains("installed /opt/bin/coracle"), "{output}");
     let named = install(&machine, &shell, &settings("/usr/local/bin"), &[]).unwrap_err();
-    assert!(named.contains("/usr/local/bin cannot be written: name another folder"), "{named}");
+    assert!(named.contains("/usr/local/bin cannot be written: choose another directory"), "{named}");
 }
 
 const SERVICE_ONLY: [(&str, &str); 2] = [("INSTALL_CORACLE_SKIP_SYSTEMD", ""), ("INSTALL_CORACLE_SKIP_START", "true")];
