@@ -297,7 +297,7 @@ fn report_settings(
 async fn import_images(puller: Arc<Puller>, agent_dir: PathBuf, findings: Findings, shutdown: CancellationToken) {
     let marks = agent_dir.join("imported.json");
     if let Err(error) = watch_folder(puller, agent_dir.join("images"), marks, findings, shutdown).await {
-        tracing::error!(%error, "failed to watch the images folder");
+        tracing::error!(%error, "failed to watch the images directory");
     }
 }
 

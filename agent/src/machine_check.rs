@@ -114,11 +114,15 @@ fn file_systems(data_dir: &Path) -> Vec<Fact> {
         Err(error) if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => {
             return vec![Fact {
                 optional: true,
-                ..fact("free space in the data folder", Err(error), "free some disk space")
+                ..fact("free space in the data directory", Err(error), "free some disk space")
             }];
         }
         Err(error) => {
-            return vec![fact("a writable data folder", Err(error), "set --data-dir to a folder on a writable disk")];
+            return vec![fact(
+                "a writable data directory",
+                Err(error),
+                "set --data-dir to a directory on a writable disk",
+            )];
         }
     };
     let mounts = |kind: &str| {
@@ -133,7 +137,7 @@ fn file_systems(data_dir: &Path) -> Vec<Fact> {
     vec![
         fact("tmpfs", mounts("tmpfs"), "use a kernel with CONFIG_TMPFS"),
         fact("mqueue", mounts("mqueue"), "use a kernel with CONFIG_POSIX_MQUEUE"),
-        Fact { optional: is_full, ..fact("overlayfs on the data folder's file system", overlay, remedy) },
+        Fact { optional: is_full, ..fact("overlayfs on the data directory's file system", overlay, remedy) },
     ]
 }
 
@@ -175,7 +179,7 @@ impl Scratch {
 impl Drop for Scratch {
     fn drop(&mut self) {
         if let Err(error) = coracle_host::tree::remove(&self.0) {
-            tracing::warn!(%error, path = %self.0.display(), "failed to remove the temporary folder");
+            tracing::warn!(%error, path = %self.0.display(), "failed to remove the temporary directory");
         }
     }
 }
@@ -207,9 +211,9 @@ mod tests {
             [&lower, &upper, &work, &root].into_iter().try_for_each(fs::create_dir).unwrap();
             overlay::mount(&folder, &["lower"], Some(Upper { folder: &upper, work: &work, label: None }), &root)
                 .unwrap();
-            assert_eq!(failures(&root.join("data")), ["overlayfs on the data folder's file system"]);
+            assert_eq!(failures(&root.join("data")), ["overlayfs on the data directory's file system"]);
             mount(Some("tmpfs"), &root, Some("tmpfs"), MsFlags::MS_RDONLY, none).unwrap();
-            assert_eq!(failures(&root), ["a writable data folder"]);
+            assert_eq!(failures(&root), ["a writable data directory"]);
         });
         trial.join().unwrap();
     }

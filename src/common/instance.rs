@@ -53,7 +53,7 @@ impl Instance {
         let in_memory = statfs(&path)?.filesystem_type() == TMPFS_MAGIC;
         if std::fs::read_dir(path.join("pods")).is_ok_and(|mut pods| pods.next().is_some()) {
             if !in_memory {
-                tracing::warn!(path = %path.display(), "this folder stays on disk until the node starts without pods");
+                tracing::warn!(path = %path.display(), "this directory stays on disk until the node starts without pods");
             }
             return Ok(());
         }

@@ -45,7 +45,7 @@ fn a_machine_that_cannot_run_pods_gets_nothing_installed() {
     let data = machine.path("root/data");
     let settings = [("CORACLE_DATA_DIR", data.to_str().unwrap())];
     let refusal = install(&machine, &between(&overlay("root"), ":"), &settings, &[]).unwrap_err();
-    assert!(refusal.contains("MISSING  overlayfs on the data folder's file system: put --data-dir on"), "{refusal}");
+    assert!(refusal.contains("MISSING  overlayfs on the data directory's file system: put --data-dir on"), "{refusal}");
     assert!(!machine.installed());
 }
 
@@ -66,7 +66,7 @@ fn a_node_that_cannot_start_is_not_ready_with_the_cause_until_it_is_gone() {
         let found = server.kubectl_try(&["get", "node/n1", path])?;
         if found.starts_with(wanted) { Ok(()) } else { Err(found) }
     };
-    assert_eventually!(30, "the cause", condition("False the check \"overlayfs on the data folder's file system\""));
+    assert_eventually!(30, "the cause", condition("False the check \"overlayfs on the data directory's file system\""));
     let ready = || server.host.command(binary()).args(["ready", "-d"]).arg(server.data_dir()).output().unwrap();
     assert_eq!(ready().status.code(), Some(3));
     let status = server.coracle(&["status"]);

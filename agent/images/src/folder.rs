@@ -44,22 +44,22 @@ pub async fn watch_folder(
     shutdown: CancellationToken,
 ) -> ImageResult<()> {
     let failed = |what: &'static str| move |source| ImageError::Io { what: what.to_owned(), source };
-    fs::create_dir_all(&folder).map_err(failed("create the images folder"))?;
+    fs::create_dir_all(&folder).map_err(failed("create the images directory"))?;
     let inotify = Inotify::init(InitFlags::IN_NONBLOCK | InitFlags::IN_CLOEXEC)
-        .map_err(|errno| failed("watch the images folder")(errno.into()))?;
+        .map_err(|errno| failed("watch the images directory")(errno.into()))?;
     // Watched before the first scan, so that nothing falls between.
-    inotify.add_watch(&folder, EVENTS).map_err(|errno| failed("watch the images folder")(errno.into()))?;
-    let events = inotify.as_fd().try_clone_to_owned().map_err(failed("watch the images folder"))?;
+    inotify.add_watch(&folder, EVENTS).map_err(|errno| failed("watch the images directory")(errno.into()))?;
+    let events = inotify.as_fd().try_clone_to_owned().map_err(failed("watch the images directory"))?;
     // SAFETY: an owned descriptor stays open and the same one as long as it is registered.
     let events = unsafe { AsyncFd::register(events) }
-        .map_err(|error| failed("watch the images folder")(std::io::Error::other(error.to_string())))?;
+        .map_err(|error| failed("watch the images directory")(std::io::Error::other(error.to_string())))?;
     let mut known: BTreeMap<String, Mark> =
         fs::read(&marks).ok().and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default();
     let (mut first, mut damaged) = (true, BTreeMap::new());
     loop {
         for subfolder in folders(&folder).iter().skip(1) {
             if let Err(error) = inotify.add_watch(subfolder, EVENTS) {
-                tracing::warn!(folder = %subfolder.display(), %error, "failed to watch a subfolder of the images folder");
+                tracing::warn!(folder = %subfolder.display(), %error, "failed to watch a subdirectory of the images directory");
             }
         }
         let import = import_new(&puller, &folder, &mut known, &mut damaged, first);
@@ -80,7 +80,7 @@ pub async fn watch_folder(
                 () = shutdown.cancelled() => return Ok(()),
                 () = tokio::time::sleep(pause) => break,
                 ready = events.readable() => {
-                    let mut ready = ready.map_err(failed("watch the images folder"))?;
+                    let mut ready = ready.map_err(failed("watch the images directory"))?;
                     ready.clear_ready();
                     if complete(&inotify) {
                         break;

@@ -63,7 +63,7 @@ struct Attributes {
 impl ImageStore {
     /// Makes and claims the folder layer for these unpacked layers, lowest first. Returns its id; `None` if none is needed.
     pub(crate) fn folder_layer(&self, diff_ids: &[String]) -> ImageResult<Option<String>> {
-        let io_error = |source| failed("restore the attributes of implied folders".to_owned(), source);
+        let io_error = |source| failed("restore the attributes of implied directories".to_owned(), source);
         let open = |(position, diff_id)| Layer::open(&self.layers_folder(), diff_id, position == 0);
         let layers = diff_ids.iter().map(String::as_str).enumerate().map(open);
         let layers = layers.collect::<io::Result<Vec<_>>>().map_err(io_error)?;
@@ -173,7 +173,7 @@ fn plan(layers: &[Layer<'_>]) -> io::Result<Option<Plan>> {
 
 fn reserve(memory: &mut usize, path: &Path) -> io::Result<()> {
     *memory += path.as_os_str().len() + 64;
-    if *memory > MAX_FOLDERS { Err(invalid("there are too many folders")) } else { Ok(()) }
+    if *memory > MAX_FOLDERS { Err(invalid("there are too many directories")) } else { Ok(()) }
 }
 
 /// Those of the candidates that overlayfs merges at `path`. Empty if the image has no folder there.

@@ -194,7 +194,7 @@ impl ImageStore {
     pub fn hold(&self, image: &str, container: &str) -> ImageResult<Vec<String>> {
         // The image still runs as it was stored.
         if let Err(error) = self.check_folders(image) {
-            tracing::warn!(%error, image, "failed to restore the attributes of implied folders");
+            tracing::warn!(%error, image, "failed to restore the attributes of implied directories");
         }
         let layers: Vec<String> = self
             .read(|index| find(index, image).map(|stored| stored.all_layers().map(|layer| short(layer)).collect()))?

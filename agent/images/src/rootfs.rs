@@ -49,14 +49,14 @@ impl ImageStore {
         let io_error = |what: &'static str| move |source| failed(what.to_owned(), source);
         let (upper, work, empty) = (writable.join("upper"), writable.join("work"), writable.join("empty"));
         for folder in [&upper, &work, target] {
-            fs::create_dir_all(folder).map_err(io_error("create the container's folders"))?;
+            fs::create_dir_all(folder).map_err(io_error("create the container's directories"))?;
         }
         // It becomes the container's `/`, whatever the umask.
         fs::set_permissions(&upper, Permissions::from_mode(0o755))
-            .map_err(io_error("create the container's folders"))?;
+            .map_err(io_error("create the container's directories"))?;
         let (mut folder, mut names) = (self.layers_folder(), overlay::stack(layers));
         if layers.is_empty() {
-            fs::create_dir_all(&empty).map_err(io_error("create the container's folders"))?;
+            fs::create_dir_all(&empty).map_err(io_error("create the container's directories"))?;
             (folder, names) = (empty, vec!["."]);
         }
         // Needed until the layers are mounted: the kernel keeps copies of its own.

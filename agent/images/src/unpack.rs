@@ -104,7 +104,7 @@ impl Unpacker {
         }
         self.memory += path.as_os_str().len() + 64;
         if self.memory > MAX_FOLDERS {
-            return Err(invalid("there are too many folders"));
+            return Err(invalid("there are too many directories"));
         }
         self.folders.push((path, times));
         Ok(())

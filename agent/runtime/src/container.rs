@@ -69,7 +69,7 @@ impl Embedded {
             self.inner.images.find(&config.image)?.ok_or_else(|| ImageError::NotFound(config.image.clone()))?;
         let folder = self.sandbox_dir(&sandbox.id).join(id);
         let rootfs = folder.join("rootfs");
-        fs::create_dir_all(&folder).map_err(step("create the container's folder"))?;
+        fs::create_dir_all(&folder).map_err(step("create the container's directory"))?;
         let namespace = self.user_namespace(sandbox)?;
         let context = &config.linux.security_context;
         let labels =

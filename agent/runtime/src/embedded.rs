@@ -130,9 +130,9 @@ impl Embedded {
             move |source| RuntimeError::Io { what, source }
         };
         coracle_common::files::private_folder(&options.run_dir)
-            .map_err(failed("restrict access to the runtime's folder"))?;
-        fs::create_dir_all(options.run_dir.join("pods")).map_err(failed("create the runtime's folder"))?;
-        fs::create_dir_all(options.agent_dir.join("containers")).map_err(failed("create the containers' folder"))?;
+            .map_err(failed("restrict access to the runtime's directory"))?;
+        fs::create_dir_all(options.run_dir.join("pods")).map_err(failed("create the runtime's directory"))?;
+        fs::create_dir_all(options.agent_dir.join("containers")).map_err(failed("create the containers' directory"))?;
         let cgroups = Hierarchy::detect().map_err(failed("find the cgroups"))?;
         cgroups.vacate_root();
         let pods = format!("{}/kubepods", options.cgroup);

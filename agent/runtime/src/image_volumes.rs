@@ -39,7 +39,7 @@ pub(crate) fn create(
     let paths: Vec<String> = paths.into_iter().filter(|path| !is_provided(path, mounts)).collect();
     let copies = most_copies(rootfs, &paths);
     if copies > MAX_COPIES {
-        let message = format!("{copies} volumes of the image contain the same folder; the limit is {MAX_COPIES}");
+        let message = format!("{copies} volumes of the image contain the same directory; the limit is {MAX_COPIES}");
         return Err(RuntimeError::Create(message));
     }
     let mut volumes = Vec::new();
@@ -141,6 +141,6 @@ mod tests {
         let declared = ["/a", "/b", "/c", "/data/inner", "/data"].map(str::to_owned);
         let create = |count: usize| create(&declared[..count], &[], &rootfs, &dir.path().join(count.to_string()), None);
         assert_eq!(create(4).unwrap().len(), 4);
-        assert!(create(5).unwrap_err().to_string().contains("5 volumes of the image contain the same folder"));
+        assert!(create(5).unwrap_err().to_string().contains("5 volumes of the image contain the same directory"));
     }
 }

@@ -55,14 +55,14 @@ impl Embedded {
         if config.linux.namespace_options.pid == NamespaceMode::Node
             && let Err(error) = self.inner.kubelet_process.ensure(&self.inner.program, &self.inner.options.kubelet_root)
         {
-            tracing::warn!(%error, "pods will not find the kubelet's root folder in the process list");
+            tracing::warn!(%error, "pods will not find the kubelet's root directory in the process list");
         }
     }
 
     async fn make_sandbox(&self, mut record: SandboxRecord) -> RuntimeResult<()> {
         let folder = self.sandbox_dir(&record.id);
         let options = record.config.linux.namespace_options;
-        fs::create_dir_all(folder.join("shm")).map_err(step("create the sandbox's folder"))?;
+        fs::create_dir_all(folder.join("shm")).map_err(step("create the sandbox's directory"))?;
         record.host_ids = self.take_host_ids(&folder, options)?;
         let config = &record.config;
         // Recorded first: whatever follows is found and cleaned up after a crash.
@@ -266,7 +266,7 @@ impl Embedded {
         if let Ok(Err(error)) = removed.await
             && error.kind() != std::io::ErrorKind::NotFound
         {
-            tracing::warn!(sandbox = %id, %error, "failed to remove the folder of a sandbox");
+            tracing::warn!(sandbox = %id, %error, "failed to remove the directory of a sandbox");
         }
     }
 

@@ -109,7 +109,7 @@ pub fn profile(
 /// Opens a regular file below `folder`; no `..` and no link leads out of it.
 fn read_beneath(folder: &Path, path: &Path) -> io::Result<Vec<u8>> {
     let other = |why: &str| io::Error::new(io::ErrorKind::InvalidInput, why);
-    let inner = path.strip_prefix(folder).map_err(|_| other("it is not in the node's profile folder"))?;
+    let inner = path.strip_prefix(folder).map_err(|_| other("it is not in the node's profile directory"))?;
     let flags = OFlag::O_RDONLY | OFlag::O_NONBLOCK | OFlag::O_NOCTTY | OFlag::O_CLOEXEC;
     let how = OpenHow::new().flags(flags).resolve(ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_MAGICLINKS);
     let file = File::from(openat2(open_folder(folder)?, inner, how)?);

@@ -147,7 +147,7 @@ pub fn measure(path: &Path, usage: &mut FilesystemUsage) {
         Ok(data.st_mode & libc::S_IFMT == libc::S_IFDIR)
     });
     if let Err(error) = walked {
-        tracing::debug!(path = %path.display(), %error, "the disk usage of a folder is incomplete");
+        tracing::debug!(path = %path.display(), %error, "the disk usage of a directory is incomplete");
     }
 }
 

@@ -207,7 +207,7 @@ pub(crate) async fn try_once(trial: UserNamespaceProbe<'_>) -> Result<(), String
 
 async fn attempt(trial: &UserNamespaceProbe<'_>, folder: &Path, writable: &Path) -> Result<(), String> {
     let failed = |what: &'static str| move |error: io::Error| format!("{what}: {error}");
-    fs::create_dir_all(folder).map_err(failed("create a folder"))?;
+    fs::create_dir_all(folder).map_err(failed("create a directory"))?;
     let ids = HostIdRanges::beside(&trial.options.run_dir).take(folder).map_err(failed("find user ids"))?;
     let spec = PodSpec {
         dir: folder.to_owned(),

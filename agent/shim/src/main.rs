@@ -35,7 +35,9 @@ fn main() {
         _ => return hello::main(),
     }
     let Some(folder) = arguments.next().map(PathBuf::from) else {
-        eprintln!("coracle-shim: internal program, started by the Coracle agent with a pod's folder as its argument");
+        eprintln!(
+            "coracle-shim: internal program, started by the Coracle agent with a pod's directory as its argument"
+        );
         std::process::exit(2);
     };
     // SAFETY: the process has one thread.

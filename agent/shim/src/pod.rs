@@ -22,7 +22,7 @@ pub fn make_namespaces(spec: &PodSpec) -> Result<(), String> {
     if spec.namespaces.is_empty() && spec.sysctls.is_empty() {
         return Ok(());
     }
-    fs::create_dir_all(spec.dir.join("ns")).map_err(|error| format!("create the namespaces' folder: {error}"))?;
+    fs::create_dir_all(spec.dir.join("ns")).map_err(|error| format!("create the namespaces' directory: {error}"))?;
     userns::make(spec)?;
     let make = || {
         let mut flags = CloneFlags::empty();
@@ -55,7 +55,7 @@ pub fn make_namespaces(spec: &PodSpec) -> Result<(), String> {
 /// Starts the init of the pod's shared process-id namespace and pins the namespace. The init only reaps.
 pub fn make_pid_namespace(spec: &PodSpec) -> Result<Pid, String> {
     let pin_path = spec.dir.join("ns/pid");
-    fs::create_dir_all(spec.dir.join("ns")).map_err(|error| format!("create the namespaces' folder: {error}"))?;
+    fs::create_dir_all(spec.dir.join("ns")).map_err(|error| format!("create the namespaces' directory: {error}"))?;
     let id_file = spec.dir.join("ns/.pid");
     let make = || {
         join_cgroups(&spec.init_cgroup_procs)?;

@@ -97,7 +97,7 @@ impl Providers {
         let is_config = |path: &PathBuf| path.is_file() && text::has_extension(path, &["json", "yaml", "yml"]);
         let files: BTreeSet<PathBuf> = entries.flatten().map(|entry| entry.path()).filter(is_config).collect();
         if files.is_empty() {
-            return Err(format!("{}: the folder has no *.json, *.yaml or *.yml", config.display()));
+            return Err(format!("{}: the directory has no *.json, *.yaml or *.yml", config.display()));
         }
         let loaded = files.iter().map(|file| Self::load_file(file, folder)).collect::<Result<Vec<_>, _>>()?;
         Ok(Self(loaded.into_iter().flat_map(|providers| providers.0).collect()))

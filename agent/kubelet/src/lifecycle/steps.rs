@@ -200,7 +200,7 @@ impl Run {
         let dns = files::dns(&self.context, pod);
         let log_dir = self.context.log_dir(pod);
         pod_logs::claim(&log_dir, &self.context.pod_dir(pod))
-            .map_err(|error| failed(format!("create the link to the pod's log folder: {error}")))?;
+            .map_err(|error| failed(format!("create the link to the pod's log directory: {error}")))?;
         let input = SandboxInput {
             attempt,
             cgroup_root: &self.context.cgroup_root,

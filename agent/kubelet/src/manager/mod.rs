@@ -456,7 +456,7 @@ async fn remove_folders(context: Arc<Context>, uids: Vec<String>) {
         if let Err(error) = result
             && error.kind() != std::io::ErrorKind::NotFound
         {
-            tracing::warn!(%error, uid, "failed to remove the folder of a deleted pod");
+            tracing::warn!(%error, uid, "failed to remove the directory of a deleted pod");
         }
     }
 }

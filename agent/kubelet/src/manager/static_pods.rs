@@ -42,7 +42,8 @@ impl StaticPods {
     /// Watches `folder`, which is made when missing. Without inotify the folder is read once.
     pub fn new(folder: PathBuf, node_name: String, findings: Findings) -> Self {
         let inotify = std::fs::create_dir_all(&folder).and_then(|()| watch(&folder));
-        let inotify = inotify.inspect_err(|error| tracing::warn!(%error, "failed to watch the static pod folder")).ok();
+        let inotify =
+            inotify.inspect_err(|error| tracing::warn!(%error, "failed to watch the static pod directory")).ok();
         Self { folder, node_name, inotify, known: BTreeMap::new(), started: false, findings, reported: BTreeSet::new() }
     }
 

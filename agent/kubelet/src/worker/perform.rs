@@ -184,7 +184,7 @@ impl Worker {
             if let Err(error) = pod_logs::remove_all(&folder).and_then(|()| tree::remove(&folder))
                 && error.kind() != std::io::ErrorKind::NotFound
             {
-                tracing::warn!(%error, path = %folder.display(), "failed to remove the folders of a pod");
+                tracing::warn!(%error, path = %folder.display(), "failed to remove the directories of a pod");
             }
         });
         let _ = removed.await;

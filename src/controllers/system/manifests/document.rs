@@ -70,7 +70,7 @@ pub fn list(root: &Path) -> BTreeMap<PathBuf, Source> {
     let mut folders = vec![(root.to_owned(), 0)];
     while let Some((folder, depth)) = folders.pop() {
         let entries = match std::fs::read_dir(&folder).map_err(Error::from) {
-            Ok(_) if depth > MAX_DEPTH => Err(Error::new(format!("folders are read only {MAX_DEPTH} levels deep"))),
+            Ok(_) if depth > MAX_DEPTH => Err(Error::new(format!("directories are read only {MAX_DEPTH} levels deep"))),
             entries => entries,
         };
         let names: BTreeSet<PathBuf> = match entries {
