@@ -203,9 +203,9 @@ impl Peers {
 /// The certificate of another server is by a CA that this server does not know.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "its certificate is signed by a CA that this server does not know: the cluster's CAs were replaced while this \
-     server was offline; to join again, remove this instance with `coracle uninstall --data-dir`, then start it with \
-     --server and a current token"
+    "its certificate is signed by a CA that this server does not know, which is normal while that server joins. If \
+     this persists, the cluster's CAs were replaced while this server was offline; to join again, remove this instance \
+     with `coracle uninstall --data-dir`, then start it with --server and a current token"
 )]
 pub struct OtherCa;
 
