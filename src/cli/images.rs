@@ -15,6 +15,8 @@ use coracle_images::{ImageStore, Progress, Puller, Requester, format_size};
 use super::args::{ImagesArgs, ImagesCommand, PullArgs};
 use super::terminal::{escape, print_error};
 
+/// The image store, in the data directory.
+pub(super) const STORE: &str = "agent/store";
 /// How often the progress of a pull is shown: on a terminal, and elsewhere.
 const REFRESH: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
 
@@ -27,7 +29,7 @@ pub fn run(args: ImagesArgs) -> anyhow::Result<ExitCode> {
             args.instance.data_dir.display()
         );
     }
-    let folder = args.instance.data_dir.join("agent/store");
+    let folder = args.instance.data_dir.join(STORE);
     let store =
         ImageStore::open(&folder, false).with_context(|| format!("open the image store {}", folder.display()))?;
     match args.command {
@@ -109,7 +111,7 @@ async fn pull(store: Arc<ImageStore>, args: PullArgs) -> anyhow::Result<ExitCode
 }
 
 /// Shows on standard error how far a pull is until it ends.
-async fn show_progress<T>(image: &str, progress: &Progress, pull: impl Future<Output = T>) -> T {
+pub(super) async fn show_progress<T>(image: &str, progress: &Progress, pull: impl Future<Output = T>) -> T {
     let terminal = std::io::stderr().is_terminal();
     let mut refresh = tokio::time::interval(if terminal { REFRESH.0 } else { REFRESH.1 });
     let mut pull = std::pin::pin!(pull);

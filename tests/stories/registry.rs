@@ -73,8 +73,14 @@ impl Registry {
         std::fs::copy("/bin/busybox", root.join("bin/busybox")).unwrap();
         let mut filler = std::fs::File::create(root.join("filler")).unwrap();
         std::io::copy(&mut std::fs::File::open("/dev/urandom").unwrap().take(random), &mut filler).unwrap();
+        self.push_directory(machine, name, tag, &root);
+    }
+
+    /// Pushes an image whose one layer is the content of `root`; returns the digest of its manifest.
+    pub fn push_directory(&self, machine: &Host, name: &str, tag: &str, root: &Path) -> String {
         let layer = self.dir.join("layer.tar");
-        run(Command::new("tar").arg("-C").arg(&root).arg("-cf").arg(&layer).args(["bin", "filler"]));
+        let entries = std::fs::read_dir(root).unwrap().map(|entry| entry.unwrap().file_name());
+        run(Command::new("tar").arg("-C").arg(root).arg("-cf").arg(&layer).args(entries));
         let layer = Blob::new(layer, "application/vnd.oci.image.layer.v1.tar");
         let architecture = if cfg!(target_arch = "x86_64") { "amd64" } else { "arm64" };
         let config = serde_json::json!({
@@ -95,6 +101,7 @@ impl Registry {
         });
         let manifest = self.write("manifest.json", &manifest, kind);
         manifest.put(self, machine, &format!("{}{name}/manifests/{tag}", self.url));
+        manifest.digest
     }
 
     fn write(&self, file: &str, text: &serde_json::Value, kind: &'static str) -> Blob {

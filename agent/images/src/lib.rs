@@ -5,6 +5,7 @@
 //! | --- | --- |
 //! | [`mod@reference`] | names of images and how short ones are completed |
 //! | `compression` | gzip, zstd, bzip2 and lz4, recognised by content |
+//! | `hasher` | SHA-256 of blobs and layers |
 //! | `tar_reader` | tar streams, read as Go reads them |
 //! | [`json`] | JSON, read as Go reads it |
 //! | [`platform`] | which images run on this machine |
@@ -21,6 +22,7 @@
 //! | [`pull`] | images from registries |
 //! | `pull_queue` | one pull at a time for a name and its credentials |
 //! | `pull_stored` | pulls that the store can satisfy once the digest is known |
+//! | [`extract`] | one file out of an image |
 //! | [`collect`] | removes unused images when the disk fills |
 //! | [`access`] | which pods may use an image that was pulled with credentials |
 //! | [`overlay`] | mounts layers with overlayfs |
@@ -37,8 +39,10 @@ pub mod catalog;
 pub mod collect;
 mod compression;
 pub mod config;
+pub mod extract;
 pub mod folder;
 mod folder_layer;
+mod hasher;
 mod import;
 pub mod json;
 mod layers;

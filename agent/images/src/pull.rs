@@ -75,10 +75,10 @@ impl Requester<'_> {
 }
 
 /// What the name of an image leads to.
-struct Found {
+pub(crate) struct Found {
     /// Digest that the name stands for: of an index, if there is one.
     digest: String,
-    manifest: Box<ImageManifest>,
+    pub(crate) manifest: Box<ImageManifest>,
 }
 
 impl Puller {
@@ -292,7 +292,7 @@ fn damaged(from: &str, error: &Failures) -> ImageError {
     ImageError::Damaged { what: from.to_owned(), why: error.to_string() }
 }
 
-fn blob(descriptor: &Descriptor) -> Blob {
+pub(crate) fn blob(descriptor: &Descriptor) -> Blob {
     Blob { digest: descriptor.digest.clone(), size: u64::try_from(descriptor.size).unwrap_or(0) }
 }
 
@@ -315,7 +315,7 @@ async fn find_digest(name: &Reference, attempt: &Attempt) -> Result<Option<Strin
 }
 
 /// Follows the name to the manifest for this machine.
-async fn find_manifest(name: &Reference, attempt: &Attempt) -> Result<Found, RegistryError> {
+pub(crate) async fn find_manifest(name: &Reference, attempt: &Attempt) -> Result<Found, RegistryError> {
     let wanted = name.digest.as_ref().or(name.tag.as_ref()).map_or("latest", String::as_str);
     let (digest, mut manifest) = fetch_manifest(attempt, wanted, name.digest.as_deref()).await?;
     let mut search = Search::new(Fit::Unstated);

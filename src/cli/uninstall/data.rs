@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use coracle_host::mounts;
 
 use super::remove;
+use crate::cli::kubectl;
 
 /// What an instance and install.sh put into a data folder.
 const OWN_ENTRIES: [&str; 7] = [
@@ -22,7 +23,12 @@ const MOVABLE: [&str; 7] =
 
 /// Whether an instance has run in the folder, or it holds only what was prepared for one. A mistyped path must delete nothing.
 pub(super) fn holds_instance(data_dir: &Path) -> bool {
-    let is_own = |entry: std::fs::DirEntry| OWN_ENTRIES.iter().any(|name| entry.file_name() == *name);
+    let is_own = |entry: std::fs::DirEntry| {
+        let holds_only_kubectl =
+            || kubectl_files(data_dir).count() == std::fs::read_dir(entry.path()).map_or(1, Iterator::count);
+        OWN_ENTRIES.iter().any(|name| entry.file_name() == *name)
+            || (entry.file_name() == kubectl::DIRECTORY && holds_only_kubectl())
+    };
     let has_run = coracle_node::lock::pid_file(data_dir).exists();
     has_run
         || (!data_dir.join("storage").exists()
@@ -42,6 +48,9 @@ pub(super) fn remove_data(data_dir: &Path, exclusive: bool, errors: &mut Vec<Str
     let links = MOVABLE.iter().map(|name| real.join(name)).filter(|path| path.is_symlink());
     let mut left: Vec<PathBuf> = links.filter_map(|link| link.canonicalize().ok()).collect();
     let whole = exclusive && !data_dir.is_symlink();
+    // A data directory such as /opt may have a `bin` with other programs.
+    kubectl_files(&real).for_each(|file| remove(&file, errors));
+    let _ = std::fs::remove_dir(real.join(kubectl::DIRECTORY));
     // The content first: the folder may be the mount point of a disk, which would keep the data once it is detached.
     let entries = std::fs::read_dir(&real).into_iter().flatten().flatten();
     for entry in entries.filter(|entry| whole || OWN_ENTRIES.iter().any(|name| entry.file_name() == *name)) {
@@ -61,6 +70,14 @@ pub(super) fn remove_data(data_dir: &Path, exclusive: bool, errors: &mut Vec<Str
     left
 }
 
+/// Unmounts the volumes of pods. Disks that are mounted elsewhere in the data directory stay.
+pub(super) fn unmount_volumes(data_dir: &Path, errors: &mut Vec<String>) {
+    let pods = data_dir.join("agent/pods").canonicalize().and_then(std::fs::read_dir);
+    for pod in pods.into_iter().flatten().flatten() {
+        errors.extend(mounts::detach_below(&pod.path()).err().map(|error| error.to_string()));
+    }
+}
+
 /// The volumes of the storage class `local-path` that hold data.
 pub(super) fn volumes_with_data(data_dir: &Path) -> Vec<PathBuf> {
     let storage = data_dir.join("storage");
@@ -69,6 +86,12 @@ pub(super) fn volumes_with_data(data_dir: &Path) -> Vec<PathBuf> {
     }
     let volumes = std::fs::read_dir(storage).into_iter().flatten().flatten().map(|entry| entry.path());
     volumes.filter(|volume| has_entries(volume)).collect()
+}
+
+fn kubectl_files(data_dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    let directory = Some(data_dir.join(kubectl::DIRECTORY)).filter(|directory| !directory.is_symlink());
+    let entries = directory.into_iter().flat_map(std::fs::read_dir).flatten().flatten();
+    entries.filter(|entry| kubectl::fetch::is_own_file(&entry.file_name())).map(|entry| entry.path())
 }
 
 fn has_entries(folder: &Path) -> bool {
@@ -98,6 +121,17 @@ mod tests {
         assert!(holds_instance(dir.path()));
         assert_eq!(remove_data(dir.path(), false, &mut Vec::new()).len(), 1);
         assert!(dir.path().join("photos/cat.jpg").exists() && !dir.path().join("server").exists());
+    }
+
+    #[test]
+    fn kubectl_is_removed_and_other_programs_stay() {
+        let dir = tempfile::tempdir().unwrap();
+        fill(dir.path(), &["bin/kubectl", "bin/kubectl-v1.35.4"]);
+        assert!(holds_instance(dir.path()));
+        fill(dir.path(), &["bin/helm"]);
+        assert!(!holds_instance(dir.path()));
+        remove_data(dir.path(), false, &mut Vec::new());
+        assert!(dir.path().join("bin/helm").exists() && kubectl_files(dir.path()).count() == 0);
     }
 
     #[test]

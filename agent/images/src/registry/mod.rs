@@ -11,11 +11,13 @@
 //! | [`proxy`] | which proxy they go through |
 //! | `connect` | connections: TCP, tunnels, TLS |
 //! | [`transport`] | single exchanges and their bounds |
+//! | [`http_client`] | the same connections for other servers, such as S3 |
 //! | [`challenge`] | how a registry wants to be authorized |
 //! | `token` | bearer tokens from a token service |
 //! | [`client`] | requests to one endpoint: authorization, redirects, retries |
 //! | [`manifest`] | manifests and indexes, the entry for this machine |
 //! | [`download`] | blobs on their way to the disk |
+//! | [`file`](mod@file) | downloads of other files, over the same transport |
 //! | [`error`] | what went wrong, in words that may be shown to users of pods |
 //!
 //! A registry is not trusted: what it sends has a bound, content is used only when it has the digest that names it, and
@@ -29,6 +31,8 @@ mod connect;
 pub mod credentials;
 pub mod download;
 pub mod error;
+pub mod file;
+pub mod http_client;
 pub mod manifest;
 pub mod provider;
 pub mod proxy;
@@ -121,6 +125,11 @@ impl Registries {
             pauses: Arc::default(),
             clients: Mutex::default(),
         })
+    }
+
+    /// Takes the proxy settings from these variables instead of the process's environment.
+    pub fn use_proxies(&mut self, variable: impl Fn(&str) -> Option<String>) {
+        self.proxies = Arc::new(Proxies::new(variable));
     }
 
     /// Reaches these hosts, domains or networks without a proxy, in addition to those in `NO_PROXY`.
