@@ -1,10 +1,10 @@
-//! Who sent this request: client certificate, bearer token (service account, bootstrap, OIDC, webhook), or nobody.
+//! Who sent this request: client certificate, bearer token (service account, kubeconfig, bootstrap, OIDC, webhook), or nobody.
 
 use super::authn_config::AuthenticationConfig;
 use super::bootstrap_token::BootstrapTokens;
 use super::identity::{SYSTEM_ANONYMOUS, SYSTEM_AUTHENTICATED, SYSTEM_UNAUTHENTICATED};
 use super::legacy_token::{self, LegacyTokens};
-use super::pki::{ClusterKeys, LiveKeys};
+use super::pki::{ClusterKeys, LiveKeys, user_tokens};
 use super::service_account::{ServiceAccountTokens, TokenError};
 use super::webhooks::token::TokenWebhook;
 use super::{Identity, UserInfo, jwt, x509};
@@ -57,6 +57,7 @@ pub struct AcceptedToken {
 /// Checks credentials. Cheap to clone.
 #[derive(Clone)]
 pub struct Authenticator {
+    keys: LiveKeys,
     certificates: Arc<x509::LiveCertificates>,
     service_accounts: ServiceAccountTokens,
     /// Service-account tokens that are kept in Secrets.
@@ -105,8 +106,9 @@ impl Authenticator {
     ) -> Result<Authenticator, rustls::Error> {
         let keys = keys.into();
         let legacy = LegacyTokens::new(keys.clone(), objects.clone());
-        let certificates = Arc::new(x509::LiveCertificates::new(keys)?);
+        let certificates = Arc::new(x509::LiveCertificates::new(keys.clone())?);
         Ok(Authenticator {
+            keys,
             certificates,
             service_accounts,
             legacy,
@@ -231,14 +233,21 @@ impl Authenticator {
             [] => api,
             wanted => api.into_iter().filter(|a| wanted.contains(a)).collect(),
         };
-        if jwt::unverified_issuer(token).as_deref() == Some(legacy_token::ISSUER) {
+        let is_user_token = user_tokens::id_of_token(token).is_some();
+        if is_user_token || jwt::unverified_issuer(token).as_deref() == Some(legacy_token::ISSUER) {
             if shared.is_empty() {
                 return Err(TokenError::Audience {
                     token: self.service_accounts.api_audiences(),
                     wanted: audiences.to_vec(),
                 });
             }
-            return Ok(Some(AcceptedToken { user: self.legacy.authenticate(token)?, audiences: shared }));
+            let user = if is_user_token {
+                let user = self.keys.current().user_tokens.authenticate(token, jiff::Timestamp::now());
+                user.ok_or(TokenError::UserToken)?
+            } else {
+                self.legacy.authenticate(token)?
+            };
+            return Ok(Some(AcceptedToken { user, audiences: shared }));
         }
         if shared.is_empty() {
             return Ok(None);

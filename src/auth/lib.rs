@@ -9,7 +9,7 @@
 //! | [`authn`] | [`Authenticator`]: credentials to [`Identity`] |
 //! | [`x509`] | client certificates |
 //! | [`service_account`], [`jwt`] | service-account tokens and their form |
-//! | [`token_nodes`] | connections that end with the revocation of a node |
+//! | [`token_nodes`] | connections that end with the revocation of a node or a kubeconfig |
 //! | [`legacy_token`] | service-account tokens that are kept in Secrets |
 //! | [`bootstrap_token`] | tokens for joining machines |
 //! | [`authn_config`], [`oidc`] | the AuthenticationConfiguration; tokens of other issuers |

@@ -79,6 +79,8 @@ pub enum TokenError {
     Invalidated,
     #[error("the token has been marked invalid; remove the label {0} from its Secret to use it again")]
     MarkedInvalid(&'static str),
+    #[error("the token of this kubeconfig is unknown, revoked or expired")]
+    UserToken,
     #[error("looking up the object that the token is bound to")]
     Objects(#[from] ObjectError),
 }

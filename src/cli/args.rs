@@ -15,7 +15,7 @@ pub const KUBECONFIG: &str = "/etc/coracle/coracle.yaml";
 
 /// Kubernetes you can carry: one static binary that is a whole cluster.
 #[derive(Debug, Parser)]
-#[command(name = "coracle", version = coracle_server::VERSION, propagate_version = true, arg_required_else_help = true, args_override_self = true)]
+#[command(name = "coracle", version = coracle_server::version(), propagate_version = true, arg_required_else_help = true, args_override_self = true)]
 pub struct Cli {
     /// What to do.
     #[command(subcommand)]
@@ -33,8 +33,10 @@ pub enum Command {
     Agent(Box<super::node::NodeArgs>),
     /// List, pull, import and remove container images on this machine
     Images(ImagesArgs),
-    /// Run kubectl against the server on this machine
+    /// Run kubectl against the server on this machine; kubectl is fetched if it is not installed
     Kubectl(KubectlArgs),
+    /// Print a revocable kubeconfig for another machine or person, or list and revoke those
+    Kubeconfig(super::credentials::KubeconfigArgs),
     /// Show the health of this machine and its cluster, with a fix for each problem
     Status(super::status::StatusArgs),
     /// List and remove the servers of the cluster
@@ -43,8 +45,11 @@ pub enum Command {
     Node(super::revoke::NodeCommandArgs),
     /// Create, list, delete and rotate join tokens
     Token(super::token::TokenArgs),
-    /// Save, list, prune and restore snapshots of the cluster's state
+    /// Save, list, prune, delete and restore snapshots of the cluster's state, locally and in S3
+    #[command(alias = "etcd-snapshot")]
     Snapshot(super::snapshot::SnapshotArgs),
+    /// Upgrade every machine of the cluster to another release, or roll back
+    Upgrade(super::upgrade::UpgradeArgs),
     /// Check and renew certificates
     Certificate(super::certificate::CertificateArgs),
     /// Show, enable and rotate the encryption of Secrets at rest
@@ -89,7 +94,7 @@ pub struct ServerArgs {
     /// Make this server the only member of its cluster, then exit; use it when the other servers are permanently lost
     #[arg(long, help_heading = "Cluster")]
     pub cluster_reset: bool,
-    /// Snapshot to restore during --cluster-reset
+    /// Snapshot to restore during --cluster-reset: a file, an s3:// URL, or with --snapshot-s3 a name
     #[arg(long, env = "CORACLE_CLUSTER_RESET_RESTORE_PATH", value_name = "FILE", help_heading = "Cluster")]
     pub cluster_reset_restore_path: Option<PathBuf>,
     /// Cron schedule for snapshots of the cluster's state; an empty value disables them
@@ -194,6 +199,9 @@ pub struct ServerArgs {
     /// What the whole cluster shares. Groups come last: their heading in the help would hold for whatever follows.
     #[command(flatten)]
     pub cluster: super::cluster::ClusterArgs,
+    /// Snapshots in S3.
+    #[command(flatten)]
+    pub s3: super::s3::S3Args<false>,
     /// What is recorded of the requests to the API.
     #[command(flatten)]
     pub audit: super::audit::AuditArgs,
@@ -289,4 +297,7 @@ pub struct UninstallArgs {
     /// Delete volumes that contain data without prompting; the prompt appears only on a terminal
     #[arg(long, short)]
     pub yes: bool,
+    /// Keep the data directory and /etc/coracle, so that a later installation continues with the same cluster
+    #[arg(long)]
+    pub keep_data: bool,
 }

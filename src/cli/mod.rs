@@ -11,6 +11,7 @@
 //! | [`audit`] | flags of the audit log |
 //! | [`cluster`] | flags of the cluster-wide settings |
 //! | [`control_plane`] | flags of service account tokens and of the controllers |
+//! | [`s3`] | flags of snapshots in S3 |
 //! | [`configuration`] | command line, environment and configuration files, merged |
 //! | [`k3s`] | what flags and keys of k3s come to |
 //! | [`node_identity`] | flags about the names of a node |
@@ -34,9 +35,11 @@
 //! | [`agent_status`] | `coracle status` where only an agent runs |
 //! | [`images`] | `coracle images` |
 //! | [`kubectl`] | `coracle kubectl` |
+//! | [`credentials`] | `coracle kubeconfig` |
 //! | [`check_config`], [`ready`] | `coracle check-config`, `coracle ready` |
 //! | [`stop_pods`] | `coracle stop-pods` |
 //! | [`uninstall`] | `coracle uninstall` |
+//! | [`upgrade`] | `coracle upgrade` |
 //! | [`version`] | `coracle version` |
 
 pub mod access;
@@ -51,6 +54,7 @@ pub mod client;
 pub mod cluster;
 pub mod configuration;
 pub mod control_plane;
+pub mod credentials;
 pub mod help;
 pub mod images;
 pub mod instance;
@@ -68,6 +72,7 @@ pub mod node_resources;
 pub mod ready;
 pub mod revoke;
 pub mod rotate_ca;
+pub mod s3;
 pub mod secrets_encrypt;
 pub mod settings;
 pub mod snapshot;
@@ -77,6 +82,7 @@ pub mod stop_pods;
 pub mod terminal;
 pub mod token;
 pub mod uninstall;
+pub mod upgrade;
 pub mod version;
 
 #[cfg(test)]
@@ -97,6 +103,7 @@ use configuration::Role;
 pub fn main() -> ExitCode {
     // A re-exec of this binary that sets up a container must not have touched anything yet.
     coracle_runtime::helper_main_if_requested();
+    coracle_network::dns::stand_in::main_if_requested();
     if rustls::crypto::ring::default_provider().install_default().is_err() {
         eprintln!("coracle: a TLS provider is already installed");
         return ExitCode::FAILURE;
@@ -114,7 +121,15 @@ pub fn main() -> ExitCode {
 }
 
 fn run() -> anyhow::Result<ExitCode> {
+    if let Some(outcome) = coracle_node::upgrade::guard::run_if_requested() {
+        return outcome.map(|()| ExitCode::SUCCESS);
+    }
     let argv: Vec<_> = std::env::args_os().collect();
+    if let [program, args @ ..] = &argv[..]
+        && std::path::Path::new(program).file_name().is_some_and(|name| name == kubectl::NAME)
+    {
+        return kubectl::run(args::KubectlArgs { args: args.to_vec() });
+    }
     if let Some(role) =
         [Role::Server, Role::Agent].into_iter().find(|role| argv.get(1).is_some_and(|name| name == role.name()))
     {
@@ -132,6 +147,8 @@ fn run() -> anyhow::Result<ExitCode> {
         Command::StopPods(args) => return stop_pods::run(&args),
         Command::Uninstall(args) => return uninstall::run(args),
         Command::Kubectl(args) => return kubectl::run(args),
+        Command::Kubeconfig(args) => return credentials::run(args),
+        Command::Upgrade(args) => return upgrade::run(&args),
         Command::Status(args) => return status::run(args),
         Command::Member(args) => return member::run(args),
         Command::Node(args) => return revoke::run(args),

@@ -83,11 +83,10 @@ fn option_row(prefix: &str, flag: &Arg) -> String {
 fn collect_leaves<'a>(parent: &'a Command, prefix: &str, leaves: &mut Vec<(String, &'a Command)>) {
     for command in parent.get_subcommands() {
         let path = format!("{prefix}{}", command.get_name());
-        if command.has_subcommands() {
-            collect_leaves(command, &format!("{path} "), leaves);
-        } else {
-            leaves.push((path, command));
+        if !command.is_subcommand_required_set() {
+            leaves.push((path.clone(), command));
         }
+        collect_leaves(command, &format!("{path} "), leaves);
     }
 }
 

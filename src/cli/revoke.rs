@@ -45,11 +45,7 @@ pub fn run(args: NodeCommandArgs) -> anyhow::Result<ExitCode> {
     print_line(format_args!(
         "Node {name} is revoked: its certificates, its node secret and its pods' tokens are invalid."
     ));
-    for server in &revoked.unconfirmed {
-        print_line(format_args!(
-            "Server {server} has not confirmed the revocation and accepts these credentials until it catches up."
-        ));
-    }
+    print_unconfirmed(&revoked.unconfirmed);
     print_line("The machine may still hold a join token that lets it join as a new node. Next steps:");
     print_line(
         "  coracle token rotate      and, if it joined with a token from `coracle token create`, coracle token delete ID",
@@ -60,5 +56,14 @@ pub fn run(args: NodeCommandArgs) -> anyhow::Result<ExitCode> {
             Err(error).with_context(|| format!("the Node was not deleted (kubectl delete node {name})"))
         }
         _ => Ok(ExitCode::SUCCESS),
+    }
+}
+
+/// Names the servers that have not confirmed a revocation.
+pub(super) fn print_unconfirmed(servers: &[String]) {
+    for server in servers {
+        print_line(format_args!(
+            "Server {server} has not confirmed the revocation and accepts these credentials until it catches up."
+        ));
     }
 }

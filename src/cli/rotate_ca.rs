@@ -127,7 +127,7 @@ fn finish(data_dir: &Path, view: &RotationView, left: &[&str]) -> anyhow::Result
                 "The new keys are in use. The old keys are trusted until {ends:.0}; --now expires them earlier."
             ));
             print_line(
-                "Before then, restart pods that read the CA only at startup, and replace copies of kubeconfigs.",
+                "Before then, restart pods that read the CA only at startup, and replace copies of kubeconfigs and those from `coracle kubeconfig`.",
             );
         }
     }

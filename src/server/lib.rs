@@ -6,9 +6,11 @@
 //! | --- | --- |
 //! | [`settings`] | the validated settings |
 //! | [`cluster_settings`] | the settings that the whole cluster shares, in the store |
+//! | [`cluster_version`] | the formats that all servers understand |
 //! | [`open`] | opens the data folder: creates, joins or resumes a cluster |
 //! | [`startup_listener`] | the open port of a server that has no keys yet |
 //! | [`address`] | this server's current address |
+//! | [`api_address`] | the addresses of `--api-address`, which move between servers |
 //! | [`keys`] | the cluster's keys, and the files that copy them |
 //! | [`security`] | builds the keys, authenticators and authorizers in startup order |
 //! | [`access`] | configured authenticators and authorizers, and reloading their files |
@@ -18,12 +20,16 @@
 //! | [`cluster`] | cluster membership |
 //! | [`join`] | the join endpoints, and this server's own join |
 //! | [`startup`] | the steps after a leader is elected, and `/readyz` |
+//! | [`standby`] | when a follower keeps caches for its next term |
 //! | [`own_node`] | the agent in this process |
 //! | [`own_name`] | its claim to the node name |
 //! | [`revocation`] | revokes the credentials of a node |
+//! | [`kubeconfigs`] | issues and revokes credentials for other machines |
 //! | [`identities`] | in-process clients under their own identities |
 //! | [`load_balancer`] | requests to nodes that announce load balancers |
 //! | [`snapshots`], [`reset`] | copies of the store on disk; beginning anew from one |
+//! | [`offsite`] | copies of snapshots in S3 |
+//! | [`upgrade`] | takes all machines to another release, and back |
 //! | [`admin`] | the endpoints for the command line |
 //! | [`bootstrap`] | the initial objects of every cluster |
 //! | [`metrics`] | `/metrics`: those of API server, store and process |
@@ -42,8 +48,9 @@
 //! | settings | nothing | once the API is ready | with `shutdown`, or by restarting the server |
 //! | peering | nothing | with the listener | with `shutdown` |
 //! | address | nothing | with the listener | with `shutdown` |
+//! | API address | its lease and nftables table, if `--api-address` is set | with the listener; announces once the API is ready | with `shutdown` |
 //! | agent (crate `coracle-agent`) | the node | when the API is open, or soon after the start | with `shutdown`; pods go on |
-//! | controllers and scheduler | caches, queues | with leadership, once the API is open | with leadership |
+//! | controllers and scheduler | caches, queues | with leadership, once the API is open; caches earlier in a large cluster | with leadership |
 //! | live servers | the endpoints of `default/kubernetes` | with leadership, once the API is open | with leadership |
 //! | re-encryption of Secrets | nothing | with leadership, once the API is open | with leadership |
 //! | manifests | the records of applied files | with leadership, once the API is open | with leadership |
@@ -51,21 +58,26 @@
 //! | FlowSchema statuses | their conditions | with leadership, once the API is open | with leadership |
 //! | metrics ports | their connections | with the listener, if `--metrics-bind-address` is set | with `shutdown` |
 //! | metrics Services | two Services in `kube-system` | with leadership, once the API is open | with leadership |
-//! | snapshots | scheduled snapshots | with the listener | with `shutdown` |
+//! | upgrade | the plan and the cluster version, while this server leads | once the API is ready | with `shutdown` |
+//! | snapshots | scheduled snapshots and their uploads | with the listener | with `shutdown` |
 #![forbid(unsafe_code)]
 
 pub mod access;
 pub mod address;
 pub mod admin;
+pub mod api_address;
 pub mod bootstrap;
 pub mod cluster;
 pub mod cluster_settings;
+pub mod cluster_version;
 pub mod encryption;
 pub mod identities;
 pub mod join;
 pub mod keys;
+pub mod kubeconfigs;
 pub mod load_balancer;
 pub mod metrics;
+pub mod offsite;
 pub mod open;
 pub mod own_name;
 pub mod own_node;
@@ -77,8 +89,10 @@ pub mod rotation;
 pub mod security;
 pub mod settings;
 pub mod snapshots;
+pub mod standby;
 pub mod startup;
 pub mod startup_listener;
+pub mod upgrade;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -94,6 +108,7 @@ use coracle_apiserver::service::Parts;
 use coracle_apiserver::transport::protocols::{self, Protocols};
 use coracle_auth::Identity;
 use coracle_common::dns::resolve::Resolver;
+use coracle_node::upgrade::Upgrader;
 use coracle_node::{lock, process};
 use coracle_raft::MembershipStatus;
 use coracle_strategy::service::allocation::ServiceNetwork;
@@ -111,12 +126,11 @@ use self::admin::Admin;
 use self::cluster::Cluster;
 use self::open::Opened;
 use self::startup::Readiness;
+use self::upgrade::machines::Machines;
 use crate::security::Security;
 
 pub use self::settings::{Settings, admin_kubeconfig, user_kubeconfig_link};
 
-/// This program's version.
-pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// How long each part may take to end after a signal; the whole must be done within 5 s.
 const STOP_TIMEOUT: Duration = Duration::from_millis(2500);
 
@@ -128,6 +142,11 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(1300);
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 /// The agent starts this long after the server at the latest, leader or not: its pods need none.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// This program's version.
+pub fn version() -> &'static str {
+    &coracle_apimachinery::release::stamp().version
+}
 
 /// Where Service addresses and node ports come from.
 pub fn service_network(settings: &Settings) -> ServiceNetwork {
@@ -175,9 +194,11 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
     let _report = settings.node.findings.keep_report(&settings.data_dir, settings.agent);
     let _quarantine = coracle_agent::quarantine::open(&settings.data_dir, &settings.node.findings);
     let (shutdown, restart) = (CancellationToken::new(), Arc::new(watch::Sender::new(None)));
+    let upgrader = Upgrader::open(&settings.data_dir, &settings.node.findings, true);
     let mut started = tokio::select! {
-        started = Server::start(settings.clone(), restart.clone(), shutdown.clone()) => started?,
+        started = Server::start(settings.clone(), upgrader.clone(), restart.clone(), shutdown.clone()) => started?,
         () = signals.any() => {
+            upgrader.abandon();
             coracle_node::shutdown::stop_pods_if_going_down(&settings.data_dir).await;
             tracing::info!("stopped before startup completed");
             return Ok(());
@@ -186,7 +207,9 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
     let fatal = started.cluster.node.clone();
     let mut wanted = restart.subscribe();
     let outcome = tokio::select! {
+        () = upgrader.restart_requested() => Ok(()),
         () = signals.any() => {
+            upgrader.abandon();
             coracle_node::shutdown::stop_pods_if_going_down(&settings.data_dir).await;
             Ok(())
         }
@@ -196,13 +219,16 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
     };
     tracing::info!("stopping; pods keep running");
     started.stop(shutdown).await;
-    let action = restart.borrow().clone();
+    if signals.any().now_or_never().is_some() {
+        upgrader.abandon();
+    }
+    let action = restart.borrow().clone().or(upgrader.wants_restart().then_some(RestartAction::Reload));
     if let (Ok(()), Some(action)) = (&outcome, action) {
         if action != RestartAction::Reload {
             reset::note(&settings.data_dir, &action)?;
         }
         drop(lock);
-        return process::restart();
+        return upgrader.restart();
     }
     outcome
 }
@@ -269,6 +295,7 @@ struct Running {
 impl Server {
     async fn start(
         mut settings: Settings,
+        upgrader: Upgrader,
         restart: Arc<watch::Sender<Option<RestartAction>>>,
         shutdown: CancellationToken,
     ) -> anyhow::Result<Server> {
@@ -314,6 +341,13 @@ impl Server {
         protocols.on(protocols::LINK, api.links().handler());
         protocols.on_path(coracle_common::join::protocol::PREFIX, join::handler::handler(cluster.clone()));
         coracle_apiserver::health::serve_ping(&protocols);
+        let api_addresses = api_address::ApiAddresses::start(&settings);
+        let renewals = api_address::peer::handler(api_addresses.clone(), cluster.clone(), readiness.clone());
+        protocols.on_path(api_address::peer::PREFIX, renewals);
+        let checked = api.clone();
+        upgrader.set_readiness(Box::new(move || checked.health().unready()));
+        let machines = Machines { cluster: cluster.clone(), links: api.links().clone(), own: upgrader };
+        protocols.on_path(upgrade::machines::PEER_PREFIX, machines.peer_handler());
         protocols.on_path(peering::PREFIX, peering::handler(cluster.clone()));
         let names = address::certificate_names(&settings, &cluster);
         let (listener, leaf) = security.listen(settings.listen(), names, protocols).await?;
@@ -321,7 +355,9 @@ impl Server {
             cluster: cluster.clone(),
             settings: settings.clone(),
             leaf,
+            api_addresses: api_addresses.clone(),
             links: api.links().clone(),
+            machines: machines.clone(),
             restart: restart.clone(),
         };
         admin.clone().attach(&api);
@@ -341,13 +377,16 @@ impl Server {
         if let Some(ip) = settings.node.metrics_address {
             metrics::open_ports(&api, ip).await?;
         }
+        let upgrade = shutdown.clone().run_until_cancelled_owned(upgrade::leader::run(machines, readiness.clone()));
         let mut tasks = vec![
             ("flow control", tokio::spawn(api.flow().clone().run(shutdown.clone()))),
             ("listener", tokio::spawn(listener.serve(service, shutdown.clone()))),
             ("certificates", tokio::spawn(keep)),
             ("address", tokio::spawn(address)),
+            ("API address", tokio::spawn(api_addresses.run(cluster.clone(), readiness.clone(), shutdown.clone()))),
             ("keys", tokio::spawn(follow)),
             ("rotation", tokio::spawn(rotate)),
+            ("upgrade", tokio::spawn(upgrade.map(drop))),
         ];
         let running = Running { settings, cluster, security, api, readiness, shutdown };
         running.start_background(&restart, &mut tasks);
@@ -453,12 +492,7 @@ impl Running {
         tasks.push(("token uses", tokio::spawn(shutdown.clone().run_until_cancelled_owned(uses).map(drop))));
         let kms = encryption::kms::follow(cluster.keyring.cluster_key.clone(), settings.node.findings.clone());
         tasks.push(("KMS", tokio::spawn(shutdown.clone().run_until_cancelled_owned(kms).map(drop))));
-        let scheduled = snapshots::run(
-            cluster.clone(),
-            settings.snapshots.clone(),
-            settings.node.findings.clone(),
-            shutdown.clone(),
-        );
+        let scheduled = snapshots::run(cluster.clone(), settings.clone(), shutdown.clone());
         tasks.push(("snapshots", tokio::spawn(scheduled)));
         let superseded = CancellationToken::new();
         let (api, readiness) = (self.api.clone(), self.readiness.clone());
@@ -493,6 +527,7 @@ impl Running {
     ) -> anyhow::Result<Vec<tokio::task::JoinHandle<()>>> {
         let Running { settings, cluster, security, api, readiness, shutdown } = self;
         startup::open_api(&api, &cluster, &readiness).await;
+        cluster_version::check_own(cluster.node.store())?;
         let own = identities::at_start(&api);
         let leadership = cluster.node.leadership();
         let reconciled = cluster_settings::reconcile(&cluster, &settings);
@@ -529,9 +564,15 @@ impl Running {
         };
         let (node, has_metrics_ports) = (cluster.node.clone(), settings.node.metrics_address.is_some());
         let (data_dir, findings) = (settings.data_dir.clone(), settings.node.findings.clone());
-        let controllers = coracle_controller_runtime::run(context, move |term| {
-            coracle_controllers::start(term, &wanted);
-            coracle_scheduler::start(term);
+        let store = cluster.node.store().clone();
+        let standby = coracle_controller_runtime::Standby {
+            needed: Box::new(move || standby::needed(store.clone()).boxed()),
+            prepare: Box::new(move |term| {
+                coracle_controllers::start(term, &wanted);
+                coracle_scheduler::start(term);
+            }),
+        };
+        let controllers = coracle_controller_runtime::run_with_standby(context, standby, move |term| {
             security.start_signer(term);
             token_secrets::start(term, &security.authenticator.legacy, settings.access.legacy_token_period);
             encryption::start(term, api.backend(), &security.keys, &findings);

@@ -58,12 +58,17 @@ pub async fn revoke(cluster: &Cluster, name: &str) -> Result<Revoked, Status> {
     let revision = keyring.take_over().map_err(Status::internal)?.unwrap_or_default();
     tracing::warn!(node = name, "the credentials of a node are revoked");
     node_claims::release(node, name).await?;
+    Ok(Revoked { unconfirmed: unconfirmed_servers(cluster, revision).await })
+}
+
+/// Waits until the reachable servers use this revision of the record of the keys; returns the names of those that do not.
+pub(crate) async fn unconfirmed_servers(cluster: &Cluster, revision: u64) -> Vec<String> {
     let deadline = tokio::time::Instant::now() + CONFIRM_TIMEOUT;
     loop {
         let mut behind = key_states(cluster).await;
         behind.retain(|(_, state)| state.as_ref().is_none_or(|state| state.revision < revision));
         if behind.iter().all(|(_, state)| state.is_none()) || tokio::time::Instant::now() >= deadline {
-            return Ok(Revoked { unconfirmed: behind.into_iter().map(|(server, _)| server).collect() });
+            return behind.into_iter().map(|(server, _)| server).collect();
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

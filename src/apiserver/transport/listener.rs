@@ -13,7 +13,7 @@
 
 use super::places::{ConnectionLimits, ConnectionSlot, ConnectionSlots, Rank};
 use super::protocols::{self, Protocols, TlsStream};
-use super::traffic::{Placed, Traffic};
+use super::traffic::{Cutoff, Placed, Traffic};
 use crate::audit::Refused;
 use crate::routing::deadline;
 use crate::routing::query::{self, Query};
@@ -28,7 +28,7 @@ use coracle_auth::{Authenticator, Authorizer, PeerCertificate, UserInfo, imperso
 use coracle_common::join::exchange::SessionBinding;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
-use http::{HeaderMap, Request, Response, header};
+use http::{HeaderMap, Request, Response, StatusCode, header};
 use http_body::Body as _;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use std::convert::Infallible;
@@ -274,6 +274,7 @@ impl Connection {
         let token_nodes = Arc::new(TokenNodes::default());
         self.place.promote(rank(&peer, self.address));
         let traffic = Arc::new(Traffic::default());
+        let cutoff = Arc::new(Cutoff::default());
         let gate = Arc::new(Gate {
             shared: self.shared.clone(),
             session: matches!(peer, PeerCertificate::None).then(|| SessionBinding::of(tls.get_ref().1)).flatten(),
@@ -282,6 +283,7 @@ impl Connection {
             address: self.address,
             place: self.place.clone(),
             traffic: traffic.clone(),
+            cutoff: cutoff.clone(),
         });
         let service = hyper::service::service_fn(move |request: Request<hyper::body::Incoming>| {
             let (gate, service) = (gate.clone(), service.clone());
@@ -289,6 +291,9 @@ impl Connection {
                 let busy = gate.traffic.clone().begin();
                 let request = request.map(|body| if body.is_end_stream() { Body::empty() } else { Body::new(body) });
                 let response = gate.answer(request, service).await;
+                if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+                    gate.watch_upgraded();
+                }
                 Ok::<_, Infallible>(response.map(|body| body.holding(busy)))
             }
         });
@@ -303,7 +308,7 @@ impl Connection {
             .max_send_buf_size(MAX_UNSENT)
             .keep_alive_interval(PING.0)
             .keep_alive_timeout(PING.1);
-        let stream = Placed { stream: tls, _place: self.place.clone() };
+        let stream = Placed { stream: tls, cutoff, _place: self.place.clone() };
         let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
         let closed = when_woken(async {
             tokio::select! {
@@ -312,7 +317,7 @@ impl Connection {
                     tracing::info!(address = %self.address, "closing a connection: its certificate is no longer trusted");
                 }
                 () = token_nodes.revoked(changes) => {
-                    tracing::info!(address = %self.address, "closing a connection: the node of its token is revoked");
+                    tracing::info!(address = %self.address, "closing a connection: its token is no longer valid");
                 }
                 () = traffic.ended() => tracing::debug!(address = %self.address, "closing an idle connection"),
             }
@@ -400,9 +405,18 @@ struct Gate {
     address: SocketAddr,
     place: Arc<ConnectionSlot>,
     traffic: Arc<Traffic>,
+    cutoff: Arc<Cutoff>,
 }
 
 impl Gate {
+    /// An upgraded stream outlives the task of its connection, and must still end with its token.
+    fn watch_upgraded(&self) {
+        if !self.token_nodes.is_empty() {
+            let (tokens, changes) = (self.token_nodes.clone(), self.shared.authenticator.key_changes());
+            self.cutoff.clone().after(async move { tokens.revoked(changes).await });
+        }
+    }
+
     async fn answer(&self, mut request: Request<Body>, mut service: ApiService) -> Response<Body> {
         if let Some(handler) = self.shared.protocols.unauthenticated_handler(request.uri().path()) {
             if let Some(session) = self.session {

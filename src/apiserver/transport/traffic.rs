@@ -3,12 +3,15 @@
 use super::listener::{FIRST_REQUEST_TIMEOUT, IDLE_TIMEOUT};
 use super::places::ConnectionSlot;
 use super::protocols::TlsStream;
+use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 /// The requests of one connection.
@@ -70,20 +73,62 @@ impl Drop for Busy {
     }
 }
 
+/// Ends a stream that an upgrade has handed to another task, such as that of `exec` or `port-forward`.
+#[derive(Default)]
+pub struct Cutoff {
+    /// Other streams do not pay for registering their reader.
+    armed: AtomicBool,
+    cut: AtomicBool,
+    reader: AtomicWaker,
+    dropped: Notify,
+}
+
+impl Cutoff {
+    /// Makes reads and writes fail after `event`. It must be called before the stream is handed over.
+    pub fn after(self: Arc<Self>, event: impl Future<Output = ()> + Send + 'static) {
+        self.armed.store(true, Ordering::Release);
+        tokio::spawn(async move {
+            tokio::select! {
+                () = self.dropped.notified() => {}
+                () = event => {
+                    self.cut.store(true, Ordering::Release);
+                    self.reader.wake();
+                }
+            }
+        });
+    }
+
+    fn check(&self) -> io::Result<()> {
+        if self.cut.load(Ordering::Acquire) { Err(io::ErrorKind::ConnectionAborted.into()) } else { Ok(()) }
+    }
+}
+
 /// A stream that has its place as long as it lives, also when it has become another protocol's.
 pub struct Placed {
     pub stream: TlsStream,
+    pub cutoff: Arc<Cutoff>,
     pub _place: Arc<ConnectionSlot>,
+}
+
+impl Drop for Placed {
+    fn drop(&mut self) {
+        self.cutoff.dropped.notify_one();
+    }
 }
 
 impl AsyncRead for Placed {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        if self.cutoff.armed.load(Ordering::Acquire) {
+            self.cutoff.reader.register(cx.waker());
+            self.cutoff.check()?;
+        }
         Pin::new(&mut self.stream).poll_read(cx, out)
     }
 }
 
 impl AsyncWrite for Placed {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.cutoff.check()?;
         Pin::new(&mut self.stream).poll_write(cx, bytes)
     }
 
@@ -92,6 +137,7 @@ impl AsyncWrite for Placed {
         cx: &mut Context<'_>,
         pieces: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        self.cutoff.check()?;
         Pin::new(&mut self.stream).poll_write_vectored(cx, pieces)
     }
 

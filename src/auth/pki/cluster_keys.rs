@@ -2,6 +2,7 @@
 
 use super::revocations::Revocations;
 use super::rotation::{Phase, Rotation};
+use super::user_tokens::UserTokens;
 use super::{Authority, DataKeys, PkiError};
 use crate::jwt::SigningKey;
 use coracle_common::join::CaHash;
@@ -42,6 +43,8 @@ pub struct ClusterKeys {
     pub former_cas: Vec<CaHash>,
     /// Nodes whose credentials are revoked.
     pub revocations: Revocations,
+    /// The tokens of `coracle kubeconfig`.
+    pub user_tokens: UserTokens,
     /// Certificates by the old server, client and request-header CA for the new ones.
     pub(super) vouched: Option<[CertificateDer<'static>; 3]>,
 }
@@ -90,6 +93,8 @@ struct Record {
     former_cas: Vec<CaHash>,
     #[serde(default, skip_serializing_if = "Revocations::is_empty")]
     revocations: Revocations,
+    #[serde(default, skip_serializing_if = "UserTokens::is_unused")]
+    user_tokens: UserTokens,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -176,6 +181,7 @@ impl ClusterKeys {
             generation: 0,
             former_cas: Vec::new(),
             revocations: Revocations::default(),
+            user_tokens: UserTokens::default(),
             vouched: None,
         })
     }
@@ -236,7 +242,7 @@ impl ClusterKeys {
     }
 
     /// Keeps the revocations of `newer` in keys that a snapshot brought back, and with them its join tokens: the revoked machines
-    /// hold those of the snapshot. Returns whether anything changed.
+    /// hold those of the snapshot. Kubeconfigs that were issued or revoked since stay so. Returns whether anything changed.
     pub fn keep_revocations(&mut self, newer: &ClusterKeys) -> bool {
         let changed = self.revocations.merge(&newer.revocations);
         if changed {
@@ -244,7 +250,7 @@ impl ClusterKeys {
             self.agent_secret.clone_from(&newer.agent_secret);
             self.old_secrets.clone_from(&newer.old_secrets);
         }
-        changed
+        self.user_tokens.merge(&newer.user_tokens) || changed
     }
 
     /// Replaces the secrets of both join tokens; what they let in before stays.
@@ -287,6 +293,7 @@ impl ClusterKeys {
             generation: self.generation,
             former_cas: self.former_cas.clone(),
             revocations: self.revocations.clone(),
+            user_tokens: self.user_tokens.clone(),
         };
         let format = if record.data.is_empty() { &[] } else { WITH_DATA_KEYS };
         Ok([format, &serde_json::to_vec(&record).map_err(PkiError::BadRecord)?].concat())
@@ -318,6 +325,7 @@ impl ClusterKeys {
             generation: record.generation,
             former_cas: record.former_cas,
             revocations: record.revocations,
+            user_tokens: record.user_tokens,
             vouched: None,
         };
         keys.vouch()?;

@@ -120,14 +120,47 @@ pub fn kubeconfig(
     let chain = format!("{}{intermediates}{}", leaf.certificate_pem, keys.client_ca.certificate_pem());
     let chain = STANDARD.encode(chain);
     let key = STANDARD.encode(leaf.key_pem());
-    let name = user.context;
+    let cluster = serde_json::json!({"certificate-authority-data": ca, "server": server_url});
+    let credential = serde_json::json!({"client-certificate-data": chain, "client-key-data": key});
+    render((user.context, cluster), (user.context, credential))
+}
+
+/// A kubeconfig with a bearer token. Its user and context are named `USER@CLUSTER`, so that several can be merged.
+pub struct TokenKubeconfig<'a> {
+    /// Name of the cluster.
+    pub cluster: &'a str,
+    /// Where the client connects.
+    pub server_url: &'a str,
+    /// The name that the client expects in the server's certificate, if not the host of the URL.
+    pub tls_server_name: Option<&'a str>,
+    /// Name of the user.
+    pub user: &'a str,
+    /// The credential.
+    pub token: &'a str,
+}
+
+impl TokenKubeconfig<'_> {
+    /// The text of the file.
+    pub fn render(&self, keys: &ClusterKeys) -> Result<String, PkiError> {
+        let ca = STANDARD.encode(bundle(&keys.server_roots()));
+        let mut cluster = serde_json::json!({"certificate-authority-data": ca, "server": self.server_url});
+        if let Some(name) = self.tls_server_name {
+            cluster["tls-server-name"] = name.into();
+        }
+        let name = format!("{}@{}", self.user, self.cluster);
+        render((self.cluster, cluster), (&name, serde_json::json!({"token": self.token})))
+    }
+}
+
+/// A kubeconfig of one named cluster and one named user, whose name is also that of the context.
+fn render(cluster: (&str, serde_json::Value), user: (&str, serde_json::Value)) -> Result<String, PkiError> {
     let config = serde_json::json!({
         "apiVersion": "v1",
-        "clusters": [{"cluster": {"certificate-authority-data": ca, "server": server_url}, "name": name}],
-        "contexts": [{"context": {"cluster": name, "user": name}, "name": name}],
-        "current-context": name,
+        "clusters": [{"cluster": cluster.1, "name": cluster.0}],
+        "contexts": [{"context": {"cluster": cluster.0, "user": user.0}, "name": user.0}],
+        "current-context": user.0,
         "kind": "Config",
-        "users": [{"name": name, "user": {"client-certificate-data": chain, "client-key-data": key}}],
+        "users": [{"name": user.0, "user": user.1}],
     });
     serde_yaml::to_string(&config).map_err(PkiError::Kubeconfig)
 }

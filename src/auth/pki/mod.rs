@@ -13,6 +13,7 @@
 //! | [`data_keys`] | [`DataKeys`]: what encrypts Secrets at rest |
 //! | [`rotation`] | how all of it is replaced: phases, and what comes next |
 //! | [`revocations`] | nodes whose credentials are revoked |
+//! | [`user_tokens`] | the tokens of `coracle kubeconfig` |
 //! | [`live_keys`] | [`LiveKeys`]: the keys as they are now |
 //! | [`seal`] | [`ClusterKey`]: the AEAD key in `DATA/server/cluster.key` |
 //! | [`kms`] | encryption of that file by an external key management service |
@@ -37,6 +38,7 @@ pub mod seal;
 pub mod server_leaf;
 pub mod server_name;
 pub mod sign;
+pub mod user_tokens;
 
 pub use authority::{Authority, Leaf, LeafRequest, Usage};
 pub use cluster_keys::{ClusterKeys, JoinSecrets};
@@ -91,6 +93,11 @@ pub enum PkiError {
         revocations::MAX_REVOCATIONS
     )]
     TooManyRevocations,
+    #[error(
+        "{} kubeconfigs are valid, which is the limit; `coracle kubeconfig revoke` makes room",
+        user_tokens::MAX_TOKENS
+    )]
+    TooManyUserTokens,
     #[error("`{0}` is neither a DNS name nor an IP address")]
     BadName(String),
     #[error("the TLS library rejected this server's certificate")]

@@ -167,6 +167,9 @@ impl ClusterKeys {
 
     /// [`Action::Retire`]: what was replaced is worth nothing from now on.
     pub fn retire_old_authorities(&mut self) {
+        // Whoever stole the old keys could issue tokens until now, so an early rotation keeps none.
+        let is_early = self.rotation.as_ref().is_some_and(|rotation| rotation.early);
+        self.user_tokens.retire(if is_early { u64::MAX } else { self.generation });
         self.other = None;
         self.vouched = None;
         self.old_secrets = None;

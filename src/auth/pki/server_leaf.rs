@@ -83,6 +83,13 @@ impl ServerLeaf {
         Ok(())
     }
 
+    /// Whether a client that connects to `name` accepts the leaf.
+    pub fn covers(&self, name: &rustls_pki_types::ServerName<'_>) -> bool {
+        let certified = self.current.read().certified.clone();
+        let leaf = certified.end_entity_cert().and_then(rustls::server::ParsedCertificate::try_from);
+        leaf.is_ok_and(|leaf| rustls::client::verify_server_name(&leaf, name).is_ok())
+    }
+
     /// When the leaf ends.
     pub fn not_after(&self) -> SystemTime {
         self.current.read().not_after

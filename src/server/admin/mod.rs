@@ -12,6 +12,7 @@
 //! | `workloads` | its part about nodes, pods and volumes |
 //! | `endpoints`, `leftovers` | its parts about Services without ready endpoints, and objects whose add-on is missing |
 //! | `network` | its part about the data path |
+//! | [`offsite`] | `snapshots/s3`: copies in S3 |
 //! | [`certificates`] | `certificates`: when they end, and new ones |
 
 pub mod certificates;
@@ -21,6 +22,7 @@ mod leftovers;
 pub mod member_health;
 pub mod members;
 mod network;
+pub mod offsite;
 pub mod status;
 mod workloads;
 
@@ -41,6 +43,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::cluster::Cluster;
+use super::kubeconfigs;
 use super::{RestartAction, Settings, encryption, revocation, rotation, snapshots};
 
 /// What all paths begin with.
@@ -57,8 +60,12 @@ pub struct Admin {
     pub settings: Settings,
     /// The listener's certificate.
     pub leaf: Arc<ServerLeaf>,
+    /// The addresses of `--api-address`.
+    pub api_addresses: crate::api_address::ApiAddresses,
     /// The ways to the nodes.
     pub links: NodeLinks,
+    /// The ways to all machines, for upgrades.
+    pub machines: crate::upgrade::machines::Machines,
     /// Ends this run of the server.
     pub restart: Arc<watch::Sender<Option<RestartAction>>>,
 }
@@ -100,9 +107,25 @@ impl Admin {
         match (&parts.method, &parts_of_path[..]) {
             (&Method::GET, ["majority"]) => json(&serde_json::json!({})),
             (&Method::POST, ["nodes", name, "revoke"]) => json(&revocation::revoke(&self.cluster, name).await?),
+            (&Method::GET, ["kubeconfigs"]) => json(&kubeconfigs::list(&self.cluster).await?),
+            (&Method::POST, ["kubeconfigs"]) => {
+                let request = parse(&body.collect(MAX_REQUEST).await?)?;
+                json(&kubeconfigs::issue(self, parts.extensions.get(), request).await?)
+            }
+            (&Method::POST, ["kubeconfigs", "revoke"]) => {
+                let request = parse(&body.collect(MAX_REQUEST).await?)?;
+                json(&kubeconfigs::revoke(&self.cluster, &request).await?)
+            }
             (&Method::GET, ["members"]) => json(&members::list(&self.cluster)),
             (&Method::DELETE, ["members", who]) => json(&members::remove(&self.cluster, who).await?),
+            (&Method::GET, ["url"]) => {
+                json(&serde_json::json!({"url": crate::api_address::url(&self.settings, &self.cluster)}))
+            }
             (&Method::GET, ["status"]) => json(&status::collect(self).await),
+            (method, ["upgrade", rest @ ..]) => {
+                let body = body.collect(MAX_REQUEST).await?;
+                json(&Box::pin(crate::upgrade::commands::serve(self, method, rest, &body)).await?)
+            }
             (&Method::POST, ["tokens", "rotate"]) => self.rotate_tokens().await,
             (&Method::GET, ["certificates"]) => json(&certificates::list(self)),
             (&Method::POST, ["certificates", "rotate"]) => {
@@ -124,7 +147,10 @@ impl Admin {
             (&Method::GET, ["snapshots"]) => {
                 json(&snapshots::list(&self.settings.snapshots.dir).map_err(|e| Status::internal(format!("{e:#}")))?)
             }
-            (&Method::POST, ["snapshots", what @ ("save" | "prune" | "restore")]) => {
+            (&Method::POST, ["snapshots", "s3"]) => {
+                Ok(offsite::respond_to(self, parse(&body.collect(MAX_REQUEST).await?)?))
+            }
+            (&Method::POST, ["snapshots", what @ ("save" | "prune" | "delete" | "restore")]) => {
                 let request = parse(&body.collect(MAX_REQUEST).await?)?;
                 self.snapshots(what, request).await
             }
@@ -150,6 +176,7 @@ impl Admin {
                 let name = request.name.as_deref().unwrap_or(snapshots::ON_DEMAND);
                 json(&snapshots::save(&self.cluster, &dir, name).await.map_err(failed)?)
             }
+            "delete" => json(&snapshots::delete(&dir, &request.name.unwrap_or_default()).map_err(failed)?),
             "prune" => {
                 let keep = request.keep.unwrap_or(self.settings.snapshots.retention);
                 let name = request.name.as_deref().unwrap_or(&self.settings.snapshots.name);
@@ -175,8 +202,8 @@ impl Admin {
 /// `majority` is for commands that go on to the Kubernetes API, which waits for a leader before it fails.
 fn needs_majority(method: &Method, path: &[&str]) -> bool {
     match path {
-        ["majority" | "tokens" | "nodes" | "secrets-encrypt", ..] => true,
-        ["members", _] | ["certificates", "rotation"] => method != Method::GET,
+        ["majority" | "kubeconfigs" | "tokens" | "nodes" | "secrets-encrypt", ..] => true,
+        ["members", _] | ["certificates", "rotation"] | ["upgrade", ..] => method != Method::GET,
         _ => false,
     }
 }
