@@ -7,10 +7,9 @@ use std::io::{self, Read, Seek};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use sha2::{Digest, Sha256};
-
 use super::bounds::{SMALL, check_room};
 use super::compression::{Compression, MAGIC_LENGTH};
+use super::hasher::Hasher;
 use super::tar_reader::{Kind, Reader, clean, invalid};
 use super::{ImageError, ImageResult};
 
@@ -139,7 +138,9 @@ fn scan(mut file: &File) -> io::Result<HashMap<String, (u64, u64)>> {
 
 /// `sha256:…` of the bytes.
 pub fn digest_of(bytes: &[u8]) -> String {
-    format!("sha256:{:x}", Sha256::digest(bytes))
+    let mut hasher = Hasher::new();
+    hasher.update(bytes);
+    hasher.digest()
 }
 
 /// This machine's architecture in the words of image manifests.

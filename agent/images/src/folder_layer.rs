@@ -15,12 +15,11 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use nix::sys::stat::{Mode, fchmod, fstat, futimens, mkdirat};
-use nix::sys::time::TimeSpec;
-use rustix::fs::{Dir, FileType, XattrFlags, fgetxattr, flistxattr, fsetxattr};
-use sha2::{Digest, Sha256};
+use nix::sys::stat::{Mode, fchmod, mkdirat};
+use rustix::fs::{Dir, FileType, Timespec, Timestamps, XattrFlags, fgetxattr, flistxattr, fsetxattr, fstat, futimens};
 
 use super::bounds::{MAX_FOLDERS, check_room};
+use super::hasher::Hasher;
 use super::marks::Mark;
 use super::store::failed;
 use super::tar_reader::invalid;
@@ -68,12 +67,12 @@ impl ImageStore {
         let layers = diff_ids.iter().map(String::as_str).enumerate().map(open);
         let layers = layers.collect::<io::Result<Vec<_>>>().map_err(io_error)?;
         let Some(plan) = plan(&layers).map_err(io_error)? else { return Ok(None) };
-        let mut hash = Sha256::new();
+        let mut hash = Hasher::new();
         for (path, sources) in &plan {
             hash.update(path.as_os_str().as_bytes());
             hash.update(format!("\0{}\0{}\0", layers[sources.times].diff_id, layers[sources.attributes].diff_id));
         }
-        let id = format!("{PREFIX}{:x}", hash.finalize());
+        let id = format!("{PREFIX}{}", hash.hex());
         if self.claim_layer(&id)?.is_none() {
             self.create_layer(&id, |root| write(&plan, &layers, root).map(|()| 0).map_err(io_error))?;
         }
@@ -238,8 +237,8 @@ fn write(plan: &Plan, layers: &[Layer<'_>], root: &Path) -> io::Result<()> {
         let folder = resolve(&root, path, FOLDER)?;
         Attributes::of(&resolve(&layers[sources.attributes].root, path, FOLDER)?)?.apply(&folder)?;
         let stat = fstat(resolve(&layers[sources.times].root, path, FOLDER)?)?;
-        let modified = TimeSpec::new(stat.st_mtime, stat.st_mtime_nsec);
-        futimens(&folder, &modified, &modified)?;
+        let modified = Timespec { tv_sec: stat.st_mtime, tv_nsec: stat.st_mtime_nsec.try_into().unwrap_or(0) };
+        futimens(&folder, &Timestamps { last_access: modified, last_modification: modified })?;
     }
     Ok(())
 }

@@ -10,9 +10,9 @@ use std::time::{Duration, SystemTime};
 
 use coracle_host::tree;
 use nix::fcntl::{Flock, FlockArg};
-use sha2::{Digest, Sha256};
 
 use super::bounds::drain;
+use super::hasher::Hasher;
 use super::store::{Index, failed, find};
 use super::{ImageError, ImageResult, ImageStore, unpack};
 
@@ -69,13 +69,13 @@ impl ImageStore {
     pub(crate) fn unpack_layer(&self, diff_id: &str, stream: Box<dyn Read>, from: &str) -> ImageResult<u64> {
         let damaged = |why: String| ImageError::Damaged { what: from.to_owned(), why };
         self.create_layer(diff_id, |folder| {
-            let mut hashed = Hashed { inner: stream, hash: Sha256::new() };
+            let mut hashed = Hashed { inner: stream, hash: Hasher::new() };
             let size = unpack::unpack(&mut hashed, folder).map_err(|error| match error.raw_os_error() {
                 Some(_) => failed(format!("unpack layer {diff_id}"), error),
                 None => damaged(format!("failed to unpack layer {diff_id}: {error}")),
             })?;
             drain(&mut hashed).map_err(|error| damaged(format!("layer {diff_id}: {error}")))?;
-            let found = format!("sha256:{:x}", hashed.hash.finalize());
+            let found = hashed.hash.digest();
             if found != diff_id {
                 return Err(damaged(format!("layer {diff_id} does not match its digest: got {found}")));
             }
@@ -291,7 +291,7 @@ fn sync_filesystem(folder: &std::path::Path) -> io::Result<()> {
 
 struct Hashed<R> {
     inner: R,
-    hash: Sha256,
+    hash: Hasher,
 }
 
 impl<R: Read> Read for Hashed<R> {

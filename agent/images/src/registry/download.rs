@@ -15,12 +15,12 @@ use http::header::{ACCEPT_ENCODING, CONTENT_RANGE, RANGE};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use nix::fcntl::{Flock, FlockArg};
 use parking_lot::Mutex;
-use sha2::{Digest, Sha256};
 use tokio::sync::OwnedMutexGuard;
 
 use super::client::Session;
 use super::error::RegistryError;
 use super::transport::Response;
+use crate::hasher::Hasher;
 
 /// What is gathered before it is hashed and written.
 const PIECE: usize = 1 << 20;
@@ -81,7 +81,7 @@ pub struct Partial {
 struct Content {
     file: Flock<File>,
     length: u64,
-    hash: Sha256,
+    hash: Hasher,
 }
 
 impl Partial {
@@ -93,7 +93,7 @@ impl Partial {
         let lock = locks.lock(&blob.digest).await;
         let (path, size) = (folder.join(blob.digest.trim_start_matches("sha256:")), blob.size);
         let partial = blocking(move || {
-            let mut content = Content { file: open_locked(&path)?, length: 0, hash: Sha256::new() };
+            let mut content = Content { file: open_locked(&path)?, length: 0, hash: Hasher::new() };
             content.length = io::copy(&mut (&*content.file).take(size.saturating_add(1)), &mut content.hash)?;
             if content.length > size {
                 content.restart()?;
@@ -147,7 +147,7 @@ impl Partial {
 
     fn is_whole(&self, blob: &Blob) -> bool {
         let content = self.content.lock();
-        content.length == blob.size && format!("sha256:{:x}", content.hash.clone().finalize()) == blob.digest
+        content.length == blob.size && content.hash.digest() == blob.digest
     }
 }
 
@@ -155,7 +155,7 @@ impl Content {
     fn restart(&mut self) -> io::Result<()> {
         self.file.set_len(0)?;
         self.file.rewind()?;
-        (self.length, self.hash) = (0, Sha256::new());
+        (self.length, self.hash) = (0, Hasher::new());
         Ok(())
     }
 }
