@@ -108,7 +108,7 @@ mod tests {
         if culprit.check(|| version.to_owned()) == Verdict::Admitted {
             culprit.run(|| match fault {
                 "overflow" => drop(overflow(0)),
-                "allocation" => drop(black_box(Vec::<u8>::with_capacity(1 << 60))),
+                "allocation" => drop(black_box(Vec::<u8>::with_capacity(isize::MAX.cast_unsigned()))),
                 "growth" => grow(&folder.join("run/in-progress")),
                 "kill" => kill(),
                 _ => {}

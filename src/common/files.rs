@@ -7,6 +7,7 @@ use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
+use nix::sys::statvfs::Statvfs;
 use tokio::io::unix::AsyncFd;
 
 /// Writes a file of this mode by rename, synced with its folder: after a power cut it is the old one or the new one.
@@ -33,6 +34,13 @@ pub fn write(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
 pub fn private_folder(path: &Path) -> io::Result<()> {
     fs::create_dir_all(path)?;
     fs::set_permissions(path, Permissions::from_mode(0o700))
+}
+
+/// The unit of a file system's block counts, in bytes.
+#[must_use]
+#[allow(clippy::useless_conversion, reason = "the field has 32 bits on armv7")]
+pub fn block_size(disk: &Statvfs) -> u64 {
+    disk.fragment_size().into()
 }
 
 /// A descriptor that is readable after these events in a folder.

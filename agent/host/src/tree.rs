@@ -23,6 +23,7 @@ use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, OFlag, OpenHow, ResolveFlag, openat2, renameat};
 use nix::sys::stat::Mode;
 use nix::unistd::{UnlinkatFlags, unlinkat};
+use rustix::fs::{AtFlags, Stat};
 
 /// Levels that are walked at once; what lies deeper is first moved up.
 const LEVELS: usize = 32;
@@ -58,6 +59,26 @@ pub fn remove_at(parent: &OwnedFd, name: &OsStr) -> io::Result<()> {
             other => return Ok(other?),
         }
     }
+}
+
+/// fstat(2). On armv7 the C library's fails for files dated after 2038, and containers and images choose their dates.
+///
+/// # Errors
+/// The file system's error.
+pub fn status(file: impl AsFd) -> nix::Result<Stat> {
+    rustix::fs::fstat(file).map_err(to_errno)
+}
+
+/// [`status`] of a name in a directory; links are not followed.
+///
+/// # Errors
+/// The file system's error.
+pub fn status_at(directory: impl AsFd, name: impl rustix::path::Arg) -> nix::Result<Stat> {
+    rustix::fs::statat(directory, name, AtFlags::SYMLINK_NOFOLLOW).map_err(to_errno)
+}
+
+fn to_errno(error: rustix::io::Errno) -> Errno {
+    Errno::from_raw(error.raw_os_error())
 }
 
 fn open(parent: impl AsFd, name: &CStr) -> nix::Result<OwnedFd> {

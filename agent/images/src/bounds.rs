@@ -3,6 +3,7 @@
 use std::io::{self, Read};
 use std::os::fd::AsFd;
 
+use coracle_common::files::block_size;
 use coracle_host::threshold::is_short_of_disk;
 use nix::errno::Errno;
 
@@ -16,12 +17,12 @@ pub const SMALL: u64 = 64 << 20;
 /// Refuses what would leave the disk of `folder` so full, of bytes or files, that others suffer.
 pub fn check_room(folder: impl AsFd, bytes: u64) -> io::Result<()> {
     let disk = nix::sys::statvfs::fstatvfs(folder)?;
-    let available = disk.blocks_available().saturating_mul(disk.fragment_size());
+    let available = disk.blocks_available().saturating_mul(block_size(&disk));
     let left = available.checked_sub(bytes);
     // File systems that make inodes as needed have no number of them.
     let inodes = disk.files() == 0 || disk.files_available() > disk.files() / 20;
     let fits =
-        inodes && left.is_some_and(|left| !is_short_of_disk(left, disk.blocks().saturating_mul(disk.fragment_size())));
+        inodes && left.is_some_and(|left| !is_short_of_disk(left, disk.blocks().saturating_mul(block_size(&disk))));
     if fits { Ok(()) } else { Err(Errno::ENOSPC.into()) }
 }
 

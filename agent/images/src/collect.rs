@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use coracle_common::files::block_size;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
@@ -176,7 +177,7 @@ fn percent(size: u64, percent: u8) -> u64 {
 fn disk(folder: &Path) -> (u64, u64) {
     let disk = File::open(folder).ok().and_then(|folder| nix::sys::statvfs::fstatvfs(folder).ok());
     disk.map_or((0, 0), |disk| {
-        let bytes = |blocks: u64| blocks.saturating_mul(disk.fragment_size());
+        let bytes = |blocks: u64| blocks.saturating_mul(block_size(&disk));
         (bytes(disk.blocks()), bytes(disk.blocks().saturating_sub(disk.blocks_available())))
     })
 }

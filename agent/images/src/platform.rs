@@ -42,11 +42,12 @@ impl Platform {
         let older: &[(&str, &str)] = match machine {
             "amd64" => &[("386", "")],
             "arm64" => &[("arm", "v8"), ("arm", "v7"), ("arm", "v6"), ("arm", "v5")],
+            "arm" => &[("arm", "v6"), ("arm", "v5")],
             _ => &[],
         };
         let (architecture, variant) = (self.architecture.to_lowercase(), self.variant.to_lowercase());
         let own = normalize(&architecture, &variant);
-        match [(machine, "")].iter().chain(older).position(|known| *known == own) {
+        match [normalize(machine, "")].iter().chain(older).position(|known| *known == own) {
             Some(rank) => Fit::Runs(rank),
             None if own.0.is_empty() => Fit::Unstated,
             None if own.0 == machine => Fit::Extended,
@@ -115,6 +116,13 @@ mod tests {
             ("arm64", "linux/armel", Fit::Runs(3)),
             ("arm64", "linux/arm64/v9", Fit::Extended),
             ("arm64", "linux/386", Fit::Foreign),
+            ("arm", "linux/arm/v7", Fit::Runs(0)),
+            ("arm", "linux/arm", Fit::Runs(0)),
+            ("arm", "linux/armhf", Fit::Runs(0)),
+            ("arm", "linux/arm/v6", Fit::Runs(1)),
+            ("arm", "linux/arm/5", Fit::Runs(2)),
+            ("arm", "linux/arm/v8", Fit::Extended),
+            ("arm", "linux/arm64/v8", Fit::Foreign),
         ] {
             let mut parts = text.split('/').map(str::to_owned);
             let [os, architecture, variant] = [(); 3].map(|()| parts.next().unwrap_or_default());

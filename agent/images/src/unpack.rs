@@ -14,8 +14,8 @@ use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, AtFlags};
-use nix::sys::stat::{FchmodatFlags, Mode, SFlag, UtimensatFlags, makedev};
-use nix::sys::time::TimeSpec;
+use nix::sys::stat::{FchmodatFlags, Mode, SFlag, makedev};
+use rustix::fs::{Timespec, Timestamps};
 
 use super::bounds::{MAX_FOLDERS, SMALL, check_room};
 use super::marks::Mark;
@@ -34,7 +34,7 @@ const MAX_LINKS: usize = 40;
 struct Unpacker {
     root: OwnedFd,
     /// Folders with their access and modification times, which are set last.
-    folders: Vec<(PathBuf, [TimeSpec; 2])>,
+    folders: Vec<(PathBuf, Timestamps)>,
     /// Bytes that `folders` takes.
     memory: usize,
     inodes: usize,
@@ -92,15 +92,12 @@ impl Unpacker {
             }
         }
         apply_attributes(&parent, name, entry)?;
-        let times = [entry.accessed.max(entry.modified), entry.modified].map(time_spec);
+        let times = Timestamps {
+            last_access: time_spec(entry.accessed.max(entry.modified)),
+            last_modification: time_spec(entry.modified),
+        };
         if entry.kind != Kind::Folder {
-            return Ok(nix::sys::stat::utimensat(
-                &parent,
-                name,
-                &times[0],
-                &times[1],
-                UtimensatFlags::NoFollowSymlink,
-            )?);
+            return Ok(rustix::fs::utimensat(&parent, name, &times, rustix::fs::AtFlags::SYMLINK_NOFOLLOW)?);
         }
         self.memory += path.as_os_str().len() + 64;
         if self.memory > MAX_FOLDERS {
@@ -181,9 +178,9 @@ impl Unpacker {
 
     /// Creating something in a folder changes its time, so the times come last.
     fn finish(self) -> io::Result<()> {
-        for (path, [accessed, modified]) in &self.folders {
+        for (path, times) in &self.folders {
             match resolve(&self.root, path, FOLDER | libc::O_NOFOLLOW) {
-                Ok(folder) => nix::sys::stat::futimens(&folder, accessed, modified)?,
+                Ok(folder) => rustix::fs::futimens(&folder, times)?,
                 // A later entry has replaced it.
                 Err(error) if matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ENOTDIR | libc::ELOOP)) => {}
                 Err(error) => return Err(error),
@@ -231,7 +228,7 @@ fn open_at(folder: &OwnedFd, name: &OsStr, flags: i32, mode: u32) -> io::Result<
 }
 
 fn file_type(parent: &OwnedFd, name: &OsStr) -> nix::Result<SFlag> {
-    let stat = nix::sys::stat::fstatat(parent, name, AtFlags::AT_SYMLINK_NOFOLLOW)?;
+    let stat = coracle_host::tree::status_at(parent, name)?;
     Ok(SFlag::from_bits_truncate(stat.st_mode) & SFlag::S_IFMT)
 }
 
@@ -270,10 +267,10 @@ fn apply_attributes(parent: &OwnedFd, name: &OsStr, entry: &Entry) -> io::Result
 }
 
 /// Times that Go cannot express in nanoseconds since 1970 become 1970, as with containerd.
-fn time_spec((seconds, nanoseconds): Time) -> TimeSpec {
+fn time_spec((seconds, nanoseconds): Time) -> Timespec {
     match seconds {
-        0..=9_223_372_036 => TimeSpec::new(seconds, nanoseconds),
-        _ => TimeSpec::new(0, 0),
+        0..=9_223_372_036 => Timespec { tv_sec: seconds, tv_nsec: nanoseconds },
+        _ => Timespec { tv_sec: 0, tv_nsec: 0 },
     }
 }
 

@@ -80,8 +80,8 @@ fn descriptor(file: &OwnedFd) -> String {
 
 /// A remount replaces all flags but those of access times.
 fn remount(proc: &OwnedFd, target: &OwnedFd, set: u64, clear: u64) -> io::Result<()> {
-    let current = nix::sys::statfs::fstatfs(target)?.flags().bits() & (RESTRICTIONS | READ_ONLY);
-    let flags = MsFlags::from_bits_truncate((current | set) & !clear);
+    let current = rustix::fs::fstatvfs(target)?.f_flag.bits() & (RESTRICTIONS | READ_ONLY);
+    let flags = MsFlags::from_bits_truncate(((current | set) & !clear) as libc::c_ulong);
     mount_again(proc, target, flags | MsFlags::MS_REMOUNT | MsFlags::MS_BIND)
 }
 

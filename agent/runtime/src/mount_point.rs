@@ -7,7 +7,7 @@ use std::path::{Component, Path, PathBuf};
 
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, OFlag, OpenHow, ResolveFlag, openat, openat2, readlinkat};
-use nix::sys::stat::{Mode, SFlag, fstat, mkdirat, mknodat};
+use nix::sys::stat::{Mode, SFlag, mkdirat, mknodat};
 
 /// Links that one path may lead through, as in the kernel.
 const MAX_LINKS: usize = 40;
@@ -88,7 +88,7 @@ fn open_or_create(parent: &OwnedFd, name: &OsString, kind: Kind) -> nix::Result<
 }
 
 fn file_type(file: &OwnedFd) -> nix::Result<libc::mode_t> {
-    Ok(fstat(file)?.st_mode & libc::S_IFMT)
+    Ok(coracle_host::tree::status(file)?.st_mode & libc::S_IFMT)
 }
 
 #[cfg(test)]

@@ -155,11 +155,8 @@ pub fn default_profile(capabilities: CapabilitySet) -> Value {
     for value in [0x0, 0x8, 0x2_0000, 0x2_0008, 0xffff_ffff] {
         rules.push(allow_if("personality", equals(0, value)));
     }
-    if cfg!(target_arch = "x86_64") {
-        rules.push(allow("arch_prctl modify_ldt"));
-    } else if cfg!(target_arch = "aarch64") {
-        rules.push(allow("arm_fadvise64_64 arm_sync_file_range sync_file_range2 breakpoint cacheflush set_tls"));
-    }
+    let (architectures, own_calls) = family(std::env::consts::ARCH);
+    rules.push(allow(own_calls));
     for (capability, names) in BY_CAPABILITY {
         if capabilities.contains(capability) {
             rules.push(allow(names));
@@ -177,17 +174,23 @@ pub fn default_profile(capabilities: CapabilitySet) -> Value {
         // Its flags lie in memory that a filter cannot see; C libraries fall back to clone on ENOSYS.
         rules.push(json!({"names": ["clone3"], "action": "SCMP_ACT_ERRNO", "errnoRet": ENOSYS}));
     }
-    let architectures = if cfg!(target_arch = "aarch64") {
-        json!(["SCMP_ARCH_AARCH64", "SCMP_ARCH_ARM"])
-    } else {
-        json!(["SCMP_ARCH_X86_64", "SCMP_ARCH_X86", "SCMP_ARCH_X32"])
-    };
     json!({
         "defaultAction": "SCMP_ACT_ERRNO",
         "defaultErrnoRet": EPERM,
         "architectures": architectures,
         "syscalls": rules,
     })
+}
+
+/// The system call ABIs of a machine, by Rust's name for it, and the allowed calls that only they have.
+fn family(machine: &str) -> (&'static [&'static str], &'static str) {
+    // No 32-bit ARM program starts without `set_tls`.
+    const ARM: &str = "arm_fadvise64_64 arm_sync_file_range sync_file_range2 breakpoint cacheflush set_tls";
+    match machine {
+        "aarch64" => (&["SCMP_ARCH_AARCH64", "SCMP_ARCH_ARM"], ARM),
+        "arm" => (&["SCMP_ARCH_ARM"], ARM),
+        _ => (&["SCMP_ARCH_X86_64", "SCMP_ARCH_X86", "SCMP_ARCH_X32"], "arch_prctl modify_ldt"),
+    }
 }
 
 /// Filters compiled last: most containers share one, and compiling takes as long as creating a container.
@@ -325,6 +328,18 @@ mod tests {
         for capabilities in [CapabilitySet(0), CapabilitySet::ALL] {
             let filter = compile(&default_profile(capabilities)).unwrap();
             assert!(filter.len() > 800 && filter.len().is_multiple_of(8), "{}", filter.len());
+        }
+    }
+
+    #[test]
+    fn arm_machines_allow_the_calls_of_32_bit_programs() {
+        for machine in ["arm", "aarch64"] {
+            let (architectures, calls) = family(machine);
+            assert!(architectures.contains(&"SCMP_ARCH_ARM"), "{machine}");
+            assert!(calls.contains("set_tls") && calls.contains("cacheflush"), "{machine}");
+            for call in calls.split(' ') {
+                ScmpSyscall::from_name_by_arch(call, ScmpArch::Arm).unwrap();
+            }
         }
     }
 

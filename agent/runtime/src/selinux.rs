@@ -10,8 +10,6 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use coracle_host::tree;
-use nix::fcntl::AtFlags;
-use nix::sys::stat::fstatat;
 use rustix::fs::{XattrFlags, lsetxattr};
 
 use super::{RuntimeError, RuntimeResult, SelinuxOptions};
@@ -105,7 +103,7 @@ pub fn relabel(path: &Path, context: &str) -> io::Result<()> {
     tree::walk(path, |folder: &OwnedFd, name: &CStr| {
         // The last part of a path is not followed.
         label(&Path::new(&format!("/proc/self/fd/{}", folder.as_raw_fd())).join(OsStr::from_bytes(name.to_bytes())))?;
-        let data = fstatat(folder, name, AtFlags::AT_SYMLINK_NOFOLLOW)?;
+        let data = tree::status_at(folder, name)?;
         Ok(data.st_mode & libc::S_IFMT == libc::S_IFDIR)
     })
 }

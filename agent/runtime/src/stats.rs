@@ -7,8 +7,6 @@ use std::time::{Duration, SystemTime};
 
 use coracle_host::tree;
 use futures::future::join_all;
-use nix::fcntl::AtFlags;
-use nix::sys::stat::fstatat;
 
 use super::disk_usage::DiskUsage;
 use super::embedded::{Embedded, Phase, step};
@@ -142,7 +140,7 @@ pub fn measure(path: &Path, usage: &mut FilesystemUsage) {
         return;
     }
     let walked = tree::walk(path, |folder, name| {
-        let Ok(data) = fstatat(folder, name, AtFlags::AT_SYMLINK_NOFOLLOW) else { return Ok(false) };
+        let Ok(data) = tree::status_at(folder, name) else { return Ok(false) };
         add(u64::try_from(data.st_blocks).unwrap_or(0));
         Ok(data.st_mode & libc::S_IFMT == libc::S_IFDIR)
     });

@@ -18,10 +18,13 @@ use nix::unistd::{chdir, pivot_root, setsid};
 const USER: u32 = 65_535;
 
 /// Calls that reaping and ending need.
-const CALLS: [i64; 6] = [
+const CALLS: &[libc::c_long] = &[
     libc::SYS_ppoll,
     libc::SYS_wait4,
     libc::SYS_rt_sigreturn,
+    // Handlers without `SA_SIGINFO` return through this one.
+    #[cfg(target_arch = "arm")]
+    libc::SYS_sigreturn,
     libc::SYS_restart_syscall,
     libc::SYS_exit_group,
     libc::SYS_close_range,
@@ -92,7 +95,12 @@ fn handle_signals() {
 /// Allows [`CALLS`] of this architecture; the others fail with EPERM.
 fn filter() -> Vec<libc::sock_filter> {
     /// `AUDIT_ARCH_*` of linux/audit.h.
-    const ARCHITECTURE: u32 = if cfg!(target_arch = "aarch64") { 0xc000_00b7 } else { 0xc000_003e };
+    #[cfg(target_arch = "x86_64")]
+    const ARCHITECTURE: u32 = 0xc000_003e;
+    #[cfg(target_arch = "aarch64")]
+    const ARCHITECTURE: u32 = 0xc000_00b7;
+    #[cfg(target_arch = "arm")]
+    const ARCHITECTURE: u32 = 0x4000_0028;
     const LOAD: u32 = libc::BPF_LD | libc::BPF_W | libc::BPF_ABS;
     const EQUAL: u32 = libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K;
     const RETURN: u32 = libc::BPF_RET | libc::BPF_K;

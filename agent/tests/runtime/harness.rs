@@ -51,6 +51,9 @@ pub fn run(stories: &[Story], wanted: impl Fn(&str) -> bool) -> i32 {
 
 /// Builds the shim's programs once, as `src/node/build.rs` does and in the same folder.
 fn program(name: &str) -> &'static [u8] {
+    if let Some(path) = std::env::var_os("CORACLE_SHIM") {
+        return std::fs::read(path).unwrap().leak();
+    }
     let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap().join("shim");
     static BUILT: std::sync::Once = std::sync::Once::new();
     BUILT.call_once(|| {

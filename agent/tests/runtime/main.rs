@@ -1,6 +1,7 @@
 //! Stories about the embedded runtime on real processes, in a network namespace of their own.
 //!
 //! Needs root. `cargo test --workspace --test runtime -- [PART OF A NAME] [--skip PART OF A NAME] [--linux-5.10]`
+//! On a machine without cargo, `CORACLE_SHIM` names the shim.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a story fails by panicking")]
 
@@ -35,6 +36,9 @@ fn hide_calls_after_5_10() {
     let step = |code: u32, jf, k| libc::sock_filter { code: code as u16, jt: 0, jf, k };
     let mut steps = [
         step(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0),
+        // The private calls of 32-bit ARM, such as set_tls, are old and have numbers from here on.
+        step(libc::BPF_JMP | libc::BPF_JGE | libc::BPF_K, 1, 0xf_0000),
+        step(libc::BPF_RET, 0, libc::SECCOMP_RET_ALLOW),
         step(libc::BPF_JMP | libc::BPF_JGE | libc::BPF_K, 1, libc::SYS_epoll_pwait2 as u32),
         step(libc::BPF_RET, 0, libc::SECCOMP_RET_ERRNO | libc::ENOSYS as u32),
         // The flags of close_range, its third argument, had no `CLOSE_RANGE_CLOEXEC` yet.

@@ -12,7 +12,7 @@ use coracle_images::unpack::open_folder;
 use k8s_openapi::api::core::v1::Pod;
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, AtFlags, OFlag, OpenHow, ResolveFlag, openat2};
-use nix::sys::stat::{FchmodatFlags, Mode, fchmodat, fstat};
+use nix::sys::stat::{FchmodatFlags, Mode, fchmodat};
 use nix::unistd::fchownat;
 
 use super::VolumeError;
@@ -67,7 +67,7 @@ pub fn give(root: &Path, group: u32, read_only: bool) -> Result<(), VolumeError>
 fn give_one(folder: &OwnedFd, name: &CStr, group: u32, mut mask: u32) -> nix::Result<bool> {
     let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
     let file = openat2(folder, name, OpenHow::new().flags(flags).resolve(ResolveFlag::RESOLVE_NO_XDEV))?;
-    let meta = fstat(&file)?;
+    let meta = tree::status(&file)?;
     fchownat(&file, c"", None, Some(group.into()), AtFlags::AT_EMPTY_PATH)?;
     let is_folder = match meta.st_mode & libc::S_IFMT {
         libc::S_IFLNK => return Ok(false),

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use coracle_common::files::block_size;
 use coracle_runtime::FilesystemUsage;
 use coracle_runtime::stats::measure;
 use nix::sys::statvfs::statvfs;
@@ -31,7 +32,7 @@ pub struct Usage {
 /// When the file system does not answer.
 pub fn of_file_system(path: &Path) -> Result<Usage, VolumeError> {
     let found = statvfs(path).map_err(|errno| VolumeError::io("statfs", path)(errno.into()))?;
-    let block = found.fragment_size();
+    let block = block_size(&found);
     Ok(Usage {
         used_bytes: (found.blocks() - found.blocks_free()) * block,
         capacity_bytes: found.blocks() * block,

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use coracle_auth::pki::clock;
 use coracle_auth::pki::rotation::Progress;
+use coracle_common::files::block_size;
 use coracle_common::findings::Finding;
 use coracle_storage::objects::Objects;
 use coracle_system_controllers::manifests;
@@ -15,8 +16,10 @@ use super::certificates::{self, CertificateState, CertificateView};
 use super::disk_usage::{self, DiskUsage};
 use super::member_health::{self, MemberHealth};
 use super::workloads;
-use crate::VERSION;
+use crate::api_address;
 use crate::rotation::followers::{self, Kind, RotationView};
+use crate::upgrade::plan::Stored;
+use crate::upgrade::view::{PlanView, UpgradeView};
 
 /// Less than this free is worth a warning.
 const LITTLE_SPACE: u64 = 1 << 30;
@@ -35,6 +38,12 @@ pub struct StatusView {
     pub id: String,
     /// Its URL.
     pub address: String,
+    /// The URL for clients on other machines: that of the API address, else `address`.
+    #[serde(default)]
+    pub url: String,
+    /// The addresses of `--api-address`.
+    #[serde(default)]
+    pub api_addresses: Vec<api_address::status::ApiAddressView>,
     /// Version of the program.
     pub version: String,
     /// `leader`, `follower`, `learner`, or what else it is.
@@ -55,6 +64,12 @@ pub struct StatusView {
     /// The replacement of the cluster's keys, while one is under way.
     #[serde(default)]
     pub rotation: Option<RotationView>,
+    /// The copies in S3, for each reachable server that uploads.
+    #[serde(default)]
+    pub offsite: Vec<crate::offsite::record::OffsiteView>,
+    /// The latest upgrade, while it is under way or has left something to do.
+    #[serde(default)]
+    pub upgrade: Option<PlanView>,
     /// What is wrong.
     pub problems: Vec<Problem>,
 }
@@ -93,7 +108,8 @@ pub(super) fn problem(what: impl Into<String>, remedy: impl Into<String>) -> Pro
 /// Checks everything.
 pub async fn collect(admin: &Admin) -> StatusView {
     let cluster = &admin.cluster;
-    let members = member_health::collect(cluster).await;
+    let (members, (api_addresses, address_problems)) =
+        tokio::join!(member_health::collect(cluster), api_address::status::collect(&admin.api_addresses, cluster));
     let data_dir = admin.settings.data_dir.clone();
     let disk = tokio::task::spawn_blocking(move || measure_disk(&data_dir)).await.unwrap_or(Disk {
         free: 0,
@@ -108,6 +124,7 @@ pub async fn collect(admin: &Admin) -> StatusView {
     let clock_problem = clock::problem(SystemTime::now(), clock::earliest(Some(born)));
     let certificates = certificates::list(admin);
     let mut problems = member_health::problems(&members, &own_id, role);
+    problems.extend(address_problems);
     problems.extend(of_disk(&disk));
     // The node's own record of its address may be seconds old.
     let findings = &admin.settings.node.findings;
@@ -140,12 +157,22 @@ pub async fn collect(admin: &Admin) -> StatusView {
         .inspect_err(|error| tracing::warn!(%error, "failed to read the state of the key rotation"));
     let rotation = rotation.ok().filter(|rotation| rotation.phase.is_some());
     problems.extend(rotation.iter().flat_map(|rotation| of_rotation(rotation, jiff::Timestamp::now())));
+    let offsite = crate::offsite::record::collect(cluster, &members).await;
+    problems.extend(offsite.iter().flat_map(|view| view.problems.clone()));
+    let upgrade = Stored::read(cluster.node.store()).map(|stored| UpgradeView::of(&stored).plan);
+    problems.extend(upgrade.as_ref().err().map(|status| problem(status.message(), "check the log")));
+    let upgrade = upgrade.ok().flatten().filter(PlanView::is_open);
+    problems.extend(upgrade.iter().flat_map(PlanView::problems));
     StatusView {
+        upgrade,
+        offsite,
         rotation,
         name: cluster.name.clone(),
         id: own_id,
         address: format!("https://{}", cluster.address),
-        version: VERSION.to_owned(),
+        url: api_address::url(&admin.settings, cluster),
+        api_addresses,
+        version: crate::version().to_owned(),
         role: role.as_str().to_owned(),
         leader: members.iter().find(|m| m.member.leader).map(|m| m.member.name.clone()),
         disk,
@@ -159,7 +186,7 @@ pub async fn collect(admin: &Admin) -> StatusView {
 
 fn measure_disk(data_dir: &Path) -> Disk {
     let (free, size) = match nix::sys::statvfs::statvfs(data_dir) {
-        Ok(all) => (all.blocks_available() * all.fragment_size(), all.blocks() * all.fragment_size()),
+        Ok(all) => (all.blocks_available() * block_size(&all), all.blocks() * block_size(&all)),
         Err(_) => (0, 0),
     };
     let probe = data_dir.join("server/status.probe");

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, OFlag, openat};
-use nix::sys::stat::{Mode, fstat};
+use nix::sys::stat::Mode;
 use rustix::fs::{RawDir, SeekFrom, seek};
 
 /// So many folders on the way stay open; those above are opened again on the way back.
@@ -104,7 +104,7 @@ impl Level {
 }
 
 fn id(folder: &OwnedFd) -> nix::Result<(u64, u64)> {
-    fstat(folder).map(|stat| (stat.st_dev, stat.st_ino))
+    super::status(folder).map(|stat| (stat.st_dev, stat.st_ino))
 }
 
 #[cfg(test)]

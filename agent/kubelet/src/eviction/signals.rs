@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use coracle_apimachinery::quantity::Quantity;
+use coracle_common::files::block_size;
 use coracle_host::threshold::{DISK, Threshold};
 use tokio::time::Instant;
 
@@ -230,7 +231,7 @@ pub fn read(node_fs: &Path, image_fs: &Path) -> Observations {
         [(node_fs, Signal::NodeFs, Signal::NodeFsInodes), (image_fs, Signal::ImageFs, Signal::ImageFsInodes)]
     {
         let Ok(found) = nix::sys::statvfs::statvfs(folder) else { continue };
-        let size = |blocks: u64| blocks.saturating_mul(found.fragment_size());
+        let size = |blocks: u64| blocks.saturating_mul(block_size(&found));
         let room = Observation { available: size(found.blocks_available()), capacity: size(found.blocks()) };
         observations.insert(bytes, room);
         // Some file systems count no inodes.

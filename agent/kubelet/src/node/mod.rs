@@ -21,6 +21,7 @@ use std::path::Path;
 use coracle_apimachinery::metrics::KUBELET_PORT;
 use coracle_apimachinery::quantity::{Notation, Quantity as Amount};
 use coracle_apimachinery::resource::{ApiResourceList, is_extended};
+use coracle_common::files::block_size;
 use coracle_host::huge_pages::huge_pages;
 use coracle_images::Image;
 use coracle_runtime::cgroup::Hierarchy;
@@ -91,9 +92,9 @@ impl Machine {
         let total = meminfo
             .lines()
             .find_map(|line| line.strip_prefix("MemTotal:")?.split_whitespace().next()?.parse::<u64>().ok());
-        let cpus = nix::unistd::sysconf(nix::unistd::SysconfVar::_NPROCESSORS_ONLN).ok().flatten().unwrap_or(1);
+        let cpus = nix::unistd::sysconf(nix::unistd::SysconfVar::_NPROCESSORS_ONLN).ok().flatten();
         let storage = nix::sys::statvfs::statvfs(data_dir)
-            .map(|stat| i64::try_from(stat.blocks() * stat.fragment_size()).unwrap_or(i64::MAX))
+            .map(|stat| i64::try_from(stat.blocks() * block_size(&stat)).unwrap_or(i64::MAX))
             .unwrap_or(0);
         let cgroups = Hierarchy::detect().ok();
         let least = |own: Option<u64>, limit: fn(&Hierarchy, &str) -> Option<u64>| {
@@ -101,7 +102,7 @@ impl Machine {
             own.into_iter().chain(limit).min().and_then(|amount| i64::try_from(amount).ok()).unwrap_or(0)
         };
         Self {
-            cpus,
+            cpus: cpus.and_then(|count| i32::try_from(count).ok()).map_or(1, i64::from),
             memory: least(total.map(|kibibytes| kibibytes * 1024), Hierarchy::memory_limit),
             storage,
             pids: least(signals::pid_capacity(), Hierarchy::pids_limit),

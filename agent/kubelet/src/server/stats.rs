@@ -4,6 +4,7 @@ use std::fmt::Write;
 use std::time::SystemTime;
 
 use coracle_apimachinery::metrics::{MEDIA_TYPE, Text};
+use coracle_common::files::block_size;
 use coracle_runtime::labels;
 use coracle_runtime::{CgroupStats, ContainerStats, PodSandboxFilter, PodSandboxStats};
 use http::{Response, StatusCode};
@@ -99,7 +100,7 @@ fn node(context: &Context) -> Value {
     let now = rfc3339(SystemTime::now());
     let storage = nix::sys::statvfs::statvfs(&context.config.data_dir).ok();
     let fs = storage.map(|stat| {
-        let unit = stat.fragment_size();
+        let unit = block_size(&stat);
         json!({
             "time": now,
             "availableBytes": stat.blocks_available() * unit,

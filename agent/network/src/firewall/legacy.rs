@@ -109,7 +109,8 @@ impl Kernel {
         let mut counters = vec![[0_u8; COUNTER_SIZE]; old.count as usize];
         let sizes = [new.valid_hooks, new.count, new.entries.len() as u32];
         let mut replace = request(&[&sizes[..], &new.heads, &new.policies, &[old.count]].concat());
-        replace.extend(counters.as_mut_ptr().expose_provenance().to_ne_bytes());
+        // On armv7 the pointer is followed by four bytes of padding, because entries are aligned to eight.
+        replace.extend((counters.as_mut_ptr().expose_provenance() as u64).to_le_bytes());
         replace.extend(&new.entries);
         // SAFETY: the request's pointer is to `counters`, which lives on and has room for the number of counters that it names.
         unsafe { self.set(SET_REPLACE, &replace) }?;

@@ -1,4 +1,5 @@
-//! The binary format of a legacy table on 64-bit machines: one array of entries, each a fixed header, its matches and its target.
+//! The binary format of a legacy table where `u64` is aligned to eight bytes, as on amd64, arm64 and armv7: one array of entries,
+//! each a fixed header, its matches and its target.
 //! Chains and jumps are offsets into that array, so all of them move when an entry is added or removed.
 
 use std::collections::HashMap;

@@ -29,7 +29,7 @@ use nix::sys::socket::{
     AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, getsockname, recv, send, setsockopt,
     socket, sockopt,
 };
-use nix::sys::time::TimeVal;
+use nix::sys::time::{TimeVal, TimeValLike};
 
 use message::{Batch, u32_at};
 
@@ -141,7 +141,7 @@ impl Socket {
     fn open(protocol: SockProtocol) -> io::Result<Self> {
         let fd = socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol)?;
         bind(fd.as_raw_fd(), &NetlinkAddr::new(0, 0))?;
-        let timeout = TimeVal::new(RESPONSE_TIMEOUT.as_secs() as i64, 0);
+        let timeout = TimeVal::seconds(RESPONSE_TIMEOUT.as_secs() as i64);
         setsockopt(&fd, sockopt::ReceiveTimeout, &timeout)?;
         for option in [libc::NETLINK_EXT_ACK, libc::NETLINK_CAP_ACK] {
             set_option(&fd, option)?;

@@ -17,7 +17,7 @@ use nix::sys::socket::{
     AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, SockaddrStorage, recv, sendto, setsockopt, socket,
     sockopt,
 };
-use nix::sys::time::TimeVal;
+use nix::sys::time::{TimeVal, TimeValLike};
 use rand::seq::SliceRandom;
 
 use super::super::mailbox::{Inbox, Mailbox, Nothing, mailbox};
@@ -238,8 +238,8 @@ impl Echo {
 
     /// The sequence number of the next reply to this socket's requests, if one comes in time.
     fn receive(&self, within: Duration) -> Option<u16> {
-        let micros = i64::try_from(within.as_micros()).unwrap_or(i64::MAX).max(1);
-        setsockopt(&self.fd, sockopt::ReceiveTimeout, &TimeVal::new(micros / 1_000_000, micros % 1_000_000)).ok()?;
+        let micros = u32::try_from(within.as_micros()).unwrap_or(u32::MAX).max(1);
+        setsockopt(&self.fd, sockopt::ReceiveTimeout, &TimeVal::microseconds(micros.into())).ok()?;
         let mut buffer = vec![0; 1 << 16];
         let length = recv(self.fd.as_raw_fd(), &mut buffer, MsgFlags::empty()).ok()?;
         reply(self.ipv6, self.id, buffer.get(..length)?)

@@ -14,6 +14,7 @@ mod isolation;
 mod root;
 mod streams;
 mod userns;
+mod word_size;
 
 macro_rules! stories {
     ($($name:path),* $(,)?) => {
@@ -59,6 +60,8 @@ stories![
     userns::pods_cannot_touch_each_others_files,
     userns::ranges_survive_a_restart_and_end_with_their_pods,
     userns::everything_else_works_as_without,
+    word_size::ids_have_32_bits,
+    word_size::files_may_be_large_and_dated_after_2038,
     figures::what_a_pod_costs,
     escape::the_program_of_the_node_cannot_be_written,
     escape::the_first_process_of_a_pod_leads_nowhere,
