@@ -15,7 +15,7 @@
 //! | [`conflicts`] | networks and programs of the machine that collide with ours |
 //! | [`diagnosis`] | the probes of `coracle status` |
 //! | [`attach`] | one pod's veth pair |
-//! | [`announce`] | ARP and NDP for addresses of load balancers |
+//! | [`announce`] | ARP and NDP for addresses of load balancers and for the API address |
 //! | [`nodes`] | what is kept of Node objects |
 //! | [`overlay`] | routes to the pods of other nodes |
 //! | [`proxy`] | Services and EndpointSlices to nftables |

@@ -52,6 +52,11 @@ pub fn policy_table(instance_id: &str) -> String {
     format!("{}-policy", table(instance_id))
 }
 
+/// The tables of the API address: `coracle-<id>-api`.
+pub fn api_table(instance_id: &str) -> String {
+    format!("{}-api", table(instance_id))
+}
+
 /// Names a set or chain by what defines it. 96 bits, so that nobody finds a definition with the name of somebody else's.
 pub fn content_hash(definition: &str) -> String {
     format!("{:.24x}", Sha256::digest(definition))

@@ -15,6 +15,7 @@ use super::ipam::write_by_rename;
 use super::netlink::message::Batch;
 use super::netlink::route::Link;
 use super::netlink::{NetlinkError, Socket};
+use super::nft::Family;
 use super::proxy::kernel::Kernel;
 use super::{NetworkError, host, names, overlay};
 
@@ -32,6 +33,9 @@ struct Record {
     #[serde(default)]
     cluster_cidrs: Vec<String>,
     cluster_dns: Vec<IpAddr>,
+    /// The agent requests the DNS sockets from a stand-in. Releases that bind their own write no such field.
+    #[serde(default)]
+    inherits_dns_sockets: bool,
 }
 
 fn boot_id() -> String {
@@ -53,9 +57,18 @@ pub(crate) fn remember(config: &NetworkConfig) -> Result<(), NetworkError> {
         service_cidrs: config.service_cidrs.iter().map(ToString::to_string).collect(),
         cluster_cidrs: config.cluster_cidrs.iter().map(ToString::to_string).collect(),
         cluster_dns: config.cluster_dns.clone(),
+        inherits_dns_sockets: !config.cluster_dns.is_empty(),
     };
     let path = config.agent_dir.join(FILE);
     write_by_rename(&path, &record).map_err(|source| NetworkError::Storage { step: "write", path, source })
+}
+
+/// Whether the agent that started last takes over the DNS sockets of this thread's namespace. It records that before it needs them.
+pub(crate) fn inherits_dns_sockets(agent_dir: &Path) -> bool {
+    let record =
+        std::fs::read(agent_dir.join(FILE)).ok().and_then(|bytes| serde_json::from_slice::<Record>(&bytes).ok());
+    let own = namespace_of(Path::new("/proc/thread-self/ns/net")).ok();
+    record.is_some_and(|record| record.inherits_dns_sockets && Some(record.namespace) == own)
 }
 
 /// The ranges of pods and Services that the node of this folder last ran with.
@@ -111,6 +124,9 @@ fn remove_all(instance_id: &str, agent_dir: &Path, record: Option<&Record>) -> V
         .and_then(|mut kernel| kernel.delete());
     errors.extend(tables.err().map(NetworkError::from));
     errors.extend(super::policy::delete_table(instance_id).err());
+    for family in [Family::Ip, Family::Ip6] {
+        errors.extend(super::announce::redirect::remove_stale(instance_id, family).err());
+    }
     errors.extend(super::firewall::remove(instance_id, agent_dir).err());
     // Rules do not name their instance, so they go only with one that ran here.
     if record.is_some() {

@@ -1,4 +1,4 @@
-//! Neighbour discovery (RFC 4861): solicitations are read, advertisements read and written, with their IPv6 header.
+//! Neighbour discovery (RFC 4861): solicitations and advertisements, with their IPv6 header.
 
 use std::net::Ipv6Addr;
 
@@ -102,15 +102,30 @@ pub fn advertisement(ip: Ipv6Addr, mac: Mac, asked_by: Option<(Mac, Ipv6Addr)>) 
     message.extend(ip.octets());
     message.extend([TARGET_ADDRESS, 1]);
     message.extend(mac);
+    (to_mac, packet(ip, to, message))
+}
+
+/// Requests the hardware address for `target`. Also returns the hardware address that it goes to.
+pub fn solicitation(target: Ipv6Addr, (mac, sender): (Mac, Ipv6Addr)) -> (Mac, Vec<u8>) {
+    let mut message = vec![SOLICITATION, 0, 0, 0, 0, 0, 0, 0];
+    message.extend(target.octets());
+    message.extend([SOURCE_ADDRESS, 1]);
+    message.extend(mac);
+    let group = solicited_node(target);
+    (multicast_mac(group), packet(sender, group, message))
+}
+
+/// Adds the IPv6 header and the checksum.
+fn packet(from: Ipv6Addr, to: Ipv6Addr, mut message: Vec<u8>) -> Vec<u8> {
     let mut header = [0; HEADER];
     header[0] = 0x60;
     header[4..6].copy_from_slice(&(message.len() as u16).to_be_bytes());
     (header[6], header[7]) = (ICMPV6, HOP_LIMIT);
-    header[8..24].copy_from_slice(&ip.octets());
+    header[8..24].copy_from_slice(&from.octets());
     header[24..40].copy_from_slice(&to.octets());
     let sum = checksum(&header, &message);
     message[2..4].copy_from_slice(&sum.to_be_bytes());
-    (to_mac, [&header[..], &message].concat())
+    [&header[..], &message].concat()
 }
 
 /// The group to which solicitations for an address go (RFC 4291, 2.7.1).
@@ -156,6 +171,10 @@ mod tests {
     #[test]
     fn solicitations_go_to_a_group_of_the_addresss_last_bytes() {
         assert_eq!(solicited_node(IP).to_string(), "ff02::1:ff12:3456");
+        let (mac, sender) = ([2, 0, 0, 0, 0, 8], Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 8));
+        let (to, packet) = solicitation(IP, (mac, sender));
+        assert_eq!(to, [0x33, 0x33, 0xff, 0x12, 0x34, 0x56]);
+        assert_eq!(parse(&packet), Some(Message::Solicitation { target: IP, sender, mac: Some(mac) }));
     }
 
     #[test]

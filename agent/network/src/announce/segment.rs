@@ -17,6 +17,8 @@ pub struct Segment {
     pub name: String,
     /// Hardware address of the link.
     pub mac: Mac,
+    /// It is connected.
+    pub has_carrier: bool,
     /// Own addresses with the lengths of their prefixes.
     pub networks: Vec<IpNet>,
 }
@@ -30,7 +32,7 @@ pub fn list() -> Result<Vec<Segment>, NetworkError> {
         let networks: Vec<IpNet> = own.map(|(_, network)| *network).collect();
         let leads_out = link.is_up && !names::is_ours(&link.alias) && !networks.is_empty();
         let mac = link.mac.filter(|mac| *mac != [0; 6] && leads_out)?;
-        Some(Segment { link: link.index, name: link.name, mac, networks })
+        Some(Segment { link: link.index, name: link.name, mac, has_carrier: link.has_carrier, networks })
     };
     Ok(links.into_iter().filter_map(segment).collect())
 }
@@ -66,6 +68,7 @@ mod tests {
             link: 1,
             name: name.to_owned(),
             mac: [2; 6],
+            has_carrier: true,
             networks: networks.iter().map(|text| text.parse().unwrap()).collect(),
         };
         let all = [

@@ -12,6 +12,8 @@ use crate::mailbox::Informer;
 pub const ROUTE_GROUPS: [i32; 6] = [1, 3, 5, 7, 9, 11];
 /// `RTNLGRP_IPV4_IFADDR`, `_IPV6_IFADDR`.
 pub const ADDRESS_GROUPS: [i32; 2] = [5, 9];
+/// `RTNLGRP_LINK` and [`ADDRESS_GROUPS`].
+pub const LINK_GROUPS: [i32; 3] = [1, 5, 9];
 /// [`ROUTE_GROUPS`], `RTNLGRP_IPV4_NETCONF`, `_IPV6_NETCONF`, `_IPV4_RULE`, `_IPV6_RULE`.
 pub const HOST_GROUPS: [i32; 10] = [1, 3, 5, 7, 9, 11, 24, 25, 8, 19];
 /// `NFNLGRP_NFTABLES`.

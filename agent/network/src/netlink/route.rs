@@ -65,6 +65,8 @@ pub const SCOPE_HOST: u8 = 254;
 
 /// The link is up.
 pub(super) const IFF_UP: u32 = 1;
+/// It has a carrier, or its driver cannot detect the loss of one.
+const IFF_LOWER_UP: u32 = 0x1_0000;
 
 /// Hardware address.
 pub type Mac = [u8; 6];
@@ -103,6 +105,8 @@ pub struct Link {
     pub mac: Option<Mac>,
     /// It was brought up.
     pub is_up: bool,
+    /// It is connected.
+    pub has_carrier: bool,
     /// It carries packets: the kernel has dealt with the news that it is up.
     pub works: bool,
 }
@@ -346,6 +350,7 @@ pub(super) fn link(payload: &[u8]) -> Option<Link> {
         mtu: attribute(attributes, IFLA_MTU).map_or(0, |value| u32_at(value, 0)),
         mac: attribute(attributes, IFLA_ADDRESS).and_then(|value| value.try_into().ok()),
         is_up: u32_at(payload, 8) & IFF_UP != 0,
+        has_carrier: u32_at(payload, 8) & IFF_LOWER_UP != 0,
         works: attribute(attributes, IFLA_OPERSTATE).is_some_and(|state| state.first() == Some(&IF_OPER_UP)),
     })
 }

@@ -120,6 +120,8 @@ pub enum Expr {
     Update(Register, String),
     /// Rewrite the destination to the address in the first register and the port in the second.
     Dnat(Register, Register),
+    /// Rewrite the destination to the address in the register, and keep the port.
+    DnatAddress(Register),
     /// Rewrite the source to the address in the register, with a random port.
     Snat(Register),
     /// Rewrite the source to an address of the device that the packet goes out by, with a random port.
@@ -282,6 +284,11 @@ impl Expr {
                 data.attr_be32(2, u32::from(family.number()));
                 data.attr_be32(3, number(*address));
                 data.attr_be32(5, number(*port));
+            }),
+            Self::DnatAddress(address) => expression(list, "nat", |data| {
+                data.attr_be32(1, 1);
+                data.attr_be32(2, u32::from(family.number()));
+                data.attr_be32(3, number(*address));
             }),
             Self::Snat(address) => expression(list, "nat", |data| {
                 data.attr_be32(1, 0);

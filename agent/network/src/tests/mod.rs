@@ -7,7 +7,7 @@
 //! | `node` | a node |
 //! | `services`, `dns`, `lifecycle` | stories of one node |
 //! | `cluster` | stories of several nodes |
-//! | `announce` | addresses of load balancers |
+//! | `announce`, `floating` | addresses of load balancers; the API address |
 //! | `policy_cluster`, `policy`, `cyclonus` | NetworkPolicies: the harness, our stories, the cases of cyclonus |
 //! | `firewall` | hosts whose iptables drop |
 //! | `hosts` | VPNs, foreign networks, refused tables, the probes of `status` |
@@ -19,6 +19,7 @@ mod cyclonus;
 mod dns;
 mod figures;
 mod firewall;
+mod floating;
 mod hosts;
 mod lifecycle;
 mod node;
@@ -42,6 +43,7 @@ pub fn config(instance: &str, name: &str, directory: &std::path::Path) -> Networ
     NetworkConfig {
         instance_id: instance.to_owned(),
         agent_dir: directory.to_owned(),
+        run_dir: directory.to_owned(),
         resolv_conf: directory.join("resolv.conf"),
         node_name: name.into(),
         node_ips: Vec::new(),
