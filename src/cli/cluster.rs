@@ -5,10 +5,11 @@ use std::net::IpAddr;
 use clap::Args;
 use coracle_apimachinery::load_balancer::AddressPool;
 use coracle_common::overlay::{BackendError, OverlayBackend};
+use coracle_network::announce::placement;
 use coracle_network::check::has_link_kind;
 use coracle_server::cluster_settings::named::{NONE, Named, Setting};
-use coracle_server::cluster_settings::values::port_range;
-use coracle_server::join::agreement::CLUSTER_COMPONENTS;
+use coracle_server::cluster_settings::values::{CHOOSE_API_ADDRESS, api_address, port_range};
+use coracle_server::join::agreement::{Agreement, CLUSTER_COMPONENTS};
 use ipnet::IpNet;
 
 use super::node::MACHINE_COMPONENTS;
@@ -54,6 +55,11 @@ pub struct ClusterArgs {
     /// value, initially none)
     #[arg(long, env = "CORACLE_LOADBALANCER_POOL", value_delimiter = ',', value_name = "RANGE")]
     pub loadbalancer_pool: Vec<String>,
+    /// Unused address on the servers' subnet at which clients and joining machines reach the API; one healthy server
+    /// announces it by ARP or NDP. Give one address, one per family, or `none` (default: the cluster's value, initially
+    /// none)
+    #[arg(long, env = "CORACLE_API_ADDRESS", value_delimiter = ',', value_name = "IP")]
+    pub api_address: Vec<String>,
     /// Backend for pod traffic between nodes: vxlan, host-gw (all nodes on one L2 segment) or none (default: the
     /// cluster's value, initially vxlan)
     #[arg(long, env = "CORACLE_FLANNEL_BACKEND", value_name = "BACKEND")]
@@ -81,6 +87,10 @@ impl ClusterArgs {
         let pool =
             parse(Setting::Pool, &pool, faults, |text| if text == NONE { "" } else { text }.parse::<AddressPool>());
         named.set(Setting::Pool, pool.map(|pool| pool.to_string()), |all| &mut all.loadbalancer_pool);
+        let api = (!self.api_address.is_empty()).then(|| self.api_address.join(","));
+        named.set(Setting::ApiAddress, parse(Setting::ApiAddress, &api, faults, api_address), |all| {
+            &mut all.api_address
+        });
         let dns = (!self.cluster_dns.is_empty()).then(|| self.cluster_dns.clone());
         named.set(Setting::Dns, dns, |all| &mut all.cluster_dns);
         let domain = self.cluster_domain.as_ref().map(|domain| domain.trim_end_matches('.').to_owned());
@@ -119,6 +129,22 @@ impl ClusterArgs {
             choose("ipv4", ipv4, either.filter(|size| *size <= 32), LONGEST_NODE_PREFIX.0),
             choose("ipv6", ipv6, either.filter(|size| *size > 32), LONGEST_NODE_PREFIX.1),
         )
+    }
+}
+
+/// Notes API addresses that this machine rules out. `stored` are the cluster's settings if this server has a copy, and `own` the
+/// addresses that its flags give it.
+pub(super) fn check_api_address(named: &Named, stored: Option<&Agreement>, own: &[IpAddr], faults: &mut Faults) {
+    let stored = stored.map_or(&[][..], |stored| &stored.api_address);
+    let addresses = if named.has(Setting::ApiAddress) { &named.values.api_address[..] } else { stored };
+    for ip in addresses {
+        // An accepted address that appears on a link later is reported by `coracle status`, and does not prevent a start.
+        let obstacle = if stored.contains(ip) { None } else { placement::check_free(*ip).err() };
+        let is_own =
+            || own.contains(ip).then(|| "it is also --node-ip, --advertise-address or --bind-address".to_owned());
+        if let Some(why) = obstacle.map(|obstacle| obstacle.to_string()).or_else(is_own) {
+            faults.0.push(format!("--api-address {ip}: {why}; {CHOOSE_API_ADDRESS}"));
+        }
     }
 }
 

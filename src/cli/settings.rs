@@ -36,7 +36,10 @@ pub fn check(args: ServerArgs) -> anyhow::Result<Settings> {
     let named = args.cluster.check(&args.node.disable, &mut faults);
     let server = args.node.check_server(&mut faults);
     // With stored settings, or those of a cluster to join, the named ones are compared once the store is open.
-    let shared = cluster_settings::last_known(&args.node.data_dir).unwrap_or_else(|| {
+    let stored = cluster_settings::last_known(&args.node.data_dir);
+    let own = node.iter().flat_map(|node| node.ips.clone()).chain(args.advertise_address).chain(args.bind_address);
+    super::cluster::check_api_address(&named, stored.as_ref(), &own.collect::<Vec<_>>(), &mut faults);
+    let shared = stored.unwrap_or_else(|| {
         let initial = cluster_settings::initial(&args.node.data_dir, &named);
         if server.is_none() {
             faults.0.extend(values::conflicts(&initial));
@@ -83,6 +86,7 @@ pub fn check(args: ServerArgs) -> anyhow::Result<Settings> {
         name: args.snapshot_name.clone(),
         retention: if args.snapshot_retention == 0 { usize::MAX } else { args.snapshot_retention },
         dir: args.snapshot_dir.clone().unwrap_or_else(|| args.node.data_dir.join("server/snapshots")),
+        s3: args.s3.options(),
     };
     let mut settings = Settings {
         data_dir: args.node.data_dir,
@@ -113,6 +117,7 @@ pub fn check(args: ServerArgs) -> anyhow::Result<Settings> {
         cluster_reset: args.cluster_reset,
         restore_path: args.cluster_reset_restore_path,
         // The rest is cluster-wide and set below.
+        api_address: Vec::new(),
         cluster_cidr: Vec::new(),
         node_mask_sizes: Default::default(),
         service_cidr: Vec::new(),
@@ -196,6 +201,29 @@ mod tests {
         ] {
             let text = parse(flags).unwrap_err().to_string();
             assert!(text.contains(part), "{part} is missing in: {text}");
+        }
+    }
+
+    #[test]
+    fn the_api_address_is_an_unused_unicast_address() {
+        let addresses = |flag: &str| format!("{:?}", parse(&[flag]).unwrap().api_address);
+        assert_eq!(addresses("--api-address=2001:db8::9,198.51.100.9"), "[198.51.100.9, 2001:db8::9]");
+        assert_eq!(addresses("--api-address=none"), "[]");
+        for (flags, part) in [
+            (&["--api-address=198.51.100.9/24"][..], "without a port or prefix length"),
+            (&["--api-address=api.example.com"], "--api-address \"api.example.com\": expected an IP address"),
+            (&["--api-address=198.51.100.8,198.51.100.9"], "at most one IPv4 and one IPv6"),
+            (&["--api-address=10.42.3.4"], "lies in --cluster-cidr 10.42.0.0/16"),
+            (&["--api-address=10.43.0.1"], "lies in --service-cidr 10.43.0.0/16"),
+            (&["--api-address=198.51.100.9", "--loadbalancer-pool=198.51.100.0/28"], "lies in --loadbalancer-pool"),
+            (&["--api-address=198.51.100.9", "--advertise-address=198.51.100.9"], "it is also --node-ip"),
+        ] {
+            let text = parse(flags).unwrap_err().to_string();
+            assert!(text.contains(part), "{part} is missing in: {text}");
+        }
+        for ip in ["127.0.0.2", "::ffff:127.0.0.1", "::", "224.0.0.18", "ff02::1", "fe80::1", "255.255.255.255"] {
+            let text = parse(&[&format!("--api-address={ip}")]).unwrap_err().to_string();
+            assert!(text.contains("choose an unused address"), "{ip}: {text}");
         }
     }
 

@@ -48,6 +48,13 @@ fn print(status: &StatusView) {
         Some(leader) if leader == status.name => print_line(format_args!("Role     {}", status.role)),
         leader => print_line(format_args!("Role     {}, leader: {}", status.role, leader.unwrap_or("unknown"))),
     }
+    for view in &status.api_addresses {
+        let holder = view.holder.as_deref().unwrap_or("no server");
+        print_line(format_args!("API      {}, announced by {holder}", view.address));
+        for (server, reason) in &view.ineligible {
+            print_line(format_args!("         {server} cannot announce it: {reason}"));
+        }
+    }
     let sync = status.disk.sync_microseconds.map_or_else(
         || "not writable".to_owned(),
         |took| format!("a durable write takes {}.{} ms", took / 1000, took % 1000 / 100),
@@ -57,6 +64,17 @@ fn print(status: &StatusView) {
     let next = status.certificates.iter().min_by_key(|certificate| certificate.seconds_left);
     if let Some(next) = next {
         print_line(format_args!("Certs    next expiry: {} ({})", age(next.seconds_left), next.name));
+    }
+    let copies = status.offsite.iter().filter_map(|view| Some((view.age_seconds?, view.last_good.as_ref()?)));
+    match copies.min_by_key(|(seconds, _)| *seconds) {
+        Some((seconds, copy)) => {
+            print_line(format_args!("Backup   last off-site copy: {} old ({})", age(seconds), copy.path.display()));
+        }
+        None if !status.offsite.is_empty() => print_line("Backup   no off-site copy yet"),
+        None => {}
+    }
+    if let Some(upgrade) = &status.upgrade {
+        print_line(format_args!("Upgrade  {}", upgrade.summary()));
     }
     if let Some(rotation) = &status.rotation {
         let ends = rotation.ends.map(|ends| format!("; the old keys expire at {ends:.0}")).unwrap_or_default();

@@ -50,6 +50,9 @@ pub enum TokenCommand {
         /// Groups that the token authenticates as, each starting with system:bootstrappers:
         #[arg(long, value_delimiter = ',', value_name = "GROUP")]
         groups: Vec<String>,
+        /// Print the command that joins an agent, with the API address if the cluster has one, instead of only the token
+        #[arg(long)]
+        print_join_command: bool,
     },
     /// List the tokens created with `coracle token create`
     #[command(visible_alias = "ls")]
@@ -78,8 +81,19 @@ pub fn run(args: TokenArgs) -> anyhow::Result<ExitCode> {
         _ => {}
     }
     match args.command {
-        TokenCommand::Create { ttl, description, usages, groups } => {
-            create(&client, ttl, &description, &usages, &groups)?
+        TokenCommand::Create { ttl, description, usages, groups, print_join_command } => {
+            // Before the token exists, so that a failure leaves none behind.
+            let url = print_join_command.then(|| client.call::<Value>(Method::GET, &format!("{PREFIX}url"), &()));
+            let url = url.transpose()?;
+            let token = create(&client, ttl, &description, &usages, &groups)?;
+            match url.as_ref().and_then(|response| response["url"].as_str()) {
+                // Shells expand the brackets of an IPv6 address.
+                Some(url) if url.contains('[') => {
+                    print_line(format_args!("coracle agent --server '{url}' --token {token}"))
+                }
+                Some(url) => print_line(format_args!("coracle agent --server {url} --token {token}")),
+                None => print_line(token),
+            }
         }
         TokenCommand::List { output } => list(&client, output)?,
         TokenCommand::Delete { tokens } => {
@@ -158,7 +172,7 @@ fn create(
     description: &str,
     usages: &[String],
     groups: &[String],
-) -> anyhow::Result<()> {
+) -> anyhow::Result<String> {
     if let Some(odd) = usages.iter().find(|usage| !USAGES.contains(&usage.as_str())) {
         bail!("--usages {odd:?}: expected {}", USAGES.join(" or "));
     }
@@ -172,8 +186,7 @@ fn create(
     let object = secret_object(&id, &secret, expiration.as_deref(), description, usages, groups);
     let _: Value = client.call(Method::POST, SECRETS, &object)?;
     let token = Token { ca_hash: client.ca_hash(), login: Login::Bootstrap(format!("{id}.{secret}")) };
-    print_line(format_args!("{}", token.to_text()));
-    Ok(())
+    Ok(token.to_text())
 }
 
 fn secret_object(

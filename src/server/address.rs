@@ -16,6 +16,7 @@ pub fn certificate_names(settings: &Settings, cluster: &Cluster) -> Vec<String> 
     let mut addresses = cluster.address.machine.now();
     addresses.extend([cluster.address.now().ip(), settings.bind_address]);
     addresses.extend(service_network(settings).first());
+    addresses.extend(&settings.api_address);
     let own = server_name::dns_name(cluster.node.id());
     let configured = &[std::slice::from_ref(&own), &settings.tls_san].concat();
     server_leaf::server_names(&settings.cluster_domain, &settings.node.name, &addresses, configured)

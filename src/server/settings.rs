@@ -26,6 +26,8 @@ pub struct Settings {
     pub port: u16,
     /// Where pods reach the API; the node's address unless given.
     pub advertise_address: Option<IpAddr>,
+    /// Addresses of the API that move between the servers; at most one of each family, IPv4 first. Cluster-wide.
+    pub api_address: Vec<IpAddr>,
     /// More names for the serving certificate.
     pub tls_san: Vec<String>,
     /// Requests worked on at once.
@@ -105,6 +107,8 @@ pub struct Snapshots {
     pub retention: usize,
     /// The folder.
     pub dir: PathBuf,
+    /// Where copies go.
+    pub s3: crate::offsite::options::Options,
 }
 
 impl Settings {

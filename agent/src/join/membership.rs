@@ -142,6 +142,7 @@ impl Membership {
             settings = Some(admitted.settings);
         }
         let settings = settings.ok_or(MembershipError::NoToken)?;
+        list.set_api_address(&settings.api_address);
         let servers = connectable(&roots, &resolver, list)?;
         let keys = KeyGeneration::default();
         keys.follow(settings.key_generation);

@@ -1,8 +1,9 @@
 //! Where the servers of the cluster are.
 
 use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use coracle_common::files;
 use serde::{Deserialize, Serialize};
@@ -47,6 +48,8 @@ pub struct ServerList {
 struct Inner {
     /// From the command line.
     configured: Option<String>,
+    /// From the cluster's settings, after a change of which the agent restarts.
+    api_address: OnceLock<Vec<IpAddr>>,
     file: PathBuf,
     known: watch::Sender<Known>,
 }
@@ -64,7 +67,14 @@ impl ServerList {
             }
             Err(_) => Known::default(),
         };
-        ServerList { inner: Arc::new(Inner { configured, file, known: watch::Sender::new(known) }) }
+        ServerList {
+            inner: Arc::new(Inner { configured, api_address: OnceLock::new(), file, known: watch::Sender::new(known) }),
+        }
+    }
+
+    /// Adds the cluster's API addresses to the fallbacks: they lead to a server even when all known ones were replaced.
+    pub fn set_api_address(&self, addresses: &[IpAddr]) {
+        self.inner.api_address.get_or_init(|| addresses.to_vec());
     }
 
     /// The servers that the cluster names; the configured one as long as nothing was learnt.
@@ -74,11 +84,14 @@ impl ServerList {
         if known.servers.is_empty() { self.inner.configured.iter().cloned().collect() } else { known.servers.clone() }
     }
 
-    /// Addresses to try when none of [`ServerList::current`] answers: the configured one, then former ones.
+    /// Addresses to try when none of [`ServerList::current`] answers: the configured one, the API addresses, then former ones.
     #[must_use]
     pub fn fallbacks(&self) -> Vec<String> {
         let known = self.inner.known.borrow();
-        let others = self.inner.configured.iter().chain(&known.former);
+        let port = known.servers.iter().find_map(|server| server.parse::<SocketAddr>().ok()).map(|at| at.port());
+        let api = self.inner.api_address.get().into_iter().flatten();
+        let api: Vec<String> = api.filter_map(|ip| Some(SocketAddr::new(*ip, port?).to_string())).collect();
+        let others = self.inner.configured.iter().chain(&api).chain(&known.former);
         let mut fallbacks: Vec<String> = Vec::new();
         for address in others.filter(|address| !known.servers.contains(address)) {
             if !fallbacks.contains(address) {
@@ -146,6 +159,16 @@ mod tests {
         assert_eq!(again.fallbacks(), ["lb:6443", "a:1"]);
         again.learn(texts(&["a:1"]));
         assert_eq!(again.fallbacks(), ["lb:6443", "b:1", "c:1"]);
+    }
+
+    #[test]
+    fn the_api_address_is_a_fallback_on_the_port_of_the_servers() {
+        let dir = tempfile::tempdir().unwrap();
+        let list = ServerList::open(dir.path(), Some("192.0.2.9:443".to_owned()));
+        list.set_api_address(&["192.0.2.9", "2001:db8::9"].map(|ip| ip.parse().unwrap()));
+        list.learn(texts(&["192.0.2.1:443"]));
+        assert_eq!(list.current(), ["192.0.2.1:443"]);
+        assert_eq!(list.fallbacks(), ["192.0.2.9:443", "[2001:db8::9]:443"]);
     }
 
     #[test]

@@ -72,6 +72,9 @@ pub struct ClusterSettings {
     /// `--disable coredns`: no node runs the DNS responder.
     #[serde(default)]
     pub disable_dns: bool,
+    /// Addresses of the API that move between the servers.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub api_address: Vec<IpAddr>,
     /// Generation of the cluster's keys: how often its CAs were replaced.
     #[serde(default)]
     pub key_generation: u64,

@@ -17,6 +17,8 @@ use crate::join::agreement::Agreement;
 pub struct Dependents {
     /// Every node with its pod ranges.
     nodes: Vec<(String, Vec<IpNet>)>,
+    /// The addresses that nodes and servers have, each with the name.
+    pub machines: Vec<(String, IpAddr)>,
     has_pods: bool,
     /// The domain that the server names is already in the resolv.conf of one of its pods.
     pub pods_have_named_domain: bool,
@@ -32,6 +34,20 @@ pub struct Dependents {
 struct Addressed {
     metadata: Meta,
     spec: Addresses,
+    status: NodeStatus,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct NodeStatus {
+    addresses: Vec<NodeAddress>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct NodeAddress {
+    r#type: String,
+    address: String,
 }
 
 #[derive(Default, Deserialize)]
@@ -42,6 +58,12 @@ struct Addresses {
 }
 
 impl Addressed {
+    /// Not the external ones, which no link needs to have.
+    fn internal_addresses(&self) -> impl Iterator<Item = (String, IpAddr)> {
+        let internal = self.status.addresses.iter().filter(|one| one.r#type == "InternalIP");
+        internal.filter_map(|one| Some((self.metadata.name.clone(), one.address.parse().ok()?)))
+    }
+
     fn parsed<T: std::str::FromStr>(&self) -> Vec<T> {
         self.spec.cidrs.iter().filter_map(|text| text.parse().ok()).collect()
     }
@@ -61,6 +83,7 @@ impl Dependents {
         let dns = objects.get::<Addressed>("", "services", "kube-system", "kube-dns")?;
         Ok(Dependents {
             nodes: nodes.iter().map(|node| (node.metadata.name.clone(), node.parsed())).collect(),
+            machines: nodes.iter().flat_map(Addressed::internal_addresses).collect(),
             has_pods: !objects.store().range(&pods)?.kvs.is_empty(),
             pods_have_named_domain: false,
             service_ranges: ranges.map(|ranges| ranges.parsed()),
@@ -111,6 +134,10 @@ impl Dependents {
             Setting::Domain => self.has_pods.then(|| "existing pods keep the old domain in their resolv.conf".into()),
             Setting::Backend => {
                 (self.nodes.len() > 1).then(|| "it can change only while the cluster has a single node".to_owned())
+            }
+            Setting::ApiAddress => {
+                let (name, ip) = self.machines.iter().find(|(_, ip)| wanted.api_address.contains(ip))?;
+                Some(format!("{ip} is the address of {name}, and the API address must be unused"))
             }
             Setting::NodePorts | Setting::Pool | Setting::MaskIpv4 | Setting::MaskIpv6 | Setting::Disable => None,
         }
@@ -189,7 +216,12 @@ mod tests {
     fn in_use(second: u8) -> Dependents {
         let mut world = World::new();
         for (name, range) in [("a", "10.42.0.0/24"), ("b", "10.42.1.0/24")] {
-            world.put("", "nodes", json!({"metadata": {"name": name}, "spec": {"podCIDRs": [range]}}));
+            let status = json!({"addresses": [{"type": "InternalIP", "address": "192.0.2.1"}]});
+            world.put(
+                "",
+                "nodes",
+                json!({"metadata": {"name": name}, "spec": {"podCIDRs": [range]}, "status": status}),
+            );
         }
         world.put("", "pods", json!({"metadata": {"namespace": "default", "name": "web"}}));
         let range = json!({"metadata": {"name": "kubernetes"}, "spec": {"cidrs": [format!("10.{second}.0.0/16")]}});
@@ -216,6 +248,7 @@ mod tests {
             (&domain, "--cluster-domain: "),
             (&backend, "--flannel-backend: "),
             (&pool, "overlaps 10.43.0.0/16"),
+            (&naming(Setting::ApiAddress, vec![[192, 0, 2, 1].into()], |all| &mut all.api_address), "address of a,"),
         ] {
             let refusals = plan(&Agreement::default(), named, &BTreeMap::new(), &in_use(43)).unwrap_err();
             assert!(matches!(&refusals[..], [only] if only.contains(expected)), "{expected}: {refusals:?}");

@@ -16,6 +16,7 @@ pub mod named;
 pub mod values;
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -131,12 +132,21 @@ pub async fn reconcile(cluster: &Cluster, settings: &Settings) -> anyhow::Result
         let mut dependents = Dependents::read(&Objects::new(node.store().clone()))?;
         dependents.pods_have_named_domain =
             named.has(Setting::Domain) && pods_search(&settings.data_dir, &named.values.cluster_domain);
+        let server =
+            |member: coracle_raft::MemberState| Some((member.name, member.address.parse::<SocketAddr>().ok()?.ip()));
+        dependents.machines.extend(node.members().into_iter().filter_map(server));
         let base = stored.clone().unwrap_or_else(|| dependents.infer(&cluster.agreement, named));
         let wanted = match change::plan(&base, named, &previous, &dependents) {
             Ok(wanted) if stored.as_ref() == Some(&wanted) => break wanted,
             Ok(wanted) => wanted,
             Err(refusals) => bail!("the cluster's settings cannot be changed like this: {}", refusals.join("; ")),
         };
+        // An earlier version would neither announce the address nor keep it when it rewrites the record.
+        let had_api_address = stored.as_ref().is_some_and(|stored| !stored.api_address.is_empty());
+        if !wanted.api_address.is_empty() && !had_api_address && !cluster.is_alone() {
+            let required = crate::cluster_version::require(cluster, 3, "--api-address").await;
+            required.map_err(|status| anyhow::anyhow!("{}", status.message()))?;
+        }
         let key = Bytes::from_static(RECORD.as_bytes());
         let txn = Txn {
             compare: vec![Compare::ModRevision { key: key.clone(), equals: revision }],
@@ -198,6 +208,14 @@ pub fn without_effect(settings: &Settings) -> Vec<(String, &'static str)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_record_has_an_api_address_only_when_one_is_set() {
+        let record = serde_json::to_string(&Agreement::default()).unwrap();
+        assert!(!record.contains("apiAddress"), "{record}");
+        let set = Agreement { api_address: vec![[192, 0, 2, 9].into()], ..serde_json::from_str(&record).unwrap() };
+        assert_eq!(serde_json::from_value::<Agreement>(serde_json::to_value(&set).unwrap()).unwrap(), set);
+    }
 
     #[test]
     fn the_domain_of_running_pods_is_recognized() {

@@ -28,12 +28,22 @@ pub enum Setting {
     MaskIpv6,
     /// `--disable`.
     Disable,
+    /// `--api-address`.
+    ApiAddress,
 }
 
 impl Setting {
     /// Those in which a server that joins must not differ from the cluster. Naming one of the others is a change like any other.
-    pub const FIXED_AT_JOIN: [Setting; 7] =
-        [Self::ClusterCidr, Self::ServiceCidr, Self::Backend, Self::NodePorts, Self::Pool, Self::Dns, Self::Domain];
+    pub const FIXED_AT_JOIN: [Setting; 8] = [
+        Self::ClusterCidr,
+        Self::ServiceCidr,
+        Self::Backend,
+        Self::NodePorts,
+        Self::Pool,
+        Self::Dns,
+        Self::Domain,
+        Self::ApiAddress,
+    ];
 
     /// Name of its flag.
     pub fn flag(self) -> &'static str {
@@ -48,6 +58,7 @@ impl Setting {
             Self::MaskIpv4 => "node-cidr-mask-size-ipv4",
             Self::MaskIpv6 => "node-cidr-mask-size-ipv6",
             Self::Disable => "disable",
+            Self::ApiAddress => "api-address",
         }
     }
 
@@ -64,6 +75,7 @@ impl Setting {
             Self::MaskIpv4 => of.node_cidr_mask_size_ipv4.to_string(),
             Self::MaskIpv6 => of.node_cidr_mask_size_ipv6.to_string(),
             Self::Disable => joined(&of.disable),
+            Self::ApiAddress => joined(&of.api_address),
         };
         if text.is_empty() { NONE.to_owned() } else { text }
     }
@@ -81,6 +93,7 @@ impl Setting {
             Self::MaskIpv4 => to.node_cidr_mask_size_ipv4 = from.node_cidr_mask_size_ipv4,
             Self::MaskIpv6 => to.node_cidr_mask_size_ipv6 = from.node_cidr_mask_size_ipv6,
             Self::Disable => to.disable.clone_from(&from.disable),
+            Self::ApiAddress => to.api_address.clone_from(&from.api_address),
         }
     }
 

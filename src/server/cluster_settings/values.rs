@@ -4,13 +4,16 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
 
 use coracle_apimachinery::load_balancer::AddressPool;
+use coracle_host::addresses::is_global;
 use ipnet::IpNet;
 
-use super::named::joined;
+use super::named::{NONE, joined};
 use crate::join::agreement::Agreement;
 
 /// The cluster DNS has this address of each Service range by default.
 const DNS_OFFSET: u8 = 10;
+/// The remedy for an API address that is refused.
+pub const CHOOSE_API_ADDRESS: &str = "choose an unused address on the servers' subnet";
 
 /// Everything in which the settings contradict each other, one line each.
 pub fn conflicts(settings: &Agreement) -> Vec<String> {
@@ -48,7 +51,41 @@ pub fn conflicts(settings: &Agreement) -> Vec<String> {
     if let Err(why) = check_pool(pool, &[&pods[..], services].concat()) {
         faults.push(format!("--loadbalancer-pool {pool:?}: {why}"));
     }
+    let pool: AddressPool = pool.parse().unwrap_or_default();
+    for ip in &settings.api_address {
+        let ranges = [("cluster-cidr", pods), ("service-cidr", services)].into_iter();
+        let mut ranges = ranges.filter(|(_, ranges)| ranges.iter().any(|range| range.contains(ip)));
+        let used = ranges.next().map(|(flag, ranges)| format!("--{flag} {}", joined(ranges)));
+        if let Some(used) = used.or_else(|| pool.contains(*ip).then(|| format!("--loadbalancer-pool {pool}"))) {
+            faults.push(format!("--api-address {ip}: lies in {used}; {CHOOSE_API_ADDRESS}"));
+        }
+    }
     faults
+}
+
+/// Parses `--api-address`: `none`, one address, or one of each family. IPv4 comes first, whatever the order of the flag.
+///
+/// # Errors
+/// What would do.
+pub fn api_address(text: &str) -> Result<Vec<IpAddr>, String> {
+    if text == NONE {
+        return Ok(Vec::new());
+    }
+    let parse = |text: &str| match text.trim().parse::<IpAddr>().map(|ip| ip.to_canonical()) {
+        Err(_) => Err("expected an IP address without a port or prefix length, such as \"192.0.2.10\"".to_owned()),
+        Ok(ip) if !is_global(ip) || matches!(ip, IpAddr::V4(ip) if ip.is_broadcast() || ip.octets()[0] == 0) => {
+            Err(format!(
+                "{ip} is a loopback, link-local, multicast, broadcast or unspecified address; {CHOOSE_API_ADDRESS}"
+            ))
+        }
+        Ok(ip) => Ok(ip),
+    };
+    let mut addresses = text.split(',').map(parse).collect::<Result<Vec<_>, _>>()?;
+    addresses.sort();
+    match addresses[..] {
+        [_] | [IpAddr::V4(_), IpAddr::V6(_)] => Ok(addresses),
+        _ => Err("expected at most one IPv4 and one IPv6 address".to_owned()),
+    }
 }
 
 /// For each range, whether it is one of IPv4.

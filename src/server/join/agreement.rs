@@ -44,6 +44,9 @@ pub struct Agreement {
     pub node_cidr_mask_size_ipv6: u8,
     /// Those of [`CLUSTER_COMPONENTS`] that are off.
     pub disable: BTreeSet<String>,
+    /// Addresses of the API that move between the servers, IPv4 first. Left out when empty, so that earlier versions write the same record.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub api_address: Vec<IpAddr>,
 }
 
 /// The defaults of k3s.
@@ -62,6 +65,7 @@ impl Default for Agreement {
             node_cidr_mask_size_ipv4: masks.ipv4,
             node_cidr_mask_size_ipv6: masks.ipv6,
             disable: BTreeSet::new(),
+            api_address: Vec::new(),
         }
     }
 }
@@ -82,6 +86,7 @@ impl Agreement {
             node_cidr_mask_size_ipv4: settings.node_mask_sizes.ipv4,
             node_cidr_mask_size_ipv6: settings.node_mask_sizes.ipv6,
             disable: components.into_iter().filter(|(_, on)| !on).map(|(name, _)| name.to_owned()).collect(),
+            api_address: settings.api_address.clone(),
         }
     }
 
@@ -96,6 +101,7 @@ impl Agreement {
         settings.cluster_cidr.clone_from(&self.cluster_cidr);
         settings.service_cidr.clone_from(&self.service_cidr);
         settings.backend = self.flannel_backend;
+        settings.api_address.clone_from(&self.api_address);
         settings.cluster_dns.clone_from(&self.cluster_dns);
         settings.cluster_domain.clone_from(&self.cluster_domain);
         settings.node_mask_sizes =

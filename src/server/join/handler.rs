@@ -8,6 +8,7 @@ use std::time::{Duration, Instant, SystemTime};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::names;
+use coracle_apimachinery::release::ClusterVersions;
 use coracle_apimachinery::status::Status;
 use coracle_apiserver::routing::call::respond;
 use coracle_apiserver::transport::protocols::{self, UnauthenticatedHandler};
@@ -33,7 +34,7 @@ use super::protocol::{ServerRequest, ServerResponse};
 use super::short_token;
 use crate::cluster::Cluster;
 use crate::cluster_settings::{self, change};
-use crate::revocation;
+use crate::{cluster_version, revocation};
 
 /// The largest request, in bytes.
 const MAX_REQUEST: usize = 64 * 1024;
@@ -164,6 +165,10 @@ impl JoinHandler {
     }
 
     async fn server(&self, request: ServerRequest) -> Result<ServerResponse, Status> {
+        let supported = request.cluster_versions.unwrap_or(ClusterVersions::UNREPORTED);
+        if let Some(why) = cluster_version::mismatch(cluster_version::current(&self.cluster)?, supported) {
+            return Err(Status::new(StatusCode::CONFLICT, "Conflict", why));
+        }
         let settings = cluster_settings::current(&self.cluster).map_err(Status::internal)?;
         let differences = change::join_refusals(&settings, &request.settings, request.named.as_deref());
         if !differences.is_empty() {
@@ -171,8 +176,10 @@ impl JoinHandler {
             return Err(Status::new(StatusCode::CONFLICT, "Conflict", why));
         }
         let peer = request.member.peer().ok_or_else(|| Status::bad_request("id: expected 16 hexadecimal digits"))?;
-        if peer.address.parse::<SocketAddr>().is_err() {
-            return Err(Status::bad_request("address: expected IP:PORT"));
+        let ip = peer.address.parse::<SocketAddr>().map_err(|_| Status::bad_request("address: expected IP:PORT"))?.ip();
+        if settings.api_address.contains(&ip) {
+            let why = format!("this server's address {ip} is the cluster's --api-address; give the server another one");
+            return Err(Status::new(StatusCode::CONFLICT, "Conflict", why));
         }
         check_name("name", &peer.name)?;
         if let Some(secret) = &request.node_secret {
@@ -230,6 +237,7 @@ impl JoinHandler {
             cluster_cidrs: shared.cluster_cidr,
             service_cidrs: shared.service_cidr,
             cluster_dns: shared.cluster_dns,
+            api_address: shared.api_address,
             cluster_domain: shared.cluster_domain,
             flannel_backend: shared.flannel_backend,
             key_generation: keys.generation,

@@ -8,7 +8,7 @@
 //! - `hosts`: machines on it, and what runs there
 //! - `disks`: disks that stall, fail and lose power
 //! - `client`, `load`, `history`: clients, their responses, and whether that can be
-//! - `form`, `kill`, `partition`, `disk`, `address`, `agents`, `watch`, `families`, `load_balancer`, `network_policy`, `settings`, `operations`: the stories
+//! - `form`, `kill`, `partition`, `disk`, `address`, `api_address`, `agents`, `watch`, `families`, `load_balancer`, `network_policy`, `settings`, `operations`, `releases`, `upgrade`: the stories
 
 mod client;
 mod disks;
@@ -19,6 +19,7 @@ mod switch;
 
 mod address;
 pub mod agents;
+mod api_address;
 mod disk;
 mod families;
 mod form;
@@ -27,6 +28,8 @@ mod load_balancer;
 mod network_policy;
 mod operations;
 mod partition;
+mod releases;
 mod settings;
 mod storage;
+mod upgrade;
 mod watch;

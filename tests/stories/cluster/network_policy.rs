@@ -43,20 +43,20 @@ fn create_pod(cluster: &Cluster, host: usize, name: &str, app: &str, args: &[&st
 }
 
 /// A running pod, whose network namespace is entered without the help of a server.
-struct Pod {
+pub(super) struct Pod {
     pid: u32,
     url: String,
 }
 
 impl Pod {
-    fn start(cluster: &Cluster, host: usize, name: &str) -> Pod {
+    pub(super) fn start(cluster: &Cluster, host: usize, name: &str) -> Pod {
         create_pod(cluster, host, name, name, &[]);
         let [_, uid, ip] = [".status.containerStatuses[0].state.running", ".metadata.uid", ".status.podIP"]
             .map(|path| get(cluster, &format!("pod/{name}"), path));
         Pod { pid: assert_eventually!(60, "the container runs", container_of(&uid)), url: format!("http://{ip}:8080/") }
     }
 
-    fn exits_with(&self, code: i32, command: &[&str]) -> Result<(), String> {
+    pub(super) fn exits_with(&self, code: i32, command: &[&str]) -> Result<(), String> {
         let network = format!("--net=/proc/{}/ns/net", self.pid);
         let output = std::process::Command::new("nsenter").arg(network).args(command).output().unwrap();
         if output.status.code() == Some(code) { Ok(()) } else { Err(format!("{output:?}")) }
