@@ -63,6 +63,7 @@ pub struct Client {
     /// PEM of the CA that signs now.
     ca: String,
     data_dir: PathBuf,
+    timeout: Duration,
 }
 
 impl Client {
@@ -102,7 +103,13 @@ impl Client {
         let key = PrivateKeyDer::from_pem_slice(&key).map_err(|_| damaged())?;
         let tls = ClientConfig::builder().with_root_certificates(roots).with_client_auth_cert(chain, key)?;
         let ca = jwt::pem("CERTIFICATE", &signing);
-        Ok(Client { address, tls: Arc::new(tls), ca, data_dir })
+        Ok(Client { address, tls: Arc::new(tls), ca, data_dir, timeout: EXCHANGE_TIMEOUT })
+    }
+
+    /// For transfers whose requests the server bounds itself.
+    #[must_use]
+    pub fn without_timeout(self) -> Client {
+        Client { timeout: Duration::MAX, ..self }
     }
 
     /// Hash of the CA as tokens carry it.
@@ -161,7 +168,7 @@ impl Client {
             let message = terminal::escape(status["message"].as_str().unwrap_or_else(|| text.trim()));
             Err(Refused { code: code.as_u16(), message }.into())
         };
-        tokio::time::timeout(EXCHANGE_TIMEOUT, exchange).await.context("the request to the server timed out")?
+        tokio::time::timeout(self.timeout, exchange).await.context("the request to the server timed out")?
     }
 
     fn not_reached(&self, why: &str) -> anyhow::Error {

@@ -9,7 +9,7 @@ use clap::parser::ValueSource;
 use clap::{ArgMatches, CommandFactory, FromArgMatches};
 
 use super::args::{CONFIG, Cli};
-use super::configuration::sources::{find_flag, variable};
+use super::configuration::sources::{find_flag, variable, variable_of};
 use super::configuration::value::{self, Origin, Value};
 use super::configuration::{self, process_environment};
 use super::uninstall;
@@ -59,18 +59,28 @@ impl Lookup {
     /// The configuration cannot be read.
     pub fn setting(&self, flag: &clap::Arg) -> anyhow::Result<Option<Value>> {
         let (name, variable) = (flag.get_long().unwrap_or_default(), variable(flag).unwrap_or_default());
-        let from_service = |name: &str, short: Option<char>, variable: &str| {
-            let is_installed = self.config.is_none() && self.data_dir.is_none();
-            is_installed.then(|| uninstall::installed_setting(name, short, variable)).flatten()
-        };
-        let given = process_environment(&variable).filter(|text| !text.is_empty());
-        if let Some(text) = given.or_else(|| from_service(name, flag.get_short(), &variable)) {
-            return Ok(Some(Value::new(name, &text, Origin::Variable(variable))));
+        let from_service = |name: &str, short, variable: &str| self.installed(name, short, variable);
+        let aliases = flag.get_all_aliases().unwrap_or_default().into_iter().map(|alias| (alias, variable_of(alias)));
+        for (key, variable) in [(name, variable)].into_iter().chain(aliases) {
+            let given = process_environment(&variable).filter(|text| !text.is_empty());
+            if let Some(text) = given.or_else(|| from_service(key, flag.get_short(), &variable)) {
+                return Ok(Some(Value::new(name, &text, Origin::Variable(variable))));
+            }
         }
         let named =
             self.config.clone().or_else(|| from_service("config", Some('c'), "CORACLE_CONFIG_FILE").map(PathBuf::from));
         let files = configuration::read_file(named.as_deref().unwrap_or(CONFIG.as_ref()), named.is_some())?;
         Ok(files.value(name)?.cloned())
+    }
+
+    /// A variable in the environment of the installed service.
+    pub fn of_service(&self, variable: &str) -> Option<String> {
+        self.installed(variable, None, variable)
+    }
+
+    fn installed(&self, name: &str, short: Option<char>, variable: &str) -> Option<String> {
+        let is_installed = self.config.is_none() && self.data_dir.is_none();
+        is_installed.then(|| uninstall::installed_setting(name, short, variable)).flatten()
     }
 
     /// Where its server writes the kubeconfig for users.

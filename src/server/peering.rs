@@ -78,6 +78,10 @@ async fn answer(
     let peer = peer.ok_or_else(Status::unauthorized)?;
     match (request.method(), request.uri().path()) {
         (&Method::GET, STATE) => {}
+        (&Method::GET, crate::offsite::record::PEER_PATH) => {
+            let view = serde_json::to_string(&crate::offsite::record::own_view(cluster)).map_err(Status::internal)?;
+            return Ok(respond(StatusCode::OK, "application/json", view.into()));
+        }
         (&Method::GET, SEALING_KEYS) => {
             let member = cluster.node.members().iter().any(|member| member.id == peer) && !cluster.is_removed(peer)?;
             if !member {
@@ -120,7 +124,7 @@ fn state(cluster: &Cluster) -> State {
         leader: cluster.leader().map(coracle_raft::id_text::to_text),
         members: members.iter().map(|m| (Member::new(m.id, &m.name, &m.address), m.matched)).collect(),
         keys: Some(cluster.keyring.state()),
-        version: Some(super::VERSION.to_owned()),
+        version: Some(super::version().to_owned()),
     }
 }
 

@@ -10,12 +10,15 @@ use anyhow::{Context, bail};
 use bytes::Bytes;
 use coracle_auth::pki::{CLUSTER_KEY, ClusterKey, files, record};
 use coracle_common::findings::{Finding, Findings};
+use coracle_common::join::CaHash;
 use coracle_raft::id_text::from_text;
 use http::Request;
 use http_body_util::Full;
 
 use super::cluster::{Member, remembered};
 use super::keys::Keyring;
+use super::offsite::Offsite;
+use super::offsite::source::Staging;
 use super::peers::Peers;
 use super::{RestartAction, Settings, encryption, own_name, settings};
 
@@ -31,11 +34,12 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 pub async fn run(settings: &Settings) -> anyhow::Result<()> {
     let db = settings.db();
     if let Some(file) = &settings.restore_path {
-        restore(&settings.data_dir, file, None).await?;
+        let (configured, resolv_conf) = (settings.snapshots.s3.clone(), settings.node.resolv_conf.clone());
+        let offsite = Offsite::without_server(configured, Default::default(), resolv_conf);
+        let origin = restore_from(&settings.data_dir, &offsite, &file.to_string_lossy(), None).await?;
         println!(
-            "The state of {} is restored. Start the server as usual, without --cluster-reset; the other servers \
-             rejoin automatically.",
-            file.display()
+            "The state of {origin} is restored. Start the server as usual, without --cluster-reset; the other servers \
+             rejoin automatically."
         );
         return Ok(());
     }
@@ -96,13 +100,63 @@ async fn is_alive(peers: &Peers, id: u64, member: &Member) -> bool {
 /// The file is no snapshot, the cluster key is missing or wrong, or the folder cannot be used.
 pub async fn restore(data_dir: &Path, file: &Path, key_file: Option<&Path>) -> anyhow::Result<()> {
     let (dir, from, key_file) = (data_dir.to_owned(), file.to_owned(), key_file.map(Path::to_owned));
-    let restored = tokio::task::spawn_blocking(move || restore_now(&dir, &from, key_file.as_deref()));
+    let restored = tokio::task::spawn_blocking(move || restore_now(&dir, &from, key_file.as_deref(), None));
     restored.await?.with_context(|| format!("restore {}", file.display()))
 }
 
-fn restore_now(data_dir: &Path, file: &Path, key_file: Option<&Path>) -> anyhow::Result<()> {
+/// As [`restore`], from a file, a sealed file or S3. Returns the path or URL that `source` stood for.
+///
+/// # Errors
+/// As [`restore`] and [`Offsite::fetch`].
+pub async fn restore_from(
+    data_dir: &Path,
+    offsite: &Offsite,
+    source: &str,
+    key_file: Option<&Path>,
+) -> anyhow::Result<String> {
+    let fetched = Box::pin(offsite.fetch(source, data_dir)).await?;
+    let (dir, key_file, file, carried) =
+        (data_dir.to_owned(), key_file.map(Path::to_owned), fetched.file, fetched.cluster_key);
+    let restored = tokio::task::spawn_blocking(move || restore_now(&dir, &file, key_file.as_deref(), carried));
+    restored.await?.with_context(|| format!("restore {}", fetched.origin))?;
+    Ok(fetched.origin)
+}
+
+/// The key that was sealed with a snapshot, unless the directory belongs to a cluster whose own key decides.
+fn carried_key(data_dir: &Path, text: String, file: &Path) -> anyhow::Result<Option<(ClusterKey, String)>> {
     let path = data_dir.join(CLUSTER_KEY);
-    let given = key_file.map(|key_file| key_to_install(data_dir, key_file)).transpose()?.flatten();
+    let text = match ClusterKey::load(&path)?.filter(|_| record::has_copy(data_dir)) {
+        None => text,
+        // The present state must stay readable in case the restore fails.
+        Some(own) if has_later_keys(data_dir, &own, &text, file) => format!("{text}\n{}", own.text()),
+        Some(_) => return Ok(None),
+    };
+    Ok(Some((ClusterKey::parse(&path, &text)?, text)))
+}
+
+/// Whether the snapshot is of this server's cluster, after a rotation that the server has missed. Blocks.
+pub(crate) fn has_later_keys(data_dir: &Path, own_key: &ClusterKey, carried_key: &str, file: &Path) -> bool {
+    let (Some(own), Ok(key)) = (encryption::own_keys(data_dir, own_key), ClusterKey::parse(file, carried_key)) else {
+        return false;
+    };
+    let (own_ca, mut is_later) = (CaHash::of_pem(own.server_ca.certificate_pem()), false);
+    let read = coracle_raft::read_snapshot(file, |kv| {
+        if kv.key == record::KEYS_RECORD
+            && let Ok(keys) = record::open(&key, &kv.value)
+        {
+            is_later = keys.generation > own.generation && keys.knows_ca(&own_ca);
+        }
+    });
+    read.is_ok() && is_later
+}
+
+fn restore_now(data_dir: &Path, file: &Path, key_file: Option<&Path>, carried: Option<String>) -> anyhow::Result<()> {
+    let path = data_dir.join(CLUSTER_KEY);
+    let given = match (key_file, carried) {
+        (Some(key_file), _) => key_to_install(data_dir, key_file)?,
+        (None, Some(text)) => carried_key(data_dir, text, file)?,
+        (None, None) => None,
+    };
     let had_key = path.exists();
     if let Some((key, text)) = &given {
         encryption::check_snapshot(data_dir, key, file)?;
@@ -162,7 +216,10 @@ pub fn note(data_dir: &Path, action: &RestartAction) -> anyhow::Result<()> {
 pub async fn act_on_note(data_dir: &Path, findings: &Findings) -> anyhow::Result<()> {
     let path = data_dir.join(NOTE);
     let bytes = match std::fs::read(&path) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+            Staging::clear(data_dir);
+            return Ok(());
+        }
         bytes => bytes.with_context(|| path.display().to_string())?,
     };
     match serde_json::from_slice(&bytes).with_context(|| path.display().to_string())? {
@@ -185,5 +242,7 @@ pub async fn act_on_note(data_dir: &Path, findings: &Findings) -> anyhow::Result
         },
     }
     // After it: doing it twice is harmless.
-    std::fs::remove_file(&path).with_context(|| path.display().to_string())
+    std::fs::remove_file(&path).with_context(|| path.display().to_string())?;
+    Staging::clear(data_dir);
+    Ok(())
 }

@@ -12,10 +12,12 @@ use coracle_common::findings::{Finding, Findings};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::cluster::Cluster;
-use super::settings::Snapshots;
+use super::offsite;
+use super::settings::{Settings, Snapshots};
 
 /// What snapshot files end with.
 const SUFFIX: &str = ".snapshot";
@@ -80,7 +82,7 @@ fn make_dir(dir: &Path) -> anyhow::Result<()> {
     made.with_context(|| format!("create the directory {}", dir.display()))
 }
 
-fn describe(path: &Path) -> Option<Snapshot> {
+pub(crate) fn describe(path: &Path) -> Option<Snapshot> {
     let name = path.file_name()?.to_str()?.strip_suffix(SUFFIX)?.to_owned();
     let metadata = std::fs::metadata(path).ok().filter(std::fs::Metadata::is_file)?;
     let seconds = name.rsplit_once('-').and_then(|(_, seconds)| seconds.parse().ok());
@@ -120,8 +122,34 @@ pub fn prune(dir: &Path, prefix: &str, keep: usize) -> anyhow::Result<Vec<Snapsh
     Ok(all)
 }
 
-/// Takes snapshots by the schedule until `shutdown`; every server takes its own.
-pub async fn run(cluster: Cluster, settings: Snapshots, findings: Findings, shutdown: CancellationToken) {
+/// Deletes the snapshot with this name, file name or path, if the directory has it, and returns it.
+///
+/// # Errors
+/// The directory cannot be read, or the file cannot be deleted.
+pub fn delete(dir: &Path, name: &str) -> anyhow::Result<Vec<Snapshot>> {
+    let mut all = list(dir)?;
+    all.retain(|snapshot| snapshot.name == name || snapshot.path == dir.join(name));
+    for snapshot in &all {
+        std::fs::remove_file(&snapshot.path).with_context(|| format!("delete {}", snapshot.path.display()))?;
+    }
+    Ok(all)
+}
+
+/// Takes snapshots by the schedule and uploads them until `shutdown`; every server takes its own.
+pub async fn run(cluster: Cluster, settings: Settings, shutdown: CancellationToken) {
+    let (written, to_upload) = watch::channel(PathBuf::new());
+    let uploads = Box::pin(offsite::schedule::run(cluster.clone(), settings.clone(), to_upload));
+    let local = follow_schedule(&cluster, &settings.snapshots, &settings.node.findings, &written, &shutdown);
+    tokio::join!(shutdown.run_until_cancelled(uploads), local);
+}
+
+async fn follow_schedule(
+    cluster: &Cluster,
+    settings: &Snapshots,
+    findings: &Findings,
+    written: &watch::Sender<PathBuf>,
+    shutdown: &CancellationToken,
+) {
     let Some(text) = &settings.schedule else { return };
     let schedule = match Schedule::parse(text, TimeZone::system()) {
         Ok(schedule) => schedule,
@@ -139,9 +167,10 @@ pub async fn run(cluster: Cluster, settings: Snapshots, findings: Findings, shut
                 return;
             }
         }
-        let saved = scheduled(&cluster, &settings).await;
+        let saved = scheduled(cluster, settings).await;
         if let Ok(snapshot) = &saved {
             tracing::info!(path = %snapshot.path.display(), bytes = snapshot.size, "snapshot written");
+            written.send_replace(snapshot.path.clone());
         }
         let remedy = "free up space in --snapshot-dir or correct the path; test it with `coracle snapshot save`; the next scheduled snapshot clears this problem";
         findings.set(
@@ -184,7 +213,9 @@ mod tests {
         let left = list(dir.path()).unwrap();
         assert_eq!(left[0].created, "1970-01-01T00:00:50Z");
         assert_eq!(names(left), ["on-demand-n1-50", "scheduled-n1-200", "scheduled-n1-300"]);
-        assert_eq!(names(prune(dir.path(), "", 0).unwrap()).len(), 3);
+        assert_eq!(delete(dir.path(), "scheduled-n1").unwrap(), []);
+        assert_eq!(names(delete(dir.path(), "scheduled-n1-200.snapshot").unwrap()), ["scheduled-n1-200"]);
+        assert_eq!(names(prune(dir.path(), "", 0).unwrap()).len(), 2);
         assert!(dir.path().join("scheduled-n1-10.snapshot.tmp").exists());
     }
 }

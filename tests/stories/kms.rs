@@ -7,15 +7,18 @@ use crate::harness::{Background, Server, run};
 
 const PROGRAM: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/kms");
 
-fn start_plugin(socket: &Path, keys: &[&str]) -> Background {
+pub fn start_plugin(socket: &Path, keys: &[&str]) -> Background {
+    static BUILD: std::sync::Once = std::sync::Once::new();
+    BUILD.call_once(|| {
+        run(Command::new("go")
+            .args(["build", "-C", "tests/kms", "-trimpath", "-buildvcs=false", "-o", PROGRAM])
+            .env("CGO_ENABLED", "0"));
+    });
     Background(Command::new(PROGRAM).arg(socket).args(keys).spawn().unwrap())
 }
 
 #[test]
 fn secrets_open_only_with_the_kms_and_survive_a_rotation_of_its_key() {
-    run(Command::new("go")
-        .args(["build", "-C", "tests/kms", "-trimpath", "-buildvcs=false", "-o", PROGRAM])
-        .env("CGO_ENABLED", "0"));
     let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("kms.sock");
     let flags = ["--disable-agent", &format!("--kms-endpoint=unix://{}", socket.display())];

@@ -27,7 +27,7 @@ use self::value::{Layer, Origin, Value};
 use super::args::{CONFIG, Cli, Command, DATA_DIR};
 use super::k3s::{Class, keys};
 use super::node::NodeArgs;
-use super::{agent, node_identity, settings};
+use super::{agent, node_identity, s3, settings};
 
 /// Flags that a machine can do without. A bad value stops a first start; on a member of a cluster it is a finding, so that a
 /// configuration that once started the machine always does.
@@ -137,7 +137,8 @@ impl Configuration {
         let of_files =
             files.faults.into_iter().map(|(key, text)| Fault { flag: keys::find(&key).is_none().then_some(key), text });
         for fault in of_files.chain(std::mem::take(&mut translation.faults)) {
-            let is_dispensable = fault.flag.as_deref().is_none_or(|flag| DISPENSABLE.contains(&flag));
+            let is_dispensable =
+                fault.flag.as_deref().is_none_or(|flag| DISPENSABLE.contains(&flag) || flag.starts_with(s3::PREFIX));
             if is_member && is_dispensable { dropped.push(fault.text) } else { faults.push(fault.text) }
         }
         let misleading = translation.notes.values().filter(|note| note.class == Class::Misleading && !is_member);
@@ -151,6 +152,12 @@ impl Configuration {
             && node_identity::read_id(&data_dir).is_none()
         {
             translation.note(&value, Class::Moot, "this node has joined without an ID and keeps its name");
+        }
+        if !translation.flags.get(s3::PREFIX).and_then(|values| values.last()).is_some_and(|on| on.text == "true") {
+            let unused = translation.flags.iter().filter(|(name, _)| name.starts_with(&format!("{}-", s3::PREFIX)));
+            for value in unused.filter_map(|(_, values)| values.last().cloned()).collect::<Vec<_>>() {
+                translation.note(&value, Class::Moot, "without snapshot-s3, only `coracle snapshot --s3` uses it");
+            }
         }
         Ok(Configuration { role, flags: translation.flags, is_member, notes: translation.notes, dropped })
     }
@@ -200,6 +207,8 @@ impl Configuration {
                 Err(error) if self.is_member && self.drop_dispensable(&explain(error.as_ref())) => {}
                 Ok(Checked::Server(settings)) if !self.is_member && settings.restore_path.is_none() => {
                     coracle_server::open::join_secrets(&settings).map_err(|error| self.locate(&error))?;
+                    // A member starts with invalid S3 settings, and `coracle status` reports them.
+                    settings.snapshots.s3.check().map_err(|error| self.locate(&error))?;
                     return Ok(Checked::Server(settings));
                 }
                 checked => return checked.map_err(|error| self.locate(&error)),

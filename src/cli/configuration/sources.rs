@@ -83,16 +83,21 @@ pub fn variable(flag: &Arg) -> Option<String> {
     }
 }
 
-fn variable_of(key: &str) -> String {
+/// The variable that is derived from a key.
+pub fn variable_of(key: &str) -> String {
     format!("CORACLE_{}", key.to_ascii_uppercase().replace('-', "_"))
 }
 
 /// The settings in the environment. An empty variable is not set, as in a Compose file that passes an unset one on.
 pub fn environment(command: &clap::Command, environment: Environment<'_>) -> Layer {
     let ours = command.get_arguments().filter_map(|flag| Some((flag.get_long()?, variable(flag)?)));
-    let foreign = keys::all().filter(|key| find_flag(command, key.name).is_none());
+    // The variable of k3s's name for a flag comes first, so that the flag's own replaces it.
+    let foreign = keys::all().filter_map(|key| match find_flag(command, key.name).and_then(Arg::get_long) {
+        Some(name) if name == key.name => None,
+        name => Some((name.unwrap_or(key.name), variable_of(key.name))),
+    });
     let mut layer = Layer::new();
-    for (name, variable) in ours.chain(foreign.map(|key| (key.name, variable_of(key.name)))) {
+    for (name, variable) in foreign.chain(ours) {
         if let Some(text) = environment(&variable).filter(|text| !text.trim().is_empty() || may_be_empty(name)) {
             layer.insert(name.to_owned(), vec![Value::new(name, &text, Origin::Variable(variable))]);
         }

@@ -212,6 +212,36 @@ fn a_misleading_setting_stops_a_first_start_and_is_a_finding_on_a_member() {
 }
 
 #[test]
+fn the_s3_keys_of_k3s_are_settings_in_every_source() {
+    use coracle_server::offsite::options::Key;
+    let machine = Machine::with("etcd-s3: true\netcd-s3-bucket: file\netcd-s3-folder: 007\netcd-s3-access-key: a\n");
+    let variables = [("CORACLE_ETCD_S3_BUCKET", "variable"), ("CORACLE_SNAPSHOT_S3_SECRET_KEY", "hunter2")];
+    let settings = machine.server(&["--etcd-s3-insecure", "--etcd-s3-timeout", "1m"], &variables).unwrap();
+    let s3 = &settings.snapshots.s3;
+    let values =
+        [Key::Bucket, Key::Folder, Key::SecretKey, Key::Insecure, Key::Timeout].map(|key| s3.get(key).unwrap());
+    assert_eq!((s3.is_enabled(), values), (true, ["variable", "007", "hunter2", "true", "1m"]));
+    assert!(!format!("{settings:?}").contains("hunter2"));
+    assert!(!machine.server(&["--etcd-s3=false"], &[]).unwrap().snapshots.s3.is_enabled());
+    assert!(machine.load(Role::Agent, &["--etcd-s3", "--etcd-s3-bucket", "b"], &[]).is_ok());
+}
+
+#[test]
+fn invalid_s3_settings_stop_only_a_first_start_that_uses_them() {
+    let invalid = "etcd-s3-skip-ssl-verify: true\netcd-s3-timeout: soon\netcd-s3-proxy: ftp://u:hunter2@p\n";
+    let machine = Machine::with(invalid);
+    let (configuration, _) = machine.load(Role::Server, &[], &[]).unwrap();
+    assert_eq!(configuration.notes.values().filter(|note| note.class == Class::Moot).count(), 3);
+    let text = machine.server(&["--etcd-s3"], &[]).unwrap_err();
+    for part in ["line 1: etcd-s3-skip-ssl-verify: not supported", "endpoint-ca", "line 2: etcd-s3-timeout \"soon\""] {
+        assert!(text.contains(part) && !text.contains("hunter2"), "{part} is missing in: {text}");
+    }
+    machine.write("data/server/db/wal/1", "");
+    machine.write("config.yaml.d/1.yaml", "etcd-s3: true\netcd-s3-insecure: maybe\netcd-s3-bucket: [a, b]\n");
+    assert!(machine.server(&[], &[]).unwrap().snapshots.s3.check().is_err());
+}
+
+#[test]
 fn an_agent_ignores_the_keys_of_servers() {
     let machine = Machine::with(
         "tls-san: [a]\ncluster-cidr: nonsense\ndatastore-endpoint: x\netcd-s3: true\netcd-snapshot-dir: /x\nno-flannel: true\n\

@@ -44,18 +44,18 @@ pub(super) const SERVER: &[Row] = &[
     Row::new("kube-scheduler-arg=", Meaning::Component),
     // Flags of `coracle server` that the command line of an agent may have, too.
     moot("bind-address= etcd-snapshot-name= kube-controller-manager-arg= write-kubeconfig-group=", SERVERS_ONLY),
+    moot(
+        "etcd-s3 etcd-s3-access-key= etcd-s3-bucket= etcd-s3-bucket-lookup-type= etcd-s3-config-secret= \
+         etcd-s3-endpoint= etcd-s3-endpoint-ca= etcd-s3-folder= etcd-s3-insecure etcd-s3-proxy= etcd-s3-region= \
+         etcd-s3-retention= etcd-s3-secret-key= etcd-s3-session-token= etcd-s3-skip-ssl-verify etcd-s3-timeout=",
+        SERVERS_ONLY,
+    ),
     moot("cluster-init", "every cluster can grow: other servers join with --server"),
     moot("datastore-cafile= datastore-certfile= datastore-keyfile= kine-tls", "there is no external datastore"),
     moot("etcd-arg=", "the store is built in and needs no tuning"),
     moot("etcd-expose-metrics supervisor-metrics", "these metrics are in /metrics of the API"),
     moot("etcd-snapshot-compress", "snapshots are always compressed"),
     moot("etcd-snapshot-reconcile-interval=", "`coracle snapshot list` reads the directory directly"),
-    moot(
-        "etcd-s3-access-key= etcd-s3-bucket= etcd-s3-bucket-lookup-type= etcd-s3-config-secret= etcd-s3-endpoint= \
-         etcd-s3-endpoint-ca= etcd-s3-folder= etcd-s3-insecure etcd-s3-proxy= etcd-s3-region= etcd-s3-retention= \
-         etcd-s3-secret-key= etcd-s3-session-token= etcd-s3-skip-ssl-verify etcd-s3-timeout=",
-        "it only applies with etcd-s3",
-    ),
     moot("apiserver-bind-address= apiserver-port=", "the API server has no internal port"),
     moot(
         "disable-cloud-controller kube-cloud-controller-arg= kube-cloud-controller-manager-arg=",
@@ -81,7 +81,6 @@ pub(super) const SERVER: &[Row] = &[
         "disable-apiserver disable-controller-manager disable-etcd disable-scheduler",
         "every server runs the store, the API, the controllers and the scheduler",
     ),
-    misleading("etcd-s3", "no snapshot would reach S3; copy them there from --snapshot-dir"),
 ];
 
 /// A key of k3s.

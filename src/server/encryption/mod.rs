@@ -23,6 +23,7 @@ use coracle_apimachinery::status::Status;
 use coracle_auth::pki::data_keys::key_of;
 use coracle_auth::pki::{ClusterKey, ClusterKeys, LiveKeys, record};
 use coracle_common::findings::{Finding, Findings};
+use coracle_common::join::CaHash;
 use coracle_controller_runtime::Term;
 use coracle_storage::backend::StoreHandle;
 use coracle_store::{Compare, Op, RangeRequest, Store, Txn, key_after, prefix_end};
@@ -35,6 +36,8 @@ use super::peering;
 
 /// The prefix of the store keys whose values are encrypted.
 const SECRETS: &[u8] = b"/registry/core/secrets/";
+/// The store key of a ConfigMap with the cluster's CAs.
+const ROOT_CA: &str = "/registry/core/configmaps/kube-system/kube-root-ca.crt";
 /// Bytes of values that are read at once.
 const PAGE: usize = 256 * 1024;
 /// Secrets that are rewritten at once.
@@ -196,21 +199,33 @@ async fn rewrite(backend: &StoreHandle, key: Bytes) -> Result<(), Status> {
     backend.txn(Txn { compare, then, or_else: Vec::new() }).await.map(drop)
 }
 
+/// The keys that the server in `data_dir` had last.
+pub(crate) fn own_keys(data_dir: &Path, cluster_key: &ClusterKey) -> Option<ClusterKeys> {
+    let own = record::read_cache(data_dir, cluster_key).transpose();
+    own.or_else(|| record::read_aside(data_dir, cluster_key).transpose())?.ok()
+}
+
+/// Whether the ConfigMap holds a CA that the cluster has or had.
+fn publishes_ca_of(keys: &ClusterKeys, config_map: &[u8]) -> bool {
+    let config_map: serde_json::Value = serde_json::from_slice(config_map).unwrap_or_default();
+    let bundle = config_map["data"]["ca.crt"].as_str().unwrap_or_default();
+    bundle.split_inclusive("-----END CERTIFICATE-----\n").any(|pem| keys.knows_ca(&CaHash::of_pem(pem)))
+}
+
 /// Reads a whole snapshot before it replaces the state in `data_dir`. Blocks.
 ///
 /// # Errors
 /// It is no snapshot, or its keys or Secrets cannot be opened with `cluster_key` and what this server knows.
 pub fn check_snapshot(data_dir: &Path, cluster_key: &ClusterKey, file: &Path) -> anyhow::Result<()> {
-    let own = record::read_cache(data_dir, cluster_key).transpose();
-    let own = own.or_else(|| record::read_aside(data_dir, cluster_key).transpose());
-    let own = own.and_then(Result::ok);
-    // After a rotation the cluster key no longer opens the cluster's own earlier snapshots; the current keys replace theirs.
-    let mut has_keys = own.as_ref().is_some_and(|own| own.generation > 0);
-    let mut keys = own.map(|keys| keys.data).unwrap_or_default();
-    let mut needed = BTreeSet::new();
+    anyhow::ensure!(!crate::offsite::source::is_sealed(file)?, "it is sealed with a passphrase");
+    let own = own_keys(data_dir, cluster_key);
+    let mut keys = own.as_ref().map(|own| own.data.clone()).unwrap_or_default();
+    let (mut needed, mut has_keys, mut has_own_ca) = (BTreeSet::new(), false, false);
     coracle_raft::read_snapshot(file, |kv| {
         if kv.key.starts_with(SECRETS) {
             needed.extend(key_of(&kv.value).map(str::to_owned));
+        } else if kv.key == ROOT_CA {
+            has_own_ca = own.as_ref().is_some_and(|own| publishes_ca_of(own, &kv.value));
         } else if kv.key == record::KEYS_RECORD
             && let Ok(carried) = record::open(cluster_key, &kv.value)
         {
@@ -218,10 +233,14 @@ pub fn check_snapshot(data_dir: &Path, cluster_key: &ClusterKey, file: &Path) ->
             has_keys = true;
         }
     })?;
+    // After a rotation the cluster key no longer opens the cluster's own earlier snapshots; the current keys replace theirs. Such a
+    // snapshot is recognized by its CA or by its data keys.
+    let is_earlier = own.is_some_and(|own| own.generation > 0) && (has_own_ca || !needed.is_empty());
     anyhow::ensure!(
-        has_keys && needed.iter().all(|id| keys.has(id)),
-        "the snapshot cannot be decrypted with {}; nothing was changed. Restore into an empty --data-dir, with --cluster-key naming \
-         the cluster.key from when the snapshot was taken",
+        (has_keys || is_earlier) && needed.iter().all(|id| keys.has(id)),
+        "the snapshot cannot be decrypted with {}: it belongs to another cluster, or to other keys of this one; nothing \
+         was changed. Run `coracle uninstall` or choose an empty --data-dir, and restore there; unless the snapshot is \
+         sealed with a passphrase, pass --cluster-key with the cluster.key from when it was taken",
         cluster_key.path().display()
     );
     Ok(())

@@ -2,7 +2,7 @@
 # The parts of tests/run that run the project's own tests. $log and $tools are set there.
 
 # The stories that need programs from outside Debian.
-with_clients=(clients:: monitoring:: kms:: csi::)
+with_clients=(clients:: monitoring:: kms:: csi:: offsite::)
 
 in_package() { # package folder, main file below it, arguments of the test program
 	local folder=$1 program
@@ -41,18 +41,19 @@ part_security() {
 	stories --test-threads=2 security::
 }
 
-# Debian has no helm, and builds Prometheus without discovery in Kubernetes, so both come from conda-forge.
+# Debian has neither helm nor MinIO, and builds Prometheus without discovery in Kubernetes, so they come from conda-forge.
 install_clients() {
 	local go=tests/stories/clients/go
-	require_program micromamba "it installs helm and Prometheus from conda-forge"
+	require_program micromamba "it installs helm, Prometheus and MinIO from conda-forge"
 	[ -x "$tools/conda/bin/prometheus" ] || micromamba create -q -y -p "$tools/conda" -c conda-forge kubernetes-helm=4.2.0 prometheus=2.34.0
+	[ -x "$tools/minio/bin/minio" ] || micromamba create -q -y -p "$tools/minio" -c conda-forge minio-server=2025.01.20.14.49.07
 	[ -d "$tools/python/kubernetes" ] || pip install -q --root-user-action=ignore --target "$tools/python" kubernetes==35.0.0
 	install_go "$go/go.mod"
 	CGO_ENABLED=0 GOBIN=$tools/go go install -C "$go" -trimpath -ldflags '-s -w' ./...
 	command -v npm >/dev/null || install_packages npm
 	[ -d "$tools/javascript/node_modules/@kubernetes" ] || npm install --ignore-scripts --prefix "$tools/javascript" @kubernetes/client-node@1.4.0
 	cargo install --locked --debug --path tests/stories/clients/kube-rs --target-dir "$tools/kube-rs" --root "$tools/kube-rs"
-	export PATH=$tools/conda/bin:$tools/go:$tools/kube-rs/bin:$PATH PYTHONPATH=$tools/python NODE_PATH=$tools/javascript/node_modules
+	export PATH=$tools/conda/bin:$tools/minio/bin:$tools/go:$tools/kube-rs/bin:$PATH PYTHONPATH=$tools/python NODE_PATH=$tools/javascript/node_modules
 }
 part_clients() { install_clients; stories --test-threads=2 --skip=security:: "${with_clients[@]}"; }
 
@@ -75,8 +76,24 @@ part_quickstart() { # the README's first command, on a machine that is a network
 	return $status
 }
 
+part_release() { use_binary; tests/release/run; }
+part_cargo-install() { # the quick start with a binary that was built without .cargo/config.toml, from the last commit
+	(cd "$log" && cargo install --locked --root "$log/cargo" --git "file://$checkout" --rev "$(git -C "$checkout" rev-parse HEAD)" coracle)
+	mkdir "$log/installed"
+	cp "$log/cargo/bin/coracle" "$log/installed/coracle-linux-$(dpkg --print-architecture)"
+	(cd "$log/installed" && for name in coracle-linux-*; do sha256sum "$name" >"$name.sha256"; done)
+	CORACLE_BIN=$log/cargo/bin/coracle INSTALL_CORACLE_URL=$log/installed part_quickstart
+}
+
 part_soak() { use_binary; tests/benchmarks/figures soak 5; }
-part_faults() { stories --test-threads=1 --ignored --nocapture; }
+part_api-address-figures() { stories --ignored --nocapture cluster::api_address::figures; }
+part_faults() { stories --test-threads=1 --ignored --nocapture --skip=cluster::upgrade:: --skip=cluster::releases::; }
+part_previous-release() { # PREVIOUS_BIN saves the build
+	PREVIOUS_BIN=${PREVIOUS_BIN:-$(tests/support/build-commit a0c8229)}
+	export PREVIOUS_BIN
+	stories --ignored --nocapture cluster::releases::
+}
+part_upgrade() { stories --test-threads=1 --ignored --nocapture cluster::upgrade::; }
 part_vm() { use_binary; tests/vm/run; }
 part_network-figures() { network tests::figures; }
 part_network-policy() {

@@ -75,6 +75,12 @@ impl Proxies {
         proxies
     }
 
+    /// One proxy for all requests that leave this machine; `None` if `url` is invalid.
+    pub fn fixed(url: &str) -> Option<Self> {
+        let proxy = Some(Ok(Proxy::parse(url)?));
+        Some(Self { http: proxy.clone(), https: proxy, exceptions: Vec::new() })
+    }
+
     /// Adds entries in the form of `NO_PROXY`.
     pub fn except(&mut self, list: &str) {
         self.exceptions.extend(list.split(',').filter_map(|entry| Exception::parse(&entry.trim().to_lowercase())));
@@ -94,6 +100,11 @@ impl Proxies {
 }
 
 impl Proxy {
+    /// The credentials that a request itself carries. Through a tunnel they would reach the server.
+    pub(super) fn request_credentials(&self, url: &Url) -> Option<&Credentials> {
+        self.credentials.as_ref().filter(|_| url.scheme() == "http" && self.protocol != Protocol::Socks5)
+    }
+
     fn parse(text: &str) -> Option<Self> {
         let url = if text.contains("://") { Url::parse(text) } else { Url::parse(&format!("http://{text}")) }.ok()?;
         let protocol = match url.scheme() {

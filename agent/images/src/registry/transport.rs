@@ -23,7 +23,7 @@ use super::addresses::{self, AddressScope};
 use super::config::Tls;
 use super::connect::{AGENT, ConnectError, Connector, Peer};
 use super::error::{Fault, RegistryError};
-use super::proxy::{Protocol, Proxies};
+use super::proxy::Proxies;
 
 /// Redirects that one request may follow, as in Go.
 pub(super) const MAX_REDIRECTS: usize = 10;
@@ -116,9 +116,7 @@ impl Clients {
         headers.extend(request.headers.clone());
         if let Some(proxy) = self.proxies.find(url).map_err(|error| RegistryError::Config(error.to_string()))? {
             shown = format!("{shown} through the proxy {proxy}");
-            // Through a tunnel the header would reach the registry.
-            let forwarded = url.scheme() == "http" && proxy.protocol != Protocol::Socks5;
-            if let Some(credentials) = proxy.credentials.as_ref().filter(|_| forwarded) {
+            if let Some(credentials) = proxy.request_credentials(url) {
                 headers.insert(PROXY_AUTHORIZATION, sensitive(&credentials.basic())?);
             }
         }

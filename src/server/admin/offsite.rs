@@ -1,0 +1,116 @@
+//! `snapshots/s3`: the part of the snapshot commands that uses S3 or a passphrase.
+//!
+//! A transfer may outlast the timeout of API requests, so the response begins at once. Its body is whitespace while the work goes
+//! on, and then an [`Outcome`].
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::Context;
+use bytes::Bytes;
+use coracle_apimachinery::body::Body;
+use coracle_apiserver::routing::call::respond;
+use futures::FutureExt;
+use http::{Response, StatusCode};
+use serde::{Deserialize, Serialize};
+
+use super::Admin;
+use crate::offsite::Offsite;
+use crate::offsite::options::Options;
+use crate::snapshots::Snapshot;
+use crate::{RestartAction, encryption, reset};
+
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
+
+/// The copies that were affected, or the error message.
+pub type Outcome = Result<Vec<Snapshot>, String>;
+
+/// The body of a request.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct OffsiteRequest {
+    /// The flags and the environment of the command.
+    pub flags: Options,
+    /// What to do.
+    pub operation: Operation,
+}
+
+/// An operation. Except for a restore, it does nothing if S3 is disabled.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Operation {
+    /// List the copies.
+    #[default]
+    List,
+    /// Upload this snapshot.
+    Upload(PathBuf),
+    /// Delete this server's older copies.
+    Prune {
+        /// Their name prefix.
+        name: Option<String>,
+        /// How many to keep.
+        keep: Option<usize>,
+    },
+    /// Delete the copies of this name.
+    Delete(String),
+    /// Restore this URL, name or absolute path.
+    Restore(String),
+}
+
+/// Runs the operation for as long as the client waits.
+pub(super) fn respond_to(admin: &Admin, request: OffsiteRequest) -> Response<Body> {
+    let work = run(admin.clone(), request).boxed();
+    let body = futures::stream::unfold(Some(work), |work| async move {
+        let mut work = work?;
+        let (bytes, work) = match tokio::time::timeout(KEEPALIVE_INTERVAL, &mut work).await {
+            Ok(result) => {
+                let outcome: Outcome = result.map_err(|error| format!("{error:#}"));
+                (Bytes::from(serde_json::to_vec(&outcome).unwrap_or_default()), None)
+            }
+            Err(_) => (Bytes::from_static(b" "), Some(work)),
+        };
+        Some((Ok(bytes), work))
+    });
+    respond(StatusCode::OK, "application/json", Body::stream(body))
+}
+
+async fn run(admin: Admin, request: OffsiteRequest) -> anyhow::Result<Vec<Snapshot>> {
+    let offsite = Offsite::of_server(&admin.cluster, &admin.settings, request.flags);
+    let settings = &admin.settings.snapshots;
+    match request.operation {
+        Operation::Restore(source) => Ok(vec![restore(&admin, &offsite, &source).await?]),
+        _ if !offsite.is_enabled() => Ok(Vec::new()),
+        Operation::List => offsite.list().await,
+        // In a task: a cancelled multipart upload would leave its parts in the bucket.
+        Operation::Upload(file) => {
+            Ok(vec![tokio::spawn(async move { offsite.upload_and_record(&file).await }).await??])
+        }
+        Operation::Prune { name, keep } => {
+            offsite.prune(name.as_deref().unwrap_or(&settings.name), (keep, settings.retention), None).await
+        }
+        Operation::Delete(name) => offsite.delete(&name).await,
+    }
+}
+
+async fn restore(admin: &Admin, offsite: &Offsite, source: &str) -> anyhow::Result<Snapshot> {
+    let data_dir = admin.settings.data_dir.clone();
+    let fetched = offsite.fetch(source, &data_dir).await?;
+    let (key, file, carried) = (admin.cluster.keyring.cluster_key.clone(), fetched.file.clone(), fetched.cluster_key);
+    let checked = tokio::task::spawn_blocking(move || {
+        encryption::check_snapshot(&data_dir, &key, &file).map_err(|error| {
+            match carried.is_some_and(|text| reset::has_later_keys(&data_dir, &key, &text, &file)) {
+                true => {
+                    anyhow::anyhow!("its keys are newer than this server's; stop the server and repeat the command")
+                }
+                false => error,
+            }
+        })?;
+        anyhow::Ok(std::fs::metadata(&file)?.len())
+    });
+    let size = checked.await?.with_context(|| format!("restore {}", fetched.origin))?;
+    tracing::warn!(source = fetched.origin, "restarting with the state of a snapshot");
+    if let Some(staging) = fetched.staging {
+        staging.keep();
+    }
+    admin.restart.send_replace(Some(RestartAction::Restore(fetched.file)));
+    Ok(Snapshot { name: source.to_owned(), path: fetched.origin.into(), size, created: String::new() })
+}

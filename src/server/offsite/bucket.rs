@@ -1,0 +1,185 @@
+//! One folder of a bucket. Transfers hold one part in memory at a time, and each request is retried.
+
+use std::io::Read;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, anyhow, bail, ensure};
+use coracle_common::dns::resolve::Resolver;
+use coracle_images::registry::http_client::HttpClient;
+use object_store::aws::{AmazonS3, AmazonS3Builder};
+use object_store::list::{PaginatedListOptions, PaginatedListStore};
+use object_store::path::Path as ObjectPath;
+use object_store::{BackoffConfig, GetOptions, MultipartUpload, ObjectStore, ObjectStoreExt, RetryConfig};
+use tokio::io::AsyncWriteExt;
+
+use super::credentials::Credentials;
+use super::http::Transport;
+use super::name::CopyName;
+use super::target::Target;
+use crate::snapshots::Snapshot;
+
+/// The smallest part that S3 accepts. With 10,000 parts, a snapshot may have 48 GiB.
+pub(super) const PART: u64 = 5 << 20;
+/// Pages of up to 1,000 objects that a listing reads.
+const MAX_PAGES: usize = 100;
+const MAX_RETRIES: usize = 4;
+const RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
+
+/// The connection to a [`Target`].
+pub(super) struct Bucket {
+    store: AmazonS3,
+    target: Target,
+}
+
+impl Bucket {
+    pub(super) fn open(target: Target, resolv_conf: &Path) -> anyhow::Result<Bucket> {
+        let backoff = BackoffConfig { init_backoff: RETRY_DELAY.0, max_backoff: RETRY_DELAY.1, base: 2.0 };
+        let retry = RetryConfig { backoff, max_retries: MAX_RETRIES, retry_timeout: target.timeout.saturating_mul(2) };
+        let mut builder = AmazonS3Builder::new()
+            .with_endpoint(&target.endpoint)
+            .with_virtual_hosted_style_request(target.is_virtual_hosted)
+            .with_bucket_name(&target.bucket)
+            .with_region(&target.region)
+            // Google's S3 API has no bulk deletion.
+            .with_disable_bulk_delete(true)
+            .with_retry(retry);
+        let mut proxies = target.proxies.clone();
+        match &target.credentials {
+            Credentials::Static { access_key, secret_key, session_token } => {
+                builder = builder.with_access_key_id(access_key).with_secret_access_key(secret_key);
+                if let Some(token) = session_token {
+                    builder = builder.with_token(token);
+                }
+            }
+            Credentials::InstanceRole(url) => {
+                // A proxy would fetch the role of its own machine.
+                proxies.except(url.host_str().unwrap_or_default());
+                builder = builder.with_metadata_endpoint(url.as_str().trim_end_matches('/'));
+            }
+        }
+        let tls = coracle_common::tls::config(target.trust.clone(), None)?;
+        let client = HttpClient::new(&Resolver::new(resolv_conf.to_owned()), proxies, tls);
+        let store = builder.with_http_connector(Transport { client, timeout: target.timeout }).build()?;
+        Ok(Bucket { store, target })
+    }
+
+    pub(super) fn target(&self) -> &Target {
+        &self.target
+    }
+
+    pub(super) fn url(&self, name: &str) -> String {
+        format!("s3://{}/{}{name}", self.target.bucket, self.target.folder)
+    }
+
+    pub(super) fn describe(&self, name: &CopyName, size: u64) -> Snapshot {
+        let (path, created) = (self.url(&name.to_string()).into(), name.created.to_string());
+        Snapshot { name: name.snapshot_name(), path, size, created }
+    }
+
+    fn path(&self, name: &str) -> anyhow::Result<ObjectPath> {
+        Ok(ObjectPath::parse(format!("{}{name}", self.target.folder))?)
+    }
+
+    /// Each layer of `object_store`'s errors repeats the text of its cause, so only the innermost is kept.
+    fn failed(&self, action: &str, name: &str, error: impl Into<anyhow::Error>) -> anyhow::Error {
+        anyhow!("{action} {} at {}: {}", self.url(name), self.target.endpoint, error.into().root_cause())
+    }
+
+    /// Creates an object, which appears only when it is complete, and returns its size. The storage verifies the SHA-256 of each
+    /// request. Only the permission to write is needed.
+    pub(super) async fn upload(&self, name: &str, content: Box<dyn Read + Send>) -> anyhow::Result<u64> {
+        let (path, (content, first)) = (self.path(name)?, next_part(content).await?);
+        let size = first.len() as u64;
+        if size < PART {
+            self.store.put(&path, first.into()).await.map_err(|error| self.failed("upload", name, error))?;
+            return Ok(size);
+        }
+        let mut upload = self.store.put_multipart(&path).await.map_err(|error| self.failed("upload", name, error))?;
+        let uploaded = upload_parts(upload.as_mut(), content, first).await;
+        if uploaded.is_err()
+            && let Err(error) = upload.abort().await
+        {
+            tracing::warn!(error = %self.failed("abort", name, error), "an incomplete upload remains in the bucket");
+        }
+        uploaded.map_err(|error| self.failed("upload", name, error))
+    }
+
+    /// Writes an object to a new file, if the disk has room for it twice: it is decrypted and restored next to that file.
+    pub(super) async fn download(&self, name: &str, to: &Path) -> anyhow::Result<()> {
+        let path = self.path(name)?;
+        let written = || format!("write {}", to.display());
+        let file = std::fs::File::options().write(true).create_new(true).mode(0o600).open(to).with_context(written)?;
+        let disk = nix::sys::statvfs::statvfs(to).with_context(written)?;
+        let free = disk.blocks_available() * coracle_common::files::block_size(&disk);
+        let (mut file, mut offset, mut size) = (tokio::fs::File::from_std(file), 0, PART);
+        while offset < size {
+            let options = GetOptions { range: Some((offset..offset + PART).into()), ..GetOptions::default() };
+            let failed = |error| self.failed("download", name, error);
+            let response = self.store.get_opts(&path, options).await.map_err(failed)?;
+            size = response.meta.size;
+            ensure!(
+                size <= free / 2,
+                "{} has {size} bytes, and a restore needs twice as much in the data directory; {free} are free",
+                self.url(name)
+            );
+            let bytes = response.bytes().await.map_err(failed)?;
+            ensure!(!bytes.is_empty(), "{} is truncated", self.url(name));
+            file.write_all(&bytes).await.with_context(written)?;
+            offset += bytes.len() as u64;
+        }
+        file.flush().await.with_context(written)
+    }
+
+    /// The copies directly in the folder whose names begin with `prefix`, with their sizes, oldest first. Other objects are omitted.
+    pub(super) async fn list(&self, prefix: &str) -> anyhow::Result<Vec<(CopyName, u64)>> {
+        let (prefix, mut copies, mut page_token) = (format!("{}{prefix}", self.target.folder), Vec::new(), None);
+        for _ in 0..MAX_PAGES {
+            let options = PaginatedListOptions { delimiter: Some("/".into()), page_token, ..Default::default() };
+            let page = self.store.list_paginated(Some(prefix.as_str()).filter(|text| !text.is_empty()), options).await;
+            let page = page.map_err(|error| self.failed("list", "", error))?;
+            copies.extend(page.result.objects.iter().filter_map(|object| {
+                let name = object.location.as_ref().strip_prefix(self.target.folder.as_str())?;
+                Some((CopyName::parse(name)?, object.size))
+            }));
+            page_token = page.page_token.filter(|token| !token.is_empty());
+            if page_token.is_none() {
+                copies.sort();
+                return Ok(copies);
+            }
+        }
+        bail!("{} has more than {MAX_PAGES} pages of objects; set snapshot-s3-folder to a new folder", self.url(""))
+    }
+
+    pub(super) async fn delete(&self, name: &str) -> anyhow::Result<()> {
+        match self.store.delete(&self.path(name)?).await {
+            Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
+            Err(error) => Err(self.failed("delete", name, error)),
+        }
+    }
+}
+
+async fn upload_parts(
+    upload: &mut dyn MultipartUpload,
+    mut content: Box<dyn Read + Send>,
+    mut part: Vec<u8>,
+) -> anyhow::Result<u64> {
+    let mut size = 0;
+    while !part.is_empty() {
+        size += part.len() as u64;
+        upload.put_part(part.into()).await?;
+        (content, part) = next_part(content).await?;
+    }
+    upload.complete().await?;
+    Ok(size)
+}
+
+async fn next_part(mut content: Box<dyn Read + Send>) -> anyhow::Result<(Box<dyn Read + Send>, Vec<u8>)> {
+    let read = tokio::task::spawn_blocking(move || {
+        let mut part = Vec::with_capacity(usize::try_from(PART).unwrap_or_default());
+        let read = content.by_ref().take(PART).read_to_end(&mut part);
+        read.map(|_| (content, part))
+    });
+    read.await?.context("read the snapshot")
+}

@@ -1,0 +1,220 @@
+//! Copies of snapshots in S3-compatible storage. Every server uploads its own snapshots and prunes only its own copies.
+//!
+//! # Layout
+//!
+//! | file | what it holds |
+//! | --- | --- |
+//! | [`options`] | the settings as they were given: in the configuration, in a Secret or on a command |
+//! | [`target`] | the checked settings |
+//! | `credentials` | where the access key comes from |
+//! | `http` | `object_store`'s requests over our HTTP client |
+//! | `bucket` | upload, download, list and delete, with bounded memory |
+//! | `name` | the names of copies, and which of them retention deletes |
+//! | `seal` | the encrypted file that holds a snapshot and the cluster key |
+//! | here | [`Offsite`]: the operations of the commands |
+//! | [`schedule`] | the task that uploads scheduled snapshots and retries |
+//! | [`record`] | the last good copy and the last failure, for `coracle status` |
+//! | [`source`] | from a URL or a sealed file to a snapshot that can be restored |
+
+mod bucket;
+mod credentials;
+mod http;
+mod name;
+pub mod options;
+pub mod record;
+pub mod schedule;
+mod seal;
+pub mod source;
+pub mod target;
+#[cfg(test)]
+mod tests;
+
+use std::fs::File;
+use std::io::Read;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, bail, ensure};
+use coracle_auth::pki::{ClusterKey, record as key_record};
+use coracle_storage::objects::Objects;
+use serde_json::Value;
+
+use self::bucket::Bucket;
+use self::name::{CopyName, Owner};
+use self::options::{Key, Options};
+use self::target::Target;
+use crate::Settings;
+use crate::cluster::Cluster;
+use crate::snapshots::{self, Snapshot};
+
+pub use self::name::is_sealed_name;
+
+/// The S3 settings of a server or of a stopped instance, with the flags of one command.
+#[derive(Clone)]
+pub struct Offsite {
+    configured: Options,
+    flags: Options,
+    resolv_conf: PathBuf,
+    /// Absent when no server is running.
+    cluster: Option<Cluster>,
+}
+
+impl Offsite {
+    /// For a running server.
+    pub fn of_server(cluster: &Cluster, settings: &Settings, flags: Options) -> Offsite {
+        let (configured, resolv_conf) = (settings.snapshots.s3.clone(), settings.node.resolv_conf.clone());
+        Offsite { configured, flags, resolv_conf, cluster: Some(cluster.clone()) }
+    }
+
+    /// For an instance whose server is stopped or has never run.
+    pub fn without_server(configured: Options, flags: Options, resolv_conf: PathBuf) -> Offsite {
+        Offsite { configured, flags, resolv_conf, cluster: None }
+    }
+
+    /// Whether the command uses S3. Any S3 flag on the command turns it on.
+    pub fn is_enabled(&self) -> bool {
+        self.flags.enabled.unwrap_or(!self.flags.values.is_empty() || self.configured.is_enabled())
+    }
+
+    /// Whether an upload is one of the server's regular backups, so that its result belongs in `coracle status`.
+    fn is_regular(&self) -> bool {
+        self.configured.is_enabled() && self.flags.values.is_empty() && !self.flags.has_passphrase()
+    }
+
+    /// The flags over the configuration, and that over the Secret.
+    fn options(&self) -> anyhow::Result<Options> {
+        let mut base = self.configured.clone();
+        if let Some(name) = self.flags.get(Key::ConfigSecret) {
+            base.values = [(Key::ConfigSecret, name.to_owned())].into();
+        }
+        match (base.secret_name(), &self.cluster) {
+            (Some(name), Some(cluster)) => {
+                let read = |plural: &str, name: &str| system_object(cluster, plural, name);
+                base = base.over(&Options::from_secret(name, read)?);
+            }
+            (Some(name), None) if self.flags.get(Key::Endpoint).is_none() => bail!(
+                "the S3 settings are in the Secret {name:?}, which only a running server can read: pass \
+                 --s3-endpoint and the other settings of that Secret as flags"
+            ),
+            _ => {}
+        }
+        Ok(self.flags.over(&base))
+    }
+
+    fn bucket(&self) -> anyhow::Result<Bucket> {
+        Bucket::open(Target::new(&self.options()?)?, &self.resolv_conf)
+    }
+
+    fn passphrase(&self) -> anyhow::Result<Option<String>> {
+        self.flags.over(&self.configured).passphrase()
+    }
+
+    fn cluster(&self) -> anyhow::Result<&Cluster> {
+        self.cluster.as_ref().context("no server is running; start it first")
+    }
+
+    /// The UID of `kube-system` identifies a cluster across restores and key rotations.
+    fn owner(&self) -> anyhow::Result<Owner> {
+        let cluster = self.cluster()?;
+        let namespace = Objects::new(cluster.node.store().clone()).get::<Value>("", "namespaces", "", "kube-system")?;
+        let uid = namespace.as_ref().and_then(|namespace| namespace["metadata"]["uid"].as_str());
+        let uid = uid.context("this server has not received the cluster's state yet")?;
+        Ok(Owner::new(uid, cluster.node.id()))
+    }
+
+    /// Verifies a snapshot of this server and uploads it, sealed together with the cluster key if there is a passphrase.
+    ///
+    /// # Errors
+    /// The settings are invalid, the file is damaged, or the upload fails; no object is created then.
+    pub async fn upload(&self, file: &Path) -> anyhow::Result<Snapshot> {
+        let (bucket, passphrase) = (self.bucket()?, self.passphrase()?);
+        let snapshot = snapshots::describe(file).with_context(|| format!("{} is not a snapshot", file.display()))?;
+        let name = CopyName::new(&snapshot.name, self.owner()?, passphrase.is_some())
+            .with_context(|| format!("the name of {} does not end in a timestamp", file.display()))?;
+        let (key, file) = (self.cluster()?.keyring.cluster_key.clone(), file.to_owned());
+        let content = tokio::task::spawn_blocking(move || open_for_upload(&file, &key, passphrase.as_deref()));
+        let size = bucket.upload(&name.to_string(), content.await??).await?;
+        Ok(bucket.describe(&name, size))
+    }
+
+    /// The copies of all servers and clusters in the folder, oldest first.
+    ///
+    /// # Errors
+    /// The settings are invalid, or the request fails.
+    pub async fn list(&self) -> anyhow::Result<Vec<Snapshot>> {
+        let bucket = self.bucket()?;
+        Ok(bucket.list("").await?.iter().map(|(name, size)| bucket.describe(name, *size)).collect())
+    }
+
+    /// Deletes this server's older copies whose names begin with `prefix`, and returns them. The number to keep is `keep`, else
+    /// the S3 retention, else `default_keep`. The copy at the URL `newest` stays even if the clock was set back.
+    ///
+    /// # Errors
+    /// The settings are invalid, or a request fails.
+    pub async fn prune(
+        &self,
+        prefix: &str,
+        (keep, default_keep): (Option<usize>, usize),
+        newest: Option<&Path>,
+    ) -> anyhow::Result<Vec<Snapshot>> {
+        let (bucket, owner) = (self.bucket()?, self.owner()?);
+        let keep = keep.or(bucket.target().retention).unwrap_or(default_keep);
+        if keep == usize::MAX {
+            return Ok(Vec::new());
+        }
+        let series = (!prefix.is_empty()).then_some(format!("{prefix}-{}", self.cluster()?.name));
+        let all = bucket.list(series.as_deref().unwrap_or_default()).await?;
+        let mut deleted = Vec::new();
+        for (name, size) in name::expired(all, &owner, series.as_deref(), keep) {
+            let copy = bucket.describe(&name, size);
+            if Some(copy.path.as_path()) != newest {
+                bucket.delete(&name.to_string()).await?;
+                deleted.push(copy);
+            }
+        }
+        Ok(deleted)
+    }
+
+    /// Deletes the copies of this cluster that have this name, and returns them.
+    ///
+    /// # Errors
+    /// The settings are invalid, a request fails, or only another cluster has such a copy.
+    pub async fn delete(&self, wanted: &str) -> anyhow::Result<Vec<Snapshot>> {
+        let (bucket, owner) = (self.bucket()?, self.owner()?);
+        let named = bucket
+            .list("")
+            .await?
+            .into_iter()
+            .filter(|(name, size)| name.matches(wanted) || bucket.describe(name, *size).path.as_os_str() == wanted);
+        let (own, foreign): (Vec<_>, Vec<_>) = named.partition(|(name, _)| name.owner.cluster == owner.cluster);
+        ensure!(!own.is_empty() || foreign.is_empty(), "{wanted} belongs to another cluster and is not deleted");
+        for (name, _) in &own {
+            bucket.delete(&name.to_string()).await?;
+        }
+        Ok(own.iter().map(|(name, size)| bucket.describe(name, *size)).collect())
+    }
+}
+
+/// An object in `kube-system`, decrypted.
+fn system_object(cluster: &Cluster, plural: &str, name: &str) -> anyhow::Result<Option<Value>> {
+    let Some(row) = Objects::new(cluster.node.store().clone()).row("", plural, "kube-system", name)? else {
+        return Ok(None);
+    };
+    let plain = cluster.keyring.current()?.data.decrypt(&row.key, &row.value).map_err(anyhow::Error::msg)?;
+    Ok(Some(serde_json::from_slice(&plain)?))
+}
+
+/// The content of the object. Blocks while it reads the whole file: a copy counts as good only if its keys open it.
+fn open_for_upload(file: &Path, key: &ClusterKey, passphrase: Option<&str>) -> anyhow::Result<Box<dyn Read + Send>> {
+    // A rotation may change the live key at any time, so the text that is sealed is the one that is checked.
+    let text = key.text();
+    let (carried, mut opens) = (ClusterKey::parse(key.path(), &text)?, false);
+    coracle_raft::read_snapshot(file, |kv| {
+        opens |= kv.key == key_record::KEYS_RECORD && key_record::open(&carried, &kv.value).is_ok();
+    })?;
+    ensure!(opens, "the cluster key was replaced after {} was written; save a new snapshot", file.display());
+    let snapshot = File::open(file).with_context(|| format!("open {}", file.display()))?;
+    Ok(match passphrase {
+        Some(passphrase) => Box::new(seal::Sealer::new(passphrase, seal::ITERATIONS, &text, snapshot)?),
+        None => Box::new(snapshot),
+    })
+}

@@ -1,0 +1,190 @@
+//! The last good copy and the last failure of a server, in a file of its own: a restore must not turn them back, and they must be
+//! readable without a majority. Staleness is computed when `coracle status` runs, so nothing polls.
+
+use std::path::{Path, PathBuf};
+
+use coracle_apimachinery::schedule::Schedule;
+use http::{Request, StatusCode};
+use http_body_util::Full;
+use jiff::tz::TimeZone;
+use jiff::{SignedDuration, Timestamp};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use crate::admin::member_health::MemberHealth;
+use crate::admin::status::Problem;
+use crate::cluster::Cluster;
+use crate::snapshots::Snapshot;
+
+/// Where servers request each other's [`OffsiteView`].
+pub const PEER_PATH: &str = "/coracle/v1/peer/offsite";
+/// How long after its scheduled time a copy may arrive, unless the next one is scheduled earlier.
+const GRACE_PERIOD: SignedDuration = SignedDuration::from_hours(1);
+
+/// The content of the file, which exists while uploads are enabled.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Record {
+    /// When uploads were enabled.
+    pub(super) since: Timestamp,
+    pub(super) schedule: Option<String>,
+    pub(super) last_good: Option<Snapshot>,
+    /// Why the last upload failed.
+    pub(super) failure: Option<String>,
+    /// Why the retention after the last scheduled upload failed.
+    pub(super) prune_failure: Option<String>,
+    /// Deficiencies of the configuration.
+    pub(super) warnings: Vec<Problem>,
+}
+
+/// The off-site copies of one server.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct OffsiteView {
+    /// Name of the server.
+    pub server: String,
+    /// Its last complete upload.
+    pub last_good: Option<Snapshot>,
+    /// The age of that snapshot.
+    pub age_seconds: Option<i64>,
+    /// Whether a scheduled copy is overdue.
+    pub stale: bool,
+    /// What is wrong.
+    pub problems: Vec<Problem>,
+}
+
+/// `DATA/server/offsite.json`.
+fn path(cluster: &Cluster) -> PathBuf {
+    cluster.keyring.cluster_key.path().with_file_name("offsite.json")
+}
+
+fn read(path: &Path) -> Option<Record> {
+    serde_json::from_slice(&std::fs::read(path).ok()?).ok()
+}
+
+/// Changes the record, writes it if it differs, and returns it.
+pub(super) async fn update(cluster: &Cluster, change: impl FnOnce(&mut Record) + Send + 'static) -> Record {
+    static WRITER: Mutex<()> = Mutex::new(());
+    let path = path(cluster);
+    let updated = tokio::task::spawn_blocking(move || {
+        let (_writer, before) = (WRITER.lock(), read(&path));
+        let mut record = before.clone().unwrap_or_else(|| Record { since: Timestamp::now(), ..Record::default() });
+        change(&mut record);
+        if before.as_ref() != Some(&record) {
+            let bytes = serde_json::to_vec(&record).unwrap_or_default();
+            if let Err(error) = coracle_common::files::write_durably(&path, &bytes, 0o600) {
+                tracing::error!(%error, file = %path.display(), "failed to record the state of the S3 uploads");
+            }
+        }
+        record
+    });
+    updated.await.unwrap_or_default()
+}
+
+/// Uploads are disabled.
+pub(super) fn remove(cluster: &Cluster) {
+    let path = path(cluster);
+    if path.exists()
+        && let Err(error) = std::fs::remove_file(&path)
+    {
+        tracing::warn!(%error, file = %path.display(), "failed to remove the state of the S3 uploads");
+    }
+}
+
+impl Record {
+    fn created(&self) -> Option<Timestamp> {
+        self.last_good.as_ref()?.created.parse().ok()
+    }
+
+    /// When the copy after the last good one is scheduled, and when it is overdue.
+    pub(super) fn next_due(&self) -> Option<(Timestamp, Timestamp)> {
+        let schedule = Schedule::parse(self.schedule.as_deref()?, TimeZone::system()).ok()?;
+        let due = schedule.next(self.created().unwrap_or(self.since))?;
+        let deadline = due.checked_add(GRACE_PERIOD).ok()?;
+        Some((due, schedule.next(due).map_or(deadline, |following| following.min(deadline))))
+    }
+
+    fn view(self, server: &str, now: Timestamp) -> OffsiteView {
+        let problem = |what: String, remedy: &str| Problem { what, remedy: remedy.to_owned() };
+        let named = |warning: &Problem| problem(format!("server {server}: {}", warning.what), &warning.remedy);
+        let mut problems: Vec<Problem> = self.warnings.iter().map(named).collect();
+        let missed = self.next_due().filter(|(_, deadline)| now > *deadline);
+        if let Some((due, _)) = missed {
+            let last = self.created().map_or_else(|| "there is none".to_owned(), |at| format!("the last is from {at}"));
+            problems.push(problem(
+                format!("the off-site snapshot of server {server} is stale: one was due at {due:.0}, and {last}"),
+                "run `coracle snapshot save` on that server; it uploads one or shows the cause",
+            ));
+        }
+        if let Some(failure) = &self.failure {
+            problems.push(problem(
+                format!("server {server} cannot upload snapshots: {failure}"),
+                "correct the cause, restart the server if its settings changed, and test with `coracle snapshot save`",
+            ));
+        }
+        if let Some(failure) = &self.prune_failure {
+            problems.push(problem(
+                format!("server {server} cannot delete its old snapshots in S3: {failure}"),
+                "allow the access key to list and delete objects, or set snapshot-s3-retention to 0",
+            ));
+        }
+        let age_seconds = self.created().map(|created| now.duration_since(created).as_secs().max(0));
+        OffsiteView {
+            server: server.to_owned(),
+            last_good: self.last_good,
+            age_seconds,
+            stale: missed.is_some(),
+            problems,
+        }
+    }
+}
+
+/// The state of this server; `None` if it does not upload.
+pub fn own_view(cluster: &Cluster) -> Option<OffsiteView> {
+    Some(read(&path(cluster))?.view(&cluster.name, Timestamp::now()))
+}
+
+/// The state of all reachable servers that upload.
+pub async fn collect(cluster: &Cluster, members: &[MemberHealth]) -> Vec<OffsiteView> {
+    let of_peer = |health: &MemberHealth| {
+        let (member, is_reachable) = (health.member.clone(), health.version.is_some());
+        async move {
+            let id = coracle_raft::id_text::from_text(&member.id);
+            let id = id.filter(|id| is_reachable && *id != cluster.node.id())?;
+            let request = Request::get(PEER_PATH).header("host", "kubernetes").body(Full::default()).ok()?;
+            let response = cluster.peers.request(id, member.address.trim_start_matches("https://"), request).await;
+            // Earlier versions respond with 404.
+            let response = response.ok().filter(|response| response.status() == StatusCode::OK)?;
+            serde_json::from_slice::<Option<OffsiteView>>(response.body()).ok()?
+        }
+    };
+    let peers = futures::future::join_all(members.iter().map(of_peer)).await;
+    own_view(cluster).into_iter().chain(peers.into_iter().flatten()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_is_stale_when_its_successor_is_overdue() {
+        let start: Timestamp = "2026-01-01T00:00:00Z".parse().unwrap();
+        let copy = Snapshot { name: "a".into(), path: "s3://b/a".into(), size: 1, created: start.to_string() };
+        for (schedule, minutes, is_stale) in [
+            (Some("@every 12h"), 12 * 60 + 59, false),
+            (Some("@every 12h"), 13 * 60 + 1, true),
+            (Some("@every 5m"), 9, false),
+            (Some("@every 5m"), 11, true),
+            (None, 100_000, false),
+        ] {
+            let now = start + SignedDuration::from_mins(minutes);
+            let schedule = schedule.map(str::to_owned);
+            let never = Record { since: start, schedule: schedule.clone(), ..Record::default() }.view("n1", now);
+            let once = Record { schedule, last_good: Some(copy.clone()), ..Record::default() }.view("n1", now);
+            assert_eq!((never.age_seconds, once.age_seconds), (None, Some(minutes * 60)));
+            for view in [never, once] {
+                assert_eq!((view.stale, view.problems.len()), (is_stale, usize::from(is_stale)), "{view:?}");
+            }
+        }
+    }
+}

@@ -1,0 +1,122 @@
+//! The task that uploads scheduled snapshots. It is separate from the one that writes them, so that storage that hangs delays no
+//! local snapshot.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use coracle_apimachinery::client::Backoff;
+use jiff::Timestamp;
+use tokio::sync::watch;
+
+use super::options::{Key, Options, PASSPHRASE};
+use super::source::Staging;
+use super::{Offsite, record};
+use crate::Settings;
+use crate::admin::status::Problem;
+use crate::cluster::Cluster;
+use crate::snapshots::{self, Snapshot};
+
+/// After a failed upload; the first delay also lets a server that has just started catch up with its cluster.
+const RETRY_DELAY: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(3600));
+
+impl Offsite {
+    /// [`Offsite::upload`], with the result recorded for `coracle status` unless flags have changed the destination or the passphrase.
+    ///
+    /// # Errors
+    /// As [`Offsite::upload`].
+    pub async fn upload_and_record(&self, file: &Path) -> anyhow::Result<Snapshot> {
+        let uploaded = Box::pin(self.upload(file)).await;
+        if self.is_regular() {
+            record_upload(self.cluster()?, &uploaded).await;
+        }
+        uploaded
+    }
+}
+
+async fn record_upload(cluster: &Cluster, uploaded: &anyhow::Result<Snapshot>) {
+    let (copy, failure) = (uploaded.as_ref().ok().cloned(), uploaded.as_ref().err().map(one_line));
+    match (&copy, &failure) {
+        (Some(copy), _) => tracing::info!(url = %copy.path.display(), bytes = copy.size, "snapshot uploaded"),
+        (None, error) => tracing::warn!(error = error.as_deref(), "failed to upload a snapshot"),
+    }
+    record::update(cluster, move |record| {
+        record.last_good = copy.or(record.last_good.take());
+        record.failure = failure;
+    })
+    .await;
+}
+
+fn one_line(error: &anyhow::Error) -> String {
+    format!("{error:#}").replacen(":\n  ", ": ", 1).replace("\n  ", "; ")
+}
+
+fn warnings(options: &Options) -> Vec<Problem> {
+    let mut warnings = Vec::new();
+    if !options.has_passphrase() {
+        warnings.push(Problem {
+            what: "snapshots go to S3 without the cluster key, which a restore on a new machine needs".to_owned(),
+            remedy: format!("set snapshot-passphrase-file or {PASSPHRASE}, restart, and keep the passphrase elsewhere"),
+        });
+    }
+    if options.get(Key::ConfigSecret).is_some() && options.secret_name().is_none() {
+        warnings.push(Problem {
+            what: "snapshot-s3-config-secret is ignored because snapshot-s3-bucket is set".to_owned(),
+            remedy: "remove one of the two settings and restart".to_owned(),
+        });
+    }
+    warnings
+}
+
+/// Uploads each file that `scheduled` announces; returns at once if uploads are disabled.
+pub async fn run(cluster: Cluster, settings: Settings, mut scheduled: watch::Receiver<PathBuf>) {
+    let options = &settings.snapshots.s3;
+    if !options.is_enabled() {
+        return record::remove(&cluster);
+    }
+    let (schedule, warnings) = (settings.snapshots.schedule.clone(), warnings(options));
+    let invalid = options.check().err().as_ref().map(one_line);
+    for text in warnings.iter().map(|warning| &warning.what).chain(&invalid) {
+        tracing::warn!(problem = text, "the S3 settings need attention");
+    }
+    let record = record::update(&cluster, move |record| {
+        (record.schedule, record.warnings) = (schedule, warnings);
+        record.failure = invalid.or(record.failure.take());
+    });
+    let record = record.await;
+    // A machine that was off at the scheduled time, or restarted with corrected settings, does not wait for the next one.
+    let mut is_pending = record.next_due().is_some_and(|(due, _)| due < Timestamp::now() || record.failure.is_some());
+    let offsite = Offsite::of_server(&cluster, &settings, Options::default());
+    let mut retry = Backoff::new(RETRY_DELAY.0, RETRY_DELAY.1);
+    loop {
+        let delay = if is_pending { retry.delay() } else { Duration::ZERO };
+        let file = tokio::select! {
+            changed = scheduled.changed() => match changed {
+                Ok(()) => Some(scheduled.borrow_and_update().clone()),
+                Err(_) => return,
+            },
+            () = tokio::time::sleep(delay), if is_pending => None,
+        };
+        let uploaded = match file {
+            Some(file) => Box::pin(offsite.upload(&file)).await,
+            None => Box::pin(upload_new(&offsite, &cluster, &settings)).await,
+        };
+        record_upload(&cluster, &uploaded).await;
+        is_pending = uploaded.is_err();
+        if let Ok(copy) = uploaded {
+            retry.reset();
+            let keep = (None, settings.snapshots.retention);
+            let pruned = Box::pin(offsite.prune(&settings.snapshots.name, keep, Some(&copy.path))).await;
+            let failure = pruned.err().as_ref().map(one_line);
+            record::update(&cluster, move |record| record.prune_failure = failure).await;
+        }
+    }
+}
+
+/// A retry uploads a new snapshot, because the cluster key may have changed. It is temporary, so that it displaces no local one.
+async fn upload_new(offsite: &Offsite, cluster: &Cluster, settings: &Settings) -> anyhow::Result<Snapshot> {
+    // Invalid settings are not worth writing a snapshot.
+    offsite.bucket()?;
+    let staging = Staging::new(&settings.data_dir)?;
+    let snapshot = snapshots::save(cluster, staging.dir(), &settings.snapshots.name).await?;
+    offsite.upload(&snapshot.path).await
+}
