@@ -36,16 +36,21 @@ pub fn run() -> anyhow::Result<ExitCode> {
     let name = arguments.next().unwrap_or_else(|| "coracle".into());
     let program = std::env::current_exe().context("find this program")?;
     let child = Command::new(program).arg0(name).args(arguments).spawn().context("start the child of process 1")?;
-    let child = Pid::from_raw(i32::try_from(child.id())?);
+    let (mut child, mut is_stopping) = (Pid::from_raw(i32::try_from(child.id())?), false);
     // After the spawn, because a child inherits the mask. An exit before this point is found by the first `reap`.
     let signals: SigSet = FORWARDED.iter().map(|(received, _)| *received).chain([Signal::SIGCHLD]).collect();
     signals.thread_block()?;
     loop {
         if let Some(code) = reap(child) {
-            return Ok(ExitCode::from(u8::try_from(code).unwrap_or(u8::MAX)));
+            // A binary that fails its trial must not take the container with it: the guard becomes the previous binary.
+            match coracle_node::upgrade::guard::find_child().filter(|_| !is_stopping) {
+                Some(guard) => child = Pid::from_raw(guard),
+                None => return Ok(ExitCode::from(u8::try_from(code).unwrap_or(u8::MAX))),
+            }
         }
         let signal = signals.wait()?;
         if let Some((_, forwarded)) = FORWARDED.iter().find(|(received, _)| *received == signal) {
+            is_stopping |= matches!(forwarded, Signal::SIGTERM | Signal::SIGINT);
             // It may have exited meanwhile.
             let _ = kill(child, *forwarded);
         }

@@ -24,6 +24,7 @@
 //! | [`metrics`] | counters and the text format of Prometheus | `component-base/metrics` |
 //! | [`client`] | requests, watches and shared caches: one client for all | `client-go` |
 //! | [`quarantine`] | sets aside objects whose processing ends the process | |
+//! | [`release`] | which release this binary is, and the cluster versions that it supports | |
 //! | [`error_chain`] | an error with its causes as one line | |
 //! | [`body`] | the one type of request and answer bodies | |
 #![forbid(unsafe_code)]
@@ -46,6 +47,7 @@ pub mod quantity;
 pub mod quarantine;
 pub mod quota;
 pub mod regexp;
+pub mod release;
 pub mod resource;
 pub mod schedule;
 pub mod selector;

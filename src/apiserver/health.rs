@@ -46,6 +46,11 @@ impl Health {
         Some(checks)
     }
 
+    /// The first readiness check that fails, with its reason.
+    pub fn unready(&self) -> Option<String> {
+        self.checks("readyz")?.into_iter().find_map(|(name, check)| Some(format!("{name}: {}", check().err()?)))
+    }
+
     /// The paths of the endpoints and of their single checks.
     pub fn paths(&self) -> Vec<String> {
         let mut paths = Vec::new();

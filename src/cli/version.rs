@@ -4,8 +4,8 @@ use clap::Args;
 use serde::Serialize;
 
 use super::client::{Output, print_line};
+use coracle_apimachinery::release::{CLUSTER_VERSIONS, ClusterVersions};
 use coracle_apiserver::health::GIT_VERSION;
-use coracle_server::VERSION;
 
 /// `coracle version`.
 #[derive(Debug, Args)]
@@ -20,17 +20,21 @@ pub struct VersionArgs {
 struct Versions {
     version: &'static str,
     kubernetes_version: &'static str,
+    cluster_versions: ClusterVersions,
 }
 
-const VERSIONS: Versions = Versions { version: VERSION, kubernetes_version: GIT_VERSION };
+fn versions() -> Versions {
+    Versions { version: coracle_server::version(), kubernetes_version: GIT_VERSION, cluster_versions: CLUSTER_VERSIONS }
+}
 
 /// Runs the command. The first line of the text is the output of `coracle --version`.
 pub fn run(args: &VersionArgs) -> anyhow::Result<()> {
+    let versions = versions();
     match args.output {
-        Output::Json => super::terminal::print_json(&VERSIONS)?,
+        Output::Json => super::terminal::print_json(&versions)?,
         Output::Table => {
-            print_line(format_args!("coracle {}", VERSIONS.version));
-            print_line(format_args!("Kubernetes {}", VERSIONS.kubernetes_version));
+            print_line(format_args!("coracle {}", versions.version));
+            print_line(format_args!("Kubernetes {}", versions.kubernetes_version));
         }
     }
     Ok(())
@@ -61,8 +65,12 @@ mod tests {
     }
 
     #[test]
-    fn the_json_has_both_versions() {
-        let expected = serde_json::json!({"version": VERSION, "kubernetesVersion": GIT_VERSION});
-        assert_eq!(serde_json::to_value(VERSIONS).unwrap(), expected);
+    fn the_json_has_all_versions() {
+        let expected = serde_json::json!({
+            "version": env!("CARGO_PKG_VERSION"),
+            "kubernetesVersion": GIT_VERSION,
+            "clusterVersions": {"min": 2, "max": 3},
+        });
+        assert_eq!(serde_json::to_value(versions()).unwrap(), expected);
     }
 }

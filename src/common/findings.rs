@@ -102,6 +102,12 @@ impl Findings {
         self.0.send_if_modified(|state| state.node_ready.replace(ready) != Some(ready));
     }
 
+    /// Whether the API has the node as Ready; none without a node.
+    #[must_use]
+    pub fn node_ready(&self) -> Option<bool> {
+        self.0.borrow().node_ready
+    }
+
     /// The current findings, blocking ones first. Those past the limit are counted in a last one.
     #[must_use]
     pub fn list(&self) -> Vec<Finding> {

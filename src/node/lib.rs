@@ -8,6 +8,7 @@
 //! | [`process`] | resource limits and restart of this process |
 //! | [`programs`] | the embedded shim and the program of the built-in image |
 //! | [`shutdown`] | whether a signal ends only this process, or the machine or container with it |
+//! | [`upgrade`] | replaces the binary of this machine, and goes back if the new one fails |
 #![forbid(unsafe_code)]
 
 pub mod lock;
@@ -15,6 +16,7 @@ pub mod metrics;
 pub mod process;
 pub mod programs;
 pub mod shutdown;
+pub mod upgrade;
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -41,6 +43,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::metrics::{Component, port};
+use crate::upgrade::Upgrader;
 
 /// What the command line decided for the node of this machine, checked; a server has one, too.
 #[derive(Debug, Clone)]
@@ -162,29 +165,38 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
     let _quarantine = coracle_agent::quarantine::open(&settings.data_dir, &settings.node.findings);
     let shutdown = CancellationToken::new();
     let stop = shutdown.clone();
-    let data_dir = settings.data_dir.clone();
+    let upgrader = Upgrader::open(&settings.data_dir, &settings.node.findings, false);
+    let (data_dir, interrupted) = (settings.data_dir.clone(), upgrader.clone());
     let signals = tokio::spawn(async move {
         tokio::select! {
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
         }
+        interrupted.abandon();
         crate::shutdown::stop_pods_if_going_down(&data_dir).await;
         tracing::info!("stopping; pods keep running");
         stop.cancel();
     });
-    let outcome = Box::pin(run_until(settings, shutdown.child_token())).await;
+    let this_run = shutdown.child_token();
+    let (upgrade, stop) = (upgrader.clone(), this_run.clone());
+    tokio::spawn(async move {
+        upgrade.restart_requested().await;
+        stop.cancel();
+    });
+    let outcome = Box::pin(run_until(settings, &upgrader, this_run)).await;
     signals.abort();
-    if outcome? && !shutdown.is_cancelled() {
+    if (outcome? || upgrader.wants_restart()) && !shutdown.is_cancelled() {
         drop(lock);
-        return process::restart();
+        return upgrader.restart();
     }
     Ok(())
 }
 
 /// Returns whether the node has stopped because the cluster's settings changed.
-async fn run_until(settings: Settings, shutdown: CancellationToken) -> anyhow::Result<bool> {
+async fn run_until(settings: Settings, upgrader: &Upgrader, shutdown: CancellationToken) -> anyhow::Result<bool> {
     let _stop_tasks = shutdown.clone().drop_guard();
     let mut config = settings.node.agent_config(&settings.data_dir);
+    config.upgrade = Some(upgrader.endpoint());
     let options = JoinOptions {
         server: settings.server,
         token: settings.token,

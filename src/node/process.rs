@@ -1,6 +1,7 @@
 //! What the process of a server and of an agent both do to themselves.
 
 use std::os::unix::process::CommandExt;
+use std::path::Path;
 
 use anyhow::Context;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
@@ -19,10 +20,18 @@ pub fn use_all_descriptors() {
 /// # Errors
 /// It returns only when the program cannot be executed.
 pub fn restart() -> anyhow::Result<()> {
+    replace(Path::new("/proc/self/exe"))
+}
+
+/// As [`restart`], with another binary.
+///
+/// # Errors
+/// It returns only when that cannot be executed.
+pub fn replace(program: &Path) -> anyhow::Result<()> {
     let mut args = std::env::args_os();
     let name = args.next().unwrap_or_else(|| "coracle".into());
     tracing::info!("restarting");
     coracle_apimachinery::quarantine::close();
-    let error = std::process::Command::new("/proc/self/exe").arg0(name).args(args).exec();
-    Err(error).context("restart")
+    let error = std::process::Command::new(program).arg0(name).args(args).exec();
+    Err(error).with_context(|| format!("execute {}", program.display()))
 }

@@ -27,8 +27,10 @@ pub async fn stop_pods_if_going_down(data_dir: &Path) {
 /// Whether the parent is a process 1 that exits with this one: Coracle's own init or a similar one.
 fn ends_container() -> bool {
     let file = |path: &str| fs::metadata(path).ok().map(|data| (data.dev(), data.ino()));
-    let is_own = || file("/proc/1/exe").is_some_and(|program| Some(program) == file("/proc/self/exe"));
     let text = |path: &str| fs::read_to_string(path).unwrap_or_default();
+    let is_same_file = || file("/proc/1/exe").is_some_and(|program| Some(program) == file("/proc/self/exe"));
+    // After an upgrade only the arguments are the same.
+    let is_own = || is_same_file() || text("/proc/1/cmdline") == text("/proc/self/cmdline");
     // Orphans that it has adopted come after the child that it started.
     let is_first = || text("/proc/1/task/1/children").split(' ').next() == Some(&std::process::id().to_string());
     let is_known = || CONTAINER_INITS.contains(&text("/proc/1/comm").trim()) && is_first();

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use anyhow::{Context, bail};
+use coracle_apimachinery::release::CLUSTER_VERSIONS;
 use coracle_auth::pki::{CLUSTER_KEY, ClusterKeys, JoinSecrets, PkiError, clock, record};
 use coracle_common::dns::resolve::Resolver;
 use coracle_common::join::Token;
@@ -82,6 +83,10 @@ pub async fn open(
         ..coracle_raft::Options::new(&db)
     });
     let node = node.await.context("start the store")?;
+    super::cluster_version::check_own(node.store())?;
+    if !begun && keys.is_none() && node.store().get(record::KEYS_RECORD.as_bytes())?.is_none() {
+        super::cluster_version::initialize(&node).await?;
+    }
     let secrets = join_secrets(settings).unwrap_or_default();
     let keyring = Keyring::open(&settings.data_dir, &node, &secrets, settings.secrets_encryption).await;
     let keyring = keyring.context("open the keys of the cluster")?;
@@ -117,8 +122,8 @@ async fn begin(
         };
         let member = Member::new(id, &settings.node.name, address);
         let named = Some(settings.named.texts().into_keys().collect());
-        let request =
-            ServerRequest { member, settings: settings.named.over(Agreement::of(settings)), named, node_secret };
+        let (wanted, cluster_versions) = (settings.named.over(Agreement::of(settings)), Some(CLUSTER_VERSIONS));
+        let request = ServerRequest { member, settings: wanted, named, node_secret, cluster_versions };
         let resolver = Resolver::new(settings.node.resolv_conf.clone());
         tracing::info!(server, "joining a cluster");
         client::join(&resolver, server, token, &request, &settings.data_dir, clock_state).await?;

@@ -108,6 +108,8 @@ pub struct AgentConfig {
     pub images: ImageOptions,
     /// Where lasting faults of this machine are recorded.
     pub findings: Findings,
+    /// Serves the upgrades of an agent.
+    pub upgrade: Option<crate::server::upgrade::UpgradeEndpoint>,
 }
 
 impl AgentConfig {
@@ -162,6 +164,7 @@ impl AgentConfig {
             dns: true,
             images: ImageOptions::default(),
             findings: Findings::default(),
+            upgrade: None,
         }
     }
 

@@ -49,7 +49,8 @@ pub fn document(schema: &Schema, group: &str, version: &str, rows: &[&Resource])
 pub fn hash(group: &str, version: &str, rows: &[&Resource]) -> String {
     use sha2::{Digest, Sha256};
     static TABLE: LazyLock<Sha256> = LazyLock::new(|| {
-        Sha256::new_with_prefix(concat!(env!("CARGO_PKG_VERSION"), include_str!("../../schema/table.txt")))
+        Sha256::new_with_prefix(&coracle_apimachinery::release::stamp().version)
+            .chain_update(include_str!("../../schema/table.txt"))
             .chain_update(DESCRIPTIONS)
     });
     let mut digest = TABLE.clone();

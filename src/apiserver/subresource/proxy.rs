@@ -67,6 +67,9 @@ pub async fn proxy(call: &Call<'_>, incoming: Incoming) -> Result<Response<Body>
         if !matches!(port, "" | KUBELET_PORT) {
             return Err(Status::bad_request(format!("only the kubelet of a node can be reached, not port {port}")));
         }
+        if target.starts_with(coracle_apimachinery::release::UPGRADE_PATH) {
+            return Err(Status::new(StatusCode::FORBIDDEN, "Forbidden", "only `coracle upgrade` may upgrade a node"));
+        }
         if kubelet_paths::acts(&path) && call.info.verb != "create" {
             call.authorize("create").await?;
         }

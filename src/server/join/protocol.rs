@@ -1,5 +1,6 @@
 //! What a joining server sends, and what it gets. Agents and paths: [`coracle_common::join::protocol`].
 
+use coracle_apimachinery::release::ClusterVersions;
 use serde::{Deserialize, Serialize};
 
 use super::agreement::Agreement;
@@ -20,6 +21,9 @@ pub struct ServerRequest {
     /// Secret of the node of this name, when the server runs one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node_secret: Option<String>,
+    /// Those that its binary supports; earlier ones do not report them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster_versions: Option<ClusterVersions>,
 }
 
 /// What a server gets.

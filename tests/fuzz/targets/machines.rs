@@ -200,3 +200,21 @@ pub const PEER: Target = Target {
     ],
     shapes: &[],
 };
+
+pub const RELEASE: Target = Target {
+    name: "release",
+    run: release,
+    budget: Budget { heap: (64 << 10, 512), time: (50_000, 50) },
+    words: &["\"version\":\"0.2.0-rc.1\",", "\"action\":\"check\",", "\"size\":1", "\n", "null", "[", "{"],
+    shapes: &[shape("{\"action\":\"check\",\"architectures\":[", "\"#\",", "\"\"]}")],
+};
+
+/// A `release.json`, or a server's request to a machine that it upgrades.
+fn release(bytes: &[u8]) {
+    use coracle_node::upgrade::{protocol, release};
+    if let Ok(manifest) = release::Signed::new(bytes.to_vec(), &[]).and_then(|signed| signed.parse()) {
+        assert!(!release::is_older(&manifest.version, &manifest.version));
+        assert!(manifest.binaries.values().all(|binary| !binary.sha256.contains(['/', '.'])));
+    }
+    let _ = protocol::Request::decode(bytes);
+}

@@ -14,6 +14,7 @@
 //! | here | `/coracle/usage`: what `metrics.k8s.io` is made of |
 //! | here | `/coracle/load-balancer`: addresses that this node announces |
 //! | here | `/coracle/network`: the probes of `coracle status` |
+//! | [`upgrade`] | `/coracle/upgrade` |
 //! | [`cadvisor`] | `/metrics/cadvisor` |
 //! | here | `/metrics/probes` |
 //! | [`stats`], [`volume_stats`] | `/stats/summary`, `/metrics`, `/metrics/resource` |
@@ -30,6 +31,7 @@ pub mod spdy;
 pub mod stats;
 mod stream_exec;
 pub mod stream_forward;
+pub mod upgrade;
 pub mod volume_stats;
 
 use std::convert::Infallible;
@@ -39,6 +41,7 @@ use std::task::{Context as TaskContext, Poll};
 use bytes::Bytes;
 use coracle_apimachinery::load_balancer::ANNOUNCEMENTS_PATH;
 use coracle_apimachinery::metrics::{MEDIA_TYPE, Text};
+use coracle_apimachinery::release::UPGRADE_PATH;
 use coracle_common::pod::containers;
 use coracle_common::query::Query;
 use coracle_network::announce::Announcer;
@@ -122,6 +125,7 @@ impl NodeService {
                 Ok(local_path::respond(&self.context.volumes, request.method(), folder, &query).await)
             }
             ["coracle", "usage"] => self.usage(),
+            _ if path == UPGRADE_PATH => upgrade::respond(self.context.config.upgrade.as_ref(), request).await,
             _ if path == diagnosis::PATH => self.probe_network().await,
             _ if path == ANNOUNCEMENTS_PATH => self.announce(request).await,
             ["metrics", "cadvisor"] => cadvisor::metrics(&self.context, &self.statuses).await,

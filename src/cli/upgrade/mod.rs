@@ -1,0 +1,307 @@
+//! `coracle upgrade`: verifies a release, hands it to the servers and shows the progress. The cluster does the rest by itself.
+//!
+//! # Layout
+//!
+//! | file | what it holds |
+//! | --- | --- |
+//! | here | the command |
+//! | `source` | reads the files of a release |
+
+mod source;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, bail, ensure};
+use clap::{ArgGroup, Args};
+use coracle_apimachinery::release::stamp;
+use coracle_node::upgrade::binaries::{Binaries, copy_verified};
+use coracle_server::admin::PREFIX;
+use coracle_server::cluster_version::ROLLBACK_WINDOW;
+use coracle_server::upgrade::commands::Proposal;
+use coracle_server::upgrade::machines::Transfer;
+use coracle_server::upgrade::preflight::Preflight;
+use coracle_server::upgrade::view::{MachineView, Phase, PlanView, UpgradeView};
+use http::{Method, StatusCode};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use self::source::Source;
+use super::client::{Client, Instance, Output, Refused, print_line, print_table};
+use super::token::duration;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
+/// The default of `--timeout`.
+const TRIAL_TIMEOUT: Duration = Duration::from_secs(180);
+/// How long this machine's server may be silent, on top of its trial, before the command stops following.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Failures in a row after which a copy is given up.
+const COPY_ATTEMPTS: u32 = 10;
+
+/// `coracle upgrade`.
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("action").required(true).args(["release", "status", "rollback", "finalize"]))]
+pub struct UpgradeArgs {
+    /// Which instance.
+    #[command(flatten)]
+    pub instance: Instance,
+    /// Version such as 0.2.0, URL of a release's directory, or a local directory or air-gap bundle
+    #[arg(value_name = "VERSION|URL|FILE")]
+    pub release: Option<String>,
+    /// Verify the release and check every machine, but change nothing
+    #[arg(long, conflicts_with_all = OTHER_ACTIONS)]
+    pub dry_run: bool,
+    /// Public key (PEM) that signed the release; needed if this binary was built from source
+    #[arg(long, value_name = "FILE", conflicts_with_all = OTHER_ACTIONS)]
+    pub public_key: Option<PathBuf>,
+    /// Accept a release that is older than the running version
+    #[arg(long, conflicts_with_all = OTHER_ACTIONS)]
+    pub allow_downgrade: bool,
+    /// Time that each machine has to become healthy before it goes back (default: 3m)
+    #[arg(long, value_name = "TIME", value_parser = duration, conflicts_with_all = OTHER_ACTIONS)]
+    pub timeout: Option<Duration>,
+    /// Time after the upgrade during which new data formats stay off, so that --rollback works (default: 24h)
+    #[arg(long, value_name = "TIME", value_parser = duration, conflicts_with_all = OTHER_ACTIONS)]
+    pub rollback_window: Option<Duration>,
+    /// Resolver file for the download
+    #[arg(long, env = "CORACLE_RESOLV_CONF", default_value = "/etc/resolv.conf", value_name = "FILE")]
+    pub resolv_conf: PathBuf,
+    /// Show the latest upgrade and the version of each machine
+    #[arg(long)]
+    pub status: bool,
+    /// Take every machine back to the binary that it ran before the latest upgrade
+    #[arg(long)]
+    pub rollback: bool,
+    /// End the rollback window now and turn on the new data formats
+    #[arg(long)]
+    pub finalize: bool,
+    /// Output format of --status
+    #[arg(long, short, value_enum, conflicts_with_all = ["release", "rollback", "finalize"])]
+    pub output: Option<Output>,
+}
+
+const OTHER_ACTIONS: [&str; 3] = ["status", "rollback", "finalize"];
+
+/// Runs the command.
+pub fn run(args: &UpgradeArgs) -> anyhow::Result<ExitCode> {
+    let instance = &args.instance;
+    if let Some(release) = &args.release {
+        return upgrade(args, release);
+    }
+    if args.rollback {
+        return follow(args, call(instance, Method::POST, "/rollback", &())?, Phase::RolledBack);
+    }
+    if args.finalize {
+        let view: UpgradeView = call(instance, Method::POST, "/finalize", &())?;
+        print_line(format_args!(
+            "The cluster version is {}, the newest that all servers support.",
+            view.cluster_version
+        ));
+        return Ok(ExitCode::SUCCESS);
+    }
+    let view: UpgradeView = call(instance, Method::GET, "/machines", &())?;
+    match args.output {
+        Some(Output::Json) => super::terminal::print_json(&view)?,
+        Some(Output::Table) | None => print_status(&view),
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// The credential is read for each request: the server writes a new one when it restarts.
+fn call<T: DeserializeOwned>(
+    instance: &Instance,
+    method: Method,
+    path: &str,
+    body: &impl Serialize,
+) -> anyhow::Result<T> {
+    Client::open(instance)?.call(method, &format!("{PREFIX}upgrade{path}"), body).map_err(|error| match code(&error) {
+        Some(StatusCode::NOT_FOUND) => anyhow::anyhow!(
+            "the running server is older than `coracle upgrade`: upgrade each machine once with install.sh or its package"
+        ),
+        _ => error,
+    })
+}
+
+fn code(error: &anyhow::Error) -> Option<StatusCode> {
+    StatusCode::from_u16(error.downcast_ref::<Refused>()?.code).ok()
+}
+
+fn upgrade(args: &UpgradeArgs, release: &str) -> anyhow::Result<ExitCode> {
+    let instance = &args.instance;
+    let (source, version) = Source::parse(release, stamp().url.as_deref(), &args.resolv_conf)?;
+    let key = match &args.public_key {
+        Some(file) => coracle_schema::text::read(file).context("--public-key")?,
+        None => stamp().public_key.clone().context(
+            "this binary was built from source and has no key to verify a release: specify the signer's key with --public-key",
+        )?,
+    };
+    let release = source.release()?;
+    let manifest = release.verify(&key).with_context(|| format!("verify {source}"))?;
+    let found = &manifest.version;
+    ensure!(version.is_none_or(|wanted| wanted == found), "{source} holds version {found}, not the requested one");
+    print_line(format_args!("Release {found} has a valid signature. Checking the machines."));
+    let proposal = Proposal {
+        release,
+        allow_downgrade: args.allow_downgrade,
+        trial_timeout: args.timeout.unwrap_or(TRIAL_TIMEOUT).as_secs(),
+        rollback_window: args.rollback_window.unwrap_or(ROLLBACK_WINDOW).as_secs(),
+    };
+    let preflight: Preflight = call(instance, Method::POST, "/check", &proposal)?;
+    print_machines(&preflight.machines);
+    if !preflight.obstacles.is_empty() {
+        let obstacles: Vec<String> = preflight.obstacles.iter().map(super::terminal::escape).collect();
+        bail!("the upgrade is refused, and nothing was changed:\n  {}", obstacles.join("\n  "));
+    }
+    if preflight.architectures.is_empty() {
+        print_line(format_args!("Every machine runs {found} already."));
+        return Ok(ExitCode::SUCCESS);
+    }
+    for warning in &preflight.warnings {
+        print_line(format_args!("Note: {warning}"));
+    }
+    let binaries = Binaries::of(&instance.data_dir);
+    for architecture in &preflight.architectures {
+        let binary = manifest.binary(architecture)?;
+        print_line(format_args!("Verifying the binary for {architecture} ({} MiB).", binary.size.div_ceil(1 << 20)));
+        if args.dry_run {
+            source.binary(architecture, |content| copy_verified(binary, content, std::io::sink()))?;
+            continue;
+        }
+        source.binary(architecture, |content| binaries.import(binary, content))?;
+        for server in preflight.machines.iter().filter(|machine| machine.server) {
+            let (to, release) = (server.name.clone(), proposal.release.clone());
+            copy(instance, &Transfer { to, release, architecture: architecture.clone() })?;
+        }
+    }
+    if args.dry_run {
+        print_line(format_args!("The cluster can be upgraded to {found}. Nothing was changed."));
+        return Ok(ExitCode::SUCCESS);
+    }
+    let view: UpgradeView = call(instance, Method::POST, "/begin", &proposal)?;
+    if let Some(plan) = &view.plan {
+        print_line(format_args!("Saved the snapshot {}.", plan.snapshot));
+    }
+    follow(args, view, Phase::Upgraded)
+}
+
+fn copy(instance: &Instance, transfer: &Transfer) -> anyhow::Result<()> {
+    let (mut shown, mut failures) = (None, 0);
+    loop {
+        match call::<u64>(instance, Method::POST, "/copy", transfer) {
+            Ok(100) => return Ok(()),
+            Ok(percent) => {
+                failures = 0;
+                if shown.replace(percent / 10) != Some(percent / 10) {
+                    print_line(format_args!("  copying the binary to {}: {percent} %", transfer.to));
+                }
+            }
+            Err(error) if code(&error) == Some(StatusCode::SERVICE_UNAVAILABLE) && failures < COPY_ATTEMPTS => {
+                failures += 1;
+                std::thread::sleep(POLL_INTERVAL);
+            }
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+/// Shows the progress until the plan has ended; fails unless it ends in the phase `wanted`.
+fn follow(args: &UpgradeArgs, view: UpgradeView, wanted: Phase) -> anyhow::Result<ExitCode> {
+    const CONTINUES: &str = "`coracle upgrade --status` on any server shows the progress";
+    let mut plan = view.plan.context("the server has no plan")?;
+    print_line("The cluster continues by itself if this command exits.");
+    let (mut shown, mut failures, mut responded) = (String::new(), 0, Instant::now());
+    loop {
+        for failure in plan.failures.iter().skip(failures) {
+            print_line(format_args!("  {} failed: {}", failure.machine, failure.reason));
+        }
+        failures = plan.failures.len();
+        if plan.is_finished() {
+            break;
+        }
+        if plan.summary() != shown {
+            shown = plan.summary();
+            print_line(format_args!("  {shown}"));
+        }
+        let shown = super::terminal::escape(&shown);
+        ensure!(!plan.stuck, "the upgrade is stuck while {shown}. It continues when that is resolved; {CONTINUES}");
+        let limit = args.timeout.unwrap_or(TRIAL_TIMEOUT) + SILENCE_TIMEOUT;
+        ensure!(responded.elapsed() < limit, "the server on this machine no longer reports this upgrade; {CONTINUES}");
+        std::thread::sleep(POLL_INTERVAL);
+        // The server restarts, too, and its store may lag afterwards.
+        let latest = call::<UpgradeView>(&args.instance, Method::GET, "", &()).ok().and_then(|view| view.plan);
+        if let Some(latest) = latest.filter(|latest| latest.id == plan.id && latest.round >= plan.round) {
+            (plan, responded) = (latest, Instant::now());
+        }
+    }
+    conclude(&plan, wanted)
+}
+
+fn conclude(plan: &PlanView, wanted: Phase) -> anyhow::Result<ExitCode> {
+    if let Some(failure) = plan.failures.first() {
+        let reason = super::terminal::escape(&failure.reason);
+        bail!("{} failed: {reason}. The cluster is {}", failure.machine, plan.summary());
+    }
+    ensure!(plan.phase == wanted, "the cluster is {}", plan.summary());
+    print_line(format_args!("The cluster is {}.", plan.summary()));
+    Ok(ExitCode::SUCCESS)
+}
+
+fn print_status(view: &UpgradeView) {
+    match &view.plan {
+        None => print_line("Upgrade          none"),
+        Some(plan) => {
+            let stuck = if plan.stuck { "stuck while " } else { "" };
+            print_line(format_args!("Upgrade          {stuck}{}", plan.summary()));
+            print_line(format_args!("Started          {:.0}", plan.started));
+            print_line(format_args!("Snapshot         {}", plan.snapshot));
+            for failure in &plan.failures {
+                print_line(format_args!("Failed           {}: {}", failure.machine, failure.reason));
+            }
+        }
+    }
+    let rises = view.rises_at.map(|end| format!("; it rises at {end:.0}, which ends the time to roll back"));
+    print_line(format_args!("Cluster version  {}{}", view.cluster_version, rises.unwrap_or_default()));
+    print_line("");
+    print_machines(&view.machines);
+}
+
+fn print_machines(machines: &[MachineView]) {
+    let cell = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".to_owned());
+    let row = |it: &MachineView| {
+        let role = if it.server { "server" } else { "agent" };
+        [
+            it.name.clone(),
+            role.to_owned(),
+            cell(&it.architecture),
+            cell(&it.version),
+            cell(&it.previous),
+            it.state.clone(),
+        ]
+    };
+    print_table(
+        ["MACHINE", "ROLE", "ARCH", "VERSION", "PREVIOUS", "STATE"],
+        &machines.iter().map(row).collect::<Vec<_>>(),
+    );
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ffi::OsString;
+
+    #[test]
+    fn the_command_takes_exactly_one_action_with_its_own_flags() {
+        let parses = |flags: &str| {
+            let line = format!("coracle upgrade -d /nonexistent -c /dev/null {flags}");
+            crate::cli::instance::parse(line.split_whitespace().map(OsString::from).collect()).is_ok()
+        };
+        for flags in
+            ["0.2.0 --dry-run --timeout 5m --rollback-window 0", "--status -o json", "--rollback", "--finalize"]
+        {
+            assert!(parses(flags), "{flags}");
+        }
+        for flags in ["", "0.2.0 --rollback", "--rollback --dry-run", "--status --finalize", "0.2.0 -o json"] {
+            assert!(!parses(flags), "{flags}");
+        }
+    }
+}

@@ -1,0 +1,94 @@
+//! What a machine remembers of upgrades. The old binary, the new one and the guard all change it, under a lock.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::Path;
+
+use anyhow::Context;
+use nix::fcntl::{Flock, FlockArg};
+use serde::{Deserialize, Serialize};
+
+use super::installation::Installation;
+use super::protocol::{Attempt, Failure, Previous};
+
+const FILE: &str = "state.json";
+
+/// `DATA/server/upgrade/state.json`. Binaries of different releases read it, so fields are only ever added.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Record {
+    /// From just before the new binary is executed until it is installed or the old one runs again.
+    pub trial: Option<Trial>,
+    /// What a rollback installs.
+    pub previous: Option<Previous>,
+    /// The last trial, if that failed.
+    pub failure: Option<Failure>,
+}
+
+/// A binary that runs but is not installed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Trial {
+    /// Its version.
+    pub version: String,
+    /// Its terms.
+    pub attempt: Attempt,
+    /// The files.
+    pub installation: Installation,
+    /// The binary that it replaces; none in a rollback.
+    pub replaces: Option<Previous>,
+    /// The process.
+    pub pid: u32,
+    /// A supervisor starts the installed binary when the process ends.
+    pub is_supervised: bool,
+    /// Why it has failed, once that is decided.
+    pub verdict: Option<String>,
+}
+
+impl Record {
+    /// Reads it; a machine that was never upgraded has the default.
+    pub fn read(data_dir: &Path) -> anyhow::Result<Record> {
+        let path = super::directory(data_dir).join(FILE);
+        let parsed = match fs::read(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Record::default()),
+            read => read.and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)),
+        };
+        parsed.with_context(|| format!("read {}; remove that file if it is damaged", path.display()))
+    }
+
+    /// Changes it durably, unless `change` fails.
+    pub fn update(data_dir: &Path, change: impl FnOnce(&mut Record) -> anyhow::Result<()>) -> anyhow::Result<()> {
+        let directory = super::directory(data_dir);
+        let lock =
+            || Flock::lock(File::open(&directory)?, FlockArg::LockExclusive).map_err(|(_, e)| io::Error::from(e));
+        let _lock = lock().with_context(|| format!("lock {}", directory.display()))?;
+        let mut record = Record::read(data_dir)?;
+        change(&mut record)?;
+        let path = directory.join(FILE);
+        coracle_common::files::write_durably(&path, &serde_json::to_vec_pretty(&record)?, 0o600)
+            .with_context(|| format!("write {}", path.display()))
+    }
+
+    /// Decides against the trial. The first reason stays.
+    pub fn reject(&mut self, reason: &str) {
+        if let Some(trial) = &mut self.trial {
+            trial.verdict.get_or_insert_with(|| reason.to_owned());
+        }
+    }
+
+    /// Ends a trial whose binary was not installed. Without a verdict it can be repeated.
+    pub fn abandon(&mut self) {
+        let Some(trial) = self.trial.take() else { return };
+        trial.installation.discard();
+        self.failure = trial
+            .verdict
+            .map(|reason| Failure { attempt: trial.attempt.id, reason: format!("version {} {reason}", trial.version) });
+    }
+
+    /// Ends a trial whose binary is installed.
+    pub fn accept(&mut self) {
+        let Some(trial) = self.trial.take() else { return };
+        trial.installation.discard();
+        (self.previous, self.failure) = (trial.replaces, None);
+    }
+}

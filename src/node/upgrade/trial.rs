@@ -1,0 +1,196 @@
+//! A trial from its preparation to its verdict.
+//!
+//! | state | installed path | who runs | after a crash or a power cut |
+//! | --- | --- | --- | --- |
+//! | prepared | old | old | nothing has happened; the leader repeats its request |
+//! | recorded | old | new, and the guard | the old binary starts and reports the failure |
+//! | renamed | new | new | the new binary starts and completes the record |
+
+use std::fs::File;
+use std::io;
+use std::path::Path;
+use std::process::Stdio;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, bail, ensure};
+use coracle_apimachinery::release::{CLUSTER_VERSIONS, stamp};
+
+use super::protocol::{Attempt, Failure, Previous};
+use super::record::{Record, Trial};
+use super::release::Binary;
+use super::{Restart, Upgrader, binaries, guard};
+use crate::process;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How long a binary must stay healthy before it is installed.
+const SETTLE_TIME: Duration = Duration::from_secs(5);
+/// How long `coracle version` may take.
+const VERSION_TIMEOUT: Duration = Duration::from_secs(30);
+/// The longest trial, in seconds.
+pub const MAX_TIMEOUT: u64 = 24 * 60 * 60;
+
+/// The binary to try.
+pub(super) struct Candidate {
+    pub version: String,
+    pub binary: Binary,
+    pub attempt: Attempt,
+    /// The plan that installs it; none in a rollback.
+    pub plan: Option<String>,
+}
+
+/// Completes the record of a trial that ended with its process. `path` and `version` are those of this program.
+pub(super) fn recover(record: &mut Record, path: &Path, version: &str) {
+    match &record.trial {
+        Some(trial) if trial.version != version => {
+            record
+                .reject("exited, or the machine restarted, before it became healthy; the machine's log has the cause");
+            record.abandon();
+        }
+        Some(trial) if trial.installation.installed == path => record.accept(),
+        _ => {}
+    }
+}
+
+impl Upgrader {
+    /// Places the candidate while this process still serves, then requests the restart.
+    pub(super) async fn prepare(self, candidate: Candidate) {
+        let attempt = candidate.attempt.id.clone();
+        match self.place(candidate).await {
+            Ok(trial) => self.request_restart(Restart::Try(Box::new(trial))),
+            Err(error) => {
+                let failed = self.blocking(move |upgrader| {
+                    upgrader.record_failure(attempt, &error);
+                    upgrader.set_idle();
+                    Ok(())
+                });
+                drop(failed.await);
+            }
+        }
+    }
+
+    async fn place(&self, candidate: Candidate) -> anyhow::Result<Trial> {
+        let Candidate { version, binary, mut attempt, plan } = candidate;
+        attempt.timeout = attempt.timeout.min(MAX_TIMEOUT);
+        let successor = version.clone();
+        let replaces = self.blocking(move |upgrader| {
+            let (binaries, _files) = (&upgrader.0.binaries, upgrader.0.files.lock());
+            upgrader.0.installation.place(&binary, &binaries.path(&binary))?;
+            let Some(plan) = plan else { return Ok(None) };
+            let own = || File::open("/proc/self/exe").context("open the running binary");
+            let binary = binaries::measure(own()?, io::sink())?;
+            binaries.import(&binary, own()?)?;
+            let version = stamp().version.clone();
+            Ok(Some(Previous { version, cluster_versions: CLUSTER_VERSIONS, binary, successor, plan }))
+        });
+        let (replaces, installation) = (replaces.await?, self.0.installation.clone());
+        check_version(&installation.candidate, &version)
+            .await
+            .with_context(|| format!("version {version} does not run"))?;
+        let (pid, is_supervised) = (std::process::id(), guard::is_supervised());
+        Ok(Trial { version, attempt, installation, replaces, pid, is_supervised, verdict: None })
+    }
+
+    /// Replaces this process with the binary of the trial, or with itself if that fails.
+    pub(super) fn execute(&self, trial: &Trial) -> anyhow::Result<()> {
+        tracing::info!(version = trial.version, "starting another binary on trial");
+        let recorded = Record::update(&self.0.data_dir, |record| {
+            (record.trial, record.failure) = (Some(trial.clone()), None);
+            Ok(())
+        });
+        let started = recorded.and_then(|()| guard::spawn(&self.0.data_dir));
+        if let Err(error) = started.and_then(|()| process::replace(&trial.installation.candidate)) {
+            self.record_failure(trial.attempt.id.clone(), &error);
+        }
+        process::restart()
+    }
+
+    fn record_failure(&self, attempt: String, error: &anyhow::Error) {
+        let reason = format!("{error:#}");
+        tracing::error!(error = reason, "the upgrade of this machine failed");
+        self.0.installation.discard();
+        let failure = Failure { attempt, reason };
+        // A full disk is a likely cause, and must not hide the failure.
+        *self.0.unsaved_failure.lock() = Some(failure.clone());
+        let _ = Record::update(&self.0.data_dir, |record| {
+            (record.trial, record.failure) = (None, Some(failure));
+            Ok(())
+        });
+    }
+
+    /// In the binary on trial: installs it once it is healthy, or requests the way back.
+    pub(super) async fn judge(self, trial: Trial) {
+        // The target of a rollback has worked here before, and what keeps it from being healthy may be the reason for the rollback.
+        let passed = self.wait_until_healthy(trial.attempt.timeout).await;
+        let passed = if trial.replaces.is_none() { Ok(()) } else { passed };
+        let conclude = move |upgrader: &Upgrader| {
+            let installed = passed.and_then(|()| Record::update(&upgrader.0.data_dir, install));
+            if let Err(error) = &installed {
+                Record::update(&upgrader.0.data_dir, |record| {
+                    record.reject(&format!("{error:#}"));
+                    Ok(())
+                })?;
+            } else {
+                upgrader.set_idle();
+            }
+            installed
+        };
+        match self.blocking(conclude).await {
+            Ok(()) => tracing::info!(version = trial.version, "the trial has passed; this binary is installed"),
+            Err(error) => {
+                tracing::error!(
+                    error = format!("{error:#}"),
+                    "the trial has failed; going back to the installed binary"
+                );
+                self.request_restart(Restart::Back);
+            }
+        }
+    }
+
+    async fn wait_until_healthy(&self, timeout: u64) -> anyhow::Result<()> {
+        let (begin, mut healthy_since) = (Instant::now(), Instant::now());
+        while healthy_since.elapsed() < SETTLE_TIME {
+            // A binary that the leader cannot reach could never be rolled back.
+            let is_unreached = !self.0.was_contacted.load(Ordering::Relaxed);
+            let state = self.health();
+            if let Some(why) = state.ailment().or(is_unreached.then_some("the leader has not reached it")) {
+                ensure!(begin.elapsed().as_secs() < timeout, "did not become healthy within {timeout} s: {why}");
+                healthy_since = Instant::now();
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+}
+
+fn install(record: &mut Record) -> anyhow::Result<()> {
+    match &record.trial {
+        Some(Trial { verdict: None, installation, .. }) => installation.promote().context("was not installed")?,
+        _ => bail!("became healthy too late"),
+    }
+    record.accept();
+    Ok(())
+}
+
+/// Finds a binary that cannot run on this machine before anything is stopped for it. The version also tells the new binary from
+/// the old one in [`recover`].
+async fn check_version(program: &Path, version: &str) -> anyhow::Result<()> {
+    let mut command = tokio::process::Command::new(program);
+    command.args(["version", "-o", "json"]).stdin(Stdio::null()).kill_on_drop(true);
+    let run = async {
+        loop {
+            match command.output().await {
+                // A child that another thread has forked holds the file open until it executes its own program.
+                Err(error) if error.kind() == io::ErrorKind::ExecutableFileBusy => {
+                    tokio::time::sleep(POLL_INTERVAL).await
+                }
+                output => return output,
+            }
+        }
+    };
+    let output = tokio::time::timeout(VERSION_TIMEOUT, run).await.context("`coracle version` timed out")??;
+    ensure!(output.status.success(), "`coracle version` failed ({})", output.status);
+    let reported: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+    ensure!(reported["version"] == version, "the binary reports the version {}", reported["version"]);
+    Ok(())
+}

@@ -1,0 +1,188 @@
+//! The cluster version: the formats that every server is known to understand.
+//!
+//! A record or message that an earlier binary would misread is written only after [`require`] has passed. The version never falls,
+//! and it rises only when all servers are ready, all support the new one, and the time to roll back has passed. Until then every
+//! machine can return to its previous binary without losing a write.
+
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use bytes::Bytes;
+use coracle_apimachinery::release::{CLUSTER_VERSIONS, ClusterVersions};
+use coracle_apimachinery::status::Status;
+use coracle_raft::Node;
+use coracle_store::{Op, Store, Txn};
+use http::StatusCode;
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use crate::cluster::Cluster;
+
+/// The key of the [`Record`].
+pub const RECORD: &str = "/coracle/upgrade/cluster-version";
+/// How long the version stays after all servers support a newer one, unless the upgrade names another time.
+pub const ROLLBACK_WINDOW: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// What is stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Record {
+    /// The cluster version.
+    pub version: u32,
+    /// The end of the rollback window, while all servers support a newer version.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rises_at: Option<Timestamp>,
+}
+
+/// What the decision needs to know of one server.
+#[derive(Clone, Copy, Debug)]
+pub struct Support {
+    /// The newest cluster version that its binary supports; none while it is unreachable.
+    pub newest: Option<u32>,
+    /// Its readiness checks pass.
+    pub is_ready: bool,
+}
+
+impl Record {
+    /// The record with its revision, which is 0 for a cluster that has none.
+    ///
+    /// # Errors
+    /// It cannot be read.
+    pub fn read(store: &Store) -> anyhow::Result<(Record, u64)> {
+        match store.get(RECORD.as_bytes())? {
+            None => Ok((Record { version: ClusterVersions::UNREPORTED.max, rises_at: None }, 0)),
+            Some(row) => {
+                Ok((serde_json::from_slice(&row.value).context("read the cluster version")?, row.mod_revision))
+            }
+        }
+    }
+
+    /// The operation that stores it.
+    ///
+    /// # Errors
+    /// It cannot be serialized.
+    pub fn put(&self) -> serde_json::Result<Op> {
+        Ok(Op::Put { key: Bytes::from_static(RECORD.as_bytes()), value: serde_json::to_vec(self)?.into(), lease: 0 })
+    }
+
+    /// What the record should be with these servers.
+    #[must_use]
+    pub fn next(self, servers: &[Support], window: Duration, now: Timestamp) -> Record {
+        let common = servers.iter().filter_map(|server| server.newest).min().unwrap_or(self.version);
+        if common <= self.version {
+            return Record { rises_at: None, ..self };
+        }
+        if !servers.iter().all(|server| server.is_ready && server.newest.is_some()) {
+            return self;
+        }
+        match self.rises_at.unwrap_or_else(|| now.checked_add(window).unwrap_or(Timestamp::MAX)) {
+            end if end <= now => Record { version: common, rises_at: None },
+            end => Record { rises_at: Some(end), ..self },
+        }
+    }
+}
+
+/// The version as this server's store has it. It may lag, which errs on the safe side.
+///
+/// # Errors
+/// The record cannot be read.
+pub fn current(cluster: &Cluster) -> Result<u32, Status> {
+    Record::read(cluster.node.store()).map(|(record, _)| record.version).map_err(Status::internal)
+}
+
+/// Passes once the cluster has at least `version`. `what` names the feature, as the subject of a sentence.
+///
+/// # Errors
+/// 409 while the version is lower, 503 when that cannot be confirmed without a leader.
+pub async fn require(cluster: &Cluster, version: u32, what: &str) -> Result<(), Status> {
+    if current(cluster)? >= version {
+        return Ok(());
+    }
+    cluster.node.read_barrier().await.map_err(|error| Status::unavailable(error.to_string()))?;
+    let (record, _) = Record::read(cluster.node.store()).map_err(Status::internal)?;
+    if record.version >= version {
+        return Ok(());
+    }
+    let remedy = match record.rises_at {
+        Some(end) => {
+            format!("it rises at {end:.0}, or now with `coracle upgrade --finalize`, which rules out a rollback")
+        }
+        None => "upgrade every server, then run `coracle upgrade --finalize`, which rules out a rollback".to_owned(),
+    };
+    let why = format!("{what} needs cluster version {version}, and this cluster has {}: {remedy}", record.version);
+    Err(Status::new(StatusCode::CONFLICT, "Conflict", why))
+}
+
+/// Gives a cluster that was just created the newest version.
+///
+/// # Errors
+/// The record cannot be written.
+pub async fn initialize(node: &Node) -> anyhow::Result<()> {
+    let then = vec![Record { version: CLUSTER_VERSIONS.max, rises_at: None }.put()?];
+    node.txn(Txn { then, ..Txn::default() }).await.map(drop).context("store the cluster version")
+}
+
+/// Fails unless this binary supports the version in the store.
+///
+/// # Errors
+/// It does not, or the record cannot be read.
+pub fn check_own(store: &Store) -> anyhow::Result<()> {
+    let (record, _) = Record::read(store)?;
+    if let Some(why) = mismatch(record.version, CLUSTER_VERSIONS) {
+        bail!("{why}");
+    }
+    Ok(())
+}
+
+/// Why a server whose binary supports `supported` cannot be a member of a cluster of this version.
+#[must_use]
+pub fn mismatch(version: u32, supported: ClusterVersions) -> Option<String> {
+    let remedy = if version > supported.max {
+        "install the release that the cluster's servers last ran"
+    } else {
+        "install a release that supports both, and run `coracle upgrade --finalize` before the next upgrade"
+    };
+    (!supported.contains(version)).then(|| {
+        format!("the cluster has cluster version {version}, and this server's binary supports {supported}: {remedy}")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOUR: Duration = Duration::from_secs(3600);
+    const NEW: Support = Support { newest: Some(3), is_ready: true };
+
+    #[test]
+    fn the_version_rises_when_the_window_has_passed_and_all_servers_are_ready() {
+        let now = Timestamp::now();
+        let waiting = Record { version: 2, rises_at: None }.next(&[NEW; 3], HOUR, now);
+        assert_eq!(waiting, Record { version: 2, rises_at: Some(now + HOUR) });
+        assert_eq!(waiting.next(&[NEW; 3], HOUR, now + HOUR / 2), waiting);
+        for unwell in [Support { is_ready: false, ..NEW }, Support { newest: None, is_ready: false }] {
+            assert_eq!(waiting.next(&[NEW, NEW, unwell], HOUR, now + HOUR), waiting);
+        }
+        let newer = Support { newest: Some(4), ..NEW };
+        assert_eq!(waiting.next(&[NEW, newer], HOUR, now + HOUR), Record { version: 3, rises_at: None });
+    }
+
+    #[test]
+    fn a_server_that_goes_back_closes_the_window_and_the_version_never_falls() {
+        let (now, old) = (Timestamp::now(), Support { newest: Some(2), ..NEW });
+        let due = Record { version: 2, rises_at: Some(now) };
+        assert_eq!(due.next(&[NEW, old], HOUR, now), Record { version: 2, rises_at: None });
+        assert_eq!(Record { version: 3, rises_at: None }.next(&[old], HOUR, now).version, 3);
+    }
+
+    #[test]
+    fn a_binary_serves_only_the_versions_that_it_knows() {
+        assert_eq!(mismatch(2, CLUSTER_VERSIONS), None);
+        assert!(
+            mismatch(3, ClusterVersions::UNREPORTED)
+                .unwrap()
+                .contains("version 3, and this server's binary supports 2:")
+        );
+        assert!(mismatch(2, ClusterVersions { min: 3, max: 4 }).unwrap().contains("--finalize"));
+    }
+}

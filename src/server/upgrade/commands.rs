@@ -1,0 +1,193 @@
+//! `/coracle/v1/upgrade`: the requests of `coracle upgrade`.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use coracle_apimachinery::status::Status;
+use coracle_node::upgrade::protocol::Request;
+use coracle_node::upgrade::release::Signed;
+use coracle_node::upgrade::trial::MAX_TIMEOUT;
+use http::{Method, StatusCode};
+use jiff::Timestamp;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::leader::support;
+use super::machines::{Machine, Machines, Observed};
+use super::plan::{Direction, Plan, Stored, conflict};
+use super::preflight::{self, Preflight};
+use super::step::needs_restart;
+use super::view::{MachineView, UpgradeView};
+use crate::admin::Admin;
+use crate::cluster_version::{Record, Support};
+use crate::snapshots;
+
+/// The shortest trial, in seconds.
+const MIN_TIMEOUT: u64 = 10;
+/// What the names of the snapshots begin with, and how many a server keeps.
+const SNAPSHOTS: (&str, usize) = ("before-coracle-upgrade", 3);
+
+/// What `check` and `begin` take.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Proposal {
+    /// The command has verified it, and machines with a key of their own do so again.
+    pub release: Signed,
+    /// The release may be older than what runs.
+    pub allow_downgrade: bool,
+    /// [`Plan::trial_timeout`].
+    pub trial_timeout: u64,
+    /// [`Plan::rollback_window`].
+    pub rollback_window: u64,
+}
+
+/// Serves the path below `upgrade`.
+///
+/// # Errors
+/// 409 with the reason when the cluster's state does not permit the request; 503 without a leader.
+pub async fn serve(admin: &Admin, method: &Method, path: &[&str], body: &[u8]) -> Result<Value, Status> {
+    let machines = &admin.machines;
+    let node = &machines.cluster.node;
+    let mut observed = Vec::new();
+    match (method, path) {
+        (&Method::GET, []) => {}
+        (&Method::GET, ["machines"]) => observed = machines.observe(machines.all()?, |_| Request::State).await,
+        (&Method::POST, ["check"]) => {
+            return json(&check(machines, &Stored::read_latest(node).await?, &parse(body)?).await?.0);
+        }
+        (&Method::POST, ["copy"]) => return json(&machines.copy(&parse(body)?).await?),
+        (&Method::POST, ["begin"]) => begin(admin, parse(body)?).await?,
+        (&Method::POST, ["rollback"]) => rollback(machines).await?,
+        (&Method::POST, ["finalize"]) => finalize(machines).await?,
+        _ => return Err(Status::new(StatusCode::NOT_FOUND, "NotFound", "unknown administration endpoint")),
+    }
+    let stored = if method == Method::GET { Stored::read(node.store())? } else { Stored::read_latest(node).await? };
+    json(&UpgradeView { machines: observed.iter().map(MachineView::of).collect(), ..UpgradeView::of(&stored) })
+}
+
+fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Status> {
+    serde_json::from_slice(body).map_err(|error| Status::bad_request(format!("invalid request body: {error}")))
+}
+
+fn json(value: &impl Serialize) -> Result<Value, Status> {
+    serde_json::to_value(value).map_err(Status::internal)
+}
+
+fn require_finished(stored: &Stored) -> Result<(), Status> {
+    match stored.plan.as_ref().filter(|plan| plan.finished.is_none() || plan.current.is_some()) {
+        None => Ok(()),
+        Some(plan) => Err(conflict(format!(
+            "the upgrade to {} has not ended: `coracle upgrade --status` shows its progress, and --rollback takes it back",
+            plan.version
+        ))),
+    }
+}
+
+async fn check(
+    machines: &Machines,
+    stored: &Stored,
+    proposal: &Proposal,
+) -> Result<(Preflight, Vec<Observed>), Status> {
+    require_finished(stored)?;
+    let timeout = proposal.trial_timeout;
+    if !(MIN_TIMEOUT..=MAX_TIMEOUT).contains(&timeout) {
+        return Err(Status::bad_request(format!("--timeout {timeout}s: expected {MIN_TIMEOUT}s to 24h")));
+    }
+    let manifest = proposal.release.parse().map_err(|error| Status::bad_request(format!("{error:#}")))?;
+    let all = machines.all()?;
+    // Servers hold the binaries of all architectures, and need room for them.
+    let architectures: BTreeSet<String> = all.iter().filter_map(|machine| machine.architecture.clone()).collect();
+    let request = |machine: &Machine| Request::Check {
+        release: proposal.release.clone(),
+        architectures: architectures.iter().filter(|_| machine.member.is_some()).cloned().collect(),
+    };
+    let observed = machines.observe(all, request).await;
+    Ok((preflight::upgrade(&manifest, stored.version.version, proposal.allow_downgrade, &observed), observed))
+}
+
+async fn begin(admin: &Admin, proposal: Proposal) -> Result<(), Status> {
+    let (machines, cluster) = (&admin.machines, &admin.cluster);
+    let stored = Stored::read_latest(&cluster.node).await?;
+    let (Preflight { architectures, mut obstacles, .. }, observed) = check(machines, &stored, &proposal).await?;
+    let lacks = |one: &&Observed| one.state.as_ref().is_ok_and(|state| !state.complete.is_superset(&architectures));
+    let lacking = observed.iter().filter(|one| one.machine.member.is_some()).filter(lacks);
+    obstacles
+        .extend(lacking.map(|one| format!("{} lacks a binary of the release: repeat the command", one.machine.name)));
+    if !obstacles.is_empty() {
+        return Err(conflict(obstacles.join("; ")));
+    }
+    let directory = &admin.settings.snapshots.dir;
+    let snapshot = snapshots::save(cluster, directory, SNAPSHOTS.0).await;
+    let snapshot = snapshot.map_err(|error| Status::internal(format!("take a snapshot: {error:#}")))?;
+    if let Err(error) = snapshots::prune(directory, SNAPSHOTS.0, SNAPSHOTS.1) {
+        tracing::warn!(error = format!("{error:#}"), "failed to remove the snapshots of earlier upgrades");
+    }
+    let now = Timestamp::now();
+    let plan = Plan {
+        id: format!("{:016x}", rand::random::<u64>()),
+        version: proposal.release.parse().map_err(Status::internal)?.version,
+        release: proposal.release,
+        direction: Direction::Upgrade,
+        allow_downgrade: proposal.allow_downgrade,
+        round: 0,
+        trial_timeout: proposal.trial_timeout,
+        rollback_window: proposal.rollback_window,
+        snapshot: format!("{}:{}", cluster.name, snapshot.path.display()),
+        started: now,
+        advanced: now,
+        finished: None,
+        pending: observed.into_iter().map(|one| one.machine.name).collect(),
+        current: None,
+        activity: String::new(),
+        failures: Vec::new(),
+    };
+    stored.write_plan(&cluster.node, &plan).await?;
+    tracing::info!(version = plan.version, "an upgrade has begun");
+    Ok(())
+}
+
+async fn rollback(machines: &Machines) -> Result<(), Status> {
+    let observed = machines.observe(machines.all()?, |_| Request::State).await;
+    // After the probes, so that the leader seldom writes in between.
+    let stored = Stored::read_latest(&machines.cluster.node).await?;
+    let mut plan = stored.plan.clone().ok_or_else(|| {
+        conflict(
+            "this cluster was never upgraded by `coracle upgrade`: install the earlier binary on each machine instead",
+        )
+    })?;
+    if let Some(why) = preflight::rollback(&plan.version, stored.version.version, &observed) {
+        let snapshot = &plan.snapshot;
+        return Err(conflict(format!("{why}. The way back is to restore {snapshot}, which loses all later writes")));
+    }
+    let was_finished = plan.finished.is_some() && plan.current.is_none();
+    plan.turn(Direction::Rollback, observed.iter().map(|one| one.machine.name.clone()).collect(), Timestamp::now());
+    plan.failures.clear();
+    if was_finished && !observed.iter().any(|one| one.state.as_ref().is_ok_and(|state| needs_restart(&plan, state))) {
+        return Err(conflict(format!("no reachable machine runs {} and has its previous binary", plan.version)));
+    }
+    stored.write_plan(&machines.cluster.node, &plan).await?;
+    tracing::warn!(version = plan.version, "a rollback has begun");
+    Ok(())
+}
+
+/// Ends the rollback window, and dismisses the failures of the last plan.
+async fn finalize(machines: &Machines) -> Result<(), Status> {
+    let stored = Stored::read_latest(&machines.cluster.node).await?;
+    require_finished(&stored)?;
+    let servers = machines.observe(machines.servers(), |_| Request::State).await;
+    let supports = support(&servers);
+    let version = Record { rises_at: None, ..stored.version }.next(&supports, Duration::ZERO, Timestamp::now());
+    let could_rise = supports.iter().any(|server| server.newest.is_some_and(|newest| newest > stored.version.version));
+    if could_rise && version.version == stored.version.version {
+        let holds_back =
+            |(_, it): &(&Observed, &Support)| !it.is_ready || it.newest.is_none_or(|newest| newest <= version.version);
+        let names = servers.iter().zip(&supports).filter(holds_back).map(|(one, _)| one.machine.name.as_str());
+        let names = names.collect::<Vec<_>>().join(", ");
+        return Err(conflict(format!(
+            "the cluster version cannot rise until these servers are upgraded and ready: {names}"
+        )));
+    }
+    let plan = stored.plan.clone().map(|plan| Plan { failures: Vec::new(), ..plan });
+    stored.write(&machines.cluster.node, plan.as_ref(), version).await
+}

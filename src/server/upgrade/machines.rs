@@ -1,0 +1,304 @@
+//! The machines of the cluster, and requests to them: to servers over the peer API, to agents over their tunnels.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use coracle_apimachinery::body::Body;
+use coracle_apimachinery::release::UPGRADE_PATH;
+use coracle_apimachinery::status::Status;
+use coracle_apiserver::nodes::links::NodeLinks;
+use coracle_apiserver::routing::call::respond;
+use coracle_apiserver::transport::protocols::{self, UnauthenticatedHandler};
+use coracle_auth::PeerCertificate;
+use coracle_node::upgrade::Upgrader;
+use coracle_node::upgrade::protocol::{CHUNK, MAX_REQUEST, Request, State};
+use coracle_node::upgrade::release::{self, Signed};
+use coracle_raft::MemberState;
+use coracle_storage::objects::Objects;
+use futures::{FutureExt, StreamExt};
+use http::{Response, StatusCode};
+use http_body_util::Full;
+use serde::{Deserialize, Serialize};
+
+use super::plan::conflict;
+use crate::cluster::Cluster;
+
+/// What the paths between servers begin with. Earlier versions respond to them with 404.
+pub const PEER_PREFIX: &str = "/coracle/v1/peer/upgrade";
+const PEER_COPY: &str = "/coracle/v1/peer/upgrade/copy";
+/// How long an agent may take to report its state, and to take a part of a binary.
+const AGENT_TIMEOUT: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(60));
+/// How long one call of [`Machines::copy`] goes on sending: well within the timeout of a peer request.
+const COPY_TIME: Duration = Duration::from_secs(2);
+/// The longest response of an agent, in bytes.
+const MAX_RESPONSE: usize = 16 << 10;
+/// Machines that are probed at once.
+const AT_ONCE: usize = 16;
+
+/// A server or an agent.
+#[derive(Clone, Debug)]
+pub struct Machine {
+    /// Its name.
+    pub name: String,
+    /// Its membership, if it is a server.
+    pub member: Option<MemberState>,
+    /// As its Node has it, under the name that releases use.
+    pub architecture: Option<String>,
+    /// The API has its Node as Ready.
+    pub is_ready_in_api: bool,
+}
+
+/// A machine with its response.
+#[derive(Clone, Debug)]
+pub struct Observed {
+    /// Which.
+    pub machine: Machine,
+    /// What it reports.
+    pub state: Result<State, Fault>,
+}
+
+/// Why a request has no result.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Fault {
+    /// The request may or may not have arrived.
+    #[error("unreachable: {0}")]
+    Unreachable(String),
+    /// Its binary predates the protocol.
+    #[error("its version has no `coracle upgrade`: upgrade it once with install.sh or its package")]
+    TooOld,
+    /// It has refused the request.
+    #[error("{0}")]
+    Refused(String),
+}
+
+/// A request to copy a binary from the server that receives it to another machine.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Transfer {
+    /// The name of that machine.
+    pub to: String,
+    /// The release.
+    pub release: Signed,
+    /// Which of its binaries.
+    pub architecture: String,
+}
+
+/// Reaches the machines. Cheap to clone.
+#[derive(Clone)]
+pub struct Machines {
+    /// The servers.
+    pub cluster: Cluster,
+    /// The agents.
+    pub links: NodeLinks,
+    /// This machine.
+    pub own: Upgrader,
+}
+
+#[derive(Deserialize)]
+struct Node {
+    metadata: Name,
+    #[serde(default)]
+    status: NodeStatus,
+}
+
+#[derive(Deserialize)]
+struct Name {
+    name: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct NodeStatus {
+    node_info: NodeInfo,
+    conditions: Vec<Condition>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct NodeInfo {
+    architecture: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Condition {
+    r#type: String,
+    status: String,
+}
+
+impl Observed {
+    /// Whether it is a server whose readiness checks pass and that is not about to restart.
+    pub fn is_serving(&self) -> bool {
+        self.machine.member.is_some() && self.state.as_ref().is_ok_and(|state| state.unready.is_none() && !state.busy)
+    }
+
+    /// Its architecture, if it has ever reported one.
+    pub fn architecture(&self) -> Option<&str> {
+        self.state.as_ref().map(|state| state.architecture.as_str()).ok().or(self.machine.architecture.as_deref())
+    }
+}
+
+impl Machines {
+    /// The servers.
+    pub fn servers(&self) -> Vec<Machine> {
+        let server = |member: MemberState| Machine {
+            name: member.name.clone(),
+            member: Some(member),
+            architecture: None,
+            is_ready_in_api: false,
+        };
+        self.cluster.node.members().into_iter().map(server).collect()
+    }
+
+    /// The servers, then the agents.
+    ///
+    /// # Errors
+    /// The store cannot be read.
+    pub fn all(&self) -> Result<Vec<Machine>, Status> {
+        let mut all = self.servers();
+        let nodes = Objects::new(self.cluster.node.store().clone()).list::<Node>("", "nodes", "");
+        let mut nodes = nodes.map_err(Status::internal)?;
+        nodes.retain(|node| all.iter().all(|server| server.name != node.metadata.name));
+        all.extend(nodes.into_iter().map(|Node { metadata, status }| {
+            let architecture = release::architecture(&status.node_info.architecture);
+            Machine {
+                name: metadata.name,
+                member: None,
+                architecture: (!architecture.is_empty()).then(|| architecture.to_owned()),
+                is_ready_in_api: status.conditions.iter().any(|it| it.r#type == "Ready" && it.status == "True"),
+            }
+        }));
+        Ok(all)
+    }
+
+    /// Sends each machine its request.
+    pub async fn observe(&self, machines: Vec<Machine>, request: impl Fn(&Machine) -> Request) -> Vec<Observed> {
+        let requests: Vec<_> = machines.into_iter().map(|machine| (request(&machine), machine)).collect();
+        let probe = |(request, machine): (Request, Machine)| async move {
+            Observed { state: self.send(&machine, &request, &[]).await, machine }
+        };
+        futures::stream::iter(requests).map(probe).buffered(AT_ONCE).collect().await
+    }
+
+    /// One request.
+    ///
+    /// # Errors
+    /// The machine refuses it or does not respond.
+    pub async fn send(&self, machine: &Machine, request: &Request, bytes: &[u8]) -> Result<State, Fault> {
+        let body = Bytes::from(request.encode(bytes).map_err(unreachable)?);
+        let response = match &machine.member {
+            Some(member) if member.id == self.cluster.node.id() => {
+                return self.own.handle(body).await.map_err(|error| Fault::Refused(format!("{error:#}")));
+            }
+            Some(member) => self.cluster.peers.request(member.id, &member.address, post(PEER_PREFIX, body)?).await,
+            None => {
+                let timeout = if bytes.is_empty() { AGENT_TIMEOUT.0 } else { AGENT_TIMEOUT.1 };
+                let exchange = tokio::time::timeout(timeout, self.exchange(&machine.name, post(UPGRADE_PATH, body)?));
+                Ok(exchange.await.map_err(|_| unreachable("the request timed out"))??)
+            }
+        };
+        let response = response.map_err(unreachable)?;
+        let text = || {
+            let status: serde_json::Value = serde_json::from_slice(response.body()).unwrap_or_default();
+            status["message"]
+                .as_str()
+                .map_or_else(|| String::from_utf8_lossy(response.body()).into_owned(), str::to_owned)
+        };
+        match response.status() {
+            StatusCode::OK => serde_json::from_slice(response.body()).map_err(unreachable),
+            StatusCode::NOT_FOUND => Err(Fault::TooOld),
+            StatusCode::CONFLICT => Err(Fault::Refused(text())),
+            status => Err(unreachable(status)),
+        }
+    }
+
+    async fn exchange(&self, agent: &str, request: http::Request<Full<Bytes>>) -> Result<Response<Bytes>, Fault> {
+        let link = self.links.get(agent).ok_or_else(|| unreachable("it is not connected"))?;
+        let (head, body) = link.send(request).await.map_err(unreachable)?.into_parts();
+        Ok(Response::from_parts(head, Body::new(body).collect(MAX_RESPONSE).await.map_err(unreachable)?))
+    }
+
+    /// Continues to copy a binary of this server for a short time. Returns the percentage that the machine has; 100 means verified.
+    ///
+    /// # Errors
+    /// The machine refuses the binary or does not respond, or this server lacks it.
+    pub async fn copy(&self, transfer: &Transfer) -> Result<u64, Status> {
+        let Transfer { to, release, architecture } = transfer;
+        let machine = self.all()?.into_iter().find(|machine| machine.name == *to);
+        let machine = machine.ok_or_else(|| conflict(format!("{to:?} is not a machine of this cluster")))?;
+        let manifest = release.parse().map_err(|error| Status::bad_request(format!("{error:#}")))?;
+        let binary = manifest.binary(architecture).map_err(|error| conflict(error.to_string()))?;
+        let failed = |fault: Fault| match fault {
+            Fault::Unreachable(_) => Status::unavailable(format!("copy the binary to {to}: {fault}")),
+            _ => conflict(format!("copy the binary to {to}: {fault}")),
+        };
+        let part = |offset| Request::Receive { release: release.clone(), architecture: architecture.clone(), offset };
+        // An empty first part announces the release, and its response has the offset to continue at.
+        let (begin, mut state) = (Instant::now(), self.send(&machine, &part(0), &[]).await.map_err(failed)?);
+        while !state.complete.contains(architecture) {
+            let offset = state.partial.get(architecture).copied().unwrap_or(0);
+            if begin.elapsed() > COPY_TIME {
+                return Ok((offset.saturating_mul(100) / binary.size).min(99));
+            }
+            let (binaries, binary) = (self.own.binaries().clone(), binary.clone());
+            let bytes = tokio::task::spawn_blocking(move || binaries.read(&binary, offset, CHUNK)).await;
+            let bytes = bytes.map_err(Status::internal)?.map_err(|error| Status::internal(format!("{error:#}")))?;
+            state = self.send(&machine, &part(offset), &bytes).await.map_err(failed)?;
+        }
+        Ok(100)
+    }
+
+    /// Has another server copy a binary to this one, which joined after the plan began or has lost the file.
+    ///
+    /// # Errors
+    /// None of them does.
+    pub async fn fetch(&self, release: &Signed, architecture: &str) -> Result<(), Status> {
+        let transfer =
+            Transfer { to: self.cluster.name.clone(), release: release.clone(), architecture: architecture.to_owned() };
+        let body = Bytes::from(serde_json::to_vec(&transfer).map_err(Status::internal)?);
+        for member in self.cluster.node.members().into_iter().filter(|member| member.id != self.cluster.node.id()) {
+            let request = post(PEER_COPY, body.clone()).map_err(Status::internal)?;
+            let response = self.cluster.peers.request(member.id, &member.address, request).await;
+            if response.is_ok_and(|response| response.status() == StatusCode::OK) {
+                return Ok(());
+            }
+        }
+        Err(Status::unavailable(format!("no reachable server has the binary for {architecture}")))
+    }
+
+    /// The handler of [`PEER_PREFIX`].
+    pub fn peer_handler(&self) -> UnauthenticatedHandler {
+        let machines = self.clone();
+        Arc::new(move |request, certificate, _| {
+            let machines = machines.clone();
+            async move { machines.serve_peer(request, certificate).await.unwrap_or_else(Status::into_response) }.boxed()
+        })
+    }
+
+    async fn serve_peer(&self, request: http::Request<Body>, peer: PeerCertificate) -> Result<Response<Body>, Status> {
+        let peer = protocols::identity(peer).and_then(|identity| identity.server_id());
+        let peer = peer.ok_or_else(Status::unauthorized)?;
+        // The certificate of a removed server stays valid.
+        if self.cluster.is_removed(peer)? || self.cluster.node.members().iter().all(|member| member.id != peer) {
+            return Err(Status::new(StatusCode::FORBIDDEN, "Forbidden", "only members of the cluster may upgrade it"));
+        }
+        let is_copy = request.uri().path() == PEER_COPY;
+        let body = request.into_body().collect(MAX_REQUEST).await?;
+        let json = if is_copy {
+            let transfer = serde_json::from_slice(&body).map_err(|error| Status::bad_request(error.to_string()))?;
+            self.copy(&transfer).await?.to_string()
+        } else {
+            let state = self.own.handle(body).await.map_err(|error| conflict(format!("{error:#}")))?;
+            serde_json::to_string(&state).map_err(Status::internal)?
+        };
+        Ok(respond(StatusCode::OK, "application/json", json.into()))
+    }
+}
+
+fn post(path: &str, body: Bytes) -> Result<http::Request<Full<Bytes>>, Fault> {
+    http::Request::post(path).header("host", "kubernetes").body(Full::new(body)).map_err(unreachable)
+}
+
+fn unreachable(why: impl std::fmt::Display) -> Fault {
+    Fault::Unreachable(why.to_string())
+}

@@ -1,0 +1,24 @@
+//! `coracle upgrade` on the servers: a plan in the store, which whoever leads carries out one machine at a time. What a machine does
+//! is in [`coracle_node::upgrade`].
+//!
+//! # Layout
+//!
+//! | file | what it holds |
+//! | --- | --- |
+//! | [`commands`] | the endpoints of the command: check, copy, begin, rollback, finalize |
+//! | [`preflight`] | whether an upgrade or a rollback may begin (pure) |
+//! | [`plan`] | the record |
+//! | [`step`] | the next step of a plan (pure) |
+//! | [`leader`] | the loop that takes it, and that raises the [cluster version](crate::cluster_version) |
+//! | [`machines`] | requests to servers and agents, and the copying of binaries |
+//! | [`view`] | what commands show |
+
+pub mod commands;
+pub mod leader;
+pub mod machines;
+pub mod plan;
+pub mod preflight;
+pub mod step;
+#[cfg(test)]
+mod tests;
+pub mod view;

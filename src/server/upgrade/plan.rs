@@ -1,0 +1,211 @@
+//! The record of the latest upgrade. Leaders of two releases continue each other's work from it, so fields are only ever added.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use anyhow::Context;
+use bytes::Bytes;
+use coracle_apimachinery::status::Status;
+use coracle_node::upgrade::protocol::Attempt;
+use coracle_node::upgrade::release::Signed;
+use coracle_raft::Node;
+use coracle_store::{Compare, Op, Store, Txn};
+use http::StatusCode;
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use crate::cluster_version::{self, Record};
+
+/// What the keys of the plan and of the cluster version begin with.
+pub const PREFIX: &str = "/coracle/upgrade/";
+const PLAN: &str = "/coracle/upgrade/plan";
+/// Failures that are kept.
+const MAX_FAILURES: usize = 32;
+/// Bytes that are kept of a machine's text.
+const MAX_TEXT: usize = 512;
+/// A plan is stuck when it has not advanced for this long, on top of the trial's timeout.
+const STUCK_AFTER: Duration = Duration::from_secs(120);
+
+/// Where the machines are taken.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Direction {
+    /// To the release.
+    Upgrade,
+    /// A machine has failed: those that this plan upgraded go back.
+    Undo,
+    /// By the administrator's command: all that run the release go back.
+    Rollback,
+}
+
+/// An upgrade.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Plan {
+    /// Random.
+    pub id: String,
+    /// The version of the release.
+    pub version: String,
+    /// The release.
+    pub release: Signed,
+    /// Where the machines are taken.
+    pub direction: Direction,
+    /// Machines that run a newer version get the release, too.
+    pub allow_downgrade: bool,
+    /// How often the direction was set; a machine's failure in an earlier round does not count.
+    pub round: u32,
+    /// Seconds that a machine has to become healthy.
+    pub trial_timeout: u64,
+    /// Seconds between the end of the upgrade and the rise of the cluster version.
+    pub rollback_window: u64,
+    /// The snapshot from before, as `SERVER:PATH`.
+    pub snapshot: String,
+    /// When it began.
+    pub started: Timestamp,
+    /// When it last advanced.
+    pub advanced: Timestamp,
+    /// When only agents that are offline or not Ready were left. They catch up afterwards.
+    pub finished: Option<Timestamp>,
+    /// The machines that are still to be visited.
+    pub pending: BTreeSet<String>,
+    /// The machine that restarts. It is stored before the request is sent, so that a new leader waits for it.
+    pub current: Option<String>,
+    /// What the leader does or waits for.
+    pub activity: String,
+    /// What went wrong.
+    pub failures: Vec<Failure>,
+}
+
+/// A machine that stayed on its binary.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Failure {
+    /// Its name.
+    pub machine: String,
+    /// The cause.
+    pub reason: String,
+}
+
+/// Both records, read together so that a rollback and the rise of the cluster version exclude each other.
+#[derive(Clone, Debug)]
+pub struct Stored {
+    /// None before the first upgrade.
+    pub plan: Option<Plan>,
+    /// The cluster version.
+    pub version: Record,
+    revisions: (u64, u64),
+}
+
+impl Plan {
+    /// The terms of this round's trials.
+    pub fn attempt(&self) -> Attempt {
+        Attempt { id: format!("{}-{}", self.id, self.round), timeout: self.trial_timeout }
+    }
+
+    /// Whether machines are still to be visited, or the plan is to be finished.
+    pub fn has_work(&self) -> bool {
+        self.finished.is_none() || !self.pending.is_empty()
+    }
+
+    /// Whether it has not advanced for longer than any step takes.
+    pub fn is_stuck(&self, now: Timestamp) -> bool {
+        let limit = Duration::from_secs(self.trial_timeout).saturating_add(STUCK_AFTER);
+        self.finished.is_none() && Duration::try_from(now.duration_since(self.advanced)).is_ok_and(|idle| idle > limit)
+    }
+
+    /// Sets [`Plan::activity`].
+    pub fn report(&mut self, activity: &str) {
+        self.activity = bounded(activity);
+    }
+
+    /// Begins another round, in which these machines are visited.
+    pub fn turn(&mut self, direction: Direction, pending: BTreeSet<String>, now: Timestamp) {
+        (self.direction, self.pending, self.advanced, self.finished) = (direction, pending, now, None);
+        self.round += 1;
+        self.activity.clear();
+    }
+
+    /// Records a failure. In an unfinished upgrade it takes back those of `all` machines that were visited. An agent that fails
+    /// while it catches up, perhaps weeks later, concerns only itself.
+    pub fn fail(&mut self, machine: &str, reason: &str, all: &BTreeSet<String>, now: Timestamp) {
+        if self.failures.len() < MAX_FAILURES {
+            self.failures.push(Failure { machine: machine.to_owned(), reason: bounded(reason) });
+        }
+        self.pending.remove(machine);
+        self.current.take_if(|current| current == machine);
+        if self.direction == Direction::Upgrade && self.finished.is_none() {
+            self.turn(Direction::Undo, all - &self.pending, now);
+        }
+    }
+}
+
+fn bounded(text: &str) -> String {
+    text[..text.floor_char_boundary(MAX_TEXT)].to_owned()
+}
+
+impl Stored {
+    /// As this server's store has them.
+    ///
+    /// # Errors
+    /// A record cannot be read.
+    pub fn read(store: &Store) -> Result<Stored, Status> {
+        let read = || -> anyhow::Result<Stored> {
+            let (version, version_revision) = Record::read(store)?;
+            let row = store.get(PLAN.as_bytes())?;
+            let plan = row.as_ref().map(|row| serde_json::from_slice(&row.value)).transpose();
+            let revisions = (row.map_or(0, |row| row.mod_revision), version_revision);
+            Ok(Stored { plan: plan.context("read the upgrade plan")?, version, revisions })
+        };
+        read().map_err(|error| Status::internal(format!("{error:#}")))
+    }
+
+    /// With every change that was acknowledged before this call.
+    ///
+    /// # Errors
+    /// There is no leader, or a record cannot be read.
+    pub async fn read_latest(node: &Node) -> Result<Stored, Status> {
+        node.read_barrier().await.map_err(|error| Status::unavailable(error.to_string()))?;
+        Stored::read(node.store())
+    }
+
+    /// Stores the plan. An unfinished plan stops the clock of the cluster version.
+    ///
+    /// # Errors
+    /// As [`Stored::write`].
+    pub async fn write_plan(&self, node: &Node, plan: &Plan) -> Result<(), Status> {
+        let rises_at = self.version.rises_at.filter(|_| plan.finished.is_some());
+        self.write(node, Some(plan), Record { rises_at, ..self.version }).await
+    }
+
+    /// Stores what differs, unless either record has changed since it was read.
+    ///
+    /// # Errors
+    /// 409 when one has, 503 without a leader.
+    pub async fn write(&self, node: &Node, plan: Option<&Plan>, version: Record) -> Result<(), Status> {
+        let key = |key: &'static str| Bytes::from_static(key.as_bytes());
+        let mut then = Vec::new();
+        if let Some(plan) = plan.filter(|plan| self.plan.as_ref() != Some(plan)) {
+            let value = serde_json::to_vec(plan).map_err(Status::internal)?.into();
+            then.push(Op::Put { key: key(PLAN), value, lease: 0 });
+        }
+        if version != self.version {
+            then.push(version.put().map_err(Status::internal)?);
+        }
+        if then.is_empty() {
+            return Ok(());
+        }
+        let compare = vec![
+            Compare::ModRevision { key: key(PLAN), equals: self.revisions.0 },
+            Compare::ModRevision { key: key(cluster_version::RECORD), equals: self.revisions.1 },
+        ];
+        let response = node.txn(Txn { compare, then, or_else: Vec::new() }).await;
+        match response.map_err(|error| Status::unavailable(error.to_string()))?.succeeded {
+            true => Ok(()),
+            false => Err(conflict("the state of the upgrade has just changed: repeat the command")),
+        }
+    }
+}
+
+/// A 409.
+pub(super) fn conflict(why: impl Into<String>) -> Status {
+    Status::new(StatusCode::CONFLICT, "Conflict", why)
+}
