@@ -49,6 +49,7 @@ pub(crate) struct Leader {
 pub(crate) struct Contacts {
     state: Mutex<Contact>,
     changed: Notify,
+    closed: Notify,
 }
 
 struct Contact {
@@ -64,6 +65,8 @@ struct Contact {
     /// No election before this.
     not_before: Instant,
     connections: HashMap<u64, usize>,
+    /// The leader that refused a connection, until it connects again.
+    suspect: Option<u64>,
 }
 
 fn draw((from, to): (f64, f64), part: f64) -> Duration {
@@ -82,8 +85,9 @@ impl Contacts {
             attempts: 0,
             not_before: now,
             connections: HashMap::new(),
+            suspect: None,
         };
-        Contacts { state: Mutex::new(state), changed: Notify::new() }
+        Contacts { state: Mutex::new(state), changed: Notify::new(), closed: Notify::new() }
     }
 
     /// A peer spoke as the leader of a term.
@@ -100,7 +104,9 @@ impl Contacts {
     }
 
     pub fn connected(&self, peer: u64) {
-        *self.state.lock().connections.entry(peer).or_default() += 1;
+        let mut state = self.state.lock();
+        *state.connections.entry(peer).or_default() += 1;
+        state.suspect.take_if(|suspect| *suspect == peer);
     }
 
     pub fn disconnected(&self, peer: u64) {
@@ -115,7 +121,35 @@ impl Contacts {
             state.lost = true;
             drop(state);
             self.changed.notify_one();
+            self.closed.notify_one();
         }
+    }
+
+    /// Resolves when the last connection of the leader has closed.
+    pub async fn closed(&self) {
+        self.closed.notified().await;
+    }
+
+    pub fn is_connected(&self, peer: u64) -> bool {
+        self.state.lock().connections.contains_key(&peer)
+    }
+
+    /// The leader refused a connection.
+    pub fn refused(&self, leader: u64) {
+        let mut state = self.state.lock();
+        if !state.connections.contains_key(&leader) {
+            state.suspect = Some(leader);
+        }
+    }
+
+    /// Whether the process of this leader appears to be gone.
+    pub fn suspects(&self, leader: u64) -> bool {
+        self.state.lock().suspect == Some(leader)
+    }
+
+    #[cfg(test)]
+    pub fn suspend_elections(&self) {
+        self.state.lock().not_before = Instant::now() + Duration::from_secs(3600);
     }
 
     /// Whether a leader other than this peer was in contact within the lease.
@@ -138,7 +172,8 @@ impl Contacts {
         (state.last_contact + LEASE + draw(spread, state.jitter)).max(state.not_before)
     }
 
-    fn called(&self) {
+    /// An election has begun: the next one must leave it time.
+    pub fn called(&self) {
         let mut state = self.state.lock();
         state.not_before = Instant::now() + draw(ELECTION_DELAY_SECONDS, rand::random()) * (1 << state.attempts);
         state.attempts = (state.attempts + 1).min(MAX_DOUBLINGS);

@@ -16,6 +16,7 @@
 //! | `membership` | who is in the cluster, its byte form |
 //! | `members` | changes of the membership |
 //! | `leadership` | who leads, elections, a leader with a dead disk |
+//! | `failover` | an early election when the leader's process is gone |
 //! | `majority` | whether this member is part of a majority with a leader |
 //! | `peers` | connections to the other members and what is said on them |
 //! | `log` | the log as openraft sees it, with its tail in memory |
@@ -41,13 +42,14 @@
 //! | proposer task | commands waiting to be proposed | [`Node::start`] | [`Node::shutdown`] |
 //! | reader task | reads waiting for a round | [`Node::start`] | [`Node::shutdown`] |
 //! | follower task | what is reported about leadership | [`Node::start`] | with openraft's tasks |
-//! | elections, promotion, announcement, keeping in touch, majority | nothing | [`Node::start`] | [`Node::shutdown`] |
+//! | elections, failover, promotion, announcement, keeping in touch, majority | nothing | [`Node::start`] | [`Node::shutdown`] |
 //! | one task per connection and request | the connection | [`Node::serve_peer`], a request | with it, or [`Node::shutdown`] |
 //! | upkeep tasks | nothing | [`Node::start`] | [`Node::shutdown`] |
 #![forbid(unsafe_code)]
 
 mod applied;
 mod entry;
+mod failover;
 mod files;
 #[doc(hidden)]
 pub mod foreign;

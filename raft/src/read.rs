@@ -123,7 +123,8 @@ impl Rounds {
     }
 }
 
-/// As the leader: a position that includes everything acknowledged before this call.
+/// As the leader: a position that includes everything acknowledged before this call. A majority confirms it every time: a lease
+/// read would be unsafe, because [`crate::failover`] elects a new leader while the lease of the old one lasts.
 pub(crate) async fn read_index(raft: &Engine) -> Result<RaftLogId, ProposeError> {
     match raft.get_read_log_id(ReadPolicy::ReadIndex).await {
         Ok((position, _)) => Ok(*position.log_id()),

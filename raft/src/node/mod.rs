@@ -366,6 +366,12 @@ impl Node {
 
 #[cfg(test)]
 impl Node {
+    /// No election of this member follows from a timeout any more.
+    pub(crate) fn suspend_ordinary_elections(&self) {
+        self.inner.raft.runtime_config().elect(false);
+        self.inner.serving.contacts.suspend_elections();
+    }
+
     /// Ends this member as if its process were killed: nothing is handed over, nothing closed.
     pub(crate) async fn kill(self) {
         self.inner.closing.send_replace(true);

@@ -17,6 +17,7 @@ use tokio::task::JoinSet;
 
 use super::{Engine, Inner, Node, Options, StartError};
 use crate::entry::TypeConfig;
+use crate::failover::Failover;
 use crate::files;
 use crate::forward::Forwards;
 use crate::leadership::{Contacts, Follower, LEASE, Leader, Watches, elections};
@@ -126,6 +127,7 @@ impl Node {
         follower.observe();
         tasks.spawn(follower.run());
         tasks.spawn(elections(raft.clone(), contacts.clone(), peers.clone()));
+        tasks.spawn(Failover { raft: raft.clone(), peers: peers.clone(), contacts: contacts.clone() }.run());
         tasks.spawn(peers.clone().keep_in_touch());
         tasks.spawn(members.clone().promote());
         tasks.spawn(announce(raft.clone(), peers.clone(), members.clone()));

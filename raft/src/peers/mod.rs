@@ -231,7 +231,8 @@ impl Peers {
         *known.announced.lock() = (differs && !address.is_empty()).then(|| address.to_owned());
     }
 
-    async fn dial(&self, id: u64) -> io::Result<Box<dyn Connection>> {
+    /// A new connection, regardless of the links and their backoff.
+    pub async fn dial(&self, id: u64) -> io::Result<Box<dyn Connection>> {
         let Some(dial) = &self.dial else { return Err(io::Error::other("this member has no peer transport")) };
         let known = self.known(id, None);
         let mut peer = known.peer.lock().clone();

@@ -20,6 +20,7 @@ use openraft::async_runtime::WatchReceiver;
 use super::link::{Body, full};
 use super::wire::{self, Forwarded, answer_frame, append_request, frames};
 use super::{Connection, Hello, NOT_A_MEMBER, Peers, RefusalBody, SUPERSEDED, transfer};
+use crate::failover;
 use crate::forward::Forwards;
 use crate::leadership::Contacts;
 use crate::members::{Change, Members};
@@ -63,10 +64,23 @@ fn unavailable(error: impl std::fmt::Display) -> Refusal {
     refuse(StatusCode::SERVICE_UNAVAILABLE, error)
 }
 
+/// Counts a connection of a peer until it is dropped.
+struct OpenConnection<'a> {
+    contacts: &'a Contacts,
+    peer: u64,
+}
+
+impl Drop for OpenConnection<'_> {
+    fn drop(&mut self) {
+        self.contacts.disconnected(self.peer);
+    }
+}
+
 /// Serves one connection until it ends.
 pub(crate) async fn serve(serving: Arc<Serving>, stream: Box<dyn Connection>, peer: u64) {
     let greeted = Arc::new(AtomicBool::new(false));
     serving.contacts.connected(peer);
+    let _open = OpenConnection { contacts: &serving.contacts, peer };
     let service = {
         let serving = serving.clone();
         service_fn(move |request| {
@@ -82,7 +96,6 @@ pub(crate) async fn serve(serving: Arc<Serving>, stream: Box<dyn Connection>, pe
         .initial_connection_window_size(CONNECTION_WINDOW)
         .serve_connection(TokioIo::new(stream), service)
         .await;
-    serving.contacts.disconnected(peer);
     if let Err(error) = served {
         tracing::debug!(peer, %error, "a peer connection closed");
     }
@@ -185,6 +198,7 @@ impl Serving {
                 let _ = self.raft.handle_transfer_leader(request).await.map_err(unavailable)?;
                 Bytes::new()
             }
+            failover::POLL_PATH => wire::encode_vote_response(&failover::report(&self.raft, &self.contacts)),
             "/propose" => {
                 let forwarded = Forwarded::decode(body).map_err(malformed)?;
                 self.forwards.propose(&self.raft, peer, forwarded).await.map_err(|e| refuse(e.status(), e))?;

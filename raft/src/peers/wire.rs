@@ -7,6 +7,7 @@
 //!           answer:   u8 0, matching position | u8 1, conflicting position | u8 2, vote
 //! vote      request:  vote, last position, u8 by transfer of leadership; answer: vote, u8 granted, last position
 //! transfer  request:  vote, u64 to, last position
+//! suspicion response: as that of a vote; granted means that the member suspects its leader (crate::failover)
 //! propose   request:  u64 term, u64 ticket, commands as in the log
 //! read      answer:   position
 //! ```

@@ -1,6 +1,7 @@
 //! openraft's own suite on our log and state machine, and stories about a node.
 
 mod cluster;
+mod failover;
 mod faults;
 mod majority;
 mod network;

@@ -22,6 +22,8 @@ const CONNECT: Duration = Duration::from_secs(2);
 struct Rules {
     /// (from, to): bytes of that direction wait.
     blocked: HashSet<(u64, u64)>,
+    /// (from, to): connections are refused.
+    rejected: HashSet<(u64, u64)>,
     delay: Duration,
 }
 
@@ -85,8 +87,16 @@ impl Network {
         }
     }
 
+    /// A firewall between two members resets their connections and refuses new ones.
+    pub fn reject(&self, one: u64, other: u64) {
+        self.rules.send_modify(|rules| rules.rejected.extend([(one, other), (other, one)]));
+        let pipes = self.pipes.lock();
+        let of = |id| pipes.get(&id).into_iter().flatten();
+        of(one).filter(|pipe| of(other).any(|shared| shared.id() == pipe.id())).for_each(AbortHandle::abort);
+    }
+
     pub fn heal(&self) {
-        self.rules.send_modify(|rules| rules.blocked.clear());
+        self.rules.send_modify(|rules| *rules = Rules { delay: rules.delay, ..Rules::default() });
     }
 
     async fn open(self: Arc<Self>, from: u64, peer: Peer) -> io::Result<Box<dyn Connection>> {
@@ -99,9 +109,14 @@ impl Network {
             _ => return Err(io::ErrorKind::TimedOut.into()),
         };
         tokio::time::sleep(2 * delay).await;
+        if rules.borrow().rejected.contains(&(from, peer.id)) {
+            return Err(refused());
+        }
         let node = {
             let hosts = self.hosts.lock();
-            let host = hosts.get(&peer.address).filter(|host| host.id == peer.id);
+            // A member that has vanished makes no connections either.
+            let is_alive = hosts.values().any(|host| host.id == from);
+            let host = hosts.get(&peer.address).filter(|host| is_alive && host.id == peer.id);
             host.map(|host| host.node.clone()).ok_or_else(refused)?
         };
         let (near, near_end) = tokio::io::duplex(BUFFER);

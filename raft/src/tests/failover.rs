@@ -1,0 +1,75 @@
+//! The election that does not wait for the lease, and its false alarms.
+//!
+//! Where ordinary elections are suspended, any change of term is the work of [`crate::failover`].
+
+use std::time::Duration;
+
+use super::cluster::{Cluster, eventually, value};
+use crate::leadership::LEASE;
+
+/// Suspends ordinary elections; returns the leader, its term and the followers.
+async fn without_ordinary_elections(cluster: &Cluster) -> (usize, u64, Vec<usize>) {
+    cluster.running().into_iter().for_each(|at| cluster.node(at).suspend_ordinary_elections());
+    let leader = cluster.leader().await;
+    cluster.put(leader, "/a", "1").await;
+    cluster.agree("/a", "1").await;
+    let followers = cluster.running().into_iter().filter(|at| *at != leader).collect();
+    (leader, cluster.node(leader).term().await, followers)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dead_leader_is_replaced_in_one_term_without_an_election_timeout() {
+    for size in [3, 5] {
+        let mut cluster = Cluster::of(size).await;
+        let (leader, term, followers) = without_ordinary_elections(&cluster).await;
+        cluster.kill(leader).await;
+        cluster.put(followers[0], "/a", "2").await;
+        cluster.agree("/a", "2").await;
+        assert_eq!(cluster.node(followers[0]).term().await, term + 1);
+        cluster.end().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn followers_that_are_rejected_one_after_the_other_do_not_depose_the_leader() {
+    let cluster = Cluster::of(3).await;
+    let (leader, term, followers) = without_ordinary_elections(&cluster).await;
+    // Twice the first, so that the one that ranks higher follows a false alarm of the other.
+    for follower in [followers[0], followers[1], followers[0]] {
+        cluster.network.reject(cluster.id(leader), cluster.id(follower));
+        tokio::time::sleep(LEASE / 2).await;
+        cluster.put(leader, "/a", &follower.to_string()).await;
+        cluster.network.heal();
+        cluster.agree("/a", &follower.to_string()).await;
+        assert_eq!(cluster.node(follower).term().await, term);
+    }
+    cluster.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_that_accepts_connections_survives_their_reset() {
+    let cluster = Cluster::of(3).await;
+    let (leader, term, followers) = without_ordinary_elections(&cluster).await;
+    for _ in 0..5 {
+        cluster.network.sever(cluster.id(leader));
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    cluster.put(followers[0], "/a", "2").await;
+    assert_eq!(cluster.node(followers[0]).term().await, term);
+    cluster.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_live_leader_that_all_followers_give_up_on_serves_no_stale_read() {
+    let cluster = Cluster::of(3).await;
+    let (leader, _, followers) = without_ordinary_elections(&cluster).await;
+    followers.iter().for_each(|at| cluster.network.reject(cluster.id(leader), cluster.id(*at)));
+    cluster.put(followers[0], "/a", "2").await;
+    let deposed = cluster.node(leader);
+    assert_eq!(value(deposed, "/a").as_deref(), Some("1"));
+    let read = tokio::time::timeout(LEASE, deposed.read_barrier()).await;
+    assert!(!matches!(read, Ok(Ok(_))), "{read:?}");
+    cluster.network.heal();
+    eventually("the old leader follows", async || value(deposed, "/a").as_deref() == Some("2")).await;
+    cluster.end().await;
+}
