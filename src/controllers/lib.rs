@@ -80,7 +80,8 @@ pub struct Settings {
     pub load_balancers: servicelb::LoadBalancers,
 }
 
-/// Starts all controllers for a term of leadership.
+/// Starts all controllers for a term of leadership. Followers call this too ([`coracle_controller_runtime::standby`]), so a `start`
+/// only subscribes and hands its work to the term.
 pub fn start(term: &Term, settings: &Settings) {
     let discovery = Discovery::new(term.api_as(INFORMER_USER));
     deployment::start(term);

@@ -17,7 +17,7 @@
 //! | [`metrics`] | what is counted of it |
 //! | [`shell`] | the task that owns queue and world, follows informers and writes bindings |
 //!
-//! All but `shell` is pure. The shell runs as one task from the begin to the end of a term of leadership; requests to the
+//! All but `shell` is pure. The shell runs as one task for a term of leadership, and on standby only observes; requests to the
 //! API run beside it and report back, so that no pod waits for another's binding.
 #![forbid(unsafe_code)]
 

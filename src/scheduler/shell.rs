@@ -12,7 +12,7 @@ use coracle_apimachinery::client::resource::{
 use coracle_apimachinery::client::{Api, ApiError, Informer, Informers, Object, PatchKind, Resource};
 use coracle_apimachinery::quarantine::{self, Verdict, Work};
 use coracle_controller_runtime::{EventType, Events, Term};
-use futures::future::{BoxFuture, FutureExt, join_all};
+use futures::future::{BoxFuture, FutureExt, join, join_all};
 use futures::stream::{FuturesUnordered, StreamExt};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
@@ -41,8 +41,10 @@ const TURN: usize = 32;
 pub fn start(term: &Term) {
     let api = term.api_as(super::USER);
     let events = term.recorder.events(&api, NAME);
-    let informers = term.informers.clone();
-    term.start_task("scheduler", move || run(informers.clone(), api.clone(), events.clone()));
+    let (informers, activated) = (term.informers.clone(), term.activated());
+    term.start_standby_task("scheduler", move || {
+        run(informers.clone(), api.clone(), events.clone(), activated.clone())
+    });
 }
 
 /// Which informer a change came from.
@@ -81,7 +83,7 @@ enum Report {
 
 type Requests = FuturesUnordered<BoxFuture<'static, Report>>;
 
-async fn run(informers: Arc<Informers>, api: Api, events: Events) {
+async fn run(informers: Arc<Informers>, api: Api, events: Events, activated: impl Future<Output = ()>) {
     let (sender, mut changes) = mpsc::unbounded_channel::<(Source, Delta)>();
     // All at once, so that the garbage collector shares them instead of starting its own.
     let sources = SOURCES.map(|(resource, source)| (informers.of(resource), source));
@@ -102,8 +104,8 @@ async fn run(informers: Arc<Informers>, api: Api, events: Events) {
         last_node: Box::default(),
         requests: FuturesUnordered::new(),
     };
-    // Objects are taken in while the lists last; nothing is decided before they have ended.
-    let mut synced = pin!(join_all(sources.iter().map(|(informer, _)| informer.synced())));
+    // Objects are taken in during the lists and on standby; nothing is decided before both have ended.
+    let mut synced = pin!(join(activated, join_all(sources.iter().map(|(informer, _)| informer.synced()))));
     loop {
         tokio::select! {
             Some((source, delta)) = changes.recv() => scheduler.observe(source, &delta),

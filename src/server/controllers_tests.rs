@@ -2,19 +2,23 @@
 
 #[path = "field_tests.rs"]
 mod field_tests;
+#[path = "standby_tests.rs"]
+mod standby_tests;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use coracle_apimachinery::client::Client;
+use coracle_apimachinery::client::{Client, Informers};
 use coracle_apiserver::{ApiServer, Parts, client};
 use coracle_auth::Identity;
 use coracle_common::dns::resolve::Resolver;
-use coracle_controller_runtime::Context;
+use coracle_controller_runtime::{Context, Standby, Term};
 use coracle_controllers::servicelb::LoadBalancers;
 use coracle_controllers::{Settings, start};
 use coracle_storage::backend::memory;
 use coracle_strategy::service::allocation::ServiceNetwork;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -25,7 +29,10 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 struct Cluster {
     client: Client,
     shutdown: CancellationToken,
-    _leadership: watch::Sender<bool>,
+    leadership: watch::Sender<bool>,
+    /// How many terms were set up, and the caches of the last.
+    terms: Arc<AtomicUsize>,
+    informers: Arc<Mutex<Option<Arc<Informers>>>>,
 }
 
 impl Drop for Cluster {
@@ -76,11 +83,17 @@ impl Cluster {
             load_balancers: LoadBalancers::Nodes { api_port: 6443 },
         };
         let context = Context { client_for: Arc::new(client_for), leadership, shutdown: shutdown.clone() };
-        coracle_controller_runtime::run(context, move |term| {
+        let cluster =
+            Cluster { client: own, shutdown, leadership: sender, terms: Arc::default(), informers: Arc::default() };
+        let (terms, informers) = (cluster.terms.clone(), cluster.informers.clone());
+        let prepare = Box::new(move |term: &Term| {
             start(term, &settings);
             coracle_scheduler::start(term);
+            *informers.lock() = Some(term.informers.clone());
+            terms.fetch_add(1, Ordering::SeqCst);
         });
-        let cluster = Cluster { client: own, shutdown, _leadership: sender };
+        let standby = Standby { needed: Box::new(|| Box::pin(async {})), prepare };
+        coracle_controller_runtime::run_with_standby(context, standby, |_| ());
         cluster.post("/api/v1/nodes", json!({"metadata": {"name": "one"}})).await;
         let status = json!({"status": {"allocatable": {"cpu": "8", "memory": "8Gi", "pods": "110"},
             "conditions": [{"type": "Ready", "status": "True", "lastHeartbeatTime": "2999-01-01T00:00:00Z"}]}});

@@ -1,7 +1,7 @@
 //! The objects of one resource as last seen: ordered by key, indexed by controlling owner and by node.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
-use std::ops::Range;
+use std::ops::{Bound, Range};
 use std::sync::Arc;
 
 use super::object::{Key, Object};
@@ -50,6 +50,11 @@ impl Cache {
     /// All objects, ordered by key.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<Object>> {
         self.objects.values()
+    }
+
+    /// The objects whose keys follow `key`, in order.
+    pub fn after(&self, key: &Key) -> impl Iterator<Item = &Arc<Object>> {
+        self.objects.range::<Key, _>((Bound::Excluded(key), Bound::Unbounded)).map(|(_, object)| object)
     }
 
     /// Number of objects.

@@ -6,19 +6,42 @@ use std::collections::{BTreeMap, HashSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
-use parking_lot::{Mutex, RwLock, RwLockReadGuard};
+use futures::future::join_all;
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
+use serde_json::Value;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::Client;
 use super::cache::{Cache, Delta};
 use super::object::{Key, Object, parse};
-use super::resource::Resource;
+use super::resource::{NAMESPACES, Resource};
 use super::watch::{Event, RawObject, Target, Watcher};
+use super::{Backoff, Client};
+
+/// Objects that a new subscriber receives before changes of the cache get their turn.
+const REPLAY_BATCH: usize = 512;
+/// Delays between attempts to read the current revision.
+const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 
 type Handler = Box<dyn Fn(&Delta) + Send + Sync>;
+
+struct Subscriber {
+    id: u64,
+    handler: Handler,
+    /// While it receives the existing objects: the last key that it has. Changes of later keys reach it with the rest.
+    replayed: Option<Key>,
+}
+
+impl Subscriber {
+    fn changed(&self, delta: &Delta) {
+        if self.replayed.as_ref().is_none_or(|last| delta.latest().is_some_and(|object| object.key <= *last)) {
+            notify(&self.handler, delta);
+        }
+    }
+}
 
 /// The cache of one resource and its subscribers.
 pub struct Informer {
@@ -26,9 +49,12 @@ pub struct Informer {
     metadata_only: bool,
     cache: RwLock<Cache>,
     /// Held while a change is made and sent, so that all receive changes in one order.
-    handlers: Mutex<Vec<(u64, Handler)>>,
+    handlers: Mutex<Vec<Subscriber>>,
     next_handler: AtomicU64,
-    synced: watch::Sender<bool>,
+    /// The revision of the last list or catch-up; none before the first list has ended.
+    synced: watch::Sender<Option<u64>>,
+    /// The revision to catch up with.
+    awaited: watch::Sender<u64>,
 }
 
 /// Ends the subscription when dropped.
@@ -39,7 +65,7 @@ pub struct Subscription {
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        self.informer.handlers.lock().retain(|(id, _)| *id != self.id);
+        self.informer.handlers.lock().retain(|subscriber| subscriber.id != self.id);
     }
 }
 
@@ -51,7 +77,8 @@ impl Informer {
             cache: RwLock::default(),
             handlers: Mutex::default(),
             next_handler: AtomicU64::new(0),
-            synced: watch::Sender::new(false),
+            synced: watch::Sender::new(None),
+            awaited: watch::Sender::new(0),
         })
     }
 
@@ -73,13 +100,18 @@ impl Informer {
     /// Calls `handler` for every change, beginning with all objects there are. Handlers must not block nor write.
     pub fn subscribe(self: &Arc<Self>, handler: impl Fn(&Delta) + Send + Sync + 'static) -> Subscription {
         let id = self.next_handler.fetch_add(1, Ordering::Relaxed);
-        let handler: Handler = Box::new(handler);
         let mut handlers = self.handlers.lock();
-        let present: Vec<Arc<Object>> = self.cache.read().iter().cloned().collect();
-        for object in present {
-            notify(&handler, &Delta { old: None, new: Some(object) });
+        handlers.push(Subscriber { id, handler: Box::new(handler), replayed: Some(Key::new("", "")) });
+        while let Some(subscriber) = handlers.iter_mut().find(|subscriber| subscriber.id == id)
+            && let Some(last) = &subscriber.replayed
+        {
+            let batch: Vec<Arc<Object>> = self.cache.read().after(last).take(REPLAY_BATCH).cloned().collect();
+            subscriber.replayed = batch.get(REPLAY_BATCH - 1).map(|object| object.key.clone());
+            for object in batch {
+                notify(&subscriber.handler, &Delta { old: None, new: Some(object) });
+            }
+            MutexGuard::bump(&mut handlers);
         }
-        handlers.push((id, handler));
         Subscription { informer: self.clone(), id }
     }
 
@@ -87,14 +119,21 @@ impl Informer {
     pub async fn synced(&self) {
         // The sender lives in self, so the only way out is the value.
         let mut synced = self.synced.subscribe();
-        let _closed = synced.wait_for(|synced| *synced).await;
+        let _closed = synced.wait_for(Option::is_some).await;
+    }
+
+    /// Waits until cache and subscribers have all changes up to `revision`.
+    async fn reach(&self, revision: u64) {
+        self.awaited.send_replace(revision);
+        let mut synced = self.synced.subscribe();
+        let _closed = synced.wait_for(|synced| *synced >= Some(revision)).await;
     }
 
     fn change(&self, change: impl FnOnce(&mut Cache) -> Option<Delta>) {
         let handlers = self.handlers.lock();
         let delta = change(&mut self.cache.write());
         if let Some(delta) = delta {
-            handlers.iter().for_each(|(_, handler)| notify(handler, &delta));
+            handlers.iter().for_each(|subscriber| subscriber.changed(&delta));
         }
     }
 
@@ -104,7 +143,17 @@ impl Informer {
         let mut watcher = Watcher::new(client, target);
         // The keys of a list that is under way.
         let mut listed: Option<HashSet<Key>> = None;
-        while let Some(event) = cancel.run_until_cancelled(watcher.next()).await {
+        let mut awaited = self.awaited.subscribe();
+        loop {
+            let event = tokio::select! {
+                biased;
+                () = cancel.cancelled() => return,
+                Ok(()) = awaited.changed() => {
+                    watcher.report_at(*awaited.borrow_and_update());
+                    continue;
+                }
+                event = watcher.next() => event,
+            };
             match event {
                 Event::Restarted => listed = Some(HashSet::new()),
                 Event::Applied(raw) => {
@@ -121,8 +170,10 @@ impl Informer {
                     }
                 }
                 Event::Synced => {
-                    self.relisted(&listed.take().unwrap_or_default(), watcher.revision());
-                    self.synced.send_replace(true);
+                    if let Some(listed) = listed.take() {
+                        self.relisted(&listed, watcher.revision());
+                    }
+                    self.synced.send_replace(Some(watcher.revision()));
                 }
             }
         }
@@ -140,7 +191,7 @@ impl Informer {
         let handlers = self.handlers.lock();
         let deltas = self.cache.write().relisted(seen, revision);
         for delta in &deltas {
-            handlers.iter().for_each(|(_, handler)| notify(handler, delta));
+            handlers.iter().for_each(|subscriber| subscriber.changed(delta));
         }
     }
 }
@@ -201,6 +252,44 @@ impl Informers {
         }
     }
 
+    fn all(&self) -> Vec<Arc<Informer>> {
+        let mut all: Vec<Arc<Informer>> = self.full.lock().values().cloned().collect();
+        all.extend(self.metadata.lock().values().map(|(informer, _)| informer.clone()));
+        all
+    }
+
+    /// Whether all caches have been filled.
+    pub fn are_synced(&self) -> bool {
+        self.all().iter().all(|informer| informer.synced.borrow().is_some())
+    }
+
+    /// The number of objects in all caches.
+    pub fn object_count(&self) -> usize {
+        self.all().iter().map(|informer| informer.read().len()).sum()
+    }
+
+    /// Waits until all caches, which must have been filled, hold everything that was written before this call. Only for resources
+    /// in the server's own store, which share one sequence of revisions.
+    pub async fn catch_up(&self) {
+        let revision = self.current_revision().await;
+        let all = self.all();
+        join_all(all.iter().map(|informer| informer.reach(revision))).await;
+    }
+
+    /// A list without `resourceVersion` is linearizable.
+    async fn current_revision(&self) -> u64 {
+        let path = format!("{}?limit=1", NAMESPACES.collection(""));
+        let mut backoff = Backoff::new(RETRY.0, RETRY.1);
+        loop {
+            let list = self.client.get::<Value>(&path).await;
+            let list = list.inspect_err(|error| tracing::debug!(%error, "failed to read the current revision")).ok();
+            if let Some(revision) = list.and_then(|list| list["metadata"]["resourceVersion"].as_str()?.parse().ok()) {
+                return revision;
+            }
+            tokio::time::sleep(backoff.delay()).await;
+        }
+    }
+
     /// Stores the answer to a write, as bytes.
     pub fn observe(&self, resource: &Resource, bytes: &[u8]) {
         match parse(resource, bytes, false) {
@@ -228,9 +317,7 @@ impl Informers {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
-    use serde_json::{Value, json};
+    use serde_json::json;
 
     use super::*;
     use crate::client::resource::PODS;
@@ -290,5 +377,29 @@ mod tests {
         ])
         .await;
         assert_eq!(received, ["+a", "+b", "~b", "+c", "-a"]);
+    }
+
+    #[test]
+    fn a_subscriber_that_joins_during_changes_receives_each_state_once_and_in_order() {
+        const OBJECTS: u64 = 8 * REPLAY_BATCH as u64;
+        let informer = Informer::new(PODS.clone(), false);
+        let put = |revision: u64| {
+            // A stride that is coprime to the number of objects reaches keys on both sides of the replay.
+            let json = pod(&(revision * 1001 % OBJECTS).to_string(), revision).to_string();
+            informer.change(|cache| cache.watched(Arc::new(parse(&PODS, json.as_bytes(), false).unwrap())));
+        };
+        (1..=OBJECTS).for_each(put);
+        let seen: Arc<Mutex<(BTreeMap<Key, u64>, usize)>> = Arc::default();
+        let log = seen.clone();
+        let _subscription = std::thread::scope(|scope| {
+            scope.spawn(|| (OBJECTS + 1..=2 * OBJECTS).for_each(put));
+            informer.subscribe(move |delta| {
+                let (new, mut log) = (delta.new.as_ref().unwrap(), log.lock());
+                let before = log.0.insert(new.key.clone(), new.resource_version);
+                log.1 += usize::from(before != delta.old.as_ref().map(|old| old.resource_version));
+            })
+        });
+        let cached = informer.read().iter().map(|object| (object.key.clone(), object.resource_version)).collect();
+        assert_eq!(*seen.lock(), (cached, 0));
     }
 }

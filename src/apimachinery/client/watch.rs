@@ -5,6 +5,7 @@
 //! cache needs are read. There is not one watcher per type: a type is a path.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -12,6 +13,7 @@ use http::{Request, header};
 use http_body_util::BodyExt;
 use serde::Deserialize;
 use serde_json::value::RawValue;
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::backoff::Backoff;
@@ -61,6 +63,22 @@ pub enum Event {
     Deleted(RawObject),
     /// The list is complete.
     Synced,
+}
+
+/// An extension of the response to a watch, through which a client in the server's process requests a bookmark.
+#[derive(Debug, Clone, Default)]
+pub struct BookmarkRequests(Arc<Notify>);
+
+impl BookmarkRequests {
+    /// Requests a bookmark after the events that are stored now.
+    pub fn send(&self) {
+        self.0.notify_one();
+    }
+
+    /// Waits for a request. Cancel safe.
+    pub async fn receive(&self) {
+        self.0.notified().await;
+    }
 }
 
 /// What to watch.
@@ -117,6 +135,12 @@ pub struct Watcher {
     retry_at: Option<Instant>,
     /// Events decoded and not yet handed out.
     ready: VecDeque<Event>,
+    /// Of the current connection, if its server is in this process.
+    bookmarks: Option<BookmarkRequests>,
+    /// See [`Watcher::report_at`].
+    awaited: Option<u64>,
+    /// The last input was an event, so more of the same revision may follow.
+    is_mid_revision: bool,
 }
 
 enum State {
@@ -206,7 +230,29 @@ impl Watcher {
     #[must_use]
     pub fn new(client: Client, target: Target) -> Self {
         let backoff = Backoff::new(RETRY.0, RETRY.1);
-        Self { client, target, state: State::List, backoff, retry_at: None, ready: VecDeque::new() }
+        Self {
+            client,
+            target,
+            state: State::List,
+            backoff,
+            retry_at: None,
+            ready: VecDeque::new(),
+            bookmarks: None,
+            awaited: None,
+            is_mid_revision: false,
+        }
+    }
+
+    /// Yields an [`Event::Synced`] without a list as soon as all changes up to `revision` have been handed out.
+    pub(super) fn report_at(&mut self, revision: u64) {
+        self.awaited = Some(revision);
+        self.request_bookmark();
+    }
+
+    fn request_bookmark(&self) {
+        if let (Some(bookmarks), Some(_)) = (&self.bookmarks, self.awaited) {
+            bookmarks.send();
+        }
     }
 
     /// The revision up to which the collection is known; 0 during a list. Right after [`Event::Synced`] that of the list.
@@ -227,6 +273,10 @@ impl Watcher {
                 return event;
             }
             self.ready.shrink_to(READY_KEPT);
+            if self.awaited.is_some_and(|awaited| self.revision() >= awaited + u64::from(self.is_mid_revision)) {
+                self.awaited = None;
+                return Event::Synced;
+            }
             if let Some(at) = self.retry_at {
                 tokio::time::sleep_until(at).await;
                 self.retry_at = None;
@@ -264,7 +314,9 @@ impl Watcher {
                     ("timeoutSeconds", &seconds),
                 ]);
                 let accept = if self.target.metadata_only { WATCH_METADATA } else { JSON };
-                let body = get(&self.client, &uri, accept).await?.into_body();
+                let (mut head, body) = get(&self.client, &uri, accept).await?.into_parts();
+                self.bookmarks = head.extensions.remove();
+                self.request_bookmark();
                 let (buffer, since) = (BytesMut::new(), Instant::now());
                 self.state = State::Watching { revision, body, buffer, since, has_events: false };
                 Ok(())
@@ -281,6 +333,7 @@ impl Watcher {
                     buffer.extend_from_slice(&data);
                     if take_lines(buffer, scanned, revision, &mut self.ready)? {
                         *has_events = true;
+                        self.is_mid_revision = !self.ready.is_empty();
                         self.backoff.reset();
                     }
                 }

@@ -17,6 +17,7 @@ use crate::routing::options::ListOptions;
 use crate::table;
 use bytes::{Bytes, BytesMut};
 use coracle_apimachinery::body::Body;
+use coracle_apimachinery::client::watch::BookmarkRequests;
 use coracle_apimachinery::status::Status;
 use coracle_storage::heavy;
 use coracle_storage::object;
@@ -363,6 +364,7 @@ pub async fn watch(call: &Call<'_>) -> Result<Response<Body>, Status> {
         next_bookmark = next_bookmark.min(last);
     }
     let pending = VecDeque::new();
+    let bookmark_requests = BookmarkRequests::default();
     let stream = Stream {
         view,
         watcher,
@@ -372,6 +374,7 @@ pub async fn watch(call: &Call<'_>) -> Result<Response<Body>, Status> {
         from,
         deadline,
         next_bookmark,
+        bookmark_requests: bookmark_requests.clone(),
         batch_until: now,
         ended: false,
     };
@@ -383,7 +386,9 @@ pub async fn watch(call: &Call<'_>) -> Result<Response<Body>, Status> {
         };
         Some((Ok(frame), (stream, shutdown)))
     });
-    Ok(respond(StatusCode::OK, media_type, Body::stream(lines)))
+    let mut response = respond(StatusCode::OK, media_type, Body::stream(lines));
+    response.extensions_mut().insert(bookmark_requests);
+    Ok(response)
 }
 
 /// The keys to watch: one object when the selector names it.
@@ -419,6 +424,7 @@ struct Stream {
     from: u64,
     deadline: Instant,
     next_bookmark: Instant,
+    bookmark_requests: BookmarkRequests,
     /// No frame is made of new events before this.
     batch_until: Instant,
     ended: bool,
@@ -473,6 +479,11 @@ impl Stream {
                     Err(error) => self.fail(&error),
                 },
                 () = tokio::time::sleep_until(wake) => self.tick(),
+                () = self.bookmark_requests.receive() => match self.watcher.progress() {
+                    Some(revision) => self.pending.push_back(self.view.bookmark(revision, false)),
+                    // Events have arrived just now; the bookmark follows them.
+                    None => self.bookmark_requests.send(),
+                },
                 // Through the deadline, so that events that are already stored come first.
                 Some(()) = OptionFuture::from(self.definition.as_mut().map(Changes::outdated)), if now < self.deadline => {
                     self.deadline = now;

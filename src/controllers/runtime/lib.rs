@@ -1,6 +1,6 @@
 //! The runtime of control loops: the scheduler and all controllers are built from it.
 //!
-//! Everything here runs only while this server leads: gaining leadership starts a [`Term`] (informers, controllers,
+//! Everything here acts only while this server leads: gaining leadership starts a [`Term`] (informers, controllers,
 //! scheduler), losing it ends the term and drops its caches. All reads come from informers' caches, all writes go through the
 //! API under the controller's own service account.
 //!
@@ -8,6 +8,7 @@
 //! | module | what it holds |
 //! | --- | --- |
 //! | [`Term`] | one period of leadership: what controllers are built from |
+//! | [`standby`] | the term that a follower of a large cluster prepares |
 //! | [`queue`], [`runner`] | keys to work on, who works on them |
 //! | [`enqueue`] | which keys a change concerns |
 //! | [`event`] | events for people |
@@ -28,11 +29,14 @@ pub mod event;
 pub mod metrics;
 pub mod queue;
 pub mod runner;
+pub mod standby;
 
 use std::future::Future;
 use std::sync::Arc;
 
 use coracle_apimachinery::client::{Api, Client, Informers};
+use futures::FutureExt;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -43,6 +47,7 @@ pub use self::enqueue::{enqueue_owner, enqueue_self, same_group};
 pub use self::event::{EventType, Events, Recorder};
 pub use self::queue::Queue;
 pub use self::runner::{Controller, Next, Reconcile, ReconcileError};
+pub use self::standby::Standby;
 
 /// The user that informers list and watch as.
 pub const INFORMER_USER: &str = "system:kube-controller-manager";
@@ -59,7 +64,16 @@ pub struct Context {
     pub shutdown: CancellationToken,
 }
 
-/// One period of leadership: what controllers are built from.
+impl Context {
+    /// Waits until this server leads, or does not. Returns false at shutdown.
+    async fn leadership_is(&self, leads: bool) -> bool {
+        let mut leadership = self.leadership.clone();
+        let reached = async { leadership.wait_for(|now| *now == leads).await.is_ok() };
+        self.shutdown.run_until_cancelled(reached).await == Some(true) && !self.shutdown.is_cancelled()
+    }
+}
+
+/// One period of leadership: what controllers are built from. It may be set up before it begins ([`standby`]).
 pub struct Term {
     /// The server's context.
     pub context: Context,
@@ -69,17 +83,44 @@ pub struct Term {
     pub recorder: Recorder,
     /// Ends with the term.
     pub cancel: CancellationToken,
+    /// A latch: cancelled when this server leads and the caches are current.
+    active: CancellationToken,
     tasks: TaskTracker,
+    queues: Mutex<Vec<Arc<Queue>>>,
 }
 
 impl Term {
-    fn begin(context: &Context) -> Term {
+    fn new(context: &Context) -> Term {
         let cancel = context.shutdown.child_token();
         let tasks = TaskTracker::new();
         let informers = Informers::new((context.client_for)(INFORMER_USER), cancel.clone(), tasks.clone());
         let (recorder, write_events) = Recorder::new();
-        tasks.spawn(cancel.clone().run_until_cancelled_owned(write_events));
-        Term { context: context.clone(), informers, recorder, cancel, tasks }
+        let (active, queues) = (CancellationToken::new(), Mutex::default());
+        let term = Term { context: context.clone(), informers, recorder, cancel, active, tasks, queues };
+        term.spawn_when_active(term.cancel.clone().run_until_cancelled_owned(write_events));
+        term
+    }
+
+    async fn end(self) {
+        self.cancel.cancel();
+        self.tasks.close();
+        self.tasks.wait().await;
+    }
+
+    /// Resolves when this server leads and no cache is older than the start of its leadership.
+    pub fn activated(&self) -> impl Future<Output = ()> + Clone + Send + use<> {
+        self.active.clone().cancelled_owned().shared()
+    }
+
+    fn spawn_when_active(&self, task: impl Future + Send + 'static) {
+        let activated = self.cancel.clone().run_until_cancelled_owned(self.active.clone().cancelled_owned());
+        // Boxed, or the wrapper would hold room for it twice.
+        let task = task.map(drop).boxed();
+        self.tasks.spawn(async move {
+            if activated.await.is_some() {
+                task.await;
+            }
+        });
     }
 
     /// The API as the service account of a controller sees it.
@@ -95,9 +136,10 @@ impl Term {
     /// Runs a controller until the term ends; a panic ends only the reconcile it happened in.
     pub fn start(&self, controller: Controller) {
         let events = self.recorder.events(&self.api_as(INFORMER_USER), controller.name);
+        self.queues.lock().push(controller.queue.clone());
         let controller = Arc::new(controller);
         let cancel = self.cancel.clone();
-        self.tasks.spawn(runner::supervise(controller.name, cancel.clone(), move || {
+        self.spawn_when_active(runner::supervise(controller.name, cancel.clone(), move || {
             let (controller, events, cancel) = (controller.clone(), events.clone(), cancel.clone());
             async move { controller.run(&events, cancel).await }
         }));
@@ -108,28 +150,57 @@ impl Term {
     where
         F: Future<Output = ()> + Send + 'static,
     {
+        self.spawn_when_active(runner::supervise(name, self.cancel.clone(), start));
+    }
+
+    /// As [`Term::start_task`], but also while the term is only prepared. The task must not write before [`Term::activated`].
+    pub fn start_standby_task<F>(&self, name: &'static str, start: impl FnMut() -> F + Send + 'static)
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
         self.tasks.spawn(runner::supervise(name, self.cancel.clone(), start));
     }
 }
 
 /// Calls `start` at the begin of every period in which this server leads; what it starts ends with the period.
 pub fn run(context: Context, start: impl Fn(&Term) + Send + 'static) -> JoinHandle<()> {
+    run_with_standby(context, Standby::never(), start)
+}
+
+/// As [`run`], with terms that `standby` has prepared.
+pub fn run_with_standby(context: Context, standby: Standby, start: impl Fn(&Term) + Send + 'static) -> JoinHandle<()> {
     tokio::spawn(async move {
-        let mut leadership = context.leadership.clone();
         loop {
-            tokio::select! {
-                () = context.shutdown.cancelled() => return,
-                led = leadership.wait_for(|leads| *leads) => if led.is_err() { return },
+            let mut prepared = None;
+            let leads = tokio::select! {
+                biased;
+                leads = context.leadership_is(true) => leads,
+                never = standby.maintain(&context, &mut prepared) => match never {},
+            };
+            let mut has_ended = !leads;
+            if let Some(term) = prepared.take() {
+                let is_current = leads
+                    && tokio::select! {
+                        biased;
+                        _ = context.leadership_is(false) => {
+                            has_ended = true;
+                            false
+                        }
+                        is_current = standby::catch_up(&term) => is_current,
+                    };
+                if is_current { prepared = Some(term) } else { term.end().await }
             }
-            let term = Term::begin(&context);
+            if !leads {
+                return;
+            }
+            if has_ended {
+                continue;
+            }
+            let term = prepared.unwrap_or_else(|| standby.new_term(&context));
             start(&term);
-            tokio::select! {
-                () = context.shutdown.cancelled() => {}
-                _over = leadership.wait_for(|leads| !*leads) => {}
-            }
-            term.cancel.cancel();
-            term.tasks.close();
-            term.tasks.wait().await;
+            term.active.cancel();
+            context.leadership_is(false).await;
+            term.end().await;
         }
     })
 }

@@ -1,5 +1,5 @@
 //! A work queue of keys: each key waits at most once and is never worked on twice at the same time. Namespaces take turns, so
-//! that the keys of one do not delay those of another.
+//! that the keys of one do not delay those of another. The keys that a term begins with are a backlog, which new keys overtake.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::ops::Bound;
@@ -52,9 +52,31 @@ impl Ready {
     }
 }
 
+/// The keys that waited when the runner started.
+struct Backlog {
+    order: Ready,
+    /// Those of `order` that have not been added again since.
+    keys: HashSet<Key>,
+    since: Instant,
+    /// It alternates with new keys, so that neither starves.
+    has_turn: bool,
+}
+
+impl Backlog {
+    fn pop(&mut self, is_eligible: impl Fn(&str) -> bool) -> Option<(Key, Instant)> {
+        loop {
+            let (key, _) = self.order.pop(&is_eligible)?;
+            if self.keys.remove(&key) {
+                return Some((key, self.since));
+            }
+        }
+    }
+}
+
 #[derive(Default)]
 struct Inner {
     ready: Ready,
+    backlog: Option<Backlog>,
     /// Asked for and not yet taken.
     dirty: HashSet<Key>,
     running: HashSet<Key>,
@@ -65,7 +87,30 @@ struct Inner {
 }
 
 impl Inner {
+    /// The next key and the time at which it became ready.
+    fn pop(&mut self, only_idle: bool) -> Option<(Key, Instant)> {
+        self.backlog.take_if(|backlog| backlog.keys.is_empty());
+        let Inner { ready, backlog, running, .. } = self;
+        let is_eligible = |namespace: &str| !only_idle || running.iter().all(|key| key.namespace() != namespace);
+        let Some(backlog) = backlog else { return ready.pop(is_eligible) };
+        if !backlog.has_turn
+            && let Some(new) = ready.pop(is_eligible)
+        {
+            backlog.has_turn = true;
+            return Some(new);
+        }
+        backlog.has_turn = false;
+        backlog.pop(is_eligible).or_else(|| ready.pop(is_eligible))
+    }
+
+    fn backlog_len(&self) -> usize {
+        self.backlog.as_ref().map_or(0, |backlog| backlog.keys.len())
+    }
+
     fn add(&mut self, key: Key) {
+        if let Some(backlog) = &mut self.backlog {
+            backlog.keys.remove(&key);
+        }
         if self.dirty.insert(key.clone()) && !self.running.contains(&key) {
             self.ready.push(key);
         }
@@ -130,7 +175,28 @@ impl Queue {
 
     /// How many keys are ready and wait.
     pub fn len(&self) -> usize {
-        self.inner.lock().ready.len
+        let inner = self.inner.lock();
+        inner.ready.len + inner.backlog_len()
+    }
+
+    /// How many keys are ready or delayed.
+    pub(crate) fn key_count(&self) -> usize {
+        let delayed = self.inner.lock().due.len();
+        delayed + self.len()
+    }
+
+    /// Turns the keys that are ready into the backlog, unless there is one. No key may be in progress.
+    pub(crate) fn defer_ready(&self) {
+        let (mut inner, since) = (self.inner.lock(), Instant::now());
+        if inner.backlog_len() == 0 {
+            inner.promote(since);
+            let (order, keys) = (std::mem::take(&mut inner.ready), std::mem::take(&mut inner.dirty));
+            inner.backlog = Some(Backlog { order, keys, since, has_turn: false });
+        }
+    }
+
+    pub(crate) fn has_backlog(&self) -> bool {
+        self.inner.lock().backlog_len() > 0
     }
 
     /// Whether none is ready.
@@ -151,9 +217,7 @@ impl Queue {
             let next_due = {
                 let mut inner = self.inner.lock();
                 let next_due = inner.promote(Instant::now());
-                let Inner { ready, running, .. } = &mut *inner;
-                let is_idle = |namespace: &str| running.iter().all(|key| key.namespace() != namespace);
-                if let Some((key, since)) = ready.pop(|namespace| !only_idle || is_idle(namespace)) {
+                if let Some((key, since)) = inner.pop(only_idle) {
                     inner.dirty.remove(&key);
                     inner.running.insert(key.clone());
                     return (key, since.elapsed());
@@ -274,5 +338,18 @@ mod tests {
         assert!(queue.next_of(true).now_or_never().is_none());
         queue.add(Key::new("another", "a"));
         assert_eq!(queue.next_of(true).await.0.namespace(), "another");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn new_keys_alternate_with_the_backlog_and_a_changed_key_leaves_it() {
+        let queue = Queue::default();
+        ["a", "b", "c", "d"].into_iter().for_each(|name| queue.add(key(name)));
+        queue.defer_ready();
+        ["new", "c"].into_iter().for_each(|name| queue.add(key(name)));
+        assert_eq!(queue.len(), 5);
+        for expected in ["new", "a", "c", "b", "d"] {
+            assert_eq!(taken(&queue).await, Some(key(expected)));
+        }
+        assert_eq!((taken(&queue).await, queue.has_backlog()), (None, false));
     }
 }

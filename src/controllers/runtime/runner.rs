@@ -20,6 +20,9 @@ use super::queue::Queue;
 /// How often a key that is set aside is compared with its object: not every change enqueues it.
 const SET_ASIDE_POLL: Duration = Duration::from_secs(15);
 
+/// How long a controller works on its backlog before it yields. A new pod passes through many tasks, and each waits for its turn.
+const BACKLOG_SLICE: Duration = Duration::from_micros(500);
+
 /// What a loop wants next for a key that went well.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Next {
@@ -78,10 +81,16 @@ impl Controller {
         self.queue.recover();
         let _reports = quarantine::Reports(self.name);
         quarantine::set_aside(self.name).iter().for_each(|key| self.queue.add(Key::new("", key)));
+        self.queue.defer_ready();
+        let mut slice = Instant::now();
         let mut running = FuturesUnordered::new();
         // Long passes of one namespace can hold every worker, so others get spare ones. A loop with one worker relies on that.
         let spare = if self.concurrency > 1 { self.concurrency } else { 0 };
         loop {
+            if slice.elapsed() > BACKLOG_SLICE && self.queue.has_backlog() {
+                tokio::task::yield_now().await;
+                slice = Instant::now();
+            }
             let is_full = running.len() >= self.concurrency;
             tokio::select! {
                 biased;
