@@ -134,6 +134,7 @@ pub async fn run(mut config: AgentConfig, access: Access, shutdown: Cancellation
         Embedded::start(options.clone(), store.clone(), pod_network.clone()).await.map_err(AgentError::Runtime)
     });
     let Some(runtime) = Box::pin(runtime).await else { return Ok(()) };
+    network.keep_dns_standby(runtime.dns_standby());
     let runtime = Arc::new(runtime);
     forget_lost_pods(&network, &*runtime).await;
     let machine = Machine::read(&config.data_dir, &runtime.version());
@@ -180,6 +181,7 @@ pub async fn run(mut config: AgentConfig, access: Access, shutdown: Cancellation
     tasks.spawn(Manager::new(context, statuses, shutdown.clone()).run(client, static_pods));
     tasks.close();
     tasks.wait().await;
+    network.stopped().await;
     Ok(())
 }
 
@@ -227,6 +229,7 @@ async fn start_network(
     let network = NetworkConfig {
         instance_id: instance.id().to_owned(),
         agent_dir: config.agent_dir(),
+        run_dir: instance.run_dir(),
         resolv_conf: config.resolv_conf.clone(),
         node_name: config.node_name.clone(),
         node_ips: config.node_ips.clone(),

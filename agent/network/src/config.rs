@@ -15,6 +15,8 @@ pub struct NetworkConfig {
     pub instance_id: String,
     /// `DATA/agent`; addresses are kept in `ipam/` below it, changed sysctls in `sysctl.json`.
     pub agent_dir: PathBuf,
+    /// `/run/coracle/<id>`.
+    pub run_dir: PathBuf,
     /// Name of the Node object.
     pub node_name: String,
     /// Addresses of the node, at most one per family, the primary family first.

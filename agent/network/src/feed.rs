@@ -55,9 +55,7 @@ impl Feed {
         tokio::spawn(async move {
             let notify = |event: &Event| followers.iter().for_each(|follower| follower(event.clone()));
             if let Some(known) = self.known {
-                notify(&Event::Restarted);
-                known.into_iter().for_each(|object| notify(&Event::Applied(object)));
-                notify(&Event::Synced);
+                super::recall::replay(known).for_each(|event| notify(&event));
             }
             loop {
                 let mut watcher = Watcher::new(client.clone(), Target::all(self.collection.path));
@@ -92,16 +90,14 @@ mod tests {
             uid: String::new(),
             json: r#"{"metadata":{"name":"a"}}"#.into(),
         };
-        let (recorder, _) = recall(root.path(), &[NODES]).unwrap();
+        let recorded = CancellationToken::new();
+        let (recorder, _) = recall(root.path(), &[NODES], recorded.clone().drop_guard()).unwrap();
         for event in [Event::Restarted, Event::Applied(object), Event::Synced] {
             recorder.send((0, event));
         }
         drop(recorder);
-        let complete = root.path().join("nodes/complete");
-        while !complete.exists() {
-            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
-        }
-        let (recorder, mut known) = recall(root.path(), &[NODES]).unwrap();
+        recorded.cancelled().await;
+        let (recorder, mut known) = recall(root.path(), &[NODES], recorded.drop_guard()).unwrap();
         let (client, _) = coracle_apimachinery::client::testing::scripted(Vec::new());
         let (sender, mut seen) = tokio::sync::mpsc::unbounded_channel();
         let (relist, shutdown) = (Relist::new(), CancellationToken::new());

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use coracle_apimachinery::client::Client;
@@ -35,6 +35,8 @@ use crate::dns;
 
 /// How long a sandbox may wait for the node's range.
 const POD_CIDR_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a stop waits for the disk.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The running network of a node. Clones are one network.
 #[derive(Debug, Clone)]
@@ -51,6 +53,9 @@ struct Inner {
     ranges: watch::Sender<Vec<IpNet>>,
     attached: Attached,
     threads: Threads,
+    dns: OnceLock<dns::Responder>,
+    /// Cancelled when the last known objects are on disk, after shutdown.
+    recorded: CancellationToken,
 }
 
 /// The threads of a node's network.
@@ -143,7 +148,26 @@ impl Network {
         threads: Threads,
     ) -> Self {
         let ranges = watch::Sender::new(ipam.ranges().to_vec());
-        Self { inner: Arc::new(Inner { config, facts, ipam: Mutex::new(ipam), ranges, attached, threads }) }
+        let (dns, recorded) = Default::default();
+        Self {
+            inner: Arc::new(Inner { config, facts, ipam: Mutex::new(ipam), ranges, attached, threads, dns, recorded }),
+        }
+    }
+
+    /// From now on the cluster DNS has a standby while pods run.
+    pub fn keep_dns_standby(&self, standby: dns::Standby) {
+        if let Some(dns) = self.inner.dns.get() {
+            drop(dns.standby.try_send(standby));
+        }
+    }
+
+    /// After shutdown: waits until a stand-in serves the cluster DNS, and the next start would find the current Services on disk.
+    pub async fn stopped(&self) {
+        let recorded = tokio::time::timeout(RECORD_TIMEOUT, self.inner.recorded.cancelled());
+        if let Some(dns) = self.inner.dns.get() {
+            dns.stopped.cancelled().await;
+        }
+        let _ = recorded.await;
     }
 
     /// The node has other addresses now.
@@ -199,8 +223,17 @@ impl Network {
             (recall::CUSTOM_DNS, vec![to_dns(dns::Source::Custom)]),
         ];
         let collections: Vec<_> = sources.iter().map(|(collection, _)| *collection).collect();
-        let (recorder, known) = recall::recall(&config.agent_dir.join("net"), &collections)
+        let recorded = self.inner.recorded.clone();
+        let root = config.agent_dir.join(recall::FOLDER);
+        let (recorder, known) = recall::recall(&root, &collections, recorded.clone().drop_guard())
             .map_err(|source| NetworkError::Kernel { step: "start a thread".into(), source })?;
+        let is_known = |source: &dns::Source| {
+            collections
+                .iter()
+                .zip(&known)
+                .any(|(collection, known)| *collection == source.collection() && known.is_some())
+        };
+        let recalled = dns::Source::ALL.into_iter().filter(is_known).collect();
         for (index, ((collection, followers), known)) in sources.into_iter().zip(known).enumerate() {
             let feed = Feed { collection, known, recorder: recorder.clone(), index };
             feed.follow(client, followers.into_iter().flatten().collect(), relist, shutdown);
@@ -208,8 +241,9 @@ impl Network {
         if parts.dns {
             // Without the proxy nothing rewrites the port, unless its tables are left from an earlier run.
             let ports = if parts.service_proxy { &[dns::LISTEN_PORT][..] } else { &[dns::LISTEN_PORT, dns::PORT] };
-            let (file, addresses) = (config.resolv_conf.clone(), config.cluster_dns.as_slice());
-            dns::start(&config.cluster_domain, (addresses, ports), file, client.clone(), events, shutdown);
+            let objects = dns::Objects { client: client.clone(), events, recalled, recorded };
+            let responder = dns::start(dns::Settings::of(config), ports, objects, config.findings.clone(), shutdown);
+            let _ = self.inner.dns.set(responder);
         }
         Ok(())
     }

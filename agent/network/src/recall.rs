@@ -13,6 +13,7 @@ use bytes::Bytes;
 use coracle_apimachinery::client::watch::{Event, RawObject};
 use serde_json::{Map, Value};
 use sha2::{Digest, Sha256};
+use tokio_util::sync::DropGuard;
 
 use super::mailbox::{Mailbox, Nothing, mailbox};
 
@@ -20,6 +21,8 @@ use super::mailbox::{Mailbox, Nothing, mailbox};
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(300);
 /// … or so long after the first one.
 const MAX_DEBOUNCE_DELAY: Duration = Duration::from_secs(2);
+/// Below `DATA/agent`.
+pub(crate) const FOLDER: &str = "net";
 const COMPLETE: &str = "complete";
 const TEMPORARY: &str = "new";
 
@@ -116,6 +119,17 @@ fn project(json: &[u8], keep: &[&[&str]]) -> Option<Vec<u8>> {
 pub(crate) fn stored(root: &Path, collection: &Collection) -> Vec<Vec<u8>> {
     let files = std::fs::read_dir(root.join(collection.folder)).into_iter().flatten().flatten();
     files.filter_map(|file| std::fs::read(file.path()).ok()).collect()
+}
+
+/// The objects of a collection that was listed completely. Changes nothing on disk.
+pub(crate) fn read(root: &Path, collection: &Collection) -> Option<Vec<RawObject>> {
+    let is_complete = root.join(collection.folder).join(COMPLETE).exists();
+    is_complete.then(|| stored(root, collection).into_iter().filter_map(restore).collect())
+}
+
+/// The events of a list with these objects.
+pub(crate) fn replay(objects: Vec<RawObject>) -> impl Iterator<Item = Event> {
+    [Event::Restarted].into_iter().chain(objects.into_iter().map(Event::Applied)).chain([Event::Synced])
 }
 
 /// An object from what was kept of it.
@@ -225,11 +239,16 @@ impl CollectionDir {
 pub type Recorder = Mailbox<(usize, Event)>;
 
 /// Reads what is known of each collection from `DATA/agent/net`, and starts the thread that keeps it current. A folder
-/// that cannot be used is reported in the log; the node works without, until it has to start without a server.
+/// that cannot be used is reported in the log; the node works without, until it has to start without a server. `running`
+/// is dropped when every recorder is gone and its last change is written.
 ///
 /// # Errors
 /// No thread could be started.
-pub fn recall(root: &Path, collections: &[Collection]) -> io::Result<(Recorder, Vec<Option<Vec<RawObject>>>)> {
+pub fn recall(
+    root: &Path,
+    collections: &[Collection],
+    running: DropGuard,
+) -> io::Result<(Recorder, Vec<Option<Vec<RawObject>>>)> {
     let (mut shelves, mut known) = (Vec::new(), Vec::new());
     for collection in collections {
         match CollectionDir::open(root, collection) {
@@ -246,6 +265,7 @@ pub fn recall(root: &Path, collections: &[Collection]) -> io::Result<(Recorder, 
     }
     let (sender, inbox) = mailbox::<(usize, Event)>();
     std::thread::Builder::new().name("network-recall".into()).spawn(move || {
+        let _running = running;
         let take = |shelves: &mut Vec<Option<CollectionDir>>, (index, event): (usize, Event)| {
             if let Some(Some(shelf)) = shelves.get_mut(index) {
                 shelf.take(event);

@@ -76,6 +76,8 @@ pub(crate) struct Inner {
     pub state: Mutex<State>,
     pub disk_usages: DiskUsages,
     pub events: broadcast::Sender<ContainerEvent>,
+    /// Whether any sandbox has a shim.
+    pub has_pods: watch::Sender<bool>,
 }
 
 #[derive(Default)]
@@ -164,6 +166,7 @@ impl Embedded {
                 state: Mutex::default(),
                 disk_usages: DiskUsages::default(),
                 events,
+                has_pods: watch::Sender::default(),
             }),
         };
         if !runtime.inner.host_capabilities.contains("SYS_RESOURCE") {
@@ -231,11 +234,13 @@ impl Embedded {
 
     /// Applies what a shim reports, in order, until it is gone.
     pub(crate) async fn follow(self, sandbox: String, mut events: mpsc::UnboundedReceiver<ShimEvent>) {
+        self.note_pods();
         while let Some(event) = events.recv().await {
             match event {
                 ShimEvent::Exit { container, exit } => self.ended(&container, exit).await,
                 ShimEvent::Lost => {
                     self.lost(&sandbox).await;
+                    self.note_pods();
                     return;
                 }
             }

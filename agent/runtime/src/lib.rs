@@ -21,6 +21,7 @@
 //! | [`helper`] | this program run once more to create one container with libcontainer |
 //! | [`link_sysctls`] | sysctls that wait for the pod's link |
 //! | `kubelet_process` | the process by which installers find the kubelet's root folder |
+//! | `standby` | starts the process that keeps the sockets of the cluster DNS open |
 //! | [`root_plan`], `root_setup` | volumes, masks and the read-only root, which the helper applies itself |
 //! | `kernel_mounts`, `mount_flags` | mounts on kernels before 5.12, which lack `mount_setattr(2)` |
 //! | `mount_point` | creating mount points behind the symbolic links of an image |
@@ -79,6 +80,7 @@ pub mod service;
 pub mod shim;
 pub mod spec;
 mod stage;
+mod standby;
 pub mod stats;
 mod stream;
 pub mod swap;

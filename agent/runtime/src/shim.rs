@@ -1,10 +1,9 @@
 //! The agent's end of a pod's shim: starting one, finding one again, asking it.
 
 use std::collections::HashMap;
-use std::ffi::CString;
 use std::fs::File;
 use std::io::{self, Write};
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::Path;
 use std::process::Stdio;
 use std::sync::Arc;
@@ -33,19 +32,7 @@ pub struct ShimProgram {
 
 impl ShimProgram {
     pub fn new(program: &[u8]) -> io::Result<Self> {
-        let name = CString::new("coracle-shim")?;
-        let flags = libc::MFD_CLOEXEC | libc::MFD_ALLOW_SEALING;
-        // SAFETY: the name is terminated; the descriptor is new and owned here. MFD_EXEC (6.3) is not known to older
-        // kernels, which then refuse it.
-        let fd = unsafe {
-            let fd = libc::memfd_create(name.as_ptr(), flags | 0x10);
-            if fd >= 0 { fd } else { libc::memfd_create(name.as_ptr(), flags) }
-        };
-        if fd < 0 {
-            return Err(io::Error::last_os_error());
-        }
-        // SAFETY: just created.
-        let mut file = unsafe { File::from_raw_fd(fd) };
+        let mut file = coracle_shim::program::memory_file(c"coracle-shim")?;
         file.write_all(program)?;
         let seals = libc::F_SEAL_SEAL | libc::F_SEAL_SHRINK | libc::F_SEAL_GROW | libc::F_SEAL_WRITE;
         // SAFETY: plain numbers on an open descriptor.

@@ -3,8 +3,8 @@
 //! It makes the pod's namespaces, says `ready` (or why not) on its standard output, and goes on in the background in
 //! its own session until it is instructed to shut down.
 //!
-//! Under the name [`KUBELET_PROCESS`] it only waits. Under any other name it is the program of the built-in image ([`hello`]): most
-//! of both is the same C library.
+//! Under the name [`KUBELET_PROCESS`] it only waits, and under [`DNS_STANDBY`] it is the [`standby`] of the cluster DNS. Under any
+//! other name it is the program of the built-in image ([`hello`]): most of each is the same C library.
 
 mod container;
 mod exec;
@@ -13,6 +13,7 @@ mod init;
 mod log;
 mod pod;
 mod server;
+mod standby;
 mod userns;
 
 use std::fs;
@@ -20,7 +21,7 @@ use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 
 use coracle_shim::privileges;
-use coracle_shim::protocol::{KUBELET_PROCESS, POD_FILE, PodSpec};
+use coracle_shim::protocol::{DNS_STANDBY, KUBELET_PROCESS, POD_FILE, PodSpec};
 use nix::unistd::{ForkResult, fork, setsid};
 
 /// The agent starts it under this name.
@@ -32,6 +33,7 @@ fn main() {
     match Path::new(&called).file_name().and_then(|name| name.to_str()) {
         Some(NAME) => {}
         Some(KUBELET_PROCESS) => return idle(),
+        Some(DNS_STANDBY) => return standby::main(&arguments.map(PathBuf::from).collect::<Vec<_>>()),
         _ => return hello::main(),
     }
     let Some(folder) = arguments.next().map(PathBuf::from) else {

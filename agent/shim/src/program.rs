@@ -2,9 +2,10 @@
 //!
 //! Results and messages are those of runc, which users search for.
 
-use std::ffi::CString;
+use std::ffi::{CStr, CString};
 use std::fs;
 use std::io::{self, Write};
+use std::os::fd::FromRawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
@@ -22,6 +23,24 @@ const EXEC_FAILED: i32 = 255;
 /// Sets the umask to 022. Modes that containers see must not depend on how the node's service was started.
 pub fn reset_umask() {
     umask(Mode::from_bits_truncate(0o022));
+}
+
+/// An empty file in memory that can be sealed and executed.
+///
+/// # Errors
+/// The kernel refuses.
+pub fn memory_file(name: &CStr) -> io::Result<fs::File> {
+    let flags = libc::MFD_CLOEXEC | libc::MFD_ALLOW_SEALING;
+    // SAFETY: the name is terminated. MFD_EXEC (6.3) is not known to older kernels, which then refuse it.
+    let fd = unsafe {
+        let fd = libc::memfd_create(name.as_ptr(), flags | 0x10);
+        if fd >= 0 { fd } else { libc::memfd_create(name.as_ptr(), flags) }
+    };
+    if fd < 0 {
+        return Err(io::Error::last_os_error());
+    }
+    // SAFETY: the descriptor is new and owned here.
+    Ok(unsafe { fs::File::from_raw_fd(fd) })
 }
 
 /// Replaces the session keyring, which would otherwise be shared with the node's service and all other containers.

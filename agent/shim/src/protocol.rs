@@ -18,6 +18,13 @@ pub const POD_FILE: &str = "shim.json";
 /// `argv[0]` with which the shim's program does nothing until its input ends.
 pub const KUBELET_PROCESS: &str = "kubelet";
 
+/// `argv[0]` with which the shim's program keeps the sockets of the cluster DNS open.
+pub const DNS_STANDBY: &str = "coracle-standby";
+/// The byte that makes that process exit. Any other, or the end of its input, makes it execute the agent's program.
+pub const DISMISS_STANDBY: u8 = 0;
+/// `argv[0]` with which the agent's program then serves those sockets.
+pub const DNS_STAND_IN: &str = "coracle-dns";
+
 /// `argv[0]` with which the shim runs the agent's program to create a container.
 pub const HELPER_NAME: &str = "coracle-create";
 

@@ -26,7 +26,7 @@ impl Receiver {
     /// Reads once. `Ok(false)` is the end of the stream; `WouldBlock` is an error as usual.
     pub fn receive(&mut self, socket: RawFd) -> io::Result<bool> {
         let mut chunk = [0u8; 8192];
-        let mut space = nix::cmsg_space!([RawFd; 8]);
+        let mut space = nix::cmsg_space!([RawFd; 16]);
         let mut iov = [IoSliceMut::new(&mut chunk)];
         let message = recvmsg::<UnixAddr>(
             socket,
@@ -67,6 +67,11 @@ impl Receiver {
     /// The descriptors of the line just taken; `None` when fewer came than were announced.
     pub fn take_fds(&mut self, count: usize) -> Option<Vec<OwnedFd>> {
         (count <= self.fds.len()).then(|| self.fds.drain(..count).collect())
+    }
+
+    /// All descriptors that have arrived.
+    pub fn take_all_fds(&mut self) -> Vec<OwnedFd> {
+        self.fds.drain(..).collect()
     }
 }
 

@@ -25,8 +25,8 @@ struct ConfigMap {
 pub(super) struct Custom {
     domain: String,
     own: Vec<IpAddr>,
-    /// Creates the events.
-    client: Client,
+    /// Creates the events; a stand-in has none.
+    client: Option<Client>,
     data: BTreeMap<String, String>,
     problems: Vec<String>,
     /// The list in progress has not shown the ConfigMap.
@@ -34,7 +34,7 @@ pub(super) struct Custom {
 }
 
 impl Custom {
-    pub(super) fn new(domain: &str, own: &[IpAddr], client: Client) -> Self {
+    pub(super) fn new(domain: &str, own: &[IpAddr], client: Option<Client>) -> Self {
         let (domain, own) = (domain.to_owned(), own.to_vec());
         Self { domain, own, client, data: BTreeMap::new(), problems: Vec::new(), unseen: false }
     }
@@ -54,9 +54,9 @@ impl Custom {
                 let parsed = parsed.inspect_err(|error| tracing::warn!(%error, "cannot read coredns-custom")).ok()?;
                 let config = self.set(parsed.data.unwrap_or_default());
                 // Also when nothing changed: the first version may have come from disk while no server was reachable.
-                if !self.problems.is_empty() {
+                if let Some(client) = self.client.as_ref().filter(|_| !self.problems.is_empty()) {
                     let events = self.problems.iter().map(|message| warning(&object, message)).collect();
-                    tokio::spawn(create(self.client.clone(), events));
+                    tokio::spawn(create(client.clone(), events));
                 }
                 config
             }

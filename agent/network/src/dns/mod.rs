@@ -6,18 +6,20 @@
 //! # Layout
 //! | module | what it holds |
 //! | --- | --- |
-//! | [`server`] | sockets |
+//! | `serving`, [`server`] | sockets; a query from bytes to bytes |
 //! | [`answer`] | the way of a query through a server block (pure) |
 //! | `objects`, [`index`], [`zone`] | API objects, what names mean, their records (pure) |
 //! | `custom`, [`corefile`], [`config`] | the ConfigMap `coredns-custom`, its syntax, the server blocks |
 //! | [`rewrite`], [`template`], [`hosts`], [`upstream`] | the directives; `forward` with the health of its servers |
 //! | [`relay`], [`cache`], [`exchange`] | queries to upstream servers |
 //! | [`metrics`] | CoreDNS's metrics |
+//! | `succession`, [`stand_in`], `link` | restarts: the agent's side, the process that serves meanwhile, their messages |
 //!
 //! | task | owns | lives |
 //! | --- | --- | --- |
 //! | updater | the only writer of the index and the server blocks | until shutdown |
-//! | one per address and transport | its socket | until shutdown |
+//! | succession | the standby | until the stand-in serves, after shutdown |
+//! | one per address and transport | its socket | as long as the succession |
 
 pub mod answer;
 pub mod cache;
@@ -27,11 +29,17 @@ mod custom;
 pub mod exchange;
 pub mod hosts;
 pub mod index;
+mod link;
 pub mod metrics;
 mod objects;
 pub mod relay;
 pub mod rewrite;
 pub mod server;
+mod serving;
+pub mod stand_in;
+mod succession;
+#[cfg(test)]
+mod succession_tests;
 pub mod template;
 #[cfg(test)]
 pub(crate) mod testing;
@@ -39,28 +47,33 @@ pub mod upstream;
 pub mod zone;
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use coracle_apimachinery::client::Client;
 use coracle_apimachinery::client::watch::Event;
-use tokio::sync::mpsc::UnboundedReceiver;
+use coracle_common::findings::Findings;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::nodes::Node;
+use crate::recall::{self, Collection};
 pub use coracle_common::dns::wire::PORT;
 use custom::Custom;
 use index::{Index, Key, Service, Slice};
 use relay::Relay;
 use server::Shared;
+pub use succession::Standby;
+use succession::Succession;
 
 /// The port that the responder listens on: among those of Kubernetes, below node ports and ephemeral ports.
 pub const LISTEN_PORT: u16 = 10253;
 
 /// Which collection an event is from.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Source {
     /// Services.
     Services,
@@ -74,29 +87,103 @@ pub enum Source {
     Custom,
 }
 
-/// Starts the responder on `ports` of `addresses`. Queries for the cluster's names get `SERVFAIL` until Services, EndpointSlices
-/// and namespaces were listed.
-pub fn start(
-    domain: &str,
-    (addresses, ports): (&[IpAddr], &[u16]),
-    resolv_conf: PathBuf,
-    client: Client,
-    events: UnboundedReceiver<(Source, Event)>,
-    shutdown: &CancellationToken,
-) {
-    let index = Index::new(domain, addresses.to_vec());
-    let shared = Arc::new(Shared::new(index, Relay::new(resolv_conf, addresses.to_vec())));
-    *metrics::RESPONDER.lock() = Arc::downgrade(&shared);
-    for address in addresses.iter().flat_map(|ip| ports.iter().map(|port| SocketAddr::new(*ip, *port))) {
-        tokio::spawn(server::serve(shared.clone(), address, shutdown.clone()));
-    }
-    let (custom, shutdown) = (Custom::new(domain, addresses, client), shutdown.clone());
-    tokio::spawn(async move {
-        tokio::select! {
-            () = shutdown.cancelled() => {}
-            () = update(&shared, custom, events) => {}
+impl Source {
+    pub(crate) const ALL: [Self; 5] = [Self::Services, Self::Slices, Self::Namespaces, Self::Nodes, Self::Custom];
+
+    pub(crate) fn collection(self) -> Collection {
+        match self {
+            Self::Services => recall::SERVICES,
+            Self::Slices => recall::SLICES,
+            Self::Namespaces => recall::NAMESPACES,
+            Self::Nodes => recall::NODES,
+            Self::Custom => recall::CUSTOM_DNS,
         }
+    }
+}
+
+/// What the agent's responder and its stand-in share.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Settings {
+    pub domain: String,
+    pub addresses: Vec<IpAddr>,
+    pub resolv_conf: PathBuf,
+    pub agent_dir: PathBuf,
+    pub run_dir: PathBuf,
+}
+
+impl Settings {
+    /// With absolute paths: the stand-in has another working directory.
+    pub(crate) fn of(config: &crate::NetworkConfig) -> Self {
+        let absolute = |path: &PathBuf| std::path::absolute(path).unwrap_or_else(|_| path.clone());
+        Self {
+            domain: config.cluster_domain.clone(),
+            addresses: config.cluster_dns.clone(),
+            resolv_conf: absolute(&config.resolv_conf),
+            agent_dir: absolute(&config.agent_dir),
+            run_dir: config.run_dir.clone(),
+        }
+    }
+}
+
+/// Where the responder's objects come from.
+pub(crate) struct Objects {
+    pub client: Client,
+    pub events: mpsc::UnboundedReceiver<(Source, Event)>,
+    /// The collections whose events begin with a copy from disk.
+    pub recalled: BTreeSet<Source>,
+    /// Cancelled when the copies on disk are current, after shutdown.
+    pub recorded: CancellationToken,
+}
+
+/// The running responder.
+#[derive(Debug)]
+pub(crate) struct Responder {
+    /// Takes one.
+    pub standby: mpsc::Sender<Standby>,
+    /// Cancelled when it has handed over, after shutdown.
+    pub stopped: CancellationToken,
+}
+
+/// Starts the responder on `ports` of its addresses. Queries for the cluster's names get `SERVFAIL` until Services, EndpointSlices
+/// and namespaces were listed or read from disk, unless a stand-in serves until then.
+pub(crate) fn start(
+    settings: Settings,
+    ports: &[u16],
+    objects: Objects,
+    findings: Findings,
+    shutdown: &CancellationToken,
+) -> Responder {
+    let Objects { client, mut events, recalled, recorded } = objects;
+    let mut updater = Updater::new(&settings, Some(client));
+    let shared = updater.shared.clone();
+    *metrics::RESPONDER.lock() = Arc::downgrade(&shared);
+    let (progress, loaded) = watch::channel(updater.loaded(&recalled));
+    tokio::spawn(shutdown.clone().run_until_cancelled_owned(async move {
+        while let Some((source, event)) = events.recv().await {
+            let is_synced = matches!(event, Event::Synced);
+            updater.take(source, event);
+            if is_synced {
+                progress.send_replace(updater.loaded(&recalled));
+            }
+        }
+    }));
+    let ((sender, standby), stopped) = (mpsc::channel(1), CancellationToken::new());
+    let (ports, shutdown, guard) = (ports.to_vec(), shutdown.clone(), stopped.clone().drop_guard());
+    let succession = Succession { settings, ports, shared, loaded, standby, recorded, findings, shutdown };
+    tokio::spawn(async move {
+        Box::pin(succession.run()).await;
+        drop(guard);
     });
+    Responder { standby: sender, stopped }
+}
+
+/// How far the index is filled.
+#[derive(Debug, Clone, Copy)]
+struct Loaded {
+    /// With all that was on disk.
+    recalled: bool,
+    /// With Services, EndpointSlices and namespaces.
+    listed: bool,
 }
 
 /// What the lists in progress have not shown yet, and which lists are complete.
@@ -106,13 +193,27 @@ struct Listed {
     slices: Option<BTreeSet<Key>>,
     namespaces: Option<BTreeSet<String>>,
     nodes: Option<BTreeSet<String>>,
-    complete: BTreeSet<u8>,
+    complete: BTreeSet<Source>,
 }
 
-async fn update(shared: &Shared, mut custom: Custom, mut events: UnboundedReceiver<(Source, Event)>) {
-    let mut listed = Listed::default();
-    while let Some((source, event)) = events.recv().await {
-        let synced = matches!(event, Event::Synced) && !matches!(source, Source::Nodes | Source::Custom);
+/// The only writer of the index and the server blocks.
+struct Updater {
+    shared: Arc<Shared>,
+    custom: Custom,
+    listed: Listed,
+}
+
+impl Updater {
+    fn new(settings: &Settings, client: Option<Client>) -> Self {
+        let Settings { domain, addresses, resolv_conf, .. } = settings;
+        let shared =
+            Shared::new(Index::new(domain, addresses.clone()), Relay::new(resolv_conf.clone(), addresses.clone()));
+        Self { shared: Arc::new(shared), custom: Custom::new(domain, addresses, client), listed: Listed::default() }
+    }
+
+    fn take(&mut self, source: Source, event: Event) {
+        let Self { shared, custom, listed } = self;
+        let is_synced = matches!(event, Event::Synced);
         match source {
             Source::Services => services(&mut shared.index.write(), &mut listed.services, event),
             Source::Slices => slices(&mut shared.index.write(), &mut listed.slices, event),
@@ -124,9 +225,16 @@ async fn update(shared: &Shared, mut custom: Custom, mut events: UnboundedReceiv
                 }
             }
         }
-        if synced && listed.complete.len() < 3 {
-            listed.complete.insert(source as u8);
-            shared.ready.store(listed.complete.len() == 3, Ordering::Release);
+        if is_synced && listed.complete.insert(source) {
+            let needed = [Source::Services, Source::Slices, Source::Namespaces];
+            shared.ready.store(needed.iter().all(|source| listed.complete.contains(source)), Ordering::Release);
+        }
+    }
+
+    fn loaded(&self, recalled: &BTreeSet<Source>) -> Loaded {
+        Loaded {
+            recalled: recalled.is_subset(&self.listed.complete),
+            listed: self.shared.ready.load(Ordering::Acquire),
         }
     }
 }

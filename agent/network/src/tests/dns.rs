@@ -1,7 +1,7 @@
 //! The DNS responder on its cluster address.
 
 use std::io::{Read, Write};
-use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
+use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
 use super::*;
@@ -15,8 +15,8 @@ fn names_are_answered_on_the_cluster_address_by_datagram_and_stream() {
     }
     let world = World::new("00000013");
     let (a, _) = world.pod("a", Vec::new());
-    let resolv_conf = world.directory.path().join("resolv.conf");
-    std::fs::write(&resolv_conf, format!("nameserver {CLIENT}\n")).unwrap();
+    let settings = crate::dns::Settings::of(&config("00000013", "me", world.directory.path()));
+    std::fs::write(&settings.resolv_conf, format!("nameserver {CLIENT}\n")).unwrap();
     // The host's server knows one name.
     world.client.run(|| {
         let socket = UdpSocket::bind("192.0.2.2:53").unwrap();
@@ -37,14 +37,13 @@ fn names_are_answered_on_the_cluster_address_by_datagram_and_stream() {
     world.node.run(move || {
         std::thread::spawn(move || {
             block_on(async move {
-                let own: Vec<IpAddr> = vec!["10.43.0.10".parse().unwrap()];
                 let shutdown = tokio_util::sync::CancellationToken::new();
                 // A name server of the host has port 53 on all addresses.
                 let _host =
                     (UdpSocket::bind("0.0.0.0:53").unwrap(), std::net::TcpListener::bind("0.0.0.0:53").unwrap());
                 let (client, _) = coracle_apimachinery::client::testing::scripted(Vec::new());
-                let listen = (own.as_slice(), &[crate::dns::LISTEN_PORT][..]);
-                crate::dns::start("cluster.local", listen, resolv_conf, client, events, &shutdown);
+                let objects = crate::dns::Objects { client, events, recalled: [].into(), recorded: shutdown.clone() };
+                crate::dns::start(settings, &[crate::dns::LISTEN_PORT], objects, Default::default(), &shutdown);
                 std::future::pending::<()>().await;
             });
         });
