@@ -35,6 +35,8 @@ pub struct Host {
     pub role: Role,
     pub address: Ipv4Addr,
     pub flags: Vec<String>,
+    /// What its next start runs instead of the binary under test.
+    pub program: Option<PathBuf>,
     namespace: String,
     port: Port,
     dir: PathBuf,
@@ -81,12 +83,13 @@ impl Host {
     fn spawn(&mut self) {
         assert!(self.child.is_none(), "{} runs already", self.name);
         let log = File::options().create(true).append(true).open(self.dir.join("log")).unwrap();
+        let program = self.program.clone().unwrap_or_else(binary);
         let mut command = match &self.boot_id {
-            None => self.command(binary()),
+            None => self.command(program),
             Some(file) => {
                 let mut command = self.command("unshare");
                 let script = r#"mount --bind "$0" /proc/sys/kernel/random/boot_id && exec "$@""#;
-                command.args(["--mount", "sh", "-c", script]).arg(file).arg(binary());
+                command.args(["--mount", "sh", "-c", script]).arg(file).arg(program);
                 command
             }
         };
@@ -103,6 +106,11 @@ impl Host {
     pub fn assert_alive(&mut self) {
         let status = self.child.as_mut().and_then(|child| child.try_wait().unwrap());
         assert!(status.is_none(), "{} has ended: {status:?}", self.name);
+    }
+
+    /// Whether the process has ended by itself since the last call; the host can then be started again.
+    pub fn reap(&mut self) -> bool {
+        self.child.take_if(|child| child.try_wait().unwrap().is_some()).is_some()
     }
 
     /// Waits until the process ends by itself; its last words.
@@ -208,6 +216,7 @@ impl Cluster {
             role,
             address,
             flags,
+            program: None,
             namespace: namespace.clone(),
             port,
             dir,

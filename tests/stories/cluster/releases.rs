@@ -1,0 +1,200 @@
+//! What released commits wrote still opens, and their clusters can be upgraded. `tests/generators/release-data` writes the archives.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use http::Method;
+use serde_json::{Value, json};
+
+use super::agents::node_is;
+use super::hosts::{Cluster, Role};
+use super::load::Load;
+use crate::assert_eventually;
+use crate::harness::{container_of, run};
+use crate::restart::{Probes, call};
+use crate::web::WEB;
+
+const SHOP: &str = "/api/v1/namespaces/shop";
+const WIDGETS: &str = "/apis/example.test/v1/namespaces/shop/widgets";
+/// Controllers may write the status of these again.
+const WITH_STATUS: [&str; 5] = ["pods", "deployments", "replicasets", "statefulsets", "customresourcedefinitions"];
+
+/// Opens one state of each release on a machine with another name and address. `prepare` gets the state's unpacked directory.
+fn for_each_release(state: &str, prepare: impl Fn(&Cluster, &Path)) {
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/releases");
+    let archives: Vec<PathBuf> = std::fs::read_dir(&directory).unwrap().map(|entry| entry.unwrap().path()).collect();
+    assert!(!archives.is_empty(), "{directory:?} is empty");
+    for archive in archives {
+        println!("{state} of {}", archive.display());
+        let unpacked = tempfile::tempdir().unwrap();
+        run(Command::new("tar").arg("-xf").arg(&archive).arg("-C").arg(unpacked.path()));
+        let expected = std::fs::read(unpacked.path().join(format!("{state}.json"))).unwrap();
+        let expected: Value = serde_json::from_slice(&expected).unwrap();
+        let mut cluster = Cluster::empty();
+        let server = cluster.add(Role::Server, &["--disable-agent"]);
+        prepare(&cluster, &unpacked.path().join(state));
+        cluster.start(server);
+        cluster.wait_ready(server);
+        compare(&cluster, &expected);
+        use_state(&cluster, &expected);
+        // After the controllers have had their turn, and in whatever format this binary has written.
+        cluster.hosts[server].stop();
+        cluster.start(server);
+        cluster.wait_ready(server);
+        compare(&cluster, &expected);
+    }
+}
+
+fn by_name(path: &str, items: &Value) -> BTreeMap<String, Value> {
+    let mut items = items.as_array().unwrap().clone();
+    if WITH_STATUS.iter().any(|kind| path.ends_with(kind)) {
+        for item in &mut items {
+            item["status"].take();
+            item["metadata"]["resourceVersion"].take();
+            item["metadata"]["managedFields"].take();
+        }
+    }
+    items.into_iter().map(|item| (item["metadata"]["name"].as_str().unwrap().to_owned(), item)).collect()
+}
+
+fn compare(cluster: &Cluster, expected: &Value) {
+    for (path, items) in expected["lists"].as_object().unwrap() {
+        let (status, list) = cluster.get(0, path).unwrap();
+        assert_eq!(status, 200, "{path}: {list}");
+        let (found, expected) = (by_name(path, &list["items"]), by_name(path, items));
+        assert_eq!(found.keys().collect::<Vec<_>>(), expected.keys().collect::<Vec<_>>(), "{path}");
+        for (name, object) in &expected {
+            assert!(found[name] == *object, "{path} {name}:\nexpected {object}\nfound    {}", found[name]);
+        }
+    }
+    assert_eq!(cluster.token("token"), expected["joinToken"]);
+}
+
+/// Checks what no list shows, and leaves the lists as they were.
+fn use_state(cluster: &Cluster, expected: &Value) {
+    let post = |path: &str, object: Value| cluster.call(0, Method::POST, path, Some(&object)).unwrap();
+    let services = format!("{SHOP}/services");
+    let service = |address: u32, port: u32| {
+        let ports = json!([{"port": 80, "nodePort": 30000 + port}]);
+        let spec = json!({"type": "NodePort", "clusterIP": format!("10.43.0.{address}"), "ports": ports});
+        post(&services, json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "new"}, "spec": spec}))
+    };
+    // 80 is reserved in the Raft snapshot and 91 in the log; 81 was released in the log.
+    for (address, port) in [(80, 81), (81, 80), (91, 81), (81, 91)] {
+        let (status, response) = service(address, port);
+        assert!(status == 422 && response.to_string().contains("already allocated"), "{address} {port}: {response}");
+    }
+    let (status, created) = service(81, 81);
+    assert_eq!(status, 201, "{created}");
+    let revision = |object: &Value| object["metadata"]["resourceVersion"].as_str().unwrap().parse::<u64>().unwrap();
+    let all = expected["lists"].as_object().unwrap().values().flat_map(|items| items.as_array().unwrap());
+    assert!(revision(&created) > all.map(revision).max().unwrap());
+    assert_eq!(cluster.call(0, Method::DELETE, &format!("{services}/new"), None).unwrap().0, 200);
+
+    if expected["lists"].get(WIDGETS).is_some() {
+        let widget = json!({"apiVersion": "example.test/v1", "kind": "Widget", "metadata": {"name": "huge"}, "spec": {"size": 11}});
+        assert_eq!(post(WIDGETS, widget).0, 422);
+    }
+    let review = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview", "spec": {"token": expected["bootstrapToken"]}});
+    let (_, reviewed) = post("/apis/authentication.k8s.io/v1/tokenreviews", review);
+    assert_eq!(reviewed["status"]["user"]["username"], "system:bootstrap:fixtur", "{reviewed}");
+}
+
+fn copy_data_directory(cluster: &Cluster, state: &Path) {
+    run(Command::new("cp").arg("-a").arg(state).arg(cluster.hosts[0].data_dir()));
+}
+
+#[test]
+fn the_data_directory_of_each_release_opens_after_a_stop() {
+    for_each_release("stopped", copy_data_directory);
+}
+
+#[test]
+fn the_data_directory_of_each_release_opens_after_a_kill() {
+    for_each_release("killed", copy_data_directory);
+}
+
+#[test]
+fn the_snapshot_of_each_release_is_restored() {
+    for_each_release("saved", |cluster, state| {
+        let [snapshot, key] = ["cluster.snapshot", "cluster.key"].map(|name| state.join(name).display().to_string());
+        cluster.hosts[0].coracle(&["snapshot", "restore", &snapshot, "--cluster-key", &key]).unwrap();
+    });
+}
+
+/// Each pod's UID with its node, container, restart count and first process.
+fn containers(cluster: &Cluster) -> BTreeMap<String, (String, u32)> {
+    let status = ".status.containerStatuses[0]";
+    let row = format!("{{.metadata.uid}} {{.spec.nodeName}} {{{status}.containerID}} {{{status}.restartCount}}");
+    let rows =
+        cluster.kubectl(0, &["get", "pods", "-o", &format!("jsonpath={{range .items[*]}}{row}{{\"\\n\"}}{{end}}")]);
+    let entry = |(uid, rest): (&str, &str)| (uid.to_owned(), (rest.to_owned(), container_of(uid).unwrap()));
+    rows.unwrap().lines().map(|line| entry(line.split_once(' ').unwrap())).collect()
+}
+
+#[test]
+#[ignore = "needs the binary of the last release in PREVIOUS_BIN: tests/run previous-release"]
+fn a_cluster_of_the_previous_release_is_upgraded_machine_by_machine() {
+    let previous = PathBuf::from(std::env::var_os("PREVIOUS_BIN").expect("PREVIOUS_BIN is not set"));
+    let mut cluster = Cluster::empty();
+    let machines =
+        [Role::Server, Role::Server, Role::Server, Role::Agent, Role::Agent].map(|role| cluster.add(role, &[]));
+    let client = cluster.add(Role::Client, &[]);
+    for machine in machines {
+        cluster.hosts[machine].program = Some(previous.clone());
+        cluster.start(machine);
+        if cluster.hosts[machine].role == Role::Server {
+            cluster.wait_ready(machine);
+        }
+        node_is(&mut cluster, 0, machine, "True");
+    }
+    let scale = |cluster: &Cluster, replicas: u32| {
+        cluster.kubectl(0, &["scale", "deployment/web", &format!("--replicas={replicas}")]).unwrap();
+        cluster.kubectl(0, &["rollout", "status", "deployment/web", "--timeout=300s"]).unwrap();
+    };
+    // A probe that times out on a busy machine would take its pod out of the Service.
+    cluster.apply(0, &WEB.replace("periodSeconds: 5", "periodSeconds: 1\n            timeoutSeconds: 20"));
+    scale(&cluster, 10);
+    let before = containers(&cluster);
+    let on_each_node: BTreeMap<&str, u32> = before.values().map(|(row, pid)| (&row[..2], *pid)).collect();
+    assert_eq!(on_each_node.len(), machines.len(), "{before:?}");
+    let address = cluster.kubectl(0, &["get", "service", "web", "-o", "jsonpath={.spec.clusterIP}:80"]).unwrap();
+    let (service, mut probes) = (address.parse().unwrap(), Probes::default());
+    for (node, pod) in &on_each_node {
+        let calls = move || (0..50).try_for_each(|_| call(service));
+        assert_eventually!(60, "the Service responds", crate::restart::beside(*pod, calls).join().unwrap());
+        probes.add(*pod, format!("call from {node}"), move |_| call(service));
+    }
+    let load = Load::start(&cluster, 2, &[client]);
+
+    for machine in machines {
+        let name = cluster.hosts[machine].name.clone();
+        load.wait_for_writes(30, 120);
+        cluster.hosts[machine].stop();
+        cluster.hosts[machine].program = None;
+        cluster.start(machine);
+        assert_eventually!(300, format!("{name} is ready"), cluster.hosts[machine].coracle(&["ready"]));
+        // The old shims obey the new agent, by way of servers of both releases.
+        let pods = [
+            "get",
+            "pods",
+            "--field-selector",
+            &format!("spec.nodeName={name}"),
+            "-o",
+            "jsonpath={.items[0].metadata.name}",
+        ];
+        let pod = assert_eventually!(60, "pods are listed", cluster.kubectl(0, &pods));
+        for server in cluster.servers() {
+            assert_eventually!(60, "a command runs", cluster.kubectl(server, &["exec", &pod, "--", "/bin/true"]));
+        }
+        probes.assert_unharmed(&format!("after the upgrade of {name}"));
+    }
+    load.wait_for_writes(30, 120);
+    println!("{} calls to the Service, none failed", probes.assert_unharmed("at the end"));
+    drop(probes);
+    load.finish(&cluster);
+    assert_eq!(containers(&cluster), before);
+    scale(&cluster, 12);
+    assert_eventually!(120, "no problem is reported", cluster.hosts[0].coracle(&["status"]));
+}
