@@ -121,13 +121,15 @@ fn finish(data_dir: &Path, view: &RotationView, left: &[&str]) -> anyhow::Result
         }
     }
     match view.ends {
-        None => print_line("The old keys are no longer trusted. Restart pods that read the CA only at startup."),
+        None => print_line(
+            "The old keys are no longer trusted. Restart pods that read the CA only at startup, and replace kubeconfigs on other machines.",
+        ),
         Some(ends) => {
             print_line(format_args!(
                 "The new keys are in use. The old keys are trusted until {ends:.0}; --now expires them earlier."
             ));
             print_line(
-                "Before then, restart pods that read the CA only at startup, and replace copies of kubeconfigs and those from `coracle kubeconfig`.",
+                "Before then, restart pods that read the CA only at startup, and replace kubeconfigs on other machines.",
             );
         }
     }
