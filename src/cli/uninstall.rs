@@ -18,7 +18,7 @@ use coracle_volumes::csi;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use self::target::{Layout, Selection, Target};
+use self::target::{Layout, Package, Selection, Target};
 use super::args::{CONFIG, DATA_DIR, KUBECONFIG, UninstallArgs};
 use super::node_logs::POD_LOGS;
 
@@ -27,15 +27,22 @@ const SCRIPTS: &str = "/etc/init.d";
 const BINARY: &str = "/usr/local/bin/coracle";
 /// Where install.sh puts the binary when `/usr` is read-only.
 const OTHER_BINARY: &str = "/opt/bin/coracle";
+/// Where the deb, rpm and apk packages and the OCI image have the binary, the units, and the file that names their format.
+const PACKAGED_BINARY: &str = "/usr/bin/coracle";
+const PACKAGED_UNITS: &str = "/usr/lib/systemd/system";
+const PACKAGE_MARKER: &str = "/usr/lib/coracle/packaged";
 /// How long a server may take to stop before it is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn layout() -> Layout<'static> {
-    let is_elsewhere = !Path::new(BINARY).exists() && Path::new(OTHER_BINARY).exists();
+    let by_script = [BINARY, OTHER_BINARY].into_iter().find(|binary| Path::new(binary).exists());
+    let format = std::fs::read_to_string(PACKAGE_MARKER).ok().filter(|_| by_script.is_none());
+    let package = format.map(|format| Package { format: format.trim().to_owned(), units: PACKAGED_UNITS.as_ref() });
     Layout {
         units: UNITS.as_ref(),
         scripts: SCRIPTS.as_ref(),
-        binary: if is_elsewhere { OTHER_BINARY } else { BINARY }.as_ref(),
+        binary: by_script.unwrap_or(if package.is_some() { PACKAGED_BINARY } else { BINARY }).as_ref(),
+        package,
         config: CONFIG.as_ref(),
         data_dir: DATA_DIR.as_ref(),
     }
@@ -73,7 +80,7 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
     if !exclusive && !whole && !data::holds_instance(&data_dir) {
         bail!("the data directory {:?} contains no Coracle instance; nothing was removed", data_dir.display());
     }
-    if !args.yes && std::io::stdin().is_terminal() && std::io::stderr().is_terminal() {
+    if !args.yes && !args.keep_data && std::io::stdin().is_terminal() && std::io::stderr().is_terminal() {
         confirm(&data::volumes_with_data(&data_dir))?;
     }
     let mut errors = Vec::new();
@@ -98,16 +105,23 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
         csi::root::remove_empty(Path::new(csi::root::WELL_KNOWN));
         coracle_kubelet::setup::pod_logs::remove_empty(Path::new(POD_LOGS));
     }
-    if let Some(kubeconfig) = own_kubeconfig(&data_dir) {
-        remove(&kubeconfig, &mut errors);
-    }
-    for place in data::remove_data(&data_dir, exclusive, &mut errors).iter().chain(&others) {
-        println!("not removed, and may hold data or keys: {}", place.display());
-    }
-    if whole {
-        for path in [Path::new(KUBECONFIG).parent().unwrap_or(Path::new("/etc/coracle")), layout.binary] {
-            remove(path, &mut errors);
+    if args.keep_data {
+        data::unmount_volumes(&data_dir, &mut errors);
+    } else {
+        if let Some(kubeconfig) = own_kubeconfig(&data_dir) {
+            remove(&kubeconfig, &mut errors);
         }
+        for place in data::remove_data(&data_dir, exclusive, &mut errors).iter().chain(&others) {
+            println!("not removed, and may hold data or keys: {}", place.display());
+        }
+        if whole {
+            remove(Path::new(KUBECONFIG).parent().unwrap_or(Path::new("/etc/coracle")), &mut errors);
+        }
+    }
+    match layout.package.as_ref().map(Package::remove_command) {
+        Some(Some(command)) if whole => println!("the binary and the services belong to a package: run `{command}`"),
+        None if whole => remove(layout.binary, &mut errors),
+        _ => {}
     }
     // Shared by all instances: it goes with the last one.
     if std::fs::remove_dir("/run/coracle").is_ok()
@@ -116,7 +130,8 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
         errors.push(format!("unload the AppArmor profile: {error}"));
     }
     if errors.is_empty() {
-        println!("removed the instance in {}", data_dir.display());
+        let outcome = if args.keep_data { "stopped the instance and kept its data" } else { "removed the instance" };
+        println!("{outcome} in {}", data_dir.display());
         return Ok(ExitCode::SUCCESS);
     }
     for error in &errors {

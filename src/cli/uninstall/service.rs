@@ -1,14 +1,17 @@
-//! Stops and removes the services that install.sh has set up, of systemd and of OpenRC.
+//! Stops and removes the services that install.sh has set up, of systemd and of OpenRC. Those of a package are only disabled.
 
 use std::path::Path;
 use std::process::Command;
 
 use super::remove;
-use super::target::Layout;
+use super::target::{Layout, PACKAGED_SERVICES};
 use crate::cli::kubectl;
 
 /// Removes every service of the installed binary.
 pub(super) fn remove_all(layout: &Layout<'_>, errors: &mut Vec<String>) {
+    if layout.package.is_some() {
+        return disable_packaged();
+    }
     for service in layout.units() {
         match service.strip_suffix(".service") {
             Some(name) => {
@@ -29,6 +32,19 @@ pub(super) fn remove_all(layout: &Layout<'_>, errors: &mut Vec<String>) {
         remove(&layout.file_of(&service), errors);
         remove(&layout.environment_of(&service), errors);
         control("systemctl", &["daemon-reload"]);
+    }
+}
+
+/// Also stops a service that was started without being enabled, which would otherwise restart its process.
+fn disable_packaged() {
+    for name in PACKAGED_SERVICES {
+        let service = format!("{name}.service");
+        control("systemctl", &["stop", &format!("{name}-pods.service")]);
+        control("systemctl", &["stop", &service]);
+        control("systemctl", &["disable", &service]);
+        control("systemctl", &["reset-failed", &service]);
+        control("rc-service", &[name, "stop"]);
+        control("rc-update", &["--all", "delete", name]);
     }
 }
 

@@ -5,12 +5,35 @@ use std::path::{Path, PathBuf};
 
 use crate::cli::configuration;
 
-/// Where install.sh puts things.
+/// The services of a package. The administrator enables one of them.
+pub(super) const PACKAGED_SERVICES: [&str; 2] = ["coracle", "coracle-agent"];
+
+/// The package that owns the binary and the files of the services.
+pub(super) struct Package<'a> {
+    /// `deb`, `rpm`, `apk` or `image`.
+    pub format: String,
+    pub units: &'a Path,
+}
+
+impl Package<'_> {
+    /// The command that removes the package; an image has none.
+    pub fn remove_command(&self) -> Option<&'static str> {
+        match self.format.as_str() {
+            "deb" => Some("apt-get remove coracle"),
+            "rpm" => Some("rpm --erase coracle"),
+            "apk" => Some("apk del coracle"),
+            _ => None,
+        }
+    }
+}
+
+/// Where install.sh or a package puts things.
 pub(super) struct Layout<'a> {
     pub units: &'a Path,
     /// The folder of OpenRC's services.
     pub scripts: &'a Path,
     pub binary: &'a Path,
+    pub package: Option<Package<'a>>,
     pub config: &'a Path,
     pub data_dir: &'a Path,
 }
@@ -34,16 +57,22 @@ pub(super) struct Target {
 
 impl Layout<'_> {
     /// The services that install.sh made for the installed binary: `coracle`, `coracle-agent` or another name. Those of
-    /// systemd end in `.service`.
+    /// systemd end in `.service`. Of a package's services, only the enabled ones count.
     pub fn units(&self) -> Vec<String> {
-        let entries = [self.units, self.scripts].into_iter().flat_map(std::fs::read_dir).flatten();
+        let directories = match self.package {
+            Some(_) => [self.units.join("multi-user.target.wants"), self.scripts.with_file_name("runlevels/default")],
+            None => [self.units.to_owned(), self.scripts.to_owned()],
+        };
+        let entries = directories.into_iter().flat_map(std::fs::read_dir).flatten();
         let names = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok());
         names.filter(|name| name.starts_with("coracle") && self.start(name).is_some()).collect()
     }
 
     /// The file that defines a service.
     pub fn file_of(&self, unit: &str) -> PathBuf {
-        if unit.ends_with(".service") { self.units } else { self.scripts }.join(unit)
+        let own = if unit.ends_with(".service") { self.units } else { self.scripts }.join(unit);
+        // A copy in the administrator's directory overrides the package's unit.
+        self.package.as_ref().filter(|_| !own.exists()).map_or(own, |package| package.units.join(unit))
     }
 
     /// The file with its environment.
@@ -182,8 +211,8 @@ mod tests {
         for folder in ["init.d", "conf.d"] {
             std::fs::create_dir(dir.path().join(folder)).unwrap();
         }
-        let layout =
-            Layout { units: dir.path(), scripts: &scripts, binary, config: &config, data_dir: Path::new("/default") };
+        let data_dir = Path::new("/default");
+        let layout = Layout { units: dir.path(), scripts: &scripts, binary, package: None, config: &config, data_dir };
         test(&layout, &|name, text| std::fs::write(dir.path().join(name), text).unwrap());
     }
 
@@ -198,6 +227,27 @@ mod tests {
             let mut found = layout.units();
             found.sort();
             assert_eq!(found, ["coracle-agent.service", "coracle.service"]);
+        });
+    }
+
+    #[test]
+    fn the_enabled_service_of_a_package_names_the_data_directory() {
+        with_layout(|layout, write| {
+            let units = layout.units.join("lib");
+            for directory in [&units, &layout.units.join("multi-user.target.wants")] {
+                std::fs::create_dir(directory).unwrap();
+            }
+            let package = Some(Package { format: "deb".into(), units: &units });
+            let layout = Layout { package, binary: Path::new("/usr/bin/coracle"), ..*layout };
+            write("lib/coracle.service", "ExecStart=/usr/bin/coracle server \n");
+            write("lib/coracle-agent.service", "ExecStart=/usr/bin/coracle agent \n");
+            write("coracle-agent.service.env", "CORACLE_DATA_DIR=/agent\n");
+            assert!(layout.units().is_empty());
+            write("multi-user.target.wants/coracle-agent.service", "");
+            assert_eq!(layout.units(), ["coracle-agent.service"]);
+            assert_eq!(layout.data_dir_with(None).unwrap(), Path::new("/agent"));
+            write("coracle-agent.service", "ExecStart=/usr/bin/coracle agent --data-dir /edited\n");
+            assert_eq!(layout.data_dir_with(None).unwrap(), Path::new("/edited"));
         });
     }
 
