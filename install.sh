@@ -1,11 +1,11 @@
 #!/bin/sh
 # Installs Coracle and starts it.
 #
-# In a checkout, where the binary is built if it is missing:
+# From a release, whose copy of this script contains its URL and its public key:
+#   curl -sfL URL/install.sh | sudo sh -
+# In an unpacked air-gap bundle, or in a checkout, where the binary is built if it is missing:
 #   sudo ./install.sh                 install and start a server
-#   sudo ./install.sh --quickstart    also deploy examples/web.yaml
-# From a web server on which you have published this script and a release:
-#   curl -sfL URL/install.sh | INSTALL_CORACLE_URL=URL sh -
+#   sudo ./install.sh --quickstart    also deploy an example (examples/web.yaml)
 # To join a cluster, also set CORACLE_URL=https://SERVER:6443 and CORACLE_TOKEN. End with `sh -s - server` to join as a server.
 #
 # The first argument may be `server` or `agent` (default: server, or agent if CORACLE_URL is set). All other arguments except
@@ -13,8 +13,10 @@
 # the node is Ready. Run it again to upgrade or to change settings: the service restarts if anything changed.
 #
 # Environment:
-#   INSTALL_CORACLE_URL               URL of the directory with coracle-linux-<amd64|arm64>, its .sha256 and, if signed, its .sig.
-#                                     The binary may be compressed (.xz, .gz); checksum and signature cover the uncompressed file
+#   INSTALL_CORACLE_VERSION           version to install, such as 0.2.0 (default: that of the release this script belongs to)
+#   INSTALL_CORACLE_URL               URL or absolute path of the directory with coracle-linux-<amd64|arm64|armv7>, its .sha256
+#                                     and, if signed, its .sig; {version} stands for the version. The binary may be
+#                                     compressed (.xz, .gz); checksum and signature cover the uncompressed file
 #   INSTALL_CORACLE_SHA256            required SHA-256 of the binary, whether downloaded, built or already installed
 #   INSTALL_CORACLE_PUBLIC_KEY        public key that verifies the download: a PEM file or its contents
 #   INSTALL_CORACLE_EXEC              command and arguments, placed before the script's own arguments
@@ -31,16 +33,17 @@
 #   CORACLE_*                         server or agent settings (CORACLE_DATA_DIR, CORACLE_NODE_NAME, ...), saved for the service
 #   HTTP_PROXY, HTTPS_PROXY, NO_PROXY proxy settings, saved for the service; also accepted with the prefix CONTAINERD_
 # Tokens, whether given as variables or as arguments, are stored in files that only root can read.
-#
-# Publishing a release:
-#   create a key (once)   openssl ecparam -name prime256v1 -genkey -noout -out release.key
-#                         openssl ec -in release.key -pubout -out release.pub     (can be embedded as PUBLIC_KEY in this script)
-#   sign each binary      openssl dgst -sha256 -sign release.key -out coracle-linux-amd64.sig coracle-linux-amd64
-#   compress it           xz -k --x86 --lzma2=preset=8e coracle-linux-amd64; gzip -9 coracle-linux-amd64
 set -eu
 
-# The key of the releases that this script installs, if they are signed.
+# .ci/release fills in these five. RELEASE_SUMS has a line "SHA-256 NAME" for each program of the release.
+RELEASE_VERSION=
+RELEASE_URL=
+RELEASE_SUMS=
 PUBLIC_KEY=
+EXAMPLE=
+
+# Packages and the OCI image write their format into this file.
+PACKAGE_MARKER=/usr/lib/coracle/packaged
 BIN_DIR=${INSTALL_CORACLE_BIN_DIR:-/usr/local/bin}
 SYSTEMD_DIR=${INSTALL_CORACLE_SYSTEMD_DIR:-/etc/systemd/system}
 # The binary's `show-config` replaces these three with what arguments and configuration file set.
@@ -51,6 +54,7 @@ HERE=$(dirname "$0")
 WAIT_TIMEOUT=${INSTALL_CORACLE_TIMEOUT:-300}
 TMP=
 STAGED=
+KUBECTL=
 
 say() { printf '%s\n' "$*"; }
 die() { printf 'install.sh: %s\n' "$*" >&2; exit 1; }
@@ -104,16 +108,56 @@ check_machine() {
 	PIN=$(printf '%s' "${INSTALL_CORACLE_SHA256:-}" | tr 'A-F' 'a-f')
 	case $PIN in *[!0-9a-f]*) PIN=bad ;; esac
 	case ${#PIN} in 0 | 64) ;; *) die "INSTALL_CORACLE_SHA256 is '$INSTALL_CORACLE_SHA256': give the 64 hex digits that sha256sum prints" ;; esac
-	if [ -n "${INSTALL_CORACLE_PUBLIC_KEY:-}" ]; then
-		[ -n "${INSTALL_CORACLE_URL:-}" ] || die "INSTALL_CORACLE_PUBLIC_KEY applies only to downloads: also set INSTALL_CORACLE_URL"
-		PUBLIC_KEY=$INSTALL_CORACLE_PUBLIC_KEY
-	fi
 	[ "$(uname -s)" = Linux ] || die "unsupported operating system $(uname -s): Coracle requires Linux"
 	case $(uname -m) in
 	x86_64 | amd64) ARCH=amd64 ;;
+	# The binary is static, so it also runs under a 32-bit userland, as that of Raspberry Pi OS.
 	aarch64 | arm64) ARCH=arm64 ;;
-	*) die "unsupported architecture $(uname -m): Coracle supports amd64 and arm64" ;;
+	# armv8l is a 64-bit processor in a 32-bit environment.
+	armv7l | armv8l | armv7 | armhf) ARCH=armv7 ;;
+	armv[456]*) die "unsupported processor $(uname -m): Coracle requires ARMv7 or newer, so it does not run on a Raspberry Pi 1, Zero or Zero W" ;;
+	*) die "unsupported architecture $(uname -m): Coracle supports amd64, arm64 and armv7" ;;
 	esac
+}
+
+# Sets SOURCE, the URL or directory of the release (empty: no download), and VERSION (empty: any).
+choose_release() {
+	VERSION=${INSTALL_CORACLE_VERSION:-} SOURCE=${INSTALL_CORACLE_URL:-}
+	VERSION=${VERSION#v}
+	case $VERSION in
+	*[!0-9A-Za-z.-]*) false ;;
+	'' | [0-9]*.[0-9]*.[0-9]*) ;;
+	*) false ;;
+	esac || die "INSTALL_CORACLE_VERSION is '$INSTALL_CORACLE_VERSION', expected a version such as 0.2.0"
+	if [ -z "$SOURCE" ] && ! uses_binary_in_place; then
+		SOURCE=$RELEASE_URL VERSION=${VERSION:-$RELEASE_VERSION}
+		# When the script is piped, HERE is merely the working directory.
+		if [ -f "$0" ] && [ "$VERSION" = "${RELEASE_VERSION:-$VERSION}" ]; then
+			if [ -f "$HERE/coracle-linux-$ARCH.sha256" ]; then
+				SOURCE=$(CDPATH='' cd "$HERE" && pwd)
+			elif ls "$HERE"/kubectl-linux-* >/dev/null 2>&1; then
+				die "this bundle has no binary for $ARCH: use coracle-airgap-$ARCH.tar.gz"
+			fi
+		fi
+	fi
+	while [ "${SOURCE#*\{version\}}" != "$SOURCE" ]; do
+		VERSION=${VERSION:-$RELEASE_VERSION}
+		[ -n "$VERSION" ] || die "INSTALL_CORACLE_URL contains {version}: also set INSTALL_CORACLE_VERSION"
+		SOURCE=${SOURCE%%\{version\}*}$VERSION${SOURCE#*\{version\}}
+	done
+	if [ -n "${INSTALL_CORACLE_PUBLIC_KEY:-}" ]; then
+		[ -n "$SOURCE" ] || die "INSTALL_CORACLE_PUBLIC_KEY applies only to downloads: also set INSTALL_CORACLE_URL"
+		PUBLIC_KEY=$INSTALL_CORACLE_PUBLIC_KEY
+	fi
+}
+
+# A second installation would hide the package's binary and services, and its updates would no longer take effect.
+refuse_package() {
+	[ -f "$PACKAGE_MARKER" ] || return 0
+	[ -z "${INSTALL_CORACLE_BIN_DIR:-}" ] || [ "$(readlink -f "$BIN_DIR")" = "$(readlink -f /usr/bin)" ] || return 0
+	format=$(cat "$PACKAGE_MARKER")
+	[ "$format" != image ] || die "/usr/bin/coracle belongs to this container's image: start a container from a newer image"
+	die "/usr/bin/coracle belongs to the $format package coracle: upgrade it with the package manager and put settings in /etc/coracle/config.yaml, or remove the package first; nothing was installed"
 }
 
 is_writable() { (mkdir -p "$1" && : >"$1/coracle.new" && rm "$1/coracle.new") 2>/dev/null; } # folder
@@ -225,11 +269,15 @@ try_machine() {
 # --- the binary --------------------------------------------------------------------------------------------------------
 
 try_fetch() { # url file
-	if have curl; then curl -fsSL --retry 3 -o "$2" "$1"; else wget -q -O "$2" "$1"; fi
+	case $1 in
+	/*) cp "$1" "$2" ;;
+	*) if have curl; then curl -fsSL --retry 3 -o "$2" "$1"; else wget -q -O "$2" "$1"; fi ;;
+	esac
 }
 
 fetch() { # url file
-	have curl || have wget || die "curl or wget is required for the download"
+	case $1 in /*) [ -f "$1" ] || die "there is no file $1; nothing was installed" ;; *) have curl || have wget ;; esac ||
+		die "curl or wget is required for the download"
 	try_fetch "$1" "$2" || die "download of $1 failed; nothing was installed"
 }
 
@@ -244,10 +292,13 @@ fetch_packed() { # url file: the smallest form that the release has and this mac
 	fetch "$1" "$2"
 }
 
+released_sum() { printf '%s\n' "$RELEASE_SUMS" | sed -n "s/ $1\$//p"; } # name of a program
+
 download() {
-	name=coracle-linux-$ARCH url=${INSTALL_CORACLE_URL%/}
+	name=coracle-linux-$ARCH url=${SOURCE%/}
 	scratch
 	want=$PIN
+	[ -n "$want" ] || [ "$VERSION" != "$RELEASE_VERSION" ] || want=$(released_sum "$name")
 	if [ -z "$want" ]; then
 		fetch "$url/$name.sha256" "$TMP/sum"
 		want=$(sed -n '1s/^\([0-9a-f]\{64\}\)\([[:space:]].*\)\{0,1\}$/\1/p' <"$TMP/sum")
@@ -258,7 +309,7 @@ download() {
 		say "$BIN is up to date"
 		return
 	fi
-	say "downloading $url/$name"
+	case $url in /*) say "unpacking $url/$name" ;; *) say "downloading $url/$name" ;; esac
 	fetch_packed "$url/$name" "$TMP/coracle"
 	got=$(sha256 "$TMP/coracle")
 	[ "$got" = "$want" ] || die "the download's SHA-256 is $got, expected $want; nothing was installed"
@@ -275,6 +326,8 @@ check_pin() { # file that was not downloaded
 
 check_signature() { # file: must be signed with the public key, if there is one
 	[ -n "$PUBLIC_KEY" ] || return 0
+	# A checksum in this script is as trustworthy as the key in it, and small systems lack openssl.
+	if ! have openssl && [ -z "${INSTALL_CORACLE_PUBLIC_KEY:-}" ] && [ "$want" = "$(released_sum "$name")" ]; then return 0; fi
 	have openssl || die "openssl is required to verify the signature: install it (apt-get install openssl, apk add openssl) and run this script again; nothing was installed"
 	case $PUBLIC_KEY in
 	*'BEGIN PUBLIC KEY'*) printf '%s\n' "$PUBLIC_KEY" ;;
@@ -305,6 +358,33 @@ place() { # by rename, so that a running binary is never half written
 	mv -f "$STAGED" "$BIN"
 	STAGED='' CHANGED=true
 	say "installed $BIN"
+}
+
+# Sets KUBECTL to the kubectl of an air-gap bundle, if the source is one.
+find_bundled_kubectl() {
+	case $SOURCE in /*) [ -f "$SOURCE/kubectl-linux-$ARCH" ] || return 0 ;; *) return 0 ;; esac
+	KUBECTL=$SOURCE/kubectl-linux-$ARCH
+	[ "$want" != "$(released_sum "$name")" ] || [ "$(sha256 "$KUBECTL")" = "$(released_sum "kubectl-linux-$ARCH")" ] ||
+		die "$KUBECTL is not the kubectl of release $RELEASE_VERSION: its SHA-256 differs; nothing was installed"
+}
+
+place_kubectl() {
+	[ -n "$KUBECTL" ] && ! cmp -s "$KUBECTL" "$DATA_DIR/bin/kubectl" || return 0
+	(umask 077 && mkdir -p "$DATA_DIR")
+	mkdir -p "$DATA_DIR/bin"
+	STAGED=$DATA_DIR/bin/kubectl.new
+	cp "$KUBECTL" "$STAGED" || die "failed to copy kubectl to $DATA_DIR/bin (is the disk full?)"
+	chmod 0755 "$STAGED"
+	mv -f "$STAGED" "$DATA_DIR/bin/kubectl"
+	STAGED=
+	say "installed $DATA_DIR/bin/kubectl"
+}
+
+# A valid signature does not identify the version: a server could offer an older release under this one's name.
+check_version() {
+	[ -n "${INSTALL_CORACLE_VERSION:-}" ] || return 0
+	found=$("$CANDIDATE" version -o json 2>/dev/null </dev/null | tr -d ' \n' | sed -n 's/.*"version":"\([^"]*\)".*/\1/p')
+	[ "$found" = "$VERSION" ] || die "the binary has version ${found:-unknown}, but INSTALL_CORACLE_VERSION is $VERSION; nothing was installed"
 }
 
 built() { # prints the release binary of this checkout
@@ -344,8 +424,9 @@ get_binary() {
 	if uses_binary_in_place; then
 		[ -x "$BIN" ] || die "there is no binary at $BIN, but INSTALL_CORACLE_SKIP_DOWNLOAD or INSTALL_CORACLE_BIN_DIR_READ_ONLY is set"
 		check_pin "$BIN"
-	elif [ -n "${INSTALL_CORACLE_URL:-}" ]; then
+	elif [ -n "$SOURCE" ]; then
 		download
+		find_bundled_kubectl
 	elif in_checkout; then
 		built >/dev/null || build
 		check_pin "$(built)"
@@ -353,6 +434,7 @@ get_binary() {
 	else
 		die "set INSTALL_CORACLE_URL to the URL of the directory containing coracle-linux-$ARCH, or run this script in a checkout"
 	fi
+	check_version
 }
 
 # --- the service -------------------------------------------------------------------------------------------------------
@@ -382,14 +464,9 @@ write_token() { # file token
 	TOKEN
 }
 
-write_unit() {
-	if grep -Eq "^ExecStart=.* '(--(agent-)?token['=]|--cluster-secret|-t)" "$UNIT" 2>/dev/null; then
-		say "every user of this machine could read the join token in $UNIT: it is being removed from that file; replace it by running 'coracle token rotate' on a server"
-	fi
-	write_if_changed "$ENV_FILE" 0600 <<-SETTINGS
-	$(settings)
-	SETTINGS
-	write_if_changed "$UNIT" 0644 <<-UNIT
+# The packages take their services from the four functions *_text (.ci/releasing/services).
+unit_text() {
+	cat <<-UNIT
 	[Unit]
 	Description=Coracle: Kubernetes you can carry
 	After=network-online.target remote-fs.target
@@ -414,8 +491,11 @@ write_unit() {
 	[Install]
 	WantedBy=multi-user.target
 	UNIT
-	# Only a shutdown stops this unit, and units stop in the reverse of their order.
-	write_if_changed "$SYSTEMD_DIR/$SERVICE-pods.service" 0644 <<-UNIT
+}
+
+# Only a shutdown stops this unit, and units stop in the reverse of their order.
+pods_unit_text() { # arguments of stop-pods
+	cat <<-UNIT
 	[Unit]
 	Description=Coracle: stop pods before the machine shuts down
 	After=$SERVICE.service network-online.target remote-fs.target
@@ -424,21 +504,14 @@ write_unit() {
 	[Service]
 	Type=oneshot
 	RemainAfterExit=yes
-	ExecStop=$BIN stop-pods $(quote_for_systemd --data-dir "$DATA_DIR")
+	ExecStop=$BIN stop-pods $(quote_for_systemd "$@")
 	# The command is bounded by --shutdown-grace-period.
 	TimeoutStopSec=infinity
 	UNIT
 }
 
-write_openrc_service() {
-	mkdir -p "$(dirname "$LOG")"
-	chmod 0700 "$DATA_DIR"
-	write_if_changed "/etc/conf.d/$SERVICE" 0600 <<-SETTINGS
-	set -a
-	$(settings)
-	set +a
-	SETTINGS
-	write_if_changed "/etc/init.d/$SERVICE" 0755 <<-SERVICE
+openrc_text() { # arguments of stop-pods
+	cat <<-SERVICE
 	#!/sbin/openrc-run
 	description="Coracle: Kubernetes you can carry"
 	supervisor=supervise-daemon
@@ -459,17 +532,51 @@ write_openrc_service() {
 	}
 
 	stop_pre() {
-	  if yesno "\${RC_GOINGDOWN:-no}"; then "\$command" stop-pods $(quote --data-dir "$DATA_DIR"); fi
+	  if yesno "\${RC_GOINGDOWN:-no}"; then "\$command" stop-pods $(quote "$@"); fi
 	  return 0
 	}
 	SERVICE
-	[ ! -d /etc/logrotate.d ] || write_if_changed "/etc/logrotate.d/$SERVICE" 0644 <<-ROTATION
+}
+
+logrotate_text() {
+	cat <<-ROTATION
 	"$LOG" {
 	  size 10M
 	  rotate 2
 	  missingok
 	  copytruncate
 	}
+	ROTATION
+}
+
+write_unit() {
+	if grep -Eq "^ExecStart=.* '(--(agent-)?token['=]|--cluster-secret|-t)" "$UNIT" 2>/dev/null; then
+		say "every user of this machine could read the join token in $UNIT: it is being removed from that file; replace it by running 'coracle token rotate' on a server"
+	fi
+	write_if_changed "$ENV_FILE" 0600 <<-SETTINGS
+	$(settings)
+	SETTINGS
+	write_if_changed "$UNIT" 0644 <<-UNIT
+	$(unit_text)
+	UNIT
+	write_if_changed "$SYSTEMD_DIR/$SERVICE-pods.service" 0644 <<-UNIT
+	$(pods_unit_text --data-dir "$DATA_DIR")
+	UNIT
+}
+
+write_openrc_service() {
+	mkdir -p "$(dirname "$LOG")"
+	chmod 0700 "$DATA_DIR"
+	write_if_changed "/etc/conf.d/$SERVICE" 0600 <<-SETTINGS
+	set -a
+	$(settings)
+	set +a
+	SETTINGS
+	write_if_changed "/etc/init.d/$SERVICE" 0755 <<-SERVICE
+	$(openrc_text --data-dir "$DATA_DIR")
+	SERVICE
+	[ ! -d /etc/logrotate.d ] || write_if_changed "/etc/logrotate.d/$SERVICE" 0644 <<-ROTATION
+	$(logrotate_text)
 	ROTATION
 }
 
@@ -659,9 +766,13 @@ wait_until_up() {
 web_is_ready() { api GET /apis/apps/v1/namespaces/default/deployments/web 2>/dev/null | tr -d ' \n' | grep -q '"availableReplicas":3'; }
 
 quickstart() {
-	manifest=$HERE/examples/web.yaml
 	wait_until_up
 	scratch
+	manifest=$HERE/examples/web.yaml
+	if [ -n "$EXAMPLE" ]; then
+		manifest=$TMP/web.yaml
+		printf '%s' "$EXAMPLE" >"$manifest"
+	fi
 	if have kubectl; then
 		kubectl --kubeconfig "$KUBECONFIG_FILE" apply -f "$manifest"
 	else
@@ -682,16 +793,32 @@ quickstart() {
 	[ -n "$port" ] || die "the Service web has no node port"
 	say "$ curl http://127.0.0.1:$port/"
 	curl -sf --retry 5 --retry-connrefused --max-time 10 "http://127.0.0.1:$port/" || die "the example Service did not respond"
-	cat <<-NEXT
+	print_next_steps
+}
 
-	Coracle is running. Next steps:
-	  coracle kubectl get pods -o wide
-	  coracle kubectl scale deployment/web --replicas=5
-	  coracle kubectl logs -l app=web --prefix
-	  coracle kubectl run box --image=coracle.local/hello --restart=Never -- echo it floats
-	  coracle uninstall
-	NEXT
-	have kubectl || say "coracle kubectl requires kubectl, which is not installed. See https://kubernetes.io/docs/tasks/tools/"
+shell_word() { case $1 in *[!A-Za-z0-9/._+@:-]*) quote "$1" ;; *) printf '%s ' "$1" ;; esac; }
+
+# Prints only commands that work as they are, in the shell from which this script was started.
+print_next_steps() {
+	coracle=coracle
+	[ "$(command -v coracle)" = "$BIN" ] || coracle=$(shell_word "$BIN")
+	coracle=${coracle% }
+	[ "$DATA_DIR" = /var/lib/coracle ] || coracle="CORACLE_DATA_DIR=$(shell_word "$DATA_DIR")$coracle"
+	[ -z "${KUBECONFIG:-}" ] || coracle="-u KUBECONFIG $coracle"
+	case $coracle in -u* | CORACLE_DATA_DIR=*) coracle="env $coracle" ;; esac
+	[ -z "${SUDO_USER:-}" ] || [ "$SUDO_USER" = root ] || coracle="sudo $coracle"
+	have kubectl || [ -n "$KUBECTL" ] || say "kubectl is not installed; trying to download it"
+	kubectl_works=true
+	problem=$(CORACLE_DATA_DIR=$DATA_DIR timeout "$WAIT_TIMEOUT" "$BIN" kubectl version --client 2>&1 </dev/null) || kubectl_works=false
+	printf '\nCoracle is running. Next steps:\n'
+	say "  $coracle status"
+	if is "$kubectl_works"; then
+		say "  $coracle kubectl get pods -o wide"
+		say "  $coracle kubectl logs -l app=web --prefix"
+		say "  $coracle kubectl scale deployment/web --replicas=5"
+	fi
+	say "  $coracle uninstall"
+	is "$kubectl_works" || printf '\nkubectl is not available yet:\n%s\n' "$problem"
 }
 
 main() {
@@ -735,12 +862,15 @@ main() {
 		;;
 	esac
 	check_machine
+	refuse_package
+	choose_release
 	choose "$@"
 	# An agent has no use for it, and a variable may be set for all machines.
 	[ "$COMMAND" = server ] || AGENT_TOKEN=
 	if is "$QUICKSTART"; then
 		[ "$COMMAND" = server ] || die "--quickstart works only for a server, not for an agent"
-		[ -f "$HERE/examples/web.yaml" ] || die "--quickstart requires examples/web.yaml: run it in a checkout"
+		[ -n "$EXAMPLE" ] || [ -f "$HERE/examples/web.yaml" ] ||
+			die "--quickstart requires examples/web.yaml: run it in a checkout, or use the install.sh of a release"
 		have curl || install_packages "the quick start" curl
 	fi
 	choose_folder
@@ -748,6 +878,7 @@ main() {
 	read_config
 	try_machine
 	place
+	place_kubectl
 	start_service
 	if is "$QUICKSTART"; then
 		quickstart

@@ -1,0 +1,120 @@
+//! What differs when the binary comes from a package or from `cargo install`, and the installer's choice of a release.
+
+use std::process::Command;
+
+use crate::assert_eventually;
+use crate::harness::{Server, binary, run};
+use crate::install::Machine;
+use crate::web;
+
+/// Runs a script on a machine that has the deb package and nothing else of Coracle; returns what it prints.
+fn with_package(machine: &Machine, script: &str) -> String {
+    let prepare = r#"set -e
+        mount -t tmpfs t /run
+        for directory in /usr /etc /opt /var/lib /var/log; do
+            mkdir -p /run/upper$directory /run/work$directory
+            mount -t overlay -o lowerdir=$directory,upperdir=/run/upper$directory,workdir=/run/work$directory overlay $directory
+        done
+        rm -f /usr/local/bin/coracle /opt/bin/coracle
+        mkdir -p /usr/lib/coracle /usr/lib/systemd/system /etc/init.d /etc/coracle /run/bin
+        echo deb >/usr/lib/coracle/packaged
+        echo "data-dir: $1" >/etc/coracle/config.yaml
+        echo 'ExecStart=/usr/bin/coracle server' >/usr/lib/systemd/system/coracle.service
+        printf "command=/usr/bin/coracle\ncommand_args=server\n" >/etc/init.d/coracle
+        ln -sf "$0" /usr/bin/coracle
+        printf '#!/bin/sh\necho "$@" >>/run/calls\n' >/run/bin/systemctl
+        chmod +x /run/bin/systemctl
+        PATH=/run/bin:$PATH"#;
+    let mut command = machine.host.command("unshare");
+    command.args(["--mount", "sh", "-c", &format!("{prepare}\nexec 2>&1\n{script}")]);
+    command.arg(binary()).arg(machine.path("data")).arg(concat!(env!("CARGO_MANIFEST_DIR"), "/install.sh"));
+    String::from_utf8_lossy(&run(&mut command).stdout).into_owned()
+}
+
+#[test]
+fn uninstall_and_the_installer_leave_the_files_of_a_package() {
+    let machine = Machine::new();
+    std::fs::create_dir_all(machine.path("data/server")).unwrap();
+    let output = with_package(
+        &machine,
+        "! INSTALL_CORACLE_SKIP_START=true INSTALL_CORACLE_URL=/nonexistent sh \"$2\"
+        /usr/bin/coracle uninstall --yes
+        ls /usr/bin/coracle /usr/lib/systemd/system/coracle.service /etc/init.d/coracle /usr/lib/coracle/packaged
+        test ! -e /etc/coracle
+        cat /run/calls",
+    );
+    assert!(output.contains("/usr/bin/coracle belongs to the deb package"), "{output}");
+    assert!(output.contains("run `apt-get remove coracle`") && output.contains("disable coracle.service"), "{output}");
+    assert!(!machine.path("data").exists());
+}
+
+#[test]
+fn an_instance_that_was_uninstalled_with_keep_data_starts_again() {
+    let mut server = Server::start(&[]);
+    web::deploy(&server);
+    let url = format!("http://127.0.0.1:{}/", web::node_port(&server, "web"));
+    server.stop();
+    let output = server.coracle(&["uninstall", "--keep-data"]);
+    assert!(output.contains("kept its data"), "{output}");
+    assert_eq!(server.host.leftovers(), "");
+    let mounts = std::fs::read_to_string("/proc/self/mounts").unwrap();
+    assert!(!mounts.contains(server.data_dir().to_str().unwrap()), "{mounts}");
+    server.start_again();
+    assert_eventually!(60, "the example responds again", server.fetch(&url, false));
+}
+
+#[test]
+fn the_allocator_gets_its_options_without_cargo_configuration() {
+    let output = run(Command::new(binary()).arg("version").env("_RJEM_MALLOC_CONF", "confirm_conf:true"));
+    let report = String::from_utf8_lossy(&output.stderr);
+    assert!(report.lines().any(|line| line.contains("global variable") && line.contains("narenas:2,")), "{report}");
+    assert!(report.contains("Set conf value: tcache_ncached_max:") && !report.contains("Invalid"), "{report}");
+}
+
+#[test]
+fn the_installer_chooses_the_binary_for_the_processor() {
+    let machine = Machine::new();
+    let install = |processor: &str| {
+        let fake = format!(
+            "mkdir -p fake; printf '#!/bin/sh\\n[ $1 = -m ] && echo {processor} || echo Linux\\n' >fake/uname
+            chmod +x fake/uname; PATH=$PWD/fake:$PATH exec dash \"$@\""
+        );
+        machine.install(&["sh", "-c", &fake, "sh"], &[], &[]).unwrap_err()
+    };
+    for (processor, expected) in [
+        ("armv7l", "/coracle-linux-armv7.sha256 failed"),
+        ("armv8l", "/coracle-linux-armv7.sha256 failed"),
+        ("aarch64", "/coracle-linux-arm64.sha256 failed"),
+        ("armv6l", "requires ARMv7 or newer"),
+        ("riscv64", "supports amd64, arm64 and armv7"),
+    ] {
+        let error = install(processor);
+        assert!(error.contains(expected), "{processor}: {error}");
+    }
+}
+
+#[test]
+fn the_installer_installs_only_the_requested_version() {
+    let machine = Machine::new();
+    machine.publish_file(b"#!/bin/sh\n[ \"$1\" != version ] || echo '{\"version\": \"0.2.0\"}'\n");
+    for name in ["v0.2.0", "v0.3.0"] {
+        std::os::unix::fs::symlink("www", machine.path(name)).unwrap();
+    }
+    let template = machine.path("v{version}").display().to_string();
+    let install = |version| {
+        let source = ("INSTALL_CORACLE_URL", &*template);
+        let settings = [source, ("INSTALL_CORACLE_VERSION", version), ("INSTALL_CORACLE_SKIP_START", "true")];
+        machine.install(&["busybox", "sh"], &settings, &[])
+    };
+    for (version, expected) in [
+        ("", "also set INSTALL_CORACLE_VERSION"),
+        ("latest", "expected a version such as 0.2.0"),
+        ("0.1.0", "there is no file"),
+        ("0.3.0", "the binary has version 0.2.0, but INSTALL_CORACLE_VERSION is 0.3.0"),
+    ] {
+        let error = install(version).unwrap_err();
+        assert!(error.contains(expected) && !machine.installed(), "{version}: {error}");
+    }
+    install("v0.2.0").unwrap();
+    assert!(machine.installed());
+}
