@@ -1,6 +1,8 @@
 # shellcheck shell=bash disable=SC2154
 # Machines that run other software: Docker, ufw, firewalld, dnsmasq, systemd-resolved.
 
+HOST_PACKAGES="busybox-static iptables docker.io ufw firewalld libpam-systemd dnsmasq systemd-resolved"
+
 start_later() {
 	on 1 "systemctl enable --now $*"
 	case " $* " in *" ufw "*) on 1 'ufw allow 6443/tcp && ufw --force enable' ;; esac
@@ -26,7 +28,7 @@ inside_docker() {
 }
 
 part_hosts() {
-	local -x VMRIG_DIR=$rigs-hosts VMRIG_PACKAGES="busybox-static iptables docker.io ufw firewalld libpam-systemd dnsmasq systemd-resolved"
+	local -x VMRIG_DIR=$rigs-hosts VMRIG_PACKAGES=$HOST_PACKAGES
 	local set
 	vm up "$prefix-1" --mem 1536M
 	# A clean first boot: none of them has written a rule.
