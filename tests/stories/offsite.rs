@@ -216,7 +216,15 @@ fn secrets_come_back_from_s3_on_a_new_machine_after_all_keys_were_replaced() {
     let written = ["server/db", "server/cluster.key"].map(|name| cluster.hosts[fresh].data_dir().join(name).exists());
     assert_eq!(written, [false, false]);
 
-    restore(&cluster, fresh, &[&before, &ca], PASSPHRASE).unwrap();
+    // With the configuration file of the lost machine, no flag is needed.
+    let line = |flag: String| {
+        let (key, value) = flag[2..].split_once('=').unwrap_or((&flag[2..], "true"));
+        format!("{key}: {value}\n")
+    };
+    let config = storage.write("config.yaml", settings().map(line).collect::<String>());
+    let listed = cluster.hosts[fresh].coracle(&["snapshot", "ls", "-c", &config]).unwrap();
+    assert!(listed.contains(&before) && listed.contains(&after), "{listed}");
+    cluster.hosts[fresh].coracle(&["snapshot", "restore", &before, "-c", &config]).unwrap();
     start_alone(&mut cluster, fresh, settings());
     wait_for_secrets(&cluster, &["first"]);
     // This machine has the keys from before the rotation; the newest copy brings the later ones.

@@ -56,7 +56,9 @@ impl Transport {
                 return Err(error(HttpErrorKind::Interrupted, format!("the response was interrupted: {cause}")));
             }
         };
-        if !parts.status.is_success() {
+        if parts.status == http::StatusCode::RANGE_NOT_SATISFIABLE {
+            body = "the object is empty or truncated".into();
+        } else if !parts.status.is_success() {
             body = summary(&String::from_utf8_lossy(&body)).into();
         }
         Ok(HttpResponse::from_parts(parts, body.into()))
