@@ -40,7 +40,7 @@ image_runs() {
 	on 1 "systemctl start containerd && curl -sf $WWW/v0.2.0/coracle-image.tar | ctr images import -"
 	example_with_node_port | on 1 'mkdir -p /srv/node/server/manifests && cat >/srv/node/server/manifests/web.yaml'
 	on 1 'ctr run --detach --privileged --net-host --mount type=bind,src=/srv/node,dst=/var/lib/coracle,options=rbind:rw \
-		--log-uri file:///tmp/node.log localhost/coracle:0.2.0 node'
+		--mount type=cgroup,src=cgroup,dst=/sys/fs/cgroup,options=rw --log-uri file:///tmp/node.log localhost/coracle:0.2.0 node'
 	eventually 600 page || { on 1 'tail /tmp/node.log'; return 1; }
 	on 1 'ctr tasks exec --exec-id ready node coracle ready && ctr tasks kill node'
 	eventually 300 on 1 'ctr tasks list | grep STOPPED && ! pgrep -x coracle-shim'
