@@ -3,6 +3,7 @@ apiVersion: v1
 kind: Pod
 metadata: {name: client}
 spec:
+  securityContext: {seccompProfile: {type: RuntimeDefault}}
   containers:
     - name: c
       image: test.local/busybox:1
