@@ -135,7 +135,7 @@ impl Request {
 
 impl State {
     /// Why the machine is not healthy.
-    pub fn ailment(&self) -> Option<&str> {
+    pub fn why_unhealthy(&self) -> Option<&str> {
         self.unready.as_deref().or((self.node_ready == Some(false)).then_some("its node is not Ready"))
     }
 }

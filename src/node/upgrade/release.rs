@@ -14,7 +14,7 @@ pub const MAX_MANIFEST: usize = 8 << 10;
 /// The largest binary, in bytes.
 const MAX_BINARY: u64 = 1 << 30;
 /// What precedes the point in the SubjectPublicKeyInfo of a P-256 key (RFC 5480).
-pub const P256_PREFIX: &[u8] =
+const P256_PREFIX: &[u8] =
     b"\x30\x59\x30\x13\x06\x07\x2a\x86\x48\xce\x3d\x02\x01\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07\x03\x42\x00";
 
 /// The name of an architecture in a release, from that in a Node.

@@ -153,7 +153,7 @@ impl Upgrader {
             // A binary that the leader cannot reach could never be rolled back.
             let is_unreached = !self.0.was_contacted.load(Ordering::Relaxed);
             let state = self.health();
-            if let Some(why) = state.ailment().or(is_unreached.then_some("the leader has not reached it")) {
+            if let Some(why) = state.why_unhealthy().or(is_unreached.then_some("the leader has not reached it")) {
                 ensure!(begin.elapsed().as_secs() < timeout, "did not become healthy within {timeout} s: {why}");
                 healthy_since = Instant::now();
             }

@@ -164,7 +164,11 @@ async fn rollback(machines: &Machines) -> Result<(), Status> {
     plan.turn(Direction::Rollback, observed.iter().map(|one| one.machine.name.clone()).collect(), Timestamp::now());
     plan.failures.clear();
     if was_finished && !observed.iter().any(|one| one.state.as_ref().is_ok_and(|state| needs_restart(&plan, state))) {
-        return Err(conflict(format!("no reachable machine runs {} and has its previous binary", plan.version)));
+        return Err(conflict(format!(
+            "no reachable machine runs {} and has its previous binary; to go back further, upgrade to the earlier release \
+             with --allow-downgrade",
+            plan.version
+        )));
     }
     stored.write_plan(&machines.cluster.node, &plan).await?;
     tracing::warn!(version = plan.version, "a rollback has begun");

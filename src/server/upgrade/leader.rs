@@ -16,7 +16,7 @@ use super::step::{self, Step};
 use crate::cluster_version::{ROLLBACK_WINDOW, Support};
 use crate::startup::Readiness;
 
-/// How often an unfinished plan is looked at.
+/// How often the machines of an unfinished plan are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The longest pause while only stragglers or the cluster version are left.
 const MAX_PAUSE: Duration = Duration::from_secs(60);

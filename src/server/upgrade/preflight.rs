@@ -47,7 +47,7 @@ pub fn upgrade(manifest: &Manifest, cluster_version: u32, allow_downgrade: bool,
         let is_current = one.state.as_ref().is_ok_and(|state| state.version == *version);
         let (mut obstacle, delay) = match &one.state {
             Ok(state) if state.busy => (Some("it is in the middle of an upgrade".to_owned()), None),
-            Ok(state) => (state.obstacle.clone(), state.ailment().map(str::to_owned)),
+            Ok(state) => (state.obstacle.clone(), state.why_unhealthy().map(str::to_owned)),
             Err(fault @ Fault::Unreachable(_)) => (None, Some(fault.to_string())),
             Err(fault) => (Some(fault.to_string()), None),
         };

@@ -115,7 +115,7 @@ fn next_server(plan: &Plan, mut pending: Vec<&Observed>, machines: &[Observed]) 
         let why = match &one.state {
             Err(_) => "it is unreachable",
             Ok(state) if state.busy => "it is restarting",
-            Ok(state) => state.ailment()?,
+            Ok(state) => state.why_unhealthy()?,
         };
         Some(Step::Wait(format!("waiting for server {}: {why}", one.machine.name)))
     };
@@ -144,7 +144,8 @@ fn keeps_majority(server: &Observed, servers: &[&Observed]) -> bool {
 
 fn next_agent(plan: &Plan, pending: &[&Observed], idle: Duration) -> Option<Step> {
     // The trial of an agent that is not Ready could not succeed.
-    let can_start = |state: &State| !state.busy && (plan.direction != Direction::Upgrade || state.ailment().is_none());
+    let can_start =
+        |state: &State| !state.busy && (plan.direction != Direction::Upgrade || state.why_unhealthy().is_none());
     if let Some(agent) = pending.iter().find(|one| one.state.as_ref().is_ok_and(can_start)) {
         return visit(plan, agent);
     }

@@ -116,7 +116,7 @@ impl World {
             match self.next(HOUR) {
                 Step::Wait(_) => return restarted.join(" "),
                 Step::Done(done) => self.plan.pending = &self.plan.pending - &done,
-                Step::Copy(name, architecture) => drop(self.state(&name).complete.insert(architecture)),
+                Step::Copy(name, architecture) => self.state(&name).complete.extend([architecture]),
                 Step::Release => self.plan.current = None,
                 Step::Fail(name, reason) => self.plan.fail(&name, &reason, &self.names(), now),
                 Step::Finish => self.plan.finished = Some(now),

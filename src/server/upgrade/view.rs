@@ -104,7 +104,7 @@ impl MachineView {
             previous: state.and_then(|state| Some(state.previous.as_ref()?.version.clone())),
             state: match &one.state {
                 Ok(state) if state.busy => "on trial".to_owned(),
-                Ok(state) => state.ailment().unwrap_or("ready").to_owned(),
+                Ok(state) => state.why_unhealthy().unwrap_or("ready").to_owned(),
                 Err(fault) => fault.to_string(),
             },
         }

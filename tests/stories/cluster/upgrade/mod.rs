@@ -85,6 +85,9 @@ fn only_a_signed_release_is_installed_and_one_that_crashes_is_taken_back() {
 
     assert_has(&upgrade(host, &[&release]).unwrap(), "The cluster is upgraded to 0.2.0.");
     assert_eq!(sha256(program), sha256(&Publisher::binary_of(&release)));
+    // Containers are created by the program's own file, which was renamed after it started.
+    cluster.kubectl(0, &["run", "later", "--image=coracle.local/hello"]).unwrap();
+    cluster.kubectl(0, &["wait", "--for=condition=Ready", "pod/later", "--timeout=120s"]).unwrap();
 
     let failed = upgrade(host, &[&publisher.broken("0.3.0", "exit 1")]).unwrap_err();
     assert_has(&failed, "s1 failed: version 0.3.0 exited before it became healthy");
