@@ -17,7 +17,7 @@ use futures::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 use crate::applied::Applied;
 use crate::entry::{Proposal, RaftLogId, SnapshotMeta, StoredMembership, TypeConfig, from_raft_id, to_raft_id};
@@ -86,6 +86,8 @@ enum Job {
 pub(crate) struct ApplyThread {
     jobs: Sender<Job>,
     thread: Mutex<Option<JoinHandle<io::Result<()>>>>,
+    /// Has a receiver while the [`StateMachine`] exists.
+    machine: watch::Sender<()>,
 }
 
 impl ApplyThread {
@@ -105,7 +107,7 @@ impl ApplyThread {
             }
             served
         })?;
-        Ok(ApplyThread { jobs, thread: Mutex::new(Some(thread)) })
+        Ok(ApplyThread { jobs, thread: Mutex::new(Some(thread)), machine: watch::Sender::new(()) })
     }
 
     /// The state as it is now, held readable.
@@ -118,6 +120,12 @@ impl ApplyThread {
         let gone = || io::Error::other("the apply thread has exited");
         self.jobs.send(job(sender)).map_err(|_| gone())?;
         receiver.await.map_err(|_| gone())
+    }
+
+    /// Waits until openraft has dropped the state machine. Its worker outlives `Raft::shutdown` to apply the entries
+    /// that were committed last, and reports a storage failure if this thread has stopped by then.
+    pub async fn drained(&self) {
+        self.machine.closed().await;
     }
 
     /// Ends the thread after what is queued; the state is handed to the operating system. Blocks.
@@ -196,6 +204,7 @@ pub(crate) struct StateMachine {
     pending: Arc<Pending>,
     identity: Arc<Identity>,
     applied: Applied,
+    _in_use: watch::Receiver<()>,
 }
 
 impl StateMachine {
@@ -206,7 +215,7 @@ impl StateMachine {
         identity: Arc<Identity>,
         applied: Applied,
     ) -> Self {
-        StateMachine { thread, snapshots, pending, identity, applied }
+        StateMachine { _in_use: thread.machine.subscribe(), thread, snapshots, pending, identity, applied }
     }
 }
 

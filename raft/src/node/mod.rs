@@ -340,6 +340,9 @@ impl Node {
         let mut tasks = std::mem::take(&mut *self.inner.tasks.lock());
         tasks.shutdown().await;
         self.inner.peers.close().await;
+        if tokio::time::timeout(WAL_CLOSE_TIMEOUT, self.inner.apply.drained()).await.is_err() {
+            tracing::warn!("committed entries are still being applied; the next start applies the rest");
+        }
         let (apply, view) = (self.inner.apply.clone(), self.inner.view.clone());
         let close = move || match apply.stop() {
             Ok(()) => view.close_cleanly().map_err(|error| error.to_string()),
