@@ -76,6 +76,8 @@ pub(crate) struct Inner {
     pub state: Mutex<State>,
     pub disk_usages: DiskUsages,
     pub events: broadcast::Sender<ContainerEvent>,
+    /// Whether any sandbox has a shim.
+    pub has_pods: watch::Sender<bool>,
 }
 
 #[derive(Default)]
@@ -130,9 +132,9 @@ impl Embedded {
             move |source| RuntimeError::Io { what, source }
         };
         coracle_common::files::private_folder(&options.run_dir)
-            .map_err(failed("restrict access to the runtime's folder"))?;
-        fs::create_dir_all(options.run_dir.join("pods")).map_err(failed("create the runtime's folder"))?;
-        fs::create_dir_all(options.agent_dir.join("containers")).map_err(failed("create the containers' folder"))?;
+            .map_err(failed("restrict access to the runtime's directory"))?;
+        fs::create_dir_all(options.run_dir.join("pods")).map_err(failed("create the runtime's directory"))?;
+        fs::create_dir_all(options.agent_dir.join("containers")).map_err(failed("create the containers' directory"))?;
         let cgroups = Hierarchy::detect().map_err(failed("find the cgroups"))?;
         cgroups.vacate_root();
         let pods = format!("{}/kubepods", options.cgroup);
@@ -164,6 +166,7 @@ impl Embedded {
                 state: Mutex::default(),
                 disk_usages: DiskUsages::default(),
                 events,
+                has_pods: watch::Sender::default(),
             }),
         };
         if !runtime.inner.host_capabilities.contains("SYS_RESOURCE") {
@@ -231,11 +234,13 @@ impl Embedded {
 
     /// Applies what a shim reports, in order, until it is gone.
     pub(crate) async fn follow(self, sandbox: String, mut events: mpsc::UnboundedReceiver<ShimEvent>) {
+        self.note_pods();
         while let Some(event) = events.recv().await {
             match event {
                 ShimEvent::Exit { container, exit } => self.ended(&container, exit).await,
                 ShimEvent::Lost => {
                     self.lost(&sandbox).await;
+                    self.note_pods();
                     return;
                 }
             }

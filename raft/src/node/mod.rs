@@ -340,6 +340,9 @@ impl Node {
         let mut tasks = std::mem::take(&mut *self.inner.tasks.lock());
         tasks.shutdown().await;
         self.inner.peers.close().await;
+        if tokio::time::timeout(WAL_CLOSE_TIMEOUT, self.inner.apply.drained()).await.is_err() {
+            tracing::warn!("committed entries are still being applied; the next start applies the rest");
+        }
         let (apply, view) = (self.inner.apply.clone(), self.inner.view.clone());
         let close = move || match apply.stop() {
             Ok(()) => view.close_cleanly().map_err(|error| error.to_string()),
@@ -366,6 +369,12 @@ impl Node {
 
 #[cfg(test)]
 impl Node {
+    /// No election of this member follows from a timeout any more.
+    pub(crate) fn suspend_ordinary_elections(&self) {
+        self.inner.raft.runtime_config().elect(false);
+        self.inner.serving.contacts.suspend_elections();
+    }
+
     /// Ends this member as if its process were killed: nothing is handed over, nothing closed.
     pub(crate) async fn kill(self) {
         self.inner.closing.send_replace(true);
