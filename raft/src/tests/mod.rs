@@ -88,6 +88,29 @@ async fn a_node_takes_writes_and_has_them_after_a_restart() {
     }
 }
 
+/// On one thread, so that the subscriber sees openraft's tasks and no other test's.
+#[tokio::test]
+async fn a_shutdown_during_writes_logs_no_storage_error() {
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let subscriber = tracing_subscriber::fmt().with_max_level(tracing::Level::WARN).with_writer(log.reopen().unwrap());
+    let _guard = tracing::subscriber::set_default(subscriber.finish());
+    for revision in 1..=20 {
+        let dir = tempfile::tempdir().unwrap();
+        let node = Node::start_on(options(&dir, ViewEngine::Memory), Arc::new(|_| Ok(()))).await.unwrap();
+        let mut writers = tokio::task::JoinSet::new();
+        for n in 0..64 {
+            let node = node.clone();
+            writers.spawn(async move { while node.txn(put_n(n)).await.is_ok() {} });
+        }
+        while node.store().revision() < revision * 40 {
+            tokio::task::yield_now().await;
+        }
+        node.shutdown().await;
+    }
+    let log = std::fs::read_to_string(log.path()).unwrap();
+    assert!(!log.contains("apply thread") && !log.contains("still being applied"), "{log}");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_second_process_is_refused() {
     let dir = tempfile::tempdir().unwrap();
