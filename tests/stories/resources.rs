@@ -7,7 +7,7 @@ use coracle_common::instance::Instance;
 use serde_json::{Value, json};
 
 use crate::assert_eventually;
-use crate::harness::{Background, Server, container_of, run, status_of};
+use crate::harness::{Background, Server, container_of, run};
 use crate::storage::import_shell;
 
 const V1_MEMORY: &str = "/sys/fs/cgroup/memory";
@@ -195,9 +195,12 @@ fn as_process_1_without_a_memory_controller_it_runs_pods_reaps_shims_and_stops_p
 
     server.kubectl(&["delete", "pod/limited"]);
     let init = children(container.0.id())[0];
-    assert_eventually!(60, "only the server and one shim are left", {
-        let left = children(init);
-        if left.len() == 2 && !status_of(left[1], "State").starts_with('Z') { Ok(()) } else { Err(format!("{left:?}")) }
+    assert_eventually!(60, "only the server, one shim and the standby of the DNS are left", {
+        // Zombies keep their names. A process may be reaped between the two reads.
+        let name = |pid: &u32| std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
+        let mut orphans: Vec<String> = children(init).iter().skip(1).map(name).collect();
+        orphans.sort();
+        if orphans == ["coracle-shim\n", "coracle-standby\n"] { Ok(()) } else { Err(format!("{orphans:?}")) }
     });
     take_log(&server);
     run(Command::new("kill").arg(init.to_string()));

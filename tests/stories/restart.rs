@@ -16,6 +16,8 @@ use crate::harness::{Host, Server, container_of, kill9, run};
 
 /// Only what is lost takes this long.
 const TIMEOUT: Duration = Duration::from_secs(20);
+/// Between two attempts of a client. Each leaves an entry in the connection tracking table for up to two minutes.
+const PAUSE: Duration = Duration::from_millis(20);
 const EXTERNAL: [u8; 4] = [192, 0, 2, 7];
 
 const WORKLOAD: &str = r#"
@@ -74,7 +76,7 @@ impl Probes {
                 }
                 drop(turn);
                 count.fetch_add(1, Ordering::Relaxed);
-                std::thread::sleep(Duration::from_millis(5));
+                std::thread::sleep(PAUSE);
             }
         });
         self.clients.push((attempts, thread));
@@ -228,6 +230,7 @@ fn no_query_and_no_call_fails_while_the_node_restarts_or_is_killed() {
             });
         }
     }
+    wait_for_helpers(&server, [1, 0]);
     probes.assert_unharmed("before the restart");
 
     // Changes of the last moment count, for the stand-in and for the next start.
@@ -238,7 +241,8 @@ fn no_query_and_no_call_fails_while_the_node_restarts_or_is_killed() {
     };
     assert_eventually!(30, "the new Service resolves", late());
     server.stop();
-    late().unwrap();
+    // A stop does not wait for a disk that stalls, and reports that.
+    assert!(late().is_ok() || server.log().contains("the cluster DNS may lack the last changes"), "{:?}", late());
     probes.assert_unharmed("after SIGTERM");
     server.start_again();
     wait_for_helpers(&server, [1, 0]);
@@ -255,16 +259,16 @@ fn no_query_and_no_call_fails_while_the_node_restarts_or_is_killed() {
     wait_for_helpers(&server, [1, 0]);
     let attempts = probes.assert_unharmed("after the second restart");
     println!("{attempts} queries and calls, none failed");
+    drop(probes);
 
-    // A standby that has died is replaced at the stop, if not before.
     let standby = processes(&server, "coracle-standby")[0];
     kill9(standby.try_into().unwrap());
-    assert_eventually!(30, "the standby is gone", {
-        if processes(&server, "coracle-standby").contains(&standby) { Err("it runs".into()) } else { Ok(()) }
+    assert_eventually!(60, "the standby is replaced", {
+        let found = processes(&server, "coracle-standby");
+        if found.len() == 1 && found[0] != standby { Ok(()) } else { Err(format!("{found:?}")) }
     });
     server.stop();
-    probes.assert_unharmed("after the death of the standby");
-    drop(probes);
+    late().unwrap();
     wait_for_helpers(&server, [0, 1]);
     let stand_in = processes(&server, "coracle-dns")[0];
     let program = std::fs::read_link(format!("/proc/{stand_in}/exe")).unwrap();

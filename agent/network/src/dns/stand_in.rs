@@ -62,10 +62,11 @@ impl StandIn {
             && teardown::inherits_dns_sockets(&self.settings.agent_dir)
     }
 
-    /// Returns when an agent starts that will not request the sockets, or when the data directory is removed.
+    /// Returns when an agent starts that will not request the sockets, or when the data directory is removed. A successor's
+    /// listener does not count: it can appear before the unfinished queries were passed on.
     async fn superseded(&self) {
         let watch = files::watch(&self.settings.agent_dir, AddWatchFlags::IN_MOVED_TO | AddWatchFlags::IN_DELETE);
-        while self.is_responsible() {
+        while teardown::inherits_dns_sockets(&self.settings.agent_dir) {
             // Other programs may have used up the inotify instances.
             match &watch {
                 Ok(watch) if files::changed(watch).await.is_ok() => {}

@@ -25,6 +25,8 @@ use super::{Loaded, Settings};
 
 /// In the run directory.
 pub(super) const SOCKET: &str = "dns.sock";
+/// The listener's name until its standby runs.
+const NEXT_SOCKET: &str = "dns.new";
 const FINDING: &str = "dns-standby";
 /// A stand-in that takes longer to offer its sockets is reported.
 const OFFER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -72,7 +74,9 @@ impl Succession {
         loop {
             let has_pods = *standby.has_pods.borrow_and_update();
             if !has_pods {
-                let _ = std::fs::remove_file(self.settings.run_dir.join(SOCKET));
+                for name in [SOCKET, NEXT_SOCKET] {
+                    let _ = std::fs::remove_file(self.settings.run_dir.join(name));
+                }
                 dismiss(link.take()).await;
                 self.findings.set(FINDING, None);
             } else if is_due || (link.is_none() && shutdown.is_cancelled()) {
@@ -91,16 +95,20 @@ impl Succession {
             }
             let is_missing = has_pods && link.is_none();
             is_due = tokio::select! {
+                // A standby that died just before the shutdown has to be replaced.
+                biased;
+                () = closed(&mut link) => { link = None; false }
                 () = shutdown.cancelled() => false,
                 Ok(()) = standby.has_pods.changed() => link.is_none(),
                 Ok(()) = sockets.changed() => true,
                 () = tokio::time::sleep(RETRY_DELAY), if is_missing => true,
-                () = closed(&mut link) => { link = None; false }
                 () = take_over(&mut previous, &serving) => { previous = None; false }
             };
         }
         let Some(mut link) = link else { return };
-        let _ = tokio::time::timeout(FLUSH_TIMEOUT, self.recorded.cancelled()).await;
+        if tokio::time::timeout(FLUSH_TIMEOUT, self.recorded.cancelled()).await.is_err() {
+            tracing::warn!("the disk is slow: until the next start the cluster DNS may lack the last changes");
+        }
         if link.send(&Message::Start, &[]).await.is_ok() {
             let _ = tokio::time::timeout(START_TIMEOUT, link.wait_for_serving()).await;
             link.hand_over(&serving).await;
@@ -153,7 +161,7 @@ impl Succession {
 
     async fn launch(&self, standby: &Standby, sockets: &[Socket]) -> io::Result<Link> {
         let path = self.settings.run_dir.join(SOCKET);
-        let temporary = path.with_extension("new");
+        let temporary = self.settings.run_dir.join(NEXT_SOCKET);
         let _ = std::fs::remove_file(&temporary);
         let mut descriptors = vec![OwnedFd::from(UnixListener::bind(&temporary)?)];
         for socket in sockets {
