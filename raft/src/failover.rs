@@ -19,7 +19,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::raft::{TransferLeaderRequest, VoteResponse};
 
 use crate::entry::{RaftVote, TypeConfig, from_raft_vote};
-use crate::leadership::{Contacts, LEASE};
+use crate::leadership::Contacts;
 use crate::node::Engine;
 use crate::peers::{Peers, wire};
 
@@ -52,8 +52,9 @@ impl Failover {
         loop {
             self.contacts.closed().await;
             let vote = self.raft.server_metrics().borrow_watched().vote;
-            // By the end of the lease the ordinary election takes over.
-            if tokio::time::timeout(LEASE, self.should_campaign(vote)).await != Ok(true) {
+            // From then on the ordinary election runs, and a second campaign would only compete with it.
+            let deadline = tokio::time::Instant::from_std(self.contacts.deadline());
+            if tokio::time::timeout_at(deadline, self.should_campaign(vote)).await != Ok(true) {
                 continue;
             }
             tracing::info!("the leader refuses connections from a majority; starting an election");

@@ -166,7 +166,7 @@ impl Contacts {
     }
 
     /// When this member should call an election if no leader makes contact until then.
-    fn deadline(&self) -> Instant {
+    pub fn deadline(&self) -> Instant {
         let state = self.state.lock();
         let spread = if state.lost { SPREAD_LOST } else { SPREAD };
         (state.last_contact + LEASE + draw(spread, state.jitter)).max(state.not_before)

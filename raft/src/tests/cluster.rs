@@ -21,6 +21,7 @@ pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 enum Health {
     #[default]
     Fine,
+    Unsynced,
     Stalled,
     Broken,
 }
@@ -33,6 +34,11 @@ pub struct Disk {
 }
 
 impl Disk {
+    /// Syncs return at once, so that a busy disk of the machine cannot cost a leader its leadership.
+    pub fn skip_syncs(&self) {
+        *self.health.lock() = Health::Unsynced;
+    }
+
     pub fn stall(&self) {
         *self.health.lock() = Health::Stalled;
     }
@@ -56,6 +62,9 @@ impl Disk {
             }
             if *health == Health::Broken {
                 return Err(io::Error::from_raw_os_error(5));
+            }
+            if *health == Health::Unsynced {
+                return Ok(());
             }
             drop(health);
             file.sync_data()

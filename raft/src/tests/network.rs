@@ -109,6 +109,8 @@ impl Network {
             _ => return Err(io::ErrorKind::TimedOut.into()),
         };
         tokio::time::sleep(2 * delay).await;
+        // Held until the pipes are registered, or they could escape a concurrent `reject` or `vanish`.
+        let mut pipes = self.pipes.lock();
         if rules.borrow().rejected.contains(&(from, peer.id)) {
             return Err(refused());
         }
@@ -126,7 +128,6 @@ impl Network {
         let there = tokio::spawn(pipe(self.rules.subscribe(), (from, peer.id), near_read, far_write));
         let back = tokio::spawn(pipe(self.rules.subscribe(), (peer.id, from), far_read, near_write));
         let serving = tokio::spawn(async move { node.serve_peer(Box::new(far), from).await });
-        let mut pipes = self.pipes.lock();
         for id in [from, peer.id] {
             let handles = [there.abort_handle(), back.abort_handle(), serving.abort_handle()];
             pipes.entry(id).or_default().extend(handles);
