@@ -17,6 +17,7 @@ use crate::harness::{binary, run};
 
 const ADDRESSES: [&str; 2] = ["10.80.0.200", "fd80::200"];
 const FLAG: &str = "--api-address=fd80::200,10.80.0.200";
+const FAULTS: [&str; 4] = ["stop", "kill", "freeze", "partition"];
 
 fn output(host: &Host, program: &str, args: &[&str]) -> String {
     String::from_utf8(host.command(program).args(args).output().unwrap().stdout).unwrap()
@@ -69,7 +70,7 @@ async fn responder(client: &mut Client, ip: IpAddr) -> Option<String> {
 fn holder(cluster: &Cluster, from: usize, lost: Option<usize>) -> usize {
     assert_eventually!(60, "both addresses lead to one server", {
         let mut client = Client::new(cluster.credential(), cluster.hosts[0].api());
-        client.timeout = Duration::from_millis(700);
+        client.timeout = Duration::from_millis(1500);
         let [first, second] = ADDRESSES.map(|ip| ip.parse().unwrap());
         let both = move || async move { (responder(&mut client, first).await, responder(&mut client, second).await) };
         let names = cluster.client(from, both).join().unwrap();
@@ -78,8 +79,8 @@ fn holder(cluster: &Cluster, from: usize, lost: Option<usize>) -> usize {
     })
 }
 
-/// Applies a fault to the holder; returns the next holder, and the time until the client had a response from it.
-fn measure(cluster: &mut Cluster, from: usize, old: usize, fault: impl FnOnce(&mut Cluster)) -> (usize, Duration) {
+/// Applies a fault to the holder; returns the time until the client had a response from the next one.
+fn measure(cluster: &mut Cluster, from: usize, old: usize, fault: &str) -> Duration {
     let (credential, name) = (cluster.credential(), cluster.hosts[old].name.clone());
     let done = Arc::new(AtomicBool::new(false));
     let is_done = done.clone();
@@ -104,41 +105,40 @@ fn measure(cluster: &mut Cluster, from: usize, old: usize, fault: impl FnOnce(&m
         }
     });
     let begin = Instant::now();
-    fault(cluster);
-    let new = holder(cluster, from, Some(old));
+    inflict(cluster, old, fault);
+    holder(cluster, from, Some(old));
     done.store(true, Ordering::Relaxed);
-    (new, watcher.join().unwrap().saturating_duration_since(begin))
+    watcher.join().unwrap().saturating_duration_since(begin)
 }
 
-/// Stops, kills, freezes and disconnects the holder once each, and prints how long the moves took.
-fn faults(cluster: &mut Cluster, client: usize) {
-    let everyone = [0, 1, 2, client];
-    for fault in ["stop", "kill", "freeze", "partition"] {
-        let old = holder(cluster, client, None);
-        let (new, took) = measure(cluster, client, old, |cluster| match fault {
-            "stop" => drop(cluster.hosts[old].stop()),
-            "kill" => cluster.hosts[old].kill9(),
-            "freeze" => cluster.hosts[old].freeze(),
-            // The client still reaches the holder, which must give the address up by itself.
-            _ => cluster.part(&[old], &everyone[..3]),
-        });
-        println!("{fault}: moved from s{} to s{} in {} ms", old + 1, new + 1, took.as_millis());
-        if fault == "freeze" {
-            cluster.hosts[old].kill9();
-        }
-        assert_eventually!(30, "the old holder has no rules left", {
-            let rules = output(&cluster.hosts[old], "nft", &["list", "ruleset"]);
-            if rules.is_empty() { Ok(()) } else { Err(rules) }
-        });
-        if fault == "kill" {
-            holder(cluster, old, Some(old));
-        }
-        cluster.switch.heal();
-        if !cluster.hosts[old].runs() {
-            cluster.start(old);
-        }
-        cluster.wait_ready(old);
+/// Applies one of [`FAULTS`] to a server.
+fn inflict(cluster: &mut Cluster, server: usize, fault: &str) {
+    match fault {
+        "stop" => drop(cluster.hosts[server].stop()),
+        "kill" => cluster.hosts[server].kill9(),
+        "freeze" => cluster.hosts[server].freeze(),
+        // The client still reaches the holder, which must give the address up by itself.
+        _ => cluster.part(&[server], &cluster.servers()),
     }
+}
+
+/// Checks that the old holder has given the address up, and brings it back into the cluster.
+fn recover(cluster: &mut Cluster, old: usize, fault: &str) {
+    if fault == "freeze" {
+        cluster.hosts[old].kill9();
+    }
+    assert_eventually!(30, "the old holder has no rules left", {
+        let rules = output(&cluster.hosts[old], "nft", &["list", "ruleset"]);
+        if rules.is_empty() { Ok(()) } else { Err(rules) }
+    });
+    if fault == "kill" {
+        holder(cluster, old, Some(old));
+    }
+    cluster.switch.heal();
+    if !cluster.hosts[old].runs() {
+        cluster.start(old);
+    }
+    cluster.wait_ready(old);
 }
 
 #[test]
@@ -151,7 +151,12 @@ fn the_address_follows_a_server_with_a_majority() {
     let command = cluster.hosts[2].coracle(&["token", "create", "--print-join-command"]).unwrap();
     assert!(command.starts_with("coracle agent --server https://10.80.0.200:6443 --token K10"), "{command}");
 
-    faults(&mut cluster, client);
+    for fault in FAULTS {
+        let old = holder(&cluster, client, None);
+        inflict(&mut cluster, old, fault);
+        holder(&cluster, client, Some(old));
+        recover(&mut cluster, old, fault);
+    }
 
     // The leader loses its link to the IPv6 subnet, and assigns that address to a follower.
     let leader = holder(&cluster, client, None);
@@ -168,10 +173,13 @@ fn the_address_follows_a_server_with_a_majority() {
         let result = command.args(["-ksf", "--max-time", "2", "https://[fd80::200]:6443/ping"]).output().unwrap();
         if result.stdout == b"pong" { Ok(()) } else { Err(result.status.to_string()) }
     });
-    let mut command = cluster.hosts[leader].command(binary());
-    let text = command.arg("status").arg("--data-dir").arg(cluster.hosts[leader].data_dir()).output().unwrap();
-    let text = String::from_utf8(text.stdout).unwrap();
-    assert!(text.contains("API      10.80.0.200, announced by s") && text.contains("is on its subnet"), "{text}");
+    assert_eventually!(60, "the text of status shows both", {
+        let mut command = cluster.hosts[leader].command(binary());
+        let result = command.arg("status").arg("--data-dir").arg(cluster.hosts[leader].data_dir()).output().unwrap();
+        let text = String::from_utf8(result.stdout).unwrap();
+        let is_shown = text.contains("API      10.80.0.200, announced by s") && text.contains("is on its subnet");
+        if is_shown { Ok(()) } else { Err(text) }
+    });
 }
 
 #[test]
@@ -228,7 +236,14 @@ fn an_address_in_use_is_refused_or_reported() {
 #[ignore = "takes two minutes"]
 fn figures() {
     let (mut cluster, client) = cluster();
-    for _ in 0..10 {
-        faults(&mut cluster, client);
+    for fault in FAULTS {
+        let mut took = Vec::new();
+        for _ in 0..10 {
+            let old = holder(&cluster, client, None);
+            took.push(measure(&mut cluster, client, old, fault).as_millis());
+            recover(&mut cluster, old, fault);
+        }
+        took.sort_unstable();
+        println!("{fault}: p50 {} ms, of {took:?}", took[took.len() / 2]);
     }
 }

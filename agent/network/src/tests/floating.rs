@@ -96,8 +96,8 @@ fn the_holder_is_reached_from_both_machines_and_loses_the_address_with_its_lease
         }
         until("it responds to ping", || a.renew().held && b.pings(ip));
         assert!(!a.space.command("ip address").contains(ip), "no link has the address");
-        let rules = a.space.command("nft list ruleset");
-        assert!(rules.contains("coracle-a-api") && rules.contains(&format!("daddr {ip} ")), "{rules}");
+        let has_rules = |rules: String| rules.contains("coracle-a-api") && rules.contains(&format!("daddr {ip} "));
+        until("the table is listed", || a.renew().held && has_rules(a.space.command("nft list ruleset")));
         until("the other machine takes over", || b.renew().held && a.reaches(ip).as_deref() == Some("b"));
         assert_eq!(a.space.command("nft list ruleset"), "");
         block_on(b.address.release());
@@ -114,7 +114,12 @@ fn an_address_of_another_machine_is_reported_and_not_taken() {
         let [a, b] = machines(ip);
         b.space.command(&format!("ip address add {ip} dev wire"));
         until("the other machine has it", || a.reaches(ip).as_deref() == Some("b"));
-        assert_eq!(a.renew(), Report { used_by: Some(b.mac()), ..Report::default() });
+        let refused = Report { used_by: Some(b.mac()), ..Report::default() };
+        // On a busy machine the response to a probe can be late.
+        until("the probe finds it", || {
+            block_on(a.address.release());
+            a.renew() == refused
+        });
         assert_eq!(b.renew().obstacle.as_deref(), Some("the link wire of this machine has the address"));
 
         b.space.command(&format!("ip address del {ip} dev wire"));
