@@ -1,5 +1,6 @@
 //! Carries out the plan and raises the cluster version while this server leads. Without either to do it only waits for a change.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -8,6 +9,7 @@ use coracle_apimachinery::release::{CLUSTER_VERSIONS, ClusterVersions};
 use coracle_apimachinery::status::Status;
 use coracle_node::upgrade::protocol::Request;
 use coracle_store::{WatchRequest, prefix_end};
+use http::StatusCode;
 use jiff::Timestamp;
 
 use super::machines::{Fault, Machine, Machines, Observed, Transfer};
@@ -139,7 +141,7 @@ impl Leader {
             self.seen.filter(|(advanced, _)| *advanced == plan.advanced).map_or_else(Instant::now, |seen| seen.1);
         self.seen = Some((plan.advanced, since));
         let (all, node) = (self.machines.all()?, &self.machines.cluster.node);
-        let names = all.iter().map(|machine| machine.name.clone()).collect();
+        let names: BTreeSet<String> = all.iter().map(|machine| machine.name.clone()).collect();
         let request = |_: &Machine| match plan.direction {
             Direction::Upgrade => Request::Check { release: plan.release.clone(), architectures: Vec::new() },
             Direction::Undo | Direction::Rollback => Request::State,
@@ -151,8 +153,8 @@ impl Leader {
                 plan.report(&why);
                 return stored.write_plan(node, &plan).await.map(|()| false);
             }
-            Step::Copy(name, architecture) => return self.copy(stored, plan, name, architecture).await,
-            Step::Done(done) => plan.pending = &plan.pending - &done,
+            Step::Copy(name, architecture) => return self.copy(stored, plan, name, architecture, &names).await,
+            Step::Done(done) => plan.settle(&done),
             Step::Release => plan.current = None,
             Step::Fail(name, reason) => {
                 tracing::warn!(machine = name, reason, "a machine failed in the upgrade");
@@ -188,7 +190,14 @@ impl Leader {
         Ok(false)
     }
 
-    async fn copy(&self, stored: &Stored, mut plan: Plan, to: String, architecture: String) -> Result<bool, Status> {
+    async fn copy(
+        &self,
+        stored: &Stored,
+        mut plan: Plan,
+        to: String,
+        architecture: String,
+        all: &BTreeSet<String>,
+    ) -> Result<bool, Status> {
         let manifest = plan.release.parse().map_err(Status::internal)?;
         let is_here = manifest.binary(&architecture).is_ok_and(|binary| self.machines.own.binaries().has(binary));
         let copied = if is_here {
@@ -204,6 +213,11 @@ impl Leader {
         match &copied {
             Ok(activity) if *activity == plan.activity => {}
             Ok(activity) => (plan.activity, plan.advanced) = (activity.clone(), Timestamp::now()),
+            // The machine has refused the binary. Retrying would send it again and again.
+            Err(status) if status.code() == StatusCode::CONFLICT.as_u16() => {
+                tracing::warn!(machine = to, reason = status.message(), "a machine failed in the upgrade");
+                plan.fail(&to, status.message(), all, Timestamp::now());
+            }
             Err(status) => plan.report(status.message()),
         }
         stored.write_plan(&self.machines.cluster.node, &plan).await.map(|()| copied.is_ok())

@@ -124,13 +124,22 @@ impl Plan {
         self.activity.clear();
     }
 
+    /// Records that these machines need no further visit.
+    pub fn settle(&mut self, done: &BTreeSet<String>) {
+        self.pending.retain(|name| !done.contains(name));
+        // No later step would replace the activity.
+        if !self.has_work() {
+            self.activity.clear();
+        }
+    }
+
     /// Records a failure. In an unfinished upgrade it takes back those of `all` machines that were visited. An agent that fails
     /// while it catches up, perhaps weeks later, concerns only itself.
     pub fn fail(&mut self, machine: &str, reason: &str, all: &BTreeSet<String>, now: Timestamp) {
         if self.failures.len() < MAX_FAILURES {
             self.failures.push(Failure { machine: machine.to_owned(), reason: bounded(reason) });
         }
-        self.pending.remove(machine);
+        self.settle(&BTreeSet::from([machine.to_owned()]));
         self.current.take_if(|current| current == machine);
         if self.direction == Direction::Upgrade && self.finished.is_none() {
             self.turn(Direction::Undo, all - &self.pending, now);

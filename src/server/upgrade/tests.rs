@@ -115,12 +115,13 @@ impl World {
         loop {
             match self.next(HOUR) {
                 Step::Wait(_) => return restarted.join(" "),
-                Step::Done(done) => self.plan.pending = &self.plan.pending - &done,
+                Step::Done(done) => self.plan.settle(&done),
                 Step::Copy(name, architecture) => self.state(&name).complete.extend([architecture]),
                 Step::Release => self.plan.current = None,
                 Step::Fail(name, reason) => self.plan.fail(&name, &reason, &self.names(), now),
-                Step::Finish => self.plan.finished = Some(now),
+                Step::Finish => (self.plan.finished, self.plan.activity) = (Some(now), String::new()),
                 Step::Restart(name) => {
+                    self.plan.report(&step::restarting(&name));
                     self.restart(&name);
                     self.plan.current = Some(name.clone());
                     restarted.push(name);
@@ -232,6 +233,7 @@ fn an_offline_agent_catches_up_and_its_failure_concerns_only_itself() {
         (world.plan.direction, world.plan.failures.len(), world.plan.has_work()),
         (Direction::Upgrade, 1, false)
     );
+    assert_eq!(PlanView::of(&world.plan, Timestamp::now()).summary(), "upgraded to 0.2.0");
 }
 
 #[test]
