@@ -1,7 +1,13 @@
-//! `coracle upgrade`. The story here has one server without a supervisor; those in `fleet` and `container` take minutes, and
-//! `tests/run upgrade` runs them.
+//! `coracle upgrade`. The first story here has one server without a supervisor; the others take minutes, and `tests/run upgrade`
+//! runs them.
+//!
+//! # Layout
+//! - `publisher`: signed releases
+//! - `fleet`: five machines under load
+//! - `faults`, `container`: the stories of those machines, and of process 1
 
 mod container;
+mod faults;
 mod fleet;
 mod publisher;
 
@@ -13,6 +19,7 @@ use serde_json::Value;
 use self::publisher::{Publisher, sha256};
 use super::agents::node_is;
 use super::hosts::{Cluster, Host, Role};
+use crate::assert_eventually;
 use crate::harness::container_of;
 use crate::web::WEB;
 
@@ -96,4 +103,19 @@ fn only_a_signed_release_is_installed_and_one_that_crashes_is_taken_back() {
     assert_eq!(installed(program), "0.2.0");
     assert_eq!(std::fs::read_dir(program.parent().unwrap()).unwrap().count(), 1, "the candidate is removed");
     assert_eq!(container_of(&uid), Ok(container), "the pod was not restarted");
+}
+
+#[test]
+#[ignore = "tests/run upgrade"]
+fn an_agent_that_cannot_store_the_binary_fails_the_upgrade() {
+    let (publisher, mut cluster) = (Publisher::new(), Cluster::empty());
+    add(&mut cluster, &publisher, Role::Server, &[]);
+    let agent = add(&mut cluster, &publisher, Role::Agent, &[]);
+    let directory = cluster.hosts[agent].data_dir().join("server/upgrade");
+    std::fs::create_dir_all(&directory).unwrap();
+    std::fs::write(directory.join("binaries"), "not a directory").unwrap();
+    let (server, release) = (&cluster.hosts[0], publisher.release("0.2.0"));
+    assert_eventually!(120, "the server is healthy", upgrade(server, &[&release, "--dry-run"]));
+    assert_has(&upgrade(server, &[&release]).unwrap_err(), "a1 failed: copy the binary to a1: create ");
+    assert_eq!(installed(server.program.as_ref().unwrap()), "0.1.0");
 }

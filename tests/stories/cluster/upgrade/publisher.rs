@@ -41,8 +41,13 @@ impl Publisher {
 
     /// A machine's own copy of version 0.1.0, which trusts this publisher.
     pub fn install(&self, machine: &str) -> PathBuf {
-        let path = self.dir.path().join(machine).join("coracle");
-        fs::create_dir(path.parent().unwrap()).unwrap();
+        self.install_in(&self.dir.path().join(machine))
+    }
+
+    /// As [`Publisher::install`], in a directory that it creates.
+    pub fn install_in(&self, directory: &Path) -> PathBuf {
+        let path = directory.join("coracle");
+        fs::create_dir(directory).unwrap();
         self.stamp(&path, "0.1.0");
         path
     }
@@ -57,6 +62,14 @@ impl Publisher {
         let script =
             format!("#!/bin/sh\n[ \"$1\" != version ] || exec echo '{{\"version\": \"{version}\"}}'\n{command}\n");
         self.publish(version, |path| fs::write(path, script).unwrap())
+    }
+
+    /// As [`Publisher::broken`]; the command finds a working binary of that version in `$real`.
+    pub fn flawed(&self, version: &str, command: &str) -> String {
+        let real = self.dir.path().join(format!("real-{version}"));
+        fs::create_dir(&real).unwrap();
+        self.stamp(&real.join("coracle"), version);
+        self.broken(version, &format!("real='{}/coracle'\n{command}", real.display()))
     }
 
     pub fn binary_of(release: &str) -> PathBuf {
