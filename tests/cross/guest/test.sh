@@ -27,9 +27,11 @@ check() { if "$1"; then printf '\n== passed: %s\n' "$1"; else printf '\n== faile
 firewall_drops_forwarded_packets() { modprobe iptable_filter && iptables-legacy -P FORWARD DROP; }
 
 installs() {
-	local url=http://127.0.0.1:8000
+	local url=http://127.0.0.1:8000 personality=env
+	# On an arm64 kernel the installer would select arm64.
+	[ ! -e /www/coracle-linux-armv7.sha256 ] || personality=linux32
 	httpd -p 127.0.0.1:8000 -h /www
-	curl -sfL $url/install.sh | INSTALL_CORACLE_URL=$url INSTALL_CORACLE_TIMEOUT=900 sh - && coracle ready
+	curl -sfL $url/install.sh | INSTALL_CORACLE_URL=$url INSTALL_CORACLE_TIMEOUT=900 $personality sh - && coracle ready
 }
 
 client_has_finished() { grep -qs FINISHED /var/log/pods/default_client_*/c/0.log; }
