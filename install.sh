@@ -31,8 +31,10 @@
 #   INSTALL_CORACLE_TIMEOUT           seconds to wait for each of the API, the node and the example (default: 300)
 #   INSTALL_CORACLE_SKIP_SYSTEMD      true: start Coracle as a background process, even with systemd or OpenRC
 #   CORACLE_*                         server or agent settings (CORACLE_DATA_DIR, CORACLE_NODE_NAME, ...), saved for the service
-#   HTTP_PROXY, HTTPS_PROXY, NO_PROXY proxy settings, saved for the service; also accepted with the prefix CONTAINERD_
-# Tokens, whether given as variables or as arguments, are stored in files that only root can read.
+#   HTTP_PROXY, HTTPS_PROXY, NO_PROXY proxy settings, saved for the service, as is ALL_PROXY; also with the prefix CONTAINERD_
+#   AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_SESSION_TOKEN, AWS_PROFILE, AWS_SHARED_CREDENTIALS_FILE and
+#   AWS_EC2_METADATA_SERVICE_ENDPOINT credentials for snapshots in S3, saved for the service of a server
+# Tokens and S3 secret keys, whether given as variables or as arguments, are stored in files that only root can read.
 set -eu
 
 # .ci/release fills in these five. RELEASE_SUMS has a line "SHA-256 NAME" for each program of the release.
@@ -140,6 +142,8 @@ choose_release() {
 			fi
 		fi
 	fi
+	# Otherwise a mirror could choose among all versions that were ever signed.
+	[ -n "${INSTALL_CORACLE_PUBLIC_KEY:-}" ] || VERSION=${VERSION:-$RELEASE_VERSION}
 	while [ "${SOURCE#*\{version\}}" != "$SOURCE" ]; do
 		VERSION=${VERSION:-$RELEASE_VERSION}
 		[ -n "$VERSION" ] || die "INSTALL_CORACLE_URL contains {version}: also set INSTALL_CORACLE_VERSION"
@@ -281,15 +285,15 @@ fetch() { # url file
 	try_fetch "$1" "$2" || die "download of $1 failed; nothing was installed"
 }
 
-fetch_packed() { # url file: the smallest form that the release has and this machine can unpack
+fetch_packed() { # url file sum: the smallest form that the release has and this machine can unpack
 	for form in xz:xz gz:gzip; do
 		have "${form#*:}" || continue
 		try_fetch "$1.${form%:*}" "$2.packed" 2>/dev/null || continue
-		# Not verified yet, so it gets 1 GiB at most. A damaged one fails the check of the sum.
-		"${form#*:}" -dc <"$2.packed" | head -c 1073741824 >"$2"
-		return
+		# Not verified yet, so it gets 1 GiB at most. The xz of busybox lacks the filter that the file for amd64 uses.
+		"${form#*:}" -dc <"$2.packed" 2>/dev/null | head -c 1073741824 >"$2" || die "failed to write $2 (is the disk full?); nothing was installed"
+		[ "$(sha256 "$2")" != "$3" ] || return 0
 	done
-	fetch "$1" "$2"
+	[ -e "$2" ] || fetch "$1" "$2"
 }
 
 released_sum() { printf '%s\n' "$RELEASE_SUMS" | sed -n "s/ $1\$//p"; } # name of a program
@@ -310,9 +314,12 @@ download() {
 		return
 	fi
 	case $url in /*) say "unpacking $url/$name" ;; *) say "downloading $url/$name" ;; esac
-	fetch_packed "$url/$name" "$TMP/coracle"
+	fetch_packed "$url/$name" "$TMP/coracle" "$want"
 	got=$(sha256 "$TMP/coracle")
-	[ "$got" = "$want" ] || die "the download's SHA-256 is $got, expected $want; nothing was installed"
+	if [ "$got" != "$want" ]; then
+		[ "$want" != "$(released_sum "$name")" ] || want="$want of release $RELEASE_VERSION (for another release, set INSTALL_CORACLE_VERSION)"
+		die "the download's SHA-256 is $got, expected $want; nothing was installed"
+	fi
 	check_signature "$TMP/coracle"
 	stage "$TMP/coracle"
 }
@@ -364,8 +371,13 @@ place() { # by rename, so that a running binary is never half written
 find_bundled_kubectl() {
 	case $SOURCE in /*) [ -f "$SOURCE/kubectl-linux-$ARCH" ] || return 0 ;; *) return 0 ;; esac
 	KUBECTL=$SOURCE/kubectl-linux-$ARCH
-	[ "$want" != "$(released_sum "$name")" ] || [ "$(sha256 "$KUBECTL")" = "$(released_sum "kubectl-linux-$ARCH")" ] ||
-		die "$KUBECTL is not the kubectl of release $RELEASE_VERSION: its SHA-256 differs; nothing was installed"
+	if [ "$want" = "$(released_sum "$name")" ]; then
+		[ "$(sha256 "$KUBECTL")" = "$(released_sum "kubectl-linux-$ARCH")" ] ||
+			die "$KUBECTL is not the kubectl of release $RELEASE_VERSION: its SHA-256 differs; nothing was installed"
+	elif [ -n "$PUBLIC_KEY$PIN" ]; then
+		say "warning: skipping $KUBECTL, which only the bundle's own install.sh can verify"
+		KUBECTL=
+	fi
 }
 
 place_kubectl() {
@@ -380,10 +392,25 @@ place_kubectl() {
 	say "installed $DATA_DIR/bin/kubectl"
 }
 
+version_of() { "$1" version -o json 2>/dev/null </dev/null | tr -d ' \n' | sed -n 's/.*"version":"\([^"]*\)".*/\1/p'; } # binary
+is_newer() { # version, than version; a pre-release precedes its release
+	printf '%s\n' "$1" "$2" | awk -F '[.-]' '
+		{ key[NR] = sprintf("v%09d%09d%09d%s%09d", $1, $2, $3, (NF > 3 ? $4 : "z"), $5) }
+		END { exit !(key[1] > key[2]) }'
+}
+
+# After `coracle upgrade`, repeating the command of the installation must not bring the old binary back.
+refuse_downgrade() {
+	[ -n "$RELEASE_VERSION" ] && [ -z "${INSTALL_CORACLE_VERSION:-}" ] && [ -n "$STAGED" ] && [ -x "$BIN" ] || return 0
+	installed=$(version_of "$BIN") offered=$(version_of "$CANDIDATE")
+	is_newer "$installed" "$offered" || return 0
+	die "$BIN has version $installed, which is newer than $offered: set INSTALL_CORACLE_SKIP_DOWNLOAD=true to keep it, or INSTALL_CORACLE_VERSION=$offered to go back; nothing was installed"
+}
+
 # A valid signature does not identify the version: a server could offer an older release under this one's name.
 check_version() {
 	[ -n "${INSTALL_CORACLE_VERSION:-}" ] || return 0
-	found=$("$CANDIDATE" version -o json 2>/dev/null </dev/null | tr -d ' \n' | sed -n 's/.*"version":"\([^"]*\)".*/\1/p')
+	found=$(version_of "$CANDIDATE")
 	[ "$found" = "$VERSION" ] || die "the binary has version ${found:-unknown}, but INSTALL_CORACLE_VERSION is $VERSION; nothing was installed"
 }
 
@@ -404,6 +431,10 @@ install_packages() { # what for, packages
 }
 
 build() {
+	# A dependency needs a correction for 32 bits, which only tests/cross/rustc applies.
+	if [ "$ARCH" = armv7 ] || [ "$(getconf LONG_BIT 2>/dev/null)" = 32 ]; then
+		die "Coracle cannot be built on a 32-bit system: install a release, or run 'tests/cross/build dist $ARCH' in a checkout on amd64, copy the binary to $BIN and run this script with INSTALL_CORACLE_SKIP_DOWNLOAD=true; nothing was installed"
+	fi
 	missing=
 	have cc || missing="$missing gcc libc6-dev"
 	have make || missing="$missing make"
@@ -435,6 +466,7 @@ get_binary() {
 		die "set INSTALL_CORACLE_URL to the URL of the directory containing coracle-linux-$ARCH, or run this script in a checkout"
 	fi
 	check_version
+	refuse_downgrade
 }
 
 # --- the service -------------------------------------------------------------------------------------------------------
@@ -450,10 +482,18 @@ write_if_changed() { # file mode: takes the content from standard input, which i
 	CHANGED=true
 }
 
+# Those that snapshots in S3 read (src/server/offsite/options.rs).
+aws_variables() {
+	[ "$COMMAND" = server ] || return 0
+	env | grep -E '^AWS_(ACCESS_KEY_ID|SECRET_ACCESS_KEY|SESSION_TOKEN|PROFILE|SHARED_CREDENTIALS_FILE|EC2_METADATA_SERVICE_ENDPOINT)=.' || true
+}
+
 # As systemd's EnvironmentFile and a shell read them.
 settings() {
-	env | grep -E '^(CORACLE_[A-Z0-9_]+|(CONTAINERD_)?((NO|HTTP|HTTPS)_PROXY|(no|http|https)_proxy))=' | sort |
-		sed 's/[\\"`$]/\\&/g; s/=/="/; s/$/"/' || true
+	{
+		aws_variables
+		env | grep -E '^(CORACLE_[A-Z0-9_]+|(CONTAINERD_)?((NO|HTTP|HTTPS|ALL)_PROXY|(no|http|https|all)_proxy))=' || true
+	} | sort | sed 's/[\\"`$]/\\&/g; s/=/="/; s/$/"/'
 }
 
 write_token() { # file token
@@ -657,6 +697,8 @@ start_detached() {
 
 start_service() {
 	is "${INSTALL_CORACLE_FORCE_RESTART:-}" && CHANGED=true
+	# They may be in the shell for another purpose.
+	aws_variables | sort | sed 's/\([^=]*\).*/saving \1 for the service/'
 	write_token "$TOKEN_FILE" "$TOKEN"
 	write_token "$AGENT_TOKEN_FILE" "$AGENT_TOKEN"
 	if is "${INSTALL_CORACLE_SKIP_ENABLE:-}"; then
@@ -697,7 +739,7 @@ api() { # method path [file]: with the administrator's credential, no kubectl ne
 			(umask 077 && sed -n "s/^ *${f%%:*}: *//p" "$KUBECONFIG_FILE" | tr -d '"' | head -n1 | base64 -d >"$TMP/${f##*:}" 2>/dev/null) || return 1
 		done
 	fi
-	set -- -s --cacert "$TMP/ca" --cert "$TMP/crt" --key "$TMP/key" -X "$1" "https://127.0.0.1:$PORT$2" ${3:+-H "Content-Type: application/apply-patch+yaml" --data-binary "@$3"}
+	set -- -s --noproxy '*' --cacert "$TMP/ca" --cert "$TMP/crt" --key "$TMP/key" -X "$1" "https://127.0.0.1:$PORT$2" ${3:+-H "Content-Type: application/apply-patch+yaml" --data-binary "@$3"}
 	curl -f "$@"
 }
 
@@ -773,7 +815,8 @@ quickstart() {
 		manifest=$TMP/web.yaml
 		printf '%s' "$EXAMPLE" >"$manifest"
 	fi
-	if have kubectl; then
+	# It may be a link to Coracle, which then has to download one.
+	if have kubectl && timeout "$WAIT_TIMEOUT" kubectl version --client >/dev/null 2>&1 </dev/null; then
 		kubectl --kubeconfig "$KUBECONFIG_FILE" apply -f "$manifest"
 	else
 		awk -v dir="$TMP" 'BEGIN { n = 1 } /^---/ { n++; next } { print > (dir "/doc" n ".yaml") }' "$manifest"
@@ -791,8 +834,10 @@ quickstart() {
 	wait_for "3 pods to be available" web_is_ready
 	port=$(api GET /api/v1/namespaces/default/services/web | tr -d ' \n' | sed -n 's/.*"nodePort":\([0-9]*\).*/\1/p')
 	[ -n "$port" ] || die "the Service web has no node port"
-	say "$ curl http://127.0.0.1:$port/"
-	curl -sf --retry 5 --retry-connrefused --max-time 10 "http://127.0.0.1:$port/" || die "the example Service did not respond"
+	direct=
+	[ -z "${http_proxy:-}${ALL_PROXY:-}${all_proxy:-}" ] || direct="--noproxy '*' "
+	say "$ curl ${direct}http://127.0.0.1:$port/"
+	curl -sf --noproxy '*' --retry 5 --retry-connrefused --max-time 10 "http://127.0.0.1:$port/" || die "the example Service did not respond"
 	print_next_steps
 }
 
@@ -821,6 +866,14 @@ print_next_steps() {
 	is "$kubectl_works" || printf '\nkubectl is not available yet:\n%s\n' "$problem"
 }
 
+# Every user can read the arguments of a service, but not its environment.
+keep_s3_secret() { # flag, value
+	one_line "the argument $1" "$2"
+	case $1 in *-secret-key) secret=S3_SECRET_KEY ;; *) secret=S3_SESSION_TOKEN ;; esac
+	unset "CORACLE_ETCD_$secret"
+	export "CORACLE_SNAPSHOT_$secret=$2"
+}
+
 main() {
 	QUICKSTART=false CHANGED=false
 	# shellcheck disable=SC2031
@@ -832,7 +885,11 @@ main() {
 	rest=
 	for arg; do
 		if [ -n "$flag" ]; then
-			if [ "$flag" = --token ]; then TOKEN=$arg; else AGENT_TOKEN=$arg; fi
+			case $flag in
+			--token) TOKEN=$arg ;;
+			--agent-token) AGENT_TOKEN=$arg ;;
+			*) keep_s3_secret "$flag" "$arg" ;;
+			esac
 			flag=
 			continue
 		fi
@@ -841,6 +898,10 @@ main() {
 		--token=* | --cluster-secret=*) TOKEN=${arg#*=} ;;
 		--agent-token) flag=$arg ;;
 		--agent-token=*) AGENT_TOKEN=${arg#*=} ;;
+		--etcd-s3-secret-key | --etcd-s3-session-token | --snapshot-s3-secret-key | --snapshot-s3-session-token) flag=$arg ;;
+		--etcd-s3-secret-key=* | --etcd-s3-session-token=* | --snapshot-s3-secret-key=* | --snapshot-s3-session-token=*)
+			keep_s3_secret "${arg%%=*}" "${arg#*=}"
+			;;
 		-t?*) TOKEN=${arg#-t} TOKEN=${TOKEN#=} ;;
 		--quickstart) QUICKSTART=true ;;
 		-h | --help)

@@ -34,7 +34,10 @@ run_next_steps() { # output of the quick start
 
 the_piped_quick_start_prints_commands_that_work() {
 	new_machine kubectl xz
-	installing "curl -sfL $WWW/v0.2.0/install.sh | sh -s - --quickstart" | tee "$dir/printed"
+	# The proxy is closed, and applies to everything but the release's server.
+	installing "curl -sfL $WWW/v0.2.0/install.sh | ALL_PROXY=http://127.0.0.1:9 NO_PROXY=localhost INSTALL_CORACLE_TIMEOUT=60 \
+		INSTALL_CORACLE_URL=http://localhost:8000/v0.2.0 sh -s - --quickstart" | tee "$dir/printed"
+	typed "export ALL_PROXY=http://127.0.0.1:9; $(sed -n 's/^\$ //p' "$dir/printed")"
 	grep 'kubectl is not available yet' "$dir/printed"
 	[ "$("$dir/machine/bin/coracle" version -o json | jq -r .version)" = 0.2.0 ]
 	run_next_steps "$dir/printed"
@@ -48,8 +51,9 @@ tampered_downloads_install_nothing() {
 	sha256sum "$forged" >"$forged.sha256"
 	cp "$release/coracle-linux-amd64.sig" "$forged.sig"
 	refused 'is not signed' installing "INSTALL_CORACLE_VERSION=0.2.1 sh <$script"
-	refused 'is not signed' installing "INSTALL_CORACLE_URL=$WWW/v0.2.1 sh <$script"
+	refused 'is not signed' installing "INSTALL_CORACLE_URL=$WWW/v0.2.1 INSTALL_CORACLE_PUBLIC_KEY=$release/release.pub sh <$script"
 	# For its own version the script does not depend on the server's checksum.
+	refused "expected $(released_sum amd64)" installing "INSTALL_CORACLE_URL=$WWW/v0.2.1 sh <$script"
 	ln -s ../v0.2.1 "$dir/www/mirror/0.2.0"
 	refused "expected $(released_sum amd64)" installing "INSTALL_CORACLE_URL='$WWW/mirror/{version}' sh <$script"
 	ln -s v0.2.0 "$dir/www/v0.2.2"
@@ -58,6 +62,40 @@ tampered_downloads_install_nothing() {
 	refused 'openssl is required' installing "INSTALL_CORACLE_VERSION=0.2.1 sh <$script"
 	[ ! -e "$dir/machine/ran" ]
 	[ -z "$(ls -A "$dir/machine/bin")" ]
+}
+
+# A signed stand-in for the binary of another version, in a directory that looks like its bundle.
+publish_other_version() { # version
+	local program=$dir/www/v$1/coracle-linux-amd64
+	mkdir "$dir/www/v$1"
+	printf '#!/bin/sh\n[ "$1" != version ] || echo %s\n' "'{\"version\": \"$1\"}'" | tee "$program" >"$dir/www/v$1/kubectl-linux-amd64"
+	sha256sum "$program" >"$program.sha256"
+	openssl dgst -sha256 -sign "$dir/release.key" -out "$program.sig" "$program"
+}
+
+another_version_is_installed_only_on_request() {
+	local script="INSTALL_CORACLE_SKIP_START=true sh <$release/install.sh"
+	new_machine
+	publish_other_version 0.2.0-rc.1
+	publish_other_version 0.10.0
+	refused 'set INSTALL_CORACLE_VERSION' installing "INSTALL_CORACLE_URL=$WWW/v0.2.0-rc.1 $script"
+	installing "INSTALL_CORACLE_VERSION=0.2.0-rc.1 INSTALL_CORACLE_URL=$dir/www/v0.2.0-rc.1 $script" | grep 'skipping .*kubectl'
+	[ ! -e "$dir/machine/data/bin/kubectl" ]
+	installing "$script"
+	installing "INSTALL_CORACLE_VERSION=0.10.0 $script"
+	refused 'has version 0.10.0, which is newer than 0.2.0' installing "$script"
+	installing "INSTALL_CORACLE_SKIP_DOWNLOAD=true $script"
+	cmp "$dir/machine/bin/coracle" "$dir/www/v0.10.0/coracle-linux-amd64"
+	installing "INSTALL_CORACLE_VERSION=0.2.0 $script"
+	[ "$(sum <"$dir/machine/bin/coracle")" = "$(released_sum amd64)" ]
+}
+
+a_machine_with_only_busybox_installs() {
+	new_machine
+	rm "$dir/machine/path"/*
+	/bin/busybox --install -s "$dir/machine/path"
+	installing "wget -qO- $WWW/v0.2.0/install.sh | sh -"
+	[ "$(sum <"$dir/machine/bin/coracle")" = "$(released_sum amd64)" ]
 }
 
 the_bundle_installs_without_network_and_openssl() {

@@ -1,10 +1,11 @@
 //! What differs when the binary comes from a package or from `cargo install`, and the installer's choice of a release.
 
+use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
 use crate::assert_eventually;
 use crate::harness::{Server, binary, run};
-use crate::install::Machine;
+use crate::install::{Machine, SYSTEMD};
 use crate::web;
 
 /// Runs a script on a machine that has the deb package and nothing else of Coracle; returns what it prints.
@@ -71,16 +72,55 @@ fn the_allocator_gets_its_options_without_cargo_configuration() {
     assert!(report.contains("Set conf value: tcache_ncached_max:") && !report.contains("Invalid"), "{report}");
 }
 
+/// The error of the installer on a machine that reports this processor.
+fn error_on(machine: &Machine, processor: &str, settings: &[(&str, &str)]) -> String {
+    let fake = format!(
+        "mkdir -p fake; printf '#!/bin/sh\\n[ $1 = -m ] && echo {processor} || echo Linux\\n' >fake/uname
+        chmod +x fake/uname; PATH=$PWD/fake:$PATH exec dash \"$@\""
+    );
+    machine.install(&["sh", "-c", &fake, "sh"], settings, &[]).unwrap_err()
+}
+
+#[test]
+fn the_installer_refuses_to_build_on_armv7() {
+    let machine = Machine::new();
+    std::fs::write(machine.path("Cargo.toml"), "name = \"coracle\"\n").unwrap();
+    let error = error_on(&machine, "armv7l", &[("INSTALL_CORACLE_URL", "")]);
+    assert!(error.contains("install a release, or run 'tests/cross/build dist armv7'"), "{error}");
+}
+
+#[test]
+fn s3_credentials_reach_the_service_in_a_file_of_root() {
+    let machine = Machine::new();
+    machine.publish_file(b"#!/bin/true\n");
+    let settings = [
+        ("INSTALL_CORACLE_SKIP_SYSTEMD", ""),
+        ("INSTALL_CORACLE_SKIP_START", "true"),
+        ("AWS_ACCESS_KEY_ID", "hidden-id"),
+        ("AWS_UNRELATED", "other"),
+    ];
+    let args = ["--etcd-s3-secret-key", "hidden/key", "--snapshot-s3-session-token=hidden=", "--etcd-s3"];
+    let shell = [&SYSTEMD[..], &["dash"]].concat();
+    let output = machine.install(&shell, &settings, &args).unwrap();
+    assert!(output.contains("saving AWS_ACCESS_KEY_ID") && !output.contains("hidden"), "{output}");
+    let unit = std::fs::read_to_string(machine.path("systemd/coracle.service")).unwrap();
+    assert!(unit.contains(" server '--etcd-s3'") && !unit.contains("hidden"), "{unit}");
+    let file = machine.path("systemd/coracle.service.env");
+    let saved = std::fs::read_to_string(&file).unwrap();
+    for line in [
+        r#"AWS_ACCESS_KEY_ID="hidden-id""#,
+        r#"CORACLE_SNAPSHOT_S3_SECRET_KEY="hidden/key""#,
+        r#"CORACLE_SNAPSHOT_S3_SESSION_TOKEN="hidden=""#,
+    ] {
+        assert!(saved.contains(line), "{line}");
+    }
+    assert!(!saved.contains("AWS_UNRELATED"));
+    assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+}
+
 #[test]
 fn the_installer_chooses_the_binary_for_the_processor() {
     let machine = Machine::new();
-    let install = |processor: &str| {
-        let fake = format!(
-            "mkdir -p fake; printf '#!/bin/sh\\n[ $1 = -m ] && echo {processor} || echo Linux\\n' >fake/uname
-            chmod +x fake/uname; PATH=$PWD/fake:$PATH exec dash \"$@\""
-        );
-        machine.install(&["sh", "-c", &fake, "sh"], &[], &[]).unwrap_err()
-    };
     for (processor, expected) in [
         ("armv7l", "/coracle-linux-armv7.sha256 failed"),
         ("armv8l", "/coracle-linux-armv7.sha256 failed"),
@@ -88,7 +128,7 @@ fn the_installer_chooses_the_binary_for_the_processor() {
         ("armv6l", "requires ARMv7 or newer"),
         ("riscv64", "supports amd64, arm64 and armv7"),
     ] {
-        let error = install(processor);
+        let error = error_on(&machine, processor, &[]);
         assert!(error.contains(expected), "{processor}: {error}");
     }
 }
