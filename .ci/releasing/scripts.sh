@@ -55,12 +55,18 @@ after_unpack() {
 stop_node() {
 	# In a chroot nothing runs, and the network belongs to the host.
 	on_systemd || [ -d /run/openrc ] || [ -d /run/coracle ] || return 0
-	# It fails if no node was ever started.
-	/usr/bin/coracle stop-pods >/dev/null 2>&1 || true
-	/usr/bin/coracle uninstall --keep-data >/dev/null || echo "failed to stop Coracle completely; a reboot removes what is left" >&2
+	if installed_by_script; then
+		echo "pods keep running because Coracle is also installed in /usr/local/bin or /opt/bin; 'coracle uninstall' removes them" >&2
+	else
+		# It fails if no node was ever started.
+		/usr/bin/coracle stop-pods >/dev/null 2>&1 || true
+		/usr/bin/coracle uninstall --keep-data >/dev/null || echo "failed to stop Coracle completely; a reboot removes what is left" >&2
+	fi
 	# An unreadable configuration ends that command before it stops the service.
 	for service in $SERVICES; do
-		if on_systemd; then systemctl stop "$service.service" || true; fi
+		if on_systemd && systemctl show -p ExecStart "$service.service" | grep -qF 'path=/usr/bin/coracle '; then
+			systemctl stop "$service.service" || true
+		fi
 	done
 }
 
@@ -73,7 +79,7 @@ stop_node_keeping_links() {
 	stop_node
 	for service in $enabled; do
 		mkdir -p "$LINKS"
-		ln -sf "/usr/lib/systemd/system/$service.service" "$LINKS/"
+		[ -L "$LINKS/$service.service" ] || ln -s "/usr/lib/systemd/system/$service.service" "$LINKS/"
 	done
 }
 

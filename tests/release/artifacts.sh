@@ -95,9 +95,17 @@ the_rpm_installs_and_erases() {
 	rm -f /usr/local/bin/coracle /opt/bin/coracle
 	manage --install "$1" | grep 'systemctl enable --now coracle'
 	[ "$(/usr/bin/coracle version | head -n1) $(cat /usr/lib/coracle/packaged)" = 'coracle 0.2.0 rpm' ]
-	mkdir -p /var/lib/coracle/server
+	mkdir -p /var/lib/coracle/server /run/coracle
 	manage --erase coracle
-	[ ! -e /usr/bin/coracle ] && [ ! -e /usr/lib/coracle ] && [ -d /var/lib/coracle/server ]
+	[ ! -e /usr/bin/coracle ]
+	[ ! -e /usr/lib/coracle ]
+	[ -d /var/lib/coracle/server ]
+	# A binary that was installed beside the package does not belong to it.
+	manage --install "$1"
+	mkdir -p /run/coracle
+	touch /usr/local/bin/coracle
+	manage --erase coracle
+	[ -e /usr/local/bin/coracle ]
 	SCRIPT
 }
 
