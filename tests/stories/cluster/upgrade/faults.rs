@@ -8,6 +8,15 @@ use super::{assert_has, installed, outcome, status, upgrade};
 use crate::assert_eventually;
 use crate::harness::binary;
 
+/// A server that runs, but listens where no other one reaches it. The old binary inherits the arguments, so the setting is in a
+/// file that is empty again before the trial ends.
+const UNREADY: &str = r#"
+echo 'bind-address: 127.0.0.1' >"$real.yaml"
+(sleep 15; : >"$real.yaml") &
+for argument; do shift; [ "$argument" != /dev/null ] || argument=$real.yaml; set -- "$@" "$argument"; done
+exec "$real" "$@"
+"#;
+
 #[test]
 #[ignore = "tests/run upgrade"]
 fn an_upgrade_survives_its_terminal_its_leader_and_an_offline_agent_and_is_rolled_back() {
@@ -54,8 +63,7 @@ fn builds_that_crash_hang_or_stay_unready_are_taken_back() {
         (r#"(sleep 4; kill -KILL $$) & exec "$real" "$@""#, "3m", "version 0.3.1 exited"),
         // It hangs.
         ("exec sleep 600", "10s", "version 0.3.2 did not become healthy within 10 s and was killed"),
-        // It runs, but no other server reaches it.
-        (r#"exec "$real" "$@" --bind-address=127.0.0.1"#, "20s", "version 0.3.3 did not become healthy within 20 s: "),
+        (UNREADY, "20s", "version 0.3.3 did not become healthy within 20 s: "),
         // It fails only on agents, so all servers go back after they have written with it.
         (r#"[ "$1" != agent ] || exit 1; exec "$real" "$@""#, "3m", "a1 failed: version 0.3.4 exited"),
     ];
