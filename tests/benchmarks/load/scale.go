@@ -1,6 +1,8 @@
 package main
 
 import (
+	"encoding/json"
+	"errors"
 	"fmt"
 	"log"
 	"math/rand"
@@ -170,6 +172,28 @@ func killLeader(pid int) {
 	begin := time.Now()
 	must(0, retry(time.Minute, 10*time.Millisecond, func() error { return admin.call("PUT", configMaps+"/probe", probe(-2)) }))
 	row("kill of the leader to the next accepted write", "%.2f s", time.Since(begin).Seconds())
+	const pods = "/api/v1/namespaces/default/pods"
+	admin.ensure("POST", pods, `{"metadata":{"name":"first"},"spec":{"containers":[{"name":"c","image":"coracle.local/hello"}]}}`)
+	admin.ensure("POST", deployments, deployment("after-failover", 1))
+	must(0, retry(50*time.Second, 20*time.Millisecond, func() error { return checkScheduled(admin, pods+"/first") }))
+	row("kill of the leader to the first scheduled pod", "%.2f s", time.Since(begin).Seconds())
+}
+
+// checkScheduled fails while the pod has no node.
+func checkScheduled(c *client, path string) error {
+	body, err := c.open("GET", path, "")
+	if err != nil {
+		return err
+	}
+	defer body.Close()
+	var pod struct{ Spec struct{ NodeName string } }
+	if err := json.NewDecoder(body).Decode(&pod); err != nil {
+		return err
+	}
+	if pod.Spec.NodeName == "" {
+		return errors.New("the pod is not scheduled")
+	}
+	return nil
 }
 
 func loseLeader(admin *client, running *atomic.Int64) {
@@ -178,10 +202,11 @@ func loseLeader(admin *client, running *atomic.Int64) {
 	begin := time.Now()
 	// In this process the client would wait for the handshakes of all hollow nodes that reconnect.
 	fmt.Println(must(run(nil, os.Args[0], "-dir", *dir, "kill-leader", fmt.Sprint(lost.pid()))))
-	admin.ensure("POST", deployments, deployment("after-failover", 1))
-	isLoading := func(int) bool { return running.Load() == pods && time.Since(begin) < 5*time.Minute }
+	// The first pod and that of the Deployment.
+	pods += 2
+	isLoading := func(int) bool { return running.Load() < pods && time.Since(begin) < 5*time.Minute }
 	latency("update of one object while the new leader loads", isLoading, write)
-	awaitPods(running, pods+1)
+	awaitPods(running, pods)
 	row("kill of the leader to a new Deployment's pod Running", "%.1f s", time.Since(begin).Seconds())
 
 	must(run(nil, "tests/hosts", "start", *dir, string(lost)))
