@@ -13,10 +13,12 @@ serve_releases() { serve; ln -s "$dir"/releases/* "$dir/www/"; }
 runs_version() { on 1 "/proc/\$(systemctl show -p MainPID --value coracle)/exe version" | grep -x "coracle $1"; }
 
 piped_release() {
-	on 1 "curl -sfL $WWW/v0.2.0/install.sh | sh -"
+	on 1 "curl -sfL $WWW/v0.2.0/install.sh | sh -s - --quickstart"
 	runs_version 0.2.0
 	on 1 "curl -sfL $WWW/v0.2.0/install.sh | INSTALL_CORACLE_VERSION=0.2.1 sh -"
 	runs_version 0.2.1
+	port=$(node_port)
+	eventually 300 page
 	uninstall
 }
 bundled_release() {
@@ -30,6 +32,6 @@ part_release() {
 	make_releases 0.2.0 0.2.1
 	vm up "$prefix-1" --mem 1024M
 	serve_releases
-	story "curl | sh installs a signed release, and another version on request" piped_release
+	story "curl | sh installs a signed release that runs the example, and another version on request" piped_release
 	story "the air-gap bundle runs the example and brings kubectl" bundled_release
 }
