@@ -9,6 +9,7 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
+use std::time::{Duration, SystemTime};
 
 use coracle_store::{KeyValue, SnapshotMeta};
 use openraft::EntryPayload;
@@ -28,6 +29,10 @@ const RESTORED: &str = "restored.tmp";
 /// How far the revision jumps at a restore: more than any cluster writes between a snapshot and its end, so that no
 /// revision ever stands for two states.
 const JUMP: u64 = 1_000_000_000;
+/// The clock of revisions begins in 2026 and runs faster than any cluster writes. It stays below 2^53, which JSON
+/// numbers hold exactly, for 2,800 years.
+const CLOCK_EPOCH: Duration = Duration::from_secs(1_767_225_600);
+const REVISIONS_PER_SECOND: u64 = 100_000;
 
 /// Nothing was done, or it must be done again.
 #[derive(Debug, thiserror::Error)]
@@ -114,7 +119,7 @@ pub fn restore(data_dir: &Path, snapshot_file: &Path) -> Result<Restored, Offlin
         membership: StoredMembership::new(Some(to_raft_id(position)), alone(member.id, known.unwrap_or_default())?),
         cluster: member.cluster,
     };
-    let revision = reader.meta.revision + JUMP;
+    let revision = revision_after(reader.meta.revision.max(own_revision(data_dir)), SystemTime::now());
     let meta = SnapshotMeta { revision, leases: reader.meta.leases.clone(), meta: applied.encode() };
     let restored = data_dir.join(RESTORED);
     let written = snapshot::write_rows(&restored, &meta, applied, reader).map_err(OfflineError::from);
@@ -130,6 +135,21 @@ pub fn restore(data_dir: &Path, snapshot_file: &Path) -> Result<Restored, Offlin
     remove(&restored)?;
     end(data_dir, &unfinished)?;
     Ok(Restored { id: member.id, revision, keys, former_members })
+}
+
+/// The first revision of a restored cluster. It must exceed those of earlier restores too, or their watchers wait for
+/// a revision in the future. A new machine has no record of them, so the clock orders them; `known` covers a clock
+/// that is behind.
+fn revision_after(known: u64, now: SystemTime) -> u64 {
+    let elapsed = now.duration_since(SystemTime::UNIX_EPOCH + CLOCK_EPOCH).unwrap_or_default();
+    known.max(elapsed.as_secs() * REVISIONS_PER_SECOND) + JUMP
+}
+
+/// The revision of the member's own snapshot, which is not older than its last restore. 0 if it cannot be read:
+/// damage must not prevent a restore.
+fn own_revision(data_dir: &Path) -> u64 {
+    let newest = snapshot::newest(&snapshot_dir(data_dir)).ok().flatten();
+    newest.and_then(|file| Reader::open(&file.path).ok()).map_or(0, |reader| reader.meta.revision)
 }
 
 /// Reads a snapshot to its end and answers how many keys it holds.
@@ -292,4 +312,17 @@ fn wait(request: impl FnOnce(crate::wal::Done)) -> io::Result<()> {
     let (sender, receiver) = mpsc::channel();
     request(Box::new(move |result| drop(sender.send(result))));
     receiver.recv().unwrap_or_else(|_| Err(io::Error::other("the log did not accept the entry")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_later_restore_begins_above_the_writes_since_an_earlier_one() {
+        let first = SystemTime::UNIX_EPOCH + CLOCK_EPOCH + Duration::from_secs(86_400);
+        let reached = revision_after(500, first) + 60 * 10_000;
+        assert!(revision_after(500, first + Duration::from_secs(60)) > reached, "on a new machine");
+        assert!(revision_after(revision_after(500, first), SystemTime::UNIX_EPOCH) > reached, "without a clock");
+    }
 }

@@ -70,6 +70,22 @@ async fn a_snapshot_is_all_that_a_fresh_machine_needs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_second_restore_does_not_turn_the_revision_back() {
+    let mut cluster = Cluster::of(1).await;
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("saved.snap");
+    cluster.node(0).save_snapshot(&file).await.unwrap();
+    for _ in 0..2 {
+        cluster.put(0, "/a", "later").await;
+        let before = cluster.node(0).store().revision();
+        cluster.stop(0).await;
+        assert!(restore(cluster.members[0].data(), &file).unwrap().revision > before + 1_000_000);
+        cluster.start(0).await;
+    }
+    cluster.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_damaged_snapshot_is_not_restored_and_harms_nothing() {
     let mut cluster = Cluster::of(1).await;
     cluster.put(0, "/a", "1").await;
