@@ -310,6 +310,8 @@ fn a_secret_configures_s3_and_another_clusters_snapshot_is_refused() {
         cluster.get(0, root_ca).ok().filter(|(code, _)| *code == 200).map(drop).ok_or_else(String::new)
     });
     let without_secrets = cluster.hosts[0].coracle(&["snapshot", "save", "--s3=false"]).unwrap();
+    let status = status(&cluster.hosts[0], "json");
+    assert!(status.contains("kube-system has no such Secret"), "{status}");
     assert_refused(cluster.hosts[0].coracle(&["snapshot", "save"]), "kube-system has no such Secret");
     let data = json!({
         "etcd-s3-endpoint": storage.endpoint, "etcd-s3-bucket": "backups",

@@ -11,6 +11,7 @@ use jiff::{SignedDuration, Timestamp};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use super::options::Options;
 use crate::admin::member_health::MemberHealth;
 use crate::admin::status::Problem;
 use crate::cluster::Cluster;
@@ -28,6 +29,8 @@ pub(super) struct Record {
     /// When uploads were enabled.
     pub(super) since: Timestamp,
     pub(super) schedule: Option<String>,
+    /// The Secret that holds the settings.
+    pub(super) secret: Option<String>,
     pub(super) last_good: Option<Snapshot>,
     /// Why the last upload failed.
     pub(super) failure: Option<String>,
@@ -141,7 +144,14 @@ impl Record {
 
 /// The state of this server; `None` if it does not upload.
 pub fn own_view(cluster: &Cluster) -> Option<OffsiteView> {
-    Some(read(&path(cluster))?.view(&cluster.name, Timestamp::now()))
+    let mut record = read(&path(cluster))?;
+    // The Secret can change at any time, and the next upload may be hours away.
+    if let Some(name) = &record.secret
+        && let Err(error) = Options::from_secret(name, |plural, name| super::system_object(cluster, plural, name))
+    {
+        record.failure = Some(format!("{error:#}"));
+    }
+    Some(record.view(&cluster.name, Timestamp::now()))
 }
 
 /// The state of all reachable servers that upload.

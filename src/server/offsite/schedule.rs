@@ -78,8 +78,9 @@ pub async fn run(cluster: Cluster, settings: Settings, mut scheduled: watch::Rec
     for text in warnings.iter().map(|warning| &warning.what).chain(&invalid) {
         tracing::warn!(problem = text, "the S3 settings need attention");
     }
+    let secret = options.secret_name().map(str::to_owned);
     let record = record::update(&cluster, move |record| {
-        (record.schedule, record.warnings) = (schedule, warnings);
+        (record.schedule, record.secret, record.warnings) = (schedule, secret, warnings);
         record.failure = invalid.or(record.failure.take());
     });
     let record = record.await;
