@@ -77,6 +77,9 @@ impl Client {
         if super::agent_status::is_agent(&data_dir) {
             bail!("{} is the data directory of an agent: run this command on a server", data_dir.display());
         }
+        if !path.exists() && coracle_server::settings::db(&data_dir).join("wal").exists() {
+            bail!("{} holds a cluster whose server has not been started yet: start it", data_dir.display());
+        }
         let text = coracle_schema::text::read(&path).map_err(|error| {
             let error = error.without_file();
             anyhow!(

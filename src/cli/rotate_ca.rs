@@ -139,7 +139,7 @@ fn finish(data_dir: &Path, view: &RotationView, left: &[&str]) -> anyhow::Result
         server.join("agent-token").display()
     ));
     print_line(
-        "Restoring an earlier snapshot on a new machine requires the old cluster.key; `coracle snapshot save` creates a new snapshot.",
+        "Restoring an earlier snapshot on a new machine requires the old cluster.key, unless it is sealed with a passphrase; `coracle snapshot save` creates a new snapshot.",
     );
     Ok(())
 }

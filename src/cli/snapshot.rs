@@ -195,7 +195,7 @@ impl Invocation {
                 origin = runtime()?.block_on(reset::restore_from(data_dir, &offsite, &origin, cluster_key))?;
             }
             print_line(format_args!(
-                "The state of {origin} is restored. Start the server as usual; the other servers follow automatically."
+                "The state of {origin} is restored. Start the server as usual; any other servers follow automatically."
             ));
             return Ok(());
         }

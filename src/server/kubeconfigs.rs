@@ -211,10 +211,9 @@ fn check(request: &IssueRequest, now: Timestamp) -> Result<Grant, String> {
     }
     let ttl = Duration::from_secs(*ttl_seconds);
     if ttl.is_zero() || ttl > MAX_TTL {
-        return Err(format!(
-            "--ttl {ttl_seconds}s: expected a lifetime between 1s and {}d",
-            MAX_TTL.as_secs() / 86_400
-        ));
+        let days = ttl_seconds / 86_400;
+        let given = if days > 0 && ttl_seconds % 86_400 == 0 { format!("{days}d") } else { format!("{ttl_seconds}s") };
+        return Err(format!("--ttl {given}: expected a lifetime between 1s and {}d", MAX_TTL.as_secs() / 86_400));
     }
     let mut groups: Vec<String> = groups.iter().filter(|group| *group != SYSTEM_AUTHENTICATED).cloned().collect();
     groups.sort();
