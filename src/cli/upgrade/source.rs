@@ -44,7 +44,9 @@ impl Source {
             let url = url.strip_suffix(MANIFEST).unwrap_or(url).trim_end_matches('/');
             Source::Url(url.to_owned(), resolv_conf.to_owned())
         };
+        let is_bundle = text.ends_with(".tar.gz") || text.ends_with(".tgz");
         if text.starts_with("https://") || text.starts_with("http://") {
+            ensure!(!is_bundle, "a URL must name a release's directory; download the bundle and specify the file");
             return Ok((at(text), None));
         }
         if release::is_version(version) && !path.exists() {
@@ -57,7 +59,7 @@ impl Source {
         }
         ensure!(path.exists(), "{text:?} is neither a version such as 0.2.0, an http(s) URL, nor an existing file");
         let source = match path.parent() {
-            Some(_) if text.ends_with(".tar.gz") || text.ends_with(".tgz") => Source::Bundle(path.to_owned()),
+            Some(_) if is_bundle => Source::Bundle(path.to_owned()),
             Some(directory) if !path.is_dir() => Source::Directory(Path::new(".").join(directory)),
             _ => Source::Directory(path.to_owned()),
         };
@@ -197,6 +199,7 @@ mod tests {
         assert_eq!(parse("v0.2.0", stamped).unwrap(), (url("https://releases.test/v0.2.0"), Some("0.2.0")));
         assert_eq!(parse("http://a.test/b/release.json", None).unwrap(), (url("http://a.test/b"), None));
         assert!(parse("0.2.0", None).unwrap_err().to_string().contains("built from source"));
+        assert!(parse("http://a.test/b.tar.gz", None).unwrap_err().to_string().contains("download the bundle"));
         assert!(parse("latest", stamped).unwrap_err().to_string().contains("is neither a version"));
         assert_eq!(url("https://user:secret@a.test/b").to_string(), "a.test/b");
     }

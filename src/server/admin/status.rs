@@ -159,7 +159,7 @@ pub async fn collect(admin: &Admin) -> StatusView {
     problems.extend(rotation.iter().flat_map(|rotation| of_rotation(rotation, jiff::Timestamp::now())));
     let offsite = crate::offsite::record::collect(cluster, &members).await;
     problems.extend(offsite.iter().flat_map(|view| view.problems.clone()));
-    let upgrade = Stored::read(cluster.node.store()).map(|stored| UpgradeView::of(&stored).plan);
+    let upgrade = Stored::read(&cluster.node).map(|stored| UpgradeView::of(&stored).plan);
     problems.extend(upgrade.as_ref().err().map(|status| problem(status.message(), "check the log")));
     let upgrade = upgrade.ok().flatten().filter(PlanView::is_open);
     problems.extend(upgrade.iter().flat_map(PlanView::problems));

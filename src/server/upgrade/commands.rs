@@ -62,7 +62,7 @@ pub async fn serve(admin: &Admin, method: &Method, path: &[&str], body: &[u8]) -
         (&Method::POST, ["finalize"]) => finalize(machines).await?,
         _ => return Err(Status::new(StatusCode::NOT_FOUND, "NotFound", "unknown administration endpoint")),
     }
-    let stored = if method == Method::GET { Stored::read(node.store())? } else { Stored::read_latest(node).await? };
+    let stored = if method == Method::GET { Stored::read(node)? } else { Stored::read_latest(node).await? };
     json(&UpgradeView { machines: observed.iter().map(MachineView::of).collect(), ..UpgradeView::of(&stored) })
 }
 
@@ -126,6 +126,7 @@ async fn begin(admin: &Admin, proposal: Proposal) -> Result<(), Status> {
     let now = Timestamp::now();
     let plan = Plan {
         id: format!("{:016x}", rand::random::<u64>()),
+        incarnation: cluster.node.cluster(),
         version: proposal.release.parse().map_err(Status::internal)?.version,
         release: proposal.release,
         direction: Direction::Upgrade,

@@ -82,7 +82,7 @@ impl Leader {
     /// Returns when the next turn is due, if one is without a change.
     async fn turn(&mut self, leads: bool) -> Result<Option<Duration>, Status> {
         let node = self.machines.cluster.node.clone();
-        let stored = Stored::read(node.store())?;
+        let stored = Stored::read(&node)?;
         let plan = stored.plan.as_ref().filter(|plan| plan.has_work());
         self.retain(plan).await?;
         let can_rise = stored.version.version < CLUSTER_VERSIONS.max || stored.version.rises_at.is_some();

@@ -9,7 +9,7 @@ use coracle_apimachinery::status::Status;
 use coracle_node::upgrade::protocol::Attempt;
 use coracle_node::upgrade::release::Signed;
 use coracle_raft::Node;
-use coracle_store::{Compare, Op, Store, Txn};
+use coracle_store::{Compare, Op, Txn};
 use http::StatusCode;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -44,6 +44,8 @@ pub enum Direction {
 pub struct Plan {
     /// Random.
     pub id: String,
+    /// The incarnation of the cluster in which it was stored.
+    pub incarnation: Option<u64>,
     /// The version of the release.
     pub version: String,
     /// The release.
@@ -101,6 +103,17 @@ impl Plan {
         Attempt { id: format!("{}-{}", self.id, self.round), timeout: self.trial_timeout }
     }
 
+    /// What is left of the plan in this incarnation. A restored snapshot or a reset brings back a plan whose machines
+    /// have changed since, so none of its work is resumed.
+    pub fn within(mut self, incarnation: Option<u64>) -> Option<Plan> {
+        if self.incarnation.zip(incarnation).is_some_and(|(stored, current)| stored != current) {
+            self.finished?;
+            (self.incarnation, self.pending, self.current) = (incarnation, BTreeSet::new(), None);
+            self.activity.clear();
+        }
+        Some(self)
+    }
+
     /// Whether machines are still to be visited, or the plan is to be finished.
     pub fn has_work(&self) -> bool {
         self.finished.is_none() || !self.pending.is_empty()
@@ -156,13 +169,15 @@ impl Stored {
     ///
     /// # Errors
     /// A record cannot be read.
-    pub fn read(store: &Store) -> Result<Stored, Status> {
+    pub fn read(node: &Node) -> Result<Stored, Status> {
+        let store = node.store();
         let read = || -> anyhow::Result<Stored> {
             let (version, version_revision) = Record::read(store)?;
             let row = store.get(PLAN.as_bytes())?;
-            let plan = row.as_ref().map(|row| serde_json::from_slice(&row.value)).transpose();
+            let plan = row.as_ref().map(|row| serde_json::from_slice::<Plan>(&row.value)).transpose();
+            let plan = plan.context("read the upgrade plan")?.and_then(|plan| plan.within(node.cluster()));
             let revisions = (row.map_or(0, |row| row.mod_revision), version_revision);
-            Ok(Stored { plan: plan.context("read the upgrade plan")?, version, revisions })
+            Ok(Stored { plan, version, revisions })
         };
         read().map_err(|error| Status::internal(format!("{error:#}")))
     }
@@ -173,7 +188,7 @@ impl Stored {
     /// There is no leader, or a record cannot be read.
     pub async fn read_latest(node: &Node) -> Result<Stored, Status> {
         node.read_barrier().await.map_err(|error| Status::unavailable(error.to_string()))?;
-        Stored::read(node.store())
+        Stored::read(node)
     }
 
     /// Stores the plan. An unfinished plan stops the clock of the cluster version.

@@ -68,6 +68,7 @@ impl World {
         let now = Timestamp::now();
         let plan = Plan {
             id: "plan".to_owned(),
+            incarnation: Some(1),
             version: NEW.to_owned(),
             release: Signed::default(),
             direction: Direction::Upgrade,
@@ -287,4 +288,14 @@ fn a_rollback_is_refused_after_the_cluster_version_has_risen() {
     world.state("s1").previous.as_mut().unwrap().cluster_versions = ClusterVersions::UNREPORTED;
     assert_eq!(preflight::rollback(NEW, 2, &world.machines), None);
     assert!(preflight::rollback(NEW, 3, &world.machines).unwrap().contains("has risen to 3, and 0.1.0 supports 2"));
+}
+
+#[test]
+fn a_plan_from_a_restored_snapshot_is_not_resumed() {
+    let mut plan = World::of("s1 a1").plan;
+    assert_eq!(plan.clone().within(Some(1)).as_ref(), Some(&plan));
+    assert_eq!(plan.clone().within(Some(2)), None);
+    plan.finished = Some(Timestamp::now());
+    assert!(plan.has_work(), "an agent is still to catch up");
+    assert!(!plan.within(Some(2)).unwrap().has_work());
 }
