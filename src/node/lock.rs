@@ -4,9 +4,15 @@ use std::fs::{File, Permissions};
 use std::io::{Read, Seek, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
+use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
+
+/// How long a start waits for the shared lock of [`DataDirLock::holder`] to be released.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Holds the data folder for this process; released when dropped or when the process ends, however it ends.
 pub struct DataDirLock {
@@ -32,7 +38,19 @@ impl DataDirLock {
         let file = File::options().read(true).write(true).create(true).truncate(false).open(&path);
         let file =
             file.with_context(|| format!("--data-dir {:?}: cannot open {}", data_dir.display(), path.display()))?;
-        let mut file = match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
+        let (begin, mut locked) = (Instant::now(), Flock::lock(file, FlockArg::LockExclusiveNonblock));
+        // Commands probe the lock while they wait for a server that restarts, which must not fail its start.
+        let is_probed = || begin.elapsed() < PROBE_TIMEOUT && DataDirLock::holder(data_dir).is_none();
+        let locked = loop {
+            match locked {
+                Err((file, Errno::EWOULDBLOCK)) if is_probed() => {
+                    std::thread::sleep(POLL_INTERVAL);
+                    locked = Flock::lock(file, FlockArg::LockExclusiveNonblock);
+                }
+                other => break other,
+            }
+        };
+        let mut file = match locked {
             Ok(file) => file,
             Err((mut file, _)) => {
                 let mut pid = String::new();
@@ -79,6 +97,19 @@ mod tests {
         drop(lock);
         assert_eq!(DataDirLock::holder(dir.path()), None);
         DataDirLock::take(dir.path()).unwrap();
+    }
+
+    #[test]
+    fn a_probe_does_not_fail_a_start() {
+        let dir = tempfile::tempdir().unwrap();
+        drop(DataDirLock::take(dir.path()).unwrap());
+        let probe = Flock::lock(File::open(pid_file(dir.path())).unwrap(), FlockArg::LockSharedNonblock).unwrap();
+        std::thread::scope(|scope| {
+            let start = scope.spawn(|| DataDirLock::take(dir.path()).map(drop));
+            std::thread::sleep(POLL_INTERVAL * 10);
+            drop(probe);
+            start.join().unwrap().unwrap();
+        });
     }
 
     #[test]
