@@ -18,13 +18,25 @@ use parking_lot::Mutex;
 
 pub type Story = (&'static str, fn() -> Pin<Box<dyn Future<Output = ()>>>);
 
+fn skip(name: &str, reason: &'static str) {
+    // The report takes the name of the test from its thread.
+    let thread = std::thread::Builder::new().name(name.to_owned());
+    thread.spawn(move || coracle_golden::skip(reason)).unwrap().join().unwrap();
+}
+
+/// Whether the story starts a pod with a user namespace, and the kernel cannot map the owners in that pod's tmpfs.
+fn needs_newer_kernel(name: &str) -> bool {
+    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap();
+    let mut numbers = release.split(['.', '-']).map(|number| number.trim().parse::<u32>().ok());
+    let version = (numbers.next().flatten(), numbers.next().flatten());
+    name.starts_with("userns::") && !name.contains("a_node_that_cannot") && version < (Some(6), Some(3))
+}
+
 /// Runs the stories one after the other; the number of failed ones is the exit code.
 pub fn run(stories: &[Story], wanted: impl Fn(&str) -> bool) -> i32 {
     if !nix::unistd::geteuid().is_root() {
         for (name, _) in stories.iter().filter(|(name, _)| wanted(name)) {
-            // `skip` takes the name of the test from its thread.
-            let thread = std::thread::Builder::new().name((*name).to_owned());
-            thread.spawn(|| coracle_golden::skip("needs root")).unwrap().join().unwrap();
+            skip(name, "needs root");
         }
         return 0;
     }
@@ -34,6 +46,10 @@ pub fn run(stories: &[Story], wanted: impl Fn(&str) -> bool) -> i32 {
     nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
     let (mut passed, mut failed) = (0, 0);
     for (name, story) in stories.iter().filter(|(name, _)| wanted(name)) {
+        if needs_newer_kernel(name) {
+            skip(name, "needs Linux 6.3");
+            continue;
+        }
         let started = Instant::now();
         let outcome = std::panic::catch_unwind(|| {
             let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();

@@ -1,11 +1,13 @@
 # shellcheck shell=bash disable=SC2154
 # The container runtime's tests on Debian's kernel with cgroup v2 and AppArmor, as tests/cross/boot runs them on ARM.
+# That kernel is too old for pods with a user namespace, so their tests are reported as skipped.
 
 runtime_tests_pass() {
 	vm exec --timeout 3600 "$prefix-1" 'CORACLE_SHIM=/root/coracle-shim /root/runtime-tests --skip figures:: 2>&1' | tee "$dir/runtime" || true
-	sed -n 's/^\([0-9]*\) passed, \([0-9]*\) failed$/runtime: \1 tests succeeded and \2 did not/p' "$dir/runtime" >>"$dir/figures"
+	{ grep '^SKIPPED ' "$dir/runtime" || true; echo "runtime: $(grep -c '^test .* ok ' "$dir/runtime") tests succeeded"; } >>"$dir/figures"
 	grep -x '[1-9][0-9]* passed, 0 failed' "$dir/runtime" && return
-	grep -A2 -e 'panicked at' -e FAILED "$dir/runtime"
+	grep -A1 'panicked at' "$dir/runtime" | cut -c-200 || true
+	grep FAILED "$dir/runtime" || true
 	return 1
 }
 

@@ -23,6 +23,11 @@ fn with(capabilities: &[&str]) -> LinuxContainerSecurityContext {
     }
 }
 
+/// For the defences behind AppArmor, which would refuse the attempt first on a machine that has it.
+fn without_apparmor(context: LinuxContainerSecurityContext) -> LinuxContainerSecurityContext {
+    LinuxContainerSecurityContext { apparmor: Some(AppArmorProfile::Unconfined), ..context }
+}
+
 /// A pod whose containers see each other's processes.
 fn shared_processes(node: &Node) -> (PodSandboxConfig, NamespaceOptions) {
     let mut pod = node.pod();
@@ -75,7 +80,7 @@ pub async fn the_first_process_of_a_pod_leads_nowhere() {
     let (pod, options) = shared_processes(&node);
     let mut config = node.script("sleep 1000");
     config.linux.security_context =
-        LinuxContainerSecurityContext { namespace_options: options, ..with(&["SYS_PTRACE"]) };
+        LinuxContainerSecurityContext { namespace_options: options, ..without_apparmor(with(&["SYS_PTRACE"])) };
     let (sandbox, id) = node.run(&pod, &config).await;
     let script = "ls -A /proc/1/root/ /proc/1/cwd/ /proc/1/fd; grep -E '^(Uid|Gid|Groups|Cap|NoNew|Seccomp:)' /proc/1/status | tr -s '\\t ' ' '; \
                 for n in net ipc uts pid; do [ $(readlink /proc/1/ns/$n) = $(readlink /proc/self/ns/$n) ] || echo other $n; done; \
@@ -201,7 +206,7 @@ pub async fn masked_and_read_only_paths_hold() {
     );
     let refused = "Read-only file system";
     let mut config = node.script("sleep 1000");
-    config.linux.security_context = context();
+    config.linux.security_context = without_apparmor(context());
     let (sandbox, id) = node.run(&node.pod(), &config).await;
     let (code, said) = node.sh(&id, &script).await;
     let lines: Vec<&str> = said.lines().collect();
