@@ -394,7 +394,7 @@ impl Server {
         tasks.push((
             "start",
             tokio::spawn(async move {
-                match raised.shutdown.clone().run_until_cancelled(raised.raise(begin, restart)).await {
+                match Box::pin(raised.shutdown.clone().run_until_cancelled(raised.raise(begin, restart))).await {
                     None => {}
                     Some(Ok(tasks)) => drop(futures::future::join_all(tasks).await),
                     Some(Err(error)) => drop(failing.send(error)),

@@ -153,7 +153,7 @@ impl Configuration {
         {
             translation.note(&value, Class::Moot, "this node has joined without an ID and keeps its name");
         }
-        if !translation.flags.get(s3::PREFIX).and_then(|values| values.last()).is_some_and(|on| on.text == "true") {
+        if translation.flags.get(s3::PREFIX).and_then(|values| values.last()).is_none_or(|on| on.text != "true") {
             let unused = translation.flags.iter().filter(|(name, _)| name.starts_with(&format!("{}-", s3::PREFIX)));
             for value in unused.filter_map(|(_, values)| values.last().cloned()).collect::<Vec<_>>() {
                 translation.note(&value, Class::Moot, "without snapshot-s3, only `coracle snapshot --s3` uses it");
