@@ -17,6 +17,7 @@ piped_release() {
 	runs_version 0.2.0
 	on 1 "curl -sfL $WWW/v0.2.0/install.sh | INSTALL_CORACLE_VERSION=0.2.1 sh -"
 	runs_version 0.2.1
+	# shellcheck disable=SC2034 # `page` reads it.
 	port=$(node_port)
 	eventually 300 page
 	uninstall
