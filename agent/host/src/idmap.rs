@@ -74,7 +74,8 @@ pub fn copy_at(base: RawFd, source: &Path, owners: Option<&File>, recursive: boo
 /// # Errors
 /// What the kernel says.
 pub fn change(mount: &OwnedFd, attr_set: u64, propagation: MsFlags, recursive: bool) -> io::Result<()> {
-    let attributes = MountAttr { attr_set, attr_clr: 0, propagation: propagation.bits(), userns_fd: 0 };
+    #[allow(clippy::useless_conversion, reason = "the flags have 32 bits on armv7")]
+    let attributes = MountAttr { attr_set, attr_clr: 0, propagation: propagation.bits().into(), userns_fd: 0 };
     set_attributes(mount, &attributes, recursive)
 }
 
