@@ -236,13 +236,16 @@ fn an_address_in_use_is_refused_or_reported() {
 #[ignore = "takes two minutes"]
 fn figures() {
     let (mut cluster, client) = cluster();
-    for fault in FAULTS {
-        let mut took = Vec::new();
-        for _ in 0..10 {
+    let mut times: [Vec<u128>; FAULTS.len()] = Default::default();
+    // In turns: a server needs seconds to reconnect after a partition, and a second one would leave no majority.
+    for _ in 0..10 {
+        for (fault, took) in FAULTS.into_iter().zip(&mut times) {
             let old = holder(&cluster, client, None);
             took.push(measure(&mut cluster, client, old, fault).as_millis());
             recover(&mut cluster, old, fault);
         }
+    }
+    for (fault, mut took) in FAULTS.into_iter().zip(times) {
         took.sort_unstable();
         println!("{fault}: p50 {} ms, of {took:?}", took[took.len() / 2]);
     }
