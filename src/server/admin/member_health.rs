@@ -1,12 +1,11 @@
 //! The part of `coracle status` about the servers: their health, and whether they are a majority.
 
-use std::time::SystemTime;
-
 use bytes::Bytes;
 use coracle_apimachinery::status::Status;
 use coracle_raft::MembershipStatus;
 use http::{Request, StatusCode, header};
 use http_body_util::Full;
+use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::members::{self, MemberView};
@@ -156,7 +155,7 @@ async fn probe(cluster: &Cluster, member: MemberView) -> MemberHealth {
     let (Some(id), Ok(request)) = (coracle_raft::id_text::from_text(&member.id), request) else {
         return MemberHealth { member, health: Health::Other("unknown".to_owned()), clock_ahead: None, version: None };
     };
-    let begin = SystemTime::now();
+    let sent = Timestamp::now().as_second();
     let response = match cluster.peers.request(id, &address, request).await {
         Ok(response) => response,
         Err(error) => {
@@ -169,14 +168,19 @@ async fn probe(cluster: &Cluster, member: MemberView) -> MemberHealth {
         }
     };
     let date = response.headers().get(header::DATE).and_then(|date| date.to_str().ok()).and_then(seconds_of);
-    let here = begin.duration_since(SystemTime::UNIX_EPOCH).map(|d| d.as_secs() as i64).unwrap_or_default();
+    let clock_ahead = date.map(|there| clock_offset(there, sent, Timestamp::now().as_second()));
     let health = match response.status() {
         StatusCode::OK => Health::Ready,
         _ => Health::NotReady(reasons(&String::from_utf8_lossy(response.body()))),
     };
     let state = peering::state_of(cluster, id, &address).await.ok();
     let version = state.map(|state| state.version.unwrap_or_else(|| EARLIER_VERSION.to_owned()));
-    MemberHealth { member, health, clock_ahead: date.map(|there| there - here), version }
+    MemberHealth { member, health, clock_ahead, version }
+}
+
+/// The response was dated at some time between `sent` and `received`, so only a date outside them shows an offset.
+fn clock_offset(date: i64, sent: i64, received: i64) -> i64 {
+    date - date.max(sent).min(received)
 }
 
 /// Seconds since 1970 of an HTTP date (RFC 9110, 5.6.7).
@@ -323,6 +327,11 @@ mod tests {
         }
         let itself = format!("{:?}", problems(&ill, "c", Role::Follower));
         assert!(itself.contains("cannot reach itself") && !itself.contains("member remove"), "{itself}");
+    }
+
+    #[test]
+    fn a_slow_response_is_no_clock_offset() {
+        assert_eq!([100, 108, 110, 130, 70].map(|date| clock_offset(date, 100, 110)), [0, 0, 0, 20, -30]);
     }
 
     #[test]
