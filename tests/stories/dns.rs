@@ -28,7 +28,8 @@ fn resolves(server: &Server, name: &str, expected: &str) -> Result<(), String> {
 fn the_cluster_dns_follows_coredns_custom_knows_nodes_and_leaves_port_53_free() {
     // No upstream server: other names get SERVFAIL at once.
     let server = Server::start(&["--resolv-conf=/dev/null"]);
-    let node = server.kubectl(&["get", "nodes", "-o", "jsonpath={.items[0].metadata.name}"]);
+    let first_node = ["get", "nodes", "-o", "jsonpath={.items[0].metadata.name}"];
+    let node = assert_eventually!(60, "the node is registered", server.kubectl_try(&first_node));
     assert_eventually!(20, "the node has a name", resolves(&server, &node, &server.host.address));
     let bind =
         "import socket\nfor kind in socket.SOCK_DGRAM, socket.SOCK_STREAM: socket.socket(type=kind).bind(('', 53))";
