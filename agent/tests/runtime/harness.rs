@@ -219,7 +219,8 @@ impl Node {
     }
 
     pub async fn wait(&self, id: &str, state: ContainerState) -> ContainerStatus {
-        let deadline = Instant::now() + Duration::from_secs(20);
+        // Long enough for an emulated machine, and below the timeout of a story, which would not show the status.
+        let deadline = Instant::now() + Duration::from_secs(100);
         loop {
             let status = self.runtime.container_status(id).await.unwrap();
             if status.state == state {

@@ -177,13 +177,14 @@ pub async fn logs_rotate_and_long_lines_are_cut() {
     assert_eq!(files, 3, "30 MB in files of 10 MB");
     assert!(node.log(&status).ends_with("last\n"));
     // Somebody else rotates.
-    let id =
-        node.runtime.create_container(&sandbox, &node.script("echo one; sleep 1; echo two; sleep 1000")).await.unwrap();
+    let script = node.script("echo one; until [ -e /rotated ]; do sleep 0.1; done; echo two; sleep 1000");
+    let id = node.runtime.create_container(&sandbox, &script).await.unwrap();
     node.runtime.start_container(&id).await.unwrap();
+    assert_eq!(node.said(&id, 1).await, "one\n");
     let status = node.runtime.container_status(&id).await.unwrap();
     std::fs::rename(&status.log_path, status.log_path.with_extension("old")).unwrap();
     node.runtime.reopen_container_log(&id).await.unwrap();
-    tokio::time::sleep(Duration::from_millis(1500)).await;
-    assert!(node.log(&status).ends_with("two\n"));
+    assert_eq!(node.sh(&id, "touch /rotated").await.0, 0);
+    assert_eq!(node.said(&id, 1).await, "two\n");
     node.runtime.remove_pod_sandbox(&sandbox).await.unwrap();
 }
