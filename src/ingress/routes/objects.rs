@@ -1,0 +1,76 @@
+//! The objects that routes are compiled from.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde_json::Value;
+
+use crate::table::Name;
+
+/// A kind that routing reads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Kind {
+    Ingress,
+    IngressClass,
+    Middleware,
+    GatewayClass,
+    Gateway,
+    HttpRoute,
+    GrpcRoute,
+    TlsRoute,
+    ReferenceGrant,
+    BackendTlsPolicy,
+    Namespace,
+    Service,
+    Secret,
+    ConfigMap,
+}
+
+impl Kind {
+    /// The API group, the name of the kind, and its plural.
+    pub fn names(self) -> (&'static str, &'static str, &'static str) {
+        const GATEWAY: &str = "gateway.networking.k8s.io";
+        match self {
+            Self::Ingress => ("networking.k8s.io", "Ingress", "ingresses"),
+            Self::IngressClass => ("networking.k8s.io", "IngressClass", "ingressclasses"),
+            Self::Middleware => ("traefik.io", "Middleware", "middlewares"),
+            Self::GatewayClass => (GATEWAY, "GatewayClass", "gatewayclasses"),
+            Self::Gateway => (GATEWAY, "Gateway", "gateways"),
+            Self::HttpRoute => (GATEWAY, "HTTPRoute", "httproutes"),
+            Self::GrpcRoute => (GATEWAY, "GRPCRoute", "grpcroutes"),
+            Self::TlsRoute => (GATEWAY, "TLSRoute", "tlsroutes"),
+            Self::ReferenceGrant => (GATEWAY, "ReferenceGrant", "referencegrants"),
+            Self::BackendTlsPolicy => (GATEWAY, "BackendTLSPolicy", "backendtlspolicies"),
+            Self::Namespace => ("", "Namespace", "namespaces"),
+            Self::Service => ("", "Service", "services"),
+            Self::Secret => ("", "Secret", "secrets"),
+            Self::ConfigMap => ("", "ConfigMap", "configmaps"),
+        }
+    }
+}
+
+/// Objects as the API returns them. Of Secrets and ConfigMaps it needs only those that routes name.
+#[derive(Clone, Debug, Default)]
+pub struct Objects(BTreeMap<Kind, BTreeMap<Name, Arc<Value>>>);
+
+impl Objects {
+    /// Adds or replaces an object.
+    pub fn insert(&mut self, kind: Kind, object: Arc<Value>) {
+        let text = |field: &str| object["metadata"][field].as_str().unwrap_or_default().to_owned();
+        let name = Name { namespace: text("namespace"), name: text("name") };
+        self.0.entry(kind).or_default().insert(name, object);
+    }
+
+    pub fn remove(&mut self, kind: Kind, name: &Name) -> Option<Arc<Value>> {
+        self.0.get_mut(&kind)?.remove(name)
+    }
+
+    pub fn get(&self, kind: Kind, name: &Name) -> Option<&Value> {
+        self.0.get(&kind)?.get(name).map(Arc::as_ref)
+    }
+
+    /// The objects of a kind, ordered by namespace and name.
+    pub fn all(&self, kind: Kind) -> impl Iterator<Item = (&Name, &Value)> {
+        self.0.get(&kind).into_iter().flatten().map(|(name, object)| (name, object.as_ref()))
+    }
+}

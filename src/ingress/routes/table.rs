@@ -1,0 +1,230 @@
+//! What the proxy serves. Every conflict and reference is resolved here already, so the proxy has no rules of Kubernetes.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ipnet::IpNet;
+
+use crate::filter::Filter;
+
+/// The listeners by TCP port.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Table {
+    pub ports: BTreeMap<u16, Port>,
+}
+
+/// One TCP port. Ingresses and all Gateways that name it share it.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Port {
+    /// Whether connections begin with a TLS handshake.
+    pub tls: bool,
+    /// A connection or request belongs to the site with the most specific matching name, and to no other.
+    pub sites: Vec<Site>,
+}
+
+/// A host name in lower case, without a port or a final dot.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Host {
+    Exact(String),
+    /// `*.example.com` of an Ingress, stored as `.example.com`: exactly one more label.
+    OneLabel(String),
+    /// `*.example.com` of the Gateway API, stored as `.example.com`: one or more labels.
+    Suffix(String),
+    Any,
+}
+
+/// A listener of a Gateway, a host of Ingresses, or several of them with the same name.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Site {
+    pub host: Host,
+    /// On a TLS port. The first one that the client supports is used. Without any, that of a less specific site applies.
+    pub certificates: Vec<Arc<Certificate>>,
+    pub hosts: Vec<VirtualHost>,
+    /// TLS connections that are forwarded as bytes, by server name. A match here precedes `hosts`.
+    pub streams: Vec<Stream>,
+}
+
+/// The rules of one name. A request that matches none of them continues with the site's next less specific name.
+#[derive(Clone, Debug, PartialEq)]
+pub struct VirtualHost {
+    pub host: Host,
+    /// In order of precedence: the first match wins.
+    pub rules: Vec<Rule>,
+}
+
+/// A TLS connection that is not read as HTTP.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Stream {
+    pub host: Host,
+    pub origin: Arc<Origin>,
+    /// Whether the proxy ends TLS with the site's certificate. Otherwise the backend does.
+    pub terminate: bool,
+    /// Empty allows all clients.
+    pub source_ranges: Vec<IpNet>,
+    pub backends: Vec<Backend>,
+}
+
+/// A certificate chain and its key, in PEM. They were checked to belong together.
+#[derive(Clone, PartialEq)]
+pub struct Certificate {
+    pub secret: Name,
+    pub chain: Vec<u8>,
+    pub key: Vec<u8>,
+}
+
+impl std::fmt::Debug for Certificate {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Certificate").field("secret", &self.secret).finish_non_exhaustive()
+    }
+}
+
+/// The name of an object. The namespace is empty for kinds that have none.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Name {
+    pub namespace: String,
+    pub name: String,
+}
+
+/// The object that a rule comes from, for the access log and metrics.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Origin {
+    pub kind: crate::Kind,
+    pub name: Name,
+}
+
+/// One match and what happens to its requests.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Rule {
+    pub matches: Match,
+    pub route: Arc<Route>,
+}
+
+/// All conditions must hold.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Match {
+    pub path: PathMatch,
+    pub method: Option<http::Method>,
+    pub headers: Vec<(http::HeaderName, ValueMatch)>,
+    pub query: Vec<(String, ValueMatch)>,
+}
+
+/// A condition on the normalized path.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub enum PathMatch {
+    #[default]
+    Any,
+    Exact(String),
+    /// Whole segments, stored without a final slash: `/a` matches `/a`, `/a/` and `/a/b`, but not `/ab`.
+    Segments(String),
+    /// Characters: `/a` also matches `/ab`.
+    Characters(String),
+    Regex(Pattern),
+}
+
+/// A condition on a header or a query parameter.
+#[derive(Clone, Debug, PartialEq)]
+pub enum ValueMatch {
+    Exact(String),
+    Regex(Pattern),
+}
+
+/// A regular expression with its anchors, compiled within a size limit.
+#[derive(Clone, Debug)]
+pub struct Pattern(pub regex::Regex);
+
+impl PartialEq for Pattern {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.as_str() == other.0.as_str()
+    }
+}
+
+/// The treatment of a request.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Route {
+    pub origin: Arc<Origin>,
+    /// Applied in order. A route that must stay closed has only [`Filter::Respond`].
+    pub filters: Vec<Filter>,
+    /// Without a backend of positive weight the response is 500.
+    pub backends: Vec<Backend>,
+    pub timeouts: Timeouts,
+    pub retry: Option<Retry>,
+    pub affinity: Option<Affinity>,
+}
+
+/// `None` is the proxy's default, and zero is no limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct Timeouts {
+    pub connect: Option<Duration>,
+    /// Between two reads from the backend.
+    pub read: Option<Duration>,
+    /// Between two writes to the backend.
+    pub send: Option<Duration>,
+    /// One attempt.
+    pub backend_request: Option<Duration>,
+    /// All attempts.
+    pub request: Option<Duration>,
+}
+
+/// Retries beyond those of requests that no backend received.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Retry {
+    pub attempts: u32,
+    pub codes: Vec<u16>,
+    pub backoff: Duration,
+}
+
+/// A cookie that keeps a client on one endpoint.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Affinity {
+    pub cookie: String,
+    /// Appended to `Set-Cookie`, such as `; Path=/; HttpOnly`.
+    pub attributes: String,
+}
+
+/// A share of a route's requests.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Backend {
+    pub weight: u32,
+    /// `None` is a reference that is invalid or not permitted: its share gets 500 (gRPC: UNAVAILABLE), or is disconnected.
+    pub target: Option<Target>,
+    pub protocol: Protocol,
+    pub tls: Option<Arc<BackendTls>>,
+    pub filters: Vec<Filter>,
+}
+
+/// Where connections go.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Target {
+    /// The endpoints of a Service's port, which EndpointSlices know by its name. They change without a new table.
+    Service { service: Name, port_name: String },
+    /// A name that the proxy resolves: an ExternalName Service, or a server of external authentication.
+    External { host: String, port: u16 },
+}
+
+/// The protocol towards a backend.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub enum Protocol {
+    #[default]
+    Http1,
+    Http2,
+}
+
+/// TLS towards a backend.
+#[derive(Clone, Debug, PartialEq)]
+pub struct BackendTls {
+    pub server_name: String,
+    pub trust: Trust,
+    /// If not empty, the certificate must have one of these DNS names or URIs instead of `server_name`.
+    pub subject_alt_names: Vec<String>,
+    pub client_certificate: Option<Arc<Certificate>>,
+}
+
+/// Who may have signed a backend's certificate.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Trust {
+    /// The machine's CAs.
+    System,
+    /// CA certificates in PEM.
+    Roots(Vec<u8>),
+}
