@@ -1,0 +1,216 @@
+//! Assembles the parts of a server, opens its port, and stops it within a bounded time.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use coracle_apiserver::ApiServer;
+use coracle_apiserver::audit::Auditor;
+use coracle_apiserver::service::Parts;
+use coracle_apiserver::transport::protocols::{self, Protocols};
+use coracle_common::dns::resolve::Resolver;
+use coracle_node::upgrade::Upgrader;
+use coracle_raft::MembershipStatus;
+use coracle_system_controllers::{api_endpoints, flow_objects};
+use futures::future::FutureExt;
+use tokio::sync::{oneshot, watch};
+use tokio_util::sync::CancellationToken;
+use tower::util::BoxCloneSyncService;
+
+use crate::admin::{self, Admin};
+use crate::cluster::Cluster;
+use crate::open::{self, Opened};
+use crate::running::Running;
+use crate::security::Security;
+use crate::startup::Readiness;
+use crate::upgrade::{self, machines::Machines};
+use crate::{RestartAction, Settings, admin_kubeconfig, service_network};
+use crate::{address, api_address, encryption, join, metrics, peering, rotation};
+
+/// How long each part may take to end after a signal; the whole must be done within 5 s.
+const STOP_TIMEOUT: Duration = Duration::from_millis(2500);
+
+/// How long the handing over of leadership may take when stopping.
+const TRANSFER_TIMEOUT: Duration = Duration::from_millis(1000);
+/// How long the closing of the store may take; without it the next start has more to read, nothing is lost.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(1300);
+/// How long the last events of the audit log may take.
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
+
+pub(crate) struct Server {
+    pub(crate) cluster: Cluster,
+    readiness: Readiness,
+    auditor: Option<Auditor>,
+    /// Why the start cannot be completed.
+    pub(crate) failed: oneshot::Receiver<anyhow::Error>,
+    tasks: Vec<(&'static str, tokio::task::JoinHandle<()>)>,
+}
+
+impl Server {
+    pub(crate) async fn start(
+        mut settings: Settings,
+        upgrader: Upgrader,
+        restart: Arc<watch::Sender<Option<RestartAction>>>,
+        shutdown: CancellationToken,
+    ) -> anyhow::Result<Server> {
+        let begin = std::time::Instant::now();
+        let auditor = match &settings.audit {
+            Some(audit) => Some(Auditor::start(audit, Resolver::new(settings.node.resolv_conf.clone()))?),
+            None => None,
+        };
+        let clock = Arc::new(watch::Sender::new(None));
+        let own = settings.follow_address();
+        let Opened { cluster, earliest } = Box::pin(open::open(&mut settings, own, &clock)).await?;
+        let backend = encryption::backend(&cluster, settings.secrets_encryption);
+        let resolver = Resolver::new(settings.node.resolv_conf.clone());
+        let (keys, plugins) = (cluster.keyring.keys.clone(), settings.admission.clone());
+        let security = Security::assemble(
+            keys,
+            backend.clone(),
+            &settings.cluster_domain,
+            settings.access.tokens.clone(),
+            resolver,
+            plugins,
+        )?;
+        settings.access.apply(&security);
+        let api = ApiServer::new(Parts {
+            backend,
+            authorizer: security.authorizer.clone(),
+            admission: security.admission.clone(),
+            address: cluster.address.to_string(),
+            services: service_network(&settings),
+            shutdown: shutdown.clone(),
+        });
+        api.close("the server is starting and has not caught up with its cluster yet");
+        api.set_event_ttl(settings.event_ttl);
+        security.attach(&api, &cluster.address);
+        if let Some(auditor) = &auditor {
+            auditor.report_to(&settings.node.findings);
+            api.set_auditor(auditor.clone());
+        }
+        let readiness = Readiness::new(clock);
+        readiness.register(api.health(), &cluster);
+        let protocols = Protocols::new(earliest);
+        protocols.on(protocols::PEER, serve_peers(&cluster));
+        protocols.on(protocols::LINK, api.links().handler());
+        protocols.on_path(coracle_common::join::protocol::PREFIX, join::handler::handler(cluster.clone()));
+        coracle_apiserver::health::serve_ping(&protocols);
+        let api_addresses = api_address::ApiAddresses::start(&settings);
+        let renewals = api_address::peer::handler(api_addresses.clone(), cluster.clone(), readiness.clone());
+        protocols.on_path(api_address::peer::PREFIX, renewals);
+        let checked = api.clone();
+        upgrader.set_readiness(Box::new(move || checked.health().unready()));
+        let machines = Machines { cluster: cluster.clone(), links: api.links().clone(), own: upgrader };
+        protocols.on_path(upgrade::machines::PEER_PREFIX, machines.peer_handler());
+        protocols.on_path(peering::PREFIX, peering::handler(cluster.clone()));
+        let names = address::certificate_names(&settings, &cluster);
+        let (listener, leaf) = security.listen(settings.listen(), names, protocols).await?;
+        let admin = Admin {
+            cluster: cluster.clone(),
+            settings: settings.clone(),
+            leaf,
+            api_addresses: api_addresses.clone(),
+            links: api.links().clone(),
+            machines: machines.clone(),
+            restart: restart.clone(),
+        };
+        admin.clone().attach(&api);
+        rotation::follow::at_start(&admin)?;
+        let path = admin_kubeconfig(&settings.data_dir);
+        security.write_admin_kubeconfig(&path, 0o600, &settings)?;
+
+        let service = BoxCloneSyncService::new(api.clone());
+        let follow = rotation::follow::run(admin.clone(), shutdown.clone());
+        let rotate = rotation::run(admin.clone(), shutdown.clone());
+        let address = address::follow(admin.clone(), api.clone(), shutdown.clone());
+        let keep = shutdown.clone().run_until_cancelled_owned(admin::certificates::keep(admin));
+        let keep = async move { keep.await.unwrap_or_default() };
+        api.flow().set_seats(settings.seats);
+        flow_objects::attach(&api);
+        metrics::attach(&api, &cluster.node);
+        if let Some(ip) = settings.node.metrics_address {
+            metrics::open_ports(&api, ip).await?;
+        }
+        let upgrade = shutdown.clone().run_until_cancelled_owned(upgrade::leader::run(machines, readiness.clone()));
+        let mut tasks = vec![
+            ("flow control", tokio::spawn(api.flow().clone().run(shutdown.clone()))),
+            ("listener", tokio::spawn(listener.serve(service, shutdown.clone()))),
+            ("certificates", tokio::spawn(keep)),
+            ("address", tokio::spawn(address)),
+            ("API address", tokio::spawn(api_addresses.run(cluster.clone(), readiness.clone(), shutdown.clone()))),
+            ("keys", tokio::spawn(follow)),
+            ("rotation", tokio::spawn(rotate)),
+            ("upgrade", tokio::spawn(upgrade.map(drop))),
+        ];
+        let running = Running { settings, cluster, security, api, readiness, shutdown };
+        running.start_background(&restart, &mut tasks);
+        let (raised, (failing, failed)) = (running.clone(), oneshot::channel());
+        tasks.push((
+            "start",
+            tokio::spawn(async move {
+                match Box::pin(raised.shutdown.clone().run_until_cancelled(raised.raise(begin, restart))).await {
+                    None => {}
+                    Some(Ok(tasks)) => drop(futures::future::join_all(tasks).await),
+                    Some(Err(error)) => drop(failing.send(error)),
+                }
+            }),
+        ));
+        Ok(Server { cluster: running.cluster, readiness: running.readiness, auditor, failed, tasks })
+    }
+
+    /// Hands leadership over while requests are still served, then ends every task, a bounded time in all, then closes the store.
+    pub(crate) async fn stop(self, shutdown: CancellationToken) {
+        let begin = std::time::Instant::now();
+        self.readiness.stopping.store(true, Ordering::Release);
+        let standing = *self.cluster.node.standing().borrow();
+        if !self.cluster.is_alone() && standing == MembershipStatus::Member {
+            let node = self.cluster.node.clone();
+            let leave = async {
+                if let Err(error) = api_endpoints::set_leaving(&node, true).await {
+                    tracing::debug!(%error, "failed to announce that this server is leaving");
+                }
+                node.transfer_leadership().await
+            };
+            if tokio::time::timeout(TRANSFER_TIMEOUT, leave).await.is_err() {
+                tracing::info!("leadership was not transferred in time");
+            }
+        }
+        shutdown.cancel();
+        let deadline = tokio::time::Instant::now() + STOP_TIMEOUT;
+        for (name, mut task) in self.tasks {
+            if tokio::time::timeout_at(deadline, &mut task).await.is_err() {
+                tracing::warn!(task = name, "a task did not stop in time");
+                task.abort();
+            }
+        }
+        if let Some(auditor) = self.auditor
+            && tokio::time::timeout(FLUSH_TIMEOUT, auditor.flush()).await.is_err()
+        {
+            tracing::error!("the last audit events were not written in time and are lost");
+        }
+        let closing = std::time::Instant::now();
+        if tokio::time::timeout(CLOSE_TIMEOUT, self.cluster.node.shutdown()).await.is_err() {
+            tracing::warn!("the store did not close in time; the next start replays its log");
+        }
+        tracing::info!(
+            milliseconds = begin.elapsed().as_millis() as u64,
+            store_milliseconds = closing.elapsed().as_millis() as u64,
+            "stopped"
+        );
+    }
+}
+
+/// Connections of other servers go to the consensus engine, which answers removed ones that they are.
+fn serve_peers(cluster: &Cluster) -> protocols::Handler {
+    let cluster = cluster.clone();
+    Arc::new(move |tls, identity, address| {
+        let cluster = cluster.clone();
+        async move {
+            let Some(id) = identity.server_id() else {
+                return tracing::warn!(user = identity.user.name, %address, "only servers may use the peer API");
+            };
+            cluster.node.serve_peer(Box::new(tls), id).await;
+        }
+        .boxed()
+    })
+}

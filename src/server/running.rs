@@ -1,0 +1,187 @@
+//! The background tasks of a server whose port is open, and the loops that it runs while it leads.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context;
+use coracle_apimachinery::error_chain::explain;
+use coracle_apiserver::ApiServer;
+use coracle_auth::Identity;
+use coracle_common::dns::resolve::Resolver;
+use coracle_system_controllers::{
+    aggregation, api_endpoints, flow_objects, housekeeping, manifests, metrics_services, token_secrets,
+};
+use futures::future::FutureExt;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use crate::cluster::Cluster;
+use crate::security::Security;
+use crate::settings::{self, Settings};
+use crate::startup::{self, Readiness};
+use crate::{RestartAction, cluster_settings, cluster_version, encryption, identities, load_balancer};
+use crate::{own_name, own_node, peering, snapshots, standby};
+
+/// The agent starts this long after the server at the latest, leader or not: its pods need none.
+const AGENT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// What the tasks of a server that is open share.
+#[derive(Clone)]
+pub(crate) struct Running {
+    pub(crate) settings: Settings,
+    pub(crate) cluster: Cluster,
+    pub(crate) security: Security,
+    pub(crate) api: ApiServer,
+    pub(crate) readiness: Readiness,
+    pub(crate) shutdown: CancellationToken,
+}
+
+impl Running {
+    /// What runs from the opened port on, whether there is a leader or not.
+    pub(crate) fn start_background(
+        &self,
+        restart: &Arc<watch::Sender<Option<RestartAction>>>,
+        tasks: &mut Vec<(&'static str, tokio::task::JoinHandle<()>)>,
+    ) {
+        let (cluster, settings, shutdown) = (self.cluster.clone(), self.settings.clone(), self.shutdown.clone());
+        let server = settings.server.clone().map(|server| (Resolver::new(settings.node.resolv_conf.clone()), server));
+        let known = peering::stay_known(cluster.clone(), settings.data_dir.clone(), server, shutdown.clone());
+        tasks.push(("peering", tokio::spawn(known)));
+        tasks.push(("access", tokio::spawn(settings.access.clone().follow(self.security.clone(), shutdown.clone()))));
+        let own = coracle_apiserver::client(&self.api, Identity::apiserver());
+        let uses = self.security.authenticator.legacy.clone().record_uses(own);
+        tasks.push(("token uses", tokio::spawn(shutdown.clone().run_until_cancelled_owned(uses).map(drop))));
+        let kms = encryption::kms::follow(cluster.keyring.cluster_key.clone(), settings.node.findings.clone());
+        tasks.push(("KMS", tokio::spawn(shutdown.clone().run_until_cancelled_owned(kms).map(drop))));
+        let scheduled = snapshots::run(cluster.clone(), settings.clone(), shutdown.clone());
+        tasks.push(("snapshots", tokio::spawn(scheduled)));
+        let superseded = CancellationToken::new();
+        let (api, readiness) = (self.api.clone(), self.readiness.clone());
+        let follow = startup::follow_membership(
+            cluster,
+            api,
+            settings.data_dir.clone(),
+            readiness,
+            superseded.clone(),
+            shutdown,
+        );
+        let restart = restart.clone();
+        tasks.push((
+            "membership",
+            tokio::spawn(async move {
+                follow.await;
+                if superseded.is_cancelled() {
+                    restart.send_replace(Some(RestartAction::Forget));
+                }
+            }),
+        ));
+        if settings.agent {
+            tasks.push(("agent", tokio::spawn(self.clone().run_agent())));
+        }
+    }
+
+    /// From the open port to readiness; returns what was started on the way.
+    pub(crate) async fn raise(
+        self,
+        begin: std::time::Instant,
+        restart: Arc<watch::Sender<Option<RestartAction>>>,
+    ) -> anyhow::Result<Vec<tokio::task::JoinHandle<()>>> {
+        let Running { settings, cluster, security, api, readiness, shutdown } = self;
+        startup::open_api(&api, &cluster, &readiness).await;
+        cluster_version::check_own(cluster.node.store())?;
+        let own = identities::at_start(&api);
+        let leadership = cluster.node.leadership();
+        let reconciled = cluster_settings::reconcile(&cluster, &settings);
+        let (is_current, ()) = tokio::join!(reconciled, startup::namespaces(&own, &readiness));
+        if !is_current? {
+            tracing::info!("the cluster's settings have changed");
+            restart.send_replace(Some(RestartAction::Reload));
+            return Ok(Vec::new());
+        }
+        let follow = follow_settings(cluster.clone(), settings.clone(), restart);
+        let follow = tokio::spawn(shutdown.clone().run_until_cancelled_owned(follow).map(drop));
+        let context =
+            coracle_controller_runtime::Context { client_for: identities::client_for(&api), leadership, shutdown };
+        // Before all others: servers wait for these endpoints until they are ready.
+        let (client, node) = (own.clone(), cluster.node.clone());
+        let endpoints =
+            coracle_controller_runtime::run(context.clone(), move |term| api_endpoints::start(term, &client, &node));
+        startup::bootstrap(&own, &api, &settings, &cluster, &readiness).await;
+        let path = &settings.kubeconfig;
+        settings.make_kubeconfig_folder().with_context(|| format!("--write-kubeconfig {:?}", path.display()))?;
+        security
+            .write_admin_kubeconfig(path, settings.kubeconfig_mode, &settings)
+            .and_then(|()| settings.share_kubeconfig())
+            .with_context(|| format!("--write-kubeconfig {:?}", path.display()))?;
+        settings::remember_kubeconfig(&settings)?;
+        let wanted = coracle_controllers::Settings {
+            cluster_cidrs: settings.cluster_cidr.clone(),
+            node_mask_sizes: settings.node_mask_sizes,
+            root_ca_pem: cluster.keyring.root_ca.subscribe(),
+            node_monitor: settings.node_monitor,
+            terminated_pods_kept: settings.terminated_pods_kept,
+            local_storage: settings.local_storage,
+            load_balancers: load_balancer::source(&settings, api.links()),
+        };
+        let (node, has_metrics_ports) = (cluster.node.clone(), settings.node.metrics_address.is_some());
+        let (data_dir, findings) = (settings.data_dir.clone(), settings.node.findings.clone());
+        let store = cluster.node.store().clone();
+        let standby = coracle_controller_runtime::Standby {
+            needed: Box::new(move || standby::needed(store.clone()).boxed()),
+            prepare: Box::new(move |term| {
+                coracle_controllers::start(term, &wanted);
+                coracle_scheduler::start(term);
+            }),
+        };
+        let controllers = coracle_controller_runtime::run_with_standby(context, standby, move |term| {
+            security.start_signer(term);
+            token_secrets::start(term, &security.authenticator.legacy, settings.access.legacy_token_period);
+            encryption::start(term, api.backend(), &security.keys, &findings);
+            aggregation::availability::start(term, api.aggregator());
+            aggregation::registration::start(term);
+            aggregation::trust::start(term, &security.keys);
+            flow_objects::start_statuses(term, &own);
+            housekeeping::start(term, &api, &node);
+            metrics_services::start(term, &own, &node, has_metrics_ports);
+            manifests::start(term, &api, &data_dir, &findings);
+        });
+        readiness.waiting.send_replace(None);
+        tracing::info!(
+            address = %settings.listen(),
+            milliseconds = begin.elapsed().as_millis() as u64,
+            "the API is ready"
+        );
+        Ok(vec![endpoints, controllers, follow])
+    }
+
+    /// Runs the node of this machine.
+    async fn run_agent(self) {
+        let mut waiting = self.readiness.waiting.subscribe();
+        let ready = tokio::time::timeout(AGENT_TIMEOUT, waiting.wait_for(Option::is_none));
+        if self.shutdown.run_until_cancelled(ready).await.is_none() {
+            return;
+        }
+        let (settings, shutdown) = (&self.settings, &self.shutdown);
+        if shutdown.run_until_cancelled(Box::pin(own_name::claim(&self.cluster, settings))).await.is_none() {
+            return;
+        }
+        let agent = own_node::start(&self.api, &self.security, settings, &self.cluster.address, shutdown);
+        if let Err(error) = agent.await {
+            tracing::error!(%error, "the agent panicked; the server continues without a node");
+        }
+    }
+}
+
+/// Restarts this server after another one has changed the cluster's settings.
+async fn follow_settings(cluster: Cluster, settings: Settings, restart: Arc<watch::Sender<Option<RestartAction>>>) {
+    loop {
+        cluster_settings::changed(&cluster).await;
+        match cluster_settings::reconcile(&cluster, &settings).await {
+            Ok(true) => {}
+            Ok(false) => break,
+            Err(error) => tracing::error!(error = explain(error.as_ref()), "failed to follow the cluster's settings"),
+        }
+    }
+    tracing::info!("the cluster's settings have changed");
+    restart.send_replace(Some(RestartAction::Reload));
+}
