@@ -1,0 +1,160 @@
+//! Gateways with their own address.
+//!
+//! Each has a Service of type LoadBalancer that leads from an address of the pool to private ports of the nodes' proxies. The Service
+//! is the only record of those ports. It is in `kube-system`, because whoever can edit it can serve another Gateway's traffic.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
+
+use coracle_apimachinery::address::parse_ip;
+use coracle_apimachinery::json::{items, text};
+use coracle_apimachinery::load_balancer::AddressPool;
+use ring::digest::{SHA256, digest};
+use serde_json::{Value, json};
+
+use super::condition::Fault;
+use super::spec::{self, Gateway};
+use crate::objects::{Kind, Objects};
+use crate::resolve::port_number;
+use crate::table::Name;
+
+/// Marks the Services of Gateways.
+pub const SERVICE_LABEL: &str = "coracle.io/gateway-service";
+/// The namespace of those Services.
+pub const SERVICE_NAMESPACE: &str = "kube-system";
+/// Names the Gateway for people; a label's value is too short.
+const GATEWAY_ANNOTATION: &str = "coracle.io/gateway";
+const REQUEST_ANNOTATION: &str = "metallb.io/loadBalancerIPs";
+/// Above the node ports and Linux's default range for outgoing connections.
+const PRIVATE_PORTS: RangeInclusive<u16> = 61000..=65535;
+
+/// Refuses a private port to a Gateway on the nodes' addresses.
+pub(super) fn check_shared_port(port: u16) -> Result<(), Fault> {
+    if PRIVATE_PORTS.contains(&port) {
+        let message = format!("port {port} is reserved; use one below {}", PRIVATE_PORTS.start());
+        return Err(Fault::new("PortUnavailable", message));
+    }
+    Ok(())
+}
+
+/// The values of `spec.addresses`. An entry without a value leaves the choice to the pool.
+pub(super) fn requested(gateway: &Value) -> Result<Vec<IpAddr>, Fault> {
+    let mut addresses = Vec::new();
+    for entry in items(&gateway["spec"]["addresses"]) {
+        let unsupported = |message| Fault::new("UnsupportedAddress", message).at("spec.addresses");
+        match (text(entry, "type"), text(entry, "value")) {
+            ("" | "IPAddress", "") => {}
+            ("" | "IPAddress", value) => {
+                addresses.push(parse_ip(value).ok_or_else(|| unsupported(format!("{value:?} is not an IP address")))?);
+            }
+            (other, _) => return Err(unsupported(format!("type {other:?} is not supported; use IPAddress"))),
+        }
+    }
+    Ok(addresses)
+}
+
+/// The port on which the proxies serve a listener's port. `None` until the leader has assigned it.
+pub(super) fn private_port(objects: &Objects, gateway: &Gateway<'_>, port: u16) -> Option<u16> {
+    target_port(objects.get(Kind::Service, &service_name(gateway))?, port)
+}
+
+fn target_port(service: &Value, port: u16) -> Option<u16> {
+    let entry = items(&service["spec"]["ports"]).find(|entry| entry["port"] == port)?;
+    port_number(&entry["targetPort"]).filter(|port| PRIVATE_PORTS.contains(port))
+}
+
+/// The addresses of a Gateway's Service, if they include the requested ones.
+pub(super) fn assigned(objects: &Objects, gateway: &Gateway<'_>) -> Result<Vec<IpAddr>, Fault> {
+    let requested = requested(gateway.object)?;
+    let reason = if requested.is_empty() { "AddressNotAssigned" } else { "AddressNotUsable" };
+    if !is_one_per_family(&requested) {
+        return Err(Fault::new(reason, "spec.addresses: a Gateway can have one IPv4 and one IPv6 address"));
+    }
+    let name = service_name(gateway);
+    let Some(service) = objects.get(Kind::Service, &name) else {
+        return Err(Fault::new(reason, "an address for one Gateway must come from --loadbalancer-pool"));
+    };
+    let entries = items(&service["status"]["loadBalancer"]["ingress"]);
+    let addresses: Vec<_> = entries.filter_map(|entry| parse_ip(text(entry, "ip"))).collect();
+    if addresses.is_empty() || !requested.iter().all(|address| addresses.contains(address)) {
+        return Err(Fault::new(reason, format!("Service {name} has not received the address; see its events")));
+    }
+    Ok(addresses)
+}
+
+/// The Services that Gateways need. Without a pool there are none, because they would take the ports of the nodes.
+/// `existing` are the Services with [`SERVICE_LABEL`], whose private ports are kept.
+pub fn wanted_services(objects: &Objects, existing: &BTreeMap<String, Value>, pool: &AddressPool) -> Vec<Value> {
+    if pool.is_empty() {
+        return Vec::new();
+    }
+    let entries = existing.values().flat_map(|service| items(&service["spec"]["ports"]));
+    let mut used: BTreeSet<u16> = entries.filter_map(|entry| port_number(&entry["targetPort"])).collect();
+    let mut wanted = Vec::new();
+    for gateway in spec::gateways(objects).iter().filter(|gateway| gateway.has_own_address && gateway.refusal.is_none())
+    {
+        let requested = requested(gateway.object).unwrap_or_default();
+        if !is_one_per_family(&requested) || !requested.iter().all(|address| pool.contains(*address)) {
+            continue;
+        }
+        let accepted = gateway.listeners.iter().filter(|listener| listener.refusal.is_none());
+        let numbers: BTreeSet<u16> = accepted.map(|listener| listener.port).collect();
+        let known = existing.get(&service_name(gateway).name);
+        let entry = |port: u16| {
+            let private = known.and_then(|known| target_port(known, port)).or_else(|| allocate(&mut used))?;
+            // The name that the EndpointSlices of the nodes have for that port.
+            Some(json!({"name": format!("tcp-{private}"), "protocol": "TCP", "port": port, "targetPort": private}))
+        };
+        let ports: Vec<_> = numbers.into_iter().filter_map(entry).collect();
+        if !ports.is_empty() {
+            wanted.push(service(gateway, &requested, ports));
+        }
+    }
+    wanted
+}
+
+/// Prefers the ports above all used ones, because some node may still forward to one that was just released.
+fn allocate(used: &mut BTreeSet<u16>) -> Option<u16> {
+    let highest = used.last().copied().unwrap_or_default();
+    let port = PRIVATE_PORTS.filter(|port| *port > highest).chain(PRIVATE_PORTS).find(|port| !used.contains(port))?;
+    used.insert(port);
+    Some(port)
+}
+
+fn service(gateway: &Gateway<'_>, requested: &[IpAddr], ports: Vec<Value>) -> Value {
+    let inherited =
+        |field: &str| gateway.object["spec"]["infrastructure"][field].as_object().cloned().unwrap_or_default();
+    let (mut labels, mut annotations) = (inherited("labels"), inherited("annotations"));
+    labels.insert(SERVICE_LABEL.to_owned(), "true".into());
+    annotations.insert(GATEWAY_ANNOTATION.to_owned(), gateway.name.to_string().into());
+    if !requested.is_empty() {
+        let addresses: Vec<_> = requested.iter().map(IpAddr::to_string).collect();
+        annotations.insert(REQUEST_ANNOTATION.to_owned(), addresses.join(",").into());
+    }
+    json!({
+        "apiVersion": "v1",
+        "kind": "Service",
+        "metadata": {"namespace": SERVICE_NAMESPACE, "name": service_name(gateway).name, "labels": labels, "annotations": annotations},
+        "spec": {
+            "type": "LoadBalancer",
+            // Keeps the client's address.
+            "externalTrafficPolicy": "Local",
+            "allocateLoadBalancerNodePorts": false,
+            "ipFamilyPolicy": "PreferDualStack",
+            "ports": ports,
+        },
+    })
+}
+
+/// The hash must resist collisions, which would give one Gateway the ports of another.
+pub(super) fn service_name(gateway: &Gateway<'_>) -> Name {
+    let hash = digest(&SHA256, gateway.name.to_string().as_bytes());
+    let hash = hash.as_ref().first_chunk().map_or(0, |bytes| u128::from_be_bytes(*bytes));
+    Name::new(SERVICE_NAMESPACE, &format!("gateway-{hash:032x}"))
+}
+
+fn is_one_per_family(addresses: &[IpAddr]) -> bool {
+    let ipv6 = addresses.iter().filter(|address| address.is_ipv6()).count();
+    ipv6 <= 1 && addresses.len() - ipv6 <= 1
+}

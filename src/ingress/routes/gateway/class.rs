@@ -1,0 +1,92 @@
+//! GatewayClasses, and the features that they advertise.
+
+use coracle_apimachinery::json::text;
+use serde_json::{Value, json};
+
+use super::condition::{ACCEPTED, Fault, unless};
+use crate::CONTROLLER;
+use crate::builder::Builder;
+use crate::objects::{Kind, Objects, annotation};
+use crate::table::{Name, Origin};
+
+/// On a GatewayClass: `Shared` for the nodes' addresses, or `PerGateway` for one from the load balancer pool each.
+const ADDRESSES_ANNOTATION: &str = "coracle.io/gateway-addresses";
+
+/// In ascending order, as the API requires. The conformance program runs the tests of these features.
+pub(super) const FEATURES: [&str; 40] = [
+    "BackendTLSPolicy",
+    "BackendTLSPolicySANValidation",
+    "GRPCRoute",
+    "GRPCRouteNamedRouteRule",
+    "Gateway",
+    "GatewayAddressEmpty",
+    "GatewayBackendClientCertificate",
+    "GatewayHTTPListenerIsolation",
+    "GatewayHTTPSListenerDetectMisdirectedRequests",
+    "GatewayPort8080",
+    "GatewayStaticAddresses",
+    "HTTPRoute",
+    "HTTPRoute303RedirectStatusCode",
+    "HTTPRoute307RedirectStatusCode",
+    "HTTPRoute308RedirectStatusCode",
+    "HTTPRouteBackendProtocolH2C",
+    "HTTPRouteBackendProtocolWebSocket",
+    "HTTPRouteBackendRequestHeaderModification",
+    "HTTPRouteBackendTimeout",
+    "HTTPRouteCORS",
+    "HTTPRouteDestinationPortMatching",
+    "HTTPRouteHostRewrite",
+    "HTTPRouteMethodMatching",
+    "HTTPRouteNamedRouteRule",
+    "HTTPRouteParentRefPort",
+    "HTTPRoutePathRedirect",
+    "HTTPRoutePathRewrite",
+    "HTTPRoutePortRedirect",
+    "HTTPRouteQueryParamMatching",
+    "HTTPRouteRequestMirror",
+    "HTTPRouteRequestMultipleMirrors",
+    "HTTPRouteRequestPercentageMirror",
+    "HTTPRouteRequestTimeout",
+    "HTTPRouteResponseHeaderModification",
+    "HTTPRouteRetry",
+    "HTTPRouteSchemeRedirect",
+    "ReferenceGrant",
+    "TLSRoute",
+    "TLSRouteModeMixed",
+    "TLSRouteModeTerminate",
+];
+
+/// The class of a Gateway, if it is ours.
+pub(super) fn of<'a>(objects: &'a Objects, gateway: &Value) -> Option<&'a Value> {
+    let name = Name::new("", text(&gateway["spec"], "gatewayClassName"));
+    objects.get(Kind::GatewayClass, &name).filter(|class| is_ours(class))
+}
+
+/// Whether each Gateway of the class has its own address, or why the class is refused.
+pub(super) fn has_address_per_gateway(class: &Value) -> Result<bool, Fault> {
+    let invalid = |message: String| Err(Fault::new("InvalidParameters", message));
+    if !class["spec"]["parametersRef"].is_null() {
+        return invalid("spec.parametersRef: this controller takes no parameters; remove the field".to_owned());
+    }
+    match annotation(class, ADDRESSES_ANNOTATION) {
+        None | Some("Shared") => Ok(false),
+        Some("PerGateway") => Ok(true),
+        Some(other) => invalid(format!("{ADDRESSES_ANNOTATION} is \"{other:.64}\"; use Shared or PerGateway")),
+    }
+}
+
+pub(super) fn report(builder: &mut Builder<'_>) {
+    let objects = builder.objects;
+    for (name, class) in objects.all(Kind::GatewayClass).filter(|(_, class)| is_ours(class)) {
+        let origin = Origin { kind: Kind::GatewayClass, name: name.clone() };
+        let refusal = has_address_per_gateway(class).err();
+        refusal.iter().for_each(|fault| fault.report(builder, &origin));
+        let features: Vec<_> = FEATURES.iter().map(|name| json!({"name": name})).collect();
+        let status = json!({"conditions": [unless(class, ACCEPTED, refusal.as_ref())], "supportedFeatures": features});
+        builder.report(&origin).status = Some(status);
+    }
+}
+
+fn is_ours(class: &Value) -> bool {
+    class["spec"]["controllerName"] == CONTROLLER
+}

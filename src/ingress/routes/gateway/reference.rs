@@ -1,0 +1,69 @@
+//! References to Services and Secrets, and the ReferenceGrants that permit them across namespaces.
+
+use coracle_apimachinery::json::{items, text};
+use serde_json::Value;
+
+use super::GROUP;
+use super::condition::Fault;
+use crate::objects::{Kind, Objects};
+use crate::table::{Name, Origin};
+
+/// The Secret that a Gateway names. It need not exist.
+pub(super) fn secret(objects: &Objects, gateway: &Name, reference: &Value) -> Result<Name, Fault> {
+    let from = Origin { kind: Kind::Gateway, name: gateway.clone() };
+    resolve(objects, &from, reference, Kind::Secret, "InvalidCertificateRef")
+}
+
+/// The Service that a route names. It need not exist.
+pub(super) fn service(objects: &Objects, route: &Origin, reference: &Value) -> Result<Name, Fault> {
+    resolve(objects, route, reference, Kind::Service, "InvalidKind")
+}
+
+/// The name in a reference, whose namespace defaults to that of its holder.
+pub(super) fn name(holder: &Name, reference: &Value) -> Name {
+    Name::new(reference["namespace"].as_str().unwrap_or(&holder.namespace), text(reference, "name"))
+}
+
+/// Whether a reference is to `kind`, which is also its default.
+pub(super) fn is_kind(reference: &Value, kind: Kind) -> bool {
+    let (group, kind, _) = kind.names();
+    reference["group"].as_str().unwrap_or(group) == group && reference["kind"].as_str().unwrap_or(kind) == kind
+}
+
+/// Checks that `from` may use an object of the core API group.
+pub(super) fn check_grant(objects: &Objects, from: &Origin, kind: Kind, to: &Name) -> Result<(), Fault> {
+    let (from_kind, to_kind, namespace) = (from.kind.names().1, kind.names().1, from.name.namespace.as_str());
+    let is_from =
+        |entry: &Value| entry["group"] == GROUP && entry["kind"] == from_kind && entry["namespace"] == namespace;
+    let is_to = |entry: &Value| {
+        text(entry, "group").is_empty()
+            && entry["kind"] == to_kind
+            && entry["name"].as_str().is_none_or(|name| name == to.name)
+    };
+    let permits = |(name, grant): (&Name, &Value)| {
+        name.namespace == to.namespace
+            && items(&grant["spec"]["from"]).any(is_from)
+            && items(&grant["spec"]["to"]).any(is_to)
+    };
+    if to.namespace == namespace || objects.all(Kind::ReferenceGrant).any(permits) {
+        return Ok(());
+    }
+    let message = format!("{to_kind} {to} requires a ReferenceGrant in its namespace for {from_kind}s of {namespace}");
+    Err(Fault::new("RefNotPermitted", message))
+}
+
+fn resolve(
+    objects: &Objects,
+    from: &Origin,
+    reference: &Value,
+    kind: Kind,
+    invalid: &'static str,
+) -> Result<Name, Fault> {
+    if !is_kind(reference, kind) {
+        let (group, named) = (text(reference, "group"), text(reference, "kind"));
+        let message = format!("kind {named:?} of group {group:?} is not supported; use a {}", kind.names().1);
+        return Err(Fault::new(invalid, message));
+    }
+    let name = name(&from.name, reference);
+    check_grant(objects, from, kind, &name).map(|()| name)
+}

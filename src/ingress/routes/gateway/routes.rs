@@ -1,0 +1,157 @@
+//! Adds a route to the listeners that accept it, and reports its status for each parent.
+
+use std::collections::BTreeSet;
+
+use serde_json::{Value, json};
+
+use super::attachment::{Attachment, Parent, Route};
+use super::condition::{ACCEPTED, Fault, RESOLVED_REFS, condition, unless};
+use super::listeners::Frontend;
+use super::policy::Policies;
+use super::rules::{Compiler, Rules, Upstream};
+use super::spec::Protocol;
+use crate::CONTROLLER;
+use crate::builder::{Builder, Listener};
+use crate::ingress::Extensions;
+use crate::objects::Kind;
+use crate::table::{Host, Stream};
+
+/// Adds one route. Routes come by age, so that the older one wins a tie.
+pub(super) fn add(
+    builder: &mut Builder<'_>,
+    route: &Route<'_>,
+    frontends: &mut [Frontend<'_>],
+    policies: &mut Policies<'_>,
+    extensions: &Extensions<'_>,
+) {
+    let mut adding = Adding {
+        builder,
+        policies,
+        extensions,
+        route,
+        variants: Vec::new(),
+        added: BTreeSet::new(),
+        counted: BTreeSet::new(),
+    };
+    let parents: Vec<_> =
+        route.parents.iter().map(|parent| adding.parent(parent, &mut frontends[parent.gateway])).collect();
+    builder.report(&route.origin).status = Some(json!({"parents": parents}));
+}
+
+struct Adding<'a, 'b, 'p> {
+    builder: &'a mut Builder<'b>,
+    policies: &'a mut Policies<'p>,
+    extensions: &'a Extensions<'a>,
+    route: &'a Route<'a>,
+    /// The route is compiled once for each way of connecting to its backends.
+    variants: Vec<(Upstream, Rules)>,
+    /// Several parents can lead to the same site.
+    added: BTreeSet<(Listener, Host)>,
+    /// The positions of the Gateways and listeners whose `attachedRoutes` include the route.
+    counted: BTreeSet<(usize, usize)>,
+}
+
+impl Adding<'_, '_, '_> {
+    /// Serves the route through one parent, and returns its entry for `status.parents`.
+    fn parent(&mut self, parent: &Parent<'_>, frontend: &mut Frontend<'_>) -> Value {
+        let mut variant = None;
+        let (mut is_accepted, mut faults) = (false, Vec::new());
+        for attachment in parent.attachments.iter().flatten() {
+            let at = self.compile(frontend, Some(attachment.listener));
+            variant = Some(at);
+            if self.attach(frontend, attachment, at, &mut faults) && !self.variants[at].1.is_void {
+                is_accepted = true;
+                let is_new = self.counted.insert((parent.gateway, attachment.listener));
+                frontend.listeners[attachment.listener].attached_routes += usize::from(is_new);
+            }
+        }
+        let variant = variant.unwrap_or_else(|| self.compile(frontend, None));
+        let (rules, object) = (&self.variants[variant].1, self.route.object);
+        let first_invalid = rules.invalid.first();
+        let refusal = parent.attachments.as_ref().err().or(faults.first()).or(first_invalid).filter(|_| !is_accepted);
+        let mut conditions =
+            vec![unless(object, ACCEPTED, refusal), unless(object, RESOLVED_REFS, rules.unresolved.first())];
+        if let Some(fault) = first_invalid.or(faults.first()).filter(|_| is_accepted) {
+            // The API prescribes the beginning of the message.
+            let message = format!("Dropped Rule: {}", fault.message);
+            conditions.push(condition(object, "PartiallyInvalid", true, "UnsupportedValue", &message));
+        }
+        for fault in refusal.into_iter().chain(&faults).chain(&rules.invalid).chain(&rules.unresolved) {
+            fault.report(self.builder, &self.route.origin);
+        }
+        json!({"parentRef": parent.reference, "controllerName": CONTROLLER, "conditions": conditions})
+    }
+
+    /// The position of the route's rules for a listener. Without one they are compiled only to check their references.
+    fn compile(&mut self, frontend: &Frontend<'_>, listener: Option<usize>) -> usize {
+        let upstream = match listener.and_then(|at| frontend.gateway.listeners[at].protocol) {
+            Some(Protocol::TlsPassthrough) | None => Upstream::Passthrough,
+            Some(_) => Upstream::Proxied(frontend.client_certificate.clone()),
+        };
+        if let Some(at) = self.variants.iter().position(|(known, _)| *known == upstream) {
+            return at;
+        }
+        let (builder, policies, origin) = (&mut *self.builder, &mut *self.policies, &self.route.origin);
+        let rules = Compiler {
+            builder,
+            policies,
+            extensions: self.extensions,
+            origin,
+            upstream: &upstream,
+            output: Rules::default(),
+        }
+        .compile(self.route.object);
+        self.variants.push((upstream, rules));
+        self.variants.len() - 1
+    }
+
+    /// Adds the rules to one listener, and returns whether any host name was accepted.
+    fn attach(
+        &mut self,
+        frontend: &Frontend<'_>,
+        attachment: &Attachment,
+        variant: usize,
+        faults: &mut Vec<Fault>,
+    ) -> bool {
+        let (upstream, rules) = &self.variants[variant];
+        let (origin, opened) = (&self.route.origin, &frontend.listeners[attachment.listener]);
+        if let Some(refusal) = &opened.refusal {
+            faults
+                .push(Fault::new("NotAllowedByListeners", refusal.message.clone()).at("the listener is not accepted"));
+            return false;
+        }
+        rules.services.iter().for_each(|service| self.policies.mark_used(service, frontend.gateway.name));
+        // A route is attached even while its listener waits for a certificate or an address.
+        let Some(site) = &opened.site else { return true };
+        let mut any_accepted = false;
+        for host in &attachment.hosts {
+            if let Err(message) = self.builder.check_host(site, &origin.name.namespace, host) {
+                faults.push(Fault::new("NotAllowedByListeners", message));
+                continue;
+            }
+            let key = (site.clone(), host.clone());
+            if !self.added.contains(&key) {
+                if let Err(message) = self.builder.reserve(&origin.name.namespace, rules.rules.len().max(1)) {
+                    faults.push(Fault::unsupported(message));
+                    break;
+                }
+                self.added.insert(key);
+                for (precedence, rule) in &rules.rules {
+                    self.builder.add_rule(site, host, *precedence, rule.clone());
+                }
+                if origin.kind == Kind::TlsRoute {
+                    let stream = Stream {
+                        host: host.clone(),
+                        origin: origin.clone(),
+                        terminate: *upstream != Upstream::Passthrough,
+                        source_ranges: Vec::new(),
+                        backends: rules.backends.clone(),
+                    };
+                    self.builder.add_stream(site, stream);
+                }
+            }
+            any_accepted = true;
+        }
+        any_accepted
+    }
+}

@@ -1,0 +1,264 @@
+//! Compiles the rules of one route. A rule that cannot be served as written responds with 500, so that its requests do not reach a
+//! less specific rule that lacks its filters.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_apimachinery::duration;
+use coracle_apimachinery::json::{items, text};
+use http::StatusCode;
+use serde_json::Value;
+
+use super::condition::Fault;
+use super::policy::Policies;
+use super::{filters, matches, reference};
+use crate::builder::{Builder, Precedence};
+use crate::filter::Filter;
+use crate::ingress::Extensions;
+use crate::objects::Kind;
+use crate::resolve::{self, PortRef, ServicePort};
+use crate::table::{
+    Backend, BackendTls, Certificate, Match, Name, Origin, PathMatch, Protocol, Retry, Route, Rule, Target, Timeouts,
+};
+
+/// Retries of one request.
+pub(super) const RETRIES_MAX: u32 = 10;
+
+/// What a listener contributes to the connections to backends.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) enum Upstream {
+    /// The client's TLS reaches the backend, so BackendTLSPolicies do not apply.
+    Passthrough,
+    /// With the Gateway's client certificate.
+    Proxied(Result<Option<Arc<Certificate>>, Fault>),
+}
+
+/// The rules of a route, and what is wrong with them.
+#[derive(Default)]
+pub(super) struct Rules {
+    pub rules: Vec<(Precedence, Rule)>,
+    /// Of a TLSRoute, which has no other content.
+    pub backends: Vec<Backend>,
+    /// One fault for each rule that is closed or dropped.
+    pub invalid: Vec<Fault>,
+    /// Whether no rule is served.
+    pub is_void: bool,
+    pub unresolved: Vec<Fault>,
+    /// The Services to which BackendTLSPolicies apply.
+    pub services: BTreeSet<Name>,
+}
+
+/// Compiles one route for the listeners that have the same [`Upstream`].
+pub(super) struct Compiler<'a, 'b, 'p> {
+    pub builder: &'a mut Builder<'b>,
+    pub policies: &'a mut Policies<'p>,
+    pub extensions: &'a Extensions<'a>,
+    pub origin: &'a Arc<Origin>,
+    pub upstream: &'a Upstream,
+    pub output: Rules,
+}
+
+impl Compiler<'_, '_, '_> {
+    pub(super) fn compile(mut self, route: &Value) -> Rules {
+        let specs: Vec<_> = items(&route["spec"]["rules"]).collect();
+        if self.origin.kind == Kind::TlsRoute {
+            let references = specs.iter().flat_map(|rule| items(&rule["backendRefs"]));
+            self.output.backends = references.map(|reference| self.backend(reference)).collect();
+            return self.output;
+        }
+        let mut is_exposed = false;
+        for (at, spec) in specs.iter().enumerate() {
+            let (matches, unmatched) = self.matches(spec);
+            let prefix = match matches.as_slice() {
+                [(Match { path: PathMatch::Any, .. }, _)] => Some(""),
+                [(Match { path: PathMatch::Segments(prefix), .. }, _)] => Some(prefix.as_str()),
+                _ => None,
+            };
+            let (route, fault) = match self.route(spec, prefix) {
+                Ok(route) => (route, None),
+                Err(fault) => (self.closed(), Some(fault)),
+            };
+            is_exposed |= unmatched.is_some() && has_guard(spec);
+            self.output.invalid.extend(unmatched.or(fault).map(|fault| fault.at(&format!("spec.rules[{at}]"))));
+            let route = Arc::new(route);
+            let rules =
+                matches.into_iter().map(|(matches, precedence)| (precedence, Rule { matches, route: route.clone() }));
+            self.output.rules.extend(rules);
+        }
+        // The requests that an invalid match was meant to guard are unknown, so no other rule may serve them.
+        if is_exposed {
+            let closed = Arc::new(self.closed());
+            self.output.rules.iter_mut().for_each(|(_, rule)| rule.route = closed.clone());
+        }
+        let all_invalid = !specs.is_empty() && self.output.invalid.len() == specs.len();
+        let is_closed = |(_, rule): &(Precedence, Rule)| matches!(rule.route.filters[..], [Filter::Respond(_)]);
+        self.output.is_void = is_exposed || (all_invalid && self.output.rules.iter().all(is_closed));
+        self.output
+    }
+
+    /// The valid matches of a rule, and the fault of the first other one.
+    fn matches(&mut self, rule: &Value) -> (Vec<(Match, Precedence)>, Option<Fault>) {
+        let mut specs: Vec<_> = items(&rule["matches"]).collect();
+        if specs.is_empty() {
+            specs.push(&Value::Null);
+        }
+        let (mut valid, mut first) = (Vec::new(), None);
+        for spec in specs {
+            match matches::compile(self.builder, self.origin, spec) {
+                Ok(compiled) => valid.push(compiled),
+                Err(fault) => first = first.or(Some(fault)),
+            }
+        }
+        (valid, first)
+    }
+
+    fn route(&mut self, rule: &Value, prefix: Option<&str>) -> Result<Route, Fault> {
+        // All references are resolved before a fault ends the rule, so that `ResolvedRefs` covers them.
+        let filters = self.filters(&rule["filters"], prefix);
+        let with_filters = |reference: &Value| {
+            let backend = self.backend(reference);
+            Ok(Backend { filters: self.filters(&reference["filters"], prefix)?, ..backend })
+        };
+        let backends: Vec<Result<Backend, Fault>> = items(&rule["backendRefs"]).map(with_filters).collect();
+        if !rule["sessionPersistence"].is_null() {
+            return Err(Fault::unsupported(
+                "sessionPersistence is not supported; an Ingress can have a cookie for that",
+            ));
+        }
+        Ok(Route {
+            origin: self.origin.clone(),
+            filters: filters?,
+            backends: backends.into_iter().collect::<Result<_, _>>()?,
+            timeouts: timeouts(&rule["timeouts"])?,
+            retry: rule.get("retry").map(retry).transpose()?,
+            affinity: None,
+        })
+    }
+
+    fn closed(&self) -> Route {
+        Route {
+            origin: self.origin.clone(),
+            filters: vec![Filter::Respond(StatusCode::INTERNAL_SERVER_ERROR)],
+            backends: Vec::new(),
+            timeouts: Timeouts::default(),
+            retry: None,
+            affinity: None,
+        }
+    }
+
+    fn filters(&mut self, list: &Value, prefix: Option<&str>) -> Result<Vec<Filter>, Fault> {
+        let mut compiled = Vec::new();
+        for filter in items(list) {
+            match text(filter, "type") {
+                "RequestMirror" => {
+                    let backend = Box::new(self.backend(&filter["requestMirror"]["backendRef"]));
+                    let (numerator, denominator) = filters::mirrored_share(&filter["requestMirror"]);
+                    // The API requires the rule to be served without an invalid mirror.
+                    if backend.target.is_some() {
+                        compiled.push(Filter::Mirror { backend, numerator, denominator });
+                    }
+                }
+                "ExtensionRef" => compiled.extend(self.extension(&filter["extensionRef"])?),
+                _ => compiled.extend(filters::compile(filter, prefix)?),
+            }
+        }
+        // A redirect ends the request, and the other filters must apply to it too.
+        compiled.sort_by_key(|filter| matches!(filter, Filter::Redirect(_)));
+        Ok(compiled)
+    }
+
+    fn extension(&mut self, reference: &Value) -> Result<Vec<Filter>, Fault> {
+        let fault = if Extensions::supports(reference) {
+            match self.extensions.filters(self.builder, self.origin, reference) {
+                Ok(filters) => return Ok(filters),
+                Err(message) => Fault::new("BackendNotFound", message),
+            }
+        } else {
+            Fault::new(
+                "InvalidKind",
+                format!("kind {} is not supported; use a Middleware of traefik.io", reference["kind"]),
+            )
+        };
+        self.output.unresolved.push(fault.at("extensionRef"));
+        Err(Fault::unsupported(fault.message).at("extensionRef"))
+    }
+
+    /// A backend that cannot be used has no target, so that its share of the requests fails.
+    fn backend(&mut self, reference: &Value) -> Backend {
+        let weight = reference["weight"].as_u64().map_or(1, |weight| u32::try_from(weight).unwrap_or(u32::MAX));
+        let mut backend = Backend { weight, target: None, protocol: Protocol::Http1, tls: None, filters: Vec::new() };
+        if let Err(fault) = self.connect(reference, &mut backend) {
+            self.output.unresolved.push(fault);
+        }
+        backend
+    }
+
+    fn connect(&mut self, reference: &Value, backend: &mut Backend) -> Result<(), Fault> {
+        let objects = self.builder.objects;
+        let service = reference::service(objects, self.origin, reference)?;
+        let not_found = |message| Fault::new("BackendNotFound", message);
+        let number = resolve::port_number(&reference["port"]);
+        let number = number.ok_or_else(|| not_found(format!("the reference to Service {service} has no port")))?;
+        let port = resolve::service_port(objects, self.builder.options, &service, PortRef::Number(number))
+            .map_err(not_found)?;
+        // An ExternalName can stand for a Service in another namespace.
+        if let Target::Service { service, .. } = &port.target {
+            reference::check_grant(objects, self.origin, Kind::Service, service)?;
+        }
+        backend.tls = self.tls(service, &port)?;
+        backend.protocol = if self.origin.kind == Kind::GrpcRoute { Protocol::Http2 } else { port.protocol() };
+        backend.target = Some(port.target);
+        Ok(())
+    }
+
+    fn tls(&mut self, service: Name, port: &ServicePort<'_>) -> Result<Option<Arc<BackendTls>>, Fault> {
+        let Upstream::Proxied(client_certificate) = self.upstream else { return Ok(None) };
+        let unusable =
+            |message: &str| Fault::new("UnsupportedProtocol", format!("Service {service} requires TLS: {message}"));
+        self.output.services.insert(service.clone());
+        let Some(tls) = self.policies.tls(&service, port.name) else {
+            let wants_tls =
+                ["https", "kubernetes.io/wss"].iter().any(|name| port.app_protocol.eq_ignore_ascii_case(name));
+            return if wants_tls { Err(unusable("add a BackendTLSPolicy for it")) } else { Ok(None) };
+        };
+        let tls = tls.map_err(|fault| unusable(&fault.message))?;
+        Ok(Some(match client_certificate.clone().map_err(|fault| unusable(&fault.message))? {
+            None => tls,
+            client_certificate => Arc::new(BackendTls { client_certificate, ..BackendTls::clone(&tls) }),
+        }))
+    }
+}
+
+/// Whether a rule has a filter that may refuse requests.
+fn has_guard(rule: &Value) -> bool {
+    let holders = std::iter::once(rule).chain(items(&rule["backendRefs"]));
+    holders
+        .flat_map(|holder| items(&holder["filters"]))
+        .any(|it| matches!(text(it, "type"), "ExtensionRef" | "ExternalAuth"))
+}
+
+fn timeouts(spec: &Value) -> Result<Timeouts, Fault> {
+    let (request, backend_request) = (duration_of(spec, "request")?, duration_of(spec, "backendRequest")?);
+    // The proxy's limit on a silent backend would cut a longer timeout short.
+    let silence = request.or(backend_request).map(|_| Duration::ZERO);
+    Ok(Timeouts { connect: None, read: silence, send: silence, backend_request, request })
+}
+
+fn retry(spec: &Value) -> Result<Retry, Fault> {
+    let attempts =
+        u32::try_from(spec["attempts"].as_i64().unwrap_or(1)).ok().filter(|attempts| *attempts <= RETRIES_MAX);
+    let attempts = attempts
+        .ok_or_else(|| Fault::unsupported(format!("retry.attempts is {}; use 0 to {RETRIES_MAX}", spec["attempts"])))?;
+    let codes: BTreeSet<u16> = items(&spec["codes"]).filter_map(|code| u16::try_from(code.as_u64()?).ok()).collect();
+    Ok(Retry {
+        attempts,
+        codes: codes.into_iter().collect(),
+        backoff: duration_of(spec, "backoff")?.unwrap_or_default(),
+    })
+}
+
+fn duration_of(spec: &Value, field: &str) -> Result<Option<Duration>, Fault> {
+    let invalid = |value: &str| Fault::unsupported(format!("{field} is {value:?}; use a duration such as 10s"));
+    spec[field].as_str().map(|value| duration::parse_unsigned(value).ok_or_else(|| invalid(value))).transpose()
+}

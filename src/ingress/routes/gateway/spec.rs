@@ -1,0 +1,256 @@
+//! The Gateways of our classes, as far as their own fields decide.
+
+use coracle_apimachinery::json::{items, text};
+use coracle_apimachinery::load_balancer::SOURCE_RANGES_ANNOTATION;
+use coracle_apimachinery::selector::Selector;
+use serde_json::{Map, Value};
+
+use super::condition::Fault;
+use super::{GROUP, address, class};
+use crate::objects::{Kind, Objects};
+use crate::resolve::port_number;
+use crate::table::{Host, Name};
+
+/// A Gateway of one of our classes.
+pub(super) struct Gateway<'a> {
+    pub name: &'a Name,
+    pub object: &'a Value,
+    /// Nothing of a refused Gateway is served.
+    pub refusal: Option<Fault>,
+    /// Otherwise it shares the nodes' addresses with Ingresses and other Gateways.
+    pub has_own_address: bool,
+    pub listeners: Vec<Listener<'a>>,
+}
+
+/// An entry of `spec.listeners`.
+pub(super) struct Listener<'a> {
+    spec: &'a Value,
+    pub name: &'a str,
+    pub port: u16,
+    pub host: Host,
+    /// `None` is not supported.
+    pub protocol: Option<Protocol>,
+    pub refusal: Option<Fault>,
+    /// The kinds of routes that may attach.
+    pub kinds: Vec<Kind>,
+    /// Set if `allowedRoutes` names other kinds too.
+    pub invalid_kinds: Option<Fault>,
+    pub namespaces: Namespaces,
+}
+
+/// A listener's protocol together with its TLS mode.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Protocol {
+    Http,
+    Https,
+    TlsTerminate,
+    TlsPassthrough,
+}
+
+/// The namespaces whose routes may attach to a listener.
+pub(super) enum Namespaces {
+    All,
+    Only(String),
+    /// `None` selects nothing.
+    Selected(Option<Selector>),
+}
+
+/// The Gateways of our classes, the oldest first.
+pub(super) fn gateways(objects: &Objects) -> Vec<Gateway<'_>> {
+    let all = objects.by_age(Kind::Gateway).into_iter();
+    all.filter_map(|(name, object)| Some(Gateway::new(name, object, class::of(objects, object)?))).collect()
+}
+
+impl<'a> Gateway<'a> {
+    fn new(name: &'a Name, object: &'a Value, class: &Value) -> Self {
+        let spec = &object["spec"];
+        let per_gateway = class::has_address_per_gateway(class);
+        let has_own_address = per_gateway == Ok(true) || items(&spec["addresses"]).next().is_some();
+        let mut listeners: Vec<_> = items(&spec["listeners"]).map(|item| Listener::new(name, spec, item)).collect();
+        for at in 0..listeners.len() {
+            let listener = &listeners[at];
+            let conflict = listeners.iter().find_map(|other| listener.conflict_with(other));
+            let reserved = address::check_shared_port(listener.port).err().filter(|_| !has_own_address);
+            listeners[at].refusal = listener.refusal.clone().or(conflict).or(reserved);
+        }
+        let refusal = match per_gateway {
+            Ok(_) => check(object, has_own_address).err(),
+            Err(fault) => Some(fault.at("the GatewayClass is not accepted")),
+        };
+        Self { name, object, refusal, has_own_address, listeners }
+    }
+
+    /// The reference to the certificate that backends receive.
+    pub(super) fn client_certificate_ref(&self) -> Option<&'a Value> {
+        self.object["spec"]["tls"]["backend"].get("clientCertificateRef")
+    }
+
+    /// Describes the fields that have no effect, but whose absence exposes nothing.
+    pub(super) fn unsupported_fields(&self) -> Option<Fault> {
+        let spec = &self.object["spec"];
+        let has_metadata = ["labels", "annotations"].iter().any(|field| has_members(&spec["infrastructure"][field]));
+        let fields = [
+            (
+                !matches!(text(&spec["allowedListeners"]["namespaces"], "from"), "" | "None"),
+                "spec.allowedListeners: ListenerSets are not supported; move their listeners into the Gateway",
+            ),
+            (
+                !matches!(text(spec, "defaultScope"), "" | "None"),
+                "spec.defaultScope: default Gateways are not supported; name the Gateway in each route",
+            ),
+            (
+                has_metadata && !self.has_own_address,
+                "spec.infrastructure: only a Gateway with its own address has a Service to label; set spec.addresses",
+            ),
+        ];
+        let messages: Vec<_> = fields.iter().filter(|(is_set, _)| *is_set).map(|(_, message)| *message).collect();
+        (!messages.is_empty()).then(|| Fault::new("IgnoredFields", messages.join(". ")))
+    }
+}
+
+fn check(gateway: &Value, has_own_address: bool) -> Result<(), Fault> {
+    let infrastructure = &gateway["spec"]["infrastructure"];
+    if !infrastructure["parametersRef"].is_null() {
+        let message = "spec.infrastructure.parametersRef: this controller takes no parameters; remove the field";
+        return Err(Fault::new("InvalidParameters", message));
+    }
+    if !has_own_address && !infrastructure["annotations"][SOURCE_RANGES_ANNOTATION].is_null() {
+        let message = format!("{SOURCE_RANGES_ANNOTATION} requires an address for this Gateway; set spec.addresses");
+        return Err(Fault::new("Invalid", message));
+    }
+    address::requested(gateway).map(drop)
+}
+
+impl<'a> Listener<'a> {
+    fn new(gateway: &Name, gateway_spec: &Value, spec: &'a Value) -> Self {
+        let protocol = match (text(spec, "protocol"), text(&spec["tls"], "mode")) {
+            ("HTTP", _) => Some(Protocol::Http),
+            ("HTTPS", "" | "Terminate") => Some(Protocol::Https),
+            ("TLS", "Passthrough") => Some(Protocol::TlsPassthrough),
+            ("TLS", _) => Some(Protocol::TlsTerminate),
+            _ => None,
+        };
+        let allowed = &spec["allowedRoutes"];
+        let (kinds, invalid_kinds) = route_kinds(protocol, &allowed["kinds"]);
+        let namespaces = match text(&allowed["namespaces"], "from") {
+            "All" => Namespaces::All,
+            "Selector" => Namespaces::Selected(Selector::from_json(&allowed["namespaces"]["selector"])),
+            _ => Namespaces::Only(gateway.namespace.clone()),
+        };
+        let mut listener = Self {
+            spec,
+            name: text(spec, "name"),
+            port: port_number(&spec["port"]).unwrap_or_default(),
+            host: Host::of_gateway(text(spec, "hostname")),
+            protocol,
+            refusal: None,
+            kinds,
+            invalid_kinds,
+            namespaces,
+        };
+        listener.refusal = listener.check(&gateway_spec["tls"]["frontend"]).err();
+        listener
+    }
+
+    pub(super) fn is_tls(&self) -> bool {
+        self.protocol != Some(Protocol::Http)
+    }
+
+    /// Whether the proxy performs the TLS handshake.
+    pub(super) fn terminates(&self) -> bool {
+        matches!(self.protocol, Some(Protocol::Https | Protocol::TlsTerminate))
+    }
+
+    /// The references to the certificates that it presents.
+    pub(super) fn certificate_refs(&self) -> Vec<&'a Value> {
+        let spec = self.spec;
+        items(&spec["tls"]["certificateRefs"]).filter(|_| self.terminates()).collect()
+    }
+
+    fn check(&self, frontend: &Value) -> Result<(), Fault> {
+        if self.protocol.is_none() {
+            let message = format!("protocol {} is not supported; use HTTP, HTTPS or TLS", self.spec["protocol"]);
+            return Err(Fault::new("UnsupportedProtocol", message));
+        }
+        if self.port == 0 {
+            return Err(Fault::new("PortUnavailable", "the port must be between 1 and 65535"));
+        }
+        if has_members(&self.spec["tls"]["options"]) {
+            return Err(Fault::unsupported("tls.options: this controller has no options; remove the field"));
+        }
+        let per_port = items(&frontend["perPort"]).find(|entry| entry["port"] == self.port);
+        let client_tls = per_port.map_or(&frontend["default"], |entry| &entry["tls"]);
+        if self.terminates() && !client_tls["validation"].is_null() {
+            let message = "spec.tls.frontend: client certificates cannot be validated; pass TLS through to the backend";
+            return Err(Fault::unsupported(message));
+        }
+        Ok(())
+    }
+
+    /// Within one Gateway no listener wins a conflict.
+    fn conflict_with(&self, other: &Listener<'_>) -> Option<Fault> {
+        if self.name == other.name || self.port != other.port || other.protocol.is_none() {
+            None
+        } else if self.is_tls() != other.is_tls() {
+            Some(Fault::new("ProtocolConflict", format!("listener {} has this port with another protocol", other.name)))
+        } else {
+            let message = || format!("listener {} has the same port and host name", other.name);
+            (self.host == other.host).then(|| Fault::new("HostnameConflict", message()))
+        }
+    }
+}
+
+/// The kinds of `allowedRoutes.kinds` that the protocol supports, and a fault if there are others.
+fn route_kinds(protocol: Option<Protocol>, allowed: &Value) -> (Vec<Kind>, Option<Fault>) {
+    let possible: &[Kind] = match protocol {
+        Some(Protocol::Http | Protocol::Https) => &[Kind::HttpRoute, Kind::GrpcRoute],
+        Some(Protocol::TlsTerminate | Protocol::TlsPassthrough) => &[Kind::TlsRoute],
+        None => return (Vec::new(), None),
+    };
+    if items(allowed).next().is_none() {
+        return (possible.to_vec(), None);
+    }
+    let is = |entry: &Value, kind: Kind| {
+        entry["kind"] == kind.names().1 && entry["group"].as_str().unwrap_or(GROUP) == GROUP
+    };
+    let kinds = possible.iter().copied().filter(|kind| items(allowed).any(|entry| is(entry, *kind))).collect();
+    let invalid = items(allowed).find(|entry| !possible.iter().any(|kind| is(entry, *kind))).map(|entry| {
+        let names: Vec<_> = possible.iter().map(|kind| kind.names().1).collect();
+        let message =
+            format!("allowedRoutes.kinds: {} is not supported here; use {}", entry["kind"], names.join(" or "));
+        Fault::new("InvalidRouteKinds", message)
+    });
+    (kinds, invalid)
+}
+
+impl Namespaces {
+    pub(super) fn admit(&self, objects: &Objects, namespace: &str) -> bool {
+        match self {
+            Self::All => true,
+            Self::Only(only) => only == namespace,
+            Self::Selected(selector) => {
+                let object = objects.get(Kind::Namespace, &Name::new("", namespace));
+                selector.as_ref().zip(object).is_some_and(|(selector, object)| {
+                    selector.matches(object["metadata"]["labels"].as_object().unwrap_or(&Map::new()))
+                })
+            }
+        }
+    }
+
+    /// The admitted namespaces; `*` is all.
+    pub(super) fn list(&self, objects: &Objects) -> Vec<String> {
+        match self {
+            Self::All => vec!["*".to_owned()],
+            Self::Only(only) => vec![only.clone()],
+            Self::Selected(_) => {
+                let names = objects.all(Kind::Namespace).map(|(name, _)| &name.name);
+                names.filter(|name| self.admit(objects, name)).cloned().collect()
+            }
+        }
+    }
+}
+
+/// Whether a value is a map that is not empty.
+pub(super) fn has_members(map: &Value) -> bool {
+    map.as_object().is_some_and(|map| !map.is_empty())
+}

@@ -1,0 +1,68 @@
+//! Middlewares as filters of Gateway API routes, which name them in an `extensionRef`.
+
+use std::collections::BTreeSet;
+
+use coracle_apimachinery::json::text;
+use serde_json::Value;
+
+use super::annotations::Findings;
+use super::middleware::{Middleware, Middlewares};
+use super::settings::Settings;
+use super::steps;
+use crate::builder::Builder;
+use crate::filter::Filter;
+use crate::objects::{Kind, Objects};
+use crate::table::{Name, Origin};
+
+/// Each use copies a Middleware, so this many of its bytes count as one rule of the namespace.
+const BYTES_PER_RULE: usize = 1024;
+
+/// All Middlewares.
+pub(crate) struct Extensions<'a>(Middlewares<'a>);
+
+impl<'a> Extensions<'a> {
+    pub(crate) fn new(objects: &'a Objects) -> Self {
+        Self(Middlewares::index(objects))
+    }
+
+    /// Whether an `extensionRef` names a Middleware.
+    pub(crate) fn supports(reference: &Value) -> bool {
+        [Kind::Middleware, Kind::LegacyMiddleware].iter().any(|kind| {
+            let (group, kind, _) = kind.names();
+            reference["group"] == group && reference["kind"] == kind
+        })
+    }
+
+    /// Adds the Secrets and Services that the Middleware names.
+    pub(crate) fn references(&self, route: &Origin, reference: &Value, references: &mut BTreeSet<(Kind, Name)>) {
+        for middleware in self.steps(route, reference).unwrap_or_default() {
+            steps::references(middleware, references);
+        }
+    }
+
+    /// The filters of the Middleware. The error is a message for users.
+    pub(crate) fn filters(
+        &self,
+        builder: &mut Builder<'_>,
+        route: &Origin,
+        reference: &Value,
+    ) -> Result<Vec<Filter>, String> {
+        let (mut settings, mut findings) = (Settings::default(), Findings::default());
+        for middleware in self.steps(route, reference)? {
+            builder.reserve(&route.name.namespace, 1)?;
+            steps::add(builder, &route.name.namespace, middleware, &mut settings, &mut findings);
+            builder.reserve(&route.name.namespace, std::mem::take(&mut settings.size) / BYTES_PER_RULE)?;
+        }
+        if settings.retry.is_some() {
+            findings.closed.push("a Middleware cannot retry here; set the field retry of the rule".to_owned());
+        }
+        for (reason, message) in findings.problems {
+            builder.problem(route, reason, message);
+        }
+        findings.closed.into_iter().next().map_or(Ok(settings.late_filters), Err)
+    }
+
+    fn steps(&self, route: &Origin, reference: &Value) -> Result<Vec<&Middleware<'a>>, String> {
+        self.0.named(&Name::new(&route.name.namespace, text(reference, "name")))
+    }
+}
