@@ -7,6 +7,7 @@
 //! | file | what it holds |
 //! | --- | --- |
 //! | [`definition`] | one definition; its schema and rules are compiled when they are first needed |
+//! | [`bundled`] | definitions in the binary, served while the store has none of their name |
 //! | [`conversion`] | webhooks that make versions of each other |
 //! | [`changes`] | when a watch has outlived its definition |
 //! | `row` | rows of a definition, one for each version |
@@ -17,6 +18,7 @@
 //! Names are accepted and objects of deleted definitions removed by `coracle_controllers`.
 
 mod approval;
+pub mod bundled;
 pub mod changes;
 pub mod conversion;
 mod cost;
@@ -48,6 +50,11 @@ impl Index {
     /// The rows of all definitions.
     pub fn rows(&self) -> Vec<Arc<Resource>> {
         self.kinds.values().flat_map(|(_, rows)| rows.iter().cloned()).collect()
+    }
+
+    /// Whether the store has a definition of this name whose names are accepted.
+    pub fn serves(&self, name: &str) -> bool {
+        self.kinds.get(name).is_some_and(|(_, rows)| !rows.is_empty())
     }
 }
 

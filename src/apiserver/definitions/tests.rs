@@ -7,9 +7,9 @@ use http::{Request, Response};
 use serde_json::{Value, json};
 use std::time::Duration;
 
-const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+pub(super) const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 const WIDGETS: &str = "/apis/example.com/v1/namespaces/default/widgets";
-const MERGE: [(&str, &str); 1] = [("content-type", "application/merge-patch+json")];
+pub(super) const MERGE: [(&str, &str); 1] = [("content-type", "application/merge-patch+json")];
 const TABLE: [(&str, &str); 1] = [("accept", "application/json;as=Table;g=meta.k8s.io;v=v1")];
 
 fn schema() -> Value {
@@ -53,7 +53,7 @@ fn widget(spec: Value) -> Value {
 }
 
 /// Creates a definition and does what the controller does.
-async fn define(h: &Harness, definition: Value) {
+pub(super) async fn define(h: &Harness, definition: Value) {
     let (code, created) = h.post(DEFINITIONS, definition).await;
     assert_eq!(code, 201, "{created}");
     let conditions = json!([{"type": "NamesAccepted", "status": "True"}, {"type": "Established", "status": "True"}]);

@@ -5,6 +5,7 @@ use super::resources::{RESOURCES, Resource, priorities};
 use crate::aggregation::api_service::{ApiService, Remote};
 use crate::aggregation::{self, GROUP as REGISTRATION};
 use crate::definitions;
+use crate::definitions::bundled::Bundled;
 use coracle_storage::live::Live;
 use coracle_storage::objects::ObjectError;
 use coracle_store::Store;
@@ -167,6 +168,8 @@ pub fn version_rank(version: &str) -> (u8, u32, u32) {
 pub struct Registry {
     current: RwLock<Current>,
     stored: Option<Stored>,
+    /// The rows of bundled definitions, by the name of the definition.
+    bundled: RwLock<Vec<(&'static str, Arc<Resource>)>>,
 }
 
 /// What users add to the built-in rows.
@@ -184,7 +187,7 @@ struct Current {
 impl Default for Registry {
     fn default() -> Registry {
         let snapshot = Arc::new(Snapshot::new(RESOURCES.iter().cloned(), Vec::new(), 0));
-        Registry { current: RwLock::new(Current { snapshot, of: (0, 0) }), stored: None }
+        Registry { current: RwLock::new(Current { snapshot, of: (0, 0) }), stored: None, bundled: RwLock::default() }
     }
 }
 
@@ -194,6 +197,12 @@ impl Registry {
         let definitions = Live::new(store.clone(), definitions::PREFIX);
         let services = Live::new(store, aggregation::PREFIX);
         Registry { stored: Some(Stored { definitions, services }), ..Registry::default() }
+    }
+
+    /// Serves the kind of a bundled definition whenever the store has no definition of its name.
+    pub fn add_bundled(&self, definition: &Bundled) {
+        self.bundled.write().extend(definition.rows().into_iter().map(|row| (definition.name, row)));
+        self.current.write().of = (u64::MAX, u64::MAX);
     }
 
     /// The kinds as of now.
@@ -216,7 +225,9 @@ impl Registry {
         drop(current);
         let mut current = self.current.write();
         if current.of != of {
-            let rows = RESOURCES.iter().cloned().chain(definitions.rows());
+            let bundled = self.bundled.read();
+            let bundled = bundled.iter().filter(|(name, _)| !definitions.serves(name)).map(|(_, row)| row.clone());
+            let rows = RESOURCES.iter().cloned().chain(definitions.rows()).chain(bundled);
             let generation = current.snapshot.generation + 1;
             *current = Current { snapshot: Arc::new(Snapshot::new(rows, services.services(), generation)), of };
         }

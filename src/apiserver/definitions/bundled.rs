@@ -1,0 +1,141 @@
+//! Definitions of other projects' kinds that the server implements. They are served without an object in the store, so they cost no
+//! write, and installing the original definition succeeds: it takes over, with the objects that exist.
+
+use super::definition::Definition;
+use super::row;
+use crate::kinds::resources::Resource;
+use bytes::Bytes;
+use serde_json::json;
+use std::sync::Arc;
+
+/// A definition in the binary.
+pub struct Bundled {
+    /// `PLURAL.GROUP`.
+    pub name: &'static str,
+    json: &'static [u8],
+}
+
+/// k3s's HelmChart.
+pub static HELM_CHARTS: Bundled =
+    Bundled { name: "helmcharts.helm.cattle.io", json: include_bytes!("bundled/helmcharts.json") };
+/// k3s's HelmChartConfig.
+pub static HELM_CHART_CONFIGS: Bundled =
+    Bundled { name: "helmchartconfigs.helm.cattle.io", json: include_bytes!("bundled/helmchartconfigs.json") };
+/// Traefik's Middleware.
+pub static MIDDLEWARES: Bundled =
+    Bundled { name: "middlewares.traefik.io", json: include_bytes!("bundled/middlewares.json") };
+/// The same in the group of Traefik 2.
+pub static MIDDLEWARES_V2: Bundled =
+    Bundled { name: "middlewares.traefik.containo.us", json: include_bytes!("bundled/middlewares-v2.json") };
+
+impl Bundled {
+    pub(crate) fn rows(&self) -> Vec<Arc<Resource>> {
+        let (definition, mut value) = Definition::new(Bytes::from_static(self.json), 0);
+        let established = json!({ "type": "Established", "status": "True" });
+        value["status"] = json!({ "acceptedNames": value["spec"]["names"], "conditions": [established] });
+        row::rows(&Arc::new(definition), &value)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::{DEFINITIONS, MERGE, define};
+    use super::*;
+    use crate::testing::Harness;
+    use coracle_auth::Identity;
+    use serde_json::Value;
+
+    const CHARTS: &str = "/apis/helm.cattle.io/v1/namespaces/default/helmcharts";
+    const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1";
+
+    fn serving() -> Harness {
+        let h = Harness::new();
+        for definition in [&HELM_CHARTS, &HELM_CHART_CONFIGS, &MIDDLEWARES, &MIDDLEWARES_V2] {
+            h.server.registry().add_bundled(definition);
+        }
+        h
+    }
+
+    fn object(api_version: &str, kind: &str, spec: Value) -> Value {
+        json!({"apiVersion": api_version, "kind": kind, "metadata": {"name": "a"}, "spec": spec})
+    }
+
+    #[tokio::test]
+    async fn the_original_definition_takes_over_with_the_existing_objects() {
+        let (h, path) = (serving(), "/apis/traefik.io/v1alpha1/namespaces/default/middlewares");
+        let middleware = object("traefik.io/v1alpha1", "Middleware", json!({"plugin": {"x": 1}}));
+        assert_eq!(h.post(path, middleware).await.0, 201);
+        assert_eq!(h.get(DEFINITIONS).await.1["items"], json!([]));
+        let mut original: Value = serde_json::from_slice(MIDDLEWARES.json).unwrap();
+        original["spec"]["names"]["shortNames"] = json!(["mw"]);
+        define(&h, original).await;
+        let served = h.get("/apis/traefik.io/v1alpha1").await.1["resources"].take();
+        assert_eq!((served.as_array().unwrap().len(), &served[0]["shortNames"]), (1, &json!(["mw"])));
+        assert_eq!(h.get(&format!("{path}/a")).await.1["spec"], json!({"plugin": {"x": 1}}));
+    }
+
+    #[tokio::test]
+    async fn bundled_definitions_are_valid_and_published() {
+        let h = serving();
+        assert_eq!(h.get("/openapi/v3/apis/helm.cattle.io/v1").await.0, 200);
+        for definition in [&HELM_CHARTS, &HELM_CHART_CONFIGS, &MIDDLEWARES, &MIDDLEWARES_V2] {
+            let (code, created) = h.post(DEFINITIONS, serde_json::from_slice(definition.json).unwrap()).await;
+            assert_eq!((code, created["metadata"]["name"].as_str()), (201, Some(definition.name)), "{created}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_chart_cannot_skip_the_verification_of_certificates() {
+        let h = serving();
+        let chart = |skips| object("helm.cattle.io/v1", "HelmChart", json!({"insecureSkipTLSVerify": skips}));
+        let (code, refusal) = h.post(CHARTS, chart(true)).await;
+        assert!(code == 422 && refusal["message"].as_str().unwrap().contains("spec.repoCA"), "{refusal}");
+        assert_eq!(h.post(CHARTS, chart(false)).await.0, 201);
+    }
+
+    /// Binds a new user to these verbs on everything, in `default` or in the whole cluster.
+    async fn user(h: &Harness, name: &str, verbs: &[&str], bindings: &str) -> Identity {
+        let rules = json!([{"apiGroups": ["*"], "resources": ["*"], "verbs": verbs}]);
+        let role = json!({"metadata": {"name": name}, "rules": rules});
+        assert_eq!(h.post(&format!("{RBAC}/clusterroles"), role).await.0, 201);
+        let group = "rbac.authorization.k8s.io";
+        let binding = json!({"metadata": {"name": name}, "subjects": [{"apiGroup": group, "kind": "User", "name": name}],
+            "roleRef": {"apiGroup": group, "kind": "ClusterRole", "name": name}});
+        assert_eq!(h.post(&format!("{RBAC}/{bindings}"), binding).await.0, 201);
+        Identity::in_process(name, &[])
+    }
+
+    #[tokio::test]
+    async fn only_cluster_administrators_write_helm_charts() {
+        let h = serving();
+        let admin = user(&h, "admin", &["*"], "clusterrolebindings").await;
+        let tenant = user(&h, "tenant", &["*"], "namespaces/default/rolebindings").await;
+        let collector = user(&h, "collector", &["create", "delete", "patch"], "clusterrolebindings").await;
+        for kind in ["HelmChart", "HelmChartConfig"] {
+            let all = CHARTS.replace("helmchart", &kind.to_lowercase());
+            let (one, new) = (format!("{all}/a"), object("helm.cattle.io/v1", kind, json!({})));
+            let (values, finalizers) =
+                (json!({"spec": {"valuesContent": "a: b"}}), json!({"metadata": {"finalizers": []}}));
+            for (caller, method, path, body, expected) in [
+                (&tenant, "POST", &all, &new, 403),
+                (&collector, "POST", &all, &new, 403),
+                (&admin, "POST", &all, &new, 201),
+                (&tenant, "GET", &one, &Value::Null, 200),
+                (&tenant, "PATCH", &one, &values, 403),
+                (&collector, "PATCH", &one, &values, 403),
+                (&collector, "PATCH", &one, &finalizers, 200),
+                (&tenant, "DELETE", &one, &Value::Null, 403),
+                (&tenant, "DELETE", &all, &Value::Null, 403),
+                (&collector, "DELETE", &one, &Value::Null, 200),
+            ] {
+                let headers: &[_] = if method == "PATCH" { &MERGE } else { &[] };
+                let (code, response) = h.send_as(caller, method, path, headers, body.clone()).await;
+                assert_eq!(code, expected, "{} {method} {path}: {response}", caller.user().name);
+            }
+        }
+        for (name, expected) in [("coracle-helm", 403), ("other", 201)] {
+            let namespace = json!({"metadata": {"name": name}});
+            assert_eq!(h.send_as(&collector, "POST", "/api/v1/namespaces", &[], namespace).await.0, expected);
+        }
+    }
+}

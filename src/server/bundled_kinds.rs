@@ -1,0 +1,21 @@
+//! Which kinds of other projects this server serves without their CustomResourceDefinitions.
+
+use coracle_apiserver::ApiServer;
+use coracle_apiserver::definitions::bundled::{HELM_CHART_CONFIGS, HELM_CHARTS, MIDDLEWARES, MIDDLEWARES_V2};
+use coracle_storage::objects::prefix;
+
+use crate::Settings;
+
+/// The kind of a disabled component stays while it has objects, which could otherwise be neither read nor deleted.
+pub fn attach(api: &ApiServer, settings: &Settings) {
+    let (helm, ingress) = (settings.helm.is_some(), settings.ingress);
+    for (definition, is_enabled) in
+        [(&HELM_CHARTS, helm), (&HELM_CHART_CONFIGS, helm), (&MIDDLEWARES, ingress), (&MIDDLEWARES_V2, ingress)]
+    {
+        let (plural, group) = definition.name.split_once('.').unwrap_or_default();
+        if is_enabled || !api.authorizer().objects().rows(&prefix(group, plural, "")).is_ok_and(|rows| rows.is_empty())
+        {
+            api.registry().add_bundled(definition);
+        }
+    }
+}
