@@ -22,6 +22,7 @@
 //! | [`claim_resize`] | PersistentVolumeClaimResize |
 //! | [`certificates`] | CertificateApproval, CertificateSigning, CertificateSubjectRestriction |
 //! | [`rbac_escalation`] | nobody grants what they do not hold |
+//! | [`helm`] | only administrators write HelmCharts |
 //! | [`configurations`], [`matching`] | webhooks and policies in force; which requests they are for |
 //! | [`webhooks`] | MutatingAdmissionWebhook, ValidatingAdmissionWebhook |
 //! | [`policy`], [`expressions`] | MutatingAdmissionPolicy, ValidatingAdmissionPolicy; what CEL sees |
@@ -34,6 +35,7 @@ pub mod configurations;
 pub mod defaults;
 pub mod event_rate;
 pub mod expressions;
+pub mod helm;
 pub mod interfaces;
 pub mod limit_ranger;
 pub mod matching;
@@ -218,6 +220,7 @@ impl Admission {
         certificates::validate(world, request)?;
         when!(world, DenyServiceExternalIPs, optional::deny_external_ips(request)?);
         rbac_escalation::check(world, request).await?;
+        helm::check(world, request).await?;
         policy::authorization::check(world, request)?;
         let configured = self.configured(request)?;
         let (policies, hooks) = (&configured.validating_policies, &configured.validating_webhooks);

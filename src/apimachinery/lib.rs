@@ -10,6 +10,7 @@
 //! | [`quota`] | what objects use of a ResourceQuota | `apiserver/pkg/quota` |
 //! | [`address`] | which addresses may be endpoints | `core/validation` |
 //! | [`load_balancer`] | the pool of load balancers' addresses, and what nodes announce of it | |
+//! | [`helm`] | the kinds and the namespace of the Helm controller | |
 //! | [`taint`] | taints and tolerations | `component-helpers/scheduling/corev1` |
 //! | [`volume`] | names of claims, CSI volumes and their attachments | `pkg/volume/csi` |
 //! | [`names`] | names of objects, labels and annotations | `apimachinery/pkg/util/validation` |
@@ -37,6 +38,7 @@ pub mod duration;
 pub mod error_chain;
 pub mod field;
 pub mod field_selector;
+pub mod helm;
 pub mod json;
 pub mod load_balancer;
 pub mod metrics;

@@ -35,11 +35,14 @@ pub struct Stamp {
     pub public_key: Option<String>,
     /// The digest of upstream's kubectl image.
     pub kubectl_digest: Option<String>,
+    /// The digest of the default image of Helm Jobs.
+    pub helm_digest: Option<String>,
 }
 
 impl Default for Stamp {
     fn default() -> Self {
-        Self { version: env!("CARGO_PKG_VERSION").to_owned(), url: None, public_key: None, kubectl_digest: None }
+        let version = env!("CARGO_PKG_VERSION").to_owned();
+        Self { version, url: None, public_key: None, kubectl_digest: None, helm_digest: None }
     }
 }
 

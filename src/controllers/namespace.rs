@@ -1,4 +1,4 @@
-//! Deletion of namespaces: first the pods, then everything else, then the namespace itself.
+//! Deletion of namespaces: first the pods and HelmCharts, then everything else, then the namespace itself.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use coracle_apimachinery::client::resource::{NAMESPACES, PODS};
 use coracle_apimachinery::client::{Api, ApiError, Informer, Key, Object, Resource, query_escape};
+use coracle_apimachinery::helm;
 use coracle_controller_runtime::{
     Controller, Discovery, Next, Queue, Reconcile, ReconcileError, Served, Term, enqueue_self,
 };
@@ -189,7 +190,10 @@ impl Namespaces {
         if finalizers.is_empty() {
             return Ok(Next::Done);
         }
-        let remaining = self.empty(key.name()).await?;
+        let awaits_charts = object
+            .deleting
+            .is_some_and(|since| Timestamp::now().duration_since(since).unsigned_abs() < helm::UNINSTALL_GRACE);
+        let remaining = self.empty(key.name(), awaits_charts).await?;
         let object = self.write_conditions(&object, &namespace, &remaining).await?;
         if !remaining.resources.is_empty() {
             return Ok(Next::After(RETRY_DELAY));
@@ -220,13 +224,15 @@ impl Namespaces {
         self.api.update_status(&NAMESPACES, object, &status).await
     }
 
-    /// Deletes the content: while there are pods, only them.
-    async fn empty(&self, namespace: &str) -> Result<Remaining, ApiError> {
+    /// Deletes the content: while there are pods, only them. With `awaits_charts` the same holds for HelmCharts, because helm
+    /// needs the Secrets of a release to find its objects outside the namespace.
+    async fn empty(&self, namespace: &str, awaits_charts: bool) -> Result<Remaining, ApiError> {
         let catalog = self.discovery.catalog().await?;
         let mut remaining = Remaining { undiscovered: catalog.failures.clone(), ..Remaining::default() };
         let deletable = catalog.served.iter().filter(|served| served.resource.namespaced && served.can("delete"));
-        let (pods, others): (Vec<&Served>, Vec<&Served>) = deletable.partition(|served| served.resource == PODS);
-        for served in pods {
+        let is_first = |served: &&Served| served.resource == PODS || awaits_charts && served.resource == helm::CHARTS;
+        let (first, others): (Vec<&Served>, Vec<&Served>) = deletable.partition(is_first);
+        for served in first {
             self.empty_of(served, namespace, &mut remaining).await;
         }
         if !remaining.resources.is_empty() {

@@ -46,10 +46,10 @@ fn a_configuration_of_k3s_a_chosen_token_and_manifests_work() {
             Err(error) => panic!("{error}"),
         }
     });
-    std::fs::write(&manifest, "apiVersion: helm.cattle.io/v1\nkind: HelmChart\nmetadata:\n  name: x\n").unwrap();
+    std::fs::write(&manifest, "apiVersion: k3s.cattle.io/v1\nkind: Addon\nmetadata:\n  name: x\n").unwrap();
     assert_eventually!(30, "an event says what is wrong", {
         let events = server.kubectl_try(&["-n", "kube-system", "get", "events"])?;
-        if events.contains("no matches for kind \"HelmChart\"") { Ok(()) } else { Err(events) }
+        if events.contains("no matches for kind \"Addon\"") { Ok(()) } else { Err(events) }
     });
     std::fs::remove_file(&manifest).unwrap();
     server.kubectl(&["get", "configmap", "one"]);

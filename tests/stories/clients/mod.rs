@@ -1,5 +1,6 @@
 //! The programs that people deploy with: helm, kustomize and client libraries. `tests/run` installs them.
 
+mod helm_charts;
 mod operators;
 
 use crate::assert_eventually;

@@ -195,7 +195,7 @@ impl Manifests {
         let resource = registry.find_kind(group, version, &kind);
         anyhow::ensure!(!kind.is_empty() && !api_version.is_empty(), "the keys apiVersion and kind are required");
         let remedy = match group {
-            "helm.cattle.io" => "there is no Helm controller, so install the chart with helm",
+            "helm.cattle.io" => "check the spelling, and that --disable-helm-controller is not set",
             _ => "check the spelling, or add its CustomResourceDefinition",
         };
         let resource =

@@ -79,7 +79,7 @@ async fn a_failure_is_a_finding_until_the_file_is_mended_or_removed() {
         "manifest a.yaml is not applied: line 2: invalid YAML: did not find expected ',' or '}'",
         "manifest b.yaml is not applied: line 1: the text is neither UTF-8 nor UTF-16; save the file as UTF-8",
         "manifest c.yaml is not applied: document at line 1: no matches for kind \"HelmChart\" in version \
-         \"helm.cattle.io/v1\"; there is no Helm controller, so install the chart with helm",
+         \"helm.cattle.io/v1\"; check the spelling, and that --disable-helm-controller is not set",
         "manifest d.yaml is not applied: document at line 2: v1 secrets default/s: .stringData.pin: expected a string; \
          put the value in quotes",
     ];

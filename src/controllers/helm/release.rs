@@ -1,0 +1,65 @@
+//! Helm's records of a release: one Secret or ConfigMap for each revision. Only their labels are read.
+
+use std::fmt;
+
+use coracle_apimachinery::client::resource::{CONFIG_MAPS, SECRETS};
+use coracle_apimachinery::client::{ApiResult, Client, query_escape};
+use coracle_apimachinery::json::{self, items, text_at};
+use coracle_apimachinery::time::epoch;
+use serde_json::Value;
+
+/// Where the records of a release are.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Location {
+    pub namespace: String,
+    pub in_config_maps: bool,
+}
+
+/// The latest revision of a release.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Revision {
+    pub number: u64,
+    /// `deployed`, `failed`, `pending-upgrade`, `uninstalling`, ...
+    pub status: String,
+    /// Seconds since the epoch.
+    pub created: i64,
+    /// The URL path and uid of its record.
+    pub path: String,
+    pub uid: String,
+}
+
+impl Location {
+    pub fn parse(text: &str) -> Option<Location> {
+        let (driver, namespace) = text.split_once('/').filter(|(_, namespace)| !namespace.is_empty())?;
+        Some(Location { namespace: namespace.to_owned(), in_config_maps: driver == "configmap" })
+    }
+
+    /// The value of `HELM_DRIVER`.
+    pub fn driver(&self) -> &'static str {
+        if self.in_config_maps { "configmap" } else { "secret" }
+    }
+
+    /// Reads from the API, because a cache may not have what a Job wrote just before it ended.
+    pub async fn latest(&self, client: &Client, release: &str) -> ApiResult<Option<Revision>> {
+        let resource = if self.in_config_maps { &CONFIG_MAPS } else { &SECRETS };
+        let selector = query_escape(&format!("owner=helm,name={release}"));
+        let path = format!("{}?labelSelector={selector}", resource.collection(&self.namespace));
+        let list: Value = json::from_slice(&client.list_metadata(&path).await?)?;
+        let revisions = items(&list["items"]).filter_map(|record| {
+            Some(Revision {
+                number: text_at(record, "/metadata/labels/version").parse().ok()?,
+                status: text_at(record, "/metadata/labels/status").to_owned(),
+                created: epoch(text_at(record, "/metadata/creationTimestamp"))?.0,
+                path: resource.object(&self.namespace, text_at(record, "/metadata/name")),
+                uid: text_at(record, "/metadata/uid").to_owned(),
+            })
+        });
+        Ok(revisions.max_by_key(|revision| revision.number))
+    }
+}
+
+impl fmt::Display for Location {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.driver(), self.namespace)
+    }
+}

@@ -1,0 +1,224 @@
+//! What administrators see: the conditions of a chart, and the problems in `coracle status`.
+
+use std::time::Duration;
+
+use coracle_apimachinery::conditions::{find_json, is_true_json, set_json};
+use coracle_apimachinery::helm::JOB_NAMESPACE;
+use coracle_apimachinery::json::{text, text_at};
+use coracle_apimachinery::time::epoch;
+use serde_json::{Value, json};
+
+use crate::Refusal;
+use crate::attempt::{Attempt, State};
+use crate::chart::{CONTROLLER, Chart, MANAGED_BY, Manager, UNMANAGED};
+use crate::plan::Step;
+use crate::release::Revision;
+
+/// Seconds in which a chart may follow its config, or another controller claim a chart.
+pub const SETTLED: i64 = 10;
+/// Problems that are listed; the others are counted.
+const SHOWN: usize = 10;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Health {
+    Ready,
+    Progressing,
+    Failed,
+}
+
+/// The state of a chart after a step.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Report {
+    pub health: Health,
+    pub reason: &'static str,
+    pub message: String,
+    /// When to look again, although nothing has changed.
+    pub recheck: Option<Duration>,
+}
+
+impl Report {
+    pub fn refused(refusal: Refusal, recheck: Option<Duration>) -> Report {
+        Report { health: Health::Failed, reason: refusal.reason, message: refusal.message, recheck }
+    }
+
+    /// `last` is the latest Job, also if the step has just started it.
+    pub fn of(step: &Step, uninstalls: bool, last: Option<&Attempt>, revision: Option<&Revision>) -> Report {
+        let (job, number) = (last.map_or("", |last| &last.name), revision.map_or(0, |revision| revision.number));
+        let (working, failed) =
+            if uninstalls { ("Uninstalling", "UninstallFailed") } else { ("Installing", "InstallFailed") };
+        let (health, reason, mut message) = match (step, last.map(|last| &last.state)) {
+            (Step::Done, _) => match revision.map_or("", |revision| &revision.status) {
+                "failed" => (
+                    Health::Failed,
+                    "ReleaseFailed",
+                    format!("revision {number}, made outside the controller, has failed"),
+                ),
+                "deployed" => (Health::Ready, "Deployed", format!("revision {number} is deployed")),
+                status => {
+                    (Health::Progressing, "ReleaseLocked", format!("another helm has left revision {number} {status}"))
+                }
+            },
+            (Step::Locked(_), _) => {
+                let message =
+                    format!("revision {number} is pending; it is discarded unless its helm ends within spec.timeout");
+                (Health::Progressing, "ReleaseLocked", message)
+            }
+            (Step::Stop(why), Some(State::Failed(error))) => (
+                Health::Failed,
+                failed,
+                format!("{error}; {why}, so change the HelmChart or delete Job {JOB_NAMESPACE}/{job} to retry"),
+            ),
+            (_, Some(State::Failed(error))) => (Health::Failed, failed, format!("{error}; retrying")),
+            (_, Some(State::Pending(Some(obstacle)))) => {
+                (Health::Failed, "JobPending", format!("helm cannot start: {obstacle}"))
+            }
+            (_, Some(State::Succeeded)) => {
+                (Health::Failed, "ReleaseMissing", "the release does not exist; installing it again".to_owned())
+            }
+            _ => (Health::Progressing, working, format!("Job {JOB_NAMESPACE}/{job} runs helm")),
+        };
+        if uninstalls && health == Health::Failed {
+            message.push_str(&format!("; the annotation {UNMANAGED} lets the HelmChart go and keeps the release"));
+        }
+        let recheck = match step {
+            Step::RetryAfter(delay) | Step::Locked(delay) => Some(*delay),
+            _ => None,
+        };
+        Report { health, reason, message, recheck }
+    }
+
+    /// Whether the chart's status already says this.
+    pub fn is_known(&self, chart: &Value) -> bool {
+        find_json(chart, "Ready")
+            .is_some_and(|ready| ready["reason"] == self.reason && ready["message"] == *self.message)
+    }
+
+    /// The chart's new `status`. `JobCreated` and `Failed` are k3s's conditions.
+    pub fn status(&self, chart: &Value, job: Option<&str>) -> Value {
+        let mut new = json!({ "status": chart["status"] });
+        let (reason, message) = if self.health == Health::Failed { (self.reason, &*self.message) } else { ("", "") };
+        set_json(&mut new, "JobCreated", job.is_some(), "", "");
+        set_json(&mut new, "Failed", self.health == Health::Failed, reason, message);
+        set_json(&mut new, "Ready", self.health == Health::Ready, self.reason, &self.message);
+        let mut status = new["status"].take();
+        for condition in status["conditions"].as_array_mut().into_iter().flatten() {
+            condition["observedGeneration"] = chart["metadata"]["generation"].clone();
+        }
+        status["jobName"] = job.unwrap_or_default().into();
+        status
+    }
+}
+
+/// Why a HelmChartConfig without a chart has no effect, and the remedy.
+pub fn orphaned_config(name: &str) -> (&'static str, &'static str) {
+    match name {
+        "traefik" | "traefik-crd" => (
+            "has no effect: the ingress controller is built in and is not Traefik",
+            "move its settings to annotations of the Ingresses (docs/ingress.md) and delete it, or add a HelmChart for Traefik",
+        ),
+        _ => (
+            "has no effect: its namespace has no HelmChart of this name",
+            "create that HelmChart, or delete the HelmChartConfig",
+        ),
+    }
+}
+
+/// The objects of both kinds, as `coracle status` reads them.
+pub struct Snapshot {
+    /// All HelmCharts.
+    pub charts: Vec<Value>,
+    /// All HelmChartConfigs.
+    pub configs: Vec<Value>,
+    /// Whether the store has a CustomResourceDefinition of HelmCharts.
+    pub has_definition: bool,
+    /// Whether this server runs the controller when it leads.
+    pub is_enabled: bool,
+}
+
+/// Causes and remedies; `now` is in seconds since the epoch.
+pub fn problems(snapshot: Snapshot, now: i64) -> Vec<(String, String)> {
+    let name =
+        |object: &Value| format!("{}/{}", text_at(object, "/metadata/namespace"), text_at(object, "/metadata/name"));
+    let is_settled = |object: &Value| {
+        epoch(text_at(object, "/metadata/creationTimestamp")).is_none_or(|(created, _)| now - created >= SETTLED)
+    };
+    let names: Vec<String> = snapshot.charts.iter().map(name).collect();
+    let mut problems = Vec::new();
+    for (object, name) in snapshot.charts.into_iter().zip(&names) {
+        let chart = Chart { object, config: Value::Null };
+        let kubectl = format!("coracle kubectl -n {}", chart.namespace());
+        let (what, remedy) = match chart.manager(snapshot.has_definition) {
+            Manager::Coracle if !snapshot.is_enabled => (
+                "is not managed: the Helm controller is disabled".to_owned(),
+                "remove --disable-helm-controller, or remove the HelmChart's finalizer and delete it".to_owned(),
+            ),
+            Manager::Coracle if is_true_json(&chart.object, "Failed") => {
+                let message = find_json(&chart.object, "Failed").map_or("", |failed| text(failed, "message"));
+                (format!("has failed: {message}"), format!("{kubectl} describe helmchart {}", chart.name()))
+            }
+            Manager::Unclaimed
+                if snapshot.is_enabled && is_settled(&chart.object) && chart.object["status"].is_null() =>
+            {
+                (
+                    "has no controller: the cluster has its own CustomResourceDefinition of the kind".to_owned(),
+                    format!(
+                        "start your helm-controller, or: {kubectl} annotate helmchart {} {MANAGED_BY}={CONTROLLER}",
+                        chart.name()
+                    ),
+                )
+            }
+            _ => continue,
+        };
+        problems.push((format!("helmchart {name} {what}"), remedy));
+    }
+    for config in snapshot.configs.iter().filter(|config| is_settled(config) && !names.contains(&name(config))) {
+        let (what, remedy) = orphaned_config(text_at(config, "/metadata/name"));
+        problems.push((format!("helmchartconfig {} {what}", name(config)), remedy.to_owned()));
+    }
+    if problems.len() > SHOWN {
+        let more = problems.drain(SHOWN..).count();
+        let remedy = "coracle kubectl get helmcharts,helmchartconfigs -A".to_owned();
+        problems.push((format!("{more} more Helm objects have problems"), remedy));
+    }
+    problems
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::chart::tests::chart;
+
+    fn causes(charts: &[&Value], configs: &[&Value], has_definition: bool, is_enabled: bool) -> Vec<String> {
+        let owned = |objects: &[&Value]| objects.iter().copied().cloned().collect();
+        let snapshot = Snapshot { charts: owned(charts), configs: owned(configs), has_definition, is_enabled };
+        problems(snapshot, 0).into_iter().map(|(cause, _)| cause).collect()
+    }
+
+    #[test]
+    fn a_failure_is_a_condition_and_a_problem_until_it_ends() {
+        let mut object = chart(json!({})).object;
+        object["metadata"]["generation"] = 2.into();
+        let refused = Report::refused(Refusal::invalid("bad"), None);
+        object["status"] = refused.status(&object, None);
+        assert!(refused.is_known(&object) && refused.status(&object, None) == object["status"]);
+        assert_eq!(causes(&[&object], &[], false, true), ["helmchart charts/shop has failed: bad"]);
+        let deployed =
+            Report::of(&Step::Done, false, None, Some(&Revision { status: "deployed".into(), ..Revision::default() }));
+        assert!(!deployed.is_known(&object));
+        object["status"] = deployed.status(&object, Some("j"));
+        assert!(is_true_json(&object, "Ready") && is_true_json(&object, "JobCreated"));
+        assert_eq!(find_json(&object, "Ready").unwrap()["observedGeneration"], 2);
+        assert!(causes(&[&object], &[&object], false, true).is_empty());
+    }
+
+    #[test]
+    fn objects_without_effect_are_problems() {
+        let (object, traefik) =
+            (chart(json!({})).object, json!({"metadata": {"namespace": "kube-system", "name": "traefik"}}));
+        assert!(causes(&[], &[&traefik], false, true)[0].ends_with("is not Traefik"));
+        assert!(causes(&[&object], &[], false, false)[0].contains("controller is disabled"));
+        assert!(causes(&[&object], &[], true, true)[0].contains("has no controller"));
+        assert!(causes(&[&object], &[], true, false).is_empty());
+        assert_eq!(causes(&[], &[&traefik; 13], false, true)[SHOWN], "3 more Helm objects have problems");
+    }
+}
