@@ -45,3 +45,8 @@ part_conformance-rotating() { # a twentieth of the other tests, chosen by the da
 part_conformance-ha() { chosen_tests; upstream_tests five --names "$log/names"; }
 part_conformance-ha-kills() { chosen_tests; upstream_tests five-with-kills --names "$log/names"; }
 part_network-policy-e2e() { upstream_tests five --focus 'Netpol (NetworkPolicy between|\[LinuxOnly\]|API)'; }
+part_gateway-conformance() { # GATEWAY_RESULTS names the folder that keeps the log and the report
+	use_binary
+	install_kubectl
+	tests/gateway-conformance/run "${GATEWAY_RESULTS:-target/gateway-conformance}"
+}

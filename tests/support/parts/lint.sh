@@ -52,8 +52,8 @@ part_go() {
 	install_go tests/benchmarks/api/go.mod
 	unformatted=$(sources '\.go$' | xargs gofmt -l)
 	[ -z "$unformatted" ] || fail "run gofmt -w on: $unformatted"
-	# Vetting tests/conformance would type-check all of Kubernetes for two short files.
-	for module in $(sources '\.go$' | grep -v '^tests/conformance/' | xargs -n1 dirname | sort -u); do go vet -C "$module" .; done
+	# Vetting the conformance programs would type-check all of Kubernetes for three short files.
+	for module in $(sources '\.go$' | grep -vE '^tests/(gateway-)?conformance/' | xargs -n1 dirname | sort -u); do go vet -C "$module" .; done
 }
 
 part_javascript() {
