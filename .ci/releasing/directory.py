@@ -4,12 +4,13 @@ import shlex
 import sys
 from pathlib import Path
 
-from . import archives, binary, components, image, notices, packages, sbom
+from . import archives, binary, components, helm, image, notices, packages, sbom
 from .archives import sha256
 from .binary import Build
-from .release import CHECKOUT, Architecture, Release, ReleaseError
+from .release import CHECKOUT, Architecture, Release, ReleaseError, run
 
 NOTICES = "THIRD-PARTY-NOTICES.txt"
+GATEWAY_API = "gateway-api.yaml"
 
 
 def installer(release: Release, programs: dict[str, bytes]) -> bytes:
@@ -43,7 +44,8 @@ def mode(name: str) -> int:
     return 0o755 if name == "install.sh" or name.startswith("kubectl-") else 0o644
 
 
-def write(release: Release, builds: list[Build], kubectls: dict[Architecture, bytes], output: Path, work: Path) -> None:
+def write(release: Release, builds: list[Build], kubectls: dict[Architecture, bytes], helm_image: helm.Image,
+          output: Path, work: Path) -> None:
     """Creates `output`, with temporary files in `work`."""
     output.mkdir()
     sums: dict[str, str] = {}
@@ -60,6 +62,7 @@ def write(release: Release, builds: list[Build], kubectls: dict[Architecture, by
     crates = {build.arch: components.crates(build.arch) for build in builds}
     licences = {"LICENSE": (CHECKOUT / "LICENSE").read_bytes(), NOTICES: notices.text(release, builds, crates)}
     common |= licences | {"install.sh": installer(release, programs), "release.pub": release.key.public.encode()}
+    common[GATEWAY_API] = run(CHECKOUT / "tests/gateway-conformance/crds", "standard")
     save(common)
     for build in builds:
         name, kubectl = build.arch.binary, f"kubectl-linux-{build.arch.name}"
@@ -71,7 +74,8 @@ def write(release: Release, builds: list[Build], kubectls: dict[Architecture, by
         }
         save(own | {f"{name}.xz": archives.xz(release, build.program, build.arch)})
         bundle = f"coracle-airgap-{build.arch.name}"
-        tree = {f"{bundle}/{file}": (content, mode(file)) for file, content in (common | own | {kubectl: programs[kubectl]}).items()}
+        others = {kubectl: programs[kubectl], helm.ARCHIVE: helm.archive(release, helm_image, build.arch)}
+        tree = {f"{bundle}/{file}": (content, mode(file)) for file, content in (common | own | others).items()}
         save({f"{bundle}.tar.gz": archives.gz(release, archives.tar(release, tree))})
         save({f"{name}.{kind}": packages.package(release, build, kind, licences, work) for kind in packages.FORMATS})
     save({"coracle-image.tar": image.archive(release, builds, licences)})

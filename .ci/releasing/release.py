@@ -53,6 +53,7 @@ class Release:
     epoch: int
     maintainer: str
     kubectl_digest: str
+    helm_digest: str
     fast: bool
     nfpm: Path
 

@@ -39,6 +39,15 @@ checksums_and_signatures_cover_every_file() {
 	jq -e '.version == "0.2.0" and .clusterVersions.min <= .clusterVersions.max and .clusterVersions.min >= 2' release.json
 }
 
+the_bundle_has_the_definitions_of_the_gateway_api() {
+	cd "$release" || return
+	tar -xzOf coracle-airgap-arm64.tar.gz coracle-airgap-arm64/gateway-api.yaml | cmp - gateway-api.yaml
+	for plural in gatewayclasses gateways httproutes grpcroutes tlsroutes referencegrants backendtlspolicies; do
+		grep -x "  name: $plural.gateway.networking.k8s.io" gateway-api.yaml
+	done
+	[ "$(sed -n 's#^ *gateway.networking.k8s.io/channel: ##p' gateway-api.yaml | sort -u)" = standard ]
+}
+
 the_bill_of_materials_is_valid_and_has_licence_texts() {
 	cd "$release" || return
 	PYTHONPATH=$tools/cyclonedx python3 - coracle-linux-*.cdx.json <<-'PYTHON'
@@ -156,6 +165,8 @@ bad_inputs_leave_no_release() {
 	refused 'too long' small_release 0.2.0 "$dir/bad/out" --url "$WWW/$(printf '%02048d' 0)/{version}"
 	refused 'private P-256 key' small_release 0.2.0 "$dir/bad/out" --key "$release/release.pub"
 	refused '64 lowercase' small_release 0.2.0 "$dir/bad/out" --kubectl-image sha256:abc
+	python3 "$checkout/tests/release/helm-image.py" "$dir/helm-image-amd64" amd64
+	refused 'with an image for armv7' small_release 0.2.0 "$dir/bad/out" --helm-image "oci:$dir/helm-image-amd64"
 	refused 'exists' small_release 0.2.0 "$release"
 	refused 'is missing' small_release 0.2.0 "$dir/bad/out" --binaries "$dir/bad"
 	cp "$dir/programs/coracle-linux-arm64" "$dir/bad/coracle-linux-armv7"

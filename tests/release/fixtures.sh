@@ -7,7 +7,7 @@ KUBECTL_DIGEST=sha256:$(printf '%064d' 0)
 prepare_releases() {
 	[ ! -d "$dir/source" ] || return 0
 	[ "$(uname -m)" = x86_64 ] || fail "releases are made on amd64"
-	install_packages binutils openssl
+	install_packages binutils busybox-static openssl
 	install_kubectl
 	"$checkout/.ci/releasing/tools" >/dev/null
 	mkdir "$dir/source" "$dir/programs"
@@ -20,9 +20,10 @@ prepare_releases() {
 	openssl ecparam -name prime256v1 -genkey -noout -out "$dir/release.key"
 	strip -o "$dir/programs/coracle-linux-amd64" "$bin"
 	cp "$(command -v kubectl)" "$dir/programs/kubectl-linux-amd64"
+	python3 "$checkout/tests/release/helm-image.py" "$dir/helm-image" amd64 arm64 arm
 }
 
 make_release() { # checkout, version, output, URL of the server, more options
 	"$1/.ci/release" "$2" --output "$3" --url "$4/v{version}" --key "$dir/release.key" --fast \
-		--binaries "$dir/programs" --kubectl "$dir/programs" --kubectl-image "$KUBECTL_DIGEST" "${@:5}"
+		--binaries "$dir/programs" --kubectl "$dir/programs" --kubectl-image "$KUBECTL_DIGEST" --helm-image "oci:$dir/helm-image" "${@:5}"
 }

@@ -98,6 +98,21 @@ a_machine_with_only_busybox_installs() {
 	[ "$(sum <"$dir/machine/bin/coracle")" = "$(released_sum amd64)" ]
 }
 
+the_bundled_image_runs_helm_charts() { # bundle
+	local digest kubectl=(inside kubectl --kubeconfig "$dir/machine/kubeconfig" --cache-dir "$dir/machine/cache")
+	digest=$(jq -r '.manifests[0].digest' "$dir/helm-image/index.json")
+	"$dir/machine/bin/coracle" images import "$1/helm-image.tar" --data-dir "$dir/machine/data"
+	"${kubectl[@]}" apply -f - <<-'YAML'
+	apiVersion: helm.cattle.io/v1
+	kind: HelmChart
+	metadata: {name: shop}
+	spec: {chart: /shop, backOffLimit: 0}
+	YAML
+	"${kubectl[@]}" wait helmchart/shop --for=condition=Failed --timeout=60s
+	"${kubectl[@]}" get helmchart shop -o yaml | grep 'Error: stand-in for amd64'
+	"${kubectl[@]}" -n coracle-helm get jobs -o yaml | grep "image: .*@$digest"
+}
+
 the_bundle_installs_without_network_and_openssl() {
 	local bundle=$dir/machine/coracle-airgap-amd64
 	new_machine kubectl openssl
@@ -113,5 +128,6 @@ the_bundle_installs_without_network_and_openssl() {
 	installing "cd $bundle && sh install.sh --quickstart" | tee "$dir/printed"
 	cmp "$dir/machine/data/bin/kubectl" "$dir/programs/kubectl-linux-amd64"
 	grep 'kubectl scale' "$dir/printed"
+	the_bundled_image_runs_helm_charts "$bundle"
 	run_next_steps "$dir/printed"
 }
