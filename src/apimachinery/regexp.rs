@@ -40,7 +40,15 @@ pub fn known(go: &str) -> Option<Regex> {
 /// # Errors
 /// What is wrong with it, in Go's words as far as they are known.
 pub fn compile(go: &str) -> Result<Regex, String> {
-    let built = RegexBuilder::new(&translate(go)).size_limit(SIZE_MAX).dfa_size_limit(SIZE_MAX).build();
+    compile_within(go, SIZE_MAX)
+}
+
+/// [`compile`] with a limit in bytes on the compiled expression and on its cache.
+///
+/// # Errors
+/// See [`compile`].
+pub fn compile_within(go: &str, size: usize) -> Result<Regex, String> {
+    let built = RegexBuilder::new(&translate(go)).size_limit(size).dfa_size_limit(size).build();
     built.map_err(|error| match error {
         regex::Error::CompiledTooBig(_) => "error parsing regexp: expression too large".to_owned(),
         other => {

@@ -11,23 +11,52 @@ use crate::table::{Backend, Pattern};
 #[derive(Clone, Debug, PartialEq)]
 pub enum Filter {
     Respond(StatusCode),
+    /// Responds with 200 and this body as plain text.
+    Text(String),
     /// Other clients get 403.
     AllowSources(Vec<IpNet>),
     DenySources(Vec<IpNet>),
     /// In bytes; a larger body gets 413.
     BodyLimit(u64),
+    RateLimit(RateLimit),
+    /// Requests in progress for the route's object, from one client or from all. Further ones get `status`.
+    ConcurrencyLimit {
+        requests: u32,
+        per_client: bool,
+        status: StatusCode,
+    },
+    /// If the next filter redirects with 301 or 302, other methods than GET get 308 or 307.
+    PreserveMethod,
     BasicAuth(BasicAuth),
     ExternalAuth(Box<ExternalAuth>),
     Cors(Box<Cors>),
     Redirect(Redirect),
     /// Redirects if the whole URL matches; `$1` in `location` is a group.
-    RedirectRegex { url: Pattern, location: String, status: StatusCode },
+    RedirectRegex {
+        url: Pattern,
+        location: String,
+        status: StatusCode,
+    },
     RewriteHost(HeaderValue),
     RewritePath(PathChange),
     RequestHeaders(HeaderChanges),
     ResponseHeaders(HeaderChanges),
     /// Sends a copy of `numerator` in `denominator` requests, and discards the responses.
-    Mirror { backend: Box<Backend>, numerator: u32, denominator: u32 },
+    Mirror {
+        backend: Box<Backend>,
+        numerator: u32,
+        denominator: u32,
+    },
+}
+
+/// A limit for each client of the route's object.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct RateLimit {
+    /// Between two requests at the steady rate.
+    pub interval: Duration,
+    /// Requests that are admitted at once.
+    pub burst: u32,
+    pub status: StatusCode,
 }
 
 /// Changes of headers, applied in the order of the fields.
@@ -43,12 +72,19 @@ pub struct HeaderChanges {
 pub enum PathChange {
     Full(String),
     /// Replaces whole leading segments, as the Gateway API's `ReplacePrefixMatch`.
-    Prefix { from: String, to: String },
+    Prefix {
+        from: String,
+        to: String,
+    },
     /// Removes the first prefix that matches, and reports it in `X-Forwarded-Prefix`.
     Strip(Vec<String>),
     Prepend(String),
     /// If `pattern` matches, `replacement` becomes the whole path, or replaces only the matches; `$1` is a group.
-    Regex { pattern: Pattern, replacement: String, whole: bool },
+    Regex {
+        pattern: Pattern,
+        replacement: String,
+        whole: bool,
+    },
 }
 
 /// Parts that are `None` are those of the request. With a new scheme and no port, the port is the scheme's.

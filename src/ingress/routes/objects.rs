@@ -13,6 +13,8 @@ pub enum Kind {
     Ingress,
     IngressClass,
     Middleware,
+    /// The same kind in the API group of Traefik 2.
+    LegacyMiddleware,
     GatewayClass,
     Gateway,
     HttpRoute,
@@ -27,6 +29,34 @@ pub enum Kind {
 }
 
 impl Kind {
+    /// The kinds that are watched as a whole. Secrets and ConfigMaps are watched by name.
+    pub const ROUTING: [Self; 13] = [
+        Self::Ingress,
+        Self::IngressClass,
+        Self::Middleware,
+        Self::LegacyMiddleware,
+        Self::GatewayClass,
+        Self::Gateway,
+        Self::HttpRoute,
+        Self::GrpcRoute,
+        Self::TlsRoute,
+        Self::ReferenceGrant,
+        Self::BackendTlsPolicy,
+        Self::Namespace,
+        Self::Service,
+    ];
+
+    /// The API versions that can be read, the preferred one first.
+    pub fn versions(self) -> &'static [&'static str] {
+        match self {
+            Self::Middleware | Self::LegacyMiddleware => &["v1alpha1"],
+            Self::ReferenceGrant => &["v1", "v1beta1"],
+            Self::TlsRoute => &["v1", "v1alpha3", "v1alpha2"],
+            Self::BackendTlsPolicy => &["v1", "v1alpha3"],
+            _ => &["v1"],
+        }
+    }
+
     /// The API group, the name of the kind, and its plural.
     pub fn names(self) -> (&'static str, &'static str, &'static str) {
         const GATEWAY: &str = "gateway.networking.k8s.io";
@@ -34,6 +64,7 @@ impl Kind {
             Self::Ingress => ("networking.k8s.io", "Ingress", "ingresses"),
             Self::IngressClass => ("networking.k8s.io", "IngressClass", "ingressclasses"),
             Self::Middleware => ("traefik.io", "Middleware", "middlewares"),
+            Self::LegacyMiddleware => ("traefik.containo.us", "Middleware", "middlewares"),
             Self::GatewayClass => (GATEWAY, "GatewayClass", "gatewayclasses"),
             Self::Gateway => (GATEWAY, "Gateway", "gateways"),
             Self::HttpRoute => (GATEWAY, "HTTPRoute", "httproutes"),
@@ -73,4 +104,21 @@ impl Objects {
     pub fn all(&self, kind: Kind) -> impl Iterator<Item = (&Name, &Value)> {
         self.0.get(&kind).into_iter().flatten().map(|(name, object)| (name, object.as_ref()))
     }
+
+    /// The objects of a kind, the oldest first, and then by namespace and name.
+    pub fn by_age(&self, kind: Kind) -> Vec<(&Name, &Value)> {
+        let mut all: Vec<_> = self.all(kind).collect();
+        all.sort_by_cached_key(|(_, object)| created(object));
+        all
+    }
+}
+
+/// An object's creation time. The API's timestamps are in UTC, so they sort as text.
+pub(crate) fn created(object: &Value) -> &str {
+    object["metadata"]["creationTimestamp"].as_str().unwrap_or_default()
+}
+
+/// The value of an annotation.
+pub(crate) fn annotation<'a>(object: &'a Value, key: &str) -> Option<&'a str> {
+    object["metadata"]["annotations"][key].as_str()
 }

@@ -19,6 +19,8 @@ pub struct Table {
 pub struct Port {
     /// Whether connections begin with a TLS handshake.
     pub tls: bool,
+    /// The port that clients connect to, if a Gateway's own address forwards it to this one.
+    pub public: Option<u16>,
     /// A connection or request belongs to the site with the most specific matching name, and to no other.
     pub sites: Vec<Site>,
 }

@@ -1,0 +1,189 @@
+//! Reads annotations, and judges those that nothing has read.
+
+use std::collections::BTreeMap;
+
+use serde_json::Value;
+
+pub(super) const NGINX: &str = "nginx.ingress.kubernetes.io/";
+pub(super) const TRAEFIK: &str = "traefik.ingress.kubernetes.io/";
+
+/// Annotations with these prefixes, or below `ingress.kubernetes.io`, configure some ingress controller.
+const CONTROLLER_PREFIXES: [&str; 9] = [
+    "traefik.",
+    "nginx.org/",
+    "nginx.com/",
+    "appprotect.f5.com/",
+    "haproxy.org/",
+    "haproxy-ingress.github.io/",
+    "haproxy.router.openshift.io/",
+    "konghq.com/",
+    "k8s.apisix.apache.org/",
+];
+
+/// An annotation whose name has one of these words restricts access. Words also catch misspellings and other controllers' names.
+const PROTECTIVE_WORDS: [&str; 21] = [
+    "auth",
+    "allowlist",
+    "whitelist",
+    "denylist",
+    "blacklist",
+    "blocklist",
+    "sourcerange",
+    "cidrs",
+    "snippet",
+    "modsecurity",
+    "owasp",
+    "waf",
+    "appprotect",
+    "jwt",
+    "oidc",
+    "plugin",
+    "policies",
+    "middleware",
+    "tlsoptions",
+    "clientca",
+    "routerentrypoint",
+];
+
+/// Names with a protective word that only tune or relax a protection.
+const HARMLESS_PREFIXES: [&str; 10] = [
+    "auth-cache-",
+    "auth-keepalive",
+    "auth-always-set-cookie",
+    "auth-realm",
+    "auth-request-redirect",
+    "auth-tls-error-page",
+    "auth-tls-verify-depth",
+    "limit-allowlist",
+    "limit-whitelist",
+    "modsecurity-transaction-id",
+];
+
+/// Values that describe what the proxy does anyway.
+const ALWAYS_TRUE: [(&str, &str); 9] = [
+    ("proxy-buffering", "off"),
+    ("proxy-request-buffering", "off"),
+    ("proxy-http-version", "1.1"),
+    ("proxy-max-temp-file-size", "0"),
+    ("preserve-trailing-slash", "true"),
+    ("proxy-ssl-verify", "on"),
+    ("proxy-ssl-server-name", "on"),
+    ("affinity-mode", "persistent"),
+    ("satisfy", "all"),
+];
+
+/// What is wrong with an Ingress.
+#[derive(Default)]
+pub(super) struct Findings {
+    /// Why its routes must not serve.
+    pub closed: Vec<String>,
+    /// Whether the missing protection would have covered the other paths of its hosts too.
+    pub closes_hosts: bool,
+    pub problems: Vec<(&'static str, String)>,
+}
+
+impl Findings {
+    /// The value of a setting without which the route must not serve.
+    pub(super) fn required<T>(&mut self, result: Result<T, String>) -> Option<T> {
+        result.map_err(|error| self.closed.push(error)).ok()
+    }
+
+    /// The value of a setting that has a safe default.
+    pub(super) fn optional<T>(&mut self, result: Result<Option<T>, String>) -> Option<T> {
+        result.map_err(|error| self.problems.push(("InvalidAnnotation", format!("{error}; it is ignored")))).ok()?
+    }
+
+    pub(super) fn unsupported(&mut self, message: String) {
+        self.problems.push(("IgnoredAnnotation", message));
+    }
+}
+
+/// The annotations of one object that have not been read yet.
+pub(super) struct Annotations<'a> {
+    unread: BTreeMap<&'a str, &'a str>,
+    /// Bytes of the values that were read.
+    pub size: usize,
+}
+
+impl<'a> Annotations<'a> {
+    pub(super) fn of(object: &'a Value) -> Self {
+        let all = object["metadata"]["annotations"].as_object().into_iter().flatten();
+        let ours = all.filter(|(key, _)| configures_a_controller(key));
+        let unread = ours.filter_map(|(key, value)| Some((key.as_str(), value.as_str()?.trim()))).collect();
+        Self { unread, size: 0 }
+    }
+
+    /// Reads a value. An empty one counts as absent, as charts often render it.
+    pub(super) fn take(&mut self, prefix: &str, name: &str) -> Option<&'a str> {
+        let value = self.unread.remove(format!("{prefix}{name}").as_str())?;
+        self.size += value.len();
+        Some(value).filter(|value| !value.is_empty())
+    }
+
+    /// Reads and parses a value. The error names the annotation, the value and what is `expected`.
+    pub(super) fn parse<T>(
+        &mut self,
+        prefix: &str,
+        name: &str,
+        expected: &str,
+        parse: impl FnOnce(&'a str) -> Option<T>,
+    ) -> Result<Option<T>, String> {
+        let Some(value) = self.take(prefix, name) else { return Ok(None) };
+        parse(value).map(Some).ok_or_else(|| invalid(prefix, name, value, expected))
+    }
+
+    pub(super) fn flag(&mut self, prefix: &str, name: &str) -> Result<Option<bool>, String> {
+        self.parse(prefix, name, "true or false", boolean)
+    }
+
+    /// Forgets the annotations without this prefix.
+    pub(super) fn retain(&mut self, prefix: &str) {
+        self.unread.retain(|key, _| key.starts_with(prefix));
+    }
+
+    /// Reports the remaining annotations. Those that would restrict access close the routes.
+    pub(super) fn finish(self, findings: &mut Findings) {
+        for (key, value) in self.unread {
+            let name = key.rsplit('/').next().unwrap_or(key);
+            let is_off = matches!(value, "off" | "none") || boolean(value) == Some(false);
+            if value.is_empty() || ALWAYS_TRUE.contains(&(name, value)) || (is_off && is_protective(name)) {
+                continue;
+            }
+            if is_protective(name) {
+                findings.closed.push(format!("annotation {key} may restrict access and is not supported"));
+                findings.closes_hosts |=
+                    key.starts_with(NGINX) && (name == "server-snippet" || name.starts_with("auth-tls-"));
+            } else {
+                findings.unsupported(format!("annotation {key} is not supported here and has no effect"));
+            }
+        }
+    }
+}
+
+fn configures_a_controller(key: &str) -> bool {
+    key.contains("ingress.kubernetes.io/") || CONTROLLER_PREFIXES.iter().any(|prefix| key.starts_with(prefix))
+}
+
+fn is_protective(name: &str) -> bool {
+    let letters: String = name.chars().filter(char::is_ascii_alphabetic).map(|c| c.to_ascii_lowercase()).collect();
+    PROTECTIVE_WORDS.iter().any(|word| letters.contains(word))
+        && !HARMLESS_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+}
+
+fn invalid(prefix: &str, name: &str, value: &str, expected: &str) -> String {
+    format!("annotation {prefix}{name} is \"{value:.100}\" but must be {expected}")
+}
+
+/// The spellings of Go's `strconv.ParseBool`.
+pub(super) fn boolean(text: &str) -> Option<bool> {
+    match text {
+        "1" | "t" | "T" | "true" | "True" | "TRUE" => Some(true),
+        "0" | "f" | "F" | "false" | "False" | "FALSE" => Some(false),
+        _ => None,
+    }
+}
+
+/// The items of a list that is separated by commas.
+pub(super) fn list(text: &str) -> impl Iterator<Item = &str> {
+    text.split(',').map(str::trim).filter(|item| !item.is_empty())
+}

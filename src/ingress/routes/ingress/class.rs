@@ -1,0 +1,51 @@
+//! Which Ingresses are ours.
+
+use coracle_apimachinery::json::text;
+use serde_json::Value;
+
+use crate::objects::{Kind, Objects, annotation};
+use crate::table::Name;
+
+/// The name of the IngressClass and the GatewayClass that the leader creates.
+pub const CLASS: &str = "coracle";
+/// `spec.controller` of our IngressClasses and `spec.controllerName` of our GatewayClasses.
+pub const CONTROLLER: &str = "coracle.io/ingress";
+/// Classes that are served while no IngressClass of that name exists.
+pub const ALIAS_CLASSES: [&str; 2] = ["traefik", "nginx"];
+/// Marks the IngressClass of Ingresses that name none.
+pub const DEFAULT_CLASS_ANNOTATION: &str = "ingressclass.kubernetes.io/is-default-class";
+/// The leader sets it on every Ingress that we serve. Its value is the addresses that the leader wrote into the status.
+pub const ADDRESSES_ANNOTATION: &str = "coracle.io/ingress-addresses";
+
+/// The annotation that preceded `spec.ingressClassName`.
+const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
+
+/// The Ingresses of our classes, the oldest first.
+pub fn served_ingresses(objects: &Objects) -> Vec<(&Name, &Value)> {
+    let is_ours = |class: &Value| text(&class["spec"], "controller") == CONTROLLER;
+    let is_default = |class: &Value| annotation(class, DEFAULT_CLASS_ANNOTATION) == Some("true");
+    let (ours, others): (Vec<_>, Vec<_>) =
+        objects.all(Kind::IngressClass).map(|(_, class)| class).partition(|class| is_ours(class));
+    // Traefik, and ingress-nginx with a flag, serve Ingresses without a class even if their class is not the default.
+    let serves_classless = others.is_empty() || ours.iter().any(|class| is_default(class));
+    let other_is_default = others.iter().any(|class| is_default(class));
+    // Both also accept their usual name in the annotation, whatever their IngressClass is called.
+    let runs = |alias: &str| others.iter().any(|class| text(&class["spec"], "controller").contains(alias));
+
+    let mut ingresses = objects.by_age(Kind::Ingress);
+    ingresses.retain(|(_, ingress)| match class_of(ingress) {
+        // Installing a second controller must not take running applications offline.
+        None => !other_is_default && (serves_classless || annotation(ingress, ADDRESSES_ANNOTATION).is_some()),
+        Some(name) => match objects.get(Kind::IngressClass, &Name::new("", name)) {
+            Some(class) => is_ours(class),
+            None => name == CLASS || (ALIAS_CLASSES.contains(&name) && !runs(name)),
+        },
+    });
+    ingresses
+}
+
+/// The class that an Ingress names. The annotation precedes the field, as the API's documentation requires.
+pub(super) fn class_of(ingress: &Value) -> Option<&str> {
+    let annotated = annotation(ingress, CLASS_ANNOTATION).filter(|name| !name.is_empty());
+    annotated.or_else(|| ingress["spec"]["ingressClassName"].as_str())
+}

@@ -1,0 +1,378 @@
+//! The annotations of ingress-nginx.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use coracle_apimachinery::duration;
+use http::{HeaderName, HeaderValue, Method, StatusCode};
+
+use super::access::{self, UserFormat};
+use super::annotations::{Annotations, Findings, NGINX, boolean, list};
+use super::settings::{self, Cookie, HttpsRedirect, Matcher, PendingAuth, Settings};
+use super::spec::Ingress;
+use crate::builder::Builder;
+use crate::filter::{BasicAuth, Cors, Filter, HeaderChanges, RateLimit};
+use crate::objects::Kind;
+use crate::resolve;
+use crate::table::{Name, Protocol};
+
+/// Splits a URL into the groups that [`URL_VARIABLES`] name.
+const URL_PARTS: &str = r"^([a-z]+)://((\[[^\]]*\]|[^/:]*)[^/]*)(.*)$";
+/// The variables of a redirect's target.
+const URL_VARIABLES: [(&str, &str); 4] =
+    [("scheme", "${1}"), ("http_host", "${2}"), ("host", "${3}"), ("request_uri", "${4}")];
+/// The statements of an `auth-snippet` that set a header which the proxy sends anyway.
+const REDUNDANT_AUTH_HEADERS: [(&str, &str); 7] = [
+    ("X-Forwarded-Host", "$http_host"),
+    ("X-Forwarded-Host", "$host"),
+    ("X-Forwarded-Method", "$request_method"),
+    ("X-Forwarded-Proto", "$scheme"),
+    ("X-Forwarded-Uri", "$request_uri"),
+    ("X-Original-Method", "$request_method"),
+    ("X-Original-URL", "$scheme://$http_host$request_uri"),
+];
+const CORS_METHODS: &str = "GET,PUT,POST,DELETE,PATCH,OPTIONS";
+const CORS_HEADERS: &str =
+    "DNT,Keep-Alive,User-Agent,X-Requested-With,If-Modified-Since,Cache-Control,Content-Type,Range,Authorization";
+const CORS_MAX_AGE: u64 = 1_728_000;
+
+fn value<'a>(ingress: &Ingress<'a>, name: &str) -> Option<&'a str> {
+    crate::objects::annotation(ingress.object, &format!("{NGINX}{name}")).map(str::trim).filter(|it| !it.is_empty())
+}
+
+pub(super) fn references(ingress: &Ingress<'_>, references: &mut BTreeSet<(Kind, Name)>) {
+    let secrets = ["auth-secret", "proxy-ssl-secret"].into_iter().filter_map(|name| value(ingress, name));
+    references
+        .extend(secrets.filter_map(|text| own_secret(ingress.namespace(), text)).map(|name| (Kind::Secret, name)));
+    let service = value(ingress, "auth-url").and_then(|url| access::service_of_url(url, ingress.namespace()));
+    references.extend(service.map(|name| (Kind::Service, name)));
+}
+
+/// Whether the Ingress turns all paths of its hosts into regular expressions.
+pub(super) fn uses_regex(ingress: &Ingress<'_>) -> bool {
+    value(ingress, "use-regex").and_then(boolean) == Some(true)
+        || value(ingress, "rewrite-target").is_some_and(|target| ingress.paths.iter().any(|path| path.path != target))
+}
+
+/// Whether the Ingress only takes a share of another one's requests.
+pub(super) fn is_canary(ingress: &Ingress<'_>) -> bool {
+    ingress.class != "traefik" && value(ingress, "canary").and_then(boolean) == Some(true)
+}
+
+/// Reads the annotations, and appends filters in the order of nginx's phases.
+pub(super) fn read<'a>(
+    builder: &mut Builder<'_>,
+    ingress: &Ingress<'a>,
+    annotations: &mut Annotations<'a>,
+    settings: &mut Settings,
+    findings: &mut Findings,
+) {
+    let mut reader = Reader { builder, namespace: ingress.namespace(), annotations, settings, findings };
+    // Manifests for Traefik often carry a `rewrite-target` that never applied. Only restrictions count there.
+    let changes_behaviour = ingress.class != "traefik";
+    reader.source_ranges();
+    reader.limits();
+    if changes_behaviour {
+        reader.cors();
+        reader.redirects(ingress.class == "nginx");
+        reader.rewrites(uses_regex(ingress));
+        reader.upstream();
+        reader.affinity();
+    }
+    reader.basic_auth();
+    reader.external_auth();
+    reader.backend_trust();
+}
+
+struct Reader<'r, 'b, 'a> {
+    builder: &'r mut Builder<'b>,
+    namespace: &'r str,
+    annotations: &'r mut Annotations<'a>,
+    settings: &'r mut Settings,
+    findings: &'r mut Findings,
+}
+
+impl<'a> Reader<'_, '_, 'a> {
+    fn take(&mut self, name: &str) -> Option<&'a str> {
+        self.annotations.take(NGINX, name)
+    }
+
+    /// An invalid value is reported and ignored.
+    fn optional<T>(&mut self, name: &str, expected: &str, parse: impl FnOnce(&'a str) -> Option<T>) -> Option<T> {
+        self.findings.optional(self.annotations.parse(NGINX, name, expected, parse))
+    }
+
+    /// An invalid value closes the routes.
+    fn required<T>(&mut self, name: &str, expected: &str, parse: impl FnOnce(&'a str) -> Option<T>) -> Option<T> {
+        self.findings.required(self.annotations.parse(NGINX, name, expected, parse))?
+    }
+
+    fn flag(&mut self, name: &str) -> Option<bool> {
+        self.findings.optional(self.annotations.flag(NGINX, name))
+    }
+
+    fn secret(&mut self, name: &str) -> Option<Name> {
+        let namespace = self.namespace;
+        self.required(name, "a Secret in the namespace of the Ingress", |text| own_secret(namespace, text))
+    }
+
+    fn source_ranges(&mut self) {
+        let mut ranges = |name| self.required(name, "addresses or CIDR ranges", |text| access::ranges(list(text)));
+        let (allowed, older, denied) =
+            (ranges("allowlist-source-range"), ranges("whitelist-source-range"), ranges("denylist-source-range"));
+        if let Some(allowed) = allowed.or(older) {
+            self.settings.allowed_sources.clone_from(&allowed);
+            self.settings.filters.push(Filter::AllowSources(allowed));
+        }
+        self.settings.filters.extend(denied.map(Filter::DenySources));
+    }
+
+    fn limits(&mut self) {
+        let status = StatusCode::SERVICE_UNAVAILABLE;
+        let mut count =
+            |name| self.required(name, "a whole number", |text| text.parse::<u32>().ok()).filter(|n| *n > 0);
+        let multiplier = count("limit-burst-multiplier").unwrap_or(5);
+        let rates = [(count("limit-rps"), 1), (count("limit-rpm"), 60)];
+        let concurrent = count("limit-connections");
+        for (requests, seconds) in rates {
+            self.settings.filters.extend(requests.map(|requests| {
+                let interval = Duration::from_secs(seconds) / requests;
+                Filter::RateLimit(RateLimit { interval, burst: requests.saturating_mul(multiplier), status })
+            }));
+        }
+        let limit = concurrent.map(|requests| Filter::ConcurrencyLimit { requests, per_client: true, status });
+        self.settings.filters.extend(limit);
+    }
+
+    fn cors(&mut self) {
+        if self.flag("enable-cors") != Some(true) {
+            return;
+        }
+        let mut items = |name, default| list(self.take(name).unwrap_or(default)).map(str::to_owned).collect::<Vec<_>>();
+        let (origins, methods) = (items("cors-allow-origin", "*"), items("cors-allow-methods", CORS_METHODS));
+        let (headers, expose) = (items("cors-allow-headers", CORS_HEADERS), items("cors-expose-headers", ""));
+        // nginx sends a literal `*`, with which browsers refuse credentials. The proxy would echo the origin and admit them.
+        let credentials = self.flag("cors-allow-credentials").unwrap_or(true) && !origins.iter().any(|it| it == "*");
+        let max_age = self.optional("cors-max-age", "seconds", |text| text.parse().ok()).unwrap_or(CORS_MAX_AGE);
+        let cors = Cors { origins, methods, headers, expose, credentials, max_age: Some(Duration::from_secs(max_age)) };
+        self.settings.filters.push(Filter::Cors(Box::new(cors)));
+    }
+
+    fn redirects(&mut self, by_default: bool) {
+        self.settings.passthrough = self.required("ssl-passthrough", "true or false", boolean) == Some(true);
+        self.settings.https_redirect = match (self.flag("force-ssl-redirect"), self.flag("ssl-redirect")) {
+            (Some(true), _) => HttpsRedirect::Always,
+            (_, Some(false)) => HttpsRedirect::Never,
+            _ if self.settings.passthrough => HttpsRedirect::Always,
+            (_, Some(true)) => HttpsRedirect::WithTls,
+            (_, None) if by_default => HttpsRedirect::WithTls,
+            (_, None) => HttpsRedirect::Never,
+        };
+        let defaults =
+            [("temporal-redirect", StatusCode::FOUND), ("permanent-redirect", StatusCode::MOVED_PERMANENTLY)];
+        for (name, default) in defaults {
+            let code = |text: &str| text.parse::<StatusCode>().ok().filter(StatusCode::is_redirection);
+            let status = self.optional(&format!("{name}-code"), "a status from 300 to 308", code).unwrap_or(default);
+            let expected = "a URL with no other variables than $scheme, $host, $http_host and $request_uri";
+            let target = self.required(name, expected, location);
+            let redirect = target.and_then(|target| self.redirect(target, status));
+            self.settings.filters.extend(redirect);
+        }
+        let path = |text: &str| {
+            location(&format!("$scheme://$http_host{text}")).filter(|_| text.starts_with('/') && text != "/")
+        };
+        let root = self.optional("app-root", "a path other than /", path);
+        self.settings.app_root = root.and_then(|root| self.redirect(root, StatusCode::FOUND));
+    }
+
+    fn redirect(&mut self, location: String, status: StatusCode) -> Option<Filter> {
+        let url = self.findings.required(self.builder.pattern(self.namespace, URL_PARTS))?;
+        Some(Filter::RedirectRegex { url, location, status })
+    }
+
+    fn rewrites(&mut self, uses_regex: bool) {
+        // These two are reported if invalid; their values were read before, for all Ingresses of a host.
+        self.flag("use-regex");
+        self.flag("canary");
+        let expected = "a path with no other variables than $1 to $9";
+        let group = |name: &str| name.starts_with(|c: char| c.is_ascii_digit()).then(|| format!("${{{name}}}"));
+        let path = |text: &str| substitute(text, &group).filter(|_| text.starts_with(['/', '$']));
+        self.settings.rewrite = self.required("rewrite-target", expected, path).filter(|_| uses_regex);
+        if uses_regex {
+            self.settings.matcher = Matcher::NginxRegex;
+        }
+        let literal = |text: &str| HeaderValue::from_str(text).ok().filter(|_| !text.contains('$'));
+        if let Some(prefix) = self.optional("x-forwarded-prefix", "a path without variables", literal) {
+            let set = vec![(HeaderName::from_static("x-forwarded-prefix"), prefix)];
+            self.settings.late_filters.push(Filter::RequestHeaders(HeaderChanges { set, ..HeaderChanges::default() }));
+        }
+        let host = self.optional("upstream-vhost", "a host name without variables", settings::host_header);
+        self.settings.late_filters.extend(host.map(Filter::RewriteHost));
+    }
+
+    fn upstream(&mut self) {
+        let limit = self.required("proxy-body-size", "a size such as 8m, or 0 for no limit", size);
+        self.settings.filters.extend(limit.filter(|bytes| *bytes > 0).map(Filter::BodyLimit));
+        let seconds = |text: &str| text.parse::<u32>().ok().map(|seconds| Duration::from_secs(seconds.into()));
+        let mut timeout =
+            |name| self.optional(name, "seconds", |text| seconds(text).or_else(|| duration::parse_unsigned(text)));
+        let timeouts = [timeout("proxy-connect-timeout"), timeout("proxy-read-timeout"), timeout("proxy-send-timeout")];
+        [self.settings.timeouts.connect, self.settings.timeouts.read, self.settings.timeouts.send] = timeouts;
+        self.settings.protocol = self.required("backend-protocol", "HTTP, HTTPS, GRPC or GRPCS", |text| {
+            match text.to_ascii_uppercase().as_str() {
+                "HTTP" | "AUTO_HTTP" => Some((Protocol::Http1, false)),
+                "HTTPS" => Some((Protocol::Http1, true)),
+                "GRPC" => Some((Protocol::Http2, false)),
+                "GRPCS" => Some((Protocol::Http2, true)),
+                _ => None,
+            }
+        });
+    }
+
+    fn affinity(&mut self) {
+        if self.optional("affinity", "cookie", |text| (text == "cookie").then_some(())).is_none() {
+            return;
+        }
+        let mut seconds = |name| self.optional(name, "seconds", |text| text.parse::<u32>().ok());
+        let (max_age, expires) = (seconds("session-cookie-max-age"), seconds("session-cookie-expires"));
+        let name = self.optional("session-cookie-name", "a cookie name", settings::cookie_name);
+        let cookie = Cookie {
+            name: name.unwrap_or_else(|| "INGRESSCOOKIE".to_owned()),
+            path: self.optional("session-cookie-path", "a path", settings::attribute),
+            domain: self.optional("session-cookie-domain", "a domain", settings::attribute),
+            max_age: max_age.or(expires),
+            same_site: self.optional("session-cookie-samesite", "None, Lax or Strict", settings::same_site),
+            secure: self.flag("session-cookie-secure") == Some(true),
+            http_only: true,
+        };
+        self.settings.cookie = Some(cookie);
+    }
+
+    fn basic_auth(&mut self) {
+        if self.required("auth-type", "basic", |text| (text == "basic").then_some(())).is_none() {
+            return;
+        }
+        let realm = access::realm(self.take("auth-realm").unwrap_or("Authentication Required"));
+        let format = self.required("auth-secret-type", "auth-file or auth-map", |text| match text {
+            "auth-file" => Some(UserFormat::AuthFile),
+            "auth-map" => Some(UserFormat::AuthMap),
+            _ => None,
+        });
+        let secret = self.secret("auth-secret").ok_or_else(|| format!("basic authentication needs {NGINX}auth-secret"));
+        let users =
+            secret.and_then(|name| access::users(self.builder.objects, &name, format.unwrap_or(UserFormat::AuthFile)));
+        if let Some(users) = self.findings.required(users) {
+            self.settings.size += users.iter().map(|(user, hash)| user.len() + hash.len()).sum::<usize>();
+            self.settings.filters.push(Filter::BasicAuth(BasicAuth {
+                realm,
+                users,
+                remove_header: true,
+                user_header: None,
+            }));
+        }
+    }
+
+    fn external_auth(&mut self) {
+        let Some(url) = self.take("auth-url") else { return };
+        let method = self.required("auth-method", "an HTTP method", |text| text.parse::<Method>().ok());
+        let response_headers =
+            self.required("auth-response-headers", "header names", |text| access::header_names(list(text)));
+        let parameter = self.optional("auth-signin-redirect-param", "a parameter name", settings::cookie_name);
+        let sign_in = self.optional("auth-signin", "a URL", |text| HeaderValue::from_str(text).ok().map(|_| text));
+        let sign_in = sign_in.map(|url| match parameter.filter(|name| !url.contains(&format!("{name}="))) {
+            Some(name) => {
+                let separator = if url.contains('?') { '&' } else { '?' };
+                format!("{url}{separator}{name}=$scheme://$http_host$escaped_request_uri")
+            }
+            None => url.to_owned(),
+        });
+        if self.take("auth-snippet").is_some_and(|snippet| !is_redundant(snippet)) {
+            self.findings
+                .closed
+                .push(format!("annotation {NGINX}auth-snippet may restrict access and is not supported"));
+        }
+        self.settings.external_auth = Some(PendingAuth {
+            url: url.to_owned(),
+            method: method.unwrap_or(Method::GET),
+            response_headers: response_headers.unwrap_or_default(),
+            sign_in,
+        });
+    }
+
+    fn backend_trust(&mut self) {
+        if self.take("proxy-ssl-verify").is_some_and(|value| value != "on") {
+            self.findings.unsupported(format!(
+                "annotation {NGINX}proxy-ssl-verify has no effect, because backends are always verified; name their CA in \
+                 {NGINX}proxy-ssl-secret"
+            ));
+        }
+        let name = |text: &str| rustls_pki_types::ServerName::try_from(text).ok().map(|_| text.to_owned());
+        self.settings.trust.server_name = self.required("proxy-ssl-name", "a host name", name);
+        let Some(name) = self.secret("proxy-ssl-secret") else { return };
+        self.settings.trust.roots = self.findings.required(access::roots(self.builder.objects, &name));
+        self.settings.size += self.settings.trust.roots.as_ref().map_or(0, Vec::len);
+        let secret = self.builder.objects.get(Kind::Secret, &name);
+        let has =
+            |key| secret.and_then(|secret| resolve::secret_data(secret, key)).is_some_and(|data| !data.is_empty());
+        if has("ca.crt") && has("tls.key") {
+            let certificate = self.builder.certificate(&name).map_err(|error| error.to_string());
+            self.settings.trust.client_certificate = self.findings.required(certificate);
+        }
+    }
+}
+
+/// `NAME` or `NAMESPACE/NAME`. Secrets of other namespaces are out of reach.
+fn own_secret(namespace: &str, text: &str) -> Option<Name> {
+    let (written, name) = text.split_once('/').unwrap_or((namespace, text));
+    let is_valid = coracle_apimachinery::names::dns1123_subdomain(name).is_empty();
+    (written == namespace && is_valid).then(|| Name::new(namespace, name))
+}
+
+/// Bytes, with an optional `k`, `m` or `g`. The spellings `Mi` and `MB` are common mistakes whose meaning is clear.
+fn size(text: &str) -> Option<u64> {
+    let unit = text.trim_start_matches(|c: char| c.is_ascii_digit());
+    let factor: u64 = match unit.to_ascii_lowercase().trim_end_matches('b').trim_end_matches('i') {
+        "" => 1,
+        "k" => 1 << 10,
+        "m" => 1 << 20,
+        "g" => 1 << 30,
+        _ => return None,
+    };
+    text[..text.len() - unit.len()].parse::<u64>().ok()?.checked_mul(factor)
+}
+
+/// The replacement for [`URL_PARTS`] that yields a redirect's target.
+fn location(text: &str) -> Option<String> {
+    let group =
+        |name: &str| URL_VARIABLES.iter().find(|(known, _)| *known == name).map(|(_, group)| (*group).to_owned());
+    substitute(text, &group)
+}
+
+/// Replaces nginx's `$1`, `$name` and `${name}`. `None` if one is unknown, or if the text cannot be part of a URL.
+fn substitute(text: &str, replace: &dyn Fn(&str) -> Option<String>) -> Option<String> {
+    if text.contains(|c: char| c.is_control() || c == ' ') {
+        return None;
+    }
+    let mut pieces = text.split('$');
+    let mut result = pieces.next()?.to_owned();
+    for piece in pieces {
+        let (name, rest) = match piece.strip_prefix('{') {
+            Some(braced) => braced.split_once('}')?,
+            None if piece.starts_with(|c: char| c.is_ascii_digit()) => piece.split_at(1),
+            None => piece.split_at(piece.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(piece.len())),
+        };
+        result.push_str(&replace(name)?);
+        result.push_str(rest);
+    }
+    Some(result)
+}
+
+fn is_redundant(snippet: &str) -> bool {
+    snippet.split(';').all(|statement| match statement.split_whitespace().collect::<Vec<_>>()[..] {
+        [] => true,
+        ["proxy_set_header", name, value] => {
+            REDUNDANT_AUTH_HEADERS.iter().any(|known| known.0.eq_ignore_ascii_case(name) && known.1 == value)
+        }
+        _ => false,
+    })
+}

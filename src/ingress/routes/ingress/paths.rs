@@ -1,0 +1,119 @@
+//! Path types and regular expressions.
+
+use coracle_apimachinery::percent;
+
+use super::annotations::{Findings, NGINX};
+use super::settings::{Matcher, Settings};
+use super::spec::Path;
+use crate::builder::{Builder, Precedence};
+use crate::filter::{Filter, PathChange};
+use crate::table::{Host, Match, PathMatch};
+
+/// Characters that end the literal start of a regular expression.
+const SPECIAL: [char; 12] = ['\\', '^', '$', '.', '|', '?', '*', '+', '(', ')', '[', '{'];
+/// Characters of Traefik's rule around a host and a path. Its default priority is the length of the rule.
+const TRAEFIK_HOST: &str = "Host(``) && ";
+const TRAEFIK_PATH: &str = "PathPrefix(``)";
+
+/// How one path is matched.
+pub(super) struct Matching {
+    pub matches: Match,
+    pub precedence: Precedence,
+    pub rewrite: Option<Filter>,
+}
+
+/// Compiles a path. An invalid expression closes the Ingress, and matches all that the expression could have matched.
+pub(super) fn compile(
+    builder: &mut Builder<'_>,
+    namespace: &str,
+    path: &Path<'_>,
+    matcher: Matcher,
+    settings: &Settings,
+    findings: &mut Findings,
+) -> Matching {
+    let text = if path.path.is_empty() { "/" } else { path.path };
+    let is_specific = !matches!(path.path_type, "Exact" | "Prefix");
+    let is_exact = path.path_type == "Exact" || (is_specific && matcher == Matcher::TraefikExact);
+    let looks_like_regex = text.contains(['*', '(', '[', '|', '^', '\\']);
+    let expression = match matcher {
+        Matcher::NginxRegex if looks_like_regex || !(is_exact || text == "/") => Some(format!("(?i)^(?:{text})")),
+        Matcher::TraefikRegex if is_specific => Some(text.to_owned()),
+        _ => None,
+    };
+    let matched = match &expression {
+        Some(expression) => match builder.pattern(namespace, expression) {
+            Ok(pattern) => PathMatch::Regex(pattern),
+            Err(error) => {
+                findings
+                    .closed
+                    .push(format!("path \"{text:.100}\" must be in RE2 syntax, without lookaround: {error}"));
+                let start = format!("(?i)^{}", regex::escape(literal_start(text)));
+                builder.pattern(namespace, &start).map_or(PathMatch::Any, PathMatch::Regex)
+            }
+        },
+        None if is_exact => PathMatch::Exact(decode(text)),
+        None if text == "/" => PathMatch::Any,
+        None if is_specific => PathMatch::Characters(decode(text)),
+        None => PathMatch::Segments(decode(text.trim_end_matches('/'))),
+    };
+    if expression.is_none() && looks_like_regex {
+        let message =
+            format!("path \"{text:.100}\" is matched literally; set {NGINX}use-regex for a regular expression");
+        findings.problems.push(("LiteralPath", message));
+    }
+
+    let rewrite = settings.rewrite.clone().and_then(|replacement| {
+        // A literal path has no groups, and it matched already.
+        let pattern = match &matched {
+            PathMatch::Regex(pattern) => pattern.clone(),
+            _ => findings.required(builder.pattern(namespace, "^"))?,
+        };
+        (replacement != text).then_some(Filter::RewritePath(PathChange::Regex { pattern, replacement, whole: true }))
+    });
+    let matches = Match { path: matched, ..Match::default() };
+    let mut precedence = Precedence::of(&matches);
+    if let Some(priority) = settings.priority {
+        let host = if path.host == Host::Any { 0 } else { TRAEFIK_HOST.len() + path.host.to_string().len() };
+        precedence.length = priority.saturating_sub(length(host + TRAEFIK_PATH.len()));
+    } else if expression.is_some() {
+        precedence.length = length(text.len());
+    }
+    Matching { matches, precedence, rewrite }
+}
+
+fn length(bytes: usize) -> i64 {
+    i64::try_from(bytes).unwrap_or(i64::MAX)
+}
+
+/// The text with which every match of a path or an expression begins.
+pub(super) fn literal_start(path: &str) -> &str {
+    let Some(end) = path.find(SPECIAL) else { return path };
+    if has_alternatives(path) {
+        return "";
+    }
+    let mut start = path[..end].chars();
+    // These make the preceding character optional.
+    if path[end..].starts_with(['?', '*', '{']) {
+        start.next_back();
+    }
+    start.as_str()
+}
+
+/// Whether an expression may have a `|` outside all groups.
+fn has_alternatives(expression: &str) -> bool {
+    if expression.contains('|') && expression.contains(['\\', '[']) {
+        return true;
+    }
+    let mut depth = 0;
+    expression.chars().any(|c| {
+        depth += i32::from(c == '(') - i32::from(c == ')');
+        c == '|' && depth <= 0
+    })
+}
+
+/// The form in which the proxy compares paths: decoded, except for `%2F`.
+pub(crate) fn decode(path: &str) -> String {
+    let path = path.replace("%2f", "%2F");
+    let pieces: Vec<_> = path.split("%2F").map(|piece| percent::decode(piece).unwrap_or(piece.into())).collect();
+    pieces.join("%2F")
+}

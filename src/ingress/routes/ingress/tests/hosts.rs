@@ -1,0 +1,127 @@
+//! Host names across namespaces.
+
+use super::*;
+use crate::owners::{self, HOSTS_MAX, SHARE_ANNOTATION};
+use crate::sites::INHERITED_MAX;
+
+impl Cluster {
+    /// Stores the owners, as the leader does.
+    fn record(&mut self) -> &mut Self {
+        let record = self.compile().0.host_owners;
+        self.put(Kind::ConfigMap, &owners::config_map().to_string(), json!({"data": {owners::KEY: record}}))
+    }
+
+    /// A Gateway on port 80 with one route to the Service `routed`.
+    fn gateway(&mut self, namespace: &str, listener_host: Option<&str>, route_hosts: &[&str]) -> &mut Self {
+        self.put(Kind::GatewayClass, "coracle", json!({"spec": {"controllerName": crate::CONTROLLER}}));
+        let mut listener = json!({"name": "web", "port": 80, "protocol": "HTTP"});
+        if let Some(host) = listener_host {
+            listener["hostname"] = json!(host);
+        }
+        let gateway = json!({"spec": {"gatewayClassName": "coracle", "listeners": [listener]}});
+        self.put(Kind::Gateway, &format!("{namespace}/gateway"), gateway);
+        self.put(Kind::Service, &format!("{namespace}/routed"), json!({"spec": {"ports": [{"port": 80}]}}));
+        let parent = json!({"group": "gateway.networking.k8s.io", "kind": "Gateway", "name": "gateway"});
+        let rule =
+            json!({"backendRefs": [{"group": "", "kind": "Service", "name": "routed", "port": 80, "weight": 1}]});
+        let route = json!({"spec": {"parentRefs": [parent], "hostnames": route_hosts, "rules": [rule]}});
+        self.put(Kind::HttpRoute, &format!("{namespace}/route"), route)
+    }
+}
+
+#[test]
+fn no_rule_of_another_namespace_reaches_an_owned_host() {
+    for other in
+        [rule("shop.x.test/pay=other"), rule("*.x.test/=other"), rule("/=other"), empty().default_backend("other")]
+    {
+        let mut cluster = Cluster::default();
+        cluster.ingress("z/shop", rule("shop.x.test/cart=shop").traefik("router.entrypoints", "web"));
+        let served = cluster.ingress("a/other", other).compile();
+        served.expect(&[("shop.x.test/cart", "shop"), ("shop.x.test/pay", "404"), ("https://shop.x.test/pay", "404")]);
+    }
+}
+
+#[test]
+fn a_wildcard_reserves_the_names_that_are_not_in_use_yet() {
+    let mut cluster = Cluster::default();
+    cluster.ingress("a/early", rule("early.x.test/=early")).ingress("b/wild", rule("*.x.test/=wild"));
+    let served = cluster.ingress("c/late", rule("late.x.test/=late").and("Prefix", "free.test/=late")).compile();
+    served.expect(&[("early.x.test/", "early"), ("late.x.test/", "wild"), ("free.test/", "late")]);
+    served.expect_problem("c/late", &["HostConflict", "belongs to namespace b", "coracle.io/share-hosts-with=c"]);
+}
+
+#[test]
+fn an_older_object_cannot_be_edited_to_take_a_recorded_host() {
+    for taken in ["shop.x.test", "*.x.test"] {
+        let mut cluster = Cluster::default();
+        cluster.ingress("a/old", rule("old.test/=old")).ingress("b/shop", rule("shop.x.test/=shop")).record();
+        cluster.ingress("a/old", rule(&format!("{taken}/=old")));
+        cluster.compile().expect(&[("shop.x.test/", "shop")]);
+        cluster.record().compile().expect(&[("shop.x.test/", "shop")]);
+        cluster.objects.remove(Kind::Ingress, &Name::new("b", "shop"));
+        cluster.compile().expect(&[("shop.x.test/", "old")]);
+    }
+}
+
+#[test]
+fn only_the_owner_can_share_a_host() {
+    let mut cluster = Cluster::default();
+    cluster.certificate("a/key", "h.test").certificate("b/key", "h.test");
+    cluster.ingress("a/root", rule("h.test/=root").annotate(SHARE_ANNOTATION, "b, d"));
+    cluster.ingress("b/guest", rule("h.test/b=b").tls("key", &[]).annotate(SHARE_ANNOTATION, "*"));
+    cluster.ingress("c/stranger", rule("h.test/c=c").annotate(SHARE_ANNOTATION, "*"));
+    cluster.ingress("a/tls", rule("h.test/tls=root").tls("key", &[]));
+    let served = cluster.ingress("d/tunnel", rule("h.test/d=d").nginx("ssl-passthrough", "true")).compile();
+    served.expect(&[("h.test/b", "b"), ("h.test/c", "root"), ("https://h.test/d", "503")]);
+    assert_eq!(served.secrets("h.test"), ["a/key", "b/key"]);
+    assert!(served.site(443, "h.test").unwrap().streams.is_empty());
+}
+
+#[test]
+fn tls_entries_neither_claim_a_host_nor_serve_that_of_another_namespace() {
+    let mut cluster = Cluster::default();
+    cluster.certificate("a/key", "*.x.test");
+    let entries =
+        rule("a.x.test/=a").tls("key", &["shop.x.test"]).tls("key", &["*.x.test"]).and("Prefix", "/=a").tls("key", &[]);
+    let served = cluster.ingress("a/web", entries).ingress("b/shop", rule("shop.x.test/=shop")).compile();
+    served.expect(&[("https://shop.x.test/", "shop")]);
+    assert_eq!((served.secrets("shop.x.test").len(), served.secrets("a.x.test").len()), (0, 1));
+    assert!(served.0.certificates.iter().all(|wanted| !wanted.hosts.contains(&"shop.x.test".to_owned())));
+
+    cluster.certificate("kube-system/all", "*.x.test");
+    let served =
+        cluster.ingress("kube-system/default", empty().default_backend("rest").tls("all", &["*.x.test"])).compile();
+    assert_eq!(served.secrets("shop.x.test"), ["kube-system/all"]);
+}
+
+#[test]
+fn gateways_and_ingresses_respect_each_others_hosts() {
+    for (listener, hosts) in
+        [(None, &[][..]), (None, &["shop.x.test"]), (Some("shop.x.test"), &[]), (Some("*.x.test"), &[])]
+    {
+        let mut cluster = Cluster::default();
+        cluster.ingress("a/shop", rule("shop.x.test/cart=shop")).gateway("b", listener, hosts);
+        cluster.compile().expect(&[("shop.x.test/cart", "shop"), ("shop.x.test/", "404")]);
+    }
+    for other in ["shop.x.test/pay=other", "*.x.test/pay=other", "/pay=other"] {
+        let mut cluster = Cluster::default();
+        cluster.gateway("a", None, &["shop.x.test"]).ingress("b/other", rule(other));
+        cluster.compile().expect(&[("shop.x.test/pay", "routed"), ("https://shop.x.test/pay", "404")]);
+    }
+    let mut cluster = Cluster::default();
+    cluster.gateway("a", None, &["shop.x.test"]).ingress("a/own", rule("shop.x.test/pay=own"));
+    cluster.compile().expect(&[("shop.x.test/pay", "own"), ("shop.x.test/", "routed")]);
+}
+
+#[test]
+fn host_names_and_inherited_rules_are_bounded() {
+    let mut cluster = Cluster::default();
+    for n in 0..=HOSTS_MAX {
+        cluster.ingress(&format!("a/{n}"), rule(&format!("h{n}.test/=web")));
+    }
+    let hostless = (0..=INHERITED_MAX).fold(empty(), |ingress, n| ingress.and("Prefix", &format!("/{n:03}=any")));
+    let served = cluster.ingress("b/any", hostless).ingress("b/own", rule("b.test/own=own")).compile();
+    served.expect(&[("h1999.test/", "web"), ("h2000.test/", "404"), ("b.test/031", "any"), ("b.test/032", "404")]);
+    served.expect_problem("a/2000", &["at most 2000 host names"]);
+    served.expect_problem("b/any", &["LimitExceeded", "b.test"]);
+}

@@ -1,0 +1,127 @@
+//! Traefik's Middleware.
+
+use http::StatusCode;
+
+use super::annotations::USERS;
+use super::*;
+use crate::filter::{PathChange, Refusal};
+
+/// Compiles `a/admin`, which names `references`, beside an open route for the rest of its host.
+fn apply(cluster: &mut Cluster, references: &str) -> Served {
+    cluster.ingress("a/open", rule("h.test/=web"));
+    cluster.ingress("a/admin", rule("h.test/admin=web").traefik("router.middlewares", references)).compile()
+}
+
+fn with_spec(spec: Value) -> Served {
+    apply(Cluster::default().put(Kind::Middleware, "a/m", json!({"spec": spec})), "a-m@kubernetescrd")
+}
+
+fn prefix(path: &str) -> Value {
+    json!({"spec": {"addPrefix": {"prefix": path}}})
+}
+
+#[test]
+fn chains_are_flattened_in_order_across_namespaces_and_api_groups() {
+    let mut cluster = Cluster::default();
+    let links = json!([{"name": "one"}, {"name": "two.v2", "namespace": "c"}, {"name": "a-three@kubernetescrd"}]);
+    cluster.put(Kind::Middleware, "b/chain", json!({"spec": {"chain": {"middlewares": links}}}));
+    cluster.put(Kind::Middleware, "b/one", prefix("/1")).put(Kind::LegacyMiddleware, "b/one", prefix("/old"));
+    cluster.put(Kind::LegacyMiddleware, "c/two.v2", prefix("/2")).put(Kind::Middleware, "a/three", prefix("3"));
+    let served = apply(&mut cluster, "b-chain@kubernetescrd,\n c-two-v2@kubernetescrd\n");
+    let expected = ["/1", "/2", "/3", "/2"].map(|path| Filter::RewritePath(PathChange::Prepend(path.into())));
+    assert_eq!(served.route("h.test/admin").filters, expected);
+}
+
+#[test]
+fn an_ambiguous_name_is_never_resolved_to_another_namespace() {
+    let mut cluster = Cluster::default();
+    cluster.put(Kind::Middleware, "a-b/c", prefix("/other")).put(Kind::Middleware, "a/b-c", prefix("/own"));
+    let served = apply(&mut cluster, "a-b-c@kubernetescrd");
+    assert_eq!(served.route("h.test/admin").filters, [Filter::RewritePath(PathChange::Prepend("/own".into()))]);
+    cluster.put(Kind::Middleware, "x-y/z", prefix("/1")).put(Kind::Middleware, "x/y-z", prefix("/2"));
+    apply(&mut cluster, "x-y-z@kubernetescrd").expect_problem("a/admin", &["RouteClosed", "x/y-z", "x-y/z"]);
+}
+
+#[test]
+fn a_missing_unknown_or_malformed_middleware_closes_its_paths() {
+    let ranges = json!(["10.0.0.0/8"]);
+    for (served, reason) in [
+        (apply(&mut Cluster::default(), "a-gone@kubernetescrd"), "does not exist"),
+        (apply(&mut Cluster::default(), "auth@file"), "NAMESPACE-NAME@kubernetescrd"),
+        (with_spec(json!({"plugin": {"crowdsec": {}}})), "plugin"),
+        (with_spec(json!({"digestAuth": {"secret": "users"}})), "digestAuth"),
+        (with_spec(json!({})), "exactly one type"),
+        (with_spec(json!({"compress": {}, "basicAuth": {"secret": "users"}})), "exactly one type"),
+        (with_spec(json!({"chain": {"middlewares": [{"name": "m"}]}})), "contains itself"),
+        (with_spec(json!({"chain": {"middlewares": [{"name": "gone"}]}})), "a/gone"),
+        (with_spec(json!({"basicAuth": {"secret": "gone"}})), "a/gone does not exist"),
+        (with_spec(json!({"ipAllowList": {"sourceRange": "10.0.0.0/8"}})), "list of strings"),
+        (with_spec(json!({"ipAllowList": {"sourceRange": []}})), "CIDR"),
+        (with_spec(json!({"ipAllowList": {"sourceRange": ranges, "ipStrategy": {"depth": 1}}})), "ipStrategy"),
+        (with_spec(json!({"headers": {"allowedHosts": ["h.test"]}})), "allowedHosts"),
+        (with_spec(json!({"forwardAuth": {"address": "http://s.test", "authResponseHeadersRegex": "^X-"}})), "Regex"),
+        (with_spec(json!({"redirectRegex": {"regex": "(a{1000}){1000}", "replacement": "/"}})), "too large"),
+        (with_spec(json!({"addPrefix": {"prefix": "/a".repeat(40_000)}})), "larger than 64 KiB"),
+    ] {
+        served.expect(&[("h.test/admin", "503"), ("h.test/", "web")]);
+        served.expect_problem("a/admin", &["RouteClosed", reason]);
+    }
+    let served = with_spec(json!({"compress": {}}));
+    served.expect(&[("h.test/admin", "web")]);
+    served.expect_problem("a/admin", &["IgnoredMiddleware", "compress"]);
+}
+
+#[test]
+fn authentication_reads_the_secrets_of_the_middlewares_namespace() {
+    let mut cluster = Cluster::default();
+    cluster.secret("b/file", &[("users", USERS)]);
+    let data = json!({"username": BASE64_STANDARD.encode("cy"), "password": BASE64_STANDARD.encode("password")});
+    cluster.put(Kind::Secret, "b/plain", json!({"type": "kubernetes.io/basic-auth", "data": data}));
+    for name in ["file", "plain"] {
+        cluster.put(Kind::Middleware, &format!("b/{name}"), json!({"spec": {"basicAuth": {"secret": name}}}));
+    }
+    cluster.put(Kind::Service, "sso/auth", json!({"spec": {"ports": [{"port": 9091}]}}));
+    let forward =
+        json!({"address": "http://auth.sso:9091", "trustForwardHeader": true, "authResponseHeaders": ["Remote-User"]});
+    cluster.put(Kind::Middleware, "b/sso", json!({"spec": {"forwardAuth": forward}}));
+    let served = apply(&mut cluster, "b-file@kubernetescrd,b-plain@kubernetescrd,b-sso@kubernetescrd");
+    let [Filter::BasicAuth(file), Filter::BasicAuth(plain), Filter::ExternalAuth(sso)] =
+        &served.route("h.test/admin").filters[..]
+    else {
+        panic!("{}", served.problems("a/admin"));
+    };
+    assert_eq!((file.users.len(), file.remove_header), (2, false));
+    assert_eq!(plain.users, [("cy".to_owned(), "{SHA}W6ph5Mm5Pz8GgiULbPgzG37mj9g=".to_owned())]);
+    assert_eq!(
+        sso.backend.target,
+        Some(Target::Service { service: Name::new("sso", "auth"), port_name: String::new() })
+    );
+    assert_eq!((sso.path_and_query.as_str(), &sso.refusal), ("/", &Refusal::Forward));
+}
+
+#[test]
+fn the_common_types_become_filters() {
+    let filters = |spec| with_spec(spec).route("h.test/admin").filters.clone();
+    let redirect = filters(json!({"redirectScheme": {"scheme": "https", "permanent": true, "port": "8443"}}));
+    let [Filter::PreserveMethod, Filter::Redirect(redirect)] = &redirect[..] else { panic!("{redirect:?}") };
+    assert_eq!((redirect.status, redirect.port), (StatusCode::MOVED_PERMANENTLY, Some(8443)));
+    let strip = Filter::RewritePath(PathChange::Strip(vec!["/admin".into()]));
+    assert_eq!(filters(json!({"stripPrefix": {"prefixes": ["/admin"], "forceSlash": false}})), [strip]);
+    assert_eq!(
+        filters(json!({"buffering": {"maxRequestBodyBytes": 9, "memRequestBodyBytes": 1}})),
+        [Filter::BodyLimit(9)]
+    );
+    let rate = filters(json!({"rateLimit": {"average": 6, "period": "1m", "burst": 2}}));
+    assert!(matches!(rate[..], [Filter::RateLimit(limit)] if limit.interval.as_secs() == 10 && limit.burst == 2));
+
+    let headers = filters(json!({"headers": {
+        "customRequestHeaders": {"X-Old": "", "X-Forwarded-Proto": "https", "Content-Length": "0"},
+        "frameDeny": true, "stsSeconds": 60, "stsPreload": true,
+    }}));
+    let [Filter::RequestHeaders(request), Filter::ResponseHeaders(response)] = &headers[..] else {
+        panic!("{headers:?}")
+    };
+    assert_eq!(format!("{:?} {:?}", request.remove, request.set), r#"["x-old"] [("x-forwarded-proto", "https")]"#);
+    let expected = r#"[("x-frame-options", "DENY"), ("strict-transport-security", "max-age=60; preload")]"#;
+    assert_eq!(format!("{:?}", response.set), expected);
+}
