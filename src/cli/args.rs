@@ -202,6 +202,12 @@ pub struct ServerArgs {
     /// Snapshots in S3.
     #[command(flatten)]
     pub s3: super::s3::S3Args<false>,
+    /// Certificates for routes.
+    #[command(flatten)]
+    pub acme: super::acme::AcmeArgs,
+    /// The Helm controller.
+    #[command(flatten)]
+    pub helm: super::helm::HelmArgs,
     /// What is recorded of the requests to the API.
     #[command(flatten)]
     pub audit: super::audit::AuditArgs,

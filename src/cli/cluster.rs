@@ -9,10 +9,10 @@ use coracle_network::announce::placement;
 use coracle_network::check::has_link_kind;
 use coracle_server::cluster_settings::named::{NONE, Named, Setting};
 use coracle_server::cluster_settings::values::{CHOOSE_API_ADDRESS, api_address, port_range};
-use coracle_server::join::agreement::{Agreement, CLUSTER_COMPONENTS};
+use coracle_server::join::agreement::{Agreement, CLUSTER_COMPONENTS, INGRESS};
 use ipnet::IpNet;
 
-use super::node::MACHINE_COMPONENTS;
+use super::node::{MACHINE_COMPONENTS, TRAEFIK};
 use super::settings::{Faults, domain_name};
 
 /// The longest prefixes of a node's pod range that leave an address for a pod, of IPv4 and IPv6.
@@ -101,7 +101,8 @@ impl ClusterArgs {
         named.set(Setting::MaskIpv6, ipv6, |all| &mut all.node_cidr_mask_size_ipv6);
         // A list of this machine's components alone turns none of the cluster's on again.
         let is_for_cluster = disable.iter().any(|name| !MACHINE_COMPONENTS.contains(&name.as_str()));
-        let off = disable.iter().filter(|name| CLUSTER_COMPONENTS.contains(&name.as_str())).cloned();
+        let off = disable.iter().map(|name| if name == TRAEFIK { INGRESS } else { name.as_str() });
+        let off = off.filter(|name| CLUSTER_COMPONENTS.contains(name)).map(str::to_owned);
         named.set(Setting::Disable, is_for_cluster.then(|| off.collect()), |all| &mut all.disable);
         named
     }

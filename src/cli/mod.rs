@@ -7,8 +7,10 @@
 //! | [`args`] | every command and flag, once: help, completion and configuration keys follow from it |
 //! | [`help`] | which flags `-h` shows |
 //! | [`access`] | flags of authentication and authorization |
+//! | [`acme`] | flags of the certificates for routes |
 //! | [`admission`] | flags of the admission plug-ins |
 //! | [`audit`] | flags of the audit log |
+//! | [`helm`] | flags of the Helm controller |
 //! | [`cluster`] | flags of the cluster-wide settings |
 //! | [`control_plane`] | flags of service account tokens and of the controllers |
 //! | [`s3`] | flags of snapshots in S3 |
@@ -19,6 +21,7 @@
 //! | `log_filter` | `--verbose` and `CORACLE_LOG` |
 //! | [`logging`] | the log of a server or an agent |
 //! | [`node_images`] | flags about the images of a node |
+//! | [`node_ingress`] | flags of its ingress proxy |
 //! | [`node_logs`] | flags about the logs of its containers |
 //! | [`node_resources`] | flags about its reserves and its shutdown |
 //! | [`settings`] | raw flags become checked [`coracle_server::Settings`], all faults reported together |
@@ -43,6 +46,7 @@
 //! | [`version`] | `coracle version` |
 
 pub mod access;
+pub mod acme;
 pub mod admission;
 pub mod agent;
 pub mod agent_status;
@@ -55,6 +59,7 @@ pub mod cluster;
 pub mod configuration;
 pub mod control_plane;
 pub mod credentials;
+pub mod helm;
 pub mod help;
 pub mod images;
 pub mod instance;
@@ -67,6 +72,7 @@ pub mod member;
 pub mod node;
 pub mod node_identity;
 pub mod node_images;
+pub mod node_ingress;
 pub mod node_logs;
 pub mod node_resources;
 pub mod ready;

@@ -22,8 +22,10 @@ const PORT: u16 = 6443;
 /// Components that `--disable` turns off on one machine.
 pub(super) const MACHINE_COMPONENTS: [&str; 3] = ["firewall-rules", "kube-proxy", "network-policy"];
 /// Names that k3s users disable and that Coracle never had: accepted, nothing to do.
-pub(super) const ABSENT: [&str; 7] =
-    ["traefik", "metrics-server", "runtimes", "gateway-api-crd", "ccm", "rolebindings", "flannel"];
+pub(super) const ABSENT: [&str; 6] =
+    ["metrics-server", "runtimes", "gateway-api-crd", "ccm", "rolebindings", "flannel"];
+/// The name that k3s has for the component `ingress`.
+pub(super) const TRAEFIK: &str = "traefik";
 
 /// Flags that a server and an agent have; the keys of the configuration file are the same names.
 #[derive(Debug, Args)]
@@ -135,13 +137,16 @@ pub struct NodeArgs {
     /// The node's images.
     #[command(flatten)]
     pub images: super::node_images::NodeImageArgs,
+    /// Its ingress proxy.
+    #[command(flatten)]
+    pub ingress: super::node_ingress::NodeIngressArgs,
     /// Flag of the upstream kubelet; may be repeated. See docs/coming-from-k3s.md
     #[arg(long, value_name = "NAME=VALUE", help_heading = "Node")]
     pub kubelet_arg: Vec<String>,
     /// Component to disable; may be repeated.
     ///
     /// On this machine: firewall-rules (accept rules for pods in the host's iptables), kube-proxy, network-policy.
-    /// Cluster-wide, until a server sets another list or `none`: coredns, local-storage, servicelb.
+    /// Cluster-wide, until a server sets another list or `none`: coredns, ingress (or traefik), local-storage, servicelb.
     #[arg(long, env = "CORACLE_DISABLE", value_delimiter = ',', value_name = "NAME")]
     pub disable: Vec<String>,
     /// Log debug messages; repeat to include those of libraries.
@@ -190,6 +195,7 @@ impl NodeArgs {
         let sysctls = patterns.filter_map(|text| faults.check("allowed-unsafe-sysctls", text, text.parse())).collect();
         let logs = self.logs.check(&self.data_dir, faults);
         let images = self.images.check(faults);
+        let ingress = self.ingress.check(faults);
         let (reserves, shutdown) =
             (self.resources.reserves(&self.data_dir, faults), self.resources.grace_periods(faults));
         self.check_components(faults);
@@ -220,6 +226,8 @@ impl NodeArgs {
             service_proxy: !disabled("kube-proxy"),
             network_policy: !disabled("network-policy"),
             firewall_rules: !disabled("firewall-rules"),
+            ingress,
+            runs_ingress: !disabled("ingress") && !disabled(TRAEFIK),
             findings: coracle_common::findings::Findings::default(),
         }))
     }
@@ -237,7 +245,7 @@ impl NodeArgs {
 
     fn check_components(&self, faults: &mut Faults) {
         let components = [&CLUSTER_COMPONENTS[..], &MACHINE_COMPONENTS].concat();
-        for name in self.disable.iter().filter(|name| !["", NONE].contains(&name.as_str())) {
+        for name in self.disable.iter().filter(|name| !["", NONE, TRAEFIK].contains(&name.as_str())) {
             if !ABSENT.contains(&name.as_str()) && !components.contains(&name.as_str()) {
                 faults
                     .0

@@ -70,6 +70,8 @@ pub fn check(args: ServerArgs) -> anyhow::Result<Settings> {
     let access = args.access.check(&shared.cluster_domain, args.tokens.check(&mut faults), &mut faults);
     let admission = args.admission.check(&mut faults).into();
     let audit = args.audit.check(&args.node.data_dir, &mut faults);
+    let acme = args.acme.check(&mut faults);
+    let helm = args.helm.settings(&args.node.data_dir);
     if args.https_listen_port == 0 {
         faults.0.push("--https-listen-port 0: expected a port from 1 to 65535".to_owned());
     }
@@ -114,6 +116,8 @@ pub fn check(args: ServerArgs) -> anyhow::Result<Settings> {
         access,
         admission,
         audit,
+        helm,
+        acme,
         cluster_reset: args.cluster_reset,
         restore_path: args.cluster_reset_restore_path,
         // The rest is cluster-wide and set below.
@@ -126,6 +130,7 @@ pub fn check(args: ServerArgs) -> anyhow::Result<Settings> {
         load_balancer_pool: Default::default(),
         cluster_dns: Vec::new(),
         cluster_domain: String::new(),
+        ingress: true,
         local_storage: true,
         service_lb: true,
     };
@@ -255,7 +260,7 @@ mod tests {
         for (flag, expected) in [
             ("--disable=network-policy", None),
             ("--disable=none", Some("disable=none")),
-            ("--disable=traefik,servicelb", Some("disable=servicelb")),
+            ("--disable=traefik,servicelb", Some("disable=ingress,servicelb")),
             ("--loadbalancer-pool=none", Some("loadbalancer-pool=none")),
             ("--cluster-dns=10.53.0.11", Some("cluster-dns=10.53.0.11")),
         ] {

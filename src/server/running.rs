@@ -123,8 +123,18 @@ impl Running {
             local_storage: settings.local_storage,
             load_balancers: load_balancer::source(&settings, api.links()),
         };
+        let ingress = coracle_ingress_controller::Settings {
+            is_enabled: settings.ingress,
+            cluster_domain: settings.cluster_domain.clone(),
+            pool: settings.load_balancer_pool.clone(),
+            acme: settings.acme.clone(),
+            resolver: Resolver::new(settings.node.resolv_conf.clone()),
+        };
         let (node, has_metrics_ports) = (cluster.node.clone(), settings.node.metrics_address.is_some());
         let (data_dir, findings) = (settings.data_dir.clone(), settings.node.findings.clone());
+        let ranges = settings.service_cidr.iter().chain(&settings.cluster_cidr).map(ToString::to_string);
+        let no_proxy = ranges.chain([".svc".to_owned(), format!(".{}", settings.cluster_domain)]).collect();
+        let helm = settings.helm.clone().map(|helm| coracle_helm::Settings { no_proxy, ..helm });
         let store = cluster.node.store().clone();
         let standby = coracle_controller_runtime::Standby {
             needed: Box::new(move || standby::needed(store.clone()).boxed()),
@@ -144,6 +154,10 @@ impl Running {
             housekeeping::start(term, &api, &node);
             metrics_services::start(term, &own, &node, has_metrics_ports);
             manifests::start(term, &api, &data_dir, &findings);
+            if let Some(helm) = &helm {
+                coracle_helm::start(term, helm.clone());
+            }
+            coracle_ingress_controller::start(term, &ingress);
         });
         readiness.waiting.send_replace(None);
         tracing::info!(

@@ -90,6 +90,12 @@ pub struct Settings {
     pub audit: Option<audit::Settings>,
     /// Run the provisioner of the storage class `local-path`, and make the class.
     pub local_storage: bool,
+    /// Serve Ingresses and Gateways. Cluster-wide.
+    pub ingress: bool,
+    /// The CA that issues missing certificates of routes while this server leads.
+    pub acme: Option<coracle_ingress_controller::AcmeSettings>,
+    /// The Helm controller, unless it is disabled.
+    pub helm: Option<coracle_helm::Settings>,
     /// Make this one server a cluster again, then end.
     pub cluster_reset: bool,
     /// A snapshot to begin from when resetting.

@@ -6,6 +6,7 @@
 mod harness;
 mod https;
 
+mod acme;
 mod aggregation;
 mod bad_input;
 mod clients;
@@ -18,6 +19,7 @@ mod healing;
 mod host_network;
 mod image;
 mod images;
+mod ingress;
 mod install;
 mod k3s_habits;
 mod kms;
@@ -31,6 +33,7 @@ mod network;
 mod offsite;
 mod packaged;
 mod pods;
+mod publishing;
 mod registry;
 mod resources;
 mod restart;

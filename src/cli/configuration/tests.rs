@@ -179,7 +179,6 @@ fn a_configuration_of_k3s_works_and_what_has_no_effect_is_known() {
     let expected = [
         "---: Unsupported",
         "cluster-init: Moot",
-        "disable traefik: Moot",
         "embedded-registry: Unsupported",
         "kube-scheduler-arg bind-address: Unsupported",
         "kubelet-arg sync-frequency: Moot",

@@ -19,16 +19,10 @@ const SHOWN: usize = 5;
 type Judge = fn(&Value, &Objects, i64) -> Result<Option<String>, ObjectError>;
 
 /// Group, plural, judge, and the remedy.
-const KINDS: [(&str, &str, Judge, &str); 5] = [
+const KINDS: [(&str, &str, Judge, &str); 4] = [
     ("admissionregistration.k8s.io", "validatingwebhookconfigurations", of_webhooks, REINSTALL),
     ("admissionregistration.k8s.io", "mutatingwebhookconfigurations", of_webhooks, REINSTALL),
     ("apiregistration.k8s.io", "apiservices", of_api_service, REINSTALL),
-    (
-        "networking.k8s.io",
-        "ingresses",
-        of_ingress,
-        "install an ingress controller, or specify the class of an installed one",
-    ),
     ("", "namespaces", of_namespace, "start the controller that owns the finalizers, or remove them from the objects"),
 ];
 const REINSTALL: &str = "start or reinstall the add-on that it belongs to; if that was removed, delete this object too";
@@ -80,24 +74,6 @@ fn of_api_service(service: &Value, _: &Objects, now: i64) -> Result<Option<Strin
     Ok(lasting.map(|available| format!("not available: {}", text_at(available, "/message"))))
 }
 
-/// Some controllers write no address, so that alone is no fault.
-fn of_ingress(ingress: &Value, objects: &Objects, _: i64) -> Result<Option<String>, ObjectError> {
-    if ingress.pointer("/status/loadBalancer/ingress/0").is_some() {
-        return Ok(None);
-    }
-    let (group, plural) = ("networking.k8s.io", "ingressclasses");
-    Ok(match text_at(ingress, "/spec/ingressClassName") {
-        "" => objects
-            .rows(&prefix(group, plural, ""))?
-            .is_empty()
-            .then(|| "no address, and no IngressClass exists".to_owned()),
-        class => objects
-            .row(group, plural, "", class)?
-            .is_none()
-            .then(|| format!("no address, and no IngressClass {class:?}")),
-    })
-}
-
 fn of_namespace(namespace: &Value, _: &Objects, now: i64) -> Result<Option<String>, ObjectError> {
     let waited = since(namespace, "/metadata/deletionTimestamp", now);
     let conditions = namespace["status"]["conditions"].as_array().into_iter().flatten();
@@ -122,7 +98,6 @@ mod tests {
         let conditions =
             json!([{"type": "Available", "status": "False", "message": "gone", "lastTransitionTime": then}]);
         world.put(KINDS[2].0, KINDS[2].1, json!({"metadata": metadata(""), "status": {"conditions": conditions}}));
-        world.put(KINDS[3].0, KINDS[3].1, json!({"metadata": metadata("n"), "spec": {"ingressClassName": "a"}}));
         let deleted = json!({"name": "n", "creationTimestamp": then, "deletionTimestamp": then});
         let held = json!({"conditions": [{"status": "True", "message": "finalizers remain"}]});
         world.put("", "namespaces", json!({"metadata": deleted, "status": held}));
@@ -134,12 +109,10 @@ mod tests {
         let expected = [
             "validatingwebhookconfigurations a: the requests that it matches fail, since the service n/a does not exist",
             "apiservices a: not available: gone",
-            "ingresses n/a: no address, and no IngressClass \"a\"",
             "namespaces n: terminating for 301 s: finalizers remain",
         ];
         assert_eq!(found(&world, 301), expected);
         world.put("", "services", json!({"metadata": metadata("n")}));
-        world.put(KINDS[3].0, "ingressclasses", json!({"metadata": metadata("")}));
         assert_eq!(found(&world, 300), [expected[1]]);
     }
 }

@@ -11,13 +11,17 @@
 //! | [`disk_usage`] | its part about what takes disk space |
 //! | `workloads` | its part about nodes, pods and volumes |
 //! | `endpoints`, `leftovers` | its parts about Services without ready endpoints, and objects whose add-on is missing |
+//! | `charts` | its part about HelmCharts |
+//! | `ingress` | its part about routes and their certificates |
 //! | `network` | its part about the data path |
 //! | [`offsite`] | `snapshots/s3`: copies in S3 |
 //! | [`certificates`] | `certificates`: when they end, and new ones |
 
 pub mod certificates;
+mod charts;
 pub mod disk_usage;
 mod endpoints;
+mod ingress;
 mod leftovers;
 pub mod member_health;
 pub mod members;

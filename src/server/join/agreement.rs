@@ -13,8 +13,10 @@ use crate::Settings;
 use crate::cluster_settings::values::port_range;
 
 /// The components that `--disable` turns off for the whole cluster; the others are turned off per machine.
-pub const CLUSTER_COMPONENTS: [&str; 3] = [COREDNS, LOCAL_STORAGE, SERVICELB];
+pub const CLUSTER_COMPONENTS: [&str; 4] = [COREDNS, INGRESS, LOCAL_STORAGE, SERVICELB];
 const COREDNS: &str = "coredns";
+/// The built-in ingress controller.
+pub const INGRESS: &str = "ingress";
 const LOCAL_STORAGE: &str = "local-storage";
 const SERVICELB: &str = "servicelb";
 
@@ -43,10 +45,36 @@ pub struct Agreement {
     /// Prefix length of a new node's IPv6 pod range.
     pub node_cidr_mask_size_ipv6: u8,
     /// Those of [`CLUSTER_COMPONENTS`] that are off.
+    #[serde(flatten, with = "stored_components")]
     pub disable: BTreeSet<String>,
     /// Addresses of the API that move between the servers, IPv4 first. Left out when empty, so that earlier versions write the same record.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub api_address: Vec<IpAddr>,
+}
+
+/// A server of cluster version 2 restarts without end if `disable` has a name that it does not know, but ignores an unknown member.
+mod stored_components {
+    use serde::{Deserializer, Serializer};
+
+    use super::{BTreeSet, COREDNS, Deserialize, LOCAL_STORAGE, SERVICELB, Serialize};
+
+    #[derive(Default, Serialize, Deserialize)]
+    #[serde(rename_all = "camelCase", default)]
+    struct Stored {
+        disable: BTreeSet<String>,
+        #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+        disable_since_version_3: BTreeSet<String>,
+    }
+
+    pub(super) fn serialize<S: Serializer>(names: &BTreeSet<String>, serializer: S) -> Result<S::Ok, S::Error> {
+        let is_old = |name: &String| [COREDNS, LOCAL_STORAGE, SERVICELB].contains(&name.as_str());
+        let (disable, disable_since_version_3) = names.iter().cloned().partition(is_old);
+        Stored { disable, disable_since_version_3 }.serialize(serializer)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<BTreeSet<String>, D::Error> {
+        Stored::deserialize(deserializer).map(|stored| &stored.disable | &stored.disable_since_version_3)
+    }
 }
 
 /// The defaults of k3s.
@@ -73,8 +101,12 @@ impl Default for Agreement {
 impl Agreement {
     /// What this server runs with.
     pub fn of(settings: &Settings) -> Agreement {
-        let components =
-            [(COREDNS, settings.node.dns), (LOCAL_STORAGE, settings.local_storage), (SERVICELB, settings.service_lb)];
+        let components = [
+            (COREDNS, settings.node.dns),
+            (INGRESS, settings.ingress),
+            (LOCAL_STORAGE, settings.local_storage),
+            (SERVICELB, settings.service_lb),
+        ];
         Agreement {
             cluster_cidr: settings.cluster_cidr.clone(),
             service_cidr: settings.service_cidr.clone(),
@@ -107,6 +139,7 @@ impl Agreement {
         settings.node_mask_sizes =
             NodeMaskSizes { ipv4: self.node_cidr_mask_size_ipv4, ipv6: self.node_cidr_mask_size_ipv6 };
         settings.node.dns = !self.disables_dns();
+        settings.ingress = !self.disable.contains(INGRESS);
         settings.local_storage = !self.disable.contains(LOCAL_STORAGE);
         settings.service_lb = !self.disable.contains(SERVICELB);
         Ok(())
@@ -115,5 +148,18 @@ impl Agreement {
     /// Whether nodes leave the address of the cluster DNS to a Service.
     pub fn disables_dns(&self) -> bool {
         self.disable.contains(COREDNS)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn new_components_are_stored_where_earlier_versions_do_not_read() {
+        let agreement = Agreement { disable: [INGRESS, SERVICELB].map(str::to_owned).into(), ..Agreement::default() };
+        let stored = serde_json::to_value(&agreement).unwrap();
+        assert_eq!(stored["disable"], serde_json::json!(["servicelb"]));
+        assert_eq!(serde_json::from_value::<Agreement>(stored).unwrap(), agreement);
     }
 }

@@ -70,6 +70,7 @@ part_quickstart() { # the README's first command, on a machine that is a network
 	export INSTALL_CORACLE_BIN_DIR=$dir/bin INSTALL_CORACLE_SYSTEMD_DIR=$dir/systemd CORACLE_DATA_DIR=$dir/data
 	export CORACLE_KUBECONFIG_OUTPUT=$dir/coracle.yaml CORACLE_CONFIG_FILE=/dev/null
 	nsenter --net="/run/netns/$host" ./install.sh --quickstart || status=$?
+	nsenter --net="/run/netns/${host}o" curl -sSf --noproxy '*' --max-time 10 http://10.78.0.1/ | grep web- || status=$?
 	"$dir/bin/coracle" uninstall --yes --data-dir "$dir/data" || status=$?
 	[ ! -e "$dir/data" ] || { echo "uninstall left $dir/data"; status=1; }
 	if [ $status = 0 ]; then echo "1 passed, 0 failed"; else echo "0 passed, 1 failed"; fi
@@ -87,7 +88,12 @@ part_cargo-install() { # the quick start with a binary that was built without .c
 
 part_soak() { use_binary; tests/benchmarks/figures soak 5; }
 part_api-address-figures() { stories --ignored --nocapture cluster::api_address::figures; }
-part_faults() { stories --test-threads=1 --ignored --nocapture --skip=cluster::upgrade:: --skip=cluster::releases::; }
+part_acme() {
+	install_go tests/pebble/go.mod
+	CGO_ENABLED=0 GOBIN=$tools/pebble go install -C tests/pebble -trimpath tool
+	PATH=$tools/pebble:$PATH stories --test-threads=2 --ignored acme::
+}
+part_faults() { stories --test-threads=1 --ignored --nocapture --skip=acme:: --skip=cluster::upgrade:: --skip=cluster::releases::; }
 part_previous-release() { # PREVIOUS_BIN saves the build
 	PREVIOUS_BIN=${PREVIOUS_BIN:-$(tests/support/build-commit a0c8229)}
 	export PREVIOUS_BIN

@@ -1,0 +1,182 @@
+//! One attempt to obtain a certificate. Each step can be repeated, so the next leader continues where this one was interrupted.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use coracle_apimachinery::client::ApiError;
+use coracle_apimachinery::client::resource::{CONFIG_MAPS, SECRETS};
+use coracle_controller_runtime::EventType;
+use coracle_routes::challenges;
+use instant_acme::{Account, Order, OrderStatus};
+use serde_json::{Map, Value};
+use tokio::time::Instant;
+
+use super::issued::{self, Issued};
+use super::ledger::{self, Wait};
+use super::order::{self, Failure, FailureKind};
+use super::probe::{self, Token};
+use super::transport::Transport;
+use super::{ACCOUNT, Context, Issuer, Need};
+use crate::{now, records};
+
+/// How long the proxies may take to serve a token.
+const PUBLISH_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a node that cannot be probed is given instead.
+const UNREACHABLE_DELAY: Duration = Duration::from_secs(10);
+const PROBE_INTERVAL: Duration = Duration::from_millis(250);
+/// Bytes of a CA's message that are kept.
+const MAX_CAUSE: usize = 400;
+
+impl Issuer<'_> {
+    /// Obtains one certificate, or records why that failed.
+    pub(super) async fn attempt(&mut self, need: &Need) -> Result<(), ApiError> {
+        let Context { settings, resolver, client, .. } = self.context;
+        let (key, names) = (need.secret.to_string(), need.names());
+        let via = match Transport::new(settings, resolver) {
+            Ok(via) => via,
+            Err(error) => return self.fail(ACCOUNT, "", error.into(), None).await,
+        };
+        if let Err(failure) = self.check(need).await {
+            return self.fail(&key, &names, failure, None).await;
+        }
+        let account = match order::account(client, settings, &via).await {
+            Ok(account) => account,
+            Err(failure) => return self.fail(ACCOUNT, "", failure, via.retry_at()).await,
+        };
+        self.faults.entries.remove(ACCOUNT);
+        self.ledger.entries.remove(ACCOUNT);
+        if let Err(failure) = Box::pin(self.obtain(need, &account, &via)).await {
+            return self.fail(&key, &names, failure, via.retry_at()).await;
+        }
+        self.replaced.insert(need.secret.clone(), need.current.as_ref().map(|issued| issued.digest.clone()));
+        self.faults.entries.remove(&key);
+        self.ledger.entries.remove(&key);
+        if let Some(placed) = self.ledger.placed.iter_mut().rfind(|placed| placed.names == names) {
+            placed.is_issued = true;
+        }
+        self.save().await
+    }
+
+    async fn check(&self, need: &Need) -> Result<(), Failure> {
+        if self.context.view.borrow().proxies.is_empty() {
+            return Err(no_proxy());
+        }
+        probe::resolve(self.context.resolver, &need.hosts).await
+    }
+
+    pub(super) async fn fail(
+        &mut self,
+        key: &str,
+        names: &str,
+        failure: Failure,
+        retry_at: Option<i64>,
+    ) -> Result<(), ApiError> {
+        let Failure { kind, mut cause, remedy } = failure;
+        cause.truncate(cause.floor_char_boundary(MAX_CAUSE));
+        if kind == FailureKind::UnknownAccount {
+            order::forget_account(self.context.client, self.context.settings).await?;
+        }
+        // An account is refused for its settings, and a restart with other settings must not have to wait.
+        let is_stored = retry_at.is_some() || (kind == FailureKind::Refusal && key != ACCOUNT);
+        let entry = if is_stored { &mut self.ledger } else { &mut self.faults }.entry_mut(key, names);
+        if entry.wait.cause != cause {
+            tracing::warn!(secret = key, cause = ?cause, "failed to obtain a certificate");
+        }
+        let failures = entry.wait.failures.saturating_add(1);
+        let delay = match kind {
+            FailureKind::Refusal => ledger::delay_after_refusal(failures),
+            FailureKind::Fault | FailureKind::UnknownAccount => ledger::delay_after_fault(failures),
+        };
+        let until = (now() + delay).max(retry_at.unwrap_or_default());
+        entry.wait = Wait { failures, until, is_imposed: retry_at.is_some(), cause, remedy: remedy.to_owned() };
+        if kind == FailureKind::Refusal && retry_at.is_none() {
+            entry.order = None;
+        }
+        if is_stored { self.save().await } else { Ok(()) }
+    }
+
+    async fn obtain(&mut self, need: &Need, account: &Account, via: &Transport) -> Result<(), Failure> {
+        let (mut order, key) = self.open_order(need, account, via).await?;
+        if order.state().status == OrderStatus::Pending {
+            self.publish(order::tokens(&mut order).await?).await?;
+            order::validate(&mut order).await?;
+        }
+        let chain = order::certificate(&mut order, &need.hosts, &key).await?;
+        let Context { settings, client, events, .. } = self.context;
+        let stored = records::read(client, &SECRETS, &need.secret).await?;
+        if stored.as_ref().is_some_and(|secret| Issued::of(secret).is_none()) {
+            tracing::info!(secret = %need.secret, "discarding a certificate: another party has written its Secret");
+            return Ok(());
+        }
+        let mut secret = stored.unwrap_or_else(|| records::new(&SECRETS, &need.secret));
+        issued::store(&mut secret, &settings.directory, &chain, &key);
+        records::write(client, &SECRETS, &secret).await?;
+        let message = format!("stored a certificate for {} in the Secret {}", need.hosts.join(", "), need.secret);
+        tracing::info!("{message}");
+        events.record_about(need.about.clone(), EventType::Normal, "CertificateIssued", message);
+        Ok(())
+    }
+
+    /// The unfinished order, or a new one; with the certificate's key. Both are stored before the CA can issue anything.
+    async fn open_order(
+        &mut self,
+        need: &Need,
+        account: &Account,
+        via: &Transport,
+    ) -> Result<(Order, String), Failure> {
+        let (key, names) = (need.secret.to_string(), need.names());
+        if let Some((url, private_key)) = self.ledger.entry_mut(&key, &names).order.clone() {
+            if let Some(order) = order::resume(account, via, &url).await? {
+                return Ok((order, private_key));
+            }
+            self.ledger.entry_mut(&key, &names).order = None;
+            self.save().await?;
+            return Err(Failure::fault("an interrupted order has failed".to_owned(), "wait for the next attempt"));
+        }
+        let placed = self.placed(need);
+        self.ledger.placed.push(placed);
+        self.save().await?;
+        let replaces = self.renewed(need).and_then(|issued| issued.leaf.id.clone());
+        let order = order::place(account, via, &need.hosts, replaces).await?;
+        let private_key = rcgen::KeyPair::generate()?.serialize_pem();
+        self.ledger.entry_mut(&key, &names).order = Some((order.url().to_owned(), private_key.clone()));
+        self.save().await?;
+        Ok((order, private_key))
+    }
+
+    /// Returns when every proxy serves the tokens. They are in one object, so one token stands for all.
+    async fn publish(&self, tokens: Map<String, Value>) -> Result<(), Failure> {
+        let Some((token, entry)) = tokens.iter().next() else { return Ok(()) };
+        let (client, name) = (self.context.client, challenges::config_map());
+        let stored = records::read(client, &CONFIG_MAPS, &name).await?;
+        records::set_data(client, &CONFIG_MAPS, &name, stored.as_ref(), Some(tokens.clone().into())).await?;
+        let (begin, mut states) = (Instant::now(), BTreeMap::<String, Token>::new());
+        loop {
+            let proxies = self.context.view.borrow().proxies.clone();
+            let mut late = None;
+            for proxy in &proxies {
+                let state = states.entry(proxy.node.clone()).or_insert(Token::Missing);
+                if *state == Token::Missing {
+                    *state = probe::request(proxy, token, entry.as_str().unwrap_or_default()).await;
+                }
+                if *state == Token::Missing || (*state == Token::Unreachable && begin.elapsed() < UNREACHABLE_DELAY) {
+                    late = Some(&proxy.node);
+                }
+            }
+            match late {
+                None if proxies.is_empty() => return Err(no_proxy()),
+                None => return Ok(()),
+                Some(node) if begin.elapsed() > PUBLISH_TIMEOUT => {
+                    let cause = format!("the node {node} does not serve the ACME challenge on port 80");
+                    return Err(Failure::fault(cause, "run `coracle status` on that node"));
+                }
+                Some(_) => tokio::time::sleep(PROBE_INTERVAL).await,
+            }
+        }
+    }
+}
+
+fn no_proxy() -> Failure {
+    let cause = "no node serves port 80, which the ACME challenge needs".to_owned();
+    Failure::fault(cause, "make port 80 available on a Ready node")
+}

@@ -1,0 +1,203 @@
+//! What the next leader must know about orders: those in progress, those that failed, and how many were placed.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::{DAY, HOUR};
+
+/// The ledger's Secret in `kube-system`. It holds the private keys of orders in progress.
+pub(super) const SECRET: &str = "coracle-acme-orders";
+/// With the limits of their texts, these keep the Secret below 1 MiB.
+const MAX_ENTRIES: usize = 400;
+const MAX_PLACED: usize = 1000;
+/// The longest window of [`LIMITS`], in seconds.
+const MEMORY: i64 = 7 * DAY;
+
+/// At most `count` orders that `applies` selects within `window` seconds.
+struct Limit {
+    count: usize,
+    window: i64,
+    /// Its arguments are an earlier order and the new one.
+    applies: fn(&Placed, &Placed) -> bool,
+    text: &'static str,
+}
+
+/// They are at or below those of Let's Encrypt. New certificates cannot use up the orders that renewals need.
+const LIMITS: [Limit; 5] = [
+    Limit { count: 4, window: HOUR, applies: |old, new| old.names == new.names, text: "for these hosts in an hour" },
+    Limit {
+        count: 5,
+        window: MEMORY,
+        applies: |old, new| old.names == new.names && old.is_issued && !old.is_renewal && !new.is_renewal,
+        text: "for these hosts in a week",
+    },
+    Limit {
+        count: 30,
+        window: 3 * HOUR,
+        applies: |old, new| old.namespace == new.namespace && !new.is_renewal,
+        text: "for this namespace in three hours",
+    },
+    Limit { count: 250, window: 3 * HOUR, applies: |_, new| !new.is_renewal, text: "in three hours" },
+    Limit { count: 300, window: 3 * HOUR, applies: |_, _| true, text: "in three hours" },
+];
+
+/// The stored record.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Ledger {
+    /// The CA that the rest is about.
+    pub directory: String,
+    /// By the Secret's `namespace/name`. The empty key is the account, whose wait applies to all.
+    pub entries: BTreeMap<String, Entry>,
+    /// Oldest first.
+    pub placed: Vec<Placed>,
+}
+
+/// A certificate that has not been issued yet.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Entry {
+    /// The digest of its hosts. The entry does not apply to other hosts.
+    pub names: String,
+    pub wait: Wait,
+    /// The URL of the order in progress, and the certificate's private key in PEM.
+    pub order: Option<(String, String)>,
+}
+
+impl std::fmt::Debug for Entry {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Entry").field("names", &self.names).field("wait", &self.wait).finish_non_exhaustive()
+    }
+}
+
+/// The time of the next attempt, and the reason.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Wait {
+    pub failures: u32,
+    /// In seconds since 1970.
+    pub until: i64,
+    /// The CA has set `until`, so the wait outlasts the route.
+    pub is_imposed: bool,
+    pub cause: String,
+    pub remedy: String,
+}
+
+/// One order.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Placed {
+    pub at: i64,
+    pub namespace: String,
+    pub names: String,
+    pub is_renewal: bool,
+    pub is_issued: bool,
+}
+
+impl Ledger {
+    /// The entry of a Secret, if it is about these hosts.
+    pub(super) fn entry(&self, key: &str, names: &str) -> Option<&Entry> {
+        self.entries.get(key).filter(|entry| entry.names == names)
+    }
+
+    /// As [`Ledger::entry`], replacing one about other hosts.
+    pub(super) fn entry_mut(&mut self, key: &str, names: &str) -> &mut Entry {
+        let entry = self.entries.entry(key.to_owned()).or_default();
+        if entry.names != names {
+            *entry = Entry { names: names.to_owned(), ..Entry::default() };
+        }
+        entry
+    }
+
+    /// The wait that our own limits put on `order`.
+    pub(super) fn limit(&self, order: &Placed) -> Option<Wait> {
+        let reached = |limit: &Limit| {
+            let recent = self.placed.iter().rev().take_while(|old| old.at + limit.window > order.at);
+            let oldest = recent.filter(|old| (limit.applies)(old, order)).nth(limit.count - 1)?;
+            let cause = format!("the limit of {} orders {} is reached", limit.count, limit.text);
+            let remedy = "wait for the next attempt".to_owned();
+            Some(Wait { until: oldest.at + limit.window, cause, remedy, ..Wait::default() })
+        };
+        LIMITS.iter().filter_map(reached).max_by_key(|wait| wait.until)
+    }
+
+    /// Drops what no longer has an effect, and keeps the record within its bounds.
+    pub(super) fn prune(&mut self, now: i64, is_wanted: &dyn Fn(&str) -> bool) {
+        self.entries.retain(|key, entry| is_wanted(key) || (entry.wait.is_imposed && entry.wait.until > now));
+        while self.entries.len() > MAX_ENTRIES {
+            let idle = self.entries.iter().min_by_key(|(_, entry)| (entry.order.is_some(), entry.wait.until));
+            let Some(key) = idle.map(|(key, _)| key.clone()) else { break };
+            self.entries.remove(&key);
+        }
+        self.placed.retain(|order| order.at + MEMORY > now);
+        self.placed.drain(..self.placed.len().saturating_sub(MAX_PLACED));
+    }
+}
+
+/// Seconds to wait after the CA has refused a certificate so many times in a row: at most four attempts fall into one hour.
+pub(super) fn delay_after_refusal(failures: u32) -> i64 {
+    (120_i64 << (2 * failures.saturating_sub(1).min(5))).min(12 * HOUR)
+}
+
+/// Seconds to wait after failures that count against no limit of the CA.
+pub(super) fn delay_after_fault(failures: u32) -> i64 {
+    (5_i64 << failures.saturating_sub(1).min(7)).min(600)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn order(at: i64, namespace: &str, names: impl ToString) -> Placed {
+        Placed { at, namespace: namespace.to_owned(), names: names.to_string(), ..Placed::default() }
+    }
+
+    fn until(placed: impl Iterator<Item = Placed>, order: &Placed) -> Option<i64> {
+        Ledger { placed: placed.collect(), ..Ledger::default() }.limit(order).map(|wait| wait.until)
+    }
+
+    #[test]
+    fn the_same_hosts_get_four_orders_an_hour_and_five_new_certificates_a_week() {
+        let attempts = |count| (1..=count).map(|at| order(at, "a", "x"));
+        assert_eq!(until(attempts(3), &order(10, "a", "x")), None);
+        assert_eq!(until(attempts(4), &order(10, "a", "x")), Some(1 + HOUR));
+        assert_eq!(until(attempts(5), &order(DAY, "a", "x")), None);
+        let issued = || attempts(5).map(|order| Placed { is_issued: true, ..order });
+        assert_eq!(until(issued(), &order(DAY, "a", "x")), Some(1 + 7 * DAY));
+        assert_eq!(until(issued(), &Placed { is_renewal: true, ..order(DAY, "a", "x") }), None);
+    }
+
+    #[test]
+    fn a_namespace_or_the_cluster_at_its_limit_still_renews() {
+        let busy = || (1..=30).map(|at| order(at, "busy", at));
+        let renewal = Placed { is_renewal: true, ..order(400, "busy", "new") };
+        assert_eq!(until(busy(), &order(400, "busy", "new")), Some(1 + 3 * HOUR));
+        assert_eq!((until(busy(), &order(400, "quiet", "new")), until(busy(), &renewal)), (None, None));
+        let all = |count| (1..=count).map(|at: i64| order(at, &at.to_string(), at));
+        assert_eq!(until(all(250), &order(400, "quiet", "new")), Some(1 + 3 * HOUR));
+        assert_eq!((until(all(299), &renewal), until(all(300), &renewal)), (None, Some(1 + 3 * HOUR)));
+    }
+
+    #[test]
+    fn a_wait_of_the_ca_outlasts_its_route_and_the_record_is_bounded() {
+        let mut ledger = Ledger::default();
+        ledger.entry_mut("a/failed", "x").wait.until = 100;
+        ledger.entry_mut("a/limited", "x").wait = Wait { until: 100, is_imposed: true, ..Wait::default() };
+        ledger.prune(50, &|_| false);
+        assert_eq!(Vec::from_iter(ledger.entries.keys()), ["a/limited"]);
+        assert!(ledger.entry("a/limited", "other hosts").is_none());
+        for n in 0..2000 {
+            ledger.entry_mut(&n.to_string(), "x");
+            ledger.placed.push(order(n, "a", n));
+        }
+        ledger.prune(50, &|_| true);
+        assert_eq!((ledger.entries.len(), ledger.placed.len(), ledger.placed[0].at), (400, 1000, 1000));
+    }
+
+    #[test]
+    fn delays_grow_up_to_a_limit() {
+        assert_eq!([1, 2, 3, 4, 6, u32::MAX].map(delay_after_refusal), [120, 480, 1920, 7680, 43200, 43200]);
+        assert_eq!([1, 2, 8, u32::MAX].map(delay_after_fault), [5, 10, 600, 600]);
+    }
+}

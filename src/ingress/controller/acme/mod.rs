@@ -1,0 +1,277 @@
+//! Obtains and renews certificates by ACME with HTTP-01 challenges, one order at a time.
+//!
+//! # Layout
+//! | module | content |
+//! | --- | --- |
+//! | `settings` | the CA and the account |
+//! | `issued` | our Secrets, and when they are renewed |
+//! | `ledger` | rate limits, back-off and unfinished orders, stored for the next leader |
+//! | `probe` | checks of DNS and of the proxies |
+//! | `order`, `transport` | the protocol, and its connections |
+//! | `attempt` | the steps of one attempt |
+//! | (here) | which certificate is next, and when |
+
+mod attempt;
+pub(crate) mod issued;
+mod ledger;
+mod order;
+pub(crate) mod probe;
+pub(crate) mod settings;
+mod transport;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use coracle_apimachinery::client::resource::{CONFIG_MAPS, SECRETS};
+use coracle_apimachinery::client::{ApiError, Backoff, Client};
+use coracle_apimachinery::error_chain::explain;
+use coracle_apimachinery::time::from_epoch;
+use coracle_common::dns::resolve::Resolver;
+use coracle_controller_runtime::Events;
+use coracle_routes::challenges;
+use coracle_routes::table::Name;
+use k8s_openapi::api::core::v1::ObjectReference;
+use serde_json::{Value, json};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use self::issued::Issued;
+use self::ledger::{Ledger, Placed};
+use self::probe::Proxy;
+use self::settings::AcmeSettings;
+use self::transport::{RENEWAL_INFO_INTERVAL, Transport};
+use crate::{DAY, HOUR, now, records, sleep_until};
+
+/// Attempts that fail quickly share one evaluation of all certificates for this long.
+const BATCH_TIME: Duration = Duration::from_millis(500);
+/// The key of the wait that applies to the account.
+const ACCOUNT: &str = "";
+const LEDGER_KEY: &str = "orders.json";
+
+/// A Secret that is missing or ours, and the hosts that its certificate must have.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Need {
+    pub secret: Name,
+    /// Sorted.
+    pub hosts: Vec<String>,
+    pub current: Option<Issued>,
+    /// The route that receives the event.
+    pub about: ObjectReference,
+}
+
+impl Need {
+    fn names(&self) -> String {
+        issued::digest(self.hosts.join(",").as_bytes())
+    }
+}
+
+/// What the loop over the routes has last seen.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct View {
+    pub needs: Vec<Need>,
+    pub proxies: Vec<Proxy>,
+    /// Whether the ConfigMap of challenges exists.
+    pub has_tokens: bool,
+}
+
+/// Why a certificate that is due has not been issued.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Obstacle {
+    pub cause: String,
+    pub remedy: String,
+}
+
+/// The issuer's inputs and outputs.
+pub(crate) struct Context<'a> {
+    pub settings: &'a AcmeSettings,
+    pub resolver: &'a Resolver,
+    pub client: &'a Client,
+    pub events: &'a Events,
+    pub view: watch::Receiver<View>,
+    pub obstacles: watch::Sender<BTreeMap<Name, Obstacle>>,
+}
+
+/// The CA's renewal window for one certificate, and when to request it again.
+#[derive(Clone, Copy, Default)]
+struct RenewalInfo {
+    window: Option<(i64, i64)>,
+    refresh_at: i64,
+}
+
+struct Issuer<'a> {
+    context: Context<'a>,
+    /// The ledger with its Secret. The Secret's version keeps a deposed leader from placing orders.
+    ledger: Ledger,
+    stored: Value,
+    /// Waits after faults. The CA does not count those, so they are not stored.
+    faults: Ledger,
+    /// By the digest of the certificate.
+    renewal_info: BTreeMap<String, RenewalInfo>,
+    /// The certificates that were stored but are not in the view yet: the digest of the one that each has replaced.
+    replaced: BTreeMap<Name, Option<String>>,
+}
+
+/// Runs until it is dropped.
+pub(crate) async fn run(context: Context<'_>) {
+    let mut issuer = Issuer::new(context);
+    let mut backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(300));
+    loop {
+        match issuer.step().await {
+            Ok(()) => backoff.reset(),
+            Err(error) => {
+                tracing::warn!(error = explain(&error), "failed to read or store the state of ACME orders; retrying");
+                tokio::time::sleep(backoff.delay()).await;
+            }
+        }
+    }
+}
+
+impl<'a> Issuer<'a> {
+    fn new(context: Context<'a>) -> Self {
+        Self {
+            context,
+            ledger: Ledger::default(),
+            stored: Value::Null,
+            faults: Ledger::default(),
+            renewal_info: BTreeMap::new(),
+            replaced: BTreeMap::new(),
+        }
+    }
+
+    /// Makes the attempts that are due, or waits until one may be.
+    async fn step(&mut self) -> Result<(), ApiError> {
+        let view = self.context.view.borrow_and_update().clone();
+        if !view.needs.is_empty() || !self.ledger.entries.is_empty() {
+            self.load().await?;
+        }
+        let entries = self.ledger.entries.len();
+        self.forget_unneeded(&view.needs);
+        if self.ledger.entries.len() != entries {
+            self.save().await?;
+        }
+        let (mut obstacles, mut queue) = (BTreeMap::new(), Vec::new());
+        for need in view.needs.iter().filter(|need| !self.replaced.contains_key(&need.secret)) {
+            let due = self.due(need);
+            let wait = self.wait(need).filter(|_| due <= now());
+            queue.push((wait.as_ref().map_or(due, |(until, _)| *until), need));
+            obstacles.extend(wait.map(|(_, obstacle)| (need.secret.clone(), obstacle)));
+        }
+        self.context.obstacles.send_if_modified(|known| std::mem::replace(known, obstacles) != *known);
+        let next = queue.iter().map(|(at, _)| *at).min();
+        queue.retain(|(at, _)| *at <= now());
+        if !queue.is_empty() {
+            // New hosts must not delay renewals.
+            queue.sort_by_key(|(at, need)| (self.renewed(need).is_none(), *at));
+            let begin = Instant::now();
+            for (_, need) in queue {
+                // An earlier attempt may have reached a limit that applies to this one.
+                if begin.elapsed() < BATCH_TIME && self.wait(need).is_none_or(|(until, _)| until <= now()) {
+                    Box::pin(self.attempt(need)).await?;
+                }
+            }
+            return Ok(());
+        }
+        if view.has_tokens {
+            records::remove(self.context.client, &CONFIG_MAPS, &challenges::config_map()).await?;
+        }
+        let current = || view.needs.iter().filter_map(|need| need.current.as_ref());
+        if let Some(issued) = current().find(|issued| self.info(issued).refresh_at <= now()) {
+            Box::pin(self.refresh_renewal_info(issued)).await;
+            return Ok(());
+        }
+        let wake = current().map(|issued| self.info(issued).refresh_at).chain(next).min();
+        tokio::select! {
+            Ok(()) = self.context.view.changed() => {}
+            () = sleep_until(wake) => {}
+        }
+        Ok(())
+    }
+
+    fn forget_unneeded(&mut self, needs: &[Need]) {
+        let keys: BTreeSet<String> = needs.iter().map(|need| need.secret.to_string()).collect();
+        let is_wanted = |key: &str| key == ACCOUNT || keys.contains(key);
+        self.ledger.prune(now(), &is_wanted);
+        self.faults.entries.retain(|key, _| is_wanted(key));
+        let digests: BTreeSet<&String> = needs.iter().filter_map(|need| Some(&need.current.as_ref()?.digest)).collect();
+        self.renewal_info.retain(|digest, _| digests.contains(digest));
+        self.replaced.retain(|name, old| {
+            needs.iter().any(|need| need.secret == *name && need.current.as_ref().map(|it| &it.digest) == old.as_ref())
+        });
+    }
+
+    fn info(&self, issued: &Issued) -> RenewalInfo {
+        self.renewal_info.get(&issued.digest).copied().unwrap_or_default()
+    }
+
+    /// The certificate that an order for `need` would renew.
+    fn renewed<'n>(&self, need: &'n Need) -> Option<&'n Issued> {
+        need.current.as_ref().filter(|issued| issued.fits(&self.context.settings.directory, &need.hosts))
+    }
+
+    /// When the certificate should be ordered.
+    fn due(&self, need: &Need) -> i64 {
+        let has_order = self.ledger.entry(&need.secret.to_string(), &need.names()).is_some_and(|it| it.order.is_some());
+        self.renewed(need).filter(|_| !has_order).map_or(0, |issued| issued.renewal(self.info(issued).window))
+    }
+
+    fn placed(&self, need: &Need) -> Placed {
+        let (namespace, is_renewal) = (need.secret.namespace.clone(), self.renewed(need).is_some());
+        Placed { at: now(), namespace, names: need.names(), is_renewal, is_issued: false }
+    }
+
+    /// The longest of the waits that apply. It stays the obstacle after its end, until an attempt has another result.
+    fn wait(&self, need: &Need) -> Option<(i64, Obstacle)> {
+        let (key, names) = (need.secret.to_string(), need.names());
+        let entry = self.ledger.entry(&key, &names);
+        let limit = self.ledger.limit(&self.placed(need)).filter(|_| entry.is_none_or(|it| it.order.is_none()));
+        let stored = [entry, self.ledger.entry(ACCOUNT, "")].into_iter().flatten().map(|entry| &entry.wait);
+        let stored = stored.chain(&limit).map(|wait| (wait, true));
+        let faults = [self.faults.entry(&key, &names), self.faults.entry(ACCOUNT, "")].into_iter().flatten();
+        let waits = stored.chain(faults.map(|entry| (&entry.wait, false))).filter(|(wait, _)| wait.until > 0);
+        let (wait, shows_time) = waits.max_by_key(|(wait, _)| wait.until)?;
+        // Faults are retried often, and a changing message would be a write each time.
+        let time = shows_time.then(|| format!(" (next attempt at {})", from_epoch(wait.until, None)));
+        Some((
+            wait.until,
+            Obstacle { cause: wait.cause.clone() + &time.unwrap_or_default(), remedy: wait.remedy.clone() },
+        ))
+    }
+
+    /// Reads the ledger before each decision, so that deleting its Secret resets the waits.
+    async fn load(&mut self) -> Result<(), ApiError> {
+        self.stored = records::read_or_new(self.context.client, &SECRETS, &records::own(ledger::SECRET)).await?;
+        let read = records::member(&self.stored, LEDGER_KEY).and_then(|json| serde_json::from_slice(&json).ok());
+        let directory = &self.context.settings.directory;
+        let read = read.filter(|ledger: &Ledger| ledger.directory == *directory);
+        self.ledger = read.unwrap_or_else(|| Ledger { directory: directory.clone(), ..Ledger::default() });
+        Ok(())
+    }
+
+    async fn save(&mut self) -> Result<(), ApiError> {
+        self.stored["data"] = json!({LEDGER_KEY: BASE64_STANDARD.encode(serde_json::to_vec(&self.ledger)?)});
+        self.stored = records::write(self.context.client, &SECRETS, &self.stored).await?;
+        Ok(())
+    }
+
+    async fn refresh_renewal_info(&mut self, issued: &Issued) {
+        let Context { settings, resolver, client, .. } = self.context;
+        let request = async {
+            let id = issued.leaf.id.as_ref().filter(|_| issued.directory == settings.directory)?;
+            let account = order::account(client, settings, &Transport::new(settings, resolver).ok()?).await.ok()?;
+            account.renewal_info(id).await.inspect_err(|error| tracing::debug!(%error, "no renewal information")).ok()
+        };
+        let info = match request.await {
+            Some((info, delay)) => {
+                let window = (info.suggested_window.start.unix_timestamp(), info.suggested_window.end.unix_timestamp());
+                let delay = i64::try_from(delay.as_secs()).unwrap_or(DAY).clamp(HOUR, DAY);
+                RenewalInfo { window: Some(window), refresh_at: now() + delay }
+            }
+            None => RenewalInfo { refresh_at: now() + RENEWAL_INFO_INTERVAL, ..self.info(issued) },
+        };
+        self.renewal_info.insert(issued.digest.clone(), info);
+    }
+}
+
+#[cfg(test)]
+mod tests;

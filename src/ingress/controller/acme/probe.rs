@@ -1,0 +1,68 @@
+//! Checks before a validation, since the CA counts each one that fails.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use coracle_common::dns::resolve::{ResolveError, Resolver};
+use coracle_routes::challenges::{PATH, PORT};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+
+use super::order::Failure;
+
+const TIMEOUT: Duration = Duration::from_secs(2);
+/// In bytes.
+const MAX_RESPONSE: u64 = 4096;
+
+/// A Ready node that serves port 80, or is about to.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Proxy {
+    pub node: String,
+    pub address: IpAddr,
+    /// Whether the node has reported the port as open.
+    pub is_listening: bool,
+}
+
+/// The state of a token on one node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Token {
+    Served,
+    Missing,
+    /// The node listens, but a firewall or NAT keeps this server from it.
+    Unreachable,
+}
+
+/// Fails for a host that does not exist. Its addresses are not compared with the nodes': they may be a router's or a load balancer's.
+pub(super) async fn resolve(resolver: &Resolver, hosts: &[String]) -> Result<(), Failure> {
+    for host in hosts {
+        // Behind an HTTP proxy this server may have no DNS for public names, so a failed query decides nothing.
+        if let Err(ResolveError::Unknown(_)) = resolver.lookup(&format!("{host}.")).await {
+            let remedy = "create an A or AAAA record that leads to the nodes";
+            return Err(Failure::fault(format!("no certificate is ordered while {host} has no DNS record"), remedy));
+        }
+    }
+    Ok(())
+}
+
+/// Requests a token as the CA will. `entry` is its value in the ConfigMap.
+pub(super) async fn request(proxy: &Proxy, token: &str, entry: &str) -> Token {
+    let (host, body) = entry.split_once(' ').unwrap_or_default();
+    if !proxy.is_listening {
+        return Token::Missing;
+    }
+    let connect = tokio::time::timeout(TIMEOUT, TcpStream::connect(SocketAddr::new(proxy.address, PORT)));
+    let Ok(Ok(mut stream)) = connect.await else { return Token::Unreachable };
+    let mut response = Vec::new();
+    let exchange = async {
+        let request = format!("GET {PATH}{token} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
+        stream.write_all(request.as_bytes()).await?;
+        stream.take(MAX_RESPONSE).read_to_end(&mut response).await
+    };
+    let is_closed = tokio::time::timeout(TIMEOUT, exchange).await.is_ok();
+    match response.ends_with(body.as_bytes()) {
+        true => Token::Served,
+        // A node that expects the PROXY protocol from this address closes without a response.
+        false if is_closed && response.is_empty() => Token::Unreachable,
+        false => Token::Missing,
+    }
+}

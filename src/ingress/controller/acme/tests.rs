@@ -1,0 +1,42 @@
+//! The issuer's waits. Nothing here opens a connection; tests/stories/acme.rs runs orders against a CA.
+
+use coracle_apimachinery::client::testing::scripted;
+use coracle_apimachinery::client::{Api, Informers};
+use coracle_common::tls::Trust;
+use coracle_controller_runtime::Recorder;
+
+use super::order::{Failure, FailureKind};
+use super::*;
+
+/// Seconds until the next attempt after one failure: for the same leader, and for the next.
+async fn waits_after(key: &str, kind: FailureKind, retry_after: Option<i64>) -> (i64, Option<i64>) {
+    let (client, requests) = scripted(vec![(201, "{}".to_owned())]);
+    let api = Api::new(client.clone(), Informers::new(client.clone(), Default::default(), Default::default()));
+    let directory = "https://ca.invalid/".to_owned();
+    let settings = AcmeSettings { email: String::new(), directory, trust: Trust::Only(vec![]), external_account: None };
+    let (resolver, events) = (Resolver::new("/nonexistent".into()), Recorder::new().0.events(&api, "test"));
+    let (view, obstacles) = (watch::channel(View::default()).1, watch::Sender::default());
+    let context =
+        Context { settings: &settings, resolver: &resolver, client: &client, events: &events, view, obstacles };
+    let mut issuer = Issuer::new(context);
+    let need =
+        Need { secret: Name::new("a", "tls"), hosts: vec!["a.test".into()], current: None, about: <_>::default() };
+    let names = if key == ACCOUNT { String::new() } else { need.names() };
+    let (failure, begin) = (Failure { kind, cause: "no".to_owned(), remedy: "" }, now());
+    issuer.fail(key, &names, failure, retry_after.map(|delay| begin + delay)).await.unwrap();
+    // Rounded, since the clock advances.
+    let left = |issuer: &Issuer<'_>| issuer.wait(&need).map(|(until, _)| (until - begin) / 5 * 5);
+    let same = left(&issuer).unwrap();
+    issuer.faults = Ledger::default();
+    assert_eq!(requests.lock().len(), usize::from(left(&issuer).is_some()), "the ledger is written if it changes");
+    (same, left(&issuer))
+}
+
+#[tokio::test]
+async fn refusals_and_retry_after_also_bind_the_next_leader() {
+    assert_eq!(waits_after("a/tls", FailureKind::Fault, None).await, (5, None));
+    assert_eq!(waits_after("a/tls", FailureKind::Refusal, None).await, (120, Some(120)));
+    assert_eq!(waits_after("a/tls", FailureKind::Refusal, Some(DAY)).await, (DAY, Some(DAY)));
+    assert_eq!(waits_after(ACCOUNT, FailureKind::Fault, Some(HOUR)).await, (HOUR, Some(HOUR)));
+    assert_eq!(waits_after(ACCOUNT, FailureKind::Refusal, None).await, (120, None));
+}

@@ -1,0 +1,229 @@
+//! Decides which Secrets get a certificate by ACME, and explains each certificate that is not ready.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use coracle_apimachinery::time::from_epoch;
+use coracle_routes::self_signed::default_secret_name;
+use coracle_routes::table::Name;
+use coracle_routes::{Kind, Objects, WantedCertificate};
+
+use crate::acme::issued::{Issued, Leaf};
+use crate::acme::{Need, Obstacle};
+use crate::notices::{self, Notice, Severity};
+use crate::{AcmeSettings, records};
+
+/// Let's Encrypt's limit for one certificate.
+const MAX_HOSTS: usize = 100;
+/// Domains that are reserved, or commonly used, for private networks and documentation.
+const PRIVATE_DOMAINS: &str =
+    "arpa corp example example.com example.net example.org home internal invalid lan local localdomain localhost test";
+
+/// The input of [`survey`].
+pub(crate) struct Situation<'a> {
+    pub objects: &'a Objects,
+    pub wanted: &'a [WantedCertificate],
+    /// Whether a Secret's absence from `objects` means that it does not exist.
+    pub is_known: &'a dyn Fn(&Name) -> bool,
+    /// The members of the Secret with self-signed certificates.
+    pub self_signed: &'a BTreeSet<String>,
+    pub acme: Option<&'a AcmeSettings>,
+    pub obstacles: &'a BTreeMap<Name, Obstacle>,
+    pub now: i64,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Survey {
+    pub needs: Vec<Need>,
+    pub notices: Vec<Notice>,
+    /// When the next certificate expires.
+    pub next_expiry: Option<i64>,
+}
+
+pub(crate) fn survey(situation: &Situation<'_>) -> Survey {
+    let mut by_secret = BTreeMap::<&Name, Vec<&WantedCertificate>>::new();
+    for wanted in situation.wanted.iter().filter(|wanted| (situation.is_known)(&wanted.secret)) {
+        by_secret.entry(&wanted.secret).or_default().push(wanted);
+    }
+    let mut survey = Survey::default();
+    for (name, users) in by_secret {
+        let secret = situation.objects.get(Kind::Secret, name);
+        let expiry = secret.and_then(|it| Leaf::parse(&records::member(it, "tls.crt")?)).map(|leaf| leaf.not_after);
+        let future = expiry.filter(|expiry| *expiry >= situation.now).map(|expiry| expiry + 1);
+        survey.next_expiry = survey.next_expiry.into_iter().chain(future).min();
+        let current = secret.and_then(Issued::of);
+        let (exists, is_ours) = (secret.is_some(), current.is_some());
+        let cert_manager = users.iter().any(|user| user.cert_manager);
+        let mut state = State { situation, exists, is_ours, cert_manager, has_too_many_hosts: false, expiry };
+        if let Some(acme) = situation.acme.filter(|_| !cert_manager && (!exists || is_ours)) {
+            // A ReferenceGrant permits reading a Secret in another namespace, not writing it.
+            let local = || users.iter().filter(|user| user.owner.name.namespace == name.namespace);
+            let hosts: BTreeSet<&String> = local().flat_map(|user| &user.hosts).collect();
+            let possible = hosts.into_iter().filter(|host| why_impossible(host, acme).is_none());
+            let hosts: Vec<String> = possible.cloned().collect();
+            state.has_too_many_hosts = hosts.len() > MAX_HOSTS;
+            if let Some(user) = local().next().filter(|_| !hosts.is_empty() && !state.has_too_many_hosts) {
+                let about = notices::reference(situation.objects, &user.owner);
+                survey.needs.push(Need { secret: name.clone(), hosts, current, about });
+            }
+        }
+        survey.notices.extend(users.iter().filter_map(|user| state.notice(user)));
+    }
+    survey
+}
+
+/// Why HTTP-01 cannot succeed for a host.
+fn why_impossible(host: &str, acme: &AcmeSettings) -> Option<&'static str> {
+    let is_below = |domain| host.strip_suffix(domain).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'));
+    if host.starts_with('*') {
+        Some("a wildcard needs a DNS-01 challenge")
+    } else if host.parse::<IpAddr>().is_ok() {
+        Some("it is an IP address")
+    } else if acme.is_public() && (!host.contains('.') || PRIVATE_DOMAINS.split(' ').any(is_below)) {
+        Some("it is not a public name")
+    } else {
+        None
+    }
+}
+
+/// One Secret.
+struct State<'a> {
+    situation: &'a Situation<'a>,
+    exists: bool,
+    is_ours: bool,
+    cert_manager: bool,
+    has_too_many_hosts: bool,
+    expiry: Option<i64>,
+}
+
+impl State<'_> {
+    fn notice(&self, user: &WantedCertificate) -> Option<Notice> {
+        let (situation, name) = (self.situation, &user.secret);
+        let is_self_signed = user.hosts.is_empty() && user.owner.kind == Kind::Ingress
+            || user.hosts.iter().any(|host| situation.self_signed.contains(&host.replacen('*', "_", 1)));
+        let is_expired = self.expiry.is_some_and(|expiry| expiry < situation.now);
+        let state = match self.expiry.map(|expiry| from_epoch(expiry, None)) {
+            Some(time) if is_expired => format!("the certificate in the Secret {name} expired at {time}"),
+            Some(time) => format!("the certificate in the Secret {name} expires at {time}"),
+            None if self.exists => return None,
+            None if is_self_signed => format!("the Secret {name} does not exist, so the certificate is self-signed"),
+            None => format!("the Secret {name} does not exist"),
+        };
+        let notice = |severity, reason, detail: &str, remedy: &str| {
+            let message = if detail.is_empty() { state.clone() } else { format!("{state}; {detail}") };
+            Some(Notice { origin: user.owner.clone(), severity, reason, message, remedy: Some(remedy.to_owned()) })
+        };
+        let failed = |detail: &str, remedy: &str| notice(Severity::NotReady, "CertificateFailed", detail, remedy);
+        if self.exists && (!self.is_ours || self.cert_manager) {
+            return notice(Severity::NotReady, "CertificateExpired", "", "renew it").filter(|_| is_expired);
+        }
+        let (namespace, secret) = (&name.namespace, &name.name);
+        let create = format!("coracle kubectl -n {namespace} create secret tls {secret} --cert FILE --key FILE");
+        let own = if self.exists { "put a certificate of your own into the Secret" } else { &create };
+        if self.cert_manager {
+            let remedy = format!("coracle kubectl -n {namespace} describe certificate {secret}");
+            return notice(Severity::Pending, "CertificatePending", "it is requested from cert-manager", &remedy);
+        }
+        if user.owner.name.namespace != *namespace || user.hosts.is_empty() {
+            let reason = if is_self_signed { "SelfSignedCertificate" } else { "CertificateMissing" };
+            return notice(Severity::NotReady, reason, "", &create).filter(|_| !self.exists);
+        }
+        let Some(acme) = situation.acme else {
+            if self.exists {
+                return failed("the leader cannot renew it", "set --acme-email on every server");
+            }
+            // An entry without a Secret's name is content with the certificate of a wildcard or default entry.
+            let is_content = !is_self_signed && *secret == default_secret_name(&user.owner.name.name, &user.hosts);
+            let reason = if is_self_signed { "SelfSignedCertificate" } else { "CertificateMissing" };
+            let remedy = format!("set --acme-email on every server, or: {create}");
+            return notice(Severity::NotReady, reason, "", &remedy).filter(|_| !is_content);
+        };
+        if let Some(obstacle) = situation.obstacles.get(name) {
+            return failed(&obstacle.cause, &obstacle.remedy);
+        }
+        if let Some((host, why)) = user.hosts.iter().find_map(|host| Some((host, why_impossible(host, acme)?))) {
+            return failed(&format!("no certificate is ordered for {host}: {why}"), own);
+        }
+        if self.has_too_many_hosts {
+            return failed(&format!("it has more than {MAX_HOSTS} hosts"), "divide them among several Secrets");
+        }
+        notice(Severity::Pending, "CertificatePending", "a certificate is being ordered", "wait for the order")
+            .filter(|_| !self.exists || is_expired)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use coracle_common::tls::Trust;
+    use coracle_routes::table::Origin;
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::acme::issued::tests::secret;
+
+    fn wanted(hosts: &[&str]) -> WantedCertificate {
+        let owner = Origin { kind: Kind::Ingress, name: Name::new("shop", "web") };
+        let hosts = hosts.iter().map(ToString::to_string).collect();
+        WantedCertificate { secret: Name::new("shop", "tls"), hosts, owner, cert_manager: false }
+    }
+
+    /// The hosts that are ordered, and the messages. Nothing here connects to `ca`.
+    fn outcome(wanted: &[WantedCertificate], stored: Option<Value>, ca: Option<&str>, now: i64) -> (String, String) {
+        let mut objects = Objects::default();
+        if let Some(mut secret) = stored {
+            (secret["metadata"]["namespace"], secret["metadata"]["name"]) = (json!("shop"), json!("tls"));
+            objects.insert(Kind::Secret, Arc::new(secret));
+        }
+        let acme = ca.map(|host| AcmeSettings {
+            email: String::new(),
+            directory: format!("https://{host}/"),
+            trust: Trust::Only(Vec::new()),
+            external_account: None,
+        });
+        let survey = survey(&Situation {
+            objects: &objects,
+            wanted,
+            is_known: &|_| true,
+            self_signed: &BTreeSet::from(["a.test".to_owned()]),
+            acme: acme.as_ref(),
+            obstacles: &BTreeMap::new(),
+            now,
+        });
+        let hosts = survey.needs.iter().map(|need| need.hosts.join(",")).collect();
+        (hosts, survey.notices.into_iter().map(|notice| notice.message).collect())
+    }
+
+    #[test]
+    fn secrets_of_others_get_no_order() {
+        let (ca, plain) = (Some("ca.test"), [wanted(&["a.test"])]);
+        assert_eq!(outcome(&[wanted(&["b.test", "a.test"]), wanted(&["a.test"])], None, ca, 0).0, "a.test,b.test");
+        assert_eq!(outcome(&plain, Some(secret("a.test")), ca, 1 << 30), ("a.test".into(), String::new()));
+        let users = json!({"data": secret("a.test")["data"]});
+        assert_eq!(outcome(&plain, Some(users.clone()), ca, 1 << 30), Default::default());
+        assert!(outcome(&plain, Some(users), ca, 1 << 37).1.contains("expired at"));
+        let managed = [wanted(&["a.test"]), WantedCertificate { cert_manager: true, ..wanted(&["a.test"]) }];
+        assert_eq!(outcome(&managed, None, ca, 0).0, "");
+        let owner = Origin { kind: Kind::Gateway, name: Name::new("other", "web") };
+        assert_eq!(outcome(&[WantedCertificate { owner, ..wanted(&["a.test"]) }], None, ca, 0).0, "");
+    }
+
+    #[test]
+    fn names_that_cannot_work_are_explained_and_not_ordered() {
+        let hosts = [wanted(&["*.shop.dev", "192.0.2.1", "a.test", "nas", "shop.example.com", "shop.latest"])];
+        let (ordered, message) = outcome(&hosts, None, Some("unused.letsencrypt.org"), 0);
+        assert!(ordered == "shop.latest" && message.contains("*.shop.dev: a wildcard"), "{ordered} {message}");
+        assert_eq!(outcome(&hosts, None, Some("ca.test"), 0).0, "a.test,nas,shop.example.com,shop.latest");
+        let many = WantedCertificate { hosts: (0..101).map(|n| format!("a{n}.test")).collect(), ..wanted(&[]) };
+        let (ordered, message) = outcome(&[many], None, Some("ca.test"), 0);
+        assert!(ordered.is_empty() && message.contains("more than 100 hosts"), "{message}");
+    }
+
+    #[test]
+    fn a_leader_without_acme_reports_what_it_cannot_do() {
+        let plain = [wanted(&["a.test"])];
+        assert!(outcome(&plain, None, None, 0).1.ends_with("the certificate is self-signed"));
+        assert!(outcome(&plain, Some(secret("a.test")), None, 1 << 30).1.ends_with("the leader cannot renew it"));
+    }
+}
