@@ -5,7 +5,7 @@
 #   curl -sfL URL/install.sh | sudo sh -
 # In an unpacked air-gap bundle, or in a checkout, where the binary is built if it is missing:
 #   sudo ./install.sh                 install and start a server
-#   sudo ./install.sh --quickstart    also deploy an example (examples/web.yaml)
+#   sudo ./install.sh --quickstart    also deploy an example (examples/web.yaml), with an Ingress on port 80
 # To join a cluster, also set CORACLE_URL=https://SERVER:6443 and CORACLE_TOKEN. End with `sh -s - server` to join as a server.
 #
 # The first argument may be `server` or `agent` (default: server, or agent if CORACLE_URL is set). All other arguments except
@@ -838,7 +838,39 @@ quickstart() {
 	[ -z "${http_proxy:-}${ALL_PROXY:-}${all_proxy:-}" ] || direct="--noproxy '*' "
 	say "$ curl ${direct}http://127.0.0.1:$port/"
 	curl -sf --noproxy '*' --retry 5 --retry-connrefused --max-time 10 "http://127.0.0.1:$port/" || die "the example Service did not respond"
+	publish_example
 	print_next_steps
+}
+
+# Another program may hold port 80, or ingress may be disabled; the quick start succeeds without it.
+publish_example() {
+	api GET /apis/networking.k8s.io/v1/ingressclasses/coracle >/dev/null 2>&1 || return 0
+	path=/apis/networking.k8s.io/v1/namespaces/default/ingresses/hello
+	cat >"$TMP/ingress.yaml" <<-EOF
+		apiVersion: networking.k8s.io/v1
+		kind: Ingress
+		metadata: {name: hello}
+		spec: {ingressClassName: coracle, defaultBackend: {service: {name: web, port: {name: http}}}}
+	EOF
+	api PATCH "$path?fieldManager=quickstart&force=true" "$TMP/ingress.yaml" >/dev/null || die "could not apply the example Ingress"
+	say "applied ingresses/hello"
+	tries=0
+	while [ $((tries += 1)) -le 30 ]; do
+		address=$(api GET "$path" | tr -d ' \n' | sed -n 's/.*"ingress":\[{"ip":"\([^"]*\)".*/\1/p')
+		case $address in *:*) address=[$address] ;; esac
+		if [ -n "$address" ] && curl -sfg --noproxy '*' --max-time 1 -o "$TMP/page" "http://$address/"; then
+			say "$ curl ${direct}http://$address/"
+			cat "$TMP/page"
+			return
+		fi
+		sleep 0.5
+	done
+	if [ -n "$address" ]; then
+		say "the Ingress has the address http://$address/, which does not respond from this machine"
+	else
+		api DELETE "$path" >/dev/null || true
+		say "removed the Ingress again: port 80 is not available"
+	fi
 }
 
 shell_word() { case $1 in *[!A-Za-z0-9/._+@:-]*) quote "$1" ;; *) printf '%s ' "$1" ;; esac; }
