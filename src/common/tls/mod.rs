@@ -24,7 +24,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{AlertDescription, CertificateError, ClientConfig, InvalidMessage};
 
-pub use self::roots::certificates;
+pub use self::roots::{SYSTEM_BUNDLE, certificates, system_certificates};
 use self::verify::Verifier;
 
 /// What ring cannot verify although Go can.
@@ -79,7 +79,10 @@ impl OwnCertificate {
     }
 
     /// rustls's own comparison refuses X.509 version 1, which `openssl x509 -req` writes and servers accept.
-    fn certified(&self, provider: &rustls::crypto::CryptoProvider) -> Result<CertifiedKey, ConfigError> {
+    ///
+    /// # Errors
+    /// When the key is not supported or does not belong to the certificate.
+    pub fn certified(&self, provider: &rustls::crypto::CryptoProvider) -> Result<CertifiedKey, ConfigError> {
         let key = provider.key_provider.load_private_key(self.key.clone_key());
         let key = key.map_err(|_| ConfigError::UnsupportedKey)?;
         let first = self.chain.first().and_then(|first| x509_parser::parse_x509_certificate(first).ok());
@@ -96,8 +99,22 @@ impl OwnCertificate {
 /// # Errors
 /// When the client certificate is not usable.
 pub fn config(trust: Trust, own: Option<&OwnCertificate>) -> Result<Arc<ClientConfig>, ConfigError> {
+    config_for_names(trust, own, &[])
+}
+
+/// As [`config`]. Unless `names` is empty, the server's certificate needs one of these DNS names or URIs instead of its host name.
+///
+/// # Errors
+/// When the client certificate is not usable.
+pub fn config_for_names(
+    trust: Trust,
+    own: Option<&OwnCertificate>,
+    names: &[String],
+) -> Result<Arc<ClientConfig>, ConfigError> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let verifier = Arc::new(Verifier::new(trust, provider.signature_verification_algorithms));
+    let mut verifier = Verifier::new(trust, provider.signature_verification_algorithms);
+    verifier.names = names.to_vec();
+    let verifier = Arc::new(verifier);
     let builder = ClientConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions()?;
     let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
     let mut config = match own {

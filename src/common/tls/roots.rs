@@ -7,9 +7,11 @@ use std::path::{Path, PathBuf};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
+/// The bundle that is tried first.
+pub const SYSTEM_BUNDLE: &str = "/etc/ssl/certs/ca-certificates.crt";
 /// Bundles of the distributions. Only the first that exists is read.
 const FILES: [&str; 6] = [
-    "/etc/ssl/certs/ca-certificates.crt",
+    SYSTEM_BUNDLE,
     "/etc/pki/tls/certs/ca-bundle.crt",
     "/etc/ssl/ca-bundle.pem",
     "/etc/pki/tls/cacert.pem",
@@ -58,6 +60,11 @@ impl SystemStore {
         roots.dedup();
         roots
     }
+}
+
+/// The machine's CA certificates.
+pub fn system_certificates() -> Vec<CertificateDer<'static>> {
+    SystemStore::new(|name| std::env::var_os(name)).read()
 }
 
 /// A link to another file of the same folder, as `c_rehash` makes them.

@@ -39,6 +39,8 @@ pub(super) enum Rejection {
     NoAddresses(String),
     #[error("x509: certificate has no DNS SANs to match {0}; the legacy Common Name field is not used")]
     NoNames(String),
+    #[error("x509: certificate has none of the subject alternative names {0}")]
+    NoListedName(String),
     #[error("x509: certificate specifies an incompatible key usage")]
     Usage,
     #[error("x509: certificate signed by unknown authority")]
@@ -61,13 +63,16 @@ pub(super) struct Verifier {
     trust: Trust,
     algorithms: WebPkiSupportedAlgorithms,
     pub(super) store: SystemStore,
+    /// DNS names and URIs that replace the server's name, unless there are none.
+    pub(super) names: Vec<String>,
     /// Unset while the machine has none, so that installing them needs no restart.
     system: OnceLock<Vec<CertificateDer<'static>>>,
 }
 
 impl Verifier {
     pub(super) fn new(trust: Trust, algorithms: WebPkiSupportedAlgorithms) -> Self {
-        Self { trust, algorithms, store: SystemStore::new(|name| std::env::var_os(name)), system: OnceLock::new() }
+        let store = SystemStore::new(|name| std::env::var_os(name));
+        Self { trust, algorithms, store, names: Vec::new(), system: OnceLock::new() }
     }
 
     pub(super) fn verify(
@@ -80,7 +85,11 @@ impl Verifier {
         let (Trust::Only(configured) | Trust::SystemAnd(configured)) = &self.trust else { return Ok(()) };
         let parsed = parse(leaf)?;
         check_validity_and_usage(&parsed, now)?;
-        check_name(&parsed, name)?;
+        if self.names.is_empty() {
+            check_name(&parsed, name)?;
+        } else {
+            check_listed_names(&parsed, &self.names)?;
+        }
         let chain = |roots| self.check_chain(leaf, &parsed, intermediates, roots, now);
         match chain(configured) {
             Err(rejection) if matches!(self.trust, Trust::SystemAnd(_)) => match self.system_roots() {
@@ -326,6 +335,17 @@ fn check_name(certificate: &X509Certificate<'_>, name: &ServerName<'_>) -> Resul
             Rejection::OtherNames { names, wanted }
         }
     })
+}
+
+fn check_listed_names(certificate: &X509Certificate<'_>, listed: &[String]) -> Result<(), Rejection> {
+    let alternatives = certificate.subject_alternative_name().map_err(|_| Rejection::Malformed)?;
+    let mut names = alternatives.iter().flat_map(|extension| &extension.value.general_names);
+    let found = names.any(|name| match name {
+        GeneralName::DNSName(pattern) => listed.iter().any(|wanted| !wanted.contains(':') && covers(pattern, wanted)),
+        GeneralName::URI(uri) => listed.iter().any(|wanted| wanted.contains(':') && wanted == uri),
+        _ => false,
+    });
+    if found { Ok(()) } else { Err(Rejection::NoListedName(listed.join(", "))) }
 }
 
 fn address(bytes: &[u8]) -> Option<IpAddr> {
