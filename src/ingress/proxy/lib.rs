@@ -1,1 +1,47 @@
-//! Written by its owner.
+//! The data plane of ingress: executes a routing table. It knows no Kubernetes objects, and neither binds ports nor writes files.
+//!
+//! # Layout
+//! | module | content |
+//! | --- | --- |
+//! | `options`, `proxy` | the interface: table, endpoints, listeners, metrics |
+//! | `server` | threads, accepting, PROXY protocol, TLS, and the life of a client's connection |
+//! | `request` | the tower service: checks a request, routes it and forwards it |
+//! | `path`, `headers` | the normalized path; hop-by-hop and forwarding headers |
+//! | `router` | the table, indexed by host and path |
+//! | `filters` | the steps between a match and a backend |
+//! | `upstream` | endpoints, pooled connections, timeouts and retries |
+//! | `upload`, `response`, `tunnel` | bodies in both directions, and connections that are forwarded as bytes |
+//! | `record`, `metrics` | the access log and Prometheus metrics |
+//!
+//! # Tasks
+//! A connection stays on one thread together with the backend connections that it uses, so a request wakes no other thread.
+//!
+//! | task | begins | ends |
+//! | --- | --- | --- |
+//! | acceptor of a port | with [`Proxy::serve`] | when its [`Serving`] stops accepting |
+//! | client connection, HTTP/2 stream, tunnel | with the client | with the client, a limit or a drain |
+//! | backend connection | with a request that finds none | when it is idle or its request is abandoned |
+//! | sweeper of a pool | with the first pooled connection | when the pool is empty |
+#![forbid(unsafe_code)]
+
+mod filters;
+mod headers;
+mod metrics;
+mod options;
+mod path;
+mod proxy;
+mod record;
+mod request;
+mod response;
+mod router;
+mod server;
+#[cfg(test)]
+mod tests;
+mod timer;
+mod tunnel;
+mod upload;
+mod upstream;
+
+pub use options::{AccessLog, Limits, Options};
+pub use proxy::Proxy;
+pub use server::Serving;

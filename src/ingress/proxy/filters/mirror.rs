@@ -1,0 +1,52 @@
+//! Copies of requests, which never delay or fail the original.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_routes::table::Timeouts;
+use http::header::{CONNECTION, UPGRADE};
+use http_body_util::BodyExt;
+use tokio::time::{Instant, timeout};
+
+use crate::metrics::Event;
+use crate::server::Connection;
+use crate::upstream::{Outgoing, Payload, Policy, Upstream, forward};
+
+/// Copies in progress.
+pub(crate) const MAX_MIRRORS: usize = 128;
+const MAX_BODY: usize = 256 << 10;
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(super) struct Mirror {
+    upstream: Upstream,
+    request: Outgoing,
+}
+
+impl Mirror {
+    pub(super) fn new(upstream: &Upstream, original: &Outgoing) -> Self {
+        if let Some(upload) = original.payload.upload() {
+            upload.keep(MAX_BODY);
+        }
+        let mut request = Outgoing { payload: Payload::None, is_upgrade: false, ..original.clone() };
+        request.headers.remove(CONNECTION);
+        request.headers.remove(UPGRADE);
+        Self { upstream: upstream.clone(), request }
+    }
+
+    pub(super) fn send(mut self, connection: &Connection, body: Option<&Bytes>) {
+        let (shared, pool) = (connection.shared().clone(), connection.pool().clone());
+        let (Some(body), Ok(permit)) = (body, shared.mirrors.clone().try_acquire_owned()) else {
+            return shared.metrics.count(Event::MirrorSkipped);
+        };
+        self.request.payload = Payload::Whole(body.clone());
+        tokio::spawn(timeout(TIMEOUT, async move {
+            let _permit = permit;
+            let policy = Policy::new(&Timeouts::default(), Instant::now());
+            if let Ok(reply) = forward(&shared, &pool, &self.upstream, &self.request, &policy).await {
+                // Reading it lets the connection be reused.
+                let mut body = reply.into_response(&policy).into_body();
+                while let Some(Ok(_)) = body.frame().await {}
+            }
+        }));
+    }
+}

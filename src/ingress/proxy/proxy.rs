@@ -1,0 +1,89 @@
+//! The interface of the data plane.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use coracle_routes::table::{Table, Target};
+use parking_lot::{Mutex, RwLock};
+use tokio::sync::Semaphore;
+
+use crate::filters::{Limiter, MAX_MIRRORS, Passwords};
+use crate::metrics::Metrics;
+use crate::options::Options;
+use crate::router::Router;
+use crate::server::{Admission, Serving, TlsServer, Workers};
+use crate::upstream::{Registry, Resolver, is_permitted};
+
+/// Serves a table on threads of its own, which start as ports and connections need them. Clones are the same proxy.
+#[derive(Clone)]
+pub struct Proxy(pub(crate) Arc<Shared>);
+
+/// The state of all ports.
+pub(crate) struct Shared {
+    pub options: Options,
+    router: RwLock<Arc<Router>>,
+    pub registry: Mutex<Registry>,
+    pub resolver: Resolver,
+    pub workers: Workers,
+    pub admission: Admission,
+    pub tls: TlsServer,
+    pub passwords: Passwords,
+    pub limiter: Limiter,
+    pub mirrors: Arc<Semaphore>,
+    pub metrics: Metrics,
+}
+
+impl Shared {
+    pub(crate) fn router(&self) -> Arc<Router> {
+        self.router.read().clone()
+    }
+}
+
+impl Proxy {
+    /// A proxy with an empty table.
+    pub fn new(options: Options) -> Self {
+        Self(Arc::new(Shared {
+            router: RwLock::default(),
+            registry: Mutex::default(),
+            resolver: Resolver::new(&options),
+            workers: Workers::default(),
+            admission: Admission::default(),
+            tls: TlsServer::default(),
+            limiter: Limiter::default(),
+            passwords: Passwords::default(),
+            mirrors: Arc::new(Semaphore::new(MAX_MIRRORS)),
+            metrics: Metrics::default(),
+            options,
+        }))
+    }
+
+    /// Applies to the next request of every connection. Requests in progress and tunnels keep their routes.
+    pub fn set_table(&self, table: Table) {
+        let mut registry = self.0.registry.lock();
+        let router = Arc::new(Router::new(table, &mut registry, &self.0.metrics));
+        let previous = std::mem::replace(&mut *self.0.router.write(), router);
+        drop(previous);
+        registry.prune();
+        self.0.metrics.prune();
+    }
+
+    /// May precede the table that names the target. An empty list forgets it. Loopback and link-local addresses are omitted.
+    pub fn set_endpoints(&self, target: &Target, mut endpoints: Vec<SocketAddr>) {
+        endpoints.retain(|endpoint| is_permitted(endpoint.ip()));
+        self.0.registry.lock().set_endpoints(target, endpoints);
+    }
+
+    /// Accepts connections for the table's entry `port`.
+    ///
+    /// # Errors
+    /// When the socket is unusable or no thread can be started.
+    pub fn serve(&self, port: u16, listener: std::net::TcpListener) -> io::Result<Serving> {
+        Serving::start(self.0.clone(), port, listener)
+    }
+
+    /// The metrics in the text format of Prometheus.
+    pub fn metrics(&self) -> String {
+        self.0.metrics.text(self.0.admission.open())
+    }
+}

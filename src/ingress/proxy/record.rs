@@ -1,0 +1,136 @@
+//! Accounts for one request or stream when it ends, however it ends.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use coracle_apimachinery::error_chain::explain;
+use http::header::{HOST, REFERER, USER_AGENT};
+use http::request::Parts;
+use serde_json::{Map, Value};
+use tokio::time::Instant;
+
+use crate::filters::Permit;
+use crate::metrics::Stats;
+use crate::server::Connection;
+use crate::upload::Upload;
+use crate::upstream::Failure;
+
+/// nginx's status for a client that left before the response.
+const CLIENT_CLOSED: u16 = 499;
+/// Characters of one field of the access log.
+const MAX_FIELD: usize = 1024;
+
+pub(crate) struct Record {
+    pub connection: Arc<Connection>,
+    pub started: Instant,
+    pub client: IpAddr,
+    pub stats: Option<Arc<Stats>>,
+    pub backend: Option<SocketAddr>,
+    /// Zero for a stream.
+    pub status: u16,
+    pub upload: Option<Arc<Upload>>,
+    pub received: u64,
+    pub sent: u64,
+    /// Of concurrency limits.
+    pub permits: Vec<Permit>,
+    is_busy: bool,
+    /// Only with an access log.
+    fields: Option<Map<String, Value>>,
+}
+
+impl Record {
+    fn new(connection: Arc<Connection>, status: u16) -> Self {
+        let (started, client) = (Instant::now(), connection.peer);
+        let fields = connection.shared().options.access_log.as_ref().map(|_| Map::new());
+        connection.progress(false, true, started);
+        let (stats, backend, upload) = (None, None, None);
+        Self {
+            connection,
+            started,
+            client,
+            stats,
+            backend,
+            status,
+            upload,
+            received: 0,
+            sent: 0,
+            permits: Vec::new(),
+            is_busy: true,
+            fields,
+        }
+    }
+
+    /// Queries are not logged, also not that of the referrer: they carry tokens.
+    pub(crate) fn of_request(connection: Arc<Connection>, request: &Parts) -> Self {
+        let mut record = Self::new(connection, CLIENT_CLOSED);
+        if record.fields.is_some() {
+            let header = |name: http::HeaderName| request.headers.get(name).and_then(|value| value.to_str().ok());
+            record.set("method", Some(request.method.as_str()));
+            record.set("host", request.uri.host().or_else(|| header(HOST)));
+            record.set("path", Some(request.uri.path()));
+            record.set("protocol", Some(&format!("{:?}", request.version)));
+            record.set("user_agent", header(USER_AGENT));
+            record.set("referer", header(REFERER).and_then(|url| url.split('?').next()));
+        }
+        record
+    }
+
+    pub(crate) fn of_stream(connection: Arc<Connection>, stats: Arc<Stats>) -> Self {
+        let mut record = Self::new(connection.clone(), 0);
+        record.stats = Some(stats);
+        record.set("host", connection.server_name.as_deref());
+        record.set("protocol", Some("TLS"));
+        record
+    }
+
+    fn set(&mut self, name: &str, value: Option<&str>) {
+        if let (Some(fields), Some(value)) = (&mut self.fields, value) {
+            fields.insert(name.to_owned(), value.chars().take(MAX_FIELD).collect::<String>().into());
+        }
+    }
+
+    pub(crate) fn fail(&mut self, failure: &Failure) {
+        if self.fields.is_some() {
+            self.set("error", Some(&explain(failure)));
+        }
+        if !matches!(failure, Failure::Upload(_)) {
+            let origin = self.stats.as_ref().and_then(|stats| stats.origin.as_deref());
+            self.connection.shared().metrics.warn("failed to forward to a backend", origin, failure);
+        }
+    }
+
+    /// Reports progress, after which the request waits for the backend (busy) or for the client to read.
+    pub(crate) fn progress(&mut self, is_busy: bool) {
+        if !(self.is_busy && is_busy) {
+            self.connection.progress(std::mem::replace(&mut self.is_busy, is_busy), is_busy, Instant::now());
+        }
+    }
+}
+
+impl Drop for Record {
+    fn drop(&mut self) {
+        let now = Instant::now();
+        self.connection.progress(self.is_busy, false, now);
+        let (shared, duration) = (self.connection.shared(), now - self.started);
+        let received = self.received + self.upload.as_ref().map_or(0, |upload| upload.received());
+        let stats = self.stats.as_deref().unwrap_or(&shared.metrics.unrouted);
+        stats.count(self.status, duration, [received, self.sent]);
+        let (Some(mut fields), Some(log)) = (self.fields.take(), &shared.options.access_log) else { return };
+        let route = stats.origin.as_ref().map(|origin| format!("{} {}", origin.kind.names().1, origin.name));
+        let more = [
+            ("time", Value::from(format!("{:.3}", jiff::Timestamp::now()))),
+            ("client", self.client.to_string().into()),
+            ("port", self.connection.port().into()),
+            ("status", (self.status > 0).then_some(self.status).into()),
+            ("received", received.into()),
+            ("sent", self.sent.into()),
+            ("duration_ms", (f64::trunc(duration.as_secs_f64() * 1e6) / 1e3).into()),
+            ("route", route.into()),
+            ("backend", self.backend.map(|address| address.to_string()).into()),
+        ];
+        fields.extend(
+            more.into_iter().filter(|(_, value)| !value.is_null()).map(|(name, value)| (name.to_owned(), value)),
+        );
+        log(&Value::Object(fields).to_string());
+    }
+}

@@ -1,0 +1,316 @@
+//! The path of one request: checks, route, filters, backend.
+
+use std::borrow::Cow;
+use std::convert::Infallible;
+use std::net::IpAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use coracle_routes::table::Affinity;
+use http::header::{CONNECTION, COOKIE, HOST, SET_COOKIE, TRANSFER_ENCODING, UPGRADE};
+use http::request::Parts;
+use http::uri::PathAndQuery;
+use http::{HeaderValue, Method, StatusCode, Uri, Version};
+use http_body::Body;
+use hyper::body::Incoming;
+use hyper::upgrade::OnUpgrade;
+use hyper_util::rt::TokioIo;
+
+use crate::filters::Effects;
+use crate::headers::{self, X_FORWARDED_FOR, X_FORWARDED_HOST, X_FORWARDED_PORT, X_FORWARDED_PROTO, X_REAL_IP};
+use crate::record::Record;
+use crate::response::{self, Response};
+use crate::router::{Backend, Route};
+use crate::server::{Connection, Io};
+use crate::timer::FOREVER;
+use crate::upload::Upload;
+use crate::upstream::{Failure, Outgoing, Payload, Policy, forward};
+use crate::{path, tunnel};
+
+/// The service of one connection.
+#[derive(Clone)]
+pub(crate) struct Handler(pub Arc<Connection>);
+
+impl tower::Service<http::Request<Incoming>> for Handler {
+    type Response = Response;
+    type Error = Infallible;
+    /// Boxed, so that an idle connection does not hold its memory.
+    type Future = Pin<Box<dyn Future<Output = Result<Response, Infallible>> + Send>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: http::Request<Incoming>) -> Self::Future {
+        Box::pin(handle(self.0.clone(), request))
+    }
+}
+
+/// A request that has a route.
+pub(crate) struct Exchange {
+    /// What filters change and the backend receives.
+    pub outgoing: Outgoing,
+    /// As the client sent it.
+    pub authority: HeaderValue,
+    /// Normalized, and not rewritten.
+    pub target: PathAndQuery,
+    pub client: IpAddr,
+    /// Between the client and the first trusted proxy.
+    pub is_https: bool,
+    /// The port of a URL whose authority has none.
+    pub default_port: u16,
+    client_upgrade: Option<OnUpgrade>,
+}
+
+/// A connection that changes its protocol once the response has been sent.
+struct Upgraded {
+    client: OnUpgrade,
+    backend: Io,
+    idle: std::time::Duration,
+}
+
+async fn handle(connection: Arc<Connection>, request: http::Request<Incoming>) -> Result<Response, Infallible> {
+    let (parts, body) = request.into_parts();
+    let (is_http1, is_head) = (parts.version < Version::HTTP_2, parts.method == Method::HEAD);
+    let is_grpc = !is_http1 && headers::is_grpc(&parts.headers);
+    let mut record = Record::of_request(connection.clone(), &parts);
+    let (mut upgraded, mut must_close) = (None, false);
+    let mut response = match Exchange::new(&connection, parts, body, is_grpc) {
+        Ok((mut exchange, route)) => {
+            (record.client, record.stats) = (exchange.client, Some(route.stats.clone()));
+            record.upload = exchange.upload().cloned();
+            let mut effects = Effects::default();
+            let mut response = exchange.run(&route, &mut effects, &mut record, &mut upgraded).await;
+            effects.apply(response.headers_mut());
+            response
+        }
+        Err(status) => {
+            must_close = status != StatusCode::NOT_FOUND;
+            response::status(status)
+        }
+    };
+    record.status = response.status().as_u16();
+    if let Some(Upgraded { client, backend, idle }) = upgraded {
+        connection.mark_upgraded();
+        tokio::spawn(tunnel::forward_upgraded(client, backend, idle, record));
+        return Ok(response);
+    }
+    if is_grpc {
+        response::adapt_to_grpc(&mut response);
+    } else if is_http1 && (must_close || connection.is_draining()) {
+        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+    } else if is_head && !is_http1 {
+        response.body_mut().omit_text();
+    }
+    record.progress(false);
+    response.body_mut().record = Some(record);
+    Ok(response)
+}
+
+/// Refuses what another server could frame differently.
+fn check_framing(connection: &Connection, request: &Parts) -> Result<(), StatusCode> {
+    let mut codings = request.headers.get_all(TRANSFER_ENCODING).iter();
+    let is_clear = codings.next().is_none_or(|coding| {
+        coding.as_bytes().eq_ignore_ascii_case(b"chunked") && codings.next().is_none() && !connection.saw_two_lengths()
+    });
+    if is_clear { Ok(()) } else { Err(StatusCode::BAD_REQUEST) }
+}
+
+/// The one authority of a request (RFC 9112, 3.2; RFC 9113, 8.3.1).
+fn authority(connection: &Connection, request: &Parts) -> Option<HeaderValue> {
+    let mut hosts = request.headers.get_all(HOST).iter();
+    match (request.uri.authority(), hosts.next(), hosts.next()) {
+        (_, _, Some(_)) => None,
+        (Some(target), Some(host), _) if request.version == Version::HTTP_2 => {
+            host.as_bytes().eq_ignore_ascii_case(target.as_str().as_bytes()).then(|| host.clone())
+        }
+        (Some(target), _, _) => HeaderValue::try_from(target.as_str()).ok(),
+        (None, Some(host), _) if !host.is_empty() => Some(host.clone()),
+        (None, None, _) if request.version == Version::HTTP_11 => None,
+        (None, _, _) => HeaderValue::try_from(connection.local.to_string()).ok(),
+    }
+}
+
+fn normalized_target(uri: &Uri) -> Option<PathAndQuery> {
+    let target = uri.path_and_query()?;
+    if target.as_str().starts_with('/') && path::is_plain(target.path()) {
+        return Some(target.clone());
+    }
+    let mut text = path::normalize(target.path())?;
+    if let Some(query) = target.query() {
+        text.extend(["?", query]);
+    }
+    PathAndQuery::try_from(text).ok()
+}
+
+impl Exchange {
+    fn new(
+        connection: &Connection,
+        mut request: Parts,
+        body: Incoming,
+        is_grpc: bool,
+    ) -> Result<(Self, Arc<Route>), StatusCode> {
+        const MALFORMED: StatusCode = StatusCode::BAD_REQUEST;
+        if request.method == Method::CONNECT {
+            return Err(StatusCode::METHOD_NOT_ALLOWED);
+        }
+        check_framing(connection, &request)?;
+        let authority = authority(connection, &request).ok_or(MALFORMED)?;
+        let (host, port) = authority.to_str().ok().and_then(headers::split_authority).ok_or(MALFORMED)?;
+        let has_capitals = host.bytes().any(|byte| byte.is_ascii_uppercase());
+        let host = if has_capitals { Cow::Owned(host.to_ascii_lowercase()) } else { Cow::Borrowed(host) };
+        if request.uri.path().len() > path::MAX_LENGTH {
+            return Err(StatusCode::URI_TOO_LONG);
+        }
+        let target = normalized_target(&request.uri).ok_or(MALFORMED)?;
+        request.uri = Uri::from(target.clone());
+        let hops = headers::next_hop(&request.headers).ok_or(StatusCode::LOOP_DETECTED)?;
+        let upgrade = headers::upgrade(&request.headers).filter(|_| request.version == Version::HTTP_11);
+        // Rules must not match a header that the client forged or that is removed afterwards.
+        headers::clean_request(&mut request.headers, connection.is_trusted);
+        request.headers.insert(HOST, authority.clone());
+        if let Some(protocol) = &upgrade {
+            request.headers.insert(UPGRADE, protocol.clone());
+            request.headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
+        }
+        let (client, is_https) = describe_client(connection, &mut request.headers, &authority, port);
+
+        let (router, options) = (connection.shared().router(), &connection.shared().options);
+        let listener = router.port(connection.port()).ok_or(StatusCode::NOT_FOUND)?;
+        if listener.is_tls != connection.is_tls {
+            return Err(StatusCode::MISDIRECTED_REQUEST);
+        }
+        let route = listener.route(connection.server_name.as_deref(), &host, &request)?.clone();
+
+        let timeout = if is_grpc { FOREVER } else { options.limits.request_body };
+        let payload = if body.is_end_stream() { Payload::None } else { Payload::Upload(Upload::new(body, timeout)) };
+        let client_upgrade = upgrade.and_then(|_| request.extensions.remove::<OnUpgrade>());
+        let (method, headers, is_upgrade) = (request.method, request.headers, client_upgrade.is_some());
+        let outgoing = Outgoing { method, target: target.clone(), headers, payload, hops, is_upgrade };
+        let default_port = if is_https == connection.is_tls { listener.public } else { scheme_port(is_https) };
+        Ok((Self { outgoing, authority, target, client, is_https, default_port, client_upgrade }, route))
+    }
+
+    pub(crate) fn upload(&self) -> Option<&Arc<Upload>> {
+        self.outgoing.payload.upload()
+    }
+
+    pub(crate) fn scheme(&self) -> &'static str {
+        if self.is_https { "https" } else { "http" }
+    }
+
+    pub(crate) fn authority(&self) -> &str {
+        self.authority.to_str().unwrap_or_default()
+    }
+
+    pub(crate) fn url(&self, target: &PathAndQuery) -> String {
+        format!("{}://{}{target}", self.scheme(), self.authority())
+    }
+
+    async fn run<'a>(
+        &mut self,
+        route: &'a Route,
+        effects: &mut Effects<'a>,
+        record: &mut Record,
+        upgraded: &mut Option<Upgraded>,
+    ) -> Response {
+        if let Some(response) = route.filters.run(self, effects, record).await {
+            return response;
+        }
+        let sticky = route.affinity.as_ref().and_then(|affinity| self.sticky(route, affinity));
+        let Some(backend) = sticky.map(|(backend, _)| backend).or_else(|| route.backends.choose()) else {
+            return failed(record, &Failure::NoBackend);
+        };
+        if let Some(response) = backend.filters.run(self, effects, record).await {
+            return response;
+        }
+        let mut policy = Policy::new(&route.timeouts, record.started);
+        (policy.retry, policy.sticky) = (route.retry.as_ref(), sticky.map(|(_, token)| token));
+        let connection = &record.connection;
+        if self.upload().is_none() {
+            effects.send_mirrors(connection, Some(&bytes::Bytes::new()));
+        }
+        let result = forward(connection.shared(), connection.pool(), &backend.upstream, &self.outgoing, &policy).await;
+        effects.send_mirrors(connection, self.upload().and_then(|upload| upload.take_kept()).as_ref());
+        let mut reply = match result {
+            Ok(reply) => reply,
+            Err(failure) => return failed(record, &failure),
+        };
+        record.backend = Some(reply.endpoint.address);
+        let token = reply.endpoint.token;
+        let mut protocol = None;
+        if reply.response.status() == StatusCode::SWITCHING_PROTOCOLS {
+            protocol = reply.response.headers().get(UPGRADE).cloned();
+            let Some(client) = self.client_upgrade.take() else { return failed(record, &Failure::Upgrade) };
+            let Ok(backend) = hyper::upgrade::on(&mut reply.response).await else {
+                return failed(record, &Failure::Upgrade);
+            };
+            *upgraded = Some(Upgraded { client, backend: Box::new(TokioIo::new(backend)), idle: policy.read });
+        }
+        let mut response = reply.into_response(&policy);
+        if let Some(protocol) = protocol {
+            response.headers_mut().insert(UPGRADE, protocol);
+            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("Upgrade"));
+        }
+        if let Some(affinity) = route.affinity.as_ref().filter(|_| policy.sticky != Some(token))
+            && let Ok(cookie) =
+                HeaderValue::try_from(format!("{}={token:016x}{}", affinity.cookie, affinity.attributes))
+        {
+            response.headers_mut().append(SET_COOKIE, cookie);
+        }
+        response
+    }
+
+    /// The backend and the token of the endpoint that the client's cookie names, if that still exists.
+    fn sticky<'a>(&self, route: &'a Route, affinity: &Affinity) -> Option<(&'a Backend, u64)> {
+        let lines = self.outgoing.headers.get_all(COOKIE).into_iter();
+        let cookies = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
+        let values = cookies.filter_map(|cookie| {
+            std::str::from_utf8(cookie).ok()?.trim().strip_prefix(affinity.cookie.as_str())?.strip_prefix('=')
+        });
+        // Paths and domains can give a client a few cookies of one name.
+        values.take(4).filter_map(|value| u64::from_str_radix(value, 16).ok()).find_map(|token| {
+            let has_token = |backend: &&Backend| backend.upstream.endpoints.as_ref().is_some_and(|all| all.has(token));
+            Some((route.backends.all.iter().find(has_token)?, token))
+        })
+    }
+}
+
+fn failed(record: &mut Record, failure: &Failure) -> Response {
+    record.fail(failure);
+    response::status(failure.status())
+}
+
+pub(crate) fn scheme_port(is_https: bool) -> u16 {
+    if is_https { 443 } else { 80 }
+}
+
+/// Completes the forwarding headers, of which only a trusted proxy's remain. Returns the client, and whether it used HTTPS.
+fn describe_client(
+    connection: &Connection,
+    headers: &mut http::HeaderMap,
+    authority: &HeaderValue,
+    port: Option<u16>,
+) -> (IpAddr, bool) {
+    let (mut client, mut is_https) = (connection.peer, connection.is_tls);
+    let (mut chain, mut real_ip) = (None, None);
+    if connection.is_trusted {
+        client = headers::forwarded_client(headers, client, &connection.shared().options.forwarded_headers_from);
+        chain = headers::join(headers, &X_FORWARDED_FOR, ", ", Some(&connection.peer_header));
+        real_ip = HeaderValue::try_from(client.to_string()).ok();
+        if let Some(scheme) = headers::list(headers, &X_FORWARDED_PROTO).next() {
+            is_https = scheme.eq_ignore_ascii_case(b"https") || scheme.eq_ignore_ascii_case(b"wss");
+        }
+    }
+    let (scheme, scheme_port) = if is_https { ("https", "443") } else { ("http", "80") };
+    headers.reserve(6);
+    headers.insert(X_FORWARDED_FOR, chain.unwrap_or_else(|| connection.peer_header.clone()));
+    headers.insert(X_REAL_IP, real_ip.unwrap_or_else(|| connection.peer_header.clone()));
+    headers.insert(X_FORWARDED_PROTO, HeaderValue::from_static(scheme));
+    headers.entry(X_FORWARDED_HOST).or_insert_with(|| authority.clone());
+    headers
+        .entry(X_FORWARDED_PORT)
+        .or_insert_with(|| port.map_or(HeaderValue::from_static(scheme_port), HeaderValue::from));
+    (client, is_https)
+}

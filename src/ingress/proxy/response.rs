@@ -1,0 +1,151 @@
+//! Responses of the proxy itself, and the body of a backend's response.
+
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::header::{CONTENT_LENGTH, CONTENT_TYPE, LOCATION};
+use http::{HeaderValue, StatusCode};
+use http_body::{Body, Frame, SizeHint};
+use hyper::body::Incoming;
+use tokio::time::Instant;
+
+use crate::record::Record;
+use crate::timer::Stall;
+use crate::upstream::{Failure, Lease};
+
+pub(crate) type Response = http::Response<ResponseBody>;
+
+#[derive(Default)]
+pub(crate) struct ResponseBody {
+    text: Bytes,
+    download: Option<Download>,
+    /// Ends with the body.
+    pub record: Option<Record>,
+}
+
+struct Download {
+    source: Incoming,
+    lease: Lease,
+    has_ended: bool,
+    /// Between two parts.
+    timeout: Duration,
+    deadline: Instant,
+    stall: Stall,
+}
+
+pub(crate) fn text(status: StatusCode, text: String) -> Response {
+    let mut response = Response::new(ResponseBody { text: text.into(), ..ResponseBody::default() });
+    *response.status_mut() = status;
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+    response
+}
+
+pub(crate) fn empty(status: StatusCode) -> Response {
+    let mut response = Response::default();
+    *response.status_mut() = status;
+    response
+}
+
+/// A response that states only its status.
+pub(crate) fn status(status: StatusCode) -> Response {
+    if status.as_u16() < 400 { empty(status) } else { text(status, format!("{status}\n")) }
+}
+
+pub(crate) fn redirect(code: StatusCode, location: &str) -> Response {
+    let Ok(location) = HeaderValue::try_from(location) else { return status(StatusCode::INTERNAL_SERVER_ERROR) };
+    let mut response = empty(code);
+    response.headers_mut().insert(LOCATION, location);
+    response
+}
+
+/// Turns an error of the proxy into a gRPC status, which clients read from a response with status 200.
+pub(crate) fn adapt_to_grpc(response: &mut Response) {
+    let code = match response.status().as_u16() {
+        _ if response.body().download.is_some() => return,
+        ..=399 => return,
+        401 => "16",
+        403 => "7",
+        404 => "12",
+        413 => "8",
+        504 => "4",
+        429 | 500.. => "14",
+        _ => "13",
+    };
+    let reason = response.status().canonical_reason().unwrap_or_default();
+    *response.status_mut() = StatusCode::OK;
+    response.body_mut().text.clear();
+    let headers = response.headers_mut();
+    headers.remove(CONTENT_LENGTH);
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+    headers.insert("grpc-status", HeaderValue::from_static(code));
+    headers.insert("grpc-message", HeaderValue::from_static(reason));
+}
+
+impl ResponseBody {
+    pub(crate) fn download(source: Incoming, lease: Lease, timeout: Duration, deadline: Instant) -> Self {
+        let download = Download { source, lease, has_ended: false, timeout, deadline, stall: Stall::default() };
+        Self { download: Some(download), ..Self::default() }
+    }
+
+    /// Over HTTP/2, hyper sends whatever body a response to HEAD has.
+    pub(crate) fn omit_text(&mut self) {
+        self.text.clear();
+    }
+}
+
+impl Download {
+    fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Failure>>> {
+        let Poll::Ready(frame) = Pin::new(&mut self.source).poll_frame(cx) else {
+            let is_overdue = self.stall.expired(cx, || self.deadline.min(Instant::now() + self.timeout));
+            return if is_overdue { Poll::Ready(Some(Err(Failure::Timeout))) } else { Poll::Pending };
+        };
+        self.stall.end();
+        self.has_ended = frame.as_ref().is_none_or(|frame| frame.as_ref().is_ok_and(Frame::is_trailers));
+        Poll::Ready(frame.map(|frame| frame.map_err(Failure::Exchange)))
+    }
+}
+
+impl Drop for Download {
+    fn drop(&mut self) {
+        if self.has_ended || self.source.is_end_stream() {
+            self.lease.release();
+        }
+    }
+}
+
+impl Body for ResponseBody {
+    type Data = Bytes;
+    type Error = Failure;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Failure>>> {
+        let polled = match &mut self.download {
+            Some(download) => download.poll_frame(cx),
+            None => {
+                let text = std::mem::take(&mut self.text);
+                Poll::Ready((!text.is_empty()).then(|| Ok(Frame::data(text))))
+            }
+        };
+        if let Some(record) = &mut self.record {
+            record.progress(polled.is_pending());
+            match &polled {
+                Poll::Ready(Some(Ok(frame))) => record.sent += frame.data_ref().map_or(0, Bytes::len) as u64,
+                Poll::Ready(Some(Err(failure))) => record.fail(failure),
+                _ => {}
+            }
+        }
+        polled
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.download.as_ref().map_or(self.text.is_empty(), |download| download.source.is_end_stream())
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match &self.download {
+            Some(download) => download.source.size_hint(),
+            None => SizeHint::with_exact(self.text.len() as u64),
+        }
+    }
+}

@@ -1,0 +1,194 @@
+//! The rules of one host, indexed by the literal beginning of their paths.
+
+use std::cell::OnceCell;
+
+use coracle_common::query::Query;
+use coracle_routes::table::{Match, PathMatch, ValueMatch};
+use http::request::Parts;
+use regex_syntax::hir::{Class, Hir, HirKind, Look};
+
+/// Up to this many rules are tried in turn.
+const UNINDEXED: usize = 8;
+
+pub(super) struct Rules<T> {
+    /// In order of precedence.
+    rules: Box<[(Match, T)]>,
+    /// Sorted by prefix.
+    index: Box<[Node]>,
+}
+
+/// The rules that can match only paths with one beginning.
+struct Node {
+    /// In lower case, so that patterns that ignore case are indexed too.
+    prefix: Box<[u8]>,
+    /// The node with the longest prefix of this prefix.
+    parent: Option<usize>,
+    rules: Vec<usize>,
+}
+
+impl<T> Rules<T> {
+    pub(super) fn new(rules: Vec<(Match, T)>) -> Self {
+        let mut index: Vec<Node> = Vec::new();
+        if rules.len() > UNINDEXED {
+            let mut prefixes: Vec<_> = rules.iter().map(|(rule, _)| prefix(&rule.path)).zip(0..).collect();
+            prefixes.sort_unstable();
+            for (prefix, rule) in prefixes {
+                match index.last_mut() {
+                    Some(last) if *last.prefix == *prefix => last.rules.push(rule),
+                    _ => {
+                        let mut earlier = ancestors(&index, index.len().checked_sub(1));
+                        let parent = earlier.find(|node| prefix.starts_with(&index[*node].prefix));
+                        drop(earlier);
+                        index.push(Node { prefix: prefix.into(), parent, rules: vec![rule] });
+                    }
+                }
+            }
+        }
+        Self { rules: rules.into(), index: index.into() }
+    }
+
+    /// The first rule that matches a request with the decoded `path`.
+    pub(super) fn find(&self, request: &Parts, path: &str) -> Option<&T> {
+        let query = OnceCell::new();
+        let is_match = |rule: &usize| matches(&self.rules[*rule].0, request, path, &query);
+        let found = if self.index.is_empty() {
+            (0..self.rules.len()).find(is_match)
+        } else {
+            self.candidates(path).filter_map(|node| node.rules.iter().copied().find(is_match)).min()
+        };
+        found.map(|rule| &self.rules[rule].1)
+    }
+
+    /// Each prefix of a path is a prefix of the last node that sorts before it.
+    fn candidates(&self, path: &str) -> impl Iterator<Item = &Node> {
+        let folded = fold(path);
+        let after = self.index.partition_point(|node| *node.prefix <= *folded);
+        let nodes = ancestors(&self.index, after.checked_sub(1)).map(|node| &self.index[node]);
+        nodes.filter(move |node| folded.starts_with(&node.prefix))
+    }
+}
+
+fn ancestors(index: &[Node], first: Option<usize>) -> impl Iterator<Item = usize> {
+    std::iter::successors(first, |node| index[*node].parent)
+}
+
+/// Lower case, with the two letters beyond ASCII that patterns take for a case of `k` and `s`.
+fn fold(text: &str) -> Vec<u8> {
+    if text.is_ascii() {
+        return text.as_bytes().to_ascii_lowercase();
+    }
+    text.replace('\u{212a}', "k").replace('\u{17f}', "s").as_bytes().to_ascii_lowercase()
+}
+
+fn matches(rule: &Match, request: &Parts, path: &str, query: &OnceCell<Query>) -> bool {
+    let path_matches = match &rule.path {
+        PathMatch::Any => true,
+        PathMatch::Exact(exact) => path == exact,
+        PathMatch::Segments(prefix) => after_segments(path, prefix).is_some(),
+        PathMatch::Characters(prefix) => path.starts_with(prefix),
+        PathMatch::Regex(pattern) => pattern.0.is_match(path),
+    };
+    let parameter = |name: &str| query.get_or_init(|| Query::parse(request.uri.query().unwrap_or_default())).get(name);
+    path_matches
+        && rule.method.as_ref().is_none_or(|method| *method == request.method)
+        && rule.headers.iter().all(|(name, wanted)| {
+            let mut values = request.headers.get_all(name).iter();
+            values.any(|value| std::str::from_utf8(value.as_bytes()).is_ok_and(|value| value_matches(wanted, value)))
+        })
+        && rule.query.iter().all(|(name, wanted)| parameter(name).is_some_and(|value| value_matches(wanted, value)))
+}
+
+/// The rest of `path` if it begins with these whole segments.
+pub(crate) fn after_segments<'a>(path: &'a str, prefix: &str) -> Option<&'a str> {
+    path.strip_prefix(prefix.trim_end_matches('/')).filter(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
+fn value_matches(wanted: &ValueMatch, value: &str) -> bool {
+    match wanted {
+        ValueMatch::Exact(exact) => value == exact,
+        ValueMatch::Regex(pattern) => pattern.0.is_match(value),
+    }
+}
+
+/// What every path that matches begins with, after [`fold`].
+fn prefix(path: &PathMatch) -> Vec<u8> {
+    match path {
+        PathMatch::Any => Vec::new(),
+        PathMatch::Exact(text) | PathMatch::Characters(text) => fold(text),
+        PathMatch::Segments(text) => fold(text.trim_end_matches('/')),
+        PathMatch::Regex(pattern) => {
+            let mut prefix = Vec::new();
+            if let Ok(hir) = regex_syntax::parse(pattern.0.as_str())
+                && hir.properties().look_set_prefix().contains(Look::Start)
+            {
+                append_literal(&hir, &mut prefix);
+            }
+            prefix
+        }
+    }
+}
+
+/// Appends the literal beginning of an expression, and returns whether that is all of it.
+fn append_literal(hir: &Hir, prefix: &mut Vec<u8>) -> bool {
+    let text = match hir.kind() {
+        HirKind::Empty | HirKind::Look(_) => return true,
+        HirKind::Capture(group) => return append_literal(&group.sub, prefix),
+        HirKind::Concat(parts) => return parts.iter().all(|part| append_literal(part, prefix)),
+        HirKind::Literal(literal) => std::str::from_utf8(&literal.0).ok().map(fold),
+        HirKind::Class(Class::Unicode(class)) => {
+            let letters = class.iter().flat_map(|range| range.start()..=range.end());
+            let mut folded = letters.map(|letter| fold(letter.encode_utf8(&mut [0; 4])));
+            folded.next().filter(|first| folded.all(|other| other == *first))
+        }
+        _ => None,
+    };
+    text.map(|text| prefix.extend(text)).is_some()
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_routes::table::Pattern;
+
+    use super::*;
+
+    fn regex(pattern: &str) -> PathMatch {
+        PathMatch::Regex(Pattern(regex::Regex::new(pattern).unwrap()))
+    }
+
+    fn rules(paths: impl IntoIterator<Item = PathMatch>) -> Rules<usize> {
+        Rules::new(paths.into_iter().map(|path| Match { path, ..Match::default() }).zip(0..).collect())
+    }
+
+    #[test]
+    fn the_index_finds_what_trying_each_rule_finds() {
+        let mut paths =
+            vec![regex("(?i)^/Sk(/|$)(.*)"), regex("b/$"), regex("^/ab?/a"), regex("^/b$|^/k"), regex("^(/a)+k")];
+        for text in ["/a", "/a/b", "/ab", "/A", "/b/a"] {
+            paths.extend([PathMatch::Exact, PathMatch::Segments, PathMatch::Characters].map(|kind| kind(text.into())));
+        }
+        paths.push(PathMatch::Any);
+        let (request, ()) = http::Request::new(()).into_parts();
+        let letters = ["", "/", "a", "b", "A", "\u{17f}", "k"];
+        for _ in 0..paths.len() {
+            paths.rotate_left(1);
+            let indexed = rules(paths.clone());
+            let unindexed = Rules { index: Box::default(), ..rules(paths.clone()) };
+            for number in 0..letters.len().pow(3) {
+                let letter = |position: u32| letters[number / letters.len().pow(position) % letters.len()];
+                let path = format!("/{}", (0..3).map(letter).collect::<String>());
+                assert_eq!(indexed.find(&request, &path), unindexed.find(&request, &path), "{path}");
+            }
+        }
+    }
+
+    #[test]
+    fn few_of_a_thousand_paths_are_tried() {
+        let literal = rules((0..1000).map(|number| PathMatch::Segments(format!("/service{number}"))));
+        let patterns = rules((0..200).map(|number| regex(&format!("(?i)^(?:/service{number}(/|$)(.*))"))));
+        let (request, ()) = http::Request::new(()).into_parts();
+        for rules in [literal, patterns] {
+            assert_eq!(rules.candidates("/service123/x").map(|node| node.rules.len()).sum::<usize>(), 3);
+            assert_eq!(rules.find(&request, "/service123/x"), Some(&123));
+        }
+    }
+}

@@ -1,0 +1,241 @@
+//! One connection of a client: what it carries, and when it ends.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use http::HeaderValue;
+use hyper::server::conn::{http1, http2};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::service::TowerToHyperService;
+use parking_lot::Mutex;
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::framing::{Framing, Signals};
+use super::listener::Slot;
+use super::proxy_protocol;
+use super::socket::Socket;
+use super::tls::Hello;
+use crate::metrics::Event;
+use crate::options::{MAX_BUFFER, MAX_HEAD, MAX_STREAMS, STREAM_WINDOW, contains};
+use crate::proxy::Shared;
+use crate::request::Handler;
+use crate::router::Stream;
+use crate::tunnel;
+use crate::upstream::Pool;
+
+const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n";
+const TLS_HANDSHAKE: &[u8] = &[0x16];
+const NOT_TLS: &[u8] =
+    b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Length: 25\r\n\r\nThis port requires HTTPS\n";
+/// Closing an HTTP/1 connection fails the request that is on its way. During a drain, a client that is active gets this long to send
+/// one more, whose response announces the end. It is also the time for a GOAWAY to be acknowledged.
+const GRACE: Duration = Duration::from_secs(1);
+
+/// What the requests of a connection share.
+pub(crate) struct Connection {
+    slot: Slot,
+    /// The socket's peer, or the client that its PROXY protocol header names.
+    pub peer: IpAddr,
+    pub peer_header: HeaderValue,
+    pub local: SocketAddr,
+    /// Whether the peer's forwarding headers count.
+    pub is_trusted: bool,
+    pub is_tls: bool,
+    pub server_name: Option<String>,
+    draining: CancellationToken,
+    signals: Arc<Signals>,
+    activity: Mutex<Activity>,
+}
+
+struct Activity {
+    /// Requests whose own timeouts apply. Without any, the connection waits for the client.
+    busy: u32,
+    since: Instant,
+    has_served: bool,
+}
+
+enum Content {
+    Http1,
+    Http2,
+    Stream(Arc<Stream>),
+}
+
+impl Connection {
+    pub(crate) fn shared(&self) -> &Arc<Shared> {
+        &self.slot.listener.shared
+    }
+
+    pub(crate) fn pool(&self) -> &Arc<Pool> {
+        &self.slot.worker.pool
+    }
+
+    /// The key in the table.
+    pub(crate) fn port(&self) -> u16 {
+        self.slot.listener.port
+    }
+
+    pub(crate) fn is_draining(&self) -> bool {
+        self.draining.is_cancelled()
+    }
+
+    /// Completes when a drain has run out of time.
+    pub(crate) async fn closing(&self) {
+        self.slot.listener.closing.child_token().cancelled().await;
+    }
+
+    pub(crate) fn saw_two_lengths(&self) -> bool {
+        self.signals.ambiguous.load(Relaxed)
+    }
+
+    pub(crate) fn mark_upgraded(&self) {
+        self.signals.upgraded.store(true, Relaxed);
+    }
+
+    /// Records progress of a request, and whether it waited and now waits for something other than the client's reading.
+    pub(crate) fn progress(&self, was_busy: bool, is_busy: bool, now: Instant) {
+        let mut activity = self.activity.lock();
+        let busy = activity.busy + u32::from(is_busy) - u32::from(was_busy);
+        *activity = Activity { busy, since: now, has_served: true };
+    }
+
+    /// How long it has waited for the client, and how long it may.
+    fn idleness(&self) -> (Duration, Duration) {
+        let (activity, limits) = (self.activity.lock(), &self.shared().options.limits);
+        let idle = if activity.busy == 0 { activity.since.elapsed() } else { Duration::ZERO };
+        (idle, if activity.has_served { limits.idle } else { limits.first_request })
+    }
+}
+
+pub(super) async fn serve(slot: Slot, stream: TcpStream, peer: IpAddr) {
+    let listener = slot.listener.clone();
+    let shared = &listener.shared;
+    let opening = tokio::time::timeout(shared.options.limits.first_request, Box::pin(open(slot, stream, peer)));
+    let opened = tokio::select! {
+        biased;
+        opened = opening => opened,
+        () = listener.closing.cancelled() => return,
+    };
+    let (connection, mut socket, content) = match opened {
+        Ok(Ok(opened)) => opened,
+        // Health checks connect and leave.
+        Ok(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => return,
+        Ok(Err(error)) => {
+            tracing::debug!(%peer, %error, "failed to open a connection");
+            return shared.metrics.count(Event::HandshakeFailed);
+        }
+        Err(_) => return shared.metrics.count(Event::ClientTimeout),
+    };
+    let service = TowerToHyperService::new(Handler(connection.clone()));
+    match content {
+        Content::Stream(stream) => Box::pin(tunnel::forward_stream(connection, Box::new(socket), stream)).await,
+        Content::Http1 => {
+            socket.framing = Some(Framing::new(connection.signals.clone()));
+            let mut builder = http1::Builder::new();
+            builder.header_read_timeout(None).max_header_size(MAX_HEAD).max_buf_size(MAX_BUFFER);
+            // Some clients compare names by case, and both Traefik and most backends capitalize them.
+            builder.title_case_headers(true);
+            let mut http = Box::pin(builder.serve_connection(TokioIo::new(socket), service).with_upgrades());
+            supervise(&connection, http.as_mut(), |http| http.graceful_shutdown(), GRACE).await;
+        }
+        Content::Http2 => {
+            let mut builder = http2::Builder::new(TokioExecutor::new());
+            builder.max_concurrent_streams(MAX_STREAMS).max_header_list_size(MAX_HEAD as u32);
+            builder.initial_stream_window_size(STREAM_WINDOW).initial_connection_window_size(2 * STREAM_WINDOW);
+            builder.max_send_buf_size(MAX_BUFFER);
+            let mut http = Box::pin(builder.serve_connection(TokioIo::new(socket), service));
+            supervise(&connection, http.as_mut(), |http| http.graceful_shutdown(), Duration::ZERO).await;
+        }
+    }
+}
+
+/// Reads what precedes the first request.
+async fn open(slot: Slot, stream: TcpStream, mut peer: IpAddr) -> io::Result<(Arc<Connection>, Socket, Content)> {
+    let (shared, since) = (slot.listener.shared.clone(), Instant::now());
+    stream.set_nodelay(true)?;
+    let local = stream.local_addr()?;
+    let mut socket = Socket::new(Box::new(stream));
+    if contains(&shared.options.proxy_protocol_from, peer) {
+        peer = proxy_protocol::read(&mut socket).await?.unwrap_or(peer);
+    }
+    let begins_handshake = socket.starts_with(TLS_HANDSHAKE).await?;
+    let is_tls = shared.router().port(slot.listener.port).is_some_and(|port| port.is_tls);
+    let (mut server_name, mut forwarded) = (None, None);
+    if is_tls {
+        if !begins_handshake {
+            socket.write_all(NOT_TLS).await?;
+            return Err(io::Error::other("the client did not begin a TLS handshake"));
+        }
+        let hello = Hello::read(&mut socket).await?;
+        server_name = hello.server_name();
+        let (stream, identities) = shared.router().handshake(slot.listener.port, server_name.as_deref().unwrap_or(""));
+        if stream.as_ref().is_some_and(|stream| !stream.admits(peer)) {
+            return Err(io::Error::other("the stream has no backend or does not allow the client"));
+        }
+        if stream.as_ref().is_none_or(|stream| stream.terminate) {
+            socket = shared.tls.accept(socket, hello, &identities, stream.is_none()).await?;
+        }
+        forwarded = stream;
+    }
+    let content = match forwarded {
+        Some(stream) => Content::Stream(stream),
+        None => match socket.starts_with(HTTP2_PREFACE).await? {
+            true => Content::Http2,
+            false => Content::Http1,
+        },
+    };
+    let connection = Connection {
+        peer,
+        peer_header: HeaderValue::try_from(peer.to_string()).map_err(io::Error::other)?,
+        local: SocketAddr::new(local.ip().to_canonical(), local.port()),
+        is_trusted: contains(&shared.options.forwarded_headers_from, peer),
+        is_tls,
+        server_name,
+        // A token of its own, because each poll locks it.
+        draining: slot.listener.draining.child_token(),
+        signals: Arc::default(),
+        activity: Mutex::new(Activity { busy: 0, since, has_served: false }),
+        slot,
+    };
+    Ok((Arc::new(connection), socket, content))
+}
+
+/// Runs `http` until it ends, the client is too slow, or a drain ends it after `drain_idle` without a request.
+///
+/// One timer serves the whole connection, and requests do not touch it.
+async fn supervise<F: Future>(
+    connection: &Connection,
+    mut http: Pin<&mut F>,
+    shut_down: impl Fn(Pin<&mut F>),
+    drain_idle: Duration,
+) {
+    let (mut draining, mut closing) = (pin!(connection.draining.cancelled()), pin!(connection.closing()));
+    let mut timer = pin!(tokio::time::sleep(GRACE));
+    let (mut is_draining, mut is_shut_down) = (false, false);
+    loop {
+        let (idle, limit) = connection.idleness();
+        if idle >= limit + GRACE {
+            return connection.shared().metrics.count(Event::ClientTimeout);
+        }
+        let allowed = if is_draining { drain_idle.min(limit) } else { limit };
+        if idle >= allowed && !is_shut_down {
+            is_shut_down = true;
+            shut_down(http.as_mut());
+        }
+        let remaining = if is_shut_down { limit + GRACE - idle } else { allowed - idle };
+        timer.as_mut().reset(Instant::now() + remaining.min(connection.shared().options.limits.idle));
+        tokio::select! {
+            biased;
+            _ = &mut http => return,
+            () = &mut timer => {}
+            () = &mut draining, if !is_draining => is_draining = true,
+            () = &mut closing, if is_draining => return,
+        }
+    }
+}

@@ -1,0 +1,185 @@
+//! Accepts the connections of one port, and drains them.
+
+use std::collections::HashMap;
+use std::io;
+use std::net::{IpAddr, Ipv6Addr};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tokio_util::task::task_tracker::TaskTrackerToken;
+
+use super::workers::Worker;
+use super::{connection, keep_alive};
+use crate::metrics::Event;
+use crate::options::{Options, contains};
+use crate::proxy::Shared;
+
+/// After running out of descriptors or memory.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// A port that is served. Dropping it stops accepting and lets the connections finish their requests.
+pub struct Serving {
+    listener: Arc<Listener>,
+    acceptor: Option<JoinHandle<()>>,
+}
+
+/// What the connections of one socket share.
+pub(crate) struct Listener {
+    pub shared: Arc<Shared>,
+    pub port: u16,
+    /// Connections end after their requests.
+    pub draining: CancellationToken,
+    /// Connections end now.
+    pub closing: CancellationToken,
+    connections: TaskTracker,
+}
+
+impl Serving {
+    pub(crate) fn start(shared: Arc<Shared>, port: u16, socket: std::net::TcpListener) -> io::Result<Self> {
+        socket.set_nonblocking(true)?;
+        // Accepted sockets inherit it.
+        keep_alive(&socket)?;
+        let worker = shared.workers.choose()?;
+        let _runtime = worker.runtime.enter();
+        let socket = TcpListener::from_std(socket)?;
+        let (draining, closing) = (CancellationToken::new(), CancellationToken::new());
+        let listener = Arc::new(Listener { shared, port, draining, closing, connections: TaskTracker::new() });
+        let acceptor = worker.runtime.spawn(accept(listener.clone(), socket, worker.clone()));
+        Ok(Self { listener, acceptor: Some(acceptor) })
+    }
+
+    /// Closes this copy of the socket. Another process that has one goes on accepting.
+    pub async fn stop_accepting(&mut self) {
+        if let Some(acceptor) = self.acceptor.take() {
+            acceptor.abort();
+            let _ = acceptor.await;
+        }
+    }
+
+    /// Stops accepting, ends each connection after its requests, and closes those that remain after `timeout`.
+    pub async fn drain(mut self, timeout: Duration) {
+        self.stop_accepting().await;
+        self.listener.draining.cancel();
+        self.listener.connections.close();
+        if tokio::time::timeout(timeout, self.listener.connections.wait()).await.is_err() {
+            self.listener.closing.cancel();
+        }
+    }
+}
+
+impl Drop for Serving {
+    fn drop(&mut self) {
+        if let Some(acceptor) = &self.acceptor {
+            acceptor.abort();
+        }
+        self.listener.draining.cancel();
+    }
+}
+
+async fn accept(listener: Arc<Listener>, socket: TcpListener, own: Arc<Worker>) {
+    loop {
+        match socket.accept().await {
+            Ok((stream, peer)) => dispatch(&listener, &own, stream, peer.ip().to_canonical()),
+            Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
+            // The owner of the socket has shut it down.
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => return,
+            Err(error) => {
+                listener.shared.metrics.warn("failed to accept a connection", None, &error);
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+            }
+        }
+    }
+}
+
+fn dispatch(listener: &Arc<Listener>, own: &Arc<Worker>, stream: TcpStream, peer: IpAddr) {
+    let shared = &listener.shared;
+    let worker = shared.workers.choose().unwrap_or_else(|_| own.clone());
+    let client = client_key(&shared.options, peer);
+    if !shared.admission.enter(&shared.options, client) {
+        return shared.metrics.count(Event::ConnectionLimit);
+    }
+    worker.connections.fetch_add(1, Relaxed);
+    let tracked = listener.connections.token();
+    let slot = Slot { listener: listener.clone(), worker: worker.clone(), client, _tracked: tracked };
+    let _runtime = worker.runtime.enter();
+    // A socket reports readiness to the runtime that registered it.
+    let stream = if Arc::ptr_eq(&worker, own) { Ok(stream) } else { stream.into_std().and_then(TcpStream::from_std) };
+    if let Ok(stream) = stream {
+        worker.runtime.spawn(connection::serve(slot, stream, peer));
+    }
+}
+
+/// What the limit for one client counts by. A trusted proxy stands for many clients.
+fn client_key(options: &Options, peer: IpAddr) -> Option<IpAddr> {
+    if contains(&options.proxy_protocol_from, peer) || contains(&options.forwarded_headers_from, peer) {
+        return None;
+    }
+    Some(match peer {
+        IpAddr::V4(_) => peer,
+        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+    })
+}
+
+/// Counts open connections.
+#[derive(Default)]
+pub(crate) struct Admission(Mutex<Counts>);
+
+#[derive(Default)]
+struct Counts {
+    all: usize,
+    by_client: HashMap<IpAddr, usize>,
+}
+
+impl Admission {
+    pub(crate) fn open(&self) -> usize {
+        self.0.lock().all
+    }
+
+    fn enter(&self, options: &Options, client: Option<IpAddr>) -> bool {
+        let mut counts = self.0.lock();
+        if counts.all >= options.limits.connections {
+            return false;
+        }
+        if let Some(client) = client {
+            let count = counts.by_client.entry(client).or_default();
+            if *count >= options.limits.connections_per_client {
+                return false;
+            }
+            *count += 1;
+        }
+        counts.all += 1;
+        true
+    }
+
+    fn leave(&self, client: Option<IpAddr>) {
+        let mut counts = self.0.lock();
+        counts.all -= 1;
+        if let Some(client) = client
+            && let Some(count) = counts.by_client.remove(&client)
+            && count > 1
+        {
+            counts.by_client.insert(client, count - 1);
+        }
+    }
+}
+
+/// The place of one connection in the limits and in a drain.
+pub(crate) struct Slot {
+    pub listener: Arc<Listener>,
+    pub worker: Arc<Worker>,
+    client: Option<IpAddr>,
+    _tracked: TaskTrackerToken,
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        self.worker.connections.fetch_sub(1, Relaxed);
+        self.listener.shared.admission.leave(self.client);
+    }
+}

@@ -1,0 +1,26 @@
+//! The side of the clients, from a listening socket to requests.
+//!
+//! # Layout
+//! | module | content |
+//! | --- | --- |
+//! | `listener` | accepting, limits on connections, draining |
+//! | `workers` | the threads |
+//! | `socket` | a stream whose first bytes can be inspected |
+//! | `proxy_protocol`, `tls` | what may precede HTTP |
+//! | `connection` | protocol detection and timeouts of one connection |
+//! | `framing` | detects requests with two lengths |
+
+mod connection;
+mod framing;
+mod listener;
+mod proxy_protocol;
+mod socket;
+mod tls;
+mod workers;
+
+pub(crate) use connection::Connection;
+pub(crate) use listener::Admission;
+pub use listener::Serving;
+pub(crate) use socket::{Io, keep_alive};
+pub(crate) use tls::{Identity, TlsServer};
+pub(crate) use workers::Workers;

@@ -1,0 +1,190 @@
+//! Endpoints, retries and timeouts.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::time::Duration;
+
+use coracle_routes::table::{Affinity, Backend, Retry, Route, Target, Timeouts};
+use http::Request;
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpListener;
+
+use super::support::*;
+use crate::server::Io;
+
+const BODY: &str = "Content-Length: 2\r\n\r\nhi";
+
+/// A backend that responds to `responses` requests on each connection, and closes it when the next one has arrived.
+async fn closing_after(responses: usize) -> (SocketAddr, Arc<AtomicUsize>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (address, count) = (listener.local_addr().unwrap(), Arc::new(AtomicUsize::new(0)));
+    let received = count.clone();
+    tokio::spawn(async move {
+        loop {
+            let mut io: Io = Box::new(listener.accept().await.unwrap().0);
+            for index in 0..=responses {
+                read_until(&mut io, "\r\n\r\nhi").await;
+                received.fetch_add(1, Relaxed);
+                if index < responses {
+                    io.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await.unwrap();
+                }
+            }
+        }
+    });
+    (address, count)
+}
+
+#[tokio::test]
+async fn missing_backends_have_their_own_statuses() {
+    let stage = Stage::new(route(vec![])).await;
+    let (_socket, dead) = refusing();
+    stage.endpoints("web", &[dead]);
+    check(&stage.get("/").await, 502, &[]);
+    stage.endpoints("web", &[]);
+    check(&stage.get("/").await, 503, &[]);
+    for backend in [Backend { target: None, ..backend("web") }, Backend { weight: 0, ..backend("web") }] {
+        stage.rules(vec![rule("", Route { backends: vec![backend], ..route(vec![]) })]);
+        check(&stage.get("/").await, 500, &[]);
+    }
+}
+
+#[tokio::test]
+async fn neither_endpoints_nor_external_targets_lead_to_loopback() {
+    let stage = Stage::new(route(vec![])).await;
+    stage.proxy.set_endpoints(&target("web"), vec![stage.web.address]);
+    check(&stage.get("/").await, 503, &[]);
+    let external = Target::External { host: "127.0.0.1".into(), port: stage.web.address.port() };
+    stage.rules(vec![rule(
+        "",
+        Route { backends: vec![Backend { target: Some(external), ..backend("web") }], ..route(vec![]) },
+    )]);
+    check(&stage.get("/").await, 502, &[]);
+    assert_eq!(stage.web.seen.lock().accepted, 0);
+}
+
+#[tokio::test]
+async fn a_route_to_the_proxy_itself_ends() {
+    let stage = Stage::new(route(vec![])).await;
+    stage.endpoints("web", &[stage.address]);
+    check(&stage.get("/").await, 508, &[]);
+}
+
+#[tokio::test]
+async fn a_dead_endpoint_fails_no_request_and_is_avoided() {
+    let stage = Stage::new(route(vec![])).await;
+    let (_socket, dead) = refusing();
+    stage.endpoints("web", &[dead, stage.web.address]);
+    for _ in 0..3 {
+        check(&stage.send("POST /", BODY).await, 200, &["body=hi."]);
+    }
+    stage.metric("coracle_ingress_retries_total 1").await;
+}
+
+#[tokio::test]
+async fn only_idempotent_requests_are_repeated_after_a_backend_may_have_received_them() {
+    let stage = Stage::new(route(vec![])).await;
+    stage.endpoints("web", &[closing_after(1).await.0]);
+    for _ in 0..3 {
+        check(&stage.send("PUT /", BODY).await, 204, &[]);
+    }
+    let (address, received) = closing_after(0).await;
+    stage.endpoints("web", &[address]);
+    check(&stage.send("POST /", BODY).await, 502, &[]);
+    assert_eq!(received.swap(0, Relaxed), 1);
+    check(&stage.send("PUT /", BODY).await, 502, &[]);
+    assert_eq!(received.load(Relaxed), 3);
+}
+
+#[tokio::test]
+async fn a_rolling_update_fails_no_request() {
+    // The old backend closes its connections before the proxy learns of it. Only HTTP/2 tells which POST was not processed.
+    for (route, method) in [(route(vec![]), "PUT"), (http2_route(), "POST")] {
+        let stage = Stage::new(route.clone()).await;
+        let mut servers = vec![Server::start("a", None).await, Server::start("b", None).await];
+        let publish = |servers: &[Server]| stage.endpoints("web", &[servers[0].address, servers[1].address]);
+        let stop = tokio_util::sync::CancellationToken::new();
+        publish(&servers);
+        let mut clients = tokio::task::JoinSet::new();
+        // Enough of them for a second thread.
+        for _ in 0..36 {
+            let (mut client, stop) = (Http2::new(stage.connect().await).await, stop.clone());
+            clients.spawn(async move {
+                while !stop.is_cancelled() {
+                    let response = client.send(Request::builder().method(method).uri("http://a/"), full("hi")).await;
+                    assert_eq!(response.status(), 200, "{method}");
+                    assert!(text(response).await.ends_with("body=hi."));
+                }
+            });
+        }
+        let mut retired = Vec::new();
+        for _ in 0..4 {
+            eventually(|| servers[1].seen.lock().requests.len() > 60).await;
+            // It stays reachable, so that no other test gets its port while it is an endpoint.
+            let old = servers.remove(0);
+            old.close_connections();
+            retired.push(old);
+            let served = servers[0].seen.lock().requests.len();
+            eventually(|| servers[0].seen.lock().requests.len() > served + 20).await;
+            servers.push(Server::start("new", None).await);
+            publish(&servers);
+            stage.rules(vec![rule("", route.clone())]);
+            eventually(|| servers[1].seen.lock().requests.len() > 20).await;
+        }
+        stop.cancel();
+        soon(clients.join_all()).await;
+    }
+}
+
+#[tokio::test]
+async fn configured_retries_repeat_small_bodies_for_listed_statuses() {
+    let retry = Retry { attempts: 2, codes: vec![503], backoff: Duration::from_millis(1) };
+    let stage = Stage::new(Route { retry: Some(retry), ..route(vec![]) }).await;
+    for (status, size, attempts) in [(503, 64 << 10, 3), (500, 2, 1), (503, (64 << 10) + 1, 1)] {
+        let body = "x".repeat(size);
+        let response =
+            stage.send("POST /", &format!("X-Status: {status}\r\nContent-Length: {size}\r\n\r\n{body}")).await;
+        check(&response, status, &[&format!("body={body}.")]);
+        assert_eq!(std::mem::take(&mut stage.web.seen.lock().requests).len(), attempts);
+    }
+}
+
+#[tokio::test]
+async fn timeouts_end_a_silent_backend() {
+    let none = Timeouts::default();
+    for timeouts in [
+        Timeouts { read: Some(SHORT), ..none },
+        Timeouts { backend_request: Some(SHORT), ..none },
+        Timeouts { request: Some(SHORT), read: Some(Duration::ZERO), ..none },
+    ] {
+        let stage = Stage::new(Route { timeouts, ..route(vec![]) }).await;
+        check(&stage.send("POST /silent", BODY).await, 504, &[]);
+        let mut io = stage.connect().await;
+        io.write_all(b"POST /stream HTTP/1.1\r\nHost: a\r\n").await.unwrap();
+        io.write_all(b"Content-Length: 9\r\n\r\nhi").await.unwrap();
+        assert!(!read_to_end(&mut io).await.ends_with("0\r\n\r\n"));
+    }
+}
+
+#[tokio::test]
+async fn weights_divide_requests_and_a_cookie_pins_an_endpoint() {
+    let backends = vec![Backend { weight: 3, ..backend("web") }, backend("canary")];
+    let affinity = Some(Affinity { cookie: "route".into(), attributes: "; Path=/".into() });
+    let stage = Stage::new(Route { backends, affinity, ..route(vec![]) }).await;
+    let canary = Server::start("canary", None).await;
+    stage.endpoints("canary", &[canary.address]);
+    let mut cookie = String::new();
+    for _ in 0..40 {
+        let response = stage.get("/").await;
+        if response.contains("canary GET") {
+            cookie = response.split("Set-Cookie: route=").nth(1).unwrap().split("; Path=/").next().unwrap().to_owned();
+        }
+    }
+    assert!((8..=12).contains(&canary.seen.lock().begun));
+    let rest = format!("Cookie: a=b; route={cookie}\r\n\r\n");
+    for _ in 0..5 {
+        check(&stage.send("GET /", &rest).await, 200, &["canary GET", "!Set-Cookie: route"]);
+    }
+    stage.endpoints("canary", &[stage.web.address]);
+    check(&stage.send("GET /", &rest).await, 200, &["web GET", "Set-Cookie: route"]);
+}

@@ -1,0 +1,188 @@
+//! The body of a request: streamed, limited, and repeatable while it is small.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::StatusCode;
+use http_body::{Body, Frame, SizeHint};
+use hyper::body::Incoming;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::timer::Stall;
+
+/// What is kept of a body for another attempt, in bytes.
+const MAX_REPLAY: usize = 64 << 10;
+
+/// Shared by the attempts of one request. Trailers are dropped, since filters have not seen them.
+pub(crate) struct Upload {
+    /// As the client declared it.
+    pub length: Option<u64>,
+    state: Mutex<State>,
+}
+
+struct State {
+    /// `None` after its end.
+    source: Option<Incoming>,
+    /// All that was read, unless it outgrew `keep`.
+    kept: Option<Vec<u8>>,
+    keep: usize,
+    received: u64,
+    limit: u64,
+    /// Only the body of the last attempt may read.
+    attempt: u32,
+    failure: Option<StatusCode>,
+    /// When the backend last took a part; `None` while the client owes one.
+    progress: Option<Instant>,
+    timeout: Duration,
+    stall: Stall,
+}
+
+impl Upload {
+    /// `timeout` applies between two parts.
+    pub(crate) fn new(source: Incoming, timeout: Duration) -> Arc<Self> {
+        let length = source.size_hint().exact();
+        let state = State {
+            source: Some(source),
+            kept: Some(Vec::new()),
+            keep: MAX_REPLAY,
+            received: 0,
+            limit: u64::MAX,
+            attempt: 0,
+            failure: None,
+            progress: Some(Instant::now()),
+            timeout,
+            stall: Stall::default(),
+        };
+        Arc::new(Self { length, state: Mutex::new(state) })
+    }
+
+    /// Returns whether the declared length is within the limit.
+    pub(crate) fn limit(&self, bytes: u64) -> bool {
+        let mut state = self.state.lock();
+        state.limit = state.limit.min(bytes);
+        self.length.is_none_or(|length| length <= bytes)
+    }
+
+    /// Keeps more than retries need.
+    pub(crate) fn keep(&self, bytes: usize) {
+        self.state.lock().keep = bytes;
+    }
+
+    /// Ends the keeping, and returns the body if it is complete.
+    pub(crate) fn take_kept(&self) -> Option<Bytes> {
+        let mut state = self.state.lock();
+        state.kept.take().filter(|_| state.source.is_none()).map(Bytes::from)
+    }
+
+    pub(crate) fn received(&self) -> u64 {
+        self.state.lock().received
+    }
+
+    /// The status for a client whose body was too large, too slow or malformed.
+    pub(crate) fn failure(&self) -> Option<StatusCode> {
+        self.state.lock().failure
+    }
+
+    /// When a backend that has not responded to an attempt since `started` is overdue.
+    pub(crate) fn backend_deadline(&self, started: Instant, read: Duration, send: Duration) -> Instant {
+        let state = self.state.lock();
+        match state.progress {
+            None => Instant::now() + read.min(send),
+            Some(progress) => progress.max(started) + if state.source.is_some() { send } else { read },
+        }
+    }
+
+    /// The body from its beginning, for a new attempt. Earlier attempts fail when they read on.
+    pub(crate) fn rewind(self: &Arc<Self>) -> Option<RequestBody> {
+        let mut state = self.state.lock();
+        let kept = state.kept.as_deref().filter(|_| state.failure.is_none()).map(Bytes::copy_from_slice)?;
+        state.attempt += 1;
+        Some(RequestBody { first: kept, rest: Some((self.clone(), state.attempt)) })
+    }
+}
+
+impl State {
+    fn poll_data(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, StatusCode>> {
+        let Some(source) = &mut self.source else { return Poll::Ready(Ok(None)) };
+        let Poll::Ready(frame) = Pin::new(&mut *source).poll_frame(cx) else {
+            self.progress = None;
+            let timeout = self.timeout;
+            let is_overdue = self.stall.expired(cx, || Instant::now() + timeout);
+            return if is_overdue { Poll::Ready(Err(StatusCode::REQUEST_TIMEOUT)) } else { Poll::Pending };
+        };
+        let data = frame.transpose().map_err(|_| StatusCode::BAD_REQUEST)?.and_then(|frame| frame.into_data().ok());
+        if data.is_none() || source.is_end_stream() {
+            self.source = None;
+        }
+        self.stall.end();
+        self.progress = Some(Instant::now());
+        let part = data.as_deref().unwrap_or_default();
+        self.received += part.len() as u64;
+        match &mut self.kept {
+            Some(kept) if kept.len() + part.len() <= self.keep => kept.extend_from_slice(part),
+            kept => *kept = None,
+        }
+        Poll::Ready(if self.received > self.limit { Err(StatusCode::PAYLOAD_TOO_LARGE) } else { Ok(data) })
+    }
+}
+
+/// Aborts the request to the backend, which must not take a part for the whole.
+#[derive(Debug, thiserror::Error)]
+#[error("the request body is incomplete")]
+pub(crate) struct Incomplete;
+
+/// What one attempt sends.
+#[derive(Default)]
+pub(crate) struct RequestBody {
+    first: Bytes,
+    rest: Option<(Arc<Upload>, u32)>,
+}
+
+impl From<Bytes> for RequestBody {
+    fn from(first: Bytes) -> Self {
+        Self { first, rest: None }
+    }
+}
+
+impl Body for RequestBody {
+    type Data = Bytes;
+    type Error = Incomplete;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Incomplete>>> {
+        if !self.first.is_empty() {
+            return Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut self.first)))));
+        }
+        let Some((upload, attempt)) = &self.rest else { return Poll::Ready(None) };
+        let mut state = upload.state.lock();
+        if state.attempt != *attempt || state.failure.is_some() {
+            return Poll::Ready(Some(Err(Incomplete)));
+        }
+        state.poll_data(cx).map(|result| match result {
+            Ok(data) => data.map(|data| Ok(Frame::data(data))),
+            Err(status) => {
+                (state.failure, state.kept) = (Some(status), None);
+                Some(Err(Incomplete))
+            }
+        })
+    }
+
+    fn is_end_stream(&self) -> bool {
+        let has_ended = |(upload, attempt): &(Arc<Upload>, u32)| {
+            let state = upload.state.lock();
+            state.source.is_none() && state.failure.is_none() && state.attempt == *attempt
+        };
+        self.first.is_empty() && self.rest.as_ref().is_none_or(has_ended)
+    }
+
+    /// hyper reads it once, before the first frame.
+    fn size_hint(&self) -> SizeHint {
+        match &self.rest {
+            Some((upload, _)) => upload.length.map_or_else(SizeHint::new, SizeHint::with_exact),
+            None => SizeHint::with_exact(self.first.len() as u64),
+        }
+    }
+}

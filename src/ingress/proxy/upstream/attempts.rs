@@ -1,0 +1,290 @@
+//! Sends one request to a backend, within its timeouts and again where that is safe.
+
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_routes::table::{Protocol, Retry, Timeouts};
+use http::header::{CONTENT_LENGTH, COOKIE, HOST, TRANSFER_ENCODING};
+use http::uri::{Authority, PathAndQuery, Scheme};
+use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, Uri, Version};
+use http_body::Body;
+use hyper::body::Incoming;
+use tokio::time::{Instant, timeout_at};
+
+use super::pool::{IDLE_TIMEOUT, Key, dial};
+use super::registry::Endpoint;
+use super::{Failure, Lease, Pool, Upstream};
+use crate::headers;
+use crate::metrics::Event;
+use crate::proxy::Shared;
+use crate::response::{Response, ResponseBody};
+use crate::router::Backend;
+use crate::server::Io;
+use crate::timer::{FOREVER, limit};
+use crate::upload::{RequestBody, Upload};
+
+const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Long enough for long polling, event streams and silent WebSockets.
+pub(crate) const DEFAULT_READ_TIMEOUT: Duration = Duration::from_secs(3600);
+/// Retries of a request that no backend received.
+const UNSENT_RETRIES: u32 = 4;
+/// Retries of an idempotent request whose connection broke. Few, because the request may be the cause.
+const BROKEN_RETRIES: u32 = 2;
+const MAX_CONFIGURED_RETRIES: u32 = 10;
+/// A request that cannot be repeated avoids connections that the backend may be closing for idleness. Common servers do after 2 s.
+const FRESH: Duration = Duration::from_secs(1);
+
+/// A request for a backend.
+#[derive(Clone)]
+pub(crate) struct Outgoing {
+    pub method: Method,
+    pub target: PathAndQuery,
+    pub headers: HeaderMap,
+    pub payload: Payload,
+    /// Apart from `headers`, so that no filter can hide a loop.
+    pub hops: HeaderValue,
+    pub is_upgrade: bool,
+}
+
+#[derive(Clone)]
+pub(crate) enum Payload {
+    None,
+    Whole(Bytes),
+    Upload(Arc<Upload>),
+}
+
+/// The timeouts and retries of one request.
+pub(crate) struct Policy<'a> {
+    connect: Duration,
+    pub read: Duration,
+    send: Duration,
+    attempt: Duration,
+    deadline: Instant,
+    pub retry: Option<&'a Retry>,
+    /// The token of the preferred endpoint.
+    pub sticky: Option<u64>,
+}
+
+/// The head of a backend's response.
+pub(crate) struct Reply {
+    pub response: http::Response<Incoming>,
+    pub endpoint: Endpoint,
+    lease: Lease,
+    deadline: Instant,
+}
+
+/// How far a failed attempt got.
+#[derive(Clone, Copy, PartialEq)]
+enum Reach {
+    Unconnected,
+    Unsent,
+    /// The backend may have acted on it.
+    Sent,
+}
+
+impl Payload {
+    pub(crate) fn upload(&self) -> Option<&Arc<Upload>> {
+        match self {
+            Self::Upload(upload) => Some(upload),
+            _ => None,
+        }
+    }
+
+    fn rewind(&self) -> Option<RequestBody> {
+        match self {
+            Self::None => Some(RequestBody::default()),
+            Self::Whole(bytes) => Some(bytes.clone().into()),
+            Self::Upload(upload) => upload.rewind(),
+        }
+    }
+}
+
+impl Policy<'_> {
+    pub(crate) fn new(timeouts: &Timeouts, started: Instant) -> Self {
+        Self {
+            connect: limit(timeouts.connect, DEFAULT_CONNECT_TIMEOUT),
+            read: limit(timeouts.read, DEFAULT_READ_TIMEOUT),
+            send: limit(timeouts.send, DEFAULT_READ_TIMEOUT),
+            attempt: limit(timeouts.backend_request, FOREVER),
+            deadline: started + limit(timeouts.request, FOREVER),
+            retry: None,
+            sticky: None,
+        }
+    }
+}
+
+impl Reply {
+    pub(crate) fn into_response(self, policy: &Policy<'_>) -> Response {
+        let (lease, deadline) = (self.lease, self.deadline);
+        let mut response = self.response.map(|body| ResponseBody::download(body, lease, policy.read, deadline));
+        *response.version_mut() = Version::HTTP_11;
+        headers::clean_response(response.headers_mut());
+        response
+    }
+}
+
+impl Outgoing {
+    fn is_idempotent(&self) -> bool {
+        self.method.is_idempotent() || self.headers.contains_key("idempotency-key")
+    }
+
+    /// The framing headers follow from the body alone, whatever filters have set.
+    fn request(&self, body: RequestBody, is_http2: bool, is_tls: bool) -> Option<Request<RequestBody>> {
+        let mut headers = self.headers.clone();
+        headers.insert(headers::HOPS, self.hops.clone());
+        let had_length = headers.remove(CONTENT_LENGTH).is_some();
+        headers.remove(TRANSFER_ENCODING);
+        match body.size_hint().exact() {
+            Some(0) if !had_length && !matches!(self.method, Method::POST | Method::PUT | Method::PATCH) => {}
+            Some(length) => drop(headers.insert(CONTENT_LENGTH, length.into())),
+            None if is_http2 => {}
+            None => drop(headers.insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"))),
+        }
+        let mut uri = http::uri::Parts::default();
+        uri.path_and_query = Some(self.target.clone());
+        if is_http2 {
+            uri.scheme = Some(if is_tls { Scheme::HTTPS } else { Scheme::HTTP });
+            uri.authority = Some(Authority::try_from(headers.remove(HOST)?.as_bytes()).ok()?);
+        } else if headers.get_all(COOKIE).iter().nth(1).is_some() {
+            // HTTP/2 clients split it (RFC 9113, 8.2.3).
+            let cookies = headers::join(&headers, &COOKIE, "; ", None)?;
+            headers.insert(COOKIE, cookies);
+        }
+        let mut request = Request::new(body);
+        *request.method_mut() = self.method.clone();
+        *request.uri_mut() = Uri::from_parts(uri).ok()?;
+        *request.headers_mut() = headers;
+        Some(request)
+    }
+}
+
+pub(crate) async fn forward(
+    shared: &Shared,
+    pool: &Arc<Pool>,
+    upstream: &Upstream,
+    outgoing: &Outgoing,
+    policy: &Policy<'_>,
+) -> Result<Reply, Failure> {
+    let endpoints = upstream.endpoints.as_ref().ok_or(Failure::NoBackend)?;
+    if endpoints.is_external() {
+        let refreshing = Box::pin(timeout_at(policy.deadline, endpoints.refresh(&shared.resolver)));
+        refreshing.await.map_err(|_| Failure::Timeout)??;
+    }
+    let (mut unsent, mut broken) = (UNSENT_RETRIES, BROKEN_RETRIES);
+    let mut configured = policy.retry.map_or(0, |retry| retry.attempts.min(MAX_CONFIGURED_RETRIES));
+    let spend = |budget: &mut u32| budget.checked_sub(1).map(|rest| *budget = rest).is_some();
+    let mut tried = Vec::new();
+    let mut body = outgoing.payload.rewind().unwrap_or_default();
+    let mut endpoint = endpoints.choose(policy.sticky, &tried, Instant::now()).ok_or(Failure::NoEndpoint)?;
+    let mut may_reuse = true;
+    loop {
+        let result = Attempt { pool, upstream, outgoing, policy, endpoint, may_reuse }.run(body).await;
+        if let Some(status) = outgoing.payload.upload().and_then(|upload| upload.failure()) {
+            return Err(Failure::Upload(status));
+        }
+        let (is_free, is_configured) = match &result {
+            Ok(reply) => {
+                (false, policy.retry.is_some_and(|retry| retry.codes.contains(&reply.response.status().as_u16())))
+            }
+            Err((Failure::Upload(_), _)) => (false, false),
+            Err((_, Reach::Unconnected | Reach::Unsent)) => (spend(&mut unsent), true),
+            Err(_) if !outgoing.is_idempotent() => (false, false),
+            Err((Failure::Exchange(error), _)) => (!error.is_parse() && spend(&mut broken), true),
+            Err(_) => (false, true),
+        };
+        let is_unreachable = matches!(result, Err((_, Reach::Unconnected)));
+        if is_unreachable {
+            endpoints.avoid(endpoint.address);
+        }
+        let finish = |result: Result<Reply, (Failure, Reach)>| result.map_err(|(failure, _)| failure);
+        if !is_free && !is_configured {
+            return finish(result);
+        }
+        tried.push(endpoint.address);
+        let Some(next) = endpoints.choose(policy.sticky, &tried, Instant::now()) else { return finish(result) };
+        // Without another endpoint, connecting again at once would fail again.
+        let is_free = is_free && !(is_unreachable && tried.contains(&next.address));
+        let backoff = policy.retry.filter(|_| !is_free).map_or(Duration::ZERO, |retry| retry.backoff.min(FOREVER));
+        if !(is_free || spend(&mut configured)) || Instant::now() + backoff >= policy.deadline {
+            return finish(result);
+        }
+        let Some(rewound) = outgoing.payload.rewind() else { return finish(result) };
+        // What closed one pooled connection has probably closed the others.
+        (body, endpoint, may_reuse) = (rewound, next, result.is_ok() || is_unreachable);
+        drop(result);
+        shared.metrics.count(Event::Retry);
+        if !backoff.is_zero() {
+            Box::pin(tokio::time::sleep(backoff)).await;
+        }
+    }
+}
+
+struct Attempt<'a> {
+    pool: &'a Arc<Pool>,
+    upstream: &'a Upstream,
+    outgoing: &'a Outgoing,
+    policy: &'a Policy<'a>,
+    endpoint: Endpoint,
+    may_reuse: bool,
+}
+
+impl Attempt<'_> {
+    async fn run(self, body: RequestBody) -> Result<Reply, (Failure, Reach)> {
+        let Self { pool, upstream, outgoing, policy, endpoint, may_reuse } = self;
+        let (started, tls) = (Instant::now(), upstream.tls.as_deref());
+        let deadline = policy.deadline.min(started + policy.attempt);
+        let protocol = if outgoing.is_upgrade { Protocol::Http1 } else { upstream.protocol };
+        let key = Key::new(endpoint.address, protocol, tls);
+        let max_idle = if outgoing.is_idempotent() { 2 * IDLE_TIMEOUT } else { FRESH };
+        let mut lease = match may_reuse.then(|| pool.take(key, max_idle, started)).flatten() {
+            Some(lease) => lease,
+            None => {
+                let connecting = Box::pin(pool.connect(key, tls, policy.connect.min(deadline - started)));
+                connecting.await.map_err(|failure| (failure, Reach::Unconnected))?
+            }
+        };
+        let response = {
+            let Some(request) = outgoing.request(body, key.is_http2, tls.is_some()) else {
+                return Err((Failure::Upload(StatusCode::BAD_REQUEST), Reach::Unsent));
+            };
+            let mut sending = pin!(lease.send(request));
+            let overdue = || match outgoing.payload.upload() {
+                Some(upload) => deadline.min(upload.backend_deadline(started, policy.read, policy.send)),
+                None => deadline.min(started + policy.read),
+            };
+            loop {
+                // The end of an upload changes the timeout without waking this task.
+                let check = overdue().min(Instant::now() + policy.read);
+                match timeout_at(check, &mut sending).await {
+                    Ok(Ok(response)) => break response,
+                    Ok(Err((failure, true))) => return Err((failure, Reach::Unsent)),
+                    Ok(Err((failure, false))) => return Err((failure, Reach::Sent)),
+                    Err(_) if overdue() <= Instant::now() => return Err((Failure::Timeout, Reach::Sent)),
+                    Err(_) => {}
+                }
+            }
+        };
+        Ok(Reply { response, endpoint, lease, deadline })
+    }
+}
+
+/// Connects a stream to one of the backend's endpoints.
+pub(crate) async fn connect_stream(shared: &Shared, backend: &Backend) -> Result<(Io, SocketAddr), Failure> {
+    let endpoints = backend.upstream.endpoints.as_ref().ok_or(Failure::NoBackend)?;
+    endpoints.refresh(&shared.resolver).await?;
+    let (mut tried, mut failure) = (Vec::new(), Failure::NoEndpoint);
+    for _ in 0..=UNSENT_RETRIES {
+        let next = endpoints.choose(None, &tried, Instant::now()).map(|endpoint| endpoint.address);
+        let Some(address) = next.filter(|address| !tried.contains(address)) else { break };
+        match dial(address, backend.upstream.tls.as_deref(), None, DEFAULT_CONNECT_TIMEOUT).await {
+            Ok(io) => return Ok((io, address)),
+            Err(error) => failure = error,
+        }
+        endpoints.avoid(address);
+        tried.push(address);
+    }
+    Err(failure)
+}

@@ -1,0 +1,60 @@
+//! The side of the backends.
+//!
+//! # Layout
+//! | module | content |
+//! | --- | --- |
+//! | `registry` | endpoints and TLS settings, which outlive tables |
+//! | `resolver` | the addresses of external names, and which addresses are permitted |
+//! | `pool` | connections |
+//! | `attempts` | one request with its timeouts and retries |
+
+mod attempts;
+mod pool;
+mod registry;
+mod resolver;
+
+use std::io;
+use std::net::SocketAddr;
+
+use http::StatusCode;
+
+pub(crate) use self::attempts::{DEFAULT_READ_TIMEOUT, Outgoing, Payload, Policy, connect_stream, forward};
+pub(crate) use self::pool::{Lease, Pool};
+pub(crate) use self::registry::{Registry, Upstream};
+pub(crate) use self::resolver::{Resolver, is_permitted};
+
+/// Why a request has no response from a backend.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Failure {
+    #[error("the route has no valid backend")]
+    NoBackend,
+    #[error("the backend has no ready endpoint")]
+    NoEndpoint,
+    #[error("{0} has no address, or only loopback and link-local ones")]
+    Unresolved(String),
+    #[error("failed to connect to {0}")]
+    Connect(SocketAddr, #[source] io::Error),
+    #[error("the TLS handshake with {0} failed")]
+    Tls(SocketAddr, #[source] Box<coracle_common::tls::HandshakeError>),
+    #[error("the exchange with the backend failed")]
+    Exchange(#[source] hyper::Error),
+    #[error("the backend switched protocols unexpectedly")]
+    Upgrade,
+    #[error("the backend did not respond in time")]
+    Timeout,
+    #[error("the request cannot be forwarded: {0}")]
+    Upload(StatusCode),
+}
+
+impl Failure {
+    pub(crate) fn status(&self) -> StatusCode {
+        match self {
+            Self::NoBackend => StatusCode::INTERNAL_SERVER_ERROR,
+            Self::NoEndpoint => StatusCode::SERVICE_UNAVAILABLE,
+            Self::Connect(_, error) if error.kind() == io::ErrorKind::TimedOut => StatusCode::GATEWAY_TIMEOUT,
+            Self::Timeout => StatusCode::GATEWAY_TIMEOUT,
+            Self::Upload(status) => *status,
+            _ => StatusCode::BAD_GATEWAY,
+        }
+    }
+}

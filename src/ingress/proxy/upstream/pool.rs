@@ -1,0 +1,258 @@
+//! The connections of one thread to backends.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use coracle_routes::table::Protocol;
+use http::{Request, Response};
+use hyper::body::Incoming;
+use hyper::client::conn::{TrySendError, http1, http2};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use parking_lot::Mutex;
+use tokio::net::TcpStream;
+use tokio::task::AbortHandle;
+use tokio::time::Instant;
+use tokio_rustls::TlsConnector;
+
+use super::Failure;
+use super::registry::TlsClient;
+use crate::options::{MAX_BUFFER, MAX_HEAD, MAX_STREAMS, STREAM_WINDOW};
+use crate::server::{Io, keep_alive};
+use crate::upload::RequestBody;
+
+/// An unused connection is closed after one to two of these.
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Connections that are kept for one endpoint, and for all.
+const MAX_PER_ENDPOINT: usize = 256;
+const MAX_POOLED: usize = 1024;
+
+/// Connections with the same key are interchangeable.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Key {
+    address: SocketAddr,
+    pub is_http2: bool,
+    tls: u64,
+}
+
+impl Key {
+    pub(super) fn new(address: SocketAddr, protocol: Protocol, tls: Option<&TlsClient>) -> Self {
+        Self { address, is_http2: protocol == Protocol::Http2, tls: tls.map_or(0, |tls| tls.id) }
+    }
+}
+
+enum Link {
+    /// In the pool or in one lease.
+    Http1(http1::SendRequest<RequestBody>, AbortHandle),
+    /// In the pool and in any number of leases, which the reference count counts.
+    Http2(http2::SendRequest<RequestBody>, Arc<()>),
+}
+
+struct Pooled {
+    link: Link,
+    last_used: Instant,
+}
+
+#[derive(Default)]
+pub(crate) struct Pool(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    /// The most recently returned last.
+    by_key: BTreeMap<Key, Vec<Pooled>>,
+    count: usize,
+    is_swept: bool,
+}
+
+/// A connection in use. Unless it is released, an HTTP/1 connection is closed, which cancels its request.
+pub(crate) struct Lease {
+    pool: Arc<Pool>,
+    key: Key,
+    link: Option<Link>,
+}
+
+impl Link {
+    fn is_closed(&self) -> bool {
+        match self {
+            Self::Http1(sender, _) => sender.is_closed(),
+            Self::Http2(sender, _) => sender.is_closed(),
+        }
+    }
+
+    fn share(&self) -> Option<Self> {
+        match self {
+            Self::Http1(..) => None,
+            Self::Http2(sender, users) => Some(Self::Http2(sender.clone(), users.clone())),
+        }
+    }
+
+    fn leases(&self) -> usize {
+        match self {
+            Self::Http1(..) => 0,
+            Self::Http2(_, users) => Arc::strong_count(users) - 1,
+        }
+    }
+}
+
+impl Pool {
+    /// A connection with room for a request. One for HTTP/1 has been idle for at most `max_idle`.
+    pub(super) fn take(self: &Arc<Self>, key: Key, max_idle: Duration, now: Instant) -> Option<Lease> {
+        let mut state = self.0.lock();
+        let State { by_key, count, .. } = &mut *state;
+        let all = by_key.get_mut(&key)?;
+        for index in (0..all.len()).rev() {
+            let Pooled { link, last_used } = &mut all[index];
+            let is_closed = link.is_closed();
+            let link = match link {
+                Link::Http2(..) if !is_closed && link.leases() < MAX_STREAMS as usize => {
+                    *last_used = now;
+                    link.share()
+                }
+                Link::Http1(..) if now - *last_used > max_idle => break,
+                Link::Http1(sender, _) if sender.is_ready() => {
+                    *count -= 1;
+                    Some(all.remove(index).link)
+                }
+                _ if is_closed => {
+                    *count -= 1;
+                    all.remove(index);
+                    continue;
+                }
+                _ => continue,
+            };
+            return Some(Lease { pool: self.clone(), key, link });
+        }
+        None
+    }
+
+    pub(super) async fn connect(
+        self: &Arc<Self>,
+        key: Key,
+        tls: Option<&TlsClient>,
+        timeout: Duration,
+    ) -> Result<Lease, Failure> {
+        let protocol: &[u8] = if key.is_http2 { b"h2" } else { b"http/1.1" };
+        let io = TokioIo::new(dial(key.address, tls, Some(protocol), timeout).await?);
+        let link = if key.is_http2 {
+            let mut builder = http2::Builder::new(TokioExecutor::new());
+            // Streams of different clients share the connection, so a slow client must not exhaust its window.
+            builder
+                .initial_stream_window_size(STREAM_WINDOW)
+                .initial_connection_window_size(MAX_STREAMS * STREAM_WINDOW);
+            builder.max_header_list_size(MAX_HEAD as u32).max_send_buf_size(MAX_BUFFER);
+            let (sender, connection) = builder.handshake(io).await.map_err(Failure::Exchange)?;
+            tokio::spawn(connection);
+            Link::Http2(sender, Arc::default())
+        } else {
+            let mut builder = http1::Builder::new();
+            builder.title_case_headers(true).max_header_size(MAX_HEAD).max_buf_size(MAX_BUFFER);
+            let (sender, connection) = builder.handshake(io).await.map_err(Failure::Exchange)?;
+            Link::Http1(sender, tokio::spawn(connection.with_upgrades()).abort_handle())
+        };
+        if let Some(shared) = link.share() {
+            self.put(key, shared);
+        }
+        Ok(Lease { pool: self.clone(), key, link: Some(link) })
+    }
+
+    fn put(self: &Arc<Self>, key: Key, link: Link) {
+        let mut state = self.0.lock();
+        let State { by_key, count, is_swept } = &mut *state;
+        let all = by_key.entry(key).or_default();
+        all.push(Pooled { link, last_used: Instant::now() });
+        if all.len() > MAX_PER_ENDPOINT || *count >= MAX_POOLED {
+            all.remove(0);
+        } else {
+            *count += 1;
+        }
+        let needs_sweeper = !std::mem::replace(is_swept, true);
+        drop(state);
+        if needs_sweeper && let Ok(runtime) = tokio::runtime::Handle::try_current() {
+            runtime.spawn(sweep(Arc::downgrade(self)));
+        }
+    }
+}
+
+async fn sweep(pool: Weak<Pool>) {
+    loop {
+        tokio::time::sleep(IDLE_TIMEOUT).await;
+        let Some(pool) = pool.upgrade() else { return };
+        let mut state = pool.0.lock();
+        state.by_key.retain(|_, all| {
+            all.retain(|Pooled { link, last_used }| {
+                !link.is_closed() && (link.leases() > 0 || last_used.elapsed() < IDLE_TIMEOUT)
+            });
+            !all.is_empty()
+        });
+        state.count = state.by_key.values().map(Vec::len).sum();
+        if state.count == 0 {
+            state.is_swept = false;
+            return;
+        }
+    }
+}
+
+impl Lease {
+    /// The error says whether the request is known not to have been sent.
+    pub(super) async fn send(&mut self, request: Request<RequestBody>) -> Result<Response<Incoming>, (Failure, bool)> {
+        let result = match &mut self.link {
+            Some(Link::Http1(sender, _)) => sender.try_send_request(request).await,
+            Some(Link::Http2(sender, _)) => sender.try_send_request(request).await,
+            None => return Err((Failure::NoBackend, true)),
+        };
+        result.map_err(|error: TrySendError<_>| {
+            let is_unsent = error.message().is_some() || was_refused(error.error());
+            (Failure::Exchange(error.into_error()), is_unsent)
+        })
+    }
+
+    /// Allows another request, after a complete response.
+    pub(crate) fn release(&mut self) {
+        if let Some(link @ Link::Http1(..)) = self.link.take()
+            && !link.is_closed()
+        {
+            self.pool.put(self.key, link);
+        }
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        if let Some(Link::Http1(_, task)) = &self.link {
+            task.abort();
+        }
+    }
+}
+
+/// Whether an HTTP/2 server stated that it did not process the request (RFC 9113, 8.7).
+fn was_refused(error: &hyper::Error) -> bool {
+    let cause = std::error::Error::source(error).and_then(|cause| cause.downcast_ref::<h2::Error>());
+    cause.is_some_and(|cause| {
+        let expected = if cause.is_go_away() { h2::Reason::NO_ERROR } else { h2::Reason::REFUSED_STREAM };
+        cause.is_remote() && cause.reason() == Some(expected)
+    })
+}
+
+/// Opens a connection, and offers `protocol` in its TLS handshake.
+pub(super) async fn dial(
+    address: SocketAddr,
+    tls: Option<&TlsClient>,
+    protocol: Option<&[u8]>,
+    timeout: Duration,
+) -> Result<Io, Failure> {
+    let failed = |error| Failure::Connect(address, error);
+    let connecting = async {
+        let stream = TcpStream::connect(address).await.map_err(failed)?;
+        stream.set_nodelay(true).and_then(|()| keep_alive(&stream)).map_err(failed)?;
+        let Some(tls) = tls else { return Ok(Box::new(stream) as Io) };
+        let mut config = rustls::ClientConfig::clone(&tls.config);
+        config.alpn_protocols = protocol.into_iter().map(<[u8]>::to_vec).collect();
+        match TlsConnector::from(Arc::new(config)).connect(tls.name.clone(), stream).await {
+            Ok(stream) => Ok(Box::new(stream) as Io),
+            Err(error) => Err(Failure::Tls(address, Box::new(error.into()))),
+        }
+    };
+    tokio::time::timeout(timeout, connecting).await.unwrap_or_else(|_| Err(failed(io::ErrorKind::TimedOut.into())))
+}

@@ -1,0 +1,209 @@
+//! What backends have in common across tables: the endpoints of each target, and TLS settings.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_common::tls::{self, OwnCertificate};
+use coracle_routes::table::{Backend, BackendTls, Protocol, Target, Trust};
+use parking_lot::Mutex;
+use ring::digest::{SHA256, digest};
+use rustls::ClientConfig;
+use rustls::pki_types::ServerName;
+use tokio::time::Instant;
+
+use super::{Failure, Resolver};
+
+/// How long an endpoint that could not be reached is tried last.
+const AVOID: Duration = Duration::from_secs(5);
+/// How long the addresses of an external name are used, and how long their absence is.
+const RESOLVE_INTERVAL: Duration = Duration::from_secs(10);
+const RESOLVE_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+#[derive(Default)]
+pub(crate) struct Registry {
+    targets: BTreeMap<Target, Arc<Endpoints>>,
+    tls: Vec<Arc<TlsClient>>,
+    last_tls_id: u64,
+}
+
+/// Where and how a backend is reached.
+#[derive(Clone)]
+pub(crate) struct Upstream {
+    /// `None` for an invalid backend.
+    pub endpoints: Option<Arc<Endpoints>>,
+    pub(super) protocol: Protocol,
+    pub(super) tls: Option<Arc<TlsClient>>,
+}
+
+pub(super) struct TlsClient {
+    /// Connections are reused only under the settings that verified them. Never zero.
+    pub id: u64,
+    pub name: ServerName<'static>,
+    pub config: Arc<ClientConfig>,
+    settings: Arc<BackendTls>,
+}
+
+pub(crate) struct Endpoints {
+    external: Option<Box<External>>,
+    rotation: Mutex<Rotation>,
+}
+
+struct External {
+    host: String,
+    port: u16,
+    /// Locked during a lookup.
+    valid_until: tokio::sync::Mutex<Option<Instant>>,
+}
+
+#[derive(Default)]
+struct Rotation {
+    all: Vec<Endpoint>,
+    next: usize,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct Endpoint {
+    pub address: SocketAddr,
+    /// Names it in affinity cookies, alike on all nodes.
+    pub token: u64,
+    avoid_until: Option<Instant>,
+}
+
+impl Registry {
+    pub(crate) fn set_endpoints(&mut self, target: &Target, addresses: Vec<SocketAddr>) {
+        let is_empty = addresses.is_empty();
+        self.endpoints(target).set(addresses);
+        if is_empty && self.targets.get(target).is_some_and(|endpoints| Arc::strong_count(endpoints) == 1) {
+            self.targets.remove(target);
+        }
+    }
+
+    pub(crate) fn upstream(&mut self, backend: &Backend) -> Upstream {
+        let tls = backend.tls.as_ref().map(|settings| self.tls(settings));
+        // With unusable TLS settings, nothing may be sent in plain text instead.
+        let target = backend.target.as_ref().filter(|_| !matches!(tls, Some(None)));
+        let endpoints = target.map(|target| self.endpoints(target));
+        Upstream { endpoints, protocol: backend.protocol, tls: tls.flatten() }
+    }
+
+    /// Forgets what no route uses, except endpoints that a later table may need.
+    pub(crate) fn prune(&mut self) {
+        self.tls.retain(|client| Arc::strong_count(client) > 1);
+        self.targets.retain(|_, endpoints| {
+            Arc::strong_count(endpoints) > 1 || (endpoints.external.is_none() && !endpoints.is_empty())
+        });
+    }
+
+    fn endpoints(&mut self, target: &Target) -> Arc<Endpoints> {
+        let new = || {
+            let external = match target {
+                Target::Service { .. } => None,
+                Target::External { host, port } => Some(Box::new(External {
+                    host: host.clone(),
+                    port: *port,
+                    valid_until: tokio::sync::Mutex::default(),
+                })),
+            };
+            Arc::new(Endpoints { external, rotation: Mutex::default() })
+        };
+        self.targets.entry(target.clone()).or_insert_with(new).clone()
+    }
+
+    fn tls(&mut self, settings: &Arc<BackendTls>) -> Option<Arc<TlsClient>> {
+        if let Some(known) = self.tls.iter().find(|client| client.settings == *settings) {
+            return Some(known.clone());
+        }
+        let name = ServerName::try_from(settings.server_name.clone()).ok()?;
+        // Each configuration holds its own copy of the machine's CAs.
+        let similar = self.tls.iter().find(|client| {
+            let (a, b) = (&client.settings, settings);
+            (&a.trust, &a.subject_alt_names, &a.client_certificate)
+                == (&b.trust, &b.subject_alt_names, &b.client_certificate)
+        });
+        let config = match similar {
+            Some(similar) => similar.config.clone(),
+            None => client_config(settings)
+                .inspect_err(|error| tracing::warn!(%error, "invalid TLS settings of a backend"))
+                .ok()?,
+        };
+        self.last_tls_id += 1;
+        let client = Arc::new(TlsClient { id: self.last_tls_id, name, config, settings: settings.clone() });
+        self.tls.push(client.clone());
+        Some(client)
+    }
+}
+
+fn client_config(settings: &BackendTls) -> Result<Arc<ClientConfig>, tls::ConfigError> {
+    let trust = match &settings.trust {
+        Trust::System => tls::Trust::SystemAnd(Vec::new()),
+        Trust::Roots(pem) => tls::Trust::Only(tls::certificates(pem)),
+    };
+    let own = settings.client_certificate.as_ref().map(|own| OwnCertificate::from_pem(&own.chain, &own.key));
+    tls::config_for_names(trust, own.transpose()?.as_ref(), &settings.subject_alt_names)
+}
+
+impl Endpoints {
+    fn set(&self, addresses: Vec<SocketAddr>) {
+        let endpoints = addresses.into_iter().map(|address| {
+            let hash = digest(&SHA256, address.to_string().as_bytes());
+            let token = hash.as_ref().first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes));
+            Endpoint { address, token, avoid_until: None }
+        });
+        let all = endpoints.collect();
+        self.rotation.lock().all = all;
+    }
+
+    fn is_empty(&self) -> bool {
+        self.rotation.lock().all.is_empty()
+    }
+
+    pub(crate) fn has(&self, token: u64) -> bool {
+        self.rotation.lock().all.iter().any(|endpoint| endpoint.token == token)
+    }
+
+    pub(super) fn is_external(&self) -> bool {
+        self.external.is_some()
+    }
+
+    /// Resolves an external name when that is due. While one request does, and while DNS fails, the others use the last addresses.
+    pub(super) async fn refresh(&self, resolver: &Resolver) -> Result<(), Failure> {
+        let Some(external) = &self.external else { return Ok(()) };
+        let mut valid_until = match external.valid_until.try_lock() {
+            Ok(guard) => guard,
+            Err(_) if self.is_empty() => external.valid_until.lock().await,
+            Err(_) => return Ok(()),
+        };
+        if valid_until.is_none_or(|until| until <= Instant::now()) {
+            if let Some(addresses) = resolver.resolve(&external.host, external.port).await {
+                self.set(addresses);
+            }
+            *valid_until = Some(Instant::now() + if self.is_empty() { RESOLVE_RETRY_DELAY } else { RESOLVE_INTERVAL });
+        }
+        if self.is_empty() { Err(Failure::Unresolved(external.host.clone())) } else { Ok(()) }
+    }
+
+    /// The endpoint with the token `sticky`, or the next in turn. Those that failed recently or were `tried` come last.
+    pub(super) fn choose(&self, sticky: Option<u64>, tried: &[SocketAddr], now: Instant) -> Option<Endpoint> {
+        let mut rotation = self.rotation.lock();
+        let Rotation { all, next } = &mut *rotation;
+        let is_new = |endpoint: &Endpoint| !tried.contains(&endpoint.address);
+        let is_good = |endpoint: &Endpoint| is_new(endpoint) && endpoint.avoid_until.is_none_or(|until| until <= now);
+        let named = sticky.and_then(|token| all.iter().find(|endpoint| endpoint.token == token && is_good(endpoint)));
+        if named.is_some() {
+            return named.copied();
+        }
+        let order = (0..all.len()).map(|offset| (*next + offset) % all.len());
+        let first = |wanted: &dyn Fn(&Endpoint) -> bool| order.clone().find(|index| wanted(&all[*index]));
+        let index = first(&is_good).or_else(|| first(&is_new)).or_else(|| first(&|_| true))?;
+        *next = index + 1;
+        Some(all[index])
+    }
+
+    pub(super) fn avoid(&self, address: SocketAddr) {
+        if let Some(endpoint) = self.rotation.lock().all.iter_mut().find(|endpoint| endpoint.address == address) {
+            endpoint.avoid_until = Some(Instant::now() + AVOID);
+        }
+    }
+}
