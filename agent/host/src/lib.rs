@@ -5,6 +5,7 @@
 //! | --- | --- |
 //! | [`addresses`] | detects the node's addresses when `--node-ip` is not set |
 //! | [`events`] | records, aggregates and rate-limits Events |
+//! | [`fd_link`] | messages with file descriptors between two processes |
 //! | [`field_ref`] | `fieldRef` and `resourceFieldRef` |
 //! | [`huge_pages`] | the huge pages of the machine |
 //! | [`idmap`] | mounts that show files under the ids of a pod's user namespace |
@@ -16,6 +17,7 @@
 
 pub mod addresses;
 pub mod events;
+pub mod fd_link;
 pub mod field_ref;
 pub mod huge_pages;
 pub mod idmap;

@@ -20,6 +20,7 @@
 //! | [`overlay`] | routes to the pods of other nodes |
 //! | [`proxy`] | Services and EndpointSlices to nftables |
 //! | [`policy`] | NetworkPolicies to nftables |
+//! | [`ingress`] | the ports of routes, and the Services that hold ports of this node |
 //! | `firewall` | accept rules in the host's iptables and firewalld |
 //! | [`nft`] | nftables transactions |
 //! | [`netlink`] | sockets, messages, links, routes, conntrack |
@@ -43,6 +44,7 @@ pub mod dns;
 mod feed;
 mod firewall;
 pub mod host;
+pub mod ingress;
 pub mod ipam;
 mod mailbox;
 pub mod names;

@@ -20,6 +20,7 @@ use super::attach::{self, PodLink};
 use super::config::NetworkConfig;
 use super::feed::{Feed, Follower, Relist};
 use super::host::{self, HostFacts};
+use super::ingress::{self, Sources};
 use super::ipam::{Attachment, Ipam};
 use super::mailbox::Mailbox;
 use super::netlink::route::Link;
@@ -54,6 +55,7 @@ struct Inner {
     attached: Attached,
     threads: Threads,
     dns: OnceLock<dns::Responder>,
+    ingress: watch::Sender<ingress::View>,
     /// Cancelled when the last known objects are on disk, after shutdown.
     recorded: CancellationToken,
 }
@@ -148,9 +150,19 @@ impl Network {
         threads: Threads,
     ) -> Self {
         let ranges = watch::Sender::new(ipam.ranges().to_vec());
-        let (dns, recorded) = Default::default();
+        let (dns, ingress, recorded) = Default::default();
         Self {
-            inner: Arc::new(Inner { config, facts, ipam: Mutex::new(ipam), ranges, attached, threads, dns, recorded }),
+            inner: Arc::new(Inner {
+                config,
+                facts,
+                ipam: Mutex::new(ipam),
+                ranges,
+                attached,
+                threads,
+                dns,
+                ingress,
+                recorded,
+            }),
         }
     }
 
@@ -168,6 +180,18 @@ impl Network {
             dns.stopped.cancelled().await;
         }
         let _ = recorded.await;
+    }
+
+    /// Follows what decides the ports of the ingress proxy.
+    pub fn ingress(&self) -> watch::Receiver<ingress::View> {
+        self.inner.ingress.subscribe()
+    }
+
+    /// A listener of the host has opened or closed, which decides whether a Service or a pod gets its port.
+    pub fn listeners_changed(&self) {
+        if let Some(proxy) = &self.inner.threads.proxy {
+            proxy.send(proxy::Input::Listeners);
+        }
     }
 
     /// The node has other addresses now.
@@ -215,11 +239,32 @@ impl Network {
                 }
             }) as Follower
         });
+        let tracker = Arc::new(Mutex::new(ingress::Tracker::new(config.node_name.clone(), self.inner.ingress.clone())));
+        let to_ingress = |take: fn(&mut ingress::Tracker, &Event) -> Option<Sources>| -> Option<Follower> {
+            let (tracker, policy) = (tracker.clone(), self.inner.threads.policy.as_ref().map(|one| one.worker.clone()));
+            Some(Box::new(move |event| {
+                // Locked while it sends, so that the two watches cannot overtake each other.
+                let mut tracker = tracker.lock();
+                if let (Some(sources), Some(policy)) = (take(&mut tracker, &event), &policy) {
+                    policy.send(policy::Input::Proxies(sources));
+                }
+            }))
+        };
         let sources = [
-            (recall::SERVICES, vec![to_proxy(proxy::Input::Service), to_dns(dns::Source::Services)]),
+            (
+                recall::SERVICES,
+                vec![
+                    to_ingress(ingress::Tracker::service),
+                    to_proxy(proxy::Input::Service),
+                    to_dns(dns::Source::Services),
+                ],
+            ),
             (recall::SLICES, vec![to_proxy(proxy::Input::Slice), to_dns(dns::Source::Slices)]),
             (recall::NAMESPACES, vec![to_dns(dns::Source::Namespaces)]),
-            (recall::NODES, vec![Some(own), Some(all), addresses, to_dns(dns::Source::Nodes)]),
+            (
+                recall::NODES,
+                vec![Some(own), Some(all), addresses, to_ingress(ingress::Tracker::node), to_dns(dns::Source::Nodes)],
+            ),
             (recall::CUSTOM_DNS, vec![to_dns(dns::Source::Custom)]),
         ];
         let collections: Vec<_> = sources.iter().map(|(collection, _)| *collection).collect();

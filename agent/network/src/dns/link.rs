@@ -4,12 +4,11 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::time::Duration;
 
-use coracle_shim::wire::{Receiver, send_with_fds};
+use coracle_host::fd_link::FdLink;
 use serde::{Deserialize, Serialize};
-use tokio::io::Interest;
 use tokio::net::UnixStream;
 
 use super::Settings;
@@ -36,21 +35,12 @@ pub(super) enum Message {
     Connection { received: Vec<u8> },
 }
 
-#[derive(Serialize, Deserialize)]
-struct Line<M> {
-    descriptors: usize,
-    message: M,
-}
-
 /// One end.
-pub(super) struct Link {
-    stream: UnixStream,
-    receiver: Receiver,
-}
+pub(super) struct Link(FdLink<Message>);
 
 impl Link {
     pub(super) fn new(stream: UnixStream) -> Self {
-        Self { stream, receiver: Receiver::default() }
+        Self(FdLink::new(stream))
     }
 
     pub(super) fn from_fd(fd: OwnedFd) -> io::Result<Self> {
@@ -60,35 +50,16 @@ impl Link {
     }
 
     pub(super) async fn send(&self, message: &Message, descriptors: &[OwnedFd]) -> io::Result<()> {
-        let mut line = serde_json::to_vec(&Line { descriptors: descriptors.len(), message })?;
-        line.push(b'\n');
-        self.send_bytes(&line, descriptors).await
+        self.0.send(message, descriptors).await
     }
 
-    pub(super) async fn send_bytes(&self, mut bytes: &[u8], mut descriptors: &[OwnedFd]) -> io::Result<()> {
-        while !bytes.is_empty() {
-            let send = || send_with_fds(self.stream.as_raw_fd(), bytes, descriptors);
-            let sent = self.stream.async_io(Interest::WRITABLE, send).await?;
-            (bytes, descriptors) = (&bytes[sent..], &[]);
-        }
-        Ok(())
+    pub(super) async fn send_bytes(&self, bytes: &[u8], descriptors: &[OwnedFd]) -> io::Result<()> {
+        self.0.send_bytes(bytes, descriptors).await
     }
 
     /// `None` when the other end is gone. Can be cancelled.
     pub(super) async fn receive(&mut self) -> Option<(Message, Vec<OwnedFd>)> {
-        let Self { stream, receiver } = self;
-        loop {
-            while let Some(line) = receiver.line() {
-                let line: Line<serde_json::Value> = serde_json::from_slice(&line).ok()?;
-                let descriptors = receiver.take_fds(line.descriptors)?;
-                if let Ok(message) = serde_json::from_value(line.message) {
-                    return Some((message, descriptors));
-                }
-            }
-            if !stream.async_io(Interest::READABLE, || receiver.receive(stream.as_raw_fd())).await.ok()? {
-                return None;
-            }
-        }
+        self.0.receive().await
     }
 
     /// Waits until the other end is gone, or has ended its direction.
@@ -98,8 +69,7 @@ impl Link {
 
     /// Ends this direction; what the other end still sends arrives.
     pub(super) fn close_sending(&self) {
-        // It fails only when the other end is gone.
-        let _ = nix::sys::socket::shutdown(self.stream.as_raw_fd(), nix::sys::socket::Shutdown::Write);
+        self.0.close_sending();
     }
 
     /// Waits until the other end serves; false when it is gone instead.

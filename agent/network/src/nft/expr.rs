@@ -11,6 +11,7 @@ const NFTA_DATA_VALUE: u16 = 1;
 const META_MARK: u32 = 3;
 const META_IIFNAME: u32 = 6;
 const META_OIFNAME: u32 = 7;
+const META_SKUID: u32 = 10;
 const META_NFPROTO: u32 = 15;
 const META_L4PROTO: u32 = 16;
 const CT_STATE: u32 = 0;
@@ -82,6 +83,8 @@ pub enum Expr {
     InName(Register),
     /// Load the name of the device that the packet goes out by.
     OutName(Register),
+    /// Load the user of the local socket that sent the packet; ends the rule when there is none.
+    SocketUser(Register),
     /// Load the mark.
     Mark(Register),
     /// Store the mark.
@@ -234,6 +237,7 @@ impl Expr {
             Self::L4Proto(register) => meta(list, 1, *register, META_L4PROTO),
             Self::InName(register) => meta(list, 1, *register, META_IIFNAME),
             Self::OutName(register) => meta(list, 1, *register, META_OIFNAME),
+            Self::SocketUser(register) => meta(list, 1, *register, META_SKUID),
             Self::Mark(register) => meta(list, 1, *register, META_MARK),
             Self::SetMark(register) => meta(list, 3, *register, META_MARK),
             Self::Family(register) => meta(list, 1, *register, META_NFPROTO),

@@ -2,7 +2,8 @@
 //!
 //! Pods are recognized by their link, so no choice of source address or address family gets around their rules. Each direction
 //! has a base chain of its own: `accept` ends only that one. All run after destination NAT and before source NAT, except that
-//! queries to the cluster DNS are filtered before their port is rewritten. What the node itself sends passes none of them.
+//! queries to the cluster DNS are filtered before their port is rewritten. What the node itself sends passes none of them;
+//! `proxies` has the exception.
 
 use super::model::Direction;
 use super::ruleset::{ANY, Chain, Ruleset, Set, Statement};
@@ -89,7 +90,7 @@ fn isolated_set(direction: Direction) -> String {
 }
 
 /// The drop is here and not at the end of a pod's chain: a packet in flight during a commit can find a new chain still empty.
-fn filter(direction: Direction, exceptions: Vec<Statement>) -> Vec<Statement> {
+pub fn filter(direction: Direction, exceptions: Vec<Statement>) -> Vec<Statement> {
     let link = if direction == Direction::Ingress { Expr::OutName(0) } else { Expr::InName(0) };
     let mut rules = vec![(ANY, [state(STATE_ESTABLISHED | STATE_RELATED), vec![Expr::Accept]].concat())];
     rules.extend(exceptions);

@@ -9,7 +9,9 @@ use std::sync::Arc;
 use coracle_apimachinery::selector::Labels;
 
 use super::model::{Group, Pod, Query};
+use super::proxies::{Persona, personas};
 use crate::Protocol;
+use crate::ingress::Sources;
 use crate::ipam::Attachment;
 use crate::proxy::desired::protocol_number;
 use crate::proxy::model::Key;
@@ -74,6 +76,8 @@ struct Pods {
     local_addresses: BTreeMap<IpAddr, String>,
     /// The DNS responder, as the CoreDNS pod that policies expect in `kube-system`.
     dns: Pod,
+    proxies: Sources,
+    personas: Vec<Persona>,
 }
 
 /// An address with the pod that has it.
@@ -85,6 +89,18 @@ struct Owner<'a> {
 }
 
 impl Pods {
+    /// An ingress proxy counts as several pods, and every other address as at most one.
+    fn owners(&self, ip: IpAddr) -> Vec<Owner<'_>> {
+        if !self.proxies.all.contains(&ip) {
+            return self.owner(ip).into_iter().collect();
+        }
+        let owners = self.personas.iter().map(|Persona { namespace, namespace_labels, pod }| {
+            let namespace_labels = self.namespaces.get(*namespace).or(Some(namespace_labels));
+            Owner { ip, namespace, namespace_labels, pod }
+        });
+        owners.collect()
+    }
+
     fn owner(&self, ip: IpAddr) -> Option<Owner<'_>> {
         let (namespace, pod) = if self.dns.ips.contains(&ip) {
             ("kube-system", &self.dns)
@@ -103,6 +119,7 @@ impl Pods {
         let start = |namespace| Key { namespace, name: String::new() };
         let local = self.local.values().filter(|local| wanted(&local.pod) && covers(&local.key.namespace));
         let mut found: Vec<IpAddr> = local.flat_map(|local| &local.pod.ips).chain(&self.dns.ips).copied().collect();
+        found.extend(&self.proxies.all);
         let mut next = self.reported.keys().next();
         while let Some(first) = next {
             let end = start(format!("{}\0", first.namespace));
@@ -126,8 +143,13 @@ impl Pods {
                 self.candidates(&|name| scope.contains(name, labels(name)), &|pod| !pod.ports.is_empty())
             }
         };
-        candidates.into_iter().filter_map(|ip| self.owner(ip)).flat_map(|owner| owner.members(query)).collect()
+        candidates.into_iter().flat_map(|ip| members_of(&self.owners(ip), query)).collect()
     }
+}
+
+/// What an address with these owners contributes to a group.
+fn members_of(owners: &[Owner<'_>], query: &Query) -> Vec<Member> {
+    owners.iter().map(|owner| owner.members(query)).find(|members| !members.is_empty()).unwrap_or_default()
 }
 
 impl Owner<'_> {
@@ -180,6 +202,19 @@ impl Directory {
             ..Pod::default()
         };
         Self { pods: Pods { dns, ..Pods::default() }, ..Self::default() }
+    }
+
+    /// Replaces the addresses of the ingress proxies.
+    pub fn set_proxies(&mut self, sources: Sources) {
+        self.dirty.extend(self.pods.proxies.all.symmetric_difference(&sources.all));
+        self.changed |= self.pods.proxies.own != sources.own;
+        self.pods.personas = if sources.all.is_empty() { Vec::new() } else { personas() };
+        self.pods.proxies = sources;
+    }
+
+    /// The addresses of this node's ingress proxy.
+    pub fn own_proxy(&self) -> &[IpAddr] {
+        &self.pods.proxies.own
     }
 
     /// The pods of this node.
@@ -288,9 +323,9 @@ impl Directory {
     pub fn refresh(&mut self) -> Change {
         let mut change = Change::Nothing;
         for ip in std::mem::take(&mut self.dirty) {
-            let owner = self.pods.owner(ip);
+            let owners = self.pods.owners(ip);
             for Membership { group, members } in self.groups.values_mut() {
-                let new = owner.as_ref().map(|owner| owner.members(&group.query)).unwrap_or_default();
+                let new = members_of(&owners, &group.query);
                 let old: Vec<Member> = members.range((ip, 0, 0)..=(ip, u8::MAX, u16::MAX)).copied().collect();
                 if old != new {
                     let members = Arc::make_mut(members);
@@ -314,7 +349,7 @@ impl Directory {
     pub fn membership(&self, group: &Arc<Group>, inherited: Inherited<'_>) -> Membership {
         self.groups.get(&group.name).cloned().unwrap_or_else(|| {
             let mut members = self.pods.evaluate(&group.query);
-            members.extend(inherited(group).into_iter().filter(|(ip, ..)| self.pods.owner(*ip).is_none()));
+            members.extend(inherited(group).into_iter().filter(|(ip, ..)| self.pods.owners(*ip).is_empty()));
             Membership { group: group.clone(), members: Arc::new(members) }
         })
     }

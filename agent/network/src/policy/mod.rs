@@ -8,6 +8,7 @@
 //! | [`model`], [`ranges`] | what is kept of policies and pods |
 //! | `directory` | owners of addresses, members of sets (pure) |
 //! | `base`, `plan` | the fixed chains; the chains of policies (pure) |
+//! | `proxies` | the ingress proxies as peers (pure) |
 //! | `ruleset` | the table's content and its difference to the last one (pure) |
 //! | `kernel` | transactions, tracked connections |
 //!
@@ -24,6 +25,7 @@ mod kernel;
 pub mod model;
 mod objects;
 mod plan;
+mod proxies;
 pub mod ranges;
 mod ruleset;
 #[cfg(test)]

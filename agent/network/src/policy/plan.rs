@@ -39,6 +39,7 @@ pub fn plan(
     inherited: Inherited<'_>,
 ) -> (Ruleset, BTreeSet<String>) {
     let mut planner = Planner { config, directory, inherited, ruleset: base::ruleset(config), cost: 0 };
+    super::proxies::add_chains(&mut planner.ruleset, config, directory.own_proxy());
     let mut pods: Vec<&LocalPod> = directory.local().collect();
     pods.sort_unstable_by_key(|pod| &pod.key);
     let mut over_budget = BTreeSet::new();

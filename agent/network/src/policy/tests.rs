@@ -155,3 +155,23 @@ async fn a_pod_waits_for_a_policy_that_the_watch_has_not_delivered_yet() {
         assert_eq!(matches!(inbox.receive(Some(Duration::ZERO)), Ok(Input::Attach(_))), expected);
     }
 }
+
+#[test]
+fn the_ingress_proxies_are_peers_under_their_own_name_and_those_of_traefik_and_nginx() {
+    let system = "namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: kube-system}}";
+    for (peer, is_selected) in [
+        (format!("{system}, podSelector: {{matchLabels: {{app.kubernetes.io/name: coracle-ingress}}}}"), true),
+        (format!("{system}, podSelector: {{matchLabels: {{app.kubernetes.io/name: traefik}}}}"), true),
+        ("namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: ingress-nginx}}".to_owned(), true),
+        (format!("{system}, podSelector: {{matchLabels: {{app: other}}}}"), false),
+        ("podSelector: {matchLabels: {app.kubernetes.io/name: traefik}}".to_owned(), false),
+    ] {
+        let mut node = Node::with_policy(yaml(&format!("{{podSelector: {{}}, ingress: [{{from: [{{{peer}}}]}}]}}")));
+        assert!(node.peers().is_empty());
+        let all = ["10.42.0.0", "10.42.1.0"].map(|ip| ip.parse().unwrap());
+        node.objects.directory.set_proxies(crate::ingress::Sources { all: all.into(), own: vec![all[0]] });
+        assert_eq!(node.peers().len(), if is_selected { 2 } else { 0 }, "{peer}");
+        node.objects.directory.set_proxies(Default::default());
+        assert!(node.peers().is_empty());
+    }
+}

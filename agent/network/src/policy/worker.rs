@@ -17,6 +17,7 @@ use super::objects::{Objects, Source};
 use super::plan::plan;
 use crate::contain::contain;
 use crate::feed::Relist;
+use crate::ingress::Sources;
 use crate::ipam::Attachment;
 use crate::mailbox::{Inbox, Informer, Mailbox, Nothing, mailbox};
 use crate::netlink::NetlinkError;
@@ -40,6 +41,8 @@ pub enum Input {
     Attach(Box<Attachment>),
     /// The link of the pod with this uid is gone.
     Detach(String),
+    /// The addresses of the ingress proxies have changed.
+    Proxies(Sources),
     /// Replies when all earlier inputs are in the kernel, or with the reason why they are not.
     Barrier(Sender<Result<(), String>>),
     /// Another program deleted parts of the table.
@@ -163,6 +166,7 @@ impl Worker {
                 }
             }
             Input::Detach(uid) => self.objects.directory.detach(&uid),
+            Input::Proxies(sources) => self.objects.directory.set_proxies(sources),
             Input::Barrier(reply) => {
                 self.barriers.retain(|waiting| !waiting.is_closed());
                 self.barriers.push(reply);

@@ -80,6 +80,8 @@ pub(crate) enum Input {
     NodeIps(Vec<IpAddr>),
     /// The addresses of all nodes.
     Nodes(Addresses),
+    /// A listener of the host has opened or closed.
+    Listeners,
     /// Where events about Services go.
     Recorder(Recorder),
     /// Another program changed our tables.
@@ -335,6 +337,7 @@ impl Worker {
                 (self.node_ips, self.built) = (ips, false);
             }
             Input::Nodes(addresses) => self.machine.nodes = addresses,
+            Input::Listeners => self.exposed.clear(),
             Input::Recorder(recorder) => self.recorder = Some(recorder),
             Input::Disturbed => self.built = false,
             #[cfg(test)]

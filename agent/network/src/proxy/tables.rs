@@ -487,7 +487,7 @@ pub(crate) const NF_PREROUTING: u32 = 0;
 pub(crate) const NF_INPUT: u32 = 1;
 pub(crate) const NF_FORWARD: u32 = 2;
 pub(crate) const NF_OUTPUT: u32 = 3;
-const NF_POSTROUTING: u32 = 4;
+pub(crate) const NF_POSTROUTING: u32 = 4;
 
 const LOOPBACK: IpNet = net4([127, 0, 0, 0], 8);
 const MULTICAST_V4: IpNet = net4([224, 0, 0, 0], 4);
