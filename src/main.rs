@@ -1,7 +1,9 @@
 //! The one binary.
 #![deny(unsafe_code)]
 
+use std::ffi::{c_char, c_int, c_void};
 use std::process::ExitCode;
+use std::ptr::null_mut;
 
 use tikv_jemallocator::Jemalloc;
 
@@ -22,6 +24,26 @@ const ALLOCATOR_OPTIONS: &[u8] = b"narenas:2,dirty_decay_ms:1000,muzzy_decay_ms:
 #[used]
 static MALLOC_CONF: Option<&[u8; ALLOCATOR_OPTIONS.len()]> = ALLOCATOR_OPTIONS.first_chunk();
 
+/// Returns the free pages of all arenas to the kernel. jemalloc does that by itself only while the process allocates.
+#[allow(unsafe_code, reason = "jemalloc's control interface is a C function")]
+fn release_memory() {
+    unsafe extern "C" {
+        fn _rjem_mallctl(
+            name: *const c_char,
+            old: *mut c_void,
+            old_length: *mut usize,
+            new: *mut c_void,
+            length: usize,
+        ) -> c_int;
+    }
+    // 4096 is `MALLCTL_ARENAS_ALL`.
+    for command in [c"thread.tcache.flush", c"arena.4096.purge"] {
+        // SAFETY: these commands neither read nor write a value.
+        unsafe { _rjem_mallctl(command.as_ptr(), null_mut(), null_mut(), null_mut(), 0) };
+    }
+}
+
 fn main() -> ExitCode {
+    coracle_ingress::process::main_if_requested(release_memory);
     coracle::cli::main()
 }

@@ -13,6 +13,7 @@ use coracle_host::key_generation::KeyGeneration;
 use coracle_images::folder::watch_folder;
 use coracle_images::registry::Registries;
 use coracle_images::{Collector, ImageError, ImageStore, Images, LocalImages, Puller};
+use coracle_ingress::supervisor;
 use coracle_kubelet::AgentConfig;
 use coracle_kubelet::context::Context;
 use coracle_kubelet::eviction::EvictionManager;
@@ -24,7 +25,8 @@ use coracle_kubelet::node::address::NodeAddresses;
 use coracle_kubelet::node::sync::NodeSync;
 use coracle_kubelet::node::usage::Usage;
 use coracle_kubelet::object_watch::ObjectWatches;
-use coracle_kubelet::server::NodeService;
+use coracle_kubelet::server::{IngressMetrics, NodeService};
+use coracle_kubelet::shutdown::Turn;
 use coracle_kubelet::worker;
 use coracle_network::announce::Announcer;
 use coracle_network::{Network, NetworkConfig, Parts, PodNetwork};
@@ -164,7 +166,8 @@ pub async fn run(mut config: AgentConfig, access: Access, shutdown: Cancellation
     let usage = Usage::default();
     tasks.spawn(usage.clone().run(context.clone(), shutdown.clone()));
     let announcer = Announcer::start(addresses.changes(), shutdown.clone());
-    let service = NodeService::new(context.clone(), statuses.clone(), usage, announcer);
+    let ingress = start_ingress(&context, &instance, &network, &tasks, &shutdown);
+    let service = NodeService::new(context.clone(), statuses.clone(), usage, announcer, ingress);
     if let Some(link) = link {
         tasks.spawn(link.serve(service.clone(), shutdown.clone()));
     }
@@ -198,6 +201,40 @@ fn divide_machine(
     }
     coracle_runtime::own_process::protect(u64::try_from(config.reserves.kube_memory(machine)).unwrap_or(0));
     Ceiling::enforce(runtime.cgroups().clone(), pods, config, machine)
+}
+
+/// Supervises the ingress proxy, which outlives this process as the pods do.
+fn start_ingress(
+    context: &Context,
+    instance: &coracle_common::instance::Instance,
+    network: &Network,
+    tasks: &TaskTracker,
+    shutdown: &CancellationToken,
+) -> IngressMetrics {
+    let (config, metrics, halt) = (&context.config, supervisor::Metrics::default(), CancellationToken::new());
+    let supervise = supervisor::run(supervisor::Config {
+        settings: config.ingress.clone(),
+        instance: instance.clone(),
+        agent_dir: config.agent_dir(),
+        node_name: config.node_name.clone(),
+        cluster_dns: config.cluster_dns.clone(),
+        cluster_domain: config.cluster_domain.clone(),
+        memory: context.memory,
+        findings: config.findings.clone(),
+        client: context.api.clone(),
+        network: network.clone(),
+        metrics: metrics.clone(),
+        halt: halt.clone(),
+    });
+    tasks.spawn(shutdown.clone().run_until_cancelled_owned(Box::pin(supervise)));
+    let mut turn = context.shutdown_turn.subscribe();
+    tasks.spawn(shutdown.clone().run_until_cancelled_owned(async move {
+        // It serves the ordinary pods until their end.
+        if turn.wait_for(|turn| *turn == Some(Turn::Critical)).await.is_ok() {
+            halt.cancel();
+        }
+    }));
+    Arc::new(move || Box::pin(metrics.clone().collect()))
 }
 
 fn make_dir(path: PathBuf, make: impl Fn(&Path) -> std::io::Result<()>) -> Result<(), AgentError> {

@@ -205,6 +205,9 @@ pub fn authorize(
             _ => {}
         }
     }
+    if !request.is_resource && request.verb == "get" && request.path == coracle_common::ingress::FEED_PATH {
+        return Ok(allowed());
+    }
     Ok(if rules.iter().any(|rule| rule.allows(request)) { allowed() } else { no_opinion("") })
 }
 

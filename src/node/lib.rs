@@ -98,6 +98,10 @@ pub struct NodeSettings {
     pub network_policy: bool,
     /// Keep accept rules in the host's iptables.
     pub firewall_rules: bool,
+    /// The settings of the ingress proxy.
+    pub ingress: coracle_common::ingress::Settings,
+    /// Run the ingress proxy on an agent. On a server the switch is the cluster's, which ends all proxies.
+    pub runs_ingress: bool,
     /// Where every part of this process records lasting faults.
     pub findings: Findings,
 }
@@ -131,6 +135,7 @@ impl NodeSettings {
             service_proxy: self.service_proxy,
             network_policy: self.network_policy,
             firewall_rules: self.firewall_rules,
+            ingress: Some(self.ingress.clone()),
             findings: self.findings.clone(),
             shim: crate::programs::SHIM,
             hello: crate::programs::SHIM,
@@ -197,6 +202,7 @@ async fn run_until(settings: Settings, upgrader: &Upgrader, shutdown: Cancellati
     let _stop_tasks = shutdown.clone().drop_guard();
     let mut config = settings.node.agent_config(&settings.data_dir);
     config.upgrade = Some(upgrader.endpoint());
+    config.ingress.take_if(|_| !settings.node.runs_ingress);
     let options = JoinOptions {
         server: settings.server,
         token: settings.token,

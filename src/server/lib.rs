@@ -28,12 +28,14 @@
 //! | [`revocation`] | revokes the credentials of a node |
 //! | [`kubeconfigs`] | issues and revokes credentials for other machines |
 //! | [`identities`] | in-process clients under their own identities |
+//! | `ingress_feed` | what nodes read for their ingress proxies |
 //! | [`load_balancer`] | requests to nodes that announce load balancers |
 //! | [`snapshots`], [`reset`] | copies of the store on disk; beginning anew from one |
 //! | [`offsite`] | copies of snapshots in S3 |
 //! | [`upgrade`] | takes all machines to another release, and back |
 //! | [`admin`] | the endpoints for the command line |
 //! | [`bootstrap`] | the initial objects of every cluster |
+//! | [`bundled_kinds`] | the kinds of k3s and Traefik that need no definition |
 //! | [`metrics`] | `/metrics`: those of API server, store and process |
 //!
 //! # Tasks
@@ -55,6 +57,7 @@
 //! | controllers and scheduler | caches, queues | with leadership, once the API is open; caches earlier in a large cluster | with leadership |
 //! | live servers | the endpoints of `default/kubernetes` | with leadership, once the API is open | with leadership |
 //! | re-encryption of Secrets | nothing | with leadership, once the API is open | with leadership |
+//! | Helm controller | the Jobs of HelmCharts | with leadership, at the first HelmChart | with leadership |
 //! | manifests | the records of applied files | with leadership, once the API is open | with leadership |
 //! | flow control | which requests are worked on | with the listener | with `shutdown` |
 //! | FlowSchema statuses | their conditions | with leadership, once the API is open | with leadership |
@@ -69,11 +72,13 @@ pub mod address;
 pub mod admin;
 pub mod api_address;
 pub mod bootstrap;
+pub mod bundled_kinds;
 pub mod cluster;
 pub mod cluster_settings;
 pub mod cluster_version;
 pub mod encryption;
 pub mod identities;
+mod ingress_feed;
 pub mod join;
 pub mod keys;
 pub mod kubeconfigs;

@@ -83,6 +83,7 @@ impl Server {
         });
         api.close("the server is starting and has not caught up with its cluster yet");
         api.set_event_ttl(settings.event_ttl);
+        crate::bundled_kinds::attach(&api, &settings);
         security.attach(&api, &cluster.address);
         if let Some(auditor) = &auditor {
             auditor.report_to(&settings.node.findings);
@@ -128,6 +129,7 @@ impl Server {
         api.flow().set_seats(settings.seats);
         flow_objects::attach(&api);
         metrics::attach(&api, &cluster.node);
+        crate::ingress_feed::attach(&api, &settings.node.findings);
         if let Some(ip) = settings.node.metrics_address {
             metrics::open_ports(&api, ip).await?;
         }

@@ -100,6 +100,8 @@ pub struct AgentConfig {
     pub network_policy: bool,
     /// Keep accept rules in the host's iptables (`false` with `--disable firewall-rules`).
     pub firewall_rules: bool,
+    /// The ingress proxy (`None` with `--disable ingress`).
+    pub ingress: Option<coracle_common::ingress::Settings>,
     /// `--flannel-backend`: how pods of different nodes reach each other.
     pub backend: OverlayBackend,
     /// Run the DNS responder (`false` with `--disable coredns`).
@@ -160,6 +162,7 @@ impl AgentConfig {
             service_proxy: true,
             network_policy: true,
             firewall_rules: true,
+            ingress: None,
             backend: OverlayBackend::default(),
             dns: true,
             images: ImageOptions::default(),

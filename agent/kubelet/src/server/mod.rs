@@ -97,6 +97,9 @@ fn probe_metrics() -> Response<Body> {
     answer(StatusCode::OK, MEDIA_TYPE, text.finish())
 }
 
+/// Collects the metrics of the ingress proxy, which is another process.
+pub type IngressMetrics = Arc<dyn Fn() -> BoxFuture<'static, String> + Send + Sync>;
+
 /// The service; clones are one.
 #[derive(Clone)]
 pub struct NodeService {
@@ -104,12 +107,19 @@ pub struct NodeService {
     statuses: PodStatuses,
     usage: Usage,
     announcer: Announcer,
+    ingress: IngressMetrics,
 }
 
 impl NodeService {
     /// Serves the pods in `statuses`.
-    pub fn new(context: Arc<Context>, statuses: PodStatuses, usage: Usage, announcer: Announcer) -> Self {
-        Self { context, statuses, usage, announcer }
+    pub fn new(
+        context: Arc<Context>,
+        statuses: PodStatuses,
+        usage: Usage,
+        announcer: Announcer,
+        ingress: IngressMetrics,
+    ) -> Self {
+        Self { context, statuses, usage, announcer, ingress }
     }
 
     async fn respond(self, request: Request<Incoming>) -> Response<Body> {
@@ -130,7 +140,7 @@ impl NodeService {
             _ if path == ANNOUNCEMENTS_PATH => self.announce(request).await,
             ["metrics", "cadvisor"] => cadvisor::metrics(&self.context, &self.statuses).await,
             ["stats", "summary"] => stats::summary(&self.context, &self.statuses).await,
-            ["metrics"] => Ok(stats::metrics(&self.context, &self.statuses).await),
+            ["metrics"] => Ok(stats::metrics(&self.context, &self.statuses, &(self.ingress)().await).await),
             ["metrics", "probes"] => Ok(probe_metrics()),
             ["metrics", "resource"] => stats::resource_metrics(&self.context).await,
             ["containerLogs", namespace, pod, container] => self.logs(namespace, pod, container, &query).await,

@@ -263,9 +263,10 @@ fn each_container(pods: &[PodSandboxStats], mut write: impl FnMut(&str, &CgroupS
 }
 
 /// `/metrics`: the kubelet itself, and the volumes of claims.
-pub async fn metrics(context: &Context, statuses: &PodStatuses) -> Response<Body> {
+pub async fn metrics(context: &Context, statuses: &PodStatuses, ingress: &str) -> Response<Body> {
     let mut text = Text::default();
     crate::metrics::write(&mut text, &context.config.node_name, statuses);
     text.append(&volume_stats::metrics(context, statuses).await);
+    text.append(ingress);
     answer(StatusCode::OK, MEDIA_TYPE, text.finish())
 }

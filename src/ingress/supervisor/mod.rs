@@ -1,0 +1,339 @@
+//! Keeps one proxy process on the node while there are routes.
+//!
+//! The agent and the process both hold the listening sockets, so either can end without a refused connection. A process of another
+//! binary or with other settings is replaced: its successor gets the same sockets once it has a routing table, and then it drains.
+//!
+//! | module | content |
+//! | --- | --- |
+//! | `directory` | the files and cgroups of the processes; starting one |
+//! | `worker` | the connection to one process, and the relay of the feed |
+//! | `ports` | which ports may be taken, and their sockets |
+//! | `pods` | the ports of this node's pods |
+//! | `report` | the Node's annotation, and the finding about ports |
+//! | `metrics` | the metrics of the current process |
+
+mod directory;
+mod metrics;
+mod pods;
+mod ports;
+mod report;
+mod worker;
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use coracle_apimachinery::client::{Backoff, Client};
+use coracle_common::findings::{Finding, Findings};
+use coracle_common::instance::Instance;
+use coracle_network::Network;
+use coracle_network::ingress::View;
+use futures::future::OptionFuture;
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use self::directory::Directory;
+pub use self::metrics::Metrics;
+use self::pods::PodPorts;
+use self::ports::{Change, Ports};
+use self::report::Wanted;
+use self::worker::{Event, Worker};
+use crate::protocol::{Message, Settings};
+
+const RESTART_DELAY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(10));
+/// A process that has served this long ends a series of failures.
+const STABLE_AFTER: Duration = Duration::from_secs(30);
+/// Exits in a row that are a finding.
+const EXITS_REPORTED: u32 = 3;
+/// How long connections wait in the sockets for the successor of a process that has died. After that they are refused.
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(10);
+const PROCESS_FINDING: &str = "ingress-proxy";
+const ACCESS_LOG_FINDING: &str = "ingress-access-log";
+
+/// What the supervisor is given.
+pub struct Config {
+    /// `None` runs no proxy, and ends one that an earlier agent has left.
+    pub settings: Option<coracle_common::ingress::Settings>,
+    pub instance: Instance,
+    /// `DATA/agent`.
+    pub agent_dir: PathBuf,
+    pub node_name: String,
+    pub cluster_dns: Vec<IpAddr>,
+    pub cluster_domain: String,
+    /// Bytes of memory of the machine.
+    pub memory: i64,
+    pub findings: Findings,
+    /// The API under the node's identity.
+    pub client: Client,
+    pub network: Network,
+    pub metrics: Metrics,
+    /// Cancelled when the pods have been stopped because the machine goes down.
+    pub halt: CancellationToken,
+}
+
+struct Supervisor {
+    config: Config,
+    directory: Directory,
+    view: watch::Receiver<View>,
+    /// The process that has the sockets.
+    current: Option<Worker>,
+    /// Whether `current` is of this binary and these settings.
+    is_up_to_date: bool,
+    /// Its successor, which has no routing table yet.
+    next: Option<Worker>,
+    /// When `current` last changed.
+    since: Instant,
+    failures: u32,
+    backoff: Backoff,
+    start_at: Instant,
+    ports: Ports,
+    /// Watched only while there are routes.
+    pods: Option<PodPorts>,
+    report: watch::Sender<Wanted>,
+}
+
+/// Runs until it is dropped, which leaves the process serving.
+pub async fn run(config: Config) {
+    let (report, wanted) = watch::channel(Wanted::Undecided);
+    let publish = report::publish(config.client.clone(), config.node_name.clone(), wanted, config.network.ingress());
+    let mut supervisor = Supervisor {
+        directory: Directory::of(&config.instance),
+        view: config.network.ingress(),
+        current: None,
+        is_up_to_date: false,
+        next: None,
+        since: Instant::now(),
+        failures: 0,
+        backoff: Backoff::new(RESTART_DELAY.0, RESTART_DELAY.1),
+        start_at: Instant::now(),
+        ports: Ports::new(config.agent_dir.join("ingress-ports.json")),
+        pods: None,
+        report,
+        config,
+    };
+    tokio::join!(supervisor.run(), publish);
+}
+
+impl Supervisor {
+    async fn run(&mut self) {
+        Box::pin(self.adopt()).await;
+        loop {
+            let deadline = Box::pin(self.reconcile()).await;
+            let halt = &self.config.halt;
+            tokio::select! {
+                Ok(()) = self.view.changed() => {}
+                () = halt.cancelled(), if !halt.is_cancelled() => {}
+                Some(()) = OptionFuture::from(deadline.map(tokio::time::sleep_until)) => {}
+                Some(()) = OptionFuture::from(self.pods.as_mut().map(|pods| Box::pin(pods.changed()))) => {}
+                Some(event) = OptionFuture::from(self.current.as_mut().map(Worker::event)) => {
+                    if let Event::Ended(reason) = event {
+                        self.set_current(None);
+                        self.failed(&reason, false);
+                    }
+                }
+                Some(event) = OptionFuture::from(self.next.as_mut().map(Worker::event)) => match event {
+                    Event::Ready => self.promote(),
+                    Event::Ended(reason) => {
+                        self.next = None;
+                        self.failed(&reason, false);
+                    }
+                },
+                else => return,
+            }
+        }
+    }
+
+    /// Takes over the processes and sockets of earlier agents.
+    async fn adopt(&mut self) {
+        let (generations, recorded) = self.directory.existing();
+        let mut served = BTreeSet::new();
+        for generation in generations {
+            let Ok((worker, sockets)) = Worker::connect(&self.config, &self.directory, generation).await else {
+                continue;
+            };
+            let adopted =
+                sockets.into_iter().filter_map(|(port, sockets)| self.ports.adopt(port, sockets).then_some(port));
+            let adopted: BTreeSet<u16> = adopted.collect();
+            match &recorded {
+                Some((current, fingerprint)) if *current == generation => {
+                    self.is_up_to_date = *fingerprint == directory::fingerprint(&self.settings());
+                    served = adopted;
+                    self.set_current(Some(worker));
+                }
+                _ => worker.retire(),
+            }
+        }
+        // The earlier agent may have ended in the middle of a replacement.
+        self.ports.open().into_iter().filter(|port| !served.contains(port)).for_each(|port| self.send_sockets(port));
+    }
+
+    fn settings(&self) -> Settings {
+        let own = self.config.settings.clone().unwrap_or_default();
+        let access_log = own.access_log.filter(|path| {
+            let fault = crate::process::access_log::open(path).err().map(|error| {
+                let what =
+                    format!("--ingress-access-log {path:?} cannot be opened, so requests are not logged: {error}");
+                Finding::new(what, "name a regular file in a writable directory, and restart")
+            });
+            let is_usable = fault.is_none();
+            self.config.findings.set(ACCESS_LOG_FINDING, fault);
+            is_usable
+        });
+        Settings {
+            access_log,
+            proxy_protocol_from: own.proxy_protocol_from.iter().map(ToString::to_string).collect(),
+            trusted_proxies: own.trusted_proxies.iter().map(ToString::to_string).collect(),
+            cluster_dns: self.config.cluster_dns.clone(),
+            cluster_domain: self.config.cluster_domain.clone(),
+        }
+    }
+
+    /// Returns when it must run again without any event.
+    async fn reconcile(&mut self) -> Option<Instant> {
+        let (is_listed, wanted) = {
+            let view = self.view.borrow_and_update();
+            (view.is_listed == (true, true), view.ports.clone())
+        };
+        let is_enabled = self.config.settings.is_some() && !self.config.halt.is_cancelled();
+        if is_enabled && !is_listed {
+            return None;
+        }
+        let Some(wanted) = wanted.filter(|_| is_enabled) else {
+            self.stop();
+            return None;
+        };
+        self.pods.get_or_insert_with(|| PodPorts::new(self.config.client.clone(), &self.config.node_name));
+        let needs_process = |this: &Self| this.next.is_none() && !(this.current.is_some() && this.is_up_to_date);
+        if needs_process(self) && Instant::now() >= self.start_at {
+            self.start().await;
+        }
+        let now = Instant::now();
+        let is_serving = self.current.is_some() && self.is_up_to_date;
+        if self.failures > 0 && is_serving && now >= self.since + STABLE_AFTER {
+            self.forget_failures();
+        }
+        let poll_at = self.reconcile_ports(&wanted, now);
+        let deadlines = [
+            poll_at,
+            needs_process(self).then_some(self.start_at),
+            (self.failures > 0 && is_serving).then_some(self.since + STABLE_AFTER),
+            self.current.is_none().then_some(self.since + SUCCESSOR_TIMEOUT).filter(|at| *at > now),
+        ];
+        deadlines.into_iter().flatten().min()
+    }
+
+    fn reconcile_ports(&mut self, wanted: &BTreeSet<u16>, now: Instant) -> Option<Instant> {
+        let local: Vec<IpAddr> = coracle_host::addresses::of_links().into_iter().map(|(_, ip)| ip).collect();
+        let is_down = self.current.is_none() && now >= self.since + SUCCESSOR_TIMEOUT;
+        let (view, pods) = (self.view.borrow(), self.pods.as_ref()?);
+        let obstacle = |port: u16| {
+            let service = || view.holder(port, &local).map(|service| format!("Service {service} has it"));
+            let pod = || pods.holder(port).map(|pod| format!("pod {pod} has it"));
+            service().or_else(pod).or_else(|| is_down.then(|| "the proxy is not running".to_owned()))
+        };
+        let outcome = self.ports.reconcile(wanted, &obstacle, self.current.is_some() && pods.is_listed(), now);
+        drop(view);
+        self.apply(outcome.changes);
+        self.config.findings.set(report::FINDING, report::finding(&outcome.report).filter(|_| !is_down));
+        self.set_report(Wanted::Present(outcome.report.to_json()));
+        outcome.poll_at
+    }
+
+    fn apply(&self, changes: Vec<Change>) {
+        for change in &changes {
+            match (*change, &self.current) {
+                (Change::Opened(port), _) => {
+                    self.send_sockets(port);
+                    report::log_firewall(port);
+                }
+                (Change::Closed(port), Some(current)) => current.send(Message::Close { port }, Vec::new()),
+                (Change::Closed(_), None) => {}
+            }
+        }
+        if !changes.is_empty() {
+            self.config.network.listeners_changed();
+        }
+    }
+
+    fn send_sockets(&self, port: u16) {
+        if let Some(current) = &self.current {
+            current.send(Message::Listen { port }, self.ports.sockets(port));
+        }
+    }
+
+    fn set_report(&self, wanted: Wanted) {
+        self.report.send_if_modified(|known| std::mem::replace(known, wanted) != *known);
+    }
+
+    fn set_current(&mut self, worker: Option<Worker>) -> Option<Worker> {
+        self.config.metrics.set_source(worker.as_ref().map(Worker::commands));
+        self.since = Instant::now();
+        std::mem::replace(&mut self.current, worker)
+    }
+
+    async fn start(&mut self) {
+        if self.current.is_none() && self.failures == 0 {
+            self.since = Instant::now();
+        }
+        let settings = self.settings();
+        let started = async {
+            let generation = self.directory.launch(settings, self.config.memory).await?;
+            Worker::connect(&self.config, &self.directory, generation).await
+        };
+        match started.await {
+            Ok((worker, _)) => self.next = Some(worker),
+            Err(error) => self.failed(&format!("cannot start: {error}"), true),
+        }
+    }
+
+    /// Gives the sockets to the successor.
+    fn promote(&mut self) {
+        let Some(next) = self.next.take() else { return };
+        if let Err(error) = self.directory.record(next.generation(), &directory::fingerprint(&self.settings())) {
+            tracing::warn!(%error, "failed to record the ingress proxy; a restart will interrupt it");
+        }
+        let previous = self.set_current(Some(next));
+        self.is_up_to_date = true;
+        self.ports.open().into_iter().for_each(|port| self.send_sockets(port));
+        tracing::info!(replaces = previous.is_some(), "started the ingress proxy");
+        if let Some(previous) = previous {
+            previous.retire();
+        }
+    }
+
+    fn failed(&mut self, reason: &str, is_lasting: bool) {
+        self.failures = self.failures.saturating_add(1);
+        self.start_at = Instant::now() + self.backoff.delay();
+        if is_lasting || self.failures >= EXITS_REPORTED {
+            let remedy = "see this node's log; to run without the proxy, use --disable ingress";
+            self.config
+                .findings
+                .set(PROCESS_FINDING, Some(Finding::new(format!("the ingress proxy {reason}"), remedy)));
+        } else {
+            tracing::warn!(reason, "restarting the ingress proxy");
+        }
+    }
+
+    fn forget_failures(&mut self) {
+        self.failures = 0;
+        self.backoff.reset();
+        self.config.findings.set(PROCESS_FINDING, None);
+    }
+
+    fn stop(&mut self) {
+        let changes = self.ports.close_all();
+        self.apply(changes);
+        for worker in [self.set_current(None), self.next.take()].into_iter().flatten() {
+            tracing::info!("stopping the ingress proxy");
+            worker.retire();
+        }
+        self.pods = None;
+        self.forget_failures();
+        for key in [report::FINDING, ACCESS_LOG_FINDING, worker::FEED_FINDING] {
+            self.config.findings.set(key, None);
+        }
+        self.set_report(Wanted::Absent);
+    }
+}

@@ -1,0 +1,86 @@
+//! Reports the ports: to the leader in an annotation of the Node, and to the administrator as a finding.
+
+use std::time::Duration;
+
+use coracle_apimachinery::client::resource::NODES;
+use coracle_apimachinery::client::{Backoff, Client, PatchKind};
+use coracle_common::findings::Finding;
+use coracle_ingress_state::report::{ANNOTATION, NodeReport};
+use coracle_network::diagnosis::Firewalls;
+use coracle_network::ingress::View;
+use serde::de::IgnoredAny;
+use serde_json::json;
+use tokio::sync::watch;
+
+pub(super) const FINDING: &str = "ingress-ports";
+const RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));
+/// Ports that a finding names.
+const NAMED_MAX: usize = 4;
+
+/// What the annotation is to be.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) enum Wanted {
+    /// As an earlier agent left it.
+    Undecided,
+    Absent,
+    Present(String),
+}
+
+/// Keeps the annotation as wanted, also when the Node is registered again.
+pub(super) async fn publish(
+    client: Client,
+    node: String,
+    mut wanted: watch::Receiver<Wanted>,
+    mut view: watch::Receiver<View>,
+) {
+    let mut backoff = Backoff::new(RETRY_DELAY.0, RETRY_DELAY.1);
+    // The view may not show the last write yet.
+    let mut written = None;
+    loop {
+        let stored = view.borrow_and_update().report.clone();
+        let annotation = match wanted.borrow_and_update().clone() {
+            Wanted::Undecided => stored.clone(),
+            Wanted::Absent => None,
+            Wanted::Present(text) => Some(text),
+        };
+        if annotation != stored || written.as_ref().is_some_and(|written| *written != annotation) {
+            let patch = json!({"metadata": {"annotations": {ANNOTATION: annotation}}});
+            let path = NODES.object("", &node);
+            if let Err(error) = Box::pin(client.patch::<_, IgnoredAny>(&path, PatchKind::Merge, &patch)).await {
+                tracing::debug!(%error, "failed to report the ports of the ingress proxy");
+                tokio::time::sleep(backoff.delay()).await;
+                continue;
+            }
+            backoff.reset();
+            written = Some(annotation);
+        }
+        tokio::select! {
+            Ok(()) = wanted.changed() => {}
+            Ok(()) = view.changed() => {}
+            else => return,
+        }
+    }
+}
+
+/// As with the API's port, opening it is the administrator's decision. Whether it is open cannot be seen from this machine.
+pub(super) fn log_firewall(port: u16) {
+    tokio::task::spawn_blocking(move || {
+        if let Some(commands) = Firewalls::detect().open_port(port, "tcp") {
+            tracing::info!(
+                "this machine's firewall may block ingress port {port}/tcp; unless it is open, run {commands}"
+            );
+        }
+    });
+}
+
+pub(super) fn finding(report: &NodeReport) -> Option<Finding> {
+    let refusals: Vec<&str> = report.ports.values().flatten().map(String::as_str).collect();
+    let more = refusals.len().checked_sub(NAMED_MAX).filter(|more| *more > 0).map(|more| format!(" (and {more} more)"));
+    (!refusals.is_empty()).then(|| {
+        Finding::new(
+            format!("ingress: {}{}", refusals[..refusals.len().min(NAMED_MAX)].join("; "), more.unwrap_or_default()),
+            "free the port (`ss -tlpn` shows host processes) or change the Gateway's port; if another controller is to serve \
+             the routes, give them its class or use --disable ingress",
+        )
+    })
+}

@@ -1,0 +1,205 @@
+//! The connection to one proxy process. Whatever the process sends or omits costs the agent a bounded amount.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::time::Duration;
+
+use coracle_apimachinery::body::{Body, BoxError};
+use coracle_apimachinery::client::{ApiError, Backoff, Client, WaitForServer};
+use coracle_common::findings::{Finding, Findings};
+use coracle_common::ingress::FEED_PATH;
+use coracle_ingress_state::service::PORTS_MAX;
+use futures::FutureExt;
+use http_body_util::BodyExt;
+use tokio::io::AsyncWriteExt;
+use tokio::net::UnixStream;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::Config;
+use super::directory::Directory;
+use crate::protocol::{DRAIN_TIMEOUT, Link, Message};
+
+/// A process that has not greeted or read a message within this time is killed.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The feed is requested again after this time, as watches are, so that it leaves a connection that is no longer the node's.
+const FEED_DURATION: Duration = Duration::from_secs(600);
+const FEED_RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(5));
+/// Log entries of the process: at most so many in this time, of this many bytes.
+const LOG_LIMIT: (u32, Duration, usize) = (50, Duration::from_secs(10), 1024);
+pub(super) const FEED_FINDING: &str = "ingress-feed";
+
+/// Messages for a process, with their sockets.
+pub(super) type Commands = mpsc::UnboundedSender<(Message, Vec<OwnedFd>)>;
+
+pub(super) enum Event {
+    /// It has a routing table.
+    Ready,
+    /// It is gone, and so is its cgroup. The text continues "the ingress proxy".
+    Ended(String),
+}
+
+/// Dropping it leaves the process running.
+pub(super) struct Worker {
+    generation: u64,
+    commands: Commands,
+    events: mpsc::Receiver<Event>,
+    task: AbortOnDropHandle<()>,
+    _relay: AbortOnDropHandle<()>,
+}
+
+/// A connected pair, of which the second is for the process.
+pub(super) fn socket_pair() -> io::Result<(UnixStream, OwnedFd)> {
+    let (own, other) = UnixStream::pair()?;
+    Ok((own, other.into_std()?.into()))
+}
+
+impl Worker {
+    /// Also returns the sockets that the process serves. One that does not respond is removed.
+    pub(super) async fn connect(
+        config: &Config,
+        directory: &Directory,
+        generation: u64,
+    ) -> io::Result<(Self, BTreeMap<u16, Vec<OwnedFd>>)> {
+        let greeting = async {
+            let mut link = Link::new(UnixStream::connect(directory.socket(generation)).await?);
+            let mut ports = BTreeMap::new();
+            loop {
+                match link.receive().await {
+                    Some((Message::Greeted, _)) => return Ok((link, ports)),
+                    Some((Message::Listen { port }, sockets)) if ports.len() < PORTS_MAX && sockets.len() <= 2 => {
+                        ports.insert(port, sockets);
+                    }
+                    Some(_) => {}
+                    None => return Err(io::Error::other("it exited right after its start")),
+                }
+            }
+        };
+        let (link, ports) = match timeout(RESPONSE_TIMEOUT, greeting).await.unwrap_or_else(|late| Err(late.into())) {
+            Ok(greeted) => greeted,
+            Err(error) => {
+                directory.remove(generation).await;
+                return Err(error);
+            }
+        };
+        let ((commands, queue), (sender, events)) = (mpsc::unbounded_channel(), mpsc::channel(2));
+        let directory = directory.clone();
+        let task = tokio::spawn(async move {
+            let mut reason = attend(link, queue, &sender).await;
+            if directory.remove(generation).await {
+                reason = "exceeded its memory limit";
+            }
+            let _ = sender.send(Event::Ended(reason.to_owned())).await;
+        });
+        let relay = tokio::spawn(relay(config.client.clone(), commands.clone(), config.findings.clone()));
+        let (task, _relay) = (AbortOnDropHandle::new(task), AbortOnDropHandle::new(relay));
+        Ok((Self { generation, commands, events, task, _relay }, ports))
+    }
+
+    pub(super) fn generation(&self) -> u64 {
+        self.generation
+    }
+
+    pub(super) fn commands(&self) -> Commands {
+        self.commands.clone()
+    }
+
+    /// A failure shows as [`Event::Ended`].
+    pub(super) fn send(&self, message: Message, sockets: Vec<OwnedFd>) {
+        let _ = self.commands.send((message, sockets));
+    }
+
+    /// Cancel safe.
+    pub(super) async fn event(&mut self) -> Event {
+        self.events.recv().await.unwrap_or_else(|| Event::Ended("exited".to_owned()))
+    }
+
+    /// Lets the process finish its connections, and then removes it.
+    pub(super) fn retire(self) {
+        self.send(Message::Drain, Vec::new());
+        drop(self.task.detach());
+    }
+}
+
+/// Exchanges messages until the process is to be removed, and returns why.
+async fn attend(
+    mut link: Link,
+    mut queue: mpsc::UnboundedReceiver<(Message, Vec<OwnedFd>)>,
+    events: &mpsc::Sender<Event>,
+) -> &'static str {
+    let (mut is_ready, mut kill_at) = (false, None);
+    let (mut logged, mut log_period_end) = (0, Instant::now());
+    loop {
+        tokio::select! {
+            received = link.receive() => match received {
+                None => return "exited",
+                Some((Message::Ready, _)) if !is_ready => is_ready = events.try_send(Event::Ready).is_ok(),
+                Some((Message::Log { is_warning, text }, _)) => {
+                    if Instant::now() >= log_period_end {
+                        (logged, log_period_end) = (0, Instant::now() + LOG_LIMIT.1);
+                    }
+                    if logged < LOG_LIMIT.0 {
+                        logged += 1;
+                        log(is_warning, &text[..text.floor_char_boundary(LOG_LIMIT.2)]);
+                    }
+                }
+                Some(_) => {}
+            },
+            Some((message, sockets)) = queue.recv() => {
+                if matches!(message, Message::Drain) {
+                    kill_at = Some(Instant::now() + DRAIN_TIMEOUT + RESPONSE_TIMEOUT);
+                }
+                match timeout(RESPONSE_TIMEOUT, link.send(&message, &sockets)).await {
+                    Ok(Ok(())) => {}
+                    Ok(Err(_)) => return "exited",
+                    Err(_) => return "stopped responding",
+                }
+            }
+            Some(()) = futures::future::OptionFuture::from(kill_at.map(tokio::time::sleep_until)) => return "did not exit",
+        }
+    }
+}
+
+fn log(is_warning: bool, text: &str) {
+    if is_warning {
+        tracing::warn!("ingress proxy: {}", text.escape_debug());
+    } else {
+        tracing::info!("ingress proxy: {}", text.escape_debug());
+    }
+}
+
+/// Copies the feed to the process. Each response gets a socket of its own, so that a broken line ends with it.
+async fn relay(client: Client, commands: Commands, findings: Findings) {
+    let mut backoff = Backoff::new(FEED_RETRY_DELAY.0, FEED_RETRY_DELAY.1);
+    // Held until the next response, so that the server keeps its watches.
+    let mut held = None;
+    loop {
+        let copy = async {
+            let request = http::Request::get(FEED_PATH).extension(WaitForServer).body(Body::empty())?;
+            let body = held.insert(client.open(request).await?.into_body());
+            findings.set(FEED_FINDING, None);
+            let (mut own, other) = socket_pair()?;
+            commands.send((Message::Feed, vec![other])).map_err(|_| "the proxy has ended")?;
+            while let Some(frame) = body.frame().await {
+                let bytes = frame?.into_data().unwrap_or_default();
+                // Unread data occupies the window of the node's whole connection.
+                timeout(RESPONSE_TIMEOUT, own.write_all(&bytes)).await??;
+                backoff.reset();
+            }
+            Ok::<(), BoxError>(())
+        };
+        let Ok(outcome) = timeout(FEED_DURATION, copy.boxed()).await else { continue };
+        held = None;
+        if let Err(error) = outcome {
+            if let Some(403 | 404) = error.downcast_ref().and_then(ApiError::code) {
+                let what = format!("the ingress proxy gets no changes of routes from its server: {error}");
+                let remedy = "upgrade all servers, and keep the Node authorizer in their authorization configuration";
+                findings.set(FEED_FINDING, Some(Finding::new(what, remedy)));
+            }
+            tracing::debug!(%error, "the feed of the ingress proxy was interrupted");
+        }
+        tokio::time::sleep(backoff.delay()).await;
+    }
+}
