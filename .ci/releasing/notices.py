@@ -15,7 +15,7 @@ SYSTEM_TEXTS = {
     "libgcc": Path("/usr/share/doc/libgcc-s1/copyright"),
     "GNU C Library and libseccomp: LGPL 2.1": COMMON / "LGPL-2.1",
     "libgcc: GPL 3": COMMON / "GPL-3",
-    "Rust library, Kubernetes and kubectl: Apache License 2.0": COMMON / "Apache-2.0",
+    "Rust library, Kubernetes, kubectl and the Gateway API: Apache License 2.0": COMMON / "Apache-2.0",
 }
 LICENCE_FILE = re.compile(r"(licen[cs]e|copying|copyright|notice|unlicense)(?!.*\.(rs|py|sh|html|toml|ya?ml)$)", re.IGNORECASE)
 
