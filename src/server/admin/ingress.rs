@@ -52,9 +52,10 @@ fn diagnose(ingress: &Value, classes: &[&str]) -> Option<(String, &'static str)>
         true => "set spec.ingressClassName to coracle, or install the controller of its class",
         false => "install an ingress controller, or remove ingress and traefik from --disable",
     };
+    let is_ambiguous = classes.contains(&CLASS) && classes.len() > 1;
     match text_at(ingress, "/spec/ingressClassName") {
         "" if classes.is_empty() => Some(("no IngressClass exists".to_owned(), remedy)),
-        "" if annotations.get("kubernetes.io/ingress.class").is_none() && classes.contains(&CLASS) => Some((
+        "" if annotations.get("kubernetes.io/ingress.class").is_none() && is_ambiguous => Some((
             "it names no class, and there are several".to_owned(),
             "set spec.ingressClassName to one of `coracle kubectl get ingressclasses`",
         )),
