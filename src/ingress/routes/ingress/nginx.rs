@@ -279,13 +279,7 @@ impl<'a> Reader<'_, '_, 'a> {
             self.required("auth-response-headers", "header names", |text| access::header_names(list(text)));
         let parameter = self.optional("auth-signin-redirect-param", "a parameter name", settings::cookie_name);
         let sign_in = self.optional("auth-signin", "a URL", |text| HeaderValue::from_str(text).ok().map(|_| text));
-        let sign_in = sign_in.map(|url| match parameter.filter(|name| !url.contains(&format!("{name}="))) {
-            Some(name) => {
-                let separator = if url.contains('?') { '&' } else { '?' };
-                format!("{url}{separator}{name}=$scheme://$http_host$escaped_request_uri")
-            }
-            None => url.to_owned(),
-        });
+        let sign_in = sign_in.map(|url| with_return_url(url, parameter.as_deref().unwrap_or("rd")));
         if self.take("auth-snippet").is_some_and(|snippet| !is_redundant(snippet)) {
             self.findings
                 .closed
@@ -365,6 +359,16 @@ fn substitute(text: &str, replace: &dyn Fn(&str) -> Option<String>) -> Option<St
         result.push_str(rest);
     }
     Some(result)
+}
+
+/// Appends the URL to which the client returns after signing in, unless `url` has that parameter.
+fn with_return_url(url: &str, parameter: &str) -> String {
+    let query = url.split_once('?').map(|(_, query)| query);
+    if query.is_some_and(|query| query.split('&').any(|pair| pair.split('=').next() == Some(parameter))) {
+        return url.to_owned();
+    }
+    let separator = if query.is_some() { '&' } else { '?' };
+    format!("{url}{separator}{parameter}=$scheme://$http_host$escaped_request_uri")
 }
 
 fn is_redundant(snippet: &str) -> bool {

@@ -189,7 +189,8 @@ fn the_host_variable_of_oauth2_proxy_is_that_of_an_exact_rule() {
     let served = protect(web());
     let [Filter::ExternalAuth(auth)] = &served.route("h.test/").filters[..] else { panic!("no authentication") };
     assert_eq!(auth.backend.target, Some(Target::External { host: "h.test".into(), port: 443 }));
-    assert_eq!(auth.refusal, Refusal::Status { sign_in: Some("/in".into()) });
+    let sign_in = Some("/in?rd=$scheme://$http_host$escaped_request_uri".into());
+    assert_eq!(auth.refusal, Refusal::Status { sign_in });
     protect(rule("*.test/=web")).expect(&[("h.test/", "503")]);
 }
 
