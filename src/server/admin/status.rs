@@ -138,6 +138,10 @@ pub async fn collect(admin: &Admin) -> StatusView {
         let unapplied = tokio::task::spawn_blocking(move || manifests::unapplied(&folder, &objects)).await;
         problems.extend(unapplied.ok().flatten().map(Problem::from));
     }
+    let (stored, has_helm) = (objects.clone(), admin.settings.helm.is_some());
+    let charts = tokio::task::spawn_blocking(move || super::charts::problems(&stored, now.as_second(), has_helm));
+    // The check that follows reports a store that cannot be read.
+    problems.extend(charts.await.ok().and_then(Result::ok).unwrap_or_default());
     let own_node = admin.settings.agent.then(|| admin.settings.node.name.clone());
     let workloads =
         tokio::task::spawn_blocking(move || workloads::problems(&objects, now.as_second(), own_node.as_deref()));
