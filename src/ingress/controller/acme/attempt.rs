@@ -45,16 +45,25 @@ impl Issuer<'_> {
         };
         self.faults.entries.remove(ACCOUNT);
         self.ledger.entries.remove(ACCOUNT);
-        if let Err(failure) = Box::pin(self.obtain(need, &account, &via)).await {
-            return self.fail(&key, &names, failure, via.retry_at()).await;
+        match Box::pin(self.obtain(need, &account, &via)).await {
+            Ok(stored) => self.suspend_until_observed(need, stored),
+            Err(failure) => return self.fail(&key, &names, failure, via.retry_at()).await,
         }
-        self.replaced.insert(need.secret.clone(), need.current.as_ref().map(|issued| issued.digest.clone()));
         self.faults.entries.remove(&key);
         self.ledger.entries.remove(&key);
         if let Some(placed) = self.ledger.placed.iter_mut().rfind(|placed| placed.names == names) {
             placed.is_issued = true;
         }
         self.save().await
+    }
+
+    /// Prevents another order until the view shows the Secret's new content. `stored` is the result of [`Issuer::obtain`].
+    pub(super) fn suspend_until_observed(&mut self, need: &Need, stored: Option<String>) {
+        let previous = need.current.as_ref().map(|issued| issued.digest.clone());
+        // An order that was interrupted after its certificate was stored yields that one again, so the view will not change.
+        if stored.is_none() || stored != previous {
+            self.replaced.insert(need.secret.clone(), previous);
+        }
     }
 
     async fn check(&self, need: &Need) -> Result<(), Failure> {
@@ -95,7 +104,8 @@ impl Issuer<'_> {
         if is_stored { self.save().await } else { Ok(()) }
     }
 
-    async fn obtain(&mut self, need: &Need, account: &Account, via: &Transport) -> Result<(), Failure> {
+    /// Returns the digest of the stored certificate, or `None` if another party has taken the Secret over.
+    async fn obtain(&mut self, need: &Need, account: &Account, via: &Transport) -> Result<Option<String>, Failure> {
         let (mut order, key) = self.open_order(need, account, via).await?;
         if order.state().status == OrderStatus::Pending {
             self.publish(order::tokens(&mut order).await?).await?;
@@ -106,7 +116,7 @@ impl Issuer<'_> {
         let stored = records::read(client, &SECRETS, &need.secret).await?;
         if stored.as_ref().is_some_and(|secret| Issued::of(secret).is_none()) {
             tracing::info!(secret = %need.secret, "discarding a certificate: another party has written its Secret");
-            return Ok(());
+            return Ok(None);
         }
         let mut secret = stored.unwrap_or_else(|| records::new(&SECRETS, &need.secret));
         issued::store(&mut secret, &settings.directory, &chain, &key);
@@ -114,7 +124,7 @@ impl Issuer<'_> {
         let message = format!("stored a certificate for {} in the Secret {}", need.hosts.join(", "), need.secret);
         tracing::info!("{message}");
         events.record_about(need.about.clone(), EventType::Normal, "CertificateIssued", message);
-        Ok(())
+        Ok(Some(issued::digest(chain.as_bytes())))
     }
 
     /// The unfinished order, or a new one; with the certificate's key. Both are stored before the CA can issue anything.

@@ -8,19 +8,42 @@ use coracle_controller_runtime::Recorder;
 use super::order::{Failure, FailureKind};
 use super::*;
 
+const DIRECTORY: &str = "https://ca.invalid/";
+
+/// What an issuer borrows.
+struct Fixture {
+    settings: AcmeSettings,
+    resolver: Resolver,
+    client: Client,
+    events: Events,
+}
+
+impl Fixture {
+    fn new(client: Client) -> Self {
+        let api = Api::new(client.clone(), Informers::new(client.clone(), Default::default(), Default::default()));
+        let directory = DIRECTORY.to_owned();
+        let settings =
+            AcmeSettings { email: String::new(), directory, trust: Trust::Only(vec![]), external_account: None };
+        let (resolver, events) = (Resolver::new("/nonexistent".into()), Recorder::new().0.events(&api, "test"));
+        Self { settings, resolver, client, events }
+    }
+
+    fn issuer(&self, view: View) -> Issuer<'_> {
+        let Self { settings, resolver, client, events } = self;
+        let (view, obstacles) = (watch::channel(view).1, watch::Sender::default());
+        Issuer::new(Context { settings, resolver, client, events, view, obstacles })
+    }
+}
+
+fn need(current: Option<Issued>) -> Need {
+    Need { secret: Name::new("a", "tls"), hosts: vec!["a.test".into()], current, about: <_>::default() }
+}
+
 /// Seconds until the next attempt after one failure: for the same leader, and for the next.
 async fn waits_after(key: &str, kind: FailureKind, retry_after: Option<i64>) -> (i64, Option<i64>) {
     let (client, requests) = scripted(vec![(201, "{}".to_owned())]);
-    let api = Api::new(client.clone(), Informers::new(client.clone(), Default::default(), Default::default()));
-    let directory = "https://ca.invalid/".to_owned();
-    let settings = AcmeSettings { email: String::new(), directory, trust: Trust::Only(vec![]), external_account: None };
-    let (resolver, events) = (Resolver::new("/nonexistent".into()), Recorder::new().0.events(&api, "test"));
-    let (view, obstacles) = (watch::channel(View::default()).1, watch::Sender::default());
-    let context =
-        Context { settings: &settings, resolver: &resolver, client: &client, events: &events, view, obstacles };
-    let mut issuer = Issuer::new(context);
-    let need =
-        Need { secret: Name::new("a", "tls"), hosts: vec!["a.test".into()], current: None, about: <_>::default() };
+    let fixture = Fixture::new(client);
+    let (mut issuer, need) = (fixture.issuer(View::default()), need(None));
     let names = if key == ACCOUNT { String::new() } else { need.names() };
     let (failure, begin) = (Failure { kind, cause: "no".to_owned(), remedy: "" }, now());
     issuer.fail(key, &names, failure, retry_after.map(|delay| begin + delay)).await.unwrap();
@@ -39,4 +62,16 @@ async fn refusals_and_retry_after_also_bind_the_next_leader() {
     assert_eq!(waits_after("a/tls", FailureKind::Refusal, Some(DAY)).await, (DAY, Some(DAY)));
     assert_eq!(waits_after(ACCOUNT, FailureKind::Fault, Some(HOUR)).await, (HOUR, Some(HOUR)));
     assert_eq!(waits_after(ACCOUNT, FailureKind::Refusal, None).await, (120, None));
+}
+
+#[tokio::test]
+async fn a_certificate_that_a_resumed_order_yields_again_is_still_renewed() {
+    let fixture = Fixture::new(scripted(vec![]).0);
+    let needs = [need(Some(Issued { digest: "old".to_owned(), ..Issued::default() }))];
+    for (stored, is_suspended) in [(Some("old"), false), (Some("new"), true), (None, true)] {
+        let mut issuer = fixture.issuer(View::default());
+        issuer.suspend_until_observed(&needs[0], stored.map(str::to_owned));
+        issuer.forget_unneeded(&needs);
+        assert_eq!(issuer.replaced.contains_key(&needs[0].secret), is_suspended, "{stored:?}");
+    }
 }
