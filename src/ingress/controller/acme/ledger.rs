@@ -1,6 +1,6 @@
 //! What the next leader must know about orders: those in progress, those that failed, and how many were placed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -13,6 +13,9 @@ const MAX_ENTRIES: usize = 400;
 const MAX_PLACED: usize = 1000;
 /// The longest window of [`LIMITS`], in seconds.
 const MEMORY: i64 = 7 * DAY;
+/// Seconds for which an unfinished order is kept although no route needs it. A new leader's first view lacks the routes whose
+/// lists are overdue.
+const ORDER_RETENTION: i64 = HOUR;
 
 /// At most `count` orders that `applies` selects within `window` seconds.
 struct Limit {
@@ -124,7 +127,12 @@ impl Ledger {
 
     /// Drops what no longer has an effect, and keeps the record within its bounds.
     pub(super) fn prune(&mut self, now: i64, is_wanted: &dyn Fn(&str) -> bool) {
-        self.entries.retain(|key, entry| is_wanted(key) || (entry.wait.is_imposed && entry.wait.until > now));
+        let recent = self.placed.iter().filter(|order| order.at + ORDER_RETENTION > now);
+        let recent: BTreeSet<&String> = recent.map(|order| &order.names).collect();
+        self.entries.retain(|key, entry| {
+            let is_in_progress = entry.order.is_some() && recent.contains(&entry.names);
+            is_wanted(key) || is_in_progress || (entry.wait.is_imposed && entry.wait.until > now)
+        });
         while self.entries.len() > MAX_ENTRIES {
             let idle = self.entries.iter().min_by_key(|(_, entry)| (entry.order.is_some(), entry.wait.until));
             let Some(key) = idle.map(|(key, _)| key.clone()) else { break };
@@ -193,6 +201,16 @@ mod tests {
         }
         ledger.prune(50, &|_| true);
         assert_eq!((ledger.entries.len(), ledger.placed.len(), ledger.placed[0].at), (400, 1000, 1000));
+    }
+
+    #[test]
+    fn an_unfinished_order_survives_a_view_without_its_route() {
+        let mut ledger = Ledger { placed: vec![order(0, "a", "x")], ..Ledger::default() };
+        ledger.entry_mut("a/tls", "x").order = Some(Default::default());
+        ledger.prune(ORDER_RETENTION - 1, &|_| false);
+        assert!(ledger.entry("a/tls", "x").is_some());
+        ledger.prune(ORDER_RETENTION, &|_| false);
+        assert!(ledger.entries.is_empty());
     }
 
     #[test]

@@ -172,7 +172,8 @@ impl<'a> Issuer<'a> {
             }
             return Ok(());
         }
-        if view.has_tokens {
+        // The CA may be validating an interrupted order, which fails for good without its tokens.
+        if view.has_tokens && !view.needs.iter().any(|need| self.has_order(need)) {
             records::remove(self.context.client, &CONFIG_MAPS, &challenges::config_map()).await?;
         }
         let current = || view.needs.iter().filter_map(|need| need.current.as_ref());
@@ -209,9 +210,13 @@ impl<'a> Issuer<'a> {
         need.current.as_ref().filter(|issued| issued.fits(&self.context.settings.directory, &need.hosts))
     }
 
+    fn has_order(&self, need: &Need) -> bool {
+        self.ledger.entry(&need.secret.to_string(), &need.names()).is_some_and(|it| it.order.is_some())
+    }
+
     /// When the certificate should be ordered.
     fn due(&self, need: &Need) -> i64 {
-        let has_order = self.ledger.entry(&need.secret.to_string(), &need.names()).is_some_and(|it| it.order.is_some());
+        let has_order = self.has_order(need);
         self.renewed(need).filter(|_| !has_order).map_or(0, |issued| issued.renewal(self.info(issued).window))
     }
 

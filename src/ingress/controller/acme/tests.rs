@@ -75,3 +75,19 @@ async fn a_certificate_that_a_resumed_order_yields_again_is_still_renewed() {
         assert_eq!(issuer.replaced.contains_key(&needs[0].secret), is_suspended, "{stored:?}");
     }
 }
+
+#[tokio::test]
+async fn tokens_stay_while_an_unfinished_order_waits() {
+    for (order, deletions) in [(Some(Default::default()), 0), (None, 1)] {
+        let mut stored = Ledger { directory: DIRECTORY.to_owned(), ..Ledger::default() };
+        let entry = stored.entry_mut(&need(None).secret.to_string(), &need(None).names());
+        (entry.order, entry.wait.until) = (order, now() + HOUR);
+        let secret = json!({"data": {LEDGER_KEY: BASE64_STANDARD.encode(serde_json::to_vec(&stored).unwrap())}});
+        let (client, requests) = scripted(vec![(200, secret.to_string()), (200, "{}".to_owned())]);
+        let fixture = Fixture::new(client);
+        let mut issuer = fixture.issuer(View { needs: vec![need(None)], proxies: vec![], has_tokens: true });
+        // The responses are ready at once, so the step only waits at its end.
+        tokio::time::timeout(Duration::from_millis(200), Box::pin(issuer.step())).await.unwrap_err();
+        assert_eq!(requests.lock().iter().filter(|request| request.starts_with("DELETE ")).count(), deletions);
+    }
+}
