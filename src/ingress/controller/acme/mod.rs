@@ -97,6 +97,16 @@ pub(crate) struct Context<'a> {
 struct RenewalInfo {
     window: Option<(i64, i64)>,
     refresh_at: i64,
+    /// Requests that have failed in a row.
+    failures: u32,
+}
+
+impl RenewalInfo {
+    /// Retries soon at first: the CA may want the certificate replaced now, and a new leader does not know the window yet.
+    fn after_failure(self, now: i64) -> Self {
+        let delay = (5_i64 << self.failures.min(16)).min(RENEWAL_INFO_INTERVAL);
+        Self { refresh_at: now + delay, failures: self.failures.saturating_add(1), ..self }
+    }
 }
 
 struct Issuer<'a> {
@@ -262,17 +272,27 @@ impl<'a> Issuer<'a> {
     async fn refresh_renewal_info(&mut self, issued: &Issued) {
         let Context { settings, resolver, client, .. } = self.context;
         let request = async {
-            let id = issued.leaf.id.as_ref().filter(|_| issued.directory == settings.directory)?;
-            let account = order::account(client, settings, &Transport::new(settings, resolver).ok()?).await.ok()?;
-            account.renewal_info(id).await.inspect_err(|error| tracing::debug!(%error, "no renewal information")).ok()
+            let Some(id) = issued.leaf.id.as_ref().filter(|_| issued.directory == settings.directory) else {
+                return Ok(None);
+            };
+            let account = order::account(client, settings, &Transport::new(settings, resolver)?).await?;
+            match account.renewal_info(id).await {
+                Ok(response) => Ok(Some(response)),
+                Err(instant_acme::Error::Unsupported(_)) => Ok(None),
+                Err(error) => Err(order::Failure::from(error)),
+            }
         };
         let info = match request.await {
-            Some((info, delay)) => {
+            Ok(Some((info, delay))) => {
                 let window = (info.suggested_window.start.unix_timestamp(), info.suggested_window.end.unix_timestamp());
                 let delay = i64::try_from(delay.as_secs()).unwrap_or(DAY).clamp(HOUR, DAY);
-                RenewalInfo { window: Some(window), refresh_at: now() + delay }
+                RenewalInfo { window: Some(window), refresh_at: now() + delay, failures: 0 }
             }
-            None => RenewalInfo { refresh_at: now() + RENEWAL_INFO_INTERVAL, ..self.info(issued) },
+            Ok(None) => RenewalInfo { refresh_at: now() + RENEWAL_INFO_INTERVAL, ..self.info(issued) },
+            Err(failure) => {
+                tracing::debug!(cause = ?failure.cause, "failed to get renewal information");
+                self.info(issued).after_failure(now())
+            }
         };
         self.renewal_info.insert(issued.digest.clone(), info);
     }

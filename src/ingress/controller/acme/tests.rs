@@ -91,3 +91,10 @@ async fn tokens_stay_while_an_unfinished_order_waits() {
         assert_eq!(requests.lock().iter().filter(|request| request.starts_with("DELETE ")).count(), deletions);
     }
 }
+
+#[test]
+fn a_failed_request_for_renewal_information_is_repeated_soon_and_keeps_the_window() {
+    let after = |failures| RenewalInfo { window: Some((1, 2)), refresh_at: 0, failures }.after_failure(0);
+    assert_eq!([0, 1, u32::MAX].map(|failures| after(failures).refresh_at), [5, 10, RENEWAL_INFO_INTERVAL]);
+    assert_eq!((after(0).window, after(0).failures), (Some((1, 2)), 1));
+}
