@@ -22,7 +22,7 @@ use crate::records::{self, member};
 const ACCOUNTS: &str = "coracle-acme-account";
 const POLLING: RetryPolicy = RetryPolicy::new().backoff(1.5).timeout(Duration::from_secs(120));
 const CHECK_ROUTE: &str =
-    "check that the host's DNS records lead to the nodes, and that the CA can reach their port 80";
+    "check that the host's DNS records lead to the nodes, and that the CA can reach their port 80 through any firewall";
 const CHECK_CA: &str = "check --acme-directory, and that the leading server can reach it";
 
 /// Why an attempt ended without a certificate.
