@@ -171,6 +171,7 @@ fn one_order_survives_its_leader_and_the_next_leader_renews() {
     assert_eq!((ca.count("Added order"), ca.count("Issued certificate serial")), (1, 1));
 
     ca.add_record(&cluster, "elsewhere.example.com", &cluster.hosts[ca.host]);
+    let before_refusal = std::time::Instant::now();
     cluster.kubectl(leader, &["create", "ingress", "elsewhere", "--rule=elsewhere.example.com/*=web:80,tls"]).unwrap();
     let status = await_status(&cluster, leader, "the CA reports connection");
     assert!(status.contains("next attempt at") && status.contains("DNS records lead to the nodes"), "{status}");
@@ -184,9 +185,10 @@ fn one_order_survives_its_leader_and_the_next_leader_renews() {
         if chain(&cluster, leader)? == issued { Err("it is the first".to_owned()) } else { Ok(()) }
     });
     ca.await_page(&cluster, second);
-    // The host that failed was not ordered again, and all leaders used one account.
+    // The host that failed was not ordered again within its two minutes, and all leaders used one account.
     let counts = ["Added order", "is a replacement of", "accounts in memory"].map(|text| ca.count(text));
-    assert_eq!(counts, [3, 1, 1]);
+    let may_retry = before_refusal.elapsed().as_secs() >= 119;
+    assert!(counts == [3, 1, 1] || (may_retry && counts == [4, 1, 1]), "{counts:?}");
 }
 
 #[test]

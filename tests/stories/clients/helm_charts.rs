@@ -71,7 +71,12 @@ fn wait_until_nothing_is_left(server: &Server) {
 #[test]
 fn a_chart_from_a_repository_is_upgraded_survives_failures_and_is_uninstalled() {
     let server = start();
-    server.kubectl(&["apply", "--dry-run=server", "-f", concat!(env!("CARGO_MANIFEST_DIR"), "/examples/helm-chart.yaml")]);
+    server.kubectl(&[
+        "apply",
+        "--dry-run=server",
+        "-f",
+        concat!(env!("CARGO_MANIFEST_DIR"), "/examples/helm-chart.yaml"),
+    ]);
     let (www, address) = (server.dir.path().join("www"), format!("{}:8080", server.host.address));
     package(&server, "1.0.0", &www);
     package(&server, "2.0.0", &www);

@@ -32,7 +32,7 @@ spec:
           image: coracle.local/hello
           ports: [{name: http, containerPort: 8080}]
           readinessProbe: {tcpSocket: {port: http}, periodSeconds: 1}
-          lifecycle: {preStop: {sleep: {seconds: 1}}}
+          lifecycle: {preStop: {sleep: {seconds: 3}}}
 ---
 apiVersion: v1
 kind: Service
