@@ -91,10 +91,15 @@ fn port(number: u16) -> Value {
 }
 
 /// The nodes that serve the most ports. A port that one of them refuses would lead to another program, so it has no endpoints.
+/// A node stays while it has yet to report on a new port: without an endpoint it would lose the pool's address and its connections.
 pub(crate) fn slice(name: &str, family: &str, ports: &BTreeSet<u16>, nodes: &[Node]) -> Option<Value> {
     let served = |node: &Node| -> Vec<u16> { ports.iter().copied().filter(|port| node.report.serves(*port)).collect() };
     let best = nodes.iter().map(served).max_by_key(Vec::len).filter(|best| !best.is_empty())?;
-    let endpoints = nodes.iter().filter(|node| served(node) == best).filter_map(|node| {
+    let is_endpoint = |node: &&Node| {
+        best.iter().any(|port| node.report.serves(*port))
+            && best.iter().all(|port| node.report.ports.get(port).is_none_or(Option::is_none))
+    };
+    let endpoints = nodes.iter().filter(is_endpoint).filter_map(|node| {
         let fits = |ip: &&IpAddr| ip.is_ipv6() == (family == "IPv6") && not_endpoint(**ip).is_empty();
         let address = node.internal_addresses.iter().find(fits)?.to_string();
         Some(json!({"addresses": [address], "nodeName": node.name, "conditions": {"ready": true}}))
@@ -153,6 +158,13 @@ mod tests {
         assert_eq!(found["ports"], json!([port(80), port(443)]));
         assert_eq!(items(&found["endpoints"]).map(|one| &one["addresses"][0]).collect::<Vec<_>>(), ["192.0.2.2"]);
         assert_eq!(slice("s", "IPv6", &ports, &nodes), None);
+    }
+
+    #[test]
+    fn a_node_stays_an_endpoint_while_a_new_port_is_pending() {
+        let nodes = [node(1, &[(80, None)]), node(2, &[(80, None), (8080, None)]), node(3, &[])];
+        let found = slice("s", "IPv4", &[80, 8080].into(), &nodes).unwrap();
+        assert_eq!(items(&found["endpoints"]).map(|one| text(one, "nodeName")).collect::<Vec<_>>(), ["n1", "n2"]);
     }
 
     #[tokio::test]
