@@ -156,21 +156,27 @@ impl Pass<'_> {
         if self.settings.is_enabled {
             outcome.note(classes::create(client, &self.source).await);
         }
+        // Gateways that only seem to be gone must not lose their host names, addresses and statuses.
+        let is_complete = !self.settings.is_enabled || !self.source.is_gateway_api_overdue();
         if self.has_routes {
             self.is_clear = false;
-            outcome.note(self.store_owners(&compiled).await);
+            if is_complete {
+                outcome.note(self.store_owners(&compiled).await);
+            }
             outcome.note(self.store_self_signed(&compiled).await);
             outcome.note(self.publisher().sync(client, Some(&ports), &self.nodes).await);
-        } else if !self.is_clear {
+        } else if !self.is_clear && is_complete {
             let cleared = self.clear().await;
             self.is_clear = cleared.is_ok();
             outcome.note(cleared);
         }
-        outcome.note(self.gateways.sync(client, served, &self.nodes).await);
         let decided = report::ports(&self.nodes, &ports);
-        let open = decided.iter().filter(|(_, state)| state.is_ok()).map(|(port, _)| *port).collect();
-        let serving = Serving { addresses: self.addresses(&open), ports: decided };
-        outcome.note(gateway_status::write(client, self.source.objects(), &compiled, &serving).await);
+        let open: BTreeSet<u16> = decided.iter().filter(|(_, state)| state.is_ok()).map(|(port, _)| *port).collect();
+        if is_complete {
+            outcome.note(self.gateways.sync(client, served, &self.nodes).await);
+            let serving = Serving { addresses: self.addresses(&open), ports: decided };
+            outcome.note(gateway_status::write(client, self.source.objects(), &compiled, &serving).await);
+        }
         self.write_ingresses(&compiled, &open, &mut outcome).await;
         outcome.notices.extend(problems(&compiled));
         self.survey_certificates(&compiled, &mut outcome).await;

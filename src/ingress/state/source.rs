@@ -106,6 +106,14 @@ impl Source {
         self.watches.get(&Subject::All(kind)).is_some_and(|watch| watch.progress == Progress::Listed)
     }
 
+    /// Whether a list of the Gateway API is overdue, so that objects of it may be missing although they exist.
+    pub fn is_gateway_api_overdue(&self) -> bool {
+        self.watches.iter().any(|(subject, watch)| {
+            watch.progress == Progress::Overdue
+                && matches!(subject, Subject::All(kind) if kind.names().0 == GATEWAY_GROUP)
+        })
+    }
+
     /// Returns after the first lists, and then when objects have changed and all that they name has been listed. Cancel safe.
     pub async fn changed(&mut self) {
         loop {

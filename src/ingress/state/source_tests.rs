@@ -92,3 +92,13 @@ async fn a_defined_kind_is_read_in_the_first_version_that_is_served() {
     assert_eq!(held(&source, Kind::TlsRoute), ["mail"]);
     assert!(source.is_served(Kind::TlsRoute) && !source.is_served(Kind::Gateway));
 }
+
+#[tokio::test(start_paused = true)]
+async fn gateways_that_cannot_be_listed_are_overdue() {
+    let definitions = json!([{"metadata": {"name": "gateways.gateway.networking.k8s.io"}}]);
+    for (stuck, is_overdue) in [("gateways", true), ("", false)] {
+        let mut source = Source::new(api(json!({"customresourcedefinitions": definitions}), stuck).0);
+        source.changed().await;
+        assert_eq!(source.is_gateway_api_overdue(), is_overdue);
+    }
+}
