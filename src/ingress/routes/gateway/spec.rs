@@ -74,7 +74,7 @@ impl<'a> Gateway<'a> {
             listeners[at].refusal = listener.refusal.clone().or(conflict).or(reserved);
         }
         let refusal = match per_gateway {
-            Ok(_) => check(object, has_own_address).err(),
+            Ok(_) => check(object).err(),
             Err(fault) => Some(fault.at("the GatewayClass is not accepted")),
         };
         Self { name, object, refusal, has_own_address, listeners }
@@ -108,14 +108,15 @@ impl<'a> Gateway<'a> {
     }
 }
 
-fn check(gateway: &Value, has_own_address: bool) -> Result<(), Fault> {
+fn check(gateway: &Value) -> Result<(), Fault> {
     let infrastructure = &gateway["spec"]["infrastructure"];
     if !infrastructure["parametersRef"].is_null() {
         let message = "spec.infrastructure.parametersRef: this controller takes no parameters; remove the field";
         return Err(Fault::new("InvalidParameters", message));
     }
-    if !has_own_address && !infrastructure["annotations"][SOURCE_RANGES_ANNOTATION].is_null() {
-        let message = format!("{SOURCE_RANGES_ANNOTATION} requires an address for this Gateway; set spec.addresses");
+    // It would restrict only the Gateway's own address, while its private ports are open on the nodes' addresses.
+    if !infrastructure["annotations"][SOURCE_RANGES_ANNOTATION].is_null() {
+        let message = format!("{SOURCE_RANGES_ANNOTATION} is not supported; give the routes an ipAllowList Middleware");
         return Err(Fault::new("Invalid", message));
     }
     address::requested(gateway).map(drop)

@@ -42,6 +42,17 @@ fn fields_that_cannot_be_honoured_are_refused() {
 }
 
 #[test]
+fn source_ranges_are_refused_also_with_an_address_of_the_pool() {
+    let mut world = World::new();
+    let infrastructure =
+        json!({"annotations": {"service.beta.kubernetes.io/load-balancer-source-ranges": "10.0.0.0/8"}});
+    let listeners = json!([http("l", 80, None)]);
+    world.gateway("a/edge", json!({"addresses": [{}], "infrastructure": infrastructure, "listeners": listeners}));
+    assert_eq!(faults(&world.status(Kind::Gateway, "a/edge")), "Accepted=False:Invalid Programmed=False:Invalid");
+    assert!(wanted_services(&world.objects, &BTreeMap::new(), &"192.0.2.0/28".parse().unwrap()).is_empty());
+}
+
+#[test]
 fn listeners_of_one_gateway_fail_separately() {
     let mut world = World::new();
     let passthrough = json!({"name": "tls", "port": 81, "protocol": "TLS", "tls": {"mode": "Passthrough"}});
