@@ -74,6 +74,7 @@ async fn handle(connection: Arc<Connection>, request: http::Request<Incoming>) -
     let (parts, body) = request.into_parts();
     let (is_http1, is_head) = (parts.version < Version::HTTP_2, parts.method == Method::HEAD);
     let is_grpc = !is_http1 && headers::is_grpc(&parts.headers);
+    let has_body = !body.is_end_stream();
     let mut record = Record::of_request(connection.clone(), &parts);
     let (mut upgraded, mut must_close) = (None, false);
     let mut response = match Exchange::new(&connection, parts, body, is_grpc) {
@@ -96,6 +97,8 @@ async fn handle(connection: Arc<Connection>, request: http::Request<Incoming>) -
         tokio::spawn(tunnel::forward_upgraded(client, backend, idle, record));
         return Ok(response);
     }
+    // hyper closes a connection with an unread body only after it has sent the head, which would promise to keep it open.
+    must_close |= has_body && record.backend.is_none();
     if is_grpc {
         response::adapt_to_grpc(&mut response);
     } else if is_http1 && (must_close || connection.is_draining()) {

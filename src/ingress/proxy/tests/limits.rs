@@ -159,3 +159,13 @@ async fn a_successor_accepts_on_the_same_socket() {
     let _serving = new.proxy.serve(PORT, socket).unwrap();
     check(&read_until(&mut queued, "\r\n\r\nnew").await, 200, &[]);
 }
+
+#[tokio::test]
+async fn a_response_that_leaves_the_body_unread_announces_the_end_of_the_connection() {
+    let stage = Stage::new(route(vec![])).await;
+    stage.rules(vec![rule("/private", route(vec![Filter::Respond(StatusCode::UNAUTHORIZED)]))]);
+    for (path, status) in [("/private", 401), ("/unrouted", 404)] {
+        let response = stage.raw(format!("POST {path} HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\n\r\nhi")).await;
+        check(&response, status, &["Connection: close"]);
+    }
+}
