@@ -104,7 +104,7 @@ async fn handle(connection: Arc<Connection>, request: http::Request<Incoming>) -
     } else if is_http1 && (must_close || connection.is_draining()) {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     } else if is_head && !is_http1 {
-        response.body_mut().omit_text();
+        response.body_mut().omit();
     }
     record.progress(false);
     response.body_mut().record = Some(record);

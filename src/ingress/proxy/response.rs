@@ -89,9 +89,10 @@ impl ResponseBody {
         Self { download: Some(download), ..Self::default() }
     }
 
-    /// Over HTTP/2, hyper sends whatever body a response to HEAD has.
-    pub(crate) fn omit_text(&mut self) {
+    /// Over HTTP/2, hyper sends whatever body a response to HEAD has. The refusal of an authentication server can have one.
+    pub(crate) fn omit(&mut self) {
         self.text.clear();
+        self.download = None;
     }
 }
 

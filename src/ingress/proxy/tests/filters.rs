@@ -185,3 +185,17 @@ async fn mirrors_get_copies_and_cannot_delay_the_original() {
     let seen = copy.seen.lock().requests.concat();
     assert!(seen.contains("GET /a ") && seen.contains("POST /b ") && seen.contains("body=hi."), "{seen}");
 }
+
+#[tokio::test]
+async fn a_forwarded_refusal_of_head_has_no_body() {
+    let mut protected = external(Refusal::Forward);
+    if let Filter::ExternalAuth(auth) = &mut protected.filters[0] {
+        auth.method = Some(http::Method::GET);
+    }
+    let (stage, auth) = (Stage::new(protected).await, Server::start("auth", None).await);
+    stage.endpoints("auth", &[auth.address]);
+    let mut client = Http2::new(stage.connect().await).await;
+    let response = client.send(http::Request::head("http://a/").header("x-status", "302"), full("")).await;
+    assert_eq!(response.status(), 302);
+    assert_eq!(text(response).await, "");
+}
