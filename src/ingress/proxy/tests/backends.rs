@@ -188,3 +188,18 @@ async fn weights_divide_requests_and_a_cookie_pins_an_endpoint() {
     stage.endpoints("canary", &[stage.web.address]);
     check(&stage.send("GET /", &rest).await, 200, &["web GET", "Set-Cookie: route"]);
 }
+
+#[tokio::test]
+async fn a_response_without_content_loses_its_length() {
+    let (stage, listener) = (Stage::new(route(vec![])).await, TcpListener::bind("127.0.0.1:0").await.unwrap());
+    stage.endpoints("web", &[listener.local_addr().unwrap()]);
+    tokio::spawn(async move {
+        let mut io: Io = Box::new(listener.accept().await.unwrap().0);
+        read_until(&mut io, "\r\n\r\n").await;
+        io.write_all(b"HTTP/1.1 204 No Content\r\nContent-Length: 4\r\n\r\n").await.unwrap();
+    });
+    let mut client = Http2::new(stage.connect().await).await;
+    let response = client.send(Request::delete("http://a/"), full("")).await;
+    assert_eq!(response.status(), 204);
+    assert!(!response.headers().contains_key("content-length"));
+}

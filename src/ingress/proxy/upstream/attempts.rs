@@ -122,6 +122,10 @@ impl Reply {
         let mut response = self.response.map(|body| ResponseBody::download(body, lease, policy.read, deadline));
         *response.version_mut() = Version::HTTP_11;
         headers::clean_response(response.headers_mut());
+        if response.status() == StatusCode::NO_CONTENT {
+            // HTTP/2 clients reset a stream that has one (RFC 9110, 8.6).
+            response.headers_mut().remove(CONTENT_LENGTH);
+        }
         response
     }
 }
