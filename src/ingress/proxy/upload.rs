@@ -67,6 +67,11 @@ impl Upload {
         self.length.is_none_or(|length| length <= bytes)
     }
 
+    /// Whether all of it can be sent again.
+    pub(crate) fn is_repeatable(&self) -> bool {
+        self.length.is_some_and(|length| length <= MAX_REPLAY as u64)
+    }
+
     /// Keeps more than retries need.
     pub(crate) fn keep(&self, bytes: usize) {
         self.state.lock().keep = bytes;

@@ -203,3 +203,13 @@ async fn a_response_without_content_loses_its_length() {
     assert_eq!(response.status(), 204);
     assert!(!response.headers().contains_key("content-length"));
 }
+
+#[tokio::test]
+async fn an_upload_too_large_to_repeat_avoids_an_idle_connection() {
+    let stage = Stage::new(route(vec![])).await;
+    check(&stage.get("/").await, 200, &[]);
+    // The pool reads the clock of another runtime, which a test cannot pause.
+    tokio::time::sleep(Duration::from_secs(1) + SHORT).await;
+    check(&stage.send("PUT /", &format!("Content-Length: 70000\r\n\r\n{}", "x".repeat(70_000))).await, 200, &[]);
+    assert_eq!(stage.web.seen.lock().accepted, 2);
+}

@@ -242,7 +242,9 @@ impl Attempt<'_> {
         let deadline = policy.deadline.min(started + policy.attempt);
         let protocol = if outgoing.is_upgrade { Protocol::Http1 } else { upstream.protocol };
         let key = Key::new(endpoint.address, protocol, tls);
-        let max_idle = if outgoing.is_idempotent() { 2 * IDLE_TIMEOUT } else { FRESH };
+        let is_repeatable =
+            outgoing.is_idempotent() && outgoing.payload.upload().is_none_or(|upload| upload.is_repeatable());
+        let max_idle = if is_repeatable { 2 * IDLE_TIMEOUT } else { FRESH };
         let mut lease = match may_reuse.then(|| pool.take(key, max_idle, started)).flatten() {
             Some(lease) => lease,
             None => {
