@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use coracle_routes::table::Affinity;
-use http::header::{CONNECTION, COOKIE, HOST, SET_COOKIE, TRANSFER_ENCODING, UPGRADE};
+use http::header::{CONNECTION, COOKIE, HOST, PROXY_AUTHORIZATION, SET_COOKIE, TRANSFER_ENCODING, UPGRADE};
 use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{HeaderValue, Method, StatusCode, Uri, Version};
@@ -60,6 +60,8 @@ pub(crate) struct Exchange {
     pub is_https: bool,
     /// The port of a URL whose authority has none.
     pub default_port: u16,
+    /// Only an authentication server receives it.
+    pub proxy_authorization: Option<HeaderValue>,
     client_upgrade: Option<OnUpgrade>,
 }
 
@@ -170,6 +172,7 @@ impl Exchange {
         request.uri = Uri::from(target.clone());
         let hops = headers::next_hop(&request.headers).ok_or(StatusCode::LOOP_DETECTED)?;
         let upgrade = headers::upgrade(&request.headers).filter(|_| request.version == Version::HTTP_11);
+        let proxy_authorization = request.headers.get(PROXY_AUTHORIZATION).cloned();
         // Rules must not match a header that the client forged or that is removed afterwards.
         headers::clean_request(&mut request.headers, connection.is_trusted);
         request.headers.insert(HOST, authority.clone());
@@ -192,7 +195,10 @@ impl Exchange {
         let (method, headers, is_upgrade) = (request.method, request.headers, client_upgrade.is_some());
         let outgoing = Outgoing { method, target: target.clone(), headers, payload, hops, is_upgrade };
         let default_port = if is_https == connection.is_tls { listener.public } else { scheme_port(is_https) };
-        Ok((Self { outgoing, authority, target, client, is_https, default_port, client_upgrade }, route))
+        Ok((
+            Self { outgoing, authority, target, client, is_https, default_port, proxy_authorization, client_upgrade },
+            route,
+        ))
     }
 
     pub(crate) fn upload(&self) -> Option<&Arc<Upload>> {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use coracle_routes::filter::{ExternalAuth, HeaderChanges, Refusal};
 use coracle_routes::table::Timeouts;
-use http::header::{CONNECTION, CONTENT_LENGTH, HOST, SET_COOKIE, UPGRADE, WWW_AUTHENTICATE};
+use http::header::{CONNECTION, CONTENT_LENGTH, HOST, PROXY_AUTHORIZATION, SET_COOKIE, UPGRADE, WWW_AUTHENTICATE};
 use http::{HeaderMap, HeaderValue, StatusCode};
 use http_body_util::BodyExt;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
@@ -72,7 +72,8 @@ fn request(auth: &ExternalAuth, exchange: &Exchange) -> Option<Outgoing> {
     let original = &exchange.outgoing;
     let describing = [X_FORWARDED_FOR, X_FORWARDED_HOST, X_FORWARDED_PORT, X_FORWARDED_PROTO, X_REAL_IP];
     let mut headers = HeaderMap::new();
-    for (name, value) in &original.headers {
+    let credentials = exchange.proxy_authorization.clone().map(|value| (PROXY_AUTHORIZATION, value));
+    for (name, value) in original.headers.iter().chain(credentials.as_ref().map(|(name, value)| (name, value))) {
         let is_wanted =
             auth.request_headers.is_empty() || auth.request_headers.contains(name) || describing.contains(name);
         if is_wanted && ![CONNECTION, CONTENT_LENGTH, UPGRADE].contains(name) {

@@ -199,3 +199,11 @@ async fn a_forwarded_refusal_of_head_has_no_body() {
     assert_eq!(response.status(), 302);
     assert_eq!(text(response).await, "");
 }
+
+#[tokio::test]
+async fn proxy_credentials_reach_only_the_authentication_server() {
+    let (stage, auth) = (Stage::new(external(Refusal::Forward)).await, Server::start("auth", None).await);
+    stage.endpoints("auth", &[auth.address]);
+    check(&stage.send("GET /", "Proxy-Authorization: Basic secret\r\n\r\n").await, 200, &["web GET", "!secret"]);
+    assert!(auth.seen.lock().requests[0].contains("proxy-authorization=Basic secret\n"));
+}
