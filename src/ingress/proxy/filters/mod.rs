@@ -29,6 +29,7 @@ pub(crate) use self::basic_auth::Passwords;
 pub(crate) use self::limits::{Limiter, Permit};
 pub(crate) use self::mirror::MAX_MIRRORS;
 use self::mirror::Mirror;
+use crate::headers::remove_with_aliases;
 use crate::options::contains;
 use crate::record::Record;
 use crate::request::Exchange;
@@ -119,7 +120,7 @@ impl Chain {
                     refuse_unless(rewrite::rewrite(change, &mut exchange.outgoing), StatusCode::BAD_REQUEST)
                 }
                 Filter::RequestHeaders(changes) => {
-                    change(changes, &mut exchange.outgoing.headers);
+                    change_request(changes, &mut exchange.outgoing.headers);
                     None
                 }
                 Filter::ResponseHeaders(changes) => {
@@ -175,6 +176,15 @@ impl Effects<'_> {
     pub(crate) fn send_mirrors(&mut self, connection: &Arc<Connection>, body: Option<&Bytes>) {
         self.mirrors.drain(..).for_each(|mirror| mirror.send(connection, body));
     }
+}
+
+/// A client must not supply as `X_User` what a filter removes or sets as `X-User`. A filter that names an alias means only that.
+fn change_request(changes: &HeaderChanges, headers: &mut HeaderMap) {
+    let replaced = changes.remove.iter().chain(changes.set.iter().map(|(name, _)| name));
+    for name in replaced.filter(|name| !name.as_str().contains(['_', '.'])) {
+        remove_with_aliases(headers, name);
+    }
+    change(changes, headers);
 }
 
 fn change(changes: &HeaderChanges, headers: &mut HeaderMap) {

@@ -207,3 +207,12 @@ async fn proxy_credentials_reach_only_the_authentication_server() {
     check(&stage.send("GET /", "Proxy-Authorization: Basic secret\r\n\r\n").await, 200, &["web GET", "!secret"]);
     assert!(auth.seen.lock().requests[0].contains("proxy-authorization=Basic secret\n"));
 }
+
+#[tokio::test]
+async fn a_client_cannot_respell_a_header_that_a_filter_removes_or_sets() {
+    let remove = ["x-user", "content_type"].map(HeaderName::from_static).into();
+    let changes = HeaderChanges { remove, set: header("x-role", "guest"), add: Vec::new() };
+    let stage = Stage::new(route(vec![Filter::RequestHeaders(changes)])).await;
+    let rest = "X_User: forged\r\nX.Role: forged\r\nContent_Type: forged\r\nContent-Type: kept\r\n\r\n";
+    check(&stage.send("GET /", rest).await, 200, &["x-role=guest\n", "content-type=kept\n", "!forged"]);
+}
