@@ -12,7 +12,7 @@ const LINE_PREFIX: usize = 48;
 /// Shared by the observer and the service of a connection.
 #[derive(Default)]
 pub(crate) struct Signals {
-    /// A request had both lengths.
+    /// A request had both lengths, or a length with so much padding that later requests cannot be checked.
     pub ambiguous: AtomicBool,
     /// The connection no longer carries HTTP.
     pub upgraded: AtomicBool,
@@ -68,6 +68,12 @@ impl Framing {
     }
 
     fn line(&mut self, line: &[u8]) {
+        if line.len() == LINE_PREFIX {
+            let length = if self.state == State::ChunkSize { Some(line) } else { value(line, b"content-length:") };
+            if length.is_some_and(|text| text.trim_ascii_start().iter().all(u8::is_ascii_hexdigit)) {
+                self.signals.ambiguous.store(true, Relaxed);
+            }
+        }
         let is_empty = matches!(line, b"" | b"\r");
         self.state = match self.state {
             State::Start | State::Trailers if is_empty => State::Start,
@@ -123,6 +129,25 @@ mod tests {
             assert!(!framing.signals.ambiguous.load(Relaxed) && !framing.is_inside_request(), "{size}");
             both.as_bytes().chunks(size).for_each(|part| framing.observe(part));
             assert!(framing.signals.ambiguous.load(Relaxed) && framing.is_inside_request(), "{size}");
+        }
+    }
+
+    #[test]
+    fn a_padded_length_cannot_hide_a_later_request() {
+        let decoy = "\r\nPOST / HTTP/1.1\r\nContent-Length: 9999\r\n\r\n";
+        for count in 0..2 * LINE_PREFIX {
+            let (zeros, spaces, length) = ("0".repeat(count), " ".repeat(count), decoy.len());
+            for rest in [
+                format!("Content-Length:{zeros}{length}\r\n\r\n{decoy}"),
+                format!("Content-Length:{spaces}{length}\r\n\r\n{decoy}"),
+                format!("Transfer-Encoding: chunked\r\n\r\n{zeros}{length:x}\r\n{decoy}\r\n0\r\n\r\n"),
+            ] {
+                let mut framing = Framing::new(Arc::default());
+                framing.observe(format!("POST / HTTP/1.1\r\n{rest}").as_bytes());
+                assert!(count > 24 || !framing.signals.ambiguous.load(Relaxed), "{rest}");
+                framing.observe(b"POST / HTTP/1.1\r\nContent-Length: 1\r\nTransfer-Encoding: chunked\r\n\r\n");
+                assert!(framing.signals.ambiguous.load(Relaxed), "{rest}");
+            }
         }
     }
 }
