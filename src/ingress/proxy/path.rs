@@ -127,6 +127,7 @@ fn merge_slashes(path: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::tests::mutation::variations;
 
     #[test]
     fn backends_get_no_dot_segments_and_rules_no_escapes() {
@@ -176,5 +177,37 @@ mod tests {
                 assert!(!is_plain(&path) || readings(&once) == [path.clone()], "{path}");
             }
         }
+    }
+
+    /// The segments for a backend that decodes everything. A lenient one also splits at backslashes and drops parameters and dots.
+    fn segments(path: &str, is_lenient: bool) -> Vec<Vec<u8>> {
+        let decoded: Vec<u8> = percent_encoding::percent_decode_str(path).collect();
+        let all = decoded.split(|byte| *byte == b'/' || (is_lenient && *byte == b'\\'));
+        let names = all.map(|segment| -> Vec<u8> {
+            segment.iter().copied().take_while(|byte| !is_lenient || *byte != b';').collect()
+        });
+        names.filter(|name| !(name.is_empty() || (is_lenient && name.as_slice() == b"."))).collect()
+    }
+
+    #[test]
+    fn a_mutated_path_is_refused_or_has_no_unchecked_reading() {
+        let inputs = ["admin/x", "a/../b/./c//d", "a%2Fb;c=d/%2e%2E/e", "caf%C3%A9%ff\\%252f"].map(str::as_bytes);
+        let words = ["/", ".", "..", "/../", "%2e", "%2f", "%5C", "%3b", "%25", "%00", "%0a", ";", "\\", "é"];
+        let mut accepted = 0;
+        for data in variations(&inputs, &words, 48) {
+            let mut path = format!("/{}", String::from_utf8_lossy(&data));
+            path.retain(|letter| !letter.is_control() && !"?#".contains(letter));
+            let normalized = normalize(&path);
+            assert!(!is_plain(&path) || normalized.as_ref() == Some(&path), "{path}");
+            let Some(normalized) = normalized else { continue };
+            accepted += 1;
+            assert_eq!(normalize(&normalized).as_ref(), Some(&normalized), "{path}");
+            let (matched, all, lenient) = (decode(&normalized), readings(&normalized), segments(&normalized, true));
+            assert!(matched.starts_with('/') && !matched.contains("//"), "{path}");
+            assert_eq!(decode(&encode(&matched)), matched, "{path}");
+            assert!(lenient.iter().all(|name| name.as_slice() != b".."), "{path}");
+            assert!(all.iter().any(|reading| segments(reading, false) == lenient), "{path}");
+        }
+        assert!(accepted > 100, "{accepted}");
     }
 }

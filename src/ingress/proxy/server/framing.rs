@@ -114,6 +114,7 @@ fn number(text: &[u8], radix: u32) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::tests::mutation::variations;
 
     #[test]
     fn two_lengths_are_found_in_heads_only_however_the_bytes_arrive() {
@@ -147,6 +148,42 @@ mod tests {
                 assert!(count > 24 || !framing.signals.ambiguous.load(Relaxed), "{rest}");
                 framing.observe(b"POST / HTTP/1.1\r\nContent-Length: 1\r\nTransfer-Encoding: chunked\r\n\r\n");
                 assert!(framing.signals.ambiguous.load(Relaxed), "{rest}");
+            }
+        }
+    }
+
+    fn mutated_requests() -> Vec<Vec<u8>> {
+        let inputs: [&[u8]; 3] = [
+            b"PUT / HTTP/1.1\r\nContent-Length: 2\r\n\r\nhiGET / HTTP/1.1\r\n\r\n",
+            b"PUT / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n2;a=b\r\nhi\r\n0\r\nA: b\r\n\r\n",
+            b"PUT / HTTP/1.1\r\nContent-Length: 5\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n",
+        ];
+        variations(&inputs, &["\r\n", "\n", "content-length:", "transfer-encoding:", "ffffffffffffffff"], 256)
+    }
+
+    #[test]
+    fn the_state_does_not_depend_on_how_mutated_requests_arrive() {
+        for (index, data) in mutated_requests().iter().enumerate() {
+            let after = |size: usize| {
+                let mut framing = Framing::new(Arc::default());
+                data.chunks(size).for_each(|part| framing.observe(part));
+                assert!(framing.partial.len() <= LINE_PREFIX);
+                (framing.signals.ambiguous.load(Relaxed), framing.state, framing.skip, framing.partial)
+            };
+            assert!(after(usize::MAX) == after(1 + index % 60), "{}", data.escape_ascii());
+        }
+    }
+
+    #[test]
+    fn no_body_is_taken_for_a_request() {
+        let mut framing = Framing::new(Arc::default());
+        for body in mutated_requests().iter().filter(|body| !body.is_empty()) {
+            let sized = format!("PUT / HTTP/1.1\r\nContent-Length: {}\r\n\r\n", body.len());
+            let chunked = format!("PUT / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n{:x}\r\n", body.len());
+            for (head, end) in [(sized, ""), (chunked, "\r\n0\r\n\r\n")] {
+                framing.observe(&[head.as_bytes(), body.as_slice(), end.as_bytes()].concat());
+                let is_clear = !framing.signals.ambiguous.load(Relaxed) && !framing.is_inside_request();
+                assert!(is_clear, "{}", body.escape_ascii());
             }
         }
     }

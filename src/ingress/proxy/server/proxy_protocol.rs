@@ -81,6 +81,7 @@ fn parse_binary(data: &[u8]) -> Header {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::tests::mutation::variations;
 
     fn complete(length: usize, client: &str) -> Header {
         Header::Complete { length, client: client.parse().ok() }
@@ -112,5 +113,35 @@ mod tests {
                 assert!(!matches!(parse_binary(&changed), Header::Complete { length, .. } if length > changed.len()));
             }
         }
+    }
+
+    /// The result for a connection must not depend on how its bytes arrive, or on what follows the header.
+    fn check_variations(parse: fn(&[u8]) -> Header, inputs: &[&[u8]]) {
+        let mut accepted = 0;
+        for data in variations(inputs, &["\r\n", " ", "UNKNOWN", "TCP6", "::ffff:"], 256) {
+            let (header, text) = (parse(&data), data.escape_ascii());
+            if header != Header::Incomplete {
+                assert_eq!(parse(&[data.as_slice(), b" 1\r\n".as_slice()].concat()), header, "{text}");
+            }
+            if let Header::Complete { length, .. } = header {
+                accepted += 1;
+                assert_eq!(parse(&data[..length]), header, "{text}");
+                assert!((0..length).all(|end| parse(&data[..end]) == Header::Incomplete), "{text}");
+            }
+        }
+        assert!(accepted > 100, "{accepted}");
+    }
+
+    #[test]
+    fn a_mutated_header_is_decided_by_its_own_bytes() {
+        let text: [&[u8]; 3] = [
+            b"PROXY TCP4 192.0.2.1 192.0.2.2 1 2\r\nGET / HTTP/1.0\r\n\r\n",
+            b"PROXY TCP6 2001:db8::1 ::2 65535 443\r\n\x16\x03\x01",
+            b"PROXY UNKNOWN a b\r\n",
+        ];
+        check_variations(parse_text, &text);
+        let binary = |family: u8, length: u8| [BINARY, &[0x21, family, 0, length], &[7; 48]].concat();
+        let all = [binary(0x11, 12), binary(0x21, 40), binary(0, 0)];
+        check_variations(parse_binary, &all.each_ref().map(Vec::as_slice));
     }
 }

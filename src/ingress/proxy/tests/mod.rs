@@ -3,6 +3,7 @@
 mod backends;
 mod filters;
 mod limits;
+pub(crate) mod mutation;
 mod protocols;
 mod support;
 mod tls;
