@@ -133,6 +133,18 @@ fn kubectl_is_fetched_once_from_a_mirror_and_then_works_offline() {
 }
 
 #[test]
+fn a_truncated_kubectl_is_reported_instead_of_started() {
+    let machine = Machine::new("http://127.0.0.1:5000");
+    fs::create_dir(machine.path("data/bin")).unwrap();
+    for name in [format!("kubectl-{TAG}"), "kubectl".to_owned()] {
+        let program = machine.path("data/bin").join(name);
+        fs::write(&program, &fs::read("/usr/bin/printenv").unwrap()[..4096]).unwrap();
+        fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
+        assert_fails(machine.kubectl(&[], &binary()), &format!("{} is truncated; delete it", program.display()));
+    }
+}
+
+#[test]
 fn kubectl_is_fetched_through_the_proxy_of_the_running_server() {
     let machine = Machine::new("http://mirror.test:5000");
     let proxy = machine.host.listen_inside("127.0.0.1:3128");

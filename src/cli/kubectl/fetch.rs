@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, File, Permissions};
-use std::io::{self, Read};
+use std::io;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,6 +19,7 @@ use coracle_images::{ImageStore, Progress, extract};
 use coracle_node::lock::DataDirLock;
 use nix::fcntl::{Flock, FlockArg};
 
+use super::elf::machine_of;
 use super::{DIRECTORY, NAME, OWN_EXECUTABLE};
 use crate::cli::args::{Command, ImagesArgs, ImagesCommand};
 use crate::cli::{images, instance};
@@ -188,13 +189,6 @@ fn service_environment(data_dir: &Path) -> Variables {
     let text = String::from_utf8_lossy(bytes.as_deref().unwrap_or_default());
     let pairs = text.split('\0').filter_map(|pair| pair.split_once('='));
     pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
-}
-
-/// `e_machine` of an ELF file.
-fn machine_of(path: &Path) -> Option<[u8; 2]> {
-    let mut header = [0; 20];
-    File::open(path).and_then(|mut file| file.read_exact(&mut header)).ok()?;
-    header.starts_with(b"\x7fELF").then_some([header[18], header[19]])
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 //!
 //! The program is the first of: the one in `PATH`, the one of the air-gap bundle, the one that [`fetch`] takes from upstream's image.
 
+mod elf;
 pub mod fetch;
 
 use std::ffi::OsString;
@@ -13,7 +14,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use coracle_server::admin_kubeconfig;
 use nix::sys::memfd::{MFdFlags, memfd_create};
 
@@ -49,6 +50,11 @@ pub fn run(args: KubectlArgs) -> anyhow::Result<ExitCode> {
     let data_dir = data_dir()?;
     let bundled = data_dir.join(DIRECTORY).join(NAME);
     let program = if bundled.is_file() && !leads_to_coracle(&bundled) { bundled } else { fetch::provide(&data_dir)? };
+    ensure!(
+        !elf::is_truncated(&program),
+        "{} is truncated; delete it and run the command again to fetch kubectl, or install from the air-gap bundle again",
+        program.display()
+    );
     let mut error = exec(&program);
     if error.kind() == ErrorKind::PermissionDenied && is_on_noexec_mount(&program) {
         error = match copy_to_memory(&program) {
