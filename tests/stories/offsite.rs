@@ -290,6 +290,17 @@ fn scheduled_copies_are_pruned_and_every_server_reports_their_age_and_failures()
 }
 
 #[test]
+fn a_wrong_secret_key_is_reported_long_before_the_first_scheduled_upload() {
+    let mut cluster = Cluster::empty();
+    cluster.add(Role::Server, &[]);
+    let storage = Storage::new(&mut cluster);
+    start(&mut cluster, 0, storage.flags().into_iter().map(|flag| flag.replace(SECRET_KEY, "wrong")));
+    wait_for_offsite(&cluster.hosts[0], "the failure is reported", |view| {
+        view["problems"].to_string().contains("cannot upload snapshots: upload s3://backups/site/one/")
+    });
+}
+
+#[test]
 fn a_secret_configures_s3_and_another_clusters_snapshot_is_refused() {
     let mut cluster = Cluster::empty();
     let [_, other] = [(); 2].map(|()| cluster.add(Role::Server, &[]));

@@ -152,6 +152,13 @@ impl Bucket {
         bail!("{} has more than {MAX_PAGES} pages of objects; set snapshot-s3-folder to a new folder", self.url(""))
     }
 
+    /// Requests the shortest listing of the folder, which tests the endpoint, the bucket and the credentials.
+    pub(super) async fn check_access(&self) -> anyhow::Result<()> {
+        let options = PaginatedListOptions { delimiter: Some("/".into()), max_keys: Some(1), ..Default::default() };
+        let folder = Some(self.target.folder.as_str()).filter(|text| !text.is_empty());
+        self.store.list_paginated(folder, options).await.map(drop).map_err(|error| self.failed("list", "", error))
+    }
+
     pub(super) async fn delete(&self, name: &str) -> anyhow::Result<()> {
         match self.store.delete(&self.path(name)?).await {
             Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),

@@ -87,6 +87,10 @@ pub async fn run(cluster: Cluster, settings: Settings, mut scheduled: watch::Rec
     // A machine that was off at the scheduled time, or restarted with corrected settings, does not wait for the next one.
     let mut is_pending = record.next_due().is_some_and(|(due, _)| due < Timestamp::now() || record.failure.is_some());
     let offsite = Offsite::of_server(&cluster, &settings, Options::default());
+    if !is_pending && record.next_due().is_some() {
+        // The upload decides what is reported, because a key that may write but not list is valid.
+        is_pending = Box::pin(fails_access_check(&offsite)).await;
+    }
     let mut retry = Backoff::new(RETRY_DELAY.0, RETRY_DELAY.1);
     loop {
         let delay = if is_pending { retry.delay() } else { Duration::ZERO };
@@ -111,6 +115,13 @@ pub async fn run(cluster: Cluster, settings: Settings, mut scheduled: watch::Rec
             record::update(&cluster, move |record| record.prune_failure = failure).await;
         }
     }
+}
+
+/// Whether a listing fails. Settings that cannot be used at all, such as a missing Secret, are reported without a request.
+async fn fails_access_check(offsite: &Offsite) -> bool {
+    let Ok(bucket) = offsite.bucket() else { return false };
+    let checked = bucket.check_access().await;
+    checked.inspect_err(|error| tracing::warn!(%error, "failed to list the S3 folder; testing with an upload")).is_err()
 }
 
 /// A retry uploads a new snapshot, because the cluster key may have changed. It is temporary, so that it displaces no local one.
