@@ -163,13 +163,13 @@ impl Issuer<'_> {
         let (begin, mut states) = (Instant::now(), BTreeMap::<String, Token>::new());
         loop {
             let proxies = self.context.view.borrow().proxies.clone();
+            let mut missing = proxies.clone();
+            missing.retain(|proxy| states.get(&proxy.node).is_none_or(|state| *state == Token::Missing));
+            states.extend(probe::request_all(missing, token, entry.as_str().unwrap_or_default()).await);
             let mut late = None;
             for proxy in &proxies {
-                let state = states.entry(proxy.node.clone()).or_insert(Token::Missing);
-                if *state == Token::Missing {
-                    *state = probe::request(proxy, token, entry.as_str().unwrap_or_default()).await;
-                }
-                if *state == Token::Missing || (*state == Token::Unreachable && begin.elapsed() < UNREACHABLE_DELAY) {
+                let state = states.get(&proxy.node).copied().unwrap_or(Token::Missing);
+                if state == Token::Missing || (state == Token::Unreachable && begin.elapsed() < UNREACHABLE_DELAY) {
                     late = Some(&proxy.node);
                 }
             }

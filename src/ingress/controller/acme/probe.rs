@@ -7,12 +7,15 @@ use coracle_common::dns::resolve::{ResolveError, Resolver};
 use coracle_routes::challenges::{PATH, PORT};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+use tokio::task::JoinSet;
 
 use super::order::Failure;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// In bytes.
 const MAX_RESPONSE: u64 = 4096;
+/// Probes in progress. Each holds a socket, and takes all of [`TIMEOUT`] if a firewall drops its packets.
+const MAX_PROBES: usize = 64;
 
 /// A Ready node that serves port 80, or is about to.
 #[derive(Clone, Debug, PartialEq)]
@@ -44,8 +47,34 @@ pub(super) async fn resolve(resolver: &Resolver, hosts: &[String]) -> Result<(),
     Ok(())
 }
 
-/// Requests a token as the CA will. `entry` is its value in the ConfigMap.
-pub(super) async fn request(proxy: &Proxy, token: &str, entry: &str) -> Token {
+/// The state of a token by node. `entry` is its value in the ConfigMap.
+pub(super) async fn request_all(proxies: Vec<Proxy>, token: &str, entry: &str) -> Vec<(String, Token)> {
+    let mut probes = Vec::new();
+    for proxy in proxies {
+        let (token, entry) = (token.to_owned(), entry.to_owned());
+        probes.push(async move {
+            let state = request(&proxy, &token, &entry).await;
+            (proxy.node, state)
+        });
+    }
+    run_bounded(probes).await
+}
+
+/// Runs at most [`MAX_PROBES`] at a time. The results are in the order of completion.
+async fn run_bounded<T: Send + 'static>(probes: Vec<impl Future<Output = T> + Send + 'static>) -> Vec<T> {
+    let (mut running, mut results) = (JoinSet::<T>::new(), Vec::new());
+    for probe in probes {
+        if running.len() == MAX_PROBES {
+            results.extend(running.join_next().await.and_then(Result::ok));
+        }
+        running.spawn(probe);
+    }
+    results.extend(running.join_all().await);
+    results
+}
+
+/// Requests a token as the CA will.
+async fn request(proxy: &Proxy, token: &str, entry: &str) -> Token {
     let (host, body) = entry.split_once(' ').unwrap_or_default();
     if !proxy.is_listening {
         return Token::Missing;
@@ -64,5 +93,31 @@ pub(super) async fn request(proxy: &Proxy, token: &str, entry: &str) -> Token {
         // A node that expects the PROXY protocol from this address closes without a response.
         false if is_closed && response.is_empty() => Token::Unreachable,
         false => Token::Missing,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn probes_overlap_up_to_the_bound() {
+        let (active, all_started) = (Arc::new(AtomicUsize::new(0)), Arc::new(tokio::sync::Barrier::new(MAX_PROBES)));
+        let probe = |_| {
+            let (active, all_started) = (active.clone(), all_started.clone());
+            async move {
+                let count = active.fetch_add(1, Ordering::Relaxed) + 1;
+                tokio::task::yield_now().await;
+                all_started.wait().await;
+                active.fetch_sub(1, Ordering::Relaxed);
+                count
+            }
+        };
+        let probes: Vec<_> = (0..3 * MAX_PROBES).map(probe).collect();
+        let counts = tokio::time::timeout(Duration::from_secs(30), run_bounded(probes)).await.unwrap();
+        assert_eq!((counts.len(), counts.iter().max()), (3 * MAX_PROBES, Some(&MAX_PROBES)));
     }
 }
