@@ -16,7 +16,7 @@ use super::ledger::{self, Wait};
 use super::order::{self, Failure, FailureKind};
 use super::probe::{self, Token};
 use super::transport::Transport;
-use super::{ACCOUNT, Context, Issuer, Need};
+use super::{ACCOUNT, Context, Issuer, Need, OBSERVATION_TIMEOUT, Replacement};
 use crate::{now, records};
 
 /// How long the proxies may take to serve a token.
@@ -62,7 +62,7 @@ impl Issuer<'_> {
         let previous = need.current.as_ref().map(|issued| issued.digest.clone());
         // An order that was interrupted after its certificate was stored yields that one again, so the view will not change.
         if stored.is_none() || stored != previous {
-            self.replaced.insert(need.secret.clone(), previous);
+            self.replaced.insert(need.secret.clone(), Replacement { previous, verify_at: now() + OBSERVATION_TIMEOUT });
         }
     }
 

@@ -45,6 +45,8 @@ use crate::{DAY, HOUR, now, records, sleep_until};
 
 /// Attempts that fail quickly share one evaluation of all certificates for this long.
 const BATCH_TIME: Duration = Duration::from_millis(500);
+/// Seconds for the view to show a stored certificate, after which its Secret is read from the API.
+const OBSERVATION_TIMEOUT: i64 = 10;
 /// The key of the wait that applies to the account.
 const ACCOUNT: &str = "";
 const LEDGER_KEY: &str = "orders.json";
@@ -109,6 +111,13 @@ impl RenewalInfo {
     }
 }
 
+/// A certificate that was stored but is not in the view yet.
+struct Replacement {
+    /// The digest of the certificate that the view still shows.
+    previous: Option<String>,
+    verify_at: i64,
+}
+
 struct Issuer<'a> {
     context: Context<'a>,
     /// The ledger with its Secret. The Secret's version keeps a deposed leader from placing orders.
@@ -118,8 +127,8 @@ struct Issuer<'a> {
     faults: Ledger,
     /// By the digest of the certificate.
     renewal_info: BTreeMap<String, RenewalInfo>,
-    /// The certificates that were stored but are not in the view yet: the digest of the one that each has replaced.
-    replaced: BTreeMap<Name, Option<String>>,
+    /// By Secret. No order is placed for these.
+    replaced: BTreeMap<Name, Replacement>,
 }
 
 /// Runs until it is dropped.
@@ -160,6 +169,7 @@ impl<'a> Issuer<'a> {
         if self.ledger.entries.len() != entries {
             self.save().await?;
         }
+        self.verify_replaced().await?;
         let (mut obstacles, mut queue) = (BTreeMap::new(), Vec::new());
         for need in view.needs.iter().filter(|need| !self.replaced.contains_key(&need.secret)) {
             let due = self.due(need);
@@ -191,7 +201,8 @@ impl<'a> Issuer<'a> {
             Box::pin(self.refresh_renewal_info(issued)).await;
             return Ok(());
         }
-        let wake = current().map(|issued| self.info(issued).refresh_at).chain(next).min();
+        let verify_at = self.replaced.values().map(|replacement| replacement.verify_at).min();
+        let wake = current().map(|issued| self.info(issued).refresh_at).chain(next).chain(verify_at).min();
         tokio::select! {
             Ok(()) = self.context.view.changed() => {}
             () = sleep_until(wake) => {}
@@ -206,9 +217,32 @@ impl<'a> Issuer<'a> {
         self.faults.entries.retain(|key, _| is_wanted(key));
         let digests: BTreeSet<&String> = needs.iter().filter_map(|need| Some(&need.current.as_ref()?.digest)).collect();
         self.renewal_info.retain(|digest, _| digests.contains(digest));
-        self.replaced.retain(|name, old| {
-            needs.iter().any(|need| need.secret == *name && need.current.as_ref().map(|it| &it.digest) == old.as_ref())
+        self.replaced.retain(|name, replacement| {
+            let old = replacement.previous.as_ref();
+            needs.iter().any(|need| need.secret == *name && need.current.as_ref().map(|it| &it.digest) == old)
         });
+    }
+
+    /// The view skips a change that is undone at once, as when a new Secret is deleted. Only the API distinguishes that from a
+    /// view that lags, for which another order would be a duplicate.
+    async fn verify_replaced(&mut self) -> Result<(), ApiError> {
+        let mut undone = Vec::new();
+        for (name, replacement) in &mut self.replaced {
+            if replacement.verify_at > now() {
+                continue;
+            }
+            let is_undone = match records::read(self.context.client, &SECRETS, name).await? {
+                Some(secret) => Issued::of(&secret).is_some_and(|issued| Some(issued.digest) == replacement.previous),
+                None => replacement.previous.is_none(),
+            };
+            if is_undone {
+                undone.push(name.clone());
+            } else {
+                replacement.verify_at = now() + OBSERVATION_TIMEOUT;
+            }
+        }
+        self.replaced.retain(|name, _| !undone.contains(name));
+        Ok(())
     }
 
     fn info(&self, issued: &Issued) -> RenewalInfo {

@@ -77,6 +77,23 @@ async fn a_certificate_that_a_resumed_order_yields_again_is_still_renewed() {
 }
 
 #[tokio::test]
+async fn a_first_certificate_that_is_deleted_before_the_view_shows_it_is_ordered_again() {
+    let absent = json!({"kind": "Status", "status": "Failure", "reason": "NotFound", "code": 404});
+    for (code, body, is_suspended) in [(404, absent, false), (200, issued::tests::secret("a.test"), true)] {
+        let (client, requests) = scripted(vec![(code, body.to_string())]);
+        let fixture = Fixture::new(client);
+        let (mut issuer, need) = (fixture.issuer(View::default()), need(None));
+        issuer.suspend_until_observed(&need, Some("new".to_owned()));
+        issuer.verify_replaced().await.unwrap();
+        assert!(requests.lock().is_empty());
+        issuer.replaced.get_mut(&need.secret).unwrap().verify_at = 0;
+        issuer.verify_replaced().await.unwrap();
+        assert_eq!(issuer.replaced.contains_key(&need.secret), is_suspended, "{code}");
+        assert!(issuer.replaced.values().all(|replacement| replacement.verify_at > 0));
+    }
+}
+
+#[tokio::test]
 async fn tokens_stay_while_an_unfinished_order_waits() {
     for (order, deletions) in [(Some(Default::default()), 0), (None, 1)] {
         let mut stored = Ledger { directory: DIRECTORY.to_owned(), ..Ledger::default() };
