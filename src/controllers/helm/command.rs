@@ -48,6 +48,8 @@ pub fn install(
         commands.push(uninstall(chart, &location, true));
     }
     arguments.extend(release_flags(chart, &location));
+    // An upgrade without any values would otherwise keep those of the previous revision.
+    arguments.push("--reset-values".to_owned());
     // Optional flags are left out, because older images do not know them.
     let switches = [
         ("createNamespace", "--create-namespace"),
@@ -132,7 +134,7 @@ mod tests {
             "createNamespace": true, "takeOwnership": true, "forceConflicts": true, "serverSide": "true", "repoCA": "x",
             "valuesContent": "a: b", "authSecret": {"name": "s"}});
         let upgrade = "upgrade --install shop repository/c --version=^1 --ca-file=/var/run/helm/ca.pem --namespace=t \
-            --timeout=120s --create-namespace --take-ownership --force-conflicts --server-side=true \
+            --timeout=120s --reset-values --create-namespace --take-ownership --force-conflicts --server-side=true \
             --values=/var/run/helm/values-1.yaml";
         assert_eq!(lines(spec, false), ["repo update", upgrade]);
     }
@@ -142,9 +144,14 @@ mod tests {
         let expected = [
             "show chart oci://r/c --plain-http",
             "uninstall shop --wait --namespace=charts --timeout=300s",
-            "upgrade --install shop oci://r/c --plain-http --namespace=charts --timeout=300s",
+            "upgrade --install shop oci://r/c --plain-http --namespace=charts --timeout=300s --reset-values",
         ];
         assert_eq!(lines(json!({"chart": "oci://r/c", "plainHTTP": true}), true), expected);
+    }
+
+    #[test]
+    fn a_chart_without_values_does_not_keep_the_previous_ones() {
+        assert!(lines(json!({"chart": "oci://r/c"}), false)[0].ends_with(" --reset-values"));
     }
 
     #[test]
