@@ -113,6 +113,26 @@ impl Chart {
         self.finalizers().any(|name| [FINALIZER, K3S_FINALIZER].contains(&name)).then(recorded)
     }
 
+    /// Whether the chart claims a release in this namespace. With another driver, the release's objects would still be the same.
+    pub fn claims(&self, namespace: &str) -> bool {
+        self.claimed().is_some_and(|claimed| claimed.namespace == namespace)
+    }
+
+    /// Whether this chart's claim in `namespace` takes precedence over `other`. A copy of an exported chart carries the claim of
+    /// the original, so two charts can have one claim; it belongs to the older.
+    pub fn precedes(&self, other: &Chart, namespace: &str) -> bool {
+        self.claims(namespace) && (!other.claims(namespace) || self.seniority() < other.seniority())
+    }
+
+    fn seniority(&self) -> (&str, &str) {
+        (text_at(&self.object, "/metadata/creationTimestamp"), self.namespace())
+    }
+
+    /// Whether the release in `namespace` must outlast the deletion of another chart that claims it.
+    pub fn retains(&self, namespace: &str) -> bool {
+        self.claims(namespace) && self.object["metadata"]["deletionTimestamp"].is_null()
+    }
+
     /// The merge patch that claims the chart and its location, unless that is done.
     pub fn claim(&self) -> Option<Value> {
         let location = self.location().to_string();
@@ -219,6 +239,24 @@ pub mod tests {
         assert_eq!(chart.claimed().unwrap().namespace, "one");
         let patch = chart.unclaim(Manager::Other).unwrap();
         assert_eq!(patch, json!({"metadata": {"resourceVersion": "7", "finalizers": ["example.com/x"]}}));
+    }
+
+    #[test]
+    fn a_copied_claim_yields_to_the_original() {
+        let unclaimed = chart(json!({"targetNamespace": "one"}));
+        let created = |time: &str| {
+            let mut chart = unclaimed.clone();
+            chart.object["metadata"] = unclaimed.claim().unwrap()["metadata"].take();
+            chart.object["metadata"]["creationTimestamp"] = time.into();
+            chart
+        };
+        let (mut original, copy) = (created("2026-01-01T00:00:00Z"), created("2026-02-01T00:00:00Z"));
+        assert!(original.precedes(&copy, "one") && !copy.precedes(&original, "one"));
+        assert!(copy.precedes(&unclaimed, "one") && !unclaimed.precedes(&copy, "one"));
+        assert!(!original.precedes(&copy, "two") && !original.retains("two"));
+        assert!(original.retains("one") && !unclaimed.retains("one"));
+        original.object["metadata"]["deletionTimestamp"] = "2026-03-01T00:00:00Z".into();
+        assert!(!original.retains("one"));
     }
 
     #[test]

@@ -145,8 +145,14 @@ impl Charts {
     /// None when the chart may go.
     async fn uninstall(&self, object: &Object, chart: &Chart, since: Timestamp) -> Result<Option<Report>, Obstacle> {
         let Some(location) = chart.claimed() else { return Ok(None) };
+        let others = self.namesakes(&object.key).await?;
         let now = Timestamp::now().as_second();
         let last = self.caches.attempts(Some(&object.key)).pop();
+        let is_running = last.as_ref().is_some_and(|last| last.state == State::Running);
+        if !is_running && others.iter().any(|other| other.retains(&location.namespace)) {
+            tracing::info!(chart = %object.key, "keeping a Helm release that another HelmChart claims");
+            return Ok(None);
+        }
         let revision = location.latest(self.api.client(), chart.name()).await?;
         let step = plan(&self.goal(chart, None), last.as_ref(), revision.as_ref(), now);
         if step == Step::Done {
@@ -160,7 +166,6 @@ impl Charts {
             return Ok(None);
         }
         let grace = time_left(since.as_second().saturating_add_unsigned(UNINSTALL_GRACE.as_secs()), now);
-        let is_running = last.as_ref().is_some_and(|last| last.state == State::Running);
         if grace.is_none() && !is_running && self.caches.is_terminating(chart.namespace()) {
             tracing::warn!(
                 chart = %object.key,
@@ -230,39 +235,42 @@ impl Charts {
     /// A release has one chart, and a chart one release.
     async fn check_location(&self, key: &Key, chart: &Chart) -> Result<(), Obstacle> {
         let (wanted, name) = (chart.location(), chart.name());
-        match chart.claimed() {
-            Some(claimed) if claimed == wanted => return Ok(()),
-            Some(claimed) => {
-                let is_running = self.caches.attempts(Some(key)).iter().any(|job| job.state == State::Running);
-                if is_running || claimed.latest(self.api.client(), name).await?.is_some() {
-                    let message = format!(
-                        "spec.targetNamespace or spec.driver changed, but the release is in namespace {} with driver {}; \
-                         restore them, or delete the HelmChart, which uninstalls the release, and create it again",
-                        claimed.namespace,
-                        claimed.driver()
-                    );
-                    return Err(Refusal { reason: "TargetChanged", message }.into());
-                }
-            }
-            None => {}
+        let others = self.namesakes(key).await?;
+        let owner = |namespace: &str| others.iter().find(|other| other.precedes(chart, namespace));
+        let abandoned = chart.claimed().filter(|claimed| *claimed != wanted && owner(&claimed.namespace).is_none());
+        if let Some(other) = owner(&wanted.namespace) {
+            let message = format!(
+                "HelmChart {}/{name} manages release {name} in namespace {}; rename this one",
+                other.namespace(),
+                wanted.namespace
+            );
+            return Err(Obstacle::Refused(Refusal { reason: "ReleaseConflict", message }, Some(RECHECK_DELAY)));
         }
-        let is_namesake = |other: &Key| other.name() == name && other != key;
-        let others: Vec<Key> =
-            self.caches.charts.read().iter().map(|other| other.key.clone()).filter(is_namesake).collect();
-        for other in others {
-            let Some(object) = self.get(&CHARTS, &other).await? else { continue };
-            if (Chart { object, config: Value::Null })
-                .claimed()
-                .is_some_and(|claimed| claimed.namespace == wanted.namespace)
-            {
-                let message = format!(
-                    "HelmChart {other} manages release {name} in namespace {}; rename this one",
-                    wanted.namespace
-                );
-                return Err(Obstacle::Refused(Refusal { reason: "ReleaseConflict", message }, Some(RECHECK_DELAY)));
-            }
+        let Some(claimed) = abandoned else { return Ok(()) };
+        let is_running = self.caches.attempts(Some(key)).iter().any(|job| job.state == State::Running);
+        if is_running || claimed.latest(self.api.client(), name).await?.is_some() {
+            let message = format!(
+                "spec.targetNamespace or spec.driver changed, but the release is in namespace {} with driver {}; \
+                 restore them, or delete the HelmChart, which uninstalls the release, and create it again",
+                claimed.namespace,
+                claimed.driver()
+            );
+            return Err(Refusal { reason: "TargetChanged", message }.into());
         }
         Ok(())
+    }
+
+    /// The charts of this name in other namespaces. Only they can name the same release.
+    async fn namesakes(&self, key: &Key) -> ApiResult<Vec<Chart>> {
+        let is_namesake = |other: &Key| other.name() == key.name() && other != key;
+        let others: Vec<Key> =
+            self.caches.charts.read().iter().map(|other| other.key.clone()).filter(is_namesake).collect();
+        let mut charts = Vec::new();
+        for other in others {
+            let found = self.get(&CHARTS, &other).await?;
+            charts.extend(found.map(|object| Chart { object, config: Value::Null }));
+        }
+        Ok(charts)
     }
 
     async fn start(
