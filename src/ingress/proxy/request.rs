@@ -78,11 +78,13 @@ async fn handle(connection: Arc<Connection>, request: http::Request<Incoming>) -
     let is_grpc = !is_http1 && headers::is_grpc(&parts.headers);
     let has_body = !body.is_end_stream();
     let mut record = Record::of_request(connection.clone(), &parts);
+    let timeout = if is_grpc { FOREVER } else { connection.shared().options.limits.request_body };
+    record.upload = has_body.then(|| Upload::new(body, timeout, !is_http1 && !is_grpc));
+    let payload = record.upload.clone().map_or(Payload::None, Payload::Upload);
     let (mut upgraded, mut must_close) = (None, false);
-    let mut response = match Exchange::new(&connection, parts, body, is_grpc) {
+    let mut response = match Exchange::new(&connection, parts, payload) {
         Ok((mut exchange, route)) => {
             (record.client, record.stats) = (exchange.client, Some(route.stats.clone()));
-            record.upload = exchange.upload().cloned();
             let mut effects = Effects::default();
             let mut response = exchange.run(&route, &mut effects, &mut record, &mut upgraded).await;
             effects.apply(response.headers_mut());
@@ -150,12 +152,7 @@ fn normalized_target(uri: &Uri) -> Option<PathAndQuery> {
 }
 
 impl Exchange {
-    fn new(
-        connection: &Connection,
-        mut request: Parts,
-        body: Incoming,
-        is_grpc: bool,
-    ) -> Result<(Self, Arc<Route>), StatusCode> {
+    fn new(connection: &Connection, mut request: Parts, payload: Payload) -> Result<(Self, Arc<Route>), StatusCode> {
         const MALFORMED: StatusCode = StatusCode::BAD_REQUEST;
         if request.method == Method::CONNECT {
             return Err(StatusCode::METHOD_NOT_ALLOWED);
@@ -182,15 +179,13 @@ impl Exchange {
         }
         let (client, is_https) = describe_client(connection, &mut request.headers, &authority, port);
 
-        let (router, options) = (connection.shared().router(), &connection.shared().options);
+        let router = connection.shared().router();
         let listener = router.port(connection.port()).ok_or(StatusCode::NOT_FOUND)?;
         if listener.is_tls != connection.is_tls {
             return Err(StatusCode::MISDIRECTED_REQUEST);
         }
         let route = listener.route(connection.server_name.as_deref(), &host, &request)?.clone();
 
-        let timeout = if is_grpc { FOREVER } else { options.limits.request_body };
-        let payload = if body.is_end_stream() { Payload::None } else { Payload::Upload(Upload::new(body, timeout)) };
         let client_upgrade = upgrade.and_then(|_| request.extensions.remove::<OnUpgrade>());
         let (method, headers, is_upgrade) = (request.method, request.headers, client_upgrade.is_some());
         let outgoing = Outgoing { method, target: target.clone(), headers, payload, hops, is_upgrade };

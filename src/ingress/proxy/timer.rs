@@ -8,6 +8,8 @@ use tokio::time::{Instant, Sleep};
 
 /// Stands for no limit, and cannot overflow an instant.
 pub(crate) const FOREVER: Duration = Duration::from_secs(365 * 24 * 3600);
+/// How long the rest of a refused request is discarded before its connection or stream is closed.
+pub(crate) const LINGER: Duration = Duration::from_secs(5);
 
 /// A timeout of the table, in which zero is no limit.
 pub(crate) fn limit(configured: Option<Duration>, default: Duration) -> Duration {

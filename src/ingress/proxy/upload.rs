@@ -1,5 +1,6 @@
 //! The body of a request: streamed, limited, and repeatable while it is small.
 
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -12,7 +13,7 @@ use hyper::body::Incoming;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::timer::Stall;
+use crate::timer::{LINGER, Stall};
 
 /// What is kept of a body for another attempt, in bytes.
 const MAX_REPLAY: usize = 64 << 10;
@@ -22,6 +23,7 @@ pub(crate) struct Upload {
     /// As the client declared it.
     pub length: Option<u64>,
     state: Mutex<State>,
+    lingers: bool,
 }
 
 struct State {
@@ -42,8 +44,8 @@ struct State {
 }
 
 impl Upload {
-    /// `timeout` applies between two parts.
-    pub(crate) fn new(source: Incoming, timeout: Duration) -> Arc<Self> {
+    /// `timeout` applies between two parts. With `lingers`, an unread rest is discarded for a while instead of being refused.
+    pub(crate) fn new(source: Incoming, timeout: Duration, lingers: bool) -> Arc<Self> {
         let length = source.size_hint().exact();
         let state = State {
             source: Some(source),
@@ -57,7 +59,7 @@ impl Upload {
             timeout,
             stall: Stall::default(),
         };
-        Arc::new(Self { length, state: Mutex::new(state) })
+        Arc::new(Self { length, state: Mutex::new(state), lingers })
     }
 
     /// Returns whether the declared length is within the limit.
@@ -107,6 +109,20 @@ impl Upload {
         let kept = state.kept.as_deref().filter(|_| state.failure.is_none()).map(Bytes::copy_from_slice)?;
         state.attempt += 1;
         Some(RequestBody { first: kept, rest: Some((self.clone(), state.attempt)) })
+    }
+}
+
+impl Drop for Upload {
+    /// Dropping the body of an HTTP/2 request resets its stream, and some clients (curl 7.88) then discard the response.
+    fn drop(&mut self) {
+        if self.lingers
+            && let Some(mut source) = self.state.get_mut().source.take()
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+        {
+            runtime.spawn(tokio::time::timeout(LINGER, async move {
+                while let Some(Ok(_)) = poll_fn(|cx| Pin::new(&mut source).poll_frame(cx)).await {}
+            }));
+        }
     }
 }
 

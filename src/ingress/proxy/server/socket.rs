@@ -4,7 +4,6 @@ use std::io::{self, IoSlice};
 use std::os::fd::AsFd;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
 use nix::sys::socket::{setsockopt, sockopt};
@@ -12,10 +11,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 
 use super::framing::Framing;
-use crate::timer::Stall;
+use crate::timer::{LINGER, Stall};
 
-/// How long the rest of a refused request is discarded before closing.
-const LINGER: Duration = Duration::from_secs(5);
 const READ_SIZE: usize = 2048;
 
 pub(crate) trait Transport: AsyncRead + AsyncWrite + Send + Unpin {}

@@ -169,3 +169,17 @@ async fn a_response_that_leaves_the_body_unread_announces_the_end_of_the_connect
         check(&response, status, &["Connection: close"]);
     }
 }
+
+#[tokio::test]
+async fn the_stream_of_a_refused_upload_is_not_reset() {
+    let stage = Stage::new(route(vec![Filter::Respond(StatusCode::FORBIDDEN)])).await;
+    let mut client = Http2::new(stage.connect().await).await;
+    let (sender, body) = pipe();
+    let response = client.send(Request::put("http://a/"), body.boxed_unsync()).await;
+    assert_eq!(text(response).await, "403 Forbidden\n");
+    // More than the stream's window.
+    for _ in 0..crate::options::STREAM_WINDOW / 1024 + 64 {
+        soon(sender.send(http_body::Frame::data(vec![0; 1024].into()))).await.unwrap();
+    }
+    assert_eq!(stage.web.seen.lock().begun, 0);
+}
