@@ -15,6 +15,8 @@ use crate::{AcmeSettings, records};
 
 /// Let's Encrypt's limit for one certificate.
 const MAX_HOSTS: usize = 100;
+/// Host names that a message lists.
+const NAMED_MAX: usize = 3;
 /// Domains that are reserved, or commonly used, for private networks and documentation.
 const PRIVATE_DOMAINS: &str =
     "arpa corp example example.com example.net example.org home internal invalid lan local localdomain localhost test";
@@ -45,10 +47,11 @@ pub(crate) fn survey(situation: &Situation<'_>) -> Survey {
     for wanted in situation.wanted.iter().filter(|wanted| (situation.is_known)(&wanted.secret)) {
         by_secret.entry(&wanted.secret).or_default().push(wanted);
     }
-    let mut survey = Survey::default();
+    let (mut survey, mut names) = (Survey::default(), BTreeMap::new());
     for (name, users) in by_secret {
         let secret = situation.objects.get(Kind::Secret, name);
-        let expiry = secret.and_then(|it| Leaf::parse(&records::member(it, "tls.crt")?)).map(|leaf| leaf.not_after);
+        let leaf = secret.and_then(|it| Leaf::parse(&records::member(it, "tls.crt")?));
+        let expiry = leaf.as_ref().map(|leaf| leaf.not_after);
         let future = expiry.filter(|expiry| *expiry >= situation.now).map(|expiry| expiry + 1);
         survey.next_expiry = survey.next_expiry.into_iter().chain(future).min();
         let current = secret.and_then(Issued::of);
@@ -68,8 +71,59 @@ pub(crate) fn survey(situation: &Situation<'_>) -> Survey {
             }
         }
         survey.notices.extend(users.iter().filter_map(|user| state.notice(user)));
+        // A certificate of ours is ordered again when a host is added.
+        names.extend(leaf.filter(|_| !is_ours || cert_manager).map(|leaf| (name, leaf.hosts)));
     }
+    survey.notices.extend(mismatches(situation.wanted, &names));
     survey
+}
+
+/// The entries with hosts that clients will refuse. `names` are the DNS names in the certificate of each Secret.
+fn mismatches(wanted: &[WantedCertificate], names: &BTreeMap<&Name, Vec<String>>) -> Vec<Notice> {
+    let entries = || wanted.iter().filter_map(|user| Some((user, names.get(&user.secret)?)));
+    // A host can have several certificates, of which one must fit.
+    let mut covered = BTreeSet::new();
+    for (user, names) in entries() {
+        let fitting = user.hosts.iter().filter(|host| names.iter().any(|name| covers(name, host, user.owner.kind)));
+        covered.extend(fitting.map(|host| (&user.owner, host)));
+    }
+    let mut notices = Vec::new();
+    for (user, names) in entries() {
+        let mut hosts = user.hosts.clone();
+        hosts.retain(|host| host.parse::<IpAddr>().is_err() && !covered.contains(&(&user.owner, host)));
+        if hosts.is_empty() {
+            continue;
+        }
+        let (secret, hosts) = (&user.secret, summary(&hosts));
+        let actual = match names.is_empty() {
+            true => "it has no DNS name in subjectAltName".to_owned(),
+            false => format!("it is for {}", summary(names)),
+        };
+        notices.push(Notice {
+            origin: user.owner.clone(),
+            severity: Severity::NotReady,
+            reason: "CertificateMismatch",
+            message: format!("the certificate in the Secret {secret} is served but does not cover {hosts}: {actual}"),
+            remedy: Some("replace the certificate, or name another Secret for these hosts".to_owned()),
+        });
+    }
+    notices
+}
+
+/// A wildcard stands for one label (RFC 9525, section 6.3). A Gateway's wildcard listener only bounds the hosts of its routes,
+/// so any name below it suffices.
+fn covers(name: &str, host: &str, owner: Kind) -> bool {
+    name == host
+        || name.strip_prefix("*.").is_some_and(|domain| host.split_once('.').is_some_and(|(_, rest)| rest == domain))
+        || (owner == Kind::Gateway && host.strip_prefix('*').is_some_and(|suffix| name.ends_with(suffix)))
+}
+
+/// The names in a certificate are arbitrary text, so they are bounded and escaped.
+fn summary(names: &[String]) -> String {
+    let mut shown: Vec<String> =
+        names.iter().take(NAMED_MAX).map(|name| format!("{name:.253}").escape_debug().to_string()).collect();
+    shown.extend((names.len() > NAMED_MAX).then(|| format!("{} more", names.len() - NAMED_MAX)));
+    shown.join(", ")
 }
 
 /// Why HTTP-01 cannot succeed for a host.
@@ -225,5 +279,19 @@ mod tests {
         let plain = [wanted(&["a.test"])];
         assert!(outcome(&plain, None, None, 0).1.ends_with("the certificate is self-signed"));
         assert!(outcome(&plain, Some(secret("a.test")), None, 1 << 30).1.ends_with("the leader cannot renew it"));
+    }
+
+    #[test]
+    fn a_certificate_for_other_hosts_is_reported() {
+        let message = |wanted: WantedCertificate, name: &str| {
+            outcome(&[wanted], Some(json!({"data": secret(name)["data"]})), None, 1 << 30).1
+        };
+        assert!(message(wanted(&["a.test", "b.test"]), "b.test").ends_with("does not cover a.test: it is for b.test"));
+        assert_eq!(message(wanted(&["a.b.test", "*.b.test"]), "*.b.test"), "");
+        assert!(message(wanted(&["b.test", "x.a.b.test"]), "*.b.test").contains("cover b.test, x.a.b.test:"));
+        let owner = Origin { kind: Kind::Gateway, name: Name::new("shop", "edge") };
+        assert_eq!(message(WantedCertificate { owner, ..wanted(&["*.b.test"]) }, "a.b.test"), "");
+        let reissued = outcome(&[wanted(&["a.test", "b.test"])], Some(secret("a.test")), Some("ca.test"), 1 << 30);
+        assert_eq!(reissued.1, "");
     }
 }
