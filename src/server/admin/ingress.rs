@@ -53,9 +53,15 @@ fn diagnose(ingress: &Value, classes: &[&str]) -> Option<(String, &'static str)>
         false => "install an ingress controller, or remove ingress and traefik from --disable",
     };
     let is_ambiguous = classes.contains(&CLASS) && classes.len() > 1;
-    match text_at(ingress, "/spec/ingressClassName") {
+    // The annotation precedes the field, as it does for the proxy.
+    let annotated = annotations["kubernetes.io/ingress.class"].as_str().filter(|class| !class.is_empty());
+    let remedy = match annotated.is_some() && classes.contains(&CLASS) {
+        true => "set the annotation kubernetes.io/ingress.class to coracle, or install the controller of its class",
+        false => remedy,
+    };
+    match annotated.unwrap_or_else(|| text_at(ingress, "/spec/ingressClassName")) {
         "" if classes.is_empty() => Some(("no IngressClass exists".to_owned(), remedy)),
-        "" if annotations.get("kubernetes.io/ingress.class").is_none() && is_ambiguous => Some((
+        "" if is_ambiguous => Some((
             "it names no class, and there are several".to_owned(),
             "set spec.ingressClassName to one of `coracle kubectl get ingressclasses`",
         )),
@@ -94,5 +100,15 @@ mod tests {
             "ingress n/b has no address: no Ready node serves its ports",
         ];
         assert_eq!(found(61)[1..], expected);
+    }
+
+    #[test]
+    fn an_unknown_class_in_the_annotation_is_reported_unless_the_ingress_has_an_address() {
+        let mut ingress = json!({"metadata": {"annotations": {"kubernetes.io/ingress.class": "public"}}});
+        let (why, remedy) = diagnose(&ingress, &[CLASS]).unwrap();
+        assert!(why.contains("\"public\" does not exist") && remedy.contains("the annotation"), "{why}; {remedy}");
+        assert_eq!(diagnose(&ingress, &[CLASS, "public"]), None);
+        ingress["status"] = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}});
+        assert_eq!(diagnose(&ingress, &[CLASS]), None);
     }
 }
