@@ -1,6 +1,6 @@
-//! The part of `coracle status` about routes: what the leader has listed, and Ingresses that nothing serves.
+//! The part of `coracle status` about routes: what the leader has listed, and the objects that nothing serves.
 
-use coracle_apimachinery::json::text_at;
+use coracle_apimachinery::json::{items, text, text_at};
 use coracle_common::findings;
 use coracle_ingress_controller::{ADDRESSES_ANNOTATION, CLASS, notices};
 use coracle_storage::objects::{ObjectError, Objects, decode, prefix};
@@ -12,7 +12,10 @@ use super::workloads::since;
 const GROUP: &str = "networking.k8s.io";
 /// Seconds that an installation may take to create and start its controller.
 const SETTLED: i64 = 60;
-/// Ingresses without an address that are shown.
+const GATEWAY_GROUP: &str = "gateway.networking.k8s.io";
+/// Seconds in which the Gateway or GatewayClass of a new object may follow it.
+const PARENT_DELAY: i64 = 10;
+/// Objects that are shown, of Ingresses and of the Gateway API each.
 const SHOWN: usize = 5;
 
 /// # Errors
@@ -32,10 +35,74 @@ pub(super) fn problems(objects: &Objects, now: i64) -> Result<Vec<Problem>, Obje
             problems.push(problem("more ingresses have no address", "coracle kubectl get ingresses -A"));
             break;
         }
-        let (namespace, name) = (text_at(&ingress, "/metadata/namespace"), text_at(&ingress, "/metadata/name"));
+        let (namespace, name) = identity(&ingress);
         problems.push(problem(format!("ingress {namespace}/{name} has no address: {why}"), remedy));
     }
+    let mut orphans = orphans(objects, now)?;
+    if orphans.len() > SHOWN {
+        let what = format!("{} more Gateways or GatewayClasses are named but do not exist", orphans.len() - SHOWN);
+        orphans.truncate(SHOWN);
+        orphans.push(problem(what, "coracle kubectl get gateway-api -A"));
+    }
+    problems.extend(orphans);
     Ok(problems)
+}
+
+/// Gateways without their class, and routes without their Gateway. They belong to no controller, so none may write their status.
+fn orphans(objects: &Objects, now: i64) -> Result<Vec<Problem>, ObjectError> {
+    let is_settled = |object: &Value| since(object, "/metadata/creationTimestamp", now) > PARENT_DELAY;
+    let classes = objects.list::<Value>(GATEWAY_GROUP, "gatewayclasses", "")?;
+    let gateways = objects.list::<Value>(GATEWAY_GROUP, "gateways", "")?;
+    let has_class = |name: &str| classes.iter().any(|class| identity(class).1 == name);
+    let mut problems = Vec::new();
+    for gateway in &gateways {
+        let ((namespace, name), class) = (identity(gateway), text_at(gateway, "/spec/gatewayClassName"));
+        if is_settled(gateway) && !has_class(class) {
+            let remedy = match has_class(CLASS) {
+                true => "set spec.gatewayClassName to coracle, or install the controller of its class",
+                false => "install the controller of its class, or remove ingress and traefik from --disable",
+            };
+            let what = format!("gateway {namespace}/{name}: the GatewayClass {class:?} does not exist");
+            problems.push(problem(what, remedy));
+        }
+    }
+    let gateways: Vec<(&str, &str)> = gateways.iter().map(identity).collect();
+    for kind in ["httproute", "grpcroute", "tlsroute"] {
+        for row in objects.rows(&prefix(GATEWAY_GROUP, &format!("{kind}s"), ""))? {
+            let route: Value = decode(&row)?;
+            if is_settled(&route) {
+                problems.extend(missing_parent(kind, &route, &gateways));
+            }
+        }
+    }
+    Ok(problems)
+}
+
+/// The first parent of a route that is a Gateway and does not exist.
+fn missing_parent(kind: &str, route: &Value, gateways: &[(&str, &str)]) -> Option<Problem> {
+    let (namespace, name) = identity(route);
+    let is_gateway = |parent: &&Value| {
+        parent["group"].as_str().is_none_or(|group| group == GATEWAY_GROUP)
+            && parent["kind"].as_str().is_none_or(|kind| kind == "Gateway")
+    };
+    let (place, gateway) = items(&route["spec"]["parentRefs"])
+        .filter(is_gateway)
+        .map(|parent| (parent["namespace"].as_str().unwrap_or(namespace), text(parent, "name")))
+        .find(|parent| !gateways.contains(parent))?;
+    let edit = format!("coracle kubectl -n {namespace} edit {kind} {name}");
+    let remedy = match gateways.iter().find(|other| other.1 == gateway) {
+        Some((other, _)) => {
+            format!("for the Gateway {other}/{gateway}, set `namespace: {other}` in spec.parentRefs: {edit}")
+        }
+        None => format!("create the Gateway, or correct spec.parentRefs: {edit}"),
+    };
+    let what = format!("{kind} {namespace}/{name}: the Gateway {place}/{} does not exist", gateway.escape_debug());
+    Some(problem(what, remedy))
+}
+
+/// The namespace and the name.
+fn identity(object: &Value) -> (&str, &str) {
+    (text_at(object, "/metadata/namespace"), text_at(object, "/metadata/name"))
 }
 
 /// The cause and the remedy. Some controllers write no address, so that alone is no fault.
@@ -110,5 +177,28 @@ mod tests {
         assert_eq!(diagnose(&ingress, &[CLASS, "public"]), None);
         ingress["status"] = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}});
         assert_eq!(diagnose(&ingress, &[CLASS]), None);
+    }
+
+    #[test]
+    fn a_missing_gateway_or_class_is_reported_but_no_parent_of_another_kind() {
+        let mut world = World::new();
+        let mut put = |plural: &str, namespace: &str, name: &str, spec: Value| {
+            let metadata = json!({"namespace": namespace, "name": name, "creationTimestamp": "1970-01-01T00:00:00Z"});
+            world.put(GATEWAY_GROUP, plural, json!({"metadata": metadata, "spec": spec}));
+        };
+        put("gatewayclasses", "", "theirs", json!({}));
+        put("gateways", "infra", "edge", json!({"gatewayClassName": "theirs"}));
+        put("gateways", "infra", "typo", json!({"gatewayClassName": "gone"}));
+        put("httproutes", "n", "fine", json!({"parentRefs": [{"namespace": "infra", "name": "edge"}]}));
+        put("httproutes", "n", "mesh", json!({"parentRefs": [{"group": "", "kind": "Service", "name": "web"}]}));
+        put("tlsroutes", "n", "lost", json!({"parentRefs": [{"name": "edge"}]}));
+        assert!(problems(&world.objects, PARENT_DELAY).unwrap().is_empty());
+        let found = problems(&world.objects, PARENT_DELAY + 1).unwrap();
+        let expected = [
+            "gateway infra/typo: the GatewayClass \"gone\" does not exist",
+            "tlsroute n/lost: the Gateway n/edge does not exist",
+        ];
+        assert_eq!(Vec::from_iter(found.iter().map(|one| one.what.as_str())), expected);
+        assert!(found[1].remedy.contains("`namespace: infra`"));
     }
 }
