@@ -7,8 +7,11 @@ use serde_json::Value;
 pub(super) const NGINX: &str = "nginx.ingress.kubernetes.io/";
 pub(super) const TRAEFIK: &str = "traefik.ingress.kubernetes.io/";
 
-/// Annotations with these prefixes, or below `ingress.kubernetes.io`, configure some ingress controller.
-const CONTROLLER_PREFIXES: [&str; 9] = [
+const DOMAIN: &str = "ingress.kubernetes.io";
+
+/// Annotations with these prefixes, or below [`DOMAIN`], configure some ingress controller.
+const CONTROLLER_PREFIXES: [&str; 10] = [
+    "nginx.ingress.",
     "traefik.",
     "nginx.org/",
     "nginx.com/",
@@ -138,30 +141,53 @@ impl<'a> Annotations<'a> {
 
     /// Forgets the annotations without this prefix.
     pub(super) fn retain(&mut self, prefix: &str) {
-        self.unread.retain(|key, _| key.starts_with(prefix));
+        self.unread.retain(|key, _| has_prefix(key, prefix));
     }
 
     /// Reports the remaining annotations. Those that would restrict access close the routes.
     pub(super) fn finish(self, findings: &mut Findings) {
         for (key, value) in self.unread {
-            let name = key.rsplit('/').next().unwrap_or(key);
+            let name = name_of(key);
             let is_off = matches!(value, "off" | "none") || boolean(value) == Some(false);
             if value.is_empty() || ALWAYS_TRUE.contains(&(name, value)) || (is_off && is_protective(name)) {
                 continue;
             }
+            let hint = hint(key, value);
             if is_protective(name) {
-                findings.closed.push(format!("annotation {key} may restrict access and is not supported"));
+                findings.closed.push(format!("annotation {key} may restrict access and is not supported{hint}"));
                 findings.closes_hosts |=
-                    key.starts_with(NGINX) && (name == "server-snippet" || name.starts_with("auth-tls-"));
+                    has_prefix(key, NGINX) && (name == "server-snippet" || name.starts_with("auth-tls-"));
             } else {
-                findings.unsupported(format!("annotation {key} is not supported here and has no effect"));
+                findings.unsupported(format!("annotation {key} is not supported here and has no effect{hint}"));
             }
         }
     }
 }
 
 fn configures_a_controller(key: &str) -> bool {
-    key.contains("ingress.kubernetes.io/") || CONTROLLER_PREFIXES.iter().any(|prefix| key.starts_with(prefix))
+    key.contains(DOMAIN) || CONTROLLER_PREFIXES.iter().any(|prefix| has_prefix(key, prefix))
+}
+
+/// The API accepts a key in which the slash is mistyped or missing, and that must not hide a protection.
+fn has_prefix(key: &str, prefix: &str) -> bool {
+    key.starts_with(if key.contains('/') { prefix } else { prefix.trim_end_matches('/') })
+}
+
+/// A key without its prefix.
+fn name_of(key: &str) -> &str {
+    let parts = key.rsplit_once('/').or_else(|| key.split_once(DOMAIN));
+    parts.map_or(key, |(_, name)| name.trim_start_matches(['.', '-', '_']))
+}
+
+/// The end of the message about an annotation that nothing has read.
+fn hint(key: &str, value: &str) -> &'static str {
+    if key.contains(DOMAIN) && !key.contains('/') {
+        "; a slash must follow kubernetes.io"
+    } else if key.ends_with("-snippet") && value.to_ascii_lowercase().contains("upgrade") {
+        "; WebSocket needs no snippet"
+    } else {
+        ""
+    }
 }
 
 fn is_protective(name: &str) -> bool {

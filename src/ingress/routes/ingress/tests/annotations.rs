@@ -269,3 +269,27 @@ fn traefik_reads_priorities_matchers_and_the_annotations_of_services() {
     assert_eq!(route.affinity.as_ref().unwrap().attributes, "; Path=/; SameSite=Lax");
     assert!(served.route("h.test/s").backends[0].tls.is_some());
 }
+
+#[test]
+fn a_mistyped_prefix_does_not_hide_an_annotation() {
+    for key in [
+        "nginx.ingress.kubernetes.io.whitelist-source-range",
+        "nginx.ingress.kubernetes.io-auth-url",
+        "nginx.ingress.kubernets.io/whitelist-source-range",
+        "traefik.ingress.kubernetes.io.router.middlewares",
+        "nginx.org.basic-auth-secret",
+    ] {
+        let served = compile(web().annotate(key, "x"));
+        served.expect(&[("h.test/", "503")]);
+        served.expect_problem("a/web", &["RouteClosed", key]);
+    }
+    let served = compile(web().annotate("nginx.ingress.kubernetes.io.auth-realm", "x"));
+    served.expect(&[("h.test/", "web")]);
+    served.expect_problem("a/web", &["IgnoredAnnotation", "a slash must follow"]);
+}
+
+#[test]
+fn a_snippet_for_websocket_is_explained() {
+    let served = compile(web().nginx("configuration-snippet", "proxy_set_header Upgrade $http_upgrade;"));
+    served.expect_problem("a/web", &["RouteClosed", "WebSocket needs no snippet"]);
+}
