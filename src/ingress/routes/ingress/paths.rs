@@ -2,9 +2,9 @@
 
 use coracle_apimachinery::percent;
 
-use super::annotations::{Findings, NGINX};
+use super::annotations::{Findings, NGINX, TRAEFIK};
 use super::settings::{Matcher, Settings};
-use super::spec::Path;
+use super::spec::{Ingress, Path};
 use crate::builder::{Builder, Precedence};
 use crate::filter::{Filter, PathChange};
 use crate::table::{Host, Match, PathMatch};
@@ -25,12 +25,13 @@ pub(super) struct Matching {
 /// Compiles a path. An invalid expression closes the Ingress, and matches all that the expression could have matched.
 pub(super) fn compile(
     builder: &mut Builder<'_>,
-    namespace: &str,
+    ingress: &Ingress<'_>,
     path: &Path<'_>,
     matcher: Matcher,
     settings: &Settings,
     findings: &mut Findings,
 ) -> Matching {
+    let namespace = ingress.namespace();
     let text = if path.path.is_empty() { "/" } else { path.path };
     let is_specific = !matches!(path.path_type, "Exact" | "Prefix");
     let is_exact = path.path_type == "Exact" || (is_specific && matcher == Matcher::TraefikExact);
@@ -57,8 +58,11 @@ pub(super) fn compile(
         None => PathMatch::Segments(decode(text.trim_end_matches('/'))),
     };
     if expression.is_none() && looks_like_regex {
-        let message =
-            format!("path \"{text:.100}\" is matched literally; set {NGINX}use-regex for a regular expression");
+        let setting = match ingress.class == "traefik" {
+            true => format!("{TRAEFIK}router.pathmatcher to PathRegexp and pathType to ImplementationSpecific"),
+            false => format!("{NGINX}use-regex"),
+        };
+        let message = format!("path \"{text:.100}\" is matched literally; set {setting} for a regular expression");
         findings.problems.push(("LiteralPath", message));
     }
 

@@ -191,7 +191,7 @@ impl<'a> Compiler<'_, '_, 'a> {
         for path in ingress.paths.iter().filter(|path| usable.contains(&path.host)) {
             let is_regex_host = ingress.class == "nginx" && self.shared.regex_hosts.contains(&(namespace, &path.host));
             let matcher = if is_regex_host { Matcher::NginxRegex } else { settings.matcher };
-            let matching = paths::compile(self.builder, namespace, path, matcher, settings, self.findings);
+            let matching = paths::compile(self.builder, ingress, path, matcher, settings, self.findings);
             drafts.push(Draft { host: path.host.clone(), matching, path: path.path, backend: Some(path.backend) });
             for port in ports.iter().filter(|_| settings.priority.is_none()) {
                 let key = (*port, &path.host, path.path, path.path_type);

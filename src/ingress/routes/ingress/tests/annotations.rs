@@ -129,7 +129,8 @@ fn rewrites_use_the_groups_of_the_path() {
     let served = compile(rule("h.test/app=app").class("traefik").nginx("rewrite-target", "/"));
     assert!(served.route("h.test/app").filters.is_empty());
     served.expect_problem("a/web", &["IgnoredAnnotation", "rewrite-target"]);
-    compile(rule("h.test/*=app")).expect_problem("a/web", &["LiteralPath"]);
+    compile(rule("h.test/*=app")).expect_problem("a/web", &["LiteralPath", "use-regex"]);
+    compile(rule("h.test/*=app").class("traefik")).expect_problem("a/web", &["LiteralPath", "PathRegexp"]);
 }
 
 #[test]
