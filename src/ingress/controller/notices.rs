@@ -7,8 +7,8 @@ use coracle_apimachinery::client::{ApiError, Client};
 use coracle_apimachinery::json::text_at;
 use coracle_common::findings::Finding;
 use coracle_controller_runtime::{EventType, Events};
-use coracle_routes::Objects;
-use coracle_routes::table::Origin;
+use coracle_routes::table::{Name, Origin};
+use coracle_routes::{Kind, Objects};
 use k8s_openapi::api::core::v1::ObjectReference;
 use serde_json::json;
 
@@ -99,6 +99,34 @@ pub(crate) fn reference(objects: &Objects, origin: &Origin) -> ObjectReference {
     }
 }
 
+/// The remedy for a problem whose cause is in a Secret or Middleware and not in the route. Messages lead from the route to the
+/// cause, each object as `KIND NAMESPACE/NAME`, so the last one counts.
+pub(crate) fn remedy_elsewhere(objects: &Objects, message: &str) -> Option<String> {
+    // An object that the route may not use is not at fault.
+    if message.contains("ReferenceGrant") {
+        return None;
+    }
+    let words: Vec<&str> = message.split(' ').collect();
+    let (kinds, name) = words.windows(2).rev().find_map(|pair| {
+        let kinds: &[Kind] = match pair[0] {
+            "Secret" => &[Kind::Secret],
+            "Middleware" | "chain" => &[Kind::Middleware, Kind::LegacyMiddleware],
+            _ => return None,
+        };
+        let (namespace, name) = pair[1].trim_end_matches(':').split_once('/')?;
+        Some((kinds, Name::new(namespace, name)))
+    })?;
+    let Some(kind) = kinds.iter().find(|kind| objects.get(**kind, &name).is_some()) else {
+        let is_missing = message.ends_with(&format!("Secret {name} does not exist"));
+        return is_missing.then(|| format!("create the Secret {name}, or correct the reference to it"));
+    };
+    let resource = match kind.names() {
+        ("", _, plural) => plural.to_owned(),
+        (group, _, plural) => format!("{plural}.{group}"),
+    };
+    Some(format!("coracle kubectl -n {} edit {resource} {}", name.namespace, name.name))
+}
+
 fn findings(notices: &[Notice]) -> Vec<Finding> {
     let (mut findings, mut more, mut counts) = (Vec::new(), 0, BTreeMap::<&str, usize>::new());
     for Notice { origin, message, remedy, .. } in notices.iter().filter(|it| it.severity != Severity::Ignored) {
@@ -120,8 +148,7 @@ fn findings(notices: &[Notice]) -> Vec<Finding> {
 
 #[cfg(test)]
 mod tests {
-    use coracle_routes::Kind;
-    use coracle_routes::table::Name;
+    use std::sync::Arc;
 
     use super::*;
 
@@ -139,5 +166,24 @@ mod tests {
         let findings = findings(&notices);
         assert_eq!(findings[8], Finding::new("ingress quiet/web: broken", "coracle kubectl -n quiet edit ingress web"));
         assert_eq!((findings.len(), &*findings[9].what), (10, "routes have 92 more problems"));
+    }
+
+    #[test]
+    fn the_remedy_names_the_object_that_is_at_fault() {
+        let mut objects = Objects::default();
+        for (kind, name) in [(Kind::Secret, "users"), (Kind::Middleware, "auth")] {
+            objects.insert(kind, Arc::new(json!({"metadata": {"namespace": "a", "name": name}})));
+        }
+        let middleware = Some("coracle kubectl -n a edit middlewares.traefik.io auth");
+        for (message, remedy) in [
+            ("Middleware a/auth: plugin: unknown", middleware),
+            ("Middleware a/gone in the chain a/auth does not exist", middleware),
+            ("Middleware a/auth: Secret a/users is too large", Some("coracle kubectl -n a edit secrets users")),
+            ("Secret a/gone does not exist", Some("create the Secret a/gone, or correct the reference to it")),
+            ("Middleware a/gone does not exist", None),
+            ("no ReferenceGrant permits Secret a/users", None),
+        ] {
+            assert_eq!(remedy_elsewhere(&objects, message).as_deref(), remedy, "{message}");
+        }
     }
 }

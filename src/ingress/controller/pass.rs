@@ -22,7 +22,7 @@ use crate::acme::probe::Proxy;
 use crate::acme::{self, Obstacle, View};
 use crate::certificates::{self, Situation};
 use crate::ingress_status::{Step, Takeovers};
-use crate::notices::{Notice, Notices, Severity};
+use crate::notices::{Notice, Notices, Severity, remedy_elsewhere};
 use crate::{Settings, classes, gateway_status, now, records, self_signed, sleep_until};
 
 /// Changes that follow each other within the first duration share a pass, which is delayed by at most the second.
@@ -178,7 +178,7 @@ impl Pass<'_> {
             outcome.note(gateway_status::write(client, self.source.objects(), &compiled, &serving).await);
         }
         self.write_ingresses(&compiled, &open, &mut outcome).await;
-        outcome.notices.extend(problems(&compiled));
+        outcome.notices.extend(problems(self.source.objects(), &compiled));
         self.survey_certificates(&compiled, &mut outcome).await;
         let repeat = self.notices.record(self.events, self.source.objects(), &outcome.notices, now());
         outcome.wake_at(repeat);
@@ -308,14 +308,15 @@ fn proxy(node: &Node) -> Option<Proxy> {
     Some(Proxy { node: node.name.clone(), address, is_listening: node.report.serves(challenges::PORT) })
 }
 
-fn problems(compiled: &Compiled) -> Vec<Notice> {
+fn problems(objects: &Objects, compiled: &Compiled) -> Vec<Notice> {
     let mut notices = Vec::new();
     for (origin, report) in &compiled.reports {
         notices.extend(report.problems.iter().map(|problem| {
             let is_harmless = problem.reason.starts_with("Ignored");
             let severity = if is_harmless { Severity::Ignored } else { Severity::NotReady };
             let (reason, message) = (problem.reason, problem.message.clone());
-            Notice { origin: origin.clone(), severity, reason, message, remedy: None }
+            let remedy = remedy_elsewhere(objects, &message).filter(|_| !is_harmless);
+            Notice { origin: origin.clone(), severity, reason, message, remedy }
         }));
     }
     notices
