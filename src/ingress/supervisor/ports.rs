@@ -21,6 +21,11 @@ const HOST_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// The kernel reports no closed listeners, so a port that could not be bound is tried this often.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
+/// The reasons for a refusal, or how they begin. Reports carry only this text, so it also selects the remedy.
+pub(super) const RESERVED: &str = "it is reserved for the machine";
+pub(super) const HELD: &str = "a host process has it";
+pub(super) const RECENTLY_HELD: &str = "a host process had it";
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Change {
     Opened(u16),
@@ -124,7 +129,7 @@ impl Ports {
         of_host.retain(|port, _| wanted.contains(port));
         let mut outcome = Outcome::default();
         for &port in wanted.iter().take(PORTS_MAX) {
-            let reserved = || "it is reserved for the machine: use 80, 443 or another port from 1024 on".to_owned();
+            let reserved = || format!("{RESERVED}: use 80, 443 or another port from 1024 on");
             let mut refusal = is_reserved(port).then(reserved).or_else(|| obstacle(port));
             if refusal.is_none() && !self.open.contains_key(&port) {
                 if !may_open {
@@ -171,10 +176,10 @@ fn take(port: u16, of_host: &mut BTreeMap<u16, Instant>, now: Instant) -> Result
             of_host.remove(&port);
             Ok(sockets)
         }
-        Ok(None) => Err(format!("a host process had it less than {} s ago", HOST_GRACE_PERIOD.as_secs())),
+        Ok(None) => Err(format!("{RECENTLY_HELD} less than {} s ago", HOST_GRACE_PERIOD.as_secs())),
         Err(Errno::EADDRINUSE) => {
             of_host.insert(port, now);
-            Err("a host process has it".to_owned())
+            Err(HELD.to_owned())
         }
         Err(error) => Err(format!("it cannot be bound: {}", error.desc())),
     }

@@ -12,6 +12,8 @@ use serde::de::IgnoredAny;
 use serde_json::json;
 use tokio::sync::watch;
 
+use super::ports::{HELD, RECENTLY_HELD, RESERVED};
+
 pub(super) const FINDING: &str = "ingress-ports";
 const RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));
 /// Ports that a finding names.
@@ -76,11 +78,46 @@ pub(super) fn log_firewall(port: u16) {
 pub(super) fn finding(report: &NodeReport) -> Option<Finding> {
     let refusals: Vec<&str> = report.ports.values().flatten().map(String::as_str).collect();
     let more = refusals.len().checked_sub(NAMED_MAX).filter(|more| *more > 0).map(|more| format!(" (and {more} more)"));
-    (!refusals.is_empty()).then(|| {
-        Finding::new(
-            format!("ingress: {}{}", refusals[..refusals.len().min(NAMED_MAX)].join("; "), more.unwrap_or_default()),
-            "free the port (`ss -tlpn` shows host processes) or change the Gateway's port; if another controller is to serve \
-             the routes, give them its class or use --disable ingress",
-        )
-    })
+    let named = &refusals[..refusals.len().min(NAMED_MAX)];
+    let mut remedies = Vec::new();
+    for remedy in named.iter().copied().map(remedy) {
+        if !remedies.contains(&remedy) {
+            remedies.push(remedy);
+        }
+    }
+    let what = format!("ingress: {}{}", named.join("; "), more.unwrap_or_default());
+    (!named.is_empty()).then(|| Finding::new(what, remedies.join("; ")))
+}
+
+fn remedy(refusal: &str) -> String {
+    let reason = refusal.split_once(" because ").map_or(refusal, |(_, reason)| reason);
+    let release = match reason.strip_suffix(" has it") {
+        _ if reason.starts_with(RESERVED) => return "change the Gateway's port".to_owned(),
+        _ if reason.starts_with(RECENTLY_HELD) => return "wait: the port is taken if it stays free".to_owned(),
+        _ if reason == HELD => "stop the host process (`ss -tlpn` shows it)".to_owned(),
+        Some(holder) => format!("delete {holder} or give it another port"),
+        None => return "see the log of this node, or change the Gateway's port".to_owned(),
+    };
+    format!("{release}; if it is to serve the routes, give them its class or use --disable ingress")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_remedy_fits_the_cause_and_is_given_once() {
+        for (reason, start) in [
+            ("Service default/lb has it", "delete Service default/lb or"),
+            ("pod a/b has it", "delete pod a/b or"),
+            (HELD, "stop the host process"),
+            (RECENTLY_HELD, "wait"),
+            (RESERVED, "change the Gateway's port"),
+        ] {
+            let ports = [80_u16, 443].map(|port| (port, Some(format!("port {port} is not served because {reason}"))));
+            let remedy = finding(&NodeReport { ports: ports.into() }).unwrap().remedy;
+            assert!(remedy.starts_with(start) && remedy.matches(start).count() == 1, "{remedy}");
+        }
+        assert!(finding(&NodeReport::default()).is_none());
+    }
 }
