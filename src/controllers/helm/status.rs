@@ -44,8 +44,13 @@ impl Report {
     /// `last` is the latest Job, also if the step has just started it.
     pub fn of(step: &Step, uninstalls: bool, last: Option<&Attempt>, revision: Option<&Revision>) -> Report {
         let (job, number) = (last.map_or("", |last| &last.name), revision.map_or(0, |revision| revision.number));
-        let (working, failed) =
-            if uninstalls { ("Uninstalling", "UninstallFailed") } else { ("Installing", "InstallFailed") };
+        // An upgrade that fails before it changes anything leaves the deployed revision as the latest.
+        let upgrades = number > 1 || revision.is_some_and(|revision| revision.status == "deployed");
+        let (working, failed) = match (uninstalls, upgrades) {
+            (true, _) => ("Uninstalling", "UninstallFailed"),
+            (false, true) => ("Installing", "UpgradeFailed"),
+            (false, false) => ("Installing", "InstallFailed"),
+        };
         let (health, reason, mut message) = match (step, last.map(|last| &last.state)) {
             (Step::Done, _) => match revision.map_or("", |revision| &revision.status) {
                 "failed" => (
@@ -220,5 +225,22 @@ mod tests {
         assert!(causes(&[&object], &[], true, true)[0].contains("has no controller"));
         assert!(causes(&[&object], &[], true, false).is_empty());
         assert_eq!(causes(&[], &[&traefik; 13], false, true)[SHOWN], "3 more Helm objects have problems");
+    }
+
+    #[test]
+    fn a_failed_upgrade_has_its_own_reason() {
+        let last = Attempt {
+            name: "j".into(),
+            uid: String::new(),
+            purpose: crate::attempt::Purpose::default(),
+            state: State::Failed("bad".into()),
+            created: 0,
+            ended: 0,
+        };
+        let reasons = [(1, "failed"), (1, "deployed"), (2, "failed")].map(|(number, status)| {
+            let revision = Revision { number, status: status.into(), ..Revision::default() };
+            Report::of(&Step::RetryAfter(Duration::ZERO), false, Some(&last), Some(&revision)).reason
+        });
+        assert_eq!(reasons, ["InstallFailed", "UpgradeFailed", "UpgradeFailed"]);
     }
 }
