@@ -82,11 +82,16 @@ pub fn proxies(data_dir: &Path) -> Vec<u32> {
 
 /// Waits until the instance has exactly one proxy process, which is not `previous`.
 pub fn proxy_other_than(data_dir: &Path, previous: Option<u32>) -> u32 {
+    // The process that forks the proxy into its namespace is briefly alone in the cgroup.
+    let is_detached = |pid| {
+        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+        status.lines().any(|line| line.starts_with("NSpid:") && line.ends_with("\t1"))
+    };
     assert_eventually!(
         90,
         "one new proxy runs",
         match proxies(data_dir)[..] {
-            [pid] if Some(pid) != previous => Ok(pid),
+            [pid] if Some(pid) != previous && is_detached(pid) => Ok(pid),
             ref all => Err(format!("{all:?}")),
         }
     )
