@@ -42,7 +42,12 @@ fn pod(name: &str) -> String {
 #[test]
 fn a_pod_that_ends_the_server_twice_is_set_aside_and_can_be_deleted() {
     let mut server = Server::start(&[]);
-    assert_eventually!(60, "pods are admitted", server.apply_try(&format!("{}\n---\n{}", pod("stuck"), pod("other"))));
+    // Before 1.33, kubectl takes a file that begins with a brace for JSON.
+    assert_eventually!(
+        60,
+        "pods are admitted",
+        server.apply_try(&format!("---\n{}\n---\n{}", pod("stuck"), pod("other")))
+    );
     server.kubectl(&["wait", "pod/stuck", "pod/other", "--for=condition=Ready", "--timeout=60s"]);
     // The kubelet reads the termination message of a container that has ended, and opening a FIFO never returns.
     let uid = server.kubectl(&["get", "pod", "stuck", "-o", "jsonpath={.metadata.uid}"]);
