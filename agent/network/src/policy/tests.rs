@@ -166,7 +166,7 @@ fn the_ingress_proxies_are_peers_under_their_own_name_and_those_of_traefik_and_n
         (format!("{system}, podSelector: {{matchLabels: {{app: other}}}}"), false),
         ("podSelector: {matchLabels: {app.kubernetes.io/name: traefik}}".to_owned(), false),
     ] {
-        let mut node = Node::with_policy(yaml(&format!("{{podSelector: {{}}, ingress: [{{from: [{{{peer}}}]}}]}}")));
+        let mut node = Node::with_policy(yaml(&format!("ingress: [{{from: [{{{peer}}}]}}]")));
         assert!(node.peers().is_empty());
         let all = ["10.42.0.0", "10.42.1.0"].map(|ip| ip.parse().unwrap());
         node.objects.directory.set_proxies(crate::ingress::Sources { all: all.into(), own: vec![all[0]] });
