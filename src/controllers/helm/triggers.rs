@@ -77,9 +77,8 @@ impl Caches {
                 }
             }));
         }
-        let kinds: [(_, fn(String) -> Reference); 2] =
-            [(&self.secrets, Reference::Secret), (&self.config_maps, Reference::ConfigMap)];
-        for (informer, kind) in kinds {
+        let secret: fn(String) -> Reference = Reference::Secret;
+        for (informer, kind) in [(&self.secrets, secret), (&self.config_maps, Reference::ConfigMap)] {
             let (queue, references) = (queue.clone(), self.references.clone());
             subscriptions.push(informer.subscribe(move |delta| {
                 let Some(object) = delta.latest() else { return };

@@ -33,7 +33,9 @@ pub mod table;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-pub use ingress::class::{ADDRESSES_ANNOTATION, ALIAS_CLASSES, CLASS, CONTROLLER, DEFAULT_CLASS_ANNOTATION, served_ingresses};
+pub use ingress::class::{
+    ADDRESSES_ANNOTATION, ALIAS_CLASSES, CLASS, CONTROLLER, DEFAULT_CLASS_ANNOTATION, served_ingresses,
+};
 pub use objects::{Kind, Objects};
 pub use report::{Problem, Report, WantedCertificate};
 
@@ -93,7 +95,8 @@ pub fn references(objects: &Objects) -> BTreeSet<(Kind, Name)> {
     ingress::references(objects, &mut references);
     gateway::references(objects, &mut references);
     let services = references.iter().filter(|(kind, _)| *kind == Kind::Service);
-    let external_names = services.filter_map(|(_, name)| objects.get(Kind::Service, name)?["spec"]["externalName"].as_str());
+    let external_names =
+        services.filter_map(|(_, name)| objects.get(Kind::Service, name)?["spec"]["externalName"].as_str());
     let aliased: Vec<_> = external_names.filter_map(resolve::service_of_host).collect();
     references.extend(aliased.into_iter().map(|(name, _)| (Kind::Service, name)));
     references
