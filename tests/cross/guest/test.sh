@@ -49,12 +49,17 @@ example_responds() {
 	return 1
 }
 
+# The proxy's filter lists system calls, whose set depends on the architecture.
+ingress_responds() {
+	curl -sSfk --retry 30 --retry-delay 4 --retry-all-errors --max-time 20 --resolve shop.example.com:443:192.0.2.2 https://shop.example.com/
+}
+
 uninstalls() { coracle uninstall --yes; }
 
 runtime_tests_pass() { CORACLE_SHIM=/coracle-shim xargs /runtime-tests </stories; }
 
 check firewall_drops_forwarded_packets
-check installs && check example_responds && check uninstalls
+check installs && check example_responds && check ingress_responds && check uninstalls
 [ ! -e /runtime-tests ] || check runtime_tests_pass
 dmesg | tail -n 5
 echo '== finished'
