@@ -176,6 +176,8 @@ pub async fn logs_rotate_and_long_lines_are_cut() {
     let files = std::fs::read_dir(status.log_path.parent().unwrap()).unwrap().count();
     assert_eq!(files, 3, "30 MB in files of 10 MB");
     assert!(node.log(&status).ends_with("last\n"));
+    // The next container has the same name, and so the same log.
+    std::fs::remove_file(&status.log_path).unwrap();
     // Somebody else rotates.
     let script = node.script("echo one; until [ -e /rotated ]; do sleep 0.1; done; echo two; sleep 1000");
     let id = node.runtime.create_container(&sandbox, &script).await.unwrap();
