@@ -1,5 +1,5 @@
 apiVersion: gateway.networking.k8s.io/v1
-date: "2026-12-27T11:38:36Z"
+date: "2026-12-27T13:42:31Z"
 gatewayAPIChannel: experimental
 gatewayAPIVersion: v1.6.3
 implementation:
@@ -8,7 +8,7 @@ implementation:
   organization: coracle
   project: coracle
   url: none
-  version: dd2915a0
+  version: c0503655
 kind: ConformanceReport
 mode: address-per-gateway
 profiles:
