@@ -115,7 +115,7 @@ impl Node {
 
     /// # Errors
     /// A mapping has a key twice.
-    pub(super) fn refuse_duplicates(&self) -> Result<(), Error> {
+    pub fn refuse_duplicates(&self) -> Result<(), Error> {
         match &self.content {
             Content::Scalar { .. } => Ok(()),
             Content::Sequence(items) => items.iter().try_for_each(Node::refuse_duplicates),
