@@ -6,7 +6,7 @@
 //! | [`dns`] | DNS messages, and name resolution without the C library |
 //! | [`files`] | atomic file writes and folder changes |
 //! | [`findings`] | persistent problems of this machine, for the Node's condition and `coracle status` |
-//! | [`grpc`] | unary gRPC calls, for probes and plug-ins |
+//! | [`grpc`] | gRPC calls and a server, for probes and plug-ins |
 //! | [`ingress`] | the names and settings of the ingress proxy |
 //! | [`instance`] | the names that keep two instances on one machine apart |
 //! | [`join`] | the protocol by which a machine joins a cluster |
