@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use coracle_apimachinery::names::uuid;
-use coracle_common::grpc::{self, Message};
-use coracle_schema::proto::wire::Writer;
+use coracle_common::grpc;
+use prost::Message;
 use serde::{Deserialize, Serialize};
 
 use super::PkiError;
@@ -17,6 +17,55 @@ use super::seal::{SealingKey, random_key};
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Authenticated with the contents of the file.
 const PURPOSE: &[u8] = b"cluster.key";
+
+/// The health of the plug-in and its current key.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct StatusResponse {
+    #[prost(string, tag = "1")]
+    version: String,
+    #[prost(string, tag = "2")]
+    healthz: String,
+    #[prost(string, tag = "3")]
+    key_id: String,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct EncryptRequest {
+    #[prost(bytes = "vec", tag = "1")]
+    plaintext: Vec<u8>,
+    #[prost(string, tag = "2")]
+    uid: String,
+}
+
+/// A wrapped key. The annotations are a map whose entries stay encoded.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct EncryptResponse {
+    #[prost(bytes = "vec", tag = "1")]
+    ciphertext: Vec<u8>,
+    #[prost(string, tag = "2")]
+    key_id: String,
+    #[prost(bytes = "vec", repeated, tag = "3")]
+    annotations: Vec<Vec<u8>>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct DecryptRequest {
+    #[prost(bytes = "vec", tag = "1")]
+    ciphertext: Vec<u8>,
+    #[prost(string, tag = "2")]
+    uid: String,
+    #[prost(string, tag = "3")]
+    key_id: String,
+    #[prost(bytes = "vec", repeated, tag = "4")]
+    annotations: Vec<Vec<u8>>,
+}
+
+/// An unwrapped key.
+#[derive(Clone, PartialEq, prost::Message)]
+pub struct DecryptResponse {
+    #[prost(bytes = "vec", tag = "1")]
+    plaintext: Vec<u8>,
+}
 
 /// A key that a plug-in has wrapped, and what the plug-in needs to unwrap it. Bytes are hexadecimal.
 #[derive(Clone, Serialize, Deserialize)]
@@ -33,12 +82,12 @@ pub struct WrappedKey {
 
 impl WrappedKey {
     /// Reads an `EncryptResponse`.
-    pub fn read(socket: &Path, response: &Message) -> WrappedKey {
+    pub fn read(socket: &Path, response: EncryptResponse) -> WrappedKey {
         WrappedKey {
             socket: socket.to_owned(),
-            ciphertext: hex::encode(response.bytes(1)),
-            key_id: response.text(2),
-            annotations: response.all(3).map(hex::encode).collect(),
+            ciphertext: hex::encode(response.ciphertext),
+            key_id: response.key_id,
+            annotations: response.annotations.iter().map(hex::encode).collect(),
         }
     }
 }
@@ -62,11 +111,9 @@ impl Envelope {
     /// The plug-in fails, or does not give the same key back: then nothing may depend on it.
     pub fn generate(socket: &Path) -> Result<Envelope, PkiError> {
         let key = random_key()?;
-        let mut request = Writer::default();
-        request.bytes(1, &hex::decode(&key).map_err(|_| PkiError::BadKey)?);
-        request.bytes(2, uuid().as_bytes());
-        let response = call(socket, "Encrypt", request)?;
-        let envelope = Envelope::unwrap_key(WrappedKey::read(socket, &response))?;
+        let request = EncryptRequest { plaintext: hex::decode(&key).map_err(|_| PkiError::BadKey)?, uid: uuid() };
+        let response = call(socket, "Encrypt", &request)?;
+        let envelope = Envelope::unwrap_key(WrappedKey::read(socket, response))?;
         if envelope.key.text == key {
             Ok(envelope)
         } else {
@@ -76,14 +123,13 @@ impl Envelope {
 
     fn unwrap_key(wrapped: WrappedKey) -> Result<Envelope, PkiError> {
         let bytes = |text: &str| hex::decode(text).map_err(|_| PkiError::BadKey);
-        let mut request = Writer::default();
-        request.bytes(1, &bytes(&wrapped.ciphertext)?);
-        request.bytes(2, uuid().as_bytes());
-        request.bytes(3, wrapped.key_id.as_bytes());
-        for entry in &wrapped.annotations {
-            request.bytes(4, &bytes(entry)?);
-        }
-        let response = call(&wrapped.socket, "Decrypt", request)?;
+        let request = DecryptRequest {
+            ciphertext: bytes(&wrapped.ciphertext)?,
+            uid: uuid(),
+            key_id: wrapped.key_id.clone(),
+            annotations: wrapped.annotations.iter().map(|entry| bytes(entry)).collect::<Result<_, _>>()?,
+        };
+        let response = call(&wrapped.socket, "Decrypt", &request)?;
         Envelope::read(wrapped, &response)
     }
 
@@ -91,8 +137,8 @@ impl Envelope {
     ///
     /// # Errors
     /// It holds no key.
-    pub fn read(wrapped: WrappedKey, response: &Message) -> Result<Envelope, PkiError> {
-        let key = SealingKey::parse(&hex::encode(response.bytes(1)));
+    pub fn read(wrapped: WrappedKey, response: &DecryptResponse) -> Result<Envelope, PkiError> {
+        let key = SealingKey::parse(&hex::encode(&response.plaintext));
         Ok(Envelope {
             key: key.ok_or_else(|| failed(&wrapped.socket, "Decrypt did not return a 32-byte key"))?,
             wrapped,
@@ -119,16 +165,16 @@ impl Envelope {
 /// # Errors
 /// It is unreachable, unhealthy or of another version.
 pub fn current_key_id(socket: &Path) -> Result<String, PkiError> {
-    read_status(socket, &call(socket, "Status", Writer::default())?)
+    read_status(socket, &call(socket, "Status", &())?)
 }
 
 /// Reads a `StatusResponse`.
 ///
 /// # Errors
 /// See [`current_key_id`].
-pub fn read_status(socket: &Path, status: &Message) -> Result<String, PkiError> {
-    match (&*status.text(1), &*status.text(2), status.text(3)) {
-        ("v2" | "v2beta1", "ok", id) if !id.is_empty() => Ok(id),
+pub fn read_status(socket: &Path, status: &StatusResponse) -> Result<String, PkiError> {
+    match (&*status.version, &*status.healthz, &status.key_id) {
+        ("v2" | "v2beta1", "ok", id) if !id.is_empty() => Ok(id.clone()),
         (version, health, id) => Err(failed(
             socket,
             format!("its status has version {version:?}, health {health:?}, key {id:?}; expected v2, ok and a key"),
@@ -141,8 +187,8 @@ fn failed(socket: &Path, why: impl Into<String>) -> PkiError {
 }
 
 /// Runs on a thread and runtime of its own: callers are inside and outside of tokio.
-fn call(socket: &Path, method: &str, request: Writer) -> Result<Message, PkiError> {
-    let exchange = grpc::call_plugin(socket, "v2.KeyManagementService", method, request, CALL_TIMEOUT);
+fn call<R: Message + Default>(socket: &Path, method: &str, request: &impl Message) -> Result<R, PkiError> {
+    let exchange = grpc::call_unix(socket, "v2.KeyManagementService", method, request, CALL_TIMEOUT, grpc::SMALL);
     let run = || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         anyhow::Ok(runtime.block_on(exchange)?)

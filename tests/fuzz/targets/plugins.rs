@@ -3,20 +3,22 @@
 use std::path::Path;
 
 use coracle_auth::pki::kms;
-use coracle_common::grpc::Message;
 use coracle_volumes::csi::protocol::Driver;
+use prost::Message;
 
 use super::{Target, shape};
 use crate::budget::Budget;
 
 const BUDGET: Budget = Budget { heap: (64 << 10, 128), time: (200_000, 100) };
 
+fn decode<M: Message + Default>(bytes: &[u8]) -> M {
+    M::decode(bytes).unwrap_or_default()
+}
+
 /// The input is each of the responses whose fields are read.
 fn csi(bytes: &[u8]) {
-    let Ok(response) = Message::parse(bytes) else { return };
-    let mut driver = Driver::from_info(Path::new("socket"), &response).unwrap_or_default();
-    let _ = driver.read_node(&response, &Message::default());
-    let _ = driver.read_node(&Message::default(), &response);
+    let mut driver = Driver::from_info(Path::new("socket"), decode(bytes)).unwrap_or_default();
+    driver.read_node(decode(bytes), &decode(bytes));
 }
 
 pub const CSI: Target = Target {
@@ -29,9 +31,9 @@ pub const CSI: Target = Target {
 
 /// The input is the response to Status, Encrypt and Decrypt.
 fn kms(bytes: &[u8]) {
-    let (socket, Ok(response)) = (Path::new("socket"), Message::parse(bytes)) else { return };
-    let _ = kms::read_status(socket, &response);
-    let _ = kms::Envelope::read(kms::WrappedKey::read(socket, &response), &response);
+    let socket = Path::new("socket");
+    let _ = kms::read_status(socket, &decode(bytes));
+    let _ = kms::Envelope::read(kms::WrappedKey::read(socket, decode(bytes)), &decode(bytes));
 }
 
 pub const KMS: Target = Target {

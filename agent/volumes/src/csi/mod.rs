@@ -7,13 +7,15 @@
 //! | module | what it holds |
 //! | --- | --- |
 //! | [`root`] | the kubelet's root folder, which the node shares with drivers |
-//! | [`protocol`] | the gRPC messages |
+//! | [`messages`] | the gRPC messages |
+//! | [`protocol`] | the calls of a driver |
 //! | `registration` | from a socket in `plugins_registry` to the CSINode: one task for the folder, one per socket |
 //! | `volume` | [`CsiVolume`], the record of a pod's volume |
 //! | `publish` | wait for the attachment, stage, publish; and the reverse |
 //! | `maintenance` | expansion and `requiresRepublish`: one task, which has no timer while there is no driver |
 
 mod maintenance;
+pub mod messages;
 pub mod protocol;
 mod publish;
 mod registration;

@@ -1,16 +1,19 @@
 //! The services `csi.v1.Node` (`csi.proto` of the CSI specification) and `pluginregistration.Registration`
-//! (`k8s.io/kubelet`). Numbers are those of their fields and enumerations.
+//! (`k8s.io/kubelet`). Numbers are those of their enumerations.
 
 use std::collections::BTreeMap;
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use coracle_apimachinery::names;
-use coracle_common::grpc::{self, GrpcError, Message};
-use coracle_schema::proto::wire::Writer;
+use coracle_common::grpc;
+use prost::Message;
 
 use super::CsiVolume;
+use super::messages::{
+    AccessMode, CapacityRange, MountVolume, NodeExpandVolumeRequest, NodeGetCapabilitiesResponse, NodeGetInfoResponse,
+    NodePublishVolumeRequest, NodeStageVolumeRequest, PluginInfo, RegistrationStatus, UndoRequest, VolumeCapability,
+};
 use crate::VolumeError;
 
 /// Upstream's, for every call.
@@ -38,7 +41,7 @@ pub struct Driver {
     pub(super) node_id: String,
     pub(super) max_volumes: Option<i32>,
     pub(super) topology: Map,
-    capabilities: Vec<i64>,
+    capabilities: Vec<i32>,
 }
 
 /// What a call needs beside the volume's record. Never written to disk.
@@ -51,12 +54,10 @@ pub(super) struct Arguments {
 impl Driver {
     /// Queries the plug-in behind a registration socket.
     pub(super) async fn discover(socket: &Path) -> Result<Self, VolumeError> {
-        let mut driver = Self::from_info(socket, &call(socket, REGISTRATION, "GetInfo", Writer::default()).await?)?;
-        let info = driver.call("NodeGetInfo", Writer::default()).await?;
-        let capabilities = driver.call("NodeGetCapabilities", Writer::default()).await?;
-        driver
-            .read_node(&info, &capabilities)
-            .map_err(|source| VolumeError::Driver { method: "NodeGetInfo", source })?;
+        let mut driver = Self::from_info(socket, call(socket, REGISTRATION, "GetInfo", &()).await?)?;
+        let info = call(&driver.endpoint, NODE, "NodeGetInfo", &()).await?;
+        let capabilities = call(&driver.endpoint, NODE, "NodeGetCapabilities", &()).await?;
+        driver.read_node(info, &capabilities);
         Ok(driver)
     }
 
@@ -64,9 +65,9 @@ impl Driver {
     ///
     /// # Errors
     /// It is not that of a CSI driver of version 1 with a valid name.
-    pub fn from_info(socket: &Path, info: &Message) -> Result<Self, VolumeError> {
-        let (kind, name, endpoint) = (info.text(1), info.text(2), info.text(3));
-        let is_one = |version: &[u8]| matches!(version, [b'1', b'.', ..] | [b'v', b'1', b'.', ..]);
+    pub fn from_info(socket: &Path, info: PluginInfo) -> Result<Self, VolumeError> {
+        let PluginInfo { kind, name, endpoint, supported_versions } = info;
+        let is_one = |version: &String| matches!(version.as_bytes(), [b'1', b'.', ..] | [b'v', b'1', b'.', ..]);
         if kind != "CSIPlugin" {
             return Err(VolumeError::Unsupported(format!("a plug-in of type {kind:?}")));
         }
@@ -75,32 +76,24 @@ impl Driver {
                 "driver name {name:?}: expected a DNS name of up to 63 characters"
             )));
         }
-        if !info.all(4).any(is_one) {
+        if !supported_versions.iter().any(is_one) {
             return Err(VolumeError::Invalid(format!("driver {name} supports no version 1.x of CSI")));
         }
         let endpoint = if endpoint.is_empty() { socket.to_owned() } else { endpoint.into() };
         Ok(Self { name, endpoint, ..Self::default() })
     }
 
-    /// Reads a `NodeGetInfoResponse` and a `NodeGetCapabilitiesResponse`.
-    ///
-    /// # Errors
-    /// A nested message is malformed.
-    pub fn read_node(&mut self, info: &Message, capabilities: &Message) -> Result<(), GrpcError> {
-        self.node_id = info.text(1);
-        self.max_volumes = Some(info.int(2)).filter(|max| *max > 0).map(|max| max.try_into().unwrap_or(i32::MAX));
-        for segment in Message::parse(info.bytes(3))?.all(1) {
-            let segment = Message::parse(segment)?;
-            self.topology.insert(segment.text(1), segment.text(2));
-        }
-        for capability in capabilities.all(1) {
-            self.capabilities.push(Message::parse(Message::parse(capability)?.bytes(1))?.int(1));
-        }
-        Ok(())
+    /// Adds what the driver reports about the node and about itself.
+    pub fn read_node(&mut self, info: NodeGetInfoResponse, response: &NodeGetCapabilitiesResponse) {
+        let max_volumes = Some(info.max_volumes_per_node).filter(|max| *max > 0);
+        self.node_id = info.node_id;
+        self.max_volumes = max_volumes.map(|max| max.try_into().unwrap_or(i32::MAX));
+        self.topology = info.accessible_topology.unwrap_or_default().segments;
+        self.capabilities = response.capabilities.iter().filter_map(|one| Some(one.rpc.as_ref()?.kind)).collect();
     }
 
     pub(super) fn has(&self, capability: Capability) -> bool {
-        self.capabilities.contains(&(capability as i64))
+        self.capabilities.contains(&(capability as i32))
     }
 
     /// Inline volumes are never staged.
@@ -109,55 +102,65 @@ impl Driver {
     }
 
     pub(super) async fn stage(&self, volume: &CsiVolume, arguments: &Arguments) -> Result<(), VolumeError> {
-        let mut request = request(volume, 3, &volume.staging);
-        write_map(&mut request, 2, &arguments.publish_context);
-        request.bytes(4, &self.volume_capability(volume));
-        write_map(&mut request, 5, &arguments.secrets);
-        write_map(&mut request, 6, &arguments.volume_context);
-        self.call("NodeStageVolume", request).await.map(drop)
+        let request = NodeStageVolumeRequest {
+            volume_id: volume.source.volume_handle.clone(),
+            publish_context: arguments.publish_context.clone(),
+            staging_target_path: text(&volume.staging),
+            volume_capability: Some(self.volume_capability(volume)),
+            secrets: arguments.secrets.clone(),
+            volume_context: arguments.volume_context.clone(),
+        };
+        self.call("NodeStageVolume", &request).await
     }
 
     pub(super) async fn publish(&self, volume: &CsiVolume, arguments: &Arguments) -> Result<(), VolumeError> {
-        let mut request = request(volume, 4, &volume.target);
-        write_map(&mut request, 2, &arguments.publish_context);
-        request.bytes(3, self.staging_path(volume));
-        request.bytes(5, &self.volume_capability(volume));
-        request.varint(6, volume.is_published_read_only().into());
-        write_map(&mut request, 7, &arguments.secrets);
-        write_map(&mut request, 8, &arguments.volume_context);
-        self.call("NodePublishVolume", request).await.map(drop)
+        let request = NodePublishVolumeRequest {
+            volume_id: volume.source.volume_handle.clone(),
+            publish_context: arguments.publish_context.clone(),
+            staging_target_path: self.staging_path(volume),
+            target_path: text(&volume.target),
+            volume_capability: Some(self.volume_capability(volume)),
+            readonly: volume.is_published_read_only(),
+            secrets: arguments.secrets.clone(),
+            volume_context: arguments.volume_context.clone(),
+        };
+        self.call("NodePublishVolume", &request).await
     }
 
     pub(super) async fn expand(&self, volume: &CsiVolume, bytes: i64, secrets: &Map) -> Result<(), VolumeError> {
-        let mut request = request(volume, 2, &volume.target);
-        request.bytes(3, &message(|range| range.varint(1, bytes)));
-        request.bytes(4, self.staging_path(volume));
-        request.bytes(5, &self.volume_capability(volume));
-        write_map(&mut request, 6, secrets);
-        self.call("NodeExpandVolume", request).await.map(drop)
+        let request = NodeExpandVolumeRequest {
+            volume_id: volume.source.volume_handle.clone(),
+            volume_path: text(&volume.target),
+            capacity_range: Some(CapacityRange { required_bytes: bytes }),
+            staging_target_path: self.staging_path(volume),
+            volume_capability: Some(self.volume_capability(volume)),
+            secrets: secrets.clone(),
+        };
+        self.call("NodeExpandVolume", &request).await
     }
 
     pub(super) async fn unpublish(&self, volume: &CsiVolume) -> Result<(), VolumeError> {
-        self.undo("NodeUnpublishVolume", request(volume, 2, &volume.target)).await
+        self.undo("NodeUnpublishVolume", volume, &volume.target).await
     }
 
     pub(super) async fn unstage(&self, volume: &CsiVolume) -> Result<(), VolumeError> {
-        self.undo("NodeUnstageVolume", request(volume, 2, &volume.staging)).await
+        self.undo("NodeUnstageVolume", volume, &volume.staging).await
     }
 
     /// A volume that no longer exists must not keep its pod forever. The caller checks that it is unmounted.
-    async fn undo(&self, method: &'static str, request: Writer) -> Result<(), VolumeError> {
-        match self.call(method, request).await {
+    async fn undo(&self, method: &'static str, volume: &CsiVolume, path: &Path) -> Result<(), VolumeError> {
+        let request = UndoRequest { volume_id: volume.source.volume_handle.clone(), path: text(path) };
+        match self.call(method, &request).await {
             Err(error) if error.driver_code() != Some(grpc::Code::NotFound) => Err(error),
             _ => Ok(()),
         }
     }
 
-    fn staging_path<'a>(&self, volume: &'a CsiVolume) -> &'a [u8] {
-        if self.stages(volume) { volume.staging.as_os_str().as_bytes() } else { &[] }
+    fn staging_path(&self, volume: &CsiVolume) -> String {
+        if self.stages(volume) { text(&volume.staging) } else { String::new() }
     }
 
-    fn volume_capability(&self, volume: &CsiVolume) -> Vec<u8> {
+    fn volume_capability(&self, volume: &CsiVolume) -> VolumeCapability {
         let mode = match (volume.access_modes.first().map(String::as_str), self.has(Capability::SingleNodeMultiWriter))
         {
             (Some("ReadOnlyMany"), _) => 3,        // MULTI_NODE_READER_ONLY
@@ -166,63 +169,39 @@ impl Driver {
             (_, true) => 7,                        // SINGLE_NODE_MULTI_WRITER
             (_, false) => 1,                       // SINGLE_NODE_WRITER
         };
-        let mount = message(|mount| {
-            mount.bytes(1, volume.source.fs_type.as_deref().unwrap_or_default().as_bytes());
-            volume.mount_options.iter().for_each(|option| mount.bytes(2, option.as_bytes()));
-            if let Some(group) = volume.group.filter(|_| volume.driver_applies_group) {
-                mount.bytes(3, group.to_string().as_bytes());
-            }
+        let group = volume.group.filter(|_| volume.driver_applies_group);
+        let mount = (!volume.block).then(|| MountVolume {
+            fs_type: volume.source.fs_type.clone().unwrap_or_default(),
+            mount_flags: volume.mount_options.clone(),
+            volume_mount_group: group.map(|group| group.to_string()).unwrap_or_default(),
         });
-        message(|capability| {
-            if volume.block {
-                capability.bytes(1, &[])
-            } else {
-                capability.bytes(2, &mount)
-            }
-            capability.bytes(3, &message(|access| access.varint(1, mode)));
-        })
+        VolumeCapability { block: volume.block.then_some(()), mount, access_mode: Some(AccessMode { mode }) }
     }
 
-    async fn call(&self, method: &'static str, request: Writer) -> Result<Message, VolumeError> {
+    async fn call(&self, method: &'static str, request: &impl Message) -> Result<(), VolumeError> {
         call(&self.endpoint, NODE, method, request).await
     }
 }
 
 /// Sends a plug-in the result of its registration.
 pub(super) async fn notify(socket: &Path, error: Option<&VolumeError>) -> Result<(), VolumeError> {
-    let mut status = Writer::default();
-    match error {
-        None => status.varint(1, 1),
-        Some(error) => status.bytes(2, error.to_string().as_bytes()),
-    }
-    call(socket, REGISTRATION, "NotifyRegistrationStatus", status).await.map(drop)
+    let status = RegistrationStatus {
+        plugin_registered: error.is_none(),
+        error: error.map(ToString::to_string).unwrap_or_default(),
+    };
+    call(socket, REGISTRATION, "NotifyRegistrationStatus", &status).await
 }
 
-async fn call(socket: &Path, service: &str, method: &'static str, request: Writer) -> Result<Message, VolumeError> {
-    let response = Box::pin(grpc::call_plugin(socket, service, method, request, TIMEOUT)).await;
+async fn call<R: Message + Default>(
+    socket: &Path,
+    service: &str,
+    method: &'static str,
+    request: &impl Message,
+) -> Result<R, VolumeError> {
+    let response = grpc::call_unix(socket, service, method, request, TIMEOUT, grpc::SMALL).await;
     response.map_err(|source| VolumeError::Driver { method, source })
 }
 
-/// Every request about a volume has its handle first, and a path.
-fn request(volume: &CsiVolume, path_field: u32, path: &Path) -> Writer {
-    let mut request = Writer::default();
-    request.bytes(1, volume.source.volume_handle.as_bytes());
-    request.bytes(path_field, path.as_os_str().as_bytes());
-    request
-}
-
-fn message(write: impl FnOnce(&mut Writer)) -> Vec<u8> {
-    let mut writer = Writer::default();
-    write(&mut writer);
-    writer.into_bytes()
-}
-
-fn write_map(writer: &mut Writer, field: u32, map: &Map) {
-    for (key, value) in map {
-        let entry = message(|entry| {
-            entry.bytes(1, key.as_bytes());
-            entry.bytes(2, value.as_bytes());
-        });
-        writer.bytes(field, &entry);
-    }
+fn text(path: &Path) -> String {
+    path.to_string_lossy().into_owned()
 }
