@@ -1,19 +1,19 @@
 //! The kubeconfig of a webhook: where it is, whom it must prove to be, who we are to it.
 
+use super::dial::Stream;
+use super::kubeconfig_file::{Cluster, Context, User};
 use super::tls::of_bundle;
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use coracle_common::dns::resolve::Resolver;
 use coracle_common::tls::{ConfigError, HandshakeError, OwnCertificate};
-use coracle_schema::{text, yaml};
+use coracle_schema::text;
 use http::{HeaderValue, Uri};
 use http_body_util::Full;
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
-use serde::Deserialize;
-use serde::de::IgnoredAny;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -38,64 +38,6 @@ pub enum KubeconfigError {
     Damaged(&'static str),
     #[error("TLS: {0}")]
     Tls(#[from] ConfigError),
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "kebab-case")]
-struct File {
-    #[serde(default)]
-    clusters: Vec<Named>,
-    #[serde(default)]
-    users: Vec<Named>,
-    #[serde(default)]
-    contexts: Vec<Named>,
-    #[serde(default)]
-    current_context: String,
-}
-
-#[derive(Deserialize)]
-struct Named {
-    name: String,
-    #[serde(default)]
-    cluster: Cluster,
-    #[serde(default)]
-    user: User,
-    #[serde(default)]
-    context: Context,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Context {
-    cluster: String,
-    user: String,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "kebab-case", default)]
-struct Cluster {
-    server: String,
-    certificate_authority: Option<PathBuf>,
-    certificate_authority_data: Option<String>,
-    insecure_skip_tls_verify: bool,
-    tls_server_name: Option<String>,
-    proxy_url: Option<String>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "kebab-case", default)]
-struct User {
-    client_certificate: Option<PathBuf>,
-    client_certificate_data: Option<String>,
-    client_key: Option<PathBuf>,
-    client_key_data: Option<String>,
-    token: Option<String>,
-    #[serde(rename = "tokenFile")]
-    token_file: Option<PathBuf>,
-    username: Option<String>,
-    password: Option<String>,
-    exec: Option<IgnoredAny>,
-    auth_provider: Option<IgnoredAny>,
 }
 
 #[derive(Clone)]
@@ -123,25 +65,19 @@ impl fmt::Debug for Kubeconfig {
 
 /// Data in the file itself, or in another one beside it.
 fn bytes(
-    folder: &Path,
     data: Option<&String>,
     file: Option<&PathBuf>,
     name: &'static str,
 ) -> Result<Option<Vec<u8>>, KubeconfigError> {
-    match (data.filter(|data| !data.is_empty()), file.filter(|file| !file.as_os_str().is_empty())) {
+    match (data.filter(|data| !data.is_empty()), file) {
         (Some(data), _) => {
             // `base64` wraps its output in lines.
             let data: String = data.split_whitespace().collect();
             STANDARD.decode(data).map(Some).map_err(|_| KubeconfigError::Damaged(name))
         }
-        (None, Some(file)) => text::read_bytes(&folder.join(file)).map(Some).map_err(KubeconfigError::Read),
+        (None, Some(file)) => text::read_bytes(file).map(Some).map_err(KubeconfigError::Read),
         (None, None) => Ok(None),
     }
-}
-
-fn find(list: Vec<Named>, kind: &str, name: &str) -> Result<Named, KubeconfigError> {
-    let found = list.into_iter().find(|entry| entry.name == name);
-    found.ok_or_else(|| KubeconfigError::Missing(format!("{kind} {name:?}")))
 }
 
 impl Kubeconfig {
@@ -150,17 +86,17 @@ impl Kubeconfig {
     /// # Errors
     /// It lacks something, asks for what is not supported, or switches the check of the server's certificate off.
     pub fn read(path: &Path) -> Result<Kubeconfig, KubeconfigError> {
-        let folder = path.parent().unwrap_or(Path::new("/"));
-        let file: File = yaml::from_str(&text::read(path).map_err(KubeconfigError::Read)?)?;
-        if file.clusters.iter().any(|named| named.cluster.insecure_skip_tls_verify) {
+        Kubeconfig::of(&Context::read(&[path.to_owned()], None)?)
+    }
+
+    /// Reads the files that a context names.
+    ///
+    /// # Errors
+    /// As [`Kubeconfig::read`].
+    pub fn of(Context { cluster, user, .. }: &Context) -> Result<Kubeconfig, KubeconfigError> {
+        if cluster.insecure_skip_tls_verify {
             return Err(KubeconfigError::Insecure);
         }
-        let context = find(file.contexts, "context", &file.current_context)?.context;
-        let cluster = find(file.clusters, "cluster", &context.cluster)?.cluster;
-        let user = match context.user.as_str() {
-            "" => User::default(),
-            name => find(file.users, "user", name)?.user,
-        };
         let unsupported = [
             (cluster.proxy_url.is_some(), "proxy-url"),
             (user.exec.is_some(), "exec"),
@@ -176,11 +112,11 @@ impl Kubeconfig {
             Some("https") => {
                 let name = cluster.tls_server_name.as_deref().unwrap_or(host).trim_matches(['[', ']']).to_owned();
                 let name = ServerName::try_from(name).map_err(|_| KubeconfigError::Damaged("server"))?;
-                Some((tls(folder, &cluster, &user)?, name))
+                Some((tls(cluster, user)?, name))
             }
             _ => return Err(KubeconfigError::Damaged("server")),
         };
-        Ok(Kubeconfig { credential: credential(folder, &user)?, url, tls })
+        Ok(Kubeconfig { credential: credential(user)?, url, tls })
     }
 
     /// What the header `Authorization` says.
@@ -200,32 +136,40 @@ impl Kubeconfig {
     /// # Errors
     /// The server is not reached, or it is another one.
     pub async fn connect(&self, resolver: &Resolver) -> Result<SendRequest<Full<Bytes>>, BoxError> {
-        let port = self.url.port_u16().unwrap_or(if self.tls.is_some() { 443 } else { 80 });
-        let addresses = resolver.resolve(&format!("{}:{port}", self.url.host().unwrap_or_default())).await?;
-        let stream = TcpStream::connect(addresses.as_slice()).await?;
-        let Some((tls, name)) = &self.tls else {
-            let (sender, connection) = handshake(TokioIo::new(stream)).await?;
-            tokio::spawn(connection);
-            return Ok(sender);
-        };
-        let stream =
-            TlsConnector::from(tls.clone()).connect(name.clone(), stream).await.map_err(HandshakeError::from)?;
-        let (sender, connection) = handshake(TokioIo::new(stream)).await?;
+        let (sender, connection) = handshake(TokioIo::new(self.dial(resolver).await?)).await?;
         tokio::spawn(connection);
         Ok(sender)
     }
+
+    /// The stream below a connection.
+    ///
+    /// # Errors
+    /// As [`Kubeconfig::connect`].
+    pub async fn dial(&self, resolver: &Resolver) -> Result<Box<dyn Stream>, BoxError> {
+        let port = self.url.port_u16().unwrap_or(if self.tls.is_some() { 443 } else { 80 });
+        let addresses = resolver.resolve(&format!("{}:{port}", self.url.host().unwrap_or_default())).await?;
+        let stream = TcpStream::connect(addresses.as_slice()).await?;
+        stream.set_nodelay(true)?;
+        let Some((tls, name)) = &self.tls else { return Ok(Box::new(stream)) };
+        let stream = TlsConnector::from(tls.clone()).connect(name.clone(), stream).await;
+        Ok(Box::new(stream.map_err(HandshakeError::from)?))
+    }
 }
 
-fn bearer(token: &str) -> Result<HeaderValue, http::header::InvalidHeaderValue> {
+/// The value of `Authorization` for a token.
+///
+/// # Errors
+/// The token has characters that a header cannot carry.
+pub fn bearer(token: &str) -> Result<HeaderValue, http::header::InvalidHeaderValue> {
     let mut value = HeaderValue::from_str(&format!("Bearer {token}"))?;
     value.set_sensitive(true);
     Ok(value)
 }
 
-fn credential(folder: &Path, user: &User) -> Result<Credential, KubeconfigError> {
+fn credential(user: &User) -> Result<Credential, KubeconfigError> {
     let damaged = |_| KubeconfigError::Damaged("the credential");
     if let Some(file) = &user.token_file {
-        return Ok(Credential::TokenFile(folder.join(file)));
+        return Ok(Credential::TokenFile(file.clone()));
     }
     if let Some(token) = &user.token {
         return bearer(token).map(Credential::Header).map_err(damaged);
@@ -235,15 +179,15 @@ fn credential(folder: &Path, user: &User) -> Result<Credential, KubeconfigError>
     HeaderValue::from_str(&format!("Basic {pair}")).map(Credential::Header).map_err(damaged)
 }
 
-fn tls(folder: &Path, cluster: &Cluster, user: &User) -> Result<Arc<ClientConfig>, KubeconfigError> {
+fn tls(cluster: &Cluster, user: &User) -> Result<Arc<ClientConfig>, KubeconfigError> {
     const CA: &str = "certificate-authority";
-    let named = bytes(folder, cluster.certificate_authority_data.as_ref(), cluster.certificate_authority.as_ref(), CA)?;
+    let named = bytes(cluster.certificate_authority_data.as_ref(), cluster.certificate_authority.as_ref(), CA)?;
     let trust = of_bundle(&named.unwrap_or_default()).ok_or(KubeconfigError::Damaged(CA))?;
     const CHAIN: &str = "client-certificate";
     const KEY: &str = "client-key";
-    let chain = bytes(folder, user.client_certificate_data.as_ref(), user.client_certificate.as_ref(), CHAIN)?;
+    let chain = bytes(user.client_certificate_data.as_ref(), user.client_certificate.as_ref(), CHAIN)?;
     let Some(chain) = chain else { return Ok(coracle_common::tls::config(trust, None)?) };
-    let key = bytes(folder, user.client_key_data.as_ref(), user.client_key.as_ref(), KEY)?;
+    let key = bytes(user.client_key_data.as_ref(), user.client_key.as_ref(), KEY)?;
     let key = key.ok_or_else(|| KubeconfigError::Missing(KEY.to_owned()))?;
     Ok(coracle_common::tls::config(trust, Some(&OwnCertificate::from_pem(&chain, &key)?))?)
 }

@@ -1,0 +1,168 @@
+//! Kubeconfig files as kubectl reads them: several are merged, and one context is selected.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use coracle_schema::{text, yaml};
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+
+use super::kubeconfig::KubeconfigError;
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "kebab-case", default)]
+struct File {
+    clusters: Vec<Named>,
+    users: Vec<Named>,
+    contexts: Vec<Named>,
+    current_context: String,
+}
+
+#[derive(Deserialize)]
+struct Named {
+    name: String,
+    #[serde(default)]
+    cluster: Cluster,
+    #[serde(default)]
+    user: User,
+    #[serde(default)]
+    context: References,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct References {
+    cluster: String,
+    user: String,
+    namespace: String,
+}
+
+/// An entry of `clusters`; the fields are the file's keys.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "kebab-case", default)]
+pub struct Cluster {
+    pub server: String,
+    pub certificate_authority: Option<PathBuf>,
+    pub certificate_authority_data: Option<String>,
+    pub insecure_skip_tls_verify: bool,
+    pub tls_server_name: Option<String>,
+    pub proxy_url: Option<String>,
+}
+
+/// An entry of `users`; the fields are the file's keys.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "kebab-case", default)]
+pub struct User {
+    pub client_certificate: Option<PathBuf>,
+    pub client_certificate_data: Option<String>,
+    pub client_key: Option<PathBuf>,
+    pub client_key_data: Option<String>,
+    pub token: Option<String>,
+    #[serde(rename = "tokenFile")]
+    pub token_file: Option<PathBuf>,
+    pub username: Option<String>,
+    pub password: Option<String>,
+    pub exec: Option<Exec>,
+    pub auth_provider: Option<IgnoredAny>,
+    #[serde(rename = "as")]
+    pub as_user: Option<String>,
+    pub as_uid: Option<String>,
+    pub as_groups: Vec<String>,
+    pub as_user_extra: BTreeMap<String, Vec<String>>,
+}
+
+/// A program that prints a credential.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Exec {
+    pub api_version: String,
+    pub command: PathBuf,
+    pub args: Vec<String>,
+    pub env: Vec<Variable>,
+    pub install_hint: String,
+    pub provide_cluster_info: bool,
+}
+
+/// A variable in the environment of an [`Exec`].
+#[derive(Deserialize)]
+pub struct Variable {
+    pub name: String,
+    pub value: String,
+}
+
+/// One context with its cluster and user. Paths no longer depend on the folder of their file.
+pub struct Context {
+    pub name: String,
+    /// Empty unless the context names one.
+    pub namespace: String,
+    pub cluster: Cluster,
+    pub user: User,
+}
+
+impl Context {
+    /// The context `name`, else the current one. Of entries with one name, that of the first file counts.
+    ///
+    /// # Errors
+    /// A file cannot be read, or an entry is missing.
+    pub fn read(paths: &[PathBuf], name: Option<&str>) -> Result<Context, KubeconfigError> {
+        let mut merged = File::default();
+        for path in paths {
+            let mut file: File = yaml::from_str(&text::read(path).map_err(KubeconfigError::Read)?)?;
+            let folder = path.parent().unwrap_or(Path::new("/"));
+            file.clusters.iter_mut().chain(&mut file.users).for_each(|entry| entry.anchor(folder));
+            merged.clusters.append(&mut file.clusters);
+            merged.users.append(&mut file.users);
+            merged.contexts.append(&mut file.contexts);
+            if merged.current_context.is_empty() {
+                merged.current_context = file.current_context;
+            }
+        }
+        let name = name.map_or(merged.current_context, str::to_owned);
+        let References { cluster, user, namespace } = find(merged.contexts, "context", &name)?.context;
+        let cluster = find(merged.clusters, "cluster", &cluster)?.cluster;
+        let user = if user.is_empty() { User::default() } else { find(merged.users, "user", &user)?.user };
+        Ok(Context { name, namespace, cluster, user })
+    }
+}
+
+impl Named {
+    fn anchor(&mut self, folder: &Path) {
+        let User { client_certificate, client_key, token_file, exec, .. } = &mut self.user;
+        for path in [&mut self.cluster.certificate_authority, client_certificate, client_key, token_file] {
+            *path = path.take().filter(|path| !path.as_os_str().is_empty()).map(|path| folder.join(path));
+        }
+        // A bare name is searched in PATH.
+        if let Some(exec) = exec.as_mut().filter(|exec| exec.command.components().count() > 1) {
+            exec.command = folder.join(&exec.command);
+        }
+    }
+}
+
+fn find(list: Vec<Named>, kind: &str, name: &str) -> Result<Named, KubeconfigError> {
+    let found = list.into_iter().find(|entry| entry.name == name);
+    found.ok_or_else(|| KubeconfigError::Missing(format!("{kind} {name:?}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_are_merged_and_the_first_entry_of_a_name_counts() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(dir.path().join("sub")).unwrap();
+        let paths = [dir.path().join("first"), dir.path().join("sub/second")];
+        let first = "clusters: [{name: c, cluster: {server: 'https://first'}}]\nusers:\n";
+        let second = "current-context: a\nclusters: [{name: c, cluster: {server: 'https://second'}}]\n\
+                      contexts: [{name: a, context: {cluster: c, user: u, namespace: shop}}, {name: b, context: {cluster: c}}]\n\
+                      users: [{name: u, user: {tokenFile: token, exec: {command: ./login, args: null, env: null}}}]\n";
+        std::fs::write(&paths[0], first).unwrap();
+        std::fs::write(&paths[1], second).unwrap();
+        let context = Context::read(&paths, None).unwrap();
+        assert_eq!([&*context.name, &context.namespace, &context.cluster.server], ["a", "shop", "https://first"]);
+        assert_eq!(context.user.token_file, Some(dir.path().join("sub/token")));
+        assert_eq!(context.user.exec.unwrap().command, dir.path().join("sub/login"));
+        assert!(Context::read(&paths, Some("b")).unwrap().user.exec.is_none());
+        assert_eq!(Context::read(&paths, Some("x")).err().unwrap().to_string(), "it has no context \"x\"");
+    }
+}
