@@ -3,7 +3,7 @@
 
 use crate::ApiServer;
 use crate::kinds::resources::Resource;
-use crate::routing::call::Call;
+use crate::routing::call::{Call, respond};
 use crate::routing::negotiate;
 use crate::routing::options::ListOptions;
 use crate::subresource::connect;
@@ -15,6 +15,7 @@ use futures::future::join_all;
 use http::{HeaderMap, Method, Response, StatusCode};
 use parking_lot::Mutex;
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap};
@@ -71,17 +72,7 @@ impl UsageCache {
         if known.is_some() {
             return known;
         }
-        let link = server.links().get(node)?;
-        let ask = async {
-            let answer =
-                connect::send(&link, "/coracle/usage", Method::GET, HeaderMap::new(), Body::empty()).await.ok()?;
-            if !answer.status().is_success() {
-                return None;
-            }
-            let body = Body::new(answer.into_body()).collect(ANSWER_MAX).await.ok()?;
-            serde_json::from_slice::<NodeUsage>(&body).ok()
-        };
-        let usage = Arc::new(tokio::time::timeout(NODE_TIMEOUT, ask).await.ok().flatten()?);
+        let usage = Arc::new(fetch::<NodeUsage>(server, node, "/coracle/usage").await?);
         let mut nodes = self.nodes.lock();
         nodes.retain(|_, (at, _)| at.elapsed() < MAX_AGE);
         nodes.insert(node.to_owned(), (Instant::now(), usage.clone()));
@@ -100,6 +91,26 @@ impl UsageCache {
         }
         join_all(asked).await.into_iter().flatten().collect()
     }
+}
+
+async fn fetch<T: DeserializeOwned>(server: &ApiServer, node: &str, path: &str) -> Option<T> {
+    let link = server.links().get(node)?;
+    let exchange = async {
+        let response = connect::send(&link, path, Method::GET, HeaderMap::new(), Body::empty()).await.ok()?;
+        if !response.status().is_success() {
+            return None;
+        }
+        let body = Body::new(response.into_body()).collect(ANSWER_MAX).await.ok()?;
+        serde_json::from_slice(&body).ok()
+    };
+    tokio::time::timeout(NODE_TIMEOUT, exchange).await.ok().flatten()
+}
+
+/// The response to `?history=true`, an extension for the dashboard; `None` from a node that keeps no samples.
+async fn history(server: &ApiServer, pod: &Object) -> Option<Response<Body>> {
+    let path = format!("/coracle/usage/{}/{}", pod.metadata.namespace, pod.metadata.name);
+    let samples: Value = fetch(server, &pod.spec.node_name, &path).await?;
+    Some(respond(StatusCode::OK, "application/json", json!({ "history": samples }).to_string().into()))
 }
 
 /// The OpenAPI schema of `NodeMetrics` or `PodMetrics`, without the fields that all objects have.
@@ -135,6 +146,14 @@ pub async fn answer(call: &Call<'_>) -> Result<Response<Body>, Status> {
     let is_list = call.info.verb == "list";
     let found = objects(call, is_list)?;
     let is_node = !call.resource.is_namespaced();
+    if !is_list
+        && !is_node
+        && call.query.bool("history")
+        && let Some(pod) = found.first()
+        && let Some(response) = history(call.server, pod).await
+    {
+        return Ok(response);
+    }
     let nodes = found.iter().map(|object| if is_node { &*object.metadata.name } else { &*object.spec.node_name });
     let usage = call.server.usage().of_all(call.server, nodes.filter(|node| !node.is_empty()).collect()).await;
     let mut items: Vec<Value> = found.iter().filter_map(|object| metrics(object, is_node, &usage)).collect();

@@ -1,5 +1,7 @@
 //! What the node and its pods use now: cgroup counters read twice, some seconds apart. `metrics.k8s.io` is made of it.
 
+mod history;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -11,6 +13,7 @@ use parking_lot::RwLock;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
+use self::history::History;
 use crate::context::Context;
 use crate::server::stats::Machine;
 
@@ -30,9 +33,13 @@ struct Counters {
 impl Counters {
     /// `usage` of a `NodeMetrics` or container since an earlier reading; nothing when the counter began anew.
     fn since(&self, earlier: &Counters) -> Option<Value> {
-        let window = self.at.duration_since(earlier.at).ok().filter(|window| !window.is_zero())?;
-        let cores = self.cpu.checked_sub(earlier.cpu)?.as_secs_f64() / window.as_secs_f64();
+        let cores = self.cores_since(earlier)?;
         Some(json!({"cpu": format!("{:.0}n", cores * 1e9), "memory": format!("{}Ki", self.memory / 1024)}))
+    }
+
+    fn cores_since(&self, earlier: &Counters) -> Option<f64> {
+        let window = self.at.duration_since(earlier.at).ok().filter(|window| !window.is_zero())?;
+        Some(self.cpu.checked_sub(earlier.cpu)?.as_secs_f64() / window.as_secs_f64())
     }
 }
 
@@ -54,10 +61,11 @@ struct Pod {
 /// The one before the last, if there was one, and the last.
 type Readings = (Option<Reading>, Reading);
 
-/// The last two readings. Clones are one.
+/// The last two readings, and the samples of those before. Clones are one.
 #[derive(Clone, Default)]
 pub struct Usage {
     readings: Arc<RwLock<Option<Readings>>>,
+    history: Arc<RwLock<History>>,
 }
 
 impl Usage {
@@ -79,7 +87,14 @@ impl Usage {
     fn add(&self, reading: Reading) {
         let mut readings = self.readings.write();
         let last = readings.take().map(|(_, last)| last);
+        self.history.write().add(last.as_ref(), &reading);
         *readings = Some((last, reading));
+    }
+
+    /// The samples of a pod's containers in the last 15 minutes: `{CONTAINER: [[time, cores, bytes]]}`.
+    #[must_use]
+    pub fn history(&self, namespace: &str, pod: &str) -> Value {
+        self.history.read().of(namespace, pod)
     }
 
     /// `{"node": NodeMetrics, "pods": [PodMetrics]}` without labels; nothing before the second reading.
@@ -158,6 +173,28 @@ mod tests {
         assert_eq!(metrics["node"]["usage"], json!({"cpu": "500000000n", "memory": "3072Ki"}));
         assert_eq!(metrics["node"]["window"], "10.000s");
         assert_eq!(metrics["pods"][0]["containers"][0]["usage"]["cpu"], "250000000n");
+    }
+
+    #[test]
+    fn the_history_spans_restarts_and_ends_after_a_quarter_of_an_hour() {
+        let usage = Usage::default();
+        usage.add(reading(10, &[("1", 1000)]));
+        usage.add(reading(20, &[("1", 3500)]));
+        usage.add(reading(30, &[("2", 100)]));
+        let samples = json!([[10, null, 3 << 20], [20, 0.25, 3 << 20], [30, null, 3 << 20]]);
+        assert_eq!(usage.history("n", "p"), json!({"c": samples}));
+        assert_eq!(usage.history("other", "p"), json!({}));
+        usage.add(reading(925, &[]));
+        assert_eq!(usage.history("n", "p")["c"].as_array().unwrap().len(), 1);
+        usage.add(reading(940, &[]));
+        assert_eq!(usage.history("n", "p"), json!({}));
+    }
+
+    #[test]
+    fn the_history_is_bounded_when_the_clock_stands_still() {
+        let usage = Usage::default();
+        (0..200).for_each(|_| usage.add(reading(10, &[("1", 1000)])));
+        assert_eq!(usage.history("n", "p")["c"].as_array().unwrap().len(), 60);
     }
 
     #[test]

@@ -135,6 +135,9 @@ impl NodeService {
                 Ok(local_path::respond(&self.context.volumes, request.method(), folder, &query).await)
             }
             ["coracle", "usage"] => self.usage(),
+            ["coracle", "usage", namespace, pod] => {
+                Ok(answer(StatusCode::OK, "application/json", self.usage.history(namespace, pod).to_string()))
+            }
             _ if path == UPGRADE_PATH => upgrade::respond(self.context.config.upgrade.as_ref(), request).await,
             _ if path == diagnosis::PATH => self.probe_network().await,
             _ if path == ANNOUNCEMENTS_PATH => self.announce(request).await,
