@@ -39,6 +39,8 @@ pub enum Command {
     Kubeconfig(super::credentials::KubeconfigArgs),
     /// Show the health of this machine and its cluster, with a fix for each problem
     Status(super::status::StatusArgs),
+    /// Serve a web interface of the cluster, and print a link to it
+    Dashboard(super::dashboard::DashboardArgs),
     /// List and remove the servers of the cluster
     Member(super::member::MemberArgs),
     /// Revoke the credentials of a node

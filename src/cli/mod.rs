@@ -36,6 +36,7 @@
 //! | [`rotate_ca`] | `coracle certificate rotate-ca` |
 //! | [`secrets_encrypt`] | `coracle secrets-encrypt` |
 //! | [`agent_status`] | `coracle status` where only an agent runs |
+//! | [`dashboard`] | `coracle dashboard` |
 //! | [`images`] | `coracle images` |
 //! | [`kubectl`] | `coracle kubectl` |
 //! | [`credentials`] | `coracle kubeconfig` |
@@ -59,6 +60,7 @@ pub mod cluster;
 pub mod configuration;
 pub mod control_plane;
 pub mod credentials;
+pub mod dashboard;
 pub mod helm;
 pub mod help;
 pub mod images;
@@ -156,6 +158,7 @@ fn run() -> anyhow::Result<ExitCode> {
         Command::Kubeconfig(args) => return credentials::run(args),
         Command::Upgrade(args) => return upgrade::run(&args),
         Command::Status(args) => return status::run(args),
+        Command::Dashboard(args) => return dashboard::run(&args),
         Command::Member(args) => return member::run(args),
         Command::Node(args) => return revoke::run(args),
         Command::Token(args) => return token::run(args),

@@ -37,7 +37,7 @@ pub fn run(args: KubectlArgs) -> anyhow::Result<ExitCode> {
     // kubectl treats an empty variable as unset, and the one of k3s then connects to k3s's cluster.
     let is_named =
         std::env::var_os("KUBECONFIG").is_some_and(|value| !value.is_empty()) || names_kubeconfig(&args.args);
-    let kubeconfig = if is_named { None } else { Some(kubeconfig()?) };
+    let kubeconfig = if is_named { None } else { Some(kubeconfig_of(&data_dir()?)?) };
     let exec = |program: &Path| {
         let variables = kubeconfig.iter().map(|path| ("KUBECONFIG", path));
         // Multi-call binaries such as k3s select kubectl by this name.
@@ -79,15 +79,14 @@ fn data_dir() -> anyhow::Result<PathBuf> {
 }
 
 /// The instance's own kubeconfig; for a user who may not read that, the one that its server writes for users.
-fn kubeconfig() -> anyhow::Result<PathBuf> {
-    let data_dir = data_dir()?;
-    if super::agent_status::is_agent(&data_dir) {
+pub(super) fn kubeconfig_of(data_dir: &Path) -> anyhow::Result<PathBuf> {
+    if super::agent_status::is_agent(data_dir) {
         bail!(
             "{} is the data directory of an agent: run this command on a server, or set KUBECONFIG",
             data_dir.display()
         );
     }
-    let own = admin_kubeconfig(&data_dir);
+    let own = admin_kubeconfig(data_dir);
     let shared = match File::open(&own) {
         Ok(_) => return Ok(own),
         Err(error) if error.kind() == ErrorKind::PermissionDenied => {

@@ -1,0 +1,231 @@
+//! `coracle dashboard`: serves the [dashboard](coracle_dashboard) until it is interrupted.
+
+use std::io::{BufRead, ErrorKind, IsTerminal};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::Arc;
+
+use anyhow::{Context, bail};
+use clap::Args;
+use coracle_apimachinery::json::text_at;
+use coracle_apimachinery::names;
+use coracle_dashboard::Dashboard;
+use coracle_dashboard::certificate::Certificate;
+use coracle_dashboard::cluster::Cluster;
+use coracle_host::addresses;
+use nix::sys::signal::{SigSet, Signal};
+use tokio::net::TcpListener;
+
+use super::client::{Instance, print_line};
+use super::kubectl;
+
+const DEFAULT_PORT: u16 = 8642;
+
+/// `coracle dashboard`.
+#[derive(Debug, Args)]
+pub struct DashboardArgs {
+    /// Which instance.
+    #[command(flatten)]
+    pub instance: Instance,
+    /// Kubeconfig of any cluster (default: KUBECONFIG, else the server on this machine, else ~/.kube/config)
+    #[arg(long, value_name = "FILE")]
+    pub kubeconfig: Option<PathBuf>,
+    /// Context of the kubeconfig (default: the current one)
+    #[arg(long, value_name = "NAME")]
+    pub context: Option<String>,
+    /// Port to listen on (default: 8642; on loopback any free port if that is in use)
+    #[arg(long, value_name = "PORT")]
+    pub port: Option<u16>,
+    /// Serve other machines on this address, over TLS; people sign in with their own tokens
+    #[arg(long, value_name = "IP")]
+    pub bind_address: Option<IpAddr>,
+    /// Additional host name or address under which browsers reach the dashboard; may be repeated
+    #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = host_name, requires = "bind_address", conflicts_with = "tls_cert_file")]
+    pub tls_san: Vec<String>,
+    /// Certificate chain in PEM (default: a self-signed certificate)
+    #[arg(long, value_name = "FILE", requires_all = ["bind_address", "tls_private_key_file"])]
+    pub tls_cert_file: Option<PathBuf>,
+    /// Private key of --tls-cert-file in PEM
+    #[arg(long, value_name = "FILE", requires = "tls_cert_file")]
+    pub tls_private_key_file: Option<PathBuf>,
+}
+
+/// Runs the command.
+pub fn run(args: &DashboardArgs) -> anyhow::Result<ExitCode> {
+    let paths = kubeconfigs(args)?;
+    let files: Vec<_> = paths.iter().map(|path| path.display().to_string()).collect();
+    let unusable = || format!("the kubeconfig {} cannot be used", files.join(", "));
+    let cluster = Cluster::open(paths, args.context.as_deref()).with_context(unusable)?;
+    super::runtime()?.block_on(async {
+        let socket = listen(args).await?;
+        let address = socket.local_addr()?;
+        let dashboard = if args.bind_address.is_some() {
+            let certificate = certificate(args)?;
+            let fingerprint = certificate.fingerprint();
+            let dashboard = Dashboard::shared(cluster, certificate).with_context(unusable)?;
+            dashboard.cluster().prepare().await.with_context(unusable)?;
+            announce_shared(dashboard.cluster(), address, &fingerprint);
+            dashboard
+        } else {
+            cluster.prepare().await.with_context(unusable)?;
+            let dashboard = Dashboard::local(cluster);
+            announce_local(&dashboard, address).await?;
+            dashboard
+        };
+        dashboard.serve(socket).await;
+        Ok(ExitCode::SUCCESS)
+    })
+}
+
+fn host_name(text: &str) -> Result<String, String> {
+    let name = text.to_ascii_lowercase();
+    let is_valid = name.parse::<IpAddr>().is_ok() || names::dns1123_subdomain(&name).is_empty();
+    is_valid.then_some(name).ok_or_else(|| "expected an IP address or a host name without scheme and port".to_owned())
+}
+
+fn kubeconfigs(args: &DashboardArgs) -> anyhow::Result<Vec<PathBuf>> {
+    if let Some(path) = &args.kubeconfig {
+        return Ok(vec![path.clone()]);
+    }
+    if let Some(list) = std::env::var_os("KUBECONFIG").filter(|list| !list.is_empty()) {
+        // kubectl skips missing files in the list.
+        let paths: Vec<PathBuf> = std::env::split_paths(&list).filter(|path| path.exists()).collect();
+        if paths.is_empty() {
+            bail!("KUBECONFIG is {list:?}, which names no existing file; correct it or unset it");
+        }
+        return Ok(paths);
+    }
+    let data_dir = &args.instance.data_dir;
+    let own = kubectl::kubeconfig_of(data_dir);
+    let is_default = data_dir.as_os_str() == super::args::DATA_DIR;
+    let personal =
+        std::env::home_dir().map(|home| home.join(".kube/config")).filter(|path| is_default && path.exists());
+    let found = own.or_else(|error| personal.ok_or(error));
+    Ok(vec![found.context("no cluster was found; name one with --kubeconfig")?])
+}
+
+async fn listen(args: &DashboardArgs) -> anyhow::Result<TcpListener> {
+    let ip = args.bind_address.unwrap_or(Ipv4Addr::LOCALHOST.into());
+    let address = SocketAddr::new(ip, args.port.unwrap_or(DEFAULT_PORT));
+    let is_free_choice = args.port.is_none() && args.bind_address.is_none();
+    let bound = match TcpListener::bind(address).await {
+        Err(error) if error.kind() == ErrorKind::AddrInUse && is_free_choice => {
+            TcpListener::bind(SocketAddr::new(ip, 0)).await
+        }
+        bound => bound,
+    };
+    bound.with_context(|| format!("cannot listen on {address}; choose another --port or --bind-address"))
+}
+
+fn certificate(args: &DashboardArgs) -> anyhow::Result<Certificate> {
+    if let (Some(chain), Some(key)) = (&args.tls_cert_file, &args.tls_private_key_file) {
+        let files = format!("--tls-cert-file {} with --tls-private-key-file {}", chain.display(), key.display());
+        return Certificate::read(chain, key).context(files);
+    }
+    let own = addresses::of_links().into_iter().map(|(_, address)| address.to_string());
+    let names = own.chain(machine_name()).chain(["localhost".to_owned()]).chain(args.tls_san.iter().cloned());
+    Ok(Certificate::self_signed(names.collect())?)
+}
+
+fn machine_name() -> Option<String> {
+    host_name(nix::unistd::gethostname().ok()?.to_str()?).ok()
+}
+
+/// The address of this machine that other machines most likely reach.
+fn machine_address() -> Option<IpAddr> {
+    addresses::default_addresses(&[], &[]).first().copied()
+}
+
+fn announce_shared(cluster: &Cluster, mut address: SocketAddr, fingerprint: &str) {
+    if address.ip().is_unspecified() {
+        address.set_ip(machine_address().unwrap_or(Ipv4Addr::LOCALHOST.into()));
+    }
+    print_line(format_args!("Dashboard of {}:", cluster.server()));
+    print_line("");
+    print_line(format_args!("  https://{address}/"));
+    print_line("");
+    print_line(
+        "Sign in with a token, or paste the output of `coracle kubeconfig`. The dashboard has no rights of its own.",
+    );
+    print_line(format_args!("SHA-256 of its certificate: {fingerprint}"));
+}
+
+async fn announce_local(dashboard: &Arc<Dashboard>, address: SocketAddr) -> anyhow::Result<()> {
+    let cluster = dashboard.cluster();
+    let user = match cluster.review_self(None).await {
+        Ok(review) => format!(", as {}", text_at(&review, "/status/userInfo/username")),
+        Err(status) if status.code() == 401 => bail!("{} rejects the credential of the kubeconfig", cluster.server()),
+        // The page shows an unreachable cluster and waits for it.
+        Err(status) => {
+            print_line(format_args!("Warning: {status}"));
+            String::new()
+        }
+    };
+    print_line(format_args!("Dashboard of {}{user}:", cluster.server()));
+    print_line("");
+    print_line(format_args!("  http://{address}{}", dashboard.new_link()));
+    print_line("");
+    let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
+    let host = || machine_address().map(|address| address.to_string()).or_else(machine_name);
+    if let Some(command) = tunnel_command(address.port(), variable, host) {
+        print_line("To open it on another computer, first run this there:");
+        print_line("");
+        print_line(format_args!("  {command}"));
+        print_line("");
+    }
+    let more = if std::io::stdin().is_terminal() { " Press Enter for another one, and Ctrl-C to stop." } else { "" };
+    print_line(format_args!("The link works once.{more}"));
+    let dashboard = dashboard.clone();
+    std::thread::spawn(move || print_links(&dashboard, address));
+    Ok(())
+}
+
+/// Prints a new link for each line of input.
+fn print_links(dashboard: &Dashboard, address: SocketAddr) {
+    // In a background job a read would stop the whole process; with the signal blocked, it fails instead.
+    if SigSet::from(Signal::SIGTTIN).thread_block().is_ok() {
+        while std::io::stdin().lock().skip_until(b'\n').is_ok_and(|length| length > 0) {
+            print_line(format_args!("  http://{address}{}", dashboard.new_link()));
+        }
+    }
+}
+
+/// The ssh command for a machine without a desktop, or one that is used over ssh.
+fn tunnel_command(
+    port: u16,
+    variable: impl Fn(&str) -> Option<String>,
+    own_host: impl Fn() -> Option<String>,
+) -> Option<String> {
+    let connection = variable("SSH_CONNECTION");
+    if connection.is_none() && variable("DISPLAY").or_else(|| variable("WAYLAND_DISPLAY")).is_some() {
+        return None;
+    }
+    // The client's address and port, then the server's. sudo removes the variable.
+    let (host, option) = match connection.as_deref().unwrap_or_default().split(' ').collect::<Vec<_>>()[..] {
+        [_, _, host, "22"] => (host.to_owned(), String::new()),
+        [_, _, host, ssh_port] => (host.to_owned(), format!(" -p {ssh_port}")),
+        _ => (own_host().unwrap_or_else(|| "HOST".to_owned()), String::new()),
+    };
+    let user = variable("SUDO_USER").or_else(|| variable("USER")).map(|user| format!("{user}@")).unwrap_or_default();
+    Some(format!("ssh -N -L {port}:127.0.0.1:{port}{option} {user}{host}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn command(variables: &[(&str, &str)]) -> Option<String> {
+        let variable = |name: &str| variables.iter().find(|(key, _)| *key == name).map(|(_, value)| value.to_string());
+        tunnel_command(8642, variable, || Some("192.0.2.1".to_owned()))
+    }
+
+    #[test]
+    fn only_a_machine_without_its_own_desktop_gets_the_ssh_command() {
+        assert_eq!(command(&[("DISPLAY", ":0")]), None);
+        let under_sudo = command(&[("USER", "root"), ("SUDO_USER", "pi")]);
+        assert_eq!(under_sudo.unwrap(), "ssh -N -L 8642:127.0.0.1:8642 pi@192.0.2.1");
+        let forwarded = command(&[("DISPLAY", "localhost:10"), ("SSH_CONNECTION", "10.0.0.9 5000 10.0.0.1 2222")]);
+        assert_eq!(forwarded.unwrap(), "ssh -N -L 8642:127.0.0.1:8642 -p 2222 10.0.0.1");
+    }
+}

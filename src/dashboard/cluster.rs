@@ -1,0 +1,265 @@
+//! The API server of a kubeconfig's context.
+//!
+//! The files are read again, and a credential plug-in runs again, when the credential expires or the server rejects it or is not
+//! reached. So a dashboard that stays open follows renewed certificates and a rotated CA.
+
+use std::path::PathBuf;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{self, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_apimachinery::body::{Body, BoxError};
+use coracle_apimachinery::error_chain::explain;
+use coracle_apimachinery::status::Status;
+use coracle_common::dns::resolve::Resolver;
+use coracle_webhook::Stream;
+use coracle_webhook::kubeconfig::{Kubeconfig, KubeconfigError};
+use coracle_webhook::kubeconfig_file::{Context, User};
+use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Uri, header};
+use hyper::body::Incoming;
+use hyper_util::client::legacy::Client;
+use hyper_util::client::legacy::connect::{Connected, Connection};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use serde_json::{Value, json};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::Instant;
+
+use crate::credential::{self, CredentialError};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Until the head of a response; a little longer than an API server's own limit.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(70);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
+const IDLE_MAX: usize = 8;
+/// Failures lead to at most one reload in this time.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
+/// Bytes that are read of a response that is not passed on.
+const SHORT_RESPONSE_MAX: usize = 256 << 10;
+
+/// Why a cluster cannot be called.
+#[derive(Debug, thiserror::Error)]
+pub enum AccessError {
+    #[error(transparent)]
+    Kubeconfig(#[from] KubeconfigError),
+    #[error(transparent)]
+    Credential(#[from] CredentialError),
+    #[error("server {0}: expected https://, or without --bind-address a loopback address such as 127.0.0.1")]
+    NotEncrypted(String),
+    #[error("its context now names the server {0}; start the dashboard again")]
+    Moved(String),
+}
+
+/// One cluster, which stays the same when the current context of its kubeconfig changes.
+pub struct Cluster {
+    paths: Vec<PathBuf>,
+    context: String,
+    server: String,
+    namespace: String,
+    uses_credential: bool,
+    access: tokio::sync::Mutex<Option<Arc<Access>>>,
+}
+
+/// One reading of the kubeconfig, and the connections that were made with it.
+struct Access {
+    config: Kubeconfig,
+    client: Client<Connector, Body>,
+    impersonation: HeaderMap,
+    loaded: Instant,
+    expires: Option<jiff::Timestamp>,
+}
+
+impl Cluster {
+    /// The cluster of the context `name`, else of the current one.
+    ///
+    /// # Errors
+    /// The files cannot be read or lack the context.
+    pub fn open(paths: Vec<PathBuf>, name: Option<&str>) -> Result<Cluster, AccessError> {
+        let Context { name, namespace, cluster, .. } = Context::read(&paths, name)?;
+        let access = tokio::sync::Mutex::default();
+        Ok(Cluster { paths, context: name, server: cluster.server, namespace, uses_credential: true, access })
+    }
+
+    /// A server without TLS may be `kubectl proxy`, which would lend its own rights to any token.
+    pub(crate) fn without_credential(self) -> Result<Cluster, AccessError> {
+        if !self.server.starts_with("https://") {
+            return Err(AccessError::NotEncrypted(self.server));
+        }
+        Ok(Cluster { uses_credential: false, namespace: String::new(), ..self })
+    }
+
+    /// The name of the context.
+    pub fn context(&self) -> &str {
+        &self.context
+    }
+
+    /// The URL of the API server.
+    pub fn server(&self) -> &str {
+        &self.server
+    }
+
+    pub(crate) fn namespace(&self) -> &str {
+        &self.namespace
+    }
+
+    /// Reads the certificates and obtains the credential.
+    ///
+    /// # Errors
+    /// The kubeconfig cannot be used.
+    pub async fn prepare(&self) -> Result<(), AccessError> {
+        self.access().await.map(drop)
+    }
+
+    async fn access(&self) -> Result<Arc<Access>, AccessError> {
+        let mut known = self.access.lock().await;
+        let is_current = |access: &&Arc<Access>| {
+            access.expires.is_none_or(|end| jiff::Timestamp::now() < end) || access.loaded.elapsed() < RELOAD_INTERVAL
+        };
+        if let Some(access) = known.as_ref().filter(is_current) {
+            return Ok(access.clone());
+        }
+        Ok(known.insert(Arc::new(Box::pin(self.load()).await?)).clone())
+    }
+
+    async fn load(&self) -> Result<Access, AccessError> {
+        let mut context = Context::read(&self.paths, Some(&self.context))?;
+        if context.cluster.server != self.server {
+            return Err(AccessError::Moved(context.cluster.server));
+        }
+        if !self.uses_credential {
+            context.user = User::default();
+        }
+        let expires = credential::run_plugin(&mut context).await?;
+        let config = Kubeconfig::of(&context)?;
+        let host = config.url.host().unwrap_or_default().trim_matches(['[', ']']);
+        let is_local = host == "localhost" || host.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback());
+        if config.url.scheme_str() != Some("https") && !is_local {
+            return Err(AccessError::NotEncrypted(context.cluster.server));
+        }
+        let connector = Connector(Arc::new((config.clone(), Resolver::new("/etc/resolv.conf".into()))));
+        let mut builder = Client::builder(TokioExecutor::new());
+        builder.pool_timer(TokioTimer::new()).pool_idle_timeout(IDLE_TIMEOUT).pool_max_idle_per_host(IDLE_MAX);
+        let impersonation = credential::impersonation(&context.user)?;
+        Ok(Access { config, client: builder.build(connector), impersonation, loaded: Instant::now(), expires })
+    }
+
+    /// Sends a request whose URI is a path, with `token` or else with the kubeconfig's credential.
+    pub(crate) async fn send(
+        &self,
+        request: Request<Bytes>,
+        token: Option<&HeaderValue>,
+    ) -> Result<Response<Incoming>, Status> {
+        let failed = |reason, message: String| Status::new(StatusCode::BAD_GATEWAY, reason, message);
+        let unusable = |error: &dyn std::error::Error| {
+            failed("Kubeconfig", format!("the kubeconfig cannot be used: {}", explain(error)))
+        };
+        let access = self.access().await.map_err(|error| unusable(&error))?;
+        let (mut parts, body) = request.into_parts();
+        let uri = format!("{}{}", self.server.trim_end_matches('/'), parts.uri);
+        parts.uri = uri.parse().map_err(|_| Status::bad_request("the path is not valid"))?;
+        let own = access.config.authorization().map_err(|error| unusable(error.as_ref()))?;
+        parts.headers.extend(token.cloned().or(own).map(|value| (header::AUTHORIZATION, value)));
+        parts.headers.extend(access.impersonation.clone());
+        parts.headers.insert(header::USER_AGENT, HeaderValue::from_static("coracle-dashboard"));
+        let response = access.client.request(Request::from_parts(parts, Body::full(body)));
+        let response = match tokio::time::timeout(RESPONSE_TIMEOUT, response).await {
+            Ok(response) => response.map_err(|error| explain(std::error::Error::source(&error).unwrap_or(&error))),
+            Err(_) => Err("the request timed out".to_owned()),
+        };
+        let is_rejected = |response: &Response<_>| token.is_none() && response.status() == StatusCode::UNAUTHORIZED;
+        if response.as_ref().map_or(true, is_rejected) && access.loaded.elapsed() >= RELOAD_INTERVAL {
+            self.access.lock().await.take_if(|known| Arc::ptr_eq(known, &access));
+        }
+        response.map_err(|why| failed("Unreachable", format!("the cluster at {} is unreachable: {why}", self.server)))
+    }
+
+    /// The `SelfSubjectReview` of `token`, or else of the kubeconfig's credential.
+    ///
+    /// # Errors
+    /// The cluster is unreachable or refuses.
+    pub async fn review_self(&self, token: Option<&HeaderValue>) -> Result<Value, Status> {
+        let review = json!({ "apiVersion": "authentication.k8s.io/v1", "kind": "SelfSubjectReview" });
+        let request = Request::post("/apis/authentication.k8s.io/v1/selfsubjectreviews");
+        let request = request.header(header::CONTENT_TYPE, "application/json").body(review.to_string().into());
+        let response = self.send(request.map_err(Status::internal)?, token).await?.map(Body::new);
+        if !response.status().is_success() {
+            return Err(refusal(response).await);
+        }
+        serde_json::from_slice(&read_short(response.into_body()).await).map_err(Status::internal)
+    }
+}
+
+/// The `Status` of an unsuccessful response, or one made of its text.
+pub(crate) async fn refusal(response: Response<Body>) -> Status {
+    let code = response.status();
+    let body = read_short(response.into_body()).await;
+    match serde_json::from_slice::<Value>(&body) {
+        Ok(status) if status["kind"] == "Status" => Status::from_value(&status),
+        _ => Status::new(code, "", format!("{code}: {}", String::from_utf8_lossy(&body).trim())),
+    }
+}
+
+/// Empty if the body is too long, too slow or interrupted.
+async fn read_short(body: Body) -> Bytes {
+    let collected = tokio::time::timeout(CONNECT_TIMEOUT, body.collect(SHORT_RESPONSE_MAX)).await;
+    collected.ok().and_then(Result::ok).unwrap_or_default()
+}
+
+#[derive(Clone)]
+struct Connector(Arc<(Kubeconfig, Resolver)>);
+
+impl tower::Service<Uri> for Connector {
+    type Response = TokioIo<Dialed>;
+    type Error = BoxError;
+    type Future = futures::future::BoxFuture<'static, Result<Self::Response, BoxError>>;
+
+    fn poll_ready(&mut self, _: &mut task::Context<'_>) -> Poll<Result<(), BoxError>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, _: Uri) -> Self::Future {
+        let shared = self.0.clone();
+        Box::pin(async move {
+            let dialed = tokio::time::timeout(CONNECT_TIMEOUT, shared.0.dial(&shared.1)).await;
+            Ok(TokioIo::new(Dialed(dialed.map_err(|_| "connecting timed out")??)))
+        })
+    }
+}
+
+/// Exists because the pool requires [`Connection`].
+struct Dialed(Box<dyn Stream>);
+
+impl Connection for Dialed {
+    fn connected(&self) -> Connected {
+        Connected::new()
+    }
+}
+
+impl AsyncRead for Dialed {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut task::Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<std::io::Result<()>> {
+        Pin::new(&mut self.0).poll_read(context, buffer)
+    }
+}
+
+impl AsyncWrite for Dialed {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut task::Context<'_>,
+        data: &[u8],
+    ) -> Poll<std::io::Result<usize>> {
+        Pin::new(&mut self.0).poll_write(context, data)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut task::Context<'_>) -> Poll<std::io::Result<()>> {
+        Pin::new(&mut self.0).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut task::Context<'_>) -> Poll<std::io::Result<()>> {
+        Pin::new(&mut self.0).poll_shutdown(context)
+    }
+}

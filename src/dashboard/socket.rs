@@ -1,0 +1,45 @@
+//! The browser's end of a WebSocket.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_apimachinery::body::Body;
+use coracle_apimachinery::status::Status;
+use coracle_apiserver::transport::places::ConnectionSlot;
+use coracle_common::websocket;
+use http::{Request, Response};
+use hyper::upgrade::Upgraded;
+use hyper_util::rt::TokioIo;
+use tokio_tungstenite::WebSocketStream;
+use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
+
+use crate::sessions::Session;
+
+/// A write at this interval lets TCP notice a browser that has vanished, and lets the page notice a dead tunnel.
+pub(crate) const HEARTBEAT: Duration = Duration::from_secs(10);
+/// The largest message, in bytes.
+const MESSAGE_MAX: usize = 1 << 20;
+
+pub(crate) type Socket = WebSocketStream<TokioIo<Upgraded>>;
+
+pub(crate) async fn wrap(upgraded: Upgraded, role: Role) -> Socket {
+    let config = WebSocketConfig::default().read_buffer_size(8 << 10).max_message_size(Some(MESSAGE_MAX));
+    Socket::from_raw_socket(TokioIo::new(upgraded), role, Some(config.max_frame_size(Some(MESSAGE_MAX)))).await
+}
+
+/// Switches protocols and runs `serve` until it returns or the session ends. The socket keeps the place of its connection.
+pub(crate) fn accept<F: Future<Output = ()> + Send + 'static>(
+    request: Request<Body>,
+    slot: Arc<ConnectionSlot>,
+    session: Arc<Session>,
+    serve: impl FnOnce(Socket) -> F + Send + 'static,
+) -> Result<Response<Body>, Status> {
+    let response = websocket::switch(request.headers(), Some("coracle"));
+    let response = response.ok_or_else(|| Status::bad_request("expected a WebSocket handshake"))?;
+    tokio::spawn(async move {
+        let Ok(upgraded) = hyper::upgrade::on(request).await else { return };
+        let served = Box::pin(serve(wrap(upgraded, Role::Server).await));
+        slot.evicted().run_until_cancelled(session.ended.run_until_cancelled(served)).await;
+    });
+    Ok(response)
+}

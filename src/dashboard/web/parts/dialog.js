@@ -1,0 +1,53 @@
+// Dialogs that confirm an action, and the message that reports its success.
+
+import { h, patch } from "../lib/dom.js";
+import { refusal } from "./states.js";
+
+const TOAST_TIME = 5000;
+
+/** The live region of the page. */
+export const toasts = h("div", { class: "toasts", role: "status" });
+
+/** @param {string} text */
+export function toast(text) {
+  const element = toasts.appendChild(h("p", {}, text));
+  setTimeout(() => element.remove(), TOAST_TIME);
+}
+
+/**
+ * Opens a dialog. `act` runs on confirmation and returns the message of its success; if it throws, the dialog stays open with the error.
+ * Its signal aborts when the dialog is closed. `phrase` must be typed before an action that destroys much.
+ * @param {{title: string, verb: string, isDestructive?: boolean, phrase?: string, act: (signal: AbortSignal) => Promise<string>}} action
+ * @param {Child[]} content
+ */
+export function confirmAction({ title, verb, isDestructive, phrase, act }, ...content) {
+  const closed = new AbortController();
+  const error = h("div");
+  const submit = h("button", { class: isDestructive ? "danger" : "primary", disabled: Boolean(phrase) }, verb);
+  const typed = phrase && h("input", { autocomplete: "off", autofocus: true, oninput: (event) => (submit.disabled = event.target.value !== phrase) });
+  /** @param {SubmitEvent} event */
+  const onsubmit = async (event) => {
+    event.preventDefault();
+    submit.disabled = true;
+    patch(error);
+    try {
+      toast(await act(closed.signal));
+      dialog.close();
+    } catch (failure) {
+      patch(error, refusal(failure));
+      submit.disabled = false;
+    }
+  };
+  const onclose = () => {
+    closed.abort();
+    dialog.remove();
+  };
+  // The focus starts on Cancel, so that a stray Enter destroys nothing.
+  const cancel = h("button", { type: "button", autofocus: isDestructive && !phrase, onclick: () => dialog.close() }, "Cancel");
+  const confirmation = typed && h("label", { class: "stacked" }, h("span", {}, "Type ", h("code", {}, phrase), " to confirm"), typed);
+  const form = h("form", { onsubmit }, h("h2", { id: "dialog-title" }, title), content, confirmation, error, h("div", { class: "buttons" }, cancel, submit));
+  /** @type {HTMLDialogElement} */
+  const dialog = h("dialog", { "aria-labelledby": "dialog-title", onclose }, form);
+  document.body.append(dialog);
+  dialog.showModal();
+}

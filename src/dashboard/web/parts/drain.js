@@ -1,0 +1,74 @@
+// Cordoning and draining a node. Pods are evicted, not deleted, so disruption budgets hold.
+
+import { codeOf, mergePatch, messageOf, query, request } from "../lib/api.js";
+import { h, patch, sleep } from "../lib/dom.js";
+import { entries, plural } from "../lib/format.js";
+import { apiPath, builtIn, pathOf } from "../lib/kinds.js";
+import { confirmAction, toast } from "./dialog.js";
+import { notice, state, table } from "./states.js";
+
+const RETRY_DELAY = 2000;
+
+/** @param {Kind} kind @param {Item} node */
+export async function setUnschedulable(kind, node) {
+  const unschedulable = !node.spec.unschedulable;
+  await mergePatch(pathOf(kind, node), { spec: { unschedulable } });
+  toast(`${node.metadata.name} ${unschedulable ? "accepts no new pods" : "accepts pods again"}.`);
+}
+
+/** @param {Item} pod */
+const controllerOf = (pod) => pod.metadata.ownerReferences?.find(({ controller }) => controller);
+
+/** Pods of DaemonSets and static pods would come back at once. @param {Item} node @returns {Promise<Item[]>} */
+async function evictable(node) {
+  const { items } = await request(apiPath(builtIn("pods")) + query({ fieldSelector: `spec.nodeName=${node.metadata.name}` }));
+  return items.filter((/** @type {Item} */ pod) => controllerOf(pod)?.kind !== "DaemonSet" && !pod.metadata.annotations?.["kubernetes.io/config.mirror"]);
+}
+
+/** @param {Item} pod */
+function lossOf(pod) {
+  if (["Succeeded", "Failed"].includes(pod.status?.phase)) return "";
+  if (!controllerOf(pod)) return "It has no controller and will not come back.";
+  return entries(pod.spec.volumes).some(({ emptyDir }) => emptyDir) ? "The data in its emptyDir volume is lost." : "";
+}
+
+/** The state of the eviction. @param {Item} pod @param {AbortSignal} signal */
+async function evict(pod, signal) {
+  const { name, namespace, uid, deletionTimestamp } = pod.metadata;
+  const body = { apiVersion: "policy/v1", kind: "Eviction", metadata: { name, namespace }, deleteOptions: { preconditions: { uid } } };
+  try {
+    if (!deletionTimestamp) await request(pathOf(builtIn("pods"), pod, "eviction"), { body, signal });
+  } catch (error) {
+    // 429 is a disruption budget, which may allow the eviction later.
+    if (![404, 409].includes(codeOf(error))) return state(codeOf(error) === 429 ? "warn" : "bad", messageOf(error));
+  }
+  return state("idle", "Stopping");
+}
+
+/** @param {Kind} kind @param {Item} node */
+export async function drain(kind, node) {
+  const progress = h("div", { "aria-live": "polite" });
+  /** @param {Item[]} pods @param {Child[]} notes */
+  const show = (pods, notes) => {
+    const rows = pods.map(({ metadata }, index) => [`${metadata.namespace}/${metadata.name}`, notes[index]]);
+    patch(progress, rows.length > 0 && table(["Pod", "Effect"], rows));
+  };
+  const pods = await evictable(node);
+  show(pods, pods.map((pod) => (lossOf(pod) ? state("bad", lossOf(pod)) : "Its controller replaces it.")));
+  /** @param {AbortSignal} signal */
+  const act = async (signal) => {
+    await mergePatch(pathOf(kind, node), { spec: { unschedulable: true } });
+    for (let left = await evictable(node); left.length; left = await evictable(node)) {
+      show(left, await Promise.all(left.map((pod) => evict(pod, signal))));
+      await sleep(RETRY_DELAY, signal);
+      if (signal.aborted) return `The drain was stopped; ${node.metadata.name} stays cordoned.`;
+    }
+    return `${node.metadata.name} is drained.`;
+  };
+  confirmAction(
+    { title: `Drain ${node.metadata.name}?`, verb: "Drain", isDestructive: true, act },
+    h("p", {}, `The node is cordoned, and ${plural(pods.length, "pod")} evicted. Pods of DaemonSets and static pods stay. Cancel stops the drain.`),
+    pods.some(lossOf) && notice("warn", "Some pods or their data will be lost."),
+    progress,
+  );
+}

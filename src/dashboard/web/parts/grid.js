@@ -1,0 +1,191 @@
+// The rows of an API Table, searched and sorted. Only those in view exist as elements, so the length of a list costs no rendering.
+
+import { h, patch } from "../lib/dom.js";
+import { age, parseDuration, quantity, toText } from "../lib/format.js";
+import { toneOf } from "../lib/health.js";
+import { pageOf } from "../lib/kinds.js";
+import { keyOf } from "../lib/live.js";
+import { matcher, state } from "./states.js";
+
+/** In pixels, as in the style sheet. */
+const ROW_HEIGHT = 38;
+const CHARACTER_WIDTH = 7.6;
+const OVERSCAN = 8;
+/** Columns of the API's own tables that hold a time as its distance from the response. */
+const ELAPSED = ["Age", "Last Seen", "First Seen", "Last Schedule"];
+const STATES = ["Status", "Phase", "State"];
+
+/**
+ * `value` sorts, and `text` is displayed.
+ * @typedef {{name: string, value: (row: Item) => string | number, text: (row: Item) => string, isName?: boolean, width: number}} Field
+ */
+
+/** Orders numbers inside text by their value. @param {string} text */
+const natural = (text) => text.toLowerCase().replace(/\d+/g, (digits) => digits.padStart(12, "0"));
+
+/** @param {Column} column @param {number} index @returns {Field} */
+function toField({ name, type, format }, index) {
+  const cell = (/** @type {Item} */ row) => toText(row.cells[index]);
+  if (type === "date" || ELAPSED.includes(name)) {
+    const time = (/** @type {Item} */ row) =>
+      (name === "Age" && Date.parse(row.metadata.creationTimestamp)) || row.received - 1000 * parseDuration(cell(row)) || Date.parse(cell(row)) || NaN;
+    return { name: name === "Created At" ? "Age" : name, value: (row) => -time(row) || Infinity, text: (row) => age(time(row)) || cell(row), width: 0 };
+  }
+  const value = (/** @type {Item} */ row) => (format === "name" || Number.isNaN(quantity(cell(row))) ? natural(cell(row)) : quantity(cell(row)));
+  return { name, value, text: cell, isName: format === "name", width: 0 };
+}
+
+export class Grid {
+  /** The rows that match the search, in order. @type {Item[]} */
+  rows = [];
+  element;
+
+  #kind;
+  #showsNamespace;
+  #sorted;
+  #head = h("thead");
+  #body = h("tbody");
+  #table;
+  /** @type {Field[]} */
+  #fields = [];
+  /** @type {unknown[]} */
+  #source = [];
+  /** @type {Item[]} */
+  #all = [];
+  /** What was computed for a row; a changed object is a new row. @type {WeakMap<Item, {text: string, value: string | number, tie: string}>} */
+  #keys = new WeakMap();
+  /** @type {Map<string, {element: HTMLElement, row?: Item, drawn: number}>} */
+  #elements = new Map();
+  #spacers = [0, 1].map(() => h("tr", { "aria-hidden": "true", class: "spacer" }));
+  #sort = "";
+
+  /** @param {Kind} kind @param {boolean} showsNamespace @param {(sort: string) => void} sorted gets a column's name, after `-` for descending order */
+  constructor(kind, showsNamespace, sorted) {
+    this.#kind = kind;
+    this.#showsNamespace = showsNamespace;
+    this.#sorted = sorted;
+    this.#table = h("table", { "aria-label": kind.title }, this.#head, this.#body);
+    this.element = h("div", { class: "grid", onscroll: () => this.draw(), onkeydown: (event) => this.#move(event) }, this.#table);
+    new ResizeObserver(() => this.draw()).observe(this.element);
+  }
+
+  /** @param {import("../lib/live.js").Live} live @param {string} search @param {string} sort @param {boolean} isWide */
+  update(live, search, sort, isWide) {
+    const source = [live.columns, isWide, sort];
+    if (source.some((part, index) => part !== this.#source[index])) this.#configure(live.columns, isWide, sort);
+    this.#source = source;
+    const field = this.#fields.find(({ name }) => name === this.#sort.replace(/^-/, "")) ?? this.#fields[0];
+    // Rows that were sorted before keep their order, which makes sorting again nearly linear.
+    const all = this.#all.filter((row) => live.items.get(keyOf(row)) === row);
+    for (const row of live.items.values()) if (!this.#keys.has(row)) all.push(this.#index(row, field));
+    const direction = this.#sort.startsWith("-") ? -1 : 1;
+    const keyed = all.map((row) => ({ row, key: /** @type {Json} */ (this.#keys.get(row)) }));
+    const compare = (/** @type {Json} */ a, /** @type {Json} */ b) => (typeof a !== typeof b ? (typeof a < typeof b ? -1 : 1) : a < b ? -1 : Number(a > b));
+    keyed.sort((a, b) => direction * compare(a.key.value, b.key.value) || compare(a.key.tie, b.key.tie));
+    const matches = matcher(search);
+    this.#all = keyed.map(({ row }) => row);
+    this.rows = keyed.filter(({ key }) => matches(key.text)).map(({ row }) => row);
+    this.#drawHead();
+    this.draw();
+  }
+
+  /** @param {Column[]} columns @param {boolean} isWide @param {string} sort */
+  #configure(columns, isWide, sort) {
+    const own = (/** @type {string} */ name, /** @type {"name" | "namespace"} */ key) => {
+      const text = (/** @type {Item} */ row) => row.metadata[key] ?? "";
+      return { name, text, value: (/** @type {Item} */ row) => natural(text(row)), isName: key === "name", width: 0 };
+    };
+    this.#fields = columns.map(toField).filter((_, index) => isWide || !columns[index].priority);
+    if (!this.#fields.some(({ isName }) => isName)) this.#fields.push(own("Name", "name"));
+    if (this.#showsNamespace) this.#fields.splice(1, 0, own("Namespace", "namespace"));
+    this.#sort = sort || this.#fields[0].name;
+    this.#keys = new WeakMap();
+    this.#all = [];
+    for (const cached of this.#elements.values()) cached.row = undefined;
+  }
+
+  /** @param {Item} row @param {Field} sortedBy */
+  #index(row, sortedBy) {
+    const { name, namespace, labels = {} } = row.metadata;
+    const texts = this.#fields.map((field) => field.text(row));
+    // Widths only grow, so that columns stand still while the list scrolls.
+    this.#fields.forEach((field, index) => (field.width = Math.max(field.width, field.name.length + 2, Math.min(texts[index].length + 1, 60))));
+    const text = [name, ...texts, ...(row.cells ?? []), ...Object.entries(labels).map(([key, value]) => `${key}=${value}`)].join("\n").toLowerCase();
+    this.#keys.set(row, { text, value: sortedBy.value(row), tie: `${namespace}/${name}` });
+    return row;
+  }
+
+  #drawHead() {
+    const pixels = (/** @type {Field} */ { width, name }) => Math.ceil(width * CHARACTER_WIDTH) + (STATES.includes(name) ? 44 : 26);
+    const heading = (/** @type {Field} */ field) => {
+      const order = this.#sort === field.name ? "ascending" : this.#sort === `-${field.name}` ? "descending" : null;
+      const onclick = () => this.#sorted(order === "ascending" ? `-${field.name}` : field.name);
+      return h("th", { scope: "col", "aria-sort": order, style: { width: `${pixels(field)}px` } }, h("button", { onclick }, field.name));
+    };
+    patch(this.#head, h("tr", { "aria-rowindex": 1 }, this.#fields.map(heading)));
+    this.#table.setAttribute("aria-rowcount", String(this.rows.length + 1));
+  }
+
+  /** Brings the rows in view up to date. */
+  draw() {
+    const count = Math.ceil(this.element.clientHeight / ROW_HEIGHT) + 2 * OVERSCAN;
+    const first = Math.max(0, Math.min(Math.floor(this.element.scrollTop / ROW_HEIGHT) - OVERSCAN, this.rows.length - count));
+    const visible = new Map(this.rows.slice(first, first + count).map((row) => [keyOf(row), row]));
+    for (const [key, { element }] of this.#elements) {
+      if (visible.has(key)) continue;
+      element.remove();
+      this.#elements.delete(key);
+    }
+    const [above, below] = this.#spacers;
+    above.style.height = `${first * ROW_HEIGHT}px`;
+    below.style.height = `${(this.rows.length - first - visible.size) * ROW_HEIGHT}px`;
+    const wanted = [above, ...[...visible].map(([key, row], offset) => this.#rowElement(key, row, first + offset)), below];
+    const focused = document.activeElement;
+    wanted.forEach((element, index) => this.#body.children[index] === element || this.#body.insertBefore(element, this.#body.children[index] ?? null));
+    // An element that is moved loses the focus.
+    if (focused instanceof HTMLElement && focused !== document.activeElement && focused.isConnected) focused.focus({ preventScroll: true });
+  }
+
+  /** @param {string} key @param {Item} row @param {number} index */
+  #rowElement(key, row, index) {
+    const cached = this.#elements.get(key) ?? { element: h("tr"), drawn: 0 };
+    // Ages advance without any change of the row.
+    if (cached.row !== row || Date.now() - cached.drawn >= 900) {
+      patch(cached.element, this.#fields.map((field) => this.#cell(field, row)));
+      this.#elements.set(key, { element: cached.element, row, drawn: Date.now() });
+    }
+    cached.element.setAttribute("aria-rowindex", String(index + 2));
+    return cached.element;
+  }
+
+  /** @param {Field} field @param {Item} row */
+  #cell(field, row) {
+    const text = field.text(row);
+    const title = text.length > 24 && text;
+    if (field.isName) return h("td", { title }, h("a", { href: pageOf(this.#kind, row.metadata) }, text));
+    const [, ready, wanted] = (field.name === "Ready" && /^(\d+)\/(\d+)$/.exec(text)) || [];
+    const isShort = Number(ready) < Number(wanted) && !row.cells.includes("Completed");
+    const content = STATES.includes(field.name) && text ? state(toneOf(text), text) : text;
+    return h("td", { title, class: isShort ? "short" : /^<\w+>$/.test(text) && "muted" }, content);
+  }
+
+  /** Moves the focus to a row. @param {number} index */
+  focus(index) {
+    const bounded = Math.max(0, Math.min(this.rows.length - 1, index));
+    if (!this.rows[bounded]) return;
+    const top = bounded * ROW_HEIGHT;
+    this.element.scrollTop = Math.min(top, Math.max(this.element.scrollTop, top + 2 * ROW_HEIGHT - this.element.clientHeight));
+    this.draw();
+    this.#elements.get(keyOf(this.rows[bounded]))?.element.querySelector("a")?.focus({ preventScroll: true });
+  }
+
+  /** @param {KeyboardEvent} event */
+  #move(event) {
+    const page = Math.floor(this.element.clientHeight / ROW_HEIGHT) - 1;
+    const step = { ArrowDown: 1, ArrowUp: -1, PageDown: page, PageUp: -page, End: Infinity, Home: -Infinity }[event.key];
+    const row = event.target instanceof Element && event.target.closest("tr");
+    if (!step || !row) return;
+    event.preventDefault();
+    this.focus(Number(row.getAttribute("aria-rowindex")) - 2 + step);
+  }
+}

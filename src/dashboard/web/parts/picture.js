@@ -1,0 +1,100 @@
+// An application as boxes in columns, joined by lines. Everything that the lines show is also in the text.
+
+import { h, own, patch, throttle } from "../lib/dom.js";
+import { applications, SOURCES } from "../lib/graph.js";
+import { findKind, kindOf, pageOf } from "../lib/kinds.js";
+import { Live } from "../lib/live.js";
+import { notice } from "./states.js";
+
+/** @typedef {import("../lib/graph.js").Application} Application */
+/** @typedef {import("../lib/graph.js").Vertex} Vertex */
+
+const COLUMNS = [
+  { title: "Routes", holds: ["route"] },
+  { title: "Services", holds: ["service"] },
+  { title: "Workloads", holds: ["workload"] },
+  { title: "Pods", holds: ["pod"] },
+  { title: "Volumes and nodes", holds: ["volume", "node"] },
+];
+/** Objects of one kind that are read for the pictures. */
+const OBJECTS_MAX = 2000;
+const VERTICES_MAX = 200;
+const PROBLEMS_MAX = 5;
+
+/**
+ * Follows the objects of a namespace. `gaps` are the kinds that could not be read completely.
+ * @param {Visit} visit @param {(all: Application[], gaps: {kind: Kind, live: Live}[]) => void} changed
+ */
+export function followApplications({ namespace, signal }, changed) {
+  const update = throttle(300, () => {
+    if (signal.aborted || !sources.every(({ live }) => live.isSettled)) return;
+    const gaps = sources.filter(({ live }) => live.error || live.isTruncated);
+    const known = new Set(sources.filter((source) => !gaps.includes(source)).map(({ kind }) => kind.kind));
+    changed(applications(sources.flatMap(({ live }) => live.list), known), gaps);
+  });
+  const sources = SOURCES.flatMap((id) => findKind(id) ?? []).map((kind) => ({ kind, live: new Live(kind, { namespace, max: OBJECTS_MAX }, signal, update) }));
+}
+
+/** @param {{kind: Kind, live: Live}[]} gaps */
+export function gapNotices(gaps) {
+  const titles = (/** @type {boolean} */ isTruncated) => gaps.filter(({ live }) => live.isTruncated === isTruncated).map(({ kind }) => kind.title).join(", ");
+  return [
+    titles(true) && notice("warn", `There are more than ${OBJECTS_MAX} ${titles(true)}, so the pictures are incomplete. A single namespace may have fewer.`),
+    titles(false) && notice("idle", `Not shown, because you cannot list them: ${titles(false)}.`),
+  ];
+}
+
+/** @param {Vertex} vertex @param {boolean} isCurrent */
+function box({ key, label, name, note, tone, object, isMissing }, isCurrent) {
+  const kind = object && kindOf(object);
+  const content = [h("span", { class: "label" }, label), h("span", { class: "name" }, name), note && h("span", { class: `state ${tone}` }, note)];
+  const attributes = { class: `box ${tone}${isMissing ? " missing" : ""}`, "aria-current": isCurrent && "true", title: [name, note].join("\n") };
+  return h("li", { "data-vertex": key }, h(kind ? "a" : "div", { ...attributes, href: kind && pageOf(kind, object.metadata) }, content));
+}
+
+export class Picture {
+  #columns = h("div", { class: "columns" });
+  #lines = h("svg", { "aria-hidden": "true" });
+  #problems = h("div", { class: "problems" });
+  /** @type {Application["edges"]} */
+  #edges = [];
+  element = own(h("div", {}, h("div", { class: "picture" }, this.#lines, this.#columns), this.#problems));
+
+  constructor() {
+    new ResizeObserver(() => this.#drawLines()).observe(this.#columns);
+  }
+
+  /** @param {Application} application @param {string} [current] the UID of the object to highlight */
+  update({ vertices, edges }, current) {
+    const shown = vertices.slice(0, VERTICES_MAX);
+    const column = (/** @type {typeof COLUMNS[0]} */ { title, holds }) => {
+      const boxes = holds.flatMap((name) => shown.filter(({ column }) => column === name));
+      return h("ul", { "aria-label": title }, boxes.map((vertex) => box(vertex, Boolean(current) && vertex.object?.metadata.uid === current)));
+    };
+    patch(this.#columns, COLUMNS.map(column));
+    const problems = [...new Map(edges.filter(({ problem }) => problem).map(({ problem, tone = "bad" }) => [problem, tone]))];
+    patch(
+      this.#problems,
+      problems.slice(0, PROBLEMS_MAX).map(([problem, tone]) => notice(tone, problem)),
+      problems.length > PROBLEMS_MAX && notice("idle", `${problems.length - PROBLEMS_MAX} more links are broken.`),
+      shown.length < vertices.length && notice("idle", `${vertices.length - shown.length} more objects are not drawn.`),
+    );
+    this.#edges = edges;
+    this.#drawLines();
+  }
+
+  #drawLines() {
+    const origin = this.#columns.getBoundingClientRect();
+    const places = new Map([...this.#columns.querySelectorAll("li")].map((item) => [item.dataset.vertex, item.getBoundingClientRect()]));
+    const lines = this.#edges.map(({ from, to, tone }) => {
+      const [start, end] = [places.get(from.key), places.get(to.key)];
+      if (!start || !end || end.left <= start.right) return null;
+      const [x1, y1] = [start.right - origin.left, start.top + start.height / 2 - origin.top];
+      const [x2, y2] = [end.left - origin.left, end.top + end.height / 2 - origin.top];
+      const [x, y] = [(x1 + x2) / 2, (y1 + y2) / 2];
+      const mark = tone && [h("circle", { class: tone, cx: x, cy: y, r: 9 }), h("path", { class: "cross", d: `M${x - 3.5} ${y - 3.5}l7 7m0 -7l-7 7` })];
+      return [h("path", { class: tone, d: `M${x1} ${y1}C${x} ${y1} ${x} ${y2} ${x2} ${y2}` }), mark];
+    });
+    patch(this.#lines, lines);
+  }
+}

@@ -1,0 +1,103 @@
+// A change is shown before it is made: the server's dry run, and its difference to what exists.
+
+import { own } from "../lib/api.js";
+import { h } from "../lib/dom.js";
+import { conceal } from "../lib/secrets.js";
+import { notice, refusal } from "./states.js";
+
+/** @typedef {[sign: string, text: string][][]} Hunks */
+
+const LINES_MAX = 3000;
+
+/** An object without what the server maintains, which people neither edit nor compare. @param {Item} object @returns {Json} */
+export function editable(object) {
+  /** @type {Item} */
+  const copy = { ...object, metadata: { ...object.metadata } };
+  for (const key of ["managedFields", "resourceVersion", "generation", "uid", "creationTimestamp"]) delete copy.metadata[key];
+  delete copy.status;
+  return copy;
+}
+
+/** @param {Item | null} before @param {Item} after @param {boolean} [isRevealed] whether a Secret's values may be shown @returns {Promise<Hunks>} */
+export function difference(before, after, isRevealed = false) {
+  const [old, next] = isRevealed ? [before, after] : [before && conceal(before), conceal(after, before)];
+  return own("diff", { body: [old && editable(old), editable(next)] });
+}
+
+/** @param {Hunks} hunks @param {string[]} [warnings] */
+export function diffView(hunks, warnings = []) {
+  const all = hunks.flatMap((hunk, index) => (index ? [["…", ""], ...hunk] : hunk));
+  const line = (/** @type {string[]} */ [sign, text]) => h(sign === "+" ? "ins" : sign === "-" ? "del" : "span", {}, `${sign} ${text}`);
+  return [
+    warnings.map((warning) => notice("warn", warning)),
+    all.length ? h("pre", { class: "code diff", tabindex: 0 }, all.slice(0, LINES_MAX).map(line)) : h("p", { class: "muted" }, "No change."),
+    all.length > LINES_MAX && notice("warn", `${all.length - LINES_MAX} more lines are not shown.`),
+  ];
+}
+
+/** A text area for YAML. Tab keeps moving the focus; Enter keeps the indentation. @param {string} text @param {string} [placeholder] */
+export function editor(text, placeholder) {
+  /** @param {KeyboardEvent} event */
+  const onkeydown = (event) => {
+    if (event.key !== "Enter" || event.isComposing) return;
+    event.preventDefault();
+    if (event.ctrlKey || event.metaKey) return area.form?.requestSubmit();
+    const line = area.value.slice(area.value.lastIndexOf("\n", area.selectionStart - 1) + 1, area.selectionStart);
+    // Unlike setRangeText, this keeps the undo history.
+    document.execCommand("insertText", false, `\n${/^ *(- )?/.exec(line)?.[0].replace("-", " ")}`);
+  };
+  /** @type {HTMLTextAreaElement} */
+  const area = h("textarea", { class: "code editor", "aria-label": "YAML", placeholder, spellcheck: "false", autocapitalize: "off", wrap: "off", onkeydown });
+  area.value = text;
+  return area;
+}
+
+/** The JSON merge patch (RFC 7386) from one value to another; undefined if they are equal. @param {Json} before @param {Json} after @returns {Json} */
+export function mergePatchOf(before, after) {
+  const isMap = (/** @type {Json} */ value) => Boolean(value) && Object.getPrototypeOf(value) === Object.prototype;
+  if (!isMap(before) || !isMap(after)) return JSON.stringify(before) === JSON.stringify(after) ? undefined : (after ?? null);
+  const member = (/** @type {Json} */ map, /** @type {string} */ key) => (Object.hasOwn(map, key) ? map[key] : undefined);
+  const changes = Object.keys({ ...before, ...after }).map((key) => [key, mergePatchOf(member(before, key), member(after, key))]);
+  const changed = changes.filter(([, change]) => change !== undefined);
+  return changed.length ? Object.fromEntries(changed) : undefined;
+}
+
+/**
+ * The two steps of a change. `review` runs the dry run; without `apply` in its result there is nothing to apply.
+ * @param {HTMLTextAreaElement} area @param {() => Promise<{view: Child, apply?: () => Promise<unknown>}>} review @param {Child} controls
+ */
+export function reviewForm(area, review, controls) {
+  const [error, result] = [h("div", { class: "slot" }), h("div", { class: "fill" })];
+  /** Shows a failure, and allows no second request while one runs. @param {HTMLButtonElement} button @param {() => Promise<unknown>} work */
+  const attempt = async (button, work) => {
+    if (button.disabled) return;
+    button.disabled = true;
+    error.replaceChildren();
+    await work().catch((failure) => error.append(refusal(failure)));
+    button.disabled = false;
+  };
+  const edit = () => {
+    editing.hidden = false;
+    result.hidden = true;
+    error.replaceChildren();
+    area.focus();
+  };
+  const showReview = async () => {
+    const { view, apply } = await review();
+    const heading = h("h2", { tabindex: -1 }, "Result of the dry run");
+    const confirm = apply && h("button", { type: "button", class: "primary", onclick: (event) => attempt(event.currentTarget, apply) }, "Apply");
+    result.replaceChildren(h("div", { class: "card scrolls" }, heading, view), h("div", { class: "toolbar" }, confirm, h("button", { type: "button", onclick: edit }, "Back to the text")));
+    editing.hidden = true;
+    result.hidden = false;
+    heading.focus();
+  };
+  const submit = h("button", { class: "primary" }, "Review changes");
+  const editing = h("div", { class: "fill" }, area, h("div", { class: "toolbar" }, submit, controls));
+  result.hidden = true;
+  /** @param {SubmitEvent} event */
+  const onsubmit = (event) => {
+    event.preventDefault();
+    attempt(submit, showReview);
+  };
+  return h("form", { class: "fill", onsubmit }, error, editing, result);
+}

@@ -1,0 +1,51 @@
+// Rolling a workload back to the pod template of an earlier revision, as `kubectl rollout undo` does.
+
+import { query, request } from "../lib/api.js";
+import { h, patch } from "../lib/dom.js";
+import { age, entries, selectorText } from "../lib/format.js";
+import { apiPath, builtIn, pathOf } from "../lib/kinds.js";
+import { confirmAction, toast } from "./dialog.js";
+import { difference, diffView } from "./review.js";
+import { loading, refusal, select } from "./states.js";
+
+/** @param {Kind} kind */
+export const historyKind = (kind) => builtIn(kind.kind === "Deployment" ? "replicasets.apps" : "controllerrevisions.apps");
+
+/** The number and the pod template of a ReplicaSet or a ControllerRevision. @param {Item} record */
+function revisionOf(record) {
+  const template = structuredClone((record.data ?? record).spec.template);
+  delete template.$patch;
+  delete template.metadata?.labels?.["pod-template-hash"];
+  const number = Number(record.revision ?? record.metadata.annotations?.["deployment.kubernetes.io/revision"] ?? 0);
+  const images = entries(template.spec.containers).map(({ image }) => image);
+  return { number, template, text: `${number}: ${images.join(", ")} (${age(record.metadata.creationTimestamp)} ago)` };
+}
+
+/** @param {Kind} kind @param {Item} object */
+export async function rollBack(kind, object) {
+  const { name, namespace, uid } = object.metadata;
+  /** @type {{items: Item[]}} */
+  const records = await request(apiPath(historyKind(kind), namespace) + query({ labelSelector: selectorText(object.spec.selector) }));
+  const owned = records.items.filter(({ metadata }) => metadata.ownerReferences?.some((owner) => owner.uid === uid));
+  // The newest revision is the current one.
+  const [, ...earlier] = owned.map(revisionOf).sort((a, b) => b.number - a.number);
+  if (!earlier.length) return toast(`${name} has no earlier revision.`);
+  let [chosen] = earlier;
+  /** @param {Labels} parameters */
+  const send = (parameters) => {
+    const body = [{ op: "test", path: "/metadata/uid", value: uid }, { op: "replace", path: "/spec/template", value: chosen.template }];
+    return request(pathOf(kind, object) + query(parameters), { method: "PATCH", type: "application/json-patch+json", body });
+  };
+  const preview = h("div");
+  /** @param {string} number */
+  const choose = async (number) => {
+    const wanted = (chosen = earlier.find((revision) => String(revision.number) === number) ?? chosen);
+    patch(preview, loading("the dry run"));
+    const view = await send({ dryRun: "All" }).then((result) => difference(object, result)).then(diffView, refusal);
+    if (wanted === chosen) patch(preview, view);
+  };
+  const act = () => send({}).then(() => `Rolling ${name} back to revision ${chosen.number}.`);
+  const revisions = select("Revision", earlier.map(({ number, text }) => [String(number), text]), "", choose);
+  confirmAction({ title: `Roll ${name} back?`, verb: "Roll back", isDestructive: true, act }, revisions, preview);
+  choose(String(chosen.number));
+}

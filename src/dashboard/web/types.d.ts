@@ -1,0 +1,82 @@
+// The shapes that all modules share. The content of `spec` and `status` depends on the kind, and custom resources have no fixed one.
+
+type Json = any;
+type Labels = Record<string, string>;
+type Tone = "good" | "warn" | "bad" | "idle";
+type Child = Node | string | number | null | undefined | false | Child[];
+
+interface Owner {
+  apiVersion: string;
+  kind: string;
+  name: string;
+  uid: string;
+  controller?: boolean;
+}
+
+interface Metadata {
+  name: string;
+  namespace?: string;
+  uid: string;
+  resourceVersion: string;
+  creationTimestamp: string;
+  deletionTimestamp?: string;
+  labels?: Labels;
+  annotations?: Labels;
+  ownerReferences?: Owner[];
+  finalizers?: string[];
+  [other: string]: Json;
+}
+
+/** An object of the API, or a row of a Table, which has `cells` and `metadata` only. */
+interface Item {
+  metadata: Metadata;
+  [other: string]: Json;
+}
+
+interface Column {
+  name: string;
+  type: string;
+  format?: string;
+  priority?: number;
+}
+
+/** One resource of discovery, in its preferred version. */
+interface Kind {
+  /** `plural.group`, as in URLs. */
+  id: string;
+  group: string;
+  apiVersion: string;
+  plural: string;
+  kind: string;
+  title: string;
+  namespaced: boolean;
+  verbs: string[];
+  shortNames: string[];
+  subresources: string[];
+}
+
+interface Diagnosis {
+  tone: Tone;
+  /** One or two words. */
+  state: string;
+  what?: string;
+  remedy?: string;
+  /** The container whose previous log explains it. */
+  crashed?: string;
+}
+
+/** What a view gets; the signal aborts when the user leaves it. */
+interface Visit {
+  parameters: URLSearchParams;
+  /** Empty for all namespaces. */
+  namespace: string;
+  signal: AbortSignal;
+}
+
+/** What a tab of an object's page gets. */
+interface Subject extends Visit {
+  kind: Kind;
+  object: Item;
+  /** Calls the listener now and after each change of `object`. */
+  observe(listener: () => void): void;
+}

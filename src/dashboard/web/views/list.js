@@ -1,0 +1,46 @@
+// The objects of one kind, with the columns of `kubectl get`.
+
+import { h, patch, repeat, throttle } from "../lib/dom.js";
+import { Live } from "../lib/live.js";
+import { inNamespace, remember } from "../lib/router.js";
+import { Grid } from "../parts/grid.js";
+import { checkbox, empty, notice, page, searchBox, substitute } from "../parts/states.js";
+
+/** @param {Kind} kind @param {Visit} visit */
+export function listView(kind, { parameters, namespace, signal }) {
+  const settings = { q: parameters.get("q") ?? "", sort: parameters.get("sort") ?? "", wide: parameters.get("wide") ?? "" };
+  const [count, message] = [h("p", { class: "muted" }), h("div")];
+  const scope = kind.namespaced && namespace;
+  const draw = () => {
+    grid.update(live, settings.q, settings.sort, Boolean(settings.wide));
+    const [shown, total] = [grid.rows.length, live.items.size];
+    grid.element.hidden = shown === 0;
+    patch(count, total > 0 && `${shown < total ? `${shown.toLocaleString("en")} of ` : ""}${total.toLocaleString("en")}${live.isLoaded ? "" : " so far"}`);
+    const none = empty(`There are no ${kind.title}${scope ? ` in ${scope}` : ""}.`, scope && h("a", { href: inNamespace(location.pathname, "") }, "Show all namespaces"));
+    patch(
+      message,
+      substitute(live, kind.title, none) ?? (shown === 0 && empty(`No ${kind.kind} matches “${settings.q}”.`, "The search covers all columns, and labels as key=value.")),
+      live.isTruncated && notice("warn", `Only the first ${total.toLocaleString("en")} are loaded. A single namespace may have fewer.`),
+    );
+  };
+  const record = throttle(300, () => signal.aborted || remember(settings));
+  /** @param {Partial<typeof settings>} change */
+  const set = (change) => {
+    Object.assign(settings, change);
+    grid.element.scrollTop = 0;
+    record();
+    draw();
+  };
+  const grid = new Grid(kind, kind.namespaced && !namespace, (sort) => set({ sort }));
+  const live = new Live(kind, { namespace, table: true }, signal, throttle(200, draw));
+  const search = searchBox("Search", settings.q, (q) => set({ q }));
+  search.addEventListener("keydown", (event) => {
+    if (event.key !== "ArrowDown" && event.key !== "Enter") return;
+    event.preventDefault();
+    grid.focus(0);
+  });
+  draw();
+  repeat(1000, signal, () => grid.draw());
+  const wide = checkbox("More columns", Boolean(settings.wide), (isWide) => set({ wide: isWide ? "1" : "" }));
+  return page(kind.title, [count, h("div", { class: "toolbar end" }, wide, search)], message, grid.element);
+}

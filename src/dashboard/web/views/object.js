@@ -1,0 +1,101 @@
+// The page of one object: its state, its actions, and the tabs that suit its kind and the user's rights.
+
+import { can } from "../lib/access.js";
+import { ApiError, messageOf } from "../lib/api.js";
+import { h, patch, throttle } from "../lib/dom.js";
+import { SOURCES } from "../lib/graph.js";
+import { diagnose, podSelector } from "../lib/health.js";
+import { builtIn, pageOf } from "../lib/kinds.js";
+import { Live } from "../lib/live.js";
+import { inNamespace } from "../lib/router.js";
+import { actionsOf } from "../parts/actions.js";
+import { toast } from "../parts/dialog.js";
+import { failure, loading, notice, page, state } from "../parts/states.js";
+import { applicationTab } from "./applications.js";
+import { detailsTab } from "./details.js";
+import { editTab } from "./edit.js";
+import { logsTab } from "./logs.js";
+import { shellTab } from "./shell.js";
+import { usageTab } from "./usage.js";
+import { yamlTab } from "./yaml.js";
+
+/** @typedef {{id: string, title: string, view: (subject: Subject) => HTMLElement, suits: boolean, isAllowed?: Promise<boolean>}} Tab */
+
+/** @param {Kind} kind @param {Item} object @returns {Tab[]} */
+function tabsOf(kind, object) {
+  const { namespace, name } = object.metadata;
+  const [pods, isPod] = [builtIn("pods"), kind.id === "pods"];
+  const pod = isPod ? name : "";
+  return [
+    { id: "", title: "Details", view: detailsTab, suits: true },
+    { id: "application", title: "Application", view: applicationTab, suits: SOURCES.includes(kind.id) },
+    { id: "logs", title: "Logs", view: logsTab, suits: isPod || Boolean(podSelector(object)), isAllowed: can("get", pods, namespace, pod, "log") },
+    { id: "shell", title: "Shell", view: shellTab, suits: isPod, isAllowed: can("create", pods, namespace, pod, "exec") },
+    { id: "usage", title: "Usage", view: usageTab, suits: isPod, isAllowed: can("get", { ...pods, group: "metrics.k8s.io" }, namespace, pod) },
+    { id: "yaml", title: "YAML", view: yamlTab, suits: true },
+    { id: "edit", title: "", view: editTab, suits: kind.verbs.includes("patch"), isAllowed: can("patch", kind, namespace, name) },
+  ].filter(({ suits }) => suits);
+}
+
+/** @param {Kind} kind @param {string} namespace @param {string} name @param {Visit} visit */
+export function objectView(kind, namespace, name, visit) {
+  const [status, buttons, tabs, gone] = [h("div"), h("div", { class: "toolbar end" }), h("nav", { class: "tabs", "aria-label": "Views of this object" }), h("div")];
+  const content = h("div", { class: "tab" }, loading(name));
+  const wanted = visit.parameters.get("tab") ?? "";
+  /** @type {Subject | undefined} */
+  let subject;
+  /** @type {(() => void)[]} */
+  let listeners = [];
+  let replaced = new AbortController();
+
+  /** Also when another object has taken the name, as the pods of a StatefulSet do. @param {Item} object */
+  const open = async (object) => {
+    replaced.abort();
+    replaced = new AbortController();
+    listeners = [];
+    const observe = (/** @type {() => void} */ listener) => {
+      listeners.push(listener);
+      listener();
+    };
+    const opened = (subject = { ...visit, signal: AbortSignal.any([visit.signal, replaced.signal]), kind, object, observe });
+    const all = tabsOf(kind, object);
+    const allowed = await Promise.all(all.map(({ isAllowed }) => isAllowed ?? true));
+    if (opened.signal.aborted) return;
+    const offered = all.filter((_, index) => allowed[index]);
+    const current = wanted === "edit" ? "yaml" : wanted;
+    patch(tabs, offered.map(({ id, title }) => title && h("a", { href: pageOf(kind, object.metadata, { tab: id }), "aria-current": id === current && "page" }, title)));
+    const refused = all.some(({ id }) => id === wanted) ? new ApiError(403, "", `Your roles do not allow “${wanted}” on ${name}.`) : new ApiError(404, "", `A ${kind.kind} has no view “${wanted}”.`);
+    content.replaceChildren(offered.find(({ id }) => id === wanted)?.view(opened) ?? failure(refused));
+  };
+
+  /** @param {Item} object */
+  const drawActions = async (object) => {
+    const run = (/** @type {import("../parts/actions.js").Action} */ action) => Promise.resolve(action.run(kind, subject?.object ?? object)).catch((error) => toast(messageOf(error)));
+    const actions = (await actionsOf(kind, object)).filter(({ label }) => label !== "Edit" || wanted !== "edit");
+    if (live.list[0] === object) patch(buttons, actions.map((action) => h("button", { class: action.isDestructive && "destructive", "data-key": action.label, onclick: () => run(action) }, action.label)));
+  };
+
+  const draw = () => {
+    const [object] = live.list;
+    patch(gone, subject && !object && notice("warn", live.error ? messageOf(live.error) : `This ${kind.kind} was deleted. The page shows its last state.`));
+    if (!object) {
+      patch(status);
+      patch(buttons);
+      const missing = new ApiError(404, "", `There is no ${kind.kind} ${name}${namespace && ` in ${namespace}`}. It appears here when it is created.`);
+      if (!subject && live.isSettled) patch(content, failure(live.error ?? missing));
+      return;
+    }
+    const diagnosis = diagnose(object);
+    patch(status, diagnosis && h("span", { class: `pill ${diagnosis.tone}` }, state(diagnosis.tone, diagnosis.state)));
+    drawActions(object);
+    if (!subject || subject.object.metadata.uid !== object.metadata.uid) return void open(object);
+    subject.object = object;
+    for (const listener of listeners) listener();
+  };
+  const live = new Live(kind, { namespace, name }, visit.signal, throttle(200, draw));
+  const list = `/r/${kind.id}`;
+  const trail = h("p", { class: "trail" }, h("a", { href: inNamespace(list, visit.namespace) }, kind.title), namespace && [" / ", h("a", { href: inNamespace(list, namespace) }, namespace)]);
+  const view = page(name, [status, buttons], tabs, gone, content);
+  view.prepend(trail);
+  return view;
+}
