@@ -213,7 +213,8 @@ mod tests {
             dir.path().join(name).display().to_string()
         };
         let policy = file("policy.yaml", "apiVersion: audit.k8s.io/v1\nkind: Policy\nrules:\n- level: Everything\n");
-        let cluster = "clusters: [{name: a, cluster: {server: 'https://h', insecure-skip-tls-verify: true}}]";
+        let cluster = "clusters: [{name: a, cluster: {server: 'https://h', insecure-skip-tls-verify: true}}]\n\
+                       contexts: [{name: a, context: {cluster: a}}]\ncurrent-context: a";
         let webhook = file("webhook.yaml", cluster);
         let flags = [format!("--audit-policy-file={policy}"), format!("--audit-webhook-config-file={webhook}")];
         let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
