@@ -46,6 +46,11 @@ export function plural(count, noun) {
   return `${count.toLocaleString("en")} ${noun}${count === 1 ? "" : "s"}`;
 }
 
+/** The end of a generated name, which alone tells the pods of a workload apart. @param {string} pod @param {string} workload */
+export function shortName(pod, workload) {
+  return pod.startsWith(`${workload}-`) && pod.length > workload.length + 8 ? `${workload}-…${pod.slice(-5)}` : pod;
+}
+
 /** Any JSON value in one line. @param {unknown} value */
 export function toText(value) {
   return typeof value === "string" ? value : value == null ? "" : JSON.stringify(value);

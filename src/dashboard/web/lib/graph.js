@@ -1,6 +1,6 @@
 // Applications as graphs: route, Service, workload, pod, volume and node, with the links that do not hold.
 
-import { entries, plural, selectorText } from "./format.js";
+import { entries, plural, selectorText, shortName } from "./format.js";
 import { diagnose, severity } from "./health.js";
 
 /** The kinds that graphs are made of, where the cluster has them. */
@@ -110,7 +110,7 @@ class Builder {
     ranked.sort((a, b) => a.rank - b.rank || a.pod.metadata.name.localeCompare(b.pod.metadata.name, "en", { numeric: true }));
     const shown = ranked.length > PODS_MAX + 1 ? ranked.slice(0, PODS_MAX) : ranked;
     for (const { pod } of shown) {
-      const vertex = this.vertex("pod", pod);
+      const vertex = Object.assign(this.vertex("pod", pod), { name: shortName(pod.metadata.name, workload.name) });
       const { what, state, tone } = diagnose(pod) ?? {};
       if (vertex !== workload) this.link(workload, vertex);
       if (state === "Unschedulable") this.link(vertex, this.missing("node", "Node", "none", "no node fits", workload.key), what);
@@ -241,7 +241,10 @@ function split(graph, namespace) {
       .filter((tone) => tone === "bad" || tone === "warn")
       .sort();
     const members = new Set([...own.map(({ object }) => object?.metadata.uid ?? ""), ...(hiddenOf.get(part) ?? []).map(([uid]) => uid)]);
-    return { name: (own.find(({ object }) => object) ?? own[0]).name, namespace, tone: worst, vertices, edges, members };
+    // Several workloads are named after what joins them.
+    const hasSeveral = own.filter(({ column }) => column === "workload").length > 1;
+    const namesake = own.find(({ column }) => hasSeveral && column === "route") ?? own.find(({ object }) => object) ?? own[0];
+    return { name: namesake.name, namespace, tone: worst, vertices, edges, members };
   });
 }
 

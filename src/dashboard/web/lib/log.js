@@ -1,6 +1,6 @@
 // The log of one container, followed across lost connections.
 
-import { ApiError, query } from "./api.js";
+import { ApiError, codeOf, messageOf, query } from "./api.js";
 import { sleep } from "./dom.js";
 import { builtIn, pathOf } from "./kinds.js";
 import { stream } from "./streams.js";
@@ -26,7 +26,7 @@ function toLine(raw, otherwise) {
 /**
  * Reads one run of a container until its log ends or the signal aborts.
  * @param {Item} pod @param {{container: string, previous: boolean, tailLines: number, isRunning: () => boolean}} options
- * @param {AbortSignal} signal @param {(lines: Line[]) => void} receive
+ * @param {AbortSignal} signal @param {(lines: Line[], error?: string) => void} receive
  */
 export async function followLog(pod, { container, previous, tailLines, isRunning }, signal, receive) {
   let last = "";
@@ -47,7 +47,9 @@ export async function followLog(pod, { container, previous, tailLines, isRunning
       await sleep(RETRY_DELAY, signal);
       if (previous || !isRunning()) return;
     } catch (error) {
-      if (!(error instanceof ApiError && (error.isOffline || error.code === 503))) throw error;
+      // The page reports a lost connection itself. A node that restarts knows its containers again soon.
+      if (!(error instanceof ApiError && error.isOffline)) receive([], messageOf(error));
+      if (codeOf(error) === 403 || (codeOf(error) >= 400 && codeOf(error) < 500 && !isRunning())) return;
       await sleep(RETRY_DELAY, signal);
     }
   }

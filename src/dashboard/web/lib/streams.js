@@ -50,6 +50,7 @@ function run(socket) {
       if (typeof data === "string") {
         const { open, end, status } = JSON.parse(data);
         if (open) reportOnline();
+        streams.get(open)?.receive(new Uint8Array());
         streams.get(end)?.end(status ? report(fromStatus(status)) : undefined);
       } else {
         const id = new DataView(data).getUint32(0);
@@ -61,7 +62,7 @@ function run(socket) {
 }
 
 /**
- * Passes the lines of a response to `onLines` until it ends or the signal aborts.
+ * Passes the lines of a response to `onLines` until it ends or the signal aborts. The first call, at its beginning, has none.
  * @param {string} path @param {string} accept @param {AbortSignal} signal @param {(lines: string[]) => void} onLines
  * @returns {Promise<void>}
  */
@@ -84,7 +85,7 @@ export async function stream(path, accept, signal, onLines) {
     /** @param {string[]} lines */
     const deliver = (lines) => {
       try {
-        if (lines.length) onLines(lines);
+        onLines(lines);
       } catch (error) {
         close(error);
       }

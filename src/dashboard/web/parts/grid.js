@@ -10,6 +10,7 @@ import { matcher, state } from "./states.js";
 /** In pixels, as in the style sheet. */
 const ROW_HEIGHT = 38;
 const CHARACTER_WIDTH = 7.6;
+const PHONE_WIDTH = 860;
 const OVERSCAN = 8;
 /** Columns of the API's own tables that hold a time as its distance from the response. */
 const ELAPSED = ["Age", "Last Seen", "First Seen", "Last Schedule"];
@@ -31,8 +32,13 @@ function toField({ name, type, format }, index) {
       (name === "Age" && Date.parse(row.metadata.creationTimestamp)) || row.received - 1000 * parseDuration(cell(row)) || Date.parse(cell(row)) || NaN;
     return { name: name === "Created At" ? "Age" : name, value: (row) => -time(row) || Infinity, text: (row) => age(time(row)) || cell(row), width: 0 };
   }
-  const value = (/** @type {Item} */ row) => (format === "name" || Number.isNaN(quantity(cell(row))) ? natural(cell(row)) : quantity(cell(row)));
-  return { name, value, text: cell, isName: format === "name", width: 0 };
+  // As in "2 (15s ago)", the count of restarts.
+  const text = (/** @type {Item} */ row) => cell(row).replace(/(?<=^\d+ \()(?:\d+[ydhms])+(?= ago\)$)/, (then) => age(row.received - 1000 * parseDuration(then)));
+  const value = (/** @type {Item} */ row) => {
+    const number = format === "name" ? NaN : quantity(cell(row).replace(/ \(.*/, ""));
+    return Number.isNaN(number) ? natural(cell(row)) : number;
+  };
+  return { name, value, text: name === "Restarts" ? text : cell, isName: format === "name", width: 0 };
 }
 
 export class Grid {
@@ -98,6 +104,9 @@ export class Grid {
     this.#fields = columns.map(toField).filter((_, index) => isWide || !columns[index].priority);
     if (!this.#fields.some(({ isName }) => isName)) this.#fields.push(own("Name", "name"));
     if (this.#showsNamespace) this.#fields.splice(1, 0, own("Namespace", "namespace"));
+    // A phone shows two columns without scrolling.
+    const status = this.#fields.findIndex(({ name }) => STATES.includes(name));
+    if (status > 1 && innerWidth < PHONE_WIDTH) this.#fields.splice(1, 0, ...this.#fields.splice(status, 1));
     this.#sort = sort || this.#fields[0].name;
     this.#keys = new WeakMap();
     this.#all = [];

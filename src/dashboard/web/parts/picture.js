@@ -48,7 +48,7 @@ export function gapNotices(gaps) {
 function box({ key, label, name, note, tone, object, isMissing }, isCurrent) {
   const kind = object && kindOf(object);
   const content = [h("span", { class: "label" }, label), h("span", { class: "name" }, name), note && h("span", { class: `state ${tone}` }, note)];
-  const attributes = { class: `box ${tone}${isMissing ? " missing" : ""}`, "aria-current": isCurrent && "true", title: [name, note].join("\n") };
+  const attributes = { class: `box ${tone}${isMissing ? " missing" : ""}`, "aria-current": isCurrent && "true", title: [object?.metadata.name ?? name, note].join("\n") };
   return h("li", { "data-vertex": key }, h(kind ? "a" : "div", { ...attributes, href: kind && pageOf(kind, object.metadata) }, content));
 }
 

@@ -2,7 +2,7 @@
 
 import { own } from "../lib/api.js";
 import { h } from "../lib/dom.js";
-import { conceal } from "../lib/secrets.js";
+import { conceal, LAST_APPLIED } from "../lib/secrets.js";
 import { notice, refusal } from "./states.js";
 
 /** @typedef {[sign: string, text: string][][]} Hunks */
@@ -15,6 +15,9 @@ export function editable(object) {
   const copy = { ...object, metadata: { ...object.metadata } };
   for (const key of ["managedFields", "resourceVersion", "generation", "uid", "creationTimestamp"]) delete copy.metadata[key];
   delete copy.status;
+  // It would repeat the whole object in one line. A patch leaves it as it is.
+  const annotations = Object.entries(object.metadata.annotations ?? {}).filter(([key]) => key !== LAST_APPLIED);
+  copy.metadata.annotations = annotations.length ? Object.fromEntries(annotations) : undefined;
   return copy;
 }
 

@@ -26,7 +26,7 @@ export function applicationsView(visit) {
     const all = found.filter(({ vertices }) => vertices.length > 1 || vertices[0].column !== "service");
     draw = () => {
       const matches = matcher(search.value);
-      const shown = all.filter(({ namespace, vertices }) => matches([namespace, ...vertices.map(({ name }) => name)].join(" ").toLowerCase()));
+      const shown = all.filter(({ namespace, vertices }) => matches([namespace, ...vertices.map(({ name, object }) => object?.metadata.name ?? name)].join(" ").toLowerCase()));
       const cards = shown.slice(0, PICTURES_MAX).map((application, index) => {
         (pictures[index] ??= new Picture()).update(application);
         return card([h("span", {}, application.name, " ", h("span", { class: "muted" }, application.namespace)), state(application.tone, VERDICTS[application.tone])], pictures[index].element);

@@ -129,6 +129,12 @@ function diagnosisNotice(object, pods, editPage, editor) {
   return notice(diagnosis.tone, h("p", { class: "message" }, origin, diagnosis.what), remedy, links.some(Boolean) && h("div", { class: "toolbar" }, links));
 }
 
+/** @param {Kind} kind @param {Item} service */
+function unmatchedNotice(kind, service) {
+  const picture = h("a", { class: "button", href: pageOf(kind, service.metadata, { tab: "application" }) }, "Show the application");
+  return notice("bad", h("p", {}, `The selector ${selectorText(service.spec.selector)} matches no pod, so requests to this Service fail.`), h("div", { class: "toolbar" }, picture));
+}
+
 /** @param {Subject} subject */
 export function detailsTab(subject) {
   const { kind, signal } = subject;
@@ -149,6 +155,7 @@ export function detailsTab(subject) {
     patch(
       content,
       h("div", { class: "slot" }, diagnosisNotice(object, isNode ? [] : (pods?.list ?? []), ...definition)),
+      h("div", { class: "slot" }, kind.id === "services" && pods?.isLoaded && !pods.items.size && unmatchedNotice(kind, object)),
       summaryCard(kind, object, owners),
       measured && card("Usage", facts(meters(object, measured))),
       kind.id === "pods" && containerCard(object),

@@ -17,6 +17,9 @@ const SECTIONS = {
   Cluster: ["nodes", "namespaces", "events"],
 };
 
+/** A context named `default` would read like the namespace. */
+const clusterName = () => (home.context === "default" ? home.server.replace(/^https?:\/\//, "") : home.context);
+
 /** @param {string} theme `light`, `dark`, or empty for that of the system */
 function setTheme(theme) {
   localStorage.setItem("theme", theme);
@@ -84,7 +87,7 @@ export function frame() {
     select("Theme", [["", "System"], ["light", "Light"], ["dark", "Dark"]], theme, setTheme),
     h("button", { onclick: signOut }, "Sign out"),
   );
-  const brand = h("div", { class: "brand" }, h("img", { src: "/assets/icon.svg", alt: "", width: 30, height: 30 }), h("div", {}, h("strong", {}, "Coracle"), h("span", { title: home.server }, home.context)));
+  const brand = h("div", { class: "brand" }, h("img", { src: "/assets/icon.svg", alt: "", width: 30, height: 30 }), h("div", {}, h("strong", {}, "Coracle"), h("span", { title: home.server }, clusterName())));
   const navigation = h("nav", { id: "navigation", "aria-label": "Main" }, brand, menu, account);
   /** @param {boolean} isOpen */
   const openMenu = (isOpen) => {
@@ -112,7 +115,7 @@ export function frame() {
       document.querySelector("dialog")?.close();
       main.replaceChildren(view);
       main.scrollTop = 0;
-      document.title = `${view.querySelector("h1")?.textContent} · ${home.context} · Coracle`;
+      document.title = `${view.querySelector("h1")?.textContent} · ${clusterName()} · Coracle`;
       const start = view.querySelector("[data-focus]") ?? (isFirst ? null : view.querySelector("h1"));
       if (start instanceof HTMLElement && !keepsFocus) start.focus();
       openMenu(false);

@@ -2,7 +2,7 @@
 
 import { messageOf } from "../lib/api.js";
 import { h, patch, throttle } from "../lib/dom.js";
-import { entries, plural } from "../lib/format.js";
+import { entries, plural, shortName } from "../lib/format.js";
 import { containersOf, defaultContainer, statusesOf } from "../lib/health.js";
 import { builtIn } from "../lib/kinds.js";
 import { Live } from "../lib/live.js";
@@ -110,14 +110,15 @@ export function logsTab(subject) {
   /** @param {ReturnType<typeof runs>[0]} run @param {number} count of all runs */
   const read = async ({ id, pod, name }, count) => {
     const reader = { stop: new AbortController(), isOpen: true, error: "" };
-    const source = [!isPod && pod.metadata.name, container === ALL && containersOf(pod).length > 1 && name].filter(Boolean).join("/");
+    const source = [!isPod && shortName(pod.metadata.name, subject.object.metadata.name), container === ALL && containersOf(pod).length > 1 && name].filter(Boolean).join("/");
     const colour = started++ % COLOURS;
     const options = { container: name, previous, tailLines: Math.max(100, Math.floor(2000 / count)), isRunning: () => runs().some((run) => run.id === id && run.isRunning) };
     readers.set(id, reader);
-    await followLog(pod, options, AbortSignal.any([signal, reader.stop.signal]), (lines) => {
+    await followLog(pod, options, AbortSignal.any([signal, reader.stop.signal]), (lines, error = "") => {
+      reader.error = error;
       output.add(lines.map((line) => ({ ...line, source, colour })));
       draw();
-    }).catch((error) => (reader.error = messageOf(error)));
+    });
     reader.isOpen = false;
     draw();
   };

@@ -83,10 +83,10 @@ function backupCard({ offsite, name }, snapshots) {
 
 /** @param {Json} status */
 function certificateCard({ certificates }) {
-  const expiry = (/** @type {Json} */ { secondsLeft, state: validity }) =>
-    state(secondsLeft <= 0 ? "bad" : validity === "Valid" ? "good" : "warn", secondsLeft <= 0 ? "expired" : `${duration(secondsLeft)} left`);
-  const soonest = entries(certificates).sort((a, b) => a.secondsLeft - b.secondsLeft);
-  return card("Certificates", facts(soonest.slice(0, 4).map((one) => [one.name, expiry(one)])), soonest.length > 4 && muted(`${soonest.length - 4} more expire later.`));
+  const expiry = (/** @type {Json} */ { seconds_left: left, state: validity }) =>
+    left <= 0 ? state("bad", "expired") : state(validity === "ok" ? "good" : "warn", `${duration(left)} left`);
+  const soonest = entries(certificates).sort((a, b) => a.seconds_left - b.seconds_left);
+  return card("Certificates", facts(soonest.slice(0, 3).map((one) => [one.name, expiry(one)])), soonest.length > 3 && muted(`${soonest.length - 3} more expire later.`));
 }
 
 /** @param {Visit} visit */
