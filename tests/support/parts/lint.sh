@@ -61,3 +61,9 @@ part_javascript() {
 	[ -d "$tools/eslint/node_modules/eslint" ] || npm install --ignore-scripts --prefix "$tools/eslint" eslint@9.39.1 @eslint/js@9.39.1 globals@16.5.0
 	sources '\.[cm]?js$' node | NODE_PATH=$tools/eslint/node_modules xargs "$tools/eslint/node_modules/.bin/eslint" --config .ci/eslint.config.cjs --max-warnings 0
 }
+
+part_typescript() {
+	command -v npm >/dev/null || install_packages npm
+	[ -d "$tools/typescript/node_modules/typescript" ] || npm install --ignore-scripts --prefix "$tools/typescript" typescript@5.9.3
+	"$tools/typescript/node_modules/.bin/tsc" --project src/dashboard/web
+}

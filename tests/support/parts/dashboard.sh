@@ -1,0 +1,26 @@
+# shellcheck shell=bash disable=SC2154
+# The parts of tests/run that use the dashboard in a browser. $log and $tools are set there.
+
+in_browser() { # arguments of node, which runs on the server of two hosts
+	install_packages chromium fonts-inter fonts-dejavu-core
+	install_kubectl
+	command -v npm >/dev/null || install_packages npm
+	[ -d "$tools/browser/node_modules/axe-core" ] || npm install --ignore-scripts --prefix "$tools/browser" playwright-core@1.66.1 axe-core@4.14.1
+	use_binary
+	tests/hosts up "$log/hosts" 1 1
+	local status=0
+	HOSTS=$log/hosts NODE_PATH=$tools/browser/node_modules tests/hosts enter "$log/hosts" s1 node "$@" || status=$?
+	tests/hosts down "$log/hosts"
+	rm -rf "$log/hosts"
+	return $status
+}
+
+part_dashboard() {
+	local status=0
+	in_browser --test-reporter=tap tests/dashboard/stories.cjs >"$log/dashboard.tap" || status=$?
+	cat "$log/dashboard.tap"
+	awk '$2 == "pass" { good = $3 } $2 == "fail" || $2 == "cancelled" { bad += $3 } END { print good + 0 " passed, " bad + 0 " failed" }' "$log/dashboard.tap"
+	return $status
+}
+part_dashboard-screenshots() { in_browser tests/dashboard/screenshots.cjs target/dashboard; }
+part_dashboard-figures() { in_browser tests/dashboard/figures.cjs; }
