@@ -889,6 +889,7 @@ print_next_steps() {
 	problem=$(CORACLE_DATA_DIR=$DATA_DIR timeout "$WAIT_TIMEOUT" "$BIN" kubectl version --client 2>&1 </dev/null) || kubectl_works=false
 	printf '\nCoracle is running. Next steps:\n'
 	say "  $coracle status"
+	say "  $coracle dashboard"
 	if is "$kubectl_works"; then
 		say "  $coracle kubectl get pods -o wide"
 		say "  $coracle kubectl logs -l app=web --prefix"

@@ -26,6 +26,8 @@ run_next_steps() { # output of the quick start
 		case $line in
 		# Findings about this machine, such as a slow disk, are not faults of the command.
 		*' status') { typed "$line" </dev/null || true; } | grep '^Server' ;;
+		# It serves until it is interrupted.
+		*' dashboard') { typed "timeout 5 env $line" </dev/null || true; } | grep -c '#code=' ;;
 		*) typed "$line" </dev/null ;;
 		esac
 	done <"$dir/steps"
