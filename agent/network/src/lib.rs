@@ -155,6 +155,12 @@ pub enum NetworkError {
     /// A network of the machine lies in a range of the cluster.
     #[error("{0}")]
     Overlap(conflicts::Overlap),
+    /// The cluster's backend needs the kernel's module.
+    #[error(
+        "this kernel has no WireGuard, and pod traffic is never sent unencrypted instead: run `modprobe wireguard`, or boot a \
+         kernel with CONFIG_WIREGUARD; otherwise the cluster needs --flannel-backend vxlan or host-gw"
+    )]
+    NoWireguard,
     /// The namespace could not be opened or entered.
     #[error("cannot enter network namespace {path}")]
     Namespace {

@@ -101,6 +101,9 @@ impl Network {
         }
         let (config, facts, ipam) = on_thread(move || {
             conflicts::check_new_node(&config.agent_dir, &config.cluster_cidrs, &config.service_cidrs, config.backend)?;
+            if config.backend == coracle_common::overlay::OverlayBackend::WireguardNative {
+                overlay::wireguard::check_kernel()?;
+            }
             let ipam = Ipam::load(config.agent_dir.join("ipam"))?;
             let facts = host::prepare(&config)?;
             super::teardown::remember(&config)?;
@@ -125,9 +128,7 @@ impl Network {
         } else {
             None
         };
-        let (ours, asking) = (config.clone(), relist.clone());
-        let overlay = on_thread(move || Ok(overlay::start(&ours, Box::new(move || asking.request())))).await?;
-        let overlay = overlay.map_err(|source| failed("start the overlay", source))?;
+        let overlay = overlay::launch(&config, parts.firewall_rules, &client, relist.clone(), shutdown).await?;
         let attached = attached(&config, facts, &ipam);
         let (ours, pods) = (config.clone(), attached.clone());
         let repair = on_thread(move || Ok(repair::start(&ours, pods))).await?;
@@ -326,7 +327,15 @@ impl Network {
     pub(crate) fn set_pod_cidrs(&self, cidrs: &[IpNet]) -> Result<(), NetworkError> {
         self.inner.ipam.lock().set_ranges(cidrs)?;
         self.inner.ranges.send_replace(cidrs.to_vec());
+        self.announce_ranges();
         Ok(())
+    }
+
+    fn announce_ranges(&self) {
+        if let Some(proxy) = self.inner.threads.proxy.as_ref().filter(|_| self.inner.config.routes_directly()) {
+            let ips = self.inner.ranges.borrow().iter().copied().map(overlay::plan::overlay_address).collect();
+            proxy.send(proxy::Input::OverlayIps(ips));
+        }
     }
 
     #[cfg(test)]
@@ -335,6 +344,7 @@ impl Network {
     }
 
     pub(crate) fn announce_all(&self) {
+        self.announce_ranges();
         let known: Vec<Attachment> = self.inner.ipam.lock().attachments().cloned().collect();
         for attachment in known {
             self.announce(&attachment.uid, Some(&attachment));

@@ -150,7 +150,9 @@ pub(crate) fn delete_links(instance_id: &str, unwanted: impl Fn(&Link) -> bool) 
     let owner = names::link_alias(instance_id, "");
     let mut socket = Socket::route().map_err(NetlinkError::from)?;
     let mut batch = Batch::new();
-    for link in socket.links()?.iter().filter(|link| link.alias.starts_with(&owner) && unwanted(link)) {
+    // A link gets its alias after it is made.
+    let is_own = |link: &Link| link.alias.starts_with(&owner) || link.name == names::wireguard_link(instance_id);
+    for link in socket.links()?.iter().filter(|link| is_own(link) && unwanted(link)) {
         batch.delete_link(&link.name);
     }
     Ok(socket.apply(&mut batch)?)

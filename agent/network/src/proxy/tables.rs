@@ -217,6 +217,8 @@ pub struct Settings {
     pub cluster_dns: Option<IpAddr>,
     /// The node's address.
     pub node_ip: Option<IpAddr>,
+    /// The node's address on the overlay, where routes to other nodes can move between links.
+    pub overlay_ip: Option<IpAddr>,
 }
 
 impl Settings {
@@ -389,7 +391,11 @@ impl Settings {
             // Pods of other nodes answer to an address that leads back the way that the packet came.
             let mut entering = within(Address::Source, cidr, false);
             entering.extend(within(Address::Destination, cidr, true));
-            entering.push(Expr::Masquerade);
+            match self.overlay_ip.map(super::super::netlink::route::octets) {
+                // The kernel ends a masqueraded connection when its route moves to another link.
+                Some(source) => entering.extend([Expr::Immediate(0, source), Expr::Snat(0)]),
+                None => entering.push(Expr::Masquerade),
+            }
             rules.push(entering);
             let multicast = if family == Family::Ip { MULTICAST_V4 } else { MULTICAST_V6 };
             let mut many = within(Address::Destination, multicast, true);

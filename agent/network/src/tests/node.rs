@@ -76,7 +76,7 @@ impl Host {
             teardown::remember(&config).unwrap();
             let ipam = ipam::Ipam::load(config.agent_dir.join("ipam")).unwrap();
             let sender = proxy::start(&config, health, Box::new(|| ())).unwrap();
-            let overlay = overlay::start(&config, Box::new(|| ())).unwrap();
+            let overlay = overlay::start(&config, None, true, Box::new(|| ())).unwrap();
             let attached = network::attached(&config, facts, &ipam);
             let known: Vec<_> = ipam.attachments().cloned().collect();
             let threads = Threads {
