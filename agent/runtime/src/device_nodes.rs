@@ -82,6 +82,7 @@ mod tests {
         let mut config = ContainerConfig { devices: vec![device(true), device(false)], ..ContainerConfig::default() };
         (config.linux.security_context.run_as_user, config.linux.security_context.run_as_group) = (Some(7), Some(8));
         let owners: Vec<_> = of_container(&config).unwrap().iter().map(|node| (node.uid, node.gid)).collect();
-        assert_eq!(owners, [(7, 8), (0, 0)]);
+        let null = fs::metadata("/dev/null").unwrap();
+        assert_eq!(owners, [(7, 8), (null.uid(), null.gid())]);
     }
 }
