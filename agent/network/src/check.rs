@@ -135,7 +135,15 @@ pub fn has_link_kind(kind: &'static str) -> bool {
 fn settings(family: Family, address: &str) -> Settings {
     let ip: Option<std::net::IpAddr> = address.parse().ok();
     let range = ip.map(ipnet::IpNet::from);
-    Settings { family, cluster_cidr: range, service_cidr: range, cluster_dns: ip, node_ip: ip, overlay_ip: None }
+    Settings {
+        family,
+        cluster_cidr: range,
+        service_cidr: range,
+        cluster_dns: ip,
+        node_ip: ip,
+        has_cni: false,
+        overlay_ip: None,
+    }
 }
 
 /// The fixed rules use every expression that we have.
@@ -162,7 +170,7 @@ mod tests {
     fn a_kernel_that_runs_our_other_tests_has_all_that_is_needed() {
         if crate::tests::is_root() {
             let facts = facts();
-            assert_eq!(facts.len(), 7);
+            assert_eq!(facts.len(), 8);
             assert!(facts.iter().all(|fact| fact.optional || fact.lack.is_none()), "{facts:?}");
         }
     }

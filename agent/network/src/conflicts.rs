@@ -73,6 +73,7 @@ pub(crate) fn overlap(
     let mut socket = Socket::route()?;
     let (links, networks) = (socket.links()?, socket.networks()?);
     let foreign = |device: u32| links.iter().find(|link| link.index == device && link.is_up && !is_ours(link));
+    let foreign = |device: u32| foreign(device).filter(|link| backend != OverlayBackend::None || !is_of_cni(link));
     let pods = pods.iter().map(|range| ("--cluster-cidr", *range, backend != OverlayBackend::None));
     for (flag, range, owns_routes) in pods.chain(services.iter().map(|range| ("--service-cidr", *range, true))) {
         let address =
@@ -99,6 +100,11 @@ pub(crate) fn overlap(
 /// The name counts too: a link gets its alias after it is made.
 fn is_ours(link: &Link) -> bool {
     names::is_ours(&link.alias) || ["co4-", "co6-", "cow-"].iter().any(|prefix| link.name.starts_with(prefix))
+}
+
+/// The links of well-known CNI plug-ins, which exist before their configuration does and outlive an uninstallation.
+fn is_of_cni(link: &Link) -> bool {
+    ["cni", "flannel", "cilium_", "tunl0", "vxlan.calico", "kube-"].iter().any(|prefix| link.name.starts_with(prefix))
 }
 
 /// The node's end of a pod's link has no IPv4 address unless a network manager has taken it for an uplink.

@@ -179,6 +179,9 @@ fn shared(path: &Path, run: impl FnOnce() -> Result<Vec<Failure>, NetworkError>)
 
 impl Setup {
     fn probe(&self, agent_dir: &Path) -> Result<Vec<Failure>, NetworkError> {
+        if super::cni::is_active(agent_dir) {
+            return Ok(self.probe_from_node());
+        }
         let ranges = ipam::stored_ranges(&agent_dir.join("ipam"));
         if ranges.is_empty() {
             return Ok(Vec::new());
@@ -224,6 +227,18 @@ impl Setup {
         }
         failures.dedup_by(|a, b| a.target == b.target);
         Ok(failures)
+    }
+
+    /// CNI plug-ins attach only pods that the API knows, so the node itself probes what remains ours.
+    fn probe_from_node(&self) -> Vec<Failure> {
+        let service = self.api_service.map(|ip| (Target::Service, SocketAddr::new(ip, API_SERVICE_PORT)));
+        let dns = self.cluster_dns.iter().map(|ip| (Target::Dns, SocketAddr::new(*ip, crate::dns::PORT)));
+        let failures = service.into_iter().chain(dns).filter_map(|(target, to)| {
+            let error = retry(|| self.attempt(&target, to)).err()?;
+            let failure = self.explain(target, to, &error);
+            Some(Failure { what: failure.what.trim_start_matches("a pod on ").to_owned(), ..failure })
+        });
+        failures.collect()
     }
 
     fn attempt(&self, target: &Target, to: SocketAddr) -> io::Result<()> {

@@ -94,7 +94,7 @@ pub fn teardown(instance_id: &str, agent_dir: &Path) -> Vec<NetworkError> {
     let namespace = match &record {
         Some(record) if record.boot_id == boot_id() => match find_namespace(record.namespace) {
             Some(file) => Some(file),
-            None => return Vec::new(),
+            None => return super::cni::teardown(agent_dir, false).err().into_iter().collect(),
         },
         _ => None,
     };
@@ -118,6 +118,7 @@ pub fn teardown(instance_id: &str, agent_dir: &Path) -> Vec<NetworkError> {
 
 fn remove_all(instance_id: &str, agent_dir: &Path, record: Option<&Record>) -> Vec<NetworkError> {
     let mut errors = Vec::new();
+    errors.extend(super::cni::teardown(agent_dir, true).err());
     errors.extend(delete_links(instance_id, |_| true).err());
     let tables = Kernel::open(names::table(instance_id), Vec::new())
         .map_err(NetlinkError::from)

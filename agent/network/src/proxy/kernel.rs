@@ -160,6 +160,13 @@ impl Kernel {
         changed
     }
 
+    /// Has the next rebuild write the rules for pods of CNI plug-ins; returns whether that is a change.
+    pub fn set_cni(&mut self) -> bool {
+        let changed = self.families.iter().any(|settings| !settings.has_cni);
+        self.families.iter_mut().for_each(|settings| settings.has_cni = true);
+        changed
+    }
+
     /// Forgets connections over TCP that were led to an address.
     pub fn forget_streams(&mut self, to: IpAddr) -> Result<(), NetlinkError> {
         let tcp = protocol_number(super::super::Protocol::Tcp);

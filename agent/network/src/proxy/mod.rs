@@ -80,6 +80,8 @@ pub(crate) enum Input {
     NodeIps(Vec<IpAddr>),
     /// The node's addresses on the overlay, with direct routing.
     OverlayIps(Vec<IpAddr>),
+    /// CNI plug-ins have taken over the pods.
+    Cni,
     /// The addresses of all nodes.
     Nodes(Addresses),
     /// A listener of the host has opened or closed.
@@ -159,6 +161,7 @@ fn settings(config: &NetworkConfig) -> Vec<Settings> {
             service_cidr: cidr(&config.service_cidrs),
             cluster_dns: ip(&config.cluster_dns),
             node_ip: ip(&config.node_ips),
+            has_cni: super::cni::is_active(&config.agent_dir),
             overlay_ip: None,
         }
     };
@@ -340,6 +343,7 @@ impl Worker {
                 (self.node_ips, self.built) = (ips, false);
             }
             Input::OverlayIps(ips) => self.built &= !self.kernel.set_overlay_ips(&ips),
+            Input::Cni => self.built &= !self.kernel.set_cni(),
             Input::Nodes(addresses) => self.machine.nodes = addresses,
             Input::Listeners => self.exposed.clear(),
             Input::Recorder(recorder) => self.recorder = Some(recorder),

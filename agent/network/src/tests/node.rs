@@ -81,6 +81,7 @@ impl Host {
             let known: Vec<_> = ipam.attachments().cloned().collect();
             let threads = Threads {
                 policy: Some(Enforcer::start(&config, &known).unwrap()),
+                cni: None,
                 proxy: Some(sender.clone()),
                 overlay: Some(overlay.clone()),
                 repair: Some(repair::start(&config, attached.clone()).unwrap()),
