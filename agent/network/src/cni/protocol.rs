@@ -19,7 +19,7 @@ pub struct PluginError {
     network: String,
     command: &'static str,
     #[source]
-    pub(super) source: CallError,
+    pub(super) source: Box<CallError>,
 }
 
 /// A chain, with what it takes to call it.
@@ -106,7 +106,7 @@ impl Caller<'_> {
     }
 
     fn error(&self, command: &'static str, plugin: &str, source: CallError) -> PluginError {
-        PluginError { plugin: plugin.to_owned(), network: self.chain.name.clone(), command, source }
+        PluginError { plugin: plugin.to_owned(), network: self.chain.name.clone(), command, source: Box::new(source) }
     }
 }
 

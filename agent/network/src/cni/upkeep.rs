@@ -33,8 +33,11 @@ const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 impl Cni {
     /// Follows the configuration and the plug-ins' STATUS.
     pub(crate) async fn follow_configuration(&self) {
+        if !self.options.is_enabled {
+            return;
+        }
         let (mut last, mut had_failed, mut polls) = (None, false, 0_u32);
-        while self.options.is_enabled {
+        loop {
             let configuration = self.configuration();
             let finding = match (&configuration, self.activate()) {
                 (_, Err(error)) => Some(Finding::new(explain(&error), "make the data directory writable")),
@@ -63,7 +66,7 @@ impl Cni {
     async fn status(&self, chain: Option<&Chain>) -> Option<Finding> {
         let caller = Caller { timeout: self.options.timeout.min(STATUS_TIMEOUT), ..self.caller(chain?) };
         let error = caller.status().await.err()?;
-        let blocking = matches!(&error.source, CallError::Reported { code, .. } if UNAVAILABLE.contains(code));
+        let blocking = matches!(&*error.source, CallError::Reported { code, .. } if UNAVAILABLE.contains(code));
         Some(Finding { blocking, ..Finding::new(explain(&error), "check the plug-in's pod on this node and its log") })
     }
 
@@ -159,7 +162,7 @@ pub(crate) fn teardown(agent_dir: &Path, is_in_its_namespace: bool) -> Result<()
             let runtime = runtime.map_err(|source| NetworkError::Kernel { step: "run CNI plug-ins".into(), source })?;
             let caller = Caller { chain: &record.chain, bin_dirs: &record.bin_dirs, timeout: TEARDOWN_TIMEOUT };
             if let Err(error) = runtime.block_on(caller.delete(&record)) {
-                is_responsive = !matches!(error.source, CallError::Timeout(_));
+                is_responsive = !matches!(*error.source, CallError::Timeout(_));
                 tracing::warn!(pod = record.pod.name, error = explain(&error), "failed to release a pod's network");
             }
         }
