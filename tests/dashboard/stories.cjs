@@ -105,6 +105,30 @@ story("a picture marks each kind of broken link, and mends with the objects", as
   kubectl("delete", "namespace", "broken", "--wait=false");
 });
 
+story("unusual objects are shown without a false alarm", async (page) => {
+  const typed = (name, spec) => object("v1", "Service", name, { spec });
+  const template = { spec: { restartPolicy: "Never", containers: [shell("exit 3")] } };
+  apply(
+    "unusual",
+    object("v1", "ConfigMap", "keys", { data: { constructor: "plain text" }, binaryData: { blob: "/w==" } }),
+    typed("alias", { type: "ExternalName", externalName: "db.example", selector: { app: "none" } }),
+    typed("manual", { ports: [{ port: 80 }] }),
+    ingress("site", "unusual.example", { "/": ["manual", 80], "/db": ["alias", 80] }),
+    object("batch/v1", "Job", "once", { spec: { backoffLimit: 0, template } }),
+  );
+  await page.visit("/r/configmaps/unusual/keys");
+  await page.sees("plain text");
+  await page.sees("1 B of binary data");
+  await page.visit("/r/services/unusual/alias");
+  await page.sees("db.example");
+  assert.deepEqual(await page.locator(".tabs a").allInnerTexts(), ["Details", "Application", "YAML"]);
+  await page.visit("/applications?ns=unusual");
+  await page.sees("No selector · 80");
+  await page.sees("Job once: Job has reached the specified backoff limit");
+  assert.equal(await page.locator(".problems .notice").count(), 1);
+  kubectl("delete", "namespace", "unusual", "--wait=false");
+});
+
 story("logs follow, are searched, and cover a workload's pods and a previous run", async (page) => {
   const counter = shell('i=0; while :; do i=$((i + 1)); printf "\\033[32mline $i\\033[m\\n"; sleep 0.2; done');
   const once = shell("if [ -e /state/ran ]; then echo second run; sleep 999; fi; echo >/state/ran; echo first run; exit 3", { volumeMounts: [{ name: "state", mountPath: "/state" }] });

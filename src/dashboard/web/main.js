@@ -7,11 +7,12 @@
 // | `views/` | one file for each page, and for each tab of an object's page |
 
 import { home, loadUser } from "./lib/access.js";
-import { ApiError, hasLink, onSignedOut, redeemLink } from "./lib/api.js";
+import { ApiError, hasLink, messageOf, onSignedOut, redeemLink } from "./lib/api.js";
 import { h, sleep } from "./lib/dom.js";
 import { findKind, loadKinds } from "./lib/kinds.js";
 import { ALL, startRouter } from "./lib/router.js";
 import { connect } from "./lib/streams.js";
+import { toast } from "./parts/dialog.js";
 import { failure, page } from "./parts/states.js";
 import { applicationsView } from "./views/applications.js";
 import { applyView } from "./views/apply.js";
@@ -48,6 +49,8 @@ async function start() {
     isSignedOut = true;
     leave.abort();
   });
+  // A view that fails on an unusual object must not stay blank without a word.
+  addEventListener("error", ({ error }) => error && toast(`A part of this page cannot be shown: ${messageOf(error)}`));
   // Opening a new link in this tab changes only the fragment.
   addEventListener("hashchange", () => hasLink() && location.reload());
   for (;;) {

@@ -1,7 +1,7 @@
 // Applications as graphs: route, Service, workload, pod, volume and node, with the links that do not hold.
 
 import { entries, plural, selectorText, shortName } from "./format.js";
-import { diagnose, severity } from "./health.js";
+import { diagnose, podSelector, severity } from "./health.js";
 
 /** The kinds that graphs are made of, where the cluster has them. */
 export const SOURCES = [
@@ -118,6 +118,8 @@ class Builder {
       if (pod.spec.nodeName) this.link(vertex, this.referenced("node", { apiVersion: "v1", kind: "Node", name: pod.spec.nodeName }, undefined));
       if (!isFinished(pod)) this.addClaims(vertex, pod);
     }
+    const own = workload.column === "workload" && workload.object?.spec && diagnose(workload.object);
+    if (own && own.tone === "bad" && own.what) this.link(workload, workload, `${workload.label} ${workload.name}: ${own.what}`);
     if (shown.length < pods.length) {
       this.link(workload, this.add({ key: `more ${workload.key}`, column: "pod", label: "", name: plural(pods.length - shown.length, "more pod"), note: "", tone: "idle" }));
     }
@@ -142,9 +144,13 @@ class Builder {
 
   /** @param {Item} service */
   addService(service) {
-    const { selector = {}, type, ports, externalName } = service.spec;
-    const vertex = this.vertex("service", service, externalName ?? `${type} · ${entries(ports).map(({ port }) => port).join(", ")}`);
-    if (externalName || !Object.keys(selector).length || !this.known.has("Pod")) return;
+    const { type, ports, externalName, clusterIP } = service.spec;
+    const selector = podSelector(service);
+    const words = [selector ? (clusterIP === "None" ? "Headless" : type) : "No selector", entries(ports).map(({ port }) => port).join(", ")];
+    const vertex = this.vertex("service", service, type === "ExternalName" ? externalName : words.filter(Boolean).join(" · "));
+    // What is behind it is outside of the picture, so its health is unknown.
+    if (!selector) vertex.tone = "idle";
+    if (!selector || !this.known.has("Pod")) return;
     let isUsed = false;
     for (const [workload, pods] of this.workloads) {
       // The template counts for a workload that has no pods now.
@@ -187,7 +193,7 @@ class Builder {
         this.link(vertex, this.add({ key: `Service/${namespace}/${name}`, column: "service", label: "Service", name, note: `in ${namespace}`, tone: "idle", object }));
       } else if (service) {
         const ports = entries(service.spec.ports);
-        const hasPort = service.spec.externalName || ports.some((one) => one.port === port || one.name === port);
+        const hasPort = service.spec.type === "ExternalName" || ports.some((one) => one.port === port || one.name === port);
         const problem = `${subject} port ${port} of Service ${name}, which has only ${ports.map(portName).join(", ") || "no ports"}.`;
         this.link(vertex, this.vertex("service", service), hasPort ? undefined : problem);
       } else {

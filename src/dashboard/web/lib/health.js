@@ -145,5 +145,6 @@ export const severity = (tone) => ["bad", "warn", "good", "idle"].indexOf(tone ?
 /** The label selector of the pods that belong to an object; undefined if it has none. @param {Item} object @returns {Json} */
 export function podSelector(object) {
   const hasPods = ["v1 Service", "v1 ReplicationController", "batch/v1 Job"].includes(`${object.apiVersion} ${object.kind}`) || object.apiVersion === "apps/v1";
-  return hasPods && Object.keys(object.spec?.selector ?? {}).length ? object.spec.selector : undefined;
+  // Kubernetes ignores the selector of an alias.
+  return hasPods && object.spec?.type !== "ExternalName" && Object.keys(object.spec?.selector ?? {}).length ? object.spec.selector : undefined;
 }

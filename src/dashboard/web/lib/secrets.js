@@ -15,7 +15,7 @@ export function conceal(object, before) {
   if (!isSecret(object)) return object;
   /** @param {Labels | undefined} values @param {Labels | undefined} old */
   const mask = (values, old) =>
-    values && Object.fromEntries(Object.entries(values).map(([key, value]) => [key, old && key in old && old[key] !== value ? "(hidden, changed)" : HIDDEN]));
+    values && Object.fromEntries(Object.entries(values).map(([key, value]) => [key, old && Object.hasOwn(old, key) && old[key] !== value ? "(hidden, changed)" : HIDDEN]));
   // Other deployment tools keep copies in annotations of their own.
   const isCopy = (/** @type {string} */ value) => /"(data|stringData)"\s*:/.test(value);
   const annotations = object.metadata.annotations && Object.fromEntries(Object.entries(object.metadata.annotations).map(([key, value]) => [key, isCopy(value) ? HIDDEN : value]));

@@ -109,10 +109,11 @@ function dataCard(object, revealed, changed) {
     };
     return [key, [h("button", { "aria-label": `${verb} ${key}`, onclick }, verb), isShown && encoded(value ?? "")]];
   };
-  /** @type {[string, Child][]} */
+  /** @param {Labels | undefined} values @param {(value: string) => Child} show @returns {[string, Child][]} */
+  const shown = (values, show) => Object.entries(values ?? {}).map(([key, value]) => [key, show(value ?? "")]);
   const rows = isSecret(object)
     ? Object.entries(object.data ?? {}).map(secret)
-    : Object.entries({ ...object.data, ...object.binaryData }).map(([key, value]) => [key, object.binaryData?.[key] ? encoded(value) : code(value)]);
+    : [...shown(object.data, code), ...shown(object.binaryData, encoded)];
   return card("Data", rows.length ? facts(rows) : h("p", { class: "muted" }, "It has no keys."));
 }
 
@@ -176,7 +177,8 @@ export function detailsTab(subject) {
     const top = found.findLast(({ controller }) => controller) ?? { ...kind, name };
     const topKind = kindOf(top);
     owners = found;
-    if (topKind && !isNode && (await can("patch", topKind, namespace, top.name))) definition = [pageOf(topKind, { namespace, name: top.name }, { tab: "edit" }), `${top.kind} ${top.name}`];
+    // The containers of a Job cannot be changed.
+    if (topKind && !isNode && topKind.id !== "jobs.batch" && (await can("patch", topKind, namespace, top.name))) definition = [pageOf(topKind, { namespace, name: top.name }, { tab: "edit" }), `${top.kind} ${top.name}`];
     draw();
   });
   subject.observe(draw);

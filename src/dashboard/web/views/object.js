@@ -94,7 +94,9 @@ export function objectView(kind, namespace, name, visit) {
   };
   const live = new Live(kind, { namespace, name }, visit.signal, throttle(200, draw));
   const list = `/r/${kind.id}`;
-  const trail = h("p", { class: "trail" }, h("a", { href: inNamespace(list, visit.namespace) }, kind.title), namespace && [" / ", h("a", { href: inNamespace(list, namespace) }, namespace)]);
+  // A custom kind may have the name of a built-in one.
+  const group = kind.group.includes(".") && !kind.group.endsWith(".k8s.io") && ` of ${kind.group}`;
+  const trail = h("p", { class: "trail" }, h("a", { href: inNamespace(list, visit.namespace) }, kind.title), group, namespace && [" / ", h("a", { href: inNamespace(list, namespace) }, namespace)]);
   const view = page(name, [status, buttons], tabs, gone, content);
   view.prepend(trail);
   return view;

@@ -85,8 +85,9 @@ function backupCard({ offsite, name }, snapshots) {
 function certificateCard({ certificates }) {
   const expiry = (/** @type {Json} */ { seconds_left: left, state: validity }) =>
     left <= 0 ? state("bad", "expired") : state(validity === "ok" ? "good" : "warn", `${duration(left)} left`);
+  const brief = (/** @type {string} */ name) => name.replace(/ in \/.*\//, " in ");
   const soonest = entries(certificates).sort((a, b) => a.seconds_left - b.seconds_left);
-  return card("Certificates", facts(soonest.slice(0, 3).map((one) => [one.name, expiry(one)])), soonest.length > 3 && muted(`${soonest.length - 3} more expire later.`));
+  return card("Certificates", facts(soonest.slice(0, 3).map((one) => [brief(one.name), expiry(one)])), soonest.length > 3 && muted(`${soonest.length - 3} more expire later.`));
 }
 
 /** @param {Visit} visit */
