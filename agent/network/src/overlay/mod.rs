@@ -282,7 +282,10 @@ impl Worker {
                     unseen.remove(&object.name);
                 }
                 match Node::parse(&object.json) {
-                    Ok(node) => {
+                    Ok(mut node) => {
+                        // Its owner restores a deleted annotation, and a peer that was removed would lose its endpoint behind NAT.
+                        let known = self.nodes.get(&object.name).filter(|_| object.name != self.own.node_name);
+                        node.public_key = node.public_key.or(known.and_then(|known| known.public_key));
                         self.dirty |= self.nodes.get(&object.name) != Some(&node);
                         self.nodes.insert(object.name, node);
                     }

@@ -99,6 +99,33 @@ fn a_segment_that_filters_sources_keeps_vxlan_also_when_it_starts_later() {
 }
 
 #[test]
+fn a_segment_that_passes_only_icmp_and_vxlan_keeps_vxlan() {
+    if !can_vxlan() {
+        return;
+    }
+    let pair = Pair::new("0000d1e", Families::V4, &[1, 2], |cluster| {
+        filter_sources(cluster, "10.42.0.0/16");
+        cluster.switch.command("nft insert rule netdev cloud in ip protocol icmp accept");
+    });
+    until("probes are dropped", || !pair.cluster.switch.command("nft list ruleset").contains("packets 0 "));
+    pair.await_routes(false);
+}
+
+#[test]
+fn a_machine_that_starts_to_masquerade_its_link_returns_to_vxlan() {
+    if !can_vxlan() {
+        return;
+    }
+    let pair = Pair::new("0000d1f", Families::V4, &[1, 2], |_| ());
+    pair.await_routes(true);
+    let router = &pair.cluster.hosts[0].node;
+    router.command("nft add table ip router");
+    router.command("nft add chain ip router out { type nat hook postrouting priority 100 ; }");
+    router.command("nft add rule ip router out oifname wire masquerade");
+    pair.await_routes(false);
+}
+
+#[test]
 fn a_node_that_does_not_respond_is_reached_by_vxlan() {
     if !can_vxlan() {
         return;
@@ -126,7 +153,9 @@ fn direct_routes_outlive_the_agent_but_not_a_firewall_that_filters_forwarding() 
     let first = &pair.cluster.hosts[0].node;
     first.command("nft add table ip test");
     first.command("nft add chain ip test in { type filter hook prerouting priority 0 ; }");
-    first.command("nft add rule ip test in icmp type echo-reply ip saddr 10.42.2.1 counter");
+    first.command(
+        "nft add rule ip test in icmp type destination-unreachable ip saddr 10.42.2.1 ip daddr 10.42.1.1 counter",
+    );
     until("two checks succeed", || first.command("nft list table ip test").contains("packets 2 "));
     assert_eq!(pair.direct(), [true; 2]);
     pair.cluster.hosts[1].overlay.send(overlay::Input::Node(Event::Synced));

@@ -5,8 +5,8 @@
 //! its own from the start, so these packets pass a strict `rp_filter` while the pods still use VXLAN. Both nodes then switch
 //! together, because such a filter accepts only the path that the node itself would take. A node of an earlier version never responds.
 //!
-//! The repeated proof is an echo request that the peer's kernel must answer over the segment. It holds while the peer's agent is down,
-//! and fails when the segment starts to filter or the peer returns to VXLAN.
+//! The repeated proof is a datagram that the peer, or its kernel, must answer over the segment. It holds while the peer's agent is down,
+//! and fails when the segment starts to filter, a machine starts to masquerade, or the peer returns to VXLAN.
 //!
 //! | module | what it holds |
 //! | --- | --- |
@@ -121,10 +121,15 @@ impl Prober {
         let mut outgoing: Vec<(Neighbour, Message)> = Vec::new();
         for (key, wire) in &self.wires {
             for (source, message) in wire.receive().into_iter().filter(|_| !is_filtered) {
+                let is_sender = |one: &Neighbour| one.range.contains(&source) || one.machine == source;
                 let mut all = self.sessions.iter_mut();
-                if let Some((from, session)) = all.find(|(one, _)| one.wire() == *key && one.range.contains(&source)) {
-                    outgoing.extend(session.receive(message, now).map(|response| (*from, response)));
-                }
+                let Some((from, session)) = all.find(|(one, _)| one.wire() == *key && is_sender(one)) else { continue };
+                let response = if from.machine == source {
+                    session.receive_masqueraded(message, now)
+                } else {
+                    session.receive(message, now)
+                };
+                outgoing.extend(response.map(|response| (*from, response)));
             }
         }
         for (neighbour, session) in &mut self.sessions {

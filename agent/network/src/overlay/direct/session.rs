@@ -26,8 +26,10 @@ pub enum Message {
     Commit(Token),
     /// The sender has returned to VXLAN.
     Withdraw,
-    /// Sent as an echo request, and received as the kernel's reply.
+    /// Does the direct route still work? With the sender's token.
     Check(Token),
+    /// It does. With the token of the check.
+    Confirm(Token),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -82,14 +84,21 @@ impl Session {
                 return Some(Message::Commit(theirs));
             }
             (Message::Commit(ours), _) if ours == self.token => self.switch(now),
-            (Message::Check(ours), State::Direct { since, .. }) if ours == self.token => {
+            // The kernel responds as well, but under a rate limit.
+            (Message::Check(theirs), State::Direct { .. }) => return Some(Message::Confirm(theirs)),
+            (Message::Confirm(ours), State::Direct { since, .. }) if ours == self.token => {
                 (self.state, self.due) = (State::Direct { since, unanswered: 0 }, now + CHECK_INTERVAL);
             }
-            // It proves nothing, so it only brings the next check forward.
-            (Message::Withdraw, State::Direct { unanswered: 0, .. }) => self.due = self.due.min(now + CHECK_TIMEOUT),
+            (Message::Withdraw, _) => return self.fail(now),
             _ => {}
         }
         None
+    }
+
+    /// Returns the response to a message whose source the neighbour has masqueraded, as it would that of its pods. Its own checks
+    /// still succeed, so each is contradicted.
+    pub fn receive_masqueraded(&mut self, message: Message, now: Instant) -> Option<Message> {
+        self.fail(now).or(matches!(message, Message::Check(_)).then_some(Message::Withdraw))
     }
 
     /// Returns what is to be sent now.
@@ -105,14 +114,19 @@ impl Session {
             State::Direct { since, unanswered } if unanswered < CHECK_ATTEMPTS => {
                 (State::Direct { since, unanswered: unanswered + 1 }, CHECK_TIMEOUT, Message::Check(self.token))
             }
-            State::Direct { since, .. } => {
-                let longer = (self.hold_down * 2).clamp(HOLD_DOWN.0, HOLD_DOWN.1);
-                self.hold_down = if now.duration_since(since) < STABLE_AFTER { longer } else { Duration::ZERO };
-                (State::Held, self.hold_down, Message::Withdraw)
-            }
+            State::Direct { .. } => return self.fail(now),
         };
         (self.state, self.due) = (state, now + delay);
         Some(message)
+    }
+
+    /// Returns to VXLAN, if the route is direct.
+    fn fail(&mut self, now: Instant) -> Option<Message> {
+        let State::Direct { since, .. } = self.state else { return None };
+        let longer = (self.hold_down * 2).clamp(HOLD_DOWN.0, HOLD_DOWN.1);
+        self.hold_down = if now.duration_since(since) < STABLE_AFTER { longer } else { Duration::ZERO };
+        (self.state, self.due) = (State::Held, now + self.hold_down);
+        Some(Message::Withdraw)
     }
 
     /// Returns to VXLAN, for as long as this is called instead of [`Self::poll`].
@@ -167,7 +181,7 @@ mod tests {
         for _ in 0..100 {
             let now = session.due();
             let check = session.poll(now).unwrap();
-            session.receive(check, now);
+            session.receive(Session::new(true, 2, now).receive(check, now).unwrap(), now);
         }
         assert!(session.is_direct());
         let failed = fail(&mut session);
