@@ -60,8 +60,8 @@ pub struct ClusterArgs {
     /// none)
     #[arg(long, env = "CORACLE_API_ADDRESS", value_delimiter = ',', value_name = "IP")]
     pub api_address: Vec<String>,
-    /// Backend for pod traffic between nodes: vxlan, host-gw (all nodes on one L2 segment) or none (default: the
-    /// cluster's value, initially vxlan)
+    /// Backend for pod traffic between nodes: vxlan, wireguard-native (encrypted), host-gw (all nodes on one L2 segment)
+    /// or none (default: the cluster's value, initially vxlan)
     #[arg(long, env = "CORACLE_FLANNEL_BACKEND", value_name = "BACKEND")]
     pub flannel_backend: Option<String>,
     /// DNS domain of the cluster (default: the cluster's value, initially cluster.local)
