@@ -17,7 +17,6 @@ use k8s_openapi::api::storage::v1::StorageClass;
 
 use super::bind::SELECTED_NODE;
 use super::csi::Drivers;
-use super::devices::inventory::Inventory;
 use super::pod_info::{NodeTerm, PodInfo, Resources};
 use super::spread;
 
@@ -148,14 +147,10 @@ pub struct Budget {
 
 /// Counts by name; names whose count is zero take no room.
 #[derive(Default)]
-pub(crate) struct Tally(HashMap<Box<str>, i64>);
+struct Tally(HashMap<Box<str>, i64>);
 
 impl Tally {
-    pub(crate) fn get(&self, name: &str) -> i64 {
-        self.0.get(name).copied().unwrap_or(0)
-    }
-
-    pub(crate) fn add(&mut self, name: &str, by: i64) {
+    fn add(&mut self, name: &str, by: i64) {
         let count = self.0.entry(name.into()).or_default();
         *count += by;
         if *count == 0 {
@@ -190,8 +185,6 @@ pub struct ClusterSnapshot {
     pub classes: HashMap<Box<str>, Class>,
     /// Limits and capacities of CSI drivers.
     pub csi: Drivers,
-    /// What dynamic resource allocation hands out.
-    pub devices: Inventory,
     /// Disruption budgets by key.
     pub budgets: BTreeMap<Key, Budget>,
 }
@@ -216,7 +209,7 @@ impl ClusterSnapshot {
 
     /// How many nodes have an image.
     pub fn nodes_with_image(&self, image: &str) -> i64 {
-        self.image_counts.get(image)
+        self.image_counts.0.get(image).copied().unwrap_or(0)
     }
 
     /// The nodes with pods of a controller, and how many each has.

@@ -60,12 +60,7 @@ pub const NAMESPACES: Collection = Collection { path: "/api/v1/namespaces", fold
 pub const NODES: Collection = Collection {
     path: "/api/v1/nodes",
     folder: "nodes",
-    keep: &[
-        &["spec", "podCIDR"],
-        &["spec", "podCIDRs"],
-        &["status", "addresses"],
-        &["metadata", "annotations", crate::overlay::wireguard::keys::ANNOTATION],
-    ],
+    keep: &[&["spec", "podCIDR"], &["spec", "podCIDRs"], &["status", "addresses"]],
 };
 
 /// The settings of the cluster DNS: the one ConfigMap that every node may read.

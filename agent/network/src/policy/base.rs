@@ -81,8 +81,7 @@ pub fn of_family(family: Family, rule: Vec<Expr>) -> Statement {
     (family, [vec![Expr::Family(0), Expr::Equal(0, vec![family.number()])], rule].concat())
 }
 
-/// The map from the links of isolated pods to their chains.
-pub fn dispatch_map(direction: Direction) -> String {
+fn dispatch_map(direction: Direction) -> String {
     format!("{}-policies", direction.name())
 }
 
