@@ -4,8 +4,9 @@ use std::net::IpAddr;
 
 use clap::Args;
 use coracle_apimachinery::load_balancer::AddressPool;
-use coracle_common::overlay::OverlayBackend;
+use coracle_common::overlay::{BackendError, OverlayBackend};
 use coracle_network::announce::placement;
+use coracle_network::check::has_link_kind;
 use coracle_server::cluster_settings::named::{NONE, Named, Setting};
 use coracle_server::cluster_settings::values::{CHOOSE_API_ADDRESS, api_address, port_range};
 use coracle_server::join::agreement::{Agreement, CLUSTER_COMPONENTS, INGRESS};
@@ -177,9 +178,9 @@ fn cidrs(text: &str, (longest_v4, longest_v6): (u8, u8)) -> Result<Vec<IpNet>, S
     }
 }
 
-fn parse_backend(text: &str) -> Result<OverlayBackend, String> {
-    match text.parse::<OverlayBackend>().map_err(|error| error.to_string())? {
-        OverlayBackend::WireguardNative => Err("Coracle has no WireGuard backend yet; use vxlan or host-gw".to_owned()),
-        backend => Ok(backend),
-    }
+fn parse_backend(text: &str) -> Result<OverlayBackend, BackendError> {
+    text.parse().map_err(|error| match error {
+        BackendError::Wireguard if !has_link_kind("wireguard") => BackendError::KernelLacksWireguard,
+        error => error,
+    })
 }

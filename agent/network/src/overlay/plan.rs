@@ -132,7 +132,7 @@ pub fn desired(own: &Own, nodes: &BTreeMap<String, Node>) -> Desired {
                         "the node has no InternalIP of the range's family, which host-gw needs",
                     ))),
                 },
-                OverlayBackend::WireguardNative | OverlayBackend::None => {}
+                OverlayBackend::None => {}
             }
         }
     }
