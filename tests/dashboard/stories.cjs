@@ -146,6 +146,31 @@ story("logs follow, are searched, and cover a workload's pods and a previous run
   await eventually(async () => assert.deepEqual(await page.locator(".log > div").allInnerTexts(), ["first run"]));
 });
 
+story("the log of a failing init container opens first, without control sequences and with its long lines", async (page) => {
+  const script = String.raw`printf '\033[38:2::1:2:3ma\033(B\033]8;;http://x\033\\b\rc\n'; head -c 30000 /dev/zero | tr '\0' x; echo END; exit 1`;
+  apply("init", pod("slow", hello, { restartPolicy: "Never", initContainers: [shell("true", { name: "first" }), shell(script, { name: "second" })] }));
+  await awaitField("init", "pod/slow", ".status.phase", "Failed");
+  await page.visit("/r/pods/init/slow?tab=logs");
+  await page.sees("Download has the rest");
+  assert.equal(await page.locator(".log > div").first().innerText(), "ab c");
+  await page.getByLabel("Search the log").fill("xEND");
+  await page.sees("1 of 2 lines");
+  kubectl("delete", "namespace", "init", "--wait=false");
+});
+
+story("an edit that undoes a concurrent change warns of it", async (page) => {
+  apply("race", deployment("web", 0, hello));
+  await page.visit("/r/deployments.apps/race/web?tab=edit");
+  await rewrite(page, "replicas:", "replica:");
+  await page.sees(/^strict decoding error: unknown field "spec.replica"$/);
+  kubectl("-n", "race", "set", "env", "deployment/web", "THEIRS=1");
+  await rewrite(page, "replica:", "replicas:");
+  await page.sees("No change.");
+  await page.push("Back to the text");
+  await rewrite(page, "local/hello", "local/other");
+  await page.sees("spec.template.spec.containers has changed since you opened the editor");
+});
+
 story("a person types into a shell", async (page) => {
   apply("shell", pod("box", shell("sleep 999")), pod("bare", hello));
   await page.visit("/r/pods/shell/box?tab=shell");

@@ -34,8 +34,11 @@ export const statusesOf = (pod) => ["initContainerStatuses", "containerStatuses"
 /** @param {Item} pod @param {string} container */
 export const statusOf = (pod, container) => statusesOf(pod).find(({ name }) => name === container);
 
-/** The container that kubectl would choose. @param {Item} pod @returns {string} */
+/** The init container that the pod waits for, or else the container that kubectl would choose. @param {Item} pod @returns {string} */
 export function defaultContainer(pod) {
+  const isReached = (/** @type {Json} */ { containerID, lastState }) => containerID || lastState?.terminated;
+  const awaited = !entries(pod.status?.containerStatuses).some(isReached) && entries(pod.status?.initContainerStatuses).findLast(isReached);
+  if (awaited && awaited.state?.terminated?.exitCode !== 0) return awaited.name;
   const named = pod.metadata.annotations?.["kubectl.kubernetes.io/default-container"];
   return containersOf(pod).find(({ name }) => name === named)?.name ?? pod.spec.containers[0].name;
 }

@@ -7,11 +7,11 @@ import { stream } from "./streams.js";
 
 const RETRY_DELAY = 1500;
 /** Characters of a line that are kept. */
-const LINE_MAX = 10_000;
+const LINE_MAX = 1_000_000;
 const STAMPED = /^(\d{4}-\d\d-\d\dT[\d:]{8})(?:\.(\d+))?(Z|[+-][\d:]{5}) ?/;
 /** Colours, other control sequences of terminals, and the end of a line from one. */
 // eslint-disable-next-line no-control-regex
-const SEQUENCES = /\x1b\[[0-9;?]*[A-Za-z]|\r$/g;
+const SEQUENCES = /\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)|[ -/]*[0-~])|\r$/g;
 
 /** `time` is in UTC with nine decimals, so that it sorts as text. @typedef {{time: string, text: string}} Line */
 
@@ -19,7 +19,7 @@ const SEQUENCES = /\x1b\[[0-9;?]*[A-Za-z]|\r$/g;
 function toLine(raw, otherwise) {
   const [stamp = "", seconds, fraction = "", zone] = STAMPED.exec(raw) ?? [];
   const utc = zone === "Z" || !stamp ? seconds : new Date(seconds + zone).toISOString().slice(0, 19);
-  const text = raw.slice(stamp.length, stamp.length + LINE_MAX).replace(SEQUENCES, "");
+  const text = raw.slice(stamp.length, stamp.length + LINE_MAX).replace(SEQUENCES, "").replaceAll("\r", " ");
   return { time: stamp ? `${utc}.${fraction.padEnd(9, "0")}Z` : otherwise, text: raw.length > stamp.length + LINE_MAX ? `${text}…` : text };
 }
 

@@ -26,10 +26,19 @@ async function evictable(node) {
 }
 
 /** @param {Item} pod */
+const hasFinished = (pod) => ["Succeeded", "Failed"].includes(pod.status?.phase);
+
+/** @param {Item} pod */
 function lossOf(pod) {
-  if (["Succeeded", "Failed"].includes(pod.status?.phase)) return "";
+  if (hasFinished(pod)) return "";
   if (!controllerOf(pod)) return "It has no controller and will not come back.";
   return entries(pod.spec.volumes).some(({ emptyDir }) => emptyDir) ? "The data in its emptyDir volume is lost." : "";
+}
+
+/** @param {Item} pod */
+function effectOn(pod) {
+  if (hasFinished(pod)) return "It has finished, and is removed with its log.";
+  return lossOf(pod) ? state("bad", lossOf(pod)) : "Its controller replaces it.";
 }
 
 /** The state of the eviction. @param {Item} pod @param {AbortSignal} signal */
@@ -54,7 +63,7 @@ export async function drain(kind, node) {
     patch(progress, rows.length > 0 && table(["Pod", "Effect"], rows));
   };
   const pods = await evictable(node);
-  show(pods, pods.map((pod) => (lossOf(pod) ? state("bad", lossOf(pod)) : "Its controller replaces it.")));
+  show(pods, pods.map(effectOn));
   /** @param {AbortSignal} signal */
   const act = async (signal) => {
     await mergePatch(pathOf(kind, node), { spec: { unschedulable: true } });

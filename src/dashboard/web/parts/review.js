@@ -55,11 +55,21 @@ export function editor(text, placeholder) {
   return area;
 }
 
+/** @param {Json} value */
+const isMap = (value) => Boolean(value) && Object.getPrototypeOf(value) === Object.prototype;
+/** @param {Json} map @param {string} key */
+const member = (map, key) => (Object.hasOwn(map, key) ? map[key] : undefined);
+
+/** The fields that two merge patches set to different values. @param {Json} one @param {Json} other @param {string[]} path @returns {string[]} */
+export function collisions(one, other, path = []) {
+  if (one === undefined || other === undefined) return [];
+  if (!isMap(one) || !isMap(other)) return JSON.stringify(one) === JSON.stringify(other) ? [] : [path.join(".")];
+  return Object.keys(one).flatMap((key) => collisions(one[key], member(other, key), [...path, key]));
+}
+
 /** The JSON merge patch (RFC 7386) from one value to another; undefined if they are equal. @param {Json} before @param {Json} after @returns {Json} */
 export function mergePatchOf(before, after) {
-  const isMap = (/** @type {Json} */ value) => Boolean(value) && Object.getPrototypeOf(value) === Object.prototype;
   if (!isMap(before) || !isMap(after)) return JSON.stringify(before) === JSON.stringify(after) ? undefined : (after ?? null);
-  const member = (/** @type {Json} */ map, /** @type {string} */ key) => (Object.hasOwn(map, key) ? map[key] : undefined);
   const changes = Object.keys({ ...before, ...after }).map((key) => [key, mergePatchOf(member(before, key), member(after, key))]);
   const changed = changes.filter(([, change]) => change !== undefined);
   return changed.length ? Object.fromEntries(changed) : undefined;

@@ -6,7 +6,7 @@ import { pageOf, pathOf } from "../lib/kinds.js";
 import { guardInput, navigate } from "../lib/router.js";
 import { isSecret } from "../lib/secrets.js";
 import { toast } from "../parts/dialog.js";
-import { difference, diffView, editable, editor, mergePatchOf, reviewForm } from "../parts/review.js";
+import { collisions, difference, diffView, editable, editor, mergePatchOf, reviewForm } from "../parts/review.js";
 import { empty, failure, loading, notice } from "../parts/states.js";
 
 /** The patch from an object to a text. @param {Json} original @param {string} text @returns {Promise<Json>} */
@@ -17,6 +17,12 @@ async function changesOf(original, text) {
   // Both sides have passed through YAML and have their keys in the same order.
   const [before] = await own("objects", { body: await own("yaml", { body: original }) });
   return mergePatchOf(before, objects[0]) ?? {};
+}
+
+/** The API repeats the whole patched object before the cause of a refusal. @param {Error} error @returns {never} */
+function withoutEcho(error) {
+  error.message = error.message.replace(/^.*? is invalid: patch: Invalid value: "\{.*\}": /s, "");
+  throw error;
 }
 
 /** @param {Subject} subject @param {Json} original @param {string} text */
@@ -32,7 +38,9 @@ function form({ kind, object }, original, text) {
     const current = await request(path);
     if (current.metadata.uid !== object.metadata.uid) throw new Error("The object was deleted and created again; reload the page to edit the new one.");
     const body = { ...changes, metadata: { ...changes.metadata, resourceVersion: current.metadata.resourceVersion } };
-    const result = await mergePatch(path + query({ ...parameters, dryRun: "All" }), body, { warnings });
+    const result = await mergePatch(path + query({ ...parameters, dryRun: "All" }), body, { warnings }).catch(withoutEcho);
+    // A merge patch replaces a list as a whole.
+    for (const field of collisions(changes, mergePatchOf(original, editable(current)))) warnings.push(`${field} has changed since you opened the editor. Applying undoes that change.`);
     return { body, warnings, hunks: await difference(current, result, true) };
   };
   /** A conflict only means that the object changed between two requests. @template T @param {() => Promise<T>} attempt @returns {Promise<T>} */

@@ -12,6 +12,8 @@ import { podsOf } from "../parts/related.js";
 import { checkbox, notice, searchBox, select } from "../parts/states.js";
 
 const LINES_MAX = 5000;
+/** Characters of all lines that are kept, and of one line that are drawn. */
+const [CHARACTERS_MAX, DRAWN_MAX] = [20_000_000, 10_000];
 const STREAMS_MAX = 20;
 const COLOURS = 5;
 
@@ -22,17 +24,23 @@ class Output {
   /** @type {Entry[]} */
   lines = [];
   search = "";
+  /** Characters since the last trim. */
+  #added = 0;
   element = h("div", { class: "code log fill", tabindex: 0, role: "log", "aria-label": "Log", "aria-live": "off" });
 
   /** @param {Entry[]} lines */
   add(lines) {
     this.lines = this.lines.concat(lines);
-    if (this.lines.length > 2 * LINES_MAX) this.#trim();
+    this.#added += lines.reduce((sum, { text }) => sum + text.length, 0);
+    if (this.lines.length > 2 * LINES_MAX || this.#added > CHARACTERS_MAX) this.#trim();
   }
 
   #trim() {
     this.lines.sort((a, b) => (a.time < b.time ? -1 : Number(a.time > b.time)));
-    for (const { element } of this.lines.splice(0, this.lines.length - LINES_MAX)) element?.remove();
+    this.#added = 0;
+    let room = CHARACTERS_MAX;
+    const surplus = this.lines.findLastIndex(({ text }, index) => (room -= text.length) < 0 || index < this.lines.length - LINES_MAX) + 1;
+    for (const { element } of this.lines.splice(0, surplus)) element?.remove();
   }
 
   /** @param {boolean} keepsLines */
@@ -54,7 +62,8 @@ class Output {
     let next = null;
     for (const line of this.matching.toReversed()) {
       if (!line.element) {
-        const text = pattern ? line.text.split(pattern).map((part, index) => (index % 2 ? h("mark", {}, part) : part)) : line.text;
+        const drawn = line.text.length > DRAWN_MAX ? `${line.text.slice(0, DRAWN_MAX)}… (Download has the rest)` : line.text;
+        const text = pattern ? drawn.split(pattern).map((part, index) => (index % 2 ? h("mark", {}, part) : part)) : drawn;
         line.element = h("div", {}, h("time", {}, `${line.time.slice(0, 23)} `), line.source && h("span", { class: `source c${line.colour}` }, `${line.source} `), text);
         this.element.insertBefore(line.element, next);
       }
