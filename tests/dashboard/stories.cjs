@@ -196,8 +196,9 @@ story("a person types into a shell", async (page) => {
   await page.sees(/^- \/note \[Modified\]/);
   await page.keyboard.type(":wq\n");
   await eventually(() => assert.equal(kubectl("-n", "shell", "exec", "box", "--", "cat", "/note"), "written"));
-  await page.keyboard.type("exit\n");
+  await page.keyboard.type("seq 300; exit\n");
   await page.sees("The shell has ended.");
+  assert.ok(await page.locator(".terminal").evaluate((one) => one.scrollHeight - one.scrollTop - one.clientHeight < 2), "the last lines stay in view");
   await page.visit("/r/pods/shell/bare?tab=shell");
   await page.sees("This image has no shell.");
 });
@@ -413,6 +414,13 @@ story("a user with one namespace sees it, and is offered only what their role al
   kubectl("-n", "shop", "create", "rolebinding", "scale", "--role=scale", "--user=jane");
   await page.visit("/r/deployments.apps/shop/orders");
   await eventually(async () => assert.deepEqual(await buttons(page), ["Scale"]));
+  for (const [verb, hasShell] of [["create", false], ["get", true]]) {
+    kubectl("-n", "shop", "create", "role", verb, `--verb=${verb}`, "--resource=pods/exec");
+    kubectl("-n", "shop", "create", "rolebinding", verb, `--role=${verb}`, "--user=jane");
+    await page.visit(`/r/pods/shop/${field("shop", "pods", ".items[0].metadata.name")}`);
+    await page.sees("Usage");
+    assert.equal((await page.locator(".tabs a").allInnerTexts()).includes("Shell"), hasShell);
+  }
 });
 
 story("a link works once, and other sites and host names are refused", async (page, own) => {

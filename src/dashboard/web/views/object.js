@@ -26,11 +26,13 @@ function tabsOf(kind, object) {
   const { namespace, name } = object.metadata;
   const [pods, isPod] = [builtIn("pods"), kind.id === "pods"];
   const pod = isPod ? name : "";
+  // A WebSocket is opened with GET, and the API requires `create` as well.
+  const mayExec = async () => (await Promise.all(["get", "create"].map((verb) => can(verb, pods, namespace, pod, "exec")))).every(Boolean);
   return [
     { id: "", title: "Details", view: detailsTab, suits: true },
     { id: "application", title: "Application", view: applicationTab, suits: SOURCES.includes(kind.id) },
     { id: "logs", title: "Logs", view: logsTab, suits: isPod || Boolean(podSelector(object)), isAllowed: can("get", pods, namespace, pod, "log") },
-    { id: "shell", title: "Shell", view: shellTab, suits: isPod, isAllowed: can("create", pods, namespace, pod, "exec") },
+    { id: "shell", title: "Shell", view: shellTab, suits: isPod, isAllowed: mayExec() },
     { id: "usage", title: "Usage", view: usageTab, suits: isPod, isAllowed: can("get", { ...pods, group: "metrics.k8s.io" }, namespace, pod) },
     { id: "yaml", title: "YAML", view: yamlTab, suits: true },
     { id: "edit", title: "", view: editTab, suits: kind.verbs.includes("patch"), isAllowed: can("patch", kind, namespace, name) },

@@ -29,6 +29,8 @@ function session({ object: { metadata }, signal }, container, status, restart) {
     const hint = `This image has no shell. Attach a container that has one: \`kubectl debug -it -n ${metadata.namespace} ${metadata.name} --image=busybox --target=${container}\``;
     const again = h("div", { class: "toolbar" }, h("button", { onclick: restart }, "Start a new shell"));
     patch(status, notice(outcome ? "warn" : "idle", h("p", { class: "message" }, outcome || "The shell has ended."), lacksShell ? h("p", {}, withCode(hint)) : again));
+    // The notice has taken the room of the last lines.
+    terminal.element.scrollTop = terminal.element.scrollHeight;
   };
   signal.addEventListener("abort", () => socket.close());
   const press = (/** @type {string} */ sequence) => {
