@@ -3,8 +3,8 @@
 const fs = require("node:fs");
 const path = require("node:path");
 const zlib = require("node:zlib");
-const { launch, open } = require("./browser.cjs");
-const { apply, hello, pod, startDashboard } = require("./cluster.cjs");
+const { SIZES, launch, open } = require("./browser.cjs");
+const { apply, hello, kubectl, pod, startDashboard } = require("./cluster.cjs");
 
 const LOADS = 9;
 const SCROLL_SECONDS = 10;
@@ -38,9 +38,25 @@ function scroll(page) {
   }, SCROLL_SECONDS);
 }
 
+/** Frames a second, and the median, 99th percentile and longest of their intervals. */
+function smoothness(intervals) {
+  const times = [0.5, 0.99, 1].map((share) => quantile(intervals, share).toFixed(0)).join(", ");
+  return `${(intervals.length / SCROLL_SECONDS).toFixed(0)} frames a second; median, p99, longest ${times} ms`;
+}
+
+/** What this browser achieves on this machine without any script or style of ours. */
+async function scrollPlainTable(browser) {
+  const page = await browser.newPage({ viewport: SIZES.desktop });
+  const rows = Array.from({ length: 1000 }, (_, number) => `<tr height=38><td>web-${number}<td>0/1<td>Pending<td>0<td>5s`);
+  await page.setContent(`<div class=grid style="height: 700px; overflow: auto"><table width=100%>${rows.join("")}</table></div>`);
+  row("a static table: scrolling", smoothness(await scroll(page)));
+  await page.close();
+}
+
 async function main() {
   const [dashboard, browser] = await Promise.all([startDashboard(), launch()]);
   try {
+    await scrollPlainTable(browser);
     const page = await open(browser, dashboard.link);
     await page.addInitScript(() => {
       window.appeared = {};
@@ -63,7 +79,8 @@ async function main() {
     for (const count of [100, 10_000]) {
       const namespace = `pods-${count}`;
       await page.visit("/kinds");
-      apply(namespace, { apiVersion: "v1", kind: "ServiceAccount", metadata: { name: "default" } });
+      apply(namespace);
+      kubectl("-n", namespace, "wait", "--for=create", "serviceaccount/default");
       // No scheduler has this name, so the pods only exist in the API.
       const numbers = Array(count).keys();
       await Promise.all(Array.from({ length: 16 }, async () => {
@@ -72,12 +89,12 @@ async function main() {
       row(`${count} pods: first paint; first rows`, await medians(`/r/pods?ns=${namespace}`, ".grid td a"));
       await page.locator(".heading").getByText(count.toLocaleString("en"), { exact: true }).waitFor();
       row(`${count} pods: all loaded`, `${(await page.evaluate(() => performance.now())).toFixed(0)} ms`);
+      row(`${count} pods: scrolling`, smoothness(await scroll(page)));
       let changes = 0;
       const change = () => send("PATCH", `${namespace}/pods/web-${(++changes * 37) % count}/status`, "application/merge-patch+json", { status: { reason: `Change${changes}` } });
       const updates = setInterval(change, 1000 / UPDATES_PER_SECOND);
       const intervals = await scroll(page).finally(() => clearInterval(updates));
-      const times = [0.5, 0.99, 1].map((share) => quantile(intervals, share).toFixed(0)).join(", ");
-      row(`${count} pods: scrolling during ${(changes / SCROLL_SECONDS).toFixed(0)} changes a second`, `${(intervals.length / SCROLL_SECONDS).toFixed(0)} frames a second; median, p99, longest ${times} ms`);
+      row(`${count} pods: scrolling during ${(changes / SCROLL_SECONDS).toFixed(0)} changes a second`, smoothness(intervals));
     }
     const web = path.join(__dirname, "../../src/dashboard/web");
     const files = Buffer.concat(fs.readdirSync(web, { recursive: true }).filter((name) => /\.(js|css|svg|html)$/.test(name)).map((name) => fs.readFileSync(path.join(web, name))));
