@@ -6,6 +6,7 @@
 //! | [`quantity`], [`time`] | scalars with a canonical form | `apimachinery/pkg/api/resource`, `metav1.Time` |
 //! | [`selector`] | labels and what selects by them | `apimachinery/pkg/labels` |
 //! | [`conditions`] | what is observed of an object | `apimachinery/pkg/api/meta` |
+//! | [`device_claim`] | how pods refer to ResourceClaims | `dynamic-resource-allocation/resourceclaim` |
 //! | [`resource`], [`qos`] | what containers and pods request and are limited to | `component-helpers/resource` |
 //! | [`quota`] | what objects use of a ResourceQuota | `apiserver/pkg/quota` |
 //! | [`address`] | which addresses may be endpoints | `core/validation` |
@@ -34,6 +35,7 @@ pub mod address;
 pub mod body;
 pub mod client;
 pub mod conditions;
+pub mod device_claim;
 pub mod duration;
 pub mod error_chain;
 pub mod field;

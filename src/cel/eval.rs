@@ -174,7 +174,7 @@ impl<'e, 'a> Evaluator<'e, 'a> {
         self.budget.spend(1)?;
         let is_optional = optional || matches!(found, Value::Optional(_));
         let value = match inner(&found) {
-            Some(Value::Map(map)) => map.field(field),
+            Some(Value::Map(map)) => map.field(field).or_else(|| map.default_value()),
             Some(Value::List(_)) => return Err(Failure::NoSuchOverload),
             _ => None,
         };
@@ -203,7 +203,7 @@ impl<'e, 'a> Evaluator<'e, 'a> {
                 };
                 (at.and_then(|at| list.get(at)), "index out of bounds")
             }
-            (Some(Value::Map(map)), key) => (map.get(key), "no such key"),
+            (Some(Value::Map(map)), key) => (map.get(key).or_else(|| map.default_value()), "no such key"),
             _ => (None, "no such key"),
         };
         match value {

@@ -22,11 +22,13 @@
 //! | `check` | names, types, the worst cost |
 //! | [`value`], [`compare`] | views of JSON and what expressions make of them |
 //! | `eval`, `functions`, `foreign`, `url` | evaluation; what functions do |
+//! | [`device`] | selectors of dynamic resource allocation |
 #![forbid(unsafe_code)]
 
 pub mod ast;
 mod check;
 pub mod compare;
+pub mod device;
 mod eval;
 mod foreign;
 mod functions;

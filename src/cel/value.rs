@@ -43,6 +43,8 @@ pub enum Value<'a> {
 pub struct Constructed<T> {
     pub of: T,
     depth: u16,
+    /// See [`Value::map_of_maps`].
+    has_default: bool,
 }
 
 impl<T> Constructed<T> {
@@ -50,7 +52,7 @@ impl<T> Constructed<T> {
         if deepest >= DEPTH_MAX {
             return Err(Failure::Error(format!("values nested more than {DEPTH_MAX} levels deep")));
         }
-        Ok(Arc::new(Constructed { of, depth: deepest + 1 }))
+        Ok(Arc::new(Constructed { of, depth: deepest + 1, has_default: false }))
     }
 }
 
@@ -209,6 +211,19 @@ impl<'a> Value<'a> {
     pub fn map(entries: Entries<'a>) -> Result<Value<'a>, Failure> {
         let deepest = entries.values().map(Value::depth).max().unwrap_or(0);
         Ok(Value::Map(Map::Constructed(Constructed::over(entries, deepest)?)))
+    }
+
+    /// A map in which selecting or indexing an absent key gives an empty map.
+    ///
+    /// # Errors
+    /// See [`Value::list`].
+    pub fn map_of_maps(entries: Entries<'a>) -> Result<Value<'a>, Failure> {
+        let deepest = entries.values().map(Value::depth).max().unwrap_or(1);
+        let mut made = Constructed::over(entries, deepest)?;
+        if let Some(made) = Arc::get_mut(&mut made) {
+            made.has_default = true;
+        }
+        Ok(Value::Map(Map::Constructed(made)))
     }
 
     /// An optional with or without a value.
@@ -387,6 +402,11 @@ impl<'a> Map<'a> {
                 entries.get(&Key::of(key).ok()?).cloned()
             }
         }
+    }
+
+    /// What stands for absent keys; see [`Value::map_of_maps`].
+    pub fn default_value(&self) -> Option<Value<'a>> {
+        matches!(self, Map::Constructed(made) if made.has_default).then(|| Value::map(Entries::new()).ok())?
     }
 
     /// The value of a key as it is in JSON, whether expressions can name it or not.

@@ -4,9 +4,9 @@ use std::net::IpAddr;
 
 use clap::Args;
 use coracle_apimachinery::load_balancer::AddressPool;
-use coracle_common::overlay::{BackendError, OverlayBackend};
+use coracle_common::overlay::OverlayBackend;
 use coracle_network::announce::placement;
-use coracle_network::check::has_link_kind;
+use coracle_network::overlay::wireguard;
 use coracle_server::cluster_settings::named::{NONE, Named, Setting};
 use coracle_server::cluster_settings::values::{CHOOSE_API_ADDRESS, api_address, port_range};
 use coracle_server::join::agreement::{Agreement, CLUSTER_COMPONENTS, INGRESS};
@@ -60,8 +60,8 @@ pub struct ClusterArgs {
     /// none)
     #[arg(long, env = "CORACLE_API_ADDRESS", value_delimiter = ',', value_name = "IP")]
     pub api_address: Vec<String>,
-    /// Backend for pod traffic between nodes: vxlan, host-gw (all nodes on one L2 segment) or none (default: the
-    /// cluster's value, initially vxlan)
+    /// Backend for pod traffic between nodes: vxlan, wireguard-native (encrypted), host-gw (all nodes on one L2 segment)
+    /// or none (default: the cluster's value, initially vxlan)
     #[arg(long, env = "CORACLE_FLANNEL_BACKEND", value_name = "BACKEND")]
     pub flannel_backend: Option<String>,
     /// DNS domain of the cluster (default: the cluster's value, initially cluster.local)
@@ -78,7 +78,7 @@ impl ClusterArgs {
         let services =
             parse(Setting::ServiceCidr, &self.service_cidr, faults, |text| cidrs(text, LONGEST_SERVICE_PREFIX));
         named.set(Setting::ServiceCidr, services, |all| &mut all.service_cidr);
-        let backend = parse(Setting::Backend, &self.flannel_backend, faults, parse_backend);
+        let backend = parse(Setting::Backend, &self.flannel_backend, faults, str::parse::<OverlayBackend>);
         named.set(Setting::Backend, backend, |all| &mut all.flannel_backend);
         let ports = parse(Setting::NodePorts, &self.service_node_port_range, faults, port_range);
         let ports = ports.map(|ports| format!("{}-{}", ports.start(), ports.end()));
@@ -178,9 +178,11 @@ fn cidrs(text: &str, (longest_v4, longest_v6): (u8, u8)) -> Result<Vec<IpNet>, S
     }
 }
 
-fn parse_backend(text: &str) -> Result<OverlayBackend, BackendError> {
-    text.parse().map_err(|error| match error {
-        BackendError::Wireguard if !has_link_kind("wireguard") => BackendError::KernelLacksWireguard,
-        error => error,
-    })
+/// Notes a backend that the node of this server could not run, before the cluster stores it. A cluster that has it already must keep
+/// its server, so there the node is NotReady instead.
+pub(super) fn check_backend(named: &Named, stored: Option<&Agreement>, faults: &mut Faults) {
+    let is_wireguard = |settings: &Agreement| settings.flannel_backend == OverlayBackend::WireguardNative;
+    if named.has(Setting::Backend) && is_wireguard(&named.values) && !stored.is_some_and(is_wireguard) {
+        faults.check(Setting::Backend.flag(), OverlayBackend::WireguardNative.name(), wireguard::check_kernel());
+    }
 }

@@ -39,6 +39,9 @@ pub fn check(args: ServerArgs) -> anyhow::Result<Settings> {
     let stored = cluster_settings::last_known(&args.node.data_dir);
     let own = node.iter().flat_map(|node| node.ips.clone()).chain(args.advertise_address).chain(args.bind_address);
     super::cluster::check_api_address(&named, stored.as_ref(), &own.collect::<Vec<_>>(), &mut faults);
+    if !args.disable_agent {
+        super::cluster::check_backend(&named, stored.as_ref(), &mut faults);
+    }
     let shared = stored.unwrap_or_else(|| {
         let initial = cluster_settings::initial(&args.node.data_dir, &named);
         if server.is_none() {
@@ -200,7 +203,7 @@ mod tests {
             (&["--cluster-cidr=10.42.0.0/16,10.44.0.0/16"][..], "at most one IPv4 and one IPv6"),
             (&["--cluster-cidr=10.42.0.0/16,fd42::/56"], "the same families"),
             (&["--cluster-cidr=fd42::/80", "--service-cidr=fd43::/112"], "at least /64"),
-            (&["--flannel-backend=wireguard-native"], "use vxlan or host-gw"),
+            (&["--flannel-backend=ipsec"], "expected vxlan, wireguard-native, host-gw or none"),
             (&["--loadbalancer-pool=10.43.7.0/24"], "overlaps 10.43.0.0/16"),
             (&["--loadbalancer-pool=192.0.2.9,2001:db8::9"], "has IPv6 addresses"),
         ] {

@@ -4,6 +4,11 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+/// Linux's own default for VXLAN, as flannel's.
+pub const VXLAN_PORT: u16 = 8472;
+/// WireGuard's customary port, as flannel's.
+pub const WIREGUARD_PORT: u16 = 51820;
+
 /// The ways that there are, named as k3s names them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -13,6 +18,8 @@ pub enum OverlayBackend {
     Vxlan,
     /// By routes; all nodes are on one L2 segment.
     HostGw,
+    /// Encrypted by the kernel's WireGuard.
+    WireguardNative,
     /// Somebody else makes the routes.
     None,
 }
@@ -23,6 +30,7 @@ impl OverlayBackend {
         match self {
             Self::Vxlan => "vxlan",
             Self::HostGw => "host-gw",
+            Self::WireguardNative => "wireguard-native",
             Self::None => "none",
         }
     }
@@ -32,7 +40,18 @@ impl OverlayBackend {
         match self {
             Self::Vxlan if ipv6 => 70,
             Self::Vxlan => 50,
+            // That of IPv6 in both cases: a peer can move to the other family at any time.
+            Self::WireguardNative => 80,
             Self::HostGw | Self::None => 0,
+        }
+    }
+
+    /// The UDP port on which every node receives the packets of pods, if they are encapsulated.
+    pub const fn port(self) -> Option<u16> {
+        match self {
+            Self::Vxlan => Some(VXLAN_PORT),
+            Self::WireguardNative => Some(WIREGUARD_PORT),
+            Self::HostGw | Self::None => None,
         }
     }
 }
@@ -43,32 +62,21 @@ impl std::fmt::Display for OverlayBackend {
     }
 }
 
-/// A value of the flag that cannot be used; its text says why and what would do.
+/// A backend of flannel that k3s has removed, or one that never existed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum BackendError {
-    /// WireGuard needs the kernel's module.
-    #[error(
-        "this kernel has no WireGuard (`modprobe wireguard`, or CONFIG_WIREGUARD), and Coracle has no WireGuard backend yet; use vxlan or host-gw"
-    )]
-    KernelLacksWireguard,
-    /// The kernel could, we cannot.
-    #[error("Coracle has no WireGuard backend yet; use vxlan or host-gw")]
-    Wireguard,
-    /// Backends of flannel that k3s has removed, or nothing that was ever there.
-    #[error("expected vxlan, host-gw or none")]
-    Unknown,
-}
+#[error("expected vxlan, wireguard-native, host-gw or none")]
+pub struct UnknownBackend;
 
 impl FromStr for OverlayBackend {
-    type Err = BackendError;
+    type Err = UnknownBackend;
 
-    fn from_str(text: &str) -> Result<Self, BackendError> {
+    fn from_str(text: &str) -> Result<Self, UnknownBackend> {
         match text {
             "vxlan" => Ok(Self::Vxlan),
             "host-gw" => Ok(Self::HostGw),
             "none" => Ok(Self::None),
-            "wireguard-native" => Err(BackendError::Wireguard),
-            _ => Err(BackendError::Unknown),
+            "wireguard-native" => Ok(Self::WireguardNative),
+            _ => Err(UnknownBackend),
         }
     }
 }
@@ -79,11 +87,13 @@ mod tests {
 
     #[test]
     fn names_are_those_of_k3s_and_others_are_refused_with_what_would_do() {
-        for backend in [OverlayBackend::Vxlan, OverlayBackend::HostGw, OverlayBackend::None] {
+        for backend in
+            [OverlayBackend::Vxlan, OverlayBackend::WireguardNative, OverlayBackend::HostGw, OverlayBackend::None]
+        {
             assert_eq!(backend.name().parse(), Ok(backend));
             assert_eq!(serde_json::to_value(backend).unwrap(), backend.name());
         }
-        for other in ["wireguard-native", "ipsec", ""] {
+        for other in ["wireguard", "ipsec", ""] {
             let text = other.parse::<OverlayBackend>().unwrap_err().to_string();
             assert!(text.contains("vxlan"), "{other}: {text}");
         }

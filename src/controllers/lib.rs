@@ -15,6 +15,7 @@
 //! | `garbage`, `podgc` | owners and dependents, pods nobody finishes |
 //! | `volume` + `binding`, `protection`, `ephemeral` | PersistentVolumes and claims |
 //! | `attachment` | VolumeAttachments of CSI volumes |
+//! | `resource_claim` | ResourceClaims of pods |
 //! | `local_path` | the provisioner of the storage class `local-path` |
 //! | `servicecidr` | ranges of Service addresses |
 //! | [`servicelb`] | addresses for Services of type LoadBalancer, and who announces them |
@@ -43,6 +44,7 @@ mod podgc;
 mod protection;
 mod quota;
 mod replicaset;
+mod resource_claim;
 mod retention;
 mod serviceaccount;
 mod servicecidr;
@@ -113,6 +115,7 @@ pub fn start(term: &Term, settings: &Settings) {
     attachment::start(term);
     protection::start(term);
     ephemeral::start(term);
+    resource_claim::start(term);
     servicecidr::start(term);
     servicelb::start(term, &settings.load_balancers);
 }

@@ -1,4 +1,4 @@
-//! Binds a pod to the node that was chosen for it, after its claims have their volumes there.
+//! Binds a pod to the node that was chosen for it, after its claims have their volumes and devices there.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,6 +10,7 @@ use serde_json::json;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use super::devices::reserve::{Reservation, reserve};
 use super::pod_info::PodInfo;
 
 /// On a claim: the node for which its volume is provisioned.
@@ -26,15 +27,27 @@ pub enum BindError {
     /// A claim got no volume on the node; upstream's words.
     #[error("running PreBind plugin \"VolumeBinding\": binding volumes: {0}")]
     Volumes(String),
+    /// A ResourceClaim could not be reserved.
+    #[error("running PreBind plugin \"DynamicResources\": {0}")]
+    Devices(String),
 }
 
 /// Binds `pod` to `node`. `waiting` are its claims that get their volumes only now that the node is known.
 ///
 /// # Errors
 /// The pod is to be scheduled again.
-pub async fn bind(api: &Api, pod: &PodInfo, node: &str, waiting: &[Key]) -> Result<(), BindError> {
+pub async fn bind(
+    api: &Api,
+    pod: &PodInfo,
+    node: &str,
+    waiting: &[Key],
+    devices: &[Reservation],
+) -> Result<(), BindError> {
     if !waiting.is_empty() {
         bind_volumes(api, node, waiting).await?;
+    }
+    for reservation in devices {
+        Box::pin(reserve(api, pod, reservation)).await?;
     }
     let binding = json!({
         "apiVersion": "v1",

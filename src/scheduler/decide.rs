@@ -1,14 +1,17 @@
 //! Where a pod goes, or why it goes nowhere.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::rc::Rc;
 use std::sync::Arc;
 
+use coracle_apimachinery::client::Key;
 use rand::RngExt;
 
+use super::devices::{self, Attempt, Unallocatable};
 use super::filter::{Plugin, PodState, Rejection, check};
 use super::pod_info::PodInfo;
 use super::preempt::{self, Preemption};
-use super::score::scores;
+use super::score::{normalized, scores};
 use super::volumes;
 use super::world::{ClusterSnapshot, Node};
 
@@ -30,7 +33,24 @@ pub enum Decision {
         preemption: Option<Preemption>,
         /// The node that it is promised from now on. A promise without victims ends, or promised pods would block each other.
         nominated: Option<Box<str>>,
+        /// An idle ResourceClaim whose devices are in the wrong place.
+        deallocate: Option<Key>,
     },
+}
+
+impl Decision {
+    fn refused(message: String, plugins: impl IntoIterator<Item = Plugin>) -> Decision {
+        let plugins = plugins.into_iter().collect();
+        Decision::Unschedulable { message, plugins, preemption: None, nominated: None, deallocate: None }
+    }
+
+    /// Something keeps the pod from all nodes alike.
+    fn obstructed(all: usize, obstacle: &str, plugins: impl IntoIterator<Item = Plugin>) -> Decision {
+        Decision::refused(
+            format!("0/{all} nodes are available: {obstacle}. preemption: {}", unhelpful(all, all)),
+            plugins,
+        )
+    }
 }
 
 /// How many feasible nodes are enough to choose from: upstream's adaptive `percentageOfNodesToScore`.
@@ -43,28 +63,23 @@ fn nodes_to_score(all: usize) -> usize {
 pub fn decide(world: &ClusterSnapshot, nominations: &Nominations, pod: &PodInfo, last_node: &mut Box<str>) -> Decision {
     let all = world.node_count();
     if all == 0 {
-        let message = "no nodes available to schedule pods".to_owned();
-        return Decision::Unschedulable { message, plugins: HashSet::new(), preemption: None, nominated: None };
-    }
-    if pod.rules.as_ref().is_some_and(|rules| rules.wants_devices) {
-        let message =
-            "spec.resourceClaims: this scheduler allocates no devices (dynamic resource allocation)".to_owned();
-        return Decision::Unschedulable { message, plugins: HashSet::new(), preemption: None, nominated: None };
+        return Decision::refused("no nodes available to schedule pods".to_owned(), []);
     }
     if let Some(message) = pod.rules.as_ref().and_then(|rules| rules.exceeded.clone()) {
-        return Decision::Unschedulable { message, plugins: HashSet::new(), preemption: None, nominated: None };
+        return Decision::refused(message, []);
     }
     if let Some(obstacle) = volumes::obstacle(world, pod) {
-        let preempting = format!("preemption: {}", unhelpful(all, all));
-        let message = format!("0/{all} nodes are available: {obstacle}. {preempting}");
-        return Decision::Unschedulable {
-            message,
-            plugins: HashSet::from([Plugin::VolumeBinding]),
-            preemption: None,
-            nominated: None,
-        };
+        return Decision::obstructed(all, &obstacle, [Plugin::VolumeBinding]);
     }
-    let state = PodState::new(world, pod);
+    let devices = match Attempt::new(&world.devices, pod) {
+        Ok(devices) => devices.map(Rc::new),
+        Err(Unallocatable::Refused(obstacle)) => {
+            return Decision::obstructed(all, &obstacle, [Plugin::DynamicResources, Plugin::ResourceClaim]);
+        }
+        Err(error) => return Decision::refused(error.to_string(), [error.plugin()]),
+    };
+    let mut state = PodState::new(world, pod);
+    state.devices = devices;
     if let Some(node) = pod.nominated.as_deref().and_then(|name| world.node(name))
         && check_with_nominated(world, &state, nominations, pod, node).is_ok()
     {
@@ -75,6 +90,9 @@ pub fn decide(world: &ClusterSnapshot, nominations: &Nominations, pod: &PodInfo,
     for node in world.nodes_after(last_node) {
         match check_with_nominated(world, &state, nominations, pod, node) {
             Ok(()) => feasible.push(node),
+            Err(rejection) if rejection.plugin == Plugin::DeviceSelector => {
+                return Decision::refused(rejection.reasons.concat(), [rejection.plugin, Plugin::ResourceClaim]);
+            }
             Err(rejection) => drop(rejections.insert(node.name.clone(), rejection)),
         }
         if feasible.len() == nodes_to_score(all) {
@@ -85,13 +103,17 @@ pub fn decide(world: &ClusterSnapshot, nominations: &Nominations, pod: &PodInfo,
     match feasible.as_slice() {
         [] => unschedulable(world, nominations, pod, &state, &rejections),
         [only] => Decision::Bind(only.name.clone()),
-        several => Decision::Bind(best(world, pod, several)),
+        several => Decision::Bind(best(world, pod, &state, several)),
     }
 }
 
 /// The best node; one of the best at random.
-fn best(world: &ClusterSnapshot, pod: &PodInfo, nodes: &[&Node]) -> Box<str> {
-    let scores = scores(world, pod, nodes);
+fn best(world: &ClusterSnapshot, pod: &PodInfo, state: &PodState, nodes: &[&Node]) -> Box<str> {
+    let mut scores = scores(world, pod, nodes);
+    if let Some(devices) = &state.devices {
+        let preferences = normalized(&nodes.iter().map(|node| devices.score(node)).collect::<Vec<_>>());
+        scores.iter_mut().zip(preferences).for_each(|(total, preference)| *total += 2 * preference);
+    }
     let most = scores.iter().max().copied().unwrap_or(0);
     let best: Vec<&&Node> =
         nodes.iter().zip(&scores).filter(|(_, score)| **score == most).map(|(node, _)| node).collect();
@@ -128,19 +150,31 @@ fn unschedulable(
     rejections: &BTreeMap<Box<str>, Rejection>,
 ) -> Decision {
     let all = world.nodes().count();
-    let plugins = rejections.values().map(|rejection| rejection.plugin).collect();
+    let mut plugins: HashSet<Plugin> = rejections.values().map(|rejection| rejection.plugin).collect();
     let reasons = rejections.values().flat_map(|rejection| &rejection.reasons);
     let mut message = fit_message(all, reasons.map(String::as_str));
+    let mut deallocate = None;
+    if let Some(devices) = &state.devices {
+        // Other pods change a claim that they share.
+        let shares = devices::pod_claims(pod).iter().any(|claim| claim.template.is_none());
+        plugins.extend((shares && plugins.contains(&Plugin::DynamicResources)).then_some(Plugin::ResourceClaim));
+        deallocate = devices.idle_claim(pod).map(|claim| claim.key.clone());
+    }
+    let outcome = match (&state.devices, &deallocate) {
+        (None, _) => "",
+        (_, None) => " still not schedulable,",
+        (_, Some(_)) => " deallocation of ResourceClaim completed,",
+    };
     let preemption = match preempt::plan(world, nominations, pod, state, rejections) {
         Ok(preemption) => Some(preemption),
         Err(why) => {
-            message.push_str(&format!(" preemption: {why}"));
+            message.push_str(&format!("{outcome} preemption: {why}"));
             None
         }
     };
     let kept = || pod.nominated.clone().filter(|_| preempt::awaits_victims(world, pod, rejections));
     let nominated = preemption.as_ref().map(|preemption| preemption.node.clone()).or_else(kept);
-    Decision::Unschedulable { message, plugins, preemption, nominated }
+    Decision::Unschedulable { message, plugins, preemption, nominated, deallocate }
 }
 
 /// `0/3 nodes are available: 1 Insufficient cpu, 2 Too many pods.`

@@ -1,8 +1,11 @@
 //! Which nodes a pod fits on, plug-in by plug-in in upstream's order, with upstream's reasons.
 
+use std::rc::Rc;
+
 use coracle_apimachinery::taint::{SCHEDULING, find_untolerated, is_tolerated};
 use k8s_openapi::api::core::v1::Taint;
 
+use super::devices::Attempt;
 use super::interpod::AffinityState;
 use super::pod_info::PodInfo;
 use super::spread::SpreadState;
@@ -23,6 +26,11 @@ pub enum Plugin {
     VolumeBinding,
     PodTopologySpread,
     InterPodAffinity,
+    DynamicResources,
+    /// Parts of DynamicResources that other changes help: the state of a claim, a faulty selector, a search past its budget.
+    ResourceClaim,
+    DeviceSelector,
+    DeviceSearch,
 }
 
 /// Why a pod does not fit on a node.
@@ -49,6 +57,8 @@ pub struct PodState {
     exclusive: volumes::ExclusiveClaims,
     affinity: Option<AffinityState>,
     spread: Option<SpreadState>,
+    /// Independent of the pods on a node, so copies share it.
+    pub devices: Option<Rc<Attempt>>,
 }
 
 impl PodState {
@@ -58,6 +68,7 @@ impl PodState {
             exclusive: volumes::ExclusiveClaims::new(world, pod),
             affinity: AffinityState::new(world, pod),
             spread: SpreadState::new(world, pod),
+            devices: None,
         }
     }
 
@@ -89,6 +100,9 @@ pub fn check(world: &ClusterSnapshot, state: &PodState, pod: &PodInfo, node: &No
     }
     if let Some(affinity) = &state.affinity {
         affinity.check(pod, node)?;
+    }
+    if let Some(devices) = &state.devices {
+        devices.check(&world.devices, node)?;
     }
     Ok(())
 }

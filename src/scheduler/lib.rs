@@ -10,10 +10,10 @@
 //! | [`queue`] | pods that wait: to be tried, for a backoff, for a change |
 //! | [`world`] | nodes and what is on them, assumed pods included |
 //! | [`decide`] | where a pod goes, or why nowhere |
-//! | [`filter`], [`interpod`], [`spread`], [`volumes`], [`csi`] | which nodes it fits on |
+//! | [`filter`], [`interpod`], [`spread`], [`volumes`], [`csi`], [`devices`] | which nodes it fits on |
 //! | [`score`] | which of them is best |
 //! | [`preempt`] | who goes when none is |
-//! | [`bind`] | volumes of its claims, then the binding |
+//! | [`bind`] | volumes and devices of its claims, then the binding |
 //! | [`metrics`] | what is counted of it |
 //! | [`shell`] | the task that owns queue and world, follows informers and writes bindings |
 //!
@@ -24,6 +24,7 @@
 pub mod bind;
 pub mod csi;
 pub mod decide;
+pub mod devices;
 pub mod filter;
 pub mod interpod;
 pub mod limits;

@@ -10,6 +10,8 @@ const POD_TERMS: usize = 128;
 /// Terms of node affinity; some operators write one for each node.
 const NODE_TERMS: usize = 1024;
 const VOLUMES: usize = 1024;
+/// Entries of `spec.resourceClaims`; the search for devices recurses over them.
+pub const RESOURCE_CLAIMS: usize = 64;
 /// The message of a pod that does not fit names each.
 const EXTENDED_RESOURCES: usize = 128;
 
@@ -41,6 +43,7 @@ pub fn exceeded(spec: &PodSpec) -> Option<String> {
         ("terms of pod affinity and topology spread", pod_terms, POD_TERMS),
         ("terms of node affinity", node_terms, NODE_TERMS),
         ("volumes", count(&spec.volumes), VOLUMES),
+        ("resource claims", count(&spec.resource_claims), RESOURCE_CLAIMS),
         ("extended resources", extended.len(), EXTENDED_RESOURCES),
     ];
     let (what, size, limit) = sizes.into_iter().find(|(_, size, limit)| size > limit)?;

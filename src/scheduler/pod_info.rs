@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
 use coracle_apimachinery::client::Key;
+use coracle_apimachinery::device_claim::{self, PodClaim};
 use coracle_apimachinery::quantity::{Notation, Quantity};
 use coracle_apimachinery::resource::{PodResources, ResourceList};
 pub use coracle_apimachinery::selector::node::NodeTerm;
@@ -205,8 +206,8 @@ pub struct Rules {
     pub spread: Vec<Spread>,
     /// The claims of the pod's volumes.
     pub claims: Vec<Key>,
-    /// It has `spec.resourceClaims`.
-    pub wants_devices: bool,
+    /// `spec.resourceClaims`.
+    pub device_claims: Vec<PodClaim>,
     /// The limit that the pod passes; it then has no rules about other pods.
     pub exceeded: Option<String>,
 }
@@ -348,8 +349,8 @@ fn rules(spec: &PodSpec, pod: &Pod) -> Option<Rules> {
     rules.spread = spread.filter_map(|constraint| Spread::new(constraint, pod)).collect();
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     rules.claims = coracle_apimachinery::volume::claim_names(pod).map(|name| Key::new(namespace, &name)).collect();
-    rules.wants_devices = spec.resource_claims.as_ref().is_some_and(|claims| !claims.is_empty());
-    let none = !rules.wants_devices
+    rules.device_claims = device_claim::pod_claims(pod);
+    let none = rules.device_claims.is_empty()
         && rules.node_required.is_none()
         && rules.node_preferred.is_empty()
         && rules.affinity.is_empty()

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::devices::pod_claims;
 use super::filter::Plugin;
 use super::pod_info::PodInfo;
 
@@ -28,6 +29,10 @@ pub enum Hint {
     Namespace,
     /// A claim, volume, storage class or object of a CSI driver came or changed.
     Storage,
+    /// A ResourceClaim came or changed.
+    DeviceClaim,
+    /// A slice or a device class changed, or devices were deallocated.
+    Devices,
 }
 
 impl Hint {
@@ -46,6 +51,9 @@ impl Hint {
             Hint::PodPlaced => matches!(plugin, Plugin::InterPodAffinity | Plugin::PodTopologySpread),
             Hint::Namespace => plugin == Plugin::InterPodAffinity,
             Hint::Storage => matches!(plugin, Plugin::VolumeBinding | Plugin::NodeVolumeLimits),
+            Hint::DeviceClaim => plugin == Plugin::ResourceClaim,
+            // Not a search that was cut short: busy devices would keep the scheduler busy with it.
+            Hint::Devices => matches!(plugin, Plugin::DynamicResources | Plugin::DeviceSelector),
         }
     }
 }
@@ -288,13 +296,14 @@ impl SchedulingQueue {
     }
 }
 
-/// Whether an update of a waiting pod can change where it fits. Its status does not.
+/// Whether an update of a waiting pod can change where it fits. Of its status, only the names of generated claims do.
 fn relevant(old: &PodInfo, new: &PodInfo) -> bool {
     old.labels != new.labels
         || old.requests != new.requests
         || old.tolerations != new.tolerations
         || old.gated != new.gated
         || old.node_selector != new.node_selector
+        || pod_claims(old) != pod_claims(new)
 }
 
 #[cfg(test)]

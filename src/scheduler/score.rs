@@ -35,7 +35,7 @@ pub fn scores(world: &ClusterSnapshot, pod: &PodInfo, nodes: &[&Node]) -> Vec<i6
 }
 
 /// Scaled so that the largest is 100.
-fn normalized(scores: &[i64]) -> Vec<i64> {
+pub(crate) fn normalized(scores: &[i64]) -> Vec<i64> {
     let most = scores.iter().max().copied().unwrap_or(0);
     scores.iter().map(|score| if most == 0 { 0 } else { score * MAX / most }).collect()
 }

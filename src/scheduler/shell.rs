@@ -6,10 +6,12 @@ use std::time::Duration;
 
 use coracle_apimachinery::client::cache::Delta;
 use coracle_apimachinery::client::resource::{
-    CSI_DRIVERS, CSI_NODES, CSI_STORAGE_CAPACITIES, NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES,
-    POD_DISRUPTION_BUDGETS, PODS, STORAGE_CLASSES,
+    CSI_DRIVERS, CSI_NODES, CSI_STORAGE_CAPACITIES, DEVICE_CLASSES, NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS,
+    PERSISTENT_VOLUMES, POD_DISRUPTION_BUDGETS, PODS, RESOURCE_CLAIMS, RESOURCE_SLICES, STORAGE_CLASSES,
 };
-use coracle_apimachinery::client::{Api, ApiError, Informer, Informers, Object, PatchKind, Resource};
+use coracle_apimachinery::client::{
+    Api, ApiError, Informer, Informers, Key, Object, PatchKind, Resource, Subscription,
+};
 use coracle_apimachinery::quarantine::{self, Verdict, Work};
 use coracle_controller_runtime::{EventType, Events, Term};
 use futures::future::{BoxFuture, FutureExt, join, join_all};
@@ -17,6 +19,7 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use k8s_openapi::api::resource::v1::{DeviceClass, ResourceSlice};
 use k8s_openapi::api::storage::v1::StorageClass;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
@@ -24,6 +27,8 @@ use tokio::time::Instant;
 
 use super::bind::{BindError, bind};
 use super::decide::{Decision, Nominations, decide};
+use super::devices::{self, reserve};
+use super::filter::Plugin;
 use super::pod_info::PodInfo;
 use super::preempt::Preemption;
 use super::queue::{Hint, SchedulingQueue};
@@ -60,6 +65,9 @@ enum Source {
     CsiDriver,
     Capacity,
     Budget,
+    DeviceClaim,
+    DeviceClass,
+    DeviceSlice,
 }
 
 const SOURCES: [(&Resource, Source); 10] = [
@@ -75,10 +83,26 @@ const SOURCES: [(&Resource, Source); 10] = [
     (&PODS, Source::Pod),
 ];
 
+/// Followed from the first pod with `spec.resourceClaims` on.
+const DEVICE_SOURCES: [(&Resource, Source); 3] = [
+    (&RESOURCE_CLAIMS, Source::DeviceClaim),
+    (&DEVICE_CLASSES, Source::DeviceClass),
+    (&RESOURCE_SLICES, Source::DeviceSlice),
+];
+
+type Changes = mpsc::UnboundedSender<(Source, Delta)>;
+
+fn subscribe(informer: &Arc<Informer>, source: Source, changes: &Changes) -> Subscription {
+    let changes = changes.clone();
+    // The receiver lives as long as the subscriptions do.
+    informer.subscribe(move |delta| drop(changes.send((source, delta.clone()))))
+}
+
 /// How a request to the API ended.
 enum Report {
     Bound { pod: Arc<PodInfo>, node: Box<str>, result: Result<(), BindError> },
     Reported,
+    DevicesListed,
 }
 
 type Requests = FuturesUnordered<BoxFuture<'static, Report>>;
@@ -87,11 +111,7 @@ async fn run(informers: Arc<Informers>, api: Api, events: Events, activated: imp
     let (sender, mut changes) = mpsc::unbounded_channel::<(Source, Delta)>();
     // All at once, so that the garbage collector shares them instead of starting its own.
     let sources = SOURCES.map(|(resource, source)| (informers.of(resource), source));
-    let _subscriptions = sources.each_ref().map(|(informer, source)| {
-        let (sender, source) = (sender.clone(), *source);
-        // The receiver lives as long as the subscriptions do.
-        informer.subscribe(move |delta| drop(sender.send((source, delta.clone()))))
-    });
+    let _subscriptions = sources.each_ref().map(|(informer, source)| subscribe(informer, *source, &sender));
     let pods = informers.of(&PODS);
     let _reports = quarantine::Reports(COMPONENT);
     let mut scheduler = Scheduler {
@@ -103,6 +123,8 @@ async fn run(informers: Arc<Informers>, api: Api, events: Events, activated: imp
         nominations: Nominations::new(),
         last_node: Box::default(),
         requests: FuturesUnordered::new(),
+        changes: sender,
+        device_subscriptions: Vec::new(),
     };
     // Objects are taken in during the lists and on standby; nothing is decided before both have ended.
     let mut synced = pin!(join(activated, join_all(sources.iter().map(|(informer, _)| informer.synced()))));
@@ -152,6 +174,8 @@ struct Scheduler {
     /// Where the last search for feasible nodes ended.
     last_node: Box<str>,
     requests: Requests,
+    changes: Changes,
+    device_subscriptions: Vec<Subscription>,
 }
 
 impl Scheduler {
@@ -189,6 +213,7 @@ impl Scheduler {
                 self.observe_storage(source, delta)
             }
             Source::Budget => self.observe_budget(delta),
+            Source::DeviceClaim | Source::DeviceClass | Source::DeviceSlice => self.observe_devices(source, delta),
         };
         if let Err(error) = result {
             let key = delta.latest().map(|object| object.key.to_string()).unwrap_or_default();
@@ -251,6 +276,9 @@ impl Scheduler {
         if *pod.scheduler != *NAME || pod.deleting {
             self.forget_pod(&object.uid);
             return Ok(());
+        }
+        if self.device_subscriptions.is_empty() && !devices::pod_claims(&pod).is_empty() {
+            self.follow_devices();
         }
         self.nominate(&pod, pod.nominated.as_deref());
         self.queue.put(pod, Instant::now());
@@ -344,10 +372,47 @@ impl Scheduler {
         Ok(())
     }
 
+    /// All listed objects are in `changes` before the report, and the loop empties that before it decides.
+    fn follow_devices(&mut self) {
+        let sources = DEVICE_SOURCES.map(|(resource, source)| (self.api.informers().of(resource), source));
+        let subscriptions = sources.iter().map(|(informer, source)| subscribe(informer, *source, &self.changes));
+        self.device_subscriptions = subscriptions.collect();
+        let listed = join_all(sources.map(|(informer, _)| async move { informer.synced().await }));
+        self.requests.push(listed.map(|_| Report::DevicesListed).boxed());
+    }
+
+    fn observe_devices(&mut self, source: Source, delta: &Delta) -> Result<(), serde_json::Error> {
+        let Some(key) = delta.latest().map(|object| &object.key) else { return Ok(()) };
+        let inventory = &mut self.world.devices;
+        match (source, delta.new.as_deref()) {
+            (Source::DeviceClaim, new) => {
+                let frees = inventory.set_claim(key, new.map(Object::decode).transpose()?);
+                self.queue.hint(Hint::DeviceClaim, Instant::now());
+                if !frees {
+                    return Ok(());
+                }
+            }
+            (Source::DeviceSlice, new) => {
+                let slice = new.map(Object::decode::<ResourceSlice>).transpose()?;
+                inventory.set_slice(key.name(), slice.map(|slice| slice.spec));
+            }
+            (_, Some(new)) => {
+                drop(inventory.classes.insert(key.name().into(), Arc::new(new.decode::<DeviceClass>()?.spec)))
+            }
+            (_, None) => drop(inventory.classes.remove(key.name())),
+        }
+        self.queue.hint(Hint::Devices, Instant::now());
+        Ok(())
+    }
+
     // ---- deciding
 
     fn schedule_one(&mut self) -> bool {
         let Some(pod) = self.queue.pop(Instant::now()) else { return false };
+        if devices::is_early(&self.world.devices, &pod) {
+            self.queue.unschedulable(&pod.uid, [Plugin::ResourceClaim].into(), Instant::now());
+            return true;
+        }
         let begin = std::time::Instant::now();
         let work = Work { component: COMPONENT, key: pod.key.as_str() };
         let decision = work.run(|| decide(&self.world, &self.nominations, &pod, &mut self.last_node));
@@ -358,15 +423,34 @@ impl Scheduler {
         metrics::DURATION.observe(&[result, NAME], begin.elapsed());
         match decision {
             Decision::Bind(node) => self.bind(pod, node),
-            Decision::Unschedulable { message, plugins, preemption, nominated } => {
+            Decision::Unschedulable { message, plugins, preemption, nominated, deallocate } => {
+                let reason = if plugins.contains(&Plugin::DeviceSelector) { "SchedulerError" } else { "Unschedulable" };
                 self.queue.unschedulable(&pod.uid, plugins, Instant::now());
-                self.refuse(&pod, message, preemption, nominated);
+                self.refuse(&pod, reason, message, preemption, nominated);
+                deallocate.into_iter().for_each(|claim| self.deallocate(&claim));
             }
         }
         true
     }
 
+    /// The change of the claim wakes its pod.
+    fn deallocate(&mut self, key: &Key) {
+        let (api, Some(claim)) = (self.api.clone(), self.world.devices.claim(key).cloned()) else { return };
+        self.requests.push(
+            async move {
+                if let Err(error) = reserve::deallocate(&api, &claim).await {
+                    tracing::debug!(claim = %claim.key, %error, "a ResourceClaim could not be deallocated");
+                }
+                Report::Reported
+            }
+            .boxed(),
+        );
+    }
+
     fn bind(&mut self, pod: Arc<PodInfo>, node: Box<str>) {
+        let reserved = self.world.node(&node).map(|node| devices::reservations(&self.world.devices, &pod, node));
+        let Some(Ok(reserved)) = reserved else { return self.queue.failed(&pod.uid) };
+        self.world.devices.assume(&pod.uid, &reserved);
         self.world.assume(&pod, &node);
         // Or it would count twice until the API shows it there.
         self.withdraw_nomination(&pod.uid, Some(&node));
@@ -375,7 +459,7 @@ impl Scheduler {
         let api = self.api.clone();
         self.requests.push(
             async move {
-                let result = bind(&api, &pod, &node, &waiting).await;
+                let result = bind(&api, &pod, &node, &waiting, &reserved).await;
                 if let (Ok(()), Some((attempts, first))) = (&result, attempts) {
                     // Upstream's bound on the values of the label.
                     let attempts = if attempts < 15 { attempts.to_string() } else { "15+".to_owned() };
@@ -390,6 +474,7 @@ impl Scheduler {
     fn refuse(
         &mut self,
         pod: &Arc<PodInfo>,
+        reason: &'static str,
         message: String,
         preemption: Option<Preemption>,
         nominated: Option<Box<str>>,
@@ -402,7 +487,7 @@ impl Scheduler {
         let (api, events, pod) = (self.api.clone(), self.events.clone(), pod.clone());
         self.requests.push(
             async move {
-                let reported = report_unschedulable(&api, &object, &message, nominated.as_deref()).await;
+                let reported = report_unschedulable(&api, &object, reason, &message, nominated.as_deref()).await;
                 if let Err(error) = reported {
                     tracing::debug!(pod = %object.key, %error, "the pod's condition could not be written");
                 }
@@ -418,7 +503,16 @@ impl Scheduler {
     }
 
     fn report(&mut self, report: Report) {
+        if matches!(report, Report::DevicesListed) {
+            self.world.devices.is_listed = true;
+            self.queue.hint(Hint::DeviceClaim, Instant::now());
+        }
         let Report::Bound { pod, node, result } = report else { return };
+        // What was written is in `changes` already, and counts again before the next decision.
+        if self.world.devices.forget(&pod.uid) && result.is_err() {
+            self.queue.hint(Hint::DeviceClaim, Instant::now());
+            self.queue.hint(Hint::Devices, Instant::now());
+        }
         match result {
             Ok(()) => {
                 self.queue.remove(&pod.uid);
@@ -434,7 +528,7 @@ impl Scheduler {
                     self.queue.hint(Hint::PodGone, Instant::now());
                 }
                 let object = self.pods.get(&pod.key).filter(|object| object.uid == pod.uid);
-                if let (BindError::Volumes(_), Some(object)) = (&error, &object) {
+                if let (BindError::Volumes(_) | BindError::Devices(_), Some(object)) = (&error, &object) {
                     self.events.record(&PODS, object, EventType::Warning, "FailedScheduling", error.to_string());
                 }
                 let gone = matches!(&error, BindError::Api(error) if error.is_not_found());
@@ -453,6 +547,7 @@ impl Scheduler {
 async fn report_unschedulable(
     api: &Api,
     object: &Object,
+    reason: &str,
     message: &str,
     nominated: Option<&str>,
 ) -> Result<(), ApiError> {
@@ -461,7 +556,7 @@ async fn report_unschedulable(
     let present = status.conditions.iter().flatten().find(|condition| condition.type_ == "PodScheduled").cloned();
     let same = present.as_ref().is_some_and(|condition| {
         condition.status == "False"
-            && condition.reason.as_deref() == Some("Unschedulable")
+            && condition.reason.as_deref() == Some(reason)
             && condition.message.as_deref() == Some(message)
     });
     if same && status.nominated_node_name.as_deref() == nominated {
@@ -471,7 +566,7 @@ async fn report_unschedulable(
     let since = since.unwrap_or(k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(Timestamp::now()));
     let mut patch = json!({
         "metadata": {"uid": &*object.uid},
-        "status": {"conditions": [{"type": "PodScheduled", "status": "False", "reason": "Unschedulable",
+        "status": {"conditions": [{"type": "PodScheduled", "status": "False", "reason": reason,
             "message": message, "lastProbeTime": Value::Null, "lastTransitionTime": since,
             "observedGeneration": pod.metadata.generation}]},
     });

@@ -17,6 +17,7 @@ use k8s_openapi::api::storage::v1::StorageClass;
 
 use super::bind::SELECTED_NODE;
 use super::csi::Drivers;
+use super::devices::inventory::Inventory;
 use super::pod_info::{NodeTerm, PodInfo, Resources};
 use super::spread;
 
@@ -147,10 +148,14 @@ pub struct Budget {
 
 /// Counts by name; names whose count is zero take no room.
 #[derive(Default)]
-struct Tally(HashMap<Box<str>, i64>);
+pub(crate) struct Tally(HashMap<Box<str>, i64>);
 
 impl Tally {
-    fn add(&mut self, name: &str, by: i64) {
+    pub(crate) fn get(&self, name: &str) -> i64 {
+        self.0.get(name).copied().unwrap_or(0)
+    }
+
+    pub(crate) fn add(&mut self, name: &str, by: i64) {
         let count = self.0.entry(name.into()).or_default();
         *count += by;
         if *count == 0 {
@@ -185,6 +190,8 @@ pub struct ClusterSnapshot {
     pub classes: HashMap<Box<str>, Class>,
     /// Limits and capacities of CSI drivers.
     pub csi: Drivers,
+    /// What dynamic resource allocation hands out.
+    pub devices: Inventory,
     /// Disruption budgets by key.
     pub budgets: BTreeMap<Key, Budget>,
 }
@@ -209,7 +216,7 @@ impl ClusterSnapshot {
 
     /// How many nodes have an image.
     pub fn nodes_with_image(&self, image: &str) -> i64 {
-        self.image_counts.0.get(image).copied().unwrap_or(0)
+        self.image_counts.get(image)
     }
 
     /// The nodes with pods of a controller, and how many each has.

@@ -1,5 +1,7 @@
 //! The loops over the real API service in this process: stories about what users see.
 
+#[path = "claim_tests.rs"]
+mod claim_tests;
 #[path = "field_tests.rs"]
 mod field_tests;
 #[path = "standby_tests.rs"]

@@ -1,9 +1,12 @@
-//! Kinds of `resource.k8s.io` (dynamic resource allocation). CEL selectors are not compiled, since nothing here evaluates them.
+//! Kinds of `resource.k8s.io` (dynamic resource allocation).
+
+mod status;
 
 use std::collections::HashSet;
 
 use coracle_apimachinery::field::{ErrorList, FieldError};
 use coracle_apimachinery::names;
+use coracle_cel::device::Selector;
 use coracle_storage::objects::Objects;
 use serde_json::Value;
 
@@ -26,7 +29,11 @@ const ATTRIBUTE_MAX: usize = 64;
 pub static CLASS: Strategy = Strategy {
     gated: &[Gated { below: "spec", fields: &["extendedResourceName"] }],
     validate_create: |_, new| class(&Field::new(&new["spec"], "spec")),
-    validate_update: |_, new, _| class(&Field::new(&new["spec"], "spec")),
+    // A stored selector that does not compile must not prevent changes of the metadata.
+    validate_update: |_, new, old| match new["spec"] == old["spec"] {
+        true => ErrorList::new(),
+        false => class(&Field::new(&new["spec"], "spec")),
+    },
     generation: true,
     ..Strategy::DEFAULT
 };
@@ -35,6 +42,11 @@ pub static CLASS: Strategy = Strategy {
 pub static CLAIM: Strategy = Strategy {
     gated: &[gated::device_claim("spec.devices"), gated::DEVICE_STATUS],
     validate_create: |context, new| claim(context, &Field::new(new, "").get("spec.devices")),
+    prepare_update: |_, new, old| status::drop_deallocated(new, old),
+    validate_update: |context, new, old| match context.subresource {
+        "status" => status::validate(context, new, old),
+        _ => fixed::changes(context, new, old),
+    },
     status_keeps_metadata: true,
     ..Strategy::DEFAULT
 };
@@ -92,6 +104,8 @@ fn selector(selector: &Field, errors: &mut ErrorList) {
         errors.push(selector.get("cel").required(""));
     } else if expression.text().len() > TEXT_MAX {
         errors.push(FieldError::too_long(expression.to_string(), TEXT_MAX));
+    } else if let Err(why) = Selector::compile(expression.text()) {
+        errors.push(expression.invalid(why));
     }
 }
 
@@ -103,40 +117,35 @@ fn configuration(configuration: &Field, errors: &mut ErrorList) {
     driver_name(&opaque.get("driver"), errors);
     if !parameters.is_set() {
         errors.push(parameters.required(""));
-    } else if parameters.value.to_string().len() > TEXT_MAX {
-        errors.push(FieldError::too_long(parameters.to_string(), TEXT_MAX));
-    } else if !parameters.value.is_object() {
-        errors.push(FieldError::invalid(parameters.to_string(), "<value omitted>", "must be a valid JSON object"));
+    } else {
+        opaque_object(&parameters, errors);
+    }
+}
+
+fn opaque_object(data: &Field, errors: &mut ErrorList) {
+    if data.value.to_string().len() > TEXT_MAX {
+        errors.push(FieldError::too_long(data.to_string(), TEXT_MAX));
+    } else if !data.value.is_object() {
+        errors.push(FieldError::invalid(data.to_string(), "<value omitted>", "must be a valid JSON object"));
     }
 }
 
 /// Administrative access reaches devices that others use, so the namespace must be labelled for it (KEP-5018).
-fn admin_access(context: &Context<'_>, requests: &Field) -> Option<FieldError> {
+fn admin_access(context: &Context<'_>, list: &str, index: Option<usize>) -> Option<FieldError> {
     const LABEL: &str = "resource.kubernetes.io/admin-access";
-    let index = requests.items().position(|request| request.get("exactly.adminAccess").truth())?;
+    let index = index?;
     let namespace = Objects::new(context.backend.store().clone()).get::<Value>("", "namespaces", "", context.namespace);
     let is_allowed = namespace.ok().flatten().is_some_and(|found| found["metadata"]["labels"][LABEL] == "true");
     let why = format!("admin access to devices requires the `{LABEL}: true` label on the containing namespace");
-    (!is_allowed).then(|| FieldError::forbidden(format!("spec.devices.requests[{index}].adminAccess"), why))
+    (!is_allowed).then(|| FieldError::forbidden(format!("{list}[{index}].adminAccess"), why))
 }
 
 fn claim(context: &Context<'_>, devices: &Field) -> ErrorList {
     let requests = devices.get("requests");
-    let mut errors = ErrorList::from_iter(admin_access(context, &requests));
+    let admin = requests.items().position(|request| request.get("exactly.adminAccess").truth());
+    let mut errors = ErrorList::from_iter(admin_access(context, "spec.devices.requests", admin));
     items(&requests, ITEMS_MAX, &mut errors, &request);
-    let reference = |reference: &Field, errors: &mut ErrorList| {
-        let mut candidates = Some(requests.list());
-        for name in reference.text().splitn(3, '/') {
-            reference.with(&name.into()).check(errors, names::dns1123_label);
-            let found = candidates.and_then(|all| all.iter().take(ITEMS_MAX).find(|one| one["name"] == name));
-            candidates = found.map(|one| super::value::list(one, "/firstAvailable"));
-        }
-        if candidates.is_none() {
-            errors.push(reference.invalid(
-                "must be the name of a request in the claim or the name of a request and a subrequest separated by '/'",
-            ));
-        }
-    };
+    let reference = |reference: &Field, errors: &mut ErrorList| request_reference(requests.list(), reference, errors);
     items(&devices.get("constraints"), ITEMS_MAX, &mut errors, &|constraint, errors| {
         items(&constraint.get("requests"), ITEMS_MAX, errors, &reference);
         let attribute = constraint.get("matchAttribute");
@@ -153,6 +162,20 @@ fn claim(context: &Context<'_>, devices: &Field) -> ErrorList {
         configuration(one, errors);
     });
     errors
+}
+
+fn request_reference(requests: &[Value], reference: &Field, errors: &mut ErrorList) {
+    let mut candidates = Some(requests);
+    for name in reference.text().splitn(3, '/') {
+        reference.with(&name.into()).check(errors, names::dns1123_label);
+        let found = candidates.and_then(|all| all.iter().take(ITEMS_MAX).find(|one| one["name"] == name));
+        candidates = found.map(|one| super::value::list(one, "/firstAvailable"));
+    }
+    if candidates.is_none() {
+        errors.push(reference.invalid(
+            "must be the name of a request in the claim or the name of a request and a subrequest separated by '/'",
+        ));
+    }
 }
 
 fn request(request: &Field, errors: &mut ErrorList) {
@@ -197,17 +220,8 @@ fn attribute_name(field: &Field, name: &str, errors: &mut ErrorList) {
 fn slice(spec: &Field) -> ErrorList {
     let mut errors = ErrorList::new();
     driver_name(&spec.get("driver"), &mut errors);
-    let (pool, count, generation) =
-        (spec.get("pool.name"), spec.get("pool.resourceSliceCount"), spec.get("pool.generation"));
-    match pool.text().len() {
-        0 => errors.push(pool.required("")),
-        length if length > names::SUBDOMAIN_MAX => {
-            errors.push(FieldError::too_long(pool.to_string(), names::SUBDOMAIN_MAX))
-        }
-        _ => {
-            pool.text().split('/').for_each(|part| pool.with(&part.into()).check(&mut errors, names::dns1123_subdomain))
-        }
-    }
+    pool_name(&spec.get("pool.name"), &mut errors);
+    let (count, generation) = (spec.get("pool.resourceSliceCount"), spec.get("pool.generation"));
     if count.int() < Some(1) {
         errors.push(count.invalid("must be greater than zero"));
     }
@@ -217,6 +231,16 @@ fn slice(spec: &Field) -> ErrorList {
     nodes(spec, &mut errors);
     items(&spec.get("devices"), DEVICES_MAX, &mut errors, &device);
     errors
+}
+
+fn pool_name(pool: &Field, errors: &mut ErrorList) {
+    match pool.text().len() {
+        0 => errors.push(pool.required("")),
+        length if length > names::SUBDOMAIN_MAX => {
+            errors.push(FieldError::too_long(pool.to_string(), names::SUBDOMAIN_MAX))
+        }
+        _ => pool.text().split('/').for_each(|part| pool.with(&part.into()).check(errors, names::dns1123_subdomain)),
+    }
 }
 
 /// The nodes that can use a slice's devices.

@@ -52,6 +52,12 @@ fn probe() -> Vec<Fact> {
             true,
         ),
         fact(
+            "WireGuard links",
+            link_kind(super::netlink::wireguard::KIND),
+            "modprobe wireguard, or CONFIG_WIREGUARD (required for --flannel-backend wireguard-native)",
+            true,
+        ),
+        fact(
             "nftables for IPv4: maps, NAT, numgen, fib, reject",
             rules(Family::Ip, "192.0.2.1"),
             "modprobe nf_tables nft_chain_nat nft_fib_ipv4 nft_numgen nft_reject_ipv4 nft_masq, or CONFIG_NF_TABLES and CONFIG_NFT_*",
@@ -109,7 +115,7 @@ fn veth() -> Result<(), NetlinkError> {
 /// Whether the kernel knows a kind of link: one that it does not know is refused with `EOPNOTSUPP`.
 fn link_kind(kind: &'static str) -> Result<(), String> {
     let mut batch = Batch::new();
-    batch.add_link_of_kind("probe2", kind);
+    batch.add_link_of_kind(kind, kind);
     let tried = Socket::route().map_err(NetlinkError::from).and_then(|mut socket| socket.apply(&mut batch));
     match tried {
         Err(error) if error.errno() == Some(libc::EOPNOTSUPP) => Err(explain(&error)),
@@ -129,7 +135,15 @@ pub fn has_link_kind(kind: &'static str) -> bool {
 fn settings(family: Family, address: &str) -> Settings {
     let ip: Option<std::net::IpAddr> = address.parse().ok();
     let range = ip.map(ipnet::IpNet::from);
-    Settings { family, cluster_cidr: range, service_cidr: range, cluster_dns: ip, node_ip: ip }
+    Settings {
+        family,
+        cluster_cidr: range,
+        service_cidr: range,
+        cluster_dns: ip,
+        node_ip: ip,
+        has_cni: false,
+        overlay_ip: None,
+    }
 }
 
 /// The fixed rules use every expression that we have.
@@ -156,7 +170,7 @@ mod tests {
     fn a_kernel_that_runs_our_other_tests_has_all_that_is_needed() {
         if crate::tests::is_root() {
             let facts = facts();
-            assert_eq!(facts.len(), 7);
+            assert_eq!(facts.len(), 8);
             assert!(facts.iter().all(|fact| fact.optional || fact.lack.is_none()), "{facts:?}");
         }
     }

@@ -33,6 +33,20 @@ pub struct NetworkConfig {
     pub cluster_domain: String,
     /// `--flannel-backend`: how pods of different nodes reach each other.
     pub backend: OverlayBackend,
+    /// With VXLAN, nodes on one segment route directly in every cluster but those of some tests.
+    #[cfg(test)]
+    pub direct_routing: bool,
     /// Where lasting faults are recorded.
     pub findings: Findings,
+}
+
+impl NetworkConfig {
+    /// Whether routes to other nodes can move between VXLAN and the machine's own link.
+    pub fn routes_directly(&self) -> bool {
+        #[cfg(test)]
+        if !self.direct_routing {
+            return false;
+        }
+        self.backend == OverlayBackend::Vxlan
+    }
 }

@@ -45,10 +45,10 @@ impl std::fmt::Display for Overlap {
     }
 }
 
-/// Refuses a node whose network was never set up if the machine uses the cluster's ranges. For others it is a finding.
+/// Refuses a node whose network was never set up if the machine uses the cluster's ranges or lacks its backend. For others it is a finding.
 ///
 /// # Errors
-/// [`NetworkError::Overlap`], or the kernel cannot be read.
+/// [`NetworkError::Overlap`], [`NetworkError::NoWireguard`], or the kernel cannot be read.
 pub fn check_new_node(
     agent_dir: &Path,
     pods: &[IpNet],
@@ -57,6 +57,9 @@ pub fn check_new_node(
 ) -> Result<(), NetworkError> {
     if agent_dir.join("ipam").exists() {
         return Ok(());
+    }
+    if backend == OverlayBackend::WireguardNative {
+        super::overlay::wireguard::check_kernel()?;
     }
     overlap(pods, services, backend)?.map_or(Ok(()), |found| Err(NetworkError::Overlap(found)))
 }
@@ -70,6 +73,7 @@ pub(crate) fn overlap(
     let mut socket = Socket::route()?;
     let (links, networks) = (socket.links()?, socket.networks()?);
     let foreign = |device: u32| links.iter().find(|link| link.index == device && link.is_up && !is_ours(link));
+    let foreign = |device: u32| foreign(device).filter(|link| backend != OverlayBackend::None || !is_of_cni(link));
     let pods = pods.iter().map(|range| ("--cluster-cidr", *range, backend != OverlayBackend::None));
     for (flag, range, owns_routes) in pods.chain(services.iter().map(|range| ("--service-cidr", *range, true))) {
         let address =
@@ -95,7 +99,12 @@ pub(crate) fn overlap(
 
 /// The name counts too: a link gets its alias after it is made.
 fn is_ours(link: &Link) -> bool {
-    names::is_ours(&link.alias) || link.name.starts_with("co4-") || link.name.starts_with("co6-")
+    names::is_ours(&link.alias) || ["co4-", "co6-", "cow-"].iter().any(|prefix| link.name.starts_with(prefix))
+}
+
+/// The links of well-known CNI plug-ins, which exist before their configuration does and outlive an uninstallation.
+fn is_of_cni(link: &Link) -> bool {
+    ["cni", "flannel", "cilium_", "tunl0", "vxlan.calico", "kube-"].iter().any(|prefix| link.name.starts_with(prefix))
 }
 
 /// The node's end of a pod's link has no IPv4 address unless a network manager has taken it for an uplink.
@@ -107,7 +116,7 @@ pub(crate) fn managed_link() -> Result<Option<Finding>, NetlinkError> {
         let (_, ip) = addresses.iter().find(|(on, ip)| *on == link.index && ip.is_ipv4())?;
         Some(Finding::new(
             format!("a network manager has assigned the address {ip} to {}, the link of a pod, and may route through it", link.name),
-            "exclude the links cv* and co[46st]-* from it and restart it. dhcpcd: `denyinterfaces cv* co?-*` in /etc/dhcpcd.conf; \
+            "exclude the links cv* and co[46stw]-* from it and restart it. dhcpcd: `denyinterfaces cv* co?-*` in /etc/dhcpcd.conf; \
              NetworkManager: `unmanaged-devices=interface-name:cv*;interface-name:co?-*` under [keyfile]; systemd-networkd: a \
              .network file with `Name=cv* co?-*` and `Unmanaged=yes`",
         ))

@@ -21,7 +21,7 @@ pub use super::firewall::advice::Firewalls;
 use super::ipam::{self, write_by_rename};
 use super::netlink::{NetlinkError, Socket};
 use super::nodes::Node;
-use super::overlay::plan::{PORT as OVERLAY_PORT, overlay_address};
+use super::overlay::plan::overlay_address;
 use super::overlay::probe::{self, Answers, Peer};
 use super::{NetworkConfig, NetworkError, names, recall};
 use coracle_apimachinery::error_chain::explain;
@@ -44,6 +44,8 @@ const ICMP_RATE_LIMIT: Duration = Duration::from_secs(1);
 /// Of more nodes a random sample is probed.
 const PEERS_MAX: usize = 16;
 const API_SERVICE_PORT: u16 = 443;
+const WIREGUARD_REMEDY: &str = "allow UDP port 51820 between the nodes; if both are behind NAT, forward that port to one of \
+    them and set its --node-external-ip (`wg show` lists the handshakes)";
 
 /// Where a probe goes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -88,6 +90,8 @@ struct Setup {
     cluster_dns: Vec<IpAddr>,
     cluster_domain: String,
     backend: OverlayBackend,
+    #[serde(default)]
+    prefers_external_ips: bool,
     mtu: u32,
 }
 
@@ -103,6 +107,7 @@ pub(crate) fn publish(config: &NetworkConfig, has_proxy: bool, mtu: u32) -> Resu
         cluster_dns: config.cluster_dns.clone(),
         cluster_domain: config.cluster_domain.clone(),
         backend: config.backend,
+        prefers_external_ips: false,
         mtu,
     };
     let path = config.agent_dir.join(SETUP_FILE);
@@ -174,6 +179,9 @@ fn shared(path: &Path, run: impl FnOnce() -> Result<Vec<Failure>, NetworkError>)
 
 impl Setup {
     fn probe(&self, agent_dir: &Path) -> Result<Vec<Failure>, NetworkError> {
+        if super::cni::is_active(agent_dir) {
+            return Ok(self.probe_from_node());
+        }
         let ranges = ipam::stored_ranges(&agent_dir.join("ipam"));
         if ranges.is_empty() {
             return Ok(Vec::new());
@@ -186,7 +194,11 @@ impl Setup {
         let server = ProbePod::attach(self, "probe-server", free.collect())?;
         let listen = |ip: &IpAddr| TcpListener::bind((*ip, 0)).and_then(|socket| Ok((socket.local_addr()?, socket)));
         let listeners: Vec<_> = server.run(|| server.link.ips.iter().map(listen).collect())?;
-        let peers = self.peers(agent_dir, &routed, &client.link.ips);
+        let nodes: Vec<Node> = recall::stored(&agent_dir.join("net"), &recall::NODES)
+            .iter()
+            .filter_map(|json| Node::parse(json).ok())
+            .collect();
+        let peers = self.peers(&nodes, &routed, &client.link.ips);
         let reachable = |ip: &IpAddr| client.link.ips.iter().any(|own| own.is_ipv6() == ip.is_ipv6());
         let pods = listeners.iter().map(|(address, _)| (Target::Pod, *address));
         let service = self.api_service.map(|ip| (Target::Service, SocketAddr::new(ip, API_SERVICE_PORT)));
@@ -210,10 +222,23 @@ impl Setup {
         let mut failures: Vec<Failure> = local.map(|(target, to, error)| self.explain(target, to, &error)).collect();
         // A node that does not forward reaches no other either.
         if !failures.iter().any(|failure| failure.target == Target::Pod) {
-            failures.extend(peers.iter().zip(answers).filter_map(|(peer, answers)| self.explain_peer(peer, answers)));
+            let explain = |(peer, answers)| self.without_key(&nodes, peer).or_else(|| self.explain_peer(peer, answers));
+            failures.extend(peers.iter().zip(answers).filter_map(explain));
         }
         failures.dedup_by(|a, b| a.target == b.target);
         Ok(failures)
+    }
+
+    /// CNI plug-ins attach only pods that the API knows, so the node itself probes what remains ours.
+    fn probe_from_node(&self) -> Vec<Failure> {
+        let service = self.api_service.map(|ip| (Target::Service, SocketAddr::new(ip, API_SERVICE_PORT)));
+        let dns = self.cluster_dns.iter().map(|ip| (Target::Dns, SocketAddr::new(*ip, crate::dns::PORT)));
+        let failures = service.into_iter().chain(dns).filter_map(|(target, to)| {
+            let error = retry(|| self.attempt(&target, to)).err()?;
+            let failure = self.explain(target, to, &error);
+            Some(Failure { what: failure.what.trim_start_matches("a pod on ").to_owned(), ..failure })
+        });
+        failures.collect()
     }
 
     fn attempt(&self, target: &Target, to: SocketAddr) -> io::Result<()> {
@@ -226,18 +251,19 @@ impl Setup {
     }
 
     /// The nodes that the overlay has a route to. With other backends a node has no address in its pod range that could respond.
-    fn peers(&self, agent_dir: &Path, routed: &[IpNet], own: &[IpAddr]) -> Vec<Peer> {
-        if self.backend != OverlayBackend::Vxlan {
+    fn peers(&self, nodes: &[Node], routed: &[IpNet], own: &[IpAddr]) -> Vec<Peer> {
+        if self.backend.port().is_none() {
             return Vec::new();
         }
-        let objects = recall::stored(&agent_dir.join("net"), &recall::NODES);
-        let nodes = objects.iter().filter_map(|json| Node::parse(json).ok()).filter(|node| node.name != self.node_name);
-        let peer = |node: Node| {
+        let nodes = nodes.iter().filter(|node| node.name != self.node_name);
+        let peer = |node: &Node| {
             let usable =
                 |range: &&IpNet| routed.contains(range) && own.iter().any(|ip| ip.is_ipv6() == range.addr().is_ipv6());
             let overlay = overlay_address(*node.pod_cidrs.iter().find(usable)?);
-            let machine = node.internal_ip(overlay.is_ipv6()).or(node.internal_ips.first().copied())?;
-            Some(Peer { node: node.name, machine, overlay, mtu: self.mtu })
+            let machine = [overlay.is_ipv6(), overlay.is_ipv4()]
+                .into_iter()
+                .find_map(|ipv6| node.tunnel_ip(ipv6, self.prefers_external_ips))?;
+            Some(Peer { node: node.name.clone(), machine, overlay, mtu: self.mtu })
         };
         let mut peers: Vec<Peer> = nodes.filter_map(peer).collect();
         peers.shuffle(&mut rand::rng());
@@ -280,6 +306,16 @@ impl Setup {
         }
     }
 
+    fn without_key(&self, nodes: &[Node], peer: &Peer) -> Option<Failure> {
+        let (own, other) = (&self.node_name, &peer.node);
+        let is_missing = nodes.iter().any(|node| node.name == *other && node.public_key.is_none());
+        (self.backend == OverlayBackend::WireguardNative && is_missing).then(|| Failure {
+            target: Target::Node { name: other.clone(), is_up: true },
+            what: format!("a pod on node {own} cannot reach node {other}, which has published no WireGuard key"),
+            remedy: format!("run `coracle status` on {other}, and upgrade Coracle there if it is older than on {own}"),
+        })
+    }
+
     fn explain_peer(&self, peer: &Peer, answers: Answers) -> Option<Failure> {
         let problem = Answers { machine: true, ..answers }.problem()?;
         let (own, other) = (&self.node_name, &peer.node);
@@ -288,8 +324,11 @@ impl Setup {
         if is_blocked {
             what = "no response through the overlay";
             let firewalls = Firewalls::detect();
+            if self.backend == OverlayBackend::WireguardNative {
+                WIREGUARD_REMEDY.clone_into(&mut remedy);
+            }
             remedy = format!("check that Coracle is running on {other}, and {remedy}");
-            if let Some(port) = firewalls.open_port(OVERLAY_PORT, "udp") {
+            if let Some(port) = self.backend.port().and_then(|port| firewalls.open_port(port, "udp")) {
                 let pods = self.admit_pods(&firewalls).unwrap_or_default();
                 remedy = format!("on {own} run {port} (if that is not enough, {pods}); {remedy}");
             }

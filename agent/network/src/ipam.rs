@@ -35,7 +35,7 @@ pub struct Attachment {
     pub labels: BTreeMap<String, String>,
     /// Addresses, primary family first.
     pub ips: Vec<IpAddr>,
-    /// Name of the link on the node's side.
+    /// Name of the link on the node's side; empty if a CNI plug-in has attached the pod.
     pub link: String,
     /// The pod's network namespace.
     #[serde(default)]

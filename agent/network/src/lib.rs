@@ -15,6 +15,7 @@
 //! | [`conflicts`] | networks and programs of the machine that collide with ours |
 //! | [`diagnosis`] | the probes of `coracle status` |
 //! | [`attach`] | one pod's veth pair |
+//! | [`cni`] | pods on the network of CNI plug-ins |
 //! | [`announce`] | ARP and NDP for addresses of load balancers and for the API address |
 //! | [`nodes`] | what is kept of Node objects |
 //! | [`overlay`] | routes to the pods of other nodes |
@@ -36,6 +37,7 @@
 pub mod announce;
 pub mod attach;
 pub mod check;
+pub mod cni;
 pub mod config;
 pub mod conflicts;
 mod contain;
@@ -135,6 +137,20 @@ pub trait PodNetwork: Send + Sync {
 
     /// Detaches every pod that is not in `live`: called once at start, after the runtime has found its sandboxes.
     fn retain<'a>(&'a self, live: &'a BTreeSet<String>) -> BoxFuture<'a, Result<(), NetworkError>>;
+
+    /// As [`attach`](Self::attach), but CNI plug-ins do it once they have taken over the node.
+    fn attach_sandbox<'a>(
+        &'a self,
+        request: &'a PodNetworkRequest,
+        _sandbox: cni::Sandbox,
+    ) -> BoxFuture<'a, Result<PodAddresses, NetworkError>> {
+        self.attach(request)
+    }
+
+    /// Whether a pod that was attached needs a new sandbox, because the node has changed to another network.
+    fn is_outdated(&self, _uid: &str) -> bool {
+        false
+    }
 }
 
 /// What can go wrong with a pod's network.
@@ -155,6 +171,15 @@ pub enum NetworkError {
     /// A network of the machine lies in a range of the cluster.
     #[error("{0}")]
     Overlap(conflicts::Overlap),
+    /// The cluster's backend needs the kernel's module.
+    #[error(
+        "this kernel has no WireGuard, and pod traffic is never sent unencrypted instead: run `modprobe wireguard`, or boot a \
+         kernel with CONFIG_WIREGUARD; otherwise the cluster needs --flannel-backend vxlan or host-gw"
+    )]
+    NoWireguard,
+    /// CNI plug-ins did not attach or release the pod.
+    #[error(transparent)]
+    Cni(Box<cni::CniError>),
     /// The namespace could not be opened or entered.
     #[error("cannot enter network namespace {path}")]
     Namespace {

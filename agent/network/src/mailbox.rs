@@ -27,7 +27,7 @@ struct Inner<T> {
 pub struct Inbox<T>(Receiver<Envelope<T>>);
 
 /// A sender that does not keep the receiver alive: for those whose news matter only as long as others have some.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Informer<T>(Weak<Inner<T>>);
 
 /// Both sides.

@@ -23,6 +23,11 @@ pub fn overlay_link(instance_id: &str, ipv6: bool) -> String {
     format!("{OVERLAY_PREFIX}{}-{instance_id}", if ipv6 { 6 } else { 4 })
 }
 
+/// The link of the backend `wireguard-native`: `cow-<id>`.
+pub fn wireguard_link(instance_id: &str) -> String {
+    format!("{OVERLAY_PREFIX}w-{instance_id}")
+}
+
 /// The link that IPv6 Services are routed to (`cos-<id>`), and its other end, where nothing ever arrives.
 pub fn services_links(instance_id: &str) -> [String; 2] {
     ["s", "t"].map(|end| format!("{OVERLAY_PREFIX}{end}-{instance_id}"))

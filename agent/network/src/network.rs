@@ -1,5 +1,7 @@
 //! The node's network as one handle: what the runtime and the kubelet hold.
 
+mod takeover;
+
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};
@@ -17,6 +19,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::attach::{self, PodLink};
+use super::cni::{self, Cni};
 use super::config::NetworkConfig;
 use super::feed::{Feed, Follower, Relist};
 use super::host::{self, HostFacts};
@@ -55,6 +58,8 @@ struct Inner {
     attached: Attached,
     threads: Threads,
     dns: OnceLock<dns::Responder>,
+    /// Set when the parts above have yielded to CNI plug-ins.
+    taken_over: tokio::sync::OnceCell<()>,
     ingress: watch::Sender<ingress::View>,
     /// Cancelled when the last known objects are on disk, after shutdown.
     recorded: CancellationToken,
@@ -70,6 +75,8 @@ pub(crate) struct Threads {
     pub(crate) policy: Option<Enforcer>,
     /// Puts back what others remove.
     pub(crate) repair: Option<Mailbox<repair::Input>>,
+    /// `None` when the node cannot have CNI plug-ins.
+    pub(crate) cni: Option<Arc<Cni>>,
 }
 
 /// What of the network is to run besides pod attachment.
@@ -90,10 +97,11 @@ impl Network {
     ///
     /// # Errors
     /// What does not heal by itself: a data directory that cannot be written, a kernel that refuses.
-    pub async fn start(
+    pub async fn start_with_cni(
         mut config: NetworkConfig,
         parts: Parts,
         client: Client,
+        cni: cni::Options,
         shutdown: &CancellationToken,
     ) -> Result<Self, NetworkError> {
         if !parts.dns {
@@ -101,6 +109,9 @@ impl Network {
         }
         let (config, facts, ipam) = on_thread(move || {
             conflicts::check_new_node(&config.agent_dir, &config.cluster_cidrs, &config.service_cidrs, config.backend)?;
+            if config.backend == coracle_common::overlay::OverlayBackend::WireguardNative {
+                overlay::wireguard::check_kernel()?;
+            }
             let ipam = Ipam::load(config.agent_dir.join("ipam"))?;
             let facts = host::prepare(&config)?;
             super::teardown::remember(&config)?;
@@ -108,7 +119,10 @@ impl Network {
         })
         .await?;
         let failed = |step: &str, source| NetworkError::Kernel { step: step.to_owned(), source };
-        let policy = start_policy(&config, parts, &ipam).await?;
+        // First, because the other parts read whether plug-ins have taken over.
+        let recorder = || Recorder::start(client.clone(), config.node_name.clone(), shutdown.clone());
+        let cni = Cni::open(&config, cni, recorder)?.map(Arc::new);
+        let policy = start_policy(&config, parts, attachments(&ipam, cni.as_deref())).await?;
         let policy = policy.map(|policy| policy.follow(client.clone(), shutdown.clone()));
         start_firewall(&config, parts, shutdown).await?;
         let relist = Relist::new();
@@ -125,14 +139,12 @@ impl Network {
         } else {
             None
         };
-        let (ours, asking) = (config.clone(), relist.clone());
-        let overlay = on_thread(move || Ok(overlay::start(&ours, Box::new(move || asking.request())))).await?;
-        let overlay = overlay.map_err(|source| failed("start the overlay", source))?;
+        let overlay = overlay::launch(&config, parts.firewall_rules, &client, relist.clone(), shutdown).await?;
         let attached = attached(&config, facts, &ipam);
         let (ours, pods) = (config.clone(), attached.clone());
         let repair = on_thread(move || Ok(repair::start(&ours, pods))).await?;
         let repair = repair.map_err(|source| failed("start the thread that repairs the network", source))?;
-        let threads = Threads { proxy, policy, overlay: Some(overlay.clone()), repair: Some(repair) };
+        let threads = Threads { proxy, policy, overlay: Some(overlay.clone()), repair: Some(repair), cni };
         let network = Self::assemble(config, facts, ipam, attached, threads);
         network.announce_all();
         network.follow(parts, overlay, &client, &relist, shutdown)?;
@@ -150,7 +162,7 @@ impl Network {
         threads: Threads,
     ) -> Self {
         let ranges = watch::Sender::new(ipam.ranges().to_vec());
-        let (dns, ingress, recorded) = Default::default();
+        let (dns, taken_over, ingress, recorded) = Default::default();
         Self {
             inner: Arc::new(Inner {
                 config,
@@ -160,6 +172,7 @@ impl Network {
                 attached,
                 threads,
                 dns,
+                taken_over,
                 ingress,
                 recorded,
             }),
@@ -230,7 +243,8 @@ impl Network {
         };
         let network = self.clone();
         let own: Follower = Box::new(move |event| network.take_own_node(&event));
-        let all: Follower = Box::new(move |event| overlay.send(overlay::Input::Node(event)));
+        let network = self.clone();
+        let all: Follower = Box::new(move |event| network.inform_overlay(&overlay, event));
         let addresses = self.inner.threads.proxy.clone().map(|proxy| {
             let tracker = Mutex::new(AddressTracker::default());
             Box::new(move |event: Event| {
@@ -326,7 +340,15 @@ impl Network {
     pub(crate) fn set_pod_cidrs(&self, cidrs: &[IpNet]) -> Result<(), NetworkError> {
         self.inner.ipam.lock().set_ranges(cidrs)?;
         self.inner.ranges.send_replace(cidrs.to_vec());
+        self.announce_ranges();
         Ok(())
+    }
+
+    fn announce_ranges(&self) {
+        if let Some(proxy) = self.inner.threads.proxy.as_ref().filter(|_| self.inner.config.routes_directly()) {
+            let ips = self.inner.ranges.borrow().iter().copied().map(overlay::plan::overlay_address).collect();
+            proxy.send(proxy::Input::OverlayIps(ips));
+        }
     }
 
     #[cfg(test)]
@@ -335,7 +357,8 @@ impl Network {
     }
 
     pub(crate) fn announce_all(&self) {
-        let known: Vec<Attachment> = self.inner.ipam.lock().attachments().cloned().collect();
+        self.announce_ranges();
+        let known = attachments(&self.inner.ipam.lock(), self.inner.threads.cni.as_deref());
         for attachment in known {
             self.announce(&attachment.uid, Some(&attachment));
         }
@@ -429,8 +452,9 @@ impl Network {
 
     /// Links of this instance whose pod is not in `live` go, also those without a record.
     async fn retain_pods(&self, live: &BTreeSet<String>) -> Result<(), NetworkError> {
+        let lost = self.inner.threads.cni.iter().flat_map(|cni| cni.retain(live)).collect::<Vec<_>>();
         let recorded: Vec<String> = self.inner.ipam.lock().attachments().map(|known| known.uid.clone()).collect();
-        for uid in recorded.iter().filter(|uid| !live.contains(*uid)) {
+        for uid in recorded.iter().filter(|uid| !live.contains(*uid)).chain(&lost) {
             self.detach_pod(uid).await?;
         }
         let instance = self.inner.config.instance_id.clone();
@@ -440,8 +464,17 @@ impl Network {
     }
 }
 
-async fn start_policy(config: &NetworkConfig, parts: Parts, ipam: &Ipam) -> Result<Option<Enforcer>, NetworkError> {
-    let (config, attached) = (config.clone(), ipam.attachments().cloned().collect::<Vec<_>>());
+/// The pods of the built-in network and of CNI plug-ins.
+fn attachments(ipam: &Ipam, cni: Option<&Cni>) -> Vec<Attachment> {
+    ipam.attachments().cloned().chain(cni.into_iter().flat_map(Cni::attachments)).collect()
+}
+
+async fn start_policy(
+    config: &NetworkConfig,
+    parts: Parts,
+    attached: Vec<Attachment>,
+) -> Result<Option<Enforcer>, NetworkError> {
+    let config = config.clone();
     on_thread(move || {
         if parts.network_policy {
             Enforcer::start(&config, &attached).map(Some)
@@ -501,12 +534,29 @@ impl PodNetwork for Network {
         self.attach_pod(request).boxed()
     }
 
+    fn attach_sandbox<'a>(
+        &'a self,
+        request: &'a PodNetworkRequest,
+        sandbox: cni::Sandbox,
+    ) -> BoxFuture<'a, Result<PodAddresses, NetworkError>> {
+        Box::pin(async move {
+            match &self.inner.threads.cni {
+                Some(cni) if cni.activate()? => Box::pin(self.attach_by_cni(cni, request, sandbox)).await,
+                _ => self.attach(request).await,
+            }
+        })
+    }
+
     fn detach<'a>(&'a self, uid: &'a str) -> BoxFuture<'a, Result<(), NetworkError>> {
-        self.detach_pod(uid).boxed()
+        async { self.detach_by_cni(uid).await.and(self.detach_pod(uid).await) }.boxed()
     }
 
     fn retain<'a>(&'a self, live: &'a BTreeSet<String>) -> BoxFuture<'a, Result<(), NetworkError>> {
         self.retain_pods(live).boxed()
+    }
+
+    fn is_outdated(&self, uid: &str) -> bool {
+        self.inner.threads.cni.as_ref().is_some_and(|cni| cni.is_outdated(uid))
     }
 }
 

@@ -7,6 +7,8 @@ use coracle_apimachinery::client::watch::Event;
 use ipnet::IpNet;
 use serde::Deserialize;
 
+use crate::netlink::wireguard::PublicKey;
+
 /// `topology.kubernetes.io/zone`.
 const LABEL_ZONE: &str = "topology.kubernetes.io/zone";
 
@@ -17,6 +19,10 @@ pub struct Node {
     pub name: String,
     /// Addresses of type `InternalIP`, in their order.
     pub internal_ips: Vec<IpAddr>,
+    /// Addresses of type `ExternalIP`, in their order.
+    pub external_ips: Vec<IpAddr>,
+    /// Its WireGuard key.
+    pub public_key: Option<PublicKey>,
     /// `spec.podCIDRs`, or `spec.podCIDR` when that is all there is.
     pub pod_cidrs: Vec<IpNet>,
     /// The zone that the node is in, by its label.
@@ -36,6 +42,13 @@ struct RawNode {
 struct RawMeta {
     name: String,
     labels: Option<BTreeMap<String, String>>,
+    annotations: Option<RawAnnotations>,
+}
+
+#[derive(Deserialize)]
+struct RawAnnotations {
+    #[serde(rename = "coracle.io/wireguard-public-key")]
+    public_key: Option<String>,
 }
 
 #[derive(Deserialize, Default)]
@@ -69,15 +82,27 @@ impl Node {
     pub fn parse(json: &[u8]) -> Result<Self, serde_json::Error> {
         let raw: RawNode = serde_json::from_slice(json)?;
         let addresses = raw.status.addresses.unwrap_or_default();
-        let internal = addresses.iter().filter(|address| address.kind == "InternalIP");
+        let of_kind = |kind: &str| {
+            addresses.iter().filter(|one| one.kind == kind).filter_map(|one| one.address.parse().ok()).collect()
+        };
         let texts = raw.spec.pod_cidrs.filter(|all| !all.is_empty());
         let texts = texts.unwrap_or_else(|| raw.spec.pod_cidr.into_iter().collect());
         Ok(Self {
-            internal_ips: internal.filter_map(|address| address.address.parse().ok()).collect(),
+            internal_ips: of_kind("InternalIP"),
+            external_ips: of_kind("ExternalIP"),
+            public_key: raw.metadata.annotations.and_then(|all| PublicKey::parse(&all.public_key?)),
             pod_cidrs: texts.iter().filter_map(|text| Some(text.parse::<IpNet>().ok()?.trunc())).collect(),
             zone: raw.metadata.labels.unwrap_or_default().remove(LABEL_ZONE).filter(|zone| !zone.is_empty()),
             name: raw.metadata.name,
         })
+    }
+
+    /// Where VXLAN packets of a family go. A cloud provider may give a node only external addresses.
+    pub fn tunnel_ip(&self, ipv6: bool, prefers_external: bool) -> Option<IpAddr> {
+        if self.internal_ips.is_empty() || prefers_external && !self.external_ips.is_empty() {
+            return self.external_ips.iter().copied().find(|ip| ip.is_ipv6() == ipv6);
+        }
+        self.internal_ip(ipv6)
     }
 
     /// The first internal address of a family.
@@ -144,6 +169,11 @@ mod tests {
         assert_eq!((node.name.as_str(), node.zone.as_deref(), node.pod_cidrs.len()), ("a", Some("z"), 2));
         assert_eq!(node.internal_ip(false), Some("192.0.2.1".parse().unwrap()));
         assert_eq!(node.internal_ip(true), Some("2001:db8::1".parse().unwrap()));
+        assert_eq!(node.tunnel_ip(false, false), node.internal_ip(false));
+        assert_eq!((node.tunnel_ip(false, true), node.tunnel_ip(true, true)), ("203.0.113.1".parse().ok(), None));
+        let (name, key) = (crate::overlay::wireguard::keys::ANNOTATION, PublicKey([3; 32]));
+        let json = serde_json::json!({"metadata": {"annotations": {name: key.to_string()}}}).to_string();
+        assert_eq!(Node::parse(json.as_bytes()).unwrap().public_key, Some(key));
         let node = Node::parse(br#"{"spec":{"podCIDR":"10.42.7.0/24"}}"#).unwrap();
         assert_eq!(node.pod_cidrs, ["10.42.7.0/24".parse().unwrap()]);
         assert_eq!(node.internal_ip(false), None);

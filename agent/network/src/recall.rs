@@ -60,7 +60,12 @@ pub const NAMESPACES: Collection = Collection { path: "/api/v1/namespaces", fold
 pub const NODES: Collection = Collection {
     path: "/api/v1/nodes",
     folder: "nodes",
-    keep: &[&["spec", "podCIDR"], &["spec", "podCIDRs"], &["status", "addresses"]],
+    keep: &[
+        &["spec", "podCIDR"],
+        &["spec", "podCIDRs"],
+        &["status", "addresses"],
+        &["metadata", "annotations", crate::overlay::wireguard::keys::ANNOTATION],
+    ],
 };
 
 /// The settings of the cluster DNS: the one ConfigMap that every node may read.

@@ -123,6 +123,11 @@ impl Worker {
 
     fn check_routing(&self) -> Result<(), NetlinkError> {
         let NetworkConfig { cluster_cidrs, service_cidrs, backend, findings, .. } = &self.config;
+        // The plug-in has links and routes in both ranges, and routing rules that ours must not precede.
+        if super::cni::is_active(&self.config.agent_dir) {
+            findings.set("network-overlap", None);
+            return routing::protect(&[]);
+        }
         let overlap = conflicts::overlap(cluster_cidrs, service_cidrs, *backend)?;
         findings.set("network-overlap", overlap.map(|found| found.finding()));
         findings.set("network-manager", conflicts::managed_link()?);

@@ -45,7 +45,8 @@ pub(crate) fn quarantine<'a>(pods: impl Iterator<Item = (&'a str, IpAddr)>) -> R
         };
         let from_node = Rule { priority: 1, from_link: Some("lo".into()), drops: false, ..to_pod.clone() };
         let from_pod = Rule { to: None, from_link: Some(link.into()), ..to_pod.clone() };
-        [from_node, from_pod, to_pod]
+        // The pod of a CNI plug-in has no link of its own. It can still send, but receives no response.
+        [from_node, to_pod].into_iter().chain((!link.is_empty()).then_some(from_pod))
     });
     replace(|rule| rule.priority <= QUARANTINE_PRIORITY, |_| rules.collect())
 }

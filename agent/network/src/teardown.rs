@@ -94,7 +94,7 @@ pub fn teardown(instance_id: &str, agent_dir: &Path) -> Vec<NetworkError> {
     let namespace = match &record {
         Some(record) if record.boot_id == boot_id() => match find_namespace(record.namespace) {
             Some(file) => Some(file),
-            None => return Vec::new(),
+            None => return super::cni::teardown(agent_dir, false).err().into_iter().collect(),
         },
         _ => None,
     };
@@ -118,6 +118,7 @@ pub fn teardown(instance_id: &str, agent_dir: &Path) -> Vec<NetworkError> {
 
 fn remove_all(instance_id: &str, agent_dir: &Path, record: Option<&Record>) -> Vec<NetworkError> {
     let mut errors = Vec::new();
+    errors.extend(super::cni::teardown(agent_dir, true).err());
     errors.extend(delete_links(instance_id, |_| true).err());
     let tables = Kernel::open(names::table(instance_id), Vec::new())
         .map_err(NetlinkError::from)
@@ -150,7 +151,9 @@ pub(crate) fn delete_links(instance_id: &str, unwanted: impl Fn(&Link) -> bool) 
     let owner = names::link_alias(instance_id, "");
     let mut socket = Socket::route().map_err(NetlinkError::from)?;
     let mut batch = Batch::new();
-    for link in socket.links()?.iter().filter(|link| link.alias.starts_with(&owner) && unwanted(link)) {
+    // A link gets its alias after it is made.
+    let is_own = |link: &Link| link.alias.starts_with(&owner) || link.name == names::wireguard_link(instance_id);
+    for link in socket.links()?.iter().filter(|link| is_own(link) && unwanted(link)) {
         batch.delete_link(&link.name);
     }
     Ok(socket.apply(&mut batch)?)

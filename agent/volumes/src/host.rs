@@ -18,6 +18,7 @@ use k8s_openapi::api::core::v1::Pod;
 use parking_lot::RwLock;
 
 use super::csi::{self, Csi};
+use super::dra::Dra;
 use super::image::ImageVolume;
 use super::record::{self, Record};
 use super::{Mounted, Usage, VolumeError, pod_volumes};
@@ -45,6 +46,8 @@ pub struct VolumeHost {
     pub resolver: Resolver,
     /// CSI drivers and their volumes.
     pub csi: Arc<Csi>,
+    /// DRA drivers and the claims that they have prepared.
+    pub dra: Arc<Dra>,
     /// Layers of image volumes; none in tests without a store.
     images: Option<Arc<ImageStore>>,
     locks: Arc<Locks>,
@@ -85,6 +88,7 @@ impl VolumeHost {
         Self {
             api,
             csi: Arc::new(Csi::load(options.kubelet_root, pods_dir.clone())),
+            dra: Arc::new(Dra::load(&pods_dir)),
             pods_dir,
             memory_dir,
             secrets_in_memory: options.secrets_in_memory,

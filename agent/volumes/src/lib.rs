@@ -15,7 +15,9 @@
 //! | [`image`] | the files of an image |
 //! | [`projection`] | files of configMap, secret, downwardAPI and projected volumes |
 //! | [`local`], [`nfs`] | PersistentVolumes: folders of the node, exports of NFS servers |
-//! | [`csi`] | volumes of CSI drivers, and the registration of these |
+//! | [`csi`] | volumes of CSI drivers |
+//! | [`dra`] | devices of DRA drivers |
+//! | [`plugins`] | the registration of both kinds of drivers |
 //! | [`persistent`] | from a claim to its volume |
 //! | [`local_path`] | folders of the storage class `local-path`, made and removed for its provisioner |
 //! | [`payload`] | the files of a projection, computed purely |
@@ -34,6 +36,7 @@
 
 pub mod atomic_writer;
 pub mod csi;
+pub mod dra;
 pub mod empty_dir;
 pub mod env_file;
 pub mod host;
@@ -46,6 +49,7 @@ pub mod nfs;
 pub mod ownership;
 pub mod payload;
 pub mod persistent;
+pub mod plugins;
 pub mod pod_copy;
 pub mod pod_volumes;
 pub mod projection;

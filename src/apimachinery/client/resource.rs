@@ -108,6 +108,9 @@ resources! {
     PERSISTENT_VOLUMES = cluster k8s_openapi::api::core::v1::PersistentVolume;
     PERSISTENT_VOLUME_CLAIMS = namespaced k8s_openapi::api::core::v1::PersistentVolumeClaim;
     RESOURCE_CLAIMS = namespaced k8s_openapi::api::resource::v1::ResourceClaim;
+    RESOURCE_CLAIM_TEMPLATES = namespaced k8s_openapi::api::resource::v1::ResourceClaimTemplate;
+    RESOURCE_SLICES = cluster k8s_openapi::api::resource::v1::ResourceSlice;
+    DEVICE_CLASSES = cluster k8s_openapi::api::resource::v1::DeviceClass;
     DEPLOYMENTS = namespaced k8s_openapi::api::apps::v1::Deployment;
     REPLICA_SETS = namespaced k8s_openapi::api::apps::v1::ReplicaSet;
     STATEFUL_SETS = namespaced k8s_openapi::api::apps::v1::StatefulSet;

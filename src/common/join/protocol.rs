@@ -69,6 +69,9 @@ pub struct ClusterSettings {
     /// How pods of different nodes reach each other.
     #[serde(default)]
     pub flannel_backend: OverlayBackend,
+    /// `--flannel-external-ip`: nodes reach each other at their external addresses.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub flannel_external_ip: bool,
     /// `--disable coredns`: no node runs the DNS responder.
     #[serde(default)]
     pub disable_dns: bool,

@@ -23,6 +23,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use bytes::Bytes;
 use coracle_auth::pki::{PkiError, files};
+use coracle_common::overlay::OverlayBackend;
 use coracle_storage::objects::Objects;
 use coracle_store::{Compare, Op, Store, Txn, WatchRequest, prefix_end};
 use serde::{Deserialize, Serialize};
@@ -145,6 +146,11 @@ pub async fn reconcile(cluster: &Cluster, settings: &Settings) -> anyhow::Result
         let had_api_address = stored.as_ref().is_some_and(|stored| !stored.api_address.is_empty());
         if !wanted.api_address.is_empty() && !had_api_address && !cluster.is_alone() {
             let required = crate::cluster_version::require(cluster, 3, "--api-address").await;
+            required.map_err(|status| anyhow::anyhow!("{}", status.message()))?;
+        }
+        // An earlier version cannot read the record with this backend, so not even a single server could go back.
+        if wanted.flannel_backend == OverlayBackend::WireguardNative {
+            let required = crate::cluster_version::require(cluster, 3, "--flannel-backend wireguard-native").await;
             required.map_err(|status| anyhow::anyhow!("{}", status.message()))?;
         }
         let key = Bytes::from_static(RECORD.as_bytes());

@@ -32,6 +32,9 @@ pub struct Agreement {
     pub service_cidr: Vec<IpNet>,
     /// How pods of different nodes reach each other.
     pub flannel_backend: OverlayBackend,
+    /// Nodes reach each other at their external addresses.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub flannel_external_ip: bool,
     /// Ports of NodePort Services.
     pub service_node_port_range: String,
     /// Addresses for Services of type LoadBalancer.
@@ -86,6 +89,7 @@ impl Default for Agreement {
             cluster_cidr: range(42),
             service_cidr: range(43),
             flannel_backend: OverlayBackend::default(),
+            flannel_external_ip: false,
             service_node_port_range: "30000-32767".to_owned(),
             loadbalancer_pool: String::new(),
             cluster_dns: vec![IpAddr::from([10, 43, 0, 10])],
@@ -111,6 +115,7 @@ impl Agreement {
             cluster_cidr: settings.cluster_cidr.clone(),
             service_cidr: settings.service_cidr.clone(),
             flannel_backend: settings.backend,
+            flannel_external_ip: false,
             service_node_port_range: format!("{}-{}", settings.node_ports.start(), settings.node_ports.end()),
             loadbalancer_pool: settings.load_balancer_pool.to_string(),
             cluster_dns: settings.cluster_dns.clone(),

@@ -240,6 +240,7 @@ impl JoinHandler {
             api_address: shared.api_address,
             cluster_domain: shared.cluster_domain,
             flannel_backend: shared.flannel_backend,
+            flannel_external_ip: shared.flannel_external_ip,
             key_generation: keys.generation,
             former_cas: keys.former_cas.clone(),
         })

@@ -117,7 +117,8 @@ fn receive(fd: &OwnedFd, buffer: &mut [u8]) -> io::Result<Option<(usize, u32)>> 
     Ok(foreign.then_some((received, from.sll_ifindex.cast_unsigned())))
 }
 
-fn attach(fd: &OwnedFd, filter: &[(u16, u8, u8, u32)]) -> io::Result<()> {
+/// Gives a socket a classic BPF program, as (code, jump if true, jump if false, constant).
+pub(crate) fn attach(fd: &OwnedFd, filter: &[(u16, u8, u8, u32)]) -> io::Result<()> {
     if filter.is_empty() {
         return Ok(());
     }

@@ -52,6 +52,12 @@ impl Firewalls {
         Self(found)
     }
 
+    /// Whether packets between pods may be dropped when they use a link of the machine. With `has_own_rules`, iptables accepts them.
+    pub(crate) fn may_drop_forwarded(&self, has_own_rules: bool) -> bool {
+        let accepts = |tool: &Tool| has_own_rules && matches!(tool, Tool::Iptables(_) | Tool::Ufw);
+        self.0.iter().any(|(hook, tool)| *hook == NF_FORWARD && !accepts(tool))
+    }
+
     /// The commands that open a port (`tcp` or `udp`) to other machines; none without a firewall.
     pub fn open_port(&self, port: u16, protocol: &str) -> Option<String> {
         self.commands(|hook, tool| match tool {

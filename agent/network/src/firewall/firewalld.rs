@@ -42,10 +42,14 @@ impl Bindings {
     pub fn of(config: &NetworkConfig) -> Self {
         let prefix = names::LINK_PREFIX;
         let mut all = vec![Binding { option: format!("interface={prefix}+"), values: vec![prefix.into()] }];
-        if config.backend == OverlayBackend::Vxlan {
+        let links = match config.backend {
+            OverlayBackend::Vxlan => [false, true].map(|ipv6| names::overlay_link(&config.instance_id, ipv6)).into(),
+            OverlayBackend::WireguardNative => vec![names::wireguard_link(&config.instance_id)],
+            OverlayBackend::HostGw | OverlayBackend::None => Vec::new(),
+        };
+        if !links.is_empty() {
             // By link: a neighbour can forge a source address.
-            all.extend([false, true].map(|ipv6| {
-                let name = names::overlay_link(&config.instance_id, ipv6);
+            all.extend(links.iter().map(|name| {
                 let padded = |length| name.bytes().chain(std::iter::repeat(0)).take(length).collect();
                 let values = vec![padded(name.len() + 1), padded(libc::IFNAMSIZ)];
                 Binding { option: format!("interface={name}"), values }
@@ -167,6 +171,7 @@ mod tests {
             "nft add table inet firewalld; add chain inet firewalld zones; add rule inet firewalld zones reject",
         );
         assert_eq!(missing(OverlayBackend::Vxlan), "interface=co4-0000f003 interface=co6-0000f003 interface=cv+");
+        assert_eq!(missing(OverlayBackend::WireguardNative), "interface=cow-0000f003 interface=cv+");
         assert_eq!(missing(OverlayBackend::HostGw), "interface=cv+ source=10.42.0.0/16");
         for test in ["iifname \"cv*\"", "iifname \"co4-0000f003\"", "ip saddr 10.42.0.0/16"] {
             space.command(&format!("nft add rule inet firewalld zones {test} accept"));

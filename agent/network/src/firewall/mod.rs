@@ -26,6 +26,7 @@ use std::time::{Duration, Instant};
 
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::findings::{Finding, Findings};
+use coracle_common::overlay::OverlayBackend;
 use tokio_util::sync::CancellationToken;
 
 use self::rules::Rules;
@@ -55,6 +56,17 @@ pub(crate) fn start(config: &NetworkConfig, shutdown: CancellationToken) -> std:
         checked: Instant::now(),
         firewalld_failed: None,
     };
+    // CNI plug-ins keep their own rules in these chains, and ours would accept what their policies drop.
+    let (instance_id, agent_dir) = (config.instance_id.clone(), config.agent_dir.clone());
+    let mut may_yield = config.backend == OverlayBackend::None;
+    let mut yield_to_cni = move |keeper: &mut Keeper| {
+        let yields = may_yield && super::cni::is_active(&agent_dir);
+        if yields {
+            (keeper.rules, may_yield) = (Rules::none(&instance_id), false);
+        }
+        yields
+    };
+    yield_to_cni(&mut keeper);
     keeper.check(true);
     keeper.check_firewalld();
     // A reload is thousands of notifications, so firewalld is checked at the end of a transaction.
@@ -72,6 +84,7 @@ pub(crate) fn start(config: &NetworkConfig, shutdown: CancellationToken) -> std:
         if shutdown.is_cancelled() {
             return false;
         }
+        let changed = yield_to_cni(&mut keeper) || changed;
         if changed || keeper.checked.elapsed() >= POLL_INTERVAL {
             keeper.check(changed);
         }

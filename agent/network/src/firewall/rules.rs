@@ -1,6 +1,5 @@
 //! Which accept rules a chain of the host needs, in terms that both kinds of iptables have.
 
-use coracle_common::overlay::OverlayBackend;
 use ipnet::IpNet;
 
 use crate::NetworkConfig;
@@ -99,17 +98,24 @@ pub struct Rules {
     tag: String,
     pod_ranges: Vec<IpNet>,
     has_overlay: bool,
+    /// Probes of other nodes also arrive on the machine's own links.
+    routes_directly: bool,
 }
 
 impl Rules {
     pub fn of(config: &NetworkConfig) -> Rules {
-        let (pod_ranges, has_overlay) = (config.cluster_cidrs.clone(), config.backend == OverlayBackend::Vxlan);
-        Rules { pod_ranges, has_overlay, ..Rules::none(&config.instance_id) }
+        let (pod_ranges, has_overlay) = (config.cluster_cidrs.clone(), config.backend.port().is_some());
+        Rules { pod_ranges, has_overlay, routes_directly: config.routes_directly(), ..Rules::none(&config.instance_id) }
     }
 
     /// Those of an instance that wants none.
     pub fn none(instance_id: &str) -> Rules {
-        Rules { tag: format!("{} ", names::table(instance_id)), pod_ranges: Vec::new(), has_overlay: false }
+        Rules {
+            tag: format!("{} ", names::table(instance_id)),
+            pod_ranges: Vec::new(),
+            has_overlay: false,
+            routes_directly: false,
+        }
     }
 
     /// The comment in an encoded rule, if the rule is the instance's. Versions of iptables and nft put it in different places, all
@@ -145,7 +151,8 @@ impl Rules {
             Chain::Input => rules.push(("pods to Services", Rule { matches: vec![Match::State(DNAT)], ..from_pod })),
         }
         if chain == Chain::Input && self.has_overlay {
-            let probe = Rule { link: Some(OVERLAY_PREFIX), source: Some(pods), destination: Some(pods), ..any() };
+            let link = (!self.routes_directly).then_some(OVERLAY_PREFIX);
+            let probe = Rule { link, source: Some(pods), destination: Some(pods), ..any() };
             let icmp = if pods.addr().is_ipv4() { libc::IPPROTO_ICMP } else { libc::IPPROTO_ICMPV6 };
             let (udp, matches) = (libc::IPPROTO_UDP as u8, vec![Match::UdpPort(CLOSED_PORT)]);
             rules.push(("overlay probe", Rule { protocol: Some(icmp as u8), ..probe.clone() }));

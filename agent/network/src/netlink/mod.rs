@@ -10,6 +10,7 @@
 //! | [`rule`] | policy routing rules; routes and links of other programs |
 //! | [`neighbour`] | neighbours and forwarding entries |
 //! | [`vxlan`] | VXLAN links |
+//! | [`wireguard`] | keys and peers of WireGuard links (generic netlink) |
 //! | [`changes`] | what others change: a socket that listens |
 //! | [`conntrack`] | connection tracking entries (ctnetlink) |
 
@@ -20,6 +21,7 @@ pub mod neighbour;
 pub mod route;
 pub mod rule;
 pub mod vxlan;
+pub mod wireguard;
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -284,6 +286,7 @@ pub fn read_all_ways(datagram: &[u8]) {
         let _ = (neighbour::entry(payload), vxlan::found(payload), conntrack::flow(payload));
         let _ = (rule::foreign_route(payload), super::nft::elements(payload));
         rule::Rules::default().take(payload);
+        wireguard::Device::default().take(payload);
     });
 }
 

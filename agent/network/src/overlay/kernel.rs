@@ -11,11 +11,15 @@ use super::super::names;
 use super::super::netlink::message::Batch;
 use super::super::netlink::route::{Route, SCOPE_UNIVERSE};
 use super::super::netlink::vxlan::Vxlan;
-use super::super::netlink::{NetlinkError, Socket};
-use super::plan::{Desired, Link, Own, Underlay, is_overlay_route, is_same};
+use super::super::netlink::{NetlinkError, Socket, wireguard};
+use super::super::sysctl;
+use super::plan::{Desired, Link, Own, Underlay, WireguardLink, is_overlay_route, is_same};
 
 /// A packet that came through the overlay has a source that would be answered through it.
 const LINK_SETTINGS: [(u16, u32); 1] = [(RP_FILTER, 1)];
+
+/// A node that is routed directly may send through VXLAN, when it has not switched yet or has just fallen back.
+const LOOSE_LINK_SETTINGS: [(u16, u32); 1] = [(RP_FILTER, 2)];
 
 /// Something that the kernel did not do, and what would help.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,6 +39,8 @@ pub struct Outcome {
     pub refusals: BTreeSet<Refusal>,
     /// The links that are there, by their index.
     pub links: BTreeMap<Underlay, u32>,
+    /// The index of the WireGuard link, if it is there.
+    pub wireguard: Option<u32>,
 }
 
 /// The routes and links of the namespace in which it was opened.
@@ -64,6 +70,21 @@ impl Kernel {
         Ok(node_ips.iter().map(|ip| (*ip, host::underlay_mtu(&links, &found, *ip))).collect())
     }
 
+    /// The subnets of the node's addresses on Ethernet links that are up, each with its link.
+    pub fn segments(&mut self, node_ips: &[IpAddr]) -> Result<Vec<(u32, IpNet)>, NetlinkError> {
+        let (links, mut networks) = (self.socket.links()?, self.socket.networks()?);
+        let is_ethernet = |index: u32| {
+            links.iter().any(|link| link.index == index && link.is_up && link.mac.is_some_and(|mac| mac != [0; 6]))
+        };
+        networks.retain(|(link, network)| node_ips.contains(&network.addr()) && is_ethernet(*link));
+        Ok(networks)
+    }
+
+    /// Destination and next hop of the routes that the overlay has now.
+    pub fn next_hops(&mut self) -> Result<BTreeSet<(IpNet, IpAddr)>, NetlinkError> {
+        Ok(self.socket.own_routes()?.into_iter().filter_map(|route| Some((route.to, route.via?))).collect())
+    }
+
     /// Makes the kernel hold what is desired and nothing else of ours. What it refuses does not keep the rest back.
     ///
     /// # Errors
@@ -71,9 +92,11 @@ impl Kernel {
     pub fn sync(&mut self, own: &Own, desired: &Desired) -> Result<Outcome, NetlinkError> {
         let mut outcome = Outcome::default();
         let mut indexes = BTreeMap::new();
+        let settings =
+            if desired.neighbours.values().any(|direct| *direct) { LOOSE_LINK_SETTINGS } else { LINK_SETTINGS };
         for underlay in Underlay::ALL {
             let name = names::overlay_link(&own.instance_id, underlay.is_ipv6());
-            if let Some(index) = self.link(&name, desired.links.get(&underlay), &mut outcome)? {
+            if let Some(index) = self.link(&name, desired.links.get(&underlay), settings, &mut outcome)? {
                 indexes.insert(underlay, index);
             }
         }
@@ -82,13 +105,20 @@ impl Kernel {
                 self.entries(*index, link, &mut outcome)?;
             }
         }
-        self.routes(&desired.routes(own, &indexes), &mut outcome)?;
+        outcome.wireguard = self.wireguard_link(&own.instance_id, desired.wireguard.as_ref(), &mut outcome)?;
+        self.routes(&desired.routes(own, &indexes, outcome.wireguard), &mut outcome)?;
         outcome.links = indexes;
         Ok(outcome)
     }
 
     /// Brings one link into being, as it should be, or out of it. Its index when it is there.
-    fn link(&mut self, name: &str, wanted: Option<&Link>, outcome: &mut Outcome) -> Result<Option<u32>, NetlinkError> {
+    fn link(
+        &mut self,
+        name: &str,
+        wanted: Option<&Link>,
+        settings: [(u16, u32); 1],
+        outcome: &mut Outcome,
+    ) -> Result<Option<u32>, NetlinkError> {
         let mut found = self.socket.vxlan(name)?;
         if found.as_ref().is_some_and(|found| wanted.is_none_or(|wanted| !is_usable(&found.vxlan, &wanted.vxlan))) {
             let mut batch = Batch::new();
@@ -116,30 +146,71 @@ impl Kernel {
             batch.set_mtu(found.index, wanted.vxlan.mtu);
         }
         if !found.is_up {
-            batch.set_up(found.index, &LINK_SETTINGS, false);
+            batch.set_up(found.index, &settings, false);
+        } else if settings
+            .iter()
+            .any(|(_, mode)| !sysctl::has(&format!("net/ipv4/conf/{name}/rp_filter"), &mode.to_string()))
+        {
+            batch.set_up(found.index, &settings, true);
         }
         self.change(&mut batch, "", outcome)?;
         Ok(Some(found.index))
     }
 
+    /// As [`Self::link`], with the addresses.
+    fn wireguard_link(
+        &mut self,
+        instance_id: &str,
+        wanted: Option<&WireguardLink>,
+        outcome: &mut Outcome,
+    ) -> Result<Option<u32>, NetlinkError> {
+        let (name, alias) = (names::wireguard_link(instance_id), names::link_alias(instance_id, "overlay"));
+        let (mut found, mut batch) = (self.socket.link(&name)?, Batch::new());
+        if found.is_some() != wanted.is_some() {
+            if found.is_some() {
+                batch.delete_link(&name);
+            } else {
+                batch.add_link_of_kind(&name, wireguard::KIND);
+            }
+            self.change(&mut batch, "modprobe wireguard, or CONFIG_WIREGUARD", outcome)?;
+            found = self.socket.link(&name)?;
+        }
+        let (Some(found), Some(wanted)) = (found, wanted) else { return Ok(None) };
+        let mut batch = Batch::new();
+        if found.alias != alias {
+            batch.set_alias(found.index, &alias);
+        }
+        if found.mtu != wanted.mtu {
+            batch.set_mtu(found.index, wanted.mtu);
+        }
+        if !found.is_up {
+            batch.set_up(found.index, &LINK_SETTINGS, false);
+        }
+        self.set_addresses(&mut batch, found.index, &wanted.addresses)?;
+        self.change(&mut batch, "", outcome)?;
+        Ok(Some(found.index))
+    }
+
+    /// Adds the requests that leave a link with just these addresses.
+    fn set_addresses(&mut self, batch: &mut Batch, index: u32, wanted: &BTreeSet<IpAddr>) -> Result<(), NetlinkError> {
+        let all = self.socket.addresses()?;
+        let found: BTreeSet<IpAddr> = all.iter().filter(|(on, _)| *on == index).map(|(_, ip)| *ip).collect();
+        found.difference(wanted).for_each(|ip| batch.delete_address(index, IpNet::from(*ip)));
+        wanted.difference(&found).for_each(|ip| batch.add_address(index, IpNet::from(*ip), SCOPE_UNIVERSE));
+        Ok(())
+    }
+
     /// Addresses, neighbours and forwarding entries of a link.
     fn entries(&mut self, index: u32, wanted: &Link, outcome: &mut Outcome) -> Result<(), NetlinkError> {
-        let addresses = self.socket.addresses()?;
-        let addresses: BTreeSet<IpAddr> = addresses.iter().filter(|(on, _)| *on == index).map(|(_, ip)| *ip).collect();
         let neighbours: BTreeMap<_, _> = self.socket.neighbours(index)?.into_iter().collect();
         let forwarding: BTreeSet<_> = self.socket.forwarding(index)?.into_iter().collect();
         let mut batch = Batch::new();
-        for ip in addresses.difference(&wanted.addresses) {
-            batch.delete_address(index, IpNet::from(*ip));
-        }
+        self.set_addresses(&mut batch, index, &wanted.addresses)?;
         for (ip, _) in neighbours.iter().filter(|(ip, _)| !wanted.neighbours.contains_key(*ip)) {
             batch.delete_neighbour(index, *ip);
         }
         for (ip, mac) in forwarding.iter().filter(|(ip, mac)| wanted.forwarding.get(mac) != Some(ip)) {
             batch.delete_forwarding(index, *mac, *ip);
-        }
-        for ip in wanted.addresses.difference(&addresses) {
-            batch.add_address(index, IpNet::from(*ip), SCOPE_UNIVERSE);
         }
         for (mac, ip) in wanted.forwarding.iter().filter(|(mac, ip)| !forwarding.contains(&(**ip, **mac))) {
             batch.add_forwarding(index, *mac, *ip);
@@ -157,9 +228,12 @@ impl Kernel {
         let mut batch = Batch::new();
         // What is in the way of another goes first.
         for route in &found {
-            if wanted.get(&route.to).is_some_and(|wanted| is_same(route, wanted)) {
+            let successor = wanted.get(&route.to);
+            // Replaced in one step, so that no packet takes the default route meanwhile.
+            let is_replaced = successor.is_some_and(|next| next.device != 0 && !route.unreachable);
+            if successor.is_some_and(|wanted| is_same(route, wanted)) {
                 missing.remove(&route.to);
-            } else if is_overlay_route(route, &self.clusters) {
+            } else if !is_replaced && is_overlay_route(route, &self.clusters) {
                 batch.delete_route(&if route.unreachable { Route::nowhere(route.to) } else { *route });
             }
         }

@@ -1,23 +1,29 @@
 //! Pods of different nodes: from Node objects to routes, and with VXLAN to a link, neighbours and forwarding entries.
 //!
 //! Every node works out the same facts from the same objects: a node's hardware address follows from its name, its
-//! address on the overlay is the first of its range. Nothing is learnt from packets and nobody is asked.
+//! address on the overlay is the first of its range. Packets decide only whether a neighbour is routed directly.
 //!
 //! | module | what it holds |
 //! | --- | --- |
 //! | [`plan`] | what the kernel is to hold (pure) |
 //! | [`kernel`] | the difference to what it holds, and the changes |
 //! | [`probe`] | whether packets get through |
+//! | [`direct`] | routes without VXLAN between nodes on one segment |
+//! | [`wireguard`] | keys and peers of the encrypted backend |
 //!
 //! | task | owns | lives |
 //! | --- | --- | --- |
 //! | thread `overlay` | nodes and netlink socket | until every sender is gone |
 //! | thread `overlay-changes` | a listening socket | some seconds longer |
 //! | thread `overlay-probe` | peers that are to be asked | from the first peer on, as long as the thread |
+//! | thread `overlay-direct` | the proofs of direct routes | from the first node in the same subnet on, as long as the thread |
+//! | WireGuard's key keeper | the key file | with that backend, as long as the thread |
 
+pub mod direct;
 pub mod kernel;
 pub mod plan;
 pub mod probe;
+pub mod wireguard;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -25,20 +31,30 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
+use super::NetworkError;
 use super::config::NetworkConfig;
 use super::contain::contain;
-use super::mailbox::{Inbox, Mailbox, Nothing, mailbox};
+use super::feed::Relist;
+use super::mailbox::{Inbox, Informer, Mailbox, Nothing, mailbox};
 use super::names;
 use super::netlink::changes;
 use super::netlink::route::{Notice, notice};
+use super::netlink::wireguard::PrivateKey;
 use super::netlink::{NetlinkError, Socket};
+use super::network::on_thread;
 use super::nodes::Node;
+use coracle_apimachinery::client::Client;
 use coracle_apimachinery::client::watch::Event;
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::findings::{Finding, Findings};
+use coracle_common::overlay::OverlayBackend;
+use direct::Neighbours;
+use ipnet::IpNet;
 use kernel::{Kernel, Outcome, Refusal};
 use plan::{Desired, Own, Underlay};
 use probe::Peer;
+use tokio_util::sync::CancellationToken;
+use wireguard::Tunnel;
 
 /// A read of the kernel begins when nothing new came for so long …
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(10);
@@ -56,19 +72,53 @@ pub(crate) enum Input {
     NodeIps(Vec<IpAddr>),
     /// Somebody changed links, addresses or routes.
     Disturbed,
+    /// These ranges are proven to be reachable directly through these machines.
+    Direct(BTreeSet<(IpNet, IpAddr)>),
+    /// The WireGuard key was rotated.
+    Key(PrivateKey),
     /// Answer when everything said before is in the kernel.
     #[cfg(test)]
     Barrier(std::sync::mpsc::Sender<BTreeSet<Refusal>>),
 }
 
+/// Starts the overlay of a node, with the task that its backend needs.
+///
+/// # Errors
+/// As [`start`], or the WireGuard key cannot be written.
+pub(crate) async fn launch(
+    config: &NetworkConfig,
+    has_firewall_rules: bool,
+    client: &Client,
+    relist: Relist,
+    shutdown: &CancellationToken,
+) -> Result<Mailbox<Input>, NetworkError> {
+    let config = config.clone();
+    let (overlay, keeper) = on_thread(move || {
+        let is_encrypted = config.backend == OverlayBackend::WireguardNative;
+        let (tunnel, keeper) = is_encrypted.then(|| wireguard::keys::open(&config)).transpose()?.unzip();
+        let overlay = start(&config, tunnel, has_firewall_rules, Box::new(move || relist.request()));
+        Ok((overlay.map_err(|source| NetworkError::Kernel { step: "start the overlay".into(), source })?, keeper))
+    })
+    .await?;
+    if let Some(keeper) = keeper {
+        tokio::spawn(shutdown.clone().run_until_cancelled_owned(keeper.run(client.clone(), overlay.informer())));
+    }
+    Ok(overlay)
+}
+
 /// Starts the thread, in the namespace of the calling one; it ends when the mailbox is gone. Nothing changes until all
-/// Nodes were listed. `relist` has them listed anew, after a panic.
+/// Nodes were listed. `relist` has them listed anew, after a panic. `has_firewall_rules`: the host's iptables accept pods on every link.
 ///
 /// # Errors
 /// No netlink socket or no thread.
-pub(crate) fn start(config: &NetworkConfig, relist: Box<dyn Fn() + Send>) -> std::io::Result<Mailbox<Input>> {
+pub(crate) fn start(
+    config: &NetworkConfig,
+    tunnel: Option<Tunnel>,
+    has_firewall_rules: bool,
+    relist: Box<dyn Fn() + Send>,
+) -> std::io::Result<Mailbox<Input>> {
     let (sender, inbox) = mailbox();
-    let kernel = Kernel::open(config.cluster_cidrs.clone())?;
+    let mut kernel = Kernel::open(config.cluster_cidrs.clone())?;
     let own_port = kernel.port()?;
     let devices = Devices::default();
     let watched = devices.clone();
@@ -85,6 +135,11 @@ pub(crate) fn start(config: &NetworkConfig, relist: Box<dyn Fn() + Send>) -> std
         node_name: config.node_name.clone(),
         addresses: Vec::new(),
         backend: config.backend,
+        prefers_external: false,
+        cluster_cidrs: config.cluster_cidrs.clone(),
+        segments: Vec::new(),
+        // Neighbours go on sending directly while this process restarts.
+        direct: kernel.next_hops().map_err(std::io::Error::other)?,
     };
     let worker = Worker {
         own,
@@ -100,6 +155,12 @@ pub(crate) fn start(config: &NetworkConfig, relist: Box<dyn Fn() + Send>) -> std
         retry: None,
         relist,
         probe: None,
+        tunnel,
+        routes_directly: config.routes_directly(),
+        has_firewall_rules,
+        neighbours: Neighbours::new(),
+        direct: None,
+        informer: sender.informer(),
         #[cfg(test)]
         barriers: Vec::new(),
     };
@@ -116,7 +177,7 @@ type Devices = Arc<[AtomicU32; 2]>;
 fn is_relevant(notice: Option<Notice>, devices: &Devices) -> bool {
     match notice {
         Some(Notice::Link(link)) => !link.name.starts_with(names::LINK_PREFIX),
-        Some(Notice::RouteGone(route)) => route.to.prefix_len() < route.to.max_prefix_len(),
+        Some(Notice::RouteGone(route)) => !plan::is_pod_route(&route),
         Some(Notice::Address) => true,
         Some(Notice::NeighbourGone(from)) => devices.iter().any(|device| device.load(Ordering::Relaxed) == from),
         None => false,
@@ -145,6 +206,15 @@ struct Worker {
     relist: Box<dyn Fn() + Send>,
     /// Asks new peers; started with the first one.
     probe: Option<Mailbox<BTreeSet<Peer>>>,
+    /// With WireGuard.
+    tunnel: Option<Tunnel>,
+    routes_directly: bool,
+    has_firewall_rules: bool,
+    /// What `direct` was last sent.
+    neighbours: Neighbours,
+    /// Proves direct routes; started with the first neighbour.
+    direct: Option<Mailbox<Neighbours>>,
+    informer: Informer<Input>,
     #[cfg(test)]
     barriers: Vec<std::sync::mpsc::Sender<BTreeSet<Refusal>>>,
 }
@@ -160,7 +230,8 @@ impl Worker {
     fn run(&mut self, inbox: &Inbox<Input>) {
         let mut synced = Instant::now();
         loop {
-            match inbox.receive(self.retry) {
+            let endpoints = self.tunnel.as_ref().filter(|_| self.listed).map(Tunnel::next_sync);
+            match inbox.receive(self.retry.into_iter().chain(endpoints).min()) {
                 Ok(input) => self.take(input),
                 Err(Nothing::Yet) => self.dirty = true,
                 Err(Nothing::Ever) => return,
@@ -170,8 +241,9 @@ impl Worker {
             }
             if self.listed {
                 let is_retry_due = self.retry.is_some_and(|delay| synced.elapsed() >= delay);
-                if std::mem::take(&mut self.dirty) || is_retry_due {
-                    self.sync();
+                let try_next = self.tunnel.as_mut().is_some_and(Tunnel::take_turn);
+                if std::mem::take(&mut self.dirty) || is_retry_due || try_next {
+                    self.sync(try_next);
                     synced = Instant::now();
                 }
                 #[cfg(test)]
@@ -185,6 +257,12 @@ impl Worker {
             Input::Node(event) => self.node(event),
             Input::NodeIps(ips) => (self.node_ips, self.dirty) = (ips, true),
             Input::Disturbed => self.dirty = true,
+            Input::Direct(proven) => (self.own.direct, self.dirty) = (proven, true),
+            Input::Key(key) => {
+                if let Some(tunnel) = &mut self.tunnel {
+                    (tunnel.key, self.dirty) = (key, true);
+                }
+            }
             #[cfg(test)]
             Input::Barrier(sender) => self.barriers.push(sender),
         }
@@ -204,7 +282,10 @@ impl Worker {
                     unseen.remove(&object.name);
                 }
                 match Node::parse(&object.json) {
-                    Ok(node) => {
+                    Ok(mut node) => {
+                        // Its owner restores a deleted annotation, and a peer that was removed would lose its endpoint behind NAT.
+                        let known = self.nodes.get(&object.name).filter(|_| object.name != self.own.node_name);
+                        node.public_key = node.public_key.or(known.and_then(|known| known.public_key));
                         self.dirty |= self.nodes.get(&object.name) != Some(&node);
                         self.nodes.insert(object.name, node);
                     }
@@ -215,10 +296,11 @@ impl Worker {
         }
     }
 
-    /// Brings the kernel to what the nodes say.
-    fn sync(&mut self) {
-        let refusals = match self.try_sync() {
+    /// Brings the kernel to what the nodes say. With `try_next`, silent WireGuard peers move on to their next address.
+    fn sync(&mut self, try_next: bool) {
+        let refusals = match self.try_sync(try_next) {
             Ok((desired, outcome)) => {
+                self.prove(&desired.neighbours);
                 if outcome.changes > 0 {
                     self.probe(&desired);
                     tracing::info!(
@@ -268,10 +350,32 @@ impl Worker {
         }
     }
 
-    fn try_sync(&mut self) -> Result<(Desired, Outcome), NetlinkError> {
+    /// Has the direct routes to neighbours proven. The proof of a range that is no neighbour any more lapses.
+    fn prove(&mut self, neighbours: &Neighbours) {
+        let direct = neighbours.iter().filter(|(_, is_direct)| **is_direct);
+        self.own.direct = direct.map(|(neighbour, _)| (neighbour.range, neighbour.machine)).collect();
+        if self.direct.is_none() && !neighbours.is_empty() {
+            match direct::start(self.informer.clone(), self.has_firewall_rules) {
+                Ok(mailbox) => self.direct = Some(mailbox),
+                Err(error) => tracing::warn!(%error, "cannot probe for direct routes"),
+            }
+        }
+        if let Some(mailbox) = self.direct.as_ref().filter(|_| !self.neighbours.keys().eq(neighbours.keys())) {
+            self.neighbours.clone_from(neighbours);
+            mailbox.send(neighbours.clone());
+        }
+    }
+
+    fn try_sync(&mut self, try_next: bool) -> Result<(Desired, Outcome), NetlinkError> {
         self.own.addresses = self.kernel.addresses(&self.node_ips)?;
+        if self.routes_directly && self.nodes.len() > 1 {
+            self.own.segments = self.kernel.segments(&self.node_ips)?;
+        }
         let desired = plan::desired(&self.own, &self.nodes);
-        let outcome = self.kernel.sync(&self.own, &desired)?;
+        let mut outcome = self.kernel.sync(&self.own, &desired)?;
+        if let Some(tunnel) = &mut self.tunnel {
+            tunnel.sync(&self.own, &self.nodes, &mut outcome, try_next)?;
+        }
         for (device, underlay) in self.devices.iter().zip(Underlay::ALL) {
             device.store(outcome.links.get(&underlay).copied().unwrap_or_default(), Ordering::Relaxed);
         }

@@ -4,19 +4,24 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use coracle_common::overlay::OverlayBackend;
+use coracle_common::overlay::{OverlayBackend, VXLAN_PORT};
 use ipnet::IpNet;
 
 use super::super::names;
 use super::super::netlink::route::{Mac, Route};
 use super::super::netlink::vxlan::Vxlan;
 use super::super::nodes::Node;
+use super::direct::{Neighbour, Neighbours, probe_source};
 use super::probe::Peer;
 
 /// Network identifier of all our VXLAN links: "co". Not flannel's 1, which may run on the same machine.
 pub const VNI: u32 = 0x636f;
-/// UDP port of all VXLAN links: Linux' own default, as flannel's.
-pub const PORT: u16 = 8472;
+/// UDP port of all VXLAN links.
+pub const PORT: u16 = VXLAN_PORT;
+/// Ranges that are probed for a direct route. Each keeps an entry in the kernel's neighbour table, which holds 1,024 by default.
+const NEIGHBOURS_MAX: usize = 500;
+/// Less than this cannot carry IPv6 (RFC 8200 section 5). WireGuard's own packets are fragmented where that does not fit.
+const WIREGUARD_MTU_MIN: u32 = 1280;
 
 /// Which addresses of the machines carry a packet. What travels inside may be of the other family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -53,9 +58,29 @@ pub struct Own {
     pub addresses: Vec<(IpAddr, u32)>,
     /// How.
     pub backend: OverlayBackend,
+    /// `--flannel-external-ip`.
+    pub prefers_external: bool,
+    /// `--cluster-cidr`.
+    pub cluster_cidrs: Vec<IpNet>,
+    /// The subnets of the own addresses, with their links. Empty without direct routing.
+    pub segments: Vec<(u32, IpNet)>,
+    /// The ranges that are proven to be reachable directly through these machines.
+    pub direct: BTreeSet<(IpNet, IpAddr)>,
 }
 
 impl Own {
+    /// The other nodes. An object of this machine under a former name would lead to itself, but behind NAT machines can share an
+    /// internal address.
+    pub fn peers<'a>(&'a self, nodes: &'a BTreeMap<String, Node>) -> impl Iterator<Item = &'a Node> {
+        let external = nodes.get(&self.node_name).map(|node| node.external_ips.as_slice()).unwrap_or_default();
+        let crosses_nat = self.prefers_external || self.backend == OverlayBackend::WireguardNative;
+        let is_former = move |node: &Node| {
+            node.internal_ips.iter().any(|ip| self.addresses.iter().any(|(own, _)| own == ip))
+                && (!crosses_nat || node.external_ips == external)
+        };
+        nodes.values().filter(move |node| node.name != self.node_name && !is_former(node))
+    }
+
     fn address(&self, underlay: Underlay) -> Option<(IpAddr, u32)> {
         self.addresses.iter().copied().find(|(ip, _)| ip.is_ipv6() == underlay.is_ipv6())
     }
@@ -74,6 +99,15 @@ pub struct Link {
     pub forwarding: BTreeMap<Mac, IpAddr>,
 }
 
+/// The WireGuard link, without its keys and peers.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct WireguardLink {
+    /// MTU in bytes.
+    pub mtu: u32,
+    /// As [`Link::addresses`].
+    pub addresses: BTreeSet<IpAddr>,
+}
+
 /// A way to a range of pods.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PeerRoute {
@@ -81,7 +115,11 @@ pub enum PeerRoute {
     Link(Underlay, IpAddr),
     /// Directly to the machine.
     Machine(IpAddr),
-    /// Own pods that do not exist: those that do have routes of their own.
+    /// Directly to the machine, from this node's address on the overlay.
+    Direct(Neighbour),
+    /// Through the WireGuard link, which drops what it has no key for.
+    Wireguard,
+    /// Pods that do not exist: those that do have routes of their own.
     Nowhere,
 }
 
@@ -90,6 +128,10 @@ pub enum PeerRoute {
 pub struct Desired {
     /// At most one link per family underneath.
     pub links: BTreeMap<Underlay, Link>,
+    /// With that backend.
+    pub wireguard: Option<WireguardLink>,
+    /// The ranges that are probed for a direct route.
+    pub neighbours: Neighbours,
     /// Ranges of pods.
     pub ways: BTreeMap<IpNet, PeerRoute>,
     /// Nodes and ranges that cannot be reached, with the reason.
@@ -114,16 +156,16 @@ pub fn desired(own: &Own, nodes: &BTreeMap<String, Node>) -> Desired {
     if own.backend == OverlayBackend::Vxlan {
         out.links = own_links(own, ranges);
     }
-    let peers = nodes.values().filter(|node| node.name != own.node_name);
-    // An object of this machine under a former name leads to itself.
-    let is_own = |ip: &IpAddr| own.addresses.iter().any(|(known, _)| known == ip);
-    for peer in peers.filter(|peer| !peer.internal_ips.iter().any(is_own)) {
+    for peer in own.peers(nodes) {
         for range in &peer.pod_cidrs {
             if out.ways.contains_key(range) {
                 continue;
             }
             match own.backend {
-                OverlayBackend::Vxlan => through_link(&mut out, own, peer, *range),
+                OverlayBackend::Vxlan => {
+                    through_link(&mut out, own, peer, *range);
+                    beside_link(&mut out, own, ranges, peer, *range);
+                }
                 OverlayBackend::HostGw => match peer.internal_ip(range.addr().is_ipv6()) {
                     Some(ip) => drop(out.ways.insert(*range, PeerRoute::Machine(ip))),
                     None => drop(out.unreachable.insert((
@@ -132,8 +174,18 @@ pub fn desired(own: &Own, nodes: &BTreeMap<String, Node>) -> Desired {
                         "the node has no InternalIP of the range's family, which host-gw needs",
                     ))),
                 },
+                OverlayBackend::WireguardNative => drop(out.ways.insert(*range, PeerRoute::Wireguard)),
                 OverlayBackend::None => {}
             }
+        }
+    }
+    if own.backend == OverlayBackend::WireguardNative {
+        let underlay = own.addresses.iter().map(|(_, mtu)| *mtu).min().unwrap_or_default();
+        let mtu = underlay.saturating_sub(own.backend.overhead(true)).max(WIREGUARD_MTU_MIN);
+        out.wireguard = Some(WireguardLink { mtu, addresses: ranges.iter().copied().map(overlay_address).collect() });
+        // Without the link, or for a node that is not known yet, packets would take the default route unencrypted.
+        for cluster in &own.cluster_cidrs {
+            out.ways.entry(*cluster).or_insert(PeerRoute::Nowhere);
         }
     }
     out
@@ -161,18 +213,18 @@ fn own_links(own: &Own, ranges: &[IpNet]) -> BTreeMap<Underlay, Link> {
 }
 
 fn through_link(out: &mut Desired, own: &Own, peer: &Node, range: IpNet) {
-    let usable =
-        |underlay: &Underlay| out.links.contains_key(underlay) && peer.internal_ip(underlay.is_ipv6()).is_some();
+    let machine = |underlay: Underlay| peer.tunnel_ip(underlay.is_ipv6(), own.prefers_external);
+    let usable = |underlay: &Underlay| out.links.contains_key(underlay) && machine(*underlay).is_some();
     let Some(underlay) = Underlay::of(range).into_iter().find(usable) else {
-        let why = if peer.internal_ips.is_empty() || own.addresses.is_empty() {
-            "the node has no InternalIP"
+        let why = if Underlay::ALL.map(machine) == [None; 2] || own.addresses.is_empty() {
+            "the node has no address"
         } else {
             "the two nodes have no address family in common"
         };
         out.unreachable.insert((peer.name.clone(), range, why));
         return;
     };
-    let (Some(link), Some(machine)) = (out.links.get_mut(&underlay), peer.internal_ip(underlay.is_ipv6())) else {
+    let (Some(link), Some(machine)) = (out.links.get_mut(&underlay), machine(underlay)) else {
         return;
     };
     let mac = names::overlay_mac(&peer.name, underlay.is_ipv6());
@@ -182,18 +234,46 @@ fn through_link(out: &mut Desired, own: &Own, peer: &Node, range: IpNet) {
     out.ways.insert(range, PeerRoute::Link(underlay, gateway));
 }
 
+/// Makes a range that VXLAN reaches a neighbour if its node is in our subnet, and routes it directly once that is proven.
+fn beside_link(out: &mut Desired, own: &Own, own_ranges: &[IpNet], peer: &Node, range: IpNet) {
+    let neighbour = || {
+        let machine = peer.internal_ip(range.addr().is_ipv6())?;
+        let (link, _) = own.segments.iter().find(|(_, subnet)| subnet.contains(&machine))?;
+        let own_range = *own_ranges.iter().find(|own| own.addr().is_ipv6() == machine.is_ipv6())?;
+        probe_source(own_range).and(probe_source(range))?;
+        Some(Neighbour { range, machine, link: *link, own_range })
+    };
+    let fits = out.ways.contains_key(&range) && out.neighbours.len() < NEIGHBOURS_MAX;
+    let Some(neighbour) = neighbour().filter(|_| fits) else { return };
+    let is_direct = own.direct.contains(&(range, neighbour.machine));
+    out.neighbours.insert(neighbour, is_direct);
+    let destinations = probe_source(range).map(IpNet::from).into_iter().chain(is_direct.then_some(range));
+    out.ways.extend(destinations.map(|to| (to, PeerRoute::Direct(neighbour))));
+}
+
 impl Desired {
     /// The routes, given the indexes of the links. Ways over links that could not be made are left out.
-    pub fn routes(&self, own: &Own, indexes: &BTreeMap<Underlay, u32>) -> Vec<Route> {
+    pub fn routes(&self, own: &Own, indexes: &BTreeMap<Underlay, u32>, wireguard: Option<u32>) -> Vec<Route> {
+        let source_for = |range: &IpNet, addresses: &BTreeSet<IpAddr>| {
+            addresses.iter().copied().find(|ip| ip.is_ipv6() == range.addr().is_ipv6())
+        };
         let route = |(range, way): (&IpNet, &PeerRoute)| match way {
             PeerRoute::Nowhere => Some(Route::nowhere(*range)),
             PeerRoute::Machine(ip) => {
                 let source = own.addresses.iter().map(|(own, _)| *own).find(|own| own.is_ipv6() == ip.is_ipv6());
                 Some(Route { via: Some(*ip), source, ..Route::by(0, *range) })
             }
+            PeerRoute::Direct(Neighbour { machine, link, own_range, .. }) => {
+                // The source is an address of the VXLAN links.
+                let source = Some(overlay_address(*own_range));
+                (!indexes.is_empty()).then(|| Route { via: Some(*machine), source, ..Route::by(*link, *range) })
+            }
+            PeerRoute::Wireguard => {
+                let source = source_for(range, &self.wireguard.as_ref()?.addresses);
+                Some(Route { source, ..Route::by(wireguard?, *range) })
+            }
             PeerRoute::Link(underlay, gateway) => {
-                let addresses = &self.links.get(underlay)?.addresses;
-                let source = addresses.iter().copied().find(|ip| ip.is_ipv6() == range.addr().is_ipv6());
+                let source = source_for(range, &self.links.get(underlay)?.addresses);
                 Some(Route { via: Some(*gateway), source, ..Route::by(*indexes.get(underlay)?, *range) })
             }
         };
@@ -222,26 +302,40 @@ pub fn is_same(found: &Route, wanted: &Route) -> bool {
         && (wanted.source.is_none() || found.source == wanted.source)
 }
 
-/// Whether a route of ours is the overlay's: one of a range of pods, not of a single pod and not of the Services.
+/// Whether a route of ours is the overlay's: one to another node, not to a pod of this one and not to the Services.
 pub fn is_overlay_route(route: &Route, clusters: &[IpNet]) -> bool {
-    route.to.prefix_len() < route.to.max_prefix_len() && clusters.iter().any(|cluster| cluster.contains(&route.to))
+    !is_pod_route(route) && clusters.iter().any(|cluster| cluster.contains(&route.to))
+}
+
+/// Whether a route of ours leads to a pod of this node.
+pub fn is_pod_route(route: &Route) -> bool {
+    route.to.prefix_len() == route.to.max_prefix_len() && route.via.is_none()
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
 
-    fn own(backend: OverlayBackend, addresses: &[&str]) -> Own {
+    pub fn own(backend: OverlayBackend, addresses: &[&str]) -> Own {
         let addresses = addresses.iter().map(|ip| (ip.parse().unwrap(), 1500)).collect();
-        Own { instance_id: "0123abcd".into(), node_name: "a".into(), addresses, backend }
+        Own {
+            instance_id: "0123abcd".into(),
+            node_name: "a".into(),
+            addresses,
+            backend,
+            prefers_external: false,
+            cluster_cidrs: vec![net("10.42.0.0/16")],
+            segments: Vec::new(),
+            direct: BTreeSet::new(),
+        }
     }
 
-    fn nodes(all: &[(&str, &[&str], &[&str])]) -> BTreeMap<String, Node> {
+    pub fn nodes(all: &[(&str, &[&str], &[&str])]) -> BTreeMap<String, Node> {
         let node = |(name, ips, cidrs): &(&str, &[&str], &[&str])| Node {
             name: (*name).to_owned(),
             internal_ips: ips.iter().map(|ip| ip.parse().unwrap()).collect(),
             pod_cidrs: cidrs.iter().map(|cidr| cidr.parse().unwrap()).collect(),
-            zone: None,
+            ..Node::default()
         };
         all.iter().map(node).map(|node| (node.name.clone(), node)).collect()
     }
@@ -299,12 +393,51 @@ mod tests {
         assert!(direct.links.is_empty());
         assert_eq!(direct.ways[&net("10.42.1.0/24")], PeerRoute::Machine(ip("192.0.2.2")));
         assert_eq!(direct.unreachable.len(), 1, "IPv6 cannot go by an IPv4 machine");
-        let routes = direct.routes(&own_gw, &BTreeMap::new());
+        let routes = direct.routes(&own_gw, &BTreeMap::new(), None);
         assert_eq!(routes[1].source, Some(ip("192.0.2.1")));
         let found = Route { device: 7, ..routes[1] };
         assert!(is_same(&found, &routes[1]), "the kernel has found the device");
         let none = desired(&own(OverlayBackend::None, &["192.0.2.1"]), &nodes);
         assert_eq!(none.ways.len(), 1);
+    }
+
+    #[test]
+    fn without_the_wireguard_link_no_packet_of_a_pod_leaves_the_node() {
+        let nodes = nodes(&[("a", &["192.0.2.1"], &["10.42.0.0/24"]), ("b", &["192.0.2.2"], &["10.42.1.0/24"])]);
+        let own = own(OverlayBackend::WireguardNative, &["192.0.2.1"]);
+        let desired = desired(&own, &nodes);
+        let nowhere = ["10.42.0.0/16", "10.42.0.0/24"].map(|range| Route::nowhere(net(range)));
+        assert_eq!(desired.routes(&own, &BTreeMap::new(), None), nowhere);
+        let encrypted = Route { source: Some(ip("10.42.0.1")), ..Route::by(7, net("10.42.1.0/24")) };
+        assert_eq!(desired.routes(&own, &BTreeMap::new(), Some(7))[2..], [encrypted]);
+        assert_eq!((desired.wireguard.unwrap().mtu, desired.links.len()), (1420, 0));
+    }
+
+    #[test]
+    fn external_addresses_tell_apart_machines_that_share_an_internal_one() {
+        let mut nodes =
+            nodes(&[("a", &["192.168.1.2"], &["10.42.0.0/24"]), ("b", &["192.168.1.2"], &["10.42.1.0/24"])]);
+        nodes.get_mut("b").unwrap().external_ips = vec![ip("203.0.113.2")];
+        let own = Own { prefers_external: true, ..own(OverlayBackend::Vxlan, &["192.168.1.2"]) };
+        let forwarding = &desired(&own, &nodes).links[&Underlay::V4].forwarding;
+        assert_eq!(forwarding.values().collect::<Vec<_>>(), [&ip("203.0.113.2")]);
+    }
+
+    #[test]
+    fn a_proof_counts_only_for_its_machine_and_only_in_the_subnet() {
+        let nodes = nodes(&[
+            ("a", &["192.0.2.1"], &["10.42.0.0/24"]),
+            ("far", &["198.51.100.1"], &["10.42.1.0/24"]),
+            ("moved", &["192.0.2.3"], &["10.42.2.0/24"]),
+            ("proven", &["192.0.2.4"], &["10.42.3.0/24"]),
+        ]);
+        let proofs = [("10.42.1.0/24", "198.51.100.1"), ("10.42.2.0/24", "192.0.2.2"), ("10.42.3.0/24", "192.0.2.4")];
+        let direct = proofs.map(|(range, machine)| (net(range), ip(machine))).into();
+        let own =
+            Own { segments: vec![(2, net("192.0.2.1/24"))], direct, ..own(OverlayBackend::Vxlan, &["192.0.2.1"]) };
+        let ways = desired(&own, &nodes).ways.into_iter().filter(|(_, way)| matches!(way, PeerRoute::Direct(_)));
+        let expected = ["10.42.2.255/32", "10.42.3.0/24", "10.42.3.255/32"].map(net);
+        assert_eq!(ways.map(|(to, _)| to).collect::<Vec<_>>(), expected);
     }
 
     #[test]

@@ -191,9 +191,9 @@ impl Echo {
         let fd = socket(family, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol)?;
         // Larger than the way carries is refused or lost, never cut.
         if ipv6 {
-            set(&fd, libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER, libc::IPV6_PMTUDISC_PROBE)?;
+            set_option(&fd, libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER, libc::IPV6_PMTUDISC_PROBE)?;
         } else {
-            set(&fd, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, libc::IP_PMTUDISC_PROBE)?;
+            set_option(&fd, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, libc::IP_PMTUDISC_PROBE)?;
         }
         Ok(Self { fd, ipv6, id: rand::random() })
     }
@@ -277,7 +277,8 @@ fn reply(ipv6: bool, id: u16, packet: &[u8]) -> Option<u16> {
     (kind == expected && u16::from_be_bytes([id_high, id_low]) == id).then(|| u16::from_be_bytes([high, low]))
 }
 
-fn set(fd: &OwnedFd, level: i32, option: i32, value: i32) -> io::Result<()> {
+/// Sets a socket option whose value is an integer.
+pub(super) fn set_option(fd: &OwnedFd, level: i32, option: i32, value: i32) -> io::Result<()> {
     // SAFETY: the file descriptor is open, the value is a live i32 and its size is given.
     let result = unsafe {
         libc::setsockopt(

@@ -81,7 +81,8 @@ pub fn of_family(family: Family, rule: Vec<Expr>) -> Statement {
     (family, [vec![Expr::Family(0), Expr::Equal(0, vec![family.number()])], rule].concat())
 }
 
-fn dispatch_map(direction: Direction) -> String {
+/// The map from the links of isolated pods to their chains.
+pub fn dispatch_map(direction: Direction) -> String {
     format!("{}-policies", direction.name())
 }
 

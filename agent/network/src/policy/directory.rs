@@ -45,7 +45,7 @@ pub struct Membership {
 #[derive(Debug)]
 pub struct LocalPod {
     pub key: Key,
-    /// The node's end of its link.
+    /// The node's end of its link; empty if a CNI plug-in has attached it.
     pub link: String,
     /// As last reported: a pod that outlives its object keeps its labels.
     pub pod: Pod,
@@ -78,6 +78,8 @@ struct Pods {
     dns: Pod,
     proxies: Sources,
     personas: Vec<Persona>,
+    /// CNI plug-ins attach the pods, and may give them the addresses of `proxies`.
+    has_cni: bool,
 }
 
 /// An address with the pod that has it.
@@ -91,7 +93,7 @@ struct Owner<'a> {
 impl Pods {
     /// An ingress proxy counts as several pods, and every other address as at most one.
     fn owners(&self, ip: IpAddr) -> Vec<Owner<'_>> {
-        if !self.proxies.all.contains(&ip) {
+        if !self.proxies.all.contains(&ip) || self.has_cni && self.owner(ip).is_some() {
             return self.owner(ip).into_iter().collect();
         }
         let owners = self.personas.iter().map(|Persona { namespace, namespace_labels, pod }| {
@@ -210,6 +212,16 @@ impl Directory {
         self.changed |= self.pods.proxies.own != sources.own;
         self.pods.personas = if sources.all.is_empty() { Vec::new() } else { personas() };
         self.pods.proxies = sources;
+    }
+
+    /// Notes that CNI plug-ins have taken over the pods.
+    pub fn set_cni(&mut self) {
+        self.changed |= !std::mem::replace(&mut self.pods.has_cni, true);
+    }
+
+    /// Whether CNI plug-ins attach the pods.
+    pub fn has_cni(&self) -> bool {
+        self.pods.has_cni
     }
 
     /// The addresses of this node's ingress proxy.

@@ -8,6 +8,7 @@
 //! | [`model`], [`ranges`] | what is kept of policies and pods |
 //! | `directory` | owners of addresses, members of sets (pure) |
 //! | `base`, `plan` | the fixed chains; the chains of policies (pure) |
+//! | `by_address` | isolation of the pods of CNI plug-ins (pure) |
 //! | `proxies` | the ingress proxies as peers (pure) |
 //! | `ruleset` | the table's content and its difference to the last one (pure) |
 //! | `kernel` | transactions, tracked connections |
@@ -19,6 +20,7 @@
 //! | thread `nftables-changes` | a listening socket | from the first table that others can flush |
 
 mod base;
+mod by_address;
 mod directory;
 mod follow;
 mod kernel;

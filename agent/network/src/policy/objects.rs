@@ -72,6 +72,9 @@ impl Objects {
     pub fn load(config: &NetworkConfig, attached: &[Attachment]) -> Self {
         let (directory, node_name) = (Directory::new(&config.cluster_dns), config.node_name.clone());
         let mut objects = Self { directory, node_name, folder: folder(config), ..Self::default() };
+        if crate::cni::is_active(&config.agent_dir) {
+            objects.directory.set_cni();
+        }
         for attachment in attached {
             objects.directory.attach(attachment);
         }

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::base::{self, of_family};
+use super::by_address;
 use super::directory::{Directory, Inherited, LocalPod};
 use super::model::{Direction, Group, Peers, Policy, Ports, Rule};
 use super::ranges::Ranges;
@@ -39,7 +40,10 @@ pub fn plan(
     inherited: Inherited<'_>,
 ) -> (Ruleset, BTreeSet<String>) {
     let mut planner = Planner { config, directory, inherited, ruleset: base::ruleset(config), cost: 0 };
-    super::proxies::add_chains(&mut planner.ruleset, config, directory.own_proxy());
+    // The proxy's source address is not ours to choose on another network.
+    if !directory.has_cni() {
+        super::proxies::add_chains(&mut planner.ruleset, config, directory.own_proxy());
+    }
     let mut pods: Vec<&LocalPod> = directory.local().collect();
     pods.sort_unstable_by_key(|pod| &pod.key);
     let mut over_budget = BTreeSet::new();
@@ -49,7 +53,7 @@ pub fn plan(
         planner.cost = 0;
         for local in pods {
             let selecting: Vec<_> = own.clone().filter(|(_, one)| one.selector.matches(&local.pod.labels)).collect();
-            Direction::ALL.into_iter().for_each(|direction| planner.pod(&local.link, direction, &selecting));
+            Direction::ALL.into_iter().for_each(|direction| planner.pod(local, direction, &selecting));
         }
         if planner.is_over_budget() {
             over_budget.insert(first.namespace);
@@ -72,7 +76,7 @@ impl Planner<'_> {
         self.cost > NAMESPACE_BUDGET
     }
 
-    fn pod(&mut self, link: &str, direction: Direction, selecting: &[(&Key, &Policy)]) {
+    fn pod(&mut self, local: &LocalPod, direction: Direction, selecting: &[(&Key, &Policy)]) {
         let isolating = selecting.iter().filter_map(|(key, policy)| Some((*key, policy.rules(direction)?)));
         let identity: String = isolating.clone().flat_map(|(key, _)| [&key.namespace, "/", &key.name, " "]).collect();
         if identity.is_empty() {
@@ -84,7 +88,15 @@ impl Planner<'_> {
             let rules = chains.map(|chain| (ANY, vec![Expr::Jump(chain)])).collect();
             self.ruleset.chains.insert(name.clone(), Chain { hook: None, rules });
         }
-        base::isolate(&mut self.ruleset, direction, link, name);
+        if local.link.is_empty() {
+            local
+                .pod
+                .ips
+                .iter()
+                .for_each(|ip| by_address::isolate(&mut self.ruleset, self.config, direction, *ip, &name));
+        } else {
+            base::isolate(&mut self.ruleset, direction, &local.link, name);
+        }
     }
 
     /// The name of the chain that accepts what a policy allows.

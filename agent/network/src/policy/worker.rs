@@ -43,6 +43,8 @@ pub enum Input {
     Detach(String),
     /// The addresses of the ingress proxies have changed.
     Proxies(Sources),
+    /// CNI plug-ins have taken over the pods.
+    Cni,
     /// Replies when all earlier inputs are in the kernel, or with the reason why they are not.
     Barrier(Sender<Result<(), String>>),
     /// Another program deleted parts of the table.
@@ -167,6 +169,7 @@ impl Worker {
             }
             Input::Detach(uid) => self.objects.directory.detach(&uid),
             Input::Proxies(sources) => self.objects.directory.set_proxies(sources),
+            Input::Cni => self.objects.directory.set_cni(),
             Input::Barrier(reply) => {
                 self.barriers.retain(|waiting| !waiting.is_closed());
                 self.barriers.push(reply);

@@ -150,6 +150,23 @@ impl Kernel {
         gone
     }
 
+    /// Takes the node's addresses on the overlay for the next rebuild; returns whether they have changed.
+    pub fn set_overlay_ips(&mut self, ips: &[IpAddr]) -> bool {
+        let mut changed = false;
+        for settings in &mut self.families {
+            let ip = ips.iter().copied().find(|ip| Family::of(*ip) == settings.family);
+            changed |= std::mem::replace(&mut settings.overlay_ip, ip) != ip;
+        }
+        changed
+    }
+
+    /// Has the next rebuild write the rules for pods of CNI plug-ins; returns whether that is a change.
+    pub fn set_cni(&mut self) -> bool {
+        let changed = self.families.iter().any(|settings| !settings.has_cni);
+        self.families.iter_mut().for_each(|settings| settings.has_cni = true);
+        changed
+    }
+
     /// Forgets connections over TCP that were led to an address.
     pub fn forget_streams(&mut self, to: IpAddr) -> Result<(), NetlinkError> {
         let tcp = protocol_number(super::super::Protocol::Tcp);

@@ -78,6 +78,10 @@ pub(crate) enum Input {
     Lost(BTreeSet<SocketAddr>),
     /// The node has these addresses now.
     NodeIps(Vec<IpAddr>),
+    /// The node's addresses on the overlay, with direct routing.
+    OverlayIps(Vec<IpAddr>),
+    /// CNI plug-ins have taken over the pods.
+    Cni,
     /// The addresses of all nodes.
     Nodes(Addresses),
     /// A listener of the host has opened or closed.
@@ -157,6 +161,8 @@ fn settings(config: &NetworkConfig) -> Vec<Settings> {
             service_cidr: cidr(&config.service_cidrs),
             cluster_dns: ip(&config.cluster_dns),
             node_ip: ip(&config.node_ips),
+            has_cni: super::cni::is_active(&config.agent_dir),
+            overlay_ip: None,
         }
     };
     families(config).into_iter().map(of).collect()
@@ -336,6 +342,8 @@ impl Worker {
                 self.exposed.clear();
                 (self.node_ips, self.built) = (ips, false);
             }
+            Input::OverlayIps(ips) => self.built &= !self.kernel.set_overlay_ips(&ips),
+            Input::Cni => self.built &= !self.kernel.set_cni(),
             Input::Nodes(addresses) => self.machine.nodes = addresses,
             Input::Listeners => self.exposed.clear(),
             Input::Recorder(recorder) => self.recorder = Some(recorder),

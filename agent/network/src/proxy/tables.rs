@@ -217,6 +217,10 @@ pub struct Settings {
     pub cluster_dns: Option<IpAddr>,
     /// The node's address.
     pub node_ip: Option<IpAddr>,
+    /// CNI plug-ins attach the pods.
+    pub has_cni: bool,
+    /// The node's address on the overlay, where routes to other nodes can move between links.
+    pub overlay_ip: Option<IpAddr>,
 }
 
 impl Settings {
@@ -381,7 +385,14 @@ impl Settings {
         }
         rules.push([to_pod(true), vec![Expr::Return]].concat());
         rules.push(vec![Expr::OutName(0), Expr::Equal(0, b"lo\0".to_vec()), Expr::Return]);
-        if let Some(cidr) = self.cluster_cidr {
+        if self.has_cni {
+            // The plug-in masquerades what leaves the cluster. As with kube-proxy, only clients of Services that are no pods remain.
+            if let Some((pods, services)) = self.cluster_cidr.zip(self.service_cidr) {
+                let mut to_service = within(Address::Destination, services, true);
+                to_service[0] = Expr::OriginalDestination(0);
+                rules.push([within(Address::Source, pods, false), to_service, vec![Expr::Masquerade]].concat());
+            }
+        } else if let Some(cidr) = self.cluster_cidr {
             let mut inside = within(Address::Source, cidr, true);
             inside.extend(within(Address::Destination, cidr, true));
             inside.push(Expr::Return);
@@ -389,7 +400,11 @@ impl Settings {
             // Pods of other nodes answer to an address that leads back the way that the packet came.
             let mut entering = within(Address::Source, cidr, false);
             entering.extend(within(Address::Destination, cidr, true));
-            entering.push(Expr::Masquerade);
+            match self.overlay_ip.map(super::super::netlink::route::octets) {
+                // The kernel ends a masqueraded connection when its route moves to another link.
+                Some(source) => entering.extend([Expr::Immediate(0, source), Expr::Snat(0)]),
+                None => entering.push(Expr::Masquerade),
+            }
             rules.push(entering);
             let multicast = if family == Family::Ip { MULTICAST_V4 } else { MULTICAST_V6 };
             let mut many = within(Address::Destination, multicast, true);

@@ -47,11 +47,13 @@ impl Families {
 
 /// Nodes 1, 2, … with `192.0.2.N`, `2001:db8::N` and the pod ranges `10.42.N.0/24`, `fd42:0:0:N::/64`.
 pub struct Cluster {
-    switch: Space,
+    pub switch: Space,
     pub outside: Space,
     pub hosts: Vec<Host>,
     backend: OverlayBackend,
     families: Families,
+    /// The nodes that try direct routes.
+    direct: Vec<usize>,
 }
 
 /// The Node object of node `n` with those addresses.
@@ -67,10 +69,18 @@ pub fn node_object(n: usize, ips: &[String], ranges: &[String]) -> Event {
 
 impl Cluster {
     pub fn new(instance: &str, backend: OverlayBackend, families: Families, nodes: usize) -> Self {
+        Self::start(instance, backend, families, nodes, &[])
+    }
+
+    pub fn with_direct_routing(instance: &str, families: Families, nodes: usize, direct: &[usize]) -> Self {
+        Self::start(instance, OverlayBackend::Vxlan, families, nodes, direct)
+    }
+
+    fn start(instance: &str, backend: OverlayBackend, families: Families, nodes: usize, direct: &[usize]) -> Self {
         let (switch, outside) = (Space::new(), Space::new());
         switch.command("ip link add bridge type bridge");
         switch.command("ip link set bridge up");
-        let mut cluster = Self { switch, outside, hosts: Vec::new(), backend, families };
+        let mut cluster = Self { switch, outside, hosts: Vec::new(), backend, families, direct: direct.to_vec() };
         cluster.plug(&cluster.outside, "outside", 200);
         for n in 1..=nodes {
             let space = Space::new();
@@ -91,6 +101,7 @@ impl Cluster {
         let host = Host::new(space, instance, &format!("n{n}"), |config| {
             let parsed = |text: &str| text.parse().unwrap();
             config.backend = self.backend;
+            config.direct_routing = self.direct.contains(&n);
             config.node_ips = self.families.machines(n).iter().map(|ip| ip.parse().unwrap()).collect();
             config.cluster_cidrs = self.families.pick(parsed("10.42.0.0/16"), parsed("fd42::/56"));
             config.service_cidrs = self.families.pick(parsed("10.43.0.0/16"), parsed("fd43::/112"));
@@ -147,7 +158,7 @@ impl Cluster {
     }
 
     /// Pods a, b, … on nodes 1, 2, ….
-    fn pods(&self) -> Vec<(Space, Vec<IpAddr>)> {
+    pub fn pods(&self) -> Vec<(Space, Vec<IpAddr>)> {
         let names = ["a", "b", "c"].into_iter().zip(&self.hosts);
         names.map(|(name, host)| host.pod_of_all_families(name, Vec::new())).collect()
     }

@@ -7,6 +7,7 @@
 //! | `node` | a node |
 //! | `services`, `dns`, `lifecycle` | stories of one node |
 //! | `cluster` | stories of several nodes |
+//! | `direct` | direct routes beside VXLAN |
 //! | `announce`, `floating` | addresses of load balancers; the API address |
 //! | `policy_cluster`, `policy`, `cyclonus` | NetworkPolicies: the harness, our stories, the cases of cyclonus |
 //! | `firewall` | hosts whose iptables drop |
@@ -16,6 +17,7 @@
 mod announce;
 mod cluster;
 mod cyclonus;
+mod direct;
 mod dns;
 mod figures;
 mod firewall;
@@ -52,6 +54,7 @@ pub fn config(instance: &str, name: &str, directory: &std::path::Path) -> Networ
         cluster_dns: vec!["10.43.0.10".parse().unwrap()],
         cluster_domain: "cluster.local".into(),
         backend: OverlayBackend::Vxlan,
+        direct_routing: false,
         findings: coracle_common::findings::Findings::default(),
     }
 }

@@ -76,11 +76,12 @@ impl Host {
             teardown::remember(&config).unwrap();
             let ipam = ipam::Ipam::load(config.agent_dir.join("ipam")).unwrap();
             let sender = proxy::start(&config, health, Box::new(|| ())).unwrap();
-            let overlay = overlay::start(&config, Box::new(|| ())).unwrap();
+            let overlay = overlay::start(&config, None, true, Box::new(|| ())).unwrap();
             let attached = network::attached(&config, facts, &ipam);
             let known: Vec<_> = ipam.attachments().cloned().collect();
             let threads = Threads {
                 policy: Some(Enforcer::start(&config, &known).unwrap()),
+                cni: None,
                 proxy: Some(sender.clone()),
                 overlay: Some(overlay.clone()),
                 repair: Some(repair::start(&config, attached.clone()).unwrap()),

@@ -23,7 +23,7 @@ const RESIZE_CONDITIONS: [&str; 4] =
     ["Resizing", "FileSystemResizePending", "ControllerResizeError", "NodeResizeError"];
 
 /// Visits every volume once per interval, and when a driver registers.
-pub(super) async fn run(context: &Arc<Context>) {
+pub(crate) async fn run(context: &Arc<Context>) {
     let csi = &context.volumes.csi;
     let (mut drivers, mut tasks) = (csi.drivers.subscribe(), JoinSet::new());
     loop {

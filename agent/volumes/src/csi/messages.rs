@@ -1,28 +1,7 @@
-//! The messages of `csi.v1.Node` (`csi.proto` of the CSI specification) and `pluginregistration.Registration`
-//! (`k8s.io/kubelet`), with the fields that the node uses. The members of a `oneof` are optional fields.
+//! The messages of `csi.v1.Node` (`csi.proto` of the CSI specification),
+//! with the fields that the node uses. The members of a `oneof` are optional fields.
 
 use super::protocol::Map;
-
-/// What listens behind a registration socket.
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct PluginInfo {
-    #[prost(string, tag = "1")]
-    pub(super) kind: String,
-    #[prost(string, tag = "2")]
-    pub(super) name: String,
-    #[prost(string, tag = "3")]
-    pub(super) endpoint: String,
-    #[prost(string, repeated, tag = "4")]
-    pub(super) supported_versions: Vec<String>,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-pub(super) struct RegistrationStatus {
-    #[prost(bool, tag = "1")]
-    pub plugin_registered: bool,
-    #[prost(string, tag = "2")]
-    pub error: String,
-}
 
 /// The node as the driver sees it.
 #[derive(Clone, PartialEq, prost::Message)]

@@ -9,16 +9,16 @@
 //! | [`root`] | the kubelet's root folder, which the node shares with drivers |
 //! | [`messages`] | the gRPC messages |
 //! | [`protocol`] | the calls of a driver |
-//! | `registration` | from a socket in `plugins_registry` to the CSINode: one task for the folder, one per socket |
+//! | `registration` | from a registered plug-in to the CSINode |
 //! | `volume` | [`CsiVolume`], the record of a pod's volume |
 //! | `publish` | wait for the attachment, stage, publish; and the reverse |
 //! | `maintenance` | expansion and `requiresRepublish`: one task, which has no timer while there is no driver |
 
-mod maintenance;
+pub(crate) mod maintenance;
 pub mod messages;
 pub mod protocol;
 mod publish;
-mod registration;
+pub(crate) mod registration;
 pub mod root;
 mod volume;
 
@@ -27,14 +27,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 
 use self::protocol::Driver;
 pub(super) use self::publish::{set_up, tear_down};
 pub use self::volume::CsiVolume;
 use super::record::{self, Record};
 use super::{Mounted, Volume, VolumeError};
-use coracle_host::events::Recorder;
+pub use crate::plugins::run;
+use crate::plugins::{Context, Socket};
 
 /// The uid of a pod and the name of one of its volumes.
 type VolumeKey = (String, String);
@@ -42,14 +42,14 @@ type VolumeKey = (String, String);
 /// The drivers of this node and their volumes.
 pub struct Csi {
     /// See [`root`].
-    root: PathBuf,
+    pub(crate) root: PathBuf,
     pods_dir: PathBuf,
     /// Oldest first. During an update two sockets may stand for one name.
-    drivers: watch::Sender<BTreeMap<registration::Socket, Arc<Driver>>>,
+    drivers: watch::Sender<BTreeMap<Socket, Arc<Driver>>>,
     /// Mirrors the records on disk.
     volumes: watch::Sender<BTreeMap<VolumeKey, Arc<CsiVolume>>>,
     /// The uid of the Node; empty until it is registered.
-    node_uid: watch::Sender<String>,
+    pub(crate) node_uid: watch::Sender<String>,
 }
 
 impl Csi {
@@ -103,37 +103,6 @@ impl Csi {
                 "driver name {name} not found in the list of registered CSI drivers ({folder:?})"
             ))
         })
-    }
-}
-
-/// What registration and maintenance need of the node.
-struct Context {
-    volumes: super::VolumeHost,
-    recorder: Recorder,
-    node_name: String,
-}
-
-/// Registers drivers and maintains their volumes until `shutdown`. The node runs on without a usable root folder.
-pub fn run(
-    volumes: super::VolumeHost,
-    recorder: Recorder,
-    node_name: String,
-    shutdown: CancellationToken,
-) -> impl Future<Output = ()> {
-    let context = Arc::new(Context { volumes, recorder, node_name });
-    // Before the first pod starts: drivers expect the folders.
-    let created = root::create(&context.volumes.csi.root);
-    async move {
-        let work = async {
-            created?;
-            tokio::select! {
-                result = registration::run(&context) => result,
-                () = maintenance::run(&context) => Ok(()),
-            }
-        };
-        if let Some(Err(error)) = shutdown.run_until_cancelled(work).await {
-            tracing::error!(%error, root = ?context.volumes.csi.root, "CSI drivers cannot register; see --kubelet-root-dir");
-        }
     }
 }
 

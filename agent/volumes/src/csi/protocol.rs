@@ -1,25 +1,23 @@
-//! The services `csi.v1.Node` (`csi.proto` of the CSI specification) and `pluginregistration.Registration`
-//! (`k8s.io/kubelet`). Numbers are those of their enumerations.
+//! The service `csi.v1.Node` (`csi.proto` of the CSI specification). Numbers are those of its enumerations.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use coracle_apimachinery::names;
 use coracle_common::grpc;
 use prost::Message;
 
 use super::CsiVolume;
 use super::messages::{
     AccessMode, CapacityRange, MountVolume, NodeExpandVolumeRequest, NodeGetCapabilitiesResponse, NodeGetInfoResponse,
-    NodePublishVolumeRequest, NodeStageVolumeRequest, PluginInfo, RegistrationStatus, UndoRequest, VolumeCapability,
+    NodePublishVolumeRequest, NodeStageVolumeRequest, UndoRequest, VolumeCapability,
 };
 use crate::VolumeError;
+use crate::plugins::PluginInfo;
 
 /// Upstream's, for every call.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(120);
 const NODE: &str = "csi.v1.Node";
-const REGISTRATION: &str = "pluginregistration.Registration";
 
 /// A `map<string, string>`.
 pub type Map = BTreeMap<String, String>;
@@ -53,8 +51,8 @@ pub(super) struct Arguments {
 
 impl Driver {
     /// Queries the plug-in behind a registration socket.
-    pub(super) async fn discover(socket: &Path) -> Result<Self, VolumeError> {
-        let mut driver = Self::from_info(socket, call(socket, REGISTRATION, "GetInfo", &()).await?)?;
+    pub(super) async fn discover(socket: &Path, info: PluginInfo) -> Result<Self, VolumeError> {
+        let mut driver = Self::from_info(socket, info)?;
         let info = call(&driver.endpoint, NODE, "NodeGetInfo", &()).await?;
         let capabilities = call(&driver.endpoint, NODE, "NodeGetCapabilities", &()).await?;
         driver.read_node(info, &capabilities);
@@ -66,20 +64,11 @@ impl Driver {
     /// # Errors
     /// It is not that of a CSI driver of version 1 with a valid name.
     pub fn from_info(socket: &Path, info: PluginInfo) -> Result<Self, VolumeError> {
-        let PluginInfo { kind, name, endpoint, supported_versions } = info;
+        let (name, endpoint) = info.identify(socket)?;
         let is_one = |version: &String| matches!(version.as_bytes(), [b'1', b'.', ..] | [b'v', b'1', b'.', ..]);
-        if kind != "CSIPlugin" {
-            return Err(VolumeError::Unsupported(format!("a plug-in of type {kind:?}")));
-        }
-        if name.len() > 63 || !names::dns1123_subdomain(&name.to_ascii_lowercase()).is_empty() {
-            return Err(VolumeError::Invalid(format!(
-                "driver name {name:?}: expected a DNS name of up to 63 characters"
-            )));
-        }
-        if !supported_versions.iter().any(is_one) {
+        if !info.supported_versions.iter().any(is_one) {
             return Err(VolumeError::Invalid(format!("driver {name} supports no version 1.x of CSI")));
         }
-        let endpoint = if endpoint.is_empty() { socket.to_owned() } else { endpoint.into() };
         Ok(Self { name, endpoint, ..Self::default() })
     }
 
@@ -183,16 +172,7 @@ impl Driver {
     }
 }
 
-/// Sends a plug-in the result of its registration.
-pub(super) async fn notify(socket: &Path, error: Option<&VolumeError>) -> Result<(), VolumeError> {
-    let status = RegistrationStatus {
-        plugin_registered: error.is_none(),
-        error: error.map(ToString::to_string).unwrap_or_default(),
-    };
-    call(socket, REGISTRATION, "NotifyRegistrationStatus", &status).await
-}
-
-async fn call<R: Message + Default>(
+pub(crate) async fn call<R: Message + Default>(
     socket: &Path,
     service: &str,
     method: &'static str,

@@ -1,121 +1,39 @@
-//! A driver is registered for as long as its socket is in `plugins_registry`.
+//! What the Node and its CSINode show of the drivers that have registered ([`crate::plugins`]).
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::io;
-use std::os::unix::fs::{FileTypeExt, MetadataExt};
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use coracle_apimachinery::client::error::optional;
 use coracle_apimachinery::client::resource::{CSI_NODES, NODES};
-use coracle_apimachinery::client::{Backoff, Client, PatchKind};
-use coracle_common::files;
-use coracle_host::events::EventType;
-use nix::sys::inotify::AddWatchFlags;
+use coracle_apimachinery::client::{Client, PatchKind};
 use serde_json::{Value, json};
-use tokio::task::JoinSet;
-use tokio_util::sync::CancellationToken;
 
-use super::Context;
-use super::protocol::{self, Driver, Map};
-use super::root;
+use super::protocol::{Driver, Map};
 use crate::VolumeError;
+use crate::plugins::{Context, PluginInfo, Socket};
 
 /// On the Node: its id for each driver, as a JSON object.
 const NODE_IDS: &str = "csi.volume.kubernetes.io/nodeid";
-/// Only so many, the newest, are followed.
-const MAX_SOCKETS: usize = 64;
 
-/// A driver that restarts creates another socket at the same path.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Socket {
-    /// Seconds and nanoseconds.
-    created: (i64, i64),
-    path: PathBuf,
+pub(crate) async fn register(context: &Context, socket: &Socket, info: PluginInfo) -> Result<(), VolumeError> {
+    let driver = Arc::new(Driver::discover(&socket.path, info).await?);
+    // Usable at once: volumes must unmount while no server answers.
+    context.volumes.csi.drivers.send_modify(|drivers| drop(drivers.insert(socket.clone(), driver.clone())));
+    announce(context, &driver.name).await?;
+    tracing::info!(driver = driver.name, "CSI driver registered");
+    Ok(())
 }
 
-/// Keeps one task for each socket.
-pub(super) async fn run(context: &Arc<Context>) -> io::Result<()> {
-    let folder = context.volumes.csi.root.join(root::REGISTRY);
-    let changes = files::watch(&folder, AddWatchFlags::IN_CREATE | AddWatchFlags::IN_DELETE | AddWatchFlags::IN_MOVE)?;
-    let (mut known, mut tasks) = (BTreeMap::new(), JoinSet::new());
-    loop {
-        let present = sockets(&folder);
-        known.retain(|socket, _| present.contains(socket));
-        for socket in present {
-            known.entry(socket.clone()).or_insert_with(|| {
-                let removed = CancellationToken::new();
-                tasks.spawn(follow(context.clone(), socket, removed.clone()));
-                removed.drop_guard()
-            });
-        }
-        while tasks.try_join_next().is_some() {}
-        files::changed(&changes).await?;
-    }
-}
-
-fn sockets(folder: &Path) -> Vec<Socket> {
-    let found = std::fs::read_dir(folder).into_iter().flatten().flatten().filter_map(|entry| {
-        let meta = entry.metadata().ok().filter(|meta| meta.file_type().is_socket())?;
-        Some(Socket { created: (meta.mtime(), meta.mtime_nsec()), path: entry.path() })
-    });
-    found.collect::<BTreeSet<_>>().into_iter().rev().take(MAX_SOCKETS).collect()
-}
-
-async fn follow(context: Arc<Context>, socket: Socket, removed: CancellationToken) {
-    let csi = &context.volumes.csi;
-    let mut retry = Backoff::new(Duration::from_millis(100), Duration::from_secs(60));
-    let keep_registered = async {
-        let mut node_uid = csi.node_uid.subscribe();
-        loop {
-            while let Err(error) = register(&context, &socket).await {
-                tracing::debug!(%error, socket = ?socket.path, "failed to register a plug-in");
-                tokio::time::sleep(retry.delay()).await;
-            }
-            retry.reset();
-            let _ = node_uid.changed().await;
-        }
-    };
-    removed.run_until_cancelled(Box::pin(keep_registered)).await;
+/// Returns the name to [`announce`], if the socket was a CSI driver's.
+pub(crate) fn deregister(context: &Context, socket: &Socket) -> Option<String> {
     let mut gone = None;
-    csi.drivers.send_modify(|drivers| gone = drivers.remove(&socket));
-    let Some(driver) = gone else { return };
-    tracing::info!(driver = driver.name, "CSI driver deregistered");
-    while announce(&context, &driver.name).await.is_err_and(|error| is_transient(&error)) {
-        tokio::time::sleep(retry.delay()).await;
-    }
-}
-
-/// The API is unreachable, or the Node is not there yet. A registrar that is notified of an error exits.
-fn is_transient(error: &VolumeError) -> bool {
-    matches!(error, VolumeError::Api(error) if error.is_no_answer() || error.is_not_found() || error.is_conflict())
-}
-
-async fn register(context: &Context, socket: &Socket) -> Result<(), VolumeError> {
-    let attempt = async {
-        let driver = Arc::new(Driver::discover(&socket.path).await?);
-        // Usable at once: volumes must unmount while no server answers.
-        context.volumes.csi.drivers.send_modify(|drivers| drop(drivers.insert(socket.clone(), driver.clone())));
-        announce(context, &driver.name).await?;
-        tracing::info!(driver = driver.name, "CSI driver registered");
-        Ok(())
-    };
-    match attempt.await {
-        Ok(()) => protocol::notify(&socket.path, None).await,
-        // Nobody listens yet, or any more.
-        Err(error @ VolumeError::Driver { method: "GetInfo", .. }) => Err(error),
-        Err(error) if is_transient(&error) => Err(error),
-        Err(error) => {
-            let message = format!("Plug-in at {:?} not registered: {error}", socket.path);
-            context.recorder.node(&context.node_name, EventType::Warning, "FailedPluginRegistration", message);
-            protocol::notify(&socket.path, Some(&error)).await.and(Err(error))
-        }
-    }
+    context.volumes.csi.drivers.send_modify(|drivers| gone = drivers.remove(socket));
+    let name = gone?.name.clone();
+    tracing::info!(driver = name, "CSI driver deregistered");
+    Some(name)
 }
 
 /// Makes Node and CSINode show the driver of this name as it is now, present or absent. Topology labels stay, as upstream.
-async fn announce(context: &Context, name: &str) -> Result<(), VolumeError> {
+pub(crate) async fn announce(context: &Context, name: &str) -> Result<(), VolumeError> {
     let _guard = context.volumes.lock("CSINode").lock_owned().await;
     let driver = context.volumes.csi.driver(name).ok();
     let path = NODES.object("", &context.node_name);

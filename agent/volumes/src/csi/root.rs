@@ -20,12 +20,12 @@ use crate::VolumeError;
 
 /// Where stock manifests expect it.
 pub const WELL_KNOWN: &str = "/var/lib/kubelet";
-pub(super) const REGISTRY: &str = "plugins_registry";
+pub(crate) const REGISTRY: &str = "plugins_registry";
 const FOLDERS: [&str; 3] = [REGISTRY, "plugins", "pods"];
 /// In `DATA/agent`: a link to the root folder if this instance has bound it onto itself.
 const BIND_LINK: &str = "kubelet-root-mount";
 
-pub(super) fn create(root: &Path) -> io::Result<()> {
+pub(crate) fn create(root: &Path) -> io::Result<()> {
     FOLDERS.iter().try_for_each(|name| create_folder(&root.join(name)))
 }
 

@@ -1,0 +1,139 @@
+//! The node's key: on disk, replaced when it is old, and its public half in an annotation of the Node.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use coracle_apimachinery::client::{ApiError, Backoff, Client, PatchKind};
+use coracle_apimachinery::error_chain::explain;
+use coracle_common::files::write_durably;
+use coracle_common::findings::{Finding, Findings};
+use serde::de::IgnoredAny;
+use serde_json::json;
+use tokio::sync::watch;
+
+use super::Tunnel;
+use crate::mailbox::Informer;
+use crate::netlink::wireguard::{PrivateKey, PublicKey};
+use crate::network::on_thread;
+use crate::overlay::Input;
+use crate::{NetworkConfig, NetworkError};
+
+/// The public key of a node. Only that node and administrators can write it.
+pub const ANNOTATION: &str = "coracle.io/wireguard-public-key";
+/// Below `DATA/agent`.
+const FILE: &str = "wireguard.key";
+const KEY_LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+const RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
+
+/// The task that rotates and publishes the key.
+#[derive(Debug)]
+pub(crate) struct Keeper {
+    file: PathBuf,
+    node_path: String,
+    unpublished: watch::Receiver<Option<PublicKey>>,
+    findings: Findings,
+}
+
+/// Reads the key, or creates one. An old key stays in use until a server can take the new one.
+pub(crate) fn open(config: &NetworkConfig) -> Result<(Tunnel, Keeper), NetworkError> {
+    let file = config.agent_dir.join(FILE);
+    let key = load(&file)?;
+    let (sender, unpublished) = watch::channel(None);
+    let node_path = format!("/api/v1/nodes/{}", config.node_name);
+    Ok((Tunnel::new(key, sender), Keeper { file, node_path, unpublished, findings: config.findings.clone() }))
+}
+
+fn load(file: &Path) -> Result<PrivateKey, NetworkError> {
+    std::fs::read_to_string(file).ok().and_then(|text| PrivateKey::parse(&text)).map_or_else(|| create(file), Ok)
+}
+
+fn create(file: &Path) -> Result<PrivateKey, NetworkError> {
+    let key = PrivateKey::generate();
+    let failed = |source| NetworkError::Storage { step: "write", path: file.to_owned(), source };
+    write_durably(file, format!("{}\n", key.expose()).as_bytes(), 0o600).map_err(failed)?;
+    Ok(key)
+}
+
+/// Whether the key is old or was deleted. One from the future would otherwise never be replaced.
+fn is_due(file: &Path, now: SystemTime) -> bool {
+    let created = std::fs::metadata(file).and_then(|file| file.modified()).ok();
+    created.is_none_or(|at| now.duration_since(at).unwrap_or_else(|ahead| ahead.duration()) >= KEY_LIFETIME)
+}
+
+impl Keeper {
+    /// Runs as long as the overlay.
+    pub(crate) async fn run(mut self, client: Client, overlay: Informer<Input>) {
+        loop {
+            match tokio::time::timeout(CHECK_INTERVAL, self.unpublished.changed()).await {
+                Ok(Ok(())) => self.publish(&client).await,
+                Ok(Err(_)) => return,
+                Err(_) if is_due(&self.file, SystemTime::now()) => self.rotate(&client, &overlay).await,
+                Err(_) => {}
+            }
+        }
+    }
+
+    async fn publish(&mut self, client: &Client) {
+        let mut retry = Backoff::new(RETRY_DELAY.0, RETRY_DELAY.1);
+        loop {
+            let Some(key) = *self.unpublished.borrow_and_update() else { return };
+            let refusal = match annotate(client, &self.node_path, key.to_string(), "").await {
+                Ok(()) => return self.findings.set("wireguard-publish", None),
+                Err(error) => Some(error).filter(|error| matches!(error.code(), Some(400 | 403 | 422))),
+            };
+            let finding = refusal.map(|error| {
+                let what = format!("other nodes cannot reach this node's pods: its WireGuard key was refused: {error}");
+                Finding::new(what, format!("let the node write the annotation {ANNOTATION} of its Node"))
+            });
+            self.findings.set("wireguard-publish", finding);
+            tokio::time::sleep(retry.delay()).await;
+        }
+    }
+
+    /// The node is cut off until its peers have the new key, so a dry run first shows that it can be published.
+    async fn rotate(&self, client: &Client, overlay: &Informer<Input>) {
+        let trial = PublicKey(rand::random()).to_string();
+        if let Err(error) = annotate(client, &self.node_path, trial, "?dryRun=All").await {
+            return tracing::debug!(%error, "postponing the rotation of the WireGuard key");
+        }
+        let file = self.file.clone();
+        let created = on_thread(move || create(&file)).await;
+        let finding = created.as_ref().err().map(|error| {
+            let what = format!("the WireGuard key cannot be rotated: {}", explain(error));
+            Finding::new(what, "make the data directory writable; the old key stays in use")
+        });
+        self.findings.set("wireguard-rotation", finding);
+        if let Ok(key) = created {
+            tracing::info!("rotating the WireGuard key");
+            overlay.send(Input::Key(key));
+        }
+    }
+}
+
+async fn annotate(client: &Client, node_path: &str, key: String, query: &str) -> Result<(), ApiError> {
+    let body = json!({"metadata": {"annotations": {ANNOTATION: key}}});
+    let _: IgnoredAny = client.patch(&format!("{node_path}{query}"), PatchKind::Merge, &body).await?;
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+
+    #[test]
+    fn the_key_is_private_outlives_a_restart_and_is_due_when_old_or_deleted() {
+        let dir = tempfile::tempdir().unwrap();
+        let (file, now) = (dir.path().join(FILE), SystemTime::now());
+        assert!(is_due(&file, now));
+        let key = load(&file).unwrap();
+        assert_eq!(load(&file).unwrap(), key);
+        assert_eq!(std::fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
+        assert!(!is_due(&file, now + KEY_LIFETIME / 2));
+        assert!(is_due(&file, now + KEY_LIFETIME * 2) && is_due(&file, now - KEY_LIFETIME * 2));
+        std::fs::write(&file, "damaged").unwrap();
+        assert_ne!(load(&file).unwrap(), key);
+    }
+}

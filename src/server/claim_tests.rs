@@ -1,0 +1,102 @@
+//! ResourceClaims through the API server, the claim controller and the scheduler.
+
+use super::*;
+
+const API: &str = "/apis/resource.k8s.io/v1";
+const CLAIMS: &str = "/apis/resource.k8s.io/v1/namespaces/default/resourceclaims";
+
+fn one_device() -> Value {
+    json!({"devices": {"requests": [{"name": "r", "exactly": {"deviceClassName": "gpu"}}]}})
+}
+
+fn pod_with(name: &str, mut claim: Value, node: Value) -> Value {
+    claim["name"] = json!("gpu");
+    json!({"metadata": {"name": name},
+        "spec": {"nodeName": node, "containers": [{"name": "c", "image": "i"}], "resourceClaims": [claim]}})
+}
+
+async fn offer_one_device(cluster: &Cluster) {
+    cluster.post(&format!("{API}/deviceclasses"), json!({"metadata": {"name": "gpu"}, "spec": {}})).await;
+    let pool = json!({"name": "p", "resourceSliceCount": 1});
+    let spec = json!({"driver": "gpu.org", "nodeName": "one", "pool": pool, "devices": [{"name": "d"}]});
+    cluster.post(&format!("{API}/resourceslices"), json!({"metadata": {"name": "s"}, "spec": spec})).await;
+}
+
+#[tokio::test]
+async fn pods_take_turns_on_a_device_with_claims_from_a_template() {
+    let cluster = Cluster::start().await;
+    let pod = |name| pod_with(name, json!({"resourceClaimTemplateName": "gpu"}), Value::Null);
+    let waits_for = |text: &'static str| {
+        move |pod: &Value| pod["status"]["conditions"][0]["message"].as_str().is_some_and(|all| all.contains(text))
+    };
+    cluster.post(PODS, pod("a")).await;
+    let template =
+        json!({"metadata": {"name": "gpu"}, "spec": {"metadata": {"labels": {"x": "y"}}, "spec": one_device()}});
+    cluster.post(&format!("{API}/namespaces/default/resourceclaimtemplates"), template).await;
+    cluster.eventually(&format!("{PODS}/a"), waits_for("device class gpu does not exist")).await;
+    offer_one_device(&cluster).await;
+    let bound = cluster.eventually(&format!("{PODS}/a"), |pod| pod["spec"]["nodeName"] == "one").await;
+    let name = bound["status"]["resourceClaimStatuses"][0]["resourceClaimName"].as_str().unwrap();
+    let claim = cluster.get(&format!("{CLAIMS}/{name}")).await;
+    assert_eq!(claim["status"]["reservedFor"][0]["uid"], bound["metadata"]["uid"]);
+    assert_eq!(claim["metadata"]["labels"]["x"], "y");
+
+    cluster.post(PODS, pod("b")).await;
+    cluster.eventually(&format!("{PODS}/b"), waits_for("1 cannot allocate all claims")).await;
+    cluster.merge(&format!("{PODS}/a/status"), json!({"status": {"phase": "Succeeded"}})).await;
+    cluster.eventually(&format!("{PODS}/b"), |pod| pod["spec"]["nodeName"] == "one").await;
+    cluster.eventually(CLAIMS, |claims| count(claims) == 1).await;
+    cluster.delete(&format!("{PODS}/b"), json!({"gracePeriodSeconds": 0})).await;
+    cluster.eventually(CLAIMS, |claims| count(claims) == 0).await;
+}
+
+#[tokio::test]
+async fn a_shared_claim_is_protected_until_its_last_pod_has_gone() {
+    let cluster = Cluster::start().await;
+    offer_one_device(&cluster).await;
+    let path = format!("{CLAIMS}/shared");
+    let consumers =
+        |count: usize| move |claim: &Value| claim["status"]["reservedFor"].as_array().map(Vec::len) == Some(count);
+    for index in 0..10 {
+        // The first bypasses the scheduler.
+        let node = json!((index == 0).then_some("one"));
+        cluster.post(PODS, pod_with(&format!("p{index}"), json!({"resourceClaimName": "shared"}), node)).await;
+    }
+    cluster.post(CLAIMS, json!({"metadata": {"name": "shared"}, "spec": one_device()})).await;
+    cluster.eventually(&path, consumers(10)).await;
+    let report = json!([{"driver": "gpu.org", "pool": "p", "device": "d", "data": {"healthy": true}}]);
+    cluster.merge(&format!("{path}/status"), json!({"status": {"devices": report}})).await;
+    cluster.delete(&path, json!({})).await;
+    for index in 0..10 {
+        cluster.eventually(&path, consumers(10 - index)).await;
+        cluster.delete(&format!("{PODS}/p{index}"), json!({"gracePeriodSeconds": 0})).await;
+    }
+    cluster.eventually(CLAIMS, |claims| count(claims) == 0).await;
+}
+
+#[tokio::test]
+async fn selectors_and_the_status_of_claims_are_validated() {
+    let cluster = Cluster::start().await;
+    let class = json!({"metadata": {"name": "gpu"}, "spec": {"selectors": [{"cel": {"expression": "device.vendor"}}]}});
+    let (code, message) = cluster.call("POST", &format!("{API}/deviceclasses"), "application/json", class).await;
+    assert!(code == 422 && message.to_string().contains("undefined field 'vendor'"), "{message}");
+    cluster.post(CLAIMS, json!({"metadata": {"name": "c"}, "spec": one_device()})).await;
+    let allocated = |request: &str, device: &str, admin: bool| {
+        let result =
+            json!({"request": request, "driver": "gpu.org", "pool": "p", "device": device, "adminAccess": admin});
+        json!({"allocation": {"devices": {"results": [result]}}})
+    };
+    for (status, refusal) in [
+        (json!({"reservedFor": [{"resource": "jobs", "name": "j", "uid": "u"}]}), Some("may not be specified when")),
+        (allocated("other", "d", false), Some("must be the name of a request")),
+        (allocated("r", "d", true), Some("admin access to devices requires")),
+        (allocated("r", "d", false), None),
+        (allocated("r", "e", false), Some("field is immutable")),
+        (json!({"devices": [{"driver": "gpu.org", "pool": "p", "device": "e"}]}), Some("must be an allocated device")),
+    ] {
+        let patch = json!({"status": status});
+        let (code, message) =
+            cluster.call("PATCH", &format!("{CLAIMS}/c/status"), "application/merge-patch+json", patch).await;
+        assert!(refusal.map_or(code == 200, |text| message.to_string().contains(text)), "{status}: {message}");
+    }
+}
