@@ -130,6 +130,7 @@ pub async fn run(mut config: AgentConfig, access: Access, shutdown: Cancellation
         log_max_bytes: config.logs.max_bytes,
         log_max_files: config.logs.max_files,
         selinux: config.selinux,
+        handlers: config.runtime.handlers.clone(),
     };
     let pod_network: Arc<dyn PodNetwork> = Arc::new(network.clone());
     let runtime = startup.step(|| async {

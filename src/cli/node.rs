@@ -1,5 +1,7 @@
 //! Flags of the machine and its node, which `coracle server` and `coracle agent` share.
 
+mod runtime;
+
 use std::net::IpAddr;
 use std::path::PathBuf;
 
@@ -134,6 +136,9 @@ pub struct NodeArgs {
     /// The logs of its containers.
     #[command(flatten)]
     pub logs: super::node_logs::NodeLogArgs,
+    /// What runs them.
+    #[command(flatten)]
+    pub runtime: runtime::NodeRuntimeArgs,
     /// The node's images.
     #[command(flatten)]
     pub images: super::node_images::NodeImageArgs,
@@ -195,6 +200,7 @@ impl NodeArgs {
         let sysctls = patterns.filter_map(|text| faults.check("allowed-unsafe-sysctls", text, text.parse())).collect();
         let logs = self.logs.check(&self.data_dir, faults);
         let images = self.images.check(faults);
+        let runtime = self.runtime.check(faults);
         let ingress = self.ingress.check(faults);
         let (reserves, shutdown) =
             (self.resources.reserves(&self.data_dir, faults), self.resources.grace_periods(faults));
@@ -207,6 +213,7 @@ impl NodeArgs {
             dns_names,
             provider_id: self.identity.provider_id.clone(),
             nonroot_devices: self.nonroot_devices,
+            runtime,
             labels,
             taints,
             max_pods: self.max_pods,

@@ -60,6 +60,8 @@ pub struct NodeSettings {
     pub provider_id: Option<String>,
     /// Devices belong to the user of their container.
     pub nonroot_devices: bool,
+    /// What runs the containers.
+    pub runtime: coracle_kubelet::config::RuntimeChoice,
     /// Labels it registers with.
     pub labels: Vec<(String, String)>,
     /// Taints it registers with.
@@ -115,6 +117,7 @@ impl NodeSettings {
             node_dns_names: self.dns_names.clone(),
             provider_id: self.provider_id.clone(),
             nonroot_devices: self.nonroot_devices,
+            runtime: self.runtime.clone(),
             // A server sets the others on its own node.
             node_labels: self.labels.iter().filter(|(key, _)| !is_forbidden(key)).cloned().collect(),
             node_taints: self.taints.clone(),

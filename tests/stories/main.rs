@@ -37,6 +37,7 @@ mod publishing;
 mod registry;
 mod resources;
 mod restart;
+mod runtimes;
 mod security;
 mod seeing;
 mod set_aside;

@@ -221,7 +221,7 @@ fn a_pod_does_not_run_without_the_resources_or_devices_that_it_asks_for() {
 fn a_pod_that_asks_for_another_runtime_does_not_start() {
     let server = Server::start(&[]);
     import_shell(&server);
-    for name in ["runsc", "runc"] {
+    for name in ["kata", "runc"] {
         let metadata = json!({"name": name});
         let class =
             json!({"apiVersion": "node.k8s.io/v1", "kind": "RuntimeClass", "metadata": metadata, "handler": name});
@@ -235,10 +235,10 @@ fn a_pod_that_asks_for_another_runtime_does_not_start() {
     wait_until_shown(&server, "pod/runc", "{.status.phase}", "Succeeded");
     assert_eq!(server.kubectl(&["logs", "runc"]), "1777", "a volume in memory is sticky");
     assert_eventually!(60, "the reason", {
-        let events = server.kubectl(&["events", "--for=pod/runsc"]);
-        if events.contains(r#"no runtime for "runsc" is configured"#) { Ok(()) } else { Err(events) }
+        let events = server.kubectl(&["events", "--for=pod/kata"]);
+        if events.contains(r#"no runtime for "kata" is configured"#) { Ok(()) } else { Err(events) }
     });
-    wait_until_shown(&server, "pod/runsc", "{.status.phase}", "Pending");
+    wait_until_shown(&server, "pod/kata", "{.status.phase}", "Pending");
 }
 
 #[test]

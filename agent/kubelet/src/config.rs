@@ -33,6 +33,13 @@ impl Default for LogOptions {
     }
 }
 
+/// What runs the containers of a node.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RuntimeChoice {
+    /// The OCI runtimes that pods may use instead of the built-in one.
+    pub handlers: coracle_runtime::oci::Handlers,
+}
+
 /// The checked configuration of one agent. Values are used as they are; the command line has validated them.
 #[derive(Debug, Clone)]
 pub struct AgentConfig {
@@ -52,6 +59,8 @@ pub struct AgentConfig {
     pub provider_id: Option<String>,
     /// Devices belong to the user and group of their container (`--nonroot-devices`).
     pub nonroot_devices: bool,
+    /// What runs the containers.
+    pub runtime: RuntimeChoice,
     /// `--node-label`, set when the node registers.
     pub node_labels: Vec<(String, String)>,
     /// `--node-taint`, set when the node registers.
@@ -138,6 +147,7 @@ impl AgentConfig {
             node_dns_names: Vec::new(),
             provider_id: None,
             nonroot_devices: false,
+            runtime: RuntimeChoice::default(),
             node_labels: Vec::new(),
             node_taints: Vec::new(),
             cluster_cidr: "10.42.0.0/16".parse().into_iter().collect(),

@@ -394,7 +394,7 @@ impl StreamServer for NoStreams {
         Box::pin(std::future::pending())
     }
 
-    fn port_forward<'a>(&'a self, _: &'a str, _: u16) -> BoxFuture<'a, RuntimeResult<tokio::net::TcpStream>> {
+    fn port_forward<'a>(&'a self, _: &'a str, _: u16) -> BoxFuture<'a, RuntimeResult<coracle_runtime::PortConnection>> {
         Box::pin(std::future::pending())
     }
 }

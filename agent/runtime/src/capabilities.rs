@@ -77,6 +77,11 @@ impl CapabilitySet {
         NAMES.iter().position(|known| *known == name).is_some_and(|number| self.0 & 1 << number != 0)
     }
 
+    /// As the OCI specification writes them.
+    pub fn names(self) -> Vec<String> {
+        NAMES.iter().filter(|name| self.contains(name)).map(|name| format!("CAP_{name}")).collect()
+    }
+
     /// What this process could hand on (`CapBnd` in proc(5)): what the host forbids cannot be given to anybody.
     pub fn of_host() -> CapabilitySet {
         let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();

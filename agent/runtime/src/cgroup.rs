@@ -221,6 +221,17 @@ impl Hierarchy {
     }
 }
 
+/// Removes a cgroup from every mounted hierarchy: other runtimes also create it in those that [`Hierarchy`] leaves out, such as
+/// `name=systemd`. Busy ones stay.
+pub fn remove_everywhere(path: &str) {
+    let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
+    for line in mounts.lines().filter(|_| !path.is_empty()) {
+        if let [_, mount, "cgroup" | "cgroup2", ..] = line.split(' ').collect::<Vec<_>>()[..] {
+            let _ = remove_tree(&Path::new(mount).join(path));
+        }
+    }
+}
+
 /// Writes a file that exists. cgroupfs reports an attempt to create one as a lack of permission, not as a missing file.
 pub(crate) fn write_file(file: &Path, value: &str) -> io::Result<()> {
     fs::OpenOptions::new().write(true).truncate(true).open(file)?.write_all(value.as_bytes())

@@ -22,7 +22,7 @@ use super::stage::Stage;
 use super::user::UserFiles;
 use super::{
     ContainerConfig, ContainerEventKind, LinuxContainerResources, NamespaceMode, RuntimeError, RuntimeResult,
-    device_nodes, helper, image_volumes, seccomp, selinux, userns,
+    device_nodes, helper, image_volumes, oci, seccomp, selinux, userns,
 };
 
 impl Embedded {
@@ -117,7 +117,7 @@ impl Embedded {
         };
         let mut spec = spec::spec(&input)?;
         let mut plan = RootPlan::new(&input);
-        if !super::mount_flags::has_mount_setattr() {
+        if sandbox.runtime.is_none() && !super::mount_flags::has_mount_setattr() {
             let mounts = KernelMounts::take(&mut spec).map_err(|error| RuntimeError::Create(error.to_string()))?;
             plan.kernel_mounts = Some(mounts);
         }
@@ -169,6 +169,16 @@ impl Embedded {
             end: None,
             config: config.clone(),
         };
+        if let Some(runtime) = &sandbox.runtime {
+            let additions = oci::bundle::Additions {
+                record: &record,
+                plan: &plan,
+                seccomp: profile.as_ref(),
+                device_rules: spec::device_rules(&input.devices),
+                min_oom_score_adj: oci::bundle::min_oom_score_adj(self.inner.host_capabilities),
+            };
+            oci::bundle::write(runtime, &folder, spec, &additions).map_err(step("write the container's specification"))?;
+        }
         record::save(&folder.join("container.json"), &record).map_err(step("record the container"))?;
         super::history::save_created(&self.writable_dir(id), sandbox, &record);
         Ok(record)
@@ -262,6 +272,9 @@ impl Embedded {
                 Ok(())
             }
             Err(error) => {
+                if let Some(runtime) = self.oci_runtime(&record.sandbox) {
+                    runtime.delete(id).await;
+                }
                 self.kill_cgroup(record.cgroup.clone()).await;
                 let _ = self.inner.cgroups.remove(&record.cgroup);
                 // What containerd reports for a container that could not be started.
@@ -293,7 +306,9 @@ impl Embedded {
             max_bytes: self.inner.options.log_max_bytes,
             max_files: self.inner.options.log_max_files,
         });
+        let starts = self.oci_runtime(&record.sandbox).is_some();
         let request = Create {
+            starts,
             container: record.id.clone(),
             bundle: self.container_dir(record),
             stdin: config.stdin,
@@ -307,6 +322,9 @@ impl Embedded {
         let program = OwnedFd::from(self.inner.helper.try_clone().map_err(step("open this program"))?);
         let launch = async {
             let created = shim.call(Request::Create(request), vec![program]).await.map_err(start_error)?;
+            if starts {
+                return Ok((created.pid.unwrap_or(0), created.at.unwrap_or_else(record::now)));
+            }
             let started = shim.call(Request::Start { container: record.id.clone() }, Vec::new()).await;
             let started = started.map_err(start_error)?;
             Ok((created.pid.unwrap_or(0), started.at.unwrap_or_else(record::now)))
@@ -353,6 +371,12 @@ impl Embedded {
     }
 
     async fn signal(&self, shim: &super::shim::Shim, id: &str, signal: i32) -> RuntimeResult<()> {
+        // The shim's process only waits for a container in gVisor. It is killed if gVisor does not respond.
+        if let Some(gvisor) = self.oci_runtime(&self.record(id)?.sandbox).filter(oci::OciRuntime::is_gvisor)
+            && (gvisor.kill(id, signal).await || signal != libc::SIGKILL)
+        {
+            return Ok(());
+        }
         match shim.call(Request::Kill { container: id.to_owned(), signal }, Vec::new()).await {
             // It has ended meanwhile.
             Ok(_) | Err(CallError::Refused(_) | CallError::Gone(_)) => Ok(()),
@@ -371,6 +395,9 @@ impl Embedded {
         };
         if let Some(shim) = shim {
             let _ = shim.call(Request::Forget { container: id.to_owned() }, Vec::new()).await;
+        }
+        if let Some(runtime) = self.oci_runtime(&record.sandbox) {
+            runtime.delete(id).await;
         }
         let (this, sandbox, container) = (self.clone(), record.sandbox.clone(), id.to_owned());
         let cgroup = record.cgroup.clone();

@@ -28,6 +28,8 @@ pub struct RuntimeStatus {
     pub message: String,
     /// Why pods cannot have a user namespace; `None` when they can (`RuntimeHandlerFeatures.user_namespaces` in CRI).
     pub no_user_namespaces: Option<String>,
+    /// The handlers that a RuntimeClass may name, as far as they are known.
+    pub handlers: Vec<String>,
 }
 
 /// Identity of a pod's sandbox; `attempt` counts the sandboxes made for one pod.
@@ -61,6 +63,8 @@ pub struct PodSandboxConfig {
     pub labels: BTreeMap<String, String>,
     pub annotations: BTreeMap<String, String>,
     pub linux: LinuxPodSandboxConfig,
+    /// The handler of the pod's RuntimeClass; empty for the node's default.
+    pub runtime_handler: String,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -101,6 +105,8 @@ pub struct LinuxPodSandboxConfig {
     pub sysctls: BTreeMap<String, String>,
     /// Limits of the pod's cgroup as a whole.
     pub resources: LinuxContainerResources,
+    /// One of its containers is privileged, which CRI runtimes must know in advance.
+    pub privileged: bool,
 }
 
 /// Whose namespace to use.
@@ -459,6 +465,8 @@ pub struct TerminalSize {
 
 pub type BoxRead = Pin<Box<dyn AsyncRead + Send>>;
 pub type BoxWrite = Pin<Box<dyn AsyncWrite + Send>>;
+/// A connection to a port of a pod.
+pub type PortConnection = tokio::io::Join<BoxRead, BoxWrite>;
 
 /// The caller's ends of an exec or attach. Streams that were not requested are `None`.
 pub struct StreamSession {

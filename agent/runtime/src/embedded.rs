@@ -51,6 +51,8 @@ pub struct RuntimeOptions {
     pub log_max_files: u32,
     /// Honour the SELinux options of containers.
     pub selinux: bool,
+    /// The other OCI runtimes that pods may use.
+    pub handlers: oci::Handlers,
 }
 
 /// The runtime inside the agent.
@@ -71,6 +73,8 @@ pub(crate) struct Inner {
     pub host_capabilities: CapabilitySet,
     /// Whether pods can have a user namespace, or why not.
     pub user_namespaces: Result<(), String>,
+    /// The handlers whose programs existed at the start. Pods also find those that are installed later.
+    pub handlers: Vec<String>,
     pub images: Arc<ImageStore>,
     pub network: Arc<dyn PodNetwork>,
     pub state: Mutex<State>,
@@ -152,6 +156,7 @@ impl Embedded {
         let (events, _) = broadcast::channel(EVENTS);
         let runtime = Self {
             inner: Arc::new(Inner {
+                handlers: options.handlers.available(),
                 options,
                 program,
                 helper,
@@ -237,6 +242,7 @@ impl Embedded {
         self.note_pods();
         while let Some(event) = events.recv().await {
             match event {
+                ShimEvent::Exit { container, .. } if container == sandbox => self.kernel_ended(&sandbox),
                 ShimEvent::Exit { container, exit } => self.ended(&container, exit).await,
                 ShimEvent::Lost => {
                     self.lost(&sandbox).await;
@@ -520,6 +526,7 @@ impl Runtime for Embedded {
             network_ready: true,
             message: String::new(),
             no_user_namespaces: self.inner.user_namespaces.clone().err(),
+            handlers: self.inner.handlers.clone(),
         };
         Box::pin(std::future::ready(Ok(status)))
     }
@@ -542,8 +549,11 @@ impl StreamServer for Embedded {
         &'a self,
         sandbox_id: &'a str,
         port: u16,
-    ) -> BoxFuture<'a, RuntimeResult<tokio::net::TcpStream>> {
-        Box::pin(self.connect_to_port(sandbox_id, port))
+    ) -> BoxFuture<'a, RuntimeResult<PortConnection>> {
+        Box::pin(async move {
+            let (reader, writer) = self.connect_to_port(sandbox_id, port).await?.into_split();
+            Ok(tokio::io::join(Box::pin(reader) as BoxRead, Box::pin(writer) as BoxWrite))
+        })
     }
 }
 

@@ -57,6 +57,9 @@ impl Embedded {
             let kill = Request::Kill { container: new.id.clone(), signal: libc::SIGKILL };
             let _ = tokio::time::timeout(TIMEOUT, shim.call(kill, Vec::new())).await;
         }
+        if let Some(runtime) = self.oci_runtime(&new.sandbox) {
+            runtime.delete(&new.id).await;
+        }
         self.kill_cgroup(new.cgroup.clone()).await;
     }
 

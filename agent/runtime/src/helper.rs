@@ -23,6 +23,7 @@ use libcontainer::workload::{Executor, ExecutorError, ExecutorSetEnvsError, Exec
 use nix::mount::{MsFlags, mount};
 
 use super::embedded::unmount;
+use super::oci;
 use super::record::{self, ContainerRecord, ExecTemplate};
 use super::root_setup::RootSetup;
 use super::shim::ShimProgram;
@@ -68,8 +69,11 @@ pub fn helper_main_if_requested() {
         return;
     }
     let arguments: Vec<PathBuf> = arguments.map(PathBuf::from).collect();
-    let [_container, bundle, console] = arguments.as_slice() else { std::process::exit(2) };
+    let [container, bundle, console] = arguments.as_slice() else { std::process::exit(2) };
     let created = initialize().and_then(|()| {
+        if let Some(runtime) = oci::launch::runtime_of(bundle) {
+            return oci::launch::run(&runtime, &container.to_string_lossy(), bundle, !console.as_os_str().is_empty());
+        }
         let process = Process::read(bundle)?;
         // The container's program is the next one that a child of this process executes.
         privileges::confine_next_program(process.rights.apparmor.as_deref(), process.rights.selinux.as_deref())?;

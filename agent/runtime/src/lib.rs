@@ -19,6 +19,7 @@
 //! | [`record`] | the files from which a restarted agent recovers its state |
 //! | [`shim`] | starts and calls a pod's shim |
 //! | [`helper`] | this program run once more to create one container with libcontainer |
+//! | [`oci`] | pods whose RuntimeClass names another OCI runtime |
 //! | [`link_sysctls`] | sysctls that wait for the pod's link |
 //! | `kubelet_process` | the process by which installers find the kubelet's root folder |
 //! | `standby` | starts the process that keeps the sockets of the cluster DNS open |
@@ -66,6 +67,7 @@ pub mod labels;
 pub mod link_sysctls;
 mod mount_flags;
 mod mount_point;
+pub mod oci;
 pub mod own_process;
 pub mod project_quota;
 mod purge;
@@ -91,7 +93,7 @@ pub use cri::*;
 pub use embedded::{Embedded, RuntimeOptions};
 pub use helper::helper_main_if_requested;
 pub use purge::purge;
-pub use sandbox::sysctl_namespace;
+pub use sandbox::{network_request, sysctl_namespace};
 pub use service::{ContainerManager, PodSandboxManager, Runtime, StatsProvider, StreamServer};
 
 /// What a [`Runtime`] call answers with.

@@ -21,6 +21,7 @@ pub fn purge(run_dir: &Path, cgroup: &str) -> Vec<std::io::Error> {
         }
         unmount_below(run_dir);
         errors.extend(cgroups.remove(cgroup).err());
+        super::cgroup::remove_everywhere(cgroup);
     }
     unmount_below(run_dir);
     match tree::remove(run_dir) {

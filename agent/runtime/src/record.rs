@@ -37,6 +37,8 @@ pub struct SandboxRecord {
     pub host_ids: Option<HostIds>,
     /// Stopped by the kubelet; nothing of it runs.
     pub stopped: bool,
+    /// `None`: the built-in one.
+    pub runtime: Option<super::oci::OciRuntime>,
 }
 
 /// `container.json`.

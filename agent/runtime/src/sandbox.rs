@@ -27,8 +27,11 @@ const SHM_OPTIONS: &str = "mode=1777,size=67108864";
 
 impl Embedded {
     pub(crate) async fn run_sandbox(&self, config: &PodSandboxConfig) -> RuntimeResult<String> {
+        let id = record::new_id();
+        let (handler, namespaces) = (&config.runtime_handler, config.linux.namespace_options);
         let record = SandboxRecord {
-            id: record::new_id(),
+            runtime: self.inner.options.handlers.choose(handler, namespaces, &self.sandbox_dir(&id))?,
+            id,
             config: config.clone(),
             created_at: record::now(),
             ..SandboxRecord::default()
@@ -88,7 +91,7 @@ impl Embedded {
         {
             let (record, entrance) = (record.clone(), Arc::default());
             let id = record.id.clone();
-            let sandbox = Sandbox { record, ready: false, shim: Some(shim), stopping: false, entrance };
+            let sandbox = Sandbox { record, ready: false, shim: Some(shim.clone()), stopping: false, entrance };
             self.inner.state.lock().sandboxes.insert(id, sandbox);
         }
         tokio::spawn(self.clone().follow(record.id.clone(), events));
@@ -99,6 +102,7 @@ impl Embedded {
             link_sysctls::apply(folder.join("ns/net"), &record.config.linux.sysctls).await?;
             record::save(&folder.join("sandbox.json"), &record).map_err(step("record the sandbox"))?;
         }
+        self.start_kernel(&record, &shim).await?;
         let mut state = self.inner.state.lock();
         let sandbox = state.sandboxes.get_mut(&record.id).ok_or_else(|| no_sandbox(&record.id))?;
         if sandbox.shim.is_none() {
@@ -191,6 +195,7 @@ impl Embedded {
             detached.map_err(|error| RuntimeError::Network(explain(&error)))?;
         }
         if let Some(shim) = shim {
+            self.stop_kernel(id, &shim).await;
             // Containers that were created and never started have no process; the others have ended.
             if let Err(error) = shim.call(Request::Shutdown, Vec::new()).await {
                 tracing::debug!(sandbox = %id, error = %error.message(), "the shim did not shut down");
@@ -229,6 +234,7 @@ impl Embedded {
     async fn release_sandbox(&self, id: &str, cgroup: &str) {
         let folder = self.sandbox_dir(id);
         let (inner, cgroup) = (Arc::clone(&self.inner), cgroup.to_owned());
+        let is_external = self.oci_runtime(id).is_some();
         let work = move || {
             for name in ["net", "ipc", "uts", "pid", "user"] {
                 unmount(&folder.join("ns").join(name));
@@ -237,6 +243,9 @@ impl Embedded {
             if !cgroup.is_empty() {
                 if let Err(error) = inner.cgroups.remove(&cgroup) {
                     tracing::debug!(%cgroup, %error, "failed to remove the cgroup of a pod");
+                }
+                if is_external {
+                    super::cgroup::remove_everywhere(&cgroup);
                 }
                 inner.cgroups.remove_empty_above(&cgroup, &format!("{}/kubepods", inner.options.cgroup));
             }
@@ -254,6 +263,7 @@ impl Embedded {
             })
         };
         if let Some(shim) = shim {
+            self.stop_kernel(id, &shim).await;
             let _ = shim.call(Request::Shutdown, Vec::new()).await;
         }
         self.kill_cgroup(cgroup.to_owned()).await;
@@ -326,7 +336,8 @@ impl Embedded {
         if alive {
             self.show_kubelet_process(&record.config);
         }
-        let sandbox = Sandbox { record, ready: alive && !stopped, shim, stopping: stopped, entrance: Arc::default() };
+        let ready = alive && !stopped && !record.lacks_kernel(&reports);
+        let sandbox = Sandbox { record, ready, shim, stopping: stopped, entrance: Arc::default() };
         self.inner.state.lock().sandboxes.insert(id.clone(), sandbox);
         if !alive && !stopped {
             // Its processes have lost their parent; nobody would see them end.
@@ -398,7 +409,8 @@ pub(crate) async fn connect(
     Ok((shim, receiver))
 }
 
-fn network_request(config: &PodSandboxConfig, netns: &Path) -> PodNetworkRequest {
+/// What attaches the sandbox whose network namespace is at `netns`.
+pub fn network_request(config: &PodSandboxConfig, netns: &Path) -> PodNetworkRequest {
     let host_ports = config.port_mappings.iter().filter(|mapping| mapping.host_port != 0).map(|mapping| HostPort {
         protocol: match mapping.protocol {
             super::Protocol::Tcp => coracle_network::Protocol::Tcp,

@@ -115,7 +115,7 @@ pub trait StreamServer: Send + Sync + 'static {
         &'a self,
         sandbox_id: &'a str,
         port: u16,
-    ) -> BoxFuture<'a, RuntimeResult<tokio::net::TcpStream>>;
+    ) -> BoxFuture<'a, RuntimeResult<super::PortConnection>>;
 }
 
 /// What pods use.

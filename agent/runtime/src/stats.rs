@@ -24,7 +24,7 @@ impl Embedded {
             let log = sandbox.map(|sandbox| sandbox.record.config.log_directory.join(&record.config.log_path));
             (record, log.unwrap_or_default())
         };
-        let (this, cgroup) = (self.clone(), record.cgroup.clone());
+        let (this, cgroup) = (self.clone(), self.counting_cgroup(&record));
         let usage = tokio::task::spawn_blocking(move || this.inner.cgroups.stats(&cgroup)).await;
         let usage = usage.unwrap_or_else(|error| Err(std::io::Error::other(error)));
         let usage = usage.map_err(step("read the container's cgroup"))?;
@@ -71,13 +71,22 @@ impl Embedded {
 
     /// Counters of the pod's interfaces, read through the network namespace of one of its processes.
     fn network_usage(&self, sandbox: &str) -> Vec<NetworkInterfaceUsage> {
+        if self.oci_runtime(sandbox).is_some_and(|runtime| runtime.is_gvisor()) {
+            // The processes that the shim knows are in the node's namespace.
+            return Vec::new();
+        }
         let pid = {
             let state = self.inner.state.lock();
             state.containers.values().filter(|container| container.record.sandbox == sandbox).find_map(|c| c.pid)
         };
-        let table = pid.and_then(|pid| fs::read_to_string(format!("/proc/{pid}/net/dev")).ok()).unwrap_or_default();
-        table.lines().filter_map(interface).filter(|usage| usage.name != "lo").collect()
+        pid.map(interfaces_of).unwrap_or_default()
     }
+}
+
+/// Counters of the interfaces in the network namespace of a process.
+pub fn interfaces_of(pid: i32) -> Vec<NetworkInterfaceUsage> {
+    let table = fs::read_to_string(format!("/proc/{pid}/net/dev")).unwrap_or_default();
+    table.lines().filter_map(interface).filter(|usage| usage.name != "lo").collect()
 }
 
 /// One line of `/proc/net/dev`.
@@ -97,7 +106,8 @@ fn interface(line: &str) -> Option<NetworkInterfaceUsage> {
     })
 }
 
-fn empty() -> CgroupStats {
+/// The statistics of a cgroup that has counted nothing.
+pub fn empty() -> CgroupStats {
     CgroupStats {
         at: SystemTime::now(),
         cpu: Duration::ZERO,
@@ -116,13 +126,19 @@ fn empty() -> CgroupStats {
 }
 
 fn measure_container(layer: &Path, log: &Path) -> DiskUsage {
-    let mut usage = DiskUsage::default();
+    let mut usage = DiskUsage { logs: measure_logs(log), ..DiskUsage::default() };
     measure(layer, &mut usage.writable_layer);
+    usage
+}
+
+/// A container's log file and its predecessors.
+pub fn measure_logs(log: &Path) -> FilesystemUsage {
+    let mut usage = FilesystemUsage::default();
     // Rotated logs have the name of the newest, with an ending.
     let prefix = log.file_name().unwrap_or_default().as_encoded_bytes();
     for entry in log.parent().map(fs::read_dir).into_iter().flatten().flatten().flatten() {
         if entry.file_name().as_encoded_bytes().starts_with(prefix) {
-            measure(&entry.path(), &mut usage.logs);
+            measure(&entry.path(), &mut usage);
         }
     }
     usage

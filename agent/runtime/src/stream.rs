@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use coracle_shim::protocol::{Exec, Exit, Request};
 use coracle_shim::wire::Receiver;
+use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
 use tokio::net::unix::pipe;
 use tokio::sync::{mpsc, oneshot};
@@ -27,6 +28,8 @@ const MAX_OUTPUT: usize = 64 << 10;
 
 /// After a command's end its output is waited for so long: something it left behind may hold the streams open.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A command that runs; dropping it kills it.
 struct Running {
@@ -63,16 +66,19 @@ fn gone() -> RuntimeError {
 }
 
 impl Embedded {
-    /// Has the shim execute a command.
+    /// Starts a command. The future has its exit code; dropping it kills the command.
     async fn execute_command(
         &self,
         id: &str,
         command: &[String],
         tty: bool,
         fds: Vec<OwnedFd>,
-    ) -> RuntimeResult<Running> {
+    ) -> RuntimeResult<BoxFuture<'static, RuntimeResult<i32>>> {
         let (record, shim) = self.shim_of(id)?;
         let request = self.exec_request(&record, command, tty);
+        if let Some(runtime) = self.oci_runtime(&record.sandbox) {
+            return self.oci_exec(runtime, &record, &request, fds);
+        }
         let exec = request.exec.clone();
         // The shim does nothing else until the command executes: in a container that stands still that would be never.
         let entrance = self.entrance(&record.sandbox)?;
@@ -84,7 +90,7 @@ impl Embedded {
             running.shim.forget_exit(&running.exec);
             return Err(error.into());
         }
-        Ok(running)
+        Ok(Box::pin(async move { running.wait().await }))
     }
 
     fn exec_request(&self, record: &ContainerRecord, command: &[String], tty: bool) -> Exec {
@@ -130,12 +136,12 @@ impl Embedded {
             let mut output =
                 Box::pin(async { tokio::join!(collect(&mut stdout, &mut out), collect(&mut stderr, &mut err)) });
             let code = tokio::select! {
-                code = running.wait() => {
+                code = &mut running => {
                     let _ = tokio::time::timeout(DRAIN_TIMEOUT, output).await;
                     code
                 }
                 // Closed streams do not mean the end of the command.
-                _ = &mut output => running.wait().await,
+                _ = &mut output => running.await,
             };
             code
         };
@@ -179,14 +185,14 @@ impl Embedded {
                 fds.push(null()?);
             }
         }
-        let mut running = self.execute_command(&request.container_id, &request.command, false, fds).await?;
+        let exit = self.execute_command(&request.container_id, &request.command, false, fds).await?;
         let (resize, _) = mpsc::channel(1);
-        Ok(StreamSession { stdin, stdout, stderr, resize, exit: Box::pin(async move { running.wait().await }) })
+        Ok(StreamSession { stdin, stdout, stderr, resize, exit })
     }
 
     async fn start_terminal(&self, request: &ExecRequest) -> RuntimeResult<StreamSession> {
         let (ours, theirs) = UnixStream::pair().map_err(step("create a socket pair"))?;
-        let mut running =
+        let running =
             self.execute_command(&request.container_id, &request.command, true, vec![theirs.into()]).await?;
         let mut receiver = Receiver::default();
         // The master was sent before the command executed, so it is there.
@@ -197,7 +203,7 @@ impl Embedded {
         let exit = async move {
             let follow = follow_sizes(sizes, move |size| set_size(&master, size));
             tokio::select! {
-                code = running.wait() => code,
+                code = running => code,
                 never = follow => match never {},
             }
         };
@@ -259,14 +265,21 @@ impl Embedded {
     }
 
     pub(crate) async fn connect_to_port(&self, sandbox: &str, port: u16) -> RuntimeResult<tokio::net::TcpStream> {
-        let host = {
+        let (host, gvisor_address) = {
             let state = self.inner.state.lock();
             let found = state.sandboxes.get(sandbox).ok_or_else(|| no_sandbox(sandbox))?;
             if !found.ready {
                 return Err(RuntimeError::WrongState(format!("sandbox container {sandbox:?} is not running")));
             }
-            found.record.config.linux.namespace_options.network == NamespaceMode::Node
+            let host = found.record.config.linux.namespace_options.network == NamespaceMode::Node;
+            (host, found.record.gvisor().and(found.record.ips.first().copied()))
         };
+        // gVisor has a loopback interface of its own, which cannot be reached from outside.
+        if let Some(address) = gvisor_address {
+            let connected = tokio::time::timeout(CONNECT_TIMEOUT, tokio::net::TcpStream::connect((address, port))).await;
+            let connected = connected.unwrap_or_else(|late| Err(late.into()));
+            return connected.map_err(step(format!("failed to connect to port {port} of {address}")));
+        }
         let namespace = self.sandbox_dir(sandbox).join("ns/net");
         let (sender, receiver) = oneshot::channel();
         // A worker of tokio must never change its namespace; a thread of its own may, and ends.
@@ -276,7 +289,7 @@ impl Embedded {
                     let file = std::fs::File::open(namespace)?;
                     nix::sched::setns(file, nix::sched::CloneFlags::CLONE_NEWNET)?;
                 }
-                let timeout = Duration::from_secs(10);
+                let timeout = CONNECT_TIMEOUT;
                 std::net::TcpStream::connect_timeout(&([127, 0, 0, 1], port).into(), timeout).or_else(|first| {
                     let address = (std::net::Ipv6Addr::LOCALHOST, port).into();
                     std::net::TcpStream::connect_timeout(&address, timeout).map_err(|_| first)

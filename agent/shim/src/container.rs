@@ -72,6 +72,8 @@ pub struct Container {
     pub outputs: Vec<Output>,
     log: Option<LogFile>,
     stdin_once: bool,
+    /// See [`Create::starts`].
+    helper_starts: bool,
     uid: u32,
     /// Requests that wait for a step: (client, call id).
     pub waiting: Option<(u64, u64)>,
@@ -102,6 +104,7 @@ impl Container {
             outputs: Vec::new(),
             log,
             stdin_once: request.stdin_once,
+            helper_starts: request.starts,
             uid: request.uid,
             waiting: None,
         };
@@ -176,6 +179,9 @@ impl Container {
         }
         self.pid = Some(Pid::from_raw(pid));
         self.state = State::Created;
+        if self.helper_starts {
+            (self.state, self.started_at, self.status) = (State::Running, Some(log::now()), None);
+        }
         Ok(Pid::from_raw(pid))
     }
 

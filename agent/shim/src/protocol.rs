@@ -124,6 +124,9 @@ pub struct Create {
     /// `cgroup.procs` files that the container joins.
     pub cgroup_procs: Vec<PathBuf>,
     pub log: Option<LogSpec>,
+    /// The helper also starts the container, so no [`Request::Start`] follows.
+    #[serde(default)]
+    pub starts: bool,
 }
 
 /// Where a container's output goes, in the format of CRI.

@@ -302,6 +302,7 @@ impl Drop for Node {
 
 async fn start(folder: &Path, name: &str, images: &Arc<ImageStore>, network: &Arc<FakeNetwork>) -> Embedded {
     let options = RuntimeOptions {
+        handlers: Default::default(),
         run_dir: folder.join("run"),
         agent_dir: folder.join("agent"),
         kubelet_root: folder.join("kubelet"),

@@ -4,7 +4,7 @@ use super::{Meaning, Row, flag, misleading, moot, unsupported};
 
 /// Why a setting in the file of an agent has no effect.
 pub const SERVERS_ONLY: &str = "only servers use it";
-const RUNTIME: &str = "Coracle runs containers only with its built-in runtime";
+const RUNTIME: &str = "Coracle runs containers with its built-in runtime, or with the OCI runtime that a RuntimeClass names";
 
 const fn switch(names: &'static str, ours: &'static str, value: &'static str) -> Row {
     Row::new(names, Meaning::Switch(ours, value))
@@ -26,7 +26,6 @@ pub(super) const NODE: &[Row] = &[
     moot("enable-pprof", "Coracle is not written in Go"),
     unsupported("snapshotter=", "images are always mounted with overlayfs").unless("overlayfs"),
     unsupported("flannel-conf= flannel-cni-conf=", "the pod network is built in; see --flannel-backend"),
-    unsupported("default-runtime=", RUNTIME).unless("runc crun"),
     misleading("docker container-runtime-endpoint= image-service-endpoint=", RUNTIME),
     misleading("rootless", "Coracle runs as root"),
     misleading(

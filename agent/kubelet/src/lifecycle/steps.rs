@@ -191,7 +191,7 @@ impl Run {
             self.context.recorder.pod(pod, EventType::Warning, "FailedCreatePodSandBox", message);
             NodeFailure
         };
-        runtime_class::check(&self.context.volumes.reads(pod), pod).await.map_err(failed)?;
+        let handler = runtime_class::handler(&self.context.volumes.reads(pod), pod).await.map_err(failed)?;
         self.set_up_volumes(tools).await?;
         let names = files::hostname(&self.context, pod).map_err(|message| {
             self.context.recorder.pod(pod, EventType::Warning, "FailedCreatePodSandBox", message);
@@ -210,6 +210,7 @@ impl Run {
         };
         let mut wanted = config::sandbox(pod, input);
         wanted.linux.resources.pids_limit = self.context.config.reserves.pod_max_pids;
+        wanted.runtime_handler = handler;
         let made = async {
             let id = measured("run_podsandbox", self.context.runtime.run_pod_sandbox(&wanted))
                 .await

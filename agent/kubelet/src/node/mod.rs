@@ -258,7 +258,6 @@ pub fn status(input: &Input<'_>) -> NodeStatus {
     }
 }
 
-/// The one way to run containers that a node has, and what it can do.
 /// The machine's, and all of the extended resources that somebody has added to the capacity.
 fn allocatable(input: &Input<'_>) -> ApiResourceList {
     let advertised = input.old.and_then(|old| old.capacity.clone()).into_iter().flatten();
@@ -277,12 +276,14 @@ pub fn withdrawn(held: &NodeStatus) -> impl Iterator<Item = &String> {
         .filter(move |name| is_extended(name) && !is_advertised(name))
 }
 
+/// The default runtime with its features, and the names of the others.
 fn runtime_handlers(runtime: &RuntimeStatus) -> Vec<NodeRuntimeHandler> {
     let features = NodeRuntimeHandlerFeatures {
         recursive_read_only_mounts: Some(true),
         user_namespaces: Some(runtime.no_user_namespaces.is_none()),
     };
-    vec![NodeRuntimeHandler { features: Some(features), name: Some(String::new()) }]
+    let named = runtime.handlers.iter().map(|name| NodeRuntimeHandler { features: None, name: Some(name.clone()) });
+    [NodeRuntimeHandler { features: Some(features), name: Some(String::new()) }].into_iter().chain(named).collect()
 }
 
 fn conditions(input: &Input<'_>) -> Vec<NodeCondition> {

@@ -2,10 +2,9 @@
 //! the first frame of each names the port.
 
 use bytes::Bytes;
+use coracle_runtime::BoxRead;
 use futures::{SinkExt, StreamExt};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
-use tokio::net::tcp::OwnedReadHalf;
 use tokio::sync::mpsc;
 
 use super::channel::{Protocol, Socket};
@@ -27,7 +26,7 @@ pub async fn forward(context: &Context, socket: Socket, protocol: Protocol, sand
         }
         match context.streams.port_forward(sandbox, *port).await {
             Ok(stream) => {
-                let (reader, writer) = TcpStream::into_split(stream);
+                let (reader, writer) = stream.into_inner();
                 tokio::spawn(pump(reader, data, frames.clone()));
                 writers.push(Some(writer));
             }
@@ -69,7 +68,7 @@ pub async fn forward(context: &Context, socket: Socket, protocol: Protocol, sand
     }
 }
 
-async fn pump(mut reader: OwnedReadHalf, channel: u8, frames: mpsc::Sender<(u8, Bytes)>) {
+async fn pump(mut reader: BoxRead, channel: u8, frames: mpsc::Sender<(u8, Bytes)>) {
     let mut buffer = vec![0; CHUNK];
     while let Ok(read) = reader.read(&mut buffer).await {
         if read == 0 || frames.send((channel, Bytes::copy_from_slice(&buffer[..read]))).await.is_err() {

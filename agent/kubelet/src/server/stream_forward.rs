@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use coracle_runtime::StreamServer;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
@@ -90,8 +89,8 @@ async fn connect(target: Arc<Target>, data: Stream, error: Stream) {
 }
 
 /// Until the pod's side has ended, which says when all is said.
-async fn copy(connection: TcpStream, data: Stream) {
-    let (mut reader, mut writer) = connection.into_split();
+async fn copy(connection: coracle_runtime::PortConnection, data: Stream) {
+    let (mut reader, mut writer) = connection.into_inner();
     let Stream { mut input, output, .. } = data;
     let inward = async {
         while let Some(piece) = input.recv().await {

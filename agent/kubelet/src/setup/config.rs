@@ -49,7 +49,12 @@ pub fn sandbox(pod: &Pod, input: SandboxInput<'_>) -> cri::PodSandboxConfig {
         port_mappings: if containers::is_host_network(pod) { Vec::new() } else { host_ports(pod).collect() },
         labels: pod_labels(pod),
         annotations: pod.metadata.annotations.clone().unwrap_or_default(),
+        // Needs the API, so the caller adds it.
+        runtime_handler: String::new(),
         linux: cri::LinuxPodSandboxConfig {
+            privileged: spec.containers.iter().chain(spec.init_containers.iter().flatten()).any(|container| {
+                container.security_context.as_ref().is_some_and(|context| context.privileged == Some(true))
+            }),
             cgroup_parent: qos::cgroup_parent(input.cgroup_root, pod),
             namespace_options: namespaces(pod),
             sysctls: sysctls.into_iter().flatten().map(|one| (one.name.clone(), one.value.clone())).collect(),

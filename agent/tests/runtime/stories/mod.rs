@@ -132,7 +132,7 @@ async fn the_builtin_image_serves() {
     node.runtime.remove_pod_sandbox(&sandbox).await.unwrap();
 }
 
-async fn connect(node: &Node, sandbox: &str, port: u16) -> tokio::net::TcpStream {
+async fn connect(node: &Node, sandbox: &str, port: u16) -> coracle_runtime::PortConnection {
     let deadline = Instant::now() + Duration::from_secs(5);
     loop {
         match node.runtime.port_forward(sandbox, port).await {

@@ -1,0 +1,65 @@
+//! Flags about what runs the containers. Names are k3s's.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use coracle_apimachinery::names;
+use coracle_kubelet::config::RuntimeChoice;
+use coracle_runtime::oci::Handlers;
+
+use crate::cli::settings::Faults;
+
+/// What runs the node's containers.
+#[derive(Debug, Clone, Args)]
+pub struct NodeRuntimeArgs {
+    /// Runtime handler for pods without a RuntimeClass, such as crun or nvidia (default: the built-in runtime)
+    #[arg(long, env = "CORACLE_DEFAULT_RUNTIME", value_name = "HANDLER", help_heading = "Node")]
+    pub default_runtime: Option<String>,
+    /// OCI runtime that a RuntimeClass may name, in addition to the known ones in PATH; may be repeated. See
+    /// docs/runtimes.md
+    #[arg(
+        long,
+        env = "CORACLE_RUNTIME_HANDLER",
+        value_delimiter = ',',
+        value_name = "HANDLER=PROGRAM",
+        help_heading = "Node"
+    )]
+    pub runtime_handler: Vec<String>,
+}
+
+impl NodeRuntimeArgs {
+    /// What is wrong is noted.
+    pub(super) fn check(&self, faults: &mut Faults) -> RuntimeChoice {
+        let programs = self.runtime_handler.iter().filter_map(|text| faults.check("runtime-handler", text, program(text)));
+        let programs = programs.collect();
+        let default = self.default_runtime.as_deref().filter(|name| !name.is_empty());
+        let default = default.and_then(|name| faults.check("default-runtime", name, handler(name)));
+        RuntimeChoice { handlers: Handlers { programs, default: default.unwrap_or_default() } }
+    }
+}
+
+fn handler(name: &str) -> Result<String, &'static str> {
+    if !names::dns1123_label(name).is_empty() {
+        return Err("expected a handler of lowercase letters, digits and '-', such as crun");
+    }
+    Ok(name.to_owned())
+}
+
+fn program(text: &str) -> Result<(String, PathBuf), &'static str> {
+    let pair = text.split_once('=').filter(|(_, path)| path.starts_with('/'));
+    let (name, path) = pair.ok_or("expected a handler and an absolute path, such as sysbox=/usr/bin/sysbox-runc")?;
+    Ok((handler(name)?, path.into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_handler_has_a_name_and_an_absolute_path() {
+        assert_eq!(program("a-1=/bin/x=y"), Ok(("a-1".to_owned(), "/bin/x=y".into())));
+        for text in ["a", "a=runc", "=/bin/x", "A=/bin/x"] {
+            assert!(program(text).is_err(), "{text}");
+        }
+    }
+}
