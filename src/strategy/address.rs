@@ -49,6 +49,7 @@ fn parent(parent: &Value) -> ErrorList {
 
 /// ServiceCIDRs: one range, or one of each family; a second one may be added later.
 pub static RANGE: Strategy = Strategy {
+    status_keeps_metadata: true,
     validate_create: |_, new| ranges(new),
     validate_update: |context: &Context<'_>, new, old| {
         if !context.subresource.is_empty() {

@@ -12,6 +12,7 @@ const OWN_GROUPS: [&str; 2] = ["", "apiregistration.k8s.io"];
 
 /// APIServices.
 pub static API_SERVICE: Strategy = Strategy {
+    status_keeps_metadata: true,
     prepare_create: |_, new| {
         if new["spec"]["service"].is_null() {
             set_local(new);

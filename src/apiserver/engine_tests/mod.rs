@@ -5,6 +5,7 @@ pub(crate) mod admission;
 mod defaults;
 mod golden;
 mod pod_change;
+mod status;
 
 use serde_json::{Value, json};
 

@@ -45,7 +45,8 @@ pub fn confine(call: &Call<'_>, object: &mut Value, old: &Value) {
                 keep(object, old, "metadata");
                 metadata_mut(object).extend(managers.map(|managers| ("managedFields".to_owned(), managers)));
             }
-            for key in ["ownerReferences", "finalizers", "deletionTimestamp"] {
+            // Not the finalizers: cloud controller managers set those of Services through the status.
+            for key in ["ownerReferences", "deletionTimestamp"] {
                 keep_metadata(object, old, key);
             }
             if call.subresource.is_some_and(|s| s.does == SubresourceKind::Approval) {

@@ -40,6 +40,7 @@ pub static MUTATING_POLICY: Strategy = Strategy {
 
 /// ValidatingAdmissionPolicies.
 pub static VALIDATING_POLICY: Strategy = Strategy {
+    status_keeps_metadata: true,
     prepare_create: |context, new| check_types(context, new, 1),
     prepare_update: |context, new, old| {
         if context.subresource.is_empty() && new["spec"] != old["spec"] {

@@ -29,6 +29,7 @@ const ZERO_SHARES: &str = "flowcontrol.k8s.io/v1beta3-preserve-zero-concurrency-
 
 /// FlowSchemas.
 pub static SCHEMA: Strategy = Strategy {
+    status_keeps_metadata: true,
     validate_create: |context, new| schema(context.name, new),
     validate_update: |context, new, _| {
         if context.subresource == "status" { status(new) } else { schema(context.name, new) }
@@ -39,6 +40,7 @@ pub static SCHEMA: Strategy = Strategy {
 
 /// PriorityLevelConfigurations.
 pub static LEVEL: Strategy = Strategy {
+    status_keeps_metadata: true,
     validate_create: |context, new| level(context.name, new),
     validate_update: |context, new, _| {
         if context.subresource == "status" { status(new) } else { level(context.name, new) }
