@@ -133,7 +133,7 @@ impl Worker {
     /// The addresses that are to be announced, and the nodes that may.
     fn observe(&self) -> (BTreeMap<IpAddr, Address>, BTreeSet<String>) {
         let mut wanted = BTreeMap::new();
-        let services = candidates(&self.services).unwrap_or_else(|error| {
+        let services = candidates(&self.services, &self.nodes).unwrap_or_else(|error| {
             tracing::warn!(%error, "failed to read a Service; no new pool addresses are announced");
             Vec::new()
         });

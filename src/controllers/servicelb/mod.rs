@@ -10,6 +10,7 @@ pub mod announce;
 mod nodes;
 mod pool;
 
+use std::cell::LazyCell;
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -30,6 +31,10 @@ use self::announce::Announcers;
 
 /// Upstream's label for nodes that load balancers leave out.
 const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
+/// What a cloud controller manager puts on the Services that it serves.
+const CLOUD_FINALIZER: &str = "service.kubernetes.io/load-balancer-cleanup";
+/// What the provider IDs of nodes without a cloud begin with.
+const OWN_PROVIDER: &str = "coracle://";
 /// The packets between nodes: service proxies leave this port alone, whatever a Service says.
 const OVERLAY_PORT: (&str, i32) = ("UDP", 8472);
 /// Changes within this time are one pass.
@@ -141,19 +146,27 @@ fn rank(object: &Object, service: &Service, held: Option<&Ports>) -> impl Ord + 
     (!keeps, ingress(service).is_empty(), object.created, object.key.to_string())
 }
 
+fn is_in_cloud(node: &Object) -> bool {
+    let id = node.decode::<Node>().ok().and_then(|node| node.spec?.provider_id);
+    id.is_some_and(|id| !id.starts_with(OWN_PROVIDER))
+}
+
 /// Services that have a load balancer or had one, unless another controller serves them.
-fn candidates(services: &Informer) -> Result<Vec<(Arc<Object>, Service)>, serde_json::Error> {
+fn candidates(services: &Informer, nodes: &Informer) -> Result<Vec<(Arc<Object>, Service)>, serde_json::Error> {
     // Most Services have none: they are not decoded.
     let mentions = |object: &&Arc<Object>| {
         let text = std::str::from_utf8(&object.bytes).unwrap_or_default();
         text.contains("\"LoadBalancer\"") || text.contains("\"ingress\"")
     };
     let found: Vec<Arc<Object>> = services.read().iter().filter(mentions).cloned().collect();
+    // Services that were exported from k3s have the finalizer too.
+    let has_cloud = LazyCell::new(|| nodes.read().iter().any(|node| is_in_cloud(node)));
     let mut ours = Vec::new();
     for object in found {
         let service: Service = object.decode()?;
         let spec = service.spec.as_ref();
-        if spec.is_some_and(|spec| spec.load_balancer_class.is_none()) && object.deleting.is_none() {
+        let is_clouds = object.finalizers.iter().any(|name| &**name == CLOUD_FINALIZER) && *has_cloud;
+        if spec.is_some_and(|spec| spec.load_balancer_class.is_none()) && object.deleting.is_none() && !is_clouds {
             ours.push((object, service));
         }
     }
@@ -196,7 +209,7 @@ fn only_nodes(
 impl ServiceLb {
     async fn sync(&self) -> Result<Next, ReconcileError> {
         let (mut balanced, others): (Vec<_>, Vec<_>) =
-            candidates(&self.services)?.into_iter().partition(|(_, service)| is_load_balancer(service));
+            candidates(&self.services, &self.nodes)?.into_iter().partition(|(_, service)| is_load_balancer(service));
         // One Service that cannot be written must not keep the others waiting.
         let mut result: Result<Next, ReconcileError> = Ok(Next::Done);
         for (object, _) in others.iter().filter(|(_, service)| !ingress(service).is_empty()) {
