@@ -74,8 +74,10 @@ pub fn make_shared(folder: &Path) -> Result<(), MountError> {
         let result = mount(Some(folder), folder, None::<&str>, flags | MsFlags::MS_REC, None::<&str>);
         result.map_err(|errno: Errno| MountError::io("make a shared mount of", folder)(errno.into()))
     };
-    if !is_mounted(folder)? {
-        change(MsFlags::MS_BIND)?;
+    // The table cannot tell whether it is a mount point: it also lists mounts that others cover.
+    match change(MsFlags::MS_SHARED) {
+        Err(error) if error.source.kind() == ErrorKind::InvalidInput => change(MsFlags::MS_BIND)?,
+        result => return result,
     }
     change(MsFlags::MS_SHARED)
 }
