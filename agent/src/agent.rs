@@ -16,6 +16,7 @@ use coracle_images::{Collector, ImageError, ImageStore, Images, LocalImages, Pul
 use coracle_ingress::supervisor;
 use coracle_kubelet::AgentConfig;
 use coracle_kubelet::context::Context;
+use coracle_kubelet::devices::{self, Devices};
 use coracle_kubelet::eviction::EvictionManager;
 use coracle_kubelet::eviction::ceiling::Ceiling;
 use coracle_kubelet::manager::Manager;
@@ -37,6 +38,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::cri::{External, NodeRuntime};
 use crate::servers::Servers;
 use crate::startup::Startup;
 
@@ -117,7 +119,7 @@ pub async fn run(mut config: AgentConfig, access: Access, shutdown: Cancellation
     let registries = make_registries(&config)?;
     let report = report_settings(registries.clone(), addresses.clone(), &config);
     tasks.spawn(shutdown.clone().run_until_cancelled_owned(report));
-    let puller = Arc::new(Puller::new(store.clone(), registries));
+    let puller = Arc::new(Puller::new(store.clone(), registries.clone()));
     let collector = Arc::new(Collector::new(store.clone(), config.images.collection));
     let images: Arc<dyn Images> = Arc::new(LocalImages::new(puller.clone(), collector.clone()));
     tasks.spawn(import_images(puller, agent_dir.clone(), config.findings.clone(), shutdown.clone()));
@@ -130,6 +132,7 @@ pub async fn run(mut config: AgentConfig, access: Access, shutdown: Cancellation
         log_max_bytes: config.logs.max_bytes,
         log_max_files: config.logs.max_files,
         selinux: config.selinux,
+        cdi_spec_dirs: config.devices.cdi_spec_dirs.clone(),
         handlers: config.runtime.handlers.clone(),
     };
     let pod_network: Arc<dyn PodNetwork> = Arc::new(network.clone());
@@ -137,12 +140,24 @@ pub async fn run(mut config: AgentConfig, access: Access, shutdown: Cancellation
         Embedded::start(options.clone(), store.clone(), pod_network.clone()).await.map_err(AgentError::Runtime)
     });
     let Some(runtime) = Box::pin(runtime).await else { return Ok(()) };
-    network.keep_dns_standby(runtime.dns_standby());
-    let runtime = Arc::new(runtime);
+    let external = startup.step(|| async {
+        External::select(&config, &runtime, &pod_network, &registries).await.map_err(AgentError::Runtime)
+    });
+    let Some(external) = Box::pin(external).await else { return Ok(()) };
+    let (cgroups, mut standby) = (runtime.cgroups().clone(), runtime.dns_standby());
+    let mut pods_cgroup = format!("{}/kubepods", instance.scoped_name());
+    let (runtime, images): (Arc<dyn NodeRuntime>, Arc<dyn Images>) = match &external {
+        None => (Arc::new(runtime), images),
+        Some(External { runtime, images }) => {
+            (standby.has_pods, pods_cgroup) = (runtime.has_pods(), runtime.cgroup_path(&pods_cgroup));
+            (runtime.clone(), images.clone())
+        }
+    };
+    network.keep_dns_standby(standby);
     forget_lost_pods(&network, &*runtime).await;
     let machine = Machine::read(&config.data_dir, &runtime.version());
     config.reserves.pod_max_pids = Some(config.reserves.pod_pids(&machine));
-    let ceiling = divide_machine(&config, &instance, &machine, &runtime);
+    let ceiling = divide_machine(&config, &machine, cgroups, pods_cgroup);
     let swap = coracle_runtime::swap::watch(instance.run_dir(), config.findings.clone());
     tasks.spawn(shutdown.clone().run_until_cancelled_owned(swap));
 
@@ -150,7 +165,13 @@ pub async fn run(mut config: AgentConfig, access: Access, shutdown: Cancellation
     if let Some(problem) = coracle_kubelet::setup::resolv_conf::check(&config) {
         context.recorder.node(&config.node_name, EventType::Warning, "CheckLimitsForResolvConf", problem);
     }
+    // Each pod's worker finds out whether its sandbox is outdated.
+    let moved = context.moved.clone();
+    tasks.spawn(network.clone().follow_cni(move || moved.send_replace(()), shutdown.clone()));
     tasks.spawn(follow_addresses(addresses.clone(), network.clone(), context.clone(), shutdown.clone()));
+    if let Some(external) = external {
+        tasks.spawn(shutdown.clone().run_until_cancelled_owned(Box::pin(external.run(report_images(context.clone())))));
+    }
     tasks.spawn(collector.run(report_images(context.clone()), shutdown.clone()));
     tasks.spawn(coracle_volumes::csi::run(
         context.volumes.clone(),
@@ -159,6 +180,7 @@ pub async fn run(mut config: AgentConfig, access: Access, shutdown: Cancellation
         shutdown.clone(),
     ));
     let statuses: worker::PodStatuses = Arc::default();
+    tasks.spawn(devices::run(context.clone(), statuses.clone(), shutdown.clone()));
     let static_pods =
         StaticPods::new(agent_dir.join("pod-manifests"), config.node_name.clone(), config.findings.clone());
     tasks.spawn(NodeSync::new(context.clone(), machine, addresses.changes()).run(shutdown.clone()));
@@ -192,16 +214,15 @@ pub async fn run(mut config: AgentConfig, access: Access, shutdown: Cancellation
 /// Limits the pods as a whole, protects this process from them, and reports what the kernel lacks for that.
 fn divide_machine(
     config: &AgentConfig,
-    instance: &coracle_common::instance::Instance,
     machine: &Machine,
-    runtime: &Embedded,
+    cgroups: coracle_runtime::cgroup::Hierarchy,
+    pods: String,
 ) -> Ceiling {
-    let pods = format!("{}/kubepods", instance.scoped_name());
     for (number, finding) in coracle_runtime::cgroup_check::missing_at(&pods).into_iter().enumerate() {
         config.findings.set(&format!("cgroup-{number}"), Some(finding));
     }
     coracle_runtime::own_process::protect(u64::try_from(config.reserves.kube_memory(machine)).unwrap_or(0));
-    Ceiling::enforce(runtime.cgroups().clone(), pods, config, machine)
+    Ceiling::enforce(cgroups, pods, config, machine)
 }
 
 /// Supervises the ingress proxy, which outlives this process as the pods do.
@@ -284,7 +305,7 @@ async fn start_network(
         network_policy: config.network_policy,
         firewall_rules: config.firewall_rules,
     };
-    Network::start(network, parts, client, shutdown).await.map_err(AgentError::Network)
+    Network::start(network, parts, client, config.cni.clone(), shutdown).await.map_err(AgentError::Network)
 }
 
 async fn open_images(config: &AgentConfig) -> Result<Arc<ImageStore>, AgentError> {
@@ -352,7 +373,8 @@ fn report_images(context: Arc<Context>) -> impl Fn(String) {
 
 /// Addresses of pods that did not outlive the last agent go back.
 async fn forget_lost_pods(network: &Network, runtime: &dyn Runtime) {
-    let sandboxes = runtime.list_pod_sandboxes(&PodSandboxFilter::default()).await.unwrap_or_default();
+    // Without a list, no pod is known to be lost.
+    let Ok(sandboxes) = runtime.list_pod_sandboxes(&PodSandboxFilter::default()).await else { return };
     // Those of an earlier boot have no addresses.
     let attached = sandboxes.into_iter().filter(|one| one.state == PodSandboxState::Ready || !one.ips.is_empty());
     let live: BTreeSet<String> = attached.map(|sandbox| sandbox.metadata.uid).collect();
@@ -365,7 +387,7 @@ fn make_context(
     config: &AgentConfig,
     instance: &coracle_common::instance::Instance,
     client: Client,
-    runtime: Arc<Embedded>,
+    runtime: Arc<dyn NodeRuntime>,
     (images, store): (Arc<dyn Images>, Arc<ImageStore>),
     keys: KeyGeneration,
     shutdown: &CancellationToken,
@@ -388,6 +410,7 @@ fn make_context(
         stats: runtime.clone(),
         runtime,
         images,
+        devices: Devices::load(config.agent_dir(), &config.devices),
         volumes,
         node,
         moved: watch::Sender::default(),

@@ -4,6 +4,7 @@
 //! | module | what it holds |
 //! | --- | --- |
 //! | [`agent`] | `run`: starts all parts of a node |
+//! | [`cri`] | containerd or CRI-O as the node's runtime |
 //! | [`join`] | joins a cluster and maintains the membership |
 //! | [`machine_check`] | tests the host features that containers need |
 //! | [`malloc`] | settings of glibc's allocator |
@@ -12,6 +13,7 @@
 //! | `startup` | reports a failed start as NotReady, and retries |
 
 pub mod agent;
+pub mod cri;
 pub mod join;
 pub mod machine_check;
 pub mod malloc;

@@ -111,6 +111,7 @@ use configuration::Role;
 pub fn main() -> ExitCode {
     // A re-exec of this binary that sets up a container must not have touched anything yet.
     coracle_runtime::helper_main_if_requested();
+    coracle_agent::cri::cni::main_if_requested();
     coracle_network::dns::stand_in::main_if_requested();
     if rustls::crypto::ring::default_provider().install_default().is_err() {
         eprintln!("coracle: a TLS provider is already installed");

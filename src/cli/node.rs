@@ -1,5 +1,7 @@
 //! Flags of the machine and its node, which `coracle server` and `coracle agent` share.
 
+mod cni;
+mod devices;
 mod runtime;
 
 use std::net::IpAddr;
@@ -22,7 +24,7 @@ use super::settings::{Faults, node_name};
 /// Port of a server whose URL names none.
 const PORT: u16 = 6443;
 /// Components that `--disable` turns off on one machine.
-pub(super) const MACHINE_COMPONENTS: [&str; 3] = ["firewall-rules", "kube-proxy", "network-policy"];
+pub(super) const MACHINE_COMPONENTS: [&str; 4] = ["cni", "firewall-rules", "kube-proxy", "network-policy"];
 /// Names that k3s users disable and that Coracle never had: accepted, nothing to do.
 pub(super) const ABSENT: [&str; 6] =
     ["metrics-server", "runtimes", "gateway-api-crd", "ccm", "rolebindings", "flannel"];
@@ -116,7 +118,7 @@ pub struct NodeArgs {
     /// Directory for volumes of the local-path storage class, accessible only to root (default: DATA/storage)
     #[arg(long, env = "CORACLE_DEFAULT_LOCAL_STORAGE_PATH", value_name = "DIR", help_heading = "Node")]
     pub default_local_storage_path: Option<PathBuf>,
-    /// Directory in which CSI drivers register and mount volumes (default: /var/lib/kubelet, or DATA/agent/kubelet with
+    /// Directory in which CSI drivers and device plug-ins register (default: /var/lib/kubelet, or DATA/agent/kubelet with
     /// a custom --data-dir)
     #[arg(long, env = "CORACLE_KUBELET_ROOT_DIR", value_name = "DIR", help_heading = "Node")]
     pub kubelet_root_dir: Option<PathBuf>,
@@ -127,9 +129,12 @@ pub struct NodeArgs {
     /// What its pods leave to the machine.
     #[command(flatten)]
     pub resources: super::node_resources::NodeResourceArgs,
-    /// Make the container's user and group the owner of block volume devices
+    /// Make the container's user and group the owner of block volumes and of the devices of plug-ins
     #[arg(long, env = "CORACLE_NONROOT_DEVICES", value_parser = clap::builder::BoolishValueParser::new(), num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false", action = ArgAction::Set, help_heading = "Node")]
     pub nonroot_devices: bool,
+    /// The devices of its pods.
+    #[command(flatten)]
+    pub devices: devices::NodeDeviceArgs,
     /// Its other names.
     #[command(flatten)]
     pub identity: super::node_identity::NodeIdentityArgs,
@@ -142,6 +147,9 @@ pub struct NodeArgs {
     /// The node's images.
     #[command(flatten)]
     pub images: super::node_images::NodeImageArgs,
+    /// Its CNI plug-ins.
+    #[command(flatten)]
+    pub cni: cni::NodeCniArgs,
     /// Its ingress proxy.
     #[command(flatten)]
     pub ingress: super::node_ingress::NodeIngressArgs,
@@ -150,7 +158,7 @@ pub struct NodeArgs {
     pub kubelet_arg: Vec<String>,
     /// Component to disable; may be repeated.
     ///
-    /// On this machine: firewall-rules (accept rules for pods in the host's iptables), kube-proxy, network-policy.
+    /// On this machine: cni (the takeover by CNI plug-ins), firewall-rules (accept rules for pods in the host's iptables), kube-proxy, network-policy.
     /// Cluster-wide, until a server sets another list or `none`: coredns, ingress (or traefik), local-storage, servicelb.
     #[arg(long, env = "CORACLE_DISABLE", value_delimiter = ',', value_name = "NAME")]
     pub disable: Vec<String>,
@@ -171,6 +179,7 @@ impl NodeArgs {
         // As the kubelet treats it.
         let name = self.identity.name(name.to_lowercase(), &self.data_dir);
         let dns_names = self.identity.dns_names(faults);
+        let has_cloud_provider = self.identity.has_cloud_provider(faults);
         let name = faults.check("node-name", &name, node_name(&name));
         let labels = self.node_label.iter().filter_map(|text| faults.check("node-label", text, label(text))).collect();
         let taints = self.node_taint.iter().filter_map(|text| faults.check("node-taint", text, taint(text))).collect();
@@ -200,19 +209,23 @@ impl NodeArgs {
         let sysctls = patterns.filter_map(|text| faults.check("allowed-unsafe-sysctls", text, text.parse())).collect();
         let logs = self.logs.check(&self.data_dir, faults);
         let images = self.images.check(faults);
+        let devices = self.devices.check(faults);
         let runtime = self.runtime.check(faults);
         let ingress = self.ingress.check(faults);
         let (reserves, shutdown) =
             (self.resources.reserves(&self.data_dir, faults), self.resources.grace_periods(faults));
         self.check_components(faults);
         let disabled = |name: &str| self.disable.iter().any(|disabled| disabled == name);
+        let cni = self.cni.check(!disabled("cni"), faults);
         Ok(name.map(|name| NodeSettings {
             name,
             ips,
             external_ips: self.node_external_ip.clone(),
             dns_names,
             provider_id: self.identity.provider_id.clone(),
+            has_cloud_provider,
             nonroot_devices: self.nonroot_devices,
+            devices,
             runtime,
             labels,
             taints,
@@ -233,6 +246,7 @@ impl NodeArgs {
             service_proxy: !disabled("kube-proxy"),
             network_policy: !disabled("network-policy"),
             firewall_rules: !disabled("firewall-rules"),
+            cni,
             ingress,
             runs_ingress: !disabled("ingress") && !disabled(TRAEFIK),
             findings: coracle_common::findings::Findings::default(),

@@ -21,9 +21,12 @@ pub struct NodeIdentityArgs {
     /// DNS name of this node outside the cluster's network; may be repeated
     #[arg(long, env = "CORACLE_NODE_EXTERNAL_DNS", value_delimiter = ',', value_name = "NAME", help_heading = "Node")]
     pub node_external_dns: Vec<String>,
-    /// Value of spec.providerID to register this node with (default: coracle://NAME)
+    /// Value of spec.providerID to register this node with (default: coracle://NAME, or what the cloud provider sets)
     #[arg(long, env = "CORACLE_PROVIDER_ID", value_name = "ID", help_heading = "Node")]
     pub provider_id: Option<String>,
+    /// With `external`, the node waits for a cloud controller manager to initialize it. See docs/clouds.md
+    #[arg(long, env = "CORACLE_CLOUD_PROVIDER", value_name = "external", help_heading = "Node")]
+    pub cloud_provider: Option<String>,
 }
 
 impl NodeIdentityArgs {
@@ -33,6 +36,14 @@ impl NodeIdentityArgs {
             Some(id) => format!("{name}-{id}"),
             None => name,
         }
+    }
+
+    /// Whether `--cloud-provider` is `external`; any other name is noted.
+    pub(super) fn has_cloud_provider(&self, faults: &mut Faults) -> bool {
+        let Some(name) = self.cloud_provider.as_deref().filter(|name| !name.is_empty()) else { return false };
+        let expected =
+            "expected `external`; Kubernetes has no built-in providers, so install the cloud's controller manager";
+        faults.check("cloud-provider", name, if name == "external" { Ok(()) } else { Err(expected) }).is_some()
     }
 
     /// The DNS names, each with its type of node address.

@@ -91,6 +91,9 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
     let instance = Instance::of(&data_dir);
     stop_server(&data_dir, &mut errors);
     let report = |errors: &mut Vec<String>, error: anyhow::Error| errors.push(explain(error.as_ref()));
+    if let Err(error) = coracle_agent::cri::leave::purge(&instance, &data_dir.join("agent")) {
+        report(&mut errors, error.into());
+    }
     for error in coracle_runtime::purge(&instance.run_dir(), &instance.scoped_name()) {
         report(&mut errors, error.into());
     }
@@ -102,6 +105,7 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
     }
     errors.extend(csi::root::purge(&data_dir.join("agent/pods")).iter().map(ToString::to_string));
     if whole {
+        coracle_kubelet::devices::remove_folders(Path::new(csi::root::WELL_KNOWN));
         csi::root::remove_empty(Path::new(csi::root::WELL_KNOWN));
         coracle_kubelet::setup::pod_logs::remove_empty(Path::new(POD_LOGS));
     }

@@ -58,8 +58,12 @@ pub struct NodeSettings {
     pub dns_names: Vec<(&'static str, String)>,
     /// The `spec.providerID` that it registers with.
     pub provider_id: Option<String>,
+    /// A cloud controller manager initializes it.
+    pub has_cloud_provider: bool,
     /// Devices belong to the user of their container.
     pub nonroot_devices: bool,
+    /// Where the devices of pods come from.
+    pub devices: coracle_kubelet::devices::DeviceOptions,
     /// What runs the containers.
     pub runtime: coracle_kubelet::config::RuntimeChoice,
     /// Labels it registers with.
@@ -100,6 +104,8 @@ pub struct NodeSettings {
     pub network_policy: bool,
     /// Keep accept rules in the host's iptables.
     pub firewall_rules: bool,
+    /// Where CNI plug-ins are found.
+    pub cni: coracle_network::cni::Options,
     /// The settings of the ingress proxy.
     pub ingress: coracle_common::ingress::Settings,
     /// Run the ingress proxy on an agent. On a server the switch is the cluster's, which ends all proxies.
@@ -116,7 +122,10 @@ impl NodeSettings {
             node_external_ips: self.external_ips.clone(),
             node_dns_names: self.dns_names.clone(),
             provider_id: self.provider_id.clone(),
+            has_cloud_provider: self.has_cloud_provider,
+            are_node_ips_given: !self.ips.is_empty(),
             nonroot_devices: self.nonroot_devices,
+            devices: self.devices.clone(),
             runtime: self.runtime.clone(),
             // A server sets the others on its own node.
             node_labels: self.labels.iter().filter(|(key, _)| !is_forbidden(key)).cloned().collect(),
@@ -138,6 +147,7 @@ impl NodeSettings {
             service_proxy: self.service_proxy,
             network_policy: self.network_policy,
             firewall_rules: self.firewall_rules,
+            cni: self.cni.clone(),
             ingress: Some(self.ingress.clone()),
             findings: self.findings.clone(),
             shim: crate::programs::SHIM,

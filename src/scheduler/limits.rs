@@ -54,8 +54,19 @@ pub fn exceeded(spec: &PodSpec) -> Option<String> {
 mod tests {
     use serde_json::{Map, Value, json};
 
+    use super::{RESOURCE_CLAIMS, exceeded};
     use crate::decide::{Decision, Nominations, decide};
     use crate::testing::{node, pod, world};
+
+    #[test]
+    fn a_pod_with_too_many_resource_claims_is_unschedulable() {
+        let message = |n: usize| {
+            let claims = vec![json!({"name": "c", "resourceClaimName": "c"}); n];
+            exceeded(&serde_json::from_value(json!({"containers": [], "resourceClaims": claims})).unwrap())
+        };
+        assert_eq!(message(RESOURCE_CLAIMS), None);
+        assert!(message(RESOURCE_CLAIMS + 1).unwrap().contains("65 resource claims"));
+    }
 
     #[test]
     fn a_pod_past_a_limit_of_the_scheduler_is_unschedulable_and_names_it() {

@@ -3,9 +3,10 @@
 
 use std::net::IpAddr;
 
-use coracle_apimachinery::client::Client;
+use coracle_apimachinery::client::{Client, PatchKind};
+use coracle_common::overlay::OverlayBackend;
 use coracle_controllers::local_path;
-use coracle_system_controllers::objects::create;
+use coracle_system_controllers::objects::{create, get};
 use serde_json::{Value, json};
 
 use super::Settings;
@@ -53,6 +54,9 @@ pub async fn ensure(client: &Client, settings: &Settings) -> anyhow::Result<()> 
     if settings.node.dns {
         dns_service(client, &settings.cluster_dns).await?;
     }
+    if settings.backend == OverlayBackend::None || !settings.node.dns {
+        label_dns_service(client, settings.node.dns).await?;
+    }
     Ok(())
 }
 
@@ -81,6 +85,20 @@ async fn kubernetes_service(client: &Client, settings: &Settings, service_ip: Ip
         },
     });
     create(client, "/api/v1/namespaces/default/services", service).await
+}
+
+/// A foreign service proxy, such as Cilium's, rejects queries to a Service without endpoints. It skips one with this label, so that they
+/// are routed to the node. A DNS server that replaces ours needs the proxy again.
+async fn label_dns_service(client: &Client, is_ours: bool) -> anyhow::Result<()> {
+    const PATH: &str = "/api/v1/namespaces/kube-system/services/kube-dns";
+    const LABEL: &str = "service.kubernetes.io/service-proxy-name";
+    const NAME: &str = "coracle-dns";
+    let Some(service) = get(client, PATH).await? else { return Ok(()) };
+    if (service["metadata"]["labels"][LABEL] == NAME) != is_ours {
+        let patch = json!({"metadata": {"labels": {LABEL: is_ours.then_some(NAME)}}});
+        client.patch::<_, serde::de::IgnoredAny>(PATH, PatchKind::Merge, &patch).await?;
+    }
+    Ok(())
 }
 
 /// Has no selector: the responder of every node answers on the address itself.

@@ -17,7 +17,11 @@ pub struct ImageFiles {
 impl ImageFiles {
     /// busybox under these names, and nothing else.
     pub fn shell(server: &Server, name: &str, applets: &[&str]) -> ImageFiles {
-        let dir = server.dir.path().join("images").join(name);
+        ImageFiles::shell_in(server.dir.path().join("images").join(name), applets)
+    }
+
+    /// The same in any folder.
+    pub fn shell_in(dir: PathBuf, applets: &[&str]) -> ImageFiles {
         let files = ImageFiles { root: dir.join("root"), dir };
         files.copy("/bin/busybox");
         for applet in applets {
@@ -47,6 +51,12 @@ impl ImageFiles {
         self
     }
 
+    /// A file of the machine, at another place.
+    pub fn copy_to(&self, file: &Path, path: &str) -> &ImageFiles {
+        std::fs::copy(file, self.place(path)).unwrap();
+        self
+    }
+
     /// A program of the machine with the libraries that it needs.
     pub fn program(&self, path: &str) -> &ImageFiles {
         let libraries = run(Command::new("ldd").arg(path)).stdout;
@@ -65,6 +75,11 @@ impl ImageFiles {
 
     /// Imports the image under a name. `config`: entry point, environment and the like.
     pub fn import(&self, server: &Server, name: &str, config: Value) {
+        self.import_into(&[server.data_dir()], name, config);
+    }
+
+    /// The same for the nodes with these data folders.
+    pub fn import_into(&self, data_dirs: &[PathBuf], name: &str, config: Value) {
         let tar = |archive: &str, folder: &str, what: &[&str]| {
             let owner = ["--owner=0", "--group=0", "-cf", archive, "-C", folder];
             run(Command::new("tar").current_dir(&self.dir).args(owner).args(what));
@@ -80,8 +95,10 @@ impl ImageFiles {
             std::fs::write(self.dir.join(file), text.to_string()).unwrap();
         }
         tar("image.tar", ".", &["manifest.json", "config.json", "layer.tar"]);
-        let mut import = Command::new(binary());
-        run(import.args(["images", "import"]).arg(self.dir.join("image.tar")).arg("--data-dir").arg(server.data_dir()));
+        for data_dir in data_dirs {
+            let mut import = Command::new(binary());
+            run(import.args(["images", "import"]).arg(self.dir.join("image.tar")).arg("--data-dir").arg(data_dir));
+        }
         std::fs::remove_dir_all(&self.dir).unwrap();
     }
 }

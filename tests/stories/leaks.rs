@@ -30,7 +30,7 @@ fn pods(registry: &str) -> String {
 }
 
 /// Everything that the instance has on the machine.
-fn footprint(server: &Server) -> BTreeSet<String> {
+pub fn footprint(server: &Server) -> BTreeSet<String> {
     let data = server.data_dir().canonicalize().unwrap();
     let instance = Instance::of(&data);
     let mut found = BTreeSet::new();
@@ -69,7 +69,7 @@ fn forgotten_layers(server: &Server) -> Vec<String> {
 }
 
 /// Waits until nothing is there that was not there before; what still is.
-fn leaked(server: &Server, before: &BTreeSet<String>) -> Vec<String> {
+pub fn leaked(server: &Server, before: &BTreeSet<String>) -> Vec<String> {
     let deadline = Instant::now() + Duration::from_secs(30);
     loop {
         let left: Vec<String> = footprint(server).difference(before).cloned().collect();

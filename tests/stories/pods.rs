@@ -214,7 +214,11 @@ fn a_pod_does_not_run_without_the_resources_or_devices_that_it_asks_for() {
     create("waiting", json!({"resourceClaims": claims}), "0");
     wait_until_shown(&server, "pod/waiting", "{.status.conditions[0].reason}", "Unschedulable");
     create("placed", json!({"resourceClaims": claims, "nodeName": "n1"}), "0");
-    wait_until_shown(&server, "pod/placed", "{.status.phase}", "Failed");
+    assert_eventually!(60, "the reason", {
+        let events = server.kubectl(&["events", "--for=pod/placed"]);
+        if events.contains("fetch ResourceClaim gpu") { Ok(()) } else { Err(events) }
+    });
+    wait_until_shown(&server, "pod/placed", "{.status.phase}", "Pending");
 }
 
 #[test]

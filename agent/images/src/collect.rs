@@ -36,6 +36,14 @@ impl Default for Thresholds {
     }
 }
 
+impl Thresholds {
+    /// The bytes to free on a [`disk`].
+    #[must_use]
+    pub fn excess(&self, (size, used): (u64, u64)) -> u64 {
+        if used < percent(size, self.high) { 0 } else { used.saturating_sub(percent(size, self.low)) }
+    }
+}
+
 /// An image as the collector has seen it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Seen {
@@ -94,11 +102,10 @@ impl Collector {
         self.store.sweep()?;
         let now = SystemTime::now();
         let candidates = self.candidates(now)?;
-        let (size, used) = disk(&self.store.folder);
-        if size == 0 || used < percent(size, self.thresholds.high) {
+        let wanted = self.thresholds.excess(disk(&self.store.folder));
+        if wanted == 0 {
             return Ok(Ok(()));
         }
-        let wanted = used - percent(size, self.thresholds.low).min(used);
         let old = candidates
             .into_iter()
             .filter(|(_, seen)| now.duration_since(seen.first).is_ok_and(|age| age >= self.thresholds.minimum_age));
@@ -174,7 +181,7 @@ fn percent(size: u64, percent: u8) -> u64 {
 }
 
 /// Size of a folder's disk and what is in use, as its users see it, in bytes.
-fn disk(folder: &Path) -> (u64, u64) {
+pub fn disk(folder: &Path) -> (u64, u64) {
     let disk = File::open(folder).ok().and_then(|folder| nix::sys::statvfs::fstatvfs(folder).ok());
     disk.map_or((0, 0), |disk| {
         let bytes = |blocks: u64| blocks.saturating_mul(block_size(&disk));

@@ -11,6 +11,7 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Taint;
 
 use crate::admission::sysctl::SysctlPattern;
+use crate::devices::DeviceOptions;
 use crate::eviction::signals::Thresholds;
 use crate::node::address::NodeAddresses;
 use crate::node::reserves::Reserves;
@@ -38,6 +39,10 @@ impl Default for LogOptions {
 pub struct RuntimeChoice {
     /// The OCI runtimes that pods may use instead of the built-in one.
     pub handlers: coracle_runtime::oci::Handlers,
+    /// The socket of a CRI runtime, which replaces the built-in one.
+    pub endpoint: Option<PathBuf>,
+    /// The socket of its image service, if that is another one.
+    pub image_endpoint: Option<PathBuf>,
 }
 
 /// The checked configuration of one agent. Values are used as they are; the command line has validated them.
@@ -57,8 +62,14 @@ pub struct AgentConfig {
     pub node_dns_names: Vec<(&'static str, String)>,
     /// `--provider-id`, set when the node registers.
     pub provider_id: Option<String>,
+    /// A cloud controller manager initializes the node (`--cloud-provider external`).
+    pub has_cloud_provider: bool,
+    /// `node_ips` come from the command line, not from the machine.
+    pub are_node_ips_given: bool,
     /// Devices belong to the user and group of their container (`--nonroot-devices`).
     pub nonroot_devices: bool,
+    /// Where the devices of pods come from.
+    pub devices: DeviceOptions,
     /// What runs the containers.
     pub runtime: RuntimeChoice,
     /// `--node-label`, set when the node registers.
@@ -113,6 +124,8 @@ pub struct AgentConfig {
     pub ingress: Option<coracle_common::ingress::Settings>,
     /// `--flannel-backend`: how pods of different nodes reach each other.
     pub backend: OverlayBackend,
+    /// Where CNI plug-ins are found when that backend is `none`.
+    pub cni: coracle_network::cni::Options,
     /// Run the DNS responder (`false` with `--disable coredns`).
     pub dns: bool,
     /// Where images come from and when they go.
@@ -146,7 +159,10 @@ impl AgentConfig {
             node_external_ips: Vec::new(),
             node_dns_names: Vec::new(),
             provider_id: None,
+            has_cloud_provider: false,
+            are_node_ips_given: false,
             nonroot_devices: false,
+            devices: DeviceOptions::default(),
             runtime: RuntimeChoice::default(),
             node_labels: Vec::new(),
             node_taints: Vec::new(),
@@ -174,6 +190,7 @@ impl AgentConfig {
             firewall_rules: true,
             ingress: None,
             backend: OverlayBackend::default(),
+            cni: coracle_network::cni::Options::default(),
             dns: true,
             images: ImageOptions::default(),
             findings: Findings::default(),

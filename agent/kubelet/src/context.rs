@@ -20,6 +20,7 @@ use tokio::time::Instant;
 use super::node::Pressure;
 use super::object_watch::ObjectWatches;
 use crate::AgentConfig;
+use crate::devices::Devices;
 use crate::setup::pod_logs;
 
 /// The node as its pods see it.
@@ -44,6 +45,8 @@ pub struct Context {
     pub watches: ObjectWatches,
     /// Makes volumes.
     pub volumes: VolumeHost,
+    /// Allocates devices.
+    pub devices: Devices,
     /// Addresses and allocatable resources.
     pub node: Arc<RwLock<NodeFacts>>,
     /// Changes when the node has other addresses.

@@ -6,6 +6,7 @@
 //! | [`admission`] | rejects pods that the node cannot run |
 //! | [`config`] | `AgentConfig`: the settings of this node |
 //! | [`context`] | what all workers share |
+//! | [`devices`] | device plug-ins, `--device`, and which container has which device |
 //! | [`eviction`] | evicts pods when resources run out |
 //! | [`lifecycle`] | starting and stopping the containers of a pod |
 //! | [`manager`] | gives every pod of this node its worker |
@@ -29,6 +30,8 @@
 //! | node | Node object and lease | with the agent | with the agent |
 //! | eviction | the node's shortages | with the agent | with the agent |
 //! | shutdown | the socket of `coracle stop-pods` | with the agent | with the agent |
+//! | devices | the sockets for plug-ins and exporters; the scan of `--device` | with the agent | with the agent |
+//! | device plug-in | its list of devices | when it registers | when the list ends or it is replaced |
 //! | events | counts of events | with the agent | with the agent |
 //! | object watch | followers of one ConfigMap or Secret | first volume that shows it | last one |
 #![forbid(unsafe_code)]
@@ -36,6 +39,7 @@
 pub mod admission;
 pub mod config;
 pub mod context;
+pub mod devices;
 pub mod eviction;
 #[cfg(test)]
 mod field_tests;

@@ -127,6 +127,7 @@ fn context(runtime: &FakeRuntime, api: &FakeApi, folder: &Path, agent: &Cancella
         streams: Arc::new(NoStreams),
         stats: Arc::new(NoStats),
         images: Arc::new(AllImages),
+        devices: crate::devices::Devices::load(config.agent_dir(), &config.devices),
         volumes,
         node,
         moved: watch::Sender::default(),

@@ -97,7 +97,7 @@ impl Network {
     ///
     /// # Errors
     /// What does not heal by itself: a data directory that cannot be written, a kernel that refuses.
-    pub async fn start_with_cni(
+    pub async fn start(
         mut config: NetworkConfig,
         parts: Parts,
         client: Client,

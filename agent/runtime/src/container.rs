@@ -21,7 +21,7 @@ use super::spec::{self, SpecInput};
 use super::stage::Stage;
 use super::user::UserFiles;
 use super::{
-    ContainerConfig, ContainerEventKind, LinuxContainerResources, NamespaceMode, RuntimeError, RuntimeResult,
+    ContainerConfig, ContainerEventKind, LinuxContainerResources, NamespaceMode, RuntimeError, RuntimeResult, cdi,
     device_nodes, helper, image_volumes, oci, seccomp, selinux, userns,
 };
 
@@ -60,7 +60,12 @@ impl Embedded {
     }
 
     /// Root filesystem, user, specification: everything that can be wrong without running anything.
-    fn prepare(&self, id: &str, sandbox: &SandboxRecord, config: ContainerConfig) -> RuntimeResult<ContainerRecord> {
+    fn prepare(
+        &self,
+        id: &str,
+        sandbox: &SandboxRecord,
+        mut config: ContainerConfig,
+    ) -> RuntimeResult<ContainerRecord> {
         let pods = format!("{}/kubepods", self.inner.options.cgroup);
         if let Some(reason) = self.inner.cgroups.unenforceable(&pods, &config.linux.resources) {
             return Err(RuntimeError::Invalid(reason));
@@ -71,6 +76,7 @@ impl Embedded {
         let rootfs = folder.join("rootfs");
         fs::create_dir_all(&folder).map_err(step("create the container's directory"))?;
         let namespace = self.user_namespace(sandbox)?;
+        let edits = cdi::apply(&mut config, &self.inner.options.cdi_spec_dirs, &folder)?;
         let context = &config.linux.security_context;
         let labels =
             selinux::contexts(context.selinux.as_ref().filter(|_| self.inner.options.selinux), context.privileged)?;
@@ -117,6 +123,15 @@ impl Embedded {
         };
         let mut spec = spec::spec(&input)?;
         let mut plan = RootPlan::new(&input);
+        edits.restrict(&mut plan);
+        if sandbox.runtime.is_none() && cdi::hooks::any_before_pivot(&edits.hooks) {
+            if namespace.is_some() {
+                let why = "a pod with `hostUsers: false` cannot have CDI devices whose hooks run during creation";
+                return Err(RuntimeError::Invalid(why.to_owned()));
+            }
+            edits.mount_before_hooks(&mut plan);
+            cdi::hooks::add_runner(&mut spec, &folder);
+        }
         if sandbox.runtime.is_none() && !super::mount_flags::has_mount_setattr() {
             let mounts = KernelMounts::take(&mut spec).map_err(|error| RuntimeError::Create(error.to_string()))?;
             plan.kernel_mounts = Some(mounts);
@@ -166,6 +181,7 @@ impl Embedded {
                 apparmor: self.inner.apparmor.profile(context.apparmor.as_ref(), context.privileged)?,
             },
             user: user.clone(),
+            hooks: edits.hooks,
             end: None,
             config: config.clone(),
         };
@@ -177,7 +193,8 @@ impl Embedded {
                 device_rules: spec::device_rules(&input.devices),
                 min_oom_score_adj: oci::bundle::min_oom_score_adj(self.inner.host_capabilities),
             };
-            oci::bundle::write(runtime, &folder, spec, &additions).map_err(step("write the container's specification"))?;
+            oci::bundle::write(runtime, &folder, spec, &additions)
+                .map_err(step("write the container's specification"))?;
         }
         record::save(&folder.join("container.json"), &record).map_err(step("record the container"))?;
         super::history::save_created(&self.writable_dir(id), sandbox, &record);
@@ -264,6 +281,7 @@ impl Embedded {
                     }
                 }
                 self.emit(ContainerEventKind::ContainerStarted, &record.sandbox, id);
+                cdi::hooks::run_in_background(&record, Some(pid), &self.container_dir(&record));
                 // An end that came before the phase changed was put aside.
                 let file = self.sandbox_dir(&record.sandbox).join(format!("{id}.exit"));
                 if let Ok(exit) = record::load::<Exit>(&file) {

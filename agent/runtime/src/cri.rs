@@ -206,6 +206,9 @@ pub struct ContainerConfig {
     pub envs: Vec<KeyValue>,
     pub mounts: Vec<Mount>,
     pub devices: Vec<Device>,
+    /// Qualified names, such as `nvidia.com/gpu=0`; see [`crate::cdi`].
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub cdi_devices: Vec<String>,
     pub labels: BTreeMap<String, String>,
     pub annotations: BTreeMap<String, String>,
     /// Relative to the sandbox's `log_directory`: `<container>/<attempt>.log`.
@@ -247,7 +250,7 @@ pub struct Mount {
     pub propagation: MountPropagation,
 }
 
-/// A device node of the node made available; `permissions` of `r`, `w`, `m`.
+/// A device node of the node, or a folder of them, made available; `permissions` of `r`, `w`, `m`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Device {
@@ -257,6 +260,14 @@ pub struct Device {
     /// It belongs to the container's user and group, not to its owner on the node.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_users: bool,
+}
+
+impl Device {
+    /// Whether a text is valid as [`Device::permissions`], where none stands for all.
+    #[must_use]
+    pub fn are_permissions(text: &str) -> bool {
+        text.len() <= 3 && text.chars().all(|letter| "rwm".contains(letter))
+    }
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -424,9 +435,13 @@ impl ContainerFilter {
     /// Whether a container is meant.
     pub fn matches(&self, status: &ContainerStatus) -> bool {
         self.id.as_ref().is_none_or(|id| *id == status.id)
-            && self.sandbox_id.as_ref().is_none_or(|id| *id == status.sandbox_id)
             && self.state.is_none_or(|state| state == status.state)
-            && selects(&self.label_selector, &status.labels)
+            && self.may_match(&status.sandbox_id, &status.labels)
+    }
+
+    /// The part of [`matches`](Self::matches) that needs no status.
+    pub(crate) fn may_match(&self, sandbox: &str, labels: &BTreeMap<String, String>) -> bool {
+        self.sandbox_id.as_ref().is_none_or(|id| id == sandbox) && selects(&self.label_selector, labels)
     }
 }
 

@@ -14,20 +14,39 @@ pub(crate) fn of_container(config: &ContainerConfig) -> RuntimeResult<Vec<Device
     let mut found = Vec::new();
     for device in &config.devices {
         let access = if device.permissions.is_empty() { "rwm" } else { &device.permissions };
-        let node = device_node(&device.host_path, &device.container_path, access)
+        let mut nodes = nodes_at(&device.host_path, &device.container_path, access)
             .map_err(step(format!("failed to inspect device {:?}", device.host_path)))?;
-        let mut node = node.ok_or_else(|| RuntimeError::Invalid(format!("{:?} is not a device", device.host_path)))?;
-        if device.is_users {
+        if nodes.is_empty() {
+            return Err(RuntimeError::Invalid(format!("{:?} is not a device", device.host_path)));
+        }
+        for node in nodes.iter_mut().filter(|_| device.is_users) {
             // As under containerd, root's ids leave the owner as it is.
             let id = |id: Option<i64>| id.and_then(|id| u32::try_from(id).ok()).filter(|id| *id != 0);
             let context = &config.linux.security_context;
             (node.uid, node.gid) =
                 (id(context.run_as_user).unwrap_or(node.uid), id(context.run_as_group).unwrap_or(node.gid));
         }
-        found.push(node);
+        // A folder may hold a node that is also named by itself.
+        found.retain(|known: &DeviceNode| nodes.iter().all(|node| node.path != known.path));
+        found.extend(nodes);
     }
     if config.linux.security_context.privileged {
         host_devices(Path::new("/dev"), &mut found);
+    }
+    Ok(found)
+}
+
+/// A device, or those in and below a folder without following its links, as under containerd.
+fn nodes_at(host: &Path, path: &str, access: &str) -> io::Result<Vec<DeviceNode>> {
+    if !host.is_dir() {
+        return Ok(device_node(host, path, access)?.into_iter().collect());
+    }
+    let mut found = Vec::new();
+    for entry in fs::read_dir(host)? {
+        let entry = entry?;
+        if !entry.file_type()?.is_symlink() {
+            found.extend(nodes_at(&entry.path(), &Path::new(path).join(entry.file_name()).to_string_lossy(), access)?);
+        }
     }
     Ok(found)
 }
@@ -78,7 +97,12 @@ mod tests {
 
     #[test]
     fn a_device_belongs_to_the_containers_user_on_request() {
-        let device = |is_users| Device { host_path: "/dev/null".into(), is_users, ..Device::default() };
+        let device = |is_users| Device {
+            host_path: "/dev/null".into(),
+            container_path: format!("/dev/{is_users}"),
+            is_users,
+            ..Device::default()
+        };
         let mut config = ContainerConfig { devices: vec![device(true), device(false)], ..ContainerConfig::default() };
         (config.linux.security_context.run_as_user, config.linux.security_context.run_as_group) = (Some(7), Some(8));
         let owners: Vec<_> = of_container(&config).unwrap().iter().map(|node| (node.uid, node.gid)).collect();

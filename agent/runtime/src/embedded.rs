@@ -51,6 +51,8 @@ pub struct RuntimeOptions {
     pub log_max_files: u32,
     /// Honour the SELinux options of containers.
     pub selinux: bool,
+    /// Where the specifications of CDI devices are; later folders take precedence.
+    pub cdi_spec_dirs: Vec<PathBuf>,
     /// The other OCI runtimes that pods may use.
     pub handlers: oci::Handlers,
 }
@@ -295,6 +297,7 @@ impl Embedded {
             tracing::warn!(container = %id, %error, "failed to record the exit of a container");
         }
         history::save_end(&self.writable_dir(id), &end);
+        cdi::hooks::run_in_background(&record, None, &self.container_dir(&record));
         ended.send_replace(true);
         self.emit(ContainerEventKind::ContainerStopped, &record.sandbox, id);
     }
@@ -403,12 +406,13 @@ pub(crate) fn no_sandbox(id: &str) -> RuntimeError {
     RuntimeError::NotFound { kind: "pod sandbox", id: id.to_owned() }
 }
 
-fn sandbox_status(sandbox: &Sandbox) -> PodSandboxStatus {
+fn sandbox_status(sandbox: &Sandbox, network: &dyn PodNetwork) -> PodSandboxStatus {
     let record = &sandbox.record;
+    let is_ready = sandbox.ready && (record.ips.is_empty() || !network.is_outdated(&record.config.metadata.uid));
     PodSandboxStatus {
         id: record.id.clone(),
         metadata: record.config.metadata.clone(),
-        state: if sandbox.ready { PodSandboxState::Ready } else { PodSandboxState::NotReady },
+        state: if is_ready { PodSandboxState::Ready } else { PodSandboxState::NotReady },
         created_at: record::time(record.created_at),
         ips: record.ips.clone(),
         labels: record.config.labels.clone(),
@@ -431,7 +435,11 @@ impl PodSandboxManager for Embedded {
 
     fn pod_sandbox_status<'a>(&'a self, sandbox_id: &'a str) -> BoxFuture<'a, RuntimeResult<PodSandboxStatus>> {
         let state = self.inner.state.lock();
-        let found = state.sandboxes.get(sandbox_id).map(sandbox_status).ok_or_else(|| no_sandbox(sandbox_id));
+        let found = state
+            .sandboxes
+            .get(sandbox_id)
+            .map(|one| sandbox_status(one, &*self.inner.network))
+            .ok_or_else(|| no_sandbox(sandbox_id));
         Box::pin(std::future::ready(found))
     }
 
@@ -440,7 +448,10 @@ impl PodSandboxManager for Embedded {
         filter: &'a PodSandboxFilter,
     ) -> BoxFuture<'a, RuntimeResult<Vec<PodSandboxStatus>>> {
         let state = self.inner.state.lock();
-        let found = state.sandboxes.values().map(sandbox_status).filter(|status| filter.matches(status)).collect();
+        // Each pod's worker lists its own, so a status for every sandbox would cost the square of the pods.
+        let of_pod = |one: &&Sandbox| filter.pod_uid.as_ref().is_none_or(|uid| *uid == one.record.config.metadata.uid);
+        let statuses = state.sandboxes.values().filter(of_pod).map(|one| sandbox_status(one, &*self.inner.network));
+        let found = statuses.filter(|status| filter.matches(status)).collect();
         Box::pin(std::future::ready(Ok(found)))
     }
 
@@ -478,8 +489,13 @@ impl ContainerManager for Embedded {
         &'a self,
         filter: &'a ContainerFilter,
     ) -> BoxFuture<'a, RuntimeResult<Vec<ContainerStatus>>> {
-        let mut found = self.statuses();
-        found.retain(|status| filter.matches(status));
+        let state = self.inner.state.lock();
+        let meant = state
+            .containers
+            .values()
+            .filter(|Container { record, .. }| filter.may_match(&record.sandbox, &record.config.labels));
+        let statuses = meant.map(|container| Self::complete(&state, Self::status_of(container)));
+        let found = statuses.filter(|status| filter.matches(status)).collect();
         Box::pin(std::future::ready(Ok(found)))
     }
 
@@ -545,11 +561,7 @@ impl StreamServer for Embedded {
         Box::pin(self.attach_streams(request))
     }
 
-    fn port_forward<'a>(
-        &'a self,
-        sandbox_id: &'a str,
-        port: u16,
-    ) -> BoxFuture<'a, RuntimeResult<PortConnection>> {
+    fn port_forward<'a>(&'a self, sandbox_id: &'a str, port: u16) -> BoxFuture<'a, RuntimeResult<PortConnection>> {
         Box::pin(async move {
             let (reader, writer) = self.connect_to_port(sandbox_id, port).await?.into_split();
             Ok(tokio::io::join(Box::pin(reader) as BoxRead, Box::pin(writer) as BoxWrite))
@@ -571,11 +583,6 @@ impl StatsProvider for Embedded {
 }
 
 impl Embedded {
-    fn statuses(&self) -> Vec<ContainerStatus> {
-        let state = self.inner.state.lock();
-        state.containers.values().map(|container| Self::complete(&state, Self::status_of(container))).collect()
-    }
-
     /// Fills in what only the sandbox knows.
     fn complete(state: &State, mut status: ContainerStatus) -> ContainerStatus {
         if let Some(sandbox) = state.sandboxes.get(&status.sandbox_id) {

@@ -22,6 +22,7 @@ use libcontainer::syscall::syscall::SyscallType;
 use libcontainer::workload::{Executor, ExecutorError, ExecutorSetEnvsError, ExecutorValidationError};
 use nix::mount::{MsFlags, mount};
 
+use super::cdi::{Hook, Stage, hooks};
 use super::embedded::unmount;
 use super::oci;
 use super::record::{self, ContainerRecord, ExecTemplate};
@@ -65,8 +66,10 @@ pub(crate) fn open_program(run_dir: &Path) -> std::io::Result<fs::File> {
 /// exists.
 pub fn helper_main_if_requested() {
     let mut arguments = std::env::args_os();
-    if arguments.next().as_deref() != Some(OsStr::new(HELPER_NAME)) {
-        return;
+    match arguments.next().as_deref().and_then(OsStr::to_str) {
+        Some(HELPER_NAME) => {}
+        Some(hooks::RUNNER_NAME) => hooks::runner_main(arguments),
+        _ => return,
     }
     let arguments: Vec<PathBuf> = arguments.map(PathBuf::from).collect();
     let [container, bundle, console] = arguments.as_slice() else { std::process::exit(2) };
@@ -75,12 +78,15 @@ pub fn helper_main_if_requested() {
             return oci::launch::run(&runtime, &container.to_string_lossy(), bundle, !console.as_os_str().is_empty());
         }
         let process = Process::read(bundle)?;
-        // The container's program is the next one that a child of this process executes.
-        privileges::confine_next_program(process.rights.apparmor.as_deref(), process.rights.selinux.as_deref())?;
+        // Without such hooks, the container's program is the next one that a child of this process executes.
+        if !hooks::any_before_pivot(&process.hooks) {
+            process.confine()?;
+        }
         let place = stage::enter(bundle)?;
         // Below the bundle, too.
         let console = console.strip_prefix(bundle).map_or_else(|_| console.clone(), |name| place.join(name));
         create(&place, &console, process)
+            .map_err(|error| hooks::runner_error(&place).map_or(error, |why| format!("{CAUSE}{why}")))
     });
     let code = match created {
         Ok(()) => 0,
@@ -186,6 +192,9 @@ struct Process {
     user: User,
     rights: ExecTemplate,
     filter: Option<Vec<u8>>,
+    hooks: Vec<Hook>,
+    /// The input of `startContainer` hooks.
+    state: serde_json::Value,
     /// Taken when it is applied, which closes its descriptors.
     root: Rc<RefCell<Option<RootSetup>>>,
 }
@@ -197,11 +206,20 @@ impl Process {
         let record: ContainerRecord = record::load(&bundle.join("container.json")).map_err(failed)?;
         let filter = record.exec.seccomp.then(|| fs::read(bundle.join("seccomp.bpf"))).transpose().map_err(failed)?;
         let root = Rc::new(RefCell::new(Some(RootSetup::open(bundle)?)));
-        Ok(Self { user: record.user, rights: record.exec, filter, root })
+        let state = hooks::state(&record.id, "created", None, bundle);
+        Ok(Self { user: record.user, rights: record.exec, filter, hooks: record.hooks, state, root })
+    }
+
+    fn confine(&self) -> Result<(), String> {
+        privileges::confine_next_program(self.rights.apparmor.as_deref(), self.rights.selinux.as_deref())
     }
 
     fn prepare(&self, spec: &Spec) -> Result<(), String> {
         if let Some(root) = self.root.take() {
+            // The hooks were the node's programs. No volume covers `/proc` yet, and the mounts of devices cannot.
+            if hooks::any_before_pivot(&self.hooks) {
+                self.confine()?;
+            }
             root.apply(&self.rights.cwd, spec.linux().as_ref().and_then(|linux| linux.mount_label().as_deref()))?;
         }
         program::leave_session_keyring();
@@ -230,6 +248,7 @@ impl Process {
             privileges::forbid_new()?;
             self.filter.as_deref().map_or(Ok(()), privileges::load_filter)?;
         }
+        hooks::run(&self.hooks, Stage::StartContainer, &self.state)?;
         program.execute()
     }
 }

@@ -13,6 +13,7 @@
 //! | `sandbox`, `container`, `stream`, `stats` | what those calls do |
 //! | `disk_usage` | how much containers store, measured now and then |
 //! | `device_nodes` | the devices of the node that a container gets |
+//! | [`cdi`] | what a device of the Container Device Interface adds to a container |
 //! | [`devices`] | which devices a cgroup of version 2 may open |
 //! | `freeze` | stopping containers for a moment |
 //! | [`purge()`] | removes an instance's runtime state, for `coracle uninstall` |
@@ -45,6 +46,7 @@
 pub mod apparmor;
 pub mod block_io;
 pub mod capabilities;
+pub mod cdi;
 pub mod cgroup;
 pub mod cgroup_check;
 mod container;

@@ -17,6 +17,9 @@ use super::mount_point;
 /// `nosuid`, `nodev` and `noexec`. These and [`READ_ONLY`] have the same values as `MOUNT_ATTR_*`, `MS_*` and `ST_*`.
 pub(crate) const RESTRICTIONS: u64 = libc::MOUNT_ATTR_NOSUID | libc::MOUNT_ATTR_NODEV | libc::MOUNT_ATTR_NOEXEC;
 pub(crate) const READ_ONLY: u64 = libc::MOUNT_ATTR_RDONLY;
+/// Each of [`RESTRICTIONS`] with its mount option.
+pub(crate) const RESTRICTION_OPTIONS: [(&str, u64); 3] =
+    [("nosuid", libc::MOUNT_ATTR_NOSUID), ("nodev", libc::MOUNT_ATTR_NODEV), ("noexec", libc::MOUNT_ATTR_NOEXEC)];
 
 /// Whether the kernel has `mount_setattr(2)`, as it does from Linux 5.12.
 pub(crate) fn has_mount_setattr() -> bool {

@@ -59,6 +59,9 @@ pub struct ContainerRecord {
     pub cgroup: String,
     pub user: User,
     pub exec: ExecTemplate,
+    /// Those of its CDI devices.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub hooks: Vec<super::cdi::Hook>,
     /// How it ended; written when the agent has seen it.
     pub end: Option<End>,
 }

@@ -39,6 +39,9 @@ pub const READONLY_PATHS: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/p
 pub struct RootPlan {
     /// The pod's pinned user namespace.
     pub user_namespace: Option<PathBuf>,
+    /// The mounts of CDI devices that their hooks expect. The hooks' runner attaches them before the root is entered.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub before_hooks: Vec<Bind>,
     /// What libcontainer cannot mount on this kernel.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kernel_mounts: Option<KernelMounts>,
@@ -61,6 +64,8 @@ pub struct Bind {
     pub map_ids: bool,
     /// `nosuid`, `nodev` and `noexec`. All other mounts lose these flags of their source, as under runc.
     pub restricted: bool,
+    /// Those of the three flags that a CDI device asks for, as `MOUNT_ATTR_*`.
+    pub restrictions: u64,
 }
 
 impl RootPlan {
@@ -72,7 +77,7 @@ impl RootPlan {
             // The kernel cannot map the owners of what lies below `/sys`.
             map_ids: user_namespace.is_some() && !mount.host_path.starts_with("/sys"),
             mount: Mount { container_path: clean(&mount.container_path), ..mount },
-            restricted: false,
+            ..Bind::default()
         };
         let plain = |container_path: &str, host_path: &Path, readonly| Mount {
             container_path: container_path.to_owned(),
@@ -104,8 +109,8 @@ impl RootPlan {
             }
             cgroups.push(Bind {
                 mount: plain(&place(name), folder, !context.privileged),
-                map_ids: false,
                 restricted: true,
+                ..Bind::default()
             });
         }
         let paths = |wanted: &Option<Vec<String>>, default: Vec<String>| {
@@ -113,6 +118,7 @@ impl RootPlan {
         };
         let masked = MASKED_PATHS.map(str::to_owned).into_iter().chain(input.thermal_paths.iter().cloned());
         Self {
+            before_hooks: Vec::new(),
             kernel_mounts: None,
             links,
             binds: cgroups.into_iter().chain(binds).collect(),

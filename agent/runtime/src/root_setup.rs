@@ -39,8 +39,7 @@ pub(crate) struct RootSetup {
 impl RootSetup {
     /// To be called in the node's mount namespace, which the process may have left afterwards.
     pub fn open(bundle: &Path) -> Result<Self, String> {
-        let plan: RootPlan = record::load(&bundle.join(root_plan::FILE))
-            .map_err(|error| format!("read {}: {error}", root_plan::FILE))?;
+        let plan = load(bundle)?;
         let owners = plan.user_namespace.as_ref().map(fs::File::open).transpose();
         let owners = owners.map_err(|error| format!("open the user namespace: {error}"))?;
         let open = |bind: &Bind| {
@@ -106,6 +105,27 @@ impl RootSetup {
     }
 }
 
+/// Attaches [`RootPlan::before_hooks`]. To be called in the container's mount namespace while it still has the node's root.
+pub(crate) fn attach_before_hooks(bundle: &Path) -> Result<(), String> {
+    let plan = load(bundle)?;
+    let root = mount_point::open(&bundle.join("rootfs")).map_err(|error| format!("open the root: {error}"))?;
+    let flags = match plan.kernel_mounts {
+        None => MountFlags::Attributes,
+        Some(_) => MountFlags::by_remount().map_err(|error| format!("open /proc: {error}"))?,
+    };
+    plan.before_hooks.iter().try_for_each(|bind| {
+        let attached = idmap::copy(&bind.mount.host_path, None, true).and_then(|source| {
+            attach(&root, bind, &source)?;
+            configure(&flags, bind, &source)
+        });
+        attached.map_err(|error| mount_error(bind, &error))
+    })
+}
+
+fn load(bundle: &Path) -> Result<RootPlan, String> {
+    record::load(&bundle.join(root_plan::FILE)).map_err(|error| format!("read {}: {error}", root_plan::FILE))
+}
+
 fn mount_error(bind: &Bind, error: &io::Error) -> String {
     format!("error mounting {:?} to rootfs at {:?}: {error}", bind.mount.host_path, bind.mount.container_path)
 }
@@ -127,6 +147,9 @@ fn configure(flags: &MountFlags, bind: &Bind, copy: &OwnedFd) -> io::Result<()> 
             Err(error) if error.raw_os_error() == Some(libc::EPERM) => {}
             cleared => cleared?,
         }
+    }
+    if bind.restrictions != 0 {
+        flags.set(copy, bind.restrictions, false)?;
     }
     if mount.readonly {
         flags.set(copy, READ_ONLY, mount.recursive_read_only)?;

@@ -40,13 +40,14 @@ impl Embedded {
         match self.make_sandbox(record).await {
             Ok(()) => Ok(id),
             Err(error) => {
-                self.clean_sandbox(&id, &config.linux.cgroup_parent).await;
+                // First, or the network's repair would try to restore the link that ends with the namespace.
                 let uid = &config.metadata.uid;
                 if config.linux.namespace_options.network != NamespaceMode::Node
                     && let Err(error) = self.inner.network.detach(uid).await
                 {
                     tracing::warn!(%uid, %error, "failed to release the network of a failed sandbox");
                 }
+                self.clean_sandbox(&id, &config.linux.cgroup_parent).await;
                 self.inner.state.lock().sandboxes.remove(&id);
                 Err(error)
             }
@@ -97,7 +98,7 @@ impl Embedded {
         tokio::spawn(self.clone().follow(record.id.clone(), events));
         if options.network != NamespaceMode::Node {
             let request = network_request(&record.config, &folder.join("ns/net"));
-            let addresses = self.inner.network.attach(&request).await;
+            let addresses = self.inner.network.attach_sandbox(&request, cni_sandbox(&record)).await;
             record.ips = addresses.map_err(|error| RuntimeError::Network(explain(&error)))?.ips;
             link_sysctls::apply(folder.join("ns/net"), &record.config.linux.sysctls).await?;
             record::save(&folder.join("sandbox.json"), &record).map_err(step("record the sandbox"))?;
@@ -430,6 +431,18 @@ pub fn network_request(config: &PodSandboxConfig, netns: &Path) -> PodNetworkReq
         name: config.metadata.name.clone(),
         netns: netns.to_owned(),
         host_ports: host_ports.collect(),
+    }
+}
+
+fn cni_sandbox(record: &SandboxRecord) -> coracle_network::cni::Sandbox {
+    let config = &record.config;
+    coracle_network::cni::Sandbox {
+        id: record.id.clone(),
+        annotations: config.annotations.clone(),
+        cgroup: config.linux.cgroup_parent.clone(),
+        dns_servers: config.dns_config.servers.clone(),
+        dns_searches: config.dns_config.searches.clone(),
+        dns_options: config.dns_config.options.clone(),
     }
 }
 

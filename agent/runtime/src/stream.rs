@@ -192,8 +192,7 @@ impl Embedded {
 
     async fn start_terminal(&self, request: &ExecRequest) -> RuntimeResult<StreamSession> {
         let (ours, theirs) = UnixStream::pair().map_err(step("create a socket pair"))?;
-        let running =
-            self.execute_command(&request.container_id, &request.command, true, vec![theirs.into()]).await?;
+        let running = self.execute_command(&request.container_id, &request.command, true, vec![theirs.into()]).await?;
         let mut receiver = Receiver::default();
         // The master was sent before the command executed, so it is there.
         receiver.receive(ours.as_raw_fd()).map_err(step("receive the terminal"))?;
@@ -276,7 +275,8 @@ impl Embedded {
         };
         // gVisor has a loopback interface of its own, which cannot be reached from outside.
         if let Some(address) = gvisor_address {
-            let connected = tokio::time::timeout(CONNECT_TIMEOUT, tokio::net::TcpStream::connect((address, port))).await;
+            let connected =
+                tokio::time::timeout(CONNECT_TIMEOUT, tokio::net::TcpStream::connect((address, port))).await;
             let connected = connected.unwrap_or_else(|late| Err(late.into()));
             return connected.map_err(step(format!("failed to connect to port {port} of {address}")));
         }

@@ -311,6 +311,7 @@ async fn start(folder: &Path, name: &str, images: &Arc<ImageStore>, network: &Ar
         log_max_bytes: 10 << 20,
         log_max_files: 5,
         selinux: false,
+        cdi_spec_dirs: Vec::new(),
     };
     Embedded::start(options, Arc::clone(images), Arc::clone(network) as Arc<dyn PodNetwork>).await.unwrap()
 }

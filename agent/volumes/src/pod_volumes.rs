@@ -319,7 +319,9 @@ pub fn tear_down(pods_dir: &Path, memory_dir: &Path, uid: &str) -> Result<(), Vo
     let pod_dir = pods_dir.join(uid);
     let sub_paths = pod_dir.join("volume-subpaths");
     // They keep their volumes busy.
-    mounts::detach_below(&sub_paths)?;
+    if sub_paths.exists() {
+        mounts::detach_below(&sub_paths)?;
+    }
     let mut result = Ok(());
     for (name, record) in record::load(&pod_dir) {
         let gone = record.volume().tear_down().and_then(|()| record::remove(&pod_dir, &name));

@@ -22,7 +22,8 @@ const COMMON: &[Row] = &[
     moot("kube-api-qps kube-api-burst kube-api-content-type leader-elect*", TUNING),
     moot("tls-cipher-suites", "Coracle offers only AEAD ciphers with forward secrecy, and the list is fixed"),
     unsupported("tls-min-version", "Coracle accepts TLS 1.2 and 1.3").unless("VersionTLS10 VersionTLS11 VersionTLS12"),
-    unsupported("cloud-provider cloud-config", "nodes do not wait for a cloud controller"),
+    unsupported("cloud-provider", "only external providers exist; see docs/clouds.md").unless("external"),
+    unsupported("cloud-config", "give it to the provider's cloud controller manager"),
     unsupported("feature-gates", "feature gates are fixed; see docs/compatibility.md").unless(
         "EphemeralContainers=true GracefulNodeShutdown=true ImageVolume=true InPlacePodVerticalScaling=true \
          MixedProtocolLBService=true MutatingAdmissionPolicy=true RotateKubeletServerCertificate=true \
@@ -103,7 +104,8 @@ const CONTROLLER_MANAGER: &[Row] = &[
     moot("pod-eviction-timeout", "Kubernetes has removed it; see default-unreachable-toleration-seconds"),
     moot("flex-volume-plugin-dir", "there are no FlexVolume drivers"),
     unsupported("allocate-node-cidrs use-service-account-credentials", "it is always on").unless("true"),
-    unsupported("configure-cloud-routes", "Coracle has no cloud controller").unless("false"),
+    unsupported("configure-cloud-routes", "routes are the job of the provider's cloud controller manager")
+        .unless("false"),
     unsupported("bind-address", METRICS).unless(LOOPBACK),
     unsupported("secure-port", METRICS).unless("10257"),
     unsupported("horizontal-pod-autoscaler-*", "set spec.behavior of the HorizontalPodAutoscaler instead"),

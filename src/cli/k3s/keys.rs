@@ -4,7 +4,8 @@ use super::{Meaning, Row, flag, misleading, moot, unsupported};
 
 /// Why a setting in the file of an agent has no effect.
 pub const SERVERS_ONLY: &str = "only servers use it";
-const RUNTIME: &str = "Coracle runs containers with its built-in runtime, or with the OCI runtime that a RuntimeClass names";
+const RUNTIME: &str =
+    "Coracle runs containers with its built-in runtime, or with the one at --container-runtime-endpoint";
 
 const fn switch(names: &'static str, ours: &'static str, value: &'static str) -> Row {
     Row::new(names, Meaning::Switch(ours, value))
@@ -26,7 +27,7 @@ pub(super) const NODE: &[Row] = &[
     moot("enable-pprof", "Coracle is not written in Go"),
     unsupported("snapshotter=", "images are always mounted with overlayfs").unless("overlayfs"),
     unsupported("flannel-conf= flannel-cni-conf=", "the pod network is built in; see --flannel-backend"),
-    misleading("docker container-runtime-endpoint= image-service-endpoint=", RUNTIME),
+    misleading("docker", RUNTIME),
     misleading("rootless", "Coracle runs as root"),
     misleading(
         "vpn-auth= vpn-auth-file=",
@@ -59,7 +60,7 @@ pub(super) const SERVER: &[Row] = &[
     moot("apiserver-bind-address= apiserver-port=", "the API server has no internal port"),
     moot(
         "disable-cloud-controller kube-cloud-controller-arg= kube-cloud-controller-manager-arg=",
-        "Coracle has no cloud controller",
+        "Coracle has no cloud controller of its own",
     ),
     unsupported("helm-controller-arg=", "the only setting of the Helm controller is --helm-job-image"),
     moot("egress-selector-mode=", "servers reach nodes over the nodes' own connections"),

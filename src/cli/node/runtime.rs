@@ -12,6 +12,12 @@ use crate::cli::settings::Faults;
 /// What runs the node's containers.
 #[derive(Debug, Clone, Args)]
 pub struct NodeRuntimeArgs {
+    /// Socket of containerd or CRI-O, which then replaces the built-in runtime. See docs/runtimes.md
+    #[arg(long, env = "CORACLE_CONTAINER_RUNTIME_ENDPOINT", value_name = "SOCKET", help_heading = "Node")]
+    pub container_runtime_endpoint: Option<String>,
+    /// Socket of the CRI image service (default: that of --container-runtime-endpoint)
+    #[arg(long, env = "CORACLE_IMAGE_SERVICE_ENDPOINT", value_name = "SOCKET", help_heading = "Node")]
+    pub image_service_endpoint: Option<String>,
     /// Runtime handler for pods without a RuntimeClass, such as crun or nvidia (default: the built-in runtime)
     #[arg(long, env = "CORACLE_DEFAULT_RUNTIME", value_name = "HANDLER", help_heading = "Node")]
     pub default_runtime: Option<String>,
@@ -30,12 +36,32 @@ pub struct NodeRuntimeArgs {
 impl NodeRuntimeArgs {
     /// What is wrong is noted.
     pub(super) fn check(&self, faults: &mut Faults) -> RuntimeChoice {
-        let programs = self.runtime_handler.iter().filter_map(|text| faults.check("runtime-handler", text, program(text)));
+        let programs =
+            self.runtime_handler.iter().filter_map(|text| faults.check("runtime-handler", text, program(text)));
         let programs = programs.collect();
         let default = self.default_runtime.as_deref().filter(|name| !name.is_empty());
         let default = default.and_then(|name| faults.check("default-runtime", name, handler(name)));
-        RuntimeChoice { handlers: Handlers { programs, default: default.unwrap_or_default() } }
+        let handlers = Handlers { programs, default: default.unwrap_or_default() };
+        let mut read = |flag, text: &Option<String>| {
+            text.as_deref().filter(|text| !text.is_empty()).and_then(|text| faults.check(flag, text, socket(text)))
+        };
+        let endpoint = read("container-runtime-endpoint", &self.container_runtime_endpoint);
+        let image_endpoint = read("image-service-endpoint", &self.image_service_endpoint);
+        if endpoint.is_none() && image_endpoint.is_some() {
+            faults.0.push("--image-service-endpoint needs --container-runtime-endpoint".to_owned());
+        }
+        if endpoint.is_some() && !handlers.programs.is_empty() {
+            faults
+                .0
+                .push("--runtime-handler needs the built-in runtime: configure handlers in the CRI runtime".to_owned());
+        }
+        RuntimeChoice { handlers, endpoint, image_endpoint }
     }
+}
+
+fn socket(text: &str) -> Result<PathBuf, &'static str> {
+    let path = Some(text.strip_prefix("unix://").unwrap_or(text)).filter(|path| path.starts_with('/'));
+    path.map(PathBuf::from).ok_or("expected a Unix socket, such as unix:///run/containerd/containerd.sock")
 }
 
 fn handler(name: &str) -> Result<String, &'static str> {
@@ -54,6 +80,12 @@ fn program(text: &str) -> Result<(String, PathBuf), &'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_endpoint_is_a_unix_socket() {
+        assert_eq!([socket("unix:///a"), socket("/a")], [Ok("/a".into()), Ok("/a".into())]);
+        assert!(socket("tcp://a:1").is_err() && socket("unix://a").is_err());
+    }
 
     #[test]
     fn a_handler_has_a_name_and_an_absolute_path() {

@@ -20,6 +20,7 @@ mod switch;
 mod address;
 pub mod agents;
 mod api_address;
+mod cloud;
 mod disk;
 mod families;
 mod form;

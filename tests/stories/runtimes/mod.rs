@@ -1,6 +1,7 @@
 //! Other runtimes than the built-in one: OCI runtimes that a RuntimeClass names.
 //! The ignored stories are slow; `tests/run runtimes` runs them.
 
+mod containerd;
 mod oci;
 
 use std::io::Write;
@@ -62,7 +63,8 @@ fn start_workload(server: &Server, name: &str, image: &str, class: Option<&str>)
     web["readinessProbe"] = json!({"exec": {"command": ["/bin/busybox", "true"]}, "timeoutSeconds": 10});
     web["securityContext"] = json!({"runAsUser": 1000, "runAsGroup": 2000, "readOnlyRootFilesystem": true});
     web["env"] = json!([{"name": "GREETING", "value": "hello"}]);
-    let mut reader = container("reader", image, "trap exit TERM; read line; echo got $line; exit 3");
+    // containerd passes input on before it has connected the output.
+    let mut reader = container("reader", image, "trap exit TERM; read line; busybox sleep 1; echo got $line; exit 3");
     reader["stdin"] = json!(true);
     let spec = json!({"runtimeClassName": class, "terminationGracePeriodSeconds": 5, "initContainers": [init],
         "containers": [web, reader], "volumes": [{"name": "v", "emptyDir": {}}]});
@@ -73,7 +75,8 @@ fn start_workload(server: &Server, name: &str, image: &str, class: Option<&str>)
 fn use_workload(server: &mut Server, name: &str) {
     let pod = format!("pod/{name}");
     await_field(server, &pod, "{.status.containerStatuses[*].ready}", "true true");
-    let (ip, id) = (field(server, &pod, "{.status.podIP}"), "{.status.containerStatuses[?(@.name=='web')].containerID}");
+    let (ip, id) =
+        (field(server, &pod, "{.status.podIP}"), "{.status.containerStatuses[?(@.name=='web')].containerID}");
     let before = field(server, &pod, id);
     server.kill9();
     server.start_again();
@@ -109,7 +112,8 @@ fn use_workload(server: &mut Server, name: &str) {
     let mut input = attach.stdin.take().unwrap();
     input.write_all(b"this\n").unwrap();
     assert_eq!(String::from_utf8(attach.wait_with_output().unwrap().stdout).unwrap().trim(), "got this");
-    let restart = "{range .status.containerStatuses[?(@.name=='reader')]}{.restartCount} {.lastState.terminated.exitCode}{end}";
+    let restart =
+        "{range .status.containerStatuses[?(@.name=='reader')]}{.restartCount} {.lastState.terminated.exitCode}{end}";
     await_field(server, &pod, restart, "1 3");
     assert_eq!(field(server, &pod, id), before, "the web server ran through it all");
 
@@ -126,12 +130,19 @@ fn await_no_remains(server: &Server) {
     let lines = |command: &mut Command| String::from_utf8(command.output().unwrap().stdout).unwrap();
     let (name, run_dir) = (instance.scoped_name(), instance.run_dir());
     assert_eventually!(180, "nothing of the pods is left", {
-        let cgroups = lines(Command::new("find").args(["/sys/fs/cgroup", "-maxdepth", "5", "-path", &format!("*/{name}/*/pod*")]));
+        let cgroups = lines(Command::new("find").args([
+            "/sys/fs/cgroup",
+            "-maxdepth",
+            "5",
+            "-path",
+            &format!("*/{name}/*/pod*"),
+        ]));
         let links = lines(server.host.command("ip").args(["-br", "link", "show", "type", "veth"]));
-        let mounts = std::fs::read_to_string("/proc/self/mounts").unwrap();
+        let mounts = std::fs::read_to_string("/proc/thread-self/mounts").unwrap();
         let pods = run_dir.join("pods").display().to_string();
         let files = [run_dir.join("pods"), server.data_dir().join("agent/ipam")];
-        let files = lines(Command::new("find").args(files).args(["-mindepth", "1", "-regex", ".*/[0-9a-f-]+\\(.json\\)?"]));
+        let files =
+            lines(Command::new("find").args(files).args(["-mindepth", "1", "-regex", ".*/[0-9a-f-]+\\(.json\\)?"]));
         let shims = std::fs::read_dir("/proc").unwrap().flatten().filter_map(|process| {
             let folder = std::fs::read_link(process.path().join("cwd")).ok()?;
             folder.to_str()?.starts_with(&pods).then(|| process.path().display().to_string())

@@ -30,10 +30,27 @@ fn crun(folder: &tempfile::TempDir) -> String {
     scripted(folder, "crun", &format!(r#"exec unshare --mount --propagation slave sh -c {hidden} crun "$@""#))
 }
 
+/// Debian 12's runsc takes a namespace with `net.core.rmem_default` for the node's, and recent kernels show that in all of them.
+fn runsc(folder: &tempfile::TempDir) -> String {
+    let hidden = r#"'mount -t tmpfs tmpfs /proc/sys/net && exec runsc "$@"'"#;
+    let start = format!(r#"exec unshare --mount --propagation slave sh -c {hidden} runsc "$@""#);
+    scripted(
+        folder,
+        "runsc",
+        &format!(r#"case " $PWD $* " in *"/gvisor "*" start "*) {start} ;; esac; exec runsc "$@""#),
+    )
+}
+
 /// The file that the runtime keeps for a running pod tells which runtime it is.
 fn has_state_file(server: &Server, name: &str) -> bool {
     let pods = Instance::of(&server.data_dir()).run_dir().join("pods");
-    !Command::new("find").arg(pods).args(["-maxdepth", "4", "-path", &format!("*/oci/*/{name}")]).output().unwrap().stdout.is_empty()
+    !Command::new("find")
+        .arg(pods)
+        .args(["-maxdepth", "4", "-path", &format!("*/oci/*/{name}")])
+        .output()
+        .unwrap()
+        .stdout
+        .is_empty()
 }
 
 #[test]
@@ -43,15 +60,26 @@ fn a_pod_runs_in_runc_with_the_overhead_of_its_class() {
     let mut limited = container("web", IMAGE, "busybox grep -E 'CapEff|Seccomp:' /proc/1/status; busybox sleep 1000");
     limited["resources"] = json!({"limits": {"memory": "28Mi"}});
     limited["tty"] = json!(true);
-    create_pod(&server, "limited", json!({"runtimeClassName": "runc", "terminationGracePeriodSeconds": 0, "containers": [limited]}));
+    create_pod(
+        &server,
+        "limited",
+        json!({"runtimeClassName": "runc", "terminationGracePeriodSeconds": 0, "containers": [limited]}),
+    );
     await_field(&server, "pod/limited", "{.status.phase}", "Running");
     assert!(has_state_file(&server, "state.json"));
     assert!(field(&server, "node/n1", "{.status.runtimeHandlers[*].name}").contains("runc"));
 
-    let pod = format!("{}/kubepods/burstable/pod{}", Instance::of(&server.data_dir()).scoped_name(), field(&server, "pod/limited", "{.metadata.uid}"));
+    let pod = format!(
+        "{}/kubepods/burstable/pod{}",
+        Instance::of(&server.data_dir()).scoped_name(),
+        field(&server, "pod/limited", "{.metadata.uid}")
+    );
     let id = field(&server, "pod/limited", "{.status.containerStatuses[0].containerID}").replace("coracle://", "");
     let cgroups = coracle_runtime::cgroup::Hierarchy::detect().unwrap();
-    assert_eq!([cgroups.memory_limit(&pod), cgroups.memory_limit(&format!("{pod}/{id}"))], [Some(128 << 20), Some(28 << 20)]);
+    assert_eq!(
+        [cgroups.memory_limit(&pod), cgroups.memory_limit(&format!("{pod}/{id}"))],
+        [Some(128 << 20), Some(28 << 20)]
+    );
     assert_eventually!(30, "the default capabilities and filter", {
         let log = server.kubectl(&["logs", "limited"]);
         if log.contains("a80425fb") && log.ends_with("Seccomp:\t2") { Ok(()) } else { Err(log) }
@@ -79,7 +107,8 @@ fn the_default_runtime_may_be_crun() {
 fn the_containers_of_a_pod_share_one_gvisor() {
     let owner = || std::os::unix::fs::MetadataExt::uid(&std::fs::metadata("/dev/null").unwrap());
     let before = owner();
-    let mut server = start(&[], &["runsc"]);
+    let folder = tempfile::tempdir().unwrap();
+    let mut server = start(&[runsc(&folder)], &["runsc"]);
     start_workload(&server, "web", IMAGE, Some("runsc"));
     let containers = [container("web", IMAGE, "true")];
     create_pod(&server, "host", json!({"runtimeClassName": "runsc", "hostNetwork": true, "containers": containers}));
@@ -103,7 +132,11 @@ fn a_runtime_that_crashes_or_lies_fails_only_its_own_pods() {
     let server = start(&flags, &["crash", "liar", "runc"]);
     for class in ["crash", "liar", "runc"] {
         let containers = [json!({"name": "c", "image": IMAGE, "command": ["missing"]})];
-        create_pod(&server, class, json!({"runtimeClassName": class, "restartPolicy": "Never", "containers": containers}));
+        create_pod(
+            &server,
+            class,
+            json!({"runtimeClassName": class, "restartPolicy": "Never", "containers": containers}),
+        );
     }
     create_pod(&server, "plain", json!({"restartPolicy": "Never", "containers": [container("c", IMAGE, "true")]}));
     await_event(&server, "crash", "/crash: create failed: signal: 9");
@@ -122,7 +155,11 @@ fn a_runtime_that_hangs_fails_only_its_own_pods() {
     let server = start(&[scripted(&folder, "hang", "sleep 1000")], &["hang"]);
     for (name, class) in [("hang", Some("hang")), ("plain", None)] {
         let containers = [container("c", IMAGE, "true")];
-        create_pod(&server, name, json!({"runtimeClassName": class, "restartPolicy": "Never", "containers": containers}));
+        create_pod(
+            &server,
+            name,
+            json!({"runtimeClassName": class, "restartPolicy": "Never", "containers": containers}),
+        );
     }
     await_field(&server, "pod/plain", "{.status.phase}", "Succeeded");
     await_event(&server, "hang", "/hang: create did not finish within 60s");
@@ -133,6 +170,7 @@ fn a_runtime_that_hangs_fails_only_its_own_pods() {
 #[test]
 #[ignore = "slow"]
 fn fifty_kills_of_the_agent_leak_nothing() {
-    let mut server = start(&[], &["runc", "runsc"]);
+    let folder = tempfile::tempdir().unwrap();
+    let mut server = start(&[runsc(&folder)], &["runc", "runsc"]);
     survive_kills(&mut server, IMAGE, &[Some("runc"), Some("runsc")]);
 }

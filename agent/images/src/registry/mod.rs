@@ -154,6 +154,13 @@ impl Registries {
         self.config.current().map(|config| config.warnings.clone()).unwrap_or_default()
     }
 
+    /// The node's own credentials for an image: those of its files, then those of its plug-ins.
+    pub async fn node_credentials(&self, image: &Reference) -> Vec<Credentials> {
+        let mut provided: Vec<_> = node_keyring().find(&image.name).into_iter().cloned().collect();
+        provided.extend(self.providers.find(&image.name).await);
+        provided
+    }
+
     /// All ways to get an image, in the order in which they are to be tried. `pod` are credentials that fit it.
     ///
     /// # Errors
@@ -163,8 +170,7 @@ impl Registries {
         image: &Reference,
         pod: &[Credentials],
     ) -> Result<Vec<Attempt>, RegistryError> {
-        let mut provided: Vec<_> = node_keyring().find(&image.name).into_iter().cloned().collect();
-        provided.extend(self.providers.find(&image.name).await);
+        let provided = self.node_credentials(image).await;
         let (registries, image, pod) = (self.clone(), image.clone(), pod.to_vec());
         // Certificates are read from files.
         tokio::task::spawn_blocking(move || registries.prepare(&image, &pod, &provided))

@@ -70,10 +70,6 @@ pub fn unsupported(pod: &Pod, sysctls: &[SysctlPattern]) -> Option<Refusal> {
     if spec.os.as_ref().is_some_and(|os| os.name != "linux") {
         return Some(Refusal::new("PodOSNotSupported", "Failed to admit pod as the OS field doesn't match node OS"));
     }
-    if spec.resource_claims.as_ref().is_some_and(|claims| !claims.is_empty()) {
-        let message = "spec.resourceClaims: this node does not support dynamic resource allocation";
-        return Some(Refusal::new("UnexpectedAdmissionError", message));
-    }
     let is_overlay = |port: PortMapping| (port.protocol, port.host_port) == (Protocol::Udp, OVERLAY_PORT);
     if spec.host_network != Some(true) && config::host_ports(pod).any(is_overlay) {
         let message = format!("host port {OVERLAY_PORT}/UDP carries the traffic between nodes: choose another port");

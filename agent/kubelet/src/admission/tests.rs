@@ -104,9 +104,6 @@ async fn overhead_huge_pages_and_advertised_resources_count() {
 #[tokio::test(start_paused = true)]
 async fn what_the_node_cannot_do_is_refused_with_an_event() {
     let node = node(&json!({}));
-    let claims = json!({"resourceClaims": [{"name": "gpu", "resourceClaimName": "gpu"}]});
-    let claim = json!({"resources": {"claims": [{"name": "gpu"}]}});
-    assert_eq!(verdict(&node, "a", claims, claim).await, "UnexpectedAdmissionError");
     assert_eq!(verdict(&node, "b", json!({"os": {"name": "windows"}}), json!({})).await, "PodOSNotSupported");
     let port = |port: u16, protocol| json!({"ports": [{"containerPort": 80, "hostPort": port, "protocol": protocol}]});
     assert_eq!(verdict(&node, "c", json!({}), port(OVERLAY_PORT, "UDP")).await, "NodePorts");
@@ -117,7 +114,7 @@ async fn what_the_node_cannot_do_is_refused_with_an_event() {
         json!({"metadata": metadata, "spec": spec("e", json!({}), json!({}))}),
     );
     assert_eq!(outcome(&node, "e").await, "PodOSSelectorNodeLabelDoesNotMatch");
-    let event = "UnexpectedAdmissionError: spec.resourceClaims";
+    let event = "PodOSNotSupported: Failed to admit pod";
     node.until("reported", |node| node.api.events().iter().any(|known| known.starts_with(event))).await;
 }
 

@@ -11,8 +11,8 @@ use coracle_host::events::EventType;
 use coracle_images::Image;
 use coracle_runtime::qos;
 use coracle_runtime::{ContainerConfig, ContainerState, RuntimeError, capabilities};
-use coracle_volumes::env_file;
 use coracle_volumes::{PodVolumes, subpath};
+use coracle_volumes::{dra, env_file};
 use k8s_openapi::api::core::v1::{Container, Pod};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -24,6 +24,7 @@ use super::stop::{self, StopRequest};
 use super::{hooks, image_pull};
 use crate::admission::runtime_class;
 use crate::context::Context;
+use crate::devices::Grant;
 use crate::metrics::measured;
 use crate::pod_span;
 use crate::setup::config::{self, ContainerInput, SandboxInput};
@@ -32,6 +33,7 @@ use crate::setup::files;
 use crate::setup::{nested_mounts, pod_logs, propagation, service_env};
 
 const TOO_LARGE_RETRY_DELAY: Duration = Duration::from_secs(60);
+const DEVICES_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// What a worker lends to its steps and gets back.
 #[derive(Default)]
@@ -193,6 +195,7 @@ impl Run {
         };
         let handler = runtime_class::handler(&self.context.volumes.reads(pod), pod).await.map_err(failed)?;
         self.set_up_volumes(tools).await?;
+        self.prepare_claims().await?;
         let names = files::hostname(&self.context, pod).map_err(|message| {
             self.context.recorder.pod(pod, EventType::Warning, "FailedCreatePodSandBox", message);
             NodeFailure
@@ -219,6 +222,18 @@ impl Run {
             files::write(&self.context, pod, &names, &dns, &status.ips).map_err(|error| error.to_string())
         };
         made.await.map_err(failed)
+    }
+
+    async fn prepare_claims(&self) -> Result<(), NodeFailure> {
+        if containers::spec(&self.pod).resource_claims.is_none() {
+            return Ok(());
+        }
+        let prepared = self.cancel.run_until_cancelled(Box::pin(dra::prepare(&self.context.volumes, &self.pod))).await;
+        prepared.ok_or(NodeFailure)?.map_err(|error| {
+            let message = format!("Failed to prepare dynamic resources: {error}");
+            self.context.recorder.pod(&self.pod, EventType::Warning, "FailedPrepareDynamicResources", message);
+            NodeFailure
+        })
     }
 
     /// Volumes come before the sandbox, as upstream.
@@ -273,8 +288,12 @@ impl Run {
             () = self.cancel.cancelled() => return Err(StartError::Cancelled),
         };
         let attempt = self.attempt(container);
-        let environment = self.environment(container, &sandbox.1, &tools.volumes).await?;
-        let id = self.create(container, kind, attempt, &image, &environment, &sandbox.0, tools).await?;
+        let mut environment = self.environment(container, &sandbox.1, &tools.volumes).await?;
+        let grants = self.devices(container, kind, &sandbox.0).await?;
+        for grant in &grants {
+            grant.extend_environment(&mut environment);
+        }
+        let id = self.create(container, kind, attempt, &image, &environment, &grants, &sandbox.0, tools).await?;
         self.context.recorder.container(&self.pod, name, EventType::Normal, "Created", "Container created");
         if let Err(error) = pod_logs::announce(&self.context.log_dir(&self.pod), &self.pod, name, attempt, &id) {
             tracing::warn!(%error, pod = containers::describe(&self.pod), container = name, "failed to create the link to a container's log");
@@ -353,6 +372,20 @@ impl Run {
             .map_err(|failure| Failure::after(failure.reason, failure.message, failure.retry).into())
     }
 
+    async fn devices(
+        &self,
+        container: &Container,
+        kind: ContainerKind,
+        sandbox: &str,
+    ) -> Result<Vec<Grant>, StartError> {
+        let allocate = self.context.devices.allocate(containers::uid(&self.pod), sandbox, container, kind);
+        self.cancel.run_until_cancelled(allocate).await.ok_or(StartError::Cancelled)?.map_err(|error| {
+            let (message, reason) = (error.to_string(), "FailedAllocateDevices");
+            self.context.recorder.container(&self.pod, &container.name, EventType::Warning, reason, message.clone());
+            Failure::after("CreateContainerConfigError", message, DEVICES_RETRY_DELAY).into()
+        })
+    }
+
     async fn environment(
         &self,
         container: &Container,
@@ -399,6 +432,7 @@ impl Run {
         attempt: u32,
         image: &Image,
         environment: &Environment,
+        grants: &[Grant],
         sandbox: &str,
         tools: &mut Tools,
     ) -> Result<String, StartError> {
@@ -425,7 +459,11 @@ impl Run {
         tools
             .count_program(&setup.config)
             .map_err(|error| failed("CreateContainerConfigError", error.to_string()).too_large())?;
+        setup.config.cdi_devices.extend(self.context.volumes.dra.cdi_devices(containers::uid(pod), container));
         setup.config.devices.iter_mut().for_each(|device| device.is_users = self.context.config.nonroot_devices);
+        for grant in grants {
+            grant.extend_config(&mut setup.config, self.context.config.nonroot_devices);
+        }
         if let Some(target) = containers::target(pod, &container.name) {
             let running = self.observed.of(target).find(|found| found.state == ContainerState::Running);
             let missing = || failed("CreateContainerConfigError", format!("unable to find target container {target}"));

@@ -104,7 +104,9 @@ pub async fn pod(request: StopRequest<'_>) -> Result<(), RuntimeError> {
     for result in join_all(kills).await {
         first = first.and(ignore_missing(result));
     }
-    for sandbox in observed.sandboxes.iter().filter(|sandbox| sandbox.state == PodSandboxState::Ready) {
+    // A sandbox on a network that has been replaced is not ready, but still runs.
+    let was_used = |id: &str| observed.running().any(|container| container.sandbox_id == id);
+    for sandbox in observed.sandboxes.iter().filter(|one| one.state == PodSandboxState::Ready || was_used(&one.id)) {
         first =
             first.and(ignore_missing(measured("stop_podsandbox", context.runtime.stop_pod_sandbox(&sandbox.id)).await));
     }

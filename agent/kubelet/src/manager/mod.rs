@@ -420,7 +420,7 @@ impl Manager {
             }
         }
         // Their drivers may not have registered yet; a worker retries.
-        for uid in self.context.volumes.csi.pods() {
+        for uid in self.context.volumes.csi.pods().into_iter().chain(self.context.volumes.dra.pods()) {
             if !self.workers.contains_key(&uid) && !queued.contains(&uid) {
                 let mut pod = copies.get(&uid).cloned().unwrap_or_default();
                 pod.metadata.uid = Some(uid.clone());
@@ -445,6 +445,7 @@ impl Manager {
 /// Volumes, logs and folders of pods that are gone. A volume may take its time: its server may be away.
 async fn remove_folders(context: Arc<Context>, uids: Vec<String>) {
     for uid in uids {
+        context.devices.release(&uid);
         let folder = context.volumes.pods_dir.join(&uid);
         let result = match context.volumes.tear_down(&uid).await {
             Ok(()) => {

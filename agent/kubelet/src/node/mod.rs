@@ -4,12 +4,14 @@
 //! | module | what it holds |
 //! | --- | --- |
 //! | [`address`] | the node's addresses while it runs |
+//! | `cloud` | what a cloud controller manager sets in place of the node |
 //! | [`full_volumes`] | reports claims whose volumes are full as a finding |
 //! | [`reserves`] | resources reserved for the system |
 //! | [`sync`] | keeps the Node object and its lease current |
 //! | [`usage`] | current resource usage of the node and its pods |
 
 pub mod address;
+mod cloud;
 pub mod full_volumes;
 pub mod reserves;
 pub mod sync;
@@ -198,28 +200,26 @@ pub fn labels(config: &AgentConfig) -> std::collections::BTreeMap<String, String
         ("kubernetes.io/hostname", config.node_name.as_str()),
         ("node.kubernetes.io/instance-type", "coracle"),
     ];
-    let own = own.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned()));
+    let own = own.into_iter().filter(|(key, _)| !(config.has_cloud_provider && key.ends_with("/instance-type")));
+    let own = own.map(|(key, value)| (key.to_owned(), value.to_owned()));
     own.chain(config.node_labels.iter().cloned()).collect()
 }
 
 /// The object to register.
 pub fn node(input: &Input<'_>) -> Node {
+    let attach = ("volumes.kubernetes.io/controller-managed-attach-detach".to_owned(), "true".to_owned());
+    let provided_ip = cloud::provided_ip(input.config).map(|ips| (cloud::PROVIDED_IP.to_owned(), ips));
+    let taints = cloud::taints(input.config);
     Node {
         metadata: ObjectMeta {
             name: Some(input.config.node_name.clone()),
             labels: Some(labels(input.config)),
-            annotations: Some(
-                [("volumes.kubernetes.io/controller-managed-attach-detach".to_owned(), "true".to_owned())].into(),
-            ),
+            annotations: Some([attach].into_iter().chain(provided_ip).collect()),
             ..ObjectMeta::default()
         },
         spec: Some(NodeSpec {
-            taints: (!input.config.node_taints.is_empty()).then(|| input.config.node_taints.clone()),
-            provider_id: input
-                .config
-                .provider_id
-                .clone()
-                .or_else(|| Some(format!("coracle://{}", input.config.node_name))),
+            taints: (!taints.is_empty()).then_some(taints),
+            provider_id: cloud::provider_id(input.config),
             ..NodeSpec::default()
         }),
         status: Some(status(input)),
@@ -368,7 +368,7 @@ pub fn says(held: &NodeStatus, wanted: &NodeStatus) -> bool {
         && resources(held.allocatable.as_ref(), wanted.allocatable.as_ref())
         && withdrawn(held).next().is_none()
         && wanted.conditions.iter().flatten().all(condition)
-        && held.addresses == wanted.addresses
+        && (wanted.addresses.is_none() || held.addresses == wanted.addresses)
         && held.images.as_deref().unwrap_or_default() == wanted.images.as_deref().unwrap_or_default()
         && held.volumes_in_use.iter().flatten().eq(wanted.volumes_in_use.iter().flatten())
         && held.node_info == wanted.node_info

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::Machine;
+use super::{Machine, cloud};
 use crate::context::Context;
 use crate::lifecycle::observed::api_time;
 
@@ -82,6 +82,7 @@ impl NodeSync {
             retry.reset();
             let (mut pressure, mut addresses) = (self.context.pressure.subscribe(), self.addresses.clone());
             let mut volumes = self.context.volumes.csi.changes();
+            let mut devices = self.context.devices.changes();
             let mut findings = self.context.config.findings.changes();
             let mut not_ready = Backoff::new(INITIAL_POLL_INTERVAL, MAX_POLL_INTERVAL);
             loop {
@@ -108,6 +109,7 @@ impl NodeSync {
                     () = tokio::time::sleep(wait) => {}
                     _ = pressure.changed() => {}
                     _ = volumes.changed() => {}
+                    _ = devices.changed() => {}
                     _ = findings.changed() => {}
                     // Without anybody who follows them they stay as they are.
                     Ok(()) = addresses.changed() => {}
@@ -150,6 +152,7 @@ impl NodeSync {
             now: api_time(SystemTime::now()),
         });
         node.status.get_or_insert_default().volumes_in_use = Some(self.context.volumes.csi.in_use());
+        self.context.devices.advertise(&self.status, node.status.get_or_insert_default());
         node
     }
 
@@ -162,8 +165,11 @@ impl NodeSync {
                 let existing: Node = self.context.api.get(&self.path()).await?;
                 let labels = wanted.metadata.labels.clone().unwrap_or_default();
                 let current = existing.metadata.labels.clone().unwrap_or_default();
-                if labels.iter().any(|(key, value)| current.get(key) != Some(value)) {
-                    let body = json!({"metadata": {"labels": labels}});
+                let has_labels = labels.iter().all(|(key, value)| current.get(key) == Some(value));
+                let provided_ip = cloud::provided_ip_of(&wanted);
+                if !has_labels || provided_ip != cloud::provided_ip_of(&existing) {
+                    let body =
+                        json!({"metadata": {"labels": labels, "annotations": {cloud::PROVIDED_IP: provided_ip}}});
                     let _: IgnoredAny = self.context.api.patch(&self.path(), PatchKind::Strategic, &body).await?;
                 }
                 existing
@@ -188,13 +194,15 @@ impl NodeSync {
         self.uid = held.metadata.uid.clone().unwrap_or_default();
         self.context.volumes.csi.set_node_uid(&self.uid);
         self.status = held.status.clone().unwrap_or_default();
-        let wanted = self.wanted().await.status.unwrap_or_default();
+        let mut wanted = self.wanted().await.status.unwrap_or_default();
+        cloud::leave_addresses(&self.context.config, &held, &mut wanted);
         let due = age(self.written_at).is_none_or(|age| age >= STATUS_PERIOD);
         if due || !super::says(&self.status, &wanted) {
             self.write(wanted).await?;
             self.written_at = Some(now);
         }
         let found = &self.context.config.findings;
+        found.set("cloud-provider", cloud::finding(&self.context.config, &held));
         found.set_node_ready(is_true(&self.status.conditions, "Ready"));
         findings::publish(&self.context.api, &self.path(), found, Some(&held)).await
     }

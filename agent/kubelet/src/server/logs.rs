@@ -21,7 +21,7 @@ use tokio::sync::mpsc;
 use super::log_file::{LogReader, Wanted};
 use super::{Body, Refusal};
 use crate::context::Context;
-use crate::status::container_status::ID_SCHEME;
+use crate::status::container_status::{api_id, runtime_id};
 use crate::worker::Published;
 
 /// Chunks that may wait for a slow reader.
@@ -85,7 +85,7 @@ pub async fn answer(
         Err(_) => earlier_log(context, published, container).filter(|_| options.previous),
     };
     let path =
-        path.ok_or_else(|| Refusal::bad_request(format!("unable to retrieve container logs for {ID_SCHEME}{id}")))?;
+        path.ok_or_else(|| Refusal::bad_request(format!("unable to retrieve container logs for {}", api_id(&id))))?;
     let reader = LogReader::open(&path, options.tail);
     let reader = reader.map_err(|error| Refusal(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
     let (sender, receiver) = mpsc::channel(AHEAD);
@@ -114,7 +114,7 @@ fn container_id(published: &Published, container: &str, previous: bool) -> Resul
     let lists = [&status.container_statuses, &status.init_container_statuses, &status.ephemeral_container_statuses];
     let found: Option<&ApiStatus> = lists.into_iter().flatten().flatten().find(|status| status.name == container);
     let found = found.ok_or_else(|| format!("container {container:?} in pod {pod:?} is not available"))?;
-    let strip = |id: &Option<String>| id.as_deref().and_then(|id| id.strip_prefix(ID_SCHEME)).map(ToOwned::to_owned);
+    let strip = |id: &Option<String>| id.as_deref().and_then(runtime_id).map(ToOwned::to_owned);
     let last = found.last_state.as_ref().and_then(|state| state.terminated.as_ref());
     let last_id = last.and_then(|last| strip(&last.container_id));
     let state = found.state.clone().unwrap_or_default();

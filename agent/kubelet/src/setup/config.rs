@@ -177,6 +177,7 @@ pub fn container(pod: &Pod, container: &Container, input: &ContainerInput<'_>) -
         envs: input.environment.variables.clone(),
         mounts,
         devices: volume_devices(container, input)?,
+        cdi_devices: Vec::new(),
         labels: container_labels(pod, container),
         annotations: container_annotations(pod, container, input, &termination_message),
         log_path: Path::new(&container.name).join(format!("{}.log", input.attempt)),

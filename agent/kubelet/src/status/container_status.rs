@@ -11,8 +11,18 @@ use k8s_openapi::api::core::v1::{
 
 use crate::lifecycle::observed::{Observed, ProbeKind, ProbeResults, WaitReasons, api_time};
 
-/// Prefix of container ids in the API.
-pub const ID_SCHEME: &str = "coracle://";
+/// The name of the node's runtime, if it is an external one.
+pub static RUNTIME_NAME: std::sync::OnceLock<String> = std::sync::OnceLock::new();
+
+/// A container's id as the API shows it: after the name of its runtime, by which collectors of logs and metrics find it.
+pub fn api_id(id: &str) -> String {
+    format!("{}://{id}", RUNTIME_NAME.get().map_or("coracle", String::as_str))
+}
+
+/// The reverse of [`api_id`].
+pub fn runtime_id(id: &str) -> Option<&str> {
+    id.split_once("://").map(|(_, id)| id)
+}
 /// Exit code of what was lost.
 const LOST_EXIT_CODE: i32 = 137;
 const LOST_REASON: &str = "ContainerStatusUnknown";
@@ -67,7 +77,7 @@ fn status(input: &Input<'_>, kind: ContainerKind, container: &Container, old: Op
 
 /// What the API knew of the container before this one, when the runtime has forgotten it.
 fn carried_last_state(old: &ApiStatus, newest: &ContainerStatus) -> Option<ApiState> {
-    let same = old.container_id.as_deref().and_then(|id| id.strip_prefix(ID_SCHEME)) == Some(newest.id.as_str());
+    let same = old.container_id.as_deref().and_then(runtime_id) == Some(newest.id.as_str());
     if same {
         return old.last_state.clone();
     }
@@ -124,7 +134,7 @@ fn waiting(reason: &str, message: &str) -> ApiState {
 }
 
 fn convert(found: &ContainerStatus, container: &Container, old: Option<&ApiStatus>) -> ApiStatus {
-    let id = format!("{ID_SCHEME}{}", found.id);
+    let id = api_id(&found.id);
     let count = i32::try_from(found.metadata.attempt).unwrap_or(i32::MAX);
     let mut restart_count = old.map_or(count, |old| count.max(old.restart_count));
     let mut state = ApiState::default();
@@ -307,7 +317,7 @@ fn ready(
 }
 
 fn container_id(status: &ApiStatus) -> &str {
-    status.container_id.as_deref().and_then(|id| id.strip_prefix(ID_SCHEME)).unwrap_or_default()
+    status.container_id.as_deref().and_then(runtime_id).unwrap_or_default()
 }
 
 fn same_container<'a>(status: &ApiStatus, old: Option<&'a ApiStatus>) -> Option<&'a ApiStatus> {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use coracle_common::pod::containers;
 use coracle_host::events::EventType;
 use coracle_host::tree;
-use coracle_volumes::pod_volumes;
+use coracle_volumes::{dra, pod_volumes};
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
@@ -135,14 +135,19 @@ impl Worker {
     fn tear_down(&mut self, pod: &Arc<Pod>) {
         let (context, uid, pod) = (self.context.clone(), containers::uid(pod).to_owned(), pod.clone());
         context.watches.forget(&uid);
+        context.devices.release(&uid);
         context.volumes.keys.forget_tokens(&uid);
         let work = async move {
+            let unprepared = Box::pin(dra::unprepare(&context.volumes, &uid)).await.inspect_err(|error| {
+                let message = format!("Failed to unprepare dynamic resources: {error}");
+                context.recorder.pod(&pod, EventType::Warning, "FailedUnprepareDynamicResources", message);
+            });
             let result = context.volumes.tear_down(&uid).await;
             if let Err(error) = &result {
                 tracing::warn!(%error, uid, "failed to tear down volumes");
                 context.recorder.pod(&pod, EventType::Warning, "FailedUnmount", error.to_string());
             }
-            (None, Outcome::TornDown(result.is_ok()))
+            (None, Outcome::TornDown(unprepared.is_ok() && result.is_ok()))
         };
         self.start(CancellationToken::new(), work, Outcome::TornDown(false));
     }

@@ -25,7 +25,7 @@ use crate::lifecycle::steps::{Ended, Progress};
 use crate::lifecycle::stop;
 use crate::probe::Verdict;
 use crate::status;
-use crate::status::container_status::ID_SCHEME;
+use crate::status::container_status::runtime_id;
 
 /// How long a status is held back while a container is replaced because its definition changed. Upstream polls
 /// containers once a second, so such a pod seldom shows that it was not ready in between, and its Services keep it.
@@ -348,13 +348,19 @@ impl PodState {
         let renewal = self.renew_at.filter(|_| free).map(|at| facts.instant_of(at));
         let deadline = self.deadline().filter(|_| is_wanted).map(|at| facts.instant_of(at));
         let retry = self.retry_at.filter(|_| idle);
-        let report = self.api.due_at().filter(|_| self.is_reported());
+        let report = self.api.due_at().filter(|_| self.is_reported() && !self.holds_claims());
         [starts, renewal, deadline, retry, report].into_iter().flatten().min()
     }
 
     /// Whether there is anything in the API to write to.
     fn is_reported(&self) -> bool {
         !self.removed && self.deletion != Deletion::Done
+    }
+
+    /// The devices of a pod that the API shows as ended go to other pods, so their drivers must have released them before.
+    fn holds_claims(&self) -> bool {
+        let has_claims = containers::spec(&self.pod).resource_claims.as_ref().is_some_and(|claims| !claims.is_empty());
+        has_claims && !self.torn_down && status::is_terminal(self.status.phase.as_deref())
     }
 
     fn try_later(&mut self, facts: &Facts) {
@@ -444,7 +450,7 @@ impl PodState {
             self.saved = Some(self.status.phase.clone());
             actions.push(Action::Save);
         }
-        if self.is_reported() {
+        if self.is_reported() && !self.holds_claims() {
             let report = self.api.next(&self.status, facts.instant);
             actions.extend(report.map(|change| Action::Report(Box::new(change))));
         }
@@ -628,7 +634,7 @@ fn passed_startup(shown: Option<&Pod>) -> ProbeResults {
     let Some(status) = shown.and_then(|pod| pod.status.as_ref()) else { return results };
     let all = status.container_statuses.iter().chain(&status.init_container_statuses).flatten();
     let started = all.filter(|container| container.started == Some(true));
-    for id in started.filter_map(|container| container.container_id.as_deref()?.strip_prefix(ID_SCHEME)) {
+    for id in started.filter_map(|container| runtime_id(container.container_id.as_deref()?)) {
         results.set(id, ProbeKind::Startup, true);
     }
     results

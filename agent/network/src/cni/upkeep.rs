@@ -6,7 +6,7 @@ use std::time::Duration;
 use coracle_apimachinery::client::Backoff;
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::findings::Finding;
-use futures::StreamExt;
+use futures::{FutureExt, StreamExt};
 
 use super::config::{Chain, ConfigError};
 use super::exec::{self, CallError};
@@ -73,7 +73,8 @@ impl Cni {
     /// Checks the pods of the last agent once; then runs DEL and GC until they succeed, whenever there is a reason.
     pub(crate) async fn clean_up(&self) {
         let attached = self.select(|record| record.state == State::Attached);
-        let checks = futures::stream::iter(attached).for_each_concurrent(CONCURRENCY, |record| self.check(record));
+        let checks = Vec::from_iter(attached.into_iter().map(|record| self.check(record).boxed()));
+        let checks = futures::stream::iter(checks).buffer_unordered(CONCURRENCY).collect::<()>().boxed();
         tokio::join!(checks, async {
             let mut backoff = Backoff::new(RETRY_DELAY.0, RETRY_DELAY.1);
             loop {
@@ -99,9 +100,10 @@ impl Cni {
 
     /// Returns whether no sandbox waits any more.
     async fn retry_deletions(&self) -> bool {
-        let attempts =
-            futures::stream::iter(self.select(Record::is_released)).map(|record| self.retry_deletion(record));
-        let outcomes: Vec<_> = attempts.buffered(CONCURRENCY).collect().await;
+        let attempts = Vec::from_iter(
+            self.select(Record::is_released).into_iter().map(|record| self.retry_deletion(record).boxed()),
+        );
+        let outcomes: Vec<_> = futures::stream::iter(attempts).buffered(CONCURRENCY).collect().boxed().await;
         let errors: Vec<_> = outcomes.into_iter().filter_map(Result::err).collect();
         let finding = errors.first().map(|error| {
             let what = format!("{} ended pods may still hold addresses: {}", errors.len(), explain(error));

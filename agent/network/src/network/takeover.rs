@@ -7,6 +7,7 @@ use std::sync::Arc;
 use coracle_apimachinery::client::watch::Event;
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::findings::Finding;
+use futures::FutureExt;
 use tokio_util::sync::CancellationToken;
 
 use super::{Network, Threads, on_thread};
@@ -18,20 +19,9 @@ use crate::{NetworkConfig, NetworkError, PodAddresses, PodNetworkRequest, host, 
 const BRIDGE_SETTINGS: &str = "/proc/sys/net/bridge";
 
 impl Network {
-    /// As [`start_with_cni`](Self::start_with_cni), for a node that ignores CNI plug-ins.
-    pub async fn start(
-        config: NetworkConfig,
-        parts: super::Parts,
-        client: coracle_apimachinery::client::Client,
-        shutdown: &CancellationToken,
-    ) -> Result<Self, NetworkError> {
-        let cni = crate::cni::Options { is_enabled: false, ..Default::default() };
-        Self::start_with_cni(config, parts, client, cni, shutdown).await
-    }
-
     /// Follows the plug-ins until shutdown, and calls `on_takeover` when running pods may have become outdated. To be run after
     /// [`retain`](crate::PodNetwork::retain). Returns at once on a node that cannot have plug-ins.
-    pub async fn follow_cni(self, on_takeover: impl FnOnce(), shutdown: CancellationToken) {
+    pub async fn follow_cni(self, on_takeover: impl FnOnce() + Send, shutdown: CancellationToken) {
         let Some(cni) = &self.inner.threads.cni else { return };
         let takeover = async {
             if cni.active.subscribe().wait_for(|is_active| *is_active).await.is_ok() {
@@ -39,8 +29,10 @@ impl Network {
                 on_takeover();
             }
         };
-        let all = async { tokio::join!(takeover, cni.follow_configuration(), cni.clean_up()) };
-        shutdown.run_until_cancelled(Box::pin(all)).await;
+        // Boxed, so that the task is small on nodes without plug-ins.
+        let all =
+            futures::future::join_all([takeover.boxed(), cni.follow_configuration().boxed(), cni.clean_up().boxed()]);
+        shutdown.run_until_cancelled(all).boxed().await;
     }
 
     /// Once in a process. The threads have read the state at their start, so for them this may change nothing.

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use super::{FILE, OciRuntime};
 use crate::MountPropagation;
 use crate::capabilities::CapabilitySet;
+use crate::mount_flags::RESTRICTION_OPTIONS;
 use crate::record::{self, ContainerRecord};
 use crate::root_plan::{Bind, RootPlan};
 
@@ -51,6 +52,7 @@ fn complete(mut spec: Value, additions: &Additions<'_>) -> Value {
     spec["ociVersion"] = json!("1.0.2");
     spec["root"]["readonly"] = json!(plan.readonly_root);
     complete_process(&mut spec["process"], additions);
+    crate::cdi::hooks::add_to(&mut spec, &record.hooks);
     // The runtime mounts the cgroups of either version itself.
     let binds: Vec<&Bind> = plan.binds.iter().filter(|bind| !bind.restricted).collect();
     let mut mounts = spec["mounts"].as_array().cloned().unwrap_or_default();
@@ -94,7 +96,7 @@ fn complete_process(process: &mut Value, additions: &Additions<'_>) {
     }
 }
 
-fn bind_mount(Bind { mount, .. }: &Bind) -> Value {
+fn bind_mount(Bind { mount, restrictions, .. }: &Bind) -> Value {
     let propagation = match mount.propagation {
         MountPropagation::Private => "rprivate",
         MountPropagation::HostToContainer => "rslave",
@@ -102,6 +104,7 @@ fn bind_mount(Bind { mount, .. }: &Bind) -> Value {
     };
     let mut options = vec!["rbind", propagation, if mount.readonly { "ro" } else { "rw" }];
     options.extend(mount.recursive_read_only.then_some("rro"));
+    options.extend(RESTRICTION_OPTIONS.iter().filter(|(_, flag)| restrictions & flag != 0).map(|(option, _)| *option));
     json!({"destination": mount.container_path, "type": "bind", "source": mount.host_path, "options": options})
 }
 
@@ -130,7 +133,8 @@ mod tests {
         record.config.linux.resources.oom_score_adj = Some(-997);
         let mount = Mount { container_path: "/v".into(), host_path: "/h".into(), readonly: true, ..Mount::default() };
         let binds = vec![Bind { restricted: true, ..Bind::default() }, Bind { mount, ..Bind::default() }];
-        let plan = RootPlan { binds, readonly_root: true, masked_paths: vec!["/proc/kcore".into()], ..Default::default() };
+        let plan =
+            RootPlan { binds, readonly_root: true, masked_paths: vec!["/proc/kcore".into()], ..Default::default() };
         let (seccomp, device_rules) = (json!({"defaultAction": "SCMP_ACT_ERRNO"}), vec!["c 136:* rwm".to_owned()]);
         let additions =
             Additions { record: &record, plan: &plan, seccomp: Some(&seccomp), device_rules, min_oom_score_adj: 0 };

@@ -36,7 +36,8 @@ impl SandboxRecord {
 
     /// Whether the pod needs a kernel of its own, and the shim reports none that runs.
     pub(crate) fn lacks_kernel(&self, reports: &[Report]) -> bool {
-        let runs = |report: &Report| report.container == self.id && report.started_at.is_some() && report.exit.is_none();
+        let runs =
+            |report: &Report| report.container == self.id && report.started_at.is_some() && report.exit.is_none();
         self.gvisor().is_some() && !reports.iter().any(runs)
     }
 

@@ -52,20 +52,22 @@ fn launch(runtime: &OciRuntime, id: &str, bundle: &Path, has_terminal: bool) -> 
         command.arg("--log").arg(bundle.join(LOG)).args(["--log-format", "json", verb]);
         command
     };
-    let mut create = command("create");
+    let is_guest = runtime.is_gvisor() && !bundle.ends_with(super::gvisor::KERNEL);
+    let (mut create, mut start) = (command("create"), command("start"));
     create.arg("--bundle").arg(bundle).arg("--pid-file").arg(bundle.join(PID));
     if has_terminal {
         create.args(["--console-socket", CONSOLE]);
     } else {
         let stream = |number| take_stream(number).map(super::stream).map_err(|error| format!("take a stream: {error}"));
-        create.stdin(stream(HELPER_STDIN_FD)?).stdout(stream(HELPER_STDOUT_FD)?).stderr(stream(HELPER_STDERR_FD)?);
+        // A container that joins a running gVisor gets the streams of `start`.
+        let giver = if is_guest { &mut start } else { &mut create };
+        giver.stdin(stream(HELPER_STDIN_FD)?).stdout(stream(HELPER_STDOUT_FD)?).stderr(stream(HELPER_STDERR_FD)?);
     }
     finish(create.arg(id), "create")?;
     // The shim will signal this process.
     let pid = read_pid(Path::new(PID)).filter(|pid| is_sibling(*pid));
     let pid = pid.ok_or("create reported no process of the container")?;
-    finish(command("start").arg(id), "start")?;
-    let is_guest = runtime.is_gvisor() && !bundle.ends_with(super::gvisor::KERNEL);
+    finish(start.arg(id), "start")?;
     let pid = if is_guest { fork_monitor(runtime, id)? } else { pid };
     fs::write("pid", pid.to_string()).map_err(|error| format!("record the process: {error}"))
 }
@@ -116,7 +118,8 @@ fn finish(command: &mut Command, verb: &str) -> Result<(), String> {
 /// The last error in a log of JSON lines, on one line.
 fn last_error(log: &str) -> Option<String> {
     let mut entries = log.lines().rev().filter_map(|line| serde_json::from_str::<Value>(line).ok());
-    let entry = entries.find(|entry| entry["level"].as_str().is_some_and(|level| level.eq_ignore_ascii_case("error")))?;
+    let entry =
+        entries.find(|entry| entry["level"].as_str().is_some_and(|level| level.eq_ignore_ascii_case("error")))?;
     let message = entry["msg"].as_str().or(entry["message"].as_str())?;
     Some(message.trim().replace('\n', " ").chars().take(MAX_MESSAGE).collect())
 }

@@ -158,6 +158,11 @@ fn control(kind: u16, payload: &[&[u8]]) -> Bytes {
     frame.freeze()
 }
 
+/// Opens a stream, without an associated one and with the highest priority.
+pub fn syn_stream(stream: u32, headers: &[u8]) -> Bytes {
+    control(SYN_STREAM, &[&stream.to_be_bytes(), &[0; 6], headers])
+}
+
 /// Accepts a stream.
 pub fn syn_reply(stream: u32, headers: &[u8]) -> Bytes {
     control(SYN_REPLY, &[&stream.to_be_bytes(), headers])

@@ -115,12 +115,22 @@ fn text(block: &mut &[u8]) -> Result<String, HeaderError> {
     Ok(String::from_utf8_lossy(bytes).into_owned())
 }
 
-/// The block without headers, which is all that we ever send: stored, after the head of the zlib stream if it is the
-/// first.
+/// The block without headers, which is all that a server sends.
 pub fn empty_block(first: bool) -> Vec<u8> {
+    block(&[], first)
+}
+
+/// A block of a few short headers: stored, after the head of the zlib stream if it is the first.
+pub fn block(headers: &[(&str, &str)], first: bool) -> Vec<u8> {
+    let mut plain = (headers.len() as u32).to_be_bytes().to_vec();
+    for text in headers.iter().flat_map(|(name, value)| [name, value]) {
+        plain.extend_from_slice(&(text.len() as u32).to_be_bytes());
+        plain.extend_from_slice(text.as_bytes());
+    }
     let mut block = if first { vec![0x78, 0x01] } else { Vec::new() };
-    // Not the last block, stored, four bytes: the number of headers.
-    block.extend_from_slice(&[0, 4, 0, 0xfb, 0xff, 0, 0, 0, 0]);
+    // Not the last block, stored, with its length and the complement of that.
+    let length = plain.len() as u16;
+    block.extend([&[0][..], &length.to_le_bytes(), &(!length).to_le_bytes(), &plain].concat());
     // An empty stored block: Go's inflater hands out what it has only when it sees one.
     block.extend_from_slice(&[0, 0, 0, 0xff, 0xff]);
     block

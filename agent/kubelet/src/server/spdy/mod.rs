@@ -6,8 +6,10 @@
 //! | --- | --- |
 //! | [`dictionary`], [`headers`] | header blocks |
 //! | [`frame`] | frames (pure) |
+//! | [`client`] | opens streams at a CRI runtime |
 //! | here | a connection: one task reads, one writes, streams in between |
 
+pub mod client;
 pub mod dictionary;
 pub mod frame;
 pub mod headers;

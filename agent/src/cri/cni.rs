@@ -1,0 +1,151 @@
+//! The built-in network for an external runtime, which gets a pod's network only from a CNI plug-in.
+//!
+//! The plug-in is this program. On ADD it asks the agent to attach the namespace. DEL does nothing: the agent detaches the pod
+//! when it has stopped the sandbox, so a runtime can clean up while no agent runs, and a late DEL cannot hit a later sandbox.
+
+use std::io::{self, Read};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_apimachinery::error_chain::explain;
+use coracle_common::findings::Finding;
+use coracle_common::grpc::{self, Call, Code, GrpcError, Reply};
+use coracle_common::instance::Instance;
+use serde_json::{Value, json};
+
+use super::Remote;
+use super::leave::File;
+use super::traits::Traits;
+
+/// The name of the plug-in, and the first argument with which this program acts as one.
+const PLUGIN: &str = "coracle-cni";
+/// containerd calls this plug-in too. Attaching a pod sets its loopback interface up, so one that does nothing will do.
+const LOOPBACK: &str = "loopback";
+/// Runtimes use the first configuration in the order of names.
+const CONFIGURATION: &str = "00-coracle.conflist";
+const SOCKET: &str = "cni.sock";
+const SERVICE: &str = "coracle.Network";
+const TIMEOUT: Duration = Duration::from_secs(60);
+const MAX_CONFIGURATION: u64 = 1 << 20;
+/// CNI's code for "try again later".
+const TRY_AGAIN: u32 = 11;
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct AttachRequest {
+    #[prost(string, tag = 1)]
+    uid: String,
+    #[prost(string, tag = 2)]
+    netns: String,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct AttachResponse {
+    #[prost(string, repeated, tag = 1)]
+    ips: Vec<String>,
+}
+
+/// What the runtime's folders must hold, the programs first.
+pub(super) fn files(traits: &Traits, instance: &Instance) -> io::Result<Vec<File>> {
+    let program = std::env::current_exe()?;
+    let program = program.as_os_str().as_bytes();
+    let program = String::from_utf8_lossy(program.strip_suffix(b" (deleted)").unwrap_or(program));
+    // Not a link: an installer that copies its `loopback` over one would overwrite this program.
+    let script = format!("#!/bin/sh\nexec '{}' {PLUGIN}\n", program.replace('\'', r"'\''"));
+    let is_foreign = |path: PathBuf| path.metadata().is_ok() && !is_ours(&path);
+    let has_loopback = traits.cni_bin_dirs.iter().any(|folder| is_foreign(folder.join(LOOPBACK)));
+    let names = [PLUGIN].into_iter().chain((!has_loopback).then_some(LOOPBACK));
+    let folder = traits.cni_bin_dirs.first().ok_or(io::ErrorKind::NotFound)?;
+    let programs = names.map(|name| File { path: folder.join(name), text: script.clone(), mode: 0o755 });
+    let plugin = json!({"type": PLUGIN, "socket": instance.run_dir().join(SOCKET)});
+    let text = json!({"cniVersion": "0.3.1", "name": "coracle", "plugins": [plugin]}).to_string();
+    Ok(programs.chain([File { path: traits.cni_conf_dir.join(CONFIGURATION), text, mode: 0o644 }]).collect())
+}
+
+/// Whether a file is one of [`files`], which all name the plug-in, and has not been replaced.
+pub(super) fn is_ours(path: &Path) -> bool {
+    let mut text = String::new();
+    let read = std::fs::File::open(path).and_then(|file| file.take(8192).read_to_string(&mut text));
+    read.is_ok() && text.contains(PLUGIN)
+}
+
+impl Remote {
+    /// Serves the plug-in if the network is the built-in one.
+    pub(super) async fn serve_cni(self: &Arc<Self>) {
+        if self.options.network.is_none() {
+            return;
+        }
+        match grpc::listen(&self.options.instance.run_dir().join(SOCKET)) {
+            Ok(listener) => {
+                let remote = self.clone();
+                grpc::serve(listener, move |call| remote.clone().attach_pod(call)).await;
+            }
+            Err(error) => {
+                let finding = Finding::blocking(format!("cannot listen at {SOCKET}: {error}"), "restart the node");
+                self.options.findings.set("cni-socket", Some(finding));
+            }
+        }
+    }
+
+    async fn attach_pod(self: Arc<Self>, call: Call) -> Result<Reply, GrpcError> {
+        let AttachRequest { uid, netns } = call.message()?;
+        let network = self.options.network.clone().ok_or_else(|| call.unimplemented())?;
+        let config = self.state.lock().pods.get(&uid).filter(|pod| pod.created.is_none()).map(|pod| pod.config.clone());
+        let config = config
+            .ok_or_else(|| GrpcError::status(Code::NotFound, format!("the node is not starting the pod {uid:?}")))?;
+        // A task of its own: a plug-in that is killed must not interrupt the attachment halfway.
+        let attached = tokio::spawn(async move {
+            let addresses = network.attach(&coracle_runtime::network_request(&config, Path::new(&netns))).await;
+            // The sandbox may have been given up, and the pod detached, meanwhile.
+            let _releasing = self.releasing.lock().await;
+            if !self.state.lock().pods.contains_key(&uid) {
+                network.detach(&uid).await?;
+            }
+            addresses
+        });
+        let failed = |message: String| GrpcError::status(Code::Internal, message);
+        let addresses =
+            attached.await.map_err(|error| failed(error.to_string()))?.map_err(|error| failed(explain(&error)))?;
+        Ok(Reply::one(&AttachResponse { ips: addresses.ips.iter().map(ToString::to_string).collect() }))
+    }
+}
+
+/// Acts as the plug-in and exits if this process was started as one.
+pub fn main_if_requested() {
+    if std::env::args_os().nth(1).is_none_or(|argument| argument != PLUGIN) {
+        return;
+    }
+    let config: Value = serde_json::from_reader(io::stdin().take(MAX_CONFIGURATION)).unwrap_or_default();
+    let (mut output, code) = match variable("CNI_COMMAND").as_str() {
+        "VERSION" => (json!({"supportedVersions": ["0.3.0", "0.3.1"]}), 0),
+        "ADD" if config["type"] == LOOPBACK => (json!({"interfaces": [{"name": "lo"}]}), 0),
+        "ADD" => match add(Path::new(config["socket"].as_str().unwrap_or_default())) {
+            Ok(result) => (result, 0),
+            Err(error) => (json!({"code": TRY_AGAIN, "msg": error.to_string()}), 1),
+        },
+        _ => std::process::exit(0),
+    };
+    output["cniVersion"] = json!(config["cniVersion"].as_str().unwrap_or("0.3.1"));
+    println!("{output}");
+    std::process::exit(code);
+}
+
+fn variable(name: &str) -> String {
+    std::env::var(name).unwrap_or_default()
+}
+
+fn add(socket: &Path) -> io::Result<Value> {
+    let arguments = variable("CNI_ARGS");
+    let uid = arguments.split(';').find_map(|pair| pair.strip_prefix("K8S_POD_UID=")).unwrap_or_default();
+    let request = AttachRequest { uid: uid.to_owned(), netns: variable("CNI_NETNS") };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let response = runtime.block_on(grpc::call_unix(socket, SERVICE, "Attach", &request, TIMEOUT, grpc::SMALL));
+    let AttachResponse { ips } = response.map_err(io::Error::other)?;
+    let address = |ip: &String| {
+        let (version, bits) = if ip.contains(':') { ("6", 128) } else { ("4", 32) };
+        json!({"version": version, "address": format!("{ip}/{bits}"), "interface": 0})
+    };
+    let interface = json!({"name": coracle_network::names::POD_LINK, "sandbox": request.netns});
+    Ok(json!({"interfaces": [interface], "ips": ips.iter().map(address).collect::<Vec<_>>()}))
+}

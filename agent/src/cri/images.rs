@@ -1,0 +1,278 @@
+//! The images of an external runtime: pulls with the credentials of pods, who may use what, and garbage collection.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use coracle_images::access::Access;
+use coracle_images::collect::{self, InsufficientSpaceFreed, Thresholds};
+use coracle_images::reference::{is_digest, is_identifier};
+use coracle_images::registry::{Credentials, Registries};
+use coracle_images::{
+    Image, ImageConfig, ImageError, ImageResult, Images, Imported, Progress, PullCredentials, PullPolicy, Reference,
+};
+use coracle_runtime::record;
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+
+use super::Remote;
+use super::endpoint::{CHANGE_TIMEOUT, Endpoint};
+use super::messages::{self as wire, Text};
+
+const COLLECTION_INTERVAL: Duration = Duration::from_secs(300);
+/// The node's status lists the images, and its lease must not wait long for that.
+const LIST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Runtimes end a pull that makes no progress themselves; this ends one in a runtime that hangs.
+const PULL_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
+const ACCESS_FILE: &str = "cri-pulls.json";
+
+pub(crate) struct RemoteImages {
+    runtime: Arc<Remote>,
+    endpoint: Endpoint,
+    /// For the node's own credentials.
+    registries: Arc<Registries>,
+    thresholds: Thresholds,
+    /// Who has pulled from each repository. Images of the others came without a pod, and are for all.
+    access: Mutex<BTreeMap<String, Access>>,
+    /// When each image was first seen, or last pulled or used.
+    last_used: Mutex<BTreeMap<String, Instant>>,
+}
+
+fn failed(error: impl std::error::Error + Send + Sync + 'static) -> ImageError {
+    ImageError::Io { what: "image service".to_owned(), source: io::Error::other(error) }
+}
+
+fn named(reference: &str) -> Option<wire::ImageSpec> {
+    Some(wire::ImageSpec { image: reference.to_owned(), ..wire::ImageSpec::default() })
+}
+
+fn image(image: wire::Image) -> Image {
+    let user = image.uid.map_or(image.username, |uid| uid.value.to_string());
+    let wire::Image { id, repo_tags, repo_digests, size, pinned, .. } = image;
+    Image { id, repo_tags, repo_digests, size, pinned, config: ImageConfig { user, ..ImageConfig::default() } }
+}
+
+fn repositories(image: &Image) -> impl Iterator<Item = String> {
+    image.repo_tags.iter().chain(&image.repo_digests).filter_map(|name| Some(Reference::parse(name).ok()?.name))
+}
+
+fn auth(Credentials { username, secret }: Credentials) -> wire::AuthConfig {
+    if username.is_empty() {
+        wire::AuthConfig { identity_token: secret, ..wire::AuthConfig::default() }
+    } else {
+        wire::AuthConfig { username, password: secret, ..wire::AuthConfig::default() }
+    }
+}
+
+impl RemoteImages {
+    pub(crate) fn new(
+        runtime: Arc<Remote>,
+        socket: PathBuf,
+        registries: Arc<Registries>,
+        thresholds: Thresholds,
+    ) -> Self {
+        let access = Mutex::new(record::load(&runtime.options.agent_dir.join(ACCESS_FILE)).unwrap_or_default());
+        Self {
+            runtime,
+            endpoint: Endpoint::images(socket),
+            registries,
+            thresholds,
+            access,
+            last_used: Mutex::default(),
+        }
+    }
+
+    /// Removes unused images whenever their disk is too full; `report` gets what could not be freed. Never returns.
+    pub(crate) async fn collect(self: Arc<Self>, report: impl Fn(String)) {
+        loop {
+            match self.collect_once().await {
+                Ok(None) => {}
+                Ok(Some(too_little)) => report(too_little.to_string()),
+                Err(error) => tracing::warn!(%error, "image garbage collection failed"),
+            }
+            tokio::time::sleep(COLLECTION_INTERVAL).await;
+        }
+    }
+
+    async fn collect_once(&self) -> ImageResult<Option<InsufficientSpaceFreed>> {
+        let mut unused = self.unused().await?;
+        let disks: wire::ImageFsInfoResponse = self.endpoint.query("ImageFsInfo", &()).await.map_err(failed)?;
+        let folder = disks.image_filesystems.into_iter().find_map(|disk| disk.mountpoint).unwrap_or_default();
+        let wanted = self.thresholds.excess(collect::disk(Path::new(&folder.value)));
+        unused.retain(|(used, _)| used.elapsed() >= self.thresholds.minimum_age);
+        // Images that have just been seen for the first time can go in the next round.
+        let is_first_round = self.last_used.lock().values().all(|used| used.elapsed() < self.thresholds.minimum_age);
+        let freed = self.remove_until(unused, wanted).await?;
+        Ok((freed < wanted && !is_first_round).then_some(InsufficientSpaceFreed { wanted, freed }))
+    }
+
+    /// The images that may go, those unused for the longest time first. Containers of other clients count too.
+    async fn unused(&self) -> ImageResult<Vec<(Instant, Image)>> {
+        let images = self.list().await?;
+        let containers = self.runtime.endpoint.containers(wire::ContainerFilter::default()).await.map_err(failed)?;
+        let names = containers.into_iter().flat_map(|one| [one.image_ref, one.image.unwrap_or_default().image]);
+        let mut used: BTreeSet<String> = names.collect();
+        let sandbox_image = Reference::parse(&self.runtime.state.lock().traits.sandbox_image);
+        used.extend(sandbox_image.into_iter().flat_map(|name| [name.tagged(), name.digested()]).flatten());
+        let mut last_used = self.last_used.lock();
+        last_used.retain(|id, _| images.iter().any(|image| image.id == *id));
+        let mut unused = Vec::new();
+        for image in images {
+            let since = last_used.entry(image.id.clone()).or_insert_with(Instant::now);
+            let mut names = std::iter::once(&image.id).chain(&image.repo_tags).chain(&image.repo_digests);
+            if image.pinned || names.any(|name| used.contains(name)) {
+                *since = Instant::now();
+            } else {
+                unused.push((*since, image));
+            }
+        }
+        unused.sort_by_key(|(since, _)| *since);
+        Ok(unused)
+    }
+
+    /// Returns the bytes that became free.
+    async fn remove_until(&self, images: Vec<(Instant, Image)>, wanted: u64) -> ImageResult<u64> {
+        let (mut freed, mut gone) = (0_u64, BTreeSet::new());
+        for (_, image) in images {
+            if freed >= wanted {
+                break;
+            }
+            self.remove(&image.id).await?;
+            tracing::info!(image = image.id, "unused image removed");
+            freed = freed.saturating_add(image.size);
+            gone.extend(repositories(&image));
+        }
+        if !gone.is_empty() {
+            let left: BTreeSet<String> = self.list().await?.iter().flat_map(repositories).collect();
+            self.change_access(|access| access.retain(|name, _| left.contains(name) || !gone.contains(name)))?;
+        }
+        Ok(freed)
+    }
+
+    fn change_access<T>(&self, change: impl FnOnce(&mut BTreeMap<String, Access>) -> T) -> ImageResult<T> {
+        let mut access = self.access.lock();
+        let before = access.clone();
+        let outcome = change(&mut access);
+        if *access != before {
+            let text = serde_json::to_vec(&*access).map_err(failed)?;
+            let file = self.runtime.options.agent_dir.join(ACCESS_FILE);
+            coracle_common::files::write_durably(&file, &text, 0o600).map_err(failed)?;
+        }
+        Ok(outcome)
+    }
+
+    async fn find(
+        &self,
+        reference: &str,
+        policy: PullPolicy,
+        credentials: &[PullCredentials],
+    ) -> ImageResult<Option<Image>> {
+        let is_id = is_identifier(reference) || is_digest(reference);
+        let name = if is_id { None } else { Some(Reference::parse(reference)?.name) };
+        if policy == PullPolicy::Always {
+            return Ok(None);
+        }
+        let found = self.status(reference).await?.filter(|image| {
+            let access = self.access.lock();
+            // Runtimes also find an image by a prefix of its id, and knowing that does not show that one could pull it.
+            let mut names: Vec<String> = repositories(image).collect();
+            if let Some(name) = name.filter(|name| names.contains(name)) {
+                names = vec![name];
+            }
+            names.iter().filter_map(|name| access.get(name)).all(|access| access.allows(credentials))
+        });
+        match found {
+            None if policy == PullPolicy::Never => Err(ImageError::NeverPull { image: reference.to_owned() }),
+            found => Ok(found.inspect(|image| _ = self.last_used.lock().insert(image.id.clone(), Instant::now()))),
+        }
+    }
+
+    async fn fetch(&self, reference: &str, credentials: &[PullCredentials]) -> ImageResult<Image> {
+        let name = Reference::parse(reference)?;
+        // Restricted first, so that the image is not for all if the agent dies during the pull.
+        let restrict = |access: &mut BTreeMap<String, Access>| {
+            let is_new = !credentials.is_empty() && !access.contains_key(&name.name);
+            is_new && access.insert(name.name.clone(), Access::default()).is_none()
+        };
+        let restricted = self.change_access(restrict)?;
+        let node = self.registries.node_credentials(&name).await.into_iter().map(|own| (Some(own), None));
+        let pod = credentials.iter().map(|shown| (Some(shown.credentials.clone()), Some(shown)));
+        let attempts: Vec<_> = pod.chain(node).chain([(None, None)]).collect();
+        let mut first_error = None;
+        for (credentials, of_pod) in attempts {
+            let request = wire::PullImageRequest { image: named(reference), auth: credentials.map(auth) };
+            match self.endpoint.call::<Text>("PullImage", &request, PULL_TIMEOUT).await {
+                Ok(pulled) => {
+                    // An image for all needs no entry, unless one restricts it.
+                    self.change_access(|access| {
+                        if of_pod.is_some() || access.contains_key(&name.name) {
+                            access.entry(name.name.clone()).or_default().record(of_pod);
+                        }
+                    })?;
+                    return self.status(&pulled.value).await?.ok_or_else(|| ImageError::NotFound(reference.to_owned()));
+                }
+                Err(error) => drop(first_error.get_or_insert(error.cause.to_string())),
+            }
+        }
+        if restricted {
+            self.change_access(|access| access.retain(|known, who| *known != name.name || *who != Access::default()))?;
+        }
+        Err(ImageError::Pull { image: reference.to_owned(), why: first_error.unwrap_or_default() })
+    }
+}
+
+impl Images for RemoteImages {
+    fn list(&self) -> BoxFuture<'_, ImageResult<Vec<Image>>> {
+        Box::pin(async move {
+            let listed: wire::ListImagesResponse =
+                self.endpoint.call("ListImages", &(), LIST_TIMEOUT).await.map_err(failed)?;
+            let mut images: Vec<Image> = listed.images.into_iter().map(image).collect();
+            // Runtimes list them in any order, and every change would be a write of the node's status.
+            images.sort_by(|one, other| other.size.cmp(&one.size).then_with(|| one.id.cmp(&other.id)));
+            Ok(images)
+        })
+    }
+
+    fn status<'a>(&'a self, reference: &'a str) -> BoxFuture<'a, ImageResult<Option<Image>>> {
+        Box::pin(async move {
+            let request = wire::ImageRequest { image: named(reference) };
+            let found: wire::ImageStatusResponse =
+                self.endpoint.query("ImageStatus", &request).await.map_err(failed)?;
+            Ok(found.image.map(image))
+        })
+    }
+
+    fn resolve<'a>(
+        &'a self,
+        reference: &'a str,
+        policy: PullPolicy,
+        credentials: &'a [PullCredentials],
+    ) -> BoxFuture<'a, ImageResult<Option<Image>>> {
+        Box::pin(self.find(reference, policy, credentials))
+    }
+
+    fn pull<'a>(
+        &'a self,
+        reference: &'a str,
+        credentials: &'a [PullCredentials],
+        _: &'a Progress,
+    ) -> BoxFuture<'a, ImageResult<Image>> {
+        Box::pin(self.fetch(reference, credentials))
+    }
+
+    fn import<'a>(&'a self, archive: &'a Path) -> BoxFuture<'a, ImageResult<Imported>> {
+        let source = io::Error::new(io::ErrorKind::Unsupported, "CRI has no import; use the runtime's own tool");
+        Box::pin(std::future::ready(Err(ImageError::Io { what: format!("import {}", archive.display()), source })))
+    }
+
+    fn remove<'a>(&'a self, reference: &'a str) -> BoxFuture<'a, ImageResult<()>> {
+        let request = wire::ImageRequest { image: named(reference) };
+        Box::pin(async move { self.endpoint.end("RemoveImage", &request, CHANGE_TIMEOUT).await.map_err(failed) })
+    }
+
+    fn remove_unused(&self) -> BoxFuture<'_, ImageResult<u64>> {
+        Box::pin(async move { self.remove_until(self.unused().await?, u64::MAX).await })
+    }
+}

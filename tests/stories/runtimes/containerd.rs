@@ -1,0 +1,75 @@
+//! Debian's containerd as the node's runtime.
+
+use super::*;
+use crate::harness::Host;
+use crate::registry::Registry;
+
+const IMAGE: &str = "127.0.0.1:5000/shell:1";
+const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/containerd");
+
+/// The server is dropped first: uninstalling it removes its pods from containerd.
+struct Node {
+    server: Server,
+    daemon: Background,
+    _registry: Registry,
+    folder: tempfile::TempDir,
+}
+
+impl Node {
+    fn start() -> Node {
+        // For this thread and its children only.
+        nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).unwrap();
+        run(Command::new(SCRIPT).arg("isolate"));
+        let (host, folder) = (Host::new(), tempfile::tempdir().unwrap());
+        let registry = Registry::start(&host, &folder.path().join("registry"), 5000, false);
+        registry.push(&host, "shell", "1", 0);
+        let hosts = folder.path().join("certs.d").join(&registry.host);
+        std::fs::create_dir_all(&hosts).unwrap();
+        std::fs::write(hosts.join("hosts.toml"), format!("[host.\"http://{}\"]\n", registry.host)).unwrap();
+        let daemon = Self::daemon(&host, &folder);
+        let socket = folder.path().join("containerd.sock");
+        assert_eventually!(60, "containerd listens", std::fs::metadata(&socket).map_err(|error| error.to_string()));
+        let server = Server::start_on(host, &[&format!("--container-runtime-endpoint=unix://{}", socket.display())]);
+        Node { server, daemon, _registry: registry, folder }
+    }
+
+    fn daemon(host: &Host, folder: &tempfile::TempDir) -> Background {
+        Background(host.command(SCRIPT).arg("run").arg(folder.path()).arg(IMAGE).spawn().unwrap())
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_pod_runs_in_containerd_with_the_built_in_network() {
+    let mut node = Node::start();
+    start_workload(&node.server, "web", IMAGE, None);
+    use_workload(&mut node.server, "web");
+    assert!(field(&node.server, "node/n1", "{.status.nodeInfo.containerRuntimeVersion}").starts_with("containerd://"));
+    await_no_remains(&node.server);
+    assert!(node.server.uninstall().status.success());
+    assert_eq!(std::fs::read_dir(node.folder.path().join("cni/conf")).unwrap().count(), 0);
+}
+
+#[test]
+#[ignore = "slow"]
+fn pods_outlive_containerd_and_the_node_reports_the_outage() {
+    let mut node = Node::start();
+    let containers = [container("web", IMAGE, "trap exit TERM; while :; do busybox sleep 0.2; done")];
+    create_pod(&node.server, "web", json!({"containers": containers}));
+    await_field(&node.server, "pod/web", "{.status.phase}", "Running");
+    node.daemon.0.kill().unwrap();
+    let ready = "{.status.conditions[?(@.type=='Ready')].status}";
+    await_field(&node.server, "node/n1", ready, "False");
+    assert!(field(&node.server, "node/n1", "{.status.conditions[*].message}").contains("containerd.sock"));
+    node.daemon = Node::daemon(&node.server.host, &node.folder);
+    await_field(&node.server, "node/n1", ready, "True");
+    assert_eq!(exec(&node.server, "web", "echo runs").as_deref(), Ok("runs"));
+    assert_eq!(field(&node.server, "pod/web", "{.status.containerStatuses[0].restartCount}"), "0");
+}
+
+#[test]
+#[ignore = "slow"]
+fn fifty_kills_of_the_agent_leak_nothing() {
+    let mut node = Node::start();
+    survive_kills(&mut node.server, IMAGE, &[None]);
+}
