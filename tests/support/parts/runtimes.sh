@@ -1,7 +1,16 @@
-# shellcheck shell=bash
-# The part of tests/run for other runtimes than the built-in one.
+# shellcheck shell=bash disable=SC2154
+# The parts of tests/run for other runtimes than the built-in one. $log is set there.
 
 part_runtimes() {
-	install_packages crun runc runsc
+	install_packages containerd crun runc runsc
 	stories --test-threads=2 --ignored runtimes::
+}
+part_conformance-containerd() { # the conformance tests of sig-node, or those that CONFORMANCE_NAMES lists
+	use_binary
+	install_kubectl
+	install_packages containerd runc
+	tests/conformance/build test
+	chosen_tests
+	[ -n "${CONFORMANCE_NAMES:-}" ] || sed -i '/\[sig-node\]/!d' "$log/names"
+	unshare --mount tests/containerd conformance "$log/$part" "$log/names"
 }

@@ -29,6 +29,7 @@ part_runtime() {
 	for name in root:: isolation:: streams:: escape::masked; do runtime --linux-5.10 "$name" --skip _and_filters_; done
 }
 part_stories() {
+	install_packages runc containernetworking-plugins
 	stories --test-threads=3 --skip=cluster::disk --skip=security:: "${with_clients[@]/#/--skip=}"
 	# Alone: a disk cannot be removed while it is in the mount namespace of another story's server.
 	stories --test-threads=1 cluster::disk
@@ -93,7 +94,11 @@ part_acme() {
 	CGO_ENABLED=0 GOBIN=$tools/pebble go install -C tests/pebble -trimpath tool
 	PATH=$tools/pebble:$PATH stories --test-threads=2 --ignored acme::
 }
-part_faults() { stories --test-threads=1 --ignored --nocapture --skip=acme:: --skip=cluster::upgrade:: --skip=cluster::releases::; }
+part_faults() {
+	local with_own_part=(acme:: cni:: devices:: dra:: runtimes:: cluster::upgrade:: cluster::releases::)
+	stories --test-threads=1 --ignored --nocapture "${with_own_part[@]/#/--skip=}"
+}
+part_cloud() { use_binary; tests/cloud/run; }
 part_previous-release() { # PREVIOUS_BIN saves the build
 	PREVIOUS_BIN=${PREVIOUS_BIN:-$(tests/support/build-commit a0c8229)}
 	export PREVIOUS_BIN

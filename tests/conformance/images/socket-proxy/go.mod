@@ -1,0 +1,3 @@
+module coracle/tests/conformance/images/socket-proxy
+
+go 1.25.0
