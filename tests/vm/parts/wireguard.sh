@@ -50,8 +50,10 @@ sites_connect() {
 	local n
 	on 1 "set -e; $SITES"
 	eventually 300 kube get serviceaccount default
+	for n in 1 2; do start_site_agent $n; done
 	for n in 1 2; do
-		start_site_agent $n
+		# A pod of a node that does not exist is deleted.
+		eventually 600 kube get node "a$n"
 		kube run "p$n" --image coracle.local/hello --overrides "{\"spec\": {\"nodeName\": \"a$n\"}}"
 	done
 	for n in 1 2; do eventually 900 site_pod_ip $n; done
