@@ -67,8 +67,11 @@ fn servers_join_with_a_short_token_and_the_last_one_reports_that_it_has_no_major
     for command in
         [&["member", "remove", "s1"][..], &["token", "rotate"], &["token", "create"], &["node", "revoke", "a1"]]
     {
-        let refused = cluster.hosts[leader].coracle(command).unwrap_err();
-        assert!(refused.contains("no majority") && refused.contains("--cluster-reset"), "{command:?}: {refused}");
+        // A killed server counts as reachable until its last contact has timed out.
+        assert_eventually!(30, format!("{command:?} names the lost majority"), {
+            let refused = cluster.hosts[leader].coracle(command).unwrap_err();
+            if refused.contains("no majority") && refused.contains("--cluster-reset") { Ok(()) } else { Err(refused) }
+        });
     }
     let refused = cluster.kubectl(leader, &["get", "--raw", "/api/v1/namespaces"]).unwrap_err();
     assert!(refused.contains("no majority"), "{refused}");
