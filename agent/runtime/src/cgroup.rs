@@ -7,10 +7,12 @@
 //! | here | finding the hierarchies; creating, emptying and removing cgroups |
 //! | `delegation` | version 2: enabling controllers, also in a container's cgroup namespace |
 //! | `limits` | limits as files; which ones the kernel cannot enforce |
+//! | [`slices`] | cgroups that belong to systemd |
 //! | `usage` | statistics |
 
 mod delegation;
 mod limits;
+pub mod slices;
 #[cfg(any(test, feature = "testing"))]
 #[allow(clippy::unwrap_used, clippy::expect_used, reason = "for tests")]
 pub mod testing;
@@ -138,6 +140,11 @@ impl Hierarchy {
             }
         }
         Ok(())
+    }
+
+    /// Whether any hierarchy has the cgroup.
+    pub fn exists(&self, path: &str) -> bool {
+        self.folders(path).iter().any(|folder| folder.is_dir())
     }
 
     /// Whether the cgroup has this file of a controller.

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use coracle_common::findings::Finding;
 
-use super::cgroup::{Hierarchy, subfolders};
+use super::cgroup::{Hierarchy, slices, subfolders};
 
 const NO_MEMORY: &str = "the kernel's memory cgroup controller is off: containers with a memory limit do not start, \
                          and pods have no overall memory limit";
@@ -34,6 +34,8 @@ pub fn missing_at(path: &str) -> Vec<Finding> {
         let remedy = "mount them: `mount -t cgroup2 none /sys/fs/cgroup` (OpenRC: `rc-update add cgroups boot`)";
         return vec![Finding::blocking("no cgroups are mounted", remedy)];
     };
+    // systemd enables a controller for a slice only once a limit needs it.
+    let path = if slices::unit(path).is_some() { "" } else { path };
     let huge_pages = coracle_host::huge_pages::huge_pages().iter().any(|(_, bytes)| *bytes > 0);
     missing(&cgroups, path, InUse { swap: !super::swap::devices().is_empty(), huge_pages })
 }

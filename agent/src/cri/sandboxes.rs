@@ -17,7 +17,7 @@ use coracle_runtime::{
 use futures::future::BoxFuture;
 use serde_json::Value;
 
-use super::endpoint::{CHANGE_TIMEOUT, QUERY_TIMEOUT};
+use super::endpoint::CHANGE_TIMEOUT;
 use super::messages::{self as wire, Text};
 use super::{Remote, convert, failed};
 
@@ -61,6 +61,10 @@ pub(super) fn load(instance: &Instance) -> io::Result<BTreeMap<String, Pod>> {
 /// Kills what is left of the pods of an earlier agent, and removes their records. Blocks.
 pub(super) fn forget_all(instance: &Instance, cgroups: &cgroup::Hierarchy) -> io::Result<()> {
     load(instance)?.values().for_each(|pod| remove_cgroup(cgroups, &pod.config.linux.cgroup_parent));
+    let slice = cgroup::slices::path(&instance.scoped_name());
+    if cgroups.exists(&slice) {
+        remove_cgroup(cgroups, &slice);
+    }
     fs::remove_dir_all(folder(instance))
 }
 
@@ -68,6 +72,9 @@ fn remove_cgroup(cgroups: &cgroup::Hierarchy, path: &str) {
     // An empty path would be the machine's root.
     if !path.is_empty() {
         cgroups.kill(path, KILL_TIMEOUT);
+        if let Some(Err(error)) = cgroup::slices::unit(path).map(cgroup::slices::stop) {
+            tracing::warn!(%error, "failed to stop a slice");
+        }
         cgroup::remove_everywhere(path);
     }
 }
@@ -114,15 +121,21 @@ impl Remote {
 
     async fn create_sandbox(&self, config: &PodSandboxConfig) -> RuntimeResult<String> {
         let cgroup = self.cgroup_path(&config.linux.cgroup_parent);
-        self.cgroups.create(&cgroup, true).map_err(failed("create the pod's cgroup"))?;
+        if cgroup::slices::unit(&cgroup).is_none() {
+            self.cgroups.create(&cgroup, true).map_err(failed("create the pod's cgroup"))?;
+        }
+        self.limit(cgroup, config.linux.resources.clone()).await?;
         let handler =
             if config.runtime_handler.is_empty() { &self.options.default_handler } else { &config.runtime_handler };
         let request =
             wire::RunPodSandboxRequest { config: Some(self.sandbox_message(config)), runtime_handler: handler.clone() };
-        let id = self.endpoint.create("RunPodSandbox", &request).await?;
-        // Afterwards, because systemd resets the limits of a slice when it starts it.
-        self.cgroups.apply_supported(&cgroup, &config.linux.resources).map_err(failed("set the pod's limits"))?;
-        Ok(id)
+        self.endpoint.create("RunPodSandbox", &request).await
+    }
+
+    async fn limit(&self, cgroup: String, resources: LinuxContainerResources) -> RuntimeResult<()> {
+        let cgroups = self.cgroups.clone();
+        let applied = tokio::task::spawn_blocking(move || cgroups.apply_supported(&cgroup, &resources)).await;
+        applied.unwrap_or_else(|error| Err(error.into())).map_err(failed("set the pod's limits"))
     }
 
     /// Gives back what is held for a pod, and kills what is left in its cgroup.
@@ -131,11 +144,6 @@ impl Remote {
         let Some(cgroup) = cgroup.map(|cgroup| self.cgroup_path(&cgroup)) else { return Ok(()) };
         if let Some(network) = &self.options.network {
             network.detach(uid).await.map_err(|error| RuntimeError::Network(explain(&error)))?;
-        }
-        if let Some(slice) = cgroup.rsplit('/').next().filter(|name| name.ends_with(".slice")) {
-            // systemd keeps a slice whose last process has ended.
-            let mut stop = tokio::process::Command::new("systemctl");
-            let _ = tokio::time::timeout(QUERY_TIMEOUT, stop.args(["stop", slice]).kill_on_drop(true).output()).await;
         }
         let cgroups = self.cgroups.clone();
         let _ = tokio::task::spawn_blocking(move || remove_cgroup(&cgroups, &cgroup)).await;
@@ -265,7 +273,7 @@ impl PodSandboxManager for Remote {
     ) -> BoxFuture<'a, RuntimeResult<()>> {
         Box::pin(async move {
             let cgroup = self.cgroup_path(&self.current_config(sandbox_id).await?.linux.cgroup_parent);
-            self.cgroups.apply_supported(&cgroup, resources).map_err(failed("set the pod's limits"))
+            self.limit(cgroup, resources.clone()).await
         })
     }
 }

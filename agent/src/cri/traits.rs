@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use coracle_common::grpc::Code;
+use coracle_runtime::cgroup::slices;
 use coracle_runtime::{RuntimeResult, RuntimeStatus};
 use serde_json::Value;
 
@@ -62,14 +63,9 @@ impl Traits {
         }
     }
 
-    /// Where the cgroup `a/b` of the instance is: under systemd in `a.slice/a-b.slice`.
+    /// Where a cgroup of the instance is.
     pub(super) fn cgroup_path(&self, cgroup: &str) -> String {
-        if !self.uses_systemd {
-            return cgroup.to_owned();
-        }
-        // A dash separates the levels in the name of a slice.
-        let parts: Vec<String> = cgroup.split('/').map(|part| part.replace('-', "_")).collect();
-        (1..=parts.len()).map(|depth| format!("{}.slice", parts[..depth].join("-"))).collect::<Vec<_>>().join("/")
+        if self.uses_systemd { slices::path(cgroup) } else { cgroup.to_owned() }
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use super::{Hierarchy, write_file};
+use super::{Hierarchy, slices, write_file};
 use crate::LinuxContainerResources;
 
 /// One file to write.
@@ -27,8 +27,15 @@ impl Hierarchy {
         }
     }
 
-    /// Writes the limits that the kernel has files for.
+    /// Writes the limits that the kernel has files for. A [slice](slices) is started with them, which blocks.
     pub fn apply_supported(&self, path: &str, resources: &LinuxContainerResources) -> io::Result<()> {
+        if let Some(unit) = slices::unit(path) {
+            slices::start(unit, self.is_v2(), resources)?;
+            // systemd manages only some hierarchies of version 1.
+            if !self.is_v2() {
+                self.create(path, true)?;
+            }
+        }
         let writes = plan(self.is_v2(), resources);
         for write in &writes {
             let result = self.perform(path, write);
@@ -134,7 +141,7 @@ fn or_max(value: i64) -> String {
 }
 
 /// Shares of version 1 (2..=262144) as a weight of version 2 (1..=10000), the formula of KEP-2254.
-fn weight(shares: u64) -> u64 {
+pub(super) fn weight(shares: u64) -> u64 {
     1 + (shares.clamp(2, 262_144) - 2) * 9_999 / 262_142
 }
 

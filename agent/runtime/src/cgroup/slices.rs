@@ -1,0 +1,123 @@
+//! Cgroups that are slices of systemd, for a CRI runtime with the systemd driver.
+//!
+//! systemd rewrites the files of a slice whenever it reloads or starts a unit nearby, so limits last only as unit properties.
+
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::{fs, io};
+
+use super::limits::weight;
+use crate::LinuxContainerResources;
+
+/// Where `systemctl set-property --runtime` keeps the properties.
+const DROP_INS: &str = "/run/systemd/system.control";
+const SUFFIX: &str = ".slice";
+
+/// The place of the cgroup `a/b` as a slice: `a.slice/a-b.slice`.
+#[must_use]
+pub fn path(cgroup: &str) -> String {
+    // A dash separates the levels in the name of a slice.
+    let parts: Vec<String> = cgroup.split('/').map(|part| part.replace('-', "_")).collect();
+    (1..=parts.len()).map(|depth| parts[..depth].join("-") + SUFFIX).collect::<Vec<_>>().join("/")
+}
+
+/// The unit of a cgroup that is a slice.
+#[must_use]
+pub fn unit(path: &str) -> Option<&str> {
+    path.rsplit('/').next().filter(|name| name.ends_with(SUFFIX))
+}
+
+/// Gives a slice these limits, keeps its others, and starts it. Blocks.
+pub(super) fn start(unit: &str, is_v2: bool, resources: &LinuxContainerResources) -> io::Result<()> {
+    let properties = properties(is_v2, resources);
+    if !properties.is_empty() {
+        systemctl(Command::new("systemctl").args(["set-property", "--runtime", unit]).args(properties))?;
+    }
+    systemctl(Command::new("systemctl").args(["start", unit]))
+}
+
+/// Stops a slice with those below it, which systemd keeps after their last process, and removes their limits. Blocks.
+///
+/// # Errors
+/// systemd refuses or does not respond.
+pub fn stop(unit: &str) -> io::Result<()> {
+    systemctl(Command::new("systemctl").args(["stop", unit]))?;
+    // `systemctl revert` would reload all units of the machine.
+    remove_drop_ins(Path::new(DROP_INS), unit)
+}
+
+fn remove_drop_ins(folder: &Path, unit: &str) -> io::Result<()> {
+    let stem = unit.trim_end_matches(SUFFIX);
+    let is_below = |name: &str| {
+        name.strip_prefix(stem).is_some_and(|rest| rest.starts_with(['-', '.']) && rest.ends_with(".slice.d"))
+    };
+    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    entries
+        .filter(|entry| entry.file_name().to_str().is_some_and(is_below))
+        .try_for_each(|entry| fs::remove_dir_all(entry.path()))
+}
+
+fn properties(is_v2: bool, resources: &LinuxContainerResources) -> Vec<String> {
+    let limit = |value: i64| if value < 0 { "infinity".to_owned() } else { value.to_string() };
+    let period = resources.cpu_period.filter(|period| *period > 0).unwrap_or(100_000);
+    let quota = |quota: i64| match u64::try_from(quota) {
+        // systemd keeps whole percents across a reload, so a fraction is rounded up, as runc does.
+        Ok(quota) => format!("CPUQuota={}%", quota.saturating_mul(100).div_ceil(period)),
+        Err(_) => "CPUQuota=".to_owned(),
+    };
+    let shares = |shares| if is_v2 { format!("CPUWeight={}", weight(shares)) } else { format!("CPUShares={shares}") };
+    let set = |value: Option<i64>| value.filter(|value| *value != 0);
+    [
+        resources.cpu_shares.filter(|shares| *shares > 0).map(shares),
+        set(resources.cpu_quota).map(quota),
+        set(resources.memory_limit_in_bytes).map(|bytes| format!("MemoryMax={}", limit(bytes))),
+        set(resources.pids_limit).map(|count| format!("TasksMax={}", limit(count))),
+    ]
+    .into_iter()
+    .flatten()
+    .collect()
+}
+
+/// `systemctl` itself gives up on a manager that does not respond.
+fn systemctl(command: &mut Command) -> io::Result<()> {
+    let output = command.stdin(Stdio::null()).output();
+    let output = output.map_err(|error| io::Error::new(error.kind(), format!("run systemctl: {error}")))?;
+    if output.status.success() {
+        return Ok(());
+    }
+    Err(io::Error::other(format!("{command:?}: {}", String::from_utf8_lossy(&output.stderr).trim())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn limits_become_properties() {
+        let limited = LinuxContainerResources {
+            cpu_shares: Some(1024),
+            cpu_quota: Some(12_500),
+            memory_limit_in_bytes: Some(1 << 20),
+            pids_limit: Some(-1),
+            ..Default::default()
+        };
+        assert_eq!(
+            properties(true, &limited),
+            ["CPUWeight=39", "CPUQuota=13%", "MemoryMax=1048576", "TasksMax=infinity"]
+        );
+        assert_eq!(properties(false, &limited)[0], "CPUShares=1024");
+        assert_eq!(
+            properties(true, &LinuxContainerResources { cpu_quota: Some(-1), ..Default::default() }),
+            ["CPUQuota="]
+        );
+    }
+
+    #[test]
+    fn only_the_limits_of_a_slice_and_of_those_below_it_are_removed() {
+        let folder = tempfile::tempdir().unwrap();
+        let names = ["a.slice.d", "a-b.slice.d", "ab.slice.d", "a-b.service.d"].map(|name| folder.path().join(name));
+        names.iter().try_for_each(fs::create_dir).unwrap();
+        remove_drop_ins(folder.path(), "a.slice").unwrap();
+        assert_eq!(names.map(|name| name.exists()), [false, false, true, true]);
+    }
+}
