@@ -1,6 +1,6 @@
 //! Containers.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use coracle_common::grpc::Code;
 use coracle_runtime::{
@@ -99,9 +99,11 @@ impl Remote {
         let seconds = timeout.map_or(0, |timeout| timeout.as_secs().max(1));
         let request = wire::ExecSyncRequest { container_id: id.to_owned(), cmd: command.to_vec(), timeout: seconds };
         let limit = timeout.map_or(Duration::MAX, |timeout| timeout.saturating_add(QUERY_TIMEOUT));
+        let begin = Instant::now();
         let wire::ExecSyncResponse { mut stdout, mut stderr, exit_code } =
             match self.endpoint.call("ExecSync", &request, limit).await {
-                Err(error) if error.cause.code() == Some(Code::DeadlineExceeded) => {
+                // containerd does not respond while a child of the killed command keeps its output open.
+                Err(error) if error.cause.code() == Some(Code::DeadlineExceeded) || begin.elapsed() >= limit => {
                     return Err(RuntimeError::Timeout { command: command.join(" ") });
                 }
                 response => response?,

@@ -73,3 +73,17 @@ fn fifty_kills_of_the_agent_leak_nothing() {
     let mut node = Node::start();
     survive_kills(&mut node.server, IMAGE, &[None]);
 }
+
+#[test]
+#[ignore = "slow"]
+fn an_exec_probe_whose_child_hangs_fails() {
+    let node = Node::start();
+    let mut web = container("web", IMAGE, WEB);
+    let command = ["/bin/busybox", "sh", "-c", "[ ! -e /hang ] || busybox sleep 600; true"];
+    web["readinessProbe"] =
+        json!({"exec": {"command": command}, "periodSeconds": 1, "timeoutSeconds": 3, "failureThreshold": 1});
+    create_pod(&node.server, "web", json!({"terminationGracePeriodSeconds": 1, "containers": [web]}));
+    await_field(&node.server, "pod/web", "{.status.containerStatuses[0].ready}", "true");
+    exec(&node.server, "web", "echo > /hang").unwrap();
+    await_field(&node.server, "pod/web", "{.status.containerStatuses[0].ready}", "false");
+}
