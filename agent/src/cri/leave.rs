@@ -1,5 +1,5 @@
 //! What an instance has in an external runtime, recorded in `DATA/agent/cri.json`, and its removal: by `coracle uninstall`,
-//! and by an agent that starts with another runtime.
+//! and by an agent that starts with another runtime or another network.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -49,18 +49,30 @@ fn remove_files<'a>(paths: impl Iterator<Item = &'a PathBuf>) -> io::Result<()> 
     paths.filter(|path| cni::is_ours(path)).try_for_each(fs::remove_file)
 }
 
-/// Removes the instance's pods and files from the runtime that it last used, unless that is the one at `keep`.
-pub(crate) async fn leave(instance: &Instance, agent_dir: &Path, keep: Option<&Path>) -> RuntimeResult<()> {
+/// How an agent is going to use an external runtime.
+#[derive(Clone, Copy)]
+pub(super) struct Next<'a> {
+    pub socket: &'a Path,
+    pub has_built_in_network: bool,
+}
+
+/// Removes the instance's pods and files from the runtime that it last used, unless `next` uses it in the same way. A runtime
+/// releases a pod with its current CNI configuration, so the pods must go before that changes.
+///
+/// A sandbox that the runtime does not remove is an error only once: its processes are killed, and the rest is done.
+pub(super) async fn leave(instance: &Instance, agent_dir: &Path, next: Option<Next<'_>>) -> RuntimeResult<()> {
     let Ok(Record { socket, files }) = record::load(&agent_dir.join(RECORD)) else { return Ok(()) };
-    if keep == Some(&socket) {
+    let same_runtime = next.filter(|next| next.socket == socket);
+    if same_runtime.is_some_and(|next| next.has_built_in_network != files.is_empty()) {
         return Ok(());
     }
-    if tokio::net::UnixStream::connect(&socket).await.is_ok() {
+    let mut outcome = Ok(());
+    if same_runtime.is_some() || tokio::net::UnixStream::connect(&socket).await.is_ok() {
         let endpoint = Endpoint::runtime(socket);
         let label_selector = [(OWNER.to_owned(), instance.id().to_owned())].into();
         for sandbox in endpoint.sandboxes(PodSandboxFilter { label_selector, ..Default::default() }).await? {
             for method in ["StopPodSandbox", "RemovePodSandbox"] {
-                endpoint.end(method, &Text::from(&*sandbox.id), CHANGE_TIMEOUT).await?;
+                outcome = outcome.and(endpoint.end(method, &Text::from(&*sandbox.id), CHANGE_TIMEOUT).await);
             }
         }
     } else {
@@ -70,7 +82,8 @@ pub(crate) async fn leave(instance: &Instance, agent_dir: &Path, keep: Option<&P
     sandboxes::forget_all(instance, &cgroups).map_err(failed("remove the records of pods"))?;
     remove_files(files.iter())
         .and_then(|()| fs::remove_file(agent_dir.join(RECORD)))
-        .map_err(failed("remove the CNI configuration"))
+        .map_err(failed("remove the CNI configuration"))?;
+    outcome
 }
 
 /// For `coracle uninstall`; no agent may run. Does nothing for an instance with the built-in runtime.

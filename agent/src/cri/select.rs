@@ -36,14 +36,16 @@ impl External {
         registries: &Arc<Registries>,
     ) -> RuntimeResult<Option<Self>> {
         let (instance, agent_dir, choice) = (Instance::of(&config.data_dir), config.agent_dir(), &config.runtime);
-        leave::leave(&instance, &agent_dir, choice.endpoint.as_deref()).await?;
+        let has_built_in_network = config.backend != OverlayBackend::None;
+        let next = choice.endpoint.as_deref().map(|socket| leave::Next { socket, has_built_in_network });
+        leave::leave(&instance, &agent_dir, next).await?;
         let Some(socket) = choice.endpoint.clone() else { return Ok(None) };
         let image_socket = choice.image_endpoint.clone().unwrap_or_else(|| socket.clone());
         let options = Options {
             socket,
             instance,
             agent_dir,
-            network: (config.backend != OverlayBackend::None).then(|| network.clone()),
+            network: has_built_in_network.then(|| network.clone()),
             default_handler: choice.handlers.default.clone(),
             logs: config.logs.clone(),
             findings: config.findings.clone(),

@@ -29,8 +29,12 @@ impl Node {
         let daemon = Self::daemon(&host, &folder);
         let socket = folder.path().join("containerd.sock");
         assert_eventually!(60, "containerd listens", std::fs::metadata(&socket).map_err(|error| error.to_string()));
-        let server = Server::start_on(host, &[&format!("--container-runtime-endpoint=unix://{}", socket.display())]);
+        let server = Server::start_on(host, &[&Self::flag(&folder)]);
         Node { server, daemon, _registry: registry, folder }
+    }
+
+    fn flag(folder: &tempfile::TempDir) -> String {
+        format!("--container-runtime-endpoint=unix://{}/containerd.sock", folder.path().display())
     }
 
     fn daemon(host: &Host, folder: &tempfile::TempDir) -> Background {
@@ -86,4 +90,38 @@ fn an_exec_probe_whose_child_hangs_fails() {
     await_field(&node.server, "pod/web", "{.status.containerStatuses[0].ready}", "true");
     exec(&node.server, "web", "echo > /hang").unwrap();
     await_field(&node.server, "pod/web", "{.status.containerStatuses[0].ready}", "false");
+}
+
+#[test]
+#[ignore = "slow"]
+fn running_pods_move_to_the_runtimes_own_network_and_back() {
+    let mut node = Node::start();
+    create_pod(
+        &node.server,
+        "web",
+        json!({"terminationGracePeriodSeconds": 1, "containers": [container("web", IMAGE, WEB)]}),
+    );
+    await_field(&node.server, "pod/web", "{.status.phase}", "Running");
+    let cni = node.folder.path().join("cni");
+    for name in ["ptp", "host-local", "loopback"] {
+        std::fs::copy(format!("/usr/lib/cni/{name}"), cni.join("bin").join(name)).unwrap();
+    }
+    let ipam = json!({"type": "host-local", "subnet": "10.99.0.0/24", "dataDir": cni.join("ipam")});
+    let network = json!({"cniVersion": "0.4.0", "name": "own", "plugins": [{"type": "ptp", "ipam": ipam}]});
+    std::fs::write(cni.join("conf/10-own.conflist"), network.to_string()).unwrap();
+    let is_on = |server: &Server, range: &str| {
+        assert_eventually!(120, format!("the pod is in {range}"), {
+            let (ip, links) = (field(server, "pod/web", "{.status.podIP}"), exec(server, "web", "busybox ip addr")?);
+            if ip.starts_with(range) && links.contains(&format!("inet {ip}/")) { Ok(()) } else { Err(links) }
+        });
+    };
+    let flag = Node::flag(&node.folder);
+    node.server.restart_with(&[&flag, "--flannel-backend=none"]);
+    is_on(&node.server, "10.99.0.");
+    node.server.restart_with(&[&flag, "--flannel-backend=vxlan"]);
+    is_on(&node.server, "10.42.0.");
+    let leases = std::fs::read_dir(cni.join("ipam/own")).unwrap().map(|entry| entry.unwrap().file_name());
+    assert_eq!(leases.filter(|name| name.to_string_lossy().starts_with("10.")).count(), 0);
+    node.server.kubectl(&["delete", "pod", "web", "--timeout=120s"]);
+    await_no_remains(&node.server);
 }
