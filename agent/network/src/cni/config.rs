@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 /// The versions of the specification that are implemented, oldest first.
-const VERSIONS: [&str; 5] = ["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
+const VERSIONS: [&str; 7] = ["0.1.0", "0.2.0", "0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
 const MAX_FILE_BYTES: u64 = 1 << 20;
 const MAX_PLUGINS: usize = 32;
 /// What k3s writes for the flannel inside its own process, which does not run here.
@@ -103,8 +103,9 @@ impl Chain {
         let name = name.ok_or_else(|| invalid("name", get("name"), NAME))?;
         let offered = get("cniVersions").as_array().into_iter().flatten().chain([get("cniVersion")]);
         let version = offered.filter_map(Value::as_str).filter(|version| VERSIONS.contains(version)).max();
-        let version =
-            version.ok_or_else(|| invalid("cniVersion", get("cniVersion"), "0.3.0, 0.3.1, 0.4.0, 1.0.0 or 1.1.0"))?;
+        let version = version.ok_or_else(|| {
+            invalid("cniVersion", get("cniVersion"), "0.1.0, 0.2.0, 0.3.0, 0.3.1, 0.4.0, 1.0.0 or 1.1.0")
+        })?;
         let switch = |field| match get(field) {
             Value::Null => Ok(false),
             Value::Bool(value) => Ok(*value),
@@ -257,7 +258,7 @@ mod tests {
     #[test]
     fn an_error_names_the_field_and_its_value() {
         for (text, expected) in [
-            (r#"{"cniVersion": "0.2.0", "name": "n", "type": "x"}"#, r#"cniVersion is "0.2.0"; expected 0.3.0"#),
+            (r#"{"cniVersion": "0.5.0", "name": "n", "type": "x"}"#, r#"cniVersion is "0.5.0"; expected 0.1.0"#),
             (r#"{"cniVersion": "1.0.0", "type": "x"}"#, "name is missing"),
             (r#"{"cniVersion": "1.0.0", "name": "n", "type": "../sh"}"#, r#"type is "../sh""#),
             (r#"{"cniVersion": "1.0.0", "name": "n", "plugins": []}"#, "plugins is []"),

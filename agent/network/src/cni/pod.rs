@@ -74,6 +74,9 @@ pub fn capabilities(host_ports: &[HostPort], sandbox: &Sandbox) -> Result<Map<St
 struct AddResult {
     interfaces: Option<Vec<Interface>>,
     ips: Option<Vec<Address>>,
+    /// Before version 0.3.0.
+    ip4: Option<Address>,
+    ip6: Option<Address>,
 }
 
 #[derive(Deserialize)]
@@ -86,6 +89,7 @@ struct Interface {
 
 #[derive(Deserialize)]
 struct Address {
+    #[serde(alias = "ip")]
     address: String,
     interface: Option<i64>,
 }
@@ -96,7 +100,7 @@ pub fn addresses(result: &Value, is_ipv6_primary: bool) -> Result<Vec<IpAddr>, C
         AddResult::deserialize(result).map_err(|error| CallError::Invalid(format!("{:.200}", error.to_string())))?;
     let interfaces = result.interfaces.unwrap_or_default();
     let mut ips = Vec::new();
-    for Address { address, interface } in result.ips.unwrap_or_default() {
+    for Address { address, interface } in result.ips.into_iter().flatten().chain(result.ip4).chain(result.ip6) {
         let interface = interface.and_then(|index| interfaces.get(usize::try_from(index).ok()?));
         // Some plug-ins list only the node's end of the link, and refer to that.
         if interface.is_some_and(|found| found.name != POD_LINK && !found.sandbox.is_empty()) {
@@ -131,6 +135,8 @@ mod tests {
         });
         assert_eq!(format!("{:?}", addresses(&result, false).unwrap()), "[10.42.0.2, fd42::2]");
         assert_eq!(format!("{:?}", addresses(&result, true).unwrap()), "[fd42::2, 10.42.0.2]");
+        let old = json!({"cniVersion": "0.2.0", "ip4": {"ip": "10.42.0.2/24"}, "ip6": {"ip": "fd42::2/64"}});
+        assert_eq!(format!("{:?}", addresses(&old, false).unwrap()), "[10.42.0.2, fd42::2]");
         for bad in [
             json!({}),
             json!({"ips": 1}),
