@@ -11,6 +11,8 @@ use serde_json::{Map, Value};
 const VERSIONS: [&str; 7] = ["0.1.0", "0.2.0", "0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
 const MAX_FILE_BYTES: u64 = 1 << 20;
 const MAX_PLUGINS: usize = 32;
+/// The reference plug-ins that run the program in `ipam.type`. Others may implement that type themselves.
+const DELEGATE_IPAM: [&str; 8] = ["bridge", "dummy", "host-device", "ipvlan", "macvlan", "ptp", "tap", "vlan"];
 /// What k3s writes for the flannel inside its own process, which does not run here.
 const K3S_FLANNEL: &str = "rancher/k3s/agent/etc/cni/net.d/10-flannel.conflist";
 
@@ -68,6 +70,12 @@ impl Plugin {
     /// Its `type`, the name of its program.
     pub fn name(&self) -> &str {
         self.0.get("type").and_then(Value::as_str).unwrap_or_default()
+    }
+
+    /// The programs that it needs: its own, and the IPAM plug-in that it is known to run.
+    pub fn programs(&self) -> impl Iterator<Item = &str> {
+        let ipam = self.0.get("ipam").and_then(|ipam| ipam["type"].as_str());
+        [self.name()].into_iter().chain(ipam.filter(|name| !name.is_empty() && DELEGATE_IPAM.contains(&self.name())))
     }
 
     /// Whether it requests a capability argument.
@@ -151,16 +159,28 @@ fn is_name(text: &str) -> bool {
 /// join another network.
 pub fn find(folders: &[PathBuf]) -> Result<Option<Chain>, ConfigError> {
     for folder in folders {
-        let candidates = files(folder, &["conflist", "conf", "json"])?;
-        let Some(path) = candidates.iter().find(|path| !is_foreign(path)) else { continue };
-        let top = read(path)?;
-        // Since 1.1 a list continues in the folder that has the network's name.
-        let name = top.get("name").and_then(Value::as_str).filter(|name| is_name(name) && !top.contains_key("type"));
-        let more = name.map_or(Ok(Vec::new()), |name| files(&folder.join(name), &["conf"]))?;
-        let more = more.iter().take(MAX_PLUGINS + 1).map(|path| read(path).map(Plugin)).collect::<Result<_, _>>()?;
-        return Chain::parse(path, &top, more).map(Some);
+        for path in files(folder, &["conflist", "conf", "json"])?.iter().filter(|path| !is_foreign(path)) {
+            let chain = read_chain(folder, path)?;
+            // CRI-O and many guides install such a file, which gives a pod no address.
+            if chain.plugins.iter().any(|plugin| plugin.name() != "loopback") {
+                return Ok(Some(chain));
+            }
+        }
     }
     Ok(None)
+}
+
+fn read_chain(folder: &Path, path: &Path) -> Result<Chain, ConfigError> {
+    let mut top = read(path)?;
+    if top.get("type").is_some_and(|kind| kind == "loopback") {
+        // CRI-O's has no name.
+        top.entry("name").or_insert_with(|| "lo".into());
+    }
+    // Since 1.1 a list continues in the folder that has the network's name.
+    let name = top.get("name").and_then(Value::as_str).filter(|name| is_name(name) && !top.contains_key("type"));
+    let more = name.map_or(Ok(Vec::new()), |name| files(&folder.join(name), &["conf"]))?;
+    let more = more.iter().take(MAX_PLUGINS + 1).map(|path| read(path).map(Plugin)).collect::<Result<_, _>>()?;
+    Chain::parse(path, &top, more)
 }
 
 /// The networks of other container engines, whose packages use the same folder.
@@ -240,6 +260,23 @@ mod tests {
         assert!(
             found(&[("a/10.conf", "{"), ("a/20.conf", SINGLE)]).unwrap_err().contains("10.conf is not a JSON object")
         );
+    }
+
+    #[test]
+    fn a_network_of_loopback_alone_does_not_count() {
+        let loopback = r#"{"cniVersion": "0.3.1", "type": "loopback"}"#;
+        assert_eq!(found(&[("a/99-loopback.conf", loopback)]), Ok(None));
+        assert_eq!(names(&found(&[("a/00-lo.conf", loopback), ("a/10.conf", SINGLE)]).unwrap().unwrap()), ["ptp"]);
+    }
+
+    #[test]
+    fn a_reference_plugin_also_needs_its_ipam_plugin() {
+        let programs = |name: &str| {
+            let plugin: Plugin =
+                serde_json::from_value(serde_json::json!({"type": name, "ipam": {"type": "own"}})).unwrap();
+            plugin.programs().collect::<Vec<_>>().join(" ")
+        };
+        assert_eq!([programs("bridge"), programs("other")], ["bridge own", "other"]);
     }
 
     #[test]

@@ -196,7 +196,11 @@ impl Cni {
         let Options { is_enabled, conf_dirs, bin_dirs, .. } = &self.options;
         let found = if *is_enabled { config::find(conf_dirs)? } else { None };
         let chain = found.ok_or_else(|| ConfigError::Missing(config::joined(conf_dirs, ", ")))?;
-        chain.plugins.iter().try_for_each(|plugin| config::program(bin_dirs, plugin.name()).map(drop))?;
+        chain
+            .plugins
+            .iter()
+            .flat_map(config::Plugin::programs)
+            .try_for_each(|name| config::program(bin_dirs, name).map(drop))?;
         Ok(chain)
     }
 
