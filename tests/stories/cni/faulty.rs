@@ -93,3 +93,22 @@ fn a_plugin_that_hangs_crashes_or_returns_nonsense_fails_only_its_own_pod() {
     assert!(!netns_of(&id).exists());
     node_is_ready(&server, "True");
 }
+
+#[test]
+fn a_failing_del_does_not_hide_why_add_failed_and_an_idle_plugin_is_not_checked() {
+    let plugins = Plugins::new();
+    let shaper = json!({"type": "moody", "role": "shaper", "capabilities": {"bandwidth": true}});
+    plugins.write("bin/moody", PLUGIN);
+    plugins.configure("test", "1.0.0", &[json!({"type": "moody"}), shaper, json!({"type": "moody", "role": "last"})]);
+    plugins.write("fail-DEL", "");
+    let mut server = plugins.server(&[]);
+    server.apply(&(plain_pod("crashes") + &plain_pod("works")));
+    wait_ready(&server, "works");
+    shows(r#""panic: nil map"; that attempt is not undone yet"#, || events(&server, "crashes"));
+
+    server.kill9();
+    server.start_again();
+    let checked =
+        || Value::from_iter(calls(&plugins, "CHECK", "works").iter().map(|call| call["input"]["role"].clone()));
+    shows(r#"[null,"last"]"#, || Ok(checked().to_string()));
+}

@@ -101,6 +101,14 @@ pub enum CniError {
         /// Its value.
         value: String,
     },
+    /// ADD is not retried until DEL has undone the last attempt.
+    #[error("{add_error}; that attempt is not undone yet: {delete_error}")]
+    Unreleased {
+        /// Why the last attempt failed.
+        add_error: String,
+        /// Why DEL fails.
+        delete_error: String,
+    },
     /// Too many sandboxes wait for DEL.
     #[error("the CNI plug-ins have failed to release {MAX_RELEASED} earlier pods; see `coracle status`")]
     Backlog,
@@ -225,16 +233,21 @@ impl Cni {
                 return Ok(earlier.pod);
             }
             // Its rules could shadow the new ones. But a configuration that was replaced may never work again.
-            let is_current = earlier.chain == chain;
-            self.delete(earlier).await.or_else(|error| if is_current { Err(error) } else { Ok(()) })?;
+            let (is_current, add_error) = (earlier.chain == chain, earlier.add_error.clone());
+            if let Some(error) = self.delete(earlier).await.err().filter(|_| is_current) {
+                let delete_error = explain(&error);
+                return Err(
+                    add_error.map_or(error, |add_error| failed(CniError::Unreleased { add_error, delete_error }))
+                );
+            }
         }
         if self.records.lock().values().filter(|record| record.is_released()).count() >= MAX_RELEASED {
             return Err(failed(CniError::Backlog));
         }
         let record = self.new_record(request, sandbox, chain).map_err(failed)?;
         let added = self.try_add(record.clone()).await;
-        if added.is_err() {
-            self.release(record).await;
+        if let Err(error) = &added {
+            self.release(Record { add_error: Some(explain(error)), ..record }).await;
         }
         added
     }
@@ -254,7 +267,17 @@ impl Cni {
             host_ports: if is_requested(pod::PORT_MAPPINGS) { Vec::new() } else { request.host_ports.clone() },
         };
         let (id, bin_dirs) = (sandbox.id.clone(), self.options.bin_dirs.clone());
-        Ok(Record { id, state: State::Adding, pod, chain, bin_dirs, capabilities, result: Value::Null, failures: 0 })
+        Ok(Record {
+            id,
+            state: State::Adding,
+            pod,
+            chain,
+            bin_dirs,
+            capabilities,
+            result: Value::Null,
+            failures: 0,
+            add_error: None,
+        })
     }
 
     async fn try_add(&self, mut record: Record) -> Result<Attachment, NetworkError> {

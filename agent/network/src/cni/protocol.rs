@@ -60,7 +60,13 @@ impl Caller<'_> {
 
     pub async fn check(&self, record: &Record) -> Result<(), PluginError> {
         if self.chain.is_at_least("0.4.0") && !self.chain.disable_check {
-            for plugin in &self.chain.plugins {
+            // A chained plug-in that got none of its arguments did nothing, and `bandwidth` fails to check that.
+            let is_idle = |plugin: &Plugin| {
+                plugin.0.contains_key("capabilities")
+                    && !record.capabilities.keys().any(|name| plugin.has_capability(name))
+            };
+            for (_, plugin) in self.chain.plugins.iter().enumerate().filter(|(at, plugin)| *at == 0 || !is_idle(plugin))
+            {
                 self.call("CHECK", plugin, Some(record), ("prevResult", &record.result)).await?;
             }
         }

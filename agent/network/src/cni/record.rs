@@ -45,6 +45,9 @@ pub struct Record {
     /// Attempts of DEL that failed in this process.
     #[serde(skip)]
     pub failures: u32,
+    /// Why ADD failed in this process.
+    #[serde(skip)]
+    pub add_error: Option<String>,
 }
 
 impl Record {
