@@ -142,6 +142,9 @@ pub fn parse(table: &[u8]) -> Vec<PathBuf> {
 
 /// Space, tab, newline and backslash are written as `\` and three octal digits.
 fn unescape(field: &[u8]) -> PathBuf {
+    if !field.contains(&b'\\') {
+        return OsString::from_vec(field.to_vec()).into();
+    }
     let mut bytes = Vec::with_capacity(field.len());
     let mut rest = field;
     while let Some((first, after)) = rest.split_first() {

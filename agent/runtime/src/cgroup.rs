@@ -113,6 +113,10 @@ impl Hierarchy {
             Hierarchy::V1(controllers) => {
                 let cpuset = controllers.get("cpuset");
                 for mount in controllers.values().collect::<BTreeSet<_>>() {
+                    // Usually all above it exist.
+                    if Some(mount) != cpuset && make(&mount.join(path)).is_ok() {
+                        continue;
+                    }
                     let mut folder = mount.clone();
                     for part in Path::new(path) {
                         let above = folder.clone();
@@ -270,6 +274,10 @@ fn collect_pids(folder: &Path, found: &mut BTreeSet<i32>) {
 }
 
 fn remove_tree(folder: &Path) -> io::Result<()> {
+    // Most have no children, and listing a cgroup's files costs more than removing it.
+    if fs::remove_dir(folder).is_ok() {
+        return Ok(());
+    }
     let mut result = Ok(());
     for inner in subfolders(folder) {
         result = result.and(remove_tree(&inner));

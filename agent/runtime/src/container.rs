@@ -434,7 +434,7 @@ impl Embedded {
         let folder = self.sandbox_dir(sandbox).join(id);
         unmount(&folder.join("rootfs"));
         for path in [folder.clone(), self.writable_dir(id)] {
-            if let Err(error) = tree::remove(&path)
+            if let Err(error) = super::sandbox::remove_with_mounts(&path)
                 && error.kind() != io::ErrorKind::NotFound
             {
                 tracing::warn!(container = %id, path = %path.display(), %error, "failed to remove the files of a container");

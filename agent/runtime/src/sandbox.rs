@@ -270,10 +270,7 @@ impl Embedded {
         self.kill_cgroup(cgroup.to_owned()).await;
         self.release_sandbox(id, cgroup).await;
         let folder = self.sandbox_dir(id);
-        let removed = tokio::task::spawn_blocking(move || {
-            unmount_below(&folder);
-            tree::remove(&folder)
-        });
+        let removed = tokio::task::spawn_blocking(move || remove_with_mounts(&folder));
         if let Ok(Err(error)) = removed.await
             && error.kind() != std::io::ErrorKind::NotFound
         {
@@ -458,6 +455,17 @@ pub fn sysctl_namespace(name: &str) -> Option<&'static str> {
         _ if name.starts_with("net.") => Some("net"),
         _ => None,
     }
+}
+
+/// Removes a folder and what is mounted in it. The mount table grows with the pods, so it is read only when a mount is in the way.
+pub(crate) fn remove_with_mounts(folder: &Path) -> std::io::Result<()> {
+    tree::remove(folder).or_else(|error| {
+        if error.raw_os_error() != Some(libc::EBUSY) {
+            return Err(error);
+        }
+        unmount_below(folder);
+        tree::remove(folder)
+    })
 }
 
 /// Unmounts everything below a folder, innermost first.

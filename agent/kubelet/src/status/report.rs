@@ -80,7 +80,7 @@ pub fn is_only_newer(old: &PodStatus, new: &PodStatus) -> bool {
 
 /// Whether the API shows something else than what was computed, in what the kubelet owns.
 pub fn differs(uid: &str, api: &PodStatus, computed: &PodStatus) -> bool {
-    patch(uid, api, computed).is_some()
+    api != computed && patch(uid, api, computed).is_some()
 }
 
 /// Writes `new` over `old`. Answers the pod as it then is, `None` when there was nothing to write.
