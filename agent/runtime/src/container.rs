@@ -137,11 +137,12 @@ impl Embedded {
             plan.kernel_mounts = Some(mounts);
         }
         record::save(&folder.join(root_plan::FILE), &plan).map_err(step("plan the container's mounts"))?;
-        if namespace.is_some() {
-            if plan.reaches_node() {
-                let why = "a pod with `hostUsers: false` can have neither Bidirectional mounts nor the node's /dev";
-                return Err(RuntimeError::Invalid(why.to_owned()));
-            }
+        if namespace.is_some() && plan.reaches_node() {
+            let why = "a pod with `hostUsers: false` can have neither Bidirectional mounts nor the node's /dev";
+            return Err(RuntimeError::Invalid(why.to_owned()));
+        }
+        // Hooks before the pivot are the node's programs and need its files.
+        if sandbox.runtime.is_none() && !cdi::hooks::any_before_pivot(&edits.hooks) {
             let stage = Stage::plan(&mut spec);
             stage.save(&folder).map_err(step("plan the container's mounts"))?;
         }

@@ -1,7 +1,8 @@
-//! The root that libcontainer starts from when the pod has a user namespace.
+//! The root that libcontainer starts from.
 //!
-//! libcontainer enters the user namespace first and mounts afterwards, as a user who may neither walk to the pod's files
-//! nor change their owners. So the helper, while it is still the host's root, binds all that is needed into a small file
+//! libcontainer parses the whole mount table for each hierarchy of cgroups, and the node's grows with every pod. It also enters a
+//! user namespace first and mounts afterwards, as a user who may neither walk to the pod's files nor change their owners.
+//! So the helper, while it is still the host's root, binds all that is needed into a small file
 //! system in a mount namespace of its own, and makes that its root:
 //!
 //! ```text
@@ -26,7 +27,7 @@ use serde_json::{Value, json};
 
 use super::record;
 
-/// Name of the plan in the container's folder; absent without a user namespace.
+/// Name of the plan in the container's folder; absent if libcontainer starts from the node's root.
 const FILE: &str = "stage.json";
 
 /// Where the container's folder is in the new root.
