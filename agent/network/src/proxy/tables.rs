@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 
 use super::super::names::{LINK_PREFIX, POD_GATEWAY_V4, POD_GATEWAY_V6};
-use super::super::nft::expr::{Address, Expr, Register, STATE_INVALID, STATE_NEW};
+use super::super::nft::expr::{Address, Expr, Register, STATE_ESTABLISHED, STATE_INVALID, STATE_NEW};
 use super::super::nft::{Family, Hook, KeyType, SetData, SetSpec, Transaction};
 use crate::dns;
 
@@ -246,14 +246,13 @@ impl Settings {
             ("prerouting", "nat", NF_PREROUTING, -100),
             ("output", "nat", NF_OUTPUT, -100),
             ("postrouting", "nat", NF_POSTROUTING, 100),
-            ("clamp", "filter", NF_FORWARD, -150),
             ("forward-filter", "filter", NF_FORWARD, 0),
             ("input-filter", "filter", NF_INPUT, 0),
             ("output-filter", "filter", NF_OUTPUT, 0),
         ] {
             transaction.add_chain(family, name, Some(Hook { kind, number, priority }));
         }
-        for name in ["services", "local-policy", REFUSE] {
+        for name in ["services", "local-policy", CLAMP, REFUSE] {
             transaction.add_chain(family, name, None);
         }
         for (chain, rules) in self.rules() {
@@ -274,7 +273,7 @@ impl Settings {
             ("output", vec![vec![Expr::Jump("services".into())]]),
             ("services", self.services()),
             ("postrouting", self.postrouting()),
-            ("clamp", self.clamp()),
+            (CLAMP, self.clamp()),
             (REFUSE, refuse()),
             ("forward-filter", self.forward_filter()),
             ("input-filter", self.input_filter()),
@@ -287,10 +286,7 @@ impl Settings {
         if self.family == Family::Ip6 {
             return Vec::new();
         }
-        let mut rule = from_pod(true);
-        rule.extend(within(Address::Destination, LOOPBACK, true));
-        rule.push(Expr::Drop);
-        vec![rule]
+        vec![[within(Address::Destination, LOOPBACK, true), from_pod(true), vec![Expr::Drop]].concat()]
     }
 
     /// Before the destination is rewritten: `loadBalancerSourceRanges`.
@@ -430,21 +426,18 @@ impl Settings {
             Some(cidr) => [within(Address::Source, cidr, true), within(Address::Destination, cidr, true)],
             None => [from_pod(true), to_pod(true)],
         };
-        let clamped = pods.into_iter().map(|mut rule| {
-            rule.extend([Expr::L4Proto(0), Expr::Equal(0, vec![libc::IPPROTO_TCP as u8])]);
-            // SYN set, RST not.
-            rule.extend([Expr::TcpFlags(0), Expr::Bitwise(0, vec![0x06], vec![0]), Expr::Equal(0, vec![0x02])]);
-            rule.push(Expr::ClampMss);
-            rule
-        });
-        clamped.collect()
+        pods.into_iter().map(|rule| [rule, vec![Expr::ClampMss]].concat()).collect()
     }
 
+    /// Nearly all packets belong to established connections, and leave after the second rule.
     fn forward_filter(&self) -> Vec<Vec<Expr>> {
-        let mut rules: Vec<Vec<Expr>> = [from_pod(true), to_pod(true)]
-            .into_iter()
-            .map(|link| [link, state(STATE_INVALID), vec![Expr::Drop]].concat())
-            .collect();
+        let mut opening = vec![Expr::L4Proto(0), Expr::Equal(0, vec![libc::IPPROTO_TCP as u8])];
+        // SYN set, RST not.
+        opening.extend([Expr::TcpFlags(0), Expr::Bitwise(0, vec![0x06], vec![0]), Expr::Equal(0, vec![0x02])]);
+        opening.push(Expr::Jump(CLAMP.into()));
+        let mut rules = vec![opening, [state(STATE_ESTABLISHED), vec![Expr::Accept]].concat()];
+        rules
+            .extend([from_pod(true), to_pod(true)].map(|link| [link, state(STATE_INVALID), vec![Expr::Drop]].concat()));
         rules.extend(self.unanswered(None));
         rules
     }
@@ -496,6 +489,7 @@ pub fn within(which: Address, range: IpNet, inside: bool) -> Vec<Expr> {
     vec![Expr::Address(which, 0), Expr::Bitwise(0, mask, flip), test]
 }
 
+const CLAMP: &str = "clamp";
 const REFUSE: &str = "refuse";
 
 pub(crate) const NF_PREROUTING: u32 = 0;
