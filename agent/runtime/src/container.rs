@@ -7,7 +7,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use coracle_common::files;
-use coracle_host::tree;
 use coracle_images::{Image, ImageError};
 use coracle_shim::protocol::{CapabilitySets, Create, Exit, LogSpec, Report, Request};
 use tokio::sync::watch;

@@ -19,6 +19,8 @@ fn a_cdi_device_brings_its_nodes_libraries_and_hooks() {
     let hook = |stage: &str, script: &str| json!({"hookName": stage, "path": "/bin/sh", "args": ["sh", "-c", script], "env": ["PATH=/usr/bin:/bin"]});
     let note = |stage: &str| hook(stage, &format!("echo {stage} >> {}", node.path("stages").display()));
     fs::write(node.path("libgpu.so.1"), "driver\n").unwrap();
+    let scratch =
+        json!({"type": "tmpfs", "hostPath": "tmpfs", "containerPath": "/scratch", "options": ["noexec", "size=2m"]});
     let edits = json!({
         "env": ["GPU=0"],
         "additionalGids": [44],
@@ -26,9 +28,10 @@ fn a_cdi_device_brings_its_nodes_libraries_and_hooks() {
             {"path": "/dev/gpu0", "hostPath": node.make_device("gpu0", 3)},
             {"path": "/dev/gpu/control", "type": "c", "major": 60, "minor": 4, "fileMode": 0o640, "uid": 0, "gid": 44},
         ],
-        "mounts": [{"hostPath": node.path("libgpu.so.1"), "containerPath": "/lib/libgpu.so.1", "options": ["ro", "nosuid", "nodev", "bind"]}],
+        "mounts": [{"hostPath": node.path("libgpu.so.1"), "containerPath": "/lib/libgpu.so.1", "options": ["ro", "nosuid", "nodev", "bind"]}, scratch],
         "hooks": [
-            hook("createContainer", LINK_LIBRARY), hook("startContainer", "echo started > /dev/shm/hook"),
+            hook("createContainer", LINK_LIBRARY), hook("createContainer", r#"grep -q '"pid":1,'"#),
+            hook("startContainer", "echo started > /dev/shm/hook"),
             note("poststop"), note("poststart"), note("createRuntime"), note("prestart"),
         ],
     });
@@ -51,6 +54,8 @@ fn a_cdi_device_brings_its_nodes_libraries_and_hooks() {
     assert_eq!(facts, "driver\nstarted\n0 44\n3c:3 660 7\n3c:4 640 0");
     assert!(node.exec("gpu-0", "cat /dev/gpu/control").ends_with(ALLOWED));
     assert!(node.exec("gpu-0", "grep libgpu /proc/mounts").contains(" ro,nosuid,nodev,"));
+    let scratch = node.exec("gpu-0", "echo > /scratch/file && grep /scratch /proc/mounts");
+    assert!(scratch.contains("tmpfs rw,noexec,") && scratch.contains("size=2048k"), "{scratch}");
     node.has_event("CDI hook \"/bin/sh\": exit status: 3: the driver is too old");
     node.has_event("unresolvable CDI device fake.io/gpu=unknown");
     node.kubectl("delete pod gpu-0");

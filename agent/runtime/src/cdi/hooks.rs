@@ -85,6 +85,8 @@ pub(crate) fn runner_main(mut arguments: impl Iterator<Item = OsString>) -> ! {
                 .try_for_each(|at| run(&record.hooks, at, &state));
         }
         root_setup::attach_before_hooks(bundle)?;
+        // The container's first process, as seen from its namespaces.
+        state["pid"] = json!(std::os::unix::process::parent_id());
         run(&record.hooks, Stage::CreateContainer, &state)
     };
     let Err(why) = work() else { std::process::exit(0) };

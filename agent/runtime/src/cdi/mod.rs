@@ -56,7 +56,8 @@ pub struct Applied {
     mounts: Vec<(String, u64)>,
 }
 
-/// Adds what the container's CDI devices need to `config`. Device nodes that differ from the node's are made in `folder`.
+/// Adds what the container's CDI devices need to `config`. Device nodes that differ from the node's, and
+/// tmpfs mounts, are made in `folder`.
 ///
 /// # Errors
 /// See [`CdiError`].
@@ -112,7 +113,8 @@ impl Applied {
             config.devices.push(device);
         }
         for wanted in &edits.mounts {
-            let (mount, flags) = mount(wanted).map_err(|why| format!("mount of {:?}: {why}", wanted.host_path))?;
+            let made = if wanted.kind == "tmpfs" { tmpfs(wanted, folder) } else { mount(wanted) };
+            let (mount, flags) = made.map_err(|why| format!("mount of {:?}: {why}", wanted.host_path))?;
             config.mounts.retain(|other| clean(&other.container_path) != mount.container_path);
             self.mounts.push((mount.container_path.clone(), flags));
             config.mounts.push(mount);
@@ -184,10 +186,23 @@ fn make_node(node: &specs::DeviceNode, on_node: &Path, folder: &Path) -> io::Res
     Ok(path)
 }
 
+/// Mounts a tmpfs in the container's folder, from where it is bound like any other source.
+fn tmpfs(wanted: &specs::Mount, folder: &Path) -> Result<(Mount, u64), String> {
+    let (settings, options): (Vec<_>, _) = wanted.options.iter().cloned().partition(|option| option.contains('='));
+    let folder = folder.join("tmpfs");
+    let place = fs::create_dir_all(&folder).and_then(|()| Ok(folder.join(fs::read_dir(&folder)?.count().to_string())));
+    let place = place.and_then(|place| fs::create_dir(&place).map(|()| place)).map_err(|error| error.to_string())?;
+    let bind = mount(&specs::Mount { host_path: place.clone(), kind: String::new(), options, ..wanted.clone() })?;
+    let settings = settings.join(",");
+    nix::mount::mount(Some("tmpfs"), &place, Some("tmpfs"), nix::mount::MsFlags::empty(), Some(&*settings))
+        .map_err(|errno| format!("tmpfs with {settings:?}: {}", errno.desc()))?;
+    Ok(bind)
+}
+
 fn mount(wanted: &specs::Mount) -> Result<(Mount, u64), String> {
     let is_bind = wanted.options.iter().any(|option| option == "bind" || option == "rbind");
     if !is_bind && !matches!(wanted.kind.as_str(), "" | "bind" | "none") {
-        return Err(format!("type {:?} is not supported; expected a bind mount", wanted.kind));
+        return Err(format!("type {:?} is not supported; expected a bind mount or tmpfs", wanted.kind));
     }
     if !wanted.container_path.starts_with('/') || !wanted.host_path.is_absolute() {
         return Err("expected absolute paths as hostPath and containerPath".to_owned());
@@ -202,7 +217,8 @@ fn mount(wanted: &specs::Mount) -> Result<(Mount, u64), String> {
             "rw" => mount.readonly = false,
             "slave" | "rslave" => mount.propagation = MountPropagation::HostToContainer,
             "shared" | "rshared" => mount.propagation = MountPropagation::Bidirectional,
-            "bind" | "rbind" | "private" | "rprivate" | "suid" | "dev" | "exec" | "relatime" | "defaults" => {}
+            "bind" | "rbind" | "private" | "rprivate" | "suid" | "dev" | "exec" | "relatime" | "strictatime"
+            | "defaults" => {}
             other => {
                 let unknown = || format!("option {other:?} is not supported; expected one such as ro, nosuid or rbind");
                 flags |= RESTRICTION_OPTIONS.iter().find(|(name, _)| *name == other).ok_or_else(unknown)?.1;

@@ -160,7 +160,7 @@ fn files(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 
 fn read(file: &Path) -> Result<Spec, String> {
     let (mut value, _) = yaml::to_json(&text::read_bytes(file).map_err(|error| error.without_file().to_string())?)?;
-    drop_nulls(&mut value);
+    normalize(&mut value);
     let spec: Spec = serde_json::from_value(value).map_err(|error| error.to_string())?;
     if !VERSIONS.contains(&spec.cdi_version.trim_start_matches('v')) {
         return Err(format!("cdiVersion {:?}: expected one of {}", spec.cdi_version, VERSIONS.join(", ")));
@@ -168,14 +168,27 @@ fn read(file: &Path) -> Result<Spec, String> {
     Ok(spec)
 }
 
-/// Go writes an empty list as null, and reads null as an absent field.
-fn drop_nulls(value: &mut Value) {
+/// Go writes an empty list as null, and reads null as an absent field. It also reads an unquoted number as a string where it
+/// expects one, as in `name: 0`.
+fn normalize(value: &mut Value) {
     match value {
         Value::Object(fields) => {
             fields.retain(|_, field| !field.is_null());
-            fields.values_mut().for_each(drop_nulls);
+            for (key, field) in fields {
+                match (key.as_str(), field) {
+                    ("name", name) => quote(name),
+                    ("args", Value::Array(arguments)) => arguments.iter_mut().for_each(quote),
+                    (_, other) => normalize(other),
+                }
+            }
         }
-        Value::Array(items) => items.iter_mut().for_each(drop_nulls),
+        Value::Array(items) => items.iter_mut().for_each(normalize),
         _ => {}
+    }
+}
+
+fn quote(value: &mut Value) {
+    if value.is_number() || value.is_boolean() {
+        *value = value.to_string().into();
     }
 }

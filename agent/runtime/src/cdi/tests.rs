@@ -43,7 +43,7 @@ fn the_edits_of_a_file_apply_once_before_those_of_its_devices() {
         "etc/a.yaml",
         "cdiVersion: 0.7.0\nkind: a.io/gpu\ncontainerEdits: {env: [ALL=1], additionalGids: [0, 44], hooks: null}\ndevices:
 - {name: '0', containerEdits: {env: [A=0=x], deviceNodes: [{path: /dev/gpu, hostPath: /dev/null, permissions: rw}]}}
-- {name: '1', containerEdits: {mounts: [{hostPath: /bin, containerPath: /lib/gpu/, options: [ro, nosuid, bind]}]}}
+- {name: 1, containerEdits: {mounts: [{hostPath: /bin, containerPath: /lib/gpu/, options: [ro, nosuid, bind]}]}}
 - {name: '2', containerEdits: {env: [UNUSED=1]}}",
     );
     let (config, applied) = node.apply(&["a.io/gpu=0", "a.io/gpu=1", "a.io/gpu=0"]).unwrap();
@@ -87,7 +87,7 @@ fn edits_that_cannot_be_made_are_refused() {
         (json!({"deviceNodes": [{"path": "/dev/null", "type": "b"}]}), "not a device of the given type"),
         (json!({"deviceNodes": [{"path": "/dev/no-such-device"}]}), "No such file"),
         (json!({"hooks": [{"hookName": "createContainer", "path": "sh"}]}), "expected an absolute path"),
-        (mount("tmpfs", "tmpfs", "ro"), "expected a bind mount"),
+        (mount("nfs", "host:/", "ro"), "expected a bind mount or tmpfs"),
         (mount("", "/no/such/file", "ro"), "No such file"),
         (mount("", "/bin", "idmap"), "option \"idmap\""),
     ] {
