@@ -26,8 +26,8 @@ const PORT: u16 = 6443;
 /// Components that `--disable` turns off on one machine.
 pub(super) const MACHINE_COMPONENTS: [&str; 4] = ["cni", "firewall-rules", "kube-proxy", "network-policy"];
 /// Names that k3s users disable and that Coracle never had: accepted, nothing to do.
-pub(super) const ABSENT: [&str; 6] =
-    ["metrics-server", "runtimes", "gateway-api-crd", "ccm", "rolebindings", "flannel"];
+pub(super) const ABSENT: [&str; 7] =
+    ["cloud-controller", "metrics-server", "runtimes", "gateway-api-crd", "ccm", "rolebindings", "flannel"];
 /// The name that k3s has for the component `ingress`.
 pub(super) const TRAEFIK: &str = "traefik";
 

@@ -25,7 +25,8 @@ const COMMON: &[Row] = &[
     unsupported("cloud-provider", "only external providers exist; see docs/clouds.md").unless("external"),
     unsupported("cloud-config", "give it to the provider's cloud controller manager"),
     unsupported("feature-gates", "feature gates are fixed; see docs/compatibility.md").unless(
-        "EphemeralContainers=true GracefulNodeShutdown=true ImageVolume=true InPlacePodVerticalScaling=true \
+        "DevicePluginCDIDevices=true DevicePlugins=true DynamicResourceAllocation=true KubeletPodResources=true \
+         EphemeralContainers=true GracefulNodeShutdown=true ImageVolume=true InPlacePodVerticalScaling=true \
          MixedProtocolLBService=true MutatingAdmissionPolicy=true RotateKubeletServerCertificate=true \
          SidecarContainers=true TTLAfterFinished=true UserNamespacesSupport=true ValidatingAdmissionPolicy=true",
     ),
