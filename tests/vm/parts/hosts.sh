@@ -1,7 +1,7 @@
 # shellcheck shell=bash disable=SC2154
 # Machines that run other software: Docker, ufw, firewalld, dnsmasq, systemd-resolved.
 
-HOST_PACKAGES="busybox-static iptables docker.io ufw firewalld libpam-systemd dnsmasq systemd-resolved"
+HOST_PACKAGES="busybox-static iptables docker.io containernetworking-plugins ufw firewalld libpam-systemd dnsmasq systemd-resolved"
 
 start_later() {
 	on 1 "systemctl enable --now $*"
