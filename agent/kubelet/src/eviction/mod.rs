@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::context::Context;
 use super::status;
-use super::worker::state::PodFailure;
+use super::worker::event::PodFailure;
 use super::worker::{PodStatuses, Published};
 use ceiling::Ceiling;
 use rank::{ContainerUsage, PodUsage};

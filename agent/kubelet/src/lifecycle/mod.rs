@@ -8,6 +8,7 @@
 //! | [`image_pull`] | makes sure that a container has its image |
 //! | [`observed`] | the observed state of a pod |
 //! | [`plan`] | what to do next for a pod that should run |
+//! | `start` | starts one container |
 //! | [`steps`] | executes the steps of a [`plan`] in order |
 //! | [`stop`] | stops containers with their hooks and grace periods |
 
@@ -16,5 +17,6 @@ pub mod hooks;
 pub mod image_pull;
 pub mod observed;
 pub mod plan;
+mod start;
 pub mod steps;
 pub mod stop;

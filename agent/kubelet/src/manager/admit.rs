@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use super::Manager;
 use crate::admission::{self, Situation};
 use crate::status;
-use crate::worker::state::PodFailure;
+use crate::worker::event::PodFailure;
 use crate::worker::{Admission, Wanted, set_aside};
 
 const PREEMPTED: &str = "Preempted in order to admit critical pod";

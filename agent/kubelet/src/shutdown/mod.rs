@@ -27,7 +27,7 @@ use super::context::Context;
 use super::eviction::rank;
 use super::status;
 use super::worker::PodStatuses;
-use super::worker::state::Suspension;
+use super::worker::event::Suspension;
 
 const SOCKET: &str = "shutdown.sock";
 /// The agent's [`GracePeriods`], for a caller that has no configuration.

@@ -11,12 +11,14 @@
 //! | module | what it holds |
 //! | --- | --- |
 //! | [`state`] | the decisions: `step(event) -> actions` (pure) |
+//! | [`event`] | the events and actions |
 //! | [`api_status`] | what the API shows of the pod, and when to write (pure) |
 //! | here | the task: events in, actions out |
 //! | [`set_aside`] | pods whose processing has ended the process |
 //! | `perform` | what the actions do |
 
 pub mod api_status;
+pub mod event;
 mod perform;
 pub mod set_aside;
 pub mod state;
@@ -46,7 +48,8 @@ use crate::lifecycle::observed::Observed;
 use crate::lifecycle::steps::{Progress, Tools};
 use crate::manager::mirror;
 use crate::setup::files;
-use state::{Action, Event, Outcome, PodFailure, PodState};
+use event::{Action, Event, Outcome, PodFailure};
+use state::PodState;
 
 /// What the pod should be now. Later ones replace earlier ones.
 #[derive(Debug, Clone)]

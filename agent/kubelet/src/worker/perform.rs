@@ -10,7 +10,8 @@ use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
-use super::state::{Action, Outcome, PodState};
+use super::event::{Action, Outcome};
+use super::state::PodState;
 use super::{ActionEnd, Worker, set_aside};
 use crate::lifecycle::plan::Step;
 use crate::lifecycle::steps::{Ended, Run, Tools};

@@ -1,0 +1,306 @@
+//! Starts one container: its image, environment, devices, mounts and `postStart` hook.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use coracle_common::pod::containers::{self, ContainerKind};
+use coracle_host::events::EventType;
+use coracle_images::Image;
+use coracle_runtime::{ContainerState, RuntimeError, capabilities};
+use coracle_volumes::{PodVolumes, env_file, subpath};
+use k8s_openapi::api::core::v1::Container;
+
+use super::observed::{Observed, WaitReason};
+use super::steps::{Progress, Run, Tools};
+use super::{hooks, image_pull, stop};
+use crate::devices::Grant;
+use crate::metrics::measured;
+use crate::pod_span;
+use crate::setup::config::{self, ContainerInput};
+use crate::setup::env::{self, EnvError, Environment};
+use crate::setup::{files, nested_mounts, pod_logs, propagation, service_env};
+
+const TOO_LARGE_RETRY_DELAY: Duration = Duration::from_secs(60);
+const DEVICES_RETRY_DELAY: Duration = Duration::from_secs(5);
+
+impl Run {
+    pub(super) async fn start(&self, name: &str, kind: ContainerKind, tools: &mut Tools) -> Result<(), StartError> {
+        let Some(found) = containers::find(&self.pod, name) else { return Ok(()) };
+        let container = found.container.as_ref();
+        let sandbox = self.current_sandbox().await?;
+        // An agent that has just started knows the sandbox but not its volumes.
+        self.set_up_volumes(tools).await.map_err(|_| StartError::Node)?;
+        let image = tokio::select! {
+            image = self.image(container, tools) => image?,
+            () = self.cancel.cancelled() => return Err(StartError::Cancelled),
+        };
+        let attempt = self.attempt(container);
+        let mut environment = self.environment(container, &sandbox.1, &tools.volumes).await?;
+        let grants = self.devices(container, kind, &sandbox.0).await?;
+        for grant in &grants {
+            grant.extend_environment(&mut environment);
+        }
+        let id = self.create(container, kind, attempt, &image, &environment, &grants, &sandbox.0, tools).await?;
+        self.context.recorder.container(&self.pod, name, EventType::Normal, "Created", "Container created");
+        if let Err(error) = pod_logs::announce(&self.context.log_dir(&self.pod), &self.pod, name, attempt, &id) {
+            tracing::warn!(%error, pod = containers::describe(&self.pod), container = name, "failed to create the link to a container's log");
+        }
+        if container.lifecycle.as_ref().is_some_and(|hooks| hooks.post_start.is_some()) {
+            let _ = self.progress.send(Progress::InHook(id.clone()));
+        }
+        if let Err(error) = measured("start_container", self.context.runtime.start_container(&id)).await {
+            let message = error.to_string();
+            let event = format!("Error: {message}");
+            self.context.recorder.container(&self.pod, name, EventType::Warning, "Failed", event);
+            return Err(Failure::new("RunContainerError", message).into());
+        }
+        self.context.recorder.container(&self.pod, name, EventType::Normal, "Started", "Container started");
+        self.post_start(container, &id, &sandbox.1).await?;
+        let _ = self.progress.send(Progress::Started(name.to_owned()));
+        Ok(())
+    }
+
+    async fn current_sandbox(&self) -> Result<(String, Vec<IpAddr>), StartError> {
+        let filter = coracle_runtime::PodSandboxFilter {
+            pod_uid: Some(containers::uid(&self.pod).to_owned()),
+            ..coracle_runtime::PodSandboxFilter::default()
+        };
+        let sandboxes = self.context.runtime.list_pod_sandboxes(&filter).await.unwrap_or_default();
+        let observed = Observed::new(sandboxes, Vec::new());
+        match observed.ready_sandbox() {
+            Some(sandbox) => Ok((sandbox.id.clone(), sandbox.ips.clone())),
+            None => Err(StartError::Node),
+        }
+    }
+
+    /// The next restart count: also a runtime that forgot the last container must not start at 0 again.
+    fn attempt(&self, container: &Container) -> u32 {
+        if let Some(found) = self.observed.latest(&container.name) {
+            return found.metadata.attempt + 1;
+        }
+        files::last_log(&self.context.log_dir(&self.pod).join(&container.name)).map_or(0, |last| last + 1)
+    }
+
+    async fn image(&self, container: &Container, tools: &mut Tools) -> Result<Image, StartError> {
+        image_pull::ensure(&self.context, &self.pod, container, &mut tools.failed_pulls)
+            .await
+            .map_err(|failure| Failure::after(failure.reason, failure.message, failure.retry).into())
+    }
+
+    async fn devices(
+        &self,
+        container: &Container,
+        kind: ContainerKind,
+        sandbox: &str,
+    ) -> Result<Vec<Grant>, StartError> {
+        let allocate = self.context.devices.allocate(containers::uid(&self.pod), sandbox, container, kind);
+        self.cancel.run_until_cancelled(allocate).await.ok_or(StartError::Cancelled)?.map_err(|error| {
+            let (message, reason) = (error.to_string(), "FailedAllocateDevices");
+            self.context.recorder.container(&self.pod, &container.name, EventType::Warning, reason, message.clone());
+            Failure::after("CreateContainerConfigError", message, DEVICES_RETRY_DELAY).into()
+        })
+    }
+
+    async fn environment(
+        &self,
+        container: &Container,
+        ips: &[IpAddr],
+        volumes: &PodVolumes,
+    ) -> Result<Environment, StartError> {
+        let pod = &self.pod;
+        let config_error = |message: String| {
+            let event = format!("Error: {message}");
+            self.context.recorder.container(pod, &container.name, EventType::Warning, "Failed", event);
+            StartError::from(Failure::new("CreateContainerConfigError", message))
+        };
+        let links = containers::spec(pod).enable_service_links.unwrap_or(true);
+        let (shared, own) = (self.context.volumes.shared_reads(), self.context.volumes.reads(pod));
+        let services = service_env::fetch(&shared, containers::namespace(pod), links);
+        let sources = env::fetch(&own, pod, container);
+        let (services, sources) = futures::future::join(services, sources).await;
+        let env_error = |error: EnvError| match error {
+            EnvError::TooLarge(_) | EnvError::Expansion(_) => config_error(error.to_string()).too_large(),
+            _ => config_error(error.to_string()),
+        };
+        let mut sources = sources.map_err(env_error)?;
+        sources.services = services.map_err(|error| config_error(error.to_string()))?;
+        let selectors = env_file::selectors(container);
+        if !selectors.is_empty() {
+            let mounted = volumes.mounted().clone();
+            let read = pod_span::spawn_blocking(move || env_file::read(&selectors, &mounted)).await;
+            sources.files = read.unwrap_or_else(|error| Err(error.to_string())).map_err(config_error)?;
+        }
+        let facts = self.context.node.read().clone();
+        let made = env::environment(pod, container, &sources, ips, &facts).map_err(env_error)?;
+        for message in &made.invalid {
+            let reason = "InvalidEnvironmentVariableNames";
+            self.context.recorder.container(pod, &container.name, EventType::Warning, reason, message.clone());
+        }
+        Ok(made)
+    }
+
+    #[allow(clippy::too_many_arguments, reason = "the parts of one call, each made just before")]
+    async fn create(
+        &self,
+        container: &Container,
+        kind: ContainerKind,
+        attempt: u32,
+        image: &Image,
+        environment: &Environment,
+        grants: &[Grant],
+        sandbox: &str,
+        tools: &mut Tools,
+    ) -> Result<String, StartError> {
+        let pod = &self.pod;
+        let failed = |reason: &str, message: String| {
+            let event = format!("Error: {message}");
+            self.context.recorder.container(pod, &container.name, EventType::Warning, "Failed", event);
+            StartError::from(Failure::new(reason, message))
+        };
+        let pod_dir = self.context.pod_dir(pod);
+        let input = ContainerInput {
+            kind,
+            attempt,
+            image,
+            environment,
+            volumes: tools.volumes.mounted(),
+            pod_dir: &pod_dir,
+            seccomp_dir: &self.context.config.agent_dir().join("seccomp"),
+            seccomp_default: self.context.config.seccomp_default,
+            node_memory: self.context.memory,
+        };
+        let mut setup =
+            config::container(pod, container, &input).map_err(|error| failed("CreateContainerConfigError", error))?;
+        tools
+            .count_program(&setup.config)
+            .map_err(|error| failed("CreateContainerConfigError", error.to_string()).too_large())?;
+        setup.config.cdi_devices.extend(self.context.volumes.dra.cdi_devices(containers::uid(pod), container));
+        setup.config.devices.iter_mut().for_each(|device| device.is_users = self.context.config.nonroot_devices);
+        for grant in grants {
+            grant.extend_config(&mut setup.config, self.context.config.nonroot_devices);
+        }
+        if let Some(target) = containers::target(pod, &container.name) {
+            let running = self.observed.of(target).find(|found| found.state == ContainerState::Running);
+            let missing = || failed("CreateContainerConfigError", format!("unable to find target container {target}"));
+            setup.config.linux.security_context.pid_target = Some(running.ok_or_else(missing)?.id.clone());
+        }
+        let message_file = setup.termination_message.clone();
+        let sub_paths = setup.sub_paths.clone();
+        let name = container.name.clone();
+        let requests = propagation::requests(pod, container, tools.volumes.mounted());
+        let mount_points = nested_mounts::mount_points(pod, container, tools.volumes.mounted());
+        let prepared = pod_span::spawn_blocking(move || {
+            for point in mount_points.iter().filter(|point| !point.exists()) {
+                std::fs::create_dir_all(point).map_err(|error| format!("create the mount point {point:?}: {error}"))?;
+            }
+            // Before the subPaths, whose mounts inherit the propagation.
+            let warnings: Result<Vec<_>, _> = requests.iter().map(propagation::Request::prepare).collect();
+            let warnings = warnings.map_err(|error| error.to_string())?;
+            files::make_termination_message(&message_file).map_err(|error| error.to_string())?;
+            for sub_path in &sub_paths {
+                if let Err(error) = subpath::bind(&sub_path.root, &sub_path.path, &sub_path.target) {
+                    // The details could reveal the node's files.
+                    tracing::warn!(%error, "failed to prepare a subPath");
+                    return Err(format!(
+                        "failed to prepare subPath for volumeMount {:?} of container {name:?}",
+                        sub_path.name
+                    ));
+                }
+            }
+            Ok(warnings)
+        });
+        let warnings = prepared
+            .await
+            .unwrap_or_else(|error| Err(error.to_string()))
+            .map_err(|error| failed("CreateContainerConfigError", error))?;
+        let warn = |reason, message| {
+            self.context.recorder.container(pod, &container.name, EventType::Warning, reason, message);
+        };
+        warnings.into_iter().flatten().for_each(|message| warn("MountNotShared", message));
+        if let Some(name) = capabilities::unknown(&setup.config.linux.security_context.capabilities).next() {
+            warn(
+                "UnknownCapability",
+                format!("capability {name:?} does not exist and is ignored; see capabilities(7)"),
+            );
+        }
+        measured("create_container", self.context.runtime.create_container(sandbox, &setup.config)).await.map_err(
+            |error| {
+                let reason = match error {
+                    RuntimeError::Invalid(_) => "CreateContainerConfigError",
+                    _ => "CreateContainerError",
+                };
+                failed(reason, error.to_string())
+            },
+        )
+    }
+
+    async fn post_start(&self, container: &Container, id: &str, ips: &[IpAddr]) -> Result<(), StartError> {
+        let Some(hook) = container.lifecycle.as_ref().and_then(|hooks| hooks.post_start.as_ref()) else {
+            return Ok(());
+        };
+        let host_ips = self.context.host_ips();
+        let target = hooks::Target {
+            context: &self.context,
+            pod: &self.pod,
+            container,
+            id,
+            ip: config::pod_ips(&self.pod, ips, &host_ips).first().copied(),
+        };
+        let result = tokio::select! {
+            result = hooks::run(hook, &target) => result,
+            () = self.cancel.cancelled() => return Err(StartError::Cancelled),
+        };
+        let Err(error) = result else { return Ok(()) };
+        let message = error.to_string();
+        // The event must not leak what the hook printed.
+        self.context.recorder.container(
+            &self.pod,
+            &container.name,
+            EventType::Warning,
+            "FailedPostStartHook",
+            "PostStartHook failed",
+        );
+        let cause = super::plan::KillCause::Other;
+        let _ = stop::kill(&self.context, &self.pod, id, &container.name, "FailedPostStartHook", cause).await;
+        Err(Failure::new("PostStartHookError", message).into())
+    }
+}
+
+pub(super) enum StartError {
+    Cancelled,
+    Node,
+    Failed(Failure),
+}
+
+impl StartError {
+    /// Every attempt spends a whole budget, so there are few.
+    fn too_large(self) -> Self {
+        match self {
+            Self::Failed(failure) => Self::Failed(Failure { retry: TOO_LARGE_RETRY_DELAY, ..failure }),
+            other => other,
+        }
+    }
+}
+
+impl From<Failure> for StartError {
+    fn from(failure: Failure) -> Self {
+        Self::Failed(failure)
+    }
+}
+
+pub(super) struct Failure {
+    pub waiting: WaitReason,
+    pub retry: Duration,
+}
+
+impl Failure {
+    /// The delay after a failed start comes from the container's own backoff where there is a dead container; this one
+    /// is for containers that could not be made at all.
+    fn new(reason: &str, message: String) -> Self {
+        Self::after(reason, message, Duration::from_secs(2))
+    }
+
+    fn after(reason: &str, message: String, retry: Duration) -> Self {
+        Self { waiting: WaitReason { reason: reason.to_owned(), message }, retry }
+    }
+}
