@@ -9,7 +9,8 @@
 //! | [`service`] | the traits: sandboxes, containers, streams, statistics |
 //! | [`cri`] | their types: sandbox and container configurations, statuses, statistics, events |
 //! | `fake` | a runtime in memory, for tests without a kernel |
-//! | [`embedded`] | the runtime inside the agent: its table of sandboxes and containers, the calls of the traits |
+//! | [`embedded`] | the runtime inside the agent: its table of sandboxes and containers |
+//! | `calls` | its implementation of the traits |
 //! | `sandbox`, `container`, `stream`, `stats` | what those calls do |
 //! | `disk_usage` | how much containers store, measured now and then |
 //! | `device_nodes` | the devices of the node that a container gets |
@@ -45,6 +46,7 @@
 
 pub mod apparmor;
 pub mod block_io;
+mod calls;
 pub mod capabilities;
 pub mod cdi;
 pub mod cgroup;
