@@ -31,6 +31,10 @@ use crate::status::container_status::runtime_id;
 /// containers once a second, so such a pod seldom shows that it was not ready in between, and its Services keep it.
 const REPLACEMENT_DELAY: Duration = Duration::from_secs(1);
 
+/// How long the statuses of a new or deleted pod are merged while its actions follow each other. Most pods get their
+/// sandbox, or stop, within that time, and then cost one write for it. Upstream's polling delays a status by as much.
+const MERGE_WINDOW: Duration = Duration::from_secs(1);
+
 /// The longest delay after a failed resize, which may fail for good: restarts wait for it too.
 const RESIZE_RETRY_DELAY: Duration = Duration::from_secs(5);
 
@@ -86,6 +90,8 @@ pub struct PodState {
     resize_error: Option<String>,
     status: Arc<PodStatus>,
     api: ApiStatus,
+    /// The end of the [`MERGE_WINDOW`], which also closes as soon as no action runs.
+    merge_until: Option<Instant>,
     running: Option<Running>,
     deletion: Deletion,
     torn_down: bool,
@@ -118,6 +124,7 @@ impl PodState {
             grace_limit: u64::MAX,
             status: Arc::new(shown.and_then(|pod| pod.status.clone()).unwrap_or_default()),
             api: ApiStatus::new(shown),
+            merge_until: None,
             running: None,
             deletion: Deletion::NotYet,
             torn_down: false,
@@ -244,13 +251,17 @@ impl PodState {
         let renewal = self.renew_at.filter(|_| free).map(|at| facts.instant_of(at));
         let deadline = self.deadline().filter(|_| is_wanted).map(|at| facts.instant_of(at));
         let retry = self.retry_at.filter(|_| idle);
-        let report = self.api.due_at().filter(|_| self.is_reported() && !self.holds_claims());
-        [starts, renewal, deadline, retry, report].into_iter().flatten().min()
+        let report = self.api.due_at().filter(|_| self.may_report());
+        [starts, renewal, deadline, retry, report, self.merge_until].into_iter().flatten().min()
     }
 
     /// Whether there is anything in the API to write to.
     fn is_reported(&self) -> bool {
         !self.removed && self.deletion != Deletion::Done
+    }
+
+    fn may_report(&self) -> bool {
+        self.is_reported() && !self.holds_claims() && self.merge_until.is_none()
     }
 
     /// The devices of a pod that the API shows as ended go to other pods, so their drivers must have released them before.
@@ -333,6 +344,10 @@ impl PodState {
         self.check_deadline(facts, actions);
         let observed = &self.observed;
         self.probes.retain(|id| observed.by_id(id).is_some());
+        let is_newly_deleted = self.stage == Stage::Running && self.pod.metadata.deletion_timestamp.is_some();
+        if self.status.start_time.is_none() || is_newly_deleted {
+            self.merge_until = Some(facts.instant + MERGE_WINDOW);
+        }
         self.compute(facts);
         if self.stage == Stage::Running && self.must_stop() {
             self.stage = Stage::Stopping;
@@ -342,11 +357,14 @@ impl PodState {
             }
         }
         self.act(facts, actions);
+        // The network policies of other nodes need a pod's address before its containers connect.
+        let has_address = self.stage == Stage::Running && self.status.pod_ip.is_some();
+        self.merge_until.take_if(|until| has_address || self.running.is_none() || *until <= facts.instant);
         if !self.removed && self.saved.as_ref() != Some(&self.status.phase) {
             self.saved = Some(self.status.phase.clone());
             actions.push(Action::Save);
         }
-        if self.is_reported() && !self.holds_claims() {
+        if self.may_report() {
             let report = self.api.next(&self.status, facts.instant);
             actions.extend(report.map(|change| Action::Report(Box::new(change))));
         }

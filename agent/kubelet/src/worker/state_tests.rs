@@ -44,6 +44,10 @@ fn work(actions: Vec<Action>) -> Vec<Action> {
     actions.into_iter().filter(|action| !quiet(action)).collect()
 }
 
+fn reports(actions: &[Action]) -> bool {
+    actions.iter().any(|action| matches!(action, Action::Report(_)))
+}
+
 fn ended(ended: Ended) -> Event {
     Event::Ended(Outcome::Steps { ended, renew_at: None })
 }
@@ -99,8 +103,9 @@ async fn a_pod_leaves_the_api_after_its_volumes_and_its_last_status() {
     let nothing = || Event::Observed(Some(Observed::default()));
     state.step(deleted(30), &facts);
     let actions = state.step(nothing(), &facts);
-    assert!(actions.contains(&Action::TearDown) && actions.iter().any(|action| matches!(action, Action::Report(_))));
+    assert!(actions.contains(&Action::TearDown) && !reports(&actions));
     state.step(Event::Ended(Outcome::TornDown(true)), &facts);
+    assert!(reports(&state.step(nothing(), &facts)));
     assert_eq!(work(state.step(nothing(), &facts)), [], "the status is still being written");
     // The API knows better which class the pod has: that must not keep it for ever.
     let mut shown = pod(json!({"resourceVersion": "7"}));
@@ -136,4 +141,21 @@ async fn a_worker_sleeps_while_there_is_nothing_to_do() {
     facts.instant += Duration::from_secs(3600);
     state.step(Event::Observed(Some(sandbox())), &facts);
     assert_eq!(state.wake_at(&facts), None);
+}
+
+#[tokio::test]
+async fn a_new_pod_is_first_reported_with_its_address_a_failure_or_a_delay() {
+    let (mut facts, nothing) = (facts(), || Event::Observed(Some(Observed::default())));
+    let [mut quick, mut failed, mut slow] = [state(), state(), state()];
+    for state in [&mut quick, &mut failed, &mut slow] {
+        assert!(!reports(&state.step(nothing(), &facts)));
+    }
+    quick.step(ended(Ended::Complete), &facts);
+    assert!(reports(&quick.step(Event::Observed(Some(sandbox())), &facts)));
+    failed.step(ended(Ended::Failed), &facts);
+    assert!(reports(&failed.step(nothing(), &facts)));
+    assert_eq!(slow.wake_at(&facts), Some(facts.instant + MERGE_WINDOW));
+    facts.instant += MERGE_WINDOW;
+    assert!(reports(&slow.step(nothing(), &facts)));
+    assert_eq!(slow.wake_at(&facts), None);
 }
