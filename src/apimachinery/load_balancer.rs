@@ -11,6 +11,8 @@ use serde::{Deserialize, Serialize};
 use crate::address::not_endpoint;
 use crate::metrics::{CONTROLLER_MANAGER_PORT, KUBELET_PORT, SCHEDULER_PORT};
 
+/// The prefix of the provider IDs of nodes without a cloud provider, whose load balancers Coracle serves.
+pub const OWN_PROVIDER: &str = "coracle://";
 /// Counts as `spec.loadBalancerSourceRanges`, separated by commas, where that is empty.
 pub const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 

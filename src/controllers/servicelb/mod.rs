@@ -19,7 +19,7 @@ use std::time::Duration;
 use coracle_apimachinery::client::resource::{ENDPOINT_SLICES, NODES, SERVICES};
 use coracle_apimachinery::client::{Api, Informer, Key, Object, Subscription};
 use coracle_apimachinery::conditions::is_true;
-use coracle_apimachinery::load_balancer::AddressPool;
+use coracle_apimachinery::load_balancer::{AddressPool, OWN_PROVIDER};
 use coracle_controller_runtime::{Controller, EventType, Events, Next, Queue, Reconcile, ReconcileError, Term};
 use futures::future::{BoxFuture, FutureExt};
 use k8s_openapi::api::core::v1::{Node, Service};
@@ -33,8 +33,6 @@ use self::announce::Announcers;
 const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 /// What a cloud controller manager puts on the Services that it serves.
 const CLOUD_FINALIZER: &str = "service.kubernetes.io/load-balancer-cleanup";
-/// What the provider IDs of nodes without a cloud begin with.
-const OWN_PROVIDER: &str = "coracle://";
 /// The packets between nodes: service proxies leave this port alone, whatever a Service says.
 const OVERLAY_PORT: (&str, i32) = ("UDP", 8472);
 /// Changes within this time are one pass.

@@ -1,5 +1,6 @@
 //! What changes with `--cloud-provider external`: a cloud controller manager sets the node's provider ID, addresses and instance type.
 
+use coracle_apimachinery::load_balancer::OWN_PROVIDER;
 use coracle_common::findings::Finding;
 use k8s_openapi::api::core::v1::{Node, NodeStatus, Taint};
 
@@ -9,8 +10,6 @@ use crate::AgentConfig;
 const UNINITIALIZED: &str = "node.cloudprovider.kubernetes.io/uninitialized";
 /// The addresses of `--node-ip`, which the controller checks against those of the instance and puts first.
 pub const PROVIDED_IP: &str = "alpha.kubernetes.io/provided-node-ip";
-/// What the provider IDs of nodes without a cloud provider begin with.
-const OWN_SCHEME: &str = "coracle://";
 
 /// The taints to register with.
 pub fn taints(config: &AgentConfig) -> Vec<Taint> {
@@ -27,7 +26,7 @@ pub fn provider_id(config: &AgentConfig) -> Option<String> {
     config
         .provider_id
         .clone()
-        .or_else(|| (!config.has_cloud_provider).then(|| format!("{OWN_SCHEME}{}", config.node_name)))
+        .or_else(|| (!config.has_cloud_provider).then(|| format!("{OWN_PROVIDER}{}", config.node_name)))
 }
 
 /// The value of [`PROVIDED_IP`].
@@ -43,7 +42,7 @@ pub fn provided_ip_of(node: &Node) -> Option<&String> {
 
 /// Whether the Node was created without a cloud provider, so that no controller will initialize it.
 fn predates_provider(node: &Node) -> bool {
-    node.spec.as_ref().and_then(|spec| spec.provider_id.as_deref()).is_some_and(|id| id.starts_with(OWN_SCHEME))
+    node.spec.as_ref().and_then(|spec| spec.provider_id.as_deref()).is_some_and(|id| id.starts_with(OWN_PROVIDER))
 }
 
 /// Leaves the addresses to the controller. The node only fills in the first ones, since the controller's own pod needs a network.
