@@ -72,6 +72,8 @@ containerd_takes_over() {
 	on 1 'systemctl restart containerd && ctr -n k8s.io images import /var/lib/coracle/agent/images/busybox.tar && rm /var/lib/coracle/agent/images/*'
 	configure 'flannel-backend: vxlan' 'container-runtime-endpoint: /run/containerd/containerd.sock'
 	eventually 900 pod_is_in app 10.42.0.
+	# The bridge plug-in never removes its bridge.
+	on 1 'coracle status 2>&1 | grep "on pods0 overlaps" && ip link del pods0'
 	kube get pod app -o 'jsonpath={.status.containerStatuses[0].containerID}' | grep '^containerd://'
 	has_device_and_limit app
 	eventually 300 resolves_and_connects app
@@ -88,7 +90,7 @@ containerd_survives_reboot() {
 	slices_keep_limits
 }
 containerd_is_left_clean() {
-	on 1 'ip link del pods0 2>/dev/null; rm /etc/coracle/config.yaml.d/*'
+	on 1 'rm /etc/coracle/config.yaml.d/*'
 	on 1 'coracle uninstall'
 	if left_behind | grep -vx /etc/coracle; then return 1; fi
 	on 1 '! { ctr -n k8s.io containers list -q; systemctl list-units --no-legend "coracle*"; ls /run/systemd/system.control /etc/cni/net.d | grep coracle; } | grep .'
