@@ -25,7 +25,7 @@ class Image:
 
 
 def name() -> str:
-    return constant("src/controllers/helm/lib.rs", "IMAGE")
+    return constant("src/helm/lib.rs", "IMAGE")
 
 
 def fetch(given: str | None, architectures: list[Architecture]) -> Image:
