@@ -3,8 +3,8 @@
 use std::process::ExitCode;
 
 use coracle_common::findings;
+use coracle_common::problem::Problem;
 use coracle_node::lock::DataDirLock;
-use coracle_server::admin::status::Problem;
 use http::Method;
 
 use super::agent_status;

@@ -6,7 +6,7 @@ use anyhow::bail;
 use coracle_apimachinery::names;
 use coracle_apimachinery::schedule::Schedule;
 use coracle_server::cluster_settings::{self, values};
-use coracle_server::settings::{Settings, Snapshots};
+use coracle_server::settings::Settings;
 use nix::sys::socket::{getsockopt, sockopt};
 
 use super::args::ServerArgs;
@@ -86,7 +86,7 @@ pub fn check(args: ServerArgs) -> anyhow::Result<Settings> {
     let (Some(node), Some(kubeconfig_mode), true) = (node, kubeconfig_mode, faults.0.is_empty()) else {
         bail!("invalid settings:\n  {}", faults.0.join("\n  "));
     };
-    let snapshots = Snapshots {
+    let snapshots = coracle_server::snapshots::Settings {
         schedule,
         name: args.snapshot_name.clone(),
         retention: if args.snapshot_retention == 0 { usize::MAX } else { args.snapshot_retention },

@@ -13,6 +13,7 @@
 //! | [`link`] | how the API server reaches a node's HTTP service without a port on the node |
 //! | [`overlay`] | the values of `--flannel-backend` |
 //! | [`pod`] | rules that depend only on a pod's specification |
+//! | [`problem`] | an entry in the list of problems of `coracle status` |
 //! | [`query`] | query strings |
 //! | [`tls`] | TLS towards servers outside the cluster's own PKI |
 //! | [`websocket`] | the server side of the WebSocket handshake |
@@ -28,6 +29,7 @@ pub mod join;
 pub mod link;
 pub mod overlay;
 pub mod pod;
+pub mod problem;
 pub mod query;
 pub mod tls;
 pub mod websocket;

@@ -68,6 +68,12 @@ impl Cluster {
         self.node.members().iter().map(|m| Member::new(m.id, &m.name, &m.address)).collect()
     }
 
+    /// The part of this server that backups use.
+    pub fn for_backup(&self) -> crate::offsite::server::Server {
+        let cluster_key = self.keyring.cluster_key.clone();
+        crate::offsite::server::Server { name: self.name.clone(), node: self.node.clone(), cluster_key }
+    }
+
     /// This server as the membership has it.
     pub fn own_state(&self) -> Option<MemberState> {
         self.node.members().into_iter().find(|member| member.id == self.node.id())

@@ -16,8 +16,6 @@ use http::StatusCode;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::Cluster;
-
 /// The key of the [`Record`].
 pub const RECORD: &str = "/coracle/upgrade/cluster-version";
 /// How long the version stays after all servers support a newer one, unless the upgrade names another time.
@@ -86,20 +84,20 @@ impl Record {
 ///
 /// # Errors
 /// The record cannot be read.
-pub fn current(cluster: &Cluster) -> Result<u32, Status> {
-    Record::read(cluster.node.store()).map(|(record, _)| record.version).map_err(Status::internal)
+pub fn current(node: &Node) -> Result<u32, Status> {
+    Record::read(node.store()).map(|(record, _)| record.version).map_err(Status::internal)
 }
 
 /// Passes once the cluster has at least `version`. `what` names the feature, as the subject of a sentence.
 ///
 /// # Errors
 /// 409 while the version is lower, 503 when that cannot be confirmed without a leader.
-pub async fn require(cluster: &Cluster, version: u32, what: &str) -> Result<(), Status> {
-    if current(cluster)? >= version {
+pub async fn require(node: &Node, version: u32, what: &str) -> Result<(), Status> {
+    if current(node)? >= version {
         return Ok(());
     }
-    cluster.node.read_barrier().await.map_err(|error| Status::unavailable(error.to_string()))?;
-    let (record, _) = Record::read(cluster.node.store()).map_err(Status::internal)?;
+    node.read_barrier().await.map_err(|error| Status::unavailable(error.to_string()))?;
+    let (record, _) = Record::read(node.store()).map_err(Status::internal)?;
     if record.version >= version {
         return Ok(());
     }

@@ -99,7 +99,7 @@ pub async fn issue(admin: &Admin, caller: Option<&Identity>, request: IssueReque
     let server = request.server.unwrap_or_else(|| default_url(admin));
     let (server, host) = parse_server(&server, admin.settings.port).map_err(Status::bad_request)?;
     let cluster = &admin.cluster;
-    cluster_version::require(cluster, CLUSTER_VERSION, "coracle kubeconfig").await?;
+    cluster_version::require(&cluster.node, CLUSTER_VERSION, "coracle kubeconfig").await?;
     let token = NewToken::generate().map_err(Status::internal)?;
     change(cluster, |keys| match keys.rotation.as_ref().is_some_and(|rotation| rotation.early) {
         true => Err(PkiError::Rotating),

@@ -33,6 +33,7 @@
 //! | [`snapshots`], [`reset`] | copies of the store on disk; beginning anew from one |
 //! | [`offsite`] | copies of snapshots in S3 |
 //! | [`upgrade`] | takes all machines to another release, and back |
+//! | `upgrade_host` | connects [`crate::upgrade`] to this server's peers and snapshots |
 //! | [`admin`] | the endpoints for the command line |
 //! | [`bootstrap`] | the initial objects of every cluster |
 //! | [`bundled_kinds`] | the kinds of k3s and Traefik that need no definition |
@@ -102,6 +103,7 @@ pub mod standby;
 pub mod startup;
 pub mod startup_listener;
 pub mod upgrade;
+mod upgrade_host;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};

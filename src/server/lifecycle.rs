@@ -23,9 +23,8 @@ use crate::open::{self, Opened};
 use crate::running::Running;
 use crate::security::Security;
 use crate::startup::Readiness;
-use crate::upgrade::{self, machines::Machines};
 use crate::{RestartAction, Settings, admin_kubeconfig, service_network};
-use crate::{address, api_address, encryption, join, metrics, peering, rotation};
+use crate::{address, api_address, encryption, join, metrics, peering, rotation, upgrade_host};
 
 /// How long each part may take to end after a signal; the whole must be done within 5 s.
 const STOP_TIMEOUT: Duration = Duration::from_millis(2500);
@@ -101,8 +100,8 @@ impl Server {
         protocols.on_path(api_address::peer::PREFIX, renewals);
         let checked = api.clone();
         upgrader.set_readiness(Box::new(move || checked.health().unready()));
-        let machines = Machines { cluster: cluster.clone(), links: api.links().clone(), own: upgrader };
-        protocols.on_path(upgrade::machines::PEER_PREFIX, machines.peer_handler());
+        let machines = upgrade_host::machines(&cluster, &settings, api.links().clone(), upgrader);
+        protocols.on_path(crate::upgrade::machines::PEER_PREFIX, machines.peer_handler());
         protocols.on_path(peering::PREFIX, peering::handler(cluster.clone()));
         let names = address::certificate_names(&settings, &cluster);
         let (listener, leaf) = security.listen(settings.listen(), names, protocols).await?;
@@ -133,7 +132,7 @@ impl Server {
         if let Some(ip) = settings.node.metrics_address {
             metrics::open_ports(&api, ip).await?;
         }
-        let upgrade = shutdown.clone().run_until_cancelled_owned(upgrade::leader::run(machines, readiness.clone()));
+        let upgrade = shutdown.clone().run_until_cancelled_owned(upgrade_host::run(machines, readiness.clone()));
         let mut tasks = vec![
             ("flow control", tokio::spawn(api.flow().clone().run(shutdown.clone()))),
             ("listener", tokio::spawn(listener.serve(service, shutdown.clone()))),

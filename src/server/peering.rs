@@ -78,8 +78,9 @@ async fn answer(
     let peer = peer.ok_or_else(Status::unauthorized)?;
     match (request.method(), request.uri().path()) {
         (&Method::GET, STATE) => {}
-        (&Method::GET, crate::offsite::record::PEER_PATH) => {
-            let view = serde_json::to_string(&crate::offsite::record::own_view(cluster)).map_err(Status::internal)?;
+        (&Method::GET, crate::admin::offsite::PEER_PATH) => {
+            let view = crate::offsite::record::own_view(&cluster.for_backup());
+            let view = serde_json::to_string(&view).map_err(Status::internal)?;
             return Ok(respond(StatusCode::OK, "application/json", view.into()));
         }
         (&Method::GET, SEALING_KEYS) => {

@@ -53,8 +53,14 @@ impl Running {
         tasks.push(("token uses", tokio::spawn(shutdown.clone().run_until_cancelled_owned(uses).map(drop))));
         let kms = encryption::kms::follow(cluster.keyring.cluster_key.clone(), settings.node.findings.clone());
         tasks.push(("KMS", tokio::spawn(shutdown.clone().run_until_cancelled_owned(kms).map(drop))));
-        let scheduled = snapshots::run(cluster.clone(), settings.clone(), shutdown.clone());
-        tasks.push(("snapshots", tokio::spawn(scheduled)));
+        let scheduled = snapshots::Task {
+            server: cluster.for_backup(),
+            settings: settings.snapshots.clone(),
+            data_dir: settings.data_dir.clone(),
+            resolv_conf: settings.node.resolv_conf.clone(),
+            findings: settings.node.findings.clone(),
+        };
+        tasks.push(("snapshots", tokio::spawn(snapshots::run(scheduled, shutdown.clone()))));
         let superseded = CancellationToken::new();
         let (api, readiness) = (self.api.clone(), self.readiness.clone());
         let follow = startup::follow_membership(

@@ -81,7 +81,7 @@ pub struct Settings {
     /// Run a node.
     pub agent: bool,
     /// Snapshots of the store.
-    pub snapshots: Snapshots,
+    pub snapshots: crate::snapshots::Settings,
     /// Who may call besides the holders of the cluster's own credentials, and who decides what they may do.
     pub access: super::access::AccessSettings,
     /// Which admission plug-ins run, and their configuration.
@@ -100,21 +100,6 @@ pub struct Settings {
     pub cluster_reset: bool,
     /// A snapshot to begin from when resetting.
     pub restore_path: Option<PathBuf>,
-}
-
-/// When snapshots are taken, and where they lie.
-#[derive(Debug, Clone)]
-pub struct Snapshots {
-    /// A cron schedule; none: only on demand.
-    pub schedule: Option<String>,
-    /// What the names of scheduled ones begin with.
-    pub name: String,
-    /// How many scheduled ones are kept.
-    pub retention: usize,
-    /// The folder.
-    pub dir: PathBuf,
-    /// Where copies go.
-    pub s3: crate::offsite::options::Options,
 }
 
 impl Settings {

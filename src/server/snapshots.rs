@@ -15,9 +15,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::cluster::Cluster;
-use super::offsite;
-use super::settings::{Settings, Snapshots};
+use crate::offsite;
+use crate::offsite::server::Server;
 
 /// What snapshot files end with.
 const SUFFIX: &str = ".snapshot";
@@ -27,6 +26,36 @@ pub const SCHEDULED: &str = "scheduled";
 pub const ON_DEMAND: &str = "on-demand";
 /// The clock may be set while we wait: never sleep longer at once.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// When snapshots are taken, and where they lie.
+#[derive(Debug, Clone)]
+pub struct Settings {
+    /// A cron schedule; none: only on demand.
+    pub schedule: Option<String>,
+    /// What the names of scheduled ones begin with.
+    pub name: String,
+    /// How many scheduled ones are kept.
+    pub retention: usize,
+    /// The folder.
+    pub dir: PathBuf,
+    /// Where copies go.
+    pub s3: offsite::options::Options,
+}
+
+/// The inputs of [`run`].
+#[derive(Clone)]
+pub struct Task {
+    /// The server whose store is saved.
+    pub server: Server,
+    /// The schedule and the destinations.
+    pub settings: Settings,
+    /// Holds the temporary snapshot of a retried upload.
+    pub data_dir: PathBuf,
+    /// The resolver file for the name of the S3 endpoint.
+    pub resolv_conf: PathBuf,
+    /// Where a failed snapshot is reported.
+    pub findings: Findings,
+}
 
 /// A file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,7 +74,7 @@ pub struct Snapshot {
 ///
 /// # Errors
 /// The name is none, the file cannot be written, or the store has stopped.
-pub async fn save(cluster: &Cluster, dir: &Path, prefix: &str) -> anyhow::Result<Snapshot> {
+pub async fn save(server: &Server, dir: &Path, prefix: &str) -> anyhow::Result<Snapshot> {
     if let Err(why) = check_name(prefix) {
         bail!("the name {prefix:?} {why}");
     }
@@ -53,8 +82,8 @@ pub async fn save(cluster: &Cluster, dir: &Path, prefix: &str) -> anyhow::Result
     // One after the other: a name that is free stays free until its file is there.
     static WRITING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
     let _writing = WRITING.lock().await;
-    let path = free(dir, &format!("{prefix}-{}", cluster.name), Timestamp::now().as_second());
-    cluster.node.save_snapshot(&path).await.with_context(|| format!("write {}", path.display()))?;
+    let path = free(dir, &format!("{prefix}-{}", server.name), Timestamp::now().as_second());
+    server.node.save_snapshot(&path).await.with_context(|| format!("write {}", path.display()))?;
     describe(&path).with_context(|| format!("{} is missing after it was written", path.display()))
 }
 
@@ -136,20 +165,15 @@ pub fn delete(dir: &Path, name: &str) -> anyhow::Result<Vec<Snapshot>> {
 }
 
 /// Takes snapshots by the schedule and uploads them until `shutdown`; every server takes its own.
-pub async fn run(cluster: Cluster, settings: Settings, shutdown: CancellationToken) {
+pub async fn run(task: Task, shutdown: CancellationToken) {
     let (written, to_upload) = watch::channel(PathBuf::new());
-    let uploads = Box::pin(offsite::schedule::run(cluster.clone(), settings.clone(), to_upload));
-    let local = follow_schedule(&cluster, &settings.snapshots, &settings.node.findings, &written, &shutdown);
+    let uploads = Box::pin(offsite::schedule::run(&task, to_upload));
+    let local = follow_schedule(&task, &written, &shutdown);
     tokio::join!(shutdown.run_until_cancelled(uploads), local);
 }
 
-async fn follow_schedule(
-    cluster: &Cluster,
-    settings: &Snapshots,
-    findings: &Findings,
-    written: &watch::Sender<PathBuf>,
-    shutdown: &CancellationToken,
-) {
+async fn follow_schedule(task: &Task, written: &watch::Sender<PathBuf>, shutdown: &CancellationToken) {
+    let Task { server, settings, findings, .. } = task;
     let Some(text) = &settings.schedule else { return };
     let schedule = match Schedule::parse(text, TimeZone::system()) {
         Ok(schedule) => schedule,
@@ -167,7 +191,7 @@ async fn follow_schedule(
                 return;
             }
         }
-        let saved = scheduled(cluster, settings).await;
+        let saved = scheduled(server, settings).await;
         if let Ok(snapshot) = &saved {
             tracing::info!(path = %snapshot.path.display(), bytes = snapshot.size, "snapshot written");
             written.send_replace(snapshot.path.clone());
@@ -180,8 +204,8 @@ async fn follow_schedule(
     }
 }
 
-async fn scheduled(cluster: &Cluster, settings: &Snapshots) -> anyhow::Result<Snapshot> {
-    let snapshot = save(cluster, &settings.dir, &settings.name).await?;
+async fn scheduled(server: &Server, settings: &Settings) -> anyhow::Result<Snapshot> {
+    let snapshot = save(server, &settings.dir, &settings.name).await?;
     prune(&settings.dir, &settings.name, settings.retention)?;
     Ok(snapshot)
 }

@@ -3,9 +3,10 @@
 use coracle_apimachinery::client::Resource;
 use coracle_apimachinery::client::resource::CUSTOM_RESOURCE_DEFINITIONS as DEFINITIONS;
 use coracle_apimachinery::helm::{CHARTS, CONFIGS};
+use coracle_common::problem::Problem;
 use coracle_storage::objects::{ObjectError, Objects};
 
-use super::status::{Problem, problem};
+use super::status::problem;
 
 /// # Errors
 /// The store cannot be read.

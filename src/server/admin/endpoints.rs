@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 
 use coracle_apimachinery::time::epoch;
+use coracle_common::problem::Problem;
 use coracle_storage::objects::{ObjectError, Objects, decode, prefix};
 use serde_json::Value;
 
-use super::status::{Problem, problem};
+use super::status::problem;
 
 /// Seconds after which a Service should have pods, and after which these should be ready.
 const CREATED: i64 = 10;

@@ -2,11 +2,12 @@
 
 use coracle_apimachinery::json::{items, text, text_at};
 use coracle_common::findings;
+use coracle_common::problem::Problem;
 use coracle_ingress_controller::{ADDRESSES_ANNOTATION, CLASS, notices};
 use coracle_storage::objects::{ObjectError, Objects, decode, prefix};
 use serde_json::Value;
 
-use super::status::{Problem, problem};
+use super::status::problem;
 use super::workloads::since;
 
 const GROUP: &str = "networking.k8s.io";

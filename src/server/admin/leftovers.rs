@@ -2,10 +2,11 @@
 
 use coracle_apimachinery::conditions::find_json;
 use coracle_apimachinery::json::text_at;
+use coracle_common::problem::Problem;
 use coracle_storage::objects::{ObjectError, Objects, decode, prefix};
 use serde_json::Value;
 
-use super::status::{Problem, problem};
+use super::status::problem;
 use super::workloads::since;
 
 /// Seconds that an installation may take to create and start all its parts.

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use coracle_apimachinery::status::Status;
+use coracle_common::problem::Problem;
 use coracle_raft::MembershipStatus;
 use http::{Request, StatusCode, header};
 use http_body_util::Full;
@@ -9,7 +10,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::members::{self, MemberView};
-use super::status::{Problem, problem};
+use super::status::problem;
 use crate::cluster::Cluster;
 use crate::peering;
 

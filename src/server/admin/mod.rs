@@ -128,7 +128,7 @@ impl Admin {
             (&Method::GET, ["status"]) => json(&status::collect(self).await),
             (method, ["upgrade", rest @ ..]) => {
                 let body = body.collect(MAX_REQUEST).await?;
-                json(&Box::pin(crate::upgrade::commands::serve(self, method, rest, &body)).await?)
+                json(&Box::pin(crate::upgrade::commands::serve(&self.machines, method, rest, &body)).await?)
             }
             (&Method::POST, ["tokens", "rotate"]) => self.rotate_tokens().await,
             (&Method::GET, ["certificates"]) => json(&certificates::list(self)),
@@ -178,7 +178,7 @@ impl Admin {
         match what {
             "save" => {
                 let name = request.name.as_deref().unwrap_or(snapshots::ON_DEMAND);
-                json(&snapshots::save(&self.cluster, &dir, name).await.map_err(failed)?)
+                json(&snapshots::save(&self.cluster.for_backup(), &dir, name).await.map_err(failed)?)
             }
             "delete" => json(&snapshots::delete(&dir, &request.name.unwrap_or_default()).map_err(failed)?),
             "prune" => {

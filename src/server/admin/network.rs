@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::conditions::find_json;
+use coracle_common::problem::Problem;
 use coracle_network::diagnosis::{self, Failure, Firewalls, Target};
 use coracle_storage::objects::Objects;
 use http::{Request, StatusCode};
@@ -14,7 +15,7 @@ use serde_json::Value;
 
 use super::Admin;
 use super::member_health::MemberHealth;
-use super::status::{Problem, problem};
+use super::status::problem;
 
 /// Nodes that send probes: this server's own and a random sample of the others.
 const NODES_MAX: usize = 8;

@@ -1,4 +1,4 @@
-//! `snapshots/s3`: the part of the snapshot commands that uses S3 or a passphrase.
+//! `snapshots/s3`: the part of the snapshot commands that uses S3 or a passphrase, and the copies in `coracle status`.
 //!
 //! A transfer may outlast the timeout of API requests, so the response begins at once. Its body is whitespace while the work goes
 //! on, and then an [`Outcome`].
@@ -11,15 +11,21 @@ use bytes::Bytes;
 use coracle_apimachinery::body::Body;
 use coracle_apiserver::routing::call::respond;
 use futures::FutureExt;
-use http::{Response, StatusCode};
+use http::{Request, Response, StatusCode};
+use http_body_util::Full;
 use serde::{Deserialize, Serialize};
 
 use super::Admin;
+use super::member_health::MemberHealth;
+use crate::cluster::Cluster;
 use crate::offsite::Offsite;
 use crate::offsite::options::Options;
+use crate::offsite::record::{OffsiteView, own_view};
 use crate::snapshots::Snapshot;
 use crate::{RestartAction, encryption, reset};
 
+/// Where servers request each other's [`OffsiteView`].
+pub const PEER_PATH: &str = "/coracle/v1/peer/offsite";
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
 
 /// The copies that were affected, or the error message.
@@ -74,8 +80,8 @@ pub(super) fn respond_to(admin: &Admin, request: OffsiteRequest) -> Response<Bod
 }
 
 async fn run(admin: Admin, request: OffsiteRequest) -> anyhow::Result<Vec<Snapshot>> {
-    let offsite = Offsite::of_server(&admin.cluster, &admin.settings, request.flags);
-    let settings = &admin.settings.snapshots;
+    let (settings, resolv_conf) = (&admin.settings.snapshots, admin.settings.node.resolv_conf.clone());
+    let offsite = Offsite::of_server(admin.cluster.for_backup(), settings.s3.clone(), request.flags, resolv_conf);
     match request.operation {
         Operation::Restore(source) => Ok(vec![restore(&admin, &offsite, &source).await?]),
         _ if !offsite.is_enabled() => Ok(Vec::new()),
@@ -113,4 +119,22 @@ async fn restore(admin: &Admin, offsite: &Offsite, source: &str) -> anyhow::Resu
     }
     admin.restart.send_replace(Some(RestartAction::Restore(fetched.file)));
     Ok(Snapshot { name: source.to_owned(), path: fetched.origin.into(), size, created: String::new() })
+}
+
+/// The state of all reachable servers that upload.
+pub(super) async fn collect(cluster: &Cluster, members: &[MemberHealth]) -> Vec<OffsiteView> {
+    let of_peer = |health: &MemberHealth| {
+        let (member, is_reachable) = (health.member.clone(), health.version.is_some());
+        async move {
+            let id = coracle_raft::id_text::from_text(&member.id);
+            let id = id.filter(|id| is_reachable && *id != cluster.node.id())?;
+            let request = Request::get(PEER_PATH).header("host", "kubernetes").body(Full::default()).ok()?;
+            let response = cluster.peers.request(id, member.address.trim_start_matches("https://"), request).await;
+            // Earlier versions respond with 404.
+            let response = response.ok().filter(|response| response.status() == StatusCode::OK)?;
+            serde_json::from_slice::<Option<OffsiteView>>(response.body()).ok()?
+        }
+    };
+    let peers = futures::future::join_all(members.iter().map(of_peer)).await;
+    own_view(&cluster.for_backup()).into_iter().chain(peers.into_iter().flatten()).collect()
 }

@@ -7,6 +7,7 @@ use coracle_auth::pki::clock;
 use coracle_auth::pki::rotation::Progress;
 use coracle_common::files::block_size;
 use coracle_common::findings::Finding;
+use coracle_common::problem::Problem;
 use coracle_storage::objects::Objects;
 use coracle_system_controllers::manifests;
 use serde::{Deserialize, Serialize};
@@ -86,21 +87,6 @@ pub struct Disk {
     pub sync_microseconds: Option<u64>,
 }
 
-/// Something that is wrong.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Problem {
-    /// What.
-    pub what: String,
-    /// The remedy.
-    pub remedy: String,
-}
-
-impl From<Finding> for Problem {
-    fn from(finding: Finding) -> Self {
-        Self { what: finding.what, remedy: finding.remedy }
-    }
-}
-
 pub(super) fn problem(what: impl Into<String>, remedy: impl Into<String>) -> Problem {
     Problem { what: what.into(), remedy: remedy.into() }
 }
@@ -161,7 +147,7 @@ pub async fn collect(admin: &Admin) -> StatusView {
         .inspect_err(|error| tracing::warn!(%error, "failed to read the state of the key rotation"));
     let rotation = rotation.ok().filter(|rotation| rotation.phase.is_some());
     problems.extend(rotation.iter().flat_map(|rotation| of_rotation(rotation, jiff::Timestamp::now())));
-    let offsite = crate::offsite::record::collect(cluster, &members).await;
+    let offsite = super::offsite::collect(cluster, &members).await;
     problems.extend(offsite.iter().flat_map(|view| view.problems.clone()));
     let upgrade = Stored::read(&cluster.node).map(|stored| UpgradeView::of(&stored).plan);
     problems.extend(upgrade.as_ref().err().map(|status| problem(status.message(), "check the log")));

@@ -6,10 +6,11 @@ use coracle_apimachinery::conditions::{find_json, is_true_json};
 use coracle_apimachinery::json::text_at;
 use coracle_apimachinery::time::epoch;
 use coracle_common::findings;
+use coracle_common::problem::Problem;
 use coracle_storage::objects::{ObjectError, Objects, decode, prefix};
 use serde_json::Value;
 
-use super::status::{Problem, problem};
+use super::status::problem;
 
 /// Seconds that an object may take before its state is a problem.
 const SETTLED: i64 = 10;

@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
+use coracle_common::problem::Problem;
 use coracle_network::announce::floating::{FloatingAddress, Report};
 use coracle_raft::MemberState;
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 
 use super::{ApiAddresses, peer};
-use crate::admin::status::Problem;
 use crate::cluster::Cluster;
 
 /// One API address, as the servers that responded report it.

@@ -166,10 +166,10 @@ impl JoinHandler {
 
     async fn server(&self, request: ServerRequest) -> Result<ServerResponse, Status> {
         let supported = request.cluster_versions.unwrap_or(ClusterVersions::UNREPORTED);
-        if let Some(why) = cluster_version::mismatch(cluster_version::current(&self.cluster)?, supported) {
+        if let Some(why) = cluster_version::mismatch(cluster_version::current(&self.cluster.node)?, supported) {
             return Err(Status::new(StatusCode::CONFLICT, "Conflict", why));
         }
-        let settings = cluster_settings::current(&self.cluster).map_err(Status::internal)?;
+        let settings = cluster_settings::current(&self.cluster.node).map_err(Status::internal)?;
         let differences = change::join_refusals(&settings, &request.settings, request.named.as_deref());
         if !differences.is_empty() {
             let why = format!("all servers of a cluster need the same settings: {}", differences.join("; "));
@@ -231,7 +231,7 @@ impl JoinHandler {
     }
 
     fn node_settings(&self, keys: &ClusterKeys) -> Result<ClusterSettings, Status> {
-        let shared = cluster_settings::current(&self.cluster).map_err(Status::internal)?;
+        let shared = cluster_settings::current(&self.cluster.node).map_err(Status::internal)?;
         Ok(ClusterSettings {
             disable_dns: shared.disables_dns(),
             cluster_cidrs: shared.cluster_cidr,

@@ -24,6 +24,7 @@ pub mod options;
 pub mod record;
 pub mod schedule;
 mod seal;
+pub mod server;
 pub mod source;
 pub mod target;
 #[cfg(test)]
@@ -42,8 +43,7 @@ use self::bucket::Bucket;
 use self::name::{CopyName, Owner};
 use self::options::{Key, Options};
 use self::target::Target;
-use crate::Settings;
-use crate::cluster::Cluster;
+use crate::offsite::server::Server;
 use crate::snapshots::{self, Snapshot};
 
 pub use self::name::is_sealed_name;
@@ -55,19 +55,18 @@ pub struct Offsite {
     flags: Options,
     resolv_conf: PathBuf,
     /// Absent when no server is running.
-    cluster: Option<Cluster>,
+    server: Option<Server>,
 }
 
 impl Offsite {
     /// For a running server.
-    pub fn of_server(cluster: &Cluster, settings: &Settings, flags: Options) -> Offsite {
-        let (configured, resolv_conf) = (settings.snapshots.s3.clone(), settings.node.resolv_conf.clone());
-        Offsite { configured, flags, resolv_conf, cluster: Some(cluster.clone()) }
+    pub fn of_server(server: Server, configured: Options, flags: Options, resolv_conf: PathBuf) -> Offsite {
+        Offsite { configured, flags, resolv_conf, server: Some(server) }
     }
 
     /// For an instance whose server is stopped or has never run.
     pub fn without_server(configured: Options, flags: Options, resolv_conf: PathBuf) -> Offsite {
-        Offsite { configured, flags, resolv_conf, cluster: None }
+        Offsite { configured, flags, resolv_conf, server: None }
     }
 
     /// Whether the command uses S3. Any S3 flag on the command turns it on.
@@ -86,9 +85,9 @@ impl Offsite {
         if let Some(name) = self.flags.get(Key::ConfigSecret) {
             base.values = [(Key::ConfigSecret, name.to_owned())].into();
         }
-        match (base.secret_name(), &self.cluster) {
-            (Some(name), Some(cluster)) => {
-                let read = |plural: &str, name: &str| system_object(cluster, plural, name);
+        match (base.secret_name(), &self.server) {
+            (Some(name), Some(server)) => {
+                let read = |plural: &str, name: &str| server.system_object(plural, name);
                 base = base.over(&Options::from_secret(name, read)?);
             }
             (Some(name), None) if self.flags.get(Key::Endpoint).is_none() => bail!(
@@ -108,17 +107,17 @@ impl Offsite {
         self.flags.over(&self.configured).passphrase()
     }
 
-    fn cluster(&self) -> anyhow::Result<&Cluster> {
-        self.cluster.as_ref().context("no server is running; start it first")
+    fn server(&self) -> anyhow::Result<&Server> {
+        self.server.as_ref().context("no server is running; start it first")
     }
 
     /// The UID of `kube-system` identifies a cluster across restores and key rotations.
     fn owner(&self) -> anyhow::Result<Owner> {
-        let cluster = self.cluster()?;
-        let namespace = Objects::new(cluster.node.store().clone()).get::<Value>("", "namespaces", "", "kube-system")?;
+        let server = self.server()?;
+        let namespace = Objects::new(server.node.store().clone()).get::<Value>("", "namespaces", "", "kube-system")?;
         let uid = namespace.as_ref().and_then(|namespace| namespace["metadata"]["uid"].as_str());
         let uid = uid.context("this server has not received the cluster's state yet")?;
-        Ok(Owner::new(uid, cluster.node.id()))
+        Ok(Owner::new(uid, server.node.id()))
     }
 
     /// Verifies a snapshot of this server and uploads it, sealed together with the cluster key if there is a passphrase.
@@ -130,7 +129,7 @@ impl Offsite {
         let snapshot = snapshots::describe(file).with_context(|| format!("{} is not a snapshot", file.display()))?;
         let name = CopyName::new(&snapshot.name, self.owner()?, passphrase.is_some())
             .with_context(|| format!("the name of {} does not end in a timestamp", file.display()))?;
-        let (key, file) = (self.cluster()?.keyring.cluster_key.clone(), file.to_owned());
+        let (key, file) = (self.server()?.cluster_key.clone(), file.to_owned());
         let content = tokio::task::spawn_blocking(move || open_for_upload(&file, &key, passphrase.as_deref()));
         let size = bucket.upload(&name.to_string(), content.await??).await?;
         Ok(bucket.describe(&name, size))
@@ -161,7 +160,7 @@ impl Offsite {
         if keep == usize::MAX {
             return Ok(Vec::new());
         }
-        let series = (!prefix.is_empty()).then_some(format!("{prefix}-{}", self.cluster()?.name));
+        let series = (!prefix.is_empty()).then_some(format!("{prefix}-{}", self.server()?.name));
         let all = bucket.list(series.as_deref().unwrap_or_default()).await?;
         let mut deleted = Vec::new();
         for (name, size) in name::expired(all, &owner, series.as_deref(), keep) {
@@ -192,15 +191,6 @@ impl Offsite {
         }
         Ok(own.iter().map(|(name, size)| bucket.describe(name, *size)).collect())
     }
-}
-
-/// An object in `kube-system`, decrypted.
-fn system_object(cluster: &Cluster, plural: &str, name: &str) -> anyhow::Result<Option<Value>> {
-    let Some(row) = Objects::new(cluster.node.store().clone()).row("", plural, "kube-system", name)? else {
-        return Ok(None);
-    };
-    let plain = cluster.keyring.current()?.data.decrypt(&row.key, &row.value).map_err(anyhow::Error::msg)?;
-    Ok(Some(serde_json::from_slice(&plain)?))
 }
 
 /// The content of the object. Blocks while it reads the whole file: a copy counts as good only if its keys open it.

@@ -4,21 +4,16 @@
 use std::path::{Path, PathBuf};
 
 use coracle_apimachinery::schedule::Schedule;
-use http::{Request, StatusCode};
-use http_body_util::Full;
+use coracle_common::problem::Problem;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::options::Options;
-use crate::admin::member_health::MemberHealth;
-use crate::admin::status::Problem;
-use crate::cluster::Cluster;
+use crate::offsite::server::Server;
 use crate::snapshots::Snapshot;
 
-/// Where servers request each other's [`OffsiteView`].
-pub const PEER_PATH: &str = "/coracle/v1/peer/offsite";
 /// How long after its scheduled time a copy may arrive, unless the next one is scheduled earlier.
 const GRACE_PERIOD: SignedDuration = SignedDuration::from_hours(1);
 
@@ -57,8 +52,8 @@ pub struct OffsiteView {
 }
 
 /// `DATA/server/offsite.json`.
-fn path(cluster: &Cluster) -> PathBuf {
-    cluster.keyring.cluster_key.path().with_file_name("offsite.json")
+fn path(server: &Server) -> PathBuf {
+    server.cluster_key.path().with_file_name("offsite.json")
 }
 
 fn read(path: &Path) -> Option<Record> {
@@ -66,9 +61,9 @@ fn read(path: &Path) -> Option<Record> {
 }
 
 /// Changes the record, writes it if it differs, and returns it.
-pub(super) async fn update(cluster: &Cluster, change: impl FnOnce(&mut Record) + Send + 'static) -> Record {
+pub(super) async fn update(server: &Server, change: impl FnOnce(&mut Record) + Send + 'static) -> Record {
     static WRITER: Mutex<()> = Mutex::new(());
-    let path = path(cluster);
+    let path = path(server);
     let updated = tokio::task::spawn_blocking(move || {
         let (_writer, before) = (WRITER.lock(), read(&path));
         let mut record = before.clone().unwrap_or_else(|| Record { since: Timestamp::now(), ..Record::default() });
@@ -85,8 +80,8 @@ pub(super) async fn update(cluster: &Cluster, change: impl FnOnce(&mut Record) +
 }
 
 /// Uploads are disabled.
-pub(super) fn remove(cluster: &Cluster) {
-    let path = path(cluster);
+pub(super) fn remove(server: &Server) {
+    let path = path(server);
     if path.exists()
         && let Err(error) = std::fs::remove_file(&path)
     {
@@ -143,33 +138,15 @@ impl Record {
 }
 
 /// The state of this server; `None` if it does not upload.
-pub fn own_view(cluster: &Cluster) -> Option<OffsiteView> {
-    let mut record = read(&path(cluster))?;
+pub fn own_view(server: &Server) -> Option<OffsiteView> {
+    let mut record = read(&path(server))?;
     // The Secret can change at any time, and the next upload may be hours away.
     if let Some(name) = &record.secret
-        && let Err(error) = Options::from_secret(name, |plural, name| super::system_object(cluster, plural, name))
+        && let Err(error) = Options::from_secret(name, |plural, name| server.system_object(plural, name))
     {
         record.failure = Some(format!("{error:#}"));
     }
-    Some(record.view(&cluster.name, Timestamp::now()))
-}
-
-/// The state of all reachable servers that upload.
-pub async fn collect(cluster: &Cluster, members: &[MemberHealth]) -> Vec<OffsiteView> {
-    let of_peer = |health: &MemberHealth| {
-        let (member, is_reachable) = (health.member.clone(), health.version.is_some());
-        async move {
-            let id = coracle_raft::id_text::from_text(&member.id);
-            let id = id.filter(|id| is_reachable && *id != cluster.node.id())?;
-            let request = Request::get(PEER_PATH).header("host", "kubernetes").body(Full::default()).ok()?;
-            let response = cluster.peers.request(id, member.address.trim_start_matches("https://"), request).await;
-            // Earlier versions respond with 404.
-            let response = response.ok().filter(|response| response.status() == StatusCode::OK)?;
-            serde_json::from_slice::<Option<OffsiteView>>(response.body()).ok()?
-        }
-    };
-    let peers = futures::future::join_all(members.iter().map(of_peer)).await;
-    own_view(cluster).into_iter().chain(peers.into_iter().flatten()).collect()
+    Some(record.view(&server.name, Timestamp::now()))
 }
 
 #[cfg(test)]

@@ -5,16 +5,15 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use coracle_apimachinery::client::Backoff;
+use coracle_common::problem::Problem;
 use jiff::Timestamp;
 use tokio::sync::watch;
 
 use super::options::{Key, Options, PASSPHRASE};
 use super::source::Staging;
 use super::{Offsite, record};
-use crate::Settings;
-use crate::admin::status::Problem;
-use crate::cluster::Cluster;
-use crate::snapshots::{self, Snapshot};
+use crate::offsite::server::Server;
+use crate::snapshots::{self, Snapshot, Task};
 
 /// After a failed upload; the first delay also lets a server that has just started catch up with its cluster.
 const RETRY_DELAY: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(3600));
@@ -27,19 +26,19 @@ impl Offsite {
     pub async fn upload_and_record(&self, file: &Path) -> anyhow::Result<Snapshot> {
         let uploaded = Box::pin(self.upload(file)).await;
         if self.is_regular() {
-            record_upload(self.cluster()?, &uploaded).await;
+            record_upload(self.server()?, &uploaded).await;
         }
         uploaded
     }
 }
 
-async fn record_upload(cluster: &Cluster, uploaded: &anyhow::Result<Snapshot>) {
+async fn record_upload(server: &Server, uploaded: &anyhow::Result<Snapshot>) {
     let (copy, failure) = (uploaded.as_ref().ok().cloned(), uploaded.as_ref().err().map(one_line));
     match (&copy, &failure) {
         (Some(copy), _) => tracing::info!(url = %copy.path.display(), bytes = copy.size, "snapshot uploaded"),
         (None, error) => tracing::warn!(error = error.as_deref(), "failed to upload a snapshot"),
     }
-    record::update(cluster, move |record| {
+    record::update(server, move |record| {
         record.last_good = copy.or(record.last_good.take());
         record.failure = failure;
     })
@@ -68,25 +67,26 @@ fn warnings(options: &Options) -> Vec<Problem> {
 }
 
 /// Uploads each file that `scheduled` announces; returns at once if uploads are disabled.
-pub async fn run(cluster: Cluster, settings: Settings, mut scheduled: watch::Receiver<PathBuf>) {
-    let options = &settings.snapshots.s3;
+pub(crate) async fn run(task: &Task, mut scheduled: watch::Receiver<PathBuf>) {
+    let Task { server, settings, resolv_conf, .. } = task;
+    let options = &settings.s3;
     if !options.is_enabled() {
-        return record::remove(&cluster);
+        return record::remove(server);
     }
-    let (schedule, warnings) = (settings.snapshots.schedule.clone(), warnings(options));
+    let (schedule, warnings) = (settings.schedule.clone(), warnings(options));
     let invalid = options.check().err().as_ref().map(one_line);
     for text in warnings.iter().map(|warning| &warning.what).chain(&invalid) {
         tracing::warn!(problem = text, "the S3 settings need attention");
     }
     let secret = options.secret_name().map(str::to_owned);
-    let record = record::update(&cluster, move |record| {
+    let record = record::update(server, move |record| {
         (record.schedule, record.secret, record.warnings) = (schedule, secret, warnings);
         record.failure = invalid.or(record.failure.take());
     });
     let record = record.await;
     // A machine that was off at the scheduled time, or restarted with corrected settings, does not wait for the next one.
     let mut is_pending = record.next_due().is_some_and(|(due, _)| due < Timestamp::now() || record.failure.is_some());
-    let offsite = Offsite::of_server(&cluster, &settings, Options::default());
+    let offsite = Offsite::of_server(server.clone(), options.clone(), Options::default(), resolv_conf.clone());
     if !is_pending && record.next_due().is_some() {
         // The upload decides what is reported, because a key that may write but not list is valid.
         is_pending = Box::pin(fails_access_check(&offsite)).await;
@@ -103,16 +103,16 @@ pub async fn run(cluster: Cluster, settings: Settings, mut scheduled: watch::Rec
         };
         let uploaded = match file {
             Some(file) => Box::pin(offsite.upload(&file)).await,
-            None => Box::pin(upload_new(&offsite, &cluster, &settings)).await,
+            None => Box::pin(upload_new(&offsite, task)).await,
         };
-        record_upload(&cluster, &uploaded).await;
+        record_upload(server, &uploaded).await;
         is_pending = uploaded.is_err();
         if let Ok(copy) = uploaded {
             retry.reset();
-            let keep = (None, settings.snapshots.retention);
-            let pruned = Box::pin(offsite.prune(&settings.snapshots.name, keep, Some(&copy.path))).await;
+            let keep = (None, settings.retention);
+            let pruned = Box::pin(offsite.prune(&settings.name, keep, Some(&copy.path))).await;
             let failure = pruned.err().as_ref().map(one_line);
-            record::update(&cluster, move |record| record.prune_failure = failure).await;
+            record::update(server, move |record| record.prune_failure = failure).await;
         }
     }
 }
@@ -125,10 +125,10 @@ async fn fails_access_check(offsite: &Offsite) -> bool {
 }
 
 /// A retry uploads a new snapshot, because the cluster key may have changed. It is temporary, so that it displaces no local one.
-async fn upload_new(offsite: &Offsite, cluster: &Cluster, settings: &Settings) -> anyhow::Result<Snapshot> {
+async fn upload_new(offsite: &Offsite, task: &Task) -> anyhow::Result<Snapshot> {
     // Invalid settings are not worth writing a snapshot.
     offsite.bucket()?;
-    let staging = Staging::new(&settings.data_dir)?;
-    let snapshot = snapshots::save(cluster, staging.dir(), &settings.snapshots.name).await?;
+    let staging = Staging::new(&task.data_dir)?;
+    let snapshot = snapshots::save(&task.server, staging.dir(), &task.settings.name).await?;
     offsite.upload(&snapshot.path).await
 }

@@ -71,7 +71,7 @@ impl Offsite {
 
     /// A relative path is not meant for the working directory of a server.
     fn is_file(&self, source: &str) -> bool {
-        (self.cluster.is_none() || source.starts_with('/')) && Path::new(source).exists()
+        (self.server.is_none() || source.starts_with('/')) && Path::new(source).exists()
     }
 
     /// Provides a local file, an object, or the newest copy in a folder.

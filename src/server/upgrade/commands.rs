@@ -19,14 +19,10 @@ use super::plan::{Direction, Plan, Stored, conflict};
 use super::preflight::{self, Preflight};
 use super::step::needs_restart;
 use super::view::{MachineView, UpgradeView};
-use crate::admin::Admin;
 use crate::cluster_version::{Record, Support};
-use crate::snapshots;
 
 /// The shortest trial, in seconds.
 const MIN_TIMEOUT: u64 = 10;
-/// What the names of the snapshots begin with, and how many a server keeps.
-const SNAPSHOTS: (&str, usize) = ("before-coracle-upgrade", 3);
 
 /// What `check` and `begin` take.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -46,9 +42,8 @@ pub struct Proposal {
 ///
 /// # Errors
 /// 409 with the reason when the cluster's state does not permit the request; 503 without a leader.
-pub async fn serve(admin: &Admin, method: &Method, path: &[&str], body: &[u8]) -> Result<Value, Status> {
-    let machines = &admin.machines;
-    let node = &machines.cluster.node;
+pub async fn serve(machines: &Machines, method: &Method, path: &[&str], body: &[u8]) -> Result<Value, Status> {
+    let node = &machines.node;
     let mut observed = Vec::new();
     match (method, path) {
         (&Method::GET, []) => {}
@@ -57,7 +52,7 @@ pub async fn serve(admin: &Admin, method: &Method, path: &[&str], body: &[u8]) -
             return json(&check(machines, &Stored::read_latest(node).await?, &parse(body)?).await?.0);
         }
         (&Method::POST, ["copy"]) => return json(&machines.copy(&parse(body)?).await?),
-        (&Method::POST, ["begin"]) => begin(admin, parse(body)?).await?,
+        (&Method::POST, ["begin"]) => begin(machines, parse(body)?).await?,
         (&Method::POST, ["rollback"]) => rollback(machines).await?,
         (&Method::POST, ["finalize"]) => finalize(machines).await?,
         _ => return Err(Status::new(StatusCode::NOT_FOUND, "NotFound", "unknown administration endpoint")),
@@ -106,9 +101,8 @@ async fn check(
     Ok((preflight::upgrade(&manifest, stored.version.version, proposal.allow_downgrade, &observed), observed))
 }
 
-async fn begin(admin: &Admin, proposal: Proposal) -> Result<(), Status> {
-    let (machines, cluster) = (&admin.machines, &admin.cluster);
-    let stored = Stored::read_latest(&cluster.node).await?;
+async fn begin(machines: &Machines, proposal: Proposal) -> Result<(), Status> {
+    let stored = Stored::read_latest(&machines.node).await?;
     let (Preflight { architectures, mut obstacles, .. }, observed) = check(machines, &stored, &proposal).await?;
     let lacks = |one: &&Observed| one.state.as_ref().is_ok_and(|state| !state.complete.is_superset(&architectures));
     let lacking = observed.iter().filter(|one| one.machine.member.is_some()).filter(lacks);
@@ -117,16 +111,12 @@ async fn begin(admin: &Admin, proposal: Proposal) -> Result<(), Status> {
     if !obstacles.is_empty() {
         return Err(conflict(obstacles.join("; ")));
     }
-    let directory = &admin.settings.snapshots.dir;
-    let snapshot = snapshots::save(cluster, directory, SNAPSHOTS.0).await;
+    let snapshot = machines.host.save_snapshot().await;
     let snapshot = snapshot.map_err(|error| Status::internal(format!("take a snapshot: {error:#}")))?;
-    if let Err(error) = snapshots::prune(directory, SNAPSHOTS.0, SNAPSHOTS.1) {
-        tracing::warn!(error = format!("{error:#}"), "failed to remove the snapshots of earlier upgrades");
-    }
     let now = Timestamp::now();
     let plan = Plan {
         id: format!("{:016x}", rand::random::<u64>()),
-        incarnation: cluster.node.cluster(),
+        incarnation: machines.node.cluster(),
         version: proposal.release.parse().map_err(Status::internal)?.version,
         release: proposal.release,
         direction: Direction::Upgrade,
@@ -134,7 +124,7 @@ async fn begin(admin: &Admin, proposal: Proposal) -> Result<(), Status> {
         round: 0,
         trial_timeout: proposal.trial_timeout,
         rollback_window: proposal.rollback_window,
-        snapshot: format!("{}:{}", cluster.name, snapshot.path.display()),
+        snapshot: format!("{}:{}", machines.name, snapshot.display()),
         started: now,
         advanced: now,
         finished: None,
@@ -143,7 +133,7 @@ async fn begin(admin: &Admin, proposal: Proposal) -> Result<(), Status> {
         activity: String::new(),
         failures: Vec::new(),
     };
-    stored.write_plan(&cluster.node, &plan).await?;
+    stored.write_plan(&machines.node, &plan).await?;
     tracing::info!(version = plan.version, "an upgrade has begun");
     Ok(())
 }
@@ -151,7 +141,7 @@ async fn begin(admin: &Admin, proposal: Proposal) -> Result<(), Status> {
 async fn rollback(machines: &Machines) -> Result<(), Status> {
     let observed = machines.observe(machines.all()?, |_| Request::State).await;
     // After the probes, so that the leader seldom writes in between.
-    let stored = Stored::read_latest(&machines.cluster.node).await?;
+    let stored = Stored::read_latest(&machines.node).await?;
     let mut plan = stored.plan.clone().ok_or_else(|| {
         conflict(
             "this cluster was never upgraded by `coracle upgrade`: install the earlier binary on each machine instead",
@@ -171,14 +161,14 @@ async fn rollback(machines: &Machines) -> Result<(), Status> {
             plan.version
         )));
     }
-    stored.write_plan(&machines.cluster.node, &plan).await?;
+    stored.write_plan(&machines.node, &plan).await?;
     tracing::warn!(version = plan.version, "a rollback has begun");
     Ok(())
 }
 
 /// Ends the rollback window, and dismisses the failures of the last plan.
 async fn finalize(machines: &Machines) -> Result<(), Status> {
-    let stored = Stored::read_latest(&machines.cluster.node).await?;
+    let stored = Stored::read_latest(&machines.node).await?;
     require_finished(&stored)?;
     let servers = machines.observe(machines.servers(), |_| Request::State).await;
     let supports = support(&servers);
@@ -194,5 +184,5 @@ async fn finalize(machines: &Machines) -> Result<(), Status> {
         )));
     }
     let plan = stored.plan.clone().map(|plan| Plan { failures: Vec::new(), ..plan });
-    stored.write(&machines.cluster.node, plan.as_ref(), version).await
+    stored.write(&machines.node, plan.as_ref(), version).await
 }

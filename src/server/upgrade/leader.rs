@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use coracle_apimachinery::client::Backoff;
-use coracle_apimachinery::release::{CLUSTER_VERSIONS, ClusterVersions};
+use coracle_apimachinery::release::{CLUSTER_VERSIONS, ClusterVersions, stamp};
 use coracle_apimachinery::status::Status;
 use coracle_node::upgrade::protocol::Request;
 use coracle_store::{WatchRequest, prefix_end};
@@ -16,7 +16,6 @@ use super::machines::{Fault, Machine, Machines, Observed, Transfer};
 use super::plan::{self, Direction, Plan, Stored};
 use super::step::{self, Step};
 use crate::cluster_version::{ROLLBACK_WINDOW, Support};
-use crate::startup::Readiness;
 
 /// How often the machines of an unfinished plan are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -32,11 +31,9 @@ struct Leader {
     seen: Option<(Timestamp, Instant)>,
 }
 
-/// Never returns while the store runs.
-pub async fn run(machines: Machines, readiness: Readiness) {
-    // A store that lags would name the wrong binaries to keep. `readiness` holds the sender, so the channel stays open.
-    let _ = readiness.waiting.subscribe().wait_for(Option::is_none).await;
-    let (node, key) = (machines.cluster.node.clone(), plan::PREFIX.as_bytes());
+/// Never returns while the store runs. The server must be ready: a store that lags would name the wrong binaries to keep.
+pub async fn run(machines: Machines) {
+    let (node, key) = (machines.node.clone(), plan::PREFIX.as_bytes());
     let request = WatchRequest { start: Bytes::from_static(key), end: prefix_end(key), from_revision: None };
     let (mut leadership, mut links) = (node.leadership(), machines.links.changes());
     let mut leader = Leader { machines, backoff: Backoff::new(POLL_INTERVAL, MAX_PAUSE), seen: None };
@@ -81,7 +78,7 @@ pub fn support(servers: &[Observed]) -> Vec<Support> {
 impl Leader {
     /// Returns when the next turn is due, if one is without a change.
     async fn turn(&mut self, leads: bool) -> Result<Option<Duration>, Status> {
-        let node = self.machines.cluster.node.clone();
+        let node = self.machines.node.clone();
         let stored = Stored::read(&node)?;
         let plan = stored.plan.as_ref().filter(|plan| plan.has_work());
         self.retain(plan).await?;
@@ -122,13 +119,11 @@ impl Leader {
     /// Returns whether the record has changed.
     async fn raise(&self, stored: &Stored) -> Result<bool, Status> {
         let servers = self.machines.observe(self.machines.servers(), |_| Request::State).await;
-        let plan = stored
-            .plan
-            .as_ref()
-            .filter(|plan| plan.direction == Direction::Upgrade && plan.version == crate::version());
+        let plan =
+            stored.plan.as_ref().filter(|plan| plan.direction == Direction::Upgrade && plan.version == stamp().version);
         let window = plan.map_or(ROLLBACK_WINDOW, |plan| Duration::from_secs(plan.rollback_window));
         let next = stored.version.next(&support(&servers), window, Timestamp::now());
-        stored.write(&self.machines.cluster.node, None, next).await?;
+        stored.write(&self.machines.node, None, next).await?;
         if next.version != stored.version.version {
             tracing::info!(version = next.version, "the cluster version has risen");
         }
@@ -140,7 +135,7 @@ impl Leader {
         let since =
             self.seen.filter(|(advanced, _)| *advanced == plan.advanced).map_or_else(Instant::now, |seen| seen.1);
         self.seen = Some((plan.advanced, since));
-        let (all, node) = (self.machines.all()?, &self.machines.cluster.node);
+        let (all, node) = (self.machines.all()?, &self.machines.node);
         let names: BTreeSet<String> = all.iter().map(|machine| machine.name.clone()).collect();
         let request = |_: &Machine| match plan.direction {
             Direction::Upgrade => Request::Check { release: plan.release.clone(), architectures: Vec::new() },
@@ -220,6 +215,6 @@ impl Leader {
             }
             Err(status) => plan.report(status.message()),
         }
-        stored.write_plan(&self.machines.cluster.node, &plan).await.map(|()| copied.is_ok())
+        stored.write_plan(&self.machines.node, &plan).await.map(|()| copied.is_ok())
     }
 }

@@ -21,8 +21,8 @@ use http::{Response, StatusCode};
 use http_body_util::Full;
 use serde::{Deserialize, Serialize};
 
+use super::host::Host;
 use super::plan::conflict;
-use crate::cluster::Cluster;
 
 /// What the paths between servers begin with. Earlier versions respond to them with 404.
 pub const PEER_PREFIX: &str = "/coracle/v1/peer/upgrade";
@@ -86,8 +86,12 @@ pub struct Transfer {
 /// Reaches the machines. Cheap to clone.
 #[derive(Clone)]
 pub struct Machines {
-    /// The servers.
-    pub cluster: Cluster,
+    /// The name of this server.
+    pub name: String,
+    /// Its store and the membership.
+    pub node: coracle_raft::Node,
+    /// Reaches the other servers.
+    pub host: Arc<dyn Host>,
     /// The agents.
     pub links: NodeLinks,
     /// This machine.
@@ -147,7 +151,7 @@ impl Machines {
             architecture: None,
             is_ready_in_api: false,
         };
-        self.cluster.node.members().into_iter().map(server).collect()
+        self.node.members().into_iter().map(server).collect()
     }
 
     /// The servers, then the agents.
@@ -156,7 +160,7 @@ impl Machines {
     /// The store cannot be read.
     pub fn all(&self) -> Result<Vec<Machine>, Status> {
         let mut all = self.servers();
-        let nodes = Objects::new(self.cluster.node.store().clone()).list::<Node>("", "nodes", "");
+        let nodes = Objects::new(self.node.store().clone()).list::<Node>("", "nodes", "");
         let mut nodes = nodes.map_err(Status::internal)?;
         nodes.retain(|node| all.iter().all(|server| server.name != node.metadata.name));
         all.extend(nodes.into_iter().map(|Node { metadata, status }| {
@@ -187,10 +191,10 @@ impl Machines {
     pub async fn send(&self, machine: &Machine, request: &Request, bytes: &[u8]) -> Result<State, Fault> {
         let body = Bytes::from(request.encode(bytes).map_err(unreachable)?);
         let response = match &machine.member {
-            Some(member) if member.id == self.cluster.node.id() => {
+            Some(member) if member.id == self.node.id() => {
                 return self.own.handle(body).await.map_err(|error| Fault::Refused(format!("{error:#}")));
             }
-            Some(member) => self.cluster.peers.request(member.id, &member.address, post(PEER_PREFIX, body)?).await,
+            Some(member) => self.host.request(member, post(PEER_PREFIX, body)?).await,
             None => {
                 let timeout = if bytes.is_empty() { AGENT_TIMEOUT.0 } else { AGENT_TIMEOUT.1 };
                 let exchange = tokio::time::timeout(timeout, self.exchange(&machine.name, post(UPGRADE_PATH, body)?));
@@ -254,11 +258,11 @@ impl Machines {
     /// None of them does.
     pub async fn fetch(&self, release: &Signed, architecture: &str) -> Result<(), Status> {
         let transfer =
-            Transfer { to: self.cluster.name.clone(), release: release.clone(), architecture: architecture.to_owned() };
+            Transfer { to: self.name.clone(), release: release.clone(), architecture: architecture.to_owned() };
         let body = Bytes::from(serde_json::to_vec(&transfer).map_err(Status::internal)?);
-        for member in self.cluster.node.members().into_iter().filter(|member| member.id != self.cluster.node.id()) {
+        for member in self.node.members().into_iter().filter(|member| member.id != self.node.id()) {
             let request = post(PEER_COPY, body.clone()).map_err(Status::internal)?;
-            let response = self.cluster.peers.request(member.id, &member.address, request).await;
+            let response = self.host.request(&member, request).await;
             if response.is_ok_and(|response| response.status() == StatusCode::OK) {
                 return Ok(());
             }
@@ -279,7 +283,7 @@ impl Machines {
         let peer = protocols::identity(peer).and_then(|identity| identity.server_id());
         let peer = peer.ok_or_else(Status::unauthorized)?;
         // The certificate of a removed server stays valid.
-        if self.cluster.is_removed(peer)? || self.cluster.node.members().iter().all(|member| member.id != peer) {
+        if self.host.is_removed(peer)? || self.node.members().iter().all(|member| member.id != peer) {
             return Err(Status::new(StatusCode::FORBIDDEN, "Forbidden", "only members of the cluster may upgrade it"));
         }
         let is_copy = request.uri().path() == PEER_COPY;

@@ -11,9 +11,11 @@
 //! | [`step`] | the next step of a plan (pure) |
 //! | [`leader`] | the loop that takes it, and that raises the [cluster version](crate::cluster_version) |
 //! | [`machines`] | requests to servers and agents, and the copying of binaries |
+//! | [`host`] | what the server provides: requests to its peers, and a snapshot |
 //! | [`view`] | what commands show |
 
 pub mod commands;
+pub mod host;
 pub mod leader;
 pub mod machines;
 pub mod plan;

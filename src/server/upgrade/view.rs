@@ -1,11 +1,11 @@
 //! An upgrade as commands show it.
 
+use coracle_common::problem::Problem;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::machines::Observed;
 use super::plan::{Direction, Failure, Plan, Stored};
-use crate::admin::status::Problem;
 
 /// Machines that one line names.
 const NAMED: usize = 5;

@@ -1,0 +1,66 @@
+//! Connects upgrades to this server's peers and snapshots.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use coracle_apimachinery::status::Status;
+use coracle_apiserver::nodes::links::NodeLinks;
+use coracle_node::upgrade::Upgrader;
+use coracle_raft::MemberState;
+use futures::future::BoxFuture;
+use http::{Request, Response};
+use http_body_util::Full;
+
+use crate::Settings;
+use crate::cluster::Cluster;
+use crate::snapshots;
+use crate::startup::Readiness;
+use crate::upgrade::host::Host;
+use crate::upgrade::machines::Machines;
+
+/// What the names of the snapshots begin with, and how many a server keeps.
+const SNAPSHOTS: (&str, usize) = ("before-coracle-upgrade", 3);
+
+struct UpgradeHost {
+    cluster: Cluster,
+    snapshot_dir: PathBuf,
+}
+
+impl Host for UpgradeHost {
+    fn request<'a>(
+        &'a self,
+        to: &'a MemberState,
+        request: Request<Full<Bytes>>,
+    ) -> BoxFuture<'a, io::Result<Response<Bytes>>> {
+        Box::pin(self.cluster.peers.request(to.id, &to.address, request))
+    }
+
+    fn is_removed(&self, id: u64) -> Result<bool, Status> {
+        self.cluster.is_removed(id)
+    }
+
+    fn save_snapshot(&self) -> BoxFuture<'_, anyhow::Result<PathBuf>> {
+        Box::pin(async move {
+            let snapshot = snapshots::save(&self.cluster.for_backup(), &self.snapshot_dir, SNAPSHOTS.0).await?;
+            if let Err(error) = snapshots::prune(&self.snapshot_dir, SNAPSHOTS.0, SNAPSHOTS.1) {
+                tracing::warn!(error = format!("{error:#}"), "failed to remove the snapshots of earlier upgrades");
+            }
+            Ok(snapshot.path)
+        })
+    }
+}
+
+/// The machines of the cluster, as this server reaches them.
+pub(crate) fn machines(cluster: &Cluster, settings: &Settings, links: NodeLinks, own: Upgrader) -> Machines {
+    let host = Arc::new(UpgradeHost { cluster: cluster.clone(), snapshot_dir: settings.snapshots.dir.clone() });
+    Machines { name: cluster.name.clone(), node: cluster.node.clone(), host, links, own }
+}
+
+/// The task of upgrades, which begins when the API is ready.
+pub(crate) async fn run(machines: Machines, readiness: Readiness) {
+    // `readiness` holds the sender, so the channel stays open.
+    let _ = readiness.waiting.subscribe().wait_for(Option::is_none).await;
+    crate::upgrade::leader::run(machines).await;
+}
