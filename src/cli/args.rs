@@ -120,7 +120,7 @@ pub struct ServerArgs {
     )]
     pub snapshot_retention: usize,
     /// Name prefix of scheduled snapshots
-    #[arg(long, alias = "etcd-snapshot-name", env = "CORACLE_SNAPSHOT_NAME", default_value = coracle_server::snapshots::SCHEDULED, value_name = "NAME", help_heading = "Snapshots")]
+    #[arg(long, alias = "etcd-snapshot-name", env = "CORACLE_SNAPSHOT_NAME", default_value = coracle_backup::snapshots::SCHEDULED, value_name = "NAME", help_heading = "Snapshots")]
     pub snapshot_name: String,
     /// Directory for snapshots (default: DATA/server/snapshots)
     #[arg(

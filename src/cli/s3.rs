@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 
 use clap::builder::BoolishValueParser;
 use clap::{Arg, ArgAction, ArgMatches, Args, CommandFactory, FromArgMatches};
-use coracle_server::offsite::Offsite;
-use coracle_server::offsite::options::{Key, Options};
+use coracle_backup::offsite::Offsite;
+use coracle_backup::offsite::options::{Key, Options};
 
 use super::args::Cli;
 use super::client::Instance;

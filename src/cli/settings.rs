@@ -56,7 +56,7 @@ pub fn check(args: ServerArgs) -> anyhow::Result<Settings> {
         faults.check("write-kubeconfig-group", group, kubeconfig::group(group, "/etc/group".as_ref()))
     });
     faults.check("write-kubeconfig-name", &args.write_kubeconfig_name, kubeconfig::name(&args.write_kubeconfig_name));
-    faults.check("snapshot-name", &args.snapshot_name, coracle_server::snapshots::check_name(&args.snapshot_name));
+    faults.check("snapshot-name", &args.snapshot_name, coracle_backup::snapshots::check_name(&args.snapshot_name));
     for san in &args.tls_san {
         // Docker Compose names hosts with underscores, and clients accept them.
         let name = san.strip_prefix("*.").unwrap_or(san).replace('_', "a");
@@ -86,7 +86,7 @@ pub fn check(args: ServerArgs) -> anyhow::Result<Settings> {
     let (Some(node), Some(kubeconfig_mode), true) = (node, kubeconfig_mode, faults.0.is_empty()) else {
         bail!("invalid settings:\n  {}", faults.0.join("\n  "));
     };
-    let snapshots = coracle_server::snapshots::Settings {
+    let snapshots = coracle_backup::snapshots::Settings {
         schedule,
         name: args.snapshot_name.clone(),
         retention: if args.snapshot_retention == 0 { usize::MAX } else { args.snapshot_retention },

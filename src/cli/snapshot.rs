@@ -6,13 +6,13 @@ use std::process::ExitCode;
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
 use coracle_auth::pki::CLUSTER_KEY;
+use coracle_backup::offsite::options::{Key, Options};
+use coracle_backup::offsite::{self, source};
+use coracle_backup::snapshots::Snapshot;
 use coracle_node::lock::DataDirLock;
 use coracle_server::admin::offsite::{OffsiteRequest, Operation, Outcome};
 use coracle_server::admin::{PREFIX, SnapshotRequest};
-use coracle_server::offsite::options::{Key, Options};
-use coracle_server::offsite::{self, source};
 use coracle_server::reset;
-use coracle_server::snapshots::Snapshot;
 use http::Method;
 use serde::de::DeserializeOwned;
 

@@ -69,9 +69,9 @@ impl Cluster {
     }
 
     /// The part of this server that backups use.
-    pub fn for_backup(&self) -> crate::offsite::server::Server {
+    pub fn for_backup(&self) -> coracle_backup::Server {
         let cluster_key = self.keyring.cluster_key.clone();
-        crate::offsite::server::Server { name: self.name.clone(), node: self.node.clone(), cluster_key }
+        coracle_backup::Server { name: self.name.clone(), node: self.node.clone(), cluster_key }
     }
 
     /// This server as the membership has it.

@@ -11,6 +11,7 @@ use coracle_auth::identity::{SYSTEM_AUTHENTICATED, SYSTEM_MASTERS};
 use coracle_auth::pki::files::{self, TokenKubeconfig};
 use coracle_auth::pki::user_tokens::{Grant, MAX_NAMES, MAX_TTL, NewToken};
 use coracle_auth::pki::{ClusterKeys, PkiError, record};
+use coracle_upgrade::cluster_version;
 use http::StatusCode;
 use jiff::Timestamp;
 use rustls_pki_types::ServerName;
@@ -18,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use super::admin::Admin;
 use super::cluster::Cluster;
-use super::{api_address, cluster_version, revocation};
+use super::{api_address, revocation};
 
 /// A name in every serving certificate, against which clients verify a server that they reach under an unlisted name.
 pub const TLS_SERVER_NAME: &str = "kubernetes";

@@ -6,7 +6,6 @@
 //! | --- | --- |
 //! | [`settings`] | the validated settings |
 //! | [`cluster_settings`] | the settings that the whole cluster shares, in the store |
-//! | [`cluster_version`] | the formats that all servers understand |
 //! | `lifecycle` | assembles the parts of a server, opens its port, and stops it |
 //! | `running` | the background tasks of an open server, and the loops of its leader |
 //! | [`open`] | opens the data folder: creates, joins or resumes a cluster |
@@ -30,10 +29,8 @@
 //! | [`identities`] | in-process clients under their own identities |
 //! | `ingress_feed` | what nodes read for their ingress proxies |
 //! | [`load_balancer`] | requests to nodes that announce load balancers |
-//! | [`snapshots`], [`reset`] | copies of the store on disk; beginning anew from one |
-//! | [`offsite`] | copies of snapshots in S3 |
-//! | [`upgrade`] | takes all machines to another release, and back |
-//! | `upgrade_host` | connects [`crate::upgrade`] to this server's peers and snapshots |
+//! | [`reset`] | resets the membership, or restores a snapshot of [`coracle_backup`] |
+//! | `upgrade_host` | connects [`coracle_upgrade`] to this server's peers and snapshots |
 //! | [`admin`] | the endpoints for the command line |
 //! | [`bootstrap`] | the initial objects of every cluster |
 //! | [`bundled_kinds`] | the kinds of k3s and Traefik that need no definition |
@@ -76,7 +73,6 @@ pub mod bootstrap;
 pub mod bundled_kinds;
 pub mod cluster;
 pub mod cluster_settings;
-pub mod cluster_version;
 pub mod encryption;
 pub mod identities;
 mod ingress_feed;
@@ -86,7 +82,6 @@ pub mod kubeconfigs;
 mod lifecycle;
 pub mod load_balancer;
 pub mod metrics;
-pub mod offsite;
 pub mod open;
 pub mod own_name;
 pub mod own_node;
@@ -98,11 +93,9 @@ pub mod rotation;
 mod running;
 pub mod security;
 pub mod settings;
-pub mod snapshots;
 pub mod standby;
 pub mod startup;
 pub mod startup_listener;
-pub mod upgrade;
 mod upgrade_host;
 
 use std::net::SocketAddr;

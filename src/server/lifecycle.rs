@@ -101,7 +101,7 @@ impl Server {
         let checked = api.clone();
         upgrader.set_readiness(Box::new(move || checked.health().unready()));
         let machines = upgrade_host::machines(&cluster, &settings, api.links().clone(), upgrader);
-        protocols.on_path(crate::upgrade::machines::PEER_PREFIX, machines.peer_handler());
+        protocols.on_path(coracle_upgrade::machines::PEER_PREFIX, machines.peer_handler());
         protocols.on_path(peering::PREFIX, peering::handler(cluster.clone()));
         let names = address::certificate_names(&settings, &cluster);
         let (listener, leaf) = security.listen(settings.listen(), names, protocols).await?;

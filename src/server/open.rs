@@ -83,9 +83,9 @@ pub async fn open(
         ..coracle_raft::Options::new(&db)
     });
     let node = node.await.context("start the store")?;
-    super::cluster_version::check_own(node.store())?;
+    coracle_upgrade::cluster_version::check_own(node.store())?;
     if !begun && keys.is_none() && node.store().get(record::KEYS_RECORD.as_bytes())?.is_none() {
-        super::cluster_version::initialize(&node).await?;
+        coracle_upgrade::cluster_version::initialize(&node).await?;
     }
     let secrets = join_secrets(settings).unwrap_or_default();
     let keyring = Keyring::open(&settings.data_dir, &node, &secrets, settings.secrets_encryption).await;

@@ -79,7 +79,7 @@ async fn answer(
     match (request.method(), request.uri().path()) {
         (&Method::GET, STATE) => {}
         (&Method::GET, crate::admin::offsite::PEER_PATH) => {
-            let view = crate::offsite::record::own_view(&cluster.for_backup());
+            let view = coracle_backup::offsite::record::own_view(&cluster.for_backup());
             let view = serde_json::to_string(&view).map_err(Status::internal)?;
             return Ok(respond(StatusCode::OK, "application/json", view.into()));
         }

@@ -9,6 +9,8 @@ use std::time::SystemTime;
 use anyhow::{Context, bail};
 use bytes::Bytes;
 use coracle_auth::pki::{CLUSTER_KEY, ClusterKey, files, record};
+use coracle_backup::offsite::Offsite;
+use coracle_backup::offsite::source::Staging;
 use coracle_common::findings::{Finding, Findings};
 use coracle_common::join::CaHash;
 use coracle_raft::id_text::from_text;
@@ -17,8 +19,6 @@ use http_body_util::Full;
 
 use super::cluster::{Member, remembered};
 use super::keys::Keyring;
-use super::offsite::Offsite;
-use super::offsite::source::Staging;
 use super::peers::Peers;
 use super::{RestartAction, Settings, encryption, own_name, settings};
 

@@ -7,10 +7,12 @@ use anyhow::Context;
 use coracle_apimachinery::error_chain::explain;
 use coracle_apiserver::ApiServer;
 use coracle_auth::Identity;
+use coracle_backup::snapshots;
 use coracle_common::dns::resolve::Resolver;
 use coracle_system_controllers::{
     aggregation, api_endpoints, flow_objects, housekeeping, manifests, metrics_services, token_secrets,
 };
+use coracle_upgrade::cluster_version;
 use futures::future::FutureExt;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -19,8 +21,8 @@ use crate::cluster::Cluster;
 use crate::security::Security;
 use crate::settings::{self, Settings};
 use crate::startup::{self, Readiness};
-use crate::{RestartAction, cluster_settings, cluster_version, encryption, identities, load_balancer};
-use crate::{own_name, own_node, peering, snapshots, standby};
+use crate::{RestartAction, cluster_settings, encryption, identities, load_balancer};
+use crate::{own_name, own_node, peering, standby};
 
 /// The agent starts this long after the server at the latest, leader or not: its pods need none.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(2);

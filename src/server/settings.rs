@@ -81,7 +81,7 @@ pub struct Settings {
     /// Run a node.
     pub agent: bool,
     /// Snapshots of the store.
-    pub snapshots: crate::snapshots::Settings,
+    pub snapshots: coracle_backup::snapshots::Settings,
     /// Who may call besides the holders of the cluster's own credentials, and who decides what they may do.
     pub access: super::access::AccessSettings,
     /// Which admission plug-ins run, and their configuration.

@@ -7,18 +7,18 @@ use std::sync::Arc;
 use bytes::Bytes;
 use coracle_apimachinery::status::Status;
 use coracle_apiserver::nodes::links::NodeLinks;
+use coracle_backup::snapshots;
 use coracle_node::upgrade::Upgrader;
 use coracle_raft::MemberState;
+use coracle_upgrade::host::Host;
+use coracle_upgrade::machines::Machines;
 use futures::future::BoxFuture;
 use http::{Request, Response};
 use http_body_util::Full;
 
 use crate::Settings;
 use crate::cluster::Cluster;
-use crate::snapshots;
 use crate::startup::Readiness;
-use crate::upgrade::host::Host;
-use crate::upgrade::machines::Machines;
 
 /// What the names of the snapshots begin with, and how many a server keeps.
 const SNAPSHOTS: (&str, usize) = ("before-coracle-upgrade", 3);
@@ -62,5 +62,5 @@ pub(crate) fn machines(cluster: &Cluster, settings: &Settings, links: NodeLinks,
 pub(crate) async fn run(machines: Machines, readiness: Readiness) {
     // `readiness` holds the sender, so the channel stays open.
     let _ = readiness.waiting.subscribe().wait_for(Option::is_none).await;
-    crate::upgrade::leader::run(machines).await;
+    coracle_upgrade::leader::run(machines).await;
 }

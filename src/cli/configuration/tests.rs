@@ -212,7 +212,7 @@ fn a_misleading_setting_stops_a_first_start_and_is_a_finding_on_a_member() {
 
 #[test]
 fn the_s3_keys_of_k3s_are_settings_in_every_source() {
-    use coracle_server::offsite::options::Key;
+    use coracle_backup::offsite::options::Key;
     let machine = Machine::with("etcd-s3: true\netcd-s3-bucket: file\netcd-s3-folder: 007\netcd-s3-access-key: a\n");
     let variables = [("CORACLE_ETCD_S3_BUCKET", "variable"), ("CORACLE_SNAPSHOT_S3_SECRET_KEY", "hunter2")];
     let settings = machine.server(&["--etcd-s3-insecure", "--etcd-s3-timeout", "1m"], &variables).unwrap();

@@ -40,6 +40,7 @@ use coracle_apiserver::ApiServer;
 use coracle_apiserver::nodes::links::NodeLinks;
 use coracle_apiserver::routing::call::respond;
 use coracle_auth::pki::{ServerLeaf, record};
+use coracle_backup::snapshots;
 use futures::future::FutureExt;
 use http::{Method, Request, Response, StatusCode};
 use serde::de::DeserializeOwned;
@@ -48,7 +49,7 @@ use tokio::sync::watch;
 
 use super::cluster::Cluster;
 use super::kubeconfigs;
-use super::{RestartAction, Settings, encryption, revocation, rotation, snapshots};
+use super::{RestartAction, Settings, encryption, revocation, rotation};
 
 /// What all paths begin with.
 pub const PREFIX: &str = "/coracle/v1/";
@@ -69,7 +70,7 @@ pub struct Admin {
     /// The ways to the nodes.
     pub links: NodeLinks,
     /// The ways to all machines, for upgrades.
-    pub machines: crate::upgrade::machines::Machines,
+    pub machines: coracle_upgrade::machines::Machines,
     /// Ends this run of the server.
     pub restart: Arc<watch::Sender<Option<RestartAction>>>,
 }
@@ -128,7 +129,7 @@ impl Admin {
             (&Method::GET, ["status"]) => json(&status::collect(self).await),
             (method, ["upgrade", rest @ ..]) => {
                 let body = body.collect(MAX_REQUEST).await?;
-                json(&Box::pin(crate::upgrade::commands::serve(&self.machines, method, rest, &body)).await?)
+                json(&Box::pin(coracle_upgrade::commands::serve(&self.machines, method, rest, &body)).await?)
             }
             (&Method::POST, ["tokens", "rotate"]) => self.rotate_tokens().await,
             (&Method::GET, ["certificates"]) => json(&certificates::list(self)),

@@ -10,6 +10,10 @@ use anyhow::Context;
 use bytes::Bytes;
 use coracle_apimachinery::body::Body;
 use coracle_apiserver::routing::call::respond;
+use coracle_backup::offsite::Offsite;
+use coracle_backup::offsite::options::Options;
+use coracle_backup::offsite::record::{OffsiteView, own_view};
+use coracle_backup::snapshots::Snapshot;
 use futures::FutureExt;
 use http::{Request, Response, StatusCode};
 use http_body_util::Full;
@@ -18,10 +22,6 @@ use serde::{Deserialize, Serialize};
 use super::Admin;
 use super::member_health::MemberHealth;
 use crate::cluster::Cluster;
-use crate::offsite::Offsite;
-use crate::offsite::options::Options;
-use crate::offsite::record::{OffsiteView, own_view};
-use crate::snapshots::Snapshot;
 use crate::{RestartAction, encryption, reset};
 
 /// Where servers request each other's [`OffsiteView`].

@@ -10,6 +10,8 @@ use coracle_common::findings::Finding;
 use coracle_common::problem::Problem;
 use coracle_storage::objects::Objects;
 use coracle_system_controllers::manifests;
+use coracle_upgrade::plan::Stored;
+use coracle_upgrade::view::{PlanView, UpgradeView};
 use serde::{Deserialize, Serialize};
 
 use super::Admin;
@@ -19,8 +21,6 @@ use super::member_health::{self, MemberHealth};
 use super::workloads;
 use crate::api_address;
 use crate::rotation::followers::{self, Kind, RotationView};
-use crate::upgrade::plan::Stored;
-use crate::upgrade::view::{PlanView, UpgradeView};
 
 /// Less than this free is worth a warning.
 const LITTLE_SPACE: u64 = 1 << 30;
@@ -67,7 +67,7 @@ pub struct StatusView {
     pub rotation: Option<RotationView>,
     /// The copies in S3, for each reachable server that uploads.
     #[serde(default)]
-    pub offsite: Vec<crate::offsite::record::OffsiteView>,
+    pub offsite: Vec<coracle_backup::offsite::record::OffsiteView>,
     /// The latest upgrade, while it is under way or has left something to do.
     #[serde(default)]
     pub upgrade: Option<PlanView>,

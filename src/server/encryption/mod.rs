@@ -217,7 +217,7 @@ fn publishes_ca_of(keys: &ClusterKeys, config_map: &[u8]) -> bool {
 /// # Errors
 /// It is no snapshot, or its keys or Secrets cannot be opened with `cluster_key` and what this server knows.
 pub fn check_snapshot(data_dir: &Path, cluster_key: &ClusterKey, file: &Path) -> anyhow::Result<()> {
-    anyhow::ensure!(!crate::offsite::source::is_sealed(file)?, "it is sealed with a passphrase");
+    anyhow::ensure!(!coracle_backup::offsite::source::is_sealed(file)?, "it is sealed with a passphrase");
     let own = own_keys(data_dir, cluster_key);
     let mut keys = own.as_ref().map(|own| own.data.clone()).unwrap_or_default();
     let (mut needed, mut has_keys, mut has_own_ca) = (BTreeSet::new(), false, false);

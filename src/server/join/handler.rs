@@ -23,6 +23,7 @@ use coracle_common::join::protocol::{
     AGENT_PATH, AgentRequest, AgentResponse, ClusterSettings, EXCHANGE_PATH, SERVER_PATH, SETTINGS_PATH,
 };
 use coracle_storage::objects::Objects;
+use coracle_upgrade::cluster_version;
 use futures::future::FutureExt;
 use http::{Method, Request, Response, StatusCode};
 use serde::de::DeserializeOwned;
@@ -34,7 +35,7 @@ use super::protocol::{ServerRequest, ServerResponse};
 use super::short_token;
 use crate::cluster::Cluster;
 use crate::cluster_settings::{self, change};
-use crate::{cluster_version, revocation};
+use crate::revocation;
 
 /// The largest request, in bytes.
 const MAX_REQUEST: usize = 64 * 1024;

@@ -15,8 +15,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use crate::Server;
 use crate::offsite;
-use crate::offsite::server::Server;
 
 /// What snapshot files end with.
 const SUFFIX: &str = ".snapshot";

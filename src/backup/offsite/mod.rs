@@ -12,7 +12,7 @@
 //! | `name` | the names of copies, and which of them retention deletes |
 //! | `seal` | the encrypted file that holds a snapshot and the cluster key |
 //! | here | [`Offsite`]: the operations of the commands |
-//! | [`schedule`] | the task that uploads scheduled snapshots and retries |
+//! | `schedule` | the task that uploads scheduled snapshots and retries |
 //! | [`record`] | the last good copy and the last failure, for `coracle status` |
 //! | [`source`] | from a URL or a sealed file to a snapshot that can be restored |
 
@@ -22,9 +22,8 @@ mod http;
 mod name;
 pub mod options;
 pub mod record;
-pub mod schedule;
+pub(crate) mod schedule;
 mod seal;
-pub mod server;
 pub mod source;
 pub mod target;
 #[cfg(test)]
@@ -43,7 +42,7 @@ use self::bucket::Bucket;
 use self::name::{CopyName, Owner};
 use self::options::{Key, Options};
 use self::target::Target;
-use crate::offsite::server::Server;
+use crate::Server;
 use crate::snapshots::{self, Snapshot};
 
 pub use self::name::is_sealed_name;

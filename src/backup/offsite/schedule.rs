@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use super::options::{Key, Options, PASSPHRASE};
 use super::source::Staging;
 use super::{Offsite, record};
-use crate::offsite::server::Server;
+use crate::Server;
 use crate::snapshots::{self, Snapshot, Task};
 
 /// After a failed upload; the first delay also lets a server that has just started catch up with its cluster.

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::options::Options;
-use crate::offsite::server::Server;
+use crate::Server;
 use crate::snapshots::Snapshot;
 
 /// How long after its scheduled time a copy may arrive, unless the next one is scheduled earlier.

@@ -9,11 +9,14 @@
 //! | [`preflight`] | whether an upgrade or a rollback may begin (pure) |
 //! | [`plan`] | the record |
 //! | [`step`] | the next step of a plan (pure) |
-//! | [`leader`] | the loop that takes it, and that raises the [cluster version](crate::cluster_version) |
+//! | [`leader`] | the loop that takes it, and that raises the cluster version |
+//! | [`cluster_version`] | the formats that all servers understand |
 //! | [`machines`] | requests to servers and agents, and the copying of binaries |
 //! | [`host`] | what the server provides: requests to its peers, and a snapshot |
 //! | [`view`] | what commands show |
+#![forbid(unsafe_code)]
 
+pub mod cluster_version;
 pub mod commands;
 pub mod host;
 pub mod leader;
