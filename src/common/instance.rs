@@ -1,8 +1,11 @@
 //! The names that keep two instances on one machine apart: all derive from the data directory.
 
+use std::fs::File;
+use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use nix::fcntl::{Flock, FlockArg};
 use nix::mount::{MsFlags, mount};
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 use sha2::{Digest, Sha256};
@@ -46,7 +49,13 @@ impl Instance {
     /// The folder cannot be created or mounted.
     pub fn prepare_run_dir(&self) -> std::io::Result<()> {
         let path = self.run_dir();
-        crate::files::private_folder(&path)?;
+        match crate::files::private_folder(&path) {
+            // Uninstalling another instance removes the shared parent while it is empty.
+            Err(error) if error.kind() == ErrorKind::NotFound => crate::files::private_folder(&path)?,
+            result => result?,
+        }
+        // Several tasks call this at startup, and a second mount would hide the files written to the first.
+        let _lock = Flock::lock(File::open(&path)?, FlockArg::LockExclusive).map_err(|(_, errno)| errno)?;
         if std::fs::metadata(&path)?.dev() != std::fs::metadata(path.join(".."))?.dev() {
             return Ok(());
         }
@@ -75,7 +84,43 @@ impl Instance {
 
 #[cfg(test)]
 mod tests {
+    use nix::sched::{CloneFlags, unshare};
+
     use super::*;
+
+    fn has_waiter(locked: &File) -> bool {
+        let (pid, inode) = (format!(" {} ", std::process::id()), format!(":{} ", locked.metadata().unwrap().ino()));
+        let locks = std::fs::read_to_string("/proc/locks").unwrap();
+        locks.lines().any(|line| line.contains("->") && line.contains(&pid) && line.contains(&inode))
+    }
+
+    #[test]
+    fn concurrent_callers_mount_the_run_directory_once() {
+        if unshare(CloneFlags::CLONE_NEWNS).is_err() {
+            return coracle_golden::skip("needs root");
+        }
+        let none = None::<&str>;
+        mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).unwrap();
+        mount(Some("run"), "/run", Some("ramfs"), MsFlags::empty(), none).unwrap();
+        let instance = Instance::of(Path::new("/data"));
+        let path = instance.run_dir();
+        std::fs::create_dir_all(&path).unwrap();
+
+        // This thread is a first caller between its check and its mount.
+        let first = Flock::lock(File::open(&path).unwrap(), FlockArg::LockExclusive).unwrap();
+        let report = path.join("report");
+        let second = std::thread::spawn(move || instance.prepare_run_dir().and_then(|()| std::fs::write(report, "")));
+        while !second.is_finished() && !has_waiter(&first) {
+            std::thread::yield_now();
+        }
+        mount(Some("coracle"), &path, Some("tmpfs"), MsFlags::empty(), none).unwrap();
+        drop(first);
+        second.join().unwrap().unwrap();
+
+        assert!(path.join("report").exists(), "a mount hides the second caller's file");
+        let mounts = std::fs::read_to_string("/proc/thread-self/mountinfo").unwrap();
+        assert_eq!(mounts.matches(path.to_str().unwrap()).count(), 1, "{mounts}");
+    }
 
     #[test]
     fn spellings_of_one_directory_are_one_instance() {
