@@ -90,6 +90,8 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
     // The name of an instance follows from its folder, so it is taken before the folder goes.
     let instance = Instance::of(&data_dir);
     stop_server(&data_dir, &mut errors);
+    // A server that starts now would mount its run directory again. A failed disk cannot be locked, and must not stop the cleanup.
+    let lock = coracle_node::lock::pid_file(&data_dir).exists().then(|| DataDirLock::take(&data_dir));
     let report = |errors: &mut Vec<String>, error: anyhow::Error| errors.push(explain(error.as_ref()));
     if let Err(error) = coracle_agent::cri::leave::purge(&instance, &data_dir.join("agent")) {
         report(&mut errors, error.into());
@@ -109,6 +111,8 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
         csi::root::remove_empty(Path::new(csi::root::WELL_KNOWN));
         coracle_kubelet::setup::pod_logs::remove_empty(Path::new(POD_LOGS));
     }
+    // On NFS, an open file keeps its directory from being removed.
+    drop(lock);
     if args.keep_data {
         data::unmount_volumes(&data_dir, &mut errors);
     } else {
@@ -176,7 +180,8 @@ fn stop_server(data_dir: &Path, errors: &mut Vec<String>) {
     println!("stopping the server with pid {pid}");
     let begin = Instant::now();
     let mut signal = Signal::SIGTERM;
-    while DataDirLock::holder(data_dir) == Some(pid) {
+    // A server that restarts in place releases the lock for a moment, and loses a signal that it has not handled yet.
+    while is_running(pid) || DataDirLock::holder(data_dir) == Some(pid) {
         if begin.elapsed() > STOP_TIMEOUT {
             signal = Signal::SIGKILL;
         }
@@ -184,11 +189,14 @@ fn stop_server(data_dir: &Path, errors: &mut Vec<String>) {
             errors.push(format!("the server with pid {pid} did not stop"));
             return;
         }
-        if begin.elapsed() < Duration::from_millis(10) || signal == Signal::SIGKILL {
-            let _ = kill(Pid::from_raw(pid), signal);
-        }
+        let _ = kill(Pid::from_raw(pid), signal);
         std::thread::sleep(Duration::from_millis(20));
     }
+}
+
+fn is_running(pid: i32) -> bool {
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+    stat.rsplit_once(") ").is_some_and(|(_, state)| !state.starts_with(['Z', 'X']))
 }
 
 fn remove(path: &Path, errors: &mut Vec<String>) {

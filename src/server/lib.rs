@@ -179,9 +179,11 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
     };
     let fatal = started.cluster.node.clone();
     let mut wanted = restart.subscribe();
+    let mut is_signalled = false;
     let outcome = tokio::select! {
         () = upgrader.restart_requested() => Ok(()),
         () = signals.any() => {
+            is_signalled = true;
             upgrader.abandon();
             coracle_node::shutdown::stop_pods_if_going_down(&settings.data_dir).await;
             Ok(())
@@ -193,6 +195,7 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
     tracing::info!("stopping; pods keep running");
     started.stop(shutdown).await;
     if signals.any().now_or_never().is_some() {
+        is_signalled = true;
         upgrader.abandon();
     }
     let action = restart.borrow().clone().or(upgrader.wants_restart().then_some(RestartAction::Reload));
@@ -200,8 +203,11 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
         if action != RestartAction::Reload {
             reset::note(&settings.data_dir, &action)?;
         }
-        drop(lock);
-        return upgrader.restart();
+        // After a stop request, the note waits for the next start.
+        if !is_signalled {
+            drop(lock);
+            return upgrader.restart();
+        }
     }
     outcome
 }

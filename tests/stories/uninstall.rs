@@ -1,9 +1,10 @@
 //! Nothing is left behind.
 
+use std::io::Read;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
-use crate::harness::Server;
+use crate::harness::{Background, Host, Server, binary, run};
 use crate::web;
 
 #[test]
@@ -35,13 +36,36 @@ fn uninstall_leaves_no_trace() {
     assert!(alive.is_empty(), "{alive:?}");
 }
 
+/// Imitates a server that restarts in place: it loses the first SIGTERM, releases its lock and keeps running.
+const RESTARTING: &str = r#"
+import fcntl, os, signal, sys
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+with open(sys.argv[1], "w") as lock:
+    fcntl.flock(lock, fcntl.LOCK_EX)
+    print(os.getpid(), file=lock, flush=True)
+    print(flush=True)
+    signal.sigwait([signal.SIGTERM])
+signal.sigwait([signal.SIGTERM])
+"#;
+
+#[test]
+fn uninstall_stops_a_server_that_is_restarting() {
+    let (host, dir) = (Host::new(), tempfile::tempdir().unwrap());
+    std::fs::create_dir(dir.path().join("server")).unwrap();
+    let mut command = host.command("python3");
+    command.args(["-c", RESTARTING]).arg(dir.path().join("server/coracle.pid")).stdout(Stdio::piped());
+    let mut server = Background(command.spawn().unwrap());
+    server.0.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+    run(host.command(binary()).args(["uninstall", "--data-dir"]).arg(dir.path()));
+    assert!(server.0.try_wait().unwrap().is_some(), "the server outlived its instance");
+}
+
 #[test]
 fn a_mistyped_data_folder_loses_nothing() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("photo"), "x").unwrap();
-    let host = crate::harness::Host::new();
-    let output =
-        host.command(crate::harness::binary()).args(["uninstall", "--data-dir"]).arg(dir.path()).output().unwrap();
+    let host = Host::new();
+    let output = host.command(binary()).args(["uninstall", "--data-dir"]).arg(dir.path()).output().unwrap();
     assert!(
         String::from_utf8_lossy(&output.stderr).contains("contains no Coracle instance")
             && dir.path().join("photo").exists()
