@@ -18,6 +18,18 @@ use parking_lot::Mutex;
 
 pub type Story = (&'static str, fn() -> Pin<Box<dyn Future<Output = ()>>>);
 
+/// Long enough for a busy or emulated machine, and below the timeout of a story, which would not show what was awaited.
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(100);
+
+/// Polls until a condition holds.
+pub async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    while !holds().await {
+        assert!(Instant::now() < deadline, "timed out waiting until {what}");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
 fn skip(name: &str, reason: &'static str) {
     // The report takes the name of the test from its thread.
     let thread = std::thread::Builder::new().name(name.to_owned());
@@ -53,8 +65,9 @@ pub fn run(stories: &[Story], wanted: impl Fn(&str) -> bool) -> i32 {
         let started = Instant::now();
         let outcome = std::panic::catch_unwind(|| {
             let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-            runtime
-                .block_on(async { tokio::time::timeout(Duration::from_secs(120), story()).await.expect("too slow") });
+            runtime.block_on(async {
+                tokio::time::timeout(Duration::from_secs(600), story()).await.expect("the story hangs")
+            });
         });
         let word = if outcome.is_ok() { "ok" } else { "FAILED" };
         passed += i32::from(outcome.is_ok());
@@ -219,8 +232,7 @@ impl Node {
     }
 
     pub async fn wait(&self, id: &str, state: ContainerState) -> ContainerStatus {
-        // Long enough for an emulated machine, and below the timeout of a story, which would not show the status.
-        let deadline = Instant::now() + Duration::from_secs(100);
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
             let status = self.runtime.container_status(id).await.unwrap();
             if status.state == state {
@@ -231,7 +243,7 @@ impl Node {
         }
     }
 
-    /// Texts of a container's log without times and streams.
+    /// Texts of a container's log without times and streams. It is complete only after the exit; see [`Self::said`].
     pub fn log(&self, status: &ContainerStatus) -> String {
         let text = std::fs::read_to_string(&status.log_path).unwrap_or_default();
         text.lines().map(|line| line.splitn(4, ' ').nth(3).unwrap_or("").to_owned() + "\n").collect()
@@ -240,7 +252,7 @@ impl Node {
     /// The log of a running container once it has `lines` lines.
     pub async fn said(&self, id: &str, lines: usize) -> String {
         let status = self.runtime.container_status(id).await.unwrap();
-        let deadline = Instant::now() + Duration::from_secs(20);
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
             let log = self.log(&status);
             if log.lines().count() >= lines || Instant::now() > deadline {
@@ -260,6 +272,12 @@ impl Node {
     pub async fn count(&self, id: &str, command: &str) -> usize {
         let script = "for p in /proc/[0-9]*; do tr '\\0' ' ' < $p/cmdline; echo; done 2>/dev/null";
         self.sh(id, script).await.1.lines().filter(|line| line.trim() == command).count()
+    }
+
+    /// Waits until [`Self::count`] is `expected`: shells execute their commands, and killed processes exit, asynchronously.
+    pub async fn wait_for_count(&self, id: &str, command: &str, expected: usize) {
+        let what = format!("{expected} processes run {command:?}");
+        eventually(&what, async || self.count(id, command).await == expected).await;
     }
 
     pub fn mounts(&self) -> usize {

@@ -93,7 +93,7 @@ pub async fn the_first_process_of_a_pod_leads_nowhere() {
     assert_eq!(node.sh(&id, script).await.1, expected);
     // It still does its work: orphans do not stay.
     let orphans = "for i in 1 2 3 4 5; do (sleep 0.01 &); done; \
-                   for i in $(seq 200); do grep -qs '^State:.Z' /proc/[0-9]*/status || exit 0; sleep 0.02; done; exit 1";
+                   for i in $(seq 3000); do grep -qs '^State:.Z' /proc/[0-9]*/status || exit 0; sleep 0.02; done; exit 1";
     assert_eq!(node.sh(&id, orphans).await.0, 0, "zombies stay");
     assert_eq!(node.sh(&id, "tr -d '\\0' </proc/1/cmdline; cat /proc/1/comm").await.1, "/pausepause\n");
     node.runtime.remove_pod_sandbox(&sandbox).await.unwrap();
@@ -117,6 +117,7 @@ pub async fn nothing_of_the_node_is_seen_while_processes_enter() {
     let mut watcher = node.script(&watch);
     watcher.linux.security_context = security.clone();
     let (sandbox, id) = node.run(&pod, &watcher).await;
+    node.said(&id, 1).await;
     let status = node.runtime.container_status(&id).await.unwrap();
     let mut other = node.script("true");
     other.linux.security_context = security;

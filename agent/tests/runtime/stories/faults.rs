@@ -1,10 +1,8 @@
 //! What goes wrong, and what is left then.
 
-use std::time::Duration;
-
 use coracle_runtime::*;
 
-use crate::harness::Node;
+use crate::harness::{Node, WAIT_TIMEOUT, eventually};
 
 fn shims(node: &Node) -> Vec<i32> {
     let wanted = node.run_dir().join("pods").to_string_lossy().into_owned();
@@ -134,12 +132,12 @@ pub async fn a_killed_shim_leaves_nothing() {
         let status = node.wait(&id, ContainerState::Exited).await;
         assert_eq!((status.exit_code, status.reason.as_str()), (137, "Error"));
         assert_eq!(node.runtime.pod_sandbox_status(&sandbox).await.unwrap().state, PodSandboxState::NotReady);
-        tokio::time::sleep(Duration::from_millis(100)).await;
-        let state = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-        assert!(state.is_empty() || state.contains(") Z "), "the container's process is gone: {state}");
+        let is_gone =
+            async || std::fs::read_to_string(format!("/proc/{pid}/stat")).ok().is_none_or(|stat| stat.contains(") Z "));
+        eventually("the container's process is gone", is_gone).await;
         if !restarted {
             let mut lost = false;
-            while !lost && let Ok(Ok(event)) = tokio::time::timeout(Duration::from_secs(30), events.recv()).await {
+            while !lost && let Ok(Ok(event)) = tokio::time::timeout(WAIT_TIMEOUT, events.recv()).await {
                 lost |= event.kind == ContainerEventKind::SandboxLost && event.sandbox_id == sandbox;
             }
             assert!(lost);

@@ -234,11 +234,13 @@ pub async fn namespaces_are_shared_as_asked() {
     config.linux.security_context.namespace_options = pod.linux.namespace_options;
     let (sandbox, first) = node.run(&pod, &config).await;
     node.wait(&first, ContainerState::Exited).await;
-    config.command = ["sh", "-c", "sleep 1000"].map(str::to_owned).to_vec();
+    config.command = ["sh", "-c", "sleep 2000"].map(str::to_owned).to_vec();
     let second = node.runtime.create_container(&sandbox, &config).await.unwrap();
     node.runtime.start_container(&second).await.unwrap();
     assert_eq!(node.sh(&second, "cat /proc/1/cmdline | tr -d '\\0'").await.1, "/pause");
-    assert_eq!(node.count(&second, "sleep 1000").await, 1, "what the first left behind went with it");
+    // What the first left behind went with it.
+    node.wait_for_count(&second, "sleep 2000", 1).await;
+    node.wait_for_count(&second, "sleep 1000", 0).await;
     node.runtime.remove_pod_sandbox(&sandbox).await.unwrap();
     // The node's own.
     let mut pod = node.pod();

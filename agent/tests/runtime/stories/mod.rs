@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use coracle_runtime::*;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::harness::{Node, Story};
+use crate::harness::{Node, Story, WAIT_TIMEOUT};
 
 mod escape;
 mod faults;
@@ -15,6 +15,9 @@ mod root;
 mod streams;
 mod userns;
 mod word_size;
+
+/// Seconds beyond the timeout of a story: a stop returns only if the signal ends the container.
+const ENDLESS_GRACE: u64 = 3600;
 
 macro_rules! stories {
     ($($name:path),* $(,)?) => {
@@ -90,7 +93,7 @@ async fn a_container_runs_logs_and_is_gone() {
     let mut kinds = Vec::new();
     // The last event is sent after the status has changed.
     while kinds.last() != Some(&ContainerStopped) {
-        let event = tokio::time::timeout(std::time::Duration::from_secs(30), events.recv()).await;
+        let event = tokio::time::timeout(WAIT_TIMEOUT, events.recv()).await;
         kinds.push(event.unwrap().unwrap().kind);
     }
     use ContainerEventKind::*;
@@ -125,15 +128,13 @@ async fn the_builtin_image_serves() {
     assert!(answer.starts_with("HTTP/1.1 200 OK") && answer.ends_with("\r\n\r\nHello from web-1\n"), "{answer}");
     let answer = node.runtime.exec_sync(&id, &["cat".into(), "/etc/group".into()], None).await.unwrap();
     assert_eq!(String::from_utf8_lossy(&answer.stdout), "root:x:0:\nnogroup:x:65534:\n");
-    let started = Instant::now();
-    node.runtime.stop_container(&id, 30).await.unwrap();
-    assert!(started.elapsed() < Duration::from_secs(2), "SIGTERM ends it");
+    node.runtime.stop_container(&id, ENDLESS_GRACE).await.unwrap();
     assert_eq!(node.wait(&id, ContainerState::Exited).await.exit_code, 0);
     node.runtime.remove_pod_sandbox(&sandbox).await.unwrap();
 }
 
 async fn connect(node: &Node, sandbox: &str, port: u16) -> coracle_runtime::PortConnection {
-    let deadline = Instant::now() + Duration::from_secs(5);
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         match node.runtime.port_forward(sandbox, port).await {
             Ok(stream) => return stream,
@@ -147,27 +148,27 @@ async fn commands_run_inside() {
     let node = Node::new().await;
     let (sandbox, id) = node.run(&node.pod(), &node.script("sleep 1000")).await;
     assert_eq!(node.sh(&id, "echo $FROM_IMAGE; hostname; exit 7").await, (7, "yes\nmy-pod\n".into()));
+    node.wait_for_count(&id, "sleep 1000", 1).await;
     assert_eq!(node.sh(&id, "cat /proc/1/cmdline | tr '\\0' ' '").await.1, "sleep 1000 ");
     // What a hook leaves in the background can still write when the hook has ended.
     node.sh(&id, "(until test -e /tmp/go; do sleep 0.05; done; echo late; touch /tmp/alive) &").await;
-    let alive = "touch /tmp/go; for i in $(seq 200); do test -e /tmp/alive && exit 0; sleep 0.05; done; exit 1";
+    let alive = "touch /tmp/go; for i in $(seq 2000); do test -e /tmp/alive && exit 0; sleep 0.05; done; exit 1";
     assert_eq!(node.sh(&id, alive).await.0, 0);
     let missing = node.runtime.exec_sync(&id, &["nope".into()], None).await.unwrap_err();
     assert!(missing.to_string().contains("exec: \"nope\": executable file not found in $PATH"), "{missing}");
-    let slow = ["sleep".to_owned(), "100".to_owned()];
+    let slow = ["sleep".to_owned(), "2000".to_owned()];
     let timeout = node.runtime.exec_sync(&id, &slow, Some(Duration::from_millis(200))).await.unwrap_err();
     assert!(matches!(timeout, RuntimeError::Timeout { .. }), "{timeout}");
-    tokio::time::sleep(Duration::from_millis(200)).await;
-    assert_eq!(node.count(&id, "sleep 100").await, 0, "the command was killed");
+    node.wait_for_count(&id, "sleep 2000", 0).await;
     node.runtime.remove_pod_sandbox(&sandbox).await.unwrap();
 }
 
 async fn stopping_asks_first_and_then_kills() {
     let node = Node::new().await;
-    let config = node.script("trap 'echo asked; exit 5' TERM; while :; do sleep 0.05; done");
+    let config = node.script("trap 'echo asked; exit 5' TERM; touch /trapped; while :; do sleep 0.05; done");
     let (sandbox, id) = node.run(&node.pod(), &config).await;
-    tokio::time::sleep(Duration::from_millis(200)).await;
-    node.runtime.stop_container(&id, 20).await.unwrap();
+    node.sh(&id, "until test -e /trapped; do sleep 0.05; done").await;
+    node.runtime.stop_container(&id, ENDLESS_GRACE).await.unwrap();
     let status = node.wait(&id, ContainerState::Exited).await;
     assert_eq!((status.exit_code, node.log(&status).as_str()), (5, "asked\n"));
     // Process 1 ignores what it does not handle.
@@ -175,18 +176,18 @@ async fn stopping_asks_first_and_then_kills() {
     node.runtime.start_container(&id).await.unwrap();
     let started = Instant::now();
     node.runtime.stop_container(&id, 1).await.unwrap();
-    assert!(started.elapsed() >= Duration::from_secs(1));
+    assert!(started.elapsed() >= Duration::from_secs(1), "killed before the grace period ended");
     let status = node.wait(&id, ContainerState::Exited).await;
     assert_eq!((status.exit_code, status.signal, status.reason.as_str()), (137, 9, "Error"));
-    let mut config = node.script("trap 'exit 6' USR1; while :; do sleep 0.05; done");
+    let mut config = node.script("trap 'exit 6' USR1; touch /trapped; while :; do sleep 0.05; done");
     config.stop_signal = "SIGUSR1".into();
     let id = node.runtime.create_container(&sandbox, &config).await.unwrap();
     node.runtime.start_container(&id).await.unwrap();
-    tokio::time::sleep(Duration::from_millis(200)).await;
-    node.runtime.stop_container(&id, 20).await.unwrap();
+    node.sh(&id, "until test -e /trapped; do sleep 0.05; done").await;
+    node.runtime.stop_container(&id, ENDLESS_GRACE).await.unwrap();
     assert_eq!(node.wait(&id, ContainerState::Exited).await.exit_code, 6);
     // Never started, stopped all the same.
     let id = node.runtime.create_container(&sandbox, &node.script("true")).await.unwrap();
-    node.runtime.stop_container(&id, 20).await.unwrap();
+    node.runtime.stop_container(&id, ENDLESS_GRACE).await.unwrap();
     node.runtime.remove_pod_sandbox(&sandbox).await.unwrap();
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use coracle_runtime::*;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::harness::Node;
+use crate::harness::{Node, WAIT_TIMEOUT, eventually};
 
 async fn read_until(stream: &mut BoxRead, wanted: &str) -> String {
     let mut text = Vec::new();
@@ -17,7 +17,7 @@ async fn read_until(stream: &mut BoxRead, wanted: &str) -> String {
             text.extend_from_slice(&chunk[..length]);
         }
     };
-    tokio::time::timeout(Duration::from_secs(10), work).await.unwrap_or_else(|_| panic!("no {wanted:?}"));
+    tokio::time::timeout(WAIT_TIMEOUT, work).await.unwrap_or_else(|_| panic!("no {wanted:?}"));
     String::from_utf8_lossy(&text).into_owned()
 }
 
@@ -27,9 +27,14 @@ async fn read_all(stream: &mut Option<BoxRead>) -> String {
     text
 }
 
+/// A script that prints the terminal's size once it is `size`: a resize is not ordered with the input.
+fn await_size(size: &str) -> String {
+    format!("until stty size 2>/dev/null | grep -x '{size}'; do sleep 0.05; done")
+}
+
 pub async fn a_terminal_is_one() {
     let node = Node::new().await;
-    let mut config = node.script("tty; read line; echo got $line; stty size; sleep 1000");
+    let mut config = node.script(&format!("tty; read line; echo got $line; {}; sleep 1000", await_size("17 91")));
     (config.tty, config.stdin) = (true, true);
     config.linux.security_context.run_as_user = Some(33);
     let (sandbox, id) = node.run(&node.pod(), &config).await;
@@ -37,21 +42,21 @@ pub async fn a_terminal_is_one() {
     let mut session = node.runtime.attach(&request).await.unwrap();
     assert!(session.stderr.is_none());
     session.resize.send(TerminalSize { width: 91, height: 17 }).await.unwrap();
-    let mut exit = session.exit;
+    let attached = tokio::spawn(session.exit);
     let mut out = session.stdout.take().unwrap();
     let mut stdin = session.stdin.take().unwrap();
-    tokio::select! {
-        _ = &mut exit => panic!("ended"),
-        () = tokio::time::sleep(Duration::from_millis(100)) => {}
-    }
+    node.said(&id, 1).await;
     stdin.write_all(b"hello\n").await.unwrap();
     assert!(read_until(&mut out, "17 91").await.contains("got hello"));
+    assert!(!attached.is_finished());
     let (_, size) = node.sh(&id, "ls -l /dev/console | cut -c1").await;
     assert_eq!(size, "c\n");
     // A command with a terminal of its own.
     let request = ExecRequest {
         container_id: id.clone(),
-        command: ["sh", "-c", "tty; read x; stty size; echo $TERM $x; exit 4"].map(str::to_owned).to_vec(),
+        command: ["sh", "-c", &format!("tty; read x; {}; echo $TERM $x; exit 4", await_size("22 33"))]
+            .map(str::to_owned)
+            .to_vec(),
         tty: true,
         stdin: true,
         stdout: true,
@@ -60,10 +65,10 @@ pub async fn a_terminal_is_one() {
     let mut session = node.runtime.exec(&request).await.unwrap();
     let exit = tokio::spawn(session.exit);
     session.resize.send(TerminalSize { width: 33, height: 22 }).await.unwrap();
-    tokio::time::sleep(Duration::from_millis(100)).await;
     let mut out = session.stdout.take().unwrap();
+    let text = read_until(&mut out, "\n").await;
     session.stdin.as_mut().unwrap().write_all(b"typed\n").await.unwrap();
-    let text = read_until(&mut out, "typed\r\n22 33\r\nxterm typed").await;
+    read_until(&mut out, "typed\r\n22 33\r\nxterm typed").await;
     assert!(text.starts_with("/dev/pts/"), "{text}");
     assert_eq!(exit.await.unwrap().unwrap(), 4);
     node.runtime.stop_container(&id, 0).await.unwrap();
@@ -119,15 +124,8 @@ pub async fn standard_input_and_attach() {
     node.runtime.start_container(&id).await.unwrap();
     let request = AttachRequest { container_id: id.clone(), stdin: false, stdout: true, stderr: false };
     drop(node.runtime.attach(&request).await.unwrap());
-    let deadline = std::time::Instant::now() + Duration::from_secs(10);
-    loop {
-        let status = node.runtime.container_status(&id).await.unwrap();
-        if node.log(&status).contains("done") {
-            break;
-        }
-        assert!(std::time::Instant::now() < deadline);
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    let status = node.runtime.container_status(&id).await.unwrap();
+    eventually("the container has written everything", async || node.log(&status).contains("done")).await;
     node.runtime.remove_pod_sandbox(&sandbox).await.unwrap();
 }
 
@@ -151,16 +149,13 @@ pub async fn commands_have_streams() {
     assert_eq!(read_all(&mut session.stderr).await, "problem\n");
     assert_eq!(session.exit.await.unwrap(), 2);
     // Who goes away takes the command along.
-    let request = ExecRequest { command: ["sleep", "77"].map(str::to_owned).to_vec(), ..request };
+    let request = ExecRequest { command: ["sleep", "7777"].map(str::to_owned).to_vec(), ..request };
     let session = node.runtime.exec(&request).await.unwrap();
-    assert_eq!(node.count(&id, "sleep 77").await, 1);
+    node.wait_for_count(&id, "sleep 7777", 1).await;
     drop(session);
-    tokio::time::sleep(Duration::from_millis(300)).await;
-    assert_eq!(node.count(&id, "sleep 77").await, 0);
+    node.wait_for_count(&id, "sleep 7777", 0).await;
     // Something left in the background does not hold the answer.
-    let started = std::time::Instant::now();
-    assert_eq!(node.sh(&id, "sleep 5 & echo now").await, (0, "now\n".into()));
-    assert!(started.elapsed() < Duration::from_secs(3));
+    assert_eq!(node.sh(&id, "sleep 5555 & echo now").await, (0, "now\n".into()));
     node.runtime.stop_container(&id, 0).await.unwrap();
     assert!(matches!(node.runtime.exec(&request).await, Err(RuntimeError::WrongState(_))));
     node.runtime.remove_pod_sandbox(&sandbox).await.unwrap();

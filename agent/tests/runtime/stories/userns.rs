@@ -56,7 +56,8 @@ pub async fn root_inside_is_nobody_outside() {
     config.linux.security_context.pid_target = Some(first.1.clone());
     let id = node.runtime.create_container(&first.0, &config).await.unwrap();
     node.runtime.start_container(&id).await.unwrap();
-    assert_eq!((node.count(&id, "sleep 1000").await, node.count(&id, "sleep 2000").await), (1, 1));
+    node.wait_for_count(&id, "sleep 1000", 1).await;
+    node.wait_for_count(&id, "sleep 2000", 1).await;
     for (sandbox, _) in [first, second] {
         node.runtime.remove_pod_sandbox(&sandbox).await.unwrap();
     }
@@ -130,7 +131,7 @@ pub async fn a_privileged_pod_does_not_read_the_nodes_disks() {
     let (sandbox, id) = node.run(&pod(&node), &config).await;
     let status = node.wait(&id, ContainerState::Exited).await;
     let log = node.log(&status);
-    assert!(log.starts_with("mounted\n") && log.lines().any(|line| line == "0"), "{log}");
+    assert!(["mounted", "0"].iter().all(|wanted| log.lines().any(|line| line == *wanted)), "{log}");
     node.runtime.remove_pod_sandbox(&sandbox).await.unwrap();
 }
 
@@ -152,8 +153,7 @@ pub async fn a_node_that_cannot_do_it_says_so_and_refuses() {
 pub async fn pods_cannot_touch_each_others_files() {
     let node = Node::new().await;
     // A pod that found a way around its mounts would walk the host as its own user, who is not the other pod's.
-    let (sandbox, id) =
-        node.run(&pod(&node), &script(&node, "echo secret > /secret; chmod 600 /secret; sleep 1000")).await;
+    let (sandbox, id) = node.run(&pod(&node), &script(&node, "umask 077; echo secret > /secret; sleep 1000")).await;
     node.sh(&id, "until test -s /secret; do sleep 0.05; done").await;
     let other = node.run(&pod(&node), &script(&node, "sleep 1000")).await;
     let secret = node.folder.path().join("agent/containers").join(&id).join("upper/secret");
@@ -211,8 +211,7 @@ pub async fn everything_else_works_as_without() {
     context.readonly_rootfs = true;
     let (id, container) = node.run(&sandbox, &config).await;
     assert_eq!(node.sh(&container, show).await.1, expected);
-    let status = node.runtime.container_status(&container).await.unwrap();
-    assert_eq!(node.log(&status), expected);
+    assert_eq!(node.said(&container, expected.lines().count()).await, expected);
     assert_eq!(node.count(&container, "/pause").await, 1);
     // A terminal of its own.
     let mut config = script(&node, "test -t 1 && tty && stat -c %u $(tty)");
