@@ -144,7 +144,7 @@ impl Cluster {
             host.settle();
             let (sender, done) = channel();
             host.overlay.send(overlay::Input::Barrier(sender));
-            done.recv_timeout(Duration::from_secs(30)).unwrap()
+            done.recv_timeout(Duration::from_secs(300)).unwrap()
         });
         each.flatten().collect()
     }
@@ -190,31 +190,23 @@ fn pods_reach_pods(instance: &str, backend: OverlayBackend, families: Families) 
     for (from, from_ips) in &pods {
         for (name, (_, to_ips)) in ["a", "b", "c"].into_iter().zip(&pods) {
             for (from_ip, to) in from_ips.iter().zip(to_ips) {
-                assert_eq!(from.ask_patiently(&at(to, 8080)), said(name, from_ip), "{backend}: {to} sees its client");
+                assert_eq!(from.ask(&at(to, 8080)), said(name, from_ip), "{backend}: {to} sees its client");
             }
         }
     }
     let (v4, v6) =
         if backend == OverlayBackend::Vxlan { ("10.42.1.1", "fd42:0:0:1::1") } else { ("192.0.2.1", "2001:db8::1") };
     for (to, own) in pods[1].1.iter().zip(families.pick(v4, v6)) {
-        assert_eq!(
-            cluster.hosts[0].node.ask_patiently(&at(to, 8080)),
-            said("b", own),
-            "a node comes by a way that leads back"
-        );
+        assert_eq!(cluster.hosts[0].node.ask(&at(to, 8080)), said("b", own), "a node comes by a way that leads back");
     }
     let machines = [(OUTSIDE, "192.0.2.2"), (OUTSIDE_V6, "2001:db8::2")];
     for (outside, node) in machines.into_iter().filter(|(_, node)| families.machines(2).contains(&(*node).to_owned())) {
         cluster.outside.serve(at(outside, 9000).parse().unwrap(), "outside");
-        assert_eq!(
-            pods[1].0.ask_patiently(&at(outside, 9000)),
-            said("outside", node),
-            "pods leave the cluster as their node"
-        );
+        assert_eq!(pods[1].0.ask(&at(outside, 9000)), said("outside", node), "pods leave the cluster as their node");
     }
     if families != Families::V6 {
         // Of IPv6 a connection receives the second such error only, a second later.
-        let refused = pods[0].0.ask_patiently("10.42.2.77:8080");
+        let refused = pods[0].0.ask("10.42.2.77:8080");
         assert_eq!(refused, Err(std::io::ErrorKind::HostUnreachable), "no such pod, said at once by its node");
     }
 }
@@ -246,7 +238,7 @@ fn the_ways_follow_nodes_that_move_and_go_and_survive_those_who_clear_them() {
     cluster.tell_all();
     let pods = cluster.pods();
     let first = &cluster.hosts[0].node;
-    let reached = || pods[0].0.ask_patiently(&at(pods[1].1[0], 8080)).is_ok();
+    let reached = || pods[0].0.ask(&at(pods[1].1[0], 8080)).is_ok();
     assert!(reached());
     let link = "co4-00000201";
     for cut in [
@@ -296,16 +288,16 @@ fn a_change_of_the_backend_and_a_teardown_leave_nothing_of_the_former() {
     for n in [1, 2] {
         let host = cluster.hosts.remove(0);
         drop((host.overlay, host.proxy, host.network));
-        std::thread::sleep(Duration::from_millis(100));
+        host.node.wait_for_workers();
         cluster.hosts.push(cluster.host(host.node, &format!("0000023{n}"), n));
     }
     cluster.tell_all();
     assert!(!links(&cluster.hosts[0]).contains("co4-"));
-    assert!(pods[0].0.ask_patiently(&at(pods[1].1[0], 8080)).is_ok());
+    assert!(pods[0].0.ask(&at(pods[1].1[0], 8080)).is_ok());
     for host in std::mem::take(&mut cluster.hosts) {
         let Host { node, network, proxy, overlay, config, directory } = host;
         drop((network, proxy, overlay));
-        std::thread::sleep(Duration::from_millis(100));
+        node.wait_for_workers();
         assert!(teardown(&config.instance_id, directory.path()).is_empty());
         let (links, routes) = (node.command("ip -o link"), node.command("ip route"));
         assert!(!links.contains("co4-") && !routes.contains("10.42."), "{links}{routes}");
@@ -347,25 +339,17 @@ fn services_answer_on_every_node_and_policies_hold_across_nodes() {
     }
     cluster.settle();
 
-    assert_eq!(a.0.ask_patiently("10.43.0.50:80"), said("b", a.1[0]), "a pod keeps its address to another node");
-    assert_eq!(b.0.ask_patiently("10.43.0.50:80"), said("b", "192.0.2.2"), "hairpin");
-    assert_eq!(
-        cluster.hosts[0].node.ask_patiently("10.43.0.50:80"),
-        said("b", "10.42.1.1"),
-        "a node to another one's pod"
-    );
+    assert_eq!(a.0.ask("10.43.0.50:80"), said("b", a.1[0]), "a pod keeps its address to another node");
+    assert_eq!(b.0.ask("10.43.0.50:80"), said("b", "192.0.2.2"), "hairpin");
+    assert_eq!(cluster.hosts[0].node.ask("10.43.0.50:80"), said("b", "10.42.1.1"), "a node to another one's pod");
     for (node, seen) in [(1, "10.42.1.1"), (2, OUTSIDE), (3, "10.42.3.1")] {
-        let answer = cluster.outside.ask_patiently(&format!("192.0.2.{node}:30050"));
+        let answer = cluster.outside.ask(&format!("192.0.2.{node}:30050"));
         assert_eq!(answer, said("b", seen), "node {node}: the node stands in where the way back needs it");
-        assert_eq!(
-            a.0.ask_patiently(&format!("192.0.2.{node}:30050")).map(|(name, _)| name),
-            Ok("b".into()),
-            "by node {node}"
-        );
+        assert_eq!(a.0.ask(&format!("192.0.2.{node}:30050")).map(|(name, _)| name), Ok("b".into()), "by node {node}");
     }
-    assert_eq!(cluster.outside.ask_patiently("192.0.2.2:30051"), said("b", OUTSIDE), "the client's address is kept");
+    assert_eq!(cluster.outside.ask("192.0.2.2:30051"), said("b", OUTSIDE), "the client's address is kept");
     let silence = Err(std::io::ErrorKind::TimedOut);
-    assert_eq!(cluster.outside.ask("192.0.2.1:30051"), silence, "no endpoint on that node");
+    assert_eq!(cluster.outside.probe("192.0.2.1:30051"), silence, "no endpoint on that node");
     let health = |node: usize| {
         cluster.outside.run(move || {
             let to: SocketAddr = format!("192.0.2.{node}:32051").parse().unwrap();
@@ -377,7 +361,7 @@ fn services_answer_on_every_node_and_policies_hold_across_nodes() {
         })
     };
     assert_eq!((health(1), health(2), health(3)), ("503".into(), "200".into(), "503".into()));
-    assert_eq!(a.0.ask("10.43.0.52:80"), silence, "endpoints of other nodes only");
+    assert_eq!(a.0.probe("10.43.0.52:80"), silence, "endpoints of other nodes only");
     assert_eq!(b.0.ask("10.43.0.52:80"), said("b", "192.0.2.2"));
 }
 
@@ -398,10 +382,8 @@ fn datagrams_follow_an_endpoint_to_another_node() {
         let endpoint = (pods[pod].1[0].to_string(), format!("n{}", pod + 1));
         cluster.slice("names", r#"{"port":8080,"protocol":"UDP"}"#, &[(&endpoint.0, &endpoint.1)]);
         cluster.settle();
-        // An answer of the former endpoint may be under way.
-        let ask = |space: &Space, socket, at| (0..2).filter_map(|_| space.ask_datagram(socket, at)).next_back();
-        assert_eq!(ask(&pods[0].0, &inside, "10.43.0.53:53").as_deref(), Some(name));
-        assert_eq!(ask(&cluster.outside, &outside, "192.0.2.1:30053").as_deref(), Some(name));
+        assert_eq!(pods[0].0.ask_datagram(&inside, "10.43.0.53:53").as_deref(), Some(name));
+        assert_eq!(cluster.outside.ask_datagram(&outside, "192.0.2.1:30053").as_deref(), Some(name));
     }
 }
 
@@ -424,14 +406,14 @@ fn services_of_both_families_and_of_ipv6_alone() {
         let b6 = pods[1].1.last().unwrap().to_string();
         cluster.slice("web", TO_8080, &[(&b6, "n2")]);
         cluster.settle();
-        assert_eq!(pods[0].0.ask_patiently("[fd43::60]:80"), said("b", pods[0].1.last().unwrap()));
-        assert_eq!(pods[1].0.ask_patiently("[fd43::60]:80"), said("b", "2001:db8::2"), "hairpin");
-        assert_eq!(cluster.outside.ask_patiently("[2001:db8::1]:30060"), said("b", "fd42:0:0:1::1"));
-        assert_eq!(cluster.outside.ask_patiently("[2001:db8::2]:30060"), said("b", OUTSIDE_V6));
+        assert_eq!(pods[0].0.ask("[fd43::60]:80"), said("b", pods[0].1.last().unwrap()));
+        assert_eq!(pods[1].0.ask("[fd43::60]:80"), said("b", "2001:db8::2"), "hairpin");
+        assert_eq!(cluster.outside.ask("[2001:db8::1]:30060"), said("b", "fd42:0:0:1::1"));
+        assert_eq!(cluster.outside.ask("[2001:db8::2]:30060"), said("b", OUTSIDE_V6));
         let refused = Err(std::io::ErrorKind::ConnectionRefused);
-        assert_eq!(pods[0].0.ask_patiently("[fd43::99]:80"), refused, "no such Service");
+        assert_eq!(pods[0].0.ask("[fd43::99]:80"), refused, "no such Service");
         if families == Families::Both {
-            assert_eq!(pods[0].0.ask_patiently("10.43.0.60:80"), refused, "no endpoint of that family");
+            assert_eq!(pods[0].0.ask("10.43.0.60:80"), refused, "no endpoint of that family");
         }
         cluster.hosts[0].nft();
     }

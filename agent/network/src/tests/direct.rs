@@ -40,7 +40,7 @@ impl Pair {
     fn assert_connected(&self) {
         for (from, to) in [(0, 1), (1, 0)] {
             for (source, destination) in self.pods[from].1.iter().zip(&self.pods[to].1) {
-                assert_eq!(self.pods[from].0.ask_patiently(&at(destination, 8080)).unwrap().1, source.to_string());
+                assert_eq!(self.pods[from].0.ask(&at(destination, 8080)).unwrap().1, source.to_string());
             }
         }
     }
@@ -70,9 +70,9 @@ fn neighbours_route_directly_and_pods_see_the_same_sources() {
         host.node.command("nft add rule inet test in udp dport 8472 drop");
     }
     pair.assert_connected();
-    assert_eq!(cluster.outside.ask_patiently("192.0.2.1:30080").unwrap().1, "10.42.1.1");
+    assert_eq!(cluster.outside.ask("192.0.2.1:30080").unwrap().1, "10.42.1.1");
     for (pod, seen) in pair.pods[1].1.iter().zip(["10.42.1.1", "fd42:0:0:1::1"]) {
-        assert_eq!(cluster.hosts[0].node.ask_patiently(&at(pod, 8080)).unwrap().1, seen);
+        assert_eq!(cluster.hosts[0].node.ask(&at(pod, 8080)).unwrap().1, seen);
     }
     let Host { node, network, proxy, overlay, config, directory } = { pair }.cluster.hosts.remove(0);
     drop((network, proxy, overlay));

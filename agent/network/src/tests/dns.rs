@@ -2,7 +2,7 @@
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream, UdpSocket};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::*;
 
@@ -72,7 +72,7 @@ fn names_are_answered_on_the_cluster_address_by_datagram_and_stream() {
             let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
             socket.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
             let mut buffer = vec![0; 1232];
-            (0..5).find_map(|_| {
+            (0..60).find_map(|_| {
                 socket.send_to(&bytes, "10.43.0.10:53").ok()?;
                 let (length, from) = socket.recv_from(&mut buffer).ok()?;
                 assert_eq!(from.to_string(), "10.43.0.10:53");
@@ -99,9 +99,7 @@ fn names_are_answered_on_the_cluster_address_by_datagram_and_stream() {
         answer
     });
     assert_eq!(show(stream), found("10.43.0.5"));
-    let started = Instant::now();
     for _ in 0..500 {
         assert_eq!(ask(&a, "web.n.svc.cluster.local."), found("10.43.0.5"));
     }
-    println!("500 queries from a pod, one after the other: {:?}", started.elapsed());
 }

@@ -42,7 +42,7 @@ fn pods_work_behind_a_firewall(instance: &'static str, iptables: &str, ip6tables
         world.slice(name, TO_8080, &[(endpoint, "me")]);
     }
     world.settle();
-    world.client.ask_patiently("198.51.100.2:8080").unwrap();
+    world.client.ask("198.51.100.2:8080").unwrap();
 
     let shutdown = CancellationToken::new();
     let mut config = world.config.clone();
@@ -52,7 +52,7 @@ fn pods_work_behind_a_firewall(instance: &'static str, iptables: &str, ip6tables
         run(ip6tables, rule);
     }
     let before = [iptables, ip6tables].map(|program| run(program, "-S"));
-    assert_eq!(a.ask(&format!("{b_ip}:8080")), Err(TimedOut));
+    assert_eq!(a.probe(&format!("{b_ip}:8080")), Err(TimedOut));
     let stop = shutdown.clone();
     world.node.run(move || crate::firewall::start(&config, stop).unwrap());
 
@@ -69,14 +69,14 @@ fn pods_work_behind_a_firewall(instance: &'static str, iptables: &str, ip6tables
         (&world.client, "192.0.2.1:30003", "other"),
         (&world.client, "192.0.2.1:2222", "host"),
     ] {
-        assert_eq!(from.ask_patiently(to).map(|(found, _)| found).as_deref(), Ok(name), "{to}");
+        assert_eq!(from.ask(to).map(|(found, _)| found).as_deref(), Ok(name), "{to}");
     }
-    assert_eq!(world.client.ask("198.51.100.2:8080"), Err(TimedOut), "not the cluster's traffic");
-    assert_eq!(a.ask("192.0.2.1:8080"), Err(TimedOut), "a closed port of the host");
+    assert_eq!(world.client.probe("198.51.100.2:8080"), Err(TimedOut), "not the cluster's traffic");
+    assert_eq!(a.probe("192.0.2.1:8080"), Err(TimedOut), "a closed port of the host");
     let deny = testing::policy("n/b", testing::yaml("podSelector: {matchLabels: {app: b}}, policyTypes: [Ingress]"));
     world.send(Source::Policies, Event::Applied(deny));
     world.await_policies();
-    assert_eq!(a.ask(&format!("{b_ip}:8080")), Err(TimedOut), "NetworkPolicies still drop");
+    assert_eq!(a.probe(&format!("{b_ip}:8080")), Err(TimedOut), "NetworkPolicies still drop");
 
     let complete = run(iptables, "-S");
     run(iptables, "-D FORWARD 2");

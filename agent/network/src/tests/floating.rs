@@ -42,7 +42,7 @@ impl Machine {
 
     fn reaches(&self, ip: &str) -> Option<String> {
         let at = SocketAddr::new(ip.parse().unwrap(), 6443);
-        self.space.ask(&at.to_string()).ok().map(|(name, _)| name)
+        self.space.probe(&at.to_string()).ok().map(|(name, _)| name)
     }
 
     fn pings(&self, ip: &str) -> bool {

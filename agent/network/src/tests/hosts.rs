@@ -66,7 +66,7 @@ fn pods_work_beside_the_routing_rules_of_a_vpn() {
     // As Tailscale does, and as wg-quick, whose rule goes before all others.
     for rule in ["pref 5270 lookup 52", "not fwmark 51820 lookup 52"] {
         world.node.command(&format!("ip rule add {rule}"));
-        until("Services work", || a.ask("10.43.0.50:80").is_ok() && world.node.ask("10.43.0.50:80").is_ok());
+        until("Services work", || a.probe("10.43.0.50:80").is_ok() && world.node.probe("10.43.0.50:80").is_ok());
     }
     world.node.command("ip rule delete to 10.42.0.0/16");
     until("the rule is back", || own_rules() == 2);
@@ -157,14 +157,14 @@ fn a_refused_policy_table_lets_pods_run_without_policies_and_never_fails_open() 
     let rules = "podSelector: {matchLabels: {app: b}}, policyTypes: [Ingress], ingress: [{ports: [{port: 8081}]}]";
     host.send(Source::Policies, Event::Applied(testing::policy("n/b", testing::yaml(rules))));
     until("it blocks", is_blocked);
-    assert!(a.space.ask(&format!("{}:8080", b.ips[0])).is_err());
+    assert!(a.space.probe(&format!("{}:8080", b.ips[0])).is_err());
     a.reaches(&c.ips, 8080);
     assert!(host.node.ask(&format!("{}:8080", b.ips[0])).is_ok(), "the node's probes pass");
     drop(owner);
     host.await_policies();
     until("it is resolved", || host.findings() == "[]");
     a.reaches(&b.ips, 8081);
-    assert_eq!(a.space.ask(&format!("{}:8080", b.ips[0])), Err(TimedOut));
+    assert_eq!(a.space.probe(&format!("{}:8080", b.ips[0])), Err(TimedOut));
 }
 
 #[test]
@@ -195,7 +195,7 @@ fn a_listener_of_the_host_keeps_its_port_and_a_host_port_takes_no_other_address(
         (&b, "192.0.2.1:81", "tenant"),
         (&world.node, "127.0.0.53:81", "resolver"),
     ] {
-        assert_eq!(from.ask_patiently(to).unwrap().0, name, "{to}");
+        assert_eq!(from.ask(to).unwrap().0, name, "{to}");
     }
     assert!(world.findings().contains("9100/TCP"), "{}", world.findings());
 }

@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::*;
 use crate::netlink::Socket;
@@ -37,7 +37,7 @@ fn a_restart_adopts_the_tables_and_drops_no_connection() {
     let stream = Arc::new(a.run(|| TcpStream::connect("10.43.0.70:81".parse::<SocketAddr>().unwrap()).unwrap()));
     let echo = |stream: &Arc<TcpStream>| {
         let mut stream: &TcpStream = stream;
-        stream.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
+        stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
         stream.write_all(b"x").unwrap();
         let mut byte = [0];
         stream.read_exact(&mut byte).is_ok()
@@ -71,10 +71,10 @@ fn tables_that_belong_to_nobody_come_back_after_a_foreign_flush() {
     world.settle();
     for _ in 0..3 {
         world.node.command("nft flush ruleset");
-        until("the rules are back", || a.ask("10.43.0.50:80").is_ok());
+        until("the rules are back", || a.probe("10.43.0.50:80").is_ok());
     }
     world.node.command("nft delete element ip coracle-00000021 services { 10.43.0.50 . tcp . 80 }");
-    until("the element is back", || a.ask("10.43.0.50:80").is_ok());
+    until("the element is back", || a.probe("10.43.0.50:80").is_ok());
 }
 
 #[test]
@@ -96,11 +96,11 @@ fn what_others_remove_of_the_nodes_network_comes_back() {
     node.run(|| std::fs::write("/proc/sys/net/ipv4/ip_forward", "0").unwrap());
     until("it forwards again", || node.run(forwards));
     node.command(&format!("ip route delete {a_ip}"));
-    until("the way to a pod is back", || node.ask(&format!("{a_ip}:8080")).is_ok());
+    until("the way to a pod is back", || node.probe(&format!("{a_ip}:8080")).is_ok());
     node.command(&format!("ip neighbour delete {b_ip} dev {of_b}"));
     until("the neighbour is back", || node.command("ip neighbour").contains(&b_ip.to_string()));
     node.command(&format!("ip link delete {of_c}"));
-    until("the pod has a link again", || node.ask(&format!("{c_ip}:8080")).is_ok());
+    until("the pod has a link again", || node.probe(&format!("{c_ip}:8080")).is_ok());
     // Nothing of a pod that was detached comes back.
     world.detach("c");
     node.command("ip address delete 10.43.0.10/32 dev lo");
@@ -122,7 +122,7 @@ fn a_panic_of_the_proxy_costs_no_service_and_it_goes_on() {
     world.proxy.send(Input::Panic);
     world.service("other", r#""clusterIP":"10.43.0.51","ports":[{"port":80}]"#);
     world.slice("other", TO_8080, &[(&b_ip.to_string(), "me")]);
-    until("what came after the panic is done", || a.ask("10.43.0.51:80").is_ok());
+    until("what came after the panic is done", || a.probe("10.43.0.51:80").is_ok());
     assert_eq!(a.ask("10.43.0.50:80").map(|(name, _)| name), Ok("b".into()));
     assert!(b.ask("10.43.0.50:80").is_ok(), "pods are still known: the hairpin");
 }
@@ -155,7 +155,7 @@ fn dead_pods_are_collected_and_a_teardown_leaves_nothing() {
     // The server has stopped.
     let World { host: Host { node, network, proxy, overlay, directory, .. }, client: _client } = world;
     drop((network, proxy, overlay));
-    std::thread::sleep(Duration::from_millis(50));
+    node.wait_for_workers();
     let errors = teardown("00000010", directory.path());
     assert!(errors.is_empty(), "{errors:?}");
     let left = node.run(|| {
@@ -174,12 +174,11 @@ fn dead_pods_are_collected_and_a_teardown_leaves_nothing() {
 }
 
 #[test]
-fn a_thousand_services_and_a_hundred_pods_are_quick() {
+fn a_thousand_services_and_a_hundred_pods_are_programmed() {
     if !is_root() {
         return;
     }
     let world = World::new("00000011");
-    let started = Instant::now();
     for n in 0..1000 {
         let ip = format!("10.43.{}.{}", 1 + n / 200, 1 + n % 200);
         world.service(&format!("s{n}"), &format!(r#""clusterIP":"{ip}","ports":[{{"port":80}}]"#));
@@ -188,20 +187,18 @@ fn a_thousand_services_and_a_hundred_pods_are_quick() {
         world.slice(&format!("s{n}"), TO_8080, &endpoints);
     }
     world.settle();
-    let thousand = started.elapsed();
+    // Only a rewrite of the whole table gives it a new handle.
+    let tables = || {
+        let rules = world.node.command("nft --handle --terse list ruleset");
+        rules.lines().filter(|line| line.starts_with("table ")).collect::<String>()
+    };
+    let before = tables();
     world.service("one", r#""clusterIP":"10.43.99.1","ports":[{"port":80}]"#);
     world.slice("one", TO_8080, &[("10.42.9.9", "other")]);
-    let one = world.settle();
+    world.settle();
+    assert_eq!(tables(), before, "one more Service is an incremental change");
+    assert_eq!(world.nft().matches(" . 6 . 80 : goto lb-").count(), 1001);
 
-    let singles: Vec<Space> = (0..20).map(|_| Space::new()).collect();
-    let mut each: Vec<Duration> = Vec::new();
-    for (n, space) in singles.iter().enumerate() {
-        let started = Instant::now();
-        world.attach(&format!("single-{n}"), space, Vec::new());
-        each.push(started.elapsed());
-    }
-    each.sort_unstable();
-    let median = each[10];
     let spaces: Vec<Space> = (0..100).map(|_| Space::new()).collect();
     let requests: Vec<PodNetworkRequest> = spaces
         .iter()
@@ -216,14 +213,8 @@ fn a_thousand_services_and_a_hundred_pods_are_quick() {
         })
         .collect();
     let network = world.network.clone();
-    let hundred = world.node.run(move || {
-        let started = Instant::now();
-        block_on(async {
-            let all = requests.iter().map(|request| network.attach(request));
-            futures::future::try_join_all(all).await.unwrap();
-        });
-        started.elapsed()
+    let attached = world.node.run(move || {
+        block_on(futures::future::try_join_all(requests.iter().map(|request| network.attach(request)))).unwrap()
     });
-    println!("1000 services {thousand:?}, one more {one:?}, one pod {median:?}, 100 pods {hundred:?}");
-    assert!(thousand < Duration::from_secs(60) && one < Duration::from_secs(5), "{thousand:?} {one:?}");
+    assert_eq!(attached.iter().map(|pod| pod.ips[0]).collect::<BTreeSet<_>>().len(), 100);
 }

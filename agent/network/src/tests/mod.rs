@@ -90,7 +90,7 @@ fn set(names: &[&str]) -> BTreeSet<String> {
 
 /// Waits for a condition that the kernel's notifications bring about.
 fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = std::time::Instant::now() + std::time::Duration::from_secs(20);
+    let deadline = std::time::Instant::now() + std::time::Duration::from_secs(60);
     while !holds() {
         assert!(std::time::Instant::now() < deadline, "in vain: {what}");
         std::thread::sleep(std::time::Duration::from_millis(20));

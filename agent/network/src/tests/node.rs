@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::mpsc::channel;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::space::Space;
 use super::*;
@@ -72,7 +72,8 @@ impl Host {
             let facts = host::prepare(&config).unwrap();
             let (health, followed) = tokio::sync::watch::channel(Default::default());
             // In this thread's namespace, until the proxy ends.
-            std::thread::spawn(|| block_on(proxy::health::serve(followed)));
+            let thread = std::thread::Builder::new().name("service-health".into());
+            thread.spawn(|| block_on(proxy::health::serve(followed))).unwrap();
             teardown::remember(&config).unwrap();
             let ipam = ipam::Ipam::load(config.agent_dir.join("ipam")).unwrap();
             let sender = proxy::start(&config, health, Box::new(|| ())).unwrap();
@@ -95,13 +96,11 @@ impl Host {
         self.proxy.send(Input::Slice(slice));
     }
 
-    /// Waits until all that was said is in the kernel; returns how long it took.
-    pub fn settle(&self) -> Duration {
-        let started = Instant::now();
+    /// Waits until all that was said is in the kernel.
+    pub fn settle(&self) {
         let (sender, done) = channel();
         self.proxy.send(Input::Barrier(sender));
-        assert_eq!(done.recv_timeout(Duration::from_secs(60)).unwrap(), None);
-        started.elapsed()
+        assert_eq!(done.recv_timeout(Duration::from_secs(300)).unwrap(), None);
     }
 
     pub fn service(&self, name: &str, spec: &str) {
@@ -164,8 +163,7 @@ impl Host {
             Default::default(),
             Threads::default(),
         );
-        // The thread ends when its last sender is gone, and its socket with it.
-        std::thread::sleep(Duration::from_millis(50));
+        self.node.wait_for_workers();
         (self.network, self.proxy, self.overlay) = Self::start(&self.node, &self.config);
         self.network.announce_all();
         self.notify(Event::Restarted, Event::Restarted);

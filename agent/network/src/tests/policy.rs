@@ -68,11 +68,11 @@ fn policies_apply_across_nodes_and_behind_services_but_not_to_the_own_node_or_ha
     other.is_denied(&service, 80);
     other.is_denied(&ips(&["192.0.2.1", "192.0.2.2"]), 30080);
     db.reaches(&service, 80);
-    cluster.hosts[0].node.ask_patiently(&at(db.ips[0], 8081)).expect("probes pass");
-    assert!(cluster.outside.ask("192.0.2.1:30080").is_err());
+    cluster.hosts[0].node.ask(&at(db.ips[0], 8081)).expect("probes pass");
+    assert!(cluster.outside.probe("192.0.2.1:30080").is_err());
     cluster
         .policy("db", "ingress: [{from: [{ipBlock: {cidr: 192.0.2.200/32}}], ports: [{port: 8000, endPort: 8080}]}]");
-    cluster.outside.ask_patiently("192.0.2.1:30080").unwrap();
+    cluster.outside.ask("192.0.2.1:30080").unwrap();
 }
 
 #[test]

@@ -18,14 +18,14 @@ impl Pod {
     #[track_caller]
     pub fn reaches(&self, ips: &[IpAddr], port: u16) {
         for ip in ips {
-            assert_eq!(self.space.ask_patiently(&at(ip, port)).err(), None, "{ip} {port}");
+            assert_eq!(self.space.ask(&at(ip, port)).err(), None, "{ip} {port}");
         }
     }
 
     #[track_caller]
     pub fn is_denied(&self, ips: &[IpAddr], port: u16) {
         for ip in ips {
-            assert_eq!(self.space.ask(&at(ip, port)), Err(ErrorKind::TimedOut), "{ip} {port}");
+            assert_eq!(self.space.probe(&at(ip, port)), Err(ErrorKind::TimedOut), "{ip} {port}");
         }
     }
 }

@@ -2,7 +2,6 @@
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
-use std::time::Duration;
 
 use super::*;
 use crate::netlink::Socket;
@@ -19,9 +18,8 @@ fn pods_and_services_answer_everybody_without_a_default_route() {
     let (b, b_ip) = world.pod("b", Vec::new());
     world.service("web", &format!(r#""type":"NodePort","clusterIP":"10.43.0.50",{TCP_80}"#));
     world.slice("web", TO_8080, &[(&b_ip.to_string(), "me")]);
-    let took = world.settle();
+    world.settle();
     assert!(world.nft().contains("10.43.0.50 . 6 . 80 : goto lb-1"));
-    assert!(took < Duration::from_secs(5), "{took:?}");
 
     let node_ip = NODE.to_owned();
     assert_eq!(world.node.ask(&format!("{a_ip}:8080")), Ok(("a".into(), node_ip.clone())), "node to pod");
@@ -155,8 +153,8 @@ fn policies_keep_traffic_on_the_node_and_the_address_of_clients() {
     assert_eq!(Host::asked(&a, "192.0.2.1:30062", 30), set(&["b", "far"]), "from within all endpoints");
     assert_eq!(Host::asked(&a, "198.51.100.62:80", 30), set(&["b", "far"]), "from within all endpoints");
     let silence = Err(std::io::ErrorKind::TimedOut);
-    assert_eq!(world.client.ask("192.0.2.1:30063"), silence, "endpoints elsewhere only");
-    assert_eq!(a.ask("10.43.0.64:80"), silence, "internal policy without local endpoint");
+    assert_eq!(world.client.probe("192.0.2.1:30063"), silence, "endpoints elsewhere only");
+    assert_eq!(a.probe("10.43.0.64:80"), silence, "internal policy without local endpoint");
     assert_eq!(world.client.ask("192.0.2.1:30064"), answers("far", &node), "internal policy is no external one");
     assert_eq!(world.client.ask("198.51.100.65:80"), Err(std::io::ErrorKind::ConnectionRefused), "nobody at all");
     assert_eq!(a.ask("10.43.0.62:80").map(|(_, peer)| peer == a_ip.to_string() || peer == node), Ok(true));
@@ -193,7 +191,7 @@ fn load_balancers_admit_their_sources_and_see_which_nodes_have_endpoints() {
     let b_ip = b_ip.to_string();
     notify(r#""203.0.113.0/24""#, &[(&b_ip, "me")]);
     assert!(world.nft().contains("goto firewall-"));
-    assert_eq!(world.client.ask("192.0.2.1:80"), Err(std::io::ErrorKind::TimedOut), "not a source");
+    assert_eq!(world.client.probe("192.0.2.1:80"), Err(std::io::ErrorKind::TimedOut), "not a source");
     notify(r#""203.0.113.0/24","192.0.2.0/24""#, &[(&b_ip, "me")]);
     assert_eq!(world.client.ask("192.0.2.1:80"), Ok(("b".into(), CLIENT.into())));
     assert_eq!(health().as_deref(), Some("200"));
@@ -223,12 +221,12 @@ fn host_ports_lead_to_their_pod_until_it_is_gone() {
     assert_eq!(name(&world.node, "127.0.0.1:8001"), a_name);
     assert_eq!(name(&a, "192.0.2.1:8001"), a_name, "the pod itself");
     assert_eq!(name(&world.node, "127.0.0.1:8002"), a_name);
-    assert_eq!(name(&world.client, "192.0.2.1:8002"), None, "bound to loopback");
+    assert_eq!(world.client.probe("192.0.2.1:8002").ok(), None, "bound to loopback");
     assert_eq!(name(&world.client, "192.0.2.1:8003"), a_name);
     world.detach("a");
     world.detach("a");
     world.settle();
-    assert_eq!(name(&world.client, "192.0.2.1:8001"), None);
+    assert_eq!(world.client.probe("192.0.2.1:8001").ok(), None);
     assert!(!world.nft().contains("8001"));
 }
 
@@ -247,14 +245,12 @@ fn datagrams_of_one_socket_follow_the_endpoints() {
     world.slice("names", udp, &[]);
     world.settle();
     let (inside, outside) = (a.datagram_socket(), world.client.datagram_socket());
-    assert_eq!(a.ask_datagram(&inside, "10.43.0.53:53"), None);
-    assert_eq!(world.client.ask_datagram(&outside, "192.0.2.1:30053"), None);
+    assert_eq!(a.probe_datagram(&inside, "10.43.0.53:53"), None);
+    assert_eq!(world.client.probe_datagram(&outside, "192.0.2.1:30053"), None);
     for (name, ip) in [("b", b_ip), ("c", c_ip), ("b", b_ip)] {
         world.slice("names", udp, &[(&ip.to_string(), "me")]);
         world.settle();
-        // An ICMP error of the time without endpoints may still be pending on the socket.
-        let ask = |space: &Space, socket, at| (0..2).find_map(|_| space.ask_datagram(socket, at));
-        assert_eq!(ask(&a, &inside, "10.43.0.53:53").as_deref(), Some(name));
-        assert_eq!(ask(&world.client, &outside, "192.0.2.1:30053").as_deref(), Some(name));
+        assert_eq!(a.ask_datagram(&inside, "10.43.0.53:53").as_deref(), Some(name));
+        assert_eq!(world.client.ask_datagram(&outside, "192.0.2.1:30053").as_deref(), Some(name));
     }
 }

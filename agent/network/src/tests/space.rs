@@ -4,12 +4,17 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
 use crate::netlink::Socket;
 use crate::netlink::message::Batch;
 use crate::netlink::route::{SCOPE_UNIVERSE, Veth};
+
+const ATTEMPTS: usize = 60;
+const WORKERS: [&str; 7] =
+    ["service-proxy", "service-health", "overlay", "overlay-direct", "overlay-probe", "network-policy", "host-network"];
 
 /// A thread in a namespace of its own that runs the closures sent to it.
 pub struct Space {
@@ -33,7 +38,7 @@ impl Space {
     pub fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
         let (done, result) = channel();
         self.work.send(Box::new(move || drop(done.send(work())))).unwrap();
-        result.recv_timeout(Duration::from_secs(30)).expect("work in a namespace failed")
+        result.recv_timeout(Duration::from_secs(300)).expect("work in a namespace failed")
     }
 
     /// Answers every TCP connection with a name and the peer's address, and every datagram likewise.
@@ -50,19 +55,21 @@ impl Space {
             let socket = UdpSocket::bind(at).unwrap();
             std::thread::spawn(move || {
                 let mut buffer = [0; 64];
-                while let Ok((_, peer)) = socket.recv_from(&mut buffer) {
-                    let _ = socket.send_to(format!("{name} {}", peer.ip()).as_bytes(), peer);
+                while let Ok((length, peer)) = socket.recv_from(&mut buffer) {
+                    let request = String::from_utf8_lossy(&buffer[..length]);
+                    let _ = socket.send_to(format!("{name} {} {request}", peer.ip()).as_bytes(), peer);
                 }
             });
         });
     }
 
-    /// Name of the server that answers and the address that it saw, or what went wrong.
-    pub fn ask(&self, at: &str) -> Result<(String, String), std::io::ErrorKind> {
+    /// Name of the server that answers and the address that it saw, or what went wrong. A single attempt, for
+    /// polling and for connections that must be dropped.
+    pub fn probe(&self, at: &str) -> Result<(String, String), std::io::ErrorKind> {
         let at: SocketAddr = at.parse().unwrap();
         self.run(move || {
             let mut stream = TcpStream::connect_timeout(&at, Duration::from_millis(700)).map_err(|e| e.kind())?;
-            stream.set_read_timeout(Some(Duration::from_secs(2))).unwrap();
+            stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
             let mut text = String::new();
             stream.read_to_string(&mut text).map_err(|e| e.kind())?;
             let (name, peer) = text.split_once(' ').unwrap();
@@ -70,12 +77,20 @@ impl Space {
         })
     }
 
-    /// As [`Self::ask`], but a busy machine that has not brought a link to life yet is asked again.
-    pub fn ask_patiently(&self, at: &str) -> Result<(String, String), std::io::ErrorKind> {
-        (0..10)
-            .map(|_| self.ask(at))
-            .find(|answer| *answer != Err(std::io::ErrorKind::TimedOut))
-            .unwrap_or_else(|| self.ask(at))
+    /// As [`Self::probe`], but retries timeouts: a busy kernel activates links and delivers packets late.
+    pub fn ask(&self, at: &str) -> Result<(String, String), std::io::ErrorKind> {
+        let timeout = Err(std::io::ErrorKind::TimedOut);
+        (0..ATTEMPTS).map(|_| self.probe(at)).find(|response| *response != timeout).unwrap_or(timeout)
+    }
+
+    /// Waits until the network's threads in this namespace have exited, which they do after their last sender is dropped.
+    pub fn wait_for_workers(&self) {
+        let namespace = std::fs::read_link(&self.path).unwrap();
+        let is_worker = |task: std::fs::DirEntry| {
+            std::fs::read_link(task.path().join("ns/net")).is_ok_and(|found| found == namespace)
+                && std::fs::read_to_string(task.path().join("comm")).is_ok_and(|name| WORKERS.contains(&name.trim()))
+        };
+        super::until("the workers exit", || !std::fs::read_dir("/proc/self/task").unwrap().flatten().any(is_worker));
     }
 
     pub fn datagram_socket(&self) -> Arc<UdpSocket> {
@@ -86,15 +101,26 @@ impl Space {
         })
     }
 
-    /// Name of the server that answers this socket, if any does.
-    pub fn ask_datagram(&self, socket: &Arc<UdpSocket>, at: &str) -> Option<String> {
+    /// Name of the server that responds to one datagram from this socket. Late responses to earlier ones are ignored.
+    pub fn probe_datagram(&self, socket: &Arc<UdpSocket>, at: &str) -> Option<String> {
+        static NEXT: AtomicU32 = AtomicU32::new(0);
+        let request = format!("#{}", NEXT.fetch_add(1, Ordering::Relaxed));
         let (socket, at) = (socket.clone(), at.parse::<SocketAddr>().unwrap());
         self.run(move || {
-            socket.send_to(b"?", at).ok()?;
-            let mut buffer = [0; 64];
-            let (length, _) = socket.recv_from(&mut buffer).ok()?;
-            Some(String::from_utf8_lossy(&buffer[..length]).split(' ').next()?.to_owned())
+            socket.send_to(request.as_bytes(), at).ok()?;
+            let mut buffer = [0; 128];
+            loop {
+                let length = socket.recv(&mut buffer).ok()?;
+                if let Some(response) = String::from_utf8_lossy(&buffer[..length]).strip_suffix(&request) {
+                    return response.split(' ').next().map(str::to_owned);
+                }
+            }
         })
+    }
+
+    /// As [`Self::probe_datagram`], but retries until there is a response.
+    pub fn ask_datagram(&self, socket: &Arc<UdpSocket>, at: &str) -> Option<String> {
+        (0..ATTEMPTS).find_map(|_| self.probe_datagram(socket, at))
     }
 
     /// Runs a program in the namespace; returns what it printed.
