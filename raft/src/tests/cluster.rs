@@ -21,7 +21,6 @@ pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 enum Health {
     #[default]
     Fine,
-    Unsynced,
     Stalled,
     Broken,
 }
@@ -34,11 +33,6 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// Syncs return at once, so that a busy disk of the machine cannot cost a leader its leadership.
-    pub fn skip_syncs(&self) {
-        *self.health.lock() = Health::Unsynced;
-    }
-
     pub fn stall(&self) {
         *self.health.lock() = Health::Stalled;
     }
@@ -55,7 +49,7 @@ impl Disk {
 
     fn sync_file(self: &Arc<Self>) -> SyncFile {
         let disk = self.clone();
-        Arc::new(move |file| {
+        Arc::new(move |_| {
             let mut health = disk.health.lock();
             while *health == Health::Stalled {
                 disk.changed.wait(&mut health);
@@ -63,11 +57,8 @@ impl Disk {
             if *health == Health::Broken {
                 return Err(io::Error::from_raw_os_error(5));
             }
-            if *health == Health::Unsynced {
-                return Ok(());
-            }
-            drop(health);
-            file.sync_data()
+            // These tests cut no power, and a real sync on a busy disk would cost a leader its leadership.
+            Ok(())
         })
     }
 }

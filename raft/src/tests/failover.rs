@@ -9,7 +9,6 @@ use crate::leadership::LEASE;
 
 /// Suspends ordinary elections; returns the leader, its term and the followers.
 async fn without_ordinary_elections(cluster: &Cluster) -> (usize, u64, Vec<usize>) {
-    cluster.members.iter().for_each(|member| member.disk.skip_syncs());
     // A write first: an election that is under way may need another to finish it.
     cluster.put(0, "/a", "0").await;
     cluster.running().into_iter().for_each(|at| cluster.node(at).suspend_ordinary_elections());

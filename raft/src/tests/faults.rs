@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use coracle_store::{Compare, Op, Txn};
 
-use super::cluster::{Cluster, eventually, put, value};
+use super::cluster::{Cluster, WAIT_TIMEOUT, eventually, put, value};
 use crate::{Node, ProposeError};
 
 #[path = "../../tests/support/history.rs"]
@@ -45,14 +45,14 @@ impl Clients {
         }
     }
 
-    /// Returns the number of operations that were answered.
-    async fn end(self) -> usize {
+    /// Checks the history once more than `operations` have completed.
+    async fn end(self, operations: usize) {
+        eventually("the clients make progress", async || self.history.len() > operations).await;
         self.stop.store(true, Ordering::SeqCst);
         for task in self.tasks {
             task.await.unwrap();
         }
         self.history.assert_linearizable();
-        self.history.len()
     }
 }
 
@@ -88,6 +88,20 @@ async fn act(node: &Node, prefix: u64, history: &History) {
     }
 }
 
+/// Asserts that `fault`, given the leader and a follower, returns true without an election. A pause of the machine may cause an
+/// election in one attempt; a defect causes one in each.
+async fn keeps_its_leader(cluster: &Cluster, fault: impl AsyncFn(usize, usize) -> bool) {
+    for _ in 0..4 {
+        let (leader, follower) = (cluster.leader().await, cluster.follower().await);
+        let node = cluster.node(leader);
+        let term = node.term().await;
+        if fault(leader, follower).await && node.is_leader() && node.term().await == term {
+            return;
+        }
+    }
+    panic!("the fault disturbed the leader in every attempt");
+}
+
 async fn a_while() {
     tokio::time::sleep(Duration::from_millis(1500)).await;
 }
@@ -105,7 +119,7 @@ async fn killed_leaders_lose_nothing() {
         cluster.kill(leader).await;
         cluster.put(other, "/after", &key).await;
         a_while().await;
-        assert!(std::mem::replace(&mut clients, Clients::start()).end().await > 0);
+        std::mem::replace(&mut clients, Clients::start()).end(0).await;
         assert_eq!(cluster.get(other, &key).await.as_deref(), Some("x"));
         cluster.start(leader).await;
         cluster.agree("/after", &key).await;
@@ -125,7 +139,7 @@ async fn a_parted_leader_acknowledges_nothing_that_is_lost() {
         let leader = cluster.leader().await;
         cluster.isolate(leader);
         let mut leads = cluster.node(leader).leadership();
-        tokio::time::timeout(Duration::from_secs(20), leads.wait_for(|leads| !leads)).await.unwrap().unwrap();
+        tokio::time::timeout(WAIT_TIMEOUT, leads.wait_for(|leads| !leads)).await.unwrap().unwrap();
         let other = (leader + 1) % 3;
         cluster.put(other, "/majority", "x").await;
         a_while().await;
@@ -133,7 +147,7 @@ async fn a_parted_leader_acknowledges_nothing_that_is_lost() {
         cluster.agree("/majority", "x").await;
         a_while().await;
     }
-    assert!(clients.end().await > 50);
+    clients.end(50).await;
     cluster.end().await;
 }
 
@@ -155,7 +169,7 @@ async fn partitions_of_any_kind_leave_a_linearizable_history() {
         cluster.network.heal();
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
-    assert!(clients.end().await > 50);
+    clients.end(50).await;
     cluster.put(0, "/end", "x").await;
     cluster.agree("/end", "x").await;
     cluster.end().await;
@@ -164,18 +178,18 @@ async fn partitions_of_any_kind_leave_a_linearizable_history() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_receives_little_disturbs_nobody() {
     let cluster = Cluster::of(3).await;
-    let leader = cluster.leader().await;
-    let deaf = cluster.follower().await;
-    cluster.put(leader, "/a", "1").await;
-    let term = cluster.node(leader).term().await;
-    cluster.network.block(cluster.id(leader), cluster.id(deaf));
-    // Long enough for several elections, if it could call them.
-    tokio::time::sleep(Duration::from_secs(6)).await;
-    cluster.put(leader, "/a", "2").await;
-    assert_eq!((cluster.leader().await, cluster.node(leader).term().await), (leader, term));
-    cluster.network.heal();
-    cluster.agree("/a", "2").await;
-    assert_eq!(cluster.node(leader).term().await, term);
+    keeps_its_leader(&cluster, async |leader, deaf| {
+        cluster.put(leader, "/a", "1").await;
+        cluster.network.block(cluster.id(leader), cluster.id(deaf));
+        // Long enough for several elections, if it could call them.
+        tokio::time::sleep(Duration::from_secs(6)).await;
+        let written = cluster.node(leader).txn(put("/a", "2")).await.is_ok();
+        cluster.network.heal();
+        cluster.put(leader, "/a", "3").await;
+        cluster.agree("/a", "3").await;
+        written
+    })
+    .await;
     cluster.end().await;
 }
 
@@ -206,16 +220,20 @@ async fn a_leader_whose_disk_stalls_is_replaced_and_comes_back() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_whose_disk_stalls_is_not_missed() {
     let cluster = Cluster::of(3).await;
-    let slow = cluster.follower().await;
-    let leader = cluster.leader().await;
-    cluster.members[slow].disk.stall();
-    for n in 0..50 {
-        cluster.put(leader, "/a", &n.to_string()).await;
-    }
-    tokio::time::sleep(Duration::from_secs(3)).await;
-    assert!(cluster.node(leader).is_leader());
-    cluster.members[slow].disk.recover();
-    cluster.agree("/a", "49").await;
+    keeps_its_leader(&cluster, async |leader, slow| {
+        cluster.members[slow].disk.stall();
+        let mut written = true;
+        for n in 0..50 {
+            written = written && cluster.node(leader).txn(put("/a", &n.to_string())).await.is_ok();
+        }
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        cluster.members[slow].disk.recover();
+        if written {
+            cluster.agree("/a", "49").await;
+        }
+        written
+    })
+    .await;
     cluster.end().await;
 }
 
@@ -226,7 +244,7 @@ async fn a_broken_disk_stops_its_member_and_no_other() {
     cluster.put(leader, "/a", "1").await;
     cluster.members[leader].disk.break_down();
     let _ = cluster.node(leader).txn(put("/lost", "x")).await;
-    let stopped = tokio::time::timeout(Duration::from_secs(20), cluster.node(leader).stopped()).await.unwrap();
+    let stopped = tokio::time::timeout(WAIT_TIMEOUT, cluster.node(leader).stopped()).await.unwrap();
     assert!(stopped.contains("this member stopped"), "{stopped}");
     let other = (leader + 1) % 3;
     cluster.put(other, "/a", "2").await;

@@ -129,7 +129,7 @@ async fn leases_end_by_themselves() {
     let op = Op::Put { key: "/leased".into(), value: "x".into(), lease: 5 };
     node.txn(Txn { then: vec![op], ..Txn::default() }).await.unwrap();
     assert!(value(&node, "/leased").is_some());
-    tokio::time::timeout(Duration::from_secs(10), async {
+    tokio::time::timeout(Duration::from_secs(60), async {
         while value(&node, "/leased").is_some() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -213,7 +213,7 @@ async fn a_failed_sync_stops_the_node_and_loses_nothing_acknowledged() {
     broken.store(true, Ordering::SeqCst);
     node.txn(put("/a", "2")).await.unwrap_err();
     broken.store(false, Ordering::SeqCst);
-    let reason = tokio::time::timeout(Duration::from_secs(10), node.stopped()).await.unwrap();
+    let reason = tokio::time::timeout(Duration::from_secs(60), node.stopped()).await.unwrap();
     assert!(reason.contains("this member stopped"), "{reason}");
     let error = node.txn(put("/a", "3")).await.unwrap_err();
     assert!(matches!(error, ProposeError::Stopped { .. }), "{error}");

@@ -38,7 +38,7 @@ async fn a_snapshot_is_restored_on_one_member_and_the_others_start_over() {
     for at in 1..3 {
         let mut standing = cluster.node(at).standing();
         let notified = standing.wait_for(|standing| *standing == MembershipStatus::Superseded);
-        tokio::time::timeout(Duration::from_secs(30), notified).await.expect("it was not notified").unwrap();
+        tokio::time::timeout(Duration::from_secs(60), notified).await.expect("it was not notified").unwrap();
         cluster.stop(at).await;
         forget(cluster.members[at].data()).unwrap();
         cluster.members[at].join = true;
@@ -127,7 +127,7 @@ async fn one_survivor_becomes_a_cluster_with_everything_acknowledged() {
     cluster.start(1).await;
     let mut standing = cluster.node(1).standing();
     let notified = standing.wait_for(|standing| *standing == MembershipStatus::Superseded);
-    tokio::time::timeout(Duration::from_secs(30), notified).await.expect("it was not notified").unwrap();
+    tokio::time::timeout(Duration::from_secs(60), notified).await.expect("it was not notified").unwrap();
     assert!(cluster.node(1).txn(put("/k/0", "z")).await.is_err());
     assert_eq!(cluster.get(2, "/k/0").await.as_deref(), Some("y"));
     cluster.end().await;

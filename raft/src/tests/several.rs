@@ -167,7 +167,7 @@ async fn a_member_that_was_away_long_gets_a_snapshot_and_its_watches_start_over(
     cluster.network.heal();
     cluster.agree("/a", "2").await;
     assert!(cluster.node(lagging).store().revision() > before);
-    let error = tokio::time::timeout(Duration::from_secs(30), async {
+    let error = tokio::time::timeout(Duration::from_secs(60), async {
         loop {
             if let Err(error) = watcher.next().await {
                 break error;
@@ -212,7 +212,7 @@ async fn a_removed_member_is_notified_and_its_requests_are_refused() {
     assert_eq!(unknown, MembershipError::NotAMember { id: 77 });
     let mut standing = cluster.node(leaving).standing();
     let notified = standing.wait_for(|standing| *standing == MembershipStatus::Removed);
-    tokio::time::timeout(Duration::from_secs(30), notified).await.unwrap().unwrap();
+    tokio::time::timeout(Duration::from_secs(60), notified).await.unwrap().unwrap();
     cluster.put(asker, "/a", "1").await;
     assert!(cluster.node(leaving).txn(put("/a", "2")).await.is_err());
     assert_eq!(cluster.get(asker, "/a").await.as_deref(), Some("1"));

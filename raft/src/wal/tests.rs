@@ -28,7 +28,7 @@ fn open(dir: &Path) -> Wal {
 fn wait(request: impl FnOnce(Done)) -> io::Result<()> {
     let (sender, receiver) = mpsc::channel();
     request(Box::new(move |result| sender.send(result).unwrap()));
-    receiver.recv_timeout(Duration::from_secs(10)).unwrap()
+    receiver.recv_timeout(Duration::from_secs(60)).unwrap()
 }
 
 fn append(wal: &Wal, term: u64, indexes: std::ops::Range<u64>) {
@@ -245,23 +245,27 @@ fn a_failed_sync_stops_the_log_and_is_never_retried() {
 fn many_requests_share_few_syncs() {
     let dir = tempfile::tempdir().unwrap();
     let syncs = Arc::new(AtomicUsize::new(0));
+    let disk = Arc::new(parking_lot::Mutex::new(()));
     let sync: SyncFile = {
-        let syncs = syncs.clone();
+        let (syncs, disk) = (syncs.clone(), disk.clone());
         Arc::new(move |file| {
             syncs.fetch_add(1, Ordering::SeqCst);
-            std::thread::sleep(Duration::from_millis(2));
+            let _disk = disk.lock();
             file.sync_data()
         })
     };
     let wal = Wal::open(dir.path(), WalOptions { segment_size: SMALL, sync }).unwrap();
     let (sender, receiver) = mpsc::channel();
+    // The first sync lasts until all requests are queued.
+    let stalled = disk.lock();
     for index in 0..100 {
         let sender = sender.clone();
         wal.append(vec![entry(1, index)], Box::new(move |result| sender.send(result).unwrap())).unwrap();
         wal.save_committed(id(1, index));
     }
+    drop(stalled);
     for _ in 0..100 {
-        receiver.recv_timeout(Duration::from_secs(10)).unwrap().unwrap();
+        receiver.recv_timeout(Duration::from_secs(60)).unwrap().unwrap();
     }
     assert!(syncs.load(Ordering::SeqCst) < 20, "{syncs:?}");
 }

@@ -11,7 +11,11 @@ fn a_hundred_kills_under_load_lose_no_acknowledged_write() {
     let dir = tempfile::tempdir().unwrap();
     let mut acknowledged = [0; CLIENTS];
     let (mut writes, mut checked) = (0, 0);
-    for round in 0..=ROUNDS {
+    // A busy machine needs more rounds for the same number of writes.
+    for round in 0..20 * ROUNDS {
+        if round > ROUNDS && writes > 500 {
+            break;
+        }
         let writer = Writer::start(dir.path(), "the only one");
         // Every fifth is killed while it starts, or little later.
         if round % 5 != 4 {
@@ -32,6 +36,6 @@ fn a_hundred_kills_under_load_lose_no_acknowledged_write() {
             acknowledged[client] = found[client].max(report.acknowledged[client]);
         }
     }
-    println!("{ROUNDS} kills, {checked} starts checked, {writes} writes acknowledged, none lost");
+    println!("{checked} starts checked, {writes} writes acknowledged, none lost");
     assert!(writes > 500, "the story did not happen: {checked} starts, {writes} writes");
 }

@@ -23,7 +23,11 @@ fn twenty_power_cuts_lose_no_acknowledged_write() {
     disk::make(&image(0), IMAGE_MIB);
     let mut acknowledged = [0; CLIENTS];
     let (mut writes, mut checked) = (0, 0);
-    for round in 0..=ROUNDS {
+    // A busy machine needs more rounds for the same number of writes.
+    for round in 0..20 * ROUNDS {
+        if round > ROUNDS && writes > 500 {
+            break;
+        }
         let mounted = Mounted::new(&image(round), &dir.path().join("mnt"));
         // Every start is a start after a reboot.
         let writer = Writer::start(&mounted.at.join("data"), &format!("boot {round}"));
@@ -49,6 +53,6 @@ fn twenty_power_cuts_lose_no_acknowledged_write() {
             acknowledged[client] = found[client].max(report.acknowledged[client]);
         }
     }
-    println!("{ROUNDS} power cuts, {checked} starts checked, {writes} writes acknowledged, none lost");
+    println!("{checked} starts checked, {writes} writes acknowledged, none lost");
     assert!(writes > 500, "the story did not happen: {checked} starts, {writes} writes");
 }

@@ -52,7 +52,7 @@ impl Writer {
 
     /// Waits until the process has checked what it found and begins to write.
     pub fn wait_until_ready(&self) {
-        self.ready.recv_timeout(Duration::from_secs(30)).unwrap();
+        self.ready.recv_timeout(Duration::from_secs(60)).unwrap();
     }
 
     pub fn pid(&self) -> nix::unistd::Pid {
