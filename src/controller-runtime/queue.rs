@@ -268,7 +268,7 @@ mod tests {
         tokio::time::timeout(Duration::from_millis(20), queue.next()).await.ok().map(|(key, _)| key)
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_key_waits_once_and_never_runs_twice_at_once() {
         let queue = Queue::default();
         queue.add(key("a"));
@@ -282,7 +282,7 @@ mod tests {
         assert_eq!(taken(&queue).await, None);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn of_two_delayed_wishes_the_earlier_one_counts_and_the_later_is_dropped() {
         let queue = Queue::default();
         let start = Instant::now();
@@ -297,7 +297,7 @@ mod tests {
         assert_eq!(tokio::time::timeout(Duration::from_millis(100), queue.next()).await.ok(), None);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn retries_come_later_and_later_until_a_success() {
         let queue = Queue::default();
         let mut waits = Vec::new();
@@ -315,7 +315,7 @@ mod tests {
         assert!(waits[6] <= Duration::from_millis(10), "{waits:?}");
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn namespaces_take_turns() {
         let queue = Queue::default();
         (0..1000).for_each(|n| queue.add(Key::new("busy", &n.to_string())));
@@ -327,7 +327,7 @@ mod tests {
         assert_eq!(queue.len(), 997);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_spare_worker_takes_only_a_namespace_without_work_in_progress() {
         use futures::FutureExt;
         let queue = Queue::default();

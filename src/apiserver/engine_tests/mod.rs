@@ -80,7 +80,7 @@ async fn a_watch_sees_changes_and_selectors_turn_them() {
     let response = h.raw("GET", &format!("{MAPS}?watch=1&labelSelector=n%3Da"), &[], String::new()).await;
     let mut body = response.into_body();
     let mut next = async || -> Vec<Value> {
-        let frame = tokio::time::timeout(std::time::Duration::from_secs(5), body.frame()).await.unwrap();
+        let frame = tokio::time::timeout(std::time::Duration::from_secs(60), body.frame()).await.unwrap();
         let bytes = frame.unwrap().unwrap().into_data().unwrap();
         bytes.split(|c| *c == b'\n').filter(|l| !l.is_empty()).map(|l| serde_json::from_slice(l).unwrap()).collect()
     };

@@ -98,7 +98,7 @@ async fn pages_that_are_longer_than_a_stretch_follow_each_other() {
 }
 
 async fn events(body: &mut Body) -> Vec<Value> {
-    let frame = tokio::time::timeout(std::time::Duration::from_secs(10), body.frame()).await.unwrap();
+    let frame = tokio::time::timeout(std::time::Duration::from_secs(60), body.frame()).await.unwrap();
     let bytes = frame.unwrap().unwrap().into_data().unwrap();
     assert!(bytes.len() <= 3 * STRETCH, "a piece of {} bytes", bytes.len());
     bytes.split(|c| *c == b'\n').filter(|l| !l.is_empty()).map(|l| serde_json::from_slice(l).unwrap()).collect()

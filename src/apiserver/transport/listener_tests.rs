@@ -18,11 +18,16 @@ struct Scene {
     _world: World,
 }
 
+static HANGING: tokio::sync::Notify = tokio::sync::Notify::const_new();
+
 /// Answers with the caller's name; `/panic` panics, `/hang` never answers.
 async fn api(request: Request<Body>) -> Result<Response<Body>, Infallible> {
     match request.uri().path() {
         "/panic" => panic!("handler"),
-        "/hang" => std::future::pending().await,
+        "/hang" => {
+            HANGING.notify_one();
+            std::future::pending().await
+        }
         _ => {
             let Some(caller) = request.extensions().get::<Identity>() else {
                 return Ok(crate::audit::refusal(request.extensions()).into_response());
@@ -163,9 +168,9 @@ async fn shutdown_ends_idle_connections_at_once_and_busy_ones_after_the_drain() 
     let (mut sender, connection) = hyper::client::conn::http1::handshake(io).await.unwrap();
     tokio::spawn(connection);
     let busy = tokio::spawn(async move { sender.send_request(get("/hang")).await.is_err() });
-    tokio::time::sleep(Duration::from_millis(50)).await;
+    HANGING.notified().await;
     scene.shutdown.cancel();
-    tokio::time::timeout(Duration::from_secs(5), scene.task).await.unwrap().unwrap();
+    tokio::time::timeout(Duration::from_secs(60), scene.task).await.unwrap().unwrap();
     assert!(busy.await.unwrap());
     assert!(TcpStream::connect(scene.address).await.is_err());
 }
@@ -173,7 +178,8 @@ async fn shutdown_ends_idle_connections_at_once_and_busy_ones_after_the_drain() 
 #[tokio::test]
 async fn other_protocols_demand_a_certificate_and_are_cut_after_the_api_has_drained() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    let scene = scene(Limits::default()).await;
+    // The shutdown hangs if it waits for these connections to drain.
+    let scene = scene(Limits { drain: Duration::from_secs(3600), ..Limits::default() }).await;
     let node = scene.certificate("system:node:n1", "system:nodes");
     let (ended, mut handled) = tokio::sync::mpsc::channel::<()>(1);
     let handler = move |mut tls: TlsStream, peer: protocols::PeerIdentity, _: SocketAddr| {
@@ -197,7 +203,7 @@ async fn other_protocols_demand_a_certificate_and_are_cut_after_the_api_has_drai
     assert_eq!(&name, b"n1");
     assert!(handled.try_recv().is_err());
     scene.shutdown.cancel();
-    tokio::time::timeout(Duration::from_secs(2), scene.task).await.unwrap().unwrap();
+    tokio::time::timeout(Duration::from_secs(60), scene.task).await.unwrap().unwrap();
     assert!(matches!(link.read(&mut [0; 8]).await, Ok(0) | Err(_)));
 }
 

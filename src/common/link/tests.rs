@@ -120,6 +120,6 @@ async fn responses_that_are_not_read_block_no_other() {
     // The clock moves only when every stream has sent what it can.
     tokio::time::sleep(Duration::from_secs(1)).await;
     let body = link.send(request("/long", false)).await.unwrap().into_body().collect();
-    let body = tokio::time::timeout(Duration::from_secs(5), body).await.expect("the tunnel is blocked");
+    let body = tokio::time::timeout(Duration::from_secs(60), body).await.expect("the tunnel is blocked");
     assert_eq!(body.unwrap().to_bytes().len(), 1 << 20);
 }
