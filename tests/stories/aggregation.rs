@@ -1,12 +1,16 @@
 //! API servers that somebody else wrote answer for groups of their own.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use serde_json::{Value, json};
 
 use crate::assert_eventually;
-use crate::harness::Server;
+use crate::harness::{Background, Server};
 use crate::https::{Https, Request, serve};
 
 const BOATS: &str = "/apis/harbour.example/v1/namespaces/default/boats";
+
+static HAS_PENDING_REQUEST: AtomicBool = AtomicBool::new(false);
 
 /// An aggregated server with one boat, which carries the name of whoever looks at it. It never answers about sunken ones.
 fn answer(request: Request) -> Option<Value> {
@@ -20,7 +24,10 @@ fn answer(request: Request) -> Option<Value> {
             let boats = json!({ "name": "boats", "singularName": "boat", "namespaced": true, "kind": "Boat", "verbs": ["get", "list"] });
             json!({ "kind": "APIResourceList", "apiVersion": "v1", "groupVersion": "harbour.example/v1", "resources": [boats] })
         }
-        path if path.ends_with("/sunken") => return None,
+        path if path.ends_with("/sunken") => {
+            HAS_PENDING_REQUEST.store(true, Ordering::Relaxed);
+            return None;
+        }
         path if path.ends_with("/boats") && path.contains("/default/") => {
             json!({ "kind": "BoatList", "apiVersion": "harbour.example/v1", "metadata": {}, "items": [boat] })
         }
@@ -55,7 +62,7 @@ fn reason(server: &Server) -> String {
 #[test]
 fn a_group_of_another_server_is_used_like_our_own_and_holds_nobody_up() {
     let server = Server::start(&["--disable-agent"]);
-    let ca = assert_eventually!(10, "the authorities are published", {
+    let ca = assert_eventually!(60, "the authorities are published", {
         let map = ["get", "configmap", "-n", "kube-system", "extension-apiserver-authentication", "-o"];
         let key = r"jsonpath={.data.requestheader-client-ca-file}";
         server.kubectl_try(&[&map[..], &[key]].concat())
@@ -63,7 +70,7 @@ fn a_group_of_another_server_is_used_like_our_own_and_holds_nobody_up() {
     let https = serve(&server.host, Some("harbour.default.svc"), Some(&ca), answer);
     register(&server, &https);
     assert_eventually!(
-        20,
+        60,
         "the server is found",
         match &*reason(&server) {
             "Passed" => Ok(()),
@@ -77,19 +84,23 @@ fn a_group_of_another_server_is_used_like_our_own_and_holds_nobody_up() {
 
     // One that does not answer costs its own callers their time alone.
     let sunken = format!("{BOATS}/sunken");
-    std::thread::scope(|scope| {
-        let slow = scope.spawn(|| server.kubectl_try(&["get", "--raw", &format!("{sunken}?timeout=8s")]));
-        server.kubectl(&["create", "configmap", "meanwhile"]);
-        assert!(!slow.is_finished());
-        let why = slow.join().unwrap().unwrap_err();
-        assert!(why.contains("timeout") || why.contains("deadline"), "{why}");
-    });
+    let mut slow = Background(server.kubectl_command(&["get", "--raw", &sunken]).spawn().unwrap());
+    assert_eventually!(
+        60,
+        "the request arrives",
+        HAS_PENDING_REQUEST.load(Ordering::Relaxed).then_some(()).ok_or_else(String::new)
+    );
+    server.kubectl(&["create", "configmap", "meanwhile"]);
+    assert_eq!(slow.0.try_wait().unwrap(), None);
+    drop(slow);
+    let why = server.kubectl_try(&["get", "--raw", &format!("{sunken}?timeout=2s")]).unwrap_err();
+    assert!(why.contains("timeout") || why.contains("deadline"), "{why}");
 
     // While it is away nobody knows what it has in a namespace, which therefore stays.
     server.kubectl(&["create", "namespace", "bay"]);
     server.kubectl(&["delete", "endpointslice", "harbour"]);
     assert_eventually!(
-        20,
+        60,
         "the server is missed",
         match &*reason(&server) {
             "EndpointsNotFound" => Ok(()),
@@ -99,7 +110,7 @@ fn a_group_of_another_server_is_used_like_our_own_and_holds_nobody_up() {
     assert!(server.kubectl_try(&["get", "--raw", BOATS]).unwrap_err().contains("unable to handle the request"));
     server.kubectl(&["delete", "namespace", "bay", "--wait=false"]);
     let condition = "jsonpath={.status.conditions[?(@.type=='NamespaceDeletionDiscoveryFailure')].message}";
-    assert_eventually!(30, "the namespace says why it stays", {
+    assert_eventually!(60, "the namespace says why it stays", {
         let why = server.kubectl(&["get", "namespace", "bay", "-o", condition]);
         if why.contains("harbour.example/v1: ") { Ok(()) } else { Err(why) }
     });
@@ -112,8 +123,8 @@ fn the_groups_of_the_server_itself_are_listed_and_come_back() {
     let server = Server::start(&["--disable-agent"]);
     let apps = || server.kubectl_try(&["get", "apiservice", "v1.apps", "--no-headers"]);
     let listed = || apps().and_then(|row| if row.contains("Local") { Ok(row) } else { Err(row) });
-    let row = assert_eventually!(10, "v1.apps is listed", listed());
+    let row = assert_eventually!(60, "v1.apps is listed", listed());
     assert!(row.split_whitespace().take(3).eq(["v1.apps", "Local", "True"]), "{row}");
     server.kubectl(&["delete", "apiservice", "v1.apps"]);
-    assert_eventually!(10, "v1.apps is back", listed());
+    assert_eventually!(60, "v1.apps is back", listed());
 }

@@ -49,7 +49,7 @@ fn boat(name: &str, spec: &str) -> String {
 fn a_defined_kind_lives_like_any_other() {
     let mut server = Server::start(&["--disable-agent"]);
     server.apply(DEFINITION);
-    server.kubectl(&["wait", "crd/boats.harbour.example", "--for=condition=Established", "--timeout=30s"]);
+    server.kubectl(&["wait", "crd/boats.harbour.example", "--for=condition=Established", "--timeout=60s"]);
     server.apply(&boat("coracle", "name: One"));
     let refused = server.apply_try(&boat("gig", "name: Two, oars: 3")).unwrap_err();
     assert!(refused.contains("oars come in pairs"), "{refused}");
@@ -72,7 +72,7 @@ fn a_defined_kind_lives_like_any_other() {
     assert!(server.kubectl_try(&["get", "boats"]).is_err());
     // Its objects went with it.
     server.apply(DEFINITION);
-    server.kubectl(&["wait", "crd/boats.harbour.example", "--for=condition=Established", "--timeout=30s"]);
+    server.kubectl(&["wait", "crd/boats.harbour.example", "--for=condition=Established", "--timeout=60s"]);
     assert_eq!(server.kubectl(&["get", "boats", "-o", "name"]), "");
 }
 

@@ -30,19 +30,19 @@ fn the_cluster_dns_follows_coredns_custom_knows_nodes_and_leaves_port_53_free() 
     let server = Server::start(&["--resolv-conf=/dev/null"]);
     let first_node = ["get", "nodes", "-o", "jsonpath={.items[0].metadata.name}"];
     let node = assert_eventually!(60, "the node is registered", server.kubectl_try(&first_node));
-    assert_eventually!(20, "the node has a name", resolves(&server, &node, &server.host.address));
+    assert_eventually!(60, "the node has a name", resolves(&server, &node, &server.host.address));
     let bind =
         "import socket\nfor kind in socket.SOCK_DGRAM, socket.SOCK_STREAM: socket.socket(type=kind).bind(('', 53))";
     run(server.host.command("python3").args(["-c", bind]));
 
     server.apply(CUSTOM);
-    assert_eventually!(20, "the fixed host resolves", resolves(&server, "nas.lan.test", "192.0.2.7"));
+    assert_eventually!(60, "the fixed host resolves", resolves(&server, "nas.lan.test", "192.0.2.7"));
     resolves(&server, "api.example.test", "10.43.0.1").unwrap();
     let reported = || {
         let text = server.kubectl(&["describe", "configmap", "coredns-custom", "-n", "kube-system"]);
         if text.contains("api.override, line 2: whoami is ignored") { Ok(()) } else { Err(text) }
     };
-    assert_eventually!(20, "an event names the unknown directive", reported());
+    assert_eventually!(60, "an event names the unknown directive", reported());
     let metrics = server.kubectl(&["get", "--raw", &format!("/api/v1/nodes/{node}/proxy/metrics")]);
     let series = r#"coredns_dns_responses_total{server="dns://:53",zone="lan.test.",rcode="NOERROR",plugin="hosts"} 1"#;
     assert!(metrics.contains(series), "{metrics}");
@@ -52,5 +52,5 @@ fn the_cluster_dns_follows_coredns_custom_knows_nodes_and_leaves_port_53_free() 
     assert!(refusal.contains("Forbidden"), "{refusal}");
 
     server.kubectl(&["delete", "configmap", "coredns-custom", "-n", "kube-system"]);
-    assert_eventually!(20, "the fixed host is gone", resolves(&server, "nas.lan.test", "rcode 2"));
+    assert_eventually!(60, "the fixed host is gone", resolves(&server, "nas.lan.test", "rcode 2"));
 }

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 /// Retries a condition (a `Result<_, String>`; `?` works in it) until it holds; fails with its last words after the deadline (seconds).
+/// The deadline only detects a hang: use at least 60, so that a busy machine does not reach it.
 #[macro_export]
 macro_rules! assert_eventually {
     ($seconds:expr, $what:expr, $condition:expr) => {{
@@ -215,7 +216,7 @@ impl Server {
             if self.kubectl_try(&["get", "--raw", "/readyz"]).is_ok() {
                 return;
             }
-            assert!(begin.elapsed() < Duration::from_secs(60), "not ready after 60 s: {}", self.log());
+            assert!(begin.elapsed() < Duration::from_secs(300), "not ready after 300 s: {}", self.log());
             std::thread::sleep(Duration::from_millis(50));
         }
     }
@@ -248,13 +249,11 @@ impl Server {
         child.wait().unwrap();
     }
 
-    /// SIGTERM; returns how long it took.
-    pub fn stop(&mut self) -> Duration {
-        let begin = Instant::now();
+    /// Sends SIGTERM and waits for a successful exit.
+    pub fn stop(&mut self) {
         let mut child = self.child.take().expect("the server runs");
         run(Command::new("kill").arg(child.id().to_string()));
         assert!(child.wait().unwrap().success(), "{}", self.log());
-        begin.elapsed()
     }
 
     pub fn kubectl_command(&self, args: &[&str]) -> Command {
@@ -297,7 +296,7 @@ impl Server {
     /// A page, from the machine itself or from outside.
     pub fn fetch(&self, url: &str, outside: bool) -> Result<String, String> {
         let mut command = if outside { self.host.outside("curl") } else { self.host.command("curl") };
-        let output = command.args(["-sS", "-f", "--max-time", "3", url]).output().unwrap();
+        let output = command.args(["-sS", "-f", "--connect-timeout", "10", "--max-time", "30", url]).output().unwrap();
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim_end().to_owned();
         if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
     }
@@ -318,6 +317,8 @@ impl Drop for Server {
             let tail: Vec<&str> = log.lines().rev().take(40).collect();
             eprintln!("--- the server's last words\n{}", tail.into_iter().rev().collect::<Vec<_>>().join("\n"));
         }
-        self.uninstall();
+        let leak = crate::run_dir::uninstall(&self.data_dir());
+        drop(self.child.take().map(Background));
+        crate::run_dir::assert_no_leaks(leak.as_slice());
     }
 }

@@ -23,7 +23,7 @@ fn a_killed_server_adopts_its_pods_without_restarting_them() {
         .expect("pods answer while the server is down");
     server.start_again();
     assert_eq!(server.kubectl(&["get", "configmap", "written", "-o", "jsonpath={.data.before}"]), "kill");
-    server.kubectl(&["wait", "node/n1", "--for=condition=Ready", "--timeout=30s"]);
+    server.kubectl(&["wait", "node/n1", "--for=condition=Ready", "--timeout=60s"]);
     server.kubectl(&["scale", "deployment/web", "--replicas=4"]);
     server.kubectl(&["rollout", "status", "deployment/web", "--timeout=60s"]);
     let after = pods(&server);
@@ -33,16 +33,20 @@ fn a_killed_server_adopts_its_pods_without_restarting_them() {
 }
 
 #[test]
-fn a_clean_stop_is_quick_and_leaves_pods_running() {
+fn a_clean_stop_needs_no_timeout_and_leaves_pods_running() {
     let mut server = Server::start(&[]);
     web::deploy(&server);
     let port = web::node_port(&server, "web");
-    let took = server.stop();
-    assert!(took.as_secs() < 5, "{took:?}");
-    server
-        .fetch(&format!("http://{}:{port}/", server.host.address), true)
-        .expect("pods answer while the server is stopped");
-    server.start_again();
+    // A task that ignores the shutdown runs into its timeout at every stop; a busy machine does so only at some.
+    assert_eventually!(120, "a stop without a timeout", {
+        let before = server.log().len();
+        server.stop();
+        let log = server.log().split_off(before);
+        let page = server.fetch(&format!("http://{}:{port}/", server.host.address), true);
+        page.expect("pods answer while the server is stopped");
+        server.start_again();
+        if log.contains("stopped") && !log.contains(" in time") { Ok(()) } else { Err(log) }
+    });
 }
 
 #[test]

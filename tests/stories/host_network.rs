@@ -8,7 +8,7 @@ fn a_lan_in_the_pod_range_is_refused_before_anything_is_stored() {
     let (host, folder) = (Host::new(), tempfile::tempdir().unwrap());
     run(host.command("ip").args(["address", "add", "10.42.0.1/24", "dev", "eth0"]));
     let mut command = host.command("timeout");
-    command.arg("20").arg(binary()).args(["server", "--config", "/dev/null", "--data-dir"]).arg(folder.path());
+    command.arg("120").arg(binary()).args(["server", "--config", "/dev/null", "--data-dir"]).arg(folder.path());
     let output = command.arg("--write-kubeconfig").arg(folder.path().join("kubeconfig")).output().unwrap();
     let files = std::fs::read_dir(folder.path().join("server")).unwrap();
     let stored: Vec<_> = files.map(|file| file.unwrap().file_name()).filter(|name| name != "coracle.pid").collect();

@@ -1,7 +1,6 @@
 //! Images from real registries: secrets, mirrors, interrupted pulls, archives through a pipe.
 
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
 
 use crate::assert_eventually;
 use crate::harness::{Server, binary, run};
@@ -91,23 +90,31 @@ fn a_pull_that_was_killed_goes_on_where_it_was() {
     let registry = Registry::start(&server.host, &dir.path().join("registry"), 5002, false);
     let size = 100_000_000;
     registry.push(&server.host, "big", "1", size);
+    // The transfer stalls after a tenth, so it cannot finish before the kill.
+    let nft = |script: &str| run(server.host.command("nft").arg(script));
+    nft("add table inet stall; add chain inet stall input { type filter hook input priority 0; }");
+    nft("add rule inet stall input tcp sport 5002 quota over 10 mbytes drop");
     pod(&server, "big", &format!("{}/big:1", registry.host), "");
     let downloads = server.data_dir().join("agent/store/downloads");
     let transferred = || {
         let files = std::fs::read_dir(&downloads).into_iter().flatten().flatten();
         files.filter_map(|file| Some(file.metadata().ok()?.len())).sum::<u64>()
     };
-    // The whole takes less than the usual polls are apart.
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while transferred() < 2_000_000 {
-        assert!(Instant::now() < deadline, "no transfer within a minute: {}", server.log());
-        std::thread::yield_now();
-    }
+    assert_eventually!(
+        120,
+        "the transfer begins",
+        (transferred() >= 2_000_000).then_some(()).ok_or_else(|| server.log())
+    );
     server.kill9();
     assert!(transferred() < size, "killed too late");
+    nft("delete table inet stall");
     server.start_again();
     wait_ready(&server, "big");
-    assert!(registry.log().contains("HTTP/1.1\" 206 "), "the rest was requested: {}", registry.log());
+    assert_eventually!(
+        60,
+        "the rest was requested",
+        registry.log().find("HTTP/1.1\" 206 ").ok_or_else(|| registry.log())
+    );
     assert_eq!(std::fs::read_dir(&downloads).unwrap().count(), 0);
 }
 

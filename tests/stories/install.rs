@@ -25,7 +25,7 @@ impl Machine {
         let mut web = host.outside("busybox");
         web.args(["httpd", "-f", "-p", "8000", "-h"]).arg(dir.path().join("www")).stdin(Stdio::null());
         let machine = Machine { web: web.spawn().unwrap(), dir, host };
-        assert_eventually!(10, "the web server listens", {
+        assert_eventually!(60, "the web server listens", {
             let url = machine.url();
             let probe = machine.host.command("curl").args(["-s", "--max-time", "2", &url]).output().unwrap();
             if probe.status.success() { Ok(()) } else { Err(format!("{probe:?}")) }
@@ -93,11 +93,9 @@ impl Machine {
 
 impl Drop for Machine {
     fn drop(&mut self) {
-        if self.path("data").exists() {
-            let _ = Command::new(binary()).arg("uninstall").arg("--data-dir").arg(self.path("data")).output();
-        }
         let _ = self.web.kill();
         let _ = self.web.wait();
+        crate::run_dir::assert_no_leaks(crate::run_dir::uninstall(&self.path("data")).as_slice());
     }
 }
 

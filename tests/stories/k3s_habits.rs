@@ -27,7 +27,7 @@ fn a_configuration_of_k3s_a_chosen_token_and_manifests_work() {
     }
     let token = std::fs::read_to_string(server.data_dir().join("server/token")).unwrap();
     assert!(token.trim_end().ends_with("::server:a-secret-of-my-own"), "{token}");
-    assert_eventually!(30, "the node shows what was set", {
+    assert_eventually!(60, "the node shows what was set", {
         let path =
             "jsonpath={.items[0].status.addresses[?(@.type=='ExternalIP')].address} {.items[0].status.capacity.pods}";
         let found = server.kubectl_try(&["get", "nodes", "-o", path])?;
@@ -37,9 +37,9 @@ fn a_configuration_of_k3s_a_chosen_token_and_manifests_work() {
     // Manifests follow their file.
     let manifest = server.data_dir().join("server/manifests/app.yaml");
     std::fs::write(&manifest, config_map("one") + &config_map("two")).unwrap();
-    assert_eventually!(30, "the manifest is applied", server.kubectl_try(&["get", "configmap", "one", "two"]));
+    assert_eventually!(60, "the manifest is applied", server.kubectl_try(&["get", "configmap", "one", "two"]));
     std::fs::write(&manifest, config_map("one")).unwrap();
-    assert_eventually!(30, "what is no longer in the file is gone", {
+    assert_eventually!(60, "what is no longer in the file is gone", {
         match server.kubectl_try(&["get", "configmap", "two"]) {
             Ok(found) => Err(found),
             Err(error) if error.contains("NotFound") => Ok(()),
@@ -47,7 +47,7 @@ fn a_configuration_of_k3s_a_chosen_token_and_manifests_work() {
         }
     });
     std::fs::write(&manifest, "apiVersion: k3s.cattle.io/v1\nkind: Addon\nmetadata:\n  name: x\n").unwrap();
-    assert_eventually!(30, "an event says what is wrong", {
+    assert_eventually!(60, "an event says what is wrong", {
         let events = server.kubectl_try(&["-n", "kube-system", "get", "events"])?;
         if events.contains("no matches for kind \"Addon\"") { Ok(()) } else { Err(events) }
     });

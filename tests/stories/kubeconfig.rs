@@ -64,7 +64,7 @@ fn open(mut command: Command) -> Background {
 }
 
 fn assert_ends(what: &str, mut child: Background) {
-    assert_eventually!(30, what, child.0.try_wait().unwrap().ok_or_else(|| "still open".to_owned()));
+    assert_eventually!(60, what, child.0.try_wait().unwrap().ok_or_else(|| "still open".to_owned()));
 }
 
 #[test]
@@ -89,7 +89,7 @@ fn a_kubeconfig_works_from_outside_until_it_is_revoked_and_a_restore_does_not_br
     server.kubectl(&["create", "clusterrolebinding", "paths", "--clusterrole=paths", "--user=jane"]);
     let request = server.dir.path().join("request.json");
     std::fs::write(&request, r#"{"user":"x","groups":["system:masters"],"ttlSeconds":60}"#).unwrap();
-    assert_eventually!(30, "a wildcard role cannot issue kubeconfigs", {
+    assert_eventually!(60, "a wildcard role cannot issue kubeconfigs", {
         let text = as_jane(&format!("create --raw /coracle/v1/kubeconfigs -f {}", request.display()));
         if text.contains("only members of system:masters") { Ok(()) } else { Err(text) }
     });

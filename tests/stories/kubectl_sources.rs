@@ -109,7 +109,7 @@ fn kubectl_is_fetched_once_from_a_mirror_and_then_works_offline() {
     push("/usr/bin/false");
     fs::remove_file(&fetched).unwrap();
     let release = machine.release(&pinned);
-    assert_eventually!(10, "the copy is executable", {
+    assert_eventually!(60, "the copy is executable", {
         let output = machine.command(&[], &release).arg("version").output().unwrap();
         if output.status.success() { Ok(()) } else { Err(format!("{output:?}")) }
     });

@@ -70,7 +70,7 @@ fn forgotten_layers(server: &Server) -> Vec<String> {
 
 /// Waits until nothing is there that was not there before; what still is.
 pub fn leaked(server: &Server, before: &BTreeSet<String>) -> Vec<String> {
-    let deadline = Instant::now() + Duration::from_secs(30);
+    let deadline = Instant::now() + Duration::from_secs(120);
     loop {
         let left: Vec<String> = footprint(server).difference(before).cloned().collect();
         if left.is_empty() || Instant::now() > deadline {

@@ -66,14 +66,14 @@ fn a_node_that_cannot_start_is_not_ready_with_the_cause_until_it_is_gone() {
         let found = server.kubectl_try(&["get", "node/n1", path])?;
         if found.starts_with(wanted) { Ok(()) } else { Err(found) }
     };
-    assert_eventually!(30, "the cause", condition("False the check \"overlayfs on the data directory's file system\""));
+    assert_eventually!(60, "the cause", condition("False the check \"overlayfs on the data directory's file system\""));
     let ready = || server.host.command(binary()).args(["ready", "-d"]).arg(server.data_dir()).output().unwrap();
     assert_eq!(ready().status.code(), Some(3));
     let status = server.coracle(&["status"]);
     assert!(status.contains("  Fix    put --data-dir on ext4"), "{status}");
     drop(mounted);
     assert_eventually!(60, "the node starts", condition("True"));
-    assert_eventually!(30, "ready", if ready().status.success() { Ok(()) } else { Err(format!("{:?}", ready())) });
+    assert_eventually!(60, "ready", if ready().status.success() { Ok(()) } else { Err(format!("{:?}", ready())) });
 }
 
 #[test]

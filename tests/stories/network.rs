@@ -29,10 +29,10 @@ pub fn dig(server: &Server, name: &str) -> Result<String, String> {
 fn names_are_found_again_after_somebody_removed_the_address_of_the_dns() {
     let server = Server::start(&[]);
     let name = "kubernetes.default.svc.cluster.local";
-    assert_eventually!(20, "the DNS answers", dig(&server, name));
+    assert_eventually!(60, "the DNS answers", dig(&server, name));
     run(server.host.command("ip").args(["address", "delete", "10.43.0.10/32", "dev", "lo"]));
     let begin = Instant::now();
-    assert_eventually!(10, "it answers again", dig(&server, name));
+    assert_eventually!(60, "it answers again", dig(&server, name));
     println!("the DNS answered {:?} after its address was removed", begin.elapsed());
 }
 
@@ -44,11 +44,11 @@ fn pods_reach_the_api_after_the_machine_got_another_address() {
     let network = format!("--net=/proc/{}/ns/net", container_of(&uid).unwrap());
     let api = || {
         let mut curl = Command::new("nsenter");
-        curl.args([&network, "curl", "-sSkf", "--max-time", "1", "https://10.43.0.1/readyz"]);
+        curl.args([&network, "curl", "-sSkf", "--max-time", "5", "https://10.43.0.1/readyz"]);
         let output = curl.output().unwrap();
         if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned()) }
     };
-    assert_eventually!(20, "a pod reaches the API", api());
+    assert_eventually!(60, "a pod reaches the API", api());
 
     // What a DHCP client does with another lease.
     let old = server.host.address.clone();
@@ -62,17 +62,17 @@ fn pods_reach_the_api_after_the_machine_got_another_address() {
         run(server.host.command("ip").args(arguments.split(' ')));
     }
     let begin = Instant::now();
-    assert_eventually!(30, "a pod reaches the API again", api());
+    assert_eventually!(60, "a pod reaches the API again", api());
     println!("a pod reached the API {:?} after the machine's address had changed", begin.elapsed());
     server.host.address.clone_from(&new);
-    assert_eventually!(30, "the node has the new address", {
+    assert_eventually!(60, "the node has the new address", {
         let path = r#"jsonpath={.status.addresses[?(@.type=="InternalIP")].address}"#;
         let found = server.kubectl_try(&["get", "node", "n1", "-o", path])?;
         if found == new { Ok(()) } else { Err(found) }
     });
     // The certificate is checked.
     let url = format!("--server=https://{new}:6443");
-    assert_eventually!(30, "the certificate has it", server.kubectl_try(&[&url, "get", "--raw", "/readyz"]));
+    assert_eventually!(60, "the certificate has it", server.kubectl_try(&[&url, "get", "--raw", "/readyz"]));
     let output = server.host.command(binary()).arg("status").arg("--data-dir").arg(server.data_dir()).output().unwrap();
     let status = String::from_utf8_lossy(&output.stdout);
     assert!(status.contains(&format!("https://{new}:6443")) && !status.contains(&old), "{status}");
@@ -94,12 +94,12 @@ fn a_load_balancer_answers_on_the_node() {
     ]);
     let address =
         |name: &str| server.kubectl(&["get", "service", name, "-o", "jsonpath={.status.loadBalancer.ingress[*].ip}"]);
-    assert_eventually!(20, "the Service has the node's address", {
+    assert_eventually!(60, "the Service has the node's address", {
         let found = address("public");
         if found == server.host.address { Ok(()) } else { Err(found) }
     });
     let url = format!("http://{}:8081/", server.host.address);
-    assert_eventually!(20, "it answers from outside", server.fetch(&url, true));
+    assert_eventually!(60, "it answers from outside", server.fetch(&url, true));
 
     // A port belongs to the Service that had it first, and the other one gets an event.
     server.kubectl(&[
@@ -111,7 +111,7 @@ fn a_load_balancer_answers_on_the_node() {
         "--port=8081",
         "--target-port=8080",
     ]);
-    assert_eventually!(20, "an event names the owner of the port", {
+    assert_eventually!(60, "an event names the owner of the port", {
         let events = server.kubectl(&[
             "get",
             "events",
@@ -123,7 +123,7 @@ fn a_load_balancer_answers_on_the_node() {
     });
     assert_eq!(address("late"), "");
     server.kubectl(&["delete", "service", "public"]);
-    assert_eventually!(20, "the port is free for it", {
+    assert_eventually!(60, "the port is free for it", {
         let found = address("late");
         if found == server.host.address { Ok(()) } else { Err(found) }
     });
@@ -133,7 +133,7 @@ fn a_load_balancer_answers_on_the_node() {
 const DNS_QUERY: &str = r#"
 import socket, struct, sys
 name = b"".join(bytes([len(p)]) + p.encode() for p in sys.argv[1].split(".")) + b"\0"
-s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); s.settimeout(3)
+s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); s.settimeout(10)
 s.sendto(struct.pack(">6H", 7, 0x100, 1, 0, 0, 0) + name + struct.pack(">2H", 1, 1), ("10.43.0.10", 53))
 answer = s.recv(1500)
 flags, _, count = struct.unpack(">3H", answer[2:8])

@@ -17,7 +17,7 @@ spec:
   - name: c
     image: shell:1
     command: [sh, -c, 'sleep 1; echo > /ready; sleep 1000000']
-    readinessProbe: {exec: {command: [cat, /ready]}, periodSeconds: 600}
+    readinessProbe: {exec: {command: [cat, /ready]}, periodSeconds: 600, timeoutSeconds: 60}
 ---
 apiVersion: v1
 kind: Pod

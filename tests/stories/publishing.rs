@@ -12,7 +12,17 @@ pub const CREATE: [&str; 4] = ["create", "ingress", "web", "--rule=shop.example.
 pub fn fetch_trusting(mut curl: Command, address: &str, roots: &str) -> Result<String, String> {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), roots).unwrap();
-    curl.args(["-sSf", "--noproxy", "*", "--max-time", "3", "--resolve", &format!("{HOST}:443:{address}")]);
+    curl.args([
+        "-sSf",
+        "--noproxy",
+        "*",
+        "--connect-timeout",
+        "10",
+        "--max-time",
+        "30",
+        "--resolve",
+        &format!("{HOST}:443:{address}"),
+    ]);
     let output = curl.arg("--cacert").arg(file.path()).arg(format!("https://{HOST}/")).output().unwrap();
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
@@ -53,9 +63,9 @@ fn a_host_is_self_signed_and_reported_until_its_owner_creates_the_secret() {
     });
     assert!(page.contains("web-"), "{page}");
     let cause = "the Secret default/shop.example.com-tls does not exist, so the certificate is self-signed";
-    let status = assert_eventually!(30, "status has the cause", containing(server.coracle(&["status"]), cause));
+    let status = assert_eventually!(60, "status has the cause", containing(server.coracle(&["status"]), cause));
     assert!(status.contains("ingress default/web") && status.contains("--acme-email"), "{status}");
-    assert_eventually!(30, "the Ingress has an event", {
+    assert_eventually!(60, "the Ingress has an event", {
         containing(server.kubectl(&["describe", "ingress", "web"]), "Warning  SelfSignedCertificate")
     });
 
@@ -65,9 +75,9 @@ fn a_host_is_self_signed_and_reported_until_its_owner_creates_the_secret() {
     std::fs::write(format!("{file}.key"), own.signing_key.serialize_pem()).unwrap();
     let key = format!("--key={file}.key");
     server.kubectl(&["create", "secret", "tls", "shop.example.com-tls", "--cert", &file, &key]);
-    assert_eventually!(30, "the owner's certificate is served", fetch(&own.cert.pem()));
+    assert_eventually!(60, "the owner's certificate is served", fetch(&own.cert.pem()));
     server.kubectl(&["create", "ingress", "typo", "--rule=typo.example.com/*=wbe:80"]);
-    assert_eventually!(30, "status has only the new problem", {
+    assert_eventually!(60, "status has only the new problem", {
         let status = containing(server.coracle(&["status"]), "ingress default/typo")?;
         if status.contains("wbe") && !status.contains("ingress default/web") { Ok(()) } else { Err(status) }
     });
@@ -94,7 +104,7 @@ fn an_address_is_cleared_when_another_controller_takes_over_or_ingress_is_disabl
     await_output(&server, state, "coracle|");
     let left = server.kubectl(&["-n", "kube-system", "get", "services,configmaps,secrets", "-o", "name"]);
     assert!(!left.contains("/coracle-"), "{left}");
-    assert_eventually!(30, "port 80 is closed", {
+    assert_eventually!(60, "port 80 is closed", {
         let listening = crate::harness::run(server.host.command("ss").args(["-Hltn", "sport = :80"])).stdout;
         if listening.is_empty() { Ok(()) } else { Err(String::from_utf8_lossy(&listening).into_owned()) }
     });

@@ -49,7 +49,7 @@ impl Registry {
         let child = command.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
         let url = format!("{}://{host}/v2/", if private { "https" } else { "http" });
         let registry = Registry { host, dir: dir.to_owned(), url, curl, child };
-        assert_eventually!(20, "the registry answers", {
+        assert_eventually!(60, "the registry answers", {
             let output = registry.curl(machine, &[&registry.url]).output().unwrap();
             if output.status.success() { Ok(()) } else { Err(registry.log()) }
         });

@@ -183,7 +183,7 @@ fn processes(server: &Server, name: &str) -> Vec<i32> {
 
 /// Waits for these numbers of standbys and stand-ins.
 fn wait_for_helpers(server: &Server, expected: [usize; 2]) {
-    assert_eventually!(30, format!("{expected:?} standbys and stand-ins"), {
+    assert_eventually!(60, format!("{expected:?} standbys and stand-ins"), {
         let found = ["coracle-standby", "coracle-dns"].map(|name| processes(server, name).len());
         if found == expected { Ok(()) } else { Err(format!("{found:?}")) }
     });
@@ -201,7 +201,7 @@ fn no_query_and_no_call_fails_while_the_node_restarts_or_is_killed() {
     let resolver = format!("--resolv-conf={}", resolv_conf.path().display());
     let flags = ["--cluster-cidr=10.42.0.0/16,fd42::/48", "--service-cidr=10.43.0.0/16,fd43::/112", &resolver];
     let mut server = Server::start_on(host, &flags);
-    assert_eventually!(30, "the pod is created", server.apply_try(WORKLOAD));
+    assert_eventually!(60, "the pod is created", server.apply_try(WORKLOAD));
     server.kubectl(&["wait", "pod/web", "--for=condition=Ready", "--timeout=60s"]);
     let pod = container_of(&server.kubectl(&["get", "pod/web", "-o", "jsonpath={.metadata.uid}"])).unwrap();
     let node = std::fs::read_to_string(pid_file(&server)).unwrap().parse().unwrap();
@@ -211,7 +211,7 @@ fn no_query_and_no_call_fails_while_the_node_restarts_or_is_killed() {
     let (mut probes, mut connections) = (Probes::default(), Probes::default());
     for (dns, service) in [("10.43.0.10:53", "10.43.0.80:80"), ("[fd43::a]:53", "[fd43::80]:80")] {
         let (dns, service): (SocketAddr, SocketAddr) = (dns.parse().unwrap(), service.parse().unwrap());
-        assert_eventually!(30, "the Service responds", beside(pod, move || call(service)).join().unwrap());
+        assert_eventually!(60, "the Service responds", beside(pod, move || call(service)).join().unwrap());
         probes.add(pod, format!("call to {service}"), move |_| call(service));
         for (zone, address) in [("", [10, 43, 0, 80]), ("example", EXTERNAL)] {
             // External names are never in the cache.
@@ -239,7 +239,7 @@ fn no_query_and_no_call_fails_while_the_node_restarts_or_is_killed() {
         let resolve = || by_datagram(([10, 43, 0, 10], 53).into(), "late.default.svc.cluster.local");
         has_address(beside(pod, resolve).join().unwrap(), [10, 43, 0, 81])
     };
-    assert_eventually!(30, "the new Service resolves", late());
+    assert_eventually!(60, "the new Service resolves", late());
     server.stop();
     // A stop does not wait for a disk that stalls, and reports that.
     assert!(late().is_ok() || server.log().contains("the cluster DNS may lack the last changes"), "{:?}", late());
@@ -281,7 +281,7 @@ fn no_query_and_no_call_fails_while_the_node_restarts_or_is_killed() {
 fn a_node_without_pods_has_no_standby() {
     let mut server = Server::start(&[]);
     let run = ["run", "one", "--image=coracle.local/hello", r#"--overrides={"spec":{"hostNetwork":true}}"#];
-    assert_eventually!(30, "the pod is created", server.kubectl_try(&run));
+    assert_eventually!(60, "the pod is created", server.kubectl_try(&run));
     wait_for_helpers(&server, [1, 0]);
     server.kubectl(&["delete", "pod/one", "--timeout=60s"]);
     wait_for_helpers(&server, [0, 0]);

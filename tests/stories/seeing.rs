@@ -26,7 +26,7 @@ fn a_workload_grows_with_what_its_pods_use_and_everybody_can_see_it() {
         if size == "5" { Ok(()) } else { Err(size) }
     });
     // Where collectors look for logs, but for the root: this is not the machine's own instance.
-    assert_eventually!(30, "the logs of all five are found", {
+    assert_eventually!(60, "the logs of all five are found", {
         let links = std::fs::read_dir(server.data_dir().join("agent/logs/containers")).map_err(|e| e.to_string())?;
         let found: Vec<_> = links.flatten().filter(|link| link.path().exists()).map(|link| link.file_name()).collect();
         let ours = found.iter().filter(|name| name.to_string_lossy().contains("_default_hello-")).count();

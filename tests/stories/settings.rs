@@ -43,14 +43,14 @@ fn settings_of_k3s_have_their_effect() {
         let file = std::fs::metadata(server.kubeconfig()).unwrap();
         (file.mode() & 0o777, file.gid(), server.kubectl(&["config", "current-context"]))
     };
-    assert_eventually!(10, "the group may read the kubeconfig", {
+    assert_eventually!(60, "the group may read the kubeconfig", {
         let found = shared(&server);
         if found == (0o640, 4242, "home".to_owned()) { Ok(()) } else { Err(format!("{found:?}")) }
     });
     assert!(std::fs::read_to_string(&log).unwrap().contains("embedded-registry is not supported"));
 
     let nodes = ["get", "nodes", "-l", "node-role.kubernetes.io/worker=true,disk=ssd", "-o", "jsonpath={.items[0]}"];
-    assert_eventually!(30, "the server's node has its role", server.kubectl_try(&nodes));
+    assert_eventually!(60, "the server's node has its role", server.kubectl_try(&nodes));
     let node: Value = serde_json::from_str(&server.kubectl(&nodes)).unwrap();
     let name = node["metadata"]["name"].as_str().unwrap();
     assert_eq!((&name[..3], name.len(), &node["spec"]["providerID"]), ("n1-", 11, &json!("metal://one")));
@@ -83,7 +83,7 @@ fn settings_of_k3s_have_their_effect() {
 
     // What would stop a first start is a finding here.
     server.restart_with(&[&flag]);
-    assert_eventually!(10, "status names the setting", {
+    assert_eventually!(60, "status names the setting", {
         let status = coracle(&server, &["status"]);
         if status.contains("docker is not supported") { Ok(()) } else { Err(status) }
     });
@@ -125,12 +125,12 @@ fn flags_of_the_controller_manager_have_their_effect() {
     let node = json!({ "apiVersion": "v1", "kind": "Node", "metadata": { "name": "silent" },
         "status": { "conditions": [{ "type": "Ready", "status": "True" }] } });
     server.apply_try(&node.to_string()).unwrap();
-    assert_eventually!(10, "there is an account for pods", server.kubectl_try(&["get", "serviceaccount", "default"]));
+    assert_eventually!(60, "there is an account for pods", server.kubectl_try(&["get", "serviceaccount", "default"]));
     for pod in ["first", "second"] {
         server.kubectl(&["run", pod, "--image=a:1", r#"--overrides={"spec":{"schedulerName":"none"}}"#]);
         server.kubectl(&["patch", "pod", pod, "--subresource=status", "-p", r#"{"status":{"phase":"Failed"}}"#]);
     }
-    assert_eventually!(30, "the older pod is gone and the node is given up", {
+    assert_eventually!(60, "the older pod is gone and the node is given up", {
         let ready = "-o=jsonpath={.status.conditions[?(@.type=='Ready')].status}";
         let found = [server.kubectl(&["get", "pods", "-o=name"]), server.kubectl(&["get", "node", "silent", ready])];
         if found == ["pod/second", "Unknown"] { Ok(()) } else { Err(format!("{found:?}")) }

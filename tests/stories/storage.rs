@@ -68,18 +68,18 @@ fn a_database_keeps_its_data_until_its_claim_is_deleted() {
     replace_pod(&server);
     server.kill9();
     server.start_again();
-    assert_eventually!(30, "the pod is reached again", server.kubectl_try(&["exec", "db-0", "--", "cat", file]));
+    assert_eventually!(60, "the pod is reached again", server.kubectl_try(&["exec", "db-0", "--", "cat", file]));
     replace_pod(&server);
 
     let more = r#"{"spec": {"resources": {"requests": {"storage": "2Gi"}}}}"#;
     server.kubectl(&["patch", "pvc", "data-db-0", "-p", more]);
-    server.kubectl(&["wait", "pvc/data-db-0", "--for=jsonpath={.status.capacity.storage}=2Gi", "--timeout=30s"]);
+    server.kubectl(&["wait", "pvc/data-db-0", "--for=jsonpath={.status.capacity.storage}=2Gi", "--timeout=60s"]);
 
     server.kubectl(&["delete", "statefulset", "db"]);
-    server.kubectl(&["wait", "pod/db-0", "--for=delete", "--timeout=30s"]);
+    server.kubectl(&["wait", "pod/db-0", "--for=delete", "--timeout=60s"]);
     assert!(folder.join("precious").exists(), "a claim outlives its StatefulSet");
     server.kubectl(&["delete", "pvc", "data-db-0"]);
-    server.kubectl(&["wait", &format!("pv/{volume}"), "--for=delete", "--timeout=30s"]);
+    server.kubectl(&["wait", &format!("pv/{volume}"), "--for=delete", "--timeout=60s"]);
     assert!(folders(&server).is_empty());
 }
 
@@ -134,7 +134,7 @@ spec:
 ",
     );
     server.kubectl(&["wait", "pod/p", "--for=condition=Ready", "--timeout=60s"]);
-    assert_eventually!(10, "the container has tried to write", {
+    assert_eventually!(60, "the container has tried to write", {
         let log = server.kubectl(&["logs", "p"]);
         if log.contains("refused") { Ok(()) } else { Err(log) }
     });

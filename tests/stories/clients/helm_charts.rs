@@ -138,7 +138,7 @@ fn a_chart_from_a_repository_is_upgraded_survives_failures_and_is_uninstalled() 
         "--field-selector=status.phase=Running",
         "-ojsonpath={.items[0].metadata.uid}",
     ];
-    kill9(assert_eventually!(30, "its pod runs", container_of(&server.kubectl_try(&running)?)));
+    kill9(assert_eventually!(60, "its pod runs", container_of(&server.kubectl_try(&running)?)));
     patch(json!({"set": null}));
     wait_for(&server, "shop", "is deployed");
     assert_eq!(text(&server, "shop"), "2.0.0 config changed content");
@@ -197,7 +197,7 @@ fn charts_from_a_registry_and_from_files_go_with_their_namespace() {
     wait_for(&server, "team/inline", "revision 1 is deployed");
     wait_for(&server, "static", "revision 1 is deployed");
     assert_eq!(text(&server, "made/static"), "1.0.0");
-    assert_eventually!(30, "the config without a chart is reported", {
+    assert_eventually!(60, "the config without a chart is reported", {
         let status = server.coracle(&["status"]);
         if status.contains("helmchartconfig kube-system/traefik has no effect") { Ok(()) } else { Err(status) }
     });
@@ -206,7 +206,7 @@ fn charts_from_a_registry_and_from_files_go_with_their_namespace() {
     server.kubectl(&["delete", "namespace", "team", "--timeout=90s"]);
     wait_until_nothing_is_left(&server);
     assert_eventually!(
-        30,
+        60,
         "the config is pruned",
         field(&server, "hcc", "kube-system/traefik", "{}").err().ok_or_else(String::new)
     );

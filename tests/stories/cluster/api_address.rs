@@ -114,7 +114,7 @@ fn measure(cluster: &mut Cluster, from: usize, old: usize, fault: &str) -> Durat
 /// Applies one of [`FAULTS`] to a server.
 fn inflict(cluster: &mut Cluster, server: usize, fault: &str) {
     match fault {
-        "stop" => drop(cluster.hosts[server].stop()),
+        "stop" => cluster.hosts[server].stop(),
         "kill" => cluster.hosts[server].kill9(),
         "freeze" => cluster.hosts[server].freeze(),
         // The client still reaches the holder, which must give the address up by itself.
@@ -127,7 +127,7 @@ fn recover(cluster: &mut Cluster, old: usize, fault: &str) {
     if fault == "freeze" {
         cluster.hosts[old].kill9();
     }
-    assert_eventually!(30, "the old holder has no rules left", {
+    assert_eventually!(60, "the old holder has no rules left", {
         let rules = output(&cluster.hosts[old], "nft", &["list", "ruleset"]);
         if rules.is_empty() { Ok(()) } else { Err(rules) }
     });
@@ -168,7 +168,7 @@ fn the_address_follows_a_server_with_a_majority() {
         let is_shown = view["ineligible"][name] == "no link of this machine is on its subnet";
         if is_shown && view["holder"].is_string() && view["holder"] != *name { Ok(()) } else { Err(view.to_string()) }
     });
-    assert_eventually!(30, "the follower is reached", {
+    assert_eventually!(60, "the follower is reached", {
         let mut command = cluster.hosts[client].command("curl");
         let result = command.args(["-ksf", "--max-time", "2", "https://[fd80::200]:6443/ping"]).output().unwrap();
         if result.stdout == b"pong" { Ok(()) } else { Err(result.status.to_string()) }

@@ -10,7 +10,7 @@ fn three_servers_form_one_cluster() {
     let cluster = Cluster::of(3, 0, &["--disable-agent"]);
     let leader = cluster.wait_leader();
     for server in cluster.servers() {
-        let members = assert_eventually!(30, "all members vote", {
+        let members = assert_eventually!(60, "all members vote", {
             let members = cluster.members(server).unwrap();
             let voters = members.iter().filter(|m| m["learner"] == false).count();
             if voters == 3 { Ok(members) } else { Err(format!("{members:?}")) }

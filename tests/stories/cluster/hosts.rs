@@ -133,7 +133,7 @@ impl Host {
     pub fn freeze(&self) {
         let pid = self.child.as_ref().expect("it runs").id();
         run(Command::new("kill").arg("-STOP").arg(pid.to_string()));
-        assert_eventually!(30, format!("{} stands still", self.name), {
+        assert_eventually!(60, format!("{} stands still", self.name), {
             let running: Vec<String> = std::fs::read_dir(format!("/proc/{pid}/task"))
                 .unwrap()
                 .filter_map(|task| std::fs::read_to_string(task.ok()?.path().join("stat")).ok())
@@ -145,13 +145,11 @@ impl Host {
         });
     }
 
-    /// SIGTERM; returns how long it took.
-    pub fn stop(&mut self) -> Duration {
-        let begin = Instant::now();
+    /// Sends SIGTERM and waits for a successful exit.
+    pub fn stop(&mut self) {
         let mut child = self.child.take().expect("it runs");
         run(Command::new("kill").arg(child.id().to_string()));
         assert!(child.wait().unwrap().success(), "{}: {}", self.name, self.log());
-        begin.elapsed()
     }
 }
 
@@ -309,7 +307,9 @@ impl Cluster {
         let (credential, address) = (client::credential(&host.kubeconfig()), host.api());
         let (path, body) = (path.to_owned(), body.cloned());
         let work = move || {
-            client::block_on(async { Client::new(credential, address).call(method, &path, body.as_ref()).await })
+            let mut client = Client::new(credential, address);
+            client.timeout = Duration::from_secs(30);
+            client::block_on(async { client.call(method, &path, body.as_ref()).await })
         };
         inside(&host.namespace, work).join().unwrap()
     }
@@ -396,7 +396,7 @@ impl Cluster {
     /// A page, as seen from a machine.
     pub fn fetch(&self, host: usize, url: &str) -> Result<String, String> {
         let mut command = self.hosts[host].command("curl");
-        said(&command.args(["-sS", "-f", "--max-time", "3", url]).output().unwrap())
+        said(&command.args(["-sS", "-f", "--connect-timeout", "10", "--max-time", "30", url]).output().unwrap())
     }
 }
 
@@ -409,16 +409,17 @@ impl Drop for Cluster {
                 eprintln!("--- {}'s last words\n{}", host.name, tail.into_iter().rev().collect::<Vec<_>>().join("\n"));
             }
         }
+        let mut leaks = Vec::new();
         for host in &mut self.hosts {
-            if host.data_dir().exists() {
-                let _ = Command::new(binary()).arg("uninstall").arg("--data-dir").arg(host.data_dir()).output();
-            }
+            // Uninstall cannot find a process that has not locked its data directory yet, or whose disk is unmounted.
             if let Some(mut child) = host.child.take() {
                 let _ = child.kill();
                 let _ = child.wait();
             }
+            leaks.extend(crate::run_dir::uninstall(&host.data_dir()));
             let _ = Command::new("ip").args(["netns", "del", &host.namespace]).status();
         }
+        crate::run_dir::assert_no_leaks(&leaks);
     }
 }
 

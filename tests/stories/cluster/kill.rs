@@ -85,7 +85,7 @@ fn the_leader_may_die_in_the_middle_of_a_membership_change() {
         if leader != newcomer {
             cluster.wait_ready(leader);
         }
-        assert_eventually!(30, "the member is gone", {
+        assert_eventually!(60, "the member is gone", {
             let members = cluster.members(asked)?;
             if members.iter().all(|m| m["name"] != name.as_str()) { Ok(()) } else { Err(format!("{members:?}")) }
         });

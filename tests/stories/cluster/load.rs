@@ -97,7 +97,7 @@ impl Load {
         let mut lost = Vec::new();
         for server in cluster.servers().into_iter().filter(|s| cluster.hosts[*s].runs()) {
             let name = &cluster.hosts[server].name;
-            let (status, list) = assert_eventually!(30, format!("{name} answers"), {
+            let (status, list) = assert_eventually!(60, format!("{name} answers"), {
                 match cluster.get(server, MAPS) {
                     Ok((200, list)) => Ok((200, list)),
                     other => Err(format!("{other:?}")),

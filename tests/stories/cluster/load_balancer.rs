@@ -14,7 +14,11 @@ fn answered(cluster: &Cluster, from: usize) -> Duration {
     let begin = Instant::now();
     assert_eventually!(60, "the load balancer answers", {
         let url = format!("http://{ADDRESS}/");
-        let output = cluster.hosts[from].command("curl").args(["-sSf", "--max-time", "0.5", &url]).output().unwrap();
+        let output = cluster.hosts[from]
+            .command("curl")
+            .args(["-sSf", "--connect-timeout", "0.5", "--max-time", "10", &url])
+            .output()
+            .unwrap();
         if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned()) }
     });
     begin.elapsed()
@@ -59,23 +63,23 @@ fn an_address_of_the_pool_moves_when_the_node_that_announces_it_is_lost() {
     cluster.kubectl(server, &[&expose[..], &["--name=public"]].concat()).unwrap();
     answered(&cluster, client);
     cluster.kubectl(server, &[&expose[..], &["--name=late"]].concat()).unwrap();
-    assert_eventually!(30, "an event says that the pool is exhausted", {
+    assert_eventually!(60, "an event says that the pool is exhausted", {
         let about = "--field-selector=involvedObject.name=late";
         let events = cluster.kubectl(server, &["get", "events", about, "-o", "jsonpath={..message}"])?;
         if events.contains("no IPv4 address is free") { Ok(()) } else { Err(events) }
     });
 
-    let first = assert_eventually!(30, "an agent announces it", holder(&cluster, client, &agents));
+    let first = assert_eventually!(60, "an agent announces it", holder(&cluster, client, &agents));
     cluster.part(&[first], &[server, client, agents[0], agents[1]]);
     println!("answered {:?} after the cable of the node was cut", answered(&cluster, client));
-    let second = assert_eventually!(30, "the other agent announces it", holder(&cluster, client, &agents));
+    let second = assert_eventually!(60, "the other agent announces it", holder(&cluster, client, &agents));
     assert_ne!(first, second);
 
     cluster.switch.heal();
     node_is(&mut cluster, server, first, "True");
     cluster.hosts[second].kill9();
     let begin = Instant::now();
-    assert_eventually!(30, "the first one has it again", {
+    assert_eventually!(60, "the first one has it again", {
         let now = holder(&cluster, client, &agents)?;
         if now == first { Ok(()) } else { Err("still the one that was killed".to_owned()) }
     });

@@ -52,7 +52,7 @@ fn servers_join_with_a_short_token_and_the_last_one_reports_that_it_has_no_major
     for host in [first, others[0], others[1]].into_iter().filter(|host| *host != leader) {
         cluster.hosts[host].kill9();
     }
-    let (_, status) = assert_eventually!(30, "the former leader is not ready", {
+    let (_, status) = assert_eventually!(60, "the former leader is not ready", {
         let ready = code(&cluster, leader, "/readyz", &[]);
         if ready == "500" {
             cluster.get(leader, "/coracle/v1/status").map_err(|e| format!("{e:?}"))
@@ -68,7 +68,7 @@ fn servers_join_with_a_short_token_and_the_last_one_reports_that_it_has_no_major
         [&["member", "remove", "s1"][..], &["token", "rotate"], &["token", "create"], &["node", "revoke", "a1"]]
     {
         // A killed server counts as reachable until its last contact has timed out.
-        assert_eventually!(30, format!("{command:?} names the lost majority"), {
+        assert_eventually!(60, format!("{command:?} names the lost majority"), {
             let refused = cluster.hosts[leader].coracle(command).unwrap_err();
             if refused.contains("no majority") && refused.contains("--cluster-reset") { Ok(()) } else { Err(refused) }
         });
@@ -87,7 +87,7 @@ fn a_revoked_node_stays_out_across_a_restore_and_its_name_can_be_used_again() {
     let stolen = copy(&credentials, &scratch.path().join("stolen.pem"));
     let by_certificate = |cluster: &Cluster, file: &str| code(cluster, 0, "/api/v1/nodes/a1", &["--cert", file]);
     let pod = ["run", "web", "--image=coracle.local/hello", r#"--overrides={"spec":{"nodeName":"a1"}}"#];
-    assert_eventually!(30, "a pod is created", cluster.kubectl(0, &pod));
+    assert_eventually!(60, "a pod is created", cluster.kubectl(0, &pod));
     let token = ["create", "token", "default", "--bound-object-kind=Pod", "--bound-object-name=web"];
     let bearer = format!("Authorization: Bearer {}", cluster.kubectl(0, &token).unwrap());
     let by_token = |cluster: &Cluster| code(cluster, 0, "/api", &["-H", &bearer]);
@@ -104,7 +104,7 @@ fn a_revoked_node_stays_out_across_a_restore_and_its_name_can_be_used_again() {
         let mut curl = cluster.hosts[0].command("curl");
         curl.args(["-skNm120", "-o"]).arg(output.path()).args(credential);
         let watch = curl.arg(format!("https://{}/api/v1/{path}?watch=1", cluster.hosts[0].api())).spawn().unwrap();
-        assert_eventually!(30, "the watch is open", {
+        assert_eventually!(60, "the watch is open", {
             let events = std::fs::read_to_string(output.path()).unwrap();
             if events.contains("ADDED") { Ok(()) } else { Err(events) }
         });
@@ -124,7 +124,7 @@ fn a_revoked_node_stays_out_across_a_restore_and_its_name_can_be_used_again() {
     let status = String::from_utf8(status.unwrap().stdout).unwrap();
     assert!(status.contains("the node was revoked"), "{status}");
     for mut watch in watches {
-        assert_eventually!(30, "the watch ends", watch.try_wait().unwrap().ok_or_else(|| "open".to_owned()));
+        assert_eventually!(60, "the watch ends", watch.try_wait().unwrap().ok_or_else(|| "open".to_owned()));
     }
 
     cluster.hosts[0].coracle(&["token", "rotate"]).unwrap();
@@ -212,7 +212,7 @@ fn a_restore_on_a_reinstalled_machine_refuses_bad_input_without_a_trace_and_brin
         let addresses = cluster.kubectl(0, &["get", "node", "s1", "-o", "jsonpath={.status.addresses}"])?;
         if addresses.contains(&moved(0).to_string()) { Ok(()) } else { Err(addresses) }
     });
-    assert_eventually!(30, "the membership has the new address", {
+    assert_eventually!(60, "the membership has the new address", {
         let members = cluster.members(0)?;
         let expected = format!("https://{}", cluster.hosts[0].api());
         if members.len() == 1 && members[0]["address"] == expected { Ok(()) } else { Err(format!("{members:?}")) }
@@ -229,11 +229,11 @@ fn status_reports_a_scheduled_snapshot_that_fails_until_one_succeeds() {
         let problems = cluster.get(0, "/coracle/v1/status").unwrap().1["problems"].to_string();
         if problems.contains("scheduled snapshot failed") == expected { Ok(()) } else { Err(problems) }
     };
-    assert_eventually!(30, "a file is in the place of the folder", {
+    assert_eventually!(60, "a file is in the place of the folder", {
         let _ = std::fs::remove_dir_all(&dir);
         std::fs::write(&dir, "").map_err(|error| error.to_string())
     });
-    assert_eventually!(30, "the failure is reported", is_reported(true));
+    assert_eventually!(60, "the failure is reported", is_reported(true));
     std::fs::remove_file(&dir).unwrap();
-    assert_eventually!(30, "it is cleared", is_reported(false));
+    assert_eventually!(60, "it is cleared", is_reported(false));
 }

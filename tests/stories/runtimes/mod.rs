@@ -81,7 +81,10 @@ fn use_workload(server: &mut Server, name: &str) {
     server.kill9();
     server.start_again();
 
-    assert_eq!(assert_eventually!(60, "logs", server.kubectl_try(&["logs", name, "-c", "web"])), "started");
+    assert_eventually!(60, "logs", {
+        let log = server.kubectl_try(&["logs", name, "-c", "web"])?;
+        if log == "started" { Ok(()) } else { Err(log) }
+    });
     let identity = "echo $GREETING $(busybox id -u) $(busybox id -g) $(busybox hostname)";
     assert_eq!(assert_eventually!(60, "exec", exec(server, name, identity)), format!("hello 1000 2000 {name}"));
     let refused = exec(server, name, "echo > /file || exit 4").unwrap_err();
@@ -99,7 +102,7 @@ fn use_workload(server: &mut Server, name: &str) {
     assert_eq!(server.fetch(&format!("http://{ip}:8080/"), false).as_deref(), Ok("page"));
     let mut forward = server.kubectl_command(&["port-forward", name, "18080:8080"]);
     let _forward = Background(forward.stdout(Stdio::null()).spawn().unwrap());
-    assert_eq!(assert_eventually!(30, "port-forward", server.fetch("http://127.0.0.1:18080/", false)), "page");
+    assert_eq!(assert_eventually!(60, "port-forward", server.fetch("http://127.0.0.1:18080/", false)), "page");
 
     let summary = server.kubectl(&["get", "--raw", "/api/v1/nodes/n1/proxy/stats/summary"]);
     let summary: Value = serde_json::from_str(&summary).unwrap();

@@ -80,7 +80,7 @@ fn a_pod_runs_in_runc_with_the_overhead_of_its_class() {
         [cgroups.memory_limit(&pod), cgroups.memory_limit(&format!("{pod}/{id}"))],
         [Some(128 << 20), Some(28 << 20)]
     );
-    assert_eventually!(30, "the default capabilities and filter", {
+    assert_eventually!(60, "the default capabilities and filter", {
         let log = server.kubectl(&["logs", "limited"]);
         if log.contains("a80425fb") && log.ends_with("Seccomp:\t2") { Ok(()) } else { Err(log) }
     });

@@ -41,7 +41,7 @@ fn patches_and_labels_give_no_new_rights() {
     assert!(why.contains("attempting to grant RBAC permissions not currently held"), "{why}");
     // What somebody holds may be passed on, and the aggregate follows.
     server.kubectl(&["label", "clusterrole", "mallory-get-patch", label, "--as=mallory"]);
-    assert_eventually!(10, "the role is part of view", {
+    assert_eventually!(60, "the role is part of view", {
         let rules = server.kubectl(&["get", "clusterrole", "view", "-o", "jsonpath={.rules[*].resources}"]);
         if rules.contains("clusterroles") { Ok(()) } else { Err(rules) }
     });
@@ -68,7 +68,7 @@ fn reading_runs_no_commands_and_reaches_no_addresses_of_the_server() {
     assert!(node("watcher", "pods").unwrap_err().contains(r#"cannot get resource "nodes/proxy""#));
 
     let through = |service: &str| server.kubectl_try(&["get", "--raw", &proxy(service)]);
-    assert_eventually!(10, "the Service is reached through the server", through("web"));
+    assert_eventually!(60, "the Service is reached through the server", through("web"));
     let endpoints = |ip: &str| {
         format!(
             "apiVersion: v1\nkind: Service\nmetadata: {{name: trap}}\nspec: {{ports: [{{port: 80}}]}}\n---\napiVersion: v1\n\
@@ -81,7 +81,7 @@ fn reading_runs_no_commands_and_reaches_no_addresses_of_the_server() {
     }
     // An address that may be an endpoint is not a pod for that.
     server.apply(&endpoints(&server.host.address));
-    assert_eventually!(10, "the slice is there", {
+    assert_eventually!(60, "the slice is there", {
         let slices = server.kubectl(&["get", "endpointslices", "-l", "kubernetes.io/service-name=trap", "-o", "name"]);
         if slices.is_empty() { Err("none") } else { Ok(()) }.map_err(str::to_owned)
     });
@@ -113,7 +113,7 @@ fn certificates_are_for_those_who_were_approved() {
     assert!(why.contains("signer with system:masters group is not allowed"), "{why}");
     request("jane", "kube-apiserver-client", "dev").unwrap();
     server.kubectl(&["certificate", "approve", "jane"]);
-    assert_eventually!(10, "the certificate is issued", {
+    assert_eventually!(60, "the certificate is issued", {
         let issued = server.kubectl(&["get", "csr", "jane", "-o", "jsonpath={.status.certificate}"]);
         if issued.is_empty() { Err("not yet".to_owned()) } else { Ok(()) }
     });

@@ -16,7 +16,7 @@ fn events(server: &Server) -> Vec<Value> {
 }
 
 fn find(server: &Server, what: &str, wanted: impl Fn(&Value) -> bool) -> Value {
-    assert_eventually!(10, what, {
+    assert_eventually!(60, what, {
         let events = events(server);
         events.iter().find(|event| wanted(event)).cloned().ok_or_else(|| format!("{events:#?}"))
     })
@@ -85,6 +85,12 @@ fn a_full_disk_stops_nobody_and_is_reported() {
     // Writing to this device fails as on a full disk.
     let server = Server::start(&["--disable-agent", "--audit-log-path=/dev/full", "--audit-log-mode=blocking"]);
     server.kubectl(&["create", "configmap", "c"]);
-    let log = server.log();
-    assert!(log.contains("audit events were lost") && log.contains("No space left on device"), "{log}");
+    assert_eventually!(60, "the loss is logged", {
+        let log = server.log();
+        if log.contains("audit events were lost") && log.contains("No space left on device") {
+            Ok(())
+        } else {
+            Err(log)
+        }
+    });
 }

@@ -51,11 +51,11 @@ fn a_server_keeps_the_secrets_of_its_pods_off_its_disk() {
     let old = server.data_dir().join("agent/pods").join(copy.strip_prefix(&memory).unwrap());
     run(Command::new("mv").arg(&copy).arg(&old));
     server.start_again();
-    assert_eventually!(30, "the copy has moved", if old.exists() { Err("it is on disk".to_owned()) } else { Ok(()) });
+    assert_eventually!(60, "the copy has moved", if old.exists() { Err("it is on disk".to_owned()) } else { Ok(()) });
     assert!(copy.exists() && copies(&server.data_dir()).is_empty());
 
     server.kubectl(&["delete", "pod", "user"]);
-    assert_eventually!(30, "the copies go with the pod", {
+    assert_eventually!(60, "the copies go with the pod", {
         let left = copies(&memory);
         if left.is_empty() { Ok(()) } else { Err(format!("{left:?}")) }
     });
@@ -207,7 +207,7 @@ fn a_stranger_finds_one_port_and_a_replaced_token_is_refused_there() {
     };
     let old = logins();
     server.coracle(&["token", "rotate"]);
-    assert_eventually!(10, "the files have the new tokens", {
+    assert_eventually!(60, "the files have the new tokens", {
         if logins().iter().any(|login| old.contains(login)) { Err("an old one".to_owned()) } else { Ok(()) }
     });
     assert_eq!((old.map(code), logins().map(code)), (["401"; 2].map(String::from), ["200"; 2].map(String::from)));

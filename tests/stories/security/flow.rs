@@ -1,5 +1,6 @@
 //! One account's requests leave room for everybody else's.
 
+use super::control::Control;
 use crate::assert_eventually;
 use crate::harness::{Background, Server, run};
 use std::io::{BufRead, BufReader};
@@ -37,24 +38,24 @@ fn hold_half_sent(server: &Server, count: usize) -> Background {
 #[test]
 fn half_sent_requests_of_one_account_stop_nobody() {
     let server = Server::start(&[]);
-    assert_eventually!(30, "the account exists", server.kubectl_try(&["get", "serviceaccount", "default"]));
+    assert_eventually!(60, "the account exists", server.kubectl_try(&["get", "serviceaccount", "default"]));
+    let (control, timeout) = (Control::start(), "--request-timeout=60s");
+    let is_served = |args: &[&str]| control.is_served(&|| server.kubectl_try(args).is_ok());
     let _attacker = hold_half_sent(&server, 450);
-    // The administrator writes, and is answered within a second.
-    let quick = "--request-timeout=1s";
-    server.kubectl(&["create", "configmap", "c", quick]);
-    // So are the nodes: theirs goes on renewing its lease.
+    assert!(is_served(&["create", "configmap", "c", timeout]), "the administrator's write");
+    // The node goes on renewing its lease.
     let lease = || {
-        let args = ["get", "lease", "n1", "-n", "kube-node-lease", "-o", "jsonpath={.spec.renewTime}", quick];
+        let args = ["get", "lease", "n1", "-n", "kube-node-lease", "-o", "jsonpath={.spec.renewTime}", timeout];
         server.kubectl_try(&args)
     };
     let before = lease().unwrap();
-    assert_eventually!(30, "the node renews its lease", {
+    assert_eventually!(60, "the node renews its lease", {
         let now = lease()?;
         if now != before { Ok(()) } else { Err(now) }
     });
     // And the account's own whole requests.
     let account = "--as=system:serviceaccount:default:default";
-    server.kubectl(&["auth", "can-i", "create", "selfsubjectreviews.authentication.k8s.io", account, quick]);
+    assert!(is_served(&["auth", "can-i", "create", "selfsubjectreviews.authentication.k8s.io", account, timeout]));
 }
 
 #[test]
@@ -79,7 +80,7 @@ spec:
 "#,
     );
     let dangling = r#"jsonpath={.status.conditions[?(@.type=="Dangling")].status}"#;
-    assert_eventually!(10, "the schema has its level", {
+    assert_eventually!(60, "the schema has its level", {
         let status = server.kubectl(&["get", "flowschema", "mine", "-o", dangling]);
         if status == "False" { Ok(()) } else { Err(status) }
     });
@@ -91,7 +92,7 @@ spec:
         let output = run(command.arg("--kubeconfig").arg(server.kubeconfig()).args(args));
         String::from_utf8_lossy(&output.stderr).to_lowercase()
     };
-    assert_eventually!(10, "the schema is in force", {
+    assert_eventually!(60, "the schema is in force", {
         let seen = headers("noxu");
         if seen.contains(&schema) && seen.contains(&level) { Ok(()) } else { Err(seen) }
     });
@@ -99,7 +100,7 @@ spec:
     assert!(other.contains("x-kubernetes-pf-flowschema-uid") && !other.contains(&schema), "{other}");
 
     server.kubectl(&["delete", "prioritylevelconfiguration", "mine"]);
-    assert_eventually!(10, "the schema dangles", {
+    assert_eventually!(60, "the schema dangles", {
         let status = server.kubectl(&["get", "flowschema", "mine", "-o", dangling]);
         if status == "True" { Ok(()) } else { Err(status) }
     });

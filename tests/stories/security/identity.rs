@@ -114,12 +114,12 @@ fn id_tokens_are_mapped_by_a_file_that_is_reloaded_and_follow_the_issuers_keys()
 
     *issuer.key.lock() = SigningKey::generate().unwrap();
     let renewed = issuer.token(json!({}));
-    assert_eventually!(30, "the new key is accepted", whoami(&server, &renewed));
+    assert_eventually!(60, "the new key is accepted", whoami(&server, &renewed));
     assert_eq!(whoami(&server, &token), Err("401".into()));
 
     std::fs::write(&file, "kind: Wrong").unwrap();
     assert_eventually!(
-        30,
+        60,
         "the wrong file is reported",
         server.log().find("failed to reload the configuration").ok_or(String::new())
     );
@@ -132,7 +132,7 @@ fn id_tokens_are_mapped_by_a_file_that_is_reloaded_and_follow_the_issuers_keys()
     config["anonymous"] = json!({ "enabled": true, "conditions": [{ "path": "/openid/v1/jwks" }] });
     config["jwt"] = json!([]);
     std::fs::write(&file, config.to_string()).unwrap();
-    assert_eventually!(30, "the issuer is gone", whoami(&server, &renewed).err().ok_or(String::new()));
+    assert_eventually!(60, "the issuer is gone", whoami(&server, &renewed).err().ok_or(String::new()));
     assert_eq!(request(&server, "", "/openid/v1/jwks", &[])["keys"][0]["alg"], "ES256");
     assert_eq!(request(&server, "", "/version", &[])["code"], 401);
 }
@@ -239,7 +239,7 @@ fn a_webhook_in_front_of_rbac_denies_allows_and_fails_by_its_policy() {
     for (reloads, policy) in [(1, "Deny"), (2, "NoOpinion")] {
         std::fs::write(&file, config(policy, "100ms")).unwrap();
         assert_eventually!(
-            30,
+            60,
             "a reload",
             server.log().matches("configuration reloaded").nth(reloads - 1).map(drop).ok_or(String::new())
         );

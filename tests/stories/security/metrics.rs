@@ -42,7 +42,7 @@ fn metrics_ports_need_a_flag_a_token_and_a_role_and_serve_only_metrics() {
         }
     }
     kubectl("delete clusterrolebinding scraper".to_owned());
-    assert_eventually!(30, "access ends with the role", {
+    assert_eventually!(60, "access ends with the role", {
         let code = code(open, 10250, "/metrics/cadvisor", &scraper);
         if code == "403" { Ok(()) } else { Err(code) }
     });

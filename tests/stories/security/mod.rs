@@ -3,6 +3,7 @@
 mod access;
 mod admission;
 mod audit;
+mod control;
 mod encryption;
 mod exposure;
 mod flow;

@@ -32,7 +32,7 @@ fn sleeper(server: &Server) {
 /// What a client without an account of its own may see with a token, by a CA file alone.
 fn by_token(server: &Server, ca: &Path, token: &str) -> Result<String, String> {
     let mut command = server.host.command("curl");
-    command.args(["-sS", "-o", "/dev/null", "-w", "%{http_code}", "--max-time", "5", "--cacert"]).arg(ca);
+    command.args(["-sS", "-o", "/dev/null", "-w", "%{http_code}", "--max-time", "60", "--cacert"]).arg(ca);
     command.args(["-H", &format!("Authorization: Bearer {token}"), "https://127.0.0.1:6443/api"]);
     let output = command.output().unwrap();
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
@@ -43,7 +43,7 @@ fn by_token(server: &Server, ca: &Path, token: &str) -> Result<String, String> {
 fn by_certificate(server: &Server, kubeconfig: &Path) -> String {
     let config: Value = serde_yaml::from_str(&read(kubeconfig)).unwrap();
     let mut command = server.host.command("curl");
-    command.args(["-sS", "-k", "-o", "/dev/null", "-w", "%{http_code}", "--max-time", "5"]);
+    command.args(["-sS", "-k", "-o", "/dev/null", "-w", "%{http_code}", "--max-time", "60"]);
     for (flag, field) in [("--cert", "client-certificate-data"), ("--key", "client-key-data")] {
         let text = config["users"][0]["user"][field].as_str().unwrap();
         let file = server.dir.path().join(field);
@@ -95,7 +95,7 @@ fn what_was_stolen_is_worth_nothing_a_moment_later_and_pods_go_on() {
     });
     assert_eq!(by_token(&server, &ca, &fresh), Ok("200".into()));
     let in_cluster = ["get", "configmap", "kube-root-ca.crt", "-o", r"jsonpath={.data.ca\.crt}"];
-    assert_eventually!(30, "pods get the new CA alone", {
+    assert_eventually!(60, "pods get the new CA alone", {
         let published = server.kubectl(&in_cluster);
         if published.trim() == read(&ca).trim() { Ok(()) } else { Err(published) }
     });

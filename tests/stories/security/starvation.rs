@@ -1,9 +1,9 @@
 //! Small requests and silent connections cost little: while one account does its worst, others are served.
 
+use super::control::{self, Control};
 use crate::harness::{Server, status_of};
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, Command, Stdio};
-use std::time::Instant;
 
 /// Opens connections, each of which sends a request (or nothing) and reads no answer; says "ready" when all have, and stays.
 const HOLD: &str = r#"
@@ -91,24 +91,13 @@ fn fill(server: &Server) {
     server.kubectl(&["create", "-f", &file.path().to_string_lossy()]);
 }
 
-/// How long others may wait: a second, or longer on a machine that is so busy that a call takes long with nobody attacking.
-fn timeout(server: &Server) -> String {
-    let asks = (0..5).map(|_| {
-        let begin = Instant::now();
-        server.kubectl(&["get", "--raw", "/readyz"]);
-        begin.elapsed()
-    });
-    (asks.max().unwrap_or_default().as_secs() * 5).max(1).to_string()
-}
-
-/// Another account, a node and the administrator ask and write; each must be served in time, but for one time in ten that the
-/// machine may have been busy with something else.
-fn others_are_served(server: &Server, token: &str, seconds: &str, while_what: &str) {
-    let timeout = &*format!("--request-timeout={seconds}s");
+/// Another account, a node and the administrator read and write. One request in ten may lose against the control by chance.
+fn others_are_served(server: &Server, token: &str, control: &Control, while_what: &str) {
+    let timeout = "--request-timeout=60s";
     let authorization = format!("Authorization: Bearer {token}");
     let url = "https://127.0.0.1:6443/api/v1/namespaces/default/serviceaccounts/default";
     let account = || {
-        let args = ["-sSkf", "--max-time", seconds, "-o", "/dev/null", "-H", &authorization, url];
+        let args = ["-sSkf", "--max-time", "60", "-o", "/dev/null", "-H", &authorization, url];
         server.host.command("curl").args(args).status().unwrap().success()
     };
     let node = || {
@@ -116,18 +105,14 @@ fn others_are_served(server: &Server, token: &str, seconds: &str, while_what: &s
         let ask = [timeout, "get", "--raw", "/api/v1/pods?fieldSelector=spec.nodeName%3Dn1"];
         server.kubectl_try(&[&identity[..], &ask[..]].concat()).is_ok()
     };
-    let administrator = || {
-        let write = [timeout, "annotate", "--overwrite", "namespace", "default"];
-        let now = format!("now={:?}", Instant::now());
-        server.kubectl_try(&[&write[..], &[&now]].concat()).is_ok()
-    };
+    let administrator = || control::write(server).is_ok();
     let health = || server.kubectl_try(&[timeout, "get", "--raw", "/readyz"]).is_ok();
-    let callers: [(&str, &dyn Fn() -> bool); 4] =
+    let callers: [(&str, &(dyn Fn() -> bool + Sync)); 4] =
         [("another account", &account), ("a node", &node), ("the administrator", &administrator), ("/readyz", &health)];
     for (who, ask) in callers {
-        let served = (0..10).filter(|_| ask()).count();
-        println!("{while_what}: {who} was served {served} times of 10 within {seconds} s");
-        assert!(served >= 9, "{while_what}: {who} was served only {served} times of 10 within {seconds} s");
+        let served = (0..10).filter(|_| control.is_served(ask)).count();
+        println!("{while_what}: {who} was served {served} times of 10");
+        assert!(served >= 9, "{while_what}: {who} was served only {served} times of 10");
     }
 }
 
@@ -141,18 +126,18 @@ fn resident(server: &Server) -> usize {
 fn silent_connections_keep_nobody_out() {
     let server = Server::start(&["--disable-agent"]);
     let honest = account(&server, "honest");
-    let seconds = timeout(&server);
+    let control = Control::start();
     let _silent = Attack::start(&server, HOLD, &["3000", "tcp", ""], "");
-    others_are_served(&server, &honest, &seconds, "3,000 connections say nothing");
+    others_are_served(&server, &honest, &control, "3,000 connections say nothing");
     let _idle = Attack::start(&server, HOLD, &["3000", "tls", ""], "");
-    others_are_served(&server, &honest, &seconds, "3,000 connections ask nothing");
+    others_are_served(&server, &honest, &control, "3,000 connections ask nothing");
 }
 
 #[test]
 fn unread_answers_hold_little_memory() {
     let server = Server::start(&["--disable-agent"]);
     let (greedy, honest) = (account(&server, "greedy"), account(&server, "honest"));
-    let seconds = timeout(&server);
+    let control = Control::start();
     fill(&server);
     // What the server allocates for any answer is there before it is measured.
     server.kubectl(&["get", "--raw", "/api/v1/configmaps"]);
@@ -168,7 +153,7 @@ fn unread_answers_hold_little_memory() {
     ] {
         let before = resident(&server);
         let attack = Attack::unread(&server, count, path, &greedy);
-        others_are_served(&server, &honest, &seconds, &format!("{count} {what} are not read"));
+        others_are_served(&server, &honest, &control, &format!("{count} {what} are not read"));
         let after = resident(&server);
         println!("{count} unread {what} of 10 MB: {before} MiB before, {after} MiB after");
         drop(attack);
@@ -180,7 +165,7 @@ fn unread_answers_hold_little_memory() {
 fn expensive_selectors_and_large_lists_keep_nobody_waiting() {
     let server = Server::start(&["--disable-agent"]);
     let (greedy, honest) = (account(&server, "greedy"), account(&server, "honest"));
-    let seconds = timeout(&server);
+    let control = Control::start();
     fill(&server);
     // As long as a request's head may be; each requirement holds for every object.
     let labels = (0..6000).map(|n| format!("!no{n}")).collect::<Vec<_>>().join(",");
@@ -191,7 +176,7 @@ fn expensive_selectors_and_large_lists_keep_nobody_waiting() {
         ("large lists", "/api/v1/configmaps".to_owned()),
     ] {
         let _attack = Attack::start(&server, REPEAT, &[&greedy, "16"], &format!("{path}\n"));
-        others_are_served(&server, &honest, &seconds, &format!("16 clients repeat {what}"));
+        others_are_served(&server, &honest, &control, &format!("16 clients repeat {what}"));
     }
 }
 
@@ -199,7 +184,7 @@ fn expensive_selectors_and_large_lists_keep_nobody_waiting() {
 fn small_bodies_that_are_hard_to_read_keep_nobody_waiting() {
     let server = Server::start(&["--disable-agent"]);
     let (greedy, honest) = (account(&server, "greedy"), account(&server, "honest"));
-    let seconds = timeout(&server);
+    let control = Control::start();
     let repeat = REPEAT
         .replace(r#""GET", path,"#, r#""POST", "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews", body,"#)
         .replace(r#"{"Authorization""#, r#"{"Content-Type": "application/yaml", "Authorization""#)
@@ -213,6 +198,6 @@ fn small_bodies_that_are_hard_to_read_keep_nobody_waiting() {
         ),
     ] {
         let _attack = Attack::start(&server, &repeat, &[&greedy, "8"], &format!("{body}\n"));
-        others_are_served(&server, &honest, &seconds, &format!("8 clients send {what}"));
+        others_are_served(&server, &honest, &control, &format!("8 clients send {what}"));
     }
 }

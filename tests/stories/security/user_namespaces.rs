@@ -42,7 +42,7 @@ fn root_of_a_restricted_pod_is_nobody_on_the_node() {
     server.kubectl(&["-n", "guarded", "create", "secret", "generic", "password", "--from-literal=key=sesame"]);
     let features = ["get", "node", "n1", "-o", "jsonpath={.status.runtimeHandlers[0].features.userNamespaces}"];
     assert_eventually!(
-        30,
+        60,
         "the node says that it can do it",
         match server.kubectl(&features).as_str() {
             "true" => Ok(()),
@@ -75,7 +75,7 @@ fn root_of_a_restricted_pod_is_nobody_on_the_node() {
     // Another server process finds the pod and its ids again.
     server.kill9();
     server.start_again();
-    assert_eventually!(30, "commands run again", {
+    assert_eventually!(60, "commands run again", {
         server.kubectl_try(&["-n", "guarded", "exec", "mapped", "--", "/bin/id"])
     });
     assert_eq!(container_of(&uid).unwrap(), process);

@@ -1,13 +1,14 @@
 //! Webhooks and policies decide about writes, and hold nobody up who is not their business.
 
 use std::collections::HashSet;
-use std::sync::Barrier;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Barrier, OnceLock};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
+use crate::assert_eventually;
 use crate::harness::{Host, Server};
 use crate::https::{Request, serve};
 
@@ -72,14 +73,29 @@ fn webhooks_change_refuse_and_cannot_hold_up_others() {
         why.contains(r#"failed calling webhook "silent.example.com""#) && why.contains("deadline exceeded"),
         "{why}"
     );
-    let longer = json!({ "timeoutSeconds": 20, "failurePolicy": "Ignore" });
-    server.apply(&configuration("ValidatingWebhookConfiguration", "silent", &silent, longer));
+    static PENDING: AtomicUsize = AtomicUsize::new(0);
+    static RELEASED: OnceLock<()> = OnceLock::new();
+    let ignored = json!({ "timeoutSeconds": 1, "failurePolicy": "Ignore" });
+    server.apply(&configuration("ValidatingWebhookConfiguration", "silent", &silent, ignored));
+    create("ignored").unwrap();
+    let held = webhook(&server.host, |_| {
+        PENDING.fetch_add(1, Ordering::Relaxed);
+        RELEASED.wait();
+        Some(json!({ "allowed": true }))
+    });
+    server.apply(&configuration("ValidatingWebhookConfiguration", "silent", &held, json!({ "timeoutSeconds": 30 })));
     std::thread::scope(|scope| {
         let slow: Vec<_> = (0..4).map(|n| scope.spawn(move || create(&format!("slow-{n}")).unwrap())).collect();
+        assert_eventually!(
+            60,
+            "four writes wait",
+            (PENDING.load(Ordering::Relaxed) >= 4).then_some(()).ok_or_else(String::new)
+        );
         server.kubectl(&["create", "serviceaccount", "other"]);
         server.kubectl(&["delete", "validatingwebhookconfiguration", "silent"]);
         create("later").unwrap();
-        assert!(slow.iter().any(|slow| !slow.is_finished()), "others waited for the webhook");
+        assert!(slow.iter().all(|slow| !slow.is_finished()), "others waited for the webhook");
+        RELEASED.set(()).unwrap();
     });
 }
 

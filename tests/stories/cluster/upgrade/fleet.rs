@@ -217,7 +217,7 @@ impl Fleet {
         }
         println!("{calls} calls of the Service by name, none failed");
         for host in &self.cluster.hosts {
-            assert_eventually!(30, format!("the guard of {} exits", host.name), {
+            assert_eventually!(60, format!("the guard of {} exits", host.name), {
                 guard_of(&host.data_dir()).map_or(Ok(()), |pid| Err(pid.to_string()))
             });
         }
