@@ -51,13 +51,13 @@ impl AcmeArgs {
         let directory = faults.check("acme-directory", shown, AcmeSettings::parse_directory(url));
         let roots = self.acme_ca_file.as_ref().and_then(|file| {
             let pem = std::fs::read(file).map_err(|error| error.to_string());
-            let roots = pem.map(|pem| coracle_common::tls::certificates(&pem)).and_then(|roots| {
+            let roots = pem.map(|pem| coracle_http::tls::certificates(&pem)).and_then(|roots| {
                 if roots.is_empty() { Err("expected certificates in PEM".to_owned()) } else { Ok(roots) }
             });
             faults.check("acme-ca-file", &file.to_string_lossy(), roots)
         });
         let external_account = self.external_account(faults);
-        let trust = coracle_common::tls::Trust::SystemAnd(roots.unwrap_or_default());
+        let trust = coracle_http::tls::Trust::SystemAnd(roots.unwrap_or_default());
         Some(AcmeSettings { email: email?, directory: directory?, trust, external_account })
     }
 

@@ -47,11 +47,11 @@ const MODULE_ALIASES: &[(&str, &str)] = &[
     ("coracle_agent::runtime", "coracle_runtime"),
     ("coracle_agent::servers::name_server", "coracle_common::dns::name_server"),
     ("coracle_agent::servers::resolve", "coracle_common::dns::resolve"),
-    ("coracle_agent::tls", "coracle_common::tls"),
+    ("coracle_agent::tls", "coracle_http::tls"),
     ("coracle_agent::tree", "coracle_host::tree"),
     ("coracle_agent::volume", "coracle_volumes"),
     ("coracle_agent::volume::mounts", "coracle_host::mounts"),
-    ("coracle_agent::websocket", "coracle_common::websocket"),
+    ("coracle_agent::websocket", "coracle_http::websocket"),
 ];
 
 /// An alias, and a crate with other submodules: every path below the alias selects the whole crate.

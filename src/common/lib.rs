@@ -15,8 +15,6 @@
 //! | [`pod`] | rules that depend only on a pod's specification |
 //! | [`problem`] | an entry in the list of problems of `coracle status` |
 //! | [`query`] | query strings |
-//! | [`tls`] | TLS towards servers outside the cluster's own PKI |
-//! | [`websocket`] | the server side of the WebSocket handshake |
 #![forbid(unsafe_code)]
 
 pub mod dns;
@@ -31,5 +29,3 @@ pub mod overlay;
 pub mod pod;
 pub mod problem;
 pub mod query;
-pub mod tls;
-pub mod websocket;

@@ -5,7 +5,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use coracle_common::tls::{ConfigError, OwnCertificate};
+use coracle_http::tls::{ConfigError, OwnCertificate};
 use coracle_schema::text;
 use rustls::client::verify_server_name;
 use rustls::server::ParsedCertificate;

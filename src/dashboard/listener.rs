@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use coracle_apimachinery::body::{Body, BoxError};
 use coracle_apiserver::transport::listener::accept;
-use coracle_apiserver::transport::places::{ConnectionLimits, ConnectionSlot, ConnectionSlots, Rank};
+use coracle_http::places::{ConnectionLimits, ConnectionSlot, ConnectionSlots, Rank};
 use coracle_webhook::Stream;
 use http::Request;
 use hyper::body::Incoming;

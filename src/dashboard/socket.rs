@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::status::Status;
-use coracle_apiserver::transport::places::ConnectionSlot;
-use coracle_common::websocket;
+use coracle_http::places::ConnectionSlot;
+use coracle_http::websocket;
 use http::{Request, Response};
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;

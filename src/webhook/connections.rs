@@ -4,7 +4,7 @@ use super::dial::{Dialer, Target};
 use bytes::Bytes;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::error_chain::explain;
-use coracle_common::tls::HandshakeError;
+use coracle_http::tls::HandshakeError;
 use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{SendRequest, handshake};

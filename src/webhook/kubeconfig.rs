@@ -6,7 +6,7 @@ use super::tls::of_bundle;
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use coracle_common::dns::resolve::Resolver;
-use coracle_common::tls::{ConfigError, HandshakeError, OwnCertificate};
+use coracle_http::tls::{ConfigError, HandshakeError, OwnCertificate};
 use coracle_schema::text;
 use http::{HeaderValue, Uri};
 use http_body_util::Full;
@@ -186,10 +186,10 @@ fn tls(cluster: &Cluster, user: &User) -> Result<Arc<ClientConfig>, KubeconfigEr
     const CHAIN: &str = "client-certificate";
     const KEY: &str = "client-key";
     let chain = bytes(user.client_certificate_data.as_ref(), user.client_certificate.as_ref(), CHAIN)?;
-    let Some(chain) = chain else { return Ok(coracle_common::tls::config(trust, None)?) };
+    let Some(chain) = chain else { return Ok(coracle_http::tls::config(trust, None)?) };
     let key = bytes(user.client_key_data.as_ref(), user.client_key.as_ref(), KEY)?;
     let key = key.ok_or_else(|| KubeconfigError::Missing(KEY.to_owned()))?;
-    Ok(coracle_common::tls::config(trust, Some(&OwnCertificate::from_pem(&chain, &key)?))?)
+    Ok(coracle_http::tls::config(trust, Some(&OwnCertificate::from_pem(&chain, &key)?))?)
 }
 
 #[cfg(test)]

@@ -2,11 +2,11 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use coracle_common::tls;
+use coracle_http::tls;
 use rustls::ClientConfig;
 use std::sync::Arc;
 
-pub use coracle_common::tls::OwnCertificate;
+pub use coracle_http::tls::OwnCertificate;
 
 /// Who must vouch for a server.
 #[derive(Clone, Copy, Debug)]

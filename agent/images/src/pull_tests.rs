@@ -1,7 +1,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 
-use coracle_common::tls::testing::Identity;
+use coracle_http::tls::testing::Identity;
 use parking_lot::Mutex;
 use serde_json::json;
 

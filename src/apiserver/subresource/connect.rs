@@ -13,7 +13,7 @@ use coracle_apimachinery::field::FieldError;
 use coracle_apimachinery::status::Status;
 use coracle_auth::identity::SYSTEM_MASTERS;
 use coracle_common::link::NodeLink;
-use coracle_common::websocket;
+use coracle_http::websocket;
 use coracle_storage::object::{self, meta};
 use http::{HeaderMap, Request, Response, StatusCode, header};
 use hyper_util::rt::TokioIo;

@@ -5,7 +5,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::status::Status;
-use coracle_common::websocket;
+use coracle_http::websocket;
 use futures::{SinkExt, StreamExt};
 use http::{HeaderMap, Response, StatusCode};
 use http_body_util::{BodyExt, BodyStream, Empty};

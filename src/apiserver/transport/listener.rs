@@ -3,7 +3,7 @@
 //!
 //! | bound | value |
 //! | --- | --- |
-//! | connections | [`Limits::room`], by what is known of the other side; see [`places`](super::places) |
+//! | connections | [`Limits::room`], by what is known of the other side; see [`places`](coracle_http::places) |
 //! | first byte; TLS handshake; first request | 5 s; 10 s; 32 s, each from the end of the one before |
 //! | connection without requests | 100 s; clients of Go's make theirs new after 90 s |
 //! | request head | 64 KiB |
@@ -11,7 +11,6 @@
 //! | request body | 3 MiB, as upstream |
 //! | a request that nobody authenticated | 60 s; [`deadline`] has those of the API |
 
-use super::places::{ConnectionLimits, ConnectionSlot, ConnectionSlots, Rank};
 use super::protocols::{self, Protocols, TlsStream};
 use super::traffic::{Cutoff, Placed, Traffic};
 use crate::audit::Refused;
@@ -26,6 +25,7 @@ use coracle_auth::pki::{PkiError, ServerLeaf};
 use coracle_auth::token_nodes::TokenNodes;
 use coracle_auth::{Authenticator, Authorizer, PeerCertificate, UserInfo, impersonation};
 use coracle_common::join::exchange::SessionBinding;
+use coracle_http::places::{ConnectionLimits, ConnectionSlot, ConnectionSlots, Rank};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use http::{HeaderMap, Request, Response, StatusCode, header};

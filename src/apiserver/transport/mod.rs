@@ -4,11 +4,9 @@
 //! | module | what it holds |
 //! | --- | --- |
 //! | [`listener`] | TLS, HTTP, credentials, and limits for unauthenticated clients |
-//! | [`places`] | which connections are kept at the connection limit |
 //! | [`protocols`] | Coracle's own protocols on the same port |
 //! | [`traffic`] | whether a connection is in use |
 
 pub mod listener;
-pub mod places;
 pub mod protocols;
 pub mod traffic;

@@ -1,8 +1,8 @@
 //! Whether a connection is in use, and the stream under it.
 
 use super::listener::{FIRST_REQUEST_TIMEOUT, IDLE_TIMEOUT};
-use super::places::ConnectionSlot;
 use super::protocols::TlsStream;
+use coracle_http::places::ConnectionSlot;
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 use std::io::{self, IoSlice};

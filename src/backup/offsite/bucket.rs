@@ -59,7 +59,7 @@ impl Bucket {
                 builder = builder.with_metadata_endpoint(url.as_str().trim_end_matches('/'));
             }
         }
-        let tls = coracle_common::tls::config(target.trust.clone(), None)?;
+        let tls = coracle_http::tls::config(target.trust.clone(), None)?;
         let client = HttpClient::new(&Resolver::new(resolv_conf.to_owned()), proxies, tls);
         let store = builder.with_http_connector(Transport { client, timeout: target.timeout }).build()?;
         Ok(Bucket { store, target })

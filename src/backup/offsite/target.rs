@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::bail;
 use base64::{Engine, engine::general_purpose::STANDARD};
 use coracle_apimachinery::duration::parse_unsigned;
-use coracle_common::tls::{self, Trust};
+use coracle_http::tls::{self, Trust};
 use coracle_images::registry::proxy::Proxies;
 use coracle_schema::text::parse_bool;
 use url::Url;

@@ -210,7 +210,7 @@ impl State<'_> {
 mod tests {
     use std::sync::Arc;
 
-    use coracle_common::tls::Trust;
+    use coracle_http::tls::Trust;
     use coracle_routes::table::Origin;
     use serde_json::{Value, json};
 

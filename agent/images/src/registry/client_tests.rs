@@ -1,7 +1,7 @@
 use super::*;
 use crate::registry::proxy::Proxies;
 use crate::registry::testing::{Answer, FakeRegistry, SessionBuilder};
-use coracle_common::tls::testing::Identity;
+use coracle_http::tls::testing::Identity;
 
 fn credentials() -> Option<Credentials> {
     Some(Credentials { username: "me".to_owned(), secret: "pass".to_owned() })

@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::dns::resolve::Resolver;
-use coracle_common::tls::HandshakeError;
+use coracle_http::tls::HandshakeError;
 use futures::future::BoxFuture;
 use http::header::{HOST, PROXY_AUTHORIZATION, USER_AGENT};
 use http::{Request, StatusCode, Uri};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::dns::resolve::Resolver;
-use coracle_common::tls::HandshakeError;
+use coracle_http::tls::HandshakeError;
 use http::header::{PROXY_AUTHORIZATION, USER_AGENT};
 use http::{HeaderValue, Request, Response};
 use http_body_util::Full;

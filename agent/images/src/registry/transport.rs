@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::dns::resolve::Resolver;
-use coracle_common::tls::{self, HandshakeError, OwnCertificate, Trust};
+use coracle_http::tls::{self, HandshakeError, OwnCertificate, Trust};
 use http::header::{ACCEPT, LOCATION, PROXY_AUTHORIZATION, USER_AGENT};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use http_body_util::{BodyExt, Full};

@@ -16,8 +16,9 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use coracle_common::files;
 use coracle_common::instance::Instance;
-use coracle_common::{files, tls};
+use coracle_http::tls;
 use coracle_runtime::LinuxContainerResources;
 use coracle_runtime::cgroup::Hierarchy;
 

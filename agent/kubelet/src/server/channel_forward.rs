@@ -47,7 +47,7 @@ pub async fn forward(context: &Context, socket: Socket, protocol: Protocol, sand
             }
         }
         // Every connection has ended.
-        let _ = sink.send(coracle_common::websocket::goodbye()).await;
+        let _ = sink.send(coracle_http::websocket::goodbye()).await;
     };
     let inward = async {
         while let Some(Ok(message)) = source.next().await {

@@ -121,7 +121,7 @@ async fn over_websocket(socket: Socket, protocol: Protocol, session: Session) {
     });
     session.run(input.boxed(), send, protocol.status).await;
     let mut sink = sink.lock().await;
-    let _ = sink.send(coracle_common::websocket::goodbye()).await;
+    let _ = sink.send(coracle_http::websocket::goodbye()).await;
     let _ = sink.close().await;
     // Closing with unread input resets the connection, and the client would lose the output and the exit code.
     let _ = tokio::time::timeout(CLOSE_TIMEOUT, async { while let Some(Ok(_)) = source.next().await {} }).await;

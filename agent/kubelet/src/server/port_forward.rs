@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use coracle_common::pod::containers;
 use coracle_common::query::Query;
-use coracle_common::websocket;
+use coracle_http::websocket;
 use coracle_runtime::{PodSandboxFilter, PodSandboxState};
 use futures::{SinkExt, StreamExt};
 use http::{HeaderValue, Request, Response, StatusCode, header};

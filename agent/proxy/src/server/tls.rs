@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::{Arc, OnceLock};
 
-use coracle_common::tls::OwnCertificate;
+use coracle_http::tls::OwnCertificate;
 use coracle_routes::table::Certificate;
 use rustls::ServerConfig;
 use rustls::crypto::ring;

@@ -374,7 +374,7 @@ pub fn certificate(names: &[&str]) -> Arc<Certificate> {
 }
 
 pub fn acceptor(certificate: &Certificate) -> TlsAcceptor {
-    let own = coracle_common::tls::OwnCertificate::from_pem(&certificate.chain, &certificate.key).unwrap();
+    let own = coracle_http::tls::OwnCertificate::from_pem(&certificate.chain, &certificate.key).unwrap();
     let builder = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
     let builder = builder.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
     Arc::new(builder.with_single_cert(own.chain, own.key).unwrap()).into()
@@ -382,8 +382,8 @@ pub fn acceptor(certificate: &Certificate) -> TlsAcceptor {
 
 /// Succeeds only if the server presents `expected` and, if one is offered, agrees on `protocol`.
 pub async fn handshake(io: Io, name: &str, expected: &Certificate, protocol: Option<&str>) -> std::io::Result<Io> {
-    let trust = coracle_common::tls::Trust::Only(coracle_common::tls::certificates(&expected.chain));
-    let mut config = rustls::ClientConfig::clone(&coracle_common::tls::config(trust, None).unwrap());
+    let trust = coracle_http::tls::Trust::Only(coracle_http::tls::certificates(&expected.chain));
+    let mut config = rustls::ClientConfig::clone(&coracle_http::tls::config(trust, None).unwrap());
     config.alpn_protocols = protocol.into_iter().map(Vec::from).collect();
     let stream = soon(TlsConnector::from(Arc::new(config)).connect(name.to_owned().try_into().unwrap(), io)).await?;
     assert_eq!(stream.get_ref().1.alpn_protocol(), protocol.map(str::as_bytes));

@@ -35,7 +35,7 @@ pub(crate) enum Failure {
     #[error("failed to connect to {0}")]
     Connect(SocketAddr, #[source] io::Error),
     #[error("the TLS handshake with {0} failed")]
-    Tls(SocketAddr, #[source] Box<coracle_common::tls::HandshakeError>),
+    Tls(SocketAddr, #[source] Box<coracle_http::tls::HandshakeError>),
     #[error("the exchange with the backend failed")]
     Exchange(#[source] hyper::Error),
     #[error("the backend switched protocols unexpectedly")]

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_common::tls::{self, OwnCertificate};
+use coracle_http::tls::{self, OwnCertificate};
 use coracle_routes::table::{Backend, BackendTls, Protocol, Target, Trust};
 use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};

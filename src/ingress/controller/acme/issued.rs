@@ -28,7 +28,7 @@ pub(crate) struct Leaf {
 
 impl Leaf {
     pub(crate) fn parse(chain: &[u8]) -> Option<Leaf> {
-        let der = coracle_common::tls::certificates(chain).into_iter().next()?;
+        let der = coracle_http::tls::certificates(chain).into_iter().next()?;
         let (_, certificate) = x509_parser::parse_x509_certificate(&der).ok()?;
         let mut leaf = Leaf {
             not_before: certificate.validity().not_before.timestamp(),

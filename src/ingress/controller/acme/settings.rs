@@ -1,7 +1,7 @@
 //! The CA and the account, checked.
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
-use coracle_common::tls::Trust;
+use coracle_http::tls::Trust;
 use url::Url;
 
 /// The values of `--acme-*`.

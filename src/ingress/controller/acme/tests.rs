@@ -2,8 +2,8 @@
 
 use coracle_apimachinery::client::testing::scripted;
 use coracle_apimachinery::client::{Api, Informers};
-use coracle_common::tls::Trust;
 use coracle_controller_runtime::Recorder;
+use coracle_http::tls::Trust;
 
 use super::order::{Failure, FailureKind};
 use super::*;

@@ -35,8 +35,7 @@ pub(super) struct Transport {
 
 impl Transport {
     pub(super) fn new(settings: &AcmeSettings, resolver: &Resolver) -> Result<Self, Error> {
-        let tls =
-            coracle_common::tls::config(settings.trust.clone(), None).map_err(|error| other(error.to_string()))?;
+        let tls = coracle_http::tls::config(settings.trust.clone(), None).map_err(|error| other(error.to_string()))?;
         // CONTAINERD_HTTPS_PROXY and its like apply only to images.
         let proxies = Proxies::new(|name| std::env::var(name).ok().filter(|_| !name.starts_with("CONTAINERD_")));
         Ok(Self { client: HttpClient::new(resolver, proxies, tls), retry_at: Arc::default() })

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use coracle_common::tls::{self, Trust};
+use coracle_http::tls::{self, Trust};
 use rustls::InvalidMessage;
 use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;

@@ -1,0 +1,6 @@
+//! HTTP and TLS connections of every component.
+#![forbid(unsafe_code)]
+
+pub mod places;
+pub mod tls;
+pub mod websocket;
