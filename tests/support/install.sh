@@ -7,16 +7,21 @@
 tools=${XDG_CACHE_HOME:-$HOME/.cache}/coracle-tools
 
 install_packages() { # Debian packages
-	local package missing=() policy=/usr/sbin/policy-rc.d status=0
+	local package missing=() policy=/usr/sbin/policy-rc.d status=0 lock
 	for package; do is_installed "$package" || missing+=("$package"); done
 	[ ${#missing[@]} -gt 0 ] || return 0
 	[ "$(id -u)" = 0 ] && command -v apt-get >/dev/null || fail "missing Debian packages; run as root: apt-get install ${missing[*]}"
+	# tests/run installs tools in the background, and apt fails instead of waiting for another instance.
+	exec {lock}</var/lib/dpkg
+	flock "$lock"
 	echo "installing ${missing[*]}" >&2
 	apt-get update -qq >&2
 	# The tests run the programs themselves, so the packages must not start their services.
 	if [ -e "$policy" ]; then policy=; else printf '#!/bin/sh\nexit 101\n' >"$policy"; chmod +x "$policy"; fi
 	DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null || status=$?
 	[ -z "$policy" ] || rm "$policy"
+	flock --unlock "$lock"
+	exec {lock}<&-
 	[ $status = 0 ] || fail "failed to install ${missing[*]}"
 }
 

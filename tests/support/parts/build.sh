@@ -1,5 +1,5 @@
-# shellcheck shell=bash
-# The parts of tests/run that compile.
+# shellcheck shell=bash disable=SC2154
+# The parts of tests/run that compile. $log is set there.
 
 # Runs a cargo command on the whole workspace without compiling the dependencies again: they come from the release build. The
 # workspace's own crates are unoptimized and keep their assertions. Final artifacts go to target/tests, so that the
@@ -7,7 +7,7 @@
 cargo_for_tests() { # command, its arguments
 	local command=$1 name setting options=(--config "build.build-dir='$PWD/target'" --target-dir target/tests)
 	shift
-	for name in coracle $(sed -n 's/^\(coracle-[a-z-]*\) = { path.*/\1/p' Cargo.toml); do
+	for name in coracle $(sed -n 's/^\(coracle-[a-z0-9-]*\) = { path.*/\1/p' Cargo.toml); do
 		for setting in opt-level=0 debug-assertions=true overflow-checks=true strip=\"debuginfo\"; do
 			options+=(--config "profile.release.package.$name.$setting")
 		done
@@ -15,18 +15,28 @@ cargo_for_tests() { # command, its arguments
 	cargo "$command" "${options[@]}" --locked --release --workspace "$@"
 }
 
-# Prints the path of a test program. All are built at once: with --package, cargo would select other features and rebuild
-# dependencies.
+# Builds all test programs, once in a run. With --package, cargo would select other features and rebuild dependencies.
+compile_tests() {
+	[ ! -e "$log/programs.json" ] || return 0
+	cargo_for_tests test --no-run --tests --message-format=json-render-diagnostics >"$log/programs.partial" &&
+		mv "$log/programs.partial" "$log/programs.json"
+}
+
+# Prints the path of a test program.
 test_program() { # the file of its main function
-	cargo_for_tests test --no-run --tests --message-format=json-render-diagnostics | python3 -c 'import json, sys
+	compile_tests || return
+	python3 -c 'import json, sys
 for message in map(json.loads, sys.stdin):
     if message.get("executable") and message["target"]["src_path"] == sys.argv[1]:
-        print(message["executable"])' "$PWD/$1" | grep .
+        print(message["executable"])' "$PWD/$1" <"$log/programs.json" | grep .
 }
 
 # Exports CORACLE_BIN. Unless the caller has set it, it is the release build of the current sources.
 use_binary() {
-	[ -n "${CORACLE_BIN:-}" ] || cargo build --locked --release --package coracle
+	if [ -z "${CORACLE_BIN:-}" ] && [ ! -e "$log/built" ]; then
+		cargo build --locked --release --package coracle || return
+		touch "$log/built"
+	fi
 	CORACLE_BIN=$(coracle_binary)
 	export CORACLE_BIN
 }
@@ -37,4 +47,4 @@ part_build() {
 	! ldd "$CORACLE_BIN" 2>&1 | grep -q '=>' || fail "the binary is not static"
 }
 
-part_compile() { cargo_for_tests test --no-run --lib --bins --examples --tests; }
+part_compile() { compile_tests; }

@@ -3,7 +3,7 @@
 
 flannel_version=v0.28.11
 
-install_flannel() {
+tools_for_flannel() {
 	local folder=$tools/flannel-$flannel_version source copy
 	PATH=$folder:$PATH
 	[ ! -x "$folder/flanneld" ] || return 0
@@ -25,6 +25,10 @@ install_flannel() {
 	rm -rf "$copy"
 }
 
-part_flannel() { install_packages containernetworking-plugins; install_flannel; stories --ignored --nocapture cni::flannel::; }
-part_cilium() { use_binary; tests/cilium/run; }
+part_flannel() { install_packages containernetworking-plugins; tools_for_flannel; stories --ignored --nocapture cni::flannel::; }
+part_cilium() {
+	[ -f /sys/fs/cgroup/unified/cgroup.procs ] || { echo "SKIPPED cilium: needs cgroup v1 with v2 at /sys/fs/cgroup/unified"; return; }
+	use_binary
+	tests/cilium/run
+}
 part_cni-kills() { install_packages containernetworking-plugins; stories --ignored --nocapture cni::kills::; }

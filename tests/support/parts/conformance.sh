@@ -3,6 +3,9 @@
 
 conformance_names=tests/conformance/names.txt
 
+tools_for_conformance() { tests/conformance/build test; tests/conformance/build images; }
+tools_for_conformance-rotating() { tools_for_conformance; }
+
 kill_leaders() { # folder of the hosts
 	trap 'kill $!; exit 0' TERM
 	while :; do
@@ -17,8 +20,8 @@ upstream_tests() { # one | five | five-with-kills, then the selection for tests/
 	[ "$cluster" != one ] || { client=s1 size=(1 0); }
 	use_binary
 	install_kubectl
-	tests/conformance/build test
-	cache=$(tests/conformance/build images | tail -n1)
+	tools_for_conformance
+	cache=$(tests/conformance/build where)
 	IMAGES=$cache/images/out/all.tar tests/hosts up "$dir" "${size[@]}"
 	# Through the API's Service, as pods connect: it routes to the servers that are up.
 	sed 's#https://127.0.0.1:6443#https://10.43.0.1:443#' "$dir/s1/kubeconfig" >"$dir/service.kubeconfig"
@@ -37,9 +40,9 @@ part_conformance() {
 	sed '/^# Beyond/,$d' "$conformance_names" >"$log/names"
 	upstream_tests one --names "$log/names"
 }
-part_conformance-rotating() { # a twentieth of the other tests, chosen by the day of the commit, so that a second run repeats the first
-	local turn=$(($(git log -1 --format=%ct 2>/dev/null || date +%s) / 86400 % 20))
-	sed '1,/^# Beyond/d; /^#/d' "$conformance_names" | awk -v turn=$turn 'NR % 20 == turn' >"$log/names"
+part_conformance-rotating() { # a twentieth of the other tests: the next one each time that this part has its turn
+	local slice=$(($(completed_rotations) % 20))
+	sed '1,/^# Beyond/d; /^#/d' "$conformance_names" | awk -v slice=$slice 'NR % 20 == slice' >"$log/names"
 	PROCS=${PROCS:-4} upstream_tests five --names "$log/names"
 }
 part_conformance-ha() { chosen_tests; upstream_tests five --names "$log/names"; }

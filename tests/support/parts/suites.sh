@@ -20,30 +20,31 @@ stories() { # arguments of the test program
 	"$program" "$@"
 }
 
-part_unit() { cargo_for_tests test --no-fail-fast --lib --bins --examples; }
+part_unit() { cargo_for_tests test --no-fail-fast --lib --bins; }
 part_raft() { in_package raft tests/stories/main.rs; }
 part_runtime() {
 	local name
-	runtime --skip escape::
+	step runtime --skip escape::
 	# The filter that imitates the old kernel would be visible in the one story that expects no filter.
-	for name in root:: isolation:: streams:: escape::masked; do runtime --linux-5.10 "$name" --skip _and_filters_; done
+	for name in root:: isolation:: streams:: escape::masked; do step runtime --linux-5.10 "$name" --skip _and_filters_; done
 }
 part_stories() {
-	install_packages runc containernetworking-plugins
-	stories --test-threads=3 --skip=cluster::disk --skip=security:: "${with_clients[@]/#/--skip=}"
+	install_packages buildah runc containernetworking-plugins
+	step stories --test-threads=3 --skip=cluster::disk --skip=security:: "${with_clients[@]/#/--skip=}"
 	# Alone: a disk cannot be removed while it is in the mount namespace of another story's server.
-	stories --test-threads=1 cluster::disk
+	step stories --test-threads=1 cluster::disk
 }
 part_security() {
 	local fuzz
 	fuzz=$(test_program tests/fuzz/main.rs)
-	"$fuzz" --test-threads=2
-	runtime escape::
-	stories --test-threads=2 security::
+	step "$fuzz" --test-threads=2
+	step runtime escape::
+	step stories --test-threads=2 security::
 }
+part_fuzz-long() { tests/fuzz/long 20; }
 
 # Debian has neither helm nor MinIO, and builds Prometheus without discovery in Kubernetes, so they come from conda-forge.
-install_clients() {
+tools_for_clients() {
 	local go=tests/stories/clients/go
 	require_program micromamba "it installs helm, Prometheus and MinIO from conda-forge"
 	[ -x "$tools/conda/bin/prometheus" ] || micromamba create -q -y -p "$tools/conda" -c conda-forge kubernetes-helm=4.2.0 prometheus=2.34.0
@@ -56,10 +57,17 @@ install_clients() {
 	cargo install --locked --debug --path tests/stories/clients/kube-rs --target-dir "$tools/kube-rs" --root "$tools/kube-rs"
 	export PATH=$tools/conda/bin:$tools/minio/bin:$tools/go:$tools/kube-rs/bin:$PATH PYTHONPATH=$tools/python NODE_PATH=$tools/javascript/node_modules
 }
-part_clients() { install_clients; stories --test-threads=2 --skip=security:: "${with_clients[@]}"; }
+part_clients() { tools_for_clients; stories --test-threads=2 --skip=security:: "${with_clients[@]}"; }
 
 part_quickstart() { # the README's first command, on a machine that is a network namespace
-	local host=cqs$$ dir=$log/quickstart status=0
+	local host=cqs$$ dir=$log/$part status=0 name
+	# Without a URL, install.sh takes the release build of the checkout.
+	if [ -n "${CORACLE_BIN:-}" ]; then
+		name=coracle-linux-$(dpkg --print-architecture)
+		install -D "$CORACLE_BIN" "$dir/release/$name"
+		(cd "$dir/release" && sha256sum "$name" >"$name.sha256")
+		export INSTALL_CORACLE_URL=$dir/release
+	fi
 	use_binary
 	install_kubectl
 	printf '%s\n' "$host" "${host}o" >>"$log/netns"
@@ -81,10 +89,7 @@ part_quickstart() { # the README's first command, on a machine that is a network
 part_release() { use_binary; tests/release/run; }
 part_cargo-install() { # the quick start with a binary that was built without .cargo/config.toml, from the last commit
 	(cd "$log" && cargo install --locked --root "$log/cargo" --git "file://$checkout" --rev "$(git -C "$checkout" rev-parse HEAD)" coracle)
-	mkdir "$log/installed"
-	cp "$log/cargo/bin/coracle" "$log/installed/coracle-linux-$(dpkg --print-architecture)"
-	(cd "$log/installed" && for name in coracle-linux-*; do sha256sum "$name" >"$name.sha256"; done)
-	CORACLE_BIN=$log/cargo/bin/coracle INSTALL_CORACLE_URL=$log/installed part_quickstart
+	CORACLE_BIN=$log/cargo/bin/coracle part_quickstart
 }
 
 part_soak() { use_binary; tests/benchmarks/figures soak 5; }
@@ -98,9 +103,9 @@ part_faults() {
 	local with_own_part=(acme:: cni:: devices:: dra:: runtimes:: cluster::upgrade:: cluster::releases::)
 	stories --test-threads=1 --ignored --nocapture "${with_own_part[@]/#/--skip=}"
 }
-part_cloud() { use_binary; tests/cloud/run; }
+part_cloud() { use_binary; step tests/cloud/run; install_go tests/cloud/go.mod; go_vet tests/cloud; }
 part_previous-release() { # PREVIOUS_BIN saves the build
-	PREVIOUS_BIN=${PREVIOUS_BIN:-$(tests/support/build-commit a0c8229)}
+	PREVIOUS_BIN=${PREVIOUS_BIN:-$(tests/support/build-commit bfa8b85b)}
 	export PREVIOUS_BIN
 	stories --ignored --nocapture cluster::releases::
 }

@@ -1,0 +1,15 @@
+# shellcheck shell=bash disable=SC2154
+# The parts of tests/run that compare Coracle with upstream's programs. $log and $part are set there.
+
+# Some differences are known (docs/compatibility.md), so a comparison fails only if it does not reach its closing line.
+comparison() { # program
+	local report=target/comparisons/$part.txt
+	use_binary
+	mkdir -p "${report%/*}"
+	"$1" >"$report" || [ $? = 1 ]
+	tail -n1 "$report" | grep -qE '^[1-9][0-9]* (requests|pods), [0-9]+ differ' || fail "$1 did not finish; see $report"
+	echo "| $(tail -n1 "$report") | $report |"
+}
+
+part_differential() { comparison tests/differential/run; }
+part_reference-node() { comparison tests/reference-node/compare; }
