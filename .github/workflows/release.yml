@@ -15,6 +15,7 @@ defaults:
 jobs:
   notes:
     runs-on: ubuntu-24.04
+    timeout-minutes: 5
     steps:
       - uses: actions/checkout@v5
       - name: Take the release's section from CHANGELOG.md
@@ -28,18 +29,18 @@ jobs:
 
   test:
     needs: notes
-    runs-on: ubuntu-24.04
-    steps:
-      - uses: actions/checkout@v5
-      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
-      - run: sudo --preserve-env=HOME,CI env "PATH=$PATH" tests/run advisories
-      - run: sudo --preserve-env=HOME,CI env "PATH=$PATH" tests/run
+    uses: ./.github/workflows/suite.yml
+    with:
+      name: ci
+      command: tests/run advisories && tests/run
 
-  # Build scripts of dependencies run here, so this job has no access to the key.
+  # Build scripts of dependencies run here, so this job has no access to the key. Neither it nor `package` restores a cache:
+  # what is signed must not depend on the output of other runs.
   build:
     needs: notes
     runs-on: ubuntu-24.04
-    container: rust:1.95-bookworm
+    container: rust:bookworm
+    timeout-minutes: 180
     strategy:
       matrix:
         arch: [amd64, arm64, armv7]
@@ -47,7 +48,9 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: ./.github/actions/rust
+        with:
+          arch: ${{ matrix.arch }}
       - run: .ci/releasing/build ${{ matrix.arch }} target/binaries
       - uses: actions/upload-artifact@v4
         with:
@@ -57,11 +60,13 @@ jobs:
   package:
     needs: [test, build]
     runs-on: ubuntu-24.04
-    container: rust:1.95-bookworm
+    container: rust:bookworm
+    timeout-minutes: 60
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+      - uses: ./.github/actions/rust
       - uses: actions/setup-go@v6
         with:
           go-version: "1.26"
@@ -71,7 +76,7 @@ jobs:
           pattern: binary-*
           merge-multiple: true
           path: target/binaries
-      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE" && .ci/releasing/tools
+      - run: .ci/releasing/tools
       - name: Package and sign
         env:
           RELEASE_KEY: ${{ secrets.RELEASE_KEY }}
@@ -88,9 +93,40 @@ jobs:
           path: target/publish
           compression-level: 0
 
-  publish:
+  example-amd64:
     needs: package
     runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    steps:
+      - uses: actions/download-artifact@v5
+        with:
+          name: release
+          path: release
+      - run: sudo env "INSTALL_CORACLE_URL=$PWD/release" sh release/install.sh --quickstart
+
+  example-arm:
+    needs: package
+    runs-on: ubuntu-24.04
+    container: buildpack-deps:bookworm
+    timeout-minutes: 75
+    strategy:
+      fail-fast: false
+      matrix:
+        machine: [arm64-4k, arm64-16k, armv7]
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/download-artifact@v5
+        with:
+          name: release
+          path: target/publish
+      - run: tests/cross/boot target/publish ${{ matrix.machine }}
+
+  publish:
+    needs: [example-amd64, example-arm]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
     permissions:
       contents: write
     steps:
