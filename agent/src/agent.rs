@@ -32,6 +32,7 @@ use coracle_kubelet::worker;
 use coracle_network::announce::Announcer;
 use coracle_network::{Network, NetworkConfig, Parts, PodNetwork};
 use coracle_runtime::{Embedded, PodSandboxFilter, PodSandboxState, Runtime, RuntimeOptions};
+use coracle_tasks::{Supervisor, Task};
 use coracle_volumes::VolumeHost;
 use parking_lot::RwLock;
 use tokio::sync::watch;
@@ -39,7 +40,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::cri::{External, NodeRuntime};
-use crate::servers::Servers;
+use crate::servers::{Servers, learn, tunnels};
 use crate::startup::Startup;
 
 /// Why the agent could not start.
@@ -117,12 +118,20 @@ pub async fn run(mut config: AgentConfig, access: Access, shutdown: Cancellation
     // Before the runtime looks for layers that nobody uses.
     coracle_volumes::host::keep_layers(&agent_dir.join("pods"), &store);
     let registries = make_registries(&config)?;
-    let report = report_settings(registries.clone(), addresses.clone(), &config);
-    tasks.spawn(shutdown.clone().run_until_cancelled_owned(report));
+    let settings = (registries.clone(), addresses.clone(), config.findings.clone(), config.resolv_conf.clone());
+    tasks.spawn(Task::NodeSettings.until(&shutdown).run(settings, |(registries, addresses, findings, file)| {
+        report_settings(registries, addresses, findings, file)
+    }));
     let puller = Arc::new(Puller::new(store.clone(), registries.clone()));
     let collector = Arc::new(Collector::new(store.clone(), config.images.collection));
     let images: Arc<dyn Images> = Arc::new(LocalImages::new(puller.clone(), collector.clone()));
-    tasks.spawn(import_images(puller, agent_dir.clone(), config.findings.clone(), shutdown.clone()));
+    let import = (puller, agent_dir.clone(), config.findings.clone(), shutdown.clone());
+    tasks.spawn(
+        Task::ImageImport
+            .observing(&shutdown)
+            .may_return()
+            .run(import, |(puller, folder, findings, stop)| import_images(puller, folder, findings, stop)),
+    );
     let options = RuntimeOptions {
         run_dir: instance.run_dir(),
         agent_dir: agent_dir.clone(),
@@ -158,57 +167,133 @@ pub async fn run(mut config: AgentConfig, access: Access, shutdown: Cancellation
     let machine = Machine::read(&config.data_dir, &runtime.version());
     config.reserves.pod_max_pids = Some(config.reserves.pod_pids(&machine));
     let ceiling = divide_machine(&config, &machine, cgroups, pods_cgroup);
-    let swap = coracle_runtime::swap::watch(instance.run_dir(), config.findings.clone());
-    tasks.spawn(shutdown.clone().run_until_cancelled_owned(swap));
+    let swap = Task::Swap.until(&shutdown).may_return();
+    tasks.spawn(swap.run((instance.run_dir(), config.findings.clone()), |(run_dir, findings)| {
+        coracle_runtime::swap::watch(run_dir, findings)
+    }));
 
     let context = make_context(&config, &instance, client.clone(), runtime, (images, store), keys, &shutdown);
     if let Some(problem) = coracle_kubelet::setup::resolv_conf::check(&config) {
         context.recorder.node(&config.node_name, EventType::Warning, "CheckLimitsForResolvConf", problem);
     }
-    // Each pod's worker finds out whether its sandbox is outdated.
-    let moved = context.moved.clone();
-    tasks.spawn(network.clone().follow_cni(move || moved.send_replace(()), shutdown.clone()));
-    tasks.spawn(follow_addresses(addresses.clone(), network.clone(), context.clone(), shutdown.clone()));
-    if let Some(external) = external {
-        tasks.spawn(shutdown.clone().run_until_cancelled_owned(Box::pin(external.run(report_images(context.clone())))));
-    }
-    tasks.spawn(collector.run(report_images(context.clone()), shutdown.clone()));
-    tasks.spawn(coracle_volumes::csi::run(
-        context.volumes.clone(),
-        context.recorder.clone(),
-        context.config.node_name.clone(),
-        shutdown.clone(),
-    ));
-    let statuses: worker::PodStatuses = Arc::default();
-    tasks.spawn(devices::run(context.clone(), statuses.clone(), shutdown.clone()));
-    let static_pods =
-        StaticPods::new(agent_dir.join("pod-manifests"), config.node_name.clone(), config.findings.clone());
-    tasks.spawn(NodeSync::new(context.clone(), machine, addresses.changes()).run(shutdown.clone()));
-    let full_volumes = coracle_kubelet::node::full_volumes::watch(context.clone(), statuses.clone());
-    tasks.spawn(shutdown.clone().run_until_cancelled_owned(full_volumes));
-    let usage = Usage::default();
-    tasks.spawn(usage.clone().run(context.clone(), shutdown.clone()));
+    let node = Node {
+        context: context.clone(),
+        statuses: Arc::default(),
+        network: network.clone(),
+        addresses: addresses.clone(),
+        stop: shutdown.clone(),
+    };
+    let (statuses, usage) = (node.statuses.clone(), Usage::default());
+    node.start_upkeep(&tasks, collector, external, usage.clone());
+    node.start_plugins(&tasks);
+    tasks.spawn(node.task(Task::NodeStatus).run((node.clone(), machine), |(node, machine)| {
+        NodeSync::new(node.context, machine, node.addresses.changes()).run(node.stop)
+    }));
     let announcer = Announcer::start(addresses.changes(), shutdown.clone());
     let ingress = start_ingress(&context, &instance, &network, &tasks, &shutdown);
     let service = NodeService::new(context.clone(), statuses.clone(), usage, announcer, ingress);
     if let Some(link) = link {
-        tasks.spawn(link.serve(service.clone(), shutdown.clone()));
+        let state = (link, service.clone(), shutdown.clone());
+        tasks.spawn(
+            node.task(Task::NodeLink)
+                .may_return()
+                .run_with(state, |(link, service, stop)| Box::pin(link.serve(service.clone(), stop.clone()))),
+        );
     }
     if let Some(servers) = servers {
-        tasks.spawn(crate::servers::learn::run(client.clone(), servers.list.clone(), shutdown.clone()));
-        let lost = crate::servers::tunnels::Lost::default();
-        tasks.spawn(network.clone().avoid_servers(lost.subscribe(), shutdown.clone()));
-        tasks.spawn(crate::servers::tunnels::run(servers, service, lost, shutdown.clone()));
+        node.start_tunnels(&tasks, client.clone(), servers, service);
     }
-    let stop_requests = coracle_kubelet::shutdown::serve(context.clone(), statuses.clone(), instance.run_dir());
-    tasks.spawn(shutdown.clone().run_until_cancelled_owned(stop_requests));
+    let stop_requests = Task::NodeShutdown.until(&shutdown).may_return();
+    tasks.spawn(stop_requests.run((node.clone(), instance.run_dir()), |(node, run_dir)| {
+        coracle_kubelet::shutdown::serve(node.context, node.statuses, run_dir)
+    }));
     let eviction = EvictionManager::new(context.clone(), statuses.clone(), config.eviction.clone(), Some(ceiling));
-    tasks.spawn(eviction.run(shutdown.clone()));
+    tasks.spawn(
+        node.task(Task::Eviction)
+            .run_with((eviction, shutdown.clone()), |(eviction, stop)| Box::pin(eviction.run(stop.clone()))),
+    );
+    drop(node);
+    let static_pods =
+        StaticPods::new(agent_dir.join("pod-manifests"), config.node_name.clone(), config.findings.clone());
     tasks.spawn(Manager::new(context, statuses, shutdown.clone()).run(client, static_pods));
     tasks.close();
     tasks.wait().await;
     network.stopped().await;
     Ok(())
+}
+
+/// What the tasks of a running node start from, also after a failure.
+#[derive(Clone)]
+struct Node {
+    context: Arc<Context>,
+    statuses: worker::PodStatuses,
+    network: Network,
+    addresses: NodeAddresses,
+    stop: CancellationToken,
+}
+
+impl Node {
+    fn task(&self, task: Task) -> Supervisor {
+        task.observing(&self.stop)
+    }
+
+    fn start_upkeep(&self, tasks: &TaskTracker, collector: Arc<Collector>, external: Option<External>, usage: Usage) {
+        tasks.spawn(
+            self.task(Task::NodeAddress)
+                .may_return()
+                .run(self.clone(), |node| follow_addresses(node.addresses, node.network, node.context, node.stop)),
+        );
+        if let Some(external) = external {
+            let task = Task::RuntimeUpkeep.until(&self.stop).about("CRI");
+            tasks.spawn(
+                task.run((external, self.context.clone()), |(external, context)| external.run(report_images(context))),
+            );
+        }
+        let images = self.task(Task::RuntimeUpkeep).about("image collection");
+        tasks.spawn(
+            images.run((self.clone(), collector), |(node, collector)| {
+                collector.run(report_images(node.context), node.stop)
+            }),
+        );
+        tasks.spawn(
+            Task::FullVolumes
+                .until(&self.stop)
+                .run(self.clone(), |node| coracle_kubelet::node::full_volumes::watch(node.context, node.statuses)),
+        );
+        tasks.spawn(
+            self.task(Task::Usage).run((self.clone(), usage), |(node, usage)| usage.run(node.context, node.stop)),
+        );
+    }
+
+    fn start_plugins(&self, tasks: &TaskTracker) {
+        tasks.spawn(self.task(Task::Cni).may_return().run(self.clone(), |Node { network, context, stop, .. }| {
+            // Each pod's worker finds out whether its sandbox is outdated.
+            network.follow_cni(move || context.moved.send_replace(()), stop)
+        }));
+        tasks.spawn(self.task(Task::VolumePlugins).may_return().run(self.clone(), |Node { context, stop, .. }| {
+            let name = context.config.node_name.clone();
+            coracle_volumes::csi::run(context.volumes.clone(), context.recorder.clone(), name, stop)
+        }));
+        tasks.spawn(
+            self.task(Task::Devices)
+                .may_return()
+                .run(self.clone(), |node| devices::run(node.context, node.statuses, node.stop)),
+        );
+    }
+
+    fn start_tunnels(&self, tasks: &TaskTracker, client: Client, servers: Servers, service: NodeService) {
+        let arguments = (client, servers.list.clone(), self.stop.clone());
+        tasks.spawn(self.task(Task::ServerList).run(arguments, |(client, list, stop)| learn::run(client, list, stop)));
+        let (lost, avoid) = (tunnels::Lost::default(), self.task(Task::LostServers).may_return());
+        tasks.spawn(
+            avoid.run((self.clone(), lost.subscribe()), |(node, lost)| node.network.avoid_servers(lost, node.stop)),
+        );
+        let arguments = (servers, service, lost, self.stop.clone());
+        tasks.spawn(
+            self.task(Task::Tunnels)
+                .run(arguments, |(servers, service, lost, stop)| tunnels::run(servers, service, lost, stop)),
+        );
+    }
 }
 
 /// Limits the pods as a whole, protects this process from them, and reports what the kernel lacks for that.
@@ -234,7 +319,7 @@ fn start_ingress(
     shutdown: &CancellationToken,
 ) -> IngressMetrics {
     let (config, metrics, halt) = (&context.config, supervisor::Metrics::default(), CancellationToken::new());
-    let supervise = supervisor::run(supervisor::Config {
+    let proxy = supervisor::Config {
         settings: config.ingress.clone(),
         instance: instance.clone(),
         agent_dir: config.agent_dir(),
@@ -247,10 +332,10 @@ fn start_ingress(
         network: network.clone(),
         metrics: metrics.clone(),
         halt: halt.clone(),
-    });
-    tasks.spawn(shutdown.clone().run_until_cancelled_owned(Box::pin(supervise)));
-    let mut turn = context.shutdown_turn.subscribe();
-    tasks.spawn(shutdown.clone().run_until_cancelled_owned(async move {
+    };
+    tasks.spawn(Task::IngressProxy.until(shutdown).may_return().run(proxy, supervisor::run));
+    let task = Task::NodeShutdown.until(shutdown).about("ingress").may_return();
+    tasks.spawn(task.run((context.shutdown_turn.subscribe(), halt), |(mut turn, halt)| async move {
         // It serves the ordinary pods until their end.
         if turn.wait_for(|turn| *turn == Some(Turn::Critical)).await.is_ok() {
             halt.cancel();
@@ -333,25 +418,23 @@ fn make_registries(config: &AgentConfig) -> Result<Arc<Registries>, AgentError> 
 }
 
 /// Reports settings that name what is missing or broken. A round costs two `stat(2)`, and with `--node-ip` a list of addresses.
-fn report_settings(
+async fn report_settings(
     registries: Arc<Registries>,
     addresses: NodeAddresses,
-    config: &AgentConfig,
-) -> impl Future<Output = ()> + use<> {
-    let (findings, resolv_conf) = (config.findings.clone(), config.resolv_conf.clone());
-    async move {
-        loop {
-            findings.set("registries", registries.finding());
-            findings.set("node-ip", addresses.problem().map(|(what, remedy)| Finding::new(what, remedy)));
-            // A machine without any name server is in order.
-            let is_missing = resolv_conf != Path::new("/etc/resolv.conf") && !resolv_conf.exists();
-            let what = || format!("--resolv-conf {resolv_conf:?} does not exist: pods cannot resolve external names");
-            findings.set(
-                "resolv-conf",
-                is_missing.then(|| Finding::new(what(), "specify an existing file, or omit the option")),
-            );
-            tokio::time::sleep(std::time::Duration::from_secs(15)).await;
-        }
+    findings: Findings,
+    resolv_conf: PathBuf,
+) {
+    loop {
+        findings.set("registries", registries.finding());
+        findings.set("node-ip", addresses.problem().map(|(what, remedy)| Finding::new(what, remedy)));
+        // A machine without any name server is in order.
+        let is_missing = resolv_conf != Path::new("/etc/resolv.conf") && !resolv_conf.exists();
+        let what = || format!("--resolv-conf {resolv_conf:?} does not exist: pods cannot resolve external names");
+        findings.set(
+            "resolv-conf",
+            is_missing.then(|| Finding::new(what(), "specify an existing file, or omit the option")),
+        );
+        tokio::time::sleep(std::time::Duration::from_secs(15)).await;
     }
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use coracle_apimachinery::client::resource::EVENTS;
 use coracle_apimachinery::client::{Api, Key, Object, PatchKind, Resource};
+use coracle_tasks::Task;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
@@ -99,7 +100,8 @@ impl Recorder {
     /// A recorder and the task that writes what it is given.
     pub fn new() -> (Recorder, impl Future<Output = ()> + Send) {
         let (queue, records) = mpsc::channel(BACKLOG);
-        (Recorder { queue, waiting: Waiting::default() }, write_all(records))
+        let task = Task::EventRecorder.owned().run_with(records, |records| Box::pin(write_all(records)));
+        (Recorder { queue, waiting: Waiting::default() }, task)
     }
 
     /// A loop's own view of the recorder.
@@ -150,7 +152,7 @@ fn truncated(mut message: String) -> String {
     message
 }
 
-async fn write_all(mut records: mpsc::Receiver<Record>) {
+async fn write_all(records: &mut mpsc::Receiver<Record>) {
     let mut known: HashMap<Identity, (Key, i32)> = HashMap::new();
     while let Some(record) = records.recv().await {
         if known.len() >= REMEMBERED {

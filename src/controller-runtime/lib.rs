@@ -35,7 +35,8 @@ use std::future::Future;
 use std::sync::Arc;
 
 use coracle_apimachinery::client::{Api, Client, Informers};
-use futures::FutureExt;
+use coracle_tasks::{Critical, Task};
+use futures::future::{BoxFuture, FutureExt};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -139,10 +140,10 @@ impl Term {
         self.queues.lock().push(controller.queue.clone());
         let controller = Arc::new(controller);
         let cancel = self.cancel.clone();
-        self.spawn_when_active(runner::supervise(controller.name, cancel.clone(), move || {
+        self.start_task(controller.name, move || {
             let (controller, events, cancel) = (controller.clone(), events.clone(), cancel.clone());
             async move { controller.run(&events, cancel).await }
-        }));
+        });
     }
 
     /// Runs a task until the term ends, again if it ends or panics before.
@@ -150,7 +151,7 @@ impl Term {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        self.spawn_when_active(runner::supervise(name, self.cancel.clone(), start));
+        self.spawn_when_active(self.supervise(name, start));
     }
 
     /// As [`Term::start_task`], but also while the term is only prepared. The task must not write before [`Term::activated`].
@@ -158,7 +159,14 @@ impl Term {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        self.tasks.spawn(runner::supervise(name, self.cancel.clone(), start));
+        self.tasks.spawn(self.supervise(name, start));
+    }
+
+    fn supervise<F>(&self, name: &str, start: impl FnMut() -> F + Send + 'static) -> BoxFuture<'static, ()>
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        Task::Controller.until(&self.cancel).about(name).run_with(start, |start| Box::pin(start()))
     }
 }
 
@@ -169,7 +177,7 @@ pub fn run(context: Context, start: impl Fn(&Term) + Send + 'static) -> JoinHand
 
 /// As [`run`], with terms that `standby` has prepared.
 pub fn run_with_standby(context: Context, standby: Standby, start: impl Fn(&Term) + Send + 'static) -> JoinHandle<()> {
-    tokio::spawn(async move {
+    tokio::spawn(Critical::Leadership.run(Box::pin(async move {
         loop {
             let mut prepared = None;
             let leads = tokio::select! {
@@ -202,5 +210,5 @@ pub fn run_with_standby(context: Context, standby: Standby, start: impl Fn(&Term
             context.leadership_is(false).await;
             term.end().await;
         }
-    })
+    })))
 }

@@ -1,13 +1,12 @@
 //! Runs a loop: takes keys from its queue, reconciles several at once, retries what failed and contains what panics.
 
-use std::future::Future;
-use std::panic::AssertUnwindSafe;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coracle_apimachinery::client::{ApiError, Backoff, Informer, Key, Subscription};
+use coracle_apimachinery::client::{ApiError, Informer, Key, Subscription};
 use coracle_apimachinery::quarantine::{self, Verdict, Work};
+use coracle_tasks::Task;
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio_util::sync::CancellationToken;
@@ -128,8 +127,10 @@ impl Controller {
         async move {
             let begin = Instant::now();
             let outcome = {
-                let reconciled = pin!(AssertUnwindSafe(async { reconcile.reconcile(&key).await }).catch_unwind());
-                Work { component: labels[0], key: key.as_str() }.drive(reconciled).await.ok()
+                let subject = std::fmt::from_fn(|f| write!(f, "{} of {key}", labels[0]));
+                let work = async { reconcile.reconcile(&key).await }.boxed();
+                let reconciled = pin!(Task::Reconcile.contain_future(&subject, work));
+                Work { component: labels[0], key: key.as_str() }.drive(reconciled).await
             };
             metrics::WORK.observe(&labels, begin.elapsed());
             (key, outcome)
@@ -166,32 +167,8 @@ impl Controller {
                 }
                 self.queue.retry(key.clone());
             }
-            None => {
-                tracing::error!(controller = self.name, %key, "reconcile panicked; retrying");
-                self.queue.retry(key.clone());
-            }
+            None => self.queue.retry(key.clone()),
         }
         self.queue.done(key);
-    }
-}
-
-/// Runs a task until cancelled, again after it panicked or ended.
-pub async fn supervise<F>(name: &'static str, cancel: CancellationToken, mut start: impl FnMut() -> F)
-where
-    F: Future<Output = ()> + Send,
-{
-    let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(30));
-    loop {
-        let ended = tokio::select! {
-            () = cancel.cancelled() => return,
-            ended = AssertUnwindSafe(start()).catch_unwind() => ended,
-        };
-        if cancel.is_cancelled() {
-            return;
-        }
-        if ended.is_err() {
-            tracing::error!(task = name, "a control loop panicked; restarting it");
-        }
-        tokio::time::sleep(backoff.delay()).await;
     }
 }

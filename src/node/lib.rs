@@ -8,6 +8,7 @@
 //! | [`process`] | resource limits and restart of this process |
 //! | [`programs`] | the embedded shim and the program of the built-in image |
 //! | [`shutdown`] | whether a signal ends only this process, or the machine or container with it |
+//! | [`supervision`] | reports tasks that failed, and ends the process after a critical one |
 //! | [`upgrade`] | replaces the binary of this machine, and goes back if the new one fails |
 #![forbid(unsafe_code)]
 
@@ -16,6 +17,7 @@ pub mod metrics;
 pub mod process;
 pub mod programs;
 pub mod shutdown;
+pub mod supervision;
 pub mod upgrade;
 
 use std::net::IpAddr;
@@ -36,6 +38,7 @@ use coracle_kubelet::node::reserves::Reserves;
 use coracle_kubelet::shutdown::GracePeriods;
 use coracle_kubelet::{AgentConfig, LogOptions};
 use coracle_network::conflicts;
+use coracle_tasks::{Critical, Task};
 use k8s_openapi::api::core::v1::Taint;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Notify;
@@ -184,8 +187,9 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
     let shutdown = CancellationToken::new();
     let stop = shutdown.clone();
     let upgrader = Upgrader::open(&settings.data_dir, &settings.node.findings, false);
+    let _supervision = supervision::Supervision::start(&settings.data_dir, &settings.node.findings, &upgrader);
     let (data_dir, interrupted) = (settings.data_dir.clone(), upgrader.clone());
-    let signals = tokio::spawn(async move {
+    let signals = tokio::spawn(Critical::Signals.run(Box::pin(async move {
         tokio::select! {
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
@@ -194,13 +198,13 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
         crate::shutdown::stop_pods_if_going_down(&data_dir).await;
         tracing::info!("stopping; pods keep running");
         stop.cancel();
-    });
+    })));
     let this_run = shutdown.child_token();
     let (upgrade, stop) = (upgrader.clone(), this_run.clone());
-    tokio::spawn(async move {
+    tokio::spawn(Critical::Signals.run(Box::pin(async move {
         upgrade.restart_requested().await;
         stop.cancel();
-    });
+    })));
     let outcome = Box::pin(run_until(settings, &upgrader, this_run)).await;
     signals.abort();
     if (outcome? || upgrader.wants_restart()) && !shutdown.is_cancelled() {
@@ -243,16 +247,17 @@ async fn run_until(settings: Settings, upgrader: &Upgrader, shutdown: Cancellati
     let (servers, keys) = (membership.servers.clone(), membership.keys.clone());
     let pool = Pool::new(servers.clone());
     let client = pool.client();
-    tasks.spawn(pool.run(shutdown.clone()));
-    let (keep, stop) = (membership.keep(client.clone(), rotate, shutdown.clone()), shutdown.clone());
-    let changed = tasks.spawn(async move {
-        let changed = keep.await;
-        if changed {
+    tasks.spawn(Task::ServerPool.observing(&shutdown).run((pool, shutdown.clone()), |(pool, stop)| pool.run(stop)));
+    let changed = CancellationToken::new();
+    let arguments = (Arc::new(membership), client.clone(), rotate, changed.clone(), shutdown.clone());
+    let keep = Task::NodeCertificate.observing(&shutdown);
+    tasks.spawn(keep.run(arguments, |(membership, client, rotate, changed, stop)| async move {
+        if membership.keep(client, rotate, stop.clone()).await {
             tracing::info!("the cluster's settings have changed");
+            changed.cancel();
             stop.cancel();
         }
-        changed
-    });
+    }));
     let link = match settings.node.metrics_address {
         Some(ip) => {
             let (link, listener) = coracle_common::link::node_link();
@@ -268,7 +273,7 @@ async fn run_until(settings: Settings, upgrader: &Upgrader, shutdown: Cancellati
     tasks.close();
     tasks.wait().await;
     outcome?;
-    Ok(changed.await?)
+    Ok(changed.is_cancelled())
 }
 
 /// The signal by which `coracle certificate rotate` asks a running agent for another certificate.
@@ -281,9 +286,9 @@ fn rotate_on_signal(
     shutdown: CancellationToken,
 ) -> std::io::Result<impl Future<Output = Option<()>>> {
     let mut asked = signal(rotate_signal())?;
-    Ok(shutdown.run_until_cancelled_owned(async move {
+    Ok(shutdown.run_until_cancelled_owned(Critical::Signals.run(Box::pin(async move {
         while asked.recv().await.is_some() {
             rotate.notify_one();
         }
-    }))
+    }))))
 }

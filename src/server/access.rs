@@ -79,7 +79,7 @@ impl AccessSettings {
     }
 
     /// Follows the files, if there are any, until `shutdown`.
-    pub async fn follow(mut self, security: Security, shutdown: CancellationToken) {
+    pub async fn follow(&mut self, security: Security, shutdown: CancellationToken) {
         let has_files = self.authentication_file.is_some() || self.authorization_file.is_some();
         while has_files && shutdown.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await.is_some() {
             tokio::task::block_in_place(|| self.reload(security.tokens.issuer()));

@@ -103,6 +103,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, bail};
+use coracle_node::supervision::Supervision;
 use coracle_node::upgrade::Upgrader;
 use coracle_node::{lock, process};
 use coracle_strategy::service::allocation::ServiceNetwork;
@@ -168,6 +169,7 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
     let _quarantine = coracle_agent::quarantine::open(&settings.data_dir, &settings.node.findings);
     let (shutdown, restart) = (CancellationToken::new(), Arc::new(watch::Sender::new(None)));
     let upgrader = Upgrader::open(&settings.data_dir, &settings.node.findings, true);
+    let _supervision = Supervision::start(&settings.data_dir, &settings.node.findings, &upgrader);
     let mut started = tokio::select! {
         started = Server::start(settings.clone(), upgrader.clone(), restart.clone(), shutdown.clone()) => started?,
         () = signals.any() => {

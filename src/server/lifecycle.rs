@@ -12,12 +12,13 @@ use coracle_common::dns::resolve::Resolver;
 use coracle_node::upgrade::Upgrader;
 use coracle_raft::MembershipStatus;
 use coracle_system_controllers::{api_endpoints, flow_objects};
+use coracle_tasks::Critical;
 use futures::future::FutureExt;
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tower::util::BoxCloneSyncService;
 
-use crate::admin::{self, Admin};
+use crate::admin::Admin;
 use crate::cluster::Cluster;
 use crate::open::{self, Opened};
 use crate::running::Running;
@@ -109,9 +110,9 @@ impl Server {
             cluster: cluster.clone(),
             settings: settings.clone(),
             leaf,
-            api_addresses: api_addresses.clone(),
+            api_addresses,
             links: api.links().clone(),
-            machines: machines.clone(),
+            machines,
             restart: restart.clone(),
         };
         admin.clone().attach(&api);
@@ -120,11 +121,6 @@ impl Server {
         security.write_admin_kubeconfig(&path, 0o600, &settings)?;
 
         let service = BoxCloneSyncService::new(api.clone());
-        let follow = rotation::follow::run(admin.clone(), shutdown.clone());
-        let rotate = rotation::run(admin.clone(), shutdown.clone());
-        let address = address::follow(admin.clone(), api.clone(), shutdown.clone());
-        let keep = shutdown.clone().run_until_cancelled_owned(admin::certificates::keep(admin));
-        let keep = async move { keep.await.unwrap_or_default() };
         api.flow().set_seats(settings.seats);
         flow_objects::attach(&api);
         metrics::attach(&api, &cluster.node);
@@ -132,29 +128,21 @@ impl Server {
         if let Some(ip) = settings.node.metrics_address {
             metrics::open_ports(&api, ip).await?;
         }
-        let upgrade = shutdown.clone().run_until_cancelled_owned(upgrade_host::run(machines, readiness.clone()));
-        let mut tasks = vec![
-            ("flow control", tokio::spawn(api.flow().clone().run(shutdown.clone()))),
-            ("listener", tokio::spawn(listener.serve(service, shutdown.clone()))),
-            ("certificates", tokio::spawn(keep)),
-            ("address", tokio::spawn(address)),
-            ("API address", tokio::spawn(api_addresses.run(cluster.clone(), readiness.clone(), shutdown.clone()))),
-            ("keys", tokio::spawn(follow)),
-            ("rotation", tokio::spawn(rotate)),
-            ("upgrade", tokio::spawn(upgrade.map(drop))),
-        ];
+        let listen = Critical::ApiListener.run(Box::pin(listener.serve(service, shutdown.clone())));
+        let mut tasks = vec![("listener", tokio::spawn(listen))];
         let running = Running { settings, cluster, security, api, readiness, shutdown };
+        running.start_upkeep(admin, &mut tasks);
         running.start_background(&restart, &mut tasks);
         let (raised, (failing, failed)) = (running.clone(), oneshot::channel());
         tasks.push((
             "start",
-            tokio::spawn(async move {
+            tokio::spawn(Critical::ServerStart.run(Box::pin(async move {
                 match Box::pin(raised.shutdown.clone().run_until_cancelled(raised.raise(begin, restart))).await {
                     None => {}
                     Some(Ok(tasks)) => drop(futures::future::join_all(tasks).await),
                     Some(Err(error)) => drop(failing.send(error)),
                 }
-            }),
+            }))),
         ));
         Ok(Server { cluster: running.cluster, readiness: running.readiness, auditor, failed, tasks })
     }

@@ -19,10 +19,10 @@ use coracle_kubelet::AgentConfig;
 use coracle_kubelet::node::address::ServerAddress;
 use coracle_node::metrics::{Component, port};
 use coracle_system_controllers::objects::get;
+use coracle_tasks::Task;
 use rustls_pki_types::CertificateDer;
 use serde::de::IgnoredAny;
 use serde_json::json;
-use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::Settings;
@@ -38,14 +38,14 @@ const ROLE: &str = "node-role.kubernetes.io/control-plane";
 /// How often the label is checked until it is there, and from then on: a node may be registered anew.
 const LABEL: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(60));
 
-/// Starts the agent of the server at `own`.
-pub fn start(
+/// Runs the agent of the server at `own`.
+pub async fn run(
     api: &ApiServer,
     security: &Security,
     settings: &Settings,
     own: &ServerAddress,
     shutdown: &CancellationToken,
-) -> JoinHandle<()> {
+) {
     let config = AgentConfig {
         node_addresses: Some(own.machine.clone()),
         secrets_in_memory: true,
@@ -60,30 +60,28 @@ pub fn start(
     let (link, listener) = coracle_common::link::node_link();
     let kubelet = Component::Kubelet { node: settings.node.name.clone(), link: link.clone(), reports_process: false };
     let metrics_address = settings.node.metrics_address;
-    let registration = api.links().register(&settings.node.name, link);
+    let _registration = api.links().register(&settings.node.name, link);
     let keys = KeyGeneration::default();
     let servers = other_servers(&config, &security.keys, &keys, own, shutdown)
         .inspect_err(|error| tracing::error!(error = format!("{error:#}"), "no tunnels to other servers"))
         .ok();
     let access = Access { client, link: Some(listener), servers, keys };
     let restricted = settings.node.labels.iter().filter(|(key, _)| is_forbidden(key)).cloned();
-    let labels = [(ROLE.to_owned(), "true".to_owned())].into_iter().chain(restricted).collect();
-    let labels = label_role(coracle_apiserver::client(api, Identity::apiserver()), settings.node.name.clone(), labels);
-    tokio::spawn(shutdown.clone().run_until_cancelled_owned(labels));
-    let shutdown = shutdown.clone();
-    tokio::spawn(async move {
-        let _registration = registration;
-        if let Some(ip) = metrics_address
-            && let Err(error) = port::open(ip, kubelet, access.client.clone(), &shutdown).await
-        {
-            tracing::error!(error = format!("{error:#}"), "the node runs without its metrics port");
-        }
-        let findings = config.findings.clone();
-        if let Err(error) = Box::pin(coracle_agent::run(config, access, shutdown)).await {
-            let what = format!("the agent cannot run, so the server has no node: {:#}", anyhow::Error::from(error));
-            findings.set("start", Some(Finding::blocking(what, "correct the cause and restart the server")));
-        }
-    })
+    let labels: BTreeMap<_, _> = [(ROLE.to_owned(), "true".to_owned())].into_iter().chain(restricted).collect();
+    let arguments = (coracle_apiserver::client(api, Identity::apiserver()), settings.node.name.clone(), labels);
+    tokio::spawn(
+        Task::NodeLabels.until(shutdown).run(arguments, |(client, node, labels)| label_role(client, node, labels)),
+    );
+    if let Some(ip) = metrics_address
+        && let Err(error) = port::open(ip, kubelet, access.client.clone(), shutdown).await
+    {
+        tracing::error!(error = format!("{error:#}"), "the node runs without its metrics port");
+    }
+    let findings = config.findings.clone();
+    if let Err(error) = Box::pin(coracle_agent::run(config, access, shutdown.clone())).await {
+        let what = format!("the agent cannot run, so the server has no node: {:#}", anyhow::Error::from(error));
+        findings.set("start", Some(Finding::blocking(what, "correct the cause and restart the server")));
+    }
 }
 
 /// Keeps the labels on the node that it may not set itself.
@@ -129,8 +127,10 @@ fn other_servers(
     let resolver = Resolver::new(config.resolv_conf.clone());
     let dialer = Dialer::new(&roots(&now), identity, resolver).context("trust the cluster's CA")?;
     generation.follow(now.generation);
-    let renewal = renew(dialer.clone(), keys.clone(), generation.clone(), config.node_name.clone());
-    tokio::spawn(shutdown.clone().run_until_cancelled_owned(renewal));
+    let state = (dialer.clone(), keys.clone(), generation.clone(), config.node_name.clone(), Some(SystemTime::now()));
+    tokio::spawn(Task::NodeCertificate.until(shutdown).run_with(state, |(dialer, keys, generation, node, issued)| {
+        Box::pin(renew(dialer.clone(), keys.clone(), generation.clone(), node.clone(), issued.take()))
+    }));
     let list = ServerList::open(&config.agent_dir(), None);
     Ok(Servers { list, dialer, own: Some(own.clone()), connected: std::sync::Arc::default() })
 }
@@ -153,9 +153,16 @@ fn roots(keys: &ClusterKeys) -> Vec<CertificateDer<'static>> {
 }
 
 /// Keeps the certificate good and the trust as the cluster has it.
-async fn renew(dialer: Dialer, keys: LiveKeys, generation: KeyGeneration, node_name: String) {
+async fn renew(
+    dialer: Dialer,
+    keys: LiveKeys,
+    generation: KeyGeneration,
+    node_name: String,
+    issued: Option<SystemTime>,
+) {
     let mut changes = keys.changes();
-    let (mut issued, mut authorities) = (SystemTime::now(), keys.current().authorities_id());
+    // After a restart the age of the certificate is unknown, so the first check replaces it.
+    let (mut issued, mut authorities) = (issued.unwrap_or(SystemTime::UNIX_EPOCH), keys.current().authorities_id());
     loop {
         tokio::select! {
             () = tokio::time::sleep(CHECK_INTERVAL) => {}

@@ -9,23 +9,29 @@ use coracle_apiserver::ApiServer;
 use coracle_auth::Identity;
 use coracle_backup::snapshots;
 use coracle_common::dns::resolve::Resolver;
+use coracle_common::findings::Finding;
 use coracle_system_controllers::{
     aggregation, api_endpoints, flow_objects, housekeeping, manifests, metrics_services, token_secrets,
 };
+use coracle_tasks::{Critical, Supervisor, Task};
 use coracle_upgrade::cluster_version;
-use futures::future::FutureExt;
+use futures::future::{BoxFuture, FutureExt};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use crate::admin::{Admin, certificates};
 use crate::cluster::Cluster;
 use crate::security::Security;
 use crate::settings::{self, Settings};
 use crate::startup::{self, Readiness};
 use crate::{RestartAction, cluster_settings, encryption, identities, load_balancer};
-use crate::{own_name, own_node, peering, standby};
+use crate::{address, own_name, own_node, peering, rotation, standby, upgrade_host};
 
 /// The agent starts this long after the server at the latest, leader or not: its pods need none.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// What a stop waits for, by name.
+type Tasks = Vec<(&'static str, tokio::task::JoinHandle<()>)>;
 
 /// What the tasks of a server that is open share.
 #[derive(Clone)]
@@ -39,30 +45,64 @@ pub(crate) struct Running {
 }
 
 impl Running {
-    /// What runs from the opened port on, whether there is a leader or not.
-    pub(crate) fn start_background(
-        &self,
-        restart: &Arc<watch::Sender<Option<RestartAction>>>,
-        tasks: &mut Vec<(&'static str, tokio::task::JoinHandle<()>)>,
-    ) {
-        let (cluster, settings, shutdown) = (self.cluster.clone(), self.settings.clone(), self.shutdown.clone());
-        let server = settings.server.clone().map(|server| (Resolver::new(settings.node.resolv_conf.clone()), server));
-        let known = peering::stay_known(cluster.clone(), settings.data_dir.clone(), server, shutdown.clone());
-        tasks.push(("peering", tokio::spawn(known)));
-        tasks.push(("access", tokio::spawn(settings.access.clone().follow(self.security.clone(), shutdown.clone()))));
-        let own = coracle_apiserver::client(&self.api, Identity::apiserver());
-        let uses = self.security.authenticator.legacy.clone().record_uses(own);
-        tasks.push(("token uses", tokio::spawn(shutdown.clone().run_until_cancelled_owned(uses).map(drop))));
-        let kms = encryption::kms::follow(cluster.keyring.cluster_key.clone(), settings.node.findings.clone());
-        tasks.push(("KMS", tokio::spawn(shutdown.clone().run_until_cancelled_owned(kms).map(drop))));
-        let scheduled = snapshots::Task {
-            server: cluster.for_backup(),
-            settings: settings.snapshots.clone(),
-            data_dir: settings.data_dir.clone(),
-            resolv_conf: settings.node.resolv_conf.clone(),
-            findings: settings.node.findings.clone(),
+    /// What keeps certificates, keys, addresses and the binary current.
+    pub(crate) fn start_upkeep(&self, admin: Admin, tasks: &mut Tasks) {
+        let (stop, shared) = (&self.shutdown, Arc::new((self.clone(), admin)));
+        let mut spawn = |name, task: Supervisor, start: fn(&Running, Admin) -> BoxFuture<'static, ()>| {
+            let task = task.run_with((shared.clone(), start), |(shared, start)| start(&shared.0, shared.1.clone()));
+            tasks.push((name, tokio::spawn(task)));
         };
-        tasks.push(("snapshots", tokio::spawn(snapshots::run(scheduled, shutdown.clone()))));
+        spawn("flow control", Task::FlowControl.observing(stop), |this, _| {
+            this.api.flow().clone().run(this.shutdown.clone()).boxed()
+        });
+        spawn("certificates", Task::Certificates.until(stop), |_, admin| certificates::keep(admin).boxed());
+        spawn("address", Task::ServerAddress.observing(stop).may_return(), |this, admin| {
+            address::follow(admin, this.api.clone(), this.shutdown.clone()).boxed()
+        });
+        spawn("API address", Task::ApiAddress.observing(stop).may_return(), |this, admin| {
+            admin.api_addresses.run(admin.cluster, this.readiness.clone(), this.shutdown.clone()).boxed()
+        });
+        spawn("keys", Task::ClusterKeys.observing(stop), |this, admin| {
+            rotation::follow::run(admin, this.shutdown.clone()).boxed()
+        });
+        spawn("rotation", Task::KeyRotation.observing(stop), |this, admin| {
+            rotation::run(admin, this.shutdown.clone()).boxed()
+        });
+        spawn("upgrade", Task::Upgrade.until(stop), |this, admin| {
+            upgrade_host::run(admin.machines, this.readiness.clone()).boxed()
+        });
+        spawn("peering", Task::Peering.observing(stop), |this, Admin { cluster, settings, .. }| {
+            let server = settings.server.map(|server| (Resolver::new(settings.node.resolv_conf), server));
+            peering::stay_known(cluster, settings.data_dir, server, this.shutdown.clone()).boxed()
+        });
+        spawn("token uses", Task::TokenUses.until(stop), |this, _| {
+            let own = coracle_apiserver::client(&this.api, Identity::apiserver());
+            this.security.authenticator.legacy.clone().record_uses(own).boxed()
+        });
+        spawn("KMS", Task::Kms.until(stop).may_return(), |_, Admin { cluster, settings, .. }| {
+            encryption::kms::follow(cluster.keyring.cluster_key.clone(), settings.node.findings).boxed()
+        });
+        spawn("snapshots", Task::Snapshots.observing(stop).may_return(), |this, Admin { cluster, settings, .. }| {
+            let scheduled = snapshots::Task {
+                server: cluster.for_backup(),
+                settings: settings.snapshots,
+                data_dir: settings.data_dir,
+                resolv_conf: settings.node.resolv_conf,
+                findings: settings.node.findings,
+            };
+            snapshots::run(scheduled, this.shutdown.clone()).boxed()
+        });
+    }
+
+    /// What runs from the opened port on, whether there is a leader or not.
+    pub(crate) fn start_background(&self, restart: &Arc<watch::Sender<Option<RestartAction>>>, tasks: &mut Tasks) {
+        let (cluster, settings, shutdown) = (self.cluster.clone(), self.settings.clone(), self.shutdown.clone());
+        // A restart keeps the last valid configuration, not that of the start.
+        let access = Task::AccessConfiguration.observing(&shutdown).may_return().run_with(
+            (settings.access.clone(), self.security.clone(), shutdown.clone()),
+            |(access, security, stop)| access.follow(security.clone(), stop.clone()).boxed(),
+        );
+        tasks.push(("access", tokio::spawn(access)));
         let superseded = CancellationToken::new();
         let (api, readiness) = (self.api.clone(), self.readiness.clone());
         let follow = startup::follow_membership(
@@ -76,12 +116,12 @@ impl Running {
         let restart = restart.clone();
         tasks.push((
             "membership",
-            tokio::spawn(async move {
+            tokio::spawn(Critical::Membership.run(Box::pin(async move {
                 follow.await;
                 if superseded.is_cancelled() {
                     restart.send_replace(Some(RestartAction::Forget));
                 }
-            }),
+            }))),
         ));
         if settings.agent {
             tasks.push(("agent", tokio::spawn(self.clone().run_agent())));
@@ -106,7 +146,7 @@ impl Running {
             restart.send_replace(Some(RestartAction::Reload));
             return Ok(Vec::new());
         }
-        let follow = follow_settings(cluster.clone(), settings.clone(), restart);
+        let follow = Critical::Membership.run(follow_settings(cluster.clone(), settings.clone(), restart).boxed());
         let follow = tokio::spawn(shutdown.clone().run_until_cancelled_owned(follow).map(drop));
         let context =
             coracle_controller_runtime::Context { client_for: identities::client_for(&api), leadership, shutdown };
@@ -177,7 +217,19 @@ impl Running {
     }
 
     /// Runs the node of this machine.
-    async fn run_agent(self) {
+    async fn run_agent(mut self) {
+        // Without all of its parts the node must not renew its lease.
+        self.shutdown = self.shutdown.child_token();
+        let _stop_parts = self.shutdown.clone().drop_guard();
+        if Task::OwnNode.contain_future(&"", self.start_agent().boxed()).await.is_none() {
+            let findings = &self.settings.node.findings;
+            let what = "the agent panicked, so the server has no node";
+            findings.set("start", Some(Finding::blocking(what, "restart the server")));
+            findings.set_node_ready(false);
+        }
+    }
+
+    async fn start_agent(&self) {
         let mut waiting = self.readiness.waiting.subscribe();
         let ready = tokio::time::timeout(AGENT_TIMEOUT, waiting.wait_for(Option::is_none));
         if self.shutdown.run_until_cancelled(ready).await.is_none() {
@@ -187,10 +239,7 @@ impl Running {
         if shutdown.run_until_cancelled(Box::pin(own_name::claim(&self.cluster, settings))).await.is_none() {
             return;
         }
-        let agent = own_node::start(&self.api, &self.security, settings, &self.cluster.address, shutdown);
-        if let Err(error) = agent.await {
-            tracing::error!(%error, "the agent panicked; the server continues without a node");
-        }
+        own_node::run(&self.api, &self.security, settings, &self.cluster.address, shutdown).await;
     }
 }
 

@@ -15,6 +15,7 @@ use coracle_auth::pki::{ClusterKeys, ServerLeaf, clock, server_leaf};
 use coracle_auth::{Authenticator, Authorizer, ServiceAccountTokens};
 use coracle_http::places::ConnectionLimits;
 use coracle_storage::objects::Objects;
+use coracle_tasks::Critical;
 use http::{Request, Response};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -70,7 +71,7 @@ impl StartupListener {
             }
         }));
         let shutdown = CancellationToken::new();
-        let task = tokio::spawn(listener.serve(service, shutdown.clone()));
+        let task = tokio::spawn(Critical::ApiListener.run(Box::pin(listener.serve(service, shutdown.clone()))));
         Ok(StartupListener { shutdown, task })
     }
 

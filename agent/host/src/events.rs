@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use coracle_apimachinery::client::{Client, PatchKind};
 use coracle_common::pod::containers::{self, ContainerKind};
+use coracle_tasks::Task;
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use k8s_openapi::jiff::Timestamp;
@@ -53,7 +54,10 @@ impl Recorder {
     /// Starts the writing task.
     pub fn start(api: Client, node_name: String, shutdown: CancellationToken) -> Self {
         let (sender, receiver) = mpsc::channel(QUEUE);
-        tokio::spawn(write_all(api, node_name, receiver, shutdown));
+        let task = Task::EventRecorder.until(&shutdown).may_return();
+        tokio::spawn(
+            task.run_with((api, node_name, receiver), |(api, node, queue)| Box::pin(write_all(api, node, queue))),
+        );
         Self { sender }
     }
 
@@ -186,22 +190,13 @@ fn trim<K, V>(map: &mut HashMap<K, V>, seen: fn(&V) -> Instant) {
     }
 }
 
-async fn write_all(
-    api: Client,
-    node_name: String,
-    mut receiver: mpsc::Receiver<Occurrence>,
-    shutdown: CancellationToken,
-) {
+async fn write_all(api: &Client, node_name: &str, receiver: &mut mpsc::Receiver<Occurrence>) {
     let mut correlator = Correlator::default();
-    loop {
-        let event = tokio::select! {
-            event = receiver.recv() => match event { Some(event) => event, None => return },
-            () = shutdown.cancelled() => return,
-        };
+    while let Some(event) = receiver.recv().await {
         let now = Instant::now();
         correlator.trim();
         let Some((key, message)) = correlator.admit(&event, now) else { continue };
-        if let Err(error) = write(&api, &node_name, &mut correlator, event, key, message).await {
+        if let Err(error) = write(api, node_name, &mut correlator, event, key, message).await {
             tracing::debug!(%error, "failed to record an event");
         }
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use coracle_apimachinery::client::Client;
 use coracle_apimachinery::client::watch::{Event, Target, Watcher};
+use coracle_tasks::Task;
 use coracle_volumes::pod_volumes::Watched;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -44,7 +45,8 @@ impl ObjectWatches {
         for object in objects {
             let entry = entries.entry(object.clone()).or_insert_with(|| {
                 let stop = self.shutdown.child_token();
-                tokio::spawn(self.clone().run(object.clone(), stop.clone()));
+                let task = Task::ObjectWatch.until(&stop).about(&format!("{}/{}", object.namespace, object.name));
+                tokio::spawn(task.run((self.clone(), object.clone()), |(watches, object)| watches.run(object)));
                 Entry { followers: BTreeMap::new(), stop }
             });
             entry.followers.insert(uid.to_owned(), wake.clone());
@@ -56,17 +58,13 @@ impl ObjectWatches {
         self.follow(uid, &BTreeSet::new(), &Arc::new(Notify::new()));
     }
 
-    async fn run(self, object: Watched, stop: CancellationToken) {
+    async fn run(self, object: Watched) {
         let path = format!("/api/v1/namespaces/{}/{}", object.namespace, object.resource);
         let target = Target::all(path).with_fields(format!("metadata.name={}", object.name));
         let mut watcher = Watcher::new(self.client.clone(), target);
         let mut synced = false;
         loop {
-            let event = tokio::select! {
-                event = watcher.next() => event,
-                () = stop.cancelled() => return,
-            };
-            let changed = match event {
+            let changed = match watcher.next().await {
                 Event::Restarted => false,
                 // Also what was deleted while nobody watched shows only here.
                 Event::Synced => {

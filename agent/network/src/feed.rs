@@ -3,6 +3,7 @@
 
 use coracle_apimachinery::client::Client;
 use coracle_apimachinery::client::watch::{Event, RawObject, Target, Watcher};
+use coracle_tasks::Task;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -51,28 +52,30 @@ impl Feed {
         if followers.is_empty() {
             return;
         }
-        let (client, mut relist, shutdown) = (client.clone(), relist.subscribe(), shutdown.clone());
-        tokio::spawn(async move {
-            let notify = |event: &Event| followers.iter().for_each(|follower| follower(event.clone()));
-            if let Some(known) = self.known {
-                super::recall::replay(known).for_each(|event| notify(&event));
-            }
-            loop {
-                let mut watcher = Watcher::new(client.clone(), Target::all(self.collection.path));
-                loop {
-                    let event = tokio::select! {
-                        () = shutdown.cancelled() => return,
-                        changed = relist.changed() => match changed {
-                            Ok(()) => break,
-                            Err(_) => return,
-                        },
-                        event = watcher.next() => event,
-                    };
-                    notify(&event);
-                    self.recorder.send((self.index, event));
+        let task = Task::NetworkWatch.until(shutdown).about(self.collection.folder).may_return();
+        let state = (self, client.clone(), followers, relist.subscribe());
+        tokio::spawn(task.run_with(state, |(feed, client, followers, relist)| {
+            Box::pin(async move {
+                let notify = |event: &Event| followers.iter().for_each(|follower| follower(event.clone()));
+                if let Some(known) = feed.known.take() {
+                    super::recall::replay(known).for_each(|event| notify(&event));
                 }
-            }
-        });
+                loop {
+                    let mut watcher = Watcher::new(client.clone(), Target::all(feed.collection.path));
+                    loop {
+                        let event = tokio::select! {
+                            changed = relist.changed() => match changed {
+                                Ok(()) => break,
+                                Err(_) => return,
+                            },
+                            event = watcher.next() => event,
+                        };
+                        notify(&event);
+                        feed.recorder.send((feed.index, event));
+                    }
+                }
+            })
+        }));
     }
 }
 

@@ -28,7 +28,6 @@
 //! | `feed` | one shared watch per collection |
 //! | [`recall`] | last known objects on disk, for a start without a server |
 //! | `mailbox` | how threads receive messages |
-//! | `contain` | threads that outlive a panic |
 //! | [`names`] | names of links and tables, gateway addresses |
 //! | [`mod@teardown`] | what `coracle uninstall` calls |
 //! | [`check`] | the required kernel features |
@@ -40,7 +39,6 @@ pub mod check;
 pub mod cni;
 pub mod config;
 pub mod conflicts;
-mod contain;
 pub mod diagnosis;
 pub mod dns;
 mod feed;

@@ -11,6 +11,7 @@ use coracle_apimachinery::client::Client;
 use coracle_apimachinery::client::watch::Event;
 use coracle_apimachinery::error_chain::explain;
 use coracle_host::events::Recorder;
+use coracle_tasks::Task;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use ipnet::IpNet;
@@ -128,7 +129,7 @@ impl Network {
         let relist = Relist::new();
         let proxy = if parts.service_proxy {
             let (health, followed) = watch::channel(Default::default());
-            tokio::spawn(proxy::health::serve(followed));
+            tokio::spawn(Task::HealthCheckPorts.owned().run(followed, proxy::health::serve));
             let (node_name, config, relist) = (config.node_name.clone(), config.clone(), relist.clone());
             let started =
                 on_thread(move || Ok(proxy::start(&config, health, Box::new(move || relist.request())))).await?;

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_apimachinery::client::watch::{Event, RawObject};
+use coracle_tasks::Task;
 use serde_json::{Map, Value};
 use sha2::{Digest, Sha256};
 use tokio_util::sync::DropGuard;
@@ -276,8 +277,7 @@ pub fn recall(
                 shelf.take(event);
             }
         };
-        loop {
-            match inbox.receive(None) {
+        Task::NetworkRecall.run_blocking("", &mut |_| loop { match inbox.receive(None) {
                 Ok(news) => take(&mut shelves, news),
                 Err(Nothing::Yet) => {}
                 Err(Nothing::Ever) => return,
@@ -292,7 +292,7 @@ pub fn recall(
                 return;
             }
         }
-    })?;
+    ); })?;
     Ok((sender, known))
 }
 

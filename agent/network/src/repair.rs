@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::findings::Finding;
+use coracle_tasks::Task;
 use parking_lot::Mutex;
 
 use super::attach::{self, PodLink};
 use super::config::NetworkConfig;
-use super::contain::contain;
 use super::mailbox::{Inbox, Mailbox, Nothing, mailbox};
 use super::netlink::changes::{self, HOST_GROUPS};
 use super::netlink::route::is_loss;
@@ -63,11 +63,11 @@ pub(crate) fn start(config: &NetworkConfig, pods: Attached) -> io::Result<Mailbo
         is_loss(header.kind, payload) || concerns_routing(header.kind, payload, &ranges)
     };
     changes::listen("host-changes", Socket::route()?, &HOST_GROUPS, relevant, sender.informer(), Input::Disturbed)?;
-    let worker = Worker { config: config.clone(), pods, mended: BTreeMap::new(), retry: None };
+    let mut worker = Worker { config: config.clone(), pods, mended: BTreeMap::new(), retry: None };
     sender.send(Input::Disturbed);
     std::thread::Builder::new()
         .name("host-network".into())
-        .spawn(move || contain("host-network", worker, |worker| worker.run(&inbox), |_| ()))?;
+        .spawn(move || Task::HostNetwork.run_blocking("", &mut |_| worker.run(&inbox)))?;
     Ok(sender)
 }
 

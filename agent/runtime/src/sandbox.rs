@@ -10,6 +10,7 @@ use coracle_host::tree;
 use coracle_images::rootfs::remove_writable;
 use coracle_network::{HostPort, PodNetworkRequest};
 use coracle_shim::protocol::{PodSpec, Request};
+use coracle_tasks::Critical;
 use nix::mount::{MsFlags, mount};
 use tokio::sync::mpsc;
 
@@ -95,7 +96,7 @@ impl Embedded {
             let sandbox = Sandbox { record, ready: false, shim: Some(shim.clone()), stopping: false, entrance };
             self.inner.state.lock().sandboxes.insert(id, sandbox);
         }
-        tokio::spawn(self.clone().follow(record.id.clone(), events));
+        tokio::spawn(Critical::ShimEvents.run(Box::pin(self.clone().follow(record.id.clone(), events))));
         if options.network != NamespaceMode::Node {
             let request = network_request(&record.config, &folder.join("ns/net"));
             let addresses = self.inner.network.attach_sandbox(&request, cni_sandbox(&record)).await;
@@ -349,7 +350,7 @@ impl Embedded {
         // The agent may have died while they stood still. What it was launching is gone by now.
         self.thaw_tracers(&id);
         if let Some(events) = follow {
-            tokio::spawn(self.clone().follow(id.clone(), events));
+            tokio::spawn(Critical::ShimEvents.run(Box::pin(self.clone().follow(id.clone(), events))));
         } else if !stopped {
             self.emit(ContainerEventKind::SandboxLost, &id, "");
         }

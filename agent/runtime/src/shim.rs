@@ -14,6 +14,7 @@ use coracle_shim::protocol::{
     Answer, Call, Event, Exit, Failure, FailureKind, Message, POD_FILE, PodSpec, Request, SOCKET,
 };
 use coracle_shim::wire::{Receiver, send_with_fds};
+use coracle_tasks::Critical;
 use parking_lot::Mutex;
 use tokio::io::Interest;
 use tokio::net::UnixStream;
@@ -114,7 +115,7 @@ impl Shim {
             writing: tokio::sync::Mutex::default(),
         });
         let reader = Arc::clone(&shim);
-        tokio::spawn(async move {
+        tokio::spawn(Critical::ShimEvents.run(Box::pin(async move {
             if let Err(error) = reader.read(&events).await {
                 tracing::debug!(%error, "connection to a shim failed");
             }
@@ -124,7 +125,7 @@ impl Shim {
             waiting.commands.clear();
             drop(waiting);
             let _ = events.send(ShimEvent::Lost);
-        });
+        })));
         Ok(shim)
     }
 

@@ -22,6 +22,7 @@ pub(crate) trait NodeRuntime: Runtime + StreamServer + StatsProvider {}
 impl<T: Runtime + StreamServer + StatsProvider> NodeRuntime for T {}
 
 /// A CRI runtime and its images.
+#[derive(Clone)]
 pub(crate) struct External {
     pub runtime: Arc<Remote>,
     pub images: Arc<RemoteImages>,

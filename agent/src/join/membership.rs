@@ -163,7 +163,7 @@ impl Membership {
 
     /// Keeps the certificate good; `rotate` asks for another one at once. Returns false at shutdown, and true when the cluster's
     /// settings have changed: the node must then start again.
-    pub async fn keep(self, client: Client, rotate: Arc<Notify>, shutdown: CancellationToken) -> bool {
+    pub async fn keep(&self, client: Client, rotate: Arc<Notify>, shutdown: CancellationToken) -> bool {
         let api = client.with_user_agent("coracle-kubelet");
         tokio::select! {
             () = self.keep_good(api.clone(), &rotate) => false,

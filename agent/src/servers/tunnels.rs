@@ -8,8 +8,9 @@ use coracle_apimachinery::client::Backoff;
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::link::serve;
 use coracle_kubelet::server::NodeService;
+use coracle_tasks::Task;
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
 use crate::servers::Servers;
@@ -27,25 +28,22 @@ pub type Lost = watch::Sender<BTreeSet<SocketAddr>>;
 pub async fn run(servers: Servers, service: NodeService, lost: Lost, shutdown: CancellationToken) {
     let tasks = TaskTracker::new();
     let mut changes = servers.list.changes();
-    let mut links: BTreeMap<String, CancellationToken> = BTreeMap::new();
+    let mut links: BTreeMap<String, DropGuard> = BTreeMap::new();
     loop {
         let mut wanted = servers.list.current();
         let own = servers.own.as_ref().map(ToString::to_string);
         wanted.retain(|address| Some(address) != own.as_ref());
-        links.retain(|address, stop| {
-            let keep = wanted.contains(address);
-            if !keep {
-                stop.cancel();
-            }
-            keep
-        });
+        links.retain(|address, _| wanted.contains(address));
         for address in wanted {
             links.entry(address.clone()).or_insert_with(|| {
                 let stop = shutdown.child_token();
-                let mark = Mark { server: address.parse().ok(), lost: lost.clone() };
-                let link = keep(servers.clone(), address, service.clone(), mark);
-                tasks.spawn(stop.clone().run_until_cancelled_owned(link));
-                stop
+                let task = Task::Tunnels.until(&stop).about(&address);
+                let arguments = (servers.clone(), address, service.clone(), lost.clone());
+                tasks.spawn(task.run(arguments, |(servers, address, service, lost)| {
+                    let mark = Mark { server: address.parse().ok(), lost };
+                    keep(servers, address, service, mark)
+                }));
+                stop.drop_guard()
             });
         }
         tokio::select! {

@@ -12,6 +12,7 @@ use coracle_apimachinery::client::Backoff;
 use coracle_apimachinery::names;
 use coracle_common::files;
 use coracle_host::events::{EventType, Recorder};
+use coracle_tasks::Task;
 use nix::sys::inotify::AddWatchFlags;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -108,7 +109,9 @@ async fn watch_folder(context: &Arc<Context>) -> io::Result<()> {
         for socket in present {
             known.entry(socket.clone()).or_insert_with(|| {
                 let removed = CancellationToken::new();
-                tasks.spawn(follow(context.clone(), socket, removed.clone()));
+                let task = Task::VolumePlugins.owned().about(&socket.path.to_string_lossy());
+                let arguments = (context.clone(), socket, removed.clone());
+                tasks.spawn(task.run(arguments, |(context, socket, removed)| follow(context, socket, removed)));
                 removed.drop_guard()
             });
         }

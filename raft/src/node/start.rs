@@ -8,6 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use coracle_tasks::{Critical, Task};
+use futures::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::RaftError;
 use openraft::{Config, ServerState, SnapshotPolicy};
@@ -114,6 +116,7 @@ impl Node {
         let contacts = Arc::new(Contacts::new());
         let members = Arc::new(Members::new(raft.clone(), peers.clone(), leader_watch.clone()));
         let mut tasks = JoinSet::new();
+        let mut spawn = |task: BoxFuture<'static, ()>| drop(tasks.spawn(Critical::Consensus.run(task)));
 
         let watches = Watches { leads, leader, leader_id, voter, sole: sole.clone(), stopped: stops };
         let follower = Follower {
@@ -125,12 +128,12 @@ impl Node {
             watches,
         };
         follower.observe();
-        tasks.spawn(follower.run());
-        tasks.spawn(elections(raft.clone(), contacts.clone(), peers.clone()));
-        tasks.spawn(Failover { raft: raft.clone(), peers: peers.clone(), contacts: contacts.clone() }.run());
-        tasks.spawn(peers.clone().keep_in_touch());
-        tasks.spawn(members.clone().promote());
-        tasks.spawn(announce(raft.clone(), peers.clone(), members.clone()));
+        spawn(Box::pin(follower.run()));
+        spawn(Box::pin(elections(raft.clone(), contacts.clone(), peers.clone())));
+        spawn(Box::pin(Failover { raft: raft.clone(), peers: peers.clone(), contacts: contacts.clone() }.run()));
+        spawn(Box::pin(peers.clone().keep_in_touch()));
+        spawn(Box::pin(members.clone().promote()));
+        spawn(Box::pin(announce(raft.clone(), peers.clone(), members.clone())));
 
         let carrier = Carrier {
             raft: raft.clone(),
@@ -140,7 +143,7 @@ impl Node {
             sole: sole.clone(),
         };
         let (proposer, gather) = Proposer::new(carrier);
-        tasks.spawn(gather);
+        spawn(Box::pin(gather));
         let rounds = Rounds {
             raft: raft.clone(),
             peers: peers.clone(),
@@ -155,16 +158,26 @@ impl Node {
             sole: sole.clone(),
             lost: Mutex::default(),
         });
-        tasks.spawn(majority.clone().run());
+        spawn(Box::pin(majority.clone().run()));
         let (reads, read) = Reads::new(rounds);
-        tasks.spawn(read);
+        spawn(Box::pin(read));
 
         let lease_granted = Arc::new(Notify::new());
-        let (s, p, l) = (store.clone(), proposer.clone(), leads_watch.clone());
-        tasks.spawn(upkeep::expire_leases(s, p, l, lease_granted.clone()));
-        let (s, p, l) = (store.clone(), proposer.clone(), leads_watch.clone());
-        tasks.spawn(upkeep::compact(s, p, l, options.compaction_interval));
-        tasks.spawn(upkeep::snapshots(raft.clone(), log.clone(), snapshots.clone(), options.log_kept));
+        let task = |subject| Task::StoreUpkeep.owned().about(subject);
+        let leases = (store.clone(), proposer.clone(), leads_watch.clone(), lease_granted.clone());
+        tasks.spawn(
+            task("leases").run(leases, |(store, proposer, leads, granted)| {
+                upkeep::expire_leases(store, proposer, leads, granted)
+            }),
+        );
+        let compaction = (store.clone(), proposer.clone(), leads_watch.clone(), options.compaction_interval);
+        tasks.spawn(
+            task("compaction").run(compaction, |(store, proposer, leads, interval)| {
+                upkeep::compact(store, proposer, leads, interval)
+            }),
+        );
+        let parts = (raft.clone(), log.clone(), snapshots.clone(), options.log_kept);
+        tasks.spawn(task("snapshots").run(parts, |(raft, log, files, kept)| upkeep::snapshots(raft, log, files, kept)));
         tasks.spawn(async move {
             tokio::time::sleep(PREALLOCATION_DELAY).await;
             log.wal().allow_spares();

@@ -30,6 +30,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_tasks::Critical;
 use parking_lot::Mutex;
 
 use self::index::Index;
@@ -127,7 +128,7 @@ impl Wal {
         let (requests, queue) = mpsc::channel();
         let thread = std::thread::Builder::new()
             .name("coracle-wal".to_owned())
-            .spawn(move || thread.run(&queue))
+            .spawn(move || Critical::WriteAheadLog.run_blocking(Box::new(move || thread.run(&queue))))
             .map_err(WalError::io("starting the log thread for", dir))?;
         Ok(Wal { dir: dir.to_path_buf(), index, spares, pulse, requests: Some(requests), thread: Some(thread) })
     }

@@ -3,12 +3,12 @@
 //! Whoever subscribes gets every change once and in order, whether it came over the watch or from one of our own writes.
 
 use std::collections::{BTreeMap, HashSet};
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use futures::future::join_all;
+use coracle_tasks::Task;
+use futures::future::{BoxFuture, join_all};
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 use serde_json::Value;
 use tokio::sync::watch;
@@ -137,6 +137,12 @@ impl Informer {
         }
     }
 
+    /// A restart lists again, which repairs the cache.
+    fn supervise(self: &Arc<Self>, client: &Client, cancel: &CancellationToken) -> BoxFuture<'static, ()> {
+        let task = Task::Informer.observing(cancel).about(&self.resource.to_string());
+        task.run((self.clone(), client.clone(), cancel.clone()), |(this, client, cancel)| this.run(client, cancel))
+    }
+
     /// Lists and watches until cancelled.
     async fn run(self: Arc<Self>, client: Client, cancel: CancellationToken) {
         let target = Target { metadata_only: self.metadata_only, ..Target::all(self.resource.collection("")) };
@@ -197,9 +203,7 @@ impl Informer {
 }
 
 fn notify(handler: &Handler, delta: &Delta) {
-    if catch_unwind(AssertUnwindSafe(|| handler(delta))).is_err() {
-        tracing::error!("a subscriber of an informer panicked");
-    }
+    Task::InformerHandler.contain(&"", || handler(delta));
 }
 
 /// All informers of one period of leadership, started when they are first used.
@@ -225,7 +229,7 @@ impl Informers {
         }
         let informer = Informer::new(resource.clone(), false);
         full.insert(resource.clone(), informer.clone());
-        self.tasks.spawn(informer.clone().run(self.client.clone(), self.cancel.clone()));
+        self.tasks.spawn(informer.supervise(&self.client, &self.cancel));
         informer
     }
 
@@ -241,7 +245,7 @@ impl Informers {
         let informer = Informer::new(resource.clone(), true);
         let cancel = self.cancel.child_token();
         metadata.insert(resource.clone(), (informer.clone(), cancel.clone()));
-        self.tasks.spawn(informer.clone().run(self.client.clone(), cancel));
+        self.tasks.spawn(informer.supervise(&self.client, &cancel));
         informer
     }
 

@@ -3,6 +3,7 @@
 use super::event::Event;
 use super::queue::{DroppedEvents, Entry, Message, Mode, Queue};
 use super::rotate::{LogFile, Rotation};
+use coracle_tasks::Task;
 use std::io::Write;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -40,9 +41,11 @@ pub fn start(settings: &Settings) -> std::io::Result<Queue> {
         Some(path) => Output::File(LogFile::open(path.clone(), settings.rotation.clone())?),
         None => Output::Stdout,
     };
-    let (queue, receiver, losses) = Queue::new("log", settings.mode, settings.buffer);
-    let writer = Writer { output, format: settings.format, event_size_max: settings.event_size_max, losses };
-    std::thread::Builder::new().name("audit-log".to_owned()).spawn(move || writer.run(receiver))?;
+    let (queue, mut receiver, losses) = Queue::new("log", settings.mode, settings.buffer);
+    let mut writer = Writer { output, format: settings.format, event_size_max: settings.event_size_max, losses };
+    std::thread::Builder::new()
+        .name("audit-log".to_owned())
+        .spawn(move || Task::AuditLog.run_blocking("", &mut |_| writer.run(&mut receiver)))?;
     Ok(queue)
 }
 
@@ -59,7 +62,7 @@ struct Writer {
 }
 
 impl Writer {
-    fn run(mut self, mut receiver: mpsc::Receiver<Message>) {
+    fn run(&mut self, receiver: &mut mpsc::Receiver<Message>) {
         let (mut lines, mut entries) = (String::new(), Vec::new());
         while let Some(first) = receiver.blocking_recv() {
             let mut next = Some(first);

@@ -6,6 +6,7 @@ use super::queue::{DroppedEvents, Entry, Message, Mode, Queue};
 use bytes::Bytes;
 use coracle_apimachinery::client::Backoff;
 use coracle_common::dns::resolve::Resolver;
+use coracle_tasks::Task;
 use coracle_webhook::kubeconfig::Kubeconfig;
 use http::uri::{Authority, PathAndQuery};
 use http::{HeaderValue, Request, StatusCode, header};
@@ -47,7 +48,9 @@ pub struct Settings {
 pub fn start(settings: &Settings, resolver: Resolver) -> Queue {
     let (queue, receiver, losses) = Queue::new("webhook", settings.mode, settings.buffer);
     let sender = Sender { resolver, connection: None, settings: settings.clone(), losses };
-    tokio::spawn(sender.run(receiver));
+    tokio::spawn(
+        Task::AuditWebhook.owned().run_with((sender, receiver), |(sender, queue)| Box::pin(sender.run(queue))),
+    );
     queue
 }
 
@@ -60,9 +63,9 @@ struct Sender {
 }
 
 impl Sender {
-    async fn run(mut self, mut receiver: mpsc::Receiver<Message>) {
+    async fn run(&mut self, receiver: &mut mpsc::Receiver<Message>) {
         let mut flushed = None;
-        while let Some(entries) = self.collect(&mut receiver, &mut flushed).await {
+        while let Some(entries) = self.collect(receiver, &mut flushed).await {
             self.deliver(entries).await;
             if let Some(done) = flushed.take() {
                 let _ = done.send(());

@@ -73,7 +73,7 @@ impl NodeLinkListener {
     }
 
     /// Serves `service` on every connection until `shutdown`; open connections end with their streams.
-    pub async fn serve<S, B>(mut self, service: S, shutdown: CancellationToken)
+    pub async fn serve<S, B>(&mut self, service: S, shutdown: CancellationToken)
     where
         S: Service<Request<Incoming>, Response = Response<B>, Error = Infallible> + Clone + Send + 'static,
         S::Future: Future<Output = Result<Response<B>, Infallible>> + Send,
@@ -130,7 +130,8 @@ mod tests {
             response.headers_mut().insert("upgrade", "test".parse().unwrap());
             Ok(response)
         });
-        let server = tokio::spawn(listener.serve(service, shutdown.clone()));
+        let (mut listener, stop) = (listener, shutdown.clone());
+        let server = tokio::spawn(async move { listener.serve(service, stop).await });
 
         let plain = link.send(Request::get("http://node/healthz").body(Empty::<Bytes>::new()).unwrap()).await.unwrap();
         assert_eq!(plain.into_body().collect().await.unwrap().to_bytes(), "ok");

@@ -9,6 +9,7 @@ use coracle_apimachinery::{json, names};
 use coracle_common::ingress::NAMESPACE;
 use coracle_routes::table::Name;
 use coracle_routes::{Kind, Objects};
+use coracle_tasks::Task;
 use serde_json::Value;
 use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
@@ -176,7 +177,10 @@ impl Source {
 
     fn start(&mut self, subject: Subject) {
         self.started += 1;
-        let task = watch::run(self.client.clone(), subject.clone(), self.started, self.sender.clone());
+        let arguments = (self.client.clone(), subject.clone(), self.started, self.sender.clone());
+        let task = Task::IngressWatch
+            .owned()
+            .run(arguments, |(client, subject, number, sender)| watch::run(client, subject, number, sender));
         let _task = AbortOnDropHandle::new(tokio::spawn(task));
         let watch = Watch { number: self.started, progress: Progress::Listing, unseen: BTreeSet::new(), _task };
         self.watches.insert(subject, watch);

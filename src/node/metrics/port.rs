@@ -17,6 +17,7 @@ use coracle_apiserver::routing::call::respond;
 use coracle_apiserver::transport::listener::accept;
 use coracle_auth::authn::bearer_token;
 use coracle_http::places::{ConnectionLimits, ConnectionSlot, ConnectionSlots, Rank};
+use coracle_tasks::Task;
 use http::{Method, Request, Response, StatusCode};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
@@ -55,7 +56,8 @@ pub async fn open(ip: IpAddr, component: Component, api: Client, shutdown: &Canc
     let socket = socket.with_context(|| format!("--metrics-bind-address {ip}: cannot listen on {address}"))?;
     let acceptor = self_signed().context("create the certificate of a metrics port")?;
     let port = Arc::new(Port { component, api, acceptor, reviews: Semaphore::new(MAX_REVIEWS) });
-    tokio::spawn(shutdown.clone().run_until_cancelled_owned(port.serve(socket)));
+    let task = Task::MetricsPort.until(shutdown).about(&address.to_string());
+    tokio::spawn(task.run_with((port, socket), |(port, socket)| Box::pin(port.clone().serve(socket))));
     Ok(())
 }
 
@@ -70,10 +72,10 @@ fn self_signed() -> anyhow::Result<TlsAcceptor> {
 }
 
 impl Port {
-    async fn serve(self: Arc<Self>, socket: TcpListener) {
+    async fn serve(self: Arc<Self>, socket: &TcpListener) {
         let (slots, mut connections) = (ConnectionSlots::new(CONNECTIONS), JoinSet::new());
         loop {
-            let Some((stream, address)) = accept(&socket).await else { continue };
+            let Some((stream, address)) = accept(socket).await else { continue };
             while connections.try_join_next().is_some() {}
             let (port, slot) = (self.clone(), slots.enter(address.ip()));
             connections.spawn(async move {

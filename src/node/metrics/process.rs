@@ -42,4 +42,5 @@ pub fn write(text: &mut Text) {
     text.sample("process_resident_memory_bytes", &[], field(24) * page);
     text.metric("process_open_fds", "gauge", "Number of open file descriptors.");
     text.sample("process_open_fds", &[], open);
+    crate::supervision::write_metrics(text);
 }

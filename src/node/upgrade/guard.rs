@@ -34,7 +34,7 @@ pub(super) fn spawn(data_dir: &Path) -> anyhow::Result<()> {
 }
 
 /// Whether a supervisor restarts this process. The guard must not do that too: it would undo a `systemctl stop`.
-pub(super) fn is_supervised() -> bool {
+pub(crate) fn is_supervised() -> bool {
     let parent = fs::read_to_string(format!("/proc/{}/comm", std::os::unix::process::parent_id())).unwrap_or_default();
     // An orphan has systemd as its parent, too, and may have inherited the variables of another service.
     let is_service = match std::env::var("SYSTEMD_EXEC_PID") {

@@ -132,6 +132,11 @@ impl Upgrader {
         upgrader
     }
 
+    /// Neither an upgrade nor a stop is under way.
+    pub(crate) fn is_idle(&self) -> bool {
+        !self.0.is_busy.load(Ordering::Acquire) && !self.0.is_stopping.load(Ordering::Acquire)
+    }
+
     /// A server is not ready before this call.
     pub fn set_readiness(&self, check: ReadinessCheck) {
         let _ = self.0.readiness.set(check);

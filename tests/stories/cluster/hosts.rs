@@ -110,7 +110,12 @@ impl Host {
 
     /// Whether the process has ended by itself since the last call; the host can then be started again.
     pub fn reap(&mut self) -> bool {
-        self.child.take_if(|child| child.try_wait().unwrap().is_some()).is_some()
+        self.exit_status().is_some()
+    }
+
+    /// As [`Host::reap`], with how it ended.
+    pub fn exit_status(&mut self) -> Option<std::process::ExitStatus> {
+        self.child.take_if(|child| child.try_wait().unwrap().is_some())?.wait().ok()
     }
 
     /// Waits until the process ends by itself; its last words.

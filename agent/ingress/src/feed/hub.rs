@@ -12,6 +12,7 @@ use coracle_apimachinery::client::watch::{Target, Watcher};
 use coracle_common::findings::{Finding, Findings};
 use coracle_ingress_state::Source;
 use coracle_routes::table::Name;
+use coracle_tasks::Task;
 use futures::{FutureExt, StreamExt};
 use parking_lot::Mutex;
 use tokio::sync::{broadcast, watch};
@@ -67,7 +68,10 @@ impl Hub {
         let mut slot = self.running.lock();
         let running = slot.upgrade().unwrap_or_else(|| {
             let (shared, findings) = (Arc::new(Shared::new()), self.findings.clone());
-            let task = tokio::spawn(run(self.client.clone(), shared.clone(), findings.clone()));
+            let arguments = (self.client.clone(), shared.clone(), findings.clone());
+            let task = tokio::spawn(
+                Task::IngressFeed.owned().run(arguments, |(client, shared, findings)| run(client, shared, findings)),
+            );
             Arc::new(Running { shared, findings, _task: AbortOnDropHandle::new(task) })
         });
         *slot = Arc::downgrade(&running);
@@ -159,6 +163,8 @@ async fn run(client: Client, shared: Arc<Shared>, findings: Findings) {
     }
     source.changed().await;
     let mut has_objects = true;
+    // Lines of a run that failed, which the first commit replaces.
+    let mut stale: BTreeSet<String> = shared.lines.lock().keys().cloned().collect();
     loop {
         let mut changes = Vec::new();
         if has_objects {
@@ -175,6 +181,10 @@ async fn run(client: Client, shared: Arc<Shared>, findings: Findings) {
         let changed = std::mem::take(&mut endpoints.changed);
         changes
             .extend(changed.intersection(&backends).map(|service| (key(ENDPOINTS, service), endpoints.line(service))));
+        for (key, _) in &changes {
+            stale.remove(key);
+        }
+        changes.extend(std::mem::take(&mut stale).into_iter().map(|key| (key, None)));
         shared.commit(changes);
         tokio::time::sleep(COMMIT_INTERVAL).await;
         has_objects = tokio::select! {

@@ -53,6 +53,7 @@ const PROCESS_FINDING: &str = "ingress-proxy";
 const ACCESS_LOG_FINDING: &str = "ingress-access-log";
 
 /// What the supervisor is given.
+#[derive(Clone)]
 pub struct Config {
     /// `None` runs no proxy, and ends one that an earlier agent has left.
     pub settings: Option<coracle_common::ingress::Settings>,

@@ -10,6 +10,7 @@ use coracle_apimachinery::client::{ApiError, Backoff, Client, WaitForServer};
 use coracle_common::findings::{Finding, Findings};
 use coracle_common::ingress::FEED_PATH;
 use coracle_ingress_state::service::PORTS_MAX;
+use coracle_tasks::Task;
 use futures::FutureExt;
 use http_body_util::BodyExt;
 use tokio::io::AsyncWriteExt;
@@ -87,13 +88,17 @@ impl Worker {
         let ((commands, queue), (sender, events)) = (mpsc::unbounded_channel(), mpsc::channel(2));
         let directory = directory.clone();
         let task = tokio::spawn(async move {
-            let mut reason = attend(link, queue, &sender).await;
+            let attended = Task::IngressProxy.contain_future(&"link", Box::pin(attend(link, queue, &sender)));
+            let mut reason = attended.await.unwrap_or("lost the link to its agent");
             if directory.remove(generation).await {
                 reason = "exceeded its memory limit";
             }
             let _ = sender.send(Event::Ended(reason.to_owned())).await;
         });
-        let relay = tokio::spawn(relay(config.client.clone(), commands.clone(), config.findings.clone()));
+        let arguments = (config.client.clone(), commands.clone(), config.findings.clone());
+        let relay = tokio::spawn(
+            Task::IngressRelay.owned().run(arguments, |(client, commands, findings)| relay(client, commands, findings)),
+        );
         let (task, _relay) = (AbortOnDropHandle::new(task), AbortOnDropHandle::new(relay));
         Ok((Self { generation, commands, events, task, _relay }, ports))
     }

@@ -8,6 +8,7 @@ use coracle_apimachinery::client::Backoff;
 use coracle_apimachinery::resource::is_extended;
 use coracle_common::grpc::{self, GrpcError};
 use coracle_host::events::EventType;
+use coracle_tasks::Task;
 use prost::Message;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -81,8 +82,10 @@ pub(super) async fn register(
     let plugin = Arc::new(Plugin { label, socket, options, replaced: shutdown.child_token() });
     context.devices.install(name, &plugin)?;
     tracing::info!(resource = name, endpoint, "device plug-in registered");
-    let replaced = plugin.replaced.clone();
-    tokio::spawn(replaced.run_until_cancelled_owned(follow(context.clone(), name.clone(), plugin)));
+    let task = Task::Devices.until(&plugin.replaced).about(name).may_return();
+    tokio::spawn(
+        task.run((context.clone(), name.clone(), plugin), |(context, name, plugin)| follow(context, name, plugin)),
+    );
     Ok(())
 }
 

@@ -61,7 +61,7 @@ impl EvictionManager {
     }
 
     /// Runs until the agent stops. Measuring what pods store may take long: the node does not wait for it.
-    pub async fn run(self, shutdown: CancellationToken) {
+    pub async fn run(&self, shutdown: CancellationToken) {
         let node = async {
             let mut conditions = Conditions::default();
             let events = self.ceiling.as_ref().and_then(|ceiling| ceiling.events());

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use coracle_apimachinery::resource::{self, ResourceList};
 use coracle_common::pod::containers;
 use coracle_host::events::EventType;
+use coracle_tasks::Task;
 use k8s_openapi::api::core::v1::{Node, Pod};
 
 use super::Manager;
@@ -42,7 +43,28 @@ impl Manager {
             // Not refused: its controller would replace it with an equal pod.
             return self.start(containers::uid(&pod).to_owned(), wanted);
         }
-        set_aside::run(&pod, || self.judge(wanted, node));
+        let judge = || set_aside::run(&pod, || self.judge(wanted.clone(), node));
+        if Task::PodAdmission.contain(&set_aside::key(&pod), judge).is_none() {
+            self.give_up(wanted);
+        }
+    }
+
+    /// For a pod whose handling has panicked: a new one fails, one that runs goes on, and either can be deleted.
+    pub(super) fn give_up(&mut self, wanted: Wanted) {
+        let (pod, uid) = (wanted.pod.clone(), containers::uid(&wanted.pod).to_owned());
+        match self.workers.get(&uid) {
+            Some(handle) if pod.metadata.deletion_timestamp.is_some() => drop(handle.wanted.send_replace(wanted)),
+            None if !self.tombstones.contains(&uid) && !self.mirrors.contains_key(&uid) => {
+                let admission = if self.is_new(&pod) {
+                    let message = "the node failed while processing it; see the node's log".to_owned();
+                    Admission::Refused(admission::Refusal { reason: "UnexpectedAdmissionError".to_owned(), message })
+                } else {
+                    Admission::After(Vec::new())
+                };
+                self.spawn(uid, wanted, admission);
+            }
+            _ => {}
+        }
     }
 
     fn judge(&mut self, wanted: Wanted, node: Option<&Node>) {

@@ -21,11 +21,12 @@ use coracle_apimachinery::client::{Backoff, Client};
 use coracle_common::pod::containers;
 use coracle_host::tree;
 use coracle_runtime::PodSandboxFilter;
+use coracle_tasks::Task;
 use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use tracing::Instrument as _;
 
 use super::admission;
@@ -92,11 +93,21 @@ impl Manager {
     }
 
     /// Runs until the agent stops; workers end with it, their pods go on.
-    pub async fn run(mut self, client: Client, mut static_pods: StaticPods) {
-        let target =
-            Target::all("/api/v1/pods").with_fields(format!("spec.nodeName={}", self.context.config.node_name));
-        let mut changes = follow(Watcher::new(client, target), self.shutdown.clone());
+    pub fn run(self, client: Client, static_pods: StaticPods) -> impl Future<Output = ()> {
+        Task::PodManager
+            .observing(&self.shutdown)
+            .run_with((self, client, static_pods), |(manager, client, static_pods)| {
+                Box::pin(manager.work(client, static_pods))
+            })
+    }
+
+    /// Workers outlast a restart. What the failed run has lost comes back with a new list, and by their own observation.
+    async fn work(&mut self, client: &Client, static_pods: &mut StaticPods) {
+        self.queue = Queue::new(self.context.api.clone(), &self.context.config.node_name);
+        (self.listed, self.synced) = (None, false);
+        let (mut changes, _watch) = follow(client, &self.context.config.node_name);
         let mut events = self.context.runtime.events();
+        self.wake(None);
         let timeout = tokio::time::sleep(API_TIMEOUT);
         tokio::pin!(timeout);
         let mut waiting = true;
@@ -111,7 +122,7 @@ impl Manager {
                     Ok(event) => self.wake(Some(&event.pod_uid)),
                     // Some events were missed: every worker observes its pod.
                     Err(RecvError::Lagged(_)) => self.wake(None),
-                    Err(RecvError::Closed) => return self.end().await,
+                    Err(RecvError::Closed) => return,
                 },
                 changed = static_pods.next() => {
                     for uid in changed.removed {
@@ -135,7 +146,7 @@ impl Manager {
         }
     }
 
-    async fn end(self) {
+    async fn end(&mut self) {
         self.tasks.close();
         self.tasks.wait().await;
     }
@@ -159,7 +170,13 @@ impl Manager {
                     listed.insert(object.uid.clone());
                 }
                 match read_pod(&object.json) {
-                    Ok(pod) => self.apply(pod),
+                    Ok(pod) => {
+                        if Task::PodAdmission.contain(&set_aside::key(&pod), || self.apply(pod)).is_none()
+                            && let Ok(pod) = read_pod(&object.json)
+                        {
+                            self.give_up(Wanted::new(pod));
+                        }
+                    }
                     Err(error) => {
                         tracing::error!(%error, namespace = object.namespace, name = object.name, "failed to decode a pod");
                     }
@@ -237,7 +254,8 @@ impl Manager {
         while self.synced {
             let mut order = self.resizes.clone();
             order.sort_by_cached_key(|pod| self.allocated(pod).map(|allocated| resize::rank(pod, &allocated)));
-            let Some(admitted) = order.iter().find(|pod| self.try_resize(pod)) else { return };
+            let try_resize = |pod: &Pod| Task::PodAdmission.contain(&set_aside::key(pod), || self.try_resize(pod));
+            let Some(admitted) = order.iter().find(|pod| try_resize(pod) == Some(true)) else { return };
             self.resizes.retain(|pod| !Arc::ptr_eq(pod, admitted));
         }
     }
@@ -474,23 +492,14 @@ fn read_pod(json: &[u8]) -> serde_json::Result<Pod> {
 }
 
 /// A task of its own: a list that is under way must not be given up because something else happens.
-fn follow(mut watcher: Watcher, shutdown: CancellationToken) -> mpsc::Receiver<Event> {
+fn follow(client: &Client, node: &str) -> (mpsc::Receiver<Event>, AbortOnDropHandle<()>) {
+    let target = Target::all("/api/v1/pods").with_fields(format!("spec.nodeName={node}"));
     let (sender, receiver) = mpsc::channel(CHANGES);
-    tokio::spawn(async move {
-        let follow = async {
-            loop {
-                let event = watcher.next().await;
-                if sender.send(event).await.is_err() {
-                    return;
-                }
-            }
-        };
-        tokio::select! {
-            () = follow => {}
-            () = shutdown.cancelled() => {}
-        }
+    let task = Task::PodWatch.owned().run((client.clone(), target, sender), |(client, target, sender)| async move {
+        let mut watcher = Watcher::new(client, target);
+        while sender.send(watcher.next().await).await.is_ok() {}
     });
-    receiver
+    (receiver, AbortOnDropHandle::new(tokio::spawn(task)))
 }
 
 #[cfg(test)]

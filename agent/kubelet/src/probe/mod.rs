@@ -38,6 +38,7 @@ use super::worker::state::PodState;
 use crate::lifecycle::hooks::Target;
 use crate::lifecycle::observed::{Observed, ProbeKind, ProbeResults};
 use crate::setup::config;
+use crate::worker::set_aside;
 use check::Outcome;
 use schedule::{Counter, Schedule};
 
@@ -105,7 +106,9 @@ impl Probes {
                 started_at,
                 verdicts: self.verdicts.clone(),
             };
-            tokio::spawn(task.run(stop.clone()).in_current_span());
+            let supervisor = coracle_tasks::Task::Probe.observing(&stop).about(&set_aside::key(&task.pod)).may_return();
+            let probe = supervisor.run_with((task, stop.clone()), |(task, stop)| Box::pin(task.run(stop)));
+            tokio::spawn(probe.in_current_span());
             self.tasks.insert(key, stop.drop_guard());
         }
     }
@@ -149,7 +152,7 @@ impl Task {
         probe.clone().unwrap_or_default()
     }
 
-    async fn run(self, stop: CancellationToken) {
+    async fn run(&self, stop: &CancellationToken) {
         tokio::select! {
             () = self.probe_on() => {}
             () = stop.cancelled() => {}

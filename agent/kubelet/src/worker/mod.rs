@@ -31,7 +31,8 @@ use std::sync::Arc;
 use coracle_apimachinery::client::ApiError;
 use coracle_common::pod::containers;
 use coracle_runtime::{ContainerFilter, PodSandboxFilter};
-use futures::future::BoxFuture;
+use coracle_tasks::Task;
+use futures::future::{BoxFuture, FutureExt};
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use parking_lot::RwLock;
 use tokio::sync::{Notify, mpsc, watch};
@@ -143,6 +144,10 @@ pub struct Worker {
     tools: Tools,
     /// The pod is past a limit, or set aside and ending: see [`coracle_common::pod::limits::stripped`].
     is_stripped: bool,
+    /// More than one after a panic.
+    runs: u32,
+    /// An eviction or a preemption, which is sent once and must outlast a restart.
+    failure: Option<PodFailure>,
     action: Option<(BoxFuture<'static, ActionEnd>, CancellationToken)>,
     report: Option<BoxFuture<'static, Result<Option<Pod>, ApiError>>>,
     deletion: Option<BoxFuture<'static, Result<(), ApiError>>>,
@@ -176,6 +181,8 @@ impl Worker {
             progress: mpsc::unbounded_channel(),
             tools: Tools::default(),
             is_stripped: false,
+            runs: 0,
+            failure: None,
             action: None,
             report: None,
             deletion: None,
@@ -186,8 +193,36 @@ impl Worker {
     }
 
     /// Runs until nothing of the pod is left, or until the agent stops (the pod then goes on without it).
-    pub async fn run(mut self, admission: Admission) {
-        let _stopped = self.stopped.clone().drop_guard();
+    pub fn run(self, admission: Admission) -> impl Future<Output = ()> {
+        let stopped = self.stopped.clone().drop_guard();
+        let task = Task::PodWorker.observing(&self.shutdown).about(&set_aside::key(&self.wanted.borrow().pod));
+        let task =
+            task.may_return().run_with((self, admission), |(worker, admission)| Box::pin(worker.work(admission)));
+        task.map(|()| drop(stopped))
+    }
+
+    /// Discards what a run that panicked has left. The next one adopts the pod as a new agent does.
+    async fn recover(&mut self) {
+        (self.probes, self.verdicts) = Probes::new(self.context.clone());
+        (self.report, self.deletion) = (None, None);
+        // Two operations on one pod must not overlap.
+        if let Some((action, cancel)) = &mut self.action {
+            cancel.cancel();
+            if let Some((Some(tools), _)) = self.shutdown.run_until_cancelled(action).await {
+                self.tools = tools;
+            }
+        }
+        (self.action, self.progress) = (None, mpsc::unbounded_channel());
+        if let Some(failure) = self.failure.take() {
+            let _ = self.failures.0.send(failure);
+        }
+    }
+
+    async fn work(&mut self, admission: &Admission) {
+        self.runs = self.runs.saturating_add(1);
+        if self.runs > 1 {
+            self.recover().await;
+        }
         let refused = self.enter(admission).await;
         self.wait_while_set_aside(refused.is_some()).await;
         if self.shutdown.is_cancelled() {
@@ -234,13 +269,13 @@ impl Worker {
     }
 
     /// Reports a refusal, or waits until the pods in the way have stopped.
-    async fn enter(&mut self, admission: Admission) -> Option<PodFailure> {
+    async fn enter(&mut self, admission: &Admission) -> Option<PodFailure> {
         let others = match admission {
             Admission::After(others) => others,
             Admission::Refused(Refusal { reason, message }) => {
                 self.context.recorder.record_named(&self.wanted.borrow().pod, reason.clone(), message.clone());
                 let message = format!("Pod was rejected: {message}");
-                return Some(PodFailure { reason, message, grace: None, is_disruption: false });
+                return Some(PodFailure { reason: reason.clone(), message, grace: None, is_disruption: false });
             }
         };
         let is_ending = |wanted: &Wanted| wanted.removed || wanted.pod.metadata.deletion_timestamp.is_some();
@@ -275,7 +310,10 @@ impl Worker {
                 Err(_) => std::future::pending().await,
             },
             Ok(()) = self.shutdown_turn.changed() => self.shutdown_event(),
-            Some(failure) = self.failures.1.recv() => Event::Failed(failure),
+            Some(failure) = self.failures.1.recv() => {
+                self.failure.get_or_insert_with(|| failure.clone());
+                Event::Failed(failure)
+            }
             Some(progress) = self.progress.1.recv() => Event::Progress(progress),
             (tools, outcome) = poll_opt(action) => {
                 self.action = None;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use coracle_common::pod::containers;
 use coracle_host::events::EventType;
 use coracle_host::tree;
+use coracle_tasks::Task;
 use coracle_volumes::{dra, pod_volumes};
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use tokio_util::sync::CancellationToken;
@@ -70,13 +71,10 @@ impl Worker {
         work: impl Future<Output = ActionEnd> + Send + 'static,
         died: Outcome,
     ) {
-        let task = tokio::spawn(set_aside::drive(&self.wanted.borrow().pod, work).in_current_span());
-        let action = async move {
-            task.await.unwrap_or_else(|error| {
-                tracing::error!(%error, "a pod operation terminated unexpectedly");
-                (None, died)
-            })
-        };
+        let pod = self.wanted.borrow().pod.clone();
+        let (key, work) = (set_aside::key(&pod), Box::pin(set_aside::drive(&pod, work)));
+        let task = tokio::spawn(async move { Task::PodOperation.contain_future(&key, work).await }.in_current_span());
+        let action = async move { task.await.ok().flatten().unwrap_or((None, died)) };
         self.action = Some((Box::pin(action), cancel));
     }
 
@@ -175,7 +173,7 @@ impl Worker {
     }
 
     /// The pod is gone: sandboxes, logs, folder.
-    pub(super) async fn finish(self, state: &PodState) {
+    pub(super) async fn finish(&mut self, state: &PodState) {
         let pod = state.pod();
         for sandbox in &state.observed().sandboxes {
             if let Err(error) = self.context.runtime.remove_pod_sandbox(&sandbox.id).await

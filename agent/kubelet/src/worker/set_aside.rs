@@ -12,8 +12,11 @@ use crate::context::Context;
 use crate::status;
 
 const COMPONENT: &str = "kubelet";
+/// Restarts of a worker after which its pod ends like one that is set aside.
+const MAX_RESTARTS: u32 = 3;
 
-fn key(pod: &Pod) -> String {
+/// Names the pod in marks and findings.
+pub(crate) fn key(pod: &Pod) -> String {
     format!("{}/{}", containers::namespace(pod), containers::name(pod))
 }
 
@@ -63,8 +66,9 @@ impl Worker {
             let has_ended = status::is_terminal(pod.status.as_ref().and_then(|status| status.phase.as_deref()));
             // Only a pod that will start no container is stripped. Its deletion is no change that releases it.
             if wanted.removed || pod.metadata.deletion_timestamp.is_some() {
-                self.is_stripped =
-                    quarantine::set_aside(COMPONENT).contains(&key(pod)) || limits::exceeded(pod).is_some();
+                self.is_stripped = self.runs > MAX_RESTARTS
+                    || quarantine::set_aside(COMPONENT).contains(&key(pod))
+                    || limits::exceeded(pod).is_some();
                 return;
             } else if !holds(&self.context, pod) {
                 self.is_stripped = (is_refused || has_ended) && limits::exceeded(pod).is_some();

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use coracle_apimachinery::error_chain::explain;
+use coracle_tasks::Task;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
@@ -73,10 +74,15 @@ impl FloatingAddress {
     /// Starts the task in the network namespace of the calling thread's runtime, without a lease. `listen` is the listener's address.
     pub fn start(instance_id: String, ip: IpAddr, listen: SocketAddr) -> Self {
         let (requests, received) = mpsc::channel(BACKLOG);
-        let links = Links { ip, listen, changed: None, last: None };
-        let (responder, state) = (Responder::default(), State::Idle);
-        let worker = Worker { instance_id, ip, links, responder, state, redirect: None, deadline: None };
-        tokio::spawn(worker.run(received));
+        let task = Task::Announcer.owned().about("API address");
+        // A new worker has no lease, and takes the address at the next renewal.
+        tokio::spawn(task.run_with((instance_id, ip, listen, received), |(instance_id, ip, listen, received)| {
+            let (instance_id, ip) = (instance_id.clone(), *ip);
+            let links = Links { ip, listen: *listen, changed: None, last: None };
+            let (responder, state) = (Responder::default(), State::Idle);
+            let worker = Worker { instance_id, ip, links, responder, state, redirect: None, deadline: None };
+            Box::pin(worker.run(received))
+        }));
         Self { requests }
     }
 
@@ -127,7 +133,7 @@ struct Worker {
 }
 
 impl Worker {
-    async fn run(mut self, mut requests: mpsc::Receiver<(Request, oneshot::Sender<Report>)>) {
+    async fn run(mut self, requests: &mut mpsc::Receiver<(Request, oneshot::Sender<Report>)>) {
         let (instance_id, family) = (self.instance_id.clone(), Family::of(self.ip));
         if let Err(error) = on_thread(move || redirect::remove_stale(&instance_id, family)).await {
             tracing::debug!(error = explain(&error), "failed to check for a stale table of the API address");

@@ -32,6 +32,7 @@ use std::time::Duration;
 
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::load_balancer::Announcements;
+use coracle_tasks::Task;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -63,8 +64,11 @@ impl Announcer {
     /// addresses of this node.
     pub fn start(node_ips: watch::Receiver<Vec<IpAddr>>, shutdown: CancellationToken) -> Self {
         let (orders, received) = mpsc::channel(BACKLOG);
-        let worker = Worker { node_ips, responder: Responder::default(), confirmed: None };
-        tokio::spawn(shutdown.run_until_cancelled_owned(worker.run(received)));
+        let task = Task::Announcer.until(&shutdown).may_return();
+        tokio::spawn(task.run_with((node_ips, received), |(node_ips, received)| {
+            let worker = Worker { node_ips: node_ips.clone(), responder: Responder::default(), confirmed: None };
+            Box::pin(worker.run(received))
+        }));
         Self { orders }
     }
 
@@ -85,7 +89,7 @@ struct Worker {
 }
 
 impl Worker {
-    async fn run(mut self, mut orders: mpsc::Receiver<Order>) {
+    async fn run(mut self, orders: &mut mpsc::Receiver<Order>) {
         loop {
             tokio::select! {
                 order = orders.recv() => match order {

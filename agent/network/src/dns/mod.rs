@@ -55,6 +55,7 @@ use std::sync::atomic::Ordering;
 use coracle_apimachinery::client::Client;
 use coracle_apimachinery::client::watch::Event;
 use coracle_common::findings::Findings;
+use coracle_tasks::{Critical, Task};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -153,25 +154,29 @@ pub(crate) fn start(
     findings: Findings,
     shutdown: &CancellationToken,
 ) -> Responder {
-    let Objects { client, mut events, recalled, recorded } = objects;
-    let mut updater = Updater::new(&settings, Some(client));
+    let Objects { client, events, recalled, recorded } = objects;
+    let updater = Updater::new(&settings, Some(client));
     let shared = updater.shared.clone();
     *metrics::RESPONDER.lock() = Arc::downgrade(&shared);
     let (progress, loaded) = watch::channel(updater.loaded(&recalled));
-    tokio::spawn(shutdown.clone().run_until_cancelled_owned(async move {
-        while let Some((source, event)) = events.recv().await {
-            let is_synced = matches!(event, Event::Synced);
-            updater.take(source, event);
-            if is_synced {
-                progress.send_replace(updater.loaded(&recalled));
+    let task = Task::DnsIndex.until(shutdown).may_return();
+    // A restart skips the event that caused it, so that one object does not stop the updates of all names.
+    tokio::spawn(task.run_with((events, updater, progress, recalled), |(events, updater, progress, recalled)| {
+        Box::pin(async move {
+            while let Some((source, event)) = events.recv().await {
+                let is_synced = matches!(event, Event::Synced);
+                updater.take(source, event);
+                if is_synced {
+                    progress.send_replace(updater.loaded(recalled));
+                }
             }
-        }
+        })
     }));
     let ((sender, standby), stopped) = (mpsc::channel(1), CancellationToken::new());
     let (ports, shutdown, guard) = (ports.to_vec(), shutdown.clone(), stopped.clone().drop_guard());
     let succession = Succession { settings, ports, shared, loaded, standby, recorded, findings, shutdown };
     tokio::spawn(async move {
-        Box::pin(succession.run()).await;
+        Critical::DnsHandover.run(Box::pin(succession.run())).await;
         drop(guard);
     });
     Responder { standby: sender, stopped }

@@ -172,12 +172,13 @@ impl Drop for Serving {
 impl Task {
     fn serve(self, socket: Socket, sockets: &watch::Sender<Vec<Socket>>) {
         sockets.send_modify(|sockets| sockets.push(socket.clone()));
-        tokio::spawn(self.stop.clone().run_until_cancelled_owned(async move {
+        let supervisor = coracle_tasks::Task::DnsListener.until(&self.stop);
+        tokio::spawn(supervisor.run((self, socket), |(task, socket)| async move {
             let mut logged = false;
             loop {
                 let Err(error) = match &socket {
-                    Socket::Udp(socket) => self.datagrams(socket).await,
-                    Socket::Tcp(listener) => self.streams(listener).await,
+                    Socket::Udp(socket) => task.datagrams(socket).await,
+                    Socket::Tcp(listener) => task.streams(listener).await,
                 };
                 if !std::mem::replace(&mut logged, true) {
                     tracing::warn!(%error, "cannot receive DNS queries; retrying");

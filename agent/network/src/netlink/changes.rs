@@ -5,6 +5,8 @@
 
 use std::io;
 
+use coracle_tasks::{Task, failures};
+
 use super::{Header, Socket};
 use crate::mailbox::Informer;
 
@@ -50,19 +52,33 @@ pub fn listen<T: Clone + Send + 'static>(
 /// As [`listen`].
 pub fn watch(
     name: &str,
-    socket: Socket,
+    mut socket: Socket,
     groups: &[i32],
     relevant: impl Fn(&Header, &[u8]) -> bool + Send + 'static,
-    notify: impl FnMut(bool) -> bool + Send + 'static,
+    mut notify: impl FnMut(bool) -> bool + Send + 'static,
 ) -> io::Result<()> {
     for group in groups {
         socket.subscribe(*group)?;
     }
-    std::thread::Builder::new().name(name.to_owned()).spawn(move || run(socket, relevant, notify))?;
+    let name = name.to_owned();
+    std::thread::Builder::new().name(name.clone()).spawn(move || {
+        Task::KernelNotifications.run_blocking(&name, &mut |is_restart| {
+            // The notification that was being handled is lost.
+            if !is_restart || notify(true) {
+                run(&name, &mut socket, &relevant, &mut notify);
+            }
+        });
+    })?;
     Ok(())
 }
 
-fn run(mut socket: Socket, relevant: impl Fn(&Header, &[u8]) -> bool, mut notify: impl FnMut(bool) -> bool) {
+fn run(
+    name: &str,
+    socket: &mut Socket,
+    relevant: &dyn Fn(&Header, &[u8]) -> bool,
+    notify: &mut dyn FnMut(bool) -> bool,
+) {
+    const RETRY_DELAY: std::time::Duration = std::time::Duration::from_secs(5);
     loop {
         let mut seen = false;
         match socket.receive(|header, payload| seen |= relevant(header, payload)) {
@@ -75,8 +91,9 @@ fn run(mut socket: Socket, relevant: impl Fn(&Header, &[u8]) -> bool, mut notify
                 // Nothing for a while: check whether anybody still listens.
                 Some(libc::EAGAIN | libc::EINTR) => {}
                 _ => {
-                    tracing::error!(%error, "cannot subscribe to kernel notifications");
-                    return;
+                    failures::record(Task::KernelNotifications, name, &error.to_string(), RETRY_DELAY);
+                    std::thread::sleep(RETRY_DELAY);
+                    seen = true;
                 }
             },
         }

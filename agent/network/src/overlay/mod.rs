@@ -33,7 +33,6 @@ use std::time::{Duration, Instant};
 
 use super::NetworkError;
 use super::config::NetworkConfig;
-use super::contain::contain;
 use super::feed::Relist;
 use super::mailbox::{Inbox, Informer, Mailbox, Nothing, mailbox};
 use super::names;
@@ -48,6 +47,7 @@ use coracle_apimachinery::client::watch::Event;
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::findings::{Finding, Findings};
 use coracle_common::overlay::OverlayBackend;
+use coracle_tasks::Task;
 use direct::Neighbours;
 use ipnet::IpNet;
 use kernel::{Kernel, Outcome, Refusal};
@@ -101,7 +101,9 @@ pub(crate) async fn launch(
     })
     .await?;
     if let Some(keeper) = keeper {
-        tokio::spawn(shutdown.clone().run_until_cancelled_owned(keeper.run(client.clone(), overlay.informer())));
+        let task = Task::Overlay.until(shutdown).about("WireGuard keys").may_return();
+        let state = (keeper, client.clone(), overlay.informer());
+        tokio::spawn(task.run_with(state, |(keeper, client, overlay)| Box::pin(keeper.run(client, overlay))));
     }
     Ok(overlay)
 }
@@ -141,7 +143,7 @@ pub(crate) fn start(
         // Neighbours go on sending directly while this process restarts.
         direct: kernel.next_hops().map_err(std::io::Error::other)?,
     };
-    let worker = Worker {
+    let mut worker = Worker {
         own,
         node_ips: config.node_ips.clone(),
         kernel,
@@ -164,9 +166,14 @@ pub(crate) fn start(
         #[cfg(test)]
         barriers: Vec::new(),
     };
-    std::thread::Builder::new()
-        .name("overlay".into())
-        .spawn(move || contain("overlay", worker, |worker| worker.run(&inbox), Worker::recover))?;
+    std::thread::Builder::new().name("overlay".into()).spawn(move || {
+        Task::Overlay.run_blocking("", &mut |is_restart| {
+            if is_restart {
+                worker.recover();
+            }
+            worker.run(&inbox);
+        })
+    })?;
     Ok(sender)
 }
 

@@ -13,6 +13,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::time::{Duration, Instant};
 
+use coracle_tasks::Task;
 use nix::sys::socket::{
     AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, SockaddrStorage, recv, sendto, setsockopt, socket,
     sockopt,
@@ -99,7 +100,9 @@ impl Answers {
 /// Starts the thread; it ends when the mailbox is gone. It receives all peers whenever one of them changes.
 pub(super) fn start() -> io::Result<Mailbox<BTreeSet<Peer>>> {
     let (sender, inbox) = mailbox();
-    std::thread::Builder::new().name("overlay-probe".into()).spawn(move || run(&inbox))?;
+    std::thread::Builder::new()
+        .name("overlay-probe".into())
+        .spawn(move || Task::Overlay.run_blocking("probes", &mut |_| run(&inbox)))?;
     Ok(sender)
 }
 

@@ -41,6 +41,7 @@ use std::time::Duration;
 
 use coracle_apimachinery::client::Client;
 use coracle_apimachinery::error_chain::explain;
+use coracle_tasks::Task;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -84,16 +85,19 @@ impl Enforcer {
     /// Follows the API until shutdown.
     pub(crate) fn follow(self, client: Client, shutdown: CancellationToken) -> Self {
         let (progress, reached) = watch::channel(0);
-        let (api, worker, mut relist) = (Some((client.clone(), reached)), self.worker.clone(), self.relist.subscribe());
-        tokio::spawn(async move {
-            loop {
-                tokio::select! {
-                    () = shutdown.cancelled() => return,
-                    Ok(()) = relist.changed() => {}
-                    () = Box::pin(follow::follow(&client, &worker, &progress)) => {}
+        let api = Some((client.clone(), reached));
+        let state = (client, self.worker.clone(), progress, self.relist.subscribe());
+        tokio::spawn(Task::PolicyWatch.until(&shutdown).run(
+            state,
+            |(client, worker, progress, mut relist)| async move {
+                loop {
+                    tokio::select! {
+                        Ok(()) = relist.changed() => {}
+                        () = Box::pin(follow::follow(&client, &worker, &progress)) => {}
+                    }
                 }
-            }
-        });
+            },
+        ));
         Self { api, ..self }
     }
 

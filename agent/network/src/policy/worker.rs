@@ -9,13 +9,13 @@ use coracle_apimachinery::client::Backoff;
 use coracle_apimachinery::client::watch::Event;
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::findings::Finding;
+use coracle_tasks::Task;
 use tokio::sync::mpsc::Sender;
 
 use super::directory::{Change, LocalPod};
 use super::kernel::Kernel;
 use super::objects::{Objects, Source};
 use super::plan::plan;
-use crate::contain::contain;
 use crate::feed::Relist;
 use crate::ingress::Sources;
 use crate::ipam::Attachment;
@@ -57,7 +57,7 @@ pub enum Input {
 /// Starts the thread, in the network namespace of the calling one; it ends when the mailbox is dropped.
 pub fn start(config: &NetworkConfig, attached: &[Attachment], relist: Relist) -> io::Result<Mailbox<Input>> {
     let (sender, inbox) = mailbox();
-    let worker = Worker {
+    let mut worker = Worker {
         config: config.clone(),
         objects: Objects::load(config, attached),
         kernel: Kernel::open(&config.instance_id)?,
@@ -68,14 +68,16 @@ pub fn start(config: &NetworkConfig, attached: &[Attachment], relist: Relist) ->
         failures: None,
         informer: Some(sender.informer()),
     };
-    let recover = move |worker: &mut Worker| {
-        worker.objects.directory.track(BTreeMap::new());
-        worker.take(Input::Disturbed);
-        relist.request();
-    };
-    std::thread::Builder::new()
-        .name("network-policy".into())
-        .spawn(move || contain("network-policy", worker, |worker| worker.run(&inbox), recover))?;
+    std::thread::Builder::new().name("network-policy".into()).spawn(move || {
+        Task::NetworkPolicy.run_blocking("", &mut |is_restart| {
+            if is_restart {
+                worker.objects.directory.track(BTreeMap::new());
+                worker.take(Input::Disturbed);
+                relist.request();
+            }
+            worker.run(&inbox);
+        })
+    })?;
     Ok(sender)
 }
 

@@ -6,10 +6,11 @@ use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
+use coracle_tasks::Task;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::model::Key;
 
@@ -22,21 +23,19 @@ const REQUEST: usize = 4096;
 
 /// Keeps a listener for every port, until the sender is gone.
 pub async fn serve(mut health: watch::Receiver<Health>) {
-    let mut listeners: BTreeMap<u16, JoinHandle<()>> = BTreeMap::new();
+    let mut listeners: BTreeMap<u16, AbortOnDropHandle<()>> = BTreeMap::new();
     loop {
         let ports: Vec<u16> = health.borrow_and_update().keys().copied().collect();
-        listeners.retain(|port, listener| {
-            let wanted = ports.contains(port);
-            if !wanted {
-                listener.abort();
-            }
-            wanted
-        });
+        listeners.retain(|port, _| ports.contains(port));
         for port in ports {
-            listeners.entry(port).or_insert_with(|| tokio::spawn(listen(port, health.clone())));
+            listeners.entry(port).or_insert_with(|| {
+                let task = Task::HealthCheckPorts.owned().about(&port.to_string());
+                AbortOnDropHandle::new(tokio::spawn(
+                    task.run((port, health.clone()), |(port, health)| listen(port, health)),
+                ))
+            });
         }
         if health.changed().await.is_err() {
-            listeners.into_values().for_each(|listener| listener.abort());
             return;
         }
     }

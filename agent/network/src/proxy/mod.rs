@@ -38,10 +38,10 @@ use coracle_apimachinery::client::watch::Event;
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::findings::{Finding, Findings};
 use coracle_host::events::{EventType, Recorder};
+use coracle_tasks::Task;
 use k8s_openapi::api::core::v1::ObjectReference;
 
 use super::config::NetworkConfig;
-use super::contain::contain;
 use super::host;
 use super::mailbox::{Inbox, Informer, Mailbox, Nothing, mailbox};
 use super::nft::{self, Family};
@@ -116,7 +116,7 @@ pub(crate) fn start(
         name: config.node_name.clone(),
         zone: None,
     };
-    let worker = Worker {
+    let mut worker = Worker {
         plan: Plan::new(facts),
         kernel,
         sysctls: Some(Sysctls::new(config.agent_dir.join(host::SYSCTL_FILE))),
@@ -139,9 +139,14 @@ pub(crate) fn start(
         relist,
         informer: Some(sender.informer()),
     };
-    std::thread::Builder::new()
-        .name("service-proxy".into())
-        .spawn(move || contain("service-proxy", worker, |worker| worker.run(&inbox), Worker::recover))?;
+    std::thread::Builder::new().name("service-proxy".into()).spawn(move || {
+        Task::ServiceProxy.run_blocking("", &mut |is_restart| {
+            if is_restart {
+                worker.recover();
+            }
+            worker.run(&inbox);
+        })
+    })?;
     Ok(sender)
 }
 

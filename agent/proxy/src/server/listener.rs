@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use coracle_tasks::Task;
 use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
@@ -50,7 +51,13 @@ impl Serving {
         let socket = TcpListener::from_std(socket)?;
         let (draining, closing) = (CancellationToken::new(), CancellationToken::new());
         let listener = Arc::new(Listener { shared, port, draining, closing, connections: TaskTracker::new() });
-        let acceptor = worker.runtime.spawn(accept(listener.clone(), socket, worker.clone()));
+        let task = Task::IngressProxy
+            .owned()
+            .about("listener")
+            .run_with((listener.clone(), socket, worker.clone()), |(listener, socket, worker)| {
+                Box::pin(accept(listener.clone(), socket, worker.clone()))
+            });
+        let acceptor = worker.runtime.spawn(task);
         Ok(Self { listener, acceptor: Some(acceptor) })
     }
 
@@ -82,7 +89,7 @@ impl Drop for Serving {
     }
 }
 
-async fn accept(listener: Arc<Listener>, socket: TcpListener, own: Arc<Worker>) {
+async fn accept(listener: Arc<Listener>, socket: &TcpListener, own: Arc<Worker>) {
     loop {
         match socket.accept().await {
             Ok((stream, peer)) => dispatch(&listener, &own, stream, peer.ip().to_canonical()),

@@ -21,6 +21,7 @@ use std::io;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use coracle_tasks::Task;
 use ipnet::IpNet;
 
 use super::Input;
@@ -59,7 +60,9 @@ pub(super) fn start(overlay: Informer<Input>, has_firewall_rules: bool) -> io::R
     let (sender, inbox) = mailbox();
     let (sessions, wires, reported) = Default::default();
     let mut prober = Prober { overlay, has_firewall_rules, sessions, wires, reported, firewall: None };
-    std::thread::Builder::new().name("overlay-direct".into()).spawn(move || prober.run(&inbox))?;
+    std::thread::Builder::new()
+        .name("overlay-direct".into())
+        .spawn(move || Task::Overlay.run_blocking("direct routes", &mut |_| prober.run(&inbox)))?;
     Ok(sender)
 }
 

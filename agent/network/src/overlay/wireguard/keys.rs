@@ -63,12 +63,12 @@ fn is_due(file: &Path, now: SystemTime) -> bool {
 
 impl Keeper {
     /// Runs as long as the overlay.
-    pub(crate) async fn run(mut self, client: Client, overlay: Informer<Input>) {
+    pub(crate) async fn run(&mut self, client: &Client, overlay: &Informer<Input>) {
         loop {
             match tokio::time::timeout(CHECK_INTERVAL, self.unpublished.changed()).await {
-                Ok(Ok(())) => self.publish(&client).await,
+                Ok(Ok(())) => self.publish(client).await,
                 Ok(Err(_)) => return,
-                Err(_) if is_due(&self.file, SystemTime::now()) => self.rotate(&client, &overlay).await,
+                Err(_) if is_due(&self.file, SystemTime::now()) => self.rotate(client, overlay).await,
                 Err(_) => {}
             }
         }
