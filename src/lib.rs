@@ -6,3 +6,5 @@ pub mod init;
 
 #[cfg(test)]
 mod architecture_tests;
+#[cfg(test)]
+mod manual_tests;

@@ -1,6 +1,6 @@
 //! The writes of `upstream/*.yaml` get the answers that upstream's API server gave, which `upstream/*.txt` record.
 //!
-//! With `CORACLE_UPSTREAM=URL` the requests go to that server instead, and its answers are recorded: see docs/compatibility.md.
+//! With `CORACLE_UPSTREAM=URL` the requests go to that server instead, and its answers are recorded: see tests/differential/README.md.
 //! `CORACLE_GOLDEN=write` does not touch these files.
 
 mod corpus;

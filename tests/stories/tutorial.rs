@@ -1,0 +1,108 @@
+//! Runs the `sh` blocks of `docs/tutorial.md` unchanged, in one shell. A `text` block lists lines that the block before it prints.
+//!
+//! The two machines are the ends of a [`Host`]'s link. Variables move their files into temporary folders, and shell
+//! functions replace `ssh` and `scp`.
+
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use crate::harness::{Host, binary, run};
+
+const CHECKOUT: &str = env!("CARGO_MANIFEST_DIR");
+const SEPARATOR: &str = "--- end of block ---";
+
+/// Precedes the tutorial's commands. `ENTER_SECOND` is the command that enters the second machine's network namespace.
+const PRELUDE: &str = r#"
+exec 2>&1
+log_in() {
+    export HOME="$MACHINES/$1" CORACLE_NODE_NAME="$1" CORACLE_CONFIG_FILE=/dev/null
+    export CORACLE_DATA_DIR="$HOME/data" CORACLE_KUBECONFIG_OUTPUT="$HOME/kubeconfig"
+    export INSTALL_CORACLE_BIN_DIR="$HOME/usr/local/bin" INSTALL_CORACLE_SYSTEMD_DIR="$HOME/systemd"
+    export INSTALL_CORACLE_SKIP_SYSTEMD=true PATH="$INSTALL_CORACLE_BIN_DIR:$PATH"
+    unset INSTALL_CORACLE_SKIP_DOWNLOAD
+    mkdir -p "$INSTALL_CORACLE_BIN_DIR"
+}
+ssh() ( test "$1" = root@192.0.2.2; shift; log_in two; cd; $ENTER_SECOND sh -c "$*" )
+scp() ( log_in two; cp "$1" "$HOME/${2#root@192.0.2.2:}" )
+buildah() { command buildah --root "$HOME/buildah" --runroot "$HOME/buildah-run" --storage-driver vfs "$@"; }
+
+log_in one
+ln -s "$BINARY" "$INSTALL_CORACLE_BIN_DIR/coracle"
+export INSTALL_CORACLE_SKIP_DOWNLOAD=true BUILDAH_ISOLATION=chroot
+"#;
+
+struct Step<'a> {
+    commands: &'a str,
+    expected: &'a str,
+}
+
+fn steps(page: &str) -> Vec<Step<'_>> {
+    let mut steps = Vec::new();
+    for block in page.split("```").skip(1).step_by(2) {
+        match block.split_once('\n').unwrap() {
+            ("sh", commands) => steps.push(Step { commands, expected: "" }),
+            ("text", expected) => steps.last_mut().unwrap().expected = expected,
+            (language, _) => panic!("a block of {language:?} would not be tested; use sh or text"),
+        }
+    }
+    steps
+}
+
+/// Two machines with the tutorial's addresses. Dropping them uninstalls both instances.
+struct Machines {
+    host: Host,
+    dir: tempfile::TempDir,
+}
+
+impl Machines {
+    fn new() -> Machines {
+        let host = Host::new();
+        let script = "ip -4 address flush dev eth0; ip address add $0/24 dev eth0; ip route replace default dev eth0";
+        run(host.command("sh").args(["-ec", script, "192.0.2.1"]));
+        run(host.outside("sh").args(["-ec", script, "192.0.2.2"]));
+        Machines { host, dir: tempfile::Builder::new().prefix("coracle-tutorial-").tempdir().unwrap() }
+    }
+
+    /// The output of a script on the first machine, which must succeed.
+    fn run(&self, script: &str) -> String {
+        let second = self.host.outside("env");
+        let enter: Vec<_> = std::iter::once(second.get_program()).chain(second.get_args()).collect();
+        let mut shell = self.host.command("timeout");
+        shell.args(["900", "sh", "-ec", &format!("{PRELUDE}{script}")]).current_dir(CHECKOUT).stdin(Stdio::null());
+        shell.env_clear().env("PATH", std::env::var_os("PATH").unwrap()).env("MACHINES", self.dir.path());
+        shell.env("BINARY", binary().canonicalize().unwrap());
+        shell.env("ENTER_SECOND", enter.join(std::ffi::OsStr::new(" ")));
+        let output = shell.output().unwrap();
+        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        assert!(output.status.success(), "{text}\n{}", output.status);
+        text
+    }
+}
+
+impl Drop for Machines {
+    fn drop(&mut self) {
+        for (name, mut coracle) in [("two", self.host.outside(binary())), ("one", self.host.command(binary()))] {
+            let _ = coracle.args(["uninstall", "--data-dir"]).arg(self.dir.path().join(name).join("data")).output();
+        }
+    }
+}
+
+#[test]
+fn the_commands_of_the_tutorial_print_what_it_shows() {
+    run(Command::new("buildah").arg("--version"));
+    let page = std::fs::read_to_string(Path::new(CHECKOUT).join("docs/tutorial.md")).unwrap();
+    let steps = steps(&page);
+    assert!(steps.last().is_some_and(|step| !step.expected.is_empty()), "the tutorial must end with a result");
+    let script: Vec<&str> = steps.iter().map(|step| step.commands).collect();
+
+    let output = Machines::new().run(&script.join(&format!("echo '{SEPARATOR}'\n")));
+
+    println!("{output}");
+    assert_eq!(output.split(SEPARATOR).count(), steps.len());
+    for (step, printed) in steps.iter().zip(output.split(SEPARATOR)) {
+        let mut lines = printed.lines();
+        for expected in step.expected.lines() {
+            assert!(lines.any(|line| line == expected), "{}did not print {expected:?}:{printed}", step.commands);
+        }
+    }
+}
