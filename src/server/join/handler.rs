@@ -170,7 +170,7 @@ impl JoinHandler {
         if let Some(why) = cluster_version::mismatch(cluster_version::current(&self.cluster.node)?, supported) {
             return Err(Status::new(StatusCode::CONFLICT, "Conflict", why));
         }
-        let settings = cluster_settings::current(&self.cluster.node).map_err(Status::internal)?;
+        let settings = cluster_settings::current(&self.cluster).map_err(Status::internal)?;
         let differences = change::join_refusals(&settings, &request.settings, request.named.as_deref());
         if !differences.is_empty() {
             let why = format!("all servers of a cluster need the same settings: {}", differences.join("; "));
@@ -232,7 +232,7 @@ impl JoinHandler {
     }
 
     fn node_settings(&self, keys: &ClusterKeys) -> Result<ClusterSettings, Status> {
-        let shared = cluster_settings::current(&self.cluster.node).map_err(Status::internal)?;
+        let shared = cluster_settings::current(&self.cluster).map_err(Status::internal)?;
         Ok(ClusterSettings {
             disable_dns: shared.disables_dns(),
             cluster_cidrs: shared.cluster_cidr,
