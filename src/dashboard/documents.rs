@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use coracle_apimachinery::status::Status;
-pub(crate) use coracle_apiserver::encoding::yaml::write;
 use coracle_schema::yaml;
 use serde_json::{Value, json};
 use similar::{ChangeTag, TextDiff};
@@ -41,9 +40,14 @@ pub(crate) fn read(text: &str) -> Result<Value, Status> {
     Ok(objects.into())
 }
 
+/// The text of an object.
+pub(crate) fn write(object: &Value) -> String {
+    yaml::to_string(object)
+}
+
 /// Hunks of lines, each a sign and its text; null stands for an object that does not exist.
 pub(crate) fn diff(old: &Value, new: &Value) -> Value {
-    let [old, new] = [old, new].map(|object| if object.is_null() { String::new() } else { write(object) });
+    let [old, new] = [old, new].map(|object| if object.is_null() { String::new() } else { yaml::to_string(object) });
     let diff = TextDiff::configure().timeout(DIFF_TIMEOUT).diff_lines(old.as_str(), new.as_str());
     let hunks = diff.grouped_ops(CONTEXT_LINES).into_iter().map(|operations| {
         let changes = operations.iter().flat_map(|operation| diff.iter_changes(operation));

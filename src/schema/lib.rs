@@ -16,7 +16,7 @@
 //! | [`decode`] | request bodies (JSON, YAML) to values: group, version and kind, strict fields, upstream's error texts |
 //! | [`syntax`] | Go's texts for malformed JSON |
 //! | [`text`] | files that people write: encodings, line ends, errors with file and line |
-//! | [`yaml`] | the one reader of YAML, for request bodies and files |
+//! | [`yaml`] | the one reader of YAML, for request bodies and files; the writer of responses |
 //! | [`typed`] | the walk under it: what Go's decoder and encoder make of a value of a type |
 //! | `keys` | keys of maps and structs |
 //! | [`default`] | static defaults of the table and the conditional ones |

@@ -1,7 +1,6 @@
 //! Bodies in and out: decoding by content type, defaults, conversion between served versions, YAML answers.
 
 use super::convert;
-use super::yaml;
 use crate::kinds::resources::Resource;
 use crate::routing::negotiate::{Accepted, Format, JSON, MEDIA_TYPES, PROTOBUF, View, YAML};
 use coracle_apimachinery::status::Status;
@@ -228,7 +227,7 @@ pub fn copies(resource: &Resource, version: &str, accepted: Accepted) -> bool {
 /// 500 when the bytes are not JSON.
 pub fn to_yaml(json: &[u8]) -> Result<Vec<u8>, Status> {
     let value: Value = coracle_apimachinery::json::from_slice(json).map_err(Status::internal)?;
-    Ok(yaml::write(&value).into_bytes())
+    Ok(schema::yaml::to_string(&value).into_bytes())
 }
 
 /// The body of a delete: `DeleteOptions` of any group version, or one without type.

@@ -5,8 +5,6 @@
 //! | --- | --- |
 //! | [`codec`] | decodes requests and encodes responses |
 //! | [`convert`] | conversion between served versions and the storage version |
-//! | [`yaml`] | YAML responses |
 
 pub mod codec;
 pub mod convert;
-pub mod yaml;

@@ -5,7 +5,6 @@ use super::pod_network;
 use crate::definitions::conversion;
 use crate::encoding::codec;
 use crate::encoding::convert::partial_metadata;
-use crate::encoding::yaml;
 use crate::kinds::resources::Resource;
 use crate::routing::call::{Call, respond};
 use crate::routing::deadline;
@@ -15,7 +14,7 @@ use crate::table;
 use bytes::{Bytes, BytesMut};
 use coracle_apimachinery::body::{Body, BoxError};
 use coracle_apimachinery::status::Status;
-use coracle_schema::{self as schema, proto};
+use coracle_schema::{self as schema, proto, yaml};
 use coracle_storage::heavy;
 use coracle_storage::object;
 use coracle_store::KeyValue;
@@ -132,7 +131,7 @@ impl Shape {
                 if self.accepted.view == View::Table {
                     head["columnDefinitions"] = self.resource.printing.columns(&self.resource.kind);
                 }
-                Ok(format!("{}{items_name}:", yaml::write(&head)).into_bytes())
+                Ok(format!("{}{items_name}:", yaml::to_string(&head)).into_bytes())
             }
             Format::Json => {
                 let mut head = format!("{{\"kind\":\"{kind}\",\"apiVersion\":\"{api_version}\",\"metadata\":{meta}");
@@ -182,7 +181,7 @@ impl Shape {
                 if first {
                     out.extend_from_slice(b"\n");
                 }
-                out.extend_from_slice(yaml::write(&json!([shown])).as_bytes());
+                out.extend_from_slice(yaml::to_string(&json!([shown])).as_bytes());
             }
             Format::Protobuf => out.extend_from_slice(&proto::list_item(schema::builtin(), self.item_type()?, &shown)),
         }

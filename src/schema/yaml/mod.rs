@@ -7,9 +7,13 @@
 //! | `scalar` | which scalars are null, booleans and numbers |
 //! | `node` | [`Node`]: a tree with lines and spellings |
 //! | `deserializer` | a [`Node`] to a type, with errors for people |
+//! | `emit` | [`to_string`]: a value to a document, for responses and the dashboard |
 
 mod compose;
 mod deserializer;
+mod emit;
+#[cfg(test)]
+mod emit_tests;
 mod node;
 mod scalar;
 #[cfg(test)]
@@ -22,6 +26,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use self::compose::{Extent, Fault};
+pub use self::emit::to_string;
 pub use self::node::{Content, Entry, Node};
 use crate::generic;
 use crate::text::{self, Error};

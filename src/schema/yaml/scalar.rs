@@ -85,3 +85,42 @@ pub(super) fn key(value: Value) -> Option<String> {
         Value::Null | Value::Array(_) | Value::Object(_) => None,
     }
 }
+
+/// Whether go-yaml, or another reader of YAML 1.1 or 1.2, may take this plain scalar for something other than a string.
+pub(super) fn is_ambiguous(text: &str) -> bool {
+    matches!(text, "<<" | "=")
+        || !matches!(plain(text), Meaning::Text)
+        || resembles_number(text)
+        || resembles_date(text)
+}
+
+/// Unlike [`plain`], without a limit on the magnitude, and with base 60.
+fn resembles_number(text: &str) -> bool {
+    let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
+    if unsigned == "." || !unsigned.starts_with(|first: char| first.is_ascii_digit() || first == '.') {
+        return false;
+    }
+    let digits = unsigned.replace('_', "");
+    if let [b'0', b'x' | b'o' | b'b', rest @ ..] = digits.as_bytes() {
+        // go-yaml accepts a sign after `0b`.
+        return rest.iter().all(|byte| byte.is_ascii_hexdigit() || matches!(byte, b'+' | b'-'));
+    }
+    let (whole, fraction) = digits.split_once('.').unwrap_or((&digits, ""));
+    let mut places = whole.split(':');
+    let is_place = |place: &str| matches!(place.as_bytes(), [b'0'..=b'9'] | [b'0'..=b'5', b'0'..=b'9']);
+    digits.parse::<f64>().is_ok()
+        || (places.next().is_some_and(is_digits) && places.all(is_place) && is_digits(fraction))
+}
+
+/// A date, alone or before a time.
+fn resembles_date(text: &str) -> bool {
+    let mut fields = text.split(['T', 't', ' ']).next().unwrap_or(text).split('-');
+    let mut has_field = |min: usize, max: usize| {
+        fields.next().is_some_and(|field| (min..=max).contains(&field.len()) && is_digits(field))
+    };
+    has_field(4, 4) && has_field(1, 2) && has_field(1, 2) && fields.next().is_none()
+}
+
+fn is_digits(text: &str) -> bool {
+    text.bytes().all(|byte| byte.is_ascii_digit())
+}
