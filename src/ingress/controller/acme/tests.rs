@@ -93,7 +93,7 @@ async fn a_first_certificate_that_is_deleted_before_the_view_shows_it_is_ordered
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn tokens_stay_while_an_unfinished_order_waits() {
     for (order, deletions) in [(Some(Default::default()), 0), (None, 1)] {
         let mut stored = Ledger { directory: DIRECTORY.to_owned(), ..Ledger::default() };
