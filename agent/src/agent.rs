@@ -411,9 +411,7 @@ async fn open_images(config: &AgentConfig) -> Result<Arc<ImageStore>, AgentError
 fn make_registries(config: &AgentConfig) -> Result<Arc<Registries>, AgentError> {
     let registries = Registries::new(config.images.registries.clone(), config.resolv_conf.clone());
     let mut registries = registries.map_err(AgentError::Registries)?;
-    // As in k3s: no proxy can reach a registry that runs in the cluster.
-    registries.bypass_proxy(config.cluster_cidr.iter().chain(&config.service_cidr).map(ToString::to_string));
-    registries.bypass_proxy([".svc".to_owned(), format!(".{}", config.cluster_domain)]);
+    registries.proxies_mut().except_cluster(&config.cluster_domain, &config.cluster_cidr, &config.service_cidr);
     Ok(Arc::new(registries))
 }
 

@@ -81,7 +81,7 @@ pub use members::{MemberState, MembershipError};
 pub use membership::Peer;
 pub use node::{Node, Options, SaveError, SnapshotInfo, StartError};
 pub use offline::{OfflineError, Restored, check_snapshot, forget, read_snapshot, reset, restore};
-pub use peers::{Connection, Dial, MembershipStatus};
+pub use peers::{Dial, MembershipStatus};
 pub use propose::ProposeError;
 pub use snapshot::SnapshotError;
 pub use view::{ViewEngine, ViewError};

@@ -11,7 +11,7 @@ use coracle_apiserver::audit::queue::Mode;
 use coracle_apiserver::audit::rotate::Rotation;
 use coracle_apiserver::audit::{Settings, webhook};
 use coracle_apiserver::routing::deadline;
-use coracle_webhook::kubeconfig::Kubeconfig;
+use coracle_http::kubeconfig::Kubeconfig;
 
 use super::settings::Faults;
 

@@ -11,11 +11,11 @@ use bytes::Bytes;
 use clap::Args;
 use coracle_auth::jwt;
 use coracle_common::join::CaHash;
+use coracle_http::client::{Http1Options, http1_once};
 use coracle_node::lock::DataDirLock;
 use coracle_server::admin_kubeconfig;
 use http::{Method, Request, header};
-use http_body_util::{BodyExt, Full, Limited};
-use hyper_util::rt::TokioIo;
+use http_body_util::{BodyExt, Limited};
 use rustls::{ClientConfig, RootCertStore};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -23,7 +23,6 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
 
 use super::args::DATA_DIR;
 use super::terminal;
@@ -146,20 +145,18 @@ impl Client {
             Err(_) => return Err(self.not_reached("timed out")),
         };
         let name = ServerName::IpAddress(self.address.ip().into());
-        let tls = TlsConnector::from(self.tls.clone()).connect(name, stream);
+        let tls = coracle_http::tls::connect(self.tls.clone(), name, Box::new(stream));
         let tls = tokio::time::timeout(CONNECT_TIMEOUT, tls).await.map_err(|_| self.not_reached("timed out"))?;
         let tls = tls.with_context(|| format!("https://{} is not this instance's server", self.address))?;
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(tls)).await?;
-        tokio::spawn(connection);
         let request = Request::builder()
             .method(method)
             .uri(path)
             .header(header::HOST, "kubernetes")
             .header(header::ACCEPT, "application/json")
             .header(header::CONTENT_TYPE, "application/json")
-            .body(Full::new(body))?;
+            .body(body.into())?;
         let exchange = async {
-            let response = sender.send_request(request).await?;
+            let (response, _connection) = http1_once(Http1Options::new(), tls, request).await?;
             let code = response.status();
             let body = Limited::new(response.into_body(), MAX_ANSWER).collect().await;
             let body = body.map_err(|error| anyhow!("the server's response was interrupted: {error}"))?.to_bytes();

@@ -12,7 +12,6 @@ use rustls::server::ParsedCertificate;
 use rustls::sign::SingleCertAndKey;
 use rustls_pki_types::{CertificateDer, PrivatePkcs8KeyDer, ServerName};
 use sha2::{Digest, Sha256};
-use tokio_rustls::TlsAcceptor;
 
 /// Apple's systems reject server certificates that are valid for longer, even after an exception.
 const VALIDITY_DAYS: i64 = 820;
@@ -44,7 +43,7 @@ impl From<ConfigError> for CertificateError {
 
 /// A certificate with its key.
 pub struct Certificate {
-    pub(crate) acceptor: TlsAcceptor,
+    pub(crate) tls: Arc<rustls::ServerConfig>,
     leaf: CertificateDer<'static>,
 }
 
@@ -82,7 +81,7 @@ impl Certificate {
         let builder = rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
         let config = builder.map_err(ConfigError::Tls)?.with_no_client_auth().with_cert_resolver(resolver);
         let leaf = own.chain.first().ok_or(CertificateError::Missing)?.clone();
-        Ok(Certificate { acceptor: Arc::new(config).into(), leaf })
+        Ok(Certificate { tls: Arc::new(config), leaf })
     }
 
     /// Its SHA-256, as browsers show it.

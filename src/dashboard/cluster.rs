@@ -4,26 +4,20 @@
 //! reached. So a dashboard that stays open follows renewed certificates and a rotated CA.
 
 use std::path::PathBuf;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{self, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_apimachinery::body::{Body, BoxError};
+use coracle_apimachinery::body::Body;
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::status::Status;
 use coracle_common::dns::resolve::Resolver;
-use coracle_webhook::Stream;
-use coracle_webhook::kubeconfig::{Kubeconfig, KubeconfigError};
-use coracle_webhook::kubeconfig_file::{Context, User};
-use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Uri, header};
+use coracle_http::kubeconfig::{Kubeconfig, KubeconfigError};
+use coracle_http::kubeconfig_file::{Context, User};
+use coracle_http::pool::{HttpClient, PoolOptions};
+use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
 use hyper::body::Incoming;
-use hyper_util::client::legacy::Client;
-use hyper_util::client::legacy::connect::{Connected, Connection};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use serde_json::{Value, json};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 
 use crate::credential::{self, CredentialError};
@@ -31,8 +25,12 @@ use crate::credential::{self, CredentialError};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Until the head of a response; a little longer than an API server's own limit.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(70);
-const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
-const IDLE_MAX: usize = 8;
+const POOL: PoolOptions = PoolOptions {
+    user_agent: "coracle-dashboard",
+    lenient: false,
+    idle_timeout: Duration::from_secs(20),
+    max_idle_per_host: 8,
+};
 /// Failures lead to at most one reload in this time.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 /// Bytes that are read of a response that is not passed on.
@@ -64,7 +62,7 @@ pub struct Cluster {
 /// One reading of the kubeconfig, and the connections that were made with it.
 struct Access {
     config: Kubeconfig,
-    client: Client<Connector, Body>,
+    client: HttpClient,
     impersonation: HeaderMap,
     loaded: Instant,
     expires: Option<jiff::Timestamp>,
@@ -137,11 +135,10 @@ impl Cluster {
         if config.url.scheme_str() != Some("https") && !is_local {
             return Err(AccessError::NotEncrypted(context.cluster.server));
         }
-        let connector = Connector(Arc::new((config.clone(), Resolver::new("/etc/resolv.conf".into()))));
-        let mut builder = Client::builder(TokioExecutor::new());
-        builder.pool_timer(TokioTimer::new()).pool_idle_timeout(IDLE_TIMEOUT).pool_max_idle_per_host(IDLE_MAX);
+        let connector = config.connector(Arc::new(Resolver::new("/etc/resolv.conf".into())), Arc::default())?;
+        let client = HttpClient::new(connector.with_timeout(CONNECT_TIMEOUT), POOL);
         let impersonation = credential::impersonation(&context.user)?;
-        Ok(Access { config, client: builder.build(connector), impersonation, loaded: Instant::now(), expires })
+        Ok(Access { config, client, impersonation, loaded: Instant::now(), expires })
     }
 
     /// Sends a request whose URI is a path, with `token` or else with the kubeconfig's credential.
@@ -161,10 +158,9 @@ impl Cluster {
         let own = access.config.authorization().map_err(|error| unusable(error.as_ref()))?;
         parts.headers.extend(token.cloned().or(own).map(|value| (header::AUTHORIZATION, value)));
         parts.headers.extend(access.impersonation.clone());
-        parts.headers.insert(header::USER_AGENT, HeaderValue::from_static("coracle-dashboard"));
-        let response = access.client.request(Request::from_parts(parts, Body::full(body)));
+        let response = access.client.send(Request::from_parts(parts, Body::full(body)));
         let response = match tokio::time::timeout(RESPONSE_TIMEOUT, response).await {
-            Ok(response) => response.map_err(|error| explain(std::error::Error::source(&error).unwrap_or(&error))),
+            Ok(response) => response.map_err(|error| error.to_string()),
             Err(_) => Err("the request timed out".to_owned()),
         };
         let is_rejected = |response: &Response<_>| token.is_none() && response.status() == StatusCode::UNAUTHORIZED;
@@ -204,62 +200,4 @@ pub(crate) async fn refusal(response: Response<Body>) -> Status {
 async fn read_short(body: Body) -> Bytes {
     let collected = tokio::time::timeout(CONNECT_TIMEOUT, body.collect(SHORT_RESPONSE_MAX)).await;
     collected.ok().and_then(Result::ok).unwrap_or_default()
-}
-
-#[derive(Clone)]
-struct Connector(Arc<(Kubeconfig, Resolver)>);
-
-impl tower::Service<Uri> for Connector {
-    type Response = TokioIo<Dialed>;
-    type Error = BoxError;
-    type Future = futures::future::BoxFuture<'static, Result<Self::Response, BoxError>>;
-
-    fn poll_ready(&mut self, _: &mut task::Context<'_>) -> Poll<Result<(), BoxError>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, _: Uri) -> Self::Future {
-        let shared = self.0.clone();
-        Box::pin(async move {
-            let dialed = tokio::time::timeout(CONNECT_TIMEOUT, shared.0.dial(&shared.1)).await;
-            Ok(TokioIo::new(Dialed(dialed.map_err(|_| "connecting timed out")??)))
-        })
-    }
-}
-
-/// Exists because the pool requires [`Connection`].
-struct Dialed(Box<dyn Stream>);
-
-impl Connection for Dialed {
-    fn connected(&self) -> Connected {
-        Connected::new()
-    }
-}
-
-impl AsyncRead for Dialed {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut task::Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<std::io::Result<()>> {
-        Pin::new(&mut self.0).poll_read(context, buffer)
-    }
-}
-
-impl AsyncWrite for Dialed {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        context: &mut task::Context<'_>,
-        data: &[u8],
-    ) -> Poll<std::io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write(context, data)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut task::Context<'_>) -> Poll<std::io::Result<()>> {
-        Pin::new(&mut self.0).poll_flush(context)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut task::Context<'_>) -> Poll<std::io::Result<()>> {
-        Pin::new(&mut self.0).poll_shutdown(context)
-    }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use coracle_apimachinery::json::text;
-use coracle_webhook::kubeconfig_file::{Cluster, Context, Exec, User};
+use coracle_http::kubeconfig_file::{Cluster, Context, Exec, User};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use serde_json::{Value, json};
 use tokio::io::AsyncReadExt;

@@ -1,16 +1,15 @@
 //! Connections of browsers.
 
-use std::convert::Infallible;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::body::{Body, BoxError};
-use coracle_apiserver::transport::listener::accept;
-use coracle_http::places::{ConnectionLimits, ConnectionSlot, ConnectionSlots, Rank};
-use coracle_webhook::Stream;
-use http::Request;
-use hyper::body::Incoming;
-use hyper_util::rt::{TokioIo, TokioTimer};
+use coracle_http::listener::Connections;
+use coracle_http::places::{ConnectionLimits, ConnectionSlot, Rank};
+use coracle_http::server::{self, Service};
+use coracle_http::{Io, tls};
+use futures::FutureExt;
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::{Dashboard, routes};
@@ -25,33 +24,30 @@ const HEAD_MAX: usize = 128 << 10;
 impl Dashboard {
     /// Serves until the future is dropped.
     pub async fn serve(self: Arc<Self>, socket: TcpListener) {
-        let slots = ConnectionSlots::new(CONNECTIONS);
-        loop {
-            let Some((stream, peer)) = accept(&socket).await else { continue };
-            let (dashboard, slot) = (self.clone(), Arc::new(slots.enter(peer.ip())));
-            tokio::spawn(async move {
-                let served = Box::pin(dashboard.serve_connection(stream, slot.clone()));
-                if let Some(Err(error)) = slot.evicted().run_until_cancelled(served).await {
+        let serve = |stream, peer: SocketAddr, slot| {
+            let dashboard = self.clone();
+            async move {
+                if let Err(error) = dashboard.serve_connection(stream, slot).await {
                     tracing::debug!(%error, %peer, "connection to the dashboard failed");
                 }
-            });
-        }
+            }
+            .boxed()
+        };
+        Connections::new(CONNECTIONS).accept(socket, &serve).await;
     }
 
     async fn serve_connection(self: Arc<Self>, stream: TcpStream, slot: Arc<ConnectionSlot>) -> Result<(), BoxError> {
         stream.set_nodelay(true)?;
         let local = stream.local_addr()?.ip().to_canonical();
-        let stream: Box<dyn Stream> = match &self.certificate {
-            Some(own) => Box::new(tokio::time::timeout(HEAD_TIMEOUT, own.acceptor.accept(stream)).await??),
-            None => Box::new(stream),
-        };
+        let mut stream: Io = Box::new(stream);
+        if let Some(own) = &self.certificate {
+            let secured = tokio::time::timeout(HEAD_TIMEOUT, tls::accept(own.tls.clone(), stream)).await??;
+            stream = secured;
+        }
         slot.promote(Rank::Stranger);
-        let service = hyper::service::service_fn(move |request: Request<Incoming>| {
-            let (dashboard, slot) = (self.clone(), slot.clone());
-            async move { Ok::<_, Infallible>(routes::respond(dashboard, request.map(Body::new), local, slot).await) }
-        });
-        let mut builder = hyper::server::conn::http1::Builder::new();
-        builder.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(HEAD_MAX);
-        Ok(builder.serve_connection(TokioIo::new(stream), service).with_upgrades().await?)
+        let service =
+            Service::new(move |request| routes::respond(self.clone(), request.map(Body::new), local, slot.clone()));
+        let mut options = server::http1_options(Some(HEAD_TIMEOUT));
+        Ok(server::http1(options.max_buf_size(HEAD_MAX), stream, service).await?)
     }
 }

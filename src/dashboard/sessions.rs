@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use coracle_apimachinery::json::text_at;
 use coracle_apimachinery::status::Status;
-use coracle_webhook::kubeconfig::bearer;
+use coracle_http::kubeconfig::bearer;
 use http::{HeaderValue, StatusCode};
 use parking_lot::Mutex;
 use serde::Deserialize;

@@ -13,6 +13,7 @@ use coracle_apimachinery::json::text;
 use coracle_apimachinery::names;
 use coracle_apimachinery::status::Status;
 use coracle_common::query::Query;
+use coracle_http::websocket::Socket;
 use futures::{SinkExt, StreamExt};
 use http::{Request, StatusCode, header};
 use serde::Deserialize;
@@ -25,7 +26,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::screen::Screen;
 use crate::sessions::Session;
-use crate::socket::{self, HEARTBEAT, Socket};
+use crate::socket::{self, HEARTBEAT};
 use crate::{Dashboard, cluster};
 
 /// bash where the image has it, else sh.
@@ -74,7 +75,7 @@ pub(crate) async fn serve(dashboard: Arc<Dashboard>, session: Arc<Session>, targ
     };
     // The page may be gone.
     let _ = page.send(Message::text(json!({ "end": outcome }).to_string())).await;
-    let _ = page.close(None).await;
+    let _ = page.close().await;
 }
 
 async fn connect(dashboard: &Dashboard, session: &Session, Target(path): Target) -> Result<Socket, Status> {

@@ -6,11 +6,9 @@ use std::time::Duration;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::status::Status;
 use coracle_http::places::ConnectionSlot;
-use coracle_http::websocket;
+use coracle_http::websocket::{self, Socket};
 use http::{Request, Response};
 use hyper::upgrade::Upgraded;
-use hyper_util::rt::TokioIo;
-use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 
 use crate::sessions::Session;
@@ -20,11 +18,9 @@ pub(crate) const HEARTBEAT: Duration = Duration::from_secs(10);
 /// The largest message, in bytes.
 const MESSAGE_MAX: usize = 1 << 20;
 
-pub(crate) type Socket = WebSocketStream<TokioIo<Upgraded>>;
-
 pub(crate) async fn wrap(upgraded: Upgraded, role: Role) -> Socket {
     let config = WebSocketConfig::default().read_buffer_size(8 << 10).max_message_size(Some(MESSAGE_MAX));
-    Socket::from_raw_socket(TokioIo::new(upgraded), role, Some(config.max_frame_size(Some(MESSAGE_MAX)))).await
+    websocket::open(upgraded, role, Some(config.max_frame_size(Some(MESSAGE_MAX)))).await
 }
 
 /// Switches protocols and runs `serve` until it returns or the session ends. The socket keeps the place of its connection.

@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::status::Status;
+use coracle_http::websocket::Socket;
 use futures::{SinkExt, StreamExt};
 use http::{HeaderMap, HeaderValue, Method, header};
 use http_body_util::BodyExt;
@@ -21,7 +22,7 @@ use tokio_tungstenite::tungstenite::Message;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::sessions::Session;
-use crate::socket::{HEARTBEAT, Socket};
+use crate::socket::HEARTBEAT;
 use crate::{Dashboard, cluster, forward};
 
 const STREAMS_MAX: usize = 64;

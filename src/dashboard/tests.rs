@@ -1,4 +1,5 @@
 //! The server between a client and a fake API server that reports the requests it receives.
+#![allow(clippy::disallowed_methods, reason = "a peer that is independent of coracle-http")]
 
 use std::convert::Infallible;
 use std::net::SocketAddr;

@@ -1,10 +1,31 @@
-//! The server's side of the WebSocket handshake (RFC 6455 section 4.2), for whoever answers requests.
+//! The server's side of the WebSocket handshake (RFC 6455 section 4.2), and messages on an upgraded connection.
 
+use futures::future::BoxFuture;
+use futures::{Sink, Stream};
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
-use tokio_tungstenite::tungstenite::Utf8Bytes;
+use hyper::upgrade::Upgraded;
+use hyper_util::rt::TokioIo;
+use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
-use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Message};
+use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Message, Role, WebSocketConfig};
+use tokio_tungstenite::tungstenite::{Error, Utf8Bytes};
+
+/// Messages in both directions.
+pub trait Messages: Stream<Item = Result<Message, Error>> + Sink<Message, Error = Error> + Send + Unpin {}
+
+impl Messages for WebSocketStream<TokioIo<Upgraded>> {}
+
+/// An open WebSocket.
+pub type Socket = Box<dyn Messages>;
+
+/// The WebSocket on a connection that has switched protocols.
+#[allow(clippy::disallowed_methods, reason = "the one instantiation")]
+pub fn open(upgraded: Upgraded, role: Role, config: Option<WebSocketConfig>) -> BoxFuture<'static, Socket> {
+    Box::pin(
+        async move { Box::new(WebSocketStream::from_raw_socket(TokioIo::new(upgraded), role, config).await) as Socket },
+    )
+}
 
 /// Whether a request wants to become a WebSocket.
 #[must_use]

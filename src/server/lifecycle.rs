@@ -9,6 +9,7 @@ use coracle_apiserver::audit::Auditor;
 use coracle_apiserver::service::Parts;
 use coracle_apiserver::transport::protocols::{self, Protocols};
 use coracle_common::dns::resolve::Resolver;
+use coracle_http::proxy::Proxies;
 use coracle_node::upgrade::Upgrader;
 use coracle_raft::MembershipStatus;
 use coracle_system_controllers::{api_endpoints, flow_objects};
@@ -72,6 +73,7 @@ impl Server {
             resolver,
             plugins,
         )?;
+        use_proxies(&settings, &security, auditor.as_ref());
         settings.access.apply(&security);
         let api = ApiServer::new(Parts {
             backend,
@@ -189,6 +191,17 @@ impl Server {
     }
 }
 
+/// Webhooks and OIDC issuers outside the cluster are reached through the proxies of the environment.
+fn use_proxies(settings: &Settings, security: &Security, auditor: Option<&Auditor>) {
+    let mut proxies = Proxies::of_api_server(|name| std::env::var(name).ok());
+    proxies.except_cluster(&settings.cluster_domain, &settings.cluster_cidr, &settings.service_cidr);
+    let proxies = Arc::new(proxies);
+    if let Some(auditor) = auditor {
+        auditor.set_proxies(proxies.clone());
+    }
+    security.admission.dialer().set_proxies(proxies);
+}
+
 /// Connections of other servers go to the consensus engine, which answers removed ones that they are.
 fn serve_peers(cluster: &Cluster) -> protocols::Handler {
     let cluster = cluster.clone();
@@ -198,7 +211,7 @@ fn serve_peers(cluster: &Cluster) -> protocols::Handler {
             let Some(id) = identity.server_id() else {
                 return tracing::warn!(user = identity.user.name, %address, "only servers may use the peer API");
             };
-            cluster.node.serve_peer(Box::new(tls), id).await;
+            cluster.node.serve_peer(tls, id).await;
         }
         .boxed()
     })

@@ -7,19 +7,20 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use coracle_apimachinery::body::Body;
 use coracle_apiserver::transport::protocols;
 use coracle_auth::pki::{LeafRequest, LiveKeys, PkiError, Usage, server_name};
-use coracle_raft::{Connection, Dial, Peer};
+use coracle_http::Io;
+use coracle_http::client::{self, Http1Options};
+use coracle_http::tls::{self, ClientStream};
+use coracle_raft::{Dial, Peer};
 use futures::future::BoxFuture;
 use http::{Request, Response};
 use http_body_util::{BodyExt, Full, Limited};
-use hyper_util::rt::TokioIo;
 use parking_lot::RwLock;
 use rustls::ClientConfig;
 use rustls_pki_types::{ServerName, UnixTime};
 use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
-use tokio_rustls::client::TlsStream;
 
 /// How long TCP and TLS may take together.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -156,7 +157,7 @@ impl Peers {
         Ok(if speaks == PeerProtocol::Raft { tls.raft.clone() } else { tls.http.clone() })
     }
 
-    async fn reach(&self, id: u64, address: &str, speaks: PeerProtocol) -> io::Result<TlsStream<TcpStream>> {
+    async fn reach(&self, id: u64, address: &str, speaks: PeerProtocol) -> io::Result<ClientStream> {
         let name = ServerName::try_from(server_name::dns_name(id)).map_err(io::Error::other)?;
         let address: SocketAddr = address.parse().map_err(io::Error::other)?;
         self.connect(address, name, speaks).await
@@ -167,13 +168,13 @@ impl Peers {
         address: SocketAddr,
         name: ServerName<'static>,
         speaks: PeerProtocol,
-    ) -> io::Result<TlsStream<TcpStream>> {
+    ) -> io::Result<ClientStream> {
         let config = self.config(speaks)?;
         let work = async {
             let stream = TcpStream::connect(address).await?;
             stream.set_nodelay(true)?;
-            let stream = TlsConnector::from(config.clone()).connect(name, stream).await.map_err(name_other_ca)?;
-            if stream.get_ref().1.alpn_protocol() != config.alpn_protocols.first().map(Vec::as_slice) {
+            let stream = tls::connect(config.clone(), name, Box::new(stream)).await.map_err(name_other_ca)?;
+            if stream.session().alpn_protocol() != config.alpn_protocols.first().map(Vec::as_slice) {
                 return Err(io::Error::other("it does not support the peer protocol"));
             }
             Ok(stream)
@@ -222,11 +223,11 @@ fn name_other_ca(error: io::Error) -> io::Error {
 pub struct RaftDialer(pub Arc<Peers>);
 
 impl Dial for RaftDialer {
-    fn dial(&self, peer: &Peer) -> BoxFuture<'static, io::Result<Box<dyn Connection>>> {
+    fn dial(&self, peer: &Peer) -> BoxFuture<'static, io::Result<Io>> {
         let (peers, peer) = (self.0.clone(), peer.clone());
         Box::pin(async move {
             let stream = peers.reach(peer.id, &peer.address, PeerProtocol::Raft).await?;
-            Ok(Box::new(stream) as Box<dyn Connection>)
+            Ok(stream as Io)
         })
     }
 }
@@ -235,20 +236,13 @@ impl Dial for RaftDialer {
 ///
 /// # Errors
 /// The exchange breaks or takes too long.
-pub async fn exchange(stream: TlsStream<TcpStream>, request: Request<Full<Bytes>>) -> io::Result<Response<Bytes>> {
+pub async fn exchange(stream: ClientStream, request: Request<Full<Bytes>>) -> io::Result<Response<Bytes>> {
     let work = async {
-        let (mut sender, connection) =
-            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
-        let driver = tokio::spawn(connection);
-        let answer = async {
-            let response = sender.send_request(request).await.map_err(io::Error::other)?;
-            let (parts, body) = response.into_parts();
-            let body = Limited::new(body, MAX_ANSWER).collect().await.map_err(io::Error::other)?.to_bytes();
-            Ok(Response::from_parts(parts, body))
-        };
-        let answer = answer.await;
-        driver.abort();
-        answer
+        let sent = client::http1_once(Http1Options::new(), stream, request.map(Body::new));
+        let (response, _connection) = sent.await.map_err(io::Error::other)?;
+        let (parts, body) = response.into_parts();
+        let body = Limited::new(body, MAX_ANSWER).collect().await.map_err(io::Error::other)?.to_bytes();
+        Ok(Response::from_parts(parts, body))
     };
     let late = |_| Err(io::Error::new(io::ErrorKind::TimedOut, "the request timed out"));
     tokio::time::timeout(REQUEST_TIMEOUT, work).await.unwrap_or_else(late)

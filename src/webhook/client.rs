@@ -3,9 +3,9 @@
 use super::config::ClientConfig;
 use super::connections::Connections;
 use super::dial::{Dialer, Target};
-use super::kubeconfig::Kubeconfig;
 use super::tls::{self, Trust};
 use bytes::Bytes;
+use coracle_http::kubeconfig::Kubeconfig;
 use http::{Method, Request, Response, Uri, header};
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;

@@ -4,17 +4,17 @@ use super::dial::{Dialer, Target};
 use bytes::Bytes;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::error_chain::explain;
-use coracle_http::tls::HandshakeError;
+use coracle_http::Io;
+use coracle_http::client::{self, Http1Options, Http1Sender};
+use coracle_http::tls::{self, HandshakeError};
+use futures::future::BoxFuture;
 use http::{Request, Response};
 use hyper::body::Incoming;
-use hyper::client::conn::http1::{SendRequest, handshake};
-use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio_rustls::TlsConnector;
 
 /// Connections that are kept while nobody needs them.
 const IDLE_MAX: usize = 8;
@@ -26,14 +26,14 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The way to one server. Each connection carries one request at a time.
 pub struct Connections {
     target: Target,
-    tls: Option<(TlsConnector, ServerName<'static>)>,
-    idle: Mutex<Vec<(SendRequest<Body>, Instant)>>,
+    tls: Option<(Arc<ClientConfig>, ServerName<'static>)>,
+    idle: Mutex<Vec<(Http1Sender, Instant)>>,
 }
 
 impl Connections {
     /// Connects when it is called; the server must prove to have this name.
     pub fn new(target: Target, name: ServerName<'static>, tls: Arc<ClientConfig>) -> Connections {
-        Connections { target, tls: Some((tls.into(), name)), idle: Mutex::default() }
+        Connections { target, tls: Some((tls, name)), idle: Mutex::default() }
     }
 
     /// Plain HTTP, for a server on this machine.
@@ -82,7 +82,7 @@ impl Connections {
         sender.send_request(request).await.map_err(|error| explain(&error))
     }
 
-    fn take_idle(&self) -> Option<SendRequest<Body>> {
+    fn take_idle(&self) -> Option<Http1Sender> {
         let mut idle = self.idle.lock();
         idle.retain(|(sender, since)| !sender.is_closed() && since.elapsed() < IDLE_TIMEOUT);
         let at = idle.iter().rposition(|(sender, _)| sender.is_ready())?;
@@ -90,22 +90,30 @@ impl Connections {
     }
 
     /// It is ready again when its answer has been read.
-    fn keep(&self, sender: SendRequest<Body>) {
+    fn keep(&self, sender: Http1Sender) {
         let mut idle = self.idle.lock();
         if idle.len() < IDLE_MAX {
             idle.push((sender, Instant::now()));
         }
     }
 
-    async fn connect(&self, dialer: &Dialer) -> Result<SendRequest<Body>, String> {
-        let mut stream = dialer.dial(&self.target).await?;
-        if let Some((tls, name)) = &self.tls {
-            let secured = tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.connect(name.clone(), stream)).await;
-            let secured = secured.map_err(|_| "net/http: TLS handshake timeout".to_owned())?;
-            stream = Box::new(secured.map_err(|error| HandshakeError::from(error).to_string())?);
-        }
-        let (sender, connection) = handshake(TokioIo::new(stream)).await.map_err(|error| explain(&error))?;
-        tokio::spawn(connection.with_upgrades());
-        Ok(sender)
+    /// Boxed, so that it is not compiled again in each crate that calls a webhook.
+    fn connect<'a>(&'a self, dialer: &'a Dialer) -> BoxFuture<'a, Result<Http1Sender, String>> {
+        Box::pin(async move {
+            let stream: Io = match &self.tls {
+                None => dialer.dial(&self.target).await?,
+                Some((config, name)) => {
+                    let handshake =
+                        tls::connect(config.clone(), name.clone(), dialer.dial_https(&self.target, config).await?);
+                    match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await {
+                        Ok(Ok(stream)) => stream,
+                        Ok(Err(error)) => return Err(HandshakeError::from(error).to_string()),
+                        Err(_) => return Err("net/http: TLS handshake timeout".to_owned()),
+                    }
+                }
+            };
+            let (sender, _) = client::http1(Http1Options::new(), stream).await.map_err(|error| explain(&error))?;
+            Ok(sender)
+        })
     }
 }

@@ -3,13 +3,16 @@
 
 use super::endpoints::{self, Endpoints, Pod, is_reachable};
 use coracle_common::dns::resolve::Resolver;
+use coracle_http::Io;
+use coracle_http::connect::Connector;
+use coracle_http::proxy::Proxies;
 use coracle_storage::objects::Objects;
 use futures::future::BoxFuture;
 use rand::seq::SliceRandom;
+use rustls::ClientConfig;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
 /// How long one address has to accept a connection before the next is tried.
@@ -24,18 +27,13 @@ pub enum Target {
     Host { host: String, port: u16 },
 }
 
-/// A connection, however it was made.
-pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
-
 /// The way to pods for a server that is not in their network itself: through their nodes.
 pub trait PodNetwork: Send + Sync {
     /// Whether this machine is in the pods' network.
     fn is_here(&self) -> bool;
 
     /// Connects to a port of a pod.
-    fn connect<'a>(&'a self, pod: &'a Pod, port: u16) -> BoxFuture<'a, Result<Box<dyn Stream>, String>>;
+    fn connect<'a>(&'a self, pod: &'a Pod, port: u16) -> BoxFuture<'a, Result<Io, String>>;
 }
 
 /// Makes connections. Cheap to clone.
@@ -44,12 +42,13 @@ pub struct Dialer {
     objects: Objects,
     resolver: Resolver,
     pods: Arc<OnceLock<Arc<dyn PodNetwork>>>,
+    proxies: Arc<OnceLock<Arc<Proxies>>>,
 }
 
 impl Dialer {
     /// Finds Services in `objects` and other names with `resolver`.
     pub fn new(objects: Objects, resolver: Resolver) -> Dialer {
-        Dialer { objects, resolver, pods: Arc::default() }
+        Dialer { objects, resolver, pods: Arc::default(), proxies: Arc::default() }
     }
 
     /// Says how pods are reached; only the first call counts. Before that they are reached directly.
@@ -58,13 +57,32 @@ impl Dialer {
         let _ = self.pods.set(pods);
     }
 
+    /// Sets the proxies for hosts; only the first call counts. Services never use one.
+    pub fn set_proxies(&self, proxies: Arc<Proxies>) {
+        let _ = self.proxies.set(proxies);
+    }
+
+    /// As [`Dialer::dial`], but through the proxy for HTTPS if one applies. `tls` is for a proxy that needs it.
+    pub(crate) async fn dial_https(&self, target: &Target, tls: &Arc<ClientConfig>) -> Result<Io, String> {
+        if let (Target::Host { host, port }, Some(proxies)) = (target, self.proxies.get()) {
+            let address = host_and_port(host, *port);
+            let url = format!("https://{address}").parse().map_err(|error| format!("dial tcp {address}: {error}"))?;
+            if let Some(proxy) = proxies.find(&url).map_err(|error| error.to_string())? {
+                let connector = Connector::new(Arc::new(self.resolver.clone()), proxies.clone(), tls.clone());
+                let tunnel = connector.tunnel(proxy, &address).await;
+                return tunnel.map_err(|error| format!("proxyconnect {proxy}: {error}"));
+            }
+        }
+        self.dial(target).await
+    }
+
     /// Where Services are looked up.
     pub fn objects(&self) -> &Objects {
         &self.objects
     }
 
     async fn lookup(&self, host: &str, port: u16) -> Result<Vec<SocketAddr>, String> {
-        let shown = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
+        let shown = host_and_port(host, port);
         self.resolver.resolve(&shown).await.map_err(|error| format!("dial tcp: lookup {host}: {error}"))
     }
 
@@ -72,7 +90,7 @@ impl Dialer {
     ///
     /// # Errors
     /// There is none, or none of them takes the connection.
-    pub async fn dial(&self, target: &Target) -> Result<Box<dyn Stream>, String> {
+    pub async fn dial(&self, target: &Target) -> Result<Io, String> {
         let addresses: Vec<(SocketAddr, Option<Pod>)> = match target {
             Target::Service { namespace, name, port } => {
                 match endpoints::of_service(&self.objects, namespace, name, *port).map_err(|why| why.to_string())? {
@@ -106,22 +124,22 @@ impl Dialer {
 ///
 /// # Errors
 /// Nobody takes the connection.
-pub async fn reach(
-    network: Option<&dyn PodNetwork>,
-    address: SocketAddr,
-    pod: Option<&Pod>,
-) -> Result<Box<dyn Stream>, String> {
+pub async fn reach(network: Option<&dyn PodNetwork>, address: SocketAddr, pod: Option<&Pod>) -> Result<Io, String> {
     match (network.filter(|pods| !pods.is_here()), pod) {
         (Some(pods), Some(pod)) => pods.connect(pod, address.port()).await,
         _ => connect(address).await,
     }
 }
 
+fn host_and_port(host: &str, port: u16) -> String {
+    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+}
+
 fn plain(addresses: Vec<SocketAddr>) -> Vec<(SocketAddr, Option<Pod>)> {
     addresses.into_iter().map(|address| (address, None)).collect()
 }
 
-async fn connect(address: SocketAddr) -> Result<Box<dyn Stream>, String> {
+async fn connect(address: SocketAddr) -> Result<Io, String> {
     // `connection refused` instead of `Connection refused (os error 111)`.
     let text = |error: std::io::Error| {
         format!("connect: {}", error.to_string().split(" (os error").next().unwrap_or_default().to_lowercase())

@@ -9,8 +9,6 @@
 //! | file | what it holds |
 //! | --- | --- |
 //! | [`config`] | [`ClientConfig`]: `url` or `service`, and the authority that must vouch for it |
-//! | [`kubeconfig`] | the same as a file, with credentials, for webhooks that the administrator configures |
-//! | [`kubeconfig_file`] | the entries of such files, and the choice of a context |
 //! | [`dial`], [`endpoints`] | [`Dialer`]: from a URL or a Service to a connection |
 //! | [`connections`] | [`Connections`] to one server, which are kept |
 //! | [`client`] | [`Client`]: calls of a webhook |
@@ -22,8 +20,6 @@ pub mod config;
 pub mod connections;
 pub mod dial;
 pub mod endpoints;
-pub mod kubeconfig;
-pub mod kubeconfig_file;
 pub mod tls;
 
 #[cfg(any(test, feature = "testing"))]
@@ -35,5 +31,5 @@ mod tests;
 pub use client::{Client, url_of};
 pub use config::{ClientConfig, ServiceReference};
 pub use connections::Connections;
-pub use dial::{Dialer, PodNetwork, Stream, Target};
+pub use dial::{Dialer, PodNetwork, Target};
 pub use endpoints::Pod;

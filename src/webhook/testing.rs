@@ -1,4 +1,5 @@
 //! HTTPS servers in pods, for tests: the pod network leads to a function.
+#![allow(clippy::disallowed_methods, reason = "a peer that is independent of coracle-http")]
 
 use super::dial::{PodNetwork, Stream};
 use super::endpoints::Pod;

@@ -1,10 +1,13 @@
+#![allow(clippy::disallowed_methods, reason = "a peer that is independent of coracle-http")]
+
 use super::client::Client;
-use super::config::ClientConfig;
+use super::config::{ClientConfig, ServiceReference};
 use super::dial::Dialer;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use coracle_common::dns::resolve::Resolver;
+use coracle_http::testing::MockProxy;
 use coracle_storage::objects::testing::World;
 use rustls_pki_types::PrivatePkcs8KeyDer;
 use std::sync::Arc;
@@ -17,19 +20,21 @@ use tokio_rustls::TlsAcceptor;
 /// A webhook on this machine that answers every request with these bytes, again and again if it is `endless`.
 struct Hook {
     config: ClientConfig,
+    address: std::net::SocketAddr,
     connections: Arc<AtomicUsize>,
 }
 
 impl Hook {
     async fn start(answer: String, endless: bool) -> Hook {
-        let own = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+        let own = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned(), "hook.invalid".to_owned()]).unwrap();
         let key = PrivatePkcs8KeyDer::from(own.signing_key.serialize_der()).into();
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let tls = rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
         let tls = tls.with_no_client_auth().with_single_cert(vec![own.cert.der().clone()], key).unwrap();
         let acceptor = TlsAcceptor::from(Arc::new(tls));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let url = Some(format!("https://{}/check", listener.local_addr().unwrap()));
+        let address = listener.local_addr().unwrap();
+        let url = Some(format!("https://{address}/check"));
         let config = ClientConfig { url, service: None, ca_bundle: Some(STANDARD.encode(own.cert.pem())) };
         let connections = Arc::new(AtomicUsize::new(0));
         let count = connections.clone();
@@ -54,7 +59,7 @@ impl Hook {
                 });
             }
         });
-        Hook { config, connections }
+        Hook { config, address, connections }
     }
 
     async fn call(&self, client: &Client, timeout: Duration) -> Result<Bytes, String> {
@@ -105,5 +110,31 @@ async fn only_the_configured_authority_vouches() {
     let other = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     hook.config.ca_bundle = Some(STANDARD.encode(other.cert.pem()));
     let error = hook.ask().await.unwrap_err();
+    assert!(error.contains("failed to verify certificate"), "{error}");
+}
+
+#[tokio::test]
+async fn only_hosts_outside_the_cluster_are_called_through_the_proxy() {
+    let hook = Hook::start(answer("200 OK", "{}"), false).await;
+    let proxy = MockProxy::start(hook.address).await;
+    let dialer = Dialer::new(World::new().objects, Resolver::new("/dev/null".into()));
+    let call = async |config: &ClientConfig| Client::new(config).unwrap().get(&dialer, Duration::from_secs(60)).await;
+    let at = |host: &str| ClientConfig { url: Some(format!("https://{host}/")), ..hook.config.clone() };
+    assert!(call(&at("hook.invalid")).await.unwrap_err().contains("lookup hook.invalid"));
+
+    dialer.set_proxies(proxy.named_by("HTTPS_PROXY"));
+    assert_eq!(call(&hook.config).await.unwrap(), "{}");
+    let service: ServiceReference = serde_json::from_str(r#"{"namespace": "a", "name": "hook"}"#).unwrap();
+    let error = call(&ClientConfig { url: None, service: Some(service), ca_bundle: None }).await.unwrap_err();
+    assert!(error.contains("service \"hook\" not found"), "{error}");
+    assert!(proxy.heads().is_empty(), "loopback and Services are reached directly");
+
+    assert_eq!(call(&at("hook.invalid")).await.unwrap(), "{}");
+    let head = &proxy.heads()[0];
+    assert!(
+        head.starts_with("CONNECT hook.invalid:443 ") && head.contains("Proxy-Authorization: Basic dTpw"),
+        "{head}"
+    );
+    let error = call(&at("other.invalid")).await.unwrap_err();
     assert!(error.contains("failed to verify certificate"), "{error}");
 }

@@ -26,18 +26,9 @@ pub fn config(trust: Trust<'_>, own: Option<&OwnCertificate>) -> Result<Arc<Clie
     let trust = match trust {
         Trust::Authorities(bundle) => {
             let pem = STANDARD.decode(bundle.unwrap_or_default()).map_err(|_| "caBundle is not valid base64")?;
-            of_bundle(&pem).ok_or("unable to load root certificates: unable to parse bytes as PEM block")?
+            tls::Trust::of_bundle(&pem).ok_or("unable to load root certificates: unable to parse bytes as PEM block")?
         }
         Trust::Anybody => tls::Trust::Anybody,
     };
     tls::config(trust, own).map_err(|error| error.to_string())
-}
-
-/// A bundle replaces the machine's roots unless it is empty. `None` when it holds no certificate.
-pub(crate) fn of_bundle(pem: &[u8]) -> Option<tls::Trust> {
-    if pem.is_empty() {
-        return Some(tls::Trust::SystemAnd(Vec::new()));
-    }
-    let roots = tls::certificates(pem);
-    (!roots.is_empty()).then_some(tls::Trust::Only(roots))
 }

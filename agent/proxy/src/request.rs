@@ -1,18 +1,18 @@
 //! The path of one request: checks, route, filters, backend.
 
 use std::borrow::Cow;
-use std::convert::Infallible;
 use std::net::IpAddr;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 
+use coracle_apimachinery::body::Body;
+use coracle_http::Io;
+use coracle_http::server::Service;
 use coracle_routes::table::Affinity;
 use http::header::{CONNECTION, COOKIE, HOST, PROXY_AUTHORIZATION, SET_COOKIE, TRANSFER_ENCODING, UPGRADE};
 use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{HeaderValue, Method, StatusCode, Uri, Version};
-use http_body::Body;
+use http_body::Body as _;
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
@@ -22,29 +22,15 @@ use crate::headers::{self, X_FORWARDED_FOR, X_FORWARDED_HOST, X_FORWARDED_PORT, 
 use crate::record::Record;
 use crate::response::{self, Response};
 use crate::router::{Backend, Route};
-use crate::server::{Connection, Io};
+use crate::server::Connection;
 use crate::timer::FOREVER;
 use crate::upload::Upload;
 use crate::upstream::{Failure, Outgoing, Payload, Policy, forward};
 use crate::{path, tunnel};
 
 /// The service of one connection.
-#[derive(Clone)]
-pub(crate) struct Handler(pub Arc<Connection>);
-
-impl tower::Service<http::Request<Incoming>> for Handler {
-    type Response = Response;
-    type Error = Infallible;
-    /// Boxed, so that an idle connection does not hold its memory.
-    type Future = Pin<Box<dyn Future<Output = Result<Response, Infallible>> + Send>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: http::Request<Incoming>) -> Self::Future {
-        Box::pin(handle(self.0.clone(), request))
-    }
+pub(crate) fn service(connection: Arc<Connection>) -> Service {
+    Service::new(move |request| handle(connection.clone(), request))
 }
 
 /// A request that has a route.
@@ -72,7 +58,7 @@ struct Upgraded {
     idle: std::time::Duration,
 }
 
-async fn handle(connection: Arc<Connection>, request: http::Request<Incoming>) -> Result<Response, Infallible> {
+async fn handle(connection: Arc<Connection>, request: http::Request<Incoming>) -> http::Response<Body> {
     let (parts, body) = request.into_parts();
     let (is_http1, is_head) = (parts.version < Version::HTTP_2, parts.method == Method::HEAD);
     let is_grpc = !is_http1 && headers::is_grpc(&parts.headers);
@@ -99,7 +85,7 @@ async fn handle(connection: Arc<Connection>, request: http::Request<Incoming>) -
     if let Some(Upgraded { client, backend, idle }) = upgraded {
         connection.mark_upgraded();
         tokio::spawn(tunnel::forward_upgraded(client, backend, idle, record));
-        return Ok(response);
+        return response.map(Body::new);
     }
     // hyper closes a connection with an unread body only after it has sent the head, which would promise to keep it open.
     must_close |= has_body && record.backend.is_none();
@@ -112,7 +98,7 @@ async fn handle(connection: Arc<Connection>, request: http::Request<Incoming>) -
     }
     record.progress(false);
     response.body_mut().record = Some(record);
-    Ok(response)
+    response.map(Body::new)
 }
 
 /// Refuses what another server could frame differently.

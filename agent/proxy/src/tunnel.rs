@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_http::Io;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
@@ -12,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::record::Record;
 use crate::router::Stream;
-use crate::server::{Connection, Io};
+use crate::server::Connection;
 use crate::upstream::{DEFAULT_READ_TIMEOUT, Failure, connect_stream};
 
 /// A buffer starts small, since most tunnels are nearly silent, and doubles whenever a read fills it.

@@ -169,6 +169,13 @@ impl From<Bytes> for RequestBody {
     }
 }
 
+impl From<RequestBody> for coracle_apimachinery::body::Body {
+    /// Only an upload needs an allocation.
+    fn from(body: RequestBody) -> Self {
+        if body.rest.is_some() { Self::new(body) } else { Self::full(body.first) }
+    }
+}
+
 impl Body for RequestBody {
     type Data = Bytes;
     type Error = Incomplete;

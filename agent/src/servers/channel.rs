@@ -1,14 +1,12 @@
 //! One HTTP/2 connection to one server. Closing it ends all that runs on it, so that watches go on elsewhere.
 
-use std::future::Future;
 use std::time::Duration;
 
-use bytes::Bytes;
+use coracle_apimachinery::body::Body;
+use coracle_http::Executor;
+use coracle_http::client::{self, Http2Sender};
 use http::{Request, Response, StatusCode, Version};
-use http_body_util::Full;
 use hyper::body::Incoming;
-use hyper::client::conn::http2;
-use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio_util::sync::CancellationToken;
 
 use super::dial::{DialError, Dialer, Protocol};
@@ -41,22 +39,11 @@ pub struct Channel {
     pub address: String,
     /// Tells connections apart.
     id: u64,
-    sender: http2::SendRequest<Full<Bytes>>,
+    sender: Http2Sender,
     /// Cancelled when the connection takes no more requests.
     ended: CancellationToken,
     /// Ends everything on the connection.
     kill: CancellationToken,
-}
-
-/// Spawns what hyper needs for a connection in the scope of that connection.
-#[derive(Clone)]
-struct Scope(CancellationToken);
-
-impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for Scope {
-    fn execute(&self, future: F) {
-        let kill = self.0.clone();
-        tokio::spawn(async move { kill.run_until_cancelled(future).await });
-    }
 }
 
 impl Channel {
@@ -67,15 +54,14 @@ impl Channel {
     pub async fn open(dialer: &Dialer, address: &str) -> Result<Channel, ChannelError> {
         let stream = dialer.dial(address, Protocol::Api).await?;
         let (kill, ended) = (CancellationToken::new(), CancellationToken::new());
-        let mut builder = http2::Builder::new(Scope(kill.clone()));
-        builder
-            .timer(TokioTimer::new())
+        let mut options = client::http2_options(Executor::scoped(kill.clone()));
+        options
             .keep_alive_interval(PING.0)
             .keep_alive_timeout(PING.1)
             .keep_alive_while_idle(true)
             .initial_stream_window_size(WINDOW.0)
             .initial_connection_window_size(WINDOW.1);
-        let (sender, connection) = builder.handshake(TokioIo::new(stream)).await.map_err(ChannelError::Http)?;
+        let (sender, connection) = client::http2(options, stream).await.map_err(ChannelError::Http)?;
         let (killed, over, name) = (kill.clone(), ended.clone(), address.to_owned());
         tokio::spawn(async move {
             if let Some(Err(error)) = killed.run_until_cancelled(connection).await {
@@ -114,8 +100,8 @@ impl Channel {
     /// The request comes back when nothing of it was sent.
     pub async fn send(
         &self,
-        mut request: Request<Full<Bytes>>,
-    ) -> Result<Response<Incoming>, (hyper::Error, Option<Request<Full<Bytes>>>)> {
+        mut request: Request<Body>,
+    ) -> Result<Response<Incoming>, (hyper::Error, Option<Request<Body>>)> {
         let path = request.uri().path_and_query().map_or("/", http::uri::PathAndQuery::as_str);
         if let Ok(uri) = format!("https://{}{path}", coracle_common::join::protocol::SERVER_NAME).parse() {
             *request.uri_mut() = uri;
@@ -144,7 +130,7 @@ impl Channel {
     /// # Errors
     /// No response at all.
     pub async fn readiness(&self) -> Result<StatusCode, ChannelError> {
-        let mut request = Request::new(Full::default());
+        let mut request = Request::new(Body::empty());
         *request.uri_mut() = http::Uri::from_static("/readyz");
         let answer = tokio::time::timeout(READY_TIMEOUT, self.send(request)).await;
         let answer = answer.map_err(|_| ChannelError::Timeout)?.map_err(|(error, _)| ChannelError::Http(error))?;

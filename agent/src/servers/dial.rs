@@ -7,12 +7,11 @@ use std::time::Duration;
 
 use coracle_common::dns::resolve::{ResolveError, Resolver};
 use coracle_common::join::protocol::SERVER_NAME;
+use coracle_http::tls::{self, ClientStream};
 use parking_lot::RwLock;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
-use tokio_rustls::client::TlsStream;
 
 use super::identity::NodeIdentity;
 
@@ -104,7 +103,7 @@ impl Dialer {
     ///
     /// # Errors
     /// See [`DialError`].
-    pub async fn dial(&self, address: &str, protocol: Protocol) -> Result<TlsStream<TcpStream>, DialError> {
+    pub async fn dial(&self, address: &str, protocol: Protocol) -> Result<ClientStream, DialError> {
         let config = match protocol {
             Protocol::Api => self.tls.read().api.clone(),
             Protocol::Link => self.tls.read().link.clone(),
@@ -144,15 +143,15 @@ impl Tls {
     }
 }
 
-async fn connect(config: &Arc<ClientConfig>, address: SocketAddr) -> Result<TlsStream<TcpStream>, DialError> {
+async fn connect(config: &Arc<ClientConfig>, address: SocketAddr) -> Result<ClientStream, DialError> {
     let failed = |source| DialError::Connect { address, source };
     let stream = TcpStream::connect(address).await.map_err(failed)?;
     stream.set_nodelay(true).map_err(failed)?;
     let name = ServerName::try_from(SERVER_NAME).map_err(|error| failed(std::io::Error::other(error)))?;
-    let stream = TlsConnector::from(config.clone()).connect(name, stream).await;
+    let stream = tls::connect(config.clone(), name, Box::new(stream)).await;
     let stream =
         stream.map_err(|error| if is_of_other_ca(&error) { DialError::OtherCa(address) } else { failed(error) })?;
-    let agreed = stream.get_ref().1.alpn_protocol();
+    let agreed = stream.session().alpn_protocol();
     if agreed != config.alpn_protocols.first().map(Vec::as_slice) {
         return Err(DialError::Protocol(address));
     }

@@ -17,14 +17,12 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::client::{Backoff, Client, WaitForServer};
 use coracle_apimachinery::error_chain::explain;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use http::{Method, Request, Response};
-use http_body_util::Full;
 use hyper::body::Incoming;
 use rand::seq::SliceRandom;
 use tokio::sync::{Notify, watch};
@@ -122,7 +120,7 @@ impl Pool {
         let patient = parts.extensions.get::<WaitForServer>().is_some();
         let body = body.collect(usize::MAX).await.map_err(|error| PoolError::Request(error.into()))?;
         let request = || {
-            let mut request = Request::new(Full::new(body.clone()));
+            let mut request = Request::new(Body::full(body.clone()));
             *request.method_mut() = parts.method.clone();
             *request.uri_mut() = parts.uri.clone();
             *request.headers_mut() = parts.headers.clone();
@@ -291,7 +289,7 @@ struct Failure {
 
 fn attempt(
     channel: &Channel,
-    request: Request<Full<Bytes>>,
+    request: Request<Body>,
     safe: bool,
 ) -> impl Future<Output = Result<Response<Incoming>, Failure>> {
     let server = channel.address.clone();

@@ -1,4 +1,5 @@
 //! etcd on loopback, and as much of its gRPC as puts, gets and watches take.
+#![allow(clippy::disallowed_methods, reason = "a peer that is independent of coracle-http")]
 
 use std::path::Path;
 use std::process::{Child, Command, Stdio};

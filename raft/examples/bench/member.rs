@@ -9,7 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_raft::{Connection, Dial, Node, Options, Peer};
+use coracle_http::Io;
+use coracle_raft::{Dial, Node, Options, Peer};
 use coracle_store::{Op, Txn, WatchRequest};
 use futures::future::BoxFuture;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -87,13 +88,13 @@ struct Tcp {
 }
 
 impl Dial for Tcp {
-    fn dial(&self, peer: &Peer) -> BoxFuture<'static, io::Result<Box<dyn Connection>>> {
+    fn dial(&self, peer: &Peer) -> BoxFuture<'static, io::Result<Io>> {
         let (own, address) = (self.own, peer.address.parse::<SocketAddr>());
         Box::pin(async move {
             let mut stream = TcpStream::connect(address.map_err(io::Error::other)?).await?;
             stream.set_nodelay(true)?;
             stream.write_u64(own).await?;
-            Ok(Box::new(stream) as Box<dyn Connection>)
+            Ok(Box::new(stream) as Io)
         })
     }
 }

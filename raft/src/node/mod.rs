@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use coracle_http::Io;
 use coracle_store::{Command, Response, Store, Txn, TxnResponse};
 #[cfg(test)]
 use openraft::async_runtime::WatchReceiver;
@@ -29,7 +30,7 @@ use crate::member::Hold;
 use crate::members::{Change, MemberState, Members, MembershipError, transfer};
 use crate::membership::Peer;
 use crate::peers::server::{Serving, serve};
-use crate::peers::{Connection, MembershipStatus, Peers};
+use crate::peers::{MembershipStatus, Peers};
 use crate::propose::{ProposeError, Proposer};
 use crate::read::Reads;
 use crate::snapshot::{self, SnapshotError};
@@ -256,7 +257,7 @@ impl Node {
 
     /// Serves one connection of a peer until it ends or this node stops. The caller has verified that the other end is
     /// this peer.
-    pub async fn serve_peer(&self, stream: Box<dyn Connection>, peer: u64) {
+    pub async fn serve_peer(&self, stream: Io, peer: u64) {
         let mut closing = self.inner.closing.subscribe();
         let serving = self.inner.serving.clone();
         tokio::select! {

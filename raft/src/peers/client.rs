@@ -5,9 +5,8 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use coracle_apimachinery::body::Body;
 use futures::{Stream, StreamExt};
-use http_body_util::{BodyExt, StreamBody};
-use hyper::body::Frame;
 use openraft::OptionalSend;
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
@@ -100,7 +99,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
             let input = futures::stream::once(futures::future::ready(first)).chain(input);
             let peers = self.peers.clone();
             let input = input.take_while(move |_| futures::future::ready(!peers.muted.load(Ordering::Relaxed)));
-            let body = StreamBody::new(input.map(|request| Ok(Frame::data(append_frame(&request))))).boxed_unsync();
+            let body = Body::stream(input.map(|request| Ok(append_frame(&request))));
             let answer = self.peers.send(self.target, Lane::Log, "/raft/append", body).await.map_err(failed)?;
             let (peers, target) = (self.peers.clone(), self.target);
             let answers = frames(answer.into_body()).map(move |frame| {

@@ -5,18 +5,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use http_body_util::combinators::UnsyncBoxBody;
-use http_body_util::{BodyExt, Full};
+use coracle_apimachinery::body::Body;
+use coracle_http::Executor;
+use coracle_http::client::{self, Http2Sender};
+use http_body_util::BodyExt;
 use hyper::body::Incoming;
-use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper::{Request, Response, StatusCode};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use tokio::task::AbortHandle;
 
 use super::{Peers, Refused};
-
-/// What a request or an answer carries.
-pub(crate) type Body = UnsyncBoxBody<Bytes, io::Error>;
 
 /// Time for a connection to be made, greeting included.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -62,7 +59,7 @@ struct State {
 }
 
 struct Connection {
-    requests: SendRequest<Body>,
+    requests: Http2Sender,
     driver: AbortHandle,
 }
 
@@ -70,10 +67,6 @@ impl Drop for Connection {
     fn drop(&mut self) {
         self.driver.abort();
     }
-}
-
-pub(crate) fn full(bytes: Bytes) -> Body {
-    Full::new(bytes).map_err(|never| match never {}).boxed_unsync()
 }
 
 impl Link {
@@ -116,11 +109,11 @@ impl Link {
 
     /// Sends a request and reads all of the answer.
     pub async fn call(&self, peers: &Arc<Peers>, path: &'static str, body: Bytes) -> Result<Bytes, CallError> {
-        let answer = self.send(peers, path, full(body)).await?;
+        let answer = self.send(peers, path, Body::full(body)).await?;
         read_all(answer.into_body()).await.map_err(|error| CallError::Lost(error.to_string()))
     }
 
-    async fn requests(&self, peers: &Arc<Peers>) -> Result<SendRequest<Body>, CallError> {
+    async fn requests(&self, peers: &Arc<Peers>) -> Result<Http2Sender, CallError> {
         let mut state = self.state.clone().lock_owned().await;
         if let Some(connection) = &state.connection
             && !connection.requests.is_closed()
@@ -144,7 +137,7 @@ impl Link {
 }
 
 impl State {
-    fn note(&mut self, peer: u64, connected: Result<Connection, CallError>) -> Result<SendRequest<Body>, CallError> {
+    fn note(&mut self, peer: u64, connected: Result<Connection, CallError>) -> Result<Http2Sender, CallError> {
         match connected {
             Ok(connection) => {
                 let requests = connection.requests.clone();
@@ -170,21 +163,19 @@ impl State {
 async fn connect(peer: u64, peers: &Peers) -> Result<Connection, CallError> {
     let not_sent = |error: &dyn std::fmt::Display| CallError::NotSent(error.to_string());
     let stream = peers.dial(peer).await.map_err(|e| not_sent(&e))?;
-    let handshake = Builder::new(TokioExecutor::new())
-        .timer(TokioTimer::new())
+    let mut options = client::http2_options(Executor::default());
+    options
         .keep_alive_interval(KEEP_ALIVE_INTERVAL)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
         .initial_stream_window_size(STREAM_WINDOW)
-        .initial_connection_window_size(CONNECTION_WINDOW)
-        .handshake(TokioIo::new(stream))
-        .await;
-    let (mut requests, driver) = handshake.map_err(|e| not_sent(&describe(&e)))?;
+        .initial_connection_window_size(CONNECTION_WINDOW);
+    let (mut requests, driver) = client::http2(options, stream).await.map_err(|e| not_sent(&describe(&e)))?;
     let driver = tokio::spawn(async move {
         // Its end shows at the requests.
         let _ = driver.await;
     });
     let connection = Connection { requests: requests.clone(), driver: driver.abort_handle() };
-    let request = Request::post("http://peer/hello").body(full(peers.hello_to(peer).into()));
+    let request = Request::post("http://peer/hello").body(Body::full(peers.hello_to(peer)));
     let request = request.map_err(|e| not_sent(&e))?;
     let answer = requests.send_request(request).await.map_err(|e| not_sent(&describe(&e)))?;
     if answer.status().is_success() {

@@ -25,12 +25,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use coracle_apimachinery::body::Body;
+use coracle_http::Io;
 use futures::future::BoxFuture;
 use hyper::body::Incoming;
 use hyper::{Response, StatusCode};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 
 use self::link::{CallError, Link, read_all};
@@ -39,11 +40,6 @@ use crate::entry::Membership;
 use crate::member::Identity;
 use crate::membership::{Contact, Peer};
 
-/// A byte stream to a peer, authenticated and encrypted by whoever made it.
-pub trait Connection: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Connection for T {}
-
 /// Makes connections to peers.
 pub trait Dial: Send + Sync {
     /// Connects to exactly this member: the caller relies on the other end being who `peer.id` says, not only on the
@@ -51,7 +47,7 @@ pub trait Dial: Send + Sync {
     ///
     /// # Errors
     /// It can't be reached, or somebody else answers.
-    fn dial(&self, peer: &Peer) -> BoxFuture<'static, io::Result<Box<dyn Connection>>>;
+    fn dial(&self, peer: &Peer) -> BoxFuture<'static, io::Result<Io>>;
 }
 
 /// What the others think of this member.
@@ -232,7 +228,7 @@ impl Peers {
     }
 
     /// A new connection, regardless of the links and their backoff.
-    pub async fn dial(&self, id: u64) -> io::Result<Box<dyn Connection>> {
+    pub async fn dial(&self, id: u64) -> io::Result<Io> {
         let Some(dial) = &self.dial else { return Err(io::Error::other("this member has no peer transport")) };
         let known = self.known(id, None);
         let mut peer = known.peer.lock().clone();
@@ -294,7 +290,7 @@ impl Peers {
         id: u64,
         lane: Lane,
         path: &'static str,
-        body: link::Body,
+        body: Body,
     ) -> Result<Response<Incoming>, CallError> {
         let known = self.known(id, None);
         let link = if lane == Lane::Log { &known.log } else { &known.bulk };

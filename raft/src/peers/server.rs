@@ -1,6 +1,5 @@
 //! What peers ask of this member, on connections that they made.
 
-use std::convert::Infallible;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -8,18 +7,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_apimachinery::body::Body;
+use coracle_http::Io;
+use coracle_http::server::{self, Service};
 use futures::StreamExt;
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::{Frame, Incoming};
-use hyper::server::conn::http2::Builder;
-use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use openraft::async_runtime::WatchReceiver;
 
-use super::link::{Body, full};
 use super::wire::{self, Forwarded, answer_frame, append_request, frames};
-use super::{Connection, Hello, NOT_A_MEMBER, Peers, RefusalBody, SUPERSEDED, transfer};
+use super::{Hello, NOT_A_MEMBER, Peers, RefusalBody, SUPERSEDED, transfer};
 use crate::failover;
 use crate::forward::Forwards;
 use crate::leadership::Contacts;
@@ -77,26 +75,24 @@ impl Drop for OpenConnection<'_> {
 }
 
 /// Serves one connection until it ends.
-pub(crate) async fn serve(serving: Arc<Serving>, stream: Box<dyn Connection>, peer: u64) {
+pub(crate) async fn serve(serving: Arc<Serving>, stream: Io, peer: u64) {
     let greeted = Arc::new(AtomicBool::new(false));
     serving.contacts.connected(peer);
     let _open = OpenConnection { contacts: &serving.contacts, peer };
     let service = {
         let serving = serving.clone();
-        service_fn(move |request| {
+        Service::new(move |request| {
             let (serving, greeted) = (serving.clone(), greeted.clone());
-            async move { Ok::<_, Infallible>(answer(&serving, peer, &greeted, request).await) }
+            async move { answer(&serving, peer, &greeted, request).await }
         })
     };
-    let served = Builder::new(TokioExecutor::new())
-        .timer(TokioTimer::new())
+    let mut options = server::http2_options();
+    options
         .keep_alive_interval(KEEP_ALIVE_INTERVAL)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
         .initial_stream_window_size(STREAM_WINDOW)
-        .initial_connection_window_size(CONNECTION_WINDOW)
-        .serve_connection(TokioIo::new(stream), service)
-        .await;
-    if let Err(error) = served {
+        .initial_connection_window_size(CONNECTION_WINDOW);
+    if let Err(error) = server::http2(&options, stream, service).await {
         tracing::debug!(peer, %error, "a peer connection closed");
     }
 }
@@ -117,7 +113,7 @@ async fn answer(serving: &Serving, peer: u64, greeted: &AtomicBool, request: Req
             tracing::debug!(peer, path, status = refusal.status.as_u16(), reason = refusal.message, "refused a peer");
             let membership = serving.membership_index();
             let body = serde_json::to_vec(&RefusalBody { message: refusal.message, membership }).unwrap_or_default();
-            let mut response = Response::new(full(body.into()));
+            let mut response = Response::new(Body::full(body));
             *response.status_mut() = refusal.status;
             response
         }
@@ -165,7 +161,7 @@ impl Serving {
         }
         self.peers.announce(peer, &hello.address);
         greeted.store(true, Ordering::Release);
-        Ok(full(Bytes::new()))
+        Ok(Body::empty())
     }
 
     async fn handle(&self, peer: u64, path: &str, body: Incoming) -> Result<Body, Refusal> {
@@ -220,7 +216,7 @@ impl Serving {
             }
             _ => return Err(refuse(StatusCode::NOT_FOUND, "unknown RPC")),
         };
-        Ok(full(answer))
+        Ok(Body::full(answer))
     }
 
     fn is_member(&self, peer: u64) -> bool {
@@ -246,7 +242,7 @@ impl Serving {
             Ok(result) => Ok(Frame::data(answer_frame(&result))),
             Err(fatal) => Err(io::Error::other(fatal)),
         });
-        StreamBody::new(answers).boxed_unsync()
+        Body::new(StreamBody::new(answers))
     }
 
     async fn snapshot(&self, peer: u64, body: Incoming) -> Result<Body, Refusal> {
@@ -268,6 +264,6 @@ impl Serving {
         let response = installing.await.map_err(unavailable)?.map_err(unavailable)?;
         let mut out = bytes::BytesMut::new();
         wire::put_vote(&mut out, &response.vote);
-        Ok(full(out.freeze()))
+        Ok(Body::full(out.freeze()))
     }
 }

@@ -8,12 +8,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
+use coracle_apimachinery::body::Body;
 use futures::StreamExt;
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::{Frame, Incoming};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::link::Body;
 use super::wire::{put_vote, take_vote};
 use crate::entry::{RaftVote, cut_short, u64_of};
 use crate::snapshot::{Reader, SnapshotFile};
@@ -48,7 +48,7 @@ pub(crate) async fn outgoing(peer: u64, vote: &RaftVote, path: &Path) -> io::Res
     let mut head = BytesMut::with_capacity(HEAD);
     put_vote(&mut head, vote);
     head.extend_from_slice(&total.to_le_bytes());
-    let first = futures::stream::once(async move { Ok(Frame::data(head.freeze())) });
+    let first = futures::stream::once(async move { io::Result::Ok(Frame::data(head.freeze())) });
     let done = transfer.done.clone();
     let rest = futures::stream::unfold((file, done, Instant::now()), move |(mut file, done, said)| async move {
         let mut piece = BytesMut::with_capacity(PIECE);
@@ -75,7 +75,7 @@ pub(crate) async fn outgoing(peer: u64, vote: &RaftVote, path: &Path) -> io::Res
         };
         Some((Ok(Frame::data(piece.freeze())), (file, done, said)))
     });
-    Ok((StreamBody::new(first.chain(rest)).boxed_unsync(), transfer))
+    Ok((Body::new(StreamBody::new(first.chain(rest))), transfer))
 }
 
 /// Receives a snapshot into a file; returns the sender's vote and what the file holds.

@@ -5,6 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_http::Io;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, ReadHalf, WriteHalf};
@@ -12,7 +13,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-use crate::{Connection, Dial, Node, Peer};
+use crate::{Dial, Node, Peer};
 
 const BUFFER: usize = 256 << 10;
 /// A connection that nothing answers fails after this time.
@@ -99,7 +100,7 @@ impl Network {
         self.rules.send_modify(|rules| *rules = Rules { delay: rules.delay, ..Rules::default() });
     }
 
-    async fn open(self: Arc<Self>, from: u64, peer: Peer) -> io::Result<Box<dyn Connection>> {
+    async fn open(self: Arc<Self>, from: u64, peer: Peer) -> io::Result<Io> {
         let refused = || io::Error::from(io::ErrorKind::ConnectionRefused);
         let mut rules = self.rules.subscribe();
         let passes =
@@ -176,7 +177,7 @@ pub struct Dialler {
 }
 
 impl Dial for Dialler {
-    fn dial(&self, peer: &Peer) -> BoxFuture<'static, io::Result<Box<dyn Connection>>> {
+    fn dial(&self, peer: &Peer) -> BoxFuture<'static, io::Result<Io>> {
         Box::pin(self.network.clone().open(self.from, peer.clone()))
     }
 }

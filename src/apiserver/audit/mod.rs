@@ -39,10 +39,11 @@ use coracle_apimachinery::names;
 use coracle_apimachinery::status::Status;
 use coracle_auth::{Decision, Identity};
 use coracle_common::dns::resolve::Resolver;
+use coracle_http::proxy::Proxies;
 use futures::future::BoxFuture;
 use http::{HeaderValue, Request, Response};
 use std::convert::Infallible;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 pub use record::{annotate, is_recorded, lasting, records_objects};
 
@@ -103,6 +104,7 @@ pub struct Auditor {
 struct Inner {
     policy: Policy,
     queues: Vec<Queue>,
+    proxies: Arc<OnceLock<Arc<Proxies>>>,
 }
 
 impl Auditor {
@@ -111,15 +113,21 @@ impl Auditor {
     /// # Errors
     /// The log file cannot be written.
     pub fn start(settings: &Settings, resolver: Resolver) -> Result<Auditor, AuditError> {
-        let mut queues = Vec::new();
+        let (mut queues, proxies) = (Vec::new(), Arc::new(OnceLock::new()));
         if let Some(log) = &settings.log {
             let path = log.path.as_ref().map_or("-".to_owned(), |path| path.display().to_string());
             queues.push(log::start(log).map_err(|source| AuditError::Log { path, source })?);
         }
         if let Some(webhook) = &settings.webhook {
-            queues.push(webhook::start(webhook, resolver));
+            queues.push(webhook::start(webhook, resolver, proxies.clone()));
         }
-        Ok(Auditor { inner: Arc::new(Inner { policy: settings.policy.clone(), queues }) })
+        Ok(Auditor { inner: Arc::new(Inner { policy: settings.policy.clone(), queues, proxies }) })
+    }
+
+    /// Sets the webhook's proxies, once and before the first event. A joining server learns their exceptions, the cluster's
+    /// ranges, only after the backends were opened.
+    pub fn set_proxies(&self, proxies: Arc<Proxies>) {
+        let _ = self.inner.proxies.set(proxies);
     }
 
     /// From now on a backend that fails is a finding.

@@ -4,15 +4,16 @@
 use super::policy::API_VERSION;
 use super::queue::{DroppedEvents, Entry, Message, Mode, Queue};
 use bytes::Bytes;
+use coracle_apimachinery::body::Body;
 use coracle_apimachinery::client::Backoff;
 use coracle_common::dns::resolve::Resolver;
+use coracle_http::kubeconfig::Kubeconfig;
+use coracle_http::pool::{HttpClient, PoolOptions, SendErrorKind};
+use coracle_http::proxy::Proxies;
 use coracle_tasks::Task;
-use coracle_webhook::kubeconfig::Kubeconfig;
-use http::uri::{Authority, PathAndQuery};
 use http::{HeaderValue, Request, StatusCode, header};
-use http_body_util::{BodyExt, Full, Limited};
-use hyper::client::conn::http1::SendRequest;
-use std::sync::Arc;
+use http_body_util::{BodyExt, Limited};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
@@ -45,9 +46,9 @@ pub struct Settings {
 }
 
 /// Starts the task that sends events; it ends when the last [`Queue`] is gone.
-pub fn start(settings: &Settings, resolver: Resolver) -> Queue {
+pub fn start(settings: &Settings, resolver: Resolver, proxies: Arc<OnceLock<Arc<Proxies>>>) -> Queue {
     let (queue, receiver, losses) = Queue::new("webhook", settings.mode, settings.buffer);
-    let sender = Sender { resolver, connection: None, settings: settings.clone(), losses };
+    let sender = Sender { resolver, proxies, client: None, settings: settings.clone(), losses };
     tokio::spawn(
         Task::AuditWebhook.owned().run_with((sender, receiver), |(sender, queue)| Box::pin(sender.run(queue))),
     );
@@ -56,8 +57,9 @@ pub fn start(settings: &Settings, resolver: Resolver) -> Queue {
 
 struct Sender {
     resolver: Resolver,
+    proxies: Arc<OnceLock<Arc<Proxies>>>,
     /// Kept from one batch to the next.
-    connection: Option<SendRequest<Full<Bytes>>>,
+    client: Option<HttpClient>,
     settings: Settings,
     losses: Arc<DroppedEvents>,
 }
@@ -178,42 +180,40 @@ impl Sender {
         let kubeconfig = &self.settings.kubeconfig;
         let authorization = kubeconfig.authorization()?;
         let request = || {
-            let host = kubeconfig.url.authority().map_or("", Authority::as_str);
-            let path = kubeconfig.url.path_and_query().map_or("/", PathAndQuery::as_str);
-            let mut request = Request::post(path).header(header::HOST, host).body(Full::new(list.clone()))?;
+            let mut request = Request::post(&kubeconfig.url).body(Body::full(list.clone()))?;
             request.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
             if let Some(value) = &authorization {
                 request.headers_mut().insert(header::AUTHORIZATION, value.clone());
             }
             Ok::<_, http::Error>(request)
         };
-        // The other side may have closed the kept connection.
-        let mut kept = None;
-        if let Some(mut sender) = self.connection.take()
-            && sender.ready().await.is_ok()
-        {
-            kept = sender.send_request(request()?).await.ok().map(|answer| (sender, answer));
-        }
-        let (sender, answer) = match kept {
-            Some(both) => both,
+        let (client, is_kept) = match self.client.take() {
+            Some(client) => (client, true),
             None => {
-                let mut sender = kubeconfig.connect(&self.resolver).await?;
-                let answer = sender.send_request(request()?).await?;
-                (sender, answer)
+                let proxies = self.proxies.get().cloned().unwrap_or_default();
+                let connector = kubeconfig.connector(Arc::new(self.resolver.clone()), proxies)?;
+                (HttpClient::new(connector, PoolOptions::default()), false)
             }
+        };
+        let answer = match client.send(request()?).await {
+            // The other side may have closed the kept connection.
+            Err(error) if is_kept && error.kind == SendErrorKind::Interrupted => client.send(request()?).await?,
+            answer => answer?,
         };
         let code = answer.status();
         // It is free again once the answer has been read.
         Limited::new(answer.into_body(), ANSWER_MAX).collect().await?;
-        self.connection = Some(sender);
+        self.client = Some(client);
         Ok(code)
     }
 }
 
 #[cfg(test)]
+#[allow(clippy::disallowed_methods, reason = "a peer that is independent of coracle-http")]
 mod tests {
     use super::*;
     use crate::audit::testing::event;
+    use coracle_http::testing::MockProxy;
     use http::Response;
     use hyper_util::rt::TokioIo;
     use serde_json::Value;
@@ -221,7 +221,7 @@ mod tests {
     use std::sync::atomic::{AtomicBool, Ordering};
 
     /// A receiver that refuses the first request; what it is sent: path, credential and names of events.
-    async fn receiver() -> (String, mpsc::UnboundedReceiver<(String, String, Vec<String>)>) {
+    async fn receiver() -> (std::net::SocketAddr, mpsc::UnboundedReceiver<(String, String, Vec<String>)>) {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let (sender, receiver) = mpsc::unbounded_channel();
@@ -240,7 +240,7 @@ mod tests {
                 if code == 200 {
                     sender.send((path, credential, ids)).unwrap();
                 }
-                Ok::<_, Infallible>(Response::builder().status(code).body(Full::<Bytes>::default()).unwrap())
+                Ok::<_, Infallible>(Response::builder().status(code).body(Body::empty()).unwrap())
             }
         });
         tokio::spawn(async move {
@@ -249,12 +249,27 @@ mod tests {
                 tokio::spawn(connection.serve_connection(TokioIo::new(stream), service.clone()));
             }
         });
-        (format!("http://localhost:{}/audit/events", address.port()), receiver)
+        (address, receiver)
     }
 
     #[tokio::test]
     async fn events_arrive_in_batches_also_after_a_failure() {
-        let (url, mut received) = receiver().await;
+        assert!(deliver_to("localhost").await.is_empty(), "loopback needs no proxy");
+    }
+
+    #[tokio::test]
+    async fn events_for_another_machine_go_through_the_proxy() {
+        let head = &deliver_to("audit.invalid").await[0];
+        assert!(
+            head.starts_with("POST http://audit.invalid:") && head.contains("proxy-authorization: Basic dTpw"),
+            "{head}"
+        );
+    }
+
+    /// Sends three events with `HTTP_PROXY` set, and returns what the proxy received.
+    async fn deliver_to(host: &str) -> Vec<String> {
+        let (address, mut received) = receiver().await;
+        let (url, proxy) = (format!("http://{host}:{}/audit/events", address.port()), MockProxy::start(address).await);
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("kubeconfig");
         let text = format!(
@@ -271,7 +286,8 @@ mod tests {
             batch_size_max: 10 << 20,
             event_size_max: None,
         };
-        let queue = start(&settings, Resolver::new(dir.path().join("none")));
+        let queue =
+            start(&settings, Resolver::new(dir.path().join("none")), Arc::new(proxy.named_by("HTTP_PROXY").into()));
         for id in ["a", "b", "c"] {
             assert!(queue.put(event(id)).await);
         }
@@ -282,5 +298,6 @@ mod tests {
         };
         assert_eq!(received.recv().await.unwrap(), sent(&["a", "b"]));
         assert_eq!(received.recv().await.unwrap(), sent(&["c"]));
+        proxy.heads()
     }
 }

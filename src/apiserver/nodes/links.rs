@@ -8,7 +8,8 @@ use std::time::SystemTime;
 use coracle_apimachinery::body::Body;
 use coracle_common::link::NodeLink;
 use coracle_common::link::Tunnel;
-use coracle_webhook::{Pod, PodNetwork, Stream};
+use coracle_http::Io;
+use coracle_webhook::{Pod, PodNetwork};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use http::{Request, StatusCode, header};
@@ -117,7 +118,7 @@ impl PodNetwork for NodeLinks {
         self.inner.nodes.read().values().any(|entry| matches!(entry.link, NodeLink::Pipe(_)))
     }
 
-    fn connect<'a>(&'a self, pod: &'a Pod, port: u16) -> BoxFuture<'a, Result<Box<dyn Stream>, String>> {
+    fn connect<'a>(&'a self, pod: &'a Pod, port: u16) -> BoxFuture<'a, Result<Io, String>> {
         async move {
             let Pod { node, namespace, name } = pod;
             let link = self.get(node).ok_or_else(|| format!("no connection to node {node:?}"))?;
@@ -134,7 +135,7 @@ impl PodNetwork for NodeLinks {
                 return Err(format!("node {node:?} returned {}", response.status()));
             }
             let stream = hyper::upgrade::on(&mut response).await.map_err(|error| error.to_string())?;
-            Ok(Box::new(permit.attach(TokioIo::new(stream))) as Box<dyn Stream>)
+            Ok(Box::new(permit.attach(TokioIo::new(stream))) as Io)
         }
         .boxed()
     }
@@ -163,7 +164,7 @@ mod tests {
     use super::*;
 
     async fn tunnel() -> NodeLink {
-        NodeLink::Tunnel(Tunnel::over(tokio::io::duplex(1024).0).await.unwrap().0)
+        NodeLink::Tunnel(Tunnel::over(Box::new(tokio::io::duplex(1024).0)).await.unwrap().0)
     }
 
     #[tokio::test]

@@ -9,8 +9,6 @@ use coracle_http::websocket;
 use futures::{SinkExt, StreamExt};
 use http::{HeaderMap, Response, StatusCode};
 use http_body_util::{BodyExt, BodyStream, Empty};
-use hyper_util::rt::TokioIo;
-use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::protocol::{Message, Role};
 
 use crate::audit;
@@ -63,7 +61,7 @@ pub fn answer(
     tokio::spawn(audit::lasting(async move {
         match upgrade.await {
             Ok(upgraded) => {
-                let socket = WebSocketStream::from_raw_socket(TokioIo::new(upgraded), Role::Server, None).await;
+                let socket = websocket::open(upgraded, Role::Server, None).await;
                 send(socket, form, log).await;
             }
             Err(error) => tracing::debug!(%error, "log connection not upgraded"),
@@ -72,10 +70,7 @@ pub fn answer(
     Ok(response.map(|_| Body::empty()))
 }
 
-async fn send<S>(socket: WebSocketStream<S>, form: Form, log: Body)
-where
-    S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin,
-{
+async fn send(socket: websocket::Socket, form: Form, log: Body) {
     let (mut sink, mut source) = socket.split();
     let outward = async {
         // An empty message signals to the client that the connection stands.

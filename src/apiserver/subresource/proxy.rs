@@ -9,22 +9,22 @@ use crate::routing::call::Call;
 use crate::routing::query::encode_path;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::status::Status;
+use coracle_http::Io;
+use coracle_http::client::{Http1Options, http1};
 use coracle_storage::object;
+use coracle_webhook::Pod;
 use coracle_webhook::dial::reach;
 use coracle_webhook::endpoints::{self, Ready, is_reachable};
 use coracle_webhook::tls::{self, Trust};
-use coracle_webhook::{Pod, Stream};
 use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode, header};
 use http_body::Body as _;
-use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use serde_json::{Value, json};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
-use tokio_rustls::TlsConnector;
 
 /// How long a connection to a pod may take.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -89,11 +89,10 @@ pub async fn proxy(call: &Call<'_>, incoming: Incoming) -> Result<Response<Body>
 }
 
 /// TLS to a pod. Nobody vouches for pods, so that whoever answers is the right one, as upstream has it.
-async fn secure(stream: Box<dyn Stream>, address: IpAddr) -> Result<Box<dyn Stream>, String> {
+async fn secure(stream: Io, address: IpAddr) -> Result<Io, String> {
     static TLS: LazyLock<Result<Arc<ClientConfig>, String>> = LazyLock::new(|| tls::config(Trust::Anybody, None));
-    let connector = TlsConnector::from(TLS.clone()?);
-    let stream = connector.connect(ServerName::IpAddress(address.into()), stream).await;
-    Ok(Box::new(stream.map_err(|error| error.to_string())?))
+    let stream = coracle_http::tls::connect(TLS.clone()?, ServerName::IpAddress(address.into()), stream).await;
+    stream.map(|stream| stream as Io).map_err(|error| error.to_string())
 }
 
 async fn to_node(call: &Call<'_>, node: &str, target: &str, incoming: Incoming) -> Result<Response<Body>, Status> {
@@ -188,21 +187,14 @@ fn service_address(call: &Call<'_>, name: &str, port: &str) -> Result<(SocketAdd
 async fn to_address(
     call: &Call<'_>,
     address: SocketAddr,
-    stream: Box<dyn Stream>,
+    stream: Io,
     target: &str,
     incoming: Incoming,
 ) -> Result<Response<Body>, Status> {
     let failed = |error: &dyn std::fmt::Display| unreachable(address, error);
-    let (mut sender, connection) = hyper::client::conn::http1::Builder::new()
-        .preserve_header_case(true)
-        .handshake(TokioIo::new(stream))
-        .await
-        .map_err(|error| failed(&error))?;
-    tokio::spawn(async move {
-        if let Err(error) = connection.with_upgrades().await {
-            tracing::debug!(%error, "proxied connection ended");
-        }
-    });
+    let mut options = Http1Options::new();
+    options.preserve_header_case(true);
+    let (mut sender, _) = http1(options, stream).await.map_err(|error| failed(&error))?;
     let Incoming { method, mut headers, upgrade, client, body } = incoming;
     let upgrades = relay::is_upgrade(&headers);
     if upgrades && upgrade.is_none() {

@@ -11,7 +11,7 @@
 //! | request body | 3 MiB, as upstream |
 //! | a request that nobody authenticated | 60 s; [`deadline`] has those of the API |
 
-use super::protocols::{self, Protocols, TlsStream};
+use super::protocols::{self, Protocols};
 use super::traffic::{Cutoff, Placed, Traffic};
 use crate::audit::Refused;
 use crate::routing::deadline;
@@ -25,20 +25,19 @@ use coracle_auth::pki::{PkiError, ServerLeaf};
 use coracle_auth::token_nodes::TokenNodes;
 use coracle_auth::{Authenticator, Authorizer, PeerCertificate, UserInfo, impersonation};
 use coracle_common::join::exchange::SessionBinding;
-use coracle_http::places::{ConnectionLimits, ConnectionSlot, ConnectionSlots, Rank};
-use futures::stream::FuturesUnordered;
-use futures::{FutureExt, StreamExt};
+use coracle_http::listener::{Connections, when_woken};
+use coracle_http::places::{ConnectionLimits, ConnectionSlot, Rank};
+use coracle_http::server;
+use coracle_http::tls::{self, ServerStream};
+use futures::FutureExt;
 use http::{HeaderMap, Request, Response, StatusCode, header};
 use http_body::Body as _;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
-use tokio::task::JoinSet;
-use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
@@ -61,11 +60,6 @@ const MAX_ENCRYPTED: usize = 80 * 1024;
 const PING: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(15));
 /// Connections that may wait in the kernel, up to `net.core.somaxconn`: when a server is lost, all its clients come at once.
 const BACKLOG: u32 = 4096;
-/// Connections that are accepted before all other tasks have their turn. A thousand handshakes at once would keep the workers from
-/// the election that the same loss calls for.
-const ACCEPTS_IN_A_ROW: usize = 16;
-/// Pause after `accept` failed for want of descriptors or memory.
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// How much the listener takes on at once.
 #[derive(Clone, Copy, Debug)]
@@ -112,7 +106,7 @@ pub enum ListenError {
 pub struct Listener {
     socket: TcpListener,
     shared: Arc<Shared>,
-    acceptor: TlsAcceptor,
+    tls: Arc<rustls::ServerConfig>,
 }
 
 struct Shared {
@@ -120,7 +114,6 @@ struct Shared {
     authorizer: Authorizer,
     limits: Limits,
     protocols: Protocols,
-    places: Arc<ConnectionSlots>,
     /// Connections that may carry requests of the API; these are drained.
     draining: TaskTracker,
 }
@@ -147,15 +140,8 @@ impl Listener {
         config.send_tls13_tickets = 0;
         config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
         let socket = listen(address).map_err(|source| ListenError::Bind { address, source })?;
-        let shared = Shared {
-            authenticator,
-            authorizer,
-            limits,
-            protocols,
-            places: ConnectionSlots::new(limits.room),
-            draining: TaskTracker::new(),
-        };
-        Ok(Listener { socket, shared: Arc::new(shared), acceptor: TlsAcceptor::from(Arc::new(config)) })
+        let shared = Shared { authenticator, authorizer, limits, protocols, draining: TaskTracker::new() };
+        Ok(Listener { socket, shared: Arc::new(shared), tls: Arc::new(config) })
     }
 
     /// Where it listens; reports the port when 0 was asked for.
@@ -166,42 +152,24 @@ impl Listener {
     /// Serves until `shutdown`; then takes nothing new, lets open requests finish for [`Limits::drain`], cuts connections of
     /// other protocols and returns.
     pub async fn serve(self, service: ApiService, shutdown: CancellationToken) {
-        let mut open = JoinSet::new();
-        for in_a_row in (0..ACCEPTS_IN_A_ROW).cycle() {
-            if in_a_row == 0 {
-                tokio::task::yield_now().await;
-            }
-            while open.try_join_next().is_some() {}
-            let accepted = tokio::select! {
-                () = shutdown.cancelled() => break,
-                accepted = accept(&self.socket) => accepted,
-            };
-            let Some((stream, address)) = accepted else { continue };
+        let mut open = Connections::new(self.shared.limits.room);
+        let serve = |stream, address, place| {
             let connection = Connection {
                 shared: self.shared.clone(),
-                acceptor: self.acceptor.clone(),
+                tls: self.tls.clone(),
                 address,
-                place: Arc::new(self.shared.places.enter(address.ip())),
+                place,
                 shutdown: shutdown.clone(),
                 draining: self.shared.draining.token(),
             };
-            let (service, evicted) = (service.clone(), connection.place.evicted().clone());
-            open.spawn(async move {
-                tokio::select! {
-                    biased;
-                    () = when_woken(evicted.cancelled()) => {
-                        tracing::debug!(%address, "closed a connection to make room for another");
-                    }
-                    () = connection.run(stream, service) => {}
-                }
-            });
-        }
-        drop(self.socket);
+            connection.run(stream, service.clone()).boxed()
+        };
+        shutdown.run_until_cancelled(open.accept(self.socket, &serve)).await;
         self.shared.draining.close();
         if tokio::time::timeout(self.shared.limits.drain, self.shared.draining.wait()).await.is_err() {
             tracing::info!(connections = self.shared.draining.len(), "closing connections that are still busy");
         }
-        open.shutdown().await;
+        open.close().await;
     }
 }
 
@@ -212,32 +180,10 @@ fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
     socket.listen(BACKLOG)
 }
 
-/// The next connection; `None`, after a pause, when accepting failed.
-pub async fn accept(socket: &TcpListener) -> Option<(TcpStream, SocketAddr)> {
-    match socket.accept().await {
-        Ok((stream, mut address)) => {
-            // On a socket of both families an IPv4 peer has a mapped address.
-            address.set_ip(address.ip().to_canonical());
-            Some((stream, address))
-        }
-        Err(error) => {
-            tracing::warn!(%error, "accepting a connection failed");
-            tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
-            None
-        }
-    }
-}
-
-/// Polls `event` only after its own wake-ups. A connection's task is woken for every request, and what else it waits for takes a
-/// lock at each poll.
-async fn when_woken(event: impl Future<Output = ()>) {
-    FuturesUnordered::from_iter([event]).next().await;
-}
-
 /// One accepted connection.
 struct Connection {
     shared: Arc<Shared>,
-    acceptor: TlsAcceptor,
+    tls: Arc<rustls::ServerConfig>,
     address: SocketAddr,
     place: Arc<ConnectionSlot>,
     shutdown: CancellationToken,
@@ -254,7 +200,7 @@ impl Connection {
         if !matches!(spoke, Some(Ok(Ok(1)))) {
             return tracing::debug!(address = %self.address, "closing a connection that sent no data");
         }
-        let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, self.acceptor.accept(stream));
+        let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, tls::accept(self.tls.clone(), Box::new(stream)));
         let mut tls = tokio::select! {
             () = self.shutdown.cancelled() => return,
             result = handshake => match result {
@@ -263,11 +209,11 @@ impl Connection {
                 Err(_) => return tracing::debug!(address = %self.address, "TLS handshake timed out"),
             },
         };
-        if let Some(alpn) = tls.get_ref().1.alpn_protocol().filter(|alpn| protocols::ALL.contains(alpn)) {
+        if let Some(alpn) = tls.session().alpn_protocol().filter(|alpn| protocols::ALL.contains(alpn)) {
             let alpn = alpn.to_vec();
             return self.hand_over(&alpn, tls).await;
         }
-        tls.get_mut().1.set_buffer_limit(Some(MAX_ENCRYPTED));
+        tls.set_buffer_limit(MAX_ENCRYPTED);
         let changes = self.shared.authenticator.key_changes();
         let peer = self.judge(&tls);
         let distrusted = self.distrusted(changes.clone(), &peer, &tls);
@@ -277,7 +223,7 @@ impl Connection {
         let cutoff = Arc::new(Cutoff::default());
         let gate = Arc::new(Gate {
             shared: self.shared.clone(),
-            session: matches!(peer, PeerCertificate::None).then(|| SessionBinding::of(tls.get_ref().1)).flatten(),
+            session: matches!(peer, PeerCertificate::None).then(|| SessionBinding::of(tls.session())).flatten(),
             token_nodes: token_nodes.clone(),
             peer,
             address: self.address,
@@ -285,7 +231,7 @@ impl Connection {
             traffic: traffic.clone(),
             cutoff: cutoff.clone(),
         });
-        let service = hyper::service::service_fn(move |request: Request<hyper::body::Incoming>| {
+        let service = server::Service::new(move |request| {
             let (gate, service) = (gate.clone(), service.clone());
             async move {
                 let busy = gate.traffic.clone().begin();
@@ -294,22 +240,20 @@ impl Connection {
                 if response.status() == StatusCode::SWITCHING_PROTOCOLS {
                     gate.watch_upgraded();
                 }
-                Ok::<_, Infallible>(response.map(|body| body.holding(busy)))
+                response.map(|body| body.holding(busy))
             }
         });
-        let mut builder = hyper_util::server::conn::auto::Builder::new(TokioExecutor::new());
         // `traffic` ends a connection whose next request head does not arrive.
-        builder.http1().header_read_timeout(None).max_buf_size(MAX_HEAD);
-        builder
-            .http2()
-            .timer(TokioTimer::new())
+        let (mut http1, mut http2) = (server::http1_options(None), server::http2_options());
+        http1.max_buf_size(MAX_HEAD);
+        http2
             .max_concurrent_streams(MAX_STREAMS)
             .max_header_list_size(MAX_HEAD as u32)
             .max_send_buf_size(MAX_UNSENT)
             .keep_alive_interval(PING.0)
             .keep_alive_timeout(PING.1);
         let stream = Placed { stream: tls, cutoff, _place: self.place.clone() };
-        let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
+        let detected = server::detect(http1, http2, Box::new(stream), service);
         let closed = when_woken(async {
             tokio::select! {
                 // What was begun under a certificate that is worth nothing any more does not go on.
@@ -323,12 +267,21 @@ impl Connection {
             }
         });
         let shutdown = when_woken(self.shutdown.cancelled()).fuse();
-        tokio::pin!(connection, closed, shutdown);
+        tokio::pin!(closed, shutdown);
+        let mut connection = tokio::select! {
+            biased;
+            () = closed.as_mut() => return,
+            () = shutdown.as_mut() => return,
+            detected = detected => match detected {
+                Ok(connection) => connection,
+                Err(error) => return tracing::debug!(%error, address = %self.address, "connection ended with an error"),
+            },
+        };
         loop {
             tokio::select! {
                 biased;
                 () = closed.as_mut() => return,
-                () = shutdown.as_mut() => connection.as_mut().graceful_shutdown(),
+                () = shutdown.as_mut() => connection.as_mut().shut_down(),
                 result = connection.as_mut() => {
                     if let Err(error) = result {
                         tracing::debug!(%error, address = %self.address, "connection ended with an error");
@@ -351,8 +304,8 @@ fn rank(peer: &PeerCertificate, address: SocketAddr) -> Rank {
 }
 
 impl Connection {
-    fn judge(&self, tls: &TlsStream) -> PeerCertificate {
-        self.shared.authenticator.judge(tls.get_ref().1.peer_certificates(), self.shared.protocols.now())
+    fn judge(&self, tls: &ServerStream) -> PeerCertificate {
+        self.shared.authenticator.judge(tls.session().peer_certificates(), self.shared.protocols.now())
     }
 
     /// Returns when the certificate, if it was good, is so no more: it was revoked, or the client CA replaced.
@@ -360,9 +313,9 @@ impl Connection {
         &self,
         changes: KeyChanges,
         peer: &PeerCertificate,
-        tls: &TlsStream,
+        tls: &ServerStream,
     ) -> impl Future<Output = ()> + use<> {
-        let chain = tls.get_ref().1.peer_certificates().filter(|_| matches!(peer, PeerCertificate::Verified { .. }));
+        let chain = tls.session().peer_certificates().filter(|_| matches!(peer, PeerCertificate::Verified { .. }));
         let chain: Option<Vec<_>> = chain.map(|chain| chain.iter().map(|der| der.clone().into_owned()).collect());
         let shared = self.shared.clone();
         async move {
@@ -374,7 +327,7 @@ impl Connection {
     }
 
     /// Gives a connection that is no HTTP to its handler, if the peer's certificate is good.
-    async fn hand_over(self, alpn: &[u8], tls: TlsStream) {
+    async fn hand_over(self, alpn: &[u8], tls: ServerStream) {
         let changes = self.shared.authenticator.key_changes();
         let (peer, address) = (self.judge(&tls), self.address);
         let distrusted = self.distrusted(changes, &peer, &tls);

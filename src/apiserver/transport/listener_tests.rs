@@ -1,3 +1,5 @@
+#![allow(clippy::disallowed_methods, reason = "a peer that is independent of coracle-http")]
+
 use super::*;
 use bytes::Bytes;
 use coracle_auth::Identity;
@@ -5,6 +7,7 @@ use coracle_auth::ServiceAccountTokens;
 use coracle_auth::pki::{ClusterKeys, Leaf, LeafRequest, Usage, server_leaf};
 use coracle_storage::objects::testing::World;
 use http_body_util::{BodyExt, Empty, Full};
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use rustls_pki_types::ServerName;
 use serde_json::Value;
 use tower::service_fn;
@@ -182,7 +185,7 @@ async fn other_protocols_demand_a_certificate_and_are_cut_after_the_api_has_drai
     let scene = scene(Limits { drain: Duration::from_secs(3600), ..Limits::default() }).await;
     let node = scene.certificate("system:node:n1", "system:nodes");
     let (ended, mut handled) = tokio::sync::mpsc::channel::<()>(1);
-    let handler = move |mut tls: TlsStream, peer: protocols::PeerIdentity, _: SocketAddr| {
+    let handler = move |mut tls: coracle_http::Io, peer: protocols::PeerIdentity, _: SocketAddr| {
         let ended = ended.clone();
         async move {
             let _ended = ended;

@@ -8,13 +8,13 @@
 use coracle_apimachinery::body::Body;
 use coracle_auth::pki::server_name;
 use coracle_auth::{PeerCertificate, UserInfo};
+use coracle_http::Io;
 use futures::future::BoxFuture;
 use http::{Request, Response};
 use parking_lot::RwLock;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::SystemTime;
-use tokio::net::TcpStream;
 
 /// Raft between servers.
 pub const PEER: &[u8] = b"coracle-peer/1";
@@ -23,12 +23,9 @@ pub const LINK: &[u8] = b"coracle-link/1";
 /// What TLS offers beside HTTP.
 pub const ALL: [&[u8]; 2] = [PEER, LINK];
 
-/// A connection after the handshake.
-pub type TlsStream = tokio_rustls::server::TlsStream<TcpStream>;
-
 /// Takes a connection over; it is cut when the returned future ends, and the future is dropped when the server stops (after
 /// the API has drained).
-pub type Handler = Arc<dyn Fn(TlsStream, PeerIdentity, SocketAddr) -> BoxFuture<'static, ()> + Send + Sync>;
+pub type Handler = Arc<dyn Fn(Io, PeerIdentity, SocketAddr) -> BoxFuture<'static, ()> + Send + Sync>;
 
 /// Whom the verified client certificate names.
 #[derive(Clone, Debug)]

@@ -1,7 +1,7 @@
 //! Whether a connection is in use, and the stream under it.
 
 use super::listener::{FIRST_REQUEST_TIMEOUT, IDLE_TIMEOUT};
-use super::protocols::TlsStream;
+use coracle_http::Io;
 use coracle_http::places::ConnectionSlot;
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
@@ -105,7 +105,7 @@ impl Cutoff {
 
 /// A stream that has its place as long as it lives, also when it has become another protocol's.
 pub struct Placed {
-    pub stream: TlsStream,
+    pub stream: Io,
     pub cutoff: Arc<Cutoff>,
     pub _place: Arc<ConnectionSlot>,
 }

@@ -16,7 +16,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coracle_webhook::kubeconfig::Kubeconfig;
+use coracle_http::kubeconfig::Kubeconfig;
 use coracle_webhook::{Client, Dialer};
 use parking_lot::Mutex;
 use serde_json::{Value, json};

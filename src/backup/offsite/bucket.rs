@@ -3,11 +3,13 @@
 use std::io::Read;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use coracle_common::dns::resolve::Resolver;
-use coracle_images::registry::http_client::HttpClient;
+use coracle_http::connect::Connector;
+use coracle_http::pool::{HttpClient, PoolOptions};
 use object_store::aws::{AmazonS3, AmazonS3Builder};
 use object_store::list::{PaginatedListOptions, PaginatedListStore};
 use object_store::path::Path as ObjectPath;
@@ -60,7 +62,8 @@ impl Bucket {
             }
         }
         let tls = coracle_http::tls::config(target.trust.clone(), None)?;
-        let client = HttpClient::new(&Resolver::new(resolv_conf.to_owned()), proxies, tls);
+        let connector = Connector::new(Arc::new(Resolver::new(resolv_conf.to_owned())), Arc::new(proxies), tls);
+        let client = HttpClient::new(connector, PoolOptions::default());
         let store = builder.with_http_connector(Transport { client, timeout: target.timeout }).build()?;
         Ok(Bucket { store, target })
     }

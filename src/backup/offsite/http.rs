@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use coracle_images::registry::http_client::{HttpClient, SendError};
-use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
+use coracle_http::pool::{HttpClient, SendError, SendErrorKind};
+use http_body_util::{BodyExt, LengthLimitError, Limited};
 use object_store::ClientOptions;
 use object_store::client::{HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService};
 
@@ -45,7 +45,7 @@ impl HttpService for Transport {
 impl Transport {
     async fn exchange(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let (parts, body) = request.into_parts();
-        let request = http::Request::from_parts(parts, Full::new(body.collect().await?.to_bytes()));
+        let request = http::Request::from_parts(parts, body.collect().await?.to_bytes().into());
         let (parts, body) = self.client.send(request).await.map_err(send_error)?.into_parts();
         let mut body = match Limited::new(body, MAX_RESPONSE).collect().await {
             Ok(body) => body.to_bytes(),
@@ -70,12 +70,12 @@ fn error(kind: HttpErrorKind, text: String) -> HttpError {
 }
 
 fn send_error(cause: SendError) -> HttpError {
-    let (kind, remedy) = match cause {
-        SendError::Connect(_) => (HttpErrorKind::Connect, ""),
-        SendError::Interrupted(_) => (HttpErrorKind::Interrupted, ""),
-        SendError::Invalid(_) => (HttpErrorKind::Unknown, ""),
-        SendError::Certificate(_) => (HttpErrorKind::Unknown, "; for a private CA, set snapshot-s3-endpoint-ca"),
-        SendError::NotTls(_) => (HttpErrorKind::Unknown, "; for plain HTTP, set snapshot-s3-insecure"),
+    let (kind, remedy) = match cause.kind {
+        SendErrorKind::Connect | SendErrorKind::Handshake => (HttpErrorKind::Connect, ""),
+        SendErrorKind::Interrupted => (HttpErrorKind::Interrupted, ""),
+        SendErrorKind::Invalid => (HttpErrorKind::Unknown, ""),
+        SendErrorKind::Certificate => (HttpErrorKind::Unknown, "; for a private CA, set snapshot-s3-endpoint-ca"),
+        SendErrorKind::NotTls => (HttpErrorKind::Unknown, "; for plain HTTP, set snapshot-s3-insecure"),
     };
     error(kind, format!("{cause}{remedy}"))
 }

@@ -6,8 +6,8 @@ use std::time::Duration;
 use anyhow::bail;
 use base64::{Engine, engine::general_purpose::STANDARD};
 use coracle_apimachinery::duration::parse_unsigned;
+use coracle_http::proxy::Proxies;
 use coracle_http::tls::{self, Trust};
-use coracle_images::registry::proxy::Proxies;
 use coracle_schema::text::parse_bool;
 use url::Url;
 
@@ -96,9 +96,7 @@ impl Target {
             false => format!("{scheme}://{authority}"),
         };
         let trust = Trust::SystemAnd(checker.parse(Key::EndpointCa, roots).unwrap_or_default());
-        // CONTAINERD_HTTPS_PROXY and its like apply only to images.
-        let from_environment = |name: &str| std::env::var(name).ok().filter(|_| !name.starts_with("CONTAINERD_"));
-        let proxies = checker.parse(Key::Proxy, proxy).unwrap_or_else(|| Proxies::new(from_environment));
+        let proxies = checker.parse(Key::Proxy, proxy).unwrap_or_else(Proxies::from_environment);
         let timeout = checker.parse(Key::Timeout, |text| {
             let timeout = parse_unsigned(text).filter(|timeout| !timeout.is_zero());
             timeout.ok_or_else(|| "expected a duration such as \"30s\" or \"5m\"".to_owned())

@@ -1,4 +1,5 @@
 //! Settings, and transfers against a server on loopback. `tests/stories/offsite.rs` uses a real S3 server.
+#![allow(clippy::disallowed_methods, reason = "a peer that is independent of coracle-http")]
 
 use std::convert::Infallible;
 use std::sync::Arc;

@@ -1,10 +1,14 @@
 //! Names become addresses as with glibc, but without it, since its static form cannot load NSS: `/etc/hosts`, then the search
 //! domains and servers of a resolv.conf.
 
-use std::net::{IpAddr, SocketAddr};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use coracle_http::addresses::is_localhost;
+use coracle_http::connect::Resolve;
+use futures::future::BoxFuture;
 use hickory_proto::rr::Name;
 use parking_lot::Mutex;
 
@@ -80,6 +84,17 @@ impl Resolver {
             Some(current) => Ok(current.clone()),
             None => Ok(current.insert(Arc::new(NameServers::new(conf)?)).clone()),
         }
+    }
+}
+
+impl Resolve for Resolver {
+    fn addresses<'a>(&'a self, name: &'a str) -> BoxFuture<'a, io::Result<Vec<IpAddr>>> {
+        Box::pin(async move {
+            if is_localhost(name) {
+                return Ok(vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()]);
+            }
+            self.lookup(name).await.map_err(io::Error::other)
+        })
     }
 }
 

@@ -5,15 +5,14 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use coracle_http::Io;
+use coracle_http::client::{self, ConnectionGuard};
 use http::{HeaderMap, Request, StatusCode, header};
-use http_body_util::{BodyExt, Full};
+use http_body_util::BodyExt;
 use hyper::body::Incoming;
-use hyper_util::rt::{TokioExecutor, TokioIo};
 use percent_encoding::percent_decode;
 use prost::Message;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
-use tokio_util::task::AbortOnDropHandle;
 
 use super::{CONTENT_TYPE, Code, GrpcError, frame, transport, unframe};
 
@@ -21,17 +20,13 @@ use super::{CONTENT_TYPE, Code, GrpcError, frame, transport, unframe};
 ///
 /// # Errors
 /// See [`GrpcError`].
-pub async fn call<R, S>(
-    stream: S,
+pub async fn call<R: Message + Default>(
+    stream: Io,
     url: &str,
     user_agent: &str,
     request: &impl Message,
     limit: usize,
-) -> Result<R, GrpcError>
-where
-    R: Message + Default,
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
+) -> Result<R, GrpcError> {
     decode(Box::pin(Exchange::start(stream, url, user_agent, frame(request), limit)).await?.only().await?)
 }
 
@@ -96,23 +91,19 @@ struct Exchange {
     body: Incoming,
     buffer: BytesMut,
     limit: usize,
-    _connection: AbortOnDropHandle<hyper::Result<()>>,
+    _connection: ConnectionGuard,
 }
 
 impl Exchange {
-    async fn start<S>(stream: S, url: &str, user_agent: &str, request: Bytes, limit: usize) -> Result<Self, GrpcError>
-    where
-        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    {
-        let handshake = hyper::client::conn::http2::handshake(TokioExecutor::new(), TokioIo::new(stream));
-        let (mut sender, connection) = handshake.await.map_err(transport)?;
-        let connection = AbortOnDropHandle::new(tokio::spawn(connection));
+    async fn start(stream: Io, url: &str, user_agent: &str, request: Bytes, limit: usize) -> Result<Self, GrpcError> {
         let request = Request::post(url)
             .header(header::CONTENT_TYPE, CONTENT_TYPE)
             .header(header::USER_AGENT, user_agent)
             .header(header::TE, "trailers")
-            .body(Full::new(request));
-        let (head, body) = sender.send_request(request.map_err(transport)?).await.map_err(transport)?.into_parts();
+            .body(request.into());
+        let (response, connection) =
+            client::http2_once(stream, request.map_err(transport)?).await.map_err(transport)?;
+        let (head, body) = response.into_parts();
         let (http_status, status) = (head.status, head.headers);
         Ok(Self { http_status, status, body, buffer: BytesMut::new(), limit, _connection: connection })
     }
@@ -126,7 +117,7 @@ impl Exchange {
     ) -> Result<Self, GrpcError> {
         let stream = UnixStream::connect(socket).await;
         let stream = stream.map_err(|error| transport(format!("connect to {}: {error}", socket.display())))?;
-        Self::start(stream, &format!("http://localhost/{service}/{method}"), "coracle", request, limit).await
+        Self::start(Box::new(stream), &format!("http://localhost/{service}/{method}"), "coracle", request, limit).await
     }
 
     async fn next(&mut self) -> Result<Option<Bytes>, GrpcError> {

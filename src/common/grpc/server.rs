@@ -11,12 +11,13 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use coracle_apimachinery::body::Body;
+use coracle_http::server::{self, Service};
+use futures::future::BoxFuture;
 use http::{HeaderMap, HeaderValue, Request, Response, header};
-use http_body::{Body, Frame};
+use http_body::Frame;
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use prost::Message;
 use tokio::net::UnixListener;
@@ -94,7 +95,7 @@ impl Reply {
     }
 }
 
-impl Body for Reply {
+impl http_body::Body for Reply {
     type Data = Bytes;
     type Error = Infallible;
 
@@ -124,7 +125,14 @@ where
     H: Fn(Call) -> F + Send + Sync + 'static,
     F: Future<Output = Result<Reply, GrpcError>> + Send + 'static,
 {
-    let (handler, mut connections) = (Arc::new(handler), JoinSet::new());
+    accept(listener, Arc::new(move |call| Box::pin(handler(call)))).await;
+}
+
+type Handler = Arc<dyn Fn(Call) -> BoxFuture<'static, Result<Reply, GrpcError>> + Send + Sync>;
+
+async fn accept(listener: UnixListener, handler: Handler) {
+    let (mut connections, mut options) = (JoinSet::new(), server::http2_options());
+    options.max_concurrent_streams(MAX_CALLS_PER_CONNECTION);
     loop {
         let accepted = tokio::select! {
             Some(_) = connections.join_next() => continue,
@@ -135,16 +143,16 @@ where
             continue;
         };
         let handler = handler.clone();
-        let service = service_fn(move |request| {
+        let service = Service::new(move |request| {
             let handler = handler.clone();
             async move {
                 let reply = async { handler(read(request).await?).await }.await;
-                Response::builder().header(header::CONTENT_TYPE, CONTENT_TYPE).body(reply.unwrap_or_else(Reply::error))
+                let mut response = Response::new(Body::new(reply.unwrap_or_else(Reply::error)));
+                response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(CONTENT_TYPE));
+                response
             }
         });
-        let mut server = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
-        server.max_concurrent_streams(MAX_CALLS_PER_CONNECTION);
-        connections.spawn(server.serve_connection(TokioIo::new(authority::mask(stream)), service));
+        connections.spawn(server::http2(&options, Box::new(authority::mask(stream)), service));
     }
 }
 

@@ -136,7 +136,7 @@ impl Exchange<'_> {
 pub async fn complete(resolver: &Resolver, address: &str, secret: &str) -> Result<Token, ConnectError> {
     let exchange = async {
         let stream = pinned::connect_unproved(resolver, address).await?;
-        let session = SessionBinding::of(stream.get_ref().1);
+        let session = SessionBinding::of(stream.session());
         let session = session.ok_or_else(|| ConnectError::NoExchange(address.to_owned()))?;
         let (exchange, request) = Exchange::start(secret, session);
         let response = send(stream, EXCHANGE_PATH, None, &request).await.map_err(|error| meaning(address, error))?;
@@ -159,6 +159,7 @@ fn meaning(address: &str, error: RequestError) -> ConnectError {
 }
 
 #[cfg(test)]
+#[allow(clippy::disallowed_methods, reason = "a peer that is independent of coracle-http")]
 mod tests {
     use super::*;
     use crate::join::JoinToken;

@@ -3,14 +3,13 @@
 
 use std::sync::{Arc, OnceLock};
 
+use coracle_http::tls::{self, ClientStream};
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, OtherError, RootCertStore, SignatureScheme};
 use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
-use tokio_rustls::client::TlsStream;
 
 use super::token::CaHash;
 use crate::dns::resolve::{ResolveError, Resolver};
@@ -64,7 +63,7 @@ impl ConnectError {
 /// A connection to a server that the token has proved, and its CA. ALPN is `http/1.1`.
 pub struct PinnedConnection {
     /// After the handshake.
-    pub stream: TlsStream<TcpStream>,
+    pub stream: ClientStream,
     /// The root whose hash the token names.
     pub ca: CertificateDer<'static>,
 }
@@ -78,7 +77,7 @@ pub async fn connect(resolver: &Resolver, address: &str, ca_hash: CaHash) -> Res
 }
 
 /// A session with a server whose CA is not known yet, for [`super::exchange`] only, which authenticates it.
-pub async fn connect_unproved(resolver: &Resolver, address: &str) -> Result<TlsStream<TcpStream>, ConnectError> {
+pub async fn connect_unproved(resolver: &Resolver, address: &str) -> Result<ClientStream, ConnectError> {
     Ok(handshake(resolver, address, None).await?.stream)
 }
 
@@ -101,7 +100,7 @@ async fn handshake(resolver: &Resolver, address: &str, hash: Option<CaHash>) -> 
         }
     }
     let stream = stream.map_err(|error| ConnectError::Connect(address.to_owned(), error))?;
-    let stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await.map_err(|error| {
+    let stream = tls::connect(Arc::new(config), name, Box::new(stream)).await.map_err(|error| {
         let of_tls = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
         match of_tls {
             Some(rustls::Error::InvalidCertificate(CertificateError::Other(other))) if other.0.is::<WrongHash>() => {

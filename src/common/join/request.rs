@@ -1,14 +1,12 @@
 //! One JSON request over a pinned connection.
 
-use bytes::Bytes;
+use coracle_http::Io;
+use coracle_http::client::{self, Http1Options};
 use http::{Request, StatusCode, header};
-use http_body_util::{BodyExt, Full, Limited};
-use hyper_util::rt::TokioIo;
+use http_body_util::{BodyExt, Limited};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use tokio::net::TcpStream;
-use tokio_rustls::client::TlsStream;
 
 use super::pinned::PinnedConnection;
 use super::token::Login;
@@ -50,15 +48,13 @@ pub async fn post<T: DeserializeOwned>(
 
 /// A `login` may only go over a pinned connection.
 pub async fn send<T: DeserializeOwned>(
-    stream: TlsStream<TcpStream>,
+    stream: Io,
     path: &str,
     login: Option<&Login>,
     body: &impl Serialize,
 ) -> Result<T, RequestError> {
     let broke = |error: hyper::Error| RequestError::Http(error.into());
     let bytes = serde_json::to_vec(body).map_err(|error| RequestError::Http(error.into()))?;
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(broke)?;
-    let driver = tokio::spawn(connection);
     let mut request = Request::post(path);
     if let Some(login) = login {
         request = request.header(header::AUTHORIZATION, login.authorization());
@@ -67,12 +63,11 @@ pub async fn send<T: DeserializeOwned>(
         .header(header::HOST, crate::join::protocol::SERVER_NAME)
         .header(header::CONTENT_TYPE, "application/json")
         .header(header::ACCEPT, "application/json")
-        .body(Full::new(Bytes::from(bytes)))
+        .body(bytes.into())
         .map_err(|error| RequestError::Http(error.into()))?;
-    let response = sender.send_request(request).await.map_err(broke)?;
+    let (response, _connection) = client::http1_once(Http1Options::new(), stream, request).await.map_err(broke)?;
     let code = response.status();
     let bytes = Limited::new(response.into_body(), MAX_ANSWER).collect().await.map_err(RequestError::Http)?.to_bytes();
-    driver.abort();
     if code.is_success() {
         return serde_json::from_slice(&bytes).map_err(RequestError::Answer);
     }

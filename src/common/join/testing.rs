@@ -1,4 +1,5 @@
 //! Servers on loopback with a CA of their own, for tests.
+#![allow(clippy::disallowed_methods, reason = "a peer that is independent of coracle-http")]
 
 use std::convert::Infallible;
 use std::sync::Arc;

@@ -17,19 +17,12 @@ pub mod tunnel;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_apimachinery::body::{Body, BoxError};
 use http::{HeaderMap, Request, Response, header};
-use http_body::Body;
-use http_body_util::BodyExt;
-use http_body_util::combinators::UnsyncBoxBody;
 use hyper::body::Incoming;
 
 pub use pipe::{NodeLinkListener, Pipe, node_link};
 pub use tunnel::Tunnel;
-
-/// Any error a body may end with.
-pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
-/// Body of a request to a node.
-pub type LinkBody = UnsyncBoxBody<Bytes, BoxError>;
 
 /// How often the other end of an idle tunnel is asked whether it lives, and how long it may take to answer.
 const PING: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(10));
@@ -68,10 +61,10 @@ impl NodeLink {
     /// [`NodeLinkError::Closed`] when no agent listens, [`NodeLinkError::Http`] when the exchange breaks.
     pub async fn send<B>(&self, request: Request<B>) -> Result<Response<Incoming>, NodeLinkError>
     where
-        B: Body<Data = Bytes> + Send + 'static,
+        B: http_body::Body<Data = Bytes> + Send + 'static,
         B::Error: Into<BoxError>,
     {
-        let request = request.map(|body| body.map_err(Into::into).boxed_unsync());
+        let request = request.map(Body::new);
         match self {
             NodeLink::Pipe(pipe) => pipe.send(request).await,
             NodeLink::Tunnel(tunnel) => tunnel.send(request).await,

@@ -6,16 +6,18 @@
 use std::convert::Infallible;
 use std::future::Future;
 
+use bytes::Bytes;
+use coracle_apimachinery::body::{Body, BoxError};
+use coracle_http::client::{self, Http1Options};
+use coracle_http::server;
 use http::{Request, Response};
-use http_body::Body;
 use hyper::body::Incoming;
-use hyper_util::rt::TokioIo;
 use tokio::io::DuplexStream;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
-use tower::Service;
+use tower::{Service, ServiceExt};
 
-use super::{LinkBody, NodeLink, NodeLinkError};
+use super::{NodeLink, NodeLinkError};
 
 /// Bytes in flight per direction and connection.
 const PIPE_BYTES: usize = 64 * 1024;
@@ -47,15 +49,10 @@ impl Pipe {
     }
 
     /// Sends one request on a connection of its own, which lives until both bodies or the upgraded stream are dropped.
-    pub(super) async fn send(&self, request: Request<LinkBody>) -> Result<Response<Incoming>, NodeLinkError> {
+    pub(super) async fn send(&self, request: Request<Body>) -> Result<Response<Incoming>, NodeLinkError> {
         let stream = self.connect().await?;
-        let (mut sender, connection) =
-            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(NodeLinkError::Http)?;
-        tokio::spawn(async move {
-            if let Err(error) = connection.with_upgrades().await {
-                tracing::debug!(%error, "node link connection ended");
-            }
-        });
+        let (mut sender, _) =
+            client::http1(Http1Options::new(), Box::new(stream)).await.map_err(NodeLinkError::Http)?;
         sender.send_request(request).await.map_err(NodeLinkError::Http)
     }
 }
@@ -77,21 +74,24 @@ impl NodeLinkListener {
     where
         S: Service<Request<Incoming>, Response = Response<B>, Error = Infallible> + Clone + Send + 'static,
         S::Future: Future<Output = Result<Response<B>, Infallible>> + Send,
-        B: Body + Send + 'static,
-        B::Data: Send,
-        B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
+        B: http_body::Body<Data = Bytes> + Send + 'static,
+        B::Error: Into<BoxError>,
     {
         loop {
             let stream = tokio::select! {
                 stream = self.accept() => match stream { Some(stream) => stream, None => return },
                 () = shutdown.cancelled() => return,
             };
-            let service = hyper_util::service::TowerToHyperService::new(service.clone());
-            let shutdown = shutdown.clone();
+            let (service, shutdown) = (service.clone(), shutdown.clone());
+            let service = server::Service::new(move |request| {
+                let response = service.clone().oneshot(request);
+                async move {
+                    let Ok(response) = response.await;
+                    response.map(Body::new)
+                }
+            });
+            let connection = server::http1(&server::http1_options(None), Box::new(stream), service);
             tokio::spawn(async move {
-                let connection = hyper::server::conn::http1::Builder::new()
-                    .serve_connection(TokioIo::new(stream), service)
-                    .with_upgrades();
                 tokio::select! {
                     result = connection => if let Err(error) = result {
                         tracing::debug!(%error, "node link connection ended");
@@ -106,8 +106,8 @@ impl NodeLinkListener {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use bytes::Bytes;
     use http_body_util::{BodyExt, Empty, Full};
+    use hyper_util::rt::TokioIo;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     #[tokio::test]

@@ -3,15 +3,15 @@
 use std::convert::Infallible;
 use std::future::Future;
 
+use bytes::Bytes;
+use coracle_apimachinery::body::{Body, BoxError};
+use coracle_http::{Io, server};
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};
-use http_body::Body;
 use hyper::body::Incoming;
 use hyper::ext::Protocol;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use tokio::io::{AsyncRead, AsyncWrite};
 use tower::Service;
 
-use super::{BoxError, MAX_STREAMS, PING, WINDOW};
+use super::{MAX_STREAMS, PING, WINDOW};
 
 /// Bytes of a response that wait for the stream's window.
 const SEND_BUFFER: usize = 64 << 10;
@@ -22,26 +22,24 @@ const MAX_HEADERS: u32 = 128 * 1024;
 ///
 /// # Errors
 /// How the connection ended, unless cleanly.
-pub async fn serve<S, B, I>(stream: I, service: S) -> Result<(), hyper::Error>
+pub async fn serve<S, B>(stream: Io, service: S) -> Result<(), hyper::Error>
 where
-    I: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     S: Service<Request<Incoming>, Response = Response<B>, Error = Infallible> + Clone + Send + 'static,
     S::Future: Future<Output = Result<Response<B>, Infallible>> + Send,
-    B: Body + Send + 'static,
-    B::Data: Send,
+    B: http_body::Body<Data = Bytes> + Send + 'static,
     B::Error: Into<BoxError>,
 {
-    let service = hyper::service::service_fn(move |request: Request<Incoming>| {
+    let service = server::Service::new(move |request| {
         let mut service = service.clone();
         async move {
             let switches = request.method() == Method::CONNECT;
-            let response = service.call(to_http1(request)).await?;
-            Ok::<_, Infallible>(if switches { to_http2(response) } else { response })
+            let Ok(response) = service.call(to_http1(request)).await;
+            let response = response.map(Body::new);
+            if switches { to_http2(response) } else { response }
         }
     });
-    let mut builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
-    builder
-        .timer(TokioTimer::new())
+    let mut options = server::http2_options();
+    options
         .enable_connect_protocol()
         .keep_alive_interval(PING.0)
         .keep_alive_timeout(PING.1)
@@ -50,7 +48,7 @@ where
         .max_header_list_size(MAX_HEADERS)
         .initial_stream_window_size(WINDOW.0)
         .initial_connection_window_size(WINDOW.1);
-    builder.serve_connection(TokioIo::new(stream), service).await
+    server::http2(&options, stream, service).await
 }
 
 /// Extended CONNECT as the upgrade that it stands for.

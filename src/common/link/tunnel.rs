@@ -1,20 +1,18 @@
 //! The server's end of a tunnel: an HTTP/2 client on a connection that an agent dialed.
 
-use std::future::Future;
-
+use coracle_apimachinery::body::Body;
+use coracle_http::client::{self, Driver, Http2Sender};
+use coracle_http::{Executor, Io};
 use http::{HeaderValue, Method, Request, Response, StatusCode, Version, header};
 use hyper::body::Incoming;
-use hyper::client::conn::http2;
 use hyper::ext::Protocol;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use tokio::io::{AsyncRead, AsyncWrite};
 
-use super::{LinkBody, NodeLinkError, PING, WINDOW, strip_connection_headers, wanted_protocol};
+use super::{NodeLinkError, PING, WINDOW, strip_connection_headers, wanted_protocol};
 
 /// A connected agent.
 #[derive(Debug, Clone)]
 pub struct Tunnel {
-    sender: http2::SendRequest<LinkBody>,
+    sender: Http2Sender,
 }
 
 impl Tunnel {
@@ -22,19 +20,15 @@ impl Tunnel {
     ///
     /// # Errors
     /// The agent does not speak HTTP/2.
-    pub async fn over<S>(stream: S) -> Result<(Tunnel, impl Future<Output = hyper::Result<()>> + Send), NodeLinkError>
-    where
-        S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
-    {
-        let mut builder = http2::Builder::new(TokioExecutor::new());
-        builder
-            .timer(TokioTimer::new())
+    pub async fn over(stream: Io) -> Result<(Tunnel, Driver), NodeLinkError> {
+        let mut options = client::http2_options(Executor::default());
+        options
             .keep_alive_interval(PING.0)
             .keep_alive_timeout(PING.1)
             .keep_alive_while_idle(true)
             .initial_stream_window_size(WINDOW.0)
             .initial_connection_window_size(WINDOW.1);
-        let (sender, connection) = builder.handshake(TokioIo::new(stream)).await.map_err(NodeLinkError::Http)?;
+        let (sender, connection) = client::http2(options, stream).await.map_err(NodeLinkError::Http)?;
         Ok((Tunnel { sender }, connection))
     }
 
@@ -44,7 +38,7 @@ impl Tunnel {
         self.sender.is_closed()
     }
 
-    pub(super) async fn send(&self, request: Request<LinkBody>) -> Result<Response<Incoming>, NodeLinkError> {
+    pub(super) async fn send(&self, request: Request<Body>) -> Result<Response<Incoming>, NodeLinkError> {
         let protocol = wanted_protocol(request.headers());
         let request = to_http2(request, protocol.as_deref())?;
         let mut sender = self.sender.clone();
@@ -66,7 +60,7 @@ impl Tunnel {
 }
 
 /// An HTTP/1.1 request as HTTP/2 wants it: no connection headers, an absolute target, extended CONNECT for an upgrade.
-fn to_http2(request: Request<LinkBody>, protocol: Option<&str>) -> Result<Request<LinkBody>, NodeLinkError> {
+fn to_http2(request: Request<Body>, protocol: Option<&str>) -> Result<Request<Body>, NodeLinkError> {
     let (mut parts, body) = request.into_parts();
     strip_connection_headers(&mut parts.headers);
     let path = parts.uri.path_and_query().map_or("/", http::uri::PathAndQuery::as_str);

@@ -6,9 +6,11 @@
 //! | module | what it holds |
 //! | --- | --- |
 //! | `roots` | [`certificates`] in PEM, and where the machine keeps its CA certificates |
+//! | `stream` | the handshakes of all connections, also inside the cluster |
 //! | `verify` | the verifier: name, validity, usage, chain |
 
 mod roots;
+mod stream;
 #[cfg(any(test, feature = "testing"))]
 #[allow(clippy::unwrap_used, clippy::expect_used, reason = "for tests")]
 pub mod testing;
@@ -25,6 +27,7 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{AlertDescription, CertificateError, ClientConfig, InvalidMessage};
 
 pub use self::roots::{SYSTEM_BUNDLE, certificates, system_certificates};
+pub use self::stream::{ClientStream, Encrypted, ServerStream, accept, accept_after, connect};
 use self::verify::Verifier;
 
 /// What ring cannot verify although Go can.
@@ -39,6 +42,17 @@ pub enum Trust {
     Only(Vec<CertificateDer<'static>>),
     /// The server is not authenticated.
     Anybody,
+}
+
+impl Trust {
+    /// A bundle replaces the machine's roots unless it is empty. `None` when it holds no certificate.
+    pub fn of_bundle(pem: &[u8]) -> Option<Self> {
+        if pem.is_empty() {
+            return Some(Self::SystemAnd(Vec::new()));
+        }
+        let roots = certificates(pem);
+        (!roots.is_empty()).then_some(Self::Only(roots))
+    }
 }
 
 /// A client certificate and its key.

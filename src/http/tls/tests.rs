@@ -1,3 +1,5 @@
+#![allow(clippy::disallowed_methods, reason = "a peer that is independent of coracle-http")]
+
 use std::ffi::OsString;
 use std::fs;
 use std::path::Path;

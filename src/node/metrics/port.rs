@@ -3,7 +3,6 @@
 //! A connection carries one request, so one deadline bounds everything that a client can delay. The certificate is self-signed, as
 //! upstream's components have it by default: one of the cluster's CA would let a node pass for a server.
 
-use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,18 +13,16 @@ use coracle_apimachinery::client::Client;
 use coracle_apimachinery::metrics::MEDIA_TYPE;
 use coracle_apimachinery::status::Status;
 use coracle_apiserver::routing::call::respond;
-use coracle_apiserver::transport::listener::accept;
 use coracle_auth::authn::bearer_token;
-use coracle_http::places::{ConnectionLimits, ConnectionSlot, ConnectionSlots, Rank};
+use coracle_http::listener::Connections;
+use coracle_http::places::{ConnectionLimits, ConnectionSlot, Rank};
+use coracle_http::server::{self, Service};
 use coracle_tasks::Task;
+use futures::FutureExt;
 use http::{Method, Request, Response, StatusCode};
-use hyper::body::Incoming;
-use hyper_util::rt::TokioIo;
 use rustls_pki_types::PrivatePkcs8KeyDer;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
-use tokio::task::JoinSet;
-use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
 use super::{Component, review};
@@ -42,7 +39,7 @@ struct Port {
     component: Component,
     /// The API under the component's own identity.
     api: Client,
-    acceptor: TlsAcceptor,
+    tls: Arc<rustls::ServerConfig>,
     reviews: Semaphore,
 }
 
@@ -54,47 +51,48 @@ pub async fn open(ip: IpAddr, component: Component, api: Client, shutdown: &Canc
     let address = SocketAddr::new(ip, component.port());
     let socket = TcpListener::bind(address).await;
     let socket = socket.with_context(|| format!("--metrics-bind-address {ip}: cannot listen on {address}"))?;
-    let acceptor = self_signed().context("create the certificate of a metrics port")?;
-    let port = Arc::new(Port { component, api, acceptor, reviews: Semaphore::new(MAX_REVIEWS) });
+    let tls = self_signed().context("create the certificate of a metrics port")?;
+    let port = Arc::new(Port { component, api, tls, reviews: Semaphore::new(MAX_REVIEWS) });
     let task = Task::MetricsPort.until(shutdown).about(&address.to_string());
     tokio::spawn(task.run_with((port, socket), |(port, socket)| Box::pin(port.clone().serve(socket))));
     Ok(())
 }
 
-fn self_signed() -> anyhow::Result<TlsAcceptor> {
+fn self_signed() -> anyhow::Result<Arc<rustls::ServerConfig>> {
     let key = rcgen::KeyPair::generate()?;
     let certificate = rcgen::CertificateParams::new(["localhost".to_owned()])?.self_signed(&key)?;
     let config = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
         .with_safe_default_protocol_versions()?
         .with_no_client_auth()
         .with_single_cert(vec![certificate.der().clone()], PrivatePkcs8KeyDer::from(key.serialize_der()).into())?;
-    Ok(TlsAcceptor::from(Arc::new(config)))
+    Ok(Arc::new(config))
 }
 
 impl Port {
     async fn serve(self: Arc<Self>, socket: &TcpListener) {
-        let (slots, mut connections) = (ConnectionSlots::new(CONNECTIONS), JoinSet::new());
-        loop {
-            let Some((stream, address)) = accept(socket).await else { continue };
-            while connections.try_join_next().is_some() {}
-            let (port, slot) = (self.clone(), slots.enter(address.ip()));
-            connections.spawn(async move {
-                let served = tokio::time::timeout(CONNECTION_TIMEOUT, Box::pin(port.serve_connection(stream, &slot)));
-                if let Some(Ok(Err(error))) = slot.evicted().run_until_cancelled(served).await {
+        let serve = |stream, address: SocketAddr, slot| {
+            let port = self.clone();
+            async move {
+                if let Ok(Err(error)) =
+                    tokio::time::timeout(CONNECTION_TIMEOUT, port.serve_connection(stream, slot)).await
+                {
                     tracing::debug!(%error, %address, "connection to a metrics port failed");
                 }
-            });
-        }
+            }
+            .boxed()
+        };
+        Connections::new(CONNECTIONS).accept(socket, &serve).await;
     }
 
-    async fn serve_connection(&self, stream: TcpStream, slot: &ConnectionSlot) -> anyhow::Result<()> {
-        let tls = self.acceptor.accept(stream).await?;
+    async fn serve_connection(self: Arc<Self>, stream: TcpStream, slot: Arc<ConnectionSlot>) -> anyhow::Result<()> {
+        let stream = coracle_http::tls::accept(self.tls.clone(), Box::new(stream)).await?;
         slot.promote(Rank::Stranger);
-        let service = hyper::service::service_fn(|request: Request<Incoming>| async move {
-            Ok::<_, Infallible>(self.answer(request.map(drop), slot).await.unwrap_or_else(Status::into_response))
+        let service = Service::new(move |request| {
+            let (port, slot) = (self.clone(), slot.clone());
+            async move { port.answer(request.map(drop), &slot).await.unwrap_or_else(Status::into_response) }
         });
-        let mut http = hyper::server::conn::http1::Builder::new();
-        Ok(http.keep_alive(false).max_buf_size(MAX_HEAD).serve_connection(TokioIo::new(tls), service).await?)
+        let mut options = server::http1_options(None);
+        Ok(server::http1(options.keep_alive(false).max_buf_size(MAX_HEAD), stream, service).await?)
     }
 
     async fn answer(&self, request: Request<()>, slot: &ConnectionSlot) -> Result<Response<Body>, Status> {

@@ -1,4 +1,5 @@
 //! What a node reads: queries, images, streams, logs, objects of the API, the kernel's answers.
+#![allow(clippy::disallowed_methods, reason = "a peer that is independent of coracle-http")]
 
 use std::io::Cursor;
 use std::sync::LazyLock;

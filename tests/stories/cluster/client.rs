@@ -1,4 +1,5 @@
 //! A small fast client of the API: one connection, the administrator's certificate, every call with a deadline.
+#![allow(clippy::disallowed_methods, reason = "a peer that is independent of coracle-http")]
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;

@@ -1,13 +1,12 @@
 //! Where requests may go: names of registries become addresses here, and what a registry refers to must not be this node.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::task::{Context, Poll};
+use std::net::{IpAddr, Ipv4Addr};
 
 use coracle_common::dns::resolve::Resolver;
+use coracle_http::addresses::{is_infrastructure, is_loopback, literal};
+use coracle_http::connect::Resolve;
 use futures::future::BoxFuture;
-use hyper_util::client::legacy::connect::dns::Name;
-use tower::Service;
 use url::Url;
 
 /// Which addresses a request may go to.
@@ -40,14 +39,7 @@ impl AddressScope {
         if ip.is_loopback() {
             return loopback;
         }
-        let forbidden = match ip {
-            IpAddr::V4(four) => {
-                // The last one: metadata in Alibaba's cloud.
-                four.is_link_local() || four.is_broadcast() || four.octets()[0] == 0 || four == ALIBABA_METADATA
-            }
-            IpAddr::V6(six) => six.is_unicast_link_local() || six == AMAZON_METADATA,
-        };
-        !forbidden && !ip.is_unspecified() && !ip.is_multicast() && (own || !is_own(ip))
+        !is_infrastructure(ip) && (own || !is_own(ip))
     }
 
     /// Whether the URL may be requested. Other names are checked once they are resolved.
@@ -59,33 +51,9 @@ impl AddressScope {
     }
 }
 
-const ALIBABA_METADATA: Ipv4Addr = Ipv4Addr::new(100, 100, 100, 200);
-const AMAZON_METADATA: Ipv6Addr = Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254);
-
 /// Whether a link of this machine has the address.
 pub(super) fn is_own(ip: IpAddr) -> bool {
     coracle_host::addresses::of_links().iter().any(|(_, own)| *own == ip.to_canonical())
-}
-
-/// The address in a URL that has one instead of a name.
-pub(super) fn literal(url: &Url) -> Option<IpAddr> {
-    url.host_str()?.trim_matches(['[', ']']).parse().ok()
-}
-
-/// Whether a URL names this very machine.
-pub fn is_loopback(url: &Url) -> bool {
-    literal(url).map_or_else(|| url.host_str().is_some_and(is_localhost), |ip| ip.to_canonical().is_loopback())
-}
-
-/// RFC 6761: these names never leave the machine.
-fn is_localhost(name: &str) -> bool {
-    name == "localhost" || name.ends_with(".localhost")
-}
-
-/// `host:port`, with the scheme's port if the URL names none.
-pub(super) fn host_and_port(url: &Url) -> String {
-    const SOCKS_PORT: u16 = 1080;
-    format!("{}:{}", url.host_str().unwrap_or_default(), url.port_or_known_default().unwrap_or(SOCKS_PORT))
 }
 
 /// Resolves names without the C library and refuses forbidden addresses.
@@ -95,38 +63,15 @@ pub struct Names {
     pub reach: AddressScope,
 }
 
-impl Service<Name> for Names {
-    type Response = std::vec::IntoIter<SocketAddr>;
-    type Error = io::Error;
-    type Future = BoxFuture<'static, io::Result<Self::Response>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, name: Name) -> Self::Future {
-        let Self { resolver, reach } = self.clone();
+impl Resolve for Names {
+    fn addresses<'a>(&'a self, name: &'a str) -> BoxFuture<'a, io::Result<Vec<IpAddr>>> {
         Box::pin(async move {
-            let name = name.as_str();
-            let found: Vec<IpAddr> = if is_localhost(name) {
-                vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()]
-            } else {
-                // The port is only there to satisfy the grammar.
-                resolver
-                    .resolve(&format!("{name}:1"))
-                    .await
-                    .map_err(io::Error::other)?
-                    .iter()
-                    .map(SocketAddr::ip)
-                    .collect()
-            };
-            // Port 0 stands for the URL's.
-            let allowed: Vec<_> =
-                found.into_iter().filter(|ip| reach.allows(*ip)).map(|ip| SocketAddr::new(ip, 0)).collect();
+            let mut allowed = self.resolver.addresses(name).await?;
+            allowed.retain(|ip| self.reach.allows(*ip));
             if allowed.is_empty() {
                 return Err(io::Error::other(format!("{name} has an address that a registry must not refer to")));
             }
-            Ok(allowed.into_iter())
+            Ok(allowed)
         })
     }
 }
@@ -166,9 +111,8 @@ mod tests {
     #[tokio::test]
     async fn a_name_that_leads_to_the_node_is_refused_too() {
         let names = |reach| Names { resolver: Resolver::new("/none".into()), reach };
-        let name = || "localhost".parse::<Name>().unwrap();
-        assert_eq!(names(AddressScope::Named).call(name()).await.unwrap().count(), 2);
-        assert!(names(AddressScope::Referred { loopback: false }).call(name()).await.is_err());
+        assert_eq!(names(AddressScope::Named).addresses("localhost").await.unwrap().len(), 2);
+        assert!(names(AddressScope::Referred { loopback: false }).addresses("localhost").await.is_err());
     }
 
     #[test]

@@ -1,6 +1,6 @@
 use super::*;
-use crate::registry::proxy::Proxies;
 use crate::registry::testing::{Answer, FakeRegistry, SessionBuilder};
+use coracle_http::proxy::Proxies;
 use coracle_http::tls::testing::Identity;
 
 fn credentials() -> Option<Credentials> {

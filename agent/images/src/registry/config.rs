@@ -6,13 +6,14 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use coracle_http::addresses;
 use parking_lot::Mutex;
 use regex::Regex;
 use serde_json::Value;
 use url::{Position, Url};
 
 use super::credentials::{Credentials, decode_auth};
-use super::{addresses, yaml};
+use super::yaml;
 use crate::Reference;
 
 /// How a registry is trusted, and how this node shows who it is.

@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use coracle_common::dns::resolve::Resolver;
+use coracle_http::addresses::is_loopback;
+use coracle_http::proxy::Proxies;
 use http::{HeaderMap, Method};
 use url::Url;
 
 use super::RegistryError;
-use super::addresses::is_loopback;
 use super::config::Tls;
-use super::proxy::Proxies;
 use super::transport::{Clients, MAX_REDIRECTS, Request, Response, describe};
 
 /// The response at the end of a URL's redirects, whatever its status. The caller must verify the content: it may have come over

@@ -8,10 +8,7 @@
 //! | [`credentials`] | who may pull what: docker configurations and the images they fit |
 //! | [`provider`] | credential provider plug-ins |
 //! | [`addresses`] | where requests may go |
-//! | [`proxy`] | which proxy they go through |
-//! | `connect` | connections: TCP, tunnels, TLS |
 //! | [`transport`] | single exchanges and their bounds |
-//! | [`http_client`] | the same connections for other servers, such as S3 |
 //! | [`challenge`] | how a registry wants to be authorized |
 //! | `token` | bearer tokens from a token service |
 //! | [`client`] | requests to one endpoint: authorization, redirects, retries |
@@ -27,15 +24,12 @@ pub mod addresses;
 pub mod challenge;
 pub mod client;
 pub mod config;
-mod connect;
 pub mod credentials;
 pub mod download;
 pub mod error;
 pub mod file;
-pub mod http_client;
 pub mod manifest;
 pub mod provider;
-pub mod proxy;
 #[cfg(test)]
 pub mod testing;
 mod token;
@@ -51,15 +45,15 @@ use parking_lot::Mutex;
 pub use credentials::{Credentials, Keyring};
 pub use error::{Failures, RegistryError};
 
-use self::addresses::is_loopback;
 use self::client::{Pauses, Session};
 use self::config::{ConfigFile, Endpoint, Tls};
 use self::provider::Providers;
-use self::proxy::Proxies;
 use self::transport::Clients;
 use crate::Reference;
 use coracle_common::dns::resolve::Resolver;
 use coracle_common::findings::Finding;
+use coracle_http::addresses::is_loopback;
+use coracle_http::proxy::Proxies;
 
 /// What the command line says about registries.
 #[derive(Debug, Clone)]
@@ -132,11 +126,9 @@ impl Registries {
         self.proxies = Arc::new(Proxies::new(variable));
     }
 
-    /// Reaches these hosts, domains or networks without a proxy, in addition to those in `NO_PROXY`.
-    pub fn bypass_proxy(&mut self, entries: impl IntoIterator<Item = String>) {
-        for entry in entries {
-            Arc::make_mut(&mut self.proxies).except(&entry);
-        }
+    /// The proxy settings, to add exceptions to those in `NO_PROXY`.
+    pub fn proxies_mut(&mut self) -> &mut Proxies {
+        Arc::make_mut(&mut self.proxies)
     }
 
     /// The fault of `registries.yaml` as it is now, or what is ignored in it.

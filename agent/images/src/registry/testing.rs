@@ -1,4 +1,5 @@
 //! A registry for tests: answers as a function says, on a port of the loopback address.
+#![allow(clippy::disallowed_methods, reason = "a peer that is independent of coracle-http")]
 
 use std::convert::Infallible;
 use std::io;
@@ -6,6 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use coracle_common::dns::resolve::Resolver;
+use coracle_http::proxy::Proxies;
 use futures::{StreamExt, stream};
 use http::request::Parts;
 use http::{Request, Response};
@@ -23,7 +25,6 @@ use tokio_util::either::Either;
 use super::Credentials;
 use super::client::{Pauses, Session};
 use super::config::{Config, Endpoint, Tls};
-use super::proxy::Proxies;
 use super::transport::Clients;
 
 /// A session for the repository `a/b`. Certificates are not verified.

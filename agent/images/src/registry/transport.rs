@@ -1,7 +1,6 @@
 //! Single HTTP exchanges with an endpoint and with the servers that it refers to.
 
 use std::collections::HashMap;
-use std::error::Error;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,21 +8,21 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::dns::resolve::Resolver;
-use coracle_http::tls::{self, HandshakeError, OwnCertificate, Trust};
-use http::header::{ACCEPT, LOCATION, PROXY_AUTHORIZATION, USER_AGENT};
+use coracle_http::addresses::literal;
+use coracle_http::connect::{Connector, Peer};
+use coracle_http::pool::{HttpClient, PoolOptions, SendError, SendErrorKind};
+use coracle_http::proxy::Proxies;
+use coracle_http::tls::{self, OwnCertificate, Trust};
+use http::header::{ACCEPT, LOCATION};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
-use http_body_util::{BodyExt, Full};
+use http_body_util::BodyExt;
 use hyper::body::Incoming;
-use hyper_util::client::legacy::Client;
-use hyper_util::rt::{TokioExecutor, TokioTimer};
 use parking_lot::Mutex;
 use url::{Position, Url};
 
-use super::addresses::{self, AddressScope};
+use super::addresses::{self, AddressScope, Names};
 use super::config::Tls;
-use super::connect::{AGENT, ConnectError, Connector, Peer};
 use super::error::{Fault, RegistryError};
-use super::proxy::Proxies;
 
 /// Redirects that one request may follow, as in Go.
 pub(super) const MAX_REDIRECTS: usize = 10;
@@ -61,10 +60,10 @@ pub struct Response {
 
 /// Connections to one endpoint and to what it refers to.
 pub struct Clients {
-    named: Client<Connector, Full<Bytes>>,
-    referred: Client<Connector, Full<Bytes>>,
+    named: HttpClient,
+    referred: HttpClient,
     reach: AddressScope,
-    referred_by_node: Client<Connector, Full<Bytes>>,
+    referred_by_node: HttpClient,
     /// By endpoint: whether all its responses came from an address of this machine. What its name resolves to is no evidence,
     /// because its owner can change that between two requests.
     on_node: Mutex<HashMap<String, bool>>,
@@ -77,12 +76,10 @@ impl Clients {
     /// # Errors
     /// When one of them is not usable.
     pub fn new(tls: &Tls, loopback: bool, resolver: &Resolver, proxies: Arc<Proxies>) -> Result<Self, String> {
-        let config = client_config(tls)?;
+        let connector = Connector::new(Arc::new(resolver.clone()), proxies.clone(), client_config(tls)?);
         let client = |reach| {
-            let connector = Connector::new(resolver, reach, proxies.clone(), config.clone());
-            let mut builder = Client::builder(TokioExecutor::new());
-            builder.http1_ignore_invalid_headers_in_responses(true);
-            builder.pool_timer(TokioTimer::new()).http1_title_case_headers(true).build(connector)
+            let connector = connector.clone().restricted(Arc::new(Names { resolver: resolver.clone(), reach }));
+            HttpClient::new(connector, PoolOptions { lenient: true, ..PoolOptions::default() })
         };
         let reach = AddressScope::Referred { loopback };
         Ok(Self {
@@ -106,21 +103,17 @@ impl Clients {
             // Path and query of storage behind a registry hold signatures.
             shown = format!("{shown} (redirected to {})", origin(url));
         }
-        let mut outgoing = http::Request::new(Full::new(request.body.clone()));
+        let mut outgoing = http::Request::new(request.body.clone().into());
         let uri = format!("{}{}", origin(url), &url[Position::BeforePath..Position::AfterQuery]).parse();
         *outgoing.uri_mut() = uri.map_err(|_| RegistryError::Damaged(format!("{shown}: invalid URL")))?;
         *outgoing.method_mut() = request.method.clone();
         let headers = outgoing.headers_mut();
-        headers
-            .extend([(USER_AGENT, AGENT), (ACCEPT, "*/*")].map(|(name, text)| (name, HeaderValue::from_static(text))));
+        headers.insert(ACCEPT, HeaderValue::from_static("*/*"));
         headers.extend(request.headers.clone());
         if let Some(proxy) = self.proxies.find(url).map_err(|error| RegistryError::Config(error.to_string()))? {
             shown = format!("{shown} through the proxy {proxy}");
-            if let Some(credentials) = proxy.request_credentials(url) {
-                headers.insert(PROXY_AUTHORIZATION, sensitive(&credentials.basic())?);
-            }
         }
-        match tokio::time::timeout(READ_TIMEOUT, client.request(outgoing)).await {
+        match tokio::time::timeout(READ_TIMEOUT, client.send(outgoing)).await {
             Ok(Ok(inner)) => {
                 if is_named {
                     self.record_peer(base, inner.extensions().get());
@@ -137,14 +130,14 @@ impl Clients {
     }
 
     fn record_peer(&self, base: &Url, peer: Option<&Peer>) {
-        let address = peer.and_then(|peer| peer.0).or_else(|| addresses::literal(base));
+        let address = peer.and_then(|peer| peer.0).or_else(|| literal(base));
         let is_own = || address.is_some_and(|ip| !ip.to_canonical().is_loopback() && addresses::is_own(ip));
         let mut on_node = self.on_node.lock();
         let known = on_node.entry(origin(base)).or_insert(true);
         *known = *known && is_own();
     }
 
-    fn referred(&self, base: &Url, request: &Request) -> Result<&Client<Connector, Full<Bytes>>, RegistryError> {
+    fn referred(&self, base: &Url, request: &Request) -> Result<&HttpClient, RegistryError> {
         let url = &request.url;
         let (reach, client) = match self.on_node.lock().get(&origin(base)) {
             Some(true) => (AddressScope::ReferredByNode, &self.referred_by_node),
@@ -242,19 +235,16 @@ pub(super) fn sensitive(text: &str) -> Result<HeaderValue, RegistryError> {
     Ok(value)
 }
 
-fn transport_error(request: String, error: &hyper_util::client::legacy::Error) -> RegistryError {
-    let cause = error.source().unwrap_or(error);
-    let Some(connect) = cause.downcast_ref::<ConnectError>() else {
-        return RegistryError::interrupted(request, &explain(cause));
-    };
-    let (fault, hint) = match connect {
-        ConnectError::Tls(HandshakeError::NotTls) => {
+fn transport_error(request: String, error: &SendError) -> RegistryError {
+    let (fault, hint) = match error.kind {
+        SendErrorKind::Interrupted => return RegistryError::interrupted(request, &error.cause),
+        SendErrorKind::NotTls => {
             (Fault::NotTls, "; for plain HTTP give the registry an http:// endpoint in registries.yaml")
         }
-        ConnectError::Tls(HandshakeError::Other(_)) => (Fault::Interrupted, ""),
-        _ => (Fault::Connect, ""),
+        SendErrorKind::Handshake => (Fault::Interrupted, ""),
+        SendErrorKind::Invalid | SendErrorKind::Connect | SendErrorKind::Certificate => (Fault::Connect, ""),
     };
-    RegistryError::Transport { request, why: format!("{connect}{hint}"), fault }
+    RegistryError::Transport { request, why: format!("{}{hint}", error.cause), fault }
 }
 
 fn client_config(settings: &Tls) -> Result<Arc<rustls::ClientConfig>, String> {

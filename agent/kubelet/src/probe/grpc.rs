@@ -36,7 +36,7 @@ async fn request(address: &Endpoint, resolver: &Resolver, service: &str) -> Outc
     };
     let url = format!("http://{address}/grpc.health.v1.Health/Check");
     let request = HealthCheckRequest { service: service.to_owned() };
-    match grpc::call(stream, &url, AGENT, &request, grpc::SMALL).await {
+    match grpc::call(Box::new(stream), &url, AGENT, &request, grpc::SMALL).await {
         Ok(HealthCheckResponse { status }) => verdict(status),
         Err(GrpcError::Status { code: grpc::Code::Unimplemented, message }) => Outcome::Failure(format!(
             "error: this server does not implement the grpc health protocol (grpc.health.v1.Health): {message}"

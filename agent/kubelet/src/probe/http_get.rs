@@ -12,16 +12,14 @@ mod tls;
 
 use std::net::IpAddr;
 
-use bytes::Bytes;
+use coracle_apimachinery::body::Body;
 use coracle_common::dns::resolve::Resolver;
+use coracle_http::Io;
+use coracle_http::client::{self, ConnectionGuard, Http1Options};
 use http::{HeaderMap, HeaderName, HeaderValue, header};
-use http_body_util::{BodyExt, Empty};
+use http_body_util::BodyExt;
 use hyper::body::Incoming;
-use hyper::client::conn::{http1, http2};
-use hyper_util::rt::{TokioExecutor, TokioIo};
 use k8s_openapi::api::core::v1::{Container, HTTPGetAction, HTTPHeader};
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio_util::task::AbortOnDropHandle;
 use url::Url;
 
 use super::dial::{DialError, Endpoint, EndpointError};
@@ -78,7 +76,7 @@ pub struct Request {
 /// A response whose body has not been read.
 pub struct Response {
     inner: http::Response<Incoming>,
-    _connection: AbortOnDropHandle<hyper::Result<()>>,
+    _connection: ConnectionGuard,
 }
 
 impl Request {
@@ -191,23 +189,21 @@ impl Request {
     }
 
     async fn once(&self, resolver: &Resolver, referer: Option<String>) -> Result<Response, Cause> {
-        let mut request = http::Request::get(&self.target).body(Empty::new()).map_err(protocol)?;
+        let mut request = http::Request::get(&self.target).body(Body::empty()).map_err(protocol)?;
         *request.headers_mut() = self.headers(referer)?;
-        let stream = self.endpoint.connect(resolver).await?;
+        let stream = Box::new(self.endpoint.connect(resolver).await?);
         if !self.is_https {
             return exchange(stream, request).await.map_err(protocol);
         }
         let stream = tls::connect(&self.endpoint.host, stream).await?;
-        if stream.get_ref().1.alpn_protocol() != Some(tls::HTTP2) {
+        if stream.session().alpn_protocol() != Some(tls::HTTP2) {
             return exchange(stream, request).await.map_err(protocol);
         }
         let host = request.headers_mut().remove(header::HOST);
         let host = host.as_ref().and_then(|host| host.to_str().ok()).unwrap_or_default();
         *request.uri_mut() = format!("https://{host}{}", self.target).parse().map_err(protocol)?;
-        let (mut sender, connection) =
-            http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await.map_err(protocol)?;
-        let _connection = AbortOnDropHandle::new(tokio::spawn(connection));
-        Ok(Response { inner: sender.send_request(request).await.map_err(protocol)?, _connection })
+        let (inner, _connection) = client::http2_once(stream, request).await.map_err(protocol)?;
+        Ok(Response { inner, _connection })
     }
 }
 
@@ -241,19 +237,15 @@ impl Response {
 /// Headers of a response; hyper's default is 100, and Go has no such limit.
 const MAX_HEADERS: usize = 1024;
 
-async fn exchange<S>(stream: S, request: http::Request<Empty<Bytes>>) -> hyper::Result<Response>
-where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
+async fn exchange(stream: Io, request: http::Request<Body>) -> hyper::Result<Response> {
     // Small servers compare header names by case, and write responses that only a lenient parser reads.
-    let (mut sender, connection) = http1::Builder::new()
+    let mut options = Http1Options::new();
+    options
         .title_case_headers(true)
         .allow_spaces_after_header_name_in_responses(true)
         .allow_obsolete_multiline_headers_in_responses(true)
         .ignore_invalid_headers_in_responses(true)
-        .max_headers(MAX_HEADERS)
-        .handshake(TokioIo::new(stream))
-        .await?;
-    let _connection = AbortOnDropHandle::new(tokio::spawn(connection));
-    Ok(Response { inner: sender.send_request(request).await?, _connection })
+        .max_headers(MAX_HEADERS);
+    let (inner, _connection) = client::http1_once(options, stream, request).await?;
+    Ok(Response { inner, _connection })
 }

@@ -1,4 +1,5 @@
 //! What probes and hooks send, and what they make of responses: against servers of the test on the loopback.
+#![allow(clippy::disallowed_methods, reason = "a peer that is independent of coracle-http")]
 
 use std::convert::Infallible;
 use std::sync::Arc;

@@ -10,12 +10,10 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use coracle_http::websocket;
+use coracle_http::websocket::{self, Socket};
 use http::{HeaderMap, Request, Response};
 use http_body_util::{BodyExt, Empty};
 use hyper::body::Incoming;
-use hyper_util::rt::TokioIo;
-use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::protocol::{Message, Role};
 
 use super::{Body, Refusal};
@@ -92,9 +90,6 @@ impl Protocol {
     }
 }
 
-/// A WebSocket to the API server.
-pub type Socket = WebSocketStream<TokioIo<hyper::upgrade::Upgraded>>;
-
 /// The answer that switches protocols, and the socket once it has.
 #[allow(clippy::type_complexity, reason = "the future cannot be named")]
 pub fn upgrade(
@@ -114,10 +109,7 @@ pub fn accept(
     let response = websocket::switch::<Empty<Bytes>>(request.headers(), protocol);
     let response = response.ok_or_else(|| Refusal::bad_request("you must specify a WebSocket upgrade"))?;
     let upgraded = hyper::upgrade::on(&mut request);
-    let socket = async move {
-        let stream = TokioIo::new(upgraded.await?);
-        Ok(WebSocketStream::from_raw_socket(stream, Role::Server, None).await)
-    };
+    let socket = async move { Ok(websocket::open(upgraded.await?, Role::Server, None).await) };
     Ok((response.map(|body| body.map_err(|never| match never {}).boxed()), socket))
 }
 

@@ -2,12 +2,13 @@
 //! the first frame of each names the port.
 
 use bytes::Bytes;
+use coracle_http::websocket::Socket;
 use coracle_runtime::BoxRead;
 use futures::{SinkExt, StreamExt};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
 
-use super::channel::{Protocol, Socket};
+use super::channel::Protocol;
 use crate::context::Context;
 
 const CHUNK: usize = 32 * 1024;

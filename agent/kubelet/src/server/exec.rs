@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_common::query::Query;
+use coracle_http::websocket::Socket;
 use coracle_runtime::{
     AttachRequest, BoxRead, BoxWrite, ExecRequest, RuntimeError, StreamServer, StreamSession, TerminalSize,
 };
@@ -19,7 +20,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::{Mutex, mpsc};
 
-use super::channel::{self, CLOSE, Protocol, Socket};
+use super::channel::{self, CLOSE, Protocol};
 use super::{Body, Refusal, spdy, stream_exec};
 
 /// How long the client may take to confirm the end of a WebSocket.

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use coracle_common::pod::containers;
 use coracle_common::query::Query;
-use coracle_http::websocket;
+use coracle_http::websocket::{self, Socket};
 use coracle_runtime::{PodSandboxFilter, PodSandboxState};
 use futures::{SinkExt, StreamExt};
 use http::{HeaderValue, Request, Response, StatusCode, header};
@@ -21,7 +21,7 @@ use k8s_openapi::api::core::v1::Pod;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio_tungstenite::tungstenite::protocol::Message;
 
-use super::channel::{self, Socket};
+use super::channel;
 use super::stream_forward::Target;
 use super::{Body, Refusal, channel_forward, spdy, stream_forward};
 use crate::context::Context;

@@ -7,10 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use coracle_http::server::{self, Serving};
 use http::HeaderValue;
-use hyper::server::conn::{http1, http2};
-use hyper_util::rt::{TokioExecutor, TokioIo};
-use hyper_util::service::TowerToHyperService;
 use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
@@ -25,10 +23,9 @@ use super::tls::Hello;
 use crate::metrics::Event;
 use crate::options::{MAX_BUFFER, MAX_HEAD, MAX_STREAMS, STREAM_WINDOW, contains};
 use crate::proxy::Shared;
-use crate::request::Handler;
 use crate::router::Stream;
-use crate::tunnel;
 use crate::upstream::Pool;
+use crate::{request, tunnel};
 
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n";
 const TLS_HANDSHAKE: &[u8] = &[0x16];
@@ -132,25 +129,25 @@ pub(super) async fn serve(slot: Slot, stream: TcpStream, peer: IpAddr) {
         }
         Err(_) => return shared.metrics.count(Event::ClientTimeout),
     };
-    let service = TowerToHyperService::new(Handler(connection.clone()));
+    let service = request::service(connection.clone());
     match content {
         Content::Stream(stream) => Box::pin(tunnel::forward_stream(connection, Box::new(socket), stream)).await,
         Content::Http1 => {
             socket.framing = Some(Framing::new(connection.signals.clone()));
-            let mut builder = http1::Builder::new();
-            builder.header_read_timeout(None).max_header_size(MAX_HEAD).max_buf_size(MAX_BUFFER);
+            let mut builder = server::http1_options(None);
+            builder.max_header_size(MAX_HEAD).max_buf_size(MAX_BUFFER);
             // Some clients compare names by case, and both Traefik and most backends capitalize them.
             builder.title_case_headers(true);
-            let mut http = Box::pin(builder.serve_connection(TokioIo::new(socket), service).with_upgrades());
-            supervise(&connection, http.as_mut(), |http| http.graceful_shutdown(), GRACE).await;
+            let http = server::http1(&builder, Box::new(socket), service);
+            supervise(&connection, http, GRACE).await;
         }
         Content::Http2 => {
-            let mut builder = http2::Builder::new(TokioExecutor::new());
+            let mut builder = server::http2_options();
             builder.max_concurrent_streams(MAX_STREAMS).max_header_list_size(MAX_HEAD as u32);
             builder.initial_stream_window_size(STREAM_WINDOW).initial_connection_window_size(2 * STREAM_WINDOW);
             builder.max_send_buf_size(MAX_BUFFER);
-            let mut http = Box::pin(builder.serve_connection(TokioIo::new(socket), service));
-            supervise(&connection, http.as_mut(), |http| http.graceful_shutdown(), Duration::ZERO).await;
+            let http = server::http2(&builder, Box::new(socket), service);
+            supervise(&connection, http, Duration::ZERO).await;
         }
     }
 }
@@ -209,12 +206,7 @@ async fn open(slot: Slot, stream: TcpStream, mut peer: IpAddr) -> io::Result<(Ar
 /// Runs `http` until it ends, the client is too slow, or a drain ends it after `drain_idle` without a request.
 ///
 /// One timer serves the whole connection, and requests do not touch it.
-async fn supervise<F: Future>(
-    connection: &Connection,
-    mut http: Pin<&mut F>,
-    shut_down: impl Fn(Pin<&mut F>),
-    drain_idle: Duration,
-) {
+async fn supervise(connection: &Connection, mut http: Pin<Box<dyn Serving>>, drain_idle: Duration) {
     let (mut draining, mut closing) = (pin!(connection.draining.cancelled()), pin!(connection.closing()));
     let mut timer = pin!(tokio::time::sleep(GRACE));
     let (mut is_draining, mut is_shut_down) = (false, false);
@@ -226,7 +218,7 @@ async fn supervise<F: Future>(
         let allowed = if is_draining { drain_idle.min(limit) } else { limit };
         if idle >= allowed && !is_shut_down {
             is_shut_down = true;
-            shut_down(http.as_mut());
+            http.as_mut().shut_down();
         }
         let remaining = if is_shut_down { limit + GRACE - idle } else { allowed - idle };
         timer.as_mut().reset(Instant::now() + remaining.min(connection.shared().options.limits.idle));

@@ -21,6 +21,6 @@ mod workers;
 pub(crate) use connection::Connection;
 pub(crate) use listener::Admission;
 pub use listener::Serving;
-pub(crate) use socket::{Io, keep_alive};
+pub(crate) use socket::keep_alive;
 pub(crate) use tls::{Identity, TlsServer};
 pub(crate) use workers::Workers;

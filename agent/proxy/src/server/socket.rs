@@ -6,6 +6,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, BytesMut};
+use coracle_http::Io;
 use nix::sys::socket::{setsockopt, sockopt};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
@@ -14,13 +15,6 @@ use super::framing::Framing;
 use crate::timer::{LINGER, Stall};
 
 const READ_SIZE: usize = 2048;
-
-pub(crate) trait Transport: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Transport for T {}
-
-/// One type for plain and TLS streams, so that hyper's code exists once.
-pub(crate) type Io = Box<dyn Transport>;
 
 /// Detects within two minutes a peer that vanished from a silent connection.
 pub(crate) fn keep_alive(socket: &impl AsFd) -> io::Result<()> {

@@ -3,14 +3,13 @@
 use std::io;
 use std::sync::{Arc, OnceLock};
 
-use coracle_http::tls::OwnCertificate;
+use coracle_http::tls::{OwnCertificate, accept_after};
 use coracle_routes::table::Certificate;
 use rustls::ServerConfig;
 use rustls::crypto::ring;
 use rustls::pki_types::ServerName;
 use rustls::server::{Accepted, Acceptor, ClientHello, ParsedCertificate, ResolvesServerCertUsingSni};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use tokio_rustls::server::StartHandshake;
 
 use super::socket::Socket;
 
@@ -109,7 +108,7 @@ impl TlsServer {
             config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec(), b"http/1.0".to_vec()];
         }
         socket.consume(hello.length);
-        let stream = StartHandshake::from_parts(hello.accepted, socket).into_stream(Arc::new(config)).await?;
-        Ok(Socket::new(Box::new(stream)))
+        let stream = accept_after(hello.accepted, Arc::new(config), Box::new(socket)).await?;
+        Ok(Socket::new(stream))
     }
 }

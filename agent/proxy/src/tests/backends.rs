@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
+use coracle_http::Io;
 use coracle_routes::table::{Affinity, Backend, Retry, Route, Target, Timeouts};
 use http::Request;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
 
 use super::support::*;
-use crate::server::Io;
 
 const BODY: &str = "Content-Length: 2\r\n\r\nhi";
 

@@ -1,4 +1,5 @@
 //! A proxy, backends and clients for tests.
+#![allow(clippy::disallowed_methods, reason = "a peer that is independent of coracle-http")]
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -8,6 +9,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_http::Io;
 use coracle_routes::Kind;
 use coracle_routes::filter::Filter;
 use coracle_routes::table::{
@@ -26,7 +28,6 @@ use tokio::sync::mpsc;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 use tokio_util::sync::CancellationToken;
 
-use crate::server::Io;
 use crate::{Options, Proxy, Serving};
 
 /// The key of the one port in the tables.

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
+use coracle_http::Io;
 use coracle_routes::Kind;
 use coracle_routes::table::{Backend, BackendTls, Certificate, Host, Origin, Protocol, Route, Site, Stream, Trust};
 use tokio::io::AsyncWriteExt;
 
 use super::support::*;
-use crate::server::Io;
 
 fn secure(host: Host, certificates: &[&Arc<Certificate>], route: Route) -> Site {
     Site { certificates: certificates.iter().copied().cloned().collect(), ..site(host, vec![rule("", route)]) }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_http::Io;
 use coracle_routes::table::{Protocol, Retry, Timeouts};
 use http::header::{CONTENT_LENGTH, COOKIE, HOST, TRANSFER_ENCODING};
 use http::uri::{Authority, PathAndQuery, Scheme};
@@ -22,7 +23,6 @@ use crate::metrics::Event;
 use crate::proxy::Shared;
 use crate::response::{Response, ResponseBody};
 use crate::router::Backend;
-use crate::server::Io;
 use crate::timer::{FOREVER, limit};
 use crate::upload::{RequestBody, Upload};
 

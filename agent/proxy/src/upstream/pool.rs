@@ -6,21 +6,21 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use coracle_http::client::{self, Http1Options, Http1Sender, Http2Sender};
+use coracle_http::{Executor, Io};
 use coracle_routes::table::Protocol;
 use http::{Request, Response};
 use hyper::body::Incoming;
-use hyper::client::conn::{TrySendError, http1, http2};
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper::client::conn::TrySendError;
 use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
-use tokio_rustls::TlsConnector;
 
 use super::Failure;
 use super::registry::TlsClient;
 use crate::options::{MAX_BUFFER, MAX_HEAD, MAX_STREAMS, STREAM_WINDOW};
-use crate::server::{Io, keep_alive};
+use crate::server::keep_alive;
 use crate::upload::RequestBody;
 
 /// An unused connection is closed after one to two of these.
@@ -45,9 +45,9 @@ impl Key {
 
 enum Link {
     /// In the pool or in one lease.
-    Http1(http1::SendRequest<RequestBody>, AbortHandle),
+    Http1(Http1Sender, AbortHandle),
     /// In the pool and in any number of leases, which the reference count counts.
-    Http2(http2::SendRequest<RequestBody>, Arc<()>),
+    Http2(Http2Sender, Arc<()>),
 }
 
 struct Pooled {
@@ -134,22 +134,22 @@ impl Pool {
         timeout: Duration,
     ) -> Result<Lease, Failure> {
         let protocol: &[u8] = if key.is_http2 { b"h2" } else { b"http/1.1" };
-        let io = TokioIo::new(dial(key.address, tls, Some(protocol), timeout).await?);
+        let io = dial(key.address, tls, Some(protocol), timeout).await?;
         let link = if key.is_http2 {
-            let mut builder = http2::Builder::new(TokioExecutor::new());
+            let mut builder = client::http2_options(Executor::default());
             // Streams of different clients share the connection, so a slow client must not exhaust its window.
             builder
                 .initial_stream_window_size(STREAM_WINDOW)
                 .initial_connection_window_size(MAX_STREAMS * STREAM_WINDOW);
             builder.max_header_list_size(MAX_HEAD as u32).max_send_buf_size(MAX_BUFFER);
-            let (sender, connection) = builder.handshake(io).await.map_err(Failure::Exchange)?;
+            let (sender, connection) = client::http2(builder, io).await.map_err(Failure::Exchange)?;
             tokio::spawn(connection);
             Link::Http2(sender, Arc::default())
         } else {
-            let mut builder = http1::Builder::new();
+            let mut builder = Http1Options::new();
             builder.title_case_headers(true).max_header_size(MAX_HEAD).max_buf_size(MAX_BUFFER);
-            let (sender, connection) = builder.handshake(io).await.map_err(Failure::Exchange)?;
-            Link::Http1(sender, tokio::spawn(connection.with_upgrades()).abort_handle())
+            let (sender, task) = client::http1(builder, io).await.map_err(Failure::Exchange)?;
+            Link::Http1(sender, task.abort_handle())
         };
         if let Some(shared) = link.share() {
             self.put(key, shared);
@@ -198,8 +198,8 @@ impl Lease {
     /// The error says whether the request is known not to have been sent.
     pub(super) async fn send(&mut self, request: Request<RequestBody>) -> Result<Response<Incoming>, (Failure, bool)> {
         let result = match &mut self.link {
-            Some(Link::Http1(sender, _)) => sender.try_send_request(request).await,
-            Some(Link::Http2(sender, _)) => sender.try_send_request(request).await,
+            Some(Link::Http1(sender, _)) => sender.try_send_request(request.map(Into::into)).await,
+            Some(Link::Http2(sender, _)) => sender.try_send_request(request.map(Into::into)).await,
             None => return Err((Failure::NoBackend, true)),
         };
         result.map_err(|error: TrySendError<_>| {
@@ -249,8 +249,8 @@ pub(super) async fn dial(
         let Some(tls) = tls else { return Ok(Box::new(stream) as Io) };
         let mut config = rustls::ClientConfig::clone(&tls.config);
         config.alpn_protocols = protocol.into_iter().map(<[u8]>::to_vec).collect();
-        match TlsConnector::from(Arc::new(config)).connect(tls.name.clone(), stream).await {
-            Ok(stream) => Ok(Box::new(stream) as Io),
+        match coracle_http::tls::connect(Arc::new(config), tls.name.clone(), Box::new(stream)).await {
+            Ok(stream) => Ok(stream as Io),
             Err(error) => Err(Failure::Tls(address, Box::new(error.into()))),
         }
     };

@@ -1,26 +1,20 @@
 //! The addresses of external names.
 
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::OnceLock;
 
 use coracle_common::dns::name_server::NameServer;
 use coracle_common::dns::resolv_conf::{DEFAULT_FILE, ResolvConf};
 use coracle_common::dns::resolve;
+use coracle_http::addresses::is_infrastructure;
 use hickory_proto::rr::Name;
 
 use crate::options::Options;
 
-/// The metadata service of EC2 on IPv6, which is not link-local.
-const METADATA_V6: Ipv6Addr = Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254);
-
 /// Whether a tenant's route may lead to an address. The proxy is in the node's network, where loopback and link-local addresses are
 /// the node's own services and its cloud credentials.
 pub(crate) fn is_permitted(address: IpAddr) -> bool {
-    let is_special = match address.to_canonical() {
-        IpAddr::V4(address) => address.octets()[0] == 0 || address.is_broadcast() || address.is_multicast(),
-        IpAddr::V6(address) => address == METADATA_V6 || address.is_multicast(),
-    };
-    !is_special && coracle_apimachinery::address::not_endpoint(address).is_empty()
+    !is_infrastructure(address) && !address.to_canonical().is_loopback()
 }
 
 pub(crate) struct Resolver {
@@ -79,7 +73,7 @@ mod tests {
     #[test]
     fn the_nodes_own_and_link_local_addresses_are_not_permitted() {
         let forbidden = "127.0.0.1 127.9.9.9 0.0.0.0 0.1.2.3 169.254.169.254 224.0.0.1 255.255.255.255 :: ::1 fe80::1 ff02::1 \
-            ::ffff:127.0.0.1 ::ffff:169.254.169.254 ::ffff:0.0.0.0 fd00:ec2::254";
+            ::ffff:127.0.0.1 ::ffff:169.254.169.254 ::ffff:0.0.0.0 fd00:ec2::254 100.100.100.200";
         for address in forbidden.split(' ') {
             assert!(!is_permitted(address.parse().unwrap()), "{address}");
         }

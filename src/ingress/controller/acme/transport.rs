@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_common::dns::resolve::Resolver;
-use coracle_images::registry::http_client::{HttpClient, SendError};
-use coracle_images::registry::proxy::Proxies;
+use coracle_http::connect::Connector;
+use coracle_http::pool::{HttpClient, PoolOptions, SendError, SendErrorKind};
+use coracle_http::proxy::Proxies;
 use http::header::RETRY_AFTER;
 use http::{HeaderValue, Request};
-use http_body_util::{BodyExt, Full, Limited};
+use http_body_util::{BodyExt, Limited};
 use instant_acme::{BodyWrapper, BytesResponse, Error};
 use parking_lot::Mutex;
 
@@ -36,9 +37,8 @@ pub(super) struct Transport {
 impl Transport {
     pub(super) fn new(settings: &AcmeSettings, resolver: &Resolver) -> Result<Self, Error> {
         let tls = coracle_http::tls::config(settings.trust.clone(), None).map_err(|error| other(error.to_string()))?;
-        // CONTAINERD_HTTPS_PROXY and its like apply only to images.
-        let proxies = Proxies::new(|name| std::env::var(name).ok().filter(|_| !name.starts_with("CONTAINERD_")));
-        Ok(Self { client: HttpClient::new(resolver, proxies, tls), retry_at: Arc::default() })
+        let connector = Connector::new(Arc::new(resolver.clone()), Arc::new(Proxies::from_environment()), tls);
+        Ok(Self { client: HttpClient::new(connector, PoolOptions::default()), retry_at: Arc::default() })
     }
 
     /// The time before which the CA wants no retry of the last request that it refused.
@@ -53,7 +53,7 @@ impl Transport {
         }
         let is_get = parts.method == http::Method::GET;
         let Ok(body) = body.collect().await;
-        let response = self.client.send(Request::from_parts(parts, Full::new(body.to_bytes()))).await;
+        let response = self.client.send(Request::from_parts(parts, body.to_bytes().into())).await;
         let (mut parts, body) = response.map_err(send_error)?.into_parts();
         let body = Limited::new(body, MAX_RESPONSE).collect().await.map_err(Error::Other)?.to_bytes();
         let delay = parts.headers.remove(RETRY_AFTER).and_then(|value| retry_after(&value, now()));
@@ -89,7 +89,7 @@ fn other(text: String) -> Error {
 }
 
 fn send_error(error: SendError) -> Error {
-    let hint = if matches!(error, SendError::Certificate(_)) { "; for a private CA, set --acme-ca-file" } else { "" };
+    let hint = if error.kind == SendErrorKind::Certificate { "; for a private CA, set --acme-ca-file" } else { "" };
     other(format!("cannot reach the CA: {error}{hint}"))
 }
 

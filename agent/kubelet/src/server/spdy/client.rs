@@ -4,9 +4,10 @@ use std::collections::HashMap;
 use std::io;
 
 use bytes::Bytes;
+use coracle_apimachinery::body::Body;
+use coracle_http::client::{Http1Options, http1_once};
 use futures::future::BoxFuture;
 use http::{Request, StatusCode, Uri, header};
-use http_body_util::Empty;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncWriteExt, BufReader};
@@ -75,12 +76,10 @@ async fn upgrade(url: &str, protocol: &'static str) -> io::Result<TokioIo<Upgrad
         .header(header::CONNECTION, "Upgrade")
         .header(header::UPGRADE, NAME)
         .header(PROTOCOL_VERSION, protocol)
-        .body(Empty::<Bytes>::new())
+        .body(Body::empty())
         .map_err(io::Error::other)?;
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(socket)).await.map_err(io::Error::other)?;
-    let _connection = tokio_util::task::AbortOnDropHandle::new(tokio::spawn(connection.with_upgrades()));
-    let response = sender.send_request(request).await.map_err(io::Error::other)?;
+    let (response, _connection) =
+        http1_once(Http1Options::new(), Box::new(socket), request).await.map_err(io::Error::other)?;
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
         return Err(io::Error::other(format!("it responded with {}", response.status())));
     }

@@ -1,25 +1,18 @@
-//! The kubeconfig of a webhook: where it is, whom it must prove to be, who we are to it.
+//! The server, trust and credential of a kubeconfig's context.
 
-use super::dial::Stream;
 use super::kubeconfig_file::{Cluster, Context, User};
-use super::tls::of_bundle;
+use crate::connect::{Connector, Resolve};
+use crate::proxy::Proxies;
+use crate::tls::{self, ConfigError, OwnCertificate, Trust};
 use base64::{Engine, engine::general_purpose::STANDARD};
-use bytes::Bytes;
-use coracle_common::dns::resolve::Resolver;
-use coracle_http::tls::{ConfigError, HandshakeError, OwnCertificate};
+use coracle_apimachinery::body::BoxError;
 use coracle_schema::text;
 use http::{HeaderValue, Uri};
-use http_body_util::Full;
-use hyper::client::conn::http1::{SendRequest, handshake};
-use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
-use rustls_pki_types::ServerName;
+use rustls::pki_types::ServerName;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
-use tower::BoxError;
 
 /// Why a kubeconfig cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -53,7 +46,8 @@ enum Credential {
 pub struct Kubeconfig {
     /// Where requests go.
     pub url: Uri,
-    pub(crate) tls: Option<(Arc<ClientConfig>, ServerName<'static>)>,
+    /// `None` for plain HTTP.
+    pub tls: Option<(Arc<ClientConfig>, ServerName<'static>)>,
     credential: Credential,
 }
 
@@ -131,28 +125,19 @@ impl Kubeconfig {
         }
     }
 
-    /// A new connection.
+    /// Opens connections to the server.
     ///
     /// # Errors
-    /// The server is not reached, or it is another one.
-    pub async fn connect(&self, resolver: &Resolver) -> Result<SendRequest<Full<Bytes>>, BoxError> {
-        let (sender, connection) = handshake(TokioIo::new(self.dial(resolver).await?)).await?;
-        tokio::spawn(connection);
-        Ok(sender)
-    }
-
-    /// The stream below a connection.
-    ///
-    /// # Errors
-    /// As [`Kubeconfig::connect`].
-    pub async fn dial(&self, resolver: &Resolver) -> Result<Box<dyn Stream>, BoxError> {
-        let port = self.url.port_u16().unwrap_or(if self.tls.is_some() { 443 } else { 80 });
-        let addresses = resolver.resolve(&format!("{}:{port}", self.url.host().unwrap_or_default())).await?;
-        let stream = TcpStream::connect(addresses.as_slice()).await?;
-        stream.set_nodelay(true)?;
-        let Some((tls, name)) = &self.tls else { return Ok(Box::new(stream)) };
-        let stream = TlsConnector::from(tls.clone()).connect(name.clone(), stream).await;
-        Ok(Box::new(stream.map_err(HandshakeError::from)?))
+    /// TLS cannot be prepared.
+    pub fn connector(&self, resolver: Arc<dyn Resolve>, proxies: Arc<Proxies>) -> Result<Connector, KubeconfigError> {
+        let (config, name) = match self.tls.clone() {
+            Some((config, name)) => (config, Some(name)),
+            // The proxy may still need TLS.
+            None => (tls::config(Trust::SystemAnd(Vec::new()), None)?, None),
+        };
+        let mut connector = Connector::new(resolver, proxies, config);
+        connector.server_name = name;
+        Ok(connector)
     }
 }
 
@@ -182,14 +167,14 @@ fn credential(user: &User) -> Result<Credential, KubeconfigError> {
 fn tls(cluster: &Cluster, user: &User) -> Result<Arc<ClientConfig>, KubeconfigError> {
     const CA: &str = "certificate-authority";
     let named = bytes(cluster.certificate_authority_data.as_ref(), cluster.certificate_authority.as_ref(), CA)?;
-    let trust = of_bundle(&named.unwrap_or_default()).ok_or(KubeconfigError::Damaged(CA))?;
+    let trust = Trust::of_bundle(&named.unwrap_or_default()).ok_or(KubeconfigError::Damaged(CA))?;
     const CHAIN: &str = "client-certificate";
     const KEY: &str = "client-key";
     let chain = bytes(user.client_certificate_data.as_ref(), user.client_certificate.as_ref(), CHAIN)?;
-    let Some(chain) = chain else { return Ok(coracle_http::tls::config(trust, None)?) };
+    let Some(chain) = chain else { return Ok(tls::config(trust, None)?) };
     let key = bytes(user.client_key_data.as_ref(), user.client_key.as_ref(), KEY)?;
     let key = key.ok_or_else(|| KubeconfigError::Missing(KEY.to_owned()))?;
-    Ok(coracle_http::tls::config(trust, Some(&OwnCertificate::from_pem(&chain, &key)?))?)
+    Ok(tls::config(trust, Some(&OwnCertificate::from_pem(&chain, &key)?))?)
 }
 
 #[cfg(test)]

@@ -3,12 +3,14 @@
 use std::fmt;
 use std::net::IpAddr;
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use http::HeaderValue;
 use ipnet::IpNet;
 use percent_encoding::percent_decode_str;
 use url::Url;
 
 use super::addresses::{host_and_port, is_loopback, literal};
-use super::credentials::Credentials;
 
 /// A proxy server. Displayed without its credentials.
 #[derive(Debug, Clone)]
@@ -16,7 +18,19 @@ pub struct Proxy {
     pub protocol: Protocol,
     /// `host:port`.
     pub address: String,
-    pub credentials: Option<Credentials>,
+    pub(crate) credentials: Option<Credentials>,
+}
+
+#[derive(Clone, Default, PartialEq)]
+pub(crate) struct Credentials {
+    pub username: String,
+    pub secret: String,
+}
+
+impl fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Credentials").field("username", &self.username).finish_non_exhaustive()
+    }
 }
 
 /// How a proxy is spoken to.
@@ -35,7 +49,7 @@ pub enum Protocol {
 )]
 pub struct InvalidProxy(String);
 
-/// The proxies for pulls.
+/// The proxies of one client; by default none.
 #[derive(Debug, Clone, Default)]
 pub struct Proxies {
     http: Option<Result<Proxy, InvalidProxy>>,
@@ -58,7 +72,7 @@ enum Exception {
 }
 
 impl Proxies {
-    /// Reads the variables. As in k3s, `CONTAINERD_NAME` replaces `NAME`, even when it is empty.
+    /// Reads the variables for pulls. As in k3s, `CONTAINERD_NAME` replaces `NAME`, even when it is empty.
     pub fn new(variable: impl Fn(&str) -> Option<String>) -> Self {
         let first_set = |upper: &str| {
             [upper.to_owned(), upper.to_lowercase()].into_iter().find_map(|name| {
@@ -75,6 +89,17 @@ impl Proxies {
         proxies
     }
 
+    /// The process's variables, without those that apply only to images.
+    pub fn from_environment() -> Self {
+        Self::new(|name| std::env::var(name).ok().filter(|_| !name.starts_with("CONTAINERD_")))
+    }
+
+    /// Reads only the variables that kube-apiserver reads.
+    pub fn of_api_server(variable: impl Fn(&str) -> Option<String>) -> Self {
+        const NAMES: [&str; 3] = ["HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY"];
+        Self::new(|name| variable(name).filter(|_| NAMES.iter().any(|known| known.eq_ignore_ascii_case(name))))
+    }
+
     /// One proxy for all requests that leave this machine; `None` if `url` is invalid.
     pub fn fixed(url: &str) -> Option<Self> {
         let proxy = Some(Ok(Proxy::parse(url)?));
@@ -84,6 +109,12 @@ impl Proxies {
     /// Adds entries in the form of `NO_PROXY`.
     pub fn except(&mut self, list: &str) {
         self.exceptions.extend(list.split(',').filter_map(|entry| Exception::parse(&entry.trim().to_lowercase())));
+    }
+
+    /// As in k3s, pods and Services are reached directly: a proxy has no route to them.
+    pub fn except_cluster(&mut self, domain: &str, pods: &[IpNet], services: &[IpNet]) {
+        self.except(&format!(".svc,.{domain},.{domain}."));
+        self.exceptions.extend(pods.iter().chain(services).copied().map(Exception::Network));
     }
 
     /// The proxy for a URL, or none for a direct connection.
@@ -100,9 +131,18 @@ impl Proxies {
 }
 
 impl Proxy {
-    /// The credentials that a request itself carries. Through a tunnel they would reach the server.
-    pub(super) fn request_credentials(&self, url: &Url) -> Option<&Credentials> {
-        self.credentials.as_ref().filter(|_| url.scheme() == "http" && self.protocol != Protocol::Socks5)
+    /// The value of `Proxy-Authorization`.
+    pub(crate) fn authorization(&self) -> Option<HeaderValue> {
+        let Credentials { username, secret } = self.credentials.as_ref()?;
+        let pair = STANDARD.encode(format!("{username}:{secret}"));
+        let mut value = HeaderValue::try_from(format!("Basic {pair}")).ok()?;
+        value.set_sensitive(true);
+        Some(value)
+    }
+
+    /// Whether the proxy reads requests for `url` instead of tunnelling them.
+    pub(crate) fn forwards(&self, url: &Url) -> bool {
+        url.scheme() != "https" && self.protocol != Protocol::Socks5
     }
 
     fn parse(text: &str) -> Option<Self> {
@@ -228,6 +268,21 @@ mod tests {
         assert_eq!(https(&[("HTTPS_PROXY", "a"), ("CONTAINERD_HTTPS_PROXY", "b")]), "http://b:80");
         assert_eq!(https(&[("HTTPS_PROXY", "a"), ("CONTAINERD_HTTPS_PROXY", "")]), "direct");
         assert_eq!(https(&[("HTTPS_PROXY", "a"), ("CONTAINERD_no_proxy", "r")]), "direct");
+    }
+
+    #[test]
+    fn the_api_server_uses_no_proxy_inside_the_cluster_and_none_of_images() {
+        let is_proxied = |variable: &str, host: &str| {
+            let mut proxies = Proxies::of_api_server(|name| (name == variable).then(|| "p".to_owned()));
+            let (pods, services) = (["10.42.0.0/16".parse().unwrap()], ["fd43::/112".parse().unwrap()]);
+            proxies.except_cluster("cluster.local", &pods, &services);
+            proxies.find(&format!("https://{host}/").parse().unwrap()).unwrap().is_some()
+        };
+        for host in ["a.b.svc", "a.b.svc.cluster.local", "a.b.svc.cluster.local.", "10.42.1.1:8443", "[fd43::1]"] {
+            assert!(!is_proxied("HTTPS_PROXY", host), "{host}");
+        }
+        assert!(is_proxied("HTTPS_PROXY", "svc.example") && is_proxied("https_proxy", "10.44.0.1"));
+        assert!(!is_proxied("ALL_PROXY", "a.example") && !is_proxied("CONTAINERD_HTTPS_PROXY", "a.example"));
     }
 
     #[test]
