@@ -1,11 +1,12 @@
 //! HTTPS servers in pods, for tests: the pod network leads to a function.
 #![allow(clippy::disallowed_methods, reason = "a peer that is independent of coracle-http")]
 
-use super::dial::{PodNetwork, Stream};
+use super::dial::PodNetwork;
 use super::endpoints::Pod;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use coracle_apimachinery::body::Body;
+use coracle_http::Io;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use http::{Request, Response};
@@ -78,7 +79,7 @@ impl PodNetwork for HttpsPods {
         false
     }
 
-    fn connect<'a>(&'a self, _: &'a Pod, _: u16) -> BoxFuture<'a, Result<Box<dyn Stream>, String>> {
+    fn connect<'a>(&'a self, _: &'a Pod, _: u16) -> BoxFuture<'a, Result<Io, String>> {
         let (client, server) = tokio::io::duplex(64 * 1024);
         let (tls, answer) = (self.tls.clone(), self.answer.clone());
         tokio::spawn(async move {
@@ -95,6 +96,6 @@ impl PodNetwork for HttpsPods {
             // A client may leave whenever it likes.
             let _ = hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), service).await;
         });
-        std::future::ready(Ok(Box::new(client) as Box<dyn Stream>)).boxed()
+        std::future::ready(Ok(Box::new(client) as Io)).boxed()
     }
 }
