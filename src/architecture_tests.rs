@@ -1,6 +1,7 @@
-//! The table of crates in `docs/architecture.md` is the real dependency graph.
+//! The table of crates in `docs/architecture.md` is the real dependency graph, and the folders show the crates.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
 
 type Graph = BTreeMap<String, BTreeSet<String>>;
 
@@ -43,5 +44,26 @@ fn the_documented_graph_is_the_real_one() {
 fn the_api_server_and_the_agent_do_not_depend_on_each_other() {
     let graph = real();
     let (server, agent) = (below(&graph, "apiserver"), below(&graph, "agent"));
-    assert_eq!(server.intersection(&agent).collect::<Vec<_>>(), ["apimachinery", "common", "schema"]);
+    assert_eq!(server.intersection(&agent).collect::<Vec<_>>(), ["apimachinery", "common", "schema", "tasks"]);
+}
+
+/// The folder that holds a crate's `lib.rs`.
+fn module_folder(folder: &str) -> PathBuf {
+    let candidates = [PathBuf::from(folder), Path::new(folder).join("src")];
+    candidates.into_iter().find(|it| it.join("lib.rs").exists()).unwrap_or_else(|| panic!("{folder} has no lib.rs"))
+}
+
+/// The root package is not in the list of members, so crates may be in its `src/`.
+#[test]
+fn no_crate_lies_among_the_modules_of_another() {
+    let manifest = std::fs::read_to_string("Cargo.toml").unwrap();
+    let list = manifest.split_once("members = [").unwrap().1.split_once(']').unwrap().0;
+    let members: Vec<&str> = list.split('"').skip(1).step_by(2).collect();
+    assert!(members.contains(&"src/server"), "{members:?}");
+    for outer in &members {
+        let modules = module_folder(outer);
+        for inner in members.iter().filter(|inner| *inner != outer) {
+            assert!(!Path::new(inner).starts_with(&modules), "move the crate {inner} out of the modules of {outer}");
+        }
+    }
 }
