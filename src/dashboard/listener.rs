@@ -33,7 +33,7 @@ impl Dashboard {
             }
             .boxed()
         };
-        Connections::new(CONNECTIONS).accept(socket, &serve).await;
+        Connections::new(CONNECTIONS).accept(&socket, &serve).await;
     }
 
     async fn serve_connection(self: Arc<Self>, stream: TcpStream, slot: Arc<ConnectionSlot>) -> Result<(), BoxError> {

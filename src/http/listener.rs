@@ -32,15 +32,15 @@ impl Connections {
         Self { slots: ConnectionSlots::new(limits), tasks: JoinSet::new() }
     }
 
-    /// Accepts until the future is dropped, which closes `socket` and leaves the connections open.
-    pub fn accept<'a>(&'a mut self, socket: TcpListener, serve: &'a Handler<'a>) -> BoxFuture<'a, ()> {
+    /// Accepts until the future is dropped, which leaves the connections open.
+    pub fn accept<'a>(&'a mut self, socket: &'a TcpListener, serve: &'a Handler<'a>) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             for in_a_row in (0..ACCEPTS_IN_A_ROW).cycle() {
                 if in_a_row == 0 {
                     tokio::task::yield_now().await;
                 }
                 while self.tasks.try_join_next().is_some() {}
-                let Some((stream, address)) = next(&socket).await else { continue };
+                let Some((stream, address)) = next(socket).await else { continue };
                 let slot = Arc::new(self.slots.enter(address.ip()));
                 let served = serve(stream, address, slot.clone());
                 self.tasks.spawn(async move {

@@ -164,7 +164,8 @@ impl Listener {
             };
             connection.run(stream, service.clone()).boxed()
         };
-        shutdown.run_until_cancelled(open.accept(self.socket, &serve)).await;
+        shutdown.run_until_cancelled(open.accept(&self.socket, &serve)).await;
+        drop(self.socket);
         self.shared.draining.close();
         if tokio::time::timeout(self.shared.limits.drain, self.shared.draining.wait()).await.is_err() {
             tracing::info!(connections = self.shared.draining.len(), "closing connections that are still busy");
