@@ -3,12 +3,12 @@
 use super::aggregation::Aggregator;
 use crate::kinds::registry::{Group, Snapshot};
 use crate::kinds::resources::Resource;
-use crate::routing::call::respond;
 use crate::routing::negotiate::{Format, clauses};
 use base64::Engine;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::json::text;
 use coracle_apimachinery::status::Status;
+use coracle_http::server::respond;
 use futures::future::join_all;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use serde_json::{Value, json};

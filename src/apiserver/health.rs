@@ -1,10 +1,10 @@
 //! `/livez`, `/readyz`, `/healthz`, `/ping`, `/version`.
 
-use crate::routing::call::respond;
 use crate::routing::query::Query;
 use crate::transport::protocols::Protocols;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::metrics::Text;
+use coracle_http::server::respond;
 use http::{HeaderValue, Response, StatusCode, header};
 use parking_lot::RwLock;
 use serde_json::json;

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::status::Status;
-use coracle_apiserver::routing::call::respond as response;
+use coracle_http::server::respond as response;
 use http::{Response, StatusCode};
 
 macro_rules! files {

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::percent;
 use coracle_apimachinery::status::Status;
-use coracle_apiserver::routing::call::respond;
+use coracle_http::server::respond;
 use http::{HeaderMap, Method, Request, Response, StatusCode, header};
 
 use crate::Dashboard;

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use coracle_apimachinery::body::Body;
 use futures::FutureExt;
 use futures::future::{BoxFuture, NeverError};
-use http::{Request, Response};
+use http::{HeaderValue, Request, Response, StatusCode, header};
 use hyper::body::Incoming;
 use hyper::server::conn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -116,6 +116,16 @@ pub fn detect(
         };
         Ok(serving)
     })
+}
+
+/// A response with a content type, not to be cached.
+pub fn respond(code: StatusCode, media_type: &'static str, body: Body) -> Response<Body> {
+    let mut response = Response::new(body);
+    *response.status_mut() = code;
+    let headers = response.headers_mut();
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(media_type));
+    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache, private"));
+    response
 }
 
 #[cfg(test)]

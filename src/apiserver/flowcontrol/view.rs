@@ -3,8 +3,8 @@
 use super::FlowControl;
 use super::config::{Config, Schema, Share};
 use super::queues::RequestView;
-use crate::routing::call::respond;
 use coracle_apimachinery::body::Body;
+use coracle_http::server::respond;
 use http::{Response, StatusCode};
 use std::collections::BTreeMap;
 use std::fmt::Write;

@@ -3,13 +3,14 @@
 
 use crate::ApiServer;
 use crate::kinds::resources::Resource;
-use crate::routing::call::{Call, respond};
+use crate::routing::call::Call;
 use crate::routing::negotiate;
 use crate::routing::options::ListOptions;
 use crate::subresource::connect;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::selector::Labels;
 use coracle_apimachinery::status::Status;
+use coracle_http::server::respond;
 use coracle_storage::objects::Objects;
 use futures::future::join_all;
 use http::{HeaderMap, Method, Response, StatusCode};

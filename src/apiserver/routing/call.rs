@@ -14,6 +14,7 @@ use coracle_apimachinery::body::Body;
 use coracle_apimachinery::status::Status;
 use coracle_auth::identity::SYSTEM_MASTERS;
 use coracle_auth::{Attributes, Identity};
+use coracle_http::server::respond;
 use coracle_schema::TypeId;
 use coracle_schema::managed::{self, Set};
 use coracle_storage::object;
@@ -210,16 +211,6 @@ impl Call<'_> {
     fn bytes(&self, code: StatusCode, format: Format, bytes: Bytes) -> Response<Body> {
         respond(code, format.media_type(), Body::full(bytes))
     }
-}
-
-/// A response with a content type, not to be cached.
-pub fn respond(code: StatusCode, media_type: &'static str, body: Body) -> Response<Body> {
-    let mut response = Response::new(body);
-    *response.status_mut() = code;
-    let headers = response.headers_mut();
-    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(media_type));
-    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache, private"));
-    response
 }
 
 /// An answer in plain text, as Go's `http.Error` writes it.

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::status::Status;
-use coracle_apiserver::routing::call::respond;
 use coracle_apiserver::transport::protocols::{self, UnauthenticatedHandler};
+use coracle_http::server::respond;
 use coracle_network::announce::floating::Report;
 use coracle_raft::MemberState;
 use futures::future::FutureExt;

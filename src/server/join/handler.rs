@@ -10,7 +10,6 @@ use coracle_apimachinery::body::Body;
 use coracle_apimachinery::names;
 use coracle_apimachinery::release::ClusterVersions;
 use coracle_apimachinery::status::Status;
-use coracle_apiserver::routing::call::respond;
 use coracle_apiserver::transport::protocols::{self, UnauthenticatedHandler};
 use coracle_auth::PeerCertificate;
 use coracle_auth::bootstrap_token::BootstrapTokens;
@@ -22,6 +21,7 @@ use coracle_common::join::exchange::SessionBinding;
 use coracle_common::join::protocol::{
     AGENT_PATH, AgentRequest, AgentResponse, ClusterSettings, EXCHANGE_PATH, SERVER_PATH, SETTINGS_PATH,
 };
+use coracle_http::server::respond;
 use coracle_storage::objects::Objects;
 use coracle_upgrade::cluster_version;
 use futures::future::FutureExt;
