@@ -44,7 +44,7 @@ fn the_documented_graph_is_the_real_one() {
 fn the_api_server_and_the_agent_do_not_depend_on_each_other() {
     let graph = real();
     let (server, agent) = (below(&graph, "apiserver"), below(&graph, "agent"));
-    assert_eq!(server.intersection(&agent).collect::<Vec<_>>(), ["apimachinery", "common", "schema", "tasks"]);
+    assert_eq!(server.intersection(&agent).collect::<Vec<_>>(), ["apimachinery", "common", "http", "schema", "tasks"]);
 }
 
 /// The folder that holds a crate's `lib.rs`.
