@@ -8,7 +8,7 @@
 //! - `hosts`: machines on it, and what runs there
 //! - `disks`: disks that stall, fail and lose power
 //! - `client`, `load`, `history`: clients, their responses, and whether that can be
-//! - `form`, `kill`, `partition`, `disk`, `address`, `api_address`, `agents`, `watch`, `families`, `load_balancer`, `network_policy`, `overlay`, `settings`, `operations`, `releases`, `upgrade`: the stories
+//! - `form`, `kill`, `partition`, `disk`, `address`, `api_address`, `agents`, `watch`, `families`, `load_balancer`, `network_policy`, `overlay`, `settings`, `operations`, `releases`, `tasks`, `upgrade`: the stories
 
 mod client;
 mod disks;
@@ -33,5 +33,6 @@ mod partition;
 mod releases;
 mod settings;
 mod storage;
+mod tasks;
 mod upgrade;
 mod watch;
