@@ -19,12 +19,16 @@ const SHOP: &str = "/api/v1/namespaces/shop";
 const WIDGETS: &str = "/apis/example.test/v1/namespaces/shop/widgets";
 /// Controllers may write the status of these again.
 const WITH_STATUS: [&str; 5] = ["pods", "deployments", "replicasets", "statefulsets", "customresourcedefinitions"];
+/// These releases could not seal snapshots.
+const WITHOUT_SEALED_COPY: [&str; 2] = ["34bb4f3.tar.xz", "a0c8229.tar.xz"];
 
 /// Opens one state of each release on a machine with another name and address. `prepare` gets the state's unpacked directory.
 fn for_each_release(state: &str, prepare: impl Fn(&Cluster, &Path)) {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/releases");
-    let archives: Vec<PathBuf> = std::fs::read_dir(&directory).unwrap().map(|entry| entry.unwrap().path()).collect();
-    assert!(!archives.is_empty(), "{directory:?} is empty");
+    let mut archives: Vec<PathBuf> =
+        std::fs::read_dir(&directory).unwrap().map(|entry| entry.unwrap().path()).collect();
+    archives.retain(|archive| state != "sealed" || !WITHOUT_SEALED_COPY.iter().any(|name| archive.ends_with(name)));
+    assert!(!archives.is_empty(), "no archive in {directory:?} has the state {state}");
     for archive in archives {
         println!("{state} of {}", archive.display());
         let unpacked = tempfile::tempdir().unwrap();
@@ -69,6 +73,15 @@ fn compare(cluster: &Cluster, expected: &Value) {
         }
     }
     assert_eq!(cluster.token("token"), expected["joinToken"]);
+    if let Some(version) = expected.get("clusterVersion") {
+        assert_eq!(*version, cluster_version(cluster));
+    }
+}
+
+fn cluster_version(cluster: &Cluster) -> u64 {
+    let status = ["upgrade", "--status", "--output=json"];
+    let view = assert_eventually!(60, "the cluster version is reported", cluster.hosts[0].coracle(&status));
+    serde_json::from_str::<Value>(&view).unwrap()["clusterVersion"].as_u64().unwrap()
 }
 
 /// Checks what no list shows, and leaves the lists as they were.
@@ -96,9 +109,14 @@ fn use_state(cluster: &Cluster, expected: &Value) {
         let widget = json!({"apiVersion": "example.test/v1", "kind": "Widget", "metadata": {"name": "huge"}, "spec": {"size": 11}});
         assert_eq!(post(WIDGETS, widget).0, 422);
     }
-    let review = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview", "spec": {"token": expected["bootstrapToken"]}});
-    let (_, reviewed) = post("/apis/authentication.k8s.io/v1/tokenreviews", review);
-    assert_eq!(reviewed["status"]["user"]["username"], "system:bootstrap:fixtur", "{reviewed}");
+    assert_eq!(user_of(cluster, expected["bootstrapToken"].as_str().unwrap()), "system:bootstrap:fixtur");
+}
+
+fn user_of(cluster: &Cluster, token: &str) -> String {
+    let review = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenReview", "spec": {"token": token}});
+    let (_, reviewed) =
+        cluster.call(0, Method::POST, "/apis/authentication.k8s.io/v1/tokenreviews", Some(&review)).unwrap();
+    reviewed["status"]["user"]["username"].as_str().unwrap_or_else(|| panic!("{reviewed}")).to_owned()
 }
 
 fn copy_data_directory(cluster: &Cluster, state: &Path) {
@@ -120,6 +138,14 @@ fn the_snapshot_of_each_release_is_restored() {
     for_each_release("saved", |cluster, state| {
         let [snapshot, key] = ["cluster.snapshot", "cluster.key"].map(|name| state.join(name).display().to_string());
         cluster.hosts[0].coracle(&["snapshot", "restore", &snapshot, "--cluster-key", &key]).unwrap();
+    });
+}
+
+#[test]
+fn the_sealed_copy_of_each_release_is_restored_with_only_its_passphrase() {
+    for_each_release("sealed", |cluster, state| {
+        let [copy, passphrase] = ["cluster.sealed", "passphrase"].map(|name| state.join(name).display().to_string());
+        cluster.hosts[0].coracle(&["snapshot", "restore", &copy, "--passphrase-file", &passphrase]).unwrap();
     });
 }
 
@@ -166,6 +192,9 @@ fn a_cluster_of_the_previous_release_is_upgraded_machine_by_machine() {
         assert_eventually!(60, "the Service responds", crate::restart::beside(*pod, calls).join().unwrap());
         probes.add(*pod, format!("call from {node}"), move |_| call(service));
     }
+    let version = cluster_version(&cluster);
+    let kubeconfig = cluster.hosts[0].coracle(&["kubeconfig", "--user=colleague"]).unwrap();
+    let token = kubeconfig.lines().find_map(|line| line.trim().strip_prefix("token: ")).unwrap();
     let load = Load::start(&cluster, 2, &[client]);
 
     for machine in machines {
@@ -195,6 +224,8 @@ fn a_cluster_of_the_previous_release_is_upgraded_machine_by_machine() {
     drop(probes);
     load.finish(&cluster);
     assert_eq!(containers(&cluster), before);
+    assert_eq!(cluster_version(&cluster), version, "the version must not rise within the rollback window");
+    assert_eq!(user_of(&cluster, token), "colleague");
     scale(&cluster, 12);
     assert_eventually!(120, "no problem is reported", cluster.hosts[0].coracle(&["status"]));
 }
