@@ -91,9 +91,9 @@ fn a_pull_that_was_killed_goes_on_where_it_was() {
     let size = 100_000_000;
     registry.push(&server.host, "big", "1", size);
     // The transfer stalls after a tenth, so it cannot finish before the kill.
-    let nft = |script: &str| run(server.host.command("nft").arg(script));
-    nft("add table inet stall; add chain inet stall input { type filter hook input priority 0; }");
-    nft("add rule inet stall input tcp sport 5002 quota over 10 mbytes drop");
+    let nft = |server: &Server, script: &str| run(server.host.command("nft").arg(script));
+    nft(&server, "add table inet stall; add chain inet stall input { type filter hook input priority 0; }");
+    nft(&server, "add rule inet stall input tcp sport 5002 quota over 10 mbytes drop");
     pod(&server, "big", &format!("{}/big:1", registry.host), "");
     let downloads = server.data_dir().join("agent/store/downloads");
     let transferred = || {
@@ -107,7 +107,7 @@ fn a_pull_that_was_killed_goes_on_where_it_was() {
     );
     server.kill9();
     assert!(transferred() < size, "killed too late");
-    nft("delete table inet stall");
+    nft(&server, "delete table inet stall");
     server.start_again();
     wait_ready(&server, "big");
     assert_eventually!(
