@@ -16,6 +16,7 @@ pub const KUBECONFIG: &str = "/etc/coracle/coracle.yaml";
 /// Kubernetes you can carry: one static binary that is a whole cluster.
 #[derive(Debug, Parser)]
 #[command(name = "coracle", version = coracle_server::version(), propagate_version = true, arg_required_else_help = true, args_override_self = true)]
+#[command(mut_subcommands = super::examples::add)]
 pub struct Cli {
     /// What to do.
     #[command(subcommand)]

@@ -9,7 +9,7 @@ use super::configuration::value::is_switch;
 /// The last line of `-h`.
 pub const FOOTER: &str = "These are the common options. Use --help to list all options.";
 /// The last line of `--help`.
-pub const LONG_FOOTER: &str = "The keys of the configuration file are the long option names. docs/reference.md also lists all environment variables.";
+pub const LONG_FOOTER: &str = "The keys of the configuration file are the long option names. docs/reference.md also describes the environment variables.";
 
 /// The flags that `-h` shows.
 const COMMON: [&str; 16] = [

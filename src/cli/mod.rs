@@ -6,6 +6,7 @@
 //! | --- | --- |
 //! | [`args`] | every command and flag, once: help, completion and configuration keys follow from it |
 //! | [`help`] | which flags `-h` shows |
+//! | `examples` | the examples in the help of each command |
 //! | [`access`] | flags of authentication and authorization |
 //! | [`acme`] | flags of the certificates for routes |
 //! | [`admission`] | flags of the admission plug-ins |
@@ -61,6 +62,7 @@ pub mod configuration;
 pub mod control_plane;
 pub mod credentials;
 pub mod dashboard;
+mod examples;
 pub mod helm;
 pub mod help;
 pub mod images;

@@ -4,7 +4,7 @@ use clap::builder::StyledStr;
 use clap::{Arg, Command, CommandFactory};
 
 use super::args::Cli;
-use super::configuration::sources::{find_flag, variable};
+use super::configuration::sources::{find_flag, variable, variable_of};
 use super::configuration::value::{is_count, is_switch};
 
 const INTRODUCTION: &str = "\
@@ -18,13 +18,17 @@ This page is generated from the definitions in `src/cli`. To update it, run `COR
 const SETTINGS: &str = "
 ## Settings
 
-The configuration key of a setting is its long flag without the leading hyphens: `--node-name one` is `node-name: one` in the
-configuration file. Flags take precedence over environment variables, those over drop-in files, and those over the configuration
-file. A boolean flag without a value means true; `--flag=false` turns it off. For the flags and keys of k3s that are also accepted,
-see [Coming from k3s](coming-from-k3s.md).
+Each flag is also a [configuration key](configuration.md) and an environment variable; the tables name only variables that
+depart from this pattern. [k3s's names](coming-from-k3s.md) are accepted too.
+
+```sh
+coracle server --node-name one
+CORACLE_NODE_NAME=one coracle server
+echo 'node-name: one' >> /etc/coracle/config.yaml
+```
 ";
 
-const COLUMNS: &str = "| Environment variable | Default | Description |\n| --- | --- | --- | --- |\n";
+const COLUMNS: &str = "| Default | Description |\n| --- | --- | --- |\n";
 
 /// Help text as the content of a table cell.
 fn cell(text: Option<&StyledStr>) -> String {
@@ -69,14 +73,22 @@ fn describe(flag: &Arg) -> (String, String) {
     (code(&defaults.join(",")), help)
 }
 
-fn row(prefix: &str, flag: &Arg, variable: Option<String>) -> String {
+fn row(prefix: &str, flag: &Arg, note: &str) -> String {
     let (default, description) = describe(flag);
-    format!("| {prefix}{} | {} | {default} | {description} |\n", names(flag), code(&variable.unwrap_or_default()))
+    format!("| {prefix}{}{note} | {default} | {description} |\n", names(flag))
+}
+
+fn setting_row(flag: &Arg) -> String {
+    match variable(flag) {
+        Some(name) if name == variable_of(flag.get_long().unwrap()) => row("", flag, ""),
+        Some(name) => row("", flag, &format!(", `${name}`")),
+        None => row("", flag, " (no variable)"),
+    }
 }
 
 /// The row of a flag of any command but `server` and `agent`, which alone derive variables from the names of flags.
 fn option_row(prefix: &str, flag: &Arg) -> String {
-    row(prefix, flag, flag.get_env().map(|name| name.to_string_lossy().into_owned()))
+    row(prefix, flag, &flag.get_env().map(|name| format!(", `${}`", name.display())).unwrap_or_default())
 }
 
 /// Adds the commands without subcommands, each with its full name.
@@ -111,7 +123,7 @@ fn settings(audience: &str, flags: &[&Arg]) -> String {
     for heading in headings {
         text.push_str(&format!("\n### {} ({audience})\n\n| Flag and key {COLUMNS}", heading.unwrap_or("General")));
         for flag in flags.iter().filter(|flag| flag.get_help_heading() == heading) {
-            text.push_str(&row("", flag, variable(flag)));
+            text.push_str(&setting_row(flag));
         }
     }
     text

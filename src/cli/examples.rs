@@ -1,0 +1,84 @@
+//! The examples with which the help of each command opens.
+
+use clap::Command;
+
+/// clap's default layout, with `before-help` below the summary instead of above it.
+const TEMPLATE: &str = "{about-with-newline}\n{before-help}{usage-heading} {usage}\n\n{all-args}{after-help}";
+
+/// Command lines without the program's name. The first word selects the help that shows the line.
+const EXAMPLES: &str = "\
+server --tls-san k8s.example.com
+server --server https://192.0.2.1:6443 --token-file server-token
+agent --server https://192.0.2.1:6443 --token-file agent-token
+images import app.tar
+images pull nginx:1.29
+kubectl get pods --all-namespaces
+kubeconfig > laptop.yaml
+kubeconfig --user jane --group dev --ttl 30d > jane.yaml
+kubeconfig revoke --user jane
+status
+status -o json
+dashboard
+dashboard --bind-address 0.0.0.0 --tls-san dashboard.example.com
+member list
+member remove server-3
+node revoke edge-7
+token create --ttl 1h --print-join-command
+token rotate
+snapshot save --name before-change
+snapshot ls
+snapshot restore s3://backups/shop/
+upgrade 0.2.0 --dry-run
+upgrade 0.2.0
+upgrade --rollback
+certificate check
+certificate rotate-ca --trust-old-for 7d
+secrets-encrypt status
+secrets-encrypt rotate-keys
+check-config --data-dir /srv/coracle
+ready && echo ready
+stop-pods && systemctl stop coracle
+show-config server
+show-config agent --config new-config.yaml
+uninstall --keep-data
+version -o json
+completion bash > /etc/bash_completion.d/coracle";
+
+/// Adds its examples to the help of a command.
+pub fn add(command: Command) -> Command {
+    let mut text = String::from("Examples:");
+    for line in EXAMPLES.lines().filter(|line| line.split(' ').next() == Some(command.get_name())) {
+        text.push_str("\n  coracle ");
+        text.push_str(line);
+    }
+    command.before_help(text).help_template(TEMPLATE)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{CommandFactory, Parser};
+
+    use super::*;
+    use crate::cli::args::Cli;
+
+    #[test]
+    fn every_example_parses() {
+        for line in EXAMPLES.lines() {
+            let arguments = line.split(' ').take_while(|word| !matches!(*word, ">" | "&&"));
+            if let Err(error) = Cli::try_parse_from(std::iter::once("coracle").chain(arguments)) {
+                panic!("coracle {line}: {error}");
+            }
+        }
+    }
+
+    #[test]
+    fn the_help_of_every_command_opens_with_an_example() {
+        for command in Cli::command().get_subcommands_mut() {
+            let opening = format!("Examples:\n  coracle {}", command.get_name());
+            for help in [command.render_help().to_string(), command.render_long_help().to_string()] {
+                let (_summary, rest) = help.split_once("\n\n").unwrap();
+                assert!(rest.starts_with(&opening), "{help}");
+            }
+        }
+    }
+}
