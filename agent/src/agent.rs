@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use coracle_apimachinery::client::Client;
+use coracle_apimachinery::ordering::Gather;
 use coracle_common::findings::{Finding, Findings};
 use coracle_common::link::NodeLinkListener;
 use coracle_host::events::{EventType, Recorder};
@@ -396,7 +397,7 @@ async fn start_network(
 async fn open_images(config: &AgentConfig) -> Result<Arc<ImageStore>, AgentError> {
     let (folder, hello) = (config.image_store_dir(), config.hello);
     let extra_registries = config.images.extra_registries.clone();
-    let opened = tokio::task::spawn_blocking(move || {
+    let opened = coracle_tasks::spawn_blocking(move || {
         let mut store = ImageStore::open(&folder, true)?;
         store.extra_registries = extra_registries;
         if !hello.is_empty() {
@@ -458,7 +459,7 @@ async fn forget_lost_pods(network: &Network, runtime: &dyn Runtime) {
     let Ok(sandboxes) = runtime.list_pod_sandboxes(&PodSandboxFilter::default()).await else { return };
     // Those of an earlier boot have no addresses.
     let attached = sandboxes.into_iter().filter(|one| one.state == PodSandboxState::Ready || !one.ips.is_empty());
-    let live: BTreeSet<String> = attached.map(|sandbox| sandbox.metadata.uid).collect();
+    let live: BTreeSet<String> = attached.map(|sandbox| sandbox.metadata.uid).gather();
     if let Err(error) = network.retain(&live).await {
         tracing::warn!(%error, "failed to release the addresses of lost pods");
     }

@@ -34,7 +34,7 @@ impl Startup<'_> {
     pub async fn check_machine(&self) -> Option<()> {
         self.persist(|| async {
             let data_dir = self.config.data_dir.clone();
-            let facts = tokio::task::spawn_blocking(move || crate::machine_check::facts(&data_dir)).await;
+            let facts = coracle_tasks::spawn_blocking(move || crate::machine_check::facts(&data_dir)).await;
             let facts = facts.map_err(|error| failure(&error))?;
             let lacking = facts.into_iter().filter(|fact| !fact.optional).find_map(|fact| {
                 Some(Finding::blocking(format!("the check \"{}\" failed: {}", fact.name, fact.lack?), fact.remedy))

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_apimachinery::ordering::Gather;
 use futures::future::join_all;
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::{TransferLeaderRequest, VoteResponse};
@@ -102,7 +103,7 @@ impl Failover {
             let response = tokio::time::timeout(POLL_TIMEOUT, self.peers.call(id, POLL_PATH, Bytes::new())).await;
             Some((id, wire::decode_vote_response(response.ok()?.ok()?).ok()?))
         });
-        join_all(requests).await.into_iter().flatten().collect()
+        join_all(requests).await.into_iter().flatten().gather()
     }
 }
 

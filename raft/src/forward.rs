@@ -148,7 +148,7 @@ impl Forwards {
         };
         let raft = raft.clone();
         // Goes on when the connection of the caller breaks: its fate must be reported to whoever asks again.
-        let submitting = tokio::spawn(async move {
+        let submitting = coracle_tasks::spawn(async move {
             let submitted = submit(&raft, term, proposal).await;
             sender.send_replace(if matches!(submitted, Submitted::NotDone) {
                 ForwardState::NotDone

@@ -282,7 +282,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             snapshot
         } else {
             let adopt = move || snapshot::adopt(&dir, &snapshot.path);
-            tokio::task::spawn_blocking(adopt).await.map_err(io::Error::other)?.map_err(io::Error::other)?
+            coracle_tasks::spawn_blocking(adopt).await.map_err(io::Error::other)?.map_err(io::Error::other)?
         };
         // It is durable, so it is the current one: whoever reads the state while it is replaced falls back on the file.
         self.snapshots.advance(file.clone());
@@ -323,7 +323,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         let pinned = self.pinned.take().ok_or_else(|| io::Error::other("the snapshot was already built"))??;
         let dir = self.snapshots.dir.clone();
         let write = move || snapshot::write(&dir, &pinned);
-        let file = match tokio::task::spawn_blocking(write).await.map_err(io::Error::other)? {
+        let file = match coracle_tasks::spawn_blocking(write).await.map_err(io::Error::other)? {
             Ok(file) => {
                 tracing::info!(file = %file.path.display(), bytes = file.live_bytes, "snapshot written");
                 self.snapshots.advance(file.clone());

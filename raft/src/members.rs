@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_apimachinery::ordering::Order;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::{ChangeMembers, ServerState};
@@ -151,7 +152,7 @@ impl Members {
             }
         };
         let mut states: Vec<MemberState> = membership.nodes().map(state).collect();
-        states.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
+        states.order_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
         states
     }
 

@@ -266,7 +266,7 @@ impl Carrier {
             let forwarding = forward(self.peers.clone(), request, self.leader.clone());
             // A task of its own, because the entry is often applied here before the leader's answer comes: a request
             // dropped then would reset its stream, and HTTP/2 ends a connection after so many answers to nobody.
-            let forwarding = tokio::spawn(tokio::time::timeout_at(deadline, forwarding));
+            let forwarding = coracle_tasks::spawn(tokio::time::timeout_at(deadline, forwarding));
             tokio::select! {
                 _ = &mut answered => return Attempt::Answered,
                 forwarded = forwarding => match forwarded {

@@ -4,6 +4,7 @@ use super::pod::{self, MIRROR};
 use super::service_account::pod_secrets;
 use super::{Operation, Request, World};
 use coracle_apimachinery::json::{items, text};
+use coracle_apimachinery::ordering::Gather;
 use coracle_apimachinery::status::Status;
 use coracle_auth::Attributes;
 use serde_json::{Map, Value};
@@ -367,8 +368,7 @@ impl Check<'_> {
 
 /// Which labels changed that a kubelet may not change, sorted.
 fn forbidden_labels(new: &Map<String, Value>, old: &Map<String, Value>) -> Vec<String> {
-    let changed: BTreeSet<&String> =
-        new.keys().chain(old.keys()).filter(|key| new.get(*key) != old.get(*key)).collect();
+    let changed: BTreeSet<&String> = new.keys().chain(old.keys()).filter(|key| new.get(*key) != old.get(*key)).gather();
     changed.into_iter().filter(|label| is_forbidden(label)).cloned().collect()
 }
 

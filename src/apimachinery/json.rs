@@ -2,8 +2,9 @@
 //! nest too deep for `serde_json`.
 
 use serde::de::DeserializeOwned;
+use serde_json::de::StrRead;
 use serde_json::value::RawValue;
-use serde_json::{Map, Value};
+use serde_json::{Deserializer, Map, Value};
 use std::collections::BTreeMap;
 
 /// Levels that `serde_json` decodes.
@@ -79,10 +80,29 @@ fn end_of_string(json: &[u8], mut at: usize) -> usize {
 pub fn from_slice<T: DeserializeOwned>(json: &[u8]) -> serde_json::Result<T> {
     // One check of the encoding costs less than one for each string.
     let text = std::str::from_utf8(json).map_err(<serde_json::Error as serde::de::Error>::custom)?;
-    match serde_json::from_str(text) {
-        Err(_) if Shape::of(json).depth > DECODER_DEPTH => serde_json::from_value(by_level(text, READ_DEPTH)?),
+    match decode(Deserializer::from_str(text)) {
+        Err(_) if Shape::of(json).depth > DECODER_DEPTH => from_value(&by_level(text, READ_DEPTH)?),
         result => result,
     }
+}
+
+/// Decodes a value through its text, with the decoder of [`from_slice`]. `serde_json::from_value` would compile a second one.
+///
+/// # Errors
+/// The value is no `T`.
+pub fn from_value<T: DeserializeOwned>(value: &Value) -> serde_json::Result<T> {
+    let text = serde_json::to_string(value)?;
+    let mut deserializer = Deserializer::from_str(&text);
+    // The depth of a value was limited when it was read.
+    deserializer.disable_recursion_limit();
+    decode(deserializer)
+}
+
+#[inline(never)]
+fn decode<T: DeserializeOwned>(mut deserializer: Deserializer<StrRead<'_>>) -> serde_json::Result<T> {
+    let decoded = T::deserialize(&mut deserializer)?;
+    deserializer.end()?;
+    Ok(decoded)
 }
 
 /// Decodes JSON that a request carries inside a string, where the check of its body does not see it.

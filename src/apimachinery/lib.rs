@@ -1,4 +1,4 @@
-//! The rules of Kubernetes that more than one part of Coracle needs, each once. Imports nothing of ours.
+//! The rules of Kubernetes that more than one part of Coracle needs, each once.
 //!
 //! # Layout
 //! | module | what it holds | upstream |
@@ -27,6 +27,7 @@
 //! | [`client`] | requests, watches and shared caches: one client for all | `client-go` |
 //! | [`quarantine`] | sets aside objects whose processing ends the process | |
 //! | [`release`] | which release this binary is, and the cluster versions that it supports | |
+//! | [`ordering`], `instances` | sorts and decoders that are compiled once for all crates | |
 //! | [`error_chain`] | an error with its causes as one line | |
 //! | [`body`] | the one type of request and answer bodies | |
 #![forbid(unsafe_code)]
@@ -41,10 +42,13 @@ pub mod error_chain;
 pub mod field;
 pub mod field_selector;
 pub mod helm;
+#[doc(hidden)]
+pub mod instances;
 pub mod json;
 pub mod load_balancer;
 pub mod metrics;
 pub mod names;
+pub mod ordering;
 pub mod percent;
 pub mod qos;
 pub mod quantity;

@@ -10,6 +10,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 
+use crate::ordering::Order;
+
 /// `Content-Type` of the format.
 pub const MEDIA_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 /// Where upstream's kubelet serves metrics (TCP).
@@ -113,7 +115,7 @@ impl<T: Default> Series<T> {
     fn each(&self, names: &[&'static str], mut write: impl FnMut(&[(&str, &str)], &T)) {
         let all = self.by_labels.lock();
         let mut sorted: Vec<&(Vec<String>, T)> = all.values().collect();
-        sorted.sort_by(|a, b| a.0.cmp(&b.0));
+        sorted.order_by(|a, b| a.0.cmp(&b.0));
         for (values, value) in sorted {
             let labels: Vec<(&str, &str)> = names.iter().copied().zip(values.iter().map(String::as_str)).collect();
             write(&labels, value);

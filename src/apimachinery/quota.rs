@@ -1,6 +1,7 @@
 //! What an object uses of a namespace's quota. Pods, services and claims of volumes and devices are measured; everything else is counted.
 
 use crate::json::{items, text};
+use crate::ordering::Gather;
 use crate::qos::QosClass;
 use crate::quantity::Quantity;
 use crate::resource::{PodResources, Requirements, ResourceList, add, from_json, is_huge_pages, is_native};
@@ -150,7 +151,7 @@ impl Evaluator {
             (text(expression, "scopeName"), text(expression, "operator"), values)
         });
         // Scopes may repeat, and some take a pass over the whole pod.
-        let distinct: BTreeSet<_> = named.chain(selected).collect();
+        let distinct: BTreeSet<_> = named.chain(selected).gather();
         distinct.iter().all(|(scope, operator, values)| self.matches_scope(scope, operator, values, object))
     }
 

@@ -10,6 +10,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use serde::de::{Deserialize, Deserializer, MapAccess, Visitor};
 use serde_json::{Map, Value};
 
+use crate::ordering::Order;
+
 /// Where labels are looked up.
 pub trait Lookup {
     /// The value of a key.
@@ -337,7 +339,7 @@ impl Selector {
         let own = self.rules.into_iter().map(|(key, rule)| (key, rule.into_bounds()));
         let further = further.into_iter().map(|one| (one.key, Bounds::new(one.operator, one.values)));
         let mut all: Vec<(Box<str>, Bounds)> = own.chain(further).collect();
-        all.sort_by(|one, other| one.0.cmp(&other.0));
+        all.order_by(|one, other| one.0.cmp(&other.0));
         all.dedup_by(|next, kept| {
             let same = next.0 == kept.0;
             if same {
@@ -413,7 +415,7 @@ fn write<'a>(
         Some((key, text))
     });
     let mut parts: Vec<(&str, String)> = labels.chain(expressions).collect();
-    parts.sort_by_key(|(key, _)| *key);
+    parts.order_by_key(|(key, _)| *key);
     parts.into_iter().map(|(_, text)| text).collect::<Vec<_>>().join(",")
 }
 

@@ -7,6 +7,7 @@ use crate::routing::negotiate::{Format, clauses};
 use base64::Engine;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::json::text;
+use coracle_apimachinery::ordering::Order;
 use coracle_apimachinery::status::Status;
 use coracle_http::server::respond;
 use futures::future::join_all;
@@ -160,7 +161,7 @@ fn resource_list(group: &Group, version: &str) -> Option<Value> {
         }
         resources.push(row);
         let mut subresources: Vec<_> = resource.subresources.iter().collect();
-        subresources.sort_by_key(|s| s.name);
+        subresources.order_by_key(|s| s.name);
         for sub in subresources {
             let kind = if sub.kind.is_empty() { &*resource.kind } else { sub.kind };
             let mut row = json!({ "name": format!("{}/{}", resource.plural, sub.name), "singularName": "",

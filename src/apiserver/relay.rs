@@ -82,7 +82,7 @@ pub fn answer(
             ));
         };
         let other = hyper::upgrade::on(&mut response);
-        tokio::spawn(audit::lasting(splice(client, other)));
+        coracle_tasks::spawn(audit::lasting(splice(client, other)));
     } else {
         remove_of_connection(response.headers_mut());
     }

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use coracle_apimachinery::ordering::Order;
 use coracle_apimachinery::schedule::Schedule;
 use coracle_common::findings::{Finding, Findings};
 use jiff::Timestamp;
@@ -133,7 +134,7 @@ pub fn list(dir: &Path) -> anyhow::Result<Vec<Snapshot>> {
         entries => entries.with_context(|| format!("read the directory {}", dir.display()))?,
     };
     let mut all: Vec<Snapshot> = entries.flatten().filter_map(|entry| describe(&entry.path())).collect();
-    all.sort_by(|a, b| (&a.created, &a.name).cmp(&(&b.created, &b.name)));
+    all.order_by(|a, b| (&a.created, &a.name).cmp(&(&b.created, &b.name)));
     Ok(all)
 }
 

@@ -5,6 +5,8 @@ use super::value::{List, Map, Value};
 use super::{Budget, Failure};
 use std::cmp::Ordering;
 
+use coracle_apimachinery::ordering::Order;
+
 /// Whether two values are equal.
 ///
 /// # Errors
@@ -153,7 +155,7 @@ pub fn sort(pairs: &mut [(Value<'_>, Value<'_>)]) -> Result<(), Failure> {
         return Err(Failure::NoSuchOverload);
     }
     // An order of all doubles, those included that are no numbers.
-    pairs.sort_by(|(a, _), (b, _)| match (a, b) {
+    pairs.order_by(|(a, _), (b, _)| match (a, b) {
         (Value::Double(a), Value::Double(b)) => a.total_cmp(b),
         (a, b) => order(a, b).unwrap_or(Ordering::Equal),
     });

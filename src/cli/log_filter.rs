@@ -2,6 +2,7 @@
 //!
 //! Log targets are Rust module paths. Filters in users' service files name the paths of earlier releases, so those remain as aliases.
 
+use coracle_apimachinery::ordering::Order;
 use tracing_subscriber::EnvFilter;
 
 /// An alias, and the module that has the same submodules.
@@ -88,7 +89,7 @@ fn expand_aliases(filter: &str) -> String {
         .iter()
         .map(|directive| directive.split_at(directive.find(['[', '=']).unwrap_or(directive.len())))
         .collect();
-    parsed.sort_by_key(|(target, _)| target.len());
+    parsed.order_by_key(|(target, _)| target.len());
     let mut expanded = Vec::new();
     for (target, rest) in parsed {
         expanded.extend(aliased_targets(target).into_iter().map(|path| path + rest));

@@ -132,7 +132,7 @@ impl Findings {
         if has_node {
             self.set_node_ready(false);
         }
-        AbortOnDropHandle::new(tokio::spawn(self.clone().keep_file(Instance::of(data_dir))))
+        AbortOnDropHandle::new(coracle_tasks::spawn(self.clone().keep_file(Instance::of(data_dir))))
     }
 
     async fn keep_file(self, instance: Instance) {

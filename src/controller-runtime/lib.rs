@@ -117,11 +117,11 @@ impl Term {
         let activated = self.cancel.clone().run_until_cancelled_owned(self.active.clone().cancelled_owned());
         // Boxed, or the wrapper would hold room for it twice.
         let task = task.map(drop).boxed();
-        self.tasks.spawn(async move {
+        self.tasks.spawn(coracle_tasks::boxed(async move {
             if activated.await.is_some() {
                 task.await;
             }
-        });
+        }));
     }
 
     /// The API as the service account of a controller sees it.
@@ -177,7 +177,7 @@ pub fn run(context: Context, start: impl Fn(&Term) + Send + 'static) -> JoinHand
 
 /// As [`run`], with terms that `standby` has prepared.
 pub fn run_with_standby(context: Context, standby: Standby, start: impl Fn(&Term) + Send + 'static) -> JoinHandle<()> {
-    tokio::spawn(Critical::Leadership.run(Box::pin(async move {
+    coracle_tasks::spawn(Critical::Leadership.run(Box::pin(async move {
         loop {
             let mut prepared = None;
             let leads = tokio::select! {

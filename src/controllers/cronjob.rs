@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use coracle_apimachinery::client::resource::{CRON_JOBS, JOBS};
 use coracle_apimachinery::client::{Api, ApiError, Informer, Key, Object};
+use coracle_apimachinery::ordering::Order;
 use coracle_apimachinery::schedule::Schedule;
 use coracle_controller_runtime::event::reference;
 use coracle_controller_runtime::{
@@ -270,7 +271,7 @@ impl CronJobs {
         for (how, limit) in limits {
             let Some(limit) = limit.and_then(|limit| usize::try_from(limit).ok()) else { continue };
             let mut done: Vec<&(Arc<Object>, Job)> = jobs.iter().filter(|(_, job)| ended(job) == Some(how)).collect();
-            done.sort_by_key(|(object, job)| {
+            done.order_by_key(|(object, job)| {
                 (job.status.as_ref().and_then(|status| status.start_time.clone()), object.key.clone())
             });
             let excess = done.len().saturating_sub(limit);

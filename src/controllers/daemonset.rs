@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use coracle_apimachinery::client::resource::{CONTROLLER_REVISIONS, DAEMON_SETS, NODES, PODS};
 use coracle_apimachinery::client::{Api, ApiError, Informer, Key, Object, Subscription};
+use coracle_apimachinery::ordering::Order;
 use coracle_apimachinery::selector::Labels;
 use coracle_apimachinery::taint::{SCHEDULING, find_untolerated};
 use coracle_controller_runtime::{
@@ -139,7 +140,7 @@ pub fn plan(nodes: &BTreeMap<String, NodeEligibility>, daemons: &[Daemon], rolli
         by_node.entry(&daemon.node).or_default().push(daemon);
     }
     for pods in by_node.values_mut() {
-        pods.sort_by_key(|pod| (!pod.bound, pod.created, pod.name.clone()));
+        pods.order_by_key(|pod| (!pod.bound, pod.created, pod.name.clone()));
     }
     for (node, takes) in nodes {
         let pods = by_node.get(node.as_str()).map_or(&[][..], Vec::as_slice);

@@ -8,6 +8,7 @@ use coracle_apimachinery::client::resource::CUSTOM_RESOURCE_DEFINITIONS;
 use coracle_apimachinery::client::{Api, Informer, Key, Object, PatchKind, Resource};
 use coracle_apimachinery::conditions::{is_true_json, set_json};
 use coracle_apimachinery::names::FINALIZER_CLEANUP;
+use coracle_apimachinery::ordering::Gather;
 use coracle_controller_runtime::{Controller, Next, Queue, Reconcile, ReconcileError, Term, enqueue_self};
 use futures::future::{BoxFuture, FutureExt};
 use http::Method;
@@ -115,8 +116,8 @@ impl Claims {
     fn decide(&self, claim: &Claim) -> (Names, Option<(&'static str, String)>) {
         let others = || self.0.values().filter(|other| other.group == claim.group).map(|other| &other.accepted);
         let resources: BTreeSet<&String> =
-            others().flat_map(|names| [&names.plural, &names.singular].into_iter().chain(&names.short_names)).collect();
-        let kinds: BTreeSet<&String> = others().flat_map(|names| [&names.kind, &names.list_kind]).collect();
+            others().flat_map(|names| [&names.plural, &names.singular].into_iter().chain(&names.short_names)).gather();
+        let kinds: BTreeSet<&String> = others().flat_map(|names| [&names.kind, &names.list_kind]).gather();
         let (wanted, mut names) = (&claim.wanted, claim.accepted.clone());
         let take = |wanted: &String, accepted: &mut String, taken: &BTreeSet<&String>, reason| {
             if wanted != accepted && taken.contains(wanted) {
@@ -248,7 +249,7 @@ impl Cleanup {
     async fn empty(&self, resource: &Resource) -> Result<bool, ReconcileError> {
         let items = list_metadata(&self.api, resource, "").await?;
         let namespaces: BTreeSet<String> =
-            items.into_iter().map(|metadata| metadata.namespace.unwrap_or_default()).collect();
+            items.into_iter().map(|metadata| metadata.namespace.unwrap_or_default()).gather();
         if namespaces.is_empty() {
             return Ok(true);
         }

@@ -174,8 +174,9 @@ impl Protection {
                 struct Pods {
                     items: Vec<Pod>,
                 }
-                let list: Pods =
-                    serde_json::from_slice(&api.get_path(&PODS.collection(object.key.namespace())).await?)?;
+                let list: Pods = coracle_apimachinery::json::from_slice(
+                    &api.get_path(&PODS.collection(object.key.namespace())).await?,
+                )?;
                 Ok(list.items.iter().any(|pod| uses(pod, object.key.name())))
             }
             User::Storage { claims, volumes } => {

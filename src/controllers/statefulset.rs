@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use coracle_apimachinery::client::resource::{CONTROLLER_REVISIONS, PERSISTENT_VOLUME_CLAIMS, PODS, STATEFUL_SETS};
 use coracle_apimachinery::client::{Api, Informer, Key, Object};
+use coracle_apimachinery::ordering::Gather;
 use coracle_controller_runtime::{
     Controller, EventType, Events, Next, Queue, Reconcile, ReconcileError, Term, enqueue_owner, enqueue_self,
 };
@@ -103,7 +104,7 @@ pub enum Change {
 
 /// Plans one pass.
 pub fn plan(desired: &Desired, members: &[Member]) -> Vec<Change> {
-    let by_ordinal: BTreeMap<i32, &Member> = members.iter().map(|member| (member.ordinal, member)).collect();
+    let by_ordinal: BTreeMap<i32, &Member> = members.iter().map(|member| (member.ordinal, member)).gather();
     let range = desired.start..desired.start.saturating_add(desired.replicas);
     let mut changes = Vec::new();
     for ordinal in range.clone() {
@@ -287,7 +288,7 @@ impl StatefulSets {
                 } else {
                     history.old.iter().find(|old| old.name == desired.current).unwrap_or(&history.update)
                 };
-                let template: PodTemplateSpec = serde_json::from_value(revision.template.clone())?;
+                let template: PodTemplateSpec = coracle_apimachinery::json::from_value(&revision.template)?;
                 let pod_name = format!("{name}-{ordinal}");
                 self.ensure_claims(object, spec, *ordinal, &pod_name).await?;
                 let template = with_identity(template, spec, name, *ordinal, &revision.name);

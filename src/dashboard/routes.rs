@@ -110,7 +110,7 @@ async fn convert<T: DeserializeOwned + 'static>(
     // A diff has two objects.
     let body = collect(request.into_body(), 2 * BODY_MAX).await?;
     let turn = dashboard.document_turns.clone().acquire_owned().await.map_err(Status::internal)?;
-    let result = tokio::task::spawn_blocking(move || {
+    let result = coracle_tasks::spawn_blocking(move || {
         let _turn = turn;
         Ok(to_json(&work(parse(&body)?)?))
     });

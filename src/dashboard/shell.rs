@@ -99,7 +99,7 @@ async fn relay(container: Socket, page: &mut Socket) -> Result<String, BoxError>
     let (mut sink, mut output) = container.split();
     // A task of its own writes, so that the echo of a long paste is read while the paste is sent.
     let (input, mut queued) = mpsc::channel(INPUT_QUEUE);
-    let _writer = AbortOnDropHandle::new(tokio::spawn(async move {
+    let _writer = AbortOnDropHandle::new(coracle_tasks::spawn(async move {
         while let Some(message) = queued.recv().await
             && sink.send(message).await.is_ok()
         {}

@@ -32,7 +32,7 @@ pub(crate) fn accept<F: Future<Output = ()> + Send + 'static>(
 ) -> Result<Response<Body>, Status> {
     let response = websocket::switch(request.headers(), Some("coracle"));
     let response = response.ok_or_else(|| Status::bad_request("expected a WebSocket handshake"))?;
-    tokio::spawn(async move {
+    coracle_tasks::spawn(async move {
         let Ok(upgraded) = hyper::upgrade::on(request).await else { return };
         let served = Box::pin(serve(wrap(upgraded, Role::Server).await));
         slot.evicted().run_until_cancelled(session.ended.run_until_cancelled(served)).await;

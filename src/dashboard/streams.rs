@@ -67,7 +67,7 @@ pub(crate) async fn serve(dashboard: Arc<Dashboard>, session: Arc<Session>, mut 
                         let window = Arc::new(Semaphore::new(WINDOW));
                         let (dashboard, session, output) = (dashboard.clone(), session.clone(), output.clone());
                         let stream = Stream { dashboard, session, id, window: window.clone(), output };
-                        streams.insert(id, (window, AbortOnDropHandle::new(tokio::spawn(stream.run(path, accept)))));
+                        streams.insert(id, (window, AbortOnDropHandle::new(coracle_tasks::spawn(stream.run(path, accept)))));
                         continue;
                     }
                     Ok(Command::Ack(id)) => {

@@ -7,6 +7,7 @@ use std::path::Path;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use coracle_apimachinery::json::{items, text, text_at};
+use coracle_apimachinery::ordering::Gather;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
@@ -44,7 +45,7 @@ pub fn references(chart: &Chart) -> BTreeSet<Reference> {
     let secrets = credentials.into_iter().chain(values.filter(|entry| items(&entry["keys"]).next().is_some()));
     let names = secrets.take(FILES_MAX + 2).map(|entry| text(entry, "name")).filter(|name| !name.is_empty());
     let ca = Some(text_at(chart.spec(), "/repoCAConfigMap/name")).filter(|name| !name.is_empty());
-    names.map(|name| Reference::Secret(name.into())).chain(ca.map(|name| Reference::ConfigMap(name.into()))).collect()
+    names.map(|name| Reference::Secret(name.into())).chain(ca.map(|name| Reference::ConfigMap(name.into()))).gather()
 }
 
 /// A hash of several parts, as hexadecimal digits.

@@ -225,7 +225,7 @@ impl Charts {
         let mut archive = Vec::new();
         if let Source::Static(path) = source {
             let path = self.settings.static_dir.join(path);
-            let read = tokio::task::spawn_blocking(move || inputs::read_static(&path)).await;
+            let read = coracle_tasks::spawn_blocking(move || inputs::read_static(&path)).await;
             let read = read.unwrap_or_else(|error| Err(Refusal::missing(error.to_string())));
             archive = read.map_err(|refusal| Obstacle::Refused(refusal, Some(RECHECK_DELAY)))?;
         }

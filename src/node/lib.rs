@@ -189,7 +189,7 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
     let upgrader = Upgrader::open(&settings.data_dir, &settings.node.findings, false);
     let _supervision = supervision::Supervision::start(&settings.data_dir, &settings.node.findings, &upgrader);
     let (data_dir, interrupted) = (settings.data_dir.clone(), upgrader.clone());
-    let signals = tokio::spawn(Critical::Signals.run(Box::pin(async move {
+    let signals = coracle_tasks::spawn(Critical::Signals.run(Box::pin(async move {
         tokio::select! {
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
@@ -201,7 +201,7 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
     })));
     let this_run = shutdown.child_token();
     let (upgrade, stop) = (upgrader.clone(), this_run.clone());
-    tokio::spawn(Critical::Signals.run(Box::pin(async move {
+    coracle_tasks::spawn(Critical::Signals.run(Box::pin(async move {
         upgrade.restart_requested().await;
         stop.cancel();
     })));
@@ -229,7 +229,7 @@ async fn run_until(settings: Settings, upgrader: &Upgrader, shutdown: Cancellati
     };
     // First of all: who doesn't listen to the signal is ended by it.
     let (tasks, rotate) = (TaskTracker::new(), Arc::new(Notify::new()));
-    tasks.spawn(rotate_on_signal(rotate.clone(), shutdown.clone())?);
+    tasks.spawn(coracle_tasks::boxed(rotate_on_signal(rotate.clone(), shutdown.clone())?));
     let membership = match Membership::open(options, &shutdown).await {
         Ok(membership) => membership,
         Err(coracle_agent::join::MembershipError::Stopped) => return Ok(false),

@@ -19,7 +19,7 @@ pub async fn stop_pods_if_going_down(data_dir: &Path) {
     }
     tracing::info!("the machine or container is shutting down; stopping the pods");
     let data_dir = data_dir.to_owned();
-    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || request::stop_pods(&data_dir)).await {
+    if let Ok(Err(error)) = coracle_tasks::spawn_blocking(move || request::stop_pods(&data_dir)).await {
         tracing::warn!(%error, "failed to stop the pods");
     }
 }

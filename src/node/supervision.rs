@@ -44,7 +44,7 @@ impl Supervision {
             .run((findings.clone(), marker.clone()), |(findings, marker)| report(findings, marker));
         let handler: Arc<FatalHandler> = Arc::new(move |task| end_process(task, &marker, &upgrader));
         failures::on_fatal(&handler);
-        Self { _handler: handler, _reporter: AbortOnDropHandle::new(tokio::spawn(reporter)) }
+        Self { _handler: handler, _reporter: AbortOnDropHandle::new(coracle_tasks::spawn(reporter)) }
     }
 }
 

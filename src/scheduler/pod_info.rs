@@ -5,6 +5,7 @@ use std::sync::{Arc, LazyLock};
 
 use coracle_apimachinery::client::Key;
 use coracle_apimachinery::device_claim::{self, PodClaim};
+use coracle_apimachinery::ordering::Order;
 use coracle_apimachinery::quantity::{Notation, Quantity};
 use coracle_apimachinery::resource::{PodResources, ResourceList};
 pub use coracle_apimachinery::selector::node::NodeTerm;
@@ -382,7 +383,7 @@ fn host_ports(spec: &PodSpec) -> Vec<HostPort> {
             })
         })
         .collect();
-    ports.sort_by(|a, b| a.order().cmp(&b.order()));
+    ports.order_by(|a, b| a.order().cmp(&b.order()));
     ports
 }
 

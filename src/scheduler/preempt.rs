@@ -4,6 +4,8 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use coracle_apimachinery::ordering::Order;
+
 use super::decide::{Nominations, check_with_nominated, fit_message};
 use super::filter::{PodState, Rejection};
 use super::pod_info::PodInfo;
@@ -82,7 +84,7 @@ fn victims(
         state.adjust(world, pod, candidate, &node, false);
     }
     check_with_nominated(world, &state, nominations, pod, &node).map_err(|rejection| rejection.reasons)?;
-    candidates.sort_by_key(|candidate| (Reverse(candidate.priority), candidate.started));
+    candidates.order_by_key(|candidate| (Reverse(candidate.priority), candidate.started));
     let (violating, others) = by_budget(world, candidates);
     let mut victims = Vec::new();
     let mut violations = 0;
@@ -98,7 +100,7 @@ fn victims(
             victims.push(candidate);
         }
     }
-    victims.sort_by_key(|victim| (Reverse(victim.priority), victim.started));
+    victims.order_by_key(|victim| (Reverse(victim.priority), victim.started));
     Ok(Preemption { node: node.name, victims, violations })
 }
 

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use coracle_apimachinery::error_chain::explain;
+use coracle_apimachinery::ordering::Order;
 use coracle_apimachinery::status::Status;
 use coracle_auth::Identity;
 use coracle_auth::identity::{SYSTEM_AUTHENTICATED, SYSTEM_MASTERS};
@@ -130,7 +131,7 @@ pub async fn list(cluster: &Cluster) -> Result<Vec<Credential>, Status> {
     let keys = cluster.keyring.current().map_err(Status::internal)?;
     let credential = |(id, grant): (&str, &Grant)| Credential { id: id.to_owned(), grant: grant.clone() };
     let mut all: Vec<Credential> = keys.user_tokens.list(Timestamp::now()).map(credential).collect();
-    all.sort_by_key(|credential| credential.grant.created);
+    all.order_by_key(|credential| credential.grant.created);
     Ok(all)
 }
 

@@ -131,14 +131,14 @@ impl Server {
             metrics::open_ports(&api, ip).await?;
         }
         let listen = Critical::ApiListener.run(Box::pin(listener.serve(service, shutdown.clone())));
-        let mut tasks = vec![("listener", tokio::spawn(listen))];
+        let mut tasks = vec![("listener", coracle_tasks::spawn(listen))];
         let running = Running { settings, cluster, security, api, readiness, shutdown };
         running.start_upkeep(admin, &mut tasks);
         running.start_background(&restart, &mut tasks);
         let (raised, (failing, failed)) = (running.clone(), oneshot::channel());
         tasks.push((
             "start",
-            tokio::spawn(Critical::ServerStart.run(Box::pin(async move {
+            coracle_tasks::spawn(Critical::ServerStart.run(Box::pin(async move {
                 match Box::pin(raised.shutdown.clone().run_until_cancelled(raised.raise(begin, restart))).await {
                     None => {}
                     Some(Ok(tasks)) => drop(futures::future::join_all(tasks).await),

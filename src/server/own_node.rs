@@ -9,6 +9,7 @@ use coracle_admission::node_restriction::is_forbidden;
 use coracle_agent::Access;
 use coracle_agent::servers::{Dialer, NodeIdentity, ServerList, Servers};
 use coracle_apimachinery::client::{Client, PatchKind};
+use coracle_apimachinery::ordering::Gather;
 use coracle_apiserver::ApiServer;
 use coracle_auth::Identity;
 use coracle_auth::pki::{ClusterKeys, LeafRequest, LiveKeys, Usage};
@@ -67,9 +68,9 @@ pub async fn run(
         .ok();
     let access = Access { client, link: Some(listener), servers, keys };
     let restricted = settings.node.labels.iter().filter(|(key, _)| is_forbidden(key)).cloned();
-    let labels: BTreeMap<_, _> = [(ROLE.to_owned(), "true".to_owned())].into_iter().chain(restricted).collect();
+    let labels: BTreeMap<_, _> = [(ROLE.to_owned(), "true".to_owned())].into_iter().chain(restricted).gather();
     let arguments = (coracle_apiserver::client(api, Identity::apiserver()), settings.node.name.clone(), labels);
-    tokio::spawn(
+    coracle_tasks::spawn(
         Task::NodeLabels.until(shutdown).run(arguments, |(client, node, labels)| label_role(client, node, labels)),
     );
     if let Some(ip) = metrics_address
@@ -104,7 +105,7 @@ async fn label_once(client: &Client, node: &str, labels: &BTreeMap<String, Strin
     let path = format!("/api/v1/nodes/{node}");
     let Some(object) = get(client, &path).await? else { return Ok(false) };
     let missing: BTreeMap<_, _> =
-        labels.iter().filter(|(key, _)| object["metadata"]["labels"].get(key.as_str()).is_none()).collect();
+        labels.iter().filter(|(key, _)| object["metadata"]["labels"].get(key.as_str()).is_none()).gather();
     if missing.is_empty() {
         return Ok(true);
     }
@@ -128,9 +129,12 @@ fn other_servers(
     let dialer = Dialer::new(&roots(&now), identity, resolver).context("trust the cluster's CA")?;
     generation.follow(now.generation);
     let state = (dialer.clone(), keys.clone(), generation.clone(), config.node_name.clone(), Some(SystemTime::now()));
-    tokio::spawn(Task::NodeCertificate.until(shutdown).run_with(state, |(dialer, keys, generation, node, issued)| {
-        Box::pin(renew(dialer.clone(), keys.clone(), generation.clone(), node.clone(), issued.take()))
-    }));
+    coracle_tasks::spawn(Task::NodeCertificate.until(shutdown).run_with(
+        state,
+        |(dialer, keys, generation, node, issued)| {
+            Box::pin(renew(dialer.clone(), keys.clone(), generation.clone(), node.clone(), issued.take()))
+        },
+    ));
     let list = ServerList::open(&config.agent_dir(), None);
     Ok(Servers { list, dialer, own: Some(own.clone()), connected: std::sync::Arc::default() })
 }

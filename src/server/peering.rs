@@ -14,6 +14,7 @@ use bytes::Bytes;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::client::Backoff;
 use coracle_apimachinery::error_chain::explain;
+use coracle_apimachinery::ordering::Gather;
 use coracle_apimachinery::status::Status;
 use coracle_apiserver::transport::protocols::{self, UnauthenticatedHandler};
 use coracle_auth::PeerCertificate;
@@ -207,7 +208,7 @@ async fn announce_to_all(cluster: &Cluster, data_dir: &std::path::Path, server: 
     }
     // Whoever is there now: a server that lost its data has another id than is remembered.
     let known = cluster.members().into_iter().chain(cluster::remembered::read(data_dir));
-    let known: BTreeSet<_> = known.filter_map(|member| member.address.parse::<SocketAddr>().ok()).collect();
+    let known: BTreeSet<_> = known.filter_map(|member| member.address.parse::<SocketAddr>().ok()).gather();
     for address in known.into_iter().filter(|address| *address != cluster.address.now()) {
         let Some(request) = announcement(&own) else { return };
         apply_answer(cluster, &address.to_string(), cluster.peers.request_any(address, request).await);

@@ -47,7 +47,7 @@ pub async fn run(settings: &Settings) -> anyhow::Result<()> {
         bail!("--cluster-reset: {} holds no cluster", settings.data_dir.display());
     }
     refuse_if_alive(settings, &db).await?;
-    tokio::task::spawn_blocking(move || coracle_raft::reset(&db)).await?.context("--cluster-reset")?;
+    coracle_tasks::spawn_blocking(move || coracle_raft::reset(&db)).await?.context("--cluster-reset")?;
     // The record may be sealed with a key that only the lost servers had.
     record::set_aside(&settings.data_dir).context("move the copy of the keys aside")?;
     println!(
@@ -100,7 +100,7 @@ async fn is_alive(peers: &Peers, id: u64, member: &Member) -> bool {
 /// The file is no snapshot, the cluster key is missing or wrong, or the folder cannot be used.
 pub async fn restore(data_dir: &Path, file: &Path, key_file: Option<&Path>) -> anyhow::Result<()> {
     let (dir, from, key_file) = (data_dir.to_owned(), file.to_owned(), key_file.map(Path::to_owned));
-    let restored = tokio::task::spawn_blocking(move || restore_now(&dir, &from, key_file.as_deref(), None));
+    let restored = coracle_tasks::spawn_blocking(move || restore_now(&dir, &from, key_file.as_deref(), None));
     restored.await?.with_context(|| format!("restore {}", file.display()))
 }
 
@@ -117,7 +117,7 @@ pub async fn restore_from(
     let fetched = Box::pin(offsite.fetch(source, data_dir)).await?;
     let (dir, key_file, file, carried) =
         (data_dir.to_owned(), key_file.map(Path::to_owned), fetched.file, fetched.cluster_key);
-    let restored = tokio::task::spawn_blocking(move || restore_now(&dir, &file, key_file.as_deref(), carried));
+    let restored = coracle_tasks::spawn_blocking(move || restore_now(&dir, &file, key_file.as_deref(), carried));
     restored.await?.with_context(|| format!("restore {}", fetched.origin))?;
     Ok(fetched.origin)
 }
@@ -226,7 +226,7 @@ pub async fn act_on_note(data_dir: &Path, findings: &Findings) -> anyhow::Result
         RestartAction::Reload => {}
         RestartAction::Forget => {
             let db = settings::db(data_dir);
-            let forgotten = tokio::task::spawn_blocking(move || coracle_raft::forget(&db)).await?;
+            let forgotten = coracle_tasks::spawn_blocking(move || coracle_raft::forget(&db)).await?;
             forgotten.context("remove the outdated cluster data")?;
             tracing::info!("removed the outdated cluster data; this server is rejoining its cluster");
         }

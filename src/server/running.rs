@@ -50,7 +50,7 @@ impl Running {
         let (stop, shared) = (&self.shutdown, Arc::new((self.clone(), admin)));
         let mut spawn = |name, task: Supervisor, start: fn(&Running, Admin) -> BoxFuture<'static, ()>| {
             let task = task.run_with((shared.clone(), start), |(shared, start)| start(&shared.0, shared.1.clone()));
-            tasks.push((name, tokio::spawn(task)));
+            tasks.push((name, coracle_tasks::spawn(task)));
         };
         spawn("flow control", Task::FlowControl.observing(stop), |this, _| {
             this.api.flow().clone().run(this.shutdown.clone()).boxed()
@@ -102,7 +102,7 @@ impl Running {
             (settings.access.clone(), self.security.clone(), shutdown.clone()),
             |(access, security, stop)| access.follow(security.clone(), stop.clone()).boxed(),
         );
-        tasks.push(("access", tokio::spawn(access)));
+        tasks.push(("access", coracle_tasks::spawn(access)));
         let superseded = CancellationToken::new();
         let (api, readiness) = (self.api.clone(), self.readiness.clone());
         let follow = startup::follow_membership(
@@ -116,7 +116,7 @@ impl Running {
         let restart = restart.clone();
         tasks.push((
             "membership",
-            tokio::spawn(Critical::Membership.run(Box::pin(async move {
+            coracle_tasks::spawn(Critical::Membership.run(Box::pin(async move {
                 follow.await;
                 if superseded.is_cancelled() {
                     restart.send_replace(Some(RestartAction::Forget));
@@ -124,7 +124,7 @@ impl Running {
             }))),
         ));
         if settings.agent {
-            tasks.push(("agent", tokio::spawn(self.clone().run_agent())));
+            tasks.push(("agent", coracle_tasks::spawn(self.clone().run_agent())));
         }
     }
 
@@ -147,7 +147,7 @@ impl Running {
             return Ok(Vec::new());
         }
         let follow = Critical::Membership.run(follow_settings(cluster.clone(), settings.clone(), restart).boxed());
-        let follow = tokio::spawn(shutdown.clone().run_until_cancelled_owned(follow).map(drop));
+        let follow = coracle_tasks::spawn(shutdown.clone().run_until_cancelled_owned(follow).map(drop));
         let context =
             coracle_controller_runtime::Context { client_for: identities::client_for(&api), leadership, shutdown };
         // Before all others: servers wait for these endpoints until they are ready.

@@ -71,7 +71,7 @@ impl StartupListener {
             }
         }));
         let shutdown = CancellationToken::new();
-        let task = tokio::spawn(Critical::ApiListener.run(Box::pin(listener.serve(service, shutdown.clone()))));
+        let task = coracle_tasks::spawn(Critical::ApiListener.run(Box::pin(listener.serve(service, shutdown.clone()))));
         Ok(StartupListener { shutdown, task })
     }
 

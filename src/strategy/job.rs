@@ -6,6 +6,7 @@ use coracle_apimachinery::conditions;
 use coracle_apimachinery::field::{ErrorList, FieldError};
 use coracle_apimachinery::json::text_at;
 use coracle_apimachinery::names;
+use coracle_apimachinery::ordering::Gather;
 use coracle_apimachinery::schedule::Schedule;
 use coracle_apimachinery::selector::Selector;
 use coracle_apimachinery::timezone;
@@ -267,7 +268,7 @@ fn failure_policy(spec: &Field, errors: &mut ErrorList) {
     }
     let lists = [spec.get("template.spec.containers"), spec.get("template.spec.initContainers")];
     let containers: BTreeSet<&str> =
-        lists.iter().flat_map(|list| list.list()).filter_map(|container| container["name"].as_str()).collect();
+        lists.iter().flat_map(|list| list.list()).filter_map(|container| container["name"].as_str()).gather();
     for rule in rules.items() {
         let (action, codes, conditions) = (rule.get("action"), rule.get("onExitCodes"), rule.get("onPodConditions"));
         if action.text() == "FailIndex" {

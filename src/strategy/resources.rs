@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_apimachinery::field::{ErrorList, FieldError};
 use coracle_apimachinery::names;
+use coracle_apimachinery::ordering::Gather;
 use coracle_apimachinery::quantity::{Notation, Quantity};
 use coracle_apimachinery::resource::{is_extended, is_huge_pages, is_overcommit_allowed, is_pod_level};
 use serde_json::{Value, json};
@@ -288,7 +289,7 @@ pub static QUOTA: Strategy = Strategy {
         let mut errors = quota(&Field::new(&new["spec"], "spec"));
         let scopes = |quota: &Value| -> BTreeSet<String> {
             let scopes = quota["spec"]["scopes"].as_array().into_iter().flatten();
-            scopes.filter_map(Value::as_str).map(str::to_owned).collect()
+            scopes.filter_map(Value::as_str).map(str::to_owned).gather()
         };
         if scopes(new) != scopes(old) {
             errors.push(FieldError::invalid("spec.scopes", new["spec"]["scopes"].clone(), "field is immutable"));

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_apimachinery::field::{ErrorList, FieldError};
 use coracle_apimachinery::names;
+use coracle_apimachinery::ordering::Gather;
 use serde_json::{Value, json};
 
 use super::field::Field;
@@ -199,7 +200,7 @@ fn node(node: &Field) -> ErrorList {
 fn changed_drivers(new: &Value, old: &Value) -> ErrorList {
     let identity = |driver: &Value| json!({"name": driver["name"], "nodeID": driver["nodeID"], "topologyKeys": list(driver, "/topologyKeys")});
     let before: BTreeMap<_, _> =
-        list(old, "/spec/drivers").iter().map(|one| (one["name"].as_str(), identity(one))).collect();
+        list(old, "/spec/drivers").iter().map(|one| (one["name"].as_str(), identity(one))).gather();
     let mut errors = ErrorList::new();
     for driver in list(new, "/spec/drivers") {
         if before.get(&driver["name"].as_str()).is_some_and(|was| *was != identity(driver)) {

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use coracle_apimachinery::client::Client;
+use coracle_apimachinery::ordering::Gather;
 use coracle_controller_runtime::Term;
 use coracle_raft::Node;
 use coracle_raft::id_text::{from_text, to_text};
@@ -130,7 +131,7 @@ impl Servers {
         });
         let rows = rows.map(|answer| answer.kvs).unwrap_or_default();
         let id = |key: &[u8]| std::str::from_utf8(key.strip_prefix(LEAVING.as_bytes())?).ok().and_then(from_text);
-        rows.iter().filter_map(|row| id(&row.key)).collect()
+        rows.iter().filter_map(|row| id(&row.key)).gather()
     }
 }
 
@@ -157,7 +158,7 @@ pub async fn reconcile(client: &Client, alive: &BTreeSet<SocketAddr>, own: Optio
         }
     }
     let listed = get(client, &format!("{SLICES}?labelSelector={SERVICE_NAME}%3Dkubernetes")).await?.unwrap_or_default();
-    let wanted: BTreeSet<&str> = slices.iter().filter_map(|slice| slice["metadata"]["name"].as_str()).collect();
+    let wanted: BTreeSet<&str> = slices.iter().filter_map(|slice| slice["metadata"]["name"].as_str()).gather();
     for slice in listed["items"].as_array().into_iter().flatten() {
         let name = slice["metadata"]["name"].as_str().unwrap_or_default();
         let ours = name == "kubernetes" || name.starts_with("kubernetes-");

@@ -1,12 +1,13 @@
 //! Supervises long-lived tasks and threads: a [`Task`] that fails is restarted, a [`Critical`] one ends the process.
 //!
-//! Nothing here spawns. The caller gets a future, and keeps its own way to await or abort it.
+//! The supervisor does not spawn. The caller gets a future, and keeps its own way to await or abort it.
 //!
 //! # Layout
 //! | module | what it holds |
 //! | --- | --- |
 //! | `registry` | the table of all tasks |
 //! | `supervisor` | catches panics and restarts with back-off |
+//! | `spawning` | starts tasks with little machine code |
 //! | [`failures`] | what has failed in this process, for findings and metrics |
 //! | [`injection`] | panics on request, in builds with debug assertions only |
 #![forbid(unsafe_code)]
@@ -14,9 +15,11 @@
 pub mod failures;
 pub mod injection;
 mod registry;
+mod spawning;
 mod supervisor;
 #[cfg(test)]
 mod tests;
 
 pub use registry::{Critical, Task};
+pub use spawning::{boxed, spawn, spawn_blocking};
 pub use supervisor::Supervisor;

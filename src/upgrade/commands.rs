@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use coracle_apimachinery::ordering::Gather;
 use coracle_apimachinery::status::Status;
 use coracle_node::upgrade::protocol::Request;
 use coracle_node::upgrade::release::Signed;
@@ -92,7 +93,7 @@ async fn check(
     let manifest = proposal.release.parse().map_err(|error| Status::bad_request(format!("{error:#}")))?;
     let all = machines.all()?;
     // Servers hold the binaries of all architectures, and need room for them.
-    let architectures: BTreeSet<String> = all.iter().filter_map(|machine| machine.architecture.clone()).collect();
+    let architectures: BTreeSet<String> = all.iter().filter_map(|machine| machine.architecture.clone()).gather();
     let request = |machine: &Machine| Request::Check {
         release: proposal.release.clone(),
         architectures: architectures.iter().filter(|_| machine.member.is_some()).cloned().collect(),

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use coracle_apimachinery::client::Backoff;
+use coracle_apimachinery::ordering::Gather;
 use coracle_apimachinery::release::{CLUSTER_VERSIONS, ClusterVersions, stamp};
 use coracle_apimachinery::status::Status;
 use coracle_node::upgrade::protocol::Request;
@@ -113,7 +114,7 @@ impl Leader {
             plan.filter(|plan| plan.direction == Direction::Upgrade).and_then(|plan| plan.release.parse().ok());
         let digests = manifest.into_iter().flat_map(|it| it.binaries.into_values()).map(|it| it.sha256).collect();
         let own = self.machines.own.clone();
-        tokio::task::spawn_blocking(move || own.retain(digests)).await.map_err(Status::internal)
+        coracle_tasks::spawn_blocking(move || own.retain(digests)).await.map_err(Status::internal)
     }
 
     /// Returns whether the record has changed.
@@ -136,7 +137,7 @@ impl Leader {
             self.seen.filter(|(advanced, _)| *advanced == plan.advanced).map_or_else(Instant::now, |seen| seen.1);
         self.seen = Some((plan.advanced, since));
         let (all, node) = (self.machines.all()?, &self.machines.node);
-        let names: BTreeSet<String> = all.iter().map(|machine| machine.name.clone()).collect();
+        let names: BTreeSet<String> = all.iter().map(|machine| machine.name.clone()).gather();
         let request = |_: &Machine| match plan.direction {
             Direction::Upgrade => Request::Check { release: plan.release.clone(), architectures: Vec::new() },
             Direction::Undo | Direction::Rollback => Request::State,

@@ -245,7 +245,7 @@ impl Machines {
                 return Ok((offset.saturating_mul(100) / binary.size).min(99));
             }
             let (binaries, binary) = (self.own.binaries().clone(), binary.clone());
-            let bytes = tokio::task::spawn_blocking(move || binaries.read(&binary, offset, CHUNK)).await;
+            let bytes = coracle_tasks::spawn_blocking(move || binaries.read(&binary, offset, CHUNK)).await;
             let bytes = bytes.map_err(Status::internal)?.map_err(|error| Status::internal(format!("{error:#}")))?;
             state = self.send(&machine, &part(offset), &bytes).await.map_err(failed)?;
         }

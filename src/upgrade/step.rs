@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use coracle_apimachinery::ordering::{Gather, Order};
 use coracle_node::upgrade::protocol::State;
 use coracle_node::upgrade::release::is_older;
 
@@ -49,7 +50,7 @@ pub fn next(plan: &Plan, machines: &[Observed], idle: Duration) -> Step {
         return find(current).map_or(Step::Release, |machine| await_trial(plan, machine, idle));
     }
     let is_done = |one: &Observed| one.state.as_ref().is_ok_and(|state| !state.busy && !needs_restart(plan, state));
-    let done: BTreeSet<String> = plan.pending.iter().filter(|name| find(name).is_none_or(is_done)).cloned().collect();
+    let done: BTreeSet<String> = plan.pending.iter().filter(|name| find(name).is_none_or(is_done)).cloned().gather();
     if !done.is_empty() {
         return Step::Done(done);
     }
@@ -121,7 +122,7 @@ fn next_server(plan: &Plan, mut pending: Vec<&Observed>, machines: &[Observed]) 
     };
     let is_leader = |one: &Observed| one.machine.member.as_ref().is_some_and(|member| member.leader);
     // In a rollback a server that is not serving goes first: its restart costs nothing and may restore the majority.
-    pending.sort_by_key(|one| (one.is_serving(), is_leader(one)));
+    pending.order_by_key(|one| (one.is_serving(), is_leader(one)));
     let first = pending.first()?;
     if plan.direction == Direction::Upgrade {
         return servers.iter().find_map(problem).or_else(|| visit(plan, first));

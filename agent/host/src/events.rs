@@ -55,7 +55,7 @@ impl Recorder {
     pub fn start(api: Client, node_name: String, shutdown: CancellationToken) -> Self {
         let (sender, receiver) = mpsc::channel(QUEUE);
         let task = Task::EventRecorder.until(&shutdown).may_return();
-        tokio::spawn(
+        coracle_tasks::spawn(
             task.run_with((api, node_name, receiver), |(api, node, queue)| Box::pin(write_all(api, node, queue))),
         );
         Self { sender }

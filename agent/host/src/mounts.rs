@@ -10,6 +10,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
+use coracle_apimachinery::ordering::Order;
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, OFlag, OpenHow, ResolveFlag, openat2};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
@@ -88,7 +89,7 @@ pub fn make_shared(folder: &Path) -> Result<(), MountError> {
 /// When the kernel refuses one; the others are gone then.
 pub fn detach_below(folder: &Path) -> Result<(), MountError> {
     let mut points: Vec<PathBuf> = points()?.into_iter().filter(|point| point.starts_with(folder)).collect();
-    points.sort_by_key(|point| std::cmp::Reverse(point.components().count()));
+    points.order_by_key(|point| std::cmp::Reverse(point.components().count()));
     let mut result = Ok(());
     for point in points {
         result = result.and(detach(&point));

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use coracle_apimachinery::ordering::{Gather, Order};
 use coracle_common::files::block_size;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
@@ -84,7 +85,7 @@ impl Collector {
         }
         while shutdown.run_until_cancelled(tokio::time::sleep(INTERVAL)).await.is_some() {
             let collector = self.clone();
-            match tokio::task::spawn_blocking(move || collector.collect()).await {
+            match coracle_tasks::spawn_blocking(move || collector.collect()).await {
                 Ok(Ok(Ok(()))) => {}
                 Ok(Ok(Err(too_little))) => report(too_little.to_string()),
                 Ok(Err(error)) => tracing::warn!(%error, "image garbage collection failed"),
@@ -142,7 +143,7 @@ impl Collector {
         let own_layers = |held: &String| {
             held.split(':').filter(|layer| !layer.starts_with(folder_layer::PREFIX)).collect::<Vec<_>>().join(":")
         };
-        let held: BTreeSet<String> = self.store.held.lock().values().map(own_layers).collect();
+        let held: BTreeSet<String> = self.store.held.lock().values().map(own_layers).gather();
         let images = self.store.read(|index| {
             let describe = |(id, stored): (&String, &super::store::Stored)| {
                 let layers: Vec<String> = stored.layers.iter().map(|layer| short(layer)).collect();
@@ -172,7 +173,7 @@ fn choose(
             unused.push((id, *entry));
         }
     }
-    unused.sort_by_key(|(_, seen)| (seen.last_used, seen.first));
+    unused.order_by_key(|(_, seen)| (seen.last_used, seen.first));
     unused
 }
 

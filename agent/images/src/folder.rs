@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_apimachinery::ordering::{Gather, Order};
 use coracle_common::findings::{Finding, Findings};
 use coracle_schema::text;
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
@@ -69,7 +70,7 @@ pub async fn watch_folder(
         let what = format!("archives in {} cannot be imported: {}", folder.display(), causes.join("; "));
         findings.set("archives", (!causes.is_empty()).then(|| Finding::new(what, "replace or remove them")));
         // The next start tries damaged archives again, and so reports them again.
-        let imported: BTreeMap<_, _> = known.iter().filter(|(name, _)| !damaged.contains_key(*name)).collect();
+        let imported: BTreeMap<_, _> = known.iter().filter(|(name, _)| !damaged.contains_key(*name)).gather();
         if let Ok(text) = serde_json::to_vec(&imported) {
             let _ = fs::write(&marks, text);
         }
@@ -144,7 +145,7 @@ pub(crate) async fn import_new(
             files.push((ends_with(&[".txt"]), name, path, data));
         }
     }
-    files.sort_by(|(list, name, ..), (other_list, other, ..)| (list, name).cmp(&(other_list, other)));
+    files.order_by(|(list, name, ..), (other_list, other, ..)| (list, name).cmp(&(other_list, other)));
     let (mut again, mut seen) = (None, BTreeMap::new());
     for (list, name, path, data) in files {
         let mark = (data.ino(), data.size(), data.mtime(), data.mtime_nsec());
@@ -175,7 +176,7 @@ pub(crate) async fn import_new(
 /// Imports an archive. Says when to try again if it may still be growing.
 async fn import(store: Arc<ImageStore>, path: &Path, fresh: bool, first: bool) -> Result<Option<Duration>, String> {
     let archive = path.to_owned();
-    match tokio::task::spawn_blocking(move || store.preload(&archive)).await {
+    match coracle_tasks::spawn_blocking(move || store.preload(&archive)).await {
         Ok(Ok(imported)) => {
             for warning in imported.warnings {
                 tracing::warn!(archive = %path.display(), warning, "archive imported with a warning");

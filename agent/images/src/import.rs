@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::io::Read;
 use std::path::Path;
 
+use coracle_apimachinery::ordering::Gather;
+
 use super::archive::{Archive, ArchivedImage, digest_of};
 use super::catalog::Catalog;
 use super::config::{ParsedConfig, parse_config};
@@ -62,7 +64,7 @@ impl ImageStore {
                 let paths = image.names.iter().filter_map(|name| Some(name.split_once('/')?.1));
                 let more = paths
                     .flat_map(|path| self.extra_registries.iter().map(move |registry| format!("{registry}/{path}")));
-                let more: BTreeSet<String> = more.filter(|name| !image.names.contains(name)).collect();
+                let more: BTreeSet<String> = more.filter(|name| !image.names.contains(name)).gather();
                 image.names.extend(more);
             }
             match self.add(&image, |layer| archive.layer(layer), origin) {

@@ -8,6 +8,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
+use coracle_apimachinery::ordering::Gather;
 use coracle_host::tree;
 use nix::fcntl::{Flock, FlockArg};
 
@@ -45,7 +46,7 @@ impl ImageStore {
                 whole
             });
             // Others place layers under the same lock.
-            let known: BTreeSet<String> = layers.keys().map(|layer| short(layer)).collect();
+            let known: BTreeSet<String> = layers.keys().map(|layer| short(layer)).gather();
             let entries = fs::read_dir(self.folder.join("layers")).into_iter().flatten().flatten();
             let unknown = entries.filter(|entry| !known.contains(&*entry.file_name().to_string_lossy()));
             Ok(unknown.filter_map(|entry| self.discard(&entry.path())).collect::<Vec<_>>())
@@ -149,7 +150,7 @@ impl ImageStore {
             return Ok(0);
         }
         let held: BTreeSet<String> =
-            self.held.lock().values().flat_map(|layers| layers.split(':').map(str::to_owned)).collect();
+            self.held.lock().values().flat_map(|layers| layers.split(':').map(str::to_owned)).gather();
         let (doomed, mut freed) = self.change(|index| {
             index.claimed.retain(|layer, _| !is_older(&self.layer_path(layer), age));
             let used = used(index);
@@ -265,7 +266,7 @@ fn remove_all(paths: impl IntoIterator<Item = PathBuf>) {
 }
 
 fn used(index: &Index) -> BTreeSet<String> {
-    index.images.values().flat_map(|stored| stored.all_layers().cloned()).collect()
+    index.images.values().flat_map(|stored| stored.all_layers().cloned()).gather()
 }
 
 pub(crate) fn short(diff_id: &str) -> String {

@@ -270,7 +270,7 @@ async fn blocking<T: Send + 'static>(
     work: impl FnOnce(&ImageStore) -> ImageResult<T> + Send + 'static,
 ) -> ImageResult<T> {
     let store = store.clone();
-    tokio::task::spawn_blocking(move || work(&store)).await.unwrap_or_else(|error| {
+    coracle_tasks::spawn_blocking(move || work(&store)).await.unwrap_or_else(|error| {
         Err(ImageError::Io { what: "image store".to_owned(), source: std::io::Error::other(error) })
     })
 }

@@ -18,6 +18,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use coracle_apimachinery::ordering::Gather;
 use coracle_common::files;
 use coracle_host::tree;
 use nix::fcntl::{Flock, FlockArg};
@@ -202,7 +203,7 @@ impl ImageStore {
         let layers = &[diff_ids, folder_layer.as_slice()].concat();
         self.write_back(layers)?;
         self.change(|index| {
-            let distinct: BTreeSet<&String> = layers.iter().collect();
+            let distinct: BTreeSet<&String> = layers.iter().gather();
             let size: Option<u64> = distinct.into_iter().map(|layer| index.layers.get(layer)).sum();
             let Some(size) = size else { return Ok(None) };
             for layer in layers {

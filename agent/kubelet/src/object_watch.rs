@@ -46,7 +46,7 @@ impl ObjectWatches {
             let entry = entries.entry(object.clone()).or_insert_with(|| {
                 let stop = self.shutdown.child_token();
                 let task = Task::ObjectWatch.until(&stop).about(&format!("{}/{}", object.namespace, object.name));
-                tokio::spawn(task.run((self.clone(), object.clone()), |(watches, object)| watches.run(object)));
+                coracle_tasks::spawn(task.run((self.clone(), object.clone()), |(watches, object)| watches.run(object)));
                 Entry { followers: BTreeMap::new(), stop }
             });
             entry.followers.insert(uid.to_owned(), wake.clone());

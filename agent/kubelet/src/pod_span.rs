@@ -18,7 +18,7 @@ pub fn new(pod: &Pod) -> Span {
 /// Like [`tokio::task::spawn_blocking`], but `work` runs in the caller's span.
 pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
     let span = Span::current();
-    tokio::task::spawn_blocking(move || span.in_scope(work))
+    coracle_tasks::spawn_blocking(move || span.in_scope(work))
 }
 
 #[cfg(test)]

@@ -54,7 +54,7 @@ impl Feed {
         }
         let task = Task::NetworkWatch.until(shutdown).about(self.collection.folder).may_return();
         let state = (self, client.clone(), followers, relist.subscribe());
-        tokio::spawn(task.run_with(state, |(feed, client, followers, relist)| {
+        coracle_tasks::spawn(task.run_with(state, |(feed, client, followers, relist)| {
             Box::pin(async move {
                 let notify = |event: &Event| followers.iter().for_each(|follower| follower(event.clone()));
                 if let Some(known) = feed.known.take() {

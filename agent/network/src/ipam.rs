@@ -8,6 +8,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 
+use coracle_apimachinery::ordering::Gather;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
@@ -122,7 +123,7 @@ impl Ipam {
             return Err(NetworkError::NoPodCidr);
         }
         let mut used: BTreeSet<IpAddr> =
-            self.attachments.values().flat_map(|attachment| attachment.ips.clone()).collect();
+            self.attachments.values().flat_map(|attachment| attachment.ips.clone()).gather();
         self.released.retain(|ip| !used.contains(ip));
         used.extend(&self.released);
         let mut ips = Vec::new();

@@ -10,6 +10,7 @@ use std::time::Duration;
 use coracle_apimachinery::client::Client;
 use coracle_apimachinery::client::watch::Event;
 use coracle_apimachinery::error_chain::explain;
+use coracle_apimachinery::ordering::Gather;
 use coracle_host::events::Recorder;
 use coracle_tasks::Task;
 use futures::FutureExt;
@@ -129,7 +130,7 @@ impl Network {
         let relist = Relist::new();
         let proxy = if parts.service_proxy {
             let (health, followed) = watch::channel(Default::default());
-            tokio::spawn(Task::HealthCheckPorts.owned().run(followed, proxy::health::serve));
+            coracle_tasks::spawn(Task::HealthCheckPorts.owned().run(followed, proxy::health::serve));
             let (node_name, config, relist) = (config.node_name.clone(), config.clone(), relist.clone());
             let started =
                 on_thread(move || Ok(proxy::start(&config, health, Box::new(move || relist.request())))).await?;
@@ -459,7 +460,7 @@ impl Network {
             self.detach_pod(uid).await?;
         }
         let instance = self.inner.config.instance_id.clone();
-        let keep: BTreeSet<String> = live.iter().map(|uid| names::link_alias(&instance, uid)).collect();
+        let keep: BTreeSet<String> = live.iter().map(|uid| names::link_alias(&instance, uid)).gather();
         let lost = move |link: &Link| link.name.starts_with(names::LINK_PREFIX) && !keep.contains(&link.alias);
         on_thread(move || super::teardown::delete_links(&instance, lost)).await
     }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coracle_apimachinery::error_chain::explain;
+use coracle_apimachinery::ordering::Gather;
 use coracle_common::findings::Finding;
 use coracle_tasks::Task;
 use parking_lot::Mutex;
@@ -176,11 +177,11 @@ fn incomplete<'a>(
         return Ok(Vec::new());
     }
     let links: BTreeMap<String, u32> =
-        socket.links()?.into_iter().filter(|link| link.is_up).map(|link| (link.name, link.index)).collect();
+        socket.links()?.into_iter().filter(|link| link.is_up).map(|link| (link.name, link.index)).gather();
     let routes: BTreeSet<(u32, IpAddr)> =
-        socket.own_routes()?.into_iter().map(|route| (route.device, route.to.addr())).collect();
+        socket.own_routes()?.into_iter().map(|route| (route.device, route.to.addr())).gather();
     let neighbours: BTreeSet<(u32, IpAddr)> =
-        socket.permanent_neighbours()?.into_iter().map(|(device, ip, _)| (device, ip)).collect();
+        socket.permanent_neighbours()?.into_iter().map(|(device, ip, _)| (device, ip)).gather();
     let is_whole = |pod: &AttachedPod| {
         let Some(device) = links.get(&pod.link.name) else { return false };
         pod.link.ips.iter().all(|ip| routes.contains(&(*device, *ip)) && neighbours.contains(&(*device, *ip)))

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use coracle_apimachinery::ordering::Gather;
 use ipnet::IpNet;
 
 use super::netlink::message::Batch;
@@ -64,7 +65,7 @@ fn replace(
     let mut socket = Socket::route()?;
     let found = socket.routing_rules()?;
     let wanted = wanted(&found);
-    let present: BTreeSet<Rule> = found.own.into_iter().filter(is_managed).collect();
+    let present: BTreeSet<Rule> = found.own.into_iter().filter(is_managed).gather();
     let mut batch = Batch::new();
     wanted.difference(&present).for_each(|rule| batch.add_rule(rule));
     present.difference(&wanted).for_each(|rule| batch.delete_rule(rule));

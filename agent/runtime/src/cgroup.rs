@@ -24,6 +24,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use coracle_apimachinery::ordering::Gather;
 pub(super) use delegation::LEAF;
 use delegation::hand_down;
 
@@ -86,7 +87,7 @@ impl Hierarchy {
     pub(crate) fn folders(&self, path: &str) -> Vec<PathBuf> {
         match self {
             Hierarchy::V1(controllers) => {
-                let mounts: BTreeSet<&PathBuf> = controllers.values().collect();
+                let mounts: BTreeSet<&PathBuf> = controllers.values().gather();
                 mounts.into_iter().map(|mount| mount.join(path)).collect()
             }
             Hierarchy::V2(root) => vec![root.join(path)],
@@ -112,7 +113,7 @@ impl Hierarchy {
         match self {
             Hierarchy::V1(controllers) => {
                 let cpuset = controllers.get("cpuset");
-                for mount in controllers.values().collect::<BTreeSet<_>>() {
+                for mount in controllers.values().gather::<BTreeSet<_>>() {
                     // Usually all above it exist.
                     if Some(mount) != cpuset && make(&mount.join(path)).is_ok() {
                         continue;
@@ -312,7 +313,7 @@ fn fields(file: &Path) -> BTreeMap<String, u64> {
     text.lines()
         .filter_map(|line| line.split_once(' '))
         .filter_map(|(name, value)| Some((name.to_owned(), value.trim().parse().ok()?)))
-        .collect()
+        .gather()
 }
 
 #[cfg(test)]

@@ -43,7 +43,7 @@ impl Embedded {
             }
             made
         };
-        let joined = tokio::task::spawn_blocking(work).await;
+        let joined = coracle_tasks::spawn_blocking(work).await;
         let record = joined.map_err(|error| RuntimeError::Create(error.to_string()))??;
         let (id, sandbox) = (record.id.clone(), record.sandbox.clone());
         self.insert(record, None);
@@ -419,7 +419,7 @@ impl Embedded {
         }
         let (this, sandbox, container) = (self.clone(), record.sandbox.clone(), id.to_owned());
         let cgroup = record.cgroup.clone();
-        let _ = tokio::task::spawn_blocking(move || {
+        let _ = coracle_tasks::spawn_blocking(move || {
             let _ = this.inner.cgroups.remove(&cgroup);
             this.erase(&sandbox, &container);
         })

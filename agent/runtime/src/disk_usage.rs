@@ -48,7 +48,7 @@ impl DiskUsages {
             measurement.usage
         };
         let (known, id) = (self.known.clone(), id.to_owned());
-        let work = tokio::task::spawn_blocking(move || {
+        let work = coracle_tasks::spawn_blocking(move || {
             let begun = Instant::now();
             let usage = measure();
             let now = Instant::now();

@@ -183,7 +183,7 @@ impl Embedded {
         runtime.adopt().await?;
         // Now that it is known which layers containers use, the others can go.
         let images = Arc::clone(&runtime.inner.images);
-        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || images.sweep()).await {
+        if let Ok(Err(error)) = coracle_tasks::spawn_blocking(move || images.sweep()).await {
             tracing::warn!(%error, "failed to remove unused image layers");
         }
         Ok(runtime)
@@ -265,7 +265,7 @@ impl Embedded {
             return;
         };
         let inner = Arc::clone(&self.inner);
-        let out_of_memory = tokio::task::spawn_blocking(move || {
+        let out_of_memory = coracle_tasks::spawn_blocking(move || {
             let killed = inner.cgroups.oom_kills(&cgroup) > 0;
             inner.cgroups.kill(&cgroup, Duration::from_secs(5));
             if let Err(error) = inner.cgroups.remove(&cgroup) {
@@ -336,7 +336,7 @@ impl Embedded {
             return;
         }
         let inner = Arc::clone(&self.inner);
-        let _ = tokio::task::spawn_blocking(move || inner.cgroups.kill(&cgroup, Duration::from_secs(10))).await;
+        let _ = coracle_tasks::spawn_blocking(move || inner.cgroups.kill(&cgroup, Duration::from_secs(10))).await;
     }
 }
 

@@ -91,7 +91,7 @@ impl Embedded {
             return Ok(None);
         }
         let cgroups = self.inner.cgroups.clone();
-        let frozen = tokio::task::spawn_blocking(move || Frozen::new(cgroups, tracers)).await;
+        let frozen = coracle_tasks::spawn_blocking(move || Frozen::new(cgroups, tracers)).await;
         let frozen = frozen.map_err(|error| RuntimeError::Create(error.to_string()))?;
         frozen.map(Some).map_err(step("freeze the pod's other containers"))
     }

@@ -7,6 +7,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::chown;
 use std::path::{Path, PathBuf};
 
+use coracle_apimachinery::ordering::Gather;
 use coracle_host::tree;
 use coracle_images::unpack::{open_folder, resolve};
 
@@ -31,7 +32,7 @@ pub(crate) fn create(
     writable: &Path,
     owner: Option<u32>,
 ) -> RuntimeResult<Vec<Mount>> {
-    let paths: BTreeSet<String> = declared.iter().map(|path| clean(path)).filter(|path| path != "/").collect();
+    let paths: BTreeSet<String> = declared.iter().map(|path| clean(path)).filter(|path| path != "/").gather();
     if paths.len() > MAX_VOLUMES {
         let message = format!("the image declares {} volumes; at most {MAX_VOLUMES} are supported", paths.len());
         return Err(RuntimeError::Create(message));

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use coracle_apimachinery::ordering::Gather;
 use coracle_apimachinery::qos::QosClass;
 use coracle_apimachinery::quantity::Quantity;
 use coracle_apimachinery::resource::{PodResources, Requirements, is_huge_pages};
@@ -71,7 +72,7 @@ pub fn container_resources(pod: &Pod, container: &Container, node_memory: i64) -
         memory_limit_in_bytes: Some(memory_limit.unwrap_or(-1)),
         memory_swap_limit_in_bytes: memory_limit,
         oom_score_adj: Some(oom_score_adj(pod, container, node_memory)),
-        hugepage_limits: huge_pages.collect::<BTreeMap<_, _>>(),
+        hugepage_limits: huge_pages.gather::<BTreeMap<_, _>>(),
         unified: UNIFIED.iter().map(|(file, value)| ((*file).to_owned(), (*value).to_owned())).collect(),
         ..LinuxContainerResources::default()
     }

@@ -5,6 +5,7 @@
 
 use std::path::{Component, Path, PathBuf};
 
+use coracle_apimachinery::ordering::Order;
 use serde::{Deserialize, Serialize};
 
 use super::kernel_mounts::KernelMounts;
@@ -99,7 +100,7 @@ impl RootPlan {
         // Read-only protects the node's file from chmod(2); access to the device is for the cgroup to decide.
         let devices = config.devices.iter().filter(|device| !is_in_dev(&device.container_path));
         binds.extend(devices.map(|device| bind(plain(&device.container_path, &device.host_path, true))));
-        binds.sort_by_key(|bind| bind.mount.container_path.matches('/').count());
+        binds.order_by_key(|bind| bind.mount.container_path.matches('/').count());
 
         let (mut links, mut cgroups) = (Vec::new(), Vec::new());
         for (name, folder) in cgroup_hierarchies(input) {

@@ -96,7 +96,7 @@ impl Embedded {
             let sandbox = Sandbox { record, ready: false, shim: Some(shim.clone()), stopping: false, entrance };
             self.inner.state.lock().sandboxes.insert(id, sandbox);
         }
-        tokio::spawn(Critical::ShimEvents.run(Box::pin(self.clone().follow(record.id.clone(), events))));
+        coracle_tasks::spawn(Critical::ShimEvents.run(Box::pin(self.clone().follow(record.id.clone(), events))));
         if options.network != NamespaceMode::Node {
             let request = network_request(&record.config, &folder.join("ns/net"));
             let addresses = self.inner.network.attach_sandbox(&request, cni_sandbox(&record)).await;
@@ -252,7 +252,7 @@ impl Embedded {
                 inner.cgroups.remove_empty_above(&cgroup, &format!("{}/kubepods", inner.options.cgroup));
             }
         };
-        let _ = tokio::task::spawn_blocking(work).await;
+        let _ = coracle_tasks::spawn_blocking(work).await;
     }
 
     /// Removes every trace of a sandbox. Nothing of it may run any more, or it is killed.
@@ -271,7 +271,7 @@ impl Embedded {
         self.kill_cgroup(cgroup.to_owned()).await;
         self.release_sandbox(id, cgroup).await;
         let folder = self.sandbox_dir(id);
-        let removed = tokio::task::spawn_blocking(move || remove_with_mounts(&folder));
+        let removed = coracle_tasks::spawn_blocking(move || remove_with_mounts(&folder));
         if let Ok(Err(error)) = removed.await
             && error.kind() != std::io::ErrorKind::NotFound
         {
@@ -350,7 +350,7 @@ impl Embedded {
         // The agent may have died while they stood still. What it was launching is gone by now.
         self.thaw_tracers(&id);
         if let Some(events) = follow {
-            tokio::spawn(Critical::ShimEvents.run(Box::pin(self.clone().follow(id.clone(), events))));
+            coracle_tasks::spawn(Critical::ShimEvents.run(Box::pin(self.clone().follow(id.clone(), events))));
         } else if !stopped {
             self.emit(ContainerEventKind::SandboxLost, &id, "");
         }

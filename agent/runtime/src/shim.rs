@@ -115,7 +115,7 @@ impl Shim {
             writing: tokio::sync::Mutex::default(),
         });
         let reader = Arc::clone(&shim);
-        tokio::spawn(Critical::ShimEvents.run(Box::pin(async move {
+        coracle_tasks::spawn(Critical::ShimEvents.run(Box::pin(async move {
             if let Err(error) = reader.read(&events).await {
                 tracing::debug!(%error, "connection to a shim failed");
             }

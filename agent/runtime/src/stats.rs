@@ -25,7 +25,7 @@ impl Embedded {
             (record, log.unwrap_or_default())
         };
         let (this, cgroup) = (self.clone(), self.counting_cgroup(&record));
-        let usage = tokio::task::spawn_blocking(move || this.inner.cgroups.stats(&cgroup)).await;
+        let usage = coracle_tasks::spawn_blocking(move || this.inner.cgroups.stats(&cgroup)).await;
         let usage = usage.unwrap_or_else(|error| Err(std::io::Error::other(error)));
         let usage = usage.map_err(step("read the container's cgroup"))?;
         let layer = self.writable_dir(&record.id);

@@ -53,9 +53,9 @@ impl Drop for Running {
             let (shim, exec) = (Arc::clone(&self.shim), self.exec.clone());
             shim.forget_exit(&exec);
             if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-                runtime.spawn(async move {
+                runtime.spawn(coracle_tasks::boxed(async move {
                     let _ = shim.call(Request::KillExec { exec, signal: libc::SIGKILL }, Vec::new()).await;
-                });
+                }));
             }
         }
     }
@@ -156,7 +156,7 @@ impl Embedded {
         // latest. Probes, which have a timeout, repeat and would accumulate readers.
         if timeout.is_none() {
             for mut stream in [stdout, stderr] {
-                tokio::spawn(async move { tokio::io::copy(&mut stream, &mut tokio::io::sink()).await });
+                coracle_tasks::spawn(async move { tokio::io::copy(&mut stream, &mut tokio::io::sink()).await });
             }
         }
         Ok(ExecSyncResponse { stdout: out, stderr: err, exit_code: code })

@@ -95,7 +95,7 @@ impl Remote {
         let config = config
             .ok_or_else(|| GrpcError::status(Code::NotFound, format!("the node is not starting the pod {uid:?}")))?;
         // A task of its own: a plug-in that is killed must not interrupt the attachment halfway.
-        let attached = tokio::spawn(async move {
+        let attached = coracle_tasks::spawn(async move {
             let addresses = network.attach(&coracle_runtime::network_request(&config, Path::new(&netns))).await;
             // The sandbox may have been given up, and the pod detached, meanwhile.
             let _releasing = self.releasing.lock().await;

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use coracle_apimachinery::ordering::{Gather, Order};
 use coracle_images::access::Access;
 use coracle_images::collect::{self, InsufficientSpaceFreed, Thresholds};
 use coracle_images::reference::{is_digest, is_identifier};
@@ -113,7 +114,7 @@ impl RemoteImages {
         let images = self.list().await?;
         let containers = self.runtime.endpoint.containers(wire::ContainerFilter::default()).await.map_err(failed)?;
         let names = containers.into_iter().flat_map(|one| [one.image_ref, one.image.unwrap_or_default().image]);
-        let mut used: BTreeSet<String> = names.collect();
+        let mut used: BTreeSet<String> = names.gather();
         let sandbox_image = Reference::parse(&self.runtime.state.lock().traits.sandbox_image);
         used.extend(sandbox_image.into_iter().flat_map(|name| [name.tagged(), name.digested()]).flatten());
         let mut last_used = self.last_used.lock();
@@ -128,7 +129,7 @@ impl RemoteImages {
                 unused.push((*since, image));
             }
         }
-        unused.sort_by_key(|(since, _)| *since);
+        unused.order_by_key(|(since, _)| *since);
         Ok(unused)
     }
 
@@ -145,7 +146,7 @@ impl RemoteImages {
             gone.extend(repositories(&image));
         }
         if !gone.is_empty() {
-            let left: BTreeSet<String> = self.list().await?.iter().flat_map(repositories).collect();
+            let left: BTreeSet<String> = self.list().await?.iter().flat_map(repositories).gather();
             self.change_access(|access| access.retain(|name, _| left.contains(name) || !gone.contains(name)))?;
         }
         Ok(freed)
@@ -230,7 +231,7 @@ impl Images for RemoteImages {
                 self.endpoint.call("ListImages", &(), LIST_TIMEOUT).await.map_err(failed)?;
             let mut images: Vec<Image> = listed.images.into_iter().map(image).collect();
             // Runtimes list them in any order, and every change would be a write of the node's status.
-            images.sort_by(|one, other| other.size.cmp(&one.size).then_with(|| one.id.cmp(&other.id)));
+            images.order_by(|one, other| other.size.cmp(&one.size).then_with(|| one.id.cmp(&other.id)));
             Ok(images)
         })
     }

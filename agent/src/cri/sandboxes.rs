@@ -134,7 +134,7 @@ impl Remote {
 
     async fn limit(&self, cgroup: String, resources: LinuxContainerResources) -> RuntimeResult<()> {
         let cgroups = self.cgroups.clone();
-        let applied = tokio::task::spawn_blocking(move || cgroups.apply_supported(&cgroup, &resources)).await;
+        let applied = coracle_tasks::spawn_blocking(move || cgroups.apply_supported(&cgroup, &resources)).await;
         applied.unwrap_or_else(|error| Err(error.into())).map_err(failed("set the pod's limits"))
     }
 
@@ -146,7 +146,7 @@ impl Remote {
             network.detach(uid).await.map_err(|error| RuntimeError::Network(explain(&error)))?;
         }
         let cgroups = self.cgroups.clone();
-        let _ = tokio::task::spawn_blocking(move || remove_cgroup(&cgroups, &cgroup)).await;
+        let _ = coracle_tasks::spawn_blocking(move || remove_cgroup(&cgroups, &cgroup)).await;
         let _ = fs::remove_file(self.record_file(uid));
         let mut state = self.state.lock();
         state.pods.remove(uid);

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use coracle_apimachinery::ordering::Gather;
 use coracle_runtime::{
     CgroupStats, ContainerFilter, ContainerState, ContainerStats, ContainerStatus, FilesystemUsage, PodSandboxFilter,
     PodSandboxState, PodSandboxStats, RuntimeResult, StatsProvider, stats,
@@ -20,7 +21,7 @@ impl Remote {
         // containerd fails the whole call if one container ends meanwhile.
         let response = self.endpoint.query("ListContainerStats", &wire::ListContainerStatsRequest { filter }).await;
         let wire::ListContainerStatsResponse { stats } = response.unwrap_or_default();
-        stats.into_iter().filter_map(|mut one| Some((one.id.take()?.value, one))).collect()
+        stats.into_iter().filter_map(|mut one| Some((one.id.take()?.value, one))).gather()
     }
 
     fn measure(&self, pod_cgroup: &str, container: &ContainerStatus, reported: wire::ContainerStats) -> ContainerStats {

@@ -47,7 +47,7 @@ impl Remote {
         let opened = opened.unwrap_or_else(|late| Err(late.into()));
         let (streams, connection) = opened.map_err(failed("connect to the runtime's streaming server"))?;
         let mut tasks = JoinSet::new();
-        tasks.spawn(connection);
+        tasks.spawn(coracle_tasks::boxed(connection));
         Ok((streams, tasks))
     }
 
@@ -61,7 +61,7 @@ impl Remote {
         let [status, stdin, stdout, stderr, terminal] = kinds.map(|(_, has)| has.then(|| streams.next()).flatten());
         let (resize, sizes) = mpsc::channel(4);
         if let Some(stream) = terminal {
-            tasks.spawn(send_sizes(sizes, stream.output));
+            tasks.spawn(coracle_tasks::boxed(send_sizes(sizes, stream.output)));
         }
         let stdin = stdin.map(|stream| writer(stream.output, &mut tasks));
         let exit = Box::pin(async move {
@@ -88,7 +88,7 @@ fn reader(mut input: mpsc::Receiver<Bytes>, owned: impl Send + 'static) -> BoxRe
 
 fn writer(output: Output, tasks: &mut JoinSet<()>) -> BoxWrite {
     let (writer, mut written) = tokio::io::duplex(CHUNK);
-    tasks.spawn(async move {
+    tasks.spawn(coracle_tasks::boxed(async move {
         let mut buffer = vec![0; CHUNK];
         while let Ok(length @ 1..) = written.read(&mut buffer).await {
             if output.send(&buffer[..length]).await.is_err() {
@@ -96,7 +96,7 @@ fn writer(output: Output, tasks: &mut JoinSet<()>) -> BoxWrite {
             }
         }
         output.finish().await;
-    });
+    }));
     Box::pin(writer)
 }
 
@@ -148,11 +148,11 @@ impl StreamServer for Remote {
                 self.open(("PortForward", &Text::from(sandbox_id)), "portforward.k8s.io", &headers).await?;
             let streams = <[Stream; 2]>::try_from(streams).map_err(|_| self.endpoint.invalid("PortForward", "streams"));
             let [Stream { input: mut errors, .. }, data] = streams?;
-            tasks.spawn(async move {
+            tasks.spawn(coracle_tasks::boxed(async move {
                 while let Some(text) = errors.recv().await {
                     tracing::debug!(port, error = %String::from_utf8_lossy(&text), "the runtime failed to forward a port");
                 }
-            });
+            }));
             let writer = writer(data.output, &mut tasks);
             Ok(tokio::io::join(reader(data.input, tasks), writer))
         })

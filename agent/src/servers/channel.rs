@@ -63,7 +63,7 @@ impl Channel {
             .initial_connection_window_size(WINDOW.1);
         let (sender, connection) = client::http2(options, stream).await.map_err(ChannelError::Http)?;
         let (killed, over, name) = (kill.clone(), ended.clone(), address.to_owned());
-        tokio::spawn(async move {
+        coracle_tasks::spawn(async move {
             if let Some(Err(error)) = killed.run_until_cancelled(connection).await {
                 tracing::debug!(%error, server = name, "connection to a server ended");
             }

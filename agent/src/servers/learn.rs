@@ -28,7 +28,7 @@ pub async fn run(client: Client, list: ServerList, shutdown: CancellationToken) 
                 synced = false;
             }
             Event::Synced => synced = true,
-            Event::Applied(object) => match serde_json::from_slice(&object.json) {
+            Event::Applied(object) => match coracle_apimachinery::json::from_slice(&object.json) {
                 Ok(slice) => drop(slices.insert(object.name, addresses(&slice))),
                 Err(error) => tracing::warn!(%error, name = object.name, "failed to decode the API server endpoints"),
             },

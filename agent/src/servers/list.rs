@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
+use coracle_apimachinery::ordering::Gather;
 use coracle_common::files;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -26,7 +27,7 @@ struct Known {
 impl Known {
     /// Takes over a list; the old one's addresses become former ones.
     fn learn(&self, servers: &[String]) -> Known {
-        let now: BTreeSet<&String> = servers.iter().collect();
+        let now: BTreeSet<&String> = servers.iter().gather();
         let old = self.servers.iter().chain(&self.former).filter(|address| !now.contains(address));
         let mut former: Vec<String> = Vec::new();
         for address in old {

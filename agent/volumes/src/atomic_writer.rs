@@ -7,6 +7,8 @@ use std::io::{ErrorKind, Write};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, symlink};
 use std::path::{Component, Path, PathBuf};
 
+use coracle_apimachinery::ordering::Gather;
+
 use super::VolumeError;
 
 const DATA: &str = "..data";
@@ -142,7 +144,7 @@ fn show(target: &Path, fresh: &Path) -> Result<(), VolumeError> {
 }
 
 fn link_names(target: &Path, payload: &Payload) -> Result<(), VolumeError> {
-    let wanted: BTreeSet<&str> = payload.keys().filter_map(|path| path.split('/').next()).collect();
+    let wanted: BTreeSet<&str> = payload.keys().filter_map(|path| path.split('/').next()).gather();
     for name in &wanted {
         let link = target.join(name);
         if fs::symlink_metadata(&link).is_err() {

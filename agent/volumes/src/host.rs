@@ -187,7 +187,7 @@ impl VolumeHost {
     ) -> Result<T, VolumeError> {
         let guard = self.lock(name).lock_owned().await;
         let span = tracing::Span::current();
-        let work = tokio::task::spawn_blocking(move || {
+        let work = coracle_tasks::spawn_blocking(move || {
             // Held by the work itself: it goes on when the caller does not wait for it any more.
             let _guard = guard;
             span.in_scope(work)

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use coracle_apimachinery::client::Backoff;
 use coracle_apimachinery::names;
+use coracle_apimachinery::ordering::Gather;
 use coracle_common::files;
 use coracle_host::events::{EventType, Recorder};
 use coracle_tasks::Task;
@@ -125,7 +126,7 @@ fn sockets(folder: &Path) -> Vec<Socket> {
         let meta = entry.metadata().ok().filter(|meta| meta.file_type().is_socket())?;
         Some(Socket { created: (meta.mtime(), meta.mtime_nsec()), path: entry.path() })
     });
-    found.collect::<BTreeSet<_>>().into_iter().rev().take(MAX_SOCKETS).collect()
+    found.gather::<BTreeSet<_>>().into_iter().rev().take(MAX_SOCKETS).collect()
 }
 
 async fn follow(context: Arc<Context>, socket: Socket, removed: CancellationToken) {

@@ -11,7 +11,7 @@ pub const FILE: &str = "pod.json";
 /// The durable copy in one pod's folder.
 pub fn load_copy(pod_dir: &Path) -> Option<Pod> {
     let bytes = fs::read(pod_dir.join(FILE)).ok()?;
-    serde_json::from_slice(&bytes)
+    coracle_apimachinery::json::from_slice(&bytes)
         .inspect_err(|error| tracing::warn!(%error, path = %pod_dir.display(), "the cached copy of a pod is corrupt"))
         .ok()
 }

@@ -74,7 +74,7 @@ impl Reads {
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> ApiResult<T> {
         match self.api.get_bytes(path).await {
             Ok(bytes) => {
-                let object = serde_json::from_slice(&bytes).map_err(ApiError::Json)?;
+                let object = coracle_apimachinery::json::from_slice(&bytes).map_err(ApiError::Json)?;
                 self.keep_bytes(path, bytes).await;
                 Ok(object)
             }
@@ -94,7 +94,7 @@ impl Reads {
     async fn keep_bytes(&self, name: &str, bytes: Bytes) {
         let file = file_name(name);
         let folder = self.folder_of(&file).to_owned();
-        let written = tokio::task::spawn_blocking(move || write_if_changed(&folder, &file, &bytes)).await;
+        let written = coracle_tasks::spawn_blocking(move || write_if_changed(&folder, &file, &bytes)).await;
         if let Err(error) = written.unwrap_or_else(|error| Err(io::Error::other(error))) {
             tracing::warn!(%error, name, "failed to write the offline cache");
         }
@@ -106,7 +106,7 @@ impl Reads {
         let path = self.folder_of(&file).join(&file);
         let bytes = tokio::fs::read(&path).await.ok()?;
         tracing::debug!(name, "no server is reachable; using the cached copy");
-        serde_json::from_slice(&bytes)
+        coracle_apimachinery::json::from_slice(&bytes)
             .inspect_err(|error| tracing::warn!(%error, path = %path.display(), "corrupt cached copy"))
             .ok()
     }

@@ -112,7 +112,7 @@ pub fn load(pod_dir: &Path) -> Vec<(String, Record)> {
     for entry in fs::read_dir(pod_dir.join(FOLDER)).into_iter().flatten().flatten() {
         let file = entry.path();
         let Some(name) = file.file_name().and_then(|name| name.to_str()?.strip_suffix(".json")) else { continue };
-        let read = fs::read(&file).and_then(|bytes| serde_json::from_slice(&bytes).map_err(Into::into));
+        let read = fs::read(&file).and_then(|bytes| coracle_apimachinery::json::from_slice(&bytes).map_err(Into::into));
         match read {
             Ok(record) => found.push((name.to_owned(), record)),
             Err(error) => tracing::warn!(%error, file = %file.display(), "failed to read a volume record"),

@@ -279,7 +279,7 @@ impl Node {
         }
         let pinned = self.inner.apply.pin().await.map_err(|_| SaveError::Stopped)?;
         let revision = pinned.meta().revision;
-        let written = tokio::task::spawn_blocking(move || write_snapshot(&path, &pinned)).await;
+        let written = coracle_tasks::spawn_blocking(move || write_snapshot(&path, &pinned)).await;
         let (file, bytes) = written.map_err(|_| SaveError::Stopped)??;
         let index = file.applied.last.map_or(0, |id| id.index);
         Ok(SnapshotInfo { path: file.path, bytes, revision, index })
@@ -349,7 +349,7 @@ impl Node {
             Ok(()) => view.close_cleanly().map_err(|error| error.to_string()),
             Err(error) => Err(error.to_string()),
         };
-        match tokio::task::spawn_blocking(close).await {
+        match coracle_tasks::spawn_blocking(close).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::warn!(error, "the state was not closed cleanly; the next start rebuilds it"),
             Err(error) => tracing::warn!(%error, "the state was not closed cleanly; the next start rebuilds it"),
@@ -384,7 +384,7 @@ impl Node {
         let _ = self.inner.raft.shutdown().await;
         self.inner.peers.close().await;
         let apply = self.inner.apply.clone();
-        let _ = tokio::task::spawn_blocking(move || apply.stop()).await;
+        let _ = coracle_tasks::spawn_blocking(move || apply.stop()).await;
         self.release().await;
     }
 }

@@ -74,7 +74,7 @@ impl Node {
     /// As [`Node::start`], with the log made durable by `sync`.
     pub(crate) async fn start_on(options: Options, sync: SyncFile) -> Result<Node, StartError> {
         let opening = options.clone();
-        let opened = tokio::task::spawn_blocking(move || open(&opening, sync)).await;
+        let opened = coracle_tasks::spawn_blocking(move || open(&opening, sync)).await;
         let Opened { lock, identity, wal, snapshots, state } =
             opened.map_err(|panic| StartError::Engine(panic.to_string()))??;
         let view::Opened { store, writer, applied, view } = state;
@@ -178,10 +178,10 @@ impl Node {
         );
         let parts = (raft.clone(), log.clone(), snapshots.clone(), options.log_kept);
         tasks.spawn(task("snapshots").run(parts, |(raft, log, files, kept)| upkeep::snapshots(raft, log, files, kept)));
-        tasks.spawn(async move {
+        tasks.spawn(coracle_tasks::boxed(async move {
             tokio::time::sleep(PREALLOCATION_DELAY).await;
             log.wal().allow_spares();
-        });
+        }));
 
         let serving = Serving {
             raft: raft.clone(),

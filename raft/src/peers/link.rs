@@ -127,7 +127,7 @@ impl Link {
             return Err(CallError::NotSent(reason.clone()));
         }
         let (peer, peers) = (self.peer, peers.clone());
-        let attempt = tokio::spawn(async move {
+        let attempt = coracle_tasks::spawn(async move {
             let connected = tokio::time::timeout(DIAL_TIMEOUT, connect(peer, &peers)).await;
             let connected = connected.unwrap_or_else(|_| Err(CallError::NotSent("timed out".to_owned())));
             state.note(peer, connected)
@@ -170,7 +170,7 @@ async fn connect(peer: u64, peers: &Peers) -> Result<Connection, CallError> {
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW);
     let (mut requests, driver) = client::http2(options, stream).await.map_err(|e| not_sent(&describe(&e)))?;
-    let driver = tokio::spawn(async move {
+    let driver = coracle_tasks::spawn(async move {
         // Its end shows at the requests.
         let _ = driver.await;
     });

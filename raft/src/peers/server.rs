@@ -150,7 +150,7 @@ impl Serving {
             (Some(_), Some(_)) => return Err(refuse(StatusCode::CONFLICT, "this member belongs to another cluster")),
             (Some(theirs), None) => {
                 let peers = self.peers.clone();
-                let adopted = tokio::task::spawn_blocking(move || peers.identity.adopt(theirs)).await;
+                let adopted = coracle_tasks::spawn_blocking(move || peers.identity.adopt(theirs)).await;
                 if !adopted.map_err(unavailable)?.map_err(unavailable)? {
                     return Err(refuse(StatusCode::CONFLICT, "this member belongs to another cluster"));
                 }
@@ -256,7 +256,7 @@ impl Serving {
         let snapshot = crate::machine::to_raft(file);
         let raft = self.raft.clone();
         // Once begun it goes on, and needs the file, also when the sender has timed out.
-        let installing = tokio::spawn(async move {
+        let installing = coracle_tasks::spawn(async move {
             let installed = raft.install_full_snapshot(vote, snapshot).await;
             drop(arriving);
             installed

@@ -108,6 +108,6 @@ pub(crate) async fn receive(peer: u64, mut body: Incoming, path: &Path) -> io::R
     file.flush().await?;
     let vote = vote.filter(|_| received == total).ok_or_else(cut_short)?;
     let path = path.to_path_buf();
-    let file = tokio::task::spawn_blocking(move || Reader::open(&path).map(|reader| reader.file));
+    let file = coracle_tasks::spawn_blocking(move || Reader::open(&path).map(|reader| reader.file));
     Ok((vote, file.await.map_err(io::Error::other)?.map_err(io::Error::other)?))
 }

@@ -3,6 +3,7 @@
 
 use super::definition::Policy;
 use crate::interfaces::{GroupVersion, ObjectInterfaces};
+use coracle_apimachinery::ordering::Order;
 use coracle_cel::types::Type;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -53,6 +54,6 @@ fn kinds(policy: &Policy, interfaces: &dyn ObjectInterfaces) -> Vec<(GroupVersio
         }
     }
     found.truncate(KINDS_MAX);
-    found.sort_by(|(a, _), (b, _)| (&a.group, &a.version, &a.name).cmp(&(&b.group, &b.version, &b.name)));
+    found.order_by(|(a, _), (b, _)| (&a.group, &a.version, &a.name).cmp(&(&b.group, &b.version, &b.name)));
     found
 }

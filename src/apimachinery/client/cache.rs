@@ -5,6 +5,7 @@ use std::ops::{Bound, Range};
 use std::sync::Arc;
 
 use super::object::{Key, Object};
+use crate::ordering::Order;
 
 /// A change of one object. `new` is `None` when it is gone.
 #[derive(Clone, Debug)]
@@ -78,7 +79,7 @@ impl Cache {
         let owned = self.controlled_by(&owner.uid).filter(|object| object.key.namespace() == namespace);
         let orphans = self.orphans.range(keys_of(namespace)).filter_map(|key| self.objects.get(key));
         let mut objects: Vec<_> = owned.chain(orphans).cloned().collect();
-        objects.sort_unstable_by(|a, b| a.key.cmp(&b.key));
+        objects.order_by(|a, b| a.key.cmp(&b.key));
         objects
     }
 

@@ -99,9 +99,13 @@ impl Informer {
 
     /// Calls `handler` for every change, beginning with all objects there are. Handlers must not block nor write.
     pub fn subscribe(self: &Arc<Self>, handler: impl Fn(&Delta) + Send + Sync + 'static) -> Subscription {
+        self.add_subscriber(Box::new(handler))
+    }
+
+    fn add_subscriber(self: &Arc<Self>, handler: Handler) -> Subscription {
         let id = self.next_handler.fetch_add(1, Ordering::Relaxed);
         let mut handlers = self.handlers.lock();
-        handlers.push(Subscriber { id, handler: Box::new(handler), replayed: Some(Key::new("", "")) });
+        handlers.push(Subscriber { id, handler, replayed: Some(Key::new("", "")) });
         while let Some(subscriber) = handlers.iter_mut().find(|subscriber| subscriber.id == id)
             && let Some(last) = &subscriber.replayed
         {

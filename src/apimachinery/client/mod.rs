@@ -145,12 +145,23 @@ impl Client {
         content_type: &str,
         body: impl Into<Bytes>,
     ) -> ApiResult<Bytes> {
-        let body = body.into();
+        self.send_bytes(method, path, content_type, body.into()).await
+    }
+
+    /// Boxed, because the body of an `async fn` is compiled again in each crate that awaits it.
+    fn send_bytes(
+        &self,
+        method: Method,
+        path: &str,
+        content_type: &str,
+        body: Bytes,
+    ) -> BoxFuture<'_, ApiResult<Bytes>> {
         let mut request = Request::builder().method(method).uri(path).header(header::ACCEPT, JSON);
         if !body.is_empty() {
             request = request.header(header::CONTENT_TYPE, content_type);
         }
-        read(self.open(request.body(Body::full(body)).map_err(ApiError::transport)?).await?).await
+        async move { read(self.open(request.body(Body::full(body)).map_err(ApiError::transport)?).await?).await }
+            .boxed()
     }
 
     async fn exchange<T: DeserializeOwned>(

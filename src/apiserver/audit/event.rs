@@ -5,6 +5,7 @@ use super::payload::Payload;
 use super::policy::{API_VERSION, Level, Stage};
 use crate::confidential::{WITHHELD, is_confidential_write};
 use crate::routing::request::RequestInfo;
+use coracle_apimachinery::ordering::Gather;
 use coracle_auth::{Identity, UserInfo};
 use http::{HeaderMap, header};
 use jiff::Timestamp;
@@ -280,7 +281,7 @@ impl<'a> Wire<'a> {
             let payload = payload.as_ref().filter(|_| with_objects && origin.level >= least)?;
             payload.to_value(origin.omit_managed_fields)
         };
-        let mut annotations: BTreeMap<_, _> = event.annotations.iter().map(|(key, text)| (&**key, &**text)).collect();
+        let mut annotations: BTreeMap<_, _> = event.annotations.iter().map(|(key, text)| (&**key, &**text)).gather();
         let cut = |payload: &Option<Payload>| payload.as_ref().is_some_and(Payload::is_cut);
         if !with_objects || cut(&event.sent) || cut(&event.answered) {
             annotations.insert(TRUNCATED, "true");

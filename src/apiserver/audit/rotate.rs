@@ -1,6 +1,7 @@
 //! A log file that is put aside when it is full. Names and limits are those of upstream's log files, so that whatever collects
 //! these finds ours: `audit.log` becomes `audit-2026-01-02T03-04-05.678.log`, with `.gz` behind it when compressed.
 
+use coracle_apimachinery::ordering::Order;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use jiff::Timestamp;
@@ -167,7 +168,7 @@ fn tidy(path: &Path, rotation: &Rotation, now: Timestamp) -> std::io::Result<()>
             backups.push((at, entry.path()));
         }
     }
-    backups.sort_by(|a, b| b.cmp(a));
+    backups.order_by(|a, b| b.cmp(a));
     let keeps = |index: usize, at: Timestamp| {
         let young = rotation.age_max_days == 0 || now.duration_since(at).unsigned_abs() <= DAY * rotation.age_max_days;
         young && (rotation.backups_max == 0 || index < rotation.backups_max)

@@ -49,7 +49,7 @@ pub struct Settings {
 pub fn start(settings: &Settings, resolver: Resolver, proxies: Arc<OnceLock<Arc<Proxies>>>) -> Queue {
     let (queue, receiver, losses) = Queue::new("webhook", settings.mode, settings.buffer);
     let sender = Sender { resolver, proxies, client: None, settings: settings.clone(), losses };
-    tokio::spawn(
+    coracle_tasks::spawn(
         Task::AuditWebhook.owned().run_with((sender, receiver), |(sender, queue)| Box::pin(sender.run(queue))),
     );
     queue
@@ -110,7 +110,7 @@ impl Sender {
     async fn deliver(&mut self, entries: Vec<Entry>) {
         let (limit, losses) = (self.settings.event_size_max, self.losses.clone());
         // Large objects are read and written here, which would hold other tasks up.
-        let written = tokio::task::spawn_blocking(move || {
+        let written = coracle_tasks::spawn_blocking(move || {
             let mut written = Vec::with_capacity(entries.len());
             for entry in entries {
                 match entry.event.to_json(limit) {
@@ -243,10 +243,10 @@ mod tests {
                 Ok::<_, Infallible>(Response::builder().status(code).body(Body::empty()).unwrap())
             }
         });
-        tokio::spawn(async move {
+        coracle_tasks::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 let connection = hyper::server::conn::http1::Builder::new();
-                tokio::spawn(connection.serve_connection(TokioIo::new(stream), service.clone()));
+                coracle_tasks::spawn(connection.serve_connection(TokioIo::new(stream), service.clone()));
             }
         });
         (address, receiver)

@@ -1,6 +1,7 @@
 //! What the rules of a definition can cost at most, and upstream's limits for that.
 
 use coracle_apimachinery::field::{ErrorList, FieldError};
+use coracle_apimachinery::ordering::Order;
 
 /// Limit of one expression, times the values that it is evaluated for.
 const RULE_MAX: u64 = 10_000_000;
@@ -22,7 +23,7 @@ impl Costs {
         self.total = self.total.saturating_add(cost);
         if cost >= SCHEMA_MAX / 100 {
             self.most.push((path.to_owned(), cost));
-            self.most.sort_by_key(|(_, cost)| std::cmp::Reverse(*cost));
+            self.most.order_by_key(|(_, cost)| std::cmp::Reverse(*cost));
             self.most.truncate(4);
         }
         (cost > RULE_MAX).then(|| FieldError::forbidden(path, message(what, cost, RULE_MAX)))

@@ -6,6 +6,7 @@ use super::queues::Queues;
 use super::work;
 use crate::routing::request::RequestInfo;
 use coracle_apimachinery::json::text_at;
+use coracle_apimachinery::ordering::{Gather, Order};
 use coracle_auth::UserInfo;
 use coracle_strategy::flow::objects;
 use coracle_strategy::flow::rules::{Distinguisher, LevelKind, LevelSpec, SchemaSpec};
@@ -62,7 +63,7 @@ fn uid(object: &Value) -> HeaderValue {
 
 /// Objects by name; mandatory ones are there even if nobody made them.
 fn by_name<'a>(stored: impl Iterator<Item = &'a Value>, mandatory: &'a [Value]) -> BTreeMap<&'a str, &'a Value> {
-    mandatory.iter().chain(stored).map(|object| (text_at(object, "/metadata/name"), object)).collect()
+    mandatory.iter().chain(stored).map(|object| (text_at(object, "/metadata/name"), object)).gather()
 }
 
 /// The spec of a stored priority level; none when it cannot be used.
@@ -120,7 +121,7 @@ impl Config {
         let schemas = by_name(schemas.iter(), objects::mandatory_schemas());
         let mut schemas: Vec<Arc<Schema>> = schemas.into_iter().filter_map(in_force).collect();
         // Among equals the name decides; they are in its order already.
-        schemas.sort_by_key(|schema| schema.spec.precedence);
+        schemas.order_by_key(|schema| schema.spec.precedence);
         let config = Config { schemas, levels };
         config.adjust();
         config

@@ -71,11 +71,11 @@ impl Seat {
         let permit = Arc::new(Mutex::new(Some(permit)));
         // The timer must not keep what its holder has dropped.
         let timed = Arc::downgrade(&permit);
-        let timer = runtime.spawn(async move {
+        let timer = runtime.spawn(coracle_tasks::boxed(async move {
             tokio::time::sleep(time).await;
             let permit = timed.upgrade().and_then(|timed| timed.lock().take());
             drop(permit);
-        });
+        }));
         Seat(Held::ForATime { _permit: permit, _timer: Timer(timer.abort_handle()) })
     }
 }
@@ -167,10 +167,10 @@ impl Level {
             && let Ok(runtime) = Handle::try_current()
         {
             let level = self.clone();
-            runtime.spawn(async move {
+            runtime.spawn(coracle_tasks::boxed(async move {
                 tokio::time::sleep_until(at.into()).await;
                 level.update(LevelQueues::tick);
-            });
+            }));
         }
     }
 }

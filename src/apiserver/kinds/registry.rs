@@ -6,6 +6,7 @@ use crate::aggregation::api_service::{ApiService, Remote};
 use crate::aggregation::{self, GROUP as REGISTRATION};
 use crate::definitions;
 use crate::definitions::bundled::Bundled;
+use coracle_apimachinery::ordering::Order;
 use coracle_storage::live::Live;
 use coracle_storage::objects::ObjectError;
 use coracle_store::Store;
@@ -80,9 +81,9 @@ impl Snapshot {
             known.copied().unwrap_or_else(|| priorities(group, version))
         };
         for group in &mut self.groups {
-            group.resources.sort_by(|a, b| a.plural.cmp(&b.plural));
+            group.resources.order_by(|a, b| a.plural.cmp(&b.plural));
             let name = group.name.clone();
-            group.versions.sort_by_key(|version| Reverse((rank(&name, version).1, version_rank(version))));
+            group.versions.order_by_key(|version| Reverse((rank(&name, version).1, version_rank(version))));
         }
         self.groups.sort_by_cached_key(|group| {
             let highest = group.versions.iter().map(|version| rank(&group.name, version).0).max();

@@ -1,5 +1,6 @@
 //! One path of a document: its operations, their bodies, answers and parameters.
 
+use coracle_apimachinery::ordering::Order;
 use coracle_strategy::catalog::Catalog;
 use serde_json::{Map, Value, json};
 
@@ -111,7 +112,7 @@ impl Operation {
             let (kind, text) = entry.split_once(' ').unwrap_or_default();
             all.push(parameter("query", key.trim_end_matches(".patch"), kind, text));
         }
-        all.sort_by(|a, b| a["name"].as_str().cmp(&b["name"].as_str()));
+        all.order_by(|a, b| a["name"].as_str().cmp(&b["name"].as_str()));
         all
     }
 

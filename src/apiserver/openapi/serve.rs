@@ -57,7 +57,7 @@ pub async fn answer(
     } else {
         let (group, version) = (group.to_owned(), version.to_owned());
         // Tens of milliseconds of work, so not on a thread that serves others.
-        let made = tokio::task::spawn_blocking(move || {
+        let made = coracle_tasks::spawn_blocking(move || {
             let rows: Vec<&Resource> = rows.iter().map(|r| &**r).collect();
             openapi::document(schema::builtin(), &group, &version, &rows)
         });
@@ -115,7 +115,7 @@ async fn version_2(
     let mut response = if headers.get(header::IF_NONE_MATCH).is_some_and(|h| h.as_bytes() == etag.as_bytes()) {
         respond(StatusCode::NOT_MODIFIED, media_type, Body::empty())
     } else {
-        let made = tokio::task::spawn_blocking(move || {
+        let made = coracle_tasks::spawn_blocking(move || {
             let all = versions.iter().map(|(group, version, rows)| GroupVersion {
                 group,
                 version,

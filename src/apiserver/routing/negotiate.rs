@@ -1,6 +1,7 @@
 //! Content negotiation: what the client accepts and in which shape it wants objects.
 
 use crate::kinds::resources::Resource;
+use coracle_apimachinery::ordering::Order;
 use coracle_apimachinery::status::Status;
 use coracle_strategy::internal;
 use http::{HeaderMap, HeaderValue, StatusCode};
@@ -102,7 +103,7 @@ pub fn clauses(headers: &HeaderMap) -> Vec<Clause<'_>> {
             Clause { media_type, parameters, quality }
         })
         .collect();
-    clauses.sort_by(|a, b| b.quality.total_cmp(&a.quality));
+    clauses.order_by(|a, b| b.quality.total_cmp(&a.quality));
     clauses
 }
 

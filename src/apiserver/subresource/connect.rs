@@ -318,7 +318,7 @@ pub(super) async fn upgrade(
     let mut answer = Response::new(Body::empty());
     *answer.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
     *answer.headers_mut() = response.headers().clone();
-    tokio::spawn(audit::lasting(async move {
+    coracle_tasks::spawn(audit::lasting(async move {
         let _permit = permit;
         splice(client, node).await;
     }));

@@ -58,7 +58,7 @@ pub fn answer(
     let refused = || Status::bad_request("this connection cannot be upgraded");
     let response = websocket::switch::<Empty<Bytes>>(headers, form.protocol).ok_or_else(refused)?;
     let upgrade = upgrade.ok_or_else(refused)?;
-    tokio::spawn(audit::lasting(async move {
+    coracle_tasks::spawn(audit::lasting(async move {
         match upgrade.await {
             Ok(upgraded) => {
                 let socket = websocket::open(upgraded, Role::Server, None).await;

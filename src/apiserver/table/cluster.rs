@@ -5,6 +5,7 @@ use super::format::{
 };
 use super::{Column, Printer};
 use coracle_apimachinery::json::text_at;
+use coracle_apimachinery::ordering::Gather;
 use coracle_storage::object::meta;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -45,7 +46,7 @@ fn ingress_addresses(object: &Value) -> Vec<String> {
     let all: BTreeSet<&str> = items(object, "/status/loadBalancer/ingress")
         .map(|i| or(text_at(i, "/ip"), text_at(i, "/hostname")))
         .filter(|a| !a.is_empty())
-        .collect();
+        .gather();
     all.into_iter().map(str::to_owned).collect()
 }
 

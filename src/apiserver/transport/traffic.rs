@@ -87,7 +87,7 @@ impl Cutoff {
     /// Makes reads and writes fail after `event`. It must be called before the stream is handed over.
     pub fn after(self: Arc<Self>, event: impl Future<Output = ()> + Send + 'static) {
         self.armed.store(true, Ordering::Release);
-        tokio::spawn(async move {
+        coracle_tasks::spawn(async move {
             tokio::select! {
                 () = self.dropped.notified() => {}
                 () = event => {

@@ -73,7 +73,7 @@ impl Issuer {
             return;
         }
         let (issuer, dialer) = (self.clone(), dialer.clone());
-        tokio::spawn(async move {
+        coracle_tasks::spawn(async move {
             match issuer.location.fetch(&dialer).await {
                 Ok(keys) => *issuer.keys.write() = keys,
                 Err(error) => tracing::warn!(issuer = issuer.location.url, error, "fetching OIDC keys failed"),

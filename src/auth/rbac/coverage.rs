@@ -7,6 +7,8 @@
 use super::rule::{PolicyRule, compact};
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
+use coracle_apimachinery::ordering::Gather;
+
 /// Missing permissions that are listed, and their bytes.
 const LISTED_MAX: usize = 1000;
 const LISTED_SIZE_MAX: usize = 64 * 1024;
@@ -106,7 +108,7 @@ impl Missing {
 
     /// The rules, described and sorted as upstream does.
     pub fn lines(&self) -> Vec<String> {
-        let texts: BTreeSet<String> = self.rules().iter().map(PolicyRule::describe).collect();
+        let texts: BTreeSet<String> = self.rules().iter().map(PolicyRule::describe).gather();
         let more = self.is_partial.then(|| format!("and more; at most {LISTED_MAX} permissions are listed"));
         texts.into_iter().chain(more).collect()
     }

@@ -186,7 +186,7 @@ async fn upload_parts(
 }
 
 async fn next_part(mut content: Box<dyn Read + Send>) -> anyhow::Result<(Box<dyn Read + Send>, Vec<u8>)> {
-    let read = tokio::task::spawn_blocking(move || {
+    let read = coracle_tasks::spawn_blocking(move || {
         let mut part = Vec::with_capacity(usize::try_from(PART).unwrap_or_default());
         let read = content.by_ref().take(PART).read_to_end(&mut part);
         read.map(|_| (content, part))

@@ -129,7 +129,7 @@ impl Offsite {
         let name = CopyName::new(&snapshot.name, self.owner()?, passphrase.is_some())
             .with_context(|| format!("the name of {} does not end in a timestamp", file.display()))?;
         let (key, file) = (self.server()?.cluster_key.clone(), file.to_owned());
-        let content = tokio::task::spawn_blocking(move || open_for_upload(&file, &key, passphrase.as_deref()));
+        let content = coracle_tasks::spawn_blocking(move || open_for_upload(&file, &key, passphrase.as_deref()));
         let size = bucket.upload(&name.to_string(), content.await??).await?;
         Ok(bucket.describe(&name, size))
     }

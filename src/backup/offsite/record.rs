@@ -64,7 +64,7 @@ fn read(path: &Path) -> Option<Record> {
 pub(super) async fn update(server: &Server, change: impl FnOnce(&mut Record) + Send + 'static) -> Record {
     static WRITER: Mutex<()> = Mutex::new(());
     let path = path(server);
-    let updated = tokio::task::spawn_blocking(move || {
+    let updated = coracle_tasks::spawn_blocking(move || {
         let (_writer, before) = (WRITER.lock(), read(&path));
         let mut record = before.clone().unwrap_or_else(|| Record { since: Timestamp::now(), ..Record::default() });
         change(&mut record);

@@ -97,7 +97,7 @@ impl Offsite {
             let staging = Staging::new(data_dir)?;
             let (sealed, plain) = (fetched.file, staging.dir().join("snapshot"));
             fetched.file = plain.clone();
-            let opened = tokio::task::spawn_blocking(move || {
+            let opened = coracle_tasks::spawn_blocking(move || {
                 let output = File::options().write(true).create_new(true).mode(0o600).open(plain)?;
                 seal::open(&passphrase, File::open(sealed)?, output)
             });

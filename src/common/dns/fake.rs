@@ -51,7 +51,7 @@ impl FakeServer {
             names.lock().push(wire::text(&query.queries[0].name));
             respond(&query, tcp).map(|response| response.to_vec().unwrap())
         };
-        tokio::spawn(async move {
+        coracle_tasks::spawn(async move {
             let mut buffer = vec![0; 512];
             loop {
                 tokio::select! {

@@ -91,7 +91,7 @@ impl NodeLinkListener {
                 }
             });
             let connection = server::http1(&server::http1_options(None), Box::new(stream), service);
-            tokio::spawn(async move {
+            coracle_tasks::spawn(async move {
                 tokio::select! {
                     result = connection => if let Err(error) = result {
                         tracing::debug!(%error, "node link connection ended");

@@ -13,6 +13,7 @@ use coracle_apimachinery::client::resource::{
 };
 use coracle_apimachinery::client::{Api, Informer, Key, Object, PatchKind};
 use coracle_apimachinery::conditions::is_true;
+use coracle_apimachinery::ordering::Gather;
 use coracle_apimachinery::volume::{CSI_PREFIX, attachment_name, claim_names, unique_name};
 use coracle_controller_runtime::{Controller, EventType, Events, Next, Queue, Reconcile, ReconcileError, Term};
 use futures::future::{BoxFuture, FutureExt};
@@ -234,7 +235,7 @@ impl Attachments {
         wanted: &WantedVolumes,
     ) -> Result<(), ReconcileError> {
         let listed = node.status.as_ref().and_then(|status| status.volumes_attached.as_deref()).unwrap_or_default();
-        let listed: BTreeSet<&str> = listed.iter().map(|volume| volume.name.as_str()).collect();
+        let listed: BTreeSet<&str> = listed.iter().map(|volume| volume.name.as_str()).gather();
         if listed == *attached {
             return Ok(());
         }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use coracle_apimachinery::client::resource::{ENDPOINTS, PODS, SERVICES};
 use coracle_apimachinery::client::{Api, Informer, Key, Object};
+use coracle_apimachinery::ordering::{Gather, Order};
 use coracle_controller_runtime::{Controller, Next, Queue, Reconcile, ReconcileError, Term, enqueue_self};
 use futures::future::{BoxFuture, FutureExt};
 use k8s_openapi::api::core::v1::{EndpointAddress, EndpointPort, EndpointSubset, Endpoints, ObjectReference};
@@ -75,7 +76,7 @@ pub fn subsets(namespace: &str, spec: &ServiceSpec, backends: &[ServicePod]) -> 
         if spec.publish_not_ready_addresses || backend.serving { ready.push(address) } else { not_ready.push(address) }
     }
     let some = |mut addresses: Vec<EndpointAddress>| {
-        addresses.sort_by(|a, b| a.ip.cmp(&b.ip));
+        addresses.order_by(|a, b| a.ip.cmp(&b.ip));
         Some(addresses).filter(|addresses| !addresses.is_empty())
     };
     let subsets = groups
@@ -171,7 +172,7 @@ impl EndpointsOfServices {
 
 fn labels(service: &Object, spec: &ServiceSpec) -> BTreeMap<String, String> {
     let mut labels: BTreeMap<String, String> =
-        service.labels.iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
+        service.labels.iter().map(|(key, value)| (key.to_owned(), value.to_owned())).gather();
     if spec.has_address() {
         labels.remove(HEADLESS);
     } else {

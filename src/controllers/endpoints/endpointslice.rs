@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use coracle_apimachinery::client::resource::{ENDPOINT_SLICES, NODES, PODS, SERVICES};
 use coracle_apimachinery::client::{Informer, Key, Object, Subscription};
+use coracle_apimachinery::ordering::Gather;
 use coracle_controller_runtime::{
     Controller, EventType, Events, Next, Queue, Reconcile, ReconcileError, Term, enqueue_self,
 };
@@ -177,7 +178,7 @@ fn hint(spec: &ServiceSpec, groups: &mut [Group]) {
 /// An empty slice of a Service.
 fn skeleton(service: &Object, spec: &ServiceSpec, family: &str) -> EndpointSlice {
     let mut labels: BTreeMap<String, String> =
-        service.labels.iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
+        service.labels.iter().map(|(key, value)| (key.to_owned(), value.to_owned())).gather();
     labels.remove(HEADLESS);
     if !spec.has_address() {
         labels.insert(HEADLESS.to_owned(), String::new());

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use coracle_apimachinery::client::resource::{ENDPOINT_SLICES, ENDPOINTS, SERVICES};
 use coracle_apimachinery::client::{Informer, Key, Object};
+use coracle_apimachinery::ordering::Gather;
 use coracle_controller_runtime::{
     Controller, EventType, Events, Next, Queue, Reconcile, ReconcileError, Term, enqueue_self,
 };
@@ -102,7 +103,7 @@ fn skeleton(endpoints: &Object, family: &str) -> EndpointSlice {
         .iter()
         .filter(|(key, _)| *key != HEADLESS)
         .map(|(key, value)| (key.to_owned(), value.to_owned()))
-        .collect();
+        .gather();
     labels.insert(SERVICE_NAME.to_owned(), endpoints.key.name().to_owned());
     labels.insert(MANAGED_BY.to_owned(), MANAGER.to_owned());
     EndpointSlice {

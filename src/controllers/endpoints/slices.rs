@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use coracle_apimachinery::client::resource::ENDPOINT_SLICES;
 use coracle_apimachinery::client::{Api, ApiError, Informer, Key, Subscription};
+use coracle_apimachinery::ordering::{Gather, Order};
 use coracle_controller_runtime::Queue;
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointPort, EndpointSlice};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -125,7 +126,7 @@ pub fn plan(skeleton: &EndpointSlice, groups: Vec<Group>, existing: Vec<Endpoint
 fn plan_group(skeleton: &EndpointSlice, group: Group, existing: Vec<EndpointSlice>, changes: &mut Changes) {
     let keeps_empty = group.endpoints.is_empty();
     let mut wanted: BTreeMap<String, Endpoint> =
-        group.endpoints.into_iter().map(|endpoint| (endpoint_key(&endpoint), endpoint)).collect();
+        group.endpoints.into_iter().map(|endpoint| (endpoint_key(&endpoint), endpoint)).gather();
     let mut slices: Vec<(EndpointSlice, bool)> = Vec::new();
     for mut slice in existing {
         let before = std::mem::take(&mut slice.endpoints);
@@ -138,7 +139,7 @@ fn plan_group(skeleton: &EndpointSlice, group: Group, existing: Vec<EndpointSlic
         slices.push((slice, changed));
     }
     let mut wanted: Vec<Endpoint> = wanted.into_values().collect();
-    slices.sort_by_key(|(slice, changed)| (!changed, std::cmp::Reverse(slice.endpoints.len())));
+    slices.order_by_key(|(slice, changed)| (!changed, std::cmp::Reverse(slice.endpoints.len())));
     for (slice, changed) in &mut slices {
         let room = MAX_ENDPOINTS.saturating_sub(slice.endpoints.len()).min(wanted.len());
         if room > 0 {
@@ -211,7 +212,7 @@ fn port_key(ports: Option<&[EndpointPort]>) -> BTreeSet<String> {
             let number = port.port.map(|number| number.to_string()).unwrap_or_default();
             format!("{}/{}/{number}/{}", text(&port.name), text(&port.protocol), text(&port.app_protocol))
         })
-        .collect()
+        .gather()
 }
 
 fn labels_correct(slice: &EndpointSlice, skeleton: &EndpointSlice) -> bool {

@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use coracle_apimachinery::client::Object;
+use coracle_apimachinery::ordering::Order;
 use jiff::Timestamp;
 use serde::Deserialize;
 
@@ -43,7 +44,7 @@ pub fn rank<'a>(pods: Vec<Arc<Object>>, related: impl Iterator<Item = &'a Arc<Ob
 /// often restarted, young ones first. Ages compare by order of magnitude, so that which of similar pods goes is arbitrary.
 pub fn first_to_go(mut pods: Vec<Ranked>, count: usize, now: Timestamp) -> Vec<Arc<Object>> {
     if count < pods.len() {
-        pods.sort_by(|a, b| compare(a, b, now));
+        pods.order_by(|a, b| compare(a, b, now));
     }
     pods.into_iter().take(count).map(|ranked| ranked.pod).collect()
 }

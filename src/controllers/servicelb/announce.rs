@@ -12,6 +12,7 @@ use std::time::Duration;
 use coracle_apimachinery::client::resource::{ENDPOINT_SLICES, NODES, SERVICES};
 use coracle_apimachinery::client::{Backoff, Informer, Key, Subscription};
 use coracle_apimachinery::load_balancer::{AddressPool, Announcements};
+use coracle_apimachinery::ordering::Gather;
 use coracle_controller_runtime::{EventType, Events, Term};
 use futures::future::{BoxFuture, join_all};
 use ipnet::IpNet;
@@ -196,7 +197,7 @@ impl State {
             place(wanted, &reports, &self.near, &mut self.holders);
         }
         let mut sets: BTreeMap<String, BTreeSet<IpAddr>> =
-            self.announced.keys().map(|node| (node.clone(), BTreeSet::new())).collect();
+            self.announced.keys().map(|node| (node.clone(), BTreeSet::new())).gather();
         for (ip, node) in &self.holders {
             sets.entry(node.clone()).or_default().insert(*ip);
         }

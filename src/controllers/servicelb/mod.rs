@@ -20,6 +20,7 @@ use coracle_apimachinery::client::resource::{ENDPOINT_SLICES, NODES, SERVICES};
 use coracle_apimachinery::client::{Api, Informer, Key, Object, Subscription};
 use coracle_apimachinery::conditions::is_true;
 use coracle_apimachinery::load_balancer::{AddressPool, OWN_PROVIDER};
+use coracle_apimachinery::ordering::Gather;
 use coracle_controller_runtime::{Controller, EventType, Events, Next, Queue, Reconcile, ReconcileError, Term};
 use futures::future::{BoxFuture, FutureExt};
 use k8s_openapi::api::core::v1::{Node, Service};
@@ -228,7 +229,7 @@ impl ServiceLb {
                 result = Err(error);
             }
         }
-        let alive: BTreeSet<&str> = balanced.iter().map(|(object, _)| &*object.uid).collect();
+        let alive: BTreeSet<&str> = balanced.iter().map(|(object, _)| &*object.uid).gather();
         self.refused.lock().retain(|uid, _| alive.contains(&**uid));
         result
     }

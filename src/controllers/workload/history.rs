@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use coracle_apimachinery::client::resource::CONTROLLER_REVISIONS;
 use coracle_apimachinery::client::{Api, ApiError, Informer, Key, Object, PatchKind, Resource};
+use coracle_apimachinery::ordering::Order;
 use coracle_controller_runtime::ReconcileError;
 use k8s_openapi::api::apps::v1::ControllerRevision;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -57,7 +58,7 @@ pub async fn sync(
     let body: Value = serde_json::from_slice(&owner.bytes)?;
     let template = body.pointer("/spec/template").cloned().unwrap_or_default();
     let mut all = read(owner, revisions)?;
-    all.sort_by_key(|revision| revision.number);
+    all.order_by_key(|revision| revision.number);
     let newest = all.last().map_or(0, |revision| revision.number);
     let wanted = without_empty(template.clone());
     let equal = all.iter().rposition(|revision| without_empty(revision.template.clone()) == wanted);

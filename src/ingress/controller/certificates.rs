@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use coracle_apimachinery::ordering::Gather;
 use coracle_apimachinery::time::from_epoch;
 use coracle_routes::self_signed::default_secret_name;
 use coracle_routes::table::Name;
@@ -61,7 +62,7 @@ pub(crate) fn survey(situation: &Situation<'_>) -> Survey {
         if let Some(acme) = situation.acme.filter(|_| !cert_manager && (!exists || is_ours)) {
             // A ReferenceGrant permits reading a Secret in another namespace, not writing it.
             let local = || users.iter().filter(|user| user.owner.name.namespace == name.namespace);
-            let hosts: BTreeSet<&String> = local().flat_map(|user| &user.hosts).collect();
+            let hosts: BTreeSet<&String> = local().flat_map(|user| &user.hosts).gather();
             let possible = hosts.into_iter().filter(|host| why_impossible(host, acme).is_none());
             let hosts: Vec<String> = possible.cloned().collect();
             state.has_too_many_hosts = hosts.len() > MAX_HOSTS;

@@ -8,6 +8,7 @@ use std::time::Duration;
 use coracle_apimachinery::client::resource::{CONFIG_MAPS, SECRETS};
 use coracle_apimachinery::client::{ApiError, Backoff, Client, Informer};
 use coracle_apimachinery::error_chain::explain;
+use coracle_apimachinery::ordering::Gather;
 use coracle_controller_runtime::Events;
 use coracle_ingress_state::report::{self, Node};
 use coracle_ingress_state::{Source, gateways, service};
@@ -148,7 +149,7 @@ impl Pass<'_> {
         let options = Options { cluster_domain: self.settings.cluster_domain.clone() };
         let served = if self.settings.is_enabled { self.source.objects() } else { &none };
         let compiled = coracle_routes::compile(served, &options);
-        let mut ports: BTreeSet<u16> = compiled.table.ports.keys().copied().collect();
+        let mut ports: BTreeSet<u16> = compiled.table.ports.keys().copied().gather();
         // Without a port no proxy runs, and a Gateway's listener has none until its certificate is issued.
         if ports.is_empty() && self.settings.acme.is_some() && !compiled.certificates.is_empty() {
             ports.insert(challenges::PORT);
@@ -171,7 +172,7 @@ impl Pass<'_> {
             outcome.note(cleared);
         }
         let decided = report::ports(&self.nodes, &ports);
-        let open: BTreeSet<u16> = decided.iter().filter(|(_, state)| state.is_ok()).map(|(port, _)| *port).collect();
+        let open: BTreeSet<u16> = decided.iter().filter(|(_, state)| state.is_ok()).map(|(port, _)| *port).gather();
         if is_complete {
             outcome.note(self.gateways.sync(client, served, &self.nodes).await);
             let serving = Serving { addresses: self.addresses(&open), ports: decided };

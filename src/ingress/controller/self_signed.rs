@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
+use coracle_apimachinery::ordering::Order;
 use coracle_routes::self_signed::{FALLBACK, KEY};
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair};
 use serde_json::{Value, json};
@@ -27,7 +28,7 @@ pub(crate) fn data(stored: Option<&Value>, members: &BTreeSet<String>) -> Result
         }
     };
     let mut hosts: Vec<&str> = members.iter().map(String::as_str).filter(|name| *name != FALLBACK).collect();
-    hosts.sort_by_key(|name| kept.get(*name).is_none());
+    hosts.order_by_key(|name| kept.get(*name).is_none());
     let mut data = json!({KEY: kept[KEY].take()});
     for name in hosts.into_iter().take(MAX_HOSTS).chain([FALLBACK]) {
         data[name] = match kept[name].take() {

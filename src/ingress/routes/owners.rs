@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use coracle_apimachinery::ordering::{Gather, Order};
 use serde_json::Value;
 
 use crate::objects::{Kind, Objects, annotation};
@@ -77,9 +78,9 @@ impl Owners {
     /// Grants the claims that are recorded, and then the others by age.
     pub(crate) fn decide(objects: &Objects, mut claims: Vec<Claim>) -> Self {
         let stored = objects.get(Kind::ConfigMap, &config_map()).and_then(|map| map["data"][KEY].as_str());
-        let recorded: BTreeSet<&str> = stored.unwrap_or_default().lines().collect();
+        let recorded: BTreeSet<&str> = stored.unwrap_or_default().lines().gather();
         claims.retain(|claim| claim.host != Host::Any);
-        claims.sort_by(|a, b| a.created.cmp(&b.created));
+        claims.order_by(|a, b| a.created.cmp(&b.created));
         let (old, new): (Vec<_>, Vec<_>) = claims.iter().partition(|claim| recorded.contains(line(claim).as_str()));
 
         let mut owners = Self::default();

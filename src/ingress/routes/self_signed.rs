@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
+use coracle_apimachinery::ordering::Gather;
 
 use crate::table::{Certificate, Host, Name, Port, Site, Table};
 use crate::{Kind, Objects};
@@ -32,7 +33,7 @@ pub fn default_secret_name(ingress: &str, hosts: &[String]) -> String {
 
 /// The members that the Secret needs for this table, without [`KEY`].
 pub fn members(table: &Table) -> BTreeSet<String> {
-    table.ports.values().flat_map(|port| uncertified(port).into_iter().map(|at| member(&port.sites[at].host))).collect()
+    table.ports.values().flat_map(|port| uncertified(port).into_iter().map(|at| member(&port.sites[at].host))).gather()
 }
 
 /// Gives a certificate to each site that needs one.

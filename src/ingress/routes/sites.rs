@@ -4,6 +4,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use coracle_apimachinery::ordering::{Gather, Order};
+
 use crate::builder::Precedence;
 use crate::owners::{Owner, Owners};
 use crate::report::Report;
@@ -46,7 +48,7 @@ impl DraftPort {
 
     pub(crate) fn finish(mut self, owners: &Owners, reports: &mut BTreeMap<Origin, Report>) -> Port {
         for entries in self.sites.values_mut().flat_map(|site| site.rules.values_mut()) {
-            entries.sort_by_key(|entry| Reverse(entry.precedence));
+            entries.order_by_key(|entry| Reverse(entry.precedence));
         }
         self.guard(owners);
         let sites = self.sites.iter().map(|(host, draft)| self.site(host, draft, owners.of(host), reports)).collect();
@@ -75,11 +77,11 @@ impl DraftPort {
     ) -> Site {
         let permits = |namespace: &str| owner.is_none_or(|owner| owner.permits(namespace));
         let mut certificates: Vec<_> = draft.certificates.iter().collect();
-        certificates.sort_by_key(|(namespace, _)| owner.is_some_and(|owner| owner.namespace != *namespace));
+        certificates.order_by_key(|(namespace, _)| owner.is_some_and(|owner| owner.namespace != *namespace));
         let mut certificates: Vec<_> = certificates.into_iter().map(|(_, certificate)| certificate.clone()).collect();
         let mut streams: Vec<_> = draft.streams.values().map(|(_, stream)| stream.clone()).collect();
         let mut rules: BTreeMap<&Host, Vec<&Entry>> =
-            draft.rules.iter().map(|(name, entries)| (name, entries.iter().collect())).collect();
+            draft.rules.iter().map(|(name, entries)| (name, entries.iter().collect())).gather();
 
         let covering = host.covering();
         let wider_sites = covering.iter().skip(1).filter(|_| !draft.isolated).filter_map(|name| self.sites.get(name));
@@ -119,7 +121,7 @@ impl DraftPort {
         }
 
         let hosts = rules.into_iter().map(|(name, mut entries)| {
-            entries.sort_by_key(|entry| Reverse(entry.precedence));
+            entries.order_by_key(|entry| Reverse(entry.precedence));
             VirtualHost { host: name.clone(), rules: entries.into_iter().map(|entry| entry.rule.clone()).collect() }
         });
         Site { host: host.clone(), certificates, hosts: hosts.collect(), streams }

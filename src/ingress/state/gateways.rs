@@ -7,6 +7,7 @@ use coracle_apimachinery::client::resource::{ENDPOINT_SLICES, SERVICES};
 use coracle_apimachinery::client::{ApiResult, Client, PatchKind, Resource};
 use coracle_apimachinery::json::{items, text};
 use coracle_apimachinery::load_balancer::AddressPool;
+use coracle_apimachinery::ordering::Gather;
 use coracle_common::ingress::SERVICE;
 use coracle_routes::Objects;
 use coracle_routes::gateway::{SERVICE_LABEL, SERVICE_NAMESPACE, wanted_services};
@@ -51,7 +52,7 @@ impl Publisher {
 fn slices(service: &Value, nodes: &[Node]) -> Vec<Value> {
     let name = text(&service["metadata"], "name");
     let targets = items(&service["spec"]["ports"]).filter_map(|port| u16::try_from(port["targetPort"].as_u64()?).ok());
-    let ports: BTreeSet<u16> = targets.collect();
+    let ports: BTreeSet<u16> = targets.gather();
     let of_family = |family: &str| {
         let mut slice = slice(&format!("{name}-{}", family.to_lowercase()), family, &ports, nodes)?;
         slice["metadata"]["labels"]["kubernetes.io/service-name"] = name.into();

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use coracle_apimachinery::json::{items, text};
+use coracle_apimachinery::ordering::Gather;
 pub use coracle_common::ingress::REPORT_ANNOTATION as ANNOTATION;
 use serde_json::{Value, json};
 
@@ -89,13 +90,13 @@ pub fn ports(nodes: &[Node], wanted: &BTreeSet<u16>) -> BTreeMap<u16, Result<(),
         let refusal = |node: &Node| Some(format!("on node {}, {}", node.name, node.report.ports.get(&port)?.as_ref()?));
         nodes.iter().find_map(refusal).map(Err)
     };
-    wanted.iter().filter_map(|port| Some((*port, outcome(*port)?))).collect()
+    wanted.iter().filter_map(|port| Some((*port, outcome(*port)?))).gather()
 }
 
 /// The addresses of the nodes that serve all of these ports, sorted.
 pub fn addresses(nodes: &[Node], ports: &BTreeSet<u16>) -> Vec<IpAddr> {
     let serving = nodes.iter().filter(|node| ports.iter().all(|port| node.report.serves(*port)));
-    serving.flat_map(|node| &node.addresses).copied().collect::<BTreeSet<_>>().into_iter().collect()
+    serving.flat_map(|node| &node.addresses).copied().gather::<BTreeSet<_>>().into_iter().collect()
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ use coracle_apimachinery::client::error::optional;
 use coracle_apimachinery::client::resource::{ENDPOINT_SLICES, SERVICES};
 use coracle_apimachinery::client::{ApiResult, Client, PatchKind};
 use coracle_apimachinery::json::{items, text};
+use coracle_apimachinery::ordering::Gather;
 use coracle_common::ingress::{NAMESPACE, SERVICE};
 use coracle_routes::table::Name;
 use coracle_routes::{HTTP_PORT, HTTPS_PORT, Kind, Objects};
@@ -37,7 +38,7 @@ pub fn pool_addresses(objects: &Objects) -> Vec<IpAddr> {
 /// The wanted ports that nodes are sent.
 pub(crate) fn published(wanted: &BTreeSet<u16>) -> BTreeSet<u16> {
     let (web, others): (Vec<u16>, Vec<u16>) = wanted.iter().partition(|port| [HTTP_PORT, HTTPS_PORT].contains(port));
-    web.into_iter().chain(others).take(PORTS_MAX).collect()
+    web.into_iter().chain(others).take(PORTS_MAX).gather()
 }
 
 /// Writes the Service and its EndpointSlices.

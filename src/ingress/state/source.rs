@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use coracle_apimachinery::client::Client;
 use coracle_apimachinery::client::watch::Event;
+use coracle_apimachinery::ordering::Gather;
 use coracle_apimachinery::{json, names};
 use coracle_common::ingress::NAMESPACE;
 use coracle_routes::table::Name;
@@ -145,7 +146,7 @@ impl Source {
             _ if kind.names().0 == GATEWAY_GROUP => self.definitions.contains(&definition(*kind)),
             _ => has_routes,
         });
-        let mut wanted: BTreeSet<Subject> = kinds.map(Subject::All).chain([Subject::Definitions]).collect();
+        let mut wanted: BTreeSet<Subject> = kinds.map(Subject::All).chain([Subject::Definitions]).gather();
         let (mut backends, mut counts) = (BTreeSet::new(), BTreeMap::<String, usize>::new());
         for (kind, name) in if has_routes { coracle_routes::references(&self.objects) } else { BTreeSet::new() } {
             if kind == Kind::Service {
@@ -181,7 +182,7 @@ impl Source {
         let task = Task::IngressWatch
             .owned()
             .run(arguments, |(client, subject, number, sender)| watch::run(client, subject, number, sender));
-        let _task = AbortOnDropHandle::new(tokio::spawn(task));
+        let _task = AbortOnDropHandle::new(coracle_tasks::spawn(task));
         let watch = Watch { number: self.started, progress: Progress::Listing, unseen: BTreeSet::new(), _task };
         self.watches.insert(subject, watch);
     }

@@ -53,7 +53,7 @@ pub async fn open(ip: IpAddr, component: Component, api: Client, shutdown: &Canc
     let tls = self_signed().context("create the certificate of a metrics port")?;
     let port = Arc::new(Port { component, api, tls, reviews: Semaphore::new(MAX_REVIEWS) });
     let task = Task::MetricsPort.until(shutdown).about(&address.to_string());
-    tokio::spawn(task.run_with((port, socket), |(port, socket)| Box::pin(port.clone().serve(socket))));
+    coracle_tasks::spawn(task.run_with((port, socket), |(port, socket)| Box::pin(port.clone().serve(socket))));
     Ok(())
 }
 

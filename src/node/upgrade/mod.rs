@@ -123,7 +123,7 @@ impl Upgrader {
             restart: watch::Sender::new(None),
         }));
         match trial {
-            Some(trial) => drop(tokio::spawn(upgrader.clone().judge(trial))),
+            Some(trial) => drop(coracle_tasks::spawn(upgrader.clone().judge(trial))),
             None => {
                 upgrader.0.installation.discard();
                 upgrader.prune(None);
@@ -231,7 +231,7 @@ impl Upgrader {
         work: impl FnOnce(&Upgrader) -> anyhow::Result<T> + Send + 'static,
     ) -> anyhow::Result<T> {
         let upgrader = self.clone();
-        tokio::task::spawn_blocking(move || work(&upgrader)).await?
+        coracle_tasks::spawn_blocking(move || work(&upgrader)).await?
     }
 
     fn serve(&self, request: Request, bytes: &[u8]) -> anyhow::Result<State> {
@@ -270,7 +270,7 @@ impl Upgrader {
         ensure!(is_running || self.0.binaries.has(&candidate.binary), "it lacks the binary of {}", candidate.version);
         if !is_running && !self.0.is_busy.swap(true, Ordering::AcqRel) {
             *self.0.unsaved_failure.lock() = None;
-            tokio::spawn(self.clone().prepare(candidate));
+            coracle_tasks::spawn(self.clone().prepare(candidate));
         }
         self.state(None)
     }

@@ -141,7 +141,7 @@ pub async fn keep(admin: Admin) {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let admin = admin.clone();
         // Files: a disk that hangs must not hold up a worker.
-        let renewed = tokio::task::spawn_blocking(move || renew_due(&admin, SystemTime::now())).await;
+        let renewed = coracle_tasks::spawn_blocking(move || renew_due(&admin, SystemTime::now())).await;
         if let Ok(Err(error)) = renewed {
             tracing::error!(error = explain(&error), "failed to renew certificates; retrying");
         }

@@ -193,7 +193,7 @@ impl Admin {
                 let (checked, data_dir) = (file.clone(), self.settings.data_dir.clone());
                 let key = self.cluster.keyring.cluster_key.clone();
                 let checked =
-                    tokio::task::spawn_blocking(move || encryption::check_snapshot(&data_dir, &key, &checked)).await;
+                    coracle_tasks::spawn_blocking(move || encryption::check_snapshot(&data_dir, &key, &checked)).await;
                 let checked = checked.map_err(Status::internal)?;
                 checked.map_err(|error| Status::bad_request(explain(error.as_ref())))?;
                 tracing::warn!(file = %file.display(), "restarting with the state of a snapshot");

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::conditions::find_json;
+use coracle_apimachinery::ordering::{Gather, Order};
 use coracle_common::problem::Problem;
 use coracle_network::diagnosis::{self, Failure, Firewalls, Target};
 use coracle_storage::objects::Objects;
@@ -29,16 +30,16 @@ const FAILURES_MAX: usize = 5;
 pub(super) async fn problems(admin: &Admin, members: &[MemberHealth]) -> Vec<Problem> {
     let objects = Objects::new(admin.cluster.node.store().clone());
     // A store that cannot be read is reported with the workloads.
-    let nodes = tokio::task::spawn_blocking(move || objects.list::<Value>("", "nodes", "").unwrap_or_default());
+    let nodes = coracle_tasks::spawn_blocking(move || objects.list::<Value>("", "nodes", "").unwrap_or_default());
     let nodes = nodes.await.unwrap_or_default();
     let with_status = |status: &str| -> BTreeSet<&str> {
         let found = nodes.iter().filter(|node| find_json(node, "Ready").is_some_and(|ready| ready["status"] == status));
-        found.filter_map(|node| node["metadata"]["name"].as_str()).collect()
+        found.filter_map(|node| node["metadata"]["name"].as_str()).gather()
     };
     let (ready, own) = (with_status("True"), admin.settings.node.name.as_str());
     let mut probing: Vec<&str> = ready.iter().copied().filter(|name| admin.links.get(name).is_some()).collect();
     probing.shuffle(&mut rand::rng());
-    probing.sort_by_key(|name| *name != own);
+    probing.order_by_key(|name| *name != own);
     probing.truncate(NODES_MAX);
     probing.sort_unstable();
     let responses = probing.iter().map(|name| tokio::time::timeout(RESPONSE_TIMEOUT, request(admin, name)));
@@ -59,7 +60,7 @@ pub(super) async fn problems(admin: &Admin, members: &[MemberHealth]) -> Vec<Pro
     let is_missing = |one: &MemberHealth| one.health.is_unreachable() && one.member.name != admin.cluster.name;
     if members.iter().any(is_missing) || with_status("Unknown").iter().any(|name| *name != own) {
         let port = admin.settings.port;
-        let commands = tokio::task::spawn_blocking(move || Firewalls::detect().open_port(port, "tcp")).await;
+        let commands = coracle_tasks::spawn_blocking(move || Firewalls::detect().open_port(port, "tcp")).await;
         problems.extend(commands.ok().flatten().map(|commands| {
             let what = format!("other machines are unreachable, and this machine's firewall may block port {port}/tcp");
             problem(what, format!("unless the port is already open, run {commands}"))

@@ -88,7 +88,7 @@ async fn run(admin: Admin, request: OffsiteRequest) -> anyhow::Result<Vec<Snapsh
         Operation::List => offsite.list().await,
         // In a task: a cancelled multipart upload would leave its parts in the bucket.
         Operation::Upload(file) => {
-            Ok(vec![tokio::spawn(async move { offsite.upload_and_record(&file).await }).await??])
+            Ok(vec![coracle_tasks::spawn(async move { offsite.upload_and_record(&file).await }).await??])
         }
         Operation::Prune { name, keep } => {
             offsite.prune(name.as_deref().unwrap_or(&settings.name), (keep, settings.retention), None).await
@@ -101,7 +101,7 @@ async fn restore(admin: &Admin, offsite: &Offsite, source: &str) -> anyhow::Resu
     let data_dir = admin.settings.data_dir.clone();
     let fetched = offsite.fetch(source, &data_dir).await?;
     let (key, file, carried) = (admin.cluster.keyring.cluster_key.clone(), fetched.file.clone(), fetched.cluster_key);
-    let checked = tokio::task::spawn_blocking(move || {
+    let checked = coracle_tasks::spawn_blocking(move || {
         encryption::check_snapshot(&data_dir, &key, &file).map_err(|error| {
             match carried.is_some_and(|text| reset::has_later_keys(&data_dir, &key, &text, &file)) {
                 true => {

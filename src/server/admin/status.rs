@@ -97,13 +97,14 @@ pub async fn collect(admin: &Admin) -> StatusView {
     let (members, (api_addresses, address_problems)) =
         tokio::join!(member_health::collect(cluster), api_address::status::collect(&admin.api_addresses, cluster));
     let data_dir = admin.settings.data_dir.clone();
-    let disk = tokio::task::spawn_blocking(move || measure_disk(&data_dir)).await.unwrap_or(Disk {
+    let disk = coracle_tasks::spawn_blocking(move || measure_disk(&data_dir)).await.unwrap_or(Disk {
         free: 0,
         size: 0,
         sync_microseconds: None,
     });
     let settings = admin.settings.clone();
-    let disk_usage = tokio::task::spawn_blocking(move || disk_usage::measure_all(&settings)).await.unwrap_or_default();
+    let disk_usage =
+        coracle_tasks::spawn_blocking(move || disk_usage::measure_all(&settings)).await.unwrap_or_default();
     let own_id = coracle_raft::id_text::to_text(cluster.node.id());
     let role = member_health::role(cluster, &members);
     let born = cluster.keyring.keys.current().server_ca.not_before();
@@ -121,16 +122,16 @@ pub async fn collect(admin: &Admin) -> StatusView {
     let (objects, now) = (Objects::new(cluster.node.store().clone()), jiff::Timestamp::now());
     if role == member_health::Role::Follower {
         let (folder, objects) = (manifests::folder(&admin.settings.data_dir), objects.clone());
-        let unapplied = tokio::task::spawn_blocking(move || manifests::unapplied(&folder, &objects)).await;
+        let unapplied = coracle_tasks::spawn_blocking(move || manifests::unapplied(&folder, &objects)).await;
         problems.extend(unapplied.ok().flatten().map(Problem::from));
     }
     let (stored, has_helm) = (objects.clone(), admin.settings.helm.is_some());
-    let charts = tokio::task::spawn_blocking(move || super::charts::problems(&stored, now.as_second(), has_helm));
+    let charts = coracle_tasks::spawn_blocking(move || super::charts::problems(&stored, now.as_second(), has_helm));
     // The check that follows reports a store that cannot be read.
     problems.extend(charts.await.ok().and_then(Result::ok).unwrap_or_default());
     let own_node = admin.settings.agent.then(|| admin.settings.node.name.clone());
     let workloads =
-        tokio::task::spawn_blocking(move || workloads::problems(&objects, now.as_second(), own_node.as_deref()));
+        coracle_tasks::spawn_blocking(move || workloads::problems(&objects, now.as_second(), own_node.as_deref()));
     problems.extend(match workloads.await {
         Ok(Ok(found)) => found,
         Ok(Err(error)) => vec![problem(format!("the objects of the cluster cannot be read: {error}"), "check the log")],

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use coracle_apimachinery::ordering::Order;
 use coracle_network::announce::floating::{LEASE, Report};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -23,7 +24,7 @@ pub(super) async fn run<F: Future<Output = Option<Report>>>(
     loop {
         let mut round = candidates();
         // A holder that stopped responding would cost another timeout.
-        round.sort_by_key(|id| Some(*id) == failed);
+        round.order_by_key(|id| Some(*id) == failed);
         failed = None;
         for id in round {
             if keep(|| renew(id)).await {

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
+use coracle_apimachinery::ordering::Gather;
 use coracle_common::problem::Problem;
 use coracle_network::announce::floating::{FloatingAddress, Report};
 use coracle_raft::MemberState;
@@ -32,7 +33,7 @@ pub async fn collect(addresses: &ApiAddresses, cluster: &Cluster) -> (Vec<ApiAdd
     let views = join_all(addresses.0.iter().map(|(ip, local)| inspect(cluster, &members, *ip, local))).await;
     let mut problems: Vec<Problem> = views.iter().filter_map(|view| problem(view, members.len())).collect();
     let ports: BTreeSet<u16> =
-        members.iter().filter_map(|member| member.address.parse::<SocketAddr>().ok()).map(|at| at.port()).collect();
+        members.iter().filter_map(|member| member.address.parse::<SocketAddr>().ok()).map(|at| at.port()).gather();
     if !views.is_empty() && ports.len() > 1 {
         problems.push(Problem {
             what: format!("the port of the API address changes with its holder: the servers listen on {ports:?}"),

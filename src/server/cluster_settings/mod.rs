@@ -167,7 +167,7 @@ pub async fn reconcile(cluster: &Cluster, settings: &Settings) -> anyhow::Result
     };
     let is_current = wanted == *cluster.agreement;
     let (copy, data_dir) = (LocalCopy { cluster: wanted, named: named.texts() }, settings.data_dir.clone());
-    tokio::task::spawn_blocking(move || copy.write(&data_dir)).await?.context("save the cluster's settings")?;
+    coracle_tasks::spawn_blocking(move || copy.write(&data_dir)).await?.context("save the cluster's settings")?;
     if is_current {
         for (what, remedy) in without_effect(settings) {
             tracing::warn!(setting = what, remedy, "a setting has no effect");

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use coracle_apimachinery::ordering::Gather;
+
 use super::values::default_dns;
 use crate::join::agreement::Agreement;
 
@@ -153,7 +155,7 @@ impl Named {
 
     /// The named values by flag.
     pub fn texts(&self) -> BTreeMap<String, String> {
-        self.settings.iter().map(|setting| (setting.flag().to_owned(), setting.text(&self.values))).collect()
+        self.settings.iter().map(|setting| (setting.flag().to_owned(), setting.text(&self.values))).gather()
     }
 }
 

@@ -44,7 +44,7 @@ pub async fn prepare(data_dir: &Path, wanted: Option<&KmsEndpoint>) -> anyhow::R
     let mut retry = Backoff::new(RETRY_DELAY.0, RETRY_DELAY.1);
     loop {
         let (path, wanted) = (data_dir.join(CLUSTER_KEY), wanted.cloned());
-        match tokio::task::spawn_blocking(move || convert(&path, wanted)).await? {
+        match coracle_tasks::spawn_blocking(move || convert(&path, wanted)).await? {
             Err(error @ PkiError::Kms { .. }) => tracing::warn!(%error, "waiting for the KMS plug-in"),
             result => return Ok(result?),
         }
@@ -78,7 +78,7 @@ pub async fn follow(key: Arc<ClusterKey>, findings: Findings) {
     while let Some(wrapped) = key.wrapped() {
         tokio::time::sleep(POLL_INTERVAL).await;
         let key = key.clone();
-        let Ok(result) = tokio::task::spawn_blocking(move || rewrap(&key, &wrapped.socket)).await else { continue };
+        let Ok(result) = coracle_tasks::spawn_blocking(move || rewrap(&key, &wrapped.socket)).await else { continue };
         let remedy = "repair the KMS plug-in before this server restarts: it cannot start without it";
         findings.set("kms", result.err().map(|error| Finding::new(explain(&error), remedy)));
     }

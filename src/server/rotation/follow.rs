@@ -40,7 +40,7 @@ pub async fn run(admin: Admin, shutdown: CancellationToken) {
 async fn take_over(admin: &Admin) -> bool {
     let (work, cluster) = (admin.clone(), &admin.cluster);
     // Files: a disk that hangs must not hold up a worker.
-    let taken = tokio::task::spawn_blocking(move || now(&work)).await;
+    let taken = coracle_tasks::spawn_blocking(move || now(&work)).await;
     let finding = match &taken {
         Ok(Err(PkiError::WrongClusterKey(_)) | Ok(())) | Err(_) => None,
         Ok(Err(error)) => Some(Finding::new(

@@ -191,7 +191,7 @@ fn ephemeral(new: &Value, old: &Value) -> ErrorList {
         errors.push(FieldError::forbidden("spec.ephemeralContainers", why));
     }
     if now.len() > list(old, "/spec/ephemeralContainers").len() {
-        let past = serde::Deserialize::deserialize(new).ok().and_then(|pod| past_limit(&pod));
+        let past = coracle_apimachinery::json::from_value(new).ok().and_then(|pod| past_limit(&pod));
         errors.extend(past.map(|why| FieldError::forbidden("spec.ephemeralContainers", why)));
     }
     errors

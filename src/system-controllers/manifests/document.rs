@@ -5,6 +5,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
+use coracle_apimachinery::ordering::Order;
 use coracle_schema::text::{self, Error};
 use coracle_schema::yaml::{self, Content, Node};
 use serde_json::Value;
@@ -108,7 +109,7 @@ pub fn parse(text: &str) -> Result<Vec<(usize, Value)>, Error> {
     for document in yaml::documents(text)? {
         collect(&document, None, &mut objects)?;
     }
-    objects.sort_by_key(|(_, object)| match object["kind"].as_str() {
+    objects.order_by_key(|(_, object)| match object["kind"].as_str() {
         Some("Namespace") => 0,
         Some("CustomResourceDefinition") => 1,
         _ => 2,

@@ -109,7 +109,7 @@ impl Manifests {
 
     async fn step(&mut self, folder: &Path) {
         let root = folder.to_owned();
-        let files = match tokio::task::spawn_blocking(move || document::list(&root)).await {
+        let files = match coracle_tasks::spawn_blocking(move || document::list(&root)).await {
             Ok(files) => files,
             Err(error) => return tracing::warn!(%error, folder = %folder.display(), "reading the manifests failed"),
         };
@@ -149,7 +149,7 @@ impl Manifests {
     /// of a kind that they define.
     async fn apply(&self, name: &str, path: &Path, source: &Source) -> anyhow::Result<Vec<ObjectRef>> {
         let text = source.clone()?;
-        let objects = tokio::task::spawn_blocking(move || parse(&text)).await??;
+        let objects = coracle_tasks::spawn_blocking(move || parse(&text)).await??;
         let places: Vec<_> = objects.iter().map(|(_, object)| self.locate(object)).collect();
         let refs: Vec<ObjectRef> = places.iter().flatten().cloned().collect();
         // Written first, so that nothing is forgotten if this process ends half-way.

@@ -172,7 +172,7 @@ fn open_locked(path: &Path) -> io::Result<Flock<File>> {
 }
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
-    tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| Err(io::Error::other(error)))
+    coracle_tasks::spawn_blocking(work).await.unwrap_or_else(|error| Err(io::Error::other(error)))
 }
 
 fn io_error(source: io::Error) -> RegistryError {

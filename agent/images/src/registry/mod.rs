@@ -165,7 +165,7 @@ impl Registries {
         let provided = self.node_credentials(image).await;
         let (registries, image, pod) = (self.clone(), image.clone(), pod.to_vec());
         // Certificates are read from files.
-        tokio::task::spawn_blocking(move || registries.prepare(&image, &pod, &provided))
+        coracle_tasks::spawn_blocking(move || registries.prepare(&image, &pod, &provided))
             .await
             .unwrap_or_else(|error| Err(error.to_string()))
             .map_err(RegistryError::Config)

@@ -10,6 +10,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use coracle_apimachinery::duration::parse_unsigned;
+use coracle_apimachinery::ordering::Gather;
 use coracle_schema::{text, yaml};
 use serde::Deserialize;
 use serde_json::json;
@@ -95,7 +96,7 @@ impl Providers {
     pub fn load(config: &Path, folder: &Path) -> Result<Self, String> {
         let Ok(entries) = fs::read_dir(config) else { return Self::load_file(config, folder) };
         let is_config = |path: &PathBuf| path.is_file() && text::has_extension(path, &["json", "yaml", "yml"]);
-        let files: BTreeSet<PathBuf> = entries.flatten().map(|entry| entry.path()).filter(is_config).collect();
+        let files: BTreeSet<PathBuf> = entries.flatten().map(|entry| entry.path()).filter(is_config).gather();
         if files.is_empty() {
             return Err(format!("{}: the directory has no *.json, *.yaml or *.yml", config.display()));
         }

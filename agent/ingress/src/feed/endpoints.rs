@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 use coracle_apimachinery::client::watch::Event;
+use coracle_apimachinery::ordering::Gather;
 use coracle_network::Protocol;
 use coracle_network::proxy::model::{Endpoint, Slice};
 use coracle_routes::table::Name;
@@ -72,7 +73,7 @@ impl Endpoints {
         }
         let limit = (ADDRESSES_MAX / by_port.len().max(1)).max(1);
         let usable = by_port.iter().map(|(name, slices)| (*name, usable(slices, limit)));
-        let ports: BTreeMap<_, _> = usable.filter(|(_, addresses)| !addresses.is_empty()).collect();
+        let ports: BTreeMap<_, _> = usable.filter(|(_, addresses)| !addresses.is_empty()).gather();
         let json = serde_json::to_string(&ports).ok().filter(|_| !ports.is_empty())?;
         Some(format!("+ {} {json}\n", key(ENDPOINTS, service)).into())
     }
@@ -85,7 +86,7 @@ fn usable(slices: &[(&Slice, u16)], limit: usize) -> BTreeSet<SocketAddr> {
         [false, true].into_iter().map(move |is_ipv6| {
             let all = slices.iter().flat_map(|(slice, port)| slice.endpoints.iter().map(move |one| (one, *port)));
             let chosen = all.filter(|(one, _)| is_usable(one) && one.ip.is_ipv6() == is_ipv6);
-            chosen.map(|(one, port)| SocketAddr::new(one.ip, port)).take(limit).collect::<BTreeSet<_>>()
+            chosen.map(|(one, port)| SocketAddr::new(one.ip, port)).take(limit).gather::<BTreeSet<_>>()
         })
     });
     found.into_iter().find(|addresses| !addresses.is_empty()).unwrap_or_default()

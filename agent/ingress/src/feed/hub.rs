@@ -9,6 +9,7 @@ use coracle_apimachinery::body::{Body, BoxError};
 use coracle_apimachinery::client::Client;
 use coracle_apimachinery::client::resource::ENDPOINT_SLICES;
 use coracle_apimachinery::client::watch::{Target, Watcher};
+use coracle_apimachinery::ordering::Gather;
 use coracle_common::findings::{Finding, Findings};
 use coracle_ingress_state::Source;
 use coracle_routes::table::Name;
@@ -69,7 +70,7 @@ impl Hub {
         let running = slot.upgrade().unwrap_or_else(|| {
             let (shared, findings) = (Arc::new(Shared::new()), self.findings.clone());
             let arguments = (self.client.clone(), shared.clone(), findings.clone());
-            let task = tokio::spawn(
+            let task = coracle_tasks::spawn(
                 Task::IngressFeed.owned().run(arguments, |(client, shared, findings)| run(client, shared, findings)),
             );
             Arc::new(Running { shared, findings, _task: AbortOnDropHandle::new(task) })
@@ -164,7 +165,7 @@ async fn run(client: Client, shared: Arc<Shared>, findings: Findings) {
     source.changed().await;
     let mut has_objects = true;
     // Lines of a run that failed, which the first commit replaces.
-    let mut stale: BTreeSet<String> = shared.lines.lock().keys().cloned().collect();
+    let mut stale: BTreeSet<String> = shared.lines.lock().keys().cloned().gather();
     loop {
         let mut changes = Vec::new();
         if has_objects {

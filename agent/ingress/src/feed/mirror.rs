@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use coracle_apimachinery::ordering::Gather;
 use coracle_routes::Objects;
 use coracle_routes::table::Target;
 
@@ -77,7 +78,7 @@ impl Mirror {
 
     /// Decodes all objects.
     pub(crate) fn objects(&self) -> Objects {
-        let kinds: BTreeMap<String, _> = kinds().map(|kind| (resource(kind), kind)).collect();
+        let kinds: BTreeMap<String, _> = kinds().map(|kind| (resource(kind), kind)).gather();
         let mut objects = Objects::default();
         for (key, json) in &self.entries {
             if let Some(kind) = key.split_once(' ').and_then(|(resource, _)| kinds.get(resource))

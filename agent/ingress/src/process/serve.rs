@@ -140,7 +140,7 @@ impl Process {
             Message::Metrics => {
                 if let Some(Ok(mut reader)) = sockets.pop().map(stream) {
                     let text = self.proxy.metrics();
-                    tokio::spawn(async move { reader.write_all(text.as_bytes()).await });
+                    coracle_tasks::spawn(async move { reader.write_all(text.as_bytes()).await });
                 }
             }
             Message::Drain => self.drain(),

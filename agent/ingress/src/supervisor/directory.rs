@@ -80,7 +80,7 @@ impl Directory {
         let generation = existing.into_iter().chain(recorded.map(|(number, _)| number)).max().unwrap_or(0) + 1;
         let started = async {
             let directory = self.clone();
-            let prepare = tokio::task::spawn_blocking(move || directory.prepare(generation, settings, memory));
+            let prepare = coracle_tasks::spawn_blocking(move || directory.prepare(generation, settings, memory));
             let (launch, listener) = prepare.await??;
             let mut command = tokio::process::Command::new(OWN_BINARY);
             command.arg0(PROGRAM).arg(serde_json::to_string(&launch)?).env_clear().kill_on_drop(true);
@@ -127,7 +127,7 @@ impl Directory {
     /// Kills what is left of a process and removes its cgroup and socket. Returns whether it had exceeded its memory limit.
     pub(super) async fn remove(&self, generation: u64) -> bool {
         let (cgroup, socket) = (self.cgroup(generation), self.socket(generation));
-        let remove = tokio::task::spawn_blocking(move || {
+        let remove = coracle_tasks::spawn_blocking(move || {
             let cgroups = Hierarchy::detect()?;
             let was_too_large = cgroups.oom_kills(&cgroup) > 0;
             cgroups.kill(&cgroup, KILL_TIMEOUT);

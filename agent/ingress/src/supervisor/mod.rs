@@ -25,6 +25,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use coracle_apimachinery::client::{Backoff, Client};
+use coracle_apimachinery::ordering::Gather;
 use coracle_common::findings::{Finding, Findings};
 use coracle_common::instance::Instance;
 use coracle_network::Network;
@@ -156,7 +157,7 @@ impl Supervisor {
             };
             let adopted =
                 sockets.into_iter().filter_map(|(port, sockets)| self.ports.adopt(port, sockets).then_some(port));
-            let adopted: BTreeSet<u16> = adopted.collect();
+            let adopted: BTreeSet<u16> = adopted.gather();
             match &recorded {
                 Some((current, fingerprint)) if *current == generation => {
                     self.is_up_to_date = *fingerprint == directory::fingerprint(&self.settings());

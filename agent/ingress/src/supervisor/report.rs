@@ -66,7 +66,7 @@ pub(super) async fn publish(
 
 /// As with the API's port, opening it is the administrator's decision. Whether it is open cannot be seen from this machine.
 pub(super) fn log_firewall(port: u16) {
-    tokio::task::spawn_blocking(move || {
+    coracle_tasks::spawn_blocking(move || {
         if let Some(commands) = Firewalls::detect().open_port(port, "tcp") {
             tracing::info!(
                 "this machine's firewall may block ingress port {port}/tcp; unless it is open, run {commands}"

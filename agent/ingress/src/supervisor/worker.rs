@@ -87,7 +87,7 @@ impl Worker {
         };
         let ((commands, queue), (sender, events)) = (mpsc::unbounded_channel(), mpsc::channel(2));
         let directory = directory.clone();
-        let task = tokio::spawn(async move {
+        let task = coracle_tasks::spawn(async move {
             let attended = Task::IngressProxy.contain_future(&"link", Box::pin(attend(link, queue, &sender)));
             let mut reason = attended.await.unwrap_or("lost the link to its agent");
             if directory.remove(generation).await {
@@ -96,7 +96,7 @@ impl Worker {
             let _ = sender.send(Event::Ended(reason.to_owned())).await;
         });
         let arguments = (config.client.clone(), commands.clone(), config.findings.clone());
-        let relay = tokio::spawn(
+        let relay = coracle_tasks::spawn(
             Task::IngressRelay.owned().run(arguments, |(client, commands, findings)| relay(client, commands, findings)),
         );
         let (task, _relay) = (AbortOnDropHandle::new(task), AbortOnDropHandle::new(relay));

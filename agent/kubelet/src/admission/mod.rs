@@ -23,6 +23,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use coracle_apimachinery::ordering::{Gather, Order};
 use coracle_apimachinery::resource::{self, PodResources, ResourceList, is_extended};
 use coracle_apimachinery::selector::{Labels, node::admits_node};
 use coracle_apimachinery::taint::find_untolerated;
@@ -155,7 +156,7 @@ pub(crate) fn amount(list: &ResourceList, name: &str) -> i128 {
 /// What a pod takes of each resource, overhead included, in the unit of [`amount`].
 fn requests(pod: &Pod) -> BTreeMap<String, i128> {
     let list = PodResources::from_spec(containers::spec(pod)).with_defaults().requests();
-    list.keys().map(|name| (name.clone(), amount(&list, name))).chain([("pods".to_owned(), 1)]).collect()
+    list.keys().map(|name| (name.clone(), amount(&list, name))).chain([("pods".to_owned(), 1)]).gather()
 }
 
 /// What a pod takes of one resource.
@@ -192,7 +193,7 @@ pub(crate) fn shortages(pod: &Pod, others: &[&Pod], allocatable: &ResourceList) 
         Shortage { capacity: amount(allocatable, &resource), resource, requested, used }
     });
     let mut short: Vec<_> = all.filter(|one| one.requested + one.used > one.capacity).collect();
-    short.sort_by_key(|one| BASIC.iter().position(|name| *name == one.resource).unwrap_or(BASIC.len()));
+    short.order_by_key(|one| BASIC.iter().position(|name| *name == one.resource).unwrap_or(BASIC.len()));
     short
 }
 

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coracle_apimachinery::client::Client;
+use coracle_apimachinery::ordering::Order;
 use coracle_common::pod::containers;
 use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::{Node, Pod};
@@ -71,7 +72,7 @@ impl Queue {
         self.request = None;
         let mut ready: Vec<_> =
             self.pods.extract_if(.., |_, (arrival, _)| *arrival <= last).map(|(_, pod)| pod).collect();
-        ready.sort_by_key(|(arrival, pod)| (pod.metadata.creation_timestamp.clone(), *arrival));
+        ready.order_by_key(|(arrival, pod)| (pod.metadata.creation_timestamp.clone(), *arrival));
         (node, ready.into_iter().map(|(_, pod)| pod).collect())
     }
 }

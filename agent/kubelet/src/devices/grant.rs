@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use coracle_apimachinery::ordering::Gather;
 use coracle_runtime::root_plan::clean;
 use coracle_runtime::{ContainerConfig, Device, Mount, cdi};
 use serde::{Deserialize, Serialize};
@@ -119,7 +120,7 @@ impl Candidates {
 
     /// `count` devices. Ids in `preferred` that are not free are ignored, as upstream.
     pub fn choose(self, count: usize, preferred: &[String]) -> Vec<String> {
-        let preferred: BTreeSet<_> = preferred.iter().collect();
+        let preferred: BTreeSet<_> = preferred.iter().gather();
         let (first, last): (Vec<_>, Vec<_>) = self.free.into_iter().partition(|id| preferred.contains(id));
         self.held.into_iter().chain(first).chain(last).take(count).collect()
     }

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
+use coracle_apimachinery::ordering::Gather;
 use coracle_apimachinery::resource::is_extended;
 
 use super::Devices;
@@ -79,7 +80,7 @@ impl Devices {
             let distinct = paths.iter().filter(|path| identity(path).is_some_and(|identity| seen.insert(identity)));
             let unit = Unit { is_healthy: true, numa_nodes: Vec::new() };
             let found: BTreeMap<_, _> =
-                distinct.filter_map(|path| Some((path.to_str()?.to_owned(), unit.clone()))).collect();
+                distinct.filter_map(|path| Some((path.to_str()?.to_owned(), unit.clone()))).gather();
             if let Some(resource) =
                 self.0.state.lock().resources.get_mut(name).filter(|resource| resource.devices != found)
             {

@@ -83,7 +83,7 @@ pub(super) async fn register(
     context.devices.install(name, &plugin)?;
     tracing::info!(resource = name, endpoint, "device plug-in registered");
     let task = Task::Devices.until(&plugin.replaced).about(name).may_return();
-    tokio::spawn(
+    coracle_tasks::spawn(
         task.run((context.clone(), name.clone(), plugin), |(context, name, plugin)| follow(context, name, plugin)),
     );
     Ok(())

@@ -99,7 +99,7 @@ impl EvictionManager {
             observations.extend(ceiling.and_then(|ceiling| Some((Signal::PodsMemory, ceiling.observe()?))));
             observations
         };
-        tokio::task::spawn_blocking(read).await.unwrap_or_default()
+        coracle_tasks::spawn_blocking(read).await.unwrap_or_default()
     }
 
     fn active(&self) -> Vec<Published> {

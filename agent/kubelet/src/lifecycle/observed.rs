@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::time::SystemTime;
 
+use coracle_apimachinery::ordering::Order;
 use coracle_common::pod::containers;
 use coracle_runtime::{ContainerState, ContainerStatus, PodSandboxState, PodSandboxStatus};
 use k8s_openapi::api::core::v1::Pod;
@@ -22,9 +23,9 @@ pub struct Observed {
 impl Observed {
     /// Sorts what the runtime listed.
     pub fn new(mut sandboxes: Vec<PodSandboxStatus>, mut containers: Vec<ContainerStatus>) -> Self {
-        sandboxes.sort_by_key(|s| std::cmp::Reverse((s.metadata.attempt, s.created_at)));
+        sandboxes.order_by_key(|s| std::cmp::Reverse((s.metadata.attempt, s.created_at)));
         // The attempt comes first: a machine without a battery boots with its clock behind.
-        containers.sort_by_key(|c| std::cmp::Reverse((c.metadata.attempt, c.created_at)));
+        containers.order_by_key(|c| std::cmp::Reverse((c.metadata.attempt, c.created_at)));
         Self { sandboxes, containers }
     }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_apimachinery::ordering::Gather;
 use coracle_common::pod::containers::{self, ContainerKind};
 use coracle_host::events::EventType;
 use coracle_runtime::{PodSandboxState, RuntimeError};
@@ -133,7 +134,7 @@ fn before(pod: &Pod, name: &str, running: &BTreeSet<String>) -> BTreeSet<String>
     }
     let later_sidecars = all[at + 1..].iter().filter(|found| found.kind == ContainerKind::Sidecar);
     let main = all.iter().filter(|found| found.kind == ContainerKind::Regular);
-    later_sidecars.chain(main).map(|found| found.container.name.clone()).filter(|name| running.contains(name)).collect()
+    later_sidecars.chain(main).map(|found| found.container.name.clone()).filter(|name| running.contains(name)).gather()
 }
 
 struct StopOrder<'a> {

@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use coracle_apimachinery::client::watch::{Event, Target, Watcher};
 use coracle_apimachinery::client::{Backoff, Client};
+use coracle_apimachinery::ordering::Gather;
 use coracle_common::pod::containers;
 use coracle_host::tree;
 use coracle_runtime::PodSandboxFilter;
@@ -330,7 +331,7 @@ impl Manager {
         };
         for (_, mirror) in self.mirrors.extract_if(.., |_, mirror| is_orphan(mirror)) {
             let (api, shutdown) = (self.context.api.clone(), self.shutdown.clone());
-            self.tasks.spawn(async move {
+            self.tasks.spawn(coracle_tasks::boxed(async move {
                 let mut retry = Backoff::new(MIRROR_RETRY.0, MIRROR_RETRY.1);
                 while let Err(error) = mirror::remove(&api, &mirror).await {
                     tracing::warn!(%error, pod = containers::describe(&mirror), "failed to remove a mirror pod");
@@ -339,7 +340,7 @@ impl Manager {
                         () = shutdown.cancelled() => return,
                     }
                 }
-            });
+            }));
         }
     }
 
@@ -384,10 +385,10 @@ impl Manager {
         set_aside::announce(&self.context, &handle.wanted.borrow().pod);
         let span = pod_span::new(&handle.wanted.borrow().pod);
         let run = set_aside::drive(&handle.wanted.borrow().pod, worker.run(admission)).instrument(span);
-        self.tasks.spawn(async move {
+        self.tasks.spawn(coracle_tasks::boxed(async move {
             run.await;
             let _ = finished.send(name);
-        });
+        }));
         self.workers.insert(uid, handle);
     }
 
@@ -417,9 +418,9 @@ impl Manager {
         let copies: BTreeMap<String, Pod> = files::load_durable(&self.context.volumes.pods_dir)
             .into_iter()
             .map(|pod| (containers::uid(&pod).to_owned(), pod))
-            .collect();
+            .gather();
         let sandboxes = self.context.runtime.list_pod_sandboxes(&PodSandboxFilter::default()).await.unwrap_or_default();
-        let queued: BTreeSet<String> = self.queue.uids().cloned().collect();
+        let queued: BTreeSet<String> = self.queue.uids().cloned().gather();
         for sandbox in sandboxes {
             let uid = &sandbox.metadata.uid;
             if self.workers.contains_key(uid) || queued.contains(uid) {
@@ -429,11 +430,11 @@ impl Manager {
                 Some(pod) => self.start(uid.clone(), Wanted { removed: true, ..Wanted::new(pod.clone()) }),
                 None => {
                     let (runtime, id) = (self.context.runtime.clone(), sandbox.id.clone());
-                    self.tasks.spawn(async move {
+                    self.tasks.spawn(coracle_tasks::boxed(async move {
                         if let Err(error) = runtime.remove_pod_sandbox(&id).await {
                             tracing::warn!(%error, sandbox = id, "failed to remove an orphaned sandbox");
                         }
-                    });
+                    }));
                 }
             }
         }
@@ -445,18 +446,18 @@ impl Manager {
                 self.start(uid, Wanted { removed: true, ..Wanted::new(pod) });
             }
         }
-        let keep: BTreeSet<String> = self.workers.keys().cloned().chain(queued).collect();
+        let keep: BTreeSet<String> = self.workers.keys().cloned().chain(queued).gather();
         let folders = [&self.context.volumes.pods_dir, &self.context.volumes.memory_dir];
         let entries = folders.into_iter().filter_map(|folder| std::fs::read_dir(folder).ok()).flatten().flatten();
-        let left: BTreeSet<String> = entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
+        let left: BTreeSet<String> = entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).gather();
         let left: Vec<String> = left.difference(&keep).cloned().collect();
         let (context, shutdown) = (self.context.clone(), self.shutdown.clone());
-        self.tasks.spawn(async move {
+        self.tasks.spawn(coracle_tasks::boxed(async move {
             tokio::select! {
                 () = remove_folders(context, left) => {}
                 () = shutdown.cancelled() => {}
             }
-        });
+        }));
     }
 }
 
@@ -468,7 +469,7 @@ async fn remove_folders(context: Arc<Context>, uids: Vec<String>) {
         let result = match context.volumes.tear_down(&uid).await {
             Ok(()) => {
                 let remove = move || pod_logs::remove_all(&folder).and_then(|()| tree::remove(&folder));
-                tokio::task::spawn_blocking(remove).await.unwrap_or(Ok(()))
+                coracle_tasks::spawn_blocking(remove).await.unwrap_or(Ok(()))
             }
             Err(error) => Err(std::io::Error::other(error)),
         };
@@ -482,7 +483,7 @@ async fn remove_folders(context: Arc<Context>, uids: Vec<String>) {
 
 /// A pod of the API. That it comes from a file is for this node to say: such pods are never evicted.
 fn read_pod(json: &[u8]) -> serde_json::Result<Pod> {
-    let mut pod: Pod = serde_json::from_slice(json)?;
+    let mut pod: Pod = coracle_apimachinery::json::from_slice(json)?;
     // No node reads them, and they are half of a pod in memory and on disk.
     pod.metadata.managed_fields = None;
     if let Some(source) = pod.metadata.annotations.as_mut().and_then(|all| all.get_mut(containers::SOURCE)) {
@@ -499,7 +500,7 @@ fn follow(client: &Client, node: &str) -> (mpsc::Receiver<Event>, AbortOnDropHan
         let mut watcher = Watcher::new(client, target);
         while sender.send(watcher.next().await).await.is_ok() {}
     });
-    (receiver, AbortOnDropHandle::new(tokio::spawn(task)))
+    (receiver, AbortOnDropHandle::new(coracle_tasks::spawn(task)))
 }
 
 #[cfg(test)]

@@ -159,7 +159,7 @@ fn load(path: &Path, node_name: &str) -> Result<(Pod, bool), text::Error> {
     spec.enable_service_links.get_or_insert(true);
     let taint = serde_json::json!({"operator": "Exists", "effect": "NoExecute"});
     let tolerations = spec.tolerations.get_or_insert_default();
-    tolerations.extend(serde_json::from_value(taint).ok());
+    tolerations.extend(coracle_apimachinery::json::from_value(&taint).ok());
     Ok((pod, has_more))
 }
 

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_apimachinery::ordering::Gather;
 use coracle_apimachinery::volume::claim_name;
 use coracle_common::findings::Finding;
 use coracle_common::pod::containers;
@@ -25,7 +26,7 @@ const SHOWN: usize = 5;
 pub async fn of_claims(context: &Context, pod: &Pod) -> Vec<(String, Usage)> {
     let volumes = containers::spec(pod).volumes.iter().flatten();
     let claims: BTreeMap<String, String> =
-        volumes.filter_map(|volume| Some((volume.name.clone(), claim_name(pod, volume)?))).collect();
+        volumes.filter_map(|volume| Some((volume.name.clone(), claim_name(pod, volume)?))).gather();
     if claims.is_empty() {
         return Vec::new();
     }

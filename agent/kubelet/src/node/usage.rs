@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use coracle_apimachinery::ordering::Gather;
 use coracle_runtime::labels;
 use coracle_runtime::{PodSandboxFilter, PodSandboxStats};
 use k8s_openapi::jiff::Timestamp;
@@ -105,7 +106,7 @@ impl Usage {
         let window = last.node.at.duration_since(earlier.node.at).ok()?;
         let (time, window) = (rfc3339(last.node.at), format!("{:.3}s", window.as_secs_f64()));
         let known: BTreeMap<&String, &Counters> =
-            earlier.pods.iter().flat_map(|pod| &pod.containers).map(|(id, (_, counters))| (id, counters)).collect();
+            earlier.pods.iter().flat_map(|pod| &pod.containers).map(|(id, (_, counters))| (id, counters)).gather();
         let pods = last.pods.iter().filter_map(|pod| {
             let containers = pod.containers.iter().map(|(id, (name, counters))| {
                 let usage = counters.since(known.get(id)?)?;

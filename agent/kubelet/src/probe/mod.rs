@@ -108,7 +108,7 @@ impl Probes {
             };
             let supervisor = coracle_tasks::Task::Probe.observing(&stop).about(&set_aside::key(&task.pod)).may_return();
             let probe = supervisor.run_with((task, stop.clone()), |(task, stop)| Box::pin(task.run(stop)));
-            tokio::spawn(probe.in_current_span());
+            coracle_tasks::spawn(probe.in_current_span());
             self.tasks.insert(key, stop.drop_guard());
         }
     }

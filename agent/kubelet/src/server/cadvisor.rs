@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use coracle_apimachinery::metrics::{MEDIA_TYPE, Text};
+use coracle_apimachinery::ordering::Gather;
 use coracle_runtime::block_io::{DeviceIo, device_name};
 use coracle_runtime::labels;
 use coracle_runtime::{CgroupStats, NetworkInterfaceUsage, PodSandboxFilter, PodSandboxStats};
@@ -122,7 +123,7 @@ pub async fn metrics(context: &Context, statuses: &PodStatuses) -> Result<Respon
         .flat_map(|(uid, found)| {
             images(&found.pod, &found.status).map(move |(name, image)| (format!("{uid}/{name}"), image))
         })
-        .collect();
+        .gather();
     let mut text = Text::default();
     machine(&mut text);
     let rows = rows(&pods, &images);
@@ -186,7 +187,7 @@ fn images(pod: &Pod, status: &PodStatus) -> impl Iterator<Item = (String, String
     let wanted = spec.map(|one| (one.name.clone(), one.image.clone().unwrap_or_default()));
     let running = status.container_statuses.iter().chain(&status.init_container_statuses).flatten();
     let running = running.map(|one| (one.name.clone(), one.image.clone()));
-    let images: BTreeMap<String, String> = wanted.chain(running).filter(|(_, image)| !image.is_empty()).collect();
+    let images: BTreeMap<String, String> = wanted.chain(running).filter(|(_, image)| !image.is_empty()).gather();
     images.into_iter()
 }
 

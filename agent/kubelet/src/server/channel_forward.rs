@@ -28,7 +28,7 @@ pub async fn forward(context: &Context, socket: Socket, protocol: Protocol, sand
         match context.streams.port_forward(sandbox, *port).await {
             Ok(stream) => {
                 let (reader, writer) = stream.into_inner();
-                tokio::spawn(pump(reader, data, frames.clone()));
+                coracle_tasks::spawn(pump(reader, data, frames.clone()));
                 writers.push(Some(writer));
             }
             Err(error) => {

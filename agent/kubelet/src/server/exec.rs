@@ -87,7 +87,7 @@ pub fn answer(
         return stream_exec::answer(request, asked, session);
     }
     let (response, protocol, socket) = channel::upgrade(request)?;
-    tokio::spawn(async move {
+    coracle_tasks::spawn(async move {
         match socket.await {
             Ok(socket) => over_websocket(socket, protocol, session).await,
             Err(error) => tracing::debug!(%error, "failed to upgrade an exec connection"),

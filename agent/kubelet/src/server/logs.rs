@@ -90,7 +90,7 @@ pub async fn answer(
     let reader = reader.map_err(|error| Refusal(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
     let (sender, receiver) = mpsc::channel(AHEAD);
     let stream = Stream { runtime: context.runtime.clone(), id, path, events, sender, left: options.limit };
-    tokio::spawn(stream.run(reader, options.wanted, options.follow));
+    coracle_tasks::spawn(stream.run(reader, options.wanted, options.follow));
     let frames = futures::stream::unfold(receiver, |mut receiver| async move {
         receiver.recv().await.map(|chunk| (chunk, receiver))
     });

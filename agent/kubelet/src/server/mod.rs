@@ -186,7 +186,7 @@ impl NodeService {
 
     async fn probe_network(&self) -> Result<Response<Body>, Refusal> {
         let agent_dir = self.context.config.agent_dir();
-        let failures = tokio::task::spawn_blocking(move || diagnosis::run(&agent_dir, std::process::id())).await;
+        let failures = coracle_tasks::spawn_blocking(move || diagnosis::run(&agent_dir, std::process::id())).await;
         let failures = failures.map_err(|error| Refusal(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
         Ok(answer(StatusCode::OK, "application/json", json!(failures).to_string()))
     }

@@ -57,7 +57,7 @@ pub async fn answer(
     }
     if websocket::offers(request.headers()).contains(&TUNNELLED) {
         let (response, socket) = channel::accept(request, Some(TUNNELLED))?;
-        tokio::spawn(async move {
+        coracle_tasks::spawn(async move {
             match socket.await {
                 Ok(socket) => tunnel(socket, target).await,
                 Err(error) => tracing::debug!(%error, "failed to upgrade a port-forward connection"),
@@ -87,7 +87,7 @@ async fn bytes(mut request: Request<Incoming>, query: &Query, target: &Target) -
     let connection = target.server.port_forward(&target.sandbox, port).await;
     let mut connection = connection.map_err(|error| Refusal(StatusCode::BAD_GATEWAY, error.to_string()))?;
     let upgraded = hyper::upgrade::on(&mut request);
-    tokio::spawn(async move {
+    coracle_tasks::spawn(async move {
         let Ok(upgraded) = upgraded.await else { return };
         if let Err(error) = tokio::io::copy_bidirectional(&mut TokioIo::new(upgraded), &mut connection).await {
             tracing::debug!(%error, "connection to a pod port closed");
@@ -99,7 +99,7 @@ async fn bytes(mut request: Request<Incoming>, query: &Query, target: &Target) -
 /// SPDY on the bare connection.
 fn streams(request: Request<Incoming>, target: Target) -> Result<Response<Body>, Refusal> {
     let (response, _, connection) = spdy::upgrade(request, &[STREAMS])?;
-    tokio::spawn(async move {
+    coracle_tasks::spawn(async move {
         if let Some(connection) = connection.await {
             stream_forward::forward(connection, target).await;
         }
@@ -158,7 +158,7 @@ fn channels(
         return Err(Refusal::bad_request("query parameter \"port\" is required"));
     }
     let (response, protocol, socket) = channel::upgrade(request)?;
-    tokio::spawn(async move {
+    coracle_tasks::spawn(async move {
         if let Ok(socket) = socket.await {
             channel_forward::forward(&context, socket, protocol, &target.sandbox, &ports).await;
         }

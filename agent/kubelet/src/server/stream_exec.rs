@@ -39,7 +39,7 @@ pub(super) fn answer(request: Request<Incoming>, asked: Wanted, session: Session
         ("resize", resizes),
     ];
     let expected = types.into_iter().filter_map(|(name, is_asked)| is_asked.then_some(name)).collect();
-    tokio::spawn(async move {
+    coracle_tasks::spawn(async move {
         let Some(connection) = connection.await else { return };
         let (sender, opened) = mpsc::channel(1);
         let work = async {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use coracle_apimachinery::ordering::Gather;
 use coracle_common::pod::containers;
 use coracle_runtime::root_plan::clean;
 use coracle_volumes::Mounted;
@@ -20,7 +21,7 @@ pub fn mount_points(pod: &Pod, container: &Container, mounted: &BTreeMap<String,
         })
     };
     let mounts: BTreeMap<PathBuf, _> =
-        container.volume_mounts.iter().flatten().map(|mount| (clean(&mount.mount_path).into(), mount)).collect();
+        container.volume_mounts.iter().flatten().map(|mount| (clean(&mount.mount_path).into(), mount)).gather();
     let point = |path: &Path| {
         let (place, outer) = path.ancestors().skip(1).find_map(|above| mounts.get_key_value(above))?;
         let is_whole =

@@ -6,6 +6,7 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use coracle_apimachinery::ordering::Gather;
 use coracle_common::instance::Instance;
 use coracle_common::pod::containers::{self, ContainerKind};
 use coracle_runtime::cgroup::Hierarchy;
@@ -80,6 +81,6 @@ fn stop_pod(pod: &Pod, left: &[&LeftContainer], cgroups: &Hierarchy, agent_dir: 
             scope.spawn(move || container.stop(cgroups, agent_dir, deadline));
         }
     });
-    let sidecars: BTreeMap<usize, &LeftContainer> = left.iter().filter_map(|one| Some((place(one)?, *one))).collect();
+    let sidecars: BTreeMap<usize, &LeftContainer> = left.iter().filter_map(|one| Some((place(one)?, *one))).gather();
     sidecars.values().rev().for_each(|sidecar| sidecar.stop(cgroups, agent_dir, deadline));
 }

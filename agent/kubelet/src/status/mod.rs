@@ -13,6 +13,7 @@ pub mod report;
 
 use std::net::IpAddr;
 
+use coracle_apimachinery::ordering::Order;
 use coracle_common::pod::containers::{self, ContainerKind};
 use coracle_runtime::qos;
 use k8s_openapi::api::core::v1::{ContainerStatus as ApiStatus, HostIP, Pod, PodIP, PodStatus};
@@ -87,7 +88,7 @@ fn container_statuses(input: &Input<'_>, status: &mut PodStatus) {
         let chosen = chosen.map(|found| (found.kind, found.container.as_ref()));
         let mut list = container_status::statuses(&source, chosen, old.as_deref().unwrap_or_default());
         if !init {
-            list.sort_by(|a, b| a.name.cmp(&b.name));
+            list.order_by(|a, b| a.name.cmp(&b.name));
         }
         (!list.is_empty()).then_some(list)
     };

@@ -73,7 +73,8 @@ impl Worker {
     ) {
         let pod = self.wanted.borrow().pod.clone();
         let (key, work) = (set_aside::key(&pod), Box::pin(set_aside::drive(&pod, work)));
-        let task = tokio::spawn(async move { Task::PodOperation.contain_future(&key, work).await }.in_current_span());
+        let task =
+            coracle_tasks::spawn(async move { Task::PodOperation.contain_future(&key, work).await }.in_current_span());
         let action = async move { task.await.ok().flatten().unwrap_or((None, died)) };
         self.action = Some((Box::pin(action), cancel));
     }

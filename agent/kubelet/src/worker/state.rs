@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use coracle_apimachinery::client::{ApiError, Backoff};
+use coracle_apimachinery::ordering::Gather;
 use coracle_common::pod::containers;
 use coracle_host::events::EventType;
 use coracle_runtime::ContainerState;
@@ -462,7 +463,7 @@ impl PodState {
     /// Starts, restarts and kills containers as the plan says.
     fn keep(&mut self, facts: &Facts, actions: &mut Vec<Action>) {
         self.not_before.retain(|_, at| *at > facts.instant);
-        let held: BTreeSet<String> = self.not_before.keys().cloned().collect();
+        let held: BTreeSet<String> = self.not_before.keys().cloned().gather();
         let plan = plan::plan(&plan::Input {
             pod: &self.pod,
             observed: &self.observed,

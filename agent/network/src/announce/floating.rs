@@ -76,13 +76,16 @@ impl FloatingAddress {
         let (requests, received) = mpsc::channel(BACKLOG);
         let task = Task::Announcer.owned().about("API address");
         // A new worker has no lease, and takes the address at the next renewal.
-        tokio::spawn(task.run_with((instance_id, ip, listen, received), |(instance_id, ip, listen, received)| {
-            let (instance_id, ip) = (instance_id.clone(), *ip);
-            let links = Links { ip, listen: *listen, changed: None, last: None };
-            let (responder, state) = (Responder::default(), State::Idle);
-            let worker = Worker { instance_id, ip, links, responder, state, redirect: None, deadline: None };
-            Box::pin(worker.run(received))
-        }));
+        coracle_tasks::spawn(task.run_with(
+            (instance_id, ip, listen, received),
+            |(instance_id, ip, listen, received)| {
+                let (instance_id, ip) = (instance_id.clone(), *ip);
+                let links = Links { ip, listen: *listen, changed: None, last: None };
+                let (responder, state) = (Responder::default(), State::Idle);
+                let worker = Worker { instance_id, ip, links, responder, state, redirect: None, deadline: None };
+                Box::pin(worker.run(received))
+            },
+        ));
         Self { requests }
     }
 

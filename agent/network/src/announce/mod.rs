@@ -65,7 +65,7 @@ impl Announcer {
     pub fn start(node_ips: watch::Receiver<Vec<IpAddr>>, shutdown: CancellationToken) -> Self {
         let (orders, received) = mpsc::channel(BACKLOG);
         let task = Task::Announcer.until(&shutdown).may_return();
-        tokio::spawn(task.run_with((node_ips, received), |(node_ips, received)| {
+        coracle_tasks::spawn(task.run_with((node_ips, received), |(node_ips, received)| {
             let worker = Worker { node_ips: node_ips.clone(), responder: Responder::default(), confirmed: None };
             Box::pin(worker.run(received))
         }));

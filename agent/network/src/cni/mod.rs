@@ -326,7 +326,7 @@ impl Cni {
         let _shared = self.operations.read().await;
         if record.state == State::Interrupted {
             let id = record.id.clone();
-            let _ = tokio::task::spawn_blocking(move || exec::await_orphans(&id)).await;
+            let _ = coracle_tasks::spawn_blocking(move || exec::await_orphans(&id)).await;
         }
         if std::mem::replace(&mut record.state, State::Released) != State::Released {
             // A full disk must not keep pods from ending.

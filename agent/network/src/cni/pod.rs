@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use coracle_apimachinery::ordering::Order;
 use coracle_apimachinery::quantity::Quantity;
 use ipnet::IpNet;
 use serde::Deserialize;
@@ -115,7 +116,7 @@ pub fn addresses(result: &Value, is_ipv6_primary: bool) -> Result<Vec<IpAddr>, C
         };
         ips.push(ip.ok_or_else(invalid)?);
     }
-    ips.sort_by_key(|ip| ip.is_ipv6() != is_ipv6_primary);
+    ips.order_by_key(|ip| ip.is_ipv6() != is_ipv6_primary);
     ips.dedup_by_key(|ip| ip.is_ipv6());
     if ips.is_empty() { Err(CallError::Invalid(format!("it has no address for {POD_LINK}"))) } else { Ok(ips) }
 }

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use coracle_apimachinery::ordering::Order;
 use coracle_common::dns::wire;
 use hickory_proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::{DNSClass, Name, RecordType};
@@ -189,7 +190,7 @@ impl Resolution {
         if self.shuffle && answers.len() > 1 {
             // Clients that take the first address share the load. glibc needs each alias before what it leads to.
             let is_address = |code| matches!(code, RecordType::A | RecordType::AAAA);
-            answers.sort_by_key(|record| is_address(record.record_type()));
+            answers.order_by_key(|record| is_address(record.record_type()));
             let first = answers.partition_point(|record| !is_address(record.record_type()));
             answers[first..].shuffle(&mut rand::rng());
         }

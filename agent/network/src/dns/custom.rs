@@ -50,13 +50,13 @@ impl Custom {
             Event::Synced | Event::Deleted(_) => self.set(BTreeMap::new()),
             Event::Applied(object) => {
                 self.unseen = false;
-                let parsed = serde_json::from_slice::<ConfigMap>(&object.json);
+                let parsed = coracle_apimachinery::json::from_slice::<ConfigMap>(&object.json);
                 let parsed = parsed.inspect_err(|error| tracing::warn!(%error, "cannot read coredns-custom")).ok()?;
                 let config = self.set(parsed.data.unwrap_or_default());
                 // Also when nothing changed: the first version may have come from disk while no server was reachable.
                 if let Some(client) = self.client.as_ref().filter(|_| !self.problems.is_empty()) {
                     let events = self.problems.iter().map(|message| warning(&object, message)).collect();
-                    tokio::spawn(create(client.clone(), events));
+                    coracle_tasks::spawn(create(client.clone(), events));
                 }
                 config
             }

@@ -8,6 +8,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
+use coracle_apimachinery::ordering::Gather;
+
 /// `namespace/name`.
 pub type Key = (String, String);
 
@@ -362,7 +364,7 @@ impl Index {
         match kind {
             _ if servers.is_empty() => Answer::NoName,
             Kind::Srv => weighted(servers),
-            _ => addresses(&Vec::from_iter(servers.into_values().flat_map(|it| it.1).collect::<BTreeSet<_>>()), kind),
+            _ => addresses(&Vec::from_iter(servers.into_values().flat_map(|it| it.1).gather::<BTreeSet<_>>()), kind),
         }
     }
 
@@ -371,7 +373,7 @@ impl Index {
         if service.ips.is_empty() {
             return self.endpoint_servers(key, None, wanted);
         }
-        let ports: BTreeSet<u16> = service.ports.iter().filter(|port| wanted(port)).map(|port| port.port).collect();
+        let ports: BTreeSet<u16> = service.ports.iter().filter(|port| wanted(port)).map(|port| port.port).gather();
         let target =
             (!ports.is_empty()).then(|| (self.service_name(key), (ports, service.ips.iter().copied().collect())));
         target.into_iter().collect()
@@ -406,7 +408,7 @@ fn addresses(ips: &[IpAddr], kind: Kind) -> Answer {
 }
 
 fn distinct_addresses<'a>(ips: impl Iterator<Item = &'a IpAddr>, kind: Kind) -> Answer {
-    let ips: BTreeSet<IpAddr> = ips.filter(|ip| kind.wants(**ip)).take(MAX_RECORDS).copied().collect();
+    let ips: BTreeSet<IpAddr> = ips.filter(|ip| kind.wants(**ip)).take(MAX_RECORDS).copied().gather();
     addresses(&Vec::from_iter(ips), kind)
 }
 

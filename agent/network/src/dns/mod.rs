@@ -161,21 +161,24 @@ pub(crate) fn start(
     let (progress, loaded) = watch::channel(updater.loaded(&recalled));
     let task = Task::DnsIndex.until(shutdown).may_return();
     // A restart skips the event that caused it, so that one object does not stop the updates of all names.
-    tokio::spawn(task.run_with((events, updater, progress, recalled), |(events, updater, progress, recalled)| {
-        Box::pin(async move {
-            while let Some((source, event)) = events.recv().await {
-                let is_synced = matches!(event, Event::Synced);
-                updater.take(source, event);
-                if is_synced {
-                    progress.send_replace(updater.loaded(recalled));
+    coracle_tasks::spawn(task.run_with(
+        (events, updater, progress, recalled),
+        |(events, updater, progress, recalled)| {
+            Box::pin(async move {
+                while let Some((source, event)) = events.recv().await {
+                    let is_synced = matches!(event, Event::Synced);
+                    updater.take(source, event);
+                    if is_synced {
+                        progress.send_replace(updater.loaded(recalled));
+                    }
                 }
-            }
-        })
-    }));
+            })
+        },
+    ));
     let ((sender, standby), stopped) = (mpsc::channel(1), CancellationToken::new());
     let (ports, shutdown, guard) = (ports.to_vec(), shutdown.clone(), stopped.clone().drop_guard());
     let succession = Succession { settings, ports, shared, loaded, standby, recorded, findings, shutdown };
-    tokio::spawn(async move {
+    coracle_tasks::spawn(async move {
         Critical::DnsHandover.run(Box::pin(succession.run())).await;
         drop(guard);
     });

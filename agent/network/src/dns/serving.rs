@@ -126,7 +126,7 @@ impl Serving {
         };
         tracing::warn!(transport = if tcp { "tcp" } else { "udp" }, %address, %error, "cannot serve DNS; retrying");
         let (Some(task), sockets) = (self.task(), self.sockets.clone()) else { return };
-        tokio::spawn(task.stop.clone().run_until_cancelled_owned(async move {
+        coracle_tasks::spawn(task.stop.clone().run_until_cancelled_owned(async move {
             loop {
                 tokio::time::sleep(RETRY_DELAY).await;
                 if let Ok(socket) = Socket::bind(address, tcp).await {
@@ -150,7 +150,7 @@ impl Serving {
                 let Ok(stream) = TcpStream::from_std(stream.into()) else { return };
                 // The other responder had the same limit, so twice the limit bounds those without a permit.
                 let permit = task.connections.clone().try_acquire_owned().ok();
-                tokio::spawn(task.connection(stream, received, permit));
+                coracle_tasks::spawn(task.connection(stream, received, permit));
             }
         }
     }
@@ -173,7 +173,7 @@ impl Task {
     fn serve(self, socket: Socket, sockets: &watch::Sender<Vec<Socket>>) {
         sockets.send_modify(|sockets| sockets.push(socket.clone()));
         let supervisor = coracle_tasks::Task::DnsListener.until(&self.stop);
-        tokio::spawn(supervisor.run((self, socket), |(task, socket)| async move {
+        coracle_tasks::spawn(supervisor.run((self, socket), |(task, socket)| async move {
             let mut logged = false;
             loop {
                 let Err(error) = match &socket {
@@ -206,7 +206,7 @@ impl Task {
             Progress::Done(Some(bytes)) => respond(socket, &bytes, peer),
             Progress::Waiting(waiting) => {
                 let (task, socket, query) = (self.clone(), socket.clone(), query.to_vec());
-                tokio::spawn(async move {
+                coracle_tasks::spawn(async move {
                     match (task.stop.run_until_cancelled(task.shared.complete(waiting)).await, socket.local_addr()) {
                         (Some(Some(bytes)), _) => respond(&socket, &bytes, peer),
                         (None, Ok(local)) => drop(task.unfinished.send(Unfinished::Datagram { local, peer, query })),
@@ -221,7 +221,7 @@ impl Task {
         loop {
             let permit = self.connections.clone().acquire_owned().await.map_err(io::Error::other)?;
             let (stream, _) = listener.accept().await?;
-            tokio::spawn(self.clone().connection(stream, Vec::new(), Some(permit)));
+            coracle_tasks::spawn(self.clone().connection(stream, Vec::new(), Some(permit)));
         }
     }
 

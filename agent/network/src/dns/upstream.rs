@@ -147,7 +147,7 @@ impl Server {
             return;
         }
         let server = self.clone();
-        tokio::spawn(async move {
+        coracle_tasks::spawn(async move {
             let mut query = Message::query();
             query.add_query(Query::query(Name::root(), RecordType::NS));
             query.metadata.recursion_desired = true;

@@ -109,7 +109,7 @@ impl Network {
 /// A call of plug-ins goes on when its caller is cancelled, so that the next call for the pod does not run beside it.
 async fn uninterrupted<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> Result<T, NetworkError> {
     let failed = |error| NetworkError::Kernel { step: "run CNI plug-ins".into(), source: std::io::Error::other(error) };
-    tokio::spawn(Box::pin(work)).await.map_err(failed)
+    coracle_tasks::spawn(Box::pin(work)).await.map_err(failed)
 }
 
 /// Has bridges pass their packets to netfilter, as k3s does. Flannel does not start without the module.

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use coracle_apimachinery::ordering::Gather;
 use ipnet::IpNet;
 
 use super::super::attach::RP_FILTER;
@@ -194,7 +195,7 @@ impl Kernel {
     /// Adds the requests that leave a link with just these addresses.
     fn set_addresses(&mut self, batch: &mut Batch, index: u32, wanted: &BTreeSet<IpAddr>) -> Result<(), NetlinkError> {
         let all = self.socket.addresses()?;
-        let found: BTreeSet<IpAddr> = all.iter().filter(|(on, _)| *on == index).map(|(_, ip)| *ip).collect();
+        let found: BTreeSet<IpAddr> = all.iter().filter(|(on, _)| *on == index).map(|(_, ip)| *ip).gather();
         found.difference(wanted).for_each(|ip| batch.delete_address(index, IpNet::from(*ip)));
         wanted.difference(&found).for_each(|ip| batch.add_address(index, IpNet::from(*ip), SCOPE_UNIVERSE));
         Ok(())
@@ -202,8 +203,8 @@ impl Kernel {
 
     /// Addresses, neighbours and forwarding entries of a link.
     fn entries(&mut self, index: u32, wanted: &Link, outcome: &mut Outcome) -> Result<(), NetlinkError> {
-        let neighbours: BTreeMap<_, _> = self.socket.neighbours(index)?.into_iter().collect();
-        let forwarding: BTreeSet<_> = self.socket.forwarding(index)?.into_iter().collect();
+        let neighbours: BTreeMap<_, _> = self.socket.neighbours(index)?.into_iter().gather();
+        let forwarding: BTreeSet<_> = self.socket.forwarding(index)?.into_iter().gather();
         let mut batch = Batch::new();
         self.set_addresses(&mut batch, index, &wanted.addresses)?;
         for (ip, _) in neighbours.iter().filter(|(ip, _)| !wanted.neighbours.contains_key(*ip)) {
@@ -223,7 +224,7 @@ impl Kernel {
 
     fn routes(&mut self, wanted: &[Route], outcome: &mut Outcome) -> Result<(), NetlinkError> {
         let found = self.socket.own_routes()?;
-        let wanted: BTreeMap<IpNet, &Route> = wanted.iter().map(|route| (route.to, route)).collect();
+        let wanted: BTreeMap<IpNet, &Route> = wanted.iter().map(|route| (route.to, route)).gather();
         let mut missing = wanted.clone();
         let mut batch = Batch::new();
         // What is in the way of another goes first.

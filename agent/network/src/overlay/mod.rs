@@ -103,7 +103,7 @@ pub(crate) async fn launch(
     if let Some(keeper) = keeper {
         let task = Task::Overlay.until(shutdown).about("WireGuard keys").may_return();
         let state = (keeper, client.clone(), overlay.informer());
-        tokio::spawn(task.run_with(state, |(keeper, client, overlay)| Box::pin(keeper.run(client, overlay))));
+        coracle_tasks::spawn(task.run_with(state, |(keeper, client, overlay)| Box::pin(keeper.run(client, overlay))));
     }
     Ok(overlay)
 }

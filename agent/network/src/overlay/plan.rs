@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use coracle_apimachinery::ordering::Gather;
 use coracle_common::overlay::{OverlayBackend, VXLAN_PORT};
 use ipnet::IpNet;
 
@@ -209,7 +210,7 @@ fn own_links(own: &Own, ranges: &[IpNet]) -> BTreeMap<Underlay, Link> {
         let link = Link { vxlan, addresses, neighbours: BTreeMap::new(), forwarding: BTreeMap::new() };
         Some((underlay, link))
     };
-    Underlay::ALL.into_iter().filter_map(link).collect()
+    Underlay::ALL.into_iter().filter_map(link).gather()
 }
 
 fn through_link(out: &mut Desired, own: &Own, peer: &Node, range: IpNet) {
@@ -290,7 +291,7 @@ impl Desired {
             let mtu = self.links.get(underlay)?.vxlan.mtu;
             Some(Peer { node: node.name.clone(), machine, overlay: *overlay, mtu })
         };
-        nodes.values().flat_map(|node| node.pod_cidrs.iter().filter_map(move |range| peer(node, range))).collect()
+        nodes.values().flat_map(|node| node.pod_cidrs.iter().filter_map(move |range| peer(node, range))).gather()
     }
 }
 

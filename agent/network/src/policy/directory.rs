@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use coracle_apimachinery::ordering::Gather;
 use coracle_apimachinery::selector::Labels;
 
 use super::model::{Group, Pod, Query};
@@ -145,7 +146,7 @@ impl Pods {
                 self.candidates(&|name| scope.contains(name, labels(name)), &|pod| !pod.ports.is_empty())
             }
         };
-        candidates.into_iter().flat_map(|ip| members_of(&self.owners(ip), query)).collect()
+        candidates.into_iter().flat_map(|ip| members_of(&self.owners(ip), query)).gather()
     }
 }
 
@@ -241,12 +242,12 @@ impl Directory {
 
     /// The pods that the API has reported.
     pub fn pod_keys(&self) -> BTreeSet<Key> {
-        self.pods.reported.keys().map(|key| Key::clone(key)).collect()
+        self.pods.reported.keys().map(|key| Key::clone(key)).gather()
     }
 
     /// The namespaces that the API has reported.
     pub fn namespace_keys(&self) -> BTreeSet<Key> {
-        self.pods.namespaces.keys().map(|name| Key { namespace: String::new(), name: name.clone() }).collect()
+        self.pods.namespaces.keys().map(|name| Key { namespace: String::new(), name: name.clone() }).gather()
     }
 
     /// Adds, changes or (`None`) removes a namespace.

@@ -87,7 +87,7 @@ impl Enforcer {
         let (progress, reached) = watch::channel(0);
         let api = Some((client.clone(), reached));
         let state = (client, self.worker.clone(), progress, self.relist.subscribe());
-        tokio::spawn(Task::PolicyWatch.until(&shutdown).run(
+        coracle_tasks::spawn(Task::PolicyWatch.until(&shutdown).run(
             state,
             |(client, worker, progress, mut relist)| async move {
                 loop {

@@ -5,6 +5,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use coracle_apimachinery::ordering::Order;
+
 use super::base::{self, of_family};
 use super::by_address;
 use super::directory::{Directory, Inherited, LocalPod};
@@ -45,7 +47,7 @@ pub fn plan(
         super::proxies::add_chains(&mut planner.ruleset, config, directory.own_proxy());
     }
     let mut pods: Vec<&LocalPod> = directory.local().collect();
-    pods.sort_unstable_by_key(|pod| &pod.key);
+    pods.order_by_key(|pod| &pod.key);
     let mut over_budget = BTreeSet::new();
     for pods in pods.chunk_by(|a, b| a.key.namespace == b.key.namespace) {
         let first = Key { namespace: pods[0].key.namespace.clone(), name: String::new() };

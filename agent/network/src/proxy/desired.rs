@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use coracle_apimachinery::ordering::Gather;
 use sha2::{Digest, Sha256};
 
 use super::super::Protocol;
@@ -114,7 +115,7 @@ pub fn frontends(service: &Service, port: &ServicePort, families: &[Family]) -> 
     }
     if let Some(node_port) = port.node_port {
         // Node ports answer in the families that the Service has.
-        let own: BTreeSet<Family> = service.cluster_ips.iter().map(|ip| Family::of(*ip)).collect();
+        let own: BTreeSet<Family> = service.cluster_ips.iter().map(|ip| Family::of(*ip)).gather();
         own.into_iter().for_each(|family| add(FrontendAddress::Node(family), node_port));
     }
     found
@@ -141,7 +142,7 @@ fn usable(endpoints: &[(&Endpoint, u16)], reach: EndpointScope<'_>) -> Vec<(IpAd
             .iter()
             .filter(|(endpoint, _)| wanted(endpoint) && (endpoint.local || matches!(reach, EndpointScope::Cluster(_))))
             .map(|(endpoint, port)| (endpoint.ip, *port))
-            .collect();
+            .gather();
         found.into_iter().collect::<Vec<_>>()
     };
     let ready = pick(&|endpoint| endpoint.ready && hinted.gives(endpoint));
@@ -203,11 +204,11 @@ pub struct Endpoints<'a> {
 impl<'a> Endpoints<'a> {
     /// Takes time linear in the size of the objects.
     pub fn new(service: &'a Service, slices: impl Iterator<Item = &'a Slice>) -> Self {
-        let ports: BTreeSet<(&str, Protocol)> = service.ports.iter().map(|port| (&*port.name, port.protocol)).collect();
+        let ports: BTreeSet<(&str, Protocol)> = service.ports.iter().map(|port| (&*port.name, port.protocol)).gather();
         let mut found =
             Self { by_port: BTreeMap::new(), slices: Vec::new(), scanned: SCANNED_MAX / ports.len().max(1) };
         for slice in slices {
-            let families: BTreeSet<Family> = slice.endpoints.iter().map(|endpoint| Family::of(endpoint.ip)).collect();
+            let families: BTreeSet<Family> = slice.endpoints.iter().map(|endpoint| Family::of(endpoint.ip)).gather();
             let mut own = slice.ports.iter().filter(|port| ports.contains(&(&*port.name, port.protocol))).peekable();
             found.slices.extend(own.peek().map(|_| slice));
             for (port, family) in own.flat_map(|port| families.iter().map(move |family| (port, *family))) {

@@ -30,7 +30,7 @@ pub async fn serve(mut health: watch::Receiver<Health>) {
         for port in ports {
             listeners.entry(port).or_insert_with(|| {
                 let task = Task::HealthCheckPorts.owned().about(&port.to_string());
-                AbortOnDropHandle::new(tokio::spawn(
+                AbortOnDropHandle::new(coracle_tasks::spawn(
                     task.run((port, health.clone()), |(port, health)| listen(port, health)),
                 ))
             });
@@ -47,7 +47,7 @@ async fn listen(port: u16, health: watch::Receiver<Health>) {
             Ok(listener) => {
                 while let Ok((stream, _)) = listener.accept().await {
                     let state = health.borrow().get(&port).cloned();
-                    tokio::spawn(tokio::time::timeout(RESPONSE_TIMEOUT, answer(stream, state)));
+                    coracle_tasks::spawn(tokio::time::timeout(RESPONSE_TIMEOUT, answer(stream, state)));
                 }
             }
             Err(error) => tracing::warn!(port, %error, "health check port is not available"),

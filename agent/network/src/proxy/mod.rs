@@ -36,6 +36,7 @@ use std::time::{Duration, Instant};
 
 use coracle_apimachinery::client::watch::Event;
 use coracle_apimachinery::error_chain::explain;
+use coracle_apimachinery::ordering::Gather;
 use coracle_common::findings::{Finding, Findings};
 use coracle_host::events::{EventType, Recorder};
 use coracle_tasks::Task;
@@ -152,7 +153,7 @@ pub(crate) fn start(
 
 /// Families that the cluster uses.
 fn families(config: &NetworkConfig) -> Vec<Family> {
-    let used: BTreeSet<Family> = config.service_cidrs.iter().map(|cidr| Family::of(cidr.addr())).collect();
+    let used: BTreeSet<Family> = config.service_cidrs.iter().map(|cidr| Family::of(cidr.addr())).gather();
     used.into_iter().collect()
 }
 

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use coracle_apimachinery::load_balancer::SOURCE_RANGES_ANNOTATION;
+use coracle_apimachinery::ordering::Order;
 use ipnet::IpNet;
 use serde::Deserialize;
 
@@ -232,7 +233,7 @@ impl Service {
         }
         load_balancer_ips.sort_unstable();
         external_ips.extend(&load_balancer_ips);
-        external_ips.sort_unstable_by_key(|ip| (load_balancer_ips.binary_search(ip).is_err(), *ip));
+        external_ips.order_by_key(|ip| (load_balancer_ips.binary_search(ip).is_err(), *ip));
         external_ips.dedup();
         let most = (EXTERNAL_FRONTENDS_MAX / raw.spec.ports.as_ref().map_or(0, Vec::len).max(1)).max(1);
         let ignored_addresses = external_ips.len().saturating_sub(most);

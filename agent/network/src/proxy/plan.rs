@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 
+use coracle_apimachinery::ordering::{Gather, Order};
+
 use super::super::netlink::route::octets;
 use super::super::nft::{ElementData, Family, Transaction};
 use super::super::{HostPort, Protocol};
@@ -138,7 +140,7 @@ impl Plan {
     /// The ports on which external addresses and host ports can collide with something else.
     pub fn exposed_ports(&self) -> BTreeSet<Port> {
         let ports = self.services.values().filter(|one| !one.external_ips.is_empty()).flat_map(|one| &one.ports);
-        ports.map(|port| (port.protocol, port.port)).chain(self.pod_ports()).collect()
+        ports.map(|port| (port.protocol, port.port)).chain(self.pod_ports()).gather()
     }
 
     fn pod_ports(&self) -> impl Iterator<Item = Port> {
@@ -172,7 +174,7 @@ impl Plan {
     /// Host ports of pods on which a process of the host listens.
     pub fn withheld_host_ports(&self) -> BTreeSet<Port> {
         let ports = self.pods.values().flat_map(|pod| &pod.ports);
-        ports.filter(|port| self.is_withheld(port)).map(|port| (port.protocol, port.host_port)).collect()
+        ports.filter(|port| self.is_withheld(port)).map(|port| (port.protocol, port.host_port)).gather()
     }
 
     fn is_withheld(&self, port: &HostPort) -> bool {
@@ -189,7 +191,7 @@ impl Plan {
                 .filter(|endpoint| endpoint.local && endpoint.ready)
                 .map(|endpoint| endpoint.ip)
                 .filter(|ip| self.node.families.contains(&Family::of(*ip)))
-                .collect();
+                .gather();
             (port, (key.clone(), ips.len()))
         });
         health.collect()
@@ -282,9 +284,9 @@ impl Plan {
     /// Renews the claims of changed Services, oldest first, then of those for which that has made room.
     fn settle_claims(&mut self) {
         let mut changed: Vec<Key> = self.before.keys().cloned().collect();
-        changed.sort_by_key(|key| self.services.get(key).map(|service| &service.created));
+        changed.order_by_key(|key| self.services.get(key).map(|service| &service.created));
         let spent: BTreeMap<&str, usize> =
-            changed.iter().map(|key| (&*key.namespace, self.grants.spent(&key.namespace))).collect();
+            changed.iter().map(|key| (&*key.namespace, self.grants.spent(&key.namespace))).gather();
         changed.iter().for_each(|key| self.claim(key));
         for (namespace, before) in spent {
             if self.grants.spent(namespace) < before {
@@ -313,7 +315,7 @@ impl Plan {
         for port in service.ports.iter().filter(|port| port.protocol == Protocol::Udp) {
             for family in &self.node.families {
                 let targets: BTreeSet<_> =
-                    endpoints.targets(port, *family, &self.node, grant.endpoints).into_iter().flatten().collect();
+                    endpoints.targets(port, *family, &self.node, grant.endpoints).into_iter().flatten().gather();
                 for frontend in frontends(service, port, &[*family]) {
                     let dns =
                         matches!(frontend.at, FrontendAddress::Cluster(ip) if self.node.cluster_dns.contains(&ip));
@@ -355,7 +357,7 @@ impl Plan {
     }
 
     fn udp_host_ports(&self) -> BTreeMap<Frontend, (IpAddr, u16)> {
-        self.host_ports().into_iter().filter(|(frontend, _)| frontend.protocol == Protocol::Udp).collect()
+        self.host_ports().into_iter().filter(|(frontend, _)| frontend.protocol == Protocol::Udp).gather()
     }
 
     fn pod_elements(&self) -> BTreeMap<ElementKey, ElementData> {

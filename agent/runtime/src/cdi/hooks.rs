@@ -106,7 +106,7 @@ pub(crate) fn run_in_background(record: &ContainerRecord, pid: Option<i32>, bund
         return;
     }
     let (hooks, state, container) = (record.hooks.clone(), state(&record.id, status, pid, bundle), record.id.clone());
-    tokio::task::spawn_blocking(move || {
+    coracle_tasks::spawn_blocking(move || {
         for error in hooks.chunks(1).filter_map(|one| run(one, stage, &state).err()) {
             tracing::warn!(%error, container, "a hook of a CDI device failed");
         }

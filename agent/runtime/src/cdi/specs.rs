@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use coracle_apimachinery::ordering::Gather;
 use coracle_schema::{text, yaml};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -155,7 +156,7 @@ pub(super) fn resolve(names: &[&str], folders: &[PathBuf]) -> Result<Vec<(PathBu
 fn files(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     let paths = std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
     let specs = paths.filter(|path| text::has_extension(path, &["json", "yaml"]) && path.is_file());
-    specs.take(MAX_FILES).collect::<BTreeSet<_>>().into_iter()
+    specs.take(MAX_FILES).gather::<BTreeSet<_>>().into_iter()
 }
 
 fn read(file: &Path) -> Result<Spec, String> {

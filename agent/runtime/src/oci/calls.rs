@@ -53,7 +53,7 @@ impl OciRuntime {
 /// Reads output that nobody requested, so that its writer does not block.
 fn discard(output: Option<impl tokio::io::AsyncRead + Send + Unpin + 'static>) {
     if let Some(mut output) = output {
-        tokio::spawn(async move { tokio::io::copy(&mut output, &mut tokio::io::sink()).await });
+        coracle_tasks::spawn(async move { tokio::io::copy(&mut output, &mut tokio::io::sink()).await });
     }
 }
 
@@ -112,7 +112,9 @@ impl Execution {
             }
         } else if let Ok(tasks) = tokio::runtime::Handle::try_current() {
             let (runtime, container) = (self.runtime.clone(), self.container.clone());
-            tasks.spawn(async move { runtime.attempt(&["kill", "--pid", &pid.to_string(), &container, "KILL"]).await });
+            tasks.spawn(coracle_tasks::boxed(async move {
+                runtime.attempt(&["kill", "--pid", &pid.to_string(), &container, "KILL"]).await
+            }));
         }
     }
 }

@@ -30,7 +30,7 @@ pub(crate) async fn run(context: &Arc<Context>) {
         let any = !drivers.borrow_and_update().is_empty();
         while tasks.try_join_next().is_some() {}
         for (key, volume) in csi.volumes.borrow().iter().filter(|_| any) {
-            tasks.spawn(maintain(context.clone(), key.clone(), volume.clone()));
+            tasks.spawn(coracle_tasks::boxed(maintain(context.clone(), key.clone(), volume.clone())));
         }
         tokio::select! {
             _ = drivers.changed() => {}

@@ -26,6 +26,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use coracle_apimachinery::ordering::Gather;
 use tokio::sync::watch;
 
 use self::protocol::Driver;
@@ -63,7 +64,7 @@ impl Csi {
     pub fn in_use(&self) -> Vec<String> {
         let volumes = self.volumes.borrow();
         let attached = volumes.values().filter(|volume| volume.needs_attachment());
-        attached.map(|volume| volume.unique_name()).collect::<BTreeSet<_>>().into_iter().collect()
+        attached.map(|volume| volume.unique_name()).gather::<BTreeSet<_>>().into_iter().collect()
     }
 
     /// Changes whenever [`Csi::in_use`] may have.
@@ -73,7 +74,7 @@ impl Csi {
 
     /// The uids of the pods that have CSI volumes.
     pub fn pods(&self) -> BTreeSet<String> {
-        self.volumes.borrow().keys().map(|(uid, _)| uid.clone()).collect()
+        self.volumes.borrow().keys().map(|(uid, _)| uid.clone()).gather()
     }
 
     /// A Node that was deleted and created again gets the drivers' labels and its CSINode again.

@@ -43,7 +43,7 @@ pub async fn set_up(host: &VolumeHost, pod: &Pod, name: &str, volume: Arc<CsiVol
     }
     let guards = (host.lock(uid).lock_owned().await, host.lock(&volume.unique_name()).lock_owned().await);
     let (host, pod) = (host.clone(), pod.clone());
-    let calls = tokio::spawn(async move {
+    let calls = coracle_tasks::spawn(async move {
         let _guards = guards;
         stage_and_publish(&host, &pod, &key, &volume).await
     });

@@ -22,6 +22,7 @@ use std::sync::Arc;
 
 use coracle_apimachinery::client::ApiError;
 use coracle_apimachinery::device_claim::ClaimError;
+use coracle_apimachinery::ordering::Gather;
 use k8s_openapi::api::core::v1::Container;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
@@ -107,7 +108,7 @@ impl Dra {
 
     /// The uids of the pods that hold claims.
     pub fn pods(&self) -> BTreeSet<String> {
-        self.state.lock().pods.keys().cloned().collect()
+        self.state.lock().pods.keys().cloned().gather()
     }
 
     /// The claims and devices that a container of a pod names.
@@ -166,6 +167,6 @@ impl Dra {
 }
 
 fn read<T: DeserializeOwned>(path: &Path) -> Option<T> {
-    let parsed = serde_json::from_slice(&std::fs::read(path).ok()?);
+    let parsed = coracle_apimachinery::json::from_slice(&std::fs::read(path).ok()?);
     parsed.inspect_err(|error| tracing::warn!(%error, ?path, "failed to decode a DRA checkpoint")).ok()
 }

@@ -9,6 +9,7 @@ use std::io;
 use coracle_apimachinery::client::Key;
 use coracle_apimachinery::client::resource::RESOURCE_CLAIMS;
 use coracle_apimachinery::device_claim::{self, PodClaim};
+use coracle_apimachinery::ordering::Gather;
 use coracle_common::files;
 use coracle_common::pod::containers;
 use k8s_openapi::api::core::v1::Pod;
@@ -74,7 +75,7 @@ pub async fn unprepare(host: &VolumeHost, uid: &str) -> Result<(), DraError> {
     let batches = {
         let state = &mut *dra.state.lock();
         let others = state.pods.iter().filter(|(other, _)| *other != uid).flat_map(|(_, held)| held);
-        let shared: BTreeSet<&String> = others.map(|held| &held.claim.uid).collect();
+        let shared: BTreeSet<&String> = others.map(|held| &held.claim.uid).gather();
         let unused: Vec<&Held> = held.iter().filter(|held| !shared.contains(&held.claim.uid)).collect();
         state.prepared.retain(|claim, _| !unused.iter().any(|held| held.claim.uid == *claim));
         by_driver(unused.into_iter())
@@ -111,7 +112,7 @@ async fn fetch(host: &VolumeHost, pod: &Pod, entry: &PodClaim) -> Result<Held, D
 /// In the order of the names, so that pods that share several claims cannot deadlock.
 async fn lock(host: &VolumeHost, held: &[Held]) -> Vec<OwnedMutexGuard<()>> {
     let names: BTreeSet<String> =
-        held.iter().map(|held| format!("ResourceClaim {}/{}", held.claim.namespace, held.claim.name)).collect();
+        held.iter().map(|held| format!("ResourceClaim {}/{}", held.claim.namespace, held.claim.name)).gather();
     let mut guards = Vec::new();
     for name in names {
         guards.push(host.lock(&name).lock_owned().await);

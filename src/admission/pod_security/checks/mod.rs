@@ -6,6 +6,7 @@ mod restricted;
 use super::policy::{Level, LevelVersion};
 use super::{containers, quoted};
 use coracle_apimachinery::json::{items, text};
+use coracle_apimachinery::ordering::Gather;
 use serde_json::Value;
 use std::collections::BTreeSet;
 
@@ -369,7 +370,7 @@ impl<'a> Check<'a> {
     fn seccomp_annotations(&self) -> Found {
         let valid =
             |value: &str| matches!(value, "runtime/default" | "docker/default") || value.starts_with("localhost/");
-        let names: BTreeSet<&str> = containers(self.spec).map(|c| text(c, "name")).collect();
+        let names: BTreeSet<&str> = containers(self.spec).map(|c| text(c, "name")).gather();
         let mine = |key: &str| {
             key == SECCOMP_POD || key.strip_prefix(SECCOMP_CONTAINER).is_some_and(|name| names.contains(name))
         };
@@ -377,7 +378,7 @@ impl<'a> Check<'a> {
             .annotations()
             .filter(|(key, value)| mine(key) && !valid(value))
             .map(|(key, value)| format!("{key}={value:?}"))
-            .collect();
+            .gather();
         if found.is_empty() {
             return None;
         }

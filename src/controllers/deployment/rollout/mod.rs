@@ -15,6 +15,7 @@ use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::time::Duration;
 
+use coracle_apimachinery::ordering::Order;
 use coracle_controller_runtime::EventType;
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentSpec, DeploymentStatus, ReplicaSet, ReplicaSetSpec};
@@ -90,7 +91,7 @@ pub struct Observed<'a> {
 pub fn plan(observed: Observed<'_>) -> Result<Plan, serde_json::Error> {
     let Observed { deployment, owner, mut sets, pods, now } = observed;
     let Some(spec) = deployment.spec.as_ref() else { return Ok(Plan::default()) };
-    sets.sort_by(|a, b| age(a).cmp(&age(b)));
+    sets.order_by(|a, b| age(a).cmp(&age(b)));
     let template = canonical(&spec.template)?;
     let mut current = None;
     for (index, set) in sets.iter().enumerate() {
@@ -410,9 +411,9 @@ impl Rollout<'_> {
         let allowed = if self.wanted() > 0 { self.wanted().saturating_add(self.max_surge()) } else { 0 };
         let add = allowed - sets.iter().map(|(_, set)| replicas(set)).sum::<i32>();
         if add > 0 {
-            sets.sort_by_key(|(_, set)| (Reverse(replicas(set)), Reverse(owned_age(set))));
+            sets.order_by_key(|(_, set)| (Reverse(replicas(set)), Reverse(owned_age(set))));
         } else if add < 0 {
-            sets.sort_by_key(|(_, set)| (Reverse(replicas(set)), owned_age(set)));
+            sets.order_by_key(|(_, set)| (Reverse(replicas(set)), owned_age(set)));
         }
         let mut added = 0;
         let mut sizes: Vec<i32> = Vec::with_capacity(sets.len());
@@ -506,7 +507,7 @@ impl Rollout<'_> {
         let mut sets: Vec<&ReplicaSet> =
             self.old.iter().filter(|set| set.metadata.deletion_timestamp.is_none()).collect();
         let excess = sets.len().saturating_sub(usize::try_from(limit).unwrap_or(0));
-        sets.sort_by_key(|set| revision(set));
+        sets.order_by_key(|set| revision(set));
         for set in sets.into_iter().take(excess) {
             let status = status_of(set);
             let behind = set.metadata.generation > status.observed_generation;

@@ -3,6 +3,8 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
+use coracle_apimachinery::ordering::Order;
+
 use super::{BURST, Failures, JobPod, NewPod, Work};
 
 impl Work<'_> {
@@ -83,7 +85,7 @@ impl Work<'_> {
     /// Pods of one index too many, or beyond the completions, and as many as are too many.
     pub(super) fn to_remove(&self, active: &[&JobPod], excess: usize) -> Vec<String> {
         let mut order: Vec<&&JobPod> = active.iter().collect();
-        order.sort_by_key(|pod| {
+        order.order_by_key(|pod| {
             (pod.phase() == "Running", pod.facts.ready, std::cmp::Reverse(pod.pod.metadata.creation_timestamp.clone()))
         });
         let mut doomed: Vec<String> = Vec::new();

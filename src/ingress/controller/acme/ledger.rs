@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use coracle_apimachinery::ordering::Gather;
 use serde::{Deserialize, Serialize};
 
 use crate::{DAY, HOUR};
@@ -128,7 +129,7 @@ impl Ledger {
     /// Drops what no longer has an effect, and keeps the record within its bounds.
     pub(super) fn prune(&mut self, now: i64, is_wanted: &dyn Fn(&str) -> bool) {
         let recent = self.placed.iter().filter(|order| order.at + ORDER_RETENTION > now);
-        let recent: BTreeSet<&String> = recent.map(|order| &order.names).collect();
+        let recent: BTreeSet<&String> = recent.map(|order| &order.names).gather();
         self.entries.retain(|key, entry| {
             let is_in_progress = entry.order.is_some() && recent.contains(&entry.names);
             is_wanted(key) || is_in_progress || (entry.wait.is_imposed && entry.wait.until > now)

@@ -26,6 +26,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use coracle_apimachinery::client::resource::{CONFIG_MAPS, SECRETS};
 use coracle_apimachinery::client::{ApiError, Backoff, Client};
 use coracle_apimachinery::error_chain::explain;
+use coracle_apimachinery::ordering::{Gather, Order};
 use coracle_apimachinery::time::from_epoch;
 use coracle_common::dns::resolve::Resolver;
 use coracle_controller_runtime::Events;
@@ -182,7 +183,7 @@ impl<'a> Issuer<'a> {
         queue.retain(|(at, _)| *at <= now());
         if !queue.is_empty() {
             // New hosts must not delay renewals.
-            queue.sort_by_key(|(at, need)| (self.renewed(need).is_none(), *at));
+            queue.order_by_key(|(at, need)| (self.renewed(need).is_none(), *at));
             let begin = Instant::now();
             for (_, need) in queue {
                 // An earlier attempt may have reached a limit that applies to this one.
@@ -211,11 +212,11 @@ impl<'a> Issuer<'a> {
     }
 
     fn forget_unneeded(&mut self, needs: &[Need]) {
-        let keys: BTreeSet<String> = needs.iter().map(|need| need.secret.to_string()).collect();
+        let keys: BTreeSet<String> = needs.iter().map(|need| need.secret.to_string()).gather();
         let is_wanted = |key: &str| key == ACCOUNT || keys.contains(key);
         self.ledger.prune(now(), &is_wanted);
         self.faults.entries.retain(|key, _| is_wanted(key));
-        let digests: BTreeSet<&String> = needs.iter().filter_map(|need| Some(&need.current.as_ref()?.digest)).collect();
+        let digests: BTreeSet<&String> = needs.iter().filter_map(|need| Some(&need.current.as_ref()?.digest)).gather();
         self.renewal_info.retain(|digest, _| digests.contains(digest));
         self.replaced.retain(|name, replacement| {
             let old = replacement.previous.as_ref();

@@ -10,6 +10,7 @@ use std::ops::RangeInclusive;
 use coracle_apimachinery::address::parse_ip;
 use coracle_apimachinery::json::{items, text};
 use coracle_apimachinery::load_balancer::AddressPool;
+use coracle_apimachinery::ordering::Gather;
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 
@@ -90,7 +91,7 @@ pub fn wanted_services(objects: &Objects, existing: &BTreeMap<String, Value>, po
         return Vec::new();
     }
     let entries = existing.values().flat_map(|service| items(&service["spec"]["ports"]));
-    let mut used: BTreeSet<u16> = entries.filter_map(|entry| port_number(&entry["targetPort"])).collect();
+    let mut used: BTreeSet<u16> = entries.filter_map(|entry| port_number(&entry["targetPort"])).gather();
     let mut wanted = Vec::new();
     for gateway in spec::gateways(objects).iter().filter(|gateway| gateway.has_own_address && gateway.refusal.is_none())
     {
@@ -99,7 +100,7 @@ pub fn wanted_services(objects: &Objects, existing: &BTreeMap<String, Value>, po
             continue;
         }
         let accepted = gateway.listeners.iter().filter(|listener| listener.refusal.is_none());
-        let numbers: BTreeSet<u16> = accepted.map(|listener| listener.port).collect();
+        let numbers: BTreeSet<u16> = accepted.map(|listener| listener.port).gather();
         let known = existing.get(&service_name(gateway).name);
         let entry = |port: u16| {
             let private = known.and_then(|known| target_port(known, port)).or_else(|| allocate(&mut used))?;

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use coracle_apimachinery::json::items;
+use coracle_apimachinery::ordering::Gather;
 use serde_json::Value;
 
 use super::condition::Fault;
@@ -46,7 +47,7 @@ impl Route<'_> {
 /// The routes of `gateways`, in the order that decides ties: by age, and then by namespace and name.
 pub(super) fn routes<'a>(objects: &'a Objects, gateways: &[Gateway<'a>]) -> Vec<Route<'a>> {
     let positions: BTreeMap<&Name, usize> =
-        gateways.iter().enumerate().map(|(at, gateway)| (gateway.name, at)).collect();
+        gateways.iter().enumerate().map(|(at, gateway)| (gateway.name, at)).gather();
     let mut routes = Vec::new();
     for kind in [Kind::HttpRoute, Kind::GrpcRoute, Kind::TlsRoute] {
         for (name, object) in objects.all(kind) {

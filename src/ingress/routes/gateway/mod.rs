@@ -35,6 +35,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use coracle_apimachinery::json::items;
+use coracle_apimachinery::ordering::Gather;
 
 pub use address::{SERVICE_LABEL, SERVICE_NAMESPACE, wanted_services};
 pub use status::{Serving, merge_status};
@@ -122,7 +123,7 @@ pub(crate) fn claims(objects: &Objects) -> Vec<Claim> {
             let mut shared_with = owners::shared_with(gateway.object);
             shared_with.push(route.origin.name.namespace.clone());
             let shared_with: Arc<[String]> = shared_with.into();
-            let hosts: BTreeSet<_> = parent.attachments.iter().flatten().flat_map(|attached| &attached.hosts).collect();
+            let hosts: BTreeSet<_> = parent.attachments.iter().flatten().flat_map(|attached| &attached.hosts).gather();
             claims.extend(hosts.into_iter().map(|host| Claim {
                 host: host.clone(),
                 namespace: gateway.name.namespace.clone(),

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use coracle_apimachinery::duration;
 use coracle_apimachinery::json::{items, text};
+use coracle_apimachinery::ordering::{Gather, Order};
 use http::StatusCode;
 use serde_json::Value;
 
@@ -164,7 +165,7 @@ impl Compiler<'_, '_, '_> {
             }
         }
         // A redirect ends the request, and the other filters must apply to it too.
-        compiled.sort_by_key(|filter| matches!(filter, Filter::Redirect(_)));
+        compiled.order_by_key(|filter| matches!(filter, Filter::Redirect(_)));
         Ok(compiled)
     }
 
@@ -250,7 +251,7 @@ fn retry(spec: &Value) -> Result<Retry, Fault> {
         u32::try_from(spec["attempts"].as_i64().unwrap_or(1)).ok().filter(|attempts| *attempts <= RETRIES_MAX);
     let attempts = attempts
         .ok_or_else(|| Fault::unsupported(format!("retry.attempts is {}; use 0 to {RETRIES_MAX}", spec["attempts"])))?;
-    let codes: BTreeSet<u16> = items(&spec["codes"]).filter_map(|code| u16::try_from(code.as_u64()?).ok()).collect();
+    let codes: BTreeSet<u16> = items(&spec["codes"]).filter_map(|code| u16::try_from(code.as_u64()?).ok()).gather();
     Ok(Retry {
         attempts,
         codes: codes.into_iter().collect(),

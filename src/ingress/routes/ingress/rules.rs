@@ -7,6 +7,7 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use coracle_apimachinery::ordering::{Gather, Order};
 use http::StatusCode;
 use serde_json::Value;
 
@@ -186,7 +187,7 @@ impl<'a> Compiler<'_, '_, 'a> {
 
     fn drafts(&mut self, settings: &Settings, ports: &[u16]) -> Vec<Draft<'a>> {
         let (ingress, namespace) = (self.ingress, self.ingress.namespace());
-        let usable: BTreeSet<&Host> = self.hosts.iter().collect();
+        let usable: BTreeSet<&Host> = self.hosts.iter().gather();
         let mut drafts = Vec::new();
         for path in ingress.paths.iter().filter(|path| usable.contains(&path.host)) {
             let is_regex_host = ingress.class == "nginx" && self.shared.regex_hosts.contains(&(namespace, &path.host));
@@ -230,7 +231,7 @@ impl<'a> Compiler<'_, '_, 'a> {
             ));
         }
         // A TLS host without a rule still makes a site.
-        let hosts: BTreeSet<&Host> = self.hosts.iter().collect();
+        let hosts: BTreeSet<&Host> = self.hosts.iter().gather();
         let tls_hosts = self.ingress.tls.iter().flat_map(|entry| &entry.hosts).filter(|host| !hosts.contains(host));
         self.builder.reserve(namespace, routes * ports + tls_hosts.count())?;
         *used = total;
@@ -317,7 +318,7 @@ impl<'a> Compiler<'_, '_, 'a> {
                 .push(format!("with {NGINX}ssl-passthrough, only allowlist-source-range can restrict access"));
         }
         let mut candidates: Vec<_> = drafts.iter().zip(routes).filter(|(draft, _)| draft.backend.is_some()).collect();
-        candidates.sort_by_key(|(draft, _)| (&draft.host, draft.path.len()));
+        candidates.order_by_key(|(draft, _)| (&draft.host, draft.path.len()));
         candidates.dedup_by_key(|(draft, _)| draft.host.clone());
         let mut streams = Vec::new();
         for (draft, route) in candidates {

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_apimachinery::json::{items, text};
+use coracle_apimachinery::ordering::Gather;
 use serde_json::Value;
 
 use super::middleware::Middlewares;
@@ -89,7 +90,7 @@ impl<'a> Ingress<'a> {
     }
 
     fn find_references(&self, middlewares: &Middlewares<'_>) -> BTreeSet<(Kind, Name)> {
-        let mut references: BTreeSet<_> = self.tls.iter().map(|entry| (Kind::Secret, entry.secret.clone())).collect();
+        let mut references: BTreeSet<_> = self.tls.iter().map(|entry| (Kind::Secret, entry.secret.clone())).gather();
         let backends = self.paths.iter().map(|path| path.backend).chain(self.default_backend());
         let services = backends.filter_map(|backend| backend["service"]["name"].as_str());
         references.extend(services.map(|service| (Kind::Service, Name::new(self.namespace(), service))));

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::SystemTime;
 
+use coracle_apimachinery::ordering::Gather;
 use serde_json::{Value, json};
 
 use super::{INTERVAL, Reading};
@@ -31,7 +32,7 @@ impl History {
             samples.retain(|sample| second.checked_sub(sample.second).is_some_and(|age| age < SECONDS));
             !samples.is_empty()
         });
-        let known: BTreeMap<_, _> = earlier.iter().flat_map(|all| &all.pods).flat_map(|pod| &pod.containers).collect();
+        let known: BTreeMap<_, _> = earlier.iter().flat_map(|all| &all.pods).flat_map(|pod| &pod.containers).gather();
         for pod in &reading.pods {
             for (id, (name, counters)) in &pod.containers {
                 let cores = known.get(id).and_then(|(_, earlier)| counters.cores_since(earlier));

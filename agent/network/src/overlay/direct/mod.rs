@@ -21,6 +21,7 @@ use std::io;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use coracle_apimachinery::ordering::Gather;
 use coracle_tasks::Task;
 use ipnet::IpNet;
 
@@ -162,7 +163,7 @@ impl Prober {
 
     fn report(&mut self) {
         let direct = self.sessions.iter().filter(|(_, session)| session.is_direct());
-        let direct: BTreeSet<_> = direct.map(|(neighbour, _)| (neighbour.range, neighbour.machine)).collect();
+        let direct: BTreeSet<_> = direct.map(|(neighbour, _)| (neighbour.range, neighbour.machine)).gather();
         if direct == self.reported {
             return;
         }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, SystemTime};
 
+use coracle_apimachinery::ordering::Order;
 use coracle_common::overlay::WIREGUARD_PORT;
 
 use crate::netlink::wireguard::{Change, Device, Peer};
@@ -29,7 +30,7 @@ pub fn plan(own: &Own, nodes: &BTreeMap<String, Node>, device: &Device, now: Sys
     let has_ranges = |peer: &Peer, node: &Node| node.pod_cidrs.iter().any(|range| peer.allowed.contains(range));
     let mut others: Vec<_> = own.peers(nodes).filter_map(|node| Some((node.public_key?, node))).collect();
     // A node that copies a key must not displace its owner.
-    others.sort_by_key(|(key, node)| !device.peers.get(key).is_some_and(|peer| has_ranges(peer, node)));
+    others.order_by_key(|(key, node)| !device.peers.get(key).is_some_and(|peer| has_ranges(peer, node)));
     let (mut plan, mut keys) = (Plan::default(), BTreeSet::new());
     for (key, node) in others {
         if device.public_key == Some(key) || !keys.insert(key) {
