@@ -1,0 +1,106 @@
+//! Unmaps the pages of the binary that only the start needed.
+//!
+//! They stay in the page cache, where the kernel reclaims them before mapped pages, and one that is used again is mapped without I/O.
+
+use std::ops::Range;
+use std::time::Duration;
+
+/// Nodes register and controllers fill their caches within this time.
+const START: Duration = Duration::from_secs(10);
+
+/// Unmaps them once, when the start is over.
+pub async fn release_after_start() {
+    tokio::time::sleep(START).await;
+    coracle_tasks::spawn_blocking(|| {
+        if let Err(error) = release() {
+            tracing::debug!(%error, "failed to unmap the pages of the start");
+        }
+    });
+}
+
+fn release() -> std::io::Result<()> {
+    let smaps = std::fs::read("/proc/self/smaps")?;
+    for range in unmodified(&String::from_utf8_lossy(&smaps), (release as *const ()).addr()) {
+        // SAFETY: the range is a read-only mapping of this program's file without private pages, so each page reads the same
+        // afterwards. The program stays mapped for the life of the process.
+        if unsafe { libc::madvise(range.start as *mut libc::c_void, range.len(), libc::MADV_DONTNEED) } != 0 {
+            return Err(std::io::Error::last_os_error());
+        }
+    }
+    Ok(())
+}
+
+struct Mapping<'a> {
+    range: Range<usize>,
+    /// Device and inode.
+    file: (&'a str, &'a str),
+    is_unmodified: bool,
+}
+
+/// The read-only mappings of the file that is mapped at `address`, except those with private pages: relocations, breakpoints and
+/// unpacked code would be lost.
+fn unmodified(smaps: &str, address: usize) -> Vec<Range<usize>> {
+    let mut mappings: Vec<Mapping<'_>> = Vec::new();
+    for line in smaps.lines() {
+        match (&line.split_whitespace().collect::<Vec<&str>>()[..], mappings.last_mut()) {
+            (&["Anonymous:" | "Swap:", size, _], Some(mapping)) => mapping.is_unmodified &= size == "0",
+            (&[range, rights, _, device, inode, ..], _) => {
+                let is_unmodified = !rights.contains('w') && inode != "0";
+                mappings.extend(parse_range(range).map(|range| Mapping {
+                    range,
+                    file: (device, inode),
+                    is_unmodified,
+                }));
+            }
+            _ => {}
+        }
+    }
+    let file = mappings.iter().find(|mapping| mapping.range.contains(&address)).map(|mapping| mapping.file);
+    mappings.into_iter().filter(|it| it.is_unmodified && Some(it.file) == file).map(|it| it.range).collect()
+}
+
+fn parse_range(text: &str) -> Option<Range<usize>> {
+    let (start, end) = text.split_once('-')?;
+    Some(usize::from_str_radix(start, 16).ok()?..usize::from_str_radix(end, 16).ok()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_unmodified_mappings_of_the_program_are_selected() {
+        let rows = [
+            ("r--p", 7, 0, 0),
+            ("r-xp", 7, 0, 0),
+            ("r--p", 7, 4, 0),
+            ("r--p", 7, 0, 4),
+            ("rw-p", 7, 0, 0),
+            ("r--p", 8, 0, 0),
+            ("r-xp", 0, 0, 0),
+        ];
+        let mut smaps = String::new();
+        for (n, (rights, inode, private, swapped)) in rows.iter().enumerate() {
+            smaps += &format!("{n}000-{}000 {rights} 00000000 fe:00 {inode} /a b (deleted)\n", n + 1);
+            smaps += &format!("Anonymous: {private} kB\nSwap: {swapped} kB\nVmFlags: rd ex mr mw me\n");
+        }
+        assert_eq!(unmodified(&smaps, 0x1800), [0..0x1000, 0x1000..0x2000]);
+        assert!(unmodified(&smaps, 0x6800).is_empty());
+    }
+
+    #[test]
+    fn released_pages_are_unmapped_and_read_the_same() {
+        use std::os::unix::fs::FileExt;
+        // The middle is farther from other data than the kernel maps around a fault, even with huge pages.
+        static DATA: [u8; 5 << 20] = [7; 5 << 20];
+        let middle = &DATA[DATA.len() / 2];
+        let page = nix::unistd::sysconf(nix::unistd::SysconfVar::PAGE_SIZE).unwrap().unwrap() as u64;
+        assert_eq!(*std::hint::black_box(middle), 7);
+        release().unwrap();
+        let mut entry = [0; 8];
+        let offset = std::ptr::from_ref(middle).addr() as u64 / page * 8;
+        std::fs::File::open("/proc/self/pagemap").unwrap().read_exact_at(&mut entry, offset).unwrap();
+        assert_eq!(u64::from_ne_bytes(entry) >> 63, 0, "the page is present");
+        assert_eq!(*std::hint::black_box(middle), 7);
+    }
+}
