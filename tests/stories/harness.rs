@@ -164,7 +164,8 @@ impl Drop for Host {
 pub struct Server {
     pub host: Host,
     pub dir: tempfile::TempDir,
-    flags: Vec<String>,
+    /// For the next start.
+    pub flags: Vec<String>,
     child: Option<Child>,
 }
 

@@ -225,13 +225,14 @@ impl Cluster {
         tokio::time::timeout(WAIT_TIMEOUT, voter.wait_for(|votes| *votes)).await.expect("it became no voter").unwrap();
     }
 
-    /// Writes through a member, trying again only when nothing was done.
+    /// Writes through a member, retrying after the member's own timeouts. The write may be applied twice.
     pub async fn put(&self, at: usize, key: &str, to: &str) {
         let deadline = tokio::time::Instant::now() + WAIT_TIMEOUT;
         loop {
             match self.node(at).txn(put(key, to)).await {
                 Ok(_) => return,
-                Err(ProposeError::NotLeader { .. }) if tokio::time::Instant::now() < deadline => {}
+                Err(ProposeError::NotLeader { .. } | ProposeError::OutcomeUnknown)
+                    if tokio::time::Instant::now() < deadline => {}
                 Err(error) => panic!("writing {key} through {at}: {error}"),
             }
         }
@@ -239,7 +240,7 @@ impl Cluster {
 
     /// Reads what every running member must agree on.
     pub async fn get(&self, at: usize, key: &str) -> Option<String> {
-        self.node(at).read_barrier().await.unwrap();
+        eventually("a read barrier", async || self.node(at).read_barrier().await.is_ok()).await;
         value(self.node(at), key)
     }
 

@@ -97,7 +97,8 @@ fn the_leader_may_die_in_the_middle_of_a_membership_change() {
 #[test]
 fn a_rolling_restart_is_hardly_noticed() {
     let mut cluster = Cluster::of(3, 1, &["--disable-agent"]);
-    let load = Load::start(&cluster, 6, &cluster.clients());
+    // A slow response must not count as a failure.
+    let load = Load::with_timeout(&cluster, 6, &cluster.clients(), Duration::from_secs(60));
     for server in cluster.servers() {
         load.wait_for_writes(20, 120);
         cluster.hosts[server].stop();

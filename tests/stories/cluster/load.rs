@@ -41,11 +41,16 @@ impl Load {
     /// Starts clients; each begins at another server and turns to the next when one fails it.
     /// `at` are the hosts that they run on, in turn.
     pub fn start(cluster: &Cluster, count: usize, at: &[usize]) -> Load {
+        Load::with_timeout(cluster, count, at, Duration::from_secs(3))
+    }
+
+    /// As [`Load::start`], with another timeout for each request.
+    pub fn with_timeout(cluster: &Cluster, count: usize, at: &[usize], timeout: Duration) -> Load {
         let shared = Arc::new(Shared::default());
         *shared.servers.lock().unwrap() = cluster.servers().iter().map(|s| cluster.hosts[*s].api()).collect();
         let credential = cluster.credential();
         let clients = (0..count).map(|n| {
-            let worker = Worker::new(n, credential.clone(), shared.clone());
+            let worker = Worker::new(n, credential.clone(), shared.clone(), timeout);
             cluster.client(at[n % at.len()], move || worker.run())
         });
         Load { clients: clients.collect(), shared }
@@ -135,13 +140,13 @@ struct Worker {
 }
 
 impl Worker {
-    fn new(number: usize, credential: Credential, shared: Arc<Shared>) -> Worker {
+    fn new(number: usize, credential: Credential, shared: Arc<Shared>, timeout: Duration) -> Worker {
         let server = {
             let servers = shared.servers.lock().unwrap();
             servers[number % servers.len()]
         };
         let mut client = Client::new(credential, server);
-        client.timeout = Duration::from_secs(3);
+        client.timeout = timeout;
         Worker { number, turn: number, shared, client, made: 0 }
     }
 

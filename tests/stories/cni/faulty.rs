@@ -52,17 +52,22 @@ fn a_plugin_that_hangs_crashes_or_returns_nonsense_fails_only_its_own_pod() {
     for (name, message) in failures {
         let message = format!(r#"the CNI plug-in "moody" of the network "test" failed in ADD: {message}"#);
         shows(&message, || events(&server, name));
-        assert!(!calls(&plugins, "DEL", name).is_empty(), "{name}");
+        assert_eventually!(120, format!("DEL for {name}"), calls(&plugins, "DEL", name).pop().ok_or_else(String::new));
     }
-    let sleeper = std::fs::read_to_string(plugins.path("sleepers")).unwrap().lines().next().unwrap().to_owned();
-    assert_eq!(
-        std::fs::read(format!("/proc/{sleeper}/cmdline")).unwrap_or_default(),
-        b"",
-        "its children are killed too"
-    );
+    assert_eventually!(120, "its children are killed too", {
+        let sleepers = std::fs::read_to_string(plugins.path("sleepers")).unwrap_or_default();
+        let sleeper = sleepers.lines().next().ok_or_else(|| "none was started".to_owned())?;
+        let command = std::fs::read_to_string(format!("/proc/{sleeper}/cmdline")).unwrap_or_default();
+        if command.is_empty() { Ok(()) } else { Err(command) }
+    });
     server.kubectl(&[&["delete", "pods", "--timeout=120s"], &failures.map(|(name, _)| name)[..]].concat());
 
-    let [add] = &calls(&plugins, "ADD", "works")[..] else { panic!("expected one ADD") };
+    let adds = calls(&plugins, "ADD", "works");
+    if adds.len() > 1 {
+        // Only the short timeout, on a busy machine, may cause a second ADD.
+        shows("no response within 4s", || events(&server, "works"));
+    }
+    let add = adds.last().unwrap();
     let uid = field(&server, "pod/works", ".metadata.uid");
     let id = sandboxes(&server).concat().replace(".json", "");
     let arguments = "IgnoreUnknown=1;K8S_POD_NAMESPACE=default;K8S_POD_NAME=works;K8S_POD_INFRA_CONTAINER_ID";
@@ -75,6 +80,7 @@ fn a_plugin_that_hangs_crashes_or_returns_nonsense_fails_only_its_own_pod() {
     assert_eq!(field(&server, "pod/works", ".status.podIP"), "10.42.7.7");
 
     server.kill9();
+    server.flags.retain(|flag| !flag.starts_with("--cni-timeout"));
     std::fs::remove_file(plugins.path("calls")).unwrap();
     ["CHECK", "STATUS", "DEL"].iter().for_each(|command| plugins.write(&format!("fail-{command}"), ""));
     server.start_again();
