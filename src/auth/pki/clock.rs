@@ -69,14 +69,13 @@ mod tests {
 
     #[tokio::test]
     async fn the_reason_is_reported_until_the_clock_is_right() {
-        let (state, mut receiver) = watch::channel(None);
-        let soon = SystemTime::now() + Duration::from_millis(300);
-        let wait = tokio::spawn(async move { wait_until_plausible(soon, &state).await });
-        let reason = receiver.wait_for(Option::is_some).await.unwrap().clone().unwrap();
+        let (state, receiver) = watch::channel(None);
+        let tomorrow = SystemTime::now() + Duration::from_secs(86_400);
+        tokio::time::timeout(Duration::ZERO, wait_until_plausible(tomorrow, &state)).await.unwrap_err();
+        let reason = receiver.borrow().clone().unwrap();
         assert!(reason.starts_with("the system clock is wrong: it reads "), "{reason}");
-        // Either the reason is taken back, or the wait is over and with it the sender.
-        let _ = receiver.wait_for(Option::is_none).await;
-        wait.await.unwrap();
+        let soon = SystemTime::now() + Duration::from_millis(300);
+        wait_until_plausible(soon, &state).await;
         assert!(SystemTime::now() >= soon);
         assert_eq!(*receiver.borrow(), None);
     }
