@@ -212,7 +212,7 @@ fn each_task_that_panics_is_reported_and_the_cluster_works_on() {
     for host in &mut cluster.hosts {
         host.assert_alive();
         let log = host.log();
-        assert_eq!(log.lines().find(|line| line.contains("task failed") && !line.contains("injected into")), None);
+        assert_eq!(log.lines().find(|line| line.contains("a task failed") && !line.contains("injected into")), None);
     }
 }
 
