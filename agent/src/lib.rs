@@ -8,7 +8,6 @@
 //! | [`join`] | joins a cluster and maintains the membership |
 //! | [`machine_check`] | tests the host features that containers need |
 //! | [`malloc`] | settings of glibc's allocator |
-//! | [`program_pages`] | unmaps code that only the start needed |
 //! | [`quarantine`] | sets up the quarantine of objects that crash the process |
 //! | [`servers`] | the agent's connections to the servers |
 //! | `startup` | reports a failed start as NotReady, and retries |
@@ -18,7 +17,6 @@ pub mod cri;
 pub mod join;
 pub mod machine_check;
 pub mod malloc;
-pub mod program_pages;
 pub mod quarantine;
 pub mod servers;
 mod startup;

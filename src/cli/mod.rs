@@ -181,7 +181,7 @@ fn run() -> anyhow::Result<ExitCode> {
 /// The async runtime, in a process that may live long.
 fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
     coracle_agent::malloc::use_one_arena();
-    let runtime = tokio::runtime::Builder::new_multi_thread()
+    tokio::runtime::Builder::new_multi_thread()
         .worker_threads(std::thread::available_parallelism().map_or(2, |n| n.get().clamp(2, 8)))
         .max_blocking_threads(64)
         // An idle thread holds half a MiB of stack and allocator cache, and all take turns: none would be idle for long.
@@ -190,7 +190,5 @@ fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
         .thread_stack_size(coracle_cel::STACK_SIZE)
         .enable_all()
         .build()
-        .context("start the async runtime")?;
-    runtime.spawn(coracle_tasks::boxed(coracle_agent::program_pages::release_after_start()));
-    Ok(runtime)
+        .context("start the async runtime")
 }

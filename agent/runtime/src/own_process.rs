@@ -16,39 +16,13 @@ pub fn protect(reserve: u64) {
     if let Err(error) = fs::write("/proc/self/oom_score_adj", OOM_SCORE_ADJ) {
         tracing::debug!(%error, "failed to lower oom_score_adj");
     }
-    lock_program();
+    super::program_pages::lock_those_in_use();
     let membership = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     if let (Ok(cgroups), Some(own)) =
         (Hierarchy::detect(), own_cgroup(&membership, std::os::unix::process::parent_id()))
     {
         protect_cgroup(&cgroups, own, reserve);
     }
-}
-
-/// Keeps the pages of the program that are or become resident; none is read in for it. Needs no cgroup controller.
-fn lock_program() {
-    let maps = fs::read_to_string("/proc/self/maps").unwrap_or_default();
-    for (start, end) in read_only_ranges(&maps, lock_program as fn() as usize) {
-        // SAFETY: the call changes no content, and the kernel checks the range.
-        if unsafe { libc::mlock2(start as *const libc::c_void, end - start, libc::MLOCK_ONFAULT) } < 0 {
-            return tracing::debug!(error = %std::io::Error::last_os_error(), "failed to lock the program in memory");
-        }
-    }
-}
-
-/// The read-only mappings of the file that is mapped at `address`.
-fn read_only_ranges(maps: &str, address: usize) -> Vec<(usize, usize)> {
-    let mappings = maps.lines().filter_map(|line| {
-        let [range, access, _, device, inode, ..] = line.split_whitespace().collect::<Vec<_>>()[..] else {
-            return None;
-        };
-        let (start, end) = range.split_once('-')?;
-        let range = (usize::from_str_radix(start, 16).ok()?, usize::from_str_radix(end, 16).ok()?);
-        (access.starts_with("r-") && inode != "0").then_some((range, (device, inode)))
-    });
-    let mappings: Vec<_> = mappings.collect();
-    let own = mappings.iter().find(|((start, end), _)| (*start..*end).contains(&address)).map(|(_, file)| *file);
-    mappings.iter().filter(|(_, file)| Some(*file) == own).map(|(range, _)| *range).collect()
 }
 
 /// The cgroup of this process if it is there for this process: a service whose main process it is, or a container's leaf.
@@ -74,13 +48,6 @@ fn protect_cgroup(cgroups: &Hierarchy, path: &str, bytes: u64) {
 mod tests {
     use super::super::cgroup::testing::FakeTree;
     use super::*;
-
-    #[test]
-    fn only_the_code_and_constants_of_the_program_are_locked() {
-        let maps = "1000-2000 r--p 0 fe:00 7 /bin/coracle\n2000-3000 r-xp 0 fe:00 7 /bin/coracle\n\
-                    3000-4000 rw-p 0 fe:00 7 /bin/coracle\n5000-6000 r--p 0 fe:00 8 /data\n7000-8000 r--p 0 00:00 0\n";
-        assert_eq!(read_only_ranges(maps, 0x2800), [(0x1000, 0x2000), (0x2000, 0x3000)]);
-    }
 
     #[test]
     fn a_service_is_protected_with_its_slices_and_a_login_session_is_not() {

@@ -1,33 +1,51 @@
-//! Unmaps the pages of the binary that only the start needed.
-//!
-//! They stay in the page cache, where the kernel reclaims them before mapped pages, and one that is used again is mapped without I/O.
+//! Keeps the pages of the program that are in use resident, and gives up those that only the start needed.
 
 use std::ops::Range;
 use std::time::Duration;
 
+use nix::errno::Errno;
+
 /// Nodes register and controllers fill their caches within this time.
 const START: Duration = Duration::from_secs(10);
 
-/// Unmaps them once, when the start is over.
-pub async fn release_after_start() {
-    tokio::time::sleep(START).await;
-    coracle_tasks::spawn_blocking(|| {
-        if let Err(error) = release() {
-            tracing::debug!(%error, "failed to unmap the pages of the start");
-        }
+/// Locks the pages that are or become resident; none is read in for it. Needs no cgroup controller.
+///
+/// The start touches most of the program, so the locked set is emptied once more afterwards.
+pub(crate) fn lock_those_in_use() {
+    for_each_range(lock);
+    coracle_tasks::spawn(async {
+        tokio::time::sleep(START).await;
+        coracle_tasks::spawn_blocking(|| for_each_range(unmap_and_lock));
     });
 }
 
-fn release() -> std::io::Result<()> {
-    let smaps = std::fs::read("/proc/self/smaps")?;
-    for range in unmodified(&String::from_utf8_lossy(&smaps), (release as *const ()).addr()) {
-        // SAFETY: the range is a read-only mapping of this program's file without private pages, so each page reads the same
-        // afterwards. The program stays mapped for the life of the process.
-        if unsafe { libc::madvise(range.start as *mut libc::c_void, range.len(), libc::MADV_DONTNEED) } != 0 {
-            return Err(std::io::Error::last_os_error());
+/// A read-only mapping of this program's file without private pages. It exists for the life of the process.
+struct CleanPages {
+    start: *mut libc::c_void,
+    length: usize,
+}
+
+fn for_each_range(action: fn(&CleanPages) -> nix::Result<()>) {
+    let smaps = std::fs::read("/proc/self/smaps").unwrap_or_default();
+    for range in unmodified(&String::from_utf8_lossy(&smaps), (lock as *const ()).addr()) {
+        if let Err(error) = action(&CleanPages { start: range.start as *mut libc::c_void, length: range.len() }) {
+            tracing::debug!(%error, "failed to lock the program in memory");
         }
     }
-    Ok(())
+}
+
+fn lock(pages: &CleanPages) -> nix::Result<()> {
+    // SAFETY: the call changes no content, and the kernel checks the range.
+    Errno::result(unsafe { libc::mlock2(pages.start, pages.length, libc::MLOCK_ONFAULT) }).map(drop)
+}
+
+/// The pages stay in the page cache until the kernel needs the memory. It refuses to unmap locked ones.
+fn unmap_and_lock(pages: &CleanPages) -> nix::Result<()> {
+    // SAFETY: the call changes no content.
+    Errno::result(unsafe { libc::munlock(pages.start, pages.length) })?;
+    // SAFETY: each page equals the file's, so it reads the same when it is mapped again.
+    let unmapped = Errno::result(unsafe { libc::madvise(pages.start, pages.length, libc::MADV_DONTNEED) });
+    unmapped.and(lock(pages))
 }
 
 struct Mapping<'a> {
@@ -89,14 +107,15 @@ mod tests {
     }
 
     #[test]
-    fn released_pages_are_unmapped_and_read_the_same() {
+    fn locked_pages_are_unmapped_and_read_the_same() {
         use std::os::unix::fs::FileExt;
         // The middle is farther from other data than the kernel maps around a fault, even with huge pages.
         static DATA: [u8; 5 << 20] = [7; 5 << 20];
         let middle = &DATA[DATA.len() / 2];
         let page = nix::unistd::sysconf(nix::unistd::SysconfVar::PAGE_SIZE).unwrap().unwrap() as u64;
         assert_eq!(*std::hint::black_box(middle), 7);
-        release().unwrap();
+        for_each_range(lock);
+        for_each_range(unmap_and_lock);
         let mut entry = [0; 8];
         let offset = std::ptr::from_ref(middle).addr() as u64 / page * 8;
         std::fs::File::open("/proc/self/pagemap").unwrap().read_exact_at(&mut entry, offset).unwrap();
