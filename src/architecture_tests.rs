@@ -45,6 +45,7 @@ fn the_api_server_and_the_agent_do_not_depend_on_each_other() {
     let graph = real();
     let (server, agent) = (below(&graph, "apiserver"), below(&graph, "agent"));
     assert_eq!(server.intersection(&agent).collect::<Vec<_>>(), ["apimachinery", "common", "http", "schema", "tasks"]);
+    assert!(!below(&graph, "node").contains("apiserver"));
 }
 
 /// The folder that holds a crate's `lib.rs`.

@@ -64,3 +64,6 @@ pub mod taint;
 pub mod time;
 pub mod timezone;
 pub mod volume;
+
+/// The Kubernetes version that the API server and the kubelet implement.
+pub const GIT_VERSION: &str = "v1.35.4+coracle";

@@ -20,6 +20,8 @@ pub const KUBELET_PORT: u16 = 10250;
 pub const CONTROLLER_MANAGER_PORT: u16 = 10257;
 /// Where upstream's scheduler does.
 pub const SCHEDULER_PORT: u16 = 10259;
+/// The endpoints that have health checks.
+pub const HEALTH_ENDPOINTS: [&str; 3] = ["healthz", "livez", "readyz"];
 /// Bucket bounds for durations from a millisecond to minutes.
 pub const SECONDS: &[f64] = &[0.001, 0.005, 0.025, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0];
 /// Combinations of labels that one metric counts; further ones are not counted.
@@ -34,6 +36,17 @@ impl Text {
     pub fn metric(&mut self, name: &str, kind: &str, help: &str) {
         // Writing to a string does not fail.
         let _ = writeln!(self.0, "# HELP {name} {help}\n# TYPE {name} {kind}");
+    }
+
+    /// The content of `/metrics/slis`. `run` returns the name and result of each check of an endpoint.
+    pub fn health_checks(&mut self, run: &dyn Fn(&str) -> Vec<(String, bool)>) {
+        let metric = "kubernetes_healthcheck";
+        self.metric(metric, "gauge", "1 if a health check passes.");
+        for endpoint in HEALTH_ENDPOINTS {
+            for (name, passes) in run(endpoint) {
+                self.sample(metric, &[("name", &name), ("type", endpoint)], u64::from(passes));
+            }
+        }
     }
 
     /// A whole gauge that has one value.

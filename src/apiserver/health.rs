@@ -2,17 +2,14 @@
 
 use crate::routing::query::Query;
 use crate::transport::protocols::Protocols;
+use coracle_apimachinery::GIT_VERSION;
 use coracle_apimachinery::body::Body;
-use coracle_apimachinery::metrics::Text;
+use coracle_apimachinery::metrics::{HEALTH_ENDPOINTS, Text};
 use coracle_http::server::respond;
 use http::{HeaderValue, Response, StatusCode, header};
 use parking_lot::RwLock;
 use serde_json::json;
 use std::sync::Arc;
-
-/// The Kubernetes version this server implements.
-pub const GIT_VERSION: &str = "v1.35.4+coracle";
-const ENDPOINTS: [&str; 3] = ["healthz", "livez", "readyz"];
 
 /// A named check; an error says why it fails, to everybody who asks: it must hold no secret and name no object.
 pub type Check = Arc<dyn Fn() -> Result<(), String> + Send + Sync>;
@@ -54,7 +51,7 @@ impl Health {
     /// The paths of the endpoints and of their single checks.
     pub fn paths(&self) -> Vec<String> {
         let mut paths = Vec::new();
-        for endpoint in ENDPOINTS {
+        for endpoint in HEALTH_ENDPOINTS {
             paths.push(format!("/{endpoint}"));
             paths.extend(self.checks(endpoint).into_iter().flatten().map(|(name, _)| format!("/{endpoint}/{name}")));
         }
@@ -63,13 +60,9 @@ impl Health {
 
     /// Runs all checks for `/metrics/slis`.
     pub fn write_metrics(&self, text: &mut Text) {
-        let metric = "kubernetes_healthcheck";
-        text.metric(metric, "gauge", "1 if a health check passes.");
-        for endpoint in ENDPOINTS {
-            for (name, check) in self.checks(endpoint).unwrap_or_default() {
-                text.sample(metric, &[("name", &name), ("type", endpoint)], u64::from(check().is_ok()));
-            }
-        }
+        text.health_checks(&|endpoint| {
+            self.checks(endpoint).into_iter().flatten().map(|(name, check)| (name, check().is_ok())).collect()
+        });
     }
 
     /// Answers a health path; none when it is no such path.

@@ -4,8 +4,8 @@ use clap::Args;
 use serde::Serialize;
 
 use super::client::{Output, print_line};
+use coracle_apimachinery::GIT_VERSION;
 use coracle_apimachinery::release::{CLUSTER_VERSIONS, ClusterVersions};
-use coracle_apiserver::health::GIT_VERSION;
 
 /// `coracle version`.
 #[derive(Debug, Args)]

@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, anyhow, bail, ensure};
+use coracle_apimachinery::GIT_VERSION;
 use coracle_apimachinery::error_chain::explain;
-use coracle_apiserver::health::GIT_VERSION;
 use coracle_images::registry::Registries;
 use coracle_images::{ImageStore, Progress, extract};
 use coracle_node::lock::DataDirLock;

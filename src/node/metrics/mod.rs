@@ -15,7 +15,6 @@ mod review;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::metrics::{CONTROLLER_MANAGER_PORT, KUBELET_PORT, SCHEDULER_PORT, Text};
 use coracle_apimachinery::status::Status;
-use coracle_apiserver::health::Health;
 use coracle_common::link::NodeLink;
 use http::Request;
 
@@ -54,7 +53,7 @@ impl Component {
     async fn collect(&self, path: &'static str) -> Result<String, Status> {
         let mut text = Text::default();
         match self {
-            _ if path == SLIS_PATH => Health::default().write_metrics(&mut text),
+            _ if path == SLIS_PATH => text.health_checks(&|_| vec![("ping".to_owned(), true)]),
             Component::ControllerManager => coracle_controller_runtime::metrics::write(&mut text),
             Component::Scheduler => coracle_scheduler::metrics::write(&mut text),
             Component::Kubelet { link, reports_process, .. } => {

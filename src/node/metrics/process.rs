@@ -1,7 +1,7 @@
 //! Metrics of the process. All components of a machine share it, so only one of them reports these.
 
+use coracle_apimachinery::GIT_VERSION;
 use coracle_apimachinery::metrics::Text;
-use coracle_apiserver::health::GIT_VERSION;
 
 /// Writes version, CPU time, memory and open files; see proc_pid_stat(5).
 pub fn write(text: &mut Text) {

@@ -38,8 +38,6 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use super::eviction::signals::{self, Signal};
 use crate::AgentConfig;
 
-/// What the kubelet calls itself.
-pub const KUBELET_VERSION: &str = "v1.35.4+coracle";
 /// Images shown in the status.
 const MAX_IMAGES: usize = 50;
 
@@ -77,7 +75,7 @@ impl Machine {
                 container_runtime_version: format!("{}://{}", runtime.runtime_name, runtime.runtime_version),
                 kernel_version: kernel,
                 kube_proxy_version: String::new(),
-                kubelet_version: KUBELET_VERSION.to_owned(),
+                kubelet_version: coracle_apimachinery::GIT_VERSION.to_owned(),
                 system_uuid: if uuid.is_empty() { machine_id.clone() } else { uuid },
                 machine_id,
                 operating_system: "linux".to_owned(),
