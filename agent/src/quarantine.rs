@@ -71,6 +71,7 @@ mod tests {
     use std::process::Command;
 
     use coracle_apimachinery::quarantine::{Verdict, Work};
+    use coracle_tasks::{Task, failures, injection};
     use futures::FutureExt;
     use nix::sys::resource::{Resource, setrlimit};
 
@@ -93,6 +94,9 @@ mod tests {
         while std::fs::read(marks).unwrap()[512] == 2 {
             std::thread::yield_now();
         }
+        if cfg!(debug_assertions) && std::fs::read(marks).unwrap()[512] == 3 {
+            assert_eq!(failures::subscribe().borrow().len(), 1, "the monitor measures after a panic");
+        }
         kill();
     }
 
@@ -100,6 +104,11 @@ mod tests {
     fn child(fault: &str, version: &str, folder: &Path) {
         setrlimit(Resource::RLIMIT_CORE, 0, 0).unwrap();
         let findings = Findings::default();
+        if fault == "growth" {
+            std::fs::create_dir_all(folder.join(injection::FOLDER)).unwrap();
+            std::fs::write(folder.join(injection::FOLDER).join(Task::Quarantine.name()), "").unwrap();
+            injection::follow(folder);
+        }
         let _guard = open_in(folder, Some(&folder.join("run")), &findings);
         let [waiting, culprit] = ["n/waiting", "n/culprit"].map(|key| Work { component: "job", key });
         assert_eq!(waiting.check(String::new), Verdict::Admitted);

@@ -23,6 +23,7 @@ use std::sync::OnceLock;
 use std::thread::Thread;
 use std::time::Duration;
 
+use coracle_tasks::Task;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -150,7 +151,9 @@ pub fn open(
     let this = CURRENT.get_or_init(|| this);
     this.save(&this.state.lock());
     if has_records {
-        let monitor = std::thread::Builder::new().name("quarantine".to_owned()).spawn(|| this.monitor())?;
+        let monitor = std::thread::Builder::new()
+            .name("quarantine".to_owned())
+            .spawn(|| Task::Quarantine.run_blocking("", &mut |_| this.monitor()))?;
         this.monitor.get_or_init(|| monitor.thread().clone());
     }
     Ok(has_records.then(|| this.marks.file()))
@@ -226,7 +229,6 @@ impl Quarantine {
     /// Writes the evidence while the process can still write. Sleeps between trials.
     fn monitor(&self) {
         loop {
-            std::thread::park();
             loop {
                 std::thread::sleep(SAMPLING.0);
                 let mut trial = self.trial.lock();
@@ -236,6 +238,8 @@ impl Quarantine {
                     self.marks.set_stage(trial.slot, Stage::Harmful);
                 }
             }
+            // Last, so that a restart resumes the trial in progress.
+            std::thread::park();
         }
     }
 

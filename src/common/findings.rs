@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use coracle_apimachinery::client::{ApiError, Client, PatchKind};
+use coracle_tasks::Task;
 use k8s_openapi::api::core::v1::Node;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
@@ -132,7 +133,10 @@ impl Findings {
         if has_node {
             self.set_node_ready(false);
         }
-        AbortOnDropHandle::new(coracle_tasks::spawn(self.clone().keep_file(Instance::of(data_dir))))
+        let (task, arguments) = (Task::Findings.owned().about(FILE), (self.clone(), Instance::of(data_dir)));
+        AbortOnDropHandle::new(coracle_tasks::spawn(
+            task.run(arguments, |(findings, instance)| findings.keep_file(instance)),
+        ))
     }
 
     async fn keep_file(self, instance: Instance) {

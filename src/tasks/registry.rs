@@ -29,6 +29,8 @@ registry! {
     Task {
         // Every process.
         Findings = "findings",
+        /// Runs only after the process has died while it worked on an object.
+        Quarantine = "quarantine",
         MetricsPort = "metrics-port",
         EventRecorder = "event-recorder",
         // Servers.

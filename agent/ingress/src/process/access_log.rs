@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::sync_channel;
 
 use coracle_proxy::AccessLog;
+use coracle_tasks::Task;
 
 /// The size of each file.
 const SIZE_MAX: u32 = 20 << 20;
@@ -66,7 +67,7 @@ impl Files {
         let (sender, lines) = sync_channel::<String>(QUEUE_LENGTH);
         let dropped = Arc::new(AtomicUsize::new(0));
         let counted = dropped.clone();
-        std::thread::Builder::new().name("access-log".into()).spawn(move || {
+        let mut write = move |_| {
             let mut has_failed = false;
             while let Ok(mut batch) = lines.recv() {
                 while batch.len() < WRITE_BYTES
@@ -82,7 +83,10 @@ impl Files {
                     tracing::warn!(lines, "dropped lines of the access log because the disk is too slow");
                 }
             }
-        })?;
+        };
+        std::thread::Builder::new()
+            .name("access-log".into())
+            .spawn(move || Task::IngressProxy.run_blocking("access log", &mut write))?;
         Ok(Arc::new(move |line| {
             if sender.try_send(format!("{line}\n")).is_err() {
                 dropped.fetch_add(1, Ordering::Relaxed);

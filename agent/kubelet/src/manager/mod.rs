@@ -292,7 +292,14 @@ impl Manager {
         let mirror = self.mirror_of(&pod);
         let wanted = Wanted { mirror, ..Wanted::new(pod) };
         // It does not wait for the API, which may need it.
-        if self.is_new(&wanted.pod) { self.admit(wanted, None) } else { self.start(uid, wanted) }
+        let apply = || match self.is_new(&wanted.pod) {
+            true => self.admit(wanted.clone(), None),
+            false => self.start(uid, wanted.clone()),
+        };
+        // Each file is reported once, so a restart of the manager would lose the rest of the batch.
+        if Task::PodAdmission.contain(&set_aside::key(&wanted.pod), apply).is_none() {
+            self.give_up(wanted);
+        }
     }
 
     /// A deleted mirror may still be known when its successor comes.

@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
+use coracle_tasks::Task;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
@@ -55,7 +56,11 @@ impl Worker {
             match tokio::runtime::Builder::new_current_thread().enable_all().build() {
                 Ok(runtime) => {
                     let _ = report.send(Ok(runtime.handle().clone()));
-                    let _ = runtime.block_on(stopped);
+                    // The runtime catches the panics of its tasks, so this is one of its driver, which cannot be resumed.
+                    // The agent reports the exit and starts another proxy.
+                    if Task::IngressProxy.contain(&"runtime", || runtime.block_on(stopped)).is_none() {
+                        std::process::exit(1);
+                    }
                 }
                 Err(error) => drop(report.send(Err(error))),
             }

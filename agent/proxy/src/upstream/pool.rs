@@ -9,6 +9,7 @@ use std::time::Duration;
 use coracle_http::client::{self, Http1Options, Http1Sender, Http2Sender};
 use coracle_http::{Executor, Io};
 use coracle_routes::table::Protocol;
+use coracle_tasks::Task;
 use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper::client::conn::TrySendError;
@@ -170,7 +171,7 @@ impl Pool {
         let needs_sweeper = !std::mem::replace(is_swept, true);
         drop(state);
         if needs_sweeper && let Ok(runtime) = tokio::runtime::Handle::try_current() {
-            runtime.spawn(sweep(Arc::downgrade(self)));
+            runtime.spawn(Task::IngressProxy.owned().about("idle connections").run(Arc::downgrade(self), sweep));
         }
     }
 }
