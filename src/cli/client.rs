@@ -12,6 +12,8 @@ use clap::Args;
 use coracle_auth::jwt;
 use coracle_common::join::CaHash;
 use coracle_http::client::{Http1Options, http1_once};
+use coracle_http::kubeconfig::KubeconfigError;
+use coracle_http::kubeconfig_file::first_entries;
 use coracle_node::lock::DataDirLock;
 use coracle_server::admin_kubeconfig;
 use http::{Method, Request, header};
@@ -79,22 +81,21 @@ impl Client {
         if !path.exists() && coracle_server::settings::db(&data_dir).join("wal").exists() {
             bail!("{} holds a cluster whose server has not been started yet: start it", data_dir.display());
         }
-        let text = coracle_schema::text::read(&path).map_err(|error| {
-            let error = error.without_file();
-            anyhow!(
-                "no server was ever started in {}: {} cannot be read ({error}); use sudo, or specify the directory with --data-dir",
-                data_dir.display(),
-                path.display()
-            )
-        })?;
-        let config = coracle_schema::yaml::parse(&text).map_err(|error| error.in_file(&path))?.to_value();
         let damaged = || anyhow!("{} is damaged: restart the server to regenerate it", path.display());
-        let decoded = |value: &Value| value.as_str().and_then(|text| STANDARD.decode(text).ok());
-        let (cluster, user) = (&config["clusters"][0]["cluster"], &config["users"][0]["user"]);
-        let ca = decoded(&cluster["certificate-authority-data"]).ok_or_else(damaged)?;
-        let chain = decoded(&user["client-certificate-data"]).ok_or_else(damaged)?;
-        let key = decoded(&user["client-key-data"]).ok_or_else(damaged)?;
-        let url = cluster["server"].as_str().ok_or_else(damaged)?;
+        // `coracle kubectl config use-context` changes this file, and must not redirect commands to another cluster.
+        let (cluster, user) = first_entries(&path).map_err(|error| match error {
+            KubeconfigError::Read(error) => anyhow!(
+                "no server was ever started in {}: {} cannot be read ({}); use sudo, or specify the directory with --data-dir",
+                data_dir.display(),
+                path.display(),
+                error.without_file()
+            ),
+            KubeconfigError::Syntax(error) => error.in_file(&path).into(),
+            _ => damaged(),
+        })?;
+        let decoded = |data: Option<String>| data.and_then(|text| STANDARD.decode(text).ok()).ok_or_else(damaged);
+        let (url, ca) = (cluster.server, decoded(cluster.certificate_authority_data)?);
+        let (chain, key) = (decoded(user.client_certificate_data)?, decoded(user.client_key_data)?);
         let address = url.strip_prefix("https://").and_then(|rest| rest.parse().ok()).ok_or_else(damaged)?;
         let mut roots = RootCertStore::empty();
         for root in CertificateDer::pem_slice_iter(&ca) {

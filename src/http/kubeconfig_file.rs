@@ -107,9 +107,7 @@ impl Context {
     pub fn read(paths: &[PathBuf], name: Option<&str>) -> Result<Context, KubeconfigError> {
         let mut merged = File::default();
         for path in paths {
-            let mut file: File = yaml::from_str(&text::read(path).map_err(KubeconfigError::Read)?)?;
-            let folder = path.parent().unwrap_or(Path::new("/"));
-            file.clusters.iter_mut().chain(&mut file.users).for_each(|entry| entry.anchor(folder));
+            let mut file = File::read(path)?;
             merged.clusters.append(&mut file.clusters);
             merged.users.append(&mut file.users);
             merged.contexts.append(&mut file.contexts);
@@ -122,6 +120,26 @@ impl Context {
         let cluster = find(merged.clusters, "cluster", &cluster)?.cluster;
         let user = if user.is_empty() { User::default() } else { find(merged.users, "user", &user)?.user };
         Ok(Context { name, namespace, cluster, user })
+    }
+}
+
+/// The first cluster and the first user of a file, whatever its current context is.
+///
+/// # Errors
+/// The file cannot be read, or lacks one of them.
+pub fn first_entries(path: &Path) -> Result<(Cluster, User), KubeconfigError> {
+    let File { clusters, users, .. } = File::read(path)?;
+    let first =
+        |list: Vec<Named>, kind: &str| list.into_iter().next().ok_or_else(|| KubeconfigError::Missing(kind.to_owned()));
+    Ok((first(clusters, "cluster")?.cluster, first(users, "user")?.user))
+}
+
+impl File {
+    fn read(path: &Path) -> Result<File, KubeconfigError> {
+        let mut file: File = yaml::from_str(&text::read(path).map_err(KubeconfigError::Read)?)?;
+        let folder = path.parent().unwrap_or(Path::new("/"));
+        file.clusters.iter_mut().chain(&mut file.users).for_each(|entry| entry.anchor(folder));
+        Ok(file)
     }
 }
 
@@ -164,5 +182,17 @@ mod tests {
         assert_eq!(context.user.exec.unwrap().command, dir.path().join("sub/login"));
         assert!(Context::read(&paths, Some("b")).unwrap().user.exec.is_none());
         assert_eq!(Context::read(&paths, Some("x")).err().unwrap().to_string(), "it has no context \"x\"");
+    }
+
+    #[test]
+    fn the_first_entries_do_not_follow_the_current_context() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let text = "current-context: b\ncontexts: [{name: b, context: {cluster: b, user: b}}]\n\
+            clusters: [{name: a, cluster: {server: own}}, {name: b}]\nusers: [{name: a, user: {token: t}}, {name: b}]";
+        std::fs::write(&file, text).unwrap();
+        let (cluster, user) = first_entries(file.path()).unwrap();
+        assert_eq!((cluster.server.as_str(), user.token.as_deref()), ("own", Some("t")));
+        std::fs::write(&file, "clusters: [{name: a}]").unwrap();
+        assert_eq!(first_entries(file.path()).err().unwrap().to_string(), "it has no user");
     }
 }
