@@ -23,6 +23,9 @@ const MODULE_ALIASES: &[(&str, &str)] = &[
     ("coracle::scheduler", "coracle_scheduler"),
     ("coracle::server", "coracle_server"),
     ("coracle::server", "coracle_system_controllers"),
+    ("coracle::server", "coracle_backup"),
+    ("coracle::server::cluster_version", "coracle_upgrade::cluster_version"),
+    ("coracle::server::upgrade", "coracle_upgrade"),
     ("coracle::shutdown", "coracle_node::shutdown"),
     ("coracle::storage", "coracle_storage"),
     ("coracle::strategy", "coracle_strategy"),
@@ -53,6 +56,10 @@ const MODULE_ALIASES: &[(&str, &str)] = &[
     ("coracle_agent::volume", "coracle_volumes"),
     ("coracle_agent::volume::mounts", "coracle_host::mounts"),
     ("coracle_agent::websocket", "coracle_http::websocket"),
+    ("coracle_common::tls", "coracle_http::tls"),
+    ("coracle_server", "coracle_backup"),
+    ("coracle_server::cluster_version", "coracle_upgrade::cluster_version"),
+    ("coracle_server::upgrade", "coracle_upgrade"),
 ];
 
 /// An alias, and a crate with other submodules: every path below the alias selects the whole crate.
@@ -172,5 +179,19 @@ mod tests {
         let warning = build(0, "coracle::auth=loud").1.unwrap();
         assert!(warning.starts_with("ignoring CORACLE_LOG=\"coracle::auth=loud\": "), "{warning}");
         assert_eq!(build(0, "info,coracle::auth=debug").1, None);
+    }
+
+    #[test]
+    fn paths_below_the_server_select_backups_and_upgrades() {
+        for server in ["coracle::server", "coracle_server"] {
+            for (module, path) in [
+                ("", "coracle_backup"),
+                ("", "coracle_upgrade"),
+                ("::offsite", "coracle_backup::offsite"),
+                ("::upgrade::leader", "coracle_upgrade::leader"),
+            ] {
+                assert!(aliased_targets(&format!("{server}{module}")).contains(&path.to_owned()), "{server}{module}");
+            }
+        }
     }
 }
