@@ -7,7 +7,8 @@ use std::sync::LazyLock;
 use super::default;
 use super::node::{Field, Gvk, Kind, ListType, Node, PatchStrategy, Schema, Text, TypeId};
 
-static TABLE: &str = include_str!("table.txt");
+/// The text of the table.
+pub static TABLE: &str = include_str!("table.txt");
 
 /// All types of Kubernetes 1.35, read on first use.
 pub fn builtin() -> &'static Schema {

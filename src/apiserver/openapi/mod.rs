@@ -50,7 +50,7 @@ pub fn hash(group: &str, version: &str, rows: &[&Resource]) -> String {
     use sha2::{Digest, Sha256};
     static TABLE: LazyLock<Sha256> = LazyLock::new(|| {
         Sha256::new_with_prefix(&coracle_apimachinery::release::stamp().version)
-            .chain_update(include_str!("../../schema/table.txt"))
+            .chain_update(coracle_schema::table::TABLE)
             .chain_update(DESCRIPTIONS)
     });
     let mut digest = TABLE.clone();

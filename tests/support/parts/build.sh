@@ -8,7 +8,7 @@ cargo_for_tests() { # command, its arguments
 	local command=$1 name setting options=(--config "build.build-dir='$PWD/target'" --target-dir target/tests)
 	shift
 	for name in coracle $(sed -n 's/^\(coracle-[a-z0-9-]*\) = { path.*/\1/p' Cargo.toml); do
-		for setting in opt-level=0 debug-assertions=true overflow-checks=true strip=\"debuginfo\"; do
+		for setting in opt-level=0 codegen-units=4 debug-assertions=true overflow-checks=true strip=\"debuginfo\"; do
 			options+=(--config "profile.release.package.$name.$setting")
 		done
 	done
