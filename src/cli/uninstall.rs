@@ -91,7 +91,7 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
     let instance = Instance::of(&data_dir);
     stop_server(&data_dir, &mut errors);
     // A server that starts now would mount its run directory again. A failed disk cannot be locked, and must not stop the cleanup.
-    let lock = coracle_node::lock::pid_file(&data_dir).exists().then(|| DataDirLock::take(&data_dir));
+    let lock = owns_pid_file(&data_dir).then(|| DataDirLock::take(&data_dir));
     let report = |errors: &mut Vec<String>, error: anyhow::Error| errors.push(explain(error.as_ref()));
     if let Err(error) = coracle_agent::cri::leave::purge(&instance, &data_dir.join("agent")) {
         report(&mut errors, error.into());
@@ -192,6 +192,13 @@ fn stop_server(data_dir: &Path, errors: &mut Vec<String>) {
         let _ = kill(Pid::from_raw(pid), signal);
         std::thread::sleep(Duration::from_millis(20));
     }
+}
+
+/// Locking writes the pid file. In another user's directory it could be a link to any file.
+fn owns_pid_file(data_dir: &Path) -> bool {
+    use std::os::unix::fs::MetadataExt;
+    let is_own = |path: &Path| path.symlink_metadata().is_ok_and(|it| it.uid() == nix::unistd::geteuid().as_raw());
+    coracle_node::lock::pid_file(data_dir).ancestors().take_while(|path| path.starts_with(data_dir)).all(is_own)
 }
 
 fn is_running(pid: i32) -> bool {
