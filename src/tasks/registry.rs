@@ -31,6 +31,8 @@ registry! {
         Findings = "findings",
         /// Runs only after the process has died while it worked on an object.
         Quarantine = "quarantine",
+        /// Anything on the pool of blocking threads. Its caller decides about a retry.
+        BlockingWork = "blocking-work",
         MetricsPort = "metrics-port",
         EventRecorder = "event-recorder",
         // Servers.

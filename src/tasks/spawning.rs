@@ -1,17 +1,32 @@
 //! tokio compiles its task machinery for each type of future or closure, about 10 KiB each time. Boxed, they share one copy for
 //! each type of result.
 
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::time::Duration;
+
 use futures::future::BoxFuture;
 use tokio::task::JoinHandle;
+
+use crate::supervisor::message;
+use crate::{Task, failures};
 
 /// [`tokio::spawn`] of the boxed future.
 pub fn spawn<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
     tokio::spawn(boxed(future))
 }
 
-/// [`tokio::task::spawn_blocking`] of the boxed closure.
+/// [`tokio::task::spawn_blocking`] of the boxed closure. A panic is also recorded, since many callers continue without the result.
 pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
-    tokio::task::spawn_blocking::<Box<dyn FnOnce() -> T + Send>, T>(Box::new(work))
+    spawn_recorded(Box::new(work))
+}
+
+fn spawn_recorded<T: Send + 'static>(work: Box<dyn FnOnce() -> T + Send>) -> JoinHandle<T> {
+    tokio::task::spawn_blocking(|| {
+        catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|panic| {
+            failures::record(Task::BlockingWork, "", message(&panic), Duration::ZERO);
+            resume_unwind(panic)
+        })
+    })
 }
 
 /// Erases the type of a future, for the `spawn` of a tracker, a set or a runtime.

@@ -202,7 +202,7 @@ fn next_delay(last: Duration, run_time: Duration) -> Duration {
     if run_time >= STABLE_TIME { RESTART_DELAY.0 } else { (last * 2).clamp(RESTART_DELAY.0, RESTART_DELAY.1) }
 }
 
-fn message(panic: &Panic) -> &str {
+pub(crate) fn message(panic: &Panic) -> &str {
     let text = panic.downcast_ref::<&str>().copied();
     text.or_else(|| panic.downcast_ref::<String>().map(String::as_str)).unwrap_or("a panic without a message")
 }

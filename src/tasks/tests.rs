@@ -67,3 +67,10 @@ fn a_thread_learns_that_it_was_restarted() {
     });
     assert_eq!((runs, count(Task::Overlay)), (vec![false, true], 1));
 }
+
+#[tokio::test]
+async fn a_panic_of_blocking_work_is_recorded_and_reaches_its_caller() {
+    assert_eq!((crate::spawn_blocking(|| 7).await.unwrap(), count(Task::BlockingWork)), (7, 0));
+    assert!(crate::spawn_blocking::<()>(|| panic!("broken")).await.unwrap_err().is_panic());
+    assert_eq!(count(Task::BlockingWork), 1);
+}

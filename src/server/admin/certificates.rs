@@ -6,7 +6,6 @@ use std::time::{Duration, SystemTime};
 
 use coracle_apimachinery::error_chain::explain;
 use coracle_auth::pki::{PkiError, authority, files};
-use coracle_tasks::Task;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 use serde::{Deserialize, Serialize};
@@ -142,8 +141,8 @@ pub async fn keep(admin: Admin) {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let admin = admin.clone();
         // Files: a disk that hangs must not hold up a worker.
-        let renew = move || Task::Certificates.contain(&"", || renew_due(&admin, SystemTime::now()));
-        if let Ok(Some(Err(error))) = coracle_tasks::spawn_blocking(renew).await {
+        let renew = move || renew_due(&admin, SystemTime::now());
+        if let Ok(Err(error)) = coracle_tasks::spawn_blocking(renew).await {
             tracing::error!(error = explain(&error), "failed to renew certificates; retrying");
         }
     }

@@ -165,8 +165,8 @@ fn each_task_that_panics_is_reported_and_the_cluster_works_on() {
         all.iter().copied().filter(|task| !some.contains(task)).collect()
     };
 
-    // At their start. The exceptions follow below; the test in `agent/src/quarantine.rs` covers the last.
-    let tasks = except(Task::ALL, &[ServerPool, InformerHandler, OwnNode, Quarantine]);
+    // At their start. The exceptions follow below; unit tests cover the last two.
+    let tasks = except(Task::ALL, &[ServerPool, InformerHandler, OwnNode, Quarantine, Task::BlockingWork]);
     tasks.iter().for_each(|task| inject(&cluster.hosts[SERVER], task.name()));
     cluster.start(SERVER);
     cluster.wait_ready(SERVER);
