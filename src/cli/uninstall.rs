@@ -212,3 +212,15 @@ fn remove(path: &Path, errors: &mut Vec<String>) {
         _ => {}
     }
 }
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_pid_file_in_a_directory_of_another_user_is_not_written() {
+        let dir = tempfile::tempdir().unwrap();
+        drop(super::DataDirLock::take(dir.path()).unwrap());
+        assert!(super::owns_pid_file(dir.path()));
+        std::os::unix::fs::chown(dir.path(), Some(65_534), None).unwrap();
+        assert!(!super::owns_pid_file(dir.path()));
+    }
+}

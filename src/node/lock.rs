@@ -76,7 +76,8 @@ impl DataDirLock {
             Err((mut file, _)) => {
                 let mut pid = String::new();
                 file.read_to_string(&mut pid).ok()?;
-                pid.trim().parse().ok()
+                // Callers send signals, for which other numbers mean groups of processes.
+                pid.trim().parse().ok().filter(|pid: &i32| *pid > 0)
             }
         }
     }
@@ -94,6 +95,8 @@ mod tests {
         assert_eq!(DataDirLock::holder(dir.path()), Some(std::process::id() as i32));
         let text = DataDirLock::take(dir.path()).err().unwrap().to_string();
         assert!(text.contains(&format!("pid {}", std::process::id())), "{text}");
+        std::fs::write(pid_file(dir.path()), "-1").unwrap();
+        assert_eq!(DataDirLock::holder(dir.path()), None);
         drop(lock);
         assert_eq!(DataDirLock::holder(dir.path()), None);
         DataDirLock::take(dir.path()).unwrap();
