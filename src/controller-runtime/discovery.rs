@@ -77,7 +77,7 @@ impl Discovery {
     async fn fetch(&self) -> Result<Catalog, ApiError> {
         let mut catalog = Catalog::default();
         read(&mut catalog, "", "v1", &self.api.get_path("/api/v1").await?)?;
-        let groups: APIGroupList = coracle_apimachinery::json::from_slice(&self.api.get_path("/apis").await?)?;
+        let groups: APIGroupList = serde_json::from_slice(&self.api.get_path("/apis").await?)?;
         for group in groups.groups {
             // The preferred one comes first; some custom resources are only in others.
             for version in group.versions {
@@ -94,7 +94,7 @@ impl Discovery {
 }
 
 fn read(catalog: &mut Catalog, group: &str, version: &str, bytes: &[u8]) -> Result<(), ApiError> {
-    let list: APIResourceList = coracle_apimachinery::json::from_slice(bytes)?;
+    let list: APIResourceList = serde_json::from_slice(bytes)?;
     for served in list.resources {
         let is_known = |known: &Served| known.resource.group == group && known.resource.plural == served.name;
         if served.name.contains('/') || catalog.served.iter().any(is_known) {
