@@ -35,9 +35,11 @@ pub fn run(role: Role, arguments: &[String]) -> anyhow::Result<ExitCode> {
     };
     findings.set("log", log_fault);
     configuration.report(findings);
+    let runtime = runtime()?;
+    runtime.spawn(coracle_runtime::program_pages::lock_those_in_use());
     let outcome = match checked {
-        Checked::Server(settings) => runtime()?.block_on(coracle_server::run(*settings)),
-        Checked::Agent(settings) => runtime()?.block_on(coracle_node::run(*settings)),
+        Checked::Server(settings) => runtime.block_on(coracle_server::run(*settings)),
+        Checked::Agent(settings) => runtime.block_on(coracle_node::run(*settings)),
     };
     outcome.map(|()| ExitCode::SUCCESS).map_err(|error| configuration.locate(&error))
 }

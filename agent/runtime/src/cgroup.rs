@@ -25,6 +25,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use coracle_apimachinery::ordering::Gather;
+
 pub(super) use delegation::LEAF;
 use delegation::hand_down;
 

@@ -39,7 +39,7 @@
 //! | [`cgroup`] | limits, statistics and the end of control groups: version 1, hybrid and 2 |
 //! | [`cgroup_check`], [`swap`] | findings about missing controllers, and about Secrets that can be swapped out |
 //! | [`own_process`] | keeps this process responsive when memory runs out |
-//! | `program_pages` | which pages of the binary stay resident |
+//! | [`program_pages`] | which pages of the binary stay resident |
 //! | `history` | what is known of containers after a reboot |
 //! | [`halt`] | ending containers and shims from outside the agent |
 //! | [`labels`] | labels and annotations on sandboxes and containers |
@@ -74,7 +74,7 @@ mod mount_flags;
 mod mount_point;
 pub mod oci;
 pub mod own_process;
-mod program_pages;
+pub mod program_pages;
 pub mod project_quota;
 mod purge;
 pub mod qos;

@@ -1,7 +1,7 @@
 //! Keeps this process responsive when pods use up the machine's memory.
 //!
 //! Under pressure the kernel evicts the pages of programs long before it kills anything. This process holds the API and the
-//! eviction manager, so it must not wait for the disk to get its own code back.
+//! eviction manager, so it must not wait for the disk to get its own code back; see also [`crate::program_pages`].
 
 use std::fs;
 use std::path::Path;
@@ -16,7 +16,6 @@ pub fn protect(reserve: u64) {
     if let Err(error) = fs::write("/proc/self/oom_score_adj", OOM_SCORE_ADJ) {
         tracing::debug!(%error, "failed to lower oom_score_adj");
     }
-    super::program_pages::lock_those_in_use();
     let membership = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     if let (Ok(cgroups), Some(own)) =
         (Hierarchy::detect(), own_cgroup(&membership, std::os::unix::process::parent_id()))

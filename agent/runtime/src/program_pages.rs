@@ -11,12 +11,10 @@ const START: Duration = Duration::from_secs(10);
 /// Locks the pages that are or become resident; none is read in for it. Needs no cgroup controller.
 ///
 /// The start touches most of the program, so the locked set is emptied once more afterwards.
-pub(crate) fn lock_those_in_use() {
-    for_each_range(lock);
-    coracle_tasks::spawn(async {
-        tokio::time::sleep(START).await;
-        coracle_tasks::spawn_blocking(|| for_each_range(unmap_and_lock));
-    });
+pub async fn lock_those_in_use() {
+    coracle_tasks::spawn_blocking(|| for_each_range(lock));
+    tokio::time::sleep(START).await;
+    coracle_tasks::spawn_blocking(|| for_each_range(unmap_and_lock));
 }
 
 /// A read-only mapping of this program's file without private pages. It exists for the life of the process.
