@@ -45,6 +45,7 @@ part_build() {
 	use_binary
 	ls -l "$CORACLE_BIN"
 	! ldd "$CORACLE_BIN" 2>&1 | grep -q '=>' || fail "the binary is not static"
+	[ ! -e "$log/built" ] || ! grep -qF .symtab <<<"$(readelf -S "$CORACLE_BIN")" || fail "the binary is not stripped"
 }
 
 part_compile() { compile_tests; }
