@@ -99,7 +99,7 @@ impl Kubeconfig {
         if let Some((_, name)) = unsupported.into_iter().find(|(is_set, _)| *is_set) {
             return Err(KubeconfigError::Unsupported(name));
         }
-        let url: Uri = cluster.server.parse().map_err(|_| KubeconfigError::Damaged("server"))?;
+        let (url, login) = split_login(&cluster.server).ok_or(KubeconfigError::Damaged("server"))?;
         let host = url.host().ok_or(KubeconfigError::Damaged("server"))?;
         let tls = match url.scheme_str() {
             Some("http") => None,
@@ -110,7 +110,7 @@ impl Kubeconfig {
             }
             _ => return Err(KubeconfigError::Damaged("server")),
         };
-        Ok(Kubeconfig { credential: credential(user)?, url, tls })
+        Ok(Kubeconfig { credential: credential(user, login)?, url, tls })
     }
 
     /// What the header `Authorization` says.
@@ -151,7 +151,19 @@ pub fn bearer(token: &str) -> Result<HeaderValue, http::header::InvalidHeaderVal
     Ok(value)
 }
 
-fn credential(user: &User) -> Result<Credential, KubeconfigError> {
+/// The URL without its `user:password@`, which must not reach a log, and that pair decoded.
+fn split_login(server: &str) -> Option<(Uri, Option<Vec<u8>>)> {
+    let url: Uri = server.parse().ok()?;
+    let Some((login, _)) = url.authority()?.as_str().rsplit_once('@') else { return Some((url, None)) };
+    let mut pair: Vec<u8> = percent_encoding::percent_decode_str(login).collect();
+    if !login.contains(':') {
+        pair.push(b':');
+    }
+    Some((server.replacen(&format!("{login}@"), "", 1).parse().ok()?, Some(pair)))
+}
+
+/// As in client-go, the `login` of the URL counts only if the user has no credential for the header.
+fn credential(user: &User, login: Option<Vec<u8>>) -> Result<Credential, KubeconfigError> {
     let damaged = |_| KubeconfigError::Damaged("the credential");
     if let Some(file) = &user.token_file {
         return Ok(Credential::TokenFile(file.clone()));
@@ -159,8 +171,9 @@ fn credential(user: &User) -> Result<Credential, KubeconfigError> {
     if let Some(token) = &user.token {
         return bearer(token).map(Credential::Header).map_err(damaged);
     }
-    let Some(name) = &user.username else { return Ok(Credential::None) };
-    let pair = STANDARD.encode(format!("{name}:{}", user.password.as_deref().unwrap_or_default()));
+    let own = user.username.as_ref().map(|name| format!("{name}:{}", user.password.as_deref().unwrap_or_default()));
+    let Some(pair) = own.map(String::into_bytes).or(login) else { return Ok(Credential::None) };
+    let pair = STANDARD.encode(pair);
     HeaderValue::from_str(&format!("Basic {pair}")).map(Credential::Header).map_err(damaged)
 }
 
@@ -206,6 +219,26 @@ mod tests {
             std::fs::write(dir.path().join("token"), token).unwrap();
             let config = Kubeconfig::read(&dir.path().join("kubeconfig")).unwrap();
             assert_eq!(config.authorization().unwrap().unwrap(), "Bearer secret", "{form}");
+        }
+    }
+
+    #[test]
+    fn empty_values_are_unset_and_a_login_in_the_url_is_sent() {
+        let config = read("server: 'https://a:b%40@c/t', tls-server-name: '', proxy-url: ''", "token: ''").unwrap();
+        assert_eq!(config.authorization().unwrap().unwrap(), "Basic YTpiQA==");
+        assert_eq!(config.url, "https://c/t");
+        assert_eq!(read("server: 'http://a:b@c'", "token: t").unwrap().authorization().unwrap().unwrap(), "Bearer t");
+    }
+
+    #[test]
+    fn contexts_and_users_may_be_missing() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for (rest, header) in [
+            ("users: [{user: {token: t}}]", Some(HeaderValue::from_static("Bearer t"))),
+            ("current-context: c\ncontexts: [{name: c, context: {user: u}}]\nusers: []", None),
+        ] {
+            std::fs::write(&file, format!("clusters: [{{cluster: {{server: 'http://a'}}}}]\n{rest}")).unwrap();
+            assert_eq!(Kubeconfig::read(file.path()).unwrap().authorization().unwrap(), header);
         }
     }
 

@@ -20,6 +20,7 @@ struct File {
 
 #[derive(Deserialize)]
 struct Named {
+    #[serde(default)]
     name: String,
     #[serde(default)]
     cluster: Cluster,
@@ -116,9 +117,17 @@ impl Context {
             }
         }
         let name = name.map_or(merged.current_context, str::to_owned);
-        let References { cluster, user, namespace } = find(merged.contexts, "context", &name)?.context;
+        let References { cluster, user, namespace } = match find(merged.contexts, "context", &name) {
+            // Without a context, client-go selects the entries that have no name.
+            Err(_) if name.is_empty() && merged.clusters.iter().any(|it| it.name.is_empty()) => References::default(),
+            found => found?.context,
+        };
         let cluster = find(merged.clusters, "cluster", &cluster)?.cluster;
-        let user = if user.is_empty() { User::default() } else { find(merged.users, "user", &user)?.user };
+        let may_be_anonymous = user.is_empty() || merged.users.is_empty();
+        let user = match find(merged.users, "user", &user) {
+            Err(_) if may_be_anonymous => User::default(),
+            found => found?.user,
+        };
         Ok(Context { name, namespace, cluster, user })
     }
 }
@@ -138,13 +147,18 @@ impl File {
     fn read(path: &Path) -> Result<File, KubeconfigError> {
         let mut file: File = yaml::from_str(&text::read(path).map_err(KubeconfigError::Read)?)?;
         let folder = path.parent().unwrap_or(Path::new("/"));
-        file.clusters.iter_mut().chain(&mut file.users).for_each(|entry| entry.anchor(folder));
+        file.clusters.iter_mut().chain(&mut file.users).for_each(|entry| entry.normalize(folder));
         Ok(file)
     }
 }
 
 impl Named {
-    fn anchor(&mut self, folder: &Path) {
+    /// Drops empty values, which templates write for unset ones, and makes paths independent of `folder`.
+    fn normalize(&mut self, folder: &Path) {
+        let User { token, username, as_user, as_uid, .. } = &mut self.user;
+        for text in [&mut self.cluster.tls_server_name, &mut self.cluster.proxy_url, token, username, as_user, as_uid] {
+            text.take_if(|text| text.is_empty());
+        }
         let User { client_certificate, client_key, token_file, exec, .. } = &mut self.user;
         for path in [&mut self.cluster.certificate_authority, client_certificate, client_key, token_file] {
             *path = path.take().filter(|path| !path.as_os_str().is_empty()).map(|path| folder.join(path));
