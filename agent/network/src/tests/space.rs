@@ -69,7 +69,8 @@ impl Space {
         let at: SocketAddr = at.parse().unwrap();
         self.run(move || {
             let mut stream = TcpStream::connect_timeout(&at, Duration::from_millis(700)).map_err(|e| e.kind())?;
-            stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+            // A connection whose rule is removed after the handshake stays silent, and must not use up the time of `until`.
+            stream.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
             let mut text = String::new();
             stream.read_to_string(&mut text).map_err(|e| e.kind())?;
             let (name, peer) = text.split_once(' ').unwrap();
@@ -79,8 +80,9 @@ impl Space {
 
     /// As [`Self::probe`], but retries timeouts: a busy kernel activates links and delivers packets late.
     pub fn ask(&self, at: &str) -> Result<(String, String), std::io::ErrorKind> {
-        let timeout = Err(std::io::ErrorKind::TimedOut);
-        (0..ATTEMPTS).map(|_| self.probe(at)).find(|response| *response != timeout).unwrap_or(timeout)
+        use std::io::ErrorKind::{TimedOut, WouldBlock};
+        let mut responses = (0..ATTEMPTS).map(|_| self.probe(at));
+        responses.find(|response| !matches!(response, Err(TimedOut | WouldBlock))).unwrap_or(Err(TimedOut))
     }
 
     /// Waits until the network's threads in this namespace have exited, which they do after their last sender is dropped.
