@@ -445,7 +445,7 @@ build() {
 	[ -f /etc/ssl/certs/ca-certificates.crt ] || missing="$missing ca-certificates"
 	[ -z "$missing" ] || install_packages building "${missing# }"
 	have cargo || die "there is still no cargo on this machine"
-	say "building the release binary (about 20 minutes on two cores) with $(cargo --version)"
+	say "building the release binary (10 to 15 minutes on two cores) with $(cargo --version)"
 	(cd "$HERE" && cargo build --release --locked --package coracle) || die "the build failed"
 }
 
