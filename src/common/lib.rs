@@ -7,6 +7,7 @@
 //! | [`files`] | atomic file writes and folder changes |
 //! | [`findings`] | persistent problems of this machine, for the Node's condition and `coracle status` |
 //! | [`grpc`] | gRPC calls and a server, for probes and plug-ins |
+//! | [`hardware`] | a fingerprint of the machine that does not travel with its disk |
 //! | [`ingress`] | the names and settings of the ingress proxy |
 //! | [`instance`] | the names that keep two instances on one machine apart |
 //! | [`join`] | the protocol by which a machine joins a cluster |
@@ -21,6 +22,7 @@ pub mod dns;
 pub mod files;
 pub mod findings;
 pub mod grpc;
+pub mod hardware;
 pub mod ingress;
 pub mod instance;
 pub mod join;
