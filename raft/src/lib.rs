@@ -28,6 +28,8 @@
 //! | `upkeep` | compaction, lease expiry, snapshots when due |
 //! | `member` | identity, incarnation of the cluster, lock |
 //! | `offline` | restore, reset, forget |
+//! | [`aside`] | bounded copies of the state that these replace |
+//! | `export` | a snapshot of a member that does not run |
 //! | `files` | durable names |
 //! | [`foreign`] | every decoder, for tests that feed them anything |
 //!
@@ -48,7 +50,9 @@
 #![forbid(unsafe_code)]
 
 mod applied;
+pub mod aside;
 mod entry;
+mod export;
 mod failover;
 mod files;
 #[doc(hidden)]
@@ -80,7 +84,10 @@ pub use member::member_id;
 pub use members::{MemberState, MembershipError};
 pub use membership::Peer;
 pub use node::{Node, Options, SaveError, SnapshotInfo, StartError};
-pub use offline::{OfflineError, Restored, check_snapshot, forget, read_snapshot, reset, restore};
+pub use offline::{
+    OfflineError, Restored, SnapshotHead, check_snapshot, export, forget, identity, read_snapshot, reset, restore,
+    resume, set_aside, snapshot_head,
+};
 pub use peers::{Dial, MembershipStatus};
 pub use propose::ProposeError;
 pub use snapshot::SnapshotError;

@@ -3,6 +3,7 @@
 //!
 //! Each makes a new incarnation of the cluster, or leaves the old one (see [`crate::member`]). A marker file lies in the
 //! directory while one is under way: a member doesn't start on what a power cut left half done.
+//! The state that is replaced is kept first (see [`crate::aside`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -15,16 +16,20 @@ use coracle_store::{KeyValue, SnapshotMeta};
 use openraft::EntryPayload;
 
 use crate::applied::Applied;
+use crate::aside::{self, Reason};
 use crate::entry::{Membership, StoredMembership, from_wal, to_raft_id, to_wal};
 use crate::files;
 use crate::member::{self, Member};
-use crate::membership::Contact;
+use crate::membership::{Contact, Peer};
 use crate::node::start::snapshot_dir;
 use crate::snapshot::{self, Reader, SnapshotError};
 use crate::view;
 use crate::wal::{self, LogId, Vote, Wal, WalError, WalOptions};
 
 const MARKER: &str = "unfinished";
+const RESET: &str = "a reset";
+const FORGET: &str = "removing the data of a former cluster";
+const SET_ASIDE: &str = "setting the state aside";
 const RESTORED: &str = "restored.tmp";
 /// How far the revision jumps at a restore: more than any cluster writes between a snapshot and its end, so that no
 /// revision ever stands for two states.
@@ -79,7 +84,7 @@ pub enum OfflineError {
     Wal(#[from] WalError),
 }
 
-fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> OfflineError {
+pub(crate) fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> OfflineError {
     let path = path.to_path_buf();
     move |source| OfflineError::Io { action, path, source }
 }
@@ -95,6 +100,8 @@ pub struct Restored {
     pub keys: u64,
     /// Names of the members in the snapshot.
     pub former_members: Vec<String>,
+    /// The copy of the state that was replaced.
+    pub kept: Option<PathBuf>,
 }
 
 /// Replaces everything in a data directory by a snapshot, as a new cluster of this one member (whose identity stays).
@@ -108,7 +115,7 @@ pub fn restore(data_dir: &Path, snapshot_file: &Path) -> Result<Restored, Offlin
     let keys = check_snapshot(snapshot_file)?;
     files::create_dir(data_dir).map_err(io_error("creating", data_dir))?;
     let _lock = lock(data_dir)?;
-    let mut member = Member::load(data_dir).map_err(io_error("reading the identity in", data_dir))?;
+    let mut member = load(data_dir)?.map_or_else(|| successor(data_dir), Ok)?;
     let reader = Reader::open(snapshot_file).map_err(damaged)?;
     member.reincarnate(reader.file.applied.cluster);
     let known = reader.file.applied.membership.membership().get_node(&member.id).cloned();
@@ -124,7 +131,8 @@ pub fn restore(data_dir: &Path, snapshot_file: &Path) -> Result<Restored, Offlin
     let restored = data_dir.join(RESTORED);
     let written = snapshot::write_rows(&restored, &meta, applied, reader).map_err(OfflineError::from);
     // The part that was written must not keep a full disk full.
-    let unfinished = written.and_then(|_| begin(data_dir, "a restore")).inspect_err(|_| drop(remove(&restored)))?;
+    let kept = written.and_then(|_| keep(data_dir, Reason::Restore)).inspect_err(|_| drop(remove(&restored)))?;
+    let unfinished = begin(data_dir, "a restore").inspect_err(|_| drop(remove(&restored)))?;
     wipe(data_dir)?;
     let dir = snapshot_dir(data_dir);
     files::create_dir(&dir).map_err(io_error("creating", &dir))?;
@@ -134,7 +142,7 @@ pub fn restore(data_dir: &Path, snapshot_file: &Path) -> Result<Restored, Offlin
     member.save(data_dir).map_err(io_error("writing the identity in", data_dir))?;
     remove(&restored)?;
     end(data_dir, &unfinished)?;
-    Ok(Restored { id: member.id, revision, keys, former_members })
+    Ok(Restored { id: member.id, revision, keys, former_members, kept })
 }
 
 /// The first revision of a restored cluster. It must exceed those of earlier restores too, or their watchers wait for
@@ -186,11 +194,13 @@ fn damaged(error: SnapshotError) -> OfflineError {
 /// # Errors
 /// The directory is in use or empty, or the member had no vote, or is alone already.
 pub fn reset(data_dir: &Path) -> Result<u64, OfflineError> {
-    if !data_dir.join("wal").is_dir() {
+    if !data_dir.join("wal").is_dir() || is_wiping(data_dir) {
         return Err(OfflineError::NoData(data_dir.to_path_buf()));
     }
     let _lock = lock(data_dir)?;
-    let mut member = Member::load(data_dir).map_err(io_error("reading the identity in", data_dir))?;
+    let known = load(data_dir)?;
+    let is_known = known.is_some();
+    let mut member = known.map_or_else(|| successor(data_dir), Ok)?;
     let snapshot = snapshot::newest(&snapshot_dir(data_dir))?;
     if member.cluster.is_some() {
         wal::must_exist(&data_dir.join("wal"))?;
@@ -200,13 +210,18 @@ pub fn reset(data_dir: &Path) -> Result<u64, OfflineError> {
     let membership = last_membership(&wal).map_err(wrong())?;
     let stored = snapshot.as_ref().map(|file| file.applied.membership.membership().clone());
     let membership = membership.or(stored).ok_or_else(|| OfflineError::NoData(data_dir.to_path_buf()))?;
-    if !membership.voter_ids().any(|id| id == member.id) {
+    // An interrupted reset may have written its membership already.
+    let is_checked = is_known && unfinished(data_dir).is_none_or(|what| what != RESET);
+    if is_checked && !membership.voter_ids().any(|id| id == member.id) {
         return Err(OfflineError::NoVote);
     }
-    if membership.nodes().count() == 1 {
+    if is_checked && membership.nodes().count() == 1 {
         return Err(OfflineError::Alone);
     }
-    let unfinished = begin(data_dir, "a reset")?;
+    drop(wal);
+    keep(data_dir, Reason::Reset)?;
+    let wal = open_log(data_dir)?;
+    let unfinished = begin(data_dir, RESET)?;
     let contact = membership.get_node(&member.id).cloned().unwrap_or_default();
     let last = wal.last().or(snapshot.and_then(|file| file.applied.last));
     let term = last.map_or(0, |last| last.term).max(wal.vote().map_or(0, |vote| vote.term)) + 1;
@@ -227,25 +242,123 @@ pub fn reset(data_dir: &Path) -> Result<u64, OfflineError> {
 }
 
 /// Removes everything from a data directory but the member's identity, so that it can join a cluster anew. Does nothing
-/// where there is nothing.
+/// where there is nothing. Returns the copy of the state.
 ///
 /// # Errors
 /// The directory is in use, or the disk failed; then it must be done again.
-pub fn forget(data_dir: &Path) -> Result<(), OfflineError> {
+pub fn forget(data_dir: &Path) -> Result<Option<PathBuf>, OfflineError> {
     if !data_dir.is_dir() {
-        return Ok(());
+        return Ok(None);
     }
     let _lock = lock(data_dir)?;
-    let mut member = Member::load(data_dir).map_err(io_error("reading the identity in", data_dir))?;
-    let unfinished = begin(data_dir, "removing the data of a former cluster")?;
+    let mut member = load(data_dir)?.map_or_else(|| successor(data_dir), Ok)?;
+    let kept = keep(data_dir, Reason::Superseded)?;
+    let unfinished = begin(data_dir, FORGET)?;
     wipe(data_dir)?;
     // It must not be drawn back in by those who haven't forgotten yet.
     member.leave();
     member.save(data_dir).map_err(io_error("writing the identity in", data_dir))?;
-    end(data_dir, &unfinished)
+    end(data_dir, &unfinished).map(|()| kept)
 }
 
-fn open_log(data_dir: &Path) -> Result<Wal, WalError> {
+/// Moves the state aside, damaged or not, so that the directory can join its cluster again. The member has forgotten its
+/// votes, so it gets a new ID. Returns the copy of the state.
+///
+/// # Errors
+/// The directory is in use, or the disk failed; then [`resume`] completes it.
+pub fn set_aside(data_dir: &Path, reason: Reason) -> Result<Option<PathBuf>, OfflineError> {
+    files::create_dir(data_dir).map_err(io_error("creating", data_dir))?;
+    let _lock = lock(data_dir)?;
+    let replaces = load(data_dir)?.map(|member| member.replaces).unwrap_or_default();
+    let member = Member { cluster: None, replaces, ..successor(data_dir)? };
+    let kept = keep(data_dir, reason)?;
+    let unfinished = begin(data_dir, SET_ASIDE)?;
+    wipe(data_dir)?;
+    member.save(data_dir).map_err(io_error("writing the identity in", data_dir))?;
+    end(data_dir, &unfinished).map(|()| kept)
+}
+
+/// Completes an interrupted [`forget`] or [`set_aside`], which no administrator is there to repeat.
+///
+/// # Errors
+/// As theirs.
+pub fn resume(data_dir: &Path) -> Result<(), OfflineError> {
+    match unfinished(data_dir).as_deref() {
+        Some(FORGET) => forget(data_dir).map(drop),
+        // The copy exists already, so the reason is not used.
+        Some(SET_ASIDE) => set_aside(data_dir, Reason::Retired).map(drop),
+        _ => Ok(()),
+    }
+}
+
+/// Writes the state of a member that does not run to a snapshot file. Its contents are durable afterwards.
+///
+/// # Errors
+/// The directory is in use, empty or damaged, or the file cannot be written.
+pub fn export(data_dir: &Path, file: &Path) -> Result<(), OfflineError> {
+    if !data_dir.join("wal").is_dir() || is_wiping(data_dir) {
+        return Err(OfflineError::NoData(data_dir.to_path_buf()));
+    }
+    let _lock = lock(data_dir)?;
+    crate::export::write(data_dir, file)
+}
+
+/// The member's ID and the incarnation of its cluster, if the directory has a log and they can be read.
+pub fn identity(data_dir: &Path) -> Option<(u64, Option<u64>)> {
+    let member = data_dir.join("wal").is_dir().then(|| Member::load(data_dir))?.ok()?;
+    Some((member.id, member.cluster))
+}
+
+/// Where the state in a snapshot comes from.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SnapshotHead {
+    /// The incarnation of the cluster.
+    pub cluster: Option<u64>,
+    /// The revision of the state.
+    pub revision: u64,
+    /// The members at that time.
+    pub members: Vec<Peer>,
+}
+
+/// Reads the header of a snapshot.
+///
+/// # Errors
+/// The file isn't a snapshot.
+pub fn snapshot_head(snapshot_file: &Path) -> Result<SnapshotHead, OfflineError> {
+    let Reader { file, meta, .. } = Reader::open(snapshot_file).map_err(damaged)?;
+    let members = file.applied.membership.membership().nodes().map(|(id, contact)| Peer::new(*id, contact)).collect();
+    Ok(SnapshotHead { cluster: file.applied.cluster, revision: meta.revision, members })
+}
+
+/// The identity; `None` if it is damaged.
+fn load(data_dir: &Path) -> Result<Option<Member>, OfflineError> {
+    match Member::load(data_dir) {
+        Err(error) if matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof) => Ok(None),
+        loaded => loaded.map(Some).map_err(io_error("reading the identity in", data_dir)),
+    }
+}
+
+/// A new identity, in the incarnation that the member's snapshot names.
+fn successor(data_dir: &Path) -> Result<Member, OfflineError> {
+    let cluster = snapshot::newest(&snapshot_dir(data_dir)).ok().flatten().and_then(|file| file.applied.cluster);
+    let member = serde_json::from_value(serde_json::json!({"id": member::random(), "cluster": cluster}));
+    member.map_err(|error| io_error("creating an identity in", data_dir)(error.into()))
+}
+
+/// Whether an interrupted operation has removed a part of the state.
+fn is_wiping(data_dir: &Path) -> bool {
+    unfinished(data_dir).is_some_and(|what| what != RESET)
+}
+
+/// An interrupted operation has made its copy already.
+fn keep(data_dir: &Path, reason: Reason) -> Result<Option<PathBuf>, OfflineError> {
+    if is_wiping(data_dir) {
+        return Ok(aside::list(data_dir).pop().map(|kept| kept.path));
+    }
+    aside::keep(data_dir, reason).map_err(io_error("keeping the current state in", &aside::dir(data_dir)))
+}
+
+pub(crate) fn open_log(data_dir: &Path) -> Result<Wal, WalError> {
     let sync = std::sync::Arc::new(|file: &File| file.sync_data());
     Wal::open(&data_dir.join("wal"), WalOptions { segment_size: 8 << 20, sync })
 }
@@ -268,6 +381,7 @@ fn begin(data_dir: &Path, what: &str) -> Result<PathBuf, OfflineError> {
 
 fn end(data_dir: &Path, unfinished: &Path) -> Result<(), OfflineError> {
     remove(unfinished)?;
+    aside::prune(data_dir);
     files::sync_dir(data_dir).map_err(io_error("syncing", data_dir))
 }
 

@@ -145,6 +145,8 @@ pub fn node_secret(data_dir: &Path) -> anyhow::Result<String> {
 pub enum RestartAction {
     /// The cluster began anew without this server: its data is of no use.
     Forget,
+    /// This server's state must not be used: it is kept aside, and the server joins again as a new member.
+    SetAside(coracle_raft::aside::Reason),
     /// The administrator wants the state of a snapshot.
     Restore(PathBuf),
     /// Nothing: the cluster's settings have changed.

@@ -214,6 +214,7 @@ pub fn note(data_dir: &Path, action: &RestartAction) -> anyhow::Result<()> {
 /// # Errors
 /// The folder cannot be used.
 pub async fn act_on_note(data_dir: &Path, findings: &Findings) -> anyhow::Result<()> {
+    coracle_raft::resume(&settings::db(data_dir)).context("set the outdated cluster data aside")?;
     let path = data_dir.join(NOTE);
     let bytes = match std::fs::read(&path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
@@ -229,6 +230,12 @@ pub async fn act_on_note(data_dir: &Path, findings: &Findings) -> anyhow::Result
             let forgotten = coracle_tasks::spawn_blocking(move || coracle_raft::forget(&db)).await?;
             forgotten.context("remove the outdated cluster data")?;
             tracing::info!("removed the outdated cluster data; this server is rejoining its cluster");
+        }
+        RestartAction::SetAside(reason) => {
+            let db = settings::db(data_dir);
+            let kept = coracle_tasks::spawn_blocking(move || coracle_raft::set_aside(&db, reason)).await?;
+            let kept = kept.context("set the cluster data aside")?;
+            tracing::warn!(?reason, ?kept, "set the cluster data aside; this server is rejoining its cluster");
         }
         RestartAction::Restore(file) => match restore(data_dir, &file, None).await {
             Ok(()) => tracing::info!(file = %file.display(), "the snapshot is restored"),
