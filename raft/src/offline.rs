@@ -98,8 +98,6 @@ pub struct Restored {
     pub revision: u64,
     /// Keys.
     pub keys: u64,
-    /// Names of the members in the snapshot.
-    pub former_members: Vec<String>,
     /// The copy of the state that was replaced.
     pub kept: Option<PathBuf>,
 }
@@ -119,7 +117,6 @@ pub fn restore(data_dir: &Path, snapshot_file: &Path) -> Result<Restored, Offlin
     let reader = Reader::open(snapshot_file).map_err(damaged)?;
     member.reincarnate(reader.file.applied.cluster);
     let known = reader.file.applied.membership.membership().get_node(&member.id).cloned();
-    let former_members = reader.file.applied.membership.membership().nodes().map(|(_, it)| it.name.clone()).collect();
     let position = LogId { term: 1, index: 1 };
     let applied = Applied {
         last: Some(position),
@@ -142,7 +139,7 @@ pub fn restore(data_dir: &Path, snapshot_file: &Path) -> Result<Restored, Offlin
     member.save(data_dir).map_err(io_error("writing the identity in", data_dir))?;
     remove(&restored)?;
     end(data_dir, &unfinished)?;
-    Ok(Restored { id: member.id, revision, keys, former_members, kept })
+    Ok(Restored { id: member.id, revision, keys, kept })
 }
 
 /// The first revision of a restored cluster. It must exceed those of earlier restores too, or their watchers wait for
@@ -201,11 +198,12 @@ pub fn reset(data_dir: &Path) -> Result<u64, OfflineError> {
     let known = load(data_dir)?;
     let is_known = known.is_some();
     let mut member = known.map_or_else(|| successor(data_dir), Ok)?;
-    let snapshot = snapshot::newest(&snapshot_dir(data_dir))?;
     if member.cluster.is_some() {
         wal::must_exist(&data_dir.join("wal"))?;
     }
     let wal = open_log(data_dir)?;
+    let repaired = || crate::repair::open_state(&crate::Options::new(data_dir), &wal).map(|(_, snapshot)| snapshot);
+    let snapshot = snapshot::newest(&snapshot_dir(data_dir)).or_else(|error| repaired().map_err(|_| error))?;
     let wrong = || io_error("reading or writing the log in", data_dir);
     let membership = last_membership(&wal).map_err(wrong())?;
     let stored = snapshot.as_ref().map(|file| file.applied.membership.membership().clone());

@@ -6,12 +6,20 @@
 //! | module | what it holds |
 //! | --- | --- |
 //! | `server` | [`Server`]: what backups need of a running server |
-//! | [`snapshots`] | snapshots of the store as files, their schedule and their retention |
+//! | [`snapshots`] | snapshots of the store as files |
+//! | `schedule` | the task that takes them |
+//! | [`retention`] | which of them are deleted |
+//! | [`metrics`] | their age |
+//! | [`stopped`] | saving and pruning them while the server does not run |
 //! | [`offsite`] | their copies in S3: sealing, uploading, and fetching one for a restore |
 #![forbid(unsafe_code)]
 
+pub mod metrics;
 pub mod offsite;
+pub mod retention;
+mod schedule;
 mod server;
 pub mod snapshots;
+pub mod stopped;
 
-pub use self::server::Server;
+pub use self::server::{DRILL_KEY, Server};

@@ -1,23 +1,19 @@
-//! Snapshots of the store as files: on demand, on a schedule, and how many are kept.
+//! Snapshots of the store as files.
 //!
 //! A file holds everything that is replicated, the cluster's keys sealed: to restore it on another machine one needs
 //! `DATA/server/cluster.key` too.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use anyhow::{Context, bail};
 use coracle_apimachinery::ordering::Order;
-use coracle_apimachinery::schedule::Schedule;
-use coracle_common::findings::{Finding, Findings};
+use coracle_common::findings::Findings;
 use jiff::Timestamp;
-use jiff::tz::TimeZone;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::Server;
-use crate::offsite;
+use crate::{Server, metrics, offsite, schedule};
 
 /// What snapshot files end with.
 const SUFFIX: &str = ".snapshot";
@@ -25,8 +21,8 @@ const SUFFIX: &str = ".snapshot";
 pub const SCHEDULED: &str = "scheduled";
 /// What those on demand begin with unless configured otherwise.
 pub const ON_DEMAND: &str = "on-demand";
-/// The clock may be set while we wait: never sleep longer at once.
-const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// Seconds by which a name may be ahead of a correct clock: snapshots of one second take the following ones.
+pub(crate) const MAX_POSTDATING: i64 = 60;
 
 /// When snapshots are taken, and where they lie.
 #[derive(Debug, Clone)]
@@ -76,16 +72,54 @@ pub struct Snapshot {
 /// # Errors
 /// The name is none, the file cannot be written, or the store has stopped.
 pub async fn save(server: &Server, dir: &Path, prefix: &str) -> anyhow::Result<Snapshot> {
+    let snapshot = write(server, dir, prefix).await?;
+    metrics::LOCAL.lock().last_success = snapshot.created.parse().ok();
+    Ok(snapshot)
+}
+
+/// As [`save`], for a file that does not count as a backup.
+pub(crate) async fn write(server: &Server, dir: &Path, prefix: &str) -> anyhow::Result<Snapshot> {
+    // One after the other: a name that is free stays free until its file is there.
+    static WRITING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
     if let Err(why) = check_name(prefix) {
         bail!("the name {prefix:?} {why}");
     }
+    let (node, dir, series) = (server.node.clone(), dir.to_owned(), format!("{prefix}-{}", server.name));
+    let writing = WRITING.lock().await;
+    // In a task, so that a cancelled request holds the lock until its file is closed.
+    let written = coracle_tasks::spawn(async move {
+        let (_writing, created, store) = (writing, dir.clone(), node.store().clone());
+        coracle_tasks::spawn_blocking(move || prepare(&created, store.size()?)).await??;
+        // The next snapshot overwrites what a crash leaves under this name.
+        let unfinished = dir.join(format!(".unfinished-{:016x}", node.id()));
+        let saved = node.save_snapshot(&unfinished).await;
+        let named = coracle_tasks::spawn_blocking(move || {
+            let path = free(&dir, &series, Timestamp::now().as_second());
+            let named = saved.map_err(anyhow::Error::from).and_then(|_| Ok(rename_durably(&unfinished, &path, &dir)?));
+            let named = named.inspect_err(|_| drop(std::fs::remove_file(&unfinished)));
+            named.with_context(|| format!("write {}", path.display()))?;
+            describe(&path).with_context(|| format!("{} is missing after it was written", path.display()))
+        });
+        named.await?
+    });
+    written.await?
+}
+
+/// Creates the directory and checks its free space. The store is not compressed, so an earlier snapshot is the better estimate.
+fn prepare(dir: &Path, store_size: u64) -> anyhow::Result<()> {
     make_dir(dir)?;
-    // One after the other: a name that is free stays free until its file is there.
-    static WRITING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
-    let _writing = WRITING.lock().await;
-    let path = free(dir, &format!("{prefix}-{}", server.name), Timestamp::now().as_second());
-    server.node.save_snapshot(&path).await.with_context(|| format!("write {}", path.display()))?;
-    describe(&path).with_context(|| format!("{} is missing after it was written", path.display()))
+    let size = list(dir).unwrap_or_default().pop().map_or(store_size, |last| last.size.min(store_size));
+    Ok(coracle_common::room::check(dir, size.max(1))?)
+}
+
+/// The new name must be durable before retention deletes older files. Some network file systems cannot sync a directory.
+fn rename_durably(from: &Path, to: &Path, dir: &Path) -> std::io::Result<()> {
+    use std::io::ErrorKind::{InvalidInput, Unsupported};
+    std::fs::rename(from, to)?;
+    match std::fs::File::open(dir)?.sync_all() {
+        Err(error) if matches!(error.kind(), InvalidInput | Unsupported) => Ok(()),
+        synced => synced,
+    }
 }
 
 /// Whether the names of snapshots may begin with this.
@@ -101,18 +135,19 @@ pub fn check_name(prefix: &str) -> Result<(), &'static str> {
 }
 
 /// The first path from a second on that no snapshot has.
-fn free(dir: &Path, start: &str, second: i64) -> PathBuf {
+pub(crate) fn free(dir: &Path, start: &str, second: i64) -> PathBuf {
     let at = |second: i64| dir.join(format!("{start}-{second}{SUFFIX}"));
     (second..).map(at).find(|path| !path.exists()).unwrap_or_else(|| at(second))
 }
 
-fn make_dir(dir: &Path) -> anyhow::Result<()> {
+pub(crate) fn make_dir(dir: &Path) -> anyhow::Result<()> {
     use std::os::unix::fs::DirBuilderExt;
     let made = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
     made.with_context(|| format!("create the directory {}", dir.display()))
 }
 
-pub(crate) fn describe(path: &Path) -> Option<Snapshot> {
+/// The snapshot at this path, if it is a file with the name of one.
+pub fn describe(path: &Path) -> Option<Snapshot> {
     let name = path.file_name()?.to_str()?.strip_suffix(SUFFIX)?.to_owned();
     let metadata = std::fs::metadata(path).ok().filter(std::fs::Metadata::is_file)?;
     let seconds = name.rsplit_once('-').and_then(|(_, seconds)| seconds.parse().ok());
@@ -138,20 +173,6 @@ pub fn list(dir: &Path) -> anyhow::Result<Vec<Snapshot>> {
     Ok(all)
 }
 
-/// Deletes all but the newest `keep` of those whose names begin with `prefix`; returns what went.
-///
-/// # Errors
-/// The folder cannot be read, or a file not be deleted.
-pub fn prune(dir: &Path, prefix: &str, keep: usize) -> anyhow::Result<Vec<Snapshot>> {
-    let mut all = list(dir)?;
-    all.retain(|snapshot| prefix.is_empty() || snapshot.name.starts_with(&format!("{prefix}-")));
-    all.truncate(all.len().saturating_sub(keep));
-    for snapshot in &all {
-        std::fs::remove_file(&snapshot.path).with_context(|| format!("delete {}", snapshot.path.display()))?;
-    }
-    Ok(all)
-}
-
 /// Deletes the snapshot with this name, file name or path, if the directory has it, and returns it.
 ///
 /// # Errors
@@ -167,48 +188,10 @@ pub fn delete(dir: &Path, name: &str) -> anyhow::Result<Vec<Snapshot>> {
 
 /// Takes snapshots by the schedule and uploads them until `shutdown`; every server takes its own.
 pub async fn run(task: Task, shutdown: CancellationToken) {
-    let (written, to_upload) = watch::channel(PathBuf::new());
+    let (written, to_upload) = watch::channel(None);
     let uploads = Box::pin(offsite::schedule::run(&task, to_upload));
-    let local = follow_schedule(&task, &written, &shutdown);
-    tokio::join!(shutdown.run_until_cancelled(uploads), local);
-}
-
-async fn follow_schedule(task: &Task, written: &watch::Sender<PathBuf>, shutdown: &CancellationToken) {
-    let Task { server, settings, findings, .. } = task;
-    let Some(text) = &settings.schedule else { return };
-    let schedule = match Schedule::parse(text, TimeZone::system()) {
-        Ok(schedule) => schedule,
-        // The command line has checked it.
-        Err(error) => return tracing::error!(%error, "invalid snapshot schedule"),
-    };
-    while let Some(next) = schedule.next(Timestamp::now()) {
-        loop {
-            let left = next.duration_since(Timestamp::now());
-            if !left.is_positive() {
-                break;
-            }
-            let sleep = left.unsigned_abs().min(CLOCK_CHECK_INTERVAL);
-            if shutdown.run_until_cancelled(tokio::time::sleep(sleep)).await.is_none() {
-                return;
-            }
-        }
-        let saved = scheduled(server, settings).await;
-        if let Ok(snapshot) = &saved {
-            tracing::info!(path = %snapshot.path.display(), bytes = snapshot.size, "snapshot written");
-            written.send_replace(snapshot.path.clone());
-        }
-        let remedy = "free up space in --snapshot-dir or correct the path; test it with `coracle snapshot save`; the next scheduled snapshot clears this problem";
-        findings.set(
-            "snapshots",
-            saved.err().map(|error| Finding::new(format!("the last scheduled snapshot failed: {error:#}"), remedy)),
-        );
-    }
-}
-
-async fn scheduled(server: &Server, settings: &Settings) -> anyhow::Result<Snapshot> {
-    let snapshot = save(server, &settings.dir, &settings.name).await?;
-    prune(&settings.dir, &settings.name, settings.retention)?;
-    Ok(snapshot)
+    let local = Box::pin(schedule::run(&task, &written));
+    tokio::join!(shutdown.run_until_cancelled(uploads), shutdown.run_until_cancelled(local));
 }
 
 #[cfg(test)]
@@ -225,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_are_kept_and_other_files_stay() {
+    fn snapshots_are_listed_by_date_and_deleted_by_name() {
         let dir = tempfile::tempdir().unwrap();
         assert!(list(&dir.path().join("none")).unwrap().is_empty());
         for name in ["scheduled-n1-100", "scheduled-n1-300", "scheduled-n1-200", "on-demand-n1-50"] {
@@ -233,14 +216,14 @@ mod tests {
         }
         std::fs::write(dir.path().join("scheduled-n1-10.snapshot.tmp"), "").unwrap();
         let names = |all: Vec<Snapshot>| all.into_iter().map(|s| s.name).collect::<Vec<_>>();
-        let gone = names(prune(dir.path(), SCHEDULED, 2).unwrap());
+        let gone = names(delete(dir.path(), "scheduled-n1-100").unwrap());
         assert_eq!(gone, ["scheduled-n1-100"]);
         let left = list(dir.path()).unwrap();
         assert_eq!(left[0].created, "1970-01-01T00:00:50Z");
         assert_eq!(names(left), ["on-demand-n1-50", "scheduled-n1-200", "scheduled-n1-300"]);
         assert_eq!(delete(dir.path(), "scheduled-n1").unwrap(), []);
         assert_eq!(names(delete(dir.path(), "scheduled-n1-200.snapshot").unwrap()), ["scheduled-n1-200"]);
-        assert_eq!(names(prune(dir.path(), "", 0).unwrap()).len(), 2);
+        assert_eq!(list(dir.path()).unwrap().len(), 2);
         assert!(dir.path().join("scheduled-n1-10.snapshot.tmp").exists());
     }
 }

@@ -57,6 +57,8 @@ pub enum Command {
     Certificate(super::certificate::CertificateArgs),
     /// Show, enable and rotate the encryption of Secrets at rest
     SecretsEncrypt(super::secrets_encrypt::SecretsEncryptArgs),
+    /// Show or correct the last known time of this machine
+    Clock(super::clock::ClockArgs),
     /// Check that this machine meets Coracle's requirements
     CheckConfig(super::client::Instance),
     /// Check readiness: exit with 0 if ready, 1 if not yet, 3 if a problem blocks the node
@@ -65,6 +67,8 @@ pub enum Command {
     StopPods(super::stop_pods::StopPodsArgs),
     /// Validate the configuration of a server or an agent and print the main settings
     ShowConfig(super::start::ShowConfigArgs),
+    /// Remove the keys and cluster state, to prepare a disk image or to make a copy a machine of its own
+    ResetIdentity(super::reset_identity::ResetIdentityArgs),
     /// Stop an instance and remove everything it created
     Uninstall(UninstallArgs),
     /// Print the versions of Coracle and of the Kubernetes API that it implements
@@ -303,7 +307,7 @@ pub struct UninstallArgs {
     /// Configuration file whose data-dir selects the instance (default: /etc/coracle/config.yaml)
     #[arg(long, short, env = "CORACLE_CONFIG_FILE", value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Delete volumes that contain data without prompting; the prompt appears only on a terminal
+    /// Do not prompt before deleting volumes with data or ending the majority of the servers; prompts appear only on a terminal
     #[arg(long, short)]
     pub yes: bool,
     /// Keep the data directory and /etc/coracle, so that a later installation continues with the same cluster

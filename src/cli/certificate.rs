@@ -15,7 +15,7 @@ use nix::unistd::Pid;
 use super::agent_status::is_agent;
 use super::client::{Client, Instance, age, print_table};
 use super::rotate_ca::{self, RotateCaArgs};
-use coracle_server::admin::certificates::{CertificateState, CertificateView};
+use coracle_server::admin::certificates::{CertificateState, CertificateView, stored};
 
 /// The certificate and key of an agent, in its data folder.
 pub(super) const AGENT_CERTIFICATE: &str = "agent/client.pem";
@@ -60,6 +60,10 @@ pub fn run(args: CertificateArgs) -> anyhow::Result<ExitCode> {
         CertificateCommand::Rotate if is_agent(data_dir) => {
             rotate_agent(data_dir)?;
             Vec::new()
+        }
+        CertificateCommand::Check if DataDirLock::holder(data_dir).is_none() && !stored(data_dir).is_empty() => {
+            super::terminal::print_error("no server is running; it renews all but the CAs when it starts");
+            stored(data_dir)
         }
         CertificateCommand::Check => Client::open(&args.instance)?.call(Method::GET, &path, &())?,
         CertificateCommand::Rotate => {

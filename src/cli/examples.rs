@@ -21,12 +21,16 @@ status -o json
 dashboard
 dashboard --bind-address 0.0.0.0 --tls-san dashboard.example.com
 member list
+member hash
 member remove server-3
+member takeover
+member locate 192.0.2.11 192.0.2.12
 node revoke edge-7
 token create --ttl 1h --print-join-command
 token rotate
 snapshot save --name before-change
 snapshot ls
+snapshot verify FILE --cluster-key cluster.key
 snapshot restore s3://backups/shop/
 upgrade 0.2.0 --dry-run
 upgrade 0.2.0
@@ -35,11 +39,14 @@ certificate check
 certificate rotate-ca --trust-old-for 7d
 secrets-encrypt status
 secrets-encrypt rotate-keys
+clock
+clock accept
 check-config --data-dir /srv/coracle
 ready && echo ready
 stop-pods && systemctl stop coracle
 show-config server
 show-config agent --config new-config.yaml
+reset-identity --backup /media/usb/identity.tar.gz
 uninstall --keep-data
 version -o json
 completion bash > /etc/bash_completion.d/coracle";

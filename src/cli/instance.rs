@@ -41,6 +41,29 @@ impl Lookup {
         }
     }
 
+    /// For the instance of a command. The service's settings apply only to the installed one.
+    pub fn of(instance: &super::client::Instance) -> Lookup {
+        let is_installed = Lookup::new(None, None).data_dir().is_ok_and(|dir| dir == instance.data_dir);
+        Lookup::new(instance.config.clone(), (!is_installed).then(|| instance.data_dir.clone()))
+    }
+
+    /// As [`Lookup::setting`], by the flag's name.
+    ///
+    /// # Errors
+    /// The configuration cannot be read.
+    pub fn text(&self, name: &str) -> anyhow::Result<Option<String>> {
+        Ok(server_flag(name).map(|flag| self.setting(&flag)).transpose()?.flatten().map(|value| value.text))
+    }
+
+    /// The same for a flag with a default.
+    ///
+    /// # Errors
+    /// The configuration cannot be read.
+    pub fn text_or_default(&self, name: &str) -> anyhow::Result<String> {
+        let default = || Some(server_flag(name)?.get_default_values().first()?.to_str()?.to_owned());
+        self.text(name)?.or_else(default).with_context(|| format!("--{name} has no default"))
+    }
+
     /// The instance's data folder.
     ///
     /// # Errors
@@ -69,7 +92,11 @@ impl Lookup {
         }
         let named =
             self.config.clone().or_else(|| from_service("config", Some('c'), "CORACLE_CONFIG_FILE").map(PathBuf::from));
-        let files = configuration::read_file(named.as_deref().unwrap_or(CONFIG.as_ref()), named.is_some())?;
+        let files = configuration::read_file(
+            named.as_deref().unwrap_or(CONFIG.as_ref()),
+            named.is_some(),
+            configuration::file::Syntax::Lenient,
+        )?;
         Ok(files.value(name)?.cloned())
     }
 
@@ -88,10 +115,7 @@ impl Lookup {
     /// # Errors
     /// The configuration cannot be read.
     pub fn kubeconfig(&self) -> anyhow::Result<PathBuf> {
-        let cli = Cli::command();
-        let flag = cli.find_subcommand("server").and_then(|server| find_flag(server, "write-kubeconfig"));
-        let value = flag.map(|flag| self.setting(flag)).transpose()?.flatten();
-        Ok(value.map_or_else(|| super::args::KUBECONFIG.into(), |value| value.text.into()))
+        Ok(self.text("write-kubeconfig")?.map_or_else(|| super::args::KUBECONFIG.into(), PathBuf::from))
     }
 }
 
@@ -142,6 +166,10 @@ pub fn parse(mut arguments: Vec<OsString>) -> anyhow::Result<Cli> {
     Ok(Cli::from_arg_matches(&cli.try_get_matches_from(arguments)?)?)
 }
 
+fn server_flag(name: &str) -> Option<clap::Arg> {
+    find_flag(Cli::command().find_subcommand("server")?, name).cloned()
+}
+
 fn path_of(matches: &ArgMatches, id: &str) -> Option<PathBuf> {
     matches.try_get_one::<PathBuf>(id).ok().flatten().cloned()
 }
@@ -185,6 +213,8 @@ mod tests {
             ("/configured".into(), "/mirrors.yaml".into())
         );
         assert!(pull.registries.disable_default_registry_endpoint && pull.images == ["app"]);
+        std::fs::write(&config, "tls-san: [a\n\tdebug true\n data-dir: /configured\n").unwrap();
+        assert!(format!("{:?}", command("snapshot ls -c FILE").unwrap()).contains("data_dir: \"/configured\""));
         std::fs::write(&config, "data-dir: [").unwrap();
         assert!(command("status -c FILE").is_err() && command("status -c FILE -d /typed").is_ok());
     }

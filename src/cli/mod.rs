@@ -29,10 +29,13 @@
 //! | [`node`] | flags that server and agent share |
 //! | [`agent`] | `coracle agent` |
 //! | [`start`] | from the configuration to a running process; `coracle show-config` |
+//! | `restart_check` | what `show-config` also checks beside a running instance |
+//! | `stopped` | `coracle status` while the process is down or waiting |
+//! | `cluster_reset` | `coracle server --cluster-reset`, typed or configured |
 //! | [`instance`] | how the other commands find their instance |
 //! | [`client`] | the way to the running server of an instance |
 //! | [`terminal`] | escapes what is printed and logged |
-//! | [`status`], [`member`], [`token`], [`snapshot`], [`certificate`] | the commands of these names |
+//! | [`status`], [`member`], [`token`], [`snapshot`], [`certificate`], [`clock`] | the commands of these names |
 //! | [`revoke`] | `coracle node revoke` |
 //! | [`rotate_ca`] | `coracle certificate rotate-ca` |
 //! | [`secrets_encrypt`] | `coracle secrets-encrypt` |
@@ -43,6 +46,7 @@
 //! | [`credentials`] | `coracle kubeconfig` |
 //! | [`check_config`], [`ready`] | `coracle check-config`, `coracle ready` |
 //! | [`stop_pods`] | `coracle stop-pods` |
+//! | [`reset_identity`] | `coracle reset-identity` |
 //! | [`uninstall`] | `coracle uninstall` |
 //! | [`upgrade`] | `coracle upgrade` |
 //! | [`version`] | `coracle version` |
@@ -57,7 +61,9 @@ pub mod audit;
 pub mod certificate;
 pub mod check_config;
 pub mod client;
+pub mod clock;
 pub mod cluster;
+mod cluster_reset;
 pub mod configuration;
 pub mod control_plane;
 pub mod credentials;
@@ -73,6 +79,7 @@ pub mod kubectl;
 mod log_filter;
 pub mod logging;
 pub mod member;
+mod member_recovery;
 pub mod node;
 pub mod node_identity;
 pub mod node_images;
@@ -80,6 +87,8 @@ pub mod node_ingress;
 pub mod node_logs;
 pub mod node_resources;
 pub mod ready;
+pub mod reset_identity;
+mod restart_check;
 pub mod revoke;
 pub mod rotate_ca;
 pub mod s3;
@@ -89,6 +98,7 @@ pub mod snapshot;
 pub mod start;
 pub mod status;
 pub mod stop_pods;
+mod stopped;
 pub mod terminal;
 pub mod token;
 pub mod uninstall;
@@ -156,6 +166,7 @@ fn run() -> anyhow::Result<ExitCode> {
         Command::ShowConfig(args) => return start::show_config(&args),
         Command::Images(args) => return images::run(args),
         Command::StopPods(args) => return stop_pods::run(&args),
+        Command::ResetIdentity(args) => return reset_identity::run(&args),
         Command::Uninstall(args) => return uninstall::run(args),
         Command::Kubectl(args) => return kubectl::run(args),
         Command::Kubeconfig(args) => return credentials::run(args),
@@ -168,6 +179,7 @@ fn run() -> anyhow::Result<ExitCode> {
         Command::Snapshot(args) => return snapshot::run(args),
         Command::Certificate(args) => return certificate::run(args),
         Command::SecretsEncrypt(args) => return secrets_encrypt::run(&args),
+        Command::Clock(args) => return clock::run(&args),
         Command::CheckConfig(instance) => return check_config::run(&instance),
         Command::Ready(instance) => return ready::run(&instance),
         Command::Version(args) => version::run(&args)?,

@@ -46,7 +46,7 @@ const FLAGS: &[Flag] = flags! {
     Some(Key::Bucket), "-bucket", "NAME", "S3 bucket, which must exist";
     Some(Key::BucketLookupType), "-bucket-lookup-type", "TYPE", "Whether the S3 bucket is addressed in the host name or the path: auto, dns or path (default: auto)";
     Some(Key::Folder), "-folder", "PATH", "Folder in the S3 bucket";
-    Some(Key::Region), "-region", "REGION", "Region of the S3 bucket (default: us-east-1)";
+    Some(Key::Region), "-region", "REGION", "Region of the S3 bucket (default: the one that the service reports, else us-east-1)";
     Some(Key::AccessKey), "-access-key", "KEY", "S3 access key (default: AWS_ACCESS_KEY_ID, then ~/.aws/credentials)";
     Some(Key::SecretKey), "-secret-key", "SECRET", "S3 secret key; other users can see a command line, so prefer the configuration file (default: AWS_SECRET_ACCESS_KEY)";
     Some(Key::SessionToken), "-session-token", "TOKEN", "S3 session token of temporary credentials (default: AWS_SESSION_TOKEN)";
@@ -55,6 +55,9 @@ const FLAGS: &[Flag] = flags! {
     Some(Key::Proxy), "-proxy", "URL", "Proxy for S3, or none (default: HTTPS_PROXY, HTTP_PROXY and NO_PROXY)";
     Some(Key::Insecure), "-insecure", SWITCH, "Connect to the S3 endpoint with plain HTTP";
     Some(Key::SkipSslVerify), "-skip-ssl-verify", SWITCH, "Refused, because certificates are always verified; set the CA of the S3 endpoint instead";
+    Some(Key::Sse), "-sse", "TYPE", "Server-side encryption to request from S3: AES256, aws:kms or aws:kms:dsse (default: that of the bucket)";
+    Some(Key::SseKmsKeyId), "-sse-kms-key-id", "KEY", "ID or ARN of the KMS key for server-side encryption in S3; implies aws:kms";
+    Some(Key::StorageClass), "-storage-class", "CLASS", "Storage class of the copies in S3, such as STANDARD_IA (default: that of the bucket)";
     Some(Key::Timeout), "-timeout", "TIME", "Timeout of each S3 request, which carries at most 5 MiB (default: 5m)";
     Some(Key::Retention), "-retention", "N", "Number of each server's scheduled snapshots to keep in S3; 0 keeps all (default: --snapshot-retention)";
 };
@@ -144,9 +147,7 @@ impl Flag {
 /// The configuration cannot be read.
 pub fn without_server(instance: &Instance, flags: Options) -> anyhow::Result<Offsite> {
     let cli = Cli::command();
-    // The service's settings apply only to the installed instance.
-    let is_installed = Lookup::new(None, None).data_dir().is_ok_and(|dir| dir == instance.data_dir);
-    let lookup = Lookup::new(instance.config.clone(), (!is_installed).then(|| instance.data_dir.clone()));
+    let lookup = Lookup::of(instance);
     let setting = |name: &str| -> anyhow::Result<Option<String>> {
         let flag = cli.find_subcommand("server").and_then(|server| find_flag(server, name));
         Ok(flag.map(|flag| lookup.setting(flag)).transpose()?.flatten().map(|value| value.text))

@@ -1,18 +1,21 @@
 //! `coracle snapshot`: copies of everything the cluster knows.
 
-use std::path::{Path, PathBuf};
+mod local;
+mod restore;
+mod verify;
+
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
 use coracle_auth::pki::CLUSTER_KEY;
 use coracle_backup::offsite::options::{Key, Options};
-use coracle_backup::offsite::{self, source};
-use coracle_backup::snapshots::Snapshot;
+use coracle_backup::snapshots::{self, Snapshot};
+use coracle_backup::{offsite, stopped};
 use coracle_node::lock::DataDirLock;
 use coracle_server::admin::offsite::{OffsiteRequest, Operation, Outcome};
 use coracle_server::admin::{PREFIX, SnapshotRequest};
-use coracle_server::reset;
 use http::Method;
 use serde::de::DeserializeOwned;
 
@@ -69,14 +72,9 @@ pub enum SnapshotCommand {
         names: Vec<String>,
     },
     /// Restore the cluster's state from a snapshot; the other servers follow automatically
-    Restore {
-        /// Snapshot to restore: a file, s3://BUCKET/FOLDER/NAME, or s3://BUCKET/FOLDER/ for the newest in a folder
-        #[arg(value_name = "FILE")]
-        file: PathBuf,
-        /// Key of the snapshot's cluster, required on a new machine unless the snapshot is sealed with a passphrase: DATA/server/cluster.key of one of its servers
-        #[arg(long, value_name = "FILE")]
-        cluster_key: Option<PathBuf>,
-    },
+    Restore(restore::RestoreArgs),
+    /// Check that a snapshot is intact and that its key decrypts it; needs no cluster and changes none
+    Verify(verify::VerifyArgs),
 }
 
 /// Runs the command.
@@ -87,7 +85,8 @@ pub fn run(args: SnapshotArgs) -> anyhow::Result<ExitCode> {
         SnapshotCommand::Ls { output } => invocation.list(output)?,
         SnapshotCommand::Prune { keep, name } => invocation.prune(keep, name)?,
         SnapshotCommand::Delete { names } => names.into_iter().try_for_each(|name| invocation.delete(name))?,
-        SnapshotCommand::Restore { file, cluster_key } => invocation.restore(&file, cluster_key.as_deref())?,
+        SnapshotCommand::Restore(args) => invocation.restore(&args)?,
+        SnapshotCommand::Verify(args) => invocation.verify(&args)?,
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -103,28 +102,82 @@ impl Invocation {
         DataDirLock::holder(&self.instance.data_dir).is_some()
     }
 
+    /// A server that waits at its start holds the directory, but serves nothing.
+    fn responds(&self) -> bool {
+        let request = |client: Client| client.send(Method::GET, &format!("{PREFIX}members"), &());
+        self.is_running() && Client::open(&self.instance).and_then(request).is_ok()
+    }
+
+    fn requires_s3(&self) -> bool {
+        self.flags.enabled.unwrap_or(!self.flags.values.is_empty())
+    }
+
+    /// The snapshots in the server's directory.
+    fn saved(&self) -> anyhow::Result<Vec<Snapshot>> {
+        if self.responds() {
+            return Client::open(&self.instance)?.call(Method::GET, &format!("{PREFIX}snapshots"), &());
+        }
+        snapshots::list(&self.settings()?.dir)
+    }
+
+    fn offsite<T: DeserializeOwned>(&self, operation: Operation) -> anyhow::Result<T> {
+        let request = OffsiteRequest { flags: self.flags.clone(), operation };
+        let client = Client::open(&self.instance)?.without_timeout();
+        client.call::<Outcome<T>>(Method::POST, &format!("{PREFIX}snapshots/s3"), &request)?.map_err(anyhow::Error::msg)
+    }
+
+    /// Only a server knows which copies are its own, so only it changes the bucket.
+    fn remote_without_server(&self, operation: &Operation) -> anyhow::Result<Vec<Snapshot>> {
+        const UNCHANGED: &str = "S3 was not changed, because the server is not running";
+        let offsite = s3::without_server(&self.instance, self.flags.clone());
+        match operation {
+            _ if self.flags.enabled == Some(false) || offsite.as_ref().is_ok_and(|it| !it.is_enabled()) => {}
+            Operation::List => return runtime()?.block_on(offsite?.list()),
+            _ if self.requires_s3() => bail!(UNCHANGED),
+            _ => super::terminal::print_error(UNCHANGED),
+        }
+        Ok(Vec::new())
+    }
+
     fn local<T: DeserializeOwned>(&self, what: &str, request: &SnapshotRequest) -> anyhow::Result<T> {
         Client::open(&self.instance)?.call(Method::POST, &format!("{PREFIX}snapshots/{what}"), request)
     }
 
     /// Has the server run an operation in S3; the result is empty if S3 is disabled.
     fn remote(&self, operation: Operation) -> anyhow::Result<Vec<Snapshot>> {
-        let is_required =
-            matches!(operation, Operation::Restore(_)) || self.flags.enabled.unwrap_or(!self.flags.values.is_empty());
-        let (client, request) =
-            (Client::open(&self.instance)?, OffsiteRequest { flags: self.flags.clone(), operation });
-        match client.without_timeout().call::<Outcome>(Method::POST, &format!("{PREFIX}snapshots/s3"), &request) {
+        if matches!(operation, Operation::Restore(_) | Operation::RestoreOnce(_)) {
+            return self.offsite(operation);
+        }
+        if !self.responds() {
+            return self.remote_without_server(&operation);
+        }
+        match self.offsite(operation) {
             Err(error) if error.downcast_ref::<Refused>().is_some_and(|refused| refused.code == 404) => {
-                anyhow::ensure!(!is_required, "the running server is an earlier version without S3; restart it");
+                anyhow::ensure!(!self.requires_s3(), "the running server is an earlier version without S3; restart it");
                 Ok(Vec::new())
             }
-            outcome => outcome?.map_err(anyhow::Error::msg),
+            outcome => outcome,
         }
     }
 
     fn save(&self, name: Option<String>, dir: Option<PathBuf>) -> anyhow::Result<()> {
         let dir = dir.map(std::path::absolute).transpose()?;
-        let saved: Snapshot = self.local("save", &SnapshotRequest { name, dir, ..SnapshotRequest::default() })?;
+        let saved: Snapshot = if self.is_running() {
+            self.local("save", &SnapshotRequest { name, dir, ..SnapshotRequest::default() })?
+        } else {
+            let (settings, db) = (self.settings()?, self.db());
+            anyhow::ensure!(
+                db.exists(),
+                "no server was ever started in {}; use sudo or --data-dir",
+                self.instance.data_dir.display()
+            );
+            stopped::save(
+                &db,
+                &settings.server,
+                &dir.unwrap_or(settings.dir),
+                name.as_deref().unwrap_or(snapshots::ON_DEMAND),
+            )?
+        };
         print_line(format_args!("{}  {}", saved.path.display(), size(saved.size)));
         let copies = self.remote(Operation::Upload(saved.path)).context("the snapshot is saved, but not uploaded")?;
         if copies.is_empty() && self.flags.passphrase_file.is_some() {
@@ -145,23 +198,30 @@ impl Invocation {
     }
 
     fn list(&self, output: Output) -> anyhow::Result<()> {
-        if !self.is_running() {
-            let offsite = s3::without_server(&self.instance, self.flags.clone())?;
-            if offsite.is_enabled() {
-                return print(&runtime()?.block_on(offsite.list())?, output);
-            }
-        }
-        let client = Client::open(&self.instance)?;
-        let mut all: Vec<Snapshot> = client.call(Method::GET, &format!("{PREFIX}snapshots"), &())?;
+        // An agent, or a server whose snapshot directory is lost, still lists the rest.
+        let mut all = Vec::new();
+        let saved = self.saved().map(|saved| all = saved);
+        all.extend(self.replaced());
         // The local snapshots matter most when S3 is unreachable.
         let listed = self.remote(Operation::List).map(|copies| all.extend(copies));
+        match saved {
+            Err(error) if all.is_empty() => return Err(error),
+            Err(error) => super::terminal::print_error(format_args!("{error:#}")),
+            Ok(()) => {}
+        }
         print(&all, output)?;
         listed
     }
 
     fn prune(&self, keep: Option<usize>, name: Option<String>) -> anyhow::Result<()> {
         let request = SnapshotRequest { keep, name: name.clone(), ..SnapshotRequest::default() };
-        let local = print_deleted(&self.local::<Vec<Snapshot>>("prune", &request)?);
+        let local = print_deleted(&if self.responds() {
+            self.local("prune", &request)?
+        } else {
+            let settings = self.settings()?;
+            let (prefix, keep) = (name.as_ref().unwrap_or(&settings.name), keep.unwrap_or(settings.retention));
+            stopped::prune(&self.db(), &settings.server, &settings.dir, prefix, keep)?
+        });
         let keep = keep.filter(|_| self.flags.get(Key::Retention).is_none());
         let count = local + print_deleted(&self.remote(Operation::Prune { name, keep })?);
         print_line(format_args!("{count} snapshot{} deleted", if count == 1 { "" } else { "s" }));
@@ -170,52 +230,23 @@ impl Invocation {
 
     fn delete(&self, name: String) -> anyhow::Result<()> {
         let request = SnapshotRequest { name: Some(name.clone()), ..SnapshotRequest::default() };
-        let local = print_deleted(&self.local::<Vec<Snapshot>>("delete", &request)?);
+        if print_deleted(&snapshots::delete(&coracle_raft::aside::dir(&self.db()), &name)?) > 0 {
+            return Ok(());
+        }
+        let local = print_deleted(&match self.responds() {
+            true => self.local("delete", &request)?,
+            false => snapshots::delete(&self.settings()?.dir, &name)?,
+        });
         if local + print_deleted(&self.remote(Operation::Delete(name.clone()))?) == 0 {
             bail!("there is no snapshot {name:?}; `coracle snapshot ls` shows the names");
         }
         Ok(())
     }
+}
 
-    fn restore(&self, file: &Path, cluster_key: Option<&Path>) -> anyhow::Result<()> {
-        let data_dir = &self.instance.data_dir;
-        let is_local = file.exists() || (file.components().count() > 1 && !file.starts_with("s3:"));
-        let file = match is_local {
-            true => std::fs::canonicalize(file).with_context(|| file.display().to_string())?,
-            false => file.to_owned(),
-        };
-        let mut origin = file.display().to_string();
-        let is_plain = is_local && !source::is_sealed(&file).with_context(|| format!("restore {origin}"))?;
-        if !self.is_running() {
-            let _lock = DataDirLock::take(data_dir)?;
-            if is_plain {
-                runtime()?.block_on(reset::restore(data_dir, &file, cluster_key))?;
-            } else {
-                let offsite = s3::without_server(&self.instance, self.flags.clone())?;
-                origin = runtime()?.block_on(reset::restore_from(data_dir, &offsite, &origin, cluster_key))?;
-            }
-            print_line(format_args!(
-                "The state of {origin} is restored. Start the server as usual; any other servers follow automatically."
-            ));
-            return Ok(());
-        }
-        if let Some(key_file) = cluster_key
-            && reset::key_to_install(data_dir, key_file)?.is_some()
-        {
-            bail!("--cluster-key: a server is running in {} with another key; stop it first", data_dir.display());
-        }
-        if is_plain {
-            let request = SnapshotRequest { file: Some(file), ..SnapshotRequest::default() };
-            let _: serde_json::Value = self.local("restore", &request)?;
-        } else if let Some(found) = self.remote(Operation::Restore(origin.clone()))?.pop() {
-            origin = found.path.display().to_string();
-        }
-        print_line(format_args!(
-            "The server is restoring {origin}; `coracle status` shows when it is ready. The other servers follow \
-             automatically."
-        ));
-        Ok(())
-    }
+/// Whether the running server is an earlier version that lacks an [`Operation`].
+fn is_unknown_operation(error: &anyhow::Error) -> bool {
+    error.downcast_ref::<Refused>().is_some_and(|refused| matches!(refused.code, 400 | 404))
 }
 
 fn runtime() -> std::io::Result<tokio::runtime::Runtime> {

@@ -3,11 +3,13 @@
 use std::process::ExitCode;
 
 use clap::Args;
+use coracle_node::disk::Disk;
+use coracle_node::lock::DataDirLock;
 
 use super::client::print_line;
 use super::configuration::{Checked, Configuration, Role, process_environment};
 use super::k3s::Class;
-use super::{logging, node_identity, runtime};
+use super::{logging, node_identity, restart_check, runtime, stopped};
 
 /// `coracle show-config`.
 #[derive(Debug, Args)]
@@ -22,13 +24,33 @@ pub struct ShowConfigArgs {
 
 /// Runs a server or an agent until it is stopped.
 pub fn run(role: Role, arguments: &[String]) -> anyhow::Result<ExitCode> {
+    serve(role, arguments).inspect_err(|error| {
+        // `--help` is such an error, too.
+        if !error.is::<clap::Error>()
+            && let Some(data_dir) = super::configuration::intended_data_dir(role, arguments)
+        {
+            stopped::record(&data_dir, error);
+        }
+    })
+}
+
+fn serve(role: Role, arguments: &[String]) -> anyhow::Result<ExitCode> {
     let mut configuration = Configuration::load(role, arguments, &process_environment)?;
     let node = configuration.node_args()?;
     let log_fault = logging::start(node.verbose, &node.logging);
-    if node.identity.with_node_id && !configuration.is_member() {
+    super::reset_identity::check_finished(&node.data_dir)?;
+    coracle_node::state_files::repair(&node.data_dir);
+    let name = node.node_name.clone().map_or_else(super::node::host_name, Ok)?;
+    if node.identity.wants_id(&name, &node.data_dir) && !configuration.is_member() {
         node_identity::create_id(&node.data_dir).map_err(|error| configuration.locate(&error))?;
     }
-    let checked = configuration.check()?;
+    let mut checked = configuration.check()?;
+    if let Checked::Server(settings) = &mut checked
+        && super::cluster_reset::run(&configuration, settings).map_err(|error| configuration.locate(&error))?
+    {
+        stopped::forget(&node.data_dir);
+        return Ok(ExitCode::SUCCESS);
+    }
     let findings = match &checked {
         Checked::Server(settings) => &settings.node.findings,
         Checked::Agent(settings) => &settings.node.findings,
@@ -37,10 +59,17 @@ pub fn run(role: Role, arguments: &[String]) -> anyhow::Result<ExitCode> {
     configuration.report(findings);
     let runtime = runtime()?;
     runtime.spawn(coracle_runtime::program_pages::lock_those_in_use());
+    let disk = match &checked {
+        Checked::Server(all) => Disk::new(&all.data_dir, &all.node, true),
+        Checked::Agent(all) => Disk::new(&all.data_dir, &all.node, false),
+    };
+    stopped::forget(&node.data_dir);
+    runtime.block_on(disk.make_room());
     let outcome = match checked {
         Checked::Server(settings) => runtime.block_on(coracle_server::run(*settings)),
         Checked::Agent(settings) => runtime.block_on(coracle_node::run(*settings)),
     };
+    let outcome = outcome.or_else(|error| runtime.block_on(disk.restart_after(error)));
     outcome.map(|()| ExitCode::SUCCESS).map_err(|error| configuration.locate(&error))
 }
 
@@ -52,6 +81,9 @@ pub fn show_config(args: &ShowConfigArgs) -> anyhow::Result<ExitCode> {
         Checked::Server(all) => (&all.data_dir, &all.node, &all.server, all.token.is_some(), all.agent),
         Checked::Agent(all) => (&all.data_dir, &all.node, &all.server, all.token.is_some(), true),
     };
+    if DataDirLock::holder(data_dir).is_some() {
+        restart_check::run(&checked).map_err(|error| configuration.locate(&error))?;
+    }
     print_line(format_args!("data-dir={}", data_dir.display()));
     if let Checked::Server(settings) = &checked {
         print_line(format_args!("write-kubeconfig={}", settings.kubeconfig.display()));

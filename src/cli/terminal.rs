@@ -2,7 +2,7 @@
 //! character of theirs may move the cursor, begin a line or reorder text.
 
 use std::fmt::{self, Display, Write as _};
-use std::io::Write as _;
+use std::io::{IsTerminal, Write as _};
 
 use serde::Serialize;
 use tracing_subscriber::field::RecordFields;
@@ -71,6 +71,28 @@ fn to_json(value: &(impl Serialize + ?Sized)) -> serde_json::Result<String> {
 /// Prints to standard error. A message may list its faults on further lines; those are always indented.
 pub fn print_error(message: impl Display) {
     let _ = writeln!(std::io::stderr(), "coracle: {}", indented(&message.to_string()));
+}
+
+/// Whether a person reads the output and can respond.
+pub fn is_interactive() -> bool {
+    std::io::stdin().is_terminal() && std::io::stderr().is_terminal()
+}
+
+/// Prompts on a terminal; a script proceeds.
+///
+/// # Errors
+/// The response is not yes.
+pub fn confirm(question: &str) -> anyhow::Result<()> {
+    if is_interactive() {
+        eprint!("{} [y/N] ", escape(question));
+        let mut response = String::new();
+        std::io::stdin().read_line(&mut response)?;
+        anyhow::ensure!(
+            ["y", "yes"].contains(&response.trim().to_lowercase().as_str()),
+            "nothing was removed or changed"
+        );
+    }
+    Ok(())
 }
 
 fn indented(message: &str) -> String {

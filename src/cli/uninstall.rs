@@ -4,7 +4,7 @@ mod data;
 mod service;
 mod target;
 
-use std::io::{ErrorKind, IsTerminal};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -13,6 +13,7 @@ use anyhow::bail;
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::instance::Instance;
 use coracle_node::lock::DataDirLock;
+use coracle_server::recovery::survey::{LostMajority, majority_without};
 use coracle_server::{admin_kubeconfig, user_kubeconfig_link};
 use coracle_volumes::csi;
 use nix::sys::signal::{Signal, kill};
@@ -20,6 +21,7 @@ use nix::unistd::Pid;
 
 use self::target::{Layout, Package, Selection, Target};
 use super::args::{CONFIG, DATA_DIR, KUBECONFIG, UninstallArgs};
+use super::configuration::file::Syntax;
 use super::node_logs::POD_LOGS;
 
 const UNITS: &str = "/etc/systemd/system";
@@ -45,12 +47,13 @@ fn layout() -> Layout<'static> {
         package,
         config: CONFIG.as_ref(),
         data_dir: DATA_DIR.as_ref(),
+        syntax: Syntax::Strict,
     }
 }
 
 /// The data folder that `config` names; without one, that of the installed service or of the default configuration.
 pub(super) fn installed_data_dir(config: Option<PathBuf>) -> anyhow::Result<PathBuf> {
-    layout().data_dir_with(config.as_deref())
+    Layout { syntax: Syntax::Lenient, ..layout() }.data_dir_with(config.as_deref())
 }
 
 /// The value that the only installed service gives a flag.
@@ -80,32 +83,20 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
     if !exclusive && !whole && !data::holds_instance(&data_dir) {
         bail!("the data directory {:?} contains no Coracle instance; nothing was removed", data_dir.display());
     }
-    if !args.yes && !args.keep_data && std::io::stdin().is_terminal() && std::io::stderr().is_terminal() {
+    if warn_of_lost_majority(&data_dir)? && !args.yes {
+        super::terminal::confirm("Uninstall anyway?")?;
+    }
+    if !args.yes && !args.keep_data && super::terminal::is_interactive() {
         confirm(&data::volumes_with_data(&data_dir))?;
     }
     let mut errors = Vec::new();
     if whole {
         service::remove_all(&layout, &mut errors);
     }
-    // The name of an instance follows from its folder, so it is taken before the folder goes.
-    let instance = Instance::of(&data_dir);
     stop_server(&data_dir, &mut errors);
     // A server that starts now would mount its run directory again. A failed disk cannot be locked, and must not stop the cleanup.
     let lock = owns_pid_file(&data_dir).then(|| DataDirLock::take(&data_dir));
-    let report = |errors: &mut Vec<String>, error: anyhow::Error| errors.push(explain(error.as_ref()));
-    if let Err(error) = coracle_agent::cri::leave::purge(&instance, &data_dir.join("agent")) {
-        report(&mut errors, error.into());
-    }
-    for error in coracle_runtime::purge(&instance.run_dir(), &instance.scoped_name()) {
-        report(&mut errors, error.into());
-    }
-    for error in coracle_network::teardown(instance.id(), &data_dir.join("agent")) {
-        report(&mut errors, error.into());
-    }
-    for error in coracle_kubelet::setup::pod_logs::purge(&data_dir.join("agent/pods")) {
-        errors.push(format!("remove the logs of a pod: {error}"));
-    }
-    errors.extend(csi::root::purge(&data_dir.join("agent/pods")).iter().map(ToString::to_string));
+    remove_pods(&data_dir, &mut errors);
     if whole {
         coracle_kubelet::devices::remove_folders(Path::new(csi::root::WELL_KNOWN));
         csi::root::remove_empty(Path::new(csi::root::WELL_KNOWN));
@@ -148,8 +139,33 @@ pub fn run(args: UninstallArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::FAILURE)
 }
 
+/// Removes the pods of a stopped instance, with their network and logs.
+pub(super) fn remove_pods(data_dir: &Path, errors: &mut Vec<String>) {
+    let instance = Instance::of(data_dir);
+    let report = |errors: &mut Vec<String>, error: anyhow::Error| errors.push(explain(error.as_ref()));
+    if let Err(error) = coracle_agent::cri::leave::purge(&instance, &data_dir.join("agent")) {
+        report(errors, error.into());
+    }
+    for error in coracle_runtime::purge(&instance.run_dir(), &instance.scoped_name()) {
+        report(errors, error.into());
+    }
+    for error in coracle_network::teardown(instance.id(), &data_dir.join("agent")) {
+        report(errors, error.into());
+    }
+    for error in coracle_kubelet::setup::pod_logs::purge(&data_dir.join("agent/pods")) {
+        errors.push(format!("remove the logs of a pod: {error}"));
+    }
+    errors.extend(csi::root::purge(&data_dir.join("agent/pods")).iter().map(ToString::to_string));
+}
+
+/// Stops the process of an instance, and its service until the next boot.
+pub(super) fn stop_instance(data_dir: &Path, errors: &mut Vec<String>) {
+    service::stop(&layout(), data_dir);
+    stop_server(data_dir, errors);
+}
+
 /// The kubeconfig that the server wrote for its user, unless another cluster has written there since.
-fn own_kubeconfig(data_dir: &Path) -> Option<PathBuf> {
+pub(super) fn own_kubeconfig(data_dir: &Path) -> Option<PathBuf> {
     let path = std::fs::read_link(user_kubeconfig_link(data_dir)).ok()?;
     let authority = |path: &Path| {
         let text = std::fs::read_to_string(path).ok()?;
@@ -166,13 +182,25 @@ fn confirm(volumes: &[PathBuf]) -> anyhow::Result<()> {
     }
     eprintln!("These volumes hold data:");
     volumes.iter().for_each(|volume| eprintln!("  {}", super::terminal::escape(volume.display())));
-    eprint!("Delete them with the instance? [y/N] ");
-    let mut response = String::new();
-    std::io::stdin().read_line(&mut response)?;
-    if !["y", "yes"].contains(&response.trim().to_lowercase().as_str()) {
-        bail!("nothing was removed");
+    super::terminal::confirm("Delete them with the instance?")
+}
+
+/// Returns whether the other servers depend on this one.
+fn warn_of_lost_majority(data_dir: &Path) -> anyhow::Result<bool> {
+    // Reading the identity may repair its file.
+    if !owns_pid_file(data_dir) {
+        return Ok(false);
     }
-    Ok(())
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let Some(LostMajority { server, voters, running }) = runtime.block_on(majority_without(data_dir)) else {
+        return Ok(false);
+    };
+    super::terminal::print_error(format_args!(
+        "without this server the cluster has no majority ({running} of {voters} servers), so its API stops.\n\
+         To keep the cluster, first start all servers and run `coracle member remove {server}` on another one.\n\
+         Afterwards, start the other servers, or if they are too few run `coracle server --cluster-reset` on one."
+    ));
+    Ok(true)
 }
 
 fn stop_server(data_dir: &Path, errors: &mut Vec<String>) {
@@ -195,7 +223,7 @@ fn stop_server(data_dir: &Path, errors: &mut Vec<String>) {
 }
 
 /// Locking writes the pid file. In another user's directory it could be a link to any file.
-fn owns_pid_file(data_dir: &Path) -> bool {
+pub(super) fn owns_pid_file(data_dir: &Path) -> bool {
     use std::os::unix::fs::MetadataExt;
     let is_own = |path: &Path| path.symlink_metadata().is_ok_and(|it| it.uid() == nix::unistd::geteuid().as_raw());
     coracle_node::lock::pid_file(data_dir).ancestors().take_while(|path| path.starts_with(data_dir)).all(is_own)

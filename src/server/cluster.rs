@@ -19,7 +19,7 @@ use super::keys::Keyring;
 use super::peers::Peers;
 
 /// Keys of the records of servers that were removed.
-const REMOVED: &str = "/coracle/removed/";
+pub(crate) const REMOVED: &str = "/coracle/removed/";
 
 /// A server as it is reported to others.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

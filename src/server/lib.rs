@@ -9,6 +9,8 @@
 //! | `lifecycle` | assembles the parts of a server, opens its port, and stops it |
 //! | `running` | the background tasks of an open server, and the loops of its leader |
 //! | [`open`] | opens the data folder: creates, joins or resumes a cluster |
+//! | `damage` | reseeds a store that has lost data, or refuses it |
+//! | [`divergence`] | compares the servers' states, and reseeds one that differs |
 //! | [`startup_listener`] | the open port of a server that has no keys yet |
 //! | [`address`] | this server's current address |
 //! | [`api_address`] | the addresses of `--api-address`, which move between servers |
@@ -17,8 +19,10 @@
 //! | [`access`] | configured authenticators and authorizers, and reloading their files |
 //! | [`rotation`] | key rotation without downtime |
 //! | [`encryption`] | Secrets at rest |
+//! | [`peer_time`] | the time of the other servers, for one whose clock is behind |
 //! | [`peers`], [`peering`] | streams to the other servers; what servers send each other |
 //! | [`cluster`] | cluster membership |
+//! | `holder` | a server whose disk was moved, copied or rolled back |
 //! | [`join`] | the join endpoints, and this server's own join |
 //! | [`startup`] | the steps after a leader is elected, and `/readyz` |
 //! | [`standby`] | when a follower keeps caches for its next term |
@@ -30,6 +34,7 @@
 //! | `ingress_feed` | what nodes read for their ingress proxies |
 //! | [`load_balancer`] | requests to nodes that announce load balancers |
 //! | [`reset`] | resets the membership, or restores a snapshot of [`coracle_backup`] |
+//! | [`recovery`] | verifies snapshots, merges servers that were restored separately, isolates drills |
 //! | `upgrade_host` | connects [`coracle_upgrade`] to this server's peers and snapshots |
 //! | [`admin`] | the endpoints for the command line |
 //! | [`bootstrap`] | the initial objects of every cluster |
@@ -48,7 +53,9 @@
 //! | access | the configuration of authentication and authorization | with the listener | with `shutdown` |
 //! | token uses | the last-used label of token Secrets | with the listener | with `shutdown` |
 //! | settings | nothing | once the API is ready | with `shutdown`, or by restarting the server |
+//! | recovery | `server/recovery.json` | with the listener | with `shutdown` |
 //! | peering | nothing | with the listener | with `shutdown` |
+//! | state hash | nothing | with the listener | with `shutdown`, or by restarting the server |
 //! | address | nothing | with the listener | with `shutdown` |
 //! | API address | its lease and nftables table, if `--api-address` is set | with the listener; announces once the API is ready | with `shutdown` |
 //! | agent (crate `coracle-agent`) | the node | when the API is open, or soon after the start | with `shutdown`; pods go on |
@@ -73,7 +80,10 @@ pub mod bootstrap;
 pub mod bundled_kinds;
 pub mod cluster;
 pub mod cluster_settings;
+mod damage;
+pub mod divergence;
 pub mod encryption;
+mod holder;
 pub mod identities;
 mod ingress_feed;
 pub mod join;
@@ -85,8 +95,10 @@ pub mod metrics;
 pub mod open;
 pub mod own_name;
 pub mod own_node;
+pub mod peer_time;
 pub mod peering;
 pub mod peers;
+pub mod recovery;
 pub mod reset;
 pub mod revocation;
 pub mod rotation;
@@ -145,6 +157,13 @@ pub fn node_secret(data_dir: &Path) -> anyhow::Result<String> {
 pub enum RestartAction {
     /// The cluster began anew without this server: its data is of no use.
     Forget,
+    /// As `Forget`, in favour of another server's restore or reset.
+    Follow {
+        /// Where that cluster is found.
+        servers: Vec<cluster::Member>,
+        /// Whether this server's API had been open since its own restore or reset.
+        had_opened: bool,
+    },
     /// This server's state must not be used: it is kept aside, and the server joins again as a new member.
     SetAside(coracle_raft::aside::Reason),
     /// The administrator wants the state of a snapshot.
@@ -161,9 +180,7 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
     let mut signals = Signals::new()?;
     process::use_all_descriptors();
     let lock = lock::DataDirLock::take(&settings.data_dir)?;
-    if settings.cluster_reset || settings.restore_path.is_some() {
-        return reset::run(&settings).await;
-    }
+    let _clock = coracle_node::clock::keep(&settings.data_dir, &settings.node.findings);
     check_port(settings.listen())?;
     check_ranges(&settings)?;
     reset::act_on_note(&settings.data_dir, &settings.node.findings).await?;
@@ -172,6 +189,7 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
     let (shutdown, restart) = (CancellationToken::new(), Arc::new(watch::Sender::new(None)));
     let upgrader = Upgrader::open(&settings.data_dir, &settings.node.findings, true);
     let _supervision = Supervision::start(&settings.data_dir, &settings.node.findings, &upgrader);
+    let _disk = coracle_node::disk::Disk::new(&settings.data_dir, &settings.node, true).watch();
     let mut started = tokio::select! {
         started = Server::start(settings.clone(), upgrader.clone(), restart.clone(), shutdown.clone()) => started?,
         () = signals.any() => {
@@ -182,7 +200,6 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
         }
     };
     let fatal = started.cluster.node.clone();
-    let mut wanted = restart.subscribe();
     let mut is_signalled = false;
     let outcome = tokio::select! {
         () = upgrader.restart_requested() => Ok(()),
@@ -194,7 +211,7 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
         }
         why = fatal.stopped() => Err(anyhow::anyhow!("the store has stopped: {why}")),
         Ok(error) = &mut started.failed => Err(error.context("the server cannot start")),
-        action = wanted.wait_for(Option::is_some) => action.map(drop).map_err(Into::into),
+        () = restart_due(restart.subscribe(), &settings) => Ok(()),
     };
     tracing::info!("stopping; pods keep running");
     started.stop(shutdown).await;
@@ -206,6 +223,11 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
     if let (Ok(()), Some(action)) = (&outcome, action) {
         if action != RestartAction::Reload {
             reset::note(&settings.data_dir, &action)?;
+            is_signalled = is_signalled
+                || tokio::select! {
+                    () = coracle_node::restart::wait(&settings.node.findings) => false,
+                    () = signals.any() => true,
+                };
         }
         // After a stop request, the note waits for the next start.
         if !is_signalled {
@@ -214,6 +236,18 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
         }
     }
     outcome
+}
+
+/// Returns when the server is to stop for a [`RestartAction`]. New settings can wait until it could start again; a state that is to be
+/// replaced must not be served meanwhile.
+async fn restart_due(mut wanted: watch::Receiver<Option<RestartAction>>, settings: &Settings) {
+    // The caller holds the sender, so the channel stays open.
+    let _ = wanted.wait_for(Option::is_some).await;
+    tokio::select! {
+        biased;
+        () = wanted.wait_for(|action| *action != Some(RestartAction::Reload)).map(drop) => {}
+        () = coracle_node::restart::wait(&settings.node.findings) => {}
+    }
 }
 
 struct Signals {

@@ -21,7 +21,6 @@ use tower::util::BoxCloneSyncService;
 
 use crate::admin::Admin;
 use crate::cluster::Cluster;
-use crate::open::{self, Opened};
 use crate::running::Running;
 use crate::security::Security;
 use crate::startup::Readiness;
@@ -59,9 +58,10 @@ impl Server {
             Some(audit) => Some(Auditor::start(audit, Resolver::new(settings.node.resolv_conf.clone()))?),
             None => None,
         };
-        let clock = Arc::new(watch::Sender::new(None));
+        let waiting = watch::Sender::new(None);
         let own = settings.follow_address();
-        let Opened { cluster, earliest } = Box::pin(open::open(&mut settings, own, &clock)).await?;
+        let cluster = Box::pin(crate::damage::open(&mut settings, own, &waiting)).await?;
+        Box::pin(crate::recovery::order::publish(&cluster, &settings.data_dir)).await?;
         let backend = encryption::backend(&cluster, settings.secrets_encryption);
         let resolver = Resolver::new(settings.node.resolv_conf.clone());
         let (keys, plugins) = (cluster.keyring.keys.clone(), settings.admission.clone());
@@ -91,9 +91,10 @@ impl Server {
             auditor.report_to(&settings.node.findings);
             api.set_auditor(auditor.clone());
         }
-        let readiness = Readiness::new(clock);
+        let readiness = Readiness::starting();
         readiness.register(api.health(), &cluster);
-        let protocols = Protocols::new(earliest);
+        let protocols = Protocols::default();
+        protocols.filter_members(crate::recovery::drill::filter(cluster.clone()));
         protocols.on(protocols::PEER, serve_peers(&cluster));
         protocols.on(protocols::LINK, api.links().handler());
         protocols.on_path(coracle_common::join::protocol::PREFIX, join::handler::handler(cluster.clone()));

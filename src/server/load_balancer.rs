@@ -20,8 +20,9 @@ use super::Settings;
 const MAX_ANSWER: usize = 512 << 10;
 
 /// Where Services of type LoadBalancer get their addresses.
-pub fn source(settings: &Settings, links: &NodeLinks) -> LoadBalancers {
+pub fn source(settings: &Settings, cluster: &crate::cluster::Cluster, links: &NodeLinks) -> LoadBalancers {
     match &settings.load_balancer_pool {
+        pool if !pool.is_empty() && crate::recovery::drill::is_drill(cluster) => LoadBalancers::Foreign,
         pool if !pool.is_empty() => {
             LoadBalancers::Pool { pool: pool.clone(), announcers: Arc::new(Nodes { links: links.clone() }) }
         }

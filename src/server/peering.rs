@@ -20,7 +20,8 @@ use coracle_apiserver::transport::protocols::{self, UnauthenticatedHandler};
 use coracle_auth::PeerCertificate;
 use coracle_common::dns::resolve::Resolver;
 use coracle_http::server::respond;
-use futures::future::FutureExt;
+use coracle_raft::HolderState;
+use futures::future::{FutureExt, join_all};
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::Full;
 use serde::{Deserialize, Serialize};
@@ -33,7 +34,7 @@ use super::peers::OtherCa;
 /// What all paths between servers begin with.
 pub const PREFIX: &str = "/coracle/v1/peer/";
 const ANNOUNCE: &str = "/coracle/v1/peer/announce";
-const STATE: &str = "/coracle/v1/peer/state";
+pub(crate) const STATE: &str = "/coracle/v1/peer/state";
 const SEALING_KEYS: &str = "/coracle/v1/peer/sealing-keys";
 /// The largest request, in bytes.
 const MAX_REQUEST: usize = 16 * 1024;
@@ -60,6 +61,9 @@ pub struct State {
     /// Version of its program; earlier ones do not report it.
     #[serde(default)]
     pub version: Option<String>,
+    /// Its clock; earlier versions do not report it.
+    #[serde(default)]
+    pub time: Option<crate::peer_time::PeerTime>,
 }
 
 /// The handler of [`PREFIX`].
@@ -84,6 +88,11 @@ async fn answer(
             let view = serde_json::to_string(&view).map_err(Status::internal)?;
             return Ok(respond(StatusCode::OK, "application/json", view.into()));
         }
+        (&Method::GET, crate::damage::PEER_PATH) => return crate::damage::respond(cluster, peer).await,
+        (&Method::GET, crate::recovery::survey::PEER_PATH) => {
+            let lineage = serde_json::to_string(&crate::recovery::survey::Lineage::of(cluster));
+            return Ok(respond(StatusCode::OK, "application/json", lineage.map_err(Status::internal)?.into()));
+        }
         (&Method::GET, SEALING_KEYS) => {
             let member = cluster.node.members().iter().any(|member| member.id == peer) && !cluster.is_removed(peer)?;
             if !member {
@@ -96,6 +105,7 @@ async fn answer(
             return Ok(respond(StatusCode::OK, "text/plain", cluster.keyring.cluster_key.text().into()));
         }
         (&Method::POST, ANNOUNCE) => {
+            crate::recovery::drill::check_join(cluster)?;
             let body = request.into_body().collect(MAX_REQUEST).await?;
             let member: Member = serde_json::from_slice(&body).map_err(|e| Status::bad_request(e.to_string()))?;
             announced(cluster, peer, member).await?;
@@ -115,6 +125,10 @@ async fn announced(cluster: &Cluster, certified: u64, member: Member) -> Result<
         return cluster.admit(peer).await;
     }
     cluster.node.learn_address(peer.id, &peer.address);
+    // A member registers its address over a connection that has verified its holder; this caller may be a copy.
+    if cluster.node.members().iter().any(|member| member.id == peer.id) {
+        return Ok(());
+    }
     // Without a leader that is all that can be done; it lets one be elected.
     if cluster.leader().is_some() { cluster.admit(peer).await } else { Ok(()) }
 }
@@ -127,6 +141,7 @@ fn state(cluster: &Cluster) -> State {
         members: members.iter().map(|m| (Member::new(m.id, &m.name, &m.address), m.matched)).collect(),
         keys: Some(cluster.keyring.state()),
         version: Some(super::version().to_owned()),
+        time: Some(crate::peer_time::PeerTime::own()),
     }
 }
 
@@ -163,7 +178,8 @@ pub async fn fetch_sealing_keys(cluster: &Cluster) {
 pub async fn stay_known(
     cluster: Cluster,
     data_dir: PathBuf,
-    server: Option<(Resolver, String)>,
+    resolver: Resolver,
+    server: Option<String>,
     shutdown: CancellationToken,
 ) {
     let mut moves = cluster.address.machine.changes();
@@ -180,7 +196,7 @@ pub async fn stay_known(
                 }
                 continue;
             }
-            announce_to_all(&cluster, &data_dir, server.as_ref()).await;
+            announce_to_all(&cluster, &data_dir, &resolver, server.as_ref()).await;
             tokio::time::sleep(retry.delay()).await;
         }
     };
@@ -189,35 +205,34 @@ pub async fn stay_known(
 
 /// Whether the others find this server: it has a leader, and the membership has its address.
 fn is_known(cluster: &Cluster) -> bool {
-    cluster.leader().is_some() && cluster.own_state().is_some_and(|own| own.address == cluster.address.to_string())
+    cluster.leader().is_some()
+        && cluster.node.has_majority()
+        && cluster.own_state().is_some_and(|own| own.address == cluster.address.to_string())
 }
 
 fn own_member(cluster: &Cluster) -> Member {
     Member::new(cluster.node.id(), &cluster.name, &cluster.address.to_string())
 }
 
-async fn announce_to_all(cluster: &Cluster, data_dir: &std::path::Path, server: Option<&(Resolver, String)>) {
+async fn announce_to_all(cluster: &Cluster, data_dir: &std::path::Path, resolver: &Resolver, server: Option<&String>) {
     let own = own_member(cluster);
-    if cluster.leader() == Some(cluster.node.id()) {
-        if let Some(peer) = own.peer()
-            && let Err(status) = cluster.admit(peer).await
-        {
-            tracing::warn!(error = status.message(), "failed to save this server's own address");
-        }
-        return;
-    }
     // Whoever is there now: a server that lost its data has another id than is remembered.
     let known = cluster.members().into_iter().chain(cluster::remembered::read(data_dir));
-    let known: BTreeSet<_> = known.filter_map(|member| member.address.parse::<SocketAddr>().ok()).gather();
-    for address in known.into_iter().filter(|address| *address != cluster.address.now()) {
-        let Some(request) = announcement(&own) else { return };
+    let mut known: BTreeSet<_> = known.filter_map(|member| member.address.parse::<SocketAddr>().ok()).gather();
+    for name in coracle_common::server_hints::read(&data_dir.join("server")).iter().chain(server) {
+        known.extend(resolver.resolve(name).await.unwrap_or_default());
+    }
+    known.remove(&cluster.address.now());
+    // A refused server still needs the addresses of the others, for a takeover, but must not be admitted.
+    let request = || match cluster.node.holder().state {
+        HolderState::Refused(_) => Request::get(STATE).header("host", "kubernetes").body(Full::default()).ok(),
+        _ => announcement(&own),
+    };
+    let requests: Vec<_> = known.into_iter().filter_map(|address| Some((address, request()?))).collect();
+    join_all(requests.into_iter().map(|(address, request)| async move {
         apply_answer(cluster, &address.to_string(), cluster.peers.request_any(address, request).await);
-    }
-    let Some((resolver, server)) = server else { return };
-    for address in resolver.resolve(server).await.unwrap_or_default() {
-        let Some(request) = announcement(&own) else { return };
-        apply_answer(cluster, server, cluster.peers.request_any(address, request).await);
-    }
+    }))
+    .await;
 }
 
 fn announcement(own: &Member) -> Option<Request<Full<Bytes>>> {
@@ -279,6 +294,7 @@ mod tests {
             members: vec![(member(1), Some(200)), (member(2), own)],
             keys: None,
             version: None,
+            time: None,
         };
         let own = coracle_raft::id_text::to_text(2);
         assert_eq!(percent(&state(None), &own), Some(0));

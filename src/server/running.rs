@@ -25,7 +25,7 @@ use crate::security::Security;
 use crate::settings::{self, Settings};
 use crate::startup::{self, Readiness};
 use crate::{RestartAction, cluster_settings, encryption, identities, load_balancer};
-use crate::{address, own_name, own_node, peering, rotation, standby, upgrade_host};
+use crate::{address, holder, own_name, own_node, peering, rotation, standby, upgrade_host};
 
 /// The agent starts this long after the server at the latest, leader or not: its pods need none.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -56,6 +56,9 @@ impl Running {
             this.api.flow().clone().run(this.shutdown.clone()).boxed()
         });
         spawn("certificates", Task::Certificates.until(stop), |_, admin| certificates::keep(admin).boxed());
+        spawn("peer time", Task::PeerTime.until(stop), |_, admin| {
+            crate::peer_time::follow(admin.cluster, admin.settings.data_dir).boxed()
+        });
         spawn("address", Task::ServerAddress.observing(stop).may_return(), |this, admin| {
             address::follow(admin, this.api.clone(), this.shutdown.clone()).boxed()
         });
@@ -65,6 +68,7 @@ impl Running {
         spawn("keys", Task::ClusterKeys.observing(stop), |this, admin| {
             rotation::follow::run(admin, this.shutdown.clone()).boxed()
         });
+        spawn("rejoin", Task::ClusterKeys.until(stop).about("rejoin"), |_, admin| rotation::missed::run(admin).boxed());
         spawn("rotation", Task::KeyRotation.observing(stop), |this, admin| {
             rotation::run(admin, this.shutdown.clone()).boxed()
         });
@@ -72,8 +76,12 @@ impl Running {
             upgrade_host::run(admin.machines, this.readiness.clone()).boxed()
         });
         spawn("peering", Task::Peering.observing(stop), |this, Admin { cluster, settings, .. }| {
-            let server = settings.server.map(|server| (Resolver::new(settings.node.resolv_conf), server));
-            peering::stay_known(cluster, settings.data_dir, server, this.shutdown.clone()).boxed()
+            let resolver = Resolver::new(settings.node.resolv_conf);
+            peering::stay_known(cluster, settings.data_dir, resolver, settings.server, this.shutdown.clone()).boxed()
+        });
+        spawn("state hash", Task::StateHash.until(stop), |_, admin| crate::divergence::run(admin).boxed());
+        spawn("recovery", Task::Recovery.observing(stop), |this, admin| {
+            crate::recovery::rivals::run(admin, this.shutdown.clone()).boxed()
         });
         spawn("token uses", Task::TokenUses.until(stop), |this, _| {
             let own = coracle_apiserver::client(&this.api, Identity::apiserver());
@@ -90,7 +98,13 @@ impl Running {
                 resolv_conf: settings.node.resolv_conf,
                 findings: settings.node.findings,
             };
-            snapshots::run(scheduled, this.shutdown.clone()).boxed()
+            let stop = this.shutdown.clone();
+            // The state of a copy must not become the newest backup.
+            Box::pin(async move {
+                if stop.run_until_cancelled(holder::active(&cluster.node)).await.is_some() {
+                    snapshots::run(scheduled, stop).await;
+                }
+            })
         });
     }
 
@@ -113,6 +127,14 @@ impl Running {
             superseded.clone(),
             shutdown,
         );
+        let (this, reload) = (self.clone(), restart.clone());
+        let refusal = Critical::Membership.run(Box::pin(async move {
+            if this.shutdown.run_until_cancelled(holder::follow(&this.cluster.node, &this.settings)).await.is_some() {
+                this.api.close("this server is refused by its cluster");
+                reload.send_modify(|action| _ = action.get_or_insert(RestartAction::Reload));
+            }
+        }));
+        tasks.push(("holder", coracle_tasks::spawn(refusal)));
         let restart = restart.clone();
         tasks.push((
             "membership",
@@ -135,6 +157,9 @@ impl Running {
         restart: Arc<watch::Sender<Option<RestartAction>>>,
     ) -> anyhow::Result<Vec<tokio::task::JoinHandle<()>>> {
         let Running { settings, cluster, security, api, readiness, shutdown } = self;
+        if !Box::pin(crate::recovery::rivals::settle(&cluster, &settings, &restart)).await? {
+            return Ok(Vec::new());
+        }
         startup::open_api(&api, &cluster, &readiness).await;
         cluster_version::check_own(cluster.node.store())?;
         let own = identities::at_start(&api);
@@ -169,7 +194,7 @@ impl Running {
             node_monitor: settings.node_monitor,
             terminated_pods_kept: settings.terminated_pods_kept,
             local_storage: settings.local_storage,
-            load_balancers: load_balancer::source(&settings, api.links()),
+            load_balancers: load_balancer::source(&settings, &cluster, api.links()),
         };
         let ingress = coracle_ingress_controller::Settings {
             is_enabled: settings.ingress,
@@ -236,10 +261,13 @@ impl Running {
             return;
         }
         let (settings, shutdown) = (&self.settings, &self.shutdown);
+        if shutdown.run_until_cancelled(holder::pods_allowed(&self.cluster.node)).await.is_none() {
+            return;
+        }
         if shutdown.run_until_cancelled(Box::pin(own_name::claim(&self.cluster, settings))).await.is_none() {
             return;
         }
-        own_node::run(&self.api, &self.security, settings, &self.cluster.address, shutdown).await;
+        own_node::run(&self.api, &self.security, settings, &self.cluster, shutdown).await;
     }
 }
 

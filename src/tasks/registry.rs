@@ -29,10 +29,12 @@ registry! {
     Task {
         // Every process.
         Findings = "findings",
+        Clock = "clock",
         /// Runs only after the process has died while it worked on an object.
         Quarantine = "quarantine",
         /// Anything on the pool of blocking threads. Its caller decides about a retry.
         BlockingWork = "blocking-work",
+        DiskReserve = "disk-reserve",
         MetricsPort = "metrics-port",
         EventRecorder = "event-recorder",
         // Servers.
@@ -49,6 +51,9 @@ registry! {
         ServerAddress = "server-address",
         ApiAddress = "api-address",
         Peering = "peering",
+        PeerTime = "peer-time",
+        StateHash = "state-hash",
+        Recovery = "recovery",
         Snapshots = "snapshots",
         Upgrade = "upgrade",
         NodeLabels = "node-labels",
@@ -67,6 +72,7 @@ registry! {
         NodeLink = "node-link",
         NodeStatus = "node-status",
         NodeAddress = "node-address",
+        Autonomy = "autonomy",
         NodeSettings = "node-settings",
         NodeShutdown = "node-shutdown",
         Swap = "swap",

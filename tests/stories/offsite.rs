@@ -1,7 +1,7 @@
-//! Snapshots in S3, against MinIO on a machine of the test's own network. `tests/run` installs it.
+//! Snapshots in S3, against MinIO and SeaweedFS on a machine of the test's own network. `tests/run` installs them.
 
 use std::path::PathBuf;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use http::Method;
@@ -17,8 +17,15 @@ const SECRET_KEY: &str = "backup-secret-key";
 const PASSPHRASE: &str = "seven lazy coracles";
 const NO_AGENT: &str = "--disable-agent";
 
-/// MinIO with the bucket `backups`, behind TLS with a private CA.
-struct Storage {
+#[derive(Clone, Copy, PartialEq)]
+enum Service {
+    Minio,
+    SeaweedFs,
+}
+
+/// S3 with the bucket `backups`, behind TLS with a private CA.
+pub struct Storage {
+    service: Service,
     dir: tempfile::TempDir,
     host: usize,
     endpoint: String,
@@ -26,10 +33,14 @@ struct Storage {
 }
 
 impl Storage {
-    fn new(cluster: &mut Cluster) -> Storage {
+    pub fn new(cluster: &mut Cluster) -> Storage {
+        Storage::of(Service::Minio, cluster)
+    }
+
+    fn of(service: Service, cluster: &mut Cluster) -> Storage {
         let (dir, host) = (tempfile::tempdir().unwrap(), cluster.add(Role::Client, &[]));
         let address = cluster.hosts[host].address;
-        let mut storage = Storage { dir, host, endpoint: format!("{address}:9000"), process: None };
+        let mut storage = Storage { service, dir, host, endpoint: format!("{address}:9000"), process: None };
         let mut authority = rcgen::CertificateParams::default();
         authority.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
         authority.distinguished_name.push(rcgen::DnType::CommonName, "private CA");
@@ -45,11 +56,11 @@ impl Storage {
         storage
     }
 
-    fn path(&self, name: &str) -> String {
+    pub fn path(&self, name: &str) -> String {
         self.dir.path().join(name).display().to_string()
     }
 
-    fn write(&self, name: &str, content: impl AsRef<[u8]>) -> String {
+    pub fn write(&self, name: &str, content: impl AsRef<[u8]>) -> String {
         let path = PathBuf::from(self.path(name));
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
         std::fs::write(path, content).unwrap();
@@ -57,12 +68,32 @@ impl Storage {
     }
 
     fn start(&mut self, cluster: &Cluster) {
+        let mut command = if self.service == Service::Minio { self.minio(cluster) } else { self.seaweedfs(cluster) };
+        self.process = Some(Background(command.stdout(Stdio::null()).spawn().unwrap()));
+        assert_eventually!(120, "the storage serves", self.request(cluster, "/", &[]));
+    }
+
+    fn seaweedfs(&self, cluster: &Cluster) -> Command {
+        let credentials = json!([{"accessKey": ACCESS_KEY, "secretKey": SECRET_KEY}]);
+        let users = json!({"identities": [{"name": "backup", "credentials": credentials, "actions": ["Admin"]}]});
+        let mut weed = cluster.hosts[self.host].command("weed");
+        weed.args(["-logtostderr", "server", "-dir=.", "-master.telemetry=false"]);
+        weed.args(["-master.volumeSizeLimitMB=64", "-volume.max=50"]);
+        weed.arg(format!("-ip={}", cluster.hosts[self.host].address));
+        weed.args(["-s3", "-s3.port=9000", "-s3.config", &self.write("users.json", users.to_string())]);
+        weed.args(["-s3.cert.file=certs/public.crt", "-s3.key.file=certs/private.key"]);
+        weed.args(["-s3.localSocket=s3.sock", "-filer.localSocket=filer.sock"]);
+        weed.current_dir(self.dir.path()).stderr(Stdio::null());
+        weed
+    }
+
+    fn minio(&self, cluster: &Cluster) -> Command {
         let mut minio = cluster.hosts[self.host].command("minio");
         minio.args(["server", "--quiet", "--address", &self.endpoint, "--certs-dir", &self.path("certs")]);
         minio.envs([("MINIO_ROOT_USER", ACCESS_KEY), ("MINIO_ROOT_PASSWORD", SECRET_KEY), ("HOME", &self.path(""))]);
         minio.envs([("MINIO_UPDATE", "off"), ("MINIO_BROWSER", "off")]).arg(self.path("data"));
-        self.process = Some(Background(minio.stdout(Stdio::null()).spawn().unwrap()));
-        assert_eventually!(60, "MinIO serves", self.request(cluster, "/", &[]));
+        minio.env("MINIO_KMS_SECRET_KEY", format!("key:{}", STANDARD.encode([7; 32])));
+        minio
     }
 
     fn request(&self, cluster: &Cluster, path: &str, args: &[&str]) -> Result<Vec<u8>, String> {
@@ -74,7 +105,7 @@ impl Storage {
     }
 
     /// A request for an object, as another program would send it.
-    fn curl(&self, cluster: &Cluster, url: &str, args: &[&str]) -> Result<Vec<u8>, String> {
+    pub fn curl(&self, cluster: &Cluster, url: &str, args: &[&str]) -> Result<Vec<u8>, String> {
         self.request(cluster, &format!("/backups/{}", url.trim_start_matches("s3://backups/")), args)
     }
 
@@ -83,7 +114,7 @@ impl Storage {
     }
 
     /// The settings of a server under k3s's names, without the passphrase.
-    fn flags(&self) -> Vec<String> {
+    pub fn flags(&self) -> Vec<String> {
         let values = [
             ("endpoint", self.endpoint.as_str()),
             ("endpoint-ca", &self.path("ca.pem")),
@@ -95,7 +126,7 @@ impl Storage {
         values.iter().map(|(key, value)| format!("--etcd-s3-{key}={value}")).chain(["--etcd-s3".into()]).collect()
     }
 
-    fn passphrase_flag(&self) -> String {
+    pub fn passphrase_flag(&self) -> String {
         format!("--snapshot-passphrase-file={}", self.path("passphrase"))
     }
 }
@@ -132,7 +163,8 @@ fn wait_for_secrets(cluster: &Cluster, expected: &[&str]) {
 /// Saves a snapshot and returns the URL of its copy.
 fn save(host: &Host, args: &[&str]) -> String {
     let printed = host.coracle(&[&["snapshot", "save"], args].concat()).unwrap();
-    printed.split_whitespace().find(|word| word.starts_with("s3://")).expect(&printed).to_owned()
+    let line = printed.lines().find(|line| line.starts_with("s3://")).expect(&printed);
+    line.rsplit_once("  ").unwrap().0.to_owned()
 }
 
 fn copies(host: &Host) -> Vec<String> {
@@ -287,6 +319,95 @@ fn scheduled_copies_are_pruned_and_every_server_reports_their_age_and_failures()
     cluster.hosts[0].coracle(&["snapshot", "delete", view["lastGood"]["name"].as_str().unwrap()]).unwrap();
     assert_eq!(copies(&cluster.hosts[0]).len(), 1);
     assert!(foreign.iter().all(|name| storage.curl(&cluster, name, &[]).is_ok()));
+}
+
+/// Uploads in one part and in several, with a wrong clock, to a locked and versioned bucket with names that need encoding.
+fn round_trip(service: Service, encryption: &str) {
+    const FOLDER: &str = "Köln 1/a+b&c=d%20'(*)";
+    let mut cluster = Cluster::empty();
+    let [_, fresh] = [(); 2].map(|()| cluster.add(Role::Server, &[]));
+    let storage = Storage::of(service, &mut cluster);
+    storage
+        .request(&cluster, "/locked.example", &["-X", "PUT", "-H", "x-amz-bucket-object-lock-enabled: true"])
+        .unwrap();
+    let rule = "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled><Rule><DefaultRetention>\
+                <Mode>COMPLIANCE</Mode><Days>1</Days></DefaultRetention></Rule></ObjectLockConfiguration>";
+    storage.request(&cluster, "/locked.example?object-lock=", &["-T", &storage.write("rule", rule)]).unwrap();
+    let moved = |flag: String| flag.replace("=backups", "=locked.example").replace("site/one", FOLDER);
+    let flags: Vec<String> = storage.flags().into_iter().map(moved).chain([storage.passphrase_flag()]).collect();
+    let options = [encryption, "--snapshot-s3-storage-class=REDUCED_REDUNDANCY"].map(str::to_owned);
+    cluster.hosts[0].clock = crate::clock::IS_SUPPORTED.then_some(-3 * 3600);
+    start(&mut cluster, 0, flags.iter().cloned().chain(options).chain(["--snapshot-schedule-cron=".to_owned()]));
+
+    let small = [(); 2].map(|()| save(&cluster.hosts[0], &[]));
+    create_secret(&cluster, SECRETS, "last", json!({"password": "hunter2"}));
+    for n in 0..6 {
+        create_secret(&cluster, SECRETS, &format!("large{n}"), json!({"a": "x".repeat(950_000)}));
+    }
+    let large = save(&cluster.hosts[0], &[]);
+    cluster.hosts[0].coracle(&["snapshot", "prune", "--name=on-demand", "--keep=2"]).unwrap();
+    assert_eq!(copies(&cluster.hosts[0]), [small[1].clone(), large]);
+    let metrics = cluster.kubectl(0, &["get", "--raw", "/metrics"]).unwrap();
+    assert!(metrics.contains("coracle_backup_age_seconds{location=\"s3\"}"));
+    let plain = save(&cluster.hosts[0], &["--s3-bucket=backups", "--s3-folder=plain"]);
+    let headers = String::from_utf8(storage.curl(&cluster, &plain, &["--head"]).unwrap()).unwrap().to_lowercase();
+    assert!(headers.contains("x-amz-server-side-encryption:") && headers.contains("reduced_redundancy"), "{headers}");
+    cluster.hosts[0].stop();
+
+    restore_with(&cluster.hosts[fresh], &format!("s3://locked.example/{FOLDER}/"), &flags).unwrap();
+    start_alone(&mut cluster, fresh, []);
+    wait_for_secrets(&cluster, &["last"]);
+}
+
+fn restore_with(host: &Host, source: &str, flags: &[String]) -> Result<String, String> {
+    let words = ["snapshot", "restore", "-c", "/dev/null", source].into_iter().chain(flags.iter().map(String::as_str));
+    host.coracle(&words.collect::<Vec<_>>())
+}
+
+#[test]
+fn minio_with_object_lock_and_encryption_stores_and_returns_copies() {
+    round_trip(Service::Minio, "--snapshot-s3-sse-kms-key-id=key");
+}
+
+#[test]
+fn seaweedfs_with_object_lock_and_encryption_stores_and_returns_copies() {
+    round_trip(Service::SeaweedFs, "--snapshot-s3-sse=AES256");
+}
+
+#[test]
+fn a_drill_does_not_become_the_newest_copy_and_a_recovery_does() {
+    const FOLDER: &str = "s3://backups/site/one/";
+    let mut cluster = Cluster::empty();
+    let [_, spare] = [(); 2].map(|()| cluster.add(Role::Server, &[]));
+    let storage = Storage::new(&mut cluster);
+    let flags: Vec<String> = storage.flags().into_iter().chain([storage.passphrase_flag()]).collect();
+    let replace = |host: &mut Host| {
+        host.stop();
+        std::fs::remove_dir_all(host.data_dir()).unwrap();
+        restore_with(host, FOLDER, &flags)
+    };
+    start(&mut cluster, 0, flags.clone());
+    let original = save(&cluster.hosts[0], &[]);
+    replace(&mut cluster.hosts[0]).unwrap();
+    start(&mut cluster, 0, flags.clone());
+    let recovered = save(&cluster.hosts[0], &[]);
+    cluster.hosts[0].stop();
+    assert!(restore_with(&cluster.hosts[0], FOLDER, &flags).unwrap().contains(&recovered));
+    start(&mut cluster, 0, flags.clone());
+    let restored = save(&cluster.hosts[0], &[]);
+    cluster.hosts[0].coracle(&["snapshot", "prune", "--name=on-demand", "--keep=1"]).unwrap();
+    assert_eq!(copies(&cluster.hosts[0]), [original, recovered, restored.clone()]);
+    cluster.hosts[0].stop();
+
+    // The original is out of reach, so this server cannot know that it is a drill.
+    assert!(restore_with(&cluster.hosts[spare], FOLDER, &flags).unwrap().contains(&restored));
+    start_alone(&mut cluster, spare, flags.clone());
+    save(&cluster.hosts[0], &[]);
+    assert_refused(replace(&mut cluster.hosts[0]), &restored);
+    restore_with(&cluster.hosts[0], &restored, &[&flags[..], &["--drill".to_owned()]].concat()).unwrap();
+    start(&mut cluster, 0, flags.clone());
+    assert_refused(cluster.hosts[0].coracle(&["snapshot", "save"]), "restore drill");
+    assert_refused(cluster.hosts[0].coracle(&["snapshot", "delete", &restored]), "restore drill");
 }
 
 #[test]

@@ -23,6 +23,7 @@ use tokio::task::JoinSet;
 
 pub use self::options::{Options, StartError};
 use crate::entry::TypeConfig;
+use crate::holder::{self, Holder, HolderState};
 use crate::leadership::Leader;
 use crate::machine::{ApplyThread, StateMachine};
 use crate::majority::Majority;
@@ -34,6 +35,7 @@ use crate::peers::{MembershipStatus, Peers};
 use crate::propose::{ProposeError, Proposer};
 use crate::read::Reads;
 use crate::snapshot::{self, SnapshotError};
+use crate::state_hash::Comparison;
 use crate::view::View;
 
 /// So long a stopped member waits for the log's thread.
@@ -198,6 +200,21 @@ impl Node {
         self.inner.peers.standing()
     }
 
+    /// Whether this process may act as its member.
+    pub fn holder(&self) -> Holder {
+        self.inner.peers.holders.describe(self.inner.peers.own())
+    }
+
+    /// Signals changes of [`Node::holder`].
+    pub fn holder_changes(&self) -> watch::Receiver<HolderState> {
+        self.inner.peers.holders.state.subscribe()
+    }
+
+    /// Other processes that have the identity of a member, and wait or are refused.
+    pub fn inactive_holders(&self) -> Vec<Holder> {
+        self.inner.peers.holders.inactive()
+    }
+
     /// The incarnation of the cluster that this member belongs to: a new one after each restore or reset. None before
     /// it was added.
     pub fn cluster(&self) -> Option<u64> {
@@ -246,7 +263,7 @@ impl Node {
     /// Where a peer is reached, learned elsewhere; used until the membership says otherwise. For a start in which every
     /// member has a new address.
     pub fn learn_address(&self, id: u64, address: &str) {
-        self.inner.peers.announce(id, address);
+        self.inner.peers.suggest(id, address);
     }
 
     /// Hands leadership over, if this member leads and another can take it; returns when it is done, or after two
@@ -283,6 +300,24 @@ impl Node {
         let (file, bytes) = written.map_err(|_| SaveError::Stopped)??;
         let index = file.applied.last.map_or(0, |id| id.index);
         Ok(SnapshotInfo { path: file.path, bytes, revision, index })
+    }
+
+    /// Hashes the state of every member at one new log index. Writes continue meanwhile.
+    ///
+    /// # Errors
+    /// The entry cannot be committed.
+    pub async fn compare_states(&self) -> Result<Comparison, ProposeError> {
+        coracle_tasks::boxed(self.inner.serving.state_hashes.compare(self)).await
+    }
+
+    /// The latest comparison in which this member took part, and its changes.
+    pub fn comparisons(&self) -> watch::Receiver<Option<Comparison>> {
+        self.inner.serving.state_hashes.latest.subscribe()
+    }
+
+    /// Whether this member has left that incarnation, or its cluster has taken the place of it.
+    pub fn has_replaced(&self, incarnation: u64) -> bool {
+        self.inner.peers.identity.replaces(incarnation)
     }
 
     /// Returns why this member has stopped for good (a failed disk, say), as soon as it has.
@@ -338,6 +373,8 @@ impl Node {
             tracing::warn!(%error, "the consensus engine did not shut down cleanly");
         }
         self.inner.closing.send_replace(true);
+        // A timeout only leaves older records.
+        let _ = tokio::time::timeout(WAL_CLOSE_TIMEOUT, holder::task::save(&self.inner.peers)).await;
         let mut tasks = std::mem::take(&mut *self.inner.tasks.lock());
         tasks.shutdown().await;
         self.inner.peers.close().await;

@@ -70,6 +70,36 @@ async fn a_snapshot_is_all_that_a_fresh_machine_needs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_replaced_state_is_kept_after_a_kill_and_after_damage() {
+    let mut cluster = Cluster::of(1).await;
+    let (dir, data) = (tempfile::tempdir().unwrap(), cluster.members[0].data().to_path_buf());
+    let file = dir.path().join("saved.snap");
+    cluster.node(0).save_snapshot(&file).await.unwrap();
+    cluster.put(0, "/a", "later").await;
+    cluster.kill(0).await;
+    let kept = restore(&data, &file).unwrap().kept.unwrap();
+    for _ in 0..6 {
+        restore(&data, &file).unwrap();
+    }
+    assert_eq!(crate::aside::list(&data).len(), 5);
+
+    std::fs::write(data.join("wal/evidence"), "x").unwrap();
+    let snapshot = std::fs::read_dir(data.join("snapshot")).unwrap().next().unwrap().unwrap().path();
+    std::fs::write(snapshot, "").unwrap();
+    assert!(restore(&data, &kept).unwrap().kept.unwrap().join("wal/evidence").exists());
+    cluster.start(0).await;
+    assert_eq!(value(cluster.node(0), "/a").as_deref(), Some("later"));
+
+    cluster.stop(0).await;
+    let copies = crate::aside::list(&data);
+    std::fs::write(data.join("unfinished"), "setting the state aside").unwrap();
+    crate::resume(&data).unwrap();
+    assert_eq!(crate::aside::list(&data), copies, "a half-removed state displaces no copy");
+    assert!(!data.join("wal").exists() && member_id(&data).unwrap() != cluster.id(0));
+    cluster.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_second_restore_does_not_turn_the_revision_back() {
     let mut cluster = Cluster::of(1).await;
     let dir = tempfile::tempdir().unwrap();

@@ -18,6 +18,7 @@ use crate::routing::deadline;
 use crate::routing::query::{self, Query};
 use crate::routing::request::RequestInfo;
 use coracle_apimachinery::body::Body;
+use coracle_apimachinery::clock;
 use coracle_apimachinery::status::Status;
 use coracle_auth::authn::{self, KeyChanges, Unauthenticated};
 use coracle_auth::identity::SYSTEM_ANONYMOUS;
@@ -217,6 +218,9 @@ impl Connection {
         tls.set_buffer_limit(MAX_ENCRYPTED);
         let changes = self.shared.authenticator.key_changes();
         let peer = self.judge(&tls);
+        if !self.shared.protocols.accepts(&peer) {
+            return tracing::debug!(address = %self.address, "refused the connection of a server or an agent");
+        }
         let distrusted = self.distrusted(changes.clone(), &peer, &tls);
         let token_nodes = Arc::new(TokenNodes::default());
         self.place.promote(rank(&peer, self.address));
@@ -306,10 +310,11 @@ fn rank(peer: &PeerCertificate, address: SocketAddr) -> Rank {
 
 impl Connection {
     fn judge(&self, tls: &ServerStream) -> PeerCertificate {
-        self.shared.authenticator.judge(tls.session().peer_certificates(), self.shared.protocols.now())
+        self.shared.authenticator.judge(tls.session().peer_certificates(), clock::now())
     }
 
-    /// Returns when the certificate, if it was good, is so no more: it was revoked, or the client CA replaced.
+    /// Returns when the certificate, if it was good, is so no more: it was revoked, or the client CA replaced. A rejected one
+    /// may be good after a step of the clock, so its client must connect again then.
     fn distrusted(
         &self,
         changes: KeyChanges,
@@ -318,10 +323,11 @@ impl Connection {
     ) -> impl Future<Output = ()> + use<> {
         let chain = tls.session().peer_certificates().filter(|_| matches!(peer, PeerCertificate::Verified { .. }));
         let chain: Option<Vec<_>> = chain.map(|chain| chain.iter().map(|der| der.clone().into_owned()).collect());
-        let shared = self.shared.clone();
+        let (shared, is_rejected) = (self.shared.clone(), matches!(peer, PeerCertificate::Rejected));
         async move {
             match chain {
-                Some(chain) => shared.authenticator.distrusts(changes, &chain, || shared.protocols.now()).await,
+                Some(chain) => shared.authenticator.distrusts(changes, &chain, clock::now).await,
+                None if is_rejected => Box::pin(async { clock::steps().next().await }).await,
                 None => std::future::pending().await,
             }
         }
@@ -331,6 +337,9 @@ impl Connection {
     async fn hand_over(self, alpn: &[u8], tls: ServerStream) {
         let changes = self.shared.authenticator.key_changes();
         let (peer, address) = (self.judge(&tls), self.address);
+        if !self.shared.protocols.accepts(&peer) {
+            return tracing::debug!(address = %self.address, "refused the connection of a server or an agent");
+        }
         let distrusted = self.distrusted(changes, &peer, &tls);
         let Some(identity) = protocols::identity(peer) else {
             return tracing::debug!(%address, "a connection did not present the required valid client certificate");
@@ -383,7 +392,7 @@ impl Gate {
                 Err(_) => deadline::exceeded().into_response(),
             };
         }
-        let now = SystemTime::now();
+        let now = clock::now();
         if let PeerCertificate::Verified { not_after, .. } = &self.peer {
             crate::metrics::observe_certificate(*not_after, now);
         }

@@ -53,34 +53,20 @@ impl PeerIdentity {
 pub type UnauthenticatedHandler =
     Arc<dyn Fn(Request<Body>, PeerCertificate, SocketAddr) -> BoxFuture<'static, Response<Body>> + Send + Sync>;
 
+/// Whether a server or an agent may connect.
+pub type MemberFilter = Arc<dyn Fn(&PeerIdentity) -> bool + Send + Sync>;
+
 type Registry<K, V> = Arc<RwLock<Vec<(&'static K, V)>>>;
 
 /// The handlers by protocol and path. Cheap to clone; all clones are one registry.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub struct Protocols {
     handlers: Registry<[u8], Handler>,
     unauthenticated: Registry<str, UnauthenticatedHandler>,
-    earliest: SystemTime,
-}
-
-impl Default for Protocols {
-    fn default() -> Protocols {
-        Protocols::new(SystemTime::UNIX_EPOCH)
-    }
+    member_filter: Arc<RwLock<Option<MemberFilter>>>,
 }
 
 impl Protocols {
-    /// Certificates are judged as of now, but not as of a time before `earliest`: a machine whose clock is far behind still
-    /// knows its peers.
-    pub fn new(earliest: SystemTime) -> Protocols {
-        Protocols { handlers: Arc::default(), unauthenticated: Arc::default(), earliest }
-    }
-
-    /// The time at which certificates are judged.
-    pub fn now(&self) -> SystemTime {
-        SystemTime::now().max(self.earliest)
-    }
-
     /// Gives requests for paths below `prefix` to `handler`, unauthenticated.
     pub fn on_path(&self, prefix: &'static str, handler: UnauthenticatedHandler) {
         self.unauthenticated.write().push((prefix, handler));
@@ -101,6 +87,17 @@ impl Protocols {
         let mut handlers = self.handlers.write();
         handlers.retain(|(known, _)| *known != alpn);
         handlers.push((alpn, handler));
+    }
+
+    /// Closes new connections of the servers and agents that `filter` rejects, whatever their protocol.
+    pub fn filter_members(&self, filter: MemberFilter) {
+        *self.member_filter.write() = Some(filter);
+    }
+
+    /// Whether the connection of this peer stays open.
+    pub fn accepts(&self, peer: &PeerCertificate) -> bool {
+        let member = identity(peer.clone()).filter(|it| it.server_id().is_some() || it.node_name().is_some());
+        member.is_none_or(|member| self.member_filter.read().as_ref().is_none_or(|filter| filter(&member)))
     }
 
     /// The handler of a protocol.

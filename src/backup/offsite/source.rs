@@ -10,7 +10,7 @@ use anyhow::{Context, bail};
 use super::bucket::Bucket;
 use super::name::CopyName;
 use super::options::{Key, PASSPHRASE};
-use super::{Offsite, seal};
+use super::{Offsite, newest, seal};
 
 const SCHEME: &str = "s3://";
 /// Below the data directory; removed at every start.
@@ -63,6 +63,13 @@ pub struct Fetched {
     pub staging: Option<Staging>,
 }
 
+impl Fetched {
+    /// A local file that is not sealed.
+    pub fn plain(file: &Path) -> Fetched {
+        Fetched { origin: file.display().to_string(), file: file.to_owned(), cluster_key: None, staging: None }
+    }
+}
+
 impl Offsite {
     /// Whether [`Offsite::fetch`] looks for `source` in S3: a URL, or as in k3s the name of a snapshot that is no local file.
     fn is_remote(&self, source: &str) -> bool {
@@ -79,7 +86,7 @@ impl Offsite {
     /// # Errors
     /// It does not exist, is not a snapshot, or cannot be decrypted.
     pub async fn fetch(&self, source: &str, data_dir: &Path) -> anyhow::Result<Fetched> {
-        let mut fetched = Fetched { origin: source.to_owned(), file: source.into(), cluster_key: None, staging: None };
+        let mut fetched = Fetched::plain(source.as_ref());
         if self.is_remote(source) {
             let (bucket, name) = self.locate(source).await?;
             let staging = Staging::new(data_dir)?;
@@ -87,9 +94,11 @@ impl Offsite {
             bucket.download(&name, &fetched.file).await?;
             fetched.staging = Some(staging);
         } else if !self.is_file(source) {
-            bail!("{source}: no such file; expected a snapshot file or s3://BUCKET/FOLDER/NAME");
+            bail!(
+                "{source}: no such file; expected a snapshot file, a name from `coracle snapshot ls`, or s3://BUCKET/FOLDER/NAME"
+            );
         }
-        let origin = format!("restore {}", fetched.origin);
+        let origin = format!("open {}", fetched.origin);
         if is_sealed(&fetched.file).context(origin.clone())? {
             let passphrase = self.passphrase()?.with_context(|| {
                 format!("{origin}: it is sealed with a passphrase; pass --passphrase-file FILE or set {PASSPHRASE}")
@@ -144,9 +153,10 @@ impl Offsite {
 /// The newest copy with this name, or with an empty one the newest of all.
 async fn choose(bucket: &Bucket, wanted: &str) -> anyhow::Result<Option<String>> {
     let mut copies = bucket.list(wanted.strip_suffix(".snapshot").unwrap_or(wanted)).await?;
-    copies.retain(|(name, _)| wanted.is_empty() || name.matches(wanted));
-    let Some((newest, _)) = copies.pop() else { return Ok(None) };
-    if let Some((other, _)) = copies.iter().rfind(|(name, _)| name.owner.cluster != newest.owner.cluster) {
+    copies.retain(|copy| wanted.is_empty() || copy.name.matches(wanted));
+    let mut names = copies.iter().rev().map(|copy| &copy.name);
+    let Some(newest) = names.next() else { return Ok(None) };
+    if let Some(other) = names.find(|name| name.owner.cluster != newest.owner.cluster) {
         bail!(
             "{} matches snapshots of several clusters; name one in full, such as {} or {}",
             bucket.url(wanted),
@@ -154,7 +164,7 @@ async fn choose(bucket: &Bucket, wanted: &str) -> anyhow::Result<Option<String>>
             bucket.url(&other.to_string())
         );
     }
-    Ok(Some(newest.to_string()))
+    Ok(newest::find(bucket, copies).await?.map(|name| name.to_string()))
 }
 
 /// Whether the file is sealed, as opposed to a plain snapshot.

@@ -19,11 +19,20 @@ pub struct Files {
     pub unread: Vec<Origin>,
 }
 
+/// What a file that is no valid YAML leads to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Syntax {
+    /// An error.
+    Strict,
+    /// It is read line by line, and only the keys on invalid lines are faults. Recovery must not depend on unrelated settings.
+    Lenient,
+}
+
 /// Reads a file and its drop-ins. `server` is the command with all flags. A file that was named must exist, unless it has drop-ins.
 ///
 /// # Errors
 /// One cannot be read, or is no mapping.
-pub fn read(server: &clap::Command, path: &Path, is_named: bool) -> Result<Files, Error> {
+pub fn read(server: &clap::Command, path: &Path, is_named: bool, syntax: Syntax) -> Result<Files, Error> {
     let mut folder = path.as_os_str().to_owned();
     folder.push(".d");
     let mut paths = files_in(folder.as_ref(), &["yaml", "yml"]);
@@ -32,7 +41,14 @@ pub fn read(server: &clap::Command, path: &Path, is_named: bool) -> Result<Files
     }
     let mut files = Files::default();
     for path in paths {
-        let documents = yaml::documents(&text::read(&path)?).map_err(|error| error.in_file(&path))?;
+        let content = text::read(&path)?;
+        let documents = match yaml::documents(&content).map_err(|error| error.in_file(&path)) {
+            Err(error) if syntax == Syntax::Lenient => {
+                content.lines().for_each(|line| files.add_line(server, &path, line.trim(), &error));
+                continue;
+            }
+            documents => documents?,
+        };
         let Some(first) = documents.first() else { continue };
         let Content::Mapping(entries) = &first.content else {
             let problem = format!("expected lines such as \"node-name: one\", found {}", first.describe());
@@ -57,6 +73,23 @@ pub fn files_in(folder: &Path, endings: &[&str]) -> Vec<PathBuf> {
 }
 
 impl Files {
+    fn add_line(&mut self, server: &clap::Command, path: &Path, line: &str, error: &Error) {
+        match yaml::documents(line).unwrap_or_default().first().map(|node| &node.content) {
+            // An empty value or a block scalar continues on the next line.
+            Some(Content::Mapping(entries))
+                if entries.iter().all(|it| !it.value.is_null()) && !line.contains(['|', '>']) =>
+            {
+                entries.iter().for_each(|entry| self.add(server, path, entry));
+            }
+            _ if line.starts_with('#') => {}
+            _ => {
+                let words = line.split(|c: char| c.is_whitespace() || ":=+,{\"'".contains(c));
+                let names = words.filter_map(|word| find_flag(server, word.trim_start_matches('-'))?.get_long());
+                self.faults.extend(names.map(|name| (name.to_owned(), format!("read configuration {error}"))));
+            }
+        }
+    }
+
     fn add(&mut self, server: &clap::Command, path: &Path, entry: &Entry) {
         let key = entry.key.strip_suffix('+').unwrap_or(&entry.key);
         let name = find_flag(server, key).and_then(clap::Arg::get_long).unwrap_or(key);

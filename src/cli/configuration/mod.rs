@@ -21,6 +21,7 @@ use clap::{CommandFactory, FromArgMatches};
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::findings::{Finding, Findings};
 
+use self::file::Syntax;
 use self::sources::{Environment, find_flag};
 use self::translate::{Fault, Translation};
 use self::value::{Layer, Origin, Value};
@@ -31,13 +32,14 @@ use super::{agent, node_identity, s3, settings};
 
 /// Flags that a machine can do without. A bad value stops a first start; on a member of a cluster it is a finding, so that a
 /// configuration that once started the machine always does.
-const DISPENSABLE: [&str; 28] = [
+const DISPENSABLE: [&str; 29] = [
     "airgap-extra-registry",
     "alsologtostderr",
     "api-audiences",
     "default-not-ready-toleration-seconds",
     "default-unreachable-toleration-seconds",
     "event-ttl",
+    "eviction-pressure-transition-period",
     "kube-reserved",
     "minimum-image-ttl-duration",
     "node-label",
@@ -118,8 +120,9 @@ impl Configuration {
         let mut given = sources::environment(command, environment);
         given.extend(sources::command_line(command, arguments).map_err(|argument| usage(role, &argument))?);
         let named = last_path(&given, "config");
-        let mut files = file::read(server, named.as_deref().unwrap_or(CONFIG.as_ref()), named.is_some())
-            .map_err(|error| anyhow!("read configuration {error}"))?;
+        let mut files =
+            file::read(server, named.as_deref().unwrap_or(CONFIG.as_ref()), named.is_some(), Syntax::Strict)
+                .map_err(|error| anyhow!("read configuration {error}"))?;
         let mut translation = Translation::new(role, command, server);
         if let Some(value) = files.settings.remove("config").and_then(|mut values| values.pop()) {
             translation.note(&value, Class::Moot, "a configuration file cannot refer to another one");
@@ -165,6 +168,11 @@ impl Configuration {
     /// Whether the data folder belongs to a cluster already.
     pub fn is_member(&self) -> bool {
         self.is_member
+    }
+
+    /// The value of a flag that was given.
+    pub fn value(&self, name: &str) -> Option<&Value> {
+        self.flags.get(name)?.last()
     }
 
     /// The flags of the command.
@@ -275,17 +283,33 @@ impl Configuration {
 ///
 /// # Errors
 /// They cannot be read, or the value is no path.
-pub fn data_dir(path: &Path, is_named: bool) -> anyhow::Result<Option<PathBuf>> {
-    Ok(read_file(path, is_named)?.value("data-dir")?.map(|value| PathBuf::from(&value.text)))
+pub fn data_dir(path: &Path, is_named: bool, syntax: Syntax) -> anyhow::Result<Option<PathBuf>> {
+    Ok(read_file(path, is_named, syntax)?.value("data-dir")?.map(|value| PathBuf::from(&value.text)))
+}
+
+/// The data folder of a start whose other settings may be invalid.
+pub fn intended_data_dir(role: Role, arguments: &[String]) -> Option<PathBuf> {
+    let cli = Cli::command();
+    let command = subcommand(&cli, role).ok()?;
+    let mut given = sources::environment(command, &process_environment);
+    given.extend(sources::command_line(command, arguments).ok()?);
+    let in_file = || match last_path(&given, "config") {
+        Some(path) => Some(data_dir(&path, true, Syntax::Lenient).ok()?.unwrap_or_else(|| DATA_DIR.into())),
+        None => {
+            Some(data_dir(CONFIG.as_ref(), false, Syntax::Lenient).ok().flatten().unwrap_or_else(|| DATA_DIR.into()))
+        }
+    };
+    last_path(&given, "data-dir").or_else(in_file)
 }
 
 /// A configuration file with its drop-ins, for commands that need single keys.
 ///
 /// # Errors
 /// They cannot be read.
-pub fn read_file(path: &Path, is_named: bool) -> anyhow::Result<file::Files> {
+pub fn read_file(path: &Path, is_named: bool, syntax: Syntax) -> anyhow::Result<file::Files> {
     let cli = Cli::command();
-    file::read(subcommand(&cli, Role::Server)?, path, is_named).map_err(|error| anyhow!("read configuration {error}"))
+    file::read(subcommand(&cli, Role::Server)?, path, is_named, syntax)
+        .map_err(|error| anyhow!("read configuration {error}"))
 }
 
 /// Whether an argument is a whole name behind one hyphen, as `-debug` and `-disable=x` are, and no letter with its value.

@@ -36,6 +36,7 @@ pub(super) struct Layout<'a> {
     pub package: Option<Package<'a>>,
     pub config: &'a Path,
     pub data_dir: &'a Path,
+    pub syntax: configuration::file::Syntax,
 }
 
 /// What the caller's environment and `--config` name.
@@ -113,7 +114,7 @@ impl Layout<'_> {
     }
 
     /// The data folder that a unit runs with.
-    fn data_dir_of(&self, unit: &str) -> anyhow::Result<PathBuf> {
+    pub fn data_dir_of(&self, unit: &str) -> anyhow::Result<PathBuf> {
         // A unit's working directory is the root.
         let setting = |long, short, variable| {
             self.setting(unit, long, Some(short), variable).map(|value| Path::new("/").join(value))
@@ -127,7 +128,7 @@ impl Layout<'_> {
 
     /// The data folder by a configuration file, or by the default one.
     fn configured(&self, config: Option<&Path>) -> anyhow::Result<PathBuf> {
-        let named = configuration::data_dir(config.unwrap_or(self.config), config.is_some())?;
+        let named = configuration::data_dir(config.unwrap_or(self.config), config.is_some(), self.syntax)?;
         Ok(named.unwrap_or_else(|| self.data_dir.to_owned()))
     }
 
@@ -212,7 +213,15 @@ mod tests {
             std::fs::create_dir(dir.path().join(folder)).unwrap();
         }
         let data_dir = Path::new("/default");
-        let layout = Layout { units: dir.path(), scripts: &scripts, binary, package: None, config: &config, data_dir };
+        let layout = Layout {
+            units: dir.path(),
+            scripts: &scripts,
+            binary,
+            package: None,
+            config: &config,
+            data_dir,
+            syntax: configuration::file::Syntax::Strict,
+        };
         test(&layout, &|name, text| std::fs::write(dir.path().join(name), text).unwrap());
     }
 

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use coracle_apimachinery::clock;
 use coracle_apimachinery::error_chain::explain;
 use coracle_auth::pki::{PkiError, authority, files};
 use rustls_pki_types::CertificateDer;
@@ -84,7 +85,7 @@ impl CertificateView {
 
 /// Every certificate of this server.
 pub fn list(admin: &Admin) -> Vec<CertificateView> {
-    let now = SystemTime::now();
+    let now = clock::now();
     let keys = admin.cluster.keyring.keys.current();
     let mut all = vec![
         CertificateView::new("server CA", keys.server_ca.not_after(), now),
@@ -100,6 +101,19 @@ pub fn list(admin: &Admin) -> Vec<CertificateView> {
     all
 }
 
+/// The certificates in the files of a server that does not run. The others are issued at each start.
+pub fn stored(data_dir: &std::path::Path) -> Vec<CertificateView> {
+    let (now, kubeconfig) = (SystemTime::now(), admin_kubeconfig(data_dir));
+    let authorities = ["server", "client", "request-header"]
+        .map(|name| (format!("{name} CA"), std::fs::read(data_dir.join(format!("server/tls/{name}-ca.crt"))).ok()));
+    let admin = (format!("administrator in {}", kubeconfig.display()), kubeconfig_certificate(&kubeconfig));
+    authorities
+        .into_iter()
+        .chain([admin])
+        .filter_map(|(name, pem)| CertificateView::of_pem(&name, &pem?, now))
+        .collect()
+}
+
 /// PEM of the client certificate in a kubeconfig of ours.
 pub fn kubeconfig_certificate(path: &std::path::Path) -> Option<Vec<u8>> {
     use base64::{Engine, engine::general_purpose::STANDARD};
@@ -113,7 +127,7 @@ pub fn kubeconfig_certificate(path: &std::path::Path) -> Option<Vec<u8>> {
 /// # Errors
 /// One cannot be issued or written.
 pub fn rotate(admin: &Admin) -> Result<(), PkiError> {
-    admin.leaf.renew(SystemTime::now())?;
+    admin.leaf.renew(clock::now())?;
     admin.cluster.peers.renew()?;
     let url = admin.settings.local_url();
     for (path, mode) in kubeconfigs(admin) {
@@ -121,7 +135,7 @@ pub fn rotate(admin: &Admin) -> Result<(), PkiError> {
             &admin.cluster.keyring.keys.current(),
             &url,
             &admin.settings.kubeconfig_user(),
-            SystemTime::now(),
+            clock::now(),
         )?;
         files::write_durably(&path, text.as_bytes(), mode)?;
     }
@@ -137,11 +151,18 @@ fn kubeconfigs(admin: &Admin) -> [(PathBuf, u32); 2] {
 /// Keeps what this server serves and shows, and what its administrator holds, good.
 pub async fn keep(admin: Admin) {
     let admin = Arc::new(admin);
+    let mut steps = clock::steps();
     loop {
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        let has_stepped = tokio::time::timeout(CHECK_INTERVAL, steps.next()).await.is_ok();
         let admin = admin.clone();
         // Files: a disk that hangs must not hold up a worker.
-        let renew = move || renew_due(&admin, SystemTime::now());
+        let renew = move || {
+            if has_stepped {
+                admin.leaf.renew(clock::now())?;
+                admin.cluster.peers.renew()?;
+            }
+            renew_due(&admin, clock::now())
+        };
         if let Ok(Err(error)) = coracle_tasks::spawn_blocking(renew).await {
             tracing::error!(error = explain(&error), "failed to renew certificates; retrying");
         }

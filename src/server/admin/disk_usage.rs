@@ -30,11 +30,12 @@ pub fn measure_all(settings: &Settings) -> Vec<DiskUsage> {
     let part = |name: &str, used, bound: &str| DiskUsage { name: name.to_owned(), used, bound: bound.to_owned() };
     let (db, snapshots) = (settings.db(), &settings.snapshots);
     let log = size(&db.join("wal"));
+    let replaced = size(&coracle_raft::aside::dir(&db));
     let mut parts = vec![
         part("raft log", log, "truncated at each snapshot: 48 MiB, or the size of the objects plus 32 MiB"),
         part(
             "objects",
-            size(&db).saturating_sub(log),
+            size(&db).saturating_sub(log + replaced),
             "compacted above 8 MiB and twice the live size; events expire after 1h",
         ),
         part(
@@ -43,6 +44,9 @@ pub fn measure_all(settings: &Settings) -> Vec<DiskUsage> {
             &format!("{} scheduled snapshots, plus manual ones", snapshots.retention),
         ),
     ];
+    if replaced > 0 {
+        parts.push(part("replaced states", replaced, "5 snapshots and 2 copies of damaged files"));
+    }
     if settings.agent {
         let node = settings.node.agent_config(&settings.data_dir);
         let images = format!("unused images are removed when the disk is {}% full", node.images.collection.high);

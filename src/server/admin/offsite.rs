@@ -12,6 +12,7 @@ use coracle_apimachinery::body::Body;
 use coracle_backup::offsite::Offsite;
 use coracle_backup::offsite::options::Options;
 use coracle_backup::offsite::record::{OffsiteView, own_view};
+use coracle_backup::retention::Policy;
 use coracle_backup::snapshots::Snapshot;
 use coracle_http::server::respond;
 use futures::FutureExt;
@@ -22,6 +23,7 @@ use serde::{Deserialize, Serialize};
 use super::Admin;
 use super::member_health::MemberHealth;
 use crate::cluster::Cluster;
+use crate::recovery::{survey, verify};
 use crate::{RestartAction, encryption, reset};
 
 /// Where servers request each other's [`OffsiteView`].
@@ -29,7 +31,7 @@ pub const PEER_PATH: &str = "/coracle/v1/peer/offsite";
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
 
 /// The copies that were affected, or the error message.
-pub type Outcome = Result<Vec<Snapshot>, String>;
+pub type Outcome<T = Vec<Snapshot>> = Result<T, String>;
 
 /// The body of a request.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -40,7 +42,7 @@ pub struct OffsiteRequest {
     pub operation: Operation,
 }
 
-/// An operation. Except for a restore, it does nothing if S3 is disabled.
+/// An operation. Except for a restore or a verification, it does nothing if S3 is disabled.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Operation {
@@ -60,6 +62,15 @@ pub enum Operation {
     Delete(String),
     /// Restore this URL, name or absolute path.
     Restore(String),
+    /// The same, unless another server has just restored it; then the result is empty.
+    RestoreOnce(String),
+    /// Verify a snapshot; the result is a [`verify::Verified`].
+    Verify {
+        /// A URL, name or absolute path.
+        source: String,
+        /// The key to test.
+        key_file: Option<PathBuf>,
+    },
 }
 
 /// Runs the operation for as long as the client waits.
@@ -69,7 +80,7 @@ pub(super) fn respond_to(admin: &Admin, request: OffsiteRequest) -> Response<Bod
         let mut work = work?;
         let (bytes, work) = match tokio::time::timeout(KEEPALIVE_INTERVAL, &mut work).await {
             Ok(result) => {
-                let outcome: Outcome = result.map_err(|error| format!("{error:#}"));
+                let outcome: Outcome<serde_json::Value> = result.map_err(|error| format!("{error:#}"));
                 (Bytes::from(serde_json::to_vec(&outcome).unwrap_or_default()), None)
             }
             Err(_) => (Bytes::from_static(b" "), Some(work)),
@@ -79,11 +90,18 @@ pub(super) fn respond_to(admin: &Admin, request: OffsiteRequest) -> Response<Bod
     respond(StatusCode::OK, "application/json", Body::stream(body))
 }
 
-async fn run(admin: Admin, request: OffsiteRequest) -> anyhow::Result<Vec<Snapshot>> {
+async fn run(admin: Admin, request: OffsiteRequest) -> anyhow::Result<serde_json::Value> {
     let (settings, resolv_conf) = (&admin.settings.snapshots, admin.settings.node.resolv_conf.clone());
     let offsite = Offsite::of_server(admin.cluster.for_backup(), settings.s3.clone(), request.flags, resolv_conf);
-    match request.operation {
-        Operation::Restore(source) => Ok(vec![restore(&admin, &offsite, &source).await?]),
+    let copies = match request.operation {
+        Operation::Restore(source) => restore(&admin, &offsite, &source, true).await,
+        Operation::RestoreOnce(source) => restore(&admin, &offsite, &source, false).await,
+        Operation::Verify { source, key_file } => {
+            let data_dir = admin.settings.data_dir.clone();
+            let fetched = offsite.fetch(&source, &data_dir).await?;
+            let verify = move || verify::verify(&fetched, key_file.as_deref(), &data_dir);
+            return Ok(serde_json::to_value(coracle_tasks::spawn_blocking(verify).await??)?);
+        }
         _ if !offsite.is_enabled() => Ok(Vec::new()),
         Operation::List => offsite.list().await,
         // In a task: a cancelled multipart upload would leave its parts in the bucket.
@@ -91,14 +109,16 @@ async fn run(admin: Admin, request: OffsiteRequest) -> anyhow::Result<Vec<Snapsh
             Ok(vec![coracle_tasks::spawn(async move { offsite.upload_and_record(&file).await }).await??])
         }
         Operation::Prune { name, keep } => {
-            offsite.prune(name.as_deref().unwrap_or(&settings.name), (keep, settings.retention), None).await
+            offsite.prune(name.as_deref().unwrap_or(&settings.name), keep, Policy::exactly(settings.retention)).await
         }
         Operation::Delete(name) => offsite.delete(&name).await,
-    }
+    };
+    Ok(serde_json::to_value(copies?)?)
 }
 
-async fn restore(admin: &Admin, offsite: &Offsite, source: &str) -> anyhow::Result<Snapshot> {
+async fn restore(admin: &Admin, offsite: &Offsite, source: &str, force: bool) -> anyhow::Result<Vec<Snapshot>> {
     let data_dir = admin.settings.data_dir.clone();
+    coracle_node::restart::check().await.context("the server keeps running")?;
     let fetched = offsite.fetch(source, &data_dir).await?;
     let (key, file, carried) = (admin.cluster.keyring.cluster_key.clone(), fetched.file.clone(), fetched.cluster_key);
     let checked = coracle_tasks::spawn_blocking(move || {
@@ -113,12 +133,15 @@ async fn restore(admin: &Admin, offsite: &Offsite, source: &str) -> anyhow::Resu
         anyhow::Ok(std::fs::metadata(&file)?.len())
     });
     let size = checked.await?.with_context(|| format!("restore {}", fetched.origin))?;
+    if !force && Box::pin(survey::done_elsewhere(&admin.settings.data_dir, Some(&fetched.file))).await.is_some() {
+        return Ok(Vec::new());
+    }
     tracing::warn!(source = fetched.origin, "restarting with the state of a snapshot");
     if let Some(staging) = fetched.staging {
         staging.keep();
     }
     admin.restart.send_replace(Some(RestartAction::Restore(fetched.file)));
-    Ok(Snapshot { name: source.to_owned(), path: fetched.origin.into(), size, created: String::new() })
+    Ok(vec![Snapshot { name: source.to_owned(), path: fetched.origin.into(), size, created: String::new() }])
 }
 
 /// The state of all reachable servers that upload.

@@ -63,6 +63,9 @@ impl ApiAddresses {
         let (mut waiting, mut leadership) = (readiness.waiting.subscribe(), cluster.node.leadership());
         // `readiness` is the sender, so the channel stays open.
         let _ = waiting.wait_for(Option::is_none).await.map(drop);
+        if crate::recovery::drill::is_drill(cluster) {
+            return;
+        }
         while leadership.wait_for(|leads| *leads).await.is_ok() {
             let assign = join_all(self.0.iter().map(|(ip, local)| assign(cluster, *ip, local)));
             tokio::select! {

@@ -8,9 +8,11 @@
 //! | here | [`status`] and [`add_key`] for the command line; [`start`], the leader's task; [`check_snapshot`] |
 //! | [`cipher`] | encryption of writes, decryption of reads |
 //! | [`kms`] | an external service guards the cluster key |
+//! | [`node_cache`] | the Secrets that this server's node caches |
 
 pub mod cipher;
 pub mod kms;
+pub mod node_cache;
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -35,7 +37,7 @@ use super::cluster::Cluster;
 use super::peering;
 
 /// The prefix of the store keys whose values are encrypted.
-const SECRETS: &[u8] = b"/registry/core/secrets/";
+pub(crate) const SECRETS: &[u8] = b"/registry/core/secrets/";
 /// The store key of a ConfigMap with the cluster's CAs.
 const ROOT_CA: &str = "/registry/core/configmaps/kube-system/kube-root-ca.crt";
 /// Bytes of values that are read at once.
@@ -239,8 +241,8 @@ pub fn check_snapshot(data_dir: &Path, cluster_key: &ClusterKey, file: &Path) ->
     anyhow::ensure!(
         (has_keys || is_earlier) && needed.iter().all(|id| keys.has(id)),
         "the snapshot cannot be decrypted with {}: it belongs to another cluster, or to other keys of this one; nothing \
-         was changed. Run `coracle uninstall` or choose an empty --data-dir, and restore there; unless the snapshot is \
-         sealed with a passphrase, pass --cluster-key with the cluster.key from when it was taken",
+         was changed. Find its key with `coracle snapshot verify FILE --cluster-key KEY`, and restore with that key into an \
+         empty --data-dir. A sealed snapshot needs no key",
         cluster_key.path().display()
     );
     Ok(())

@@ -3,10 +3,11 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use coracle_apimachinery::body::Body;
+use coracle_apimachinery::clock;
 use coracle_apimachinery::names;
 use coracle_apimachinery::release::ClusterVersions;
 use coracle_apimachinery::status::Status;
@@ -15,32 +16,37 @@ use coracle_auth::PeerCertificate;
 use coracle_auth::bootstrap_token::BootstrapTokens;
 use coracle_auth::certificates::{self, CertificateRequest, KUBELET_CLIENT};
 use coracle_auth::jwt;
-use coracle_auth::node_claims::Proof;
+use coracle_auth::node_claims::{self, Proof};
 use coracle_auth::pki::{ClusterKeys, sign};
 use coracle_common::join::exchange::SessionBinding;
+use coracle_common::join::holder::HOLDER_PATH;
 use coracle_common::join::protocol::{
     AGENT_PATH, AgentRequest, AgentResponse, ClusterSettings, EXCHANGE_PATH, SERVER_PATH, SETTINGS_PATH,
 };
+use coracle_common::join::rejoin;
 use coracle_http::server::respond;
 use coracle_storage::objects::Objects;
 use coracle_upgrade::cluster_version;
 use futures::future::FutureExt;
 use http::{Method, Request, Response, StatusCode};
 use serde::de::DeserializeOwned;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::grade::{TokenRole, login, refused};
 use super::limiter::Limiter;
 use super::protocol::{ServerRequest, ServerResponse};
-use super::short_token;
+use super::{holders, short_token};
 use crate::cluster::Cluster;
 use crate::cluster_settings::{self, change};
 use crate::revocation;
+use crate::rotation::missed;
 
 /// The largest request, in bytes.
 const MAX_REQUEST: usize = 64 * 1024;
 /// The same for a key exchange, which needs no credentials.
 const MAX_EXCHANGE: usize = 1024;
+/// The same for the requests of members.
+const MAX_MEMBER_REQUEST: usize = 4096;
 /// Requests worked on at once.
 const AT_ONCE: usize = 32;
 /// Life of a node's certificate, and how far its beginning lies in the past: clocks of machines differ.
@@ -76,26 +82,39 @@ impl JoinHandler {
         address: SocketAddr,
     ) -> Result<Response<Body>, Status> {
         let (parts, body) = request.into_parts();
+        let posted = if parts.method == Method::POST { parts.uri.path() } else { "" };
+        // Neither guesses a secret, so a neighbour's wrong tokens must not delay them.
+        if posted == HOLDER_PATH {
+            return self.holder(certificate, body, address).await;
+        } else if posted == rejoin::SUCCESSION_PATH {
+            body.collect(MAX_EXCHANGE).await?;
+            return json(serde_json::to_vec(&self.cluster.keyring.keys.current().succession));
+        }
         if let Some(seconds) = self.limiter.wait(address.ip(), Instant::now()) {
             return Err(Status::too_many_requests("too many wrong tokens from this address", seconds));
         }
-        if parts.method == Method::POST && parts.uri.path() == EXCHANGE_PATH {
+        if posted == EXCHANGE_PATH {
             return self.exchange(parts.extensions.get().copied(), body, address).await;
         }
-        let _turn = self
-            .turns
-            .try_acquire()
-            .map_err(|_| Status::too_many_requests("too many machines are joining at once", 1))?;
+        if [rejoin::AGENT_PATH, rejoin::SERVER_PATH].contains(&posted) {
+            let response = self.rejoin(posted, body).await;
+            if response.as_ref().is_err_and(|status| matches!(status.code(), 400 | 401 | 409)) {
+                self.limiter.failed(address.ip(), Instant::now());
+            }
+            return response;
+        }
+        let _turn = self.turn()?;
         let grade = self.grade(&parts.headers, certificate);
         if grade.as_ref().is_err_and(|status| status.code() == 401) {
             self.limiter.failed(address.ip(), Instant::now());
         }
         let grade = grade?;
+        crate::recovery::drill::check_join(&self.cluster)?;
         if parts.method == Method::GET && parts.uri.path() == SETTINGS_PATH {
             // A server that lags behind would make the node return to earlier settings.
             self.cluster.node.read_barrier().await.map_err(|error| Status::unavailable(error.to_string()))?;
             let settings = serde_json::to_vec(&self.node_settings(&self.cluster.keyring.keys.current())?);
-            return Ok(respond(StatusCode::OK, "application/json", settings.map_err(Status::internal)?.into()));
+            return json(settings);
         }
         if parts.method != Method::POST {
             return Err(Status::method_not_allowed());
@@ -123,7 +142,34 @@ impl JoinHandler {
                 ));
             }
         };
-        Ok(respond(StatusCode::OK, "application/json", answer.map_err(Status::internal)?.into()))
+        json(answer)
+    }
+
+    fn turn(&self) -> Result<SemaphorePermit<'_>, Status> {
+        self.turns.try_acquire().map_err(|_| Status::too_many_requests("too many machines are joining at once", 1))
+    }
+
+    async fn holder(
+        &self,
+        certificate: PeerCertificate,
+        body: Body,
+        address: SocketAddr,
+    ) -> Result<Response<Body>, Status> {
+        let identity = protocols::identity(certificate);
+        let name = identity.as_ref().and_then(|identity| identity.node_name());
+        let name = name.ok_or_else(|| refused("the certificate of a node is required".to_owned()))?;
+        let request = parse(&body.collect(MAX_MEMBER_REQUEST).await?)?;
+        json(serde_json::to_vec(&holders::claim(&self.cluster, name, &request, address.ip()).await?))
+    }
+
+    /// The credential is in the body, which is read before a turn is taken.
+    async fn rejoin(&self, path: &str, body: Body) -> Result<Response<Body>, Status> {
+        let body = body.collect(MAX_MEMBER_REQUEST).await?;
+        let _turn = self.turn()?;
+        json(match path {
+            rejoin::AGENT_PATH => serde_json::to_vec(&self.agent(parse(&body)?, Proof::Secret).await?),
+            _ => serde_json::to_vec(&missed::respond(&self.cluster, &self.newest_keys().await?, &parse(&body)?)?),
+        })
     }
 
     /// Takes no turn: a stranger who is slow to send the body must not keep others from joining.
@@ -140,7 +186,7 @@ impl JoinHandler {
             return Err(Status::too_many_requests("too many short tokens from this address", seconds));
         }
         let response = short_token::respond(&request, session, &self.stored_keys()?, &self.bootstrap)?;
-        Ok(respond(StatusCode::OK, "application/json", serde_json::to_vec(&response).map_err(Status::internal)?.into()))
+        json(serde_json::to_vec(&response))
     }
 
     fn stored_keys(&self) -> Result<ClusterKeys, Status> {
@@ -162,7 +208,7 @@ impl JoinHandler {
             let node = identity.as_ref().and_then(|identity| identity.node_name()).map(str::to_owned);
             return node.map(TokenRole::Node).ok_or_else(|| refused("a token is needed to join".to_owned()));
         };
-        TokenRole::of(&login, &self.stored_keys()?, &self.bootstrap, jiff::Timestamp::now())
+        TokenRole::of(&login, &self.stored_keys()?, &self.bootstrap, clock::timestamp())
     }
 
     async fn server(&self, request: ServerRequest) -> Result<ServerResponse, Status> {
@@ -210,7 +256,7 @@ impl JoinHandler {
         if asked.common_name != format!("system:node:{}", request.node_name) {
             return Err(Status::bad_request("csr: its common name is not system:node:<nodeName>"));
         }
-        let (keys, now) = (self.cluster.keyring.keys.current(), SystemTime::now());
+        let (keys, now) = (self.cluster.keyring.keys.current(), clock::now());
         if !request.known_cas.is_empty() && !request.known_cas.iter().any(|hash| keys.knows_ca(hash)) {
             let why = "the node's data directory belongs to another cluster: choose another --data-dir, or remove \
                        that instance with `coracle uninstall --data-dir`";
@@ -218,6 +264,7 @@ impl JoinHandler {
         }
         let newest = self.newest_keys().await?;
         revocation::admit_node(&self.cluster, &newest, &request.node_name, &request.node_secret, proof).await?;
+        node_claims::record_generation(&self.cluster.node, &request.node_name, keys.generation).await?;
         let marker = newest.revocations.marker(&asked.common_name);
         let certificate =
             sign::sign_between(&keys.client_ca, &asked, &usages, (now - BACKDATE, now + LIFETIME), marker);
@@ -254,6 +301,10 @@ fn check_name(field: &str, name: &str) -> Result<(), Status> {
         [] => Ok(()),
         errors => Err(Status::bad_request(format!("{field}: {}", errors.join("; ")))),
     }
+}
+
+fn json(body: serde_json::Result<Vec<u8>>) -> Result<Response<Body>, Status> {
+    Ok(respond(StatusCode::OK, "application/json", body.map_err(Status::internal)?.into()))
 }
 
 fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Status> {

@@ -8,7 +8,8 @@
 //! - `hosts`: machines on it, and what runs there
 //! - `disks`: disks that stall, fail and lose power
 //! - `client`, `load`, `history`: clients, their responses, and whether that can be
-//! - `form`, `kill`, `partition`, `disk`, `address`, `api_address`, `agents`, `watch`, `families`, `load_balancer`, `network_policy`, `overlay`, `settings`, `operations`, `releases`, `tasks`, `upgrade`: the stories
+//! - `accidents`: all faults composed at random
+//! - `form`, `kill`, `partition`, `disk`, `full_disk`, `divergence`, `state_files`, `address`, `api_address`, `agents`, `alone`, `clocks`, `watch`, `families`, `load_balancer`, `network_policy`, `node_identity`, `overlay`, `settings`, `operations`, `recovery`, `releases`, `tasks`, `upgrade`: the stories
 
 mod client;
 mod disks;
@@ -17,21 +18,30 @@ pub mod hosts;
 mod load;
 mod switch;
 
+mod accidents;
 mod address;
 pub mod agents;
+mod alone;
 mod api_address;
+mod clocks;
 mod cloud;
 mod disk;
+mod divergence;
 mod families;
 mod form;
+mod full_disk;
 mod kill;
 mod load_balancer;
 mod network_policy;
+mod node_identity;
 mod operations;
 mod overlay;
 mod partition;
+mod recovery;
 mod releases;
+mod server_copies;
 mod settings;
+mod state_files;
 mod storage;
 mod tasks;
 mod upgrade;

@@ -4,7 +4,7 @@ use super::agents::node_is;
 use super::hosts::{Cluster, Role};
 use crate::assert_eventually;
 
-const POD: &str = "
+pub const POD: &str = "
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata: {name: data}

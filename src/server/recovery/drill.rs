@@ -1,0 +1,63 @@
+//! A drill is a restored copy of a cluster that still runs. It has the same keys, so the original's machines would trust it.
+//! It therefore accepts no server or agent, and announces no address. Only the first start after a restore can make a
+//! cluster a drill: an old machine that is switched on later must not isolate its successor.
+
+use std::sync::Arc;
+
+use coracle_apimachinery::status::Status;
+use coracle_apiserver::transport::protocols::MemberFilter;
+use coracle_backup::DRILL_KEY as KEY;
+use coracle_common::findings::Finding;
+use coracle_store::Op;
+
+use super::order::Order;
+use crate::cluster::Cluster;
+
+pub(super) fn mark(reason: &str) -> Op {
+    Op::Put { key: KEY.into(), value: reason.to_owned().into(), lease: 0 }
+}
+
+pub(super) fn unmark() -> Op {
+    Op::Delete { key: KEY.into() }
+}
+
+fn reason(cluster: &Cluster) -> Option<String> {
+    let row = cluster.node.store().get(KEY.as_bytes()).ok()??;
+    Some(String::from_utf8_lossy(&row.value).into_owned())
+}
+
+pub(crate) fn is_drill(cluster: &Cluster) -> bool {
+    reason(cluster).is_some()
+}
+
+/// The first start has not yet found out whether this is a drill. Followers may see the same record while they catch up.
+fn is_undecided(cluster: &Cluster) -> bool {
+    cluster.is_alone() && Order::current(cluster).is_some_and(|order| order.opened.is_none())
+}
+
+/// Refuses a machine that wants to join.
+pub(crate) fn check_join(cluster: &Cluster) -> Result<(), Status> {
+    if is_drill(cluster) {
+        return Err(Status::unavailable("this server is a restore drill, which no machine may join"));
+    }
+    if is_undecided(cluster) {
+        return Err(Status::unavailable("this server is starting after a restore or reset"));
+    }
+    Ok(())
+}
+
+/// Which connections of servers and agents the listener accepts. Rivals must be able to survey an undecided server.
+pub(crate) fn filter(cluster: Cluster) -> MemberFilter {
+    Arc::new(move |peer| !is_drill(&cluster) && (peer.server_id().is_some() || !is_undecided(&cluster)))
+}
+
+pub(super) fn finding(cluster: &Cluster) -> Option<Finding> {
+    Some(Finding::new(
+        format!(
+            "this server is a restore drill, because {}: it accepts no other machines and announces no addresses",
+            reason(cluster)?
+        ),
+        "run `coracle uninstall` when the drill is over. To take the running cluster back, restore on one of its \
+         servers; to replace it, stop its servers and repeat the restore here",
+    ))
+}

@@ -1,0 +1,102 @@
+//! `server/recovery.json`: facts that outlive the store. Without the file a recovery still works, with what the store has left.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use coracle_apimachinery::error_chain::explain;
+use coracle_auth::pki::{PkiError, files};
+use coracle_store::{RangeRequest, prefix_end};
+use serde::{Deserialize, Serialize};
+
+use super::order::Order;
+use crate::Settings;
+use crate::cluster::{Cluster, Member, REMOVED};
+
+const FILE: &str = "server/recovery.json";
+
+/// The content of the file.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Memo {
+    /// IDs of the servers that were removed.
+    pub(crate) removed: BTreeSet<String>,
+    /// The servers before the last restore or reset; some may not have returned yet.
+    pub(crate) former: Vec<Member>,
+    /// A restore or reset after which the server has not started.
+    pub(crate) pending: Option<Pending>,
+    /// A copy of a state with writes that the cluster lacks.
+    pub(crate) abandoned: Option<PathBuf>,
+    /// The snapshot settings of the last start.
+    pub snapshots: Option<SnapshotSettings>,
+}
+
+/// Written before the store changes, so it counts only if the incarnation is no longer `replaced`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Pending {
+    pub replaced: Option<u64>,
+    pub is_drill: bool,
+    pub order: Order,
+}
+
+/// What the snapshot commands need of a server that is stopped.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotSettings {
+    /// `--node-name`
+    pub server: String,
+    /// `--snapshot-dir`
+    pub dir: PathBuf,
+    /// `--snapshot-name`
+    pub name: String,
+    /// `--snapshot-retention`
+    pub retention: usize,
+}
+
+impl Memo {
+    /// Empty if the file is missing or damaged.
+    pub fn read(data_dir: &Path) -> Memo {
+        serde_json::from_slice(&std::fs::read(data_dir.join(FILE)).unwrap_or_default()).unwrap_or_default()
+    }
+
+    /// Writes the file if `change` changes anything.
+    pub(crate) fn update(data_dir: &Path, change: &mut dyn FnMut(&mut Memo)) -> Result<(), PkiError> {
+        static WRITING: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
+        let _writing = WRITING.lock();
+        let before = Memo::read(data_dir);
+        let mut memo = before.clone();
+        change(&mut memo);
+        if memo == before {
+            return Ok(());
+        }
+        files::write_durably(&data_dir.join(FILE), &serde_json::to_vec(&memo).unwrap_or_default(), 0o600)
+    }
+}
+
+/// The ID in the key of a removed server's record.
+pub(crate) fn removed_id(key: &[u8]) -> Option<String> {
+    String::from_utf8(key.strip_prefix(REMOVED.as_bytes())?.to_vec()).ok()
+}
+
+/// Brings the file up to date with a running server.
+pub(crate) fn refresh(cluster: &Cluster, settings: &Settings) {
+    let request =
+        RangeRequest { start: REMOVED.into(), end: prefix_end(REMOVED.as_bytes()), ..RangeRequest::default() };
+    let removed = cluster.node.store().range_stored(&request).map(|page| page.kvs).unwrap_or_default();
+    let updated = Memo::update(&settings.data_dir, &mut |memo| {
+        memo.removed.extend(removed.iter().filter_map(|row| removed_id(&row.key)));
+        if let Some(order) = Order::current(cluster) {
+            memo.former = order.former;
+        }
+        memo.abandoned.take_if(|file| !file.exists());
+        let snapshots = &settings.snapshots;
+        memo.snapshots = Some(SnapshotSettings {
+            server: cluster.name.clone(),
+            dir: std::path::absolute(&snapshots.dir).unwrap_or_else(|_| snapshots.dir.clone()),
+            name: snapshots.name.clone(),
+            retention: snapshots.retention,
+        });
+    });
+    if let Err(error) = updated {
+        tracing::warn!(error = explain(&error), "failed to save the recovery file");
+    }
+}

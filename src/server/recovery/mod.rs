@@ -1,0 +1,19 @@
+//! What surrounds a restore or a reset (see [`crate::reset`]), so that it ends in one cluster and harms no other.
+//!
+//! # Layout
+//!
+//! | file | what it holds |
+//! | --- | --- |
+//! | [`verify`] | proves that a snapshot and its key open |
+//! | [`memo`] | what a recovery needs when the store is stopped or damaged |
+//! | `order` | the record of the last restore or reset, and which of two prevails |
+//! | [`survey`] | requests to the servers of before |
+//! | `rivals` | merges servers that were restored or reset separately |
+//! | `drill` | isolates a copy of a cluster that still runs |
+
+pub(crate) mod drill;
+pub mod memo;
+pub(crate) mod order;
+pub(crate) mod rivals;
+pub mod survey;
+pub mod verify;

@@ -1,0 +1,165 @@
+//! Servers that were restored or reset separately are clusters that do not dial each other. Each therefore polls the servers
+//! of before that it lacks, and gives way to a cluster that [prevails](super::order::prevails).
+//!
+//! The first round precedes the opening of the API, and follows that of the port. So of two servers that start at once on
+//! a working network, at least one finds the other before it accepts a write.
+
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use coracle_apimachinery::client::Backoff;
+use coracle_common::dns::resolve::Resolver;
+use coracle_common::findings::Finding;
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::drill;
+use super::memo::{self, Memo};
+use super::order::{Order, prevails};
+use super::survey::{self, Lineage};
+use crate::admin::Admin;
+use crate::cluster::Cluster;
+use crate::{RestartAction, Settings};
+
+/// How long a first start waits for a rival to give way, and the delays between its rounds.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(15);
+const SETTLE_DELAY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(1));
+const POLL_INTERVAL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
+
+type Restart = watch::Sender<Option<RestartAction>>;
+
+/// Giving way ends the process, so this is a fact about the process.
+static IS_YIELDING: AtomicBool = AtomicBool::new(false);
+
+pub(super) fn is_yielding() -> bool {
+    IS_YIELDING.load(Ordering::SeqCst)
+}
+
+/// The first start after a restore or reset. Returns whether the API may open; otherwise a restart is requested.
+pub(crate) async fn settle(cluster: &Cluster, settings: &Settings, restart: &Restart) -> anyhow::Result<bool> {
+    let Some(mut order) = Order::current(cluster).filter(|order| order.opened.is_none() && cluster.node.is_leader())
+    else {
+        return Ok(true);
+    };
+    let mut addresses = absent(&Lineage::of(cluster));
+    addresses.extend(settings.api_address.iter().map(|ip| SocketAddr::new(*ip, settings.port)));
+    if let Some(server) = &settings.server {
+        let resolver = Resolver::new(settings.node.resolv_conf.clone());
+        let resolved = tokio::time::timeout(RESOLVE_TIMEOUT, resolver.resolve(server)).await;
+        addresses.extend(resolved.into_iter().flatten().flatten());
+    }
+    let (deadline, mut delay) = (Instant::now() + SETTLE_TIMEOUT, Backoff::new(SETTLE_DELAY.0, SETTLE_DELAY.1));
+    let mut also = Vec::new();
+    while !drill::is_drill(cluster) && Instant::now() < deadline {
+        let (own, peers) = (Lineage::of(cluster), survey::collect(&cluster.peers, &addresses).await);
+        if give_way(cluster, &own, &peers, restart).await {
+            return Ok(false);
+        }
+        if peers.iter().all(|peer| judge(cluster, &own, peer).is_none()) {
+            let original = peers.iter().find(|peer| is_separate(&own, peer));
+            also.extend(original.map(|Lineage { server, .. }| {
+                drill::mark(&format!("its cluster was still running on {} ({})", server.name, server.address))
+            }));
+            break;
+        }
+        tokio::time::sleep(delay.delay()).await;
+    }
+    order.opened = Some(coracle_apimachinery::clock::timestamp().as_second());
+    order.store(cluster, also).await?;
+    report(cluster, settings);
+    Ok(true)
+}
+
+/// Keeps the memo and the findings current, and on the leader looks for rivals that were unreachable at first.
+pub(crate) async fn run(Admin { cluster, settings, restart, .. }: Admin, shutdown: CancellationToken) {
+    shutdown.run_until_cancelled(Box::pin(poll(&cluster, &settings, &restart))).await;
+    memo::refresh(&cluster, &settings);
+}
+
+async fn poll(cluster: &Cluster, settings: &Settings, restart: &Restart) {
+    let mut delay = Backoff::new(POLL_INTERVAL.0, POLL_INTERVAL.1);
+    loop {
+        report(cluster, settings);
+        tokio::time::sleep(delay.delay()).await;
+        memo::refresh(cluster, settings);
+        let own = Lineage::of(cluster);
+        let is_open = own.order.as_ref().is_some_and(|order| order.opened.is_some());
+        let mut twin = None;
+        if is_open && own.is_active && cluster.node.is_leader() && !drill::is_drill(cluster) {
+            let peers = survey::collect(&cluster.peers, &absent(&own)).await;
+            give_way(cluster, &own, &peers, restart).await;
+            twin = peers.into_iter().find(|peer| is_separate(&own, peer) && judge(cluster, &own, peer).is_none());
+        }
+        settings.node.findings.set("second-cluster", twin.as_ref().map(second_cluster));
+    }
+}
+
+/// A cluster that counts this server as a member dials it, and so learns that it is superseded.
+fn is_separate(own: &Lineage, peer: &Lineage) -> bool {
+    peer.is_active && !peer.has_member(&own.server.id) && !own.has_member(&peer.server.id)
+}
+
+fn second_cluster(Lineage { server, .. }: &Lineage) -> Finding {
+    Finding::new(
+        format!("a second cluster with this cluster's keys is running on {} ({})", server.name, server.address),
+        "stop the servers of the cluster that you do not want, since agents cannot tell the two apart; save its \
+         state and volumes, then uninstall them and join them again",
+    )
+}
+
+fn absent(own: &Lineage) -> Vec<SocketAddr> {
+    let mut former = own.order.as_ref().map(|order| order.former.clone()).unwrap_or_default();
+    former.retain(|it| own.voters.iter().chain([&own.server]).all(|voter| voter.address != it.address));
+    survey::addresses(&former)
+}
+
+/// Whether this cluster prevails over the peer's; `None` if that is no rival.
+fn judge(cluster: &Cluster, own: &Lineage, peer: &Lineage) -> Option<bool> {
+    let (order, other) = (own.order.as_ref()?, peer.order.as_ref()?);
+    // A member never returns to an incarnation that it has left.
+    if !peer.is_active || other.incarnation == order.incarnation || cluster.node.has_replaced(other.incarnation?) {
+        return None;
+    }
+    prevails((order, own.revision), (other, peer.revision))
+}
+
+/// Withdraws first and then confirms that the winner has not, so that clusters never give way to each other.
+async fn give_way(cluster: &Cluster, own: &Lineage, peers: &[Lineage], restart: &Restart) -> bool {
+    let wins = |peer: &&Lineage| judge(cluster, own, peer) == Some(false);
+    let winners: Vec<_> = peers.iter().filter(wins).map(|peer| peer.server.clone()).collect();
+    if winners.is_empty() {
+        return false;
+    }
+    IS_YIELDING.store(true, Ordering::SeqCst);
+    let confirmed = survey::collect(&cluster.peers, &survey::addresses(&winners)).await;
+    let Some(winner) = confirmed.iter().find(wins) else {
+        IS_YIELDING.store(false, Ordering::SeqCst);
+        return false;
+    };
+    tracing::warn!(server = winner.server.name, "another server was restored or reset too; joining its cluster");
+    let had_opened = own.order.as_ref().is_some_and(|order| order.opened.is_some());
+    let servers = winners.into_iter().chain([own.server.clone()]).collect();
+    restart.send_replace(Some(RestartAction::Follow { servers, had_opened }));
+    true
+}
+
+fn report(cluster: &Cluster, settings: &Settings) {
+    let abandoned = Memo::read(&settings.data_dir).abandoned.map(|file| {
+        let file = file.display();
+        Finding::new(
+            format!(
+                "several servers were restored or reset and ran as separate clusters; this one gave way, and the \
+                 writes that it had accepted meanwhile are only in {file}"
+            ),
+            format!(
+                "repeat those changes and run `coracle snapshot delete {file}`, or take the whole cluster to that \
+                 state with `coracle snapshot restore {file}`"
+            ),
+        )
+    });
+    settings.node.findings.set("abandoned-state", abandoned);
+    settings.node.findings.set("drill", drill::finding(cluster));
+}

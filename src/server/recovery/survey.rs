@@ -1,0 +1,138 @@
+//! Requests to the servers that this one has known, whichever incarnation of the cluster they are in now. They change nothing.
+
+use std::net::{SocketAddr, UdpSocket};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_raft::id_text::to_text;
+use http::{Request, StatusCode};
+use http_body_util::Full;
+use serde::{Deserialize, Serialize};
+
+use super::order::{Order, fingerprint};
+use super::rivals;
+use crate::cluster::{Cluster, Member, remembered};
+use crate::keys::Keyring;
+use crate::peers::Peers;
+use crate::{peering, settings};
+
+/// Where servers request each other's [`Lineage`].
+pub(crate) const PEER_PATH: &str = "/coracle/v1/peer/lineage";
+const TIMEOUT: Duration = Duration::from_secs(3);
+/// For this many seconds, the same snapshot on another server is taken for a repetition.
+const REPETITION_WINDOW: u64 = 24 * 60 * 60;
+
+/// A server's view of its cluster.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Lineage {
+    pub server: Member,
+    pub voters: Vec<Member>,
+    pub learners: Vec<Member>,
+    /// It has a majority, and is not about to give way to another cluster.
+    pub is_active: bool,
+    pub order: Option<Order>,
+    pub revision: u64,
+}
+
+impl Lineage {
+    pub fn of(cluster: &Cluster) -> Lineage {
+        let (node, members) = (&cluster.node, cluster.node.members());
+        let select = |learner: bool| {
+            let selected = members.iter().filter(|it| it.learner == learner);
+            selected.map(|it| Member::new(it.id, &it.name, &it.address)).collect()
+        };
+        Lineage {
+            server: Member::new(node.id(), &cluster.name, &cluster.address.to_string()),
+            voters: select(false),
+            learners: select(true),
+            is_active: cluster.leader().is_some() && node.has_majority() && !rivals::is_yielding(),
+            order: Order::current(cluster),
+            revision: node.store().revision(),
+        }
+    }
+
+    pub fn has_member(&self, id: &str) -> bool {
+        self.voters.iter().chain(&self.learners).any(|member| member.id == id)
+    }
+}
+
+/// The responses of the servers at these addresses.
+pub(crate) async fn collect(peers: &Peers, addresses: &[SocketAddr]) -> Vec<Lineage> {
+    let requests = addresses.iter().map(|address| tokio::time::timeout(TIMEOUT, Box::pin(request(peers, *address))));
+    futures::future::join_all(requests).await.into_iter().flatten().flatten().collect()
+}
+
+async fn request(peers: &Peers, address: SocketAddr) -> Option<Lineage> {
+    let get = |path: &str| Request::get(path).header("host", "kubernetes").body(Full::default()).ok();
+    let response = peers.request_any(address, get(PEER_PATH)?).await.ok()?;
+    if response.status() != StatusCode::NOT_FOUND {
+        return serde_json::from_slice(response.body()).ok();
+    }
+    // An earlier version.
+    let response = peers.request_any(address, get(peering::STATE)?).await.ok()?;
+    let state: peering::State = serde_json::from_slice(response.body()).ok()?;
+    let (voters, is_active) = (state.members.into_iter().map(|(member, _)| member).collect(), state.leader.is_some());
+    Some(Lineage { server: state.member, voters, learners: Vec::new(), is_active, order: None, revision: 0 })
+}
+
+pub(crate) fn addresses(members: &[Member]) -> Vec<SocketAddr> {
+    members.iter().filter_map(|member| member.address.parse().ok()).collect()
+}
+
+/// The responses of the remembered servers, this one included. `None` without keys, and on a machine that has none of
+/// their addresses: on another network those belong to strangers.
+async fn of_remembered(data_dir: &Path, own: u64) -> Option<Vec<Lineage>> {
+    let addresses = addresses(&remembered::read(data_dir));
+    if addresses.len() < 2 || !addresses.iter().any(|address| UdpSocket::bind((address.ip(), 0)).is_ok()) {
+        return None;
+    }
+    let peers = Peers::new(own);
+    peers.set_keys(Arc::new(Keyring::cached(data_dir).ok()??)).ok()?;
+    Some(collect(&peers, &addresses).await)
+}
+
+/// The name of another server whose restore of this snapshot the server in `data_dir` follows or will follow. With `None`
+/// for a reset: whose restore or reset it has not followed yet.
+pub(crate) async fn done_elsewhere(data_dir: &Path, snapshot: Option<&Path>) -> Option<String> {
+    let (id, incarnation) = coracle_raft::identity(&settings::db(data_dir))?;
+    let snapshot = snapshot.map(coracle_raft::snapshot_head).transpose().ok()?.as_ref().map(fingerprint);
+    let (own, now) = (to_text(id), coracle_apimachinery::clock::timestamp().as_second());
+    let all = of_remembered(data_dir, id).await?;
+    let orders = all.iter().filter_map(|peer| Some((peer, peer.order.as_ref()?)));
+    // Without a majority and without the server that was restored, there is nothing to follow.
+    let alive = orders.filter(|(peer, order)| peer.is_active || order.server.as_ref() == Some(&peer.server));
+    let (peer, order) = alive.max_by_key(|(_, order)| order.given)?;
+    let is_repeated = match snapshot {
+        Some(_) => order.snapshot == snapshot && order.given.abs_diff(now) < REPETITION_WINDOW,
+        None => peer.is_active && order.incarnation != incarnation,
+    };
+    let is_expected = !order.is_new_machine && order.former.iter().any(|member| member.id == own);
+    let server = order.server.as_ref().filter(|server| server.id != own)?;
+    (is_repeated && (is_expected || peer.has_member(&own))).then(|| server.name.clone())
+}
+
+/// A cluster that has no majority without one of its servers.
+#[derive(Debug, PartialEq, Eq)]
+pub struct LostMajority {
+    /// The name of that server.
+    pub server: String,
+    /// The voters, that server included.
+    pub voters: usize,
+    /// How many of the others run.
+    pub running: usize,
+}
+
+/// Whether the other servers lack a majority without the one in `data_dir`, running or not.
+pub async fn majority_without(data_dir: &Path) -> Option<LostMajority> {
+    let (id, _) = coracle_raft::identity(&settings::db(data_dir))?;
+    let (own, all) = (to_text(id), of_remembered(data_dir, id).await);
+    // A server that was removed may not know it.
+    let informed = all.iter().flatten().max_by_key(|peer| (peer.is_active, peer.server.id != own));
+    let voters = informed.map_or_else(|| remembered::read(data_dir), |peer| peer.voters.clone());
+    let server = voters.iter().find(|voter| voter.id == own)?.name.clone();
+    let runs = |id: &str| all.as_ref().is_none_or(|all| all.iter().any(|peer| peer.server.id == id));
+    let running = voters.iter().filter(|voter| voter.id != own && runs(&voter.id)).count();
+    (voters.len() > 1 && running * 2 <= voters.len()).then_some(LostMajority { server, voters: voters.len(), running })
+}

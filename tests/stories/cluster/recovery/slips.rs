@@ -1,0 +1,147 @@
+//! Restores on every server, beside the running cluster, and from a forgotten setting.
+
+use super::{NO_AGENT, agree, key_file, listed, save, write};
+use crate::assert_eventually;
+use crate::cluster::agents::node_is;
+use crate::cluster::hosts::{Cluster, Role};
+use crate::harness::{Background, binary};
+
+fn restore(cluster: &Cluster, server: usize, args: &[&str]) -> String {
+    cluster.hosts[server].coracle(&[&["snapshot", "restore"], args].concat()).unwrap()
+}
+
+fn reports(cluster: &Cluster, server: usize, text: &str) {
+    assert_eventually!(90, format!("status reports {text:?}"), {
+        let (_, status) = cluster.get(server, "/coracle/v1/status").map_err(|error| format!("{error:?}"))?;
+        let problems = status["problems"].to_string();
+        if problems.contains(text) { Ok(()) } else { Err(problems) }
+    });
+}
+
+#[test]
+fn a_restore_on_every_server_ends_in_one_cluster_with_the_later_writes() {
+    let (mut cluster, all) = (Cluster::of(3, 0, &[NO_AGENT]), [0, 1, 2]);
+    let file = save(&cluster, 0);
+    write(&cluster, 0, "discarded");
+    restore(&cluster, 0, &[&file]);
+    write(&cluster, 0, "later");
+    cluster.hosts[2].stop();
+    for server in [1, 2] {
+        assert!(restore(&cluster, server, &[&file]).contains("already restored"));
+    }
+    cluster.start(2);
+    agree(&cluster, &all, &["later"]);
+
+    let own = all.map(|server| save(&cluster, server));
+    cluster.hosts.iter_mut().for_each(|host| host.stop());
+    for server in all {
+        restore(&cluster, server, &[&own[server]]);
+    }
+    cluster.start(1);
+    cluster.start(2);
+    write(&cluster, 2, "on-s3");
+    write(&cluster, 1, "on-s2");
+    cluster.start(0);
+    write(&cluster, 0, "on-s1");
+    agree(&cluster, &all, &["later", "on-s1", "on-s2", "on-s3"]);
+}
+
+#[test]
+fn servers_that_were_reset_in_a_partition_merge_and_report_the_other_writes() {
+    let mut cluster = Cluster::of(2, 0, &[NO_AGENT]);
+    cluster.part(&[0], &[1]);
+    for server in [0, 1] {
+        cluster.hosts[server].stop();
+        cluster.hosts[server].coracle(&["server", "--cluster-reset", "--config=/dev/null", NO_AGENT]).unwrap();
+        cluster.start(server);
+    }
+    write(&cluster, 0, "few");
+    let many: Vec<_> = (10..50).map(|n| format!("many-{n}")).collect();
+    many.iter().for_each(|name| write(&cluster, 1, name));
+    cluster.switch.heal();
+    agree(&cluster, &[0, 1], &many.iter().map(String::as_str).collect::<Vec<_>>());
+    let kept = listed(&cluster, 0, "before-rejoin");
+    reports(&cluster, 0, &kept);
+    restore(&cluster, 0, &[&kept]);
+    agree(&cluster, &[0, 1], &["few"]);
+}
+
+#[test]
+fn a_removed_server_stays_removed() {
+    let mut cluster = Cluster::of(2, 0, &[NO_AGENT]);
+    let file = save(&cluster, 0);
+    cluster.hosts[0].coracle(&["member", "remove", "s2"]).unwrap();
+    cluster.hosts[1].stop();
+    cluster.hosts[0].kill9();
+    restore(&cluster, 0, &[&file]);
+    cluster.start(0);
+    cluster.wait_ready(0);
+    let before = cluster.hosts[1].log().len();
+    cluster.start(1);
+    assert_eventually!(60, "s2 is refused", {
+        let log = cluster.hosts[1].log().split_off(before);
+        if log.contains("was removed from the cluster; to join again") { Ok(()) } else { Err(log) }
+    });
+    agree(&cluster, &[0], &[]);
+}
+
+#[test]
+fn a_drill_that_gets_the_address_of_a_server_attracts_no_machine() {
+    let mut cluster = Cluster::of(2, 0, &[NO_AGENT, "--api-address=10.80.0.200"]);
+    let (agent, spare) = (cluster.add(Role::Agent, &[]), cluster.add(Role::Server, &[NO_AGENT]));
+    cluster.start(agent);
+    node_is(&mut cluster, 0, agent, "True");
+    let (file, key) = (save(&cluster, 0), key_file(&cluster));
+    write(&cluster, 0, "later");
+    restore(&cluster, spare, &[&file, "--cluster-key", &key]);
+    cluster.start(spare);
+    cluster.wait_ready(spare);
+    reports(&cluster, spare, "is a restore drill");
+
+    let swap = |cluster: &mut Cluster| {
+        let addresses = [0, spare].map(|host| cluster.hosts[host].address);
+        cluster.readdress(0, addresses[1]);
+        cluster.readdress(spare, addresses[0]);
+        for host in &cluster.hosts {
+            crate::harness::run(host.command("ip").args(["neighbour", "flush", "all"]));
+        }
+    };
+    cluster.hosts[0].stop();
+    cluster.hosts[spare].stop();
+    swap(&mut cluster);
+    cluster.hosts[spare].flags.push("-v".to_owned());
+    cluster.start(spare);
+    for host in [1, agent] {
+        let address = format!("{}:", cluster.hosts[host].address);
+        assert_eventually!(90, format!("the drill refuses {address}"), {
+            let is_refusal = |line: &str| line.contains("refused the connection") && line.contains(&address);
+            if cluster.hosts[spare].log().lines().any(is_refusal) { Ok(()) } else { Err("no refusal".to_owned()) }
+        });
+    }
+    agree(&cluster, &[spare], &[]);
+    assert!(cluster.get(spare, "/coracle/v1/status").unwrap().1["apiAddresses"][0]["holder"].is_null());
+    cluster.hosts[spare].stop();
+    swap(&mut cluster);
+    cluster.start(0);
+    agree(&cluster, &[0, 1], &["later"]);
+}
+
+#[test]
+fn a_restore_that_is_left_in_the_configuration_happens_once() {
+    let mut cluster = Cluster::of(1, 0, &[NO_AGENT]);
+    let config = cluster.hosts[0].data_dir().with_file_name("config.yaml");
+    std::fs::write(&config, format!("cluster-reset: true\ncluster-reset-restore-path: {}", save(&cluster, 0))).unwrap();
+    write(&cluster, 0, "discarded");
+    cluster.hosts[0].stop();
+    let (host, mut server) = (&cluster.hosts[0], cluster.hosts[0].command(binary()));
+    server.args(["server", NO_AGENT, "--node-name=s1", "--config"]).arg(&config).arg("--data-dir").arg(host.data_dir());
+    server.arg("--write-kubeconfig").arg(host.kubeconfig()).stderr(std::process::Stdio::null());
+    assert!(server.output().unwrap().status.success());
+    for name in ["first-boot", "second-boot"] {
+        let _running = Background(server.spawn().unwrap());
+        write(&cluster, 0, name);
+        reports(&cluster, 0, "it applies only once");
+    }
+    cluster.start(0);
+    agree(&cluster, &[0], &["first-boot", "second-boot"]);
+}
