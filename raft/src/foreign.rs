@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use crate::applied::Applied;
 use crate::entry::{Proposal, from_wal};
+use crate::holder::claim;
 use crate::members::Change;
 use crate::peers::{Hello, wire};
 use crate::snapshot::{decode_head, decode_row};
@@ -15,7 +16,7 @@ use crate::wal::LogId;
 pub type Decoder = fn(Bytes) -> io::Result<()>;
 
 /// All of them.
-pub const DECODERS: [(&str, Decoder); 13] = [
+pub const DECODERS: [(&str, Decoder); 15] = [
     ("request to append", |bytes| wire::append_request(bytes).map(drop)),
     ("answer to append", |bytes| wire::append_answer(bytes).map(drop)),
     ("request for a vote", |bytes| wire::decode_vote_request(bytes).map(drop)),
@@ -23,6 +24,8 @@ pub const DECODERS: [(&str, Decoder); 13] = [
     ("transfer of leadership", |bytes| wire::decode_transfer(bytes).map(drop)),
     ("forwarded commands", |bytes| commands(wire::Forwarded::decode(bytes)?.commands)),
     ("greeting", |bytes| serde_json::from_slice::<Hello>(&bytes).map(drop).map_err(Into::into)),
+    ("claim", |bytes| serde_json::from_slice::<claim::Request>(&bytes).map(drop).map_err(Into::into)),
+    ("response to a claim", |bytes| serde_json::from_slice::<claim::Response>(&bytes).map(drop).map_err(Into::into)),
     ("change of members", |bytes| serde_json::from_slice::<Change>(&bytes).map(drop).map_err(Into::into)),
     ("log entry", |bytes| from_wal(LogId { term: 1, index: 1 }, bytes).map(drop)),
     ("commands", commands),

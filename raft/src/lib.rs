@@ -25,8 +25,12 @@
 //! | `applied` | how far the state is, stored with it |
 //! | `snapshot` | snapshot files |
 //! | `view` | the sled directory: kept or rebuilt |
+//! | `repair` | what replaces a damaged file |
+//! | [`state_hash`] | compares the states of all members at one log index |
 //! | `upkeep` | compaction, lease expiry, snapshots when due |
 //! | `member` | identity, incarnation of the cluster, lock |
+//! | `snapshot_position` | incarnation and revision of a saved snapshot |
+//! | `holder` | one machine for each member: copied, moved and rolled-back disks |
 //! | `offline` | restore, reset, forget |
 //! | [`aside`] | bounded copies of the state that these replace |
 //! | `export` | a snapshot of a member that does not run |
@@ -44,7 +48,7 @@
 //! | proposer task | commands waiting to be proposed | [`Node::start`] | [`Node::shutdown`] |
 //! | reader task | reads waiting for a round | [`Node::start`] | [`Node::shutdown`] |
 //! | follower task | what is reported about leadership | [`Node::start`] | with openraft's tasks |
-//! | elections, failover, promotion, announcement, keeping in touch, majority | nothing | [`Node::start`] | [`Node::shutdown`] |
+//! | elections, failover, promotion, announcement, keeping in touch, majority, holder | nothing | [`Node::start`] | [`Node::shutdown`] |
 //! | one task per connection and request | the connection | [`Node::serve_peer`], a request | with it, or [`Node::shutdown`] |
 //! | upkeep tasks | nothing | [`Node::start`] | [`Node::shutdown`] |
 #![forbid(unsafe_code)]
@@ -58,6 +62,7 @@ mod files;
 #[doc(hidden)]
 pub mod foreign;
 mod forward;
+mod holder;
 pub mod id_text;
 mod leadership;
 mod log;
@@ -72,7 +77,10 @@ mod peers;
 mod pending;
 mod propose;
 mod read;
+mod repair;
 mod snapshot;
+mod snapshot_position;
+pub mod state_hash;
 mod upkeep;
 mod view;
 mod wal;
@@ -80,6 +88,7 @@ mod wal;
 #[cfg(test)]
 mod tests;
 
+pub use holder::{Holder, HolderState, Refusal, Takeover};
 pub use member::member_id;
 pub use members::{MemberState, MembershipError};
 pub use membership::Peer;
@@ -90,6 +99,8 @@ pub use offline::{
 };
 pub use peers::{Dial, MembershipStatus};
 pub use propose::ProposeError;
+pub use repair::{LostIdentity, salvage};
 pub use snapshot::SnapshotError;
+pub use snapshot_position::{SnapshotPosition, snapshot_position};
 pub use view::{ViewEngine, ViewError};
 pub use wal::WalError;

@@ -30,6 +30,19 @@ pub(crate) struct Log {
     shared: Arc<Shared>,
 }
 
+/// A [`Log`] that does not keep the directory locked.
+pub(crate) struct WeakLog(std::sync::Weak<Shared>);
+
+impl WeakLog {
+    pub fn new(log: &Log) -> WeakLog {
+        WeakLog(Arc::downgrade(&log.shared))
+    }
+
+    pub fn upgrade(&self) -> Option<Log> {
+        self.0.upgrade().map(|shared| Log { shared })
+    }
+}
+
 struct Shared {
     /// Dropped first: its thread ends before the directory is free.
     wal: Wal,

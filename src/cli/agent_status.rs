@@ -66,7 +66,9 @@ impl From<ServerHealth> for String {
 
 /// Whether the folder is an agent's.
 pub fn is_agent(data_dir: &Path) -> bool {
-    data_dir.join("agent/servers.json").exists() && !coracle_server::admin_kubeconfig(data_dir).exists()
+    let is_server = coracle_server::admin_kubeconfig(data_dir).exists()
+        || coracle_server::settings::db(data_dir).join("wal").exists();
+    !is_server && ["agent/servers.json", "agent/client.pem"].iter().any(|name| data_dir.join(name).exists())
 }
 
 /// Prints it; fails when something is wrong.
@@ -87,6 +89,9 @@ pub fn run(data_dir: &Path, output: Output) -> anyhow::Result<ExitCode> {
             view.problems.push(Problem { what: "the node is not Ready".to_owned(), remedy });
         }
         view.problems.extend(report.findings.into_iter().map(Problem::from));
+    }
+    if view.pid.is_none() {
+        view.problems.extend(super::stopped::causes(data_dir));
     }
     view.problems.extend(network_problems(&view));
     match output {
@@ -142,7 +147,7 @@ fn problems(view: &AgentView) -> Vec<Problem> {
     match &view.certificate {
         None => add("this machine has no certificate", "start the agent with --server and --token"),
         Some(node) if node.state == CertificateState::Expired => {
-            add("the node's certificate has expired", "start the agent with --token to join again");
+            add("the node's certificate has expired", "a running agent replaces it as soon as it reaches a server");
         }
         Some(_) if is_refused => add(
             "the servers refuse this node's certificate: the node was revoked, or the clocks differ by days",
@@ -155,7 +160,7 @@ fn problems(view: &AgentView) -> Vec<Problem> {
             view.servers.iter().find_map(|server| server.address.rsplit_once(':')).map_or("6443", |(_, port)| port);
         let remedy = format!(
             "check that a server is running and that its TCP port {port} is reachable from here (on the server: `ufw allow {port}/tcp`, or \
-             `firewall-cmd --add-port={port}/tcp` and again with --permanent); `coracle agent --server` selects another server"
+             `firewall-cmd --add-port={port}/tcp` and again with --permanent); if the servers have new addresses, run `coracle member locate ADDRESS` here"
         );
         add("no server is ready for this node; its pods keep running", &remedy);
     }

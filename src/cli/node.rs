@@ -11,7 +11,7 @@ use clap::{ArgAction, Args};
 use coracle_apimachinery::names;
 use coracle_common::dns::resolve;
 use coracle_host::addresses;
-use coracle_kubelet::eviction::signals::Thresholds;
+use coracle_kubelet::eviction::signals::{TRANSITION_PERIOD, Thresholds};
 use coracle_node::NodeSettings;
 use coracle_server::cluster_settings::named::NONE;
 use coracle_server::join::agreement::CLUSTER_COMPONENTS;
@@ -90,6 +90,9 @@ pub struct NodeArgs {
     /// are not monitored (default: 10% or 100Mi of memory, 5% or 2Gi of a disk, 5% of its inodes, 10% of process IDs)
     #[arg(long, env = "CORACLE_EVICTION_HARD", value_name = "THRESHOLDS", help_heading = "Node")]
     pub eviction_hard: Option<String>,
+    /// Time for which a pressure condition outlasts its shortage; 0s selects the default (default: 5m)
+    #[arg(long, env = "CORACLE_EVICTION_PRESSURE_TRANSITION_PERIOD", value_name = "DURATION", help_heading = "Node")]
+    pub eviction_pressure_transition_period: Option<String>,
     /// Resolver configuration for pods with dnsPolicy Default and for names outside the cluster
     #[arg(
         long,
@@ -205,6 +208,9 @@ impl NodeArgs {
             .eviction_hard
             .as_ref()
             .and_then(|text| faults.check("eviction-hard", text, text.parse::<Thresholds>()));
+        let transition = self.eviction_pressure_transition_period.as_ref().and_then(|text| {
+            faults.check("eviction-pressure-transition-period", text, coracle_auth::component_config::duration(text))
+        });
         let patterns = self.allowed_unsafe_sysctls.iter().filter(|text| !text.is_empty());
         let sysctls = patterns.filter_map(|text| faults.check("allowed-unsafe-sysctls", text, text.parse())).collect();
         let logs = self.logs.check(&self.data_dir, faults);
@@ -231,6 +237,7 @@ impl NodeArgs {
             taints,
             max_pods: self.max_pods,
             eviction: eviction.unwrap_or_default(),
+            pressure_transition: transition.filter(|period| !period.is_zero()).unwrap_or(TRANSITION_PERIOD),
             reserves,
             shutdown,
             resolv_conf: self.resolv_conf.clone(),
@@ -292,7 +299,7 @@ pub(super) fn secret(
 }
 
 /// `https://host[:port]` as `host:port`.
-fn server_address(url: &str) -> Result<String, String> {
+pub(super) fn server_address(url: &str) -> Result<String, String> {
     let form = || "expected https://ADDRESS:PORT, such as \"https://192.0.2.1:6443\"".to_owned();
     let rest = url.strip_prefix("https://").ok_or_else(form)?.trim_end_matches('/');
     let has_port = rest.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok()) && !rest.ends_with(']');
@@ -304,7 +311,7 @@ fn server_address(url: &str) -> Result<String, String> {
 }
 
 /// The host's name, in the form a Node may have.
-fn host_name() -> anyhow::Result<String> {
+pub(super) fn host_name() -> anyhow::Result<String> {
     let name = nix::unistd::gethostname()?;
     Ok(name.to_string_lossy().to_lowercase())
 }

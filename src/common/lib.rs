@@ -16,6 +16,8 @@
 //! | [`pod`] | rules that depend only on a pod's specification |
 //! | [`problem`] | an entry in the list of problems of `coracle status` |
 //! | [`query`] | query strings |
+//! | [`server_hints`] | addresses of servers that the administrator has supplied |
+//! | [`room`] | whether a snapshot or a binary fits on its disk |
 #![forbid(unsafe_code)]
 
 pub mod dns;
@@ -31,3 +33,5 @@ pub mod overlay;
 pub mod pod;
 pub mod problem;
 pub mod query;
+pub mod room;
+pub mod server_hints;

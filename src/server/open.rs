@@ -2,11 +2,10 @@
 //! the consensus engine running and the keys open; whether anybody leads is another matter.
 
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use anyhow::{Context, bail};
 use coracle_apimachinery::release::CLUSTER_VERSIONS;
-use coracle_auth::pki::{CLUSTER_KEY, ClusterKeys, JoinSecrets, PkiError, clock, record};
+use coracle_auth::pki::{CLUSTER_KEY, ClusterKeys, JoinSecrets, PkiError, record};
 use coracle_common::dns::resolve::Resolver;
 use coracle_common::join::Token;
 use coracle_kubelet::node::address::ServerAddress;
@@ -25,14 +24,6 @@ use super::startup_listener::StartupListener;
 /// Shorter secrets can be guessed.
 const SHORT_SECRET: usize = 16;
 
-/// A member of a cluster.
-pub struct Opened {
-    /// The cluster as this member sees it.
-    pub cluster: Cluster,
-    /// Certificates are not judged as of an earlier time.
-    pub earliest: SystemTime,
-}
-
 /// Opens the data folder of the server at `own`. A server that joins takes the cluster's settings into `settings`.
 ///
 /// # Errors
@@ -41,13 +32,13 @@ pub async fn open(
     settings: &mut Settings,
     own: ServerAddress,
     clock_state: &watch::Sender<Option<String>>,
-) -> anyhow::Result<Opened> {
+) -> anyhow::Result<Cluster> {
     let db = settings.db();
     let id = coracle_raft::member_id(&db).with_context(|| format!("--data-dir {:?}", settings.data_dir.display()))?;
     let address = own.to_string();
     let begun = db.join("wal").exists();
     let key_file = settings.data_dir.join(CLUSTER_KEY);
-    if begun && record::cache_path(&settings.data_dir).exists() && !key_file.exists() {
+    if begun && super::damage::had_state(&settings.data_dir) && !key_file.exists() {
         // A new key would open nothing, and be in the way of the right one.
         bail!(PkiError::WrongClusterKey(key_file));
     }
@@ -64,25 +55,23 @@ pub async fn open(
         Some(keys) => check_still_ours(settings, keys, begun)?,
         None => {}
     }
-    let earliest = match clock::problem(SystemTime::now(), clock::earliest(None)) {
-        None => SystemTime::UNIX_EPOCH,
-        Some(_) => clock::last_run(&settings.data_dir, clock::latest()),
-    };
     let keys = keys.map(Arc::new);
-    let peers = Peers::new(id, earliest);
+    let peers = Peers::new(id);
     if let Some(keys) = &keys {
         peers.set_keys(keys)?;
     }
     let node = Node::start(coracle_raft::Options {
         name: settings.node.name.clone(),
         address: address.clone(),
+        hardware: coracle_common::hardware::Fingerprint::read(&db),
         dial: Some(Arc::new(RaftDialer(peers.clone()))),
         // Who has keys was in a cluster: if its log is gone, the others have it.
-        join: keys.is_some(),
+        join: keys.is_some() || super::damage::had_state(&settings.data_dir),
         watch_index: Some(coracle_apiserver::reading::node_index::WATCH_INDEX),
         ..coracle_raft::Options::new(&db)
     });
     let node = node.await.context("start the store")?;
+    super::damage::check_not_emptied(settings, &node, keys.is_some())?;
     coracle_upgrade::cluster_version::check_own(node.store())?;
     if !begun && keys.is_none() && node.store().get(record::KEYS_RECORD.as_bytes())?.is_none() {
         coracle_upgrade::cluster_version::initialize(&node).await?;
@@ -94,10 +83,10 @@ pub async fn open(
     peers.set_keys(&keyring.keys)?;
     let agreement = Arc::new(Agreement::of(settings));
     let name = settings.node.name.clone();
-    Ok(Opened { cluster: Cluster { node, keyring, peers, name, address: own, agreement }, earliest })
+    Ok(Cluster { node, keyring, peers, name, address: own, agreement })
 }
 
-/// The first start: a plausible clock is waited for, and the cluster to join.
+/// The first start: waits for the cluster to join, if there is one.
 async fn begin(
     settings: &Settings,
     id: u64,
@@ -108,12 +97,10 @@ async fn begin(
         Some(_) => Some(client::server_token(settings.token.as_deref())?),
         None => join_secrets(settings).map(|_| None)?,
     };
-    let clock_is_wrong = clock::problem(SystemTime::now(), clock::earliest(None)).is_some();
-    if !clock_is_wrong && settings.server.is_none() {
+    if settings.server.is_none() {
         return Ok(());
     }
     let listener = StartupListener::open(settings.listen(), clock_state.subscribe()).await?;
-    clock::wait_until_plausible(clock::earliest(None), clock_state).await;
     if let (Some(server), Some(token)) = (&settings.server, &token) {
         clock_state.send_replace(Some(format!("joining the cluster of {server}")));
         let node_secret = match settings.agent {

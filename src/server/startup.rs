@@ -1,4 +1,4 @@
-//! What follows once the port is open: a plausible clock, a leader, what every cluster needs, and then readiness. None of it ends
+//! What follows once the port is open: a leader, what every cluster needs, and then readiness. None of it ends
 //! the process; while something is missing `/readyz` says what.
 
 use std::future::Future;
@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use anyhow::Context;
 use coracle_apimachinery::client::{Backoff, Client};
+use coracle_apimachinery::clock;
 use coracle_apimachinery::error_chain::explain;
 use coracle_apiserver::ApiServer;
 use coracle_apiserver::health::Health;
-use coracle_auth::pki::clock;
 use coracle_auth::rbac;
 use coracle_raft::MembershipStatus;
 use coracle_system_controllers::{api_endpoints, flow_objects};
@@ -40,17 +40,15 @@ pub struct Readiness {
     pub waiting: Arc<watch::Sender<Option<String>>>,
     /// How far a learner is.
     pub joining: Arc<watch::Sender<Option<String>>>,
-    /// The clock is wrong.
-    pub clock: Arc<watch::Sender<Option<String>>>,
     /// This server is stopping.
     pub stopping: Arc<AtomicBool>,
 }
 
 impl Readiness {
-    /// Not ready yet. `clock` is the state that opening the data folder has used.
-    pub fn new(clock: Arc<watch::Sender<Option<String>>>) -> Readiness {
+    /// Not ready yet.
+    pub fn starting() -> Readiness {
         let some = |text: &str| Arc::new(watch::Sender::new(Some(text.to_owned())));
-        Readiness { waiting: some("starting"), joining: some("joining"), clock, stopping: Arc::default() }
+        Readiness { waiting: some("starting"), joining: some("joining"), stopping: Arc::default() }
     }
 
     /// Adds the checks.
@@ -68,10 +66,21 @@ impl Readiness {
                 MembershipStatus::Member => Ok(()),
             }),
         );
-        for (name, state) in [("member", &self.joining), ("bootstrap", &self.waiting), ("clock", &self.clock)] {
+        for (name, state) in [("member", &self.joining), ("bootstrap", &self.waiting)] {
             let state = state.subscribe();
             health.add_ready(name, Arc::new(move || state.borrow().clone().map_or(Ok(()), Err)));
         }
+        let node = cluster.node.clone();
+        health.add_ready(
+            "identity",
+            Arc::new(move || super::holder::own_problem(&node).map_or(Ok(()), |it| Err(it.what))),
+        );
+        let keys = cluster.keyring.keys.clone();
+        let check = move || match clock::now() > keys.current().server_ca.not_after() {
+            true => Err("by this machine's time the cluster's CA has expired; see `coracle clock`".to_owned()),
+            false => Ok(()),
+        };
+        health.add_ready("clock", Arc::new(check));
         let stopping = self.stopping.clone();
         let check = move || if stopping.load(Ordering::Acquire) { Err("stopping".to_owned()) } else { Ok(()) };
         health.add_ready("shutdown", Arc::new(check));
@@ -82,12 +91,10 @@ impl Readiness {
     }
 }
 
-/// Returns once the API is open: the clock is plausible and what this server's store holds is known to be the newest.
+/// Returns once the API is open: what this server's store holds is known to be the newest.
 pub async fn open_api(api: &ApiServer, cluster: &Cluster, readiness: &Readiness) {
-    readiness.wait_for("the system clock is wrong");
-    let born = cluster.keyring.keys.current().server_ca.not_before();
-    clock::wait_until_plausible(clock::earliest(Some(born)), &readiness.clock).await;
     readiness.wait_for("waiting for a leader");
+    super::holder::active(&cluster.node).await;
     let mut retry = Backoff::new(RETRY.0, RETRY.1);
     while let Err(error) = cluster.node.read_barrier().await {
         tracing::debug!(%error, "no leader yet");

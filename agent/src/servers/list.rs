@@ -85,14 +85,15 @@ impl ServerList {
         if known.servers.is_empty() { self.inner.configured.iter().cloned().collect() } else { known.servers.clone() }
     }
 
-    /// Addresses to try when none of [`ServerList::current`] answers: the configured one, the API addresses, then former ones.
+    /// Addresses to try when none of [`ServerList::current`] answers: hints, the configured one, the API addresses, then former ones.
     #[must_use]
     pub fn fallbacks(&self) -> Vec<String> {
         let known = self.inner.known.borrow();
         let port = known.servers.iter().find_map(|server| server.parse::<SocketAddr>().ok()).map(|at| at.port());
         let api = self.inner.api_address.get().into_iter().flatten();
         let api: Vec<String> = api.filter_map(|ip| Some(SocketAddr::new(*ip, port?).to_string())).collect();
-        let others = self.inner.configured.iter().chain(&api).chain(&known.former);
+        let hints = self.inner.file.parent().map(coracle_common::server_hints::read).unwrap_or_default();
+        let others = hints.iter().chain(&self.inner.configured).chain(&api).chain(&known.former);
         let mut fallbacks: Vec<String> = Vec::new();
         for address in others.filter(|address| !known.servers.contains(address)) {
             if !fallbacks.contains(address) {
@@ -112,7 +113,8 @@ impl ServerList {
         let known = self.inner.known.borrow().learn(&servers);
         let written = serde_json::to_vec_pretty(&known)
             .map_err(std::io::Error::other)
-            .and_then(|bytes| files::write_durably(&self.inner.file, &bytes, 0o600));
+            .and_then(|bytes| files::write_durably(&self.inner.file, &bytes, 0o600))
+            .map(|()| coracle_apimachinery::mirror::update(&self.inner.file));
         if let Err(error) = written {
             tracing::warn!(%error, path = %self.inner.file.display(), "failed to store the server list");
         }

@@ -5,6 +5,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_common::hardware::Fingerprint;
+
 use crate::peers::Dial;
 use crate::snapshot::SnapshotError;
 use crate::view::{ViewEngine, ViewError};
@@ -23,6 +25,8 @@ pub struct Options {
     pub name: String,
     /// `host:port` (an IP literal) at which peers reach this member.
     pub address: String,
+    /// The machine, by which a copied or moved disk is recognized.
+    pub hardware: Fingerprint,
     /// How peers are reached; None for a cluster that never has more than one member.
     pub dial: Option<Arc<dyn Dial>>,
     /// With an empty data directory: wait to be added to a cluster ([`crate::Node::add_member`]) instead of founding one.
@@ -51,6 +55,7 @@ impl Options {
             watch_index: None,
             name: String::new(),
             address: String::new(),
+            hardware: Fingerprint::default(),
             dial: None,
             join: false,
             segment_size: 8 << 20,

@@ -22,8 +22,9 @@ use crate::entry::TypeConfig;
 use crate::failover::Failover;
 use crate::files;
 use crate::forward::Forwards;
+use crate::holder::{self, Holders};
 use crate::leadership::{Contacts, Follower, LEASE, Leader, Watches, elections};
-use crate::log::{Growth, Log};
+use crate::log::{Growth, Log, WeakLog};
 use crate::machine::{ApplyThread, Snapshots, StateMachine};
 use crate::majority::Majority;
 use crate::member::{self, Hold, Identity, Member};
@@ -36,7 +37,8 @@ use crate::peers::server::Serving;
 use crate::pending::Pending;
 use crate::propose::{Carrier, Proposer};
 use crate::read::{Reads, Rounds};
-use crate::snapshot;
+use crate::repair;
+use crate::state_hash::StateHashes;
 use crate::upkeep;
 use crate::view;
 use crate::wal::{self, SyncFile, Wal, WalOptions};
@@ -89,7 +91,8 @@ impl Node {
         let apply = Arc::new(apply.map_err(data_dir("starting a thread", &options.data_dir))?);
         let machine = StateMachine::new(apply.clone(), snapshots.clone(), pending.clone(), identity.clone(), applied);
         let own = Contact { name: options.name.clone(), address: options.address.clone() };
-        let peers = Arc::new(Peers::new(identity.clone(), own, options.dial.clone()));
+        let holders = Holders::new(identity.clone(), WeakLog::new(&log), &options);
+        let peers = Arc::new(Peers::new(identity.clone(), holders, own, options.dial.clone()));
         let config = Arc::new(config().map_err(engine)?);
         let factory = Factory { peers: peers.clone() };
         let raft = Engine::new(identity.id, config, factory, log.clone(), machine).await.map_err(engine)?;
@@ -128,6 +131,8 @@ impl Node {
             watches,
         };
         follower.observe();
+        peers.holders.attach(&raft, &peers.own());
+        spawn(Box::pin(holder::task::run(peers.clone())));
         spawn(Box::pin(follower.run()));
         spawn(Box::pin(elections(raft.clone(), contacts.clone(), peers.clone())));
         spawn(Box::pin(Failover { raft: raft.clone(), peers: peers.clone(), contacts: contacts.clone() }.run()));
@@ -144,6 +149,7 @@ impl Node {
         };
         let (proposer, gather) = Proposer::new(carrier);
         spawn(Box::pin(gather));
+        let state_hashes = StateHashes::new(peers.clone(), pending.markers.clone());
         let rounds = Rounds {
             raft: raft.clone(),
             peers: peers.clone(),
@@ -190,6 +196,7 @@ impl Node {
             contacts,
             members: members.clone(),
             snapshot_dir: snapshots.dir.clone(),
+            state_hashes,
         };
         let inner = Inner {
             id: peers.identity.id,
@@ -259,14 +266,12 @@ fn open(options: &Options, sync: SyncFile) -> Result<Opened, StartError> {
     }
     let wal = Wal::open(&wal_dir, WalOptions { segment_size: options.segment_size, sync })?;
     let snapshot_dir = dir.join("snapshot");
-    let snapshot = snapshot::newest(&snapshot_dir)?;
+    let (state, snapshot) = repair::open_state(options, &wal)?;
     let empty = wal.last().is_none() && snapshot.is_none();
     if member.cluster.is_none() && !(options.join && empty) {
         member.cluster = Some(member::random());
         member.save(dir).map_err(data_dir("writing the member's identity", dir))?;
     }
-    let boot_id = options.boot_id.clone().unwrap_or_else(view::boot_id);
-    let state = view::open(dir, &options.backend, options.watch_index, boot_id, snapshot.as_ref(), &wal)?;
     let growth = Arc::new(Growth::default());
     let snapshots = Snapshots::new(snapshot_dir, options.snapshot_distance, snapshot, growth);
     let (bytes, entries) = wal.size_after(snapshots.covered());
@@ -295,8 +300,8 @@ fn config() -> Result<Config, openraft::ConfigError> {
         quorum_loss_probe_interval: Some(2 * lease + 500),
         // A leader that was killed may have sent entries that its own log lost: only a new term makes them distinct.
         enable_leader_restore: Some(false),
-        // A member without its log doesn't start ([`wal::must_exist`]). One whose directory somebody replaced by an older
-        // copy is filled again: else its emptiness would stop the leader.
+        // A member without its log doesn't start ([`wal::must_exist`]). An old image that has taken over
+        // ([`holder`]) is filled again.
         allow_log_reversion: Some(true),
         // Proposals come gathered: a deep queue would only cost memory.
         api_batch_capacity: 64,
@@ -360,6 +365,8 @@ async fn lead(raft: &Engine) -> Result<(), StartError> {
 async fn announce(raft: Engine, peers: Arc<Peers>, members: Arc<Members>) {
     let (mut contact, mut metrics) = (peers.own_contact(), raft.server_metrics());
     loop {
+        // `peers` is the sender, so the channel stays open.
+        let _ = peers.holders.state.subscribe().wait_for(|state| *state == holder::HolderState::Active).await;
         contact.borrow_and_update();
         let own = peers.own();
         let differs = {

@@ -20,6 +20,7 @@ use super::link::{CallError, read_all};
 use super::wire::{self, append_answer, append_frame, frames};
 use super::{Lane, Peers, transfer};
 use crate::entry::{RaftVote, TypeConfig};
+use crate::holder::gate::Fenced;
 use crate::membership::Contact;
 use crate::snapshot::SnapshotFile;
 
@@ -54,6 +55,10 @@ fn failed(error: CallError) -> RPCError<TypeConfig> {
 
 fn malformed(error: io::Error) -> RPCError<TypeConfig> {
     RPCError::Network(NetworkError::from_string(error))
+}
+
+fn fenced(error: Fenced) -> RPCError<TypeConfig> {
+    RPCError::Unreachable(Unreachable::from_string(error))
 }
 
 fn muted() -> RPCError<TypeConfig> {
@@ -96,6 +101,7 @@ impl RaftNetworkV2<TypeConfig> for Network {
             let Some(first) = input.next().await else {
                 return Ok(Box::pin(futures::stream::empty()) as BoxStream<'s, _>);
             };
+            let (epoch, term) = (self.peers.holders.epoch(), first.vote.leader_id.term);
             let input = futures::stream::once(futures::future::ready(first)).chain(input);
             let peers = self.peers.clone();
             let input = input.take_while(move |_| futures::future::ready(!peers.muted.load(Ordering::Relaxed)));
@@ -103,19 +109,30 @@ impl RaftNetworkV2<TypeConfig> for Network {
             let answer = self.peers.send(self.target, Lane::Log, "/raft/append", body).await.map_err(failed)?;
             let (peers, target) = (self.peers.clone(), self.target);
             let answers = frames(answer.into_body()).map(move |frame| {
+                let result = frame.and_then(append_answer).map_err(malformed)?;
+                let synced = result.as_ref().map_or((0, 0), |matching| (term, matching.map_or(0, |id| id.index)));
+                peers.holders.acknowledged(epoch, target, synced).map_err(fenced)?;
                 peers.record_contact(target);
-                frame.and_then(append_answer).map_err(malformed)
+                Ok(result)
             });
             Ok(Box::pin(answers) as BoxStream<'s, _>)
         })
     }
 
     async fn vote(&mut self, rpc: VoteRequest<TypeConfig>, _option: RPCOption) -> Result<VoteResponse<TypeConfig>> {
+        let holders = &self.peers.holders;
+        let (epoch, term) = (holders.epoch(), rpc.vote.leader_id.term);
+        holders.check_vote(&rpc, false).map_err(fenced)?;
         let answer = self.peers.call(self.target, "/raft/vote", wire::encode_vote_request(&rpc)).await;
-        wire::decode_vote_response(answer.map_err(failed)?).map_err(malformed)
+        let response = wire::decode_vote_response(answer.map_err(failed)?).map_err(malformed)?;
+        if response.vote_granted {
+            holders.acknowledged(epoch, self.target, (term, 0)).and(holders.check_campaign(term)).map_err(fenced)?;
+        }
+        Ok(response)
     }
 
     async fn pre_vote(&mut self, rpc: VoteRequest<TypeConfig>, _option: RPCOption) -> Result<VoteResponse<TypeConfig>> {
+        self.peers.holders.check_vote(&rpc, true).map_err(fenced)?;
         let answer = self.peers.call(self.target, "/raft/pre-vote", wire::encode_vote_request(&rpc)).await;
         wire::decode_vote_response(answer.map_err(failed)?).map_err(malformed)
     }

@@ -6,14 +6,16 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use coracle_apimachinery::body::Body;
-use coracle_http::Executor;
 use coracle_http::client::{self, Http2Sender};
+use coracle_http::{Executor, Io};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper::{Request, Response, StatusCode};
 use tokio::task::AbortHandle;
 
 use super::{Peers, Refused};
+use crate::Peer;
+use crate::holder::gate::{Fenced, Summary};
 
 /// Time for a connection to be made, greeting included.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -61,6 +63,8 @@ struct State {
 struct Connection {
     requests: Http2Sender,
     driver: AbortHandle,
+    /// See [`crate::holder::Holders::epoch`].
+    epoch: u64,
 }
 
 impl Drop for Connection {
@@ -117,6 +121,7 @@ impl Link {
         let mut state = self.state.clone().lock_owned().await;
         if let Some(connection) = &state.connection
             && !connection.requests.is_closed()
+            && connection.epoch == peers.holders.epoch()
         {
             return Ok(connection.requests.clone());
         }
@@ -160,9 +165,50 @@ impl State {
     }
 }
 
+fn not_sent(error: &dyn std::fmt::Display) -> CallError {
+    CallError::NotSent(error.to_string())
+}
+
 async fn connect(peer: u64, peers: &Peers) -> Result<Connection, CallError> {
-    let not_sent = |error: &dyn std::fmt::Display| CallError::NotSent(error.to_string());
+    if !peers.holders.is_active() {
+        return Err(not_sent(&Fenced::Inactive));
+    }
     let stream = peers.dial(peer).await.map_err(|e| not_sent(&e))?;
+    // Before the summary, which must contain every tenure of this epoch.
+    let epoch = peers.holders.epoch();
+    let (connection, response) = open(stream, epoch, "/hello", peers.hello_to(peer)).await?;
+    if !response.status().is_success() {
+        let refused = Refused::read(response).await;
+        peers.note_refusal(peer, &refused);
+        return Err(CallError::Refused { status: refused.status, text: refused.text });
+    }
+    let body = read_all(response.into_body()).await.map_err(|e| not_sent(&e))?;
+    let summary = (!body.is_empty()).then(|| serde_json::from_slice::<Summary>(&body));
+    let summary = summary.transpose().map_err(|e| not_sent(&e))?;
+    peers.holders.check_peer(peer, summary.as_ref()).map_err(|e| not_sent(&e))?;
+    peers.holders.note_connection();
+    peers.record_contact(peer);
+    Ok(connection)
+}
+
+/// One request on a connection of its own, without a handshake.
+pub(crate) async fn call_once(peers: &Peers, to: &Peer, path: &str, body: &[u8]) -> Result<Bytes, CallError> {
+    let stream = peers.dial_at(to).await.map_err(|e| not_sent(&e))?;
+    let (_connection, response) = open(stream, peers.holders.epoch(), path, body.to_vec()).await?;
+    if response.status().is_success() {
+        return read_all(response.into_body()).await.map_err(|error| CallError::Lost(error.to_string()));
+    }
+    let Refused { status, text, .. } = Refused::read(response).await;
+    Err(CallError::Refused { status, text })
+}
+
+/// Starts HTTP/2 and sends the first request.
+async fn open(
+    stream: Io,
+    epoch: u64,
+    path: &str,
+    body: Vec<u8>,
+) -> Result<(Connection, Response<Incoming>), CallError> {
     let mut options = client::http2_options(Executor::default());
     options
         .keep_alive_interval(KEEP_ALIVE_INTERVAL)
@@ -174,17 +220,11 @@ async fn connect(peer: u64, peers: &Peers) -> Result<Connection, CallError> {
         // Its end shows at the requests.
         let _ = driver.await;
     });
-    let connection = Connection { requests: requests.clone(), driver: driver.abort_handle() };
-    let request = Request::post("http://peer/hello").body(Body::full(peers.hello_to(peer)));
+    let connection = Connection { requests: requests.clone(), driver: driver.abort_handle(), epoch };
+    let request = Request::post(format!("http://peer{path}")).body(Body::full(body));
     let request = request.map_err(|e| not_sent(&e))?;
     let answer = requests.send_request(request).await.map_err(|e| not_sent(&describe(&e)))?;
-    if answer.status().is_success() {
-        peers.record_contact(peer);
-        return Ok(connection);
-    }
-    let refused = Refused::read(answer).await;
-    peers.note_refusal(peer, &refused);
-    Err(CallError::Refused { status: refused.status, text: refused.text })
+    Ok((connection, answer))
 }
 
 /// hyper's errors say little by themselves.

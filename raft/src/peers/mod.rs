@@ -37,6 +37,8 @@ use tokio::sync::watch;
 use self::link::{CallError, Link, read_all};
 use self::transfer::Transfer;
 use crate::entry::Membership;
+use crate::holder::gate::Summary;
+use crate::holder::{Holder, Holders};
 use crate::member::Identity;
 use crate::membership::{Contact, Peer};
 
@@ -79,6 +81,7 @@ pub(crate) enum Lane {
 /// Every peer that this member knows.
 pub(crate) struct Peers {
     pub identity: Arc<Identity>,
+    pub holders: Holders,
     dial: Option<Arc<dyn Dial>>,
     own: watch::Sender<Contact>,
     known: Mutex<HashMap<u64, Arc<Known>>>,
@@ -110,6 +113,8 @@ pub(crate) struct Hello {
     pub to: u64,
     /// Where the caller is reached now.
     pub address: String,
+    /// None from a release without holders. The response is the summary of the other end.
+    pub summary: Option<Summary>,
 }
 
 /// A refusal as it is sent.
@@ -119,6 +124,8 @@ pub(crate) struct RefusalBody {
     /// Log index of the membership by which it was refused.
     #[serde(default)]
     pub membership: u64,
+    /// The refusing process, if it may not act as its member.
+    pub inactive: Option<Holder>,
 }
 
 /// A refusal that came back.
@@ -127,6 +134,7 @@ pub(crate) struct Refused {
     pub status: StatusCode,
     pub text: String,
     pub membership: u64,
+    pub inactive: Option<Holder>,
 }
 
 impl Refused {
@@ -134,8 +142,12 @@ impl Refused {
         let status = answer.status();
         let body = read_all(answer.into_body()).await.unwrap_or_default();
         match serde_json::from_slice::<RefusalBody>(&body) {
-            Ok(refusal) => Refused { status, text: refusal.message, membership: refusal.membership },
-            Err(_) => Refused { status, text: String::from_utf8_lossy(&body).into_owned(), membership: 0 },
+            Ok(refusal) => {
+                Refused { status, text: refusal.message, membership: refusal.membership, inactive: refusal.inactive }
+            }
+            Err(_) => {
+                Refused { status, text: String::from_utf8_lossy(&body).into_owned(), membership: 0, inactive: None }
+            }
         }
     }
 }
@@ -146,9 +158,10 @@ pub(crate) const SUPERSEDED: StatusCode = StatusCode::GONE;
 pub(crate) const NOT_A_MEMBER: StatusCode = StatusCode::FORBIDDEN;
 
 impl Peers {
-    pub fn new(identity: Arc<Identity>, own: Contact, dial: Option<Arc<dyn Dial>>) -> Peers {
+    pub fn new(identity: Arc<Identity>, holders: Holders, own: Contact, dial: Option<Arc<dyn Dial>>) -> Peers {
         Peers {
             identity,
+            holders,
             dial,
             own: watch::Sender::new(own),
             known: Mutex::default(),
@@ -227,20 +240,37 @@ impl Peers {
         *known.announced.lock() = (differs && !address.is_empty()).then(|| address.to_owned());
     }
 
+    /// An address from an unconfirmed source, which must not divert a member that is reachable.
+    pub fn suggest(&self, id: u64, address: &str) {
+        if id != self.identity.id && !self.is_reachable(id) {
+            self.announce(id, address);
+        }
+    }
+
+    /// A peer belongs to a later incarnation of the cluster.
+    pub fn supersede(&self) {
+        self.standing.send_replace(MembershipStatus::Superseded);
+    }
+
     /// A new connection, regardless of the links and their backoff.
     pub async fn dial(&self, id: u64) -> io::Result<Io> {
-        let Some(dial) = &self.dial else { return Err(io::Error::other("this member has no peer transport")) };
         let known = self.known(id, None);
         let mut peer = known.peer.lock().clone();
         if let Some(address) = &*known.announced.lock() {
             peer.address.clone_from(address);
         }
-        let dialled = dial.dial(&peer);
-        dialled.await
+        self.dial_at(&peer).await
+    }
+
+    async fn dial_at(&self, peer: &Peer) -> io::Result<Io> {
+        let Some(dial) = &self.dial else { return Err(io::Error::other("this member has no peer transport")) };
+        dial.dial(peer).await
     }
 
     fn hello_to(&self, id: u64) -> Vec<u8> {
-        let hello = Hello { cluster: self.identity.cluster(), to: id, address: self.own.borrow().address.clone() };
+        let summary = Some(self.holders.summary());
+        let hello =
+            Hello { cluster: self.identity.cluster(), to: id, address: self.own.borrow().address.clone(), summary };
         serde_json::to_vec(&hello).unwrap_or_default()
     }
 
@@ -263,6 +293,9 @@ impl Peers {
 
     /// Draws conclusions from a refusal.
     fn note_refusal(&self, id: u64, refused: &Refused) {
+        if let Some(holder) = &refused.inactive {
+            self.holders.note_inactive(holder.clone());
+        }
         let newer = refused.membership > self.membership.load(Ordering::Relaxed);
         let standing = match refused.status {
             SUPERSEDED => MembershipStatus::Superseded,

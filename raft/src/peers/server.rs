@@ -3,7 +3,6 @@
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,16 +14,20 @@ use http_body_util::{BodyExt, StreamBody};
 use hyper::body::{Frame, Incoming};
 use hyper::{Request, Response, StatusCode};
 use openraft::async_runtime::WatchReceiver;
+use tokio::sync::watch;
 
 use super::wire::{self, Forwarded, answer_frame, append_request, frames};
 use super::{Hello, NOT_A_MEMBER, Peers, RefusalBody, SUPERSEDED, transfer};
 use crate::failover;
 use crate::forward::Forwards;
+use crate::holder::gate::{Fenced, Summary};
+use crate::holder::{self, claim};
 use crate::leadership::Contacts;
 use crate::members::{Change, Members};
 use crate::node::Engine;
 use crate::read::read_index;
 use crate::snapshot::IncomingSnapshot;
+use crate::state_hash::{self, StateHashes};
 
 /// A silent peer is asked for a sign of life this often, and given so long to send one.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
@@ -42,6 +45,7 @@ pub(crate) struct Serving {
     pub contacts: Arc<Contacts>,
     pub members: Arc<Members>,
     pub snapshot_dir: PathBuf,
+    pub state_hashes: StateHashes,
 }
 
 /// Why a request is refused.
@@ -62,6 +66,9 @@ fn unavailable(error: impl std::fmt::Display) -> Refusal {
     refuse(StatusCode::SERVICE_UNAVAILABLE, error)
 }
 
+/// The epoch of a connection's handshake, once that has succeeded.
+type Greeted = watch::Sender<Option<u64>>;
+
 /// Counts a connection of a peer until it is dropped.
 struct OpenConnection<'a> {
     contacts: &'a Contacts,
@@ -76,7 +83,12 @@ impl Drop for OpenConnection<'_> {
 
 /// Serves one connection until it ends.
 pub(crate) async fn serve(serving: Arc<Serving>, stream: Io, peer: u64) {
-    let greeted = Arc::new(AtomicBool::new(false));
+    let (greeted, mut handshake) = watch::channel(None);
+    let fenced = async {
+        let epoch = (*handshake.wait_for(Option::is_some).await.ok()?)?;
+        serving.peers.holders.epoch_ended(epoch).await;
+        Some(())
+    };
     serving.contacts.connected(peer);
     let _open = OpenConnection { contacts: &serving.contacts, peer };
     let service = {
@@ -92,27 +104,33 @@ pub(crate) async fn serve(serving: Arc<Serving>, stream: Io, peer: u64) {
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW);
-    if let Err(error) = server::http2(&options, stream, service).await {
-        tracing::debug!(peer, %error, "a peer connection closed");
+    tokio::select! {
+        served = server::http2(&options, stream, service) => if let Err(error) = served {
+            tracing::debug!(peer, %error, "a peer connection closed");
+        },
+        Some(()) = fenced => tracing::debug!(peer, "closed a peer connection after a change of holder"),
     }
 }
 
-async fn answer(serving: &Serving, peer: u64, greeted: &AtomicBool, request: Request<Incoming>) -> Response<Body> {
-    serving.peers.record_contact(peer);
+async fn answer(serving: &Serving, peer: u64, greeted: &Greeted, request: Request<Incoming>) -> Response<Body> {
+    let holders = &serving.peers.holders;
+    let epoch = holders.epoch();
+    let is_greeted = *greeted.borrow() == Some(epoch);
     let path = request.uri().path().to_owned();
     let handled = match path.as_str() {
         "/hello" => serving.hello(peer, greeted, request.into_body()).await,
-        _ if !greeted.load(Ordering::Acquire) => {
-            Err(refuse(StatusCode::PRECONDITION_REQUIRED, "the handshake must come first"))
-        }
-        path => serving.handle(peer, path, request.into_body()).await,
+        claim::PATH => serving.claim(peer, request.into_body()).await,
+        _ if !is_greeted => Err(refuse(StatusCode::PRECONDITION_REQUIRED, "the handshake must come first")),
+        path => serving.handle(peer, epoch, path, request.into_body()).await,
     };
     match handled {
         Ok(body) => Response::new(body),
         Err(refusal) => {
             tracing::debug!(peer, path, status = refusal.status.as_u16(), reason = refusal.message, "refused a peer");
             let membership = serving.membership_index();
-            let body = serde_json::to_vec(&RefusalBody { message: refusal.message, membership }).unwrap_or_default();
+            let inactive = (!holders.is_active()).then(|| holders.describe(serving.peers.own()));
+            let body =
+                serde_json::to_vec(&RefusalBody { message: refusal.message, membership, inactive }).unwrap_or_default();
             let mut response = Response::new(Body::full(body));
             *response.status_mut() = refusal.status;
             response
@@ -133,7 +151,7 @@ impl Serving {
     }
 
     /// The first request of a connection: both ends must belong to the same incarnation of the cluster.
-    async fn hello(&self, peer: u64, greeted: &AtomicBool, body: Incoming) -> Result<Body, Refusal> {
+    async fn hello(&self, peer: u64, greeted: &Greeted, body: Incoming) -> Result<Body, Refusal> {
         let hello: Hello = serde_json::from_slice(&whole(body).await?).map_err(|e| malformed(e.into()))?;
         let identity = &self.peers.identity;
         if hello.to != identity.id {
@@ -159,20 +177,43 @@ impl Serving {
                 return Err(refuse(NOT_A_MEMBER, "the caller is not in a cluster yet and must wait to be added"));
             }
         }
-        self.peers.announce(peer, &hello.address);
-        greeted.store(true, Ordering::Release);
-        Ok(Body::empty())
+        let holders = &self.peers.holders;
+        // The first check may begin an epoch. The second one holds for the epoch that is read between them.
+        let check = || holders.check_peer(peer, hello.summary.as_ref());
+        match check().map(|()| holders.epoch()).and_then(|epoch| check().map(|()| epoch)) {
+            Ok(epoch) => {
+                self.peers.announce(peer, &hello.address);
+                holders.note_active(peer, &hello.address);
+                greeted.send_replace(Some(epoch));
+            }
+            // The summary shows the caller that it is retired.
+            Err(Fenced::HolderChanged) => {}
+            Err(error) => return Err(unavailable(error)),
+        }
+        Ok(Body::full(serde_json::to_vec(&holders.summary()).map_err(unavailable)?))
     }
 
-    async fn handle(&self, peer: u64, path: &str, body: Incoming) -> Result<Body, Refusal> {
+    async fn claim(&self, peer: u64, body: Incoming) -> Result<Body, Refusal> {
+        let request: claim::Request = serde_json::from_slice(&whole(body).await?).map_err(|e| malformed(e.into()))?;
+        let identity = &self.peers.identity;
+        if identity.cluster() != Some(request.cluster) {
+            let status = if identity.replaces(request.cluster) { SUPERSEDED } else { StatusCode::CONFLICT };
+            return Err(refuse(status, "this member belongs to another incarnation of the cluster"));
+        }
+        let response = claim::respond(&self.raft, &self.peers, peer, request).await.map_err(unavailable)?;
+        Ok(Body::full(serde_json::to_vec(&response).map_err(unavailable)?))
+    }
+
+    async fn handle(&self, peer: u64, epoch: u64, path: &str, body: Incoming) -> Result<Body, Refusal> {
+        self.peers.record_contact(peer);
         match path {
             // A leader that this member does not know may be legitimate: members were replaced while this one was
             // away. As long as another one leads it isn't.
             "/raft/append" | "/raft/snapshot" if !self.is_member(peer) && self.contacts.has_leader_besides(peer) => {
                 return Err(refuse(NOT_A_MEMBER, "the caller is not a member of this cluster"));
             }
-            "/raft/append" => return Ok(self.append(peer, body)),
-            "/raft/snapshot" => return self.snapshot(peer, body).await,
+            "/raft/append" => return Ok(self.append(peer, epoch, body)),
+            "/raft/snapshot" => return self.snapshot(peer, epoch, body).await,
             _ => {}
         }
         if !self.is_member(peer) {
@@ -182,10 +223,12 @@ impl Serving {
         let answer = match path {
             "/raft/vote" => {
                 let request = wire::decode_vote_request(body).map_err(malformed)?;
+                self.peers.holders.check_vote(&request, false).map_err(unavailable)?;
                 wire::encode_vote_response(&self.raft.vote(request).await.map_err(unavailable)?)
             }
             "/raft/pre-vote" => {
                 let request = wire::decode_vote_request(body).map_err(malformed)?;
+                self.peers.holders.check_vote(&request, true).map_err(unavailable)?;
                 wire::encode_vote_response(&self.raft.pre_vote(request).await.map_err(unavailable)?)
             }
             "/raft/transfer" => {
@@ -206,8 +249,17 @@ impl Serving {
                 wire::put_position(&mut out, Some(position));
                 out.freeze()
             }
+            holder::task::SUMMARY_PATH => {
+                let summary: Summary = serde_json::from_slice(&body).map_err(|e| malformed(e.into()))?;
+                self.peers.holders.check_peer(peer, Some(&summary)).map_err(unavailable)?;
+                Bytes::new()
+            }
             "/peers" => {
                 serde_json::to_vec(&self.peers.addresses()).map_err(|e| unavailable(io::Error::from(e)))?.into()
+            }
+            state_hash::PATH => {
+                let request = serde_json::from_slice(&body).map_err(|e| malformed(e.into()))?;
+                serde_json::to_vec(&self.state_hashes.respond(&request).await).map_err(unavailable)?.into()
             }
             "/members" => {
                 let change: Change = serde_json::from_slice(&body).map_err(|e| malformed(e.into()))?;
@@ -226,11 +278,14 @@ impl Serving {
     }
 
     /// A stream of requests, answered in order.
-    fn append(&self, peer: u64, body: Incoming) -> Body {
-        let contacts = self.contacts.clone();
+    fn append(&self, peer: u64, epoch: u64, body: Incoming) -> Body {
+        let (contacts, peers) = (self.contacts.clone(), self.peers.clone());
         let requests = frames(body).map(|frame| frame.and_then(append_request));
         let requests = requests.take_while(move |request| {
             match request {
+                Ok(request) if !peers.holders.may_follow(epoch, request.vote.leader_id.term) => {
+                    return futures::future::ready(false);
+                }
                 Ok(request) => contacts.record_leader(peer, request.vote.leader_id.term),
                 Err(error) => tracing::debug!(peer, %error, "a stream of entries ended"),
             }
@@ -245,12 +300,15 @@ impl Serving {
         Body::new(StreamBody::new(answers))
     }
 
-    async fn snapshot(&self, peer: u64, body: Incoming) -> Result<Body, Refusal> {
+    async fn snapshot(&self, peer: u64, epoch: u64, body: Incoming) -> Result<Body, Refusal> {
         let arriving = IncomingSnapshot::new(&self.snapshot_dir, peer);
         let (vote, file) = transfer::receive(peer, body, arriving.path()).await.map_err(malformed)?;
         // That the sender is of our incarnation was said with the request; its file may be of one before, which a reset keeps.
         if file.applied.last.is_none_or(|last| last.term > vote.leader_id.term) {
             return Err(refuse(StatusCode::BAD_REQUEST, "the snapshot does not belong to this cluster"));
+        }
+        if !self.peers.holders.may_follow(epoch, vote.leader_id.term) {
+            return Err(unavailable(Fenced::BelowFloor));
         }
         self.contacts.record_leader(peer, vote.leader_id.term);
         let snapshot = crate::machine::to_raft(file);

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_common::hardware::Fingerprint;
 use coracle_store::{Op, Txn};
 use parking_lot::{Condvar, Mutex};
 use tempfile::TempDir;
@@ -68,6 +69,7 @@ pub struct Member {
     pub id: u64,
     pub name: String,
     pub address: String,
+    pub hardware: Fingerprint,
     pub dir: TempDir,
     pub disk: Arc<Disk>,
     pub join: bool,
@@ -145,6 +147,7 @@ impl Cluster {
             id: member_id(dir.path()).unwrap(),
             name: format!("n{at}"),
             address: format!("10.0.0.{at}:6443"),
+            hardware: Fingerprint::with_serial(&at.to_string()),
             dir,
             disk: Arc::default(),
             join,
@@ -160,6 +163,7 @@ impl Cluster {
             data_dir: member.data().to_path_buf(),
             name: member.name.clone(),
             address: member.address.clone(),
+            hardware: member.hardware.clone(),
             dial: Some(Arc::new(dial)),
             join: member.join,
             ..self.options.clone()

@@ -1,12 +1,15 @@
 //! openraft's own suite on our log and state machine, and stories about a node.
 
 mod cluster;
+mod damage;
 mod failover;
 mod faults;
+mod holder;
 mod majority;
 mod network;
 mod offline;
 mod several;
+mod state_hash;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -31,6 +34,7 @@ struct Builder;
 impl StoreBuilder<TypeConfig, Log, StateMachine, TempDir> for Builder {
     async fn build(&self) -> Result<(TempDir, Log, StateMachine), openraft::StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
+        let identity = Arc::new(Identity::new(dir.path().to_path_buf(), Member::load(dir.path()).unwrap()));
         let wal = Wal::open(&dir.path().join("wal"), WalOptions::new(1 << 20)).unwrap();
         let growth = Arc::new(Growth::default());
         let (_store, writer) = Store::open(coracle_store::Options::memory()).unwrap();
@@ -38,7 +42,6 @@ impl StoreBuilder<TypeConfig, Log, StateMachine, TempDir> for Builder {
         let current = crate::snapshot::newest(&snapshot_dir).unwrap();
         let snapshots = Arc::new(Snapshots::new(snapshot_dir, 1 << 20, current, growth.clone()));
         let pending = Arc::new(Pending::new(0, None));
-        let identity = Arc::new(Identity::new(dir.path().to_path_buf(), Member::load(dir.path()).unwrap()));
         let apply = Arc::new(ApplyThread::start(writer, pending.clone(), || ()).unwrap());
         let machine = StateMachine::new(apply, snapshots, pending, identity, Default::default());
         Ok((dir, Log::new(wal, growth, None), machine))

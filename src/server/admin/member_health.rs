@@ -126,6 +126,7 @@ pub(super) fn role(cluster: &Cluster, members: &[MemberHealth]) -> Role {
     match (standing, members.iter().find(|m| m.member.id == own_id)) {
         (MembershipStatus::Removed, _) => Role::Removed,
         (MembershipStatus::Superseded, _) => Role::Superseded,
+        _ if crate::holder::own_problem(&cluster.node).is_some() => Role::NotAdmitted,
         (MembershipStatus::Member, Some(own)) if own.member.leader => Role::Leader,
         (MembershipStatus::Member, Some(own)) if own.member.learner => Role::Learner,
         (MembershipStatus::Member, Some(_)) => Role::Follower,
@@ -138,6 +139,9 @@ pub(super) fn role(cluster: &Cluster, members: &[MemberHealth]) -> Role {
 /// # Errors
 /// 503.
 pub(super) async fn require_majority(cluster: &Cluster) -> Result<(), Status> {
+    if let Some(Problem { what, remedy }) = crate::holder::own_problem(&cluster.node) {
+        return Err(Status::unavailable(format!("{what}; {remedy}")));
+    }
     if cluster.node.confirm_majority().await {
         return Ok(());
     }
@@ -168,20 +172,27 @@ async fn probe(cluster: &Cluster, member: MemberView) -> MemberHealth {
             };
         }
     };
-    let date = response.headers().get(header::DATE).and_then(|date| date.to_str().ok()).and_then(seconds_of);
-    let clock_ahead = date.map(|there| clock_offset(there, sent, Timestamp::now().as_second()));
     let health = match response.status() {
         StatusCode::OK => Health::Ready,
         _ => Health::NotReady(reasons(&String::from_utf8_lossy(response.body()))),
     };
     let state = peering::state_of(cluster, id, &address).await.ok();
+    // hyper caches the header, which therefore stands still after the clock was set back.
+    let date = state.as_ref().and_then(|state| state.time).map(|time| time.system.as_second());
+    let date = date.or_else(|| date_of(response.headers()));
+    let clock_ahead = date.map(|there| clock_offset(there, sent, Timestamp::now().as_second()));
     let version = state.map(|state| state.version.unwrap_or_else(|| EARLIER_VERSION.to_owned()));
     MemberHealth { member, health, clock_ahead, version }
 }
 
 /// The response was dated at some time between `sent` and `received`, so only a date outside them shows an offset.
-fn clock_offset(date: i64, sent: i64, received: i64) -> i64 {
+pub(super) fn clock_offset(date: i64, sent: i64, received: i64) -> i64 {
     date - date.max(sent).min(received)
+}
+
+/// The `Date` of a response, in seconds since 1970.
+pub(crate) fn date_of(headers: &http::HeaderMap) -> Option<i64> {
+    seconds_of(headers.get(header::DATE)?.to_str().ok()?)
 }
 
 /// Seconds since 1970 of an HTTP date (RFC 9110, 5.6.7).
@@ -217,7 +228,7 @@ fn no_leader(reached: usize, voters: usize) -> Problem {
             "there is no majority, so the API is down: {reached} of {voters} servers are reachable, {needed} are needed"
         ),
         format!(
-            "{START_OTHERS}; only if they are permanently lost, stop this server and run `coracle server --cluster-reset` here"
+            "{START_OTHERS}; if they have new addresses, run `coracle member locate ADDRESS...`; only if they are permanently lost, stop this server and run `coracle server --cluster-reset` here"
         ),
     )
 }
@@ -253,6 +264,12 @@ pub(super) fn problems(members: &[MemberHealth], own: &str, role: Role) -> Vec<P
         problems.push(problem(what, "add a third server"));
     }
     problems
+}
+
+/// The other servers that this one cannot reach.
+pub(super) fn unreachable(members: &[MemberHealth], own: &str) -> Vec<Problem> {
+    let others = members.iter().filter(|m| m.member.id != own && m.health.is_unreachable());
+    others.filter_map(|m| of_health(m, own, false)).collect()
 }
 
 /// A member can be removed only while there is a leader.

@@ -12,13 +12,16 @@
 //! | `workloads` | its part about nodes, pods and volumes |
 //! | `endpoints`, `leftovers` | its parts about Services without ready endpoints, and objects whose add-on is missing |
 //! | `charts` | its part about HelmCharts |
+//! | `clocks` | its part about the clocks of agents |
 //! | `ingress` | its part about routes and their certificates |
 //! | `network` | its part about the data path |
+//! | [`next_start`] | `next-start`: whether this server would start with other settings |
 //! | [`offsite`] | `snapshots/s3`: copies in S3 |
 //! | [`certificates`] | `certificates`: when they end, and new ones |
 
 pub mod certificates;
 mod charts;
+mod clocks;
 pub mod disk_usage;
 mod endpoints;
 mod ingress;
@@ -26,6 +29,7 @@ mod leftovers;
 pub mod member_health;
 pub mod members;
 mod network;
+pub mod next_start;
 pub mod offsite;
 pub mod status;
 mod workloads;
@@ -39,7 +43,7 @@ use coracle_apimachinery::status::Status;
 use coracle_apiserver::ApiServer;
 use coracle_apiserver::nodes::links::NodeLinks;
 use coracle_auth::pki::{ServerLeaf, record};
-use coracle_backup::snapshots;
+use coracle_backup::{retention, snapshots};
 use coracle_http::server::respond;
 use futures::future::FutureExt;
 use http::{Method, Request, Response, StatusCode};
@@ -121,10 +125,17 @@ impl Admin {
                 let request = parse(&body.collect(MAX_REQUEST).await?)?;
                 json(&kubeconfigs::revoke(&self.cluster, &request).await?)
             }
+            (&Method::GET, ["holder"]) => json(&crate::holder::own_problem(&self.cluster.node)),
+            (&Method::GET, ["time"]) => json(&coracle_apimachinery::clock::timestamp()),
             (&Method::GET, ["members"]) => json(&members::list(&self.cluster)),
             (&Method::DELETE, ["members", who]) => json(&members::remove(&self.cluster, who).await?),
+            (&Method::POST, ["state-hash"]) => json(&crate::divergence::compare(&self.cluster.node).await?),
             (&Method::GET, ["url"]) => {
                 json(&serde_json::json!({"url": crate::api_address::url(&self.settings, &self.cluster)}))
+            }
+            (&Method::POST, ["next-start"]) => {
+                parse::<next_start::NextStart>(&body.collect(MAX_REQUEST).await?)?.check(self)?;
+                json(&serde_json::json!({}))
             }
             (&Method::GET, ["status"]) => json(&status::collect(self).await),
             (method, ["upgrade", rest @ ..]) => {
@@ -185,11 +196,14 @@ impl Admin {
             "prune" => {
                 let keep = request.keep.unwrap_or(self.settings.snapshots.retention);
                 let name = request.name.as_deref().unwrap_or(&self.settings.snapshots.name);
-                json(&snapshots::prune(&dir, name, keep).map_err(failed)?)
+                let (server, policy) = (self.cluster.for_backup(), retention::Policy::exactly(keep));
+                json(&retention::prune(&server, &dir, name, policy, None).await.map_err(failed)?)
             }
             _ => {
                 let file = request.file.ok_or_else(|| Status::bad_request("file: a snapshot file is required"))?;
                 // Before the server stops for it.
+                let refuse = |obstacle| Status::bad_request(format!("the server keeps running, because {obstacle}"));
+                coracle_node::restart::check().await.map_err(refuse)?;
                 let (checked, data_dir) = (file.clone(), self.settings.data_dir.clone());
                 let key = self.cluster.keyring.cluster_key.clone();
                 let checked =
@@ -207,7 +221,7 @@ impl Admin {
 /// `majority` is for commands that go on to the Kubernetes API, which waits for a leader before it fails.
 fn needs_majority(method: &Method, path: &[&str]) -> bool {
     match path {
-        ["majority" | "kubeconfigs" | "tokens" | "nodes" | "secrets-encrypt", ..] => true,
+        ["majority" | "kubeconfigs" | "tokens" | "nodes" | "secrets-encrypt" | "state-hash", ..] => true,
         ["members", _] | ["certificates", "rotation"] | ["upgrade", ..] => method != Method::GET,
         _ => false,
     }

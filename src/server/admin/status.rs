@@ -1,9 +1,9 @@
 //! `coracle status`: everything that can be wrong with this server and its cluster, each with what to do.
 
 use std::path::Path;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
-use coracle_auth::pki::clock;
+use coracle_apimachinery::clock;
 use coracle_auth::pki::rotation::Progress;
 use coracle_common::files::block_size;
 use coracle_common::findings::Finding;
@@ -107,11 +107,12 @@ pub async fn collect(admin: &Admin) -> StatusView {
         coracle_tasks::spawn_blocking(move || disk_usage::measure_all(&settings)).await.unwrap_or_default();
     let own_id = coracle_raft::id_text::to_text(cluster.node.id());
     let role = member_health::role(cluster, &members);
-    let born = cluster.keyring.keys.current().server_ca.not_before();
-    let clock_problem = clock::problem(SystemTime::now(), clock::earliest(Some(born)));
     let certificates = certificates::list(admin);
     let mut problems = member_health::problems(&members, &own_id, role);
+    problems.extend(crate::divergence::problem(&cluster.node));
+    problems.splice(..0, crate::holder::problems_of_others(&cluster.node));
     problems.extend(address_problems);
+    problems.extend(crate::join::holders::problems(cluster.node.store()));
     problems.extend(of_disk(&disk));
     // The node's own record of its address may be seconds old.
     let findings = &admin.settings.node.findings;
@@ -140,20 +141,26 @@ pub async fn collect(admin: &Admin) -> StatusView {
         }
     });
     problems.extend(super::network::problems(admin, &members).await);
-    problems
-        .extend(clock_problem.iter().map(|why| problem(why.clone(), "set the clock (timedatectl, or an NTP client)")));
+    problems.extend(Box::pin(super::clocks::problems(admin, &members)).await);
     problems.extend(certificates.iter().filter(|c| c.state != CertificateState::Valid).map(of_certificate));
     let rotation = followers::view(admin)
         .await
         .inspect_err(|error| tracing::warn!(%error, "failed to read the state of the key rotation"));
     let rotation = rotation.ok().filter(|rotation| rotation.phase.is_some());
-    problems.extend(rotation.iter().flat_map(|rotation| of_rotation(rotation, jiff::Timestamp::now())));
+    problems.extend(rotation.iter().flat_map(|rotation| of_rotation(rotation, clock::timestamp())));
     let offsite = super::offsite::collect(cluster, &members).await;
     problems.extend(offsite.iter().flat_map(|view| view.problems.clone()));
     let upgrade = Stored::read(&cluster.node).map(|stored| UpgradeView::of(&stored).plan);
     problems.extend(upgrade.as_ref().err().map(|status| problem(status.message(), "check the log")));
     let upgrade = upgrade.ok().flatten().filter(PlanView::is_open);
     problems.extend(upgrade.iter().flat_map(PlanView::problems));
+    // Its store is outdated, and the remedy for a lost majority would turn a copy into a second cluster.
+    if let Some(inactive) = crate::holder::own_problem(&cluster.node) {
+        problems = findings.list().into_iter().map(Problem::from).filter(|other| *other != inactive).collect();
+        problems.insert(0, inactive);
+        problems.extend(of_disk(&disk));
+        problems.extend(member_health::unreachable(&members, &own_id));
+    }
     StatusView {
         upgrade,
         offsite,
@@ -168,7 +175,7 @@ pub async fn collect(admin: &Admin) -> StatusView {
         leader: members.iter().find(|m| m.member.leader).map(|m| m.member.name.clone()),
         disk,
         disk_usage,
-        clock: clock_problem.unwrap_or_else(|| "plausible".to_owned()),
+        clock: coracle_node::clock::finding(clock::read()).map_or_else(|| "plausible".to_owned(), |one| one.what),
         certificates,
         problems,
         members,

@@ -1,7 +1,8 @@
 //! Machines that come back with another address.
 
-use super::hosts::{Cluster, moved};
+use super::hosts::{Cluster, Role, moved};
 use super::load::Load;
+use super::server_copies::wait_for_status;
 use crate::assert_eventually;
 
 fn addresses_are_known(cluster: &Cluster) {
@@ -17,6 +18,30 @@ fn addresses_are_known(cluster: &Cluster) {
             if known { Ok(()) } else { Err(format!("{members:?}")) }
         });
     }
+}
+
+#[test]
+fn status_names_the_command_that_finds_servers_at_new_addresses() {
+    let mut cluster = Cluster::of(3, 0, &["--disable-agent"]);
+    let agent = cluster.add(Role::Agent, &[]);
+    cluster.start(agent);
+    assert_eventually!(120, "the agent has joined", cluster.kubectl(0, &["get", "node", "a1"]));
+    for server in cluster.servers() {
+        cluster.hosts[server].kill9();
+        cluster.readdress(server, moved(server));
+    }
+    cluster.servers().into_iter().for_each(|server| cluster.start(server));
+    for host in [0, agent] {
+        wait_for_status(&cluster, host, "coracle member locate");
+        cluster.hosts[host].coracle(&["member", "locate", &moved(1).to_string(), &moved(2).to_string()]).unwrap();
+    }
+    cluster.servers().into_iter().for_each(|server| cluster.wait_ready(server));
+    addresses_are_known(&cluster);
+    assert_eventually!(
+        120,
+        "the agent is back",
+        cluster.kubectl(0, &["get", "--raw", "/api/v1/nodes/a1/proxy/healthz"])
+    );
 }
 
 #[test]

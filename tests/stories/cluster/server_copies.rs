@@ -1,0 +1,76 @@
+//! Copies of a server's disk.
+
+use std::process::Command;
+
+use super::hosts::{Cluster, Role};
+use crate::assert_eventually;
+use crate::harness::{binary, run};
+
+/// Waits until `coracle status` on a host prints `text`.
+pub fn wait_for_status(cluster: &Cluster, host: usize, text: &str) {
+    let host = &cluster.hosts[host];
+    assert_eventually!(120, format!("the status of {} contains {text:?}", host.name), {
+        let output = host.command(binary()).args(["status", "--data-dir"]).arg(host.data_dir()).output().unwrap();
+        let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        if printed.contains(text) { Ok(()) } else { Err(printed) }
+    });
+}
+
+#[test]
+fn a_copy_of_a_partitioned_leader_has_no_vote_until_it_takes_over() {
+    let mut cluster = Cluster::of(3, 0, &["--disable-agent"]);
+    let original = cluster.wait_leader();
+    let (left, right) = ((original + 1) % 3, (original + 2) % 3);
+    let copy = cluster.add(Role::Server, &["--disable-agent"]);
+    cluster.hosts[copy].name = cluster.hosts[original].name.clone();
+    cluster.part(&[original, left], &[copy, right]);
+    cluster.hosts[original].kill9();
+    run(Command::new("cp").arg("-a").arg(cluster.hosts[original].data_dir()).arg(cluster.hosts[copy].data_dir()));
+    cluster.start(copy);
+    wait_for_status(&cluster, copy, "coracle member takeover");
+    wait_for_status(&cluster, right, "at 10.80.0.4:6443 has started on other hardware");
+    assert!(cluster.kubectl(right, &["--request-timeout=3s", "get", "--raw", "/readyz"]).is_err());
+
+    cluster.hosts[left].stop();
+    cluster.hosts[copy].coracle(&["member", "takeover"]).unwrap();
+    cluster.wait_ready(copy);
+    cluster.kubectl(copy, &["create", "configmap", "after"]).unwrap();
+
+    cluster.switch.heal();
+    cluster.start(original);
+    wait_for_status(&cluster, original, "this server is refused");
+    wait_for_status(&cluster, right, "is refused");
+    let error = cluster.hosts[original].coracle(&["member", "takeover"]).unwrap_err();
+    assert!(error.contains("the server at 10.80.0.4:6443"), "{error}");
+    cluster.start(left);
+    cluster.wait_ready(left);
+    cluster.kubectl(left, &["get", "configmap", "after"]).unwrap();
+}
+
+#[test]
+fn a_retired_server_stops_its_pods_when_the_partition_ends() {
+    let mut cluster = Cluster::of(1, 0, &[]);
+    let [other, copy] = [(); 2].map(|()| cluster.add(Role::Server, &["--disable-agent"]));
+    cluster.start(other);
+    cluster.wait_ready(other);
+    assert_eventually!(60, "the pod is created", cluster.kubectl(0, &["run", "web", "--image=coracle.local/hello"]));
+    let url = assert_eventually!(120, "the pod responds", {
+        let url = cluster.kubectl(0, &["get", "pod", "web", "-o", "jsonpath=http://{.status.podIP}:8080"])?;
+        cluster.fetch(0, &url).map(|_| url)
+    });
+
+    cluster.part(&[0], &[other, copy]);
+    wait_for_status(&cluster, 0, "there is no majority");
+    let target = cluster.hosts[copy].data_dir();
+    std::fs::create_dir(&target).unwrap();
+    run(Command::new("cp").arg("-a").arg(cluster.hosts[0].data_dir().join("server")).arg(target));
+    cluster.hosts[copy].name = "s1".to_owned();
+    cluster.start(copy);
+    cluster.wait_ready(copy);
+    cluster.fetch(0, &url).unwrap();
+
+    cluster.switch.heal();
+    wait_for_status(&cluster, 0, "this server is refused");
+    assert_eventually!(60, "the pod has stopped", cluster.fetch(0, &url).map_or(Ok(()), Err));
+    cluster.kubectl(other, &["create", "configmap", "after"]).unwrap();
+}
