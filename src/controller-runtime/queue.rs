@@ -156,6 +156,16 @@ impl Queue {
         self.changed.notify_one();
     }
 
+    /// Ends all delays at each step of the system clock. For loops whose delays stand for dates; never returns.
+    pub async fn follow_clock(self: std::sync::Arc<Self>) {
+        let mut steps = coracle_apimachinery::clock::steps();
+        loop {
+            steps.next().await;
+            self.inner.lock().promote(Instant::now() + LONGEST_DELAY);
+            self.changed.notify_one();
+        }
+    }
+
     /// Asks for the key again after its own growing backoff.
     pub fn retry(&self, key: Key) {
         let delay = self

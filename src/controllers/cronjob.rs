@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use coracle_apimachinery::client::resource::{CRON_JOBS, JOBS};
 use coracle_apimachinery::client::{Api, ApiError, Informer, Key, Object};
+use coracle_apimachinery::clock;
 use coracle_apimachinery::ordering::Order;
 use coracle_apimachinery::schedule::Schedule;
 use coracle_controller_runtime::event::reference;
@@ -23,6 +24,9 @@ use coracle_apimachinery::timezone;
 
 /// Timers are set this much late, so that clocks that differ a little do not make them early.
 const SLACK: Duration = Duration::from_millis(100);
+/// After the clock was set back by up to this much, no run is repeated. More is a correction, as in cron(8): the schedule continues
+/// by the new time.
+const MAX_SETBACK: jiff::SignedDuration = jiff::SignedDuration::from_hours(3);
 
 /// Starts the loop.
 pub fn start(term: &Term) {
@@ -36,6 +40,8 @@ pub fn start(term: &Term) {
         crons: crons.clone(),
         jobs: jobs.clone(),
     });
+    let timers = queue.clone();
+    term.start_task("cronjob-clock", move || timers.clone().follow_clock());
     let needs = vec![crons, jobs];
     term.start(Controller { name: "cronjob", queue, concurrency: 4, needs, subscriptions, reconcile });
 }
@@ -71,6 +77,11 @@ impl Reconcile for CronJobs {
     fn reconcile<'a>(&'a self, key: &'a Key) -> BoxFuture<'a, Result<Next, ReconcileError>> {
         self.sync(key).boxed()
     }
+}
+
+/// Orders times from a clock that was ahead before all others.
+fn past(time: Option<&Time>, now: Timestamp) -> Option<Timestamp> {
+    clock::unless_future(time?.0, now)
 }
 
 /// How a Job ended: `Complete`, `Failed` or not yet.
@@ -110,7 +121,7 @@ impl CronJobs {
 
     /// Takes in what became of the Jobs.
     fn observe(&self, object: &Object, jobs: &[(Arc<Object>, Job)], status: &mut CronJobStatus) {
-        let active = status.active.get_or_insert_default();
+        let (active, now) = (status.active.get_or_insert_default(), Timestamp::now());
         for (job, decoded) in jobs {
             let listed = active.iter().position(|one| one.uid.as_deref() == Some(&job.uid));
             match (ended(decoded), listed) {
@@ -127,7 +138,9 @@ impl CronJobs {
                 _ => {}
             }
             let completed = decoded.status.as_ref().and_then(|status| status.completion_time.clone());
-            if ended(decoded) == Some("Complete") && completed > status.last_successful_time {
+            if ended(decoded) == Some("Complete")
+                && past(completed.as_ref(), now) > past(status.last_successful_time.as_ref(), now)
+            {
                 status.last_successful_time = completed;
             }
         }
@@ -158,6 +171,10 @@ impl CronJobs {
         let next = next.map_or(Next::Done, |wait| Next::After(wait + SLACK));
         let created = cron.metadata.creation_timestamp.as_ref().map_or(now, |time| time.0);
         let since = status.last_schedule_time.as_ref().map_or(created, |time| time.0);
+        if since.duration_since(now) > MAX_SETBACK {
+            status.last_schedule_time = Timestamp::from_second(now.as_second()).ok().map(Time);
+            return Ok(next);
+        }
         let Some((time, many)) = due(&schedule, spec, since, now) else { return Ok(next) };
         if many {
             let message =
@@ -267,12 +284,13 @@ impl CronJobs {
         jobs: &[(Arc<Object>, Job)],
         status: &mut CronJobStatus,
     ) -> Result<(), ReconcileError> {
+        let now = Timestamp::now();
         let limits = [("Complete", spec.successful_jobs_history_limit), ("Failed", spec.failed_jobs_history_limit)];
         for (how, limit) in limits {
             let Some(limit) = limit.and_then(|limit| usize::try_from(limit).ok()) else { continue };
             let mut done: Vec<&(Arc<Object>, Job)> = jobs.iter().filter(|(_, job)| ended(job) == Some(how)).collect();
             done.order_by_key(|(object, job)| {
-                (job.status.as_ref().and_then(|status| status.start_time.clone()), object.key.clone())
+                (job.status.as_ref().and_then(|status| past(status.start_time.as_ref(), now)), object.key.clone())
             });
             let excess = done.len().saturating_sub(limit);
             for (job, _) in done.into_iter().take(excess) {

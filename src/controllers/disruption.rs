@@ -8,6 +8,7 @@ use coracle_apimachinery::client::resource::{
     DEPLOYMENTS, POD_DISRUPTION_BUDGETS, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS, STATEFUL_SETS,
 };
 use coracle_apimachinery::client::{Api, Informer, Key, Object, Subscription};
+use coracle_apimachinery::clock;
 use coracle_apimachinery::ordering::Gather;
 use coracle_controller_runtime::{
     Controller, EventType, Events, Next, Queue, Reconcile, ReconcileError, Term, enqueue_self,
@@ -209,7 +210,7 @@ fn still_disrupted(old: &PodDisruptionBudgetStatus, pods: &[Arc<Object>], now: T
     let present: HashSet<&str> = pods.iter().filter(|pod| pod.deleting.is_none()).map(|pod| pod.key.name()).collect();
     let waiting = old.disrupted_pods.iter().flatten().filter(|(name, since)| {
         let there = present.contains(name.as_str());
-        there && since.0.as_second() + DISRUPTED_FOR > now.as_second()
+        there && clock::unless_future(since.0, now).is_some_and(|at| at.as_second() + DISRUPTED_FOR > now.as_second())
     });
     waiting.map(|(name, since)| (name.clone(), since.clone())).gather()
 }

@@ -93,7 +93,7 @@ impl ServiceRanges {
             return Ok(Next::Done);
         }
         let passed = Timestamp::now().as_second().saturating_sub(since.as_second());
-        let left = GRACE.saturating_sub(Duration::from_secs(u64::try_from(passed).unwrap_or(0)));
+        let left = GRACE.saturating_sub(Duration::from_secs(passed.unsigned_abs()));
         if !left.is_zero() {
             return Ok(Next::After(left));
         }

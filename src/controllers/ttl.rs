@@ -5,11 +5,16 @@ use std::time::Duration;
 
 use coracle_apimachinery::client::resource::JOBS;
 use coracle_apimachinery::client::{Api, Informer, Key};
+use coracle_apimachinery::clock;
 use coracle_controller_runtime::{Controller, Next, Queue, Reconcile, ReconcileError, Term, enqueue_self};
 use futures::future::{BoxFuture, FutureExt};
 use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{DeleteOptions, Preconditions};
+
+/// Seconds. A Job with a shorter TTL would expire before a doubtful clock is confirmed, so it does not wait for that.
+const SHORT_TTL: i32 = 3600;
+const CLOCK_RETRY_DELAY: Duration = Duration::from_secs(300);
 
 /// Starts the loop.
 pub fn start(term: &Term) {
@@ -43,10 +48,14 @@ impl Reconcile for Expired {
     fn reconcile<'a>(&'a self, key: &'a Key) -> BoxFuture<'a, Result<Next, ReconcileError>> {
         async move {
             let Some(object) = self.jobs.get(key).filter(|job| job.deleting.is_none()) else { return Ok(Next::Done) };
-            let Some(expires) = expires(&object.decode()?) else { return Ok(Next::Done) };
+            let job: Job = object.decode()?;
+            let Some(expires) = expires(&job) else { return Ok(Next::Done) };
             let left = expires - Timestamp::now().as_second();
             if left > 0 {
                 return Ok(Next::After(Duration::from_secs(u64::try_from(left).unwrap_or(0))));
+            }
+            if job.spec.and_then(|spec| spec.ttl_seconds_after_finished) > Some(SHORT_TTL) && clock::may_be_ahead() {
+                return Ok(Next::After(CLOCK_RETRY_DELAY));
             }
             let options = DeleteOptions {
                 propagation_policy: Some("Foreground".to_owned()),

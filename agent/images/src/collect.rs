@@ -167,6 +167,8 @@ fn choose(
     let mut unused = Vec::new();
     for (id, used, kept) in images {
         let entry = seen.entry(id.clone()).or_insert(Seen { first: now, last_used: SystemTime::UNIX_EPOCH });
+        // The clock may have been set back.
+        (entry.first, entry.last_used) = (entry.first.min(now), entry.last_used.min(now));
         if used {
             entry.last_used = now;
         } else if !kept {

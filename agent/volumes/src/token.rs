@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use coracle_apimachinery::client::Client;
+use coracle_apimachinery::clock;
 use coracle_common::pod::containers;
 use coracle_host::key_generation::KeyGeneration;
 use k8s_openapi::api::authentication::v1::{TokenRequest, TokenRequestStatus};
@@ -16,6 +17,8 @@ use crate::reads::Reads;
 /// No token is used longer than this before it is renewed.
 const MAX_AGE: Duration = Duration::from_secs(24 * 3600);
 
+/// The shortest lifetime that a server grants, in seconds.
+const MIN_LIFETIME: i64 = 600;
 /// When a renewal that failed is tried again.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 
@@ -36,6 +39,8 @@ struct Issued {
 #[derive(Debug, Default)]
 pub struct Tokens {
     issued: BTreeMap<TokenSpec, Issued>,
+    /// The [`clock::step_count`] under which their renewals were planned.
+    clock_steps: u64,
 }
 
 impl Tokens {
@@ -52,11 +57,19 @@ impl Tokens {
         spec: &TokenSpec,
     ) -> Result<String, VolumeError> {
         let (now, generation) = (SystemTime::now(), keys.certificate());
+        if std::mem::replace(&mut self.clock_steps, clock::step_count()) != self.clock_steps {
+            self.issued.values_mut().for_each(|issued| issued.renew_at = now);
+        }
         let good = |issued: &&Issued| issued.renew_at > now && issued.generation >= generation;
         if let Some(issued) = self.issued.get(spec).filter(good) {
             return Ok(issued.token.clone());
         }
-        let answer = request(&reads.api, pod, spec).await.map(|status| issued(status, generation));
+        let name = file(spec);
+        let status = tokio::select! {
+            status = request(&reads.api, pod, spec) => status,
+            error = reads.overdue(&name) => Err(error.into()),
+        };
+        let answer = status.map(|status| issued(status, spec, generation));
         let result = self.take(answer, reads, pod, spec, now).await;
         keys.note_tokens(containers::uid(pod), self.generation());
         result
@@ -123,9 +136,12 @@ pub(crate) async fn request(api: &Client, pod: &Pod, spec: &TokenSpec) -> Result
     answer.status.ok_or_else(|| VolumeError::Invalid("the API server's response contains no token".to_owned()))
 }
 
-fn issued(status: TokenRequestStatus, generation: u64) -> Issued {
+fn issued(status: TokenRequestStatus, spec: &TokenSpec, generation: u64) -> Issued {
     let now = SystemTime::now();
-    let life = SystemTime::from(status.expiration_timestamp.0).duration_since(now).unwrap_or_default();
+    let left = status.expiration_timestamp.0.duration_since(clock::timestamp()).as_secs();
+    // More than was requested means that the clocks differ, and so does less than a server grants.
+    let left = if clock::is_future(left, spec.expiration_seconds) { 0 } else { left };
+    let life = Duration::from_secs(left.max(MIN_LIFETIME).min(spec.expiration_seconds).unsigned_abs());
     // Spread, so that a thousand pods don't renew together.
     let renew_in = life.mul_f64(rand::random_range(0.78..0.8)).min(MAX_AGE);
     Issued { token: status.token, renew_at: now + renew_in, generation }

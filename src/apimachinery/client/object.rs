@@ -141,8 +141,11 @@ impl Object {
 
     /// A pod that is ready, and has been for `min_ready_seconds`.
     pub fn is_available(&self, min_ready_seconds: i32, now: Timestamp) -> bool {
+        let (since, now) = (self.pod.ready_since, now.as_second());
         self.pod.ready
-            && (min_ready_seconds == 0 || self.pod.ready_since + i64::from(min_ready_seconds) <= now.as_second())
+            && (min_ready_seconds == 0
+                || since + i64::from(min_ready_seconds) <= now
+                || crate::clock::is_future(since, now))
     }
 }
 

@@ -1,6 +1,7 @@
 //! A log file that is put aside when it is full. Names and limits are those of upstream's log files, so that whatever collects
 //! these finds ours: `audit.log` becomes `audit-2026-01-02T03-04-05.678.log`, with `.gz` behind it when compressed.
 
+use coracle_apimachinery::clock;
 use coracle_apimachinery::ordering::Order;
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -89,7 +90,7 @@ impl LogFile {
     }
 
     fn rotate(&mut self) -> std::io::Result<()> {
-        let mut now = Timestamp::now();
+        let mut now = clock::timestamp();
         let backup = loop {
             let backup = backup_path(&self.path, now);
             if !backup.exists() && !with_suffix(&backup, COMPRESSED).exists() {
@@ -112,9 +113,12 @@ impl LogFile {
         if self.tidying.as_ref().is_some_and(|thread| !thread.is_finished()) {
             return;
         }
-        let (path, rotation) = (self.path.clone(), self.rotation.clone());
+        let (path, mut rotation) = (self.path.clone(), self.rotation.clone());
+        if clock::may_be_ahead() {
+            rotation.age_max_days = 0;
+        }
         let thread = std::thread::Builder::new().name("audit-tidy".to_owned()).spawn(move || {
-            if let Err(error) = tidy(&path, &rotation, Timestamp::now()) {
+            if let Err(error) = tidy(&path, &rotation, clock::timestamp()) {
                 tracing::warn!(path = %path.display(), %error, "old audit logs could not be removed or compressed");
             }
         });
@@ -168,9 +172,11 @@ fn tidy(path: &Path, rotation: &Rotation, now: Timestamp) -> std::io::Result<()>
             backups.push((at, entry.path()));
         }
     }
-    backups.order_by(|a, b| b.cmp(a));
+    // Files from a clock that was ahead count as the oldest, or they would displace every later one.
+    backups.order_by_key(|(at, path)| std::cmp::Reverse((clock::unless_future(*at, now), path.clone())));
     let keeps = |index: usize, at: Timestamp| {
-        let young = rotation.age_max_days == 0 || now.duration_since(at).unsigned_abs() <= DAY * rotation.age_max_days;
+        let young =
+            rotation.age_max_days == 0 || now.duration_since(at.min(now)).unsigned_abs() <= DAY * rotation.age_max_days;
         young && (rotation.backups_max == 0 || index < rotation.backups_max)
     };
     for (index, (at, backup)) in backups.iter().enumerate() {

@@ -66,6 +66,10 @@ impl History {
         wanted: i32,
         now: Timestamp,
     ) -> Settled {
+        // After the clock was set back, these would stay in every window.
+        for entries in [&mut self.recommendations, &mut self.grown, &mut self.shrunk] {
+            entries.iter_mut().for_each(|(at, _)| *at = now.min(*at));
+        }
         self.recommendations.retain(|(at, _)| now.duration_since(*at) < REMEMBERED);
         let rules = |pick: fn(&HorizontalPodAutoscalerBehavior) -> &Option<HPAScalingRules>| {
             behavior.and_then(|behavior| pick(behavior).clone()).unwrap_or_default()

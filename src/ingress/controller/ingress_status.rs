@@ -51,7 +51,7 @@ impl Takeovers {
         if !shown.is_empty() && shown != joined && marked != Some(&shown) {
             let version = text_at(metadata, "/resourceVersion");
             let (since, replaced) = self.0.entry(key).or_insert((now, None));
-            if now < *since + TAKEOVER_DELAY {
+            if (*since..*since + TAKEOVER_DELAY).contains(&now) {
                 return Step::WaitUntil(*since + TAKEOVER_DELAY);
             }
             // Without our annotation the first patch has not arrived.

@@ -65,12 +65,12 @@ fn now() -> i64 {
     jiff::Timestamp::now().as_second()
 }
 
-/// Sleeps until `time`, or forever. The wall clock may be set, so it returns after an hour at the latest.
+/// Sleeps until `time`, or forever. The wall clock may be set, so it returns at a step, and after an hour at the latest.
 async fn sleep_until(time: Option<i64>) {
     match time {
         Some(time) => {
             let seconds = (time - now()).clamp(1, HOUR).unsigned_abs();
-            tokio::time::sleep(std::time::Duration::from_secs(seconds)).await;
+            coracle_apimachinery::clock::steps().sleep(std::time::Duration::from_secs(seconds)).await;
         }
         None => std::future::pending().await,
     }

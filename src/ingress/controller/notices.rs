@@ -61,7 +61,8 @@ impl Notices {
             let about = reference(objects, &notice.origin);
             let remedy = notice.remedy.as_ref().map(|remedy| format!("; {remedy}")).unwrap_or_default();
             let key = (about.uid.clone().unwrap_or_default(), format!("{}{remedy}", notice.message));
-            let known = earlier.get(&key).or(self.recorded.get(&key)).copied().filter(|at| now < at + REPEAT_INTERVAL);
+            let known =
+                earlier.get(&key).or(self.recorded.get(&key)).copied().filter(|at| (now - at).abs() < REPEAT_INTERVAL);
             if known.is_none() {
                 let kind = if notice.severity == Severity::Pending { EventType::Normal } else { EventType::Warning };
                 events.record_about(about, kind, notice.reason, key.1.clone());

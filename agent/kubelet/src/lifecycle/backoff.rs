@@ -28,7 +28,11 @@ impl Backoffs {
         if expired(since, entry.updated) {
             return None;
         }
-        let passed = now.duration_since(since).unwrap_or_default();
+        let passed = match now.duration_since(since) {
+            // The clock was set back since the failure.
+            Err(ahead) if ahead.duration() > MAX_RESTART_DELAY => return None,
+            passed => passed.unwrap_or_default(),
+        };
         let left = entry.delay.checked_sub(passed).filter(|left| !left.is_zero())?;
         Some(Waiting { delay: entry.delay, left })
     }
@@ -103,5 +107,12 @@ mod tests {
         assert_eq!(backoffs.waiting("c", at(601), at(601)), None);
         backoffs.escalate("c", at(601), at(601));
         assert_eq!(backoffs.waiting("c", at(602), at(602)).unwrap().delay, INITIAL_RESTART_DELAY);
+    }
+
+    #[test]
+    fn a_failure_by_a_clock_that_was_ahead_delays_no_restart() {
+        let mut backoffs = Backoffs::default();
+        backoffs.escalate("c", at(9000), at(9000));
+        assert_eq!(backoffs.waiting("c", at(9001), at(0)), None);
     }
 }

@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use coracle_apimachinery::client::{ApiError, Backoff, PatchKind};
 use coracle_apimachinery::conditions::is_true;
@@ -46,8 +46,8 @@ pub struct NodeSync {
     uid: String,
     /// As the API had it after the last request.
     status: NodeStatus,
-    written_at: Option<SystemTime>,
-    lease_at: Option<SystemTime>,
+    written_at: Option<Instant>,
+    lease_at: Option<Instant>,
 }
 
 impl NodeSync {
@@ -183,8 +183,8 @@ impl NodeSync {
     }
 
     async fn turn(&mut self) -> Result<(), ApiError> {
-        let now = SystemTime::now();
-        let age = |at: Option<SystemTime>| at.map(|at| now.duration_since(at).unwrap_or_default());
+        let now = Instant::now();
+        let age = |at: Option<Instant>| at.map(|at| now.duration_since(at));
         if age(self.lease_at).is_none_or(|age| age + Duration::from_secs(1) >= LEASE_PERIOD) {
             self.renew().await?;
             self.lease_at = Some(now);

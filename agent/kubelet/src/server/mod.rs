@@ -127,7 +127,13 @@ impl NodeService {
         let query = Query::parse(request.uri().query().unwrap_or_default());
         let parts: Vec<&str> = path.trim_matches('/').split('/').collect();
         let result = match parts.as_slice() {
-            ["healthz"] => Ok(answer(StatusCode::OK, "text/plain; charset=utf-8", "ok")),
+            ["healthz"] => {
+                let mut response = answer(StatusCode::OK, "text/plain; charset=utf-8", "ok");
+                // Servers compare clocks by it, and hyper's cached one stands still after the clock was set back.
+                let date = jiff::Timestamp::now().strftime("%a, %d %b %Y %H:%M:%S GMT").to_string();
+                response.headers_mut().extend(http::HeaderValue::try_from(date).map(|date| (http::header::DATE, date)));
+                Ok(response)
+            }
             ["pods"] => Ok(self.pods(|_| true)),
             ["runningpods"] => Ok(self.pods(super::status::has_running_container)),
             ["coracle", "keys", generation] => self.keys(generation),

@@ -29,6 +29,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use coracle_apimachinery::client::ApiError;
+use coracle_apimachinery::clock;
 use coracle_common::pod::containers;
 use coracle_runtime::{ContainerFilter, PodSandboxFilter};
 use coracle_tasks::Task;
@@ -136,7 +137,10 @@ pub struct Worker {
     keys: watch::Receiver<u64>,
     /// The node has other addresses, which the pod's status names.
     moved: watch::Receiver<()>,
+    /// Volumes that were filled from cached copies are refreshed when the API returns.
+    contact: watch::Receiver<bool>,
     shutdown_turn: watch::Receiver<Option<Turn>>,
+    clock_steps: clock::Steps,
     probes: Probes,
     verdicts: mpsc::UnboundedReceiver<Verdict>,
     progress: (mpsc::UnboundedSender<Progress>, mpsc::UnboundedReceiver<Progress>),
@@ -175,6 +179,8 @@ impl Worker {
             object_wake: Arc::new(Notify::new()),
             keys: context.volumes.keys.changes(),
             moved: context.moved.subscribe(),
+            contact: context.config.contact.changes(),
+            clock_steps: clock::steps(),
             shutdown_turn: context.shutdown_turn.subscribe(),
             probes,
             verdicts,
@@ -223,7 +229,7 @@ impl Worker {
         if self.runs > 1 {
             self.recover().await;
         }
-        let refused = self.enter(admission).await;
+        let refused = self.enter(admission).await.or_else(|| self.earlier_eviction());
         self.wait_while_set_aside(refused.is_some()).await;
         if self.shutdown.is_cancelled() {
             return;
@@ -287,6 +293,17 @@ impl Worker {
         None
     }
 
+    /// An eviction by an earlier process that the pod's status does not show yet.
+    fn earlier_eviction(&self) -> Option<PodFailure> {
+        let pod = self.wanted.borrow().pod.clone();
+        let is_shown = crate::status::is_terminal(pod.status.as_ref().and_then(|status| status.phase.as_deref()));
+        let failure = crate::eviction::record::read(&self.context.pod_dir(&pod)).filter(|_| !is_shown)?;
+        self.context.recorder.record_named(&pod, failure.reason.clone(), failure.message.clone());
+        // Only this path shortens the grace period.
+        let _ = self.failures.0.send(failure.clone());
+        Some(failure)
+    }
+
     fn published(&self, state: &PodState) -> Published {
         let (pod, status) = (state.pod().clone(), state.status().clone());
         Published { pod, status, is_reported: state.is_status_written(), fail: self.failures.0.clone() }
@@ -334,6 +351,11 @@ impl Worker {
             () = self.object_wake.notified() => Event::VolumesOutdated,
             // The node ends before its workers do.
             Ok(()) = self.keys.changed() => Event::VolumesOutdated,
+            () = self.clock_steps.next() => Event::VolumesOutdated,
+            Ok(()) = self.contact.changed() => match self.context.config.contact.is_alone() {
+                true => Event::Woken,
+                false => Event::VolumesOutdated,
+            },
             Ok(()) = self.moved.changed() => Event::Woken,
             () = self.wake.notified() => Event::Woken,
             () = sleep_until(wake_at) => Event::Woken,

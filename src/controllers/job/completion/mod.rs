@@ -18,6 +18,7 @@ mod pod;
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
+use coracle_apimachinery::clock;
 use coracle_apimachinery::conditions;
 use coracle_controller_runtime::EventType;
 use jiff::Timestamp;
@@ -51,7 +52,7 @@ pub struct Failures {
 
 impl Failures {
     fn remaining(self, now: i64) -> i64 {
-        if self.count == 0 {
+        if self.count == 0 || clock::is_future(self.last, now) {
             return 0;
         }
         let delay = BACKOFF_BASE.saturating_mul(1 << (self.count - 1).min(10)).min(BACKOFF_CAP);
@@ -227,7 +228,9 @@ impl Work<'_> {
                 if !known(&uncounted.failed) && in_range && self.counts(pod) {
                     uncounted.failed.get_or_insert_default().push(pod.uid().to_owned());
                     failures += 1;
-                    self.plan.failures.last = self.plan.failures.last.max(pod.ended().max(self.now.as_second() - 1));
+                    let (now, times) = (self.now.as_second(), [self.plan.failures.last, pod.ended()]);
+                    self.plan.failures.last =
+                        times.into_iter().filter(|time| !clock::is_future(*time, now)).fold(now - 1, i64::max);
                 }
                 if !keep.contains(pod.uid()) {
                     self.plan.untrack.push(pod.name().to_owned());

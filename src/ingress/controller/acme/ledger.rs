@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use coracle_apimachinery::clock;
 use coracle_apimachinery::ordering::Gather;
 use serde::{Deserialize, Serialize};
 
@@ -126,6 +127,18 @@ impl Ledger {
         LIMITS.iter().filter_map(reached).max_by_key(|wait| wait.until)
     }
 
+    /// Ends the waits, and forgets the orders, that a clock which was ahead has dated.
+    pub(super) fn forget_future(&mut self, now: i64) {
+        self.placed.retain(|order| !clock::is_future(order.at, now));
+        for Entry { wait, .. } in self.entries.values_mut() {
+            let longest =
+                if wait.is_imposed { super::transport::MAX_RETRY_AFTER } else { delay_after_refusal(u32::MAX) };
+            if clock::is_future(wait.until, now + longest) {
+                wait.until = 0;
+            }
+        }
+    }
+
     /// Drops what no longer has an effect, and keeps the record within its bounds.
     pub(super) fn prune(&mut self, now: i64, is_wanted: &dyn Fn(&str) -> bool) {
         let recent = self.placed.iter().filter(|order| order.at + ORDER_RETENTION > now);
@@ -218,5 +231,16 @@ mod tests {
     fn delays_grow_up_to_a_limit() {
         assert_eq!([1, 2, 3, 4, 6, u32::MAX].map(delay_after_refusal), [120, 480, 1920, 7680, 43200, 43200]);
         assert_eq!([1, 2, 8, u32::MAX].map(delay_after_fault), [5, 10, 600, 600]);
+    }
+
+    #[test]
+    fn only_waits_and_orders_from_a_clock_that_was_ahead_are_forgotten() {
+        let placed = [0, 30 * DAY].map(|at| Placed { at, ..Placed::default() }).into();
+        let mut ledger = Ledger { placed, ..Ledger::default() };
+        ledger.entry_mut("ahead", "").wait.until = 30 * DAY;
+        ledger.entry_mut("right", "").wait.until = 12 * HOUR;
+        ledger.forget_future(0);
+        let waits: Vec<_> = ledger.entries.values().map(|entry| entry.wait.until).collect();
+        assert_eq!((waits, ledger.placed.len()), (vec![0, 12 * HOUR], 1));
     }
 }

@@ -25,6 +25,7 @@ use std::time::Duration;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use coracle_apimachinery::client::resource::{CONFIG_MAPS, SECRETS};
 use coracle_apimachinery::client::{ApiError, Backoff, Client};
+use coracle_apimachinery::clock;
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::ordering::{Gather, Order};
 use coracle_apimachinery::time::from_epoch;
@@ -136,7 +137,13 @@ struct Issuer<'a> {
 pub(crate) async fn run(context: Context<'_>) {
     let mut issuer = Issuer::new(context);
     let mut backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(300));
+    let mut steps = clock::step_count();
     loop {
+        if std::mem::replace(&mut steps, clock::step_count()) != steps {
+            issuer.faults = Ledger::default();
+            issuer.renewal_info.values_mut().for_each(|info| info.refresh_at = 0);
+            issuer.replaced.values_mut().for_each(|replacement| replacement.verify_at = 0);
+        }
         match issuer.step().await {
             Ok(()) => backoff.reset(),
             Err(error) => {
@@ -214,6 +221,7 @@ impl<'a> Issuer<'a> {
     fn forget_unneeded(&mut self, needs: &[Need]) {
         let keys: BTreeSet<String> = needs.iter().map(|need| need.secret.to_string()).gather();
         let is_wanted = |key: &str| key == ACCOUNT || keys.contains(key);
+        self.ledger.forget_future(clock::timestamp().as_second());
         self.ledger.prune(now(), &is_wanted);
         self.faults.entries.retain(|key, _| is_wanted(key));
         let digests: BTreeSet<&String> = needs.iter().filter_map(|need| Some(&need.current.as_ref()?.digest)).gather();

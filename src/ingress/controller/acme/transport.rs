@@ -22,7 +22,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// In bytes.
 const MAX_RESPONSE: usize = 1 << 20;
 /// The longest window of Let's Encrypt's limits, in seconds.
-const MAX_RETRY_AFTER: i64 = 7 * DAY;
+pub(super) const MAX_RETRY_AFTER: i64 = 7 * DAY;
 /// Seconds between two requests for renewal information, if the CA sets no interval.
 pub(super) const RENEWAL_INFO_INTERVAL: i64 = 6 * HOUR;
 

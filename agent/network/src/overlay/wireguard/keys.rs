@@ -23,6 +23,8 @@ pub const ANNOTATION: &str = "coracle.io/wireguard-public-key";
 /// Below `DATA/agent`.
 const FILE: &str = "wireguard.key";
 const KEY_LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);
+/// A session outlasts its first attempt at a new handshake by this much.
+const MAX_SETBACK: Duration = Duration::from_secs(60);
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
 
@@ -64,11 +66,18 @@ fn is_due(file: &Path, now: SystemTime) -> bool {
 impl Keeper {
     /// Runs as long as the overlay.
     pub(crate) async fn run(&mut self, client: &Client, overlay: &Informer<Input>) {
+        // The latest time at which the key was in use. Peers drop its handshakes with an earlier timestamp as replays.
+        let mut used_at = SystemTime::now();
         loop {
+            used_at = used_at.max(SystemTime::now());
             match tokio::time::timeout(CHECK_INTERVAL, self.unpublished.changed()).await {
                 Ok(Ok(())) => self.publish(client).await,
                 Ok(Err(_)) => return,
-                Err(_) if is_due(&self.file, SystemTime::now()) => self.rotate(client, overlay).await,
+                Err(_) if is_due(&self.file, SystemTime::now()) || used_at > SystemTime::now() + MAX_SETBACK => {
+                    if self.rotate(client, overlay).await {
+                        used_at = SystemTime::now();
+                    }
+                }
                 Err(_) => {}
             }
         }
@@ -92,10 +101,12 @@ impl Keeper {
     }
 
     /// The node is cut off until its peers have the new key, so a dry run first shows that it can be published.
-    async fn rotate(&self, client: &Client, overlay: &Informer<Input>) {
+    /// Returns whether the key was replaced.
+    async fn rotate(&self, client: &Client, overlay: &Informer<Input>) -> bool {
         let trial = PublicKey(rand::random()).to_string();
         if let Err(error) = annotate(client, &self.node_path, trial, "?dryRun=All").await {
-            return tracing::debug!(%error, "postponing the rotation of the WireGuard key");
+            tracing::debug!(%error, "postponing the rotation of the WireGuard key");
+            return false;
         }
         let file = self.file.clone();
         let created = on_thread(move || create(&file)).await;
@@ -104,10 +115,10 @@ impl Keeper {
             Finding::new(what, "make the data directory writable; the old key stays in use")
         });
         self.findings.set("wireguard-rotation", finding);
-        if let Ok(key) = created {
-            tracing::info!("rotating the WireGuard key");
-            overlay.send(Input::Key(key));
-        }
+        let Ok(key) = created else { return false };
+        tracing::info!("rotating the WireGuard key");
+        overlay.send(Input::Key(key));
+        true
     }
 }
 
