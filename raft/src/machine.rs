@@ -76,9 +76,18 @@ impl Snapshots {
 }
 
 enum Job {
-    Apply { proposals: Vec<Proposal>, meta: Bytes, done: oneshot::Sender<io::Result<()>> },
+    Apply {
+        proposals: Vec<Proposal>,
+        meta: Bytes,
+        done: oneshot::Sender<io::Result<()>>,
+    },
     Pin(oneshot::Sender<Pinned>),
-    Restore { path: PathBuf, done: oneshot::Sender<io::Result<()>> },
+    /// Without the checkpoint that a snapshot needs.
+    PinForHash(oneshot::Sender<Pinned>),
+    Restore {
+        path: PathBuf,
+        done: oneshot::Sender<io::Result<()>>,
+    },
     Stop,
 }
 
@@ -170,6 +179,7 @@ fn serve(mut writer: Writer, pending: &Pending, jobs: &Receiver<Job>) -> io::Res
                 writer.start_checkpoint().map_err(io::Error::other)?;
                 drop(done.send(writer.pin()));
             }
+            Job::PinForHash(done) => drop(done.send(writer.pin())),
             Job::Restore { path, done } => drop(done.send(restore(&mut writer, &path))),
             Job::Stop => return writer.flush().map_err(io::Error::other),
         }
@@ -235,7 +245,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         while !ended {
             let (mut proposals, mut responders, mut commands, mut any) = (Vec::new(), Vec::new(), 0, false);
             let mut applied = Applied { cluster: self.identity.cluster(), ..self.applied.clone() };
-            while commands < BATCH {
+            let mut comparisons = Vec::new();
+            while commands < BATCH && comparisons.is_empty() {
                 let Some(next) = entries.next().await else {
                     ended = true;
                     break;
@@ -247,6 +258,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                     EntryPayload::Blank => {}
                     EntryPayload::Normal(proposal) => {
                         commands += proposal.commands.len();
+                        comparisons = self.pending.markers.reached(&proposal);
                         proposals.push(proposal);
                     }
                     EntryPayload::Membership(membership) => {
@@ -260,6 +272,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             }
             let meta = applied.encode();
             self.thread.submit(|done| Job::Apply { proposals, meta, done }).await??;
+            for comparison in comparisons {
+                // Queued before the next batch, which reports a thread that has exited.
+                let _ = self.thread.jobs.send(Job::PinForHash(comparison));
+            }
             self.applied = applied;
             self.pending.advance(self.applied.last);
             for responder in responders {

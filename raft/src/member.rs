@@ -10,11 +10,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use coracle_apimachinery::mirror;
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::files;
+use crate::repair::LostIdentity;
 
 const FILE: &str = "member.json";
 const LOCK: &str = "lock";
@@ -32,21 +34,29 @@ pub(crate) struct Member {
 }
 
 impl Member {
-    /// Reads the identity in `dir`, or makes one when there is none.
+    /// Reads the identity in `dir`, or makes one when there is neither an identity nor any state.
     pub fn load(dir: &Path) -> io::Result<Member> {
-        match std::fs::read(dir.join(FILE)) {
-            Ok(bytes) => serde_json::from_slice(&bytes).map_err(io::Error::from),
-            Err(e) if e.kind() == io::ErrorKind::NotFound => {
+        let (path, has_state) = (dir.join(FILE), dir.join("wal").exists());
+        if has_state || path.exists() {
+            mirror::repair(&path, |bytes| serde_json::from_slice::<Member>(bytes).is_ok());
+        }
+        match std::fs::read(&path).map(|bytes| serde_json::from_slice(&bytes)) {
+            Ok(Ok(member)) => Ok(member),
+            Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
+            _ if has_state => Err(io::Error::new(io::ErrorKind::InvalidData, LostIdentity(path))),
+            _ => {
                 let member = Member { id: random(), cluster: None, replaces: Vec::new() };
                 member.save(dir)?;
                 Ok(member)
             }
-            Err(e) => Err(e),
         }
     }
 
     pub fn save(&self, dir: &Path) -> io::Result<()> {
-        files::write(&dir.join(FILE), &serde_json::to_vec(self)?)
+        let path = dir.join(FILE);
+        // A crash must not leave the copy of an earlier identity.
+        mirror::remove(&path)?;
+        files::write(&path, &serde_json::to_vec(self)?).map(|()| mirror::update(&path))
     }
 
     /// The same member in no cluster; it never goes back to the one it was in.

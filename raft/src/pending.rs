@@ -13,6 +13,7 @@ use tokio::sync::{oneshot, watch};
 
 use crate::entry::Ticket;
 use crate::propose::ProposeError;
+use crate::state_hash::Markers;
 use crate::wal::LogId;
 
 /// Where the answer to one command goes.
@@ -23,6 +24,7 @@ pub(crate) struct Pending {
     member: u64,
     waiting: Mutex<HashMap<u64, Waiting>>,
     applied: watch::Sender<Option<LogId>>,
+    pub markers: Markers,
 }
 
 struct Waiting {
@@ -36,7 +38,7 @@ pub(crate) type Answered = oneshot::Receiver<()>;
 
 impl Pending {
     pub fn new(member: u64, applied: Option<LogId>) -> Pending {
-        Pending { member, waiting: Mutex::default(), applied: watch::Sender::new(applied) }
+        Pending { member, waiting: Mutex::default(), applied: watch::Sender::new(applied), markers: Markers::default() }
     }
 
     /// Registers the clients of an entry, before it is proposed.

@@ -56,12 +56,7 @@ pub enum SnapshotError {
         source: io::Error,
     },
     /// The file isn't what was written.
-    #[error(
-        "the snapshot {} is damaged: {what}. The log before it has been purged, so the server cannot start. Re-seed \
-         it: if there are other servers, remove its data directory and let it join again; otherwise restore an older \
-         saved snapshot into a fresh data directory",
-        path.display()
-    )]
+    #[error("the snapshot {} is damaged: {what}", path.display())]
     Damaged {
         /// Which file.
         path: PathBuf,
@@ -463,7 +458,7 @@ mod tests {
         }
         fs::write(&file.path, &good[..good.len() - 30]).unwrap();
         let error = Reader::open(&file.path).err().unwrap().to_string();
-        assert!(error.contains("it is truncated or is not a snapshot") && error.contains("Re-seed"), "{error}");
+        assert!(error.contains("it is truncated or is not a snapshot"), "{error}");
     }
 
     #[test]

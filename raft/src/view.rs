@@ -10,7 +10,7 @@ use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 
-use coracle_store::{Options, Store, StoreError, WatchIndex, Writer};
+use coracle_store::{EngineKind, Options, Store, StoreError, Writer};
 use serde::{Deserialize, Serialize};
 
 use crate::applied::Applied;
@@ -50,6 +50,9 @@ pub enum ViewError {
     /// The snapshot to rebuild from can't be read.
     #[error("rebuilding the state from the snapshot")]
     Snapshot(#[from] SnapshotError),
+    /// A rebuild would undo acknowledged writes.
+    #[error("the log in {} has lost its last entries", .0.display())]
+    LogBehind(PathBuf),
 }
 
 fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> ViewError {
@@ -84,6 +87,10 @@ pub(crate) struct View {
 }
 
 impl View {
+    fn new(node: &crate::Options, directory: Option<String>) -> View {
+        View { parent: node.data_dir.clone(), boot_id: node.boot_id.clone().unwrap_or_else(boot_id), directory }
+    }
+
     /// The state may be used at the next start: everything was handed to the operating system. Nothing may be written
     /// to it any more.
     pub fn close_cleanly(&self) -> Result<(), ViewError> {
@@ -111,46 +118,80 @@ impl View {
     }
 }
 
-/// Opens the state in `parent`, or rebuilds it as of `snapshot` (empty without one). `boot_id` is the kernel's id of this
-/// boot.
-pub(crate) fn open(
-    parent: &Path,
-    backend: &ViewEngine,
-    watch_index: Option<WatchIndex>,
-    boot_id: String,
+/// Opens the member's state, or rebuilds it as of `snapshot` (empty without one).
+pub(crate) fn open(node: &crate::Options, snapshot: Option<&SnapshotFile>, wal: &Wal) -> Result<Opened, ViewError> {
+    if node.backend == ViewEngine::Memory {
+        return fill(Store::open(store_options(node, ""))?, snapshot, View::new(node, None));
+    }
+    if let Some(opened) = reuse(node, snapshot, wal)? {
+        return Ok(opened);
+    }
+    match rebuild(node, snapshot) {
+        // The disk may have no room for two. Beside an unreadable snapshot, the old one stays as the last copy.
+        Err(ViewError::Store(_) | ViewError::Snapshot(SnapshotError::Store(_))) => {
+            remove_all(&node.data_dir).map_err(io_error("removing the old state in", &node.data_dir))?;
+            rebuild(node, snapshot)
+        }
+        rebuilt => rebuilt,
+    }
+}
+
+fn rebuild(node: &crate::Options, snapshot: Option<&SnapshotFile>) -> Result<Opened, ViewError> {
+    let directory = fresh_name(&node.data_dir)?;
+    let view = View::new(node, Some(directory.clone()));
+    let store = Store::open(store_options(node, &directory)).map_err(ViewError::from);
+    let filled = store.and_then(|store| fill(store, snapshot, view));
+    let opened = filled.inspect_err(|_| drop(fs::remove_dir_all(node.data_dir.join(&directory))))?;
+    opened.view.mark(&directory, false)?;
+    remove_others(&node.data_dir, &directory);
+    Ok(opened)
+}
+
+/// The state as it was left, if it can be trusted.
+pub(crate) fn reuse(
+    node: &crate::Options,
     snapshot: Option<&SnapshotFile>,
     wal: &Wal,
-) -> Result<Opened, ViewError> {
-    let mut view = View { parent: parent.to_path_buf(), boot_id, directory: None };
-    let ViewEngine::Sled { cache_capacity } = *backend else {
-        return fill(Store::open(Options { watch_index, ..Options::memory() })?, snapshot, view);
-    };
-    let options = |directory: &str| Options {
-        backend: coracle_store::EngineKind::Sled { dir: parent.join(directory), cache_capacity },
-        watch_index,
-        ..Options::sled(parent)
-    };
-    if let Some(marker) = read_marker(parent)
-        && (marker.clean || marker.boot_id == view.boot_id)
-    {
-        // A power cut from here on must not find the word "clean".
-        view.mark(&marker.directory, false)?;
-        let reopening = || reopen(options(&marker.directory), snapshot, wal);
-        match catch_unwind(AssertUnwindSafe(reopening)).unwrap_or(Err("reading it panicked")) {
-            Ok((store, writer, applied)) => {
-                remove_others(parent, &marker.directory);
-                view.directory = Some(marker.directory);
-                return Ok(Opened { store, writer, applied, view });
-            }
-            Err(reason) => tracing::info!(reason, "rebuilding the state from snapshot and log"),
-        }
+) -> Result<Option<Opened>, ViewError> {
+    let Some(marker) = read_marker(&node.data_dir) else { return Ok(None) };
+    let view = View::new(node, Some(marker.directory.clone()));
+    if !marker.clean && marker.boot_id != view.boot_id {
+        return Ok(None);
     }
-    let directory = fresh_name(parent)?;
-    view.directory = Some(directory.clone());
-    let opened = fill(Store::open(options(&directory))?, snapshot, view)?;
-    opened.view.mark(&directory, false)?;
-    remove_others(parent, &directory);
-    Ok(opened)
+    // A power cut from here on must not find the word "clean".
+    view.mark(&marker.directory, false)?;
+    let reopening = || reopen(store_options(node, &marker.directory), snapshot);
+    let reason = match catch_unwind(AssertUnwindSafe(reopening)).unwrap_or(Err("reading it panicked")) {
+        Ok((store, writer, applied)) if fits(applied.last, snapshot.and_then(|file| file.applied.last), wal) => {
+            remove_others(&node.data_dir, &marker.directory);
+            return Ok(Some(Opened { store, writer, applied, view }));
+        }
+        // A sole member applies only what its own log has synced. With peers, their logs can be the majority.
+        Ok((store, writer, applied))
+            if marker.clean && applied.last > wal.last() && applied.membership.nodes().count() == 1 =>
+        {
+            drop((store, writer));
+            view.close_cleanly()?;
+            return Err(ViewError::LogBehind(node.data_dir.join("wal")));
+        }
+        Ok(_) => "it does not match the log",
+        Err(reason) => reason,
+    };
+    tracing::info!(reason, "rebuilding the state from snapshot and log");
+    Ok(None)
+}
+
+/// The directory that holds everything that was applied before a clean stop.
+pub(crate) fn cleanly_closed(parent: &Path) -> Option<PathBuf> {
+    read_marker(parent).filter(|marker| marker.clean).map(|marker| parent.join(marker.directory))
+}
+
+fn store_options(node: &crate::Options, directory: &str) -> Options {
+    let backend = match node.backend {
+        ViewEngine::Memory => EngineKind::Memory,
+        ViewEngine::Sled { cache_capacity } => EngineKind::Sled { dir: node.data_dir.join(directory), cache_capacity },
+    };
+    Options { backend, watch_index: node.watch_index, ..Options::memory() }
 }
 
 fn fill(
@@ -168,11 +209,7 @@ fn fill(
 }
 
 /// The state as it was left, or why it can't be used.
-fn reopen(
-    options: Options,
-    snapshot: Option<&SnapshotFile>,
-    wal: &Wal,
-) -> Result<(Store, Writer, Applied), &'static str> {
+fn reopen(options: Options, snapshot: Option<&SnapshotFile>) -> Result<(Store, Writer, Applied), &'static str> {
     let (store, writer) = Store::open(options).map_err(|error| {
         tracing::warn!(%error, "the state directory can't be opened");
         "the state directory can't be opened"
@@ -181,9 +218,6 @@ fn reopen(
     let behind = snapshot.is_some_and(|snapshot| snapshot.applied.last > applied.last);
     if behind {
         return Err("it is behind the snapshot");
-    }
-    if !fits(applied.last, snapshot.and_then(|snapshot| snapshot.applied.last), wal) {
-        return Err("it does not match the log");
     }
     Ok((store, writer, applied))
 }

@@ -23,6 +23,8 @@
 //! | [`field`] | field errors of validation | `apimachinery/pkg/util/validation/field` |
 //! | [`status`] | `metav1.Status`: what a failure looks like outside | `apimachinery/pkg/api/errors` |
 //! | [`schedule`], [`timezone`] | when a CronJob runs | `robfig/cron` |
+//! | [`clock`] | the time for credentials, and whether the system clock can be trusted | |
+//! | [`mirror`] | second copies of small state files | |
 //! | [`metrics`] | counters and the text format of Prometheus | `component-base/metrics` |
 //! | [`client`] | requests, watches and shared caches: one client for all | `client-go` |
 //! | [`quarantine`] | sets aside objects whose processing ends the process | |
@@ -35,6 +37,7 @@
 pub mod address;
 pub mod body;
 pub mod client;
+pub mod clock;
 pub mod conditions;
 pub mod device_claim;
 pub mod duration;
@@ -47,6 +50,7 @@ pub mod instances;
 pub mod json;
 pub mod load_balancer;
 pub mod metrics;
+pub mod mirror;
 pub mod names;
 pub mod ordering;
 pub mod percent;

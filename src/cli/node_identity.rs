@@ -9,6 +9,9 @@ use coracle_node::lock::DataDirLock;
 
 use super::settings::{Faults, domain_name};
 
+/// Names that all copies of a disk image would share, one on each line. They get an ID as with `--with-node-id`.
+pub(super) const SHARED_NAMES: &str = "server/shared-names";
+
 /// How a node is known beside its name and addresses.
 #[derive(Debug, Args)]
 pub struct NodeIdentityArgs {
@@ -30,9 +33,14 @@ pub struct NodeIdentityArgs {
 }
 
 impl NodeIdentityArgs {
+    /// Whether a node that joins under `name` appends an id to it.
+    pub(super) fn wants_id(&self, name: &str, data_dir: &Path) -> bool {
+        self.with_node_id || shared_names(data_dir).iter().any(|shared| shared.eq_ignore_ascii_case(name))
+    }
+
     /// The node's name with its id, if it has one.
     pub(super) fn name(&self, name: String, data_dir: &Path) -> String {
-        match self.with_node_id.then(|| read_id(data_dir)).flatten() {
+        match self.wants_id(&name, data_dir).then(|| read_id(data_dir)).flatten() {
             Some(id) => format!("{name}-{id}"),
             None => name,
         }
@@ -64,6 +72,25 @@ impl NodeIdentityArgs {
     }
 }
 
+fn shared_names(data_dir: &Path) -> Vec<String> {
+    std::fs::read_to_string(data_dir.join(SHARED_NAMES)).unwrap_or_default().lines().map(str::to_owned).collect()
+}
+
+/// Adds the name of this folder's node to [`SHARED_NAMES`]; without a node, the names that its server may have.
+pub(super) fn mark_shared(data_dir: &Path, node: Option<&str>) -> anyhow::Result<()> {
+    let mut own: Vec<String> = node.map(str::to_owned).into_iter().collect();
+    if own.is_empty() {
+        own.extend(coracle_server::cluster::remembered::read(data_dir).into_iter().map(|member| member.name));
+        own.push(super::node::host_name()?);
+    }
+    let (mut names, suffix) =
+        (shared_names(data_dir), read_id(data_dir).map(|id| format!("-{id}")).unwrap_or_default());
+    names.extend(own.iter().map(|name| name.strip_suffix(&suffix).unwrap_or(name).to_owned()));
+    names.sort();
+    names.dedup();
+    Ok(files::write_durably(&data_dir.join(SHARED_NAMES), names.join("\n").as_bytes(), 0o600)?)
+}
+
 fn id_file(data_dir: &Path) -> PathBuf {
     data_dir.join("server/node-id")
 }
@@ -79,6 +106,7 @@ pub(super) fn create_id(data_dir: &Path) -> anyhow::Result<()> {
     if read_id(data_dir).is_none() {
         let id = format!("{:08x}\n", rand::random::<u32>());
         files::write_durably(&id_file(data_dir), id.as_bytes(), 0o600).context("--with-node-id: save the ID")?;
+        coracle_apimachinery::mirror::update(&id_file(data_dir));
     }
     Ok(())
 }

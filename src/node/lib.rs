@@ -3,20 +3,28 @@
 //! # Layout
 //! | module | what it holds |
 //! | --- | --- |
+//! | [`clock`] | persists the last known time, and reports a wrong system clock |
+//! | [`disk`] | the reserve, and recovery from a full or read-only disk |
 //! | [`lock`] | one process for each data folder |
 //! | [`metrics`] | the metrics common to servers and agents |
 //! | [`process`] | resource limits and restart of this process |
 //! | [`programs`] | the embedded shim and the program of the built-in image |
+//! | [`restart`] | whether this process could start again with its current settings |
 //! | [`shutdown`] | whether a signal ends only this process, or the machine or container with it |
+//! | [`state_files`] | repairs the files that identify a node |
 //! | [`supervision`] | reports tasks that failed, and ends the process after a critical one |
 //! | [`upgrade`] | replaces the binary of this machine, and goes back if the new one fails |
 #![forbid(unsafe_code)]
 
+pub mod clock;
+pub mod disk;
 pub mod lock;
 pub mod metrics;
 pub mod process;
 pub mod programs;
+pub mod restart;
 pub mod shutdown;
+pub mod state_files;
 pub mod supervision;
 pub mod upgrade;
 
@@ -27,6 +35,7 @@ use std::sync::Arc;
 use anyhow::Context;
 use coracle_admission::node_restriction::is_forbidden;
 use coracle_agent::Access;
+use coracle_agent::join::holder::Holder;
 use coracle_agent::join::{JoinOptions, Membership};
 use coracle_agent::servers::Pool;
 use coracle_common::findings::Findings;
@@ -77,6 +86,8 @@ pub struct NodeSettings {
     pub max_pods: u32,
     /// How little it may have left before it evicts pods.
     pub eviction: Thresholds,
+    /// How long a pressure condition outlasts its shortage.
+    pub pressure_transition: std::time::Duration,
     /// What pods leave to the system and to this process.
     pub reserves: Reserves,
     /// How long pods get to stop when the machine shuts down.
@@ -135,6 +146,7 @@ impl NodeSettings {
             node_taints: self.taints.clone(),
             max_pods: self.max_pods,
             eviction: self.eviction.clone(),
+            pressure_transition: self.pressure_transition,
             reserves: self.reserves,
             shutdown: self.shutdown,
             resolv_conf: self.resolv_conf.clone(),
@@ -183,11 +195,13 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
     process::use_all_descriptors();
     let lock = lock::DataDirLock::take(&settings.data_dir)?;
     let _report = settings.node.findings.keep_report(&settings.data_dir, true);
+    let _clock = clock::keep(&settings.data_dir, &settings.node.findings);
     let _quarantine = coracle_agent::quarantine::open(&settings.data_dir, &settings.node.findings);
     let shutdown = CancellationToken::new();
     let stop = shutdown.clone();
     let upgrader = Upgrader::open(&settings.data_dir, &settings.node.findings, false);
     let _supervision = supervision::Supervision::start(&settings.data_dir, &settings.node.findings, &upgrader);
+    let _disk = disk::Disk::new(&settings.data_dir, &settings.node, false).watch();
     let (data_dir, interrupted) = (settings.data_dir.clone(), upgrader.clone());
     let signals = coracle_tasks::spawn(Critical::Signals.run(Box::pin(async move {
         tokio::select! {
@@ -214,16 +228,19 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns whether the node has stopped because the cluster's settings changed.
+/// Returns whether the node has stopped and must start again: its name, its holder or the cluster's settings changed.
 async fn run_until(settings: Settings, upgrader: &Upgrader, shutdown: CancellationToken) -> anyhow::Result<bool> {
     let _stop_tasks = shutdown.clone().drop_guard();
     let mut config = settings.node.agent_config(&settings.data_dir);
     config.upgrade = Some(upgrader.endpoint());
     config.ingress.take_if(|_| !settings.node.runs_ingress);
+    let mut holder = Holder::open(&settings.data_dir);
+    let name = holder.name(&config.node_name);
     let options = JoinOptions {
         server: settings.server,
         token: settings.token,
-        node_name: settings.node.name,
+        node_name: name.clone(),
+        findings: config.findings.clone(),
         agent_dir: config.agent_dir(),
         resolv_conf: settings.node.resolv_conf,
     };
@@ -249,14 +266,30 @@ async fn run_until(settings: Settings, upgrader: &Upgrader, shutdown: Cancellati
     let client = pool.client();
     tasks.spawn(Task::ServerPool.observing(&shutdown).run((pool, shutdown.clone()), |(pool, stop)| pool.run(stop)));
     let changed = CancellationToken::new();
-    let arguments = (Arc::new(membership), client.clone(), rotate, changed.clone(), shutdown.clone());
+    let arguments =
+        (Arc::new(membership), client.clone(), rotate, changed.clone(), config.findings.clone(), shutdown.clone());
     let keep = Task::NodeCertificate.observing(&shutdown);
-    tasks.spawn(keep.run(arguments, |(membership, client, rotate, changed, stop)| async move {
+    tasks.spawn(keep.run(arguments, |(membership, client, rotate, changed, findings, stop)| async move {
         if membership.keep(client, rotate, stop.clone()).await {
             tracing::info!("the cluster's settings have changed");
+            stop.run_until_cancelled(restart::wait(&findings)).await;
             changed.cancel();
             stop.cancel();
         }
+    }));
+    let acquired = Box::pin(holder.acquire(&client, &config.node_name, &config.findings));
+    if shutdown.run_until_cancelled(acquired).await.is_none() {
+        return Ok(changed.is_cancelled());
+    }
+    if name != config.node_name {
+        return Ok(true);
+    }
+    let arguments = (holder, client.clone(), name, changed.clone(), shutdown.clone());
+    let watch = Task::NodeCertificate.until(&shutdown).about("holder").may_return();
+    tasks.spawn(watch.run(arguments, |(mut holder, client, name, changed, stop)| async move {
+        holder.displaced(&client, &name).await;
+        changed.cancel();
+        stop.cancel();
     }));
     let link = match settings.node.metrics_address {
         Some(ip) => {
@@ -272,6 +305,8 @@ async fn run_until(settings: Settings, upgrader: &Upgrader, shutdown: Cancellati
     shutdown.cancel();
     tasks.close();
     tasks.wait().await;
+    // The next start may fail for another reason.
+    Holder::open(&settings.data_dir).stop_pods().await;
     outcome?;
     Ok(changed.is_cancelled())
 }

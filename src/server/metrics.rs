@@ -37,6 +37,9 @@ fn answer(api: &ApiServer, node: &Node, uri: &Uri) -> Response<Body> {
             metrics::write(&mut text, &api.registry().snapshot());
             text.append(&api.flow().metrics());
             coracle_storage::metrics::write(&mut text, node);
+            crate::divergence::write_metrics(&mut text, node);
+            coracle_backup::metrics::write(&mut text);
+            coracle_upgrade::metrics::write(&mut text, node);
             process::write(&mut text);
         }
         "controller-manager" => coracle_controller_runtime::metrics::write(&mut text),

@@ -17,7 +17,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 const FINDING: &str = "node-name";
 
 /// Lists the servers of a restored snapshot until the next claim.
-fn restored_path(data_dir: &Path) -> PathBuf {
+pub(crate) fn restored_path(data_dir: &Path) -> PathBuf {
     data_dir.join("server/restored.json")
 }
 

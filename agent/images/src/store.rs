@@ -1,7 +1,7 @@
 //! The images on this node: configurations and unpacked layers by digest, names in one index file.
 //!
 //! ```text
-//! images-store/index.json      names, configurations, layers; replaced by rename
+//! images-store/index.json      names, configurations, layers; replaced by rename, with a second copy
 //!              layers/<hex>/   one unpacked layer each (name: first 32 digits of its diff id)
 //!              layers/folders-<hex>/  folders that inherit their attributes, see `folder_layer`
 //!              downloads/<hex> blobs on their way from a registry, by their digest; continued after a crash
@@ -18,6 +18,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use coracle_apimachinery::mirror;
 use coracle_apimachinery::ordering::Gather;
 use coracle_common::files;
 use coracle_host::tree;
@@ -134,6 +135,8 @@ impl ImageStore {
             extra_registries: Vec::new(),
             _users: users,
         };
+        // Without its index every layer would be deleted, and imported images cannot be pulled again.
+        store.lock_index().map(|_lock| mirror::repair(&folder.join("index.json"), mirror::is_json))?;
         if store.agent.is_some() {
             store.recover()?;
         }
@@ -288,9 +291,7 @@ impl ImageStore {
     /// Changes the index under the lock of all processes; nothing changes when `work` fails.
     pub(crate) fn change<T>(&self, work: impl FnOnce(&mut Index) -> ImageResult<T>) -> ImageResult<T> {
         let mut index = self.index.lock();
-        let lock = open_lock(&self.folder.join("lock"))?;
-        let _lock = Flock::lock(lock, FlockArg::LockExclusive)
-            .map_err(|(_, errno)| failed("lock the image store".to_owned(), errno.into()))?;
+        let _lock = self.lock_index()?;
         self.refresh(&mut index)?;
         let before = serde_json::to_vec(&index.0).unwrap_or_default();
         let mut next = index.0.clone();
@@ -300,9 +301,15 @@ impl ImageStore {
             let path = self.folder.join("index.json");
             files::write_durably(&path, &after, 0o600)
                 .map_err(|source| failed("write the image index".to_owned(), source))?;
+            mirror::update(&path);
             *index = (next, stamp(&path));
         }
         Ok(result)
+    }
+
+    fn lock_index(&self) -> ImageResult<Flock<File>> {
+        Flock::lock(open_lock(&self.folder.join("lock"))?, FlockArg::LockExclusive)
+            .map_err(|(_, errno)| failed("lock the image store".to_owned(), errno.into()))
     }
 
     fn refresh(&self, index: &mut (Index, (u64, i64))) -> ImageResult<()> {

@@ -6,12 +6,14 @@
 //! | [`segment`] | segment files, the spare one, directory syncs |
 //! | [`index`] | where entries lie, the vote and the bounds, in memory |
 //! | [`recover`] | reading it all at start: torn tail cut, damage refused |
+//! | [`newest`] | the number of the last segment, which reveals its loss |
 //! | [`writer`] | the log thread |
 //! | [`spare`] | zero-filling ahead, in the background |
 //!
 //! The log knows entries as opaque bytes; what is in them is the business of [`crate::entry`].
 
 mod index;
+mod newest;
 mod record;
 mod recover;
 mod segment;
@@ -107,6 +109,7 @@ impl Wal {
                 (Closed { segment: Arc::new(segment), last_entry: None }, segment::BODY)
             }
         };
+        newest::record(dir, active.segment.sequence);
         let filled = active.segment.file.metadata().map_err(WalError::io("reading", &active.segment.path))?.len();
         let spares = Arc::new(Preallocator::new(dir.to_path_buf(), options.segment_size));
         let index = Arc::new(Mutex::new(index));

@@ -26,9 +26,7 @@ pub enum WalError {
     /// Something that had been synced is no longer readable. Starting would silently lose acknowledged writes.
     #[error(
         "the log is damaged: {} at byte {offset}: {what}. Acknowledged writes could be lost if the server continued, \
-         so it does not start. Keep a copy of the data directory; then re-seed this server: if there are other \
-         servers, remove its data directory and let it join again; otherwise restore the newest saved snapshot into \
-         a fresh data directory",
+         so it does not start. Restore a snapshot, or re-seed this server from a majority of the others",
         path.display()
     )]
     Damaged {
@@ -102,6 +100,10 @@ pub(crate) fn recover(dir: &Path) -> Result<Recovered, WalError> {
         let last = at + 1 == sequences.len();
         read_segment(Arc::new(segment), last, &mut found)?;
     }
+    if let Some(newest) = super::newest::read(dir).filter(|newest| Some(newest) > sequences.last()) {
+        let what = "this segment is missing".to_owned();
+        return Err(WalError::Damaged { path: segment::path_of(dir, newest), offset: 0, what });
+    }
     if let Err(misfit) = found.index.finish()
         && let Some(first) = found.segments.first()
     {
@@ -149,6 +151,9 @@ fn read_segment(segment: Arc<Segment>, last: bool, found: &mut Recovered) -> Res
             let what = "an unreadable record, although the log continues in the next segment";
             return Err(damaged(&segment, u64::from(offset), what.to_owned()));
         }
+        if window.is_truncated_at(offset)? {
+            return Err(damaged(&segment, u64::from(offset), "the file is truncated".to_owned()));
+        }
         cut_tail(&segment, &mut window, offset)?;
     }
     found.segments.push(Closed { segment, last_entry });
@@ -191,6 +196,8 @@ struct Window<'a> {
     bytes: Vec<u8>,
 }
 
+/// The smallest unit that a disk writes atomically.
+const SECTOR: u32 = 512;
 /// Bytes read at once.
 const CHUNK: usize = 1 << 20;
 /// Zeros are skipped in pieces of this size; comparing slices is quick even without optimisation.
@@ -208,7 +215,7 @@ impl<'a> Window<'a> {
         let length = length.min((self.end - offset.min(self.end)) as usize);
         let covered = offset >= self.start && (offset - self.start) as usize + length <= self.bytes.len();
         if !covered {
-            let size = length.max(CHUNK).min((self.end - offset) as usize);
+            let size = length.max(CHUNK).min(self.end.saturating_sub(offset) as usize);
             self.bytes.resize(size, 0);
             self.start = offset;
             let read = self.segment.file.read_exact_at(&mut self.bytes, u64::from(offset));
@@ -223,6 +230,16 @@ impl<'a> Window<'a> {
         let salt = self.segment.salt;
         let Some(length) = record::claimed_length(self.bytes(offset, HEADER)?, salt) else { return Ok(None) };
         Ok(record::decode(self.bytes(offset, HEADER + length)?, salt))
+    }
+
+    /// Whether the file ends inside the record at `offset`. No crash causes that: room for a record and one more header is
+    /// synced before it is written.
+    fn is_truncated_at(&mut self, offset: u32) -> Result<bool, WalError> {
+        let salt = self.segment.salt;
+        // A write that tore between the length and the salt leaves the length of the file's earlier life.
+        let claimed = record::claimed_length(self.bytes(offset, HEADER)?, salt);
+        let length = claimed.filter(|_| !(offset + 8).is_multiple_of(SECTOR)).unwrap_or(0);
+        Ok(self.end != BODY && u64::from(offset) + (HEADER + length) as u64 > u64::from(self.end))
     }
 
     /// The first multiple of 8 from `offset` on at which something else than zeros begins.

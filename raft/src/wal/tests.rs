@@ -206,6 +206,7 @@ fn a_crash_between_two_segments_is_no_damage() {
     append(&wal, 1, 0..1000);
     drop(wal);
     // As if the second segment had not been made yet when the first was full.
+    super::newest::record(dir.path(), 1);
     for sequence in segment::list(dir.path()).unwrap() {
         if sequence > 1 {
             std::fs::remove_file(segment::path_of(dir.path(), sequence)).unwrap();

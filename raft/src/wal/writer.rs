@@ -244,6 +244,7 @@ impl LogThread {
         self.append_buffer()?;
         let sequence = self.active.segment.sequence + 1;
         let next = Segment::create(&self.dir, sequence, self.segment_size, self.carried, 0)?;
+        super::newest::record(&self.dir, sequence);
         let next = Closed { segment: Arc::new(next), last_entry: None };
         self.closed.push_back(std::mem::replace(&mut self.active, next));
         self.tail = BODY;

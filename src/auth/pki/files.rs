@@ -13,6 +13,8 @@ use std::time::{Duration, SystemTime};
 
 /// A kubeconfig is written anew when its certificate ends within this time.
 const RENEW_BEFORE: Duration = Duration::from_secs(120 * 24 * 60 * 60);
+/// It is also written anew when it was issued by a clock that was further ahead than this.
+const MAX_SKEW: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
 fn failed(path: &Path) -> impl FnOnce(std::io::Error) -> PkiError + '_ {
     move |source| PkiError::File { path: path.to_owned(), source }
@@ -245,11 +247,13 @@ fn good_for_months(text: &str, keys: &ClusterKeys, now: SystemTime) -> Option<bo
     }
     let leaf = rustls_pki_types::CertificateDer::from_pem_slice(chain.as_bytes()).ok()?;
     let (from, until) = super::authority::validity(&leaf)?;
-    Some(from <= now && until > now + RENEW_BEFORE)
+    let is_from_future = from > now || until > now + super::authority::LEAF_LIFETIME + MAX_SKEW;
+    Some(!is_from_future && until > now + RENEW_BEFORE)
 }
 
 fn still_serves(text: &str, keys: &ClusterKeys, server_url: &str, now: SystemTime) -> bool {
     field(text, "server") == Some(server_url)
+        && decoded(text, "client-key-data").is_some_and(|key| key.trim_end().ends_with("END PRIVATE KEY-----"))
         && decoded(text, "certificate-authority-data").as_deref() == Some(&*bundle(&keys.server_roots()))
         && good_for_months(text, keys, now) == Some(true)
 }

@@ -84,12 +84,6 @@ impl ClientCertificate {
         self.validity.1.duration_since(now + life / 3).unwrap_or_default()
     }
 
-    /// Whether it has ended.
-    #[must_use]
-    pub fn is_over(&self, now: SystemTime) -> bool {
-        now >= self.validity.1
-    }
-
     /// From PEM of certificates and key; must name `node_name`.
     fn parse(pem: &[u8], node_name: &str) -> Option<ClientCertificate> {
         let chain: Vec<_> = CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>().ok()?;
@@ -131,7 +125,8 @@ impl Credentials {
 
     fn write(&self, name: &str, bytes: &[u8], mode: u32) -> Result<(), CredentialsError> {
         let path = self.path(name);
-        write_durably(&path, bytes, mode).map_err(|source| CredentialsError::File { path, source })
+        let written = write_durably(&path, bytes, mode).map(|()| coracle_apimachinery::mirror::update(&path));
+        written.map_err(|source| CredentialsError::File { path, source })
     }
 
     fn read(&self, name: &str) -> Result<Option<Vec<u8>>, CredentialsError> {
@@ -266,7 +261,6 @@ mod tests {
         let due = found.due_in(now).as_secs();
         assert!((1990..=2000).contains(&due), "{due}");
         assert!(found.due_in(now + Duration::from_secs(2100)).is_zero());
-        assert!(!found.is_over(now) && found.is_over(now + Duration::from_secs(3001)));
         assert!(kept.certificate("n2").unwrap().is_none(), "a renamed node needs another");
         let other = FreshKey::make("n1").unwrap();
         assert!(matches!(kept.keep_certificate(&other, &pem, "n1"), Err(CredentialsError::Foreign)));

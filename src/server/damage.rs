@@ -1,0 +1,146 @@
+//! A store that has lost data. If the other servers have a majority, this one keeps its files aside and joins them as a new member.
+//! Otherwise it does not start, since only the administrator can decide which state the cluster continues with.
+
+use std::io;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use coracle_apimachinery::body::Body;
+use coracle_apimachinery::error_chain::explain;
+use coracle_apimachinery::status::Status;
+use coracle_auth::pki::record;
+use coracle_kubelet::node::address::ServerAddress;
+use coracle_raft::aside::Reason;
+use coracle_raft::id_text::from_text;
+use coracle_raft::{LostIdentity, Node, StartError};
+use http::{Request, Response, StatusCode};
+use http_body_util::Full;
+use tokio::sync::watch;
+
+use crate::Settings;
+use crate::cluster::{Cluster, Member, remembered};
+use crate::keys::Keyring;
+use crate::peers::Peers;
+
+/// Succeeds if the caller may give up its state.
+pub(crate) const PEER_PATH: &str = "/coracle/v1/peer/reseed";
+/// After a power cut the others are starting too. Waiting for longer would hold the lock that a restore needs.
+const MAJORITY_TIMEOUT: Duration = Duration::from_secs(15);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// [`crate::open::open`], repeated once if the other servers can replace a damaged store.
+pub(crate) async fn open(
+    settings: &mut Settings,
+    own: ServerAddress,
+    clock: &watch::Sender<Option<String>>,
+) -> anyhow::Result<Cluster> {
+    let error = match Box::pin(crate::open::open(settings, own.clone(), clock)).await {
+        Ok(opened) => return Ok(opened),
+        Err(error) => error,
+    };
+    let Some(what) = damage(&error) else { return Err(error) };
+    let (db, members) = (settings.db(), remembered::read(&settings.data_dir));
+    if members.len() < 2 || !others_have_majority(settings, &members).await {
+        bail!("{what}. {}", remedy(settings, members.len() > 1).await);
+    }
+    let kept = coracle_tasks::spawn_blocking(move || coracle_raft::set_aside(&db, Reason::Damaged)).await?;
+    let kept = kept.with_context(|| format!("{what}; setting the store aside failed"))?.unwrap_or_default();
+    tracing::error!(cause = what, kept = %kept.display(), "the store is damaged; copying it from the other servers");
+    Box::pin(crate::open::open(settings, own, clock)).await
+}
+
+fn damage(error: &anyhow::Error) -> Option<String> {
+    error.chain().find_map(|cause| match cause.downcast_ref::<StartError>() {
+        Some(error) => error.damage(),
+        None => cause.downcast_ref::<io::Error>()?.get_ref()?.downcast_ref::<LostIdentity>().map(ToString::to_string),
+    })
+}
+
+async fn others_have_majority(settings: &Settings, members: &[Member]) -> bool {
+    let by_name = || from_text(&members.iter().find(|member| member.name == settings.node.name)?.id);
+    let id = coracle_raft::member_id(&settings.db()).ok().or_else(by_name);
+    let (Some(id), Ok(Some(keys))) = (id, Keyring::cached(&settings.data_dir)) else { return false };
+    let peers = Peers::new(id);
+    if peers.set_keys(Arc::new(keys)).is_err() {
+        return false;
+    }
+    let confirmed = async {
+        loop {
+            for member in members.iter().filter(|member| from_text(&member.id) != Some(id)) {
+                match confirm(&peers, member).await {
+                    Ok(()) => return,
+                    Err(error) => tracing::debug!(server = member.name, %error, "no majority was confirmed"),
+                }
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    };
+    tokio::time::timeout(MAJORITY_TIMEOUT, Box::pin(confirmed)).await.is_ok()
+}
+
+async fn confirm(peers: &Peers, member: &Member) -> anyhow::Result<()> {
+    let request = Request::get(PEER_PATH).header("host", "kubernetes").body(Full::default())?;
+    let status = peers.request_any(member.address.parse::<SocketAddr>()?, request).await?.status();
+    anyhow::ensure!(status == StatusCode::OK, "{status}");
+    Ok(())
+}
+
+/// Serves [`PEER_PATH`]. The caller's store is not running, so a linearizable read proves that a majority without it has every
+/// acknowledged write.
+pub(crate) async fn respond(cluster: &Cluster, caller: u64) -> Result<Response<Body>, Status> {
+    cluster.node.read_barrier().await.map_err(|error| Status::unavailable(error.to_string()))?;
+    if cluster.is_removed(caller)? {
+        return Err(Status::new(StatusCode::FORBIDDEN, "Forbidden", "this server was removed from the cluster"));
+    }
+    Ok(Response::new(Body::empty()))
+}
+
+async fn remedy(settings: &Settings, has_peers: bool) -> String {
+    let (db, dir) = (settings.db(), settings.data_dir.display());
+    let salvaged = match coracle_tasks::spawn_blocking(move || coracle_raft::salvage(&db)).await {
+        Ok(Err(error)) => {
+            tracing::warn!(error = explain(&error), "failed to save the state of the last stop");
+            None
+        }
+        other => other.ok().and_then(Result::ok).flatten(),
+    };
+    let restore = match salvaged {
+        Some(file) => format!(
+            "restore the state of this server's last stop: `coracle snapshot restore {} --data-dir {dir}`",
+            file.display()
+        ),
+        None => format!(
+            "restore a snapshot that `coracle snapshot ls` lists: `coracle snapshot restore FILE --data-dir {dir}`"
+        ),
+    };
+    if !has_peers {
+        return format!("Starting could lose acknowledged writes; {restore}");
+    }
+    format!(
+        "No other server confirms a majority that accepts this one. Start them, or run `coracle server \
+         --cluster-reset` on one if too few are left; this server then re-seeds itself at its next start. If all are \
+         lost, {restore}"
+    )
+}
+
+/// Whether the directory had a cluster's state, so that it must not found a new cluster.
+pub(crate) fn had_state(data_dir: &Path) -> bool {
+    record::has_copy(data_dir) || crate::own_name::restored_path(data_dir).exists()
+}
+
+/// Refuses an empty store that no other server will fill.
+pub(crate) fn check_not_emptied(settings: &Settings, node: &Node, has_keys: bool) -> anyhow::Result<()> {
+    let has_peers = || remembered::read(&settings.data_dir).iter().any(|member| member.name != settings.node.name);
+    let is_empty = node.store().revision() == 0 && node.members().is_empty();
+    if is_empty && had_state(&settings.data_dir) && !(has_keys && (settings.server.is_some() || has_peers())) {
+        let dir = settings.data_dir.display();
+        bail!(
+            "this server had a cluster, but {dir}/server/db/snapshot and {dir}/server/db/wal hold no data: restore a \
+             snapshot with `coracle snapshot restore FILE --data-dir {dir}`, or move {dir}/server away to start anew"
+        );
+    }
+    Ok(())
+}
