@@ -31,15 +31,17 @@ use coracle_kubelet::server::{IngressMetrics, NodeService};
 use coracle_kubelet::shutdown::Turn;
 use coracle_kubelet::worker;
 use coracle_network::announce::Announcer;
+use coracle_network::autonomy::Slices;
 use coracle_network::{Network, NetworkConfig, Parts, PodNetwork};
 use coracle_runtime::{Embedded, PodSandboxFilter, PodSandboxState, Runtime, RuntimeOptions};
 use coracle_tasks::{Supervisor, Task};
 use coracle_volumes::VolumeHost;
 use parking_lot::RwLock;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::autonomy::{Autonomy, SLOW_REQUEST};
 use crate::cri::{External, NodeRuntime};
 use crate::servers::{Servers, learn, tunnels};
 use crate::startup::Startup;
@@ -90,7 +92,8 @@ pub struct Access {
 /// Only what cannot heal by itself: an unusable data directory or configuration.
 pub async fn run(mut config: AgentConfig, access: Access, shutdown: CancellationToken) -> Result<(), AgentError> {
     let Access { client, link, servers, keys } = access;
-    let client = client.with_metrics(&coracle_kubelet::metrics::API_REQUESTS);
+    let doubt = Arc::new(Notify::new());
+    let client = client.with_metrics(&coracle_kubelet::metrics::API_REQUESTS).with_doubts(SLOW_REQUEST, doubt.clone());
     let agent_dir = config.agent_dir();
     crate::reset_umask();
     // Secrets of pods lie below, and files of images with any owner and mode.
@@ -190,8 +193,9 @@ pub async fn run(mut config: AgentConfig, access: Access, shutdown: Cancellation
     tasks.spawn(node.task(Task::NodeStatus).run((node.clone(), machine), |(node, machine)| {
         NodeSync::new(node.context, machine, node.addresses.changes()).run(node.stop)
     }));
-    let announcer = Announcer::start(addresses.changes(), shutdown.clone());
-    let ingress = start_ingress(&context, &instance, &network, &tasks, &shutdown);
+    let announcer = Announcer::start(addresses.changes(), Some(agent_dir.join("announced.json")), shutdown.clone());
+    let endpoints = node.start_autonomy(&tasks, announcer.clone(), doubt);
+    let ingress = start_ingress(&context, &instance, &network, endpoints, &tasks, &shutdown);
     let service = NodeService::new(context.clone(), statuses.clone(), usage, announcer, ingress);
     if let Some(link) = link {
         let state = (link, service.clone(), shutdown.clone());
@@ -266,6 +270,19 @@ impl Node {
         );
     }
 
+    /// Returns the endpoints for the ingress proxy.
+    fn start_autonomy(
+        &self,
+        tasks: &TaskTracker,
+        announcer: Announcer,
+        doubt: Arc<Notify>,
+    ) -> watch::Sender<Option<Slices>> {
+        let (Node { context, statuses, network, .. }, endpoints) = (self.clone(), watch::Sender::default());
+        let autonomy = Autonomy { context, statuses, network, announcer, doubt, endpoints: endpoints.clone() };
+        tasks.spawn(Task::Autonomy.until(&self.stop).run(autonomy, Autonomy::run));
+        endpoints
+    }
+
     fn start_plugins(&self, tasks: &TaskTracker) {
         tasks.spawn(self.task(Task::Cni).may_return().run(self.clone(), |Node { network, context, stop, .. }| {
             // Each pod's worker finds out whether its sandbox is outdated.
@@ -316,10 +333,14 @@ fn start_ingress(
     context: &Context,
     instance: &coracle_common::instance::Instance,
     network: &Network,
+    local_endpoints: watch::Sender<Option<Slices>>,
     tasks: &TaskTracker,
     shutdown: &CancellationToken,
 ) -> IngressMetrics {
     let (config, metrics, halt) = (&context.config, supervisor::Metrics::default(), CancellationToken::new());
+    let pods_dir = context.volumes.pods_dir.clone();
+    let cached_pods =
+        move || coracle_kubelet::setup::files::load_durable(&pods_dir).iter().flat_map(serde_json::to_value).collect();
     let proxy = supervisor::Config {
         settings: config.ingress.clone(),
         instance: instance.clone(),
@@ -331,6 +352,10 @@ fn start_ingress(
         findings: config.findings.clone(),
         client: context.api.clone(),
         network: network.clone(),
+        contact: config.contact.clone(),
+        local_endpoints,
+        cached_pods: Arc::new(cached_pods),
+        seal: config.seal.clone(),
         metrics: metrics.clone(),
         halt: halt.clone(),
     };

@@ -9,6 +9,7 @@ use coracle_admission::node_restriction::is_forbidden;
 use coracle_agent::Access;
 use coracle_agent::servers::{Dialer, NodeIdentity, ServerList, Servers};
 use coracle_apimachinery::client::{Client, PatchKind};
+use coracle_apimachinery::clock;
 use coracle_apimachinery::ordering::Gather;
 use coracle_apiserver::ApiServer;
 use coracle_auth::Identity;
@@ -27,6 +28,7 @@ use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use super::Settings;
+use crate::cluster::Cluster;
 use crate::security::Security;
 
 /// A certificate for tunnels is replaced this often; it lives a year.
@@ -39,17 +41,18 @@ const ROLE: &str = "node-role.kubernetes.io/control-plane";
 /// How often the label is checked until it is there, and from then on: a node may be registered anew.
 const LABEL: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(60));
 
-/// Runs the agent of the server at `own`.
+/// Runs the agent of this server.
 pub async fn run(
     api: &ApiServer,
     security: &Security,
     settings: &Settings,
-    own: &ServerAddress,
+    cluster: &Cluster,
     shutdown: &CancellationToken,
 ) {
+    let own = &cluster.address;
     let config = AgentConfig {
         node_addresses: Some(own.machine.clone()),
-        secrets_in_memory: true,
+        seal: Some(crate::encryption::node_cache::seal(cluster)),
         cluster_cidr: settings.cluster_cidr.clone(),
         service_cidr: settings.service_cidr.clone(),
         cluster_dns: settings.cluster_dns.clone(),
@@ -57,6 +60,7 @@ pub async fn run(
         cluster_domain: settings.cluster_domain.clone(),
         ..settings.node.agent_config(&settings.data_dir)
     };
+    coracle_agent::join::holder::Holder::open(&settings.data_dir).confirm(&settings.node.name);
     let client = coracle_apiserver::client(api, Identity::node(&settings.node.name));
     let (link, listener) = coracle_common::link::node_link();
     let kubelet = Component::Kubelet { node: settings.node.name.clone(), link: link.clone(), reports_process: false };
@@ -128,7 +132,7 @@ fn other_servers(
     let resolver = Resolver::new(config.resolv_conf.clone());
     let dialer = Dialer::new(&roots(&now), identity, resolver).context("trust the cluster's CA")?;
     generation.follow(now.generation);
-    let state = (dialer.clone(), keys.clone(), generation.clone(), config.node_name.clone(), Some(SystemTime::now()));
+    let state = (dialer.clone(), keys.clone(), generation.clone(), config.node_name.clone(), Some(clock::now()));
     coracle_tasks::spawn(Task::NodeCertificate.until(shutdown).run_with(
         state,
         |(dialer, keys, generation, node, issued)| {
@@ -146,7 +150,7 @@ fn issue(identity: &NodeIdentity, keys: &ClusterKeys, node_name: &str) -> anyhow
         LeafRequest { common_name: &user, organization: Some("system:nodes"), names: &[], usage: Usage::Client };
     let leaf = keys
         .client_ca
-        .issue_marked(&request, keys.revocations.marker(&user), SystemTime::now())
+        .issue_own(&request, keys.revocations.marker(&user), clock::now())
         .context("issue the node's certificate")?;
     let chain = [vec![leaf.certificate.clone()], keys.client_intermediates()].concat();
     identity.set(chain, &leaf.key_der()).context("use the node's certificate")
@@ -164,24 +168,25 @@ async fn renew(
     node_name: String,
     issued: Option<SystemTime>,
 ) {
-    let mut changes = keys.changes();
+    let (mut changes, mut steps) = (keys.changes(), clock::steps());
     // After a restart the age of the certificate is unknown, so the first check replaces it.
     let (mut issued, mut authorities) = (issued.unwrap_or(SystemTime::UNIX_EPOCH), keys.current().authorities_id());
     loop {
         tokio::select! {
             () = tokio::time::sleep(CHECK_INTERVAL) => {}
+            () = steps.next() => issued = SystemTime::UNIX_EPOCH,
             changed = changes.changed() => if changed.is_err() { return },
         }
         let now = changes.borrow_and_update().clone();
         // A clock that went back makes the age unknown.
-        let young = SystemTime::now().duration_since(issued).is_ok_and(|age| age < RENEWAL_INTERVAL);
+        let young = clock::now().duration_since(issued).is_ok_and(|age| age < RENEWAL_INTERVAL);
         if young && authorities == now.authorities_id() {
             continue;
         }
         let renewed = dialer.trust(&roots(&now)).context("trust the cluster's CA");
         match renewed.and_then(|()| issue(dialer.identity(), &now, &node_name)) {
             Ok(()) => {
-                (issued, authorities) = (SystemTime::now(), now.authorities_id());
+                (issued, authorities) = (clock::now(), now.authorities_id());
                 generation.follow(now.generation);
             }
             Err(error) => tracing::warn!(error = format!("{error:#}"), "failed to renew the node certificate"),

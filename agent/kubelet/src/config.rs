@@ -2,9 +2,12 @@
 
 use std::net::IpAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use coracle_common::findings::Findings;
 use coracle_common::overlay::OverlayBackend;
+use coracle_host::contact::Contact;
+use coracle_host::secret_file::Seal;
 use coracle_images::ImageOptions;
 use coracle_volumes::VolumeOptions;
 use ipnet::IpNet;
@@ -92,8 +95,10 @@ pub struct AgentConfig {
     pub selinux: bool,
     /// What pods may set beside the safe sysctls (`--allowed-unsafe-sysctls`).
     pub allowed_unsafe_sysctls: Vec<SysctlPattern>,
-    /// Copies of the Secrets of pods stay off the disk. After a reboot such pods then wait for the API.
-    pub secrets_in_memory: bool,
+    /// On a server, encrypts the Secrets that the node caches on disk.
+    pub seal: Option<Arc<dyn Seal>>,
+    /// Whether the node is alone.
+    pub contact: Contact,
     /// The shim's program; the agent runs it from memory.
     pub shim: &'static [u8],
     /// Program of the built-in image `coracle.local/hello`.
@@ -110,6 +115,8 @@ pub struct AgentConfig {
     pub max_pods: u32,
     /// How little the node may have left before it evicts pods (`--eviction-hard`).
     pub eviction: Thresholds,
+    /// How long a pressure condition outlasts its shortage.
+    pub pressure_transition: std::time::Duration,
     /// What pods leave to the system and to this process.
     pub reserves: Reserves,
     /// How long pods get to stop when the machine shuts down.
@@ -144,7 +151,8 @@ impl AgentConfig {
             storage_dir: self.storage_dir.clone().unwrap_or_else(|| self.data_dir.join("storage")),
             kubelet_root: self.kubelet_root_dir(),
             resolv_conf: self.resolv_conf.clone(),
-            secrets_in_memory: self.secrets_in_memory,
+            seal: self.seal.clone(),
+            contact: self.contact.clone(),
         }
     }
 
@@ -174,7 +182,8 @@ impl AgentConfig {
             seccomp_default: true,
             selinux: false,
             allowed_unsafe_sysctls: Vec::new(),
-            secrets_in_memory: false,
+            seal: None,
+            contact: Contact::default(),
             shim: &[],
             hello: &[],
             storage_dir: None,
@@ -182,6 +191,7 @@ impl AgentConfig {
             has_metrics_port: false,
             logs: LogOptions::default(),
             max_pods: 110,
+            pressure_transition: crate::eviction::signals::TRANSITION_PERIOD,
             eviction: Thresholds::default(),
             reserves: Reserves::default(),
             shutdown: GracePeriods::default(),

@@ -42,7 +42,7 @@ fn fact(name: &'static str, result: Result<(), String>, remedy: &'static str, op
 
 fn probe() -> Vec<Fact> {
     let rules = |family, address: &str| rules(family, address).map_err(|error| explain(&error));
-    let persistent = owned_tables().map_err(|error| explain(&error));
+    let owned = owned_tables().map_err(|error| explain(&error));
     vec![
         veth_fact(),
         fact(
@@ -77,9 +77,8 @@ fn probe() -> Vec<Fact> {
         ),
         fact(
             "nftables tables protected from flushing",
-            persistent,
-            "Linux 6.9 or newer; on older kernels, rules flushed by other programs are missing for a few milliseconds \
-             until the proxy restores them",
+            owned,
+            "Linux 5.12 or newer; on older kernels, a flush by another program suspends NetworkPolicies for a few milliseconds",
             true,
         ),
         fact(
@@ -153,8 +152,7 @@ fn rules(family: Family, address: &str) -> Result<(), NetlinkError> {
 
 fn owned_tables() -> Result<(), NetlinkError> {
     let mut kernel = Kernel::open("coracle-probe-owned".into(), vec![settings(Family::Ip, "192.0.2.1")])?;
-    kernel.rebuild(&Diff::default())?;
-    if kernel.is_owner() { Ok(()) } else { Err(NetlinkError::Answer("persistent owned tables")) }
+    kernel.guard()
 }
 
 fn conntrack() -> Result<(), NetlinkError> {

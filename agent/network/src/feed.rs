@@ -7,7 +7,7 @@ use coracle_tasks::Task;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::recall::{Collection, Recorder};
+use super::recall::{Collection, Input, Recorder};
 
 /// Gets every event; must not block.
 pub(crate) type Follower = Box<dyn Fn(Event) + Send + Sync>;
@@ -70,8 +70,9 @@ impl Feed {
                             },
                             event = watcher.next() => event,
                         };
+                        // First, so that a follower that reads the recorder finds the event there.
+                        feed.recorder.send(Input::Event(feed.index, event.clone()));
                         notify(&event);
-                        feed.recorder.send((feed.index, event));
                     }
                 }
             })
@@ -96,7 +97,7 @@ mod tests {
         let recorded = CancellationToken::new();
         let (recorder, _) = recall(root.path(), &[NODES], recorded.clone().drop_guard()).unwrap();
         for event in [Event::Restarted, Event::Applied(object), Event::Synced] {
-            recorder.send((0, event));
+            recorder.send(Input::Event(0, event));
         }
         drop(recorder);
         recorded.cancelled().await;

@@ -1,7 +1,9 @@
 //! Addresses of this node's pods, and what is known of each attachment, on disk.
 //!
-//! One file per pod in `DATA/agent/ipam/`, written by rename. No fsync: what is lost in a power cut belongs to pods that
-//! the power cut ended.
+//! One file per pod in `DATA/agent/ipam/`, written by rename.
+//!
+//! The file of a detached pod moves to the pod's folder, so that its next sandbox gets the same addresses. Without a server, other
+//! nodes could not learn of new ones.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -18,6 +20,9 @@ use super::{HostPort, NetworkError};
 const RESERVED: u128 = 2;
 /// How many released addresses are remembered.
 const RELEASED_MAX: usize = 1024;
+/// The folders of pods, beside ours, and the file in each that holds the last attachment.
+const PODS: &str = "pods";
+const FORMER: &str = "attachment.json";
 const RANGES: &str = "ranges";
 /// Ending of a file that is being written. One that is found was written when an agent died.
 const HALF: &str = "tmp";
@@ -89,6 +94,9 @@ impl Ipam {
                 }
             }
         }
+        for pod in std::fs::read_dir(directory.with_file_name(PODS)).into_iter().flatten().flatten() {
+            ipam.released.extend(former_addresses(&pod.path().join(FORMER)));
+        }
         Ok(ipam)
     }
 
@@ -115,6 +123,24 @@ impl Ipam {
     /// One attached pod.
     pub fn get(&self, uid: &str) -> Option<&Attachment> {
         self.attachments.get(uid)
+    }
+
+    /// The addresses that a pod has; else those that it had, if they are still free; else new ones.
+    pub fn addresses_for(&mut self, uid: &str) -> Result<Vec<IpAddr>, NetworkError> {
+        if let Some(known) = self.get(uid) {
+            return Ok(known.ips.clone());
+        }
+        let former = former_addresses(&self.former_path(uid));
+        let is_free = |(ip, range): (&IpAddr, &IpNet)| {
+            range.contains(ip) && !self.attachments().any(|other| other.ips.contains(ip))
+        };
+        let fits =
+            !former.is_empty() && former.len() == self.ranges.len() && former.iter().zip(&self.ranges).all(is_free);
+        if fits { Ok(former) } else { self.allocate() }
+    }
+
+    fn former_path(&self, uid: &str) -> PathBuf {
+        self.directory.with_file_name(PODS).join(uid).join(FORMER)
     }
 
     /// One free address of each range.
@@ -147,7 +173,7 @@ impl Ipam {
     /// Forgets an attachment; its addresses are free again.
     pub fn remove(&mut self, uid: &str) -> Result<Option<Attachment>, NetworkError> {
         let path = self.directory.join(uid);
-        match std::fs::remove_file(&path) {
+        match std::fs::rename(&path, self.former_path(uid)).or_else(|_| std::fs::remove_file(&path)) {
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(source) => return Err(NetworkError::Storage { step: "remove", path, source }),
@@ -177,6 +203,12 @@ pub(crate) fn stored_ranges(directory: &Path) -> Vec<IpNet> {
     parse_ranges(&std::fs::read(directory.join(RANGES)).unwrap_or_default())
 }
 
+fn former_addresses(path: &Path) -> Vec<IpAddr> {
+    serde_json::from_slice::<Attachment>(&std::fs::read(path).unwrap_or_default())
+        .map(|former| former.ips)
+        .unwrap_or_default()
+}
+
 fn parse_ranges(bytes: &[u8]) -> Vec<IpNet> {
     let texts: Vec<String> = serde_json::from_slice(bytes).unwrap_or_default();
     texts.iter().filter_map(|text| text.parse().ok()).collect()
@@ -186,7 +218,7 @@ fn parse_ranges(bytes: &[u8]) -> Vec<IpNet> {
 pub fn write_by_rename(path: &Path, value: &impl Serialize) -> io::Result<()> {
     let temporary = path.with_extension(HALF);
     std::fs::write(&temporary, serde_json::to_vec(value).map_err(io::Error::other)?)?;
-    std::fs::rename(&temporary, path)
+    std::fs::rename(&temporary, path).inspect(|()| coracle_host::writeback::schedule(path))
 }
 
 /// The first free address at or after the cursor (a count from the range's begin), and the cursor behind it.
@@ -272,6 +304,27 @@ mod tests {
         assert_eq!(ipam.get("a").unwrap().ips, ips);
         assert_eq!(ipam.ranges().len(), 2);
         assert!(!path.join("torn").exists() && !path.join("a.tmp").exists());
+    }
+
+    #[test]
+    fn a_pod_gets_its_former_address_unless_the_range_has_run_out_meanwhile() {
+        let dir = tempfile::tempdir().unwrap();
+        let attach = |ipam: &mut Ipam, uid: &str| {
+            std::fs::create_dir_all(dir.path().join(PODS).join(uid)).unwrap();
+            let ips = ipam.addresses_for(uid).unwrap();
+            ipam.insert(attachment(uid, &ips)).unwrap();
+            ips
+        };
+        let mut ipam = Ipam::load(dir.path().join("ipam")).unwrap();
+        ipam.set_ranges(&["10.42.0.0/29".parse().unwrap()]).unwrap();
+        let [a, b] = ["a", "b"].map(|uid| attach(&mut ipam, uid));
+        ipam.remove("a").unwrap();
+        ipam.remove("b").unwrap();
+        let mut ipam = Ipam::load(dir.path().join("ipam")).unwrap();
+        let [c, again, _, _, last] = ["c", "b", "d", "e", "f"].map(|uid| attach(&mut ipam, uid));
+        assert_eq!((again, last), (b, a));
+        ipam.remove("c").unwrap();
+        assert_eq!(attach(&mut ipam, "a"), c);
     }
 
     #[test]

@@ -27,6 +27,7 @@
 //! | [`netlink`] | sockets, messages, links, routes, conntrack |
 //! | `feed` | one shared watch per collection |
 //! | [`recall`] | last known objects on disk, for a start without a server |
+//! | [`autonomy`] | the endpoints of Services while the node has no API |
 //! | `mailbox` | how threads receive messages |
 //! | [`names`] | names of links and tables, gateway addresses |
 //! | [`mod@teardown`] | what `coracle uninstall` calls |
@@ -35,6 +36,7 @@
 
 pub mod announce;
 pub mod attach;
+pub mod autonomy;
 pub mod check;
 pub mod cni;
 pub mod config;

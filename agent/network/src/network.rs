@@ -4,7 +4,7 @@ mod takeover;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use coracle_apimachinery::client::Client;
@@ -21,6 +21,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::attach::{self, PodLink};
+use super::autonomy::{Gate, LocalEndpoints};
 use super::cni::{self, Cni};
 use super::config::NetworkConfig;
 use super::feed::{Feed, Follower, Relist};
@@ -60,6 +61,8 @@ struct Inner {
     attached: Attached,
     threads: Threads,
     dns: OnceLock<dns::Responder>,
+    /// Owned by the watches, so that it ends with them.
+    gate: OnceLock<Weak<Gate>>,
     /// Set when the parts above have yielded to CNI plug-ins.
     taken_over: tokio::sync::OnceCell<()>,
     ingress: watch::Sender<ingress::View>,
@@ -174,6 +177,7 @@ impl Network {
                 attached,
                 threads,
                 dns,
+                gate: OnceLock::new(),
                 taken_over,
                 ingress,
                 recorded,
@@ -195,6 +199,18 @@ impl Network {
             dns.stopped.cancelled().await;
         }
         let _ = recorded.await;
+    }
+
+    /// Lets this node decide on the endpoints of Services, until the result is dropped. `None` after shutdown.
+    pub fn local_endpoints(&self) -> Option<LocalEndpoints> {
+        Some(LocalEndpoints::new(self.inner.gate.get()?.upgrade()?, &self.inner.config))
+    }
+
+    /// The machine shuts down: the objects on disk stay as they are for its next boot.
+    pub fn freeze(&self) {
+        if let Some(gate) = self.inner.gate.get().and_then(Weak::upgrade) {
+            gate.recorder.send(recall::Input::Freeze);
+        }
     }
 
     /// Follows what decides the ports of the ingress proxy.
@@ -297,7 +313,13 @@ impl Network {
         let recalled = dns::Source::ALL.into_iter().filter(is_known).collect();
         for (index, ((collection, followers), known)) in sources.into_iter().zip(known).enumerate() {
             let feed = Feed { collection, known, recorder: recorder.clone(), index };
-            feed.follow(client, followers.into_iter().flatten().collect(), relist, shutdown);
+            let mut followers: Vec<Follower> = followers.into_iter().flatten().collect();
+            if collection == recall::SLICES {
+                let gate = Arc::new(Gate::new(followers, recorder.clone()));
+                let _ = self.inner.gate.set(Arc::downgrade(&gate));
+                followers = vec![Box::new(move |event| gate.take(event))];
+            }
+            feed.follow(client, followers, relist, shutdown);
         }
         if parts.dns {
             // Without the proxy nothing rewrites the port, unless its tables are left from an earlier run.
@@ -415,10 +437,7 @@ impl Network {
     /// The attachment of a pod: what is known of it, else fresh addresses.
     fn reserve(&self, request: &PodNetworkRequest) -> Result<Attachment, NetworkError> {
         let mut ipam = self.inner.ipam.lock();
-        let ips = match ipam.get(&request.uid) {
-            Some(known) => known.ips.clone(),
-            None => ipam.allocate()?,
-        };
+        let ips = ipam.addresses_for(&request.uid)?;
         let attachment = Attachment {
             uid: request.uid.clone(),
             namespace: request.namespace.clone(),

@@ -1,8 +1,7 @@
 //! The last known objects of each collection, on disk: what a node goes by when it starts and no server answers.
 //!
 //! One file per object in `DATA/agent/net/<collection>/`, named by a hash, holding what the network reads of it and no
-//! more: heartbeats and the like change nothing and so write nothing. No fsync: after a power cut a server or an older
-//! state must do. A collection counts once it was listed completely.
+//! more: heartbeats and the like change nothing and so write nothing. A collection counts once it was listed completely.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -14,9 +13,10 @@ use coracle_apimachinery::client::watch::{Event, RawObject};
 use coracle_tasks::Task;
 use serde_json::{Map, Value};
 use sha2::{Digest, Sha256};
+use tokio::sync::oneshot;
 use tokio_util::sync::DropGuard;
 
-use super::mailbox::{Mailbox, Nothing, mailbox};
+use super::mailbox::{Inbox, Mailbox, mailbox};
 
 /// A change is written when nothing new came for so long …
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(300);
@@ -36,11 +36,14 @@ pub struct Collection {
     pub folder: &'static str,
     /// What is kept of an object, besides names and labels.
     pub keep: &'static [&'static [&'static str]],
+    /// A missing object would open what must be closed. So files are synced at once, and a damaged one makes the collection unknown.
+    pub is_strict: bool,
 }
 
 /// Services.
 pub const SERVICES: Collection = Collection {
     path: "/api/v1/services",
+    is_strict: false,
     folder: "services",
     keep: &[
         &["spec"],
@@ -52,14 +55,17 @@ pub const SERVICES: Collection = Collection {
 /// EndpointSlices.
 pub const SLICES: Collection = Collection {
     path: "/apis/discovery.k8s.io/v1/endpointslices",
+    is_strict: false,
     folder: "endpointslices",
     keep: &[&["addressType"], &["ports"], &["endpoints"]],
 };
 /// Namespaces.
-pub const NAMESPACES: Collection = Collection { path: "/api/v1/namespaces", folder: "namespaces", keep: &[] };
+pub const NAMESPACES: Collection =
+    Collection { path: "/api/v1/namespaces", is_strict: false, folder: "namespaces", keep: &[] };
 /// Nodes.
 pub const NODES: Collection = Collection {
     path: "/api/v1/nodes",
+    is_strict: false,
     folder: "nodes",
     keep: &[
         &["spec", "podCIDR"],
@@ -72,6 +78,7 @@ pub const NODES: Collection = Collection {
 /// The settings of the cluster DNS: the one ConfigMap that every node may read.
 pub const CUSTOM_DNS: Collection = Collection {
     path: "/api/v1/namespaces/kube-system/configmaps?fieldSelector=metadata.name%3Dcoredns-custom",
+    is_strict: false,
     folder: "coredns-custom",
     keep: &[&["data"]],
 };
@@ -84,7 +91,9 @@ const METADATA: [&[&str]; 4] =
 #[derive(Debug)]
 pub(crate) struct CollectionDir {
     directory: PathBuf,
-    keep: &'static [&'static [&'static str]],
+    collection: Collection,
+    /// A strict collection has lost an object, and has not been listed since.
+    pub(crate) is_damaged: bool,
     /// Hash of the content of each file.
     written: BTreeMap<String, [u8; 8]>,
     /// Files that the list in progress has not shown yet.
@@ -158,7 +167,8 @@ impl CollectionDir {
         std::fs::create_dir_all(&directory)?;
         let mut shelf = Self {
             directory,
-            keep: collection.keep,
+            collection: *collection,
+            is_damaged: false,
             written: BTreeMap::new(),
             unseen: None,
             pending: BTreeMap::new(),
@@ -179,10 +189,16 @@ impl CollectionDir {
                     objects.push(object);
                     shelf.written.insert(name, print);
                 }
+                // It stays until a list replaces it, so that the next start finds it too.
+                None if collection.is_strict && entry.path().extension().is_none() && name != TEMPORARY => {
+                    shelf.is_damaged = true;
+                    shelf.written.insert(name, print);
+                }
                 None => std::fs::remove_file(entry.path())?,
             }
         }
-        Ok((shelf, complete.then_some(objects)))
+        let known = (complete && !shelf.is_damaged).then_some(objects);
+        Ok((shelf, known))
     }
 
     /// Notes an event for the next [`Self::write`].
@@ -196,14 +212,14 @@ impl CollectionDir {
                 for name in self.unseen.take().into_iter().flatten() {
                     self.pending.insert(name, None);
                 }
-                self.completed = true;
+                (self.completed, self.is_damaged) = (true, false);
             }
             Event::Applied(object) => {
                 let name = file_name(&object.namespace, &object.name);
                 if let Some(unseen) = &mut self.unseen {
                     unseen.remove(&name);
                 }
-                if let Some(content) = project(&object.json, self.keep) {
+                if let Some(content) = project(&object.json, self.collection.keep) {
                     self.pending.insert(name, Some(content));
                 }
             }
@@ -213,36 +229,119 @@ impl CollectionDir {
         }
     }
 
-    /// Writes what has changed. What fails is tried again with the object's next change.
+    /// Writes what has changed. What fails stays pending.
     pub(crate) fn write(&mut self) -> io::Result<()> {
-        for (name, content) in std::mem::take(&mut self.pending) {
-            let path = self.directory.join(&name);
-            match content {
-                Some(content) => {
-                    let print = fingerprint(&content);
-                    if self.written.get(&name) != Some(&print) {
-                        let temporary = self.directory.join(TEMPORARY);
-                        std::fs::write(&temporary, content)?;
-                        std::fs::rename(&temporary, path)?;
-                        self.written.insert(name, print);
-                    }
-                }
-                None => {
-                    if self.written.remove(&name).is_some() {
-                        std::fs::remove_file(path)?;
-                    }
-                }
+        while let Some((name, content)) = self.pending.pop_first() {
+            if let Err(error) = self.write_file(&name, content.as_deref()) {
+                self.pending.insert(name, content);
+                return Err(error);
             }
         }
-        if std::mem::take(&mut self.completed) {
-            std::fs::write(self.directory.join(COMPLETE), b"")?;
+        if self.completed && !self.directory.join(COMPLETE).exists() {
+            let path = self.directory.join(COMPLETE);
+            std::fs::write(&path, b"")?;
+            coracle_host::writeback::schedule(&path);
         }
+        self.completed = false;
         Ok(())
+    }
+
+    fn write_file(&mut self, name: &str, content: Option<&[u8]>) -> io::Result<()> {
+        let (path, print) = (self.directory.join(name), content.map(fingerprint));
+        if self.written.get(name) == print.as_ref() {
+            return Ok(());
+        }
+        match content {
+            Some(content) if self.collection.is_strict => coracle_common::files::write_durably(&path, content, 0o600)?,
+            Some(content) => {
+                let temporary = self.directory.join(TEMPORARY);
+                std::fs::write(&temporary, content)?;
+                std::fs::rename(&temporary, &path)?;
+            }
+            None if path.exists() => std::fs::remove_file(&path)?,
+            None => {}
+        }
+        coracle_host::writeback::schedule(&path);
+        match print {
+            Some(print) => self.written.insert(name.to_owned(), print),
+            None => self.written.remove(name),
+        };
+        Ok(())
+    }
+
+    /// All objects, with the changes that are not written yet; `None` if some are unknown.
+    fn current(&self) -> Option<Vec<RawObject>> {
+        if !self.completed && !self.directory.join(COMPLETE).exists() {
+            return None;
+        }
+        let unchanged = self.written.keys().filter(|name| !self.pending.contains_key(*name));
+        let stored = unchanged.map(|name| restore(std::fs::read(self.directory.join(name)).ok()?));
+        stored.chain(self.pending.values().flatten().cloned().map(restore)).collect()
     }
 }
 
-/// The writing thread's mailbox: events of a collection, by its number.
-pub type Recorder = Mailbox<(usize, Event)>;
+/// What the writing thread receives.
+#[derive(Debug)]
+pub enum Input {
+    /// From the watch of the collection with this number.
+    Event(usize, Event),
+    /// Requests the objects after all earlier events.
+    Read(Collection, oneshot::Sender<Option<Vec<RawObject>>>),
+    /// The machine shuts down. Its next boot needs the state from before its endpoints and load balancers were withdrawn.
+    Freeze,
+}
+
+/// The writing thread's mailbox.
+pub type Recorder = Mailbox<Input>;
+
+/// The state of the writing thread.
+struct Writer {
+    shelves: Vec<Option<CollectionDir>>,
+    is_frozen: bool,
+    is_failing: bool,
+}
+
+impl Writer {
+    fn run(&mut self, inbox: &Inbox<Input>) {
+        while let Ok(input) = inbox.receive(None) {
+            self.take(input);
+            let goes_on = inbox.coalesce(DEBOUNCE_DELAY, MAX_DEBOUNCE_DELAY, |input| self.take(input));
+            self.write();
+            if !goes_on {
+                return;
+            }
+        }
+    }
+
+    fn take(&mut self, input: Input) {
+        match input {
+            Input::Event(index, event) => {
+                if let Some(Some(shelf)) = self.shelves.get_mut(index) {
+                    shelf.take(event);
+                }
+            }
+            Input::Read(collection, reply) => {
+                let shelf = self.shelves.iter().flatten().find(|shelf| shelf.collection == collection);
+                drop(reply.send(shelf.and_then(CollectionDir::current)));
+            }
+            Input::Freeze => {
+                self.write();
+                self.is_frozen = true;
+            }
+        }
+    }
+
+    fn write(&mut self) {
+        let was_failing = std::mem::take(&mut self.is_failing);
+        for shelf in self.shelves.iter_mut().flatten().filter(|_| !self.is_frozen) {
+            let Err(error) = shelf.write() else { continue };
+            self.is_failing = true;
+            if !was_failing {
+                tracing::warn!(folder = %shelf.directory.display(), %error, "cannot write the last known network state");
+            }
+        }
+    }
+}
 
 /// Reads what is known of each collection from `DATA/agent/net`, and starts the thread that keeps it current. A folder
 /// that cannot be used is reported in the log; the node works without, until it has to start without a server. `running`
@@ -269,30 +368,12 @@ pub fn recall(
             }
         }
     }
-    let (sender, inbox) = mailbox::<(usize, Event)>();
+    let (sender, inbox) = mailbox();
     std::thread::Builder::new().name("network-recall".into()).spawn(move || {
         let _running = running;
-        let take = |shelves: &mut Vec<Option<CollectionDir>>, (index, event): (usize, Event)| {
-            if let Some(Some(shelf)) = shelves.get_mut(index) {
-                shelf.take(event);
-            }
-        };
-        Task::NetworkRecall.run_blocking("", &mut |_| loop { match inbox.receive(None) {
-                Ok(news) => take(&mut shelves, news),
-                Err(Nothing::Yet) => {}
-                Err(Nothing::Ever) => return,
-            }
-            let goes_on = inbox.coalesce(DEBOUNCE_DELAY, MAX_DEBOUNCE_DELAY, |news| take(&mut shelves, news));
-            for shelf in shelves.iter_mut().flatten() {
-                if let Err(error) = shelf.write() {
-                    tracing::warn!(folder = %shelf.directory.display(), %error, "cannot write the last known network state");
-                }
-            }
-            if !goes_on {
-                return;
-            }
-        }
-    ); })?;
+        let mut writer = Writer { shelves, is_frozen: false, is_failing: false };
+        Task::NetworkRecall.run_blocking("", &mut |_| writer.run(&inbox));
+    })?;
     Ok((sender, known))
 }
 
@@ -337,6 +418,21 @@ mod tests {
         shelf.write().unwrap();
         let known = CollectionDir::open(root.path(), &NODES).unwrap().1.unwrap();
         assert_eq!(known.iter().map(|object| object.name.as_str()).collect::<Vec<_>>(), ["c"]);
+    }
+
+    #[test]
+    fn a_strict_collection_with_a_damaged_file_is_unknown_until_the_next_list() {
+        let root = tempfile::tempdir().unwrap();
+        let open = || CollectionDir::open(root.path(), &Collection { is_strict: true, ..NODES }).unwrap();
+        for _ in 0..2 {
+            let (mut shelf, known) = open();
+            assert!(known.is_none());
+            replay(vec![node("a", ""), node("b", "")]).for_each(|event| shelf.take(event));
+            shelf.write().unwrap();
+            assert_eq!(open().1.unwrap().len(), 2);
+            std::fs::write(root.path().join("nodes").join(file_name("", "a")), b"").unwrap();
+            assert!(open().1.is_none());
+        }
     }
 
     #[test]

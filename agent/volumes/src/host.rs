@@ -11,8 +11,10 @@ use std::sync::{Arc, Weak};
 use coracle_apimachinery::client::Client;
 use coracle_common::dns::resolve::Resolver;
 use coracle_common::pod::containers;
+use coracle_host::contact::Contact;
 use coracle_host::field_ref::NodeFacts;
 use coracle_host::key_generation::KeyGeneration;
+use coracle_host::secret_file::Seal;
 use coracle_images::ImageStore;
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::RwLock;
@@ -51,8 +53,10 @@ pub struct VolumeHost {
     /// Layers of image volumes; none in tests without a store.
     images: Option<Arc<ImageStore>>,
     locks: Arc<Locks>,
-    /// See [`VolumeOptions::secrets_in_memory`].
-    secrets_in_memory: bool,
+    /// See [`VolumeOptions::seal`].
+    seal: Option<Arc<dyn Seal>>,
+    /// Whether the node is alone.
+    pub contact: Contact,
 }
 
 /// The settings of the node that concern volumes.
@@ -65,8 +69,10 @@ pub struct VolumeOptions {
     pub kubelet_root: PathBuf,
     /// Names the servers that resolve the hosts of network volumes.
     pub resolv_conf: PathBuf,
-    /// Copies of Secrets stay off the disk.
-    pub secrets_in_memory: bool,
+    /// Encrypts the copies of Secrets on disk.
+    pub seal: Option<Arc<dyn Seal>>,
+    /// Whether the node is alone.
+    pub contact: Contact,
 }
 
 impl VolumeHost {
@@ -82,7 +88,7 @@ impl VolumeHost {
         let real = |path: PathBuf| std::fs::canonicalize(&path).unwrap_or(path);
         let pods_dir = real(options.pods_dir);
         let memory_dir = real(run_dir.to_owned()).join("volumes");
-        if options.secrets_in_memory {
+        if options.seal.is_some() {
             reads::move_secrets(&pods_dir, &memory_dir);
         }
         Self {
@@ -91,7 +97,8 @@ impl VolumeHost {
             dra: Arc::new(Dra::load(&pods_dir)),
             pods_dir,
             memory_dir,
-            secrets_in_memory: options.secrets_in_memory,
+            seal: options.seal,
+            contact: options.contact,
             storage_dir: options.storage_dir,
             node,
             keys,
@@ -116,13 +123,16 @@ impl VolumeHost {
     /// The API as a pod reads it.
     pub fn reads(&self, pod: &Pod) -> Reads {
         let below = |root: &Path| root.join(containers::uid(pod)).join(reads::FOLDER);
-        let in_memory = self.secrets_in_memory.then(|| below(&self.memory_dir));
-        Reads::new(self.api.clone(), below(&self.pods_dir)).with_secrets_in(in_memory)
+        let in_memory = self.seal.is_some().then(|| below(&self.memory_dir));
+        Reads::new(self.api.clone(), below(&self.pods_dir))
+            .with_secrets_in(in_memory)
+            .on_node(self.seal.clone(), self.contact.clone())
     }
 
     /// The API for what the pods of a namespace share.
     pub fn shared_reads(&self) -> Reads {
         Reads::new(self.api.clone(), self.pods_dir.with_file_name("objects"))
+            .on_node(self.seal.clone(), self.contact.clone())
     }
 
     /// Writes the record of a pod's volume and makes the volume.

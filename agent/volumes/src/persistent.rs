@@ -74,7 +74,13 @@ async fn check_node(host: &VolumeHost, pod: &Pod, spec: &PersistentVolumeSpec, n
         return Ok(());
     };
     let node_name = containers::spec(pod).node_name.as_deref().unwrap_or_default();
-    let node: Node = match host.api.get(&format!("/api/v1/nodes/{node_name}")).await {
+    let path = format!("/api/v1/nodes/{node_name}");
+    let has_run = pod.status.as_ref().is_some_and(|status| status.phase.as_deref() == Some("Running"));
+    let response = tokio::select! {
+        response = host.api.get(&path) => response,
+        () = host.contact.overdue(), if has_run => return Ok(()),
+    };
+    let node: Node = match response {
         // Without a server only pods start whose claims were read before.
         Err(error) if error.is_no_answer() => return Ok(()),
         result => result?,

@@ -3,17 +3,19 @@
 //!
 //! Copies of a pod lie in its folder and go with it; what all pods of a namespace share lies in `DATA/agent/objects`.
 //! Both are for root alone (0700, files 0600): tokens are among them, and on agents Secrets. A server's node keeps its
-//! copies of Secrets in memory: they would undo the encryption of the store on the same disk.
+//! copies of Secrets in memory, and on disk only encrypted.
 
 use std::fs;
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, FileExt};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use coracle_apimachinery::client::resource::{CONFIG_MAPS, SECRETS};
-use coracle_apimachinery::client::{ApiError, ApiResult, Client, query_escape};
-use coracle_common::files;
+use coracle_apimachinery::client::{ApiError, ApiResult, Client, Failure, query_escape};
+use coracle_host::contact::Contact;
+use coracle_host::secret_file::{Seal, SecretFile};
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -21,6 +23,8 @@ use sha2::{Digest, Sha256};
 
 /// Name of the folder of a pod's copies.
 pub const FOLDER: &str = "objects";
+/// The copy of an object that does not exist, without which a pod with an optional reference would wait for a server.
+const ABSENT: &[u8] = b"null";
 /// Longest name of a copy before its digest replaces the rest; NAME_MAX, less the suffixes of a temporary file.
 const NAME_MAX: usize = 255 - ".json.tmp".len();
 
@@ -32,19 +36,28 @@ pub struct Reads {
     folder: PathBuf,
     /// Takes the copies of Secrets in place of `folder`.
     secrets_folder: Option<PathBuf>,
+    /// Encrypts a second copy of each Secret in `folder`.
+    seal: Option<Arc<dyn Seal>>,
+    contact: Contact,
 }
 
 impl Reads {
     /// Copies are kept in `folder`, which is made when needed.
     #[must_use]
     pub fn new(api: Client, folder: PathBuf) -> Self {
-        Self { api, folder, secrets_folder: None }
+        Self { api, folder, secrets_folder: None, seal: None, contact: Contact::default() }
     }
 
     /// Keeps the copies of Secrets in another folder, if there is one.
     #[must_use]
     pub fn with_secrets_in(self, secrets_folder: Option<PathBuf>) -> Self {
         Self { secrets_folder, ..self }
+    }
+
+    /// With the keys of the node's server, if it has one, and its contact with the API.
+    #[must_use]
+    pub fn on_node(self, seal: Option<Arc<dyn Seal>>, contact: Contact) -> Self {
+        Self { seal, contact, ..self }
     }
 
     /// [`Reads::get`] of a Secret; its name may be any text.
@@ -63,8 +76,34 @@ impl Reads {
         self.get(&CONFIG_MAPS.object(namespace, name)).await
     }
 
-    fn folder_of(&self, file: &str) -> &Path {
-        self.secrets_folder.as_ref().filter(|_| is_secret(file)).unwrap_or(&self.folder)
+    /// The files of a name, in the order in which they are read.
+    fn copies(&self, name: &str) -> Vec<SecretFile> {
+        let file = file_name(name);
+        let folder = self.secrets_folder.as_ref().filter(|_| is_secret(&file)).unwrap_or(&self.folder);
+        let mut copies = vec![SecretFile { path: folder.join(&file), seal: None }];
+        if is_secret(&file) && self.seal.is_some() {
+            copies.push(SecretFile {
+                path: self.folder.join(file_name(&format!("sealed{name}"))),
+                seal: self.seal.clone(),
+            });
+        }
+        copies
+    }
+
+    /// Ends the wait for a request whose result is kept under `name`, if the node is alone and has that copy.
+    pub async fn overdue(&self, name: &str) -> ApiError {
+        self.contact.overdue().await;
+        if self.recall_bytes(name).await.is_none() {
+            return std::future::pending().await;
+        }
+        ApiError::Transport("no server is available".into())
+    }
+
+    async fn fetch(&self, path: &str) -> ApiResult<Bytes> {
+        tokio::select! {
+            response = self.api.get_bytes(path) => response,
+            error = self.overdue(path) => Err(error),
+        }
     }
 
     /// GET of an object; its copy while no server answers.
@@ -72,13 +111,23 @@ impl Reads {
     /// # Errors
     /// What the API says, or what kept it from answering when there is no copy.
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> ApiResult<T> {
-        match self.api.get_bytes(path).await {
+        match Box::pin(self.fetch(path)).await {
             Ok(bytes) => {
                 let object = coracle_apimachinery::json::from_slice(&bytes).map_err(ApiError::Json)?;
                 self.keep_bytes(path, bytes).await;
                 Ok(object)
             }
-            Err(error) if error.is_no_answer() => self.recall(path).await.ok_or(error),
+            Err(error) if error.is_no_answer() => match self.recall::<Option<T>>(path).await {
+                Some(Some(object)) => Ok(object),
+                Some(None) => {
+                    Err(ApiError::Status(Box::new(Failure::parse(404, format!("{path} not found").as_bytes()))))
+                }
+                None => Err(error),
+            },
+            Err(error) if error.is_not_found() => {
+                self.keep_bytes(path, ABSENT.into()).await;
+                Err(error)
+            }
             Err(error) => Err(error),
         }
     }
@@ -92,22 +141,25 @@ impl Reads {
     }
 
     async fn keep_bytes(&self, name: &str, bytes: Bytes) {
-        let file = file_name(name);
-        let folder = self.folder_of(&file).to_owned();
-        let written = coracle_tasks::spawn_blocking(move || write_if_changed(&folder, &file, &bytes)).await;
+        let copies = self.copies(name);
+        let written =
+            coracle_tasks::spawn_blocking(move || copies.iter().try_for_each(|copy| copy.write(&bytes))).await;
         if let Err(error) = written.unwrap_or_else(|error| Err(io::Error::other(error))) {
             tracing::warn!(%error, name, "failed to write the offline cache");
         }
     }
 
+    async fn recall_bytes(&self, name: &str) -> Option<Vec<u8>> {
+        let copies = self.copies(name);
+        coracle_tasks::spawn_blocking(move || copies.iter().find_map(SecretFile::read)).await.ok()?
+    }
+
     /// What was kept under a name.
     pub async fn recall<T: DeserializeOwned>(&self, name: &str) -> Option<T> {
-        let file = file_name(name);
-        let path = self.folder_of(&file).join(&file);
-        let bytes = tokio::fs::read(&path).await.ok()?;
+        let bytes = self.recall_bytes(name).await?;
         tracing::debug!(name, "no server is reachable; using the cached copy");
         coracle_apimachinery::json::from_slice(&bytes)
-            .inspect_err(|error| tracing::warn!(%error, path = %path.display(), "corrupt cached copy"))
+            .inspect_err(|error| tracing::warn!(%error, name, "corrupt cached copy"))
             .ok()
     }
 }
@@ -146,22 +198,13 @@ fn move_copy(path: &Path, target: &Path, file: &str) -> io::Result<()> {
     let bytes = fs::read(path)?;
     // A move that was interrupted has left zeros behind.
     if bytes.first().is_some_and(|byte| *byte != 0) {
-        write_if_changed(target, file, &bytes)?;
+        SecretFile { path: target.join(file), seal: None }.write(&bytes)?;
     }
     // File systems that write in place then keep nothing of it in their free blocks.
     let old = fs::File::options().write(true).open(path)?;
     old.write_all_at(&vec![0; bytes.len()], 0)?;
     old.sync_data()?;
     fs::remove_file(path)
-}
-
-fn write_if_changed(folder: &Path, file: &str, bytes: &[u8]) -> io::Result<()> {
-    let path = folder.join(file);
-    if fs::read(&path).is_ok_and(|known| known == bytes) {
-        return Ok(());
-    }
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
-    files::write(&path, bytes, 0o600)
 }
 
 #[cfg(test)]
@@ -206,6 +249,8 @@ mod tests {
             code.store(answer, Ordering::SeqCst);
             assert_eq!(reads.get::<Value>(path).await.unwrap_err().code(), Some(answer));
         }
+        code.store(0, Ordering::SeqCst);
+        assert!(reads.get::<Value>(path).await.unwrap_err().is_not_found(), "the absence is cached too");
         let file = dir.path().join("objects/api%2Fv1%2Fnamespaces%2Fd%2Fsecrets%2Fs.json");
         let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
         assert_eq!((mode(&file), mode(&dir.path().join("objects"))), (0o600, 0o700));

@@ -24,7 +24,7 @@ pub mod resource;
 pub mod watch;
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt, TryFutureExt};
@@ -32,6 +32,7 @@ use http::{HeaderValue, Method, Request, Response, header};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::sync::Notify;
 use tower::{Service, ServiceExt};
 
 use crate::body::{Body, BoxError};
@@ -110,6 +111,26 @@ impl Client {
     pub fn with_metrics(mut self, metrics: &'static metrics::ClientMetrics) -> Client {
         self.metrics = Some(metrics);
         self
+    }
+
+    /// The same, notifying `doubt` of each request that no server handles, or whose response has not begun after `slow`.
+    #[must_use]
+    pub fn with_doubts(self, slow: Duration, doubt: Arc<Notify>) -> Client {
+        let inner = self.transport;
+        let transport = move |request| -> Exchange {
+            let (mut exchange, doubt) = (inner(request), doubt.clone());
+            Box::pin(async move {
+                let Ok(outcome) = tokio::time::timeout(slow, &mut exchange).await else {
+                    doubt.notify_one();
+                    return exchange.await;
+                };
+                if matches!(outcome.as_ref().map(|response| response.status().as_u16()), Err(_) | Ok(401 | 500..)) {
+                    doubt.notify_one();
+                }
+                outcome
+            })
+        };
+        Client { transport: Arc::new(transport), ..self }
     }
 
     /// Sends a request as it is and hands the answer back unread, unless it is a failure.

@@ -118,7 +118,7 @@ impl Shared {
 }
 
 /// The position of one node in the feed.
-pub(super) struct Reader {
+pub(crate) struct Reader {
     shared: Arc<Shared>,
     /// The rest of the whole map.
     lines: VecDeque<Bytes>,
@@ -130,7 +130,7 @@ impl Reader {
         Self { shared, lines: VecDeque::new(), commits: None }
     }
 
-    pub(super) async fn next(&mut self) -> Bytes {
+    pub(crate) async fn next(&mut self) -> Bytes {
         if self.lines.is_empty() {
             self.lines.shrink_to_fit();
             if let Some(commits) = &mut self.commits

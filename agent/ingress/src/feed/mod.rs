@@ -14,12 +14,13 @@
 //! | `content` | which objects and fields a proxy gets |
 //! | `endpoints` | the addresses of each Service |
 //! | `hub` | [`Hub`]: one set of watches for all nodes of a server |
-//! | `mirror` | the receiver's copy |
+//! | `replica`, `mirror` | the copies of the agent and of the proxy |
 
 mod content;
 mod endpoints;
 mod hub;
 mod mirror;
+mod replica;
 #[cfg(test)]
 mod tests;
 
@@ -28,6 +29,7 @@ use coracle_routes::table::Name;
 
 pub use hub::Hub;
 pub(crate) use mirror::{Changes, Mirror};
+pub(crate) use replica::{Replica, Uncommitted};
 
 const RESET: &str = "reset\n";
 const COMMIT: &str = "commit\n";

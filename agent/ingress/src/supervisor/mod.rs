@@ -6,7 +6,8 @@
 //! | module | content |
 //! | --- | --- |
 //! | `directory` | the files and cgroups of the processes; starting one |
-//! | `worker` | the connection to one process, and the relay of the feed |
+//! | `worker` | the connection to one process |
+//! | `relay` | its feed, and the routes on disk |
 //! | `ports` | which ports may be taken, and their sockets |
 //! | `pods` | the ports of this node's pods |
 //! | `report` | the Node's annotation, and the finding about ports |
@@ -16,19 +17,24 @@ mod directory;
 mod metrics;
 mod pods;
 mod ports;
+mod relay;
 mod report;
 mod worker;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::client::{Backoff, Client};
 use coracle_apimachinery::ordering::Gather;
 use coracle_common::findings::{Finding, Findings};
 use coracle_common::instance::Instance;
+use coracle_host::contact::Contact;
+use coracle_host::secret_file::Seal;
 use coracle_network::Network;
+use coracle_network::autonomy::Slices;
 use coracle_network::ingress::View;
 use futures::future::OptionFuture;
 use tokio::sync::watch;
@@ -70,6 +76,13 @@ pub struct Config {
     /// The API under the node's identity.
     pub client: Client,
     pub network: Network,
+    pub contact: Contact,
+    /// Replaces the endpoints of the feed while the node decides on them.
+    pub local_endpoints: watch::Sender<Option<Slices>>,
+    /// Reads the node's pods from disk.
+    pub cached_pods: Arc<dyn Fn() -> Vec<serde_json::Value> + Send + Sync>,
+    /// Encrypts the routes on disk.
+    pub seal: Option<Arc<dyn Seal>>,
     pub metrics: Metrics,
     /// Cancelled when the pods have been stopped because the machine goes down.
     pub halt: CancellationToken,
@@ -124,8 +137,12 @@ impl Supervisor {
         loop {
             let deadline = Box::pin(self.reconcile()).await;
             let halt = &self.config.halt;
+            let needs_pods = self.pods.as_ref().is_some_and(|pods| !pods.is_listed());
             tokio::select! {
                 Ok(()) = self.view.changed() => {}
+                () = self.config.contact.lost(), if needs_pods => {
+                    self.pods.iter_mut().for_each(|pods| pods.assume(&(self.config.cached_pods)()));
+                }
                 () = halt.cancelled(), if !halt.is_cancelled() => {}
                 Some(()) = OptionFuture::from(deadline.map(tokio::time::sleep_until)) => {}
                 Some(()) = OptionFuture::from(self.pods.as_mut().map(|pods| Box::pin(pods.changed()))) => {}
@@ -332,8 +349,11 @@ impl Supervisor {
             worker.retire();
         }
         self.pods = None;
+        if !self.config.halt.is_cancelled() {
+            relay::forget(&self.config);
+        }
         self.forget_failures();
-        for key in [report::FINDING, ACCESS_LOG_FINDING, worker::FEED_FINDING] {
+        for key in [report::FINDING, ACCESS_LOG_FINDING, relay::FEED_FINDING] {
             self.config.findings.set(key, None);
         }
         self.set_report(Wanted::Absent);

@@ -28,6 +28,13 @@ impl PodPorts {
         self.ports.is_some()
     }
 
+    /// Goes by these pods until a server lists them.
+    pub(super) fn assume(&mut self, pods: &[Value]) {
+        let name =
+            |pod| format!("{}/{}", json::text_at(pod, "/metadata/namespace"), json::text_at(pod, "/metadata/name"));
+        self.ports.get_or_insert_default().extend(pods.iter().map(|pod| (name(pod), host_ports(pod))));
+    }
+
     pub(super) fn holder(&self, port: u16) -> Option<&str> {
         self.ports.iter().flatten().find(|(_, ports)| ports.contains(&port)).map(|(pod, _)| pod.as_str())
     }

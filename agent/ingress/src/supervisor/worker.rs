@@ -5,15 +5,8 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
-use coracle_apimachinery::body::{Body, BoxError};
-use coracle_apimachinery::client::{ApiError, Backoff, Client, WaitForServer};
-use coracle_common::findings::{Finding, Findings};
-use coracle_common::ingress::FEED_PATH;
 use coracle_ingress_state::service::PORTS_MAX;
 use coracle_tasks::Task;
-use futures::FutureExt;
-use http_body_util::BodyExt;
-use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
@@ -25,12 +18,8 @@ use crate::protocol::{DRAIN_TIMEOUT, Link, Message};
 
 /// A process that has not greeted or read a message within this time is killed.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The feed is requested again after this time, as watches are, so that it leaves a connection that is no longer the node's.
-const FEED_DURATION: Duration = Duration::from_secs(600);
-const FEED_RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(5));
 /// Log entries of the process: at most so many in this time, of this many bytes.
 const LOG_LIMIT: (u32, Duration, usize) = (50, Duration::from_secs(10), 1024);
-pub(super) const FEED_FINDING: &str = "ingress-feed";
 
 /// Messages for a process, with their sockets.
 pub(super) type Commands = mpsc::UnboundedSender<(Message, Vec<OwnedFd>)>;
@@ -95,10 +84,10 @@ impl Worker {
             }
             let _ = sender.send(Event::Ended(reason.to_owned())).await;
         });
-        let arguments = (config.client.clone(), commands.clone(), config.findings.clone());
-        let relay = coracle_tasks::spawn(
-            Task::IngressRelay.owned().run(arguments, |(client, commands, findings)| relay(client, commands, findings)),
-        );
+        let relay = Task::IngressRelay
+            .owned()
+            .run((config.clone(), commands.clone()), |(config, commands)| super::relay::run(config, commands));
+        let relay = coracle_tasks::spawn(relay);
         let (task, _relay) = (AbortOnDropHandle::new(task), AbortOnDropHandle::new(relay));
         Ok((Self { generation, commands, events, task, _relay }, ports))
     }
@@ -172,39 +161,5 @@ fn log(is_warning: bool, text: &str) {
         tracing::warn!("ingress proxy: {}", text.escape_debug());
     } else {
         tracing::info!("ingress proxy: {}", text.escape_debug());
-    }
-}
-
-/// Copies the feed to the process. Each response gets a socket of its own, so that a broken line ends with it.
-async fn relay(client: Client, commands: Commands, findings: Findings) {
-    let mut backoff = Backoff::new(FEED_RETRY_DELAY.0, FEED_RETRY_DELAY.1);
-    // Held until the next response, so that the server keeps its watches.
-    let mut held = None;
-    loop {
-        let copy = async {
-            let request = http::Request::get(FEED_PATH).extension(WaitForServer).body(Body::empty())?;
-            let body = held.insert(client.open(request).await?.into_body());
-            findings.set(FEED_FINDING, None);
-            let (mut own, other) = socket_pair()?;
-            commands.send((Message::Feed, vec![other])).map_err(|_| "the proxy has ended")?;
-            while let Some(frame) = body.frame().await {
-                let bytes = frame?.into_data().unwrap_or_default();
-                // Unread data occupies the window of the node's whole connection.
-                timeout(RESPONSE_TIMEOUT, own.write_all(&bytes)).await??;
-                backoff.reset();
-            }
-            Ok::<(), BoxError>(())
-        };
-        let Ok(outcome) = timeout(FEED_DURATION, copy.boxed()).await else { continue };
-        held = None;
-        if let Err(error) = outcome {
-            if let Some(403 | 404) = error.downcast_ref().and_then(ApiError::code) {
-                let what = format!("the ingress proxy gets no changes of routes from its server: {error}");
-                let remedy = "upgrade all servers, and keep the Node authorizer in their authorization configuration";
-                findings.set(FEED_FINDING, Some(Finding::new(what, remedy)));
-            }
-            tracing::debug!(%error, "the feed of the ingress proxy was interrupted");
-        }
-        tokio::time::sleep(backoff.delay()).await;
     }
 }

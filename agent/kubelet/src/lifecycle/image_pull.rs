@@ -37,17 +37,20 @@ pub struct ImageFailure {
 
 /// Finds or pulls the image of a container. Dropping the future interrupts the pull; the next one continues it.
 ///
+/// `has_run`: the pod has used the image before. A node that is alone then takes the stored one, whatever the policy.
+///
 /// # Errors
 /// When there is no image now; events say so, too.
 pub async fn ensure(
     context: &Context,
     pod: &Pod,
     container: &Container,
+    has_run: bool,
     failed: &mut FailedPulls,
 ) -> Result<Image, ImageFailure> {
     let reference = container.image.as_deref().unwrap_or_default();
     let policy = match container.image_pull_policy.as_deref() {
-        Some("Always") => PullPolicy::Always,
+        Some("Always") if !(has_run && context.config.contact.is_alone()) => PullPolicy::Always,
         Some("Never") => PullPolicy::Never,
         _ => PullPolicy::IfNotPresent,
     };

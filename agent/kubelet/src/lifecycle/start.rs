@@ -82,7 +82,7 @@ impl Run {
     }
 
     async fn image(&self, container: &Container, tools: &mut Tools) -> Result<Image, StartError> {
-        image_pull::ensure(&self.context, &self.pod, container, &mut tools.failed_pulls)
+        image_pull::ensure(&self.context, &self.pod, container, self.attempt(container) > 0, &mut tools.failed_pulls)
             .await
             .map_err(|failure| Failure::after(failure.reason, failure.message, failure.retry).into())
     }

@@ -242,6 +242,7 @@ impl Run {
     }
 
     async fn find_images_of_volumes(&self, tools: &mut Tools) -> Result<(), NodeFailure> {
+        let has_run = !self.observed.containers.is_empty();
         for (volume, source) in tools.volumes.missing_images(&self.pod) {
             // Pulled like the image of a container with the volume's name.
             let container = Container {
@@ -251,7 +252,7 @@ impl Run {
                 ..Container::default()
             };
             let found = tokio::select! {
-                found = image_pull::ensure(&self.context, &self.pod, &container, &mut tools.failed_pulls) => found,
+                found = image_pull::ensure(&self.context, &self.pod, &container, has_run, &mut tools.failed_pulls) => found,
                 () = self.cancel.cancelled() => return Err(NodeFailure),
             };
             match found {

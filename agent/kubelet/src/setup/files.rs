@@ -153,7 +153,9 @@ pub fn durable_path(pods_dir: &Path, uid: &str) -> PathBuf {
 /// # Errors
 /// What the file system says.
 pub fn save_durable(pods_dir: &Path, pod: &Pod) -> io::Result<()> {
-    coracle_common::files::write(&durable_path(pods_dir, containers::uid(pod)), &serde_json::to_vec(pod)?, 0o600)
+    let path = durable_path(pods_dir, containers::uid(pod));
+    coracle_common::files::write(&path, &serde_json::to_vec(pod)?, 0o600)
+        .inspect(|()| coracle_host::writeback::schedule(&path))
 }
 
 /// The durable copies of all pods; damaged ones are skipped.

@@ -53,7 +53,11 @@ struct List {
 /// When the API does not answer and there was no last time.
 pub async fn fetch(reads: &Reads, namespace: &str, links: bool) -> ApiResult<Vec<ServiceFacts>> {
     let kept = format!("services/{namespace}/{links}");
-    match request(&reads.api, namespace, links).await {
+    let response = tokio::select! {
+        response = request(&reads.api, namespace, links) => response,
+        error = reads.overdue(&kept) => Err(error),
+    };
+    match response {
         Ok(services) => {
             reads.keep(&kept, &services).await;
             Ok(services)

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use coracle_apimachinery::client::{ApiError, Backoff};
+use coracle_apimachinery::conditions::is_true;
 use coracle_apimachinery::ordering::Gather;
 use coracle_common::pod::containers;
 use coracle_host::events::EventType;
@@ -302,6 +303,8 @@ impl PodState {
         let changed =
             old.generation != new.generation || old.labels != new.labels || old.annotations != new.annotations;
         let is_resized = resize::is_resize(&wanted.pod, &self.pod);
+        // Without a server, the durable copy is the only source of these conditions.
+        self.saved.take_if(|_| open_gates(&self.pod) != open_gates(&wanted.pod));
         self.resize_error.take_if(|_| is_resized);
         self.pending_resize = wanted.pending_resize;
         self.pod = wanted.pod;
@@ -541,6 +544,12 @@ impl PodState {
             actions.push(Action::Delete);
         }
     }
+}
+
+/// For each readiness gate, whether its condition is true.
+fn open_gates(pod: &Pod) -> Vec<bool> {
+    let is_open = |kind: &str| pod.status.as_ref().is_some_and(|status| is_true(&status.conditions, kind));
+    containers::spec(pod).readiness_gates.iter().flatten().map(|gate| is_open(&gate.condition_type)).collect()
 }
 
 /// The startup probes that an earlier agent saw succeed. They are not repeated: what they check may hold only at the start.

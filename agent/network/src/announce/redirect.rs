@@ -28,10 +28,11 @@ impl Redirect {
     /// Leads the port of `to` on the address `from` to `to`.
     pub fn install(instance_id: &str, from: IpAddr, to: SocketAddr) -> Result<Self, NetworkError> {
         let socket = Socket::netfilter().map_err(NetlinkError::from)?;
-        let mut redirect = Self { socket, table: names::api_table(instance_id), from, flags: TABLE_OWNER };
+        let mut redirect =
+            Self { socket, table: nft::guard_name(&names::api_table(instance_id)), from, flags: TABLE_OWNER };
         match redirect.write(to) {
             Err(error) if nft::is_unknown_flag(&error) => {
-                redirect.flags = 0;
+                (redirect.table, redirect.flags) = (names::api_table(instance_id), 0);
                 redirect.write(to)?;
             }
             result => result?,

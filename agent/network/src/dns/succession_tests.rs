@@ -64,7 +64,9 @@ impl Machine {
         let (root, recorded) = (config.agent_dir.join(recall::FOLDER), CancellationToken::new());
         let (recorder, _) =
             recall::recall(&root, &Source::ALL.map(Source::collection), recorded.clone().drop_guard()).unwrap();
-        cluster("10.43.0.1", upstream).into_iter().for_each(|(source, event)| recorder.send((source as usize, event)));
+        cluster("10.43.0.1", upstream)
+            .into_iter()
+            .for_each(|(source, event)| recorder.send(recall::Input::Event(source as usize, event)));
         drop(recorder);
         recorded.cancelled().await;
         Self { config, address: (ip, LISTEN_PORT + 1).into(), stand_ins: Arc::default(), _directory: directory }

@@ -133,7 +133,12 @@ impl Socket {
 
     /// A socket for nftables and connection tracking.
     pub fn netfilter() -> io::Result<Self> {
-        let socket = Self::open(SockProtocol::NetlinkNetFilter)?;
+        Self::netfilter_at(0)
+    }
+
+    /// The same with a chosen [`Socket::port`]; with 0 the kernel chooses.
+    pub fn netfilter_at(port: u32) -> io::Result<Self> {
+        let socket = Self::open_at(SockProtocol::NetlinkNetFilter, port)?;
         // Without CAP_NET_ADMIN in the first user namespace the plain limit must do.
         let _ = setsockopt(&socket.fd, sockopt::SndBufForce, &SEND_BUFFER);
         let _ = setsockopt(&socket.fd, sockopt::RcvBufForce, &RECEIVE_BUFFER);
@@ -141,14 +146,23 @@ impl Socket {
     }
 
     fn open(protocol: SockProtocol) -> io::Result<Self> {
+        Self::open_at(protocol, 0)
+    }
+
+    fn open_at(protocol: SockProtocol, port: u32) -> io::Result<Self> {
         let fd = socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol)?;
-        bind(fd.as_raw_fd(), &NetlinkAddr::new(0, 0))?;
+        bind(fd.as_raw_fd(), &NetlinkAddr::new(port, 0))?;
         let timeout = TimeVal::seconds(RESPONSE_TIMEOUT.as_secs() as i64);
         setsockopt(&fd, sockopt::ReceiveTimeout, &timeout)?;
         for option in [libc::NETLINK_EXT_ACK, libc::NETLINK_CAP_ACK] {
             set_option(&fd, option)?;
         }
         Ok(Self { fd, sequence: 1, buffer: vec![0; CHUNK] })
+    }
+
+    /// Receive only what a classic BPF program accepts.
+    pub(crate) fn set_filter(&self, program: &[(u16, u8, u8, u32)]) -> io::Result<()> {
+        crate::announce::packet::attach(&self.fd, program)
     }
 
     /// Also receive the messages of a multicast group.

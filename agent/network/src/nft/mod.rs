@@ -1,25 +1,29 @@
 //! nftables over netlink: our own encoder for what the service proxy and network policies use.
 //!
-//! Only what `nft list ruleset` can print is ever emitted, so that an administrator sees what happens.
+//! Only what `nft list ruleset` can print and `nft -f` can read again is emitted: one line that fails keeps a saved firewall from loading.
 //!
 //! | module | what it holds |
 //! | --- | --- |
 //! | [`chains`] | the chains and rules of all programs |
 //! | [`expr`] | the expressions that rules are made of |
 //! | [`foreign`] | single rules in chains of iptables-nft |
-//! | `read` | what the kernel holds, and what others delete of it |
+//! | `read` | what the kernel holds |
+//! | `reload` | changes by other programs; guard tables |
+//! | `userdata` | how `nft` prints the declaration of a set |
 //! | (here) | transactions: tables, chains, rules, sets, elements |
 
 pub mod chains;
 pub mod expr;
 pub mod foreign;
 mod read;
+mod reload;
+mod userdata;
 
 use super::netlink::message::{APPEND, Batch, CREATE, Writer};
 use super::netlink::{NetlinkError, Socket};
 use expr::Expr;
-pub use read::is_loss;
-pub(super) use read::{elements, report_losses};
+pub(super) use read::elements;
+pub(crate) use reload::{guard_name, report_changes, writer};
 
 const INET: u8 = libc::NFPROTO_INET as u8;
 const SUBSYSTEM: u16 = 10 << 8;
@@ -40,11 +44,8 @@ const DELSETELEM: u16 = SUBSYSTEM | 14;
 
 const NFTA_TABLE_NAME: u16 = 1;
 const NFTA_TABLE_FLAGS: u16 = 2;
-/// Only the socket that made the table may change it.
+/// Only the socket that made the table may change it, and it ends with that socket (Linux 5.12).
 pub const TABLE_OWNER: u32 = 2;
-/// The table outlives its owner and can be adopted (Linux 6.9).
-pub const TABLE_PERSIST: u32 = 4;
-
 const NFTA_CHAIN_TABLE: u16 = 1;
 const NFTA_CHAIN_NAME: u16 = 3;
 const NFTA_CHAIN_HOOK: u16 = 4;
@@ -134,8 +135,8 @@ pub enum KeyType {
     Protocol,
     /// `inet_service`.
     Port,
-    /// `mark`: a 32-bit number in host order that `nft` can print within a concatenation.
-    Mark,
+    /// The result of `numgen`: a 32-bit number in host order. An `nft` without `typeof` prints it as a `mark`.
+    Index,
     /// `ifname`.
     Link,
 }
@@ -147,7 +148,7 @@ impl KeyType {
             (Self::Address, Family::Ip6) => 8,
             (Self::Protocol, _) => 12,
             (Self::Port, _) => 13,
-            (Self::Mark, _) => 19,
+            (Self::Index, _) => 19,
             (Self::Link, _) => 41,
         }
     }
@@ -156,7 +157,7 @@ impl KeyType {
     fn len(self, family: Family) -> usize {
         match self {
             Self::Address => family.address_len(),
-            Self::Protocol | Self::Port | Self::Mark => 4,
+            Self::Protocol | Self::Port | Self::Index => 4,
             Self::Link => libc::IFNAMSIZ,
         }
     }
@@ -293,17 +294,19 @@ impl Transaction {
         });
     }
 
-    /// Makes, adopts or keeps the table.
+    /// Makes or keeps the table. Without `flags`, an existing one keeps its own.
     pub fn add_table(&mut self, family: Family, flags: u32) {
         self.push("add the nftables table", NEWTABLE, CREATE, family, |message, table| {
             message.attr_str(NFTA_TABLE_NAME, table);
-            message.attr_be32(NFTA_TABLE_FLAGS, flags);
+            if flags != 0 {
+                message.attr_be32(NFTA_TABLE_FLAGS, flags);
+            }
         });
     }
 
-    /// Adopts the table, deletes it and makes it again: it is empty afterwards, whatever was there.
+    /// Deletes the table and makes it again: it is empty afterwards, whatever was there.
     pub fn replace_table(&mut self, family: Family, flags: u32) {
-        self.add_table(family, flags);
+        self.add_table(family, 0);
         self.delete_table(family);
         self.add_table(family, flags);
     }
@@ -390,9 +393,8 @@ impl Transaction {
                     message.nest(NFTA_SET_DESC, |desc| desc.attr_be32(NFTA_SET_DESC_SIZE, DYNAMIC_SIZE));
                 }
             }
-            if spec.key == [KeyType::Link] {
-                // `NFTNL_UDATA_SET_KEYBYTEORDER`, four bytes, host order: without it `nft` prints empty names.
-                message.attr(NFTA_SET_USERDATA, &[&[0, 4][..], &1_u32.to_ne_bytes()].concat());
+            if let Some(notes) = userdata::of_set(spec, family) {
+                message.attr(NFTA_SET_USERDATA, &notes);
             }
             message.attr_be32(NFTA_SET_ID, id);
         });
@@ -512,7 +514,7 @@ fn write_verdict(data: &mut Writer<'_>, verdict: expr::Verdict<'_>) {
     });
 }
 
-/// Whether a refusal may be that of a kernel without [`TABLE_PERSIST`].
+/// Whether a refusal may be that of a kernel without [`TABLE_OWNER`].
 pub fn is_unknown_flag(error: &NetlinkError) -> bool {
     matches!(error.errno(), Some(libc::EOPNOTSUPP | libc::EINVAL))
 }

@@ -1,29 +1,7 @@
-//! What the kernel holds, and what other programs delete of it.
+//! What the kernel holds.
 
 use super::*;
-use crate::mailbox::Informer;
 use crate::netlink::message::{DUMP, attribute, attributes, text};
-use crate::netlink::{Header, changes};
-
-/// Starts a thread that sends `news` whenever a socket other than `own_port` deletes something of the table.
-pub fn report_losses<T: Clone + Send + 'static>(
-    own_port: u32,
-    table: &str,
-    informer: Informer<T>,
-    news: T,
-) -> std::io::Result<()> {
-    let table = table.to_owned();
-    let relevant =
-        move |header: &Header, payload: &[u8]| header.port != own_port && is_loss(header.kind, payload, &table);
-    changes::listen("nftables-changes", Socket::netfilter()?, &changes::NFTABLES_GROUPS, relevant, informer, news)
-}
-
-/// Whether a notification says that something of the table has gone.
-pub fn is_loss(kind: u16, payload: &[u8], table: &str) -> bool {
-    // The table's name is the first attribute of all of them.
-    [DELTABLE, DELCHAIN, DELRULE, DELSET, DELSETELEM].contains(&kind)
-        && attribute(payload.get(4..).unwrap_or_default(), NFTA_TABLE_NAME).map(text).as_deref() == Some(table)
-}
 
 impl Socket {
     /// Flags of the table, if it exists.

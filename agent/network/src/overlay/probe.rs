@@ -151,18 +151,24 @@ fn probe_due(pending: &mut Pending) {
 
 /// Asks all of them at once; as many answers, in their order.
 pub fn probe(peers: &[Peer]) -> Vec<Answers> {
-    let mut answers = vec![Answers::default(); peers.len()];
     let datagrams: Vec<Option<UdpSocket>> = peers.iter().map(|peer| knock(peer.overlay).ok()).collect();
+    let mut answers = echo(peers);
+    for (socket, answers) in datagrams.iter().zip(&mut answers) {
+        // Echo requests have waited long enough for this error to be here too.
+        let refused = socket.as_ref().and_then(|socket| socket.recv(&mut [0]).err());
+        answers.datagram = refused.is_some_and(|error| !matches!(error.kind(), io::ErrorKind::WouldBlock));
+    }
+    answers
+}
+
+/// Only the echo requests of [`probe`].
+pub(crate) fn echo(peers: &[Peer]) -> Vec<Answers> {
+    let mut answers = vec![Answers::default(); peers.len()];
     for ipv6 in [false, true] {
         match Echo::open(ipv6) {
             Ok(echo) => echo.round(peers, &mut answers),
             Err(error) => tracing::debug!(ipv6, %error, "cannot send echo requests"),
         }
-    }
-    for (socket, answers) in datagrams.iter().zip(&mut answers) {
-        // Echo requests have waited long enough for this error to be here too.
-        let refused = socket.as_ref().and_then(|socket| socket.recv(&mut [0]).err());
-        answers.datagram = refused.is_some_and(|error| !matches!(error.kind(), io::ErrorKind::WouldBlock));
     }
     answers
 }

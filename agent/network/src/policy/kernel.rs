@@ -1,4 +1,4 @@
-//! The policy table in the kernel. Like the service proxy's it is owned and persistent where the kernel supports that (6.9).
+//! The policy table in the kernel. It outlives this process; a guard table with the same content outlives a flush of the ruleset.
 
 use coracle_apimachinery::error_chain::explain;
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,17 +10,20 @@ use super::model::Group;
 use super::ruleset::{ANY, Ruleset, decode, set_name};
 use crate::netlink::conntrack::Flow;
 use crate::netlink::{NetlinkError, Socket};
-use crate::nft::{self, Family, TABLE_OWNER, TABLE_PERSIST, Transaction};
+use crate::nft::{self, Family, TABLE_OWNER, Transaction};
 use crate::proxy::desired::protocol_number;
 use crate::{Protocol, names};
 
-/// The table of one instance, and the one socket that may change it.
+/// The table of one instance, and the socket that writes it.
 #[derive(Debug)]
 pub struct Kernel {
-    pub(super) socket: Socket,
+    socket: Socket,
     pub(super) table: String,
     /// Those of the table; 0 when others can flush it.
-    pub(super) flags: u32,
+    flags: u32,
+    guard: Option<Box<Kernel>>,
+    /// False for the guard itself, and on kernels without owned tables.
+    pub(super) wants_guard: bool,
     /// What the table holds; `None` when that is not known or there is no table.
     pub(super) applied: Option<Ruleset>,
 }
@@ -28,12 +31,32 @@ pub struct Kernel {
 impl Kernel {
     /// Opens the socket; changes nothing.
     pub fn open(instance_id: &str) -> io::Result<Self> {
-        let table = names::policy_table(instance_id);
-        Ok(Self { socket: Socket::netfilter()?, table, flags: TABLE_OWNER | TABLE_PERSIST, applied: None })
+        Self::of_table(names::policy_table(instance_id), 0)
+    }
+
+    fn of_table(table: String, flags: u32) -> io::Result<Self> {
+        Ok(Self { socket: nft::writer()?, table, flags, guard: None, wants_guard: flags == 0, applied: None })
     }
 
     /// Makes the table hold `ruleset`. After an error it holds what it held before.
     pub fn apply(&mut self, ruleset: Ruleset) -> Result<(), NetlinkError> {
+        let Some(copy) = self.wants_guard.then(|| ruleset.clone()) else { return self.write(ruleset) };
+        self.write(ruleset)?;
+        let mut guard = match self.guard.take() {
+            Some(guard) => guard,
+            None => Box::new(Self::of_table(nft::guard_name(&self.table), TABLE_OWNER)?),
+        };
+        match guard.write(copy) {
+            Ok(()) => self.guard = Some(guard),
+            Err(error) if nft::is_unknown_flag(&error) => self.wants_guard = false,
+            Err(error) => {
+                tracing::warn!(error = explain(&error), "failed to write the guard table of network policies")
+            }
+        }
+        Ok(())
+    }
+
+    fn write(&mut self, ruleset: Ruleset) -> Result<(), NetlinkError> {
         let updated = self.applied.take().is_some_and(|applied| {
             let mut transaction = Transaction::inet(&self.table);
             ruleset.write(&applied, &mut transaction);
@@ -45,13 +68,7 @@ impl Kernel {
                 .is_ok()
         });
         if !updated {
-            match self.rebuild(&ruleset, self.flags) {
-                Err(error) if self.flags != 0 && nft::is_unknown_flag(&error) => {
-                    self.rebuild(&ruleset, 0)?;
-                    self.flags = 0;
-                }
-                result => result?,
-            }
+            self.rebuild(&ruleset)?;
         }
         self.applied = Some(ruleset);
         Ok(())
@@ -62,17 +79,18 @@ impl Kernel {
         let Some(applied) = &mut self.applied else { return Ok(()) };
         let mut transaction = Transaction::inet(&self.table);
         applied.update_members(groups, &mut transaction);
-        transaction.commit(&mut self.socket).inspect_err(|_| self.applied = None)
+        transaction.commit(&mut self.socket).inspect_err(|_| self.applied = None)?;
+        self.guard.as_mut().map_or(Ok(()), |guard| guard.update_members(groups))
     }
 
     /// Replacing a table is not atomic for a packet in flight: it can pass the new base chain before the commit and the old one
     /// after it, and find both empty. A copy of the table filters meanwhile.
-    fn rebuild(&mut self, ruleset: &Ruleset, flags: u32) -> Result<(), NetlinkError> {
+    fn rebuild(&mut self, ruleset: &Ruleset) -> Result<(), NetlinkError> {
         let copy = self.copy_name();
         let exists = self.socket.inet_table(&self.table)?.is_some();
         for table in exists.then_some(&copy).into_iter().chain([&self.table]) {
             let mut transaction = Transaction::inet(table);
-            transaction.replace_table(ANY, flags);
+            transaction.replace_table(ANY, self.flags);
             ruleset.write(&Ruleset::default(), &mut transaction);
             transaction.commit(&mut self.socket)?;
         }
@@ -85,7 +103,7 @@ impl Kernel {
 
     /// Deletes the table if it exists.
     pub fn delete(&mut self) -> Result<(), NetlinkError> {
-        self.applied = None;
+        (self.applied, self.guard) = (None, None);
         [self.copy_name(), self.table.clone()].iter().try_for_each(|table| self.delete_table(table))
     }
 

@@ -17,7 +17,7 @@
 //! | --- | --- | --- |
 //! | task | the watches | until shutdown |
 //! | thread `network-policy` | objects and netlink socket | until every sender is gone |
-//! | thread `nftables-changes` | a listening socket | from the first table that others can flush |
+//! | thread `nftables-changes` | a listening socket | some seconds longer |
 
 mod base;
 mod by_address;

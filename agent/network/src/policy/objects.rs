@@ -32,10 +32,16 @@ impl Source {
     pub fn collection(self) -> Collection {
         match self {
             Self::Namespaces => recall::NAMESPACES,
-            Self::Pods => Collection { path: "/api/v1/pods?view=network", folder: "pods", keep: &[&["network"]] },
+            Self::Pods => Collection {
+                path: "/api/v1/pods?view=network",
+                folder: "pods",
+                is_strict: false,
+                keep: &[&["network"]],
+            },
             Self::Policies => Collection {
                 path: "/apis/networking.k8s.io/v1/networkpolicies",
                 folder: "policies",
+                is_strict: true,
                 keep: &[&["spec"]],
             },
         }
@@ -92,6 +98,11 @@ impl Objects {
             self.insert(source, &object)?;
         }
         Ok(())
+    }
+
+    /// Whether the policies are unknown because a file is damaged.
+    pub fn is_damaged(&self) -> bool {
+        self.stores.iter().any(|store| store.is_damaged)
     }
 
     /// Writes what has changed.

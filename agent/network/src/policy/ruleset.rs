@@ -17,14 +17,14 @@ pub const ANY: Family = Family::Ip;
 pub type Statement = (Family, Vec<Expr>);
 
 /// A chain with its rules.
-#[derive(Debug, PartialEq)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct Chain {
     pub hook: Option<Hook>,
     pub rules: Vec<Statement>,
 }
 
 /// A set or map other than that of a group. Interval sets are named by their content and so never change.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Set {
     pub family: Family,
     pub spec: SetSpec,
@@ -32,7 +32,7 @@ pub struct Set {
 }
 
 /// Everything in the table, by name.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct Ruleset {
     /// The families of pods: each group has a set for each.
     pub families: Vec<Family>,

@@ -19,7 +19,7 @@ use super::plan::plan;
 use crate::feed::Relist;
 use crate::ingress::Sources;
 use crate::ipam::Attachment;
-use crate::mailbox::{Inbox, Informer, Mailbox, Nothing, mailbox};
+use crate::mailbox::{Inbox, Mailbox, Nothing, mailbox};
 use crate::netlink::NetlinkError;
 use crate::proxy::model::Key;
 use crate::{NFTABLES_REMEDY, NetworkConfig, nft, routing};
@@ -47,9 +47,9 @@ pub enum Input {
     Cni,
     /// Replies when all earlier inputs are in the kernel, or with the reason why they are not.
     Barrier(Sender<Result<(), String>>),
-    /// Another program deleted parts of the table.
+    /// Another program changed the table.
     Disturbed,
-    /// Use a table that others can flush, as on kernels before 6.9.
+    /// Use no guard table, as on kernels before 5.12.
     #[cfg(test)]
     Unprotected,
 }
@@ -66,8 +66,9 @@ pub fn start(config: &NetworkConfig, attached: &[Attachment], relist: Relist) ->
         swept: Instant::now(),
         barriers: Vec::new(),
         failures: None,
-        informer: Some(sender.informer()),
+        inherits: attached.iter().any(|pod| pod.netns.exists()),
     };
+    nft::report_changes(&worker.kernel.table, sender.informer(), Input::Disturbed)?;
     std::thread::Builder::new().name("network-policy".into()).spawn(move || {
         Task::NetworkPolicy.run_blocking("", &mut |is_restart| {
             if is_restart {
@@ -94,14 +95,18 @@ struct Worker {
     barriers: Vec<Sender<Result<(), String>>>,
     /// Failed attempts since the last success; none before the first attempt.
     failures: Option<u32>,
-    /// For the thread that listens for foreign changes, until it is started.
-    informer: Option<Informer<Input>>,
+    /// The members in the table were current when the last process ended. After a boot they come from a saved ruleset, and their
+    /// addresses may belong to other pods.
+    inherits: bool,
 }
 
 impl Worker {
     fn run(&mut self, inbox: &Inbox<Input>) {
         let mut backoff = Backoff::new(RETRY_DELAY.0, RETRY_DELAY.1);
         loop {
+            let what = "the cached copy of a NetworkPolicy is damaged, so no pod starts until a server responds";
+            let damage = self.objects.is_damaged().then(|| Finding::new(what, "restore the connection to the servers"));
+            self.config.findings.set("network-policy-cache", damage);
             let mut timeout = None;
             // A list takes effect as a whole, unless a pod waits or the table is damaged.
             let can_wait = self.objects.is_listing && self.is_current && self.barriers.is_empty();
@@ -176,9 +181,9 @@ impl Worker {
                 self.barriers.retain(|waiting| !waiting.is_closed());
                 self.barriers.push(reply);
             }
-            Input::Disturbed => (self.kernel.applied, self.is_current) = (None, false),
+            Input::Disturbed => (self.kernel.applied, self.is_current, self.inherits) = (None, false, false),
             #[cfg(test)]
-            Input::Unprotected => self.kernel.flags = 0,
+            Input::Unprotected => self.kernel.wants_guard = false,
         }
     }
 
@@ -206,7 +211,7 @@ impl Worker {
     fn apply(&mut self) -> Result<(), NetlinkError> {
         let Objects { policies, directory, has_pods, .. } = &mut self.objects;
         let (ruleset, over_budget) = plan(&self.config, policies, directory, &mut |group| {
-            if *has_pods { Vec::new() } else { self.kernel.members(group) }
+            if *has_pods || !self.inherits { Vec::new() } else { self.kernel.members(group) }
         });
         let finding = over_budget.first().map(|namespace| {
             let what =
@@ -215,11 +220,7 @@ impl Worker {
         });
         self.config.findings.set(BUDGET_FINDING, finding);
         directory.track(ruleset.groups.clone());
-        self.kernel.apply(ruleset)?;
-        if let Some(informer) = self.informer.take_if(|_| self.kernel.flags == 0) {
-            nft::report_losses(self.kernel.socket.port()?, &self.kernel.table, informer, Input::Disturbed)?;
-        }
-        Ok(())
+        self.kernel.apply(ruleset)
     }
 
     fn sweep(&mut self) -> Result<(), NetlinkError> {

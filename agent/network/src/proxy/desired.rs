@@ -418,6 +418,9 @@ impl Builder<'_> {
             let steps = vec![
                 vec![client, Expr::Update(0, set.clone())],
                 vec![
+                    // `nft` accepts a port only after a test of the protocol.
+                    Expr::L4Proto(0),
+                    Expr::Equal(0, vec![protocol_number(self.port.protocol)]),
                     Expr::Immediate(0, octets(endpoint.0)),
                     Expr::Immediate(port, endpoint.1.to_be_bytes().to_vec()),
                     Expr::Dnat(0, port),

@@ -18,7 +18,7 @@ fn part(kind: KeyType, family: Family, bytes: &mut &[u8]) -> String {
         KeyType::Protocol => ["tcp", "udp", "sctp"][[6, 17, 132].iter().position(|p| *p == own[0]).unwrap()].to_owned(),
         KeyType::Port => u16::from_be_bytes([own[0], own[1]]).to_string(),
         KeyType::Link => String::from_utf8_lossy(own).into_owned(),
-        KeyType::Mark => u32::from_ne_bytes(own.try_into().unwrap()).to_string(),
+        KeyType::Index => u32::from_ne_bytes(own.try_into().unwrap()).to_string(),
     }
 }
 

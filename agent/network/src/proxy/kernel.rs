@@ -1,14 +1,13 @@
 //! The proxy's hand on the kernel: the tables of one instance.
 //!
-//! Where the kernel has it (6.9) the tables are owned and persistent: nobody else can flush them, they stay when this
-//! process dies, and the next one adopts them. On older kernels they are plain tables: a listening thread signals a
-//! foreign flush, and what it took comes back.
+//! They stay when this process ends. After another program has changed them they are rebuilt, and a guard table keeps established
+//! connections alive meanwhile.
 
 use std::io;
 use std::net::IpAddr;
 
 use super::super::netlink::{NetlinkError, Socket, conntrack};
-use super::super::nft::{self, Family, TABLE_OWNER, TABLE_PERSIST, Transaction};
+use super::super::nft::{self, Family, TABLE_OWNER, Transaction};
 use super::desired::{Frontend, FrontendAddress, protocol_number};
 use super::plan::Diff;
 use super::tables::Settings;
@@ -16,43 +15,29 @@ use super::tables::Settings;
 /// Largest transaction that is sent as one; the kernel copies it whole.
 const LARGE: usize = 32 << 20;
 
-/// The tables of one instance, and the one socket that may change them.
+/// The tables of one instance, and the socket that writes them.
 #[derive(Debug)]
 pub struct Kernel {
     socket: Socket,
     table: String,
     families: Vec<Settings>,
-    flags: u32,
+    has_guard: bool,
 }
 
 impl Kernel {
     /// Opens the socket; touches nothing.
     pub fn open(table: String, families: Vec<Settings>) -> io::Result<Self> {
-        Ok(Self { socket: Socket::netfilter()?, table, families, flags: TABLE_OWNER | TABLE_PERSIST })
+        Ok(Self { socket: nft::writer()?, table, families, has_guard: false })
     }
 
     /// The same tables by another socket.
     pub fn reopened(&self) -> io::Result<Self> {
-        let families = self.families.clone();
-        Ok(Self { socket: Socket::netfilter()?, table: self.table.clone(), families, flags: self.flags })
+        Self::open(self.table.clone(), self.families.clone())
     }
 
     /// Name of the tables.
     pub fn table(&self) -> &str {
         &self.table
-    }
-
-    /// How the kernel names this socket in notifications.
-    pub fn port(&self) -> io::Result<u32> {
-        self.socket.port()
-    }
-
-    /// Does without ownership, as on a kernel that has none.
-    #[cfg(test)]
-    pub(super) fn unprotect(&mut self) -> Result<(), NetlinkError> {
-        self.delete()?;
-        self.flags = 0;
-        Ok(())
     }
 
     /// Whether tables of this name exist in all families, e.g. from before a restart.
@@ -64,24 +49,22 @@ impl Kernel {
         Ok(all)
     }
 
-    /// Whether the tables are protected against other programs.
-    pub fn is_owner(&self) -> bool {
-        self.flags & TABLE_OWNER != 0
+    /// Creates the guard tables, unless they exist.
+    pub fn guard(&mut self) -> Result<(), NetlinkError> {
+        if !self.has_guard {
+            let mut transaction = Transaction::new(&nft::guard_name(&self.table));
+            for settings in &self.families {
+                transaction.add_table(settings.family, TABLE_OWNER);
+                settings.write_guard(&mut transaction);
+            }
+            transaction.commit(&mut self.socket)?;
+            self.has_guard = true;
+        }
+        Ok(())
     }
 
     /// Replaces whatever is there by the fixed rules and `diff`, in one transaction.
     pub fn rebuild(&mut self, diff: &Diff) -> Result<(), NetlinkError> {
-        match self.try_rebuild(diff) {
-            Err(error) if self.is_owner() && nft::is_unknown_flag(&error) => {
-                tracing::debug!(%error, "nftables does not support persistent owned tables; continuing without them");
-                self.flags = 0;
-                self.try_rebuild(diff)
-            }
-            result => result,
-        }
-    }
-
-    fn try_rebuild(&mut self, diff: &Diff) -> Result<(), NetlinkError> {
         let mut clients = Vec::new();
         for settings in &self.families {
             let sets = diff.dynamic_sets(settings.family);
@@ -94,7 +77,7 @@ impl Kernel {
         }
         let mut transaction = Transaction::new(&self.table);
         for settings in &self.families {
-            transaction.replace_table(settings.family, self.flags);
+            transaction.replace_table(settings.family, 0);
             settings.write(&mut transaction);
         }
         diff.write(&mut transaction);
@@ -178,10 +161,10 @@ impl Kernel {
     /// Deletes the tables; those that are not there are fine.
     pub fn delete(&mut self) -> Result<(), NetlinkError> {
         for family in [Family::Ip, Family::Ip6] {
-            let Some(flags) = self.socket.table(family, &self.table)? else { continue };
-            // An orphan has to be adopted before it can be deleted.
+            if self.socket.table(family, &self.table)?.is_none() {
+                continue;
+            }
             let mut transaction = Transaction::new(&self.table);
-            transaction.add_table(family, flags & (TABLE_OWNER | TABLE_PERSIST));
             transaction.delete_table(family);
             transaction.commit(&mut self.socket)?;
         }

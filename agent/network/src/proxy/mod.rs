@@ -14,7 +14,7 @@
 //! | task | owns | lives |
 //! | --- | --- | --- |
 //! | thread `service-proxy` | plan and netlink socket | until every sender is gone |
-//! | thread `nftables-changes` | a listening socket | with tables that others can flush |
+//! | thread `nftables-changes` | a listening socket | some seconds longer |
 //! | task | listeners for health checks | as long as the thread |
 
 pub mod desired;
@@ -44,7 +44,7 @@ use k8s_openapi::api::core::v1::ObjectReference;
 
 use super::config::NetworkConfig;
 use super::host;
-use super::mailbox::{Inbox, Informer, Mailbox, Nothing, mailbox};
+use super::mailbox::{Inbox, Mailbox, Nothing, mailbox};
 use super::nft::{self, Family};
 use super::nodes::Addresses;
 use super::sysctl::Sysctls;
@@ -91,9 +91,6 @@ pub(crate) enum Input {
     Recorder(Recorder),
     /// Another program changed our tables.
     Disturbed,
-    /// Tables that others can flush, as on kernels before 6.9.
-    #[cfg(test)]
-    Unprotected,
     /// Something that nobody thought of.
     #[cfg(test)]
     Panic,
@@ -111,6 +108,7 @@ pub(crate) fn start(
 ) -> std::io::Result<Mailbox<Input>> {
     let (sender, inbox) = mailbox();
     let kernel = Kernel::open(super::names::table(&config.instance_id), settings(config))?;
+    nft::report_changes(kernel.table(), sender.informer(), Input::Disturbed)?;
     let facts = NodeFacts {
         families: families(config),
         cluster_dns: config.cluster_dns.clone(),
@@ -138,7 +136,6 @@ pub(crate) fn start(
         exposed: BTreeSet::new(),
         sockets_read: Instant::now(),
         relist,
-        informer: Some(sender.informer()),
     };
     std::thread::Builder::new().name("service-proxy".into()).spawn(move || {
         Task::ServiceProxy.run_blocking("", &mut |is_restart| {
@@ -213,8 +210,6 @@ struct Worker {
     sockets_read: Instant,
     /// Has Services and EndpointSlices listed anew.
     relist: Box<dyn Fn() + Send>,
-    /// For the thread that listens for foreign changes, until it was started.
-    informer: Option<Informer<Input>>,
 }
 
 impl Worker {
@@ -223,7 +218,7 @@ impl Worker {
         self.plan = std::mem::take(&mut self.plan).renewed();
         self.listed = Listed { services: None, slices: None, ..std::mem::take(&mut self.listed) };
         self.built = false;
-        // A fresh socket cannot have half an answer in it; the table that the old one owned can be adopted.
+        // A fresh socket cannot have half an answer in it.
         match self.kernel.reopened() {
             Ok(kernel) => self.kernel = kernel,
             Err(error) => tracing::error!(%error, "failed to open another netlink socket"),
@@ -355,11 +350,6 @@ impl Worker {
             Input::Recorder(recorder) => self.recorder = Some(recorder),
             Input::Disturbed => self.built = false,
             #[cfg(test)]
-            Input::Unprotected => {
-                self.refused = self.kernel.unprotect().err().map(|error| explain(&error));
-                self.built = false;
-            }
-            #[cfg(test)]
             Input::Panic => panic!("requested by the test"),
             #[cfg(test)]
             Input::Barrier(sender) => self.barriers.push(sender),
@@ -429,19 +419,6 @@ impl Worker {
         self.plan.set_slice(key, shown);
     }
 
-    /// Tables that belong to nobody are flushed by whoever reloads a firewall: have that reported.
-    fn guard_tables(&mut self) {
-        if self.kernel.is_owner() {
-            return;
-        }
-        let Some(informer) = self.informer.take() else { return };
-        let listened =
-            self.kernel.port().and_then(|own| nft::report_losses(own, self.kernel.table(), informer, Input::Disturbed));
-        if let Err(error) = listened {
-            tracing::warn!(%error, "rules flushed by other programs will only be restored at the next Service change");
-        }
-    }
-
     /// Connections of pods to the API that lead to an address which the node has lost would hang until they time out. Once the
     /// API's endpoints are others they are forgotten: the next packet meets a server that does not know it and resets them.
     fn end_stale_connections(&mut self) {
@@ -480,7 +457,9 @@ impl Worker {
             self.set_refused(None);
             self.built = true;
             self.plan.expect_dns(&mut diff);
-            self.guard_tables();
+            if let Err(error) = self.kernel.guard() {
+                tracing::debug!(%error, "no guard table: a flush of the ruleset can reset connections");
+            }
             self.sysctls.take().inspect(host::set_conntrack_timeouts);
         }
         let health = self.plan.health();

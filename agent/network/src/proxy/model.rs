@@ -200,7 +200,7 @@ const AFFINITY_SECONDS: u32 = 10_800;
 const NOBODY: IpNet = IpNet::V4(ipnet::Ipv4Net::new_assert(std::net::Ipv4Addr::BROADCAST, 32));
 const LABEL_PROXY_NAME: &str = "service.kubernetes.io/service-proxy-name";
 const LABEL_HEADLESS: &str = "service.kubernetes.io/headless";
-const LABEL_SERVICE_NAME: &str = "kubernetes.io/service-name";
+pub(crate) const LABEL_SERVICE_NAME: &str = "kubernetes.io/service-name";
 
 fn ips(texts: Option<Vec<String>>) -> Vec<IpAddr> {
     texts.unwrap_or_default().iter().filter_map(|text| text.parse().ok()).collect()

@@ -49,7 +49,7 @@ pub enum Map {
     Firewall,
 }
 
-use KeyType::{Address as Addr, Mark, Port, Protocol as Proto};
+use KeyType::{Address as Addr, Index, Port, Protocol as Proto};
 
 impl Map {
     /// All of them.
@@ -96,9 +96,9 @@ impl Map {
             Self::Services | Self::LocalServices | Self::NoEndpoints | Self::HostPortsByAddress | Self::Firewall => {
                 &[Addr, Proto, Port]
             }
-            Self::Endpoints | Self::LocalEndpoints => &[Addr, Proto, Port, Mark],
+            Self::Endpoints | Self::LocalEndpoints => &[Addr, Proto, Port, Index],
             Self::NodePorts | Self::LocalNodePorts | Self::NoEndpointNodePorts | Self::HostPorts => &[Proto, Port],
-            Self::NodePortEndpoints | Self::LocalNodePortEndpoints => &[Proto, Port, Mark],
+            Self::NodePortEndpoints | Self::LocalNodePortEndpoints => &[Proto, Port, Index],
             Self::Hairpin => &[Addr, Addr],
         };
         let data = match self {
@@ -260,6 +260,14 @@ impl Settings {
                 transaction.add_rule(family, chain, &rule);
             }
         }
+    }
+
+    /// Adds the content of the guard table. The kernel tracks and translates established connections only while some table has a
+    /// NAT chain and a rule that needs their state.
+    pub fn write_guard(&self, transaction: &mut Transaction) {
+        let (chain, hook) = ("keep-connections", Hook { kind: "nat", number: NF_INPUT, priority: 100 });
+        transaction.add_chain(self.family, chain, Some(hook));
+        transaction.add_rule(self.family, chain, &[state(STATE_NEW), vec![Expr::Accept]].concat());
     }
 
     /// The fixed rules by chain.

@@ -34,7 +34,7 @@ impl Machine {
         space.run(move || {
             std::thread::spawn(move || {
                 block_on(async {
-                    sender.send(Announcer::start(watch::channel(Vec::new()).1, shutdown.clone())).unwrap();
+                    sender.send(Announcer::start(watch::channel(Vec::new()).1, None, shutdown.clone())).unwrap();
                     shutdown.cancelled().await;
                 });
             });

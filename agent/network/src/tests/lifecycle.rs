@@ -50,22 +50,22 @@ fn a_restart_adopts_the_tables_and_drops_no_connection() {
     });
     assert!(echo(&stream), "a connection of before");
     assert_eq!(a.ask("10.43.0.70:80").map(|(name, _)| name), Ok("b".into()));
-    let flush = world.node.run(|| {
-        let status = std::process::Command::new("nft").args(["flush", "ruleset"]).status().unwrap();
-        status.success()
+    std::thread::scope(|scope| {
+        let flushes = scope.spawn(|| (0..5).for_each(|_| drop(world.node.command("nft flush ruleset"))));
+        while !flushes.is_finished() {
+            assert!(echo(&stream), "during a foreign flush");
+        }
     });
-    assert_eq!(a.ask("10.43.0.70:80").map(|(name, _)| name), Ok("b".into()), "after a foreign flush ({flush})");
 }
 
 #[test]
-fn tables_that_belong_to_nobody_come_back_after_a_foreign_flush() {
+fn tables_come_back_after_a_foreign_flush() {
     if !is_root() {
         return;
     }
     let world = World::new("00000021");
     let (a, _) = world.pod("a", Vec::new());
     let (_b, b_ip) = world.pod("b", Vec::new());
-    world.proxy.send(Input::Unprotected);
     world.service("web", &format!(r#""clusterIP":"10.43.0.50",{TCP_80}"#));
     world.slice("web", TO_8080, &[(&b_ip.to_string(), "me")]);
     world.settle();

@@ -11,6 +11,7 @@
 //! | `announce`, `floating` | addresses of load balancers; the API address |
 //! | `policy_cluster`, `policy`, `cyclonus` | NetworkPolicies: the harness, our stories, the cases of cyclonus |
 //! | `firewall` | hosts whose iptables drop |
+//! | `saved_ruleset` | `nft list ruleset` and `nft -f` |
 //! | `hosts` | VPNs, foreign networks, refused tables, the probes of `status` |
 //! | `figures` | what large clusters cost |
 
@@ -27,6 +28,7 @@ mod lifecycle;
 mod node;
 mod policy;
 mod policy_cluster;
+mod saved_ruleset;
 mod services;
 mod space;
 

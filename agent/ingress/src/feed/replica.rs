@@ -1,0 +1,122 @@
+//! An agent's copy of the feed, from which its proxy reads. It lets the node replace the endpoints, and start a proxy without a server.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use coracle_apimachinery::client::watch::Event;
+use coracle_network::autonomy::Slices;
+use coracle_routes::Kind;
+
+use super::endpoints::Endpoints;
+use super::hub::{Reader, Shared};
+use super::{COMMIT, ENDPOINTS, RESET, key, resource, split_key};
+
+/// The part of one stream that is not committed yet.
+#[derive(Default)]
+pub(crate) struct Uncommitted {
+    line: Vec<u8>,
+    is_reset: bool,
+    changes: BTreeMap<String, Option<Bytes>>,
+}
+
+pub(crate) struct Replica {
+    /// As of the last commit; `None` before the first.
+    lines: Option<BTreeMap<String, Bytes>>,
+    /// Replaces the endpoints in `lines`.
+    local: Option<Endpoints>,
+    output: Arc<Shared>,
+}
+
+fn is_object(key: &str) -> bool {
+    key.split(' ').next() != Some(ENDPOINTS)
+}
+
+impl Replica {
+    pub(crate) fn new() -> Self {
+        Self { lines: None, local: None, output: Arc::new(Shared::new()) }
+    }
+
+    pub(crate) fn is_complete(&self) -> bool {
+        self.lines.is_some()
+    }
+
+    /// The feed for a proxy.
+    pub(crate) fn reader(&self) -> Reader {
+        Reader::new(self.output.clone())
+    }
+
+    /// Takes the next bytes of a stream. Returns whether they have committed anything but endpoints.
+    pub(crate) fn receive(&mut self, stream: &mut Uncommitted, bytes: &[u8]) -> bool {
+        let mut has_objects = false;
+        for part in bytes.split_inclusive(|byte| *byte == b'\n') {
+            stream.line.extend_from_slice(part);
+            if !part.ends_with(b"\n") {
+                break;
+            }
+            let Ok(line) = String::from_utf8(std::mem::take(&mut stream.line)) else { continue };
+            if line == COMMIT {
+                if std::mem::take(&mut stream.is_reset) {
+                    self.lines.iter().flatten().for_each(|(key, _)| _ = stream.changes.entry(key.clone()).or_default());
+                }
+                has_objects |= stream.changes.keys().any(|key| is_object(key));
+                self.commit(std::mem::take(&mut stream.changes));
+            } else if line == RESET {
+                (stream.changes, stream.is_reset) = (BTreeMap::new(), true);
+            } else if let Some(key) = line.strip_prefix("- ") {
+                stream.changes.insert(key.trim_end().to_owned(), None);
+            } else if let Some(entry) = line.strip_prefix("+ ")
+                && let Some((end, _)) = entry.match_indices(' ').nth(1)
+            {
+                stream.changes.insert(entry[..end].to_owned(), Some(line.into()));
+            }
+        }
+        has_objects
+    }
+
+    fn commit(&mut self, mut changes: BTreeMap<String, Option<Bytes>>) {
+        let lines = self.lines.get_or_insert_default();
+        for (key, line) in &changes {
+            match line {
+                // The output shares the memory of the known line.
+                Some(line) if lines.get(key) == Some(line) => {}
+                Some(line) => drop(lines.insert(key.clone(), line.clone())),
+                None => drop(lines.remove(key)),
+            }
+        }
+        if self.local.is_some() {
+            changes.extend(self.endpoints());
+        }
+        self.output.commit(changes.into_iter().collect());
+    }
+
+    /// Takes endpoints from these slices, or with `None` from the feed again.
+    pub(crate) fn set_local(&mut self, slices: Option<Slices>) {
+        self.local = slices.map(|slices| {
+            let mut endpoints = Endpoints::default();
+            slices.into_values().for_each(|slice| endpoints.apply(Event::Applied(slice)));
+            endpoints
+        });
+        if self.is_complete() {
+            self.output.commit(self.endpoints());
+        }
+    }
+
+    /// The line of endpoints that applies to each Service.
+    fn endpoints(&self) -> Vec<(String, Option<Bytes>)> {
+        let (Some(lines), services) = (&self.lines, resource(Kind::Service)) else { return Vec::new() };
+        let names = lines.keys().filter_map(|key| split_key(key)).filter(|(resource, _)| *resource == services);
+        let entry = |(_, name)| {
+            let key = key(ENDPOINTS, &name);
+            let line = self.local.as_ref().map_or_else(|| lines.get(&key).cloned(), |local| local.line(&name));
+            (key, line)
+        };
+        names.map(entry).collect()
+    }
+
+    /// A stream of all objects. Endpoints change too often to be stored.
+    pub(crate) fn objects(&self) -> Vec<u8> {
+        let lines = self.lines.iter().flatten().filter(|(key, _)| is_object(key)).map(|(_, line)| &line[..]);
+        lines.chain([COMMIT.as_bytes()]).collect::<Vec<_>>().concat()
+    }
+}

@@ -1,0 +1,135 @@
+//! Brings the feed to one process: from a server, or while the node is alone from the last routes on disk and its own endpoints.
+
+use std::time::Duration;
+
+use coracle_apimachinery::body::{Body, BoxError};
+use coracle_apimachinery::client::{ApiError, Backoff, WaitForServer};
+use coracle_common::findings::Finding;
+use coracle_common::ingress::FEED_PATH;
+use coracle_host::secret_file::SecretFile;
+use futures::FutureExt;
+use http_body_util::BodyExt;
+use parking_lot::Mutex;
+use tokio::io::AsyncWriteExt;
+use tokio::sync::Notify;
+use tokio::time::timeout;
+
+use super::Config;
+use super::worker::{Commands, socket_pair};
+use crate::feed::{Replica, Uncommitted};
+use crate::protocol::Message;
+
+/// The feed is requested again after this time, as watches are, so that it leaves a connection that is no longer the node's.
+const FEED_DURATION: Duration = Duration::from_secs(600);
+const FEED_RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(5));
+/// The routes are written at most so often.
+const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const FEED_FINDING: &str = "ingress-feed";
+
+/// Held while the file is written: a process and its successor each have a relay.
+static WRITING: Mutex<()> = Mutex::new(());
+
+/// The last routes, with the Secrets that they name.
+fn file(config: &Config) -> SecretFile {
+    SecretFile { path: config.agent_dir.join("ingress-routes"), seal: config.seal.clone() }
+}
+
+/// Removes the routes from the disk.
+pub(super) fn forget(config: &Config) {
+    if let Err(error) = std::fs::remove_file(file(config).path)
+        && error.kind() != std::io::ErrorKind::NotFound
+    {
+        tracing::warn!(%error, "failed to remove the cached ingress routes");
+    }
+}
+
+pub(super) async fn run(config: Config, commands: Commands) {
+    let (replica, changed) = (Mutex::new(Replica::new()), Notify::new());
+    tokio::join!(
+        fetch(&config, &replica, &changed),
+        save(&config, &replica, &changed),
+        follow_node(&config, &replica),
+        deliver(&replica, &commands),
+    );
+}
+
+async fn fetch(Config { client, findings, .. }: &Config, replica: &Mutex<Replica>, changed: &Notify) {
+    let mut backoff = Backoff::new(FEED_RETRY_DELAY.0, FEED_RETRY_DELAY.1);
+    // Held until the next response, so that the server keeps its watches.
+    let mut held = None;
+    loop {
+        let copy = async {
+            let request = http::Request::get(FEED_PATH).extension(WaitForServer).body(Body::empty())?;
+            let body = held.insert(client.open(request).await?.into_body());
+            findings.set(FEED_FINDING, None);
+            let mut stream = Uncommitted::default();
+            while let Some(frame) = body.frame().await {
+                let bytes = frame?.into_data().unwrap_or_default();
+                if replica.lock().receive(&mut stream, &bytes) {
+                    changed.notify_one();
+                }
+                backoff.reset();
+            }
+            Ok::<(), BoxError>(())
+        };
+        let Ok(outcome) = timeout(FEED_DURATION, copy.boxed()).await else { continue };
+        held = None;
+        if let Err(error) = outcome {
+            if let Some(403 | 404) = error.downcast_ref().and_then(ApiError::code) {
+                let what = format!("the ingress proxy gets no changes of routes from its server: {error}");
+                let remedy = "upgrade all servers, and keep the Node authorizer in their authorization configuration";
+                findings.set(FEED_FINDING, Some(Finding::new(what, remedy)));
+            }
+            tracing::debug!(%error, "the feed of the ingress proxy was interrupted");
+        }
+        tokio::time::sleep(backoff.delay()).await;
+    }
+}
+
+async fn save(config: &Config, replica: &Mutex<Replica>, changed: &Notify) {
+    loop {
+        changed.notified().await;
+        let (file, objects) = (file(config), replica.lock().objects());
+        let written = coracle_tasks::spawn_blocking(move || {
+            let _writing = WRITING.lock();
+            file.write(&objects)
+        });
+        if let Ok(Err(error)) = written.await {
+            tracing::warn!(%error, "failed to cache the ingress routes");
+            // Outdated routes could open what has been closed since.
+            forget(config);
+        }
+        tokio::time::sleep(SAVE_INTERVAL).await;
+    }
+}
+
+async fn follow_node(config: &Config, replica: &Mutex<Replica>) {
+    let mut local = config.local_endpoints.subscribe();
+    local.mark_changed();
+    while local.changed().await.is_ok() {
+        let slices = local.borrow_and_update().clone();
+        let needs_routes = slices.is_some() && config.contact.is_alone() && !replica.lock().is_complete();
+        replica.lock().set_local(slices);
+        let file = file(config);
+        if needs_routes && let Ok(Some(stored)) = coracle_tasks::spawn_blocking(move || file.read()).await {
+            let mut replica = replica.lock();
+            if !replica.is_complete() {
+                replica.receive(&mut Uncommitted::default(), &stored);
+            }
+        }
+    }
+}
+
+/// Each attempt gets a socket of its own, so that a broken line ends with it.
+async fn deliver(replica: &Mutex<Replica>, commands: &Commands) {
+    let mut backoff = Backoff::new(FEED_RETRY_DELAY.0, FEED_RETRY_DELAY.1);
+    loop {
+        if let Ok((mut own, other)) = socket_pair()
+            && commands.send((Message::Feed, vec![other])).is_ok()
+        {
+            let mut reader = replica.lock().reader();
+            while own.write_all(&reader.next().await).await.is_ok() {}
+        }
+        tokio::time::sleep(backoff.delay()).await;
+    }
+}

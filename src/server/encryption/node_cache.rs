@@ -1,0 +1,48 @@
+//! Encrypts the Secrets that a server's own node caches for a boot without a majority.
+
+use std::sync::Arc;
+use std::{fmt, io};
+
+use bytes::Bytes;
+use coracle_auth::pki::data_keys::key_of;
+use coracle_auth::pki::{ClusterKey, LiveKeys};
+use coracle_host::secret_file::Seal;
+
+use crate::cluster::Cluster;
+
+/// Uses the data keys, because former ones are kept after a rotation. A cluster without any uses the cluster key.
+struct NodeCache {
+    keys: LiveKeys,
+    cluster_key: Arc<ClusterKey>,
+}
+
+/// The encryption for the node of this server.
+pub fn seal(cluster: &Cluster) -> Arc<dyn Seal> {
+    Arc::new(NodeCache { keys: cluster.keyring.keys.clone(), cluster_key: cluster.keyring.cluster_key.clone() })
+}
+
+impl Seal for NodeCache {
+    fn seal(&self, name: &str, plain: &[u8]) -> io::Result<Vec<u8>> {
+        let keys = self.keys.current();
+        let sealed = match keys.data.active() {
+            Some(_) => keys.data.encrypt(name.as_bytes(), &Bytes::copy_from_slice(plain)).map(Vec::from),
+            None => self.cluster_key.seal(name, plain),
+        };
+        sealed.map_err(io::Error::other)
+    }
+
+    fn open(&self, name: &str, sealed: &[u8]) -> Option<Vec<u8>> {
+        match key_of(sealed) {
+            Some(_) => {
+                self.keys.current().data.decrypt(name.as_bytes(), &Bytes::copy_from_slice(sealed)).ok().map(Vec::from)
+            }
+            None => self.cluster_key.open(name, sealed).ok(),
+        }
+    }
+}
+
+impl fmt::Debug for NodeCache {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("NodeCache").finish_non_exhaustive()
+    }
+}
