@@ -1,5 +1,7 @@
 //! The amount of a resource below which the node is short of it.
 
+use coracle_common::room;
+
 /// An amount below which pods are evicted at once (a "hard" threshold).
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Threshold {
@@ -25,8 +27,8 @@ impl Threshold {
     }
 }
 
-/// 5 % of a big disk is room for months, so 2 GiB are enough.
-pub const DISK: Threshold = Threshold::Percent(5.0, 2 << 30);
+/// The default for the bytes of a disk.
+pub const DISK: Threshold = Threshold::Percent(room::EVICTION_PERCENT as f64, room::EVICTION_MAX);
 
 /// Whether that much of a disk of this size is too little; bytes.
 pub fn is_short_of_disk(available: u64, size: u64) -> bool {

@@ -20,9 +20,9 @@ const CREATED: &str = "created.json";
 const END: &str = "end.json";
 
 #[derive(Serialize, Deserialize)]
-struct Created {
-    sandbox: SandboxRecord,
-    container: ContainerRecord,
+pub(crate) struct Created {
+    pub sandbox: SandboxRecord,
+    pub container: ContainerRecord,
 }
 
 /// Records a container in the folder of its writable layer, unless it is recorded.
@@ -78,7 +78,7 @@ fn save<T: Serialize>(path: &Path, record: &T) {
 }
 
 /// The recorded container as an exited one. One that ran when the power went gets containerd's code and reason.
-fn load(folder: &Path) -> Option<Created> {
+pub(crate) fn load(folder: &Path) -> Option<Created> {
     let mut created: Created = record::load(&folder.join(CREATED)).ok()?;
     let container = &mut created.container;
     let started_at = Some(container.created_at);

@@ -42,6 +42,7 @@
 //! | [`program_pages`] | which pages of the binary stay resident |
 //! | `history` | what is known of containers after a reboot |
 //! | [`halt`] | ending containers and shims from outside the agent |
+//! | [`layers`] | freeing the writable layers of containers that have exited |
 //! | [`labels`] | labels and annotations on sandboxes and containers |
 //! | [`qos`] | cgroup settings from requests, limits and the QoS class |
 
@@ -69,6 +70,7 @@ mod image_volumes;
 mod kernel_mounts;
 mod kubelet_process;
 pub mod labels;
+pub mod layers;
 pub mod link_sysctls;
 mod mount_flags;
 mod mount_point;

@@ -6,10 +6,14 @@
 //! | [`signals`] | what is measured, thresholds, the node's conditions |
 //! | [`ceiling`] | the limits of all pods together, and what is left below them |
 //! | [`rank`] | which pod is evicted, and its message; storage limits; what a node under pressure admits (pure) |
+//! | [`pod_files`] | frees the files of pods, and evicts for disk space while the node cannot start |
+//! | `record` | an eviction that the API may not have received |
 //! | here | the tasks: one measures and reclaims, the other enforces what pods may store |
 
 pub mod ceiling;
+pub mod pod_files;
 pub mod rank;
+pub(crate) mod record;
 pub mod signals;
 
 use std::collections::HashSet;
@@ -19,7 +23,7 @@ use std::time::Duration;
 
 use coracle_common::pod::containers;
 use coracle_host::events::EventType;
-use coracle_runtime::PodSandboxFilter;
+use coracle_runtime::{ContainerFilter, ContainerState, PodSandboxFilter};
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::Volume;
 use tokio::io::unix::AsyncFd;
@@ -31,6 +35,7 @@ use super::status;
 use super::worker::event::PodFailure;
 use super::worker::{PodStatuses, Published};
 use ceiling::Ceiling;
+use pod_files::PodFiles;
 use rank::{ContainerUsage, PodUsage};
 use signals::{Conditions, Observations, Resource, Shortage, Signal, Thresholds};
 
@@ -109,7 +114,7 @@ impl EvictionManager {
     /// Acts on a measurement: the node's conditions, and at most one pod, whose uid is the answer.
     async fn relieve(&self, observations: &Observations, conditions: &mut Conditions) -> Option<String> {
         let shortages = self.thresholds.met(observations);
-        let pressure = conditions.observe(&shortages, Instant::now());
+        let pressure = conditions.observe(&shortages, Instant::now(), self.context.config.pressure_transition);
         self.context.pressure.send_if_modified(|known| std::mem::replace(known, pressure) != pressure);
         self.reclaim(shortages.first()?).await
     }
@@ -128,13 +133,18 @@ impl EvictionManager {
         evicted
     }
 
-    /// Gets back what the node lacks: unused images first, then one pod.
+    /// Gets back what the node lacks: the files of ended containers first, then unused images, then one pod.
     async fn reclaim(&self, shortage: &Shortage) -> Option<String> {
         let resource = shortage.signal.resource();
         let node = &self.context.config.node_name;
         let message = format!("Attempting to reclaim {resource}");
         self.context.recorder.node(node, EventType::Warning, "EvictionThresholdMet", message);
-        if matches!(resource, Resource::Disk | Resource::Inodes) {
+        let is_disk = matches!(resource, Resource::Disk | Resource::Inodes);
+        if is_disk {
+            self.free_ended().await;
+            if self.thresholds.met(&self.measure().await).is_empty() {
+                return None;
+            }
             if let Err(error) = self.context.images.remove_unused().await {
                 tracing::warn!(%error, "failed to remove unused images");
             }
@@ -157,15 +167,37 @@ impl EvictionManager {
         };
         let found = active.iter().find(|found| containers::uid(&found.pod) == containers::uid(pod))?;
         super::metrics::EVICTIONS.add(&[shortage.signal.name()]);
-        Some(self.evict(found, rank::message(shortage, pod, usage.as_ref()), true))
+        let message = rank::message(shortage, pod, usage.as_ref());
+        if is_disk {
+            record::write(&self.context.pod_dir(pod), &message);
+        }
+        Some(self.evict(found, message, true))
+    }
+
+    /// Otherwise these files stay until their pod is deleted, and other pods would be evicted for them.
+    async fn free_ended(&self) {
+        let all = self.context.runtime.list_containers(&ContainerFilter::default()).await.unwrap_or_default();
+        let exited: Vec<String> =
+            all.into_iter().filter(|one| one.state == ContainerState::Exited).map(|one| one.id).collect();
+        let has_ended = |found: &&Published| {
+            status::is_terminal(found.status.phase.as_deref()) && !status::has_running_container(&found.status)
+        };
+        let uid = |found: &Published| containers::uid(&found.pod).to_owned();
+        let ended: Vec<String> = self.statuses.read().values().filter(has_ended).map(uid).collect();
+        if exited.is_empty() && ended.is_empty() {
+            return;
+        }
+        let data_dir = self.context.config.data_dir.clone();
+        let _ = coracle_tasks::spawn_blocking(move || PodFiles::read(&data_dir).free(&exited, &ended)).await;
+        // File systems release the blocks of large files in the background.
+        tokio::time::sleep(CLEANUP_INTERVAL).await;
     }
 
     fn evict(&self, found: &Published, message: String, is_disruption: bool) -> String {
         tracing::warn!(pod = containers::describe(&found.pod), message, "pod evicted");
         self.context.recorder.pod(&found.pod, EventType::Warning, "Evicted", message.clone());
-        let failure = PodFailure { reason: "Evicted".to_owned(), message, grace: Some(GRACE), is_disruption };
         // A worker that has ended has no pod any more.
-        let _ = found.fail.send(failure);
+        let _ = found.fail.send(failure(message, is_disruption));
         containers::uid(&found.pod).to_owned()
     }
 
@@ -214,6 +246,10 @@ impl EvictionManager {
         };
         let _ = tokio::time::timeout(CLEANUP_TIMEOUT, ended).await;
     }
+}
+
+fn failure(message: String, is_disruption: bool) -> PodFailure {
+    PodFailure { reason: "Evicted".to_owned(), message, grace: Some(GRACE), is_disruption }
 }
 
 /// Waits for the regular interval, or until the pods reach their common limit. A full page cache reaches it all the time.

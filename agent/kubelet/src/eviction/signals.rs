@@ -12,8 +12,8 @@ use tokio::time::Instant;
 
 use crate::node::Pressure;
 
-/// How long a condition of the node stays after its threshold was last met, so that pods do not come and go.
-const TRANSITION_PERIOD: Duration = Duration::from_secs(300);
+/// By default, how long a condition stays after its threshold was last met, so that pods do not come and go.
+pub const TRANSITION_PERIOD: Duration = Duration::from_secs(300);
 
 /// What is measured, in the order in which it is dealt with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -201,7 +201,7 @@ pub struct Conditions {
 
 impl Conditions {
     /// Takes in what is short now.
-    pub fn observe(&mut self, shortages: &[Shortage], now: Instant) -> Pressure {
+    pub fn observe(&mut self, shortages: &[Shortage], now: Instant, transition: Duration) -> Pressure {
         for shortage in shortages {
             let last = match shortage.signal.resource() {
                 Resource::Memory => &mut self.memory,
@@ -210,14 +210,14 @@ impl Conditions {
             };
             *last = Some(now);
         }
-        let holds = |last: Option<Instant>| last.is_some_and(|last| now.duration_since(last) < TRANSITION_PERIOD);
+        let holds = |last: Option<Instant>| last.is_some_and(|last| now.duration_since(last) < transition);
         Pressure { memory: holds(self.memory), disk: holds(self.disk), pid: holds(self.pid) }
     }
 }
 
 /// Reads `/proc` and the file systems of the folders.
 pub fn read(node_fs: &Path, image_fs: &Path) -> Observations {
-    let mut observations = Observations::new();
+    let mut observations = read_disks(node_fs, image_fs);
     let text = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
     let meminfo = text("/proc/meminfo");
     let field = |name: &str| {
@@ -227,6 +227,17 @@ pub fn read(node_fs: &Path, image_fs: &Path) -> Observations {
     if let (Some(available), Some(capacity)) = (field("MemAvailable:"), field("MemTotal:")) {
         observations.insert(Signal::Memory, Observation { available, capacity });
     }
+    let taken = text("/proc/loadavg");
+    let taken: Option<u64> = taken.split_whitespace().nth(3).and_then(|pair| pair.split_once('/')?.1.parse().ok());
+    if let Some((capacity, taken)) = pid_capacity().zip(taken) {
+        observations.insert(Signal::Pid, Observation { available: capacity.saturating_sub(taken), capacity });
+    }
+    observations
+}
+
+/// The part of [`read`] about file systems.
+pub fn read_disks(node_fs: &Path, image_fs: &Path) -> Observations {
+    let mut observations = Observations::new();
     for (folder, bytes, inodes) in
         [(node_fs, Signal::NodeFs, Signal::NodeFsInodes), (image_fs, Signal::ImageFs, Signal::ImageFsInodes)]
     {
@@ -238,11 +249,6 @@ pub fn read(node_fs: &Path, image_fs: &Path) -> Observations {
         if found.files() > 0 {
             observations.insert(inodes, Observation { available: found.files_available(), capacity: found.files() });
         }
-    }
-    let taken = text("/proc/loadavg");
-    let taken: Option<u64> = taken.split_whitespace().nth(3).and_then(|pair| pair.split_once('/')?.1.parse().ok());
-    if let Some((capacity, taken)) = pid_capacity().zip(taken) {
-        observations.insert(Signal::Pid, Observation { available: capacity.saturating_sub(taken), capacity });
     }
     observations
 }
@@ -300,8 +306,8 @@ mod tests {
         let (mut conditions, now) = (Conditions::default(), Instant::now());
         let shortage = Shortage { signal: Signal::NodeFsInodes, threshold: 2, available: 1 };
         let disk = Pressure { disk: true, ..Pressure::default() };
-        assert_eq!(conditions.observe(&[shortage], now), disk);
-        assert_eq!(conditions.observe(&[], now + TRANSITION_PERIOD / 2), disk);
-        assert_eq!(conditions.observe(&[], now + TRANSITION_PERIOD), Pressure::default());
+        assert_eq!(conditions.observe(&[shortage], now, TRANSITION_PERIOD), disk);
+        assert_eq!(conditions.observe(&[], now + TRANSITION_PERIOD / 2, TRANSITION_PERIOD), disk);
+        assert_eq!(conditions.observe(&[], now + TRANSITION_PERIOD, TRANSITION_PERIOD), Pressure::default());
     }
 }
