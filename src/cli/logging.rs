@@ -40,7 +40,8 @@ impl Write for Output {
         let file = self.file.as_ref().and_then(|file| file.try_lock_for(LOCK_TIMEOUT));
         let is_in_file = file.is_some_and(|mut file| file.append(entry).is_ok());
         if !is_in_file || self.also_stderr {
-            std::io::stderr().write_all(entry)?;
+            // It may be a file on a full disk. The subscriber would report the error there too, and panic.
+            let _ = std::io::stderr().write_all(entry);
         }
         Ok(entry.len())
     }

@@ -30,16 +30,23 @@ pub fn run(args: StatusArgs) -> anyhow::Result<ExitCode> {
     if agent_status::is_agent(data_dir) {
         return agent_status::run(data_dir, args.output);
     }
-    let client = Client::open(&args.instance)?;
-    if DataDirLock::holder(data_dir).is_none() {
-        bail!("no server is running in {}; start it first", data_dir.display());
-    }
-    let status: StatusView = client.call(Method::GET, &format!("{PREFIX}status"), &())?;
+    let status =
+        request(&args.instance).or_else(|error| super::stopped::print(data_dir, args.output).and(Err(error)))?;
     match args.output {
         Output::Json => super::terminal::print_json(&status)?,
         Output::Table => print(&status),
     }
     Ok(if status.problems.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+fn request(instance: &Instance) -> anyhow::Result<StatusView> {
+    // A stopped server writes its kubeconfig again when it starts, so a damaged one is not the cause.
+    let client = Client::open(instance);
+    let is_server = client.is_ok() || coracle_auth::pki::record::cache_path(&instance.data_dir).exists();
+    if is_server && DataDirLock::holder(&instance.data_dir).is_none() {
+        bail!("no server is running in {}; start it first", instance.data_dir.display());
+    }
+    client?.call(Method::GET, &format!("{PREFIX}status"), &())
 }
 
 fn print(status: &StatusView) {

@@ -1,18 +1,23 @@
 //! One server per data folder: a lock on its pid file.
 
 use std::fs::{File, Permissions};
-use std::io::{Read, Seek, Write};
+use std::io::{Read, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
+use coracle_common::instance::Instance;
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
+use parking_lot::Mutex;
 
 /// How long a start waits for the shared lock of [`DataDirLock::holder`] to be released.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The instance that this process locked last.
+static TAKEN: Mutex<Option<Instance>> = Mutex::new(None);
 
 /// Holds the data folder for this process; released when dropped or when the process ends, however it ends.
 pub struct DataDirLock {
@@ -62,10 +67,17 @@ impl DataDirLock {
                 );
             }
         };
-        file.set_len(0)?;
-        file.rewind()?;
-        write!(&mut *file, "{}", std::process::id())?;
+        // In place, because a full disk would not give the block back.
+        let pid = std::process::id().to_string();
+        let written = file.write_all(pid.as_bytes()).and_then(|()| file.set_len(pid.len() as u64));
+        written.with_context(|| format!("write {}", path.display()))?;
+        *TAKEN.lock() = Some(Instance::of(data_dir));
         Ok(DataDirLock { _file: file })
+    }
+
+    /// Whether this is the data folder of this process.
+    pub(crate) fn was_taken(data_dir: &Path) -> bool {
+        *TAKEN.lock() == Some(Instance::of(data_dir))
     }
 
     /// The pid of the running server of a data folder, if there is one.

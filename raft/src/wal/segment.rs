@@ -37,7 +37,7 @@ const MAGIC: &[u8; 8] = b"CORAWAL1";
 const VERSION: u32 = 1;
 /// Names of segments that are zero-filled (or recycled) and wait for their turn: as many as one snapshot frees.
 const SPARES: [&str; 2] = ["spare", "spare-2"];
-const SPARE_UNFINISHED: &str = "spare.tmp";
+pub(super) const SPARE_UNFINISHED: &str = "spare.tmp";
 const UNFINISHED: &str = "segment.tmp";
 /// Zeros are synced in pieces of this size, so that a commit of the log never waits for more.
 const FILL_STEP: usize = 1 << 20;

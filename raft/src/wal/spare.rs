@@ -43,7 +43,7 @@ impl Preallocator {
     /// A spare will be needed soon. Cheap when one is there or on its way.
     pub fn want(&self) {
         self.wanted.store(true, Ordering::Relaxed);
-        if !self.allowed.load(Ordering::Relaxed) || segment::spare_exists(&self.dir) {
+        if !self.allowed.load(Ordering::Relaxed) || segment::spare_exists(&self.dir) || !self.has_room() {
             return;
         }
         let mut filling = self.filling.lock();
@@ -53,6 +53,7 @@ impl Preallocator {
         let (dir, size, stopping) = (self.dir.clone(), self.size, self.stopping.clone());
         let thread = std::thread::Builder::new().name("coracle-wal-fill".to_owned()).spawn(move || {
             if let Err(error) = segment::fill_spare(&dir, size, &|| stopping.load(Ordering::Relaxed)) {
+                let _ = std::fs::remove_file(dir.join(segment::SPARE_UNFINISHED));
                 tracing::warn!(%error, "failed to preallocate a log segment; appending to a growing file instead");
             }
         });
@@ -62,6 +63,12 @@ impl Preallocator {
                 tracing::warn!(%error, "failed to start the thread that preallocates log segments; appending to a growing file instead")
             }
         }
+    }
+
+    /// A spare only saves time, so it does not take the space that the active segment or a snapshot needs.
+    fn has_room(&self) -> bool {
+        let Ok(disk) = nix::sys::statvfs::statvfs(&self.dir) else { return true };
+        u128::from(disk.blocks_available()) * u128::from(disk.fragment_size()) >= 4 * u128::from(self.size)
     }
 
     /// Ends a fill that is under way and waits for its thread.

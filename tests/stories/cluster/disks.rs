@@ -24,7 +24,12 @@ pub struct Disk {
 impl Disk {
     /// Makes a disk and mounts it at a folder that it makes.
     pub fn new(image: &Path, at: &Path) -> Disk {
-        File::create(image).unwrap().set_len(1 << 30).unwrap();
+        Disk::of_size(image, at, 1 << 30)
+    }
+
+    /// As [`Disk::new`], with a size in bytes.
+    pub fn of_size(image: &Path, at: &Path, size: u64) -> Disk {
+        File::create(image).unwrap().set_len(size).unwrap();
         run(Command::new("mkfs.ext4").args(["-q", "-F", "-E", "lazy_itable_init=1,nodiscard"]).arg(image));
         std::fs::create_dir_all(at).unwrap();
         let disk = Disk { image: image.to_owned(), lives: 0, at: at.to_owned() };

@@ -37,7 +37,10 @@ pub struct Host {
     pub flags: Vec<String>,
     /// What its next start runs instead of the binary under test.
     pub program: Option<PathBuf>,
-    namespace: String,
+    /// Seconds by which the clock of its next start is ahead. With `Some(0)` it is right, and can be stepped.
+    pub clock: Option<i64>,
+    pub config: PathBuf,
+    pub namespace: String,
     port: Port,
     dir: PathBuf,
     /// What the kernel shall say is the identity of this boot.
@@ -85,21 +88,31 @@ impl Host {
         let log = File::options().create(true).append(true).open(self.dir.join("log")).unwrap();
         let program = self.program.clone().unwrap_or_else(binary);
         let mut command = match &self.boot_id {
-            None => self.command(program),
+            None => self.command(&program),
             Some(file) => {
                 let mut command = self.command("unshare");
                 let script = r#"mount --bind "$0" /proc/sys/kernel/random/boot_id && exec "$@""#;
-                command.args(["--mount", "sh", "-c", script]).arg(file).arg(program);
+                command.args(["--mount", "sh", "-c", script]).arg(file).arg(&program);
                 command
             }
         };
         command.arg(if self.role == Role::Agent { "agent" } else { "server" });
-        command.args(["--config", "/dev/null", "--node-name", &self.name, "--data-dir"]).arg(self.data_dir());
+        command.arg("--config").arg(&self.config).args(["--node-name", &self.name, "--data-dir"]).arg(self.data_dir());
         if self.role == Role::Server {
             command.arg("--write-kubeconfig").arg(self.kubeconfig());
         }
         command.args(&self.flags).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
-        self.child = Some(command.spawn().unwrap());
+        self.child = Some(match self.clock {
+            Some(seconds) => crate::clock::spawn(&mut command, &program, seconds),
+            None => command.spawn().unwrap(),
+        });
+    }
+
+    /// Puts the clock `seconds` ahead of the true time, now and for later starts. Returns false if the running process keeps the
+    /// true time, because it was started without [`Host::clock`] or has executed itself again.
+    pub fn set_clock(&mut self, seconds: i64) -> bool {
+        self.clock = Some(seconds);
+        self.child.as_ref().is_none_or(|child| crate::clock::set(child, seconds))
     }
 
     /// Fails when the process has ended by itself.
@@ -220,6 +233,8 @@ impl Cluster {
             address,
             flags,
             program: None,
+            clock: None,
+            config: "/dev/null".into(),
             namespace: namespace.clone(),
             port,
             dir,
@@ -237,6 +252,12 @@ impl Cluster {
     pub fn disk(&self, host: usize) -> Disk {
         let host = &self.hosts[host];
         Disk::new(&host.dir.join("disk.img"), &host.data_dir())
+    }
+
+    /// As [`Cluster::disk`], and quick to fill.
+    pub fn small_disk(&self, host: usize) -> Disk {
+        let host = &self.hosts[host];
+        Disk::of_size(&host.dir.join("disk.img"), &host.data_dir(), 200 << 20)
     }
 
     /// The next start of a stopped server is the first after a reboot. Only for hosts without a node: a private mount

@@ -1,0 +1,155 @@
+//! Makes room before a start. The store cannot start on a full disk, and a server's node starts after the store, so this uses neither.
+//!
+//! It stops at the first of these steps that leaves room:
+//! 1. Delete what exited containers and ended pods have left.
+//! 2. Evict the pods that hold significant ephemeral storage, one at a time.
+//! 3. Release one file of the reserve. If a pod takes that space, evict it. If nothing does, release half of the rest.
+//! 4. Wait.
+
+use std::path::PathBuf;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use coracle_common::instance::Instance;
+use coracle_kubelet::eviction::pod_files::PodFiles;
+use coracle_kubelet::eviction::signals::{Resource, Shortage};
+use coracle_runtime::{FilesystemUsage, stats};
+use nix::errno::Errno;
+
+use super::probe::{self, Fault, MIN_ROOM};
+use super::{Condition, Disk};
+use crate::lock::{DataDirLock, pid_file};
+use crate::{process, restart};
+
+/// In the run directory: the last run has failed for lack of space.
+const MARKER: &str = "disk-full";
+/// How long deleted files take to become free space, and a busy writer to take it.
+const SETTLE_TIME: Duration = Duration::from_millis(1500);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The first and the longest pause after the steps have failed. Each attempt may lose a file of the reserve to a foreign writer.
+const RETRY_DELAY: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(1800));
+/// Bytes for a log segment and a checkpoint.
+const WORKING_ROOM: u64 = 4 << 20;
+/// Within the range of `off_t` on every architecture.
+const MAX_ROOM: u64 = 1 << 30;
+
+impl Disk {
+    /// Returns when the disk has room for a start. A first start does not wait: it has an administrator to read its error.
+    pub async fn make_room(&self) {
+        let has_failed = std::fs::remove_file(self.marker()).is_ok();
+        let wanted = if has_failed { self.room_to_rebuild() } else { MIN_ROOM };
+        if probe::fault(&self.data_dir, wanted).is_none() || !pid_file(&self.data_dir).exists() {
+            return;
+        }
+        if DataDirLock::holder(&self.data_dir).is_none() {
+            let (_report, disk) = (self.findings.keep_report(&self.data_dir, false), self.clone());
+            // After a panic the start reports the state of the disk.
+            let _ = coracle_tasks::spawn_blocking(move || disk.recover(wanted, has_failed)).await;
+        }
+    }
+
+    /// Replaces this process if a full or read-only disk has caused `error`, so that recovery needs no supervisor.
+    ///
+    /// # Errors
+    /// `error`, if it has another cause.
+    pub async fn restart_after(&self, error: anyhow::Error) -> anyhow::Result<()> {
+        // The consensus engine keeps only the text of an error.
+        let text = format!("{error:#}");
+        let was_full = text.contains(&std::io::Error::from(Errno::ENOSPC).to_string());
+        let is_cause = was_full || probe::fault(&self.data_dir, MIN_ROOM).is_some();
+        let is_ours = pid_file(&self.data_dir).exists() && DataDirLock::holder(&self.data_dir).is_none();
+        if !is_cause || !is_ours || std::fs::write(self.marker(), "").is_err() {
+            return Err(error);
+        }
+        tracing::error!(error = text, "failed to write to the disk; restarting");
+        let lock = DataDirLock::take(&self.data_dir);
+        let _report = self.findings.keep_report(&self.data_dir, false);
+        if !restart::wait_unless_signalled(&self.findings, POLL_INTERVAL).await? {
+            return Ok(());
+        }
+        drop(lock);
+        process::restart()
+    }
+
+    fn marker(&self) -> PathBuf {
+        Instance::of(&self.data_dir).run_dir().join(MARKER)
+    }
+
+    /// The store may have to write its state again.
+    fn room_to_rebuild(&self) -> u64 {
+        let mut usage = FilesystemUsage::default();
+        stats::measure(&self.data_dir.join("server/db"), &mut usage);
+        (usage.used_bytes + WORKING_ROOM).min(MAX_ROOM)
+    }
+
+    fn recover(mut self, wanted: u64, has_failed: bool) {
+        let (mut lock, mut delay) = (None, RETRY_DELAY.0);
+        while let Some(fault) = probe::fault(&self.data_dir, wanted) {
+            // The lock needs a write, which may fail.
+            lock = lock.or_else(|| DataDirLock::take(&self.data_dir).ok());
+            if lock.is_none() && DataDirLock::holder(&self.data_dir).is_some() {
+                break;
+            }
+            self.report(Some(Condition::Unwritable(fault)));
+            if fault != Fault::ReadOnly && self.step(fault, wanted) {
+                continue;
+            }
+            // An agent supervises its pods without writing.
+            if !self.is_server && !has_failed && lock.is_some() {
+                break;
+            }
+            if self.wait(wanted, delay) {
+                break;
+            }
+            delay = (delay * 2).min(RETRY_DELAY.1);
+        }
+        self.report(None);
+    }
+
+    /// Returns whether a start is worth trying. `wanted` is an estimate, so after a pause the minimum will do.
+    fn wait(&self, wanted: u64, timeout: Duration) -> bool {
+        let begin = Instant::now();
+        while begin.elapsed() < timeout {
+            sleep(POLL_INTERVAL);
+            let needed = if begin.elapsed() < RETRY_DELAY.0 { wanted } else { MIN_ROOM };
+            if probe::fault(&self.data_dir, needed).is_none() {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Returns whether anything was gained.
+    fn step(&self, fault: Fault, wanted: u64) -> bool {
+        let pods = PodFiles::read(&self.data_dir);
+        pods.free_ended();
+        sleep(SETTLE_TIME);
+        if probe::fault(&self.data_dir, wanted).is_none() {
+            return true;
+        }
+        // Without a threshold in --eviction-hard, no pod is evicted.
+        let resource = if fault == Fault::NoInodes { Resource::Inodes } else { Resource::Disk };
+        let shortage = self.shortages().into_iter().find(|shortage| shortage.signal.resource() == resource);
+        shortage.is_some_and(|shortage| pods.evict_first(&shortage)) || self.release(&pods, shortage, fault, wanted)
+    }
+
+    fn release(&self, pods: &PodFiles, shortage: Option<Shortage>, fault: Fault, wanted: u64) -> bool {
+        let reserve = self.reserve();
+        let Some(mut left) = reserve.parts().checked_sub(1) else { return false };
+        let (before, size) = (pods.footprints(), reserve.part_size());
+        reserve.shrink_to(left);
+        sleep(SETTLE_TIME);
+        if !probe::fits(&self.data_dir, size / 2) {
+            let least = if fault == Fault::NoInodes { 1 } else { size / 4 };
+            return shortage.is_some_and(|shortage| pods.evict_growing(&before, least, &shortage));
+        }
+        loop {
+            left /= 2;
+            reserve.shrink_to(left);
+            let has_room = probe::fault(&self.data_dir, wanted).is_none();
+            if has_room || left == 0 {
+                return has_room;
+            }
+        }
+    }
+}

@@ -1,0 +1,163 @@
+//! Disks that are full or read-only. No supervisor restarts the processes.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use serde_json::json;
+
+use super::agents::node_is;
+use super::hosts::{Cluster, Host, Role};
+use crate::assert_eventually;
+use crate::harness::{binary, container_of, run};
+
+const TIMEOUT: u64 = 180;
+
+fn shows(wanted: &str, read: impl Fn() -> Result<String, String>) {
+    assert_eventually!(TIMEOUT, wanted, {
+        std::thread::sleep(Duration::from_millis(300));
+        read().and_then(|text| text.contains(wanted).then_some(()).ok_or(text))
+    });
+}
+
+fn status(host: &Host) -> Result<String, String> {
+    let output = host.command(binary()).args(["status", "--data-dir"]).arg(host.data_dir()).output().unwrap();
+    Ok(String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
+}
+
+fn has_reserve(host: &Host) {
+    shows("64", || Ok(fs::read_dir(host.data_dir().join("reserve")).map_or(0, Iterator::count).to_string()));
+}
+
+/// Takes all free space.
+fn fill(path: &Path) {
+    let Ok(mut file) = File::options().create(true).append(true).open(path) else { return };
+    while file.write_all(&[1; 1 << 16]).is_ok() {}
+    let _ = file.sync_all();
+    while file.write_all(&[1; 1 << 10]).is_ok() {}
+}
+
+/// Returns the uid of a running pod with this volume.
+fn start_pod(cluster: &Cluster, name: &str, mut volume: serde_json::Value) -> String {
+    shows("default", || cluster.kubectl(0, &["get", "serviceaccount", "default"]));
+    volume["name"] = "v".into();
+    let container =
+        json!({"name": "c", "image": "coracle.local/hello", "volumeMounts": [{"name": "v", "mountPath": "/v"}]});
+    let spec = json!({"containers": [container], "volumes": [volume]});
+    cluster.apply(0, &json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}).to_string());
+    shows("Running", || cluster.kubectl(0, &["get", "pod", name]));
+    cluster.kubectl(0, &["get", "pod", name, "-o", "jsonpath={.metadata.uid}"]).unwrap()
+}
+
+fn is_evicted(cluster: &Cluster, name: &str) {
+    shows("Failed Evicted", || {
+        cluster.kubectl(0, &["get", "pod", name, "-o", "jsonpath={.status.phase} {.status.reason}"])
+    });
+}
+
+/// Writes as the pod would: to a path in its container, whenever there is room, until the container ends.
+fn keep_filling(uid: &str, path: &str) {
+    let root = Path::new("/proc").join(container_of(uid).unwrap().to_string()).join("root");
+    let path = root.join(path);
+    fill(&path);
+    std::thread::spawn(move || {
+        while root.exists() {
+            fill(&path);
+            std::thread::sleep(Duration::from_millis(100));
+        }
+    });
+}
+
+#[test]
+fn a_server_that_starts_on_a_full_disk_evicts_only_the_pod_that_fills_it() {
+    let mut cluster = Cluster::empty();
+    cluster.add(Role::Server, &[]);
+    let disk = cluster.small_disk(0);
+    cluster.start(0);
+    cluster.wait_ready(0);
+    let [modest, layer, inodes] =
+        ["modest", "layer", "inodes"].map(|name| start_pod(&cluster, name, json!({"emptyDir": {}})));
+    let folder = disk.at.join("persistent");
+    let persistent =
+        start_pod(&cluster, "persistent", json!({"hostPath": {"path": folder, "type": "DirectoryOrCreate"}}));
+    let container = container_of(&modest).unwrap();
+    has_reserve(&cluster.hosts[0]);
+
+    cluster.hosts[0].kill9();
+    keep_filling(&layer, "large");
+    cluster.start(0);
+    is_evicted(&cluster, "layer");
+
+    cluster.hosts[0].kill9();
+    let volume = format!("/proc/{}/root/v", container_of(&inodes).unwrap());
+    assert!((0..).take_while(|name| fs::write(format!("{volume}/{name}"), "").is_ok()).count() > 100);
+    cluster.start(0);
+    is_evicted(&cluster, "inodes");
+    assert_eq!(container_of(&modest), Ok(container));
+
+    cluster.hosts[0].kill9();
+    keep_filling(&persistent, "v/large");
+    cluster.start(0);
+    is_evicted(&cluster, "persistent");
+    shows("persistent/large holds", || status(&cluster.hosts[0]));
+    fs::remove_file(folder.join("large")).unwrap();
+    has_reserve(&cluster.hosts[0]);
+    drop(cluster);
+}
+
+#[test]
+fn a_server_waits_for_a_disk_that_it_cannot_free_and_loses_nothing() {
+    let mut cluster = Cluster::empty();
+    cluster.add(Role::Server, &["--disable-agent"]);
+    let disk = cluster.small_disk(0);
+    cluster.start(0);
+    cluster.wait_ready(0);
+    has_reserve(&cluster.hosts[0]);
+    let foreign = disk.at.join("foreign");
+    fill(&foreign);
+    fs::remove_dir_all(disk.at.join("reserve")).unwrap();
+    let write = |number: &usize| {
+        fill(&foreign);
+        let noise: String = (0..2000).map(|_| fs::read_to_string("/proc/sys/kernel/random/uuid").unwrap()).collect();
+        cluster
+            .kubectl(0, &["create", "configmap", &format!("c{number}"), &format!("--from-literal=k={noise}")])
+            .is_ok()
+    };
+    let acknowledged = (0..500).take_while(write).count();
+    shows("failed to write to the disk; restarting", || Ok(cluster.hosts[0].log()));
+    shows("foreign holds", || status(&cluster.hosts[0]));
+    fs::remove_file(&foreign).unwrap();
+    cluster.wait_ready(0);
+    has_reserve(&cluster.hosts[0]);
+
+    cluster.hosts[0].stop();
+    run(Command::new("mount").args(["-o", "remount,bind,ro"]).arg(&disk.at));
+    cluster.start(0);
+    shows("is read-only", || Ok(cluster.hosts[0].log()));
+    shows("is read-only", || status(&cluster.hosts[0]));
+    run(Command::new("mount").args(["-o", "remount,bind,rw"]).arg(&disk.at));
+    cluster.wait_ready(0);
+    let names = cluster.kubectl(0, &["get", "configmaps"]).unwrap();
+    assert!((0..acknowledged).all(|number| names.contains(&format!("c{number} "))), "{acknowledged}: {names}");
+    drop(cluster);
+}
+
+#[test]
+fn a_running_agent_frees_the_writable_layer_of_the_pod_that_it_evicts() {
+    let mut cluster = Cluster::of(1, 0, &["--disable-agent"]);
+    let agent = cluster.add(Role::Agent, &["--kubelet-arg=eviction-pressure-transition-period=1s"]);
+    let disk = cluster.small_disk(agent);
+    cluster.start(agent);
+    node_is(&mut cluster, 0, agent, "True");
+    let [modest, layer] = ["modest", "layer"].map(|name| start_pod(&cluster, name, json!({"emptyDir": {}})));
+    let container = container_of(&modest).unwrap();
+    keep_filling(&layer, "large");
+    is_evicted(&cluster, "layer");
+    shows("true", || Ok((nix::sys::statvfs::statvfs(&disk.at).unwrap().blocks_available() > 0).to_string()));
+    has_reserve(&cluster.hosts[agent]);
+    start_pod(&cluster, "later", json!({"emptyDir": {}}));
+    assert_eq!(container_of(&modest), Ok(container));
+    drop(cluster);
+}
