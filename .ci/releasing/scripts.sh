@@ -25,15 +25,24 @@ control() { # action, unit
 		echo "failed to $1 $2; see: journalctl -u $2" >&2
 }
 
+# The old process goes on working, and a restart with invalid settings would end it.
+can_restart() { # service
+	if [ "$1" = coracle ]; then role=server; else role=agent; fi
+	/usr/bin/coracle show-config "$role" >/dev/null && return 0
+	echo "$1 still runs the previous version: correct the settings above, then restart it" >&2
+	return 1
+}
+
 # A first installation starts nothing: a machine that is meant to join a cluster would found its own. A restart keeps the pods.
 after_unpack() {
 	in_use=false
 	reload_units
 	for service in $SERVICES; do
 		if on_systemd && systemctl is-active -q "$service.service"; then
-			control restart "$service.service"
+			if can_restart "$service"; then control restart "$service.service"; fi
 		elif [ -d /run/openrc ] && rc-service --quiet "$service" status 2>/dev/null; then
-			rc-service --nodeps "$service" restart || echo "failed to restart $service; see /var/log/$service.log" >&2
+			! can_restart "$service" || rc-service --nodeps "$service" restart ||
+				echo "failed to restart $service; see /var/log/$service.log" >&2
 		elif [ -L "$LINKS/$service.service" ] || [ -L "/etc/runlevels/default/$service" ]; then
 			# Only after a removal: a service that the administrator stopped stays stopped.
 			if on_systemd && [ -e "$REINSTALLING" ]; then control start "$service.service"; fi

@@ -21,15 +21,21 @@ pub const RECORD: &str = "/coracle/upgrade/cluster-version";
 /// How long the version stays after all servers support a newer one, unless the upgrade names another time.
 pub const ROLLBACK_WINDOW: Duration = Duration::from_secs(24 * 60 * 60);
 
+/// How often the rest of the window is stored. A change of leader extends it by at most this.
+const COUNT_INTERVAL: Duration = Duration::from_secs(600);
+
 /// What is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Record {
     /// The cluster version.
     pub version: u32,
-    /// The end of the rollback window, while all servers support a newer version.
+    /// The expected end of the rollback window, while all servers support a newer version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rises_at: Option<Timestamp>,
+    /// What is left of that window. Leaders count it down by their monotonic clocks, so setting a clock does not end it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub seconds_left: Option<u64>,
 }
 
 /// What the decision needs to know of one server.
@@ -42,13 +48,25 @@ pub struct Support {
 }
 
 impl Record {
+    /// A version without a rollback window.
+    #[must_use]
+    pub fn at(version: u32) -> Record {
+        Record { version, rises_at: None, seconds_left: None }
+    }
+
+    /// The age at which [`Record::next`] changes a record with a window.
+    #[must_use]
+    pub fn due_after(self) -> Option<Duration> {
+        self.seconds_left.map(|left| Duration::from_secs(left).min(COUNT_INTERVAL))
+    }
+
     /// The record with its revision, which is 0 for a cluster that has none.
     ///
     /// # Errors
     /// It cannot be read.
     pub fn read(store: &Store) -> anyhow::Result<(Record, u64)> {
         match store.get(RECORD.as_bytes())? {
-            None => Ok((Record { version: ClusterVersions::UNREPORTED.max, rises_at: None }, 0)),
+            None => Ok((Record::at(ClusterVersions::UNREPORTED.max), 0)),
             Some(row) => {
                 Ok((serde_json::from_slice(&row.value).context("read the cluster version")?, row.mod_revision))
             }
@@ -63,19 +81,23 @@ impl Record {
         Ok(Op::Put { key: Bytes::from_static(RECORD.as_bytes()), value: serde_json::to_vec(self)?.into(), lease: 0 })
     }
 
-    /// What the record should be with these servers.
+    /// What the record should be with these servers. `age`: how long this leader has seen it unchanged.
     #[must_use]
-    pub fn next(self, servers: &[Support], window: Duration, now: Timestamp) -> Record {
+    pub fn next(self, servers: &[Support], window: Duration, age: Duration, now: Timestamp) -> Record {
         let common = servers.iter().filter_map(|server| server.newest).min().unwrap_or(self.version);
         if common <= self.version {
-            return Record { rises_at: None, ..self };
+            return Record::at(self.version);
         }
-        if !servers.iter().all(|server| server.is_ready && server.newest.is_some()) {
+        let are_ready = servers.iter().all(|server| server.is_ready && server.newest.is_some());
+        if !are_ready || self.due_after().is_some_and(|due| age < due) {
             return self;
         }
-        match self.rises_at.unwrap_or_else(|| now.checked_add(window).unwrap_or(Timestamp::MAX)) {
-            end if end <= now => Record { version: common, rises_at: None },
-            end => Record { rises_at: Some(end), ..self },
+        match self.seconds_left.map_or(window.as_secs(), |left| left.saturating_sub(age.as_secs())) {
+            0 => Record::at(common),
+            left => {
+                let end = now.checked_add(Duration::from_secs(left)).unwrap_or(Timestamp::MAX);
+                Record { rises_at: Some(end), seconds_left: Some(left), ..self }
+            }
         }
     }
 }
@@ -116,7 +138,7 @@ pub async fn require(node: &Node, version: u32, what: &str) -> Result<(), Status
 /// # Errors
 /// The record cannot be written.
 pub async fn initialize(node: &Node) -> anyhow::Result<()> {
-    let then = vec![Record { version: CLUSTER_VERSIONS.max, rises_at: None }.put()?];
+    let then = vec![Record::at(CLUSTER_VERSIONS.max).put()?];
     node.txn(Txn { then, ..Txn::default() }).await.map(drop).context("store the cluster version")
 }
 
@@ -155,22 +177,31 @@ mod tests {
     #[test]
     fn the_version_rises_when_the_window_has_passed_and_all_servers_are_ready() {
         let now = Timestamp::now();
-        let waiting = Record { version: 2, rises_at: None }.next(&[NEW; 3], HOUR, now);
-        assert_eq!(waiting, Record { version: 2, rises_at: Some(now + HOUR) });
-        assert_eq!(waiting.next(&[NEW; 3], HOUR, now + HOUR / 2), waiting);
+        let waiting = Record::at(2).next(&[NEW; 3], HOUR, Duration::ZERO, now);
+        assert_eq!(waiting, Record { version: 2, rises_at: Some(now + HOUR), seconds_left: Some(3600) });
+        assert_eq!(waiting.next(&[NEW; 3], HOUR, HOUR / 60, now), waiting);
         for unwell in [Support { is_ready: false, ..NEW }, Support { newest: None, is_ready: false }] {
-            assert_eq!(waiting.next(&[NEW, NEW, unwell], HOUR, now + HOUR), waiting);
+            assert_eq!(waiting.next(&[NEW, NEW, unwell], HOUR, HOUR, now), waiting);
         }
         let newer = Support { newest: Some(4), ..NEW };
-        assert_eq!(waiting.next(&[NEW, newer], HOUR, now + HOUR), Record { version: 3, rises_at: None });
+        assert_eq!(waiting.next(&[NEW, newer], HOUR, HOUR, now), Record::at(3));
+    }
+
+    #[test]
+    fn a_clock_that_jumps_moves_the_date_and_not_the_window() {
+        let (now, start) = (Timestamp::now(), Timestamp::UNIX_EPOCH);
+        let later = Record::at(2).next(&[NEW], HOUR, Duration::ZERO, start).next(&[NEW], HOUR, HOUR / 2, now);
+        assert_eq!(later, Record { version: 2, rises_at: Some(now + HOUR / 2), seconds_left: Some(1800) });
+        let dated = Record { rises_at: Some(start), ..Record::at(2) };
+        assert_eq!(dated.next(&[NEW], HOUR, HOUR, now).seconds_left, Some(3600), "the record of an earlier release");
     }
 
     #[test]
     fn a_server_that_goes_back_closes_the_window_and_the_version_never_falls() {
         let (now, old) = (Timestamp::now(), Support { newest: Some(2), ..NEW });
-        let due = Record { version: 2, rises_at: Some(now) };
-        assert_eq!(due.next(&[NEW, old], HOUR, now), Record { version: 2, rises_at: None });
-        assert_eq!(Record { version: 3, rises_at: None }.next(&[old], HOUR, now).version, 3);
+        let due = Record { version: 2, rises_at: Some(now), seconds_left: Some(1) };
+        assert_eq!(due.next(&[NEW, old], HOUR, Duration::ZERO, now), Record::at(2));
+        assert_eq!(Record::at(3).next(&[old], HOUR, Duration::ZERO, now).version, 3);
     }
 
     #[test]

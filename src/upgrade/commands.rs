@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use coracle_apimachinery::ordering::Gather;
 use coracle_apimachinery::status::Status;
-use coracle_node::upgrade::protocol::Request;
+use coracle_node::upgrade::protocol::{Request, State};
 use coracle_node::upgrade::release::Signed;
 use coracle_node::upgrade::trial::MAX_TIMEOUT;
 use http::{Method, StatusCode};
@@ -85,7 +85,6 @@ async fn check(
     stored: &Stored,
     proposal: &Proposal,
 ) -> Result<(Preflight, Vec<Observed>), Status> {
-    require_finished(stored)?;
     let timeout = proposal.trial_timeout;
     if !(MIN_TIMEOUT..=MAX_TIMEOUT).contains(&timeout) {
         return Err(Status::bad_request(format!("--timeout {timeout}s: expected {MIN_TIMEOUT}s to 24h")));
@@ -99,7 +98,24 @@ async fn check(
         architectures: architectures.iter().filter(|_| machine.member.is_some()).cloned().collect(),
     };
     let observed = machines.observe(all, request).await;
-    Ok((preflight::upgrade(&manifest, stored.version.version, proposal.allow_downgrade, &observed), observed))
+    if let Some(result) = preflight::repetition(&manifest.version, stored.plan.as_ref(), &observed) {
+        return Ok((result, observed));
+    }
+    require_finished(stored)?;
+    let mut result = preflight::upgrade(&manifest, stored.version.version, proposal.allow_downgrade, &observed);
+    let restarts = |state: &State| state.version != manifest.version && state.obstacle.is_none();
+    result.obstacles.extend(check_settings(machines, select(&observed, &restarts), Some(&proposal.release)).await);
+    Ok((result, observed))
+}
+
+fn select(observed: &[Observed], is_wanted: &(dyn Fn(&State) -> bool + Sync)) -> Vec<Machine> {
+    observed.iter().filter(|one| one.state.as_ref().is_ok_and(is_wanted)).map(|one| one.machine.clone()).collect()
+}
+
+/// Why these machines would not start again. One that does not respond is no obstacle: it checks again before it stops.
+async fn check_settings(machines: &Machines, restarting: Vec<Machine>, release: Option<&Signed>) -> Vec<String> {
+    let checked = machines.observe(restarting, |_| Request::CheckSettings { release: release.cloned() }).await;
+    checked.into_iter().filter_map(|one| Some(format!("{}: {}", one.machine.name, one.state.ok()?.obstacle?))).collect()
 }
 
 async fn begin(machines: &Machines, proposal: Proposal) -> Result<(), Status> {
@@ -110,22 +126,34 @@ async fn begin(machines: &Machines, proposal: Proposal) -> Result<(), Status> {
     obstacles
         .extend(lacking.map(|one| format!("{} lacks a binary of the release: repeat the command", one.machine.name)));
     if !obstacles.is_empty() {
-        return Err(conflict(obstacles.join("; ")));
+        return Err(conflict(format!("the upgrade is refused, and nothing was stopped: {}", obstacles.join("; "))));
     }
-    let snapshot = machines.host.save_snapshot().await;
-    let snapshot = snapshot.map_err(|error| Status::internal(format!("take a snapshot: {error:#}")))?;
+    if architectures.is_empty() {
+        return Ok(());
+    }
+    let version = proposal.release.parse().map_err(Status::internal)?.version;
+    let outdated = select(&observed, &|state| state.version != version);
+    let snapshot = match stored.plan.as_ref().filter(|plan| plan.version == version) {
+        // Only agents are left. A new snapshot would displace the one from before the servers' upgrade.
+        Some(plan) if outdated.iter().all(|machine| machine.member.is_none()) => plan.snapshot.clone(),
+        _ => {
+            let path = machines.host.save_snapshot().await;
+            let path = path.map_err(|error| Status::internal(format!("take a snapshot: {error:#}")))?;
+            format!("{}:{}", machines.name, path.display())
+        }
+    };
     let now = Timestamp::now();
     let plan = Plan {
         id: format!("{:016x}", rand::random::<u64>()),
         incarnation: machines.node.cluster(),
-        version: proposal.release.parse().map_err(Status::internal)?.version,
+        version,
         release: proposal.release,
         direction: Direction::Upgrade,
         allow_downgrade: proposal.allow_downgrade,
         round: 0,
         trial_timeout: proposal.trial_timeout,
         rollback_window: proposal.rollback_window,
-        snapshot: format!("{}:{}", machines.name, snapshot.display()),
+        snapshot,
         started: now,
         advanced: now,
         finished: None,
@@ -133,6 +161,7 @@ async fn begin(machines: &Machines, proposal: Proposal) -> Result<(), Status> {
         current: None,
         activity: String::new(),
         failures: Vec::new(),
+        retries: Default::default(),
     };
     stored.write_plan(&machines.node, &plan).await?;
     tracing::info!(version = plan.version, "an upgrade has begun");
@@ -152,15 +181,32 @@ async fn rollback(machines: &Machines) -> Result<(), Status> {
         let snapshot = &plan.snapshot;
         return Err(conflict(format!("{why}. The way back is to restore {snapshot}, which loses all later writes")));
     }
+    if plan.direction == Direction::Rollback && plan.finished.is_none() {
+        return Ok(());
+    }
+    let taken_back = Some(plan.clone()).filter(|plan| plan.direction != Direction::Upgrade);
     let was_finished = plan.finished.is_some() && plan.current.is_none();
     plan.turn(Direction::Rollback, observed.iter().map(|one| one.machine.name.clone()).collect(), Timestamp::now());
     plan.failures.clear();
-    if was_finished && !observed.iter().any(|one| one.state.as_ref().is_ok_and(|state| needs_restart(&plan, state))) {
+    let restarting = select(&observed, &|state| needs_restart(&plan, state));
+    if was_finished && restarting.is_empty() {
+        if let Some(mut plan) = taken_back {
+            // The failure of the upgrade is not one of this command.
+            if plan.direction == Direction::Undo {
+                plan.failures.clear();
+            }
+            return stored.write_plan(&machines.node, &plan).await;
+        }
         return Err(conflict(format!(
             "no reachable machine runs {} and has its previous binary; to go back further, upgrade to the earlier release \
              with --allow-downgrade",
             plan.version
         )));
+    }
+    // A running upgrade can always be stopped.
+    let obstacles = if was_finished { check_settings(machines, restarting, None).await } else { Vec::new() };
+    if !obstacles.is_empty() {
+        return Err(conflict(format!("the rollback is refused, and nothing was changed: {}", obstacles.join("; "))));
     }
     stored.write_plan(&machines.node, &plan).await?;
     tracing::warn!(version = plan.version, "a rollback has begun");
@@ -173,7 +219,7 @@ async fn finalize(machines: &Machines) -> Result<(), Status> {
     require_finished(&stored)?;
     let servers = machines.observe(machines.servers(), |_| Request::State).await;
     let supports = support(&servers);
-    let version = Record { rises_at: None, ..stored.version }.next(&supports, Duration::ZERO, Timestamp::now());
+    let version = Record::at(stored.version.version).next(&supports, Duration::ZERO, Duration::ZERO, Timestamp::now());
     let could_rise = supports.iter().any(|server| server.newest.is_some_and(|newest| newest > stored.version.version));
     if could_rise && version.version == stored.version.version {
         let holds_back =

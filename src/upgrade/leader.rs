@@ -16,20 +16,20 @@ use jiff::Timestamp;
 use super::machines::{Fault, Machine, Machines, Observed, Transfer};
 use super::plan::{self, Direction, Plan, Stored};
 use super::step::{self, Step};
-use crate::cluster_version::{ROLLBACK_WINDOW, Support};
+use crate::cluster_version::{ROLLBACK_WINDOW, Record, Support};
 
 /// How often the machines of an unfinished plan are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The longest pause while only stragglers or the cluster version are left.
 const MAX_PAUSE: Duration = Duration::from_secs(60);
-/// The clock may be set during the rollback window.
-const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(600);
 
 struct Leader {
     machines: Machines,
     backoff: Backoff,
     /// [`Plan::advanced`], and when this server first saw it: the clocks of two leaders may differ.
     seen: Option<(Timestamp, Instant)>,
+    /// The same for the rollback window.
+    counted: Option<(Record, Instant)>,
 }
 
 /// Never returns while the store runs. The server must be ready: a store that lags would name the wrong binaries to keep.
@@ -37,7 +37,7 @@ pub async fn run(machines: Machines) {
     let (node, key) = (machines.node.clone(), plan::PREFIX.as_bytes());
     let request = WatchRequest { start: Bytes::from_static(key), end: prefix_end(key), from_revision: None };
     let (mut leadership, mut links) = (node.leadership(), machines.links.changes());
-    let mut leader = Leader { machines, backoff: Backoff::new(POLL_INTERVAL, MAX_PAUSE), seen: None };
+    let mut leader = Leader { machines, backoff: Backoff::new(POLL_INTERVAL, MAX_PAUSE), seen: None, counted: None };
     loop {
         // The watch begins before the turn, so that no change falls between them.
         let watcher = node.store().watch(request.clone());
@@ -85,7 +85,7 @@ impl Leader {
         self.retain(plan).await?;
         let can_rise = stored.version.version < CLUSTER_VERSIONS.max || stored.version.rises_at.is_some();
         if !leads || (plan.is_none() && !can_rise) {
-            self.seen = None;
+            (self.seen, self.counted) = (None, None);
             return Ok(None);
         }
         let stored = Stored::read_latest(&node).await?;
@@ -103,9 +103,14 @@ impl Leader {
                 (false, false) => POLL_INTERVAL,
             }));
         }
-        let left =
-            stored.version.rises_at.and_then(|end| Duration::try_from(end.duration_since(Timestamp::now())).ok());
-        Ok(Some(left.map_or_else(|| self.backoff.delay(), |left| left.min(CLOCK_CHECK_INTERVAL))))
+        let left = stored.version.due_after().and_then(|due| due.checked_sub(self.age(stored.version)));
+        Ok(Some(left.unwrap_or_else(|| self.backoff.delay())))
+    }
+
+    /// For how long this leader has seen the record as it is.
+    fn age(&mut self, record: Record) -> Duration {
+        self.counted.take_if(|(known, _)| *known != record);
+        self.counted.get_or_insert_with(|| (record, Instant::now())).1.elapsed()
     }
 
     /// Every server keeps the plan's binaries while a machine may need them: any of them may come to lead.
@@ -118,12 +123,11 @@ impl Leader {
     }
 
     /// Returns whether the record has changed.
-    async fn raise(&self, stored: &Stored) -> Result<bool, Status> {
+    async fn raise(&mut self, stored: &Stored) -> Result<bool, Status> {
         let servers = self.machines.observe(self.machines.servers(), |_| Request::State).await;
-        let plan =
-            stored.plan.as_ref().filter(|plan| plan.direction == Direction::Upgrade && plan.version == stamp().version);
+        let plan = stored.plan.as_ref().filter(|plan| plan.leads_to(&stamp().version));
         let window = plan.map_or(ROLLBACK_WINDOW, |plan| Duration::from_secs(plan.rollback_window));
-        let next = stored.version.next(&support(&servers), window, Timestamp::now());
+        let next = stored.version.next(&support(&servers), window, self.age(stored.version), Timestamp::now());
         stored.write(&self.machines.node, None, next).await?;
         if next.version != stored.version.version {
             tracing::info!(version = next.version, "the cluster version has risen");
@@ -156,6 +160,10 @@ impl Leader {
                 tracing::warn!(machine = name, reason, "a machine failed in the upgrade");
                 plan.fail(&name, &reason, &names, now);
             }
+            Step::Retry(name, reason) => {
+                tracing::warn!(machine = name, reason, "an agent lost its link during its trial");
+                plan.retry(&name, &reason);
+            }
             Step::Finish => {
                 tracing::info!(version = plan.version, direction = ?plan.direction, "the upgrade has ended");
                 plan.finished = Some(now);
@@ -170,7 +178,7 @@ impl Leader {
         plan.advanced = now;
         stored.write_plan(node, &plan).await?;
         let Some(machine) = restart else { return Ok(true) };
-        let (release, attempt) = (plan.release.clone(), plan.attempt());
+        let (release, attempt) = (plan.release.clone(), plan.attempt(&machine.name));
         let request = match plan.direction {
             Direction::Upgrade => Request::Install { release, plan: plan.id.clone(), attempt: attempt.clone() },
             Direction::Undo | Direction::Rollback => Request::Revert { attempt: attempt.clone() },
@@ -178,7 +186,7 @@ impl Leader {
         // Whether a request without a response has arrived shows in the next turn.
         if let Err(Fault::Refused(reason)) = self.machines.send(&machine, &request, &[]).await {
             let stored = Stored::read_latest(node).await?;
-            if let Some(mut plan) = stored.plan.clone().filter(|plan| plan.attempt() == attempt) {
+            if let Some(mut plan) = stored.plan.clone().filter(|plan| plan.attempt(&machine.name) == attempt) {
                 plan.fail(&machine.name, &reason, &names, now);
                 stored.write_plan(node, &plan).await?;
             }

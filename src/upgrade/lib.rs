@@ -14,6 +14,7 @@
 //! | [`machines`] | requests to servers and agents, and the copying of binaries |
 //! | [`host`] | what the server provides: requests to its peers, and a snapshot |
 //! | [`view`] | what commands show |
+//! | [`metrics`] | what monitoring shows |
 #![forbid(unsafe_code)]
 
 pub mod cluster_version;
@@ -21,6 +22,7 @@ pub mod commands;
 pub mod host;
 pub mod leader;
 pub mod machines;
+pub mod metrics;
 pub mod plan;
 pub mod preflight;
 pub mod step;

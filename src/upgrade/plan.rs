@@ -1,6 +1,6 @@
 //! The record of the latest upgrade. Leaders of two releases continue each other's work from it, so fields are only ever added.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::Context;
@@ -21,6 +21,8 @@ pub const PREFIX: &str = "/coracle/upgrade/";
 const PLAN: &str = "/coracle/upgrade/plan";
 /// Failures that are kept.
 const MAX_FAILURES: usize = 32;
+/// Further trials of an agent that was cut off. The binary itself may be what breaks the link.
+const MAX_RETRIES: u32 = 2;
 /// Bytes that are kept of a machine's text.
 const MAX_TEXT: usize = 512;
 /// A plan is stuck when it has not advanced for this long, on top of the trial's timeout.
@@ -76,6 +78,9 @@ pub struct Plan {
     pub activity: String,
     /// What went wrong.
     pub failures: Vec<Failure>,
+    /// How many trials each pending agent has lost to its link in this round.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub retries: BTreeMap<String, u32>,
 }
 
 /// A machine that stayed on its binary.
@@ -98,9 +103,10 @@ pub struct Stored {
 }
 
 impl Plan {
-    /// The terms of this round's trials.
-    pub fn attempt(&self) -> Attempt {
-        Attempt { id: format!("{}-{}", self.id, self.round), timeout: self.trial_timeout }
+    /// The terms of a machine's next trial.
+    pub fn attempt(&self, machine: &str) -> Attempt {
+        let retry = self.retries.get(machine).map(|count| format!("-{count}")).unwrap_or_default();
+        Attempt { id: format!("{}-{}{retry}", self.id, self.round), timeout: self.trial_timeout }
     }
 
     /// What is left of the plan in this incarnation. A restored snapshot or a reset brings back a plan whose machines
@@ -134,12 +140,14 @@ impl Plan {
     pub fn turn(&mut self, direction: Direction, pending: BTreeSet<String>, now: Timestamp) {
         (self.direction, self.pending, self.advanced, self.finished) = (direction, pending, now, None);
         self.round += 1;
+        self.retries.clear();
         self.activity.clear();
     }
 
     /// Records that these machines need no further visit.
     pub fn settle(&mut self, done: &BTreeSet<String>) {
         self.pending.retain(|name| !done.contains(name));
+        self.retries.retain(|name, _| !done.contains(name));
         // No later step would replace the activity.
         if !self.has_work() {
             self.activity.clear();
@@ -149,14 +157,32 @@ impl Plan {
     /// Records a failure. In an unfinished upgrade it takes back those of `all` machines that were visited. An agent that fails
     /// while it catches up, perhaps weeks later, concerns only itself.
     pub fn fail(&mut self, machine: &str, reason: &str, all: &BTreeSet<String>, now: Timestamp) {
+        self.give_up(machine, reason);
+        if self.direction == Direction::Upgrade && self.finished.is_none() {
+            self.turn(Direction::Undo, all - &self.pending, now);
+        }
+    }
+
+    /// Gives an agent that was cut off another trial. After the last one it fails alone.
+    pub fn retry(&mut self, agent: &str, reason: &str) {
+        let count = self.retries.entry(agent.to_owned()).or_default();
+        *count += 1;
+        if *count > MAX_RETRIES {
+            self.give_up(agent, reason);
+        }
+    }
+
+    /// Whether it takes, or has taken, the cluster to this version.
+    pub fn leads_to(&self, version: &str) -> bool {
+        self.direction == Direction::Upgrade && self.version == version
+    }
+
+    fn give_up(&mut self, machine: &str, reason: &str) {
         if self.failures.len() < MAX_FAILURES {
             self.failures.push(Failure { machine: machine.to_owned(), reason: bounded(reason) });
         }
         self.settle(&BTreeSet::from([machine.to_owned()]));
         self.current.take_if(|current| current == machine);
-        if self.direction == Direction::Upgrade && self.finished.is_none() {
-            self.turn(Direction::Undo, all - &self.pending, now);
-        }
     }
 }
 
@@ -196,8 +222,8 @@ impl Stored {
     /// # Errors
     /// As [`Stored::write`].
     pub async fn write_plan(&self, node: &Node, plan: &Plan) -> Result<(), Status> {
-        let rises_at = self.version.rises_at.filter(|_| plan.finished.is_some());
-        self.write(node, Some(plan), Record { rises_at, ..self.version }).await
+        let version = if plan.finished.is_some() { self.version } else { Record::at(self.version.version) };
+        self.write(node, Some(plan), version).await
     }
 
     /// Stores what differs, unless either record has changed since it was read.

@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use coracle_node::upgrade::release::{Manifest, is_older};
 use serde::{Deserialize, Serialize};
 
-use super::machines::{Fault, Observed};
+use super::machines::{Fault, Machine, Observed};
+use super::plan::Plan;
 use super::view::MachineView;
 
 /// The result of checking a release against the cluster.
@@ -71,6 +72,28 @@ pub fn upgrade(manifest: &Manifest, cluster_version: u32, allow_downgrade: bool,
             .push("with fewer than three servers the API pauses while one restarts; pods keep running".to_owned());
     }
     result
+}
+
+/// The result for a release that leaves nothing to do: each machine runs it, or is taken care of by the finished `plan`.
+pub fn repetition(version: &str, plan: Option<&Plan>, machines: &[Observed]) -> Option<Preflight> {
+    if plan.is_some_and(|plan| plan.finished.is_none()) {
+        return None;
+    }
+    let plan = plan.filter(|plan| plan.leads_to(version));
+    let mut result = Preflight { machines: machines.iter().map(MachineView::of).collect(), ..Preflight::default() };
+    for Observed { machine: Machine { name, .. }, state } in machines {
+        match state {
+            _ if plan.is_some_and(|plan| plan.pending.contains(name)) => {
+                result.warnings.push(format!("{name} follows when it is back"));
+            }
+            Ok(state) if state.version == version => {}
+            Err(Fault::Unreachable(_)) if plan?.failures.iter().all(|failure| failure.machine != *name) => {
+                result.warnings.push(format!("{name} is unreachable, so its version is unknown"));
+            }
+            _ => return None,
+        }
+    }
+    Some(result)
 }
 
 /// Why the machines that run `version` cannot go back.

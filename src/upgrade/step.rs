@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use coracle_apimachinery::ordering::{Gather, Order};
-use coracle_node::upgrade::protocol::State;
+use coracle_node::upgrade::protocol::{CUT_OFF, State};
 use coracle_node::upgrade::release::is_older;
 
 use super::machines::{Fault, Machine, Observed};
@@ -28,6 +28,8 @@ pub enum Step {
     Release,
     /// The machine has failed for this reason.
     Fail(String, String),
+    /// The agent has lost its trial to its link, with this reason.
+    Retry(String, String),
     /// Only agents that cannot be visited now are left.
     Finish,
 }
@@ -56,7 +58,8 @@ pub fn next(plan: &Plan, machines: &[Observed], idle: Duration) -> Step {
     }
     let pending = || machines.iter().filter(|one| plan.pending.contains(&one.machine.name));
     if let Some((one, reason)) = pending().find_map(|one| Some((one, failure(plan, one)?))) {
-        return Step::Fail(one.machine.name.clone(), reason);
+        let (name, was_cut_off) = (one.machine.name.clone(), one.machine.member.is_none() && reason.ends_with(CUT_OFF));
+        return if was_cut_off { Step::Retry(name, reason) } else { Step::Fail(name, reason) };
     }
     let (servers, agents): (Vec<&Observed>, Vec<&Observed>) = pending().partition(|one| one.machine.member.is_some());
     let (server, agent) = (next_server(plan, servers, machines), next_agent(plan, &agents, idle));
@@ -81,7 +84,8 @@ fn failure(plan: &Plan, one: &Observed) -> Option<String> {
     match &one.state {
         Ok(state) if state.busy => None,
         Ok(state) => {
-            let failure = state.failure.as_ref().filter(|failure| failure.attempt == plan.attempt().id);
+            let failure =
+                state.failure.as_ref().filter(|failure| failure.attempt == plan.attempt(&one.machine.name).id);
             failure.map(|failure| failure.reason.clone()).or_else(|| state.obstacle.clone())
         }
         Err(Fault::Unreachable(_)) => None,
@@ -100,7 +104,8 @@ fn await_trial(plan: &Plan, one: &Observed, idle: Duration) -> Step {
         _ if !is_away => Step::Release,
         // No other server may restart while this one is away, so there is nothing to gain by giving up on it.
         Some(_) => Step::Wait(restarting(name)),
-        None if idle > limit => Step::Fail(name.clone(), format!("did not come back within {} s", limit.as_secs())),
+        // It stays pending, like any agent that is offline.
+        None if idle > limit => Step::Release,
         None => Step::Wait(restarting(name)),
     }
 }

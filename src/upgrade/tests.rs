@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use coracle_apimachinery::release::{CLUSTER_VERSIONS, ClusterVersions};
-use coracle_node::upgrade::protocol::{Failure, Previous, State};
+use coracle_node::upgrade::protocol::{CUT_OFF, Failure, Previous, State};
 use coracle_node::upgrade::release::{Binary, Manifest, Signed};
 use coracle_raft::MemberState;
 use jiff::Timestamp;
@@ -61,6 +61,7 @@ struct World {
     machines: Vec<Observed>,
     /// The trial of this machine fails.
     broken: &'static str,
+    reason: &'static str,
 }
 
 impl World {
@@ -84,8 +85,9 @@ impl World {
             current: None,
             activity: String::new(),
             failures: Vec::new(),
+            retries: Default::default(),
         };
-        World { plan, machines: names.split(' ').map(machine).collect(), broken: "" }
+        World { plan, machines: names.split(' ').map(machine).collect(), broken: "", reason: "exited" }
     }
 
     fn find(&mut self, name: &str) -> &mut Observed {
@@ -120,6 +122,7 @@ impl World {
                 Step::Copy(name, architecture) => self.state(&name).complete.extend([architecture]),
                 Step::Release => self.plan.current = None,
                 Step::Fail(name, reason) => self.plan.fail(&name, &reason, &self.names(), now),
+                Step::Retry(name, reason) => self.plan.retry(&name, &reason),
                 Step::Finish => (self.plan.finished, self.plan.activity) = (Some(now), String::new()),
                 Step::Restart(name) => {
                     self.plan.report(&step::restarting(&name));
@@ -132,10 +135,10 @@ impl World {
     }
 
     fn restart(&mut self, name: &str) {
-        let (plan, is_broken) = (self.plan.clone(), self.broken == name);
+        let (plan, is_broken, reason) = (self.plan.clone(), self.broken == name, self.reason.to_owned());
         let state = self.state(name);
         if is_broken {
-            state.failure = Some(Failure { attempt: plan.attempt().id, reason: "exited".to_owned() });
+            state.failure = Some(Failure { attempt: plan.attempt(name).id, reason });
         } else if plan.direction == Direction::Upgrade {
             let (version, cluster_versions) = (std::mem::replace(&mut state.version, NEW.to_owned()), CLUSTER_VERSIONS);
             state.previous = Some(Previous {
@@ -254,7 +257,8 @@ fn an_agent_that_is_reconnecting_or_on_trial_is_awaited_for_a_while() {
     assert_eq!(world.next(HOUR), Step::Finish);
     world.plan.current = Some("a1".to_owned());
     assert!(matches!(world.next(Duration::from_secs(180)), Step::Wait(_)));
-    assert!(matches!(world.next(HOUR), Step::Fail(_, reason) if reason.contains("did not come back")));
+    world.run();
+    assert!(world.plan.leads_to(NEW) && world.plan.failures.is_empty() && world.plan.pending.contains("a1"));
     world.machines.clear();
     assert_eq!(world.run(), "");
     assert!(!world.plan.has_work(), "a deleted node is not awaited");
@@ -266,7 +270,7 @@ fn every_obstacle_is_named_before_anything_begins() {
     assert!(world.preflight(NEW, 2).obstacles.is_empty() && world.preflight(OLD, 2).architectures.is_empty());
     assert!(world.preflight("0.0.9", 2).obstacles[0].contains("--allow-downgrade"));
     assert!(world.preflight(NEW, 1).obstacles[0].contains("release in between"));
-    assert!(world.preflight(NEW, 4).obstacles[0].contains("cannot read this cluster's data"));
+    assert!(world.preflight(NEW, CLUSTER_VERSIONS.max + 1).obstacles[0].contains("cannot read this cluster's data"));
     for name in ["s2", "a1", "a2"] {
         world.unplug(name);
     }
@@ -298,4 +302,28 @@ fn a_plan_from_a_restored_snapshot_is_not_resumed() {
     plan.finished = Some(Timestamp::now());
     assert!(plan.has_work(), "an agent is still to catch up");
     assert!(!plan.within(Some(2)).unwrap().has_work());
+}
+
+#[test]
+fn an_agent_that_is_cut_off_gets_more_trials_and_then_fails_alone() {
+    for (broken, restarted, direction) in
+        [("a1", "s2 s1 a1 a1 a1 a2", Direction::Upgrade), ("s1", "s2 s1 s2", Direction::Undo)]
+    {
+        let mut world = World { broken, reason: CUT_OFF, ..World::of("s1 s2 a1 a2") };
+        assert_eq!((&*world.run(), world.plan.direction, world.plan.failures.len()), (restarted, direction, 1));
+    }
+}
+
+#[test]
+fn a_repeated_upgrade_has_nothing_to_do_unless_a_machine_was_left_out() {
+    let repeat = |world: &World| preflight::repetition(NEW, Some(&world.plan), &world.machines);
+    let mut world = World::of("s1 s2 s3 a1");
+    world.unplug("a1");
+    assert!(repeat(&world).is_none());
+    world.run();
+    world.unplug("s3");
+    let result = repeat(&world).unwrap();
+    assert_eq!((result.architectures.len(), result.obstacles.len(), result.warnings.len()), (0, 0, 2));
+    world.machines.push(machine("a2"));
+    assert!(repeat(&world).is_none());
 }

@@ -123,7 +123,8 @@ impl Embedded {
     /// Name and version, which are known before the runtime has started.
     #[must_use]
     pub fn own_version() -> RuntimeVersion {
-        RuntimeVersion { runtime_name: "coracle".to_owned(), runtime_version: env!("CARGO_PKG_VERSION").to_owned() }
+        let runtime_version = coracle_apimachinery::release::stamp().version.clone();
+        RuntimeVersion { runtime_name: "coracle".to_owned(), runtime_version }
     }
 
     /// Takes up the runtime: finds the pods of an earlier agent and cleans up what is left of dead ones.

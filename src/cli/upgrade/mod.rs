@@ -17,6 +17,8 @@ use anyhow::{Context, bail, ensure};
 use clap::{ArgGroup, Args};
 use coracle_apimachinery::release::stamp;
 use coracle_node::upgrade::binaries::{Binaries, copy_verified};
+use coracle_node::upgrade::is_restarting;
+use coracle_node::upgrade::release::Manifest;
 use coracle_server::admin::PREFIX;
 use coracle_upgrade::cluster_version::ROLLBACK_WINDOW;
 use coracle_upgrade::commands::Proposal;
@@ -90,6 +92,7 @@ pub fn run(args: &UpgradeArgs) -> anyhow::Result<ExitCode> {
         return upgrade(args, release);
     }
     if args.rollback {
+        await_server(args)?;
         return follow(args, call(instance, Method::POST, "/rollback", &())?, Phase::RolledBack);
     }
     if args.finalize {
@@ -128,7 +131,6 @@ fn code(error: &anyhow::Error) -> Option<StatusCode> {
 }
 
 fn upgrade(args: &UpgradeArgs, release: &str) -> anyhow::Result<ExitCode> {
-    let instance = &args.instance;
     let (source, version) = Source::parse(release, stamp().url.as_deref(), &args.resolv_conf)?;
     let key = match &args.public_key {
         Some(file) => coracle_schema::text::read(file).context("--public-key")?,
@@ -147,42 +149,102 @@ fn upgrade(args: &UpgradeArgs, release: &str) -> anyhow::Result<ExitCode> {
         trial_timeout: args.timeout.unwrap_or(TRIAL_TIMEOUT).as_secs(),
         rollback_window: args.rollback_window.unwrap_or(ROLLBACK_WINDOW).as_secs(),
     };
-    let preflight: Preflight = call(instance, Method::POST, "/check", &proposal)?;
+    let outcome = begin(args, &source, &manifest, &proposal);
+    // This command may have been given before, or on another server at the same time.
+    let is_under_way = |view: &UpgradeView| {
+        view.plan.as_ref().is_some_and(|plan| plan.version == *found && plan.phase == Phase::Upgrading)
+    };
+    let view = match outcome {
+        Ok(view) => view,
+        Err(error) => {
+            let view = await_server(args).ok().filter(is_under_way).ok_or(error)?;
+            print_line(format_args!("The upgrade to {found} is under way already."));
+            (!args.dry_run).then_some(view)
+        }
+    };
+    view.map_or(Ok(ExitCode::SUCCESS), |view| follow(args, view, Phase::Upgraded))
+}
+
+/// The state of the upgrade. Waits while this machine restarts for it.
+fn await_server(args: &UpgradeArgs) -> anyhow::Result<UpgradeView> {
+    let (begin, limit) = (Instant::now(), args.timeout.unwrap_or(TRIAL_TIMEOUT));
+    loop {
+        match call(&args.instance, Method::GET, "", &()) {
+            Err(_) if begin.elapsed() < limit && is_restarting(&args.instance.data_dir) => {
+                std::thread::sleep(POLL_INTERVAL)
+            }
+            outcome => return outcome,
+        }
+    }
+}
+
+fn refuse_obstacles(preflight: &Preflight) -> anyhow::Result<()> {
+    let obstacles: Vec<String> = preflight.obstacles.iter().map(super::terminal::escape).collect();
+    ensure!(obstacles.is_empty(), "the upgrade is refused, and nothing was changed:\n  {}", obstacles.join("\n  "));
+    Ok(())
+}
+
+/// Returns the new plan; none in a dry run, and when there is nothing to do.
+fn begin(
+    args: &UpgradeArgs,
+    source: &Source,
+    manifest: &Manifest,
+    proposal: &Proposal,
+) -> anyhow::Result<Option<UpgradeView>> {
+    let (instance, version) = (&args.instance, &manifest.version);
+    let preflight: Preflight = call(instance, Method::POST, "/check", proposal)?;
     print_machines(&preflight.machines);
-    if !preflight.obstacles.is_empty() {
-        let obstacles: Vec<String> = preflight.obstacles.iter().map(super::terminal::escape).collect();
-        bail!("the upgrade is refused, and nothing was changed:\n  {}", obstacles.join("\n  "));
-    }
-    if preflight.architectures.is_empty() {
-        print_line(format_args!("Every machine runs {found} already."));
-        return Ok(ExitCode::SUCCESS);
-    }
+    refuse_obstacles(&preflight)?;
     for warning in &preflight.warnings {
         print_line(format_args!("Note: {warning}"));
+    }
+    if preflight.architectures.is_empty() {
+        let is_all = preflight.machines.iter().all(|machine| machine.version.as_ref() == Some(version));
+        print_line(format_args!("Every {}machine runs {version} already.", if is_all { "" } else { "other " }));
+        return Ok(None);
     }
     let binaries = Binaries::of(&instance.data_dir);
     for architecture in &preflight.architectures {
         let binary = manifest.binary(architecture)?;
         print_line(format_args!("Verifying the binary for {architecture} ({} MiB).", binary.size.div_ceil(1 << 20)));
+        let was_here = binaries.has(binary);
+        source.binary(architecture, |content| match was_here {
+            true => copy_verified(binary, content, std::io::sink()),
+            false => binaries.import(binary, content),
+        })?;
         if args.dry_run {
-            source.binary(architecture, |content| copy_verified(binary, content, std::io::sink()))?;
+            // Now the new binary checks this machine's settings.
+            let checked = call(instance, Method::POST, "/check", proposal);
+            if !was_here && checked.as_ref().err().and_then(code) != Some(StatusCode::CONFLICT) {
+                let _ = std::fs::remove_file(binaries.path(binary));
+            }
+            refuse_obstacles(&checked?)?;
             continue;
         }
-        source.binary(architecture, |content| binaries.import(binary, content))?;
-        for server in preflight.machines.iter().filter(|machine| machine.server) {
-            let (to, release) = (server.name.clone(), proposal.release.clone());
-            copy(instance, &Transfer { to, release, architecture: architecture.clone() })?;
+        // Agents get it now too, so that it checks their settings before any machine stops.
+        let needs_it = |agent: &MachineView| {
+            agent.architecture.as_ref() == Some(architecture)
+                && agent.version.as_ref().is_some_and(|own| own != version)
+        };
+        for machine in preflight.machines.iter().filter(|machine| machine.server || needs_it(machine)) {
+            let (to, release) = (machine.name.clone(), proposal.release.clone());
+            match copy(instance, &Transfer { to, release, architecture: architecture.clone() }) {
+                Err(error) if !machine.server && code(&error) == Some(StatusCode::SERVICE_UNAVAILABLE) => {
+                    print_line(format_args!("Note: {} gets the binary later: {error}", machine.name));
+                }
+                copied => copied?,
+            }
         }
     }
     if args.dry_run {
-        print_line(format_args!("The cluster can be upgraded to {found}. Nothing was changed."));
-        return Ok(ExitCode::SUCCESS);
+        print_line(format_args!("The cluster can be upgraded to {version}. Nothing was changed."));
+        return Ok(None);
     }
-    let view: UpgradeView = call(instance, Method::POST, "/begin", &proposal)?;
+    let view: UpgradeView = call(instance, Method::POST, "/begin", proposal)?;
     if let Some(plan) = &view.plan {
         print_line(format_args!("Saved the snapshot {}.", plan.snapshot));
     }
-    follow(args, view, Phase::Upgraded)
+    Ok(Some(view))
 }
 
 fn copy(instance: &Instance, transfer: &Transfer) -> anyhow::Result<()> {

@@ -6,6 +6,8 @@ use coracle_apimachinery::metrics::Text;
 /// Writes version, CPU time, memory and open files; see proc_pid_stat(5).
 pub fn write(text: &mut Text) {
     text.gauge("kubernetes_build_info", "Always 1, labelled with the version.", &[("git_version", GIT_VERSION)], 1);
+    let version = coracle_apimachinery::release::stamp().version.as_str();
+    text.gauge("coracle_build_info", "Always 1, labelled with the running release.", &[("version", version)], 1);
     let read = |file: &str| std::fs::read_to_string(format!("/proc/self/{file}")).unwrap_or_default();
     let stat = read("stat");
     // The name in brackets may hold anything.

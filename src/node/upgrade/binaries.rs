@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
@@ -25,6 +25,12 @@ impl Binaries {
     /// Where a verified binary is.
     pub fn path(&self, binary: &Binary) -> PathBuf {
         self.directory.join(&binary.sha256)
+    }
+
+    /// The path of a verified binary, made executable.
+    pub(super) fn program(&self, binary: &Binary) -> Option<PathBuf> {
+        let path = self.path(binary);
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o700)).ok().map(|()| path)
     }
 
     fn partial_path(&self, binary: &Binary) -> PathBuf {
@@ -62,6 +68,7 @@ impl Binaries {
         }
         let (path, end) = (self.partial_path(binary), offset + bytes.len() as u64);
         let file = self.create(&path)?;
+        coracle_common::room::check(&self.directory, binary.size.saturating_sub(offset))?;
         file.write_all_at(bytes, offset).with_context(|| format!("write {}", path.display()))?;
         if end < binary.size {
             return Ok(());

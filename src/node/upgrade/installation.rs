@@ -126,7 +126,7 @@ fn check_free(directory: &Path, needed: u64) -> anyhow::Result<()> {
         free >> 20,
         wanted.div_ceil(1 << 20)
     );
-    Ok(())
+    Ok(coracle_common::room::check(directory, needed)?)
 }
 
 #[cfg(test)]

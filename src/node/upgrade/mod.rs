@@ -10,9 +10,11 @@
 //! | `installation` | the installed binary, and who owns it |
 //! | `record` | what survives a restart |
 //! | [`trial`] | runs the new binary in place of the old one, and installs it when it is healthy |
+//! | `contact` | whether the link was up during a trial |
 //! | [`guard`] | the process that ends a trial whose binary cannot |
 
 pub mod binaries;
+mod contact;
 pub mod guard;
 mod installation;
 pub mod protocol;
@@ -35,12 +37,13 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use self::binaries::Binaries;
+use self::contact::Contact;
 use self::installation::Installation;
 use self::protocol::{Failure, Request, State};
 use self::record::{Record, Trial};
 use self::release::{Manifest, Signed};
 use self::trial::Candidate;
-use crate::process;
+use crate::{process, restart};
 
 /// Returns the failing readiness checks of a server.
 pub type ReadinessCheck = Box<dyn Fn() -> Option<String> + Send + Sync>;
@@ -63,7 +66,7 @@ struct Inner {
     readiness: OnceLock<ReadinessCheck>,
     is_server: bool,
     is_busy: AtomicBool,
-    was_contacted: AtomicBool,
+    contact: Mutex<Contact>,
     is_stopping: AtomicBool,
     unsaved_failure: Mutex<Option<Failure>>,
     restart: watch::Sender<Option<Restart>>,
@@ -78,6 +81,12 @@ enum Restart {
 
 fn directory(data_dir: &Path) -> PathBuf {
     data_dir.join("server/upgrade")
+}
+
+/// For a command of the installed binary: whether its instance is about to begin a trial, or is in one.
+pub fn is_restarting(data_dir: &Path) -> bool {
+    Installation::new(installation::own_path(), data_dir).candidate.exists()
+        || Record::read(data_dir).is_ok_and(|record| record.trial.is_some())
 }
 
 fn own_architecture() -> &'static str {
@@ -117,7 +126,7 @@ impl Upgrader {
             readiness: OnceLock::new(),
             is_server,
             is_busy: AtomicBool::new(trial.is_some()),
-            was_contacted: AtomicBool::new(false),
+            contact: Mutex::default(),
             is_stopping: AtomicBool::new(false),
             unsaved_failure: Mutex::default(),
             restart: watch::Sender::new(None),
@@ -172,7 +181,7 @@ impl Upgrader {
     /// # Errors
     /// The machine refuses it.
     pub async fn handle(&self, body: Bytes) -> anyhow::Result<State> {
-        self.0.was_contacted.store(true, Ordering::Relaxed);
+        self.0.contact.lock().record(std::time::Instant::now());
         self.blocking(move |upgrader| {
             let (request, bytes) = Request::decode(&body).context("invalid request")?;
             upgrader.serve(request, bytes)
@@ -242,6 +251,12 @@ impl Upgrader {
                 let obstacle = checked.err().map(|error| format!("{error:#}"));
                 Ok(State { obstacle, ..self.state(release.parse().ok().as_ref())? })
             }
+            Request::CheckSettings { release } => {
+                let state = self.state(None)?;
+                let checked = self.check_settings(release.as_ref(), &state);
+                let obstacle = tokio::runtime::Handle::current().block_on(checked).err();
+                Ok(State { obstacle: obstacle.map(|error| format!("{error:#}")), ..state })
+            }
             Request::Receive { release, architecture, offset } => {
                 let manifest = self.verify(&release)?;
                 if offset == 0 {
@@ -298,6 +313,20 @@ impl Upgrader {
             }
         }
         installation.check_room(data_dir, held, installed)
+    }
+
+    async fn check_settings(&self, release: Option<&Signed>, state: &State) -> anyhow::Result<()> {
+        let (version, binary) = match (release, &state.previous) {
+            (Some(release), _) => {
+                let manifest = self.verify(release)?;
+                restart::check().await?;
+                (manifest.version.clone(), manifest.binary(own_architecture())?.clone())
+            }
+            (None, Some(previous)) => (previous.version.clone(), previous.binary.clone()),
+            (None, None) => return Ok(()),
+        };
+        let Some(program) = self.0.binaries.program(&binary) else { return Ok(()) };
+        restart::check_with(&program).await.with_context(|| format!("with version {version}"))
     }
 
     /// The state without what is on disk.

@@ -14,6 +14,9 @@ pub const CHUNK: u64 = 256 << 10;
 /// The largest request, in bytes.
 pub const MAX_REQUEST: usize = 1 << 20;
 
+/// How the reason of a [`Failure`] ends when the machine had no steady link, so that the trial proves nothing about the binary.
+pub const CUT_OFF: &str = "the leader has not reached it";
+
 /// What a machine is to do. Every request can be repeated.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(tag = "action", rename_all = "camelCase")]
@@ -26,6 +29,11 @@ pub enum Request {
         release: Signed,
         /// Besides its own.
         architectures: Vec<String>,
+    },
+    /// Report whether its current settings would prevent a start. Earlier releases refuse this request.
+    CheckSettings {
+        /// Checked with the running binary, and with this release's if that has arrived. None: with the previous binary.
+        release: Option<Signed>,
     },
     /// Store a part of a binary.
     Receive {

@@ -66,6 +66,7 @@ impl Record {
         change(&mut record)?;
         let path = directory.join(FILE);
         coracle_common::files::write_durably(&path, &serde_json::to_vec_pretty(&record)?, 0o600)
+            .map(|()| coracle_apimachinery::mirror::update(&path))
             .with_context(|| format!("write {}", path.display()))
     }
 

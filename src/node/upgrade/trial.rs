@@ -9,24 +9,24 @@
 use std::fs::File;
 use std::io;
 use std::path::Path;
-use std::process::Stdio;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use coracle_apimachinery::release::{CLUSTER_VERSIONS, stamp};
 
-use super::protocol::{Attempt, Failure, Previous};
+use super::protocol::{Attempt, CUT_OFF, Failure, Previous};
 use super::record::{Record, Trial};
 use super::release::Binary;
 use super::{Restart, Upgrader, binaries, guard};
-use crate::process;
+use crate::{process, restart};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a binary must stay healthy before it is installed.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 /// How long `coracle version` may take.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long an agent needs its link to become Ready.
+const LINK_TIME: Duration = Duration::from_secs(30);
 /// The longest trial, in seconds.
 pub const MAX_TIMEOUT: u64 = 24 * 60 * 60;
 
@@ -87,6 +87,11 @@ impl Upgrader {
         check_version(&installation.candidate, &version)
             .await
             .with_context(|| format!("version {version} does not run"))?;
+        // The settings may have changed since the command checked them. Only an upgrade needs the way back.
+        if replaces.is_some() {
+            restart::check().await?;
+        }
+        restart::check_with(&installation.candidate).await.with_context(|| format!("with version {version}"))?;
         let (pid, is_supervised) = (std::process::id(), guard::is_supervised());
         Ok(Trial { version, attempt, installation, replaces, pid, is_supervised, verdict: None })
     }
@@ -151,9 +156,12 @@ impl Upgrader {
         let (begin, mut healthy_since) = (Instant::now(), Instant::now());
         while healthy_since.elapsed() < SETTLE_TIME {
             // A binary that the leader cannot reach could never be rolled back.
-            let is_unreached = !self.0.was_contacted.load(Ordering::Relaxed);
+            let is_unreached = !self.0.contact.lock().was_made();
             let state = self.health();
-            if let Some(why) = state.why_unhealthy().or(is_unreached.then_some("the leader has not reached it")) {
+            if let Some(why) = state.why_unhealthy().or(is_unreached.then_some(CUT_OFF)) {
+                let linked = self.0.contact.lock().duration(Instant::now());
+                let is_cut_off = !self.0.is_server && linked < LINK_TIME.min(Duration::from_secs(timeout / 2));
+                let why = if is_cut_off { CUT_OFF } else { why };
                 ensure!(begin.elapsed().as_secs() < timeout, "did not become healthy within {timeout} s: {why}");
                 healthy_since = Instant::now();
             }
@@ -175,20 +183,8 @@ fn install(record: &mut Record) -> anyhow::Result<()> {
 /// Finds a binary that cannot run on this machine before anything is stopped for it. The version also tells the new binary from
 /// the old one in [`recover`].
 async fn check_version(program: &Path, version: &str) -> anyhow::Result<()> {
-    let mut command = tokio::process::Command::new(program);
-    command.args(["version", "-o", "json"]).stdin(Stdio::null()).kill_on_drop(true);
-    let run = async {
-        loop {
-            match command.output().await {
-                // A child that another thread has forked holds the file open until it executes its own program.
-                Err(error) if error.kind() == io::ErrorKind::ExecutableFileBusy => {
-                    tokio::time::sleep(POLL_INTERVAL).await
-                }
-                output => return output,
-            }
-        }
-    };
-    let output = tokio::time::timeout(VERSION_TIMEOUT, run).await.context("`coracle version` timed out")??;
+    let output = restart::output(program, &["version", "-o", "json"].map(Into::into), VERSION_TIMEOUT).await;
+    let output = output.context("run `coracle version`")?;
     ensure!(output.status.success(), "`coracle version` failed ({})", output.status);
     let reported: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
     ensure!(reported["version"] == version, "the binary reports the version {}", reported["version"]);

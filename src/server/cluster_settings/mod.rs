@@ -114,6 +114,38 @@ pub fn current(cluster: &Cluster) -> anyhow::Result<Agreement> {
     Ok(read(cluster.node.store())?.map_or_else(|| Agreement::clone(&cluster.agreement), |(stored, _)| stored))
 }
 
+/// The cluster's settings after a start of this server with the `named` ones.
+fn changed_by(
+    cluster: &Cluster,
+    data_dir: &Path,
+    named: &Named,
+    stored: Option<&Agreement>,
+) -> anyhow::Result<Agreement> {
+    // Without other servers nobody else can have changed a setting.
+    let previous = LocalCopy::read(data_dir).filter(|_| !cluster.is_alone()).map(|copy| copy.named);
+    let mut dependents = Dependents::read(&Objects::new(cluster.node.store().clone()))?;
+    dependents.pods_have_named_domain =
+        named.has(Setting::Domain) && pods_search(data_dir, &named.values.cluster_domain);
+    let server =
+        |member: coracle_raft::MemberState| Some((member.name, member.address.parse::<SocketAddr>().ok()?.ip()));
+    dependents.machines.extend(cluster.node.members().into_iter().filter_map(server));
+    let base = stored.cloned().unwrap_or_else(|| dependents.infer(&cluster.agreement, named));
+    match change::plan(&base, named, &previous.unwrap_or_default(), &dependents) {
+        Ok(wanted) => Ok(wanted),
+        Err(refusals) => bail!("the cluster's settings cannot be changed like this: {}", refusals.join("; ")),
+    }
+}
+
+/// Fails if [`reconcile`] would refuse these settings because of the cluster's objects.
+pub(crate) fn check_change(cluster: &Cluster, data_dir: &Path, named: &Named) -> anyhow::Result<()> {
+    match read(cluster.node.store()) {
+        Ok(Some((stored, _))) if !named.differing(&stored).is_empty() => {
+            changed_by(cluster, data_dir, named, Some(&stored)).map(drop)
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Writes what this server changes to the record, and the record to the copy. Returns whether the server already runs with the outcome.
 /// The store must be current.
 ///
@@ -121,27 +153,16 @@ pub fn current(cluster: &Cluster) -> anyhow::Result<Agreement> {
 /// A change is refused, or record or copy cannot be used.
 pub async fn reconcile(cluster: &Cluster, settings: &Settings) -> anyhow::Result<bool> {
     let (node, named) = (&cluster.node, &settings.named);
-    // Without other servers nobody else can have changed a setting.
-    let previous = LocalCopy::read(&settings.data_dir).filter(|_| !cluster.is_alone()).map(|copy| copy.named);
-    let previous = previous.unwrap_or_default();
     let wanted = loop {
         let (stored, revision) = match read(node.store())? {
             Some((stored, _)) if named.differing(&stored).is_empty() => break stored,
             Some((stored, revision)) => (Some(stored), revision),
             None => (None, 0),
         };
-        let mut dependents = Dependents::read(&Objects::new(node.store().clone()))?;
-        dependents.pods_have_named_domain =
-            named.has(Setting::Domain) && pods_search(&settings.data_dir, &named.values.cluster_domain);
-        let server =
-            |member: coracle_raft::MemberState| Some((member.name, member.address.parse::<SocketAddr>().ok()?.ip()));
-        dependents.machines.extend(node.members().into_iter().filter_map(server));
-        let base = stored.clone().unwrap_or_else(|| dependents.infer(&cluster.agreement, named));
-        let wanted = match change::plan(&base, named, &previous, &dependents) {
-            Ok(wanted) if stored.as_ref() == Some(&wanted) => break wanted,
-            Ok(wanted) => wanted,
-            Err(refusals) => bail!("the cluster's settings cannot be changed like this: {}", refusals.join("; ")),
-        };
+        let wanted = changed_by(cluster, &settings.data_dir, named, stored.as_ref())?;
+        if stored.as_ref() == Some(&wanted) {
+            break wanted;
+        }
         // An earlier version would neither announce the address nor keep it when it rewrites the record.
         let had_api_address = stored.as_ref().is_some_and(|stored| !stored.api_address.is_empty());
         if !wanted.api_address.is_empty() && !had_api_address && !cluster.is_alone() {

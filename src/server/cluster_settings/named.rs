@@ -3,12 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_apimachinery::ordering::Gather;
+use serde::{Deserialize, Serialize};
 
 use super::values::default_dns;
 use crate::join::agreement::Agreement;
 
 /// One cluster-wide setting.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Setting {
     /// `--cluster-cidr`.
     ClusterCidr,
@@ -109,7 +110,7 @@ impl Setting {
 pub const NONE: &str = "none";
 
 /// The settings that flags, environment or configuration file of one server name.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Named {
     /// Which.
     pub settings: BTreeSet<Setting>,

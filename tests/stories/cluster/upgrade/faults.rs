@@ -48,7 +48,7 @@ fn an_upgrade_survives_its_terminal_its_leader_and_an_offline_agent_and_is_rolle
 
     fleet.run(&["--rollback"]).unwrap();
     fleet.settles("rolledBack", "0.1.0");
-    assert_has(&upgrade(&fleet.cluster.hosts[0], &["--rollback"]).unwrap_err(), "no reachable machine runs 0.2.0");
+    assert_has(&upgrade(&fleet.cluster.hosts[0], &["--rollback"]).unwrap(), "is rolled back from 0.2.0");
     fleet.finish();
 }
 

@@ -3,13 +3,15 @@
 //!
 //! # Layout
 //! - `publisher`: signed releases
+//! - `slips`: invalid settings, repeated commands, and a link that fails
 //! - `fleet`: five machines under load
 //! - `faults`, `container`: the stories of those machines, and of process 1
 
 mod container;
 mod faults;
 mod fleet;
-mod publisher;
+pub mod publisher;
+mod slips;
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -88,7 +90,7 @@ fn only_a_signed_release_is_installed_and_one_that_crashes_is_taken_back() {
     let release = publisher.release("0.2.0");
     assert_has(&upgrade(host, &[&release, "--dry-run"]).unwrap(), "can be upgraded to 0.2.0");
     let before = status(host).unwrap();
-    assert_eq!((&before["plan"], &before["clusterVersion"]), (&Value::Null, &3.into()));
+    assert_eq!((&before["plan"], &before["clusterVersion"]), (&Value::Null, &4.into()));
 
     assert_has(&upgrade(host, &[&release]).unwrap(), "The cluster is upgraded to 0.2.0.");
     assert_eq!(sha256(program), sha256(&Publisher::binary_of(&release)));
@@ -116,6 +118,6 @@ fn an_agent_that_cannot_store_the_binary_fails_the_upgrade() {
     std::fs::write(directory.join("binaries"), "not a directory").unwrap();
     let (server, release) = (&cluster.hosts[0], publisher.release("0.2.0"));
     assert_eventually!(120, "the server is healthy", upgrade(server, &[&release, "--dry-run"]));
-    assert_has(&upgrade(server, &[&release]).unwrap_err(), "a1 failed: copy the binary to a1: create ");
+    assert_has(&upgrade(server, &[&release]).unwrap_err(), "copy the binary to a1: create ");
     assert_eq!(installed(server.program.as_ref().unwrap()), "0.1.0");
 }

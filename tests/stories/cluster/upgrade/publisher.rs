@@ -57,8 +57,13 @@ impl Publisher {
         self.publish(version, |path| self.stamp(path, version))
     }
 
-    /// The directory of a release whose binary knows its version, and otherwise runs this shell command.
+    /// The directory of a release whose binary knows its version, accepts all settings, and otherwise runs this shell command.
     pub fn broken(&self, version: &str, command: &str) -> String {
+        self.strict(version, &format!("[ \"$1\" != show-config ] || exit 0\n{command}"))
+    }
+
+    /// As [`Publisher::broken`]; the command also checks the settings.
+    pub fn strict(&self, version: &str, command: &str) -> String {
         let script =
             format!("#!/bin/sh\n[ \"$1\" != version ] || exec echo '{{\"version\": \"{version}\"}}'\n{command}\n");
         self.publish(version, |path| fs::write(path, script).unwrap())
