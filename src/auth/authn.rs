@@ -8,6 +8,7 @@ use super::pki::{ClusterKeys, LiveKeys, user_tokens};
 use super::service_account::{ServiceAccountTokens, TokenError};
 use super::webhooks::token::TokenWebhook;
 use super::{Identity, UserInfo, jwt, x509};
+use coracle_apimachinery::clock;
 use coracle_storage::objects::Objects;
 use coracle_webhook::Dialer;
 use http::{HeaderMap, HeaderValue, header};
@@ -242,7 +243,7 @@ impl Authenticator {
                 });
             }
             let user = if is_user_token {
-                let user = self.keys.current().user_tokens.authenticate(token, jiff::Timestamp::now());
+                let user = self.keys.current().user_tokens.authenticate(token, clock::timestamp());
                 user.ok_or(TokenError::UserToken)?
             } else {
                 self.legacy.authenticate(token)?
@@ -252,7 +253,7 @@ impl Authenticator {
         if shared.is_empty() {
             return Ok(None);
         }
-        let user = self.bootstrap.authenticate(token, jiff::Timestamp::now())?;
+        let user = self.bootstrap.authenticate(token, clock::timestamp())?;
         Ok(user.map(|mut user| {
             user.groups.push(SYSTEM_AUTHENTICATED.to_owned());
             AcceptedToken { user, audiences: shared }

@@ -49,7 +49,7 @@ impl FrontProxy {
             return Ok(issued.certificate.clone());
         }
         let request = LeafRequest { common_name: NAME, organization: None, names: &[], usage: Usage::Client };
-        let leaf = keys.request_header_ca.issue(&request, now)?;
+        let leaf = keys.request_header_ca.issue_own(&request, None, now)?;
         let chain = [vec![leaf.certificate.clone()], keys.request_header_intermediates()].concat();
         let certificate = Arc::new(OwnCertificate { chain, key: leaf.key_der() });
         // Half of its life is left when it is made anew.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use coracle_apimachinery::client::{Client, Key, PatchKind, Resource};
+use coracle_apimachinery::clock;
 use coracle_controller_runtime::Queue;
 use coracle_storage::object::meta;
 use coracle_storage::objects::Objects;
@@ -63,7 +64,7 @@ impl LegacyTokens {
         if token_of(&secret) != token || meta(&account, "uid") != uid {
             return Err(TokenError::Invalidated);
         }
-        if label(&secret, LAST_USED) < day(Timestamp::now()).as_str() {
+        if label(&secret, LAST_USED) < day(clock::timestamp()).as_str() {
             self.used.add(Key::new(namespace, meta(&secret, "name")));
         }
         match label(&secret, INVALID_SINCE) {
@@ -76,7 +77,7 @@ impl LegacyTokens {
     pub async fn record_uses(self, client: Client) {
         loop {
             let (key, _) = self.used.next().await;
-            let patch = json!({ "metadata": { "labels": { LAST_USED: day(Timestamp::now()) } } });
+            let patch = json!({ "metadata": { "labels": { LAST_USED: day(clock::timestamp()) } } });
             let path = SECRETS.object(key.namespace(), key.name());
             if let Err(error) = client.patch::<_, Value>(&path, PatchKind::Merge, &patch).await {
                 tracing::debug!(%error, path, "recording the use of a token failed");

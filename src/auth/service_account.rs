@@ -4,6 +4,7 @@
 use super::UserInfo;
 use super::jwt::{self, JwtError};
 use super::pki::LiveKeys;
+use coracle_apimachinery::clock;
 use coracle_apimachinery::names;
 use coracle_storage::objects::{Meta, Metadata, ObjectError, Objects};
 use serde::Deserialize;
@@ -121,6 +122,7 @@ struct Kubernetes {
     pod: Option<ObjectRef>,
     secret: Option<ObjectRef>,
     node: Option<ObjectRef>,
+    warnafter: Option<i64>,
 }
 
 /// Issues and checks tokens.
@@ -149,7 +151,7 @@ pub struct TokenPolicy {
 }
 
 fn seconds_now() -> i64 {
-    jiff::Timestamp::now().as_second()
+    clock::timestamp().as_second()
 }
 
 impl ServiceAccountTokens {
@@ -232,13 +234,20 @@ impl ServiceAccountTokens {
         if now > claims.exp.saturating_add(LEEWAY) {
             return Err(TokenError::Expired);
         }
-        if now < claims.nbf.saturating_sub(LEEWAY) {
+        let node = claims.kubernetes.node.as_ref();
+        // An extended token ends with its pod, which may never read it again, so it must survive a clock that was ahead. A
+        // revocation goes by the time of issue and allows no such exception.
+        let may_be_early = || {
+            let is_extended = claims.kubernetes.pod.is_some() && claims.kubernetes.warnafter.is_some();
+            (is_extended || clock::is_behind())
+                && node.is_none_or(|node| !self.keys.current().revocations.contains(&node.name))
+        };
+        if now < claims.nbf.saturating_sub(LEEWAY) && !may_be_early() {
             return Err(TokenError::NotYet);
         }
-        if now < claims.iat.saturating_sub(LEEWAY) {
+        if now < claims.iat.saturating_sub(LEEWAY) && !may_be_early() {
             return Err(TokenError::FromTheFuture);
         }
-        let node = claims.kubernetes.node.as_ref();
         if node.is_some_and(|node| self.keys.current().revocations.bars_token(&node.name, claims.iat)) {
             return Err(TokenError::Invalidated);
         }
@@ -277,9 +286,14 @@ impl ServiceAccountTokens {
 
 /// Whether the object's time was up more than the leeway ago.
 fn deleted(meta: &Meta, now: i64) -> bool {
-    meta.deletion_timestamp
-        .as_ref()
-        .is_some_and(|at| at.parse::<jiff::Timestamp>().map_or(true, |at| at.as_second() < now - LEEWAY))
+    let has_passed = |at: jiff::Timestamp| {
+        let clock::Reading { system, now: corrected, .. } = clock::read();
+        // Timestamps are by the system clock of some server. While this one is behind, the nearer of its two times applies.
+        let is_own = at.duration_since(system).abs() < at.duration_since(corrected).abs();
+        let lag = if is_own { corrected.duration_since(system).as_secs() } else { 0 };
+        at.as_second() + lag < now - LEEWAY
+    };
+    meta.deletion_timestamp.as_ref().is_some_and(|at| at.parse().map_or(true, has_passed))
 }
 
 fn user(claims: &Kubernetes, jti: &str) -> UserInfo {

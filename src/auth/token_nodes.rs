@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use coracle_apimachinery::clock;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -52,7 +53,7 @@ impl TokenNodes {
     pub async fn revoked(&self, mut changes: KeyChanges) {
         loop {
             let keys = changes.borrow_and_update().clone();
-            let remaining = self.remaining(&keys, Timestamp::now());
+            let remaining = self.remaining(&keys, clock::timestamp());
             drop(keys);
             let expiry = async {
                 match remaining {

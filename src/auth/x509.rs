@@ -5,6 +5,7 @@
 use super::UserInfo;
 use super::identity::SYSTEM_AUTHENTICATED;
 use super::pki::{ClusterKeys, LiveKeys, authority::validity};
+use coracle_apimachinery::clock;
 use parking_lot::RwLock;
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
@@ -57,12 +58,15 @@ impl ClientCertificates {
         now: SystemTime,
     ) -> Result<(UserInfo, SystemTime), CertificateError> {
         let (leaf, intermediates) = chain.split_first().ok_or(CertificateError::Malformed)?;
+        let ((not_before, not_after), user) = (validity(leaf).ok_or(CertificateError::Malformed)?, user(leaf));
+        // A node's certificate that is not valid yet only shows that clocks differed, and the node needs it to get the next one.
+        let is_node = user.as_ref().is_ok_and(|user| super::pki::revocations::node_of(&user.name).is_some());
+        let now = if is_node || clock::is_behind() { now.max(not_before) } else { now };
         let since_epoch = now.duration_since(SystemTime::UNIX_EPOCH).map_err(|_| CertificateError::Clock)?;
         self.strict
             .verify_client_cert(leaf, intermediates, UnixTime::since_unix_epoch(since_epoch))
             .map_err(CertificateError::Chain)?;
-        let (_, not_after) = validity(leaf).ok_or(CertificateError::Malformed)?;
-        Ok((user(leaf)?, not_after))
+        Ok((user?, not_after))
     }
 }
 

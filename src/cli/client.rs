@@ -115,6 +115,17 @@ impl Client {
         Client { timeout: Duration::MAX, ..self }
     }
 
+    /// The time by which the server checks credentials. One of an earlier release uses the system clock.
+    ///
+    /// # Errors
+    /// As [`Client::call`].
+    pub fn time(&self) -> anyhow::Result<jiff::Timestamp> {
+        match self.call(Method::GET, &format!("{}time", coracle_server::admin::PREFIX), &()) {
+            Err(error) if matches!(error.downcast_ref(), Some(Refused { code: 404, .. })) => Ok(jiff::Timestamp::now()),
+            time => time,
+        }
+    }
+
     /// Hash of the CA as tokens carry it.
     pub fn ca_hash(&self) -> CaHash {
         CaHash::of_pem(&self.ca)
@@ -148,6 +159,9 @@ impl Client {
         let name = ServerName::IpAddress(self.address.ip().into());
         let tls = coracle_http::tls::connect(self.tls.clone(), name, Box::new(stream));
         let tls = tokio::time::timeout(CONNECT_TIMEOUT, tls).await.map_err(|_| self.not_reached("timed out"))?;
+        if let Some(cause) = tls.as_ref().err().and_then(coracle_http::tls::ClocksDiffer::of) {
+            bail!(cause);
+        }
         let tls = tls.with_context(|| format!("https://{} is not this instance's server", self.address))?;
         let request = Request::builder()
             .method(method)

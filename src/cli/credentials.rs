@@ -11,7 +11,6 @@ use coracle_auth::pki::{files, user_tokens};
 use coracle_server::admin::PREFIX;
 use coracle_server::kubeconfigs::{Credential, IssueRequest, Issued, RevokeRequest, Revoked, TLS_SERVER_NAME};
 use http::Method;
-use jiff::Timestamp;
 
 use super::client::{Client, Instance, Output, Refused, age, print_line, print_table};
 use super::terminal::{escape, print_json};
@@ -142,7 +141,7 @@ fn list(client: &Client, output: Output) -> anyhow::Result<()> {
     if output == Output::Json {
         return Ok(print_json(&all)?);
     }
-    let now = Timestamp::now().as_second();
+    let now = client.time()?.as_second();
     let row = |Credential { id, grant }: Credential| {
         let groups = if grant.groups.is_empty() { "<none>".to_owned() } else { grant.groups.join(",") };
         [id, grant.user, groups, grant.created.to_string(), age(grant.expires.as_second() - now)]
@@ -198,7 +197,7 @@ mod tests {
 
     #[test]
     fn notes_quote_the_user_and_warn_about_loopback() {
-        let now = Timestamp::now();
+        let now = jiff::Timestamp::now();
         let grant = Grant { user: "o'neil $x".into(), groups: Vec::new(), created: now, expires: now };
         let credential = Credential { id: "0123456789".into(), grant };
         let server = "https://127.0.0.1:6443".to_owned();

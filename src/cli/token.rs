@@ -180,8 +180,8 @@ fn create(
         bail!("--groups {odd:?}: expected a name that begins with system:bootstrappers:");
     }
     let (id, secret) = (random(6), random(16));
-    let expiration =
-        (!ttl.is_zero()).then(|| Timestamp::from_second(Timestamp::now().as_second() + ttl.as_secs() as i64));
+    let now = client.time()?;
+    let expiration = (!ttl.is_zero()).then(|| Timestamp::from_second(now.as_second() + ttl.as_secs() as i64));
     let expiration = expiration.transpose()?.map(|at| at.to_string());
     let object = secret_object(&id, &secret, expiration.as_deref(), description, usages, groups);
     let _: Value = client.call(Method::POST, SECRETS, &object)?;
@@ -216,7 +216,7 @@ fn secret_object(
 
 fn list(client: &Client, output: Output) -> anyhow::Result<()> {
     let secrets: Value = client.call(Method::GET, &format!("{SECRETS}?fieldSelector=type%3D{TYPE}"), &())?;
-    let now = Timestamp::now();
+    let now = client.time()?;
     let tokens: Vec<Value> = secrets["items"].as_array().into_iter().flatten().map(|s| describe(s, now)).collect();
     if output == Output::Json {
         super::terminal::print_json(&tokens)?;

@@ -1,7 +1,6 @@
 //! Where this server is reached: membership, serving certificate and discovery follow the address of its machine.
 
-use std::time::SystemTime;
-
+use coracle_apimachinery::clock;
 use coracle_apimachinery::error_chain::explain;
 use coracle_apiserver::ApiServer;
 use coracle_auth::pki::{server_leaf, server_name};
@@ -30,7 +29,7 @@ pub async fn follow(admin: Admin, api: ApiServer, shutdown: CancellationToken) {
         changes.borrow_and_update();
         let address = cluster.address.to_string();
         // Before anybody is led here.
-        if let Err(error) = leaf.rename(certificate_names(settings, cluster), SystemTime::now()) {
+        if let Err(error) = leaf.rename(certificate_names(settings, cluster), clock::now()) {
             tracing::error!(
                 error = explain(&error),
                 address,

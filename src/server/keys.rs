@@ -4,9 +4,9 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::SystemTime;
 
 use bytes::Bytes;
+use coracle_apimachinery::clock;
 use coracle_auth::pki::cluster_keys::bundle;
 use coracle_auth::pki::{CLUSTER_KEY, ClusterKey, ClusterKeys, JoinSecrets, LiveKeys, PkiError, files, record};
 use coracle_store::Store;
@@ -29,6 +29,8 @@ pub struct Keyring {
     writing: Arc<Mutex<()>>,
     /// Revision of the record that this server's certificates and files are of.
     followed: Arc<AtomicU64>,
+    /// Generation of the keys from [`Keyring::adopt`]; older records are not taken over.
+    adopted: Arc<AtomicU64>,
 }
 
 /// How far a server has followed the record of the keys.
@@ -79,6 +81,7 @@ impl Keyring {
             data_dir: data_dir.to_owned(),
             writing: Arc::default(),
             followed: Arc::default(),
+            adopted: Arc::default(),
         })
     }
 
@@ -109,6 +112,9 @@ impl Keyring {
         let row = self.store.get(record::KEYS_RECORD.as_bytes()).map_err(PkiError::Store)?;
         let Some(row) = row else { return Ok(None) };
         let (keys, sealed_with) = record::open_by(&self.cluster_key, &row.value)?;
+        if keys.generation < self.adopted.load(Ordering::Relaxed) {
+            return Ok(None);
+        }
         // The copy first: what it was sealed with before may be forgotten next.
         record::write_cache(&self.data_dir, &row.value)?;
         self.cluster_key.seal_with(&sealed_with)?;
@@ -126,6 +132,17 @@ impl Keyring {
             changed
         });
         Ok(Some(row.mod_revision))
+    }
+
+    /// Uses the sealing keys and the record of another server until this store has caught up. The old keys stay on disk meanwhile, so
+    /// a restart can request them again.
+    pub(crate) fn adopt(&self, sealing_keys: &str, sealed: &[u8]) -> Result<(), PkiError> {
+        let _turn = self.writing.lock();
+        self.cluster_key.accept(sealing_keys)?;
+        let keys = record::open(&self.cluster_key, sealed)?;
+        self.adopted.store(keys.generation, Ordering::Relaxed);
+        self.keys.replace(keys);
+        Ok(())
     }
 
     /// Everything that this server makes with the keys is of this revision of the record now.
@@ -187,7 +204,7 @@ async fn open_newest(
         Ok(Some(keys)) => Ok(keys),
         Ok(None) => match record::read_cache(data_dir, cluster_key)? {
             Some(keys) => Ok(keys),
-            None => record::create(node, cluster_key, secrets, encrypt_secrets, SystemTime::now()).await,
+            None => record::create(node, cluster_key, secrets, encrypt_secrets, clock::now()).await,
         },
         // It was sealed with a new key while this server was away; with the keys of the copy it asks the others for that.
         Err(error @ PkiError::WrongClusterKey(_)) => record::read_cache(data_dir, cluster_key)?.ok_or(error),

@@ -4,6 +4,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use coracle_apimachinery::clock;
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::ordering::Order;
 use coracle_apimachinery::status::Status;
@@ -97,7 +98,7 @@ pub async fn issue(admin: &Admin, caller: Option<&Identity>, request: IssueReque
         let why = format!("only members of {SYSTEM_MASTERS} may issue kubeconfigs");
         return Err(Status::new(StatusCode::FORBIDDEN, "Forbidden", why));
     }
-    let grant = check(&request, Timestamp::now()).map_err(Status::bad_request)?;
+    let grant = check(&request, clock::timestamp()).map_err(Status::bad_request)?;
     let server = request.server.unwrap_or_else(|| default_url(admin));
     let (server, host) = parse_server(&server, admin.settings.port).map_err(Status::bad_request)?;
     let cluster = &admin.cluster;
@@ -130,7 +131,7 @@ pub async fn list(cluster: &Cluster) -> Result<Vec<Credential>, Status> {
     cluster.node.read_barrier().await.map_err(|error| Status::unavailable(explain(&error)))?;
     let keys = cluster.keyring.current().map_err(Status::internal)?;
     let credential = |(id, grant): (&str, &Grant)| Credential { id: id.to_owned(), grant: grant.clone() };
-    let mut all: Vec<Credential> = keys.user_tokens.list(Timestamp::now()).map(credential).collect();
+    let mut all: Vec<Credential> = keys.user_tokens.list(clock::timestamp()).map(credential).collect();
     all.order_by_key(|credential| credential.grant.created);
     Ok(all)
 }

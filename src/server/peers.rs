@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use coracle_apimachinery::body::Body;
+use coracle_apimachinery::clock;
 use coracle_apiserver::transport::protocols;
 use coracle_auth::pki::{LeafRequest, LiveKeys, PkiError, Usage, server_name};
 use coracle_http::Io;
@@ -19,7 +20,7 @@ use http::{Request, Response};
 use http_body_util::{BodyExt, Full, Limited};
 use parking_lot::RwLock;
 use rustls::ClientConfig;
-use rustls_pki_types::{ServerName, UnixTime};
+use rustls_pki_types::ServerName;
 use tokio::net::TcpStream;
 
 /// How long TCP and TLS may take together.
@@ -35,7 +36,6 @@ const ANY_SERVER: &str = "kubernetes";
 #[derive(Debug)]
 pub struct Peers {
     id: u64,
-    earliest: SystemTime,
     tls: RwLock<Option<Tls>>,
 }
 
@@ -62,22 +62,10 @@ impl std::fmt::Debug for Tls {
     }
 }
 
-/// The clock, but never before the time at which this server is known to have run.
-#[derive(Debug)]
-struct LowerBoundClock(SystemTime);
-
-impl rustls::time_provider::TimeProvider for LowerBoundClock {
-    fn current_time(&self) -> Option<UnixTime> {
-        let now = SystemTime::now().max(self.0).duration_since(SystemTime::UNIX_EPOCH).ok()?;
-        Some(UnixTime::since_unix_epoch(now))
-    }
-}
-
 impl Peers {
-    /// A dialer without keys: every dial fails until [`Peers::set_keys`]. Certificates are judged as of now, but not as of a
-    /// time before `earliest`.
-    pub fn new(id: u64, earliest: SystemTime) -> Arc<Peers> {
-        Arc::new(Peers { id, earliest, tls: RwLock::default() })
+    /// A dialer without keys: every dial fails until [`Peers::set_keys`].
+    pub fn new(id: u64) -> Arc<Peers> {
+        Arc::new(Peers { id, tls: RwLock::default() })
     }
 
     /// From now on dials show a certificate by these keys.
@@ -105,7 +93,7 @@ impl Peers {
     pub fn renew_if_due(&self) -> Result<(), PkiError> {
         let due = self.tls.read().as_ref().is_some_and(|tls| {
             let life = tls.not_after.duration_since(tls.issued).unwrap_or_default();
-            SystemTime::now() > tls.issued + life * 2 / 3 || tls.authorities != tls.keys.current().authorities_id()
+            clock::now() > tls.issued + life * 2 / 3 || tls.authorities != tls.keys.current().authorities_id()
         });
         if due { self.renew() } else { Ok(()) }
     }
@@ -117,7 +105,7 @@ impl Peers {
 
     fn make(&self, live: LiveKeys) -> Result<Tls, PkiError> {
         let keys = live.current();
-        let now = SystemTime::now().max(self.earliest);
+        let now = clock::now();
         let user = server_name::user(self.id);
         let request = LeafRequest {
             common_name: &user,
@@ -125,14 +113,14 @@ impl Peers {
             names: &[],
             usage: Usage::Client,
         };
-        let leaf = keys.client_ca.issue(&request, now)?;
+        let leaf = keys.client_ca.issue_own(&request, None, now)?;
         let mut roots = rustls::RootCertStore::empty();
         for authority in keys.server_roots() {
             roots.add(authority.certificate().clone()).map_err(PkiError::Tls)?;
         }
         let chain = [vec![leaf.certificate.clone()], keys.client_intermediates()].concat();
         let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let mut raft = ClientConfig::builder_with_details(provider, Arc::new(LowerBoundClock(self.earliest)))
+        let mut raft = ClientConfig::builder_with_details(provider, Arc::new(tls::CredentialTime))
             .with_safe_default_protocol_versions()
             .map_err(PkiError::Tls)?
             .with_root_certificates(roots)
@@ -214,7 +202,7 @@ fn name_other_ca(error: io::Error) -> io::Error {
     let of_tls = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
     match of_tls {
         Some(rustls::Error::InvalidCertificate(rustls::CertificateError::UnknownIssuer)) => io::Error::other(OtherCa),
-        _ => error,
+        _ => tls::ClocksDiffer::explain(error),
     }
 }
 

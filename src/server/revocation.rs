@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use coracle_apimachinery::clock;
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::status::Status;
 use coracle_auth::node_claims::{self, Proof};
@@ -50,14 +51,14 @@ pub async fn revoke(cluster: &Cluster, name: &str) -> Result<Revoked, Status> {
     if let Some((server, _)) = states.iter().find(|(_, state)| state.as_ref().is_some_and(|state| !state.revokes)) {
         return Err(conflict(format!("the server {server} runs a version that ignores revocations: upgrade it first")));
     }
-    let add = |keys: &mut ClusterKeys| keys.revoke(name, secret.clone(), jiff::Timestamp::now());
+    let add = |keys: &mut ClusterKeys| keys.revoke(name, secret.clone(), clock::timestamp());
     record::change(node, &keyring.cluster_key, add).await.map_err(|error| match error {
         PkiError::TooManyRevocations => conflict(error.to_string()),
         error => Status::unavailable(explain(&error)),
     })?;
     let revision = keyring.take_over().map_err(Status::internal)?.unwrap_or_default();
     tracing::warn!(node = name, "the credentials of a node are revoked");
-    node_claims::release(node, name).await?;
+    node_claims::revoke(node, name).await?;
     Ok(Revoked { unconfirmed: unconfirmed_servers(cluster, revision).await })
 }
 
@@ -96,13 +97,20 @@ pub async fn admit_node(
     secret: &str,
     proof: Proof,
 ) -> Result<(), Status> {
+    if proof == Proof::Secret {
+        node_claims::check_rejoin(cluster.node.store(), name, secret, keys.oldest_rejoinable()..=keys.generation)?;
+    }
     let is_barred = keys.revocations.bars(name);
-    if keys.revocations.bars_secret(&node_claims::hash(secret)) || (is_barred && proof == Proof::Certificate) {
+    if keys.revocations.bars_secret(&node_claims::hash(secret))
+        || (is_barred && matches!(proof, Proof::Certificate | Proof::Secret))
+    {
         let why = "the credentials of this machine were revoked; to join again run `coracle uninstall` on it, then start it with \
                    a valid token";
         return Err(Status::new(StatusCode::FORBIDDEN, "Forbidden", why));
     }
-    node_claims::claim(&cluster.node, name, secret, proof).await?;
+    if proof != Proof::Secret {
+        node_claims::claim(&cluster.node, name, secret, proof).await?;
+    }
     if is_barred {
         let user = format!("system:node:{name}");
         let readmit = |current: &mut ClusterKeys| {

@@ -10,6 +10,7 @@
 use coracle_admission::Admission;
 use coracle_admission::plugins::Plugins;
 use coracle_apimachinery::body::Body;
+use coracle_apimachinery::clock;
 use coracle_apiserver::transport::listener::{Limits, ListenError, Listener};
 use coracle_apiserver::transport::protocols::Protocols;
 use coracle_apiserver::{Answers, ApiServer};
@@ -26,7 +27,6 @@ use serde_json::json;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::SystemTime;
 
 /// Why the server cannot start.
 #[derive(Debug, thiserror::Error)]
@@ -108,7 +108,7 @@ impl Security {
         names: Vec<String>,
         protocols: Protocols,
     ) -> Result<(Listener, Arc<ServerLeaf>), ListenError> {
-        let leaf = ServerLeaf::issue(self.keys.clone(), names, protocols.now())?;
+        let leaf = ServerLeaf::issue(self.keys.clone(), names, clock::now())?;
         let (authenticator, authorizer) = (self.authenticator.clone(), self.authorizer.clone());
         let listener = Listener::bind(address, leaf.clone(), authenticator, authorizer, Limits::default(), protocols);
         let listener = listener.await?;
@@ -123,7 +123,7 @@ impl Security {
             &self.keys.current(),
             &settings.local_url(),
             &settings.kubeconfig_user(),
-            SystemTime::now(),
+            clock::now(),
         )
     }
 }

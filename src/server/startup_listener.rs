@@ -1,17 +1,17 @@
-//! Before a server has keys: it waits for a plausible clock, or for a cluster that lets it in. Meanwhile its port is open under
+//! Before a server has keys: it waits for a cluster that lets it in. Meanwhile its port is open under
 //! a certificate that nobody trusts, and the health paths say what it waits for; everything else is refused.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use coracle_apimachinery::body::Body;
+use coracle_apimachinery::clock;
 use coracle_apimachinery::status::Status;
 use coracle_apiserver::health::{self, Health};
 use coracle_apiserver::routing::query::Query;
 use coracle_apiserver::transport::listener::{ApiService, Limits, Listener};
 use coracle_apiserver::transport::protocols::Protocols;
-use coracle_auth::pki::{ClusterKeys, ServerLeaf, clock, server_leaf};
+use coracle_auth::pki::{ClusterKeys, ServerLeaf, server_leaf};
 use coracle_auth::{Authenticator, Authorizer, ServiceAccountTokens};
 use coracle_http::places::ConnectionLimits;
 use coracle_storage::objects::Objects;
@@ -48,7 +48,7 @@ impl StartupListener {
     /// # Errors
     /// The port cannot be used.
     pub async fn open(listen: SocketAddr, why: watch::Receiver<Option<String>>) -> anyhow::Result<StartupListener> {
-        let now = SystemTime::now().max(clock::earliest(None));
+        let now = clock::now();
         // Keys for a few minutes; nothing that they sign is ever believed.
         let keys = Arc::new(ClusterKeys::generate(now)?);
         let (store, _writer) = coracle_store::Store::open(coracle_store::Options::memory())?;

@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use coracle_apimachinery::client::Client;
+use coracle_apimachinery::clock;
 use coracle_apiserver::{ApiServer, client};
 use coracle_auth::Identity;
 use coracle_auth::bootstrap_token::BootstrapTokens;
 use coracle_controller_runtime::Term;
 use coracle_strategy::service::allocation;
-use jiff::{SignedDuration, Timestamp};
+use jiff::SignedDuration;
 
 use super::flow_objects;
 use crate::objects::delete;
@@ -47,7 +48,10 @@ async fn run(api: ApiServer, node: coracle_raft::Node) {
 }
 
 async fn clean(cleaner: &Client, tokens: &BootstrapTokens) -> anyhow::Result<()> {
-    for name in tokens.expired_before(Timestamp::now() - EXPIRED_KEPT)? {
+    if !clock::is_trusted() {
+        return Ok(());
+    }
+    for name in tokens.expired_before(clock::timestamp() - EXPIRED_KEPT)? {
         delete(cleaner, &format!("/api/v1/namespaces/kube-system/secrets/{name}")).await?;
     }
     Ok(())

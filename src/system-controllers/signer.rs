@@ -3,6 +3,7 @@
 use base64::{Engine, engine::general_purpose::STANDARD};
 use coracle_apimachinery::client::resource::CERTIFICATE_SIGNING_REQUESTS;
 use coracle_apimachinery::client::{Api, Informer, Key};
+use coracle_apimachinery::clock;
 use coracle_apimachinery::conditions::is_true_json;
 use coracle_apimachinery::time::from_epoch;
 use coracle_auth::certificates::{self, CertificateRequest, KUBELET_CLIENT, KUBELET_SERVING};
@@ -12,7 +13,7 @@ use coracle_controller_runtime::{Controller, Next, Queue, Reconcile, ReconcileEr
 use futures::future::{BoxFuture, FutureExt};
 use serde_json::{Value, json};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 const GROUP: &str = "certificates.k8s.io";
 /// The longest and the shortest life of a signed certificate.
@@ -169,7 +170,7 @@ impl Signer {
         let lifetime = asked.unwrap_or(LIFETIME.0).clamp(LIFETIME.1, LIFETIME.0);
         self.check_node(&keys, &request.common_name)?;
         let (validity, marker) =
-            (sign::validity(lifetime, SystemTime::now()), keys.revocations.marker(&request.common_name));
+            (sign::validity(lifetime, clock::now()), keys.revocations.marker(&request.common_name));
         let der = sign::sign_between(authority, &request, &usages(csr), validity, marker)
             .map_err(|error| error.to_string())?;
         Ok(coracle_auth::jwt::pem("CERTIFICATE", &der))
@@ -178,6 +179,8 @@ impl Signer {
 
 #[cfg(test)]
 mod tests {
+    use std::time::SystemTime;
+
     use super::*;
     use coracle_auth::certificates::testing::request_pem;
     use coracle_storage::objects::testing::World;

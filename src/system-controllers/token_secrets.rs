@@ -8,6 +8,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use coracle_apimachinery::client::resource::SERVICE_ACCOUNTS;
 use coracle_apimachinery::client::{Api, Informer, Key};
+use coracle_apimachinery::clock;
 use coracle_auth::jwt::{self, JwtError};
 use coracle_auth::legacy_token::{
     INVALID_SINCE, ISSUER, LAST_USED, LegacyTokens, SECRETS, claims, day, label, token_of,
@@ -83,7 +84,7 @@ impl TokenSecrets {
         let mut wanted = filled(&secret, &account, &self.tokens.keys().current()).map_err(retry)?;
         let now = Timestamp::now();
         let cutoff = now.checked_sub(self.period).unwrap_or_default();
-        if is_unused(&secret, &account, cutoff) && !self.is_named_by_a_pod(key)? {
+        if clock::is_trusted() && is_unused(&secret, &account, cutoff) && !self.is_named_by_a_pod(key)? {
             match label(&secret, INVALID_SINCE) {
                 "" => wanted["metadata"]["labels"][INVALID_SINCE] = day(now).into(),
                 since if since < day(cutoff).as_str() => return self.delete(key, &secret).await,

@@ -48,8 +48,7 @@ pub enum DialError {
     /// Its certificate is by a CA that this node does not know.
     #[error(
         "{0} presented a certificate from a CA that this node does not trust: the cluster's CAs were replaced while \
-         this node was offline, or the server belongs to another cluster; to rejoin, start the agent with a current \
-         token from DATA/server/agent-token on a server"
+         this node was offline, or the server belongs to another cluster"
     )]
     OtherCa(SocketAddr),
     /// It speaks something else.
@@ -130,7 +129,7 @@ impl Tls {
             store.add(root.clone())?;
         }
         let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let mut api = ClientConfig::builder_with_provider(provider)
+        let mut api = ClientConfig::builder_with_details(provider, Arc::new(tls::CredentialTime))
             .with_safe_default_protocol_versions()?
             .with_root_certificates(store)
             .with_client_cert_resolver(Arc::new(identity.clone()));
@@ -148,7 +147,7 @@ async fn connect(config: &Arc<ClientConfig>, address: SocketAddr) -> Result<Clie
     let stream = TcpStream::connect(address).await.map_err(failed)?;
     stream.set_nodelay(true).map_err(failed)?;
     let name = ServerName::try_from(SERVER_NAME).map_err(|error| failed(std::io::Error::other(error)))?;
-    let stream = tls::connect(config.clone(), name, Box::new(stream)).await;
+    let stream = tls::connect(config.clone(), name, Box::new(stream)).await.map_err(tls::ClocksDiffer::explain);
     let stream =
         stream.map_err(|error| if is_of_other_ca(&error) { DialError::OtherCa(address) } else { failed(error) })?;
     let agreed = stream.session().alpn_protocol();

@@ -1,6 +1,7 @@
 //! One APIService, and the way to its server.
 
 use super::documents::Documents;
+use coracle_apimachinery::clock;
 use coracle_apimachinery::conditions::is_true_json;
 use coracle_auth::front_proxy::FrontProxy;
 use coracle_webhook::tls::{self, OwnCertificate, Trust};
@@ -10,7 +11,6 @@ use rustls_pki_types::ServerName;
 use serde::Deserialize;
 use serde_json::Value;
 use std::sync::Arc;
-use std::time::SystemTime;
 use tokio::sync::Semaphore;
 
 /// Requests that one server works on at once, watches and the like not counted.
@@ -108,7 +108,7 @@ impl Server {
     /// # Errors
     /// The authority that must vouch for it cannot be read.
     pub fn connections(&self, proxy: &FrontProxy) -> Result<Arc<Connections>, String> {
-        let own = proxy.certificate(SystemTime::now()).map_err(|error| error.to_string())?;
+        let own = proxy.certificate(clock::now()).map_err(|error| error.to_string())?;
         let mut connections = self.connections.lock();
         if let Some((_, known)) = connections.as_ref().filter(|(shown, _)| Arc::ptr_eq(shown, &own)) {
             return Ok(known.clone());

@@ -1,7 +1,6 @@
 //! Checks whether an aggregated server is reachable. Reasons and messages are upstream's.
 
-use std::time::SystemTime;
-
+use coracle_apimachinery::clock;
 use coracle_storage::objects::Objects;
 use coracle_webhook::endpoints::{NoEndpoints, of_service};
 use coracle_webhook::tls::Trust;
@@ -51,7 +50,7 @@ impl Aggregator {
         let url = format!("https://{}:{}{path}", server.host(), route.service.port());
         let exchange = async {
             let proxy = self.front_proxy().map_err(|status| status.to_string())?;
-            let own = proxy.certificate(SystemTime::now()).map_err(|error| error.to_string())?;
+            let own = proxy.certificate(clock::now()).map_err(|error| error.to_string())?;
             let request = request(server, &path)?.map(Into::into);
             server.connect_with(Trust::Anybody, &own)?.send_alone(&self.dialer, request).await
         };

@@ -3,9 +3,9 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::SystemTime;
 
 use coracle_apimachinery::body::Body;
+use coracle_apimachinery::clock;
 use coracle_common::link::NodeLink;
 use coracle_common::link::Tunnel;
 use coracle_http::Io;
@@ -20,6 +20,9 @@ use tokio::sync::watch;
 use super::node_streams::NodeStreams;
 use crate::transport::protocols::Handler;
 
+/// Links that are kept for one node.
+const MAX_LINKS: usize = 4;
+
 /// The registry. Clones are one registry.
 #[derive(Clone, Default)]
 pub struct NodeLinks {
@@ -28,7 +31,8 @@ pub struct NodeLinks {
 
 #[derive(Default)]
 struct Inner {
-    nodes: RwLock<HashMap<String, Entry>>,
+    /// The last entry of a name is used. Earlier ones take over when it ends, as that of a refused copy of the node does.
+    nodes: RwLock<HashMap<String, Vec<Entry>>>,
     next: AtomicU64,
     streams: NodeStreams,
     /// Changes when a node comes or goes.
@@ -45,7 +49,7 @@ impl NodeLinks {
     /// The way to a node.
     #[must_use]
     pub fn get(&self, node: &str) -> Option<NodeLink> {
-        self.inner.nodes.read().get(node).map(|entry| entry.link.clone())
+        self.inner.nodes.read().get(node)?.last().map(|entry| entry.link.clone())
     }
 
     /// The streams that are open to pods.
@@ -73,10 +77,12 @@ impl NodeLinks {
     pub fn register(&self, node: &str, link: NodeLink) -> Option<Registration> {
         let number = self.inner.next.fetch_add(1, Ordering::Relaxed);
         let mut nodes = self.inner.nodes.write();
-        if matches!(nodes.get(node), Some(Entry { link: NodeLink::Pipe(_), .. })) {
+        let entries = nodes.entry(node.to_owned()).or_default();
+        if matches!(entries.last(), Some(Entry { link: NodeLink::Pipe(_), .. })) {
             return None;
         }
-        nodes.insert(node.to_owned(), Entry { link, number });
+        entries.push(Entry { link, number });
+        entries.drain(..entries.len().saturating_sub(MAX_LINKS));
         self.inner.changes.send_modify(|count| *count = count.wrapping_add(1));
         Some(Registration { links: self.clone(), node: node.to_owned(), number })
     }
@@ -99,7 +105,7 @@ impl NodeLinks {
                     return tracing::warn!(%address, node, "another machine uses the name of this server's own node");
                 };
                 tracing::debug!(%address, node, "tunnel established");
-                let left = peer.not_after.duration_since(SystemTime::now()).unwrap_or_default();
+                let left = peer.not_after.duration_since(clock::now()).unwrap_or_default();
                 tokio::select! {
                     ended = connection => if let Err(error) = ended {
                         tracing::debug!(%error, node, "tunnel closed");
@@ -115,7 +121,7 @@ impl NodeLinks {
 
 impl PodNetwork for NodeLinks {
     fn is_here(&self) -> bool {
-        self.inner.nodes.read().values().any(|entry| matches!(entry.link, NodeLink::Pipe(_)))
+        self.inner.nodes.read().values().flatten().any(|entry| matches!(entry.link, NodeLink::Pipe(_)))
     }
 
     fn connect<'a>(&'a self, pod: &'a Pod, port: u16) -> BoxFuture<'a, Result<Io, String>> {
@@ -151,9 +157,13 @@ pub struct Registration {
 impl Drop for Registration {
     fn drop(&mut self) {
         let mut nodes = self.links.inner.nodes.write();
-        // A later one may have taken the place.
-        if nodes.get(&self.node).is_some_and(|entry| entry.number == self.number) {
+        let Some(entries) = nodes.get_mut(&self.node) else { return };
+        let was_used = entries.last().is_some_and(|entry| entry.number == self.number);
+        entries.retain(|entry| entry.number != self.number);
+        if entries.is_empty() {
             nodes.remove(&self.node);
+        }
+        if was_used {
             self.links.inner.changes.send_modify(|count| *count = count.wrapping_add(1));
         }
     }
@@ -173,6 +183,7 @@ mod tests {
         let first = links.register("a", tunnel().await).unwrap();
         let second = links.register("a", tunnel().await).unwrap();
         drop(first);
+        drop(links.register("a", tunnel().await));
         assert_eq!(links.names(), ["a"]);
         drop(second);
         assert!(links.get("a").is_none());

@@ -5,6 +5,7 @@ use crate::routing::call::Call;
 use crate::routing::options::WriteOptions;
 use crate::writing::metadata;
 use coracle_admission::{Operation, Request};
+use coracle_apimachinery::clock;
 use coracle_apimachinery::field::FieldError;
 use coracle_apimachinery::json::text;
 use coracle_apimachinery::status::Status;
@@ -101,7 +102,7 @@ pub async fn issue(
     }
     let token =
         answers.tokens.issue(&spec).map_err(|error| Status::internal(format!("failed to generate token: {error}")))?;
-    let expires = from_epoch(jiff::Timestamp::now().as_second().saturating_add(asked), None);
+    let expires = from_epoch(clock::timestamp().as_second().saturating_add(asked), None);
     request["status"] = json!({ "token": token, "expirationTimestamp": expires });
     Ok(request)
 }

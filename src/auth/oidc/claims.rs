@@ -1,5 +1,6 @@
 //! From the claims of a token whose signature is good to a user. Pure.
 
+use coracle_apimachinery::clock;
 use coracle_apimachinery::names;
 use coracle_cel::types::Type;
 use serde_json::{Value, json};
@@ -115,7 +116,9 @@ impl ClaimRules {
         if claims["exp"].as_f64().is_none_or(|end| end < now) {
             return Err("token is expired".to_owned());
         }
-        if !claims["nbf"].is_null() && claims["nbf"].as_f64().is_none_or(|start| start > now + LEEWAY) {
+        if !claims["nbf"].is_null()
+            && claims["nbf"].as_f64().is_none_or(|start| start > now + LEEWAY && !clock::is_behind())
+        {
             return Err("token is not valid yet".to_owned());
         }
         let by_email = matches!(&self.username, Mapping::Claim { name, .. } if name == "email");

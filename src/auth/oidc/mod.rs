@@ -15,6 +15,7 @@ pub mod jwks;
 
 use std::sync::Arc;
 
+use coracle_apimachinery::clock;
 use coracle_webhook::Dialer;
 
 use self::claims::ClaimRules;
@@ -65,7 +66,7 @@ impl JwtAuthenticator {
         if !self.issuer.signed(&token, dialer).await {
             return Err("failed to verify id token signature".to_owned());
         }
-        self.rules.user(&jwks::document(&token.claims)?, jiff::Timestamp::now().as_duration().as_secs_f64())
+        self.rules.user(&jwks::document(&token.claims)?, clock::timestamp().as_duration().as_secs_f64())
     }
 }
 

@@ -2,6 +2,7 @@
 
 use super::PkiError;
 use super::revocations::{Marker, serial_number};
+use coracle_apimachinery::clock;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, SanType, SerialNumber,
@@ -14,8 +15,9 @@ use std::time::{Duration, SystemTime};
 pub const AUTHORITY_LIFETIME: Duration = Duration::from_secs(3650 * 24 * 60 * 60);
 /// Lifetime of a leaf: one year.
 pub const LEAF_LIFETIME: Duration = Duration::from_secs(365 * 24 * 60 * 60);
-/// How far `notBefore` lies in the past, so that peers whose clocks are behind, or ours when it is ahead, do no harm.
-const BACKDATE: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+/// Nothing is issued for later use, so a later `notBefore` would protect nothing. It would lock out clients whose clock is behind,
+/// and all clients after the issuer's clock was ahead.
+const NOT_BEFORE: SystemTime = SystemTime::UNIX_EPOCH;
 
 /// What a leaf is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,10 +79,10 @@ fn random_serial(marker: Option<Marker>) -> Result<SerialNumber, PkiError> {
 }
 
 impl Authority {
-    /// A new self-signed authority, valid for ten years from `now`.
+    /// A new self-signed authority, valid until ten years after `now`.
     pub fn create(common_name: &str, now: SystemTime) -> Result<Authority, PkiError> {
         let key = KeyPair::generate()?;
-        let params = authority_params(common_name, now - BACKDATE, now + AUTHORITY_LIFETIME)?;
+        let params = authority_params(common_name, now + AUTHORITY_LIFETIME)?;
         let certificate_pem = params.self_signed(&key)?.pem();
         Authority::from_pem(&certificate_pem, &key.serialize_pem())
     }
@@ -88,8 +90,7 @@ impl Authority {
     /// A certificate for the key of another authority, by this one: whoever trusts this authority alone believes with it what the
     /// other one signs.
     pub fn vouch_for(&self, other: &Authority) -> Result<CertificateDer<'static>, PkiError> {
-        let (from, until) = (other.not_before.max(self.not_before), other.not_after.min(self.not_after));
-        let mut params = authority_params(&other.common_name, from, until)?;
+        let mut params = authority_params(&other.common_name, other.not_after.min(self.not_after))?;
         params.use_authority_key_identifier_extension = true;
         Ok(params.signed_by(other.issuer.key(), &self.issuer)?.der().clone())
     }
@@ -149,6 +150,17 @@ impl Authority {
         self.issue_marked(request, None, now)
     }
 
+    /// [`Authority::issue`] for a key that stays in this process, beside that of the authority. While the time is only a lower
+    /// bound, the certificate lasts as long as the authority, since a year from `now` may have passed by other clocks.
+    pub fn issue_own(
+        &self,
+        request: &LeafRequest<'_>,
+        marker: Option<Marker>,
+        now: SystemTime,
+    ) -> Result<Leaf, PkiError> {
+        self.issue_marked(request, marker, if clock::is_behind() { self.not_after } else { now })
+    }
+
     /// [`Authority::issue`] for a node, whose name may have been revoked before.
     pub fn issue_marked(
         &self,
@@ -159,7 +171,7 @@ impl Authority {
         let key = KeyPair::generate()?;
         let not_after = (now + LEAF_LIFETIME).min(self.not_after);
         let mut params = CertificateParams::default();
-        params.not_before = (now - BACKDATE).max(self.not_before).into();
+        params.not_before = NOT_BEFORE.into();
         params.not_after = not_after.into();
         params.serial_number = Some(random_serial(marker)?);
         params.use_authority_key_identifier_extension = true;
@@ -185,9 +197,9 @@ impl Authority {
     }
 }
 
-fn authority_params(common_name: &str, from: SystemTime, until: SystemTime) -> Result<CertificateParams, PkiError> {
+fn authority_params(common_name: &str, until: SystemTime) -> Result<CertificateParams, PkiError> {
     let mut params = CertificateParams::default();
-    params.not_before = from.into();
+    params.not_before = NOT_BEFORE.into();
     params.not_after = until.into();
     params.serial_number = Some(random_serial(None)?);
     params.distinguished_name = DistinguishedName::new();
@@ -237,7 +249,8 @@ mod tests {
         let san = parsed.subject_alternative_name().unwrap().unwrap();
         assert_eq!(san.value.general_names.len(), 2);
         let (not_before, not_after) = validity(&leaf.certificate).unwrap();
-        assert!(not_before < now && not_after > now + 364 * DAY && not_after < now + 366 * DAY);
+        assert_eq!([not_before, again.not_before()], [SystemTime::UNIX_EPOCH; 2]);
+        assert!(not_after > now + 364 * DAY && not_after < now + 366 * DAY);
         let late = again.issue(&request, now + AUTHORITY_LIFETIME - 10 * DAY).unwrap();
         assert!(late.not_after <= again.not_after());
     }

@@ -22,10 +22,8 @@
 //! | [`files`] | what is written under the data dir: CA copies, tokens, kubeconfigs |
 //! | [`server_name`] | the names of servers among themselves |
 //! | [`sign`] | certificates for the keys of others |
-//! | [`clock`] | waits out a clock that cannot be right |
 
 pub mod authority;
-pub mod clock;
 pub mod cluster_keys;
 pub mod data_keys;
 pub mod files;

@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 
+use coracle_apimachinery::clock;
 use jiff::{SignedDuration, Timestamp};
 use ring::rand::{SecureRandom, SystemRandom};
 use serde::{Deserialize, Serialize};
@@ -46,6 +47,9 @@ struct Revocation {
     generation: u64,
     /// A machine has joined under the name since, with a token.
     readmitted: bool,
+    /// When it did, if that was before `at` because the clock was ahead at the revocation.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    readmitted_at: Option<i64>,
 }
 
 /// The revocations by node name.
@@ -55,6 +59,11 @@ pub struct Revocations(BTreeMap<String, Revocation>);
 impl Revocations {
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+
+    /// Whether the name was revoked, even if a machine has joined under it since.
+    pub fn contains(&self, node: &str) -> bool {
+        self.0.contains_key(node)
     }
 
     /// Whether the name was revoked and no machine has joined under it since.
@@ -69,7 +78,9 @@ impl Revocations {
 
     /// Whether a service-account token for a pod on `node`, issued at that second, is revoked.
     pub fn bars_token(&self, node: &str, issued: i64) -> bool {
-        self.0.get(node).is_some_and(|revocation| !revocation.readmitted || issued <= revocation.at)
+        self.0.get(node).is_some_and(|revocation| {
+            !revocation.readmitted || issued <= revocation.readmitted_at.unwrap_or(revocation.at)
+        })
     }
 
     /// Whether the client certificate of `user` with this serial number is revoked.
@@ -104,7 +115,14 @@ impl Revocations {
             return Err(PkiError::TooManyRevocations);
         }
         let at = self.0.get(node).map_or(now.as_second(), |earlier| now.as_second().max(earlier.at + 1));
-        let revocation = Revocation { at, marker: Marker(rand::random()), secret, generation, readmitted: false };
+        let revocation = Revocation {
+            at,
+            marker: Marker(rand::random()),
+            secret,
+            generation,
+            readmitted: false,
+            readmitted_at: None,
+        };
         self.0.insert(node.to_owned(), revocation);
         Ok(())
     }
@@ -112,6 +130,10 @@ impl Revocations {
     /// A machine has joined under the name with a token.
     pub fn readmit(&mut self, node: &str) {
         if let Some(revocation) = self.0.get_mut(node) {
+            let now = clock::timestamp().as_second();
+            if !revocation.readmitted && clock::is_future(revocation.at, now) && !clock::is_behind() {
+                revocation.readmitted_at = Some(now - 1);
+            }
             revocation.readmitted = true;
         }
     }
@@ -142,7 +164,7 @@ mod tests {
     const USER: &str = "system:node:a1";
 
     fn at(second: i64) -> Timestamp {
-        Timestamp::from_second(1_800_000_000 + second).unwrap()
+        Timestamp::from_second(1_700_000_000 + second).unwrap()
     }
 
     #[test]
@@ -180,5 +202,13 @@ mod tests {
         assert!(matches!(add((1, 1), 365 * 86_400), Err(PkiError::TooManyRevocations)));
         assert!(add((2, 1), 0).is_err(), "the old CA is still trusted");
         assert!(add((2, 2), 0).is_ok() && add((1, 1), 380 * 86_400).is_ok());
+    }
+
+    #[test]
+    fn a_revocation_by_a_clock_that_was_ahead_does_not_bar_the_tokens_of_the_next_machine() {
+        let (mut all, before) = (Revocations::default(), clock::timestamp());
+        all.add("a1", None, (0, 0), before + MARGIN).unwrap();
+        all.readmit("a1");
+        assert!(all.bars_token("a1", before.as_second() - 1) && !all.bars_token("a1", clock::timestamp().as_second()));
     }
 }

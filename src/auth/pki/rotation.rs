@@ -12,7 +12,10 @@
 use super::PkiError;
 use super::cluster_keys::{Authorities, ClusterKeys};
 use crate::jwt::SigningKey;
+use base64::{Engine, engine::general_purpose::STANDARD};
+use coracle_apimachinery::clock;
 use coracle_common::join::CaHash;
+use coracle_common::join::rejoin::MAX_SUCCESSION;
 use jiff::{SignedDuration, Timestamp};
 use serde::{Deserialize, Serialize};
 use std::time::{Duration, SystemTime};
@@ -51,6 +54,18 @@ pub struct Rotation {
     pub ends: Option<Timestamp>,
     /// It ends earlier, once everybody has followed.
     pub early: bool,
+}
+
+impl Rotation {
+    /// Moves an end that was set by a clock that was ahead; returns whether it did.
+    pub fn correct_end(&mut self, now: Timestamp) -> bool {
+        let latest = now.checked_add(SignedDuration::from_secs(self.trust_old_for)).unwrap_or(Timestamp::MAX);
+        let is_late = self.ends.is_some_and(|end| clock::unless_future(end, latest).is_none());
+        if is_late {
+            (self.started, self.ends) = (self.started.min(now), Some(latest));
+        }
+        is_late
+    }
 }
 
 /// How far one server or node has followed.
@@ -148,6 +163,8 @@ impl ClusterKeys {
         self.former_cas.push(CaHash::of_pem(self.server_ca.certificate_pem()));
         let surplus = self.former_cas.len().saturating_sub(FORMER);
         self.former_cas.drain(..surplus);
+        self.succession.push(STANDARD.encode(self.server_ca.vouch_for(&other.server_ca)?));
+        self.succession.drain(..self.succession.len().saturating_sub(MAX_SUCCESSION));
         std::mem::swap(&mut self.server_ca, &mut other.server_ca);
         std::mem::swap(&mut self.client_ca, &mut other.client_ca);
         std::mem::swap(&mut self.request_header_ca, &mut other.request_header_ca);
@@ -170,6 +187,10 @@ impl ClusterKeys {
         // Whoever stole the old keys could issue tokens until now, so an early rotation keeps none.
         let is_early = self.rotation.as_ref().is_some_and(|rotation| rotation.early);
         self.user_tokens.retire(if is_early { u64::MAX } else { self.generation });
+        if is_early {
+            // A machine that has not followed may be the stolen one.
+            self.succession.clear();
+        }
         self.other = None;
         self.vouched = None;
         self.old_secrets = None;
@@ -286,5 +307,15 @@ mod tests {
         keys.add_authorities(SystemTime::now()).unwrap();
         keys.use_new_authorities(NOW).unwrap();
         assert_eq!((keys.server_secret, keys.old_secrets), (new, None));
+    }
+
+    #[test]
+    fn an_end_that_was_set_by_a_clock_that_was_ahead_is_moved_once() {
+        let (now, day) = (Timestamp::now(), SignedDuration::from_hours(24));
+        let (started, ends) = (now + day * 400, Some(now + day * 401));
+        let mut rotation =
+            Rotation { phase: Phase::Issue, started, sealing_key: None, trust_old_for: 86_400, ends, early: false };
+        assert!(rotation.correct_end(now) && !rotation.correct_end(now + day / 2));
+        assert_eq!(rotation.ends, Some(now + day));
     }
 }

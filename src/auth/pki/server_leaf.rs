@@ -99,7 +99,7 @@ impl ServerLeaf {
 fn make(keys: &LiveKeys, names: &[String], now: SystemTime) -> Result<Current, PkiError> {
     let keys = keys.current();
     let request = LeafRequest { common_name: "coracle", organization: Some("coracle"), names, usage: Usage::Server };
-    let leaf = keys.server_ca.issue(&request, now)?;
+    let leaf = keys.server_ca.issue_own(&request, None, now)?;
     let key = rustls::crypto::ring::sign::any_supported_type(&leaf.key_der()).map_err(PkiError::Tls)?;
     let chain = [vec![leaf.certificate.clone()], keys.server_intermediates()].concat();
     Ok(Current {

@@ -162,7 +162,7 @@ pub fn sign_between(
 
     let algorithm = element(SEQUENCE, &ECDSA_SHA256);
     let until = until.min(authority.not_after());
-    let from = from.max(authority.not_before());
+    let from = from.max(authority.not_before()).min(until);
     let to_be_signed = sequence(&[
         &element(0xa0, &element(INTEGER, &[2])),
         &element(INTEGER, &serial),

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use coracle_apimachinery::clock;
 use jiff::Timestamp;
 use ring::digest::{SHA256, digest};
 use ring::rand::{SecureRandom, SystemRandom};
@@ -114,7 +115,9 @@ impl UserTokens {
     /// # Errors
     /// [`PkiError::TooManyUserTokens`]; [`PkiError::Random`] if the ID is taken.
     pub fn add(&mut self, token: &NewToken, grant: Grant, generation: u64) -> Result<(), PkiError> {
-        self.entries.retain(|_, entry| grant.created < entry.grant.expires);
+        if clock::is_trusted() || self.entries.len() >= MAX_TOKENS {
+            self.entries.retain(|_, entry| grant.created < entry.grant.expires);
+        }
         if self.entries.len() >= MAX_TOKENS {
             return Err(PkiError::TooManyUserTokens);
         }

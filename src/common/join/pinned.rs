@@ -73,18 +73,38 @@ pub struct PinnedConnection {
 /// # Errors
 /// See [`ConnectError`].
 pub async fn connect(resolver: &Resolver, address: &str, ca_hash: CaHash) -> Result<PinnedConnection, ConnectError> {
-    handshake(resolver, address, Some(ca_hash)).await
+    handshake(resolver, address, Some(ca_hash), Vec::new()).await
+}
+
+/// Connects to a server whose certificate leads to `root` through the untrusted intermediates in `chain`.
+pub(super) async fn connect_through(
+    resolver: &Resolver,
+    address: &str,
+    root: &CertificateDer<'static>,
+    mut chain: Vec<CertificateDer<'static>>,
+) -> Result<PinnedConnection, ConnectError> {
+    chain.push(root.clone());
+    handshake(resolver, address, Some(CaHash::of(root)), chain).await
 }
 
 /// A session with a server whose CA is not known yet, for [`super::exchange`] only, which authenticates it.
 pub async fn connect_unproved(resolver: &Resolver, address: &str) -> Result<ClientStream, ConnectError> {
-    Ok(handshake(resolver, address, None).await?.stream)
+    Ok(handshake(resolver, address, None, Vec::new()).await?.stream)
 }
 
-async fn handshake(resolver: &Resolver, address: &str, hash: Option<CaHash>) -> Result<PinnedConnection, ConnectError> {
-    let verifier =
-        Arc::new(ByHash { hash, provider: Arc::new(rustls::crypto::ring::default_provider()), root: OnceLock::new() });
-    let mut config = ClientConfig::builder_with_provider(verifier.provider.clone())
+async fn handshake(
+    resolver: &Resolver,
+    address: &str,
+    hash: Option<CaHash>,
+    chain: Vec<CertificateDer<'static>>,
+) -> Result<PinnedConnection, ConnectError> {
+    let verifier = Arc::new(ByHash {
+        hash,
+        chain,
+        provider: Arc::new(rustls::crypto::ring::default_provider()),
+        root: OnceLock::new(),
+    });
+    let mut config = ClientConfig::builder_with_details(verifier.provider.clone(), Arc::new(tls::CredentialTime))
         .with_safe_default_protocol_versions()
         .map_err(ConnectError::Tls)?
         .dangerous()
@@ -101,6 +121,8 @@ async fn handshake(resolver: &Resolver, address: &str, hash: Option<CaHash>) -> 
     }
     let stream = stream.map_err(|error| ConnectError::Connect(address.to_owned(), error))?;
     let stream = tls::connect(Arc::new(config), name, Box::new(stream)).await.map_err(|error| {
+        // A clock may still be corrected, so this is a failure to connect, which is retried.
+        let error = tls::ClocksDiffer::explain(error);
         let of_tls = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
         match of_tls {
             Some(rustls::Error::InvalidCertificate(CertificateError::Other(other))) if other.0.is::<WrongHash>() => {
@@ -125,6 +147,8 @@ struct WrongHash;
 #[derive(Debug)]
 struct ByHash {
     hash: Option<CaHash>,
+    /// Added to the certificates that the server sends.
+    chain: Vec<CertificateDer<'static>>,
     provider: Arc<CryptoProvider>,
     root: OnceLock<CertificateDer<'static>>,
 }
@@ -138,6 +162,7 @@ impl ServerCertVerifier for ByHash {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
+        let intermediates = &[&self.chain[..], intermediates].concat();
         let wrong = || CertificateError::Other(OtherError(Arc::new(WrongHash)));
         let root =
             intermediates.iter().rfind(|ca| self.hash.is_none_or(|hash| CaHash::of(ca) == hash)).ok_or_else(wrong)?;

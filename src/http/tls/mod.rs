@@ -7,6 +7,7 @@
 //! | --- | --- |
 //! | `roots` | [`certificates`] in PEM, and where the machine keeps its CA certificates |
 //! | `stream` | the handshakes of all connections, also inside the cluster |
+//! | `time` | the time for certificates inside the cluster |
 //! | `verify` | the verifier: name, validity, usage, chain |
 
 mod roots;
@@ -16,6 +17,7 @@ mod stream;
 pub mod testing;
 #[cfg(test)]
 mod tests;
+mod time;
 mod verify;
 
 use std::io;
@@ -28,6 +30,7 @@ use rustls::{AlertDescription, CertificateError, ClientConfig, InvalidMessage};
 
 pub use self::roots::{SYSTEM_BUNDLE, certificates, system_certificates};
 pub use self::stream::{ClientStream, Encrypted, ServerStream, accept, accept_after, connect};
+pub use self::time::{ClocksDiffer, CredentialTime};
 use self::verify::Verifier;
 
 /// What ring cannot verify although Go can.

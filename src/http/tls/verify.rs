@@ -8,6 +8,7 @@ use std::cell::Cell;
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 
+use coracle_apimachinery::clock;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{
@@ -181,8 +182,12 @@ impl ServerCertVerifier for Verifier {
         intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         _ocsp: &[u8],
-        now: UnixTime,
+        _system_time: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
+        let chain = intermediates.iter().chain([leaf]).filter_map(|der| parse(der).ok());
+        let not_before = chain.map(|certificate| certificate.validity().not_before.timestamp()).max();
+        let not_before = not_before.and_then(|second| jiff::Timestamp::from_second(second).ok()).unwrap_or_default();
+        let now = super::time::unix_time(clock::for_certificate(not_before));
         match self.verify(leaf, intermediates, name, now) {
             Ok(()) => Ok(ServerCertVerified::assertion()),
             Err(rejection) => Err(CertificateError::Other(OtherError(Arc::new(rejection))).into()),

@@ -1,8 +1,9 @@
 //! This server follows the record of the cluster's keys: trust, certificates, files, kubeconfigs.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_apimachinery::clock;
 use coracle_apimachinery::error_chain::explain;
 use coracle_auth::pki::{PkiError, record};
 use coracle_common::findings::Finding;
@@ -76,7 +77,7 @@ pub fn at_start(admin: &Admin) -> Result<(), PkiError> {
 fn now(admin: &Admin) -> Result<(), PkiError> {
     let keyring = &admin.cluster.keyring;
     let Some(revision) = keyring.take_over()? else { return Ok(()) };
-    certificates::renew_due(admin, SystemTime::now())?;
+    certificates::renew_due(admin, clock::now())?;
     keyring.has_followed(revision);
     Ok(())
 }

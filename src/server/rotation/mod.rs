@@ -8,6 +8,7 @@
 //! | here | [`run`], the leader's loop; [`begin`], what the administrator asks for |
 //! | [`follow`] | this server takes over a changed record |
 //! | [`followers`] | who has followed, and how that is shown |
+//! | `missed` | a server that was off during a whole rotation gets the keys |
 //!
 //! # Tasks
 //!
@@ -18,10 +19,12 @@
 
 pub mod follow;
 pub mod followers;
+pub(crate) mod missed;
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use coracle_apimachinery::client::Backoff;
+use coracle_apimachinery::clock;
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::status::Status;
 use coracle_auth::pki::rotation::{Action, Observed, Phase, Progress, Rotation, step};
@@ -68,7 +71,7 @@ pub async fn begin(admin: &Admin, request: &Request) -> Result<(), Status> {
     if let Some(why) = obstacle(request.now, keys.rotation.is_some(), &servers) {
         return Err(conflict(why));
     }
-    let now = Timestamp::now();
+    let now = clock::timestamp();
     let change = |keys: &mut ClusterKeys| match &mut keys.rotation {
         None => keys.begin_rotation(now, trust_old_for, request.now),
         Some(rotation) if request.now => {
@@ -137,7 +140,7 @@ pub async fn run(admin: Admin, shutdown: CancellationToken) {
                 if let Err(error) = turn(&admin, &keys, rotation).await {
                     tracing::warn!(error = explain(&error), "failed to advance the key rotation; retrying");
                 }
-                wait = Some(pause(rotation, backoff.delay(), Timestamp::now()));
+                wait = Some(pause(rotation, backoff.delay(), clock::timestamp()));
             }
             let wait = async {
                 match wait {
@@ -170,7 +173,19 @@ async fn turn(admin: &Admin, keys: &ClusterKeys, rotation: &Rotation) -> Result<
     let of = |kind| all.iter().filter(|one| one.kind == kind).map(|one| one.progress).collect::<Vec<_>>();
     let (servers, nodes) = (of(Kind::Server), of(Kind::Node));
     let holds_key = rotation.sealing_key.as_deref().is_some_and(|id| cluster_key.has(id));
-    let observed = Observed { servers: &servers, nodes: &nodes, holds_key, now: Timestamp::now() };
+    let now = clock::timestamp();
+    if clock::is_trusted() && rotation.clone().correct_end(now) {
+        let correct = |keys: &mut ClusterKeys| {
+            if let Some(rotation) = &mut keys.rotation {
+                rotation.correct_end(now);
+            }
+            Ok(())
+        };
+        return record::change(node, cluster_key, correct).await.map(drop);
+    }
+    // The end locks out every machine that is away, so a doubtful clock must not bring it about, unless the keys were stolen.
+    let now = if clock::may_be_ahead() && !rotation.early { now.min(rotation.started) } else { now };
+    let observed = Observed { servers: &servers, nodes: &nodes, holds_key, now };
     let action = step(rotation, &observed);
     // Somebody else may have led meanwhile: a step is taken only from the phase that it was chosen in.
     let from =
@@ -192,14 +207,14 @@ async fn turn(admin: &Admin, keys: &ClusterKeys, rotation: &Rotation) -> Result<
             let add = |keys: &mut ClusterKeys| {
                 // Another leader has named another key.
                 let same = keys.rotation.as_ref().map(|known| &known.sealing_key) == Some(&rotation.sealing_key);
-                if is_there(keys) && same { keys.add_authorities(SystemTime::now()) } else { Ok(()) }
+                if is_there(keys) && same { keys.add_authorities(clock::now()) } else { Ok(()) }
             };
             record::change(node, cluster_key, add).await?;
         }
         Action::Issue => {
             let is_there = from(Phase::Trust);
             let swap = |keys: &mut ClusterKeys| {
-                if is_there(keys) { keys.use_new_authorities(Timestamp::now()) } else { Ok(()) }
+                if is_there(keys) { keys.use_new_authorities(clock::timestamp()) } else { Ok(()) }
             };
             record::change(node, cluster_key, swap).await?;
         }

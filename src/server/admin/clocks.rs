@@ -1,0 +1,67 @@
+//! The part of `coracle status` about the clocks of agents, and about CAs that this machine's clock makes invalid.
+
+use std::time::{Duration, SystemTime};
+
+use coracle_apimachinery::body::Body;
+use coracle_common::problem::Problem;
+use coracle_storage::objects::{Meta, Objects};
+use http::Request;
+use jiff::Timestamp;
+use serde::Deserialize;
+
+use super::Admin;
+use super::member_health::{MemberHealth, clock_offset, date_of};
+use super::status::problem;
+
+/// Seconds. Several periods of a node's lease, and within the leeway of tokens.
+const SKEW: i64 = 30;
+const NODES_MAX: usize = 8;
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+
+#[derive(Deserialize)]
+struct Lease {
+    metadata: Meta,
+    spec: Option<LeaseSpec>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct LeaseSpec {
+    renew_time: Option<Timestamp>,
+}
+
+/// `members` are compared elsewhere.
+pub(super) async fn problems(admin: &Admin, members: &[MemberHealth]) -> Vec<Problem> {
+    let objects = Objects::new(admin.cluster.node.store().clone());
+    // A store that cannot be read is reported with the workloads.
+    let list = move || objects.list::<Lease>("coordination.k8s.io", "leases", "kube-node-lease").unwrap_or_default();
+    let leases = coracle_tasks::spawn_blocking(list).await.unwrap_or_default();
+    let is_connected_agent =
+        |name: &String| admin.links.get(name).is_some() && members.iter().all(|one| one.member.name != *name);
+    let suspects = leases.into_iter().filter_map(|lease| {
+        let distance = lease.spec?.renew_time?.duration_since(Timestamp::now()).as_secs().abs();
+        Some(lease.metadata.name).filter(|name| distance > SKEW && is_connected_agent(name))
+    });
+    let found = futures::future::join_all(suspects.take(NODES_MAX).map(|name| skew(admin, name))).await;
+    found.into_iter().flatten().chain(of_authority(admin)).collect()
+}
+
+/// An old lease may also mean that the node could not renew it, so the node's response decides.
+async fn skew(admin: &Admin, node: String) -> Option<Problem> {
+    let request = Request::get("/healthz").header("host", "node").body(Body::empty()).ok()?;
+    let (link, sent) = (admin.links.get(&node)?, Timestamp::now().as_second());
+    let response = tokio::time::timeout(RESPONSE_TIMEOUT, link.send(request)).await.ok()?.ok()?;
+    let ahead = clock_offset(date_of(response.headers())?, sent, Timestamp::now().as_second());
+    let what = format!("the clock of node {node} differs from this machine's by {ahead} s");
+    (ahead.abs() > SKEW).then(|| problem(what, "synchronize both clocks with NTP"))
+}
+
+/// The CAs of earlier releases are valid only from a week before their creation.
+fn of_authority(admin: &Admin) -> Option<Problem> {
+    let not_before = admin.cluster.keyring.keys.current().server_ca.not_before();
+    let date = Timestamp::try_from(not_before).ok().filter(|_| SystemTime::now() < not_before)?;
+    Some(problem(
+        format!("the cluster's CA is valid only from {date}, so kubectl and pods reject it by this machine's clock"),
+        "set the clock, or run `coracle certificate rotate-ca`: new CAs are valid from 1970",
+    ))
+}
