@@ -21,7 +21,7 @@ const GRACE: Duration = Duration::from_secs(300);
 /// Bounds on the length of a secret, in bytes.
 const LENGTHS: std::ops::RangeInclusive<usize> = 16..=256;
 
-#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Claim {
     /// SHA-256 of the secret, hexadecimal.
     secret: String,
@@ -30,6 +30,12 @@ struct Claim {
     /// An admission record was written with it, so that a missing one means a deletion. Earlier versions wrote none.
     #[serde(default)]
     tracked: bool,
+    /// The latest generation of the CAs from which the machine is known to have a certificate.
+    #[serde(default)]
+    generation: u64,
+    /// Outlasts the entry in the list of revocations, which is bounded.
+    #[serde(default)]
+    revoked: bool,
 }
 
 /// Why a machine may claim a name.
@@ -39,6 +45,8 @@ pub enum Proof {
     Token,
     /// It has a certificate of that node.
     Certificate,
+    /// It has only the secret with which it joined, and has passed [`check_rejoin`].
+    Secret,
     /// It is a server that was restored from a snapshot, in place of the server of that name.
     Restore,
 }
@@ -125,6 +133,71 @@ pub fn secret_hash(store: &Store, name: &str) -> Result<Option<String>, Status> 
     Ok(read(store, name)?.map(|(claim, _)| claim.secret))
 }
 
+/// Whether the name was last joined with this secret.
+///
+/// # Errors
+/// The store cannot be read.
+pub fn is_owner(store: &Store, name: &str, secret: &str) -> Result<bool, Status> {
+    Ok(secret_hash(store, name)?.is_some_and(|known| same(&known, &hash(secret))))
+}
+
+/// Checks that the secret alone entitles a machine to a certificate from the last of `generations`. As with a valid certificate, a
+/// deleted node cannot advance to a new CA.
+///
+/// # Errors
+/// 401 for a wrong secret, 403 when the machine needs a token.
+pub fn check_rejoin(
+    store: &Store,
+    name: &str,
+    secret: &str,
+    generations: std::ops::RangeInclusive<u64>,
+) -> Result<(), Status> {
+    let Some((claim, _)) = read(store, name)?.filter(|(claim, _)| same(&claim.secret, &hash(secret))) else {
+        let why = format!("this is not the machine that last joined as {name:?}");
+        return Err(Status::new(StatusCode::UNAUTHORIZED, "Unauthorized", why));
+    };
+    let why = if claim.revoked {
+        "the credentials of this machine were revoked".to_owned()
+    } else if !generations.contains(&claim.generation) {
+        "the cluster no longer accepts machines from before the rotation of its CAs".to_owned()
+    } else if claim.generation != *generations.end() && (was_deleted(store, name)? || !exists(store, &node_key(name))?)
+    {
+        deleted_message(name)
+    } else {
+        return Ok(());
+    };
+    Err(Status::new(StatusCode::FORBIDDEN, "Forbidden", why))
+}
+
+/// Records that the machine has a certificate from this generation of the CAs.
+///
+/// # Errors
+/// 503 without a leader.
+pub async fn record_generation(node: &coracle_raft::Node, name: &str, generation: u64) -> Result<(), Status> {
+    let Some((claim, revision)) = read(node.store(), name)?.filter(|(claim, _)| claim.generation < generation) else {
+        return Ok(());
+    };
+    amend(node, name, &Claim { generation, ..claim }, revision).await
+}
+
+/// Ends the admission of a name, and the use of its secret for [`check_rejoin`].
+///
+/// # Errors
+/// 503 without a leader.
+pub async fn revoke(node: &coracle_raft::Node, name: &str) -> Result<(), Status> {
+    release(node, name).await?;
+    let Some((claim, revision)) = read(node.store(), name)? else { return Ok(()) };
+    amend(node, name, &Claim { revoked: true, ..claim }, revision).await
+}
+
+/// Replaces a claim and leaves its admission record as it is.
+async fn amend(node: &coracle_raft::Node, name: &str, claim: &Claim, revision: u64) -> Result<(), Status> {
+    let mut txn = admission(name, claim, revision)?;
+    txn.then.truncate(1);
+    let succeeded = node.txn(txn).await.map_err(unavailable)?.succeeded;
+    succeeded.then_some(()).ok_or_else(|| Status::unavailable("the node's claim was changed concurrently; retry"))
+}
+
 /// Whether the Node was deleted since its machine last joined with a token, even if it has registered again.
 ///
 /// # Errors
@@ -149,7 +222,7 @@ pub async fn claim(node: &coracle_raft::Node, name: &str, secret: &str, proof: P
         return Err(Status::bad_request("nodeSecret: expected 16 to 256 characters"));
     }
     node.read_barrier().await.map_err(unavailable)?;
-    let (store, now) = (node.store(), jiff::Timestamp::now());
+    let (store, now) = (node.store(), coracle_apimachinery::clock::timestamp());
     let forbidden = |why: String| Status::new(StatusCode::FORBIDDEN, "Forbidden", why);
     let (stored, revision) = read(store, name)?.unzip();
     let is_admitted = exists(store, &admission_key(name))?;
@@ -167,7 +240,11 @@ pub async fn claim(node: &coracle_raft::Node, name: &str, secret: &str, proof: P
              (kubectl delete node {name}) if the machine is gone"
         ))
     };
-    let mut txn = admission(name, &Claim { secret: hash(secret), at: now, tracked: true }, revision.unwrap_or(0))?;
+    let mut txn = admission(
+        name,
+        &Claim { secret: hash(secret), at: now, tracked: true, ..Claim::default() },
+        revision.unwrap_or(0),
+    )?;
     match judge(stored.as_ref(), registration, secret, now) {
         Verdict::Known if is_admitted => return Ok(()),
         Verdict::Taken if proof != Proof::Restore => return Err(taken()),
@@ -188,7 +265,7 @@ pub async fn claim(node: &coracle_raft::Node, name: &str, secret: &str, proof: P
 ///
 /// # Errors
 /// 503 without a leader.
-pub async fn release(node: &coracle_raft::Node, name: &str) -> Result<(), Status> {
+async fn release(node: &coracle_raft::Node, name: &str) -> Result<(), Status> {
     let txn = Txn { then: vec![Op::Delete { key: admission_key(name) }], ..Txn::default() };
     node.txn(txn).await.map(drop).map_err(unavailable)
 }
@@ -217,7 +294,8 @@ mod tests {
     #[test]
     fn a_name_stays_with_its_machine_until_the_node_is_deleted() {
         let now: jiff::Timestamp = "2026-01-01T01:00:00Z".parse().unwrap();
-        let claim = |at: &str| Claim { secret: hash("mine"), at: at.parse().unwrap(), tracked: true };
+        let claim =
+            |at: &str| Claim { secret: hash("mine"), at: at.parse().unwrap(), tracked: true, ..Claim::default() };
         let old = claim("2026-01-01T00:00:00Z");
         assert_eq!(judge(None, Registration::Awaited, "mine", now), Verdict::New);
         assert_eq!(judge(Some(&old), Registration::Exists, "mine", now), Verdict::Known);
@@ -230,6 +308,28 @@ mod tests {
             "it may still be registering"
         );
         assert_eq!(judge(Some(&fresh), Registration::Deleted, "other", now), Verdict::New);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_secret_readmits_only_a_machine_that_is_still_wanted() {
+        const SECRET: &str = "0123456789abcdef";
+        let dir = tempfile::tempdir().unwrap();
+        let node = coracle_raft::Node::start(coracle_raft::Options::new(dir.path())).await.unwrap();
+        let code = |secret, generations| {
+            check_rejoin(node.store(), "a1", secret, generations).map_or_else(|no| no.code(), |()| 200)
+        };
+        assert_eq!(code(SECRET, 0..=0), 401);
+        claim(&node, "a1", SECRET, Proof::Token).await.unwrap();
+        assert_eq!([code(SECRET, 0..=0), code("wrong", 0..=0), code(SECRET, 0..=1)], [200, 401, 403]);
+        let then = vec![Op::Put { key: node_key("a1"), value: "{}".into(), lease: 0 }];
+        node.txn(Txn { then, ..Txn::default() }).await.unwrap();
+        assert_eq!([code(SECRET, 0..=1), code(SECRET, 1..=1)], [200, 403]);
+        release(&node, "a1").await.unwrap();
+        record_generation(&node, "a1", 1).await.unwrap();
+        assert_eq!([code(SECRET, 1..=1), code(SECRET, 1..=2)], [200, 403]);
+        revoke(&node, "a1").await.unwrap();
+        assert_eq!(code(SECRET, 1..=1), 403);
+        node.shutdown().await;
     }
 
     #[tokio::test(flavor = "multi_thread")]

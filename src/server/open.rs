@@ -183,7 +183,8 @@ fn check_still_ours(settings: &Settings, keys: &ClusterKeys, begun: bool) -> any
         bail!(
             "{data_dir} belongs to a server of another cluster than the one that --server and --token name, or the \
              cluster's CAs were replaced while this server was offline: choose another --data-dir, or remove this \
-             instance with `coracle uninstall --data-dir {data_dir}` and join again"
+             instance with `coracle uninstall --data-dir {data_dir}` and join again. A member that was only offline \
+             returns when it starts without --token"
         );
     }
     if !others && begun {

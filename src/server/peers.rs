@@ -193,8 +193,8 @@ impl Peers {
 #[derive(Debug, thiserror::Error)]
 #[error(
     "its certificate is signed by a CA that this server does not know, which is normal while that server joins. If \
-     this persists, the cluster's CAs were replaced while this server was offline; to join again, remove this instance \
-     with `coracle uninstall --data-dir`, then start it with --server and a current token"
+     this persists, the cluster's CAs were replaced while this server was offline; a member then fetches the new keys, \
+     and `coracle status` reports if that fails"
 )]
 pub struct OtherCa;
 

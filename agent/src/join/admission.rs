@@ -98,7 +98,7 @@ pub async fn request_again(api: &Client, request: &AgentRequest) -> ApiResult<Op
 }
 
 impl Admitted {
-    fn read(response: AgentResponse) -> Option<Admitted> {
+    pub(super) fn read(response: AgentResponse) -> Option<Admitted> {
         let AgentResponse { certificate, ca, settings, servers } = response;
         let ca = CertificateDer::from_pem_slice(ca.as_bytes()).ok()?;
         Some(Admitted { certificate, ca, settings, servers })

@@ -4,8 +4,7 @@
 //! | --- | --- |
 //! | nothing is kept | admission by the token; servers that don't answer are waited for, a refusal is the end |
 //! | settings and a good certificate are kept | the agent runs at once, with or without servers |
-//! | settings are kept, the certificate is missing or over | the agent runs at once, so that pods go on; admission by the token in the background |
-//!
+//! | settings are kept, the certificate is missing or refused | the agent runs at once, so that pods go on; admission in the background, by the node secret or else the token |
 //! | a token names a CA that is not known | the cluster's CAs were replaced while the node was away: admission by the token |
 //!
 //! While it runs the certificate is renewed when a third of its life is left, or when the operator says so. When a server says that
@@ -14,14 +13,17 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant};
 
 use coracle_apimachinery::client::{Backoff, Client};
+use coracle_apimachinery::clock;
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::dns::resolve::Resolver;
+use coracle_common::findings::{Finding, Findings};
 use coracle_common::join::credentials::{ClientCertificate, Credentials, CredentialsError, FreshKey};
 use coracle_common::join::pinned::ConnectError;
 use coracle_common::join::protocol::{AgentRequest, ClusterSettings};
+use coracle_common::join::rejoin::RejoinError;
 use coracle_common::join::token::{CaHash, JoinToken};
 use coracle_host::key_generation::KeyGeneration;
 use rustls::pki_types::CertificateDer;
@@ -29,11 +31,14 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::admission::{self, AdmissionError, Admitted};
-use super::renewal;
+use super::{rejoin, renewal};
 use crate::servers::{Dialer, NodeIdentity, ServerList, Servers};
 
-/// How often the certificate's age is checked; jumps of the clock make one long sleep unreliable.
-const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// How often the certificate is checked; jumps of any machine's clock make one long sleep unreliable.
+const CHECK_INTERVAL: Duration = Duration::from_secs(15);
+/// The pause after a new certificate that is due at once, because this clock differs from the servers'.
+const SKEWED_RENEWAL_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+const FINDING: &str = "node-certificate";
 /// The shortest time between two checks.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Delays between attempts at being admitted.
@@ -54,6 +59,8 @@ pub struct JoinOptions {
     pub agent_dir: PathBuf,
     /// Where names of servers are looked up.
     pub resolv_conf: PathBuf,
+    /// Where a refusal is reported.
+    pub findings: Findings,
 }
 
 /// Why this node cannot be a member.
@@ -77,6 +84,9 @@ pub enum MembershipError {
     /// Refused for good.
     #[error(transparent)]
     Admission(#[from] AdmissionError),
+    /// The node secret was not accepted.
+    #[error(transparent)]
+    Rejoin(#[from] RejoinError),
     /// What is kept.
     #[error(transparent)]
     Credentials(#[from] CredentialsError),
@@ -131,6 +141,11 @@ impl Membership {
                 }
             }
         }
+        if settings.is_none()
+            && let Ok(admitted) = rejoin(&options, &credentials, &resolver, &list).await
+        {
+            (roots, settings) = (vec![admitted.ca], Some(admitted.settings));
+        }
         if roots.is_empty() || settings.is_none() {
             if list.current().is_empty() {
                 return Err(MembershipError::NoServer);
@@ -148,13 +163,13 @@ impl Membership {
         keys.follow(settings.key_generation);
         let outdated = AtomicBool::new(outdated);
         let membership = Membership { settings, servers, keys, outdated, options, credentials, resolver };
-        membership.show_certificate(SystemTime::now())?;
+        membership.show_certificate()?;
         Ok(membership)
     }
 
-    /// Gives TLS the certificate that is kept, unless it is over.
-    fn show_certificate(&self, now: SystemTime) -> Result<Option<ClientCertificate>, MembershipError> {
-        let kept = self.credentials.certificate(&self.options.node_name)?.filter(|kept| !kept.is_over(now));
+    /// Gives TLS the certificate that is kept, whatever its dates: the servers' clocks decide.
+    fn show_certificate(&self) -> Result<Option<ClientCertificate>, MembershipError> {
+        let kept = self.credentials.certificate(&self.options.node_name)?;
         if let Some(kept) = &kept {
             self.servers.dialer.identity().set(kept.chain.clone(), &kept.key)?;
         }
@@ -173,56 +188,55 @@ impl Membership {
     }
 
     async fn keep_good(&self, api: Client, rotate: &Notify) {
-        let mut asked = false;
         let mut renewal_delay = Backoff::new(RENEWAL.0, RENEWAL.1);
         let mut admission_delay = Backoff::new(ADMISSION.0, ADMISSION.1);
-        let mut complained = false;
+        let (mut asked, mut next_renewal, mut steps) = (false, Instant::now(), clock::steps());
         loop {
-            let now = SystemTime::now();
-            let kept = self.credentials.certificate(&self.options.node_name);
-            let kept = kept.unwrap_or_default().filter(|kept| !kept.is_over(now));
-            let kept = kept.filter(|_| !self.outdated.load(Ordering::Relaxed));
-            let follow = self.keys.is_outdated();
-            let result = match &kept {
-                Some(_) if follow => self.follow(&api).await.map(|()| true),
-                Some(kept) if !asked && !kept.due_in(now).is_zero() => Ok(false),
-                Some(_) => self.renew(&api).await.map(|()| true),
-                None => self.readmit().await.map(|()| true),
+            let due_in = self.due_in().filter(|_| !self.outdated.load(Ordering::Relaxed));
+            let is_locked_out = due_in.is_none() || Box::pin(rejoin::is_locked_out(&api, &self.servers)).await;
+            if !is_locked_out {
+                self.options.findings.set(FINDING, None);
+            }
+            let is_due = (asked || due_in == Some(Duration::ZERO)) && Instant::now() >= next_renewal;
+            let result = if is_locked_out {
+                Some(Box::pin(self.readmit()).await)
+            } else if self.keys.is_outdated() {
+                Some(Box::pin(self.follow(&api)).await)
+            } else if is_due {
+                Some(self.renew(&api).await.inspect_err(|_| next_renewal = Instant::now() + renewal_delay.delay()))
+            } else {
+                None
             };
-            let failed = result.is_err();
-            let wait = match result {
-                Ok(news) => {
-                    if news {
-                        tracing::info!("node certificate renewed");
-                    }
+            match &result {
+                Some(Ok(())) => {
+                    tracing::info!("node certificate renewed");
                     renewal_delay.reset();
-                    admission_delay.reset();
-                    (complained, asked) = (false, false);
-                    // What was just renewed is checked anew in a moment.
-                    kept.as_ref()
-                        .map_or(MIN_CHECK_INTERVAL, |kept| kept.due_in(now))
-                        .clamp(MIN_CHECK_INTERVAL, CHECK_INTERVAL)
-                }
-                Err(error) if kept.is_some() => {
-                    tracing::warn!(error, "failed to renew the node certificate; retrying");
-                    if follow { admission_delay.delay() } else { renewal_delay.delay() }
-                }
-                Err(error) => {
-                    if !std::mem::replace(&mut complained, true) {
-                        tracing::error!(
-                            error,
-                            "this node has no valid certificate; its pods keep running without a server connection"
-                        );
+                    (asked, next_renewal) = (false, Instant::now());
+                    if self.due_in() == Some(Duration::ZERO) {
+                        next_renewal += SKEWED_RENEWAL_INTERVAL;
                     }
-                    admission_delay.delay()
                 }
+                Some(Err(error)) => tracing::warn!(error, "failed to renew the node certificate; retrying"),
+                None => admission_delay.reset(),
+            }
+            // Also after a success, in case the new certificate is refused as well.
+            let wait = match result {
+                Some(_) => admission_delay.delay(),
+                None => due_in.filter(|left| !left.is_zero()).map_or(CHECK_INTERVAL, |left| left.min(CHECK_INTERVAL)),
             };
             tokio::select! {
-                () = tokio::time::sleep(wait) => {}
-                () = rotate.notified() => asked = true,
-                () = self.keys.outdated(), if !failed => {}
+                () = tokio::time::sleep(wait.max(MIN_CHECK_INTERVAL)) => {}
+                _ = steps.next() => next_renewal = Instant::now(),
+                () = rotate.notified() => (asked, next_renewal) = (true, Instant::now()),
+                () = self.keys.outdated(), if !matches!(result, Some(Err(_))) => {}
             }
         }
+    }
+
+    /// The time until the certificate is to be replaced, which is zero before it is valid; `None` without one.
+    fn due_in(&self) -> Option<Duration> {
+        let (kept, now) = (self.credentials.certificate(&self.options.node_name).ok()??, clock::now());
+        Some(if now < kept.validity.0 { Duration::ZERO } else { kept.due_in(now) })
     }
 
     async fn renew(&self, api: &Client) -> Result<(), String> {
@@ -252,7 +266,7 @@ impl Membership {
 
     fn use_what_is_kept(&self, admitted: &Admitted) -> Result<(), MembershipError> {
         self.servers.dialer.trust(std::slice::from_ref(&admitted.ca))?;
-        self.show_certificate(SystemTime::now())?;
+        self.show_certificate()?;
         self.outdated.store(false, Ordering::Relaxed);
         self.keys.follow(admitted.settings.key_generation);
         Ok(())
@@ -260,10 +274,23 @@ impl Membership {
 
     /// Admission of a node that was away for longer than its certificate, or than the cluster trusted its CA.
     async fn readmit(&self) -> Result<(), String> {
-        let Some(token) = &self.options.token else {
-            return Err("its certificate has expired: start the agent with --token to rejoin the cluster".to_owned());
+        let Self { options, credentials, resolver, servers, .. } = self;
+        let by_secret = rejoin(options, credentials, resolver, &servers.list).await;
+        let refusal = match &by_secret {
+            Err(MembershipError::Rejoin(error)) if error.is_refusal() => Some(explain(error)),
+            _ => None,
         };
-        let admitted = admit(&self.options, &self.credentials, &self.resolver, &self.servers.list, token).await;
+        let admitted = match (by_secret, &options.token) {
+            (Err(_), Some(token)) => admit(options, credentials, resolver, &servers.list, token).await,
+            (result, _) => result,
+        };
+        if let (Err(_), Some(why)) = (&admitted, refusal) {
+            let remedy =
+                "start the agent with a current --token; on a revoked machine, first run `coracle reset-identity`";
+            options
+                .findings
+                .set(FINDING, Some(Finding::new(format!("this node cannot rejoin its cluster: {why}"), remedy)));
+        }
         let admitted = admitted.map_err(|error| explain(&error))?;
         self.use_what_is_kept(&admitted).map_err(|error| explain(&error))
     }
@@ -319,6 +346,29 @@ fn keep(
     credentials.keep_cluster(&admitted.settings)
 }
 
+fn new_request(options: &JoinOptions, credentials: &Credentials) -> Result<(FreshKey, AgentRequest), CredentialsError> {
+    let node_secret = credentials.node_secret()?;
+    let key = FreshKey::make(&options.node_name)?;
+    let known_cas = credentials.roots()?.iter().map(CaHash::of).collect();
+    let request = AgentRequest { node_name: options.node_name.clone(), node_secret, csr: key.csr.clone(), known_cas };
+    Ok((key, request))
+}
+
+/// Admission by the node secret; keeps the result.
+async fn rejoin(
+    options: &JoinOptions,
+    credentials: &Credentials,
+    resolver: &Resolver,
+    list: &ServerList,
+) -> Result<Admitted, MembershipError> {
+    let root = credentials.roots()?.into_iter().next().ok_or(MembershipError::NoToken)?;
+    let (key, request) = new_request(options, credentials)?;
+    let admitted = rejoin::request(resolver, list, &root, &request).await?;
+    keep(credentials, &options.node_name, &key, &admitted)?;
+    list.learn(admitted.servers.clone());
+    Ok(admitted)
+}
+
 /// Asks every server once until one lets us in, and keeps what it gives.
 async fn admit(
     options: &JoinOptions,
@@ -327,10 +377,7 @@ async fn admit(
     list: &ServerList,
     token: &JoinToken,
 ) -> Result<Admitted, MembershipError> {
-    let node_secret = credentials.node_secret()?;
-    let key = FreshKey::make(&options.node_name)?;
-    let known_cas = credentials.roots()?.iter().map(CaHash::of).collect();
-    let request = AgentRequest { node_name: options.node_name.clone(), node_secret, csr: key.csr.clone(), known_cas };
+    let (key, request) = new_request(options, credentials)?;
     let mut last = MembershipError::NoServer;
     for server in list.current().into_iter().chain(list.fallbacks()) {
         match admission::request(resolver, &server, token, &request).await {

@@ -41,6 +41,8 @@ pub struct ClusterKeys {
     pub generation: u64,
     /// Hashes of the server CAs of before, as join tokens carry them.
     pub former_cas: Vec<CaHash>,
+    /// The cross-signed server CAs of the latest rotations, in base64; see [`coracle_common::join::rejoin`].
+    pub succession: Vec<String>,
     /// Nodes whose credentials are revoked.
     pub revocations: Revocations,
     /// The tokens of `coracle kubeconfig`.
@@ -91,6 +93,8 @@ struct Record {
     generation: u64,
     #[serde(default)]
     former_cas: Vec<CaHash>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    succession: Vec<String>,
     #[serde(default, skip_serializing_if = "Revocations::is_empty")]
     revocations: Revocations,
     #[serde(default, skip_serializing_if = "UserTokens::is_unused")]
@@ -180,6 +184,7 @@ impl ClusterKeys {
             other: None,
             generation: 0,
             former_cas: Vec::new(),
+            succession: Vec::new(),
             revocations: Revocations::default(),
             user_tokens: UserTokens::default(),
             vouched: None,
@@ -233,6 +238,11 @@ impl ClusterKeys {
     pub fn knows_ca(&self, hash: &CaHash) -> bool {
         let now = self.server_roots();
         now.iter().any(|ca| CaHash::of_pem(ca.certificate_pem()) == *hash) || self.former_cas.contains(hash)
+    }
+
+    /// The oldest generation from which a machine may return without a token.
+    pub fn oldest_rejoinable(&self) -> u64 {
+        self.generation.saturating_sub(self.succession.len() as u64)
     }
 
     /// Revokes everything that was issued for `node` so far, and the node secret with this hash.
@@ -292,6 +302,7 @@ impl ClusterKeys {
             other,
             generation: self.generation,
             former_cas: self.former_cas.clone(),
+            succession: self.succession.clone(),
             revocations: self.revocations.clone(),
             user_tokens: self.user_tokens.clone(),
         };
@@ -324,6 +335,7 @@ impl ClusterKeys {
             other: record.other.as_ref().map(Pairs::open).transpose()?,
             generation: record.generation,
             former_cas: record.former_cas,
+            succession: record.succession,
             revocations: record.revocations,
             user_tokens: record.user_tokens,
             vouched: None,

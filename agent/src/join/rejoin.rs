@@ -1,0 +1,47 @@
+//! A node whose certificate the servers do not accept gets another one with its node secret.
+
+use coracle_apimachinery::client::Client;
+use coracle_common::dns::resolve::Resolver;
+use coracle_common::join::protocol::AgentRequest;
+use coracle_common::join::rejoin::{AGENT_PATH, RejoinError, post};
+use rustls::pki_types::CertificateDer;
+
+use super::admission::Admitted;
+use super::{AdmissionError, MembershipError};
+use crate::servers::dial::Protocol;
+use crate::servers::{DialError, ServerList, Servers};
+
+/// Whether the servers refuse the certificate or have another CA. The dates do not show that, since this clock may be wrong.
+pub(super) async fn is_locked_out(api: &Client, servers: &Servers) -> bool {
+    let Err(error) = api.get_bytes("/readyz").await else { return false };
+    if error.code() == Some(401) {
+        return true;
+    }
+    // The server that responds without being ready may have missed the same rotation.
+    for address in servers.list.current().into_iter().chain(servers.list.fallbacks()) {
+        if matches!(servers.dialer.dial(&address, Protocol::Api).await, Err(DialError::OtherCa(_))) {
+            return true;
+        }
+    }
+    false
+}
+
+/// Tries every known server, since after a long time some addresses belong to other machines. A refusal outranks other errors.
+pub(super) async fn request(
+    resolver: &Resolver,
+    list: &ServerList,
+    root: &CertificateDer<'static>,
+    request: &AgentRequest,
+) -> Result<Admitted, MembershipError> {
+    let (body, mut failure) = (serde_json::json!(request), None);
+    for server in list.current().into_iter().chain(list.fallbacks()) {
+        match post(resolver, &server, root, AGENT_PATH, &body).await {
+            Ok(response) => {
+                let admitted = serde_json::from_value(response).ok().and_then(Admitted::read);
+                return admitted.ok_or(AdmissionError::Answer(server).into());
+            }
+            Err(error) => failure = failure.filter(RejoinError::is_refusal).or(Some(error)),
+        }
+    }
+    Err(failure.map_or(MembershipError::NoServer, Into::into))
+}
