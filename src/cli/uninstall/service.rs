@@ -35,6 +35,18 @@ pub(super) fn remove_all(layout: &Layout<'_>, errors: &mut Vec<String>) {
     }
 }
 
+/// Stops the services of the instance in `data_dir`, which is canonical. They stay enabled.
+pub(super) fn stop(layout: &Layout<'_>, data_dir: &Path) {
+    let is_own =
+        |unit: &String| layout.data_dir_of(unit).is_ok_and(|dir| dir.canonicalize().is_ok_and(|dir| dir == data_dir));
+    for service in layout.units().into_iter().filter(is_own) {
+        match service.ends_with(".service") {
+            true => control("systemctl", &["stop", &service]),
+            false => control("rc-service", &[&service, "stop"]),
+        }
+    }
+}
+
 /// Also stops a service that was started without being enabled, which would otherwise restart its process.
 fn disable_packaged() {
     for name in PACKAGED_SERVICES {

@@ -221,14 +221,14 @@ fn three_servers_and_their_agents_follow_whoever_dies_or_is_away() {
     cluster.start(late);
     cluster.wait_ready(late);
 
-    // An agent that misses a whole rotation reports that, and joins again by a token of now.
+    // An agent that misses an emergency rotation reports that, and joins again by a token of now.
     let away = agents[1];
     cluster.hosts[away].kill9();
-    cluster.hosts[other].coracle(&["certificate", "rotate-ca", "--trust-old-for", "1s"]).unwrap();
+    cluster.hosts[other].coracle(&["certificate", "rotate-ca", "--now", "--trust-old-for", "1s"]).unwrap();
     cluster.start(away);
     assert_eventually!(60, "the agent says what is wrong", {
         let log = cluster.hosts[away].log();
-        if log.contains("presented a certificate from a CA that this node does not trust") { Ok(()) } else { Err(log) }
+        if log.contains("is no successor of the one that this machine trusts") { Ok(()) } else { Err(log) }
     });
     cluster.hosts[away].kill9();
     let token = cluster.token("agent-token");
