@@ -94,8 +94,8 @@ pub use members::{MemberState, MembershipError};
 pub use membership::Peer;
 pub use node::{Node, Options, SaveError, SnapshotInfo, StartError};
 pub use offline::{
-    OfflineError, Restored, SnapshotHead, check_snapshot, export, forget, identity, read_snapshot, reset, restore,
-    resume, set_aside, snapshot_head,
+    LastIdentity, OfflineError, Restored, SnapshotHead, check_snapshot, export, forget, identity, read_snapshot, reset,
+    restore, resume, set_aside, snapshot_head,
 };
 pub use peers::{Dial, MembershipStatus};
 pub use propose::ProposeError;

@@ -89,6 +89,10 @@ pub(crate) fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Err
     move |source| OfflineError::Io { action, path, source }
 }
 
+/// A member's ID and incarnation from a record outside its directory. Without them, the peers of a member whose identity
+/// is lost would never learn that they are superseded.
+pub type LastIdentity = Option<(u64, u64)>;
+
 /// What [`restore`] made.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Restored {
@@ -109,11 +113,12 @@ pub struct Restored {
 /// # Errors
 /// The directory is in use, or the file isn't a whole snapshot; then nothing was done. If the disk fails half-way the
 /// member doesn't start until it is done again.
-pub fn restore(data_dir: &Path, snapshot_file: &Path) -> Result<Restored, OfflineError> {
+pub fn restore(data_dir: &Path, snapshot_file: &Path, last: LastIdentity) -> Result<Restored, OfflineError> {
     let keys = check_snapshot(snapshot_file)?;
     files::create_dir(data_dir).map_err(io_error("creating", data_dir))?;
     let _lock = lock(data_dir)?;
-    let mut member = load(data_dir)?.map_or_else(|| successor(data_dir), Ok)?;
+    let known = if data_dir.join("wal").is_dir() || last.is_none() { load(data_dir)? } else { None };
+    let mut member = recall(data_dir, known, last);
     let reader = Reader::open(snapshot_file).map_err(damaged)?;
     member.reincarnate(reader.file.applied.cluster);
     let known = reader.file.applied.membership.membership().get_node(&member.id).cloned();
@@ -190,14 +195,14 @@ fn damaged(error: SnapshotError) -> OfflineError {
 ///
 /// # Errors
 /// The directory is in use or empty, or the member had no vote, or is alone already.
-pub fn reset(data_dir: &Path) -> Result<u64, OfflineError> {
+pub fn reset(data_dir: &Path, last: LastIdentity) -> Result<u64, OfflineError> {
     if !data_dir.join("wal").is_dir() || is_wiping(data_dir) {
         return Err(OfflineError::NoData(data_dir.to_path_buf()));
     }
     let _lock = lock(data_dir)?;
     let known = load(data_dir)?;
-    let is_known = known.is_some();
-    let mut member = known.map_or_else(|| successor(data_dir), Ok)?;
+    let is_known = known.is_some() || last.is_some();
+    let mut member = recall(data_dir, known, last);
     if member.cluster.is_some() {
         wal::must_exist(&data_dir.join("wal"))?;
     }
@@ -249,7 +254,7 @@ pub fn forget(data_dir: &Path) -> Result<Option<PathBuf>, OfflineError> {
         return Ok(None);
     }
     let _lock = lock(data_dir)?;
-    let mut member = load(data_dir)?.map_or_else(|| successor(data_dir), Ok)?;
+    let mut member = load(data_dir)?.unwrap_or_else(|| successor(data_dir));
     let kept = keep(data_dir, Reason::Superseded)?;
     let unfinished = begin(data_dir, FORGET)?;
     wipe(data_dir)?;
@@ -268,7 +273,7 @@ pub fn set_aside(data_dir: &Path, reason: Reason) -> Result<Option<PathBuf>, Off
     files::create_dir(data_dir).map_err(io_error("creating", data_dir))?;
     let _lock = lock(data_dir)?;
     let replaces = load(data_dir)?.map(|member| member.replaces).unwrap_or_default();
-    let member = Member { cluster: None, replaces, ..successor(data_dir)? };
+    let member = Member { cluster: None, replaces, ..successor(data_dir) };
     let kept = keep(data_dir, reason)?;
     let unfinished = begin(data_dir, SET_ASIDE)?;
     wipe(data_dir)?;
@@ -337,10 +342,18 @@ fn load(data_dir: &Path) -> Result<Option<Member>, OfflineError> {
 }
 
 /// A new identity, in the incarnation that the member's snapshot names.
-fn successor(data_dir: &Path) -> Result<Member, OfflineError> {
+fn successor(data_dir: &Path) -> Member {
     let cluster = snapshot::newest(&snapshot_dir(data_dir)).ok().flatten().and_then(|file| file.applied.cluster);
-    let member = serde_json::from_value(serde_json::json!({"id": member::random(), "cluster": cluster}));
-    member.map_err(|error| io_error("creating an identity in", data_dir)(error.into()))
+    Member { id: member::random(), cluster, replaces: Vec::new() }
+}
+
+/// The identity from which a new incarnation begins. Votes do not carry over, so an ID may be used again.
+fn recall(data_dir: &Path, known: Option<Member>, last: LastIdentity) -> Member {
+    match (known, last) {
+        (Some(known), _) => Member { cluster: known.cluster.or(last.map(|(_, cluster)| cluster)), ..known },
+        (None, Some((id, cluster))) => Member { id, cluster: Some(cluster), replaces: Vec::new() },
+        (None, None) => successor(data_dir),
+    }
 }
 
 /// Whether an interrupted operation has removed a part of the state.

@@ -90,7 +90,7 @@ async fn answer(
         }
         (&Method::GET, crate::damage::PEER_PATH) => return crate::damage::respond(cluster, peer).await,
         (&Method::GET, crate::recovery::survey::PEER_PATH) => {
-            let lineage = serde_json::to_string(&crate::recovery::survey::Lineage::of(cluster));
+            let lineage = serde_json::to_string(&crate::recovery::survey::Lineage::confirmed(cluster).await);
             return Ok(respond(StatusCode::OK, "application/json", lineage.map_err(Status::internal)?.into()));
         }
         (&Method::GET, SEALING_KEYS) => {

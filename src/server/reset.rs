@@ -68,7 +68,8 @@ pub async fn run(settings: &Settings) -> anyhow::Result<()> {
     }
     refuse_if_alive(settings, &db).await?;
     let (copies, data_dir) = (aside::list(&db), &settings.data_dir);
-    ordered(data_dir, None, false, &mut || Ok(coracle_raft::reset(&db).map(drop)?)).context("--cluster-reset")?;
+    ordered(data_dir, None, false, &mut || Ok(coracle_raft::reset(&db, Memo::read(data_dir).identity).map(drop)?))
+        .context("--cluster-reset")?;
     cancel_note(data_dir)?;
     // The record may be sealed with a key that only the lost servers had.
     record::set_aside(&settings.data_dir).context("move the copy of the keys aside")?;
@@ -258,7 +259,7 @@ fn restore_now(
     }
     let (head, mut kept) = (coracle_raft::snapshot_head(file)?, None);
     let restored = ordered(data_dir, Some(&head), options.is_drill, &mut || {
-        kept = coracle_raft::restore(&settings::db(data_dir), file)?.kept;
+        kept = coracle_raft::restore(&settings::db(data_dir), file, Memo::read(data_dir).identity)?.kept;
         Ok(())
     });
     restored.inspect_err(|_| {

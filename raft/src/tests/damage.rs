@@ -69,7 +69,8 @@ async fn no_damaged_file_loses_a_write_silently() {
                 Ok(node) => assert_eq!(fingerprint(node).await, expected, "{case}"),
                 Err(error) => {
                     assert!(is_log && error.damage().is_some(), "{case}: {error:?}");
-                    let restored = salvage(dir.path()).unwrap().map(|file| restore(dir.path(), &file).unwrap().keys);
+                    let restored =
+                        salvage(dir.path()).unwrap().map(|file| restore(dir.path(), &file, None).unwrap().keys);
                     assert_eq!(restored, has_view.then_some(150), "{case}");
                 }
             }

@@ -221,7 +221,7 @@ async fn a_lost_ledger_and_a_reset_strand_no_moved_member() {
 
     let again = cluster.copy(moved).await;
     cluster.stop(0).await;
-    crate::reset(cluster.members[0].data()).unwrap();
+    crate::reset(cluster.members[0].data(), None).unwrap();
     cluster.start_as(again, waiting(&["n0"])).await;
     cluster.start(0).await;
     eventually("it rejoins", async || *cluster.node(again).standing().borrow() == MembershipStatus::Superseded).await;

@@ -17,12 +17,12 @@ async fn a_snapshot_is_restored_on_one_member_and_the_others_start_over() {
     assert_eq!(info.bytes, std::fs::metadata(&file).unwrap().len());
     cluster.put(0, "/a", "later").await;
     let old = cluster.node(0).store().revision();
-    let in_use = restore(cluster.members[0].data(), &file).unwrap_err();
+    let in_use = restore(cluster.members[0].data(), &file, None).unwrap_err();
     assert!(matches!(in_use, OfflineError::InUse(_)), "{in_use}");
     for at in 0..3 {
         cluster.stop(at).await;
     }
-    let restored = restore(cluster.members[0].data(), &file).unwrap();
+    let restored = restore(cluster.members[0].data(), &file, None).unwrap();
     assert_eq!(restored.id, cluster.id(0), "the identity stays");
     assert!(restored.revision > old + 1_000_000);
     for at in 0..3 {
@@ -59,7 +59,7 @@ async fn a_snapshot_is_all_that_a_fresh_machine_needs() {
     let (file, fresh) = (dir.path().join("saved.snap"), dir.path().join("db"));
     cluster.node(0).save_snapshot(&file).await.unwrap();
     cluster.end().await;
-    restore(&fresh, &file).unwrap();
+    restore(&fresh, &file, None).unwrap();
     let node = Node::start(Options { data_dir: fresh.clone(), name: "new".to_owned(), ..small() }).await.unwrap();
     assert_eq!(value(&node, "/a").as_deref(), Some("1"));
     eventually("it knows its name", async || node.members()[0].name == "new").await;
@@ -77,16 +77,16 @@ async fn the_replaced_state_is_kept_after_a_kill_and_after_damage() {
     cluster.node(0).save_snapshot(&file).await.unwrap();
     cluster.put(0, "/a", "later").await;
     cluster.kill(0).await;
-    let kept = restore(&data, &file).unwrap().kept.unwrap();
+    let kept = restore(&data, &file, None).unwrap().kept.unwrap();
     for _ in 0..6 {
-        restore(&data, &file).unwrap();
+        restore(&data, &file, None).unwrap();
     }
     assert_eq!(crate::aside::list(&data).len(), 5);
 
     std::fs::write(data.join("wal/evidence"), "x").unwrap();
     let snapshot = std::fs::read_dir(data.join("snapshot")).unwrap().next().unwrap().unwrap().path();
     std::fs::write(snapshot, "").unwrap();
-    assert!(restore(&data, &kept).unwrap().kept.unwrap().join("wal/evidence").exists());
+    assert!(restore(&data, &kept, None).unwrap().kept.unwrap().join("wal/evidence").exists());
     cluster.start(0).await;
     assert_eq!(value(cluster.node(0), "/a").as_deref(), Some("later"));
 
@@ -109,7 +109,7 @@ async fn a_second_restore_does_not_turn_the_revision_back() {
         cluster.put(0, "/a", "later").await;
         let before = cluster.node(0).store().revision();
         cluster.stop(0).await;
-        assert!(restore(cluster.members[0].data(), &file).unwrap().revision > before + 1_000_000);
+        assert!(restore(cluster.members[0].data(), &file, None).unwrap().revision > before + 1_000_000);
         cluster.start(0).await;
     }
     cluster.end().await;
@@ -127,7 +127,7 @@ async fn a_damaged_snapshot_is_not_restored_and_harms_nothing() {
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
     std::fs::write(&file, bytes).unwrap();
-    let error = restore(cluster.members[0].data(), &file).unwrap_err();
+    let error = restore(cluster.members[0].data(), &file, None).unwrap_err();
     assert!(error.to_string().contains("can't be restored"), "{error}");
     cluster.start(0).await;
     assert_eq!(value(cluster.node(0), "/a").as_deref(), Some("1"));
@@ -141,13 +141,13 @@ async fn one_survivor_becomes_a_cluster_with_everything_acknowledged() {
         cluster.put(n % 3, &format!("/k/{n}"), "x").await;
     }
     cluster.agree("/k/49", "x").await;
-    let in_use = reset(cluster.members[2].data()).unwrap_err();
+    let in_use = reset(cluster.members[2].data(), None).unwrap_err();
     assert!(matches!(in_use, OfflineError::InUse(_)), "{in_use}");
     for at in 0..3 {
         cluster.kill(at).await;
     }
-    assert_eq!(reset(cluster.members[2].data()).unwrap(), cluster.id(2));
-    assert!(matches!(reset(cluster.members[2].data()), Err(OfflineError::Alone)));
+    assert_eq!(reset(cluster.members[2].data(), None).unwrap(), cluster.id(2));
+    assert!(matches!(reset(cluster.members[2].data(), None), Err(OfflineError::Alone)));
     cluster.start(2).await;
     for n in 0..50 {
         assert_eq!(value(cluster.node(2), &format!("/k/{n}")).as_deref(), Some("x"));
@@ -166,7 +166,7 @@ async fn one_survivor_becomes_a_cluster_with_everything_acknowledged() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_reset_is_refused_where_it_would_be_wrong() {
     let dir = tempfile::tempdir().unwrap();
-    assert!(matches!(reset(dir.path()), Err(OfflineError::NoData(_))));
+    assert!(matches!(reset(dir.path(), None), Err(OfflineError::NoData(_))));
     let mut cluster = Cluster::of(2).await;
     cluster.isolate(1);
     let learner = cluster.new_member(true);
@@ -182,11 +182,11 @@ async fn a_reset_is_refused_where_it_would_be_wrong() {
     cluster.kill(removed).await;
     // Whether it learnt of its removal or not, it doesn't become a second cluster by itself; a member that never had
     // any data doesn't either.
-    if let Ok(id) = reset(cluster.members[removed].data()) {
+    if let Ok(id) = reset(cluster.members[removed].data(), None) {
         assert_eq!(id, gone);
     }
     let empty = cluster.new_member(true);
-    assert!(matches!(reset(cluster.members[empty].data()), Err(OfflineError::NoData(_))));
+    assert!(matches!(reset(cluster.members[empty].data(), None), Err(OfflineError::NoData(_))));
     cluster.end().await;
 }
 
@@ -216,12 +216,12 @@ async fn a_member_without_its_log_does_not_start_and_takes_its_place_again_as_a_
     let start = || Node::start(Options { data_dir: data.clone(), join: true, ..small() });
     let error = start().await.unwrap_err();
     assert!(matches!(error, StartError::Wal(WalError::Gone { .. })), "{error}");
-    assert!(matches!(reset(&data).unwrap_err(), OfflineError::NoData(_)));
+    assert!(matches!(reset(&data, None).unwrap_err(), OfflineError::NoData(_)));
     // Nor an empty one.
     std::fs::create_dir(data.join("wal")).unwrap();
     let error = start().await.unwrap_err();
     assert!(matches!(error, StartError::Wal(WalError::Gone { .. })), "{error}");
-    assert!(matches!(reset(&data).unwrap_err(), OfflineError::Wal(WalError::Gone { .. })));
+    assert!(matches!(reset(&data, None).unwrap_err(), OfflineError::Wal(WalError::Gone { .. })));
     // What the message advises.
     let old = cluster.id(lost);
     std::fs::remove_dir_all(&data).unwrap();

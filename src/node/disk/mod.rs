@@ -101,9 +101,9 @@ impl Disk {
     }
 }
 
-/// Gives a stopped server's reserve to a restore or a reset. The next start allocates it again.
+/// Gives a stopped server's reserve to a restore or a reset, if the disk is nearly full.
 pub fn release_reserve(data_dir: &Path) {
-    if crate::lock::DataDirLock::holder(data_dir).is_none() {
+    if crate::lock::DataDirLock::holder(data_dir).is_none() && coracle_common::room::check(data_dir, 1).is_err() {
         Reserve::of(data_dir, true).shrink_to(0);
     }
 }

@@ -18,6 +18,8 @@ const FILE: &str = "server/recovery.json";
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Memo {
+    /// This server's member ID and incarnation.
+    pub(crate) identity: coracle_raft::LastIdentity,
     /// IDs of the servers that were removed.
     pub(crate) removed: BTreeSet<String>,
     /// The servers before the last restore or reset; some may not have returned yet.
@@ -83,6 +85,7 @@ pub(crate) fn refresh(cluster: &Cluster, settings: &Settings) {
         RangeRequest { start: REMOVED.into(), end: prefix_end(REMOVED.as_bytes()), ..RangeRequest::default() };
     let removed = cluster.node.store().range_stored(&request).map(|page| page.kvs).unwrap_or_default();
     let updated = Memo::update(&settings.data_dir, &mut |memo| {
+        memo.identity = cluster.node.cluster().map(|incarnation| (cluster.node.id(), incarnation)).or(memo.identity);
         memo.removed.extend(removed.iter().filter_map(|row| removed_id(&row.key)));
         if let Some(order) = Order::current(cluster) {
             memo.former = order.former;

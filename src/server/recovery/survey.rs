@@ -53,6 +53,13 @@ impl Lineage {
         }
     }
 
+    /// For another server. One that has just started assumes a majority, and must not pass for a running cluster.
+    pub async fn confirmed(cluster: &Cluster) -> Lineage {
+        let is_confirmed = matches!(tokio::time::timeout(TIMEOUT / 2, cluster.node.read_barrier()).await, Ok(Ok(_)));
+        let lineage = Lineage::of(cluster);
+        Lineage { is_active: lineage.is_active && is_confirmed, ..lineage }
+    }
+
     pub fn has_member(&self, id: &str) -> bool {
         self.voters.iter().chain(&self.learners).any(|member| member.id == id)
     }
