@@ -43,19 +43,20 @@ part_security() {
 }
 part_fuzz-long() { tests/fuzz/long 20; }
 
-# Debian has neither helm nor MinIO, and builds Prometheus without discovery in Kubernetes, so they come from conda-forge.
+# Debian has no helm, MinIO or SeaweedFS, and builds Prometheus without discovery in Kubernetes, so they come from conda-forge.
 tools_for_clients() {
 	local go=tests/stories/clients/go
-	require_program micromamba "it installs helm, Prometheus and MinIO from conda-forge"
+	require_program micromamba "it installs helm, Prometheus, MinIO and SeaweedFS from conda-forge"
 	[ -x "$tools/conda/bin/prometheus" ] || micromamba create -q -y -p "$tools/conda" -c conda-forge kubernetes-helm=4.2.0 prometheus=2.34.0
 	[ -x "$tools/minio/bin/minio" ] || micromamba create -q -y -p "$tools/minio" -c conda-forge minio-server=2025.01.20.14.49.07
+	[ -x "$tools/seaweedfs/bin/weed" ] || micromamba create -q -y -p "$tools/seaweedfs" -c conda-forge seaweedfs=4.18
 	[ -d "$tools/python/kubernetes" ] || pip install -q --root-user-action=ignore --target "$tools/python" kubernetes==35.0.0
 	install_go "$go/go.mod"
 	CGO_ENABLED=0 GOBIN=$tools/go go install -C "$go" -trimpath -ldflags '-s -w' ./...
 	command -v npm >/dev/null || install_packages npm
 	[ -d "$tools/javascript/node_modules/@kubernetes" ] || npm install --ignore-scripts --prefix "$tools/javascript" @kubernetes/client-node@1.4.0
 	cargo install --locked --debug --path tests/stories/clients/kube-rs --target-dir "$tools/kube-rs" --root "$tools/kube-rs"
-	export PATH=$tools/conda/bin:$tools/minio/bin:$tools/go:$tools/kube-rs/bin:$PATH PYTHONPATH=$tools/python NODE_PATH=$tools/javascript/node_modules
+	export PATH=$tools/conda/bin:$tools/minio/bin:$tools/seaweedfs/bin:$tools/go:$tools/kube-rs/bin:$PATH PYTHONPATH=$tools/python NODE_PATH=$tools/javascript/node_modules
 }
 part_clients() { tools_for_clients; stories --test-threads=2 --skip=security:: "${with_clients[@]}"; }
 
@@ -100,7 +101,7 @@ part_acme() {
 	PATH=$tools/pebble:$PATH stories --test-threads=2 --ignored acme::
 }
 part_faults() {
-	local with_own_part=(acme:: cni:: devices:: dra:: runtimes:: cluster::upgrade:: cluster::releases::)
+	local with_own_part=(acme:: cni:: devices:: dra:: runtimes:: cluster::upgrade:: cluster::releases:: cluster::accidents::)
 	stories --test-threads=1 --ignored --nocapture "${with_own_part[@]/#/--skip=}"
 }
 part_cloud() { use_binary; step tests/cloud/run; install_go tests/cloud/go.mod; go_vet tests/cloud; }
@@ -109,6 +110,7 @@ part_previous-release() { # PREVIOUS_BIN saves the build
 	export PREVIOUS_BIN
 	stories --ignored --nocapture cluster::releases::
 }
+part_accidents() { stories --ignored --nocapture cluster::accidents::; }
 part_upgrade() { stories --test-threads=1 --ignored --nocapture cluster::upgrade::; }
 part_vm() { use_binary; tests/vm/run; }
 part_network-figures() { network tests::figures; }

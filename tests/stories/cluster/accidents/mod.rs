@@ -1,0 +1,82 @@
+//! Accidents composed at random, under a client that writes and calls an application.
+//!
+//! A seed determines a site of one, two or three servers with an agent, and the steps of its rounds. Their timing is not
+//! reproducible. `SEEDS=7` or `SEEDS=1-100` selects the sites of `tests/run accidents`, of which `PROCS` run at once.
+//!
+//! # Layout
+//! - `plan`: the steps that a seed stands for
+//! - `site`: machines, their disks and their supervisor
+//! - `user`: the client, and its record of acknowledged writes
+//! - `round`: carries out steps, and ends the faults that last
+//! - `checks`: what must hold during the faults and after them
+
+mod checks;
+mod plan;
+mod round;
+mod site;
+mod user;
+
+use std::sync::Mutex;
+
+use self::plan::Plan;
+use self::round::Round;
+use self::site::Site;
+
+const ROUNDS: usize = 5;
+
+fn run_site(seed: u64, rounds: usize) {
+    let mut plan = Plan::new(seed);
+    let mut site = Site::start(seed, plan.servers);
+    checks::recovers(&mut site, &[]);
+    for number in 1..=rounds {
+        let steps = plan.next_round();
+        site.note(&format!("round {number}: {steps:?}"));
+        let mut round = Round::begin(&mut site, &steps);
+        for step in &steps {
+            round.take(*step);
+            round.site.pause(plan.pause());
+        }
+        checks::serves_or_explains(round.site, &steps);
+        round.end_faults();
+        checks::recovers(&mut site, &steps);
+        println!("ok seed {seed}, round {number}: {steps:?}");
+    }
+    let (writes, responses, calls) = site.user.totals();
+    println!("seed {seed}: {writes} acknowledged writes; the application responded to {responses} of {calls} calls");
+}
+
+/// A site that fails does not stop the others.
+fn run_sites(seeds: std::ops::RangeInclusive<u64>, rounds: usize, at_once: u64) {
+    assert!(!seeds.is_empty() && at_once > 0, "SEEDS is {seeds:?} and PROCS is {at_once}: nothing would run");
+    let (seeds, failed) = (Mutex::new(seeds), Mutex::new(Vec::new()));
+    let work = || {
+        for seed in std::iter::from_fn(|| seeds.lock().unwrap().next()) {
+            let thread = std::thread::Builder::new().name(format!("seed {seed}"));
+            if thread.spawn(move || run_site(seed, rounds)).unwrap().join().is_err() {
+                failed.lock().unwrap().push(seed);
+            }
+        }
+    };
+    std::thread::scope(|scope| {
+        for _ in 0..at_once {
+            scope.spawn(work);
+        }
+    });
+    let failed = failed.into_inner().unwrap();
+    assert!(failed.is_empty(), "the seeds {failed:?} failed; repeat one with `SEEDS=N tests/run accidents`");
+}
+
+#[test]
+fn a_few_rounds_lose_nothing() {
+    run_sites(1..=3, 2, 3);
+}
+
+#[test]
+#[ignore = "tests/run accidents"]
+fn many_rounds_lose_nothing() {
+    let setting = |name, default: &str| std::env::var(name).unwrap_or_else(|_| default.to_owned());
+    let number = |text: &str| text.parse().unwrap_or_else(|_| panic!("SEEDS or PROCS: {text:?} is not a number"));
+    let seeds = setting("SEEDS", "1-100");
+    let (first, last) = seeds.split_once('-').unwrap_or((&seeds, &seeds));
+    run_sites(number(first)..=number(last), ROUNDS, number(&setting("PROCS", "6")));
+}
