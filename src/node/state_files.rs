@@ -1,5 +1,5 @@
-//! The files that make a machine the same node as before. The token may have expired and the servers may be unreachable, so each
-//! has a [second copy](mirror).
+//! The files that make a machine the same node as before, and the record of its upgrades. The token may have expired and the
+//! servers may be unreachable, so each has a [second copy](mirror).
 
 use std::path::Path;
 
@@ -8,13 +8,14 @@ use coracle_apimachinery::mirror::{self, IsIntact, is_json};
 use crate::lock::DataDirLock;
 
 /// Their writers call [`mirror::update`].
-const MIRRORED: [(&str, IsIntact); 6] = [
+const MIRRORED: [(&str, IsIntact); 7] = [
     ("agent/node.secret", |bytes| is_hex(bytes, 64)),
     ("agent/client.pem", |bytes| is_pem(bytes, "END PRIVATE KEY-----")),
     ("agent/server-ca.crt", |bytes| is_pem(bytes, "END CERTIFICATE-----")),
     ("agent/cluster.json", is_json),
     ("agent/servers.json", is_json),
     ("server/node-id", |bytes| is_hex(bytes, 8)),
+    ("server/upgrade/state.json", is_json),
 ];
 
 /// Repairs them before anything reads them, unless the instance is running.
@@ -23,8 +24,8 @@ pub fn repair(data_dir: &Path) {
         return;
     }
     let is_deleted = |file: &Path| !file.exists() && mirror::path(file).exists();
-    // An administrator who deletes several of them wants the machine to join anew.
-    let is_deliberate = MIRRORED.iter().filter(|(name, _)| is_deleted(&data_dir.join(name))).count() > 1;
+    // An administrator who deletes both wants the machine to join anew.
+    let is_deliberate = ["agent/node.secret", "agent/client.pem"].iter().all(|name| is_deleted(&data_dir.join(name)));
     for (name, is_intact) in MIRRORED {
         let file = data_dir.join(name);
         if !(is_deliberate && is_deleted(&file)) {
@@ -53,14 +54,15 @@ mod tests {
     fn one_deleted_file_returns_as_it_was_last_but_a_deleted_identity_does_not() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("agent")).unwrap();
-        let files = ["agent/cluster.json", "agent/servers.json"].map(|name| dir.path().join(name));
-        for content in ["[1]", "[2]"] {
-            files.iter().for_each(|file| fs::write(file, content).unwrap());
+        let files = ["agent/node.secret", "agent/client.pem"].map(|name| dir.path().join(name));
+        fs::write(&files[1], "-----END PRIVATE KEY-----\n").unwrap();
+        for digit in [b'1', b'2'] {
+            fs::write(&files[0], [digit; 64]).unwrap();
             repair(dir.path());
         }
         fs::remove_file(&files[0]).unwrap();
         repair(dir.path());
-        assert_eq!(fs::read(&files[0]).unwrap(), b"[2]");
+        assert_eq!(fs::read(&files[0]).unwrap(), [b'2'; 64]);
         files.iter().for_each(|file| fs::remove_file(file).unwrap());
         repair(dir.path());
         assert_eq!(fs::read_dir(dir.path().join("agent")).unwrap().count(), 0);

@@ -147,7 +147,7 @@ pub trait PodNetwork: Send + Sync {
         self.attach(request)
     }
 
-    /// Whether a pod that was attached needs a new sandbox, because the node has changed to another network.
+    /// Whether a pod that was attached needs a new sandbox, because the node has changed to another network or lost its record.
     fn is_outdated(&self, _uid: &str) -> bool {
         false
     }

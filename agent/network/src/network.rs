@@ -577,7 +577,12 @@ impl PodNetwork for Network {
     }
 
     fn is_outdated(&self, uid: &str) -> bool {
-        self.inner.threads.cni.as_ref().is_some_and(|cni| cni.is_outdated(uid))
+        match &self.inner.threads.cni {
+            Some(cni) if cni.is_outdated(uid) => true,
+            Some(cni) if cni.is_active() => false,
+            // Without its record, no policy covers the pod and its address would be assigned again.
+            _ => self.inner.ipam.lock().get(uid).is_none(),
+        }
     }
 }
 

@@ -204,6 +204,12 @@ fn a_cluster_of_the_previous_release_is_upgraded_machine_by_machine() {
         cluster.hosts[machine].program = None;
         cluster.start(machine);
         assert_eventually!(300, format!("{name} is ready"), cluster.hosts[machine].coracle(&["ready"]));
+        // A server that cannot hash its state must not count as different.
+        assert_eventually!(60, "the states are compared", {
+            let text = super::state_files::output(&cluster.hosts[0], &["member", "hash"]);
+            assert!(!text.contains("differs"), "{text}");
+            text.contains("sha256").then_some(()).ok_or(text)
+        });
         // The old shims obey the new agent, by way of servers of both releases.
         let pods = [
             "get",

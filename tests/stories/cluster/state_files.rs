@@ -72,6 +72,18 @@ fn is_irreplaceable(file: &Path) -> bool {
     file.ends_with("server/cluster.key") || file.extension().is_some_and(|extension| extension == "wal")
 }
 
+/// Spares only what the others are derived from.
+fn damage_all_replaceable(host: &Host, damage: Damage) {
+    for file in walk(&host.data_dir()) {
+        let is_source = file.extension().is_some_and(|extension| extension == "copy" || extension == "snap");
+        // Deleting it together with the node secret is a request to join anew.
+        let ends_identity = file.ends_with("client.pem") && matches!(damage, Damage::Delete);
+        if !(is_source || ends_identity || is_irreplaceable(&file)) {
+            damage.apply(&file);
+        }
+    }
+}
+
 /// All that a command prints, whatever its exit status.
 pub(super) fn output(host: &Host, args: &[&str]) -> String {
     let output = host.command(binary()).args(args).arg("--data-dir").arg(host.data_dir()).output().unwrap();
@@ -116,8 +128,11 @@ metadata: {{name: {name}-{node}}}
 spec:
   nodeName: {node}
   terminationGracePeriodSeconds: 1
-  volumes: [{{name: settings, configMap: {{name: precious}}}}]
-  containers: [{{name: c, image: coracle.local/hello, volumeMounts: [{{name: settings, mountPath: /settings}}]}}]"
+  volumes: [{{name: settings, configMap: {{name: precious}}}}, {{name: data, emptyDir: {{}}}}]
+  containers:
+  - name: c
+    image: coracle.local/hello
+    volumeMounts: [{{name: settings, mountPath: /settings}}, {{name: data, mountPath: /data}}]"
     );
     cluster.apply(SERVER, &pod);
 }
@@ -135,17 +150,24 @@ fn pod_responds(cluster: &Cluster, host: usize, name: &str) {
 /// Starts the machine. Its pod works and can be replaced, which also renews the pod's files, and `status` finds nothing.
 fn assert_heals(cluster: &mut Cluster, host: usize) {
     let status = output(&cluster.hosts[host], &["status"]);
-    assert!(status.contains("running"), "{status}");
+    assert!(status.contains("start"), "{status}");
+    let pods = fs::read_dir(cluster.hosts[host].data_dir().join("agent/pods")).unwrap();
+    let files = pods.map(|pod| pod.unwrap().path().join("volumes/kubernetes.io~empty-dir/data/file"));
+    let data: Vec<PathBuf> = files.filter(|file| fs::write(file, "").is_ok()).collect();
     cluster.start(host);
     cluster.wait_ready(SERVER);
     create_pod(cluster, host, "new");
     pod_responds(cluster, host, "new");
     pod_responds(cluster, host, "resident");
+    assert!(data.iter().any(|file| file.exists()), "the pod has lost its data");
     let selector = format!("--field-selector=spec.nodeName={}", cluster.hosts[host].name);
     cluster.kubectl(SERVER, &["delete", "pods", &selector, &format!("--timeout={TIMEOUT}s")]).unwrap();
     create_pod(cluster, host, "resident");
     pod_responds(cluster, host, "resident");
-    assert_eventually!(TIMEOUT, "nothing is wrong", cluster.hosts[host].coracle(&["status"]));
+    assert_eventually!(TIMEOUT, "nothing is wrong", {
+        let status = output(&cluster.hosts[host], &["status"]);
+        status.contains("Nothing is wrong").then_some(()).ok_or(status)
+    });
 }
 
 /// Starts the server, which must exit; `status` then repeats its reason, which is returned.
@@ -164,16 +186,21 @@ fn all_replaceable_files_heal_together() {
     let mut cluster = site();
     for (damage, host) in Damage::ALL.into_iter().flat_map(|damage| [(damage, SERVER), (damage, 1)]) {
         cluster.hosts[host].stop();
-        for file in walk(&cluster.hosts[host].data_dir()) {
-            let is_source = file.extension().is_some_and(|extension| extension == "copy" || extension == "snap");
-            // Deleting all credentials is a request to join anew.
-            let is_credential = host != SERVER && coracle_apimachinery::mirror::path(&file).exists();
-            if !(is_source || is_irreplaceable(&file) || is_credential && matches!(damage, Damage::Delete)) {
-                eprintln!("{damage:?}: {}", file.display());
-                damage.apply(&file);
-            }
-        }
+        eprintln!("{damage:?}: {}", cluster.hosts[host].name);
+        damage_all_replaceable(&cluster.hosts[host], damage);
         assert_heals(&mut cluster, host);
+    }
+}
+
+#[test]
+fn one_of_two_servers_heals_without_a_majority() {
+    let mut cluster = Cluster::of(2, 0, &["--disable-agent"]);
+    for (round, damage) in Damage::ALL.into_iter().enumerate() {
+        let host = round % 2;
+        cluster.hosts[host].stop();
+        damage_all_replaceable(&cluster.hosts[host], damage);
+        cluster.start(host);
+        assert_eventually!(TIMEOUT, format!("{damage:?} heals"), cluster.hosts[host].coracle(&["member", "hash"]));
     }
 }
 
