@@ -207,7 +207,7 @@ fn members_that_missed_rotations_return_and_a_removed_server_does_not() {
     cluster.hosts[0].coracle(&["member", "remove", "s4"]).unwrap();
     cluster.hosts[away].stop();
     cluster.hosts[agent].stop();
-    for _ in 0..2 {
+    for _ in 0..coracle_common::join::rejoin::MAX_SUCCESSION {
         cluster.hosts[0].coracle(&["certificate", "rotate-ca", "--trust-old-for", "1s"]).unwrap();
         assert_eventually!(TIMEOUT, "the old keys are retired", {
             let text = cluster.hosts[0].coracle(&["certificate", "rotate-ca", "--status"])?;

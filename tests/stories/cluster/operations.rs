@@ -140,7 +140,9 @@ fn a_revoked_node_stays_out_across_a_restore_and_its_name_can_be_used_again() {
     // The same machine with a valid token is refused until it has dropped its node secret.
     cluster.hosts[agent].stop();
     cluster.hosts[agent].flags[1] = format!("--token={rotated}");
-    std::fs::remove_file(cluster.hosts[agent].data_dir().join("agent/cluster.json")).unwrap();
+    for file in ["agent/cluster.json", "agent/cluster.json.copy"] {
+        std::fs::remove_file(cluster.hosts[agent].data_dir().join(file)).unwrap();
+    }
     cluster.start(agent);
     assert!(cluster.hosts[agent].wait_for_end(60).contains("were revoked"));
     cluster.hosts[agent].coracle(&["uninstall"]).unwrap();
