@@ -29,7 +29,7 @@ pub(super) fn run(configuration: &Configuration, settings: &mut Settings) -> any
     let is_configured = !is_typed || matches!(setting.origin, Origin::File { .. });
     coracle_node::disk::release_reserve(&settings.data_dir);
     let _lock = DataDirLock::take(&settings.data_dir)?;
-    if is_configured && std::fs::read(&marker).is_ok_and(|bytes| covers(&bytes, settings.restore_path.as_ref())) {
+    if is_configured && is_applied(settings) {
         anyhow::ensure!(!is_typed, "{} has been restored already; remove the setting first", setting.place());
         ignore(settings, setting, "it applies only once");
         return Ok(false);
@@ -53,8 +53,10 @@ pub(super) fn run(configuration: &Configuration, settings: &mut Settings) -> any
     result.map(|()| true)
 }
 
-/// Only another snapshot is a new order; a damaged marker is not.
-fn covers(marker: &[u8], path: Option<&PathBuf>) -> bool {
+/// Whether a start ignores the configured reset. Only another snapshot is a new order; a damaged marker is not.
+pub(super) fn is_applied(settings: &Settings) -> bool {
+    let Ok(marker) = &std::fs::read(settings.data_dir.join(APPLIED)) else { return false };
+    let path = settings.restore_path.as_ref();
     path.is_none() || !serde_json::from_slice::<Option<PathBuf>>(marker).is_ok_and(|applied| applied.as_ref() != path)
 }
 

@@ -26,7 +26,7 @@ pub fn run(checked: &Checked) -> anyhow::Result<()> {
         Checked::Server(settings) => settings,
     };
     ensure!(
-        !settings.cluster_reset && settings.restore_path.is_none(),
+        (!settings.cluster_reset && settings.restore_path.is_none()) || super::cluster_reset::is_applied(settings),
         "--cluster-reset: a restart of the running server would reset the cluster and exit; remove the setting"
     );
     check_node(&settings.node, settings.agent)?;

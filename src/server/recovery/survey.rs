@@ -10,6 +10,7 @@ use http::{Request, StatusCode};
 use http_body_util::Full;
 use serde::{Deserialize, Serialize};
 
+use super::memo::Memo;
 use super::order::{Order, fingerprint};
 use super::rivals;
 use crate::cluster::{Cluster, Member, remembered};
@@ -103,7 +104,8 @@ async fn of_remembered(data_dir: &Path, own: u64) -> Option<Vec<Lineage>> {
 /// The name of another server whose restore of this snapshot the server in `data_dir` follows or will follow. With `None`
 /// for a reset: whose restore or reset it has not followed yet.
 pub(crate) async fn done_elsewhere(data_dir: &Path, snapshot: Option<&Path>) -> Option<String> {
-    let (id, incarnation) = coracle_raft::identity(&settings::db(data_dir))?;
+    let last = || Memo::read(data_dir).identity.map(|(id, incarnation)| (id, Some(incarnation)));
+    let (id, incarnation) = coracle_raft::identity(&settings::db(data_dir)).or_else(last)?;
     let snapshot = snapshot.map(coracle_raft::snapshot_head).transpose().ok()?.as_ref().map(fingerprint);
     let (own, now) = (to_text(id), coracle_apimachinery::clock::timestamp().as_second());
     let all = of_remembered(data_dir, id).await?;

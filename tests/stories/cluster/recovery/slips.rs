@@ -25,7 +25,9 @@ fn a_restore_on_every_server_ends_in_one_cluster_with_the_later_writes() {
     write(&cluster, 0, "discarded");
     restore(&cluster, 0, &[&file]);
     write(&cluster, 0, "later");
+    agree(&cluster, &all, &["later"]);
     cluster.hosts[2].stop();
+    std::fs::remove_dir_all(cluster.hosts[2].data_dir().join("server/db")).unwrap();
     for server in [1, 2] {
         assert!(restore(&cluster, server, &[&file]).contains("already restored"));
     }
@@ -141,6 +143,7 @@ fn a_restore_that_is_left_in_the_configuration_happens_once() {
         let _running = Background(server.spawn().unwrap());
         write(&cluster, 0, name);
         reports(&cluster, 0, "it applies only once");
+        restore(&cluster, 0, &[&save(&cluster, 0)]);
     }
     cluster.start(0);
     agree(&cluster, &[0], &["first-boot", "second-boot"]);
