@@ -56,7 +56,9 @@ impl Disk {
         // The consensus engine keeps only the text of an error.
         let text = format!("{error:#}");
         let was_full = text.contains(&std::io::Error::from(Errno::ENOSPC).to_string());
-        let is_cause = was_full || probe::fault(&self.data_dir, MIN_ROOM).is_some();
+        // The storage engine may not even keep that, and frees its partial files when it fails.
+        let needed = if text.contains("the store") { self.room_to_rebuild() } else { MIN_ROOM };
+        let is_cause = was_full || probe::fault(&self.data_dir, needed).is_some();
         let is_ours = pid_file(&self.data_dir).exists() && DataDirLock::holder(&self.data_dir).is_none();
         if !is_cause || !is_ours || std::fs::write(self.marker(), "").is_err() {
             return Err(error);
