@@ -5,8 +5,14 @@ use coracle_apimachinery::json::{items, text, text_at};
 use coracle_apimachinery::time::epoch;
 use serde_json::{Value, json};
 
+use crate::interruption::is_interruption;
+
 const SEQUENCE: &str = "coracle.io/helm-sequence";
 const RETRY: &str = "coracle.io/helm-retry";
+const INTERRUPTIONS: &str = "coracle.io/helm-interruptions";
+const FOLLOWS_FAILURE: &str = "coracle.io/helm-follows-failure";
+/// Helm's error. Without it, a failed Job whose pod is deleted later would look interrupted.
+const FAILURE: &str = "coracle.io/helm-failure";
 const RELEASE_DIGEST: &str = "coracle.io/helm-release-digest";
 const ATTEMPT_DIGEST: &str = "coracle.io/helm-attempt-digest";
 /// Characters of helm's output that go into a condition.
@@ -19,6 +25,10 @@ pub struct Purpose {
     pub sequence: u64,
     /// How many Jobs with the same digests have failed before.
     pub retry: u64,
+    /// How many Jobs in a row were interrupted before.
+    pub interruptions: u64,
+    /// Whether the previous Job left a failed revision without being interrupted.
+    pub follows_failure: bool,
     pub release_digest: String,
     pub attempt_digest: String,
 }
@@ -30,6 +40,8 @@ pub enum State {
     Running,
     Succeeded,
     Failed(String),
+    /// It ended for a reason that is independent of the chart.
+    Interrupted(String),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,6 +59,7 @@ impl Purpose {
     pub fn annotations(&self) -> Value {
         json!({
             SEQUENCE: self.sequence.to_string(), RETRY: self.retry.to_string(),
+            INTERRUPTIONS: self.interruptions.to_string(), FOLLOWS_FAILURE: self.follows_failure.to_string(),
             RELEASE_DIGEST: self.release_digest, ATTEMPT_DIGEST: self.attempt_digest,
         })
     }
@@ -59,6 +72,8 @@ impl Attempt {
         let purpose = Purpose {
             sequence: annotation(SEQUENCE).parse().unwrap_or_default(),
             retry: annotation(RETRY).parse().unwrap_or_default(),
+            interruptions: annotation(INTERRUPTIONS).parse().unwrap_or_default(),
+            follows_failure: annotation(FOLLOWS_FAILURE) == "true",
             release_digest: annotation(RELEASE_DIGEST).to_owned(),
             attempt_digest: annotation(ATTEMPT_DIGEST).to_owned(),
         };
@@ -68,10 +83,11 @@ impl Attempt {
         let has_started = |state: &Value| state["running"].is_object() || state["terminated"].is_object();
         let state = match end {
             Some(end) if end["type"] == "Complete" => State::Succeeded,
-            Some(end) if end["reason"] == "DeadlineExceeded" => {
-                State::Failed(obstacle(pod).unwrap_or_else(|| "the Job exceeded its deadline".to_owned()))
-            }
-            Some(_) => State::Failed(failure(pod).unwrap_or_else(|| "the Job's pod was stopped".to_owned())),
+            Some(_) if !annotation(FAILURE).is_empty() => State::Failed(annotation(FAILURE).to_owned()),
+            // Helm's own timeouts are shorter, so it never started, or its node was down.
+            Some(end) if end["reason"] == "DeadlineExceeded" => obstacle(pod)
+                .map_or_else(|| State::Interrupted("the Job exceeded its deadline".to_owned()), State::Failed),
+            Some(_) => failure(pod).unwrap_or_else(|| State::Interrupted("the Job's pod was stopped".to_owned())),
             None if states(pod).any(has_started) => State::Running,
             None => State::Pending(obstacle(pod)),
         };
@@ -80,6 +96,13 @@ impl Attempt {
         let ended = end.and_then(|end| seconds(text(end, "lastTransitionTime"))).unwrap_or(created);
         let (name, uid) = (text_at(job, "/metadata/name").to_owned(), text_at(job, "/metadata/uid").to_owned());
         Attempt { name, uid, purpose, state, created, ended }
+    }
+
+    /// The merge patch that records a failure in `job`, unless it is there.
+    pub fn failure_patch(&self, job: &Value) -> Option<Value> {
+        let State::Failed(error) = &self.state else { return None };
+        let is_missing = job["metadata"]["annotations"][FAILURE].is_null();
+        is_missing.then(|| json!({ "metadata": { "uid": self.uid, "annotations": { FAILURE: error } } }))
     }
 
     pub fn is_active(&self) -> bool {
@@ -101,17 +124,19 @@ fn obstacle(pod: &Value) -> Option<String> {
 }
 
 /// The end of the log of the container that failed, from the first error on.
-fn failure(pod: &Value) -> Option<String> {
+fn failure(pod: &Value) -> Option<State> {
     let ended =
         states(pod).map(|state| &state["terminated"]).find(|ended| ended["exitCode"].as_i64().unwrap_or(0) != 0)?;
     let log = text(ended, "message");
     let start = ["...Unable to get", "Error: "].iter().find_map(|marker| log.find(marker));
-    Some(match one_line(&log[start.unwrap_or(0)..]) {
+    let error = &log[start.unwrap_or(0)..];
+    let message = match one_line(error) {
         message if start.is_some() => message,
         message => {
             format!("{} (exit code {}) {message}", text(ended, "reason"), ended["exitCode"]).trim_end().to_owned()
         }
-    })
+    };
+    Some(if is_interruption(pod, ended, error) { State::Interrupted(message) } else { State::Failed(message) })
 }
 
 fn one_line(text: &str) -> String {
@@ -136,7 +161,7 @@ mod tests {
         assert_eq!(state(failed.clone(), ended.clone()), State::Failed("Error: UPGRADE FAILED: no such key".into()));
         assert_eq!(state(Value::Null, ended), State::Running);
         let killed = json!({"terminated": {"exitCode": 137, "reason": "OOMKilled"}});
-        assert_eq!(state(failed, killed), State::Failed("OOMKilled (exit code 137)".into()));
+        assert_eq!(state(failed, killed), State::Interrupted("OOMKilled (exit code 137)".into()));
         assert_eq!(state(Value::Null, json!({"waiting": {"reason": "ContainerCreating"}})), State::Pending(None));
         let pulling = json!({"waiting": {"reason": "ErrImagePull", "message": "no route"}});
         assert_eq!(state(Value::Null, pulling), State::Pending(Some("no route".into())));
@@ -144,8 +169,25 @@ mod tests {
     }
 
     #[test]
+    fn a_job_without_a_pod_was_interrupted_unless_its_failure_is_recorded() {
+        let mut job = json!({"status": {"conditions": [{"type": "Failed", "status": "True"}]}});
+        let mut attempt = Attempt::new(&job, &Value::Null);
+        assert!(matches!(attempt.state, State::Interrupted(_)) && attempt.failure_patch(&job).is_none());
+        attempt.state = State::Failed("bad".into());
+        job["metadata"] = attempt.failure_patch(&job).unwrap()["metadata"].take();
+        assert_eq!((attempt.failure_patch(&job), Attempt::new(&job, &Value::Null)), (None, attempt));
+    }
+
+    #[test]
     fn the_purpose_is_read_back_from_the_job() {
-        let purpose = Purpose { sequence: 3, retry: 2, release_digest: "r".into(), attempt_digest: "a".into() };
+        let purpose = Purpose {
+            sequence: 3,
+            retry: 2,
+            interruptions: 1,
+            follows_failure: true,
+            release_digest: "r".into(),
+            attempt_digest: "a".into(),
+        };
         let job = json!({"metadata": {"annotations": purpose.annotations()}});
         assert_eq!(Attempt::new(&job, &Value::Null).purpose, purpose);
     }

@@ -11,6 +11,7 @@
 //! | `inputs` | the files that helm reads, and their digests |
 //! | `release` | helm's records of a release |
 //! | `attempt` | the state of a Job |
+//! | `interruption` | whether helm failed or was interrupted |
 //! | `plan` | the next step |
 //! | `command`, `job` | helm's arguments; the Job and its Secret |
 //! | `access` | the Jobs' namespace and rights |
@@ -26,6 +27,7 @@ mod attempt;
 mod chart;
 mod command;
 mod inputs;
+mod interruption;
 mod job;
 mod plan;
 mod reconcile;

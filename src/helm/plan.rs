@@ -8,6 +8,8 @@ use crate::release::Revision;
 
 /// Seconds before the first retry, which double up to the second number.
 const RETRY_DELAY: (i64, i64) = (10, 360);
+/// Seconds by which the clocks of servers may differ.
+const CLOCK_TOLERANCE: i64 = 60;
 
 /// What the chart requests.
 #[derive(Clone, Debug)]
@@ -43,13 +45,17 @@ pub enum Step {
 }
 
 pub fn plan(goal: &Goal, last: Option<&Attempt>, revision: Option<&Revision>, now: i64) -> Step {
+    let status = revision.map_or("", |revision| &revision.status);
+    let author = last.filter(|last| is_from(revision, last));
+    let has_failed = status == "failed" && author.is_some_and(|job| matches!(job.state, State::Failed(_)));
     let mut purpose = Purpose {
         sequence: last.map_or(0, |last| last.purpose.sequence.saturating_add(1)),
         retry: 0,
+        interruptions: 0,
+        follows_failure: has_failed,
         release_digest: goal.release_digest.clone(),
         attempt_digest: goal.attempt_digest.clone(),
     };
-    let status = revision.map_or("", |revision| &revision.status);
     // Interrupting helm would leave the release half changed.
     if last.is_some_and(|last| last.state == State::Running) {
         return Step::Wait;
@@ -69,33 +75,43 @@ pub fn plan(goal: &Goal, last: Option<&Attempt>, revision: Option<&Revision>, no
         if last.is_active() {
             return Step::Wait;
         }
-        if goal.policy == FailurePolicy::Abort && status == "failed" && !goal.uninstalls && is_from(revision, last) {
+        if goal.policy == FailurePolicy::Abort && has_failed && !goal.uninstalls {
             return Step::Stop("failurePolicy is abort");
         }
-        if last.state != State::Succeeded {
-            purpose.retry = last.purpose.retry.saturating_add(1);
-        }
+        let Purpose { retry, interruptions, .. } = last.purpose;
+        (purpose.retry, purpose.interruptions) = match last.state {
+            State::Succeeded => (0, 0),
+            State::Interrupted(_) => (retry, interruptions.saturating_add(1)),
+            _ => (retry.saturating_add(1), 0),
+        };
         if purpose.retry > goal.retries {
             return Step::Stop("backOffLimit is reached");
         }
-        let delay = (RETRY_DELAY.0 << last.purpose.retry.min(10)).min(RETRY_DELAY.1);
-        if let Some(left) = time_left(last.ended + delay, now) {
+        let delay = (RETRY_DELAY.0 << retry.max(interruptions).min(10)).min(RETRY_DELAY.1);
+        if let Some(left) = delay_left(last.ended, delay.unsigned_abs(), now) {
             return Step::RetryAfter(left);
         }
     }
+    let is_interrupted = author.is_some_and(|job| matches!(job.state, State::Interrupted(_)));
+    let is_first = revision.is_some_and(|revision| revision.number == 1);
+    let reinstalls = has_failed && goal.policy == FailurePolicy::Reinstall;
+    // An evicted hook or a timeout during an outage looks like a fault of the chart, so it must fail twice. A changed installation
+    // cannot adopt all objects of the failed one.
+    let is_confirmed = author.is_some_and(|job| {
+        job.purpose.follows_failure || is_first && job.purpose.release_digest != goal.release_digest
+    });
     let repair = match revision {
         _ if goal.uninstalls => Repair::Nothing,
         Some(pending) if status.starts_with("pending-") => {
-            let is_ours = last.is_some_and(|last| matches!(last.state, State::Failed(_)) && is_from(revision, last));
-            let expiry = pending.created.saturating_add_unsigned(goal.timeout.as_secs());
-            match time_left(expiry, now) {
+            let is_ours = is_interrupted || author.is_some_and(|job| matches!(job.state, State::Failed(_)));
+            match delay_left(pending.created, goal.timeout.as_secs(), now) {
                 Some(left) if !is_ours => return Step::Locked(left),
                 _ => Repair::Unlock,
             }
         }
-        _ if status == "uninstalling" || status == "failed" && goal.policy == FailurePolicy::Reinstall => {
-            Repair::Uninstall
-        }
+        _ if status == "uninstalling" || reinstalls && is_confirmed => Repair::Uninstall,
+        // Helm would continue with an upgrade, which skips the hooks of the installation.
+        _ if status == "failed" && is_first && (is_interrupted || reinstalls) => Repair::Unlock,
         _ => Repair::Nothing,
     };
     Step::Start(purpose, repair)
@@ -103,6 +119,11 @@ pub fn plan(goal: &Goal, last: Option<&Attempt>, revision: Option<&Revision>, no
 
 fn is_from(revision: Option<&Revision>, attempt: &Attempt) -> bool {
     revision.is_some_and(|revision| (attempt.created..=attempt.ended).contains(&revision.created))
+}
+
+/// A start in the future comes from a clock that has been corrected since, and delays nothing.
+fn delay_left(start: i64, seconds: u64, now: i64) -> Option<Duration> {
+    time_left(start.saturating_add_unsigned(seconds), now).filter(|_| start <= now + CLOCK_TOLERANCE)
 }
 
 pub fn time_left(until: i64, now: i64) -> Option<Duration> {
@@ -128,7 +149,7 @@ mod tests {
     }
 
     fn purpose(sequence: u64, retry: u64) -> Purpose {
-        Purpose { sequence, retry, release_digest: "r".into(), attempt_digest: "a".into() }
+        Purpose { sequence, retry, release_digest: "r".into(), attempt_digest: "a".into(), ..Purpose::default() }
     }
 
     /// Runs from second 100 to 110.
@@ -141,7 +162,7 @@ mod tests {
     }
 
     fn revision(status: &str, created: i64) -> Revision {
-        Revision { status: status.into(), created, ..Revision::default() }
+        Revision { number: 1, status: status.into(), created, ..Revision::default() }
     }
 
     #[test]
@@ -172,16 +193,54 @@ mod tests {
     }
 
     #[test]
-    fn only_reinstall_removes_a_failed_release() {
+    fn only_reinstall_repeats_a_failed_installation_as_an_installation() {
         let step = |policy, status| plan(&goal(policy), Some(&failed(0)), Some(&revision(status, 105)), LATER);
         let retry = |repair| Step::Start(purpose(5, 1), repair);
-        assert_eq!(step(FailurePolicy::Retry, "failed"), retry(Repair::Nothing));
-        assert_eq!(step(FailurePolicy::Reinstall, "failed"), retry(Repair::Uninstall));
+        let after_failure = |repair| Step::Start(Purpose { follows_failure: true, ..purpose(5, 1) }, repair);
+        assert_eq!(step(FailurePolicy::Retry, "failed"), after_failure(Repair::Nothing));
+        assert_eq!(step(FailurePolicy::Reinstall, "failed"), after_failure(Repair::Unlock));
         assert_eq!(step(FailurePolicy::Abort, "failed"), Step::Stop("failurePolicy is abort"));
         // A download failed, and the release is untouched.
         assert_eq!(step(FailurePolicy::Reinstall, "deployed"), retry(Repair::Nothing));
         assert_eq!(step(FailurePolicy::Abort, "deployed"), retry(Repair::Nothing));
         assert_eq!(step(FailurePolicy::Retry, "uninstalling"), retry(Repair::Uninstall));
+    }
+
+    #[test]
+    fn an_interruption_is_retried_under_every_policy_and_limit() {
+        let mut last = job(State::Interrupted(String::new()), 9);
+        (last.purpose.interruptions, last.purpose.follows_failure) = (1, true);
+        for policy in [FailurePolicy::Retry, FailurePolicy::Abort, FailurePolicy::Reinstall] {
+            for (number, status, repair) in [
+                (1, "failed", Repair::Unlock),
+                (1, "pending-install", Repair::Unlock),
+                (2, "failed", Repair::Nothing),
+                (2, "pending-upgrade", Repair::Unlock),
+                (3, "pending-rollback", Repair::Unlock),
+            ] {
+                let revision = Revision { number, ..revision(status, 105) };
+                // The second time is that of a clock that was set back.
+                for now in [LATER, 0] {
+                    let expected = Step::Start(Purpose { interruptions: 2, ..purpose(5, 9) }, repair);
+                    assert_eq!(plan(&goal(policy), Some(&last), Some(&revision), now), expected, "{status}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn an_upgraded_release_is_reinstalled_only_after_two_failures_of_our_jobs() {
+        let uninstalls = |last: Option<&Attempt>, created| {
+            let revision = Revision { number: 2, ..revision("failed", created) };
+            let step = plan(&goal(FailurePolicy::Reinstall), last, Some(&revision), LATER);
+            matches!(step, Step::Start(_, Repair::Uninstall))
+        };
+        let mut second = failed(1);
+        second.purpose.follows_failure = true;
+        assert!(uninstalls(Some(&second), 105));
+        assert!(!uninstalls(Some(&failed(1)), 105), "the first failure");
+        assert!(!uninstalls(Some(&second), 50), "the Job failed before it made a revision");
+        assert!(!uninstalls(None, 105), "the Job was deleted");
     }
 
     #[test]

@@ -112,6 +112,7 @@ impl Charts {
         };
         let last = self.caches.attempts(Some(key)).pop();
         self.remove_jobs(key, last.as_ref()).await?;
+        self.record_failure(last.as_ref()).await?;
         self.write_status(&object, &chart, &report, last.as_ref()).await?;
         Ok(report.recheck)
     }
@@ -329,6 +330,15 @@ impl Charts {
             self.caches.secrets.read().namespace(JOB_NAMESPACE).filter(|one| is_unneeded(one)).cloned().collect();
         for secret in secrets {
             self.api.delete(&SECRETS, &secret.key, &secret.uid).await?;
+        }
+        Ok(())
+    }
+
+    async fn record_failure(&self, last: Option<&Attempt>) -> ApiResult<()> {
+        let Some(last) = last.filter(|last| matches!(last.state, State::Failed(_))) else { return Ok(()) };
+        let key = Key::new(JOB_NAMESPACE, &last.name);
+        if let Some(patch) = self.get(&JOBS, &key).await?.and_then(|job| last.failure_patch(&job)) {
+            optional(self.api.patch(&JOBS, &key, "", PatchKind::Merge, &patch).await)?;
         }
         Ok(())
     }

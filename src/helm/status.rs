@@ -18,6 +18,8 @@ use crate::release::Revision;
 pub const SETTLED: i64 = 10;
 /// Problems that are listed; the others are counted.
 const SHOWN: usize = 10;
+/// Interruptions in a row that are not reported as a problem.
+const TOLERATED_INTERRUPTIONS: u64 = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Health {
@@ -74,6 +76,11 @@ impl Report {
                 format!("{error}; {why}, so change the HelmChart or delete Job {JOB_NAMESPACE}/{job} to retry"),
             ),
             (_, Some(State::Failed(error))) => (Health::Failed, failed, format!("{error}; retrying")),
+            (_, Some(State::Interrupted(cause))) => {
+                let recurs = last.is_some_and(|last| last.purpose.interruptions >= TOLERATED_INTERRUPTIONS);
+                let health = if recurs { Health::Failed } else { Health::Progressing };
+                (health, "Interrupted", format!("helm was interrupted: {cause}; retrying"))
+            }
             (_, Some(State::Pending(Some(obstacle)))) => {
                 (Health::Failed, "JobPending", format!("helm cannot start: {obstacle}"))
             }

@@ -150,6 +150,31 @@ fn a_chart_from_a_repository_is_upgraded_survives_failures_and_is_uninstalled() 
 }
 
 #[test]
+fn an_upgrade_whose_pod_is_deleted_is_repeated_without_reinstalling() {
+    let server = start();
+    let content = STANDARD.encode(std::fs::read(package(&server, "1.0.0", server.dir.path())).unwrap());
+    let apply = |set: Value| {
+        let spec = json!({"chartContent": content, "failurePolicy": "reinstall", "backOffLimit": 0, "set": set});
+        server.apply(&object("HelmChart", "shop", spec));
+    };
+    let uid = |kind, name| field(&server, kind, name, "{.metadata.uid}");
+    apply(json!({"a": "one"}));
+    wait_for(&server, "shop", "revision 1 is deployed");
+    let installed = uid("configmap", "shop").unwrap();
+
+    apply(json!({"hangs": true}));
+    let hook = assert_eventually!(60, "helm waits for the hook", uid("pod", "hook"));
+    server.kubectl(&["-ncoracle-helm", "delete", "pods", "--all"]);
+    assert_eventually!(90, "the next helm has replaced the hook", {
+        if uid("pod", "hook")? == hook { Err(field(&server, "hc", "shop", "{.status}")?) } else { Ok(()) }
+    });
+    apply(json!({"a": "two"}));
+    server.kubectl(&["-ncoracle-helm", "delete", "pods", "--all", "--wait=false"]);
+    wait_for(&server, "shop", "is deployed");
+    assert_eq!((text(&server, "shop"), uid("configmap", "shop")), ("1.0.0 two".to_owned(), Ok(installed)));
+}
+
+#[test]
 fn charts_from_a_registry_and_from_files_go_with_their_namespace() {
     let mut server = start();
     let config = object("HelmChartConfig", "kube-system/traefik", json!({"valuesContent": "ports: {}"}));
