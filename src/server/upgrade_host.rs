@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use coracle_apimachinery::status::Status;
 use coracle_apiserver::nodes::links::NodeLinks;
-use coracle_backup::snapshots;
+use coracle_backup::{retention, snapshots};
 use coracle_node::upgrade::Upgrader;
 use coracle_raft::MemberState;
 use coracle_upgrade::host::Host;
@@ -43,8 +43,10 @@ impl Host for UpgradeHost {
 
     fn save_snapshot(&self) -> BoxFuture<'_, anyhow::Result<PathBuf>> {
         Box::pin(async move {
-            let snapshot = snapshots::save(&self.cluster.for_backup(), &self.snapshot_dir, SNAPSHOTS.0).await?;
-            if let Err(error) = snapshots::prune(&self.snapshot_dir, SNAPSHOTS.0, SNAPSHOTS.1) {
+            let server = self.cluster.for_backup();
+            let snapshot = snapshots::save(&server, &self.snapshot_dir, SNAPSHOTS.0).await?;
+            let (policy, newest) = (retention::Policy::automatic(&server, SNAPSHOTS.1), Some(snapshot.path.clone()));
+            if let Err(error) = retention::prune(&server, &self.snapshot_dir, SNAPSHOTS.0, policy, newest).await {
                 tracing::warn!(error = format!("{error:#}"), "failed to remove the snapshots of earlier upgrades");
             }
             Ok(snapshot.path)

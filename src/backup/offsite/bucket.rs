@@ -10,6 +10,7 @@ use anyhow::{Context, anyhow, bail, ensure};
 use coracle_common::dns::resolve::Resolver;
 use coracle_http::connect::Connector;
 use coracle_http::pool::{HttpClient, PoolOptions};
+use jiff::Timestamp;
 use object_store::aws::{AmazonS3, AmazonS3Builder};
 use object_store::list::{PaginatedListOptions, PaginatedListStore};
 use object_store::path::Path as ObjectPath;
@@ -19,19 +20,32 @@ use tokio::io::AsyncWriteExt;
 use super::credentials::Credentials;
 use super::http::Transport;
 use super::name::CopyName;
+use super::signer::Signer;
 use super::target::Target;
 use crate::snapshots::Snapshot;
 
-/// The smallest part that S3 accepts. With 10,000 parts, a snapshot may have 48 GiB.
+/// The smallest part that S3 accepts.
 pub(super) const PART: u64 = 5 << 20;
+/// S3 accepts 10,000 parts.
+const MAX_SIZE: u64 = 10_000 * PART;
 /// Pages of up to 1,000 objects that a listing reads.
 const MAX_PAGES: usize = 100;
 const MAX_RETRIES: usize = 4;
 const RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));
 
+/// A copy in a listing.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Listed {
+    pub(super) name: CopyName,
+    pub(super) size: u64,
+    /// By the service's clock.
+    pub(super) stored: Timestamp,
+}
+
 /// The connection to a [`Target`].
 pub(super) struct Bucket {
     store: AmazonS3,
+    signer: Arc<Signer>,
     target: Target,
 }
 
@@ -64,8 +78,17 @@ impl Bucket {
         let tls = coracle_http::tls::config(target.trust.clone(), None)?;
         let connector = Connector::new(Arc::new(Resolver::new(resolv_conf.to_owned())), Arc::new(proxies), tls);
         let client = HttpClient::new(connector, PoolOptions::default());
-        let store = builder.with_http_connector(Transport { client, timeout: target.timeout }).build()?;
-        Ok(Bucket { store, target })
+        let unsigned = Transport { client, timeout: target.timeout, signer: None };
+        // `object_store` offers its provider of an instance's credentials only as part of a store.
+        let credentials = builder.clone().with_http_connector(unsigned.clone()).build()?.credentials().clone();
+        let signer = Arc::new(Signer::new(&target, credentials));
+        let transport = Transport { signer: Some(signer.clone()), ..unsigned };
+        Ok(Bucket { store: builder.with_skip_signature(true).with_http_connector(transport).build()?, signer, target })
+    }
+
+    /// As [`Signer::service_time`]; correct after the first response.
+    pub(super) fn service_time(&self, local: Timestamp) -> Timestamp {
+        self.signer.service_time(local)
     }
 
     pub(super) fn target(&self) -> &Target {
@@ -109,6 +132,16 @@ impl Bucket {
         uploaded.map_err(|error| self.failed("upload", name, error))
     }
 
+    /// A small object, if it exists.
+    pub(super) async fn read(&self, name: &str) -> anyhow::Result<Option<bytes::Bytes>> {
+        let read = match self.store.get(&self.path(name)?).await {
+            Ok(response) => response.bytes().await.map(Some),
+            Err(object_store::Error::NotFound { .. }) => Ok(None),
+            Err(error) => Err(error),
+        };
+        read.map_err(|error| self.failed("download", name, error))
+    }
+
     /// Writes an object to a new file, if the disk has room for it twice: it is decrypted and restored next to that file.
     pub(super) async fn download(&self, name: &str, to: &Path) -> anyhow::Result<()> {
         let path = self.path(name)?;
@@ -135,8 +168,8 @@ impl Bucket {
         file.flush().await.with_context(written)
     }
 
-    /// The copies directly in the folder whose names begin with `prefix`, with their sizes, oldest first. Other objects are omitted.
-    pub(super) async fn list(&self, prefix: &str) -> anyhow::Result<Vec<(CopyName, u64)>> {
+    /// The copies directly in the folder whose names begin with `prefix`, by date. Other objects are omitted.
+    pub(super) async fn list(&self, prefix: &str) -> anyhow::Result<Vec<Listed>> {
         let (prefix, mut copies, mut page_token) = (format!("{}{prefix}", self.target.folder), Vec::new(), None);
         for _ in 0..MAX_PAGES {
             let options = PaginatedListOptions { delimiter: Some("/".into()), page_token, ..Default::default() };
@@ -144,7 +177,8 @@ impl Bucket {
             let page = page.map_err(|error| self.failed("list", "", error))?;
             copies.extend(page.result.objects.iter().filter_map(|object| {
                 let name = object.location.as_ref().strip_prefix(self.target.folder.as_str())?;
-                Some((CopyName::parse(name)?, object.size))
+                let stored = Timestamp::from_second(object.last_modified.timestamp()).ok()?;
+                Some(Listed { name: CopyName::parse(name)?, size: object.size, stored })
             }));
             page_token = page.page_token.filter(|token| !token.is_empty());
             if page_token.is_none() {
@@ -178,6 +212,7 @@ async fn upload_parts(
     let mut size = 0;
     while !part.is_empty() {
         size += part.len() as u64;
+        ensure!(size <= MAX_SIZE, "the snapshot exceeds the limit of {} GiB", MAX_SIZE >> 30);
         upload.put_part(part.into()).await?;
         (content, part) = next_part(content).await?;
     }

@@ -70,7 +70,7 @@ fn from_file(options: &Options) -> Result<Credentials, String> {
     }
 }
 
-/// `object_store` panics on values that an HTTP header cannot hold.
+/// The access key and the token are sent in headers.
 fn checked(access_key: &str, secret_key: &str, session_token: Option<&str>) -> Result<Credentials, String> {
     for (name, text) in [("access-key", access_key), ("session-token", session_token.unwrap_or_default())] {
         if !text.bytes().all(|byte| byte.is_ascii_graphic()) {

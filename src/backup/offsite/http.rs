@@ -1,22 +1,29 @@
 //! `object_store`'s requests over our HTTP client, so that they use our resolver, certificate rules and proxies.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use coracle_http::pool::{HttpClient, SendError, SendErrorKind};
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use object_store::ClientOptions;
 use object_store::client::{HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService};
 
+use super::response;
+use super::signer::Signer;
+
 /// The largest response, in bytes: a part of a download, or a page of a listing.
 pub(super) const MAX_RESPONSE: usize = 8 << 20;
-/// Characters of a field of an error document that are shown.
-const MAX_MESSAGE: usize = 300;
+/// Repetitions of a request: with the service's time, and with the bucket's region.
+const MAX_CORRECTIONS: usize = 2;
 
 /// Reads every response completely, so that a broken transfer is retried like any other failure.
 #[derive(Clone)]
 pub(super) struct Transport {
     pub(super) client: HttpClient,
     pub(super) timeout: Duration,
+    /// Absent for the instance metadata service.
+    pub(super) signer: Option<Arc<Signer>>,
 }
 
 impl std::fmt::Debug for Transport {
@@ -44,24 +51,53 @@ impl HttpService for Transport {
 
 impl Transport {
     async fn exchange(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let (parts, body) = request.into_parts();
-        let request = http::Request::from_parts(parts, body.collect().await?.to_bytes().into());
-        let (parts, body) = self.client.send(request).await.map_err(send_error)?.into_parts();
-        let mut body = match Limited::new(body, MAX_RESPONSE).collect().await {
-            Ok(body) => body.to_bytes(),
-            Err(cause) if cause.is::<LengthLimitError>() => {
-                return Err(error(HttpErrorKind::Decode, format!("the response exceeds {MAX_RESPONSE} bytes")));
+        let (request, content) = request.into_parts();
+        let (content, mut corrections) = (content.collect().await?.to_bytes(), 0);
+        let is_listing = request.uri.query().is_some_and(|query| query.contains("list-type="));
+        loop {
+            let (mut parts, body) = self.send(request.clone(), content.clone()).await?;
+            let is_object = request.method == http::Method::GET && !is_listing && parts.status.is_success();
+            let document = String::from_utf8_lossy(if is_object { &[] } else { &body });
+            // S3 may send 200 before it knows the result.
+            let has_failed = !parts.status.is_success() || document.contains("<Error>");
+            let observe = |signer: &Arc<Signer>| signer.observe(&parts.headers, has_failed.then_some(&*document));
+            if self.signer.as_ref().is_some_and(observe) && has_failed && corrections < MAX_CORRECTIONS {
+                corrections += 1;
+                continue;
             }
-            Err(cause) => {
-                return Err(error(HttpErrorKind::Interrupted, format!("the response was interrupted: {cause}")));
-            }
-        };
-        if parts.status == http::StatusCode::RANGE_NOT_SATISFIABLE {
-            body = "the object is empty or truncated".into();
-        } else if !parts.status.is_success() {
-            body = summary(&String::from_utf8_lossy(&body)).into();
+            let body: Bytes = if has_failed {
+                let (status, text) = response::failure(parts.status, &document);
+                parts.status = status;
+                text.into()
+            } else if is_listing {
+                let text = "the response is not a complete ListObjectsV2 result; check snapshot-s3-endpoint";
+                response::listing(&document).ok_or_else(|| error(HttpErrorKind::Decode, text.to_owned()))?.into()
+            } else {
+                body.clone()
+            };
+            return Ok(HttpResponse::from_parts(parts, body.into()));
         }
-        Ok(HttpResponse::from_parts(parts, body.into()))
+    }
+
+    async fn send(
+        &self,
+        mut request: http::request::Parts,
+        content: Bytes,
+    ) -> Result<(http::response::Parts, Bytes), HttpError> {
+        if let Some(signer) = &self.signer {
+            let signed = signer.sign(&mut request, &content).await;
+            signed
+                .map_err(|cause| error(HttpErrorKind::Unknown, format!("sign the request: {}", cause.root_cause())))?;
+        }
+        let request = http::Request::from_parts(request, content.into());
+        let (parts, body) = self.client.send(request).await.map_err(send_error)?.into_parts();
+        match Limited::new(body, MAX_RESPONSE).collect().await {
+            Ok(body) => Ok((parts, body.to_bytes())),
+            Err(cause) if cause.is::<LengthLimitError>() => {
+                Err(error(HttpErrorKind::Decode, format!("the response exceeds {MAX_RESPONSE} bytes")))
+            }
+            Err(cause) => Err(error(HttpErrorKind::Interrupted, format!("the response was interrupted: {cause}"))),
+        }
     }
 }
 
@@ -78,14 +114,4 @@ fn send_error(cause: SendError) -> HttpError {
         SendErrorKind::NotTls => (HttpErrorKind::Unknown, "; for plain HTTP, set snapshot-s3-insecure"),
     };
     error(kind, format!("{cause}{remedy}"))
-}
-
-/// Code and message of an error document. Its other fields may quote the request, including the session token.
-fn summary(document: &str) -> String {
-    let field = |name: &str| {
-        let (_, rest) = document.split_once(&format!("<{name}>"))?;
-        Some(rest.chars().take_while(|c| *c != '<').take(MAX_MESSAGE).collect::<String>())
-    };
-    let fields: Vec<String> = ["Code", "Message"].into_iter().filter_map(field).collect();
-    if fields.is_empty() { "the response is not an S3 error document".to_owned() } else { fields.join(": ") }
 }

@@ -8,8 +8,11 @@
 //! | [`target`] | the checked settings |
 //! | `credentials` | where the access key comes from |
 //! | `http` | `object_store`'s requests over our HTTP client |
+//! | `signer`, `response` | signatures; errors and listings |
 //! | `bucket` | upload, download, list and delete, with bounded memory |
-//! | `name` | the names of copies, and which of them retention deletes |
+//! | `name` | the names of copies |
+//! | `catalog` | a server's list of its uploads, and which of them retention deletes |
+//! | `newest` | the copy that a folder stands for |
 //! | `seal` | the encrypted file that holds a snapshot and the cluster key |
 //! | here | [`Offsite`]: the operations of the commands |
 //! | `schedule` | the task that uploads scheduled snapshots and retries |
@@ -17,13 +20,17 @@
 //! | [`source`] | from a URL or a sealed file to a snapshot that can be restored |
 
 mod bucket;
+mod catalog;
 mod credentials;
 mod http;
 mod name;
+mod newest;
 pub mod options;
 pub mod record;
+mod response;
 pub(crate) mod schedule;
 mod seal;
+mod signer;
 pub mod source;
 pub mod target;
 #[cfg(test)]
@@ -35,17 +42,21 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use coracle_auth::pki::{ClusterKey, record as key_record};
-use coracle_storage::objects::Objects;
-use serde_json::Value;
+use jiff::Timestamp;
 
 use self::bucket::Bucket;
+use self::catalog::{Catalog, Upload};
 use self::name::{CopyName, Owner};
 use self::options::{Key, Options};
 use self::target::Target;
 use crate::Server;
+use crate::retention::Policy;
 use crate::snapshots::{self, Snapshot};
 
 pub use self::name::is_sealed_name;
+
+/// Retention continues past a few copies that cannot be deleted, such as those under a legal hold.
+const MAX_FAILED_DELETIONS: usize = 5;
 
 /// The S3 settings of a server or of a stopped instance, with the flags of one command.
 #[derive(Clone)]
@@ -75,7 +86,10 @@ impl Offsite {
 
     /// Whether an upload is one of the server's regular backups, so that its result belongs in `coracle status`.
     fn is_regular(&self) -> bool {
-        self.configured.is_enabled() && self.flags.values.is_empty() && !self.flags.has_passphrase()
+        !self.server.as_ref().is_some_and(Server::is_drill)
+            && self.configured.is_enabled()
+            && self.flags.values.is_empty()
+            && !self.flags.has_passphrase()
     }
 
     /// The flags over the configuration, and that over the Secret.
@@ -110,13 +124,13 @@ impl Offsite {
         self.server.as_ref().context("no server is running; start it first")
     }
 
-    /// The UID of `kube-system` identifies a cluster across restores and key rotations.
-    fn owner(&self) -> anyhow::Result<Owner> {
+    /// Every change to the bucket begins here.
+    async fn owner(&self) -> anyhow::Result<(Owner, Catalog)> {
         let server = self.server()?;
-        let namespace = Objects::new(server.node.store().clone()).get::<Value>("", "namespaces", "", "kube-system")?;
-        let uid = namespace.as_ref().and_then(|namespace| namespace["metadata"]["uid"].as_str());
-        let uid = uid.context("this server has not received the cluster's state yet")?;
-        Ok(Owner::new(uid, server.node.id()))
+        ensure!(!server.is_drill(), "this server is a restore drill, which changes nothing in S3; add --s3=false");
+        let cluster = server.identity()?.context("this server has not received the cluster's state yet")?;
+        let catalog = catalog::update(server, Box::new(|_| ())).await?;
+        Ok((Owner::new(&cluster.uid, catalog.id.clone()), catalog))
     }
 
     /// Verifies a snapshot of this server and uploads it, sealed together with the cluster key if there is a passphrase.
@@ -126,11 +140,25 @@ impl Offsite {
     pub async fn upload(&self, file: &Path) -> anyhow::Result<Snapshot> {
         let (bucket, passphrase) = (self.bucket()?, self.passphrase()?);
         let snapshot = snapshots::describe(file).with_context(|| format!("{} is not a snapshot", file.display()))?;
-        let name = CopyName::new(&snapshot.name, self.owner()?, passphrase.is_some())
+        let (server, (owner, catalog)) = (self.server()?, self.owner().await?);
+        let name = CopyName::new(&snapshot.name, owner, passphrase.is_some())
             .with_context(|| format!("the name of {} does not end in a timestamp", file.display()))?;
-        let (key, file) = (self.server()?.cluster_key.clone(), file.to_owned());
-        let content = coracle_tasks::spawn_blocking(move || open_for_upload(&file, &key, passphrase.as_deref()));
-        let size = bucket.upload(&name.to_string(), content.await??).await?;
+        let (key, file) = (server.cluster_key.clone(), file.to_owned());
+        let opened = coracle_tasks::spawn_blocking(move || {
+            anyhow::Ok((open_for_upload(&file, &key, passphrase.as_deref())?, coracle_raft::snapshot_position(&file)?))
+        });
+        let (content, position) = opened.await??;
+        let size = bucket.upload(&name.to_string(), content).await?;
+        let [began, stored] = [catalog.began, Timestamp::now()].map(|time| bucket.service_time(time));
+        let upload = Upload { name: name.to_string(), size, revision: position.revision, stored };
+        let has_majority = server.node.has_majority();
+        let catalog =
+            catalog::update(server, Box::new(move |catalog| catalog.add(upload, began, has_majority))).await?;
+        let published = Box::new(std::io::Cursor::new(serde_json::to_vec(&catalog)?));
+        // The copy is usable without it, and some buckets refuse to overwrite an object.
+        if let Err(error) = bucket.upload(&catalog::object_name(&name.owner), published).await {
+            tracing::warn!(%error, "failed to upload the catalog; a restore may need the full name of a copy");
+        }
         Ok(bucket.describe(&name, size))
     }
 
@@ -140,36 +168,31 @@ impl Offsite {
     /// The settings are invalid, or the request fails.
     pub async fn list(&self) -> anyhow::Result<Vec<Snapshot>> {
         let bucket = self.bucket()?;
-        Ok(bucket.list("").await?.iter().map(|(name, size)| bucket.describe(name, *size)).collect())
+        Ok(bucket.list("").await?.iter().map(|copy| bucket.describe(&copy.name, copy.size)).collect())
     }
 
     /// Deletes this server's older copies whose names begin with `prefix`, and returns them. The number to keep is `keep`, else
-    /// the S3 retention, else `default_keep`. The copy at the URL `newest` stays even if the clock was set back.
+    /// the S3 retention, else that of `policy`.
     ///
     /// # Errors
     /// The settings are invalid, or a request fails.
-    pub async fn prune(
-        &self,
-        prefix: &str,
-        (keep, default_keep): (Option<usize>, usize),
-        newest: Option<&Path>,
-    ) -> anyhow::Result<Vec<Snapshot>> {
-        let (bucket, owner) = (self.bucket()?, self.owner()?);
-        let keep = keep.or(bucket.target().retention).unwrap_or(default_keep);
+    pub async fn prune(&self, prefix: &str, keep: Option<usize>, policy: Policy) -> anyhow::Result<Vec<Snapshot>> {
+        let (bucket, (owner, catalog)) = (self.bucket()?, self.owner().await?);
+        let keep = keep.or(bucket.target().retention).unwrap_or(policy.keep);
         if keep == usize::MAX {
             return Ok(Vec::new());
         }
         let series = (!prefix.is_empty()).then_some(format!("{prefix}-{}", self.server()?.name));
-        let all = bucket.list(series.as_deref().unwrap_or_default()).await?;
-        let mut deleted = Vec::new();
-        for (name, size) in name::expired(all, &owner, series.as_deref(), keep) {
-            let copy = bucket.describe(&name, size);
-            if Some(copy.path.as_path()) != newest {
-                bucket.delete(&name.to_string()).await?;
-                deleted.push(copy);
+        let mut all = bucket.list(series.as_deref().unwrap_or_default()).await?;
+        all.retain(|copy| copy.name.owner == owner && series.as_ref().is_none_or(|series| copy.name.series == *series));
+        let (expired, mut failures) = (catalog.expired(all, Policy { keep, ..policy }), Vec::new());
+        for copy in &expired {
+            if failures.len() < MAX_FAILED_DELETIONS {
+                failures.extend(bucket.delete(&copy.name.to_string()).await.err());
             }
         }
-        Ok(deleted)
+        let deleted = expired.iter().map(|copy| bucket.describe(&copy.name, copy.size)).collect();
+        failures.into_iter().next().map_or(Ok(deleted), Err)
     }
 
     /// Deletes the copies of this cluster that have this name, and returns them.
@@ -177,18 +200,27 @@ impl Offsite {
     /// # Errors
     /// The settings are invalid, a request fails, or only another cluster has such a copy.
     pub async fn delete(&self, wanted: &str) -> anyhow::Result<Vec<Snapshot>> {
-        let (bucket, owner) = (self.bucket()?, self.owner()?);
-        let named = bucket
-            .list("")
-            .await?
-            .into_iter()
-            .filter(|(name, size)| name.matches(wanted) || bucket.describe(name, *size).path.as_os_str() == wanted);
-        let (own, foreign): (Vec<_>, Vec<_>) = named.partition(|(name, _)| name.owner.cluster == owner.cluster);
-        ensure!(!own.is_empty() || foreign.is_empty(), "{wanted} belongs to another cluster and is not deleted");
-        for (name, _) in &own {
-            bucket.delete(&name.to_string()).await?;
+        let bucket = self.bucket()?;
+        let all = bucket.list("").await?;
+        let is_named = |name: &CopyName| name.matches(wanted) || bucket.url(&name.to_string()) == wanted;
+        let mut named: Vec<_> = all.iter().filter(|copy| is_named(&copy.name)).collect();
+        if named.is_empty() {
+            return Ok(Vec::new());
         }
-        Ok(own.iter().map(|(name, size)| bucket.describe(name, *size)).collect())
+        let (owner, _) = self.owner().await?;
+        named.retain(|copy| copy.name.owner.cluster == owner.cluster);
+        ensure!(!named.is_empty(), "{wanted} belongs to another cluster and is not deleted");
+        // A drill and its original have the same server name and schedule.
+        if named.iter().any(|copy| copy.name.owner == owner) {
+            named.retain(|copy| copy.name.owner == owner);
+        }
+        for copy in &named {
+            bucket.delete(&copy.name.to_string()).await?;
+            if all.iter().all(|other| other.name.owner != copy.name.owner || other == *copy) {
+                bucket.delete(&catalog::object_name(&copy.name.owner)).await?;
+            }
+        }
+        Ok(named.iter().map(|copy| bucket.describe(&copy.name, copy.size)).collect())
     }
 }
 

@@ -1,4 +1,4 @@
-//! The name of a copy: `<prefix>-<server>-<seconds>.<cluster>-<member>.<sealed|snapshot>`.
+//! The name of a copy: `<prefix>-<server>-<seconds>.<cluster>-<owner>.<sealed|snapshot>`.
 //!
 //! Clusters that share a folder may have servers of one name on one schedule, and a restored clone has both the name and the
 //! cluster of its original. The two identifiers keep them from overwriting and pruning each other's copies.
@@ -17,24 +17,30 @@ const ID_LENGTH: usize = 8;
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Owner {
     pub(super) cluster: String,
-    member: String,
+    /// The ID of its catalog.
+    pub(super) id: String,
 }
 
 impl Owner {
-    pub(super) fn new(cluster_uid: &str, member: u64) -> Owner {
+    pub(super) fn new(cluster_uid: &str, id: String) -> Owner {
         let digits: String = cluster_uid.chars().filter(char::is_ascii_hexdigit).take(ID_LENGTH).collect();
-        Owner { cluster: format!("{digits:0>ID_LENGTH$}"), member: format!("{:08x}", member >> 32) }
+        Owner { cluster: format!("{digits:0>ID_LENGTH$}"), id }
     }
 }
 
-/// Ordered by age.
+/// The short form of a Raft member's ID.
+pub(super) fn member_id(member: u64) -> String {
+    format!("{:08x}", member >> 32)
+}
+
+/// Ordered by date.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct CopyName {
     pub(super) created: Timestamp,
     /// `<prefix>-<server>`
-    series: String,
+    pub(super) series: String,
     pub(super) owner: Owner,
-    is_sealed: bool,
+    pub(super) is_sealed: bool,
 }
 
 impl CopyName {
@@ -51,7 +57,7 @@ impl CopyName {
         let (snapshot_name, owner) = rest.rsplit_once('.').filter(|_| !text.contains('/'))?;
         let is_id = |id: &str| id.len() == ID_LENGTH && id.bytes().all(|byte| byte.is_ascii_hexdigit());
         let (cluster, member) = owner.split_once('-').filter(|(cluster, member)| is_id(cluster) && is_id(member))?;
-        let owner = Owner { cluster: cluster.to_owned(), member: member.to_owned() };
+        let owner = Owner { cluster: cluster.to_owned(), id: member.to_owned() };
         CopyName::new(snapshot_name, owner, extension == SEALED)
     }
 
@@ -69,7 +75,7 @@ impl CopyName {
 impl fmt::Display for CopyName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let extension = if self.is_sealed { SEALED } else { PLAIN };
-        write!(f, "{}.{}-{}.{extension}", self.snapshot_name(), self.owner.cluster, self.owner.member)
+        write!(f, "{}.{}-{}.{extension}", self.snapshot_name(), self.owner.cluster, self.owner.id)
     }
 }
 
@@ -78,30 +84,13 @@ pub fn is_sealed_name(url: &Path) -> bool {
     url.extension().is_some_and(|extension| extension == SEALED)
 }
 
-/// The copies of `owner` that are older than the newest `keep`, from a list that is sorted by age. The newest always stays, and so
-/// does the newest sealed one: it may be the only copy of the cluster key.
-pub(super) fn expired(
-    mut all: Vec<(CopyName, u64)>,
-    owner: &Owner,
-    series: Option<&str>,
-    keep: usize,
-) -> Vec<(CopyName, u64)> {
-    all.retain(|(name, _)| name.owner == *owner && series.is_none_or(|series| name.series == series));
-    let last_sealed = all.iter().rposition(|(name, _)| name.is_sealed);
-    all.truncate(all.len().saturating_sub(keep.max(1)));
-    if let Some(index) = last_sealed.filter(|index| *index < all.len()) {
-        all.remove(index);
-    }
-    all
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn only_names_of_copies_are_recognized() {
-        let owner = Owner::new("0a1b2c3d-4e5f-4000-8000-000000000000", 0x1122_3344_5566_7788);
+        let owner = Owner::new("0a1b2c3d-4e5f-4000-8000-000000000000", member_id(0x1122_3344_5566_7788));
         let name = CopyName::new("nightly-n1.example.com-1700000000", owner, true).unwrap();
         assert_eq!(name.to_string(), "nightly-n1.example.com-1700000000.0a1b2c3d-11223344.sealed");
         assert_eq!(CopyName::parse(&name.to_string()), Some(name));
@@ -115,27 +104,5 @@ mod tests {
         ] {
             assert_eq!(CopyName::parse(foreign), None, "{foreign}");
         }
-    }
-
-    #[test]
-    fn retention_spares_other_owners_other_series_and_the_last_good_copies() {
-        let all = [
-            "s-n1-1.bbbbbbbb-00000001.sealed",
-            "s-n1-2.aaaaaaaa-00000002.sealed",
-            "s-x-n1-3.aaaaaaaa-00000001.snapshot",
-            "s-n1-4.aaaaaaaa-00000001.sealed",
-            "s-n1-5.aaaaaaaa-00000001.sealed",
-            "s-n1-6.aaaaaaaa-00000001.snapshot",
-            "s-n1-7.aaaaaaaa-00000001.snapshot",
-        ];
-        let deleted = |series, keep| {
-            let all = all.iter().map(|name| (CopyName::parse(name).unwrap(), 1)).collect();
-            let expired = expired(all, &Owner::new("aaaaaaaa", 1 << 32), series, keep);
-            expired.iter().map(|(name, _)| name.created.as_second()).collect::<Vec<_>>()
-        };
-        assert_eq!(deleted(Some("s-n1"), 4), [0; 0]);
-        assert_eq!(deleted(Some("s-n1"), 3), [4]);
-        assert_eq!(deleted(Some("s-n1"), 0), [4, 6]);
-        assert_eq!(deleted(None, 1), [3, 4, 6]);
     }
 }

@@ -56,6 +56,12 @@ pub enum Key {
     SessionToken,
     /// `skip-ssl-verify`
     SkipSslVerify,
+    /// `sse`
+    Sse,
+    /// `sse-kms-key-id`
+    SseKmsKeyId,
+    /// `storage-class`
+    StorageClass,
     /// `timeout`
     Timeout,
 }

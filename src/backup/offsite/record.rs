@@ -10,9 +10,10 @@ use jiff::{SignedDuration, Timestamp};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use super::name::CopyName;
 use super::options::Options;
-use crate::Server;
 use crate::snapshots::Snapshot;
+use crate::{Server, metrics};
 
 /// How long after its scheduled time a copy may arrive, unless the next one is scheduled earlier.
 const GRACE_PERIOD: SignedDuration = SignedDuration::from_hours(1);
@@ -68,6 +69,10 @@ pub(super) async fn update(server: &Server, change: impl FnOnce(&mut Record) + S
         let (_writer, before) = (WRITER.lock(), read(&path));
         let mut record = before.clone().unwrap_or_else(|| Record { since: Timestamp::now(), ..Record::default() });
         change(&mut record);
+        // A date from a clock that was ahead would hide missing copies.
+        record.since = record.since.min(Timestamp::now());
+        *metrics::S3.lock() =
+            Some(metrics::State { last_success: record.created(), is_failing: record.failure.is_some() });
         if before.as_ref() != Some(&record) {
             let bytes = serde_json::to_vec(&record).unwrap_or_default();
             if let Err(error) = coracle_common::files::write_durably(&path, &bytes, 0o600) {
@@ -79,8 +84,14 @@ pub(super) async fn update(server: &Server, change: impl FnOnce(&mut Record) + S
     updated.await.unwrap_or_default()
 }
 
+/// The name of the last good copy. Blocks.
+pub(super) fn last_copy(server: &Server) -> Option<CopyName> {
+    CopyName::parse(read(&path(server))?.last_good?.path.file_name()?.to_str()?)
+}
+
 /// Uploads are disabled.
 pub(super) fn remove(server: &Server) {
+    *metrics::S3.lock() = None;
     let path = path(server);
     if path.exists()
         && let Err(error) = std::fs::remove_file(&path)
@@ -126,7 +137,7 @@ impl Record {
                 "allow the access key to list and delete objects, or set snapshot-s3-retention to 0",
             ));
         }
-        let age_seconds = self.created().map(|created| now.duration_since(created).as_secs().max(0));
+        let age_seconds = self.created().map(|created| now.duration_since(created).as_secs().abs());
         OffsiteView {
             server: server.to_owned(),
             last_good: self.last_good,

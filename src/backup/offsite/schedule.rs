@@ -5,18 +5,22 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use coracle_apimachinery::client::Backoff;
+use coracle_apimachinery::clock;
 use coracle_common::problem::Problem;
 use jiff::Timestamp;
 use tokio::sync::watch;
 
 use super::options::{Key, Options, PASSPHRASE};
 use super::source::Staging;
-use super::{Offsite, record};
+use super::{Offsite, catalog, record};
 use crate::Server;
+use crate::retention::{self, Policy};
 use crate::snapshots::{self, Snapshot, Task};
 
 /// After a failed upload; the first delay also lets a server that has just started catch up with its cluster.
 const RETRY_DELAY: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(3600));
+/// A restored server needs up to 3 s to find out whether its original is still running.
+const DRILL_DETECTION: Duration = Duration::from_secs(4);
 
 impl Offsite {
     /// [`Offsite::upload`], with the result recorded for `coracle status` unless flags have changed the destination or the passphrase.
@@ -66,8 +70,8 @@ fn warnings(options: &Options) -> Vec<Problem> {
     warnings
 }
 
-/// Uploads each file that `scheduled` announces; returns at once if uploads are disabled.
-pub(crate) async fn run(task: &Task, mut scheduled: watch::Receiver<PathBuf>) {
+/// Uploads each file that `scheduled` announces, or a new snapshot in place of one that failed; returns at once if uploads are disabled.
+pub(crate) async fn run(task: &Task, mut scheduled: watch::Receiver<Option<PathBuf>>) {
     let Task { server, settings, resolv_conf, .. } = task;
     let options = &settings.s3;
     if !options.is_enabled() {
@@ -84,6 +88,12 @@ pub(crate) async fn run(task: &Task, mut scheduled: watch::Receiver<PathBuf>) {
         record.failure = invalid.or(record.failure.take());
     });
     let record = record.await;
+    server.wait_for_state().await;
+    // A history begins when its server starts, not with its first upload.
+    if let Err(error) = catalog::update(server, Box::new(|_| ())).await {
+        tracing::warn!(%error, "failed to read the list of uploads");
+    }
+    tokio::time::sleep(DRILL_DETECTION).await;
     // A machine that was off at the scheduled time, or restarted with corrected settings, does not wait for the next one.
     let mut is_pending = record.next_due().is_some_and(|(due, _)| due < Timestamp::now() || record.failure.is_some());
     let offsite = Offsite::of_server(server.clone(), options.clone(), Options::default(), resolv_conf.clone());
@@ -92,29 +102,42 @@ pub(crate) async fn run(task: &Task, mut scheduled: watch::Receiver<PathBuf>) {
         is_pending = Box::pin(fails_access_check(&offsite)).await;
     }
     let mut retry = Backoff::new(RETRY_DELAY.0, RETRY_DELAY.1);
+    let mut is_paused = false;
     loop {
         let delay = if is_pending { retry.delay() } else { Duration::ZERO };
         let file = tokio::select! {
             changed = scheduled.changed() => match changed {
-                Ok(()) => Some(scheduled.borrow_and_update().clone()),
+                Ok(()) => scheduled.borrow_and_update().clone(),
                 Err(_) => return,
             },
             () = tokio::time::sleep(delay), if is_pending => None,
+            () = retention::clock_trusted(), if is_paused && !is_pending => {
+                is_paused = false;
+                Box::pin(prune(&offsite, task)).await;
+                continue;
+            }
         };
+        if server.is_drill() {
+            return record::remove(server);
+        }
         let uploaded = match file {
             Some(file) => Box::pin(offsite.upload(&file)).await,
             None => Box::pin(upload_new(&offsite, task)).await,
         };
         record_upload(server, &uploaded).await;
         is_pending = uploaded.is_err();
-        if let Ok(copy) = uploaded {
+        if uploaded.is_ok() {
             retry.reset();
-            let keep = (None, settings.retention);
-            let pruned = Box::pin(offsite.prune(&settings.name, keep, Some(&copy.path))).await;
-            let failure = pruned.err().as_ref().map(one_line);
-            record::update(server, move |record| record.prune_failure = failure).await;
+            is_paused = !clock::is_trusted();
+            Box::pin(prune(&offsite, task)).await;
         }
     }
+}
+
+async fn prune(offsite: &Offsite, Task { server, settings, .. }: &Task) {
+    let pruned = offsite.prune(&settings.name, None, Policy::automatic(server, settings.retention)).await;
+    let failure = pruned.err().as_ref().map(one_line);
+    record::update(server, move |record| record.prune_failure = failure).await;
 }
 
 /// Whether a listing fails. Settings that cannot be used at all, such as a missing Secret, are reported without a request.
@@ -129,6 +152,6 @@ async fn upload_new(offsite: &Offsite, task: &Task) -> anyhow::Result<Snapshot> 
     // Invalid settings are not worth writing a snapshot.
     offsite.bucket()?;
     let staging = Staging::new(&task.data_dir)?;
-    let snapshot = snapshots::save(&task.server, staging.dir(), &task.settings.name).await?;
+    let snapshot = snapshots::write(&task.server, staging.dir(), &task.settings.name).await?;
     offsite.upload(&snapshot.path).await
 }

@@ -9,6 +9,7 @@ use coracle_apimachinery::duration::parse_unsigned;
 use coracle_http::proxy::Proxies;
 use coracle_http::tls::{self, Trust};
 use coracle_schema::text::parse_bool;
+use http::{HeaderMap, HeaderValue};
 use url::Url;
 
 use super::credentials::{self, Credentials};
@@ -30,6 +31,8 @@ pub struct Target {
     pub(super) folder: String,
     pub(super) region: String,
     pub(super) credentials: Credentials,
+    /// Encryption and storage class of new objects.
+    pub(super) object_headers: HeaderMap,
     pub(super) trust: Trust,
     pub(super) proxies: Proxies,
     /// For each request.
@@ -54,6 +57,31 @@ impl Checker<'_> {
         let value = if is_shown { format!(" {text:?}") } else { String::new() };
         let fault = |problem| format!("--snapshot-s3-{}{value}: {problem}", name.as_str().unwrap_or_default());
         parse(text).map_err(|problem| self.faults.push(fault(problem))).ok()
+    }
+
+    fn object_headers(&mut self) -> HeaderMap {
+        let key = self.parse(Key::SseKmsKeyId, header_value);
+        let encryption = self.parse(Key::Sse, |text| match text {
+            "AES256" if key.is_some() => Err("snapshot-s3-sse-kms-key-id requires aws:kms or aws:kms:dsse".to_owned()),
+            "AES256" | "aws:kms" | "aws:kms:dsse" => header_value(text),
+            _ => Err("expected AES256, aws:kms or aws:kms:dsse".to_owned()),
+        });
+        let encryption = encryption.or_else(|| key.is_some().then(|| HeaderValue::from_static("aws:kms")));
+        let class = self.parse(Key::StorageClass, |text| match text {
+            "GLACIER" | "DEEP_ARCHIVE" => Err("a restore could not read the copies; use GLACIER_IR".to_owned()),
+            _ => header_value(text),
+        });
+        let mut headers = HeaderMap::new();
+        for (name, value) in [
+            ("x-amz-server-side-encryption", encryption),
+            ("x-amz-server-side-encryption-aws-kms-key-id", key),
+            ("x-amz-storage-class", class),
+        ] {
+            if let Some(value) = value {
+                headers.insert(name, value);
+            }
+        }
+        headers
     }
 
     fn switch(&mut self, key: Key) -> bool {
@@ -85,7 +113,7 @@ impl Target {
         if authority == AMAZON {
             authority = format!("s3.{region}.amazonaws.com{}", if region.starts_with("cn-") { ".cn" } else { "" });
         }
-        let is_virtual_hosted = checker.parse(Key::BucketLookupType, |text| lookup(text, &bucket, &authority));
+        let is_virtual_hosted = checker.parse(Key::BucketLookupType, |text| lookup(text, &bucket, &scheme, &authority));
         // A wildcard certificate does not cover a bucket with a dot in its name.
         let is_virtual_hosted = is_virtual_hosted.flatten().unwrap_or_else(|| {
             let is_label = bucket.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'));
@@ -105,6 +133,7 @@ impl Target {
             Ok(0) => Ok(usize::MAX),
             parsed => parsed.map_err(|_| "expected a whole number; 0 keeps all".to_owned()),
         });
+        let object_headers = checker.object_headers();
         let uses_instance_role = checker.switch(Key::InstanceRole);
         let credentials = credentials::find(options, uses_instance_role).map_err(|fault| checker.faults.push(fault));
         let (Ok(credentials), true) = (credentials, checker.faults.is_empty()) else {
@@ -118,6 +147,7 @@ impl Target {
             folder,
             region,
             credentials,
+            object_headers,
             trust,
             proxies,
             timeout,
@@ -137,7 +167,12 @@ fn bucket(text: &str) -> Result<String, String> {
     if is_plain(text) { Ok(text.to_owned()) } else { Err(expected.to_owned()) }
 }
 
-fn region(text: &str) -> Result<String, String> {
+fn header_value(text: &str) -> Result<HeaderValue, String> {
+    let value = HeaderValue::from_str(text).ok().filter(|_| text.bytes().all(|byte| byte.is_ascii_graphic()));
+    value.ok_or_else(|| "expected printable ASCII characters without spaces".to_owned())
+}
+
+pub(super) fn region(text: &str) -> Result<String, String> {
     if is_plain(text) { Ok(text.to_owned()) } else { Err("expected a region such as \"eu-central-1\"".to_owned()) }
 }
 
@@ -164,10 +199,13 @@ fn endpoint(text: &str, default_scheme: &str) -> Result<(String, String), String
 }
 
 /// Whether the bucket is part of the host name; `None` leaves it to the endpoint.
-fn lookup(text: &str, bucket: &str, authority: &str) -> Result<Option<bool>, String> {
+fn lookup(text: &str, bucket: &str, scheme: &str, authority: &str) -> Result<Option<bool>, String> {
     match text.to_ascii_lowercase().as_str() {
         "auto" => Ok(None),
         "path" => Ok(Some(false)),
+        "dns" if bucket.contains('.') && authority.contains(".amazonaws.com") && scheme == "https" => {
+            Err("Amazon's certificate does not cover a bucket with a dot in its name; use \"path\"".to_owned())
+        }
         "dns" if Url::parse(&format!("https://{bucket}.{authority}")).is_ok() => Ok(Some(true)),
         "dns" => Err("the endpoint must be a host name for it; use \"path\"".to_owned()),
         _ => Err("expected auto, dns or path".to_owned()),

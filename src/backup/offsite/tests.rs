@@ -63,6 +63,10 @@ fn invalid_settings_are_named_without_their_secrets() {
         ("skip-ssl-verify=true", "set snapshot-s3-endpoint-ca"),
         ("endpoint-ca=/dev/null", "CA certificates in PEM"),
         ("proxy=ftp://u:hunter2@p", "--snapshot-s3-proxy: expected"),
+        ("bucket=a.b bucket-lookup-type=dns", "a dot in its name"),
+        ("sse=kms", "expected AES256"),
+        ("sse=AES256 sse-kms-key-id=k", "requires aws:kms"),
+        ("storage-class=GLACIER", "use GLACIER_IR"),
         ("timeout=0s", "expected a duration"),
         ("retention=-1", "0 keeps all"),
         ("session-token=hunter2\u{7}", "printable ASCII"),
@@ -155,6 +159,7 @@ async fn serve(respond: fn(&str, usize) -> (u16, &'static str)) -> (std::net::So
             let (status, body) = respond(&line, log.len());
             log.push((line, parts.headers));
             let response = Response::builder().status(status).header("etag", "\"1\"");
+            let response = response.header("date", "Sat, 03 Feb 2001 04:05:06 GMT");
             Ok::<_, Infallible>(response.body(Full::new(Bytes::from(body))).unwrap())
         }
     });
@@ -167,9 +172,12 @@ async fn serve(respond: fn(&str, usize) -> (u16, &'static str)) -> (std::net::So
     (address, log)
 }
 
+fn open(words: &str) -> Bucket {
+    Bucket::open(Target::new(&options(words)).unwrap(), Path::new("/dev/null")).unwrap()
+}
+
 async fn upload(words: &str, size: u64) -> Result<u64, String> {
-    let bucket = Bucket::open(Target::new(&options(words)).unwrap(), Path::new("/dev/null")).unwrap();
-    bucket.upload("x", Box::new(std::io::repeat(7).take(size))).await.map_err(|error| error.to_string())
+    open(words).upload("x", Box::new(std::io::repeat(7).take(size))).await.map_err(|error| error.to_string())
 }
 
 fn lines(log: &Log) -> Vec<String> {
@@ -190,6 +198,69 @@ async fn a_part_is_retried_and_a_failed_upload_is_aborted() {
     let first = format!("PUT /b/f/x?partNumber=1&uploadId=u {PART}");
     let expected = [&first, &first, "PUT /b/f/x?partNumber=2&uploadId=u 1", "DELETE /b/f/x?uploadId=u 0"];
     assert_eq!(lines(&log)[1..], expected);
+}
+
+#[tokio::test]
+async fn the_services_time_and_region_are_adopted() {
+    let (address, log) = serve(|_, number| match number {
+        0 => (403, "<Error><Code>RequestTimeTooSkewed</Code></Error>"),
+        1 => (400, "<Error><Code>AuthorizationHeaderMalformed</Code><Region>eu-west-1</Region></Error>"),
+        2 => (400, "<Error><Code>RequestTimeout</Code></Error>"),
+        3 => (503, "<Error><Code>SlowDown</Code></Error>"),
+        _ => (200, ""),
+    })
+    .await;
+    assert_eq!(upload(&format!("{KEYS} endpoint=http://{address}"), 0).await, Ok(0));
+    let headers = log.lock()[4].1.clone();
+    assert!(headers["authorization"].to_str().unwrap().contains("id/20010203/eu-west-1/s3/"), "{headers:?}");
+    assert_eq!(headers["content-md5"], "1B2M2Y8AsgTpgAmY7PhCfg==");
+}
+
+#[tokio::test]
+async fn parts_have_checksums_but_no_object_options_and_an_error_with_status_200_fails() {
+    let (address, log) = serve(|_, number| match number {
+        0 => (200, "<InitiateMultipartUploadResult><UploadId>u</UploadId></InitiateMultipartUploadResult>"),
+        2 => (200, " <Error><Code>InternalError</Code></Error>"),
+        3 => (200, " <Error><Code>InvalidPart</Code></Error>"),
+        _ => (200, ""),
+    })
+    .await;
+    let words = format!("{KEYS} endpoint=http://{address} sse-kms-key-id=k storage-class=STANDARD_IA");
+    assert!(upload(&words, PART).await.unwrap_err().ends_with("InvalidPart"));
+    let having = |name: &str| log.lock().iter().map(|(_, headers)| headers.contains_key(name)).collect::<Vec<_>>();
+    assert_eq!(having("content-md5"), [false, true, false, false, false]);
+    for name in ["x-amz-server-side-encryption", "x-amz-server-side-encryption-aws-kms-key-id", "x-amz-storage-class"] {
+        assert_eq!(having(name), [true, false, false, false, false], "{name}");
+    }
+}
+
+#[tokio::test]
+async fn a_listing_skips_odd_keys_follows_pages_and_is_never_silently_incomplete() {
+    let (address, log) = serve(|_, number| match number {
+        0 => (
+            200,
+            "<ListBucketResult><NextContinuationToken>a+b=</NextContinuationToken><Contents><Key>Icon&#13;</Key>\
+            </Contents><CommonPrefixes><Prefix>a//</Prefix></CommonPrefixes></ListBucketResult>",
+        ),
+        1 => (
+            200,
+            "<ListBucketResult><Contents><Key>s-n-1.aaaaaaaa-00000001.sealed</Key><Size>1</Size>\
+            <LastModified>2026-01-01T00:00:00Z</LastModified></Contents></ListBucketResult>",
+        ),
+        2 => (200, "<ListBucketResult><IsTruncated>true</IsTruncated></ListBucketResult>"),
+        3 => (200, "<html>Sign in</html>"),
+        4 => (301, "<Error><Code>PermanentRedirect</Code><Endpoint>other.invalid</Endpoint></Error>"),
+        _ => (403, "<Error><Code>InvalidObjectState</Code></Error>"),
+    })
+    .await;
+    let bucket = open(&format!("{KEYS} endpoint=http://{address}"));
+    assert_eq!(bucket.list("").await.unwrap().len(), 1);
+    assert!(lines(&log)[1].contains("continuation-token=a%2Bb%3D"));
+    for part in ["not a complete", "not a complete", "other.invalid (a redirect"] {
+        let error = bucket.list("").await.unwrap_err().to_string();
+        assert!(error.contains(part), "{error}");
+    }
+    assert!(bucket.read("x").await.unwrap_err().to_string().contains("restore-object"));
 }
 
 #[tokio::test]
