@@ -58,7 +58,6 @@ impl Disk {
     }
 
     /// Keeps the reserve and the finding current until the handle is dropped. The caller holds the lock of the data directory.
-    #[must_use]
     pub fn watch(self) -> AbortOnDropHandle<()> {
         let task = Task::DiskReserve.owned().run(self, |mut disk| async move {
             tokio::time::sleep(START_DELAY).await;
