@@ -8,10 +8,11 @@ use super::remove;
 use crate::cli::kubectl;
 
 /// What an instance and install.sh put into a data folder.
-const OWN_ENTRIES: [&str; 7] = [
+const OWN_ENTRIES: [&str; 8] = [
     "server",
     "agent",
     "storage",
+    "reserve",
     "join-token",
     "agent-join-token",
     "credentialprovider",
