@@ -13,7 +13,7 @@ use crate::cluster::switch::inside;
 /// Words of `coracle status` for a cause that stops the pods of the machine.
 fn local_causes(step: Step, machine: Machine) -> &'static [&'static str] {
     match step {
-        Step::FullDisk(on) if on == machine => &["is full", "No space", "DiskPressure"],
+        Step::FullDisk(on) if on == machine => &["is full", "is nearly full", "No space", "DiskPressure"],
         Step::Copy(on) | Step::OldImage(on) | Step::NewBoard(on) if on == machine => &["copy", "old image"],
         _ => &[],
     }
@@ -22,7 +22,9 @@ fn local_causes(step: Step, machine: Machine) -> &'static [&'static str] {
 /// Words for a cause that stops the API of a server.
 fn api_causes(step: Step) -> &'static [&'static str] {
     match step {
-        Step::Off(_) | Step::Partition(_) | Step::OfflineBoot(_) | Step::FullDisk(_) => &["no majority", "waiting for"],
+        Step::Off(_) | Step::Partition(_) | Step::OfflineBoot(_) | Step::FullDisk(_) => {
+            &["no majority", "waiting for", "reach each other"]
+        }
         Step::Copy(_) | Step::OldImage(_) => &["copy", "old image", "no majority"],
         Step::NewAddress(_) => &["member locate"],
         Step::WrongClock(..) => &["clock"],

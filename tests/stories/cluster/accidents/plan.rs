@@ -121,7 +121,7 @@ impl Plan {
             Step::DamagedFile(any, damage, random.random()),
             Step::SavedRuleset(any),
             Step::Restore(scope(server)),
-            Step::Reset(server),
+            if servers == 1 { Step::Restore(Scope::All) } else { Step::Reset(server) },
             Step::Command(server, COMMANDS.choose(random).unwrap()),
             Step::Upgrade(server),
             Step::UpgradeWithTypo(any),
