@@ -3,7 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use coracle_agent::servers::channel::Channel;
+use coracle_agent::servers::channel::{Channel, ChannelError};
+use coracle_agent::servers::dial::DialError;
 use coracle_agent::servers::{Dialer, NodeIdentity, ServerList};
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::dns::resolve::Resolver;
@@ -49,6 +50,8 @@ enum ServerHealth {
     NotReady,
     /// It responded with 401.
     Unauthorized,
+    /// The dates of its certificate caused this error.
+    ClocksDiffer(String),
     /// The probe failed with this error.
     Unreachable(String),
 }
@@ -59,7 +62,7 @@ impl From<ServerHealth> for String {
             ServerHealth::Ready => "ready".to_owned(),
             ServerHealth::NotReady => "not ready".to_owned(),
             ServerHealth::Unauthorized => "refuses this node's certificate".to_owned(),
-            ServerHealth::Unreachable(error) => error,
+            ServerHealth::ClocksDiffer(error) | ServerHealth::Unreachable(error) => error,
         }
     }
 }
@@ -117,6 +120,7 @@ async fn servers(agent_dir: &Path) -> anyhow::Result<Vec<ServerView>> {
                 Ok(StatusCode::OK) => ServerHealth::Ready,
                 Ok(StatusCode::UNAUTHORIZED) => ServerHealth::Unauthorized,
                 Ok(_) => ServerHealth::NotReady,
+                Err(ChannelError::Dial(DialError::Clocks(_, cause))) => ServerHealth::ClocksDiffer(cause.to_string()),
                 Err(error) => ServerHealth::Unreachable(explain(&error)),
             };
             ServerView { address, ready: health == ServerHealth::Ready, health }
@@ -142,6 +146,13 @@ fn problems(view: &AgentView) -> Vec<Problem> {
         |what: &str, remedy: &str| problems.push(Problem { what: what.to_owned(), remedy: remedy.to_owned() });
     if view.pid.is_none() {
         add("the agent is not running; its pods keep running", "start the agent");
+    }
+    if view.servers.iter().any(|server| matches!(server.health, ServerHealth::ClocksDiffer(_))) {
+        add(
+            "the clock of this machine or of a server is wrong, so that server's certificate is not valid here",
+            "run `coracle clock` on both, and synchronize their clocks with NTP",
+        );
+        return problems;
     }
     let is_refused = view.servers.iter().any(|server| server.health == ServerHealth::Unauthorized);
     match &view.certificate {

@@ -25,7 +25,6 @@ const REMEDY: &str =
     "enable NTP (timedatectl set-ntp true) or set the clock; if it is right, run `coracle clock accept`";
 
 /// Loads the floor of the instance in `data_dir`, whose lock the caller holds, and maintains it until the handle is dropped.
-#[must_use]
 pub fn keep(data_dir: &Path, findings: &Findings) -> AbortOnDropHandle<()> {
     let loaded = load(data_dir);
     clock::update(&mut |floor| *floor = loaded);

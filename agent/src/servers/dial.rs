@@ -51,6 +51,9 @@ pub enum DialError {
          this node was offline, or the server belongs to another cluster"
     )]
     OtherCa(SocketAddr),
+    /// Its certificate is not valid by this machine's time.
+    #[error("connect to {0}")]
+    Clocks(SocketAddr, #[source] tls::ClocksDiffer),
     /// It speaks something else.
     #[error("{0} does not support the protocol; check that it is a Coracle server of this version")]
     Protocol(SocketAddr),
@@ -147,7 +150,10 @@ async fn connect(config: &Arc<ClientConfig>, address: SocketAddr) -> Result<Clie
     let stream = TcpStream::connect(address).await.map_err(failed)?;
     stream.set_nodelay(true).map_err(failed)?;
     let name = ServerName::try_from(SERVER_NAME).map_err(|error| failed(std::io::Error::other(error)))?;
-    let stream = tls::connect(config.clone(), name, Box::new(stream)).await.map_err(tls::ClocksDiffer::explain);
+    let stream = tls::connect(config.clone(), name, Box::new(stream)).await;
+    if let Some(cause) = stream.as_ref().err().and_then(tls::ClocksDiffer::of) {
+        return Err(DialError::Clocks(address, cause));
+    }
     let stream =
         stream.map_err(|error| if is_of_other_ca(&error) { DialError::OtherCa(address) } else { failed(error) })?;
     let agreed = stream.session().alpn_protocol();

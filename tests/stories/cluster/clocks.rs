@@ -122,6 +122,8 @@ fn a_cluster_that_is_founded_in_1970_works_before_and_after_its_clocks_are_set()
     shows("system:serviceaccount:", || whoami(server, &kubectl(server, POD_TOKEN)));
     shows("ok", || kubectl(server, "get --raw /api/v1/nodes/a2/proxy/healthz"));
     reports_no_wrong_clock(server);
+    assert!(cluster.hosts[2].set_clock(400 * DAY));
+    shows("the clock of this machine or of a server is wrong", || coracle(&cluster.hosts[2], "status"));
 }
 
 #[test]
@@ -161,6 +163,19 @@ fn servers_that_are_behind_join_and_use_the_time_of_the_others() {
         shows("Unauthorized", || whoami(wrong, &expired));
         shows(&format!("the clock of server {} differs", wrong.name), || coracle(right, "status"));
     }
+}
+
+#[test]
+fn a_time_that_was_taken_from_another_server_ends_with_its_correction() {
+    let Some(mut cluster) = cluster_of(&[(Role::Server, 0); 2], &["--disable-agent"]) else { return };
+    let token = bootstrap_token(&cluster.hosts[0], "1h");
+    assert!(cluster.hosts[1].set_clock(800 * DAY));
+    shows("the time of the other servers", || cluster.hosts[0].log());
+    // Longer than the renewal of certificates and the poll that follow a step.
+    std::thread::sleep(std::time::Duration::from_secs(5));
+    assert!(cluster.hosts[1].set_clock(0));
+    shows("system:bootstrap:", || whoami(&cluster.hosts[0], &token));
+    reports_no_wrong_clock(&cluster.hosts[0]);
 }
 
 #[test]
