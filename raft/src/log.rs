@@ -172,6 +172,17 @@ impl Log {
         &self.shared.wal
     }
 
+    /// Returns when all earlier writes are durable.
+    pub async fn flush(&self) -> io::Result<()> {
+        // Only an entry that does not fit is rejected.
+        durable(|done| drop(self.wal().append(Vec::new(), done))).await
+    }
+
+    /// Whether the entry is a membership. None if it is absent or unreadable.
+    pub fn is_membership(&self, index: u64) -> Option<bool> {
+        Some(matches!(self.entry(index).ok()??.payload, EntryPayload::Membership(_)))
+    }
+
     fn entry(&self, index: u64) -> io::Result<Option<Entry>> {
         if let Some(entry) = self.shared.cache.lock().get(index) {
             return Ok(Some(entry.clone()));

@@ -95,6 +95,10 @@ impl Cluster {
     /// # Errors
     /// 403 when it was removed, 409 when a living server has its name or address, 503 without a leader.
     pub async fn admit(&self, peer: Peer) -> Result<(), Status> {
+        // A refused sole voter still leads its own log.
+        if let Some(problem) = crate::holder::own_problem(&self.node) {
+            return Err(Status::unavailable(problem.what));
+        }
         if self.is_removed(peer.id)? {
             let why = "this server was removed from the cluster; to join again, run `coracle uninstall --data-dir` \
                        on it, then start it with --server and --token";

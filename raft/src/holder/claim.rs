@@ -78,10 +78,15 @@ impl Roster {
 pub(crate) async fn respond(raft: &Engine, peers: &Peers, id: u64, mut request: Request) -> io::Result<Response> {
     let (holders, in_use) = (&peers.holders, peers.is_reachable(id));
     if let Some(tenure) = request.tenure {
-        holders.merge(&BTreeMap::from([(id, Record { tenure, ..Record::default() })]));
+        holders.merge(id, &BTreeMap::from([(id, Record { tenure, ..Record::default() })]));
         // Messages that passed before the fence must be part of the floor.
         raft.with_raft_state(|_| ()).await.map_err(io::Error::other)?;
         holders.save().await?;
+    }
+    let summary = holders.summary();
+    if request.tenure.is_some() {
+        // No candidate could reach a floor whose last entry a crash has erased.
+        holders.flush_log().await?;
     }
     if request.process != holders.process {
         if !is_copy(&request.holder) && holders.membership().membership().get_node(&id).is_some() {
@@ -90,12 +95,7 @@ pub(crate) async fn respond(raft: &Engine, peers: &Peers, id: u64, mut request: 
         request.holder.peer.id = id;
         holders.note_inactive(request.holder);
     }
-    Ok(Response {
-        holder: holders.describe(peers.own()),
-        summary: holders.summary(),
-        in_use,
-        roster: Roster::of(peers),
-    })
+    Ok(Response { holder: holders.describe(peers.own()), summary, in_use, roster: Roster::of(peers) })
 }
 
 /// An old image on the member's own machine is still its only holder.
@@ -156,7 +156,7 @@ impl Round {
                     if response.roster.index > self.roster.index {
                         self.roster = response.roster.clone();
                     }
-                    peers.holders.merge(&response.summary.records);
+                    peers.holders.merge(target.id, &response.summary.records);
                     peers.suggest(target.id, &target.address);
                     self.responses.push((target, Some(response)));
                 }
@@ -290,7 +290,10 @@ async fn retire(peers: &Peers, poll: Round, needed: Needed) -> io::Result<()> {
     let holders = &peers.holders;
     let tenure = {
         let mut ledger = holders.ledger.lock();
-        let tenure = ledger.tenure.unwrap_or_default().max(poll.record().tenure).next();
+        let latest = ledger.tenure.unwrap_or_default().max(poll.record().tenure);
+        // A retry keeps its tenure, because each new one interrupts the connections and campaigns of the witnesses.
+        let is_retry = ledger.claiming && latest.is_of(holders.process);
+        let tenure = if is_retry { latest } else { latest.next(holders.process) };
         (ledger.tenure, ledger.claiming) = (Some(tenure), true);
         tenure
     };

@@ -38,6 +38,14 @@ pub(crate) struct Summary {
     pub leads: bool,
 }
 
+impl Summary {
+    /// Drops what the sender reports of its own log. It must first compare itself with the records that its report would replace.
+    pub fn unverified(mut self, sender: u64) -> Summary {
+        self.records.entry(sender).and_modify(|own| *own = Record { tenure: own.tenure, ..Record::default() });
+        self
+    }
+}
+
 /// Why two members may not exchange Raft messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Fenced {
@@ -111,6 +119,10 @@ impl Holders {
             None if is_empty || (self.is_unchanged(own) && self.order().is_none()) => HolderState::Active,
             None => HolderState::Checking,
         });
+        if self.is_active() && Takeover::is_pending(&self.dir) {
+            // An order from before a rejoin must not apply to a later start.
+            Takeover::remove(&self.dir);
+        }
     }
 
     pub(super) fn order(&self) -> Option<Takeover> {
@@ -208,9 +220,7 @@ impl Holders {
         let (tenure, extent) = (self.ledger.lock().tenure, self.try_extent()?);
         match tenure {
             Some(own) if own > record.tenure => None,
-            _ if self.is_sole() && self.membership().log_id().is_some_and(|id| id.index < record.membership) => {
-                Some(Refusal::PredatesPeers)
-            }
+            _ if self.is_sole() && self.lacks_membership(record.membership) => Some(Refusal::PredatesPeers),
             Some(own) if own < record.tenure => Some(Refusal::Retired),
             _ if (extent.term, extent.last.1) >= record.synced => None,
             _ if self.is_sole() => Some(Refusal::PredatesPeers),
@@ -218,9 +228,20 @@ impl Holders {
         }
     }
 
-    pub(super) fn merge(&self, records: &BTreeMap<u64, Record>) {
+    /// An image that has run alone may have written past the index, even a membership of its own.
+    fn lacks_membership(&self, index: u64) -> bool {
+        self.membership().log_id().is_some_and(|id| id.index < index)
+            || self.log.upgrade().and_then(|log| log.is_membership(index)) == Some(false)
+    }
+
+    pub(super) async fn flush_log(&self) -> io::Result<()> {
+        self.log.upgrade().ok_or_else(|| io::Error::other("this member has stopped"))?.flush().await
+    }
+
+    /// The sender counts as a member, since this log may not have reached its admission yet.
+    pub(super) fn merge(&self, sender: u64, records: &BTreeMap<u64, Record>) {
         let membership = self.membership();
-        let is_member = |id: &u64| membership.membership().get_node(id).is_some();
+        let is_member = |id: &u64| *id == sender || membership.membership().get_node(id).is_some();
         let mut ledger = self.ledger.lock();
         for (id, record) in records.iter().filter(|(id, _)| **id != self.identity.id && is_member(id)) {
             let known = ledger.peers.entry(*id).or_default();
@@ -241,7 +262,7 @@ impl Holders {
         }
         let Some(summary) = summary else { return Ok(()) };
         self.check_own(summary)?;
-        self.merge(&summary.records);
+        self.merge(peer, &summary.records);
         let tenure = |records: &BTreeMap<u64, Record>| records.get(&peer).map(|record| record.tenure);
         if tenure(&summary.records) < tenure(&self.ledger.lock().peers) { Err(Fenced::HolderChanged) } else { Ok(()) }
     }
@@ -255,7 +276,7 @@ impl Holders {
             if !summary.leads {
                 return Err(Fenced::Inactive);
             }
-            (ledger.tenure, ledger.floor) = (Some(record.tenure.next()), summary.extent);
+            (ledger.tenure, ledger.floor) = (Some(record.tenure.next(self.process)), summary.extent);
         }
         drop(ledger);
         if let Some(refusal) = self.contradiction(&record) {

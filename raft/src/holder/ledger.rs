@@ -8,7 +8,7 @@ use coracle_common::hardware::Fingerprint;
 use serde::{Deserialize, Serialize};
 
 use super::Refusal;
-use crate::{files, member};
+use crate::files;
 
 const FILE: &str = "holders.json";
 
@@ -20,8 +20,12 @@ pub(crate) struct Tenure {
 }
 
 impl Tenure {
-    pub fn next(self) -> Tenure {
-        Tenure { generation: self.generation.saturating_add(1), nonce: member::random() }
+    pub fn next(self, process: u64) -> Tenure {
+        Tenure { generation: self.generation.saturating_add(1), nonce: process }
+    }
+
+    pub fn is_of(self, process: u64) -> bool {
+        self.nonce == process
     }
 }
 

@@ -178,8 +178,9 @@ impl Serving {
             }
         }
         let holders = &self.peers.holders;
+        let summary = hello.summary.map(|summary| summary.unverified(peer));
         // The first check may begin an epoch. The second one holds for the epoch that is read between them.
-        let check = || holders.check_peer(peer, hello.summary.as_ref());
+        let check = || holders.check_peer(peer, summary.as_ref());
         match check().map(|()| holders.epoch()).and_then(|epoch| check().map(|()| epoch)) {
             Ok(epoch) => {
                 self.peers.announce(peer, &hello.address);

@@ -209,6 +209,47 @@ async fn an_image_from_before_the_peers_joined_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_image_that_admits_its_former_peer_again_is_refused() {
+    let mut cluster = Cluster::of(1).await;
+    let image = cluster.image(0).await;
+    cluster.start(0).await;
+    let peer = cluster.new_member(true);
+    cluster.start(peer).await;
+    cluster.node(0).add_member(cluster.members[peer].peer()).await.unwrap();
+    cluster.voter(peer).await;
+    cluster.put(peer, "/a", "1").await;
+    cluster.stop(peer).await;
+    cluster.stop(0).await;
+    cluster.members[0].dir = image;
+    cluster.start(0).await;
+    for _ in 0..20 {
+        cluster.put(0, "/b", "1").await;
+    }
+    cluster.node(0).add_member(cluster.members[peer].peer()).await.unwrap();
+    cluster.start(peer).await;
+    cluster.reaches(0, HolderState::Refused(Refusal::PredatesPeers)).await;
+    cluster.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_claim_waits_for_the_log_of_its_witness_and_keeps_its_tenure() {
+    let mut cluster = Cluster::of(2).await;
+    let moved = cluster.copy(1).await;
+    // The restart ends its contact with the previous holder, which would be another reason to wait.
+    cluster.stop(0).await;
+    cluster.start(0).await;
+    cluster.members[0].disk.break_down();
+    cluster.start_as(moved, waiting(&["n0"])).await;
+    cluster.kill(0).await;
+    cluster.members[0].disk.recover();
+    cluster.start(0).await;
+    cluster.put(moved, "/a", "1").await;
+    let ledger = std::fs::read(cluster.members[moved].data().join("holders.json")).unwrap();
+    assert_eq!(serde_json::from_slice::<serde_json::Value>(&ledger).unwrap()["tenure"]["generation"], 1);
+    cluster.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_lost_ledger_and_a_reset_strand_no_moved_member() {
     let mut cluster = Cluster::of(2).await;
     let moved = cluster.copy(1).await;
