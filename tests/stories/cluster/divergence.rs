@@ -7,7 +7,7 @@ use coracle_store::{Options, Store, StoreError};
 use serde_json::Value;
 
 use super::hosts::{Cluster, Host};
-use super::state_files::output;
+use super::state_files::{output, restore_own_snapshot};
 use crate::assert_eventually;
 
 const TIMEOUT: u64 = 180;
@@ -110,4 +110,28 @@ fn a_lost_log_is_replaced_only_when_the_others_have_a_majority() {
     cluster.start(0);
     wait_equal(&cluster, 0);
     assert_eq!(kept(&cluster.hosts[0]), Some(Reason::Damaged));
+}
+
+#[test]
+fn the_remedies_for_two_servers_work() {
+    let mut cluster = with_object(2);
+    cluster.hosts[1].stop();
+    lose_object(&cluster.hosts[1]);
+    cluster.start(1);
+    cluster.wait_ready(1);
+    assert!(output(&cluster.hosts[0], &["member", "hash"]).contains("state differs"));
+    restore_own_snapshot(&mut cluster);
+    cluster.start(0);
+    wait_equal(&cluster, 1);
+
+    cluster.hosts.iter_mut().for_each(Host::stop);
+    fs::remove_dir_all(cluster.hosts[1].data_dir().join("server/db/wal")).unwrap();
+    fs::write(cluster.hosts[0].data_dir().join("server/db/member.json"), "").unwrap();
+    let reset = ["server", "--cluster-reset", "--disable-agent", "--config=/dev/null", "--node-name=s1"];
+    cluster.hosts[0].coracle(&reset).unwrap();
+    cluster.start(0);
+    cluster.wait_ready(0);
+    cluster.start(1);
+    wait_equal(&cluster, 1);
+    assert_eq!(kept(&cluster.hosts[1]), Some(Reason::Damaged));
 }

@@ -61,7 +61,8 @@ fn walk(dir: &Path) -> Vec<PathBuf> {
 /// The path without the IDs and numbers that change from start to start.
 fn pattern(host: &Host, file: &Path) -> String {
     let name = file.strip_prefix(host.data_dir()).unwrap().to_str().unwrap();
-    let words = name.split_inclusive(['/', '.']).map(|word| match word.contains(|c: char| c.is_ascii_digit()) {
+    let is_variable = |word: &str| word.contains(|c: char| c.is_ascii_digit()) || word.starts_with("kube-api-access");
+    let words = name.split_inclusive(['/', '.']).map(|word| match is_variable(word) {
         true => format!("*{}", word.trim_start_matches(|c| c != '/' && c != '.')),
         false => word.to_owned(),
     });
@@ -109,7 +110,7 @@ fn site() -> Cluster {
 }
 
 /// Leaves the server stopped; returns the file.
-fn restore_own_snapshot(cluster: &mut Cluster) -> String {
+pub(super) fn restore_own_snapshot(cluster: &mut Cluster) -> String {
     let host = &mut cluster.hosts[SERVER];
     let dir = host.data_dir().with_file_name("backups");
     host.coracle(&["snapshot", "save", "--dir", dir.to_str().unwrap()]).unwrap();
@@ -206,7 +207,7 @@ fn one_of_two_servers_heals_without_a_majority() {
 
 /// `STATE_FILES` selects the files whose path contains it.
 #[test]
-#[ignore = "some two hundred restarts"]
+#[ignore = "some 300 restarts"]
 fn each_replaceable_file_heals_in_turn() {
     let (mut cluster, wanted) = (site(), std::env::var("STATE_FILES").unwrap_or_default());
     let mut done = std::collections::BTreeSet::new();
