@@ -52,8 +52,16 @@ pub fn table(instance_id: &str) -> String {
     format!("coracle-{instance_id}")
 }
 
-/// The table of network policies: `coracle-<id>-policy`.
+/// The table of network policies: `coracle-<id>-policy-copy`.
+///
+/// Releases of cluster version 3 use this name and [`interim_policy_table`] the other way round. After a rollback they delete this
+/// table, whereas they could not replace one without an owner under the other name.
 pub fn policy_table(instance_id: &str) -> String {
+    format!("{}-copy", interim_policy_table(instance_id))
+}
+
+/// The table that filters while [`policy_table`] is replaced.
+pub fn interim_policy_table(instance_id: &str) -> String {
     format!("{}-policy", table(instance_id))
 }
 

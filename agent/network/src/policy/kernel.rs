@@ -19,6 +19,8 @@ use crate::{Protocol, names};
 pub struct Kernel {
     socket: Socket,
     pub(super) table: String,
+    /// Filters while `table` is replaced, and is deleted afterwards.
+    interim: String,
     /// Those of the table; 0 when others can flush it.
     flags: u32,
     guard: Option<Box<Kernel>>,
@@ -31,11 +33,11 @@ pub struct Kernel {
 impl Kernel {
     /// Opens the socket; changes nothing.
     pub fn open(instance_id: &str) -> io::Result<Self> {
-        Self::of_table(names::policy_table(instance_id), 0)
+        Self::of_table(names::policy_table(instance_id), names::interim_policy_table(instance_id), 0)
     }
 
-    fn of_table(table: String, flags: u32) -> io::Result<Self> {
-        Ok(Self { socket: nft::writer()?, table, flags, guard: None, wants_guard: flags == 0, applied: None })
+    fn of_table(table: String, interim: String, flags: u32) -> io::Result<Self> {
+        Ok(Self { socket: nft::writer()?, table, interim, flags, guard: None, wants_guard: flags == 0, applied: None })
     }
 
     /// Makes the table hold `ruleset`. After an error it holds what it held before.
@@ -44,7 +46,9 @@ impl Kernel {
         self.write(ruleset)?;
         let mut guard = match self.guard.take() {
             Some(guard) => guard,
-            None => Box::new(Self::of_table(nft::guard_name(&self.table), TABLE_OWNER)?),
+            None => {
+                Box::new(Self::of_table(nft::guard_name(&self.interim), nft::guard_name(&self.table), TABLE_OWNER)?)
+            }
         };
         match guard.write(copy) {
             Ok(()) => self.guard = Some(guard),
@@ -86,7 +90,7 @@ impl Kernel {
     /// Replacing a table is not atomic for a packet in flight: it can pass the new base chain before the commit and the old one
     /// after it, and find both empty. A copy of the table filters meanwhile.
     fn rebuild(&mut self, ruleset: &Ruleset) -> Result<(), NetlinkError> {
-        let copy = self.copy_name();
+        let copy = self.interim.clone();
         let exists = self.socket.inet_table(&self.table)?.is_some();
         for table in exists.then_some(&copy).into_iter().chain([&self.table]) {
             let mut transaction = Transaction::inet(table);
@@ -97,14 +101,10 @@ impl Kernel {
         self.delete_table(&copy)
     }
 
-    fn copy_name(&self) -> String {
-        format!("{}-copy", self.table)
-    }
-
     /// Deletes the table if it exists.
     pub fn delete(&mut self) -> Result<(), NetlinkError> {
         (self.applied, self.guard) = (None, None);
-        [self.copy_name(), self.table.clone()].iter().try_for_each(|table| self.delete_table(table))
+        [self.interim.clone(), self.table.clone()].iter().try_for_each(|table| self.delete_table(table))
     }
 
     fn delete_table(&mut self, table: &str) -> Result<(), NetlinkError> {
@@ -118,8 +118,9 @@ impl Kernel {
 
     /// The members that the table has for a group; none when they cannot be read.
     pub fn members(&mut self, group: &Group) -> Vec<Member> {
+        let table = if matches!(self.socket.inet_table(&self.table), Ok(None)) { &self.interim } else { &self.table };
         let of_family = |family| {
-            let elements = self.socket.inet_elements(&self.table, &set_name(&group.name, family));
+            let elements = self.socket.inet_elements(table, &set_name(&group.name, family));
             elements.unwrap_or_default().into_iter().filter_map(move |(key, _)| decode(family, &key))
         };
         [Family::Ip, Family::Ip6].into_iter().flat_map(of_family).collect()

@@ -147,7 +147,7 @@ fn a_refused_policy_table_lets_pods_run_without_policies_and_never_fails_open() 
     let (node, neighbour) = (Space::new(), Space::new());
     node.wire("wire", &neighbour, "wire".into());
     node.address("wire", &format!("{NODE}/24"));
-    let owner = Owner::of(&node, "inet coracle-0000e005-policy");
+    let owner = Owner::of(&node, "inet coracle-0000e005-policy-copy");
     let host = Host::new(node, "0000e005", "me", |_| ());
     host.network.set_pod_cidrs(&["10.42.0.0/24".parse().unwrap()]).unwrap();
     let [a, b, c] = ["n/a", "n/b", "n/c"].map(|key| host.unreported_pod(key));
