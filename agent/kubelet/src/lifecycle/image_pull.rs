@@ -216,6 +216,20 @@ mod tests {
     use super::*;
     use k8s_openapi::ByteString;
 
+    #[tokio::test(start_paused = true)]
+    async fn always_skips_the_registry_only_for_a_restart_on_a_node_that_is_alone() {
+        let container =
+            Container { image: Some("app".into()), image_pull_policy: Some("Always".into()), ..Container::default() };
+        let node = crate::testing::TestNode::without_manager();
+        for (is_alone, has_run) in [(false, true), (true, false), (true, true)] {
+            node.context.config.contact.set_alone(is_alone);
+            let mut failed = FailedPulls::default();
+            failed.note("app", "the registry is unreachable".to_owned());
+            let found = ensure(&node.context, &Pod::default(), &container, has_run, &mut failed).await;
+            assert_eq!(found.is_ok(), is_alone && has_run);
+        }
+    }
+
     #[test]
     fn durations_look_as_in_upstreams_events() {
         let shown =
