@@ -117,7 +117,7 @@ pub(crate) fn keep(data_dir: &Path, reason: Reason) -> io::Result<Option<PathBuf
         fs::rename(&unfinished, &path).and_then(|()| files::sync_dir(&dir)).map(|()| path)
     };
     let is_evidence = matches!(reason, Reason::Diverged | Reason::Damaged);
-    let mut kept = match export::write(data_dir, &unfinished) {
+    let mut kept = match export::write(data_dir, &unfinished, None) {
         Ok(()) => Some(publish(SNAPSHOT)?),
         Err(OfflineError::NoData(_)) if !is_evidence => return Ok(None),
         Err(error) => {

@@ -20,17 +20,18 @@ use crate::wal::{self, Wal};
 const MAX_IN_MEMORY: u64 = 16 << 20;
 const SCRATCH: &str = "export.tmp";
 
-/// Writes the state of a locked directory to `file`, whose contents are durable afterwards.
-pub(crate) fn write(data_dir: &Path, file: &Path) -> Result<(), OfflineError> {
+/// Writes the state of a locked directory to `file`, whose contents are durable afterwards. `position` replaces that of
+/// the last entry.
+pub(crate) fn write(data_dir: &Path, file: &Path, position: Option<&Applied>) -> Result<(), OfflineError> {
     let scratch = data_dir.join(SCRATCH);
     aside::remove(&scratch).map_err(io_error("removing", &scratch))?;
     // An entry that crashes the server must not prevent the restore that gets rid of it.
-    let written = catch_unwind(AssertUnwindSafe(|| rebuild(data_dir, &scratch, file)));
+    let written = catch_unwind(AssertUnwindSafe(|| rebuild(data_dir, &scratch, file, position)));
     aside::remove(&scratch).map_err(io_error("removing", &scratch))?;
     written.unwrap_or_else(|_| Err(io_error("replaying the log in", data_dir)(io::Error::other("it panicked"))))
 }
 
-fn rebuild(data_dir: &Path, scratch: &Path, file: &Path) -> Result<(), OfflineError> {
+fn rebuild(data_dir: &Path, scratch: &Path, file: &Path, position: Option<&Applied>) -> Result<(), OfflineError> {
     wal::must_exist(&data_dir.join("wal"))?;
     let (wal, base) = (open_log(data_dir)?, snapshot::newest(&snapshot_dir(data_dir))?);
     if base.is_none() && wal.last().is_none() {
@@ -47,6 +48,9 @@ fn rebuild(data_dir: &Path, scratch: &Path, file: &Path) -> Result<(), OfflineEr
     }
     applied.cluster = identity(data_dir).and_then(|(_, cluster)| cluster).or(applied.cluster);
     replay(&wal, &mut writer, applied).map_err(io_error("replaying the log in", data_dir))?;
+    if let Some(position) = position {
+        writer.apply(Vec::new(), position.encode()).map_err(SnapshotError::from)?;
+    }
     snapshot::write_file(file, &writer.pin())?;
     Ok(())
 }

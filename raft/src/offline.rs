@@ -193,6 +193,9 @@ fn damaged(error: SnapshotError) -> OfflineError {
 /// Makes the member of a data directory a cluster of its own, with everything in its log, whether the others had
 /// confirmed it or not. For the case that a majority of the members is gone for good.
 ///
+/// Only a snapshot with the new membership remains. Former members rejoin under their old IDs, and one that received an
+/// earlier membership would vote by it: the founder would even elect itself.
+///
 /// # Errors
 /// The directory is in use or empty, or the member had no vote, or is alone already.
 pub fn reset(data_dir: &Path, last: LastIdentity) -> Result<u64, OfflineError> {
@@ -221,16 +224,21 @@ pub fn reset(data_dir: &Path, last: LastIdentity) -> Result<u64, OfflineError> {
     if is_checked && membership.nodes().count() == 1 {
         return Err(OfflineError::Alone);
     }
-    drop(wal);
-    keep(data_dir, Reason::Reset)?;
-    let wal = open_log(data_dir)?;
-    let unfinished = begin(data_dir, RESET)?;
     let contact = membership.get_node(&member.id).cloned().unwrap_or_default();
     let last = wal.last().or(snapshot.and_then(|file| file.applied.last));
     let term = last.map_or(0, |last| last.term).max(wal.vote().map_or(0, |vote| vote.term)) + 1;
     let id = LogId { term, index: last.map_or(0, |last| last.index + 1) };
-    let entry =
-        openraft::Entry { log_id: to_raft_id(id), payload: EntryPayload::Membership(alone(member.id, contact)?) };
+    drop(wal);
+    keep(data_dir, Reason::Reset)?;
+    member.reincarnate(None);
+    let alone = alone(member.id, contact)?;
+    let membership = StoredMembership::new(Some(to_raft_id(id)), alone.clone());
+    let (dir, position) = (snapshot_dir(data_dir), Applied { last: Some(id), membership, cluster: member.cluster });
+    let state = dir.join(RESTORED);
+    crate::export::write(data_dir, &state, Some(&position)).inspect_err(|_| drop(remove(&state)))?;
+    let wal = open_log(data_dir)?;
+    let unfinished = begin(data_dir, RESET)?;
+    let entry = openraft::Entry { log_id: to_raft_id(id), payload: EntryPayload::Membership(alone) };
     let vote = Vote { term, member: member.id, committed: false };
     wait(|done| wal.save_vote(vote, done)).map_err(wrong())?;
     wait(|done| {
@@ -238,7 +246,9 @@ pub fn reset(data_dir: &Path, last: LastIdentity) -> Result<u64, OfflineError> {
         let _ = wal.append(vec![to_wal(&entry)], done);
     })
     .map_err(wrong())?;
-    member.reincarnate(None);
+    snapshot::adopt(&dir, &state)?;
+    wal.save_committed(id);
+    wait(|done| wal.purge(id, done)).map_err(wrong())?;
     member.save(data_dir).map_err(io_error("writing the identity in", data_dir))?;
     end(data_dir, &unfinished)?;
     Ok(member.id)
@@ -303,7 +313,7 @@ pub fn export(data_dir: &Path, file: &Path) -> Result<(), OfflineError> {
         return Err(OfflineError::NoData(data_dir.to_path_buf()));
     }
     let _lock = lock(data_dir)?;
-    crate::export::write(data_dir, file)
+    crate::export::write(data_dir, file, None)
 }
 
 /// The member's ID and the incarnation of its cluster, if the directory has a log and they can be read.

@@ -164,6 +164,31 @@ async fn one_survivor_becomes_a_cluster_with_everything_acknowledged() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_founder_rejoins_after_a_reset_without_seeing_its_old_membership() {
+    let mut cluster = Cluster::of(2).await;
+    cluster.put(0, "/a", "1").await;
+    cluster.agree("/a", "1").await;
+    cluster.kill(0).await;
+    cluster.stop(1).await;
+    let data = cluster.members[1].data().to_path_buf();
+    reset(&data, None).unwrap();
+    std::fs::write(data.join("unfinished"), "a reset").unwrap();
+    reset(&data, None).expect("an interrupted reset can be repeated");
+    let applied = crate::snapshot::newest(&data.join("snapshot")).unwrap().unwrap().applied;
+    assert_eq!(applied.membership.voter_ids().collect::<Vec<_>>(), [cluster.id(1)]);
+    assert_eq!(crate::offline::open_log(&data).unwrap().purged(), applied.last);
+
+    forget(cluster.members[0].data()).unwrap();
+    cluster.members[0].join = true;
+    cluster.start(1).await;
+    cluster.start(0).await;
+    cluster.node(1).add_member(cluster.members[0].peer()).await.unwrap();
+    cluster.voter(0).await;
+    cluster.agree("/a", "1").await;
+    cluster.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_reset_is_refused_where_it_would_be_wrong() {
     let dir = tempfile::tempdir().unwrap();
     assert!(matches!(reset(dir.path(), None), Err(OfflineError::NoData(_))));
