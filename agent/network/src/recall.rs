@@ -24,6 +24,7 @@ const DEBOUNCE_DELAY: Duration = Duration::from_millis(300);
 const MAX_DEBOUNCE_DELAY: Duration = Duration::from_secs(2);
 /// Below `DATA/agent`.
 pub(crate) const FOLDER: &str = "net";
+/// Marks a complete collection. In a strict one it holds the least number of objects, which reveals a lost file.
 const COMPLETE: &str = "complete";
 const TEMPORARY: &str = "new";
 
@@ -102,6 +103,8 @@ pub(crate) struct CollectionDir {
     pending: BTreeMap<String, Option<Vec<u8>>>,
     /// A list has just been completed.
     completed: bool,
+    /// The number in [`COMPLETE`]; `None` without that file.
+    marked: Option<usize>,
 }
 
 fn file_name(namespace: &str, name: &str) -> String {
@@ -173,16 +176,17 @@ impl CollectionDir {
             unseen: None,
             pending: BTreeMap::new(),
             completed: false,
+            marked: None,
         };
-        let (mut objects, mut complete) = (Vec::new(), false);
+        let mut objects = Vec::new();
         for entry in std::fs::read_dir(&shelf.directory)? {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
+            let content = std::fs::read(entry.path())?;
             if name == COMPLETE {
-                complete = true;
+                shelf.marked = Some(String::from_utf8_lossy(&content).parse().unwrap_or(0));
                 continue;
             }
-            let content = std::fs::read(entry.path())?;
             let print = fingerprint(&content);
             match restore(content).filter(|object| file_name(&object.namespace, &object.name) == name) {
                 Some(object) => {
@@ -197,7 +201,8 @@ impl CollectionDir {
                 None => std::fs::remove_file(entry.path())?,
             }
         }
-        let known = (complete && !shelf.is_damaged).then_some(objects);
+        shelf.is_damaged |= shelf.marked.is_some_and(|count| count > objects.len());
+        let known = (shelf.marked.is_some() && !shelf.is_damaged).then_some(objects);
         Ok((shelf, known))
     }
 
@@ -224,25 +229,57 @@ impl CollectionDir {
                 }
             }
             Event::Deleted(object) => {
-                self.pending.insert(file_name(&object.namespace, &object.name), None);
+                let name = file_name(&object.namespace, &object.name);
+                self.pending.remove(&name);
+                if self.written.contains_key(&name) {
+                    self.pending.insert(name, None);
+                }
             }
         }
     }
 
     /// Writes what has changed. What fails stays pending.
     pub(crate) fn write(&mut self) -> io::Result<()> {
+        if let Some(count) = self.marked {
+            // First, so that an interrupted removal does not look like a loss.
+            self.mark(count.saturating_sub(self.pending.values().filter(|content| content.is_none()).count()))?;
+        }
         while let Some((name, content)) = self.pending.pop_first() {
             if let Err(error) = self.write_file(&name, content.as_deref()) {
                 self.pending.insert(name, content);
                 return Err(error);
             }
         }
-        if self.completed && !self.directory.join(COMPLETE).exists() {
-            let path = self.directory.join(COMPLETE);
-            std::fs::write(&path, b"")?;
-            coracle_host::writeback::schedule(&path);
+        if self.completed || self.marked.is_some() {
+            self.mark(if self.collection.is_strict { self.written.len() } else { 0 })?;
         }
         self.completed = false;
+        Ok(())
+    }
+
+    fn mark(&mut self, count: usize) -> io::Result<()> {
+        if self.is_damaged || self.marked == Some(count) {
+            return Ok(());
+        }
+        let path = self.directory.join(COMPLETE);
+        // A number that is too low after a power cut is harmless.
+        if self.marked > Some(count) {
+            coracle_common::files::write_durably(&path, count.to_string().as_bytes(), 0o600)?;
+        } else {
+            coracle_common::files::write(&path, count.to_string().as_bytes(), 0o600)?;
+            coracle_host::writeback::schedule(&path);
+        }
+        self.marked = Some(count);
+        Ok(())
+    }
+
+    /// Makes the collection unknown to the next start, until a [`Self::write`] succeeds. Needs no free space.
+    pub(crate) fn invalidate(&mut self) -> io::Result<()> {
+        if self.marked.take().is_some() {
+            self.completed = true;
+            std::fs::remove_file(self.directory.join(COMPLETE))?;
+            std::fs::File::open(&self.directory)?.sync_all()?;
+        }
         Ok(())
     }
 
@@ -271,7 +308,7 @@ impl CollectionDir {
 
     /// All objects, with the changes that are not written yet; `None` if some are unknown.
     fn current(&self) -> Option<Vec<RawObject>> {
-        if !self.completed && !self.directory.join(COMPLETE).exists() {
+        if !self.completed && self.marked.is_none() {
             return None;
         }
         let unchanged = self.written.keys().filter(|name| !self.pending.contains_key(*name));
@@ -433,6 +470,25 @@ mod tests {
             std::fs::write(root.path().join("nodes").join(file_name("", "a")), b"").unwrap();
             assert!(open().1.is_none());
         }
+    }
+
+    #[test]
+    fn a_strict_collection_tells_a_lost_file_from_a_deleted_object() {
+        let root = tempfile::tempdir().unwrap();
+        let open = || CollectionDir::open(root.path(), &Collection { is_strict: true, ..NODES }).unwrap();
+        let (mut shelf, _) = open();
+        for event in replay(vec![node("a", ""), node("b", "")]).chain([Event::Deleted(node("b", ""))]) {
+            shelf.take(event);
+            shelf.write().unwrap();
+        }
+        assert_eq!(open().1.unwrap().len(), 1);
+        std::fs::remove_file(root.path().join("nodes").join(file_name("", "a"))).unwrap();
+        let (mut shelf, _) = open();
+        shelf.write().unwrap();
+        assert!(open().1.is_none());
+        replay(Vec::new()).for_each(|event| shelf.take(event));
+        shelf.write().unwrap();
+        assert!(open().1.unwrap().is_empty());
     }
 
     #[test]

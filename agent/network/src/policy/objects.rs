@@ -64,6 +64,8 @@ pub struct Objects {
     pub has_pods: bool,
     /// A list of policies is in progress.
     pub is_listing: bool,
+    /// The last [`Self::save`] failed.
+    pub is_unsaved: bool,
     changed: bool,
     node_name: String,
     /// By source: what the list in progress has not shown yet.
@@ -105,10 +107,15 @@ impl Objects {
         self.stores.iter().any(|store| store.is_damaged)
     }
 
-    /// Writes what has changed.
+    /// Writes what has changed. After a failure, as on a full disk, the copy is invalid until a later call succeeds.
     pub fn save(&mut self) {
-        if let Err(error) = self.stores.iter_mut().try_for_each(CollectionDir::write) {
+        let result = self.stores.iter_mut().try_for_each(CollectionDir::write);
+        let was_unsaved = std::mem::replace(&mut self.is_unsaved, result.is_err());
+        let Err(error) = result else { return };
+        if self.stores[Source::Policies as usize].invalidate().is_err() {
             self.abandon_disk(&error);
+        } else if !was_unsaved {
+            tracing::warn!(folder = %self.folder.display(), %error, "failed to store network policies; retrying");
         }
     }
 
@@ -193,4 +200,30 @@ impl Objects {
 /// Namespace and name of an object.
 pub fn key(object: &RawObject) -> Key {
     Key { namespace: object.namespace.clone(), name: object.name.clone() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_copy_on_disk_is_invalid_only_while_writes_fail() {
+        let root = tempfile::tempdir().unwrap();
+        let mut objects = Objects { folder: root.path().to_owned(), ..Objects::default() };
+        Source::ALL.into_iter().try_for_each(|source| objects.load_source(source)).unwrap();
+        let is_saved = |objects: &mut Objects| {
+            objects.save();
+            recall::read(root.path(), &Source::Policies.collection()).is_some()
+        };
+        objects.take(Source::Policies, Event::Synced);
+        assert!(is_saved(&mut objects));
+        let obstacle = root.path().join("namespaces/new");
+        std::fs::create_dir(&obstacle).unwrap();
+        let json = r#"{"metadata":{"name":"n"}}"#.into();
+        let namespace = RawObject { namespace: String::new(), name: "n".into(), uid: String::new(), json };
+        objects.take(Source::Namespaces, Event::Applied(namespace));
+        assert!(!is_saved(&mut objects));
+        std::fs::remove_dir(obstacle).unwrap();
+        assert!(is_saved(&mut objects));
+    }
 }

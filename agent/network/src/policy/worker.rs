@@ -119,6 +119,7 @@ impl Worker {
                 } else {
                     backoff.reset();
                     timeout = (!self.objects.directory.released.is_empty()).then_some(SWEEP_INTERVAL);
+                    timeout = timeout.or(self.objects.is_unsaved.then_some(RETRY_DELAY.1));
                 }
                 // Without policies there is nothing to enforce.
                 let outcome = if self.objects.policies.is_empty() { Ok(()) } else { outcome };
