@@ -24,6 +24,8 @@ const FEED_DURATION: Duration = Duration::from_secs(600);
 const FEED_RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(5));
 /// The routes are written at most so often.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+/// Each change rewrites the whole file on every node, so the interval grows by one for each so many bytes.
+const SAVE_BYTES: usize = 32 << 10;
 pub(super) const FEED_FINDING: &str = "ingress-feed";
 
 /// Held while the file is written: a process and its successor each have a relay.
@@ -90,6 +92,7 @@ async fn save(config: &Config, replica: &Mutex<Replica>, changed: &Notify) {
     loop {
         changed.notified().await;
         let (file, objects) = (file(config), replica.lock().objects());
+        let interval = SAVE_INTERVAL * u32::try_from(objects.len().div_ceil(SAVE_BYTES)).unwrap_or(u32::MAX);
         let written = coracle_tasks::spawn_blocking(move || {
             let _writing = WRITING.lock();
             file.write(&objects)
@@ -99,7 +102,7 @@ async fn save(config: &Config, replica: &Mutex<Replica>, changed: &Notify) {
             // Outdated routes could open what has been closed since.
             forget(config);
         }
-        tokio::time::sleep(SAVE_INTERVAL).await;
+        tokio::time::sleep(interval).await;
     }
 }
 
