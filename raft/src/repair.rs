@@ -15,6 +15,7 @@ use crate::view::{self, Opened, ViewError};
 use crate::wal::{Wal, WalError};
 use crate::{Options, StartError};
 
+/// Only the next salvage replaces it: after a restore of another snapshot, it is the only copy of the last writes.
 const SALVAGED: &str = "salvaged.snapshot";
 
 /// Neither the identity in this file nor its copy can be read. A new ID must not continue the old one's log.
@@ -25,12 +26,7 @@ pub struct LostIdentity(pub(crate) PathBuf);
 /// Opens the state and the snapshot that the log continues.
 pub(crate) fn open_state(options: &Options, wal: &Wal) -> Result<(Opened, Option<SnapshotFile>), StartError> {
     let dir = crate::node::start::snapshot_dir(&options.data_dir);
-    let open = |snapshot: Option<SnapshotFile>| {
-        let opened = view::open(options, snapshot.as_ref(), wal)?;
-        // An earlier start may have left it; nothing reads it.
-        let _ = fs::remove_file(options.data_dir.join(SALVAGED));
-        Ok((opened, snapshot))
-    };
+    let open = |snapshot: Option<SnapshotFile>| Ok((view::open(options, snapshot.as_ref(), wal)?, snapshot));
     let (path, what) = match snapshot::newest(&dir) {
         Ok(newest) if newest.as_ref().and_then(|file| file.applied.last) >= wal.purged() => return open(newest),
         Ok(_) => (dir.clone(), "its newest file is missing"),
@@ -40,8 +36,16 @@ pub(crate) fn open_state(options: &Options, wal: &Wal) -> Result<(Opened, Option
     let (opened, snapshot) = if wal.purged().is_none() && wal.id(0).is_some() {
         open(None)?
     } else if let Some(opened) = view::reuse(options, None, wal)?.filter(|opened| opened.applied.last.is_some()) {
-        let written = snapshot::write(&dir, &opened.writer.pin())?;
-        (opened, Some(written))
+        let written = snapshot::write(&dir, &opened.writer.pin());
+        match written {
+            Ok(written) => (opened, Some(written)),
+            Err(error) => {
+                // The view is the only copy, so it must still be trusted after a reboot.
+                drop((opened.store, opened.writer));
+                opened.view.close_cleanly()?;
+                return Err(error.into());
+            }
+        }
     } else {
         return Err(SnapshotError::Damaged { path, what }.into());
     };

@@ -129,6 +129,9 @@ pub(crate) fn open(node: &crate::Options, snapshot: Option<&SnapshotFile>, wal: 
     match rebuild(node, snapshot) {
         // The disk may have no room for two. Beside an unreadable snapshot, the old one stays as the last copy.
         Err(ViewError::Store(_) | ViewError::Snapshot(SnapshotError::Store(_))) => {
+            if let Some(snapshot) = snapshot {
+                Reader::open(&snapshot.path)?.try_for_each(|row| row.map(drop))?;
+            }
             remove_all(&node.data_dir).map_err(io_error("removing the old state in", &node.data_dir))?;
             rebuild(node, snapshot)
         }

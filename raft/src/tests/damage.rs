@@ -77,3 +77,22 @@ async fn no_damaged_file_loses_a_write_silently() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_salvaged_state_outlasts_the_restore_of_an_older_snapshot() {
+    let root = tempfile::tempdir().unwrap();
+    let (dir, older) = (root.path().join("db"), root.path().join("older"));
+    for key in ["/saved", "/last"] {
+        let node = start(&dir).await.unwrap();
+        node.txn(put(key, "value")).await.unwrap();
+        node.shutdown().await;
+        if key == "/saved" {
+            crate::offline::export(&dir, &older).unwrap();
+        }
+    }
+    fs::remove_dir_all(dir.join("wal")).unwrap();
+    let salvaged = salvage(&dir).unwrap().unwrap();
+    assert_eq!(restore(&dir, &older, None).unwrap().keys, 1);
+    start(&dir).await.unwrap().shutdown().await;
+    assert_eq!(restore(&dir, &salvaged, None).unwrap().keys, 2);
+}
