@@ -19,7 +19,7 @@ fn last_error(data_dir: &Path) -> PathBuf {
 pub fn record(data_dir: &Path, error: &anyhow::Error) {
     let is_down = pid_file(data_dir).exists() && DataDirLock::holder(data_dir).is_none();
     if is_down && Instance::of(data_dir).prepare_run_dir().is_ok() {
-        let _ = std::fs::write(last_error(data_dir), error.to_string());
+        let _ = std::fs::write(last_error(data_dir), coracle_apimachinery::error_chain::explain(error.as_ref()));
     }
 }
 

@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use coracle_common::findings::Finding;
 use coracle_common::instance::Instance;
 use coracle_kubelet::eviction::pod_files::PodFiles;
 use coracle_kubelet::eviction::signals::{Resource, Shortage};
@@ -64,6 +65,9 @@ impl Disk {
             return Err(error);
         }
         tracing::error!(error = text, "failed to write to the disk; restarting");
+        // The next start reports only the disk of the data directory, and the error may concern another one.
+        let what = format!("Coracle restarts after an error: {text}");
+        self.findings.set(MARKER, Some(Finding::new(what, "correct the cause; Coracle then continues by itself")));
         let lock = DataDirLock::take(&self.data_dir);
         let _report = self.findings.keep_report(&self.data_dir, false);
         if !restart::wait_unless_signalled(&self.findings, POLL_INTERVAL).await? {
@@ -77,10 +81,13 @@ impl Disk {
         Instance::of(&self.data_dir).run_dir().join(MARKER)
     }
 
-    /// The store may have to write its state again.
+    /// The store may have to write its state again, but not the copies that it keeps aside.
     fn room_to_rebuild(&self) -> u64 {
         let mut usage = FilesystemUsage::default();
-        stats::measure(&self.data_dir.join("server/db"), &mut usage);
+        let entries = std::fs::read_dir(self.data_dir.join("server/db")).into_iter().flatten().flatten();
+        for entry in entries.filter(|entry| entry.path().is_dir() && entry.file_name() != "replaced") {
+            stats::measure(&entry.path(), &mut usage);
+        }
         (usage.used_bytes + WORKING_ROOM).min(MAX_ROOM)
     }
 
