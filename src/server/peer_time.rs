@@ -1,14 +1,17 @@
 //! A server whose clock is behind takes the time for credentials from the other servers. Otherwise it would accept credentials that
 //! they refuse, and issue some that they find expired.
 
+use std::io;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
+use bytes::Bytes;
 use coracle_apimachinery::client::Backoff;
 use coracle_apimachinery::clock::{self, TOLERANCE};
 use coracle_auth::pki::authority::LEAF_LIFETIME;
+use coracle_http::tls::ClocksDiffer;
 use coracle_node::clock::is_synchronized;
-use http::{Request, StatusCode};
+use http::{Request, Response, StatusCode};
 use http_body_util::Full;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -57,9 +60,15 @@ pub(crate) async fn follow(cluster: Cluster, data_dir: PathBuf) {
             members.clear();
         }
         let responses = futures::future::join_all(members.iter().map(|member| request(&cluster, member))).await;
-        let peers: Vec<PeerTime> = responses.into_iter().flatten().collect();
+        // The certificate of a server whose clock was corrected has expired by the time that was taken from it.
+        let mut errors = responses.iter().flatten().filter_map(|response| response.as_ref().err()?.get_ref());
+        let is_contradicted = errors.any(|error| error.is::<ClocksDiffer>());
+        let mut peers: Vec<PeerTime> = responses.iter().flatten().flatten().filter_map(time_of).collect();
+        // By a later time, this server would refuse every certificate, including the administrator's.
+        let end = cluster.keyring.keys.current().server_ca.not_after();
+        peers.retain(|peer| SystemTime::from(peer.system.max(peer.floor)) < end);
         // A partition changes nothing.
-        if !peers.is_empty() || members.len() <= 1 {
+        if !peers.is_empty() || members.len() <= 1 || is_contradicted {
             let time = choose(PeerTime::own(), &peers, is_following);
             is_following = time.is_some();
             clock::update(&mut |floor| floor.follow(time));
@@ -68,16 +77,19 @@ pub(crate) async fn follow(cluster: Cluster, data_dir: PathBuf) {
     }
 }
 
-async fn request(cluster: &Cluster, member: &Member) -> Option<PeerTime> {
+async fn request(cluster: &Cluster, member: &Member) -> Option<io::Result<Response<Bytes>>> {
     let peer = member.peer().filter(|peer| peer.id != cluster.node.id())?;
     let request = Request::get(peering::STATE).header("host", "kubernetes").body(Full::default()).ok()?;
-    let response = cluster.peers.request(peer.id, &peer.address, request).await.ok()?;
+    Some(cluster.peers.request(peer.id, &peer.address, request).await)
+}
+
+fn time_of(response: &Response<Bytes>) -> Option<PeerTime> {
     if response.status() != StatusCode::UNAUTHORIZED {
         return serde_json::from_slice::<peering::State>(response.body()).ok()?.time;
     }
     // Even a new certificate of this server has expired by that clock, but TLS has authenticated the date.
     let system = Timestamp::from_second(date_of(response.headers())?).ok()?;
-    let is_cause = std::time::SystemTime::from(system) > clock::now() + LEAF_LIFETIME;
+    let is_cause = SystemTime::from(system) > clock::now() + LEAF_LIFETIME;
     is_cause.then_some(PeerTime { system, floor: system, is_authoritative: true })
 }
 

@@ -184,7 +184,10 @@ async fn turn(admin: &Admin, keys: &ClusterKeys, rotation: &Rotation) -> Result<
         return record::change(node, cluster_key, correct).await.map(drop);
     }
     // The end locks out every machine that is away, so a doubtful clock must not bring it about, unless the keys were stolen.
-    let now = if clock::may_be_ahead() && !rotation.early { now.min(rotation.started) } else { now };
+    // The time of other servers has passed no probation.
+    let clock::Reading { system, floor, .. } = clock::read();
+    let confirmed = if clock::may_be_ahead() { rotation.started } else { system.max(floor) };
+    let now = if rotation.early { now } else { now.min(confirmed) };
     let observed = Observed { servers: &servers, nodes: &nodes, holds_key, now };
     let action = step(rotation, &observed);
     // Somebody else may have led meanwhile: a step is taken only from the phase that it was chosen in.
