@@ -165,6 +165,7 @@ impl JoinHandler {
     /// The credential is in the body, which is read before a turn is taken.
     async fn rejoin(&self, path: &str, body: Body) -> Result<Response<Body>, Status> {
         let body = body.collect(MAX_MEMBER_REQUEST).await?;
+        crate::recovery::drill::check_join(&self.cluster)?;
         let _turn = self.turn()?;
         json(match path {
             rejoin::AGENT_PATH => serde_json::to_vec(&self.agent(parse(&body)?, Proof::Secret).await?),
