@@ -95,12 +95,9 @@ impl Fingerprint {
     #[must_use]
     pub fn compare(&self, other: &Self) -> Match {
         let containers = self.container.as_ref().zip(other.container.as_ref());
-        let agreements = [
-            overlap(self.dmi.as_slice(), other.dmi.as_slice()),
-            overlap(self.serial.as_slice(), other.serial.as_slice()),
-            overlap(&self.adapters, &other.adapters),
-            containers.map(|(a, b)| a.directory == b.directory || overlap(&a.links, &b.links) == Some(true)),
-        ];
+        let container =
+            containers.map(|(a, b)| a.directory == b.directory || overlap(&a.links, &b.links) == Some(true));
+        let agreements = [&self.agreements(other)[..], &[container]].concat();
         if agreements.contains(&Some(false)) {
             Match::Different
         } else if agreements.contains(&Some(true)) {
@@ -108,6 +105,21 @@ impl Fingerprint {
         } else {
             Match::Unknown
         }
+    }
+
+    /// Whether one identifier is equal and another is not, as after a firmware update or with a replaced or late adapter.
+    #[must_use]
+    pub fn differs_in_part(&self, other: &Self) -> bool {
+        let agreements = self.agreements(other);
+        agreements.contains(&Some(true)) && agreements.contains(&Some(false))
+    }
+
+    fn agreements(&self, other: &Self) -> [Option<bool>; 3] {
+        [
+            overlap(self.dmi.as_slice(), other.dmi.as_slice()),
+            overlap(self.serial.as_slice(), other.serial.as_slice()),
+            overlap(&self.adapters, &other.adapters),
+        ]
     }
 }
 

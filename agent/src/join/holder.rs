@@ -3,13 +3,14 @@
 //! | the disk was last confirmed | pods start |
 //! | --- | --- |
 //! | on this hardware, or never | at once, also without a server; they stop if another machine has taken over |
+//! | on hardware that differs in part | at once without a server; after a refusal, as on other hardware |
 //! | on other hardware | when the node's lease has not been renewed for [`TAKEOVER_DELAY`] |
 //! | on other hardware, under another name | when that Node is deleted |
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use coracle_apimachinery::client::Client;
+use coracle_apimachinery::client::{Backoff, Client};
 use coracle_apimachinery::error_chain::explain;
 use coracle_common::findings::{Finding, Findings};
 use coracle_common::hardware::{Fingerprint, Match};
@@ -58,11 +59,17 @@ impl Holder {
     #[must_use]
     pub fn provenance(&self) -> Provenance {
         match &self.last {
+            Some(last) if !last.displaced && self.differs_in_part() => Provenance::Rebooted,
             Some(last) if last.boot.hardware.compare(&self.boot.hardware) == Match::Different => Provenance::Moved,
             Some(last) if last.displaced => Provenance::Displaced,
             Some(last) if last.boot.id == self.boot.id => Provenance::Running,
             _ => Provenance::Rebooted,
         }
+    }
+
+    /// This is probably the same machine, so a site without a server must not lose its pods.
+    fn differs_in_part(&self) -> bool {
+        self.last.as_ref().is_some_and(|last| last.boot.hardware.differs_in_part(&self.boot.hardware))
     }
 
     /// Whether pods have to wait for a confirmation.
@@ -85,7 +92,7 @@ impl Holder {
     /// The name to use towards servers. A possible copy must not join under a new one with the original's keys.
     #[must_use]
     pub fn name(&self, configured: &str) -> String {
-        self.last_name().filter(|_| self.is_in_doubt()).unwrap_or(configured).to_owned()
+        self.last_name().filter(|_| self.is_in_doubt() || self.differs_in_part()).unwrap_or(configured).to_owned()
     }
 
     /// Records that this machine runs the node `name`. For a server, whose membership decides that.
@@ -105,7 +112,10 @@ impl Holder {
     }
 
     fn save(&mut self, name: &str, epoch: u64, displaced: bool) {
-        let new = Confirmation { name: name.to_owned(), boot: self.boot.clone(), epoch, displaced };
+        // Refused hardware must still count as other hardware at the next start.
+        let confirmed = self.last.as_ref().filter(|_| displaced && self.differs_in_part());
+        let boot = confirmed.map_or(&self.boot, |last| &last.boot).clone();
+        let new = Confirmation { name: name.to_owned(), boot, epoch, displaced };
         if self.last.as_ref() != Some(&new) {
             let (path, bytes) = (self.data_dir.join(FILE), serde_json::to_vec(&new).unwrap_or_default());
             // A full disk must not keep the node from starting and evicting pods.
@@ -119,6 +129,9 @@ impl Holder {
     /// Returns when this machine may run pods. `api` has the certificate for [`Holder::name`].
     pub async fn acquire(&mut self, api: &Client, configured: &str, findings: &Findings) {
         let name = self.name(configured);
+        if name != configured {
+            self.displace(&name);
+        }
         if !self.is_in_doubt() {
             let _ = tokio::time::timeout(START_TIMEOUT, self.request(api, &name, None)).await;
             if !self.is_in_doubt() {
@@ -146,8 +159,9 @@ impl Holder {
     /// Returns when another machine has taken the node over.
     pub async fn displaced(&mut self, api: &Client, name: &str) {
         let mut is_confirmed = self.provenance() == Provenance::Running;
+        let mut retry = Backoff::new(RETRY_DELAY, CHECK_INTERVAL);
         while !self.is_in_doubt() {
-            tokio::time::sleep(if is_confirmed { CHECK_INTERVAL } else { RETRY_DELAY }).await;
+            tokio::time::sleep(if is_confirmed { CHECK_INTERVAL } else { retry.delay() }).await;
             is_confirmed = self.request(api, name, None).await.is_some();
         }
     }
@@ -159,7 +173,10 @@ impl Holder {
         let request = HolderRequest { node_secret, boot, provenance, epoch, expired_lease };
         let response = match tokio::time::timeout(REQUEST_TIMEOUT, api.create(HOLDER_PATH, &request)).await.ok()? {
             Ok(response) => response,
-            // A server of a version that does not track holders.
+            // A server of a version that does not track holders. Saving this boot would make the others refuse it as a copy.
+            Err(error) if error.code() == Some(404) && self.last_name() == Some(name) && !self.is_in_doubt() => {
+                return Some(HolderResponse::Confirmed { epoch });
+            }
             Err(error) if error.code() == Some(404) => HolderResponse::Confirmed { epoch },
             Err(error) => {
                 tracing::debug!(error = explain(&error), "failed to confirm the holder of the node");
@@ -175,7 +192,9 @@ impl Holder {
 
     /// Stops the pods of a displaced machine, whose kubelet must not be running. It writes no status, since that belongs to the holder.
     pub async fn stop_pods(&self) {
-        if self.provenance() != Provenance::Displaced {
+        let may_have_pods =
+            self.provenance() == Provenance::Displaced || (self.is_in_doubt() && self.differs_in_part());
+        if !may_have_pods {
             return;
         }
         let data_dir = self.data_dir.clone();
@@ -250,6 +269,34 @@ mod tests {
         assert_eq!((lease.expired(start), lease.expired(later), lease.was_renewed), (None, Some(7), false));
         lease.observe(8, later);
         assert_eq!((lease.expired(later), lease.was_renewed), (None, true));
+    }
+
+    fn boot_with(dir: &Path, id: &str, adapter: u32) -> Holder {
+        let boot = serde_json::json!({ "id": id, "hardware": { "dmi": 1, "adapters": [adapter] } });
+        Holder { boot: serde_json::from_value(boot).unwrap(), ..Holder::open(dir) }
+    }
+
+    #[test]
+    fn another_adapter_on_the_same_board_stops_pods_only_after_a_refusal() {
+        let dir = tempfile::tempdir().unwrap();
+        boot_with(dir.path(), "1", 1).confirm("old");
+        let mut changed = boot_with(dir.path(), "2", 2);
+        assert_eq!((changed.is_in_doubt(), changed.name("new")), (false, "old".into()));
+        changed.displace("old");
+        assert_eq!(boot_with(dir.path(), "3", 2).provenance(), Provenance::Moved);
+        changed.confirm("old");
+        assert_eq!(changed.provenance(), Provenance::Running);
+    }
+
+    #[tokio::test]
+    async fn a_server_that_does_not_track_holders_leaves_a_reboot_unconfirmed() {
+        let dir = tempfile::tempdir().unwrap();
+        boot_with(dir.path(), "1", 1).confirm("a1");
+        let not_found = || http::Response::builder().status(404).body(coracle_apimachinery::body::Body::empty());
+        let api = Client::new(tower::service_fn(move |_| std::future::ready(not_found())));
+        let mut holder = boot_with(dir.path(), "2", 1);
+        assert!(holder.request(&api, "a1", None).await.is_some());
+        assert_eq!(holder.provenance(), Provenance::Rebooted);
     }
 
     #[test]
