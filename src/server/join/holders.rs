@@ -38,6 +38,12 @@ struct Holder {
     previous_boot: Option<String>,
 }
 
+impl Holder {
+    fn is(&self, boot: &Boot) -> bool {
+        self.boot.id == boot.id && self.boot.hardware.compare(&boot.hardware) != Match::Different
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Refused {
     address: IpAddr,
@@ -62,10 +68,10 @@ fn decide(current: Option<&Holder>, request: &HolderRequest, node: Observed) -> 
     let is_successor = match current {
         None => is_trusted,
         Some(holder) => {
-            let hardware = holder.boot.hardware.compare(&request.boot.hardware);
-            if hardware != Match::Different && holder.boot.id == request.boot.id {
+            if holder.is(&request.boot) {
                 return Some(holder.clone());
             }
+            let hardware = holder.boot.hardware.compare(&request.boot.hardware);
             match (hardware, request.provenance) {
                 _ if holder.secret != secret => is_trusted && node.owns_name,
                 // The store was restored to a time before this machine's confirmation.
@@ -86,6 +92,12 @@ fn decide(current: Option<&Holder>, request: &HolderRequest, node: Observed) -> 
     (is_successor || is_vacant).then(|| Holder { secret, boot: request.boot.clone(), epoch, previous_boot })
 }
 
+/// A record and its revision. One that cannot be parsed is empty.
+fn read(store: &Store, key: &[u8]) -> Result<(Record, u64), Status> {
+    let row = store.get(key).map_err(Status::internal)?;
+    Ok(row.map(|row| (serde_json::from_slice(&row.value).unwrap_or_default(), row.mod_revision)).unwrap_or_default())
+}
+
 /// Decides the request of a machine that has a valid certificate of the node `name`.
 pub(super) async fn claim(
     cluster: &Cluster,
@@ -94,21 +106,29 @@ pub(super) async fn claim(
     address: IpAddr,
 ) -> Result<HolderResponse, Status> {
     let (node, key) = (&cluster.node, Bytes::from(format!("{PREFIX}{name}")));
+    let (keys, owns_name) =
+        (cluster.keyring.keys.current(), || node_claims::is_owner(node.store(), name, &request.node_secret));
+    // Outside a rotation, the certificate is of this generation. The claim lags after an upgrade or a restore.
+    if keys.generation > 0 && keys.rotation.is_none() && owns_name()? {
+        node_claims::record_generation(node, name, keys.generation).await?;
+    }
+    // Every agent repeats this request. It needs no leader: a stale confirmation changes as little as a missing response.
+    if request.provenance == Provenance::Running
+        && let Some(holder) = read(node.store(), &key)?.0.holder
+        && holder.is(&request.boot)
+        && holder.epoch == request.epoch
+    {
+        return Ok(HolderResponse::Confirmed { epoch: holder.epoch });
+    }
     node.read_barrier().await.map_err(|error| Status::unavailable(error.to_string()))?;
     let objects = Objects::new(node.store().clone());
     let lease = objects.row("coordination.k8s.io", "leases", "kube-node-lease", name).map_err(Status::internal)?;
     let observed = Observed {
         has_node: objects.row("", "nodes", "", name).map_err(Status::internal)?.is_some(),
         lease: lease.map_or(0, |row| row.mod_revision),
-        owns_name: node_claims::is_owner(node.store(), name, &request.node_secret)?,
+        owns_name: owns_name()?,
     };
-    let keys = cluster.keyring.keys.current();
-    // Outside a rotation, the certificate is of this generation. The claim lags after an upgrade or a restore.
-    if observed.owns_name && keys.rotation.is_none() {
-        node_claims::record_generation(node, name, keys.generation).await?;
-    }
-    let row = node.store().get(&key).map_err(Status::internal)?;
-    let stored: Record = row.as_ref().and_then(|row| serde_json::from_slice(&row.value).ok()).unwrap_or_default();
+    let (stored, revision) = read(node.store(), &key)?;
     let (mut record, now) = (stored.clone(), clock::timestamp().as_second());
     let response = match decide(stored.holder.as_ref(), request, observed) {
         Some(holder) => {
@@ -125,7 +145,7 @@ pub(super) async fn claim(
         }
     };
     if record != stored {
-        let compare = vec![Compare::ModRevision { key: key.clone(), equals: row.map_or(0, |row| row.mod_revision) }];
+        let compare = vec![Compare::ModRevision { key: key.clone(), equals: revision }];
         let then =
             vec![Op::Put { key, value: serde_json::to_vec(&record).map_err(Status::internal)?.into(), lease: 0 }];
         let written = node.txn(Txn { compare, then, or_else: vec![] }).await;
