@@ -36,8 +36,9 @@ use crate::servers::{Dialer, NodeIdentity, ServerList, Servers};
 
 /// How often the certificate is checked; jumps of any machine's clock make one long sleep unreliable.
 const CHECK_INTERVAL: Duration = Duration::from_secs(15);
-/// The pause after a new certificate that is due at once, because this clock differs from the servers'.
-const SKEWED_RENEWAL_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+/// The pause after a new certificate that is due at once, because this clock differs from the servers'. The first applies
+/// while theirs may be the wrong one, since earlier versions refuse a certificate from the future after its correction.
+const SKEWED_RENEWAL_INTERVAL: (Duration, Duration) = (Duration::from_secs(3600), Duration::from_secs(24 * 3600));
 const FINDING: &str = "node-certificate";
 /// The shortest time between two checks.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -213,7 +214,8 @@ impl Membership {
                     renewal_delay.reset();
                     (asked, next_renewal) = (false, Instant::now());
                     if self.due_in() == Some(Duration::ZERO) {
-                        next_renewal += SKEWED_RENEWAL_INTERVAL;
+                        next_renewal +=
+                            if clock::is_behind() { SKEWED_RENEWAL_INTERVAL.1 } else { SKEWED_RENEWAL_INTERVAL.0 };
                     }
                 }
                 Some(Err(error)) => tracing::warn!(error, "failed to renew the node certificate; retrying"),
