@@ -26,15 +26,8 @@ const KEPT: [&str; 13] = [
 ];
 /// Administrators put policies here, as k3s's manual suggests.
 const CONFIGURATION: [&str; 4] = ["yaml", "yml", "toml", "conf"];
-const DISPOSABLE: [&str; 7] = [
-    "agent/containers",
-    "agent/logs",
-    "agent/pods",
-    "agent/shim",
-    "clock.json",
-    "reserve",
-    coracle_agent::quarantine::FOLDER,
-];
+const DISPOSABLE: [&str; 6] =
+    ["agent/containers", "agent/logs", "agent/pods", "agent/shim", "reserve", coracle_agent::quarantine::FOLDER];
 /// Files up to this size, which includes all keys, are overwritten: a raw image also contains free blocks.
 const MAX_OVERWRITTEN: u64 = 1 << 20;
 
