@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use coracle_apimachinery::client::Backoff;
 use coracle_common::findings::Finding;
+use coracle_common::pod::containers;
 use coracle_kubelet::context::Context;
+use coracle_kubelet::status;
 use coracle_kubelet::worker::PodStatuses;
 use coracle_network::Network;
 use coracle_network::announce::Announcer;
@@ -26,7 +28,10 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_DELAY: Duration = Duration::from_secs(2);
 /// After an outage the API may list this node's pods as not ready, until watches and status updates have ended their backoff.
 const CATCH_UP_MAX: Duration = Duration::from_secs(60);
+/// How long pods get to start from their cached copies before they are reported.
+const START_DELAY: Duration = Duration::from_secs(20);
 const FINDING: &str = "alone";
+const PODS_FINDING: &str = "alone-pods";
 
 /// The inputs and outputs of the task.
 #[derive(Clone)]
@@ -59,6 +64,7 @@ impl Autonomy {
             }
             config.contact.set_alone(false);
             config.findings.set(FINDING, None);
+            config.findings.set(PODS_FINDING, None);
             sleep(PROBE_DELAY).await;
         }
     }
@@ -92,7 +98,24 @@ impl Autonomy {
                 let remedy = "restore its connection to a majority of the servers; it then catches up by itself";
                 config.findings.set(FINDING, Some(Finding::new(what, remedy)));
             }
+            if since.elapsed() >= START_DELAY {
+                config.findings.set(PODS_FINDING, self.waiting_pods());
+            }
         }
+    }
+
+    /// Without the API, neither the status nor the events of a pod can be read.
+    fn waiting_pods(&self) -> Option<Finding> {
+        let statuses = self.statuses.read();
+        let mut waiting = statuses.values().filter(|one| {
+            !status::is_terminal(one.status.phase.as_deref())
+                && !status::has_running_container(&one.status)
+                && one.pod.metadata.deletion_timestamp.is_none()
+        });
+        let first = &waiting.next()?.pod;
+        let (namespace, name, count) = (containers::namespace(first), containers::name(first), waiting.count() + 1);
+        let what = format!("pod {namespace}/{name} waits for the API or keeps failing; pods that do not run: {count}");
+        Some(Finding::new(what, "restore the connection to the servers, then run `kubectl describe pod`"))
     }
 
     async fn serve(&self) {

@@ -99,6 +99,12 @@ impl Reads {
         ApiError::Transport("no server is available".into())
     }
 
+    /// Whether a copy may replace the response. A server that rejoins its cluster authorizes by an empty store, and so forbids
+    /// its node to read what its pods need.
+    pub(crate) fn is_outage(&self, error: &ApiError) -> bool {
+        error.is_no_answer() || error.code() == Some(403) && self.contact.is_alone()
+    }
+
     async fn fetch(&self, path: &str) -> ApiResult<Bytes> {
         tokio::select! {
             response = self.api.get_bytes(path) => response,
@@ -117,7 +123,7 @@ impl Reads {
                 self.keep_bytes(path, bytes).await;
                 Ok(object)
             }
-            Err(error) if error.is_no_answer() => match self.recall::<Option<T>>(path).await {
+            Err(error) if self.is_outage(&error) => match self.recall::<Option<T>>(path).await {
                 Some(Some(object)) => Ok(object),
                 Some(None) => {
                     Err(ApiError::Status(Box::new(Failure::parse(404, format!("{path} not found").as_bytes()))))
@@ -245,6 +251,10 @@ mod tests {
             code.store(away, Ordering::SeqCst);
             assert_eq!(reads.get::<Value>(path).await.unwrap(), json!({"data": {"a": "1"}}), "{away}");
         }
+        code.store(403, Ordering::SeqCst);
+        reads.contact.set_alone(true);
+        assert_eq!(reads.get::<Value>(path).await.unwrap(), json!({"data": {"a": "1"}}));
+        reads.contact.set_alone(false);
         for answer in [403, 404] {
             code.store(answer, Ordering::SeqCst);
             assert_eq!(reads.get::<Value>(path).await.unwrap_err().code(), Some(answer));

@@ -94,7 +94,9 @@ impl Tokens {
             Err(error) => {
                 let known = self.issued.get(spec).map(|issued| (issued.token.clone(), issued.generation));
                 let known = match known {
-                    None if error.is_no_answer() => reads.recall(&file(spec)).await.map(|token| (token, 0)),
+                    None if matches!(&error, VolumeError::Api(error) if reads.is_outage(error)) => {
+                        reads.recall(&file(spec)).await.map(|token| (token, 0))
+                    }
                     known => known,
                 };
                 let Some((token, generation)) = known else { return Err(error) };
