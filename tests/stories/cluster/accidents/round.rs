@@ -214,10 +214,10 @@ impl<'a> Round<'a> {
     }
 }
 
-/// The log and the snapshots are left out: their loss needs a restore, which other stories follow.
+/// The log, the snapshots and the cluster key are left out: their loss needs a backup, which other stories follow.
 fn damage(site: &mut Site, machine: Machine, how: Damage, number: u16) {
     let data = site.disks[machine].at.clone();
-    let script = r"find . -maxdepth 3 -type f -size +0 -size -128 ! -name 'filler*' | sort";
+    let script = r"find . -maxdepth 3 -type f -size +0 -size -128 ! -name 'filler*' ! -name cluster.key | sort";
     let found = String::from_utf8(run(Command::new("sh").args(["-c", script]).current_dir(&data)).stdout).unwrap();
     let name = found.lines().cycle().nth(number.into()).unwrap();
     site.note(&format!("    {name}"));
