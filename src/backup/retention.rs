@@ -1,5 +1,5 @@
 //! Which snapshots are deleted. Names and dates prove nothing: a file is this server's only if its header also names the present
-//! incarnation of the cluster, and its age is its revision.
+//! incarnation of the cluster or this member, and its age is its revision.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -19,6 +19,8 @@ const MIN_HELD: usize = 10;
 const MIN_FREE_SNAPSHOTS: u64 = 20;
 /// Files that must pass their checksums before older ones are deleted.
 const MAX_VERIFIED: usize = 5;
+/// Snapshots from before restores and resets that stay beyond the retention, so that trying one after another displaces none.
+const EXTRA_FORMER: usize = 20;
 
 /// How many snapshots of a series stay.
 #[derive(Clone, Copy, Debug)]
@@ -27,17 +29,19 @@ pub struct Policy {
     pub(crate) keep: usize,
     /// Whether the oldest stay too.
     pub(crate) is_paused: bool,
+    /// Whether files from before a restore or reset are counted separately.
+    pub(crate) spares_former: bool,
 }
 
 impl Policy {
     /// For a command.
     pub fn exactly(keep: usize) -> Policy {
-        Policy { keep, is_paused: false }
+        Policy { keep, is_paused: false, spares_former: false }
     }
 
     /// A wrong clock may take snapshots in quick succession, and without a majority all are equal. Neither may displace earlier ones.
     pub fn automatic(server: &Server, keep: usize) -> Policy {
-        Policy { keep, is_paused: !clock::is_trusted() || !server.node.has_majority() }
+        Policy { keep, is_paused: !clock::is_trusted() || !server.node.has_majority(), spares_former: true }
     }
 
     /// The positions to delete among `count` snapshots, oldest first.
@@ -60,6 +64,8 @@ pub(crate) async fn clock_trusted() {
 pub struct Author {
     /// Its name.
     pub name: String,
+    /// Its member ID, which a restore keeps only on the same machine.
+    pub id: u64,
     /// Where its store is now.
     pub position: SnapshotPosition,
 }
@@ -68,26 +74,36 @@ impl Author {
     pub(crate) fn of(server: &Server) -> Author {
         let position =
             SnapshotPosition { incarnation: server.node.cluster(), revision: server.node.store().revision() };
-        Author { name: server.name.clone(), position }
+        Author { name: server.name.clone(), id: server.node.id(), position }
     }
 }
 
-/// This server's snapshots with this prefix, or with an empty one all of them, oldest first. Blocks.
-pub(crate) fn own(author: &Author, dir: &Path, prefix: &str) -> anyhow::Result<Vec<Snapshot>> {
+/// A server's snapshots, oldest first.
+pub(crate) struct Own {
+    /// From before its last restore or reset.
+    former: Vec<Snapshot>,
+    pub(crate) present: Vec<Snapshot>,
+}
+
+/// This server's snapshots with this prefix, or with an empty one all of them. Blocks.
+pub(crate) fn own(author: &Author, dir: &Path, prefix: &str) -> anyhow::Result<Own> {
     let (suffix, now) = (format!("-{}", author.name), Timestamp::now());
     let ranked = snapshots::list(dir)?.into_iter().filter_map(|snapshot| {
         let (series, seconds) = snapshot.name.rsplit_once('-')?;
         series.strip_suffix(&suffix).filter(|found| prefix.is_empty() || *found == prefix)?;
-        let (seconds, position) = (seconds.parse::<i64>().ok()?, coracle_raft::snapshot_position(&snapshot.path).ok()?);
+        let (seconds, head) = (seconds.parse::<i64>().ok()?, coracle_raft::snapshot_head(&snapshot.path).ok()?);
+        let is_present = head.cluster == author.position.incarnation;
+        let is_member = is_present || head.members.iter().any(|member| member.id == author.id);
         // A later revision than the store's is from a clone, or from before the disk was rolled back.
-        let is_own =
-            position.incarnation == author.position.incarnation && position.revision <= author.position.revision;
-        is_own
-            .then_some(((position.revision, seconds <= now.as_second() + snapshots::MAX_POSTDATING, seconds), snapshot))
+        let is_own = is_member && head.revision <= author.position.revision;
+        let is_plausible = seconds <= now.as_second() + snapshots::MAX_POSTDATING;
+        is_own.then_some(((is_present, head.revision, is_plausible, seconds), snapshot))
     });
     let mut ranked: Vec<_> = ranked.collect();
     ranked.order_by(|a, b| a.0.cmp(&b.0));
-    Ok(ranked.into_iter().map(|(_, snapshot)| snapshot).collect())
+    let boundary = ranked.partition_point(|((is_present, ..), _)| !is_present);
+    let mut former: Vec<_> = ranked.into_iter().map(|(_, snapshot)| snapshot).collect();
+    Ok(Own { present: former.split_off(boundary), former })
 }
 
 /// Deletes this server's older snapshots with this prefix, and returns them. `newest` has just been written.
@@ -119,7 +135,10 @@ pub fn prune_files(
     if policy.keep == usize::MAX {
         return Ok(Vec::new());
     }
-    let mut all = own(author, dir, prefix)?;
+    let Own { mut former, present: mut all } = own(author, dir, prefix)?;
+    if !policy.spares_former {
+        all = [std::mem::take(&mut former), all].concat();
+    }
     if let Some(at) = all.iter().position(|snapshot| Some(snapshot.path.as_path()) == newest) {
         all[at..].rotate_left(1);
     }
@@ -128,14 +147,16 @@ pub fn prune_files(
         policy.is_paused &= free / MIN_FREE_SNAPSHOTS >= last.size;
     }
     let range = expired(all.len(), policy, &|at| coracle_raft::check_snapshot(&all[at].path).is_ok());
+    let surplus = Policy { keep: policy.keep.saturating_add(EXTRA_FORMER), ..policy }.expired(former.len());
+    let deleted = [&former[surplus], &all[range]].concat();
     let mut result = Ok(());
-    for Snapshot { path, .. } in &all[range.clone()] {
+    for Snapshot { path, .. } in &deleted {
         match std::fs::remove_file(path) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
             removed => result = result.and(removed.with_context(|| format!("delete {}", path.display()))),
         }
     }
-    result.map(|()| all[range].to_vec())
+    result.map(|()| deleted)
 }
 
 /// As [`Policy::expired`], but damaged files do not count as kept.
@@ -164,7 +185,7 @@ mod tests {
 
     #[test]
     fn a_pause_holds_the_oldest_and_is_bounded() {
-        let paused = |keep, count| Policy { keep, is_paused: true }.expired(count);
+        let paused = |keep, count| Policy { keep, is_paused: true, spares_former: true }.expired(count);
         assert!(paused(5, 15).is_empty() && paused(usize::MAX, 15).is_empty());
         assert_eq!([paused(5, 16), paused(5, 100), paused(30, 100)], [10..11, 10..95, 30..70]);
     }

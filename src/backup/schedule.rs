@@ -69,7 +69,7 @@ pub(crate) async fn run(task: &Task, written: &watch::Sender<Option<PathBuf>>) {
 async fn last_snapshot(task: &Task) -> Option<Timestamp> {
     let (author, settings, stall) = (Author::of(&task.server), task.settings.clone(), report_stall(task));
     let found = coracle_tasks::spawn_blocking(move || {
-        let last = |prefix| retention::own(&author, &settings.dir, prefix).ok()?.pop()?.created.parse().ok();
+        let last = |prefix| retention::own(&author, &settings.dir, prefix).ok()?.present.pop()?.created.parse().ok();
         if let Some(any) = last("") {
             metrics::LOCAL.lock().last_success.get_or_insert(any);
         }

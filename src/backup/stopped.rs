@@ -33,11 +33,12 @@ pub fn save(db: &Path, server: &str, dir: &Path, prefix: &str) -> anyhow::Result
 /// # Errors
 /// The server's identity or the directory cannot be read, or a file cannot be deleted.
 pub fn prune(db: &Path, server: &str, dir: &Path, prefix: &str, keep: usize) -> anyhow::Result<Vec<Snapshot>> {
-    let (_, incarnation) = coracle_raft::identity(db).with_context(|| {
+    let (id, incarnation) = coracle_raft::identity(db).with_context(|| {
         format!("{} does not show which snapshots are this server's: use `coracle snapshot delete NAME`", db.display())
     })?;
     let author = Author {
         name: server.to_owned(),
+        id,
         position: coracle_raft::SnapshotPosition { incarnation, revision: u64::MAX },
     };
     retention::prune_files(&author, dir, prefix, Policy::exactly(keep), None)

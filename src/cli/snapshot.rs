@@ -148,7 +148,9 @@ impl Invocation {
         if matches!(operation, Operation::Restore(_) | Operation::RestoreOnce(_)) {
             return self.offsite(operation);
         }
-        if !self.responds() {
+        // An upload that a running server misses must fail the command.
+        let has_server = if matches!(operation, Operation::Upload(_)) { self.is_running() } else { self.responds() };
+        if !has_server {
             return self.remote_without_server(&operation);
         }
         match self.offsite(operation) {
@@ -198,10 +200,10 @@ impl Invocation {
     }
 
     fn list(&self, output: Output) -> anyhow::Result<()> {
+        // Scripts take the last entry for the newest backup, which a replaced state is not.
+        let mut all = self.replaced();
         // An agent, or a server whose snapshot directory is lost, still lists the rest.
-        let mut all = Vec::new();
-        let saved = self.saved().map(|saved| all = saved);
-        all.extend(self.replaced());
+        let saved = self.saved().map(|saved| all.extend(saved));
         // The local snapshots matter most when S3 is unreachable.
         let listed = self.remote(Operation::List).map(|copies| all.extend(copies));
         match saved {

@@ -38,6 +38,9 @@ pub(super) struct Catalog {
     pub(super) unlisted_until: Option<Timestamp>,
     /// The latest ones, oldest first.
     pub(super) uploads: Vec<Upload>,
+    /// The names of uploads that began and were not confirmed. After a power cut or a lost response, the copy may exist.
+    #[serde(default)]
+    pub(super) attempts: Vec<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -112,6 +115,11 @@ fn current(server: &Server, saved: Option<&Catalog>, hardware: Fingerprint) -> C
 }
 
 impl Catalog {
+    pub(super) fn attempt(&mut self, name: String) {
+        self.attempts.push(name);
+        self.attempts.drain(..self.attempts.len().saturating_sub(MAX_UPLOADS));
+    }
+
     /// `began` is [`Catalog::began`] by the service's clock.
     pub(super) fn add(&mut self, upload: Upload, began: Timestamp, has_majority: bool) {
         if self.uploads.is_empty() {
@@ -121,6 +129,7 @@ impl Catalog {
             self.active = upload.stored;
         }
         self.uploads.retain(|earlier| earlier.name != upload.name);
+        self.attempts.retain(|name| *name != upload.name);
         self.uploads.push(upload);
         self.uploads.drain(..self.uploads.len().saturating_sub(MAX_UPLOADS));
     }
@@ -135,6 +144,7 @@ impl Catalog {
     pub(super) fn omits(&self, name: &CopyName) -> bool {
         let oldest = self.uploads.first().filter(|_| self.uploads.len() >= MAX_UPLOADS);
         self.find(name).is_none()
+            && !self.attempts.contains(&name.to_string())
             && Some(name.created) > self.unlisted_until
             && name.created > oldest.map_or(self.began, |upload| upload.stored)
     }
@@ -189,5 +199,7 @@ mod tests {
         copies[1].size = 0;
         assert_eq!(deleted(&copies, 3), [102, 50]);
         assert!(!Catalog { unlisted_until: Some(at(110)), ..catalog.clone() }.omits(&copies[5].name));
+        catalog.attempt(copies[5].name.to_string());
+        assert!(catalog.expired(copies.clone(), Policy::exactly(3)).contains(&copies[5]), "an interrupted upload");
     }
 }

@@ -148,6 +148,8 @@ impl Offsite {
             anyhow::Ok((open_for_upload(&file, &key, passphrase.as_deref())?, coracle_raft::snapshot_position(&file)?))
         });
         let (content, position) = opened.await??;
+        let attempt = name.to_string();
+        catalog::update(server, Box::new(move |catalog| catalog.attempt(attempt))).await?;
         let size = bucket.upload(&name.to_string(), content).await?;
         let [began, stored] = [catalog.began, Timestamp::now()].map(|time| bucket.service_time(time));
         let upload = Upload { name: name.to_string(), size, revision: position.revision, stored };
