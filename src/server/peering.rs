@@ -235,7 +235,7 @@ async fn announce_to_all(cluster: &Cluster, data_dir: &std::path::Path, resolver
     .await;
 }
 
-fn announcement(own: &Member) -> Option<Request<Full<Bytes>>> {
+pub(crate) fn announcement(own: &Member) -> Option<Request<Full<Bytes>>> {
     let body = serde_json::to_vec(own).ok()?;
     Request::post(ANNOUNCE).header("host", "kubernetes").body(Full::new(Bytes::from(body))).ok()
 }

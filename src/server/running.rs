@@ -101,7 +101,11 @@ impl Running {
             let stop = this.shutdown.clone();
             // The state of a copy must not become the newest backup.
             Box::pin(async move {
-                if stop.run_until_cancelled(holder::active(&cluster.node)).await.is_some() {
+                let is_known = async {
+                    holder::active(&cluster.node).await;
+                    crate::recovery::drill::decided(&cluster).await;
+                };
+                if stop.run_until_cancelled(is_known).await.is_some() {
                     snapshots::run(scheduled, stop).await;
                 }
             })

@@ -19,8 +19,6 @@ use crate::snapshots::{self, Snapshot, Task};
 
 /// After a failed upload; the first delay also lets a server that has just started catch up with its cluster.
 const RETRY_DELAY: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(3600));
-/// A restored server needs up to 3 s to find out whether its original is still running.
-const DRILL_DETECTION: Duration = Duration::from_secs(4);
 
 impl Offsite {
     /// [`Offsite::upload`], with the result recorded for `coracle status` unless flags have changed the destination or the passphrase.
@@ -93,7 +91,6 @@ pub(crate) async fn run(task: &Task, mut scheduled: watch::Receiver<Option<PathB
     if let Err(error) = catalog::update(server, Box::new(|_| ())).await {
         tracing::warn!(%error, "failed to read the list of uploads");
     }
-    tokio::time::sleep(DRILL_DETECTION).await;
     // A machine that was off at the scheduled time, or restarted with corrected settings, does not wait for the next one.
     let mut is_pending = record.next_due().is_some_and(|(due, _)| due < Timestamp::now() || record.failure.is_some());
     let offsite = Offsite::of_server(server.clone(), options.clone(), Options::default(), resolv_conf.clone());
@@ -118,7 +115,9 @@ pub(crate) async fn run(task: &Task, mut scheduled: watch::Receiver<Option<PathB
             }
         };
         if server.is_drill() {
-            return record::remove(server);
+            // The record stays, so that `coracle status` and the metrics show the missing copies of a drill that is in real use.
+            is_pending = false;
+            continue;
         }
         let uploaded = match file {
             Some(file) => Box::pin(offsite.upload(&file)).await,

@@ -3,6 +3,7 @@
 //! cluster a drill: an old machine that is switched on later must not isolate its successor.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use coracle_apimachinery::status::Status;
 use coracle_apiserver::transport::protocols::MemberFilter;
@@ -12,6 +13,8 @@ use coracle_store::Op;
 
 use super::order::Order;
 use crate::cluster::Cluster;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) fn mark(reason: &str) -> Op {
     Op::Put { key: KEY.into(), value: reason.to_owned().into(), lease: 0 }
@@ -35,6 +38,18 @@ fn is_undecided(cluster: &Cluster) -> bool {
     cluster.is_alone() && Order::current(cluster).is_some_and(|order| order.opened.is_none())
 }
 
+/// Returns when [`is_drill`] is final.
+pub(crate) async fn decided(cluster: &Cluster) {
+    while is_undecided(cluster) {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Whether this is known to be no drill.
+pub(super) fn is_ruled_out(cluster: &Cluster) -> bool {
+    !is_undecided(cluster) && !is_drill(cluster)
+}
+
 /// Refuses a machine that wants to join.
 pub(crate) fn check_join(cluster: &Cluster) -> Result<(), Status> {
     if is_drill(cluster) {
@@ -54,7 +69,8 @@ pub(crate) fn filter(cluster: Cluster) -> MemberFilter {
 pub(super) fn finding(cluster: &Cluster) -> Option<Finding> {
     Some(Finding::new(
         format!(
-            "this server is a restore drill, because {}: it accepts no other machines and announces no addresses",
+            "this server is a restore drill, because {}: it accepts no other machines, announces no addresses and \
+             uploads no backups",
             reason(cluster)?
         ),
         "run `coracle uninstall` when the drill is over. To take the running cluster back, restore on one of its \

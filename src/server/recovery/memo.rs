@@ -24,6 +24,8 @@ pub struct Memo {
     pub(crate) removed: BTreeSet<String>,
     /// The servers before the last restore or reset; some may not have returned yet.
     pub(crate) former: Vec<Member>,
+    /// This cluster has taken their place, which a drill has not.
+    pub(crate) is_successor: bool,
     /// A restore or reset after which the server has not started.
     pub(crate) pending: Option<Pending>,
     /// A copy of a state with writes that the cluster lacks.
@@ -89,6 +91,7 @@ pub(crate) fn refresh(cluster: &Cluster, settings: &Settings) {
         memo.removed.extend(removed.iter().filter_map(|row| removed_id(&row.key)));
         if let Some(order) = Order::current(cluster) {
             memo.former = order.former;
+            memo.is_successor = super::drill::is_ruled_out(cluster);
         }
         memo.abandoned.take_if(|file| !file.exists());
         let snapshots = &settings.snapshots;

@@ -9,11 +9,13 @@
 //! | `order` | the record of the last restore or reset, and which of two prevails |
 //! | [`survey`] | requests to the servers of before |
 //! | `rivals` | merges servers that were restored or reset separately |
+//! | `stragglers` | recalls and reports the servers that have not followed |
 //! | `drill` | isolates a copy of a cluster that still runs |
 
 pub(crate) mod drill;
 pub mod memo;
 pub(crate) mod order;
 pub(crate) mod rivals;
+mod stragglers;
 pub mod survey;
 pub mod verify;

@@ -36,6 +36,8 @@ pub(crate) struct Order {
     pub is_new_machine: bool,
     /// The servers of before.
     pub former: Vec<Member>,
+    /// IDs of those that an earlier order had left behind already. They are no evidence of a drill.
+    pub superseded: Vec<String>,
     /// When the API first opened. Until then no client's write can be lost.
     pub opened: Option<i64>,
     /// The revision at the first start.
@@ -109,17 +111,19 @@ pub(crate) fn prepare(data_dir: &Path, snapshot: Option<&SnapshotHead>, is_drill
     let incarnation = coracle_raft::identity(&settings::db(data_dir)).and_then(|(_, cluster)| cluster);
     Ok(Memo::update(data_dir, &mut |memo| {
         let saved = snapshot.iter().flat_map(|head| &head.members).map(|it| Member::new(it.id, &it.name, &it.address));
-        let mut former = Vec::new();
-        for member in remembered::read(data_dir).into_iter().chain(saved).chain(memo.former.clone()) {
+        let (present, mut former) = (remembered::read(data_dir), Vec::new());
+        for member in present.iter().cloned().chain(saved).chain(memo.former.clone()) {
             if former.len() < MAX_FORMER && !former.contains(&member) {
                 former.push(member);
             }
         }
+        let is_superseded = |id: &String| memo.is_successor && present.iter().all(|member| member.id != *id);
         let order = Order {
             given: coracle_apimachinery::clock::timestamp().as_second(),
             snapshot: snapshot.map(fingerprint),
             is_new_machine: !record::has_copy(data_dir),
             former,
+            superseded: memo.former.iter().map(|member| member.id.clone()).filter(is_superseded).collect(),
             ..Order::default()
         };
         let replaced = memo.pending.as_ref().map_or(incarnation, |earlier| earlier.replaced);

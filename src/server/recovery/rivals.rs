@@ -15,10 +15,10 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::drill;
 use super::memo::{self, Memo};
 use super::order::{Order, prevails};
 use super::survey::{self, Lineage};
+use super::{drill, stragglers};
 use crate::admin::Admin;
 use crate::cluster::Cluster;
 use crate::{RestartAction, Settings};
@@ -44,12 +44,10 @@ pub(crate) async fn settle(cluster: &Cluster, settings: &Settings, restart: &Res
     else {
         return Ok(true);
     };
-    let mut addresses = absent(&Lineage::of(cluster));
+    let mut addresses = absent(&Lineage::of(cluster), settings).await;
     addresses.extend(settings.api_address.iter().map(|ip| SocketAddr::new(*ip, settings.port)));
     if let Some(server) = &settings.server {
-        let resolver = Resolver::new(settings.node.resolv_conf.clone());
-        let resolved = tokio::time::timeout(RESOLVE_TIMEOUT, resolver.resolve(server)).await;
-        addresses.extend(resolved.into_iter().flatten().flatten());
+        addresses.extend(resolve(server, settings).await);
     }
     let (deadline, mut delay) = (Instant::now() + SETTLE_TIMEOUT, Backoff::new(SETTLE_DELAY.0, SETTLE_DELAY.1));
     let mut also = Vec::new();
@@ -59,7 +57,8 @@ pub(crate) async fn settle(cluster: &Cluster, settings: &Settings, restart: &Res
             return Ok(false);
         }
         if peers.iter().all(|peer| judge(cluster, &own, peer).is_none()) {
-            let original = peers.iter().find(|peer| is_separate(&own, peer));
+            let original =
+                peers.iter().find(|peer| is_separate(&own, peer) && !order.superseded.contains(&peer.server.id));
             also.extend(original.map(|Lineage { server, .. }| {
                 drill::mark(&format!("its cluster was still running on {} ({})", server.name, server.address))
             }));
@@ -81,25 +80,30 @@ pub(crate) async fn run(Admin { cluster, settings, restart, .. }: Admin, shutdow
 
 async fn poll(cluster: &Cluster, settings: &Settings, restart: &Restart) {
     let mut delay = Backoff::new(POLL_INTERVAL.0, POLL_INTERVAL.1);
+    let mut announced = Vec::new();
     loop {
         report(cluster, settings);
         tokio::time::sleep(delay.delay()).await;
         memo::refresh(cluster, settings);
         let own = Lineage::of(cluster);
         let is_open = own.order.as_ref().is_some_and(|order| order.opened.is_some());
-        let mut twin = None;
+        let (mut twin, mut missing) = (None, None);
         if is_open && own.is_active && cluster.node.is_leader() && !drill::is_drill(cluster) {
-            let peers = survey::collect(&cluster.peers, &absent(&own)).await;
-            give_way(cluster, &own, &peers, restart).await;
+            let peers = survey::collect(&cluster.peers, &absent(&own, settings).await).await;
+            if !give_way(cluster, &own, &peers, restart).await {
+                Box::pin(stragglers::recall(cluster, &own, &peers, &mut announced)).await;
+            }
+            missing = stragglers::finding(cluster, &own);
             twin = peers.into_iter().find(|peer| is_separate(&own, peer) && judge(cluster, &own, peer).is_none());
         }
+        settings.node.findings.set("former-servers", missing);
         settings.node.findings.set("second-cluster", twin.as_ref().map(second_cluster));
     }
 }
 
 /// A cluster that counts this server as a member dials it, and so learns that it is superseded.
 fn is_separate(own: &Lineage, peer: &Lineage) -> bool {
-    peer.is_active && !peer.has_member(&own.server.id) && !own.has_member(&peer.server.id)
+    own.is_twin_of(peer) || peer.is_active && !peer.has_member(&own.server.id) && !own.has_member(&peer.server.id)
 }
 
 fn second_cluster(Lineage { server, .. }: &Lineage) -> Finding {
@@ -110,10 +114,22 @@ fn second_cluster(Lineage { server, .. }: &Lineage) -> Finding {
     )
 }
 
-fn absent(own: &Lineage) -> Vec<SocketAddr> {
+async fn absent(own: &Lineage, settings: &Settings) -> Vec<SocketAddr> {
     let mut former = own.order.as_ref().map(|order| order.former.clone()).unwrap_or_default();
     former.retain(|it| own.voters.iter().chain([&own.server]).all(|voter| voter.address != it.address));
-    survey::addresses(&former)
+    let mut addresses = survey::addresses(&former);
+    if !stragglers::missing(own).is_empty() {
+        for hint in coracle_common::server_hints::read(&settings.data_dir.join("server")) {
+            addresses.extend(resolve(&hint, settings).await);
+        }
+    }
+    addresses
+}
+
+async fn resolve(server: &str, settings: &Settings) -> Vec<SocketAddr> {
+    let resolver = Resolver::new(settings.node.resolv_conf.clone());
+    let resolved = tokio::time::timeout(RESOLVE_TIMEOUT, resolver.resolve(server)).await;
+    resolved.into_iter().flatten().flatten().collect()
 }
 
 /// Whether this cluster prevails over the peer's; `None` if that is no rival.

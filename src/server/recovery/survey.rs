@@ -61,6 +61,11 @@ impl Lineage {
         Lineage { is_active: lineage.is_active && is_confirmed, ..lineage }
     }
 
+    /// Whether another machine runs a cluster under this member's ID.
+    pub fn is_twin_of(&self, peer: &Lineage) -> bool {
+        peer.is_active && peer.server.id == self.server.id && peer.order != self.order
+    }
+
     pub fn has_member(&self, id: &str) -> bool {
         self.voters.iter().chain(&self.learners).any(|member| member.id == id)
     }

@@ -69,6 +69,33 @@ fn servers_that_were_reset_in_a_partition_merge_and_report_the_other_writes() {
 }
 
 #[test]
+fn servers_with_new_addresses_follow_a_reset_and_merge_after_restores() {
+    let (mut cluster, all) = (Cluster::of(3, 0, &[NO_AGENT]), [0, 1, 2]);
+    let file = save(&cluster, 0);
+    cluster.hosts.iter_mut().for_each(|host| host.stop());
+    cluster.readdress(2, [10, 80, 0, 100].into());
+    cluster.hosts[2].coracle(&["server", "--cluster-reset", "--config=/dev/null", NO_AGENT]).unwrap();
+    all.into_iter().for_each(|server| cluster.start(server));
+    write(&cluster, 2, "later");
+    agree(&cluster, &all, &["later"]);
+
+    cluster.hosts.iter_mut().for_each(|host| host.stop());
+    let addresses = ["10.80.0.101", "10.80.0.102", "10.80.0.103"];
+    for server in all {
+        cluster.readdress(server, addresses[server].parse().unwrap());
+        restore(&cluster, server, &[&file]);
+    }
+    all.into_iter().for_each(|server| cluster.start(server));
+    agree(&cluster, &[0], &[]);
+    cluster.apply(0, "{\"apiVersion\": \"v1\", \"kind\": \"Node\", \"metadata\": {\"name\": \"s2\"}}");
+    reports(&cluster, 0, "have not followed");
+    for host in &cluster.hosts {
+        host.coracle(&[&["member", "locate"], &addresses[..]].concat()).unwrap();
+    }
+    agree(&cluster, &all, &[]);
+}
+
+#[test]
 fn a_removed_server_stays_removed() {
     let mut cluster = Cluster::of(2, 0, &[NO_AGENT]);
     let file = save(&cluster, 0);
@@ -99,6 +126,8 @@ fn a_drill_that_gets_the_address_of_a_server_attracts_no_machine() {
     cluster.start(spare);
     cluster.wait_ready(spare);
     reports(&cluster, spare, "is a restore drill");
+    let rejoin = cluster.call(spare, http::Method::POST, coracle_common::join::rejoin::AGENT_PATH, None);
+    assert_eq!(rejoin.ok().map(|(code, _)| code), Some(503));
 
     let swap = |cluster: &mut Cluster| {
         let addresses = [0, spare].map(|host| cluster.hosts[host].address);
@@ -126,6 +155,38 @@ fn a_drill_that_gets_the_address_of_a_server_attracts_no_machine() {
     swap(&mut cluster);
     cluster.start(0);
     agree(&cluster, &[0, 1], &["later"]);
+}
+
+#[test]
+fn an_old_machine_that_returns_does_not_make_its_successor_a_drill() {
+    let mut cluster = Cluster::of(1, 0, &[NO_AGENT]);
+    let (new, file) = (cluster.add(Role::Server, &[NO_AGENT]), save(&cluster, 0));
+    cluster.hosts[0].stop();
+    restore(&cluster, new, &[&file, "--cluster-key", &key_file(&cluster)]);
+    cluster.start(new);
+    cluster.wait_ready(new);
+    cluster.start(0);
+    reports(&cluster, new, "a second cluster");
+    restore(&cluster, new, &[&save(&cluster, new)]);
+    reports(&cluster, new, "a second cluster");
+}
+
+#[test]
+fn snapshots_from_before_a_restore_are_listed_last_bounded_and_pruned() {
+    let mut cluster = Cluster::of(1, 0, &[NO_AGENT, "--snapshot-schedule-cron="]);
+    let file = std::path::PathBuf::from(save(&cluster, 0));
+    let old: Vec<_> = (1..=40).map(|second| file.with_file_name(format!("scheduled-s1-{second}.snapshot"))).collect();
+    old.iter().for_each(|path| std::fs::hard_link(&file, path).unwrap());
+    cluster.hosts[0].stop();
+    restore(&cluster, 0, &[file.to_str().unwrap()]);
+    assert_eq!(listed(&cluster, 0, ""), listed(&cluster, 0, "on-demand"));
+    cluster.hosts[0].flags.retain(|flag| !flag.starts_with("--snapshot"));
+    cluster.hosts[0].flags.push("--snapshot-schedule-cron=@every 1s".to_owned());
+    cluster.start(0);
+    let left = || old.iter().filter(|path| path.exists()).count();
+    assert_eventually!(60, "25 stay", if left() == 25 { Ok(()) } else { Err(left().to_string()) });
+    cluster.hosts[0].coracle(&["snapshot", "prune", "--keep=1"]).unwrap();
+    assert_eq!(left(), 0);
 }
 
 #[test]
