@@ -101,7 +101,7 @@ impl Reads {
 
     /// Whether a copy may replace the response. A server that rejoins its cluster authorizes by an empty store, and so forbids
     /// its node to read what its pods need.
-    pub(crate) fn is_outage(&self, error: &ApiError) -> bool {
+    pub fn is_outage(&self, error: &ApiError) -> bool {
         error.is_no_answer() || error.code() == Some(403) && self.contact.is_alone()
     }
 

@@ -62,7 +62,7 @@ pub async fn fetch(reads: &Reads, namespace: &str, links: bool) -> ApiResult<Vec
             reads.keep(&kept, &services).await;
             Ok(services)
         }
-        Err(error) if error.is_no_answer() => reads.recall(&kept).await.ok_or(error),
+        Err(error) if reads.is_outage(&error) => reads.recall(&kept).await.ok_or(error),
         Err(error) => Err(error),
     }
 }
