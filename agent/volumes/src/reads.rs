@@ -138,21 +138,23 @@ impl Reads {
         }
     }
 
-    /// Keeps something under a name.
-    pub async fn keep<T: Serialize>(&self, name: &str, value: &T) {
+    /// Keeps something under a name. Returns whether it was written.
+    pub async fn keep<T: Serialize>(&self, name: &str, value: &T) -> bool {
         match serde_json::to_vec(value) {
             Ok(bytes) => self.keep_bytes(name, bytes.into()).await,
-            Err(error) => tracing::warn!(%error, name, "failed to encode an object for the offline cache"),
+            Err(error) => {
+                tracing::warn!(%error, name, "failed to encode an object for the offline cache");
+                false
+            }
         }
     }
 
-    async fn keep_bytes(&self, name: &str, bytes: Bytes) {
+    async fn keep_bytes(&self, name: &str, bytes: Bytes) -> bool {
         let copies = self.copies(name);
         let written =
             coracle_tasks::spawn_blocking(move || copies.iter().try_for_each(|copy| copy.write(&bytes))).await;
-        if let Err(error) = written.unwrap_or_else(|error| Err(io::Error::other(error))) {
-            tracing::warn!(%error, name, "failed to write the offline cache");
-        }
+        let written = written.unwrap_or_else(|error| Err(io::Error::other(error)));
+        written.inspect_err(|error| tracing::warn!(%error, name, "failed to write the offline cache")).is_ok()
     }
 
     async fn recall_bytes(&self, name: &str) -> Option<Vec<u8>> {

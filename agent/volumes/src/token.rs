@@ -21,6 +21,8 @@ const MAX_AGE: Duration = Duration::from_secs(24 * 3600);
 const MIN_LIFETIME: i64 = 600;
 /// When a renewal that failed is tried again.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
+/// When a token that a full disk did not take is replaced. Until then the pod could not start offline.
+const UNCACHED_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// Where a token is kept for times without a server.
 fn file(spec: &TokenSpec) -> String {
@@ -85,9 +87,11 @@ impl Tokens {
         now: SystemTime,
     ) -> Result<String, VolumeError> {
         match answer {
-            Ok(issued) => {
+            Ok(mut issued) => {
                 let token = issued.token.clone();
-                reads.keep(&file(spec), &token).await;
+                if !reads.keep(&file(spec), &token).await {
+                    issued.renew_at = now + UNCACHED_RETRY_DELAY;
+                }
                 self.issued.insert(spec.clone(), issued);
                 Ok(token)
             }
@@ -147,4 +151,26 @@ fn issued(status: TokenRequestStatus, spec: &TokenSpec, generation: u64) -> Issu
     // Spread, so that a thousand pods don't renew together.
     let renew_in = life.mul_f64(rand::random_range(0.78..0.8)).min(MAX_AGE);
     Issued { token: status.token, renew_at: now + renew_in, generation }
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_apimachinery::body::Body;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_token_that_cannot_be_cached_is_renewed_soon() {
+        let (dir, now) = (tempfile::tempdir().unwrap(), SystemTime::now());
+        std::fs::write(dir.path().join("file"), "").unwrap();
+        let unused = |_: http::Request<Body>| std::future::pending::<std::io::Result<http::Response<Body>>>();
+        let spec = TokenSpec { audience: String::new(), expiration_seconds: 3600 };
+        for (folder, delay) in [("file", UNCACHED_RETRY_DELAY), ("folder", MAX_AGE)] {
+            let reads = Reads::new(Client::new(tower::service_fn(unused)), dir.path().join(folder));
+            let issued = Issued { token: "token".to_owned(), renew_at: now + MAX_AGE, generation: 0 };
+            let mut tokens = Tokens::default();
+            tokens.take(Ok(issued), &reads, &Pod::default(), &spec, now).await.unwrap();
+            assert_eq!(tokens.renew_at(), Some(now + delay));
+        }
+    }
 }
