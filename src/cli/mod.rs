@@ -18,6 +18,7 @@
 //! | [`configuration`] | command line, environment and configuration files, merged |
 //! | [`k3s`] | what flags and keys of k3s come to |
 //! | [`node_identity`] | flags about the names of a node |
+//! | `registered_name` | the name that a machine keeps when its host name changes |
 //! | [`kubeconfig`] | checks of the flags about the users' kubeconfig |
 //! | `log_filter` | `--verbose` and `CORACLE_LOG` |
 //! | [`logging`] | the log of a server or an agent |
@@ -87,6 +88,7 @@ pub mod node_ingress;
 pub mod node_logs;
 pub mod node_resources;
 pub mod ready;
+mod registered_name;
 pub mod reset_identity;
 mod restart_check;
 pub mod revoke;

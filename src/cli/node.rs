@@ -57,7 +57,7 @@ pub struct NodeArgs {
     /// File containing the join token
     #[arg(long, env = "CORACLE_TOKEN_FILE", value_name = "FILE", help_heading = "Cluster")]
     pub token_file: Option<PathBuf>,
-    /// Name of this node (default: the host name)
+    /// Name of this node (default: its registered name, else the host name)
     #[arg(long, env = "CORACLE_NODE_NAME", value_name = "NAME", help_heading = "Node")]
     pub node_name: Option<String>,
     /// IP address of this node.
@@ -181,6 +181,8 @@ impl NodeArgs {
         let name = self.node_name.clone().map_or_else(host_name, Ok)?;
         // As the kubelet treats it.
         let name = self.identity.name(name.to_lowercase(), &self.data_dir);
+        let registered = self.node_name.is_none().then(|| super::registered_name::read(&self.data_dir, &name));
+        let name = registered.flatten().unwrap_or(name);
         let dns_names = self.identity.dns_names(faults);
         let has_cloud_provider = self.identity.has_cloud_provider(faults);
         let name = faults.check("node-name", &name, node_name(&name));

@@ -341,7 +341,7 @@ fn usage(role: Role, argument: &str) -> anyhow::Error {
     }
 }
 
-fn is_member(data_dir: &Path) -> bool {
+pub(super) fn is_member(data_dir: &Path) -> bool {
     let server = [coracle_server::settings::db(data_dir).join("wal"), coracle_auth::pki::record::cache_path(data_dir)];
     server.iter().any(|path| path.exists()) || data_dir.join(super::certificate::AGENT_CERTIFICATE).exists()
 }

@@ -93,6 +93,35 @@ fn reset(host: &mut Host) -> tempfile::TempDir {
     memory
 }
 
+/// The name that a start with these flags would use under the host name `dhcp-7`.
+fn name_under_new_host_name(host: &Host, flags: &[&str]) -> String {
+    let mut command = host.command("unshare");
+    command.args(["--uts", "sh", "-c", r#"hostname dhcp-7 && exec "$0" show-config "$@""#]).arg(binary());
+    command.args([if host.role == Role::Agent { "agent" } else { "server" }, "--config=/dev/null", "--data-dir"]);
+    let text = String::from_utf8(run(command.arg(host.data_dir()).args(&host.flags).args(flags)).stdout).unwrap();
+    text.lines().find_map(|line| line.strip_prefix("node-name=")).unwrap().to_owned()
+}
+
+#[test]
+fn a_machine_keeps_its_name_under_a_new_host_name_but_a_copy_does_not() {
+    let mut cluster = Cluster::of(1, 0, &[]);
+    join(&mut cluster);
+    node_is(&mut cluster, 0, 0, "True");
+    cluster.hosts.iter_mut().for_each(Host::stop);
+    let copy = copy_of(&mut cluster, AGENT);
+    assert_eq!(name_under_new_host_name(&cluster.hosts[copy], &[]), "dhcp-7");
+    for host in &cluster.hosts[..copy] {
+        assert_eq!(name_under_new_host_name(host, &[]), host.name);
+        assert_eq!(name_under_new_host_name(host, &["--node-name=given"]), "given");
+        // Earlier versions do not write it.
+        std::fs::remove_file(host.data_dir().join("agent/holder.json")).unwrap();
+        assert_eq!(name_under_new_host_name(host, &["--with-node-id"]), host.name);
+        let memory = tempfile::tempdir_in("/dev/shm").unwrap();
+        host.coracle(&["reset-identity", "--backup", memory.path().join("backup").to_str().unwrap()]).unwrap();
+        assert_eq!(name_under_new_host_name(host, &[]), "dhcp-7");
+    }
+}
+
 #[test]
 fn a_copied_agent_runs_no_pods_until_it_has_its_own_identity() {
     let (mut cluster, uid) = site();
