@@ -1,5 +1,5 @@
 //! A store that has lost data. If the other servers have a majority, this one keeps its files aside and joins them as a new member.
-//! Otherwise it does not start, since only the administrator can decide which state the cluster continues with.
+//! Otherwise the store stays closed, since only the administrator can decide which state the cluster continues with.
 
 use std::io;
 use std::net::SocketAddr;
@@ -12,6 +12,7 @@ use coracle_apimachinery::body::Body;
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::status::Status;
 use coracle_auth::pki::record;
+use coracle_common::findings::Finding;
 use coracle_kubelet::node::address::ServerAddress;
 use coracle_raft::aside::Reason;
 use coracle_raft::id_text::from_text;
@@ -27,9 +28,20 @@ use crate::peers::Peers;
 
 /// Succeeds if the caller may give up its state.
 pub(crate) const PEER_PATH: &str = "/coracle/v1/peer/reseed";
-/// After a power cut the others are starting too. Waiting for longer would hold the lock that a restore needs.
+/// After a power cut the others are starting too. Only a node is worth holding the lock for longer, which a restore needs.
 const MAJORITY_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+const FINDING: &str = "damaged-store";
+
+/// The start has failed, but [`crate::storeless`] may run the node.
+#[derive(Debug)]
+pub(crate) struct AwaitsMajority;
+
+impl std::fmt::Display for AwaitsMajority {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("the damaged store waits for a majority of the other servers")
+    }
+}
 
 /// [`crate::open::open`], repeated once if the other servers can replace a damaged store.
 pub(crate) async fn open(
@@ -43,8 +55,19 @@ pub(crate) async fn open(
     };
     let Some(what) = damage(&error) else { return Err(error) };
     let (db, members) = (settings.db(), remembered::read(&settings.data_dir));
-    if members.len() < 2 || !others_have_majority(settings, &members).await {
-        bail!("{what}. {}", remedy(settings, members.len() > 1).await);
+    if members.len() < 2 {
+        bail!("{what}. {}", remedy(settings, false).await);
+    }
+    let findings = &settings.node.findings;
+    let waiting = "start the other servers; once they have a majority, this one copies their state";
+    findings.set(FINDING, Some(Finding::new(&what, waiting)));
+    match tokio::time::timeout(MAJORITY_TIMEOUT, Box::pin(others_accept(settings))).await {
+        Ok(true) => findings.set(FINDING, None),
+        Err(_) if crate::storeless::is_allowed(settings) => {
+            findings.set(FINDING, Some(Finding::new(what, remedy(settings, true).await)));
+            bail!(AwaitsMajority);
+        }
+        _ => bail!("{what}. {}", remedy(settings, true).await),
     }
     let kept = coracle_tasks::spawn_blocking(move || coracle_raft::set_aside(&db, Reason::Damaged)).await?;
     let kept = kept.with_context(|| format!("{what}; setting the store aside failed"))?.unwrap_or_default();
@@ -59,7 +82,9 @@ fn damage(error: &anyhow::Error) -> Option<String> {
     })
 }
 
-async fn others_have_majority(settings: &Settings, members: &[Member]) -> bool {
+/// Waits for a majority of the others. False if it has removed this server, or if this server cannot identify itself.
+pub(crate) async fn others_accept(settings: &Settings) -> bool {
+    let members = remembered::read(&settings.data_dir);
     let by_name = || from_text(&members.iter().find(|member| member.name == settings.node.name)?.id);
     let id = coracle_raft::member_id(&settings.db()).ok().or_else(by_name);
     let (Some(id), Ok(Some(keys))) = (id, Keyring::cached(&settings.data_dir)) else { return false };
@@ -67,25 +92,22 @@ async fn others_have_majority(settings: &Settings, members: &[Member]) -> bool {
     if peers.set_keys(Arc::new(keys)).is_err() {
         return false;
     }
-    let confirmed = async {
-        loop {
-            for member in members.iter().filter(|member| from_text(&member.id) != Some(id)) {
-                match confirm(&peers, member).await {
-                    Ok(()) => return,
-                    Err(error) => tracing::debug!(server = member.name, %error, "no majority was confirmed"),
-                }
+    loop {
+        for member in members.iter().filter(|member| from_text(&member.id) != Some(id)) {
+            match confirm(&peers, member).await {
+                Ok(is_accepted) => return is_accepted,
+                Err(error) => tracing::debug!(server = member.name, %error, "no majority was confirmed"),
             }
-            tokio::time::sleep(RETRY_DELAY).await;
         }
-    };
-    tokio::time::timeout(MAJORITY_TIMEOUT, Box::pin(confirmed)).await.is_ok()
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
 }
 
-async fn confirm(peers: &Peers, member: &Member) -> anyhow::Result<()> {
+async fn confirm(peers: &Peers, member: &Member) -> anyhow::Result<bool> {
     let request = Request::get(PEER_PATH).header("host", "kubernetes").body(Full::default())?;
     let status = peers.request_any(member.address.parse::<SocketAddr>()?, request).await?.status();
-    anyhow::ensure!(status == StatusCode::OK, "{status}");
-    Ok(())
+    anyhow::ensure!(matches!(status, StatusCode::OK | StatusCode::FORBIDDEN), "{status}");
+    Ok(status == StatusCode::OK)
 }
 
 /// Serves [`PEER_PATH`]. The caller's store is not running, so a linearizable read proves that a majority without it has every
@@ -121,8 +143,8 @@ async fn remedy(settings: &Settings, has_peers: bool) -> String {
     }
     format!(
         "No other server confirms a majority that accepts this one. Start them, or run `coracle server \
-         --cluster-reset` on one if too few are left; this server then re-seeds itself at its next start. If all are \
-         lost, {restore}"
+         --cluster-reset` on one if too few are left; this server then re-seeds itself. If all are lost, stop this \
+         server and {restore}"
     )
 }
 

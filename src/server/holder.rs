@@ -1,11 +1,15 @@
 //! What a server does and reports while it is not the confirmed holder of its identity: its disk was moved, copied or rolled back.
 
+use std::net::SocketAddr;
+
 use coracle_common::findings::Finding;
 use coracle_common::problem::Problem;
 use coracle_raft::{Holder, HolderState, Node, Refusal};
 
 use crate::Settings;
 
+/// Exists while a refusal forbids pods, for a start that cannot open the store.
+pub(crate) const PODS_REFUSED: &str = "server/pods-refused";
 const FINDING: &str = "holder";
 const REJOIN: &str = "run `coracle reset-identity` and join it again with --server and --token";
 
@@ -45,6 +49,9 @@ pub(crate) async fn follow(node: &Node, settings: &Settings) {
         settings.node.findings.set(FINDING, finding(&holder, "this server"));
         has_api |= holder.state == HolderState::Active;
         has_node |= settings.agent && may_run_pods(&holder);
+        if may_run_pods(&holder) {
+            let _ = std::fs::remove_file(settings.data_dir.join(PODS_REFUSED));
+        }
         if matches!(holder.state, HolderState::Refused(_)) {
             let loses_pods = settings.agent && !may_run_pods(&holder);
             if loses_pods {
@@ -61,7 +68,10 @@ pub(crate) async fn follow(node: &Node, settings: &Settings) {
 
 async fn stop_pods(settings: &Settings) {
     let data_dir = settings.data_dir.clone();
-    let stop = move || coracle_kubelet::shutdown::request::stop_pods(&data_dir);
+    let stop = move || {
+        let marked = coracle_common::files::write_durably(&data_dir.join(PODS_REFUSED), b"", 0o600);
+        coracle_kubelet::shutdown::request::stop_pods(&data_dir).and(marked)
+    };
     if let Ok(Err(error)) = coracle_tasks::spawn_blocking(stop).await {
         tracing::warn!(%error, "failed to stop the pods of a refused server");
     }
@@ -92,6 +102,15 @@ fn finding(holder: &Holder, subject: &str) -> Option<Finding> {
 }
 
 fn waiting(holder: &Holder, subject: &str, missing: &str) -> Finding {
+    // A machine without a usable address falls back to loopback.
+    let is_loopback = |address: &str| address.parse::<SocketAddr>().is_ok_and(|it| it.ip().is_loopback());
+    let previous = holder.previous_address.as_ref().filter(|previous| !is_loopback(previous));
+    if let Some(previous) = previous.filter(|_| is_loopback(&holder.peer.address)) {
+        return Finding::new(
+            format!("{subject} has no usable network address (previously {previous}), so it cannot reach {missing}"),
+            "check its network link and the DHCP server; it continues by itself when the address is back",
+        );
+    }
     let change = match &holder.previous_address {
         _ if holder.new_hardware => "has started on other hardware".to_owned(),
         Some(previous) => format!("has a new address (previously {previous})"),

@@ -10,6 +10,7 @@
 //! | `running` | the background tasks of an open server, and the loops of its leader |
 //! | [`open`] | opens the data folder: creates, joins or resumes a cluster |
 //! | `damage` | reseeds a store that has lost data, or refuses it |
+//! | `storeless` | the node of a server whose damaged store waits for the others |
 //! | [`divergence`] | compares the servers' states, and reseeds one that differs |
 //! | [`startup_listener`] | the open port of a server that has no keys yet |
 //! | [`address`] | this server's current address |
@@ -108,6 +109,7 @@ pub mod settings;
 pub mod standby;
 pub mod startup;
 pub mod startup_listener;
+mod storeless;
 mod upgrade_host;
 
 use std::net::SocketAddr;
@@ -190,8 +192,8 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
     let upgrader = Upgrader::open(&settings.data_dir, &settings.node.findings, true);
     let _supervision = Supervision::start(&settings.data_dir, &settings.node.findings, &upgrader);
     let _disk = coracle_node::disk::Disk::new(&settings.data_dir, &settings.node, true).watch();
-    let mut started = tokio::select! {
-        started = Server::start(settings.clone(), upgrader.clone(), restart.clone(), shutdown.clone()) => started?,
+    let started = tokio::select! {
+        started = Server::start(settings.clone(), upgrader.clone(), restart.clone(), shutdown.clone()) => started,
         () = signals.any() => {
             upgrader.abandon();
             coracle_node::shutdown::stop_pods_if_going_down(&settings.data_dir).await;
@@ -199,6 +201,22 @@ pub async fn run(settings: Settings) -> anyhow::Result<()> {
             return Ok(());
         }
     };
+    if started.as_ref().is_err_and(anyhow::Error::is::<damage::AwaitsMajority>) {
+        let mut is_signalled = false;
+        let stop = Box::pin(async {
+            signals.any().await;
+            is_signalled = true;
+            upgrader.abandon();
+            coracle_node::shutdown::stop_pods_if_going_down(&settings.data_dir).await;
+        });
+        let must_restart = Box::pin(storeless::run(&settings, stop)).await?;
+        if !must_restart || is_signalled || signals.any().now_or_never().is_some() {
+            return Ok(());
+        }
+        drop(lock);
+        return upgrader.restart();
+    }
+    let mut started = started?;
     let fatal = started.cluster.node.clone();
     let mut is_signalled = false;
     let outcome = tokio::select! {

@@ -28,7 +28,7 @@ use crate::{RestartAction, Settings, admin_kubeconfig, service_network};
 use crate::{address, api_address, encryption, join, metrics, peering, rotation, upgrade_host};
 
 /// How long each part may take to end after a signal; the whole must be done within 5 s.
-const STOP_TIMEOUT: Duration = Duration::from_millis(2500);
+pub(crate) const STOP_TIMEOUT: Duration = Duration::from_millis(2500);
 
 /// How long the handing over of leadership may take when stopping.
 const TRANSFER_TIMEOUT: Duration = Duration::from_millis(1000);

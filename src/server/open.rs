@@ -171,8 +171,8 @@ fn check_still_ours(settings: &Settings, keys: &ClusterKeys, begun: bool) -> any
     if !begun && !others && settings.server.is_none() {
         bail!(
             "{data_dir}/server holds the keys of a single-server cluster, but its data in {data_dir}/server/db is \
-             missing: restore a snapshot with `coracle snapshot restore FILE --data-dir {data_dir}`, or remove \
-             {data_dir}/server to create a new cluster"
+             missing: restore a snapshot with `coracle snapshot restore FILE --data-dir {data_dir}`, or move \
+             {data_dir}/server away to create a new cluster. Do not delete it: it holds the snapshots and their key"
         );
     }
     if settings.server.is_none() {

@@ -2,6 +2,7 @@
 //! node without this server.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::Context;
@@ -17,6 +18,7 @@ use coracle_auth::pki::{ClusterKeys, LeafRequest, LiveKeys, Usage};
 use coracle_common::dns::resolve::Resolver;
 use coracle_common::findings::Finding;
 use coracle_host::key_generation::KeyGeneration;
+use coracle_host::secret_file::Seal;
 use coracle_kubelet::AgentConfig;
 use coracle_kubelet::node::address::ServerAddress;
 use coracle_node::metrics::{Component, port};
@@ -41,6 +43,19 @@ const ROLE: &str = "node-role.kubernetes.io/control-plane";
 /// How often the label is checked until it is there, and from then on: a node may be registered anew.
 const LABEL: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(60));
 
+/// The configuration of this server's agent.
+pub(crate) fn config(settings: &Settings, seal: Arc<dyn Seal>) -> AgentConfig {
+    AgentConfig {
+        seal: Some(seal),
+        cluster_cidr: settings.cluster_cidr.clone(),
+        service_cidr: settings.service_cidr.clone(),
+        cluster_dns: settings.cluster_dns.clone(),
+        backend: settings.backend,
+        cluster_domain: settings.cluster_domain.clone(),
+        ..settings.node.agent_config(&settings.data_dir)
+    }
+}
+
 /// Runs the agent of this server.
 pub async fn run(
     api: &ApiServer,
@@ -50,16 +65,8 @@ pub async fn run(
     shutdown: &CancellationToken,
 ) {
     let own = &cluster.address;
-    let config = AgentConfig {
-        node_addresses: Some(own.machine.clone()),
-        seal: Some(crate::encryption::node_cache::seal(cluster)),
-        cluster_cidr: settings.cluster_cidr.clone(),
-        service_cidr: settings.service_cidr.clone(),
-        cluster_dns: settings.cluster_dns.clone(),
-        backend: settings.backend,
-        cluster_domain: settings.cluster_domain.clone(),
-        ..settings.node.agent_config(&settings.data_dir)
-    };
+    let seal = crate::encryption::node_cache::seal(cluster.keyring.keys.clone(), cluster.keyring.cluster_key.clone());
+    let config = AgentConfig { node_addresses: Some(own.machine.clone()), ..config(settings, seal) };
     coracle_agent::join::holder::Holder::open(&settings.data_dir).confirm(&settings.node.name);
     let client = coracle_apiserver::client(api, Identity::node(&settings.node.name));
     let (link, listener) = coracle_common::link::node_link();
@@ -140,7 +147,7 @@ fn other_servers(
         },
     ));
     let list = ServerList::open(&config.agent_dir(), None);
-    Ok(Servers { list, dialer, own: Some(own.clone()), connected: std::sync::Arc::default() })
+    Ok(Servers { list, dialer, own: Some(own.clone()), connected: Arc::default() })
 }
 
 /// Every server holds the CA's key: its node's certificate needs no request.

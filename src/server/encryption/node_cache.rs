@@ -8,8 +8,6 @@ use coracle_auth::pki::data_keys::key_of;
 use coracle_auth::pki::{ClusterKey, LiveKeys};
 use coracle_host::secret_file::Seal;
 
-use crate::cluster::Cluster;
-
 /// Uses the data keys, because former ones are kept after a rotation. A cluster without any uses the cluster key.
 struct NodeCache {
     keys: LiveKeys,
@@ -17,8 +15,8 @@ struct NodeCache {
 }
 
 /// The encryption for the node of this server.
-pub fn seal(cluster: &Cluster) -> Arc<dyn Seal> {
-    Arc::new(NodeCache { keys: cluster.keyring.keys.clone(), cluster_key: cluster.keyring.cluster_key.clone() })
+pub fn seal(keys: LiveKeys, cluster_key: Arc<ClusterKey>) -> Arc<dyn Seal> {
+    Arc::new(NodeCache { keys, cluster_key })
 }
 
 impl Seal for NodeCache {

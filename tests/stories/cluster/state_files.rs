@@ -205,6 +205,35 @@ fn one_of_two_servers_heals_without_a_majority() {
     }
 }
 
+#[test]
+fn a_server_with_a_damaged_log_serves_its_pods_until_it_can_be_reseeded() {
+    let mut cluster = Cluster::of(2, 0, &[]);
+    cluster.kubectl(SERVER, &["create", "configmap", "precious"]).unwrap();
+    assert_eventually!(TIMEOUT, "pods are admitted", cluster.kubectl(SERVER, &["get", "serviceaccount/default"]));
+    create_pod(&cluster, 1, "resident");
+    pod_responds(&cluster, 1, "resident");
+    let address = cluster.kubectl(SERVER, &["get", "pod/resident-s2", "-o", "jsonpath={.status.podIP}"]).unwrap();
+    cluster.hosts.iter_mut().for_each(Host::stop);
+    cluster.hosts[1].coracle(&["stop-pods"]).unwrap();
+    let segment = cluster.hosts[1].data_dir().join(format!("server/db/wal/{:020}.wal", 1));
+    Damage::Truncate.apply(&segment);
+    let damaged = fs::read(&segment).unwrap();
+
+    cluster.start(1);
+    assert_eventually!(TIMEOUT, "status names the file during the first wait", {
+        cluster.hosts[1].assert_alive();
+        let text = output(&cluster.hosts[1], &["status"]);
+        (text.contains(segment.to_str().unwrap()) && text.contains("copies their state")).then_some(()).ok_or(text)
+    });
+    assert_eventually!(TIMEOUT, "the pod responds", cluster.fetch(1, &format!("http://{address}:8080/")));
+    assert!(fs::read(&segment).unwrap() == damaged, "the damaged log was changed");
+
+    cluster.hosts[SERVER].coracle(&["server", "--cluster-reset", "--config=/dev/null"]).unwrap();
+    cluster.start(SERVER);
+    assert_eventually!(TIMEOUT, "it is reseeded", cluster.kubectl(1, &["get", "configmap", "precious"]));
+    pod_responds(&cluster, 1, "resident");
+}
+
 /// `STATE_FILES` selects the files whose path contains it.
 #[test]
 #[ignore = "some 300 restarts"]
@@ -268,6 +297,8 @@ fn irreplaceable_files_are_refused_with_a_remedy_that_works() {
         cluster.hosts[SERVER].coracle(&remedy).unwrap();
         run(&mut cluster, &["get", "configmap", "precious", "latest"]);
     }
+    fs::remove_dir_all(dir.join("server/db")).unwrap();
+    assert!(assert_refused(&mut cluster, &dir.join("server/db")).contains("Do not delete it"));
     // Dropping the cluster uninstalls it.
     walk(&dir).iter().for_each(|file| Damage::Zero.apply(file));
 }
