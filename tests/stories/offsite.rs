@@ -411,6 +411,22 @@ fn a_drill_does_not_become_the_newest_copy_and_a_recovery_does() {
 }
 
 #[test]
+fn lost_settings_are_reported_until_uploads_are_disabled_explicitly() {
+    let mut cluster = Cluster::empty();
+    cluster.add(Role::Server, &[]);
+    let storage = Storage::new(&mut cluster);
+    start(&mut cluster, 0, storage.flags());
+    save(&cluster.hosts[0], &[]);
+    cluster.hosts[0].stop();
+    start(&mut cluster, 0, []);
+    wait_for_offsite(&cluster.hosts[0], "it is reported", |view| view.to_string().contains("no longer are"));
+    cluster.hosts[0].stop();
+    cluster.hosts[0].config = storage.write("config.yaml", "snapshot-s3: false").into();
+    start(&mut cluster, 0, []);
+    wait_for_offsite(&cluster.hosts[0], "the report ends", Value::is_null);
+}
+
+#[test]
 fn a_wrong_secret_key_is_reported_long_before_the_first_scheduled_upload() {
     let mut cluster = Cluster::empty();
     cluster.add(Role::Server, &[]);

@@ -18,7 +18,7 @@ use crate::{Server, metrics};
 /// How long after its scheduled time a copy may arrive, unless the next one is scheduled earlier.
 const GRACE_PERIOD: SignedDuration = SignedDuration::from_hours(1);
 
-/// The content of the file, which exists while uploads are enabled.
+/// The content of the file, which exists from when uploads are enabled until [`disable`] removes it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct Record {
@@ -89,10 +89,18 @@ pub(super) fn last_copy(server: &Server) -> Option<CopyName> {
     CopyName::parse(read(&path(server))?.last_good?.path.file_name()?.to_str()?)
 }
 
-/// Uploads are disabled.
-pub(super) fn remove(server: &Server) {
-    *metrics::S3.lock() = None;
+/// Uploads are disabled. Unless that is explicit, a server that has made copies may have lost its configuration.
+pub(super) async fn disable(server: &Server, is_explicit: bool) {
     let path = path(server);
+    if !is_explicit && let Some(Record { since, last_good: last_good @ Some(_), .. }) = read(&path) {
+        let warnings = vec![Problem {
+            what: "snapshots used to be copied to S3, but no longer are: snapshot-s3 is not set".to_owned(),
+            remedy: "restore the S3 settings, or set `snapshot-s3: false` if this is intended; then restart".to_owned(),
+        }];
+        update(server, move |record| *record = Record { since, last_good, warnings, ..Record::default() }).await;
+        return;
+    }
+    *metrics::S3.lock() = None;
     if path.exists()
         && let Err(error) = std::fs::remove_file(&path)
     {

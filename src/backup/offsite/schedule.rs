@@ -73,7 +73,7 @@ pub(crate) async fn run(task: &Task, mut scheduled: watch::Receiver<Option<PathB
     let Task { server, settings, resolv_conf, .. } = task;
     let options = &settings.s3;
     if !options.is_enabled() {
-        return record::remove(server);
+        return record::disable(server, options.enabled.is_some()).await;
     }
     let (schedule, warnings) = (settings.schedule.clone(), warnings(options));
     let invalid = options.check().err().as_ref().map(one_line);
