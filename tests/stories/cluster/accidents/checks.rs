@@ -10,11 +10,15 @@ use super::site::Site;
 use super::user::{NODE_PORT, OBJECTS, TIMEOUT, call};
 use crate::cluster::switch::inside;
 
+pub const SECRET: &str = "/api/v1/namespaces/default/secrets/kept";
+pub const REFUSED: &[&str] = &["is refused: ", "this machine runs no pods", "confirm that it is not a copy"];
+
 /// Words of `coracle status` for a cause that stops the pods of the machine.
 fn local_causes(step: Step, machine: Machine) -> &'static [&'static str] {
     match step {
         Step::FullDisk(on) if on == machine => &["is full", "is nearly full", "No space", "DiskPressure"],
-        Step::Copy(on) | Step::OldImage(on) | Step::NewBoard(on) if on == machine => &["copy", "old image"],
+        Step::Copy(on) | Step::OldImage(on) | Step::NewBoard(on) if on == machine => REFUSED,
+        Step::DamagedFile(on, ..) if on == machine => &["waits for the API", "is damaged"],
         _ => &[],
     }
 }
@@ -23,9 +27,9 @@ fn local_causes(step: Step, machine: Machine) -> &'static [&'static str] {
 fn api_causes(step: Step) -> &'static [&'static str] {
     match step {
         Step::Off(_) | Step::Partition(_) | Step::OfflineBoot(_) | Step::FullDisk(_) => {
-            &["no majority", "waiting for", "reach each other"]
+            &["no majority", "a copy; waiting for", "reach each other"]
         }
-        Step::Copy(_) | Step::OldImage(_) => &["copy", "old image", "no majority"],
+        Step::Copy(_) | Step::OldImage(_) => &["is refused: ", "no majority"],
         Step::NewAddress(_) => &["member locate"],
         Step::WrongClock(..) => &["clock"],
         _ => &[],
@@ -38,7 +42,7 @@ fn problems(site: &mut Site, machine: Machine) -> String {
     serde_json::from_str::<Value>(&text).map_or(text, |status| status["problems"].to_string())
 }
 
-fn get(site: &Site, server: Machine, path: &str) -> Result<Value, String> {
+pub fn get(site: &Site, server: Machine, path: &str) -> Result<Value, String> {
     match site.cluster.get(server, path) {
         Ok((200, body)) => Ok(body),
         other => Err(format!("{path} on {server}: {other:?}")),
@@ -71,7 +75,7 @@ fn application(site: &Site, machine: Machine) -> Result<(), String> {
     inside(&host.namespace, calls).join().unwrap()
 }
 
-fn explains(site: &mut Site, machine: Machine, failure: &str, causes: &[&str]) -> Result<(), String> {
+pub fn explains(site: &mut Site, machine: Machine, failure: &str, causes: &[&str]) -> Result<(), String> {
     let problems = problems(site, machine);
     if causes.iter().any(|cause| problems.contains(cause)) { Ok(()) } else { Err(format!("{failure}\n{problems}")) }
 }
@@ -154,8 +158,7 @@ pub fn no_write_is_lost(site: &mut Site) {
             list["items"].as_array().unwrap().iter().filter_map(|item| item["metadata"]["name"].as_str()).collect();
         let lost: Vec<_> = kept.iter().filter(|name| !names.contains(name.as_str())).collect();
         assert!(lost.is_empty(), "server {server} has lost acknowledged writes: {lost:?}");
-        let secret =
-            site.until("the Secret opens", |site| get(site, server, "/api/v1/namespaces/default/secrets/kept"));
+        let secret = site.until("the Secret opens", |site| get(site, server, SECRET));
         assert_eq!(secret["data"]["key"], "dmFsdWU=");
     }
 }

@@ -7,6 +7,7 @@ use super::checks;
 use super::plan::{Clock, Damage, Machine, Scope, Step};
 use super::site::Site;
 use crate::clock;
+use crate::cluster::upgrade::publisher::Publisher;
 use crate::harness::run;
 
 pub struct Round<'a> {
@@ -28,6 +29,10 @@ impl<'a> Round<'a> {
                     let save = format!("snapshot save --dir {}", site.publisher.dir.path().display());
                     past = site.order(0, &save, 120).unwrap().split_whitespace().next().unwrap().into();
                     site.order(0, &format!("snapshot verify {}", past.display()), 120).unwrap();
+                    let note = format!("after={}", past.display());
+                    site.until("a later change", |site| {
+                        site.cluster.kubectl(0, &["annotate", "--overwrite", "secret/kept", &note])
+                    });
                 }
                 _ => {}
             }
@@ -85,6 +90,10 @@ impl<'a> Round<'a> {
             Step::Upgrade(server) => {
                 let release = self.release();
                 self.order(server, &format!("upgrade {release}"));
+                for machine in self.site.machines.clone().filter(|_| self.is_healthy) {
+                    let installed = self.site.cluster.hosts[machine].program.as_ref().unwrap();
+                    run(Command::new("cmp").arg(installed).arg(Publisher::binary_of(&release)));
+                }
             }
             Step::UpgradeWithTypo(machine) => self.upgrade_with_typo(machine),
         }
@@ -161,6 +170,9 @@ impl<'a> Round<'a> {
             copy.flags.push(format!("--server=https://{}", original.api()));
         }
         site.boot(site.spare);
+        if self.is_healthy {
+            site.until("the copy is refused", |site| checks::explains(site, site.spare, "", checks::REFUSED));
+        }
     }
 
     /// Beside a fault, a command may be refused, or wait until the administrator interrupts it.
@@ -178,6 +190,10 @@ impl<'a> Round<'a> {
             return self.on_stopped_servers(self.site.servers.clone(), &words);
         };
         self.order(server, &words);
+        if self.is_healthy {
+            let secret = self.site.until("the state is restored", |site| checks::get(site, server, checks::SECRET));
+            assert_ne!(secret["metadata"]["annotations"]["after"].as_str(), self.past.to_str());
+        }
     }
 
     fn reset(&mut self, server: Machine) {
@@ -217,7 +233,7 @@ impl<'a> Round<'a> {
 /// The log, the snapshots and the cluster key are left out: their loss needs a backup, which other stories follow.
 fn damage(site: &mut Site, machine: Machine, how: Damage, number: u16) {
     let data = site.disks[machine].at.clone();
-    let script = r"find . -maxdepth 3 -type f -size +0 -size -128 ! -name 'filler*' ! -name cluster.key | sort";
+    let script = r"find . agent/net agent/pods -maxdepth 3 -type f -size +0 -size -128 ! -name 'filler*' ! -name cluster.key | sort";
     let found = String::from_utf8(run(Command::new("sh").args(["-c", script]).current_dir(&data)).stdout).unwrap();
     let name = found.lines().cycle().nth(number.into()).unwrap();
     site.note(&format!("    {name}"));

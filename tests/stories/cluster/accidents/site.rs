@@ -19,6 +19,8 @@ use crate::web::WEB;
 /// Detects a hang.
 const DEADLINE: Duration = Duration::from_secs(180);
 const RESTART_DELAY: Duration = Duration::from_secs(2);
+const POLICY: &str = "---
+{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: web}, spec: {podSelector: {}, ingress: [{ports: [{port: 8080}]}]}}";
 
 pub struct Site {
     pub user: User,
@@ -66,6 +68,7 @@ impl Site {
         let [_spare, client] = [(); 2].map(|()| site.cluster.add(Role::Client, &[]));
         let on_every_node = WEB.replace("kind: Deployment", "kind: DaemonSet").replace("  replicas: 3\n", "");
         site.cluster.apply(0, &format!("{on_every_node}      nodePort: {NODE_PORT}\n"));
+        site.cluster.apply(0, POLICY);
         site.cluster.kubectl(0, &["create", "ingress", "web", "--rule=web.test/*=web:80"]).unwrap();
         site.cluster.kubectl(0, &["create", "secret", "generic", "kept", "--from-literal=key=value"]).unwrap();
         site.user.start(&site.cluster, client);
