@@ -192,9 +192,8 @@ impl Peers {
 /// The certificate of another server is by a CA that this server does not know.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "its certificate is signed by a CA that this server does not know, which is normal while that server joins. If \
-     this persists, the cluster's CAs were replaced while this server was offline; a member then fetches the new keys, \
-     and `coracle status` reports if that fails"
+    "its certificate is signed by a CA that this server does not know. Unless that server is still joining, another \
+     cluster responds at its address, as after a reinstallation without --server"
 )]
 pub struct OtherCa;
 

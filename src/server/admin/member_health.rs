@@ -13,12 +13,14 @@ use super::members::{self, MemberView};
 use super::status::problem;
 use crate::cluster::Cluster;
 use crate::peering;
+use crate::peers::OtherCa;
 
 /// Clocks that are further apart are worth a warning, in seconds.
 const SKEW: i64 = 5;
 /// A member that lacks more entries is worth a warning.
 const FAR_BEHIND: u64 = 10_000;
 const START_OTHERS: &str = "start the other servers, or check that they can reach each other on port 6443";
+const LOCATE: &str = "if they have new addresses, run `coracle member locate ADDRESS...`";
 /// Stands for the version of a server that reports none.
 const EARLIER_VERSION: &str = "an earlier one";
 
@@ -174,7 +176,10 @@ async fn probe(cluster: &Cluster, member: MemberView) -> MemberHealth {
     };
     let health = match response.status() {
         StatusCode::OK => Health::Ready,
-        _ => Health::NotReady(reasons(&String::from_utf8_lossy(response.body()))),
+        code => Health::NotReady(match reasons(&String::from_utf8_lossy(response.body())) {
+            failed if failed.is_empty() => format!("its readiness check returns {code}"),
+            failed => failed,
+        }),
     };
     let state = peering::state_of(cluster, id, &address).await.ok();
     // hyper caches the header, which therefore stands still after the clock was set back.
@@ -214,8 +219,16 @@ fn removed() -> Problem {
     )
 }
 
+fn not_joined() -> Problem {
+    problem("this server has not joined a cluster yet", format!("{START_OTHERS}; {LOCATE}"))
+}
+
 /// A reset is advised only where no majority is left: otherwise it would make two clusters.
 fn no_leader(reached: usize, voters: usize) -> Problem {
+    // A server that is rejoining knows no members.
+    if voters == 0 {
+        return not_joined();
+    }
     let needed = voters / 2 + 1;
     if reached >= needed {
         return problem(
@@ -228,7 +241,7 @@ fn no_leader(reached: usize, voters: usize) -> Problem {
             "there is no majority, so the API is down: {reached} of {voters} servers are reachable, {needed} are needed"
         ),
         format!(
-            "{START_OTHERS}; if they have new addresses, run `coracle member locate ADDRESS...`; only if they are permanently lost, stop this server and run `coracle server --cluster-reset` here"
+            "{START_OTHERS}; {LOCATE}; only if they are permanently lost, stop this server and run `coracle server --cluster-reset` here"
         ),
     )
 }
@@ -243,7 +256,7 @@ pub(super) fn problems(members: &[MemberHealth], own: &str, role: Role) -> Vec<P
     match role {
         // What it knows of the others is of the past.
         Role::Removed => return vec![removed()],
-        Role::NotAdmitted => problems.push(problem("this server has not joined a cluster yet", START_OTHERS)),
+        Role::NotAdmitted => problems.push(not_joined()),
         _ if !has_leader => problems.push(no_leader(alive, voters)),
         _ => {}
     }
@@ -281,6 +294,15 @@ fn of_health(m: &MemberHealth, own: &str, has_leader: bool) -> Option<Problem> {
             format!("this server cannot reach itself at its advertised address {}", m.member.address),
             "check that --advertise-address and --node-ip are addresses of this machine or are routed to it",
         ),
+        Health::Unreachable(why) if *why == OtherCa.to_string() => {
+            let rejoin = format!(
+                "if it was reinstalled, run `{remove}` and `coracle kubectl delete node {name}` here; on that \
+                 machine, run `coracle uninstall`, which deletes its data, and join it again with --server and --token"
+            );
+            let rotated = "if the CAs were rotated while this server was offline, wait until it has the new keys";
+            let remedy = if has_leader { rejoin } else { format!("{rotated}; otherwise recover the majority first") };
+            problem(format!("server {name} is unreachable: {why}"), remedy)
+        }
         Health::Unreachable(why) if has_leader => problem(
             format!("server {name} is unreachable: {why}"),
             format!("start it, or remove it if it is permanently gone: {remove}"),

@@ -238,7 +238,11 @@ fn of_pod(pod: &Value, facts: &Facts) -> Option<Finding> {
     let ready = find_json(pod, "Ready").filter(|ready| ready["status"] == "False")?;
     let unready = since(ready, "/lastTransitionTime", facts.now) > OVERDUE;
     if unready {
-        finding("is running but not ready", Diagnosis::Known(text_at(ready, "/message").to_owned()))
+        let why = match text_at(ready, "/message") {
+            "" => "its node has not confirmed that it is ready",
+            message => message,
+        };
+        finding("is running but not ready", Diagnosis::Known(why.to_owned()))
     } else {
         None
     }

@@ -30,6 +30,8 @@ pub struct Memo {
     pub(crate) pending: Option<Pending>,
     /// A copy of a state with writes that the cluster lacks.
     pub(crate) abandoned: Option<PathBuf>,
+    /// The last copy that was checked for such writes.
+    pub(crate) examined: Option<PathBuf>,
     /// The snapshot settings of the last start.
     pub snapshots: Option<SnapshotSettings>,
 }

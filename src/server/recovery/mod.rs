@@ -10,8 +10,10 @@
 //! | [`survey`] | requests to the servers of before |
 //! | `rivals` | merges servers that were restored or reset separately |
 //! | `stragglers` | recalls and reports the servers that have not followed |
+//! | `abandoned` | reports the writes that a server gave up to follow |
 //! | `drill` | isolates a copy of a cluster that still runs |
 
+pub(crate) mod abandoned;
 pub(crate) mod drill;
 pub mod memo;
 pub(crate) mod order;

@@ -64,6 +64,11 @@ impl Order {
         cluster.node.txn(Txn { then: also, ..Txn::default() }).await.map(drop).context("record the restore or reset")
     }
 
+    /// Whether it restored a snapshot of the same incarnation as `head`.
+    pub fn restores_incarnation_of(&self, head: &SnapshotHead) -> bool {
+        self.snapshot.as_ref().is_some_and(|own| own.split('-').next() == fingerprint(head).split('-').next())
+    }
+
     fn expects(&self, other: &Order) -> bool {
         let is_former =
             |server: &Member| self.former.iter().any(|it| it.id == server.id || it.address == server.address);

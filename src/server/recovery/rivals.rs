@@ -15,10 +15,10 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::memo::{self, Memo};
+use super::memo;
 use super::order::{Order, prevails};
 use super::survey::{self, Lineage};
-use super::{drill, stragglers};
+use super::{abandoned, drill, stragglers};
 use crate::admin::Admin;
 use crate::cluster::Cluster;
 use crate::{RestartAction, Settings};
@@ -85,6 +85,9 @@ async fn poll(cluster: &Cluster, settings: &Settings, restart: &Restart) {
         report(cluster, settings);
         tokio::time::sleep(delay.delay()).await;
         memo::refresh(cluster, settings);
+        if let Err(error) = Box::pin(abandoned::refresh(cluster, &settings.data_dir)).await {
+            tracing::debug!(%error, "failed to record the abandoned writes");
+        }
         let own = Lineage::of(cluster);
         let is_open = own.order.as_ref().is_some_and(|order| order.opened.is_some());
         let (mut twin, mut missing) = (None, None);
@@ -163,19 +166,5 @@ async fn give_way(cluster: &Cluster, own: &Lineage, peers: &[Lineage], restart: 
 }
 
 fn report(cluster: &Cluster, settings: &Settings) {
-    let abandoned = Memo::read(&settings.data_dir).abandoned.map(|file| {
-        let file = file.display();
-        Finding::new(
-            format!(
-                "several servers were restored or reset and ran as separate clusters; this one gave way, and the \
-                 writes that it had accepted meanwhile are only in {file}"
-            ),
-            format!(
-                "repeat those changes and run `coracle snapshot delete {file}`, or take the whole cluster to that \
-                 state with `coracle snapshot restore {file}`"
-            ),
-        )
-    });
-    settings.node.findings.set("abandoned-state", abandoned);
     settings.node.findings.set("drill", drill::finding(cluster));
 }

@@ -30,7 +30,10 @@ fn status_names_the_command_that_finds_servers_at_new_addresses() {
         cluster.hosts[server].kill9();
         cluster.readdress(server, moved(server));
     }
+    cluster.readdress(0, [169, 254, 7, 7].into());
     cluster.servers().into_iter().for_each(|server| cluster.start(server));
+    wait_for_status(&cluster, 0, "check its network link and the DHCP server");
+    cluster.readdress(0, moved(0));
     for host in [0, agent] {
         wait_for_status(&cluster, host, "coracle member locate");
         cluster.hosts[host].coracle(&["member", "locate", &moved(1).to_string(), &moved(2).to_string()]).unwrap();

@@ -18,6 +18,30 @@ fn reports(cluster: &Cluster, server: usize, text: &str) {
     });
 }
 
+fn no_lost_writes(cluster: &Cluster) -> Result<(), String> {
+    let (_, status) = cluster.get(0, "/coracle/v1/status").map_err(|error| format!("{error:?}"))?;
+    let problems = status["problems"].to_string();
+    if problems.contains("ran as separate clusters") { Err(problems) } else { Ok(()) }
+}
+
+#[test]
+fn a_majority_that_follows_an_isolated_reset_reports_its_later_writes() {
+    let (mut cluster, all) = (Cluster::of(3, 0, &[NO_AGENT]), [0, 1, 2]);
+    cluster.hosts[2].stop();
+    cluster.part(&[0, 1], &[2]);
+    cluster.hosts[2].coracle(&["server", "--cluster-reset", "--config=/dev/null", NO_AGENT]).unwrap();
+    cluster.start(2);
+    cluster.wait_ready(2);
+    write(&cluster, 0, "later");
+    cluster.switch.heal();
+    agree(&cluster, &all, &[]);
+    let kept = listed(&cluster, 0, "before-rejoin");
+    all.into_iter().for_each(|server| reports(&cluster, server, &kept));
+    restore(&cluster, 0, &[&kept]);
+    agree(&cluster, &all, &["later"]);
+    assert_eventually!(60, "the report ends", no_lost_writes(&cluster));
+}
+
 #[test]
 fn a_restore_on_every_server_ends_in_one_cluster_with_the_later_writes() {
     let (mut cluster, all) = (Cluster::of(3, 0, &[NO_AGENT]), [0, 1, 2]);
@@ -33,6 +57,7 @@ fn a_restore_on_every_server_ends_in_one_cluster_with_the_later_writes() {
     }
     cluster.start(2);
     agree(&cluster, &all, &["later"]);
+    assert_eq!(no_lost_writes(&cluster), Ok(()));
 
     let own = all.map(|server| save(&cluster, server));
     cluster.hosts.iter_mut().for_each(|host| host.stop());
@@ -46,6 +71,12 @@ fn a_restore_on_every_server_ends_in_one_cluster_with_the_later_writes() {
     cluster.start(0);
     write(&cluster, 0, "on-s1");
     agree(&cluster, &all, &["later", "on-s1", "on-s2", "on-s3"]);
+
+    cluster.hosts[0].stop();
+    std::fs::remove_dir_all(cluster.hosts[0].data_dir()).unwrap();
+    cluster.start(0);
+    reports(&cluster, 1, "another cluster responds at its address");
+    reports(&cluster, 1, "run `coracle uninstall`");
 }
 
 #[test]
