@@ -2,7 +2,7 @@
 # The parts of tests/run that run the project's own tests. $log and $tools are set there.
 
 # The stories that need programs from outside Debian.
-with_clients=(clients:: monitoring:: kms:: csi:: offsite::)
+with_clients=(clients:: monitoring:: kms:: csi:: offsite:: recovery::manual::a_backup_)
 
 in_package() { # package folder, main file below it, arguments of the test program
 	local folder=$1 program
