@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | on this hardware, or never | at once, also without a server; they stop if another machine has taken over |
 //! | on hardware that differs in part | at once without a server; after a refusal, as on other hardware |
-//! | on other hardware | when the node's lease has not been renewed for [`TAKEOVER_DELAY`] |
+//! | on other hardware | when the node's lease has not been renewed for `TAKEOVER_DELAY` |
 //! | on other hardware, under another name | when that Node is deleted |
 
 use std::path::{Path, PathBuf};
