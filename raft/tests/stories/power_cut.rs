@@ -9,6 +9,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
+use nix::sys::wait::{Id, WaitPidFlag, waitid};
 
 use crate::disk::{self, Mounted};
 use crate::writer::{CLIENTS, Writer};
@@ -36,6 +37,8 @@ fn twenty_power_cuts_lose_no_acknowledged_write() {
         }
         std::thread::sleep(Duration::from_millis(rand::random_range(50..500)));
         kill(writer.pid(), Signal::SIGSTOP).unwrap();
+        // The other threads acknowledge writes until the one that receives the signal is scheduled.
+        waitid(Id::Pid(writer.pid()), WaitPidFlag::WSTOPPED | WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT).unwrap();
         disk::run(Command::new("cp").arg("--sparse=always").arg(image(round)).arg(image(round + 1)));
         let report = writer.kill();
         drop(mounted);
