@@ -2,6 +2,7 @@
 # A client pod and a server pod on machine 1, and the checks of them that the parts `hosts` and `kernels` share.
 
 kube() { vm host kubectl --kubeconfig "$dir/hosts.yaml" --cache-dir "$dir/cache" --request-timeout=60s "$@"; }
+copy_kubeconfig() { on 1 'cat /etc/coracle/coracle.yaml' | sed "s/127\.0\.0\.1/$(address 1)/" >"$dir/hosts.yaml"; }
 busybox_pod() { # name, script, more fields of the container
 	kube create --validate=false -f - <<-YAML
 	---
@@ -15,7 +16,7 @@ busybox_pod() { # name, script, more fields of the container
 CLIENT="echo started; trap '/busybox wget -qO /srv/last $WWW/coracle-linux-amd64.sha256; /busybox sync; exit 7' TERM; /busybox sleep 99999 & wait"
 set_up() {
 	piped 1 sh - | tee "$dir/installed"
-	on 1 'cat /etc/coracle/coracle.yaml' | sed "s/127\.0\.0\.1/$(address 1)/" >"$dir/hosts.yaml"
+	copy_kubeconfig
 	eventually 300 kube get serviceaccount default
 	busybox_pod client "$CLIENT"
 	busybox_pod server "echo page >/srv/index.html; trap exit TERM; /busybox httpd -p 8080 -h /srv -f & wait"
