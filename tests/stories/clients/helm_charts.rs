@@ -163,11 +163,10 @@ fn an_upgrade_whose_pod_is_deleted_is_repeated_without_reinstalling() {
     let installed = uid("configmap", "shop").unwrap();
 
     apply(json!({"hangs": true}));
-    let hook = assert_eventually!(60, "helm waits for the hook", uid("pod", "hook"));
+    assert_eventually!(60, "helm waits for the hook", uid("pod", "hook"));
     server.kubectl(&["-ncoracle-helm", "delete", "pods", "--all"]);
-    assert_eventually!(90, "the next helm has replaced the hook", {
-        if uid("pod", "hook")? == hook { Err(field(&server, "hc", "shop", "{.status}")?) } else { Ok(()) }
-    });
+    // Helm 4 does not reliably replace a hook that is still terminating (helm/helm#32261), so only the revision shows the retry.
+    assert_eventually!(90, "the next helm upgrades", uid("secret", "sh.helm.release.v1.shop.v3"));
     apply(json!({"a": "two"}));
     server.kubectl(&["-ncoracle-helm", "delete", "pods", "--all", "--wait=false"]);
     wait_for(&server, "shop", "is deployed");
