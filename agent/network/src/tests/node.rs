@@ -78,7 +78,7 @@ impl Host {
             let ipam = ipam::Ipam::load(config.agent_dir.join("ipam")).unwrap();
             let sender = proxy::start(&config, health, Box::new(|| ())).unwrap();
             let overlay = overlay::start(&config, None, true, Box::new(|| ())).unwrap();
-            let attached = network::attached(&config, facts, &ipam);
+            let attached = network::pods::attached(&config, facts, &ipam);
             let known: Vec<_> = ipam.attachments().cloned().collect();
             let threads = Threads {
                 policy: Some(Enforcer::start(&config, &known).unwrap()),

@@ -1,0 +1,128 @@
+//! Connects the watches of the API to the parts of the node's network.
+
+use std::sync::Arc;
+
+use coracle_apimachinery::client::Client;
+use coracle_apimachinery::client::watch::Event;
+use coracle_apimachinery::error_chain::explain;
+use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
+
+use super::{Network, Parts};
+use crate::autonomy::Gate;
+use crate::feed::{Feed, Follower, Relist};
+use crate::ingress::{self, Sources};
+use crate::mailbox::Mailbox;
+use crate::nodes::{AddressTracker, Node};
+use crate::{NetworkError, dns, overlay, policy, proxy, recall};
+
+impl Network {
+    /// Starts the watches, and the DNS responder that hangs on them. One watch of all nodes: the own one reports the pod
+    /// ranges and the zone, all of them the ways to other pods.
+    pub(super) fn follow(
+        &self,
+        parts: Parts,
+        overlay: Mailbox<overlay::Input>,
+        client: &Client,
+        relist: &Relist,
+        shutdown: &CancellationToken,
+    ) -> Result<(), NetworkError> {
+        let config = &self.inner.config;
+        let (sender, events) = tokio::sync::mpsc::unbounded_channel();
+        let to_dns = |source: dns::Source| -> Option<Follower> {
+            let sender = sender.clone();
+            parts.dns.then(|| Box::new(move |event| drop(sender.send((source, event)))) as Follower)
+        };
+        let to_proxy = |wrap: fn(Event) -> proxy::Input| -> Option<Follower> {
+            let sender = self.inner.threads.proxy.clone()?;
+            Some(Box::new(move |event| sender.send(wrap(event))))
+        };
+        let network = self.clone();
+        let own: Follower = Box::new(move |event| network.take_own_node(&event));
+        let network = self.clone();
+        let all: Follower = Box::new(move |event| network.inform_overlay(&overlay, event));
+        let addresses = self.inner.threads.proxy.clone().map(|proxy| {
+            let tracker = Mutex::new(AddressTracker::default());
+            Box::new(move |event: Event| {
+                if let Some(addresses) = tracker.lock().take(&event) {
+                    proxy.send(proxy::Input::Nodes(addresses));
+                }
+            }) as Follower
+        });
+        let tracker = Arc::new(Mutex::new(ingress::Tracker::new(config.node_name.clone(), self.inner.ingress.clone())));
+        let to_ingress = |take: fn(&mut ingress::Tracker, &Event) -> Option<Sources>| -> Option<Follower> {
+            let (tracker, policy) = (tracker.clone(), self.inner.threads.policy.as_ref().map(|one| one.worker.clone()));
+            Some(Box::new(move |event| {
+                // Locked while it sends, so that the two watches cannot overtake each other.
+                let mut tracker = tracker.lock();
+                if let (Some(sources), Some(policy)) = (take(&mut tracker, &event), &policy) {
+                    policy.send(policy::Input::Proxies(sources));
+                }
+            }))
+        };
+        let sources = [
+            (
+                recall::SERVICES,
+                vec![
+                    to_ingress(ingress::Tracker::service),
+                    to_proxy(proxy::Input::Service),
+                    to_dns(dns::Source::Services),
+                ],
+            ),
+            (recall::SLICES, vec![to_proxy(proxy::Input::Slice), to_dns(dns::Source::Slices)]),
+            (recall::NAMESPACES, vec![to_dns(dns::Source::Namespaces)]),
+            (
+                recall::NODES,
+                vec![Some(own), Some(all), addresses, to_ingress(ingress::Tracker::node), to_dns(dns::Source::Nodes)],
+            ),
+            (recall::CUSTOM_DNS, vec![to_dns(dns::Source::Custom)]),
+        ];
+        let collections: Vec<_> = sources.iter().map(|(collection, _)| *collection).collect();
+        let recorded = self.inner.recorded.clone();
+        let root = config.agent_dir.join(recall::FOLDER);
+        let (recorder, known) = recall::recall(&root, &collections, recorded.clone().drop_guard())
+            .map_err(|source| NetworkError::Kernel { step: "start a thread".into(), source })?;
+        let is_known = |source: &dns::Source| {
+            collections
+                .iter()
+                .zip(&known)
+                .any(|(collection, known)| *collection == source.collection() && known.is_some())
+        };
+        let recalled = dns::Source::ALL.into_iter().filter(is_known).collect();
+        for (index, ((collection, followers), known)) in sources.into_iter().zip(known).enumerate() {
+            let feed = Feed { collection, known, recorder: recorder.clone(), index };
+            let mut followers: Vec<Follower> = followers.into_iter().flatten().collect();
+            if collection == recall::SLICES {
+                let gate = Arc::new(Gate::new(followers, recorder.clone()));
+                let _ = self.inner.gate.set(Arc::downgrade(&gate));
+                followers = vec![Box::new(move |event| gate.take(event))];
+            }
+            feed.follow(client, followers, relist, shutdown);
+        }
+        if parts.dns {
+            // Without the proxy nothing rewrites the port, unless its tables are left from an earlier run.
+            let ports = if parts.service_proxy { &[dns::LISTEN_PORT][..] } else { &[dns::LISTEN_PORT, dns::PORT] };
+            let objects = dns::Objects { client: client.clone(), events, recalled, recorded };
+            let responder = dns::start(dns::Settings::of(config), ports, objects, config.findings.clone(), shutdown);
+            let _ = self.inner.dns.set(responder);
+        }
+        Ok(())
+    }
+
+    fn take_own_node(&self, event: &Event) {
+        let Event::Applied(object) = event else { return };
+        if object.name != self.inner.config.node_name {
+            return;
+        }
+        let Ok(node) = Node::parse(&object.json) else { return };
+        if let Some(proxy) = &self.inner.threads.proxy {
+            proxy.send(proxy::Input::Zone(node.zone));
+        }
+        if node.pod_cidrs.is_empty() || *self.inner.ranges.borrow() == node.pod_cidrs {
+            return;
+        }
+        if let Err(error) = self.set_pod_cidrs(&node.pod_cidrs) {
+            tracing::error!(error = explain(&error), "failed to apply the node's pod CIDR");
+        }
+    }
+}
