@@ -23,7 +23,7 @@ pub(super) fn read(data_dir: &Path, host_name: &str) -> Option<String> {
         // Without a node there is no record of the hardware, and nothing is bound to the name.
         members.len() > 1 && (holder.provenance() == Provenance::Moved || !data_dir.join("agent/pods").exists())
     };
-    if may_be_copy {
+    if may_be_copy && !holder.knows_host_name() {
         return None;
     }
     let of_member = || {

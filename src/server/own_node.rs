@@ -67,7 +67,8 @@ pub async fn run(
     let own = &cluster.address;
     let seal = crate::encryption::node_cache::seal(cluster.keyring.keys.clone(), cluster.keyring.cluster_key.clone());
     let config = AgentConfig { node_addresses: Some(own.machine.clone()), ..config(settings, seal) };
-    coracle_agent::join::holder::Holder::open(&settings.data_dir).confirm(&settings.node.name);
+    let mut holder = coracle_agent::join::holder::Holder::open(&settings.data_dir);
+    holder.confirm(&settings.node.name);
     let client = coracle_apiserver::client(api, Identity::node(&settings.node.name));
     let (link, listener) = coracle_common::link::node_link();
     let kubelet = Component::Kubelet { node: settings.node.name.clone(), link: link.clone(), reports_process: false };
@@ -90,7 +91,11 @@ pub async fn run(
         tracing::error!(error = format!("{error:#}"), "the node runs without its metrics port");
     }
     let findings = config.findings.clone();
-    if let Err(error) = Box::pin(coracle_agent::run(config, access, shutdown.clone())).await {
+    let ended = tokio::select! {
+        ended = Box::pin(coracle_agent::run(config, access, shutdown.clone())) => ended,
+        never = holder.keep_confirming(&settings.node.name) => match never {},
+    };
+    if let Err(error) = ended {
         let what = format!("the agent cannot run, so the server has no node: {:#}", anyhow::Error::from(error));
         findings.set("start", Some(Finding::blocking(what, "correct the cause and restart the server")));
     }

@@ -36,6 +36,9 @@ struct Confirmation {
     boot: Boot,
     epoch: u64,
     displaced: bool,
+    /// At the start of the process and at the confirmation. The next boot may have either, since DHCP sets one late.
+    #[serde(default)]
+    host_names: Vec<String>,
 }
 
 /// This machine's claim to the node whose identity is on its disk.
@@ -43,6 +46,7 @@ struct Confirmation {
 pub struct Holder {
     data_dir: PathBuf,
     boot: Boot,
+    host_name: String,
     last: Option<Confirmation>,
 }
 
@@ -52,7 +56,8 @@ impl Holder {
     pub fn open(data_dir: &Path) -> Self {
         let id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned();
         let last = std::fs::read(data_dir.join(FILE)).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
-        Self { data_dir: data_dir.to_owned(), boot: Boot { id, hardware: Fingerprint::read(data_dir) }, last }
+        let boot = Boot { id, hardware: Fingerprint::read(data_dir) };
+        Self { data_dir: data_dir.to_owned(), boot, host_name: host_name(), last }
     }
 
     /// How the disk came to this boot.
@@ -89,6 +94,12 @@ impl Holder {
         self.last.as_ref().map(|last| last.name.as_str())
     }
 
+    /// Whether that node has run under the present host name.
+    #[must_use]
+    pub fn knows_host_name(&self) -> bool {
+        self.last.as_ref().is_some_and(|last| last.host_names.contains(&self.host_name))
+    }
+
     /// The name to use towards servers. A possible copy must not join under a new one with the original's keys.
     #[must_use]
     pub fn name(&self, configured: &str) -> String {
@@ -98,6 +109,14 @@ impl Holder {
     /// Records that this machine runs the node `name`. For a server, whose membership decides that.
     pub fn confirm(&mut self, name: &str) {
         self.save(name, self.epoch(), false);
+    }
+
+    /// Repeats [`Holder::confirm`], which writes only when the host name has changed.
+    pub async fn keep_confirming(&mut self, name: &str) -> std::convert::Infallible {
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            self.confirm(name);
+        }
     }
 
     /// Records that another machine runs the node `name`, so that no pod starts after a boot without servers.
@@ -115,7 +134,9 @@ impl Holder {
         // Refused hardware must still count as other hardware at the next start.
         let confirmed = self.last.as_ref().filter(|_| displaced && self.differs_in_part());
         let boot = confirmed.map_or(&self.boot, |last| &last.boot).clone();
-        let new = Confirmation { name: name.to_owned(), boot, epoch, displaced };
+        let host_names =
+            confirmed.map_or_else(|| vec![self.host_name.clone(), host_name()], |last| last.host_names.clone());
+        let new = Confirmation { name: name.to_owned(), boot, epoch, displaced, host_names };
         if self.last.as_ref() != Some(&new) {
             let (path, bytes) = (self.data_dir.join(FILE), serde_json::to_vec(&new).unwrap_or_default());
             // A full disk must not keep the node from starting and evicting pods.
@@ -256,6 +277,10 @@ impl LeaseObserver {
     }
 }
 
+fn host_name() -> String {
+    nix::unistd::gethostname().unwrap_or_default().to_string_lossy().to_lowercase()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -315,5 +340,14 @@ mod tests {
         assert_eq!(state(boot("a", "6")), (Provenance::Displaced, "old".into()));
         std::fs::write(dir.path().join(FILE), "{").unwrap();
         assert!(!boot("a", "7").is_in_doubt());
+    }
+
+    #[test]
+    fn a_refusal_does_not_confirm_the_host_name_of_a_copy() {
+        let dir = tempfile::tempdir().unwrap();
+        let boot = |adapter, host: &str| Holder { host_name: host.to_owned(), ..boot_with(dir.path(), "1", adapter) };
+        boot(1, "renamed").confirm("a1");
+        boot(2, "copy").displace("a1");
+        assert_eq!(["renamed", "copy"].map(|host| boot(2, host).knows_host_name()), [true, false]);
     }
 }

@@ -95,8 +95,12 @@ fn reset(host: &mut Host) -> tempfile::TempDir {
 
 /// The name that a start with these flags would use under the host name `dhcp-7`.
 fn name_under_new_host_name(host: &Host, flags: &[&str]) -> String {
+    name_after("hostname dhcp-7", host, flags)
+}
+
+fn name_after(script: &str, host: &Host, flags: &[&str]) -> String {
     let mut command = host.command("unshare");
-    command.args(["--uts", "sh", "-c", r#"hostname dhcp-7 && exec "$0" show-config "$@""#]).arg(binary());
+    command.args(["--uts", "sh", "-c", &format!(r#"{script} && exec "$0" show-config "$@""#)]).arg(binary());
     command.args([if host.role == Role::Agent { "agent" } else { "server" }, "--config=/dev/null", "--data-dir"]);
     let text = String::from_utf8(run(command.arg(host.data_dir()).args(&host.flags).args(flags)).stdout).unwrap();
     text.lines().find_map(|line| line.strip_prefix("node-name=")).unwrap().to_owned()
@@ -110,6 +114,8 @@ fn a_machine_keeps_its_name_under_a_new_host_name_but_a_copy_does_not() {
     cluster.hosts.iter_mut().for_each(Host::stop);
     let copy = copy_of(&mut cluster, AGENT);
     assert_eq!(name_under_new_host_name(&cluster.hosts[copy], &[]), "dhcp-7");
+    // The original ran under the host name of the test, which is not its node's.
+    assert_eq!(name_after("true", &cluster.hosts[copy], &[]), "a1", "a renamed host on a new board");
     for host in &cluster.hosts[..copy] {
         assert_eq!(name_under_new_host_name(host, &[]), host.name);
         assert_eq!(name_under_new_host_name(host, &["--node-name=given"]), "given");
