@@ -311,7 +311,7 @@ fn connectable(
     list: ServerList,
 ) -> Result<Servers, rustls::Error> {
     let dialer = Dialer::new(roots, NodeIdentity::default(), resolver.clone())?;
-    Ok(Servers { list, dialer, own: None, connected: Arc::default() })
+    Ok(Servers { list, dialer, own: None, connected: Arc::default(), is_accepted: Arc::default() })
 }
 
 /// Asks until a server answers.

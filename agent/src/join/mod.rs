@@ -15,7 +15,7 @@
 pub mod admission;
 pub mod holder;
 pub mod membership;
-mod rejoin;
+pub(crate) mod rejoin;
 pub mod renewal;
 mod settings;
 

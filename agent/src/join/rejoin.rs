@@ -12,7 +12,10 @@ use crate::servers::dial::Protocol;
 use crate::servers::{DialError, ServerList, Servers};
 
 /// Whether the servers refuse the certificate or have another CA. The dates do not show that, since this clock may be wrong.
-pub(super) async fn is_locked_out(api: &Client, servers: &Servers) -> bool {
+pub(crate) async fn is_locked_out(api: &Client, servers: &Servers) -> bool {
+    if servers.is_accepted.load(std::sync::atomic::Ordering::Relaxed) {
+        return false;
+    }
     let Err(error) = api.get_bytes("/readyz").await else { return false };
     if error.code() == Some(401) {
         return true;

@@ -44,4 +44,6 @@ pub struct Servers {
     pub own: Option<ServerAddress>,
     /// Notified whenever a tunnel to one of them is established.
     pub connected: std::sync::Arc<tokio::sync::Notify>,
+    /// Whether the last probe of the [`Pool`] has found a ready server that accepts this node's certificate.
+    pub is_accepted: std::sync::Arc<std::sync::atomic::AtomicBool>,
 }

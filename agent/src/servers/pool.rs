@@ -15,6 +15,7 @@
 
 use std::future::Future;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use coracle_apimachinery::body::Body;
@@ -130,6 +131,9 @@ impl Pool {
         let channel = self.acquire(patient, None).await?;
         match attempt(&channel, request(), safe).await {
             Ok(response) => {
+                if response.status() == http::StatusCode::UNAUTHORIZED {
+                    self.set_accepted(false);
+                }
                 if matches!(response.status().as_u16(), 500 | 503 | 504) {
                     self.inner.doubt.notify_one();
                 }
@@ -193,12 +197,14 @@ impl Pool {
         loop {
             identity.borrow_and_update();
             match self.connect(None).await {
-                Ok((channel, _)) => {
+                Ok((channel, is_ready)) => {
+                    self.set_accepted(is_ready);
                     tracing::info!(server = channel.address, "connected to the API");
                     retry.reset();
                     silent = false;
                     self.inner.state.send_replace(State::Connected(channel.clone()));
                     self.watch_over(channel, &mut identity).await;
+                    self.set_accepted(false);
                 }
                 Err(error) => {
                     let why: Arc<str> = explain(&error).into();
@@ -216,6 +222,10 @@ impl Pool {
         }
     }
 
+    fn set_accepted(&self, is_accepted: bool) {
+        self.inner.servers.is_accepted.store(is_accepted, Ordering::Relaxed);
+    }
+
     /// Returns when another connection is needed.
     async fn watch_over(&self, mut channel: Channel, identity: &mut watch::Receiver<u64>) {
         loop {
@@ -229,7 +239,9 @@ impl Pool {
                 () = self.inner.doubt.notified() => {}
                 () = tokio::time::sleep(PROBE_INTERVAL) => {}
             }
-            let why = match channel.is_ready().await {
+            let probed = channel.is_ready().await;
+            self.set_accepted(matches!(probed, Ok(true)));
+            let why = match probed {
                 Ok(true) => continue,
                 Ok(false) => "it is not ready".to_owned(),
                 Err(error) => explain(&error),
@@ -312,7 +324,6 @@ mod tests {
     use coracle_apimachinery::client::ApiResult;
     use coracle_common::dns::resolve::Resolver;
     use coracle_common::join::testing::{Authority, Server};
-    use std::sync::atomic::Ordering;
 
     struct Scene {
         pool: Pool,
@@ -327,7 +338,8 @@ mod tests {
         list.learn(servers.iter().map(|server| server.address.clone()).collect());
         let resolver = Resolver::new("/nonexistent".into());
         let dialer = Dialer::new(std::slice::from_ref(&authority.ca), NodeIdentity::default(), resolver).unwrap();
-        let pool = Pool::new(Servers { list, dialer, own: None, connected: Arc::default() });
+        let pool =
+            Pool::new(Servers { list, dialer, own: None, connected: Arc::default(), is_accepted: Arc::default() });
         let stop = CancellationToken::new();
         tokio::spawn(pool.clone().run(stop.clone()));
         Scene { client: pool.client(), pool, _dir: dir, _stop: stop.drop_guard() }
@@ -392,5 +404,20 @@ mod tests {
         let scene = scene(&ours, &[&stranger]);
         assert!(get(&scene.client, false).await.is_err());
         assert_eq!(stranger.requests.load(Ordering::SeqCst), 0);
+    }
+
+    #[tokio::test]
+    async fn the_check_of_the_certificate_sends_a_request_only_after_a_failed_probe() {
+        let authority = Authority::new();
+        let server = authority.server().await;
+        let scene = scene(&authority, &[&server]);
+        let refusal = || Response::builder().status(401).body(Body::empty());
+        let refusing = Client::new(tower::service_fn(move |_| std::future::ready(refusal())));
+        let is_locked_out = || crate::join::rejoin::is_locked_out(&refusing, &scene.pool.inner.servers);
+        get(&scene.client, false).await.unwrap();
+        assert!(!is_locked_out().await);
+        server.kill();
+        scene.pool.inner.state.subscribe().wait_for(|state| matches!(state, State::Unreachable(_))).await.unwrap();
+        assert!(is_locked_out().await);
     }
 }
