@@ -2,7 +2,6 @@
 //! Otherwise the store stays closed, since only the administrator can decide which state the cluster continues with.
 
 use std::io;
-use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,17 +11,19 @@ use coracle_apimachinery::body::Body;
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::status::Status;
 use coracle_auth::pki::record;
+use coracle_common::dns::resolve::Resolver;
 use coracle_common::findings::Finding;
 use coracle_kubelet::node::address::ServerAddress;
 use coracle_raft::aside::Reason;
 use coracle_raft::id_text::from_text;
 use coracle_raft::{LostIdentity, Node, StartError};
+use futures::stream::{FuturesUnordered, StreamExt};
 use http::{Request, Response, StatusCode};
 use http_body_util::Full;
 use tokio::sync::watch;
 
 use crate::Settings;
-use crate::cluster::{Cluster, Member, remembered};
+use crate::cluster::{Cluster, remembered};
 use crate::keys::Keyring;
 use crate::peers::Peers;
 
@@ -31,6 +32,7 @@ pub(crate) const PEER_PATH: &str = "/coracle/v1/peer/reseed";
 /// After a power cut the others are starting too. Only a node is worth holding the lock for longer, which a restore needs.
 const MAJORITY_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(6);
 const FINDING: &str = "damaged-store";
 
 /// The start has failed, but [`crate::storeless`] may run the node.
@@ -92,22 +94,31 @@ pub(crate) async fn others_accept(settings: &Settings) -> bool {
     if peers.set_keys(Arc::new(keys)).is_err() {
         return false;
     }
+    let resolver = Resolver::new(settings.node.resolv_conf.clone());
     loop {
-        for member in members.iter().filter(|member| from_text(&member.id) != Some(id)) {
-            match confirm(&peers, member).await {
-                Ok(is_accepted) => return is_accepted,
-                Err(error) => tracing::debug!(server = member.name, %error, "no majority was confirmed"),
+        let servers = crate::peering::saved_addresses(&settings.data_dir, settings.server.as_ref());
+        // Concurrently, so that outdated addresses do not use up the timeout.
+        let mut requests: FuturesUnordered<_> = servers.iter().map(|it| confirm(&peers, &resolver, it)).collect();
+        while let Some(decision) = requests.next().await {
+            if let Some(is_accepted) = decision {
+                return is_accepted;
             }
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
-async fn confirm(peers: &Peers, member: &Member) -> anyhow::Result<bool> {
-    let request = Request::get(PEER_PATH).header("host", "kubernetes").body(Full::default())?;
-    let status = peers.request_any(member.address.parse::<SocketAddr>()?, request).await?.status();
-    anyhow::ensure!(matches!(status, StatusCode::OK | StatusCode::FORBIDDEN), "{status}");
-    Ok(status == StatusCode::OK)
+/// Whether the majority of `server` accepts this one; `None` if it confirms no majority.
+async fn confirm(peers: &Peers, resolver: &Resolver, server: &str) -> Option<bool> {
+    for address in tokio::time::timeout(RESOLVE_TIMEOUT, resolver.resolve(server)).await.ok()?.ok()? {
+        let request = Request::get(PEER_PATH).header("host", "kubernetes").body(Full::default()).ok()?;
+        match peers.request_any(address, request).await.map(|response| response.status()) {
+            Ok(StatusCode::OK) => return Some(true),
+            Ok(StatusCode::FORBIDDEN) => return Some(false),
+            outcome => tracing::debug!(%address, ?outcome, "no majority was confirmed"),
+        }
+    }
+    None
 }
 
 /// Serves [`PEER_PATH`]. The caller's store is not running, so a linearizable read proves that a majority without it has every
@@ -142,9 +153,9 @@ async fn remedy(settings: &Settings, has_peers: bool) -> String {
         return format!("Starting could lose acknowledged writes; {restore}");
     }
     format!(
-        "No other server confirms a majority that accepts this one. Start them, or run `coracle server \
-         --cluster-reset` on one if too few are left; this server then re-seeds itself. If all are lost, stop this \
-         server and {restore}"
+        "No other server confirms a majority that accepts this one. Start them, pass their new addresses to \
+         `coracle member locate`, or run `coracle server --cluster-reset` on one if too few are left; this server \
+         then re-seeds itself. If all are lost, stop this server and {restore}"
     )
 }
 

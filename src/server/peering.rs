@@ -214,13 +214,18 @@ fn own_member(cluster: &Cluster) -> Member {
     Member::new(cluster.node.id(), &cluster.name, &cluster.address.to_string())
 }
 
+/// Each `host:port` that is known without the store: of the remembered members, `coracle member locate` and `--server`.
+pub(crate) fn saved_addresses(data_dir: &std::path::Path, server: Option<&String>) -> Vec<String> {
+    let remembered = cluster::remembered::read(data_dir).into_iter().map(|member| member.address);
+    remembered.chain(coracle_common::server_hints::read(&data_dir.join("server"))).chain(server.cloned()).collect()
+}
+
 async fn announce_to_all(cluster: &Cluster, data_dir: &std::path::Path, resolver: &Resolver, server: Option<&String>) {
     let own = own_member(cluster);
     // Whoever is there now: a server that lost its data has another id than is remembered.
-    let known = cluster.members().into_iter().chain(cluster::remembered::read(data_dir));
-    let mut known: BTreeSet<_> = known.filter_map(|member| member.address.parse::<SocketAddr>().ok()).gather();
-    for name in coracle_common::server_hints::read(&data_dir.join("server")).iter().chain(server) {
-        known.extend(resolver.resolve(name).await.unwrap_or_default());
+    let mut known: BTreeSet<SocketAddr> = cluster.members().iter().filter_map(|it| it.address.parse().ok()).gather();
+    for name in saved_addresses(data_dir, server) {
+        known.extend(resolver.resolve(&name).await.unwrap_or_default());
     }
     known.remove(&cluster.address.now());
     // A refused server still needs the addresses of the others, for a takeover, but must not be admitted.

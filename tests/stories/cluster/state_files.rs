@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::hosts::{Cluster, Host, Role};
+use super::hosts::{Cluster, Host, Role, moved};
 use crate::assert_eventually;
 use crate::harness::binary;
 
@@ -228,8 +228,10 @@ fn a_server_with_a_damaged_log_serves_its_pods_until_it_can_be_reseeded() {
     assert_eventually!(TIMEOUT, "the pod responds", cluster.fetch(1, &format!("http://{address}:8080/")));
     assert!(fs::read(&segment).unwrap() == damaged, "the damaged log was changed");
 
+    cluster.readdress(SERVER, moved(SERVER));
     cluster.hosts[SERVER].coracle(&["server", "--cluster-reset", "--config=/dev/null"]).unwrap();
     cluster.start(SERVER);
+    cluster.hosts[1].coracle(&["member", "locate", &moved(SERVER).to_string()]).unwrap();
     assert_eventually!(TIMEOUT, "it is reseeded", cluster.kubectl(1, &["get", "configmap", "precious"]));
     pod_responds(&cluster, 1, "resident");
 }
