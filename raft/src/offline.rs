@@ -210,8 +210,7 @@ pub fn reset(data_dir: &Path, last: LastIdentity) -> Result<u64, OfflineError> {
         wal::must_exist(&data_dir.join("wal"))?;
     }
     let wal = open_log(data_dir)?;
-    let repaired = || crate::repair::open_state(&crate::Options::new(data_dir), &wal).map(|(_, snapshot)| snapshot);
-    let snapshot = snapshot::newest(&snapshot_dir(data_dir)).or_else(|error| repaired().map_err(|_| error))?;
+    let snapshot = crate::repair::base_snapshot(data_dir, &wal)?;
     let wrong = || io_error("reading or writing the log in", data_dir);
     let membership = last_membership(&wal).map_err(wrong())?;
     let stored = snapshot.as_ref().map(|file| file.applied.membership.membership().clone());

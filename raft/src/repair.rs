@@ -27,9 +27,8 @@ pub struct LostIdentity(pub(crate) PathBuf);
 pub(crate) fn open_state(options: &Options, wal: &Wal) -> Result<(Opened, Option<SnapshotFile>), StartError> {
     let dir = crate::node::start::snapshot_dir(&options.data_dir);
     let open = |snapshot: Option<SnapshotFile>| Ok((view::open(options, snapshot.as_ref(), wal)?, snapshot));
-    let (path, what) = match snapshot::newest(&dir) {
-        Ok(newest) if newest.as_ref().and_then(|file| file.applied.last) >= wal.purged() => return open(newest),
-        Ok(_) => (dir.clone(), "its newest file is missing"),
+    let (path, what) = match continued_by(wal, &dir) {
+        Ok(newest) => return open(newest),
         Err(SnapshotError::Damaged { path, what }) => (path, what),
         Err(error) => return Err(error.into()),
     };
@@ -54,6 +53,25 @@ pub(crate) fn open_state(options: &Options, wal: &Wal) -> Result<(Opened, Option
         fs::remove_file(&path).map_err(|source| SnapshotError::Io { action: "removing", path, source })?;
     }
     Ok((opened, snapshot))
+}
+
+/// The snapshot that the log of a stopped member continues, repaired as at a start.
+pub(crate) fn base_snapshot(data_dir: &Path, wal: &Wal) -> Result<Option<SnapshotFile>, SnapshotError> {
+    let found = continued_by(wal, &crate::node::start::snapshot_dir(data_dir));
+    found.or_else(|damage| match open_state(&Options::new(data_dir), wal) {
+        Ok((_, snapshot)) => Ok(snapshot),
+        Err(StartError::Snapshot(error)) => Err(error),
+        Err(_) => Err(damage),
+    })
+}
+
+/// The newest snapshot in `dir`, which must cover all that is purged from the log.
+fn continued_by(wal: &Wal, dir: &Path) -> Result<Option<SnapshotFile>, SnapshotError> {
+    let newest = snapshot::newest(dir)?;
+    if newest.as_ref().and_then(|file| file.applied.last) < wal.purged() {
+        return Err(SnapshotError::Damaged { path: dir.to_owned(), what: "its newest file is missing" });
+    }
+    Ok(newest)
 }
 
 /// Saves the state of a member that stopped cleanly as a snapshot, without reading its log. None if there is no such state.

@@ -260,3 +260,34 @@ async fn a_member_without_its_log_does_not_start_and_takes_its_place_again_as_a_
     cluster.agree("/a", "1").await;
     cluster.end().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reset_repairs_a_snapshot_that_is_missing_or_older_than_the_log() {
+    for has_older in [false, true] {
+        let mut cluster = Cluster::with(2, Options { segment_size: 32 << 10, ..Options::new("") }).await;
+        let dir = crate::node::start::snapshot_dir(cluster.members[0].data());
+        let mut files = Vec::new();
+        for key in ["/older", "/newer"] {
+            let covered = files.last().map_or(0, |(_, _, index)| *index);
+            eventually("the log is purged beyond the last snapshot", async || {
+                cluster.put(0, key, "x").await;
+                cluster.node(0).trigger_snapshot().await.unwrap();
+                cluster.node(0).log_start().await > covered + 1
+            })
+            .await;
+            cluster.stop(0).await;
+            let file = crate::snapshot::newest(&dir).unwrap().unwrap();
+            files.push((std::fs::read(&file.path).unwrap(), file.path, file.applied.last.unwrap().index));
+            cluster.start(0).await;
+        }
+        cluster.stop(0).await;
+        std::fs::read_dir(&dir).unwrap().for_each(|file| std::fs::remove_file(file.unwrap().path()).unwrap());
+        if has_older {
+            std::fs::write(&files[0].1, &files[0].0).unwrap();
+        }
+        reset(cluster.members[0].data(), None).unwrap();
+        cluster.start(0).await;
+        assert!(["/older", "/newer"].iter().all(|key| value(cluster.node(0), key).is_some()));
+        cluster.end().await;
+    }
+}
