@@ -23,6 +23,8 @@ pub enum Event {
     Updated(Wanted),
     /// An object or a key that volumes show has changed.
     VolumesOutdated,
+    /// [`Action::Save`] has failed, and its retry is due.
+    CopyOutdated,
     /// A probe has changed its verdict.
     Probed(Verdict),
     /// The node ends the pod.

@@ -28,7 +28,7 @@ mod tests;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use coracle_apimachinery::client::ApiError;
+use coracle_apimachinery::client::{ApiError, Backoff};
 use coracle_apimachinery::clock;
 use coracle_common::pod::containers;
 use coracle_runtime::{ContainerFilter, PodSandboxFilter};
@@ -152,6 +152,9 @@ pub struct Worker {
     runs: u32,
     /// An eviction or a preemption, which is sent once and must outlast a restart.
     failure: Option<PodFailure>,
+    /// Set while the cached copy cannot be written.
+    save_retry: Option<Backoff>,
+    save_at: Option<Instant>,
     action: Option<(BoxFuture<'static, ActionEnd>, CancellationToken)>,
     report: Option<BoxFuture<'static, Result<Option<Pod>, ApiError>>>,
     deletion: Option<BoxFuture<'static, Result<(), ApiError>>>,
@@ -189,6 +192,8 @@ impl Worker {
             is_stripped: false,
             runs: 0,
             failure: None,
+            save_retry: None,
+            save_at: None,
             action: None,
             report: None,
             deletion: None,
@@ -358,6 +363,10 @@ impl Worker {
             },
             Ok(()) = self.moved.changed() => Event::Woken,
             () = self.wake.notified() => Event::Woken,
+            () = sleep_until(self.save_at) => {
+                self.save_at = None;
+                Event::CopyOutdated
+            }
             () = sleep_until(wake_at) => Event::Woken,
         }
     }

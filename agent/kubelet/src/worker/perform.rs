@@ -1,7 +1,9 @@
 //! What the actions of a pod's [`state`](super::state) do. Those that take long run beside the worker.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use coracle_apimachinery::client::Backoff;
 use coracle_common::pod::containers;
 use coracle_host::events::EventType;
 use coracle_host::tree;
@@ -22,6 +24,8 @@ use crate::metrics;
 use crate::pod_span;
 use crate::setup::{files, pod_logs};
 use crate::status::report;
+
+const SAVE_RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 impl Worker {
     /// Starts an action, or does it when it is quick. [`Action::Observe`] and [`Action::Finish`] are the loop's.
@@ -47,12 +51,7 @@ impl Worker {
                     api.delete_now(&path, containers::uid(&pod)).await
                 }));
             }
-            Action::Save => {
-                let copy = Pod { status: Some((**state.status()).clone()), ..(**pod).clone() };
-                if let Err(error) = files::save_durable(&self.context.volumes.pods_dir, &copy) {
-                    tracing::warn!(%error, pod = containers::describe(pod), "failed to write the cached copy of a pod");
-                }
-            }
+            Action::Save => self.save(state),
             Action::Watch => {
                 let watched = pod_volumes::watched(pod);
                 self.context.watches.follow(containers::uid(pod), &watched, &self.object_wake);
@@ -62,6 +61,19 @@ impl Worker {
                 None => self.context.recorder.pod(pod, kind, reason, message),
             },
         }
+    }
+
+    fn save(&mut self, state: &PodState) {
+        let copy = Pod { status: Some((**state.status()).clone()), ..(**state.pod()).clone() };
+        let Err(error) = files::save_durable(&self.context.volumes.pods_dir, &copy) else {
+            (self.save_retry, self.save_at) = (None, None);
+            return;
+        };
+        let retry = self.save_retry.get_or_insert_with(|| {
+            tracing::warn!(%error, pod = containers::describe(&copy), "failed to write the cached copy of a pod; retrying");
+            SAVE_RETRY
+        });
+        self.save_at = Some(tokio::time::Instant::now() + retry.delay());
     }
 
     /// The task goes on when the worker is dropped: what it does to the pod must not stop half way.

@@ -200,6 +200,7 @@ impl PodState {
                 return actions;
             }
             Event::Woken => {}
+            Event::CopyOutdated => self.saved = None,
             Event::Updated(wanted) => self.update(wanted, &mut actions),
             Event::VolumesOutdated => {
                 self.volumes_outdated = true;

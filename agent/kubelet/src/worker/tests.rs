@@ -235,3 +235,21 @@ async fn an_agent_that_dies_anywhere_is_replaced_without_a_trace() {
         }
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_write_of_the_cached_copy_is_retried() {
+    let node = TestNode::new();
+    node.start("p", json!({"containers": [container("c")]}));
+    node.until("ready", |node| node.is_ready("p")).await;
+    let folder = node.context.volumes.pods_dir.join("uid-p");
+    let file = folder.join(coracle_volumes::pod_copy::FILE);
+    std::fs::remove_file(&file).and_then(|()| std::fs::create_dir(&file)).unwrap();
+    let path = "/api/v1/namespaces/default/pods/p";
+    let mut pod = node.api.get(path).unwrap();
+    pod["metadata"]["labels"] = json!({"new": "label"});
+    node.api.put(path, pod);
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    std::fs::remove_dir(&file).unwrap();
+    let labels = || coracle_volumes::pod_copy::load_copy(&folder)?.metadata.labels;
+    node.until("the copy has the label", |_| labels().is_some()).await;
+}
