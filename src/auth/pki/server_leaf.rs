@@ -1,19 +1,20 @@
 //! The certificate the listener serves. It is made in process at start and replaced in process when two thirds of its
 //! life are over or when the names change; connections that live on keep the one they shook hands with.
 
-use super::{LeafRequest, LiveKeys, PkiError, Usage};
+use super::{LeafRequest, LiveKeys, PkiError, Usage, server_name};
 use parking_lot::RwLock;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 /// The current serving certificate.
 pub struct ServerLeaf {
     keys: LiveKeys,
     names: RwLock<Vec<String>>,
     current: RwLock<Current>,
+    misdirected_at: RwLock<Option<Instant>>,
 }
 
 struct Current {
@@ -49,7 +50,7 @@ impl ServerLeaf {
     pub fn issue(keys: impl Into<LiveKeys>, names: Vec<String>, now: SystemTime) -> Result<Arc<ServerLeaf>, PkiError> {
         let keys = keys.into();
         let current = RwLock::new(make(&keys, &names, now)?);
-        Ok(Arc::new(ServerLeaf { keys, names: RwLock::new(names), current }))
+        Ok(Arc::new(ServerLeaf { keys, names: RwLock::new(names), current, misdirected_at: RwLock::default() }))
     }
 
     /// Replaces the leaf by one for these names, unless it has them.
@@ -90,6 +91,11 @@ impl ServerLeaf {
         leaf.is_ok_and(|leaf| rustls::client::verify_server_name(&leaf, name).is_ok())
     }
 
+    /// When a client last requested the certificate of another member. That client was not authenticated.
+    pub fn misdirected_at(&self) -> Option<Instant> {
+        *self.misdirected_at.read()
+    }
+
     /// When the leaf ends.
     pub fn not_after(&self) -> SystemTime {
         self.current.read().not_after
@@ -111,7 +117,11 @@ fn make(keys: &LiveKeys, names: &[String], now: SystemTime) -> Result<Current, P
 }
 
 impl ResolvesServerCert for ServerLeaf {
-    fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        let member = hello.server_name().filter(|name| name.ends_with(server_name::DOMAIN));
+        if member.is_some_and(|name| self.names.read().iter().all(|own| own != name)) {
+            *self.misdirected_at.write() = Some(Instant::now());
+        }
         Some(self.current.read().certified.clone())
     }
 }

@@ -162,6 +162,11 @@ async fn probe(cluster: &Cluster, member: MemberView) -> MemberHealth {
     let (Some(id), Ok(request)) = (coracle_raft::id_text::from_text(&member.id), request) else {
         return MemberHealth { member, health: Health::Other("unknown".to_owned()), clock_ahead: None, version: None };
     };
+    // It refuses its own certificate too, since the original may have the same ID.
+    if crate::recovery::drill::is_drill(cluster) {
+        let (health, version) = (Health::Other("drill".to_owned()), Some(crate::version().to_owned()));
+        return MemberHealth { member, health, clock_ahead: None, version };
+    }
     let sent = Timestamp::now().as_second();
     let response = match cluster.peers.request(id, &address, request).await {
         Ok(response) => response,

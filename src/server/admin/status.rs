@@ -112,6 +112,7 @@ pub async fn collect(admin: &Admin) -> StatusView {
     problems.extend(crate::divergence::problem(&cluster.node));
     problems.splice(..0, crate::holder::problems_of_others(&cluster.node));
     problems.extend(crate::recovery::abandoned::problems(cluster));
+    problems.extend(crate::recovery::reinstalled::problem(admin));
     problems.extend(address_problems);
     problems.extend(crate::join::holders::problems(cluster.node.store()));
     problems.extend(of_disk(&disk));

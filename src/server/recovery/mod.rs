@@ -12,11 +12,13 @@
 //! | `stragglers` | recalls and reports the servers that have not followed |
 //! | `abandoned` | reports the writes that a server gave up to follow |
 //! | `drill` | isolates a copy of a cluster that still runs |
+//! | `reinstalled` | reports a new cluster at the address of another one's server |
 
 pub(crate) mod abandoned;
 pub(crate) mod drill;
 pub mod memo;
 pub(crate) mod order;
+pub(crate) mod reinstalled;
 pub(crate) mod rivals;
 mod stragglers;
 pub mod survey;

@@ -74,3 +74,17 @@ fn a_retired_server_stops_its_pods_when_the_partition_ends() {
     assert_eventually!(60, "the pod has stopped", cluster.fetch(0, &url).map_or(Ok(()), Err));
     cluster.kubectl(other, &["create", "configmap", "after"]).unwrap();
 }
+
+#[test]
+fn a_reinstalled_first_server_reports_that_its_former_peers_dial_it() {
+    const REPORT: &str = "this server is a cluster of its own";
+    let mut cluster = Cluster::of(2, 0, &["--disable-agent"]);
+    cluster.hosts.iter_mut().for_each(|host| host.stop());
+    std::fs::remove_dir_all(cluster.hosts[0].data_dir()).unwrap();
+    cluster.start(0);
+    cluster.wait_ready(0);
+    let status = super::state_files::output(&cluster.hosts[0], &["status"]);
+    assert!(status.contains("leader") && !status.contains(REPORT), "{status}");
+    cluster.start(1);
+    wait_for_status(&cluster, 0, REPORT);
+}

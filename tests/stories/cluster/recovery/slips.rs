@@ -157,6 +157,8 @@ fn a_drill_that_gets_the_address_of_a_server_attracts_no_machine() {
     cluster.start(spare);
     cluster.wait_ready(spare);
     reports(&cluster, spare, "is a restore drill");
+    let status = cluster.get(spare, "/coracle/v1/status").unwrap().1.to_string();
+    assert!(!status.contains("cannot reach itself"), "{status}");
     let rejoin = cluster.call(spare, http::Method::POST, coracle_common::join::rejoin::AGENT_PATH, None);
     assert_eq!(rejoin.ok().map(|(code, _)| code), Some(503));
 
