@@ -11,7 +11,7 @@ use coracle_controller_runtime::Term;
 use coracle_strategy::service::allocation;
 use jiff::SignedDuration;
 
-use super::flow_objects;
+use super::{flow_objects, holder_records};
 use crate::objects::delete;
 
 /// How often reservations of addresses and ports are compared with Services, and tokens with the clock, FlowSchemas with what they should be.
@@ -30,6 +30,7 @@ async fn run(api: ApiServer, node: coracle_raft::Node) {
         tracing::warn!(error = status.message(), "failed to write admission records for earlier nodes");
     }
     let mut suspects = Vec::new();
+    let mut orphans = holder_records::Orphans::new();
     let cleaner = client(&api, Identity::controller("token-cleaner"));
     let own = client(&api, Identity::apiserver());
     let tokens = BootstrapTokens::new(api.authorizer().objects().clone());
@@ -40,6 +41,10 @@ async fn run(api: ApiServer, node: coracle_raft::Node) {
         }
         if let Err(error) = flow_objects::ensure(&own, api.authorizer().objects()).await {
             tracing::warn!(error = format!("{error:#}"), "failed to maintain FlowSchemas and priority levels");
+        }
+        match holder_records::sweep(&node, &orphans).await {
+            Ok(found) => orphans = found,
+            Err(error) => tracing::warn!(error = format!("{error:#}"), "failed to delete unused holder records"),
         }
         if let Err(error) = clean(&cleaner, &tokens).await {
             tracing::warn!(error = format!("{error:#}"), "deleting expired bootstrap tokens failed");

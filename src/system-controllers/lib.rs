@@ -6,6 +6,7 @@
 //! | [`aggregation`] | the controllers of APIServices |
 //! | [`api_endpoints`] | the endpoints of `default/kubernetes` |
 //! | [`flow_objects`] | the objects of API Priority and Fairness |
+//! | [`holder_records`] | deletes the holder records of deleted Nodes |
 //! | [`housekeeping`] | periodic tasks of the leader |
 //! | [`manifests`] | applies the files in `DATA/server/manifests` |
 //! | [`metrics_services`] | the Services by which kube-prometheus finds schedulers and controller managers |
@@ -17,6 +18,7 @@
 pub mod aggregation;
 pub mod api_endpoints;
 pub mod flow_objects;
+pub mod holder_records;
 pub mod housekeeping;
 pub mod manifests;
 pub mod metrics_services;

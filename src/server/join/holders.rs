@@ -14,11 +14,11 @@ use coracle_common::join::holder::{Boot, HolderRequest, HolderResponse, Provenan
 use coracle_common::problem::Problem;
 use coracle_storage::objects::Objects;
 use coracle_store::{Compare, Op, Store, Txn};
+use coracle_system_controllers::holder_records::PREFIX;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::Cluster;
 
-const PREFIX: &str = "/coracle/holders/";
 /// Seconds between writes about a refused machine that keeps retrying. It is reported for twice as long.
 const REPORT_INTERVAL: u64 = 20;
 
