@@ -20,7 +20,7 @@ const MIN_FREE_SNAPSHOTS: u64 = 20;
 /// Files that must pass their checksums before older ones are deleted.
 const MAX_VERIFIED: usize = 5;
 /// Snapshots from before restores and resets that stay beyond the retention, so that trying one after another displaces none.
-const EXTRA_FORMER: usize = 20;
+pub(crate) const EXTRA_FORMER: usize = 20;
 
 /// How many snapshots of a series stay.
 #[derive(Clone, Copy, Debug)]

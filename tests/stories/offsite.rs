@@ -298,6 +298,16 @@ fn scheduled_copies_are_pruned_and_every_server_reports_their_age_and_failures()
     let text = status(&cluster.hosts[second], "table");
     assert!(text.contains("last off-site copy: ") && text.contains("without the cluster key"), "{text}");
 
+    let cluster_id = &view["lastGood"]["path"].as_str().unwrap().rsplit('.').nth(1).unwrap()[..8];
+    let former: Vec<_> = (10..33).map(|n| format!("scheduled-s1-{n}.{cluster_id}-000000{n}.sealed")).collect();
+    former.iter().for_each(|name| storage.put(&cluster, &format!("site/one/{name}"), b"x"));
+    let remedy = format!("coracle snapshot delete {}\"", former[0]);
+    wait_for_offsite(&cluster.hosts[second], "the surplus is reported", |view| view.to_string().contains(&remedy));
+    assert!(copies(&cluster.hosts[0]).iter().any(|url| url.ends_with(&former[0])));
+    let delete: Vec<_> = ["snapshot", "delete"].into_iter().chain(former.iter().map(String::as_str)).collect();
+    cluster.hosts[0].coracle(&delete).unwrap();
+    wait_for_offsite(&cluster.hosts[0], "the report ends", |view| !view.to_string().contains("retention skips"));
+
     storage.process = None;
     let view = wait_for_offsite(&cluster.hosts[second], "the failure is reported", |view| {
         view["stale"] == true && view["problems"].to_string().contains("cannot upload snapshots")

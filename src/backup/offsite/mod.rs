@@ -50,13 +50,15 @@ use self::name::{CopyName, Owner};
 use self::options::{Key, Options};
 use self::target::Target;
 use crate::Server;
-use crate::retention::Policy;
+use crate::retention::{EXTRA_FORMER, Policy};
 use crate::snapshots::{self, Snapshot};
 
 pub use self::name::is_sealed_name;
 
 /// Retention continues past a few copies that cannot be deleted, such as those under a legal hold.
 const MAX_FAILED_DELETIONS: usize = 5;
+/// Surplus copies that `coracle status` names at a time.
+const MAX_REPORTED: usize = 10;
 
 /// The S3 settings of a server or of a stopped instance, with the flags of one command.
 #[derive(Clone)]
@@ -182,11 +184,22 @@ impl Offsite {
         let (bucket, (owner, catalog)) = (self.bucket()?, self.owner().await?);
         let keep = keep.or(bucket.target().retention).unwrap_or(policy.keep);
         if keep == usize::MAX {
+            if policy.spares_former {
+                record::update(self.server()?, |record| record.surplus.clear()).await;
+            }
             return Ok(Vec::new());
         }
         let series = (!prefix.is_empty()).then_some(format!("{prefix}-{}", self.server()?.name));
         let mut all = bucket.list(series.as_deref().unwrap_or_default()).await?;
-        all.retain(|copy| copy.name.owner == owner && series.as_ref().is_none_or(|series| copy.name.series == *series));
+        all.retain(|copy| series.as_ref().is_none_or(|series| copy.name.series == *series));
+        if policy.spares_former {
+            // They are only reported: each may be the one way back to its history, or belong to a clone that runs.
+            let former = all.iter().filter(|it| it.name.owner.cluster == owner.cluster && it.name.owner != owner);
+            let excess = former.clone().count().saturating_sub(keep.saturating_add(EXTRA_FORMER));
+            let names = former.take(excess.min(MAX_REPORTED)).map(|copy| copy.name.to_string()).collect();
+            record::update(self.server()?, move |record| record.surplus = names).await;
+        }
+        all.retain(|copy| copy.name.owner == owner);
         let (expired, mut failures) = (catalog.expired(all, Policy { keep, ..policy }), Vec::new());
         for copy in &expired {
             if failures.len() < MAX_FAILED_DELETIONS {
@@ -217,7 +230,11 @@ impl Offsite {
             named.retain(|copy| copy.name.owner == owner);
         }
         for copy in &named {
-            bucket.delete(&copy.name.to_string()).await?;
+            let name = copy.name.to_string();
+            bucket.delete(&name).await?;
+            if self.is_regular() {
+                record::update(self.server()?, move |record| record.surplus.retain(|other| *other != name)).await;
+            }
             if all.iter().all(|other| other.name.owner != copy.name.owner || other == *copy) {
                 bucket.delete(&catalog::object_name(&copy.name.owner)).await?;
             }

@@ -32,6 +32,8 @@ pub(super) struct Record {
     pub(super) failure: Option<String>,
     /// Why the retention after the last scheduled upload failed.
     pub(super) prune_failure: Option<String>,
+    /// The oldest copies from before restores and resets, if that retention found too many.
+    pub(super) surplus: Vec<String>,
     /// Deficiencies of the configuration.
     pub(super) warnings: Vec<Problem>,
 }
@@ -143,6 +145,15 @@ impl Record {
             problems.push(problem(
                 format!("server {server} cannot delete its old snapshots in S3: {failure}"),
                 "allow the access key to list and delete objects, or set snapshot-s3-retention to 0",
+            ));
+        }
+        if !self.surplus.is_empty() {
+            let names = self.surplus.join(" ");
+            problems.push(problem(
+                format!(
+                    "S3 holds many snapshots of server {server} from before restores or resets, which retention skips"
+                ),
+                &format!("if you no longer need the oldest, run on that server: coracle snapshot delete {names}"),
             ));
         }
         let age_seconds = self.created().map(|created| now.duration_since(created).as_secs().abs());
