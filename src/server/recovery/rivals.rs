@@ -27,9 +27,36 @@ use crate::{RestartAction, Settings};
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(15);
 const SETTLE_DELAY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(1));
 const POLL_INTERVAL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
+const MAX_SURVEY_INTERVAL: Duration = Duration::from_secs(600);
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 type Restart = watch::Sender<Option<RestartAction>>;
+
+/// Spaces the surveys by a tenth of the time for which no former server has responded, so that a short partition still ends soon.
+struct Pace {
+    silent_since: Instant,
+    last_survey: Instant,
+    hints: Vec<String>,
+}
+
+impl Pace {
+    fn new(now: Instant) -> Self {
+        Self { silent_since: now, last_survey: now, hints: Vec::new() }
+    }
+
+    /// Whether to survey now. New `hints` start over.
+    fn take_turn(&mut self, hints: Vec<String>, now: Instant) -> bool {
+        if hints != self.hints {
+            (self.hints, self.silent_since) = (hints, now);
+        }
+        let interval = (self.last_survey.saturating_duration_since(self.silent_since) / 10).min(MAX_SURVEY_INTERVAL);
+        let is_due = now >= self.last_survey + interval;
+        if is_due {
+            self.last_survey = now;
+        }
+        is_due
+    }
+}
 
 /// Giving way ends the process, so this is a fact about the process.
 static IS_YIELDING: AtomicBool = AtomicBool::new(false);
@@ -80,7 +107,7 @@ pub(crate) async fn run(Admin { cluster, settings, restart, .. }: Admin, shutdow
 
 async fn poll(cluster: &Cluster, settings: &Settings, restart: &Restart) {
     let mut delay = Backoff::new(POLL_INTERVAL.0, POLL_INTERVAL.1);
-    let mut announced = Vec::new();
+    let (mut announced, mut pace) = (Vec::new(), Pace::new(Instant::now()));
     loop {
         report(cluster, settings);
         tokio::time::sleep(delay.delay()).await;
@@ -92,7 +119,14 @@ async fn poll(cluster: &Cluster, settings: &Settings, restart: &Restart) {
         let is_open = own.order.as_ref().is_some_and(|order| order.opened.is_some());
         let (mut twin, mut missing) = (None, None);
         if is_open && own.is_active && cluster.node.is_leader() && !drill::is_drill(cluster) {
-            let peers = survey::collect(&cluster.peers, &absent(&own, settings).await).await;
+            let mut peers = Vec::new();
+            if pace.take_turn(hints(settings), Instant::now()) {
+                peers = survey::collect(&cluster.peers, &absent(&own, settings).await).await;
+            }
+            // Hints may lead to present members.
+            if peers.iter().any(|peer| peer.order != own.order || !own.has_member(&peer.server.id)) {
+                pace.silent_since = Instant::now();
+            }
             if !give_way(cluster, &own, &peers, restart).await {
                 Box::pin(stragglers::recall(cluster, &own, &peers, &mut announced)).await;
             }
@@ -122,11 +156,15 @@ async fn absent(own: &Lineage, settings: &Settings) -> Vec<SocketAddr> {
     former.retain(|it| own.voters.iter().chain([&own.server]).all(|voter| voter.address != it.address));
     let mut addresses = survey::addresses(&former);
     if !stragglers::missing(own).is_empty() {
-        for hint in coracle_common::server_hints::read(&settings.data_dir.join("server")) {
+        for hint in hints(settings) {
             addresses.extend(resolve(&hint, settings).await);
         }
     }
     addresses
+}
+
+fn hints(settings: &Settings) -> Vec<String> {
+    coracle_common::server_hints::read(&settings.data_dir.join("server"))
 }
 
 async fn resolve(server: &str, settings: &Settings) -> Vec<SocketAddr> {
@@ -167,4 +205,25 @@ async fn give_way(cluster: &Cluster, own: &Lineage, peers: &[Lineage], restart: 
 
 fn report(cluster: &Cluster, settings: &Settings) {
     settings.node.findings.set("drill", drill::finding(cluster));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn silent_servers_are_surveyed_ever_less_often_until_they_are_located() {
+        let mut now = Instant::now();
+        let mut pace = Pace::new(now);
+        let mut surveys = |minutes: usize, hint: &str| {
+            let poll = |_: &usize| {
+                now += POLL_INTERVAL.1;
+                pace.take_turn(vec![hint.to_owned()], now)
+            };
+            (0..minutes * 6).filter(poll).count()
+        };
+        assert_eq!(surveys(1, "old"), 6);
+        surveys(120, "old");
+        assert_eq!([surveys(60, "old"), surveys(1, "new")], [6, 6]);
+    }
 }
