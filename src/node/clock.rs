@@ -15,6 +15,9 @@ use tokio_util::task::AbortOnDropHandle;
 
 /// Below the data directory, also of an agent.
 pub const FILE: &str = "server/clock.json";
+/// One of these exists once the machine has created or joined a cluster.
+const STATE: [&str; 2] = ["server/db/wal", "agent/client.pem"];
+const FIRST_START_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Between two saves, the modification time of a server's log records how long it ran.
 const SAVE_INTERVAL: Duration = Duration::from_secs(3600);
@@ -103,7 +106,9 @@ async fn run(data_dir: PathBuf, findings: Findings) {
         if is_changed {
             findings.set("clock", finding(reading).or_else(|| jump(previous, reading)));
         }
-        if is_changed || Instant::now() >= save_at {
+        // A first start that is refused must not bind the next one to its clock.
+        let has_state = known.is_some() || STATE.iter().any(|path| data_dir.join(path).exists());
+        if has_state && (is_changed || Instant::now() >= save_at) {
             let dir = data_dir.clone();
             let saved = coracle_tasks::spawn_blocking(move || save(&dir, &floor)).await;
             if let Ok(Err(error)) = &saved {
@@ -113,7 +118,7 @@ async fn run(data_dir: PathBuf, findings: Findings) {
             known = version(&data_dir);
         }
         previous = reading;
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(if has_state { POLL_INTERVAL } else { FIRST_START_POLL_INTERVAL }).await;
         // Counts a step before the next pass compares the count.
         clock::read();
     }

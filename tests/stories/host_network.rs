@@ -11,9 +11,7 @@ fn a_lan_in_the_pod_range_is_refused_before_anything_is_stored() {
     command.arg("120").arg(binary()).args(["server", "--config", "/dev/null", "--data-dir"]).arg(folder.path());
     let output = command.arg("--write-kubeconfig").arg(folder.path().join("kubeconfig")).output().unwrap();
     let files = std::fs::read_dir(folder.path().join("server")).unwrap();
-    let names = files.map(|file| file.unwrap().file_name());
-    // Neither binds the next start to the refused settings.
-    let stored: Vec<_> = names.filter(|name| name != "coracle.pid" && name != "clock.json").collect();
+    let stored: Vec<_> = files.map(|file| file.unwrap().file_name()).filter(|name| name != "coracle.pid").collect();
     run(host.command(binary()).args(["uninstall", "--data-dir"]).arg(folder.path()));
     let refusal = String::from_utf8_lossy(&output.stderr);
     assert!(refusal.contains("10.42.0.1/24 on eth0 overlaps --cluster-cidr 10.42.0.0/16"), "{refusal}");
