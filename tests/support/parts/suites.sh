@@ -34,13 +34,16 @@ part_stories() {
 	# Alone: a disk cannot be removed while it is in the mount namespace of another story's server.
 	step stories --test-threads=1 cluster::disk
 }
+pairs() { install_kubectl; install_pyyaml; use_binary; tests/fuzz/pairs/run "$@"; }
 part_security() {
 	local fuzz
 	fuzz=$(test_program tests/fuzz/main.rs)
 	step "$fuzz" --test-threads=2
+	step pairs --quick
 	step runtime escape::
 	step stories --test-threads=2 security::
 }
+part_growth() { pairs --count 500 --seed "$(commit_day)"; }
 part_fuzz-long() { tests/fuzz/long 20; }
 
 # Debian has no helm, MinIO or SeaweedFS, and builds Prometheus without discovery in Kubernetes, so they come from conda-forge.

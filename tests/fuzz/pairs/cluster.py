@@ -1,0 +1,136 @@
+"""One server with its node and ingress proxy, in a network namespace that reaches nothing else, and a bystander's site on it."""
+import base64
+import contextlib
+import ctypes
+import http.client
+import json
+import os
+import ssl
+import subprocess
+from pathlib import Path
+
+import meter
+import yaml
+from meter import Fault, wait_for
+
+TESTS = Path(__file__).resolve().parents[2]
+NETWORK = "10.81.0"
+CLONE_NEWNET = 0x40000000
+DISCOVERY = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList"
+
+
+class Refusal(Fault):
+    def __init__(self, code, text):
+        super().__init__(f"{code}: {text[:500]}")
+        self.code = code
+
+
+def run(*command, **options):
+    result = subprocess.run(command, capture_output=True, text=True, **options)
+    if result.returncode:
+        raise SystemExit(f"{' '.join(map(str, command))} failed: {result.stderr}")
+    return result.stdout
+
+
+class Cluster:
+    def __init__(self, folder):
+        self.folder, self.processes, self.kinds = Path(folder), {}, {}
+        self.definitions = run(TESTS / "gateway-conformance/crds", "standard")
+        key = self.folder / "site.key"
+        certificate = run("openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes",
+                          "-keyout", key, "-subj", "/CN=site", "-addext", "subjectAltName=DNS:*.test")
+        self.words = {"CERTIFICATE": certificate, "PRIVATE_KEY": key.read_text()}
+
+    def hosts(self, verb, *arguments):
+        return run(TESTS / "hosts", verb, self.folder, *arguments, env=os.environ | {"NETWORK": NETWORK}).strip()
+
+    def start(self):
+        """Moves the calling thread into the server's network namespace."""
+        self.hosts("up", "1", "0")
+        self.processes = {"server": int((self.folder / "s1/data/server/coracle.pid").read_text())}
+        with open(f"/run/netns/{self.hosts('netns', 's1')}") as namespace:
+            if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), CLONE_NEWNET):
+                raise SystemExit(f"setns: {os.strerror(ctypes.get_errno())}")
+        self.connect()
+        kubectl = "kubectl", "--kubeconfig", self.folder / "kubeconfig", "--cache-dir", self.folder / "cache"
+        run(*kubectl, "create", "--validate=false", "-f", "-", input=self.definitions)
+        run(*kubectl, "create", "--validate=false", "-f", Path(__file__).with_name("bystander.yaml"))
+        wait_for("the Gateway API", lambda: self.discover() >= self.definitions.count("\nkind: CustomResourceDefinition"))
+        self.serve_bystander("start")
+        self.processes["proxy"] = wait_for("the proxy's process", find_proxy)
+        meter.settle(self.processes)
+
+    def stop(self):
+        # A server that is busy with a fault would take minutes to stop.
+        meter.kill(self.processes)
+        self.processes = {}
+        self.hosts("down")
+
+    def connect(self):
+        config = yaml.safe_load((self.folder / "kubeconfig").read_text())
+        fields = config["clusters"][0]["cluster"] | config["users"][0]["user"]
+        pem = {name: base64.b64decode(value).decode() for name, value in fields.items() if name.endswith("-data")}
+        (self.folder / "admin.pem").write_text(pem["client-certificate-data"] + pem["client-key-data"])
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.load_verify_locations(cadata=pem["certificate-authority-data"])
+        context.load_cert_chain(self.folder / "admin.pem")
+        self.api = http.client.HTTPSConnection(f"{NETWORK}.1", 6443, context=context, timeout=meter.TIMEOUT)
+
+    def discover(self):
+        """Reads the kinds that can be created. Returns how many belong to the Gateway API."""
+        for root in "/api", "/apis":
+            for group in self.call("GET", root, headers={"Accept": DISCOVERY})["items"]:
+                for version in group["versions"]:
+                    api_version = f"{group['metadata'].get('name', '')}/{version['version']}".lstrip("/")
+                    for found in version.get("resources", []):
+                        if "create" in found["verbs"]:
+                            self.kinds.setdefault(found["responseKind"]["kind"], found | {"root": root, "apiVersion": api_version})
+        return sum(found["apiVersion"].startswith("gateway.") for found in self.kinds.values())
+
+    def learn(self, kind, api_version):
+        """Adds a namespaced custom kind. Returns whether it is served yet."""
+        self.kinds[kind] = {"root": "/apis", "apiVersion": api_version, "resource": f"{kind.lower()}s", "scope": "Namespaced"}
+        return self.call("GET", self.path(kind, "default")) is not None
+
+    def is_namespaced(self, kind):
+        return self.kinds[kind]["scope"] == "Namespaced"
+
+    def path(self, kind, namespace):
+        found, scope = self.kinds[kind], f"/namespaces/{namespace}" if self.is_namespaced(kind) else ""
+        return f"{found['root']}/{found['apiVersion']}{scope}/{found['resource']}"
+
+    def call(self, method, path, body=None, headers=None):
+        """The decoded response; None if an object that is not being created is absent."""
+        headers = {"Content-Type": "application/merge-patch+json" if method == "PATCH" else "application/json", **(headers or {})}
+        self.api.request(method, path, body and json.dumps(body, separators=(",", ":")), headers)
+        response = self.api.getresponse()
+        text = response.read().decode()
+        if response.status == 404 and method != "POST":
+            return None
+        if response.status >= 300:
+            raise Refusal(response.status, text)
+        return json.loads(text)
+
+    def visit(self, host, path="/", headers=None):
+        """The status of a request through the proxy; 0 without a response."""
+        with contextlib.closing(http.client.HTTPConnection(f"{NETWORK}.1", 80, timeout=meter.TIMEOUT)) as connection:
+            try:
+                connection.request("GET", path, headers={"Host": host, **(headers or {})})
+                return connection.getresponse().status
+            except (OSError, http.client.HTTPException):
+                return 0
+
+    def serve_bystander(self, name):
+        """Moves the bystander's site to a new host name. Once that is served, the proxy has compiled all earlier routes."""
+        path, host = f"{self.path('Ingress', 'default')}/bystander", f"{name}.bystander.test"
+        patch = [{"op": "replace", "path": "/spec/rules/0/host", "value": host}]
+        self.call("PATCH", path, patch, {"Content-Type": "application/json-patch+json"})
+        wait_for("a new route of another namespace", lambda: self.call("GET", path) and self.visit(host) == 200)
+
+
+def find_proxy():
+    own = os.readlink("/proc/thread-self/ns/net")
+    for folder in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):
+            if (folder / "cmdline").read_bytes().startswith(b"coracle-ingress") and os.readlink(folder / "ns/net") == own:
+                return int(folder.name)

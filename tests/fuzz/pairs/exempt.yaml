@@ -1,0 +1,12 @@
+# Kinds that can be created but have no scene, each with the reason.
+APIService: Its writer controls a whole API group; the fuzz target `aggregated` covers the backend's responses.
+Binding: It is not stored, and the scheduler writes one for each pod that it places in a scene.
+CertificateSigningRequest: It refers to no object; the fuzz target `signing_request` covers its content.
+HelmChart: &helm Its writer is cluster-admin, and its Job needs an image from a registry.
+HelmChartConfig: *helm
+LocalSubjectAccessReview: &review It is not stored, and costs one authorization, as each request in the scene `roles` does.
+SelfSubjectAccessReview: *review
+SubjectAccessReview: *review
+SelfSubjectReview: It is not stored and has no input.
+SelfSubjectRulesReview: It is not stored; the limit on its response has a trial in tests/stories/security/limits.
+TokenReview: It is not stored; the fuzz target `token` covers its content.
