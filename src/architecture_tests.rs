@@ -68,3 +68,48 @@ fn no_crate_lies_among_the_modules_of_another() {
         }
     }
 }
+
+#[test]
+fn only_coracle_itself_inherits_the_whole_environment() {
+    let (mut pending, mut found) = (["agent", "raft/src", "src", "store/src"].map(PathBuf::from).to_vec(), Vec::new());
+    while let Some(path) = pending.pop() {
+        let name = path.file_name().unwrap().to_str().unwrap();
+        if name.contains("tests") || name == "build.rs" {
+            continue;
+        }
+        if path.is_dir() {
+            pending.extend(path.read_dir().unwrap().map(|entry| entry.unwrap().path()));
+        } else if name.ends_with(".rs") {
+            let text = std::fs::read_to_string(&path).unwrap().replace("clap::Command", "");
+            let code = text.split("mod tests {").next().unwrap();
+            if code.matches("Command::new(").count() > code.matches(".env_clear()").count() {
+                found.push(path.display().to_string());
+            }
+        }
+    }
+    found.sort();
+    let expected = [
+        "src/common/child.rs",
+        "src/init.rs",
+        "src/node/process.rs",
+        "src/node/restart.rs",
+        "src/node/upgrade/guard.rs",
+    ];
+    assert_eq!(found, expected, "run other programs with coracle_common::child::command");
+}
+
+/// The end of a unit unwinds, which would poison a `LazyLock` for the life of the process.
+#[test]
+fn crates_that_run_in_units_have_no_static_that_can_be_poisoned() {
+    let crates = ["admission", "apiserver", "cel", "controllers", "helm", "ingress", "scheduler", "schema", "strategy"];
+    let mut paths: Vec<PathBuf> = crates.iter().map(|name| Path::new("src").join(name)).collect();
+    paths.extend(["agent/kubelet", "agent/network", "agent/volumes"].map(PathBuf::from));
+    while let Some(path) = paths.pop() {
+        if path.is_dir() {
+            paths.extend(path.read_dir().unwrap().map(|entry| entry.unwrap().path()));
+        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            let text = std::fs::read_to_string(&path).unwrap();
+            assert!(!text.contains("LazyLock"), "{}: use budget::Lazy", path.display());
+        }
+    }
+}

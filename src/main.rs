@@ -1,15 +1,15 @@
 //! The one binary.
 #![deny(unsafe_code)]
 
+mod allocator;
+
 use std::ffi::{c_char, c_int, c_void};
 use std::process::ExitCode;
 use std::ptr::null_mut;
 
-use tikv_jemallocator::Jemalloc;
-
 /// glibc's allocator takes a quarter of the processor time of a write, and keeps what was freed between blocks in use.
 #[global_allocator]
-static ALLOCATOR: Jemalloc = Jemalloc;
+static ALLOCATOR: allocator::Metered = allocator::Metered;
 
 /// Few arenas, whose free pages go back to the kernel after a second. Each thread keeps only a few of the larger blocks,
 /// up to the size of a TLS record. A free run of pages is split for an allocation of any size: otherwise small allocations

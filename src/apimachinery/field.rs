@@ -138,6 +138,7 @@ pub fn quote(text: &str) -> String {
 
 impl FieldError {
     fn new(kind: ErrorType, field: impl Into<String>, value: Option<String>, detail: impl Into<String>) -> FieldError {
+        crate::budget::checkpoint();
         FieldError { kind, field: field.into(), value, detail: detail.into() }
     }
 

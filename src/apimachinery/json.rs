@@ -61,8 +61,23 @@ impl Shape {
     }
 }
 
+/// Whether a text has at most `values_max` keys and values, and at most [`CONTAINERS_MAX`]. Decodes nothing.
+pub fn is_within(json: &[u8], values_max: usize) -> bool {
+    let (mut values, mut at) = (0, 0);
+    // Numbers, booleans and null count at their last byte.
+    let is_bare = |byte: &u8| byte.is_ascii_alphanumeric() || b"+-.".contains(byte);
+    while let Some(byte) = json.get(at) {
+        at += 1;
+        values += usize::from(b"\"{[".contains(byte) || is_bare(byte) && !json.get(at).is_some_and(is_bare));
+        if *byte == b'"' {
+            at = end_of_string(json, at);
+        }
+    }
+    values <= values_max && Shape::of(json).containers <= CONTAINERS_MAX
+}
+
 /// The position after the closing quote of the string whose content starts at `at`.
-fn end_of_string(json: &[u8], mut at: usize) -> usize {
+pub fn end_of_string(json: &[u8], mut at: usize) -> usize {
     while let Some(found) = json.get(at..).and_then(|rest| memchr::memchr2(b'"', b'\\', rest)) {
         if json[at + found] == b'"' {
             return at + found + 1;
@@ -100,6 +115,7 @@ pub fn from_value<T: DeserializeOwned>(value: &Value) -> serde_json::Result<T> {
 
 #[inline(never)]
 fn decode<T: DeserializeOwned>(mut deserializer: Deserializer<StrRead<'_>>) -> serde_json::Result<T> {
+    crate::budget::checkpoint();
     let decoded = T::deserialize(&mut deserializer)?;
     deserializer.end()?;
     Ok(decoded)

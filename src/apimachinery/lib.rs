@@ -10,6 +10,7 @@
 //! | [`resource`], [`qos`] | what containers and pods request and are limited to | `component-helpers/resource` |
 //! | [`quota`] | what objects use of a ResourceQuota | `apiserver/pkg/quota` |
 //! | [`address`] | which addresses may be endpoints | `core/validation` |
+//! | [`ingress_ports`] | which Services precede the ingress proxy on a port | |
 //! | [`load_balancer`] | the pool of load balancers' addresses, and what nodes announce of it | |
 //! | [`helm`] | the kinds and the namespace of the Helm controller | |
 //! | [`taint`] | taints and tolerations | `component-helpers/scheduling/corev1` |
@@ -17,6 +18,7 @@
 //! | [`names`] | names of objects, labels and annotations | `apimachinery/pkg/util/validation` |
 //! | [`duration`] | durations in Go's notation | `time` |
 //! | [`percent`] | percent-decoding and query strings | `net/url` |
+//! | [`printable`] | characters that logs and commands escape | |
 //! | [`regexp`] | regular expressions in Go's syntax | `regexp` |
 //! | [`json`] | members, depth and size of documents; reading of deep ones | |
 //! | [`field_selector`] | the grammar of `fieldSelector=` | `apimachinery/pkg/fields` |
@@ -27,7 +29,7 @@
 //! | [`mirror`] | second copies of small state files | |
 //! | [`metrics`] | counters and the text format of Prometheus | `component-base/metrics` |
 //! | [`client`] | requests, watches and shared caches: one client for all | `client-go` |
-//! | [`quarantine`] | sets aside objects whose processing ends the process | |
+//! | [`quarantine`] | sets aside objects whose processing ends the process or exceeds its [`budget`] | |
 //! | [`release`] | which release this binary is, and the cluster versions that it supports | |
 //! | [`ordering`], `instances` | sorts and decoders that are compiled once for all crates | |
 //! | [`error_chain`] | an error with its causes as one line | |
@@ -45,6 +47,7 @@ pub mod error_chain;
 pub mod field;
 pub mod field_selector;
 pub mod helm;
+pub mod ingress_ports;
 #[doc(hidden)]
 pub mod instances;
 pub mod json;
@@ -54,6 +57,7 @@ pub mod mirror;
 pub mod names;
 pub mod ordering;
 pub mod percent;
+pub mod printable;
 pub mod qos;
 pub mod quantity;
 pub mod quarantine;
@@ -68,6 +72,8 @@ pub mod taint;
 pub mod time;
 pub mod timezone;
 pub mod volume;
+
+pub use coracle_tasks::{budget, workers};
 
 /// The Kubernetes version that the API server and the kubelet implement.
 pub const GIT_VERSION: &str = "v1.35.4+coracle";

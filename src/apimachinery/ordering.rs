@@ -24,6 +24,7 @@ impl<T> Order<T> for [T] {
 }
 
 fn sorted_positions(length: usize, compare: &mut dyn FnMut(usize, usize) -> Ordering) -> Vec<usize> {
+    crate::budget::checkpoint();
     let mut positions: Vec<usize> = (0..length).collect();
     positions.sort_by(|a, b| compare(*a, *b));
     positions
@@ -48,6 +49,7 @@ fn permute(mut sources: Vec<usize>, swap: &mut dyn FnMut(usize, usize)) {
 pub trait Gather: Iterator + Sized {
     /// As [`Iterator::collect`], by insertion. Of equal keys in a map, the last value is kept.
     fn gather<C: Default + Extend<Self::Item> + FromIterator<Self::Item>>(self) -> C {
+        crate::budget::checkpoint();
         let mut collection = C::default();
         collection.extend(self);
         collection

@@ -50,6 +50,7 @@ impl Quantity {
     }
 
     pub fn parse(text: &str) -> Result<Quantity, QuantityError> {
+        crate::budget::checkpoint();
         let parts = split(text)?;
         let (base, exponent, notation) = suffix(parts.suffix)?;
         let digits = || parts.whole.bytes().chain(parts.fraction.bytes());

@@ -10,13 +10,17 @@
 //!
 //! A `kill -9` leaves no such evidence, and neither does every fault: without it `DEATHS` in a row are needed, between which
 //! the work never finished.
+//!
+//! Work that exceeds its budget is ended before it harms the process (`unit`), and is set aside at once (`overruns`).
 
 mod marks;
+mod overruns;
 #[cfg(test)]
 mod tests;
+mod unit;
 
 use std::future::poll_fn;
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::OnceLock;
@@ -30,6 +34,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::marks::ABORTED;
 use self::marks::{Mark, Marks, Stage};
+pub use self::unit::SetAside;
 use crate::client::Object;
 
 /// The reason of the event about an object that is set aside.
@@ -50,10 +55,10 @@ static CURRENT: OnceLock<Quarantine> = OnceLock::new();
 /// Shows, or with `None` withdraws, the message about an object under a key of its own.
 pub type Report = Box<dyn Fn(&str, Option<String>) + Send + Sync>;
 
-/// What a component does for one object. Without [`open`] everything is admitted and nothing is marked.
+/// What a component does for one object. Without [`open`] nothing is marked or reported.
 #[derive(Clone, Copy, Debug)]
 pub struct Work<'a> {
-    /// The controller, `scheduler` or `kubelet`.
+    /// The loop, such as a controller, `scheduler` or `kubelet`.
     pub component: &'a str,
     /// The key of the object.
     pub key: &'a str,
@@ -64,6 +69,8 @@ pub struct Work<'a> {
 pub enum Verdict {
     /// It may.
     Admitted,
+    /// Only the part that has not exceeded its budget may.
+    OverBudget,
     /// It may not. The message for an event comes with the first refusal.
     SetAside(Option<String>),
 }
@@ -172,10 +179,10 @@ pub fn close() {
 /// The keys of a component that are set aside.
 #[must_use]
 pub fn set_aside(component: &str) -> Vec<String> {
-    let Some(this) = with_records() else { return Vec::new() };
+    let Some(this) = with_records() else { return overruns::keys(component) };
     let state = this.state.lock();
     let own = state.records.iter().filter(|record| record.is_set_aside && record.component == component);
-    own.map(|record| record.key.clone()).collect()
+    own.map(|record| record.key.clone()).chain(overruns::keys(component)).collect()
 }
 
 /// Withdraws the reports of a component when it is dropped: the component has stopped, and no longer sees changes.
@@ -183,6 +190,7 @@ pub struct Reports(pub &'static str);
 
 impl Drop for Reports {
     fn drop(&mut self) {
+        overruns::release_all(self.0);
         let Some(this) = with_records() else { return };
         for record in this.state.lock().records.iter_mut().filter(|record| record.component == self.0) {
             record.is_reported = false;
@@ -298,7 +306,10 @@ impl Drop for Executing<'_> {
 impl Work<'_> {
     /// Decides before work begins. `version` differs when the object was changed, recreated or deleted, which releases it as a
     /// suspect; it is called for suspects and objects set aside only.
-    pub fn check(self, version: impl FnOnce() -> String) -> Verdict {
+    pub fn check(self, version: impl Fn() -> String) -> Verdict {
+        if overruns::holds(self, &version) {
+            return Verdict::OverBudget;
+        }
         let Some(this) = with_records() else { return Verdict::Admitted };
         let mut state = this.state.lock();
         let Some(record) = state.records.iter_mut().find(|record| record.is(self)) else { return Verdict::Admitted };
@@ -335,6 +346,7 @@ impl Work<'_> {
 
     /// The work has come to its end, which speaks for a suspect.
     pub fn finished(self) {
+        overruns::release(self);
         if let Some(this) = with_records() {
             this.update(self, |record| (record.deaths, record.growth) = (0, 0));
         }
@@ -346,6 +358,11 @@ impl Work<'_> {
 pub fn version(metadata: &ObjectMeta) -> String {
     let revision = metadata.resource_version.as_ref().filter(|_| metadata.generation.is_none());
     let state = (&metadata.uid, metadata.generation, revision, &metadata.labels, &metadata.annotations);
+    digest(state)
+}
+
+/// A version for [`Work::check`] of anything else.
+pub fn digest(state: impl Hash) -> String {
     format!("{:x}", BuildHasherDefault::<DefaultHasher>::default().hash_one(state))
 }
 

@@ -352,6 +352,7 @@ impl Selector {
 
     /// Whether all requirements hold.
     pub fn matches<L: Lookup + ?Sized>(&self, labels: &L) -> bool {
+        crate::budget::checkpoint();
         if self.rules.len() <= FEW {
             return self.rules.iter().all(|(key, rule)| rule.matches(labels.lookup(key)));
         }

@@ -9,6 +9,7 @@ use super::failures::FailureLog;
 use super::flowcontrol::config::Schema;
 use super::flowcontrol::work::Work;
 use super::flowcontrol::{self, FlowControl, Seat};
+use super::footprint::Footprints;
 use super::health::{self, Health};
 use super::metrics::Observed;
 use super::reviews::Answers;
@@ -22,16 +23,18 @@ use crate::routing::call::{Call, add_warnings};
 use crate::routing::deadline::within;
 use crate::routing::query::{self, Query};
 use crate::routing::request::RequestInfo;
-use crate::routing::{deadline, dispatch};
+use crate::routing::{deadline, dispatch, metering};
 use crate::transport::listener::{self, RemoteAddress};
 use coracle_admission::Admission;
 use coracle_apimachinery::body::Body;
 use coracle_apimachinery::client::Client;
 use coracle_apimachinery::status::Status;
+use coracle_auth::routes::{self, Entrance};
 use coracle_auth::{Authorizer, Identity};
 use coracle_http::server::respond;
 use coracle_storage::backend::StoreHandle;
 use coracle_strategy::service::allocation::ServiceNetwork;
+use coracle_tasks::workers;
 use futures::future::BoxFuture;
 use http::{Method, Request, Response, StatusCode};
 use http_body::Body as _;
@@ -83,6 +86,7 @@ struct Inner {
     event_ttl: OnceLock<u64>,
     links: NodeLinks,
     usage: UsageCache,
+    footprints: Footprints,
     aggregator: Arc<Aggregator>,
     /// Why nothing but health and the server's own paths is served, while that is so.
     closed: RwLock<Option<String>>,
@@ -113,6 +117,7 @@ impl ApiServer {
                 event_ttl: OnceLock::new(),
                 links: NodeLinks::default(),
                 usage: UsageCache::default(),
+                footprints: Footprints::default(),
                 aggregator,
                 closed: RwLock::default(),
                 is_closed: AtomicBool::new(false),
@@ -203,13 +208,18 @@ impl ApiServer {
         &self.inner.usage
     }
 
+    /// What the objects of each namespace occupy.
+    pub fn footprints(&self) -> &Footprints {
+        &self.inner.footprints
+    }
+
     /// The way to aggregated API servers.
     pub fn aggregator(&self) -> &Arc<Aggregator> {
         &self.inner.aggregator
     }
 
     /// Serves a path (and, when it ends in a slash, everything below), e.g. `/metrics` or `/openapi/`. Authorization has
-    /// passed when `handler` is called.
+    /// passed when `handler` is called, and [`routes`] lists the path.
     pub fn add_path(&self, path: &str, handler: PathHandler) {
         self.inner.paths.write().push((path.to_owned(), handler));
     }
@@ -260,7 +270,8 @@ impl ApiServer {
         let (mut parts, body) = request.into_parts();
         let upgrade = parts.extensions.remove::<hyper::upgrade::OnUpgrade>();
         let mut class = None;
-        let mut response = self.handle(&parts, body, upgrade, &mut class).await.unwrap_or_else(Status::into_response);
+        let handled = workers::named("api-request", pin!(self.handle(&parts, body, upgrade, &mut class))).await;
+        let mut response = handled.unwrap_or_else(Status::into_response);
         // `/readyz` explains why a closed server refuses everything.
         if !self.inner.is_closed.load(Ordering::Acquire) {
             self.inner.failures.observe(&parts.method, &parts.uri, &response);
@@ -347,6 +358,9 @@ impl ApiServer {
                 Err(refused) => return Ok(refused),
             };
             if let Some(handler) = self.path_handler(info.path) {
+                if !routes::is_upstream(info.path) {
+                    routes::callers(Entrance::Api, parts.method.as_str(), info.path)?;
+                }
                 return Ok(handler(Request::from_parts(parts.clone(), body)).await);
             }
             let snapshot = self.inner.registry.snapshot();
@@ -417,7 +431,7 @@ impl ApiServer {
             let client = parts.extensions.get::<RemoteAddress>().map(|peer| peer.0.ip());
             Box::pin(dispatch::connect(&call, connect::Incoming { method, headers, upgrade, client, body })).await
         } else {
-            dispatch::work_on(&call, body).await
+            metering::verb(&call, pin!(dispatch::work_on(&call, body))).await
         };
         let warnings: Vec<String> = resource.deprecation.iter().cloned().chain(call.warnings.into_inner()).collect();
         let mut response = match answer {

@@ -3,6 +3,7 @@
 use super::value::{Entries, Key as Named, Text, Value};
 use super::{Budget, Failure};
 use chrono::{DateTime, FixedOffset, TimeDelta, Utc};
+use coracle_apimachinery::budget::Lazy;
 use coracle_apimachinery::names;
 use jiff::{SignedDuration, Timestamp};
 use kube_cel::KubeCelExt;
@@ -10,9 +11,9 @@ use kube_cel::cel::common::ast::{CallExpr, Expr, IdedExpr};
 use kube_cel::cel::objects::{Key, OptionalValue, Value as Foreign};
 use kube_cel::cel::{Context, ExecutionError};
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
-static FUNCTIONS: LazyLock<Context<'static>> = LazyLock::new(|| Context::default().with_all());
+static FUNCTIONS: Lazy<Context<'static>> = Lazy::new(|| Context::default().with_all());
 
 /// Calls a function of the libraries; `args` begin with what a method is called on.
 pub fn call<'a>(name: &str, is_method: bool, args: &[Value<'a>], budget: &mut Budget) -> Result<Value<'a>, Failure> {

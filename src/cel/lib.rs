@@ -21,7 +21,7 @@
 //! | [`library`] | all functions: signatures and costs |
 //! | `check` | names, types, the worst cost |
 //! | [`value`], [`compare`] | views of JSON and what expressions make of them |
-//! | `eval`, `functions`, `foreign`, `url` | evaluation; what functions do |
+//! | `eval`, `functions`, `foreign`, `patterns`, `url` | evaluation; what functions do |
 //! | [`device`] | selectors of dynamic resource allocation |
 #![forbid(unsafe_code)]
 
@@ -35,6 +35,7 @@ mod functions;
 pub mod lex;
 pub mod library;
 pub mod parse;
+mod patterns;
 pub mod types;
 mod url;
 pub mod value;
@@ -123,6 +124,7 @@ impl Budget {
     /// # Errors
     /// There are not so many.
     pub fn spend(&mut self, units: u64) -> Result<(), Failure> {
+        coracle_apimachinery::budget::checkpoint();
         match self.left.checked_sub(units) {
             Some(left) => {
                 self.left = left;
@@ -190,9 +192,7 @@ impl Program {
         host: Option<&dyn Host>,
         budget: &mut Budget,
     ) -> Result<Value<'a>, Failure> {
-        let patterns = functions::Patterns::default();
-        let mut evaluator =
-            Evaluator { variables, qualified: &self.qualified, patterns, host, budget, locals: Vec::new() };
+        let mut evaluator = Evaluator { variables, qualified: &self.qualified, host, budget, locals: Vec::new() };
         evaluator.eval(&self.expr)
     }
 }

@@ -2,8 +2,9 @@
 //! `cel-go/ext`). One row each: checks, estimates and evaluation work from it.
 
 use super::types::Type;
+use coracle_apimachinery::budget::Lazy;
 use std::collections::HashMap;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 /// What a call costs, beside its arguments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -366,7 +367,7 @@ fn split(text: &'static str) -> Vec<&'static str> {
     parts
 }
 
-static TABLE: LazyLock<HashMap<&'static str, Vec<Overload>>> = LazyLock::new(|| {
+static TABLE: Lazy<HashMap<&'static str, Vec<Overload>>> = Lazy::new(|| {
     let mut table: HashMap<&str, Vec<Overload>> = HashMap::new();
     for (signature, cost) in FUNCTIONS {
         let Some((head, result)) = signature.rsplit_once(") ") else { continue };

@@ -10,6 +10,8 @@
 //! | [`Term`] | one period of leadership: what controllers are built from |
 //! | [`standby`] | the term that a follower of a large cluster prepares |
 //! | [`queue`], [`runner`] | keys to work on, who works on them |
+//! | `parked` | keys that wait for room in their namespace |
+//! | `isolation` | keeps the long reconciles of one namespace from delaying others |
 //! | [`enqueue`] | which keys a change concerns |
 //! | [`event`] | events for people |
 //! | [`metrics`] | what queues count |
@@ -26,7 +28,9 @@
 pub mod discovery;
 pub mod enqueue;
 pub mod event;
+mod isolation;
 pub mod metrics;
+mod parked;
 pub mod queue;
 pub mod runner;
 pub mod standby;

@@ -1,18 +1,20 @@
 //! Runs a loop: takes keys from its queue, reconciles several at once, retries what failed and contains what panics.
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coracle_apimachinery::client::{ApiError, Informer, Key, Subscription};
-use coracle_apimachinery::quarantine::{self, Verdict, Work};
+use coracle_apimachinery::quarantine::{self, SetAside, Work};
 use coracle_tasks::Task;
+use coracle_tasks::budget::Budget;
+use coracle_tasks::workers;
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
 use super::event::{EventType, Events};
+use super::isolation::Isolation;
 use super::metrics;
 use super::queue::Queue;
 
@@ -44,6 +46,9 @@ pub enum ReconcileError {
     #[error("{0}")]
     NotYet(String),
 }
+
+/// How a reconcile ended; none after a panic.
+pub(crate) type Outcome = Option<Result<Next, ReconcileError>>;
 
 /// A control loop: works on one key at a time of each object.
 pub trait Reconcile: Send + Sync + 'static {
@@ -82,6 +87,7 @@ impl Controller {
         quarantine::set_aside(self.name).iter().for_each(|key| self.queue.add(Key::new("", key)));
         self.queue.defer_ready();
         let mut slice = Instant::now();
+        let isolation = &Isolation::new();
         let mut running = FuturesUnordered::new();
         // Long passes of one namespace can hold every worker, so others get spare ones. A loop with one worker relies on that.
         let spare = if self.concurrency > 1 { self.concurrency } else { 0 };
@@ -94,55 +100,64 @@ impl Controller {
             tokio::select! {
                 biased;
                 () = cancel.cancelled() => return,
-                Some((key, outcome)) = running.next(), if !running.is_empty() => self.finish(&key, outcome),
+                Some((outcome, key)) = running.next(), if !running.is_empty() => self.finish(&key, outcome),
                 (key, waited) = self.queue.next_of(is_full), if running.len() < self.concurrency + spare => {
                     metrics::WAIT.observe(&[self.name], waited);
-                    if self.is_set_aside(&key, events) {
-                        self.finish(&key, Some(Ok(Next::After(SET_ASIDE_POLL))));
-                    } else {
-                        running.push(self.work(key));
-                    }
+                    let work = self.work(key.clone(), events.clone());
+                    running.push(async move { (isolation.run(&key, work).await, key) });
                 }
             }
         }
     }
 
-    fn is_set_aside(&self, key: &Key, events: &Events) -> bool {
-        let object = || self.needs.iter().find_map(|informer| Some((informer.resource(), informer.get(key)?)));
-        let version = || object().map(|(_, object)| quarantine::version_of(&object)).unwrap_or_default();
-        let work = Work { component: self.name, key: key.as_str() };
-        let Verdict::SetAside(message) = work.check(version) else { return false };
-        if let Some((message, (resource, object))) = message.zip(object()) {
-            events.record(resource, &object, EventType::Warning, quarantine::REASON, message);
-        }
-        true
-    }
-
-    fn work(&self, key: Key) -> BoxFuture<'static, (Key, Option<Result<Next, ReconcileError>>)> {
+    fn work(&self, key: Key, events: Events) -> BoxFuture<'static, Outcome> {
         let reconcile = self.reconcile.clone();
+        let cached = self.needs.iter().find_map(|informer| informer.get(&key).map(|object| (informer.clone(), object)));
         let span = tracing::debug_span!("reconcile", controller = self.name, key = %key);
         let labels = [self.name];
         metrics::ADDS.add(&labels);
         metrics::DEPTH.set(&labels, i64::try_from(self.queue.len()).unwrap_or(i64::MAX));
         async move {
             let begin = Instant::now();
-            let outcome = {
-                let subject = std::fmt::from_fn(|f| write!(f, "{} of {key}", labels[0]));
-                let work = async { reconcile.reconcile(&key).await }.boxed();
-                let reconciled = pin!(Task::Reconcile.contain_future(&subject, work));
-                Work { component: labels[0], key: key.as_str() }.drive(reconciled).await
-            };
+            let [component] = labels;
+            let version = || cached.as_ref().map(|(_, object)| quarantine::version_of(object)).unwrap_or_default();
+            let work = workers::named(component, async { reconcile.reconcile(&key).await }.boxed());
+            let unit =
+                Work { component, key: key.as_str() }.attempt_future(Budget::OBJECT.with_cluster(), &version, work);
+            let subject = std::fmt::from_fn(|f| write!(f, "{component} of {key}"));
+            let outcome = Task::Reconcile.contain_future(&subject, unit.boxed()).await;
             metrics::WORK.observe(&labels, begin.elapsed());
-            (key, outcome)
+            if let (Some(Ok(Err(ReconcileError::Api(error)))), Some((informer, object))) = (&outcome, &cached)
+                && error.is_namespace_full()
+            {
+                events.record(
+                    informer.resource(),
+                    object,
+                    EventType::Warning,
+                    ApiError::NAMESPACE_FULL,
+                    error.to_string(),
+                );
+            }
+            Some(outcome?.unwrap_or_else(|SetAside { message }| {
+                if let Some((message, (informer, object))) = message.zip(cached.as_ref()) {
+                    events.record(informer.resource(), object, EventType::Warning, quarantine::REASON, message);
+                }
+                Ok(Next::After(SET_ASIDE_POLL))
+            }))
         }
         .instrument(span)
         .boxed()
     }
 
-    fn finish(&self, key: &Key, outcome: Option<Result<Next, ReconcileError>>) {
+    fn finish(&self, key: &Key, outcome: Outcome) {
         if !matches!(outcome, Some(Ok(_))) {
             metrics::RETRIES.add(&[self.name]);
         }
+        if matches!(&outcome, Some(Err(ReconcileError::Api(error))) if error.is_namespace_full()) {
+            self.queue.park(key);
+            return self.queue.done(key);
+        }
+        self.queue.unpark(key);
         match outcome {
             Some(Ok(next)) => {
                 self.queue.succeeded(key);

@@ -8,7 +8,7 @@ use coracle_apimachinery::metrics::Text;
 use coracle_common::findings::{Finding, Findings};
 use coracle_common::instance::Instance;
 use coracle_tasks::failures::{self, Failure, FatalHandler};
-use coracle_tasks::{Critical, Task};
+use coracle_tasks::{Critical, Task, budget, watchdog};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -26,6 +26,8 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// In the run directory: the name of the critical task that failed last.
 const MARKER: &str = "failed-task";
 const REMEDY: &str = "this is a bug in Coracle: report it with the lines around \"task failed\" in that machine's log";
+const BLOCKED_REMEDY: &str =
+    "this is a bug in Coracle: report it with the lines around \"worker is blocked\" in that machine's log";
 
 /// Acts on failures of tasks until it is dropped.
 pub struct Supervision {
@@ -38,6 +40,9 @@ impl Supervision {
     #[must_use]
     pub fn start(data_dir: &Path, findings: &Findings, upgrader: &Upgrader) -> Self {
         coracle_tasks::injection::follow(data_dir);
+        if let Err(error) = watchdog::start() {
+            tracing::warn!(%error, "failed to start the detection of blocked async workers");
+        }
         let (marker, upgrader) = (Instance::of(data_dir).run_dir().join(MARKER), upgrader.clone());
         let reporter = Task::Findings
             .owned()
@@ -74,7 +79,7 @@ fn recent_failure(marker: &Path) -> Option<String> {
 }
 
 async fn report(findings: Findings, marker: PathBuf) {
-    let mut failures = failures::subscribe();
+    let (mut failures, mut blocked) = (failures::subscribe(), watchdog::subscribe());
     loop {
         let restarted =
             recent_failure(&marker).map(|task| format!("the process restarted because its task {task} failed"));
@@ -86,11 +91,21 @@ async fn report(findings: Findings, marker: PathBuf) {
             has_findings |= finding.is_some();
             findings.set(&format!("task/{}", failure.task.name()), finding);
         }
+        let all = blocked.borrow_and_update().clone();
+        for (task, last) in all {
+            let is_recent = last.at.elapsed() < RETENTION;
+            has_findings |= is_recent;
+            let finding = Finding::new(format!("the task {task} blocked an async worker"), BLOCKED_REMEDY);
+            findings.set(&format!("blocked/{task}"), is_recent.then_some(finding));
+        }
         if has_findings {
             tokio::time::sleep(REPORT_INTERVAL).await;
         } else {
-            // The sender is a static.
-            let _ = failures.changed().await;
+            // The senders are statics.
+            tokio::select! {
+                _ = failures.changed() => {}
+                _ = blocked.changed() => {}
+            }
         }
     }
 }
@@ -104,9 +119,19 @@ fn finding(Failure { task, subject, restart_at, .. }: &Failure, now: Instant) ->
 
 pub(crate) fn write_metrics(text: &mut Text) {
     const NAME: &str = "coracle_task_failures_total";
+    const BLOCKED: &str = "coracle_blocked_workers_total";
+    const UNITS: &str = "coracle_work_units_total";
     text.metric(NAME, "counter", "Panics and unexpected returns of supervised tasks.");
     for failure in failures::subscribe().borrow().iter() {
         text.sample(NAME, &[("task", failure.task.name())], failure.count);
+    }
+    text.metric(BLOCKED, "counter", "Polls that have blocked an async worker.");
+    for (task, blocked) in watchdog::subscribe().borrow().iter() {
+        text.sample(BLOCKED, &[("task", *task)], blocked.count);
+    }
+    text.metric(UNITS, "counter", "Units of work on objects, each with a budget.");
+    for task in Task::ALL.iter().filter(|task| budget::units(**task) > 0) {
+        text.sample(UNITS, &[("task", task.name())], budget::units(*task));
     }
 }
 

@@ -1,8 +1,9 @@
 //! A pod as the scheduler sees it: read once, small, shared.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
+use coracle_apimachinery::budget::Lazy;
 use coracle_apimachinery::client::Key;
 use coracle_apimachinery::device_claim::{self, PodClaim};
 use coracle_apimachinery::ordering::Order;
@@ -363,7 +364,7 @@ fn rules(spec: &PodSpec, pod: &Pod) -> Option<Rules> {
 }
 
 /// What a container is taken to use when it does not say (upstream's figures).
-static LEAST_REQUESTS: LazyLock<ResourceList> = LazyLock::new(|| {
+static LEAST_REQUESTS: Lazy<ResourceList> = Lazy::new(|| {
     let memory = Quantity::from_int(200 << 20, Notation::Binary);
     ResourceList::from([("cpu".to_owned(), Quantity::from_milli(100)), ("memory".to_owned(), memory)])
 });

@@ -4,6 +4,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_apimachinery::budget;
 use coracle_apimachinery::client::cache::Delta;
 use coracle_apimachinery::client::resource::{
     CSI_DRIVERS, CSI_NODES, CSI_STORAGE_CAPACITIES, DEVICE_CLASSES, NAMESPACES, NODES, PERSISTENT_VOLUME_CLAIMS,
@@ -12,7 +13,7 @@ use coracle_apimachinery::client::resource::{
 use coracle_apimachinery::client::{
     Api, ApiError, Informer, Informers, Key, Object, PatchKind, Resource, Subscription,
 };
-use coracle_apimachinery::quarantine::{self, Verdict, Work};
+use coracle_apimachinery::quarantine::{self, SetAside, Verdict, Work};
 use coracle_controller_runtime::{EventType, Events, Term};
 use futures::future::{BoxFuture, FutureExt, join, join_all};
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -96,6 +97,10 @@ fn subscribe(informer: &Arc<Informer>, source: Source, changes: &Changes) -> Sub
     let changes = changes.clone();
     // The receiver lives as long as the subscriptions do.
     informer.subscribe(move |delta| drop(changes.send((source, delta.clone()))))
+}
+
+fn unit_budget() -> budget::Budget {
+    budget::Budget::OBJECT.with_cluster()
 }
 
 /// How a request to the API ended.
@@ -184,7 +189,15 @@ impl Scheduler {
         let Some(pod) = delta.latest() else { return Ok(()) };
         let work = Work { component: COMPONENT, key: pod.key.as_str() };
         let version = || delta.new.as_deref().map(quarantine::version_of).unwrap_or_default();
-        let Verdict::SetAside(message) = work.check(version) else { return work.run(|| self.observe_pod(delta)) };
+        let message = match work.check(version) {
+            Verdict::SetAside(message) => message,
+            // A pod whose decision is over budget stays in the queue.
+            Verdict::Admitted | Verdict::OverBudget => match work.run(|| unit_budget().run(|| self.observe_pod(delta)))
+            {
+                Ok(result) => return result,
+                Err(exceeded) => work.overran(version(), exceeded).message,
+            },
+        };
         if let Some(message) = message {
             self.events.record(&PODS, pod, EventType::Warning, quarantine::REASON, message);
         }
@@ -243,7 +256,7 @@ impl Scheduler {
     fn forget_pod(&mut self, uid: &str) {
         self.queue.remove(uid);
         self.withdraw_nomination(uid, None);
-        if self.world.remove_pod(uid) {
+        if budget::shared(|| self.world.remove_pod(uid)) {
             self.queue.hint(Hint::PodGone, Instant::now());
         }
     }
@@ -263,7 +276,7 @@ impl Scheduler {
         let pod = PodInfo::new(&object.decode::<Pod>()?);
         self.queue.remove(&object.uid);
         self.withdraw_nomination(&object.uid, pod.node.as_deref());
-        self.world.set_pod(pod);
+        budget::shared(|| self.world.set_pod(pod));
         self.queue.hint(if first { Hint::PodPlaced } else { Hint::PodGone }, Instant::now());
         Ok(())
     }
@@ -415,8 +428,19 @@ impl Scheduler {
         }
         let begin = std::time::Instant::now();
         let work = Work { component: COMPONENT, key: pod.key.as_str() };
-        let decision = work.run(|| decide(&self.world, &self.nominations, &pod, &mut self.last_node));
-        work.finished();
+        let object = || self.pods.get(&pod.key);
+        let version = || object().as_deref().map(quarantine::version_of).unwrap_or_default();
+        let search = || decide(&self.world, &self.nominations, &pod, &mut self.last_node);
+        let decision = match work.attempt(unit_budget(), &version, search) {
+            Ok(decision) => decision,
+            Err(SetAside { message }) => {
+                if let Some((message, object)) = message.zip(object()) {
+                    self.events.record(&PODS, &object, EventType::Warning, quarantine::REASON, message);
+                }
+                self.queue.failed(&pod.uid);
+                return true;
+            }
+        };
         let result = if matches!(decision, Decision::Bind(_)) { "scheduled" } else { "unschedulable" };
         metrics::ALGORITHM.observe(&[], begin.elapsed());
         metrics::ATTEMPTS.add(&[result, NAME]);

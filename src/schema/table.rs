@@ -1,8 +1,8 @@
 //! Reads `table.txt`, whose format `tests/generators/schema/generate.py` documents, into the type graph.
 
+use coracle_apimachinery::budget::Lazy;
 use std::borrow::Cow;
 use std::collections::HashMap;
-use std::sync::LazyLock;
 
 use super::default;
 use super::node::{Field, Gvk, Kind, ListType, Node, PatchStrategy, Schema, Text, TypeId};
@@ -12,7 +12,7 @@ pub static TABLE: &str = include_str!("table.txt");
 
 /// All types of Kubernetes 1.35, read on first use.
 pub fn builtin() -> &'static Schema {
-    static SCHEMA: LazyLock<Schema> = LazyLock::new(|| {
+    static SCHEMA: Lazy<Schema> = Lazy::new(|| {
         // The text is compiled in and a test reads it: it cannot be malformed at run time.
         #[allow(clippy::expect_used)]
         read(TABLE).expect("the built-in table is well-formed")

@@ -82,7 +82,7 @@ impl AccessSettings {
     pub async fn follow(&mut self, security: Security, shutdown: CancellationToken) {
         let has_files = self.authentication_file.is_some() || self.authorization_file.is_some();
         while has_files && shutdown.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await.is_some() {
-            tokio::task::block_in_place(|| self.reload(security.tokens.issuer()));
+            coracle_tasks::workers::off_workers(|| self.reload(security.tokens.issuer()));
             self.apply(&security);
         }
     }

@@ -1,6 +1,7 @@
 //! What the API stands on: the store to read from and the consensus log to write through.
 
 use super::metrics;
+use coracle_apimachinery::budget;
 use coracle_apimachinery::status::Status;
 use coracle_raft::ProposeError;
 use coracle_store::{Command, KeyValue, RangeRequest, RangeResponse, Response, Store, StoreError, Txn, TxnResponse};
@@ -121,6 +122,7 @@ impl StoreHandle {
     /// # Errors
     /// 503 without a leader, 504 when the outcome is unknown, 500 when it is refused.
     pub async fn txn(&self, txn: Txn) -> Result<TxnResponse, Status> {
+        budget::commit();
         let begin = Instant::now();
         let response = self.log.propose(Command::Txn(txn)).await;
         metrics::observe("txn", begin, response.is_err());

@@ -9,7 +9,9 @@
 
 mod shares;
 
-use coracle_apimachinery::json::Shape;
+use coracle_apimachinery::budget;
+use coracle_apimachinery::json::{CONTAINERS_MAX, Shape};
+use coracle_apimachinery::workers::{can_leave, off_workers};
 use http::HeaderMap;
 use http::header::CONTENT_TYPE;
 use serde::de::IgnoredAny;
@@ -19,7 +21,7 @@ use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::sync::{Arc, LazyLock};
 use std::task::{Poll, ready};
-use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio_util::sync::PollSemaphore;
 
@@ -36,6 +38,8 @@ pub const COPIED: usize = 64;
 const YAML: usize = 8;
 /// A decoded object or list costs as much as this many bytes of ordinary JSON.
 const CONTAINER: usize = 64;
+/// The cost of the largest object. Estimates beyond it add nothing to the budget of a request.
+const INPUT_MAX: usize = CONTAINERS_MAX * CONTAINER;
 /// Kibibytes that long computations may be about at once.
 const HELD: u32 = 8 * 1024;
 
@@ -99,6 +103,7 @@ pub fn cost_of_json(bytes: usize, shape: Shape) -> usize {
 ///
 /// Takes `pin!(work)`, so that the work, which may be as large as a whole request, is not copied.
 pub async fn run<F: Future + Unpin>(bytes: usize, work: F) -> F::Output {
+    budget::allow_input(bytes.min(INPUT_MAX));
     if bytes < LONG || AWAY.get() || !can_leave() {
         return work.await;
     }
@@ -109,6 +114,7 @@ pub async fn run<F: Future + Unpin>(bytes: usize, work: F) -> F::Output {
 
 /// As [`run`], for work that may wait for something slow, such as a webhook: its memory counts against `owner`, not against the lane.
 pub async fn run_for<F: Future + Unpin>(owner: &str, bytes: usize, work: F) -> F::Output {
+    budget::allow_input(bytes.min(INPUT_MAX));
     if bytes < LONG || AWAY.get() || !can_leave() {
         return work.await;
     }
@@ -121,7 +127,7 @@ async fn in_turns<F: Future + Unpin>(lane: &Lane, mut work: F) -> F::Output {
     poll_fn(|context| {
         let _turn = ready!(turns.poll_acquire(context));
         let _back = ReturnGuard(AWAY.replace(true));
-        tokio::task::block_in_place(|| -> Poll<F::Output> { Pin::new(&mut work).poll(context) })
+        off_workers(|| -> Poll<F::Output> { Pin::new(&mut work).poll(context) })
     })
     .await
 }
@@ -138,7 +144,7 @@ pub fn without_turn<T>(work: impl FnOnce() -> T) -> T {
         return work();
     }
     let _back = ReturnGuard(AWAY.replace(true));
-    tokio::task::block_in_place(work)
+    off_workers(work)
 }
 
 /// Waits for `work` in synchronous code, while another thread takes over this worker. None when it has to wait and there is no permit
@@ -146,13 +152,8 @@ pub fn without_turn<T>(work: impl FnOnce() -> T) -> T {
 pub fn block_on<F: Future + Unpin>(threads: &Semaphore, mut work: F) -> Option<F::Output> {
     futures::FutureExt::now_or_never(&mut work).or_else(|| {
         let _thread = threads.try_acquire().ok().filter(|_| can_leave())?;
-        Some(tokio::task::block_in_place(|| Handle::current().block_on(work)))
+        Some(off_workers(|| Handle::current().block_on(work)))
     })
-}
-
-/// Whether this thread can be replaced while it computes.
-fn can_leave() -> bool {
-    Handle::try_current().is_ok_and(|handle| handle.runtime_flavor() == RuntimeFlavor::MultiThread)
 }
 
 /// Says that the thread is back, also after a panic.

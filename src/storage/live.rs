@@ -4,6 +4,7 @@
 use super::objects::ObjectError;
 use crate::heavy;
 use bytes::Bytes;
+use coracle_apimachinery::budget;
 use coracle_store::{
     EventKind, KeyValue, RangeRequest, Store, StoreError, WatchBatch, WatchError, WatchRequest, Watcher, key_after,
     prefix_end,
@@ -90,7 +91,7 @@ impl<T: Fold> Live<T> {
     pub fn read(&self) -> Result<RwLockReadGuard<'_, T>, ObjectError> {
         let revision = self.store.revision();
         if self.seen.load(Ordering::Acquire) < revision || revision == 0 {
-            self.catch_up(&mut self.watcher.lock(), revision)?;
+            budget::shared(|| self.catch_up(&mut self.watcher.lock(), revision))?;
         }
         Ok(self.index.read())
     }
@@ -111,7 +112,7 @@ impl<T: Fold> Live<T> {
     /// As [`Live::read`], with the exact revision that the index shows.
     pub fn read_with_revision(&self) -> Result<(RwLockReadGuard<'_, T>, u64), ObjectError> {
         let mut slot = self.watcher.lock();
-        self.catch_up(&mut slot, self.store.revision())?;
+        budget::shared(|| self.catch_up(&mut slot, self.store.revision()))?;
         Ok((self.index.read(), slot.as_ref().map_or(0, Watcher::delivered)))
     }
 

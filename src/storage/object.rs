@@ -5,6 +5,7 @@
 
 use super::scan;
 use bytes::{Bytes, BytesMut};
+use coracle_apimachinery::budget;
 use coracle_apimachinery::status::Status;
 use coracle_store::KeyValue;
 use serde_json::{Map, Value};
@@ -27,6 +28,7 @@ pub fn encode(head: &[u8], object: &Value) -> Result<Bytes, Status> {
     let fields = object.as_object().ok_or_else(|| Status::internal("object is not a JSON object"))?;
     let metadata = fields.get("metadata").and_then(Value::as_object);
     let metadata = metadata.ok_or_else(|| Status::internal("object has no metadata"))?;
+    budget::checkpoint();
     let mut out = Vec::with_capacity(ENCODE_BUFFER);
     out.extend_from_slice(head);
     write_members(&mut out, metadata, |key| key != "resourceVersion").map_err(Status::internal)?;

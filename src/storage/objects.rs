@@ -2,6 +2,7 @@
 //! state: there is no cache in between that could lag behind a write.
 
 use bytes::Bytes;
+use coracle_apimachinery::budget;
 use coracle_store::{KeyValue, RangeRequest, Store, StoreError, prefix_end};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -96,7 +97,9 @@ impl Objects {
     pub fn rows(&self, prefix: &str) -> Result<Vec<KeyValue>, ObjectError> {
         let start = Bytes::copy_from_slice(prefix.as_bytes());
         let end = prefix_end(prefix.as_bytes());
-        Ok(self.store.range(&RangeRequest { start, end, ..RangeRequest::default() })?.kvs)
+        let rows = self.store.range(&RangeRequest { start, end, ..RangeRequest::default() })?.kvs;
+        budget::allow_input(rows.iter().map(|row| row.value.len()).sum());
+        Ok(rows)
     }
 }
 

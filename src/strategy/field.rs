@@ -65,6 +65,7 @@ impl<'v, 'p> Field<'v, 'p> {
 
     /// The items of a list.
     pub fn items<'q>(&'q self) -> impl ExactSizeIterator<Item = Field<'v, 'q>> + Clone {
+        coracle_apimachinery::budget::checkpoint();
         let item = move |(index, value)| Field { value, parent: Some(self), step: Step::Index(index) };
         self.list().iter().enumerate().map(item)
     }
@@ -116,7 +117,7 @@ impl<'v, 'p> Field<'v, 'p> {
 
     /// Whether the text matches a constant regular expression; for rare fields only.
     pub fn matches(&self, pattern: &'static str) -> bool {
-        regexp::cached(pattern).is_ok_and(|pattern| pattern.is_match(self.text()))
+        regexp::matches_constant(pattern, self.text())
     }
 
     pub fn is_set(&self) -> bool {

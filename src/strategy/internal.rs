@@ -6,14 +6,13 @@
 //!
 //! The annotations of `autoscaling/v1` hold such JSON too; the paths of the structs `autoscalingv1.*` lead into `autoscaling/v2`.
 
-use std::sync::LazyLock;
-
+use coracle_apimachinery::budget::Lazy;
 use coracle_apimachinery::field::{ErrorList, FieldError};
 use serde_json::{Value, json};
 
 use crate::catalog::Catalog;
 
-static STRUCTS: LazyLock<Catalog> = LazyLock::new(|| Catalog::unpack(include_bytes!("internal.txt.gz")));
+static STRUCTS: Lazy<Catalog> = Lazy::new(|| Catalog::unpack(include_bytes!("internal.txt.gz")));
 /// Bytes after which a value is cut short: zero values make it many times larger than it was sent.
 const TEXT_MAX: usize = 256 * 1024;
 /// Errors of one write that are rewritten.

@@ -1,10 +1,11 @@
-//! Makes tasks panic, for tests. Without debug assertions nothing here has an effect.
+//! Makes tasks panic and lifts limits, for tests. Without debug assertions nothing here has an effect.
 //!
 //! A request reaches every running future of that name. If there is none, it reaches the next future, call or thread that starts.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
 use std::path::Path;
-use std::sync::LazyLock;
+use std::sync::{LazyLock, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -14,15 +15,23 @@ use crate::{Critical, Task};
 
 /// In the data directory, which only its owner can enter. A file in it with the name of a task is a request.
 pub const FOLDER: &str = "inject-panics";
+/// Beside [`FOLDER`]. A file in it at the start lifts the limit of that name, which leaves only the budget.
+pub const LIFTED_FOLDER: &str = "lift-limits";
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The number of requests for each name.
 static REQUESTS: LazyLock<watch::Sender<BTreeMap<&str, u64>>> = LazyLock::new(watch::Sender::default);
 /// Requests that have caused no panic yet.
 static PENDING: Mutex<BTreeSet<&str>> = Mutex::new(BTreeSet::new());
+static LIFTED: OnceLock<Vec<OsString>> = OnceLock::new();
 
 /// Consumes the requests in [`FOLDER`] from now on, if it exists now.
 pub fn follow(data_dir: &Path) {
+    if cfg!(debug_assertions)
+        && let Ok(files) = data_dir.join(LIFTED_FOLDER).read_dir()
+    {
+        LIFTED.get_or_init(|| files.flatten().map(|file| file.file_name()).collect());
+    }
     let folder = data_dir.join(FOLDER);
     if cfg!(debug_assertions) && folder.is_dir() {
         consume(&folder);
@@ -33,6 +42,18 @@ pub fn follow(data_dir: &Path) {
             }
         });
     }
+}
+
+/// Whether a test has lifted the limit `name`.
+#[must_use]
+pub fn is_lifted(name: &str) -> bool {
+    cfg!(debug_assertions) && LIFTED.get().is_some_and(|names| names.iter().any(|lifted| lifted == name))
+}
+
+/// `limit`, unless a test has lifted it.
+#[must_use]
+pub fn liftable(name: &str, limit: usize) -> usize {
+    if is_lifted(name) { usize::MAX / 2 } else { limit }
 }
 
 fn consume(folder: &Path) {

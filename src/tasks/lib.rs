@@ -8,10 +8,15 @@
 //! | `registry` | the table of all tasks |
 //! | `supervisor` | catches panics and restarts with back-off |
 //! | `spawning` | starts tasks with little machine code |
+//! | [`budget`], [`cpu_clock`] | meters memory and CPU time, and ends work that exceeds them |
+//! | [`workers`] | moves long computations off the async workers |
+//! | [`watchdog`] | names what blocks an async worker |
 //! | [`failures`] | what has failed in this process, for findings and metrics |
-//! | [`injection`] | panics on request, in builds with debug assertions only |
+//! | [`injection`] | panics and lifted limits on request, in builds with debug assertions only |
 #![forbid(unsafe_code)]
 
+pub mod budget;
+pub mod cpu_clock;
 pub mod failures;
 pub mod injection;
 mod registry;
@@ -19,6 +24,8 @@ mod spawning;
 mod supervisor;
 #[cfg(test)]
 mod tests;
+pub mod watchdog;
+pub mod workers;
 
 pub use registry::{Critical, Task};
 pub use spawning::{boxed, spawn, spawn_blocking};

@@ -1,5 +1,7 @@
 //! Every supervised task. The names are the label values of the metric; `tests/stories/cluster/tasks.rs` makes each panic.
 
+use crate::budget::Budget;
+
 macro_rules! registry {
     ($(#[$doc:meta])* $kind:ident { $($(#[$note:meta])* $task:ident = $name:literal,)* }) => {
         $(#[$doc])*
@@ -30,6 +32,7 @@ registry! {
         // Every process.
         Findings = "findings",
         Clock = "clock",
+        Watchdog = "watchdog",
         /// Runs only after the process has died while it worked on an object.
         Quarantine = "quarantine",
         /// Anything on the pool of blocking threads. Its caller decides about a retry.
@@ -139,6 +142,11 @@ registry! {
 }
 
 impl Task {
+    /// What one poll may use outside its units. To exceed it is a failure.
+    pub(crate) fn poll_budget(self) -> Budget {
+        if matches!(self, Self::PodWorker | Self::Probe) { Budget::OBJECT } else { Budget::POLL.with_cluster() }
+    }
+
     /// Whether the node is NotReady while this task is down.
     #[must_use]
     pub fn blocks_node(self) -> bool {

@@ -2,6 +2,7 @@
 
 use std::any::Any;
 use std::fmt::Display;
+use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::{Pin, pin};
 use std::time::Duration;
@@ -10,6 +11,8 @@ use futures::future::{BoxFuture, FutureExt, select};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::budget::{Account, Exceeded};
+use crate::workers::{Polling, TaskScope};
 use crate::{Critical, Task, failures, injection};
 
 /// First and longest delay before a restart.
@@ -48,6 +51,7 @@ impl Task {
 
     /// Runs the body of a thread until it returns. Its argument is true after a panic: it must then distrust what was being changed.
     pub fn run_blocking(self, subject: &str, body: &mut dyn FnMut(bool)) {
+        let _scope = TaskScope::enter(self);
         let mut delay = Duration::ZERO;
         loop {
             let begin = Instant::now();
@@ -60,6 +64,7 @@ impl Task {
 
     /// Runs one unit of work whose caller has its own way to retry. `None`: it panicked, which is recorded.
     pub fn contain<T>(self, subject: &dyn Display, work: impl FnOnce() -> T) -> Option<T> {
+        let _scope = TaskScope::enter(self);
         let (mut work, mut output) = (Some(work), None);
         self.record(subject, catch(self.name(), &mut || output = work.take().map(|work| work())));
         output
@@ -68,9 +73,18 @@ impl Task {
     /// As [`Task::contain`], for a future.
     pub async fn contain_future<T: Send>(self, subject: &(dyn Display + Sync), work: BoxFuture<'_, T>) -> Option<T> {
         let mut output = None;
-        let outcome = catch_future(self.name(), pin!(async { output = Some(work.await) })).await;
+        let outcome = self.catch_metered(pin!(async { output = Some(work.await) })).await;
         self.record(subject, outcome);
         output
+    }
+
+    async fn catch_metered(self, mut work: Pin<&mut (dyn Future<Output = ()> + Send + '_)>) -> Result<(), Panic> {
+        let metered = poll_fn(|context| {
+            let (_scope, _polling) = (TaskScope::enter(self), Polling::begin(self.name()));
+            let _frame = Account::for_poll(self.poll_budget()).enter();
+            work.as_mut().poll(context)
+        });
+        catch_future(self.name(), pin!(metered)).await
     }
 
     fn record(self, subject: &dyn Display, outcome: Result<(), Panic>) {
@@ -125,7 +139,7 @@ impl Supervisor {
                         select(pin!(self.stop.cancelled()), body.start()).await;
                     }
                 };
-                let outcome = catch_future(self.task.name(), pin!(run)).await;
+                let outcome = self.task.catch_metered(pin!(run)).await;
                 let cause = match outcome {
                     Ok(()) if self.may_return => return,
                     // What it depends on may observe the same shutdown a moment earlier, through another token.
@@ -203,6 +217,10 @@ fn next_delay(last: Duration, run_time: Duration) -> Duration {
 }
 
 pub(crate) fn message(panic: &Panic) -> &str {
-    let text = panic.downcast_ref::<&str>().copied();
+    let text = match panic.downcast_ref() {
+        Some(Exceeded::Memory(_)) => Some("it exceeded its memory budget"),
+        Some(Exceeded::Cpu(_)) => Some("it exceeded its CPU budget"),
+        None => panic.downcast_ref::<&str>().copied(),
+    };
     text.or_else(|| panic.downcast_ref::<String>().map(String::as_str)).unwrap_or("a panic without a message")
 }

@@ -3,8 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::ops::{Bound, Range};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use super::object::{Key, Object};
+use crate::budget::CACHED_OBJECTS;
 use crate::ordering::Order;
 
 /// A change of one object. `new` is `None` when it is gone.
@@ -40,6 +42,12 @@ pub struct Cache {
     tombstones: HashSet<Box<str>>,
     /// All changes up to this revision have been seen on the watch.
     watched: u64,
+}
+
+impl Drop for Cache {
+    fn drop(&mut self) {
+        CACHED_OBJECTS.fetch_sub(self.objects.len(), Ordering::Relaxed);
+    }
 }
 
 impl Cache {
@@ -118,6 +126,7 @@ impl Cache {
             return None;
         }
         let old = self.objects.insert(object.key.clone(), object.clone());
+        CACHED_OBJECTS.fetch_add(usize::from(old.is_none()), Ordering::Relaxed);
         if old.as_ref().is_none_or(|old| old.controller() != object.controller() || old.node != object.node) {
             old.iter().for_each(|old| self.unindex(old));
             self.index(&object);
@@ -158,6 +167,7 @@ impl Cache {
 
     fn remove(&mut self, key: &Key) -> Option<Delta> {
         let old = self.objects.remove(key)?;
+        CACHED_OBJECTS.fetch_sub(1, Ordering::Relaxed);
         self.unindex(&old);
         Some(Delta { old: Some(old), new: None })
     }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use coracle_tasks::Task;
+use coracle_tasks::{Task, budget};
 use futures::future::{BoxFuture, join_all};
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 use serde_json::Value;
@@ -99,7 +99,7 @@ impl Informer {
 
     /// Calls `handler` for every change, beginning with all objects there are. Handlers must not block nor write.
     pub fn subscribe(self: &Arc<Self>, handler: impl Fn(&Delta) + Send + Sync + 'static) -> Subscription {
-        self.add_subscriber(Box::new(handler))
+        budget::shared(|| self.add_subscriber(Box::new(handler)))
     }
 
     fn add_subscriber(self: &Arc<Self>, handler: Handler) -> Subscription {
@@ -134,11 +134,13 @@ impl Informer {
     }
 
     fn change(&self, change: impl FnOnce(&mut Cache) -> Option<Delta>) {
-        let handlers = self.handlers.lock();
-        let delta = change(&mut self.cache.write());
-        if let Some(delta) = delta {
-            handlers.iter().for_each(|subscriber| subscriber.changed(&delta));
-        }
+        budget::shared(|| {
+            let handlers = self.handlers.lock();
+            let delta = change(&mut self.cache.write());
+            if let Some(delta) = delta {
+                handlers.iter().for_each(|subscriber| subscriber.changed(&delta));
+            }
+        });
     }
 
     /// A restart lists again, which repairs the cache.

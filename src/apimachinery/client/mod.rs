@@ -138,6 +138,7 @@ impl Client {
     /// # Errors
     /// Everything but a 2xx answer.
     pub async fn open(&self, mut request: Request<Body>) -> ApiResult<Response<Body>> {
+        crate::budget::checkpoint();
         if let Some(name) = &self.user_agent {
             request.headers_mut().entry(header::USER_AGENT).or_insert_with(|| name.clone());
         }
@@ -249,7 +250,9 @@ impl Client {
 
 /// Reads a whole answer. The API server is trusted with our memory as with everything else.
 pub(crate) async fn read(response: Response<Body>) -> ApiResult<Bytes> {
-    response.into_body().collect(usize::MAX).await.map_err(ApiError::transport)
+    let bytes = response.into_body().collect(usize::MAX).await.map_err(ApiError::transport)?;
+    crate::budget::allow_input(bytes.len());
+    Ok(bytes)
 }
 
 /// Percent-encodes all but unreserved characters (RFC 3986 section 2.3): a value for a query string.

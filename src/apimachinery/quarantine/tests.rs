@@ -1,6 +1,7 @@
 //! What follows from the marks of a death. The agent's `quarantine` has the tests with processes that die.
 
 use super::*;
+use crate::budget::{self, Budget};
 
 fn mark(key: &str, stage: Stage, deaths: u8) -> Mark {
     Mark { stage, deaths, component: "job".to_owned(), key: key.to_owned(), version: "1".to_owned() }
@@ -31,4 +32,21 @@ fn suspects_do_not_displace_what_is_set_aside() {
     let records = after_death(Vec::new(), vec![mark("a", Stage::Harmful, 1)]);
     let records = after_death(records, (0..100).map(|n| mark(&n.to_string(), Stage::Executing, 0)).collect());
     assert_eq!((records.len(), set_aside(&records)), (REMEMBERED + 1, vec!["a"]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn work_past_its_budget_waits_for_a_change_or_a_growing_delay() {
+    let work = Work { component: "metered", key: "n/a" };
+    let attempt = |version: &str, mebibytes: isize| {
+        let outcome = work.attempt(Budget::OBJECT, &|| version.to_owned(), || budget::count(mebibytes << 20));
+        outcome.map_err(|set_aside| set_aside.message.is_some())
+    };
+    assert_eq!([attempt("1", 200), attempt("1", 0)], [Err(true), Err(false)]);
+    for is_retried in [true, false, true] {
+        tokio::time::advance(Duration::from_secs(121)).await;
+        assert_eq!(attempt("1", 200), Err(is_retried));
+    }
+    assert_eq!(super::set_aside("metered"), ["n/a"]);
+    assert_eq!(attempt("2", 100), Ok(()));
+    assert!(super::set_aside("metered").is_empty());
 }

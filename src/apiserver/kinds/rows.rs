@@ -4,11 +4,12 @@ use super::resources::{Dependents, Resource, Scope, SubresourceKind, Verbs, Virt
 use crate::definitions;
 use crate::encoding::convert;
 use crate::table::{Printing, cluster as print, pod, storage, workloads as work};
+use coracle_apimachinery::budget::Lazy;
 use coracle_strategy::fixed;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 /// All built-in kinds in the order discovery lists groups.
-pub static RESOURCES: LazyLock<Vec<Arc<Resource>>> = LazyLock::new(|| rows().into_iter().map(Arc::new).collect());
+pub static RESOURCES: Lazy<Vec<Arc<Resource>>> = Lazy::new(|| rows().into_iter().map(Arc::new).collect());
 
 /// The row of a built-in kind.
 pub fn builtin(group: &str, plural: &str) -> Option<&'static Resource> {

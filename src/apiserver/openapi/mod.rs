@@ -18,8 +18,7 @@ pub mod v2;
 
 pub use serve::answer;
 
-use std::sync::LazyLock;
-
+use coracle_apimachinery::budget::Lazy;
 use coracle_schema::node::Schema;
 use coracle_strategy::catalog::Catalog;
 use serde::Serialize;
@@ -48,7 +47,7 @@ pub fn document(schema: &Schema, group: &str, version: &str, rows: &[&Resource])
 /// Changes when the document does: upper-case hex as upstream.
 pub fn hash(group: &str, version: &str, rows: &[&Resource]) -> String {
     use sha2::{Digest, Sha256};
-    static TABLE: LazyLock<Sha256> = LazyLock::new(|| {
+    static TABLE: Lazy<Sha256> = Lazy::new(|| {
         Sha256::new_with_prefix(&coracle_apimachinery::release::stamp().version)
             .chain_update(coracle_schema::table::TABLE)
             .chain_update(DESCRIPTIONS)

@@ -8,7 +8,9 @@ use crate::relay;
 use crate::routing::call::Call;
 use crate::routing::query::encode_path;
 use coracle_apimachinery::body::Body;
+use coracle_apimachinery::budget::Lazy;
 use coracle_apimachinery::status::Status;
+use coracle_auth::routes::{self, Entrance};
 use coracle_http::Io;
 use coracle_http::client::{Http1Options, http1};
 use coracle_storage::object;
@@ -23,7 +25,7 @@ use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use serde_json::{Value, json};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// How long a connection to a pod may take.
@@ -67,8 +69,11 @@ pub async fn proxy(call: &Call<'_>, incoming: Incoming) -> Result<Response<Body>
         if !matches!(port, "" | KUBELET_PORT) {
             return Err(Status::bad_request(format!("only the kubelet of a node can be reached, not port {port}")));
         }
-        if target.starts_with(coracle_apimachinery::release::UPGRADE_PATH) {
-            return Err(Status::new(StatusCode::FORBIDDEN, "Forbidden", "only `coracle upgrade` may upgrade a node"));
+        if routes::is_own(&path) {
+            let callers = routes::callers(Entrance::NodeProxy, incoming.method.as_str(), &path)?;
+            if !callers.include_user(call.server.authorizer(), call.identity.user(), &call.info.attributes()).await {
+                return Err(call.info.forbidden(call.identity.user(), callers.refusal()));
+            }
         }
         if kubelet_paths::acts(&path) && call.info.verb != "create" {
             call.authorize("create").await?;
@@ -90,7 +95,7 @@ pub async fn proxy(call: &Call<'_>, incoming: Incoming) -> Result<Response<Body>
 
 /// TLS to a pod. Nobody vouches for pods, so that whoever answers is the right one, as upstream has it.
 async fn secure(stream: Io, address: IpAddr) -> Result<Io, String> {
-    static TLS: LazyLock<Result<Arc<ClientConfig>, String>> = LazyLock::new(|| tls::config(Trust::Anybody, None));
+    static TLS: Lazy<Result<Arc<ClientConfig>, String>> = Lazy::new(|| tls::config(Trust::Anybody, None));
     let stream = coracle_http::tls::connect(TLS.clone()?, ServerName::IpAddress(address.into()), stream).await;
     stream.map(|stream| stream as Io).map_err(|error| error.to_string())
 }

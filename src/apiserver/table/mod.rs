@@ -22,12 +22,13 @@ pub mod workloads;
 use crate::encoding::convert::partial_metadata;
 use crate::kinds::resources::Resource;
 use crate::routing::query::Query;
+use coracle_apimachinery::budget::Lazy;
 use coracle_apimachinery::status::Status;
 use coracle_storage::object::meta;
 use coracle_strategy::catalog::Catalog;
 pub use paths::PathColumns;
 use serde_json::{Value, json};
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 /// What each row carries besides its cells.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -166,7 +167,7 @@ pub fn row(resource: &Resource, object: &Value, include: Include, meta_version: 
 
 /// What a column shows. Section `*` has the columns that all kinds share.
 fn description(kind: &str, column: &str) -> String {
-    static COLUMNS: LazyLock<Catalog> = LazyLock::new(|| Catalog::unpack(include_bytes!("columns.txt.gz")));
+    static COLUMNS: Lazy<Catalog> = Lazy::new(|| Catalog::unpack(include_bytes!("columns.txt.gz")));
     let key = column.replace(' ', "_");
     COLUMNS.get(kind, &key).or_else(|| COLUMNS.get("*", &key)).unwrap_or_default()
 }

@@ -8,6 +8,7 @@ use crate::kinds::resources::{Dependents, Resource};
 use crate::reading::collection;
 use crate::reading::list::as_item;
 use crate::routing::call::Call;
+use crate::routing::metering;
 use crate::routing::options::{DeleteOptions, ListOptions, Propagation};
 use coracle_admission::{Operation, Request};
 use coracle_apimachinery::body::Body;
@@ -377,7 +378,8 @@ pub async fn delete_collection(call: &Call<'_>, body: Body) -> Result<Response<B
         for kv in &kvs {
             let (namespace, name) = names_of(call.resource, kv);
             let cost = heavy::cost_of_json(kv.value.len(), Shape::of(&kv.value));
-            match heavy::run_for(call.owner(), cost, pin!(remove(call, &name, &namespace, &options))).await {
+            let removal = pin!(remove(call, &name, &namespace, &options));
+            match metering::item(call, pin!(heavy::run_for(call.owner(), cost, removal))).await {
                 Ok(_) if listed >= LISTED_MAX => omitted += 1,
                 Ok(deleted) => {
                     let mut object = deleted.object;

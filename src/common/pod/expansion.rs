@@ -3,6 +3,8 @@
 //! Variables may refer to earlier ones, so a few lines can stand for more text than there is memory: what they all expand to
 //! is bounded.
 
+use coracle_apimachinery::budget;
+
 /// What the arguments and the environment of a program may have together, in bytes: the kernel starts none with more
 /// (execve(2), limits on size).
 pub const ROOM: usize = 6 << 20;
@@ -55,6 +57,7 @@ fn try_expand<'a>(
     let mut result = String::with_capacity(text.len().min(*room));
     let mut push = |part: &str| -> Result<(), ExpansionError> {
         *room = room.checked_sub(part.len()).ok_or(ExpansionError::TooLong)?;
+        budget::checkpoint();
         result.push_str(part);
         Ok(())
     };

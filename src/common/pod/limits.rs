@@ -60,6 +60,7 @@ impl Budget {
     /// # Errors
     /// Fewer are left.
     pub fn take(&mut self, bytes: usize) -> Result<(), Exceeded> {
+        coracle_apimachinery::budget::checkpoint();
         self.spent = self.spent.saturating_add(bytes);
         if self.spent > self.limit.limit { Err(self.limit) } else { Ok(()) }
     }

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use coracle_apimachinery::budget;
 use coracle_apimachinery::client::resource::ENDPOINT_SLICES;
 use coracle_apimachinery::client::{Api, ApiError, Informer, Key, Subscription};
 use coracle_apimachinery::ordering::{Gather, Order};
@@ -60,8 +61,16 @@ impl Slices {
 
     /// Writes the changes; new slices first, so that no endpoint is missing in between.
     pub async fn apply(&self, namespace: &str, changes: Changes) -> Result<(), ApiError> {
+        // Endpoints that are gone must leave their slices in a full namespace too.
+        let mut result = Ok(());
         for slice in &changes.create {
-            self.api.create(&ENDPOINT_SLICES, namespace, slice).await?;
+            match self.api.create(&ENDPOINT_SLICES, namespace, slice).await {
+                Err(error) if error.is_namespace_full() => {
+                    result = Err(error);
+                    break;
+                }
+                created => drop(created?),
+            }
         }
         for slice in &changes.update {
             self.api.update(&ENDPOINT_SLICES, &Key::new(namespace, name(slice)), "", slice).await?;
@@ -72,7 +81,7 @@ impl Slices {
                 self.api.delete(&ENDPOINT_SLICES, &key, &slice.uid).await?;
             }
         }
-        Ok(())
+        result
     }
 }
 
@@ -148,6 +157,7 @@ fn plan_group(skeleton: &EndpointSlice, group: Group, existing: Vec<EndpointSlic
         }
     }
     while !wanted.is_empty() {
+        budget::checkpoint();
         let endpoints = wanted.drain(..wanted.len().min(MAX_ENDPOINTS)).collect();
         changes.create.push(EndpointSlice { ports: Some(group.ports.clone()), endpoints, ..skeleton.clone() });
     }
@@ -181,7 +191,7 @@ pub fn fit(skeleton: &EndpointSlice, groups: &mut Vec<Group>) -> Result<(), Stri
     let labels = skeleton.metadata.labels.iter().flatten().map(|(key, value)| key.len() + value.len() + OVERHEAD.1);
     let metadata = OVERHEAD.0 + labels.sum::<usize>();
     let length = |text: &Option<String>| text.as_ref().map_or(0, String::len);
-    let (mut room, mut is_cut) = (MAX_REPEATED, false);
+    let (mut room, mut is_cut) = (budget::liftable("endpoint-slices", MAX_REPEATED), false);
     groups.retain_mut(|group| {
         let ports = group.ports.iter().map(|port| length(&port.name) + length(&port.app_protocol) + OVERHEAD.2);
         let size = metadata + ports.sum::<usize>();

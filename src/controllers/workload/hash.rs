@@ -7,8 +7,8 @@
 //! managed fields or amounts from 100Ti on.
 
 use std::collections::HashMap;
-use std::sync::LazyLock;
 
+use coracle_apimachinery::budget::Lazy;
 use coracle_apimachinery::quantity::Quantity;
 use serde_json::Value;
 
@@ -17,8 +17,8 @@ const ALPHABET: &[u8; 27] = b"bcdfghjklmnpqrstvwxz2456789";
 const FNV_OFFSET: u32 = 0x811c_9dc5;
 const FNV_PRIME: u32 = 0x0100_0193;
 
-static TYPES: LazyLock<HashMap<&str, &str>> =
-    LazyLock::new(|| include_str!("go_types.txt").lines().skip(1).filter_map(|line| line.split_once(' ')).collect());
+static TYPES: Lazy<HashMap<&str, &str>> =
+    Lazy::new(|| include_str!("go_types.txt").lines().skip(1).filter_map(|line| line.split_once(' ')).collect());
 
 /// The hash of a Deployment's or DaemonSet's template, with defaults set. `collisions` makes it another one.
 pub fn of_template(template: &Value, collisions: Option<i32>) -> String {

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::LazyLock;
 
+use coracle_apimachinery::budget::Lazy;
 use serde_json::{Map, Value, json};
 
 use super::Operation;
@@ -252,7 +252,7 @@ impl Managers {
 }
 
 /// Fields that belong to the system.
-static NEVER_OWNED: LazyLock<Set> = LazyLock::new(|| {
+static NEVER_OWNED: Lazy<Set> = Lazy::new(|| {
     Set::paths(&[
         &["apiVersion"],
         &["kind"],

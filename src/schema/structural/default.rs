@@ -1,5 +1,6 @@
 //! Defaults of schemas.
 
+use coracle_apimachinery::budget;
 use serde_json::Value;
 
 use super::Structural;
@@ -14,10 +15,11 @@ const CONTAINER: usize = 48;
 
 /// Sets what is not there, or null where null may not be.
 pub(super) fn apply(schema: &Structural, value: &mut Value) {
-    below(schema, value, &mut { ADDED_MAX });
+    below(schema, value, &mut budget::liftable("defaults", ADDED_MAX));
 }
 
 fn below(schema: &Structural, value: &mut Value, room: &mut usize) {
+    budget::checkpoint();
     match value {
         Value::Object(map) => {
             for (name, property) in schema.properties() {

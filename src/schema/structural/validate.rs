@@ -3,8 +3,9 @@
 use std::cell::Cell;
 use std::collections::{HashMap, HashSet};
 
+use coracle_apimachinery::budget;
 use coracle_apimachinery::field::{ErrorList, FieldError, quote};
-use coracle_apimachinery::regexp;
+use coracle_apimachinery::regexp::{self, Exhausted, Steps};
 use serde_json::{Number, Value};
 
 use super::{Additional, Items, Limits, Object, Path, Structural, Type};
@@ -14,6 +15,8 @@ use super::{Additional, Items, Limits, Object, Path, Structural, Type};
 const STEPS_MAX: u64 = 5_000_000;
 /// What the text of an error costs more than a value without any.
 const ERROR_STEPS: usize = 20;
+/// Steps of a regular expression that count as one.
+const PATTERN_STEPS: u64 = 32;
 
 /// What is wrong with a new value. `at` is its path; empty for a whole object.
 pub fn validate(schema: &Structural, value: &Value, at: &str) -> ErrorList {
@@ -101,6 +104,7 @@ fn is_reordered(schema: &Structural, value: &Value, old: Option<&Value>) -> bool
 
 impl Walk<'_> {
     fn step(&self, count: usize) {
+        budget::checkpoint();
         self.steps.set(self.steps.get().saturating_add(count as u64));
     }
 
@@ -218,16 +222,21 @@ impl Walk<'_> {
         } else if let Some(min) = limits.min_length.filter(|min| length() < *min) {
             found.add(self.invalid(path, text, format!("should be at least {min} chars long")));
         } else if let Some(pattern) = &limits.pattern {
-            self.step(text.len() / 100);
-            match regexp::cached(pattern) {
-                Ok(compiled) if compiled.is_match(text) => {}
-                Ok(_) => found.add(self.invalid(path, text, format!("should match '{pattern}'"))),
+            let granted = STEPS_MAX.saturating_sub(self.steps.get()) * PATTERN_STEPS;
+            let mut steps = Steps::new(granted);
+            let outcome = regexp::cached(pattern, &mut steps).map(|compiled| compiled.is_match(text, &mut steps));
+            // When they have run out, this ends the walk, so `not` and `oneOf` never take that for a mismatch.
+            self.step(((granted - steps.left()) / PATTERN_STEPS) as usize + 1 + pattern.len() / 100);
+            match outcome {
+                Ok(Ok(true) | Err(Exhausted)) => {}
+                Ok(Ok(false)) => found.add(self.invalid(path, text, format!("should match '{pattern}'"))),
                 Err(error) => {
                     let what = format!("should match '{pattern}, but pattern is invalid: {error}'");
                     found.add(self.invalid(path, text, what));
                 }
             }
         }
+        self.step(limits.format.map_or(0, |_| text.len() / 10));
         if let Some(format) = limits.format.filter(|format| !format.matches(text)) {
             self.step(text.len());
             let detail = format!("{path} in body must be of type {}: {}", format.name(), quote(text));

@@ -1,8 +1,8 @@
 //! The objects that every cluster has: mandatory ones, which stay as they are here, and suggested ones, which an administrator may
 //! change (`apf.kubernetes.io/autoupdate-spec: "false"` keeps the change).
 
+use coracle_apimachinery::budget::Lazy;
 use serde_json::{Value, json};
-use std::sync::LazyLock;
 
 /// Name of the FlowSchema and of the priority level without a limit.
 pub const EXEMPT: &str = "exempt";
@@ -70,7 +70,7 @@ fn leases(verbs: &[&str]) -> Value {
 
 /// Mandatory PriorityLevelConfigurations.
 pub fn mandatory_levels() -> &'static [Value] {
-    static LEVELS: LazyLock<[Value; 2]> = LazyLock::new(|| {
+    static LEVELS: Lazy<[Value; 2]> = Lazy::new(|| {
         let limited = json!({
             "nominalConcurrencyShares": 5, "lendablePercent": 0, "limitResponse": { "type": "Reject" },
         });
@@ -86,7 +86,7 @@ pub fn mandatory_levels() -> &'static [Value] {
 
 /// Mandatory FlowSchemas.
 pub fn mandatory_schemas() -> &'static [Value] {
-    static SCHEMAS: LazyLock<[Value; 2]> = LazyLock::new(|| {
+    static SCHEMAS: Lazy<[Value; 2]> = Lazy::new(|| {
         [
             schema(EXEMPT, EXEMPT, 1, "", everything(groups(&["system:masters"]))),
             schema(CATCH_ALL, CATCH_ALL, 10_000, "ByUser", everything(groups(&EVERYBODY))),
@@ -97,7 +97,7 @@ pub fn mandatory_schemas() -> &'static [Value] {
 
 /// Suggested PriorityLevelConfigurations.
 pub fn suggested_levels() -> &'static [Value] {
-    static LEVELS: LazyLock<[Value; 6]> = LazyLock::new(|| {
+    static LEVELS: Lazy<[Value; 6]> = Lazy::new(|| {
         [
             level("system", 30, 33, 64, 6),
             level("node-high", 40, 25, 64, 6),
@@ -112,7 +112,7 @@ pub fn suggested_levels() -> &'static [Value] {
 
 /// Suggested FlowSchemas.
 pub fn suggested_schemas() -> &'static [Value] {
-    static SCHEMAS: LazyLock<[Value; 9]> = LazyLock::new(|| {
+    static SCHEMAS: Lazy<[Value; 9]> = Lazy::new(|| {
         let probes = json!({
             "subjects": groups(&EVERYBODY),
             "nonResourceRules": [{ "verbs": ["get"], "nonResourceURLs": ["/healthz", "/readyz", "/livez"] }],

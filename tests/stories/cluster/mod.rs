@@ -23,6 +23,7 @@ mod address;
 pub mod agents;
 mod alone;
 mod api_address;
+mod budgets;
 mod clocks;
 mod cloud;
 mod disk;

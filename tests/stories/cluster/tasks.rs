@@ -36,14 +36,14 @@ spec:
   - {name: c, image: coracle.local/hello, readinessProbe: {tcpSocket: {port: 8080}, periodSeconds: 1}}
 ";
 
-fn new_cluster() -> Option<Cluster> {
+pub(super) fn new_cluster() -> Option<Cluster> {
     if !cfg!(debug_assertions) {
         coracle_golden::skip("panics can be injected only with debug assertions; use tests/run");
     }
     cfg!(debug_assertions).then(Cluster::empty)
 }
 
-fn add(cluster: &mut Cluster, role: Role, flags: &[&str]) -> usize {
+pub(super) fn add(cluster: &mut Cluster, role: Role, flags: &[&str]) -> usize {
     let index = cluster.add(role, flags);
     let host = &mut cluster.hosts[index];
     host.program = Some(env!("CARGO_BIN_EXE_coracle").into());
@@ -55,7 +55,7 @@ fn inject(host: &Host, task: &str) {
     fs::write(host.data_dir().join(injection::FOLDER).join(task), "").unwrap();
 }
 
-fn shows(wanted: &str, read: impl Fn() -> Result<String, String>) {
+pub(super) fn shows(wanted: &str, read: impl Fn() -> Result<String, String>) {
     assert_eventually!(TIMEOUT, wanted, {
         let (Ok(text) | Err(text)) = read();
         text.contains(wanted).then_some(()).ok_or(text)
@@ -63,14 +63,14 @@ fn shows(wanted: &str, read: impl Fn() -> Result<String, String>) {
 }
 
 /// The output of `coracle status`, whatever its exit status.
-fn status(cluster: &Cluster) -> Result<String, String> {
+pub(super) fn status(cluster: &Cluster) -> Result<String, String> {
     let host = &cluster.hosts[SERVER];
     let mut command = host.command(crate::harness::binary());
     let output = command.args(["status", "--data-dir"]).arg(host.data_dir()).output().unwrap();
     Ok(String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
 }
 
-fn field(cluster: &Cluster, object: &str, path: &str) -> Result<String, String> {
+pub(super) fn field(cluster: &Cluster, object: &str, path: &str) -> Result<String, String> {
     cluster.kubectl(SERVER, &["get", object, "-o", &format!("jsonpath={{{path}}}")])
 }
 
@@ -100,7 +100,7 @@ fn create_pod(cluster: &Cluster, name: &str) {
     cluster.apply(SERVER, &POD.replace("NAME", name));
 }
 
-fn delete_pod(cluster: &Cluster, name: &str) {
+pub(super) fn delete_pod(cluster: &Cluster, name: &str) {
     cluster.kubectl(SERVER, &["delete", "pod", name, &format!("--timeout={TIMEOUT}s")]).unwrap();
 }
 
@@ -114,7 +114,7 @@ fn running(cluster: &Cluster, name: &str) -> (String, u32) {
 }
 
 /// A new pod responds through its Service, and through the ingress proxy.
-fn publish(cluster: &Cluster, name: &str) {
+pub(super) fn publish(cluster: &Cluster, name: &str) {
     create_pod(cluster, name);
     cluster.apply(SERVER, &SERVICE.replace("NAME", name));
     running(cluster, name);
@@ -179,7 +179,8 @@ fn each_task_that_panics_is_reported_and_the_cluster_works_on() {
 
     // In the middle of their work. A second failure also proves the restart.
     let first = running(&cluster, "first");
-    let threads = [AuditLog, NetworkRecall, KernelNotifications, HostNetwork, Overlay, ServiceProxy, NetworkPolicy];
+    let threads =
+        [Watchdog, AuditLog, NetworkRecall, KernelNotifications, HostNetwork, Overlay, ServiceProxy, NetworkPolicy];
     let finished = [PodAdmission, AccessConfiguration, Kms, Snapshots, Swap, Cni];
     let tasks = except(&except(&tasks, &threads), &finished);
     tasks.iter().for_each(|task| inject(&cluster.hosts[SERVER], task.name()));

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
 
+use coracle_apimachinery::budget;
 use coracle_common::pod::containers;
 use coracle_host::events::EventType;
 use coracle_images::registry::Keyring;
@@ -71,7 +72,7 @@ pub async fn ensure(
                 event(EventType::Warning, "Failed", "Error: ImagePullBackOff".to_owned());
                 return Err(waiting);
             }
-            pull(context, reference, &credentials, event).await
+            pull(context, containers::namespace(pod), reference, &credentials, event).await
         }
         Err(error) => Err(error),
     };
@@ -100,13 +101,15 @@ pub async fn ensure(
 
 async fn pull(
     context: &Context,
+    namespace: &str,
     reference: &str,
     credentials: &[PullCredentials],
     event: impl Fn(EventType, &'static str, String),
 ) -> Result<Image, ImageError> {
     event(EventType::Normal, "Pulling", format!("Pulling image {reference:?}"));
     let (begin, progress) = (Instant::now(), Progress::default());
-    let mut pull = context.images.pull(reference, credentials, &progress);
+    // Its cost depends on the size of the image, which has limits of its own.
+    let mut pull = budget::unmetered(context.images.pull(namespace, reference, credentials, &progress));
     let image = loop {
         match tokio::time::timeout(REPORT_INTERVAL, &mut pull).await {
             Ok(result) => break result?,

@@ -43,8 +43,9 @@ impl Manager {
             // Not refused: its controller would replace it with an equal pod.
             return self.start(containers::uid(&pod).to_owned(), wanted);
         }
-        let judge = || set_aside::run(&pod, || self.judge(wanted.clone(), node));
-        if Task::PodAdmission.contain(&set_aside::key(&pod), judge).is_none() {
+        let context = self.context.clone();
+        let judge = || set_aside::run(&context, &pod, || self.judge(wanted.clone(), node));
+        if Task::PodAdmission.contain(&set_aside::key(&pod), judge).flatten().is_none() {
             self.give_up(wanted);
         }
     }

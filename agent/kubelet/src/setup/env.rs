@@ -3,6 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 
+use coracle_apimachinery::budget;
 use coracle_apimachinery::client::ApiError;
 use coracle_common::pod::containers;
 use coracle_common::pod::expansion::{self, ExpansionError, expand};
@@ -160,11 +161,11 @@ pub fn environment(
     node: &NodeFacts,
 ) -> Result<Environment, EnvError> {
     let links = containers::spec(pod).enable_service_links.unwrap_or(true);
-    let mut budget =
-        Budget::new("the environment variables, with those for Services (enableServiceLinks),", expansion::ROOM);
+    let limit = budget::liftable("environment", expansion::ROOM);
+    let mut budget = Budget::new("the environment variables, with those for Services (enableServiceLinks),", limit);
     budget.take(service_env::size(&sources.services))?;
     let services = service_environment(&sources.services, containers::namespace(pod), links);
-    let (mut environment, mut room) = (Environment::default(), expansion::ROOM);
+    let (mut environment, mut room) = (Environment::default(), limit);
     from_objects(pod, container, sources, &mut environment, &mut budget)?;
     for variable in container.env.iter().flatten() {
         let value = match &variable.value_from {

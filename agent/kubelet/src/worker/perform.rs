@@ -84,10 +84,19 @@ impl Worker {
         died: Outcome,
     ) {
         let pod = self.wanted.borrow().pod.clone();
-        let (key, work) = (set_aside::key(&pod), Box::pin(set_aside::drive(&pod, work)));
+        let (key, context, work) = (set_aside::key(&pod), self.context.clone(), coracle_tasks::boxed(work));
+        // A pod that is set aside must still be able to end.
+        let sets_up = matches!(died, Outcome::Steps { .. }) && pod.metadata.deletion_timestamp.is_none();
+        let work = Box::pin(async move {
+            if sets_up {
+                set_aside::attempt(&context, &pod, work).await
+            } else {
+                Some(set_aside::drive(&pod, work).await)
+            }
+        });
         let task =
             coracle_tasks::spawn(async move { Task::PodOperation.contain_future(&key, work).await }.in_current_span());
-        let action = async move { task.await.ok().flatten().unwrap_or((None, died)) };
+        let action = async move { task.await.ok().flatten().flatten().unwrap_or((None, died)) };
         self.action = Some((Box::pin(action), cancel));
     }
 
@@ -149,6 +158,8 @@ impl Worker {
         context.watches.forget(&uid);
         context.devices.release(&uid);
         context.volumes.keys.forget_tokens(&uid);
+        // Returns the volumes' part of the namespace's memory share.
+        self.tools.volumes = Default::default();
         let work = async move {
             let unprepared = Box::pin(dra::unprepare(&context.volumes, &uid)).await.inspect_err(|error| {
                 let message = format!("Failed to unprepare dynamic resources: {error}");

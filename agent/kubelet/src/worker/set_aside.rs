@@ -1,10 +1,13 @@
 //! The kubelet's part of [`quarantine`]: a pod that is set aside is left as it is, until it changes or has to end.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use coracle_apimachinery::quarantine::{self, Verdict, Work};
+use coracle_apimachinery::quarantine::{self, SetAside, Verdict, Work};
 use coracle_common::pod::{containers, limits};
 use coracle_host::events::EventType;
+use coracle_tasks::budget::{self, Budget};
+use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::Pod;
 
 use super::{Wanted, Worker};
@@ -14,6 +17,8 @@ use crate::status;
 const COMPONENT: &str = "kubelet";
 /// Restarts of a worker after which its pod ends like one that is set aside.
 const MAX_RESTARTS: u32 = 3;
+/// An operation may change the owner of millions of files in a volume.
+const OPERATION: Budget = Budget { cpu: Duration::from_secs(1800), ..Budget::OBJECT };
 
 /// Names the pod in marks and findings.
 pub(crate) fn key(pod: &Pod) -> String {
@@ -28,9 +33,7 @@ fn work(key: &str) -> Work<'_> {
 pub fn holds(context: &Context, pod: &Pod) -> bool {
     let version = || quarantine::version(&pod.metadata);
     let Verdict::SetAside(message) = work(&key(pod)).check(version) else { return false };
-    if let Some(message) = message {
-        context.recorder.pod(pod, EventType::Warning, quarantine::REASON, message);
-    }
+    report(context, pod, SetAside { message });
     true
 }
 
@@ -41,9 +44,27 @@ pub fn announce(context: &Context, pod: &Pod) {
     }
 }
 
-/// Marks the pod while `call` executes.
-pub fn run<T>(pod: &Pod, call: impl FnOnce() -> T) -> T {
-    work(&key(pod)).run(call)
+/// Marks the pod while `admit` executes. None: it exceeded its budget.
+pub fn run(context: &Context, pod: &Pod, admit: impl FnOnce()) -> Option<()> {
+    let key = key(pod);
+    budget::count_unit();
+    let outcome = work(&key).run(|| Budget::OBJECT.run(admit));
+    outcome
+        .map_err(|exceeded| report(context, pod, work(&key).overran(quarantine::version(&pod.metadata), exceeded)))
+        .ok()
+}
+
+/// Runs an operation that sets the pod up, unless an earlier one has exceeded its budget.
+pub(super) async fn attempt<T>(context: &Context, pod: &Pod, operation: BoxFuture<'_, T>) -> Option<T> {
+    let (key, version) = (key(pod), || quarantine::version(&pod.metadata));
+    let outcome = work(&key).attempt_future(OPERATION, &version, operation).await;
+    outcome.map_err(|set_aside| report(context, pod, set_aside)).ok()
+}
+
+fn report(context: &Context, pod: &Pod, SetAside { message }: SetAside) {
+    if let Some(message) = message {
+        context.recorder.pod(pod, EventType::Warning, quarantine::REASON, message);
+    }
 }
 
 /// Marks the pod while `future` is polled.

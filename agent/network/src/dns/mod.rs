@@ -54,7 +54,9 @@ use std::sync::atomic::Ordering;
 
 use coracle_apimachinery::client::Client;
 use coracle_apimachinery::client::watch::Event;
+use coracle_apimachinery::quarantine::{self, Work};
 use coracle_common::findings::Findings;
+use coracle_tasks::budget::Budget;
 use coracle_tasks::{Critical, Task};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, watch};
@@ -219,7 +221,26 @@ impl Updater {
         Self { shared: Arc::new(shared), custom: Custom::new(domain, addresses, client), listed: Listed::default() }
     }
 
+    /// Each Service and EndpointSlice is a unit of work. One that is set aside has no names.
     fn take(&mut self, source: Source, event: Event) {
+        let (object, exists) = match &event {
+            Event::Applied(object) => (object.clone(), true),
+            Event::Deleted(object) => (object.clone(), false),
+            Event::Restarted | Event::Synced => return self.apply(source, event),
+        };
+        let component = match source {
+            Source::Services => "dns-services",
+            Source::Slices => "dns-endpointslices",
+            Source::Namespaces | Source::Nodes | Source::Custom => return self.apply(source, event),
+        };
+        let key = format!("{}/{}", object.namespace, object.name);
+        let (work, version) = (Work { component, key: &key }, || quarantine::digest((&object.json, exists)));
+        if work.attempt(Budget::OBJECT, &version, || self.apply(source, event)).is_err() {
+            self.apply(source, Event::Deleted(object));
+        }
+    }
+
+    fn apply(&mut self, source: Source, event: Event) {
         let Self { shared, custom, listed } = self;
         let is_synced = matches!(event, Event::Synced);
         match source {

@@ -6,6 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use coracle_apimachinery::ordering::Order;
+use coracle_apimachinery::quarantine::{self, Verdict, Work};
+use coracle_tasks::budget::{self, Budget};
 
 use super::base::{self, of_family};
 use super::by_address;
@@ -21,6 +23,8 @@ use crate::proxy::desired::protocol_number;
 use crate::proxy::model::Key;
 use crate::proxy::tables::{address_key, within};
 
+/// In the [`quarantine`], whose keys are namespaces.
+pub const COMPONENT: &str = "network-policy";
 /// What the policies of one namespace may cost a node, in set elements. Rules beyond it allow nothing; pods stay isolated.
 const NAMESPACE_BUDGET: usize = 400_000;
 /// The cost of an nftables rule and of a set, in set elements.
@@ -41,6 +45,31 @@ pub fn plan(
     directory: &Directory,
     inherited: Inherited<'_>,
 ) -> (Ruleset, BTreeSet<String>) {
+    let mut closed = BTreeSet::new();
+    for namespace in quarantine::set_aside(COMPONENT) {
+        if !directory.local().any(|pod| pod.key.namespace == namespace) {
+            Work { component: COMPONENT, key: &namespace }.check(String::new);
+        }
+    }
+    loop {
+        match plan_without(&closed, config, policies, directory, inherited) {
+            Ok(planned) => return planned,
+            Err(Abandoned(namespace)) => closed.insert(namespace),
+        };
+    }
+}
+
+/// The work for this namespace has ended halfway, so the table has to be planned again.
+struct Abandoned(String);
+
+/// The policies of `closed` namespaces isolate their pods and allow nothing.
+fn plan_without(
+    closed: &BTreeSet<String>,
+    config: &NetworkConfig,
+    policies: &BTreeMap<Key, Policy>,
+    directory: &Directory,
+    inherited: Inherited<'_>,
+) -> Result<(Ruleset, BTreeSet<String>), Abandoned> {
     let mut planner = Planner { config, directory, inherited, ruleset: base::ruleset(config), cost: 0 };
     // The proxy's source address is not ours to choose on another network.
     if !directory.has_cni() {
@@ -52,16 +81,27 @@ pub fn plan(
     for pods in pods.chunk_by(|a, b| a.key.namespace == b.key.namespace) {
         let first = Key { namespace: pods[0].key.namespace.clone(), name: String::new() };
         let own = policies.range(&first..).take_while(|(key, _)| key.namespace == first.namespace);
-        planner.cost = 0;
-        for local in pods {
-            let selecting: Vec<_> = own.clone().filter(|(_, one)| one.selector.matches(&local.pod.labels)).collect();
-            Direction::ALL.into_iter().for_each(|direction| planner.pod(local, direction, &selecting));
+        let work = Work { component: COMPONENT, key: &first.namespace };
+        let version = || quarantine::digest((format!("{:?}", own.clone().collect::<Vec<_>>()), pods.len()));
+        let is_closed = closed.contains(&first.namespace) || work.check(version) != Verdict::Admitted;
+        planner.cost = if is_closed { NAMESPACE_BUDGET + 1 } else { 0 };
+        let mut add_pods = || {
+            for local in pods {
+                let selecting: Vec<_> =
+                    own.clone().filter(|(_, one)| one.selector.matches(&local.pod.labels)).collect();
+                Direction::ALL.into_iter().for_each(|direction| planner.pod(local, direction, &selecting));
+            }
+        };
+        if is_closed {
+            add_pods();
+        } else if work.attempt(Budget::OBJECT.with_objects(directory.pod_count()), &version, add_pods).is_err() {
+            return Err(Abandoned(first.namespace));
         }
         if planner.is_over_budget() {
             over_budget.insert(first.namespace);
         }
     }
-    (planner.ruleset, over_budget)
+    Ok((planner.ruleset, over_budget))
 }
 
 struct Planner<'a> {
@@ -120,6 +160,7 @@ impl Planner<'_> {
 
     /// Peers and ports are sets, so the number of statements does not depend on how many a rule lists.
     fn rule(&mut self, direction: Direction, rule: &Rule) -> Vec<Statement> {
+        budget::checkpoint();
         let mut statements = Vec::new();
         if self.is_over_budget() {
             return statements;

@@ -116,6 +116,24 @@ fn a_namespace_over_its_budget_stays_isolated_and_does_not_affect_others() {
 }
 
 #[test]
+fn a_namespace_whose_planning_is_ended_stays_isolated_until_its_policies_change() {
+    let mut node = Node::with_policy(yaml("ingress: [{}]"));
+    node.objects.directory.attach(&attachment("costly", "web", "10.42.0.3"));
+    node.objects
+        .take(Source::Policies, Event::Applied(policy("costly/p", yaml("ingress: [{from: [{podSelector: {}}]}]"))));
+    node.objects.refresh();
+    let (ruleset, over_budget) = plan::plan(&node.config, &node.objects.policies, &node.objects.directory, &mut |_| {
+        coracle_tasks::budget::count(1 << 30);
+        Vec::new()
+    });
+    assert_eq!(over_budget, ["costly".to_owned()].into());
+    assert_eq!(["ingress/costly/p", "ingress/n/p"].map(|chain| ruleset.chains.contains_key(chain)), [false, true]);
+    assert_eq!(ruleset.sets["ingress-isolated"].elements.len(), 2);
+    node.objects.take(Source::Policies, Event::Applied(policy("costly/p", yaml("ingress: [{}]"))));
+    assert!(node.plan().0.chains.contains_key("ingress/costly/p"));
+}
+
+#[test]
 fn peers_times_pods_count_towards_the_budget() {
     for (peers, is_over) in [(15_000, false), (20_000, true)] {
         // Each peer is as long as a short selector, with the namespace.

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use coracle_apimachinery::client::Backoff;
 use coracle_apimachinery::client::watch::Event;
 use coracle_apimachinery::error_chain::explain;
+use coracle_apimachinery::quarantine;
 use coracle_common::findings::Finding;
 use coracle_tasks::Task;
 use tokio::sync::mpsc::Sender;
@@ -197,6 +198,7 @@ impl Worker {
             self.objects.directory.released.clear();
             self.assigned.clear();
             self.config.findings.set(BUDGET_FINDING, None);
+            drop(quarantine::Reports(super::plan::COMPONENT));
             if !was_current || self.kernel.applied.is_some() {
                 self.kernel.delete()?;
             }

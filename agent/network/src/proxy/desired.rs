@@ -281,6 +281,7 @@ pub fn contribution<'a>(
             let [cluster, local] = endpoints.targets(port, *family, node, limit);
             let mut builder = Builder { key, service, port, family: *family, out: &mut out };
             for frontend in frontends(service, port, &[*family]).into_iter().filter(|frontend| granted(frontend)) {
+                coracle_tasks::budget::checkpoint();
                 let (balancer, local_balancer) = match frontend.at {
                     FrontendAddress::Cluster(ip) => {
                         if !node.cluster_dns.contains(&ip) {

@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 
 use coracle_apimachinery::ordering::{Gather, Order};
+use coracle_apimachinery::quarantine::{self, Work};
+use coracle_tasks::budget::Budget;
 
 use super::super::netlink::route::octets;
 use super::super::nft::{ElementData, Family, Transaction};
@@ -39,6 +41,8 @@ pub struct Plan {
     pods: BTreeMap<String, LocalPod>,
     machine: Machine,
     grants: Grants,
+    /// Services in the [`quarantine`], which have nothing in the kernel.
+    set_aside: BTreeSet<Key>,
     /// New reasons why a Service is not served in full, with its uid; the caller takes them.
     pub warnings: Vec<(Key, String, String)>,
     /// What each changed Service had in the kernel before the change.
@@ -147,10 +151,16 @@ impl Plan {
         self.pods.values().flat_map(|pod| &pod.ports).map(|port| (port.protocol, port.host_port))
     }
 
-    /// What belongs to the machines now. Node ports and host ports are filled in here.
+    /// What belongs to the machines now. The ports of Services, pods and the ingress are filled in here.
     pub fn set_machine(&mut self, mut machine: Machine) {
         let exposed = self.exposed_ports();
-        machine.host_ports = self.pod_ports().collect();
+        for (pod, port) in self.pods.values().flat_map(|pod| pod.ports.iter().map(move |port| (pod, port))) {
+            let targets = pod.ips.iter().map(|ip| (port.host_ip.filter(|at| !at.is_unspecified()), *ip));
+            machine.host_ports.entry((port.protocol, port.host_port)).or_default().extend(targets);
+        }
+        if let Some(service) = self.services.get(&crate::ingress::own_service()) {
+            machine.ingress_ports.clone_from(&service.port_holders);
+        }
         for (key, service) in self.services.iter().filter(|_| !exposed.is_empty()) {
             let ports = service.ports.iter().filter_map(|port| Some((port.protocol, port.node_port?)));
             machine.node_ports.extend(ports.filter(|port| exposed.contains(port)).map(|port| (port, key.clone())));
@@ -228,9 +238,25 @@ impl Plan {
         contribution(key, service, &endpoints, &self.node, grant.endpoints, |frontend| grant.has(frontend))
     }
 
+    /// The contribution of a changed Service, as a unit of work.
+    fn attempt(&mut self, key: &Key) -> Contribution {
+        self.set_aside.remove(key);
+        let service = self.services.get(key);
+        let endpoints: usize = self.slices_of(key).map(|slice| slice.endpoints.len()).sum();
+        let (name, version) = (key.to_string(), || quarantine::digest((format!("{service:?}"), endpoints)));
+        let work = Work { component: "service-proxy", key: &name };
+        work.attempt(Budget::OBJECT, &version, || self.contribution(key)).unwrap_or_else(|refusal| {
+            let warning = service.zip(refusal.message).map(|(service, text)| (key.clone(), service.uid.clone(), text));
+            self.warnings.extend(warning);
+            self.set_aside.insert(key.clone());
+            Contribution::default()
+        })
+    }
+
     /// A Service that has any frontend.
     fn served(&self, key: &Key) -> Option<(&Service, &Grant)> {
-        self.services.get(key).zip(self.grants.get(key).filter(|grant| grant.frontends().next().is_some()))
+        let service = self.services.get(key).filter(|_| !self.set_aside.contains(key));
+        service.zip(self.grants.get(key).filter(|grant| grant.frontends().next().is_some()))
     }
 
     fn slices_of(&self, key: &Key) -> impl Iterator<Item = &Slice> + Clone {
@@ -248,7 +274,7 @@ impl Plan {
         let mut diff = Diff::default();
         let before = std::mem::take(&mut self.before);
         for (key, old) in before {
-            let new = self.contribution(&key);
+            let new = self.attempt(&key);
             self.expect_datagrams(&key, &mut diff);
             diff.old.merge(old);
             diff.new.merge(new);

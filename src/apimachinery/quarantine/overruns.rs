@@ -1,0 +1,91 @@
+//! The objects whose work has exceeded its budget. They are not stored: after a restart each costs one more budget.
+//!
+//! The cause may be another object, such as the pods of a Service, so the work is also retried after a growing delay.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use parking_lot::RwLock;
+use tokio::time::Instant;
+
+use super::{CURRENT, Work};
+use crate::budget::Exceeded;
+
+/// First and longest delay before an unchanged object is retried.
+const RETRY_DELAY: (Duration, Duration) = (Duration::from_secs(120), Duration::from_secs(3600));
+/// Objects of one component; the one that is retried next is forgotten first.
+const REMEMBERED: usize = 4096;
+
+type ByKey = BTreeMap<String, Overrun>;
+
+static BY_COMPONENT: RwLock<BTreeMap<String, ByKey>> = RwLock::new(BTreeMap::new());
+
+#[derive(Clone)]
+struct Overrun {
+    version: String,
+    message: String,
+    delay: Duration,
+    retry_at: Instant,
+}
+
+fn get(work: Work<'_>) -> Option<Overrun> {
+    BY_COMPONENT.read().get(work.component)?.get(work.key).cloned()
+}
+
+/// A component has one finding, so that a tenant cannot displace the other findings of the node.
+fn update(component: &str, change: &mut dyn FnMut(&mut ByKey)) {
+    let mut all = BY_COMPONENT.write();
+    let own = all.entry(component.to_owned()).or_default();
+    change(own);
+    let finding = own.values().next().map(|first| match own.len() - 1 {
+        0 => first.message.clone(),
+        more => format!("{} (and {more} more)", first.message),
+    });
+    if own.is_empty() {
+        all.remove(component);
+    }
+    if let Some(quarantine) = CURRENT.get() {
+        (quarantine.report)(&format!("over-budget/{component}"), finding);
+    }
+}
+
+/// Returns the text of the finding.
+pub(super) fn add(work: Work<'_>, version: String, exceeded: Exceeded) -> String {
+    let Work { component, key } = work;
+    tracing::warn!(component, key, %exceeded, "work exceeded its budget");
+    let message = format!("{component} has set {key} aside: processing it needs {exceeded}");
+    let delay = get(work).map_or(RETRY_DELAY.0, |last| (last.delay * 2).min(RETRY_DELAY.1));
+    let overrun = Overrun { version, message, delay, retry_at: Instant::now() + delay };
+    update(component, &mut |own| {
+        if own.len() >= REMEMBERED {
+            let next = own.values().map(|other| other.retry_at).min();
+            own.retain(|_, other| Some(other.retry_at) != next);
+        }
+        own.insert(key.to_owned(), overrun.clone());
+    });
+    overrun.message
+}
+
+/// Whether the work has to wait. Another version releases it.
+pub(super) fn holds(work: Work<'_>, version: &dyn Fn() -> String) -> bool {
+    let Some(overrun) = get(work) else { return false };
+    let is_unchanged = overrun.version == version();
+    if !is_unchanged {
+        release(work);
+    }
+    is_unchanged && Instant::now() < overrun.retry_at
+}
+
+pub(super) fn release(work: Work<'_>) {
+    if get(work).is_some() {
+        update(work.component, &mut |own| drop(own.remove(work.key)));
+    }
+}
+
+pub(super) fn release_all(component: &str) {
+    update(component, &mut ByKey::clear);
+}
+
+pub(super) fn keys(component: &str) -> Vec<String> {
+    BY_COMPONENT.read().get(component).map(|own| own.keys().cloned().collect()).unwrap_or_default()
+}

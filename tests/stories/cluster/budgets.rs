@@ -1,0 +1,145 @@
+//! The budget protects a server whose limits are missing. Only a build with debug assertions can lift them.
+
+use std::fs;
+
+use coracle_tasks::{Task, injection};
+use serde_json::{Map, Value, json};
+
+use super::hosts::{Cluster, Role};
+use super::tasks::{add, new_cluster, publish, shows, status};
+use crate::assert_eventually;
+use crate::harness::status_of;
+
+const SERVER: usize = 0;
+const MEMORY_MAX_MIB: usize = 300;
+
+/// Tasks without units. Any other task must run its work on objects in `Work::attempt`.
+const WITHOUT_UNITS: [&str; 4] = [
+    // They process no object that a tenant writes.
+    "findings clock watchdog quarantine disk-reserve metrics-port store-upkeep flow-control access-configuration token-uses kms
+     certificates cluster-keys key-rotation server-address api-address peering peer-time recovery upgrade node-labels own-node
+     node-certificate server-pool server-list tunnels node-link node-address node-settings swap image-import volume-plugins devices
+     kernel-notifications host-network overlay cni lost-servers",
+    // They copy or index objects one by one.
+    "event-recorder audit-log audit-webhook state-hash snapshots informer informer-handler pod-watch object-watch network-watch
+     network-recall policy-watch autonomy ingress-watch ingress-feed ingress-relay",
+    // They act on what a unit of another task has accepted.
+    "blocking-work pod-manager pod-worker probe node-status node-shutdown usage eviction runtime-upkeep full-volumes
+     health-check-ports dns-listener announcer",
+    // It compiles routes under a budget in its own process.
+    "ingress-proxy",
+];
+
+fn start(lifted: &[&str]) -> Option<Cluster> {
+    let mut cluster = new_cluster()?;
+    add(&mut cluster, Role::Server, &[]);
+    let folder = cluster.hosts[SERVER].data_dir().join(injection::LIFTED_FOLDER);
+    fs::create_dir(&folder).unwrap();
+    lifted.iter().for_each(|limit| fs::write(folder.join(limit), "").unwrap());
+    cluster.start(SERVER);
+    cluster.wait_ready(SERVER);
+    Some(cluster)
+}
+
+fn tenant(cluster: &Cluster, args: &[&str]) -> Result<String, String> {
+    cluster.kubectl(SERVER, &[&["--namespace=tenant"], args].concat())
+}
+
+fn send(cluster: &Cluster, verb: &str, object: &Value) -> Result<String, String> {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&file, object.to_string()).unwrap();
+    tenant(cluster, &[verb, "--validate=false", "-f", &file.path().to_string_lossy()])
+}
+
+/// Without the pages of the binary, which is several times larger than a release.
+fn assert_small(cluster: &Cluster) {
+    let pid = fs::read_to_string(cluster.hosts[SERVER].data_dir().join("server/coracle.pid")).unwrap();
+    let kib = |field| status_of(pid.trim().parse().unwrap(), field).trim_end_matches(" kB").parse::<usize>().unwrap();
+    let peak = (kib("VmHWM") - kib("RssFile")) / 1024;
+    println!("peak: {peak} MiB");
+    assert!(peak < MEMORY_MAX_MIB, "the server took {peak} MiB");
+}
+
+fn assert_set_aside(cluster: &Cluster, component: &str) {
+    let message = format!("{component} has set tenant/large aside: processing it needs more than");
+    shows(&message, || tenant(cluster, &["get", "events", "--field-selector=reason=SetAside"]));
+    shows(&message, || status(cluster));
+    assert_small(cluster);
+}
+
+/// 10,000 items with a default of 100 kB each.
+fn defaults_are_refused(cluster: &Cluster) {
+    let item = json!({"type": "object", "properties": {"text": {"type": "string", "default": "x".repeat(100_000)}}});
+    let schema = json!({"type": "object", "properties": {"spec": {"type": "array", "items": item}}});
+    let definition = json!({
+        "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "metadata": {"name": "pages.example.com"},
+        "spec": {"group": "example.com", "scope": "Namespaced", "names": {"plural": "pages", "kind": "Page"},
+            "versions": [{"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": schema}}]},
+    });
+    send(cluster, "create", &definition).unwrap();
+    let page = |name, items| json!({"apiVersion": "example.com/v1", "kind": "Page", "metadata": {"name": name}, "spec": vec![json!({}); items]});
+    shows("created", || send(cluster, "create", &page("small", 1)));
+    let refusal = send(cluster, "create", &page("large", 10_000)).unwrap_err();
+    assert!(refusal.contains("processing it needs more than"), "{refusal}");
+    assert_eq!(tenant(cluster, &["get", "pages", "-o=name"]).unwrap().trim(), "page.example.com/small");
+    assert_small(cluster);
+}
+
+/// Each subset becomes an EndpointSlice with all labels.
+fn endpoints(subsets: u16) -> Value {
+    let labels: Map<_, _> = (0..2000).map(|n| (format!("{n:063}"), json!("v".repeat(63)))).collect();
+    let subset = |port| json!({"addresses": [{"ip": "10.42.0.200"}], "ports": [{"port": port}]});
+    let subsets: Vec<_> = (1..=subsets).map(subset).collect();
+    json!({"apiVersion": "v1", "kind": "Endpoints", "metadata": {"name": "large", "labels": labels}, "subsets": subsets})
+}
+
+/// 1,000 variables of 1 MB each.
+fn pod() -> Value {
+    let copies = (0..1000).map(|n| json!({"name": format!("V{n}"), "value": "$(TEXT)".repeat(8)}));
+    let env: Vec<_> = [json!({"name": "TEXT", "value": "x".repeat(125_000)})].into_iter().chain(copies).collect();
+    let spec = json!({"containers": [{"name": "c", "image": "coracle.local/hello", "env": env}]});
+    json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "large"}, "spec": spec})
+}
+
+#[test]
+fn without_three_limits_the_budget_keeps_the_server_small_and_others_served() {
+    let Some(mut cluster) = start(&["defaults", "endpoint-slices", "environment"]) else { return };
+    tenant(&cluster, &["create", "namespace", "tenant"]).unwrap();
+    defaults_are_refused(&cluster);
+
+    let service =
+        json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "large"}, "spec": {"clusterIP": "None"}});
+    send(&cluster, "create", &service).unwrap();
+    send(&cluster, "create", &endpoints(2000)).unwrap();
+    assert_set_aside(&cluster, "endpointslice-mirroring");
+    shows("created", || send(&cluster, "create", &pod()));
+    assert_set_aside(&cluster, "kubelet");
+
+    publish(&cluster, "neighbour");
+
+    send(&cluster, "replace", &endpoints(1)).unwrap();
+    shows("large-", || tenant(&cluster, &["get", "endpointslices"]));
+    tenant(&cluster, &["delete", "pod/large", "--timeout=180s"]).unwrap();
+    assert_eventually!(60, "the findings end", {
+        status(&cluster).and_then(|text| if text.contains("tenant/large aside") { Err(text) } else { Ok(()) })
+    });
+    assert_small(&cluster);
+    cluster.hosts[SERVER].assert_alive();
+    let log = cluster.hosts[SERVER].log();
+    assert_eq!(log.lines().find(|line| line.contains("a task failed") || line.contains("worker is blocked")), None);
+}
+
+#[test]
+fn each_task_that_processes_objects_does_so_in_units() {
+    let Some(cluster) = start(&[]) else { return };
+    let policy = json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "open"},
+        "spec": {"podSelector": {}, "ingress": [{}]}});
+    cluster.apply(SERVER, &policy.to_string());
+    publish(&cluster, "web");
+    let metrics = cluster.kubectl(SERVER, &["get", "--raw", "/metrics"]).unwrap();
+    let is_exempt = |name| WITHOUT_UNITS.iter().flat_map(|names| names.split_whitespace()).any(|exempt| exempt == name);
+    let has_units = |name| metrics.contains(&format!("coracle_work_units_total{{task=\"{name}\"}}"));
+    let names = Task::ALL.iter().map(|task| task.name());
+    let outside: Vec<_> = names.filter(|name| !is_exempt(*name) && !has_units(*name)).collect();
+    assert!(outside.is_empty(), "use Work::attempt in these tasks, or add them to WITHOUT_UNITS: {outside:?}");
+}
