@@ -7,6 +7,7 @@ use super::ast::{Binary, Expr, Fold, Loop, Node};
 use super::library::{self, Bound, Cost, Overload};
 use super::parse::SyntaxError;
 use super::types::{List, Map, REQUEST_MAX, Type};
+use coracle_apimachinery::regexp::{self, Steps};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -58,7 +59,11 @@ pub struct Checker<'s> {
     locals: Vec<(String, Type)>,
     /// Declared names that the expression uses.
     pub used: BTreeSet<String>,
+    pattern_steps: Steps,
 }
+
+/// For compiling all regular expressions of a program: 80 for each character of the longest one.
+const PATTERN_STEPS: u64 = 8_000_000;
 
 type Outcome = Result<Checked, SyntaxError>;
 
@@ -73,7 +78,7 @@ fn sum(costs: impl IntoIterator<Item = u64>) -> u64 {
 impl<'s> Checker<'s> {
     /// A checker that knows these names.
     pub fn new(declared: &'s BTreeMap<String, Type>) -> Checker<'s> {
-        Checker { declared, locals: Vec::new(), used: BTreeSet::new() }
+        Checker { declared, locals: Vec::new(), used: BTreeSet::new(), pattern_steps: Steps::new(PATTERN_STEPS) }
     }
 
     /// Checks an expression.
@@ -337,7 +342,7 @@ impl<'s> Checker<'s> {
             if overload.cost == Cost::Pattern
                 && let Some(Expr { at, node: Node::String(pattern), .. }) = args.last()
             {
-                coracle_apimachinery::regexp::compile(pattern)
+                regexp::cached(pattern, &mut self.pattern_steps)
                     .map_err(|_| SyntaxError::new(*at, "invalid matches argument"))?;
             }
         }

@@ -145,7 +145,7 @@ fn numbers(a: &Value<'_>, b: &Value<'_>) -> Option<Ordering> {
 }
 
 /// Sorts values by their keys, which are of one type that has an order.
-pub fn sort(pairs: &mut [(Value<'_>, Value<'_>)]) -> Result<(), Failure> {
+pub fn sort(pairs: &mut [(Value<'_>, Value<'_>)], budget: &mut Budget) -> Result<(), Failure> {
     let Some((first, _)) = pairs.first() else { return Ok(()) };
     let kind = std::mem::discriminant(first);
     if pairs.iter().any(|(key, _)| std::mem::discriminant(key) != kind) {
@@ -154,6 +154,9 @@ pub fn sort(pairs: &mut [(Value<'_>, Value<'_>)]) -> Result<(), Failure> {
     if order(first, first).is_none() && !matches!(first, Value::Double(_)) {
         return Err(Failure::NoSuchOverload);
     }
+    // Sorting cannot be interrupted, and a list can hold one long text many times.
+    let bytes: u64 = pairs.iter().map(|(key, _)| key.size()).sum();
+    budget.spend(bytes / 1000 * u64::from(pairs.len().ilog2()))?;
     // An order of all doubles, those included that are no numbers.
     pairs.order_by(|(a, _), (b, _)| match (a, b) {
         (Value::Double(a), Value::Double(b)) => a.total_cmp(b),

@@ -16,7 +16,6 @@ pub struct Evaluator<'e, 'a> {
     pub variables: &'e Variables<'e, 'a>,
     /// Names that the expression uses and that have dots: they are no fields.
     pub qualified: &'e BTreeSet<String>,
-    pub patterns: functions::Patterns,
     pub host: Option<&'e dyn Host>,
     pub budget: &'e mut Budget,
     pub locals: Vec<(&'e str, Value<'a>)>,
@@ -261,7 +260,7 @@ impl<'e, 'a> Evaluator<'e, 'a> {
             let Some(host) = self.host else { return fail("no authorizer is available in this context") };
             return functions::authorize(host, name, state, &values[1..]);
         }
-        functions::call(name, target.is_some(), &values, &mut self.patterns, self.budget)
+        functions::call(name, target.is_some(), &values, self.budget)
     }
 
     fn each(&mut self, it: &'e Loop) -> Outcome<Value<'a>> {
@@ -340,7 +339,7 @@ impl<'e, 'a> Evaluator<'e, 'a> {
             Fold::ExistsOne => Value::Bool(count == 1),
             Fold::Map | Fold::Entries => return Value::map(map),
             Fold::Sort => {
-                compare::sort(&mut sorted)?;
+                compare::sort(&mut sorted, self.budget)?;
                 return Value::list(sorted.into_iter().map(|(_, value)| value).collect());
             }
             _ => return Value::list(list),

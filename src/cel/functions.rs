@@ -4,45 +4,19 @@ use super::ast::Binary;
 use super::compare::{position, sort, within};
 use super::url::{self, Url};
 use super::value::{List, Text, Value, print_duration, timestamp};
-use super::{Budget, Failure, Host, foreign};
+use super::{Budget, Failure, Host, foreign, patterns};
 use coracle_apimachinery::duration;
-use coracle_apimachinery::regexp::{self, Regex};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use kube_cel::cel::objects::Value as Foreign;
 use serde_json::{Value as Json, json};
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
-
-/// What a regular expression costs that is not in the text of the expression: it has to be compiled.
-const PATTERN: u64 = 20_000;
 
 type Outcome<'a> = Result<Value<'a>, Failure>;
 
 fn fail<'a>(text: impl Into<String>) -> Outcome<'a> {
     Err(Failure::Error(text.into()))
-}
-
-/// Regular expressions of one evaluation. Programs keep none compiled: there may be many of a megabyte each. What all of them use
-/// is in a cache with a bound, and whoever misses it pays.
-#[derive(Default)]
-pub struct Patterns(BTreeMap<String, Regex>);
-
-impl Patterns {
-    fn get(&mut self, pattern: &str, budget: &mut Budget) -> Result<&Regex, Failure> {
-        if !self.0.contains_key(pattern) {
-            let compiled = match regexp::known(pattern) {
-                Some(known) => known,
-                None => {
-                    budget.spend(PATTERN)?;
-                    regexp::cached(pattern).map_err(Failure::Error)?
-                }
-            };
-            self.0.insert(pattern.to_owned(), compiled);
-        }
-        self.0.get(pattern).ok_or(Failure::Exceeded)
-    }
 }
 
 /// `a + b`, `a - b`, `a * b`, `a / b`, `a % b`; lists aside.
@@ -120,13 +94,7 @@ pub fn print(value: &Value<'_>) -> String {
 }
 
 /// Calls a function; `args` begin with what it is called on.
-pub fn call<'a>(
-    name: &str,
-    is_method: bool,
-    args: &[Value<'a>],
-    patterns: &mut Patterns,
-    budget: &mut Budget,
-) -> Outcome<'a> {
+pub fn call<'a>(name: &str, is_method: bool, args: &[Value<'a>], budget: &mut Budget) -> Outcome<'a> {
     use Value::{Bool, Bytes, Duration, Int, List as L, Map, Optional, String as S, Timestamp as T};
     Ok(match (name, args) {
         ("size", [S(text)]) => {
@@ -143,29 +111,34 @@ pub fn call<'a>(
         ("bool" | "int" | "uint" | "double" | "string" | "bytes" | "timestamp" | "duration", [value])
             if !matches!(value, Value::Foreign(_)) =>
         {
+            if matches!(value, S(_)) && name != "string" {
+                // Upstream charges one unit for parsing a text of any length.
+                budget.spend(value.size() / 100)?;
+            }
             return convert(name, value);
         }
         ("contains", [S(text), S(part)]) => Bool(text.contains(&**part)),
         ("startsWith", [S(text), S(part)]) => Bool(text.starts_with(&**part)),
         ("endsWith", [S(text), S(part)]) => Bool(text.ends_with(&**part)),
-        ("matches", [S(text), S(pattern)]) => Bool(patterns.get(pattern, budget)?.is_match(text)),
+        ("matches", [S(text), S(pattern)]) => {
+            Bool(patterns::search(text, pattern, budget, |regex, steps| regex.is_match(text, steps))?)
+        }
         ("find", [S(text), S(pattern)]) => {
-            let found = patterns.get(pattern, budget)?.find(text);
-            Value::string(found.map_or("", |found| found.as_str()))
+            let found = patterns::search(text, pattern, budget, |regex, steps| regex.find_all(text, 1, steps))?;
+            Value::string(found.first().copied().unwrap_or_default())
         }
         ("findAll", [S(text), S(pattern), most @ ..]) => {
             let most = match most {
                 [Int(most)] => usize::try_from(*most).unwrap_or(usize::MAX),
                 _ => usize::MAX,
             };
-            let mut all = Vec::new();
-            for found in patterns.get(pattern, budget)?.clone().find_iter(text).take(most) {
-                // Nothing is found once more than there are characters, for nothing.
-                budget.spend(1)?;
-                all.push(Value::string(found.as_str()));
-            }
-            return Value::list(all);
+            let all = patterns::search(text, pattern, budget, |regex, steps| regex.find_all(text, most, steps))?;
+            // Upstream charges nothing for the empty expression, which matches everywhere.
+            budget.spend(all.len() as u64)?;
+            return Value::list(all.into_iter().map(Value::string).collect());
         }
+        // `kube-cel` has functions of these names that compile without limits.
+        ("matches" | "find" | "findAll", _) => return Err(Failure::NoSuchOverload),
         ("indexOf", [S(text), S(part), from @ ..]) => {
             let from = character(text, from, 0)?;
             let found = from.and_then(|from| Some(from + text[from..].find(&**part)?));
@@ -305,7 +278,7 @@ fn lists<'a>(
         }
         ("sort", []) => {
             let mut pairs: Vec<(Value<'a>, Value<'a>)> = list.iter().map(|item| (item, Value::Null)).collect();
-            sort(&mut pairs)?;
+            sort(&mut pairs, budget)?;
             Value::list(pairs.into_iter().map(|(item, _)| item).collect())?
         }
         ("slice", [Value::Int(from), Value::Int(to)]) => {

@@ -147,7 +147,8 @@ async fn manifests_of_public_projects_get_the_recorded_answers() {
     let (mut transcript, mut lines, mut different) = (Transcript::new(), String::new(), Vec::new());
     for (id, (row, object)) in objects() {
         play(&mut transcript, &id, row, object).await;
-        let text = mask.replace_all(&std::mem::take(&mut transcript.text), "*").into_owned();
+        let text =
+            mask.replace_all(&std::mem::take(&mut transcript.text), "*", &mut regexp::Steps::new(u64::MAX)).unwrap();
         let answers: Vec<&str> = text.trim().split("\n\n").collect();
         let summaries: Vec<String> = answers.iter().copied().map(summary).collect();
         if transcript.upstream.is_some() {

@@ -1,9 +1,8 @@
 //! Formats of strings (`kube-openapi/pkg/validation/strfmt`).
 
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::LazyLock;
 
-use coracle_apimachinery::regexp::{self, Regex};
+use coracle_apimachinery::regexp;
 
 /// A format that values are held against.
 #[derive(Clone, Copy, Debug)]
@@ -14,7 +13,7 @@ pub enum Format {
 }
 
 /// Formats without an entry in [`CHECKS`]: name, pattern.
-const PATTERNS: [(&str, &str); 12] = [
+const PATTERNS: [(&str, &str); 11] = [
     ("uuid", r"(?i)^[0-9a-f]{8}-?[0-9a-f]{4}-?[0-9a-f]{4}-?[0-9a-f]{4}-?[0-9a-f]{12}$"),
     ("uuid3", r"(?i)^[0-9a-f]{8}-?[0-9a-f]{4}-?3[0-9a-f]{3}-?[0-9a-f]{4}-?[0-9a-f]{12}$"),
     ("uuid4", r"(?i)^[0-9a-f]{8}-?[0-9a-f]{4}-?4[0-9a-f]{3}-?[89ab][0-9a-f]{3}-?[0-9a-f]{12}$"),
@@ -26,7 +25,6 @@ const PATTERNS: [(&str, &str); 12] = [
         r"^rgb\(\s*(0|[1-9]\d?|1\d\d?|2[0-4]\d|25[0-5])(\s*,\s*(0|[1-9]\d?|1\d\d?|2[0-4]\d|25[0-5])){2}\s*\)$",
     ),
     ("ssn", r"^\d{3}[- ]\d{2}[- ]\d{4}$"),
-    ("byte", r"^(?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=|[A-Za-z0-9+/]{4})$"),
     ("k8s-short-name", r"^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$"),
     ("date-time", r"(?i)^\d{4}-\d\d-\d\dt([01]\d|2[0-3]):[0-5]\d:[0-5]\d(.\d+)?(z|[+-]\d\d:\d\d)$"),
     ("email", r#"^(?:[^<>@]*<)?(?:[\w.!#$%&'*+/=?^`{|}~-]+|"[^"]+")@(?:[\w-]+(?:\.[\w-]+)*|\[[0-9a-fA-F.:]+\])>?$"#),
@@ -35,7 +33,8 @@ const PATTERNS: [(&str, &str); 12] = [
 type Check = fn(&str) -> bool;
 
 /// Formats that take more than a pattern.
-const CHECKS: [(&str, Check); 12] = [
+const CHECKS: [(&str, Check); 13] = [
+    ("byte", is_base64),
     ("uri", is_uri),
     ("hostname", is_hostname),
     ("ipv4", |text| text.contains('.') && text.split('.').count() == 4 && text.split('.').all(is_octet)),
@@ -49,9 +48,6 @@ const CHECKS: [(&str, Check); 12] = [
     ("date", is_date),
     ("duration", is_duration),
 ];
-
-static COMPILED: LazyLock<Vec<Option<Regex>>> =
-    LazyLock::new(|| PATTERNS.iter().map(|(_, pattern)| regexp::compile(pattern).ok()).collect());
 
 impl Format {
     /// A format by its name; none for those that mean nothing to validation. Dashes do not count.
@@ -87,7 +83,13 @@ impl Format {
 }
 
 fn is_match(at: usize, text: &str) -> bool {
-    COMPILED[at].as_ref().is_some_and(|pattern| pattern.is_match(text))
+    regexp::matches_constant(PATTERNS[at].1, text)
+}
+
+fn is_base64(text: &str) -> bool {
+    let digits = text.trim_end_matches('=');
+    let is_padded = !text.is_empty() && text.len().is_multiple_of(4) && text.len() - digits.len() <= 2;
+    is_padded && digits.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'/'))
 }
 
 fn is_octet(text: &str) -> bool {

@@ -204,3 +204,11 @@ fn embedded_objects_lose_unknown_metadata() {
     assert_eq!(prune(&schema, &mut value, true, true), ["t.metadata.nope"]);
     assert_eq!(value, json!({"t": {"metadata": {"name": "a"}, "any": 1}}));
 }
+
+#[test]
+fn a_pattern_that_takes_too_long_is_no_mismatch() {
+    let schema = Structural::read(&json!({"type": "string", "not": {"pattern": "a{900}b"}}));
+    assert!(validate(&schema, &json!("a".repeat(1000)), "").is_empty());
+    let errors = texts(validate(&schema, &json!("a".repeat(1_000_000) + "b"), ""));
+    assert!(errors[0].contains("takes too long to validate"), "{errors:?}");
+}

@@ -180,7 +180,7 @@ fn pattern(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     let (pattern, text) = text.split_once('\n').unwrap_or((text, "aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaab"));
     if let Ok(pattern) = regexp::compile(pattern) {
-        pattern.is_match(text);
+        let _ = pattern.replace_all(text, "$1", &mut regexp::Steps::new(1_000_000));
     }
 }
 

@@ -6,9 +6,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use coracle_apimachinery::regexp::{self, Regex, Steps};
 use coracle_http::addresses;
 use parking_lot::Mutex;
-use regex::Regex;
 use serde_json::Value;
 use url::{Position, Url};
 
@@ -135,7 +135,7 @@ impl Config {
             }
         }
         for (pattern, replacement) in entry["rewrite"].as_object().into_iter().flatten() {
-            match Regex::new(pattern) {
+            match regexp::compile(pattern) {
                 Ok(regex) => mirror.rewrites.push((regex, text(replacement).unwrap_or_default().to_owned())),
                 Err(_) => warn(format!("rewrite {pattern:?} is ignored: it is not a regular expression")),
             }
@@ -220,8 +220,11 @@ impl Config {
 impl CheckedMirror {
     /// The first rule that changes the name.
     fn rewritten(&self, repository: &str) -> String {
-        let changed = self.rewrites.iter().map(|(pattern, by)| pattern.replace_all(repository, by.as_str()));
-        changed.into_iter().find(|name| &**name != repository).map_or_else(|| repository.to_owned(), Into::into)
+        // The expressions are the administrator's, and names are short.
+        let steps = &mut Steps::new(u64::MAX);
+        let mut changed =
+            self.rewrites.iter().filter_map(|(pattern, by)| pattern.replace_all(repository, by, steps).ok());
+        changed.find(|name| name != repository).unwrap_or_else(|| repository.to_owned())
     }
 }
 

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use coracle_apimachinery::ordering::Order;
+use coracle_apimachinery::regexp::Steps;
 use coracle_common::dns::wire;
 use hickory_proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::{DNSClass, Name, RecordType};
@@ -18,12 +19,15 @@ use super::zone;
 
 /// Aliases, and forwards to this responder itself, that one query may follow.
 const MAX_HOPS: usize = 10;
+/// For all regular expressions of one query; beyond them it fails.
+const MAX_STEPS: u64 = 4_000_000;
 
 /// A response that [`Resolution::finish`] completes.
 #[derive(Debug)]
 pub struct Resolution {
     response: Message,
     rewrites: Vec<Applied>,
+    steps: Steps,
     shuffle: bool,
     /// The client understands the AD bit (RFC 6840 section 5.8).
     wants_authentic: bool,
@@ -54,6 +58,7 @@ pub fn decide(query: &Message, index: &Index, config: &Config, ready: bool) -> O
     let mut resolution = Resolution {
         response: wire::response(query, ResponseCode::NoError),
         rewrites: Vec::new(),
+        steps: Steps::new(MAX_STEPS),
         shuffle: block.shuffle,
         wants_authentic: query.metadata.authentic_data || wire::dnssec_ok(query),
         request: None,
@@ -87,7 +92,7 @@ impl Resolution {
         for _ in 0..MAX_HOPS {
             let (_, block) = config.block(&question.name);
             let first_answer = self.response.answers.len();
-            if !rewrite::apply(&block.rewrites, &mut question, first_answer, &mut self.rewrites) {
+            if !rewrite::apply(&block.rewrites, &mut question, first_answer, &mut self.rewrites, &mut self.steps) {
                 break;
             }
             match self.step(block, &question, index, ready) {
@@ -120,7 +125,7 @@ impl Resolution {
         if !block.templates.is_empty() {
             let name = wire::text(&question.name);
             for template in block.templates.iter().filter(|template| template.covers(question)) {
-                match template.captures(&name) {
+                match template.captures(&name, &mut self.steps).ok()? {
                     Some(captures) => {
                         let alias = template.answer(response, question, &name, &captures).ok()?;
                         return Some(alias.map_or(Step::Done, Step::Alias));
@@ -181,8 +186,11 @@ impl Resolution {
 
     /// The response for the client.
     pub fn finish(mut self) -> Message {
+        let revert = |applied: &Applied| applied.revert(&mut self.response.answers, &mut self.steps);
+        if self.rewrites.iter().rev().try_for_each(revert).is_err() {
+            self.fail(ResponseCode::ServFail);
+        }
         let Message { queries, answers, .. } = &mut self.response;
-        self.rewrites.iter().rev().for_each(|applied| applied.revert(answers));
         // Names compare without case; clients that randomize it expect their own spelling.
         if let Some(question) = queries.first() {
             answers.iter_mut().filter(|it| it.name == question.name).for_each(|it| it.name.clone_from(&question.name));

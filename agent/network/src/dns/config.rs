@@ -369,7 +369,7 @@ mod tests {
             ("z.override", "forward . 192.0.2.1 {\n expire 1s\n}", "line 2: expire 1s is ignored"),
             ("z.override", "rewrite ttl a 5", "expected name [exact"),
             ("z.override", "rewrite name regex ( a", "unclosed group"),
-            ("z.override", "rewrite name regex (a{999}){999} a", "size limit"),
+            ("z.override", "rewrite name regex (a{999}){999} a", "expression too large"),
             ("z.override", "template IN A {\n answer \"{{ .Name }} A x\"\n}", "expected NAME [TTL]"),
             ("z.override", "template IN A {\n answer \"{{ .Remote }}\"\n}", "expected {{ .Name }}"),
             ("z.override", "hosts {\n 192.0.2.1 *.test\n}", "wildcards need template"),

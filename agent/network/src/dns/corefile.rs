@@ -1,8 +1,8 @@
 //! The syntax of CoreDNS's Corefile, and the forms of arguments that several directives share.
 
+use coracle_apimachinery::regexp::{self, Regex};
 use coracle_common::dns::wire;
 use hickory_proto::rr::{Name, RecordType};
-use regex::bytes::{Regex, RegexBuilder};
 
 /// Server block, directive, option.
 const MAX_DEPTH: usize = 3;
@@ -78,11 +78,10 @@ impl Directive {
         record_type(word).ok_or_else(|| self.problem(format!("{word:.80}: expected a record type such as A")))
     }
 
-    /// Compiles a pattern for names, which are ASCII.
+    /// Compiles a pattern for names.
     pub fn pattern(&self, word: &str) -> Result<Regex, Problem> {
-        let mut builder = RegexBuilder::new(word);
-        builder.unicode(false).size_limit(MAX_PATTERN_SIZE).dfa_size_limit(MAX_PATTERN_SIZE);
-        builder.build().map_err(|error| self.problem(error.to_string().lines().last().unwrap_or_default()))
+        regexp::compile_within(word, MAX_PATTERN_SIZE)
+            .map_err(|error| self.problem(format!("{:.200}", error.to_string())))
     }
 }
 

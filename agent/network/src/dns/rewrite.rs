@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
+use coracle_apimachinery::regexp::{Exhausted, Regex, Steps};
 use coracle_common::dns::wire;
 use hickory_proto::op::Query;
 use hickory_proto::rr::rdata::{CNAME, NS, PTR};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
-use regex::bytes::Regex;
 
 use super::corefile::{Directive, Problem};
 
@@ -44,13 +44,11 @@ impl Substitution {
         Ok(Self(directive.pattern(from)?, to.to_ascii_lowercase()))
     }
 
-    fn apply(&self, name: &str) -> Option<String> {
-        let captures = self.0.captures(name.as_bytes())?;
-        let replace = |text: String, (number, group): (usize, Option<regex::bytes::Match<'_>>)| {
-            let group = String::from_utf8_lossy(group.map_or(&[], |group| group.as_bytes()));
-            if text.len() > MAX_REPLACEMENT { text } else { text.replace(&format!("{{{number}}}"), &group) }
+    fn apply(&self, name: &str, steps: &mut Steps) -> Result<Option<String>, Exhausted> {
+        let replace = |text: String, (number, group): (usize, &str)| {
+            if text.len() > MAX_REPLACEMENT { text } else { text.replace(&format!("{{{number}}}"), group) }
         };
-        Some(captures.iter().enumerate().fold(self.1.clone(), replace))
+        Ok(self.0.captures(name, steps)?.map(|captures| captures.all().enumerate().fold(self.1.clone(), replace)))
     }
 }
 
@@ -98,15 +96,15 @@ impl Rewrite {
         }
     }
 
-    fn new_name(&self, name: &str) -> Option<String> {
-        match &self.change {
+    fn new_name(&self, name: &str, steps: &mut Steps) -> Result<Option<String>, Exhausted> {
+        Ok(match &self.change {
             Change::Exact(from, to) => (name == from).then(|| to.clone()),
             Change::Prefix(from, to) => name.strip_prefix(from.as_str()).map(|rest| format!("{to}{rest}")),
             Change::Suffix(from, to) => name.strip_suffix(from.as_str()).map(|rest| format!("{rest}{to}")),
             Change::Substring(from, to) => name.contains(from.as_str()).then(|| name.replace(from.as_str(), to)),
-            Change::Pattern(substitution) => substitution.apply(name),
+            Change::Pattern(substitution) => substitution.apply(name, steps)?,
             Change::Type(..) => None,
-        }
+        })
     }
 }
 
@@ -120,8 +118,14 @@ pub struct Applied {
     first_answer: usize,
 }
 
-/// Rewrites `question` and records what changed; false when the result is not a valid name.
-pub fn apply(rules: &[Arc<Rewrite>], question: &mut Query, first_answer: usize, applied: &mut Vec<Applied>) -> bool {
+/// Rewrites `question` and records what changed; false when the result is not a valid name, or the steps run out.
+pub fn apply(
+    rules: &[Arc<Rewrite>],
+    question: &mut Query,
+    first_answer: usize,
+    applied: &mut Vec<Applied>,
+    steps: &mut Steps,
+) -> bool {
     let mut text = None;
     for rule in rules {
         if let Change::Type(from, to) = rule.change {
@@ -130,7 +134,10 @@ pub fn apply(rules: &[Arc<Rewrite>], question: &mut Query, first_answer: usize, 
             }
             question.query_type = to;
         } else {
-            let Some(new) = rule.new_name(text.get_or_insert_with(|| wire::text(&question.name))) else { continue };
+            let Ok(new) = rule.new_name(text.get_or_insert_with(|| wire::text(&question.name)), steps) else {
+                return false;
+            };
+            let Some(new) = new else { continue };
             let Some(to) = wire::name(&new) else { return false };
             let from = std::mem::replace(&mut question.name, to.clone());
             applied.push(Applied { rule: rule.clone(), from, to, first_answer });
@@ -145,19 +152,20 @@ pub fn apply(rules: &[Arc<Rewrite>], question: &mut Query, first_answer: usize, 
 
 impl Applied {
     /// The new name is always changed back, as with `answer auto`: glibc discards records of a name that it did not request.
-    pub fn revert(&self, answers: &mut [Record]) {
-        let substitute = |substitutions: &[Substitution], name: &mut Name| {
+    pub fn revert(&self, answers: &mut [Record], steps: &mut Steps) -> Result<(), Exhausted> {
+        let mut substitute = |substitutions: &[Substitution], name: &mut Name| {
             for substitution in substitutions {
-                if let Some(new) = substitution.apply(&wire::text(name)).and_then(|text| wire::name(&text)) {
+                if let Some(new) = substitution.apply(&wire::text(name), steps)?.and_then(|text| wire::name(&text)) {
                     *name = new;
                 }
             }
+            Ok::<(), Exhausted>(())
         };
         for record in answers.iter_mut().skip(self.first_answer) {
             if record.name == self.to {
                 record.name.clone_from(&self.from);
             } else {
-                substitute(&self.rule.owners, &mut record.name);
+                substitute(&self.rule.owners, &mut record.name)?;
             }
             let value = match &mut record.data {
                 RData::CNAME(CNAME(name)) | RData::NS(NS(name)) | RData::PTR(PTR(name)) => name,
@@ -165,7 +173,8 @@ impl Applied {
                 RData::MX(mx) => &mut mx.exchange,
                 _ => continue,
             };
-            substitute(&self.rule.values, value);
+            substitute(&self.rule.values, value)?;
         }
+        Ok(())
     }
 }

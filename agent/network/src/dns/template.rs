@@ -1,10 +1,10 @@
 //! CoreDNS's `template`: responses that are made from the question. Of Go's templates only plain references are understood.
 
+use coracle_apimachinery::regexp::{Captures, Exhausted, Regex, Steps};
 use coracle_common::dns::wire;
 use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::rdata::CNAME;
 use hickory_proto::rr::{Name, RData, Record, RecordType};
-use regex::bytes::{Captures, Regex};
 
 use super::corefile::{self, Directive, Problem, Zones};
 
@@ -102,9 +102,9 @@ impl Template {
     }
 
     /// `None` when the name does not match; otherwise the groups of the pattern, if there is one.
-    pub fn captures<'a>(&self, name: &'a str) -> Option<Option<Captures<'a>>> {
-        let found = self.patterns.iter().find_map(|pattern| pattern.captures(name.as_bytes()));
-        (found.is_some() || self.patterns.is_empty()).then_some(found)
+    pub fn captures<'a>(&self, name: &'a str, steps: &mut Steps) -> Result<Option<Option<Captures<'a>>>, Exhausted> {
+        let found = self.patterns.iter().find_map(|pattern| pattern.captures(name, steps).transpose()).transpose()?;
+        Ok((found.is_some() || self.patterns.is_empty()).then_some(found))
     }
 
     /// Adds the records. Returns the target of an alias that has to be resolved next.
@@ -115,9 +115,6 @@ impl Template {
         name: &str,
         captures: &Option<Captures<'_>>,
     ) -> Result<Option<Name>, InvalidRecord> {
-        let group = |found: Option<regex::bytes::Match<'_>>| {
-            found.map(|found| String::from_utf8_lossy(found.as_bytes()).into_owned()).unwrap_or_default()
-        };
         let expand = |piece: &Piece| match piece {
             Piece::Text(text) => text.clone(),
             Piece::Name => name.to_owned(),
@@ -125,8 +122,8 @@ impl Template {
                 self.zones.0.iter().find(|it| it.zone_of(&question.name)).map(wire::text).unwrap_or_default()
             }
             Piece::Type => question.query_type.to_string(),
-            Piece::Group(name) => group(captures.as_ref().and_then(|captures| captures.name(name))),
-            Piece::Match(number) => group(captures.as_ref().and_then(|captures| captures.get(*number))),
+            Piece::Group(name) => captures.as_ref().map_or("", |captures| captures.name(name)).to_owned(),
+            Piece::Match(number) => captures.as_ref().map_or("", |captures| captures.get(*number)).to_owned(),
         };
         let targets = [&mut response.answers, &mut response.authorities, &mut response.additionals];
         for (section, target) in self.sections.iter().zip(targets) {
