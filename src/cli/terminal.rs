@@ -1,9 +1,10 @@
 //! What commands and the log print. Much of it quotes tenants, nodes and registries, and it is read by root in a terminal: no
 //! character of theirs may move the cursor, begin a line or reorder text.
 
-use std::fmt::{self, Display, Write as _};
+use std::fmt::{self, Display};
 use std::io::{IsTerminal, Write as _};
 
+use coracle_apimachinery::printable::{self, is_unsafe};
 use serde::Serialize;
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
@@ -12,12 +13,6 @@ use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 const LINE_MAX: usize = 16 * 1024;
 /// Characters of a table cell or of a message that shares the screen with others.
 const EXCERPT_MAX: usize = 1024;
-
-/// Control characters, and the invisible ones that separate lines or change the direction of text (Unicode Standard Annex #9).
-fn is_unsafe(character: char) -> bool {
-    character.is_control()
-        || matches!(character, '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{2069}' | '\u{feff}')
-}
 
 fn escape_up_to(mut characters: impl Iterator<Item = char>, limit: usize) -> String {
     let mut escaped = String::new();
@@ -55,17 +50,8 @@ pub fn print_json(value: &(impl Serialize + ?Sized)) -> serde_json::Result<()> {
     Ok(())
 }
 
-/// JSON escapes only ASCII's control characters by itself. The rest can only occur in strings, where `\uXXXX` means the same.
 fn to_json(value: &(impl Serialize + ?Sized)) -> serde_json::Result<String> {
-    let mut json = String::new();
-    for character in serde_json::to_string_pretty(value)?.chars() {
-        if character != '\n' && is_unsafe(character) {
-            let _ = write!(json, "\\u{:04x}", u32::from(character));
-        } else {
-            json.push(character);
-        }
-    }
-    Ok(json)
+    serde_json::to_string_pretty(value).map(printable::json)
 }
 
 /// Prints to standard error. A message may list its faults on further lines; those are always indented.

@@ -6,6 +6,7 @@ use super::policy::{API_VERSION, Level, Stage};
 use crate::confidential::{WITHHELD, is_confidential_write};
 use crate::routing::request::RequestInfo;
 use coracle_apimachinery::ordering::Gather;
+use coracle_apimachinery::printable;
 use coracle_auth::{Identity, UserInfo};
 use http::{HeaderMap, header};
 use jiff::Timestamp;
@@ -122,11 +123,11 @@ impl Event {
     /// The event as JSON on one line; without its objects when it would be longer than `limit`, and none when it still is.
     pub fn to_json(&self, limit: Option<usize>) -> Option<String> {
         let fits = |text: &String| limit.is_none_or(|limit| text.len() <= limit);
-        let whole = serde_json::to_string(&Wire::new(self, true)).ok()?;
+        let whole = serde_json::to_string(&Wire::new(self, true)).map(printable::json).ok()?;
         if fits(&whole) {
             return Some(whole);
         }
-        serde_json::to_string(&Wire::new(self, false)).ok().filter(fits)
+        serde_json::to_string(&Wire::new(self, false)).map(printable::json).ok().filter(fits)
     }
 
     /// Upstream's `legacy` format.

@@ -11,6 +11,7 @@ use crate::service::ApiServer;
 use crate::table;
 use bytes::{Bytes, BytesMut};
 use coracle_apimachinery::body::Body;
+use coracle_apimachinery::printable;
 use coracle_apimachinery::status::Status;
 use coracle_auth::identity::SYSTEM_MASTERS;
 use coracle_auth::{Attributes, Identity};
@@ -237,7 +238,7 @@ pub fn add_warnings(response: &mut Response<Body>, warnings: &[String]) {
         }
         let most = if cut { WARNING_MAX } else { usize::MAX };
         written += length(warning).min(most);
-        let text: String = warning.chars().take(most).filter(|c| !c.is_control()).collect();
+        let text: String = warning.chars().take(most).filter(|c| !printable::is_unsafe(*c)).collect();
         let quoted = text.replace('\\', "\\\\").replace('"', "\\\"");
         if let Ok(value) = HeaderValue::from_bytes(format!("299 - \"{quoted}\"").as_bytes()) {
             response.headers_mut().append(header::WARNING, value);
