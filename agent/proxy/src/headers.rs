@@ -16,7 +16,7 @@ pub(crate) const X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forw
 pub(crate) const X_REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
 /// How often a request has passed a proxy of ours. `Via` would make nginx backends stop compressing.
 pub(crate) const HOPS: HeaderName = HeaderName::from_static("coracle-hops");
-const HOP_COUNTS: [&str; 8] = ["1", "2", "3", "4", "5", "6", "7", "8"];
+pub(crate) const HOP_COUNTS: [&str; 8] = ["1", "2", "3", "4", "5", "6", "7", "8"];
 
 /// The host of an authority, without a final dot, and its port. `None` if it is malformed.
 pub(crate) fn split_authority(authority: &str) -> Option<(&str, Option<u16>)> {
@@ -93,8 +93,11 @@ fn remove_where(headers: &mut HeaderMap, unwanted: impl Fn(&str) -> bool) {
 
 /// Removes a header with the spellings that CGI and its heirs take for the same.
 pub(crate) fn remove_with_aliases(headers: &mut HeaderMap, name: &HeaderName) {
+    coracle_tasks::budget::checkpoint();
     let fold = |byte: u8| if byte.is_ascii_alphanumeric() { byte } else { b'-' };
-    remove_where(headers, |other| other.bytes().map(fold).eq(name.as_str().bytes().map(fold)));
+    remove_where(headers, |other| {
+        other.len() == name.as_str().len() && other.bytes().map(fold).eq(name.as_str().bytes().map(fold))
+    });
 }
 
 fn remove_named_by_connection(headers: &mut HeaderMap) {

@@ -7,6 +7,8 @@
 //! | `server` | threads, accepting, PROXY protocol, TLS, and the life of a client's connection |
 //! | `request` | the tower service: checks a request, routes it and forwards it |
 //! | `path`, `headers` | the normalized path; hop-by-hop and forwarding headers |
+//! | `clients` | the clients of a request that passes several times |
+//! | `work`, `queue` | the budget of a request; long work, for which namespaces take turns |
 //! | `router` | the table, indexed by host and path |
 //! | `filters` | the steps between a match and a backend |
 //! | `upstream` | endpoints, pooled connections, timeouts and retries |
@@ -24,12 +26,14 @@
 //! | sweeper of a pool | with the first pooled connection | when the pool is empty |
 #![forbid(unsafe_code)]
 
+mod clients;
 mod filters;
 mod headers;
 mod metrics;
 mod options;
 mod path;
 mod proxy;
+mod queue;
 mod record;
 mod request;
 mod response;
@@ -41,6 +45,7 @@ mod timer;
 mod tunnel;
 mod upload;
 mod upstream;
+mod work;
 
 pub use options::{AccessLog, Limits, Options};
 pub use proxy::Proxy;

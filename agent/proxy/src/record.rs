@@ -4,6 +4,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use coracle_apimachinery::error_chain::explain;
+use coracle_apimachinery::printable;
+use http::StatusCode;
 use http::header::{HOST, REFERER, USER_AGENT};
 use http::request::Parts;
 use serde_json::{Map, Value};
@@ -14,6 +16,7 @@ use crate::metrics::Stats;
 use crate::server::Connection;
 use crate::upload::Upload;
 use crate::upstream::Failure;
+use crate::work::Overload;
 
 /// nginx's status for a client that left before the response.
 const CLIENT_CLOSED: u16 = 499;
@@ -99,6 +102,19 @@ impl Record {
         }
     }
 
+    /// Returns the status of the refusal.
+    pub(crate) fn overload(&mut self, overload: &Overload) -> StatusCode {
+        self.set("error", Some(&overload.to_string()));
+        let origin = self.stats.as_ref().and_then(|stats| stats.origin.as_deref());
+        self.connection.shared().metrics.warn("refused an expensive request", origin, overload);
+        StatusCode::SERVICE_UNAVAILABLE
+    }
+
+    /// That of the route.
+    pub(crate) fn namespace(&self) -> &str {
+        self.stats.as_ref().and_then(|stats| stats.origin.as_deref()).map_or("", |origin| &origin.name.namespace)
+    }
+
     /// Reports progress, after which the request waits for the backend (busy) or for the client to read.
     pub(crate) fn progress(&mut self, is_busy: bool) {
         if !(self.is_busy && is_busy) {
@@ -131,6 +147,6 @@ impl Drop for Record {
         fields.extend(
             more.into_iter().filter(|(_, value)| !value.is_null()).map(|(name, value)| (name.to_owned(), value)),
         );
-        log(&Value::Object(fields).to_string());
+        log(&printable::json(Value::Object(fields).to_string()));
     }
 }

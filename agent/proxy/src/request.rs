@@ -2,9 +2,11 @@
 
 use std::borrow::Cow;
 use std::net::IpAddr;
+use std::pin::pin;
 use std::sync::Arc;
 
 use coracle_apimachinery::body::Body;
+use coracle_apimachinery::regexp::{Exhausted, Steps};
 use coracle_http::Io;
 use coracle_http::server::Service;
 use coracle_routes::table::Affinity;
@@ -17,15 +19,17 @@ use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 
+use crate::clients::{self, Clients};
 use crate::filters::Effects;
 use crate::headers::{self, X_FORWARDED_FOR, X_FORWARDED_HOST, X_FORWARDED_PORT, X_FORWARDED_PROTO, X_REAL_IP};
 use crate::record::Record;
 use crate::response::{self, Response};
-use crate::router::{Backend, Route};
+use crate::router::{Backend, NoRoute, Route};
 use crate::server::Connection;
 use crate::timer::FOREVER;
 use crate::upload::Upload;
 use crate::upstream::{Failure, Outgoing, Payload, Policy, forward};
+use crate::work::{self, Overload, Work};
 use crate::{path, tunnel};
 
 /// The service of one connection.
@@ -41,7 +45,7 @@ pub(crate) struct Exchange {
     pub authority: HeaderValue,
     /// Normalized, and not rewritten.
     pub target: PathAndQuery,
-    pub client: IpAddr,
+    pub work: Work,
     /// Between the client and the first trusted proxy.
     pub is_https: bool,
     /// The port of a URL whose authority has none.
@@ -68,16 +72,21 @@ async fn handle(connection: Arc<Connection>, request: http::Request<Incoming>) -
     record.upload = has_body.then(|| Upload::new(body, timeout, !is_http1 && !is_grpc));
     let payload = record.upload.clone().map_or(Payload::None, Payload::Upload);
     let (mut upgraded, mut must_close) = (None, false);
-    let mut response = match Exchange::new(&connection, parts, payload) {
-        Ok((mut exchange, route)) => {
-            (record.client, record.stats) = (exchange.client, Some(route.stats.clone()));
+    let outcome = {
+        let responding = pin!(async {
+            let (mut exchange, route) = Exchange::new(&connection, parts, payload, &mut record).await?;
+            record.stats = Some(route.stats.clone());
             let mut effects = Effects::default();
             let mut response = exchange.run(&route, &mut effects, &mut record, &mut upgraded).await;
             effects.apply(response.headers_mut());
-            response
-        }
+            Ok::<_, StatusCode>(response)
+        });
+        work::BUDGET.drive(responding).await
+    };
+    let mut response = match outcome.unwrap_or_else(|exceeded| Err(record.overload(&Overload::Budget(exceeded)))) {
+        Ok(response) => response,
         Err(status) => {
-            must_close = status != StatusCode::NOT_FOUND;
+            (upgraded, must_close) = (None, status != StatusCode::NOT_FOUND);
             response::status(status)
         }
     };
@@ -138,7 +147,12 @@ fn normalized_target(uri: &Uri) -> Option<PathAndQuery> {
 }
 
 impl Exchange {
-    fn new(connection: &Connection, mut request: Parts, payload: Payload) -> Result<(Self, Arc<Route>), StatusCode> {
+    async fn new(
+        connection: &Connection,
+        mut request: Parts,
+        payload: Payload,
+        record: &mut Record,
+    ) -> Result<(Self, Arc<Route>), StatusCode> {
         const MALFORMED: StatusCode = StatusCode::BAD_REQUEST;
         if request.method == Method::CONNECT {
             return Err(StatusCode::METHOD_NOT_ALLOWED);
@@ -154,6 +168,7 @@ impl Exchange {
         let target = normalized_target(&request.uri).ok_or(MALFORMED)?;
         request.uri = Uri::from(target.clone());
         let hops = headers::next_hop(&request.headers).ok_or(StatusCode::LOOP_DETECTED)?;
+        let earlier = clients::take_earlier(&mut request.headers);
         let upgrade = headers::upgrade(&request.headers).filter(|_| request.version == Version::HTTP_11);
         let proxy_authorization = request.headers.get(PROXY_AUTHORIZATION).cloned();
         // Rules must not match a header that the client forged or that is removed afterwards.
@@ -164,20 +179,37 @@ impl Exchange {
             request.headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
         }
         let (client, is_https) = describe_client(connection, &mut request.headers, &authority, port);
+        record.client = client;
 
         let router = connection.shared().router();
         let listener = router.port(connection.port()).ok_or(StatusCode::NOT_FOUND)?;
         if listener.is_tls != connection.is_tls {
             return Err(StatusCode::MISDIRECTED_REQUEST);
         }
-        let route = listener.route(connection.server_name.as_deref(), &host, &request)?.clone();
+        let mut work = Work::new();
+        let route = match listener.route(connection.server_name.as_deref(), &host, &request, &mut work.inline) {
+            Ok(route) => route.clone(),
+            Err(NoRoute::Refused(status)) => return Err(status),
+            Err(NoRoute::Undecided(stats)) => {
+                record.stats = Some(stats);
+                Box::pin(route_in_queue(record, &mut work, &host, &request)).await?
+            }
+        };
 
         let client_upgrade = upgrade.and_then(|_| request.extensions.remove::<OnUpgrade>());
         let (method, headers, is_upgrade) = (request.method, request.headers, client_upgrade.is_some());
-        let outgoing = Outgoing { method, target: target.clone(), headers, payload, hops, is_upgrade };
+        let outgoing = Outgoing {
+            method,
+            target: target.clone(),
+            headers,
+            payload,
+            hops,
+            clients: Clients { last: client, earlier },
+            is_upgrade,
+        };
         let default_port = if is_https == connection.is_tls { listener.public } else { scheme_port(is_https) };
         Ok((
-            Self { outgoing, authority, target, client, is_https, default_port, proxy_authorization, client_upgrade },
+            Self { outgoing, authority, target, work, is_https, default_port, proxy_authorization, client_upgrade },
             route,
         ))
     }
@@ -265,6 +297,28 @@ impl Exchange {
             Some((route.backends.all.iter().find(has_token)?, token))
         })
     }
+}
+
+/// Finds the route of a request that takes long to match, in the turn of the record's namespace.
+async fn route_in_queue(
+    record: &mut Record,
+    work: &mut Work,
+    host: &str,
+    request: &Parts,
+) -> Result<Arc<Route>, StatusCode> {
+    let (connection, host, request) = (record.connection.clone(), host.to_owned(), request.clone());
+    let job = move |steps: &mut Steps| {
+        let router = connection.shared().router();
+        let listener = router.port(connection.port()).filter(|listener| listener.is_tls == connection.is_tls);
+        match listener.map(|listener| listener.route(connection.server_name.as_deref(), &host, &request, steps)) {
+            None => Ok(Err(StatusCode::NOT_FOUND)),
+            Some(Ok(route)) => Ok(Ok(route.clone())),
+            Some(Err(NoRoute::Refused(status))) => Ok(Err(status)),
+            Some(Err(NoRoute::Undecided(_))) => Err(Exhausted),
+        }
+    };
+    let routed = work.queued(&record.connection.shared().matching, record.namespace(), job).await;
+    routed.map_err(|overload| record.overload(&overload))?
 }
 
 fn failed(record: &mut Record, failure: &Failure) -> Response {

@@ -1,5 +1,6 @@
 //! Stories about Ingresses and Gateways, and what they share.
 
+mod external_names;
 mod gateway;
 mod nodes;
 mod process;

@@ -1,6 +1,6 @@
 //! Basic authentication (RFC 7617).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use base64::Engine;
@@ -10,73 +10,91 @@ use http::header::{AUTHORIZATION, WWW_AUTHENTICATE};
 use http::{HeaderMap, HeaderValue, StatusCode};
 use parking_lot::Mutex;
 use ring::hmac;
-use tokio::sync::Semaphore;
 
 use super::htpasswd;
 use crate::headers::remove_with_aliases;
+use crate::queue::Queue;
 use crate::response::{self, Response};
 
 /// User and password in base64, in bytes.
 const MAX_CREDENTIALS: usize = 1024;
-/// Requests that wait for a hash; further ones get 503.
-const MAX_WAITING: usize = 64;
-const MAX_REMEMBERED: usize = 1024;
+/// More than the hash of any scheme takes, in bytes.
+const MAX_HASH: usize = 256;
+const MAX_REMEMBERED: usize = 4096;
 
-/// Verifies passwords on one thread apart from the workers, and remembers the right ones. Guessing therefore takes at most one core
-/// and does not delay users who are signed in.
+/// Verifies passwords apart from the workers, and remembers the right ones, so guessing does not delay users who are signed in.
 pub(crate) struct Passwords {
     key: hmac::Key,
-    /// MACs of hash and password.
-    accepted: Mutex<BTreeSet<Vec<u8>>>,
-    waiting: Semaphore,
-    hashing: Arc<Semaphore>,
+    accepted: Arc<Accepted>,
+    /// A hash cannot be interrupted, so the usual ones do not wait for those that take up to a second.
+    usual: Queue,
+    slow: Queue,
 }
+
+/// MACs of hash and password, by namespace.
+#[derive(Default)]
+struct Accepted(Mutex<BTreeMap<String, BTreeSet<Vec<u8>>>>);
 
 impl Default for Passwords {
     fn default() -> Self {
-        Self {
-            key: hmac::Key::new(hmac::HMAC_SHA256, &rand::random::<[u8; 32]>()),
-            accepted: Mutex::default(),
-            waiting: Semaphore::new(MAX_WAITING),
-            hashing: Arc::new(Semaphore::new(1)),
-        }
+        let key = hmac::Key::new(hmac::HMAC_SHA256, &rand::random::<[u8; 32]>());
+        Self { key, accepted: Arc::default(), usual: Queue::default(), slow: Queue::default() }
     }
 }
 
 impl Passwords {
-    /// `None` when too many requests wait.
-    async fn verify(&self, password: &[u8], hash: &str) -> Option<bool> {
+    /// `None` when too many requests of the namespace wait.
+    async fn verify(&self, namespace: &str, password: &[u8], hash: &str) -> Option<bool> {
+        if hash.len() > MAX_HASH {
+            return Some(false);
+        }
         let entry = hmac::sign(&self.key, &[&hash.len().to_be_bytes()[..], hash.as_bytes(), password].concat());
-        let is_known = || self.accepted.lock().contains(entry.as_ref());
-        if is_known() {
+        if self.accepted.contains(namespace, entry.as_ref()) {
             return Some(true);
         }
-        let _waiting = self.waiting.try_acquire().ok()?;
-        let permit = self.hashing.clone().acquire_owned().await.ok()?;
-        if is_known() {
-            return Some(true);
-        }
+        let queue = if htpasswd::is_slow(hash) { &self.slow } else { &self.usual };
+        let (accepted, owner) = (self.accepted.clone(), namespace.to_owned());
         let (password, hash) = (password.to_vec(), hash.to_owned());
-        // The permit stays with the work, which goes on if the client leaves.
-        let hashing = tokio::task::spawn_blocking(move || (htpasswd::verify(&password, &hash), permit));
-        let (is_right, _permit) = hashing.await.ok()?;
-        if is_right {
-            let mut accepted = self.accepted.lock();
-            if accepted.len() >= MAX_REMEMBERED {
-                accepted.pop_first();
+        let job = move || {
+            let is_right = accepted.contains(&owner, entry.as_ref()) || htpasswd::verify(&password, &hash);
+            if is_right {
+                accepted.insert(owner, entry.as_ref());
             }
-            accepted.insert(entry.as_ref().to_vec());
-        }
-        Some(is_right)
+            is_right
+        };
+        queue.run(namespace, job).await
     }
 }
 
-pub(super) async fn check(auth: &BasicAuth, passwords: &Passwords, headers: &mut HeaderMap) -> Option<Response> {
+impl Accepted {
+    fn contains(&self, namespace: &str, entry: &[u8]) -> bool {
+        self.0.lock().get(namespace).is_some_and(|entries| entries.contains(entry))
+    }
+
+    /// The namespace with the most entries makes room.
+    fn insert(&self, namespace: String, entry: &[u8]) {
+        let mut all = self.0.lock();
+        if all.values().map(BTreeSet::len).sum::<usize>() >= MAX_REMEMBERED
+            && let Some(largest) = all.values_mut().max_by_key(|entries| entries.len())
+        {
+            largest.pop_first();
+            all.retain(|_, entries| !entries.is_empty());
+        }
+        all.entry(namespace).or_default().insert(entry.to_vec());
+    }
+}
+
+pub(super) async fn check(
+    auth: &BasicAuth,
+    passwords: &Passwords,
+    namespace: &str,
+    headers: &mut HeaderMap,
+) -> Option<Response> {
     let Some((name, password)) = credentials(headers) else { return Some(challenge(auth)) };
     let user = auth.users.iter().find(|(user, _)| user.as_bytes() == name);
     // An unknown user takes as long as a known one.
     let Some((_, hash)) = user.or(auth.users.first()) else { return Some(challenge(auth)) };
-    match passwords.verify(&password, hash).await {
+    match passwords.verify(namespace, &password, hash).await {
         None => return Some(response::status(StatusCode::SERVICE_UNAVAILABLE)),
         Some(true) if user.is_some() => {}
         Some(_) => return Some(challenge(auth)),
@@ -119,11 +137,14 @@ mod tests {
     #[tokio::test]
     async fn a_full_queue_refuses_new_passwords_but_not_remembered_ones() {
         let (passwords, hash) = (Passwords::default(), bcrypt::hash("secret", 4).unwrap());
-        assert_eq!(passwords.verify(b"secret", &hash).await, Some(true));
-        assert_eq!(passwords.verify(b"guess", &hash).await, Some(false));
-        assert_eq!(passwords.verify(b"secret", &bcrypt::hash("changed", 4).unwrap()).await, Some(false));
-        let _all = passwords.waiting.try_acquire_many(MAX_WAITING as u32).unwrap();
-        assert_eq!(passwords.verify(b"guess", &hash).await, None);
-        assert_eq!(passwords.verify(b"secret", &hash).await, Some(true));
+        assert_eq!(passwords.verify("shop", b"secret", &hash).await, Some(true));
+        assert_eq!(passwords.verify("shop", b"guess", &hash).await, Some(false));
+        assert_eq!(passwords.verify("shop", b"secret", &bcrypt::hash("changed", 4).unwrap()).await, Some(false));
+        let _all: Vec<_> = (0..crate::queue::MAX_JOBS).map(|_| passwords.usual.join("shop").unwrap()).collect();
+        assert_eq!(passwords.verify("team", b"guess", &hash).await, Some(false));
+        assert_eq!(passwords.verify("shop", b"guess", "$2y$12$slow").await, Some(false));
+        (0..2 * MAX_REMEMBERED).for_each(|number| passwords.accepted.insert("team".into(), &(!number).to_be_bytes()));
+        assert_eq!(passwords.verify("shop", b"guess", &hash).await, None);
+        assert_eq!(passwords.verify("shop", b"secret", &hash).await, Some(true));
     }
 }

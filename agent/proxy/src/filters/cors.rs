@@ -12,6 +12,9 @@ use super::Effects;
 use crate::response::{self, Response};
 use crate::upstream::Outgoing;
 
+/// More than a scheme, the longest host name and a port take, in bytes.
+const MAX_ORIGIN: usize = 512;
+
 /// Responds to a preflight request, and marks the response to any other.
 pub(super) fn apply(cors: &Cors, request: &Outgoing, effects: &mut Effects<'_>) -> Option<Response> {
     let (headers, origin) = (&request.headers, request.headers.get(ORIGIN));
@@ -22,7 +25,8 @@ pub(super) fn apply(cors: &Cors, request: &Outgoing, effects: &mut Effects<'_>) 
     changes.remove.extend([ACCESS_CONTROL_ALLOW_ORIGIN, ACCESS_CONTROL_ALLOW_CREDENTIALS]);
     changes.add.push((VARY, HeaderValue::from_static("Origin")));
     let is_allowed = |origin: &&HeaderValue| {
-        origin.to_str().is_ok_and(|origin| cors.origins.iter().any(|pattern| origin_matches(pattern, origin)))
+        origin.len() <= MAX_ORIGIN
+            && origin.to_str().is_ok_and(|origin| cors.origins.iter().any(|pattern| origin_matches(pattern, origin)))
     };
     if let Some(origin) = origin.filter(is_allowed) {
         let mut set =

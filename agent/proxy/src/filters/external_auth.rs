@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use coracle_routes::filter::{ExternalAuth, HeaderChanges, Refusal};
 use coracle_routes::table::Timeouts;
+use coracle_tasks::budget;
 use http::header::{CONNECTION, CONTENT_LENGTH, HOST, PROXY_AUTHORIZATION, SET_COOKIE, UPGRADE, WWW_AUTHENTICATE};
 use http::{HeaderMap, HeaderValue, StatusCode};
 use http_body_util::BodyExt;
@@ -74,6 +75,7 @@ fn request(auth: &ExternalAuth, exchange: &Exchange) -> Option<Outgoing> {
     let mut headers = HeaderMap::new();
     let credentials = exchange.proxy_authorization.clone().map(|value| (PROXY_AUTHORIZATION, value));
     for (name, value) in original.headers.iter().chain(credentials.as_ref().map(|(name, value)| (name, value))) {
+        budget::checkpoint();
         let is_wanted =
             auth.request_headers.is_empty() || auth.request_headers.contains(name) || describing.contains(name);
         if is_wanted && ![CONNECTION, CONTENT_LENGTH, UPGRADE].contains(name) {
@@ -102,6 +104,7 @@ fn request(auth: &ExternalAuth, exchange: &Exchange) -> Option<Outgoing> {
         headers,
         payload: Payload::None,
         hops: original.hops.clone(),
+        clients: original.clients.clone(),
         is_upgrade: false,
     })
 }
@@ -126,6 +129,7 @@ fn expand(template: &str, exchange: &Exchange) -> String {
     let mut parts = template.split('$');
     let mut text = parts.next().unwrap_or_default().to_owned();
     for part in parts {
+        budget::checkpoint();
         let end = part.find(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_').unwrap_or(part.len());
         let (name, rest) = part.split_at(end);
         match name {

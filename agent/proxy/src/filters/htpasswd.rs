@@ -8,6 +8,15 @@ use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest};
 /// Takes about a second; each step doubles that.
 const MAX_BCRYPT_COST: u32 = 14;
 
+/// The default of most tools, which takes about 60 ms. The other schemes take less than 5 ms.
+const USUAL_BCRYPT_COST: u32 = 10;
+
+/// Whether [`verify`] takes longer than with the usual hashes.
+pub(super) fn is_slow(hash: &str) -> bool {
+    let cost = hash.strip_prefix("$2").and_then(|rest| rest.split('$').nth(1)?.parse::<u32>().ok());
+    cost.is_some_and(|cost| cost > USUAL_BCRYPT_COST)
+}
+
 /// Blocks for as long as the hash demands. An unknown or too expensive hash matches nothing.
 pub(super) fn verify(password: &[u8], hash: &str) -> bool {
     let computed = match hash.split('$').collect::<Vec<_>>()[..] {

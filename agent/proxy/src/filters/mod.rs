@@ -79,11 +79,17 @@ impl Chain {
         let refuse_unless = |allowed: bool, status: StatusCode| (!allowed).then(|| response::status(status));
         let mut preserves_method = false;
         for (filter, upstream) in &self.0 {
+            coracle_tasks::budget::checkpoint();
+            let clients = &exchange.outgoing.clients;
             let response = match filter {
                 Filter::Respond(status) => Some(response::status(*status)),
                 Filter::Text(text) => Some(response::text(StatusCode::OK, text.clone())),
-                Filter::AllowSources(ranges) => refuse_unless(contains(ranges, exchange.client), StatusCode::FORBIDDEN),
-                Filter::DenySources(ranges) => refuse_unless(!contains(ranges, exchange.client), StatusCode::FORBIDDEN),
+                Filter::AllowSources(ranges) => {
+                    refuse_unless(clients.all(|client| contains(ranges, client)), StatusCode::FORBIDDEN)
+                }
+                Filter::DenySources(ranges) => {
+                    refuse_unless(clients.all(|client| !contains(ranges, client)), StatusCode::FORBIDDEN)
+                }
                 Filter::BodyLimit(bytes) => refuse_unless(
                     exchange.upload().is_none_or(|upload| upload.limit(*bytes)),
                     StatusCode::PAYLOAD_TOO_LARGE,
@@ -91,33 +97,30 @@ impl Chain {
                 Filter::RateLimit(limit) => {
                     let origin = record.stats.as_ref().map(|stats| &stats.origin);
                     let limiter = &record.connection.shared().limiter;
-                    refuse_unless(limiter.admit(origin, exchange.client, limit, record.started), limit.status)
+                    refuse_unless(limiter.admit(origin, clients.last, limit, record.started), limit.status)
                 }
                 Filter::ConcurrencyLimit { requests, per_client, status } => {
                     let origin = record.stats.as_ref().map(|stats| &stats.origin);
-                    let client = per_client.then_some(exchange.client);
+                    let client = per_client.then_some(clients.last);
                     let permit = record.connection.shared().limiter.enter(origin, client, *requests);
                     refuse_unless(permit.map(|permit| record.permits.push(permit)).is_some(), *status)
                 }
                 Filter::PreserveMethod => None,
                 Filter::BasicAuth(auth) => {
                     let passwords = &record.connection.shared().passwords;
-                    Box::pin(basic_auth::check(auth, passwords, &mut exchange.outgoing.headers)).await
+                    Box::pin(basic_auth::check(auth, passwords, record.namespace(), &mut exchange.outgoing.headers))
+                        .await
                 }
                 Filter::ExternalAuth(auth) => {
                     Box::pin(external_auth::check(auth, upstream.as_ref(), exchange, effects, record)).await
                 }
                 Filter::Cors(cors) => cors::apply(cors, &exchange.outgoing, effects),
-                Filter::Redirect(redirect) => rewrite::redirect(redirect, exchange),
-                Filter::RedirectRegex { url, location, status } => {
-                    rewrite::redirect_regex(url, location, *status, exchange)
+                Filter::Redirect(_) | Filter::RedirectRegex { .. } | Filter::RewritePath(_) => {
+                    rewrite::apply(filter, exchange, record).await
                 }
                 Filter::RewriteHost(host) => {
                     exchange.outgoing.headers.insert(HOST, host.clone());
                     None
-                }
-                Filter::RewritePath(change) => {
-                    refuse_unless(rewrite::rewrite(change, &mut exchange.outgoing), StatusCode::BAD_REQUEST)
                 }
                 Filter::RequestHeaders(changes) => {
                     change_request(changes, &mut exchange.outgoing.headers);

@@ -1,32 +1,68 @@
 //! New paths, for the backend or in a redirect.
 
-use coracle_routes::filter::{PathChange, Redirect};
+use coracle_apimachinery::regexp::{Exhausted, Steps};
+use coracle_routes::filter::{Filter, PathChange, Redirect};
 use coracle_routes::table::Pattern;
 use http::uri::PathAndQuery;
 use http::{HeaderValue, StatusCode};
 
 use crate::headers::{X_FORWARDED_PREFIX, split_authority};
 use crate::path;
+use crate::record::Record;
 use crate::request::{Exchange, scheme_port};
 use crate::response::{self, Response};
 use crate::router::after_segments;
-use crate::upstream::Outgoing;
 
 /// A replacement that repeats groups must not multiply a long path, in bytes.
 const MAX_RESULT: usize = 64 << 10;
 
-/// Returns whether the result is a valid path.
-pub(super) fn rewrite(change: &PathChange, request: &mut Outgoing) -> bool {
-    let Some((target, stripped)) = changed(change, &request.target) else { return false };
+/// Applies a rewrite or a redirect, and returns the response if there is one.
+pub(super) async fn apply(filter: &Filter, exchange: &mut Exchange, record: &mut Record) -> Option<Response> {
+    let text = match filter {
+        Filter::RedirectRegex { .. } => exchange.url(&exchange.outgoing.target),
+        _ if expression(filter).is_some() => path::decode(exchange.outgoing.target.path()).into_owned(),
+        _ => String::new(),
+    };
+    let replaced = match replace(filter, &text, &mut exchange.work.inline) {
+        Ok(replaced) => Ok(replaced),
+        Err(Exhausted) => {
+            let (filter, text) = (Box::new(filter.clone()), text.clone());
+            let job = move |steps: &mut Steps| replace(&filter, &text, steps);
+            Box::pin(exchange.work.queued(&record.connection.shared().matching, record.namespace(), job)).await
+        }
+    };
+    match (filter, replaced) {
+        (_, Err(overload)) => Some(response::status(record.overload(&overload))),
+        (Filter::RewritePath(change), Ok(replaced)) => rewrite(change, replaced, exchange),
+        (Filter::Redirect(to), Ok(replaced)) => redirect(to, replaced, exchange),
+        (_, Ok(Some(location))) if location.len() > MAX_RESULT => Some(response::status(StatusCode::URI_TOO_LONG)),
+        // The same URL would redirect forever.
+        (Filter::RedirectRegex { status, .. }, Ok(Some(location))) if location != text => {
+            Some(response::redirect(*status, &path::encode(&location)))
+        }
+        _ => None,
+    }
+}
+
+fn rewrite(change: &PathChange, replaced: Option<String>, exchange: &mut Exchange) -> Option<Response> {
+    let request = &mut exchange.outgoing;
+    let Some((target, stripped)) = changed(change, replaced, &request.target) else {
+        return Some(response::status(StatusCode::BAD_REQUEST));
+    };
     request.target = target;
     if let Some(prefix) = stripped.and_then(|prefix| HeaderValue::try_from(&*path::encode(prefix)).ok()) {
         request.headers.append(X_FORWARDED_PREFIX, prefix);
     }
-    true
+    None
 }
 
 /// The new target, and the prefix that was stripped. `None` if the change makes a `..`, as stripping `/app` from `/app../x` does.
-fn changed<'a>(change: &'a PathChange, target: &PathAndQuery) -> Option<(PathAndQuery, Option<&'a str>)> {
+/// `replaced` is the result of [`replace`].
+fn changed<'a>(
+    change: &'a PathChange,
+    replaced: Option<String>,
+    target: &PathAndQuery,
+) -> Option<(PathAndQuery, Option<&'a str>)> {
     let (sent, decoded) = (target.path(), path::decode(target.path()));
     let mut stripped = None;
     // The rest keeps the client's escapes unless the prefix matches only without them.
@@ -47,11 +83,11 @@ fn changed<'a>(change: &'a PathChange, target: &PathAndQuery) -> Option<(PathAnd
             stripped = found.map(|(prefix, _)| prefix.as_str());
             found.map_or(sent, |(_, rest)| rest).to_owned()
         }
-        PathChange::Regex { pattern, replacement, whole } if pattern.0.is_match(&decoded) => {
-            replace(pattern, &decoded, replacement, *whole)?
-        }
-        PathChange::Regex { .. } => sent.to_owned(),
+        PathChange::Regex { .. } => replaced.unwrap_or_else(|| sent.to_owned()),
     };
+    if new.len() > MAX_RESULT {
+        return None;
+    }
     let mut text = if new.starts_with('/') { String::new() } else { "/".to_owned() };
     text.push_str(&path::encode(&new));
     if let Some(query) = target.query() {
@@ -62,32 +98,32 @@ fn changed<'a>(change: &'a PathChange, target: &PathAndQuery) -> Option<(PathAnd
     (!path::has_parent_segment(target.path())).then_some((target, stripped))
 }
 
-/// Replaces each match, or with `whole` all of the text by the first.
-fn replace(pattern: &Pattern, text: &str, replacement: &str, whole: bool) -> Option<String> {
-    // Each search can scan the whole text, so their number is bounded too.
-    const MAX_MATCHES: usize = 64;
-    if replacement.matches('$').count().saturating_mul(text.len()) > 16 * MAX_RESULT {
-        return None;
-    }
-    let (mut result, mut end) = (String::new(), 0);
-    for (index, groups) in pattern.0.captures_iter(text).enumerate() {
-        let found = groups.get(0)?;
-        if !whole {
-            result.push_str(&text[end..found.start()]);
-        }
-        groups.expand(replacement, &mut result);
-        end = if whole { text.len() } else { found.end() };
-        if result.len() > MAX_RESULT || index >= MAX_MATCHES {
-            return None;
-        }
-        if whole {
-            break;
-        }
-    }
-    Some(result + &text[end..])
+/// A filter's regular expression, its replacement, and whether the first match replaces the whole text.
+fn expression(filter: &Filter) -> Option<(&Pattern, &str, bool)> {
+    let change = match filter {
+        Filter::RedirectRegex { url, location, .. } => return Some((url, location, false)),
+        Filter::Redirect(redirect) => redirect.path.as_ref()?,
+        Filter::RewritePath(change) => change,
+        _ => return None,
+    };
+    let PathChange::Regex { pattern, replacement, whole } = change else { return None };
+    Some((pattern, replacement, *whole))
 }
 
-pub(super) fn redirect(redirect: &Redirect, exchange: &Exchange) -> Option<Response> {
+/// What the filter's expression makes of a text; `None` without a match.
+fn replace(filter: &Filter, text: &str, steps: &mut Steps) -> Result<Option<String>, Exhausted> {
+    match expression(filter) {
+        Some((Pattern(regex), replacement, true)) => {
+            regex.captures(text, steps)?.map(|groups| groups.expand(replacement, steps)).transpose()
+        }
+        Some((Pattern(regex), replacement, false)) if regex.is_match(text, steps)? => {
+            regex.replace_all(text, replacement, steps).map(Some)
+        }
+        _ => Ok(None),
+    }
+}
+
+fn redirect(redirect: &Redirect, replaced: Option<String>, exchange: &Exchange) -> Option<Response> {
     let scheme = redirect.scheme.as_deref().unwrap_or(exchange.scheme());
     if redirect.only_other_scheme && scheme == exchange.scheme() {
         return None;
@@ -97,7 +133,7 @@ pub(super) fn redirect(redirect: &Redirect, exchange: &Exchange) -> Option<Respo
     let own = requested_port.unwrap_or(exchange.default_port);
     let port = redirect.port.unwrap_or(if redirect.scheme.is_some() { usual } else { own });
     let port = if port == usual { String::new() } else { format!(":{port}") };
-    let target = match redirect.path.as_ref().map(|change| changed(change, &exchange.outgoing.target)) {
+    let target = match redirect.path.as_ref().map(|change| changed(change, replaced, &exchange.outgoing.target)) {
         Some(Some((target, _))) => target,
         Some(None) => return Some(response::status(StatusCode::BAD_REQUEST)),
         None => exchange.outgoing.target.clone(),
@@ -106,35 +142,19 @@ pub(super) fn redirect(redirect: &Redirect, exchange: &Exchange) -> Option<Respo
     Some(response::redirect(redirect.status, &format!("{scheme}://{host}{port}{target}")))
 }
 
-pub(super) fn redirect_regex(
-    url: &Pattern,
-    location: &str,
-    status: StatusCode,
-    exchange: &Exchange,
-) -> Option<Response> {
-    let requested = exchange.url(&exchange.outgoing.target);
-    if !url.0.is_match(&requested) {
-        return None;
-    }
-    match replace(url, &requested, location, false) {
-        // It would redirect forever.
-        Some(location) if location == requested => None,
-        Some(location) => Some(response::redirect(status, &path::encode(&location))),
-        None => Some(response::status(StatusCode::URI_TOO_LONG)),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn result(change: &PathChange, target: &str) -> Option<String> {
-        changed(change, &target.parse().unwrap()).map(|(target, _)| target.to_string())
+        let (filter, target) = (Filter::RewritePath(change.clone()), target.parse::<PathAndQuery>().unwrap());
+        let replaced = replace(&filter, &path::decode(target.path()), &mut Steps::new(u64::MAX)).unwrap();
+        changed(change, replaced, &target).map(|(target, _)| target.to_string())
     }
 
     fn regex(pattern: &str, replacement: &str, whole: bool) -> PathChange {
         PathChange::Regex {
-            pattern: Pattern(regex::Regex::new(pattern).unwrap()),
+            pattern: Pattern(coracle_apimachinery::regexp::compile(pattern).unwrap()),
             replacement: replacement.into(),
             whole,
         }

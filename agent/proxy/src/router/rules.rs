@@ -2,13 +2,15 @@
 
 use std::cell::OnceCell;
 
+use coracle_apimachinery::regexp::{Exhausted, Steps};
 use coracle_common::query::Query;
 use coracle_routes::table::{Match, PathMatch, ValueMatch};
 use http::request::Parts;
-use regex_syntax::hir::{Class, Hir, HirKind, Look};
 
 /// Up to this many rules are tried in turn.
 const UNINDEXED: usize = 8;
+/// Bytes that are compared in one step.
+const BYTES_PER_STEP: usize = 32;
 
 pub(super) struct Rules<T> {
     /// In order of precedence.
@@ -47,16 +49,23 @@ impl<T> Rules<T> {
         Self { rules: rules.into(), index: index.into() }
     }
 
-    /// The first rule that matches a request with the decoded `path`.
-    pub(super) fn find(&self, request: &Parts, path: &str) -> Option<&T> {
-        let query = OnceCell::new();
-        let is_match = |rule: &usize| matches(&self.rules[*rule].0, request, path, &query);
-        let found = if self.index.is_empty() {
-            (0..self.rules.len()).find(is_match)
-        } else {
-            self.candidates(path).filter_map(|node| node.rules.iter().copied().find(is_match)).min()
+    /// The first rule that matches a request with the decoded `path`. The error is the rule at which the steps ran out.
+    pub(super) fn find(&self, request: &Parts, path: &str, steps: &mut Steps) -> Result<Option<&T>, &T> {
+        let (query, mut first) = (OnceCell::new(), self.rules.len());
+        let mut try_rule = |index: usize| -> Result<(), usize> {
+            if index < first
+                && matches(&self.rules[index].0, request, path, &query, steps).map_err(|Exhausted| index)?
+            {
+                first = index;
+            }
+            Ok(())
         };
-        found.map(|rule| &self.rules[rule].1)
+        let tried = if self.index.is_empty() {
+            (0..self.rules.len()).try_for_each(try_rule)
+        } else {
+            self.candidates(path).flat_map(|node| &node.rules).try_for_each(|index| try_rule(*index))
+        };
+        tried.map(|()| self.rules.get(first).map(|(_, found)| found)).map_err(|index| &self.rules[index].1)
     }
 
     /// Each prefix of a path is a prefix of the last node that sorts before it.
@@ -80,22 +89,43 @@ fn fold(text: &str) -> Vec<u8> {
     text.replace('\u{212a}', "k").replace('\u{17f}', "s").as_bytes().to_ascii_lowercase()
 }
 
-fn matches(rule: &Match, request: &Parts, path: &str, query: &OnceCell<Query>) -> bool {
+fn matches(
+    rule: &Match,
+    request: &Parts,
+    path: &str,
+    query: &OnceCell<Query>,
+    steps: &mut Steps,
+) -> Result<bool, Exhausted> {
+    steps.spend(1 + (path.len() / BYTES_PER_STEP) as u64)?;
     let path_matches = match &rule.path {
         PathMatch::Any => true,
         PathMatch::Exact(exact) => path == exact,
         PathMatch::Segments(prefix) => after_segments(path, prefix).is_some(),
         PathMatch::Characters(prefix) => path.starts_with(prefix),
-        PathMatch::Regex(pattern) => pattern.0.is_match(path),
+        PathMatch::AnyCase(prefix) => fold(path).starts_with(prefix.as_bytes()),
+        PathMatch::Regex(pattern) => pattern.0.is_match(path, steps)?,
     };
-    let parameter = |name: &str| query.get_or_init(|| Query::parse(request.uri.query().unwrap_or_default())).get(name);
-    path_matches
-        && rule.method.as_ref().is_none_or(|method| *method == request.method)
-        && rule.headers.iter().all(|(name, wanted)| {
-            let mut values = request.headers.get_all(name).iter();
-            values.any(|value| std::str::from_utf8(value.as_bytes()).is_ok_and(|value| value_matches(wanted, value)))
-        })
-        && rule.query.iter().all(|(name, wanted)| parameter(name).is_some_and(|value| value_matches(wanted, value)))
+    if !path_matches || rule.method.as_ref().is_some_and(|method| *method != request.method) {
+        return Ok(false);
+    }
+    'headers: for (name, wanted) in &rule.headers {
+        for value in request.headers.get_all(name) {
+            if value_matches(wanted, value.as_bytes(), steps)? {
+                continue 'headers;
+            }
+        }
+        return Ok(false);
+    }
+    let text = request.uri.query().unwrap_or_default();
+    for (name, wanted) in &rule.query {
+        // A parameter can be as short as two bytes, and decoding allocates for each.
+        steps.spend(if query.get().is_some() { text.len() / 4 } else { text.len() * 8 } as u64)?;
+        let Some(value) = query.get_or_init(|| Query::parse(text)).get(name) else { return Ok(false) };
+        if !value_matches(wanted, value.as_bytes(), steps)? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 /// The rest of `path` if it begins with these whole segments.
@@ -103,10 +133,13 @@ pub(crate) fn after_segments<'a>(path: &'a str, prefix: &str) -> Option<&'a str>
     path.strip_prefix(prefix.trim_end_matches('/')).filter(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
-fn value_matches(wanted: &ValueMatch, value: &str) -> bool {
+fn value_matches(wanted: &ValueMatch, value: &[u8], steps: &mut Steps) -> Result<bool, Exhausted> {
+    steps.spend(1 + (value.len() / BYTES_PER_STEP) as u64)?;
     match wanted {
-        ValueMatch::Exact(exact) => value == exact,
-        ValueMatch::Regex(pattern) => pattern.0.is_match(value),
+        ValueMatch::Exact(exact) => Ok(value == exact.as_bytes()),
+        ValueMatch::Regex(pattern) => {
+            std::str::from_utf8(value).map_or(Ok(false), |value| pattern.0.is_match(value, steps))
+        }
     }
 }
 
@@ -114,35 +147,10 @@ fn value_matches(wanted: &ValueMatch, value: &str) -> bool {
 fn prefix(path: &PathMatch) -> Vec<u8> {
     match path {
         PathMatch::Any => Vec::new(),
-        PathMatch::Exact(text) | PathMatch::Characters(text) => fold(text),
+        PathMatch::Exact(text) | PathMatch::Characters(text) | PathMatch::AnyCase(text) => fold(text),
         PathMatch::Segments(text) => fold(text.trim_end_matches('/')),
-        PathMatch::Regex(pattern) => {
-            let mut prefix = Vec::new();
-            if let Ok(hir) = regex_syntax::parse(pattern.0.as_str())
-                && hir.properties().look_set_prefix().contains(Look::Start)
-            {
-                append_literal(&hir, &mut prefix);
-            }
-            prefix
-        }
+        PathMatch::Regex(pattern) => fold(&pattern.0.prefix()),
     }
-}
-
-/// Appends the literal beginning of an expression, and returns whether that is all of it.
-fn append_literal(hir: &Hir, prefix: &mut Vec<u8>) -> bool {
-    let text = match hir.kind() {
-        HirKind::Empty | HirKind::Look(_) => return true,
-        HirKind::Capture(group) => return append_literal(&group.sub, prefix),
-        HirKind::Concat(parts) => return parts.iter().all(|part| append_literal(part, prefix)),
-        HirKind::Literal(literal) => std::str::from_utf8(&literal.0).ok().map(fold),
-        HirKind::Class(Class::Unicode(class)) => {
-            let letters = class.iter().flat_map(|range| range.start()..=range.end());
-            let mut folded = letters.map(|letter| fold(letter.encode_utf8(&mut [0; 4])));
-            folded.next().filter(|first| folded.all(|other| other == *first))
-        }
-        _ => None,
-    };
-    text.map(|text| prefix.extend(text)).is_some()
 }
 
 #[cfg(test)]
@@ -152,7 +160,7 @@ mod tests {
     use super::*;
 
     fn regex(pattern: &str) -> PathMatch {
-        PathMatch::Regex(Pattern(regex::Regex::new(pattern).unwrap()))
+        PathMatch::Regex(Pattern(coracle_apimachinery::regexp::compile(pattern).unwrap()))
     }
 
     fn rules(paths: impl IntoIterator<Item = PathMatch>) -> Rules<usize> {
@@ -168,6 +176,7 @@ mod tests {
         }
         paths.push(PathMatch::Any);
         let (request, ()) = http::Request::new(()).into_parts();
+        let steps = &mut Steps::new(u64::MAX);
         let letters = ["", "/", "a", "b", "A", "\u{17f}", "k"];
         for _ in 0..paths.len() {
             paths.rotate_left(1);
@@ -176,7 +185,7 @@ mod tests {
             for number in 0..letters.len().pow(3) {
                 let letter = |position: u32| letters[number / letters.len().pow(position) % letters.len()];
                 let path = format!("/{}", (0..3).map(letter).collect::<String>());
-                assert_eq!(indexed.find(&request, &path), unindexed.find(&request, &path), "{path}");
+                assert_eq!(indexed.find(&request, &path, steps), unindexed.find(&request, &path, steps), "{path}");
             }
         }
     }
@@ -188,7 +197,7 @@ mod tests {
         let (request, ()) = http::Request::new(()).into_parts();
         for rules in [literal, patterns] {
             assert_eq!(rules.candidates("/service123/x").map(|node| node.rules.len()).sum::<usize>(), 3);
-            assert_eq!(rules.find(&request, "/service123/x"), Some(&123));
+            assert_eq!(rules.find(&request, "/service123/x", &mut Steps::new(1000)), Ok(Some(&123)));
         }
     }
 }

@@ -58,7 +58,7 @@ async fn redirects_keep_what_they_do_not_set() {
         port: None,
         path: None,
     };
-    let url = Pattern(regex::Regex::new("^http://shop.test:8080/(.*)").unwrap());
+    let url = Pattern(coracle_apimachinery::regexp::compile("^http://shop.test:8080/(.*)").unwrap());
     for (filter, location) in [
         (Filter::Redirect(Redirect { scheme: Some("https".into()), ..none.clone() }), "https://shop.test/a?q"),
         (Filter::Redirect(Redirect { host: Some("b.test".into()), ..none.clone() }), "http://b.test:8080/a?q"),

@@ -6,4 +6,5 @@ mod limits;
 pub(crate) mod mutation;
 mod protocols;
 mod support;
+mod tenants;
 mod tls;

@@ -18,6 +18,7 @@ use tokio::time::{Instant, timeout_at};
 use super::pool::{IDLE_TIMEOUT, Key, dial};
 use super::registry::Endpoint;
 use super::{Failure, Lease, Pool, Upstream};
+use crate::clients::{self, Clients};
 use crate::headers;
 use crate::metrics::Event;
 use crate::proxy::Shared;
@@ -46,6 +47,7 @@ pub(crate) struct Outgoing {
     pub payload: Payload,
     /// Apart from `headers`, so that no filter can hide a loop.
     pub hops: HeaderValue,
+    pub clients: Clients,
     pub is_upgrade: bool,
 }
 
@@ -136,9 +138,18 @@ impl Outgoing {
     }
 
     /// The framing headers follow from the body alone, whatever filters have set.
-    fn request(&self, body: RequestBody, is_http2: bool, is_tls: bool) -> Option<Request<RequestBody>> {
+    fn request(
+        &self,
+        body: RequestBody,
+        is_http2: bool,
+        is_tls: bool,
+        may_return: bool,
+    ) -> Option<Request<RequestBody>> {
         let mut headers = self.headers.clone();
         headers.insert(headers::HOPS, self.hops.clone());
+        if may_return {
+            headers.insert(clients::HEADER, self.clients.header()?);
+        }
         let had_length = headers.remove(CONTENT_LENGTH).is_some();
         headers.remove(TRANSFER_ENCODING);
         match body.size_hint().exact() {
@@ -185,7 +196,11 @@ pub(crate) async fn forward(
     let mut endpoint = endpoints.choose(policy.sticky, &tried, Instant::now()).ok_or(Failure::NoEndpoint)?;
     let mut may_reuse = true;
     loop {
-        let result = Attempt { pool, upstream, outgoing, policy, endpoint, may_reuse }.run(body).await;
+        let may_return = endpoints.is_external() || shared.resolver.nodes.is_proxy(endpoint.address);
+        if may_return && is_closed_stream(shared, upstream, endpoint.address.port(), &outgoing.clients) {
+            return Err(Failure::Reentry(endpoint.address));
+        }
+        let result = Attempt { pool, upstream, outgoing, policy, endpoint, may_reuse, may_return }.run(body).await;
         if let Some(status) = outgoing.payload.upload().and_then(|upload| upload.failure()) {
             return Err(Failure::Upload(status));
         }
@@ -226,6 +241,13 @@ pub(crate) async fn forward(
     }
 }
 
+/// Whether the backend's server name is that of a passthrough host that refuses these clients. It cannot read their header.
+fn is_closed_stream(shared: &Shared, upstream: &Upstream, port: u16, clients: &Clients) -> bool {
+    let name = upstream.tls.as_ref().map(|tls| tls.name.to_str().trim_end_matches('.').to_ascii_lowercase());
+    let stream = name.and_then(|name| shared.router().handshake(port, &name).0);
+    stream.is_some_and(|stream| !clients.all(|client| stream.admits(client)))
+}
+
 struct Attempt<'a> {
     pool: &'a Arc<Pool>,
     upstream: &'a Upstream,
@@ -233,11 +255,13 @@ struct Attempt<'a> {
     policy: &'a Policy<'a>,
     endpoint: Endpoint,
     may_reuse: bool,
+    /// Whether the endpoint can be a proxy of this cluster.
+    may_return: bool,
 }
 
 impl Attempt<'_> {
     async fn run(self, body: RequestBody) -> Result<Reply, (Failure, Reach)> {
-        let Self { pool, upstream, outgoing, policy, endpoint, may_reuse } = self;
+        let Self { pool, upstream, outgoing, policy, endpoint, may_reuse, may_return } = self;
         let (started, tls) = (Instant::now(), upstream.tls.as_deref());
         let deadline = policy.deadline.min(started + policy.attempt);
         let protocol = if outgoing.is_upgrade { Protocol::Http1 } else { upstream.protocol };
@@ -253,7 +277,7 @@ impl Attempt<'_> {
             }
         };
         let response = {
-            let Some(request) = outgoing.request(body, key.is_http2, tls.is_some()) else {
+            let Some(request) = outgoing.request(body, key.is_http2, tls.is_some(), may_return) else {
                 return Err((Failure::Upload(StatusCode::BAD_REQUEST), Reach::Unsent));
             };
             let mut sending = pin!(lease.send(request));
@@ -285,6 +309,9 @@ pub(crate) async fn connect_stream(shared: &Shared, backend: &Backend) -> Result
     for _ in 0..=UNSENT_RETRIES {
         let next = endpoints.choose(None, &tried, Instant::now()).map(|endpoint| endpoint.address);
         let Some(address) = next.filter(|address| !tried.contains(address)) else { break };
+        if shared.resolver.nodes.is_proxy(address) {
+            return Err(Failure::Reentry(address));
+        }
         match dial(address, backend.upstream.tls.as_deref(), None, DEFAULT_CONNECT_TIMEOUT).await {
             Ok(io) => return Ok((io, address)),
             Err(error) => failure = error,

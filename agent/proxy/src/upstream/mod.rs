@@ -4,11 +4,12 @@
 //! | module | content |
 //! | --- | --- |
 //! | `registry` | endpoints and TLS settings, which outlive tables |
-//! | `resolver` | the addresses of external names, and which addresses are permitted |
+//! | `resolver`, `nodes` | the addresses of external names, and which addresses are permitted |
 //! | `pool` | connections |
 //! | `attempts` | one request with its timeouts and retries |
 
 mod attempts;
+mod nodes;
 mod pool;
 mod registry;
 mod resolver;
@@ -30,8 +31,12 @@ pub(crate) enum Failure {
     NoBackend,
     #[error("the backend has no ready endpoint")]
     NoEndpoint,
-    #[error("{0} has no address, or only loopback and link-local ones")]
+    #[error(
+        "{0} has no address, or only loopback, link-local and node addresses; name a node's port in an EndpointSlice"
+    )]
     Unresolved(String),
+    #[error("{0} leads back to the proxy, which would take the node for the client")]
+    Reentry(SocketAddr),
     #[error("failed to connect to {0}")]
     Connect(SocketAddr, #[source] io::Error),
     #[error("the TLS handshake with {0} failed")]

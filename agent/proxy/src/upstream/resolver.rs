@@ -9,6 +9,7 @@ use coracle_common::dns::resolve;
 use coracle_http::addresses::is_infrastructure;
 use hickory_proto::rr::Name;
 
+use super::nodes::Nodes;
 use crate::options::Options;
 
 /// Whether a tenant's route may lead to an address. The proxy is in the node's network, where loopback and link-local addresses are
@@ -18,6 +19,7 @@ pub(crate) fn is_permitted(address: IpAddr) -> bool {
 }
 
 pub(crate) struct Resolver {
+    pub nodes: Nodes,
     conf: ResolvConf,
     servers: OnceLock<Vec<NameServer>>,
     host: resolve::Resolver,
@@ -30,17 +32,23 @@ impl Resolver {
         if !options.cluster_domain.is_empty() {
             conf.search = vec![format!("svc.{}", options.cluster_domain), options.cluster_domain.clone()];
         }
-        Self { conf, servers: OnceLock::new(), host: resolve::Resolver::new(DEFAULT_FILE.into()) }
+        Self {
+            nodes: Nodes::default(),
+            conf,
+            servers: OnceLock::new(),
+            host: resolve::Resolver::new(DEFAULT_FILE.into()),
+        }
     }
 
     /// The permitted addresses; `None` if no server responded. They are checked after resolving, since a name can point anywhere.
     pub(super) async fn resolve(&self, host: &str, port: u16) -> Option<Vec<SocketAddr>> {
-        let mut addresses = match host.trim_matches(['[', ']']).parse() {
+        let mut addresses: Vec<IpAddr> = match host.trim_matches(['[', ']']).parse() {
             Ok(address) => vec![address],
             Err(_) if self.conf.servers.is_empty() => self.host.lookup(host).await.ok()?,
             Err(_) => self.search(host).await?,
         };
-        addresses.retain(|address| is_permitted(*address));
+        addresses.iter_mut().for_each(|address| *address = address.to_canonical());
+        addresses.retain(|address| is_permitted(*address) && self.nodes.permits(SocketAddr::new(*address, port)));
         // Many nodes have no IPv6 route, and nearly all have one for IPv4.
         if addresses.iter().any(IpAddr::is_ipv4) {
             addresses.retain(IpAddr::is_ipv4);

@@ -1,0 +1,44 @@
+//! What a tenant reaches through a name that leads to a node.
+
+use super::{HOST, SHOP, output, via, wait_for};
+use crate::harness::Server;
+
+const NGINX: &str = "nginx.ingress.kubernetes.io";
+
+#[test]
+fn an_external_name_reaches_no_port_of_the_node_and_passes_no_allowlist_as_the_node() {
+    let logs = tempfile::tempdir().unwrap();
+    let log = logs.path().join("access.log");
+    let server = Server::start(&[&format!("--ingress-access-log={}", log.display())]);
+    let node = &server.host.address;
+    let status = |curl, host: &str| {
+        let url = format!("http://{host}/");
+        output(via(curl, node).args(["--no-fail", "--output", "/dev/null", "--write-out", "status %{http_code}", &url]))
+    };
+    server.apply(SHOP);
+    server.kubectl(&["annotate", "ingress", "shop", &format!("{NGINX}/whitelist-source-range={node}/32,10.42.0.0/16")]);
+    server.kubectl(&["create", "namespace", "team"]);
+    for (name, target, port) in [
+        ("address", node.as_str(), 80),
+        ("service", "coracle-ingress.kube-system.svc.cluster.local", 80),
+        ("port", node.as_str(), 6443),
+    ] {
+        server.kubectl(&["-n=team", "create", "service", "externalname", name, "--external-name", target]);
+        let rule = format!("--rule={name}.test/*={name}:{port}");
+        server.kubectl(&[
+            "-n=team",
+            "create",
+            "ingress",
+            name,
+            &rule,
+            &format!("--annotation={NGINX}/upstream-vhost={HOST}"),
+        ]);
+    }
+
+    for host in [HOST, "address.test", "service.test"] {
+        wait_for("status 200", || status(server.host.command("curl"), host));
+        wait_for("status 403", || status(server.host.outside("curl"), host));
+    }
+    wait_for("status 502", || status(server.host.outside("curl"), "port.test"));
+    wait_for("name a node's port in an EndpointSlice", || Ok(std::fs::read_to_string(&log).unwrap()));
+}
