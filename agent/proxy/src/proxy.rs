@@ -4,14 +4,15 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use coracle_routes::table::{Table, Target};
+use coracle_routes::table::{Change, Target};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Semaphore;
 
 use crate::filters::{Limiter, MAX_MIRRORS, Passwords};
 use crate::metrics::Metrics;
 use crate::options::Options;
-use crate::router::Router;
+use crate::queue::Queue;
+use crate::router::{Linked, Linker, Router};
 use crate::server::{Admission, Serving, TlsServer, Workers};
 use crate::upstream::{Registry, Resolver, is_permitted};
 
@@ -23,12 +24,15 @@ pub struct Proxy(pub(crate) Arc<Shared>);
 pub(crate) struct Shared {
     pub options: Options,
     router: RwLock<Arc<Router>>,
+    linked: Mutex<Linked>,
     pub registry: Mutex<Registry>,
     pub resolver: Resolver,
     pub workers: Workers,
     pub admission: Admission,
     pub tls: TlsServer,
     pub passwords: Passwords,
+    /// For requests that take long to match or rewrite.
+    pub matching: Queue,
     pub limiter: Limiter,
     pub mirrors: Arc<Semaphore>,
     pub metrics: Metrics,
@@ -45,11 +49,13 @@ impl Proxy {
     pub fn new(options: Options) -> Self {
         Self(Arc::new(Shared {
             router: RwLock::default(),
+            linked: Mutex::default(),
             registry: Mutex::default(),
             resolver: Resolver::new(&options),
             workers: Workers::default(),
             admission: Admission::default(),
             tls: TlsServer::default(),
+            matching: Queue::default(),
             limiter: Limiter::default(),
             passwords: Passwords::default(),
             mirrors: Arc::new(Semaphore::new(MAX_MIRRORS)),
@@ -58,19 +64,22 @@ impl Proxy {
         }))
     }
 
-    /// Applies to the next request of every connection. Requests in progress and tunnels keep their routes.
-    pub fn set_table(&self, table: Table) {
-        let mut registry = self.0.registry.lock();
-        let router = Arc::new(Router::new(table, &mut registry, &self.0.metrics));
-        let previous = std::mem::replace(&mut *self.0.router.write(), router);
+    /// The changes that `produce` passes to its argument apply together, to the next request of every connection. Requests in
+    /// progress and tunnels keep their routes.
+    pub fn change_table(&self, produce: impl FnOnce(&mut dyn FnMut(Change))) {
+        let (mut linked, mut registry) = (self.0.linked.lock(), self.0.registry.lock());
+        let mut linker = Linker { linked: &mut linked, registry: &mut registry, metrics: &self.0.metrics };
+        let mut router = Router::clone(&self.0.router());
+        produce(&mut |change| linker.apply(&mut router, change));
+        let previous = std::mem::replace(&mut *self.0.router.write(), Arc::new(router));
         drop(previous);
-        registry.prune();
-        self.0.metrics.prune();
+        linker.prune();
     }
 
     /// May precede the table that names the target. An empty list forgets it. Loopback and link-local addresses are omitted.
     pub fn set_endpoints(&self, target: &Target, mut endpoints: Vec<SocketAddr>) {
         endpoints.retain(|endpoint| is_permitted(endpoint.ip()));
+        self.0.resolver.nodes.observe(target, &endpoints);
         self.0.registry.lock().set_endpoints(target, endpoints);
     }
 
@@ -84,6 +93,7 @@ impl Proxy {
 
     /// The metrics in the text format of Prometheus.
     pub fn metrics(&self) -> String {
+        self.0.metrics.prune();
         self.0.metrics.text(self.0.admission.open())
     }
 }

@@ -28,6 +28,10 @@ pub(crate) enum Step {
 pub(crate) struct Takeovers(BTreeMap<(String, i64), (i64, Option<String>)>);
 
 impl Takeovers {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// `wanted` is `None` for an Ingress of another controller. What is still relevant moves from `earlier` to `self`.
     pub(crate) fn step(&mut self, earlier: &mut Self, ingress: &Value, wanted: Option<&[IpAddr]>, now: i64) -> Step {
         let metadata = &ingress["metadata"];

@@ -5,10 +5,10 @@
 //! # Layout
 //! | module | content |
 //! | --- | --- |
-//! | `pass` | the loop: one pass over all routes after each change |
+//! | `pass` | the loop: one pass over what each change concerns |
 //! | `classes` | the IngressClass and the GatewayClass |
 //! | `ingress_status`, `gateway_status` | addresses and conditions |
-//! | `certificates` | which Secrets need a certificate, and why one is not ready |
+//! | `certificates`, `surveys` | which Secrets need a certificate, and why one is not ready |
 //! | `self_signed` | certificates for hosts that have no other |
 //! | `acme` | ordering and renewing certificates |
 //! | [`notices`] | events, and the problems that `coracle status` shows |
@@ -24,6 +24,7 @@ pub mod notices;
 mod pass;
 mod records;
 mod self_signed;
+mod surveys;
 
 use coracle_apimachinery::client::resource::NODES;
 use coracle_apimachinery::load_balancer::AddressPool;

@@ -1,6 +1,6 @@
 //! Events about routes, and the list of problems that `coracle status` shows on every server.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_apimachinery::client::resource::CONFIG_MAPS;
 use coracle_apimachinery::client::{ApiError, Client};
@@ -23,6 +23,10 @@ const MAX_LISTED: usize = 20;
 const MAX_PER_NAMESPACE: usize = 8;
 /// Seconds after which the event of a lasting problem is repeated. By default it expires after an hour.
 const REPEAT_INTERVAL: i64 = 50 * 60;
+/// Seconds by which it may be repeated earlier, so that one pass over all notices serves many.
+const REPEAT_SLACK: i64 = 5 * 60;
+/// Notices of one topic about one object.
+const MAX_PER_TOPIC: usize = 16;
 
 /// Something that the owner of a route should know.
 #[derive(Clone, Debug, PartialEq)]
@@ -44,37 +48,85 @@ pub(crate) enum Severity {
     NotReady,
 }
 
-/// What has been published.
+/// The step of the loop that a notice comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Topic {
+    Status,
+    Compilation,
+    Certificates,
+}
+
+#[derive(Default)]
+struct Entry {
+    notices: Vec<Notice>,
+    /// When each event was recorded, by uid and message.
+    recorded: Vec<((String, String), i64)>,
+}
+
+/// The present notices, and what has been published of them.
 #[derive(Default)]
 pub(crate) struct Notices {
-    /// When each event was recorded, by uid and message.
-    recorded: BTreeMap<(String, String), i64>,
+    entries: BTreeMap<(Topic, Origin), Entry>,
+    stale: BTreeSet<(Topic, Origin)>,
+    /// No event was recorded earlier.
+    oldest: Option<i64>,
+    is_list_current: bool,
     /// `None` until this term has written or read the ConfigMap.
     listed: Option<Vec<Finding>>,
 }
 
 impl Notices {
-    /// Records the events that are new or about to expire. Returns when the next one is due.
-    pub(crate) fn record(&mut self, events: &Events, objects: &Objects, notices: &[Notice], now: i64) -> Option<i64> {
-        let earlier = std::mem::take(&mut self.recorded);
-        for notice in notices {
-            let about = reference(objects, &notice.origin);
-            let remedy = notice.remedy.as_ref().map(|remedy| format!("; {remedy}")).unwrap_or_default();
-            let key = (about.uid.clone().unwrap_or_default(), format!("{}{remedy}", notice.message));
-            let known =
-                earlier.get(&key).or(self.recorded.get(&key)).copied().filter(|at| (now - at).abs() < REPEAT_INTERVAL);
-            if known.is_none() {
-                let kind = if notice.severity == Severity::Pending { EventType::Normal } else { EventType::Warning };
-                events.record_about(about, kind, notice.reason, key.1.clone());
-            }
-            self.recorded.insert(key, known.unwrap_or(now));
+    /// Replaces the notices of one topic about an object.
+    pub(crate) fn set(&mut self, origin: &Origin, topic: Topic, mut notices: Vec<Notice>) {
+        let key = (topic, origin.clone());
+        if !notices.is_empty() || self.entries.contains_key(&key) {
+            notices.truncate(MAX_PER_TOPIC);
+            notices.shrink_to_fit();
+            let entry = self.entries.entry(key.clone()).or_default();
+            self.is_list_current &= entry.notices == notices;
+            entry.notices = notices;
+            self.stale.insert(key);
         }
-        self.recorded.values().min().map(|at| at + REPEAT_INTERVAL)
+    }
+
+    /// Has the events of an object checked again, since it may have been created anew.
+    pub(crate) fn touch(&mut self, origin: &Origin, topic: Topic) {
+        self.stale.insert((topic, origin.clone()));
+    }
+
+    /// Records the events that are new or about to expire. Returns when the next one is due.
+    pub(crate) fn record(&mut self, events: &Events, objects: &mut Objects, now: i64) -> Option<i64> {
+        if self.oldest.take_if(|at| (now - *at).abs() >= REPEAT_INTERVAL).is_some() {
+            self.stale.extend(self.entries.keys().cloned());
+        }
+        for key in std::mem::take(&mut self.stale) {
+            let Some(mut entry) = self.entries.remove(&key).filter(|entry| !entry.notices.is_empty()) else { continue };
+            let (about, earlier) = (reference(objects, &key.1), std::mem::take(&mut entry.recorded));
+            for notice in &entry.notices {
+                let remedy = notice.remedy.as_ref().map(|remedy| format!("; {remedy}")).unwrap_or_default();
+                let event = (about.uid.clone().unwrap_or_default(), format!("{}{remedy}", notice.message));
+                let known = entry.recorded.iter().chain(&earlier).find(|(other, _)| *other == event);
+                let known = known.map(|(_, at)| *at).filter(|at| (now - at).abs() < REPEAT_INTERVAL - REPEAT_SLACK);
+                if known.is_none() {
+                    let kind =
+                        if notice.severity == Severity::Pending { EventType::Normal } else { EventType::Warning };
+                    events.record_about(about.clone(), kind, notice.reason, event.1.clone());
+                }
+                entry.recorded.push((event, known.unwrap_or(now)));
+            }
+            self.oldest = entry.recorded.iter().map(|(_, at)| *at).chain(self.oldest).min();
+            self.entries.insert(key, entry);
+            objects.trim();
+        }
+        self.oldest.map(|at| at + REPEAT_INTERVAL)
     }
 
     /// Brings the ConfigMap up to date.
-    pub(crate) async fn list(&mut self, client: &Client, notices: &[Notice]) -> Result<(), ApiError> {
-        let findings = findings(notices);
+    pub(crate) async fn list(&mut self, client: &Client) -> Result<(), ApiError> {
+        if self.is_list_current {
+            return Ok(());
+        }
+        let findings = findings(self.entries.values().flat_map(|entry| &entry.notices));
         if self.listed.as_ref() != Some(&findings) {
             let name = records::own(CONFIG_MAP);
             let stored = records::read(client, &CONFIG_MAPS, &name).await?;
@@ -83,6 +135,7 @@ impl Notices {
             records::set_data(client, &CONFIG_MAPS, &name, stored.as_ref(), data).await?;
             self.listed = Some(findings);
         }
+        self.is_list_current = true;
         Ok(())
     }
 }
@@ -128,9 +181,9 @@ pub(crate) fn remedy_elsewhere(objects: &Objects, message: &str) -> Option<Strin
     Some(format!("coracle kubectl -n {} edit {resource} {}", name.namespace, name.name))
 }
 
-fn findings(notices: &[Notice]) -> Vec<Finding> {
+fn findings<'a>(notices: impl IntoIterator<Item = &'a Notice>) -> Vec<Finding> {
     let (mut findings, mut more, mut counts) = (Vec::new(), 0, BTreeMap::<&str, usize>::new());
-    for Notice { origin, message, remedy, .. } in notices.iter().filter(|it| it.severity != Severity::Ignored) {
+    for Notice { origin, message, remedy, .. } in notices.into_iter().filter(|it| it.severity != Severity::Ignored) {
         let count = counts.entry(&origin.name.namespace).or_default();
         *count += 1;
         if *count > MAX_PER_NAMESPACE || findings.len() == MAX_LISTED {

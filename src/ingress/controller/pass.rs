@@ -1,4 +1,4 @@
-//! The loop. Routes depend on each other, so every change is followed by one pass over all of them.
+//! The loop. Each pass compiles what has changed, and publishes what follows from it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -11,19 +11,19 @@ use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::ordering::Gather;
 use coracle_controller_runtime::Events;
 use coracle_ingress_state::report::{self, Node};
-use coracle_ingress_state::{Source, gateways, service};
-use coracle_routes::gateway::Serving;
+use coracle_ingress_state::{Batch, Source, blocking, gateways, service};
+use coracle_routes::gateway::{SERVICE_NAMESPACE, Serving};
 use coracle_routes::table::{Name, Origin};
-use coracle_routes::{Compiled, HTTP_PORT, HTTPS_PORT, Kind, Objects, Options, challenges, owners};
+use coracle_routes::{Compiler, HTTP_PORT, HTTPS_PORT, Kind, Objects, Options, Problem, challenges, owners};
 use serde_json::{Value, json};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout};
 
 use crate::acme::probe::Proxy;
-use crate::acme::{self, Obstacle, View};
-use crate::certificates::{self, Situation};
+use crate::acme::{self, Need, Obstacle, View};
 use crate::ingress_status::{Step, Takeovers};
-use crate::notices::{Notice, Notices, Severity, remedy_elsewhere};
+use crate::notices::{Notice, Notices, Severity, Topic, remedy_elsewhere};
+use crate::surveys::Surveys;
 use crate::{Settings, classes, gateway_status, now, records, self_signed, sleep_until};
 
 /// Changes that follow each other within the first duration share a pass, which is delayed by at most the second.
@@ -41,16 +41,36 @@ struct Pass<'a> {
     /// Whether the objects that routes need were removed since the last route.
     is_clear: bool,
     gateways: gateways::Publisher,
-    takeovers: Takeovers,
+    compiler: Compiler,
+    backlog: Backlog,
+    entrances: Entrances,
+    takeovers: BTreeMap<Name, Takeovers>,
+    surveys: Surveys,
     notices: Notices,
     view: watch::Sender<View>,
     obstacles: watch::Receiver<BTreeMap<Name, Obstacle>>,
 }
 
+/// What may differ from its stored state. An entry stays until its write succeeds.
+#[derive(Default)]
+struct Backlog {
+    owners: bool,
+    self_signed: bool,
+    gateway_services: bool,
+    statuses: BTreeSet<Origin>,
+}
+
+/// The addresses that statuses show.
+#[derive(Default)]
+struct Entrances {
+    gateways: Serving,
+    /// Without TLS, and with it.
+    ingresses: [Vec<IpAddr>; 2],
+}
+
 /// What one pass leaves to do.
 #[derive(Default)]
 struct Outcome {
-    notices: Vec<Notice>,
     error: Option<ApiError>,
     wake: Option<i64>,
 }
@@ -62,6 +82,13 @@ impl Outcome {
         if self.error.as_ref().is_none_or(is_race) {
             self.error = result.err().or(self.error.take());
         }
+    }
+
+    /// As [`Self::note`].
+    fn has_failed(&mut self, result: Result<(), ApiError>) -> bool {
+        let has_failed = result.is_err();
+        self.note(result);
+        has_failed
     }
 
     fn wake_at(&mut self, time: Option<i64>) {
@@ -81,7 +108,11 @@ pub(crate) async fn run(settings: Settings, client: Client, events: Events, node
         has_routes: false,
         is_clear: false,
         gateways: gateways::Publisher::new(settings.pool.clone()),
-        takeovers: Takeovers::default(),
+        compiler: Compiler::new(Options { cluster_domain: settings.cluster_domain.clone() }),
+        backlog: Backlog { gateway_services: true, ..Backlog::default() },
+        entrances: Entrances::default(),
+        takeovers: BTreeMap::new(),
+        surveys: Surveys::default(),
         notices: Notices::default(),
         view,
         obstacles,
@@ -118,6 +149,7 @@ impl Pass<'_> {
                 }
                 Ok(()) = self.obstacles.changed() => {}
                 () = sleep_until(wake) => {}
+                () = std::future::ready(()), if self.compiler.is_behind() => {}
             }
             let begin = Instant::now();
             while begin.elapsed() < BATCH.1 && timeout(BATCH.0, self.source.changed()).await.is_ok() {}
@@ -127,8 +159,10 @@ impl Pass<'_> {
                 wake = Some(now() + 1);
                 continue;
             }
-            self.has_routes = self.settings.is_enabled && coracle_routes::has_routes(self.source.objects());
-            self.nodes = if self.has_routes { reports(nodes) } else { Vec::new() };
+            self.has_routes = self.settings.is_enabled && self.source.references().has_routes();
+            let reported = if self.has_routes { reports(nodes) } else { Vec::new() };
+            self.backlog.gateway_services |= reported != self.nodes;
+            self.nodes = reported;
             let mut outcome = Box::pin(self.run()).await;
             match outcome.error.take() {
                 None if !self.settings.is_enabled => return,
@@ -145,13 +179,11 @@ impl Pass<'_> {
     }
 
     async fn run(&mut self) -> Outcome {
-        let (client, mut outcome, none) = (self.client, Outcome::default(), Objects::default());
-        let options = Options { cluster_domain: self.settings.cluster_domain.clone() };
-        let served = if self.settings.is_enabled { self.source.objects() } else { &none };
-        let compiled = coracle_routes::compile(served, &options);
-        let mut ports: BTreeSet<u16> = compiled.table.ports.keys().copied().gather();
+        let (client, mut outcome) = (self.client, Outcome::default());
+        let needs = blocking(self.has_routes || !self.compiler.ports().is_empty(), || self.compile());
+        let mut ports = self.compiler.ports();
         // Without a port no proxy runs, and a Gateway's listener has none until its certificate is issued.
-        if ports.is_empty() && self.settings.acme.is_some() && !compiled.certificates.is_empty() {
+        if ports.is_empty() && self.settings.acme.is_some() && !self.surveys.is_empty() {
             ports.insert(challenges::PORT);
         }
         if self.settings.is_enabled {
@@ -161,34 +193,62 @@ impl Pass<'_> {
         let is_complete = !self.settings.is_enabled || !self.source.is_gateway_api_overdue();
         if self.has_routes {
             self.is_clear = false;
-            if is_complete {
-                outcome.note(self.store_owners(&compiled).await);
+            if is_complete && self.backlog.owners {
+                self.backlog.owners = outcome.has_failed(self.store_owners().await);
             }
-            outcome.note(self.store_self_signed(&compiled).await);
+            if self.backlog.self_signed {
+                self.backlog.self_signed = outcome.has_failed(self.store_self_signed().await);
+            }
             outcome.note(self.publisher().sync(client, Some(&ports), &self.nodes).await);
         } else if !self.is_clear && is_complete {
             let cleared = self.clear().await;
             self.is_clear = cleared.is_ok();
             outcome.note(cleared);
         }
-        let decided = report::ports(&self.nodes, &ports);
-        let open: BTreeSet<u16> = decided.iter().filter(|(_, state)| state.is_ok()).map(|(port, _)| *port).gather();
-        if is_complete {
-            outcome.note(self.gateways.sync(client, served, &self.nodes).await);
-            let serving = Serving { addresses: self.addresses(&open), ports: decided };
-            outcome.note(gateway_status::write(client, self.source.objects(), &compiled, &serving).await);
+        if is_complete && self.backlog.gateway_services {
+            let none = Objects::default();
+            let served = if self.settings.is_enabled { self.source.objects() } else { &none };
+            self.backlog.gateway_services = outcome.has_failed(self.gateways.sync(client, served, &self.nodes).await);
         }
-        self.write_ingresses(&compiled, &open, &mut outcome).await;
-        outcome.notices.extend(problems(self.source.objects(), &compiled));
-        self.survey_certificates(&compiled, &mut outcome).await;
-        let repeat = self.notices.record(self.events, self.source.objects(), &outcome.notices, now());
-        outcome.wake_at(repeat);
-        let listed = self.notices.list(client, &outcome.notices).await;
-        outcome.note(listed);
+        self.find_entrances(&ports);
+        self.write_statuses(is_complete, &mut outcome).await;
+        self.inform_issuer(needs, &mut outcome).await;
+        outcome.wake_at(self.surveys.next_expiry);
+        outcome
+            .wake_at(blocking(self.has_routes, || self.notices.record(self.events, self.source.objects_mut(), now())));
+        outcome.note(self.notices.list(client).await);
+        self.source.objects_mut().release();
         if !self.settings.is_enabled && outcome.error.is_none() {
             outcome.note(classes::remove(client, &self.source).await);
         }
         outcome
+    }
+
+    /// Compiles the changes, and adds their consequences to the backlog. Returns the needs for certificates if they have changed.
+    fn compile(&mut self) -> Option<Vec<Need>> {
+        let Batch { content, touched } = self.source.take_batch();
+        let content = if self.settings.is_enabled { content } else { BTreeSet::new() };
+        let changes = self.compiler.update(self.source.objects_mut(), &content, &mut drop);
+        for origin in &changes.reports {
+            self.notices.set(origin, Topic::Compilation, problems(self.source.objects(), &self.compiler, origin));
+            self.notices.touch(origin, Topic::Certificates);
+            self.source.objects_mut().trim();
+        }
+        self.surveys.follow(&self.compiler, &changes, &touched, &mut self.notices);
+
+        let (backlog, has) = (&mut self.backlog, |kind, name| touched.contains(&Origin { kind, name }));
+        backlog.owners |= changes.has_owners || has(Kind::ConfigMap, owners::config_map());
+        backlog.self_signed |=
+            !changes.self_signed.is_empty() || has(Kind::Secret, coracle_routes::self_signed::secret());
+        backlog.gateway_services |= content.iter().any(|Origin { kind, name }| {
+            matches!(kind, Kind::Gateway | Kind::GatewayClass)
+                || (*kind == Kind::Service && name.namespace == SERVICE_NAMESPACE)
+        });
+        let has_status = |origin: &Origin| origin.kind == Kind::Ingress || gateway_status::KINDS.contains(&origin.kind);
+        backlog.statuses.extend(touched.into_iter().chain(changes.reports).filter(has_status));
+
+        let (acme, obstacles) = (self.settings.acme.as_ref(), self.obstacles.borrow().clone());
+        self.surveys.run(&mut self.source, self.compiler.self_signed(), acme, &obstacles, &mut self.notices)
     }
 
     fn publisher(&self) -> service::Publisher {
@@ -206,8 +266,8 @@ impl Pass<'_> {
         addresses
     }
 
-    async fn store_owners(&self, compiled: &Compiled) -> Result<(), ApiError> {
-        let (name, text) = (owners::config_map(), &compiled.host_owners);
+    async fn store_owners(&self) -> Result<(), ApiError> {
+        let (name, text) = (owners::config_map(), self.compiler.host_owners());
         if !self.source.is_known(Kind::ConfigMap, &name) {
             return Ok(());
         }
@@ -215,13 +275,13 @@ impl Pass<'_> {
         records::set_data(self.client, &CONFIG_MAPS, &name, cached, (!text.is_empty()).then_some(data)).await
     }
 
-    async fn store_self_signed(&self, compiled: &Compiled) -> Result<(), ApiError> {
+    async fn store_self_signed(&self) -> Result<(), ApiError> {
         let name = coracle_routes::self_signed::secret();
         if !self.source.is_known(Kind::Secret, &name) {
             return Ok(());
         }
         let cached = self.source.objects().get(Kind::Secret, &name);
-        match self_signed::data(cached, &coracle_routes::self_signed::members(&compiled.table)) {
+        match self_signed::data(cached, self.compiler.self_signed()) {
             Ok(data) => records::set_data(self.client, &SECRETS, &name, cached, data).await,
             Err(error) => {
                 tracing::warn!(%error, "failed to create a self-signed certificate");
@@ -244,56 +304,93 @@ impl Pass<'_> {
         Ok(())
     }
 
-    /// `open` are the ports that some node serves.
-    async fn write_ingresses(&mut self, compiled: &Compiled, open: &BTreeSet<u16>, outcome: &mut Outcome) {
+    /// Adds the statuses whose addresses have changed to the backlog.
+    fn find_entrances(&mut self, ports: &BTreeSet<u16>) {
+        let decided = report::ports(&self.nodes, ports);
+        let open: BTreeSet<u16> = decided.iter().filter(|(_, state)| state.is_ok()).map(|(port, _)| *port).gather();
         let among_open =
             |ports: &[u16]| self.addresses(&ports.iter().copied().filter(|it| open.contains(it)).collect());
-        let plain = among_open(&[HTTP_PORT]);
         let secure = if open.contains(&HTTPS_PORT) { among_open(&[HTTP_PORT, HTTPS_PORT]) } else { Vec::new() };
-        let mut earlier = std::mem::take(&mut self.takeovers);
-        for (name, ingress) in self.source.objects().all(Kind::Ingress) {
-            let origin = Origin { kind: Kind::Ingress, name: name.clone() };
-            let needs_tls = !ingress["spec"]["tls"][0].is_null() || plain.is_empty();
-            let wanted =
-                compiled.reports.contains_key(&origin).then_some(if needs_tls { &secure[..] } else { &plain[..] });
-            match self.takeovers.step(&mut earlier, ingress, wanted, now()) {
-                Step::Done => {}
-                Step::WaitUntil(time) => outcome.wake_at(Some(time)),
-                Step::Patch(patch) => {
-                    outcome.note(records::patch_status(self.client, Kind::Ingress, ingress, patch).await)
-                }
-                Step::Contested => outcome.notices.push(Notice {
-                    origin,
+        let ingresses = [among_open(&[HTTP_PORT]), secure];
+        let gateways = Serving { addresses: self.addresses(&open), ports: decided };
+        for (kind, differs) in [
+            (Kind::Ingress, ingresses != self.entrances.ingresses),
+            (Kind::Gateway, gateways != self.entrances.gateways),
+        ] {
+            if differs {
+                self.backlog
+                    .statuses
+                    .extend(self.source.objects().names(kind).map(|name| Origin { kind, name: name.clone() }));
+            }
+        }
+        self.entrances = Entrances { gateways, ingresses };
+    }
+
+    /// A failure skips only its object.
+    async fn write_statuses(&mut self, has_gateways: bool, outcome: &mut Outcome) {
+        for origin in std::mem::take(&mut self.backlog.statuses) {
+            let report = self.compiler.report(&origin);
+            let is_pending = if origin.kind == Kind::Ingress {
+                self.write_ingress(&origin, report.is_some(), outcome).await
+            } else if let Some(object) = self.source.objects().get(origin.kind, &origin.name) {
+                let write = gateway_status::write(self.client, origin.kind, object, report, &self.entrances.gateways);
+                !has_gateways || outcome.has_failed(write.await)
+            } else {
+                false
+            };
+            self.backlog.statuses.extend(is_pending.then_some(origin));
+            self.source.objects_mut().trim();
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Returns whether the status needs another pass.
+    async fn write_ingress(&mut self, origin: &Origin, is_ours: bool, outcome: &mut Outcome) -> bool {
+        let (mut earlier, mut takeovers) =
+            (self.takeovers.remove(&origin.name).unwrap_or_default(), Takeovers::default());
+        self.notices.set(origin, Topic::Status, Vec::new());
+        let Some(ingress) = self.source.objects().get(Kind::Ingress, &origin.name) else { return false };
+        let [plain, secure] = &self.entrances.ingresses;
+        let needs_tls = !ingress["spec"]["tls"][0].is_null() || plain.is_empty();
+        let wanted = is_ours.then_some(if needs_tls { &secure[..] } else { &plain[..] });
+        let step = takeovers.step(&mut earlier, ingress, wanted, now());
+        self.takeovers.extend((!takeovers.is_empty()).then(|| (origin.name.clone(), takeovers)));
+        match step {
+            Step::Done => false,
+            Step::WaitUntil(time) => {
+                outcome.wake_at(Some(time));
+                true
+            }
+            Step::Patch(patch) => {
+                outcome.has_failed(records::patch_status(self.client, Kind::Ingress, ingress, patch).await)
+            }
+            Step::Contested => {
+                let notice = Notice {
+                    origin: origin.clone(),
                     severity: Severity::NotReady,
                     reason: "StatusContested",
                     message: "another controller also writes its status".to_owned(),
                     remedy: Some(
                         "name that controller's IngressClass in the Ingress, or set --disable ingress".to_owned(),
                     ),
-                }),
+                };
+                self.notices.set(origin, Topic::Status, vec![notice]);
+                false
             }
         }
     }
 
-    async fn survey_certificates(&self, compiled: &Compiled, outcome: &mut Outcome) {
-        let objects = self.source.objects();
-        let survey = certificates::survey(&Situation {
-            objects,
-            wanted: &compiled.certificates,
-            is_known: &|name| self.source.is_known(Kind::Secret, name),
-            self_signed: &coracle_routes::self_signed::members(&compiled.table),
-            acme: self.settings.acme.as_ref(),
-            obstacles: &self.obstacles.borrow().clone(),
-            now: now(),
-        });
-        outcome.wake_at(survey.next_expiry);
-        outcome.notices.extend(survey.notices);
-        let has_tokens = objects.get(Kind::ConfigMap, &challenges::config_map()).is_some();
+    async fn inform_issuer(&self, needs: Option<Vec<Need>>, outcome: &mut Outcome) {
+        let has_tokens = self.source.objects().get(Kind::ConfigMap, &challenges::config_map()).is_some();
         if has_tokens && self.settings.acme.is_none() {
             outcome.note(records::remove(self.client, &CONFIG_MAPS, &challenges::config_map()).await);
         }
-        let view = View { needs: survey.needs, proxies: self.nodes.iter().filter_map(proxy).collect(), has_tokens };
-        self.view.send_if_modified(|known| std::mem::replace(known, view) != *known);
+        let proxies: Vec<Proxy> = self.nodes.iter().filter_map(proxy).collect();
+        self.view.send_if_modified(|known| {
+            let differs = needs.is_some() || known.proxies != proxies || known.has_tokens != has_tokens;
+            *known = View { needs: needs.unwrap_or_else(|| std::mem::take(&mut known.needs)), proxies, has_tokens };
+            differs
+        });
     }
 }
 
@@ -309,16 +406,12 @@ fn proxy(node: &Node) -> Option<Proxy> {
     Some(Proxy { node: node.name.clone(), address, is_listening: node.report.serves(challenges::PORT) })
 }
 
-fn problems(objects: &Objects, compiled: &Compiled) -> Vec<Notice> {
-    let mut notices = Vec::new();
-    for (origin, report) in &compiled.reports {
-        notices.extend(report.problems.iter().map(|problem| {
-            let is_harmless = problem.reason.starts_with("Ignored");
-            let severity = if is_harmless { Severity::Ignored } else { Severity::NotReady };
-            let (reason, message) = (problem.reason, problem.message.clone());
-            let remedy = remedy_elsewhere(objects, &message).filter(|_| !is_harmless);
-            Notice { origin: origin.clone(), severity, reason, message, remedy }
-        }));
-    }
-    notices
+fn problems(objects: &Objects, compiler: &Compiler, origin: &Origin) -> Vec<Notice> {
+    let notice = |Problem { reason, message }| {
+        let is_harmless = reason.starts_with("Ignored");
+        let severity = if is_harmless { Severity::Ignored } else { Severity::NotReady };
+        let remedy = remedy_elsewhere(objects, &message).filter(|_| !is_harmless);
+        Notice { origin: origin.clone(), severity, reason, message, remedy }
+    };
+    compiler.report(origin).into_iter().flat_map(|report| report.problems).map(notice).collect()
 }

@@ -1,28 +1,30 @@
-//! Collects the listeners and rules of Ingresses and Gateways, within the limits of each namespace.
+//! Collects the listeners and rules of one object, and what they cost its namespace.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
 
-use coracle_apimachinery::regexp;
+use coracle_apimachinery::ordering::Order;
+use coracle_apimachinery::{budget, regexp};
+use http::StatusCode;
 
-use crate::objects::Objects;
+use crate::closing::{self, Form};
+use crate::gateway::links::{Links, OwnLinks};
+use crate::incremental::inputs::{Index, Input, Token};
+use crate::incremental::ledger::{Charge, Limit};
+use crate::incremental::unit;
+use crate::names::Domain;
+use crate::objects::{Id, Kind, Objects};
 use crate::owners::Owners;
 use crate::report::{Report, WantedCertificate};
 use crate::resolve::{self, CertificateError};
-use crate::sites::{DraftPort, DraftSite, Entry};
-use crate::table::{Certificate, Host, Match, Name, Origin, PathMatch, Pattern, Rule, Stream, Table};
-use crate::{Compiled, Options};
+use crate::sites::{Part, Place};
+use crate::table::{Certificate, Host, Match, Name, PathMatch, Pattern, Route, Rule, Stream};
+use crate::{Options, limits, translations};
 
-/// Rules of one namespace, counted once for each port and host name.
-pub(crate) const RULES_MAX: usize = 10_000;
-/// Different regular expressions of one namespace.
-pub(crate) const PATTERNS_MAX: usize = 200;
 /// Bytes of a regular expression's text.
 const PATTERN_TEXT_MAX: usize = 1024;
 /// Bytes of a compiled regular expression.
 const PATTERN_SIZE_MAX: usize = 64 * 1024;
-/// Ports on which one namespace listens.
-const PORTS_MAX: usize = 64;
 
 /// A host name on a port, on behalf of the namespace of an Ingress or Gateway.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -40,7 +42,7 @@ pub(crate) enum Conflict {
     Protocol(String),
     /// The name belongs to another namespace.
     Host(String),
-    /// The namespace has too many ports.
+    /// The namespace exceeds a limit.
     Limit(String),
 }
 
@@ -58,13 +60,8 @@ pub(crate) struct Precedence {
 impl Precedence {
     /// The order that both Ingress and the Gateway API specify.
     pub(crate) fn of(matches: &Match) -> Self {
-        let path = match &matches.path {
-            PathMatch::Any => "",
-            PathMatch::Exact(path) | PathMatch::Segments(path) | PathMatch::Characters(path) => path,
-            PathMatch::Regex(pattern) => pattern.0.as_str(),
-        };
         Self {
-            length: i64::try_from(path.len()).unwrap_or(i64::MAX),
+            length: i64::try_from(matches.path.text().len()).unwrap_or(i64::MAX),
             exact: matches!(matches.path, PathMatch::Exact(_)),
             method: matches.method.is_some(),
             headers: matches.headers.len(),
@@ -73,156 +70,245 @@ impl Precedence {
     }
 }
 
+/// What an object can read besides [`Objects`].
 #[derive(Default)]
-struct Usage {
-    rules: usize,
-    ports: BTreeSet<u16>,
-    patterns: BTreeMap<String, Result<Pattern, String>>,
+pub(crate) struct Context {
+    pub options: Options,
+    pub owners: Owners,
+    pub facts: Index,
+    pub links: Links,
 }
 
-/// A table and its reports in the making. Callers add objects by age, so that older ones win ties and limits.
+/// The regular expressions that some fragment holds.
+#[derive(Default)]
+pub(crate) struct Patterns {
+    known: BTreeMap<Token, Weak<Pattern>>,
+    prune_at: usize,
+}
+
+impl Patterns {
+    fn get(&mut self, text: &str) -> Result<Arc<Pattern>, regexp::Error> {
+        let token = Input::Pattern(text).token();
+        if let Some(known) = self.known.get(&token).and_then(Weak::upgrade) {
+            return Ok(known);
+        }
+        let pattern = Arc::new(Pattern(regexp::compile_within(text, PATTERN_SIZE_MAX)?));
+        if self.known.len() > self.prune_at {
+            self.known.retain(|_, pattern| pattern.strong_count() > 0);
+            self.prune_at = 2 * self.known.len();
+        }
+        self.known.insert(token, Arc::downgrade(&pattern));
+        Ok(pattern)
+    }
+}
+
+/// What one object compiles to.
+#[derive(Default)]
+pub(crate) struct Fragment {
+    pub parts: Vec<(Place, Part)>,
+    pub report: Option<Report>,
+    pub certificates: Vec<WantedCertificate>,
+    pub facts: Vec<Token>,
+    pub links: OwnLinks,
+    patterns: Vec<Arc<Pattern>>,
+}
+
+impl Fragment {
+    /// For an object that fits in no form.
+    pub(crate) fn omitted(id: &Id, is_route: bool, reason: &str) -> Self {
+        let mut report = Report::default();
+        report.add("LimitExceeded", format!("it is not served: {reason}"));
+        let facts = is_route.then(|| Input::Omitted(id.namespace()).token()).into_iter().collect();
+        Self { report: Some(report), facts, ..Self::default() }
+    }
+
+    /// Refuses all requests, because some may be meant for a route that is `omitted`.
+    pub(crate) fn close(&mut self, id: &Id, omitted: &Id) {
+        let route = Arc::new(Route::closed(&id.origin, StatusCode::SERVICE_UNAVAILABLE));
+        for (_, part) in &mut self.parts {
+            part.rules.iter_mut().for_each(|(_, rule)| rule.route = route.clone());
+            part.stream.iter_mut().for_each(|stream| stream.backends.clear());
+        }
+        let (kind, name) = (omitted.origin.kind.names().1, &omitted.origin.name);
+        let message = format!("requests get 503: the paths of {kind} {name} cannot be blocked; see its events");
+        self.report.get_or_insert_default().add("RouteClosed", message);
+    }
+}
+
+/// A [`Fragment`] in the making.
 pub(crate) struct Builder<'a> {
     pub objects: &'a Objects,
     pub options: &'a Options,
-    pub owners: Owners,
-    ports: BTreeMap<u16, DraftPort>,
-    usage: BTreeMap<String, Usage>,
-    parsed_certificates: BTreeMap<Name, Result<Arc<Certificate>, CertificateError>>,
-    reports: BTreeMap<Origin, Report>,
-    wanted_certificates: Vec<WantedCertificate>,
+    pub owners: &'a Owners,
+    pub facts: &'a Index,
+    pub links: &'a Links,
+    pub id: &'a Id,
+    pub form: Form,
+    /// Why the form is not [`Form::Served`].
+    pub closure: Option<&'a str>,
+    pub fragment: Fragment,
+    cache: &'a mut Patterns,
+    /// By place and the namespace of the listener.
+    parts: BTreeMap<(Place, String), Part>,
+    patterns: BTreeMap<Token, Result<Pattern, String>>,
+    amounts: BTreeMap<&'static Limit, usize>,
+    /// The first limit that the object exceeds by itself.
+    excess: Option<String>,
 }
 
 impl<'a> Builder<'a> {
-    pub(crate) fn new(objects: &'a Objects, options: &'a Options, owners: Owners) -> Self {
+    pub(crate) fn new(
+        objects: &'a Objects,
+        context: &'a Context,
+        cache: &'a mut Patterns,
+        id: &'a Id,
+        form: Form,
+        closure: Option<&'a str>,
+    ) -> Self {
+        let Context { options, owners, facts, links } = context;
+        let (fragment, parts, patterns, amounts) = Default::default();
         Self {
             objects,
             options,
             owners,
-            ports: BTreeMap::new(),
-            usage: BTreeMap::new(),
-            parsed_certificates: BTreeMap::new(),
-            reports: BTreeMap::new(),
-            wanted_certificates: Vec::new(),
+            facts,
+            links,
+            id,
+            form,
+            closure,
+            fragment,
+            cache,
+            parts,
+            patterns,
+            amounts,
+            excess: None,
         }
     }
 
-    /// Opens a Gateway's listener. It is isolated: its requests never reach the routes of less specific listeners.
-    pub(crate) fn listen(&mut self, listener: &Listener) -> Result<(), Conflict> {
+    /// Compiles the object. The error is a limit, as a message for users.
+    pub(crate) fn build(mut self) -> Result<(Fragment, Vec<Charge>), String> {
+        if let Some(translation) = translations::of(self.id.origin.kind) {
+            (translation.add)(&mut self);
+        }
+        let Self { mut fragment, parts, patterns, amounts, excess, .. } = self;
+        excess.map_or(Ok(()), Err)?;
+        fragment.certificates.shrink_to_fit();
+        fragment.parts = parts.into_iter().map(|((place, _), part)| (place, part)).collect();
+        for (_, part) in &mut fragment.parts {
+            part.rules.order_by(|a, b| b.0.cmp(&a.0));
+            part.rules.shrink_to_fit();
+        }
+        let valid = patterns.iter().filter(|(_, pattern)| pattern.is_ok());
+        let shared = valid.map(|(token, _)| Charge::Shared(&limits::PATTERNS, *token));
+        Ok((fragment, amounts.into_iter().map(|(limit, amount)| Charge::Amount(limit, amount)).chain(shared).collect()))
+    }
+
+    /// Opens a Gateway's listener. It is isolated: its requests never reach the routes of less specific listeners. `public` is the
+    /// port that clients connect to, if it is another one.
+    pub(crate) fn listen(&mut self, listener: &Listener, public: Option<u16>) -> Result<(), Conflict> {
+        self.closure.map_or(Ok(()), |reason| Err(Conflict::Limit(reason.to_owned())))?;
         self.owners.check(&listener.namespace, &listener.host).map_err(Conflict::Host)?;
-        let Listener { namespace, port, tls, .. } = listener;
-        if self.ports.get(port).is_some_and(|open| open.tls != *tls) {
-            let protocol = if *tls { "without" } else { "with" };
-            return Err(Conflict::Protocol(format!("port {port} is already served {protocol} TLS")));
+        if self.owners.has_tls(listener.port) != Some(listener.tls) {
+            let protocol = if listener.tls { "without" } else { "with" };
+            return Err(Conflict::Protocol(format!("port {} is already served {protocol} TLS", listener.port)));
         }
-        let ports = &mut self.usage(namespace).ports;
-        if !ports.contains(port) && ports.len() >= PORTS_MAX {
-            return Err(Conflict::Limit(format!("a namespace can listen on at most {PORTS_MAX} ports")));
-        }
-        ports.insert(*port);
-        self.site(listener).isolated = true;
+        let part = self.part(listener, None);
+        (part.isolated, part.transport.public) = (true, public);
         Ok(())
-    }
-
-    /// Records that clients reach an open port as `public`.
-    pub(crate) fn publish(&mut self, port: u16, public: u16) {
-        if let Some(port) = self.ports.get_mut(&port) {
-            port.public = Some(public);
-        }
     }
 
     /// Opens the site of an Ingress, whose host name the caller has checked.
     pub(crate) fn open(&mut self, listener: &Listener) {
-        self.site(listener);
+        self.part(listener, None);
     }
 
-    /// Adds a certificate to an open listener. Those of the name's owner precede others.
     pub(crate) fn add_certificate(&mut self, listener: &Listener, certificate: Arc<Certificate>) {
-        let certificates = &mut self.site(listener).certificates;
-        if !certificates.iter().any(|(_, known)| known.secret == certificate.secret) {
-            certificates.push((listener.namespace.clone(), certificate));
-        }
+        self.part(listener, None).certificates.push(certificate);
     }
 
-    /// Whether a route in `namespace` may use `host` through `listener`. The error is a message for users.
-    pub(crate) fn check_host(&self, listener: &Listener, namespace: &str, host: &Host) -> Result<(), String> {
-        self.owners.check(&listener.namespace, host).or_else(|_| self.owners.check(namespace, host))
+    /// Counts rules or streams before they are added. After an error, which is a message for users, the fragment is discarded.
+    pub(crate) fn reserve(&mut self, rules: usize) -> Result<(), String> {
+        self.charge(self.form.rules(), rules)
     }
 
-    /// Counts rules or streams against their namespace's limit before they are added. The error is a message for users.
-    pub(crate) fn reserve(&mut self, namespace: &str, rules: usize) -> Result<(), String> {
-        let usage = self.usage(namespace);
-        let total = usage.rules.saturating_add(rules);
-        if total > RULES_MAX {
-            return Err(format!("a namespace can have at most {RULES_MAX} rules, counted for each port and host name"));
-        }
-        usage.rules = total;
-        Ok(())
+    /// As [`Self::reserve`], for bytes that are about to be copied.
+    pub(crate) fn reserve_bytes(&mut self, bytes: usize) -> Result<(), String> {
+        self.charge(&limits::SETTINGS, bytes)
     }
 
-    /// Adds a rule for `host` to an open listener, after [`Self::check_host`] and [`Self::reserve`].
+    /// Adds a rule for `host` to an open listener, after the check of the host and [`Self::reserve`].
     pub(crate) fn add_rule(&mut self, listener: &Listener, host: &Host, precedence: Precedence, rule: Rule) {
-        let entry = Entry { namespace: listener.namespace.clone(), precedence, rule };
-        self.site(listener).rules.entry(host.clone()).or_default().push(entry);
+        let is_summary = self.form == Form::Summary;
+        let rules = &mut self.part(listener, Some(host)).rules;
+        rules.push((precedence, rule));
+        if is_summary {
+            *rules = closing::summarize(rules).into_iter().collect();
+        }
     }
 
-    /// Adds a stream to an open listener, after [`Self::check_host`] and [`Self::reserve`]. The first one for a name wins.
+    /// As [`Self::add_rule`]. The first stream for a name wins.
     pub(crate) fn add_stream(&mut self, listener: &Listener, stream: Stream) {
-        self.site(listener).streams.entry(stream.host.clone()).or_insert((listener.namespace.clone(), stream));
+        self.part(listener, Some(&stream.host)).stream.get_or_insert(Box::new(stream));
     }
 
     /// Compiles an expression in RE2 syntax, to which the caller has added its anchors. The error is a message for users.
-    pub(crate) fn pattern(&mut self, namespace: &str, text: &str) -> Result<Pattern, String> {
+    pub(crate) fn pattern(&mut self, text: &str) -> Result<Pattern, String> {
+        self.closure.map_or(Ok(()), |reason| Err(reason.to_owned()))?;
+        self.excess.clone().map_or(Ok(()), Err)?;
         if text.len() > PATTERN_TEXT_MAX {
-            return Err(format!("a regular expression can have at most {PATTERN_TEXT_MAX} bytes"));
+            return Err(self.exceed(format!("a regular expression can have at most {PATTERN_TEXT_MAX} bytes")));
         }
-        let patterns = &mut self.usage(namespace).patterns;
-        if patterns.len() >= PATTERNS_MAX && !patterns.contains_key(text) {
-            return Err(format!("a namespace can have at most {PATTERNS_MAX} regular expressions"));
+        let token = Input::Pattern(text).token();
+        if let Some(known) = self.patterns.get(&token) {
+            return known.clone();
         }
-        let compile = || regexp::compile_within(text, PATTERN_SIZE_MAX).map(Pattern);
-        patterns.entry(text.to_owned()).or_insert_with(compile).clone()
+        if self.patterns.len() >= limits::PATTERNS.value() {
+            return Err(self.exceed(limits::PATTERNS.to_string()));
+        }
+        let result = match unit::cache(|| self.cache.get(text)) {
+            Ok(pattern) => {
+                self.fragment.patterns.push(pattern.clone());
+                Ok(Pattern::clone(&pattern))
+            }
+            Err(error @ regexp::Error::Syntax { .. }) => Err(error.to_string()),
+            Err(error) => Err(self.exceed(format!("regular expression \"{text:.100}\": {error}"))),
+        };
+        self.patterns.insert(token, result.clone());
+        result
     }
 
-    /// The certificate in a Secret, which is parsed once however often it is named.
-    pub(crate) fn certificate(&mut self, secret: &Name) -> Result<Arc<Certificate>, CertificateError> {
-        let objects = self.objects;
-        let parse = || resolve::certificate(objects, secret).map(Arc::new);
-        self.parsed_certificates.entry(secret.clone()).or_insert_with(parse).clone()
+    /// The certificate in a Secret, which is parsed once for each version.
+    pub(crate) fn certificate(&self, name: &Name) -> Result<Arc<Certificate>, CertificateError> {
+        let parsed =
+            self.objects.derived(Kind::Secret, name, |secret| resolve::certificate(name, secret).map(Arc::new));
+        parsed.cloned().unwrap_or_else(|| Err(CertificateError::Missing(name.clone())))
     }
 
     pub(crate) fn want_certificate(&mut self, wanted: WantedCertificate) {
-        self.wanted_certificates.push(wanted);
+        self.fragment.certificates.push(wanted);
     }
 
-    /// The report of an object, which is created on first use.
-    pub(crate) fn report(&mut self, origin: &Origin) -> &mut Report {
-        self.reports.entry(origin.clone()).or_default()
+    /// The report of the object, which is created on first use.
+    pub(crate) fn report(&mut self) -> &mut Report {
+        self.fragment.report.get_or_insert_default()
     }
 
-    pub(crate) fn problem(&mut self, origin: &Origin, reason: &'static str, message: String) {
-        self.report(origin).add(reason, message);
+    fn charge(&mut self, limit: &'static Limit, amount: usize) -> Result<(), String> {
+        let total = self.amounts.entry(limit).or_default();
+        *total = total.saturating_add(amount);
+        if *total > limit.value() { Err(self.exceed(limit.to_string())) } else { Ok(()) }
     }
 
-    pub(crate) fn finish(mut self) -> Compiled {
-        let ports = self.ports.into_iter().map(|(port, draft)| (port, draft.finish(&self.owners, &mut self.reports)));
-        Compiled {
-            table: Table { ports: ports.collect() },
-            reports: self.reports,
-            certificates: self.wanted_certificates,
-            host_owners: self.owners.into_record(),
-        }
+    fn exceed(&mut self, limit: String) -> String {
+        self.excess.get_or_insert(limit).clone()
     }
 
-    fn usage(&mut self, namespace: &str) -> &mut Usage {
-        self.usage.entry(namespace.to_owned()).or_default()
-    }
-
-    fn site(&mut self, listener: &Listener) -> &mut DraftSite {
-        let port = self.ports.entry(listener.port).or_insert_with(|| DraftPort::new(listener.tls));
-        let site = port.sites.entry(listener.host.clone()).or_default();
-        if !site.namespaces.contains(&listener.namespace) {
-            site.namespaces.insert(listener.namespace.clone());
-        }
-        site
+    fn part(&mut self, listener: &Listener, name: Option<&Host>) -> &mut Part {
+        budget::checkpoint();
+        let place = ((listener.port, Domain(listener.host.clone())), name.cloned().map(Domain));
+        let part = self.parts.entry((place, listener.namespace.clone())).or_default();
+        part.namespace.clone_from(&listener.namespace);
+        part.transport.tls = listener.tls;
+        part
     }
 }

@@ -6,40 +6,52 @@
 //! | --- | --- |
 //! | `objects` | the input |
 //! | `names` | parsing, printing and comparing host and object names |
+//! | `incremental`, `limits` | recorded reads, budgets, and the limits of each namespace |
+//! | `translations` | the table of the kinds that are compiled |
+//! | `outlines`, `references` | the first step: what each object claims and names |
 //! | [`owners`] | which namespace may use which host name |
+//! | `compiler` | the second step: [`Compiler`] keeps the result for each object |
 //! | `ingress` | Ingresses, their annotations and Traefik's Middleware |
 //! | [`gateway`] | the Gateway API |
 //! | `resolve` | references to Services and Secrets |
-//! | `builder` | collects listeners and rules within the limits of each namespace |
-//! | `sites` | orders the rules and isolates the host names of different namespaces |
-//! | [`challenges`], [`self_signed`] | the leader's additions to the finished table |
+//! | `builder` | collects the listeners and rules of one object |
+//! | `closing` | what remains of a route beyond a limit |
+//! | `sites` | the third step: orders the rules and isolates the host names of different namespaces |
+//! | [`challenges`], [`self_signed`] | the leader's additions to the table |
 //! | [`table`], [`filter`] | the output for the proxy |
 //! | `report` | the output for the leader |
 #![forbid(unsafe_code)]
 
 mod builder;
 pub mod challenges;
+mod closing;
+mod compiler;
 pub mod filter;
 pub mod gateway;
+mod incremental;
 mod ingress;
+mod limits;
 mod names;
 mod objects;
+mod outlines;
 pub mod owners;
+mod references;
 mod report;
 mod resolve;
 pub mod self_signed;
 mod sites;
 pub mod table;
+mod translations;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-pub use ingress::class::{
-    ADDRESSES_ANNOTATION, ALIAS_CLASSES, CLASS, CONTROLLER, DEFAULT_CLASS_ANNOTATION, served_ingresses,
-};
-pub use objects::{Kind, Objects};
+pub use compiler::{Changes, Compiler};
+pub use incremental::ledger::{Admission, Charge, Ledger, Limit};
+pub use ingress::class::{ADDRESSES_ANNOTATION, ALIAS_CLASSES, CLASS, CONTROLLER, DEFAULT_CLASS_ANNOTATION};
+pub use objects::{Difference, Id, Identity, Kind, Objects};
+pub use references::References;
 pub use report::{Problem, Report, WantedCertificate};
 
-use builder::Builder;
 use table::{Name, Origin, Table};
 
 /// The port on which Ingresses are served without TLS.
@@ -71,38 +83,18 @@ pub struct Compiled {
     pub host_owners: String,
 }
 
-/// Compiles all routes of our classes.
+/// Compiles all routes of our classes at once. To follow changes, keep a [`Compiler`].
 pub fn compile(objects: &Objects, options: &Options) -> Compiled {
-    let mut claims = ingress::claims(objects);
-    claims.extend(gateway::claims(objects));
-    let mut builder = Builder::new(objects, options, owners::Owners::decide(objects, claims));
-    // Ingresses go first, so that no Gateway changes the protocol of their ports.
-    ingress::add(&mut builder);
-    gateway::add(&mut builder);
-    let mut compiled = builder.finish();
-    challenges::add(objects, &mut compiled.table, HTTP_PORT);
-    self_signed::add(objects, &mut compiled.table);
-    compiled
+    let (mut compiler, mut compiled, all) = (Compiler::new(options.clone()), Compiled::default(), objects.origins());
+    compiler.update(&mut objects.clone(), &all, &mut |change| compiled.table.apply(change));
+    for origin in all {
+        compiled.certificates.extend_from_slice(compiler.certificates(&origin));
+        compiled.reports.extend(compiler.report(&origin).map(|report| (origin, report)));
+    }
+    Compiled { host_owners: compiler.host_owners(), ..compiled }
 }
 
-/// The Secrets, ConfigMaps and Services that [`compile`] reads. The result depends on no Secret or ConfigMap.
+/// The Secrets, ConfigMaps and Services that [`compile`] reads. To follow changes, keep [`References`].
 pub fn references(objects: &Objects) -> BTreeSet<(Kind, Name)> {
-    let mut references = BTreeSet::from([
-        (Kind::ConfigMap, owners::config_map()),
-        (Kind::ConfigMap, challenges::config_map()),
-        (Kind::Secret, self_signed::secret()),
-    ]);
-    ingress::references(objects, &mut references);
-    gateway::references(objects, &mut references);
-    let services = references.iter().filter(|(kind, _)| *kind == Kind::Service);
-    let external_names =
-        services.filter_map(|(_, name)| objects.get(Kind::Service, name)?["spec"]["externalName"].as_str());
-    let aliased: Vec<_> = external_names.filter_map(resolve::service_of_host).collect();
-    references.extend(aliased.into_iter().map(|(name, _)| (Kind::Service, name)));
-    references
-}
-
-/// Whether any Ingress or Gateway of our classes exists. It reads only those kinds and their classes.
-pub fn has_routes(objects: &Objects) -> bool {
-    !served_ingresses(objects).is_empty() || gateway::has_routes(objects)
+    References::of(objects).all().into_iter().map(|origin| (origin.kind, origin.name)).collect()
 }

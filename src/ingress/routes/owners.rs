@@ -1,4 +1,4 @@
-//! Which namespace may use which host name.
+//! Which namespace may use which host name, and which protocol a port has.
 //!
 //! A name belongs to the namespace that used it first, for as long as it uses it. The age of objects cannot show that alone, because
 //! an old object can be edited to name another's host. The leader therefore records the owners, and recorded owners precede all others.
@@ -9,18 +9,25 @@ use std::sync::Arc;
 use coracle_apimachinery::ordering::{Gather, Order};
 use serde_json::Value;
 
-use crate::objects::{Kind, Objects, annotation};
+use crate::incremental::inputs::{Index, Input};
+use crate::incremental::tally::Tally;
+use crate::names::Domain;
+use crate::objects::{Id, Kind, Objects, annotation};
 use crate::table::{Host, Name};
+use crate::{HTTP_PORT, HTTPS_PORT};
 
 /// On an Ingress or Gateway: the namespaces that may also use its host names, separated by commas, or `*`.
 pub const SHARE_ANNOTATION: &str = "coracle.io/share-hosts-with";
-/// The key in [`config_map`]. Each line is a host name and its namespace.
+/// The key in [`config_map`]. A line is `HOST NAMESPACE`, or `:PORT PROTOCOL`. A name that came with the route of another namespace also
+/// has the line `HOST NAMESPACE GUEST`.
 pub const KEY: &str = "owners";
 
 /// Host names of one namespace.
 pub(crate) const HOSTS_MAX: usize = 2_000;
 /// Namespaces that one annotation may list.
 const SHARES_MAX: usize = 100;
+/// Bytes of the name of a namespace.
+const NAMESPACE_MAX: usize = 63;
 /// Bytes of the record, which must fit a ConfigMap. Names beyond it are owned by age.
 const RECORD_MAX: usize = 900 * 1024;
 
@@ -30,98 +37,212 @@ pub fn config_map() -> Name {
 }
 
 /// An object's use of a host name.
-#[derive(Clone, Debug)]
+#[derive(Debug, PartialEq)]
 pub(crate) struct Claim {
     /// [`Host::Any`] claims nothing.
     pub host: Host,
+    /// Of the Ingress or Gateway.
     pub namespace: String,
     /// The object's creation time.
     pub created: String,
     /// Namespaces that may use the name too; `*` is all.
     pub shared_with: Arc<[String]>,
+    /// Whether it keeps the name from the routes that a Gateway admits from other namespaces.
+    pub is_exclusive: bool,
 }
 
 /// The namespaces that an object lists in [`SHARE_ANNOTATION`].
 pub(crate) fn shared_with(object: &Value) -> Vec<String> {
     let list = annotation(object, SHARE_ANNOTATION).unwrap_or_default().split(',').map(str::trim);
-    list.filter(|name| !name.is_empty()).take(SHARES_MAX).map(str::to_owned).collect()
+    list.filter(|name| (1..=NAMESPACE_MAX).contains(&name.len())).take(SHARES_MAX).map(str::to_owned).collect()
 }
 
 /// The namespace that holds a host name.
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 pub(crate) struct Owner {
     pub namespace: String,
-    shared_with: Vec<Arc<[String]>>,
+    /// The namespace whose route brought the name to the owner's Gateway. Later routes gain no right to it.
+    guest: Option<String>,
+    shared_with: BTreeSet<Arc<[String]>>,
+    is_exclusive: bool,
 }
 
 impl Owner {
     pub(crate) fn permits(&self, namespace: &str) -> bool {
-        self.namespace == namespace
+        self.holds(namespace)
             || self.shared_with.iter().flat_map(|list| list.iter()).any(|other| other == "*" || other == namespace)
     }
 
-    fn share(&mut self, list: &Arc<[String]>) {
-        if !list.is_empty() && !self.shared_with.contains(list) {
-            self.shared_with.push(list.clone());
-        }
+    /// Whether an object of `namespace` may use the name `through` the namespace of a Gateway, or its own.
+    pub(crate) fn admits(&self, through: &str, namespace: &str) -> bool {
+        self.permits(namespace) || (!self.is_exclusive && self.permits(through))
+    }
+
+    fn holds(&self, namespace: &str) -> bool {
+        self.namespace == namespace || self.guest.as_deref() == Some(namespace)
+    }
+
+    fn lines(&self, host: &Host) -> Vec<String> {
+        let first = line(host, &self.namespace);
+        self.guest.as_ref().map(|guest| format!("{first} {guest}")).into_iter().chain([first]).collect()
     }
 }
 
+/// Orders claims: the least wins.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    is_new: bool,
+    has_new_guest: bool,
+    created: String,
+    id: Id,
+}
+
+/// The names that the objects of one namespace claim.
+#[derive(Default)]
+struct Claimant {
+    hosts: Tally<Domain>,
+    /// Those beyond [`HOSTS_MAX`].
+    excess: BTreeSet<Domain>,
+}
+
 /// The owner of every name in use.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct Owners {
-    by_host: BTreeMap<Host, Owner>,
-    record: String,
+    claims: BTreeMap<Domain, Vec<(Id, Arc<Claim>)>>,
+    claimants: BTreeMap<String, Claimant>,
+    /// The stored lines, sorted.
+    recorded: Vec<Box<str>>,
+    by_host: BTreeMap<Domain, Box<(Owner, Rank)>>,
+    /// Whether each port of a Gateway has TLS.
+    protocols: BTreeMap<u16, bool>,
+    /// The lines of `by_host`.
+    lines: BTreeSet<String>,
+    stale: BTreeSet<Domain>,
+    stale_claimants: BTreeSet<String>,
+    is_changed: bool,
 }
 
 impl Owners {
-    /// Grants the claims that are recorded, and then the others by age.
-    pub(crate) fn decide(objects: &Objects, mut claims: Vec<Claim>) -> Self {
-        let stored = objects.get(Kind::ConfigMap, &config_map()).and_then(|map| map["data"][KEY].as_str());
-        let recorded: BTreeSet<&str> = stored.unwrap_or_default().lines().gather();
-        claims.retain(|claim| claim.host != Host::Any);
-        claims.order_by(|a, b| a.created.cmp(&b.created));
-        let (old, new): (Vec<_>, Vec<_>) = claims.iter().partition(|claim| recorded.contains(line(claim).as_str()));
-
-        let mut owners = Self::default();
-        let mut counts = BTreeMap::<&str, usize>::new();
-        let (mut lines, mut size) = (BTreeSet::new(), 0);
-        let ordered = old.into_iter().map(|claim| (claim, true)).chain(new.into_iter().map(|claim| (claim, false)));
-        for (claim, is_recorded) in ordered {
-            if let Some(owner) = owners.by_host.get_mut(&claim.host) {
-                if owner.namespace == claim.namespace {
-                    owner.share(&claim.shared_with);
-                }
-                continue;
-            }
-            let count = counts.entry(&claim.namespace).or_default();
-            let is_free = is_recorded || owners.of(&claim.host).is_none_or(|wider| wider.permits(&claim.namespace));
-            if !is_free || *count >= HOSTS_MAX {
-                continue;
-            }
-            *count += 1;
-            let mut owner = Owner { namespace: claim.namespace.clone(), shared_with: Vec::new() };
-            owner.share(&claim.shared_with);
-            owners.by_host.insert(claim.host.clone(), owner);
-            let line = line(claim) + "\n";
-            size += line.len();
-            if size <= RECORD_MAX {
-                lines.insert(line);
-            }
+    /// Replaces the claims of an object.
+    pub(crate) fn replace(&mut self, id: &Id, old: &[Arc<Claim>], new: &[Arc<Claim>]) {
+        if old == new {
+            return;
         }
-        owners.record = lines.into_iter().collect();
-        owners
+        let claimant = self.claimants.entry(id.namespace().to_owned()).or_default();
+        for host in old.iter().map(|claim| Domain(claim.host.clone())) {
+            if let Some(claims) = self.claims.get_mut(&host) {
+                claims.retain(|(other, _)| other != id);
+            }
+            claimant.hosts.remove(&host);
+            self.stale.insert(host);
+        }
+        for claim in new.iter().filter(|claim| claim.host != Host::Any) {
+            let host = Domain(claim.host.clone());
+            self.claims.entry(host.clone()).or_default().push((id.clone(), claim.clone()));
+            claimant.hosts.add(host.clone());
+            self.stale.insert(host);
+        }
+        self.stale_claimants.insert(id.namespace().to_owned());
+    }
+
+    /// Reads the stored record, and adds the ports whose lines differ to `ports`.
+    pub(crate) fn read_record(&mut self, objects: &Objects, ports: &mut BTreeSet<u16>) {
+        let stored = objects.get(Kind::ConfigMap, &config_map()).and_then(|map| map["data"][KEY].as_str());
+        let mut lines: Vec<&str> = stored.unwrap_or_default().lines().collect();
+        lines.sort_unstable();
+        // The record is long and changes by a few lines, so only the range between the first and the last difference is read.
+        let start = self.recorded.iter().zip(&lines).take_while(|(old, new)| old[..] == new[..]).count();
+        let ends = self.recorded[start..].iter().rev().zip(lines[start..].iter().rev());
+        let kept = ends.take_while(|(old, new)| old[..] == new[..]).count();
+        let (new, end) = (&lines[start..lines.len() - kept], self.recorded.len() - kept);
+        let old: Vec<Box<str>> = self.recorded.splice(start..end, new.iter().map(|line| Box::from(*line))).collect();
+        let (old, new): (BTreeSet<&str>, BTreeSet<&str>) =
+            (old.iter().map(|it| &**it).gather(), new.iter().copied().gather());
+        for subject in old.symmetric_difference(&new).filter_map(|line| line.split(' ').next()) {
+            ports.extend(subject.strip_prefix(':').and_then(|port| port.parse::<u16>().ok()));
+            let host = Domain(if subject.starts_with("**") {
+                Host::of_gateway(&subject[1..])
+            } else {
+                Host::of_ingress(subject)
+            });
+            self.stale_claimants
+                .extend(self.claims.get(&host).into_iter().flatten().map(|(id, _)| id.namespace().to_owned()));
+            self.stale.insert(host);
+        }
+        self.is_changed = true;
+    }
+
+    /// Grants the claims that are recorded, and then the others by age. Returns the names whose owner has changed.
+    pub(crate) fn decide(&mut self) -> Vec<Domain> {
+        std::mem::take(&mut self.stale_claimants).into_iter().for_each(|namespace| self.count(namespace));
+        let mut changed = Vec::new();
+        while let Some(host) = self.stale.pop_first() {
+            let (old, new) = (self.by_host.remove(&host), self.choose(&host).map(Box::new));
+            if old != new {
+                self.stale.extend(host.within(&self.claims).filter(|other| **other != host).cloned());
+            }
+            if old.as_ref().map(|it| &it.0) != new.as_ref().map(|it| &it.0) {
+                old.iter().flat_map(|it| it.0.lines(&host.0)).for_each(|line| _ = self.lines.remove(&line));
+                self.lines.extend(new.iter().flat_map(|it| it.0.lines(&host.0)));
+                changed.push(host.clone());
+            }
+            if self.claims.get(&host).is_some_and(Vec::is_empty) {
+                self.claims.remove(&host);
+            }
+            self.by_host.extend(new.map(|new| (host, new)));
+        }
+        self.is_changed |= !changed.is_empty();
+        changed
+    }
+
+    /// Ingresses decide on their ports, then the record, then the oldest Gateway. Returns whether the protocol has changed.
+    pub(crate) fn decide_protocol(&mut self, port: u16, facts: &Index) -> bool {
+        let rank = |tls| Some((!self.is_recorded(&port_line(port, tls)), facts.first(Input::Port(port, tls))?, tls));
+        let has_ingresses = [HTTP_PORT, HTTPS_PORT].contains(&port) && facts.first(Input::IsIngress).is_some();
+        let first = [false, true].into_iter().filter_map(rank).min();
+        let tls = first.map(|(_, _, tls)| if has_ingresses { port == HTTPS_PORT } else { tls });
+        let is_changed = self.protocols.remove(&port) != tls;
+        self.protocols.extend(tls.map(|tls| (port, tls)));
+        self.is_changed |= is_changed;
+        is_changed
+    }
+
+    /// Whether the stored or the wanted record has changed since the last call.
+    pub(crate) fn take_is_changed(&mut self) -> bool {
+        std::mem::take(&mut self.is_changed)
+    }
+
+    /// Whether a port of a Gateway has TLS.
+    pub(crate) fn has_tls(&self, port: u16) -> Option<bool> {
+        Input::Protocol(port).read();
+        self.protocols.get(&port).copied()
+    }
+
+    pub(crate) fn exactly(&self, host: &Domain) -> Option<&Owner> {
+        Input::Owner(&host.0).read();
+        self.by_host.get(host).map(|entry| &entry.0)
     }
 
     /// The owner of the most specific name that covers `host`.
     pub(crate) fn of(&self, host: &Host) -> Option<&Owner> {
-        self.by_host.get(host).or_else(|| host.covering().iter().find_map(|wider| self.by_host.get(wider)))
+        let host = Domain(host.clone());
+        self.exactly(&host).or_else(|| host.covering().iter().skip(1).find_map(|wider| self.exactly(wider)))
+    }
+
+    /// The owned names at and below `host`.
+    pub(crate) fn below<'a>(&'a self, host: &'a Domain) -> impl Iterator<Item = &'a Domain> {
+        host.within(&self.by_host)
     }
 
     /// Whether `namespace` may use a name that it has claimed. The error is a message for users.
     pub(crate) fn check(&self, namespace: &str, host: &Host) -> Result<(), String> {
+        self.check_through(namespace, namespace, host)
+    }
+
+    /// As [`Self::check`], for a route on a Gateway in the namespace `through`.
+    pub(crate) fn check_through(&self, through: &str, namespace: &str, host: &Host) -> Result<(), String> {
         match self.of(host) {
-            Some(owner) if owner.permits(namespace) => Ok(()),
+            Some(owner) if owner.admits(through, namespace) => Ok(()),
             Some(owner) => Err(format!(
                 "host {host} belongs to namespace {}; to share it, annotate the Ingress or Gateway there with \
                  {SHARE_ANNOTATION}={namespace}",
@@ -132,18 +253,82 @@ impl Owners {
         }
     }
 
-    pub(crate) fn hosts(&self) -> impl Iterator<Item = (&Host, &Owner)> {
-        self.by_host.iter()
+    /// The text for [`KEY`]. If it gets too long, the lines that are stored already stay.
+    pub(crate) fn record(&self) -> String {
+        let ports: Vec<String> = self.protocols.iter().map(|(port, tls)| port_line(*port, *tls)).collect();
+        let mut lines: Vec<&str> = ports.iter().chain(&self.lines).map(String::as_str).collect();
+        if lines.iter().map(|line| line.len() + 1).sum::<usize>() > RECORD_MAX {
+            let (old, new): (Vec<&str>, Vec<&str>) = lines.into_iter().partition(|line| self.is_recorded(line));
+            let mut size = 0;
+            lines = [old, new].concat();
+            lines.retain(|line| {
+                size += line.len() + 1;
+                size <= RECORD_MAX
+            });
+        }
+        lines.sort_unstable();
+        lines.into_iter().flat_map(|line| [line, "\n"]).collect()
     }
 
-    /// The text for [`KEY`].
-    pub(crate) fn into_record(self) -> String {
-        self.record
+    /// Applies [`HOSTS_MAX`]. The names of a route count for its own namespace, so that it cannot exhaust that of a Gateway.
+    fn count(&mut self, namespace: String) {
+        let Some(mut claimant) = self.claimants.remove(&namespace) else { return };
+        let mut ranked = Vec::new();
+        for host in claimant.hosts.0.keys().take_while(|_| claimant.hosts.0.len() > HOSTS_MAX) {
+            let own = self.claims.get(host).into_iter().flatten().filter(|(id, _)| id.namespace() == namespace);
+            ranked.push((own.map(|(id, claim)| self.rank(id, claim)).min(), host));
+        }
+        ranked.order_by(Ord::cmp);
+        let excess: BTreeSet<Domain> = ranked.into_iter().skip(HOSTS_MAX).map(|(_, host)| host.clone()).gather();
+        self.stale.extend(claimant.excess.symmetric_difference(&excess).cloned());
+        claimant.excess = excess;
+        if !claimant.hosts.0.is_empty() {
+            self.claimants.insert(namespace, claimant);
+        }
+    }
+
+    /// The owners of the wildcards above `host` must be final.
+    fn choose(&self, host: &Domain) -> Option<(Owner, Rank)> {
+        let claims = self.claims.get(host)?;
+        let wider: Vec<_> = host.covering().iter().skip(1).filter_map(|name| self.by_host.get(name)).collect();
+        let grantable = claims.iter().filter_map(|(id, claim)| {
+            let rank = self.rank(id, claim);
+            let earlier = wider.iter().find(|wider| rank.is_new && wider.1 < rank);
+            let is_free = earlier
+                .is_none_or(|it| it.0.permits(&claim.namespace) && it.0.admits(&claim.namespace, id.namespace()));
+            (is_free && !self.claimants.get(id.namespace())?.excess.contains(host)).then_some((rank, &claim.namespace))
+        });
+        let (rank, namespace) = grantable.min()?;
+        let sharing = claims.iter().filter(|(_, claim)| claim.namespace == *namespace && !claim.shared_with.is_empty());
+        let mut owner = Owner {
+            namespace: namespace.clone(),
+            guest: Some(rank.id.namespace().to_owned()).filter(|guest| guest != namespace),
+            shared_with: sharing.map(|(_, claim)| claim.shared_with.clone()).gather(),
+            is_exclusive: false,
+        };
+        owner.is_exclusive = claims.iter().any(|(_, claim)| claim.is_exclusive && owner.holds(&claim.namespace));
+        Some((owner, rank))
+    }
+
+    fn rank(&self, id: &Id, claim: &Claim) -> Rank {
+        let line = line(&claim.host, &claim.namespace);
+        let is_new = !self.is_recorded(&line);
+        let is_guest = id.namespace() != claim.namespace;
+        let has_new_guest = !is_new && is_guest && !self.is_recorded(&format!("{line} {}", id.namespace()));
+        Rank { is_new, has_new_guest, created: claim.created.clone(), id: id.clone() }
+    }
+
+    fn is_recorded(&self, line: &str) -> bool {
+        self.recorded.binary_search_by(|other| other[..].cmp(line)).is_ok()
     }
 }
 
 /// A wildcard of the Gateway API covers more than that of an Ingress, and is recorded with two stars.
-fn line(claim: &Claim) -> String {
-    let star = if matches!(claim.host, Host::Suffix(_)) { "*" } else { "" };
-    format!("{star}{} {}", claim.host, claim.namespace)
+fn line(host: &Host, namespace: &str) -> String {
+    let star = if matches!(host, Host::Suffix(_)) { "*" } else { "" };
+    format!("{star}{host} {namespace}")
+}
+
+fn port_line(port: u16, tls: bool) -> String {
+    format!(":{port} {}", if tls { "TLS" } else { "HTTP" })
 }

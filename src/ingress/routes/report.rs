@@ -5,7 +5,7 @@ use serde_json::Value;
 use crate::table::{Name, Origin};
 
 /// Problems kept for one object. Each becomes an event.
-const PROBLEMS_MAX: usize = 16;
+pub(crate) const PROBLEMS_MAX: usize = 16;
 /// Characters of a message, which may quote the user's values.
 const MESSAGE_MAX: usize = 600;
 

@@ -137,8 +137,7 @@ impl fmt::Display for CertificateError {
 }
 
 /// Reads `tls.crt` and `tls.key` of a Secret, and checks that they belong together.
-pub(crate) fn certificate(objects: &Objects, name: &Name) -> Result<Certificate, CertificateError> {
-    let secret = objects.get(Kind::Secret, name).ok_or_else(|| CertificateError::Missing(name.clone()))?;
+pub(crate) fn certificate(name: &Name, secret: &Value) -> Result<Certificate, CertificateError> {
     let invalid = |reason| CertificateError::Invalid(name.clone(), reason);
     let chain = secret_data(secret, "tls.crt").unwrap_or_default();
     let key = secret_data(secret, "tls.key").unwrap_or_default();

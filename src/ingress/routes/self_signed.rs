@@ -3,13 +3,15 @@
 //! The leader keeps them in one Secret of its own. The Secret that a route names stays absent, so that its owner can create it later
 //! and a Gateway's reference to it stays unresolved.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use base64::prelude::{BASE64_STANDARD, Engine};
 use coracle_apimachinery::ordering::Gather;
 
-use crate::table::{Certificate, Host, Name, Port, Site, Table};
+use crate::incremental::tally::Tally;
+use crate::resolve::secret_data;
+use crate::sites::SiteKey;
+use crate::table::{Certificate, Host, Name, Site};
 use crate::{Kind, Objects};
 
 /// The member of the Secret with the private key of all its certificates. No host name has this form.
@@ -31,24 +33,66 @@ pub fn default_secret_name(ingress: &str, hosts: &[String]) -> String {
     format!("{}-tls", stem.trim_end_matches(['.', '-']))
 }
 
-/// The members that the Secret needs for this table, without [`KEY`].
-pub fn members(table: &Table) -> BTreeSet<String> {
-    table.ports.values().flat_map(|port| uncertified(port).into_iter().map(|at| member(&port.sites[at].host))).gather()
+/// The stored certificates, and the sites that need one.
+#[derive(Default)]
+pub(crate) struct SelfSigned {
+    certificates: Members,
+    sites: BTreeSet<SiteKey>,
+    users: Tally<String>,
+    members: BTreeSet<String>,
 }
 
-/// Gives a certificate to each site that needs one.
-pub(crate) fn add(objects: &Objects, table: &mut Table) {
-    let name = secret();
-    let Some(object) = objects.get(Kind::Secret, &name) else { return };
-    let read = |member: &str| BASE64_STANDARD.decode(object["data"][member].as_str()?).ok();
-    let Some(key) = read(KEY) else { return };
-    for port in table.ports.values_mut() {
-        for at in uncertified(port) {
-            let site = &mut port.sites[at];
-            let Some(chain) = read(&member(&site.host)).or_else(|| read(FALLBACK)) else { continue };
-            site.certificates = vec![Arc::new(Certificate { secret: name.clone(), chain, key: key.clone() })];
-        }
+type Members = BTreeMap<String, Arc<Certificate>>;
+
+impl SelfSigned {
+    /// The members that the Secret needs, without [`KEY`].
+    pub(crate) fn members(&self) -> &BTreeSet<String> {
+        &self.members
     }
+
+    pub(crate) fn serves(&self, site: &SiteKey) -> bool {
+        self.sites.contains(site)
+    }
+
+    /// Reads the Secret, and returns the sites whose certificate has changed.
+    pub(crate) fn read(&mut self, objects: &Objects) -> Vec<SiteKey> {
+        let old = std::mem::take(&mut self.certificates);
+        if let Some(object) = objects.get(Kind::Secret, &secret())
+            && let Some(key) = secret_data(object, KEY)
+        {
+            let read = |name: &String| {
+                let new =
+                    Arc::new(Certificate { secret: secret(), chain: secret_data(object, name)?, key: key.clone() });
+                Some((name.clone(), old.get(name).filter(|known| **known == new).cloned().unwrap_or(new)))
+            };
+            let names = object["data"].as_object().into_iter().flat_map(|data| data.keys());
+            self.certificates = names.filter(|name| *name != KEY).filter_map(read).gather();
+        }
+        self.sites
+            .iter()
+            .filter(|(_, host)| find(&old, &host.0) != find(&self.certificates, &host.0))
+            .cloned()
+            .collect()
+    }
+
+    /// Gives a certificate to a site of a TLS port that ends TLS and has none: that of a less specific site may be another
+    /// namespace's. A member that is now needed, or no longer, is added to `changed`.
+    pub(crate) fn certify(&mut self, key: &SiteKey, site: Option<&mut Site>, changed: &mut BTreeSet<String>) {
+        let ends_tls = |site: &Site| !site.hosts.is_empty() || site.streams.iter().any(|stream| stream.terminate);
+        let name = member(&key.1.0);
+        let differs = match site.filter(|site| site.certificates.is_empty() && ends_tls(site)) {
+            Some(site) => {
+                site.certificates.extend(find(&self.certificates, &key.1.0).cloned());
+                self.sites.insert(key.clone()) && self.users.add(name.clone()) && self.members.insert(name.clone())
+            }
+            None => self.sites.remove(key) && self.users.remove(&name) && self.members.remove(&name),
+        };
+        changed.extend(differs.then_some(name));
+    }
+}
+
+fn find<'a>(certificates: &'a Members, host: &Host) -> Option<&'a Arc<Certificate>> {
+    certificates.get(&member(host)).or_else(|| certificates.get(FALLBACK))
 }
 
 fn member(host: &Host) -> String {
@@ -59,26 +103,13 @@ fn member(host: &Host) -> String {
     }
 }
 
-/// The positions of the sites that end TLS and have no certificate from a user. That of a less specific site may be another namespace's.
-fn uncertified(port: &Port) -> Vec<usize> {
-    if !port.tls {
-        return Vec::new();
-    }
-    let own = secret();
-    let is_certified = |site: &Site| site.certificates.iter().any(|certificate| certificate.secret != own);
-    let needs_one = |at: &usize| {
-        let site = &port.sites[*at];
-        let ends_tls = !site.hosts.is_empty() || site.streams.iter().any(|stream| stream.terminate);
-        ends_tls && !is_certified(site)
-    };
-    (0..port.sites.len()).filter(needs_one).collect()
-}
-
 #[cfg(test)]
 mod tests {
+    use base64::prelude::{BASE64_STANDARD, Engine};
     use serde_json::json;
 
     use super::*;
+    use crate::names::Domain;
     use crate::table::VirtualHost;
 
     #[test]
@@ -89,24 +120,26 @@ mod tests {
             Site { host, certificates, hosts, streams: Vec::new() }
         };
         let exact = |name: &str| site(Host::Exact(name.to_owned()), Vec::new());
-        let sites = vec![
+        let mut sites = [
             site(Host::OneLabel(".a.test".to_owned()), vec![users]),
             exact("covered.a.test"),
             exact("b.test"),
             exact("late.test"),
             Site { hosts: Vec::new(), ..exact("passthrough.test") },
         ];
-        let mut table = Table::default();
-        table.ports.insert(443, Port { tls: true, sites, ..Port::default() });
         let (mut objects, name, encoded) = (Objects::default(), secret(), |text: &str| BASE64_STANDARD.encode(text));
         let data = json!({KEY: encoded("key"), FALLBACK: encoded("any"), "b.test": encoded("b")});
         let metadata = json!({"namespace": name.namespace, "name": name.name});
         objects.insert(Kind::Secret, Arc::new(json!({"metadata": metadata, "data": data})));
-        add(&objects, &mut table);
+        let mut self_signed = SelfSigned::default();
+        self_signed.read(&objects);
+        for site in &mut sites {
+            self_signed.certify(&(443, Domain(site.host.clone())), Some(site), &mut BTreeSet::new());
+        }
         let chain = |site: &Site| site.certificates.first().map(|it| String::from_utf8(it.chain.clone()).unwrap());
-        let chains: Vec<String> = table.ports[&443].sites.iter().map(|site| chain(site).unwrap_or_default()).collect();
+        let chains: Vec<String> = sites.iter().map(|site| chain(site).unwrap_or_default()).collect();
         assert_eq!(chains, ["user", "any", "b", "any", ""]);
-        assert_eq!(Vec::from_iter(members(&table)), ["b.test", "covered.a.test", "late.test"]);
+        assert_eq!(Vec::from_iter(self_signed.members), ["b.test", "covered.a.test", "late.test"]);
     }
 
     #[test]

@@ -14,6 +14,52 @@ pub struct Table {
     pub ports: BTreeMap<u16, Port>,
 }
 
+/// A difference between two tables. A table is consistent only after all changes of one update.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Change {
+    /// `None` removes the port with its sites.
+    Port { port: u16, transport: Option<Transport> },
+    /// Replaces or removes a site.
+    Site { port: u16, host: Host, site: Option<Site> },
+    /// Replaces the rules and the stream of one name in a site.
+    Name { port: u16, site: Host, host: VirtualHost, stream: Option<Stream> },
+}
+
+/// A [`Port`] without its sites.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Transport {
+    pub tls: bool,
+    pub public: Option<u16>,
+}
+
+impl Table {
+    /// Keeps all lists sorted by host.
+    pub fn apply(&mut self, change: Change) {
+        match change {
+            Change::Port { port, transport: None } => drop(self.ports.remove(&port)),
+            Change::Port { port, transport: Some(Transport { tls, public }) } => {
+                let port = self.ports.entry(port).or_default();
+                (port.tls, port.public) = (tls, public);
+            }
+            Change::Site { port, host, site } => {
+                let Some(port) = self.ports.get_mut(&port) else { return };
+                replace(&mut port.sites, |it| &it.host, &host, site);
+            }
+            Change::Name { port, site, host, stream } => {
+                let found = self.ports.get_mut(&port).and_then(|port| port.sites.iter_mut().find(|it| it.host == site));
+                let (Some(site), name) = (found, host.host.clone()) else { return };
+                replace(&mut site.streams, |it| &it.host, &name, stream);
+                replace(&mut site.hosts, |it| &it.host, &name, Some(host).filter(|host| !host.rules.is_empty()));
+            }
+        }
+    }
+}
+
+fn replace<T>(list: &mut Vec<T>, key: fn(&T) -> &Host, host: &Host, item: Option<T>) {
+    let range = list.partition_point(|it| key(it) < host)..list.partition_point(|it| key(it) <= host);
+    list.splice(range, item);
+}
+
 /// One TCP port. Ingresses and all Gateways that name it share it.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Port {
@@ -68,7 +114,7 @@ pub struct Stream {
 }
 
 /// A certificate chain and its key, in PEM. They were checked to belong together.
-#[derive(Clone, PartialEq)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct Certificate {
     pub secret: Name,
     pub chain: Vec<u8>,
@@ -111,6 +157,19 @@ pub struct Match {
     pub query: Vec<(String, ValueMatch)>,
 }
 
+impl Match {
+    /// The bytes that a copy holds beyond the struct.
+    pub(crate) fn size(&self) -> usize {
+        let size = |value: &ValueMatch| match value {
+            ValueMatch::Exact(text) => size_of::<(String, ValueMatch)>() + text.len(),
+            ValueMatch::Regex(_) => size_of::<(String, ValueMatch)>(),
+        };
+        let query = self.query.iter().map(|(name, value)| name.len() + size(value));
+        let method = self.method.as_ref().map_or(0, |method| method.as_str().len());
+        self.path.text().len() + method + self.headers.iter().map(|(_, value)| size(value)).chain(query).sum::<usize>()
+    }
+}
+
 /// A condition on the normalized path.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub enum PathMatch {
@@ -121,7 +180,19 @@ pub enum PathMatch {
     Segments(String),
     /// Characters: `/a` also matches `/ab`.
     Characters(String),
+    /// ASCII characters in any letter case, stored in lower case. A closed route has it instead of a regular expression.
+    AnyCase(String),
     Regex(Pattern),
+}
+
+impl PathMatch {
+    pub(crate) fn text(&self) -> &str {
+        match self {
+            Self::Any => "",
+            Self::Exact(text) | Self::Segments(text) | Self::Characters(text) | Self::AnyCase(text) => text,
+            Self::Regex(pattern) => pattern.0.as_str(),
+        }
+    }
 }
 
 /// A condition on a header or a query parameter.
@@ -133,7 +204,7 @@ pub enum ValueMatch {
 
 /// A regular expression with its anchors, compiled within a size limit.
 #[derive(Clone, Debug)]
-pub struct Pattern(pub regex::Regex);
+pub struct Pattern(pub coracle_apimachinery::regexp::Regex);
 
 impl PartialEq for Pattern {
     fn eq(&self, other: &Self) -> bool {
@@ -152,6 +223,14 @@ pub struct Route {
     pub timeouts: Timeouts,
     pub retry: Option<Retry>,
     pub affinity: Option<Affinity>,
+}
+
+impl Route {
+    /// A route that responds to every request itself.
+    pub(crate) fn closed(origin: &Arc<Origin>, status: http::StatusCode) -> Self {
+        let (origin, filters) = (origin.clone(), vec![Filter::Respond(status)]);
+        Self { origin, filters, backends: Vec::new(), timeouts: Timeouts::default(), retry: None, affinity: None }
+    }
 }
 
 /// `None` is the proxy's default, and zero is no limit.

@@ -17,4 +17,4 @@ mod source;
 mod source_tests;
 mod watch;
 
-pub use source::Source;
+pub use source::{Batch, Source, blocking};

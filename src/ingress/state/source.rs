@@ -1,15 +1,13 @@
 //! Keeps [`Objects`] current, and watches no more than the present routes need.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use coracle_apimachinery::client::Client;
 use coracle_apimachinery::client::watch::Event;
-use coracle_apimachinery::ordering::Gather;
-use coracle_apimachinery::{json, names};
+use coracle_apimachinery::{budget, json, names};
 use coracle_common::ingress::NAMESPACE;
-use coracle_routes::table::Name;
-use coracle_routes::{Kind, Objects};
+use coracle_routes::table::{Name, Origin};
+use coracle_routes::{Difference, Kind, Objects, References};
 use coracle_tasks::Task;
 use serde_json::Value;
 use tokio::sync::mpsc;
@@ -19,8 +17,8 @@ use crate::watch::{self, Message, Subject, Update};
 
 /// Updates that wait for the reader, and so the most that one batch adds to those of the lists in progress.
 const QUEUE_LENGTH: usize = 256;
-/// Secrets and ConfigMaps of one namespace that are watched. Further ones count as missing.
-const NAMESPACE_WATCHES_MAX: usize = 2_000;
+/// Bytes of objects that are decoded on an async worker.
+const INLINE_BYTES_MAX: usize = 256 << 10;
 const GATEWAY_GROUP: &str = "gateway.networking.k8s.io";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -39,6 +37,15 @@ struct Watch {
     _task: AbortOnDropHandle<()>,
 }
 
+/// What has changed since the last batch.
+#[derive(Debug, Default)]
+pub struct Batch {
+    /// The objects that differ in what compilation reads.
+    pub content: BTreeSet<Origin>,
+    /// Those, and the objects that differ in their status, in how routes name them, or in whether they have been listed.
+    pub touched: BTreeSet<Origin>,
+}
+
 /// The objects that routes are compiled from. Dropping it ends its watches.
 ///
 /// Of Services it holds those that routes name and those of `kube-system`.
@@ -51,12 +58,23 @@ pub struct Source {
     objects: Objects,
     /// The names of the CustomResourceDefinitions that define routing kinds.
     definitions: BTreeSet<Name>,
-    /// All Services as JSON, which is several times smaller than a [`Value`].
+    /// All Services as JSON.
     services: BTreeMap<Name, Box<[u8]>>,
-    backends: BTreeSet<Name>,
+    references: References,
+    /// The changes that `references` has not followed yet.
+    unfollowed: BTreeSet<Origin>,
+    batch: Batch,
+    /// The watches whose first list is awaited.
+    listing: BTreeSet<Subject>,
     /// The watches may no longer be the needed ones.
     is_stale: bool,
     is_changed: bool,
+}
+
+/// Runs a change of the state of all namespaces. The budget ends only its units for single objects, and never the change itself.
+/// It leaves the async worker if it may be long, so that a cluster without routes starts no thread for it.
+pub fn blocking<T>(is_long: bool, change: impl FnOnce() -> T) -> T {
+    if is_long { budget::off_workers(|| budget::shared(change)) } else { budget::shared(change) }
 }
 
 fn definition(kind: Kind) -> Name {
@@ -77,7 +95,10 @@ impl Source {
             objects: Objects::default(),
             definitions: BTreeSet::new(),
             services: BTreeMap::new(),
-            backends: BTreeSet::new(),
+            references: References::default(),
+            unfollowed: BTreeSet::new(),
+            batch: Batch::default(),
+            listing: BTreeSet::new(),
             is_stale: true,
             is_changed: true,
         }
@@ -93,9 +114,24 @@ impl Source {
         !self.is_changed
     }
 
-    /// The Services that routes name, whether they exist or not.
-    pub fn backends(&self) -> &BTreeSet<Name> {
-        &self.backends
+    /// For freeing decoded objects. Only the source may change them.
+    pub fn objects_mut(&mut self) -> &mut Objects {
+        &mut self.objects
+    }
+
+    /// What routes name, whether it exists or not.
+    pub fn references(&self) -> &References {
+        &self.references
+    }
+
+    /// [`Self::objects_mut`] together with [`Self::references`].
+    pub fn split(&mut self) -> (&mut Objects, &References) {
+        (&mut self.objects, &self.references)
+    }
+
+    /// Takes the changes since the last call.
+    pub fn take_batch(&mut self) -> Batch {
+        std::mem::take(&mut self.batch)
     }
 
     /// Whether a Secret or ConfigMap has been listed, so that its absence means that it does not exist.
@@ -110,73 +146,73 @@ impl Source {
 
     /// Whether a list of the Gateway API is overdue, so that objects of it may be missing although they exist.
     pub fn is_gateway_api_overdue(&self) -> bool {
-        self.watches.iter().any(|(subject, watch)| {
-            watch.progress == Progress::Overdue
-                && matches!(subject, Subject::All(kind) if kind.names().0 == GATEWAY_GROUP)
-        })
+        let kinds = Kind::ROUTING.into_iter().filter(|kind| kind.names().0 == GATEWAY_GROUP);
+        kinds.filter_map(|kind| self.watches.get(&Subject::All(kind))).any(|watch| watch.progress == Progress::Overdue)
     }
 
     /// Returns after the first lists, and then when objects have changed and all that they name has been listed. Cancel safe.
     pub async fn changed(&mut self) {
         loop {
             if self.is_stale && self.has_listed() {
-                self.adjust();
+                let is_long =
+                    self.references.has_routes() || self.unfollowed.iter().any(|it| it.kind != Kind::IngressClass);
+                blocking(is_long, || self.adjust());
             } else if self.is_changed && self.has_listed() {
                 self.is_changed = false;
                 return;
             } else {
                 let mut batch = Vec::new();
                 self.receiver.recv_many(&mut batch, QUEUE_LENGTH).await;
-                batch.into_iter().for_each(|message| self.receive(message));
+                let size = |(_, _, update): &Message| match update {
+                    Update::Event(Event::Applied(object)) => object.json.len(),
+                    _ => 0,
+                };
+                let is_long = batch.iter().map(size).sum::<usize>() > INLINE_BYTES_MAX;
+                blocking(is_long, || batch.into_iter().for_each(|message| self.receive(message)));
             }
         }
     }
 
     fn has_listed(&self) -> bool {
-        self.watches.values().all(|watch| watch.progress != Progress::Listing)
+        self.listing.is_empty()
     }
 
     /// Starts and ends watches, and decodes the Services that routes name.
     fn adjust(&mut self) {
         self.is_stale = false;
-        let has_routes = coracle_routes::has_routes(&self.objects);
-        let kinds = Kind::ROUTING.into_iter().filter(|kind| match kind {
-            Kind::Ingress | Kind::IngressClass => true,
-            // Routes that have lost their Gateway still need their status.
-            _ if kind.names().0 == GATEWAY_GROUP => self.definitions.contains(&definition(*kind)),
-            _ => has_routes,
-        });
-        let mut wanted: BTreeSet<Subject> = kinds.map(Subject::All).chain([Subject::Definitions]).gather();
-        let (mut backends, mut counts) = (BTreeSet::new(), BTreeMap::<String, usize>::new());
-        for (kind, name) in if has_routes { coracle_routes::references(&self.objects) } else { BTreeSet::new() } {
-            if kind == Kind::Service {
-                backends.insert(name);
-                continue;
-            }
+        for origin in self.references.update(&mut self.objects, &std::mem::take(&mut self.unfollowed)) {
+            let Origin { kind, name } = &origin;
+            if *kind == Kind::Service {
+                self.show_service(name);
             // Annotations can hold any text, and names become part of a request.
-            let is_valid = [&name.namespace, &name.name].iter().all(|part| names::dns1123_subdomain(part).is_empty());
-            let count = counts.entry(name.namespace.clone()).or_default();
-            if is_valid && *count < NAMESPACE_WATCHES_MAX {
-                *count += 1;
-                wanted.insert(Subject::One(kind, name));
+            } else if [&name.namespace, &name.name].iter().all(|part| names::dns1123_subdomain(part).is_empty()) {
+                self.want(Subject::One(*kind, name.clone()), self.references.contains(&origin));
             }
+            self.batch.touched.insert(origin);
         }
-        let previous = std::mem::replace(&mut self.backends, backends);
-        let differing: Vec<Name> = previous.symmetric_difference(&self.backends).cloned().collect();
-        differing.iter().for_each(|name| self.show_service(name));
-        let unwanted: Vec<Subject> = self.watches.keys().filter(|subject| !wanted.contains(subject)).cloned().collect();
-        for subject in unwanted {
-            self.watches.remove(&subject);
+        self.want(Subject::Definitions, true);
+        for kind in Kind::ROUTING {
+            let is_wanted = match kind {
+                Kind::Ingress | Kind::IngressClass => true,
+                // Routes that have lost their Gateway still need their status.
+                _ if kind.names().0 == GATEWAY_GROUP => self.definitions.contains(&definition(kind)),
+                _ => self.references.has_routes(),
+            };
+            self.want(Subject::All(kind), is_wanted);
+        }
+    }
+
+    fn want(&mut self, subject: Subject, is_wanted: bool) {
+        if is_wanted && !self.watches.contains_key(&subject) {
+            self.start(subject);
+        } else if !is_wanted && self.watches.remove(&subject).is_some() {
+            self.listing.remove(&subject);
             self.names(&subject).into_iter().for_each(|name| self.set(&subject, name, None));
-        }
-        for subject in wanted {
-            if !self.watches.contains_key(&subject) {
-                self.start(subject);
-            }
         }
     }
 
     fn start(&mut self, subject: Subject) {
+        self.listing.insert(subject.clone());
         self.started += 1;
         let arguments = (self.client.clone(), subject.clone(), self.started, self.sender.clone());
         let task = Task::IngressWatch
@@ -192,7 +228,7 @@ impl Source {
         match subject {
             Subject::Definitions => self.definitions.clone(),
             Subject::All(Kind::Service) => self.services.keys().cloned().collect(),
-            Subject::All(kind) => self.objects.all(*kind).map(|(name, _)| name.clone()).collect(),
+            Subject::All(kind) => self.objects.names(*kind).cloned().collect(),
             Subject::One(_, name) => BTreeSet::from([name.clone()]),
         }
     }
@@ -224,7 +260,13 @@ impl Source {
                 changes.push((Name { namespace: object.namespace, name: object.name }, None));
             }
         }
-        self.is_changed |= watch.progress != before;
+        if watch.progress != before {
+            self.is_changed = true;
+            self.listing.remove(&subject);
+            if let Subject::One(kind, name) = &subject {
+                self.batch.touched.insert(Origin { kind: *kind, name: name.clone() });
+            }
+        }
         changes.into_iter().for_each(|(name, json)| self.set(&subject, name, json.as_deref()));
     }
 
@@ -243,8 +285,8 @@ impl Source {
                 None => self.services.remove(&name),
             };
             self.show_service(&name);
-        } else if self.replace(kind, &name, object) {
-            self.is_stale |= matches!(subject, Subject::All(_));
+        } else {
+            self.replace(Origin { kind, name }, object);
         }
     }
 
@@ -263,22 +305,25 @@ impl Source {
     }
 
     fn show_service(&mut self, name: &Name) {
-        let is_needed = name.namespace == NAMESPACE || self.backends.contains(name);
+        let origin = Origin { kind: Kind::Service, name: name.clone() };
+        let is_needed = name.namespace == NAMESPACE || self.references.contains(&origin);
         let object = self.services.get(name).filter(|_| is_needed).and_then(|json| json::from_slice(json).ok());
-        // An ExternalName Service can name another one.
-        self.is_stale |= self.replace(Kind::Service, name, object);
+        self.replace(origin, object);
     }
 
-    /// Returns whether the object differs from the previous one.
-    fn replace(&mut self, kind: Kind, name: &Name, object: Option<Value>) -> bool {
-        if self.objects.get(kind, name) == object.as_ref() {
-            return false;
+    fn replace(&mut self, origin: Origin, object: Option<Value>) {
+        match self.objects.set(&origin, object.as_ref()) {
+            Difference::None => return,
+            Difference::Status => {}
+            Difference::Content => {
+                if Kind::ROUTING.contains(&origin.kind) {
+                    self.is_stale = true;
+                    self.unfollowed.insert(origin.clone());
+                }
+                self.batch.content.insert(origin.clone());
+            }
         }
-        match object {
-            Some(object) => self.objects.insert(kind, Arc::new(object)),
-            None => drop(self.objects.remove(kind, name)),
-        }
+        self.batch.touched.insert(origin);
         self.is_changed = true;
-        true
     }
 }

@@ -3,61 +3,132 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use coracle_apimachinery::json::{items, text_at};
+use coracle_apimachinery::json::items;
+use coracle_common::findings::Finding;
 use coracle_common::ingress::NAMESPACE;
-use coracle_routes::{Kind, Objects};
+use coracle_routes::table::Origin;
+use coracle_routes::{Charge, Id, Kind, Ledger, Limit, Objects, References};
 use serde_json::{Map, Value};
 
-use super::{key, kinds, resource};
+use super::{key, placeholder, resource};
 
-/// Bytes of one namespace: of routes and Services, and of Secrets and ConfigMaps. Every proxy holds them in memory.
-pub(super) const NAMESPACE_BYTES_MAX: [usize; 2] = [4 << 20, 16 << 20];
+// Every proxy holds these in memory.
+static ROUTES: Limit = Limit::Bytes(4 << 20, "routes and Services");
+static SECRETS: Limit = Limit::Bytes(16 << 20, "Secrets and ConfigMaps that routes name");
+static PLACEHOLDERS: Limit = Limit::Bytes(4 << 20, "matches of routes that are not served");
 const METADATA: [&str; 7] =
     ["name", "namespace", "creationTimestamp", "deletionTimestamp", "generation", "labels", "annotations"];
 /// Repeats the whole object.
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
-/// The lines of objects by key.
+/// Decides on the line of each object.
 #[derive(Default)]
 pub(super) struct Content {
-    /// With the `resourceVersion` that each was made from.
-    pub lines: BTreeMap<String, (Box<str>, Bytes)>,
-    /// Namespaces of which objects are missing.
-    pub over_limit: BTreeSet<String>,
+    pub is_enabled: bool,
+    ids: BTreeMap<Origin, Id>,
+    whole: Ledger,
+    placeholders: Ledger,
+    refused: BTreeMap<Origin, &'static Limit>,
+    /// By namespace, the objects that lack even their placeholder. Its Services are withheld then, which closes all its routes.
+    missing: BTreeMap<String, BTreeSet<Origin>>,
 }
 
 impl Content {
-    /// Reuses the lines of `previous` whose objects have not changed.
-    pub(super) fn of(objects: &Objects, previous: &Self) -> Self {
-        let mut content = Self::default();
+    /// The lines that may have changed with the `touched` objects, by key. It adds to them what else it has examined.
+    pub(super) fn update(
+        &mut self,
+        objects: &mut Objects,
+        references: &References,
+        touched: &mut BTreeSet<Origin>,
+    ) -> BTreeMap<String, Option<Bytes>> {
         // Without the Service ingress is disabled, and Ingresses of the alias classes belong to another controller.
-        if objects.get(Kind::Service, &coracle_ingress_state::service::name()).is_none() {
-            return content;
+        let is_enabled = objects.get(Kind::Service, &coracle_ingress_state::service::name()).is_some();
+        if std::mem::replace(&mut self.is_enabled, is_enabled) != is_enabled {
+            touched.extend(objects.origins().into_iter().chain(references.all()));
         }
-        let mut spent = BTreeMap::<&str, [usize; 2]>::new();
-        for kind in kinds() {
-            let (resource, share) = (resource(kind), usize::from(matches!(kind, Kind::Secret | Kind::ConfigMap)));
-            for (name, object) in objects.all(kind) {
-                let (key, version) = (key(&resource, name), text_at(object, "/metadata/resourceVersion"));
-                let line = match previous.lines.get(&key).filter(|(known, _)| **known == *version) {
-                    Some((_, line)) => line.clone(),
-                    None => format!("+ {key} {}\n", trimmed(kind, object)).into(),
-                };
-                let spent = &mut spent.entry(&name.namespace).or_default()[share];
-                *spent = spent.saturating_add(line.len());
-                // A route whose policy is missing also lacks its Service, so it stays closed.
-                if *spent > NAMESPACE_BYTES_MAX[share] && !name.namespace.is_empty() {
-                    content.over_limit.insert(name.namespace.clone());
-                } else {
-                    content.lines.insert(key, (version.into(), line));
+        let (mut lines, mut stale) = (BTreeMap::new(), touched.clone());
+        while !stale.is_empty() {
+            while let Some(origin) = stale.pop_first() {
+                let (key, namespace) = (key(&resource(origin.kind), &origin.name), &origin.name.namespace);
+                let was_closed = self.missing.contains_key(namespace);
+                let line = self.line(objects, references, &origin, &key);
+                lines.insert(key, line.filter(|_| origin.kind != Kind::Service || !was_closed));
+                if self.missing.contains_key(namespace) != was_closed {
+                    let services = objects.names(Kind::Service).filter(|name| name.namespace == *namespace);
+                    stale.extend(services.map(|name| Origin { kind: Kind::Service, name: name.clone() }));
                 }
+                objects.trim();
             }
+            let changed = self.whole.settle().into_iter().chain(self.placeholders.settle());
+            stale.extend(changed.map(|id| Origin::clone(&id.origin)));
         }
-        content
+        objects.release();
+        lines
+    }
+
+    /// Names the first object that the proxies do not get.
+    pub(super) fn finding(&self) -> Option<Finding> {
+        let what = match (self.missing.keys().next(), self.refused.first_key_value()?) {
+            (Some(namespace), _) => format!("no route of namespace {namespace} is served: {ROUTES}"),
+            (None, (origin, limit)) => {
+                format!("{} {} is not served: {limit}", origin.kind.names().1.to_lowercase(), origin.name)
+            }
+        };
+        Some(Finding::new(what, "delete routes there, or move some to another namespace"))
+    }
+
+    fn line(&mut self, objects: &Objects, references: &References, origin: &Origin, key: &str) -> Option<Bytes> {
+        let id = objects.id(origin).filter(|_| self.is_enabled);
+        self.forget(origin, id);
+        let (id, object) = (id?, objects.get(origin.kind, &origin.name)?);
+        let (limit, kept) = match origin.kind {
+            Kind::Secret | Kind::ConfigMap => (&SECRETS, in_use(references, origin, object)),
+            kind => (&ROUTES, trimmed(kind, object)),
+        };
+        self.ids.insert(origin.clone(), id.clone());
+        let line = format!("+ {key} {kept}\n");
+        if id.namespace().is_empty() || self.whole.charge(id, vec![Charge::Amount(limit, line.len())]).is_ok() {
+            self.placeholders.release(id);
+            return Some(line.into());
+        }
+        self.refused.insert(origin.clone(), limit);
+        let line = format!("+ {key} {}\n", placeholder::of(origin.kind, object)?);
+        if self.placeholders.charge(id, vec![Charge::Amount(&PLACEHOLDERS, line.len())]).is_ok() {
+            return Some(line.into());
+        }
+        self.missing.entry(id.namespace().to_owned()).or_default().insert(origin.clone());
+        None
+    }
+
+    /// The charges stay if the object is still the `present` one.
+    fn forget(&mut self, origin: &Origin, present: Option<&Id>) {
+        if let Some(old) = self.ids.remove(origin).filter(|old| Some(old) != present) {
+            self.whole.release(&old);
+            self.placeholders.release(&old);
+        }
+        self.refused.remove(origin);
+        if self
+            .missing
+            .get_mut(&origin.name.namespace)
+            .is_some_and(|missing| missing.remove(origin) && missing.is_empty())
+        {
+            self.missing.remove(&origin.name.namespace);
+        }
     }
 }
 
-fn only(object: &Value, fields: &[&str]) -> Value {
+/// A Secret or ConfigMap with only the keys that routes read. Deployment tools copy its data into annotations.
+fn in_use(references: &References, origin: &Origin, object: &Value) -> Value {
+    let mut kept = only(object, &["type"]);
+    kept["metadata"] = only(&object["metadata"], &["name", "namespace"]);
+    kept["data"] = references.data_in_use(origin, object);
+    if object["type"] == "kubernetes.io/service-account-token" {
+        kept["data"] = only(&kept["data"], &["ca.crt"]);
+    }
+    kept
+}
+
+pub(super) fn only(object: &Value, fields: &[&str]) -> Value {
     let kept = fields.iter().filter_map(|field| Some(((*field).to_owned(), object.get(*field)?.clone())));
     Value::Object(kept.collect::<Map<_, _>>())
 }
@@ -74,11 +145,8 @@ fn trimmed(kind: Kind, object: &Value) -> Value {
             serde_json::json!({"spec": spec})
         }
         Kind::Namespace => only(object, &[]),
-        _ => only(object, &["spec", "type", "data", "binaryData"]),
+        _ => only(object, &["spec"]),
     };
-    if object["type"] == "kubernetes.io/service-account-token" {
-        kept["data"] = only(&object["data"], &["ca.crt"]);
-    }
     let mut metadata = only(&object["metadata"], &METADATA);
     if let Some(annotations) = metadata.get_mut("annotations").and_then(Value::as_object_mut) {
         annotations.remove(LAST_APPLIED);

@@ -10,9 +10,9 @@ use coracle_apimachinery::client::Client;
 use coracle_apimachinery::client::resource::ENDPOINT_SLICES;
 use coracle_apimachinery::client::watch::{Target, Watcher};
 use coracle_apimachinery::ordering::Gather;
-use coracle_common::findings::{Finding, Findings};
-use coracle_ingress_state::Source;
-use coracle_routes::table::Name;
+use coracle_common::findings::Findings;
+use coracle_ingress_state::{Source, blocking, service};
+use coracle_routes::Kind;
 use coracle_tasks::Task;
 use futures::{FutureExt, StreamExt};
 use parking_lot::Mutex;
@@ -20,7 +20,7 @@ use tokio::sync::{broadcast, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::content::{Content, NAMESPACE_BYTES_MAX};
+use super::content::Content;
 use super::endpoints::Endpoints;
 use super::{COMMIT, ENDPOINTS, RESET, key};
 
@@ -169,15 +169,18 @@ async fn run(client: Client, shared: Arc<Shared>, findings: Findings) {
     loop {
         let mut changes = Vec::new();
         if has_objects {
-            let next = Content::of(source.objects(), &content);
-            changes
-                .extend(content.lines.into_keys().filter(|key| !next.lines.contains_key(key)).map(|key| (key, None)));
-            changes.extend(next.lines.iter().map(|(key, (_, line))| (key.clone(), Some(line.clone()))));
-            findings.set(FINDING, next.over_limit.first().map(|namespace| over_limit(namespace)));
-            let named: BTreeSet<Name> = if next.lines.is_empty() { BTreeSet::new() } else { source.backends().clone() };
-            changes.extend(backends.difference(&named).map(|service| (key(ENDPOINTS, service), None)));
-            endpoints.changed.extend(named.difference(&backends).cloned());
-            (content, backends) = (next, named);
+            let mut touched = source.take_batch().touched;
+            let (objects, references) = source.split();
+            changes.extend(blocking(true, || content.update(objects, references, &mut touched)));
+            findings.set(FINDING, content.finding());
+            for origin in touched.into_iter().filter(|origin| origin.kind == Kind::Service) {
+                // The endpoints of our own Service are the nodes, which external names must not reach.
+                if content.is_enabled && (references.contains(&origin) || origin.name == service::name()) {
+                    endpoints.changed.extend(backends.insert(origin.name.clone()).then_some(origin.name));
+                } else if backends.remove(&origin.name) {
+                    changes.push((key(ENDPOINTS, &origin.name), None));
+                }
+            }
         }
         let changed = std::mem::take(&mut endpoints.changed);
         changes
@@ -199,15 +202,4 @@ async fn run(client: Client, shared: Arc<Shared>, findings: Findings) {
             endpoints.apply(event);
         }
     }
-}
-
-fn over_limit(namespace: &str) -> Finding {
-    let [routes, secrets] = NAMESPACE_BYTES_MAX.map(|bytes| bytes >> 20);
-    Finding::new(
-        format!(
-            "some routes of namespace {namespace} are not served: it has more than {routes} MiB of routes and Services, or \
-             its routes name more than {secrets} MiB of Secrets and ConfigMaps"
-        ),
-        "delete routes there, or move some to another namespace",
-    )
 }

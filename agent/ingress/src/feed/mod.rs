@@ -12,6 +12,7 @@
 //! | module | content |
 //! | --- | --- |
 //! | `content` | which objects and fields a proxy gets |
+//! | `placeholder` | what it gets instead of an object beyond the limit of its namespace |
 //! | `endpoints` | the addresses of each Service |
 //! | `hub` | [`Hub`]: one set of watches for all nodes of a server |
 //! | `replica`, `mirror` | the copies of the agent and of the proxy |
@@ -20,6 +21,7 @@ mod content;
 mod endpoints;
 mod hub;
 mod mirror;
+mod placeholder;
 mod replica;
 #[cfg(test)]
 mod tests;
@@ -29,6 +31,7 @@ use coracle_routes::table::Name;
 
 pub use hub::Hub;
 pub(crate) use mirror::{Changes, Mirror};
+pub use replica::secret_names;
 pub(crate) use replica::{Replica, Uncommitted};
 
 const RESET: &str = "reset\n";
@@ -36,10 +39,8 @@ const COMMIT: &str = "commit\n";
 /// The resource of a Service's addresses, which are an object of lists by port name.
 const ENDPOINTS: &str = "endpoints";
 
-/// All kinds, with Services after the objects that say how to connect to them.
 fn kinds() -> impl Iterator<Item = Kind> {
-    let routing = Kind::ROUTING.into_iter().filter(|kind| *kind != Kind::Service);
-    routing.chain([Kind::Service, Kind::Secret, Kind::ConfigMap])
+    Kind::ROUTING.into_iter().chain([Kind::Secret, Kind::ConfigMap])
 }
 
 fn resource(kind: Kind) -> String {

@@ -3,7 +3,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use coracle_apimachinery::client::watch::{Event, RawObject};
 use coracle_routes::table::Name;
-use coracle_routes::{Kind, Objects};
+use coracle_routes::{Kind, Objects, References};
 use serde_json::{Value, json};
 
 use super::content::Content;
@@ -24,8 +24,8 @@ fn enabled() -> Objects {
 }
 
 fn text(objects: &Objects) -> String {
-    let lines = Content::of(objects, &Content::default()).lines;
-    lines.values().map(|(_, line)| String::from_utf8_lossy(line)).collect()
+    let lines = Content::default().update(&mut objects.clone(), &References::of(objects), &mut objects.origins());
+    lines.values().flatten().map(|line| String::from_utf8_lossy(line)).collect()
 }
 
 fn commit(mirror: &mut Mirror, text: &str) -> Changes {
@@ -46,22 +46,50 @@ fn a_route_cannot_export_the_token_of_a_service_account() {
     let data = json!({"token": "dG9rZW4=", "ca.crt": "Y2E="});
     let secret = json!({"metadata": applied, "type": "kubernetes.io/service-account-token", "data": data});
     objects.insert(Kind::Secret, object("shop", "robot", secret));
+    let annotations = json!({"nginx.ingress.kubernetes.io/auth-secret": "robot", "nginx.ingress.kubernetes.io/auth-secret-type": "auth-map"});
+    objects.insert(Kind::Ingress, object("shop", "web", json!({"metadata": {"annotations": annotations}})));
     let text = text(&objects);
     assert!(text.contains("Y2E=") && !text.contains("dG9rZW4="), "{text}");
 }
 
 #[test]
-fn a_namespace_over_its_limit_loses_only_its_own_objects() {
+fn only_the_keys_that_routes_read_are_sent() {
     let mut objects = enabled();
-    for name in ["a", "b", "c", "d", "e"] {
-        objects.insert(Kind::Ingress, object("large", name, json!({"spec": "x".repeat(1 << 20)})));
+    let data = json!({"tls.crt": "crt!", "tls.key": "key!", "password": "password!"});
+    objects.insert(
+        Kind::Secret,
+        object("shop", "mixed", json!({"metadata": {"annotations": {"copy": "password!"}}, "data": data})),
+    );
+    let pinned = json!({"metadata": {"annotations": {"nginx.ingress.kubernetes.io/proxy-ssl-secret": "mixed"}}});
+    for (ingress, has_key) in [(pinned, false), (json!({"spec": {"tls": [{"secretName": "mixed"}]}}), true)] {
+        objects.insert(Kind::Ingress, object("shop", "web", ingress));
+        assert_eq!(["crt!", "key!", "password!"].map(|value| text(&objects).contains(value)), [true, has_key, false]);
+    }
+}
+
+#[test]
+fn a_namespace_over_its_limit_loses_only_its_own_objects() {
+    let (mut objects, large) = (enabled(), "x".repeat(1 << 20));
+    let ingress = |path: &str, note: &str| {
+        let path =
+            json!({"path": path, "pathType": "Exact", "backend": {"service": {"name": "web", "port": {"number": 80}}}});
+        json!({"metadata": {"annotations": {"note": note}}, "spec": {"rules": [{"http": {"paths": [path]}}]}})
+    };
+    for (name, note) in [("a", &large[..]), ("b", &large), ("c", &large), ("d", &large), ("e", "")] {
+        objects.insert(Kind::Ingress, object("large", name, ingress(&format!("/{name}"), note)));
     }
     for namespace in ["large", "small"] {
-        objects.insert(Kind::Service, object(namespace, "web", json!({})));
+        objects.insert(Kind::Service, object(namespace, "web", json!({"spec": {"ports": [{"port": 80}]}})));
     }
-    let content = Content::of(&objects, &Content::default());
-    assert_eq!(Vec::from_iter(content.over_limit), ["large"]);
-    assert!(content.lines.contains_key("services. small/web") && !content.lines.contains_key("services. large/web"));
+    let mut mirror = Mirror::default();
+    commit(&mut mirror, &format!("{}commit\n", text(&objects)));
+    let table = coracle_routes::compile(&mirror.objects, &Default::default()).table;
+    let backends = table.ports[&80].sites[0].hosts[0].rules.iter().map(|rule| rule.route.backends.len());
+    assert_eq!(Vec::from_iter(backends), [1, 1, 1, 0, 1]);
+
+    objects.insert(Kind::Ingress, object("large", "d", ingress(&large.repeat(4), "")));
+    let text = text(&objects);
+    assert!(text.contains("services. small/web") && !text.contains("services. large/web"));
 }
 
 #[test]
@@ -73,13 +101,13 @@ fn endpoints_statuses_and_reconnects_compile_nothing() {
         text(&objects)
     };
     let mut mirror = Mirror::default();
-    assert!(commit(&mut mirror, &format!("reset\n{}commit\n", with_status("1"))).has_objects);
-    assert_eq!(mirror.objects().get(Kind::Ingress, &Name::new("shop", "web")).unwrap()["spec"], json!({"rules": []}));
+    assert!(!commit(&mut mirror, &format!("reset\n{}commit\n", with_status("1"))).objects.is_empty());
+    assert_eq!(mirror.objects.get(Kind::Ingress, &Name::new("shop", "web")).unwrap()["spec"], json!({"rules": []}));
     let added = commit(&mut mirror, "+ endpoints shop/web {\"http\":[\"10.42.0.2:80\"]}\nunknown\ncommit\n");
-    assert_eq!((added.has_objects, added.endpoints.values().flatten().count()), (false, 1));
+    assert_eq!((!added.objects.is_empty(), added.endpoints.values().flatten().count()), (false, 1));
     let again = commit(&mut mirror, &format!("reset\n{}commit\n", with_status("2")));
-    assert_eq!((again.has_objects, Vec::from_iter(again.endpoints.into_values())), (false, vec![vec![]]));
-    assert!(commit(&mut mirror, "- ingresses.networking.k8s.io shop/web\ncommit\n").has_objects);
+    assert_eq!((!again.objects.is_empty(), Vec::from_iter(again.endpoints.into_values())), (false, vec![vec![]]));
+    assert!(!commit(&mut mirror, "- ingresses.networking.k8s.io shop/web\ncommit\n").objects.is_empty());
 }
 
 #[test]

@@ -7,6 +7,7 @@ use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 use coracle_proxy::{Options, Proxy, Serving};
+use coracle_routes::Compiler;
 use futures::FutureExt;
 use futures::future::OptionFuture;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
@@ -33,7 +34,7 @@ struct Port {
 
 struct Process {
     proxy: Proxy,
-    routing: coracle_routes::Options,
+    compiler: Compiler,
     release_memory: fn(),
     agent: Option<Link>,
     feed: Option<Lines<BufReader<UnixStream>>>,
@@ -68,7 +69,7 @@ pub(super) async fn run(settings: Settings, inherited: Inherited, release_memory
     let mut entries = log::start();
     let mut process = Process {
         proxy,
-        routing: coracle_routes::Options { cluster_domain: settings.cluster_domain },
+        compiler: Compiler::new(coracle_routes::Options { cluster_domain: settings.cluster_domain }),
         release_memory,
         agent: None,
         feed: None,
@@ -79,6 +80,7 @@ pub(super) async fn run(settings: Settings, inherited: Inherited, release_memory
     };
     loop {
         let has_agent = process.agent.is_some();
+        let is_behind = process.compiler.is_behind() && process.mirror.is_consistent;
         tokio::select! {
             accepted = agents.accept() => match accepted {
                 Ok((stream, _)) => process.greet(Link::new(stream)).await,
@@ -90,6 +92,7 @@ pub(super) async fn run(settings: Settings, inherited: Inherited, release_memory
             },
             Some(line) = OptionFuture::from(process.feed.as_mut().map(Lines::next_line)) => process.read(line).await,
             Some(entry) = entries.recv(), if has_agent => process.send(&entry, &[]).await,
+            () = tokio::task::yield_now(), if is_behind => process.apply(Changes::default()),
             _ = terminate.recv() => {
                 process.drain();
                 let _ = tokio::time::timeout(TERMINATE_TIMEOUT, process.draining.wait()).await;
@@ -170,7 +173,7 @@ impl Process {
             let committed = self.mirror.apply(&text);
             is_consistent = committed.is_some();
             if let Some(committed) = committed {
-                changes.has_objects |= committed.has_objects;
+                changes.objects.extend(committed.objects);
                 changes.endpoints.extend(committed.endpoints);
             }
             match tokio::task::unconstrained(feed.next_line()).now_or_never() {
@@ -188,12 +191,12 @@ impl Process {
     }
 
     /// Endpoints exist before the table that names them, and go after it.
-    fn apply(&self, changes: Changes) {
+    fn apply(&mut self, changes: Changes) {
         let (lost, others): (Vec<_>, Vec<_>) = changes.endpoints.into_iter().partition(|(_, list)| list.is_empty());
         others.into_iter().for_each(|(target, addresses)| self.proxy.set_endpoints(&target, addresses));
-        if changes.has_objects {
-            let table = coracle_routes::compile(&self.mirror.objects(), &self.routing).table;
-            self.proxy.set_table(table);
+        if !changes.objects.is_empty() || self.compiler.is_behind() {
+            self.proxy
+                .change_table(|apply| drop(self.compiler.update(&mut self.mirror.objects, &changes.objects, apply)));
             (self.release_memory)();
         }
         lost.into_iter().for_each(|(target, addresses)| self.proxy.set_endpoints(&target, addresses));

@@ -5,8 +5,10 @@
 //! | --- | --- |
 //! | `hosts` | lookup by name |
 //! | `rules` | lookup by path, method, headers and query |
+//! | `linker` | applies the changes of a table |
 
 mod hosts;
+mod linker;
 mod rules;
 
 use std::collections::BTreeMap;
@@ -14,25 +16,29 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
+use coracle_apimachinery::regexp::Steps;
 use coracle_routes::Kind;
-use coracle_routes::table::{self, Table};
+use coracle_routes::table;
 use http::StatusCode;
 use http::request::Parts;
 use ipnet::IpNet;
 
 use self::hosts::HostMap;
+pub(crate) use self::linker::{Linked, Linker};
 use self::rules::Rules;
 pub(crate) use self::rules::after_segments;
 use crate::filters::Chain;
-use crate::metrics::{Metrics, Stats};
+use crate::metrics::Stats;
 use crate::options::contains;
 use crate::path;
 use crate::server::Identity;
-use crate::upstream::{Registry, Upstream};
+use crate::upstream::Upstream;
 
-#[derive(Default)]
-pub(crate) struct Router(BTreeMap<u16, Port>);
+/// Clones share their parts until one is changed.
+#[derive(Clone, Default)]
+pub(crate) struct Router(BTreeMap<u16, Arc<Port>>);
 
+#[derive(Clone, Default)]
 pub(crate) struct Port {
     pub is_tls: bool,
     /// The port that clients dial.
@@ -40,9 +46,10 @@ pub(crate) struct Port {
     sites: HostMap<Site>,
 }
 
+#[derive(Clone)]
 struct Site {
     identities: Box<[Arc<Identity>]>,
-    hosts: HostMap<Rules<Arc<Route>>>,
+    hosts: HostMap<Arc<Rules<Arc<Route>>>>,
     streams: HostMap<Arc<Stream>>,
 }
 
@@ -75,17 +82,8 @@ pub(crate) struct Backend {
 }
 
 impl Router {
-    pub(crate) fn new(table: Table, registry: &mut Registry, metrics: &Metrics) -> Self {
-        let mut linker = Linker { registry, metrics, routes: BTreeMap::new(), identities: BTreeMap::new() };
-        let ports = table.ports.into_iter().map(|(number, port)| {
-            let sites = port.sites.into_iter().map(|site| (site.host.clone(), linker.site(site))).collect();
-            (number, Port { is_tls: port.tls, public: port.public.unwrap_or(number), sites })
-        });
-        Self(ports.collect())
-    }
-
     pub(crate) fn port(&self, number: u16) -> Option<&Port> {
-        self.0.get(&number)
+        self.0.get(&number).map(Arc::as_ref)
     }
 
     /// The stream and the certificates for a server name.
@@ -97,38 +95,48 @@ impl Router {
     }
 }
 
+pub(crate) enum NoRoute {
+    Refused(StatusCode),
+    /// The steps ran out at a rule of this object.
+    Undecided(Arc<Stats>),
+}
+
 impl Port {
-    /// The route of a request with a normalized path, or the status of its refusal.
+    /// The route of a request with a normalized path.
     pub(crate) fn route(
         &self,
         server_name: Option<&str>,
         host: &str,
         request: &Parts,
-    ) -> Result<&Arc<Route>, StatusCode> {
-        let site = self.sites.matches(host).next().ok_or(StatusCode::NOT_FOUND)?;
+        steps: &mut Steps,
+    ) -> Result<&Arc<Route>, NoRoute> {
+        let site = self.sites.matches(host).next().ok_or(NoRoute::Refused(StatusCode::NOT_FOUND))?;
         if self.is_tls && site.streams.matches(host).next().is_some() {
-            return Err(StatusCode::MISDIRECTED_REQUEST);
+            return Err(NoRoute::Refused(StatusCode::MISDIRECTED_REQUEST));
         }
-        let find = |path: &str| site.hosts.matches(host).find_map(|rules| rules.find(request, path));
+        let mut find = |path: &str| {
+            let found = site.hosts.matches(host).find_map(|rules| rules.find(request, path, steps).transpose());
+            found.transpose().map_err(|route| NoRoute::Undecided(route.stats.clone()))
+        };
         let path = request.uri.path();
-        let route = find(&path::decode(path));
+        let route = find(&path::decode(path))?;
         let is_other_site =
             |name: &str| !self.sites.matches(name).next().is_some_and(|named| std::ptr::eq(named, site));
         // Tunnels and CDNs in front of Ingresses commonly send one server name for all hosts.
         if server_name.is_some_and(|name| name != host && is_other_site(name))
             && route.is_none_or(|route| route.stats.kind() != Some(Kind::Ingress))
         {
-            return Err(StatusCode::MISDIRECTED_REQUEST);
+            return Err(NoRoute::Refused(StatusCode::MISDIRECTED_REQUEST));
         }
-        let route = route.ok_or(StatusCode::NOT_FOUND)?;
+        let route = route.ok_or(NoRoute::Refused(StatusCode::NOT_FOUND))?;
         // The backend might read the path as one that another rule protects.
-        if !path::is_plain(path)
-            && path::readings(path)
-                .iter()
-                .filter_map(|reading| find(reading))
-                .any(|other| !route.is_as_strict_as(other))
-        {
-            return Err(StatusCode::BAD_REQUEST);
+        if !path::is_plain(path) {
+            let decoded = path::decode(path);
+            for reading in path::readings(path).iter().filter(|reading| **reading != decoded) {
+                if find(reading)?.is_some_and(|other| !route.is_as_strict_as(other)) {
+                    return Err(NoRoute::Refused(StatusCode::BAD_REQUEST));
+                }
+            }
         }
         Ok(route)
     }
@@ -164,60 +172,5 @@ impl Backends {
             end += u128::from(backend.weight);
             point < end
         })
-    }
-}
-
-/// Converts the parts of a table. Those that it shares stay shared: they are remembered by address, beside a reference that keeps
-/// the address in use.
-struct Linker<'a> {
-    registry: &'a mut Registry,
-    metrics: &'a Metrics,
-    routes: BTreeMap<usize, (Arc<table::Route>, Arc<Route>)>,
-    identities: BTreeMap<usize, Arc<Identity>>,
-}
-
-impl Linker<'_> {
-    fn site(&mut self, site: table::Site) -> Site {
-        let identities = site.certificates.into_iter().map(|pem| {
-            self.identities.entry(Arc::as_ptr(&pem).addr()).or_insert_with(|| Arc::new(Identity::new(pem))).clone()
-        });
-        let identities = identities.collect();
-        let hosts = site.hosts.into_iter().map(|host| {
-            let rules = host.rules.into_iter().map(|rule| (rule.matches, self.route(rule.route)));
-            (host.host, Rules::new(rules.collect()))
-        });
-        let hosts = hosts.collect();
-        let streams = site.streams.into_iter().map(|stream| {
-            let (backends, stats) = (self.backends(&stream.backends), self.metrics.of(&stream.origin));
-            let linked = Stream { terminate: stream.terminate, source_ranges: stream.source_ranges, backends, stats };
-            (stream.host, Arc::new(linked))
-        });
-        Site { identities, hosts, streams: streams.collect() }
-    }
-
-    fn route(&mut self, route: Arc<table::Route>) -> Arc<Route> {
-        let address = Arc::as_ptr(&route).addr();
-        if let Some((_, linked)) = self.routes.get(&address) {
-            return linked.clone();
-        }
-        let linked = Arc::new(Route {
-            filters: Chain::new(&route.filters, self.registry),
-            backends: self.backends(&route.backends),
-            timeouts: route.timeouts,
-            retry: route.retry.clone(),
-            affinity: route.affinity.clone(),
-            stats: self.metrics.of(&route.origin),
-        });
-        self.routes.insert(address, (route, linked.clone()));
-        linked
-    }
-
-    fn backends(&mut self, backends: &[table::Backend]) -> Backends {
-        let all = backends.iter().filter(|backend| backend.weight > 0).map(|backend| Backend {
-            weight: backend.weight,
-            upstream: self.registry.upstream(backend),
-            filters: Chain::new(&backend.filters, self.registry),
-        });
-        Backends { all: all.collect(), turn: AtomicU32::new(rand::random()) }
     }
 }

@@ -13,8 +13,8 @@ use coracle_http::Io;
 use coracle_routes::Kind;
 use coracle_routes::filter::Filter;
 use coracle_routes::table::{
-    Backend, Certificate, Host, Match, Name, Origin, PathMatch, Port, Protocol, Route, Rule, Site, Table, Target,
-    Timeouts, VirtualHost,
+    Backend, Certificate, Change, Host, Match, Name, Origin, PathMatch, Protocol, Route, Rule, Site, Target, Timeouts,
+    Transport, VirtualHost,
 };
 use http::{HeaderMap, Request, Response, StatusCode};
 use http_body::{Body, Frame};
@@ -106,7 +106,14 @@ impl Stage {
     }
 
     pub fn sites(&self, tls: bool, sites: Vec<Site>) {
-        self.proxy.set_table(Table { ports: [(PORT, Port { tls, sites, ..Port::default() })].into() });
+        self.proxy.change_table(|apply| {
+            for transport in [None, Some(Transport { tls, public: None })] {
+                apply(Change::Port { port: PORT, transport });
+            }
+            for site in sites {
+                apply(Change::Site { port: PORT, host: site.host.clone(), site: Some(site) });
+            }
+        });
     }
 
     /// Below the public method, which omits loopback addresses.

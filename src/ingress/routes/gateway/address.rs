@@ -56,7 +56,10 @@ pub(super) fn requested(gateway: &Value) -> Result<Vec<IpAddr>, Fault> {
 }
 
 /// The port on which the proxies serve a listener's port. `None` until the leader has assigned it.
-pub(super) fn private_port(objects: &Objects, gateway: &Gateway<'_>, port: u16) -> Option<u16> {
+pub(super) fn served_port(objects: &Objects, gateway: &Gateway<'_>, port: u16) -> Option<u16> {
+    if !gateway.has_own_address {
+        return Some(port);
+    }
     target_port(objects.get(Kind::Service, &service_name(gateway))?, port)
 }
 

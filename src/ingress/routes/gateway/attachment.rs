@@ -1,30 +1,31 @@
 //! Which listeners a route is attached to, and for which host names.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use coracle_apimachinery::budget;
 use coracle_apimachinery::json::items;
-use coracle_apimachinery::ordering::Gather;
 use serde_json::Value;
 
 use super::condition::Fault;
 use super::reference;
 use super::spec::Gateway;
-use crate::builder::RULES_MAX;
-use crate::objects::{Kind, Objects, created};
-use crate::table::{Host, Name, Origin};
+use crate::limits::RULES_MAX;
+use crate::objects::{Kind, Objects};
+use crate::table::{Host, Origin};
 
 /// A route that names at least one of our Gateways.
 pub(super) struct Route<'a> {
     pub origin: Arc<Origin>,
     pub object: &'a Value,
+    pub gateways: Vec<Gateway<'a>>,
     pub parents: Vec<Parent<'a>>,
 }
 
 /// An entry of `spec.parentRefs`.
 pub(super) struct Parent<'a> {
     pub reference: &'a Value,
-    /// The position among our Gateways.
+    /// The position among the route's Gateways.
     pub gateway: usize,
     /// Never empty.
     pub attachments: Result<Vec<Attachment>, Fault>,
@@ -38,39 +39,33 @@ pub(super) struct Attachment {
     pub hosts: BTreeSet<Host>,
 }
 
-impl Route<'_> {
+impl<'a> Route<'a> {
+    pub(super) fn read(objects: &'a Objects, origin: &Origin) -> Option<Self> {
+        let object = objects.get(origin.kind, &origin.name)?;
+        let mut hosts: Vec<_> =
+            items(&object["spec"]["hostnames"]).filter_map(Value::as_str).map(Host::of_gateway).collect();
+        if hosts.is_empty() {
+            hosts.push(Host::Any);
+        }
+        let (mut gateways, mut parents, mut pairs) = (Vec::<Gateway<'a>>::new(), Vec::new(), RULES_MAX);
+        for reference in items(&object["spec"]["parentRefs"]).filter(|to| reference::is_kind(to, Kind::Gateway)) {
+            budget::checkpoint();
+            let name = reference::name(&origin.name, reference);
+            let at = gateways.iter().position(|known| *known.name == name).unwrap_or(gateways.len());
+            if at == gateways.len() {
+                gateways.extend(Gateway::named(objects, &name));
+            }
+            let Some(gateway) = gateways.get(at) else { continue };
+            let attachments = attach(objects, origin, &hosts, reference, gateway, &mut pairs);
+            parents.push(Parent { reference, gateway: at, attachments });
+        }
+        let origin = objects.id(origin)?.origin.clone();
+        (!parents.is_empty()).then_some(Self { origin, object, gateways, parents })
+    }
+
     pub(super) fn is_attached(&self) -> bool {
         self.parents.iter().any(|parent| parent.attachments.is_ok())
     }
-}
-
-/// The routes of `gateways`, in the order that decides ties: by age, and then by namespace and name.
-pub(super) fn routes<'a>(objects: &'a Objects, gateways: &[Gateway<'a>]) -> Vec<Route<'a>> {
-    let positions: BTreeMap<&Name, usize> =
-        gateways.iter().enumerate().map(|(at, gateway)| (gateway.name, at)).gather();
-    let mut routes = Vec::new();
-    for kind in [Kind::HttpRoute, Kind::GrpcRoute, Kind::TlsRoute] {
-        for (name, object) in objects.all(kind) {
-            let origin = Arc::new(Origin { kind, name: name.clone() });
-            let mut hosts: Vec<_> =
-                items(&object["spec"]["hostnames"]).filter_map(Value::as_str).map(Host::of_gateway).collect();
-            if hosts.is_empty() {
-                hosts.push(Host::Any);
-            }
-            let mut budget = RULES_MAX;
-            let mut parents = Vec::new();
-            for reference in items(&object["spec"]["parentRefs"]).filter(|to| reference::is_kind(to, Kind::Gateway)) {
-                let Some(&gateway) = positions.get(&reference::name(name, reference)) else { continue };
-                let attachments = attach(objects, &origin, &hosts, reference, &gateways[gateway], &mut budget);
-                parents.push(Parent { reference, gateway, attachments });
-            }
-            if !parents.is_empty() {
-                routes.push(Route { origin, object, parents });
-            }
-        }
-    }
-    routes.sort_by_cached_key(|route| (created(route.object), route.origin.name.to_string()));
-    routes
 }
 
 /// `budget` bounds the pairs of a listener and a host name that one route can cause.

@@ -7,7 +7,7 @@ use super::condition::{ACCEPTED, Fault, unless};
 use crate::CONTROLLER;
 use crate::builder::Builder;
 use crate::objects::{Kind, Objects, annotation};
-use crate::table::{Name, Origin};
+use crate::table::Name;
 
 /// On a GatewayClass: `Shared` for the nodes' addresses, or `PerGateway` for one from the load balancer pool each.
 const ADDRESSES_ANNOTATION: &str = "coracle.io/gateway-addresses";
@@ -75,18 +75,16 @@ pub(super) fn has_address_per_gateway(class: &Value) -> Result<bool, Fault> {
     }
 }
 
-pub(super) fn report(builder: &mut Builder<'_>) {
-    let objects = builder.objects;
-    for (name, class) in objects.all(Kind::GatewayClass).filter(|(_, class)| is_ours(class)) {
-        let origin = Origin { kind: Kind::GatewayClass, name: name.clone() };
+pub(crate) fn add(builder: &mut Builder<'_>) {
+    if let Some(class) = builder.objects.get(Kind::GatewayClass, &builder.id.origin.name) {
         let refusal = has_address_per_gateway(class).err();
-        refusal.iter().for_each(|fault| fault.report(builder, &origin));
+        refusal.iter().for_each(|fault| fault.report(builder));
         let features: Vec<_> = FEATURES.iter().map(|name| json!({"name": name})).collect();
         let status = json!({"conditions": [unless(class, ACCEPTED, refusal.as_ref())], "supportedFeatures": features});
-        builder.report(&origin).status = Some(status);
+        builder.report().status = Some(status);
     }
 }
 
-fn is_ours(class: &Value) -> bool {
+pub(super) fn is_ours(class: &Value) -> bool {
     class["spec"]["controllerName"] == CONTROLLER
 }

@@ -3,7 +3,6 @@
 use serde_json::{Value, json};
 
 use crate::builder::Builder;
-use crate::table::Origin;
 
 pub(super) const ACCEPTED: &str = "Accepted";
 pub(super) const PROGRAMMED: &str = "Programmed";
@@ -32,8 +31,8 @@ impl Fault {
     }
 
     /// Adds the fault to an object's problems, which become events.
-    pub(super) fn report(&self, builder: &mut Builder<'_>, origin: &Origin) {
-        builder.problem(origin, self.reason, self.message.clone());
+    pub(super) fn report(&self, builder: &mut Builder<'_>) {
+        builder.report().add(self.reason, self.message.clone());
     }
 }
 

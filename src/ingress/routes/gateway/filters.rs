@@ -46,6 +46,7 @@ fn header_changes(spec: &Value) -> Result<HeaderChanges, Fault> {
     let pairs = |field: &str| -> Result<Vec<_>, Fault> {
         let mut pairs: Vec<(HeaderName, HeaderValue)> = Vec::new();
         for entry in items(&spec[field]) {
+            coracle_apimachinery::budget::checkpoint();
             let name = changeable(text(entry, "name"))?;
             // Of entries with the same name only the first counts.
             if pairs.iter().all(|(known, _)| *known != name) {

@@ -19,30 +19,38 @@ const UNSUPPORTED_FIELDS: &str = "coracle.io/UnsupportedFields";
 /// A Gateway after its listeners were opened.
 pub(super) struct Frontend<'a> {
     pub gateway: &'a Gateway<'a>,
+    pub listeners: &'a Listeners,
+}
+
+/// What the routes of a Gateway need from its compilation.
+#[derive(PartialEq)]
+pub(super) struct Listeners {
     /// In the order of the Gateway's listeners.
-    pub listeners: Vec<Opened>,
+    pub opened: Vec<Opened>,
     pub client_certificate: Result<Option<Arc<Certificate>>, Fault>,
 }
 
 /// The state of one listener.
-#[derive(Default)]
+#[derive(Default, PartialEq)]
 pub(super) struct Opened {
     /// Where its rules go. `None` if it cannot serve.
     pub site: Option<Listener>,
     pub refusal: Option<Fault>,
     unresolved: Option<Fault>,
-    pub attached_routes: usize,
 }
 
 /// Adds a Gateway's listeners and their certificates to the table.
-pub(super) fn open<'a>(builder: &mut Builder<'_>, gateway: &'a Gateway<'a>) -> Frontend<'a> {
+pub(crate) fn add(builder: &mut Builder<'_>) {
+    let Some(gateway) = &Gateway::named(builder.objects, &builder.id.origin.name) else { return };
     let client_certificate = gateway.client_certificate_ref().map(|reference| certificate(builder, gateway, reference));
     let client_certificate = client_certificate.transpose().map_err(|fault| {
         let reason = if fault.reason == "RefNotPermitted" { fault.reason } else { "InvalidClientCertificateRef" };
         Fault::new(reason, fault.message).at("spec.tls.backend.clientCertificateRef")
     });
-    let listeners = gateway.listeners.iter().map(|listener| open_listener(builder, gateway, listener)).collect();
-    Frontend { gateway, listeners, client_certificate }
+    let opened = gateway.listeners.iter().map(|listener| open_listener(builder, gateway, listener)).collect();
+    let listeners = Arc::new(Listeners { opened, client_certificate });
+    Frontend { gateway, listeners: &listeners }.report(builder);
+    builder.fragment.links.listeners = Some(listeners);
 }
 
 fn open_listener(builder: &mut Builder<'_>, gateway: &Gateway<'_>, listener: &spec::Listener<'_>) -> Opened {
@@ -52,11 +60,7 @@ fn open_listener(builder: &mut Builder<'_>, gateway: &Gateway<'_>, listener: &sp
     if gateway.refusal.is_some() || opened.refusal.is_some() {
         return opened;
     }
-    let port = match gateway.has_own_address {
-        true => address::private_port(builder.objects, gateway, listener.port),
-        false => Some(listener.port),
-    };
-    let Some(port) = port else { return opened };
+    let Some(port) = address::served_port(builder.objects, gateway, listener.port) else { return opened };
     let site = Listener {
         namespace: gateway.name.namespace.clone(),
         port,
@@ -64,16 +68,13 @@ fn open_listener(builder: &mut Builder<'_>, gateway: &Gateway<'_>, listener: &sp
         host: listener.host.clone(),
     };
     // Also without a certificate, so that its requests do not reach the routes of a less specific listener.
-    if let Err(conflict) = builder.listen(&site) {
+    if let Err(conflict) = builder.listen(&site, gateway.has_own_address.then_some(listener.port)) {
         opened.refusal = Some(match conflict {
             Conflict::Protocol(message) => Fault::new("ProtocolConflict", message),
             Conflict::Host(message) => Fault::new("HostnameConflict", message),
             Conflict::Limit(message) => Fault::new("PortUnavailable", message),
         });
         return opened;
-    }
-    if gateway.has_own_address {
-        builder.publish(port, listener.port);
     }
     want_certificates(builder, gateway, listener);
     if let Ok(certificates) = certificates {
@@ -116,11 +117,10 @@ fn want_certificates(builder: &mut Builder<'_>, gateway: &Gateway<'_>, listener:
 }
 
 impl Frontend<'_> {
-    /// Records the Gateway's problems and its wanted status, after all routes were attached.
-    pub(super) fn report(&self, builder: &mut Builder<'_>) {
+    /// Records the Gateway's problems and its wanted status, without the numbers of attached routes.
+    fn report(&self, builder: &mut Builder<'_>) {
         let (gateway, object) = (self.gateway, self.gateway.object);
-        let origin = Origin { kind: Kind::Gateway, name: gateway.name.clone() };
-        let both = || gateway.listeners.iter().zip(&self.listeners);
+        let both = || gateway.listeners.iter().zip(&self.listeners.opened);
         let located = |fault: fn(&Opened) -> &Option<Fault>| -> Vec<Fault> {
             let at = |(spec, opened): (&spec::Listener<'_>, &Opened)| {
                 fault(opened).as_ref().map(|fault| fault.at(&format!("listener {}", spec.name)))
@@ -131,7 +131,7 @@ impl Frontend<'_> {
         let own_addresses = gateway.has_own_address.then(|| address::assigned(builder.objects, gateway));
         let no_address = own_addresses.as_ref().and_then(|addresses| addresses.as_ref().err());
 
-        let some_accepted = refused.len() < self.listeners.len();
+        let some_accepted = refused.len() < self.listeners.opened.len();
         let accepted = match (&gateway.refusal, refused.first()) {
             (None, Some(first)) => condition(object, ACCEPTED, some_accepted, "ListenersNotValid", &first.message),
             (refusal, _) => unless(object, ACCEPTED, refusal.as_ref()),
@@ -145,7 +145,7 @@ impl Frontend<'_> {
         let mut conditions = vec![
             accepted,
             unless(object, PROGRAMMED, not_programmed.as_ref()),
-            unless(object, RESOLVED_REFS, self.client_certificate.as_ref().err().or(of_listeners.as_ref())),
+            unless(object, RESOLVED_REFS, self.listeners.client_certificate.as_ref().err().or(of_listeners.as_ref())),
         ];
         let unsupported = gateway.unsupported_fields();
         conditions
@@ -156,10 +156,11 @@ impl Frontend<'_> {
         if let Some(own) = &own_addresses {
             status["addresses"] = addresses(own.as_deref().unwrap_or_default());
         }
-        builder.report(&origin).status = Some(status);
-        let own = gateway.refusal.as_ref().or(no_address).into_iter().chain(self.client_certificate.as_ref().err());
+        builder.report().status = Some(status);
+        let own =
+            gateway.refusal.as_ref().or(no_address).into_iter().chain(self.listeners.client_certificate.as_ref().err());
         for fault in own.chain(&refused).chain(&unresolved).chain(&unsupported) {
-            fault.report(builder, &origin);
+            fault.report(builder);
         }
     }
 
@@ -179,7 +180,7 @@ impl Frontend<'_> {
         json!({
             "name": spec.name,
             "supportedKinds": kinds,
-            "attachedRoutes": opened.attached_routes,
+            "attachedRoutes": 0,
             BOUND_PORT: opened.site.as_ref().map(|site| site.port),
             "conditions": [
                 unless(object, ACCEPTED, opened.refusal.as_ref()),

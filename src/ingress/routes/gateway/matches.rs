@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use super::condition::Fault;
 use crate::builder::{Builder, Precedence};
+use crate::closing;
 use crate::ingress::decode_path;
 use crate::objects::Kind;
 use crate::table::{Match, Origin, PathMatch, Pattern, ValueMatch};
@@ -17,28 +18,38 @@ const GRPC_SERVICE_WEIGHT: usize = 2048;
 /// Compiles one entry of a rule's `matches`. `null` matches every request of the route's kind.
 pub(super) fn compile(builder: &mut Builder<'_>, route: &Origin, spec: &Value) -> Result<(Match, Precedence), Fault> {
     let mut whole = |expression: &str| {
-        let pattern = builder.pattern(&route.name.namespace, &format!("^(?:{expression})$"));
-        pattern.map_err(|error| Fault::unsupported(format!("regular expression {expression:?}: {error}")))
+        if builder.closure.is_some() {
+            return Ok(None);
+        }
+        let pattern = builder.pattern(&format!("^(?:{expression})$"));
+        pattern.map(Some).map_err(|error| Fault::unsupported(format!("regular expression {expression:?}: {error}")))
     };
-    let mut matches = Match::default();
+    // The conditions on headers and the query that a closed route lacks still count for its precedence.
+    let (mut matches, mut skipped) = (Match::default(), (0, 0));
     // Of entries with the same name only the first counts.
     for entry in items(&spec["headers"]) {
         let name = header_name(text(entry, "name"))?;
         if matches.headers.iter().all(|(known, _)| *known != name) {
-            matches.headers.push((name, value(entry, &mut whole)?));
+            let value = value(entry, &mut whole)?;
+            skipped.0 += usize::from(value.is_none());
+            matches.headers.extend(value.map(|value| (name, value)));
         }
     }
     for entry in items(&spec["queryParams"]) {
         let name = text(entry, "name");
         if matches.query.iter().all(|(known, _)| known != name) {
-            matches.query.push((name.to_owned(), value(entry, &mut whole)?));
+            let value = value(entry, &mut whole)?;
+            skipped.1 += usize::from(value.is_none());
+            matches.query.extend(value.map(|value| (name.to_owned(), value)));
         }
     }
     let length = if route.kind == Kind::GrpcRoute {
         let method = &spec["method"];
         matches.path = grpc_path(method, &mut whole)?;
         // An HTTPRoute can then serve the other requests of the same host.
-        matches.headers.push((CONTENT_TYPE, ValueMatch::Regex(whole("application/grpc.*")?)));
+        let content_type = whole("application/grpc.*")?;
+        skipped.0 += usize::from(content_type.is_none());
+        matches.headers.extend(content_type.map(|pattern| (CONTENT_TYPE, ValueMatch::Regex(pattern))));
         i64::try_from(text(method, "service").len() * GRPC_SERVICE_WEIGHT + text(method, "method").len()).ok()
     } else {
         matches.path = http_path(&spec["path"], &mut whole)?;
@@ -46,25 +57,27 @@ pub(super) fn compile(builder: &mut Builder<'_>, route: &Origin, spec: &Value) -
         matches.method = method.map_err(|_| Fault::unsupported(format!("{} is not a method", spec["method"])))?;
         match matches.path {
             PathMatch::Exact(_) => Some(i64::MAX),
-            PathMatch::Regex(_) => Some(i64::MAX - 1),
+            PathMatch::Regex(_) | PathMatch::AnyCase(_) => Some(i64::MAX - 1),
             _ => None,
         }
     };
     let precedence = Precedence::of(&matches);
-    Ok((matches, Precedence { length: length.unwrap_or(precedence.length), ..precedence }))
+    let (headers, query) = (precedence.headers + skipped.0, precedence.query + skipped.1);
+    Ok((matches, Precedence { length: length.unwrap_or(precedence.length), headers, query, ..precedence }))
 }
 
 pub(super) fn header_name(name: &str) -> Result<HeaderName, Fault> {
     HeaderName::from_bytes(name.as_bytes()).map_err(|_| Fault::unsupported(format!("{name:?} is not a header name")))
 }
 
-/// Compiles an expression that must match the whole text.
-type Compiler<'a> = dyn FnMut(&str) -> Result<Pattern, Fault> + 'a;
+/// Compiles an expression that must match the whole text. A closed route gets `None`.
+type Compiler<'a> = dyn FnMut(&str) -> Result<Option<Pattern>, Fault> + 'a;
 
-fn value(entry: &Value, whole: &mut Compiler<'_>) -> Result<ValueMatch, Fault> {
+fn value(entry: &Value, whole: &mut Compiler<'_>) -> Result<Option<ValueMatch>, Fault> {
+    coracle_apimachinery::budget::checkpoint();
     match text(entry, "type") {
-        "" | "Exact" => Ok(ValueMatch::Exact(text(entry, "value").to_owned())),
-        "RegularExpression" => whole(text(entry, "value")).map(ValueMatch::Regex),
+        "" | "Exact" => Ok(Some(ValueMatch::Exact(text(entry, "value").to_owned()))),
+        "RegularExpression" => Ok(whole(text(entry, "value"))?.map(ValueMatch::Regex)),
         other => Err(unknown_type(other)),
     }
 }
@@ -77,7 +90,7 @@ fn http_path(spec: &Value, whole: &mut Compiler<'_>) -> Result<PathMatch, Fault>
             prefix => PathMatch::Segments(prefix.to_owned()),
         }),
         "Exact" => Ok(PathMatch::Exact(decode_path(value))),
-        "RegularExpression" => whole(value).map(PathMatch::Regex),
+        "RegularExpression" => path_pattern(value, whole),
         other => Err(unknown_type(other)),
     }
 }
@@ -87,16 +100,22 @@ fn grpc_path(spec: &Value, whole: &mut Compiler<'_>) -> Result<PathMatch, Fault>
         (_, None, None) => Ok(PathMatch::Any),
         ("" | "Exact", Some(service), Some(method)) => Ok(PathMatch::Exact(format!("/{service}/{method}"))),
         ("" | "Exact", Some(service), None) => Ok(PathMatch::Segments(format!("/{service}"))),
-        ("" | "Exact", None, Some(method)) => whole(&format!("/[^/]+/{}", regex::escape(method))).map(PathMatch::Regex),
+        ("" | "Exact", None, Some(method)) => {
+            path_pattern(&format!("/[^/]+/{}", coracle_apimachinery::regexp::escape(method)), whole)
+        }
         ("RegularExpression", service, method) => {
             // Anchors would never match in the middle of the path.
             let part = |part: Option<&str>| {
                 part.map_or("[^/]+", |it| it.trim_start_matches('^').trim_end_matches('$')).to_owned()
             };
-            whole(&format!("/(?:{})/(?:{})", part(service), part(method))).map(PathMatch::Regex)
+            path_pattern(&format!("/(?:{})/(?:{})", part(service), part(method)), whole)
         }
         (other, ..) => Err(unknown_type(other)),
     }
+}
+
+fn path_pattern(expression: &str, whole: &mut Compiler<'_>) -> Result<PathMatch, Fault> {
+    Ok(whole(expression)?.map_or_else(|| closing::instead_of(expression), PathMatch::Regex))
 }
 
 fn unknown_type(name: &str) -> Fault {

@@ -1,6 +1,6 @@
 //! BackendTLSPolicies: which one applies to a Service's port, and their status for each Gateway that uses it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use coracle_apimachinery::json::{items, text};
@@ -11,27 +11,24 @@ use super::spec::has_members;
 use super::{GROUP, reference};
 use crate::CONTROLLER;
 use crate::builder::Builder;
+use crate::incremental::inputs::Input;
 use crate::objects::{Kind, Objects};
+use crate::references::{Keys, Named};
 use crate::resolve::{parse_certificates, secret_data};
-use crate::table::{BackendTls, Name, Origin, Trust};
+use crate::table::{BackendTls, Name, Trust};
 
 const CA_KEY: &str = "ca.crt";
 
-/// All policies, the oldest first.
-pub(super) struct Policies<'a> {
-    objects: &'a Objects,
-    policies: Vec<Policy<'a>>,
-    /// By Service: the port's name, which is empty for all ports, and the policy's position.
-    targets: BTreeMap<Name, Vec<(&'a str, usize)>>,
-}
+/// The policies that one route uses, each parsed once.
+#[derive(Default)]
+pub(super) struct Policies(BTreeMap<Name, Result<Arc<BackendTls>, Fault>>);
 
-struct Policy<'a> {
+/// A policy for a Service.
+struct Targeting<'a> {
     name: &'a Name,
     object: &'a Value,
-    /// Parsed on first use.
-    parsed: Option<Parsed>,
-    /// The Gateways that use a target, each with the reason why the policy does not apply there.
-    ancestors: BTreeMap<Name, Option<Fault>>,
+    /// The name of a port, or empty for all.
+    section: &'a str,
 }
 
 struct Parsed {
@@ -39,88 +36,90 @@ struct Parsed {
     unresolved: Option<Fault>,
 }
 
-/// The ConfigMaps and Secrets with the CAs of `services`.
-pub(super) fn references(objects: &Objects, services: &BTreeSet<Name>) -> Vec<(Kind, Name)> {
-    let mut found = Vec::new();
-    for (name, policy) in objects.all(Kind::BackendTlsPolicy) {
-        if targets(name, policy).any(|(service, _)| services.contains(&service)) {
-            found
-                .extend(items(&policy["spec"]["validation"]["caCertificateRefs"]).filter_map(|ca| ca_source(name, ca)));
+/// Adds the ConfigMaps and Secrets with the CAs of a Service.
+pub(super) fn references(objects: &Objects, service: &Name, named: &mut Named) {
+    for Targeting { name, object, .. } in of_service(objects, service) {
+        for (kind, name) in
+            items(&object["spec"]["validation"]["caCertificateRefs"]).filter_map(|ca| ca_source(name, ca))
+        {
+            named.add(kind, name, Keys::Authority);
         }
+    }
+}
+
+/// Whether any policy names a Service.
+pub(super) fn exists(objects: &Objects, service: &Name) -> bool {
+    !of_service(objects, service).is_empty()
+}
+
+impl Policies {
+    /// The TLS settings for a Service's port, if it has a policy. One for the port precedes one for the whole Service.
+    pub(super) fn tls(
+        &mut self,
+        objects: &Objects,
+        service: &Name,
+        port_name: &str,
+    ) -> Option<Result<Arc<BackendTls>, Fault>> {
+        let policies = of_service(objects, service);
+        let oldest = |wanted: &str| policies.iter().find(|policy| policy.section == wanted);
+        let &Targeting { name, object, .. } = oldest(port_name).or_else(|| oldest(""))?;
+        let tls = self.0.entry(name.clone()).or_insert_with(|| parse(objects, name, &object["spec"]).tls);
+        Some(tls.clone().map_err(|fault| fault.at(&format!("BackendTLSPolicy {name}"))))
+    }
+}
+
+/// Records the problems and the wanted status of a policy that our Gateways use.
+pub(crate) fn add(builder: &mut Builder<'_>) {
+    let (objects, links) = (builder.objects, builder.links);
+    let Some((name, object)) = objects.get_with_name(Kind::BackendTlsPolicy, &builder.id.origin.name) else { return };
+    // Each with the reason why the policy does not apply there.
+    let mut gateways = BTreeMap::<&Name, Option<Fault>>::new();
+    for (service, section) in targets(name, object) {
+        for gateway in links.users(&service) {
+            let known = gateways.entry(gateway).or_default();
+            *known = known.take().or_else(|| check_target(objects, name, &service, section).err());
+        }
+    }
+    if gateways.is_empty() {
+        return;
+    }
+    let (parsed, mut ancestors) = (parse(objects, name, &object["spec"]), Vec::new());
+    for (gateway, fault) in &gateways {
+        let refusal = fault.as_ref().or(parsed.tls.as_ref().err());
+        refusal.into_iter().chain(&parsed.unresolved).for_each(|fault| fault.report(builder));
+        ancestors.push(json!({
+            "ancestorRef": {"group": GROUP, "kind": "Gateway", "namespace": gateway.namespace, "name": gateway.name},
+            "controllerName": CONTROLLER,
+            "conditions": [unless(object, ACCEPTED, refusal), unless(object, RESOLVED_REFS, parsed.unresolved.as_ref())],
+        }));
+    }
+    builder.report().status = Some(json!({"ancestors": ancestors}));
+}
+
+fn check_target(objects: &Objects, policy: &Name, service: &Name, section: &str) -> Result<(), Fault> {
+    let oldest = of_service(objects, service).into_iter().find(|other| other.section == section);
+    if let Some(older) = oldest.map(|oldest| oldest.name).filter(|oldest| *oldest != policy) {
+        return Err(Fault::new(
+            "Conflicted",
+            format!("BackendTLSPolicy {older} has the same target and takes precedence"),
+        ));
+    }
+    let ports = objects.get(Kind::Service, service).map_or(&Value::Null, |object| &object["spec"]["ports"]);
+    if !section.is_empty() && !items(ports).any(|port| port["name"] == section) {
+        return Err(Fault::new("TargetNotFound", format!("Service {service} has no port named {section:?}")));
+    }
+    Ok(())
+}
+
+/// The oldest first.
+fn of_service<'a>(objects: &'a Objects, service: &Name) -> Vec<Targeting<'a>> {
+    let mut found = Vec::new();
+    for policy in objects.lookup(Input::Policies(service)) {
+        let Some((name, object)) = objects.get_with_name(policy.kind, &policy.name) else { continue };
+        let sections = targets(name, object).filter(|(target, _)| target == service);
+        found.extend(sections.map(|(_, section)| Targeting { name, object, section }));
     }
     found
-}
-
-impl<'a> Policies<'a> {
-    pub(super) fn new(objects: &'a Objects) -> Self {
-        let mut this = Self { objects, policies: Vec::new(), targets: BTreeMap::new() };
-        for (at, (name, object)) in objects.by_age(Kind::BackendTlsPolicy).into_iter().enumerate() {
-            for (service, section) in targets(name, object) {
-                this.targets.entry(service).or_default().push((section, at));
-            }
-            this.policies.push(Policy { name, object, parsed: None, ancestors: BTreeMap::new() });
-        }
-        this
-    }
-
-    /// The TLS settings for a Service's port, if it has a policy. One for the port precedes one for the whole Service.
-    pub(super) fn tls(&mut self, service: &Name, port_name: &str) -> Option<Result<Arc<BackendTls>, Fault>> {
-        let targets = self.targets.get(service)?;
-        let oldest = |wanted: &str| targets.iter().find(|(section, _)| *section == wanted);
-        let (_, at) = oldest(port_name).or_else(|| oldest(""))?;
-        let policy = &mut self.policies[*at];
-        let field = format!("BackendTLSPolicy {}", policy.name);
-        Some(policy.parsed(self.objects).tls.clone().map_err(|fault| fault.at(&field)))
-    }
-
-    /// Records that a route of `gateway` uses `service`.
-    pub(super) fn mark_used(&mut self, service: &Name, gateway: &Name) {
-        let Some(targets) = self.targets.get(service) else { return };
-        let ports = self.objects.get(Kind::Service, service).map_or(&Value::Null, |object| &object["spec"]["ports"]);
-        let mut winners = BTreeMap::new();
-        for &(section, at) in targets {
-            let winner = *winners.entry(section).or_insert(at);
-            let fault = if winner != at {
-                let older = self.policies[winner].name;
-                Some(Fault::new(
-                    "Conflicted",
-                    format!("BackendTLSPolicy {older} has the same target and takes precedence"),
-                ))
-            } else if !section.is_empty() && !items(ports).any(|port| port["name"] == section) {
-                Some(Fault::new("TargetNotFound", format!("Service {service} has no port named {section:?}")))
-            } else {
-                None
-            };
-            let known = self.policies[at].ancestors.entry(gateway.clone()).or_default();
-            *known = known.take().or(fault);
-        }
-    }
-
-    /// Records the problems and the wanted status of the policies that our Gateways use.
-    pub(super) fn report(self, builder: &mut Builder<'_>) {
-        for mut policy in self.policies.into_iter().filter(|policy| !policy.ancestors.is_empty()) {
-            let origin = Origin { kind: Kind::BackendTlsPolicy, name: policy.name.clone() };
-            let (object, gateways) = (policy.object, std::mem::take(&mut policy.ancestors));
-            let parsed = policy.parsed(self.objects);
-            let mut ancestors = Vec::new();
-            for (gateway, fault) in &gateways {
-                let refusal = fault.as_ref().or(parsed.tls.as_ref().err());
-                refusal.into_iter().chain(&parsed.unresolved).for_each(|fault| fault.report(builder, &origin));
-                ancestors.push(json!({
-                    "ancestorRef": {"group": GROUP, "kind": "Gateway", "namespace": gateway.namespace, "name": gateway.name},
-                    "controllerName": CONTROLLER,
-                    "conditions": [unless(object, ACCEPTED, refusal), unless(object, RESOLVED_REFS, parsed.unresolved.as_ref())],
-                }));
-            }
-            builder.report(&origin).status = Some(json!({"ancestors": ancestors}));
-        }
-    }
-}
-
-impl Policy<'_> {
-    fn parsed(&mut self, objects: &Objects) -> &Parsed {
-        self.parsed.get_or_insert_with(|| parse(objects, self.name, &self.object["spec"]))
-    }
 }
 
 fn parse(objects: &Objects, name: &Name, spec: &Value) -> Parsed {
@@ -173,7 +172,7 @@ fn ca_source(policy: &Name, reference: &Value) -> Option<(Kind, Name)> {
 }
 
 /// The Services of a policy, each with the name of a port or an empty one.
-fn targets<'a>(policy: &'a Name, object: &'a Value) -> impl Iterator<Item = (Name, &'a str)> {
+pub(super) fn targets<'a>(policy: &'a Name, object: &'a Value) -> impl Iterator<Item = (Name, &'a str)> {
     let services = items(&object["spec"]["targetRefs"]).filter(|target| reference::is_kind(target, Kind::Service));
     services.map(|target| (Name::new(&policy.namespace, text(target, "name")), text(target, "sectionName")))
 }

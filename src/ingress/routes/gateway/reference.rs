@@ -5,6 +5,7 @@ use serde_json::Value;
 
 use super::GROUP;
 use super::condition::Fault;
+use crate::incremental::inputs::Input;
 use crate::objects::{Kind, Objects};
 use crate::table::{Name, Origin};
 
@@ -40,12 +41,11 @@ pub(super) fn check_grant(objects: &Objects, from: &Origin, kind: Kind, to: &Nam
             && entry["kind"] == to_kind
             && entry["name"].as_str().is_none_or(|name| name == to.name)
     };
-    let permits = |(name, grant): (&Name, &Value)| {
-        name.namespace == to.namespace
-            && items(&grant["spec"]["from"]).any(is_from)
-            && items(&grant["spec"]["to"]).any(is_to)
+    let permits = |grant: &Origin| {
+        let spec = objects.get(grant.kind, &grant.name).map(|grant| &grant["spec"]);
+        spec.is_some_and(|spec| items(&spec["from"]).any(is_from) && items(&spec["to"]).any(is_to))
     };
-    if to.namespace == namespace || objects.all(Kind::ReferenceGrant).any(permits) {
+    if to.namespace == namespace || objects.lookup(Input::Grants(&to.namespace, namespace)).into_iter().any(permits) {
         return Ok(());
     }
     let message = format!("{to_kind} {to} requires a ReferenceGrant in its namespace for {from_kind}s of {namespace}");

@@ -12,36 +12,29 @@ use super::rules::{Compiler, Rules, Upstream};
 use super::spec::Protocol;
 use crate::CONTROLLER;
 use crate::builder::{Builder, Listener};
-use crate::ingress::Extensions;
 use crate::objects::Kind;
 use crate::table::{Host, Stream};
 
-/// Adds one route. Routes come by age, so that the older one wins a tie.
-pub(super) fn add(
-    builder: &mut Builder<'_>,
-    route: &Route<'_>,
-    frontends: &mut [Frontend<'_>],
-    policies: &mut Policies<'_>,
-    extensions: &Extensions<'_>,
-) {
-    let mut adding = Adding {
-        builder,
-        policies,
-        extensions,
-        route,
-        variants: Vec::new(),
-        added: BTreeSet::new(),
-        counted: BTreeSet::new(),
-    };
-    let parents: Vec<_> =
-        route.parents.iter().map(|parent| adding.parent(parent, &mut frontends[parent.gateway])).collect();
-    builder.report(&route.origin).status = Some(json!({"parents": parents}));
+pub(crate) fn add(builder: &mut Builder<'_>) {
+    let Some(route) = &Route::read(builder.objects, &builder.id.origin) else { return };
+    let (policies, variants, added, counted) = Default::default();
+    let mut adding = Adding { builder, policies, route, variants, added, counted };
+    let mut parents = Vec::new();
+    for parent in &route.parents {
+        let gateway = &route.gateways[parent.gateway];
+        if let Some(listeners) = adding.builder.links.listeners(gateway.name) {
+            parents.push(adding.parent(parent, &Frontend { gateway, listeners }));
+        }
+    }
+    let attached =
+        adding.counted.into_iter().map(|(gateway, listener)| (route.gateways[gateway].name.clone(), listener));
+    adding.builder.fragment.links.attached = attached.collect();
+    adding.builder.report().status = Some(json!({"parents": parents}));
 }
 
-struct Adding<'a, 'b, 'p> {
+struct Adding<'a, 'b> {
     builder: &'a mut Builder<'b>,
-    policies: &'a mut Policies<'p>,
-    extensions: &'a Extensions<'a>,
+    policies: Policies,
     route: &'a Route<'a>,
     /// The route is compiled once for each way of connecting to its backends.
     variants: Vec<(Upstream, Rules)>,
@@ -51,9 +44,9 @@ struct Adding<'a, 'b, 'p> {
     counted: BTreeSet<(usize, usize)>,
 }
 
-impl Adding<'_, '_, '_> {
+impl Adding<'_, '_> {
     /// Serves the route through one parent, and returns its entry for `status.parents`.
-    fn parent(&mut self, parent: &Parent<'_>, frontend: &mut Frontend<'_>) -> Value {
+    fn parent(&mut self, parent: &Parent<'_>, frontend: &Frontend<'_>) -> Value {
         let mut variant = None;
         let (mut is_accepted, mut faults) = (false, Vec::new());
         for attachment in parent.attachments.iter().flatten() {
@@ -61,8 +54,7 @@ impl Adding<'_, '_, '_> {
             variant = Some(at);
             if self.attach(frontend, attachment, at, &mut faults) && !self.variants[at].1.is_void {
                 is_accepted = true;
-                let is_new = self.counted.insert((parent.gateway, attachment.listener));
-                frontend.listeners[attachment.listener].attached_routes += usize::from(is_new);
+                self.counted.insert((parent.gateway, attachment.listener));
             }
         }
         let variant = variant.unwrap_or_else(|| self.compile(frontend, None));
@@ -77,7 +69,7 @@ impl Adding<'_, '_, '_> {
             conditions.push(condition(object, "PartiallyInvalid", true, "UnsupportedValue", &message));
         }
         for fault in refusal.into_iter().chain(&faults).chain(&rules.invalid).chain(&rules.unresolved) {
-            fault.report(self.builder, &self.route.origin);
+            fault.report(self.builder);
         }
         json!({"parentRef": parent.reference, "controllerName": CONTROLLER, "conditions": conditions})
     }
@@ -86,21 +78,14 @@ impl Adding<'_, '_, '_> {
     fn compile(&mut self, frontend: &Frontend<'_>, listener: Option<usize>) -> usize {
         let upstream = match listener.and_then(|at| frontend.gateway.listeners[at].protocol) {
             Some(Protocol::TlsPassthrough) | None => Upstream::Passthrough,
-            Some(_) => Upstream::Proxied(frontend.client_certificate.clone()),
+            Some(_) => Upstream::Proxied(frontend.listeners.client_certificate.clone()),
         };
         if let Some(at) = self.variants.iter().position(|(known, _)| *known == upstream) {
             return at;
         }
-        let (builder, policies, origin) = (&mut *self.builder, &mut *self.policies, &self.route.origin);
-        let rules = Compiler {
-            builder,
-            policies,
-            extensions: self.extensions,
-            origin,
-            upstream: &upstream,
-            output: Rules::default(),
-        }
-        .compile(self.route.object);
+        let (builder, policies, origin) = (&mut *self.builder, &mut self.policies, &self.route.origin);
+        let rules = Compiler { builder, policies, origin, upstream: &upstream, output: Rules::default() }
+            .compile(self.route.object);
         self.variants.push((upstream, rules));
         self.variants.len() - 1
     }
@@ -114,24 +99,27 @@ impl Adding<'_, '_, '_> {
         faults: &mut Vec<Fault>,
     ) -> bool {
         let (upstream, rules) = &self.variants[variant];
-        let (origin, opened) = (&self.route.origin, &frontend.listeners[attachment.listener]);
+        let (origin, opened) = (&self.route.origin, &frontend.listeners.opened[attachment.listener]);
         if let Some(refusal) = &opened.refusal {
             faults
                 .push(Fault::new("NotAllowedByListeners", refusal.message.clone()).at("the listener is not accepted"));
             return false;
         }
-        rules.services.iter().for_each(|service| self.policies.mark_used(service, frontend.gateway.name));
+        let used = rules.services.iter().map(|service| (service.clone(), frontend.gateway.name.clone()));
+        self.builder.fragment.links.used.extend(used);
         // A route is attached even while its listener waits for a certificate or an address.
         let Some(site) = &opened.site else { return true };
         let mut any_accepted = false;
         for host in &attachment.hosts {
-            if let Err(message) = self.builder.check_host(site, &origin.name.namespace, host) {
+            if let Err(message) = self.builder.owners.check_through(&site.namespace, &origin.name.namespace, host) {
                 faults.push(Fault::new("NotAllowedByListeners", message));
                 continue;
             }
             let key = (site.clone(), host.clone());
             if !self.added.contains(&key) {
-                if let Err(message) = self.builder.reserve(&origin.name.namespace, rules.rules.len().max(1)) {
+                let size = || rules.rules.iter().map(|(_, rule)| rule.matches.size()).sum::<usize>();
+                let reserved = self.builder.reserve(rules.rules.len().max(1));
+                if let Err(message) = reserved.and_then(|()| self.builder.reserve_bytes(size())) {
                     faults.push(Fault::unsupported(message));
                     break;
                 }

@@ -5,16 +5,17 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_apimachinery::duration;
 use coracle_apimachinery::json::{items, text};
 use coracle_apimachinery::ordering::{Gather, Order};
+use coracle_apimachinery::{budget, duration};
 use http::StatusCode;
 use serde_json::Value;
 
 use super::condition::Fault;
-use super::policy::Policies;
+use super::policy::{self, Policies};
 use super::{filters, matches, reference};
 use crate::builder::{Builder, Precedence};
+use crate::closing::{self, Form};
 use crate::filter::Filter;
 use crate::ingress::Extensions;
 use crate::objects::Kind;
@@ -51,18 +52,20 @@ pub(super) struct Rules {
 }
 
 /// Compiles one route for the listeners that have the same [`Upstream`].
-pub(super) struct Compiler<'a, 'b, 'p> {
+pub(super) struct Compiler<'a, 'b> {
     pub builder: &'a mut Builder<'b>,
-    pub policies: &'a mut Policies<'p>,
-    pub extensions: &'a Extensions<'a>,
+    pub policies: &'a mut Policies,
     pub origin: &'a Arc<Origin>,
     pub upstream: &'a Upstream,
     pub output: Rules,
 }
 
-impl Compiler<'_, '_, '_> {
+impl Compiler<'_, '_> {
     pub(super) fn compile(mut self, route: &Value) -> Rules {
         let specs: Vec<_> = items(&route["spec"]["rules"]).collect();
+        if let Some(reason) = self.builder.closure {
+            return self.close(&specs, reason);
+        }
         if self.origin.kind == Kind::TlsRoute {
             let references = specs.iter().flat_map(|rule| items(&rule["backendRefs"]));
             self.output.backends = references.map(|reference| self.backend(reference)).collect();
@@ -98,6 +101,19 @@ impl Compiler<'_, '_, '_> {
         self.output
     }
 
+    /// Only the matches, for a route beyond a limit.
+    fn close(mut self, specs: &[&Value], reason: &str) -> Rules {
+        let (route, mut rules) = (Arc::new(self.closed()), Vec::new());
+        for spec in specs.iter().filter(|_| route.origin.kind != Kind::TlsRoute) {
+            let matches = self.matches(spec).0.into_iter();
+            rules.extend(matches.map(|(matches, precedence)| (precedence, Rule { matches, route: route.clone() })));
+            if self.builder.form == Form::Summary {
+                rules = closing::summarize(&rules).into_iter().collect();
+            }
+        }
+        Rules { rules, invalid: vec![Fault::unsupported(reason)], is_void: true, ..Rules::default() }
+    }
+
     /// The valid matches of a rule, and the fault of the first other one.
     fn matches(&mut self, rule: &Value) -> (Vec<(Match, Precedence)>, Option<Fault>) {
         let mut specs: Vec<_> = items(&rule["matches"]).collect();
@@ -106,6 +122,7 @@ impl Compiler<'_, '_, '_> {
         }
         let (mut valid, mut first) = (Vec::new(), None);
         for spec in specs {
+            budget::checkpoint();
             match matches::compile(self.builder, self.origin, spec) {
                 Ok(compiled) => valid.push(compiled),
                 Err(fault) => first = first.or(Some(fault)),
@@ -138,14 +155,7 @@ impl Compiler<'_, '_, '_> {
     }
 
     fn closed(&self) -> Route {
-        Route {
-            origin: self.origin.clone(),
-            filters: vec![Filter::Respond(StatusCode::INTERNAL_SERVER_ERROR)],
-            backends: Vec::new(),
-            timeouts: Timeouts::default(),
-            retry: None,
-            affinity: None,
-        }
+        Route::closed(self.origin, StatusCode::INTERNAL_SERVER_ERROR)
     }
 
     fn filters(&mut self, list: &Value, prefix: Option<&str>) -> Result<Vec<Filter>, Fault> {
@@ -171,7 +181,7 @@ impl Compiler<'_, '_, '_> {
 
     fn extension(&mut self, reference: &Value) -> Result<Vec<Filter>, Fault> {
         let fault = if Extensions::supports(reference) {
-            match self.extensions.filters(self.builder, self.origin, reference) {
+            match Extensions::new(self.builder.objects).filters(self.builder, self.origin, reference) {
                 Ok(filters) => return Ok(filters),
                 Err(message) => Fault::new("BackendNotFound", message),
             }
@@ -217,8 +227,8 @@ impl Compiler<'_, '_, '_> {
         let Upstream::Proxied(client_certificate) = self.upstream else { return Ok(None) };
         let unusable =
             |message: &str| Fault::new("UnsupportedProtocol", format!("Service {service} requires TLS: {message}"));
-        self.output.services.insert(service.clone());
-        let Some(tls) = self.policies.tls(&service, port.name) else {
+        self.output.services.extend(policy::exists(self.builder.objects, &service).then(|| service.clone()));
+        let Some(tls) = self.policies.tls(self.builder.objects, &service, port.name) else {
             let wants_tls =
                 ["https", "kubernetes.io/wss"].iter().any(|name| port.app_protocol.eq_ignore_ascii_case(name));
             return if wants_tls { Err(unusable("add a BackendTLSPolicy for it")) } else { Ok(None) };

@@ -11,6 +11,9 @@ use crate::objects::{Kind, Objects};
 use crate::resolve::port_number;
 use crate::table::{Host, Name};
 
+/// The API's limit, which a definition without its schema would not enforce.
+const LISTENERS_MAX: usize = 64;
+
 /// A Gateway of one of our classes.
 pub(super) struct Gateway<'a> {
     pub name: &'a Name,
@@ -62,11 +65,18 @@ pub(super) fn gateways(objects: &Objects) -> Vec<Gateway<'_>> {
 }
 
 impl<'a> Gateway<'a> {
+    /// `None` if it does not exist, or belongs to another controller.
+    pub(super) fn named(objects: &'a Objects, name: &Name) -> Option<Self> {
+        let (name, object) = objects.get_with_name(Kind::Gateway, name)?;
+        Some(Self::new(name, object, class::of(objects, object)?))
+    }
+
     fn new(name: &'a Name, object: &'a Value, class: &Value) -> Self {
         let spec = &object["spec"];
         let per_gateway = class::has_address_per_gateway(class);
         let has_own_address = per_gateway == Ok(true) || items(&spec["addresses"]).next().is_some();
-        let mut listeners: Vec<_> = items(&spec["listeners"]).map(|item| Listener::new(name, spec, item)).collect();
+        let mut listeners: Vec<_> =
+            items(&spec["listeners"]).take(LISTENERS_MAX).map(|item| Listener::new(name, spec, item)).collect();
         for at in 0..listeners.len() {
             let listener = &listeners[at];
             let conflict = listeners.iter().find_map(|other| listener.conflict_with(other));
@@ -109,6 +119,9 @@ impl<'a> Gateway<'a> {
 }
 
 fn check(gateway: &Value) -> Result<(), Fault> {
+    if !gateway["spec"]["listeners"][LISTENERS_MAX].is_null() {
+        return Err(Fault::new("Invalid", format!("spec.listeners: a Gateway can have at most {LISTENERS_MAX}")));
+    }
     let infrastructure = &gateway["spec"]["infrastructure"];
     if !infrastructure["parametersRef"].is_null() {
         let message = "spec.infrastructure.parametersRef: this controller takes no parameters; remove the field";
@@ -230,10 +243,13 @@ impl Namespaces {
             Self::All => true,
             Self::Only(only) => only == namespace,
             Self::Selected(selector) => {
-                let object = objects.get(Kind::Namespace, &Name::new("", namespace));
-                selector.as_ref().zip(object).is_some_and(|(selector, object)| {
-                    selector.matches(object["metadata"]["labels"].as_object().unwrap_or(&Map::new()))
-                })
+                // Every listener with a selector reads all namespaces, so they are not decoded each time.
+                let labels =
+                    objects.derived(Kind::Namespace, &Name::new("", namespace), |it| it["metadata"]["labels"].clone());
+                selector
+                    .as_ref()
+                    .zip(labels)
+                    .is_some_and(|(selector, labels)| selector.matches(labels.as_object().unwrap_or(&Map::new())))
             }
         }
     }
@@ -244,7 +260,7 @@ impl Namespaces {
             Self::All => vec!["*".to_owned()],
             Self::Only(only) => vec![only.clone()],
             Self::Selected(_) => {
-                let names = objects.all(Kind::Namespace).map(|(name, _)| &name.name);
+                let names = objects.names(Kind::Namespace).map(|name| &name.name);
                 names.filter(|name| self.admit(objects, name)).cloned().collect()
             }
         }

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
+use crate::report::PROBLEMS_MAX;
+
 pub(super) const NGINX: &str = "nginx.ingress.kubernetes.io/";
 pub(super) const TRAEFIK: &str = "traefik.ingress.kubernetes.io/";
 
@@ -86,6 +88,19 @@ pub(super) struct Findings {
 }
 
 impl Findings {
+    /// Drops repetitions, and what no report has room for.
+    pub(super) fn trim(&mut self) {
+        fn first_distinct<T: PartialEq>(list: &mut Vec<T>) {
+            for item in std::mem::take(list) {
+                if list.len() < PROBLEMS_MAX && !list.contains(&item) {
+                    list.push(item);
+                }
+            }
+        }
+        first_distinct(&mut self.closed);
+        first_distinct(&mut self.problems);
+    }
+
     /// The value of a setting without which the route must not serve.
     pub(super) fn required<T>(&mut self, result: Result<T, String>) -> Option<T> {
         result.map_err(|error| self.closed.push(error)).ok()

@@ -2,8 +2,7 @@
 
 use std::sync::Arc;
 
-use coracle_apimachinery::json::text;
-use serde_json::Value;
+use k8s_openapi::api::networking::v1::IngressBackend;
 
 use super::annotations::{Findings, NGINX};
 use super::settings::{BackendTrust, Cookie, Settings, host_header};
@@ -11,29 +10,35 @@ use super::spec::Ingress;
 use super::traefik;
 use crate::builder::Builder;
 use crate::filter::Filter;
+use crate::objects::Kind;
 use crate::resolve::{self, PortRef, ServicePort};
 use crate::table::{Backend, BackendTls, Name, Protocol, Trust};
 
 /// A backend, and the affinity that its Service requests.
-pub(super) struct Resolved {
+pub(super) struct Resolved<'a> {
     pub backend: Backend,
-    pub cookie: Option<Cookie>,
+    pub cookie: Option<&'a Cookie>,
 }
 
 /// Resolves an `IngressBackend`. The error is a message for users.
-pub(super) fn resolve(
-    builder: &Builder<'_>,
+pub(super) fn resolve<'a>(
+    builder: &Builder<'a>,
     ingress: &Ingress<'_>,
     settings: &Settings,
-    backend: &Value,
+    backend: &IngressBackend,
     findings: &mut Findings,
-) -> Result<Resolved, String> {
-    let service = backend.get("service").ok_or("a backend must be a Service; resource backends are not supported")?;
-    let name = Name::new(ingress.namespace(), text(service, "name"));
-    let by_name = PortRef::Name(text(&service["port"], "name"));
-    let port = resolve::port_number(&service["port"]["number"]).map_or(by_name, PortRef::Number);
+) -> Result<Resolved<'a>, String> {
+    let service = backend.service.as_ref().ok_or("a backend must be a Service; resource backends are not supported")?;
+    let name = Name::new(ingress.namespace(), &service.name);
+    let port = service.port.as_ref();
+    let by_name = PortRef::Name(port.and_then(|port| port.name.as_deref()).unwrap_or_default());
+    let number = port.and_then(|port| u16::try_from(port.number?).ok()).filter(|number| *number != 0);
+    let port = number.map_or(by_name, PortRef::Number);
     let port = resolve::service_port(builder.objects, builder.options, &name, port)?;
-    let requested = traefik::read_service(&name.name, port.service, findings);
+    let requested = builder.objects.derived(Kind::Service, &name, |service| traefik::read_service(&name.name, service));
+    let requested = requested.ok_or_else(|| format!("Service {name} does not exist"))?;
+    findings.closed.extend_from_slice(&requested.findings.closed);
+    findings.problems.extend_from_slice(&requested.findings.problems);
 
     let (protocol, is_tls) = settings.protocol.or(requested.protocol).unwrap_or_else(|| implied(ingress, &port));
     let external =
@@ -60,7 +65,7 @@ pub(super) fn resolve(
     });
     Ok(Resolved {
         backend: Backend { weight: 1, target: Some(port.target), protocol, tls, filters },
-        cookie: requested.cookie,
+        cookie: requested.cookie.as_ref(),
     })
 }
 

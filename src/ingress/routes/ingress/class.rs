@@ -3,6 +3,7 @@
 use coracle_apimachinery::json::text;
 use serde_json::Value;
 
+use super::spec::Document;
 use crate::objects::{Kind, Objects, annotation};
 use crate::table::Name;
 
@@ -20,8 +21,8 @@ pub const ADDRESSES_ANNOTATION: &str = "coracle.io/ingress-addresses";
 /// The annotation that preceded `spec.ingressClassName`.
 const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 
-/// The Ingresses of our classes, the oldest first.
-pub fn served_ingresses(objects: &Objects) -> Vec<(&Name, &Value)> {
+/// Whether an Ingress has one of our classes.
+pub(super) fn is_served(objects: &Objects, ingress: &Document) -> bool {
     let is_ours = |class: &Value| text(&class["spec"], "controller") == CONTROLLER;
     let is_default = |class: &Value| annotation(class, DEFAULT_CLASS_ANNOTATION) == Some("true");
     let (ours, others): (Vec<_>, Vec<_>) =
@@ -32,20 +33,18 @@ pub fn served_ingresses(objects: &Objects) -> Vec<(&Name, &Value)> {
     // Both also accept their usual name in the annotation, whatever their IngressClass is called.
     let runs = |alias: &str| others.iter().any(|class| text(&class["spec"], "controller").contains(alias));
 
-    let mut ingresses = objects.by_age(Kind::Ingress);
-    ingresses.retain(|(_, ingress)| match class_of(ingress) {
+    match class_of(ingress) {
         // Installing a second controller must not take running applications offline.
-        None => !other_is_default && (serves_classless || annotation(ingress, ADDRESSES_ANNOTATION).is_some()),
+        None => !other_is_default && (serves_classless || annotation(&ingress.head, ADDRESSES_ANNOTATION).is_some()),
         Some(name) => match objects.get(Kind::IngressClass, &Name::new("", name)) {
             Some(class) => is_ours(class),
             None => name == CLASS || (ALIAS_CLASSES.contains(&name) && !runs(name)),
         },
-    });
-    ingresses
+    }
 }
 
 /// The class that an Ingress names. The annotation precedes the field, as the API's documentation requires.
-pub(super) fn class_of(ingress: &Value) -> Option<&str> {
-    let annotated = annotation(ingress, CLASS_ANNOTATION).filter(|name| !name.is_empty());
-    annotated.or_else(|| ingress["spec"]["ingressClassName"].as_str())
+pub(super) fn class_of(ingress: &Document) -> Option<&str> {
+    let annotated = annotation(&ingress.head, CLASS_ANNOTATION).filter(|name| !name.is_empty());
+    annotated.or(ingress.spec.ingress_class_name.as_deref())
 }

@@ -1,7 +1,5 @@
 //! Middlewares as filters of Gateway API routes, which name them in an `extensionRef`.
 
-use std::collections::BTreeSet;
-
 use coracle_apimachinery::json::text;
 use serde_json::Value;
 
@@ -12,6 +10,7 @@ use super::steps;
 use crate::builder::Builder;
 use crate::filter::Filter;
 use crate::objects::{Kind, Objects};
+use crate::references::Named;
 use crate::table::{Name, Origin};
 
 /// Each use copies a Middleware, so this many of its bytes count as one rule of the namespace.
@@ -22,7 +21,7 @@ pub(crate) struct Extensions<'a>(Middlewares<'a>);
 
 impl<'a> Extensions<'a> {
     pub(crate) fn new(objects: &'a Objects) -> Self {
-        Self(Middlewares::index(objects))
+        Self(Middlewares(objects))
     }
 
     /// Whether an `extensionRef` names a Middleware.
@@ -34,9 +33,9 @@ impl<'a> Extensions<'a> {
     }
 
     /// Adds the Secrets and Services that the Middleware names.
-    pub(crate) fn references(&self, route: &Origin, reference: &Value, references: &mut BTreeSet<(Kind, Name)>) {
+    pub(crate) fn references(&self, route: &Origin, reference: &Value, references: &mut Named) {
         for middleware in self.steps(route, reference).unwrap_or_default() {
-            steps::references(middleware, references);
+            steps::references(&middleware, references);
         }
     }
 
@@ -49,20 +48,20 @@ impl<'a> Extensions<'a> {
     ) -> Result<Vec<Filter>, String> {
         let (mut settings, mut findings) = (Settings::default(), Findings::default());
         for middleware in self.steps(route, reference)? {
-            builder.reserve(&route.name.namespace, 1)?;
-            steps::add(builder, &route.name.namespace, middleware, &mut settings, &mut findings);
-            builder.reserve(&route.name.namespace, std::mem::take(&mut settings.size) / BYTES_PER_RULE)?;
+            builder.reserve(1)?;
+            steps::add(builder, &middleware, &mut settings, &mut findings);
+            builder.reserve(std::mem::take(&mut settings.size) / BYTES_PER_RULE)?;
         }
         if settings.retry.is_some() {
             findings.closed.push("a Middleware cannot retry here; set the field retry of the rule".to_owned());
         }
         for (reason, message) in findings.problems {
-            builder.problem(route, reason, message);
+            builder.report().add(reason, message);
         }
         findings.closed.into_iter().next().map_or(Ok(settings.late_filters), Err)
     }
 
-    fn steps(&self, route: &Origin, reference: &Value) -> Result<Vec<&Middleware<'a>>, String> {
+    fn steps(&self, route: &Origin, reference: &Value) -> Result<Vec<Middleware<'a>>, String> {
         self.0.named(&Name::new(&route.name.namespace, text(reference, "name")))
     }
 }

@@ -33,44 +33,55 @@ mod tests;
 mod tls;
 mod traefik;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::builder::Builder;
-use crate::objects::{Kind, Objects, created};
+use crate::challenges;
+use crate::incremental::inputs::Input;
+use crate::objects::{Objects, created};
+use crate::outlines::Outline;
 use crate::owners::{self, Claim};
-use crate::table::Name;
+use crate::table::{Host, Origin};
 
 pub(crate) use extension::Extensions;
-use middleware::Middlewares;
-pub(crate) use paths::decode as decode_path;
+pub(crate) use middleware::term;
+pub(crate) use paths::{decode as decode_path, literal_start};
+use spec::{Document, Ingress};
 
-/// The hosts of rules. A TLS entry claims nothing, because namespaces commonly hold copies of one certificate for many names.
-pub(crate) fn claims(objects: &Objects) -> Vec<Claim> {
-    let mut claims = Vec::new();
-    for (name, object) in class::served_ingresses(objects) {
-        let shared_with: Arc<[String]> = owners::shared_with(object).into();
-        claims.extend(spec::rule_hosts(object).into_iter().map(|host| Claim {
-            host,
-            namespace: name.namespace.clone(),
-            created: created(object).to_owned(),
-            shared_with: shared_with.clone(),
-        }));
+/// Claims the hosts of rules. A TLS entry claims nothing, because namespaces commonly hold copies of one certificate for many names.
+pub(crate) fn outline(objects: &Objects, origin: &Origin) -> Option<Outline> {
+    let document = Document::read(objects, origin).filter(|document| class::is_served(objects, document))?;
+    let ingress = Ingress::new(origin, &document);
+    let (namespace, shared_with) = (ingress.namespace(), Arc::<[String]>::from(owners::shared_with(ingress.object)));
+    // The solver of cert-manager exists for a minute, and must not displace the routes for which it gets a certificate.
+    let is_solver = !ingress.paths.is_empty() && ingress.paths.iter().all(|it| it.path.starts_with(challenges::PATH));
+    let claim = |host: &Host| Claim {
+        host: host.clone(),
+        namespace: namespace.to_owned(),
+        created: created(ingress.object).to_owned(),
+        shared_with: shared_with.clone(),
+        is_exclusive: !is_solver,
+    };
+    // ingress-nginx applies TLS entries and regular expressions to the paths of all Ingresses on a host.
+    let covers_rules = ingress.tls.iter().any(|entry| entry.hosts.is_empty());
+    let tls_hosts =
+        ingress.tls.iter().flat_map(|entry| &entry.hosts).chain(ingress.hosts.iter().filter(|_| covers_rules));
+    let mut facts: Vec<_> = tls_hosts.map(|host| Input::TlsHost(namespace, host)).chain([Input::IsIngress]).collect();
+    if ingress.class == "nginx" && nginx::uses_regex(&ingress) {
+        facts.extend(ingress.hosts.iter().map(|host| Input::RegexHost(namespace, host)));
     }
-    claims
-}
-
-pub(crate) fn references(objects: &Objects, references: &mut BTreeSet<(Kind, Name)>) {
-    for ingress in spec::read_all(objects, &Middlewares::index(objects)) {
-        references.extend(ingress.references);
-    }
+    Some(Outline {
+        claims: ingress.hosts.iter().map(claim).map(Arc::new).collect(),
+        facts: facts.iter().map(|fact| fact.token()).collect(),
+        references: ingress.references(objects),
+        excess: ingress.excess(),
+        ..Outline::default()
+    })
 }
 
 pub(crate) fn add(builder: &mut Builder<'_>) {
-    let middlewares = Middlewares::index(builder.objects);
-    let ingresses = spec::read_all(builder.objects, &middlewares);
-    let mut shared = rules::Shared::new(&ingresses);
-    for ingress in &ingresses {
-        rules::add(builder, &mut shared, &middlewares, ingress);
+    if let Some(document) = Document::read(builder.objects, &builder.id.origin) {
+        let ingress = Ingress::new(&builder.id.origin, &document);
+        rules::add(builder, &ingress);
     }
 }

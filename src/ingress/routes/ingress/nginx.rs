@@ -1,6 +1,5 @@
 //! The annotations of ingress-nginx.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use coracle_apimachinery::duration;
@@ -13,6 +12,7 @@ use super::spec::Ingress;
 use crate::builder::Builder;
 use crate::filter::{BasicAuth, Cors, Filter, HeaderChanges, RateLimit};
 use crate::objects::Kind;
+use crate::references::{Keys, Named};
 use crate::resolve;
 use crate::table::{Name, Protocol};
 
@@ -40,12 +40,18 @@ fn value<'a>(ingress: &Ingress<'a>, name: &str) -> Option<&'a str> {
     crate::objects::annotation(ingress.object, &format!("{NGINX}{name}")).map(str::trim).filter(|it| !it.is_empty())
 }
 
-pub(super) fn references(ingress: &Ingress<'_>, references: &mut BTreeSet<(Kind, Name)>) {
-    let secrets = ["auth-secret", "proxy-ssl-secret"].into_iter().filter_map(|name| value(ingress, name));
-    references
-        .extend(secrets.filter_map(|text| own_secret(ingress.namespace(), text)).map(|name| (Kind::Secret, name)));
-    let service = value(ingress, "auth-url").and_then(|url| access::service_of_url(url, ingress.namespace()));
-    references.extend(service.map(|name| (Kind::Service, name)));
+pub(super) fn references(ingress: &Ingress<'_>, named: &mut Named) {
+    let users = if value(ingress, "auth-secret-type") == Some("auth-map") { Keys::All } else { Keys::AuthFile };
+    for (name, keys) in
+        [("auth-secret", users), ("proxy-ssl-secret", Keys::Roots), ("proxy-ssl-secret", Keys::ClientCertificate)]
+    {
+        if let Some(secret) = value(ingress, name).and_then(|text| own_secret(ingress.namespace(), text)) {
+            named.add(Kind::Secret, secret, keys);
+        }
+    }
+    if let Some(service) = value(ingress, "auth-url").and_then(|url| access::service_of_url(url, ingress.namespace())) {
+        named.service(service);
+    }
 }
 
 /// Whether the Ingress turns all paths of its hosts into regular expressions.
@@ -186,7 +192,7 @@ impl<'a> Reader<'_, '_, 'a> {
     }
 
     fn redirect(&mut self, location: String, status: StatusCode) -> Option<Filter> {
-        let url = self.findings.required(self.builder.pattern(self.namespace, URL_PARTS))?;
+        let url = self.findings.required(self.builder.pattern(URL_PARTS))?;
         Some(Filter::RedirectRegex { url, location, status })
     }
 

@@ -6,6 +6,7 @@ use super::annotations::{Findings, NGINX, TRAEFIK};
 use super::settings::{Matcher, Settings};
 use super::spec::{Ingress, Path};
 use crate::builder::{Builder, Precedence};
+use crate::closing;
 use crate::filter::{Filter, PathChange};
 use crate::table::{Host, Match, PathMatch};
 
@@ -31,7 +32,6 @@ pub(super) fn compile(
     settings: &Settings,
     findings: &mut Findings,
 ) -> Matching {
-    let namespace = ingress.namespace();
     let text = if path.path.is_empty() { "/" } else { path.path };
     let is_specific = !matches!(path.path_type, "Exact" | "Prefix");
     let is_exact = path.path_type == "Exact" || (is_specific && matcher == Matcher::TraefikExact);
@@ -42,14 +42,14 @@ pub(super) fn compile(
         _ => None,
     };
     let matched = match &expression {
-        Some(expression) => match builder.pattern(namespace, expression) {
+        Some(expression) => match builder.pattern(expression) {
             Ok(pattern) => PathMatch::Regex(pattern),
             Err(error) => {
                 findings
                     .closed
                     .push(format!("path \"{text:.100}\" must be in RE2 syntax, without lookaround: {error}"));
-                let start = format!("(?i)^{}", regex::escape(literal_start(text)));
-                builder.pattern(namespace, &start).map_or(PathMatch::Any, PathMatch::Regex)
+                let is_anchored = matcher == Matcher::NginxRegex || text.starts_with('^');
+                closing::instead_of(if is_anchored { text } else { "" })
             }
         },
         None if is_exact => PathMatch::Exact(decode(text)),
@@ -70,7 +70,7 @@ pub(super) fn compile(
         // A literal path has no groups, and it matched already.
         let pattern = match &matched {
             PathMatch::Regex(pattern) => pattern.clone(),
-            _ => findings.required(builder.pattern(namespace, "^"))?,
+            _ => findings.required(builder.pattern("^"))?,
         };
         (replacement != text).then_some(Filter::RewritePath(PathChange::Regex { pattern, replacement, whole: true }))
     });
@@ -90,7 +90,7 @@ fn length(bytes: usize) -> i64 {
 }
 
 /// The text with which every match of a path or an expression begins.
-pub(super) fn literal_start(path: &str) -> &str {
+pub(crate) fn literal_start(path: &str) -> &str {
     let Some(end) = path.find(SPECIAL) else { return path };
     if has_alternatives(path) {
         return "";

@@ -3,27 +3,26 @@
 //! An Ingress that cannot be served as written keeps its matches and responds with 503. Without them, its requests would reach a
 //! shorter path of the same host, which often leads to the same backend without the protection.
 
-use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use coracle_apimachinery::ordering::{Gather, Order};
 use http::StatusCode;
-use serde_json::Value;
+use k8s_openapi::api::networking::v1::IngressBackend;
 
 use super::annotations::{Annotations, Findings, NGINX};
 use super::middleware::Middlewares;
 use super::paths::{self, Matching};
 use super::settings::{BackendTrust, HttpsRedirect, Matcher, PendingAuth, Settings, scheme_redirect};
-use super::spec::Ingress;
+use super::spec::{Ingress, Path};
 use super::{access, backend, nginx, steps, tls, traefik};
 use crate::builder::{Builder, Listener, Precedence};
+use crate::closing::Form;
 use crate::filter::{Filter, Refusal};
-use crate::table::{Host, Match, Name, Origin, PathMatch, Route, Rule, Stream, Timeouts};
+use crate::incremental::inputs::Input;
+use crate::table::{Host, Match, Origin, PathMatch, Route, Rule, Stream};
 use crate::{HTTP_PORT, HTTPS_PORT};
 
-/// Bytes of annotations, Middlewares and Secrets in the routes of one namespace. Each path holds a copy.
-pub(super) const SETTINGS_SIZE_MAX: usize = 16 * 1024 * 1024;
 /// cert-manager's solvers respond below it, before the host has a certificate.
 const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
 
@@ -32,58 +31,20 @@ const LAST: Precedence = Precedence { length: i64::MIN, exact: false, method: fa
 /// Ahead of every rule for `/`.
 const APP_ROOT: Precedence = Precedence { length: i64::MAX, exact: false, method: false, headers: 0, query: 0 };
 
-/// What the Ingresses of a namespace have in common.
-#[derive(Default)]
-pub(super) struct Shared<'a> {
-    /// Hosts of TLS entries, for which ingress-nginx redirects the paths of all Ingresses.
-    tls_hosts: BTreeSet<(&'a str, &'a Host)>,
-    /// Hosts on which ingress-nginx reads the paths of all Ingresses as regular expressions.
-    regex_hosts: BTreeSet<(&'a str, &'a Host)>,
-    /// The first Ingress with each port, host, path and path type.
-    first_users: BTreeMap<(u16, &'a Host, &'a str, &'a str), &'a Name>,
-    sizes: BTreeMap<&'a str, usize>,
-}
-
-impl<'a> Shared<'a> {
-    pub(super) fn new(ingresses: &'a [Ingress<'a>]) -> Self {
-        let mut shared = Self::default();
-        for ingress in ingresses {
-            let scoped = |host| (ingress.namespace(), host);
-            shared.tls_hosts.extend(ingress.tls.iter().flat_map(|entry| &entry.hosts).map(scoped));
-            if ingress.tls.iter().any(|entry| entry.hosts.is_empty()) {
-                shared.tls_hosts.extend(ingress.hosts.iter().map(scoped));
-            }
-            if ingress.class == "nginx" && nginx::uses_regex(ingress) {
-                shared.regex_hosts.extend(ingress.hosts.iter().map(scoped));
-            }
-        }
-        shared
-    }
-
-    fn has_tls(&self, namespace: &str, host: &Host) -> bool {
-        host.covering().iter().take(2).any(|name| self.tls_hosts.contains(&(namespace, name)))
-    }
-}
-
 /// A rule before it is known whether its Ingress is closed.
 struct Draft<'a> {
     host: Host,
     matching: Matching,
     path: &'a str,
     /// `None` for the redirect of `app-root`.
-    backend: Option<&'a Value>,
+    backend: Option<&'a IngressBackend>,
 }
 
-pub(super) fn add<'a>(
-    builder: &mut Builder<'_>,
-    shared: &mut Shared<'a>,
-    middlewares: &Middlewares<'_>,
-    ingress: &'a Ingress<'a>,
-) {
+pub(super) fn add<'a>(builder: &mut Builder<'_>, ingress: &'a Ingress<'a>) {
     let mut findings = Findings::default();
     let mut hosts = ingress.hosts.clone();
     // ingress-nginx limits a default backend to the hosts of its Ingress.
-    let catches_all = ingress.default_backend().is_some() && (ingress.class != "nginx" || hosts.is_empty());
+    let catches_all = ingress.default_backend.is_some() && (ingress.class != "nginx" || hosts.is_empty());
     if (catches_all || hosts.is_empty()) && !hosts.contains(&Host::Any) {
         hosts.push(Host::Any);
     }
@@ -100,14 +61,16 @@ pub(super) fn add<'a>(
             format!("annotation {NGINX}canary is not supported, so this Ingress gets no requests; use an HTTPRoute");
         findings.problems.push(("NotServed", message));
     } else {
-        let compiler = Compiler { builder: &mut *builder, shared, ingress, hosts: &hosts, findings: &mut findings };
-        if let Err(excess) = compiler.run(middlewares) {
-            close_at_limit(builder, ingress, &hosts);
-            findings.closed.insert(0, excess);
-        }
+        let closure = builder.closure;
+        let compiler = Compiler { builder: &mut *builder, ingress, hosts: &hosts, findings: &mut findings };
+        let outcome = match closure {
+            None => compiler.run(),
+            Some(reason) => compiler.close(reason),
+        };
+        findings.closed.extend(outcome.err());
     }
 
-    let report = builder.report(&ingress.origin);
+    let report = builder.report();
     for reason in findings.closed {
         report.add("RouteClosed", format!("requests get 503: {reason}"));
     }
@@ -118,7 +81,6 @@ pub(super) fn add<'a>(
 
 struct Compiler<'r, 'b, 'a> {
     builder: &'r mut Builder<'b>,
-    shared: &'r mut Shared<'a>,
     ingress: &'a Ingress<'a>,
     /// Those that the namespace may use.
     hosts: &'r [Host],
@@ -126,18 +88,25 @@ struct Compiler<'r, 'b, 'a> {
 }
 
 impl<'a> Compiler<'_, '_, 'a> {
-    /// The error is the limit that the Ingress exceeds. Nothing was added then.
-    fn run(mut self, middlewares: &Middlewares<'_>) -> Result<(), String> {
-        let ingress = self.ingress;
-        ingress.excess.clone().map_or(Ok(()), Err)?;
-        let settings = self.settings(middlewares);
-        let ports = [(HTTP_PORT, settings.skip_http), (HTTPS_PORT, settings.skip_https)];
-        let ports: Vec<u16> = ports.into_iter().filter(|(_, skipped)| !skipped).map(|(port, _)| port).collect();
+    /// The error is the limit that the Ingress exceeds.
+    fn run(mut self) -> Result<(), String> {
+        let (ingress, origin) = (self.ingress, self.builder.id.origin.clone());
+        let settings = self.settings();
+        let ports = ports(&settings);
+        let for_hosts = usize::from(ingress.default_backend.is_some()) + usize::from(settings.app_root.is_some());
+        self.builder.reserve_bytes(settings.size.saturating_mul(ingress.paths.len() + for_hosts * self.hosts.len()))?;
         let drafts = self.drafts(&settings, &ports);
-        self.reserve(&settings, drafts.len(), ports.len())?;
+        self.reserve(drafts.len() * ports.len())?;
 
-        let origin = Arc::new(ingress.origin.clone());
-        let routes: Vec<_> = drafts.iter().map(|draft| Arc::new(self.route(&origin, &settings, draft))).collect();
+        let mut routes = Vec::new();
+        for draft in &drafts {
+            let mut route = self.route(&origin, &settings, draft);
+            let cookie = route.affinity.as_ref().map_or(0, |it| it.cookie.len() + it.attributes.len());
+            self.builder.reserve_bytes(cookie + draft.matching.matches.size())?;
+            self.findings.trim();
+            route.filters.shrink_to_fit();
+            routes.push(Arc::new(route));
+        }
         let streams =
             if settings.passthrough { self.streams(&origin, &settings, &drafts, &routes) } else { Vec::new() };
         let closed = (!self.findings.closed.is_empty()).then(|| closed_route(&origin));
@@ -159,23 +128,60 @@ impl<'a> Compiler<'_, '_, 'a> {
         for stream in streams.into_iter().filter(|_| closed.is_none()) {
             self.builder.add_stream(&listener(ingress, HTTPS_PORT, &stream.host), stream);
         }
-        if self.findings.closes_hosts {
-            for host in self.hosts {
-                if self.owns(host) {
-                    close(self.builder, ingress, host, PathMatch::Any);
-                }
-            }
-        }
+        self.close_hosts();
         Ok(())
     }
 
-    fn settings(&mut self, middlewares: &Middlewares<'_>) -> Settings {
+    /// Blocks the paths of an Ingress that exceeds a limit. The error is the limit that even this exceeds.
+    fn close(mut self, reason: &str) -> Result<(), String> {
+        let (ingress, known) = (self.ingress, self.findings.problems.len());
+        let settings = Settings { rewrite: None, ..self.settings() };
+        let (ports, drafts) = (ports(&settings), self.drafts(&settings, &[]));
+        // The other findings may only follow from references that were not resolved.
+        self.findings.problems.truncate(known);
+        self.findings.closed = vec![reason.to_owned()];
+        if self.builder.form == Form::Summary {
+            self.builder.reserve(self.hosts.len() * ports.len())?;
+        } else {
+            self.reserve(drafts.len() * ports.len())?;
+            if !ingress.has_too_many_hosts() {
+                tls::add(self.builder, ingress, self.hosts, self.findings);
+            }
+        }
+        let route = closed_route(&self.builder.id.origin);
+        for Draft { host, matching, .. } in &drafts {
+            for port in &ports {
+                let rule = Rule { matches: matching.matches.clone(), route: route.clone() };
+                self.builder.add_rule(&listener(ingress, *port, host), host, matching.precedence, rule);
+            }
+        }
+        self.close_hosts();
+        Ok(())
+    }
+
+    /// Closes the other paths of its hosts too, if a missing protection would have covered them.
+    fn close_hosts(&mut self) {
+        for host in self.hosts {
+            if self.findings.closes_hosts && self.owns(host) {
+                let rule = Rule { matches: Match::default(), route: closed_route(&self.builder.id.origin) };
+                for port in [HTTP_PORT, HTTPS_PORT] {
+                    self.builder.add_rule(&listener(self.ingress, port, host), host, FIRST, rule.clone());
+                }
+            }
+        }
+    }
+
+    fn settings(&mut self) -> Settings {
         let mut settings = Settings::default();
         let mut annotations = Annotations::of(self.ingress.object);
         nginx::read(self.builder, self.ingress, &mut annotations, &mut settings, self.findings);
         traefik::read(&mut annotations, &mut settings, self.findings);
-        for middleware in self.findings.required(middlewares.of(self.ingress)).unwrap_or_default() {
-            steps::add(self.builder, self.ingress.namespace(), middleware, &mut settings, self.findings);
+        if self.builder.closure.is_none() {
+            for middleware in
+                self.findings.required(Middlewares(self.builder.objects).of(self.ingress)).unwrap_or_default()
+            {
+                steps::add(self.builder, &middleware, &mut settings, self.findings);
+            }
         }
         settings.skip_http |= crate::objects::annotation(self.ingress.object, "kubernetes.io/ingress.allow-http")
             == Some("false")
@@ -190,21 +196,13 @@ impl<'a> Compiler<'_, '_, 'a> {
         let usable: BTreeSet<&Host> = self.hosts.iter().gather();
         let mut drafts = Vec::new();
         for path in ingress.paths.iter().filter(|path| usable.contains(&path.host)) {
-            let is_regex_host = ingress.class == "nginx" && self.shared.regex_hosts.contains(&(namespace, &path.host));
+            let is_regex_host =
+                ingress.class == "nginx" && self.builder.facts.first(Input::RegexHost(namespace, &path.host)).is_some();
             let matcher = if is_regex_host { Matcher::NginxRegex } else { settings.matcher };
             let matching = paths::compile(self.builder, ingress, path, matcher, settings, self.findings);
             drafts.push(Draft { host: path.host.clone(), matching, path: path.path, backend: Some(path.backend) });
             for port in ports.iter().filter(|_| settings.priority.is_none()) {
-                let key = (*port, &path.host, path.path, path.path_type);
-                match self.shared.first_users.entry(key) {
-                    Entry::Vacant(free) => _ = free.insert(&ingress.origin.name),
-                    Entry::Occupied(first) => {
-                        let (host, first) = (&path.host, first.get());
-                        let message =
-                            format!("path \"{:.100}\" of host {host} is already served by Ingress {first}", path.path);
-                        self.findings.problems.push(("PathConflict", message));
-                    }
-                }
+                self.take_path(*port, path);
             }
         }
         let whole = |host: &Host, path, precedence, backend| {
@@ -212,7 +210,7 @@ impl<'a> Compiler<'_, '_, 'a> {
             Draft { host: host.clone(), matching, path: "/", backend }
         };
         for host in self.hosts {
-            drafts.extend(ingress.default_backend().map(|backend| whole(host, PathMatch::Any, LAST, Some(backend))));
+            drafts.extend(ingress.default_backend.map(|backend| whole(host, PathMatch::Any, LAST, Some(backend))));
             if settings.app_root.is_some() {
                 drafts.push(whole(host, PathMatch::Exact("/".to_owned()), APP_ROOT, None));
             }
@@ -220,29 +218,37 @@ impl<'a> Compiler<'_, '_, 'a> {
         drafts
     }
 
-    fn reserve(&mut self, settings: &Settings, routes: usize, ports: usize) -> Result<(), String> {
-        let namespace = self.ingress.namespace();
-        let used = self.shared.sizes.entry(namespace).or_default();
-        let total = used.saturating_add(settings.size.saturating_mul(routes));
-        if total > SETTINGS_SIZE_MAX {
-            return Err(format!(
-                "the annotations, Middlewares and users of a namespace can take at most {} MiB, counted for each path",
-                SETTINGS_SIZE_MAX >> 20
-            ));
+    /// Reports a path that an older Ingress has too, or an earlier rule of this one.
+    fn take_path(&mut self, port: u16, path: &Path<'_>) {
+        let (fact, own) = (Input::Path(port, &path.host, path.path, path.path_type), self.builder.id);
+        let is_repeated = self.builder.fragment.facts.contains(&fact.token());
+        if let Some(first) = self.builder.facts.first(fact).filter(|first| *first < own).or(is_repeated.then_some(own))
+        {
+            let (host, first) = (&path.host, &first.origin.name);
+            let message = format!("path \"{:.100}\" of host {host} is already served by Ingress {first}", path.path);
+            self.findings.problems.push(("PathConflict", message));
         }
+        self.builder.fragment.facts.push(fact.token());
+    }
+
+    fn has_tls(&self, host: &Host) -> bool {
+        let has_entry =
+            |name: &Host| self.builder.facts.first(Input::TlsHost(self.ingress.namespace(), name)).is_some();
+        host.covering().iter().take(2).any(has_entry)
+    }
+
+    fn reserve(&mut self, rules: usize) -> Result<(), String> {
         // A TLS host without a rule still makes a site.
         let hosts: BTreeSet<&Host> = self.hosts.iter().gather();
         let tls_hosts = self.ingress.tls.iter().flat_map(|entry| &entry.hosts).filter(|host| !hosts.contains(host));
-        self.builder.reserve(namespace, routes * ports + tls_hosts.count())?;
-        *used = total;
-        Ok(())
+        self.builder.reserve(rules + tls_hosts.count())
     }
 
     fn route(&mut self, origin: &Arc<Origin>, settings: &Settings, draft: &Draft<'_>) -> Route {
         let redirects = match settings.https_redirect {
             HttpsRedirect::Never => false,
             _ if draft.path.starts_with(CHALLENGE_PATH) => false,
-            HttpsRedirect::WithTls => self.shared.has_tls(self.ingress.namespace(), &draft.host),
+            HttpsRedirect::WithTls => self.has_tls(&draft.host),
             HttpsRedirect::Always => true,
         };
         let mut route = Route {
@@ -268,10 +274,10 @@ impl<'a> Compiler<'_, '_, 'a> {
         route.filters.extend(settings.late_filters.iter().cloned().chain(draft.matching.rewrite.clone()));
         match backend::resolve(self.builder, self.ingress, settings, backend, self.findings) {
             Ok(resolved) => {
-                let cookie = settings.cookie.as_ref().or(resolved.cookie.as_ref());
+                let cookie = settings.cookie.as_ref().or(resolved.cookie);
                 route.affinity =
                     cookie.map(|cookie| cookie.affinity(paths::literal_start(draft.path).trim_end_matches('/')));
-                route.backends.push(resolved.backend);
+                route.backends = vec![resolved.backend];
             }
             Err(message) => {
                 self.findings.problems.push(("BackendNotFound", message));
@@ -346,38 +352,10 @@ fn listener(ingress: &Ingress<'_>, port: u16, host: &Host) -> Listener {
 }
 
 fn closed_route(origin: &Arc<Origin>) -> Arc<Route> {
-    Arc::new(Route {
-        origin: origin.clone(),
-        filters: vec![Filter::Respond(StatusCode::SERVICE_UNAVAILABLE)],
-        backends: Vec::new(),
-        timeouts: Timeouts::default(),
-        retry: None,
-        affinity: None,
-    })
+    Arc::new(Route::closed(origin, StatusCode::SERVICE_UNAVAILABLE))
 }
 
-/// Closes `path` ahead of the host's other rules. Rules without a host are shared by all namespaces, so there it keeps its place.
-fn close(builder: &mut Builder<'_>, ingress: &Ingress<'_>, host: &Host, path: PathMatch) {
-    let matches = Match { path, ..Match::default() };
-    let precedence = if *host == Host::Any { Precedence::of(&matches) } else { FIRST };
-    let rule = Rule { matches, route: closed_route(&Arc::new(ingress.origin.clone())) };
-    for port in [HTTP_PORT, HTTPS_PORT] {
-        builder.add_rule(&listener(ingress, port, host), host, precedence, rule.clone());
-    }
-}
-
-/// Closes an Ingress at the cost of one rule for each host: the common start of its paths.
-fn close_at_limit(builder: &mut Builder<'_>, ingress: &Ingress<'_>, hosts: &[Host]) {
-    let mut starts = BTreeMap::<&Host, &str>::new();
-    for path in &ingress.paths {
-        let start = paths::literal_start(path.path).trim_end_matches('/');
-        let common = starts.entry(&path.host).or_insert(start);
-        let same = common.chars().zip(start.chars()).take_while(|(a, b)| a == b);
-        *common = &start[..same.map(|(c, _)| c.len_utf8()).sum()];
-    }
-    for host in hosts {
-        if let Some(start) = starts.get(host) {
-            close(builder, ingress, host, PathMatch::Characters(paths::decode(start)));
-        }
-    }
+fn ports(settings: &Settings) -> Vec<u16> {
+    let ports = [(HTTP_PORT, settings.skip_http), (HTTPS_PORT, settings.skip_https)];
+    ports.into_iter().filter(|(_, skipped)| !skipped).map(|(port, _)| port).collect()
 }

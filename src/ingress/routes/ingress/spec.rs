@@ -1,25 +1,42 @@
 //! The paths and TLS entries of Ingresses, and the limits on them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use coracle_apimachinery::json::{items, text};
-use coracle_apimachinery::ordering::Gather;
+use k8s_openapi::api::networking::v1::{IngressBackend, IngressRule, IngressSpec, IngressTLS};
+use serde::Deserialize;
 use serde_json::Value;
 
 use super::middleware::Middlewares;
 use super::{class, nginx, steps, traefik};
 use crate::objects::{Kind, Objects};
+use crate::references::{Keys, Named};
 use crate::self_signed::default_secret_name;
 use crate::table::{Host, Name, Origin};
 
 /// Paths of one Ingress, and also the hosts of its TLS entries.
 pub(super) const PATHS_MAX: usize = 1_000;
-/// Secrets and Services that the Ingresses of one namespace name. Each is sent to every node.
-pub(super) const REFERENCES_MAX: usize = 4_000;
+
+/// A decoded Ingress.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Document {
+    /// The object with only its metadata.
+    #[serde(rename = "metadata")]
+    pub head: Value,
+    pub spec: IngressSpec,
+}
+
+impl Document {
+    pub(super) fn read(objects: &Objects, origin: &Origin) -> Option<Self> {
+        let Self { head: metadata, spec } = objects.decode(origin)?;
+        Some(Self { head: Value::from_iter([("metadata", metadata)]), spec })
+    }
+}
 
 /// An Ingress of our classes.
 pub(super) struct Ingress<'a> {
     pub origin: Origin,
+    /// With only its metadata.
     pub object: &'a Value,
     /// Empty if it names none.
     pub class: &'a str,
@@ -27,10 +44,7 @@ pub(super) struct Ingress<'a> {
     pub hosts: Vec<Host>,
     pub paths: Vec<Path<'a>>,
     pub tls: Vec<TlsEntry>,
-    /// Empty if it exceeds a limit.
-    pub references: BTreeSet<(Kind, Name)>,
-    /// The limit that it exceeds.
-    pub excess: Option<String>,
+    pub default_backend: Option<&'a IngressBackend>,
 }
 
 /// A path of a rule.
@@ -38,7 +52,7 @@ pub(super) struct Path<'a> {
     pub host: Host,
     pub path: &'a str,
     pub path_type: &'a str,
-    pub backend: &'a Value,
+    pub backend: &'a IngressBackend,
 }
 
 /// An entry of `spec.tls`.
@@ -53,25 +67,24 @@ impl<'a> Ingress<'a> {
         &self.origin.name.namespace
     }
 
-    pub(super) fn default_backend(&self) -> Option<&'a Value> {
-        Some(&self.object["spec"]["defaultBackend"]).filter(|backend| backend.is_object())
-    }
-
-    fn read(name: &Name, object: &'a Value) -> Self {
-        let mut paths = Vec::new();
-        for rule in items(&object["spec"]["rules"]) {
-            let host = Host::of_ingress(text(rule, "host"));
-            paths.extend(items(&rule["http"]["paths"]).map(|path| Path {
+    pub(super) fn new(origin: &Origin, document: &'a Document) -> Self {
+        let (name, object, spec) = (&origin.name, &document.head, &document.spec);
+        let (mut paths, mut hosts, mut seen) = (Vec::new(), Vec::new(), BTreeSet::new());
+        for IngressRule { host, http } in spec.rules.iter().flatten() {
+            let host = Host::of_ingress(host.as_deref().unwrap_or_default());
+            paths.extend(http.iter().flat_map(|http| &http.paths).map(|path| Path {
                 host: host.clone(),
-                path: text(path, "path"),
-                path_type: text(path, "pathType"),
-                backend: &path["backend"],
+                path: path.path.as_deref().unwrap_or_default(),
+                path_type: &path.path_type,
+                backend: &path.backend,
             }));
+            if seen.insert(host.clone()) {
+                hosts.push(host);
+            }
         }
-        let hosts = rule_hosts(object);
-        let entry = |entry: &Value| {
-            let listed: Vec<_> = items(&entry["hosts"]).filter_map(Value::as_str).map(Host::of_ingress).collect();
-            let secret = match text(entry, "secretName") {
+        let entry = |entry: &IngressTLS| {
+            let listed: Vec<_> = entry.hosts.iter().flatten().map(|host| Host::of_ingress(host)).collect();
+            let secret = match entry.secret_name.as_deref().unwrap_or_default() {
                 "" => {
                     let first = listed.iter().chain(&hosts).find(|host| **host != Host::Any);
                     default_secret_name(&name.name, first.map(Host::to_string).as_slice())
@@ -80,57 +93,52 @@ impl<'a> Ingress<'a> {
             };
             TlsEntry { secret: Name::new(&name.namespace, &secret), hosts: listed.into_iter().collect() }
         };
-        let mut tls: Vec<_> = items(&object["spec"]["tls"]).map(entry).collect();
+        let mut tls: Vec<_> = spec.tls.iter().flatten().map(entry).collect();
         if tls.is_empty() && traefik::requests_certificate(object) {
-            tls.push(entry(&Value::Null));
+            tls.push(entry(&IngressTLS::default()));
         }
-        let origin = Origin { kind: Kind::Ingress, name: name.clone() };
-        let class = class::class_of(object).unwrap_or_default();
-        Self { origin, object, class, hosts, paths, tls, references: BTreeSet::new(), excess: None }
+        let class = class::class_of(document).unwrap_or_default();
+        Self {
+            origin: origin.clone(),
+            object,
+            class,
+            hosts,
+            paths,
+            tls,
+            default_backend: spec.default_backend.as_ref(),
+        }
     }
 
-    fn find_references(&self, middlewares: &Middlewares<'_>) -> BTreeSet<(Kind, Name)> {
-        let mut references: BTreeSet<_> = self.tls.iter().map(|entry| (Kind::Secret, entry.secret.clone())).gather();
-        let backends = self.paths.iter().map(|path| path.backend).chain(self.default_backend());
-        let services = backends.filter_map(|backend| backend["service"]["name"].as_str());
-        references.extend(services.map(|service| (Kind::Service, Name::new(self.namespace(), service))));
-        nginx::references(self, &mut references);
-        for middleware in middlewares.of(self).unwrap_or_default() {
-            steps::references(middleware, &mut references);
-        }
-        references
+    /// The limit that it exceeds by itself.
+    pub(super) fn excess(&self) -> Option<String> {
+        (self.paths.len() > PATHS_MAX || self.has_too_many_hosts())
+            .then(|| format!("an Ingress can have at most {PATHS_MAX} paths or hosts; split it"))
     }
-}
 
-/// The hosts of an Ingress's rules, each once, in the order of the rules.
-pub(super) fn rule_hosts(object: &Value) -> Vec<Host> {
-    let mut seen = BTreeSet::new();
-    let hosts = items(&object["spec"]["rules"]).map(|rule| Host::of_ingress(text(rule, "host")));
-    hosts.filter(|host| seen.insert(host.clone())).collect()
-}
+    pub(super) fn has_too_many_hosts(&self) -> bool {
+        self.tls.iter().map(|entry| entry.hosts.len().max(1)).sum::<usize>().max(self.hosts.len()) > PATHS_MAX
+    }
 
-/// Our Ingresses, the oldest first.
-pub(super) fn read_all<'a>(objects: &'a Objects, middlewares: &Middlewares<'_>) -> Vec<Ingress<'a>> {
-    let mut referenced = BTreeMap::<&str, BTreeSet<(Kind, Name)>>::new();
-    let mut all = Vec::new();
-    for (name, object) in class::served_ingresses(objects) {
-        let mut ingress = Ingress::read(name, object);
-        let tls_hosts: usize = ingress.tls.iter().map(|entry| entry.hosts.len().max(1)).sum();
-        if ingress.paths.len().max(ingress.hosts.len()).max(tls_hosts) > PATHS_MAX {
-            ingress.excess = Some(format!("an Ingress can have at most {PATHS_MAX} paths or hosts; split it"));
-        } else {
-            let references = ingress.find_references(middlewares);
-            let known = referenced.entry(&name.namespace).or_default();
-            if known.len() + references.difference(known).count() > REFERENCES_MAX {
-                let limit =
-                    format!("the Ingresses of a namespace can name at most {REFERENCES_MAX} Secrets and Services");
-                ingress.excess = Some(limit);
-            } else {
-                known.extend(references.iter().cloned());
-                ingress.references = references;
+    /// Beyond a limit it needs only its certificates, which other Ingresses of its hosts may rely on.
+    pub(super) fn references(&self, objects: &Objects) -> Named {
+        let mut named = Named::default();
+        if !self.has_too_many_hosts() {
+            self.tls.iter().for_each(|entry| named.add(Kind::Secret, entry.secret.clone(), Keys::Certificate));
+        }
+        if self.excess().is_some() {
+            return named;
+        }
+        let backends = || self.paths.iter().map(|path| path.backend).chain(self.default_backend);
+        for service in backends().filter_map(|backend| backend.service.as_ref()) {
+            named.service(Name::new(self.namespace(), &service.name));
+        }
+        nginx::references(self, &mut named);
+        for middleware in Middlewares(objects).of(self).unwrap_or_default() {
+            // Another namespace's Secret does not go to the nodes for an Ingress that serves nothing.
+            if backends().next().is_some() || middleware.name.namespace == self.namespace() {
+                steps::references(&middleware, &mut named);
             }
         }
-        all.push(ingress);
+        named
     }
-    all
 }

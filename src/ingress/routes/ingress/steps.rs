@@ -1,6 +1,5 @@
 //! Translates Traefik's Middlewares into filters. The API stores their `spec` unchecked, so every type is checked here.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use coracle_apimachinery::json::text_at;
@@ -16,6 +15,7 @@ use super::settings::{BackendTrust, Settings, scheme_redirect};
 use crate::builder::Builder;
 use crate::filter::{BasicAuth, Filter, PathChange, RateLimit};
 use crate::objects::Kind;
+use crate::references::{Keys, Named};
 use crate::table::{Name, Pattern, Retry};
 
 /// Types that the proxy lacks and that restrict nothing.
@@ -46,22 +46,26 @@ const HARMLESS_FIELDS: [&str; 20] = [
 /// Retries of one request.
 const RETRIES_MAX: u32 = 10;
 
-pub(super) fn references(middleware: &Middleware<'_>, references: &mut BTreeSet<(Kind, Name)>) {
+pub(super) fn references(middleware: &Middleware<'_>, named: &mut Named) {
     let (spec, namespace) = (middleware.spec, &middleware.name.namespace);
-    for pointer in ["/basicAuth/secret", "/forwardAuth/tls/caSecret", "/forwardAuth/tls/certSecret"] {
+    for (pointer, keys) in [
+        ("/basicAuth/secret", Keys::TraefikUsers),
+        ("/forwardAuth/tls/caSecret", Keys::Roots),
+        ("/forwardAuth/tls/certSecret", Keys::Certificate),
+    ] {
         let name = text_at(spec, pointer);
         if names::dns1123_subdomain(name).is_empty() {
-            references.insert((Kind::Secret, Name::new(namespace, name)));
+            named.add(Kind::Secret, Name::new(namespace, name), keys);
         }
     }
-    let service = access::service_of_url(text_at(spec, "/forwardAuth/address"), namespace);
-    references.extend(service.map(|name| (Kind::Service, name)));
+    if let Some(service) = access::service_of_url(text_at(spec, "/forwardAuth/address"), namespace) {
+        named.service(service);
+    }
 }
 
-/// Appends the filters of a Middleware that is not a chain. Regular expressions count against `namespace`, that of the Ingress.
+/// Appends the filters of a Middleware that is not a chain.
 pub(super) fn add(
     builder: &mut Builder<'_>,
-    namespace: &str,
     middleware: &Middleware<'_>,
     settings: &mut Settings,
     findings: &mut Findings,
@@ -76,7 +80,7 @@ pub(super) fn add(
             continue;
         }
         let translated = Fields::of(value).and_then(|fields| {
-            let mut step = Step { builder: &mut *builder, namespace, name, settings: &mut *settings, fields };
+            let mut step = Step { builder: &mut *builder, name, settings: &mut *settings, fields };
             let filters = step.translate(kind)?;
             Ok((filters, step.fields.finish()?))
         });
@@ -184,7 +188,6 @@ pub(super) fn redirect_status(permanent: bool) -> StatusCode {
 
 struct Step<'r, 'b, 'a> {
     builder: &'r mut Builder<'b>,
-    namespace: &'r str,
     name: &'r Name,
     settings: &'r mut Settings,
     fields: Fields<'a>,
@@ -201,7 +204,7 @@ impl Step<'_, '_, '_> {
             }
             "stripPrefixRegex" => {
                 let pattern = format!("^(?:{})", self.fields.texts("regex")?.join("|"));
-                let pattern = self.builder.pattern(self.namespace, &pattern)?;
+                let pattern = self.builder.pattern(&pattern)?;
                 path(PathChange::Regex { pattern, replacement: String::new(), whole: false })
             }
             "replacePathRegex" => {
@@ -248,7 +251,7 @@ impl Step<'_, '_, '_> {
     }
 
     fn pattern(&mut self) -> Result<Pattern, String> {
-        self.builder.pattern(self.namespace, self.fields.required_text("regex")?.trim())
+        self.builder.pattern(self.fields.required_text("regex")?.trim())
     }
 
     fn redirect_scheme(&mut self) -> Result<Vec<Filter>, String> {

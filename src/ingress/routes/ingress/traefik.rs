@@ -54,10 +54,11 @@ pub(super) struct ServiceSettings {
     pub protocol: Option<(Protocol, bool)>,
     pub pass_host: bool,
     pub cookie: Option<Cookie>,
+    pub findings: Findings,
 }
 
 /// Reads the annotations of a Service.
-pub(super) fn read_service(name: &str, service: &Value, findings: &mut Findings) -> ServiceSettings {
+pub(super) fn read_service(name: &str, service: &Value) -> ServiceSettings {
     let mut annotations = Annotations::of(service);
     let mut own = Findings::default();
     let protocol = annotations.parse(TRAEFIK, "service.serversscheme", "http, https or h2c", |text| match text {
@@ -78,10 +79,12 @@ pub(super) fn read_service(name: &str, service: &Value, findings: &mut Findings)
     }
     annotations.retain(TRAEFIK);
     annotations.finish(&mut own);
+    own.trim();
+    let mut findings = Findings::default();
     let of_service = |message: String| format!("Service {name}: {message}");
     findings.problems.extend(own.problems.into_iter().map(|(reason, message)| (reason, of_service(message))));
     findings.closed.extend(own.closed.into_iter().map(of_service));
-    ServiceSettings { protocol, pass_host, cookie }
+    ServiceSettings { protocol, pass_host, cookie, findings }
 }
 
 fn sticky_cookie(service: &str, annotations: &mut Annotations<'_>, findings: &mut Findings) -> Option<Cookie> {

@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::filter::{Filter, PathChange};
-use crate::table::{Backend, Origin, Protocol, Rule, Site, Target};
-use crate::{CONTROLLER, Compiled, Options, compile};
+use crate::table::{Backend, Name, Origin, Protocol, Rule, Site, Target};
+use crate::{CONTROLLER, Compiled, Objects, Options, compile};
 
 /// Objects that are one second younger each, with the class `ours` and the Service `a/web`.
 struct World {

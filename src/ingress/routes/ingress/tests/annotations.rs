@@ -118,7 +118,13 @@ fn rewrites_use_the_groups_of_the_path() {
     else {
         panic!("no rewrite");
     };
-    assert_eq!(pattern.0.replace("/app/a/b", replacement.as_str()), "/a/bx");
+    assert_eq!(
+        pattern
+            .0
+            .replace_all("/app/a/b", replacement, &mut coracle_apimachinery::regexp::Steps::new(u64::MAX))
+            .unwrap(),
+        "/a/bx"
+    );
 
     let mut cluster = Cluster::default();
     cluster
@@ -141,7 +147,11 @@ fn redirects_replace_the_variables_of_nginx() {
             return String::new();
         };
         let url = format!("http://{}?q", url.replace("h.test", "h.test:8080"));
-        format!("{} {}", status.as_str(), pattern.0.replace(&url, location.as_str()))
+        format!(
+            "{} {}",
+            status.as_str(),
+            pattern.0.replace_all(&url, location, &mut coracle_apimachinery::regexp::Steps::new(u64::MAX)).unwrap()
+        )
     };
     assert_eq!(location(web().nginx("app-root", "/ui"), "h.test/"), "302 http://h.test:8080/ui");
     assert_eq!(location(web().nginx("app-root", "/ui"), "h.test/ui"), "");

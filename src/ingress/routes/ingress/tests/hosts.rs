@@ -6,13 +6,13 @@ use crate::sites::INHERITED_MAX;
 
 impl Cluster {
     /// Stores the owners, as the leader does.
-    fn record(&mut self) -> &mut Self {
+    pub(super) fn record(&mut self) -> &mut Self {
         let record = self.compile().0.host_owners;
         self.put(Kind::ConfigMap, &owners::config_map().to_string(), json!({"data": {owners::KEY: record}}))
     }
 
     /// A Gateway on port 80 with one route to the Service `routed`.
-    fn gateway(&mut self, namespace: &str, listener_host: Option<&str>, route_hosts: &[&str]) -> &mut Self {
+    pub(super) fn gateway(&mut self, namespace: &str, listener_host: Option<&str>, route_hosts: &[&str]) -> &mut Self {
         self.put(Kind::GatewayClass, "coracle", json!({"spec": {"controllerName": crate::CONTROLLER}}));
         let mut listener = json!({"name": "web", "port": 80, "protocol": "HTTP"});
         if let Some(host) = listener_host {
@@ -26,6 +26,24 @@ impl Cluster {
             json!({"backendRefs": [{"group": "", "kind": "Service", "name": "routed", "port": 80, "weight": 1}]});
         let route = json!({"spec": {"parentRefs": [parent], "hostnames": route_hosts, "rules": [rule]}});
         self.put(Kind::HttpRoute, &format!("{namespace}/route"), route)
+    }
+
+    /// The Gateway `NAMESPACE/open`, which admits the routes of all namespaces on these ports.
+    fn open_gateway(&mut self, namespace: &str, protocol: &str, ports: &[u16]) -> &mut Self {
+        self.put(Kind::GatewayClass, "coracle", json!({"spec": {"controllerName": crate::CONTROLLER}}));
+        let all = json!({"namespaces": {"from": "All"}});
+        let listener =
+            |port: &u16| json!({"name": port.to_string(), "port": port, "protocol": protocol, "allowedRoutes": all});
+        let spec = json!({"gatewayClassName": "coracle", "listeners": Value::from_iter(ports.iter().map(listener))});
+        self.put(Kind::Gateway, &format!("{namespace}/open"), json!({"spec": spec}))
+    }
+
+    /// A route on `shop/open` for the path `/NAMESPACE`, to a Service of that name.
+    fn attach(&mut self, namespace: &str, port: u16, hosts: &[&str]) -> &mut Self {
+        self.put(Kind::Service, &format!("{namespace}/{namespace}"), json!({"spec": {"ports": [{"port": 80}]}}));
+        let rule = json!({"matches": [{"path": {"value": format!("/{namespace}")}}], "backendRefs": [{"name": namespace, "port": 80}]});
+        let spec = json!({"parentRefs": [{"namespace": "shop", "name": "open", "port": port}], "hostnames": hosts, "rules": [rule]});
+        self.put(Kind::HttpRoute, &format!("{namespace}/route"), json!({"spec": spec}))
     }
 }
 
@@ -124,4 +142,46 @@ fn host_names_and_inherited_rules_are_bounded() {
     served.expect(&[("h1999.test/", "web"), ("h2000.test/", "404"), ("b.test/031", "any"), ("b.test/032", "404")]);
     served.expect_problem("a/2000", &["at most 2000 host names"]);
     served.expect_problem("b/any", &["LimitExceeded", "b.test"]);
+}
+
+#[test]
+fn a_route_on_the_owners_gateway_does_not_get_the_host_of_an_ingress() {
+    for (owned, port) in [("a.x.test", 80), ("a.x.test", 8000), ("*.x.test", 80), ("*.x.test", 8000)] {
+        for hosts in [&["a.x.test"][..], &["*.x.test"], &[]] {
+            let (mut cluster, web) = (Cluster::default(), rule(&format!("{owned}/cart=shop")));
+            cluster.open_gateway("shop", "HTTP", &[port]).attach("team", port, &["team.test"]);
+            cluster.ingress("shop/web", web.clone()).record();
+            let served = cluster.attach("team", port, hosts).ingress("team/web", rule("a.x.test/pay=team")).compile();
+            served.expect(&[("a.x.test/cart", "shop"), ("a.x.test/team", "404"), ("https://a.x.test/pay", "404")]);
+            cluster.ingress("shop/web", web.annotate(SHARE_ANNOTATION, "team"));
+            cluster.compile().expect(&[("https://a.x.test/pay", "team")]);
+        }
+    }
+}
+
+#[test]
+fn routes_of_one_gateway_share_a_host_and_only_the_first_may_use_it_elsewhere() {
+    let mut cluster = Cluster::default();
+    cluster.open_gateway("shop", "HTTP", &[80]).attach("older", 80, &["other.test"]).attach("first", 80, &["h.test"]);
+    cluster.record().attach("older", 80, &["h.test"]).ingress("older/web", rule("h.test/pay=older"));
+    cluster.ingress("shop/solver", rule("h.test/.well-known/acme-challenge/t=solver"));
+    cluster.compile().expect(&[("h.test/first", "first"), ("h.test/older", "older"), ("https://h.test/pay", "404")]);
+    cluster.ingress("first/web", rule("h.test/pay=first")).compile().expect(&[("https://h.test/pay", "first")]);
+}
+
+#[test]
+fn a_route_cannot_use_up_the_host_names_of_its_gateway() {
+    let names: Vec<_> = (0..HOSTS_MAX).map(|n| format!("h{n}.test")).collect();
+    let mut cluster = Cluster::default();
+    cluster.open_gateway("shop", "HTTP", &[80]).attach("many", 80, &Vec::from_iter(names.iter().map(String::as_str)));
+    cluster.attach("late", 80, &["late.test"]).compile().expect(&[("late.test/late", "late")]);
+}
+
+#[test]
+fn an_older_gateway_cannot_be_edited_to_change_the_protocol_of_a_port() {
+    let mut cluster = Cluster::default();
+    cluster.open_gateway("old", "HTTPS", &[9000]).open_gateway("shop", "HTTP", &[8000]).record();
+    let served = cluster.open_gateway("old", "HTTPS", &[8000]).compile();
+    assert!(!served.0.table.ports[&8000].tls);
+    served.expect_problem("old/open", &["ProtocolConflict"]);
 }

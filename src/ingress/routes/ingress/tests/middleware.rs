@@ -125,3 +125,17 @@ fn the_common_types_become_filters() {
     let expected = r#"[("x-frame-options", "DENY"), ("strict-transport-security", "max-age=60; preload")]"#;
     assert_eq!(format!("{:?}", response.set), expected);
 }
+
+#[test]
+fn a_middleware_that_is_not_shared_yields_no_secret_even_through_a_chain() {
+    for (namespaces, is_shared) in [("", false), ("ab,c", false), ("c, a", true), ("*", true)] {
+        let mut cluster = Cluster::default();
+        let metadata = json!({"annotations": {"coracle.io/share-with": namespaces}});
+        let spec = json!({"basicAuth": {"secret": "users"}});
+        cluster.put(Kind::Middleware, "b/auth", json!({"metadata": metadata, "spec": spec}));
+        cluster.put(Kind::Middleware, "b/chain", json!({"spec": {"chain": {"middlewares": [{"name": "auth"}]}}}));
+        let problems = apply(&mut cluster, "b-chain@kubernetescrd").problems("a/admin");
+        let found = (problems.contains("Secret b/users"), problems.contains("does not list namespace a"));
+        assert_eq!(found, (is_shared, !is_shared), "{problems}");
+    }
+}

@@ -1,6 +1,7 @@
 //! Compiles Ingresses and looks requests up in the result, as the table's documentation tells the proxy to.
 
 mod annotations;
+mod changes;
 mod hosts;
 mod middleware;
 mod spec;
@@ -60,14 +61,16 @@ impl Cluster {
         self.secret(name, &[("tls.crt", &made.cert.pem()), ("tls.key", &made.signing_key.serialize_pem())])
     }
 
-    /// Compiles from only the objects that `references` names, as a node does.
+    /// Compiles from only the objects and keys that routes name, as a node does.
     fn compile(&self) -> Served {
-        let references = crate::references(&self.objects);
+        let references = crate::References::of(&self.objects);
         let mut objects = self.objects.clone();
-        for kind in [Kind::Secret, Kind::ConfigMap, Kind::Service] {
-            for (name, _) in self.objects.all(kind).filter(|(name, _)| !references.contains(&(kind, (*name).clone()))) {
-                objects.remove(kind, name);
-            }
+        for origin in
+            objects.origins().iter().filter(|it| matches!(it.kind, Kind::Secret | Kind::ConfigMap | Kind::Service))
+        {
+            let mut object = self.objects.get(origin.kind, &origin.name).unwrap().clone();
+            object["data"] = references.data_in_use(origin, &object);
+            objects.set(origin, references.contains(origin).then_some(&object));
         }
         Served(crate::compile(&objects, &Options::default()))
     }
@@ -151,7 +154,10 @@ impl Served {
             PathMatch::Exact(exact) => path == exact,
             PathMatch::Segments(start) => path == start || path.starts_with(&format!("{start}/")),
             PathMatch::Characters(start) => path.starts_with(start),
-            PathMatch::Regex(pattern) => pattern.0.is_match(path),
+            PathMatch::AnyCase(start) => path.to_ascii_lowercase().starts_with(start),
+            PathMatch::Regex(pattern) => {
+                pattern.0.is_match(path, &mut coracle_apimachinery::regexp::Steps::new(u64::MAX)).unwrap()
+            }
         });
         found.map(|rule| &*rule.route)
     }

@@ -1,8 +1,8 @@
 //! Ingress v1 without annotations: classes, paths, backends, TLS and limits.
 
 use super::*;
-use crate::builder::{PATTERNS_MAX, RULES_MAX};
-use crate::ingress::spec::{PATHS_MAX, REFERENCES_MAX};
+use crate::ingress::spec::PATHS_MAX;
+use crate::limits::{PATTERNS_MAX, REFERENCES_MAX, RULES_MAX};
 use crate::table::Protocol;
 
 #[test]
@@ -63,7 +63,7 @@ fn classes_of_other_controllers_are_left_alone() {
             cluster.put(Kind::IngressClass, name, class);
         }
         let served = cluster.ingress("a/web", ingress.tls("key", &[])).compile();
-        let is_ours = crate::has_routes(&cluster.objects);
+        let is_ours = crate::References::of(&cluster.objects).has_routes();
         assert_eq!(served.0.reports.is_empty(), !is_ours);
         assert_eq!(served.0.table.ports.is_empty(), !is_ours);
         assert_eq!(crate::references(&cluster.objects).contains(&(Kind::Secret, Name::new("a", "key"))), is_ours);
@@ -147,13 +147,17 @@ fn with_paths(prefix: &str, count: usize, service: impl Fn(usize) -> String) -> 
 }
 
 #[test]
-fn an_ingress_with_too_many_paths_is_closed_by_one_rule() {
+fn an_ingress_with_too_many_paths_closes_only_its_own() {
     let mut cluster = Cluster::default();
-    cluster.ingress("a/open", rule("h.test/=open"));
+    cluster.ingress("a/open", rule("h.test/=open").and("Prefix", "h.test/admin/7/public=open"));
     let served = cluster.ingress("a/big", with_paths("h.test/admin", PATHS_MAX + 1, |_| "web".into())).compile();
     served.expect(&[("h.test/admin/7", "503"), ("h.test/other", "open")]);
     served.expect_problem("a/big", &["RouteClosed", "at most 1000 paths"]);
-    assert_eq!(served.site(80, "h.test").unwrap().hosts[0].rules.len(), 2);
+    served.expect(&[("h.test/admin/other", "open"), ("h.test/admin/7/public", "open")]);
+
+    let served = cluster.ingress("a/big", with_paths("h.test/admin", RULES_MAX + 1, |_| "web".into())).compile();
+    served.expect(&[("h.test/admin/7", "503"), ("h.test/other", "open"), ("h.test/admin/7/public", "open")]);
+    assert_eq!(served.site(80, "h.test").unwrap().hosts[0].rules.len(), 3);
 }
 
 #[test]
@@ -170,6 +174,12 @@ fn a_namespace_at_its_limits_does_not_affect_another() {
     }
     let patterns = |count| with_paths("p.test", count, |_| "web".into()).nginx("use-regex", "true");
     cluster.ingress("patterns/web", patterns(PATTERNS_MAX + 1));
+    cluster.ingress("patterns/later", rule("p.test/b.*=later").nginx("use-regex", "true"));
+    for n in 0..3 {
+        let entries =
+            (0..PATHS_MAX).fold(rule(&format!("k{n}.test/=web")), |it, key| it.tls(&format!("{n}-{key}"), &[]));
+        cluster.ingress(&format!("keys/{n}"), entries);
+    }
     let ranges = vec!["10.0.0.0/8"; 2_000].join(",");
     cluster.ingress(
         "size/web",
@@ -178,6 +188,7 @@ fn a_namespace_at_its_limits_does_not_affect_another() {
     let served = cluster.ingress("other/web", rule("o.test/a.*=web").nginx("use-regex", "true")).compile();
     served.expect(&[("r4.test/1", "web"), ("r5.test/1", "503"), ("n3.test/1", "s3-1"), ("n4.test/1", "503")]);
     served.expect(&[("p.test/200", "503"), ("s.test/1", "503"), ("o.test/ab", "web")]);
+    served.expect(&[("p.test/bc", "later"), ("k1.test/", "web"), ("k2.test/", "503")]);
     served.expect_problem("rules/5", &["at most 10000 rules"]);
     served.expect_problem("names/4", &["at most 4000 Secrets and Services"]);
     served.expect_problem("patterns/web", &["at most 200 regular expressions"]);

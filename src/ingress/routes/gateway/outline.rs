@@ -1,0 +1,93 @@
+//! What objects of the Gateway API claim and name. Host names belong to the Gateway's namespace, which decides who may attach.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use coracle_apimachinery::json::items;
+use coracle_apimachinery::ordering::Gather;
+
+use super::attachment::Route;
+use super::spec::{self, Gateway};
+use super::{address, class, policy, reference};
+use crate::ingress::Extensions;
+use crate::objects::{Kind, Objects, created};
+use crate::outlines::Outline;
+use crate::owners::{self, Claim};
+use crate::references::{Keys, Named};
+use crate::table::{Host, Origin};
+
+pub(crate) fn class(objects: &Objects, origin: &Origin) -> Option<Outline> {
+    objects.get(origin.kind, &origin.name).is_some_and(class::is_ours).then(Outline::default)
+}
+
+pub(crate) fn gateway(objects: &Objects, origin: &Origin) -> Option<Outline> {
+    let (gateway, mut outline) = (Gateway::named(objects, &origin.name)?, Outline::default());
+    let secrets =
+        gateway.listeners.iter().flat_map(spec::Listener::certificate_refs).chain(gateway.client_certificate_ref());
+    for secret in secrets.filter_map(|secret| reference::secret(objects, gateway.name, secret).ok()) {
+        outline.references.add(Kind::Secret, secret, Keys::Certificate);
+    }
+    if gateway.has_own_address {
+        outline.references.service(address::service_name(&gateway));
+    }
+    for listener in gateway.listeners.iter().filter(|it| it.refusal.is_none() && gateway.refusal.is_none()) {
+        outline.ports.extend(address::served_port(objects, &gateway, listener.port).map(|it| (it, listener.is_tls())));
+        if listener.host != Host::Any {
+            let mut shared_with = owners::shared_with(gateway.object);
+            shared_with.extend(listener.namespaces.list(objects));
+            outline.claims.push(Arc::new(Claim {
+                host: listener.host.clone(),
+                namespace: gateway.name.namespace.clone(),
+                created: created(gateway.object).to_owned(),
+                shared_with: shared_with.into(),
+                is_exclusive: false,
+            }));
+        }
+    }
+    Some(outline)
+}
+
+pub(crate) fn route(objects: &Objects, origin: &Origin) -> Option<Outline> {
+    let route = Route::read(objects, origin)?;
+    let mut outline = Outline { references: references(objects, &route), ..Outline::default() };
+    for (at, gateway) in route.gateways.iter().enumerate() {
+        let parents = route.parents.iter().filter(|parent| parent.gateway == at);
+        let attachments = parents.flat_map(|parent| parent.attachments.iter().flatten());
+        // A listener has claimed its own name.
+        let hosts: BTreeSet<&Host> = attachments
+            .flat_map(|to| to.hosts.iter().filter(move |host| **host != gateway.listeners[to.listener].host))
+            .gather();
+        let shared_with: Arc<[String]> = owners::shared_with(gateway.object).into();
+        outline.claims.extend(hosts.into_iter().map(|host| {
+            Arc::new(Claim {
+                host: host.clone(),
+                namespace: gateway.name.namespace.clone(),
+                created: created(gateway.object).max(created(route.object)).to_owned(),
+                shared_with: shared_with.clone(),
+                is_exclusive: false,
+            })
+        }));
+    }
+    Some(outline)
+}
+
+/// The Services of a route, their CAs, and what its Middlewares name.
+fn references(objects: &Objects, route: &Route<'_>) -> Named {
+    let (mut named, mut services, extensions) = (Named::default(), BTreeSet::new(), Extensions::new(objects));
+    for rule in items(&route.object["spec"]["rules"]) {
+        let backends = || items(&rule["backendRefs"]);
+        let filters = || std::iter::once(rule).chain(backends()).flat_map(|holder| items(&holder["filters"]));
+        for extension in filters().map(|filter| &filter["extensionRef"]).filter(|it| Extensions::supports(it)) {
+            extensions.references(&route.origin, extension, &mut named);
+        }
+        let mirrors = filters().filter_map(|filter| filter["requestMirror"].get("backendRef"));
+        services.extend(backends().chain(mirrors).filter_map(|to| reference::service(objects, &route.origin, to).ok()));
+    }
+    for service in services {
+        if route.is_attached() {
+            policy::references(objects, &service, &mut named);
+        }
+        named.service(service);
+    }
+    named
+}
