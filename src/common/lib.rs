@@ -3,6 +3,7 @@
 //! # Layout
 //! | module | what it holds |
 //! | --- | --- |
+//! | [`child`] | the environment of the programs that Coracle runs |
 //! | [`dns`] | DNS messages, and name resolution without the C library |
 //! | [`files`] | atomic file writes and folder changes |
 //! | [`findings`] | persistent problems of this machine, for the Node's condition and `coracle status` |
@@ -20,6 +21,7 @@
 //! | [`room`] | whether a snapshot or a binary fits on its disk |
 #![forbid(unsafe_code)]
 
+pub mod child;
 pub mod dns;
 pub mod files;
 pub mod findings;

@@ -47,7 +47,7 @@ async fn is_systemd_stopping() -> bool {
     if !Path::new("/run/systemd/system").is_dir() {
         return false;
     }
-    let mut command = tokio::process::Command::new("systemctl");
+    let mut command = tokio::process::Command::from(coracle_common::child::command("systemctl"));
     let output = command.arg("is-system-running").stdin(Stdio::null()).kill_on_drop(true).output();
     matches!(tokio::time::timeout(SYSTEMCTL_TIMEOUT, output).await, Ok(Ok(output)) if output.stdout.trim_ascii() == b"stopping")
 }

@@ -12,7 +12,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode};
+use std::process::ExitCode;
 
 use anyhow::{Context, bail, ensure};
 use coracle_server::admin_kubeconfig;
@@ -41,7 +41,7 @@ pub fn run(args: KubectlArgs) -> anyhow::Result<ExitCode> {
     let exec = |program: &Path| {
         let variables = kubeconfig.iter().map(|path| ("KUBECONFIG", path));
         // Multi-call binaries such as k3s select kubectl by this name.
-        Command::new(program).arg0(NAME).args(&args.args).envs(variables).exec()
+        coracle_common::child::command_with_credentials(program).arg0(NAME).args(&args.args).envs(variables).exec()
     };
     let path = std::env::var_os("PATH").unwrap_or_default();
     if let Some(program) = executables(&path, NAME).find(|program| !leads_to_coracle(program)) {

@@ -1,7 +1,6 @@
 //! Stops and removes the services that install.sh has set up, of systemd and of OpenRC. Those of a package are only disabled.
 
 use std::path::Path;
-use std::process::Command;
 
 use super::remove;
 use super::target::{Layout, PACKAGED_SERVICES};
@@ -63,6 +62,6 @@ fn disable_packaged() {
 /// A service manager that is missing or not running has nothing to stop; the process is ended by its pid afterwards.
 fn control(program: &str, args: &[&str]) {
     if let Some(program) = kubectl::find(program) {
-        let _ = Command::new(program).args(args).output();
+        let _ = coracle_common::child::command(program).args(args).output();
     }
 }

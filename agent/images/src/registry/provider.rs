@@ -196,7 +196,7 @@ impl Plugin {
     /// Runs the program with the request as its input.
     async fn run(&self, request: String) -> Result<Vec<u8>, String> {
         let variables = self.config.env.iter().flatten().map(|variable| (&variable.name, &variable.value));
-        let mut child = tokio::process::Command::new(&self.program)
+        let mut child = tokio::process::Command::from(coracle_common::child::command_with_credentials(&self.program))
             .args(self.config.args.iter().flatten())
             .envs(variables)
             .stdin(Stdio::piped())

@@ -72,7 +72,7 @@ pub async fn call(
     input: &[u8],
     timeout: Duration,
 ) -> Result<Vec<u8>, CallError> {
-    let mut child = tokio::process::Command::new(program)
+    let mut child = tokio::process::Command::from(coracle_common::child::command(program))
         .envs(variables.iter().cloned())
         .current_dir("/")
         .stdin(Stdio::piped())

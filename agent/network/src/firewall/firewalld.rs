@@ -123,7 +123,7 @@ fn firewall_cmd(verb: &str, options: &BTreeSet<String>) -> Result<(), NetworkErr
     let outcome = [interfaces, sources]
         .into_iter()
         .filter(|some| !some.is_empty())
-        .try_for_each(|some| run(Command::new("firewall-cmd").arg(&arguments[0]).args(some)));
+        .try_for_each(|some| run(coracle_common::child::command("firewall-cmd").arg(&arguments[0]).args(some)));
     outcome
         .map_err(|source| NetworkError::Kernel { step: format!("run `firewall-cmd {}`", arguments.join(" ")), source })
 }

@@ -116,7 +116,7 @@ async fn uninterrupted<T: Send + 'static>(work: impl Future<Output = T> + Send +
 fn filter_bridges(config: &NetworkConfig) -> Result<(), NetworkError> {
     if !Path::new(BRIDGE_SETTINGS).exists() {
         // A failure shows below.
-        let _ = std::process::Command::new("modprobe").arg("br_netfilter").stdin(Stdio::null()).output();
+        let _ = coracle_common::child::command("modprobe").arg("br_netfilter").stdin(Stdio::null()).output();
     }
     let sysctls = Sysctls::new(config.agent_dir.join(host::SYSCTL_FILE));
     config.cluster_cidrs.iter().try_for_each(|range| {

@@ -31,9 +31,11 @@ pub fn unit(path: &str) -> Option<&str> {
 pub(super) fn start(unit: &str, is_v2: bool, resources: &LinuxContainerResources) -> io::Result<()> {
     let properties = properties(is_v2, resources);
     if !properties.is_empty() {
-        systemctl(Command::new("systemctl").args(["set-property", "--runtime", unit]).args(properties))?;
+        systemctl(
+            coracle_common::child::command("systemctl").args(["set-property", "--runtime", unit]).args(properties),
+        )?;
     }
-    systemctl(Command::new("systemctl").args(["start", unit]))
+    systemctl(coracle_common::child::command("systemctl").args(["start", unit]))
 }
 
 /// Stops a slice with those below it, which systemd keeps after their last process, and removes their limits. Blocks.
@@ -41,7 +43,7 @@ pub(super) fn start(unit: &str, is_v2: bool, resources: &LinuxContainerResources
 /// # Errors
 /// systemd refuses or does not respond.
 pub fn stop(unit: &str) -> io::Result<()> {
-    systemctl(Command::new("systemctl").args(["stop", unit]))?;
+    systemctl(coracle_common::child::command("systemctl").args(["stop", unit]))?;
     // `systemctl revert` would reload all units of the machine.
     remove_drop_ins(Path::new(DROP_INS), unit)
 }
