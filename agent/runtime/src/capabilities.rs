@@ -115,6 +115,15 @@ pub fn unknown(changes: &Capabilities) -> impl Iterator<Item = &String> {
     names.filter(|name| !name.eq_ignore_ascii_case("ALL") && known(name).is_none())
 }
 
+/// The names as CRI runtimes need them. containerd prepends `CAP_` to every name, and skips a result that it does not know.
+pub fn canonical(names: &[String]) -> Vec<String> {
+    let spelling = |name: &String| match known(name) {
+        Some(bit) => Some(NAMES[bit.trailing_zeros() as usize]),
+        None => name.eq_ignore_ascii_case("ALL").then_some("ALL"),
+    };
+    names.iter().filter_map(spelling).map(str::to_owned).collect()
+}
+
 fn bit(name: &str) -> Option<u64> {
     NAMES.iter().position(|known| *known == name).map(|number| 1 << number)
 }
@@ -145,5 +154,11 @@ mod tests {
         let wrong = Capabilities { add_capabilities: vec!["NOPE".into()], drop_capabilities: vec![] };
         assert_eq!(CapabilitySet::of_container(&wrong, false), set(&[], &[]));
         assert_eq!(unknown(&wrong).collect::<Vec<_>>(), ["NOPE"]);
+    }
+
+    #[test]
+    fn other_runtimes_get_one_spelling() {
+        let names = ["CAP_NET_RAW", "cap_chown", "Mknod", "all", "CAP_ALL", "CAP_CAP_KILL"].map(str::to_owned);
+        assert_eq!(canonical(&names), ["NET_RAW", "CHOWN", "MKNOD", "ALL"]);
     }
 }

@@ -104,7 +104,8 @@ pub(super) fn container_config(config: &ContainerConfig, agent_dir: &Path, is_v2
 }
 
 fn security_context(context: LinuxContainerSecurityContext) -> wire::LinuxContainerSecurityContext {
-    let Capabilities { add_capabilities, drop_capabilities } = context.capabilities;
+    let add_capabilities = capabilities::canonical(&context.capabilities.add_capabilities);
+    let drop_capabilities = capabilities::canonical(&context.capabilities.drop_capabilities);
     // Runtimes have no default lists: an empty one masks nothing.
     let paths = |wanted: Option<Vec<String>>, default: &[&str]| {
         wanted.unwrap_or_else(|| default.iter().map(|path| (*path).to_owned()).collect())

@@ -125,3 +125,15 @@ fn running_pods_move_to_the_runtimes_own_network_and_back() {
     node.server.kubectl(&["delete", "pod", "web", "--timeout=120s"]);
     await_no_remains(&node.server);
 }
+
+#[test]
+#[ignore = "slow"]
+fn every_spelling_of_a_capability_counts() {
+    let node = Node::start();
+    let mut web = container("web", IMAGE, WEB);
+    web["securityContext"] = json!({"capabilities": {"drop": ["CAP_NET_RAW", "cap_chown"], "add": ["CAP_NET_ADMIN"]}});
+    create_pod(&node.server, "web", json!({"terminationGracePeriodSeconds": 1, "containers": [web]}));
+    await_field(&node.server, "pod/web", "{.status.phase}", "Running");
+    // The default is a80425fb.
+    assert_eq!(exec(&node.server, "web", "busybox grep CapBnd /proc/1/status").unwrap(), "CapBnd:\t00000000a80415fa");
+}
