@@ -191,3 +191,43 @@ spec:
         });
     }
 }
+
+const WITH_OPTIONS: &str = "
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata: {name: guarded}
+provisioner: rancher.io/local-path
+volumeBindingMode: WaitForFirstConsumer
+mountOptions: ['ro,noexec', nosuid, nodev, noatime, discard]
+---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: guarded}
+spec: {storageClassName: guarded, accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: user}
+spec:
+  volumes: [{name: v, persistentVolumeClaim: {claimName: guarded}}]
+  containers:
+  - name: c
+    image: coracle.local/hello
+    volumeMounts: [{name: v, mountPath: /whole}, {name: v, mountPath: /part, subPath: part}]
+";
+
+#[test]
+fn mount_options_apply_in_the_container_or_are_reported() {
+    let server = Server::start(&[]);
+    assert_eventually!(60, "the pod is admitted", server.apply_try(WITH_OPTIONS));
+    server.kubectl(&["wait", "pod/user", "--for=condition=Ready", "--timeout=90s"]);
+    let mounts = server.kubectl(&["exec", "user", "--", "cat", "/proc/self/mountinfo"]);
+    for point in ["/whole", "/part"] {
+        assert!(mounts.contains(&format!(" {point} ro,nosuid,nodev,noexec,noatime ")), "{mounts}");
+    }
+    let warning = || {
+        let events = server.kubectl_try(&["get", "events", "--field-selector=reason=MountOptionIgnored"])?;
+        if events.contains(r#"["discard"]"#) { Ok(()) } else { Err(events) }
+    };
+    assert_eventually!(60, "the option of a file system is reported", warning());
+}

@@ -87,6 +87,14 @@ pub fn clear(mount: &OwnedFd, attr_clr: u64) -> io::Result<()> {
     set_attributes(mount, &MountAttr { attr_set: 0, attr_clr, propagation: 0, userns_fd: 0 }, false)
 }
 
+/// Clears and sets `MOUNT_ATTR_*` flags in one step, as the modes of access times require. The mounts below keep theirs.
+///
+/// # Errors
+/// `EPERM` when one of them is locked.
+pub fn replace(mount: &OwnedFd, (attr_clr, attr_set): (u64, u64)) -> io::Result<()> {
+    set_attributes(mount, &MountAttr { attr_set, attr_clr, propagation: 0, userns_fd: 0 }, false)
+}
+
 fn set_attributes(mount: &OwnedFd, attributes: &MountAttr, recursive: bool) -> io::Result<()> {
     let flags = AT_EMPTY_PATH | if recursive { libc::AT_RECURSIVE as u32 } else { 0 };
     create_syscall()

@@ -139,7 +139,10 @@ async fn a_claim_leads_to_a_folder_or_an_export() {
     let (node, folder) = (TestNode::without_manager(), tempfile::tempdir().unwrap());
     for (kind, read_only) in [("hostPath", true), ("local", false), ("local", true)] {
         let pod = claiming(&node, &json!({kind: {"path": folder.path()}}), read_only, &json!({}));
-        assert_eq!(made(&node, &pod).await, Ok(Mounted { path: folder.path().to_owned(), read_only, block: false }));
+        assert_eq!(
+            made(&node, &pod).await,
+            Ok(Mounted { path: folder.path().to_owned(), read_only, ..Mounted::default() })
+        );
     }
     let nfs = json!({"nfs": {"server": "127.0.0.7", "path": "/export", "readOnly": true}});
     for pod in [pod(nfs.clone(), &json!({})), claiming(&node, &nfs, false, &json!({}))] {

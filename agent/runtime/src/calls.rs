@@ -135,6 +135,10 @@ impl ContainerManager for Embedded {
 }
 
 impl Runtime for Embedded {
+    fn applies_mount_option(&self, name: &str) -> bool {
+        crate::mount_options::is_known(name)
+    }
+
     fn version(&self) -> RuntimeVersion {
         Self::own_version()
     }

@@ -248,6 +248,9 @@ pub struct Mount {
     /// With `readonly`: the mounts below become read-only too (`recursiveReadOnly`).
     pub recursive_read_only: bool,
     pub propagation: MountPropagation,
+    /// From the volume's `mountOptions`. CRI has no field for them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub options: Vec<String>,
 }
 
 /// A device node of the node, or a folder of them, made available; `permissions` of `r`, `w`, `m`.

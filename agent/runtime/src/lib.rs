@@ -26,6 +26,7 @@
 //! | `kubelet_process` | the process by which installers find the kubelet's root folder |
 //! | `standby` | starts the process that keeps the sockets of the cluster DNS open |
 //! | [`root_plan`], `root_setup` | volumes, masks and the read-only root, which the helper applies itself |
+//! | [`mount_options`] | the options that the mount of a volume can have |
 //! | `kernel_mounts`, `mount_flags` | mounts on kernels before 5.12, which lack `mount_setattr(2)` |
 //! | `mount_point` | creating mount points behind the symbolic links of an image |
 //! | `image_volumes` | writable copies of an image's `VOLUME` folders |
@@ -73,6 +74,7 @@ pub mod labels;
 pub mod layers;
 pub mod link_sysctls;
 mod mount_flags;
+pub mod mount_options;
 mod mount_point;
 pub mod oci;
 pub mod own_process;

@@ -12,7 +12,7 @@ use nix::mount::{MsFlags, mount};
 use nix::sys::stat::Mode;
 use nix::unistd::{chdir, fchdir};
 
-use super::mount_point;
+use super::{mount_options, mount_point};
 
 /// `nosuid`, `nodev` and `noexec`. These and [`READ_ONLY`] have the same values as `MOUNT_ATTR_*`, `MS_*` and `ST_*`.
 pub(crate) const RESTRICTIONS: u64 = libc::MOUNT_ATTR_NOSUID | libc::MOUNT_ATTR_NODEV | libc::MOUNT_ATTR_NOEXEC;
@@ -68,6 +68,27 @@ impl MountFlags {
         Ok(())
     }
 
+    /// Applies the options of a volume. A later remount could undo them.
+    pub fn set_options(&self, target: &OwnedFd, names: &[String]) -> io::Result<()> {
+        let mut flags = MsFlags::empty();
+        for option in mount_options::known(names) {
+            flags |= option.flag;
+            #[allow(clippy::useless_conversion, reason = "the flags have 32 bits on armv7")]
+            let result = match self {
+                Self::Attributes => idmap::replace(target, option.attributes),
+                Self::Remount { proc } => remount(proc, target, flags.bits().into(), 0),
+            };
+            match result {
+                // Access times are locked if the node is a container itself, and they protect nothing.
+                Err(error) if error.raw_os_error() == Some(libc::EPERM) && option.name.ends_with("atime") => {
+                    flags -= option.flag
+                }
+                result => result.map_err(|error| io::Error::other(format!("mount option {}: {error}", option.name)))?,
+            }
+        }
+        Ok(())
+    }
+
     /// Clears flags of a mount, but not of those below it.
     pub fn clear(&self, target: &OwnedFd, flags: u64) -> io::Result<()> {
         match self {
@@ -84,7 +105,7 @@ fn descriptor(file: &OwnedFd) -> String {
 /// A remount replaces all flags but those of access times.
 fn remount(proc: &OwnedFd, target: &OwnedFd, set: u64, clear: u64) -> io::Result<()> {
     let current = rustix::fs::fstatvfs(target)?.f_flag.bits() & (RESTRICTIONS | READ_ONLY);
-    let flags = MsFlags::from_bits_truncate(((current | set) & !clear) as libc::c_ulong);
+    let flags = MsFlags::from_bits_retain(((current | set) & !clear) as libc::c_ulong);
     mount_again(proc, target, flags | MsFlags::MS_REMOUNT | MsFlags::MS_BIND)
 }
 

@@ -154,7 +154,7 @@ fn configure(flags: &MountFlags, bind: &Bind, copy: &OwnedFd) -> io::Result<()> 
     if mount.readonly {
         flags.set(copy, READ_ONLY, mount.recursive_read_only)?;
     }
-    Ok(())
+    flags.set_options(copy, &mount.options)
 }
 
 fn attach(root: &OwnedFd, bind: &Bind, source: &OwnedFd) -> io::Result<()> {

@@ -20,6 +20,11 @@ pub trait Runtime: PodSandboxManager + ContainerManager {
     /// Name and version, as shown in `status.nodeInfo.containerRuntimeVersion` (`name://version`).
     fn version(&self) -> RuntimeVersion;
 
+    /// Whether it applies this entry of [`crate::Mount::options`].
+    fn applies_mount_option(&self, _name: &str) -> bool {
+        false
+    }
+
     /// Whether the runtime and the pod network are ready; the node's `Ready` condition depends on it.
     fn status(&self) -> BoxFuture<'_, RuntimeResult<RuntimeStatus>>;
 

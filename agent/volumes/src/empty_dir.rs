@@ -73,7 +73,7 @@ impl EmptyDir {
 
 impl Volume for EmptyDir {
     fn mounted(&self) -> Mounted {
-        Mounted { path: self.path.clone(), read_only: false, block: false }
+        Mounted { path: self.path.clone(), ..Mounted::default() }
     }
 
     /// The folder has no permissions until it is finished: what a container has made of them since then stays.

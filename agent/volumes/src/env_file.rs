@@ -153,7 +153,7 @@ mod tests {
         std::os::unix::fs::symlink("../secret", volume.join("link")).unwrap();
         nix::unistd::mkfifo(&volume.join("pipe"), nix::sys::stat::Mode::S_IRWXU).unwrap();
         fs::File::create(volume.join("huge")).unwrap().set_len(1 << 36).unwrap();
-        let volumes = BTreeMap::from([("v".to_owned(), Mounted { path: volume, read_only: false, block: false })]);
+        let volumes = BTreeMap::from([("v".to_owned(), Mounted { path: volume, ..Mounted::default() })]);
         let read = |path: &str, optional: bool, times: usize| {
             let (volume_name, path, key) = ("v".to_owned(), path.to_owned(), "A".to_owned());
             let selector = FileKeySelector { volume_name, path, key, optional: Some(optional) };

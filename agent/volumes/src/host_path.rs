@@ -16,11 +16,14 @@ pub struct HostPath {
     pub source: HostPathVolumeSource,
     /// Containers may only read it.
     pub read_only: bool,
+    /// `mountOptions`. They change nothing on the node, so the record lacks them.
+    #[serde(skip)]
+    pub options: Vec<String>,
 }
 
 impl Volume for HostPath {
     fn mounted(&self) -> Mounted {
-        Mounted { path: PathBuf::from(&self.source.path), read_only: self.read_only, block: false }
+        Mounted::of_node(PathBuf::from(&self.source.path), self.read_only, &self.options)
     }
 
     fn set_up(&self) -> Result<(), VolumeError> {

@@ -35,7 +35,7 @@ impl ImageVolume {
 
 impl Volume for ImageVolume {
     fn mounted(&self) -> Mounted {
-        Mounted { path: self.path.clone(), read_only: true, block: false }
+        Mounted { path: self.path.clone(), read_only: true, ..Mounted::default() }
     }
 
     fn set_up(&self) -> Result<(), VolumeError> {

@@ -23,11 +23,13 @@
 //! | [`payload`] | the files of a projection, computed purely |
 //! | [`atomic_writer`] | files that change all at once, behind the `..data` link |
 //! | [`token`] | service account tokens and their renewal |
+//! | `mount_options` | what `mountOptions` mean for the mounts in containers |
 //! | [`ownership`] | fsGroup |
 //! | [`subpath`] | one entry of a volume, never anything outside of it |
 //! | [`env_file`] | `fileKeyRef`: variables from a file in an `emptyDir` volume |
 //! | [`metrics`] | metrics of volumes, under upstream's names |
 //! | [`pod_copy`] | the copy of a pod on disk, used while no server is reachable |
+//! | [`memory_share`] | the limit on what the node keeps in memory for a namespace's pods |
 //! | [`reads`] | API reads for pods, cached for server outages |
 //! | [`usage`] | how much a volume holds |
 //!
@@ -44,7 +46,9 @@ pub mod host_path;
 pub mod image;
 pub mod local;
 pub mod local_path;
+pub mod memory_share;
 pub mod metrics;
+mod mount_options;
 pub mod nfs;
 pub mod ownership;
 pub mod payload;
@@ -101,7 +105,7 @@ pub trait Volume: Send + Sync {
 }
 
 /// Where containers find a volume.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Mounted {
     /// Folder (or file) on the node.
     pub path: PathBuf,
@@ -109,6 +113,8 @@ pub struct Mounted {
     pub read_only: bool,
     /// It is a device, for `volumeDevices`.
     pub block: bool,
+    /// Mount options besides `ro` that the mounts in containers need.
+    pub options: Vec<String>,
 }
 
 /// Removes a folder that containers filled, if it is there.

@@ -8,12 +8,15 @@ use serde::{Deserialize, Serialize};
 use super::{Mounted, Usage, Volume, VolumeError, ownership, usage};
 
 /// A local volume.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Local {
     /// Where the data lies.
     pub path: PathBuf,
     /// Containers may only read it.
     pub read_only: bool,
+    /// `mountOptions`. They change nothing on the node, so the record lacks them.
+    #[serde(skip)]
+    pub options: Vec<String>,
     /// `volumeMode: Block`: the path is a device.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub block: bool,
@@ -25,7 +28,7 @@ pub struct Local {
 
 impl Volume for Local {
     fn mounted(&self) -> Mounted {
-        Mounted { path: self.path.clone(), read_only: self.read_only, block: self.block }
+        Mounted { block: self.block, ..Mounted::of_node(self.path.clone(), self.read_only, &self.options) }
     }
 
     fn set_up(&self) -> Result<(), VolumeError> {
@@ -35,7 +38,11 @@ impl Volume for Local {
             Ok(kind) if self.block && kind.is_block_device() => return Ok(()),
             Ok(_) if self.block => "is not a block device",
             Ok(kind) if kind.is_dir() => {
-                return ownership::apply(&self.path, self.group.filter(|_| !self.read_only), self.only_on_mismatch);
+                return ownership::apply(
+                    &self.path,
+                    self.group.filter(|_| !self.mounted().read_only),
+                    self.only_on_mismatch,
+                );
             }
             Ok(_) => {
                 "is not a directory, and this node does not format or mount disks (local.fsType): specify its mount point"
@@ -69,7 +76,7 @@ mod tests {
     fn data_that_is_missing_is_not_replaced_by_an_empty_folder() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("data");
-        let volume = Local { path: path.clone(), read_only: false, block: false, group: None, only_on_mismatch: false };
+        let volume = Local { path: path.clone(), ..Local::default() };
         let refused = volume.set_up().unwrap_err().to_string();
         assert!(refused.ends_with("/data\" does not exist") && !path.exists(), "{refused}");
         std::fs::create_dir(&path).unwrap();

@@ -113,7 +113,7 @@ mod tests {
         assert_eq!(fs::read(path.join("file")).unwrap(), b"kept");
 
         assert_eq!(user(&pods, &path), None);
-        let volume = Local { path: path.clone(), read_only: false, block: false, group: None, only_on_mismatch: false };
+        let volume = Local { path: path.clone(), ..Local::default() };
         record::save(&pods.join("u"), "data", &Record::Local(volume)).unwrap();
         assert_eq!(user(&pods, &path).as_deref(), Some("u"));
         assert_eq!(user(&pods, &storage), None);

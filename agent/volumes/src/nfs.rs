@@ -100,7 +100,7 @@ fn arguments(options: &[String], address: IpAddr) -> Result<(MsFlags, Vec<String
 
 impl Volume for Nfs {
     fn mounted(&self) -> Mounted {
-        Mounted { path: self.path.clone(), read_only: self.source.read_only == Some(true), block: false }
+        Mounted::of_mount(self.path.clone(), self.source.read_only == Some(true), &self.options)
     }
 
     fn set_up(&self) -> Result<(), VolumeError> {

@@ -9,14 +9,13 @@ use k8s_openapi::api::core::v1::{
     NFSVolumeSource, Node, PersistentVolume, PersistentVolumeClaim, PersistentVolumeSpec, Pod,
 };
 
-use super::VolumeError;
 use super::csi::CsiVolume;
 use super::host::VolumeHost;
 use super::host_path::HostPath;
 use super::local::Local;
 use super::nfs::Nfs;
-use super::ownership;
 use super::record::Record;
+use super::{VolumeError, mount_options, ownership};
 
 /// A claim as a pod uses it.
 pub struct Use<'a> {
@@ -59,7 +58,10 @@ pub async fn resolve(host: &VolumeHost, pod: &Pod, wanted: Use<'_>) -> Result<Re
     let name = object.spec.as_ref().and_then(|spec| spec.volume_name.clone()).filter(|_| bound);
     let Some(name) = name else { return Err(VolumeError::Invalid("PVC is not bound".to_owned())) };
     let volume: PersistentVolume = reads.get(&PERSISTENT_VOLUMES.object("", &name)).await?;
-    let spec = volume.spec.unwrap_or_default();
+    let mut spec = volume.spec.unwrap_or_default();
+    if let Some(list) = volume.metadata.annotations.unwrap_or_default().get(mount_options::ANNOTATION) {
+        spec.mount_options = Some(list.split(',').map(|option| option.trim().to_owned()).collect());
+    }
     let claim_uid = spec.claim_ref.as_ref().and_then(|reference| reference.uid.clone());
     if claim_uid.is_some() && claim_uid != object.metadata.uid {
         return Err(VolumeError::Invalid(format!("PV {name} is bound to another claim")));
@@ -133,13 +135,15 @@ async fn record(
     if block && spec.local.is_none() {
         return Err(VolumeError::Unsupported(format!("volumeMode Block of persistent volume {name:?}")));
     }
+    let options = spec.mount_options.clone().filter(|_| !block).unwrap_or_default();
     if let Some(source) = spec.host_path {
-        return Ok(Record::HostPath(HostPath { source, read_only }));
+        return Ok(Record::HostPath(HostPath { source, read_only, options }));
     }
     if let Some(source) = spec.local {
         return Ok(Record::Local(Local {
             path: PathBuf::from(source.path),
             read_only,
+            options,
             block,
             group: ownership::fs_group(pod),
             only_on_mismatch: ownership::only_on_mismatch(pod),
@@ -147,7 +151,7 @@ async fn record(
     }
     if let Some(source) = spec.nfs {
         let source = NFSVolumeSource { read_only: Some(read_only || source.read_only == Some(true)), ..source };
-        return nfs(host, source, wanted.path, spec.mount_options.unwrap_or_default()).await;
+        return nfs(host, source, wanted.path, options).await;
     }
     Err(VolumeError::unsupported_source(&spec))
 }

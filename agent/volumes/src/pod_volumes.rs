@@ -26,6 +26,7 @@ use super::record::{self, Record};
 use super::token::Tokens;
 use super::{Mounted, VolumeError, ownership, remove_folder};
 use crate::env_file;
+use crate::memory_share::Holding;
 use crate::metrics;
 
 /// An object whose changes show in a pod's volumes.
@@ -48,6 +49,9 @@ pub struct PodVolumes {
     images: BTreeMap<String, String>,
     /// What the computed files of each volume have taken of [`payload::budget`].
     sizes: BTreeMap<String, usize>,
+    /// The part of `sizes` that is in memory.
+    in_memory: usize,
+    holding: Holding,
 }
 
 /// The objects that one pass over the volumes has read; volumes may share them.
@@ -165,12 +169,19 @@ impl PodVolumes {
             budget.take(others)?;
             let input = payload::Input { pod, objects: &fetched.objects, pod_ips: ips, node: &node };
             let files = payload::payload(volume, &input, &mut budget)?;
-            self.sizes.insert(volume.name.clone(), budget.spent() - others);
+            let size = budget.spent() - others;
+            if volume.config_map.is_none() {
+                let in_memory =
+                    self.in_memory.saturating_sub(self.sizes.get(&volume.name).copied().unwrap_or(0)) + size;
+                self.holding.set(host, pod, in_memory)?;
+                self.in_memory = in_memory;
+            }
+            self.sizes.insert(volume.name.clone(), size);
             let projection = Projection::new(files_dir(host, pod, volume), group, files);
             return Ok(Record::Projection(projection.in_memory(volume.config_map.is_none())));
         }
         if let Some(source) = volume.host_path.clone() {
-            return Ok(Record::HostPath(HostPath { source, read_only: false }));
+            return Ok(Record::HostPath(HostPath { source, read_only: false, options: Vec::new() }));
         }
         if let Some(source) = &volume.empty_dir {
             return empty_dir(host, pod, source, path("empty-dir")).map(Record::EmptyDir);
@@ -351,8 +362,7 @@ mod tests {
         fs::write(&file, "").unwrap();
         let mode = || fs::metadata(&file).unwrap().permissions().mode() & 0o777;
         let close = || fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();
-        let volume =
-            Record::Local(Local { path: data.clone(), read_only: false, block: false, group, only_on_mismatch: false });
+        let volume = Record::Local(Local { path: data.clone(), group, ..Local::default() });
         close();
         set_up(&dir.path().join("first"), "data", &volume).unwrap();
         assert_eq!(mode(), 0o660);
@@ -375,9 +385,10 @@ mod tests {
         fs::write(pod.join("pod.json"), "{}").unwrap();
         let scratch = EmptyDir::new(pod.join("volumes/e"), &Default::default(), None, None).unwrap();
         let source = serde_json::from_value(serde_json::json!({"path": node})).unwrap();
-        for (name, record) in
-            [("e", Record::EmptyDir(scratch)), ("h", Record::HostPath(HostPath { source, read_only: false }))]
-        {
+        for (name, record) in [
+            ("e", Record::EmptyDir(scratch)),
+            ("h", Record::HostPath(HostPath { source, read_only: false, options: Vec::new() })),
+        ] {
             record::save(&pod, name, &record).unwrap();
             record.volume().set_up().unwrap();
         }

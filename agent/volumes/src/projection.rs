@@ -38,7 +38,7 @@ impl Projection {
 
 impl Volume for Projection {
     fn mounted(&self) -> Mounted {
-        Mounted { path: self.path.clone(), read_only: true, block: false }
+        Mounted { path: self.path.clone(), read_only: true, ..Mounted::default() }
     }
 
     fn set_up(&self) -> Result<(), VolumeError> {

@@ -165,7 +165,7 @@ fn plan(mut pod: Pod, shared: &ConfigMap) {
             &payload::Input { pod: &pod, objects: &objects, pod_ips: &[], node: &node },
             &mut budget,
         );
-        volumes.insert(volume.name.clone(), Mounted { path: "/volume".into(), read_only: false, block: false });
+        volumes.insert(volume.name.clone(), Mounted { path: "/volume".into(), ..Mounted::default() });
     }
     let sources = env::Sources { config_maps: objects.config_maps.into_iter().collect(), ..Default::default() };
     for found in containers::containers(&pod) {

@@ -173,6 +173,7 @@ impl Run {
             config::container(pod, container, &input).map_err(|error| failed("CreateContainerConfigError", error))?;
         tools
             .count_program(&setup.config)
+            .and_then(|bytes| tools.holding.set(&self.context.volumes, pod, bytes))
             .map_err(|error| failed("CreateContainerConfigError", error.to_string()).too_large())?;
         setup.config.cdi_devices.extend(self.context.volumes.dra.cdi_devices(containers::uid(pod), container));
         setup.config.devices.iter_mut().for_each(|device| device.is_users = self.context.config.nonroot_devices);
@@ -217,6 +218,17 @@ impl Run {
             self.context.recorder.container(pod, &container.name, EventType::Warning, reason, message);
         };
         warnings.into_iter().flatten().for_each(|message| warn("MountNotShared", message));
+        let runtime = &self.context.runtime;
+        for mount in &setup.config.mounts {
+            let ignored: Vec<_> = mount.options.iter().filter(|name| !runtime.applies_mount_option(name)).collect();
+            if !ignored.is_empty() {
+                let path = &mount.container_path;
+                warn(
+                    "MountOptionIgnored",
+                    format!("this node's runtime cannot apply the mount options {ignored:?} to {path:?}"),
+                );
+            }
+        }
         if let Some(name) = capabilities::unknown(&setup.config.linux.security_context.capabilities).next() {
             warn(
                 "UnknownCapability",

@@ -270,6 +270,7 @@ fn volume_mounts(container: &Container, input: &ContainerInput<'_>) -> Result<(V
             container_path: absolute(&mount.mount_path),
             host_path,
             readonly: read_only,
+            options: volume.options.clone(),
             recursive_read_only: recursive && mount.read_only == Some(true),
             propagation: match mount.mount_propagation.as_deref() {
                 Some("HostToContainer") => cri::MountPropagation::HostToContainer,
@@ -424,8 +425,7 @@ mod tests {
                 .unwrap();
         let mut environment = Environment::default();
         environment.set("WHO".into(), "me".into());
-        let volumes =
-            [("v".to_owned(), Mounted { path: PathBuf::from("/pods/u/v"), read_only: false, block: false })].into();
+        let volumes = [("v".to_owned(), Mounted { path: PathBuf::from("/pods/u/v"), ..Mounted::default() })].into();
         let input = ContainerInput {
             kind: ContainerKind::Regular,
             attempt: 2,

@@ -47,7 +47,7 @@ mod tests {
         }}))
         .unwrap();
         let mounted = ["config", "host"]
-            .map(|name| (name.to_owned(), Mounted { path: Path::new("/").join(name), read_only: false, block: false }));
+            .map(|name| (name.to_owned(), Mounted { path: Path::new("/").join(name), ..Mounted::default() }));
         let points = mount_points(&pod, &containers::spec(&pod).containers[0], &mounted.into());
         assert_eq!(points, [Path::new("/config/a/b")]);
     }

@@ -105,6 +105,7 @@ fn bind_mount(Bind { mount, restrictions, .. }: &Bind) -> Value {
     let mut options = vec!["rbind", propagation, if mount.readonly { "ro" } else { "rw" }];
     options.extend(mount.recursive_read_only.then_some("rro"));
     options.extend(RESTRICTION_OPTIONS.iter().filter(|(_, flag)| restrictions & flag != 0).map(|(option, _)| *option));
+    options.extend(crate::mount_options::known(&mount.options).map(|option| option.name));
     json!({"destination": mount.container_path, "type": "bind", "source": mount.host_path, "options": options})
 }
 

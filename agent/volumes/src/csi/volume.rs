@@ -167,7 +167,8 @@ impl CsiVolume {
 impl Volume for CsiVolume {
     fn mounted(&self) -> Mounted {
         let read_only = self.read_only || self.is_published_read_only();
-        Mounted { path: self.target.clone(), read_only, block: self.block }
+        let options = if self.block { &[] } else { &self.mount_options[..] };
+        Mounted { block: self.block, ..Mounted::of_mount(self.target.clone(), read_only, options) }
     }
 
     fn set_up(&self) -> Result<(), VolumeError> {
