@@ -236,7 +236,14 @@ fn plan_bound(claim: &PersistentVolumeClaim, chosen: &str, volume: Option<&Persi
         return ClaimPlan::Lost("ClaimLost", "Bound claim has lost its PersistentVolume. Data on the volume is lost!");
     };
     let owner = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
+    let is_bound = claim.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Bound");
+    let is_of_other_class = !volume_class(volume).is_empty() && volume_class(volume) != class_of(claim);
     match owner.map(|owner| owner.uid.as_deref()) {
+        // The claim's author can set the annotation, and would evade the quota of the volume's class.
+        None if is_of_other_class && !is_bound => {
+            let message = format!("Cannot bind to requested volume {chosen:?}: storageClassName does not match");
+            ClaimPlan::Waits(true, "VolumeMismatch", message)
+        }
         None => ClaimPlan::Bind(chosen.to_owned()),
         Some(uid) if uid == claim.metadata.uid.as_deref() => ClaimPlan::Bind(chosen.to_owned()),
         Some(_) => {
@@ -348,5 +355,15 @@ mod tests {
         assert_eq!(plan_volume(&owned, Some(&chosen("w"))), VolumePlan::Unbind(false));
         let again = claim(json!({"metadata": {"uid": "later"}}));
         assert_eq!(plan_volume(&owned, Some(&again)), VolumePlan::Release);
+    }
+
+    #[test]
+    fn an_annotation_binds_no_volume_of_another_class() {
+        let marked = claim(json!({"metadata": {"annotations": {BIND_COMPLETED: "yes"}}, "spec": {"volumeName": "v"}}));
+        let plan = |class: &str| {
+            plan_claim(&marked, &[volume("v", "2Gi", json!({"spec": {"storageClassName": class}}))], None, None)
+        };
+        assert_eq!(plan("c"), ClaimPlan::Bind("v".to_owned()));
+        assert!(matches!(plan("fast"), ClaimPlan::Waits(true, "VolumeMismatch", _)));
     }
 }

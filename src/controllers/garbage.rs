@@ -127,9 +127,12 @@ impl Graph {
         }
     }
 
+    /// A reference from outside the owner's namespace is invalid, and must not hold up the owner's deletion.
     fn dependents_of(&self, uid: &str) -> Vec<(Uid, Node)> {
+        let namespace = self.nodes.get(uid).map_or("", |owner| owner.key.namespace());
+        let is_valid = |node: &&Node| namespace.is_empty() || node.key.namespace() == namespace;
         let uids = self.dependents.get(uid).into_iter().flatten();
-        uids.filter_map(|uid| Some((uid.clone(), self.nodes.get(uid)?.clone()))).collect()
+        uids.filter_map(|uid| Some((uid.clone(), self.nodes.get(uid).filter(is_valid)?.clone()))).collect()
     }
 
     /// Everything is listed: whose owners are missing is to be checked.
@@ -543,5 +546,16 @@ mod tests {
         assert_eq!(change(&mut graph, None, Some(&child)), ["child"]);
         assert_eq!(change(&mut graph, Some(&child), None), ["owner"]);
         assert!(graph.dependents_of("owner").is_empty());
+    }
+
+    #[test]
+    fn an_object_of_another_namespace_is_no_dependent() {
+        let mut graph = Graph::default();
+        change(&mut graph, None, Some(&object("owner", &[], &[FOREGROUND])));
+        change(&mut graph, None, Some(&object("child", &["owner"], &[])));
+        for (namespace, count) in [("n", 1), ("", 1), ("other", 0)] {
+            graph.nodes.get_mut("owner").unwrap().key = Key::new(namespace, "owner");
+            assert_eq!(graph.dependents_of("owner").len(), count, "{namespace}");
+        }
     }
 }
