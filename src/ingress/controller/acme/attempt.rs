@@ -12,7 +12,7 @@ use serde_json::{Map, Value};
 use tokio::time::Instant;
 
 use super::issued::{self, Issued};
-use super::ledger::{self, Wait};
+use super::ledger::{self, Receipt, Wait};
 use super::order::{self, Failure, FailureKind};
 use super::probe::{self, Token};
 use super::transport::Transport;
@@ -46,7 +46,12 @@ impl Issuer<'_> {
         self.faults.entries.remove(ACCOUNT);
         self.ledger.entries.remove(ACCOUNT);
         match Box::pin(self.obtain(need, &account, &via)).await {
-            Ok(stored) => self.suspend_until_observed(need, stored),
+            Ok(stored) => {
+                if let Some(certificate) = &stored {
+                    self.ledger.add_receipt(Receipt::new(&key, &names, certificate));
+                }
+                self.suspend_until_observed(need, stored);
+            }
             Err(failure) => return self.fail(&key, &names, failure, via.retry_at()).await,
         }
         self.faults.entries.remove(&key);

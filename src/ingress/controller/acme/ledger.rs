@@ -13,6 +13,7 @@ pub(super) const SECRET: &str = "coracle-acme-orders";
 /// With the limits of their texts, these keep the Secret below 1 MiB.
 const MAX_ENTRIES: usize = 400;
 const MAX_PLACED: usize = 1000;
+const MAX_ISSUED: usize = 4000;
 /// The longest window of [`LIMITS`], in seconds.
 const MEMORY: i64 = 7 * DAY;
 /// Seconds for which an unfinished order is kept although no route needs it. A new leader's first view lacks the routes whose
@@ -29,7 +30,7 @@ struct Limit {
 }
 
 /// They are at or below those of Let's Encrypt. New certificates cannot use up the orders that renewals need.
-const LIMITS: [Limit; 5] = [
+const LIMITS: [Limit; 6] = [
     Limit { count: 4, window: HOUR, applies: |old, new| old.names == new.names, text: "for these hosts in an hour" },
     Limit {
         count: 5,
@@ -42,6 +43,12 @@ const LIMITS: [Limit; 5] = [
         window: 3 * HOUR,
         applies: |old, new| old.namespace == new.namespace && !new.is_renewal,
         text: "for this namespace in three hours",
+    },
+    Limit {
+        count: 150,
+        window: 3 * HOUR,
+        applies: |old, new| old.namespace == new.namespace,
+        text: "for this namespace in three hours, with renewals",
     },
     Limit { count: 250, window: 3 * HOUR, applies: |_, new| !new.is_renewal, text: "in three hours" },
     Limit { count: 300, window: 3 * HOUR, applies: |_, _| true, text: "in three hours" },
@@ -57,6 +64,20 @@ pub(super) struct Ledger {
     pub entries: BTreeMap<String, Entry>,
     /// Oldest first.
     pub placed: Vec<Placed>,
+    /// The last certificate that each Secret received, oldest first. Only these count as renewals: a Secret's own annotations are
+    /// written by its namespace.
+    pub issued: Vec<Receipt>,
+}
+
+/// Short digests of a Secret's name, and of the hosts and the certificate that it received.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(super) struct Receipt(String, String);
+
+impl Receipt {
+    pub(super) fn new(key: &str, names: &str, certificate: &str) -> Self {
+        let short = |text: &str| format!("{:.20}", super::issued::digest(text.as_bytes()));
+        Self(short(key), short(&format!("{names} {certificate}")))
+    }
 }
 
 /// A certificate that has not been issued yet.
@@ -113,6 +134,13 @@ impl Ledger {
             *entry = Entry { names: names.to_owned(), ..Entry::default() };
         }
         entry
+    }
+
+    /// Replaces the Secret's earlier receipt, so that a copy of an old certificate is no renewal.
+    pub(super) fn add_receipt(&mut self, receipt: Receipt) {
+        self.issued.retain(|earlier| earlier.0 != receipt.0);
+        self.issued.push(receipt);
+        self.issued.drain(..self.issued.len().saturating_sub(MAX_ISSUED));
     }
 
     /// The wait that our own limits put on `order`.
@@ -196,6 +224,7 @@ mod tests {
         let renewal = Placed { is_renewal: true, ..order(400, "busy", "new") };
         assert_eq!(until(busy(), &order(400, "busy", "new")), Some(1 + 3 * HOUR));
         assert_eq!((until(busy(), &order(400, "quiet", "new")), until(busy(), &renewal)), (None, None));
+        assert_eq!(until((1..=150).map(|at| order(at, "busy", at)), &renewal), Some(1 + 3 * HOUR));
         let all = |count| (1..=count).map(|at: i64| order(at, &at.to_string(), at));
         assert_eq!(until(all(250), &order(400, "quiet", "new")), Some(1 + 3 * HOUR));
         assert_eq!((until(all(299), &renewal), until(all(300), &renewal)), (None, Some(1 + 3 * HOUR)));

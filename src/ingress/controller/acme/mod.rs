@@ -39,7 +39,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use self::issued::Issued;
-use self::ledger::{Ledger, Placed};
+use self::ledger::{Ledger, Placed, Receipt};
 use self::probe::Proxy;
 use self::settings::AcmeSettings;
 use self::transport::{RENEWAL_INFO_INTERVAL, Transport};
@@ -181,7 +181,7 @@ impl<'a> Issuer<'a> {
         let (mut obstacles, mut queue) = (BTreeMap::new(), Vec::new());
         for need in view.needs.iter().filter(|need| !self.replaced.contains_key(&need.secret)) {
             let due = self.due(need);
-            let wait = self.wait(need).filter(|_| due <= now());
+            let wait = if due <= now() { self.wait(need) } else { None };
             queue.push((wait.as_ref().map_or(due, |(until, _)| *until), need));
             obstacles.extend(wait.map(|(_, obstacle)| (need.secret.clone(), obstacle)));
         }
@@ -190,9 +190,10 @@ impl<'a> Issuer<'a> {
         queue.retain(|(at, _)| *at <= now());
         if !queue.is_empty() {
             // New hosts must not delay renewals.
-            queue.order_by_key(|(at, need)| (self.renewed(need).is_none(), *at));
+            queue.order_by_key(|(at, _)| *at);
+            let (renewals, others): (Vec<_>, Vec<_>) = queue.into_iter().partition(|(_, need)| self.is_renewal(need));
             let begin = Instant::now();
-            for (_, need) in queue {
+            for (_, need) in renewals.into_iter().chain(others) {
                 // An earlier attempt may have reached a limit that applies to this one.
                 if begin.elapsed() < BATCH_TIME && self.wait(need).is_none_or(|(until, _)| until <= now()) {
                     Box::pin(self.attempt(need)).await?;
@@ -263,6 +264,12 @@ impl<'a> Issuer<'a> {
         need.current.as_ref().filter(|issued| issued.fits(&self.context.settings.directory, &need.hosts))
     }
 
+    /// Whether the order has the precedence and the limits of a renewal.
+    fn is_renewal(&self, need: &Need) -> bool {
+        let receipt = |issued: &Issued| Receipt::new(&need.secret.to_string(), &need.names(), &issued.digest);
+        self.renewed(need).is_some_and(|issued| self.ledger.issued.contains(&receipt(issued)))
+    }
+
     fn has_order(&self, need: &Need) -> bool {
         self.ledger.entry(&need.secret.to_string(), &need.names()).is_some_and(|it| it.order.is_some())
     }
@@ -274,7 +281,7 @@ impl<'a> Issuer<'a> {
     }
 
     fn placed(&self, need: &Need) -> Placed {
-        let (namespace, is_renewal) = (need.secret.namespace.clone(), self.renewed(need).is_some());
+        let (namespace, is_renewal) = (need.secret.namespace.clone(), self.is_renewal(need));
         Placed { at: now(), namespace, names: need.names(), is_renewal, is_issued: false }
     }
 

@@ -115,3 +115,19 @@ fn a_failed_request_for_renewal_information_is_repeated_soon_and_keeps_the_windo
     assert_eq!([0, 1, u32::MAX].map(|failures| after(failures).refresh_at), [5, 10, RENEWAL_INFO_INTERVAL]);
     assert_eq!((after(0).window, after(0).failures), (Some((1, 2)), 1));
 }
+
+#[tokio::test]
+async fn only_the_last_certificate_that_a_secret_received_counts_as_a_renewal() {
+    let fixture = Fixture::new(scripted(vec![]).0);
+    let mut issuer = fixture.issuer(View::default());
+    let leaf = issued::Leaf { hosts: vec!["a.test".into(), "b.test".into()], ..Default::default() };
+    let with =
+        |digest: &str| need(Some(Issued { digest: digest.into(), directory: DIRECTORY.into(), leaf: leaf.clone() }));
+    for digest in ["earlier", "last"] {
+        issuer.ledger.add_receipt(Receipt::new("a/tls", &need(None).names(), digest));
+    }
+    let copied = Need { secret: Name::new("a", "copy"), ..with("last") };
+    let other_hosts = Need { hosts: vec!["b.test".into()], ..with("last") };
+    let needs = [with("last"), with("earlier"), with("forged"), copied, other_hosts];
+    assert_eq!(needs.map(|need| issuer.placed(&need).is_renewal), [true, false, false, false, false]);
+}
