@@ -2,14 +2,11 @@
 
 use std::path::PathBuf;
 
+pub use coracle_apimachinery::ingress_ports::{NAMESPACE, REPORT_ANNOTATION, SERVICE};
 use ipnet::IpNet;
 
-/// The namespace of [`SERVICE`].
-pub const NAMESPACE: &str = "kube-system";
-/// The Service that exists while there are routes, and lists their ports. Nodes run a proxy only while it exists.
-pub const SERVICE: &str = "coracle-ingress";
-/// The annotation in which a Node reports the ports that it serves and refuses.
-pub const REPORT_ANNOTATION: &str = "coracle.io/ingress";
+/// The label that selects the nodes with a proxy; see [`is_selected`]. A node cannot change labels with this prefix.
+pub const NODE_LABEL: &str = "node-restriction.kubernetes.io/ingress";
 /// Where a server streams routes, endpoints and the Secrets that routes name to a node.
 pub const FEED_PATH: &str = "/coracle/ingress/feed";
 /// The user and group of the proxy: outside the ranges of Debian and systemd, and inside that of a container with 65,536 ids.
@@ -24,4 +21,9 @@ pub struct Settings {
     pub proxy_protocol_from: Vec<IpNet>,
     /// Clients whose `X-Forwarded-*` headers are kept.
     pub trusted_proxies: Vec<IpNet>,
+}
+
+/// Whether a node may run a proxy, given its [`NODE_LABEL`] and whether that of any node is `true`.
+pub fn is_selected(label: Option<&str>, is_any_true: bool) -> bool {
+    label.map_or(!is_any_true, |value| value == "true")
 }

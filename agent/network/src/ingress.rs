@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use coracle_apimachinery::client::watch::{Event, RawObject};
+use coracle_apimachinery::ingress_ports::{HOLDERS_ANNOTATION, PortHolders};
 use coracle_apimachinery::json::items;
-use coracle_common::ingress::{NAMESPACE, REPORT_ANNOTATION, SERVICE};
+use coracle_common::ingress::{NAMESPACE, REPORT_ANNOTATION, SERVICE, is_selected};
 use serde_json::Value;
 use tokio::sync::watch;
 
@@ -20,6 +21,10 @@ pub struct View {
     pub is_listed: (bool, bool),
     /// The ports of all routes; `None` without routes.
     pub ports: Option<BTreeSet<u16>>,
+    /// The Services that had those ports first.
+    pub holders: PortHolders,
+    /// The labels of the Nodes leave this one without a proxy.
+    pub is_excluded: bool,
     /// The Services that have node ports or external addresses.
     pub exposed: BTreeMap<Key, Service>,
     /// The addresses in this node's status.
@@ -31,17 +36,19 @@ pub struct View {
 impl View {
     /// The Service that has a TCP port on this machine, whose links have the addresses `local`.
     pub fn holder(&self, port: u16, local: &[IpAddr]) -> Option<&Key> {
-        let holds = |service: &Service| {
+        let holds = |key: &Key, service: &Service| {
             // Other load balancers put their addresses on a link, and their Services precede every listener there.
             let is_here =
                 |ip: &IpAddr| self.addresses.contains(ip) || local.contains(ip) && !service.is_load_balancer_ip(*ip);
+            let is_first = |ip: &IpAddr| self.holders.admits(port, &key.namespace, &service.uid, Some(*ip));
             let mut ports = service.ports.iter().filter(|one| one.protocol == Protocol::Tcp);
             service.health_port == Some(port)
                 || ports.any(|one| {
-                    one.node_port == Some(port) || one.port == port && service.external_ips.iter().any(is_here)
+                    one.node_port == Some(port)
+                        || one.port == port && service.external_ips.iter().any(|ip| is_here(ip) && is_first(ip))
                 })
         };
-        self.exposed.iter().find(|(_, service)| holds(service)).map(|(key, _)| key)
+        self.exposed.iter().find(|(key, service)| holds(key, service)).map(|(key, _)| key)
     }
 }
 
@@ -59,18 +66,27 @@ pub(crate) struct Tracker {
     node_name: String,
     view: watch::Sender<View>,
     sources: BTreeMap<String, Vec<IpAddr>>,
+    /// The ingress label of the nodes that have one.
+    labels: BTreeMap<String, String>,
     /// What the lists in progress have not shown yet.
     unseen_services: BTreeSet<Key>,
     unseen_nodes: Option<BTreeSet<String>>,
 }
 
-fn own_service() -> Key {
+pub(crate) fn own_service() -> Key {
     Key { namespace: NAMESPACE.to_owned(), name: SERVICE.to_owned() }
 }
 
 impl Tracker {
     pub(crate) fn new(node_name: String, view: watch::Sender<View>) -> Self {
-        Self { node_name, view, sources: BTreeMap::new(), unseen_services: BTreeSet::new(), unseen_nodes: None }
+        Self {
+            node_name,
+            view,
+            sources: BTreeMap::new(),
+            labels: BTreeMap::new(),
+            unseen_services: BTreeSet::new(),
+            unseen_nodes: None,
+        }
     }
 
     pub(crate) fn service(&mut self, event: &Event) -> Option<Sources> {
@@ -95,10 +111,17 @@ impl Tracker {
 
     fn set_service(&self, key: Key, json: Option<&[u8]>) {
         if key == own_service() {
-            let ports = json.and_then(|json| serde_json::from_slice::<Value>(json).ok()).map(|service| {
+            let service = json.and_then(|json| serde_json::from_slice::<Value>(json).ok());
+            let record = service.as_ref().and_then(|it| it["metadata"]["annotations"][HOLDERS_ANNOTATION].as_str());
+            let holders = PortHolders::parse(record);
+            let ports = service.map(|service| {
                 items(&service["spec"]["ports"]).filter_map(|port| u16::try_from(port["port"].as_u64()?).ok()).collect()
             });
-            self.view.send_if_modified(|view| std::mem::replace(&mut view.ports, ports) != view.ports);
+            self.view.send_if_modified(|view| {
+                let changed = view.ports != ports || view.holders != holders;
+                (view.ports, view.holders) = (ports, holders);
+                changed
+            });
             return;
         }
         // Most Services have none of these, and are not decoded.
@@ -128,17 +151,26 @@ impl Tracker {
                 if object.name == self.node_name {
                     self.set_own_node(&serde_json::from_slice(&object.json).unwrap_or_default());
                 }
-                let ranges = Node::parse(&object.json).unwrap_or_default().pod_cidrs;
+                let Node { pod_cidrs: ranges, ingress_label, .. } = Node::parse(&object.json).unwrap_or_default();
+                self.labels.remove(&object.name);
+                self.labels.extend(ingress_label.map(|value| (object.name.clone(), value)));
                 let sources: Vec<IpAddr> = ranges.iter().map(|range| range.network()).collect();
                 self.sources.insert(object.name.clone(), sources.clone()) != Some(sources)
             }
-            Event::Deleted(object) => self.sources.remove(&object.name).is_some(),
+            Event::Deleted(object) => {
+                self.labels.remove(&object.name);
+                self.sources.remove(&object.name).is_some()
+            }
             Event::Synced => {
                 self.unseen_nodes.take().into_iter().flatten().for_each(|name| _ = self.sources.remove(&name));
+                self.labels.retain(|name, _| self.sources.contains_key(name));
                 self.view.send_if_modified(|view| !std::mem::replace(&mut view.is_listed.1, true));
                 true
             }
         };
+        let own = self.labels.get(&self.node_name).map(String::as_str);
+        let is_excluded = !is_selected(own, self.labels.values().any(|value| value == "true"));
+        self.view.send_if_modified(|view| std::mem::replace(&mut view.is_excluded, is_excluded) != is_excluded);
         (changed && self.unseen_nodes.is_none() && self.has_routes()).then(|| self.sources())
     }
 

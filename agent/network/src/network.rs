@@ -147,6 +147,13 @@ impl Network {
         }
     }
 
+    /// A node without an ingress proxy leaves the ports of routes to Services.
+    pub fn set_ingress_disabled(&self, is_disabled: bool) {
+        if let Some(proxy) = &self.inner.threads.proxy {
+            proxy.send(proxy::Input::IngressDisabled(is_disabled));
+        }
+    }
+
     /// The node has other addresses now.
     pub fn set_node_ips(&self, ips: &[IpAddr]) {
         let Threads { proxy, overlay, repair, .. } = &self.inner.threads;

@@ -27,6 +27,8 @@ pub struct Node {
     pub pod_cidrs: Vec<IpNet>,
     /// The zone that the node is in, by its label.
     pub zone: Option<String>,
+    /// The label that selects it for the ingress proxy.
+    pub ingress_label: Option<String>,
 }
 
 #[derive(Deserialize, Default)]
@@ -87,12 +89,14 @@ impl Node {
         };
         let texts = raw.spec.pod_cidrs.filter(|all| !all.is_empty());
         let texts = texts.unwrap_or_else(|| raw.spec.pod_cidr.into_iter().collect());
+        let mut labels = raw.metadata.labels.unwrap_or_default();
         Ok(Self {
             internal_ips: of_kind("InternalIP"),
             external_ips: of_kind("ExternalIP"),
             public_key: raw.metadata.annotations.and_then(|all| PublicKey::parse(&all.public_key?)),
             pod_cidrs: texts.iter().filter_map(|text| Some(text.parse::<IpNet>().ok()?.trunc())).collect(),
-            zone: raw.metadata.labels.unwrap_or_default().remove(LABEL_ZONE).filter(|zone| !zone.is_empty()),
+            ingress_label: labels.remove(coracle_common::ingress::NODE_LABEL),
+            zone: labels.remove(LABEL_ZONE).filter(|zone| !zone.is_empty()),
             name: raw.metadata.name,
         })
     }

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_apimachinery::client::watch::{Event, RawObject};
+use coracle_common::findings::{Finding, Findings};
 use coracle_tasks::Task;
 use serde_json::{Map, Value};
 use sha2::{Digest, Sha256};
@@ -24,7 +25,7 @@ const DEBOUNCE_DELAY: Duration = Duration::from_millis(300);
 const MAX_DEBOUNCE_DELAY: Duration = Duration::from_secs(2);
 /// Below `DATA/agent`.
 pub(crate) const FOLDER: &str = "net";
-/// Marks a complete collection. In a strict one it holds the least number of objects, which reveals a lost file.
+/// Marks a complete collection. It holds the least number of objects, which reveals a lost file.
 const COMPLETE: &str = "complete";
 const TEMPORARY: &str = "new";
 
@@ -51,6 +52,8 @@ pub const SERVICES: Collection = Collection {
         &["status", "loadBalancer"],
         &["metadata", "creationTimestamp"],
         &["metadata", "annotations", coracle_apimachinery::load_balancer::SOURCE_RANGES_ANNOTATION],
+        &["metadata", "annotations", coracle_apimachinery::ingress_ports::HOLDERS_ANNOTATION],
+        &["metadata", "deletionTimestamp"],
     ],
 };
 /// EndpointSlices.
@@ -93,7 +96,7 @@ const METADATA: [&[&str]; 4] =
 pub(crate) struct CollectionDir {
     directory: PathBuf,
     collection: Collection,
-    /// A strict collection has lost an object, and has not been listed since.
+    /// The collection has lost an object, and has not been listed since.
     pub(crate) is_damaged: bool,
     /// Hash of the content of each file.
     written: BTreeMap<String, [u8; 8]>,
@@ -198,11 +201,16 @@ impl CollectionDir {
                     shelf.is_damaged = true;
                     shelf.written.insert(name, print);
                 }
-                None => std::fs::remove_file(entry.path())?,
+                // The count in the marker reveals the loss to later starts.
+                None => {
+                    shelf.is_damaged |= hex::decode(&name).is_ok();
+                    std::fs::remove_file(entry.path())?;
+                }
             }
         }
         shelf.is_damaged |= shelf.marked.is_some_and(|count| count > objects.len());
-        let known = (shelf.marked.is_some() && !shelf.is_damaged).then_some(objects);
+        shelf.is_damaged |= !collection.is_strict && shelf.marked.is_none() && !objects.is_empty();
+        let known = (shelf.marked.is_some() && !(collection.is_strict && shelf.is_damaged)).then_some(objects);
         Ok((shelf, known))
     }
 
@@ -251,7 +259,7 @@ impl CollectionDir {
             }
         }
         if self.completed || self.marked.is_some() {
-            self.mark(if self.collection.is_strict { self.written.len() } else { 0 })?;
+            self.mark(self.written.len())?;
         }
         self.completed = false;
         Ok(())
@@ -306,6 +314,14 @@ impl CollectionDir {
         Ok(())
     }
 
+    fn report(&self, findings: &Findings) {
+        let finding = self.is_damaged.then(|| {
+            let what = format!("the cache in {} is damaged, so this node lacks objects", self.directory.display());
+            Finding::new(what, "restore the connection to a majority of the servers; the node then fetches them again")
+        });
+        findings.set(&format!("cache-{}", self.collection.folder), finding);
+    }
+
     /// All objects, with the changes that are not written yet; `None` if some are unknown.
     fn current(&self) -> Option<Vec<RawObject>> {
         if !self.completed && self.marked.is_none() {
@@ -322,6 +338,8 @@ impl CollectionDir {
 pub enum Input {
     /// From the watch of the collection with this number.
     Event(usize, Event),
+    /// The collection with this number is in use, so its damage is a finding until the next list.
+    Report(usize, Findings),
     /// Requests the objects after all earlier events.
     Read(Collection, oneshot::Sender<Option<Vec<RawObject>>>),
     /// The machine shuts down. Its next boot needs the state from before its endpoints and load balancers were withdrawn.
@@ -334,6 +352,7 @@ pub type Recorder = Mailbox<Input>;
 /// The state of the writing thread.
 struct Writer {
     shelves: Vec<Option<CollectionDir>>,
+    reported: Vec<(usize, Findings)>,
     is_frozen: bool,
     is_failing: bool,
 }
@@ -361,6 +380,7 @@ impl Writer {
                 let shelf = self.shelves.iter().flatten().find(|shelf| shelf.collection == collection);
                 drop(reply.send(shelf.and_then(CollectionDir::current)));
             }
+            Input::Report(index, findings) => self.reported.push((index, findings)),
             Input::Freeze => {
                 self.write();
                 self.is_frozen = true;
@@ -369,6 +389,11 @@ impl Writer {
     }
 
     fn write(&mut self) {
+        self.reported.retain(|(index, findings)| {
+            let Some(Some(shelf)) = self.shelves.get(*index) else { return false };
+            shelf.report(findings);
+            shelf.is_damaged
+        });
         let was_failing = std::mem::take(&mut self.is_failing);
         for shelf in self.shelves.iter_mut().flatten().filter(|_| !self.is_frozen) {
             let Err(error) = shelf.write() else { continue };
@@ -408,7 +433,7 @@ pub fn recall(
     let (sender, inbox) = mailbox();
     std::thread::Builder::new().name("network-recall".into()).spawn(move || {
         let _running = running;
-        let mut writer = Writer { shelves, is_frozen: false, is_failing: false };
+        let mut writer = Writer { shelves, reported: Vec::new(), is_frozen: false, is_failing: false };
         Task::NetworkRecall.run_blocking("", &mut |_| writer.run(&inbox));
     })?;
     Ok((sender, known))
@@ -504,5 +529,29 @@ mod tests {
         std::fs::write(root.path().join("nodes/torn"), b"{").unwrap();
         CollectionDir::open(root.path(), &NODES).unwrap();
         assert_eq!(files(root.path()), before);
+    }
+
+    #[tokio::test]
+    async fn a_lost_object_is_reported_at_each_start_until_the_next_list() {
+        let root = tempfile::tempdir().unwrap();
+        let start = async |has_api: bool| {
+            let (findings, recorded) = (Findings::default(), tokio_util::sync::CancellationToken::new());
+            let (recorder, known) = recall(root.path(), &[NODES], recorded.clone().drop_guard()).unwrap();
+            recorder.send(Input::Report(0, findings.clone()));
+            if has_api {
+                replay(vec![node("a", ""), node("b", "")]).for_each(|event| recorder.send(Input::Event(0, event)));
+            }
+            drop(recorder);
+            recorded.cancelled().await;
+            (known[0].as_ref().map_or(0, Vec::len), findings.list().len())
+        };
+        let object = file_name("", "a");
+        for (name, is_deleted, served) in [(&*object, false, 1), (&*object, true, 1), (COMPLETE, true, 0)] {
+            assert_eq!((start(true).await.1, start(false).await), (0, (2, 0)));
+            let file = root.path().join("nodes").join(name);
+            let damaged = if is_deleted { std::fs::remove_file(file) } else { std::fs::write(file, "{") };
+            damaged.unwrap();
+            assert_eq!([start(false).await, start(false).await], [(served, 1); 2], "{name}");
+        }
     }
 }

@@ -3,10 +3,12 @@
 //! | module | what it holds |
 //! | --- | --- |
 //! | `nodes` | the nodes' own addresses, as k3s's ServiceLB gives them |
+//! | `holders` | the Services that had a port before the ingress proxy |
 //! | `pool` | addresses of `--loadbalancer-pool` |
 //! | [`announce`] | which node answers for an address of the pool |
 
 pub mod announce;
+mod holders;
 mod nodes;
 mod pool;
 
@@ -60,6 +62,7 @@ pub enum LoadBalancers {
 
 /// Starts the loops.
 pub fn start(term: &Term, source: &LoadBalancers) {
+    holders::start(term, matches!(source, LoadBalancers::Nodes { .. }));
     match source {
         LoadBalancers::Foreign => return,
         LoadBalancers::Nodes { .. } => {}
@@ -260,8 +263,9 @@ impl ServiceLb {
             nodes.iter().map(|node| nodes::candidate(node)).collect::<Result<_, _>>()?;
         let nodes: Vec<nodes::Candidate> = nodes.into_iter().flatten().collect();
         let slices = by_service(&self.slices);
+        let holders = holders::stored(&self.services).map(|(_, holders)| holders).unwrap_or_default();
         let request = |(object, service): &(Arc<Object>, Service)| {
-            Ok(nodes::Request::of(object, service, only_nodes(&slices, object, service)?))
+            Ok(nodes::Request::of(object, service, only_nodes(&slices, object, service)?, &holders))
         };
         let requests: Vec<nodes::Request> = services.iter().map(request).collect::<Result<_, serde_json::Error>>()?;
         Ok(nodes::assign(&requests, &nodes, api_port))

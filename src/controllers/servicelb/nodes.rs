@@ -9,6 +9,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 
 use coracle_apimachinery::client::Object;
+use coracle_apimachinery::ingress_ports::{PortHolders, REPORT_ANNOTATION};
 use coracle_apimachinery::load_balancer::MACHINE_TCP_PORTS;
 use k8s_openapi::api::core::v1::{Node, Service};
 
@@ -26,6 +27,8 @@ pub(super) struct Candidate {
     enabled: bool,
     pool: Option<String>,
     addresses: Vec<IpAddr>,
+    /// It runs the ingress proxy. The node protects the ports of that itself, also before it has reported them.
+    has_proxy: bool,
 }
 
 /// What matters of a Service.
@@ -38,6 +41,8 @@ pub(super) struct Request {
     ports: Vec<(String, i32)>,
     /// The nodes with ready endpoints, if no other may answer.
     only: Option<BTreeSet<String>>,
+    /// One of its ports that the ingress proxy had first.
+    proxy_port: Option<u16>,
 }
 
 /// Which Service has a port: by node, protocol and port.
@@ -86,6 +91,12 @@ fn place<'a>(
     let (mut addresses, mut conflict, mut eligible) = (BTreeSet::new(), None, 0);
     for node in nodes.iter().filter(fits) {
         eligible += 1;
+        if let Some(port) = service.proxy_port.filter(|_| node.has_proxy) {
+            conflict = Some(format!(
+                "port {port}/TCP of the nodes is taken by the ingress proxy: use an Ingress, another port, or --disable ingress"
+            ));
+            continue;
+        }
         let ports = service.ports.iter().map(|(protocol, port)| (node.name.as_str(), protocol.as_str(), *port));
         if let Some((port, owner)) = ports.clone().find_map(|port| Some((port, *taken.get(&port)?))) {
             conflict = Some(format!("port {}/{} of the nodes is taken by Service {owner}", port.2, port.1));
@@ -119,12 +130,19 @@ pub(super) fn candidate(object: &Object) -> Result<Option<Candidate>, serde_json
         enabled: object.labels.get(ENABLED) == Some("true"),
         pool: object.labels.get(POOL).map(str::to_owned),
         addresses: if external.is_empty() { addresses(&node, "InternalIP") } else { external },
+        has_proxy: node.metadata.annotations.is_some_and(|all| all.contains_key(REPORT_ANNOTATION)),
     }))
 }
 
 impl Request {
     /// `only`: the nodes with ready endpoints, if no other may answer.
-    pub(super) fn of(object: &Object, service: &Service, only: Option<BTreeSet<String>>) -> Self {
+    pub(super) fn of(
+        object: &Object,
+        service: &Service,
+        only: Option<BTreeSet<String>>,
+        holders: &PortHolders,
+    ) -> Self {
+        let is_refused = |port: &u16| !holders.admits(*port, object.key.namespace(), &object.uid, None);
         let spec = service.spec.clone().unwrap_or_default();
         let has = |family: &str| spec.ip_families.iter().flatten().any(|own| own == family);
         let ports = spec.ports.iter().flatten();
@@ -134,6 +152,7 @@ impl Request {
             families: (has("IPv4"), has("IPv6")),
             ports: ports.map(|port| (port.protocol.clone().unwrap_or_else(|| "TCP".to_owned()), port.port)).collect(),
             only,
+            proxy_port: super::holders::tcp_ports(service).find(is_refused),
         }
     }
 }
@@ -148,6 +167,7 @@ mod tests {
             name: name.to_owned(),
             enabled: label("enablelb").as_deref() == Some("true"),
             pool: label("lbpool"),
+            has_proxy: false,
             addresses: vec![address.parse().unwrap(), "fd00::1".parse().unwrap()],
         }
     }
@@ -217,5 +237,13 @@ mod tests {
         };
         assert_eq!(assigned(&[on(&["b"])], &nodes), ["192.0.2.2"]);
         assert_eq!(assigned(&[on(&[])], &nodes), [""]);
+    }
+
+    #[test]
+    fn a_port_of_the_ingress_is_available_only_on_nodes_without_a_proxy() {
+        let nodes = [Candidate { has_proxy: true, ..node("a", "192.0.2.1", &[]) }, node("b", "192.0.2.2", &[])];
+        let late = [Request { proxy_port: Some(80), ..service("n/late", 80) }];
+        assert_eq!(assigned(&late, &nodes), ["192.0.2.2"]);
+        assert!(assigned(&late, &nodes[..1])[0].contains("taken by the ingress proxy"));
     }
 }

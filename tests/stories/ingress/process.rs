@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use coracle_common::ingress::{FEED_PATH, USER_ID};
+use coracle_common::ingress::{FEED_PATH, NODE_LABEL, USER_ID};
 use serde_json::json;
 
 use super::{HOST, SHOP, no_proxy, output, proxies, proxy_other_than, via, wait_for};
@@ -10,6 +10,11 @@ use crate::harness::{Server, kill9, run, status_of};
 
 fn get(server: &Server, arguments: &[&str]) -> Result<String, String> {
     output(via(server.host.outside("curl"), &server.host.address).args(arguments).arg(format!("http://{HOST}/")))
+}
+
+fn port_holders(server: &Server) -> Result<String, String> {
+    let field = r"-o=jsonpath={.metadata.annotations.coracle\.io/port-holders}";
+    server.kubectl_try(&["get", "service", "coracle-ingress", "--namespace=kube-system", field])
 }
 
 fn listeners(server: &Server) -> String {
@@ -149,7 +154,11 @@ fn the_proxy_leaves_ports_to_the_host_and_yields_them_to_services_and_pods() {
         wait_for("Hello from shop", || get(&server, &[]));
     };
     pod("balanced", 8080, json!({}));
+    server.kubectl(&["delete", "ingress", "--all"]);
+    no_proxy(&server.data_dir());
     server.kubectl(&["expose", "pod", "balanced", "--type=LoadBalancer", "--port=80", "--target-port=8080"]);
+    server.apply(SHOP);
+    wait_for(r#""80":[{"uid""#, || port_holders(&server));
     takes_over("balanced", "Service");
     pod("host-port", 8080, json!({}));
     takes_over("host-port", "pod");
@@ -159,4 +168,47 @@ fn the_proxy_leaves_ports_to_the_host_and_yields_them_to_services_and_pods() {
     run(server.host.command(crate::harness::binary()).arg("stop-pods").arg("--data-dir").arg(server.data_dir()));
     assert_eq!(proxies(&server.data_dir()), [0; 0]);
     assert!(!listeners(&server).contains(":80 "), "{}", listeners(&server));
+}
+
+#[test]
+fn the_proxy_keeps_its_port_against_an_older_service_that_is_edited() {
+    let mut server = Server::start(&[]);
+    server.kubectl(&["create", "service", "loadbalancer", "older", "--tcp=81:8080"]);
+    server.apply(SHOP);
+    wait_for("Hello from shop", || get(&server, &[]));
+    wait_for(r#""80":[]"#, || port_holders(&server));
+    let patch = json!({"spec": {"ports": [{"port": 80}], "externalIPs": [server.host.address]}});
+    server.kubectl(&["patch", "service", "older", "--type=merge", "--patch", &patch.to_string()]);
+    wait_for("taken by the ingress proxy", || server.kubectl_try(&["get", "events"]));
+    let keeps_port = |server: &Server| {
+        wait_for("the ingress proxy had that port first", || Ok(server.coracle(&["status"])));
+        assert!(get(server, &[]).unwrap().contains("Hello from shop"));
+    };
+    keeps_port(&server);
+    server.restart_with(&[]);
+    keeps_port(&server);
+}
+
+#[test]
+fn only_registered_and_selected_nodes_with_a_proxy_get_the_secrets_of_routes() {
+    let server = Server::start(&[]);
+    server.apply(SHOP);
+    wait_for("Hello from shop", || get(&server, &[]));
+    let is_refused = |node: &str, arguments: &[&str], reason: &str| {
+        let identity = [&*format!("--as=system:node:{node}"), "--as-group=system:nodes", "--request-timeout=30s"];
+        let refusal = server.kubectl_try(&[arguments, &identity[..]].concat()).unwrap_err();
+        assert!(refusal.contains(reason), "{refusal}");
+    };
+    let (feed, selected) = (["get", "--raw", FEED_PATH], format!("{NODE_LABEL}=true"));
+    is_refused("edge", &feed, "not registered");
+    server.apply(&json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "edge"}}).to_string());
+    is_refused("edge", &feed, "has not reported");
+
+    server.kubectl(&["label", "node", "edge", &selected]);
+    no_proxy(&server.data_dir());
+    is_refused("n1", &feed, "does not select");
+    is_refused("n1", &["label", "node", "n1", &selected], "Forbidden");
+    assert!(!server.data_dir().join("agent/ingress-routes").exists());
+    server.kubectl(&["label", "node", "n1", &selected]);
+    wait_for("Hello from shop", || get(&server, &[]));
 }

@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use coracle_apimachinery::body::Body;
 use coracle_apimachinery::client::watch::Event;
 use coracle_network::autonomy::Slices;
 use coracle_routes::Kind;
+use http_body_util::BodyExt;
 
 use super::endpoints::Endpoints;
 use super::hub::{Reader, Shared};
@@ -30,6 +32,16 @@ pub(crate) struct Replica {
 
 fn is_object(key: &str) -> bool {
     key.split(' ').next() != Some(ENDPOINTS)
+}
+
+/// The Secrets in the first commit of a feed, as sorted `namespace/name`. `None` if the feed ends earlier.
+pub async fn secret_names(mut feed: Body) -> Option<Vec<String>> {
+    let (mut replica, mut stream) = (Replica::new(), Uncommitted::default());
+    while !replica.is_complete() {
+        replica.receive(&mut stream, &feed.frame().await?.ok()?.into_data().unwrap_or_default());
+    }
+    let prefix = resource(Kind::Secret) + " ";
+    Some(replica.lines?.keys().filter_map(|key| key.strip_prefix(&prefix)).map(str::to_owned).collect())
 }
 
 impl Replica {

@@ -92,6 +92,8 @@ struct Supervisor {
     config: Config,
     directory: Directory,
     view: watch::Receiver<View>,
+    /// By the settings or by labels.
+    is_disabled: bool,
     /// The process that has the sockets.
     current: Option<Worker>,
     /// Whether `current` is of this binary and these settings.
@@ -116,6 +118,7 @@ pub async fn run(config: Config) {
     let mut supervisor = Supervisor {
         directory: Directory::of(&config.instance),
         view: config.network.ingress(),
+        is_disabled: false,
         current: None,
         is_up_to_date: false,
         next: None,
@@ -211,11 +214,15 @@ impl Supervisor {
 
     /// Returns when it must run again without any event.
     async fn reconcile(&mut self) -> Option<Instant> {
-        let (is_listed, wanted) = {
+        let (is_listed, is_excluded, wanted) = {
             let view = self.view.borrow_and_update();
-            (view.is_listed == (true, true), view.ports.clone())
+            (view.is_listed == (true, true), view.is_excluded, view.ports.clone())
         };
-        let is_enabled = self.config.settings.is_some() && !self.config.halt.is_cancelled();
+        let is_disabled = self.config.settings.is_none() || is_listed && is_excluded;
+        if std::mem::replace(&mut self.is_disabled, is_disabled) != is_disabled {
+            self.config.network.set_ingress_disabled(is_disabled);
+        }
+        let is_enabled = !is_disabled && !self.config.halt.is_cancelled();
         if is_enabled && !is_listed {
             return None;
         }

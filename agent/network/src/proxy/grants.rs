@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use super::desired::{Endpoints, Frontend, FrontendAddress, frontends};
-use super::machine::{Machine, Verdict};
+use super::machine::{HOST_PORT, Machine, Verdict};
 use super::model::{EXTERNAL_FRONTENDS_MAX, Key, Service};
 use crate::nft::Family;
 
@@ -26,7 +26,7 @@ enum Precedence {
     /// Allocated by the API server.
     Allocated,
     LoadBalancer,
-    /// With a `loadBalancerClass` none of our controllers corrects the status.
+    /// None of our controllers corrects the status.
     ForeignLoadBalancer,
     ExternalIp,
 }
@@ -141,12 +141,19 @@ impl Grants {
                     wanted.insert(frontend, Precedence::Allocated);
                     continue;
                 };
-                let precedence = match (service.is_load_balancer_ip(ip), service.has_class) {
+                let precedence = match (service.is_load_balancer_ip(ip), service.is_unmanaged) {
                     (true, false) => Precedence::LoadBalancer,
                     (true, true) => Precedence::ForeignLoadBalancer,
                     (false, _) => Precedence::ExternalIp,
                 };
-                match machine.judge(key, service, ip, (frontend.protocol, frontend.port), is_on_hosts) {
+                let port = (frontend.protocol, frontend.port);
+                let verdict = match machine.judge(key, service, ip, port, is_on_hosts) {
+                    Verdict::Serve if !old.has(&frontend) && machine.is_of_another_pod(ip, port, endpoints) => {
+                        HOST_PORT
+                    }
+                    verdict => verdict,
+                };
+                match verdict {
                     Verdict::Serve => _ = wanted.insert(frontend, precedence),
                     Verdict::Forward => {}
                     Verdict::Refuse(why) => {

@@ -8,9 +8,11 @@ use std::io::{BufRead, BufReader};
 use std::net::IpAddr;
 
 use coracle_apimachinery::address::not_endpoint;
+use coracle_apimachinery::ingress_ports::PortHolders;
 use coracle_apimachinery::load_balancer::MACHINE_TCP_PORTS;
 use ipnet::IpNet;
 
+use super::desired::Endpoints;
 use super::model::{Key, Service};
 use crate::Protocol;
 use crate::netlink::Socket;
@@ -41,8 +43,12 @@ pub struct Machine {
     pub sockets: Sockets,
     /// Node ports with their Services.
     pub node_ports: BTreeMap<Port, Key>,
-    /// Host ports of this node's pods.
-    pub host_ports: BTreeSet<Port>,
+    /// Host ports of this node's pods, each with its `hostIP` and an address of the pod.
+    pub host_ports: BTreeMap<Port, Vec<(Option<IpAddr>, IpAddr)>>,
+    /// The ports of the ingress proxy, with the Services that precede it.
+    pub ingress_ports: PortHolders,
+    /// This node runs no ingress proxy, whatever routes there are.
+    pub is_ingress_disabled: bool,
 }
 
 /// What a node does with an external address and port of a Service.
@@ -55,6 +61,8 @@ pub enum Verdict {
     /// It stays with its owner, for this reason.
     Refuse(&'static str),
 }
+
+pub(super) const HOST_PORT: Verdict = Verdict::Refuse("it is the host port of a pod");
 
 impl Machine {
     /// Whether an address is that of a node.
@@ -84,16 +92,34 @@ impl Machine {
             return Verdict::Refuse("it is the node port of another Service");
         }
         let is_peer = !is_own && self.nodes.internal.contains(&ip);
+        // This does not depend on a listener, so it also holds while the proxy starts.
+        if port.0 == Protocol::Tcp && !self.ingress_ports.admits(port.1, &key.namespace, &service.uid, Some(ip)) {
+            if !is_own {
+                return Verdict::Forward;
+            }
+            if !self.is_ingress_disabled {
+                return Verdict::Refuse("the ingress proxy had that port first");
+            }
+        }
         let is_listened = !is_on_hosts && self.is_listened(port, is_own.then_some(ip));
         if is_peer && (is_listened || !is_balancer && !service.external_local) {
             Verdict::Forward
         } else if is_listened {
             Verdict::Refuse("a host process is listening on it")
-        } else if !is_balancer && self.host_ports.contains(&port) {
-            Verdict::Refuse("it is the host port of a pod")
+        } else if !is_balancer && self.host_ports.contains_key(&port) {
+            HOST_PORT
         } else {
             Verdict::Serve
         }
+    }
+
+    /// Whether a pod that is none of `endpoints` has a host port on this address of the node.
+    pub fn is_of_another_pod(&self, ip: IpAddr, port: Port, endpoints: &Endpoints<'_>) -> bool {
+        let pods = || self.host_ports.get(&port).into_iter().flatten().filter(|(at, _)| at.is_none_or(|at| at == ip));
+        self.is_node(ip)
+            && self.sockets.addresses.contains(&ip)
+            && pods().next().is_some()
+            && !pods().any(|(_, pod)| endpoints.all().any(|endpoint| endpoint.ip == *pod))
     }
 
     /// Whether a process of the host receives a port on this address, or (`None`) on the node's addresses.

@@ -87,6 +87,8 @@ pub(crate) enum Input {
     Nodes(Addresses),
     /// A listener of the host has opened or closed.
     Listeners,
+    /// Whether this node leaves the ports of routes to Services.
+    IngressDisabled(bool),
     /// Where events about Services go.
     Recorder(Recorder),
     /// Another program changed our tables.
@@ -346,6 +348,7 @@ impl Worker {
             Input::OverlayIps(ips) => self.built &= !self.kernel.set_overlay_ips(&ips),
             Input::Cni => self.built &= !self.kernel.set_cni(),
             Input::Nodes(addresses) => self.machine.nodes = addresses,
+            Input::IngressDisabled(is_disabled) => self.machine.is_ingress_disabled = is_disabled,
             Input::Listeners => self.exposed.clear(),
             Input::Recorder(recorder) => self.recorder = Some(recorder),
             Input::Disturbed => self.built = false,

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
+use coracle_apimachinery::ingress_ports::{HOLDERS_ANNOTATION, NAMESPACE, PortHolders};
 use coracle_apimachinery::load_balancer::SOURCE_RANGES_ANNOTATION;
 use coracle_apimachinery::ordering::Order;
 use ipnet::IpNet;
@@ -32,8 +33,10 @@ pub struct Service {
     pub uid: String,
     /// `metadata.creationTimestamp`, whose texts sort as its times do.
     pub created: String,
-    /// It has a `spec.loadBalancerClass`.
-    pub has_class: bool,
+    /// It has a `spec.loadBalancerClass` or is being deleted, so none of our controllers corrects its status.
+    pub is_unmanaged: bool,
+    /// The record on the Service of the ingress proxy.
+    pub port_holders: PortHolders,
     /// External addresses past [`EXTERNAL_FRONTENDS_MAX`].
     pub ignored_addresses: usize,
     /// `spec.clusterIPs`.
@@ -124,6 +127,7 @@ struct RawMeta {
     namespace: String,
     uid: String,
     creation_timestamp: Option<String>,
+    deletion_timestamp: Option<String>,
     labels: Option<BTreeMap<String, String>>,
     annotations: Option<BTreeMap<String, String>>,
 }
@@ -249,7 +253,9 @@ impl Service {
         let external_local = raw.spec.external_traffic_policy == "Local";
         // A range that cannot be read admits nobody: the list is not taken to be empty.
         let mut source_ranges = raw.spec.load_balancer_source_ranges.unwrap_or_default();
-        let annotation = raw.metadata.annotations.unwrap_or_default().remove(SOURCE_RANGES_ANNOTATION);
+        let mut annotations = raw.metadata.annotations.unwrap_or_default();
+        let holders = annotations.remove(HOLDERS_ANNOTATION).filter(|_| raw.metadata.namespace == NAMESPACE);
+        let annotation = annotations.remove(SOURCE_RANGES_ANNOTATION);
         if let Some(text) = annotation.filter(|text| source_ranges.is_empty() && !text.trim().is_empty()) {
             source_ranges.extend(text.split(',').map(str::to_owned));
         }
@@ -257,7 +263,8 @@ impl Service {
         Ok(Some(Self {
             uid: raw.metadata.uid,
             created: raw.metadata.creation_timestamp.unwrap_or_default(),
-            has_class: raw.spec.load_balancer_class.is_some(),
+            is_unmanaged: raw.spec.load_balancer_class.is_some() || raw.metadata.deletion_timestamp.is_some(),
+            port_holders: PortHolders::parse(holders.as_deref()),
             ignored_addresses,
             cluster_ips,
             external_ips,

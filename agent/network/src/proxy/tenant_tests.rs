@@ -202,3 +202,47 @@ fn a_namespace_past_its_budget_leaves_others_whole_and_recovers() {
     plan.take();
     assert!(plan.notices().is_empty());
 }
+
+#[test]
+fn a_port_of_the_ingress_leads_only_to_an_earlier_holder_although_nothing_listens() {
+    let annotations = json!({"coracle.io/port-holders": r#"{"80":[{"uid":"first"}]}"#});
+    let metadata = json!({"namespace": "kube-system", "annotations": annotations});
+    let ingress = json!({"metadata": metadata, "spec": {"clusterIP": "10.43.0.6"}});
+    for object in [external, balancer] {
+        for (uid, address, is_ingress_disabled, is_served) in [
+            ("first", NODE, false, true),
+            ("later", NODE, false, false),
+            ("later", NODE, true, true),
+            ("later", PEER, true, false),
+            ("later", "203.0.113.9", false, true),
+        ] {
+            let (mut plan, mut service) = (plan(), object("10.43.0.5", address, 80));
+            service["metadata"]["uid"] = uid.into();
+            set(&mut plan, &key("kube-system", "coracle-ingress"), &ingress, &[]);
+            set(&mut plan, &key("n", "s"), &service, &["10.42.0.2".into()]);
+            plan.set_machine(Machine { is_ingress_disabled, ..machine() });
+            assert_eq!(leads_to(&mut plan, address, 80, "10.42.0.2"), is_served, "{uid} {address}");
+        }
+    }
+}
+
+#[test]
+fn a_later_load_balancer_leaves_a_host_port_to_its_pod() {
+    for (endpoint, is_served) in [("10.42.0.2", true), ("10.42.0.3", false)] {
+        let mut plan = plan();
+        let port = HostPort { protocol: Protocol::Tcp, host_ip: None, host_port: 80, container_port: 80 };
+        plan.set_pod("a", Some(LocalPod { ips: vec![ip("10.42.0.2")], ports: vec![port] }));
+        set(&mut plan, &key("n", "s"), &balancer("10.43.0.5", NODE, 80), &[endpoint.into()]);
+        assert_eq!(leads_to(&mut plan, NODE, 80, endpoint), is_served);
+    }
+}
+
+#[test]
+fn an_older_load_balancer_that_a_finalizer_keeps_takes_no_port_after_a_restart() {
+    let (mut plan, mut older, mut owner) = (plan(), balancer("10.43.0.5", NODE, 80), balancer("10.43.0.6", NODE, 80));
+    older["metadata"] = json!({"creationTimestamp": "1", "deletionTimestamp": "3"});
+    owner["metadata"] = json!({"creationTimestamp": "2"});
+    set(&mut plan, &key("n", "s"), &older, &["10.42.0.2".into()]);
+    set(&mut plan, &key("owner", "s"), &owner, &["10.42.0.3".into()]);
+    assert!(leads_to(&mut plan, NODE, 80, "10.42.0.3"));
+}
