@@ -15,6 +15,7 @@
 //! | [`limit_ranger`] | LimitRanger |
 //! | [`service_account`] | ServiceAccount |
 //! | [`node_restriction`] | NodeRestriction |
+//! | [`node_writes`] | the fields of a node's objects that others act on |
 //! | [`pod_security`] | PodSecurity |
 //! | [`priority`] | Priority |
 //! | [`defaults`] | DefaultTolerationSeconds, TaintNodesByCondition, DefaultStorageClass, DefaultIngressClass, StorageObjectInUseProtection, RuntimeClass, PodTopologyLabels |
@@ -41,6 +42,7 @@ pub mod limit_ranger;
 pub mod matching;
 pub mod namespace_lifecycle;
 pub mod node_restriction;
+pub mod node_writes;
 pub mod optional;
 pub mod plugins;
 pub mod pod;
@@ -65,7 +67,7 @@ use coracle_storage::objects::prefix;
 use coracle_webhook::{Dialer, PodNetwork};
 use plugins::{Plugin, Plugins};
 use serde::de::DeserializeOwned;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use webhooks::mutating::Rounds;
 
 /// Runs a step if its plug-in is enabled.
@@ -97,6 +99,7 @@ pub struct World {
     /// Every write in a namespace needs these two, which an index answers in a tenth of the store's time.
     namespaces: Live<Facts<namespace_lifecycle::Phase>>,
     quotas: Live<Facts<()>>,
+    node_network: OnceLock<node_writes::NodeNetwork>,
 }
 
 impl World {
@@ -134,13 +137,19 @@ impl Admission {
         let dialer = Dialer::new(authorizer.objects().clone(), resolver);
         let namespaces = Live::new(backend.store().clone(), &prefix("", "namespaces", ""));
         let quotas = Live::new(backend.store().clone(), &prefix("", "resourcequotas", ""));
-        let world = World { authorizer, backend, configurations, dialer, plugins, namespaces, quotas };
+        let node_network = OnceLock::new();
+        let world = World { authorizer, backend, configurations, dialer, plugins, namespaces, quotas, node_network };
         Admission { world: Arc::new(world) }
     }
 
     /// Says how webhooks in pods are reached.
     pub fn set_pod_network(&self, pods: Arc<dyn PodNetwork>) {
         self.world.dialer.set_pod_network(pods);
+    }
+
+    /// Sets the ranges that the addresses of nodes and pods are checked against; only the first call counts.
+    pub fn set_node_network(&self, network: node_writes::NodeNetwork) {
+        let _ = self.world.node_network.set(network);
     }
 
     /// The way to webhooks.
@@ -172,6 +181,9 @@ impl Admission {
         let (mut warnings, mut rounds) = (Warnings::new(), Rounds::default());
         loop {
             self.complete(request).await?;
+            if !rounds.is_again {
+                node_writes::check(world, request)?;
+            }
             let (policies, hooks) = (&configured.mutating_policies, &configured.mutating_webhooks);
             if policies.is_empty() && hooks.is_empty() {
                 return Ok(warnings);

@@ -106,11 +106,8 @@ impl Health {
 /// Serves k3s's `/ping`, which load balancers and playbooks poll: without credentials, and as soon as the port is open.
 pub fn serve_ping(protocols: &Protocols) {
     const PATH: &str = "/ping";
-    let handler = |request: http::Request<Body>, _, _| -> futures::future::BoxFuture<'static, Response<Body>> {
-        Box::pin(std::future::ready(match request.uri().path() {
-            PATH => text(StatusCode::OK, "pong".to_owned()),
-            _ => text(StatusCode::NOT_FOUND, "404 page not found\n".to_owned()),
-        }))
+    let handler = |_, _, _| -> futures::future::BoxFuture<'static, Response<Body>> {
+        Box::pin(std::future::ready(text(StatusCode::OK, "pong".to_owned())))
     };
     protocols.on_path(PATH, Arc::new(handler));
 }

@@ -3,6 +3,7 @@
 use super::authz_config::{AuthorizationConfig, Mode};
 use super::node::{self, NodeGraph};
 use super::rbac::{self, RbacIndex, Rules, Verdict};
+use super::routes::{self, Callers, Entrance};
 use super::{Attributes, Decision, Identity, UserInfo, identity};
 use coracle_storage::live::Live;
 use coracle_storage::objects::{ObjectError, Objects};
@@ -54,6 +55,24 @@ impl Authorizer {
 
     /// Decides one request. Sees every write that was acknowledged before the call; when the store cannot be read the answer is no.
     pub async fn decide(&self, user: &UserInfo, attributes: &Attributes<'_>) -> Decision {
+        let decision = self.by_authorizers(user, attributes).await;
+        if !decision.allowed || attributes.is_resource || !routes::is_own(attributes.path) {
+            return decision;
+        }
+        // Without a row, administrators go on to a 404.
+        let callers =
+            routes::callers(Entrance::Api, attributes.verb, attributes.path).unwrap_or(Callers::Administrators);
+        let is_included = Box::pin(callers.include_user(self, user, attributes)).await;
+        if is_included { decision } else { Decision::deny(callers.refusal()) }
+    }
+
+    /// Whether the user may do everything with every resource.
+    pub(crate) async fn is_administrator(&self, user: &UserInfo) -> bool {
+        let all = Attributes { verb: "*", group: "*", version: "*", resource: "*", ..Attributes::default() };
+        self.by_authorizers(user, &Attributes { is_resource: true, ..all }).await.allowed
+    }
+
+    async fn by_authorizers(&self, user: &UserInfo, attributes: &Attributes<'_>) -> Decision {
         if user.as_node().is_some() {
             Box::pin(self.inner.graph.prepare()).await;
         }
@@ -134,6 +153,11 @@ impl Authorizer {
     pub fn pod_keys(&self, node: &str) -> Result<(Vec<bytes::Bytes>, u64), ObjectError> {
         let (graph, revision) = self.inner.graph.read_with_revision()?;
         Ok((graph.pod_keys(node), revision))
+    }
+
+    /// `namespace/name` of the Secrets that the pods of a node name.
+    pub fn pod_secrets(&self, node: &str) -> Result<Vec<String>, ObjectError> {
+        Ok(self.inner.graph.read()?.secrets(node).into_iter().collect())
     }
 
     /// Roles and bindings, as of now.

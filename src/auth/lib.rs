@@ -19,6 +19,7 @@
 //! | [`identity`] | [`UserInfo`] and [`Identity`], the request extension for an authenticated caller or an in-process task |
 //! | [`attributes`] | [`Attributes`] of a request, [`Decision`], upstream's forbidden texts |
 //! | [`authorizer`], [`authz_config`] | [`Authorizer`]: the chain of authorizers; the AuthorizationConfiguration |
+//! | [`routes`] | every route of Coracle's own, and who may call it |
 //! | [`node`] | the node authorizer |
 //! | [`node_claims`] | binds a node name to the first machine that used it |
 //! | [`rbac`] | roles, bindings, the bootstrap policy |
@@ -46,6 +47,7 @@ pub mod node_claims;
 pub mod oidc;
 pub mod pki;
 pub mod rbac;
+pub mod routes;
 pub mod service_account;
 pub mod token_nodes;
 pub mod webhooks;

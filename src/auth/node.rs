@@ -1,6 +1,7 @@
 //! The node authorizer: a kubelet reads only what the pods bound to it refer to.
 
 use super::rbac::PolicyRule;
+use super::routes::{self, Callers, Entrance};
 use super::{Attributes, Decision};
 use coracle_apimachinery::json::items;
 use coracle_storage::live::Fold;
@@ -85,6 +86,17 @@ impl NodeGraph {
     /// The keys in the store of the pods bound to `node`.
     pub fn pod_keys(&self, node: &str) -> Vec<bytes::Bytes> {
         self.nodes.get(node).into_iter().flatten().map(|key| format!("{PREFIX}{key}").into()).collect()
+    }
+
+    /// `namespace/name` of the Secrets that the pods of `node` name.
+    pub fn secrets(&self, node: &str) -> BTreeSet<String> {
+        let mut found = BTreeSet::new();
+        for (key, pod) in self.nodes.get(node).into_iter().flatten().filter_map(|key| self.pods.get_key_value(key)) {
+            let namespace = key.split('/').next().unwrap_or_default();
+            let secrets = pod.references.iter().filter(|(referent, _)| *referent == Referent::Secret);
+            found.extend(secrets.map(|(_, name)| format!("{namespace}/{name}")));
+        }
+        found
     }
 
     /// Whether the pod is bound to `node`.
@@ -205,7 +217,8 @@ pub fn authorize(
             _ => {}
         }
     }
-    if !request.is_resource && request.verb == "get" && request.path == coracle_common::ingress::FEED_PATH {
+    if !request.is_resource && matches!(routes::callers(Entrance::Api, request.verb, request.path), Ok(Callers::Nodes))
+    {
         return Ok(allowed());
     }
     Ok(if rules.iter().any(|rule| rule.allows(request)) { allowed() } else { no_opinion("") })

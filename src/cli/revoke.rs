@@ -50,7 +50,16 @@ pub fn run(args: NodeCommandArgs) -> anyhow::Result<ExitCode> {
     print_line(
         "  coracle token rotate      and, if it joined with a token from `coracle token create`, coracle token delete ID",
     );
-    print_line("  change the Secrets that its pods used");
+    print_line("  change the Secrets that its pods and the ingress routes used");
+    for (users, secrets) in [("pods", &revoked.pod_secrets), ("routes", &revoked.route_secrets)] {
+        for secret in secrets {
+            print_line(format_args!("    {secret} ({users})"));
+        }
+    }
+    for step in &revoked.incomplete {
+        print_line(format_args!("Not complete: {step}. The command can be repeated."));
+    }
+    // A server of an earlier version leaves this to the command.
     match client.call::<Value>(Method::DELETE, &format!("/api/v1/nodes/{name}"), &()) {
         Err(error) if error.downcast_ref::<Refused>().is_none_or(|refused| refused.code != 404) => {
             Err(error).with_context(|| format!("the Node was not deleted (kubectl delete node {name})"))

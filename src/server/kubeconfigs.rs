@@ -8,8 +8,7 @@ use coracle_apimachinery::clock;
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::ordering::Order;
 use coracle_apimachinery::status::Status;
-use coracle_auth::Identity;
-use coracle_auth::identity::{SYSTEM_AUTHENTICATED, SYSTEM_MASTERS};
+use coracle_auth::identity::SYSTEM_AUTHENTICATED;
 use coracle_auth::pki::files::{self, TokenKubeconfig};
 use coracle_auth::pki::user_tokens::{Grant, MAX_NAMES, MAX_TTL, NewToken};
 use coracle_auth::pki::{ClusterKeys, PkiError, record};
@@ -90,14 +89,8 @@ pub struct Revoked {
 /// Issues a kubeconfig. Every reachable server accepts it when this returns.
 ///
 /// # Errors
-/// 400 for an invalid request; 403 unless the caller is in `system:masters`; 409 during an upgrade or `rotate-ca --now`, or when the
-/// list is full.
-pub async fn issue(admin: &Admin, caller: Option<&Identity>, request: IssueRequest) -> Result<Issued, Status> {
-    // A role with a wildcard in `nonResourceURLs` reaches this path, and must not be able to choose another identity.
-    if !caller.is_some_and(|caller| caller.user().in_group(SYSTEM_MASTERS)) {
-        let why = format!("only members of {SYSTEM_MASTERS} may issue kubeconfigs");
-        return Err(Status::new(StatusCode::FORBIDDEN, "Forbidden", why));
-    }
+/// 400 for an invalid request; 409 during an upgrade or `rotate-ca --now`, or when the list is full.
+pub async fn issue(admin: &Admin, request: IssueRequest) -> Result<Issued, Status> {
     let grant = check(&request, clock::timestamp()).map_err(Status::bad_request)?;
     let server = request.server.unwrap_or_else(|| default_url(admin));
     let (server, host) = parse_server(&server, admin.settings.port).map_err(Status::bad_request)?;
@@ -287,7 +280,7 @@ mod tests {
         };
         let good = grant("Jane Doe@example.com", &["b", SYSTEM_AUTHENTICATED, "a", "b"], 60).unwrap();
         assert_eq!((good.groups, good.expires.as_second()), (vec!["a".to_owned(), "b".to_owned()], 1_800_000_060));
-        assert!(grant(files::ADMIN.name, &[SYSTEM_MASTERS], MAX_TTL.as_secs()).is_ok());
+        assert!(grant(files::ADMIN.name, &["system:masters"], MAX_TTL.as_secs()).is_ok());
         assert!(grant(&"a".repeat(MAX_NAMES - 1), &[], 1).is_ok());
         for (result, message) in [
             (grant(&"a".repeat(MAX_NAMES - 2), &["b"], 1), "the limit is 512"),

@@ -29,7 +29,7 @@
 //! | [`standby`] | when a follower keeps caches for its next term |
 //! | [`own_node`] | the agent in this process |
 //! | [`own_name`] | its claim to the node name |
-//! | [`revocation`] | revokes the credentials of a node |
+//! | [`revocation`], `withdrawal` | revokes the credentials of a node; deletes what it has published |
 //! | [`kubeconfigs`] | issues and revokes credentials for other machines |
 //! | [`identities`] | in-process clients under their own identities |
 //! | `ingress_feed` | what nodes read for their ingress proxies |
@@ -111,6 +111,7 @@ pub mod startup;
 pub mod startup_listener;
 mod storeless;
 mod upgrade_host;
+mod withdrawal;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};

@@ -4,11 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use coracle_admission::node_writes::NodeNetwork;
 use coracle_apiserver::ApiServer;
 use coracle_apiserver::audit::Auditor;
 use coracle_apiserver::service::Parts;
 use coracle_apiserver::transport::protocols::{self, Protocols};
 use coracle_common::dns::resolve::Resolver;
+use coracle_common::overlay::OverlayBackend;
 use coracle_http::proxy::Proxies;
 use coracle_node::upgrade::Upgrader;
 use coracle_raft::MembershipStatus;
@@ -75,6 +77,7 @@ impl Server {
         )?;
         use_proxies(&settings, &security, auditor.as_ref());
         settings.access.apply(&security);
+        security.admission.set_node_network(node_network(&settings, &cluster));
         let api = ApiServer::new(Parts {
             backend,
             authorizer: security.authorizer.clone(),
@@ -110,11 +113,13 @@ impl Server {
         let names = address::certificate_names(&settings, &cluster);
         let (listener, leaf) = security.listen(settings.listen(), names, protocols).await?;
         let admin = Admin {
+            api: api.clone(),
             cluster: cluster.clone(),
             settings: settings.clone(),
             leaf,
             api_addresses,
             links: api.links().clone(),
+            footprints: api.footprints().clone(),
             machines,
             restart: restart.clone(),
         };
@@ -189,6 +194,16 @@ impl Server {
             store_milliseconds = closing.elapsed().as_millis() as u64,
             "stopped"
         );
+    }
+}
+
+fn node_network(settings: &Settings, cluster: &Cluster) -> NodeNetwork {
+    NodeNetwork {
+        own_node: settings.agent.then(|| settings.node.name.clone()),
+        own_address: Some(cluster.address.now().ip()),
+        pods: if settings.backend == OverlayBackend::None { Vec::new() } else { settings.cluster_cidr.clone() },
+        services: settings.service_cidr.clone(),
+        pool: settings.load_balancer_pool.clone(),
     }
 }
 

@@ -12,6 +12,7 @@ use coracle_storage::objects::Objects;
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
 
+use super::admin::Admin;
 use super::cluster::Cluster;
 use super::keys::KeyState;
 use super::peering;
@@ -22,22 +23,34 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The result of a revocation.
 #[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub struct Revoked {
     /// Servers that have not confirmed it; they enforce it when they have caught up.
     pub unconfirmed: Vec<String>,
+    /// `namespace/name` of the Secrets that its pods name.
+    #[serde(default)]
+    pub pod_secrets: Vec<String>,
+    /// The same for ingress routes.
+    #[serde(default)]
+    pub route_secrets: Vec<String>,
+    /// The steps after the revocation itself that are not complete.
+    #[serde(default)]
+    pub incomplete: Vec<String>,
 }
 
-/// Revokes the credentials of the node `name` and frees the name. The caller deletes the Node.
+/// Revokes the credentials of the node `name`, frees the name and deletes what the node has published.
 ///
 /// # Errors
 /// 404 for a name that was never a node's; 409 for a server's, while a server is too old, or when the list is full.
-pub async fn revoke(cluster: &Cluster, name: &str) -> Result<Revoked, Status> {
+pub async fn revoke(Admin { api, cluster, settings, .. }: &Admin, name: &str) -> Result<Revoked, Status> {
     let conflict = |why: String| Status::new(StatusCode::CONFLICT, "Conflict", why);
     let (node, keyring) = (&cluster.node, &cluster.keyring);
-    if node.members().iter().any(|member| member.name == name) {
+    // Only a server itself knows that it has no node, so that a node of its name is an agent.
+    let is_namesake = name == cluster.name && !settings.agent;
+    if !is_namesake && node.members().iter().any(|member| member.name == name) {
         return Err(conflict(format!(
             "{name} is a server and holds the keys of the cluster: run `coracle member remove {name}` on another server, then \
-             `coracle certificate rotate-ca --now`"
+             `coracle certificate rotate-ca --now`. If it has --disable-agent and an agent took its name, revoke that on {name}"
         )));
     }
     node.read_barrier().await.map_err(|error| Status::unavailable(explain(&error)))?;
@@ -59,7 +72,15 @@ pub async fn revoke(cluster: &Cluster, name: &str) -> Result<Revoked, Status> {
     let revision = keyring.take_over().map_err(Status::internal)?.unwrap_or_default();
     tracing::warn!(node = name, "the credentials of a node are revoked");
     node_claims::revoke(node, name).await?;
-    Ok(Revoked { unconfirmed: unconfirmed_servers(cluster, revision).await })
+    let unconfirmed = unconfirmed_servers(cluster, revision).await;
+    node.read_barrier().await.map_err(|error| Status::unavailable(explain(&error)))?;
+    let pod_secrets = api.authorizer().pod_secrets(name).map_err(Status::internal)?;
+    let mut incomplete = crate::withdrawal::withdraw(api, name).await?;
+    let route_secrets = crate::ingress_feed::secrets(api).await.unwrap_or_else(|status| {
+        incomplete.push(status.message().to_owned());
+        Vec::new()
+    });
+    Ok(Revoked { unconfirmed, pod_secrets, route_secrets, incomplete })
 }
 
 /// Waits until the reachable servers use this revision of the record of the keys; returns the names of those that do not.

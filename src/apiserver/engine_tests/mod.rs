@@ -4,6 +4,7 @@ mod access;
 pub(crate) mod admission;
 mod defaults;
 mod golden;
+mod node_writes;
 mod pod_change;
 mod status;
 

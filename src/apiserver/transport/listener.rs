@@ -344,7 +344,7 @@ impl Connection {
         let Some(identity) = protocols::identity(peer) else {
             return tracing::debug!(%address, "a connection did not present the required valid client certificate");
         };
-        let Some(handler) = self.shared.protocols.handler(alpn) else { return };
+        let Some(handler) = self.shared.protocols.handler(alpn, &identity) else { return };
         self.place.promote(Rank::Member);
         drop(self.draining);
         tokio::select! {
@@ -382,6 +382,9 @@ impl Gate {
 
     async fn answer(&self, mut request: Request<Body>, mut service: ApiService) -> Response<Body> {
         if let Some(handler) = self.shared.protocols.unauthenticated_handler(request.uri().path()) {
+            if let Err(refusal) = protocols::authorize(&request, &self.peer) {
+                return refusal.into_response();
+            }
             if let Some(session) = self.session {
                 request.extensions_mut().insert(session);
             }

@@ -6,7 +6,9 @@
 //!   served when the API cannot be (servers looking for each other).
 
 use coracle_apimachinery::body::Body;
+use coracle_apimachinery::status::Status;
 use coracle_auth::pki::server_name;
+use coracle_auth::routes::{self, Entrance};
 use coracle_auth::{PeerCertificate, UserInfo};
 use coracle_http::Io;
 use futures::future::BoxFuture;
@@ -100,10 +102,25 @@ impl Protocols {
         member.is_none_or(|member| self.member_filter.read().as_ref().is_none_or(|filter| filter(&member)))
     }
 
-    /// The handler of a protocol.
-    pub fn handler(&self, alpn: &[u8]) -> Option<Handler> {
+    /// The handler of a protocol, if its row in [`routes`] includes the peer.
+    pub fn handler(&self, alpn: &[u8], peer: &PeerIdentity) -> Option<Handler> {
+        let callers = routes::callers(Entrance::Protocol, "", std::str::from_utf8(alpn).ok()?).ok()?;
+        if !callers.include_peer(Some(&peer.user)) {
+            tracing::debug!(user = peer.user.name, reason = callers.refusal(), "refused a connection");
+            return None;
+        }
         self.handlers.read().iter().find(|(known, _)| *known == alpn).map(|(_, handler)| handler.clone())
     }
+}
+
+/// Checks a request for an [`UnauthenticatedHandler`] against its row in [`routes`].
+///
+/// # Errors
+/// 404 without a row, 401 without the certificate that the row requires.
+pub fn authorize(request: &Request<Body>, peer: &PeerCertificate) -> Result<(), Status> {
+    let callers = routes::callers(Entrance::Listener, request.method().as_str(), request.uri().path())?;
+    let is_included = callers.include_peer(identity(peer.clone()).as_ref().map(|peer| &*peer.user));
+    if is_included { Ok(()) } else { Err(Status::unauthorized()) }
 }
 
 /// The identity of a peer that showed a good certificate.

@@ -1,5 +1,5 @@
-//! What the command line requests of a running server: `/coracle/v1/...`, authenticated and authorized like everything else (the paths
-//! are in no role, so that only `system:masters` may), served also without a leader.
+//! What the command line requests of a running server: `/coracle/v1/...`, served also without a leader. Each path needs a row in
+//! [`coracle_auth::routes`].
 //!
 //! # Layout
 //!
@@ -63,6 +63,8 @@ const MAX_REQUEST: usize = 64 * 1024;
 /// What the paths work on. Cheap to clone.
 #[derive(Clone)]
 pub struct Admin {
+    /// The API.
+    pub api: ApiServer,
     /// The cluster.
     pub cluster: Cluster,
     /// What the command line decided.
@@ -73,6 +75,8 @@ pub struct Admin {
     pub api_addresses: crate::api_address::ApiAddresses,
     /// The ways to the nodes.
     pub links: NodeLinks,
+    /// Which namespaces are at their limit.
+    pub footprints: coracle_apiserver::footprint::Footprints,
     /// The ways to all machines, for upgrades.
     pub machines: coracle_upgrade::machines::Machines,
     /// Ends this run of the server.
@@ -115,11 +119,11 @@ impl Admin {
         }
         match (&parts.method, &parts_of_path[..]) {
             (&Method::GET, ["majority"]) => json(&serde_json::json!({})),
-            (&Method::POST, ["nodes", name, "revoke"]) => json(&revocation::revoke(&self.cluster, name).await?),
+            (&Method::POST, ["nodes", name, "revoke"]) => json(&revocation::revoke(self, name).await?),
             (&Method::GET, ["kubeconfigs"]) => json(&kubeconfigs::list(&self.cluster).await?),
             (&Method::POST, ["kubeconfigs"]) => {
                 let request = parse(&body.collect(MAX_REQUEST).await?)?;
-                json(&kubeconfigs::issue(self, parts.extensions.get(), request).await?)
+                json(&kubeconfigs::issue(self, request).await?)
             }
             (&Method::POST, ["kubeconfigs", "revoke"]) => {
                 let request = parse(&body.collect(MAX_REQUEST).await?)?;

@@ -198,7 +198,13 @@ impl NodeSync {
         cloud::leave_addresses(&self.context.config, &held, &mut wanted);
         let due = age(self.written_at).is_none_or(|age| age >= STATUS_PERIOD);
         if due || !super::says(&self.status, &wanted) {
-            self.write(wanted).await?;
+            let written = self.write(wanted).await;
+            let refusal = written.as_ref().err().filter(|error| error.code() == Some(403)).map(|error| {
+                let remedy = "correct --node-ip or --node-external-ip, or the admission rule named in the message";
+                Finding::new(format!("the node cannot report its status: {error}"), remedy)
+            });
+            self.context.config.findings.set("node-status", refusal);
+            written?;
             self.written_at = Some(now);
         }
         let found = &self.context.config.findings;

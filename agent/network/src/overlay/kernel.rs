@@ -49,6 +49,8 @@ pub struct Outcome {
 pub struct Kernel {
     socket: Socket,
     clusters: Vec<IpNet>,
+    /// The destinations outside `clusters` that were wanted last: an administrator may give a node any range.
+    outliers: Vec<IpNet>,
 }
 
 impl Kernel {
@@ -57,7 +59,7 @@ impl Kernel {
     /// # Errors
     /// No netlink socket.
     pub fn open(clusters: Vec<IpNet>) -> std::io::Result<Self> {
-        Ok(Self { socket: Socket::route()?, clusters })
+        Ok(Self { socket: Socket::route()?, clusters, outliers: Vec::new() })
     }
 
     /// How the kernel names this socket in notifications.
@@ -234,11 +236,12 @@ impl Kernel {
             let is_replaced = successor.is_some_and(|next| next.device != 0 && !route.unreachable);
             if successor.is_some_and(|wanted| is_same(route, wanted)) {
                 missing.remove(&route.to);
-            } else if !is_replaced && is_overlay_route(route, &self.clusters) {
+            } else if !is_replaced && (is_overlay_route(route, &self.clusters) || self.outliers.contains(&route.to)) {
                 batch.delete_route(&if route.unreachable { Route::nowhere(route.to) } else { *route });
             }
         }
         self.change(&mut batch, "", outcome)?;
+        self.outliers = wanted.values().filter(|it| !is_overlay_route(it, &self.clusters)).map(|it| it.to).collect();
         for route in missing.into_values() {
             let mut batch = Batch::new();
             batch.add_route(route);
