@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use coracle_common::findings::Finding;
 use coracle_common::instance::Instance;
+use coracle_kubelet::eviction::benefit::least_gain;
 use coracle_kubelet::eviction::pod_files::PodFiles;
 use coracle_kubelet::eviction::signals::{Resource, Shortage};
 use coracle_runtime::{FilesystemUsage, stats};
@@ -139,7 +140,10 @@ impl Disk {
         // Without a threshold in --eviction-hard, no pod is evicted.
         let resource = if fault == Fault::NoInodes { Resource::Inodes } else { Resource::Disk };
         let shortage = self.shortages().into_iter().find(|shortage| shortage.signal.resource() == resource);
-        shortage.is_some_and(|shortage| pods.evict_first(&shortage)) || self.release(&pods, shortage, fault, wanted)
+        // Without a reserve, any room for the store is worth a pod.
+        let is_last_resort = self.is_server && self.reserve().parts() == 0;
+        let evict = |shortage| pods.evict_first(&shortage, if is_last_resort { 0 } else { least_gain(&shortage) });
+        shortage.is_some_and(evict) || self.release(&pods, shortage, fault, wanted)
     }
 
     fn release(&self, pods: &PodFiles, shortage: Option<Shortage>, fault: Fault, wanted: u64) -> bool {

@@ -161,3 +161,31 @@ fn a_running_agent_frees_the_writable_layer_of_the_pod_that_it_evicts() {
     assert_eq!(container_of(&modest), Ok(container));
     drop(cluster);
 }
+
+#[test]
+fn a_foreign_file_evicts_only_pods_with_large_files_and_offline_these_return() {
+    let mut cluster = Cluster::of(1, 0, &["--disable-agent"]);
+    let flags = ["--kubelet-arg=eviction-pressure-transition-period=1s", "--eviction-hard=nodefs.available<40Mi"];
+    let agent = cluster.add(Role::Agent, &flags);
+    let disk = cluster.small_disk(agent);
+    cluster.start(agent);
+    node_is(&mut cluster, 0, agent, "True");
+    let [modest, large] = ["modest", "large"].map(|name| start_pod(&cluster, name, json!({"emptyDir": {}})));
+    let file = |uid: &str| container_of(uid).map(|pid| format!("/proc/{pid}/root/v/file"));
+    let (kept, foreign) = (file(&modest).unwrap(), disk.at.join("foreign"));
+    fs::write(&kept, vec![1; 2 << 20]).unwrap();
+    fs::write(file(&large).unwrap(), vec![1; 15 << 20]).unwrap();
+    cluster.hosts[0].kill9();
+    shows("this node has no API", || status(&cluster.hosts[agent]));
+
+    fill(&foreign);
+    shows("has no pod to evict", || Ok(cluster.hosts[agent].log()));
+    assert!(Path::new(&kept).exists() && container_of(&large).is_err());
+    fs::remove_file(&foreign).unwrap();
+    assert_eventually!(TIMEOUT, "the pod returns with an empty volume", {
+        file(&large).and_then(|path| File::create_new(path).map_err(|error| error.to_string()))
+    });
+    cluster.start(0);
+    shows("back", || cluster.kubectl(0, &["exec", "large", "--", "/bin/echo", "back"]));
+    drop(cluster);
+}

@@ -6,10 +6,12 @@
 //! | [`signals`] | what is measured, thresholds, the node's conditions |
 //! | [`ceiling`] | the limits of all pods together, and what is left below them |
 //! | [`rank`] | which pod is evicted, and its message; storage limits; what a node under pressure admits (pure) |
+//! | [`benefit`] | whether an eviction would relieve the disk |
 //! | [`pod_files`] | frees the files of pods, and evicts for disk space while the node cannot start |
 //! | `record` | an eviction that the API may not have received |
 //! | here | the tasks: one measures and reclaims, the other enforces what pods may store |
 
+pub mod benefit;
 pub mod ceiling;
 pub mod pod_files;
 pub mod rank;
@@ -23,9 +25,9 @@ use std::time::Duration;
 
 use coracle_common::pod::containers;
 use coracle_host::events::EventType;
-use coracle_runtime::{ContainerFilter, ContainerState, PodSandboxFilter};
+use coracle_runtime::{ContainerFilter, ContainerState, PodSandboxFilter, labels};
 use futures::future::join_all;
-use k8s_openapi::api::core::v1::Volume;
+use k8s_openapi::api::core::v1::{Pod, Volume};
 use tokio::io::unix::AsyncFd;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -48,8 +50,10 @@ const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the volumes of a pod may take to say how much they hold: a network file system may have lost its server.
 const USAGE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the pods of a node with an API may take to start again.
+const BOOT_GRACE: Duration = Duration::from_secs(120);
 /// Seconds that an evicted pod gets.
-const GRACE: u64 = 1;
+pub(crate) const GRACE: u64 = 1;
 
 /// The task that evicts pods.
 pub struct EvictionManager {
@@ -57,12 +61,22 @@ pub struct EvictionManager {
     statuses: PodStatuses,
     thresholds: Thresholds,
     ceiling: Option<Arc<Ceiling>>,
+    /// For bytes and for inodes.
+    writers: Arc<parking_lot::Mutex<[benefit::Writers; 2]>>,
+    started: Instant,
 }
 
 impl EvictionManager {
     /// Nothing was measured yet.
     pub fn new(context: Arc<Context>, statuses: PodStatuses, thresholds: Thresholds, ceiling: Option<Ceiling>) -> Self {
-        Self { context, statuses, thresholds, ceiling: ceiling.map(Arc::new) }
+        Self {
+            context,
+            statuses,
+            thresholds,
+            ceiling: ceiling.map(Arc::new),
+            writers: Arc::default(),
+            started: Instant::now(),
+        }
     }
 
     /// Runs until the agent stops. Measuring what pods store may take long: the node does not wait for it.
@@ -116,7 +130,20 @@ impl EvictionManager {
         let shortages = self.thresholds.met(observations);
         let pressure = conditions.observe(&shortages, Instant::now(), self.context.config.pressure_transition);
         self.context.pressure.send_if_modified(|known| std::mem::replace(known, pressure) != pressure);
-        self.reclaim(shortages.first()?).await
+        if !pressure.disk
+            && let Some(mut writers) = self.writers.try_lock()
+        {
+            *writers = Default::default();
+        }
+        // A shortage that no eviction relieves must not hide the next one.
+        for (at, shortage) in shortages.iter().enumerate() {
+            let is_first = shortages[..at].iter().all(|other| other.signal.resource() != shortage.signal.resource());
+            let is_forced = observations.get(&shortage.signal).is_some_and(|seen| shortage.threshold >= seen.capacity);
+            if is_first && let Some(uid) = self.reclaim(shortage, is_forced).await {
+                return Some(uid);
+            }
+        }
+        None
     }
 
     /// Evicts the pods that store more than they may; answers their uids.
@@ -134,7 +161,8 @@ impl EvictionManager {
     }
 
     /// Gets back what the node lacks: the files of ended containers first, then unused images, then one pod.
-    async fn reclaim(&self, shortage: &Shortage) -> Option<String> {
+    /// `is_forced`: even an empty disk would be below the threshold, which is how administrators test eviction.
+    async fn reclaim(&self, shortage: &Shortage, is_forced: bool) -> Option<String> {
         let resource = shortage.signal.resource();
         let node = &self.context.config.node_name;
         let message = format!("Attempting to reclaim {resource}");
@@ -145,7 +173,9 @@ impl EvictionManager {
             if self.thresholds.met(&self.measure().await).is_empty() {
                 return None;
             }
-            if let Err(error) = self.context.images.remove_unused().await {
+            if !self.may_need_unused_image().await
+                && let Err(error) = self.context.images.remove_unused().await
+            {
                 tracing::warn!(%error, "failed to remove unused images");
             }
             if self.thresholds.met(&self.measure().await).is_empty() {
@@ -160,7 +190,10 @@ impl EvictionManager {
         {
             return None;
         }
-        let pods: Vec<_> = active.iter().map(|found| &*found.pod).zip(usages).collect();
+        let mut pods: Vec<_> = active.iter().map(|found| &*found.pod).zip(usages).collect();
+        if is_disk && !is_forced {
+            self.keep_consumers(&mut pods, *shortage).await;
+        }
         let Some((pod, usage)) = rank::first(resource, &pods) else {
             tracing::warn!(%resource, "the node is low on resources and has no pod to evict");
             return None;
@@ -172,6 +205,45 @@ impl EvictionManager {
             record::write(&self.context.pod_dir(pod), &message);
         }
         Some(self.evict(found, message, true))
+    }
+
+    /// After a boot, no container holds the image of a pod that has yet to start, and the registry may be unreachable.
+    async fn may_need_unused_image(&self) -> bool {
+        if self.started.elapsed() > BOOT_GRACE && !self.context.config.contact.is_alone() {
+            return false;
+        }
+        let mut all = self.context.runtime.list_containers(&ContainerFilter::default()).await.unwrap_or_default();
+        all.retain(|one| one.state == ContainerState::Running);
+        let lacks_container = |pod: &Pod| {
+            let is_own = |uid: &String| uid == containers::uid(pod);
+            let own = || all.iter().filter(|one| one.labels.get(labels::POD_UID).is_some_and(is_own));
+            !status::is_terminal(pod.status.as_ref().and_then(|status| status.phase.as_deref()))
+                && containers::spec(pod).containers.iter().any(|it| own().all(|one| one.metadata.name != it.name))
+        };
+        crate::setup::files::load_durable(&self.context.volumes.pods_dir).iter().any(lacks_container)
+    }
+
+    /// Keeps the pods whose eviction would free the disk, or stop it from filling.
+    async fn keep_consumers(&self, pods: &mut Vec<(&Pod, Option<PodUsage>)>, shortage: Shortage) {
+        let uids: Vec<_> = pods.iter().map(|(pod, _)| containers::uid(pod).to_owned()).collect();
+        let (context, writers) = (self.context.clone(), self.writers.clone());
+        let measuring = coracle_tasks::spawn_blocking(move || {
+            // An earlier measurement may still run.
+            let mut writers = writers.try_lock()?;
+            let writers = &mut writers[usize::from(shortage.signal.resource() == Resource::Inodes)];
+            let deleted = benefit::deleted_files(&context.config.agent_dir(), &uids);
+            Some((deleted, writers.growing(&context.config.data_dir, &shortage)))
+        });
+        let measured = tokio::time::timeout(USAGE_TIMEOUT, measuring).await;
+        let (deleted, writer) = measured.ok().and_then(Result::ok).flatten().unwrap_or_default();
+        for ((_, usage), bytes) in pods.iter_mut().zip(deleted) {
+            usage.get_or_insert_default().volumes.insert(String::new(), bytes);
+        }
+        let writer = pods.iter().find(|(pod, _)| Some(containers::uid(pod)) == writer.as_deref()).cloned();
+        benefit::select(pods, &shortage, benefit::least_gain(&shortage));
+        if pods.is_empty() {
+            pods.extend(writer);
+        }
     }
 
     /// Otherwise these files stay until their pod is deleted, and other pods would be evicted for them.
@@ -225,7 +297,9 @@ impl EvictionManager {
             |volume: &&Volume| volume.empty_dir.as_ref().is_some_and(|d| d.medium.as_deref() != Some("Memory"));
         let names: HashSet<String> = volumes.iter().filter(on_disk).map(|volume| volume.name.clone()).collect();
         let measuring = self.context.volumes.usage(uid, move |name| names.contains(name));
-        for (name, used) in tokio::time::timeout(USAGE_TIMEOUT, measuring).await.unwrap_or_default() {
+        let measured = tokio::time::timeout(USAGE_TIMEOUT, measuring).await;
+        usage.is_incomplete = measured.is_err() && volumes.iter().any(|volume| on_disk(&volume));
+        for (name, used) in measured.unwrap_or_default() {
             usage.inodes += used.inodes_used;
             usage.volumes.insert(name, used.used_bytes);
         }
@@ -327,5 +401,43 @@ mod tests {
         let target = shown.iter().find(|condition| condition.type_ == "DisruptionTarget").unwrap();
         assert_eq!(target.reason.as_deref(), Some("TerminationByKubelet"));
         assert_eq!(manager.relieve(&short, &mut conditions).await.as_deref(), Some("uid-high"));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn without_the_api_an_evicted_pod_restarts_when_there_is_room_and_with_it_fails() {
+        let node = TestNode::new();
+        node.start("p", json!({"containers": [{"name": "c", "image": "app"}]}));
+        let (manager, context) = (manager(&node), &node.context);
+        let evict = async || {
+            node.until("running", |node| node.runtime.running_containers() == ["c"] && manager.active().len() == 1)
+                .await;
+            context.pressure.send_modify(|pressure| pressure.disk = true);
+            record::write(&context.volumes.pods_dir.join("uid-p"), "full");
+            manager.evict(&manager.active()[0], "full".to_owned(), true);
+            tokio::time::sleep(Duration::from_secs(120)).await;
+            assert!(node.runtime.running_containers().is_empty() && reason(&node, "p").is_none());
+        };
+        node.until("running", |node| node.status("p").phase.as_deref() == Some("Running")).await;
+        context.config.contact.set_alone(true);
+        evict().await;
+        context.pressure.send_modify(|pressure| pressure.disk = false);
+        evict().await;
+        context.config.contact.set_alone(false);
+        node.until("evicted", |node| reason(node, "p").as_deref() == Some("Evicted")).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn images_stay_for_a_cached_pod_after_a_start_and_without_the_api() {
+        let node = TestNode::without_manager();
+        let manager = manager(&node);
+        assert!(!manager.may_need_unused_image().await);
+        let pod = json!({"metadata": {"name": "p", "uid": "p"}, "spec": {"containers": [{"name": "c"}]}});
+        crate::setup::files::save_durable(&node.context.volumes.pods_dir, &serde_json::from_value(pod).unwrap())
+            .unwrap();
+        assert!(manager.may_need_unused_image().await);
+        tokio::time::sleep(2 * BOOT_GRACE).await;
+        assert!(!manager.may_need_unused_image().await);
+        node.context.config.contact.set_alone(true);
+        assert!(manager.may_need_unused_image().await);
     }
 }

@@ -18,12 +18,12 @@ use k8s_openapi::api::core::v1::Pod;
 
 use super::rank::{self, PodUsage};
 use super::signals::{Resource, Shortage};
-use super::{GRACE, record};
+use super::{GRACE, benefit, record};
 use crate::setup::{files, pod_logs};
 use crate::status;
 
 /// Less is not worth a pod or its last log.
-const SIGNIFICANT: FilesystemUsage = FilesystemUsage { used_bytes: 1 << 20, inodes_used: 100 };
+pub(super) const SIGNIFICANT: FilesystemUsage = FilesystemUsage { used_bytes: 1 << 20, inodes_used: 100 };
 
 /// The pods of one instance, as their cached copies describe them.
 pub struct PodFiles {
@@ -35,6 +35,16 @@ pub struct PodFiles {
 
 /// What each pod's writable paths hold, by uid.
 pub struct Footprints(BTreeMap<String, FilesystemUsage>);
+
+impl Footprints {
+    /// The uid of the pod that has grown most, if that is by at least `least`.
+    pub(super) fn grown_most(&self, before: &Footprints, least: u64, resource: Resource) -> Option<&str> {
+        let growths = self.0.iter().filter_map(|(uid, now)| {
+            Some((amount(*now, resource).checked_sub(amount(*before.0.get(uid)?, resource))?, uid.as_str()))
+        });
+        growths.max().filter(|(growth, _)| *growth >= least).map(|(_, uid)| uid)
+    }
+}
 
 impl PodFiles {
     /// As they are now.
@@ -67,17 +77,18 @@ impl PodFiles {
         self.pods.iter().filter(|pod| self.has_ended(pod)).for_each(|pod| self.end(pod));
     }
 
-    /// Evicts the first in rank of the pods whose files are significant: without an API, nothing would replace the others.
+    /// Evicts the first in rank of the pods whose files are significant, if together they hold at least `least`.
     /// Returns whether there was one. The node must not be running.
-    pub fn evict_first(&self, shortage: &Shortage) -> bool {
+    pub fn evict_first(&self, shortage: &Shortage, least: u64) -> bool {
         let resource = shortage.signal.resource();
         let candidate = |pod| {
             let used = self.measure(self.ephemeral_paths(pod));
             let volumes = [(String::new(), used.used_bytes)].into_iter().gather();
             let usage = PodUsage { inodes: used.inodes_used, volumes, ..PodUsage::default() };
-            (amount(used, resource) >= amount(SIGNIFICANT, resource)).then_some((pod, Some(usage)))
+            (pod, Some(usage))
         };
-        let candidates: Vec<_> = self.evictable().filter_map(candidate).collect();
+        let mut candidates: Vec<_> = self.evictable().map(candidate).collect();
+        benefit::select(&mut candidates, shortage, least);
         rank::first(resource, &candidates).is_some_and(|(pod, _)| self.evict(pod, shortage))
     }
 
@@ -102,12 +113,9 @@ impl PodFiles {
     /// Evicts the pod that has grown most, if that is by at least `least` bytes or inodes. Its persistent volumes keep their data.
     /// Returns whether there was one. The node must not be running.
     pub fn evict_growing(&self, before: &Footprints, least: u64, shortage: &Shortage) -> bool {
-        let (after, resource) = (self.footprints(), shortage.signal.resource());
-        let growth = |pod: &&Pod| {
-            let of = |all: &Footprints| Some(amount(*all.0.get(containers::uid(pod))?, resource));
-            of(&after)?.checked_sub(of(before)?)
-        };
-        let writer = self.evictable().filter(|pod| growth(pod) >= Some(least)).max_by_key(growth);
+        let after = self.footprints();
+        let uid = after.grown_most(before, least, shortage.signal.resource());
+        let writer = self.evictable().find(|pod| Some(containers::uid(pod)) == uid);
         writer.is_some_and(|pod| self.evict(pod, shortage))
     }
 
@@ -187,6 +195,6 @@ impl PodFiles {
     }
 }
 
-fn amount(usage: FilesystemUsage, resource: Resource) -> u64 {
+pub(super) fn amount(usage: FilesystemUsage, resource: Resource) -> u64 {
     if resource == Resource::Inodes { usage.inodes_used } else { usage.used_bytes }
 }

@@ -32,6 +32,8 @@ pub struct PodUsage {
     pub containers: BTreeMap<String, ContainerUsage>,
     /// Bytes of `emptyDir` volumes, by name.
     pub volumes: BTreeMap<String, u64>,
+    /// The volumes hold too many files to be measured in time.
+    pub is_incomplete: bool,
 }
 
 /// What a container uses.
@@ -48,7 +50,7 @@ impl PodUsage {
         self.containers.values().map(|container| container.disk).chain(self.volumes.values().copied()).sum()
     }
 
-    fn of(&self, resource: Resource) -> u64 {
+    pub(super) fn of(&self, resource: Resource) -> u64 {
         match resource {
             Resource::Memory => self.memory,
             Resource::Disk => self.disk(),

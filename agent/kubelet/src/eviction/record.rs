@@ -26,3 +26,9 @@ pub(crate) fn read(pod_dir: &Path) -> Option<PodFailure> {
         super::failure(message.unwrap_or_else(|| DEFAULT_MESSAGE.to_owned()), true)
     })
 }
+
+/// Withdraws an eviction that the API has not received.
+pub(crate) fn remove(pod_dir: &Path) -> std::io::Result<()> {
+    let _ = fs::remove_file(pod_dir.join(MESSAGE));
+    fs::remove_file(pod_dir.join(MARKER))
+}

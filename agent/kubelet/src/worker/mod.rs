@@ -15,10 +15,12 @@
 //! | [`api_status`] | what the API shows of the pod, and when to write (pure) |
 //! | here | the task: events in, actions out |
 //! | [`set_aside`] | pods whose processing has ended the process |
+//! | `evicted` | an eviction for disk space that the API cannot receive |
 //! | `perform` | what the actions do |
 
 pub mod api_status;
 pub mod event;
+mod evicted;
 mod perform;
 pub mod set_aside;
 pub mod state;
@@ -26,6 +28,7 @@ pub mod state;
 mod tests;
 
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use coracle_apimachinery::client::{ApiError, Backoff};
@@ -212,7 +215,7 @@ impl Worker {
         task.map(|()| drop(stopped))
     }
 
-    /// Discards what a run that panicked has left. The next one adopts the pod as a new agent does.
+    /// Discards what an interrupted run has left. The next one adopts the pod as a new agent does.
     async fn recover(&mut self) {
         (self.probes, self.verdicts) = Probes::new(self.context.clone());
         (self.report, self.deletion) = (None, None);
@@ -234,10 +237,21 @@ impl Worker {
         if self.runs > 1 {
             self.recover().await;
         }
+        while self.supervise(admission).await.is_continue() {
+            self.failure = None;
+            self.recover().await;
+        }
+    }
+
+    /// Continues if the pod was evicted without the API, and must be adopted again.
+    async fn supervise(&mut self, admission: &Admission) -> ControlFlow<()> {
+        if matches!(admission, Admission::After(_)) && self.awaits_replacement() {
+            Box::pin(self.wait_for_api_or_room()).await;
+        }
         let refused = self.enter(admission).await.or_else(|| self.earlier_eviction());
         self.wait_while_set_aside(refused.is_some()).await;
         if self.shutdown.is_cancelled() {
-            return;
+            return ControlFlow::Break(());
         }
         let wanted = self.read_wanted();
         let is_running = |status: &PodStatus| status.phase.as_deref() == Some("Running");
@@ -251,7 +265,10 @@ impl Worker {
             for action in state.step(event, &self.context.facts()) {
                 match action {
                     Action::Observe => is_stale = true,
-                    Action::Finish => return self.finish(&state).await,
+                    Action::Finish => {
+                        self.finish(&state).await;
+                        return ControlFlow::Break(());
+                    }
                     action => self.perform(action, &state),
                 }
             }
@@ -274,8 +291,12 @@ impl Worker {
             let wake_at = state.wake_at(&self.context.facts());
             event = tokio::select! {
                 event = self.next(wake_at) => event,
-                () = shutdown.cancelled() => return,
+                () = shutdown.cancelled() => return ControlFlow::Break(()),
             };
+            let is_evicted = matches!(event, Event::Failed(_)) && state.is_running();
+            if is_evicted && self.context.config.contact.is_alone() && self.awaits_replacement() {
+                return ControlFlow::Continue(());
+            }
         }
     }
 

@@ -177,6 +177,11 @@ impl PodState {
         !self.is_reported() || self.api.is_settled(&self.status)
     }
 
+    /// Whether the pod has not begun to end.
+    pub fn is_running(&self) -> bool {
+        self.stage == Stage::Running && self.failure.is_none()
+    }
+
     /// Whether nothing of the pod runs any more.
     pub fn is_stopped(&self) -> bool {
         self.stage == Stage::Stopped
