@@ -238,9 +238,11 @@ fn an_agent_boots_without_a_server_and_catches_up_when_it_returns() {
 
     site.shut_down();
     run(site.node().command("sh").args(["-c", "ip link set eth0 down; ip addr flush eth0"]));
+    std::fs::write(site.node().data_dir().join("agent/ingress-routes"), "{").unwrap();
     site.cluster.start(NODE);
     site.responds(NODE, "http://10.43.0.80:81/", &["near"]);
     site.names_and_policies_work();
+    super::server_copies::wait_for_status(&site.cluster, NODE, "the cache of the ingress routes is damaged");
 
     let plug_in = "ip link set eth0 up; ip addr add 10.80.0.2/24 dev eth0; ip addr add fd80::11/64 dev eth0 nodad";
     run(site.node().command("sh").args(["-c", plug_in]));

@@ -68,6 +68,7 @@ async fn fetch(Config { client, findings, .. }: &Config, replica: &Mutex<Replica
             while let Some(frame) = body.frame().await {
                 let bytes = frame?.into_data().unwrap_or_default();
                 if replica.lock().receive(&mut stream, &bytes) {
+                    findings.set(FEED_FINDING, None);
                     changed.notify_one();
                 }
                 backoff.reset();
@@ -119,6 +120,12 @@ async fn follow_node(config: &Config, replica: &Mutex<Replica>) {
             if !replica.is_complete() {
                 replica.receive(&mut Uncommitted::default(), &stored);
             }
+        }
+        // The next response of a server withdraws it.
+        if needs_routes && config.contact.is_alone() && !replica.lock().is_complete() {
+            let what = "the cache of the ingress routes is damaged or missing, so a new proxy serves none";
+            let remedy = "restore the connection to a majority of the servers; the node then fetches them again";
+            config.findings.set(FEED_FINDING, Some(Finding::new(what, remedy)));
         }
     }
 }

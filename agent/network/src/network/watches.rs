@@ -97,6 +97,9 @@ impl Network {
                 let _ = self.inner.gate.set(Arc::downgrade(&gate));
                 followers = vec![Box::new(move |event| gate.take(event))];
             }
+            if !followers.is_empty() {
+                recorder.send(recall::Input::Report(index, config.findings.clone()));
+            }
             feed.follow(client, followers, relist, shutdown);
         }
         if parts.dns {
