@@ -143,6 +143,7 @@ async fn one_survivor_becomes_a_cluster_with_everything_acknowledged() {
     cluster.agree("/k/49", "x").await;
     let in_use = reset(cluster.members[2].data(), None).unwrap_err();
     assert!(matches!(in_use, OfflineError::InUse(_)), "{in_use}");
+    let seen = cluster.node(2).store().revision();
     for at in 0..3 {
         cluster.kill(at).await;
     }
@@ -153,6 +154,8 @@ async fn one_survivor_becomes_a_cluster_with_everything_acknowledged() {
         assert_eq!(value(cluster.node(2), &format!("/k/{n}")).as_deref(), Some("x"));
     }
     cluster.put(2, "/k/0", "y").await;
+    let lost = WatchRequest { start: "/".into(), end: "0".into(), from_revision: Some(seen + 100) };
+    assert!(matches!(cluster.node(2).store().watch(lost), Err(StoreError::Compacted { .. })));
     // One that comes back belongs to the past.
     cluster.start(1).await;
     let mut standing = cluster.node(1).standing();
@@ -264,13 +267,14 @@ async fn a_member_without_its_log_does_not_start_and_takes_its_place_again_as_a_
 #[tokio::test(flavor = "multi_thread")]
 async fn a_reset_repairs_a_snapshot_that_is_missing_or_older_than_the_log() {
     for has_older in [false, true] {
-        let mut cluster = Cluster::with(2, Options { segment_size: 32 << 10, ..Options::new("") }).await;
+        let mut cluster = Cluster::with(2, Options { segment_size: 32 << 10, log_kept: 0, ..Options::new("") }).await;
         let dir = crate::node::start::snapshot_dir(cluster.members[0].data());
         let mut files = Vec::new();
         for key in ["/older", "/newer"] {
             let covered = files.last().map_or(0, |(_, _, index)| *index);
             eventually("the log is purged beyond the last snapshot", async || {
-                cluster.put(0, key, "x").await;
+                let noise: String = (0..1000).map(|_| hex::encode(rand::random::<[u8; 8]>())).collect();
+                cluster.put(0, key, &noise).await;
                 cluster.node(0).trigger_snapshot().await.unwrap();
                 cluster.node(0).log_start().await > covered + 1
             })
