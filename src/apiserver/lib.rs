@@ -11,6 +11,7 @@
 //! | [`encoding`] | request and response bodies |
 //! | [`failures`] | the log of server-side request failures |
 //! | [`flowcontrol`] | API Priority and Fairness (KEP-1040) |
+//! | [`footprint`] | the limit on what the objects of a namespace occupy in memory |
 //! | [`health`] | `/livez`, `/readyz`, `/healthz`, `/ping`, `/version` |
 //! | [`kinds`] | the kinds that are served |
 //! | [`metrics`] | request metrics |
@@ -38,6 +39,7 @@ pub mod encoding;
 mod engine_tests;
 pub mod failures;
 pub mod flowcontrol;
+pub mod footprint;
 pub mod health;
 pub mod kinds;
 pub mod metrics;

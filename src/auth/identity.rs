@@ -100,17 +100,18 @@ pub struct Identity {
     user: Arc<UserInfo>,
     /// Who really called when `user` is impersonated.
     impersonator: Option<Arc<UserInfo>>,
+    is_control_loop: bool,
 }
 
 impl Identity {
     /// A checked credential; only [`crate`]'s authentication calls this, on behalf of the listener.
     pub(crate) fn authenticated(user: impl Into<Arc<UserInfo>>) -> Identity {
-        Identity { user: user.into(), impersonator: None }
+        Identity { user: user.into(), impersonator: None, is_control_loop: false }
     }
 
     /// The same connection acting as `user`, after authorization of each impersonated attribute.
     pub(crate) fn acting_as(&self, user: UserInfo) -> Identity {
-        Identity { user: Arc::new(user), impersonator: Some(self.user.clone()) }
+        Identity { user: Arc::new(user), impersonator: Some(self.user.clone()), is_control_loop: false }
     }
 
     /// A task of this process, e.g. `system:kube-scheduler`; `system:authenticated` is added to `groups`.
@@ -137,11 +138,17 @@ impl Identity {
 
     /// A task of this process by its user name.
     pub fn task(user: &str) -> Identity {
-        match user.strip_prefix("system:serviceaccount:kube-system:") {
+        let identity = match user.strip_prefix("system:serviceaccount:kube-system:") {
             Some(controller) => Identity::controller(controller),
             None if user == "system:apiserver" => Identity::apiserver(),
             None => Identity::in_process(user, &[]),
-        }
+        };
+        Identity { is_control_loop: true, ..identity }
+    }
+
+    /// Whether it is a [`Identity::task`], whose writes derive from the objects of others.
+    pub fn is_control_loop(&self) -> bool {
+        self.is_control_loop
     }
 
     /// The effective caller.

@@ -20,6 +20,7 @@ const LONGEST_DELAY: Duration = Duration::from_secs(365 * 86_400);
 pub struct Queue {
     inner: Mutex<Inner>,
     changed: Notify,
+    pub(crate) parked: crate::parked::Parked,
 }
 
 /// The keys that wait for a worker.

@@ -69,6 +69,9 @@ impl Failure {
 }
 
 impl ApiError {
+    /// The cause of a refusal at the limit of a namespace's footprint, and the reason of its event.
+    pub const NAMESPACE_FULL: &str = "NamespaceFull";
+
     pub(crate) fn transport(cause: impl Into<BoxError>) -> ApiError {
         ApiError::Transport(cause.into())
     }
@@ -142,9 +145,19 @@ impl ApiError {
     /// Nothing can be created because the namespace is being deleted.
     #[must_use]
     pub fn is_namespace_terminating(&self) -> bool {
+        self.is_forbidden_by("NamespaceTerminating")
+    }
+
+    /// The namespace has reached the limit of its footprint.
+    #[must_use]
+    pub fn is_namespace_full(&self) -> bool {
+        self.is_forbidden_by(Self::NAMESPACE_FULL)
+    }
+
+    fn is_forbidden_by(&self, reason: &str) -> bool {
         let Some(failure) = self.failure().filter(|failure| failure.code == 403) else { return false };
         let mut causes = failure.details.iter().flat_map(|details| details.causes.iter().flatten());
-        causes.any(|cause| cause.reason == "NamespaceTerminating")
+        causes.any(|cause| cause.reason == reason)
     }
 }
 

@@ -7,6 +7,7 @@ use super::prepare::prepare;
 use super::tracking;
 use crate::definitions::conversion;
 use crate::encoding::codec::{self, BodyFormat};
+use crate::footprint;
 use crate::kinds::resources::Resource;
 use crate::routing::call::Call;
 use crate::routing::options::WriteOptions;
@@ -183,6 +184,11 @@ async fn insert_once(
     let key = resource.key(call.namespace(), &name);
     let value = encode(resource, &*conversion::close(call.dialer(), resource, &object).await?)?;
     bounds::check_object(&value, None)?;
+    if let Err(refusal) = footprint::charge(call, &value, None, options.dry_run).await {
+        // Controllers create what may exist already, and continue after that error.
+        let existing = call.server.backend().get(&key)?;
+        return Err(existing.map_or(refusal, |existing| already_exists(resource, &name, &existing)));
+    }
     if options.dry_run {
         if let Some(existing) = call.server.backend().get(&key)? {
             return Err(already_exists(resource, &name, &existing));
@@ -362,6 +368,7 @@ async fn attempt(
             return Ok(Attempt::Done(Written { value, revision: existing.mod_revision, created: false }));
         }
         bounds::check_object(&value, Some(&existing.value))?;
+        footprint::charge(call, &value, Some(&existing.value), options.dry_run).await?;
     }
     if options.dry_run {
         return Ok(Attempt::Done(Written { value, revision: existing.mod_revision, created: false }));

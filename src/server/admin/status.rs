@@ -120,6 +120,7 @@ pub async fn collect(admin: &Admin) -> StatusView {
     let findings = &admin.settings.node.findings;
     findings.set("node-ip", cluster.address.machine.problem().map(|(what, remedy)| Finding::new(what, remedy)));
     problems.extend(findings.list().into_iter().map(Problem::from));
+    problems.extend(admin.footprints.findings().into_iter().map(Problem::from));
     let in_vain = crate::cluster_settings::without_effect(&admin.settings);
     problems.extend(in_vain.into_iter().map(|(what, remedy)| problem(what, remedy)));
     let (objects, now) = (Objects::new(cluster.node.store().clone()), jiff::Timestamp::now());

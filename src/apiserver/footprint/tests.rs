@@ -1,0 +1,121 @@
+use super::account::Count;
+use super::*;
+use crate::testing::Harness;
+use coracle_auth::Identity;
+use coracle_store::{Op, Txn};
+use serde_json::Value;
+
+const CLAIMS: &str = "/api/v1/namespaces/default/persistentvolumeclaims";
+const ACCOUNTS: &str = "/api/v1/namespaces/default/serviceaccounts";
+const MERGE: [(&str, &str); 1] = [("content-type", "application/merge-patch+json")];
+
+async fn with_limit(limit: &str) -> (Harness, u16) {
+    let h = Harness::new();
+    h.post("/api/v1/namespaces", json!({"metadata": {"name": SYSTEM}})).await;
+    let overrides = json!({"metadata": {"name": OVERRIDES}, "data": {"default": limit}});
+    let (code, _) = h.post("/api/v1/namespaces/kube-system/configmaps", overrides).await;
+    (h, code)
+}
+
+/// A claim or a ServiceAccount that weighs a little more than 50 kB.
+fn object(number: usize) -> Value {
+    let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
+    json!({"metadata": {"name": format!("o{number}"), "annotations": {"a": "x".repeat(50_000)}}, "spec": spec})
+}
+
+/// Creates objects until the limit refuses one, and returns their number.
+async fn fill(h: &Harness, caller: &Identity, url: &str) -> usize {
+    for number in 0..100 {
+        let (code, status) = h.send_as(caller, "POST", url, &[], object(number)).await;
+        if code != 201 {
+            assert_eq!(status["details"]["causes"][0]["reason"], "NamespaceFull", "{status}");
+            return number;
+        }
+    }
+    panic!("no limit for {url}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_full_kind_stops_only_its_own_growth_until_an_object_is_deleted() {
+    let ((h, _), controller) = (with_limit("4Mi").await, Identity::task("system:apiserver"));
+    let created = fill(&h, &controller, CLAIMS).await;
+    assert!((19..=20).contains(&created), "{created}");
+    let findings = h.server.footprints().findings();
+    assert_eq!(findings[0].what, "namespace default has reached its limit of 1 MiB for persistentvolumeclaims");
+    assert_eq!(h.send_as(&controller, "POST", ACCOUNTS, &[], object(0)).await.0, 201);
+
+    let patch =
+        async |path: &str, body| h.send_as(&controller, "PATCH", &format!("{CLAIMS}/{path}"), &MERGE, body).await.0;
+    let annotated = |length| json!({"metadata": {"annotations": {"b": "x".repeat(length)}}});
+    assert_eq!(patch("o0", annotated(40_000)).await, 200);
+    assert_eq!(patch("o0", annotated(200_000)).await, 403);
+    let condition = json!({"type": "Resizing", "status": "True", "message": "x".repeat(200_000)});
+    assert_eq!(patch("o0/status", json!({"status": {"conditions": [condition]}})).await, 200);
+    assert_eq!(h.send_as(&controller, "DELETE", &format!("{CLAIMS}/o0"), &[], Value::Null).await.0, 200);
+    assert_eq!(patch("o0", json!({"metadata": {"finalizers": null}})).await, 200);
+
+    tokio::time::advance(FINDING_TTL).await;
+    assert_eq!(h.send_as(&controller, "POST", CLAIMS, &[], object(0)).await.0, 201);
+    assert_eq!(h.server.footprints().findings(), []);
+}
+
+#[tokio::test]
+async fn a_client_is_limited_by_all_kinds_of_its_namespace_and_an_administrator_is_not() {
+    let ((h, _), rbac) = (with_limit("4Mi").await, "/apis/rbac.authorization.k8s.io/v1/namespaces/default");
+    let rules = json!([{"apiGroups": ["*"], "resources": ["*"], "verbs": ["*"]}]);
+    h.post(&format!("{rbac}/roles"), json!({"metadata": {"name": "all"}, "rules": rules})).await;
+    let (role, user) = (json!({"kind": "Role", "name": "all"}), json!({"kind": "User", "name": "ann"}));
+    h.post(&format!("{rbac}/rolebindings"), json!({"metadata": {"name": "all"}, "roleRef": role, "subjects": [user]}))
+        .await;
+    for number in 0..40 {
+        assert_eq!(h.post(CLAIMS, object(number)).await.0, 201);
+    }
+    let created = fill(&h, &Identity::in_process("ann", &[]), ACCOUNTS).await;
+    assert!((39..=42).contains(&created), "{created}");
+    assert_eq!(h.post(ACCOUNTS, object(100)).await.0, 201);
+}
+
+#[tokio::test]
+async fn a_limit_must_be_a_quantity() {
+    for (limit, code) in [("1Gi", 201), ("1GB", 422), ("512", 422), ("-1Gi", 422)] {
+        assert_eq!(with_limit(limit).await.1, code, "{limit}");
+    }
+}
+
+#[tokio::test]
+async fn the_limit_grows_with_the_nodes() {
+    let backend = coracle_storage::backend::memory::backend();
+    let put = |key: String, value: String| Op::Put { key: key.into(), value: value.into(), lease: 0 };
+    let nodes = (0..500).map(|n| put(format!("/registry/core/nodes/{n}"), "{}".to_owned()));
+    let pods = (0..10).map(|n| put(format!("/pods/{n}"), format!("\"{}\"", "x".repeat(1 << 20))));
+    backend.txn(Txn { then: nodes.chain(pods).collect(), ..Txn::default() }).await.unwrap();
+    let census = Census { namespace: "a".to_owned(), kinds: [("/pods/".into(), Form::Encoded)].into(), divisor: 2 };
+    assert_eq!(census.count(backend.store()).unwrap().limit >> 20, 128 + 500 * 4);
+}
+
+#[test]
+fn churn_below_the_limit_is_never_refused_and_seldom_counted() {
+    let (mut account, mut counts, now) = (Account::default(), 0, Instant::now());
+    let growth = Growth { weight: 5000, is_update: false };
+    for _ in 0..100_000 {
+        if account.needs_count(growth, now) {
+            account.set_count(Count { weight: 90 << 20, limit: 100 << 20 }, Duration::from_secs(1), now);
+            counts += 1;
+        }
+        assert_eq!(account.exceeded(growth), None);
+        account.take(growth);
+    }
+    assert!(counts < 150, "{counts}");
+}
+
+#[test]
+fn weight_follows_what_caches_keep() {
+    let weigh = |form: Form, object: Value| form.weigh(object.to_string().as_bytes());
+    let text = ",{".repeat(5000);
+    assert!(weigh(Form::Metadata, json!({"metadata": {}, "data": text})) < 1000);
+    assert!(weigh(Form::Metadata, json!({"metadata": {"finalizers": vec!["a"; 1000]}})) > 48_000);
+    assert!(weigh(Form::Decoded, json!({"metadata": {"managedFields": [text]}})) < 1000);
+    assert!((10_000..11_000).contains(&weigh(Form::Decoded, json!({"spec": text}))));
+    let config = json!([{"opaque": {"parameters": {"a": vec![json!({"a": 1}); 50]}}}]);
+    assert!(weigh(Form::Claim, json!({"spec": {"devices": {"config": config}}})) > 50 * 640);
+}

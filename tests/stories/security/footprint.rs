@@ -1,0 +1,54 @@
+//! What controllers derive in one namespace is bounded.
+
+use crate::assert_eventually;
+use crate::harness::Server;
+use serde_json::json;
+
+/// A pod for which the controller creates `count` claims of 50 kB.
+fn pod(namespace: &str, count: usize) -> String {
+    let spec = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
+    let template = json!({"apiVersion": "resource.k8s.io/v1", "kind": "ResourceClaimTemplate",
+        "metadata": {"namespace": namespace, "name": "t"},
+        "spec": {"metadata": {"annotations": {"a": "x".repeat(25_000)}}, "spec": {}}});
+    let claims: Vec<_> =
+        (0..count).map(|n| json!({"name": format!("c{n}"), "resourceClaimTemplateName": "t"})).collect();
+    let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"namespace": namespace, "name": "p"}, "spec": {
+        "containers": [{"name": "c", "image": "coracle.local/hello"}], "resourceClaims": claims,
+        "volumes": [{"name": "v", "ephemeral": {"volumeClaimTemplate": {"spec": spec}}}]}});
+    json!({"apiVersion": "v1", "kind": "List", "items": [template, pod]}).to_string()
+}
+
+#[test]
+fn controllers_stop_at_the_limit_of_a_namespace_report_it_and_continue_when_it_is_raised() {
+    let server = Server::start(&["--disable-agent"]);
+    let limit = |limit: &str| {
+        let metadata = json!({"namespace": "kube-system", "name": "coracle-namespace-limits"});
+        server.apply(
+            &json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {"team": limit}})
+                .to_string(),
+        )
+    };
+    let count = |namespace: &str, kind: &str| server.kubectl(&["-n", namespace, "get", kind, "-oname"]).lines().count();
+    let has = |namespace: &str, kind: &str, wanted: usize| match count(namespace, kind) {
+        found if found == wanted => Ok(()),
+        found => Err(format!("{found} {kind}")),
+    };
+    limit("4Mi");
+    server.kubectl(&["create", "namespace", "team"]);
+    assert_eventually!(60, "the pod is created", server.apply_try(&pod("team", 30)));
+    let message = "namespace team has reached its limit of 1 MiB for resourceclaims";
+    assert_eventually!(60, "the pod has an event", {
+        let events = server.kubectl(&["-n", "team", "get", "events", "--field-selector=reason=NamespaceFull"]);
+        if events.contains(message) { Ok(()) } else { Err(events) }
+    });
+    assert!(count("team", "resourceclaims") <= 20);
+    let mut status = server.host.command(crate::harness::binary());
+    let status = status.args(["status", "--data-dir"]).arg(server.data_dir()).output().unwrap();
+    assert!(String::from_utf8_lossy(&status.stdout).contains(message), "{status:?}");
+
+    server.apply(&pod("default", 30));
+    assert_eventually!(60, "another namespace is served", has("default", "resourceclaims", 30));
+    assert_eventually!(60, "another kind is served", has("team", "pvc", 1));
+    limit("1Gi");
+    assert_eventually!(120, "the controller continues", has("team", "resourceclaims", 30));
+}
