@@ -124,6 +124,20 @@ impl Collector {
         self.remove(candidates.into_iter().map(|(id, _)| id), u64::MAX)
     }
 
+    /// Removes the unused images that only pods have pulled, and this namespace first.
+    pub(crate) fn remove_unused_of(&self, namespace: &str) -> ImageResult<u64> {
+        let now = SystemTime::now();
+        let mut candidates = self.candidates(now)?;
+        self.store.read(|index| {
+            candidates.retain(|(id, seen)| {
+                index.charges.get(id).is_some_and(|charge| charge.namespace == namespace)
+                    && index.images.get(id).is_some_and(|stored| stored.access.is_some())
+                    && now.duration_since(seen.first).is_ok_and(|age| age >= self.thresholds.minimum_age)
+            });
+        })?;
+        self.remove(candidates.into_iter().map(|(id, _)| id), u64::MAX)
+    }
+
     fn remove(&self, ids: impl Iterator<Item = String>, wanted: u64) -> ImageResult<u64> {
         let mut freed = self.store.sweep_abandoned(UNFINISHED_PULL_TTL)?;
         for id in ids {

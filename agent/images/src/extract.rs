@@ -212,7 +212,7 @@ mod tests {
         let name = format!("{}/app:1", registry.host);
         let store = Arc::new(ImageStore::open(&place.folder.path().join("store"), false).unwrap());
         let puller = Puller::new(store.clone(), registries(&place));
-        puller.pull(&name, Requester::Pod(&[]), &Progress::default()).await.unwrap();
+        puller.pull(&name, Requester::Pod("a", &[]), &Progress::default()).await.unwrap();
         assert_eq!([stored(&store, &name), stored(&store, &format!("{name}@{digest}"))], [None, Some("new".into())]);
         let archive = docker_archive(&["imported:1"], &layers().each_ref().map(Vec::as_slice)[..1]);
         store.import(&place.file("archive.tar", &archive)).unwrap();

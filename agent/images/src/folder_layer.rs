@@ -21,6 +21,7 @@ use rustix::fs::{Dir, FileType, Timespec, Timestamps, XattrFlags, fgetxattr, fli
 use super::bounds::{MAX_FOLDERS, check_room};
 use super::hasher::Hasher;
 use super::marks::Mark;
+use super::share::{BLOCK, Meter};
 use super::store::failed;
 use super::tar_reader::invalid;
 use super::unpack::{FOLDER, open_folder, resolve};
@@ -61,7 +62,7 @@ struct Attributes {
 
 impl ImageStore {
     /// Makes and claims the folder layer for these unpacked layers, lowest first. Returns its id; `None` if none is needed.
-    pub(crate) fn folder_layer(&self, diff_ids: &[String]) -> ImageResult<Option<String>> {
+    pub(crate) fn folder_layer(&self, diff_ids: &[String], namespace: Option<&str>) -> ImageResult<Option<String>> {
         let io_error = |source| failed("restore the attributes of implied directories".to_owned(), source);
         let open = |(position, diff_id)| Layer::open(&self.layers_folder(), diff_id, position == 0);
         let layers = diff_ids.iter().map(String::as_str).enumerate().map(open);
@@ -74,7 +75,10 @@ impl ImageStore {
         }
         let id = format!("{PREFIX}{}", hash.hex());
         if self.claim_layer(&id)?.is_none() {
-            self.create_layer(&id, |root| write(&plan, &layers, root).map(|()| 0).map_err(io_error))?;
+            let meter = Meter::new(self, namespace, 0);
+            self.create_layer(&id, meter, |root, meter| {
+                write(&plan, &layers, root, meter).map(|()| 0).map_err(io_error)
+            })?;
         }
         Ok(Some(id))
     }
@@ -223,7 +227,8 @@ fn subfolders(folder: OwnedFd) -> io::Result<Vec<OsString>> {
     Ok(names)
 }
 
-fn write(plan: &Plan, layers: &[Layer<'_>], root: &Path) -> io::Result<()> {
+fn write(plan: &Plan, layers: &[Layer<'_>], root: &Path, meter: &mut Meter<'_>) -> io::Result<()> {
+    meter.add(plan.len() as u64 * BLOCK, plan.len() as u64)?;
     let root = open_folder(root)?;
     // Small layers are written even to a disk that is nearly full.
     if plan.len() > 1024 {

@@ -11,6 +11,7 @@ use super::catalog::Catalog;
 use super::config::{ParsedConfig, parse_config};
 use super::overlay::MAX_LAYERS;
 use super::reference::is_digest;
+use super::share::Meter;
 use super::store::NewImage;
 use super::{Image, ImageError, ImageResult, ImageStore, Imported};
 
@@ -90,7 +91,7 @@ impl ImageStore {
             let parsed = checked_config(&image.config, image.layers.len(), shown, &from)?;
             for (diff_id, layer) in parsed.diff_ids.iter().zip(&image.layers) {
                 if self.claim_layer(diff_id)?.is_none() {
-                    self.unpack_layer(diff_id, open(layer)?, &from)?;
+                    self.unpack_layer(diff_id, open(layer)?, &from, Meter::default())?;
                 }
             }
             let inserted = self.insert(NewImage {
@@ -101,6 +102,7 @@ impl ImageStore {
                 pinned: matches!(origin, Origin::Builtin),
                 keeper: if let Origin::Folder(path) = origin { Some(path.to_owned()) } else { None },
                 pulled: None,
+                namespace: None,
             })?;
             if let Some(image) = inserted {
                 return Ok(image);

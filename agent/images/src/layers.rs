@@ -14,6 +14,7 @@ use nix::fcntl::{Flock, FlockArg};
 
 use super::bounds::drain;
 use super::hasher::Hasher;
+use super::share::{Charge, Meter};
 use super::store::{Index, failed, find};
 use super::{ImageError, ImageResult, ImageStore, unpack};
 
@@ -67,14 +68,21 @@ impl ImageStore {
     }
 
     /// Unpacks and claims a layer whose uncompressed tar is `stream`. `from` names its origin in errors.
-    pub(crate) fn unpack_layer(&self, diff_id: &str, stream: Box<dyn Read>, from: &str) -> ImageResult<u64> {
+    pub(crate) fn unpack_layer(
+        &self,
+        diff_id: &str,
+        stream: Box<dyn Read>,
+        from: &str,
+        meter: Meter<'_>,
+    ) -> ImageResult<u64> {
         let damaged = |why: String| ImageError::Damaged { what: from.to_owned(), why };
-        self.create_layer(diff_id, |folder| {
+        self.create_layer(diff_id, meter, |folder, meter| {
             let mut hashed = Hashed { inner: stream, hash: Hasher::new() };
-            let size = unpack::unpack(&mut hashed, folder).map_err(|error| match error.raw_os_error() {
-                Some(_) => failed(format!("unpack layer {diff_id}"), error),
-                None => damaged(format!("failed to unpack layer {diff_id}: {error}")),
-            })?;
+            let size =
+                unpack::unpack_metered(&mut hashed, folder, meter).map_err(|error| match error.raw_os_error() {
+                    Some(_) => failed(format!("unpack layer {diff_id}"), error),
+                    None => damaged(format!("failed to unpack layer {diff_id}: {error}")),
+                })?;
             drain(&mut hashed).map_err(|error| damaged(format!("layer {diff_id}: {error}")))?;
             let found = hashed.hash.digest();
             if found != diff_id {
@@ -88,7 +96,8 @@ impl ImageStore {
     pub(crate) fn create_layer(
         &self,
         id: &str,
-        fill: impl FnOnce(&std::path::Path) -> ImageResult<u64>,
+        mut meter: Meter<'_>,
+        fill: impl FnOnce(&std::path::Path, &mut Meter<'_>) -> ImageResult<u64>,
     ) -> ImageResult<u64> {
         let work = self.folder.join("ingest").join(format!("{:016x}", rand::random::<u64>()));
         let result = (|| {
@@ -99,7 +108,9 @@ impl ImageStore {
             // While it is held nobody takes the folder for a left-over.
             let _lock = Flock::lock(File::open(&work).map_err(io_error)?, FlockArg::LockExclusive)
                 .map_err(|(_, errno)| io_error(errno.into()))?;
-            self.place(id, &work, fill(&work)?)
+            let size = fill(&work, &mut meter)?;
+            let charge = meter.finish().map_err(|source| failed(format!("store layer {id}"), source))?;
+            self.place(id, &work, size, charge)
         })();
         // Gone already when it was placed.
         let _ = tree::remove(&work);
@@ -107,7 +118,7 @@ impl ImageStore {
     }
 
     /// Gives an unpacked layer its name, unless somebody else was faster.
-    fn place(&self, diff_id: &str, work: &std::path::Path, size: u64) -> ImageResult<u64> {
+    fn place(&self, diff_id: &str, work: &std::path::Path, size: u64, charge: Option<Charge>) -> ImageResult<u64> {
         let target = self.layer_path(diff_id);
         let old = self.change(|index| {
             index.claimed.entry(diff_id.to_owned()).or_insert_with(boot_id);
@@ -117,6 +128,7 @@ impl ImageStore {
             let old = self.discard(&target);
             fs::rename(work, &target).map_err(|source| failed(format!("move layer {diff_id}"), source))?;
             index.layers.insert(diff_id.to_owned(), size);
+            index.charges.extend(charge.map(|charge| (diff_id.to_owned(), charge)));
             Ok(old)
         })?;
         remove_all(old);
@@ -208,7 +220,7 @@ impl ImageStore {
     fn check_folders(&self, image: &str) -> ImageResult<()> {
         let unchecked = self.read(|index| find(index, image).filter(|stored| !stored.folders_checked).cloned())?;
         let Some(unchecked) = unchecked else { return Ok(()) };
-        let folder_layer = self.folder_layer(&unchecked.layers)?;
+        let folder_layer = self.folder_layer(&unchecked.layers, None)?;
         self.write_back(folder_layer.as_slice())?;
         self.change(|index| {
             if let Some(layer) = &folder_layer {

@@ -12,6 +12,7 @@
 //! | [`archive`] | the files of an OCI layout or docker archive |
 //! | [`catalog`] | the images in an archive and their names |
 //! | `bounds` | limits on the memory and disk that an image may use |
+//! | `share` | limits on what the images of one namespace occupy |
 //! | [`config`] | reading an image's configuration |
 //! | [`unpack`] | one layer's tar into one folder, whiteouts included, nothing outside of it |
 //! | `marks` | what unpacking records on a layer's folders |
@@ -55,6 +56,7 @@ mod pull_stored;
 pub mod reference;
 pub mod registry;
 pub mod rootfs;
+mod share;
 pub mod store;
 mod tar_reader;
 #[cfg(test)]
@@ -210,6 +212,7 @@ pub trait Images: Send + Sync + 'static {
     /// Pulls an image for a pod with these credentials. Dropping the future interrupts it; the next pull continues it.
     fn pull<'a>(
         &'a self,
+        namespace: &'a str,
         reference: &'a str,
         credentials: &'a [PullCredentials],
         progress: &'a Progress,
@@ -295,11 +298,20 @@ impl Images for LocalImages {
 
     fn pull<'a>(
         &'a self,
+        namespace: &'a str,
         reference: &'a str,
         credentials: &'a [PullCredentials],
         progress: &'a Progress,
     ) -> BoxFuture<'a, ImageResult<Image>> {
-        Box::pin(self.puller.pull(reference, Requester::Pod(credentials), progress))
+        Box::pin(async move {
+            let result = self.puller.pull(reference, Requester::Pod(namespace, credentials), progress).await;
+            // Images that the namespace no longer uses must not keep its next attempt out.
+            if result.is_err() && self.store.over_share.lock().remove(namespace) {
+                let (collector, namespace) = (self.collector.clone(), namespace.to_owned());
+                blocking(&self.store, move |_| collector.remove_unused_of(&namespace)).await?;
+            }
+            result
+        })
     }
 
     fn import<'a>(&'a self, archive: &'a Path) -> BoxFuture<'a, ImageResult<Imported>> {

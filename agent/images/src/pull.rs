@@ -15,6 +15,7 @@ use super::bounds::check_room;
 use super::import::{ATTEMPTS, checked_config};
 use super::platform::Fit;
 use super::pull_queue::PullQueue;
+use super::share::Meter;
 use super::store::NewImage;
 use super::{Image, ImageError, ImageResult, ImageStore, Reference};
 use crate::registry::download::{Blob, Locks, Partial, Progress, download};
@@ -28,8 +29,8 @@ const TRANSFERS: usize = 6;
 /// Layers unpacked at once: each may need 128 MiB to decompress.
 const UNPACKS: usize = 2;
 
-/// What pulls share that can stand in for each other: full name, credentials, whether it is for a pod, and the list.
-type PullKey = (String, Vec<Credentials>, bool, Option<PathBuf>);
+/// What pulls share that can stand in for each other: full name, credentials, the pod's namespace, and the list.
+type PullKey = (String, Vec<Credentials>, Option<String>, Option<PathBuf>);
 
 /// Brings images from registries into the store.
 pub struct Puller {
@@ -39,14 +40,14 @@ pub struct Puller {
     queue: PullQueue<PullKey, Result<Image, String>>,
     locks: Locks,
     transfers: Semaphore,
-    unpacks: Semaphore,
+    unpacks: Arc<Semaphore>,
 }
 
 /// Who wants an image, with credentials that fit it.
 #[derive(Debug, Clone, Copy)]
 pub enum Requester<'a> {
-    /// A pod. Others get the image only when they could have pulled it, too.
-    Pod(&'a [PullCredentials]),
+    /// A pod of this namespace. Others get the image only when they could have pulled it, too.
+    Pod(&'a str, &'a [PullCredentials]),
     /// Whoever administers the node. The image is for all pods.
     Administrator(&'a [Credentials]),
     /// A list in the images folder. The image is for all pods, and stays as long as the list is there.
@@ -56,10 +57,14 @@ pub enum Requester<'a> {
 impl Requester<'_> {
     fn credentials(self) -> Vec<Credentials> {
         match self {
-            Self::Pod(pod) => pod.iter().map(|pod| pod.credentials.clone()).collect(),
+            Self::Pod(_, pod) => pod.iter().map(|pod| pod.credentials.clone()).collect(),
             Self::Administrator(credentials) => credentials.to_vec(),
             Self::List(_) => Vec::new(),
         }
+    }
+
+    fn namespace(self) -> Option<String> {
+        if let Self::Pod(namespace, _) = self { Some(namespace.to_owned()) } else { None }
     }
 
     fn keeper(self) -> Option<PathBuf> {
@@ -68,7 +73,7 @@ impl Requester<'_> {
 
     /// The repository and those of the pod's credentials that got the image. `None`: it is for all.
     fn pulled(self, name: &Reference, attempt: &Attempt) -> Option<(String, Option<PullCredentials>)> {
-        let Self::Pod(pod) = self else { return None };
+        let Self::Pod(_, pod) = self else { return None };
         let index = attempt.pod_credentials.filter(|_| attempt.session.credentials_shown());
         Some((name.name.clone(), index.and_then(|index| pod.get(index)).cloned()))
     }
@@ -85,7 +90,7 @@ impl Puller {
     /// Pulls into `store`.
     #[must_use]
     pub fn new(store: Arc<ImageStore>, registries: Arc<Registries>) -> Self {
-        let (transfers, unpacks) = (Semaphore::new(TRANSFERS), Semaphore::new(UNPACKS));
+        let (transfers, unpacks) = (Semaphore::new(TRANSFERS), Arc::new(Semaphore::new(UNPACKS)));
         Self { store, registries, queue: PullQueue::default(), locks: Locks::default(), transfers, unpacks }
     }
 
@@ -104,7 +109,7 @@ impl Puller {
     pub async fn pull(&self, reference: &str, requester: Requester<'_>, progress: &Progress) -> ImageResult<Image> {
         let name = Reference::parse(reference)?;
         let full = name.digested().or_else(|| name.tagged()).unwrap_or_default();
-        let key = (full.clone(), requester.credentials(), matches!(requester, Requester::Pod(_)), requester.keeper());
+        let key = (full.clone(), requester.credentials(), requester.namespace(), requester.keeper());
         let (arrived, mut queued) = (Instant::now(), None);
         let pull = Box::pin(async {
             queued = Some(arrived.elapsed());
@@ -187,7 +192,7 @@ impl Puller {
             progress.complete.store(0, Ordering::Relaxed);
             let mut layers = Vec::new();
             for (diff_id, blob) in parsed.diff_ids.iter().zip(&blobs) {
-                layers.push(self.layer(diff_id, blob, attempts, progress, &from));
+                layers.push(self.layer(diff_id, blob, attempts, progress, &from, requester.namespace()));
             }
             stream::iter(layers).buffer_unordered(LAYERS).try_collect::<Vec<()>>().await?;
             let new = NewImage {
@@ -198,6 +203,7 @@ impl Puller {
                 pinned: false,
                 keeper: requester.keeper(),
                 pulled: requester.pulled(name, &attempts[0]),
+                namespace: requester.namespace(),
             };
             if let Some(image) = self.blocking(move |store| store.insert(new)).await? {
                 return Ok(image);
@@ -217,6 +223,7 @@ impl Puller {
         attempts: &[Attempt],
         progress: &Progress,
         from: &str,
+        namespace: Option<String>,
     ) -> ImageResult<()> {
         if self.claim(diff_id).await? {
             progress.received.fetch_add(blob.size, Ordering::Relaxed);
@@ -237,11 +244,14 @@ impl Puller {
                 }
                 return Err(error);
             }
-            let _permit = self.unpacks.acquire().await;
-            let (diff_id, from) = (diff_id.to_owned(), from.to_owned());
+            let permit = self.unpacks.clone().acquire_owned().await;
+            let (diff_id, from, compressed) = (diff_id.to_owned(), from.to_owned(), blob.size);
             self.blocking(move |store| {
+                // Unpacking continues when the pull is dropped.
+                let _permit = permit;
+                let meter = Meter::new(store, namespace.as_deref(), compressed);
                 let unpacked = match partial.open().and_then(decompressed) {
-                    Ok(stream) => store.unpack_layer(&diff_id, stream, &from),
+                    Ok(stream) => store.unpack_layer(&diff_id, stream, &from, meter),
                     Err(source) => Err(ImageError::Io { what: format!("read layer {diff_id}"), source }),
                 };
                 partial.remove();

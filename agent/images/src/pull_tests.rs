@@ -35,9 +35,14 @@ fn layer(name: &str) -> Vec<u8> {
 
 /// Pushes an image with an index, its layers compressed by zstd, and names it.
 fn push(content: &Content, tag: &str, layers: &[&str]) {
+    push_with(content, tag, layers, json!({}));
+}
+
+fn push_with(content: &Content, tag: &str, layers: &[&str], config: serde_json::Value) {
     let layers: Vec<Vec<u8>> = layers.iter().map(|name| layer(name)).collect();
     let ids: Vec<String> = layers.iter().map(|layer| digest_of(layer)).collect();
-    let config = json!({"architecture": architecture(), "rootfs": {"type": "layers", "diff_ids": ids}});
+    let config =
+        json!({"architecture": architecture(), "config": config, "rootfs": {"type": "layers", "diff_ids": ids}});
     let config = put(content, config.to_string().into_bytes());
     let layers: Vec<_> = layers.iter().map(|layer| put(content, zstd::encode_all(&layer[..], 1).unwrap())).collect();
     let manifest = json!({"schemaVersion": 2, "config": config, "layers": layers});
@@ -81,7 +86,7 @@ impl Node {
     }
 
     async fn pull(&self, image: &str, pod: &[PullCredentials]) -> ImageResult<Image> {
-        self.puller.pull(image, Requester::Pod(pod), &Progress::default()).await
+        self.puller.pull(image, Requester::Pod("a", pod), &Progress::default()).await
     }
 
     fn count(&self, part: &str) -> usize {
@@ -95,13 +100,33 @@ fn credentials(password: &str) -> PullCredentials {
 }
 
 #[tokio::test]
+async fn a_namespace_beyond_its_share_loses_its_unused_images_and_pulls_again() {
+    use crate::{Images, LocalImages};
+    let content = Content::default();
+    for tag in ["1", "2", "3"] {
+        push_with(&content, tag, &[tag], json!({"Cmd": vec!["x".repeat(80); 60_000]}));
+    }
+    let (registry, node) = (registry(&content, false).await, Node::new());
+    let thresholds = Thresholds { minimum_age: std::time::Duration::ZERO, ..Thresholds::default() };
+    let images = LocalImages::new(Arc::new(node.puller), Arc::new(Collector::new(node.store.clone(), thresholds)));
+    let pull = async |namespace: &str, tag: u8| {
+        images.pull(namespace, &format!("{}/app:{tag}", registry.host), &[], &Progress::default()).await
+    };
+    pull("a", 1).await.unwrap();
+    let other = pull("b", 2).await.unwrap();
+    assert!(pull("a", 3).await.is_err_and(|error| error.to_string().contains("more than 16 MiB of configurations")));
+    assert!(node.store.list().unwrap() == [other]);
+    pull("a", 3).await.unwrap();
+}
+
+#[tokio::test]
 async fn an_image_is_pulled_once_and_found_by_tag_and_digest() {
     let content = Content::default();
     push(&content, "1", &["a", "b", "a"]);
     let registry = registry(&content, false).await;
     let (node, name) = (Node::new(), format!("{}/team/app:1", registry.host));
     let progress = Progress::default();
-    let image = node.puller.pull(&name, Requester::Pod(&[]), &progress).await.unwrap();
+    let image = node.puller.pull(&name, Requester::Pod("a", &[]), &progress).await.unwrap();
     assert_eq!((image.size, image.repo_tags.as_slice()), (6, &[name.clone()][..]));
     assert_eq!((node.count("layers"), node.count("downloads"), node.count("ingest")), (2, 0, 0));
     assert_eq!(progress.complete.load(Ordering::Relaxed), 3);
@@ -256,7 +281,7 @@ async fn nested_indexes_and_entries_without_a_platform_lead_to_this_machines_ima
     let outer = document(json!({"manifests": [inner]}));
     for (entry, command) in [(outer, architecture()), (image("s390x"), "s390x")] {
         let name = format!("{}/app@{}", registry.host, entry["digest"].as_str().unwrap());
-        let pulled = node.puller.pull(&name, Requester::Pod(&[]), &Progress::default()).await.unwrap();
+        let pulled = node.puller.pull(&name, Requester::Pod("a", &[]), &Progress::default()).await.unwrap();
         assert_eq!((pulled.reference(), pulled.config.cmd.concat().as_str()), (name.as_str(), command));
     }
 }

@@ -29,6 +29,7 @@ use serde::{Deserialize, Serialize};
 use super::access::{Access, PullCredentials};
 use super::config::ParsedConfig;
 use super::reference::{is_digest, is_identifier};
+use super::share::{Charge, Meter};
 use super::{Image, ImageError, ImageResult, PullPolicy, Reference};
 
 /// Images under this name are made from the program itself.
@@ -63,6 +64,9 @@ pub(crate) struct Index {
     /// what was not yet written to disk.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) claimed: BTreeMap<String, String>,
+    /// Of the layers and images that pods have pulled, by id.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) charges: BTreeMap<String, Charge>,
 }
 
 /// An image whose layers are in the store.
@@ -77,6 +81,8 @@ pub(crate) struct NewImage {
     pub(crate) keeper: Option<PathBuf>,
     /// The repository that a pod pulled it from, and with which credentials.
     pub(crate) pulled: Option<(String, Option<PullCredentials>)>,
+    /// The namespace of that pod.
+    pub(crate) namespace: Option<String>,
 }
 
 /// The store. Its calls block; [`super::Images`] is the asynchronous face.
@@ -86,6 +92,8 @@ pub struct ImageStore {
     index: Mutex<(Index, (u64, i64))>,
     /// Which layers each container uses.
     pub(crate) held: Mutex<HashMap<String, String>>,
+    /// Namespaces that have exceeded their share since their unused images were last removed.
+    pub(crate) over_share: Mutex<BTreeSet<String>>,
     /// Only one import unpacks at a time.
     pub(crate) importing: Mutex<()>,
     /// Whether this process runs the containers and may delete layers.
@@ -130,6 +138,7 @@ impl ImageStore {
             folder: folder.to_owned(),
             index: Mutex::default(),
             held: Mutex::default(),
+            over_share: Mutex::default(),
             importing: Mutex::default(),
             agent,
             extra_registries: Vec::new(),
@@ -202,7 +211,10 @@ impl ImageStore {
         if !diff_ids.iter().all(|layer| self.layer_path(layer).is_dir()) {
             return Ok(None);
         }
-        let folder_layer = self.folder_layer(diff_ids)?;
+        let mut meter = Meter::new(self, new.namespace.as_deref(), 0);
+        meter.add_config(&new.parsed.config, diff_ids);
+        let charge = meter.finish().map_err(|source| failed(format!("store image {}", new.id), source))?;
+        let folder_layer = self.folder_layer(diff_ids, new.namespace.as_deref())?;
         let layers = &[diff_ids, folder_layer.as_slice()].concat();
         self.write_back(layers)?;
         self.change(|index| {
@@ -213,6 +225,9 @@ impl ImageStore {
                 index.claimed.remove(layer);
             }
             let known = index.images.get(&new.id);
+            if let Some(charge) = charge.filter(|_| known.is_none()) {
+                index.charges.entry(new.id.clone()).or_insert(charge);
+            }
             let access = new.pulled.as_ref().and_then(|(repository, used)| {
                 // What the administrator has put here stays for all.
                 let mut access = known.map_or_else(|| Some(BTreeMap::new()), |known| known.access.clone())?;
@@ -296,6 +311,7 @@ impl ImageStore {
         let before = serde_json::to_vec(&index.0).unwrap_or_default();
         let mut next = index.0.clone();
         let result = work(&mut next)?;
+        next.drop_stale_charges();
         let after = serde_json::to_vec(&next).map_err(|error| failed("write the index".to_owned(), error.into()))?;
         if before != after {
             let path = self.folder.join("index.json");

@@ -107,7 +107,10 @@ fn layers_of_an_interrupted_pull_are_kept_for_the_next_one() {
     let layer = tar_of(&[("a", b"1")]);
     let id = digest_of(&layer);
     assert!(place.store.claim_layer(&id).unwrap().is_none());
-    assert_eq!(place.store.unpack_layer(&id, Box::new(std::io::Cursor::new(layer.clone())), "x").unwrap(), 1);
+    assert_eq!(
+        place.store.unpack_layer(&id, Box::new(std::io::Cursor::new(layer.clone())), "x", Default::default()).unwrap(),
+        1
+    );
     let Place { folder, store } = place;
     drop(store);
     let store = ImageStore::open(&folder.path().join("store"), true).unwrap();

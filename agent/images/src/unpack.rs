@@ -19,6 +19,7 @@ use rustix::fs::{Timespec, Timestamps};
 
 use super::bounds::{MAX_FOLDERS, SMALL, check_room};
 use super::marks::Mark;
+use super::share::{BLOCK, Meter};
 use super::tar_reader::{Entry, Kind, Reader, Time, clean, invalid};
 
 /// Flags that open a folder.
@@ -31,7 +32,8 @@ const INODES_PER_CHECK: usize = 4096;
 const MAX_LINKS: usize = 40;
 
 /// A layer that is being unpacked. No other process writes to its folder.
-struct Unpacker {
+struct Unpacker<'a, 's> {
+    meter: &'a mut Meter<'s>,
     root: OwnedFd,
     /// Folders with their access and modification times, which are set last.
     folders: Vec<(PathBuf, Timestamps)>,
@@ -42,7 +44,12 @@ struct Unpacker {
 
 /// Unpacks the tar stream into `root`, an existing empty folder. Returns the bytes of all files. Fails before it fills the disk.
 pub fn unpack(layer: impl Read, root: &Path) -> io::Result<u64> {
-    let mut unpacker = Unpacker { root: open_folder(root)?, folders: Vec::new(), memory: 0, inodes: 0 };
+    unpack_metered(layer, root, &mut Meter::default())
+}
+
+/// As [`unpack`], within the share of a namespace.
+pub(crate) fn unpack_metered(layer: impl Read, root: &Path, meter: &mut Meter<'_>) -> io::Result<u64> {
+    let mut unpacker = Unpacker { meter, root: open_folder(root)?, folders: Vec::new(), memory: 0, inodes: 0 };
     let mut reader = Reader::new(layer);
     let mut size = 0_u64;
     while let Some(entry) = reader.next_entry()? {
@@ -51,6 +58,7 @@ pub fn unpack(layer: impl Read, root: &Path) -> io::Result<u64> {
             check_room(&unpacker.root, entry.size)?;
         }
         unpacker.count_inode()?;
+        unpacker.meter.add_entry(&entry)?;
         unpacker
             .place(&entry, &mut reader)
             .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", entry.path.display())))?;
@@ -59,7 +67,7 @@ pub fn unpack(layer: impl Read, root: &Path) -> io::Result<u64> {
     Ok(size)
 }
 
-impl Unpacker {
+impl Unpacker<'_, '_> {
     fn place(&mut self, entry: &Entry, data: &mut Reader<impl Read>) -> io::Result<()> {
         let path = clean(&entry.path);
         // An entry for the root is ignored.
@@ -163,6 +171,7 @@ impl Unpacker {
     /// Creates a folder that the layer has no entry for so far.
     fn imply(&mut self, parent: &OwnedFd, name: &OsStr) -> io::Result<OwnedFd> {
         self.count_inode()?;
+        self.meter.add(BLOCK, 1)?;
         nix::sys::stat::mkdirat(parent, name, Mode::S_IRWXU)?;
         let folder = open_at(parent, name, FOLDER, 0)?;
         nix::sys::stat::fchmod(&folder, Mode::from_bits_truncate(0o755))?;

@@ -364,6 +364,7 @@ impl Images for AllImages {
 
     fn pull<'a>(
         &'a self,
+        _namespace: &'a str,
         reference: &'a str,
         _: &'a [PullCredentials],
         _: &'a Progress,

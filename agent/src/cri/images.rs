@@ -256,6 +256,7 @@ impl Images for RemoteImages {
 
     fn pull<'a>(
         &'a self,
+        _namespace: &'a str,
         reference: &'a str,
         credentials: &'a [PullCredentials],
         _: &'a Progress,

@@ -1,0 +1,243 @@
+//! What the images of one namespace may occupy. A layer is charged to the namespace whose pull unpacked it, for as long as it is stored.
+//!
+//! Images that compress as usual may take nearly all of the disk. Only the excess over a usual ratio has a tight limit: it costs its
+//! author neither storage nor bandwidth.
+
+use std::io;
+
+use coracle_common::files::block_size;
+use coracle_host::threshold::DISK;
+use serde::{Deserialize, Serialize};
+
+use super::store::Index;
+use super::tar_reader::{Entry, Kind};
+use super::{ImageConfig, ImageStore, format_size};
+
+/// The unit in which file systems allocate.
+pub(crate) const BLOCK: u64 = 4096;
+/// Bytes on disk for each downloaded byte that are no excess.
+const USUAL_RATIO: u64 = 20;
+/// Downloaded bytes for each inode that is no excess.
+const USUAL_BYTES_PER_INODE: u64 = 128;
+/// Bytes of the index, which is in memory and is rewritten for each change.
+const MAX_INDEX: u64 = 16 << 20;
+/// What the index takes for a layer or an image, and for an item of a configuration.
+const INDEX_ENTRY: (u64, u64) = (512, 64);
+/// Bytes and inodes between two checks.
+const CHECK_INTERVAL: (u64, u64) = (1 << 20, 256);
+
+const BYTES: Rule = Rule { free: 64 << 20, max_excess: 4 << 30, max_reserve: 2 << 30, show: format_size };
+const INODES: Rule =
+    Rule { free: 8192, max_excess: 500_000, max_reserve: 200_000, show: |count| format!("{count} files") };
+
+/// Which limit the images of a namespace would exceed.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum Exceeded {
+    #[error("would expand to {0} more than is usual for their compressed size")]
+    Excess(String),
+    #[error("would take {0} and leave too little of the disk to other namespaces")]
+    Reserve(String),
+    #[error("would have more than {} MiB of configurations and layer records", MAX_INDEX >> 20)]
+    Index,
+}
+
+/// Bytes, or inodes.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Usage {
+    total: u64,
+    excess: u64,
+}
+
+impl Usage {
+    fn grow(&mut self, amount: u64, usual: u64) {
+        self.total = self.total.saturating_add(amount);
+        self.excess = self.total.saturating_sub(usual);
+    }
+
+    fn plus(self, other: Usage) -> Usage {
+        Usage { total: self.total.saturating_add(other.total), excess: self.excess.saturating_add(other.excess) }
+    }
+}
+
+/// The limits of a [`Usage`].
+struct Rule {
+    /// Allowed on any disk.
+    free: u64,
+    max_excess: u64,
+    max_reserve: u64,
+    show: fn(u64) -> String,
+}
+
+impl Rule {
+    /// `left` is what would remain above the threshold of eviction. Of the room that the namespace found, its excess may take a
+    /// quarter, and a tenth is reserved for others.
+    fn check(&self, stored: Usage, layer: Usage, left: u64) -> Result<(), Exceeded> {
+        let Usage { total, excess } = stored.plus(layer);
+        if layer.excess > 0 && excess > (left / 3).clamp(self.free, self.max_excess) {
+            return Err(Exceeded::Excess((self.show)(excess)));
+        }
+        if layer.total > 0 && total > self.free && left < (total / 9).min(self.max_reserve) {
+            return Err(Exceeded::Reserve((self.show)(total)));
+        }
+        Ok(())
+    }
+}
+
+/// What a layer or a configuration costs a namespace.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Charge {
+    pub(crate) namespace: String,
+    bytes: Usage,
+    inodes: Usage,
+    index: u64,
+}
+
+impl Index {
+    fn charged_to(&self, namespace: &str) -> Charge {
+        let own = self.charges.values().filter(|charge| charge.namespace == namespace);
+        own.fold(Charge::default(), |sum, charge| Charge {
+            bytes: sum.bytes.plus(charge.bytes),
+            inodes: sum.inodes.plus(charge.inodes),
+            index: sum.index + charge.index,
+            ..sum
+        })
+    }
+
+    pub(crate) fn drop_stale_charges(&mut self) {
+        self.charges.retain(|id, _| self.layers.contains_key(id) || self.images.contains_key(id));
+    }
+}
+
+/// Counts what one layer or configuration is about to write. The default has no limit.
+#[derive(Default)]
+pub(crate) struct Meter<'a> {
+    store: Option<&'a ImageStore>,
+    charge: Charge,
+    /// Bytes of the download, which is removed after unpacking.
+    compressed: u64,
+    /// Bytes and inodes at the last check.
+    checked: (u64, u64),
+}
+
+impl<'a> Meter<'a> {
+    /// Without a namespace there is no limit.
+    pub(crate) fn new(store: &'a ImageStore, namespace: Option<&str>, compressed: u64) -> Self {
+        let Some(namespace) = namespace else { return Self::default() };
+        let charge = Charge { namespace: namespace.to_owned(), index: INDEX_ENTRY.0, ..Charge::default() };
+        Self { store: Some(store), charge, compressed, checked: (0, 0) }
+    }
+
+    /// Counts the blocks of an entry. Holes take none, but each part of a sparse file takes whole ones.
+    pub(crate) fn add_entry(&mut self, entry: &Entry) -> io::Result<()> {
+        let blocks = |bytes: u64| bytes.div_ceil(BLOCK).saturating_mul(BLOCK);
+        let part = |&(offset, length): &(u64, u64)| blocks(length.saturating_add(offset % BLOCK));
+        let data = match &entry.extents {
+            Some(extents) => extents.iter().map(part).fold(0, u64::saturating_add),
+            None if matches!(entry.kind, Kind::Folder | Kind::Symlink) => BLOCK,
+            None => blocks(entry.size),
+        };
+        let attributes: usize = entry.attributes.iter().map(|(name, value)| name.len() + value.len()).sum();
+        self.add(data.saturating_add(blocks(attributes as u64)), 1)
+    }
+
+    pub(crate) fn add(&mut self, bytes: u64, inodes: u64) -> io::Result<()> {
+        // The smallest layers have a few directories.
+        let compressed = self.compressed.max(BLOCK);
+        self.charge.bytes.grow(bytes, compressed.saturating_mul(USUAL_RATIO));
+        self.charge.inodes.grow(inodes, compressed / USUAL_BYTES_PER_INODE);
+        let now = (self.charge.bytes.total, self.charge.inodes.total);
+        if now.0 - self.checked.0 < CHECK_INTERVAL.0 && now.1 - self.checked.1 < CHECK_INTERVAL.1 {
+            return Ok(());
+        }
+        self.checked = now;
+        self.check(bytes, inodes)
+    }
+
+    pub(crate) fn add_config(&mut self, config: &ImageConfig, layers: &[String]) {
+        let lists = [&config.env, &config.entrypoint, &config.cmd, &config.volumes].into_iter().flatten().chain(layers);
+        let labels = config.labels.iter().flat_map(|(key, value)| [key, value]);
+        let texts = lists.chain(labels).chain([&config.user, &config.working_dir, &config.stop_signal]);
+        self.charge.index += texts.map(|text| text.len() as u64 + INDEX_ENTRY.1).sum::<u64>();
+    }
+
+    /// The charge to record, after a last check.
+    pub(crate) fn finish(self) -> io::Result<Option<Charge>> {
+        self.check(0, 0)?;
+        Ok(self.store.map(|_| self.charge))
+    }
+
+    /// `bytes` and `inodes` are counted but not written yet.
+    fn check(&self, bytes: u64, inodes: u64) -> io::Result<()> {
+        let (Some(store), Charge { namespace, .. }) = (self.store, &self.charge) else { return Ok(()) };
+        let stored = store.read(|index| index.charged_to(namespace)).map_err(io::Error::other)?;
+        let disk = nix::sys::statvfs::statvfs(&store.folder)?;
+        let [size, available] = [disk.blocks(), disk.blocks_available()].map(|n| n.saturating_mul(block_size(&disk)));
+        let room = available.saturating_add(self.compressed).saturating_sub(DISK.amount(size));
+        // File systems that make inodes as needed have no number of them.
+        let files = if disk.files() == 0 { u64::MAX } else { disk.files_available().saturating_sub(disk.files() / 20) };
+        let result = BYTES
+            .check(stored.bytes, self.charge.bytes, room.saturating_sub(bytes))
+            .and(INODES.check(stored.inodes, self.charge.inodes, files.saturating_sub(inodes)))
+            .and(if stored.index + self.charge.index > MAX_INDEX { Err(Exceeded::Index) } else { Ok(()) });
+        result.map_err(|exceeded| {
+            store.over_share.lock().insert(namespace.clone());
+            let message = format!(
+                "the images of namespace {namespace} {exceeded}; `coracle images pull` on the node has no such limit"
+            );
+            io::Error::new(io::ErrorKind::QuotaExceeded, message)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::archive::digest_of;
+    use crate::testing::{Place, tar_of};
+
+    const GIB: u64 = 1 << 30;
+
+    #[test]
+    fn usual_images_may_nearly_fill_the_disk_and_bombs_a_quarter_of_it() {
+        let fits =
+            |stored, total, excess, room: u64| BYTES.check(stored, Usage { total, excess }, room - total).is_ok();
+        let none = Usage::default();
+        assert!(fits(none, 9 * GIB, 0, 10 * GIB) && fits(none, 98 * GIB, 0, 100 * GIB));
+        assert!(!fits(none, 9 * GIB + GIB / 2, 0, 10 * GIB));
+        assert!(fits(none, 2 * GIB, 2 * GIB, 8 * GIB) && !fits(none, 3 * GIB, 3 * GIB, 8 * GIB));
+        let bombs = Usage { total: 4 * GIB, excess: 4 * GIB };
+        assert!(!fits(bombs, GIB, GIB, 1000 * GIB) && fits(bombs, GIB, 0, 5 * GIB));
+    }
+
+    #[test]
+    fn layers_are_charged_to_their_namespace_while_they_are_stored() {
+        let place = Place::new();
+        let unpack = |namespace, layer: Vec<u8>| {
+            let meter = Meter::new(&place.store, namespace, 100);
+            place.store.unpack_layer(&digest_of(&layer), Box::new(io::Cursor::new(layer)), "x", meter)
+        };
+        let zeros = |name: &str| tar_of(&[(name, &vec![0; 1 << 20][..])]);
+        let deep = || tar_of(&[(&format!("{}f", "d/".repeat(45)), &b""[..])]);
+        let change = |change: fn(&mut Charge)| {
+            let changed = place.store.change(|index| {
+                index.charges.values_mut().for_each(change);
+                Ok(())
+            });
+            changed.unwrap();
+        };
+        unpack(Some("a"), zeros("first")).unwrap();
+        assert_eq!(place.store.read(|index| index.charged_to("a").bytes.total).unwrap(), 1 << 20);
+        change(|charge| charge.inodes.excess = INODES.max_excess);
+        assert!(unpack(Some("a"), deep()).unwrap_err().to_string().contains("files more than is usual"));
+        change(|charge| charge.bytes.excess = BYTES.max_excess);
+        assert!(unpack(Some("a"), zeros("second")).unwrap_err().to_string().contains("namespace a would expand"));
+        assert_eq!((place.count("layers"), place.count("ingest")), (1, 0));
+        unpack(Some("a"), tar_of(&[("small", &b"x"[..])])).unwrap();
+        unpack(Some("b"), zeros("second")).unwrap();
+        unpack(None, deep()).unwrap();
+        place.store.sweep_abandoned(std::time::Duration::ZERO).unwrap();
+        unpack(Some("a"), zeros("second")).unwrap();
+    }
+}
