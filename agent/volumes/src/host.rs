@@ -24,6 +24,7 @@ use super::dra::Dra;
 use super::image::ImageVolume;
 use super::record::{self, Record};
 use super::{Mounted, Usage, VolumeError, pod_volumes};
+use crate::memory_share::MemoryShares;
 use crate::reads::{self, Reads};
 
 /// One lock per pod, for as long as somebody holds or awaits it.
@@ -53,6 +54,7 @@ pub struct VolumeHost {
     /// Layers of image volumes; none in tests without a store.
     images: Option<Arc<ImageStore>>,
     locks: Arc<Locks>,
+    pub(crate) memory_shares: MemoryShares,
     /// See [`VolumeOptions::seal`].
     seal: Option<Arc<dyn Seal>>,
     /// Whether the node is alone.
@@ -105,6 +107,7 @@ impl VolumeHost {
             resolver: Resolver::new(options.resolv_conf),
             images: None,
             locks: Arc::default(),
+            memory_shares: MemoryShares::default(),
         }
     }
 

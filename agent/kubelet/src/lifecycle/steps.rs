@@ -33,11 +33,13 @@ pub struct Tools {
     pub failed_pulls: FailedPulls,
     /// Bytes of command, arguments and environment by container: the runtime keeps them.
     programs: BTreeMap<String, usize>,
+    /// Their part of the namespace's memory share.
+    pub(super) holding: coracle_volumes::memory_share::Holding,
 }
 
 impl Tools {
-    /// Counts a container against [`limits::PROGRAM_BYTES`].
-    pub(super) fn count_program(&mut self, config: &ContainerConfig) -> Result<(), Exceeded> {
+    /// Counts a container against [`limits::PROGRAM_BYTES`], and returns the bytes of all containers.
+    pub(super) fn count_program(&mut self, config: &ContainerConfig) -> Result<usize, Exceeded> {
         let words = config.command.iter().chain(&config.args).map(String::len);
         let variables = config.envs.iter().map(|variable| variable.key.len() + variable.value.len() + env::OVERHEAD);
         let size: usize = words.chain(variables).sum();
@@ -45,7 +47,7 @@ impl Tools {
         let mut budget = Budget::new("the arguments and environments of all containers", limits::PROGRAM_BYTES);
         budget.take(size + self.programs.values().sum::<usize>())?;
         self.programs.insert(config.metadata.name.clone(), size);
-        Ok(())
+        Ok(budget.spent())
     }
 }
 
@@ -310,7 +312,7 @@ mod tests {
         let mut count = |name: usize, bytes: usize| {
             let mut config = ContainerConfig { args: vec!["x".repeat(bytes)], ..ContainerConfig::default() };
             config.metadata.name = name.to_string();
-            tools.count_program(&config)
+            tools.count_program(&config).map(drop)
         };
         // A restart counts once.
         (0..8).chain([0]).for_each(|name| count(name, 4 << 20).unwrap());
