@@ -20,6 +20,7 @@ use coracle_storage::heavy;
 use coracle_storage::object;
 use coracle_store::KeyValue;
 use coracle_webhook::Dialer;
+use futures::StreamExt;
 use http::{Response, StatusCode};
 use serde_json::{Value, json};
 use std::pin::pin;
@@ -59,9 +60,21 @@ pub async fn list(call: &Call<'_>) -> Result<Response<Body>, Status> {
             let piece = pieces.next().await.map_err(|status| BoxError::from(status.to_string()))?;
             Ok::<_, BoxError>(Some((piece, pieces)))
         });
-        Body::stream(futures::StreamExt::chain(futures::stream::iter([Ok(first)]), rest)).holding(call.take_seat())
+        let pieces = futures::stream::iter([Ok(first)]).chain(rest);
+        Body::stream(pieces.flat_map(|piece| futures::stream::iter(frames(piece)))).holding(call.take_seat())
     };
     Ok(respond(StatusCode::OK, accepted.format.media_type(), body))
+}
+
+/// Copies a piece with a large object into parts that are freed as they are sent. A connection requests the next piece while the end
+/// of this one is unsent, which would keep all of it in memory.
+fn frames(piece: Result<Bytes, BoxError>) -> Vec<Result<Bytes, BoxError>> {
+    match piece {
+        Ok(piece) if piece.len() > PIECE + STRETCH => {
+            piece.chunks(STRETCH).map(Bytes::copy_from_slice).map(Ok).collect()
+        }
+        piece => vec![piece],
+    }
 }
 
 /// An object as an item of a list. Only custom resources keep their `apiVersion` and `kind` there.
@@ -264,7 +277,7 @@ impl ListEncoder {
             self.shape.open(&mut kvs).await?;
             let bytes: usize = kvs.iter().map(|kv| kv.value.len()).sum();
             // Once for the whole piece when there is more: growing copies what is there.
-            let rest = if self.page.objects.is_read() { 0 } else { std::mem::take(&mut rest) };
+            let rest = if self.page.objects.is_read() || bytes >= PIECE { 0 } else { std::mem::take(&mut rest) };
             out.reserve(bytes + 48 * kvs.len() + rest);
             let cost = if self.shape.copies() { bytes / heavy::COPIED } else { bytes };
             let write = async {

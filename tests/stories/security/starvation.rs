@@ -157,8 +157,7 @@ fn unread_answers_hold_little_memory() {
         let after = resident(&server);
         println!("{count} unread {what} of 10 MB: {before} MiB before, {after} MiB after");
         drop(attack);
-        // A response may hold a few objects and its connection's buffers: a twentieth of its size.
-        assert!(after < before + (count / 2).max(64), "{count} unread {what} took {before} MiB to {after} MiB");
+        assert!(after < before + 64, "{count} unread {what} took {before} MiB to {after} MiB");
     }
 }
 
