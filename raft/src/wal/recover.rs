@@ -236,9 +236,12 @@ impl<'a> Window<'a> {
     /// synced before it is written.
     fn is_truncated_at(&mut self, offset: u32) -> Result<bool, WalError> {
         let salt = self.segment.salt;
-        // A write that tore between the length and the salt leaves the length of the file's earlier life.
+        // A write that tore between the length and the salt leaves the length of the file's earlier life. Only files of
+        // full size are recycled, and never as the first segment.
+        let may_be_recycled = self.segment.sequence > 1 && u64::from(self.end) >= self.segment.capacity;
+        let may_be_stale = may_be_recycled && (offset + 8).is_multiple_of(SECTOR);
         let claimed = record::claimed_length(self.bytes(offset, HEADER)?, salt);
-        let length = claimed.filter(|_| !(offset + 8).is_multiple_of(SECTOR)).unwrap_or(0);
+        let length = claimed.filter(|_| !may_be_stale).unwrap_or(0);
         Ok(self.end != BODY && u64::from(offset) + (HEADER + length) as u64 > u64::from(self.end))
     }
 

@@ -200,6 +200,37 @@ fn a_missing_or_cut_segment_refuses_to_start() {
 }
 
 #[test]
+fn a_file_that_ends_inside_a_record_is_refused_wherever_the_record_begins() {
+    for shift in (8..=512).step_by(8) {
+        let dir = tempfile::tempdir().unwrap();
+        let wal = open(dir.path());
+        let first = NewEntry { id: id(1, 0), payload: vec![Bytes::from(vec![1; shift])] };
+        wait(|done| wal.append(vec![first], done).unwrap()).unwrap();
+        append(&wal, 1, 1..2);
+        let (offset, length) = place(&wal, 1);
+        drop(wal);
+        only_segment(dir.path()).set_len(offset + length - 1).unwrap();
+        let opened = Wal::open(dir.path(), WalOptions::new(SMALL));
+        assert!(matches!(opened, Err(WalError::Damaged { .. })), "a record at byte {offset}");
+    }
+}
+
+#[test]
+fn a_stale_length_in_a_torn_header_of_a_recycled_file_is_no_damage() {
+    let dir = tempfile::tempdir().unwrap();
+    Segment::create(dir.path(), 2, SMALL, SegmentStartState::default(), SMALL as usize).unwrap();
+    let wal = open(dir.path());
+    let first = NewEntry { id: id(1, 0), payload: vec![Bytes::from(vec![1; 344])] };
+    wait(|done| wal.append(vec![first], done).unwrap()).unwrap();
+    append(&wal, 1, 1..2);
+    assert_eq!(place(&wal, 1).0, 504);
+    drop(wal);
+    let segment = Segment::open(dir.path(), 2).unwrap();
+    segment.file.write_all_at(&(16_u64 << 20).to_le_bytes(), 504).unwrap();
+    assert_eq!(open(dir.path()).last(), Some(id(1, 0)));
+}
+
+#[test]
 fn a_crash_between_two_segments_is_no_damage() {
     let dir = tempfile::tempdir().unwrap();
     let wal = open(dir.path());
