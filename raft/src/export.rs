@@ -5,14 +5,14 @@ use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 
-use coracle_store::{Options, Store, Writer};
+use coracle_store::{Command, Options, Store, Writer};
 use openraft::EntryPayload;
 
 use crate::applied::Applied;
 use crate::aside;
 use crate::entry::{StoredMembership, from_wal};
 use crate::node::start::snapshot_dir;
-use crate::offline::{OfflineError, identity, io_error, open_log};
+use crate::offline::{JUMP, OfflineError, identity, io_error, open_log};
 use crate::snapshot::{self, Reader, SnapshotError};
 use crate::wal::{self, Wal};
 
@@ -20,8 +20,8 @@ use crate::wal::{self, Wal};
 const MAX_IN_MEMORY: u64 = 16 << 20;
 const SCRATCH: &str = "export.tmp";
 
-/// Writes the state of a locked directory to `file`, whose contents are durable afterwards. `position` replaces that of
-/// the last entry.
+/// Writes the state of a locked directory to `file`, whose contents are durable afterwards. `position` begins a new
+/// history: it replaces that of the last entry, and the revision jumps past those that clients saw on other members.
 pub(crate) fn write(data_dir: &Path, file: &Path, position: Option<&Applied>) -> Result<(), OfflineError> {
     let scratch = data_dir.join(SCRATCH);
     aside::remove(&scratch).map_err(io_error("removing", &scratch))?;
@@ -49,7 +49,7 @@ fn rebuild(data_dir: &Path, scratch: &Path, file: &Path, position: Option<&Appli
     applied.cluster = identity(data_dir).and_then(|(_, cluster)| cluster).or(applied.cluster);
     replay(&wal, &mut writer, applied).map_err(io_error("replaying the log in", data_dir))?;
     if let Some(position) = position {
-        writer.apply(Vec::new(), position.encode()).map_err(SnapshotError::from)?;
+        writer.apply(vec![Command::BumpRevision { by: JUMP }], position.encode()).map_err(SnapshotError::from)?;
     }
     snapshot::write_file(file, &writer.pin())?;
     Ok(())

@@ -31,9 +31,11 @@ const RESET: &str = "a reset";
 const FORGET: &str = "removing the data of a former cluster";
 const SET_ASIDE: &str = "setting the state aside";
 const RESTORED: &str = "restored.tmp";
-/// How far the revision jumps at a restore: more than any cluster writes between a snapshot and its end, so that no
-/// revision ever stands for two states.
-const JUMP: u64 = 1_000_000_000;
+/// How far the revision jumps at a restore or reset: more than any cluster writes between a snapshot and its end, so
+/// that no revision ever stands for two states.
+pub(crate) const JUMP: u64 = 1_000_000_000;
+/// Restores of one snapshot on several servers begin up to this far apart, even if the clock is behind the snapshot.
+const SPREAD: u64 = JUMP / 100;
 /// The clock of revisions begins in 2026 and runs faster than any cluster writes. It stays below 2^53, which JSON
 /// numbers hold exactly, for 2,800 years.
 const CLOCK_EPOCH: Duration = Duration::from_secs(1_767_225_600);
@@ -147,12 +149,14 @@ pub fn restore(data_dir: &Path, snapshot_file: &Path, last: LastIdentity) -> Res
     Ok(Restored { id: member.id, revision, keys, kept })
 }
 
-/// The first revision of a restored cluster. It must exceed those of earlier restores too, or their watchers wait for
-/// a revision in the future. A new machine has no record of them, so the clock orders them; `known` covers a clock
+/// The first revision of a restored cluster. It must exceed those of earlier restores too, so that it counts as
+/// the newer state. A new machine has no record of them, so the clock orders them; `known` covers a clock
 /// that is behind.
 fn revision_after(known: u64, now: SystemTime) -> u64 {
     let elapsed = now.duration_since(SystemTime::UNIX_EPOCH + CLOCK_EPOCH).unwrap_or_default();
-    known.max(elapsed.as_secs() * REVISIONS_PER_SECOND) + JUMP
+    let fraction = u64::from(elapsed.subsec_micros()) * REVISIONS_PER_SECOND / 1_000_000;
+    let clock = elapsed.as_secs() * REVISIONS_PER_SECOND + fraction;
+    clock.max(known + clock % SPREAD) + JUMP
 }
 
 /// The revision of the member's own snapshot, which is not older than its last restore. 0 if it cannot be read:
@@ -458,5 +462,14 @@ mod tests {
         let reached = revision_after(500, first) + 60 * 10_000;
         assert!(revision_after(500, first + Duration::from_secs(60)) > reached, "on a new machine");
         assert!(revision_after(revision_after(500, first), SystemTime::UNIX_EPOCH) > reached, "without a clock");
+    }
+
+    #[test]
+    fn restores_on_two_servers_begin_at_different_revisions() {
+        let first = SystemTime::UNIX_EPOCH + CLOCK_EPOCH + Duration::from_secs(86_400);
+        for known in [500, revision_after(500, first)] {
+            let second = revision_after(known, first + Duration::from_millis(200));
+            assert_eq!(second - revision_after(known, first), 20_000);
+        }
     }
 }

@@ -181,3 +181,11 @@ async fn deleting_a_collection_needs_a_namespace_and_lists_a_bounded_part() {
     assert_eq!(response.headers()["warning"], r#"299 - "the response is too long: 2 deleted objects are not listed""#);
     assert_eq!(h.get(MAPS).await.1["items"], json!([]));
 }
+
+#[tokio::test]
+async fn a_watch_from_another_history_expires() {
+    let h = Harness::new();
+    let path = format!("{MAPS}?watch=1&timeoutSeconds=1&resourceVersion=600000");
+    let mut watch = h.raw("GET", &path, &[], String::new()).await.into_body();
+    assert_eq!(events(&mut watch).await[0]["object"]["code"], 410);
+}

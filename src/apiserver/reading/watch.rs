@@ -40,6 +40,8 @@ const BOOKMARK_PERIOD: Duration = Duration::from_secs(60);
 const LAST_BOOKMARK: Duration = Duration::from_secs(2);
 /// Shortest time that a watch without `timeoutSeconds` lasts; up to twice as long, so that not all end at once.
 const TIMEOUT_MIN: u64 = 1800;
+/// A watch may wait for a revision up to this far ahead. A later one belongs to a history that a restore has replaced.
+const MAX_REVISIONS_AHEAD: u64 = 1000;
 /// Lines gathered into one frame, in bytes.
 const FRAME: usize = 64 * 1024;
 /// From this many watchers of the same events on, each batches events between two frames, so that all of them together get about
@@ -215,6 +217,11 @@ impl Client {
         }
     }
 
+    /// A stream that holds only this error.
+    fn refuse(&self, status: &Status) -> Response<Body> {
+        respond(StatusCode::OK, self.media_type(), Body::full(self.wrap("ERROR", &status.to_value())))
+    }
+
     /// A bookmark; `initial` marks the end of the initial events.
     fn bookmark(&self, revision: u64, initial: bool) -> Bytes {
         let mut object = match self.accepted.view {
@@ -293,6 +300,15 @@ fn expired(wanted: u64, oldest: u64) -> Status {
     Status::expired(format!("too old resource version: {wanted} ({oldest})"))
 }
 
+/// Whether the revision is far ahead of the cluster, and not only of this server.
+async fn is_of_another_history(call: &Call<'_>, revision: u64) -> Result<bool, Status> {
+    let is_ahead = || revision > call.server.backend().store().revision() + MAX_REVISIONS_AHEAD;
+    if is_ahead() {
+        fresh(call, None).await?;
+    }
+    Ok(is_ahead())
+}
+
 /// The verb watch.
 pub async fn watch(call: &Call<'_>) -> Result<Response<Body>, Status> {
     let mut options = ListOptions::new(call.query, call.resource, true)?;
@@ -343,6 +359,9 @@ pub async fn watch(call: &Call<'_>) -> Result<Response<Body>, Status> {
         };
         (revision, None)
     };
+    if is_of_another_history(call, from).await? {
+        return Ok(view.refuse(&Status::expired(format!("resource version {from} is not in this cluster's history"))));
+    }
     let request = WatchRequest { start, end, from_revision: Some(from.saturating_add(1)) };
     let watcher = match node_index::selected_node(call.resource, &options) {
         Some(node) => store.watch_indexed(request, node.as_bytes()),
@@ -350,10 +369,7 @@ pub async fn watch(call: &Call<'_>) -> Result<Response<Body>, Status> {
     };
     let watcher = match watcher {
         Ok(watcher) => watcher,
-        Err(StoreError::Compacted { compacted }) => {
-            let line = view.wrap("ERROR", &expired(from, compacted).to_value());
-            return Ok(respond(StatusCode::OK, view.media_type(), Body::full(line)));
-        }
+        Err(StoreError::Compacted { compacted }) => return Ok(view.refuse(&expired(from, compacted))),
         Err(error) => return Err(Status::internal(error)),
     };
     let media_type = view.media_type();
