@@ -283,6 +283,28 @@ fn backends_with_tls(server: &Server) {
     );
 }
 
+/// An address range takes several times the bytes of its text, so these Ingresses are within every limit on input.
+#[test]
+fn routes_that_take_too_much_memory_are_closed_alone() {
+    let server = Server::start(&[]);
+    let guarded = |name: &str, ranges: usize| {
+        let rules: Vec<String> = (0..1000).map(|path| format!("Exact m.test/{name}/{path} web")).collect();
+        let rules: Vec<&str> = rules.iter().map(String::as_str).collect();
+        ingress(name, &rules, &[("allowlist-source-range", &vec!["::"; ranges].join(","))])
+    };
+    let root = ingress("root", &["Prefix m.test/ web"], &[("permanent-redirect", "https://example.test")]);
+    apply(&server, vec![guarded("first", 1500), guarded("huge", 5400), guarded("second", 1500), root]);
+    let statuses = [("first/1", 403), ("huge/1", 503), ("second/1", 503), ("second/other", 301)];
+    for (path, status) in statuses {
+        expect(&server, &[(&format!("m.test/{path}"), &format!("HTTP/1.1 {status}"))]);
+    }
+    for reason in ["compiling it takes more than", "48 MiB of compiled routes"] {
+        super::wait_for(reason, || server.kubectl_try(&["get", "events"]));
+    }
+    server.kubectl(&["delete", "ingress", "first"]);
+    expect(&server, &[("m.test/second/1", "HTTP/1.1 403")]);
+}
+
 fn a_host_stays_with_its_namespace(server: &Server) {
     apply(server, vec![ingress("other/guest", &["Prefix guest.test/ guest"], &[])]);
     expect(server, &[("guest.test/", "other/guest / ")]);

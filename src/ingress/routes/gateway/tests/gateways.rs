@@ -5,13 +5,13 @@ fn only_our_classes_are_served_and_advertise_sorted_features() {
     let mut world = World::new();
     world.put(Kind::GatewayClass, "/other", json!({"spec": {"controllerName": "example.com/other"}}));
     world.put(Kind::Gateway, "a/x", json!({"spec": {"gatewayClassName": "other", "listeners": [http("l", 80, None)]}}));
-    assert!(!has_routes(&world.objects));
+    assert!(!crate::References::of(&world.objects).has_routes());
     assert_eq!((world.compile().table.ports.len(), world.compile().reports.len()), (0, 1));
     assert_eq!(faults(&world.status(Kind::GatewayClass, "/ours")), "");
     assert!(class::FEATURES.is_sorted());
 
     world.gateway("a/edge", json!({"listeners": [http("l", 8080, None)]}));
-    assert!(has_routes(&world.objects));
+    assert!(crate::References::of(&world.objects).has_routes());
     assert_eq!(world.sites(8080).len(), 1);
     world.put(Kind::GatewayClass, "/ours", json!({"spec": {"controllerName": CONTROLLER, "parametersRef": {}}}));
     assert_eq!(faults(&world.status(Kind::GatewayClass, "/ours")), "Accepted=False:InvalidParameters");
