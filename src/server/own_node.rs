@@ -39,7 +39,7 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(60 * 24 * 3600);
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Distinguishes nodes with a server from others; a node may not say so itself (NodeRestriction).
-const ROLE: &str = "node-role.kubernetes.io/control-plane";
+pub(crate) const ROLE: &str = "node-role.kubernetes.io/control-plane";
 /// How often the label is checked until it is there, and from then on: a node may be registered anew.
 const LABEL: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(60));
 

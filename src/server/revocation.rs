@@ -9,12 +9,14 @@ use coracle_apimachinery::status::Status;
 use coracle_auth::node_claims::{self, Proof};
 use coracle_auth::pki::{ClusterKeys, PkiError, record};
 use coracle_storage::objects::Objects;
+use coracle_storage::scan;
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
 
 use super::admin::Admin;
 use super::cluster::Cluster;
 use super::keys::KeyState;
+use super::own_node::ROLE;
 use super::peering;
 
 /// How long the other servers may take to confirm a revocation.
@@ -45,8 +47,11 @@ pub struct Revoked {
 pub async fn revoke(Admin { api, cluster, settings, .. }: &Admin, name: &str) -> Result<Revoked, Status> {
     let conflict = |why: String| Status::new(StatusCode::CONFLICT, "Conflict", why);
     let (node, keyring) = (&cluster.node, &cluster.keyring);
-    // Only a server itself knows that it has no node, so that a node of its name is an agent.
-    let is_namesake = name == cluster.name && !settings.agent;
+    // Only a server itself knows that it has no node, so that a Node of its name without its role is an agent's.
+    let registered = api.authorizer().objects().row("", "nodes", "", name).map_err(Status::internal)?;
+    let is_namesake = name == cluster.name
+        && !settings.agent
+        && registered.is_some_and(|row| scan::find(&row.value, &["metadata", "labels", ROLE]).is_none());
     if !is_namesake && node.members().iter().any(|member| member.name == name) {
         return Err(conflict(format!(
             "{name} is a server and holds the keys of the cluster: run `coracle member remove {name}` on another server, then \
