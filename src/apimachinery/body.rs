@@ -9,6 +9,9 @@ use std::task::{Context, Poll};
 /// Any error a body may end with.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
+/// Frames that are kept apart. One of a single byte takes 32 more, and keeps the buffer that it was read into.
+const PIECES_MAX: usize = 64;
+
 /// A request or response body: nothing, one piece of bytes (no allocation), or a boxed stream.
 pub struct Body(Inner);
 
@@ -74,7 +77,7 @@ impl Body {
             Inner::Full(bytes) if bytes.len() > limit => Err(CollectError::TooLarge { limit }),
             Inner::Full(bytes) => Ok(bytes),
             Inner::Boxed(mut body) => {
-                let mut pieces: Vec<Bytes> = Vec::new();
+                let (mut joined, mut pieces) = (Vec::new(), Vec::<Bytes>::new());
                 let mut length = 0usize;
                 while let Some(frame) = std::future::poll_fn(|context| body.as_mut().poll_frame(context)).await {
                     let Ok(data) = frame.map_err(CollectError::Read)?.into_data() else { continue };
@@ -83,6 +86,13 @@ impl Body {
                         return Err(CollectError::TooLarge { limit });
                     }
                     pieces.push(data);
+                    if pieces.len() == PIECES_MAX {
+                        pieces.drain(..).for_each(|piece| joined.extend_from_slice(&piece));
+                    }
+                }
+                if !joined.is_empty() {
+                    pieces.iter().for_each(|piece| joined.extend_from_slice(piece));
+                    return Ok(joined.into_boxed_slice().into());
                 }
                 Ok(match pieces.len() {
                     0 => Bytes::new(),
@@ -189,6 +199,14 @@ impl HttpBody for Body {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn many_frames_are_joined_in_order() {
+        for count in [63, 64, 65, 255_u8] {
+            let frames = futures::stream::iter((0..count).map(|byte| Ok(Bytes::from(vec![byte]))));
+            assert_eq!(Body::stream(frames).collect(255).await.unwrap(), (0..count).collect::<Vec<u8>>());
+        }
+    }
 
     #[tokio::test]
     async fn collects_up_to_the_limit() {
