@@ -12,7 +12,7 @@ use coracle_apimachinery::json::text_at;
 use coracle_apimachinery::names;
 use coracle_dashboard::Dashboard;
 use coracle_dashboard::certificate::Certificate;
-use coracle_dashboard::cluster::Cluster;
+use coracle_dashboard::cluster::{Caller, Cluster};
 use coracle_host::addresses;
 use nix::sys::signal::{SigSet, Signal};
 use tokio::net::TcpListener;
@@ -57,6 +57,8 @@ pub fn run(args: &DashboardArgs) -> anyhow::Result<ExitCode> {
     let files: Vec<_> = paths.iter().map(|path| path.display().to_string()).collect();
     let unusable = || format!("the kubeconfig {} cannot be used", files.join(", "));
     let cluster = Cluster::open(paths, args.context.as_deref()).with_context(unusable)?;
+    // Each watch has its own connection to the cluster.
+    coracle_node::process::use_all_descriptors();
     super::runtime()?.block_on(async {
         let socket = listen(args).await?;
         let address = socket.local_addr()?;
@@ -153,7 +155,7 @@ fn announce_shared(cluster: &Cluster, mut address: SocketAddr, fingerprint: &str
 
 async fn announce_local(dashboard: &Arc<Dashboard>, address: SocketAddr) -> anyhow::Result<()> {
     let cluster = dashboard.cluster();
-    let user = match cluster.review_self(None).await {
+    let user = match cluster.review_self(&Caller::default()).await {
         Ok(review) => format!(", as {}", text_at(&review, "/status/userInfo/username")),
         Err(status) if status.code() == 401 => bail!("{} rejects the credential of the kubeconfig", cluster.server()),
         // The page shows an unreachable cluster and waits for it.

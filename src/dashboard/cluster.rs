@@ -4,7 +4,7 @@
 //! reached. So a dashboard that stays open follows renewed certificates and a rotated CA.
 
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,11 +12,13 @@ use coracle_apimachinery::body::Body;
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::status::Status;
 use coracle_common::dns::resolve::Resolver;
+use coracle_http::connect::Connector;
 use coracle_http::kubeconfig::{Kubeconfig, KubeconfigError};
 use coracle_http::kubeconfig_file::{Context, User};
 use coracle_http::pool::{HttpClient, PoolOptions};
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
 use hyper::body::Incoming;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -59,13 +61,38 @@ pub struct Cluster {
     access: tokio::sync::Mutex<Option<Arc<Access>>>,
 }
 
-/// One reading of the kubeconfig, and the connections that were made with it.
+/// A credential and its connections; the default is the kubeconfig's. Callers share no connection, because the API server closes
+/// every one that has carried a token when that is revoked.
+#[derive(Default)]
+pub struct Caller {
+    token: Option<HeaderValue>,
+    connections: Mutex<Option<(Weak<Access>, HttpClient)>>,
+}
+
+/// One reading of the kubeconfig.
 struct Access {
     config: Kubeconfig,
-    client: HttpClient,
+    connector: Connector,
     impersonation: HeaderMap,
     loaded: Instant,
     expires: Option<jiff::Timestamp>,
+}
+
+impl Caller {
+    /// `token` is a value of `Authorization`.
+    pub(crate) fn with_token(token: HeaderValue) -> Caller {
+        Caller { token: Some(token), connections: Mutex::default() }
+    }
+
+    pub(crate) fn has_token(&self) -> bool {
+        self.token.is_some()
+    }
+
+    fn client(&self, access: &Arc<Access>) -> HttpClient {
+        let (current, mut connections) = (Arc::downgrade(access), self.connections.lock());
+        connections.take_if(|(used, _)| !used.ptr_eq(&current));
+        connections.get_or_insert_with(|| (current, HttpClient::new(access.connector.clone(), POOL))).1.clone()
+    }
 }
 
 impl Cluster {
@@ -136,17 +163,13 @@ impl Cluster {
             return Err(AccessError::NotEncrypted(context.cluster.server));
         }
         let connector = config.connector(Arc::new(Resolver::new("/etc/resolv.conf".into())), Arc::default())?;
-        let client = HttpClient::new(connector.with_timeout(CONNECT_TIMEOUT), POOL);
+        let connector = connector.with_timeout(CONNECT_TIMEOUT);
         let impersonation = credential::impersonation(&context.user)?;
-        Ok(Access { config, client, impersonation, loaded: Instant::now(), expires })
+        Ok(Access { config, connector, impersonation, loaded: Instant::now(), expires })
     }
 
-    /// Sends a request whose URI is a path, with `token` or else with the kubeconfig's credential.
-    pub(crate) async fn send(
-        &self,
-        request: Request<Bytes>,
-        token: Option<&HeaderValue>,
-    ) -> Result<Response<Incoming>, Status> {
+    /// Sends a request whose URI is a path.
+    pub(crate) async fn send(&self, request: Request<Bytes>, caller: &Caller) -> Result<Response<Incoming>, Status> {
         let failed = |reason, message: String| Status::new(StatusCode::BAD_GATEWAY, reason, message);
         let unusable = |error: &dyn std::error::Error| {
             failed("Kubeconfig", format!("the kubeconfig cannot be used: {}", explain(error)))
@@ -156,29 +179,30 @@ impl Cluster {
         let uri = format!("{}{}", self.server.trim_end_matches('/'), parts.uri);
         parts.uri = uri.parse().map_err(|_| Status::bad_request("the path is not valid"))?;
         let own = access.config.authorization().map_err(|error| unusable(error.as_ref()))?;
-        parts.headers.extend(token.cloned().or(own).map(|value| (header::AUTHORIZATION, value)));
+        parts.headers.extend(caller.token.clone().or(own).map(|value| (header::AUTHORIZATION, value)));
         parts.headers.extend(access.impersonation.clone());
-        let response = access.client.send(Request::from_parts(parts, Body::full(body)));
+        let client = caller.client(&access);
+        let response = client.send(Request::from_parts(parts, Body::full(body)));
         let response = match tokio::time::timeout(RESPONSE_TIMEOUT, response).await {
             Ok(response) => response.map_err(|error| error.to_string()),
             Err(_) => Err("the request timed out".to_owned()),
         };
-        let is_rejected = |response: &Response<_>| token.is_none() && response.status() == StatusCode::UNAUTHORIZED;
+        let is_rejected = |response: &Response<_>| !caller.has_token() && response.status() == StatusCode::UNAUTHORIZED;
         if response.as_ref().map_or(true, is_rejected) && access.loaded.elapsed() >= RELOAD_INTERVAL {
             self.access.lock().await.take_if(|known| Arc::ptr_eq(known, &access));
         }
         response.map_err(|why| failed("Unreachable", format!("the cluster at {} is unreachable: {why}", self.server)))
     }
 
-    /// The `SelfSubjectReview` of `token`, or else of the kubeconfig's credential.
+    /// The `SelfSubjectReview` of a caller.
     ///
     /// # Errors
     /// The cluster is unreachable or refuses.
-    pub async fn review_self(&self, token: Option<&HeaderValue>) -> Result<Value, Status> {
+    pub async fn review_self(&self, caller: &Caller) -> Result<Value, Status> {
         let review = json!({ "apiVersion": "authentication.k8s.io/v1", "kind": "SelfSubjectReview" });
         let request = Request::post("/apis/authentication.k8s.io/v1/selfsubjectreviews");
         let request = request.header(header::CONTENT_TYPE, "application/json").body(review.to_string().into());
-        let response = self.send(request.map_err(Status::internal)?, token).await?.map(Body::new);
+        let response = self.send(request.map_err(Status::internal)?, caller).await?.map(Body::new);
         if !response.status().is_success() {
             return Err(refusal(response).await);
         }

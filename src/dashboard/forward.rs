@@ -1,11 +1,13 @@
 //! Requests of the page to the cluster. Only what the page needs passes, in either direction.
 
 use bytes::Bytes;
-use coracle_apimachinery::body::Body;
+use coracle_apimachinery::body::{Body, BoxError};
 use coracle_apimachinery::percent;
 use coracle_apimachinery::status::Status;
 use coracle_http::server::respond;
+use futures::{StreamExt, TryStreamExt};
 use http::{HeaderMap, Method, Request, Response, StatusCode, header};
+use http_body_util::BodyExt;
 
 use crate::Dashboard;
 use crate::sessions::Session;
@@ -32,13 +34,14 @@ pub(crate) async fn send(
         }
     }
     let request = request.body(body).map_err(|error| Status::bad_request(error.to_string()))?;
-    let (parts, body) = dashboard.cluster.send(request, session.token.as_ref()).await?.into_parts();
-    if parts.status == StatusCode::UNAUTHORIZED && session.token.is_some() {
+    let (parts, body) = dashboard.cluster.send(request, &session.caller).await?.into_parts();
+    if parts.status == StatusCode::UNAUTHORIZED && session.caller.has_token() {
         dashboard.sessions.end(session);
         return Err(Status::new(parts.status, "TokenRequired", "the token has expired or was revoked"));
     }
+    let body = body.into_data_stream().err_into::<BoxError>().take_until(session.ended.clone().cancelled_owned());
     // Whatever an aggregated server returns is data, never a document of this origin.
-    let mut response = respond(parts.status, "text/plain; charset=utf-8", Body::new(body));
+    let mut response = respond(parts.status, "text/plain; charset=utf-8", Body::stream(body));
     for warning in parts.headers.get_all(header::WARNING) {
         response.headers_mut().append(header::WARNING, warning.clone());
     }

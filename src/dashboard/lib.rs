@@ -10,6 +10,7 @@
 //! | `routes` | the paths |
 //! | `assets` | the files of `web/`, whose `main.js` has the map of the page |
 //! | `sessions` | one-time links, sign-in by token, and the sessions that result |
+//! | `shares`, `bodies` | the limits of each user; bodies within them |
 //! | `forward` | requests of the page to the cluster |
 //! | `streams` | watches and logs, multiplexed on one WebSocket |
 //! | `shell`, `screen` | a container's shell; its output as rows of styled text |
@@ -19,6 +20,7 @@
 #![forbid(unsafe_code)]
 
 mod assets;
+mod bodies;
 pub mod certificate;
 pub mod cluster;
 mod credential;
@@ -29,6 +31,7 @@ mod listener;
 mod routes;
 mod screen;
 mod sessions;
+mod shares;
 mod shell;
 mod socket;
 mod streams;
@@ -40,7 +43,6 @@ use std::sync::Arc;
 use certificate::Certificate;
 use cluster::Cluster;
 use sessions::Sessions;
-use tokio::sync::Semaphore;
 
 /// A dashboard of one cluster.
 pub struct Dashboard {
@@ -48,8 +50,6 @@ pub struct Dashboard {
     /// With a certificate the dashboard is on the network, and people sign in with their own tokens.
     certificate: Option<Certificate>,
     sessions: Sessions,
-    /// Turns for parsing and comparing documents, which take many times their size in memory.
-    document_turns: Arc<Semaphore>,
 }
 
 impl Dashboard {
@@ -67,8 +67,7 @@ impl Dashboard {
     }
 
     fn new(cluster: Cluster, certificate: Option<Certificate>) -> Arc<Dashboard> {
-        let document_turns = Arc::new(Semaphore::new(2));
-        Arc::new(Dashboard { cluster, certificate, sessions: Sessions::default(), document_turns })
+        Arc::new(Dashboard { cluster, certificate, sessions: Sessions::default() })
     }
 
     /// The cluster that it shows.

@@ -14,7 +14,6 @@ use tokio::net::{TcpListener, TcpStream};
 
 use crate::{Dashboard, routes};
 
-/// With their connections to the cluster they stay below the usual limit of 1024 open files.
 const CONNECTIONS: ConnectionLimits = ConnectionLimits { handshakes: 64, callers: 256, members: 0 };
 /// For the TLS handshake, and for each request's head.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(30);

@@ -5,25 +5,22 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
-use bytes::Bytes;
-use coracle_apimachinery::body::{Body, CollectError};
+use coracle_apimachinery::body::Body;
 use coracle_apimachinery::status::Status;
 use coracle_auth::authn::bearer_token;
 use coracle_http::places::{ConnectionSlot, Rank};
 use coracle_http::server::respond as response;
 use http::{Method, Request, Response, StatusCode};
-use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::sessions::{self, Session};
-use crate::{Dashboard, assets, documents, forward, guard, shell, socket, streams};
+use crate::shares::Resource;
+use crate::{Dashboard, assets, bodies, documents, forward, guard, shell, socket, streams};
 
 /// The API server's own limit, in bytes.
 const BODY_MAX: usize = 3 << 20;
 const SIGN_IN_MAX: usize = 32 << 10;
-const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) async fn respond(
     dashboard: Arc<Dashboard>,
@@ -52,7 +49,8 @@ async fn route(
         };
     };
     if (&method, path) == (&Method::POST, "session") {
-        let id = sessions::sign_in(&dashboard, parse(&collect(request.into_body(), SIGN_IN_MAX).await?)?).await?;
+        let proof = documents::parse(&bodies::collect(request.into_body(), SIGN_IN_MAX).await?)?;
+        let id = sessions::sign_in(&dashboard, proof).await?;
         return Ok(to_json(&json!({ "id": id })));
     }
     let id = bearer_token(request.headers()).ok().flatten().unwrap_or_default();
@@ -75,11 +73,9 @@ async fn route(
             let target = shell::Target::parse(uri.query().unwrap_or_default())?;
             socket::accept(request, slot, session.clone(), |socket| shell::serve(dashboard, session, target, socket))
         }
-        ("POST", "yaml") => convert(&dashboard, request, |object| Ok(documents::write(&object).into())).await,
-        ("POST", "objects") => convert(&dashboard, request, |text: String| documents::read(&text)).await,
-        ("POST", "diff") => {
-            convert(&dashboard, request, |[old, new]: [Value; 2]| Ok(documents::diff(&old, &new))).await
-        }
+        ("POST", "yaml") => convert(&session, request, documents::to_yaml).await,
+        ("POST", "objects") => convert(&session, request, documents::to_objects).await,
+        ("POST", "diff") => convert(&session, request, documents::to_diff).await,
         _ if path.starts_with("cluster/") => to_cluster(&dashboard, &session, request).await,
         _ => Err(Status::no_such_resource()),
     }
@@ -98,36 +94,25 @@ async fn to_cluster(
 ) -> Result<Response<Body>, Status> {
     let (parts, body) = request.into_parts();
     let target = parts.uri.path_and_query().and_then(|target| target.as_str().strip_prefix("/-/cluster"));
-    let body = collect(body, BODY_MAX).await?;
+    let (body, _share) = bodies::receive(&session.owner, body, BODY_MAX).await?;
     forward::send(dashboard, session, parts.method, target.unwrap_or_default(), &parts.headers, body).await
 }
 
-async fn convert<T: DeserializeOwned + 'static>(
-    dashboard: &Dashboard,
+async fn convert(
+    session: &Session,
     request: Request<Body>,
-    work: fn(T) -> Result<Value, Status>,
+    work: documents::Conversion,
 ) -> Result<Response<Body>, Status> {
+    let owner = session.owner.clone();
     // A diff has two objects.
-    let body = collect(request.into_body(), 2 * BODY_MAX).await?;
-    let turn = dashboard.document_turns.clone().acquire_owned().await.map_err(Status::internal)?;
+    let (body, share) = bodies::receive(&owner, request.into_body(), 2 * BODY_MAX).await?;
+    let turn = owner.wait_for(Resource::Conversions, 1).await?;
     let result = coracle_tasks::spawn_blocking(move || {
-        let _turn = turn;
-        Ok(to_json(&work(parse(&body)?)?))
+        // The work continues when the browser disconnects.
+        let _held = (share, turn);
+        bodies::hold(&owner, work(&body)?)
     });
-    result.await.map_err(Status::internal)?
-}
-
-async fn collect(body: Body, limit: usize) -> Result<Bytes, Status> {
-    match tokio::time::timeout(BODY_TIMEOUT, body.collect(limit)).await {
-        Ok(Ok(bytes)) => Ok(bytes),
-        Ok(Err(error @ CollectError::TooLarge { .. })) => Err(Status::too_large(error)),
-        Ok(Err(error)) => Err(Status::bad_request(error.to_string())),
-        Err(_) => Err(Status::bad_request("the request body timed out")),
-    }
-}
-
-fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Status> {
-    serde_json::from_slice(body).map_err(|error| Status::bad_request(format!("invalid request body: {error}")))
+    Ok(response(StatusCode::OK, "application/json", result.await.map_err(Status::internal)??))
 }
 
 fn to_json(value: &Value) -> Response<Body> {

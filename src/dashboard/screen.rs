@@ -12,28 +12,36 @@ const ROWS_MAX: u16 = 200;
 const COLUMNS_MAX: u16 = 500;
 /// Rows that scrolled out of view between two frames; of a flood, only the last ones are shown.
 const SCROLLED_MAX: usize = 1000;
+const SCROLLED_BYTES_MAX: usize = 256 << 10;
+/// Bytes after which a control sequence is cancelled. The parser keeps a window title or the like until it ends.
+const SEQUENCE_MAX: usize = 1 << 20;
+const ESCAPE: u8 = 0x1b;
+const CANCEL: u8 = 0x18;
 
 /// Text, foreground, background and the letters of its styles. A colour is null, an index of the palette, or red, green and blue.
-#[derive(Clone, Debug, PartialEq, Serialize)]
+#[derive(Serialize)]
 struct Span(String, Value, Value, String);
 
 #[derive(Default)]
 struct Collected {
     /// With control sequences for their styles.
     scrolled: VecDeque<String>,
+    scrolled_bytes: usize,
     replies: String,
 }
 
 pub(crate) struct Screen {
     parser: Parser<Collected>,
-    /// The rows that the page has.
-    sent: Vec<Vec<Span>>,
+    /// The rows that the page has, as JSON.
+    sent: Vec<String>,
+    /// Bytes of output since the last escape, which ends any earlier sequence.
+    since_escape: Option<usize>,
 }
 
 impl Default for Screen {
     fn default() -> Self {
         let parser = Parser::new_with_callbacks(non_zero(24), non_zero(80), 0, Collected::default());
-        Screen { parser, sent: Vec::new() }
+        Screen { parser, sent: Vec::new(), since_escape: None }
     }
 }
 
@@ -42,10 +50,11 @@ impl Callbacks for Collected {
         let mut text = String::new();
         if !is_alternate_screen && row.write_formatted_basic(&mut text, &mut BasicFormattedCaptureState::new()).is_ok()
         {
-            if self.scrolled.len() == SCROLLED_MAX {
-                self.scrolled.pop_front();
-            }
+            self.scrolled_bytes += text.len();
             self.scrolled.push_back(text);
+            while self.scrolled.len() > SCROLLED_MAX || self.scrolled_bytes > SCROLLED_BYTES_MAX {
+                self.scrolled_bytes -= self.scrolled.pop_front().unwrap_or_default().len();
+            }
         }
     }
 
@@ -71,6 +80,11 @@ impl Screen {
     /// Returns what the terminal sends back to the program.
     pub(crate) fn process(&mut self, output: &[u8]) -> String {
         self.parser.process(output);
+        self.since_escape =
+            if output.contains(&ESCAPE) { Some(0) } else { self.since_escape.map(|bytes| bytes + output.len()) };
+        if self.since_escape.take_if(|bytes| *bytes > SEQUENCE_MAX).is_some() {
+            self.parser.process(&[CANCEL]);
+        }
         std::mem::take(&mut self.parser.callbacks_mut().replies)
     }
 
@@ -82,26 +96,33 @@ impl Screen {
     }
 
     /// What has changed since the last frame: `scrolled` rows for the history, and `rows` in which null stands for an unchanged one.
-    pub(crate) fn frame(&mut self) -> Value {
+    /// Each row becomes JSON at once, since its spans take ten times as much memory.
+    pub(crate) fn frame(&mut self) -> String {
+        self.parser.callbacks_mut().scrolled_bytes = 0;
         let scrolled = std::mem::take(&mut self.parser.callbacks_mut().scrolled);
         let screen = self.parser.screen();
         let (rows, columns) = screen.size();
         let parse = |text: &String| {
             let mut line = Parser::new(NonZeroU16::MIN, columns, 0);
             line.process(text.as_bytes());
-            spans(line.screen(), 0, None)
+            json!(spans(line.screen(), 0, None)).to_string()
         };
-        let scrolled: Vec<Vec<Span>> = scrolled.iter().map(parse).collect();
+        let scrolled: Vec<String> = scrolled.iter().map(parse).collect();
         let (cursor_row, cursor_column) = screen.cursor_position();
         let cursor = |row| (row == cursor_row && !screen.hide_cursor()).then(|| cursor_column.min(columns.get() - 1));
-        let current: Vec<Vec<Span>> = (0..rows.get()).map(|row| spans(screen, row, cursor(row))).collect();
-        let changed = current.iter().enumerate().map(|(index, row)| (self.sent.get(index) != Some(row)).then_some(row));
-        let frame = json!({
-            "scrolled": scrolled,
-            "rows": changed.collect::<Vec<_>>(),
-            "applicationCursor": screen.application_cursor(),
-            "bracketedPaste": screen.bracketed_paste(),
-        });
+        let current: Vec<String> =
+            (0..rows.get()).map(|row| json!(spans(screen, row, cursor(row))).to_string()).collect();
+        let changed = current
+            .iter()
+            .enumerate()
+            .map(|(index, row)| if self.sent.get(index) == Some(row) { "null" } else { row.as_str() });
+        let frame = format!(
+            r#"{{"scrolled":[{}],"rows":[{}],"applicationCursor":{},"bracketedPaste":{}}}"#,
+            scrolled.join(","),
+            changed.collect::<Vec<_>>().join(","),
+            screen.application_cursor(),
+            screen.bracketed_paste(),
+        );
         self.sent = current;
         frame
     }
@@ -155,11 +176,11 @@ mod tests {
     fn output_becomes_styled_text_and_only_changes_are_sent() {
         let mut screen = Screen::default();
         screen.process(b"a\x1b[1;31mb\x1b[m\x1b]0;title\x07\r\n");
-        let frame = screen.frame();
+        let frame: Value = screen.frame().parse().unwrap();
         assert_eq!(frame["rows"][0], json!([["a", null, null, ""], ["b", 1, null, "b"]]));
         assert_eq!(frame["rows"][1], json!([[" ", null, null, "c"]]));
         screen.process(b"x");
-        let frame = screen.frame();
+        let frame: Value = screen.frame().parse().unwrap();
         assert!(frame["rows"][0].is_null() && frame["rows"][1][0][0] == "x", "{frame}");
     }
 
@@ -171,9 +192,26 @@ mod tests {
         for number in 0..5000 {
             screen.process(format!("\x1b[32m{number}\r\n").as_bytes());
         }
-        let frame = screen.frame();
+        let frame: Value = screen.frame().parse().unwrap();
         assert_eq!(frame["scrolled"].as_array().unwrap().len(), SCROLLED_MAX);
         assert_eq!(frame["scrolled"][SCROLLED_MAX - 1], json!([["4998", 2, null, ""]]));
+    }
+
+    #[test]
+    fn a_flood_of_colours_makes_a_small_frame() {
+        let mut screen = Screen::default();
+        screen.resize(non_zero(2), non_zero(COLUMNS_MAX));
+        screen.process(&b"\x1b[31ma\x1b[32mb".repeat(250_000));
+        assert!(screen.frame().len() < 1 << 20);
+    }
+
+    #[test]
+    fn a_title_without_an_end_is_cancelled() {
+        let mut screen = Screen::default();
+        screen.process(b"\x1b]0;");
+        screen.process(&vec![b'x'; SEQUENCE_MAX + 1]);
+        screen.process(b"visible");
+        assert!(screen.frame().contains("visible"));
     }
 
     #[test]

@@ -1,13 +1,13 @@
 //! Who may use the dashboard. Sessions live in memory and end with the process; a browser holds only a random identifier.
 
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::json::text_at;
 use coracle_apimachinery::status::Status;
 use coracle_http::kubeconfig::bearer;
-use http::{HeaderValue, StatusCode};
+use http::StatusCode;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
@@ -15,6 +15,8 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::Dashboard;
+use crate::cluster::Caller;
+use crate::shares::{Owner, Owners};
 
 const LINK_LIFETIME: Duration = Duration::from_secs(3600);
 const LINKS_MAX: usize = 16;
@@ -32,8 +34,8 @@ type Hash = [u8; 32];
 pub(crate) struct Session {
     id: Hash,
     user: String,
-    /// The user's own `Authorization`; without it, the kubeconfig's credential applies.
-    pub(crate) token: Option<HeaderValue>,
+    pub(crate) owner: Arc<Owner>,
+    pub(crate) caller: Caller,
     pub(crate) ended: CancellationToken,
 }
 
@@ -42,6 +44,7 @@ pub(crate) struct Sessions {
     codes: Mutex<VecDeque<(Hash, Instant)>>,
     /// With the time of their last request, oldest first.
     open: Mutex<Vec<(Arc<Session>, Instant)>>,
+    owners: Owners,
     sign_in_turn: tokio::sync::Mutex<()>,
 }
 
@@ -58,14 +61,14 @@ pub(crate) async fn sign_in(dashboard: &Dashboard, proof: Proof) -> Result<Strin
     let sessions = &dashboard.sessions;
     let refuse = |reason, message: &str| Status::new(StatusCode::UNAUTHORIZED, reason, message);
     match (proof, dashboard.certificate.is_some()) {
-        (Proof::Code(code), false) if sessions.redeem(&code) => Ok(sessions.start(String::new(), None)),
+        (Proof::Code(code), false) if sessions.redeem(&code) => Ok(sessions.start(String::new(), Caller::default())),
         (_, false) => Err(refuse("LinkRequired", "this link was already used or has expired")),
         (Proof::Code(_), true) => Err(refuse("TokenRequired", "sign in with a token")),
         (Proof::Token(token), true) => {
             let rejected = || refuse("TokenRequired", "the cluster does not accept this token");
-            let token = bearer(token.trim()).map_err(|_| rejected())?;
+            let caller = Caller::with_token(bearer(token.trim()).map_err(|_| rejected())?);
             let _turn = sessions.sign_in_turn.lock().await;
-            let review = match dashboard.cluster.review_self(Some(&token)).await {
+            let review = match dashboard.cluster.review_self(&caller).await {
                 Err(status) if !matches!(status.code(), 401 | 403) => return Err(status),
                 review => review.unwrap_or_default(),
             };
@@ -74,7 +77,7 @@ pub(crate) async fn sign_in(dashboard: &Dashboard, proof: Proof) -> Result<Strin
                 tokio::time::sleep(REJECTION_DELAY).await;
                 return Err(rejected());
             }
-            Ok(sessions.start(user.to_owned(), Some(token)))
+            Ok(sessions.start(user.to_owned(), caller))
         }
     }
 }
@@ -95,14 +98,20 @@ impl Sessions {
         found.is_some_and(|(_, made)| made.elapsed() < LINK_LIFETIME)
     }
 
-    /// Makes room among the user's own sessions first, so that one user cannot end those of others.
-    fn start(&self, user: String, token: Option<HeaderValue>) -> String {
-        let (id, mut open) = (random_secret(), self.open.lock());
+    /// Makes room among the user's own sessions, else among those of the owner with the most, so that one cannot displace the others.
+    fn start(&self, user: String, caller: Caller) -> String {
+        let (id, owner, mut open) = (random_secret(), self.owners.of(&user), self.open.lock());
         let own: Vec<usize> = (0..open.len()).filter(|index| open[*index].0.user == user).collect();
-        if own.len() >= SESSIONS_PER_USER || open.len() >= SESSIONS_MAX {
-            open.remove(own.first().copied().unwrap_or(0)).0.ended.cancel();
+        open.push((
+            Arc::new(Session { id: hash(&id), user, owner, caller, ended: CancellationToken::new() }),
+            Instant::now(),
+        ));
+        if own.len() >= SESSIONS_PER_USER {
+            open.remove(own[0]).0.ended.cancel();
+        } else if open.len() > SESSIONS_MAX {
+            let index = oldest_of_largest_owner(&open);
+            open.remove(index).0.ended.cancel();
         }
-        open.push((Arc::new(Session { id: hash(&id), user, token, ended: CancellationToken::new() }), Instant::now()));
         id
     }
 
@@ -120,6 +129,14 @@ impl Sessions {
         self.open.lock().retain(|(other, _)| other.id != session.id);
         session.ended.cancel();
     }
+}
+
+fn oldest_of_largest_owner(open: &[(Arc<Session>, Instant)]) -> usize {
+    let mut counts: HashMap<&str, usize> = HashMap::new();
+    for (session, _) in open {
+        *counts.entry(&session.owner.name).or_default() += 1;
+    }
+    (0..open.len()).rev().max_by_key(|index| counts[open[*index].0.owner.name.as_str()]).unwrap_or_default()
 }
 
 fn random_secret() -> String {
@@ -146,7 +163,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_idle_session_ends_with_its_streams() {
         let sessions = Sessions::default();
-        let [idle, used] = ["a", "b"].map(|user| sessions.start(user.to_owned(), None));
+        let [idle, used] = ["a", "b"].map(|user| sessions.start(user.to_owned(), Caller::default()));
         let streams = sessions.find(&idle).unwrap().ended.clone();
         for _ in 0..2 {
             tokio::time::advance(IDLE_TIMEOUT / 2).await;
@@ -156,10 +173,20 @@ mod tests {
     }
 
     #[test]
+    fn the_service_accounts_of_a_namespace_displace_only_each_other() {
+        let sessions = Sessions::default();
+        let other = sessions.start("jane".to_owned(), Caller::default());
+        let start = |number| sessions.start(format!("system:serviceaccount:team:{number}"), Caller::default());
+        let own: Vec<String> = (0..SESSIONS_MAX).map(start).collect();
+        assert_eq!([&other, &own[0], &own[1]].map(|id| sessions.find(id).is_some()), [true, false, true]);
+    }
+
+    #[test]
     fn many_sign_ins_displace_only_that_users_sessions() {
         let sessions = Sessions::default();
-        let other = sessions.start("a".to_owned(), None);
-        let own: Vec<String> = (0..2 * SESSIONS_MAX).map(|_| sessions.start("b".to_owned(), None)).collect();
+        let other = sessions.start("a".to_owned(), Caller::default());
+        let own: Vec<String> =
+            (0..2 * SESSIONS_MAX).map(|_| sessions.start("b".to_owned(), Caller::default())).collect();
         assert!(sessions.find(&other).is_some());
         assert_eq!(own.iter().filter(|id| sessions.find(id).is_some()).count(), SESSIONS_PER_USER);
     }

@@ -4,7 +4,7 @@
 
 use std::num::NonZeroU16;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use coracle_apimachinery::body::{Body, BoxError};
@@ -26,6 +26,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::screen::Screen;
 use crate::sessions::Session;
+use crate::shares::{Resource, Share};
 use crate::socket::{self, HEARTBEAT};
 use crate::{Dashboard, cluster};
 
@@ -35,6 +36,11 @@ const SCRIPT: &str = "export TERM=xterm-256color; command -v bash >/dev/null 2>&
 const FRAME_INTERVAL: Duration = Duration::from_millis(25);
 /// Messages that wait for a program that does not read its input.
 const INPUT_QUEUE: usize = 64;
+/// Two bytes can clear the whole screen, so output is drawn in pieces, and other tasks run after each time slice.
+const DRAW_PIECE: usize = 32;
+const TIME_SLICE: Duration = Duration::from_millis(2);
+/// Bytes of replies to the queries in one message.
+const REPLIES_MAX: usize = 4096;
 /// The channels of `v4.channel.k8s.io`.
 const STDIN: u8 = 0;
 const STDOUT: u8 = 1;
@@ -70,7 +76,9 @@ impl Target {
 
 pub(crate) async fn serve(dashboard: Arc<Dashboard>, session: Arc<Session>, target: Target, mut page: Socket) {
     let outcome = match connect(&dashboard, &session, target).await {
-        Ok(container) => Box::pin(relay(container, &mut page)).await.unwrap_or_else(|error| explain(error.as_ref())),
+        Ok((container, _share)) => {
+            Box::pin(relay(container, &mut page)).await.unwrap_or_else(|error| explain(error.as_ref()))
+        }
         Err(refusal) => refusal.message().to_owned(),
     };
     // The page may be gone.
@@ -78,7 +86,8 @@ pub(crate) async fn serve(dashboard: Arc<Dashboard>, session: Arc<Session>, targ
     let _ = page.close().await;
 }
 
-async fn connect(dashboard: &Dashboard, session: &Session, Target(path): Target) -> Result<Socket, Status> {
+async fn connect(dashboard: &Dashboard, session: &Session, Target(path): Target) -> Result<(Socket, Share), Status> {
+    let share = session.owner.take(Resource::Shells, 1)?;
     let request = Request::get(path)
         .header(header::CONNECTION, "Upgrade")
         .header(header::UPGRADE, "websocket")
@@ -86,12 +95,12 @@ async fn connect(dashboard: &Dashboard, session: &Session, Target(path): Target)
         .header(header::SEC_WEBSOCKET_KEY, generate_key())
         .header(header::SEC_WEBSOCKET_PROTOCOL, "v4.channel.k8s.io");
     let request = request.body(Bytes::new()).map_err(Status::internal)?;
-    let response = dashboard.cluster.send(request, session.token.as_ref()).await?;
+    let response = dashboard.cluster.send(request, &session.caller).await?;
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
         return Err(cluster::refusal(response.map(Body::new)).await);
     }
     let upgraded = hyper::upgrade::on(response).await.map_err(|error| Status::unavailable(explain(&error)))?;
-    Ok(socket::wrap(upgraded, Role::Client).await)
+    Ok((socket::wrap(upgraded, Role::Client).await, share))
 }
 
 /// Returns why the shell has ended; empty after a normal exit.
@@ -113,7 +122,7 @@ async fn relay(container: Socket, page: &mut Socket) -> Result<String, BoxError>
         tokio::select! {
             _ = frames.tick(), if is_changed => {
                 is_changed = false;
-                page.send(Message::text(screen.frame().to_string())).await?;
+                page.send(Message::text(screen.frame())).await?;
             }
             _ = heartbeat.tick() => page.send(Message::Ping(Bytes::new())).await?,
             received = page.next(), if input.capacity() > 0 => {
@@ -132,7 +141,7 @@ async fn relay(container: Socket, page: &mut Socket) -> Result<String, BoxError>
                 let Message::Binary(data) = message else { continue };
                 match data.split_first() {
                     Some((&STDOUT, data)) => {
-                        let replies = screen.process(data);
+                        let replies = draw(&mut screen, data).await;
                         is_changed = true;
                         // A program that sends queries without reading the replies loses them.
                         let _ = (!replies.is_empty()).then(|| send(STDIN, replies.as_bytes()));
@@ -145,13 +154,42 @@ async fn relay(container: Socket, page: &mut Socket) -> Result<String, BoxError>
             }
         }
     };
-    page.send(Message::text(screen.frame().to_string())).await?;
+    page.send(Message::text(screen.frame())).await?;
     Ok(outcome)
+}
+
+/// Returns the terminal's replies.
+async fn draw(screen: &mut Screen, mut output: &[u8]) -> String {
+    let (mut replies, mut resumed) = (String::new(), Instant::now());
+    while !output.is_empty() {
+        // A piece ends between characters, because the parser can lose the one that follows a split one.
+        let continuation = output.iter().skip(DRAW_PIECE).take(3).take_while(|byte| **byte & 0xc0 == 0x80).count();
+        let (piece, rest) = output.split_at(output.len().min(DRAW_PIECE + continuation));
+        let reply = screen.process(piece);
+        output = rest;
+        if replies.len() < REPLIES_MAX {
+            replies += &reply;
+        }
+        if resumed.elapsed() > TIME_SLICE {
+            tokio::task::yield_now().await;
+            resumed = Instant::now();
+        }
+    }
+    replies
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn output_in_pieces_looks_like_the_whole() {
+        let text = "é ü \x1b[1m語\x1b[m ".repeat(100);
+        let (mut whole, mut pieces) = (Screen::default(), Screen::default());
+        whole.process(text.as_bytes());
+        draw(&mut pieces, text.as_bytes()).await;
+        assert_eq!(pieces.frame(), whole.frame());
+    }
 
     #[test]
     fn names_cannot_change_the_request() {

@@ -15,12 +15,14 @@ use crate::sessions::Session;
 
 /// A write at this interval lets TCP notice a browser that has vanished, and lets the page notice a dead tunnel.
 pub(crate) const HEARTBEAT: Duration = Duration::from_secs(10);
-/// The largest message, in bytes.
-const MESSAGE_MAX: usize = 1 << 20;
+/// The largest message of the cluster and of the page, in bytes. The page sends a paste in pieces.
+const CLUSTER_MESSAGE_MAX: usize = 1 << 20;
+const PAGE_MESSAGE_MAX: usize = 32 << 10;
 
 pub(crate) async fn wrap(upgraded: Upgraded, role: Role) -> Socket {
-    let config = WebSocketConfig::default().read_buffer_size(8 << 10).max_message_size(Some(MESSAGE_MAX));
-    websocket::open(upgraded, role, Some(config.max_frame_size(Some(MESSAGE_MAX)))).await
+    let most = Some(if role == Role::Client { CLUSTER_MESSAGE_MAX } else { PAGE_MESSAGE_MAX });
+    let config = WebSocketConfig::default().read_buffer_size(8 << 10).max_message_size(most);
+    websocket::open(upgraded, role, Some(config.max_frame_size(most))).await
 }
 
 /// Switches protocols and runs `serve` until it returns or the session ends. The socket keeps the place of its connection.

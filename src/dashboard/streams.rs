@@ -22,6 +22,7 @@ use tokio_tungstenite::tungstenite::Message;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::sessions::Session;
+use crate::shares::{Resource, Share};
 use crate::socket::HEARTBEAT;
 use crate::{Dashboard, cluster, forward};
 
@@ -45,6 +46,7 @@ struct Stream {
     id: u32,
     window: Arc<Semaphore>,
     output: mpsc::Sender<Message>,
+    _share: Share,
 }
 
 pub(crate) async fn serve(dashboard: Arc<Dashboard>, session: Arc<Session>, mut socket: Socket) {
@@ -63,13 +65,16 @@ pub(crate) async fn serve(dashboard: Arc<Dashboard>, session: Arc<Session>, mut 
                     Ok(Command::Open { id, .. }) if streams.len() >= STREAMS_MAX => {
                         end(id, Err(Status::too_many_requests(format!("a page has at most {STREAMS_MAX} streams"), 1)))
                     }
-                    Ok(Command::Open { id, path, accept }) => {
-                        let window = Arc::new(Semaphore::new(WINDOW));
-                        let (dashboard, session, output) = (dashboard.clone(), session.clone(), output.clone());
-                        let stream = Stream { dashboard, session, id, window: window.clone(), output };
-                        streams.insert(id, (window, AbortOnDropHandle::new(coracle_tasks::spawn(stream.run(path, accept)))));
-                        continue;
-                    }
+                    Ok(Command::Open { id, path, accept }) => match session.owner.take(Resource::Streams, 1) {
+                        Ok(share) => {
+                            let window = Arc::new(Semaphore::new(WINDOW));
+                            let (dashboard, session, output) = (dashboard.clone(), session.clone(), output.clone());
+                            let stream = Stream { dashboard, session, id, window: window.clone(), output, _share: share };
+                            streams.insert(id, (window, AbortOnDropHandle::new(coracle_tasks::spawn(stream.run(path, accept)))));
+                            continue;
+                        }
+                        Err(refusal) => end(id, Err(refusal)),
+                    },
                     Ok(Command::Ack(id)) => {
                         streams.get(&id).inspect(|(window, _)| window.add_permits(1));
                         continue;

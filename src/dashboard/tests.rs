@@ -28,13 +28,14 @@ async fn listen() -> (TcpListener, SocketAddr) {
 }
 
 /// `/api/flood` never ends; every other response is a web page with a cookie, whose text is the request.
-async fn fake_api(request: Request<hyper::body::Incoming>) -> Result<Response<Body>, Infallible> {
+async fn fake_api(request: Request<hyper::body::Incoming>, peer: SocketAddr) -> Result<Response<Body>, Infallible> {
     if request.uri().path().ends_with("/flood") {
         let data = futures::stream::repeat_with(|| Ok(vec![b'x'; 100_000].into()));
         return Ok(Response::new(Body::stream(data)));
     }
     let headers = request.headers().iter().map(|(name, value)| (name.to_string(), value.to_str().unwrap().into()));
-    let echo = json!({ "uri": request.uri().to_string(), "headers": Value::Object(headers.collect()) });
+    let echo =
+        json!({ "peer": peer.port(), "uri": request.uri().to_string(), "headers": Value::Object(headers.collect()) });
     let response = Response::builder().header("content-type", "text/html").header("set-cookie", "a=b");
     Ok(response.body(echo.to_string().into()).unwrap())
 }
@@ -43,9 +44,10 @@ impl Setup {
     async fn new(user: &str) -> Setup {
         let (api, api_address) = listen().await;
         tokio::spawn(async move {
-            while let Ok((stream, _)) = api.accept().await {
+            while let Ok((stream, peer)) = api.accept().await {
                 let builder = hyper::server::conn::http1::Builder::new();
-                tokio::spawn(builder.serve_connection(TokioIo::new(stream), hyper::service::service_fn(fake_api)));
+                let service = hyper::service::service_fn(move |request| fake_api(request, peer));
+                tokio::spawn(builder.serve_connection(TokioIo::new(stream), service));
             }
         });
         let dir = tempfile::tempdir().unwrap();
@@ -100,6 +102,18 @@ async fn only_a_session_reaches_the_cluster_and_only_with_the_kubeconfigs_identi
     assert!(!response.headers.contains_key("set-cookie") && response.headers.contains_key("content-security-policy"));
     setup.send(Request::delete("/-/session").header("authorization", &session), Value::Null).await;
     assert_eq!(setup.get("/-/cluster/api", &session).await.0.status, 401);
+}
+
+#[tokio::test]
+async fn sessions_share_no_connection_that_a_revocation_would_close() {
+    let setup = Setup::new("{}").await;
+    let sessions = [setup.sign_in().await, setup.sign_in().await];
+    let mut users = std::collections::HashMap::new();
+    for session in sessions.iter().cycle().take(20) {
+        let port = setup.get("/-/cluster/api", session).await.1["peer"].as_u64().unwrap();
+        assert_eq!(*users.entry(port).or_insert(session), session);
+    }
+    assert!(users.len() < 20, "no connection was reused");
 }
 
 #[tokio::test]

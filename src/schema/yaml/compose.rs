@@ -141,6 +141,8 @@ pub(super) enum Extent {
     First,
     FirstNonEmpty,
     All,
+    /// All documents, which together have at most so many keys and values, and as many collections as one may have.
+    AllWithin(usize),
 }
 
 /// What was read.
@@ -257,6 +259,9 @@ struct Composer<'a, T> {
     anchor_budget: Size,
     /// Those of this document that are not empty.
     collections: usize,
+    /// Keys and values of all documents, with aliases expanded.
+    values: usize,
+    values_max: Option<usize>,
     duplicates: Vec<(usize, String)>,
 }
 
@@ -277,6 +282,8 @@ impl<'a, T: Tree> Composer<'a, T> {
             alias_budget: Size { values, text: ALIASED_TEXT },
             anchor_budget: Size { values, text: ALIASED_TEXT + text.len() },
             collections: 0,
+            values: 0,
+            values_max: None,
             duplicates: Vec::new(),
         }
     }
@@ -292,11 +299,17 @@ impl<'a, T: Tree> Composer<'a, T> {
 
     fn stream(mut self, extent: Extent) -> Result<Stream<T>, Fault> {
         let mut documents = Vec::new();
+        if let Extent::AllWithin(values) = extent {
+            self.values_max = Some(values);
+        }
         loop {
             match self.next()?.data {
                 EventData::StreamEnd => break,
                 EventData::DocumentStart { .. } => {
-                    (self.anchors, self.collections) = (HashMap::new(), 0);
+                    self.anchors = HashMap::new();
+                    if self.values_max.is_none() {
+                        self.collections = 0;
+                    }
                     let event = self.next()?;
                     let root = self.node(event, 0)?.tree;
                     if !root.is_null() {
@@ -340,6 +353,7 @@ impl<'a, T: Tree> Composer<'a, T> {
             _ => return Err(Fault::new(line, "did not find expected node content")),
         };
         self.count_collections(usize::from(node.height > 0 && node.size.values > 1))?;
+        self.count_values(1)?;
         node.collections = self.collections - before;
         if let Some(anchor) = anchor {
             self.anchor_budget.spend(node.size, line)?;
@@ -362,10 +376,21 @@ impl<'a, T: Tree> Composer<'a, T> {
     fn count_collections(&mut self, more: usize) -> Result<(), Fault> {
         self.collections += more;
         if self.collections > MAX_COLLECTIONS {
-            let problem = format!("the document has more than {MAX_COLLECTIONS} mappings and lists");
+            let whole = if self.values_max.is_some() { "text" } else { "document" };
+            let problem = format!("the {whole} has more than {MAX_COLLECTIONS} mappings and lists");
             return Err(Fault::new(self.line, problem).with_upstream_line());
         }
         Ok(())
+    }
+
+    fn count_values(&mut self, more: usize) -> Result<(), Fault> {
+        self.values += more;
+        match self.values_max {
+            Some(most) if self.values > most => {
+                Err(Fault::new(self.line, format!("the text has more than {most} keys and values")))
+            }
+            _ => Ok(()),
+        }
     }
 
     fn check_depth(&self, depth: usize) -> Result<(), Fault> {
@@ -388,6 +413,7 @@ impl<'a, T: Tree> Composer<'a, T> {
         self.alias_budget.spend(node.size, self.line)?;
         let node = node.clone();
         self.count_collections(node.collections)?;
+        self.count_values(node.size.values)?;
         Ok(node)
     }
 

@@ -22,6 +22,7 @@ mod tests;
 use std::path::Path;
 
 use coracle_apimachinery::field::quote;
+use coracle_apimachinery::json;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -34,7 +35,7 @@ use crate::text::{self, Error};
 /// Collections within collections; the same as in JSON bodies.
 pub const MAX_DEPTH: usize = 127;
 /// Mappings and lists that are not empty in one document, with aliases expanded; the same as in JSON bodies.
-const MAX_COLLECTIONS: usize = coracle_apimachinery::json::CONTAINERS_MAX;
+const MAX_COLLECTIONS: usize = json::CONTAINERS_MAX;
 
 /// The first document of a request body, and what a strict reader reports about duplicate keys (none when there are none).
 ///
@@ -97,6 +98,14 @@ pub fn documents(text: &str) -> Result<Vec<Node>, Error> {
     nodes(text, Extent::All)
 }
 
+/// As [`documents`], for untrusted text: the limit on collections, and `values_max` keys and values, apply to all documents together.
+///
+/// # Errors
+/// Also when they exceed these limits.
+pub fn documents_within(text: &str, values_max: usize) -> Result<Vec<Node>, Error> {
+    nodes(text, Extent::AllWithin(values_max))
+}
+
 /// [`read`] into a type; see [`Node::deserialize`].
 ///
 /// # Errors
@@ -125,6 +134,9 @@ fn nodes(text: &str, extent: Extent) -> Result<Vec<Node>, Error> {
     let text = text::decode(text.as_bytes())?;
     match compose::read(&text, extent) {
         Ok(stream) => Ok(stream.documents),
+        Err(fault) if matches!(extent, Extent::AllWithin(most) if !json::is_within(text.as_bytes(), most)) => {
+            Err(explain(&fault, &text))
+        }
         Err(fault) => json_stream(&text).ok_or_else(|| explain(&fault, &text)),
     }
 }

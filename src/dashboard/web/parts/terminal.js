@@ -4,7 +4,7 @@ import { h, patch } from "../lib/dom.js";
 
 const HISTORY_MAX = 2000;
 /** Characters of a paste in one message. */
-const PASTE_PIECE = 16_384;
+const PASTE_PIECE = 4096;
 const PALETTE = ["#3b4650", "#ff8f87", "#7fd99a", "#f0cb6a", "#8ab8ff", "#d9a5ff", "#6fd6dd", "#d5dde3", "#94a1ac", "#ffaea8", "#a3ebb8", "#ffe099", "#b0d0ff", "#e8c5ff", "#a0ebf0", "#ffffff"];
 /** @type {Record<string, string>} */
 const KEYS = {
