@@ -152,7 +152,7 @@ fn nothing_goes_on_for_ever() {
         "lists.range(1000000000) == []",
         "self.findAll('') == []",
         "lists.range(1000).map(x, self).sort() == []",
-        "self.matches('a{900}b') || true",
+        "self.matches('a{20000}b') || true",
         "lists.range(100000).all(x, self.size() > 0)",
     ] {
         assert_eq!(eval_with(bomb, &text, Type::Dyn).unwrap_err(), Failure::Exceeded.to_string(), "{bomb}");

@@ -19,7 +19,7 @@ impl<'t> Captures<'t> {
     pub fn get(&self, number: usize) -> &'t str {
         match self.found.slots.as_chunks().0.get(number) {
             _ if number == 0 => &self.text[self.found.range.clone()],
-            Some([Some(start), Some(end)]) => self.text.get(*start..*end).unwrap_or_default(),
+            Some([Some(start), Some(end)]) => self.text.get(start.get()..end.get()).unwrap_or_default(),
             _ => "",
         }
     }

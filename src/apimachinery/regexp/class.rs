@@ -20,40 +20,12 @@ const FEW: u64 = 256;
 static CASED: LazyLock<ClassUnicode> =
     LazyLock::new(|| table(r"\p{Changes_When_Casemapped}").unwrap_or_else(ClassUnicode::empty));
 
-/// A set in the form that searches use.
-#[derive(Clone)]
-pub(super) struct Class {
-    ascii: u128,
-    /// The ranges that end beyond ASCII, sorted.
-    others: Box<[ClassUnicodeRange]>,
-}
-
 /// Evaluates the syntax of a set.
 pub(super) struct Builder<'a> {
     /// What the spans refer to.
     pub text: &'a str,
     pub ignores_case: bool,
     pub steps: &'a mut Steps,
-}
-
-impl Class {
-    pub(super) fn new(set: &ClassUnicode) -> Self {
-        let ascii = set.iter().flat_map(|range| u32::from(range.start())..=u32::from(range.end()).min(127));
-        let others = set.iter().filter(|range| !range.end().is_ascii()).copied().collect();
-        Self { ascii: ascii.fold(0, |bits, code| bits | 1 << code), others }
-    }
-
-    #[inline]
-    pub(super) fn contains(&self, c: char) -> bool {
-        if c.is_ascii() {
-            return self.ascii >> u32::from(c) & 1 == 1;
-        }
-        self.others.get(self.others.partition_point(|range| range.end() < c)).is_some_and(|range| range.start() <= c)
-    }
-
-    pub(super) fn size(&self) -> usize {
-        size_of::<Self>() + size_of_val(&*self.others)
-    }
 }
 
 impl Builder<'_> {

@@ -1,15 +1,13 @@
 //! Regular expressions as Go reads and matches them: the one place that compiles those of users.
 //!
-//! The `regex` crate cannot be interrupted, and its cost cannot be predicted: the worst case of a search is thousands of times the
-//! usual one. So only its parser and Unicode tables are used. Compiling and matching take [`Steps`], which are the same on every
-//! machine. As in Go, a program has one instruction for each character, so `\pL{1,256}` is small.
+//! `regex-automata` compiles and matches. Its calls cannot be interrupted, so each is either short or estimated first, and takes [`Steps`].
 //!
 //! # Layout
 //! | module | content |
 //! | --- | --- |
 //! | `dialect` | Go's syntax to that of the parser |
-//! | `class`, `program` | the syntax tree to sets of characters and instructions |
-//! | `search` | runs a program |
+//! | `class`, `tree` | the syntax tree to the library's intermediate form |
+//! | `program`, `search` | compiling and searching, with their cost |
 //! | `captures` | the groups of a match, and replacements |
 //! | `steps` | the allowance for all of this |
 
@@ -21,18 +19,17 @@ mod search;
 mod steps;
 #[cfg(test)]
 mod tests;
+mod tree;
 
 use std::collections::HashMap;
-use std::ops::Range;
 use std::sync::{Arc, LazyLock};
 
-use coracle_tasks::budget;
 use parking_lot::Mutex;
 pub use regex_syntax::escape;
 
 pub use self::captures::Captures;
 use self::program::Program;
-use self::search::{Found, Goal, search};
+use self::search::Search;
 pub use self::steps::{Exhausted, Steps};
 
 /// Bytes that one compiled expression may take: `(a{1000}){1000}` is a short text.
@@ -40,7 +37,7 @@ const SIZE_MAX: usize = 1 << 20;
 /// Steps of compiling for each byte of the size limit.
 const STEPS_PER_BYTE: u64 = 4;
 /// Bytes of the expressions that are kept compiled.
-const CACHE_MAX: usize = 4 << 20;
+const CACHE_MAX: usize = 16 << 20;
 
 static CACHE: LazyLock<Mutex<Cache>> = LazyLock::new(Mutex::default);
 
@@ -50,7 +47,7 @@ struct Cache {
     size: usize,
 }
 
-/// A compiled expression. Clones share it, and searches leave nothing in it.
+/// A compiled expression. Clones share it.
 #[derive(Clone)]
 pub struct Regex(Arc<Program>);
 
@@ -78,14 +75,13 @@ pub fn cached(go: &str, steps: &mut Steps) -> Result<Regex, Error> {
         return Ok(known.clone());
     }
     let compiled = build(go, SIZE_MAX, steps)?;
-    budget::shared(|| {
-        let mut cache = CACHE.lock();
-        if cache.size > CACHE_MAX {
-            *cache = Cache::default();
-        }
-        cache.size += compiled.size() + go.len();
-        cache.by_source.insert(go.to_owned(), Regex(Arc::new(Program::clone(&compiled.0))));
-    });
+    // Not `budget::shared`: a unit that fills the cache has to be credited for emptying it.
+    let mut cache = CACHE.lock();
+    if cache.size > CACHE_MAX {
+        *cache = Cache::default();
+    }
+    cache.size += compiled.size() + go.len();
+    cache.by_source.insert(go.to_owned(), compiled.clone());
     Ok(compiled)
 }
 
@@ -125,14 +121,14 @@ impl Regex {
         &self.0.source
     }
 
-    /// Its memory in bytes.
+    /// Its memory in bytes, with the most that searches leave in it.
     pub fn size(&self) -> usize {
-        self.0.size
+        self.0.size()
     }
 
     /// What every text that matches begins with, except for the case of ASCII letters (which includes `K` and `ſ`).
     pub fn prefix(&self) -> String {
-        self.0.prefix()
+        self.0.prefix.clone()
     }
 
     /// Whether any part of a text matches.
@@ -140,7 +136,8 @@ impl Regex {
     /// # Errors
     /// The steps ran out, so that it is unknown.
     pub fn is_match(&self, text: &str, steps: &mut Steps) -> Result<bool, Exhausted> {
-        Ok(search(&self.0, text, 0, Goal::Any, steps)?.is_some())
+        let mut search = Search::new(&self.0, text, steps)?;
+        search.is_match(steps).inspect(|_| search.finish())
     }
 
     /// The groups of the first match.
@@ -148,7 +145,10 @@ impl Regex {
     /// # Errors
     /// The steps ran out.
     pub fn captures<'t>(&self, text: &'t str, steps: &mut Steps) -> Result<Option<Captures<'t>>, Exhausted> {
-        Ok(search(&self.0, text, 0, Goal::Groups, steps)?.map(|found| Captures::new(self, text, found)))
+        let mut search = Search::new(&self.0, text, steps)?;
+        let found = search.next(steps)?;
+        search.finish();
+        Ok(found.map(|found| Captures::new(self, text, found)))
     }
 
     /// The first `most` matches.
@@ -156,12 +156,14 @@ impl Regex {
     /// # Errors
     /// The steps ran out.
     pub fn find_all<'t>(&self, text: &'t str, most: usize, steps: &mut Steps) -> Result<Vec<&'t str>, Exhausted> {
-        let (mut all, mut last) = (Vec::new(), None);
+        let mut search = Search::new(&self.0, text, steps)?;
+        let mut all = Vec::new();
         while all.len() < most
-            && let Some(found) = self.next(text, &mut last, Goal::Range, steps)?
+            && let Some(found) = search.next(steps)?
         {
             all.push(&text[found.range]);
         }
+        search.finish();
         Ok(all)
     }
 
@@ -170,35 +172,15 @@ impl Regex {
     /// # Errors
     /// The steps ran out.
     pub fn replace_all(&self, text: &str, template: &str, steps: &mut Steps) -> Result<String, Exhausted> {
-        let (mut result, mut last, mut end) = (String::new(), None, 0);
-        while let Some(found) = self.next(text, &mut last, Goal::Groups, steps)? {
+        let mut search = Search::new(&self.0, text, steps)?;
+        let (mut result, mut end) = (String::new(), 0);
+        while let Some(found) = search.next(steps)? {
             result.push_str(&text[end..found.range.start]);
             end = found.range.end;
             result += &Captures::new(self, text, found).expand(template, steps)?;
         }
+        search.finish();
         Ok(result + &text[end..])
-    }
-
-    /// The match after `last`, which it replaces. An empty one directly after another does not count.
-    fn next(
-        &self,
-        text: &str,
-        last: &mut Option<Range<usize>>,
-        goal: Goal,
-        steps: &mut Steps,
-    ) -> Result<Option<Found>, Exhausted> {
-        loop {
-            let from = match last {
-                None => 0,
-                Some(last) if last.start < last.end => last.end,
-                Some(last) if last.end == text.len() => return Ok(None),
-                Some(last) => text.ceil_char_boundary(last.end + 1),
-            };
-            let Some(found) = search(&self.0, text, from, goal, steps)? else { return Ok(None) };
-            if last.replace(found.range.clone()).is_none_or(|before| before.end < found.range.end) {
-                return Ok(Some(found));
-            }
-        }
     }
 }
 

@@ -3,7 +3,7 @@
 /// Steps between two checkpoints of the unit of work.
 const CHECKPOINT_INTERVAL: u64 = 1024;
 
-/// What compiling and matching may still take. A step is about 5 ns: one instruction of a program at one character.
+/// What compiling and matching may still take. A step is about 5 ns: one byte of a usual search.
 #[derive(Debug)]
 pub struct Steps(u64);
 

@@ -30,7 +30,7 @@ fn expressions_of_go_match_as_they_do_there() {
         (r"a\Bé", "aé", false),
         (r"(?i)^sk[^k]É$", "\u{17f}\u{212a}xé", true),
         (r"(?i)\P{Lu}|[^k]|\W", "k\u{212a}", false),
-        (r"^[\p{L}\p{Z}\p{N}_.:/=+\-@]{1,256}$", "größe 1", true),
+        (r"^[\p{L}\p{Z}\p{N}_.:/=+\-@]{1,32}$", "größe 1", true),
     ] {
         assert_eq!(compile(pattern).unwrap().is_match(text, &mut plenty()), Ok(matches), "{pattern} {text}");
     }
@@ -44,6 +44,7 @@ fn replacements_are_those_of_go() {
     for (pattern, text, template, expected) in [
         ("a*", "baaé", "-", "-b-é-"),
         ("(a)(?P<rest>b)?", "ab a", "<$1x|${1}x|$rest|$$|${|$9>", "<|ax|b|$|${|> <|ax||$|${|>"),
+        (r"\B", "aéa éé", "-", "aéa -é-é-"),
         ("(|a)*", "aa", "-", "-a-a-"),
         ("(?U)(a+)(a+?)", "aaa", "$2,$1", "aa,a"),
     ] {
@@ -68,12 +69,11 @@ fn matches_and_groups_are_those_of_the_regex_crate() {
 
 #[test]
 fn compiling_is_cheap_or_refused() {
-    assert!(build(&format!("(?i){}", r"\p{Any}".repeat(600)), SIZE_MAX, &mut Steps::new(250_000)).is_ok());
+    assert!(build(&format!("(?i){}", r"\p{Any}".repeat(600)), SIZE_MAX, &mut Steps::new(400_000)).is_ok());
     assert!(compile(&format!("{}a{}", "(".repeat(240), ")".repeat(240))).is_ok());
     for pattern in [
         "((a{1000}){1000}){1000}".to_owned(),
-        "(?:){4000000000}".to_owned(),
-        "(?:a{80000}){0}".repeat(100),
+        format!("(?:{}c){{1000}}", "ab|".repeat(1000)),
         format!("(?i)[{}]", r"\p{Lu}".repeat(1000)),
         format!("[{}]", r"\p{age=15.0}".repeat(1000)),
         "[[:".repeat(1 << 20),
@@ -89,6 +89,13 @@ fn searches_pay_for_the_work_that_they_do() {
     assert_eq!(regex(".*1[01]{600}x").is_match(&text, &mut steps()), Ok(false));
     assert_eq!(regex(".*0[01]{600}x").is_match(&text, &mut steps()), Err(Exhausted));
     assert_eq!(regex(".*0[01]{600}$").find_all(&text, 1, &mut plenty()), Ok(vec![text.as_str()]));
+    // The DFA is small, but finding the groups visits each active state at each byte.
+    assert_eq!(regex("(.*)0{30}$").is_match(&text, &mut steps()), Ok(true));
+    assert!(regex("(.*)0{30}$").captures(&text, &mut steps()).is_err());
+    assert!(compile(&"(0?)".repeat(3000)).unwrap().captures("", &mut plenty()).is_err());
+    // Many states, of which few are active.
+    assert_eq!(regex("^[0-9]{1,1000}$").is_match(&text[..500], &mut steps()), Ok(true));
+    assert!(regex(r"^([^/]{0,50})\b(.*)").captures(&text, &mut Steps::new(2_000_000)).is_ok());
     // Each search reads to the end before it settles for one character.
     assert_eq!(regex(".*x|0").find_all(&text, 100, &mut steps()), Err(Exhausted));
     assert_eq!(regex(".*").replace_all(&text, &"$0".repeat(100), &mut steps()), Err(Exhausted));

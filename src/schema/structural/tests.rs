@@ -155,6 +155,15 @@ fn defaults_of_a_million_items_have_an_end() {
 }
 
 #[test]
+fn the_names_of_defaults_count_too() {
+    let item = json!({"type": "object", "properties": {"x".repeat(10_000): {"type": "integer", "default": 1}}});
+    let schema = Structural::read(&json!({"type": "object", "properties": {"l": {"type": "array", "items": item}}}));
+    let mut value = json!({"l": vec![json!({}); 2000]});
+    schema.set_defaults(&mut value);
+    assert!((2 << 20..10 << 20).contains(&value.to_string().len()));
+}
+
+#[test]
 fn a_long_name_is_not_written_again_for_each_value_below_it() {
     let strings = json!({"type": "array", "x-kubernetes-list-type": "set", "items": {"type": "string"}});
     let schema = Structural::read(&json!({"type": "object", "additionalProperties": strings}));
@@ -207,7 +216,7 @@ fn embedded_objects_lose_unknown_metadata() {
 
 #[test]
 fn a_pattern_that_takes_too_long_is_no_mismatch() {
-    let schema = Structural::read(&json!({"type": "string", "not": {"pattern": "a{900}b"}}));
+    let schema = Structural::read(&json!({"type": "string", "not": {"pattern": "a{20000}b"}}));
     assert!(validate(&schema, &json!("a".repeat(1000)), "").is_empty());
     let errors = texts(validate(&schema, &json!("a".repeat(1_000_000) + "b"), ""));
     assert!(errors[0].contains("takes too long to validate"), "{errors:?}");

@@ -7,7 +7,7 @@ use hickory_proto::rr::{Name, RecordType};
 /// Server block, directive, option.
 const MAX_DEPTH: usize = 3;
 /// Bytes of a compiled pattern, and of its cache.
-const MAX_PATTERN_SIZE: usize = 64 << 10;
+const MAX_PATTERN_SIZE: usize = 256 << 10;
 
 /// A line of words, with the lines between the braces that follow it.
 #[derive(Debug, Default, PartialEq, Eq)]

@@ -197,7 +197,7 @@ mod tests {
         let (request, ()) = http::Request::new(()).into_parts();
         for rules in [literal, patterns] {
             assert_eq!(rules.candidates("/service123/x").map(|node| node.rules.len()).sum::<usize>(), 3);
-            assert_eq!(rules.find(&request, "/service123/x", &mut Steps::new(1000)), Ok(Some(&123)));
+            assert_eq!(rules.find(&request, "/service123/x", &mut Steps::new(10_000)), Ok(Some(&123)));
         }
     }
 }

@@ -13,7 +13,7 @@ use super::support::*;
 use crate::{Options, clients, queue};
 
 fn expensive() -> Pattern {
-    Pattern(regexp::compile("^/.*0[01]{2000}x").unwrap())
+    Pattern(regexp::compile("^/.*0[01]{1000}x").unwrap())
 }
 
 fn zeros(count: usize) -> String {
@@ -26,11 +26,12 @@ async fn a_request_that_is_too_expensive_to_match_reaches_no_other_rule() {
     let mut protected = rule("", route(vec![Filter::Respond(StatusCode::FORBIDDEN)]));
     protected.matches.path = PathMatch::Regex(expensive());
     stage.rules(vec![protected, rule("", route(vec![]))]);
-    for (count, status) in [(1000, 200), (2001, 403), (8000, 503)] {
-        check(&stage.get(&zeros(count)).await, status, &[]);
+    let irregular = (0..900).fold("/".to_owned(), |path, number| format!("{path}{number:b}"));
+    for (path, status) in [(zeros(500), 200), (zeros(1001), 403), (irregular, 503)] {
+        check(&stage.get(&path).await, status, &[]);
     }
     let _full: Vec<_> = (0..queue::MAX_JOBS).map(|_| stage.proxy.0.matching.join("shop")).collect();
-    check(&stage.get(&zeros(1000)).await, 503, &[]);
+    check(&stage.get(&zeros(500)).await, 503, &[]);
     check(&stage.get(&zeros(10)).await, 200, &[]);
 }
 
@@ -39,9 +40,9 @@ async fn the_rewrites_of_a_request_share_its_steps() {
     let rewrite =
         Filter::RewritePath(PathChange::Regex { pattern: expensive(), replacement: "${0}y".into(), whole: true });
     let stage = Stage::new(route(vec![rewrite.clone()])).await;
-    check(&stage.get(&zeros(2001)).await, 200, &["0xy "]);
+    check(&stage.get(&zeros(1001)).await, 200, &["0xy "]);
     stage.rules(vec![rule("", route(vec![rewrite; 6]))]);
-    check(&stage.get(&zeros(2001)).await, 503, &[]);
+    check(&stage.get(&zeros(1001)).await, 503, &[]);
 }
 
 #[tokio::test]

@@ -254,13 +254,13 @@ fn limit_ranges(admin: &Client) {
 
 fn pattern(admin: &Client) {
     let send = |repeats: usize| {
-        let text = json!({"type": "string", "pattern": format!(r"^(?:\p{{L}}{{1000}}){{{repeats}}}$")});
+        let text = json!({"type": "string", "pattern": format!(r"^\p{{L}}{{{repeats}}}$")});
         let mut object = definition(&json!({"type": "object", "properties": {"text": text}}));
         object["metadata"]["name"] = json!("nests.example.org");
         object["spec"]["group"] = json!("example.org");
         admin.dry_run("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", &object)
     };
-    // A character takes 12 bytes.
-    send(85).accepted();
-    send(90).refused(422, "pattern");
+    // A letter of any script takes about 18 KiB.
+    send(50).accepted();
+    send(70).refused(422, "pattern");
 }
