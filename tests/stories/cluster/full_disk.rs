@@ -155,9 +155,15 @@ fn a_running_agent_frees_the_writable_layer_of_the_pod_that_it_evicts() {
     let container = container_of(&modest).unwrap();
     keep_filling(&layer, "large");
     is_evicted(&cluster, "layer");
-    shows("true", || Ok((nix::sys::statvfs::statvfs(&disk.at).unwrap().blocks_available() > 0).to_string()));
+    let is_half_free = || nix::sys::statvfs::statvfs(&disk.at).is_ok_and(|it| it.blocks_available() > it.blocks() / 2);
+    let has_room = || shows("true", || Ok(is_half_free().to_string()));
+    has_room();
     has_reserve(&cluster.hosts[agent]);
-    start_pod(&cluster, "later", json!({"emptyDir": {}}));
+    let later = start_pod(&cluster, "later", json!({"emptyDir": {}}));
+    // A mount that is neither a volume nor part of the layer.
+    keep_filling(&later, "dev/termination-log");
+    is_evicted(&cluster, "later");
+    has_room();
     assert_eq!(container_of(&modest), Ok(container));
     drop(cluster);
 }

@@ -54,7 +54,7 @@ impl Writers {
     }
 }
 
-/// The bytes of the deleted files that each of these pods keeps open on the disk of `dir`. No walk finds them. Blocks.
+/// The bytes of the deleted files that each of these pods keeps open or mapped on the disk of `dir`. No walk finds them. Blocks.
 pub(super) fn deleted_files(dir: &Path, uids: &[String]) -> Vec<u64> {
     // An overlay has its own device number, but the size of the disk below it.
     let disk_size = |path: &Path| nix::sys::statvfs::statvfs(path).ok().map(|disk| disk.blocks());
@@ -64,7 +64,7 @@ pub(super) fn deleted_files(dir: &Path, uids: &[String]) -> Vec<u64> {
         // systemd's slices spell a uid with underscores.
         let cgroup = fs::read_to_string(process.join("cgroup")).unwrap_or_default().replace('_', "-");
         let Some(pod) = uids.iter().position(|uid| cgroup.contains(uid)) else { continue };
-        for file in entries(&process.join("fd")) {
+        for file in entries(&process.join("fd")).chain(entries(&process.join("map_files"))) {
             if fs::read_link(&file).is_ok_and(|target| target.to_string_lossy().ends_with(" (deleted)"))
                 && disk_size(&file) == own
                 && let Ok(data) = fs::metadata(&file)

@@ -236,7 +236,9 @@ impl EvictionManager {
         });
         let measured = tokio::time::timeout(USAGE_TIMEOUT, measuring).await;
         let (deleted, writer) = measured.ok().and_then(Result::ok).flatten().unwrap_or_default();
-        for ((_, usage), bytes) in pods.iter_mut().zip(deleted) {
+        for ((pod, usage), deleted) in pods.iter_mut().zip(deleted.into_iter().chain(std::iter::repeat(0))) {
+            let mounted = crate::setup::files::mounted(&self.context.pod_dir(pod));
+            let bytes = deleted + mounted.iter().map(|file| pod_files::allocated(file)).sum::<u64>();
             usage.get_or_insert_default().volumes.insert(String::new(), bytes);
         }
         let writer = pods.iter().find(|(pod, _)| Some(containers::uid(pod)) == writer.as_deref()).cloned();

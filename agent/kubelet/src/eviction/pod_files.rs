@@ -144,6 +144,9 @@ impl PodFiles {
         self.layers_of(pod).for_each(WritableLayer::free);
         // The pod's worker removes what stays, and reports errors.
         self.empty_dirs(pod).iter().for_each(|path| drop(tree::remove(path)));
+        for path in files::mounted(&self.folder(pod)).iter().filter(|path| allocated(path) >= SIGNIFICANT.used_bytes) {
+            let _ = fs::write(path, "");
+        }
         if self.measure(self.logs(pod).into_iter().collect()).used_bytes >= SIGNIFICANT.used_bytes {
             let _ = pod_logs::remove_all(&self.folder(pod));
         }
@@ -183,7 +186,7 @@ impl PodFiles {
 
     fn ephemeral_paths(&self, pod: &Pod) -> Vec<PathBuf> {
         let layers = self.layers_of(pod).map(|layer| layer.folder.clone());
-        layers.chain(self.empty_dirs(pod)).chain(self.logs(pod)).collect()
+        layers.chain(self.empty_dirs(pod)).chain(self.logs(pod)).chain(files::mounted(&self.folder(pod))).collect()
     }
 
     /// Paths on other file systems do not count.
@@ -193,6 +196,11 @@ impl PodFiles {
         paths.iter().filter(|path| device(path) == own).for_each(|path| stats::measure(path, &mut usage));
         usage
     }
+}
+
+/// The bytes that a file takes on its disk.
+pub(super) fn allocated(file: &Path) -> u64 {
+    fs::symlink_metadata(file).map_or(0, |data| data.blocks() * 512)
 }
 
 pub(super) fn amount(usage: FilesystemUsage, resource: Resource) -> u64 {

@@ -22,6 +22,7 @@ const MESSAGE_BYTES: u64 = 4096;
 /// Bytes and lines of the log that stand in for a missing message.
 const FALLBACK_BYTES: u64 = 2048;
 const FALLBACK_LINES: usize = 80;
+const NETWORK_FILES: [&str; 3] = ["etc-hosts", "hostname", "resolv.conf"];
 
 /// A pod's names.
 ///
@@ -56,7 +57,7 @@ pub fn write(context: &Context, pod: &Pod, names: &Hostname, dns: &DnsConfig, ip
         hosts::pod_hosts(ips, names, aliases)
     };
     for (name, text) in
-        [("etc-hosts", hosts), ("hostname", format!("{}\n", names.hostname)), ("resolv.conf", resolv_conf::format(dns))]
+        NETWORK_FILES.into_iter().zip([hosts, format!("{}\n", names.hostname), resolv_conf::format(dns)])
     {
         let path = folder.join(name);
         fs::write(&path, text)?;
@@ -76,6 +77,13 @@ pub fn make_termination_message(path: &Path) -> io::Result<()> {
     fs::write(path, "")?;
     // Any user of the container may write its last words.
     fs::set_permissions(path, fs::Permissions::from_mode(0o666))
+}
+
+/// The files of [`write()`] and [`make_termination_message`], to which containers can write.
+pub fn mounted(pod_dir: &Path) -> Vec<PathBuf> {
+    let all = fs::read_dir(pod_dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    let messages = all.filter(|path| path.extension().is_some_and(|extension| extension == "message"));
+    messages.chain(NETWORK_FILES.map(|name| pod_dir.join(name))).collect()
 }
 
 /// Gives ended containers the message they left.
