@@ -104,7 +104,7 @@ impl Objects {
 
     /// Whether the policies are unknown because a file is damaged.
     pub fn is_damaged(&self) -> bool {
-        self.stores.iter().any(|store| store.is_damaged)
+        self.stores.get(Source::Policies as usize).is_some_and(|store| store.is_damaged)
     }
 
     /// Writes what has changed. After a failure, as on a full disk, the copy is invalid until a later call succeeds.
