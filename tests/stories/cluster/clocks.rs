@@ -27,7 +27,7 @@ fn cluster_of(machines: &[(Role, i64)], server_flags: &[&str]) -> Option<Cluster
         cluster.hosts[host].clock = Some(offset);
         cluster.start(host);
         if role == Role::Server {
-            shows("ok", || kubectl(&cluster.hosts[host], "get --raw /readyz"));
+            is_ok(&cluster.hosts[host], "/readyz");
         }
     }
     Some(cluster)
@@ -72,6 +72,14 @@ fn shows(wanted: &str, read: impl Fn() -> String) {
     assert_eventually!(TIMEOUT, wanted, {
         let text = read();
         text.contains(wanted).then_some(()).ok_or(text)
+    });
+}
+
+/// A failure contains the word too, for each check that has passed.
+fn is_ok(host: &Host, path: &str) {
+    assert_eventually!(TIMEOUT, path, {
+        let text = kubectl(host, &format!("get --raw {path}"));
+        (text == "ok").then_some(()).ok_or(text)
     });
 }
 
@@ -120,7 +128,7 @@ fn a_cluster_that_is_founded_in_1970_works_before_and_after_its_clocks_are_set()
     let server = &cluster.hosts[0];
     follows_clock(server, "lease a1 -n=kube-node-lease", ".spec.renewTime");
     shows("system:serviceaccount:", || whoami(server, &kubectl(server, POD_TOKEN)));
-    shows("ok", || kubectl(server, "get --raw /api/v1/nodes/a2/proxy/healthz"));
+    is_ok(server, "/api/v1/nodes/a2/proxy/healthz");
     reports_no_wrong_clock(server);
     assert!(cluster.hosts[2].set_clock(400 * DAY));
     shows("the clock of this machine or of a server is wrong", || coracle(&cluster.hosts[2], "status"));

@@ -69,7 +69,10 @@ fn a_leader_that_differs_is_reported_without_a_majority_and_reseeded_by_one() {
     cluster.start(2);
     wait_equal(&cluster, 1);
     assert_eq!(cluster.hosts.iter().map(kept).collect::<Vec<_>>(), [None, Some(Reason::Diverged), None]);
-    assert!(!output(&cluster.hosts[0], &["status"]).contains("state differs"));
+    assert_eventually!(TIMEOUT, "the report ends", {
+        let text = output(&cluster.hosts[0], &["status"]);
+        (!text.contains("state differs")).then_some(()).ok_or(text)
+    });
 }
 
 #[test]
@@ -79,9 +82,10 @@ fn reseeding_resumes_after_an_interruption() {
     lose_object(&cluster.hosts[2]);
     // A folder in the way stops the server after it has left the membership, and then while it sets its state aside.
     for obstacle in ["server/again.json", "server/db/member.tmp"] {
+        let starts = |host: &Host| host.log().matches("the API is ready").count();
+        let (obstacle, before) = (cluster.hosts[2].data_dir().join(obstacle), starts(&cluster.hosts[2]));
         cluster.start(2);
-        let (host, starts) = (&mut cluster.hosts[2], |host: &Host| host.log().matches("the API is ready").count());
-        let (obstacle, before) = (host.data_dir().join(obstacle), starts(host));
+        let host = &mut cluster.hosts[2];
         assert_eventually!(TIMEOUT, "it starts", (starts(host) > before).then_some(()).ok_or(String::new()));
         fs::create_dir(&obstacle).unwrap();
         host.wait_for_end(TIMEOUT);
@@ -119,7 +123,10 @@ fn the_remedies_for_two_servers_work() {
     lose_object(&cluster.hosts[1]);
     cluster.start(1);
     cluster.wait_ready(1);
-    assert!(output(&cluster.hosts[0], &["member", "hash"]).contains("state differs"));
+    assert_eventually!(TIMEOUT, "the hashes differ", {
+        let text = output(&cluster.hosts[0], &["member", "hash"]);
+        text.contains("state differs").then_some(()).ok_or(text)
+    });
     restore_own_snapshot(&mut cluster);
     cluster.start(0);
     wait_equal(&cluster, 1);

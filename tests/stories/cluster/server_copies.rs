@@ -63,7 +63,12 @@ fn a_retired_server_stops_its_pods_when_the_partition_ends() {
     wait_for_status(&cluster, 0, "there is no majority");
     let target = cluster.hosts[copy].data_dir();
     std::fs::create_dir(&target).unwrap();
-    run(Command::new("cp").arg("-a").arg(cluster.hosts[0].data_dir().join("server")).arg(target));
+    // The server runs, so a temporary file may vanish during the copy.
+    assert_eventually!(60, "the disk is copied", {
+        crate::ingress::output(
+            Command::new("cp").arg("-a").arg(cluster.hosts[0].data_dir().join("server")).arg(&target),
+        )
+    });
     cluster.hosts[copy].name = "s1".to_owned();
     cluster.start(copy);
     cluster.wait_ready(copy);
