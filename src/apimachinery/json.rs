@@ -93,6 +93,10 @@ pub fn end_of_string(json: &[u8], mut at: usize) -> usize {
 /// # Errors
 /// The document is malformed, or is no `T`.
 pub fn from_slice<T: DeserializeOwned>(json: &[u8]) -> serde_json::Result<T> {
+    // Room for a short document would not be worth its cost on every decode.
+    if json.len() > 64 << 10 {
+        crate::budget::allow_input(json.len());
+    }
     // One check of the encoding costs less than one for each string.
     let text = std::str::from_utf8(json).map_err(<serde_json::Error as serde::de::Error>::custom)?;
     match decode(Deserializer::from_str(text)) {
@@ -157,6 +161,16 @@ mod tests {
 
     fn nested(levels: usize, core: &str) -> String {
         r#"{"a":["#.repeat(levels / 2) + core + &"]}".repeat(levels / 2)
+    }
+
+    #[test]
+    fn a_large_stored_object_adds_to_the_budget_of_its_reader() {
+        use crate::budget::{Budget, count};
+        let fits = |length| {
+            let json = format!("{:?}", "x".repeat(length));
+            Budget::OBJECT.run(|| from_slice::<Value>(json.as_bytes()).map(|_| count(150 << 20)).unwrap()).is_ok()
+        };
+        assert_eq!([fits(100), fits(1 << 20)], [false, true]);
     }
 
     #[test]

@@ -250,7 +250,9 @@ impl Client {
 
 /// Reads a whole answer. The API server is trusted with our memory as with everything else.
 pub(crate) async fn read(response: Response<Body>) -> ApiResult<Bytes> {
-    let bytes = response.into_body().collect(usize::MAX).await.map_err(ApiError::transport)?;
+    // The room for it is known only at its end.
+    let body = std::pin::pin!(response.into_body().collect(usize::MAX));
+    let bytes = crate::budget::unmetered(body).await.map_err(ApiError::transport)?;
     crate::budget::allow_input(bytes.len());
     Ok(bytes)
 }
@@ -292,6 +294,17 @@ pub mod testing {
 mod tests {
     use super::*;
     use serde_json::{Value, json};
+
+    #[tokio::test]
+    async fn a_long_list_does_not_end_the_unit_that_receives_it() {
+        let chunk = futures::stream::once(async {
+            crate::budget::count(200 << 20);
+            tokio::task::yield_now().await;
+            Ok(Bytes::from_static(b"[]"))
+        });
+        let reading = std::pin::pin!(read(Response::new(Body::stream(chunk))));
+        assert_eq!(crate::budget::Budget::OBJECT.drive(reading).await.unwrap().unwrap(), "[]");
+    }
 
     #[tokio::test]
     async fn answers_are_decoded_and_failures_carry_the_servers_words() {

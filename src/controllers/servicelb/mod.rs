@@ -161,6 +161,8 @@ fn candidates(services: &Informer, nodes: &Informer) -> Result<Vec<(Arc<Object>,
         text.contains("\"LoadBalancer\"") || text.contains("\"ingress\"")
     };
     let found: Vec<Arc<Object>> = services.read().iter().filter(mentions).cloned().collect();
+    // One pass serves all namespaces, so the Services of one must not get it set aside.
+    coracle_apimachinery::budget::allow_input(found.iter().map(|object| object.bytes.len()).sum());
     // Services that were exported from k3s have the finalizer too.
     let has_cloud = LazyCell::new(|| nodes.read().iter().any(|node| is_in_cloud(node)));
     let mut ours = Vec::new();
