@@ -2,6 +2,7 @@
 
 use super::call::Call;
 use coracle_apimachinery::status::Status;
+use coracle_auth::UserInfo;
 use coracle_tasks::budget::{Budget, Exceeded};
 use coracle_tasks::workers;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -14,7 +15,7 @@ pub async fn verb<T>(call: &Call<'_>, work: impl Future<Output = Result<T, Statu
     // These grow with the collection, which they process in stretches of bounded size.
     let is_collection = matches!(call.info.verb, "list" | "watch" | "deletecollection");
     let budget = if is_collection { Budget::UNLIMITED } else { Budget::OBJECT };
-    let owner = BuildHasherDefault::<DefaultHasher>::default().hash_one((&call.identity.user().name, call.namespace()));
+    let owner = owner(call.identity.user(), call.namespace());
     workers::owned_by(owner, budget.drive(work)).await.map_err(|exceeded| refusal(call, exceeded))?
 }
 
@@ -26,10 +27,29 @@ pub async fn item<T>(call: &Call<'_>, work: impl Future<Output = Result<T, Statu
     Budget::OBJECT.drive(work).await.map_err(|exceeded| refusal(call, exceeded))?
 }
 
+/// A tenant can create any number of ServiceAccounts, so those of a namespace are one user. The controllers' stay separate.
+fn owner(user: &UserInfo, namespace: &str) -> u64 {
+    let home = user.as_service_account().map(|(home, _)| home).filter(|home| *home != "kube-system");
+    BuildHasherDefault::<DefaultHasher>::default().hash_one((home.ok_or(&user.name), namespace))
+}
+
 fn refusal(call: &Call<'_>, exceeded: Exceeded) -> Status {
     let (user, path) = (&*call.identity.user().name, call.info.path);
     tracing::warn!(user, path, %exceeded, "a request exceeded its budget");
     Status::too_large(format!(
         "processing it needs {exceeded}; make the object, or the schemas and policies that apply to it, smaller"
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn more_service_accounts_give_a_tenant_no_more_threads() {
+        let of = |home, name| owner(&UserInfo::service_account(home, name, ""), "n");
+        assert_eq!(of("n", "a"), of("n", "b"));
+        assert_ne!(of("n", "a"), of("other", "a"));
+        assert_ne!(of("kube-system", "a"), of("kube-system", "b"));
+    }
 }
