@@ -113,3 +113,32 @@ fn crates_that_run_in_units_have_no_static_that_can_be_poisoned() {
         }
     }
 }
+
+/// All loops of the leader are one task in the registry, so `tests/stories/cluster/budgets.rs` cannot distinguish them.
+#[test]
+fn each_loop_of_the_leader_is_a_controller_or_is_listed() {
+    let listed = [
+        // They run a `Controller` or units of their own.
+        "controller.name helm ingress resource-claim scheduler",
+        // They only enqueue keys or start caches.
+        "cronjob-clock garbage-collector-discovery root-ca-bundle serviceaccount-token-keys",
+        // They have only the budget of a poll.
+        "extension-apiserver-authentication kubernetes-endpoints load-balancer-announcer manifests metrics-services
+         secrets-encryption upkeep",
+    ];
+    let (mut paths, mut found) = (vec![PathBuf::from("src")], Vec::new());
+    while let Some(path) = paths.pop() {
+        let name = path.file_name().unwrap().to_str().unwrap();
+        if path.is_dir() {
+            paths.extend(path.read_dir().unwrap().map(|entry| entry.unwrap().path()));
+        } else if name.ends_with(".rs") && !name.contains("tests") {
+            let text = std::fs::read_to_string(&path).unwrap().replace(".start_standby_task(", ".start_task(");
+            let calls = text.split("mod tests {").next().unwrap().split(".start_task(").skip(1);
+            found.extend(calls.map(|call| call.split(',').next().unwrap().trim().replace('"', "")));
+        }
+    }
+    let mut listed: Vec<_> = listed.iter().flat_map(|names| names.split_whitespace()).collect();
+    listed.sort_unstable();
+    found.sort();
+    assert_eq!(found, listed, "use Term::start, which gives each key a budget and the quarantine");
+}

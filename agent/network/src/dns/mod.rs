@@ -340,3 +340,28 @@ fn nodes(index: &mut Index, unseen: &mut Option<BTreeSet<String>>, event: Event)
         Event::Deleted(object) => index.set_node(&object.name, Vec::new()),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use coracle_apimachinery::client::watch::RawObject;
+    use coracle_tasks::budget::Exceeded;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_service_that_is_set_aside_has_no_name_until_it_changes() {
+        let (addresses, resolv_conf, agent_dir, run_dir) = Default::default();
+        let settings = Settings { domain: "cluster.local".to_owned(), addresses, resolv_conf, agent_dir, run_dir };
+        let mut updater = Updater::new(&settings, None);
+        for (last, is_set_aside) in [(1, false), (2, true), (3, false)] {
+            let json = format!(r#"{{"spec":{{"clusterIP":"10.43.0.{last}"}}}}"#).into();
+            let object = RawObject { namespace: "costly".to_owned(), name: "s".to_owned(), uid: String::new(), json };
+            if is_set_aside {
+                let version = quarantine::digest((&object.json, true));
+                Work { component: "dns-services", key: "costly/s" }.overran(version, Exceeded::Memory(0));
+            }
+            updater.take(Source::Services, Event::Applied(object));
+            assert_eq!(updater.shared.index.read().service_keys().is_empty(), is_set_aside);
+        }
+    }
+}

@@ -528,6 +528,34 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_service_that_is_set_aside_leaves_the_kernel_until_it_changes() {
+        let mut plan = Plan::new(NodeFacts { families: vec![Family::Ip], ..NodeFacts::default() });
+        let key = Key { namespace: "costly".into(), name: "s".into() };
+        let service = |port: u16| {
+            let object = json!({"spec": {"clusterIP": "10.43.0.5", "ports": [{"port": port}]}});
+            Service::parse(object.to_string().as_bytes()).unwrap()
+        };
+        let slice = json!({
+            "metadata": {"namespace": "costly", "labels": {"kubernetes.io/service-name": "s"}}, "addressType": "IPv4",
+            "ports": [{"port": 80}], "endpoints": [{"addresses": ["10.42.0.2"], "conditions": {"ready": true}}],
+        });
+        plan.set_slice(&key, Slice::parse(slice.to_string().as_bytes(), "here").unwrap());
+        let version = quarantine::digest((format!("{:?}", service(81)), 1_usize));
+        let mut in_kernel = Contribution::default();
+        for port in 80..=82 {
+            if port == 81 {
+                Work { component: "service-proxy", key: "costly/s" }
+                    .overran(version.clone(), coracle_tasks::budget::Exceeded::Memory(0));
+            }
+            plan.set_service(&key, service(port));
+            let diff = plan.take();
+            assert_eq!((&diff.old.elements, diff.new.elements.is_empty()), (&in_kernel.elements, port == 81));
+            in_kernel = diff.new;
+            assert_eq!(plan.everything().new.elements, in_kernel.elements);
+        }
+    }
+
+    #[test]
     fn udp_flows_of_a_host_port_follow_its_pod() {
         let mut plan = Plan::new(NodeFacts { families: vec![Family::Ip], ..NodeFacts::default() });
         let ip = |last| IpAddr::from([10, 42, 0, last]);
