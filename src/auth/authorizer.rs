@@ -67,7 +67,7 @@ impl Authorizer {
     }
 
     /// Whether the user may do everything with every resource.
-    pub(crate) async fn is_administrator(&self, user: &UserInfo) -> bool {
+    pub async fn is_administrator(&self, user: &UserInfo) -> bool {
         let all = Attributes { verb: "*", group: "*", version: "*", resource: "*", ..Attributes::default() };
         self.by_authorizers(user, &Attributes { is_resource: true, ..all }).await.allowed
     }

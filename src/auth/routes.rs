@@ -7,7 +7,9 @@ use http::StatusCode;
 use crate::identity::SYSTEM_MASTERS;
 use crate::pki::server_name;
 use crate::{Attributes, Authorizer, UserInfo};
-use Callers::{Administrators, Anyone, Masters, Nodes, Provisioner, Readers, Secret, Servers, Token, Upgrade};
+use Callers::{
+    Administrators, Anyone, Masters, Nodes, Operators, Provisioner, Readers, Secret, Servers, Token, Upgrade,
+};
 use Entrance::{Api, Listener, NodeProxy, Protocol};
 
 /// Where a request arrives.
@@ -35,6 +37,9 @@ pub enum Callers {
     Servers,
     /// Administrators, and users with a rule whose URL begins with `/coracle/`.
     Readers,
+    /// Administrators, and users with a rule that names the path or its last directory. For maintenance that reveals no secret and
+    /// grants no right.
+    Operators,
     /// Administrators, and the provisioner of `local-path` volumes.
     Provisioner,
     /// Users who may do everything with every resource, such as `cluster-admin`.
@@ -98,20 +103,20 @@ pub const ROUTES: &[Route] = &[
     row(Api, "GET", "/coracle/v1/url", Readers),
     row(Api, "GET", "/coracle/v1/kubeconfigs", Administrators),
     row(Api, "DELETE", "/coracle/v1/members/*", Administrators),
-    row(Api, "POST", "/coracle/v1/certificates/rotate", Administrators),
+    row(Api, "POST", "/coracle/v1/certificates/rotate", Operators),
     row(Api, "POST", "/coracle/v1/certificates/rotation", Administrators),
     row(Api, "POST", "/coracle/v1/kubeconfigs/revoke", Administrators),
     row(Api, "POST", "/coracle/v1/next-start", Administrators),
     row(Api, "POST", "/coracle/v1/nodes/*/revoke", Administrators),
     row(Api, "POST", "/coracle/v1/secrets-encrypt/enable", Administrators),
-    row(Api, "POST", "/coracle/v1/secrets-encrypt/rotate-keys", Administrators),
-    row(Api, "POST", "/coracle/v1/snapshots/delete", Administrators),
-    row(Api, "POST", "/coracle/v1/snapshots/prune", Administrators),
+    row(Api, "POST", "/coracle/v1/secrets-encrypt/rotate-keys", Operators),
+    row(Api, "POST", "/coracle/v1/snapshots/delete", Operators),
+    row(Api, "POST", "/coracle/v1/snapshots/prune", Operators),
     row(Api, "POST", "/coracle/v1/snapshots/restore", Administrators),
     row(Api, "POST", "/coracle/v1/snapshots/s3", Administrators),
-    row(Api, "POST", "/coracle/v1/snapshots/save", Administrators),
+    row(Api, "POST", "/coracle/v1/snapshots/save", Operators),
     row(Api, "POST", "/coracle/v1/state-hash", Administrators),
-    row(Api, "POST", "/coracle/v1/tokens/rotate", Administrators),
+    row(Api, "POST", "/coracle/v1/tokens/rotate", Operators),
     row(Api, "POST", "/coracle/v1/upgrade/begin", Administrators),
     row(Api, "POST", "/coracle/v1/upgrade/check", Administrators),
     row(Api, "POST", "/coracle/v1/upgrade/copy", Administrators),
@@ -167,7 +172,7 @@ impl Callers {
             Anyone | Token | Secret => true,
             Nodes => certified.and_then(UserInfo::as_node).is_some(),
             Servers => certified.and_then(server_name::id_of_user).is_some(),
-            Readers | Provisioner | Administrators | Masters | Upgrade => false,
+            Readers | Operators | Provisioner | Administrators | Masters | Upgrade => false,
         }
     }
 
@@ -178,9 +183,10 @@ impl Callers {
             Anyone => true,
             Nodes => user.as_node().is_some(),
             Masters => user.in_group(SYSTEM_MASTERS),
-            Readers if is_delegated(authorizer, user, request) => true,
+            Readers if is_delegated(authorizer, user, request, 2) => true,
+            Operators if is_delegated(authorizer, user, request, 4) => true,
             Provisioner if user.as_service_account() == Some(PROVISIONER) => true,
-            Readers | Provisioner | Administrators => authorizer.is_administrator(user).await,
+            Readers | Operators | Provisioner | Administrators => authorizer.is_administrator(user).await,
             Token | Secret | Servers | Upgrade => false,
         }
     }
@@ -192,6 +198,7 @@ impl Callers {
             Nodes => "only nodes may read or write it",
             Servers => "only servers may call it",
             Readers => "it requires cluster-admin, or a rule whose URL begins with /coracle/",
+            Operators => "it requires cluster-admin, or a rule that names this URL",
             Provisioner | Administrators => "it requires cluster-admin",
             Masters => "only members of system:masters may call it",
             Upgrade => "only `coracle upgrade` may upgrade a node",
@@ -199,11 +206,12 @@ impl Callers {
     }
 }
 
-fn is_delegated(authorizer: &Authorizer, user: &UserInfo, request: &Attributes<'_>) -> bool {
+/// Whether a rule allows the request by a URL with at least this many segments, of which only the last can be a wildcard.
+fn is_delegated(authorizer: &Authorizer, user: &UserInfo, request: &Attributes<'_>, segments: usize) -> bool {
     let Ok((roles, _)) = authorizer.rules_for(user, "") else { return false };
     roles.iter().flat_map(|rules| rules.iter()).filter(|rule| rule.allows(request)).any(|rule| {
         let mut explicit = rule.clone();
-        explicit.non_resource_urls.retain(|url| url.starts_with("/coracle/"));
+        explicit.non_resource_urls.retain(|url| url.matches('/').count() >= segments);
         explicit.allows(request)
     })
 }

@@ -80,6 +80,8 @@ pub async fn revoke(Admin { api, cluster, settings, .. }: &Admin, name: &str) ->
     let unconfirmed = unconfirmed_servers(cluster, revision).await;
     node.read_barrier().await.map_err(|error| Status::unavailable(explain(&error)))?;
     let pod_secrets = api.authorizer().pod_secrets(name).map_err(Status::internal)?;
+    // The response may never arrive, and a repeated request finds no pods.
+    tracing::warn!(node = name, secrets = ?pod_secrets, "deleting the pods of a revoked node; change their Secrets");
     let mut incomplete = crate::withdrawal::withdraw(api, name).await?;
     let route_secrets = crate::ingress_feed::secrets(api).await.unwrap_or_else(|status| {
         incomplete.push(status.message().to_owned());

@@ -42,6 +42,7 @@ use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::status::Status;
 use coracle_apiserver::ApiServer;
 use coracle_apiserver::nodes::links::NodeLinks;
+use coracle_auth::Identity;
 use coracle_auth::pki::{ServerLeaf, record};
 use coracle_backup::{retention, snapshots};
 use coracle_http::server::respond;
@@ -172,6 +173,7 @@ impl Admin {
             }
             (&Method::POST, ["snapshots", what @ ("save" | "prune" | "delete" | "restore")]) => {
                 let request = parse(&body.collect(MAX_REQUEST).await?)?;
+                self.authorize_dir(parts.extensions.get(), &request).await?;
                 self.snapshots(what, request).await
             }
             _ => Err(Status::new(StatusCode::NOT_FOUND, "NotFound", "unknown administration endpoint")),
@@ -186,6 +188,18 @@ impl Admin {
         keyring.take_over().map_err(Status::internal)?;
         tracing::info!("rotated the join tokens");
         json(&serde_json::json!({}))
+    }
+
+    /// Another directory may be a volume that the caller can read.
+    async fn authorize_dir(&self, caller: Option<&Identity>, request: &SnapshotRequest) -> Result<(), Status> {
+        let Some(dir) = request.dir.as_ref().filter(|dir| **dir != self.settings.snapshots.dir) else { return Ok(()) };
+        if let Some(caller) = caller
+            && self.api.authorizer().is_administrator(caller.user()).await
+        {
+            return Ok(());
+        }
+        let why = format!("dir: {} requires cluster-admin; omit it to use the configured directory", dir.display());
+        Err(Status::new(StatusCode::FORBIDDEN, "Forbidden", why))
     }
 
     async fn snapshots(&self, what: &str, request: SnapshotRequest) -> Result<Response<Body>, Status> {

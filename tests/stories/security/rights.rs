@@ -112,6 +112,20 @@ fn every_route_serves_only_its_callers() {
         }
     }
     let admin = with_role("cluster-admin", "");
+    let backup = with_role("backup", "--verb=post --non-resource-url=/coracle/v1/snapshots/*,/coracle/v1/*");
+    let elsewhere = json!({"dir": server.dir.path().join("elsewhere")});
+    for (caller, path, body, code) in [
+        (&backup, "snapshots/save", &json!({"name": "cron"}), 200),
+        (&backup, "snapshots/prune", &json!({"name": "cron", "keep": 1}), 200),
+        (&backup, "snapshots/save", &elsewhere, 403),
+        (&backup, "snapshots/delete", &elsewhere, 403),
+        (&backup, "snapshots/s3", &json!({}), 403),
+        (&backup, "tokens/rotate", &json!({}), 403),
+        (&admin, "snapshots/save", &elsewhere, 200),
+    ] {
+        let (found, text) = caller.call(0, "POST", &format!("/coracle/v1/{path}"), body);
+        assert_eq!(found, code, "{path} {body}: {text}");
+    }
     let reads = ROUTES.iter().filter(|route| route.callers == Callers::Readers).map(|route| ("GET", route.path, 200));
     for (method, path, code) in reads.chain([
         ("POST", "/coracle/v1/snapshots/save", 200),
@@ -173,6 +187,7 @@ fn a_revocation_withdraws_what_the_node_published_and_names_its_secrets() {
     for expected in ["default/db", "default/shop-tls", "waits for its finalizers"] {
         assert!(printed.contains(expected), "{expected}: {printed}");
     }
+    assert!(server.log().contains("default/db"), "an interrupted command would lose the list");
     for (path, _) in published {
         assert!(server.kubectl_try(&["get", "--raw", &format!("{path}/a1")]).unwrap_err().contains("NotFound"));
     }
