@@ -77,7 +77,6 @@ impl Server {
         )?;
         use_proxies(&settings, &security, auditor.as_ref());
         settings.access.apply(&security);
-        security.admission.set_node_network(node_network(&settings, &cluster));
         let api = ApiServer::new(Parts {
             backend,
             authorizer: security.authorizer.clone(),
@@ -87,6 +86,7 @@ impl Server {
             shutdown: shutdown.clone(),
         });
         api.close("the server is starting and has not caught up with its cluster yet");
+        security.admission.set_node_network(node_network(&settings, &cluster, &api));
         api.set_event_ttl(settings.event_ttl);
         crate::bundled_kinds::attach(&api, &settings);
         security.attach(&api, &cluster.address);
@@ -197,13 +197,15 @@ impl Server {
     }
 }
 
-fn node_network(settings: &Settings, cluster: &Cluster) -> NodeNetwork {
+fn node_network(settings: &Settings, cluster: &Cluster, api: &ApiServer) -> NodeNetwork {
+    let links = api.links().clone();
     NodeNetwork {
         own_node: settings.agent.then(|| settings.node.name.clone()),
         own_address: Some(cluster.address.now().ip()),
         pods: if settings.backend == OverlayBackend::None { Vec::new() } else { settings.cluster_cidr.clone() },
         services: settings.service_cidr.clone(),
         pool: settings.load_balancer_pool.clone(),
+        connects_from: Some(Box::new(move |node, ip| links.connects_from(node, ip))),
     }
 }
 

@@ -21,8 +21,10 @@ const ADDRESSES_MAX: usize = 64;
 const SPECIAL: [&str; 7] =
     ["0.0.0.0/32", "127.0.0.0/8", "224.0.0.0/4", "169.254.168.0/22", "::/127", "ff00::/8", "fd00:ec2::/64"];
 
+type SourceCheck = Box<dyn Fn(&str, IpAddr) -> bool + Send + Sync>;
+
 /// The settings that reported addresses are compared with.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct NodeNetwork {
     /// The node in this process.
     pub own_node: Option<String>,
@@ -34,6 +36,8 @@ pub struct NodeNetwork {
     pub services: Vec<IpNet>,
     /// `--loadbalancer-pool`.
     pub pool: AddressPool,
+    /// Whether a node connects to this server from an address.
+    pub connects_from: Option<SourceCheck>,
 }
 
 impl Write<'_> {
@@ -75,7 +79,9 @@ impl Write<'_> {
         if let Some(range) = reserved.find(|range| range.contains(&ip) && !has_machines(range)) {
             return self.refuse(format_args!("report {ip} in {field}: {range} is reserved; use an address outside it"));
         }
-        if network.pool.contains(ip) && self.is_load_balancer(ip)? {
+        // A machine that got the address by DHCP receives its traffic anyway; the conflict ends when the Service moves.
+        let has_it = || network.connects_from.as_ref().is_some_and(|check| check(self.node, ip));
+        if network.pool.contains(ip) && !has_it() && self.is_load_balancer(ip)? {
             return self.refuse(format_args!(
                 "report {ip} in {field}: a Service has it; use an address outside --loadbalancer-pool"
             ));

@@ -78,12 +78,13 @@ impl Write<'_> {
         if self.request.subresource.is_empty() {
             self.node_spec()?;
         }
-        // A node that restarts creates its Node again, and must learn that it exists.
-        let stored: Option<Value> =
-            if self.request.creates() { self.world.get("", "nodes", "", self.node)? } else { None };
-        let write = Write { old: stored.as_ref().unwrap_or(self.old), ..*self };
-        write.node_identity()?;
-        network.map_or(Ok(()), |network| write.node_addresses(network))
+        let checked = self.node_identity().and_then(|()| network.map_or(Ok(()), |it| self.node_addresses(it)));
+        // A node that restarts creates its Node again, and renews its lease only after it has learned that it exists.
+        if checked.is_err() && self.request.creates() && self.world.get::<Value>("", "nodes", "", self.node)?.is_some()
+        {
+            return Err(Status::already_exists("", "nodes", self.node));
+        }
+        checked
     }
 
     /// Fields that are not listed here belong to the cluster.

@@ -68,7 +68,7 @@ async fn a_node_takes_nothing_that_belongs_to_others() {
         ("PATCH", OWN, meta("labels", json!({"kubernetes.io/hostname": "former"})), ""),
         ("PATCH", OWN, meta("annotations", json!({KEY: "a2V5"})), "belongs to node"),
         ("PATCH", OWN, meta("annotations", json!({KEY: "b3du"})), ""),
-        ("POST", NODES, addresses("10.42.0.7"), "reserved"),
+        ("POST", NODES, addresses("10.42.0.7"), "already exists"),
         ("PATCH", STATUS, addresses("::ffff:10.43.0.1"), "reserved"),
         ("PATCH", STATUS, addresses("127.0.0.1"), "reserved"),
         ("PATCH", STATUS, addresses("192.0.2.100"), "a Service has it"),
@@ -95,6 +95,8 @@ async fn a_stored_address_does_not_block_a_restart() {
     assert_eq!(h.send("PATCH", STATUS, &[MERGE], addresses("10.42.0.7")).await.0, 200);
     expect(&h, "POST", NODES, addresses("10.42.0.7"), "already exists").await;
     expect(&h, "PATCH", STATUS, addresses("10.42.0.7"), "").await;
+    assert_eq!(h.send("DELETE", OWN, &[], json!({})).await.0, 200);
+    expect(&h, "POST", NODES, addresses("10.42.0.7"), "reserved").await;
 }
 
 #[tokio::test]

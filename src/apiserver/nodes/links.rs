@@ -1,6 +1,7 @@
 //! Which nodes can be reached, and how. The own agent has a pipe; other agents dial us and stay connected.
 
 use std::collections::HashMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -41,6 +42,8 @@ struct Inner {
 
 struct Entry {
     link: NodeLink,
+    /// The remote address of a tunnel.
+    source: Option<IpAddr>,
     /// Tells registrations of one name apart.
     number: u64,
 }
@@ -50,6 +53,12 @@ impl NodeLinks {
     #[must_use]
     pub fn get(&self, node: &str) -> Option<NodeLink> {
         self.inner.nodes.read().get(node)?.last().map(|entry| entry.link.clone())
+    }
+
+    /// Whether a tunnel of the node comes from this address.
+    #[must_use]
+    pub fn connects_from(&self, node: &str, ip: IpAddr) -> bool {
+        self.inner.nodes.read().get(node).is_some_and(|all| all.iter().any(|entry| entry.source == Some(ip)))
     }
 
     /// The streams that are open to pods.
@@ -75,13 +84,17 @@ impl NodeLinks {
     /// place of the agent of this process. `None` for that one.
     #[must_use]
     pub fn register(&self, node: &str, link: NodeLink) -> Option<Registration> {
+        self.register_from(node, link, None)
+    }
+
+    fn register_from(&self, node: &str, link: NodeLink, source: Option<IpAddr>) -> Option<Registration> {
         let number = self.inner.next.fetch_add(1, Ordering::Relaxed);
         let mut nodes = self.inner.nodes.write();
         let entries = nodes.entry(node.to_owned()).or_default();
         if matches!(entries.last(), Some(Entry { link: NodeLink::Pipe(_), .. })) {
             return None;
         }
-        entries.push(Entry { link, number });
+        entries.push(Entry { link, source, number });
         entries.drain(..entries.len().saturating_sub(MAX_LINKS));
         self.inner.changes.send_modify(|count| *count = count.wrapping_add(1));
         Some(Registration { links: self.clone(), node: node.to_owned(), number })
@@ -101,7 +114,8 @@ impl NodeLinks {
                     Ok(both) => both,
                     Err(error) => return tracing::debug!(%error, %address, node, "failed to establish a tunnel"),
                 };
-                let Some(_registration) = links.register(node, NodeLink::Tunnel(tunnel)) else {
+                let source = Some(address.ip().to_canonical());
+                let Some(_registration) = links.register_from(node, NodeLink::Tunnel(tunnel), source) else {
                     return tracing::warn!(%address, node, "another machine uses the name of this server's own node");
                 };
                 tracing::debug!(%address, node, "tunnel established");

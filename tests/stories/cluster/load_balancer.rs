@@ -86,3 +86,34 @@ fn an_address_of_the_pool_moves_when_the_node_that_announces_it_is_lost() {
     println!("moved {:?} after the agent was killed", begin.elapsed());
     answered(&cluster, client);
 }
+
+#[test]
+fn a_service_yields_its_address_only_to_a_node_that_connects_from_it() {
+    let mut cluster = Cluster::empty();
+    let server = cluster.add(Role::Server, &["--disable-agent", "--loadbalancer-pool=10.80.0.200-10.80.0.201"]);
+    cluster.start(server);
+    cluster.wait_ready(server);
+    let agent = cluster.add(Role::Agent, &[]);
+    cluster.start(agent);
+    node_is(&mut cluster, server, agent, "True");
+    let shows = |cluster: &Cluster, object: &str, path: &str, expected: &str| {
+        assert_eventually!(90, format!("{object} has {expected}"), {
+            let found = cluster.kubectl(server, &["get", object, "-o", &format!("jsonpath={{{path}}}")])?;
+            if found.contains(expected) { Ok(()) } else { Err(found) }
+        });
+    };
+    cluster.kubectl(server, &["create", "service", "loadbalancer", "public", "--tcp=81"]).unwrap();
+    shows(&cluster, "service/public", ".status.loadBalancer", ADDRESS);
+
+    cluster.hosts[agent].stop();
+    cluster.hosts[agent].flags.push(format!("--node-external-ip={ADDRESS}"));
+    cluster.start(agent);
+    shows(&cluster, "node/a1", ".metadata.annotations", "a Service has it");
+
+    cluster.hosts[agent].stop();
+    cluster.hosts[agent].flags.pop();
+    cluster.readdress(agent, ADDRESS.parse().unwrap());
+    cluster.start(agent);
+    shows(&cluster, "node/a1", ".status.addresses", ADDRESS);
+    shows(&cluster, "service/public", ".status.loadBalancer", "10.80.0.201");
+}

@@ -197,20 +197,22 @@ impl NodeSync {
         let mut wanted = self.wanted().await.status.unwrap_or_default();
         cloud::leave_addresses(&self.context.config, &held, &mut wanted);
         let due = age(self.written_at).is_none_or(|age| age >= STATUS_PERIOD);
+        let mut refusal = None;
         if due || !super::says(&self.status, &wanted) {
-            let written = self.write(wanted).await;
-            let refusal = written.as_ref().err().filter(|error| error.code() == Some(403)).map(|error| {
-                let remedy = "correct --node-ip or --node-external-ip, or the admission rule named in the message";
-                Finding::new(format!("the node cannot report its status: {error}"), remedy)
-            });
-            self.context.config.findings.set("node-status", refusal);
-            written?;
-            self.written_at = Some(now);
+            match self.write(wanted).await {
+                Ok(()) => self.written_at = Some(now),
+                Err(error) if error.code() == Some(403) => refusal = Some(error),
+                Err(error) => return Err(error),
+            }
         }
         let found = &self.context.config.findings;
+        let remedy = "correct --node-ip or --node-external-ip, or the admission rule named in the message";
+        let finding = |error: &ApiError| Finding::new(format!("the node cannot report its status: {error}"), remedy);
+        found.set("node-status", refusal.as_ref().map(finding));
         found.set("cloud-provider", cloud::finding(&self.context.config, &held));
         found.set_node_ready(is_true(&self.status.conditions, "Ready"));
-        findings::publish(&self.context.api, &self.path(), found, Some(&held)).await
+        findings::publish(&self.context.api, &self.path(), found, Some(&held)).await?;
+        refusal.map_or(Ok(()), Err)
     }
 
     async fn write(&mut self, wanted: NodeStatus) -> Result<(), ApiError> {
