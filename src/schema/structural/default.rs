@@ -27,7 +27,7 @@ fn below(schema: &Structural, value: &mut Value, room: &mut usize) {
                     && map.get(name).is_none_or(|value| missing(property, value))
                     && fits(default, room)
                 {
-                    *room = room.saturating_sub(if map.is_empty() { CONTAINER } else { 0 });
+                    *room = room.saturating_sub(key_size(name) + if map.is_empty() { CONTAINER } else { 0 });
                     map.insert(name.to_owned(), (**default).clone());
                 }
             }
@@ -66,6 +66,11 @@ fn fits(default: &Value, room: &mut usize) -> bool {
         *room = room.saturating_sub(size(default));
     }
     *room > 0
+}
+
+/// Each member has its own copy of the key. A member counts less than 3.3 times its text, as [`CONTAINER`] requires.
+fn key_size(name: &str) -> usize {
+    8 + 3 * name.len()
 }
 
 fn size(value: &Value) -> usize {
