@@ -5,6 +5,7 @@ import ctypes
 import http.client
 import json
 import os
+import select
 import ssl
 import subprocess
 from pathlib import Path
@@ -102,6 +103,9 @@ class Cluster:
     def call(self, method, path, body=None, headers=None):
         """The decoded response; None if an object that is not being created is absent."""
         headers = {"Content-Type": "application/merge-patch+json" if method == "PATCH" else "application/json", **(headers or {})}
+        # Readable between requests means that the server has closed it as idle.
+        if self.api.sock and select.select([self.api.sock], [], [], 0)[0]:
+            self.api.close()
         self.api.request(method, path, body and json.dumps(body, separators=(",", ":")), headers)
         response = self.api.getresponse()
         text = response.read().decode()

@@ -74,7 +74,7 @@ class Meter:
         self.thread.start()
         return self
 
-    def __exit__(self, *_):
+    def __exit__(self, _kind, error, _traceback):
         self.done.set()
         self.thread.join()
         self.sample()
@@ -82,7 +82,7 @@ class Meter:
             if self.exceeds(name, 1):
                 allowed = f"{self.allowed[0]} MiB and {self.allowed[1]:.1f} s"
                 raise Fault(f"{self.stage} cost the {name} {mib} MiB and {seconds:.1f} s; allowed are {allowed}")
-        if self.ended:
+        if self.ended and not isinstance(error, Fault):
             raise Fault(f"the {self.ended} exited during {self.stage}")
 
     def exceeds(self, name, factor):

@@ -11,7 +11,7 @@ from scene import COPIES, PATTERNS, kind_of
 
 # The 16 MiB of unscheduled pods that a workload may have take up to 150 MiB; a product without a limit takes 250 MiB or more.
 MIB = 170
-# In multiples of the reference: for the control loops, for each copy or replica in addition, and for a single request.
+# In multiples of the reference: for the control loops, for each copy or replica in addition, and for a request to the proxy.
 LOOPS_CPU, COPY_CPU, REQUEST_CPU = 50, 0.4, 4
 # Seconds. The server is idle while a container starts, and a scaled pod may never run.
 START_TIMEOUT = 2
@@ -111,7 +111,7 @@ class Trial:
             return size
         for smaller in (step for step in LADDER if step <= size):
             try:
-                with self.stage(f"a dry run of the {key}", REQUEST_CPU):
+                with self.stage(f"a dry run of the {key}", LOOPS_CPU / 2):
                     self.post(key, self.scene.render(key, {dimension: smaller}, self.words)[0], "&dryRun=All")
                 return smaller
             except Refusal as refusal:
