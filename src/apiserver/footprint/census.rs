@@ -51,7 +51,10 @@ impl Census {
     }
 
     fn limit(&self, store: &Store, weight: u64) -> Result<u64, StoreError> {
-        let overrides = store.get((prefix("", "configmaps", SYSTEM) + OVERRIDES).as_bytes())?;
+        let overrides = match store.get((prefix("", "configmaps", SYSTEM) + OVERRIDES).as_bytes()) {
+            Err(StoreError::Undecodable { .. }) => None,
+            overrides => overrides?,
+        };
         let text = overrides.as_ref().and_then(|row| scan::text(&row.value, &["data", &self.namespace]));
         if let Some(limit) = text.and_then(|text| parse_limit(&text)) {
             return Ok(limit);

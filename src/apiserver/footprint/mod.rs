@@ -19,7 +19,7 @@ mod census;
 mod tests;
 mod weight;
 
-use self::account::{Account, Growth};
+use self::account::{Account, Growth, SMALL_GROWTH};
 use self::census::{Census, OVERRIDES, SYSTEM};
 use self::weight::Form;
 use crate::kinds::resources::Resource;
@@ -30,6 +30,7 @@ use coracle_apimachinery::ordering::Gather;
 use coracle_apimachinery::status::Status;
 use coracle_auth::identity::SYSTEM_MASTERS;
 use coracle_common::findings::Finding;
+use coracle_tasks::budget;
 use parking_lot::Mutex;
 use serde_json::json;
 use std::collections::HashMap;
@@ -38,8 +39,6 @@ use std::time::Duration;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 
-/// An update that adds no more than this always passes: a finalizer, a larger number of replicas.
-const SMALL_GROWTH: u64 = 256;
 /// An account without writes for this long is dropped when the table would grow.
 const ACCOUNT_TTL: Duration = Duration::from_secs(600);
 /// How long a refusal remains a finding; control loops retry sooner.
@@ -101,7 +100,7 @@ pub async fn charge(call: &Call<'_>, value: &[u8], stored: Option<&[u8]>, dry_ru
     let Some(scope) = scope(call) else { return Ok(()) };
     let form = Form::of(resource);
     let weight = form.weigh(value).saturating_sub(stored.map_or(0, |stored| form.weigh(stored)));
-    if weight <= SMALL_GROWTH {
+    if weight == 0 || (weight <= SMALL_GROWTH && call.identity.is_control_loop()) {
         return Ok(());
     }
     let (key, objects) = match scope {
@@ -112,7 +111,8 @@ pub async fn charge(call: &Call<'_>, value: &[u8], stored: Option<&[u8]>, dry_ru
     let growth = Growth { weight, is_update: stored.is_some() };
     let mut account = footprints.account(&key, now).lock_owned().await;
     if account.needs_count(growth, now) {
-        account = Box::pin(recount(call, scope, account)).await?;
+        // Its cost depends on the namespace, not on this write.
+        account = budget::unmetered(Box::pin(recount(call, scope, account))).await?;
     }
     let Some(limit) = account.exceeded(growth) else {
         if !dry_run {
@@ -138,10 +138,12 @@ fn remedy() -> String {
 fn scope(call: &Call<'_>) -> Option<Scope> {
     let (user, is_loop) = (call.identity.user(), call.identity.is_control_loop());
     let is_administrator = user.in_group(SYSTEM_MASTERS) && !is_loop;
-    if is_administrator || matches!(call.namespace(), "" | SYSTEM) || call.subresource_name() == "status" {
+    let is_system = is_loop || user.as_node().is_some();
+    let is_report = is_system && call.subresource_name() == "status";
+    if is_administrator || matches!(call.namespace(), "" | SYSTEM) || is_report {
         return None;
     }
-    Some(if is_loop || user.as_node().is_some() || expires(call.resource) { Scope::Kind } else { Scope::Namespace })
+    Some(if is_system || expires(call.resource) { Scope::Kind } else { Scope::Namespace })
 }
 
 fn expires(resource: &Resource) -> bool {
@@ -154,6 +156,9 @@ async fn recount(
     scope: Scope,
     mut account: OwnedMutexGuard<Account>,
 ) -> Result<OwnedMutexGuard<Account>, Status> {
+    if let Some(end) = account.paused_until() {
+        tokio::time::sleep_until(end).await;
+    }
     let (census, store) = (census_of(call, scope), call.server.backend().store().clone());
     let counted = coracle_tasks::spawn_blocking(move || {
         let begin = Instant::now();

@@ -59,7 +59,7 @@ async fn a_full_kind_stops_only_its_own_growth_until_an_object_is_deleted() {
     assert_eq!(h.server.footprints().findings(), []);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_client_is_limited_by_all_kinds_of_its_namespace_and_an_administrator_is_not() {
     let ((h, _), rbac) = (with_limit("4Mi").await, "/apis/rbac.authorization.k8s.io/v1/namespaces/default");
     let rules = json!([{"apiGroups": ["*"], "resources": ["*"], "verbs": ["*"]}]);
@@ -73,6 +73,34 @@ async fn a_client_is_limited_by_all_kinds_of_its_namespace_and_an_administrator_
     let created = fill(&h, &Identity::in_process("ann", &[]), ACCOUNTS).await;
     assert!((39..=42).contains(&created), "{created}");
     assert_eq!(h.post(ACCOUNTS, object(100)).await.0, 201);
+
+    let ann = Identity::in_process("ann", &[]);
+    let patch = async |path: &str, body| h.send_as(&ann, "PATCH", &format!("{CLAIMS}/{path}"), &MERGE, body).await.0;
+    let status =
+        json!({"status": {"conditions": [{"type": "Resizing", "status": "True", "message": "x".repeat(1_200_000)}]}});
+    assert_eq!(patch("o0/status", status.clone()).await, 403);
+    let label = |key: &str, value: Value| json!({"metadata": {"labels": {key: value}}});
+    assert_eq!(patch("o1", label("a", json!("x"))).await, 200);
+
+    // Beyond twice the limit, objects can only shrink.
+    assert_eq!(h.send_as(&Identity::apiserver(), "PATCH", &format!("{CLAIMS}/o0/status"), &MERGE, status).await.0, 200);
+    tokio::time::advance(FINDING_TTL).await;
+    assert_eq!(h.send_as(&ann, "POST", ACCOUNTS, &[], object(101)).await.0, 403);
+    assert_eq!(patch("o1", label("b", json!("x"))).await, 403);
+    assert_eq!(patch("o1", label("a", Value::Null)).await, 200);
+    let binding = json!({"metadata": {"name": "p", "labels": {"a": "x"}}, "target": {"name": "n"}});
+    let (_, status) = h.send_as(&ann, "POST", "/api/v1/namespaces/default/bindings", &[], binding).await;
+    assert_eq!(status["details"]["causes"][0]["reason"], "NamespaceFull", "{status}");
+}
+
+#[test]
+fn an_old_count_is_repeated_only_if_the_account_grows() {
+    let (mut account, now) = (Account::default(), Instant::now());
+    let (growth, later) = (Growth { weight: 1 << 20, is_update: false }, now + Duration::from_secs(60));
+    account.set_count(Count { weight: 0, limit: 256 << 20 }, Duration::from_millis(10), now);
+    assert!(!account.needs_count(growth, later));
+    account.take(growth);
+    assert!(!account.needs_count(growth, now) && account.needs_count(growth, later));
 }
 
 #[tokio::test]

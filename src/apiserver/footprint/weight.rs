@@ -15,6 +15,8 @@ const OPAQUE_MAP: u64 = 320;
 const OPAQUE_DEPTH: usize = 7;
 /// Weight beyond this counts four times: each pass over a large object holds several copies of it.
 const LARGE: u64 = 64 << 10;
+/// The groups of the custom resources that the ingress keeps whole.
+const ROUTING_GROUPS: [&str; 3] = ["gateway.networking.k8s.io", "traefik.io", "traefik.containo.us"];
 
 /// What is kept of the objects of a kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,6 +34,7 @@ pub enum Form {
 impl Form {
     pub fn of(resource: &Resource) -> Form {
         match &*resource.kind {
+            _ if ROUTING_GROUPS.contains(&&*resource.group) => Form::Decoded,
             _ if resource.definition().is_some() => Form::Metadata,
             "ConfigMap" | "Secret" => Form::Metadata,
             "Pod" | "Job" | "ReplicaSet" | "Event" => Form::Encoded,
@@ -42,8 +45,7 @@ impl Form {
 
     /// The weight of a stored object, in bytes.
     pub fn weigh(self, json: &[u8]) -> u64 {
-        let metadata = |field: &str| scan::find(json, &["metadata", field]);
-        let whole = |value: u64, map: u64| match metadata("managedFields") {
+        let whole = |value: u64, map: u64| match scan::find(json, &["metadata", "managedFields"]) {
             Some(fields) => {
                 let (before, rest) = json.split_at(fields.as_ptr().addr() - json.as_ptr().addr());
                 measure(&[before, &rest[fields.len()..]], value, map)
@@ -52,8 +54,9 @@ impl Form {
         };
         let weight = match self {
             Form::Metadata => {
-                let kept = ["labels", "ownerReferences", "finalizers"].map(|field| metadata(field).unwrap_or_default());
-                measure(&kept, DECODED_VALUE, 0)
+                let fields = scan::find(json, &["metadata"]).and_then(scan::Members::new).into_iter().flatten();
+                let kept = fields.filter(|(name, _)| matches!(*name, b"labels" | b"ownerReferences" | b"finalizers"));
+                kept.map(|(_, value)| measure(&[value], DECODED_VALUE, 0)).sum::<u64>()
             }
             Form::Encoded => whole(ENCODED_VALUE, 0),
             Form::Decoded => whole(DECODED_VALUE, 0),

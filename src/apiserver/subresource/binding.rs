@@ -2,6 +2,7 @@
 
 use super::{read_body, success};
 use crate::encoding::codec::Kind;
+use crate::footprint;
 use crate::routing::call::Call;
 use crate::routing::options::WriteOptions;
 use crate::writing::metadata;
@@ -56,6 +57,10 @@ async fn bind(call: &Call<'_>, name: &str, mut binding: Value, options: &WriteOp
         ..call.request(Operation::Create, &mut binding)
     })
     .await?;
+    if !call.identity.is_control_loop() {
+        let added = json!([binding["metadata"]["annotations"], binding["metadata"]["labels"]]).to_string();
+        footprint::charge(call, added.as_bytes(), Some(b"[null,null]"), options.dry_run).await?;
+    }
     let now = metadata::now();
     let pods = call.server.registry().snapshot();
     let pods = pods.find("", "v1", "pods").ok_or_else(Status::no_such_resource)?;
