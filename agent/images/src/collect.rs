@@ -13,6 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::folder_layer;
 use super::layers::short;
+use super::share::Shortage;
 use super::{ImageResult, ImageStore, format_size};
 
 /// How often the disk is checked.
@@ -124,18 +125,23 @@ impl Collector {
         self.remove(candidates.into_iter().map(|(id, _)| id), u64::MAX)
     }
 
-    /// Removes the unused images that only pods have pulled, and this namespace first.
-    pub(crate) fn remove_unused_of(&self, namespace: &str) -> ImageResult<u64> {
+    /// Removes unused images that keep a pull of the namespace out, its own first.
+    pub(crate) fn relieve(&self, namespace: &str, shortage: Shortage) -> ImageResult<u64> {
+        // Garbage collection is switched off.
+        if self.thresholds.high >= 100 {
+            return Ok(0);
+        }
         let now = SystemTime::now();
         let mut candidates = self.candidates(now)?;
-        self.store.read(|index| {
+        let (own, others): (Vec<_>, Vec<_>) = self.store.read(|index| {
             candidates.retain(|(id, seen)| {
-                index.charges.get(id).is_some_and(|charge| charge.namespace == namespace)
-                    && index.images.get(id).is_some_and(|stored| stored.access.is_some())
+                index.relieves(id, namespace, shortage)
                     && now.duration_since(seen.first).is_ok_and(|age| age >= self.thresholds.minimum_age)
             });
+            candidates.into_iter().map(|(id, _)| id).partition(|id| index.is_charged_to(id, namespace))
         })?;
-        self.remove(candidates.into_iter().map(|(id, _)| id), u64::MAX)
+        let wanted = if let Shortage::Disk(bytes) = shortage { bytes } else { u64::MAX };
+        self.remove(own.into_iter().chain(others), wanted)
     }
 
     fn remove(&self, ids: impl Iterator<Item = String>, wanted: u64) -> ImageResult<u64> {

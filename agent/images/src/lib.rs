@@ -305,10 +305,13 @@ impl Images for LocalImages {
     ) -> BoxFuture<'a, ImageResult<Image>> {
         Box::pin(async move {
             let result = self.puller.pull(reference, Requester::Pod(namespace, credentials), progress).await;
-            // Images that the namespace no longer uses must not keep its next attempt out.
-            if result.is_err() && self.store.over_share.lock().remove(namespace) {
+            // Unused images must not keep the next attempt out.
+            let shortage = result.as_ref().err().and_then(|_| self.store.over_share.lock().remove(namespace));
+            if let Some(shortage) = shortage {
                 let (collector, namespace) = (self.collector.clone(), namespace.to_owned());
-                blocking(&self.store, move |_| collector.remove_unused_of(&namespace)).await?;
+                if let Err(error) = blocking(&self.store, move |_| collector.relieve(&namespace, shortage)).await {
+                    tracing::warn!(%error, "image garbage collection failed");
+                }
             }
             result
         })

@@ -101,6 +101,7 @@ fn credentials(password: &str) -> PullCredentials {
 
 #[tokio::test]
 async fn a_namespace_beyond_its_share_loses_its_unused_images_and_pulls_again() {
+    use crate::share::Shortage;
     use crate::{Images, LocalImages};
     let content = Content::default();
     for tag in ["1", "2", "3"] {
@@ -117,6 +118,13 @@ async fn a_namespace_beyond_its_share_loses_its_unused_images_and_pulls_again() 
     assert!(pull("a", 3).await.is_err_and(|error| error.to_string().contains("more than 16 MiB of configurations")));
     assert!(node.store.list().unwrap() == [other]);
     pull("a", 3).await.unwrap();
+
+    let left = |high, shortage| {
+        Collector::new(node.store.clone(), Thresholds { high, ..thresholds }).relieve("a", shortage).unwrap();
+        node.store.list().unwrap().len()
+    };
+    assert_eq!([left(85, Shortage::Excess), left(100, Shortage::Disk(1))], [2, 2]);
+    assert_eq!([left(85, Shortage::Disk(1)), left(85, Shortage::Index), left(85, Shortage::Disk(1))], [1, 1, 0]);
 }
 
 #[tokio::test]

@@ -41,6 +41,15 @@ enum Exceeded {
     Index,
 }
 
+/// What a refused pull lacked, which decides the images whose removal helps.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Shortage {
+    Excess,
+    /// With the bytes to free for the next attempt.
+    Disk(u64),
+    Index,
+}
+
 /// Bytes, or inodes.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -105,6 +114,24 @@ impl Index {
         })
     }
 
+    pub(crate) fn is_charged_to(&self, id: &str, namespace: &str) -> bool {
+        self.charges.get(id).is_some_and(|charge| charge.namespace == namespace)
+    }
+
+    /// Whether removing the image `id` relieves the namespace. Only what pods have pulled may go: it has a registry.
+    pub(crate) fn relieves(&self, id: &str, namespace: &str, shortage: Shortage) -> bool {
+        let Some(stored) = self.images.get(id).filter(|stored| stored.access.is_some()) else { return false };
+        match shortage {
+            Shortage::Excess => stored.all_layers().filter_map(|layer| self.charges.get(layer)).any(|charge| {
+                let is_notable = charge.bytes.excess >= CHECK_INTERVAL.0 || charge.inodes.excess >= CHECK_INTERVAL.1;
+                charge.namespace == namespace && is_notable
+            }),
+            // The pull would have started garbage collection, which its refusal prevents.
+            Shortage::Disk(_) => true,
+            Shortage::Index => self.is_charged_to(id, namespace),
+        }
+    }
+
     pub(crate) fn drop_stale_charges(&mut self) {
         self.charges.retain(|id, _| self.layers.contains_key(id) || self.images.contains_key(id));
     }
@@ -122,9 +149,9 @@ pub(crate) struct Meter<'a> {
 }
 
 impl<'a> Meter<'a> {
-    /// Without a namespace there is no limit.
+    /// Without a namespace there is no limit, nor for the administrators', whose pods the node may need.
     pub(crate) fn new(store: &'a ImageStore, namespace: Option<&str>, compressed: u64) -> Self {
-        let Some(namespace) = namespace else { return Self::default() };
+        let Some(namespace) = namespace.filter(|name| *name != "kube-system") else { return Self::default() };
         let charge = Charge { namespace: namespace.to_owned(), index: INDEX_ENTRY.0, ..Charge::default() };
         Self { store: Some(store), charge, compressed, checked: (0, 0) }
     }
@@ -182,7 +209,12 @@ impl<'a> Meter<'a> {
             .and(INODES.check(stored.inodes, self.charge.inodes, files.saturating_sub(inodes)))
             .and(if stored.index + self.charge.index > MAX_INDEX { Err(Exceeded::Index) } else { Ok(()) });
         result.map_err(|exceeded| {
-            store.over_share.lock().insert(namespace.clone());
+            let shortage = match exceeded {
+                Exceeded::Excess(_) => Shortage::Excess,
+                Exceeded::Reserve(_) => Shortage::Disk(self.charge.bytes.total.max(size / 20).min(BYTES.max_reserve)),
+                Exceeded::Index => Shortage::Index,
+            };
+            store.over_share.lock().insert(namespace.clone(), shortage);
             let message = format!(
                 "the images of namespace {namespace} {exceeded}; `coracle images pull` on the node has no such limit"
             );

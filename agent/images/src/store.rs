@@ -29,7 +29,7 @@ use serde::{Deserialize, Serialize};
 use super::access::{Access, PullCredentials};
 use super::config::ParsedConfig;
 use super::reference::{is_digest, is_identifier};
-use super::share::{Charge, Meter};
+use super::share::{Charge, Meter, Shortage};
 use super::{Image, ImageError, ImageResult, PullPolicy, Reference};
 
 /// Images under this name are made from the program itself.
@@ -93,7 +93,7 @@ pub struct ImageStore {
     /// Which layers each container uses.
     pub(crate) held: Mutex<HashMap<String, String>>,
     /// Namespaces that have exceeded their share since their unused images were last removed.
-    pub(crate) over_share: Mutex<BTreeSet<String>>,
+    pub(crate) over_share: Mutex<HashMap<String, Shortage>>,
     /// Only one import unpacks at a time.
     pub(crate) importing: Mutex<()>,
     /// Whether this process runs the containers and may delete layers.
