@@ -96,7 +96,14 @@ impl PodVolumes {
 
     /// Brings computed files up to date: an object, a label or the clock has changed. Failures keep the old files.
     pub async fn refresh(&mut self, host: &VolumeHost, pod: &Pod, ips: &[IpAddr]) -> Vec<(String, VolumeError)> {
-        self.set_up_each(host, pod, used(pod).filter(|volume| payload::is_computed(volume)).collect(), ips).await
+        // A volume that is too large ends the pass, which must not let the pod's tokens expire.
+        let has_token = |volume: &&Volume| {
+            let mut sources = volume.projected.iter().flat_map(|projected| projected.sources.iter().flatten());
+            sources.any(|source| source.service_account_token.is_some())
+        };
+        let (tokens, others): (Vec<_>, Vec<_>) =
+            used(pod).filter(|volume| payload::is_computed(volume)).partition(has_token);
+        self.set_up_each(host, pod, [tokens, others].concat(), ips).await
     }
 
     async fn set_up_each(
