@@ -159,8 +159,8 @@ impl References {
     }
 
     fn follow_alias(&mut self, objects: &Objects, service: Origin, differing: &mut BTreeSet<Origin>) {
-        let object = self.keys(&service).next().and_then(|_| objects.get(Kind::Service, &service.name));
-        let target = object.and_then(|object| resolve::service_of_host(object["spec"]["externalName"].as_str()?));
+        let spec = self.keys(&service).next().and_then(|_| resolve::ServiceSpec::read(objects, &service.name));
+        let target = spec.and_then(|spec| resolve::service_of_host(spec.external_name()?));
         let old = self.aliases.remove(&service);
         if let Some((name, _)) = target {
             let target = Origin { kind: Kind::Service, name };

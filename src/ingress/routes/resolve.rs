@@ -5,10 +5,11 @@ use std::fmt;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use coracle_apimachinery::address;
-use coracle_apimachinery::json::{items, text};
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use serde::Deserialize;
 use serde_json::Value;
 
 use crate::Options;
@@ -25,11 +26,63 @@ pub(crate) enum PortRef<'a> {
     Name(&'a str),
 }
 
+/// The fields of a Service's `spec` that the feed carries and routes read.
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct ServiceSpec<'a> {
+    r#type: Option<&'a str>,
+    external_name: Option<&'a str>,
+    #[serde(borrow)]
+    ports: Option<Vec<DeclaredPort<'a>>>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct DeclaredPort<'a> {
+    name: Option<&'a str>,
+    port: u16,
+    target_port: Option<IntOrString>,
+    protocol: Option<&'a str>,
+    app_protocol: Option<&'a str>,
+}
+
+impl<'a> ServiceSpec<'a> {
+    /// `None` if the Service does not exist. A malformed one has no ports.
+    pub(crate) fn read(objects: &'a Objects, name: &Name) -> Option<Self> {
+        Some(Self::deserialize(&objects.get(Kind::Service, name)?["spec"]).unwrap_or_default())
+    }
+
+    /// `None` unless its type is ExternalName.
+    pub(crate) fn external_name(&self) -> Option<&'a str> {
+        (self.r#type == Some("ExternalName")).then(|| self.external_name.unwrap_or_default())
+    }
+
+    pub(crate) fn has_port(&self, name: &str) -> bool {
+        self.ports.iter().flatten().any(|port| port.name == Some(name))
+    }
+
+    fn tcp_port(&self, port: PortRef<'_>) -> Option<&DeclaredPort<'a>> {
+        let mut tcp = self.ports.iter().flatten().filter(|port| matches!(port.protocol, None | Some("" | "TCP")));
+        tcp.find(|declared| match port {
+            PortRef::Number(number) => declared.port == number,
+            PortRef::Name(name) => declared.name == Some(name),
+        })
+    }
+}
+
+impl DeclaredPort<'_> {
+    fn target_number(&self) -> Option<u16> {
+        let Some(IntOrString::Int(number)) = self.target_port else { return None };
+        u16::try_from(number).ok().filter(|number| *number != 0)
+    }
+}
+
 /// A resolved port of a Service.
 #[derive(Clone, Debug)]
 pub(crate) struct ServicePort<'a> {
     pub target: Target,
-    pub service: &'a Value,
+    /// Of a Service of type ExternalName.
+    pub external_name: Option<&'a str>,
     /// Empty for a port without a name.
     pub name: &'a str,
     pub number: u16,
@@ -54,24 +107,23 @@ pub(crate) fn service_port<'a>(
     name: &Name,
     port: PortRef<'_>,
 ) -> Result<ServicePort<'a>, String> {
-    let service = objects.get(Kind::Service, name).ok_or_else(|| format!("Service {name} does not exist"))?;
-    let declared = declared_port(service, port);
-    let is_external = service["spec"]["type"] == "ExternalName";
-    let number = match (declared.and_then(|declared| port_number(&declared["port"])), port) {
+    let service = ServiceSpec::read(objects, name).ok_or_else(|| format!("Service {name} does not exist"))?;
+    let (declared, external_name) = (service.tcp_port(port), service.external_name());
+    let number = match (declared.map(|declared| declared.port), port) {
         (Some(number), _) => number,
-        (None, PortRef::Number(number)) if is_external => number,
+        (None, PortRef::Number(number)) if external_name.is_some() => number,
         (None, PortRef::Number(number)) => return Err(format!("Service {name} has no TCP port {number}")),
         (None, PortRef::Name(port)) => return Err(format!("Service {name} has no TCP port named {port:?}")),
     };
-    let field = |key: &str| declared.map_or("", |declared| text(declared, key));
-    let target = if is_external {
-        let number = declared.and_then(|declared| port_number(&declared["targetPort"])).unwrap_or(number);
-        host_target(objects, options, text(&service["spec"], "externalName"), number)
+    let port_name = declared.and_then(|declared| declared.name).unwrap_or_default();
+    let app_protocol = declared.and_then(|declared| declared.app_protocol).unwrap_or_default();
+    let target = if let Some(host) = external_name {
+        host_target(objects, options, host, declared.and_then(DeclaredPort::target_number).unwrap_or(number))
             .map_err(|error| format!("spec.externalName of Service {name}: {error}"))?
     } else {
-        Target::Service { service: name.clone(), port_name: field("name").to_owned() }
+        Target::Service { service: name.clone(), port_name: port_name.to_owned() }
     };
-    Ok(ServicePort { target, service, name: field("name"), number, app_protocol: field("appProtocol") })
+    Ok(ServicePort { target, external_name, name: port_name, number, app_protocol })
 }
 
 /// The target for a host name or address. The name of a Service leads to its endpoints. The error is a message for users.
@@ -87,8 +139,8 @@ pub(crate) fn host_target(objects: &Objects, options: &Options, host: &str, port
     let in_cluster = || {
         let (name, _) =
             service_of_host(&host).filter(|(_, domain)| domain.is_empty() || *domain == options.cluster_domain)?;
-        let service = objects.get(Kind::Service, &name).filter(|service| service["spec"]["type"] != "ExternalName")?;
-        let port_name = text(declared_port(service, PortRef::Number(port))?, "name").to_owned();
+        let service = ServiceSpec::read(objects, &name).filter(|service| service.external_name().is_none())?;
+        let port_name = service.tcp_port(PortRef::Number(port))?.name.unwrap_or_default().to_owned();
         Some(Target::Service { service: name, port_name })
     };
     Ok(in_cluster().unwrap_or(Target::External { host, port }))
@@ -100,14 +152,6 @@ pub(crate) fn service_of_host(host: &str) -> Option<(Name, String)> {
     let mut labels = host.splitn(4, '.');
     let (service, namespace) = (labels.next()?, labels.next()?);
     (labels.next()? == "svc").then(|| (Name::new(namespace, service), labels.next().unwrap_or_default().to_owned()))
-}
-
-fn declared_port<'a>(service: &'a Value, port: PortRef<'_>) -> Option<&'a Value> {
-    let mut tcp = items(&service["spec"]["ports"]).filter(|port| matches!(text(port, "protocol"), "" | "TCP"));
-    tcp.find(|declared| match port {
-        PortRef::Number(number) => declared["port"] == number,
-        PortRef::Name(name) => declared["name"] == name,
-    })
 }
 
 /// A port number from 1 to 65535.

@@ -35,7 +35,6 @@ mod status;
 #[cfg(test)]
 mod tests;
 
-use coracle_apimachinery::json::{items, text};
 use serde_json::Value;
 
 pub use address::{SERVICE_LABEL, SERVICE_NAMESPACE, wanted_services};
@@ -54,8 +53,10 @@ const GROUP: &str = "gateway.networking.k8s.io";
 /// The inputs under which a ReferenceGrant or a policy is found.
 pub(crate) fn terms(Origin { kind, name }: &Origin, object: &Value) -> Vec<Token> {
     match kind {
-        Kind::ReferenceGrant => items(&object["spec"]["from"])
-            .map(|from| Input::Grants(&name.namespace, text(from, "namespace")).token())
+        Kind::ReferenceGrant => reference::Grant::of(object)
+            .from
+            .into_iter()
+            .map(|from| Input::Grants(&name.namespace, from.namespace).token())
             .collect(),
         Kind::BackendTlsPolicy => {
             policy::targets(name, object).map(|(service, _)| Input::Policies(&service).token()).collect()

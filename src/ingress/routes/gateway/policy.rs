@@ -14,7 +14,7 @@ use crate::builder::Builder;
 use crate::incremental::inputs::Input;
 use crate::objects::{Kind, Objects};
 use crate::references::{Keys, Named};
-use crate::resolve::{parse_certificates, secret_data};
+use crate::resolve::{ServiceSpec, parse_certificates, secret_data};
 use crate::table::{BackendTls, Name, Trust};
 
 const CA_KEY: &str = "ca.crt";
@@ -104,8 +104,7 @@ fn check_target(objects: &Objects, policy: &Name, service: &Name, section: &str)
             format!("BackendTLSPolicy {older} has the same target and takes precedence"),
         ));
     }
-    let ports = objects.get(Kind::Service, service).map_or(&Value::Null, |object| &object["spec"]["ports"]);
-    if !section.is_empty() && !items(ports).any(|port| port["name"] == section) {
+    if !section.is_empty() && !ServiceSpec::read(objects, service).is_some_and(|spec| spec.has_port(section)) {
         return Err(Fault::new("TargetNotFound", format!("Service {service} has no port named {section:?}")));
     }
     Ok(())

@@ -1,6 +1,7 @@
 //! References to Services and Secrets, and the ReferenceGrants that permit them across namespaces.
 
-use coracle_apimachinery::json::{items, text};
+use coracle_apimachinery::json::text;
+use serde::Deserialize;
 use serde_json::Value;
 
 use super::GROUP;
@@ -8,6 +9,37 @@ use super::condition::Fault;
 use crate::incremental::inputs::Input;
 use crate::objects::{Kind, Objects};
 use crate::table::{Name, Origin};
+
+/// The `spec` of a ReferenceGrant.
+#[derive(Default, Deserialize)]
+pub(super) struct Grant<'a> {
+    #[serde(borrow)]
+    pub from: Vec<GrantFrom<'a>>,
+    #[serde(borrow)]
+    to: Vec<GrantTo<'a>>,
+}
+
+#[derive(Deserialize)]
+pub(super) struct GrantFrom<'a> {
+    group: &'a str,
+    kind: &'a str,
+    pub namespace: &'a str,
+}
+
+#[derive(Deserialize)]
+struct GrantTo<'a> {
+    #[serde(default)]
+    group: &'a str,
+    kind: &'a str,
+    name: Option<&'a str>,
+}
+
+impl<'a> Grant<'a> {
+    /// A malformed one permits nothing.
+    pub(super) fn of(object: &'a Value) -> Self {
+        Self::deserialize(&object["spec"]).unwrap_or_default()
+    }
+}
 
 /// The Secret that a Gateway names. It need not exist.
 pub(super) fn secret(objects: &Objects, gateway: &Name, reference: &Value) -> Result<Name, Fault> {
@@ -34,16 +66,12 @@ pub(super) fn is_kind(reference: &Value, kind: Kind) -> bool {
 /// Checks that `from` may use an object of the core API group.
 pub(super) fn check_grant(objects: &Objects, from: &Origin, kind: Kind, to: &Name) -> Result<(), Fault> {
     let (from_kind, to_kind, namespace) = (from.kind.names().1, kind.names().1, from.name.namespace.as_str());
-    let is_from =
-        |entry: &Value| entry["group"] == GROUP && entry["kind"] == from_kind && entry["namespace"] == namespace;
-    let is_to = |entry: &Value| {
-        text(entry, "group").is_empty()
-            && entry["kind"] == to_kind
-            && entry["name"].as_str().is_none_or(|name| name == to.name)
-    };
+    let is_from = |it: &GrantFrom<'_>| it.group == GROUP && it.kind == from_kind && it.namespace == namespace;
+    let is_to =
+        |it: &GrantTo<'_>| it.group.is_empty() && it.kind == to_kind && it.name.is_none_or(|name| name == to.name);
     let permits = |grant: &Origin| {
-        let spec = objects.get(grant.kind, &grant.name).map(|grant| &grant["spec"]);
-        spec.is_some_and(|spec| items(&spec["from"]).any(is_from) && items(&spec["to"]).any(is_to))
+        let grant = objects.get(grant.kind, &grant.name).map(Grant::of);
+        grant.is_some_and(|grant| grant.from.iter().any(is_from) && grant.to.iter().any(is_to))
     };
     if to.namespace == namespace || objects.lookup(Input::Grants(&to.namespace, namespace)).into_iter().any(permits) {
         return Ok(());

@@ -41,9 +41,7 @@ pub(super) fn resolve<'a>(
     findings.problems.extend_from_slice(&requested.findings.problems);
 
     let (protocol, is_tls) = settings.protocol.or(requested.protocol).unwrap_or_else(|| implied(ingress, &port));
-    let external =
-        port.service["spec"]["externalName"].as_str().filter(|_| port.service["spec"]["type"] == "ExternalName");
-    let external = external.map(|host| host.trim_end_matches('.'));
+    let external = port.external_name.map(|host| host.trim_end_matches('.'));
     let own_name = external.map_or_else(|| format!("{}.{}.svc", name.name, name.namespace), str::to_owned);
     let trust = &settings.trust;
     let has_no_ca = trust.roots.is_none() && trust.server_name.is_none() && external.is_none();
