@@ -206,7 +206,15 @@ impl<'a> Builder<'a> {
     /// Opens a Gateway's listener. It is isolated: its requests never reach the routes of less specific listeners. `public` is the
     /// port that clients connect to, if it is another one.
     pub(crate) fn listen(&mut self, listener: &Listener, public: Option<u16>) -> Result<(), Conflict> {
-        self.closure.map_or(Ok(()), |reason| Err(Conflict::Limit(reason.to_owned())))?;
+        let Some(reason) = self.closure else { return self.isolate(listener, public) };
+        // A closed Gateway keeps its names from wildcards. After a conflict the name is not its own, or the port is not open.
+        if listener.host != Host::Any {
+            _ = self.isolate(listener, public);
+        }
+        Err(Conflict::Limit(reason.to_owned()))
+    }
+
+    fn isolate(&mut self, listener: &Listener, public: Option<u16>) -> Result<(), Conflict> {
         self.owners.check(&listener.namespace, &listener.host).map_err(Conflict::Host)?;
         if self.owners.has_tls(listener.port) != Some(listener.tls) {
             let protocol = if listener.tls { "without" } else { "with" };

@@ -20,6 +20,8 @@ const COMPONENT: &str = "route-index";
 #[derive(Default, PartialEq)]
 pub(crate) struct Outline {
     pub claims: Vec<Arc<Claim>>,
+    /// The entries of the distinct lists of namespaces in the claims of a Gateway.
+    pub shares: usize,
     pub facts: Vec<Token>,
     /// Of a Gateway's listeners, each with whether it has TLS.
     pub ports: BTreeSet<(u16, bool)>,
@@ -122,7 +124,7 @@ impl Outlines {
 
     fn admit(&mut self, id: &Id, mut outline: Outline) -> Outline {
         outline.references.finish();
-        let names = 1 + outline.claims.len() + outline.facts.len() + outline.references.iter().count();
+        let names = 1 + outline.claims.len() + outline.shares + outline.facts.len() + outline.references.iter().count();
         if let Err(limit) = self.sizes.charge(id, vec![Charge::Amount(&limits::NAMES, names)]) {
             self.references.release(id);
             return omitted(limit.to_string());

@@ -35,11 +35,16 @@ pub(crate) fn gateway(objects: &Objects, origin: &Origin) -> Option<Outline> {
         if listener.host != Host::Any {
             let mut shared_with = owners::shared_with(gateway.object);
             shared_with.extend(listener.namespaces.list(objects));
+            let equal = outline.claims.iter().map(|claim| &claim.shared_with).find(|list| list[..] == shared_with[..]);
+            let shared_with: Arc<[String]> = equal.cloned().unwrap_or_else(|| {
+                outline.shares += shared_with.len();
+                shared_with.into()
+            });
             outline.claims.push(Arc::new(Claim {
                 host: listener.host.clone(),
                 namespace: gateway.name.namespace.clone(),
                 created: created(gateway.object).to_owned(),
-                shared_with: shared_with.into(),
+                shared_with,
                 is_exclusive: false,
             }));
         }
@@ -57,7 +62,8 @@ pub(crate) fn route(objects: &Objects, origin: &Origin) -> Option<Outline> {
         let hosts: BTreeSet<&Host> = attachments
             .flat_map(|to| to.hosts.iter().filter(move |host| **host != gateway.listeners[to.listener].host))
             .gather();
-        let shared_with: Arc<[String]> = owners::shared_with(gateway.object).into();
+        let shared_with =
+            objects.derived(Kind::Gateway, gateway.name, |it| Arc::<[String]>::from(owners::shared_with(it)))?;
         outline.claims.extend(hosts.into_iter().map(|host| {
             Arc::new(Claim {
                 host: host.clone(),

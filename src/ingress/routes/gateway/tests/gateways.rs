@@ -128,3 +128,34 @@ fn a_gateway_with_its_own_address_is_served_only_on_private_ports() {
     let service = &wanted_services(&world.objects, &existing, &pool)[0];
     assert_eq!(items(&service["spec"]["ports"]).map(|port| &port["targetPort"]).collect::<Vec<_>>(), [61001, 61000]);
 }
+
+#[test]
+fn a_gateway_beyond_a_limit_keeps_its_hosts_from_wildcard_listeners() {
+    let mut world = World::with_gateway();
+    world.route(Kind::HttpRoute, "a/open", json!({"rules": to_web(80)}));
+    let many: Vec<_> = (8001..8064).map(|port| http(&format!("p{port}"), port, None)).collect();
+    world.gateway("a/many", json!({"listeners": many}));
+    let listeners = [http("admin", 80, Some("admin.test")), http("extra", 8064, Some("admin.test"))];
+    world.gateway("a/late", json!({"listeners": listeners}));
+    assert!(world.sites(8064).is_empty());
+    assert!(world.sites(80).iter().any(|site| site.host.to_string() == "admin.test" && site.hosts.is_empty()));
+}
+
+#[test]
+fn listeners_and_routes_do_not_copy_the_namespaces_that_a_gateway_shares_with() {
+    let mut world = World::new();
+    let listeners = [http("x", 80, Some("*.x.test")), http("y", 80, Some("*.y.test"))];
+    let metadata = json!({"annotations": {crate::owners::SHARE_ANNOTATION: "b,c"}});
+    let spec = json!({"gatewayClassName": "ours", "listeners": listeners});
+    world.put(Kind::Gateway, "a/edge", json!({"metadata": metadata, "spec": spec}));
+    let gateway =
+        crate::gateway::outline::gateway(&world.objects, &Origin { kind: Kind::Gateway, name: named("a/edge") })
+            .unwrap();
+    assert!(Arc::ptr_eq(&gateway.claims[0].shared_with, &gateway.claims[1].shared_with));
+    assert_eq!(gateway.shares, 3);
+    let [one, two] = ["a/one", "a/two"].map(|name| {
+        world.route(Kind::HttpRoute, name, json!({"hostnames": ["a.x.test"]}));
+        crate::gateway::outline::route(&world.objects, &Origin { kind: Kind::HttpRoute, name: named(name) }).unwrap()
+    });
+    assert!(Arc::ptr_eq(&one.claims[0].shared_with, &two.claims[0].shared_with));
+}
