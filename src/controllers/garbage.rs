@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_apimachinery::client::cache::Delta;
+use coracle_apimachinery::client::error::optional;
 use coracle_apimachinery::client::resource::{API_SERVICES, CUSTOM_RESOURCE_DEFINITIONS};
 use coracle_apimachinery::client::{Api, ApiError, Informers, Key, Object, PatchKind, Resource, Subscription};
 use coracle_controller_runtime::{Controller, Discovery, Next, Queue, Reconcile, ReconcileError, Term};
@@ -24,6 +25,8 @@ const FOREGROUND: &str = "foregroundDeletion";
 const ORPHAN: &str = "orphan";
 /// How often discovery is compared with what is watched when nothing announces a change.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
+/// Attempts to orphan an object outside its owner's namespace.
+const RELEASE_ATTEMPTS: usize = 3;
 /// How long the first check waits for all resources to be listed.
 const INITIAL_SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -129,10 +132,15 @@ impl Graph {
 
     /// A reference from outside the owner's namespace is invalid, and must not hold up the owner's deletion.
     fn dependents_of(&self, uid: &str) -> Vec<(Uid, Node)> {
+        self.referrers(uid, true)
+    }
+
+    /// The objects that name this owner from inside its scope, or those that do from outside.
+    fn referrers(&self, uid: &str, is_inside: bool) -> Vec<(Uid, Node)> {
         let namespace = self.nodes.get(uid).map_or("", |owner| owner.key.namespace());
-        let is_valid = |node: &&Node| namespace.is_empty() || node.key.namespace() == namespace;
+        let is_wanted = |node: &&Node| is_inside == (namespace.is_empty() || node.key.namespace() == namespace);
         let uids = self.dependents.get(uid).into_iter().flatten();
-        uids.filter_map(|uid| Some((uid.clone(), self.nodes.get(uid).filter(is_valid)?.clone()))).collect()
+        uids.filter_map(|uid| Some((uid.clone(), self.nodes.get(uid).filter(is_wanted)?.clone()))).collect()
     }
 
     /// Everything is listed: whose owners are missing is to be checked.
@@ -437,21 +445,33 @@ impl Garbage {
     async fn orphan(&self, uid: &str, node: &Node, live: &ObjectMeta) -> Result<Next, ReconcileError> {
         let dependents = self.graph.lock().dependents_of(uid);
         for (dependent_uid, dependent) in dependents {
-            let current = match self.api.get::<Live>(&dependent.resource, &dependent.key).await {
-                Ok(current) if current.metadata.uid.as_deref() == Some(&dependent_uid) => current.metadata,
-                Ok(_another) => continue,
-                Err(error) if error.is_not_found() => continue,
-                Err(error) => return Err(error.into()),
-            };
-            let mut owners = current.owner_references.clone().unwrap_or_default();
-            owners.retain(|owner| owner.uid != uid);
-            match self.set_owners(&dependent, &current, &owners).await {
-                Err(error) if !error.is_not_found() => return Err(error.into()),
-                _ => {}
+            optional(self.release(uid, &dependent_uid, &dependent).await)?;
+        }
+        // These would be deleted with the owner too, but one that refuses the change must not hold it up.
+        let outsiders = self.graph.lock().referrers(uid, false);
+        for (dependent_uid, dependent) in outsiders {
+            for _ in 0..RELEASE_ATTEMPTS {
+                match optional(self.release(uid, &dependent_uid, &dependent).await) {
+                    Ok(_) => break,
+                    Err(error) => {
+                        tracing::warn!(%error, object = %dependent.key, "failed to remove an owner reference")
+                    }
+                }
             }
         }
         self.remove_finalizer(node, live, ORPHAN).await?;
         Ok(Next::Done)
+    }
+
+    /// Removes the references of an object to `owner`.
+    async fn release(&self, owner: &str, uid: &str, node: &Node) -> Result<(), ApiError> {
+        let current = self.api.get::<Live>(&node.resource, &node.key).await?.metadata;
+        if current.uid.as_deref() != Some(uid) {
+            return Ok(());
+        }
+        let mut owners = current.owner_references.clone().unwrap_or_default();
+        owners.retain(|reference| reference.uid != owner);
+        self.set_owners(node, &current, &owners).await
     }
 
     async fn set_owners(&self, node: &Node, live: &ObjectMeta, owners: &[OwnerReference]) -> Result<(), ApiError> {
@@ -556,6 +576,7 @@ mod tests {
         for (namespace, count) in [("n", 1), ("", 1), ("other", 0)] {
             graph.nodes.get_mut("owner").unwrap().key = Key::new(namespace, "owner");
             assert_eq!(graph.dependents_of("owner").len(), count, "{namespace}");
+            assert_eq!(graph.referrers("owner", false).len(), 1 - count, "{namespace}");
         }
     }
 }
