@@ -192,7 +192,7 @@ spec:
     }
 }
 
-const WITH_OPTIONS: &str = "
+pub(crate) const WITH_OPTIONS: &str = "
 apiVersion: storage.k8s.io/v1
 kind: StorageClass
 metadata: {name: guarded}

@@ -115,6 +115,8 @@ pub struct Mounted {
     pub block: bool,
     /// Mount options besides `ro` that the mounts in containers need.
     pub options: Vec<String>,
+    /// Those of `options` without which no container may start.
+    pub required_options: Vec<String>,
 }
 
 /// Removes a folder that containers filled, if it is there.

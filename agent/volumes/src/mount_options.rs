@@ -22,6 +22,9 @@ const GROUPS: [&[&str]; 8] = [
 const WITHOUT_EFFECT: [&str; 9] = ["", "_netdev", "auto", "bind", "defaults", "noauto", "nofail", "nouser", "rbind"];
 /// The options that a mount in a container does not inherit from its source.
 const NOT_INHERITED: [&str; 3] = ["nosuid", "nodev", "noexec"];
+/// The options that restrict a container. A bind mount on the node cannot stand in for the runtime: runc clears them from a
+/// read-only mount, and from version 1.2 from every mount.
+const RESTRICTIONS: [&str; 4] = ["nosuid", "nodev", "noexec", "nosymfollow"];
 
 impl Mounted {
     /// A path of the node, to which no option has been applied.
@@ -38,13 +41,17 @@ impl Mounted {
         }
         let read_only = read_only || options.iter().any(|option| option == "ro");
         options.retain(|option| option != "ro");
-        Self { path, read_only, block: false, options }
+        let required_options =
+            options.iter().filter(|option| RESTRICTIONS.contains(&option.as_str())).cloned().collect();
+        Self { path, read_only, block: false, options, required_options }
     }
 
     /// A file system that has been mounted with these options.
     pub(crate) fn of_mount(path: PathBuf, read_only: bool, written: &[String]) -> Self {
         let mut mounted = Self::of_node(path, read_only, written);
         mounted.options.retain(|option| NOT_INHERITED.contains(&option.as_str()));
+        // It has them as far as upstream's kubelet provides, and common storage classes set them.
+        mounted.required_options.clear();
         mounted
     }
 }
@@ -59,6 +66,8 @@ mod tests {
         let local = Mounted::of_node(PathBuf::new(), false, &written);
         assert_eq!((local.read_only, &*local.options.join(",")), (true, "noexec,relatime,hard"));
         assert_eq!(Mounted::of_mount(PathBuf::new(), false, &written).options, ["noexec"]);
+        assert_eq!(local.required_options, ["noexec"]);
+        assert!(Mounted::of_mount(PathBuf::new(), false, &written).required_options.is_empty());
         for read_only in [false, true] {
             assert_eq!(Mounted::of_node(PathBuf::new(), read_only, &["ro,rw".to_owned()]).read_only, read_only);
         }

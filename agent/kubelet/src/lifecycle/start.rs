@@ -157,6 +157,18 @@ impl Run {
             self.context.recorder.container(pod, &container.name, EventType::Warning, "Failed", event);
             StartError::from(Failure::new(reason, message))
         };
+        let runtime = &self.context.runtime;
+        for name in container.volume_mounts.iter().flatten().map(|mount| &mount.name) {
+            let required = tools.volumes.mounted().get(name).into_iter().flat_map(|volume| &volume.required_options);
+            let lacking: Vec<_> = required.filter(|option| !runtime.applies_mount_option(option)).collect();
+            if !lacking.is_empty() {
+                let message = format!(
+                    "this node's runtime cannot enforce the mountOptions {lacking:?} of volume {name:?}: use the built-in \
+                     runtime, or remove them from the PersistentVolume and create the pod again"
+                );
+                return Err(failed("CreateContainerConfigError", message));
+            }
+        }
         let pod_dir = self.context.pod_dir(pod);
         let input = ContainerInput {
             kind,
@@ -218,7 +230,6 @@ impl Run {
             self.context.recorder.container(pod, &container.name, EventType::Warning, reason, message);
         };
         warnings.into_iter().flatten().for_each(|message| warn("MountNotShared", message));
-        let runtime = &self.context.runtime;
         for mount in &setup.config.mounts {
             let ignored: Vec<_> = mount.options.iter().filter(|name| !runtime.applies_mount_option(name)).collect();
             if !ignored.is_empty() {
