@@ -6,13 +6,15 @@
 use std::ffi::OsStr;
 use std::process::Command;
 
-/// What every program inherits. A name that ends in `_` is a prefix. Proxy settings are absent because they can hold a password.
-const INHERITED: &str =
-    "CNI_ DBUS_ HOME LANG LC_ LD_LIBRARY_PATH MODPROBE_OPTIONS PATH SSL_CERT_ SYSTEMD_ TMPDIR TZ XDG_ XTABLES_";
+/// What every program inherits. A name that ends in `_` is a prefix.
+const INHERITED: &str = "CNI_ DBUS_ GODEBUG HOME KUBECONFIG KUBERNETES_SERVICE_ LANG LC_ LD_LIBRARY_PATH \
+    MODPROBE_OPTIONS NIX_LD NIX_LD_ PATH SSL_CERT_ SYSTEMD_ TMPDIR TZ XDG_ XTABLES_";
+/// Inherited in upper and lower case, unless they hold a password.
+const PROXIES: &str = "ALL_PROXY HTTP_PROXY HTTPS_PROXY NO_PROXY";
 /// Settings, including those in an environment file that was taken over from k3s.
 const SETTINGS: &str = "CORACLE_ K3S_";
-/// With these, a program that runs `coracle` finds the same instance.
-const LOCATIONS: &str = "CORACLE_CONFIG_FILE CORACLE_DATA_DIR";
+/// With these, a program that runs `coracle` or `k3s` finds the same instance.
+const LOCATIONS: &str = "CORACLE_CONFIG_FILE CORACLE_DATA_DIR K3S_CONFIG_FILE K3S_DATA_DIR";
 
 /// A command that inherits only search paths, the locale and the like.
 pub fn command(program: impl AsRef<OsStr>) -> Command {
@@ -21,11 +23,11 @@ pub fn command(program: impl AsRef<OsStr>) -> Command {
 
 /// For kubectl and credential plug-ins, which find their own credentials in the environment: it lacks only Coracle's settings.
 pub fn command_with_credentials(program: impl AsRef<OsStr>) -> Command {
-    filtered(program.as_ref(), is_inherited_with_credentials)
+    filtered(program.as_ref(), |name, _| is_inherited_with_credentials(name))
 }
 
-fn is_inherited(name: &str) -> bool {
-    is_listed(INHERITED, name)
+fn is_inherited(name: &str, value: &str) -> bool {
+    is_listed(INHERITED, name) || is_listed(PROXIES, &name.to_ascii_uppercase()) && !value.contains('@')
 }
 
 fn is_inherited_with_credentials(name: &str) -> bool {
@@ -36,11 +38,13 @@ fn is_listed(list: &str, name: &str) -> bool {
     list.split(' ').any(|entry| entry == name || entry.ends_with('_') && name.starts_with(entry))
 }
 
-fn filtered(program: &OsStr, is_kept: fn(&str) -> bool) -> Command {
+fn filtered(program: &OsStr, is_kept: fn(&str, &str) -> bool) -> Command {
     let mut command = Command::new(program);
     // With `env_clear` the standard library would fork this process instead of using posix_spawn.
-    for (name, _) in std::env::vars_os().filter(|(name, _)| !name.to_str().is_some_and(is_kept)) {
-        command.env_remove(name);
+    for (name, value) in std::env::vars_os() {
+        if !is_kept(&name.to_string_lossy(), &value.to_string_lossy()) {
+            command.env_remove(name);
+        }
     }
     command
 }
@@ -58,12 +62,18 @@ mod tests {
             ("AWS_SECRET_ACCESS_KEY", (false, true)),
             ("HTTPS_PROXY", (false, true)),
             ("HOME_PASSWORD", (false, true)),
+            ("K3S_DATA_DIR", (false, true)),
             ("LC_ALL", (true, true)),
         ] {
-            assert_eq!((is_inherited(name), is_inherited_with_credentials(name)), expected, "{name}");
+            assert_eq!(
+                (is_inherited(name, "http://user:password@proxy"), is_inherited_with_credentials(name)),
+                expected,
+                "{name}"
+            );
         }
+        assert!(is_inherited("https_proxy", "http://proxy:3128"));
         let output = String::from_utf8(command("env").arg("-0").output().unwrap().stdout).unwrap();
         let names: Vec<&str> = output.split('\0').filter_map(|entry| Some(entry.split_once('=')?.0)).collect();
-        assert!(names.contains(&"PATH") && names.iter().all(|name| is_inherited(name)), "{names:?}");
+        assert!(names.contains(&"PATH") && names.iter().all(|name| is_inherited(name, "")), "{names:?}");
     }
 }
