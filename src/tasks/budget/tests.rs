@@ -19,7 +19,13 @@ fn allocate(mebibytes: isize) {
 #[test]
 fn a_unit_ends_at_the_first_checkpoint_past_its_memory() {
     let mut steps = 0;
-    assert_eq!(SMALL.run(|| (0..100).inspect(|_| steps += 1).for_each(|_| allocate(1))), OVER);
+    let grow = || {
+        for _ in 0..100 {
+            steps += 1;
+            allocate(1);
+        }
+    };
+    assert_eq!(SMALL.run(grow), OVER);
     assert_eq!(steps, 5);
     assert_eq!(SMALL.run(|| [3, -3].repeat(100).into_iter().for_each(allocate)), Ok(()));
     assert_eq!(SMALL.run(|| reserve(5 << 20, Duration::ZERO)), OVER);
