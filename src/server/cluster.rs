@@ -18,6 +18,10 @@ use super::join::agreement::Agreement;
 use super::keys::Keyring;
 use super::peers::Peers;
 
+/// The refused server recognizes this text, also across versions.
+pub(crate) const BARRED: &str = "this server was removed from the cluster; to join again, run `coracle uninstall \
+                                 --data-dir` on it, then start it with --server and --token";
+
 /// Keys of the records of servers that were removed.
 pub(crate) const REMOVED: &str = "/coracle/removed/";
 
@@ -100,9 +104,7 @@ impl Cluster {
             return Err(Status::unavailable(problem.what));
         }
         if self.is_removed(peer.id)? {
-            let why = "this server was removed from the cluster; to join again, run `coracle uninstall --data-dir` \
-                       on it, then start it with --server and --token";
-            return Err(Status::new(StatusCode::FORBIDDEN, "Forbidden", why));
+            return Err(Status::new(StatusCode::FORBIDDEN, "Forbidden", BARRED));
         }
         let members = self.node.members();
         if let Some(known) = members.iter().find(|member| member.id == peer.id) {

@@ -257,6 +257,9 @@ fn apply_answer(cluster: &Cluster, from: &str, answer: std::io::Result<Response<
         Ok(response) => {
             let status: serde_json::Value = serde_json::from_slice(response.body()).unwrap_or_default();
             let message = status["message"].as_str().unwrap_or_default();
+            if response.status() == StatusCode::FORBIDDEN && message == cluster::BARRED {
+                cluster.node.note_barred();
+            }
             tracing::warn!(
                 server = from,
                 code = response.status().as_u16(),

@@ -266,6 +266,11 @@ impl Node {
         self.inner.peers.suggest(id, address);
     }
 
+    /// The cluster refuses to add this member again. One that has no data cannot learn of its removal otherwise.
+    pub fn note_barred(&self) {
+        self.inner.peers.note_barred();
+    }
+
     /// Hands leadership over, if this member leads and another can take it; returns when it is done, or after two
     /// seconds. True when this member doesn't lead then.
     pub async fn transfer_leadership(&self) -> bool {

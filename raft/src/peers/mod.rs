@@ -252,6 +252,14 @@ impl Peers {
         self.standing.send_replace(MembershipStatus::Superseded);
     }
 
+    /// See [`crate::Node::note_barred`].
+    pub fn note_barred(&self) {
+        if self.identity.cluster().is_none() {
+            let removed = MembershipStatus::Removed;
+            self.standing.send_if_modified(|standing| std::mem::replace(standing, removed) != removed);
+        }
+    }
+
     /// A new connection, regardless of the links and their backoff.
     pub async fn dial(&self, id: u64) -> io::Result<Io> {
         let known = self.known(id, None);
@@ -299,7 +307,8 @@ impl Peers {
         let newer = refused.membership > self.membership.load(Ordering::Relaxed);
         let standing = match refused.status {
             SUPERSEDED => MembershipStatus::Superseded,
-            NOT_A_MEMBER if newer => MembershipStatus::Removed,
+            // A member without a cluster gets this refusal until it is added.
+            NOT_A_MEMBER if newer && self.identity.cluster().is_some() => MembershipStatus::Removed,
             _ => return,
         };
         if self.standing.send_replace(standing) != standing {

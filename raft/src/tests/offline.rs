@@ -185,6 +185,10 @@ async fn the_founder_rejoins_after_a_reset_without_seeing_its_old_membership() {
     cluster.members[0].join = true;
     cluster.start(1).await;
     cluster.start(0).await;
+    cluster.node(0).learn_address(cluster.id(1), &cluster.members[1].peer().address);
+    let mut standing = cluster.node(0).standing();
+    let changed = standing.wait_for(|standing| *standing != MembershipStatus::Member);
+    assert!(tokio::time::timeout(Duration::from_secs(3), changed).await.is_err(), "waiting to be added is no removal");
     cluster.node(1).add_member(cluster.members[0].peer()).await.unwrap();
     cluster.voter(0).await;
     cluster.agree("/a", "1").await;

@@ -142,6 +142,7 @@ fn a_removed_server_stays_removed() {
         let log = cluster.hosts[1].log().split_off(before);
         if log.contains("was removed from the cluster; to join again") { Ok(()) } else { Err(log) }
     });
+    reports(&cluster, 1, "this server was removed from the cluster");
     agree(&cluster, &[0], &[]);
 }
 
