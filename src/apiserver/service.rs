@@ -198,6 +198,17 @@ impl ApiServer {
         self.inner.is_closed.store(false, Ordering::Release);
     }
 
+    /// Succeeds while the store's objects are served.
+    ///
+    /// # Errors
+    /// 503 with the reason given to [`Self::close`].
+    pub fn check_open(&self) -> Result<(), Status> {
+        if self.inner.is_closed.load(Ordering::Acquire) {
+            return Err(Status::unavailable(self.inner.closed.read().clone().unwrap_or_default()));
+        }
+        Ok(())
+    }
+
     /// The ways to the nodes.
     pub fn links(&self) -> &NodeLinks {
         &self.inner.links
@@ -371,10 +382,7 @@ impl ApiServer {
             }
             return Box::pin(self.non_resource(&parts.method, info, query, &parts.headers)).await;
         }
-        if self.inner.is_closed.load(Ordering::Acquire) {
-            let why = self.inner.closed.read().clone().unwrap_or_default();
-            return Err(Status::unavailable(why));
-        }
+        self.check_open()?;
         let mut snapshot = self.inner.registry.snapshot();
         let is_known = is_builtin_group(info.group)
             || snapshot.find(info.group, info.version, info.resource).is_some()

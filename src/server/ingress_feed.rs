@@ -111,7 +111,12 @@ fn hub(api: &ApiServer, findings: Findings) -> Hub {
 pub fn attach(api: &ApiServer, findings: &Findings) {
     let objects = api.authorizer().objects().clone();
     let feed = Arc::new(Feed { hub: hub(api, findings.clone()), objects, scan: Mutex::default() });
+    let server = api.clone();
     let handler = move |request: Request<Body>| {
+        // A store that has not caught up would report the node as unregistered.
+        if let Err(closed) = server.check_open() {
+            return std::future::ready(closed.into_response()).boxed();
+        }
         let node = request.extensions().get::<Identity>().and_then(|caller| caller.user().as_node());
         let respond = |opened: Result<Body, Refusal>| match opened {
             Ok(body) => Response::new(body),
