@@ -31,6 +31,7 @@ fn a_port_and_a_folder_have_one_server() {
         .arg(other.path().join("data"));
     command.arg("--write-kubeconfig").arg(other.path().join("kubeconfig"));
     let third = command.output().unwrap();
+    crate::run_dir::assert_no_leaks(crate::run_dir::uninstall(&other.path().join("data")).as_slice());
     let text = String::from_utf8_lossy(&third.stderr).into_owned();
     assert!(!third.status.success() && text.contains("6443") && text.contains("in use"), "{text}");
 }
