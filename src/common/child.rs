@@ -6,17 +6,14 @@
 use std::ffi::OsStr;
 use std::process::Command;
 
-/// What every program inherits. A name that ends in `_` is a prefix.
-const INHERITED: &str = "CNI_ DBUS_ GODEBUG HOME KUBECONFIG KUBERNETES_SERVICE_ LANG LC_ LD_LIBRARY_PATH \
-    MODPROBE_OPTIONS NIX_LD NIX_LD_ PATH SSL_CERT_ SYSTEMD_ TMPDIR TZ XDG_ XTABLES_";
-/// Inherited in upper and lower case, unless they hold a password.
-const PROXIES: &str = "ALL_PROXY HTTP_PROXY HTTPS_PROXY NO_PROXY";
-/// Settings, including those in an environment file that was taken over from k3s.
+/// The keys for snapshots in S3, and the channel to this process's service manager.
+const OWN: &str = "AWS_ACCESS_KEY_ID AWS_SECRET_ACCESS_KEY AWS_SESSION_TOKEN NOTIFY_SOCKET";
+/// Settings, including those in an environment file that was taken over from k3s. A name that ends in `_` is a prefix.
 const SETTINGS: &str = "CORACLE_ K3S_";
 /// With these, a program that runs `coracle` or `k3s` finds the same instance.
 const LOCATIONS: &str = "CORACLE_CONFIG_FILE CORACLE_DATA_DIR K3S_CONFIG_FILE K3S_DATA_DIR";
 
-/// A command that inherits only search paths, the locale and the like.
+/// A command that inherits none of the credentials that Coracle reads.
 pub fn command(program: impl AsRef<OsStr>) -> Command {
     filtered(program.as_ref(), is_inherited)
 }
@@ -27,7 +24,8 @@ pub fn command_with_credentials(program: impl AsRef<OsStr>) -> Command {
 }
 
 fn is_inherited(name: &str, value: &str) -> bool {
-    is_listed(INHERITED, name) || is_listed(PROXIES, &name.to_ascii_uppercase()) && !value.contains('@')
+    let has_proxy_password = name.to_ascii_uppercase().ends_with("_PROXY") && value.contains('@');
+    is_inherited_with_credentials(name) && !is_listed(OWN, name) && !has_proxy_password
 }
 
 fn is_inherited_with_credentials(name: &str) -> bool {
@@ -54,15 +52,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_program_inherits_a_token_and_only_credential_plugins_inherit_unknown_variables() {
+    fn no_program_inherits_a_token_and_only_credential_plugins_inherit_other_credentials() {
         for (name, expected) in [
             ("CORACLE_TOKEN", (false, false)),
             ("CORACLE_SNAPSHOT_PASSPHRASE", (false, false)),
             ("K3S_TOKEN", (false, false)),
             ("AWS_SECRET_ACCESS_KEY", (false, true)),
             ("HTTPS_PROXY", (false, true)),
-            ("HOME_PASSWORD", (false, true)),
-            ("K3S_DATA_DIR", (false, true)),
+            ("CONTAINERD_HTTPS_PROXY", (false, true)),
+            ("CILIUM_SOCK", (true, true)),
+            ("AWS_REGION", (true, true)),
+            ("K3S_DATA_DIR", (true, true)),
             ("LC_ALL", (true, true)),
         ] {
             assert_eq!(
