@@ -374,18 +374,25 @@ fn make_dir(path: PathBuf, make: impl Fn(&Path) -> std::io::Result<()>) -> Resul
     make(&path).map_err(|source| AgentError::CreateDir { path, source })
 }
 
-/// Another address of the machine is the node's, and pods learn it.
+/// Applies a new address of the machine. Pod workers observe it, and a new pod range.
 async fn follow_addresses(
     addresses: NodeAddresses,
     network: Network,
     context: Arc<Context>,
     shutdown: CancellationToken,
 ) {
-    let mut changes = addresses.changes();
-    while let Some(Ok(())) = shutdown.run_until_cancelled(changes.changed()).await {
-        let ips = changes.borrow_and_update().clone();
-        network.set_node_ips(&ips);
-        context.node.write().host_ips = ips;
+    let (mut changes, mut ranges) = (addresses.changes(), network.pod_cidrs());
+    ranges.mark_changed();
+    loop {
+        tokio::select! {
+            Ok(()) = changes.changed() => {
+                let ips = changes.borrow_and_update().clone();
+                network.set_node_ips(&ips);
+                context.node.write().host_ips = ips;
+            }
+            Ok(()) = ranges.changed() => {}
+            () = shutdown.cancelled() => return,
+        }
         context.moved.send_replace(());
     }
 }

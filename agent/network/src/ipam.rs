@@ -105,7 +105,7 @@ impl Ipam {
         &self.ranges
     }
 
-    /// Takes other ranges from now on. Pods keep the addresses that they have.
+    /// Takes other ranges from now on. Pods keep their addresses until their next sandbox.
     pub fn set_ranges(&mut self, ranges: &[IpNet]) -> Result<(), NetworkError> {
         if self.ranges != ranges {
             self.ranges = ranges.to_vec();
@@ -125,9 +125,15 @@ impl Ipam {
         self.attachments.get(uid)
     }
 
+    /// Whether a pod has an address of a range that is no longer the node's.
+    pub fn is_out_of_range(&self, uid: &str) -> bool {
+        let is_outside = |ip: &IpAddr| !self.ranges.iter().any(|range| range.contains(ip));
+        !self.ranges.is_empty() && self.get(uid).is_some_and(|known| known.ips.iter().any(is_outside))
+    }
+
     /// The addresses that a pod has; else those that it had, if they are still free; else new ones.
     pub fn addresses_for(&mut self, uid: &str) -> Result<Vec<IpAddr>, NetworkError> {
-        if let Some(known) = self.get(uid) {
+        if let Some(known) = self.get(uid).filter(|_| !self.is_out_of_range(uid)) {
             return Ok(known.ips.clone());
         }
         let former = former_addresses(&self.former_path(uid));

@@ -151,6 +151,11 @@ pub trait PodNetwork: Send + Sync {
     fn is_outdated(&self, _uid: &str) -> bool {
         false
     }
+
+    /// Whether it is outdated because the node has another pod range. Other nodes do not route its address, and the API refuses it.
+    fn is_out_of_range(&self, _uid: &str) -> bool {
+        false
+    }
 }
 
 /// What can go wrong with a pod's network.

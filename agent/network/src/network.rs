@@ -177,6 +177,11 @@ impl Network {
         }
     }
 
+    /// The node's pod ranges. They can change when its Node is created again.
+    pub fn pod_cidrs(&self) -> watch::Receiver<Vec<IpNet>> {
+        self.inner.ranges.subscribe()
+    }
+
     /// Takes over `Node.spec.podCIDRs`. Attachments that wait go on.
     ///
     /// # Errors

@@ -206,6 +206,11 @@ impl Remote {
             None => status.state = PodSandboxState::NotReady,
             // CRI-O reports the node's.
             Some(config) if config.linux.namespace_options.network == NamespaceMode::Node => status.ips.clear(),
+            Some(config)
+                if self.options.network.as_ref().is_some_and(|it| it.is_out_of_range(&config.metadata.uid)) =>
+            {
+                status.state = PodSandboxState::NotReady;
+            }
             Some(_) => {}
         }
         status

@@ -257,3 +257,16 @@ fn members_that_missed_rotations_return_and_a_removed_server_does_not() {
     cluster.kubectl(away, &["get", "secret", "new"]).unwrap();
     reports(&cluster.hosts[removed], "has keys that this one cannot get");
 }
+
+#[test]
+fn pods_follow_a_node_that_is_created_again_with_another_range() {
+    let (cluster, _) = site();
+    let field = |object, path| cluster.kubectl(0, &["get", object, "-o", &format!("jsonpath={path}")]);
+    let range = field("node/a1", "{.spec.podCIDR}").unwrap();
+    cluster.apply(0, &format!("apiVersion: v1\nkind: Node\nmetadata: {{name: heir}}\nspec: {{podCIDR: {range}}}\n"));
+    cluster.kubectl(0, &["delete", "node", "a1"]).unwrap();
+    assert_eventually!(TIMEOUT, "the pod is ready in the next range", {
+        let status = field("pod/till", "{.status.containerStatuses[0].ready} {.status.podIP}").unwrap();
+        status.starts_with("true 10.42.1.").then_some(()).ok_or(status)
+    });
+}

@@ -160,9 +160,14 @@ impl PodNetwork for Network {
         match &self.inner.threads.cni {
             Some(cni) if cni.is_outdated(uid) => true,
             Some(cni) if cni.is_active() => false,
+            _ if self.is_out_of_range(uid) => true,
             // Without its record, no policy covers the pod and its address would be assigned again.
             _ => self.inner.ipam.lock().get(uid).is_none(),
         }
+    }
+
+    fn is_out_of_range(&self, uid: &str) -> bool {
+        self.inner.ipam.lock().is_out_of_range(uid)
     }
 }
 
