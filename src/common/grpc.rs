@@ -16,7 +16,7 @@ mod tests;
 use bytes::{Buf, Bytes, BytesMut};
 use prost::Message;
 
-pub use self::client::{Streaming, call, call_unix, stream_unix};
+pub use self::client::{Metadata, Streaming, call, call_unix, call_unix_with, stream_unix};
 pub use self::server::{Call, Reply, listen, serve};
 
 /// A limit for messages that hold a few names, in bytes.

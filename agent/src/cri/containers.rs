@@ -33,7 +33,13 @@ impl Remote {
             config: Some(wire::ContainerConfig { labels: self.owned(message.labels), ..message }),
             sandbox_config: Some(self.sandbox_message(&sandbox_config)),
         };
-        self.endpoint.create("CreateContainer", &request).await
+        let id = self.endpoint.create("CreateContainer", &request).await?;
+        if let Err(error) = Box::pin(self.add_mount_options(&id, &config.mounts)).await {
+            // The first error is the one to report.
+            let _ = self.remove_container(&id).await;
+            return Err(error);
+        }
+        Ok(id)
     }
 
     /// What the container needs and this runtime would silently ignore.

@@ -1,4 +1,4 @@
-//! One of the two services of CRI at a Unix socket.
+//! A service of the runtime at a Unix socket.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -23,6 +23,7 @@ const MAX_ID: usize = 128;
 pub(super) struct Endpoint {
     pub socket: PathBuf,
     service: &'static str,
+    metadata: grpc::Metadata,
 }
 
 /// A call that failed.
@@ -48,11 +49,20 @@ impl From<CallError> for RuntimeError {
 
 impl Endpoint {
     pub(super) fn runtime(socket: PathBuf) -> Self {
-        Self { socket, service: "runtime.v1.RuntimeService" }
+        Self { socket, service: "runtime.v1.RuntimeService", metadata: &[] }
     }
 
     pub(super) fn images(socket: PathBuf) -> Self {
-        Self { socket, service: "runtime.v1.ImageService" }
+        Self { socket, service: "runtime.v1.ImageService", metadata: &[] }
+    }
+
+    /// containerd's own records of the containers that CRI has created.
+    pub(super) fn containerd(socket: PathBuf) -> Self {
+        Self {
+            socket,
+            service: "containerd.services.containers.v1.Containers",
+            metadata: &[("containerd-namespace", "k8s.io")],
+        }
     }
 
     pub(super) async fn call<R: Message + Default>(
@@ -61,7 +71,9 @@ impl Endpoint {
         request: &impl Message,
         timeout: Duration,
     ) -> Result<R, CallError> {
-        let called = grpc::call_unix(&self.socket, self.service, method, request, timeout, MAX_RESPONSE).await;
+        let called =
+            grpc::call_unix_with(&self.socket, self.service, method, self.metadata, request, timeout, MAX_RESPONSE)
+                .await;
         called.map_err(|cause| CallError { socket: self.socket.clone(), method, cause })
     }
 

@@ -342,6 +342,23 @@ messages! {
     ImageFsInfoResponse { 1 image_filesystems: Vec<FilesystemUsage> [message, repeated] }
 }
 
+// Of `containerd.services.containers.v1`.
+messages! {
+    GetRecordResponse { 1 container: Option<Record> [message, optional] }
+    UpdateRecordRequest {
+        1 container: Option<Record> [message, optional]
+        2 update_mask: Option<Text> [message, optional]
+    }
+    Record {
+        1 id: String [string]
+        5 spec: Option<Any> [message, optional]
+    }
+    Any {
+        1 type_url: String [string]
+        2 value: Vec<u8> [bytes = "vec"]
+    }
+}
+
 impl From<&str> for Text {
     fn from(value: &str) -> Self {
         Self { value: value.to_owned() }

@@ -12,6 +12,7 @@
 //! | `traits` | what the runtime reports about itself: features, cgroup driver, CNI folders |
 //! | `convert` | configurations and statuses to and from messages, as pure functions |
 //! | `sandboxes`, `containers`, `streams`, `stats`, `images` | the calls |
+//! | `mount_options` | what CRI cannot pass, through containerd's own API |
 //! | [`cni`] | the CNI plug-in through which the runtime gets the built-in network |
 //! | `poll` | the one task: health, changes, leftovers |
 //! | `logs` | rotation of container logs |
@@ -25,6 +26,7 @@ mod images;
 pub mod leave;
 mod logs;
 mod messages;
+mod mount_options;
 mod poll;
 mod sandboxes;
 mod select;
@@ -153,6 +155,10 @@ impl Remote {
 }
 
 impl Runtime for Remote {
+    fn applies_mount_option(&self, name: &str) -> bool {
+        self.version.runtime_name == "containerd" && coracle_runtime::mount_options::is_known(name)
+    }
+
     fn version(&self) -> RuntimeVersion {
         self.version.clone()
     }

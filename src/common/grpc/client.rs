@@ -16,6 +16,9 @@ use tokio::net::UnixStream;
 
 use super::{CONTENT_TYPE, Code, GrpcError, frame, transport, unframe};
 
+/// Further headers of a request.
+pub type Metadata = &'static [(&'static str, &'static str)];
+
 /// Sends one message to `http://HOST/SERVICE/METHOD` and returns the response. The caller sets the timeout.
 ///
 /// # Errors
@@ -27,7 +30,7 @@ pub async fn call<R: Message + Default>(
     request: &impl Message,
     limit: usize,
 ) -> Result<R, GrpcError> {
-    decode(Box::pin(Exchange::start(stream, url, user_agent, frame(request), limit)).await?.only().await?)
+    decode(Box::pin(Exchange::start(stream, url, user_agent, &[], frame(request), limit)).await?.only().await?)
 }
 
 /// Calls a method at a Unix socket. `()` stands for a message without fields, or one whose fields are not needed.
@@ -42,7 +45,24 @@ pub async fn call_unix<R: Message + Default>(
     timeout: Duration,
     limit: usize,
 ) -> Result<R, GrpcError> {
-    let exchange = async { Exchange::start_unix(socket, service, method, frame(request), limit).await?.only().await };
+    call_unix_with(socket, service, method, &[], request, timeout, limit).await
+}
+
+/// As [`call_unix`], with metadata.
+///
+/// # Errors
+/// See [`GrpcError`].
+pub async fn call_unix_with<R: Message + Default>(
+    socket: &Path,
+    service: &str,
+    method: &str,
+    metadata: Metadata,
+    request: &impl Message,
+    timeout: Duration,
+    limit: usize,
+) -> Result<R, GrpcError> {
+    let exchange =
+        async { Exchange::start_unix(socket, service, method, metadata, frame(request), limit).await?.only().await };
     let late = |_| transport(format!("no response within {timeout:?}"));
     decode(Box::pin(tokio::time::timeout(timeout, exchange)).await.map_err(late)??)
 }
@@ -59,7 +79,7 @@ pub async fn stream_unix<R>(
     request: &impl Message,
     limit: usize,
 ) -> Result<Streaming<R>, GrpcError> {
-    let exchange = Box::pin(Exchange::start_unix(socket, service, method, frame(request), limit)).await?;
+    let exchange = Box::pin(Exchange::start_unix(socket, service, method, &[], frame(request), limit)).await?;
     Ok(Streaming { exchange, message: PhantomData })
 }
 
@@ -95,8 +115,19 @@ struct Exchange {
 }
 
 impl Exchange {
-    async fn start(stream: Io, url: &str, user_agent: &str, request: Bytes, limit: usize) -> Result<Self, GrpcError> {
-        let request = Request::post(url)
+    async fn start(
+        stream: Io,
+        url: &str,
+        user_agent: &str,
+        metadata: Metadata,
+        request: Bytes,
+        limit: usize,
+    ) -> Result<Self, GrpcError> {
+        let mut head = Request::post(url);
+        for (name, value) in metadata {
+            head = head.header(*name, *value);
+        }
+        let request = head
             .header(header::CONTENT_TYPE, CONTENT_TYPE)
             .header(header::USER_AGENT, user_agent)
             .header(header::TE, "trailers")
@@ -112,12 +143,21 @@ impl Exchange {
         socket: &Path,
         service: &str,
         method: &str,
+        metadata: Metadata,
         request: Bytes,
         limit: usize,
     ) -> Result<Self, GrpcError> {
         let stream = UnixStream::connect(socket).await;
         let stream = stream.map_err(|error| transport(format!("connect to {}: {error}", socket.display())))?;
-        Self::start(Box::new(stream), &format!("http://localhost/{service}/{method}"), "coracle", request, limit).await
+        Self::start(
+            Box::new(stream),
+            &format!("http://localhost/{service}/{method}"),
+            "coracle",
+            metadata,
+            request,
+            limit,
+        )
+        .await
     }
 
     async fn next(&mut self) -> Result<Option<Bytes>, GrpcError> {

@@ -140,20 +140,13 @@ fn every_spelling_of_a_capability_counts() {
 
 #[test]
 #[ignore = "slow"]
-fn a_local_volume_is_refused_while_it_has_restrictions_that_cri_cannot_pass() {
+fn mount_options_apply_although_cri_cannot_pass_them() {
     let node = Node::start();
     let (server, objects) = (&node.server, crate::storage::WITH_OPTIONS.replace("coracle.local/hello", IMAGE));
     assert_eventually!(60, "the pod is admitted", server.apply_try(&objects));
-    await_field(server, "pod/user", "{..state.waiting.reason}", "CreateContainerConfigError");
-    let message = field(server, "pod/user", "{..state.waiting.message}");
-    assert!(message.contains(r#"mountOptions ["noexec", "nosuid", "nodev"]"#), "{message}");
-
-    let volume = field(server, "pvc/guarded", "{.spec.volumeName}");
-    server.kubectl(&["patch", "pv", &volume, "--type=merge", r#"--patch={"spec":{"mountOptions":["ro","noatime"]}}"#]);
-    let mut web = container("web", IMAGE, WEB);
-    web["volumeMounts"] = json!([{"name": "v", "mountPath": "/v"}]);
-    let volumes = json!([{"name": "v", "persistentVolumeClaim": {"claimName": "guarded"}}]);
-    create_pod(server, "web", json!({"terminationGracePeriodSeconds": 1, "containers": [web], "volumes": volumes}));
-    await_field(server, "pod/web", "{.status.phase}", "Running");
-    assert_eq!(exec(server, "web", "busybox grep -c ' /v ro,' /proc/self/mountinfo").unwrap(), "1");
+    await_field(server, "pod/user", "{.status.phase}", "Running");
+    let mounts = server.kubectl(&["exec", "user", "--", "/bin/busybox", "cat", "/proc/self/mountinfo"]);
+    for point in ["/whole", "/part"] {
+        assert!(mounts.contains(&format!(" {point} ro,nosuid,nodev,noexec,noatime ")), "{mounts}");
+    }
 }

@@ -164,7 +164,7 @@ impl Run {
             if !lacking.is_empty() {
                 let message = format!(
                     "this node's runtime cannot enforce the mountOptions {lacking:?} of volume {name:?}: use the built-in \
-                     runtime, or remove them from the PersistentVolume and create the pod again"
+                     runtime or containerd, or remove them from the PersistentVolume and create the pod again"
                 );
                 return Err(failed("CreateContainerConfigError", message));
             }
