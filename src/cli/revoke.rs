@@ -64,7 +64,8 @@ pub fn run(args: NodeCommandArgs) -> anyhow::Result<ExitCode> {
         Err(error) if error.downcast_ref::<Refused>().is_none_or(|refused| refused.code != 404) => {
             Err(error).with_context(|| format!("the Node was not deleted (kubectl delete node {name})"))
         }
-        _ => Ok(ExitCode::SUCCESS),
+        _ if revoked.incomplete.is_empty() => Ok(ExitCode::SUCCESS),
+        _ => Ok(ExitCode::FAILURE),
     }
 }
 

@@ -16,6 +16,9 @@ use serde_json::json;
 
 /// Leaves time to respond within the deadline of the request.
 const TIMEOUT: Duration = Duration::from_secs(20);
+/// A controller that removes its finalizer promptly must not make the command fail.
+const FINALIZER_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const CONCURRENCY: usize = 16;
 const FAILURES_MAX: usize = 10;
 
@@ -25,14 +28,14 @@ pub(crate) async fn withdraw(api: &ApiServer, node: &str) -> Result<Vec<String>,
     let paths = published(api, node).map_err(Status::internal)?;
     let mut remaining = Vec::new();
     let work = async {
-        match optional(delete_node(&client, node).await) {
-            Ok(None) => {}
-            Ok(Some(())) => remaining.push("the Node, without its addresses, waits for its finalizers".to_owned()),
-            Err(error) => remaining.push(format!("the Node: {error}")),
-        }
+        let held = optional(delete_node(&client, node).await);
+        remaining.extend(held.as_ref().err().map(|error| format!("the Node: {error}")));
         let deletions: Vec<_> = paths.into_iter().map(|path| delete(client.clone(), path)).collect();
         let failures: Vec<_> = futures::stream::iter(deletions).buffer_unordered(CONCURRENCY).collect().await;
         remaining.extend(failures.into_iter().flatten().take(FAILURES_MAX));
+        if matches!(held, Ok(Some(()))) && tokio::time::timeout(FINALIZER_TIMEOUT, removal(api, node)).await.is_err() {
+            remaining.push("the Node, without its addresses, waits for its finalizers".to_owned());
+        }
     };
     if tokio::time::timeout(TIMEOUT, Box::pin(work)).await.is_err() {
         remaining.push(format!("further objects, after a timeout of {TIMEOUT:?}"));
@@ -53,6 +56,12 @@ async fn delete_node(client: &Client, node: &str) -> ApiResult<()> {
         "status": {"addresses": null, "conditions": [{"type": "Ready", "status": "False", "reason": "Revoked"}]},
     });
     client.patch::<_, IgnoredAny>(&format!("{path}/status"), PatchKind::Merge, &blank).await.map(drop)
+}
+
+async fn removal(api: &ApiServer, node: &str) {
+    while !matches!(api.authorizer().objects().row("", "nodes", "", node), Ok(None)) {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
 }
 
 async fn delete(client: Client, path: String) -> Option<String> {
