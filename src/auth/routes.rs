@@ -113,7 +113,7 @@ pub const ROUTES: &[Route] = &[
     row(Api, "POST", "/coracle/v1/snapshots/delete", Operators),
     row(Api, "POST", "/coracle/v1/snapshots/prune", Operators),
     row(Api, "POST", "/coracle/v1/snapshots/restore", Administrators),
-    row(Api, "POST", "/coracle/v1/snapshots/s3", Administrators),
+    row(Api, "POST", "/coracle/v1/snapshots/s3", Operators),
     row(Api, "POST", "/coracle/v1/snapshots/save", Operators),
     row(Api, "POST", "/coracle/v1/state-hash", Administrators),
     row(Api, "POST", "/coracle/v1/tokens/rotate", Operators),

@@ -16,12 +16,14 @@
 //! | `ingress` | its part about routes and their certificates |
 //! | `network` | its part about the data path |
 //! | [`next_start`] | `next-start`: whether this server would start with other settings |
+//! | `delegation` | which snapshot requests need `cluster-admin` |
 //! | [`offsite`] | `snapshots/s3`: copies in S3 |
 //! | [`certificates`] | `certificates`: when they end, and new ones |
 
 pub mod certificates;
 mod charts;
 mod clocks;
+mod delegation;
 pub mod disk_usage;
 mod endpoints;
 mod ingress;
@@ -42,7 +44,6 @@ use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::status::Status;
 use coracle_apiserver::ApiServer;
 use coracle_apiserver::nodes::links::NodeLinks;
-use coracle_auth::Identity;
 use coracle_auth::pki::{ServerLeaf, record};
 use coracle_backup::{retention, snapshots};
 use coracle_http::server::respond;
@@ -169,11 +170,15 @@ impl Admin {
                 json(&snapshots::list(&self.settings.snapshots.dir).map_err(|e| Status::internal(format!("{e:#}")))?)
             }
             (&Method::POST, ["snapshots", "s3"]) => {
-                Ok(offsite::respond_to(self, parse(&body.collect(MAX_REQUEST).await?)?))
+                let request = parse(&body.collect(MAX_REQUEST).await?)?;
+                self.authorize(parts.extensions.get(), delegation::of_offsite(&self.settings.snapshots, &request))
+                    .await?;
+                Ok(offsite::respond_to(self, request))
             }
             (&Method::POST, ["snapshots", what @ ("save" | "prune" | "delete" | "restore")]) => {
                 let request = parse(&body.collect(MAX_REQUEST).await?)?;
-                self.authorize_dir(parts.extensions.get(), &request).await?;
+                self.authorize(parts.extensions.get(), delegation::of_local(&self.settings.snapshots, &request))
+                    .await?;
                 self.snapshots(what, request).await
             }
             _ => Err(Status::new(StatusCode::NOT_FOUND, "NotFound", "unknown administration endpoint")),
@@ -188,18 +193,6 @@ impl Admin {
         keyring.take_over().map_err(Status::internal)?;
         tracing::info!("rotated the join tokens");
         json(&serde_json::json!({}))
-    }
-
-    /// Another directory may be a volume that the caller can read.
-    async fn authorize_dir(&self, caller: Option<&Identity>, request: &SnapshotRequest) -> Result<(), Status> {
-        let Some(dir) = request.dir.as_ref().filter(|dir| **dir != self.settings.snapshots.dir) else { return Ok(()) };
-        if let Some(caller) = caller
-            && self.api.authorizer().is_administrator(caller.user()).await
-        {
-            return Ok(());
-        }
-        let why = format!("dir: {} requires cluster-admin; omit it to use the configured directory", dir.display());
-        Err(Status::new(StatusCode::FORBIDDEN, "Forbidden", why))
     }
 
     async fn snapshots(&self, what: &str, request: SnapshotRequest) -> Result<Response<Body>, Status> {

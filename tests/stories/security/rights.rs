@@ -114,12 +114,31 @@ fn every_route_serves_only_its_callers() {
     let admin = with_role("cluster-admin", "");
     let backup = with_role("backup", "--verb=post --non-resource-url=/coracle/v1/snapshots/*,/coracle/v1/*");
     let elsewhere = json!({"dir": server.dir.path().join("elsewhere")});
+    let saved = backup.call(0, "POST", "/coracle/v1/snapshots/save", &json!({})).1;
+    let saved = serde_json::from_str::<serde_json::Value>(&saved).unwrap()["path"].take();
+    let upload = json!({"upload": saved});
+    for (flags, operation, code) in [
+        (json!({}), &json!("list"), 200),
+        (json!({}), &upload, 200),
+        (json!({}), &json!({"prune": {"keep": 1}}), 200),
+        (json!({}), &json!({"verify": {"source": saved}}), 200),
+        (json!({}), &json!({"verify": {"source": "s3://other/name"}}), 403),
+        (json!({}), &json!({"upload": elsewhere["dir"]}), 403),
+        (json!({}), &json!({"restore": saved}), 403),
+        (json!({"values": {"bucket": "other"}}), &upload, 403),
+        (json!({"values": {"config-secret": "other"}}), &upload, 403),
+        (json!({"passphraseFile": elsewhere["dir"]}), &upload, 403),
+        (json!({"environment": {"CORACLE_SNAPSHOT_PASSPHRASE": "known"}}), &upload, 403),
+    ] {
+        let body = json!({"flags": flags, "operation": operation});
+        let (found, text) = backup.call(0, "POST", "/coracle/v1/snapshots/s3", &body);
+        assert_eq!(found, code, "{body}: {text}");
+    }
     for (caller, path, body, code) in [
         (&backup, "snapshots/save", &json!({"name": "cron"}), 200),
         (&backup, "snapshots/prune", &json!({"name": "cron", "keep": 1}), 200),
         (&backup, "snapshots/save", &elsewhere, 403),
         (&backup, "snapshots/delete", &elsewhere, 403),
-        (&backup, "snapshots/s3", &json!({}), 403),
         (&backup, "tokens/rotate", &json!({}), 403),
         (&admin, "snapshots/save", &elsewhere, 200),
     ] {
@@ -183,7 +202,10 @@ fn a_revocation_withdraws_what_the_node_published_and_names_its_secrets() {
     };
     assert_eventually!(60, "the range is routed", is_routed(true));
 
-    let printed = server.coracle(&["node", "revoke", "a1"]);
+    let mut revoke = server.host.command(crate::harness::binary());
+    let output = revoke.args(["node", "revoke", "a1", "--data-dir"]).arg(server.data_dir()).output().unwrap();
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    let printed = String::from_utf8(output.stdout).unwrap();
     for expected in ["default/db", "default/shop-tls", "waits for its finalizers"] {
         assert!(printed.contains(expected), "{expected}: {printed}");
     }
@@ -193,4 +215,6 @@ fn a_revocation_withdraws_what_the_node_published_and_names_its_secrets() {
     }
     assert_eq!(server.kubectl(&["get", "pods", "-o", "name"]).trim(), "");
     assert_eventually!(60, "the route is gone", is_routed(false));
+    server.kubectl(&["patch", "node", "a1", "--type=merge", r#"--patch={"metadata":{"finalizers":null}}"#]);
+    run(&mut revoke);
 }
