@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_apimachinery::clock;
-use coracle_apimachinery::ordering::Gather;
+use coracle_apimachinery::ordering::{Gather, Order};
 use serde::{Deserialize, Serialize};
 
 use crate::{DAY, HOUR};
@@ -14,6 +14,7 @@ pub(super) const SECRET: &str = "coracle-acme-orders";
 const MAX_ENTRIES: usize = 400;
 const MAX_PLACED: usize = 1000;
 const MAX_ISSUED: usize = 4000;
+const NAMESPACE_DIGITS: usize = 14;
 /// The longest window of [`LIMITS`], in seconds.
 const MEMORY: i64 = 7 * DAY;
 /// Seconds for which an unfinished order is kept although no route needs it. A new leader's first view lacks the routes whose
@@ -69,14 +70,19 @@ pub(super) struct Ledger {
     pub issued: Vec<Receipt>,
 }
 
-/// Short digests of a Secret's name, and of the hosts and the certificate that it received.
+/// Short digests of a Secret's namespace followed by that of its name, and of the hosts and the certificate that it received.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct Receipt(String, String);
 
 impl Receipt {
     pub(super) fn new(key: &str, names: &str, certificate: &str) -> Self {
-        let short = |text: &str| format!("{:.20}", super::issued::digest(text.as_bytes()));
-        Self(short(key), short(&format!("{names} {certificate}")))
+        let digest = |text: &str| super::issued::digest(text.as_bytes());
+        let secret = format!("{:.NAMESPACE_DIGITS$}{:.10}", digest(namespace(key)), digest(key));
+        Self(secret, format!("{:.20}", digest(&format!("{names} {certificate}"))))
+    }
+
+    fn namespace(&self) -> &str {
+        self.0.get(..NAMESPACE_DIGITS).unwrap_or_default()
     }
 }
 
@@ -140,7 +146,11 @@ impl Ledger {
     pub(super) fn add_receipt(&mut self, receipt: Receipt) {
         self.issued.retain(|earlier| earlier.0 != receipt.0);
         self.issued.push(receipt);
-        self.issued.drain(..self.issued.len().saturating_sub(MAX_ISSUED));
+        if self.issued.len() > MAX_ISSUED {
+            let namespaces = self.issued.iter().map(Receipt::namespace).collect::<Vec<_>>();
+            let mut kept = fair_selection(&namespaces, MAX_ISSUED).into_iter();
+            self.issued.retain(|_| kept.next() == Some(true));
+        }
     }
 
     /// The wait that our own limits put on `order`.
@@ -175,14 +185,33 @@ impl Ledger {
             let is_in_progress = entry.order.is_some() && recent.contains(&entry.names);
             is_wanted(key) || is_in_progress || (entry.wait.is_imposed && entry.wait.until > now)
         });
-        while self.entries.len() > MAX_ENTRIES {
-            let idle = self.entries.iter().min_by_key(|(_, entry)| (entry.order.is_some(), entry.wait.until));
-            let Some(key) = idle.map(|(key, _)| key.clone()) else { break };
-            self.entries.remove(&key);
+        if self.entries.len() > MAX_ENTRIES {
+            let mut all = Vec::from_iter(std::mem::take(&mut self.entries));
+            all.order_by_key(|(_, entry)| (entry.order.is_some(), entry.wait.until));
+            let kept = fair_selection(&all.iter().map(|(key, _)| namespace(key)).collect::<Vec<_>>(), MAX_ENTRIES);
+            self.entries.extend(all.into_iter().zip(kept).filter_map(|(entry, is_kept)| is_kept.then_some(entry)));
         }
         self.placed.retain(|order| order.at + MEMORY > now);
         self.placed.drain(..self.placed.len().saturating_sub(MAX_PLACED));
     }
+}
+
+fn namespace(key: &str) -> &str {
+    key.split_once('/').map_or("", |(namespace, _)| namespace)
+}
+
+/// Whether each item is among the `max` that stay. The namespaces with the most items lose their first ones.
+fn fair_selection(namespaces: &[&str], max: usize) -> Vec<bool> {
+    let (mut counts, mut ranked) = (BTreeMap::<&str, usize>::new(), Vec::new());
+    for (at, namespace) in namespaces.iter().enumerate().rev() {
+        let count = counts.entry(namespace).or_default();
+        *count += 1;
+        ranked.push((*count, at));
+    }
+    ranked.order_by_key(|(rank, at)| (*rank, std::cmp::Reverse(*at)));
+    let mut kept = vec![false; namespaces.len()];
+    ranked.into_iter().take(max).for_each(|(_, at)| kept[at] = true);
+    kept
 }
 
 /// Seconds to wait after the CA has refused a certificate so many times in a row: at most four attempts fall into one hour.
@@ -254,6 +283,24 @@ mod tests {
         assert!(ledger.entry("a/tls", "x").is_some());
         ledger.prune(ORDER_RETENTION, &|_| false);
         assert!(ledger.entries.is_empty());
+    }
+
+    #[test]
+    fn a_namespace_displaces_only_its_own_receipts_and_waits() {
+        let (mut ledger, receipt) = (Ledger::default(), |key: &str| Receipt::new(key, "x", "certificate"));
+        let busy = (0..MAX_ISSUED).map(|n| format!("busy/{n}"));
+        for (until, key) in (0..).zip(std::iter::once("quiet/tls".to_owned()).chain(busy)) {
+            ledger.add_receipt(receipt(&key));
+            ledger.entry_mut(&key, "x").wait.until = until;
+        }
+        ledger.prune(0, &|_| true);
+        for (key, is_kept) in [("quiet/tls", true), ("busy/0", false), ("busy/3999", true)] {
+            assert_eq!(
+                [ledger.issued.contains(&receipt(key)), ledger.entries.contains_key(key)],
+                [is_kept; 2],
+                "{key}"
+            );
+        }
     }
 
     #[test]
