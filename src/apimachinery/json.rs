@@ -1,11 +1,11 @@
 //! JSON documents: access to members, the shape that determines the cost of decoding, and decoding of documents that
 //! nest too deep for `serde_json`.
 
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::de::StrRead;
-use serde_json::value::RawValue;
 use serde_json::{Deserializer, Map, Value};
-use std::collections::BTreeMap;
+
+use crate::scan;
 
 /// Levels that `serde_json` decodes.
 pub const DECODER_DEPTH: usize = 127;
@@ -100,9 +100,20 @@ pub fn from_slice<T: DeserializeOwned>(json: &[u8]) -> serde_json::Result<T> {
     // One check of the encoding costs less than one for each string.
     let text = std::str::from_utf8(json).map_err(<serde_json::Error as serde::de::Error>::custom)?;
     match decode(Deserializer::from_str(text)) {
-        Err(_) if Shape::of(json).depth > DECODER_DEPTH => from_value(&by_level(text, READ_DEPTH)?),
+        Err(_) if Shape::of(json).depth > DECODER_DEPTH => {
+            check(text)?;
+            from_value(&by_level(text, READ_DEPTH)?)
+        }
         result => result,
     }
+}
+
+/// Checks the syntax, at any depth, so that [`scan`] can read the text.
+///
+/// # Errors
+/// It is malformed.
+pub fn check(text: &str) -> serde_json::Result<()> {
+    serde_json::from_str(text).map(|IgnoredAny| ())
 }
 
 /// Decodes a value through its text, with the decoder of [`from_slice`]. `serde_json::from_value` would compile a second one.
@@ -145,12 +156,11 @@ fn by_level(text: &str, levels: usize) -> serde_json::Result<Value> {
         return Ok(Value::Null);
     }
     if text.trim_start().starts_with('[') {
-        let items: Vec<&RawValue> = serde_json::from_str(text)?;
-        return items.iter().map(|item| by_level(item.get(), levels - 1)).collect();
+        return scan::items(text).map(|item| by_level(item, levels - 1)).collect();
     }
     let mut map = Map::new();
-    for (key, member) in serde_json::from_str::<BTreeMap<String, &RawValue>>(text)? {
-        map.insert(key, by_level(member.get(), levels - 1)?);
+    for (key, member) in scan::entries(text) {
+        map.insert(serde_json::from_str(key)?, by_level(member, levels - 1)?);
     }
     Ok(Value::Object(map))
 }
@@ -178,6 +188,15 @@ mod tests {
         let shape = Shape::of(br#"{"a\"{": "[[\\", "b": [{ }, [], [1]]}"#);
         assert_eq!(shape, Shape { depth: 3, containers: 3 });
         assert_eq!(Shape::of(br#"]]["\"#), Shape { depth: 1, containers: 1 });
+    }
+
+    /// Fails when any dependency enables `raw_value` or `arbitrary_precision` of `serde_json`.
+    #[test]
+    fn no_key_changes_how_a_document_is_decoded() {
+        for key in ["$serde_json::private::RawValue", "$serde_json::private::Number"] {
+            let text = format!(r#"{{"{key}":"1"}}"#);
+            assert_eq!(from_slice::<Value>(text.as_bytes()).unwrap().to_string(), text);
+        }
     }
 
     #[test]

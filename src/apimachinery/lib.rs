@@ -21,6 +21,7 @@
 //! | [`printable`] | characters that logs and commands escape | |
 //! | [`regexp`] | regular expressions in Go's syntax | `regexp` |
 //! | [`json`] | members, depth and size of documents; reading of deep ones | |
+//! | [`scan`] | parts of a document, without decoding it | |
 //! | [`field_selector`] | the grammar of `fieldSelector=` | `apimachinery/pkg/fields` |
 //! | [`field`] | field errors of validation | `apimachinery/pkg/util/validation/field` |
 //! | [`status`] | `metav1.Status`: what a failure looks like outside | `apimachinery/pkg/api/errors` |
@@ -65,6 +66,7 @@ pub mod quota;
 pub mod regexp;
 pub mod release;
 pub mod resource;
+pub mod scan;
 pub mod schedule;
 pub mod selector;
 pub mod status;

@@ -3,11 +3,12 @@
 use std::time::{Duration, Instant};
 
 use coracle_apimachinery::json::{self, CONTAINERS_MAX};
+use coracle_apimachinery::scan;
 use coracle_apimachinery::status::Status;
 use coracle_schema::yaml;
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use serde_json::value::RawValue;
 use similar::{Algorithm, ChangeTag};
 
 /// Each one takes several requests to the cluster.
@@ -35,15 +36,19 @@ pub(crate) fn to_yaml(object: &[u8]) -> Result<Vec<u8>, Status> {
 
 /// Of two objects, which are decoded one after the other; null stands for one that does not exist.
 pub(crate) fn to_diff(objects: &[u8]) -> Result<Vec<u8>, Status> {
-    let [old, new]: [&RawValue; 2] = parse(objects)?;
-    let side = |object: &RawValue| {
-        let text = if object.get() == "null" { String::new() } else { write(object.get().as_bytes())? };
+    parse::<[IgnoredAny; 2]>(objects)?;
+    let mut objects = scan::items(std::str::from_utf8(objects).map_err(|error| Status::bad_request(brief(&error)))?);
+    let mut side = || {
+        let text = match objects.next() {
+            None | Some("null") => String::new(),
+            Some(object) => write(object.as_bytes())?,
+        };
         if text.lines().count() > VALUES_MAX {
             return Err(too_large(&format!("{VALUES_MAX} lines")));
         }
         Ok(text)
     };
-    encode(&diff(&side(old)?, &side(new)?))
+    encode(&diff(&side()?, &side()?))
 }
 
 pub(crate) fn parse<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, Status> {

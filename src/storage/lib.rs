@@ -19,4 +19,5 @@ pub mod live;
 pub mod metrics;
 pub mod object;
 pub mod objects;
-pub mod scan;
+
+pub use coracle_apimachinery::scan;

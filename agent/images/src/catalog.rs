@@ -2,8 +2,6 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use serde_json::value::RawValue;
-
 use super::archive::{Archive, ArchivedImage, architecture, digest_of, entry_name};
 use super::config::parse_config;
 use super::json::{self, Field, fields};
@@ -38,7 +36,7 @@ struct DockerImage {
 }
 
 impl Field for DockerImage {
-    fn read(&mut self, json: &RawValue) -> serde_json::Result<()> {
+    fn read(&mut self, json: &str) -> serde_json::Result<()> {
         fields(
             json,
             &mut [("config", &mut self.config), ("repotags", &mut self.repo_tags), ("layers", &mut self.layers)],

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer};
-use serde_json::value::RawValue;
 
 use super::ImageConfig;
 use super::json::{self, Field, fields};
@@ -36,14 +35,14 @@ struct Rootfs {
 }
 
 impl Field for Document {
-    fn read(&mut self, json: &RawValue) -> serde_json::Result<()> {
+    fn read(&mut self, json: &str) -> serde_json::Result<()> {
         self.platform.read(json)?;
         fields(json, &mut [("config", &mut self.execution), ("rootfs", &mut self.rootfs)])
     }
 }
 
 impl Field for Execution {
-    fn read(&mut self, json: &RawValue) -> serde_json::Result<()> {
+    fn read(&mut self, json: &str) -> serde_json::Result<()> {
         let config = &mut self.config;
         fields(
             json,
@@ -62,7 +61,7 @@ impl Field for Execution {
 }
 
 impl Field for Rootfs {
-    fn read(&mut self, json: &RawValue) -> serde_json::Result<()> {
+    fn read(&mut self, json: &str) -> serde_json::Result<()> {
         fields(json, &mut [("diff_ids", &mut self.diff_ids)])
     }
 }

@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use serde::de::{Error as _, IgnoredAny, MapAccess, SeqAccess, Visitor};
+use coracle_apimachinery::scan;
+use serde::de::{Error as _, IgnoredAny, Visitor};
 use serde::{Deserialize, Deserializer};
-use serde_json::value::RawValue;
 use serde_json::{Error, Result};
 
 /// Items of one list. An empty object of three bytes becomes a structure a hundred times as large.
@@ -16,18 +16,21 @@ const MAX_ITEMS: usize = 1 << 16;
 
 /// A value that JSON is read into.
 pub trait Field {
-    fn read(&mut self, json: &RawValue) -> Result<()>;
+    /// `json` is one valid value without surrounding white space.
+    fn read(&mut self, json: &str) -> Result<()>;
 }
 
 /// Reads a document.
 pub fn parse<T: Field + Default>(text: &[u8]) -> Result<T> {
     let mut value = T::default();
-    value.read(serde_json::from_str(&String::from_utf8_lossy(text))?)?;
+    let text = String::from_utf8_lossy(text);
+    coracle_apimachinery::json::check(&text)?;
+    value.read(text.trim_ascii())?;
     Ok(value)
 }
 
 /// Reads an object into the fields of a structure, whose names are given in lower case. Other members are ignored.
-pub fn fields(json: &RawValue, fields: &mut [(&str, &mut dyn Field)]) -> Result<()> {
+pub fn fields(json: &str, fields: &mut [(&str, &mut dyn Field)]) -> Result<()> {
     members(json, &mut |key, value| {
         // Unicode's case folding maps the long s and the Kelvin sign to ASCII letters.
         let key = key.replace('\u{17f}', "s").replace('\u{212a}', "k");
@@ -39,29 +42,29 @@ pub fn fields(json: &RawValue, fields: &mut [(&str, &mut dyn Field)]) -> Result<
 }
 
 impl Field for String {
-    fn read(&mut self, json: &RawValue) -> Result<()> {
+    fn read(&mut self, json: &str) -> Result<()> {
         if !is_null(json) {
-            *self = Text::deserialize(json)?.0;
+            *self = serde_json::from_str::<Text>(json)?.0;
         }
         Ok(())
     }
 }
 
 impl Field for i64 {
-    fn read(&mut self, json: &RawValue) -> Result<()> {
-        *self = Option::deserialize(json)?.unwrap_or(*self);
+    fn read(&mut self, json: &str) -> Result<()> {
+        *self = serde_json::from_str::<Option<i64>>(json)?.unwrap_or(*self);
         Ok(())
     }
 }
 
 impl Field for IgnoredAny {
-    fn read(&mut self, _: &RawValue) -> Result<()> {
+    fn read(&mut self, _: &str) -> Result<()> {
         Ok(())
     }
 }
 
 impl<T: Field + Default> Field for Option<T> {
-    fn read(&mut self, json: &RawValue) -> Result<()> {
+    fn read(&mut self, json: &str) -> Result<()> {
         if is_null(json) {
             *self = None;
             return Ok(());
@@ -71,8 +74,12 @@ impl<T: Field + Default> Field for Option<T> {
 }
 
 impl<T: Field + Default> Field for Vec<T> {
-    fn read(&mut self, json: &RawValue) -> Result<()> {
-        let items = if is_null(json) { Vec::new() } else { json.deserialize_seq(Items)? };
+    fn read(&mut self, json: &str) -> Result<()> {
+        require(json, '[', "a list")?;
+        let items: Vec<&str> = scan::items(json).take(MAX_ITEMS + 1).collect();
+        if items.len() > MAX_ITEMS {
+            return Err(Error::custom(format_args!("more than {MAX_ITEMS} items")));
+        }
         // Go reads a repeated list into the items that are there.
         self.resize_with(items.len(), T::default);
         self.iter_mut().zip(items).try_for_each(|(item, json)| item.read(json))
@@ -80,7 +87,7 @@ impl<T: Field + Default> Field for Vec<T> {
 }
 
 impl<T: Field + Default> Field for BTreeMap<String, T> {
-    fn read(&mut self, json: &RawValue) -> Result<()> {
+    fn read(&mut self, json: &str) -> Result<()> {
         if is_null(json) {
             self.clear();
         }
@@ -93,8 +100,8 @@ impl<T: Field + Default> Field for BTreeMap<String, T> {
     }
 }
 
-fn is_null(json: &RawValue) -> bool {
-    json.get() == "null"
+fn is_null(json: &str) -> bool {
+    json == "null"
 }
 
 /// Parts of a document are read separately, so a position would not be one in the document.
@@ -103,45 +110,27 @@ fn without_position(error: &Error) -> String {
     text.strip_suffix(&format!(" at line {} column {}", error.line(), error.column())).unwrap_or(&text).to_owned()
 }
 
-fn members(json: &RawValue, visit: &mut dyn FnMut(String, &RawValue) -> Result<()>) -> Result<()> {
-    if is_null(json) { Ok(()) } else { json.deserialize_map(Members(visit)) }
+fn members(json: &str, visit: &mut dyn FnMut(String, &str) -> Result<()>) -> Result<()> {
+    require(json, '{', "an object")?;
+    scan::entries(json).try_for_each(|(key, value)| visit(serde_json::from_str::<Text>(key)?.0, value))
 }
 
-struct Members<'a>(&'a mut dyn FnMut(String, &RawValue) -> Result<()>);
+/// Accepts `null`, and a value that begins with `bracket`.
+fn require(json: &str, bracket: char, expected: &'static str) -> Result<()> {
+    if is_null(json) || json.starts_with(bracket) {
+        return Ok(());
+    }
+    serde_json::Deserializer::from_str(json).deserialize_any(Mismatch(expected))
+}
 
-impl<'de> Visitor<'de> for Members<'_> {
+/// Refuses every value, with an error that names its type.
+struct Mismatch(&'static str);
+
+impl Visitor<'_> for Mismatch {
     type Value = ();
 
     fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("an object")
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> std::result::Result<(), A::Error> {
-        while let Some((Text(key), value)) = map.next_entry::<Text, &RawValue>()? {
-            (self.0)(key, value).map_err(|error| A::Error::custom(without_position(&error)))?;
-        }
-        Ok(())
-    }
-}
-
-struct Items;
-
-impl<'de> Visitor<'de> for Items {
-    type Value = Vec<&'de RawValue>;
-
-    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("a list")
-    }
-
-    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> std::result::Result<Self::Value, A::Error> {
-        let mut items = Vec::new();
-        while let Some(item) = list.next_element()? {
-            if items.len() == MAX_ITEMS {
-                return Err(A::Error::custom(format_args!("more than {MAX_ITEMS} items")));
-            }
-            items.push(item);
-        }
-        Ok(items)
+        formatter.write_str(self.0)
     }
 }
 

@@ -2,8 +2,6 @@
 
 use std::fmt;
 
-use serde_json::value::RawValue;
-
 use super::archive::architecture;
 use super::json::{Field, fields};
 
@@ -57,7 +55,7 @@ impl Platform {
 }
 
 impl Field for Platform {
-    fn read(&mut self, json: &RawValue) -> serde_json::Result<()> {
+    fn read(&mut self, json: &str) -> serde_json::Result<()> {
         fields(
             json,
             &mut [

@@ -8,10 +8,10 @@ use bytes::Bytes;
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use serde::Deserialize;
-use serde::de::DeserializeOwned;
-use serde_json::value::RawValue;
+use serde::de::{DeserializeOwned, IgnoredAny};
 
 use super::resource::Resource;
+use crate::scan;
 use crate::selector::{Labels, Selector};
 
 /// `namespace/name`, or `name` for cluster-scoped objects; cheap to clone, ordered by namespace.
@@ -161,18 +161,18 @@ pub fn parse(resource: &Resource, json: &[u8], metadata_only: bool) -> Result<Ob
         return Ok(raw.metadata.into_object());
     }
     let raw: RawFull<'_> = serde_json::from_str(json)?;
-    let bytes = match raw.metadata.managed_fields {
-        Some(fields) => with_null(json, fields.get()),
-        None => Bytes::copy_from_slice(json.as_bytes()),
+    let kept = match raw.metadata.managed_fields.and_then(|_| scan::find_str(json, &["metadata", "managedFields"])) {
+        Some(fields) => with_null(json, fields),
+        None => json.to_owned(),
     };
-    let mut object = Object { bytes, ..raw.metadata.into_object() };
+    let mut object = raw.metadata.into_object();
     if let Some(spec) = raw.spec {
         object.node = spec.node_name.filter(|name| !name.is_empty()).map(|name| name.into_owned().into());
-        if let Some(selector) = spec.selector {
+        if let Some(selector) = spec.selector.and_then(|_| scan::find_str(&kept, &["spec", "selector"])) {
             object.selector = match &*resource.kind {
-                "Service" | "ReplicationController" => Selector::of_map_json(selector.get()).map(Box::new),
+                "Service" | "ReplicationController" => Selector::of_map_json(selector).map(Box::new),
                 "Deployment" | "ReplicaSet" | "StatefulSet" | "DaemonSet" | "Job" | "PodDisruptionBudget" => {
-                    Selector::of_label_selector_json(selector.get()).map(Box::new)
+                    Selector::of_label_selector_json(selector).map(Box::new)
                 }
                 _ => None,
             };
@@ -181,17 +181,19 @@ pub fn parse(resource: &Resource, json: &[u8], metadata_only: bool) -> Result<Ob
     if let Some(status) = raw.status {
         object.phase = status.phase.filter(|phase| !phase.is_empty()).map(|phase| phase.into_owned().into());
         if resource.kind == "Pod" {
-            object.pod = status.conditions.map(|conditions| pod_facts(conditions.get())).unwrap_or_default();
+            let conditions = status.conditions.and_then(|_| scan::find_str(&kept, &["status", "conditions"]));
+            object.pod = conditions.map(pod_facts).unwrap_or_default();
             object.pod.ip = status.pod_ip.filter(|ip| !ip.is_empty()).map(|ip| ip.into_owned().into());
         }
     }
+    object.bytes = kept.into();
     Ok(object)
 }
 
 /// A copy of `json` with `null` in the place of `part`, which is a slice of it.
-fn with_null(json: &str, part: &str) -> Bytes {
+fn with_null(json: &str, part: &str) -> String {
     let (before, rest) = json.split_at(part.as_ptr().addr() - json.as_ptr().addr());
-    [before, "null", &rest[part.len()..]].concat().into()
+    [before, "null", &rest[part.len()..]].concat()
 }
 
 fn pod_facts(conditions: &str) -> PodFacts {
@@ -242,8 +244,7 @@ struct RawMetadata<'a> {
     creation_timestamp: Option<Timestamp>,
     #[serde(default)]
     deletion_timestamp: Option<Timestamp>,
-    #[serde(borrow, default)]
-    managed_fields: Option<&'a RawValue>,
+    managed_fields: Option<IgnoredAny>,
 }
 
 impl RawMetadata<'_> {
@@ -272,8 +273,7 @@ impl RawMetadata<'_> {
 struct RawSpec<'a> {
     #[serde(borrow, default)]
     node_name: Option<Cow<'a, str>>,
-    #[serde(borrow, default)]
-    selector: Option<&'a RawValue>,
+    selector: Option<IgnoredAny>,
 }
 
 #[derive(Deserialize)]
@@ -282,8 +282,7 @@ struct RawStatus<'a> {
     pod_ip: Option<Cow<'a, str>>,
     #[serde(borrow, default)]
     phase: Option<Cow<'a, str>>,
-    #[serde(borrow, default)]
-    conditions: Option<&'a RawValue>,
+    conditions: Option<IgnoredAny>,
 }
 
 #[derive(Deserialize)]

@@ -12,7 +12,7 @@ use bytes::{Bytes, BytesMut};
 use http::{Request, header};
 use http_body_util::BodyExt;
 use serde::Deserialize;
-use serde_json::value::RawValue;
+use serde::de::{Error as _, IgnoredAny};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -20,6 +20,7 @@ use super::backoff::Backoff;
 use super::error::{ApiError, Failure};
 use super::{Client, JSON, WaitForServer, query_escape, read};
 use crate::body::{Body, BoxError};
+use crate::scan;
 
 /// Objects per page of a list.
 const PAGE: u32 = 500;
@@ -187,11 +188,10 @@ impl WatchError {
 }
 
 #[derive(Deserialize)]
-struct RawList<'a> {
+struct RawList {
     #[serde(default)]
     metadata: ListMeta,
-    #[serde(borrow, default)]
-    items: Option<Vec<&'a RawValue>>,
+    items: Option<Vec<IgnoredAny>>,
 }
 
 #[derive(Deserialize, Default)]
@@ -206,8 +206,6 @@ struct ListMeta {
 struct RawEvent<'a> {
     #[serde(rename = "type")]
     kind: &'a str,
-    #[serde(borrow)]
-    object: &'a RawValue,
 }
 
 #[derive(Deserialize)]
@@ -347,9 +345,9 @@ impl Watcher {
         let uri = self.target.uri(&[("limit", &limit), ("continue", &token)]);
         let accept = if self.target.metadata_only { LIST_METADATA } else { JSON };
         let bytes = read(get(&self.client, &uri, accept).await?).await?;
-        let list: RawList<'_> = serde_json::from_slice(&bytes)?;
-        let items = list.items.unwrap_or_default();
-        let objects = items.into_iter().map(|item| Ok(Event::Applied(object(item.get())?.0)));
+        let list: RawList = serde_json::from_slice(&bytes)?;
+        let items = if list.items.is_some() { member(&bytes, "items")? } else { "[]" };
+        let objects = scan::items(items).map(|item| Ok(Event::Applied(object(item)?.0)));
         let objects = objects.collect::<Result<Vec<Event>, serde_json::Error>>()?;
         if token.is_empty() {
             self.ready.push_back(Event::Restarted);
@@ -416,12 +414,18 @@ fn read_event(line: &[u8]) -> Result<(&str, (RawObject, String)), WatchError> {
         return Ok((kind, object));
     }
     let event: RawEvent<'_> = serde_json::from_slice(line)?;
-    let json = event.object.get();
+    let json = member(line, "object")?;
     if event.kind == "ERROR" {
         let code = serde_json::from_str::<Failure>(json).map_or(0, |failure| failure.code);
         return Err(ApiError::Status(Box::new(Failure::parse(code, json.as_bytes()))).into());
     }
     Ok((event.kind, object(json)?))
+}
+
+/// A member of a valid document, as raw JSON.
+fn member<'a>(json: &'a [u8], name: &'static str) -> Result<&'a str, serde_json::Error> {
+    let found = scan::find(json, &[name]).ok_or_else(|| serde_json::Error::missing_field(name))?;
+    std::str::from_utf8(found).map_err(serde_json::Error::custom)
 }
 
 /// The object and its resourceVersion.

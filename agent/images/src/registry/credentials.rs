@@ -8,7 +8,6 @@ use std::path::PathBuf;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
-use serde_json::value::RawValue;
 
 use crate::json::{self, Field};
 
@@ -57,7 +56,7 @@ struct DockerConfig {
 }
 
 impl Field for DockerConfig {
-    fn read(&mut self, text: &RawValue) -> serde_json::Result<()> {
+    fn read(&mut self, text: &str) -> serde_json::Result<()> {
         json::fields(text, &mut [("auths", &mut self.auths)])
     }
 }
@@ -71,7 +70,7 @@ struct Entry {
 }
 
 impl Field for Entry {
-    fn read(&mut self, text: &RawValue) -> serde_json::Result<()> {
+    fn read(&mut self, text: &str) -> serde_json::Result<()> {
         let Self { username, password, auth } = self;
         json::fields(text, &mut [("username", username), ("password", password), ("auth", auth)])
     }

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use http::header::ACCEPT;
 use http::{HeaderMap, HeaderValue};
-use serde_json::value::RawValue;
 
 use crate::config::parse_config;
 use crate::json::{self, Field, fields};
@@ -123,7 +122,7 @@ impl Descriptor {
 }
 
 impl Field for Descriptor {
-    fn read(&mut self, json: &RawValue) -> serde_json::Result<()> {
+    fn read(&mut self, json: &str) -> serde_json::Result<()> {
         fields(
             json,
             &mut [
@@ -138,7 +137,7 @@ impl Field for Descriptor {
 }
 
 impl Field for Document {
-    fn read(&mut self, json: &RawValue) -> serde_json::Result<()> {
+    fn read(&mut self, json: &str) -> serde_json::Result<()> {
         fields(
             json,
             &mut [("manifests", &mut self.manifests), ("config", &mut self.config), ("layers", &mut self.layers)],

@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
-use serde_json::value::RawValue;
 use url::Url;
 use url::form_urlencoded::Serializer;
 
@@ -33,7 +32,7 @@ struct TokenResponse {
 }
 
 impl Field for TokenResponse {
-    fn read(&mut self, text: &RawValue) -> serde_json::Result<()> {
+    fn read(&mut self, text: &str) -> serde_json::Result<()> {
         let Self { token, access_token, expires_in } = self;
         let read = json::fields(text, &mut [("token", token), ("access_token", access_token)]);
         // Without a readable lifetime the token is renewed when the registry refuses it.

@@ -1,7 +1,7 @@
-//! Reads stored JSON without parsing it: finds one member by skipping over the others. The bytes are our own
-//! canonical form, so no validation happens here; anything unexpected reads as absent.
+//! Reads JSON without parsing it: finds one member by skipping over the others. The bytes are our own canonical form, or a
+//! decoder has accepted them, so no validation happens here; anything unexpected reads as absent.
 
-use coracle_apimachinery::selector::Lookup;
+use crate::selector::Lookup;
 use std::borrow::Cow;
 
 /// The value at `path` as raw JSON, e.g. `["metadata", "labels"]`.
@@ -12,6 +12,31 @@ pub fn find<'a>(json: &'a [u8], path: &[&str]) -> Option<&'a [u8]> {
         at = Members::at(json, at)?.seek(key)?;
     }
     json.get(at..skip_value(json, at)?)
+}
+
+/// As [`find`] in a text, with `null` as absent.
+pub fn find_str<'a>(json: &'a str, path: &[&str]) -> Option<&'a str> {
+    let found = find(json.as_bytes(), path)?;
+    let start = found.as_ptr().addr() - json.as_ptr().addr();
+    json.get(start..start + found.len()).filter(|found| *found != "null")
+}
+
+/// The items of a list as raw JSON. Of an object, its names and values in turn.
+pub fn items(json: &str) -> impl Iterator<Item = &str> {
+    let (bytes, mut end) = (json.as_bytes(), 0);
+    std::iter::from_fn(move || {
+        let separator = skip_blank(bytes, end);
+        bytes.get(separator).filter(|byte| b"[{,:".contains(*byte))?;
+        let start = skip_blank(bytes, separator + 1);
+        end = skip_value(bytes, start)?;
+        json.get(start..end).filter(|item| !item.is_empty())
+    })
+}
+
+/// The members of an object, with both name and value as raw JSON.
+pub fn entries(json: &str) -> impl Iterator<Item = (&str, &str)> {
+    let mut parts = items(json);
+    std::iter::from_fn(move || parts.next().zip(parts.next()))
 }
 
 /// The text of the scalar at `path`: a string's content, or a number's or boolean's digits.
@@ -121,7 +146,7 @@ fn plain_prefix(bytes: &[u8; 16]) -> usize {
 }
 
 /// The index after the value that begins at `at`.
-pub(crate) fn skip_value(json: &[u8], at: usize) -> Option<usize> {
+pub fn skip_value(json: &[u8], at: usize) -> Option<usize> {
     match json.get(at)? {
         b'"' => skip_string(json, at),
         b'{' | b'[' => {
@@ -146,7 +171,10 @@ pub(crate) fn skip_value(json: &[u8], at: usize) -> Option<usize> {
         }
         _ => {
             let rest = &json[at..];
-            let length = rest.iter().position(|c| matches!(c, b',' | b'}' | b']' | b' ' | b'\n')).unwrap_or(rest.len());
+            let length = rest
+                .iter()
+                .position(|c| matches!(c, b',' | b'}' | b']' | b' ' | b'\n' | b'\r' | b'\t'))
+                .unwrap_or(rest.len());
             Some(at + length)
         }
     }
@@ -206,6 +234,16 @@ mod tests {
         }));
         assert_eq!(seen, ["app=web", "empty="]);
         assert_eq!(RawLabels::of(b"{}").lookup("x"), None);
+    }
+
+    #[test]
+    fn lists_and_objects_are_split_at_any_white_space() {
+        let list = " [1\t, null\r\n,\"é,]\" , {\"a\":[]},[ ] ] ";
+        assert_eq!(items(list).collect::<Vec<_>>(), ["1", "null", r#""é,]""#, r#"{"a":[]}"#, "[ ]"]);
+        assert_eq!(["[ ]", "{}", "null", r#""[1]""#, ""].map(|json| items(json).count()), [0; 5]);
+        let object = r#"{ "a" : null, "b":[2]}"#;
+        assert_eq!(entries(object).collect::<Vec<_>>(), [(r#""a""#, "null"), (r#""b""#, "[2]")]);
+        assert_eq!(["a", "b"].map(|name| find_str(object, &[name])), [None, Some("[2]")]);
     }
 
     #[test]
