@@ -11,6 +11,9 @@ use crate::headers;
 
 pub(crate) const HEADER: HeaderName = HeaderName::from_static("coracle-clients");
 
+/// Stands for clients that a route hides from its backend. No source range admits it.
+const HIDDEN: &str = "0.0.0.0";
+
 #[derive(Clone)]
 pub(crate) struct Clients {
     pub last: IpAddr,
@@ -28,11 +31,36 @@ pub(crate) fn take_earlier(request: &mut HeaderMap) -> Vec<IpAddr> {
 
 impl Clients {
     pub(crate) fn all(&self, is_admitted: impl Fn(IpAddr) -> bool) -> bool {
-        is_admitted(self.last) && self.earlier.iter().copied().all(is_admitted)
+        is_admitted(self.last) && self.earlier.iter().all(|client| !client.is_unspecified() && is_admitted(*client))
     }
 
-    pub(crate) fn header(&self) -> Option<HeaderValue> {
+    /// A backend that is not known to be a proxy learns the clients only if the `request` names the last one anyway.
+    pub(crate) fn header(&self, request: &HeaderMap, is_proxy: bool) -> Option<HeaderValue> {
+        let last = self.last.to_string();
+        let is_named = |name| headers::list(request, &name).any(|entry| entry == last.as_bytes());
+        if !(is_proxy || is_named(headers::X_REAL_IP) || is_named(headers::X_FORWARDED_FOR)) {
+            return Some(HeaderValue::from_static(HIDDEN));
+        }
         let entries: Vec<String> = std::iter::once(&self.last).chain(&self.earlier).map(IpAddr::to_string).collect();
         HeaderValue::try_from(entries.join(", ")).ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_client_that_a_route_hides_stays_hidden_and_passes_no_source_range() {
+        let clients = Clients { last: IpAddr::from([192, 0, 2, 1]), earlier: Vec::new() };
+        for (forwarded, is_proxy, expected) in
+            [("192.0.2.1", false, "192.0.2.1"), ("", true, "192.0.2.1"), ("", false, HIDDEN)]
+        {
+            let request = HeaderMap::from_iter([(headers::X_FORWARDED_FOR, HeaderValue::from_static(forwarded))]);
+            let header = clients.header(&request, is_proxy).unwrap();
+            assert_eq!(header, expected);
+            let earlier = take_earlier(&mut HeaderMap::from_iter([(HEADER, header)]));
+            assert_eq!(Clients { earlier, last: clients.last }.all(|_| true), expected != HIDDEN);
+        }
     }
 }

@@ -1,5 +1,6 @@
 //! The interface of the data plane.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use crate::metrics::Metrics;
 use crate::options::Options;
 use crate::queue::Queue;
 use crate::router::{Linked, Linker, Router};
-use crate::server::{Admission, Serving, TlsServer, Workers};
+use crate::server::{Admission, Passthroughs, Serving, TlsServer, Workers};
 use crate::upstream::{Registry, Resolver, is_permitted};
 
 /// Serves a table on threads of its own, which start as ports and connections need them. Clones are the same proxy.
@@ -30,6 +31,7 @@ pub(crate) struct Shared {
     pub workers: Workers,
     pub admission: Admission,
     pub tls: TlsServer,
+    pub passthroughs: Passthroughs,
     pub passwords: Passwords,
     /// For requests that take long to match or rewrite.
     pub matching: Queue,
@@ -55,6 +57,7 @@ impl Proxy {
             workers: Workers::default(),
             admission: Admission::default(),
             tls: TlsServer::default(),
+            passthroughs: Passthroughs::default(),
             matching: Queue::default(),
             limiter: Limiter::default(),
             passwords: Passwords::default(),
@@ -81,6 +84,11 @@ impl Proxy {
         endpoints.retain(|endpoint| is_permitted(endpoint.ip()));
         self.0.resolver.nodes.observe(target, &endpoints);
         self.0.registry.lock().set_endpoints(target, endpoints);
+    }
+
+    /// Replaces the addresses of the Services that lead to proxies. No stream is forwarded to them.
+    pub fn set_frontends(&self, addresses: BTreeSet<SocketAddr>) {
+        *self.0.resolver.nodes.frontends.write() = addresses;
     }
 
     /// Accepts connections for the table's entry `port`.

@@ -41,4 +41,13 @@ fn an_external_name_reaches_no_port_of_the_node_and_passes_no_allowlist_as_the_n
     }
     wait_for("status 502", || status(server.host.outside("curl"), "port.test"));
     wait_for("name a node's port in an EndpointSlice", || Ok(std::fs::read_to_string(&log).unwrap()));
+
+    let own = server.kubectl(&["-n=kube-system", "get", "service/coracle-ingress", "-o=jsonpath={.spec.clusterIP}"]);
+    server.kubectl(&["-n=team", "create", "service", "externalname", "own", "--external-name", &own]);
+    let passthrough = format!("--annotation={NGINX}/ssl-passthrough=true");
+    server.kubectl(&["-n=team", "create", "ingress", "own", "--rule=own.test/*=own:443", &passthrough]);
+    wait_for(&format!("{own}:443 leads back to the proxy"), || {
+        output(via(server.host.outside("curl"), node).arg("https://own.test/")).unwrap_err();
+        Ok(std::fs::read_to_string(&log).unwrap())
+    });
 }

@@ -23,6 +23,10 @@ fn enabled() -> Objects {
     objects
 }
 
+fn with_backend() -> Value {
+    json!({"defaultBackend": {"service": {"name": "web", "port": {"number": 80}}}})
+}
+
 fn text(objects: &Objects) -> String {
     let lines = Content::default().update(&mut objects.clone(), &References::of(objects), &mut objects.origins());
     lines.values().flatten().map(|line| String::from_utf8_lossy(line)).collect()
@@ -47,7 +51,10 @@ fn a_route_cannot_export_the_token_of_a_service_account() {
     let secret = json!({"metadata": applied, "type": "kubernetes.io/service-account-token", "data": data});
     objects.insert(Kind::Secret, object("shop", "robot", secret));
     let annotations = json!({"nginx.ingress.kubernetes.io/auth-secret": "robot", "nginx.ingress.kubernetes.io/auth-secret-type": "auth-map"});
-    objects.insert(Kind::Ingress, object("shop", "web", json!({"metadata": {"annotations": annotations}})));
+    objects.insert(
+        Kind::Ingress,
+        object("shop", "web", json!({"metadata": {"annotations": annotations}, "spec": with_backend()})),
+    );
     let text = text(&objects);
     assert!(text.contains("Y2E=") && !text.contains("dG9rZW4="), "{text}");
 }
@@ -60,7 +67,8 @@ fn only_the_keys_that_routes_read_are_sent() {
         Kind::Secret,
         object("shop", "mixed", json!({"metadata": {"annotations": {"copy": "password!"}}, "data": data})),
     );
-    let pinned = json!({"metadata": {"annotations": {"nginx.ingress.kubernetes.io/proxy-ssl-secret": "mixed"}}});
+    let pinned = json!({"metadata": {"annotations": {"nginx.ingress.kubernetes.io/proxy-ssl-secret": "mixed"}},
+        "spec": with_backend()});
     for (ingress, has_key) in [(pinned, false), (json!({"spec": {"tls": [{"secretName": "mixed"}]}}), true)] {
         objects.insert(Kind::Ingress, object("shop", "web", ingress));
         assert_eq!(["crt!", "key!", "password!"].map(|value| text(&objects).contains(value)), [true, has_key, false]);

@@ -5,11 +5,13 @@
 //! | `confinement` | from a child of the agent to a process that can only use its sockets |
 //! | `syscalls` | its seccomp profile |
 //! | `serve` | the loop that applies the feed and the agent's messages |
+//! | `frontends` | the addresses that lead back to it |
 //! | `access_log` | the two files of the access log |
 //! | `log` | its own log, which the agent writes |
 
 pub(crate) mod access_log;
 mod confinement;
+mod frontends;
 mod log;
 mod serve;
 mod syscalls;

@@ -16,7 +16,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::task::TaskTracker;
 
 use super::confinement::{self, Inherited};
-use super::{access_log, log};
+use super::{access_log, frontends, log};
 use crate::feed::{Changes, Mirror};
 use crate::protocol::{DRAIN_TIMEOUT, Link, Message, Settings};
 
@@ -81,6 +81,7 @@ pub(super) async fn run(settings: Settings, inherited: Inherited, release_memory
     loop {
         let has_agent = process.agent.is_some();
         let is_behind = process.compiler.is_behind() && process.mirror.is_consistent;
+        let retry = process.compiler.retry_at().map(|due| tokio::time::sleep_until(due.into()));
         tokio::select! {
             accepted = agents.accept() => match accepted {
                 Ok((stream, _)) => process.greet(Link::new(stream)).await,
@@ -93,6 +94,7 @@ pub(super) async fn run(settings: Settings, inherited: Inherited, release_memory
             Some(line) = OptionFuture::from(process.feed.as_mut().map(Lines::next_line)) => process.read(line).await,
             Some(entry) = entries.recv(), if has_agent => process.send(&entry, &[]).await,
             () = tokio::task::yield_now(), if is_behind => process.apply(Changes::default()),
+            Some(()) = OptionFuture::from(retry), if process.mirror.is_consistent => process.apply(Changes::default()),
             _ = terminate.recv() => {
                 process.drain();
                 let _ = tokio::time::timeout(TERMINATE_TIMEOUT, process.draining.wait()).await;
@@ -192,6 +194,9 @@ impl Process {
 
     /// Endpoints exist before the table that names them, and go after it.
     fn apply(&mut self, changes: Changes) {
+        if let Some(addresses) = frontends::after(&self.mirror.objects, &changes.objects) {
+            self.proxy.set_frontends(addresses);
+        }
         let (lost, others): (Vec<_>, Vec<_>) = changes.endpoints.into_iter().partition(|(_, list)| list.is_empty());
         others.into_iter().for_each(|(target, addresses)| self.proxy.set_endpoints(&target, addresses));
         if !changes.objects.is_empty() || self.compiler.is_behind() {

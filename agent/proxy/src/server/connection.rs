@@ -23,8 +23,9 @@ use super::tls::Hello;
 use crate::metrics::Event;
 use crate::options::{MAX_BUFFER, MAX_HEAD, MAX_STREAMS, STREAM_WINDOW, contains};
 use crate::proxy::Shared;
+use crate::record::Record;
 use crate::router::Stream;
-use crate::upstream::Pool;
+use crate::upstream::{Failure, Pool};
 use crate::{request, tunnel};
 
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n";
@@ -131,6 +132,13 @@ pub(super) async fn serve(slot: Slot, stream: TcpStream, peer: IpAddr) {
     };
     let service = request::service(connection.clone());
     match content {
+        Content::Stream(stream) if !stream.terminate => {
+            let name = connection.server_name.as_deref();
+            let Some(_open) = shared.passthroughs.enter(listener.port, name, &socket.pending) else {
+                return Record::of_stream(connection.clone(), stream.stats.clone()).fail(&Failure::Loop);
+            };
+            Box::pin(tunnel::forward_stream(connection, Box::new(socket), stream)).await;
+        }
         Content::Stream(stream) => Box::pin(tunnel::forward_stream(connection, Box::new(socket), stream)).await,
         Content::Http1 => {
             socket.framing = Some(Framing::new(connection.signals.clone()));

@@ -8,11 +8,13 @@
 //! | `socket` | a stream whose first bytes can be inspected |
 //! | `proxy_protocol`, `tls` | what may precede HTTP |
 //! | `connection` | protocol detection and timeouts of one connection |
+//! | `passthroughs` | detects TLS streams that loop |
 //! | `framing` | detects requests with two lengths |
 
 mod connection;
 mod framing;
 mod listener;
+mod passthroughs;
 mod proxy_protocol;
 mod socket;
 mod tls;
@@ -21,6 +23,7 @@ mod workers;
 pub(crate) use connection::Connection;
 pub(crate) use listener::Admission;
 pub use listener::Serving;
+pub(crate) use passthroughs::Passthroughs;
 pub(crate) use socket::keep_alive;
 pub(crate) use tls::{Identity, TlsServer};
 pub(crate) use workers::Workers;

@@ -77,6 +77,7 @@ async fn streams_are_passed_through_or_terminated() {
     let (_socket, dead) = refusing();
     stage.endpoints("database", &[dead, database.address]);
     let stream = |name: &str, terminate: bool, backend: Backend| Stream {
+        through: None,
         host: exact(name),
         origin: origin(),
         terminate,
@@ -131,4 +132,30 @@ async fn a_backends_certificate_is_verified_for_each_route() {
             check(&stage.get("/").await, status, &[]);
         }
     }
+}
+
+#[tokio::test]
+async fn a_stream_that_returns_by_an_unknown_address_ends_at_its_second_pass() {
+    let log = Arc::new(parking_lot::Mutex::new(Vec::new()));
+    let sink = log.clone();
+    let options = crate::Options {
+        access_log: Some(Arc::new(move |line: &str| sink.lock().push(line.to_owned()))),
+        ..crate::Options::default()
+    };
+    let (stage, ours) = (Stage::with(options, route(vec![])).await, certificate(&["*.test"]));
+    stage.endpoints("router", &[stage.address]);
+    let backends = vec![backend("router")];
+    let streams = vec![Stream {
+        through: None,
+        host: exact("a.test"),
+        origin: origin(),
+        terminate: false,
+        source_ranges: Vec::new(),
+        backends,
+    }];
+    stage.sites(true, vec![Site { streams, ..secure(Host::Any, &[&ours], route(vec![])) }]);
+    assert!(handshake(stage.connect().await, "a.test", &ours, None).await.is_err());
+    eventually(|| log.lock().len() >= 2).await;
+    let lines = log.lock().clone();
+    assert!(lines.len() == 2 && lines.concat().contains("leads back to the proxy"), "{lines:?}");
 }

@@ -143,12 +143,12 @@ impl Outgoing {
         body: RequestBody,
         is_http2: bool,
         is_tls: bool,
-        may_return: bool,
+        clients: Option<HeaderValue>,
     ) -> Option<Request<RequestBody>> {
         let mut headers = self.headers.clone();
         headers.insert(headers::HOPS, self.hops.clone());
-        if may_return {
-            headers.insert(clients::HEADER, self.clients.header()?);
+        if let Some(clients) = clients {
+            headers.insert(clients::HEADER, clients);
         }
         let had_length = headers.remove(CONTENT_LENGTH).is_some();
         headers.remove(TRANSFER_ENCODING);
@@ -196,11 +196,13 @@ pub(crate) async fn forward(
     let mut endpoint = endpoints.choose(policy.sticky, &tried, Instant::now()).ok_or(Failure::NoEndpoint)?;
     let mut may_reuse = true;
     loop {
-        let may_return = endpoints.is_external() || shared.resolver.nodes.is_proxy(endpoint.address);
+        let is_proxy = shared.resolver.nodes.leads_to_proxy(endpoint.address);
+        let may_return = is_proxy || endpoints.is_external();
         if may_return && is_closed_stream(shared, upstream, endpoint.address.port(), &outgoing.clients) {
             return Err(Failure::Reentry(endpoint.address));
         }
-        let result = Attempt { pool, upstream, outgoing, policy, endpoint, may_reuse, may_return }.run(body).await;
+        let clients = may_return.then(|| outgoing.clients.header(&outgoing.headers, is_proxy)).flatten();
+        let result = Attempt { pool, upstream, outgoing, policy, endpoint, may_reuse, clients }.run(body).await;
         if let Some(status) = outgoing.payload.upload().and_then(|upload| upload.failure()) {
             return Err(Failure::Upload(status));
         }
@@ -255,13 +257,13 @@ struct Attempt<'a> {
     policy: &'a Policy<'a>,
     endpoint: Endpoint,
     may_reuse: bool,
-    /// Whether the endpoint can be a proxy of this cluster.
-    may_return: bool,
+    /// The header for an endpoint that can be a proxy of this cluster.
+    clients: Option<HeaderValue>,
 }
 
 impl Attempt<'_> {
     async fn run(self, body: RequestBody) -> Result<Reply, (Failure, Reach)> {
-        let Self { pool, upstream, outgoing, policy, endpoint, may_reuse, may_return } = self;
+        let Self { pool, upstream, outgoing, policy, endpoint, may_reuse, clients } = self;
         let (started, tls) = (Instant::now(), upstream.tls.as_deref());
         let deadline = policy.deadline.min(started + policy.attempt);
         let protocol = if outgoing.is_upgrade { Protocol::Http1 } else { upstream.protocol };
@@ -277,7 +279,7 @@ impl Attempt<'_> {
             }
         };
         let response = {
-            let Some(request) = outgoing.request(body, key.is_http2, tls.is_some(), may_return) else {
+            let Some(request) = outgoing.request(body, key.is_http2, tls.is_some(), clients) else {
                 return Err((Failure::Upload(StatusCode::BAD_REQUEST), Reach::Unsent));
             };
             let mut sending = pin!(lease.send(request));
@@ -309,7 +311,8 @@ pub(crate) async fn connect_stream(shared: &Shared, backend: &Backend) -> Result
     for _ in 0..=UNSENT_RETRIES {
         let next = endpoints.choose(None, &tried, Instant::now()).map(|endpoint| endpoint.address);
         let Some(address) = next.filter(|address| !tried.contains(address)) else { break };
-        if shared.resolver.nodes.is_proxy(address) {
+        let is_own_port = || shared.router().port(address.port()).is_some() && super::nodes::is_own(address);
+        if shared.resolver.nodes.leads_to_proxy(address) || endpoints.is_external() && is_own_port() {
             return Err(Failure::Reentry(address));
         }
         match dial(address, backend.upstream.tls.as_deref(), None, DEFAULT_CONNECT_TIMEOUT).await {

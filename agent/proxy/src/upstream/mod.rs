@@ -37,6 +37,8 @@ pub(crate) enum Failure {
     Unresolved(String),
     #[error("{0} leads back to the proxy, which would take the node for the client")]
     Reentry(SocketAddr),
+    #[error("the backend of this TLS stream leads back to the proxy")]
+    Loop,
     #[error("failed to connect to {0}")]
     Connect(SocketAddr, #[source] io::Error),
     #[error("the TLS handshake with {0} failed")]

@@ -9,9 +9,13 @@ use coracle_routes::table::Target;
 use coracle_routes::{HTTP_PORT, HTTPS_PORT};
 use parking_lot::RwLock;
 
-/// The endpoints of the proxies' own Service, by the name of the port.
 #[derive(Default)]
-pub(crate) struct Nodes(RwLock<BTreeMap<String, BTreeSet<SocketAddr>>>);
+pub(crate) struct Nodes {
+    /// Of the proxies' own Service, by the name of the port.
+    endpoints: RwLock<BTreeMap<String, BTreeSet<SocketAddr>>>,
+    /// The addresses of the Services that lead to proxies. They permit nothing: a node may have refused one of their ports.
+    pub frontends: RwLock<BTreeSet<SocketAddr>>,
+}
 
 impl Nodes {
     /// Ignores the endpoints of other Services.
@@ -20,26 +24,30 @@ impl Nodes {
             && service.namespace == NAMESPACE
             && service.name == SERVICE
         {
-            let mut ports = self.0.write();
+            let mut ports = self.endpoints.write();
             ports.insert(port_name.clone(), endpoints.iter().copied().collect());
             ports.retain(|_, endpoints| !endpoints.is_empty());
         }
     }
 
-    pub(super) fn is_proxy(&self, address: SocketAddr) -> bool {
-        self.0.read().values().any(|endpoints| endpoints.contains(&address))
+    pub(super) fn leads_to_proxy(&self, address: SocketAddr) -> bool {
+        self.is_proxy(address) || self.frontends.read().contains(&address)
+    }
+
+    fn is_proxy(&self, address: SocketAddr) -> bool {
+        self.endpoints.read().values().any(|endpoints| endpoints.contains(&address))
     }
 
     /// Whether an external name may lead there. The web ports stay open, because `auth-url` commonly names a host of the cluster itself.
     pub(super) fn permits(&self, address: SocketAddr) -> bool {
-        let is_listed = || self.0.read().values().flatten().any(|endpoint| endpoint.ip() == address.ip());
+        let is_listed = || self.endpoints.read().values().flatten().any(|endpoint| endpoint.ip() == address.ip());
         [HTTP_PORT, HTTPS_PORT].contains(&address.port()) || self.is_proxy(address) || !(is_listed() || is_own(address))
     }
 }
 
 /// Whether the kernel would send to an address from that same address; no packet is sent. Binding alone proves nothing with
 /// `ip_nonlocal_bind`, and the proxy may not use netlink. An error of another cause counts as yes.
-fn is_own(address: SocketAddr) -> bool {
+pub(super) fn is_own(address: SocketAddr) -> bool {
     // IPv4 would choose the primary address of the link, and IPv6 does not check a bound one.
     let source = if address.is_ipv4() { address.ip() } else { IpAddr::V6(Ipv6Addr::UNSPECIFIED) };
     match UdpSocket::bind((source, 0)).and_then(|socket| socket.connect(address).and_then(|()| socket.local_addr())) {

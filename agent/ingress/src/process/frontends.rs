@@ -1,0 +1,31 @@
+//! The addresses of the Services that lead to the proxies.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+
+use coracle_apimachinery::address::parse_ip;
+use coracle_apimachinery::json::items;
+use coracle_common::ingress::{NAMESPACE, SERVICE};
+use coracle_routes::gateway::SERVICE_LABEL;
+use coracle_routes::table::Origin;
+use coracle_routes::{Kind, Objects};
+
+/// `None` unless they may differ after these changes.
+pub(super) fn after(objects: &Objects, changed: &BTreeSet<Origin>) -> Option<BTreeSet<SocketAddr>> {
+    changed.iter().find(|origin| origin.kind == Kind::Service && origin.name.namespace == NAMESPACE)?;
+    let mut all = BTreeSet::new();
+    for name in objects.names(Kind::Service).filter(|name| name.namespace == NAMESPACE) {
+        let Some(service) = objects.get(Kind::Service, name) else { continue };
+        if name.name != SERVICE && service["metadata"]["labels"][SERVICE_LABEL].is_null() {
+            continue;
+        }
+        let spec = &service["spec"];
+        let assigned = items(&service["status"]["loadBalancer"]["ingress"]).map(|entry| &entry["ip"]);
+        let addresses = items(&spec["clusterIPs"]).chain(items(&spec["externalIPs"])).chain(assigned);
+        for ip in addresses.filter_map(|text| parse_ip(text.as_str()?)) {
+            let ports = items(&spec["ports"]).filter_map(|port| u16::try_from(port["port"].as_u64()?).ok());
+            all.extend(ports.map(|port| SocketAddr::new(ip, port)));
+        }
+    }
+    Some(all)
+}
