@@ -45,5 +45,6 @@ fn release_memory() {
 
 fn main() -> ExitCode {
     coracle_ingress::process::main_if_requested(release_memory);
+    coracle_tasks::budget::on_overrun(release_memory);
     coracle::cli::main()
 }

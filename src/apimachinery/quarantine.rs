@@ -34,7 +34,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::marks::ABORTED;
 use self::marks::{Mark, Marks, Stage};
-pub use self::unit::SetAside;
+pub use self::unit::{SetAside, Unfinished};
 use crate::client::Object;
 
 /// The reason of the event about an object that is set aside.

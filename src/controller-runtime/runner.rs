@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coracle_apimachinery::client::{ApiError, Informer, Key, Subscription};
-use coracle_apimachinery::quarantine::{self, SetAside, Work};
+use coracle_apimachinery::quarantine::{self, SetAside, Unfinished, Work};
 use coracle_tasks::Task;
-use coracle_tasks::budget::Budget;
+use coracle_tasks::budget::{Budget, Exceeded};
 use coracle_tasks::workers;
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{FuturesUnordered, StreamExt};
@@ -138,7 +138,10 @@ impl Controller {
                     error.to_string(),
                 );
             }
-            Some(outcome?.unwrap_or_else(|SetAside { message }| {
+            Some(outcome?.unwrap_or_else(|unfinished| {
+                let Unfinished::SetAside(SetAside { message }) = unfinished else {
+                    return Err(ReconcileError::NotYet(format!("it needs {}", Exceeded::Pool)));
+                };
                 if let Some((message, (informer, object))) = message.zip(cached.as_ref()) {
                     events.record(informer.resource(), object, EventType::Warning, quarantine::REASON, message);
                 }

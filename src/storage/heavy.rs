@@ -3,27 +3,29 @@
 //!
 //! | bound | value |
 //! | --- | --- |
-//! | long computations at once | half of the processors, at least one; as many that are [`SLOW`] |
+//! | long computations at once | half of the processors, from one to eight; as many that are [`SLOW`]; see `lane` |
 //! | bytes that all of them together are about | 8 MiB, and as many: decoded, a body takes many times its length |
 //! | the same for writes, which may wait for webhooks | see `shares` |
 
+mod lane;
 mod shares;
 
 use coracle_apimachinery::budget;
 use coracle_apimachinery::json::{CONTAINERS_MAX, Shape};
-use coracle_apimachinery::workers::{can_leave, off_workers};
+use coracle_apimachinery::workers::{can_leave, off_workers, off_workers_with, stay_responsive};
+use futures::future::BoxFuture;
 use http::HeaderMap;
 use http::header::CONTENT_TYPE;
+use lane::{Lane, Turn};
 use serde::de::IgnoredAny;
 use shares::Shares;
 use std::cell::Cell;
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
-use std::sync::{Arc, LazyLock};
-use std::task::{Poll, ready};
+use std::sync::LazyLock;
+use std::task::{Context, Poll, ready};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
-use tokio_util::sync::PollSemaphore;
 
 /// Decoding, checking and encoding so many bytes takes about a millisecond.
 pub const LONG: usize = 32 * 1024;
@@ -40,29 +42,15 @@ const YAML: usize = 8;
 const CONTAINER: usize = 64;
 /// The cost of the largest object. Estimates beyond it add nothing to the budget of a request.
 const INPUT_MAX: usize = CONTAINERS_MAX * CONTAINER;
-/// Kibibytes that long computations may be about at once.
-const HELD: u32 = 8 * 1024;
 
-/// What waits for each other.
-struct Lane {
-    turns: Arc<Semaphore>,
-    /// In kibibytes.
-    held: Semaphore,
-}
-
-impl Lane {
-    fn new() -> Lane {
-        Lane { turns: Arc::new(Semaphore::new(turns())), held: Semaphore::new(HELD as usize) }
-    }
-}
-
+/// With overtime, both lanes together leave about half of the blocking pool to others.
 fn turns() -> usize {
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
-    (processors / 2).max(1)
+    (processors / 2).clamp(1, 8)
 }
 
-static SHORT_LANE: LazyLock<Lane> = LazyLock::new(Lane::new);
-static SLOW_LANE: LazyLock<Lane> = LazyLock::new(Lane::new);
+static SHORT_LANE: LazyLock<Lane> = LazyLock::new(|| Lane::new(turns()));
+static SLOW_LANE: LazyLock<Lane> = LazyLock::new(|| Lane::new(turns()));
 
 static SHARES: LazyLock<Shares> = LazyLock::new(Shares::default);
 
@@ -107,9 +95,7 @@ pub async fn run<F: Future + Unpin>(bytes: usize, work: F) -> F::Output {
     if bytes < LONG || AWAY.get() || !can_leave() {
         return work.await;
     }
-    let held = u32::try_from(bytes / 1024).unwrap_or(HELD).min(HELD);
-    let _held = lane(bytes).held.acquire_many(held).await;
-    in_turns(lane(bytes), work).await
+    in_turns(Queue { lane: lane(bytes), held: bytes, waiting: None }, work).await
 }
 
 /// As [`run`], for work that may wait for something slow, such as a webhook: its memory counts against `owner`, not against the lane.
@@ -119,15 +105,34 @@ pub async fn run_for<F: Future + Unpin>(owner: &str, bytes: usize, work: F) -> F
         return work.await;
     }
     let _reservation = SHARES.reserve(owner, bytes).await;
-    in_turns(lane(bytes), work).await
+    in_turns(Queue { lane: lane(bytes), held: 0, waiting: None }, work).await
 }
 
-async fn in_turns<F: Future + Unpin>(lane: &Lane, mut work: F) -> F::Output {
-    let mut turns = PollSemaphore::new(lane.turns.clone());
+/// The place of one computation in its lane.
+struct Queue {
+    lane: &'static Lane,
+    /// Bytes that count against the lane.
+    held: usize,
+    waiting: Option<BoxFuture<'static, Turn>>,
+}
+
+impl Queue {
+    fn poll_turn(&mut self, context: &mut Context<'_>) -> Poll<Turn> {
+        let mut waiting = self.waiting.take().unwrap_or_else(|| Box::pin(self.lane.enter(budget::owner(), self.held)));
+        let turn = waiting.as_mut().poll(context);
+        if turn.is_pending() {
+            self.waiting = Some(waiting);
+            stay_responsive();
+        }
+        turn
+    }
+}
+
+async fn in_turns<F: Future + Unpin>(mut queue: Queue, mut work: F) -> F::Output {
     poll_fn(|context| {
-        let _turn = ready!(turns.poll_acquire(context));
+        let mut turn = ready!(queue.poll_turn(context));
         let _back = ReturnGuard(AWAY.replace(true));
-        off_workers(|| -> Poll<F::Output> { Pin::new(&mut work).poll(context) })
+        off_workers_with(Box::new(move || turn.begin_overtime()), || Pin::new(&mut work).poll(context))
     })
     .await
 }
@@ -211,7 +216,7 @@ mod tests {
     async fn short_steps_do_not_wait_for_slow_work() {
         let (begun, mut begins) = tokio::sync::mpsc::unbounded_channel();
         // On a large machine the bytes are what is full first.
-        let slow: Vec<_> = (0..turns().min(HELD as usize * 1024 / SLOW))
+        let slow: Vec<_> = (0..turns().min(lane::HELD as usize * 1024 / SLOW))
             .map(|_| {
                 let ((sender, receiver), begun) = (mpsc::channel::<()>(), begun.clone());
                 let work = async move {
@@ -243,6 +248,29 @@ mod tests {
         tokio::spawn(async { run(usize::MAX, pin!(async {})).await }).await.unwrap();
         tokio::spawn(async { run_for("other", usize::MAX, pin!(async {})).await }).await.unwrap();
         stalled.abort();
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn long_computations_of_one_namespace_leave_the_lane_to_others() {
+        use budget::{Budget, Owner};
+        use std::sync::atomic::{AtomicBool, Ordering};
+        static LANE: LazyLock<Lane> = LazyLock::new(|| Lane::new(1));
+        static IS_SERVED: AtomicBool = AtomicBool::new(false);
+        let start = |namespace, work: fn()| {
+            let work = in_turns(Queue { lane: &LANE, held: SLOW, waiting: None }, Box::pin(async move { work() }));
+            let budget = Budget { cpu: std::time::Duration::from_secs(1), ..Budget::OBJECT };
+            tokio::spawn(budget.drive_for(Some(Owner::new(namespace, "")), Box::pin(work)))
+        };
+        let compute: fn() = || {
+            while !IS_SERVED.load(Ordering::SeqCst) {
+                budget::checkpoint();
+            }
+        };
+        let long: Vec<_> = (0..20).map(|_| start("busy", compute)).collect();
+        start("other", || IS_SERVED.store(true, Ordering::SeqCst));
+        for task in long {
+            assert_eq!(task.await.unwrap(), Ok(()));
+        }
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

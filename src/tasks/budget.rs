@@ -9,6 +9,7 @@
 
 mod lazy;
 mod meter;
+mod pool;
 #[cfg(test)]
 mod tests;
 
@@ -21,7 +22,8 @@ use std::time::Duration;
 
 pub use self::lazy::Lazy;
 pub(crate) use self::meter::Account;
-pub use self::meter::{allocated, allow_input, checkpoint, commit, count, reserve};
+pub use self::meter::{allocated, allow_input, checkpoint, commit, count, on_overrun, owner, renew, reserve};
+pub use self::pool::Owner;
 pub use crate::injection::{is_lifted, liftable};
 pub use crate::workers::off_workers;
 use crate::{Task, workers};
@@ -51,6 +53,8 @@ pub enum Exceeded {
     Memory(usize),
     /// CPU time.
     Cpu(Duration),
+    /// The memory that the concurrent units of its [`Owner`] share. The work may succeed later.
+    Pool,
 }
 
 impl fmt::Display for Exceeded {
@@ -58,6 +62,7 @@ impl fmt::Display for Exceeded {
         match self {
             Self::Memory(bytes) => write!(f, "more than {} MiB of memory", bytes >> 20),
             Self::Cpu(time) => write!(f, "more than {} s of CPU time", time.as_secs()),
+            Self::Pool => f.write_str("memory that other work of the namespace is using"),
         }
     }
 }
@@ -102,7 +107,7 @@ impl Budget {
     /// # Errors
     /// It exceeded the budget.
     pub fn run<T>(self, work: impl FnOnce() -> T) -> Result<T, Exceeded> {
-        Account::new(self).charge(|| {
+        Account::new(self, None).charge(|| {
             let output = work();
             reserve(0, Duration::ZERO);
             output
@@ -113,8 +118,20 @@ impl Budget {
     ///
     /// # Errors
     /// It exceeded the budget, and must not be polled again.
-    pub fn drive<F: Future + Unpin>(self, mut work: F) -> impl Future<Output = Result<F::Output, Exceeded>> + Unpin {
-        let account = Account::new(self);
+    pub fn drive<F: Future + Unpin>(self, work: F) -> impl Future<Output = Result<F::Output, Exceeded>> + Unpin {
+        self.drive_for(None, work)
+    }
+
+    /// As [`Budget::drive`], for one of any number of concurrent units of `owner`.
+    ///
+    /// # Errors
+    /// Also [`Exceeded::Pool`].
+    pub fn drive_for<F: Future + Unpin>(
+        self,
+        owner: Option<Owner>,
+        mut work: F,
+    ) -> impl Future<Output = Result<F::Output, Exceeded>> + Unpin {
+        let account = Account::new(self, owner);
         poll_fn(move |context| poll_unit(&account, Pin::<&mut F>::new(&mut work), context))
     }
 }

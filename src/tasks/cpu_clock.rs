@@ -1,33 +1,37 @@
-//! The CPU time of the current thread. Reading it is a system call, so it is extrapolated between samples.
+//! The CPU time of the current thread. Reading it is a system call, so it is sampled once in each tick of the kernel.
 
 use std::cell::Cell;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use nix::time::ClockId;
 
 /// How much slower than a release this build computes.
 pub(crate) const SLOWDOWN: u32 = if cfg!(debug_assertions) { 10 } else { 1 };
-/// Also the largest error of a reading.
-const SAMPLE_INTERVAL: Duration = Duration::from_millis(1);
 
 thread_local! {
-    static SAMPLE: Cell<Option<(Instant, Duration)>> = const { Cell::new(None) };
+    /// A [`tick`], and the CPU time at the first reading in it.
+    static SAMPLE: Cell<(Duration, Duration)> = const { Cell::new((Duration::MAX, Duration::ZERO)) };
 }
 
-/// May step back by up to a millisecond.
+/// Lags by up to one tick, which is 1 to 10 ms.
 #[must_use]
 pub fn now() -> Duration {
-    at(Instant::now())
+    at(tick())
 }
 
-/// [`now`] for a caller that has just read the monotonic clock.
-pub(crate) fn at(now: Instant) -> Duration {
-    match SAMPLE.get().map(|(taken, cpu)| (now - taken, cpu)) {
-        Some((age, cpu)) if age < SAMPLE_INTERVAL => cpu + age,
-        _ => {
-            let cpu = ClockId::CLOCK_THREAD_CPUTIME_ID.now().map(Duration::from).unwrap_or_default();
-            SAMPLE.set(Some((now, cpu)));
-            cpu
-        }
+/// The monotonic time of the last tick. Unlike `Instant::now`, it reads no hardware counter.
+pub(crate) fn tick() -> Duration {
+    read(ClockId::CLOCK_MONOTONIC_COARSE)
+}
+
+/// [`now`] for a caller that has just read the [`tick`].
+pub(crate) fn at(tick: Duration) -> Duration {
+    if SAMPLE.get().0 != tick {
+        SAMPLE.set((tick, read(ClockId::CLOCK_THREAD_CPUTIME_ID)));
     }
+    SAMPLE.get().1
+}
+
+fn read(clock: ClockId) -> Duration {
+    clock.now().map(Duration::from).unwrap_or_default()
 }

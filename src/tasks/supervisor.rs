@@ -218,7 +218,7 @@ fn next_delay(last: Duration, run_time: Duration) -> Duration {
 
 pub(crate) fn message(panic: &Panic) -> &str {
     let text = match panic.downcast_ref() {
-        Some(Exceeded::Memory(_)) => Some("it exceeded its memory budget"),
+        Some(Exceeded::Memory(_) | Exceeded::Pool) => Some("it exceeded its memory budget"),
         Some(Exceeded::Cpu(_)) => Some("it exceeded its CPU budget"),
         None => panic.downcast_ref::<&str>().copied(),
     };

@@ -26,9 +26,8 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(15);
 /// The unit of times in `/proc`.
 const CLOCK_TICK: Duration = Duration::from_millis(10);
 
-/// The timer, and when it was created.
-static TIMER: OnceLock<(TimerFd, Instant)> = OnceLock::new();
-/// The second after that in which the last inspection began.
+static TIMER: OnceLock<TimerFd> = OnceLock::new();
+/// The second of the monotonic clock in which the last inspection began.
 static INSPECTED: AtomicU64 = AtomicU64::new(0);
 /// With each thread's `stat` file.
 static THREADS: Mutex<Vec<(String, Weak<Mutex<Evidence>>)>> = Mutex::new(Vec::new());
@@ -91,7 +90,7 @@ pub fn subscribe() -> watch::Receiver<BTreeMap<&'static str, Blocked>> {
 /// # Errors
 /// The timer or the thread cannot be created.
 pub fn start() -> std::io::Result<()> {
-    if TIMER.set((TimerFd::new(ClockId::CLOCK_MONOTONIC, TimerFlags::TFD_CLOEXEC)?, Instant::now())).is_ok() {
+    if TIMER.set(TimerFd::new(ClockId::CLOCK_MONOTONIC, TimerFlags::TFD_CLOEXEC)?).is_ok() {
         arm(SILENCE_TIMEOUT);
         let thread = std::thread::Builder::new().name("watchdog".to_owned());
         thread.spawn(|| Task::Watchdog.run_blocking("", &mut |_| run()))?;
@@ -100,7 +99,7 @@ pub fn start() -> std::io::Result<()> {
 }
 
 fn run() {
-    while TIMER.get().is_some_and(|(timer, _)| timer.wait().is_ok()) {
+    while TIMER.get().is_some_and(|timer| timer.wait().is_ok()) {
         if inspect() {
             arm(INSPECTION_INTERVAL);
         }
@@ -108,7 +107,7 @@ fn run() {
 }
 
 fn arm(delay: Duration) {
-    if let Some((timer, _)) = TIMER.get() {
+    if let Some(timer) = TIMER.get() {
         // Fails only for invalid arguments.
         let _ = timer.set(Expiration::OneShot(delay.into()), TimerSetTimeFlags::empty());
     }
@@ -139,9 +138,8 @@ pub(crate) fn report_own(name: &'static str) {
 }
 
 /// A poll begins.
-pub(crate) fn tick(now: Instant) {
-    let Some((_, created)) = TIMER.get() else { return };
-    let second = (now - *created).as_secs();
+pub(crate) fn tick(now: Duration) {
+    let second = now.as_secs();
     if INSPECTED.load(Ordering::Relaxed) < second && INSPECTED.fetch_max(second, Ordering::Relaxed) < second {
         arm(SILENCE_TIMEOUT);
         inspect();

@@ -3,12 +3,12 @@
 //! Work that is known to be long runs in [`off_workers`]. Any other poll passes its worker to another thread at the first
 //! checkpoint after `LONG_POLL`, and finishes on the thread that it has.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Poll, Waker};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::runtime::{Handle, RuntimeFlavor};
@@ -34,7 +34,14 @@ thread_local! {
     /// The owner of the work that is being polled, and whether this thread has added it to [`BUSY_OWNERS`].
     static OWNER: Cell<Option<(u64, bool)>> = const { Cell::new(None) };
     static TASK: Cell<Option<Task>> = const { Cell::new(None) };
+    /// The work that is being polled has called [`stay_responsive`].
+    static IS_QUEUED: Cell<bool> = const { Cell::new(false) };
+    /// In [`off_workers_with`]: the CPU time from which the callback is due.
+    static ON_LONG: RefCell<Option<(Duration, OnLong)>> = const { RefCell::new(None) };
 }
+
+/// Called at the checkpoints of long work until it returns true. It must not reach a checkpoint itself.
+pub type OnLong = Box<dyn FnMut() -> bool>;
 
 /// A poll in progress. Polls nest, and the innermost name counts.
 pub(crate) struct Polling {
@@ -45,7 +52,7 @@ impl Polling {
     pub(crate) fn begin(name: &'static str) -> Self {
         let outer = NAME.replace(Some(name));
         if outer.is_none() {
-            let now = Instant::now();
+            let now = cpu_clock::tick();
             SINCE.set(Some(cpu_clock::at(now)));
             watchdog::tick(now);
         }
@@ -93,10 +100,20 @@ pub fn named<F: Future + Unpin>(name: &'static str, mut work: F) -> impl Future<
 
 /// Pauses `pin!(work)` while a long poll of the same owner runs, so that one owner cannot occupy all threads.
 pub fn owned_by<F: Future + Unpin>(owner: u64, mut work: F) -> impl Future<Output = F::Output> + Unpin {
+    let mut is_queued = false;
     poll_fn(move |context| {
-        let Some(_turn) = Turn::take(owner, context.waker()) else { return Poll::Pending };
-        Pin::new(&mut work).poll(context)
+        let Some(_turn) = Turn::take(owner, is_queued, context.waker()) else { return Poll::Pending };
+        let outer = IS_QUEUED.take();
+        let polled = Pin::new(&mut work).poll(context);
+        is_queued = IS_QUEUED.get();
+        IS_QUEUED.set(outer || is_queued);
+        polled
     })
+}
+
+/// Exempts the next poll from the pause of [`owned_by`]. For work that waits for a permit, which it would withhold from other owners.
+pub fn stay_responsive() {
+    IS_QUEUED.set(true);
 }
 
 struct Turn {
@@ -104,8 +121,9 @@ struct Turn {
 }
 
 impl Turn {
-    fn take(owner: u64, waker: &Waker) -> Option<Self> {
-        if DETACHED.load(Ordering::Relaxed) > 0
+    fn take(owner: u64, is_queued: bool, waker: &Waker) -> Option<Self> {
+        if !is_queued
+            && DETACHED.load(Ordering::Relaxed) > 0
             && let Some((_, waiting)) = BUSY_OWNERS.lock().iter_mut().find(|(busy, _)| *busy == owner)
         {
             waiting.push(waker.clone());
@@ -126,6 +144,14 @@ impl Drop for Turn {
 
 /// Offers the worker to another thread if the poll is long at the CPU time `now`, or will be after `expected`.
 pub(crate) fn leave_if_long(now: Duration, expected: Duration) {
+    ON_LONG.with_borrow_mut(|on_long| {
+        if let Some((due, callback)) = on_long
+            && now.saturating_add(expected) > *due
+            && callback()
+        {
+            *due = Duration::MAX;
+        }
+    });
     let is_long = |since| now.saturating_sub(since).saturating_add(expected) >= LONG_POLL;
     if !SINCE.get().is_some_and(is_long) || !can_leave() {
         return;
@@ -157,6 +183,20 @@ pub fn off_workers<T>(work: impl FnOnce() -> T) -> T {
     }
     let _absence = Absence::begin();
     tokio::task::block_in_place(work)
+}
+
+/// As [`off_workers`], and reports when `work` has computed for `LONG_POLL`. `on_long` is dropped when `work` ends.
+pub fn off_workers_with<T>(on_long: OnLong, work: impl FnOnce() -> T) -> T {
+    let _scope = OnLongScope(ON_LONG.replace(Some((cpu_clock::now() + LONG_POLL, on_long))));
+    off_workers(work)
+}
+
+struct OnLongScope(Option<(Duration, OnLong)>);
+
+impl Drop for OnLongScope {
+    fn drop(&mut self) {
+        ON_LONG.replace(self.0.take());
+    }
 }
 
 struct Absence {

@@ -4,13 +4,22 @@ use std::future::poll_fn;
 use std::pin::Pin;
 
 use super::{Verdict, Work, overruns};
-use crate::budget::{self, Budget, Exceeded};
+use crate::budget::{self, Budget, Exceeded, Owner};
 
 /// Why [`Work::attempt`] has no result.
 #[derive(Debug, PartialEq, Eq)]
 pub struct SetAside {
     /// The message for an event, which comes with the first refusal only.
     pub message: Option<String>,
+}
+
+/// Why [`Work::attempt_future`] has no result.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Unfinished {
+    /// The object is set aside.
+    SetAside(SetAside),
+    /// Other work of its namespace holds the memory, so the caller has to retry.
+    Postponed,
 }
 
 impl Work<'_> {
@@ -29,20 +38,24 @@ impl Work<'_> {
         outcome.inspect(|_| self.finished()).map_err(|exceeded| self.overran(version(), exceeded))
     }
 
-    /// As [`Work::attempt`], for `pin!(work)`.
+    /// As [`Work::attempt`], for `pin!(work)`, which runs concurrently with other work of its namespace.
     ///
     /// # Errors
-    /// The object is set aside.
+    /// See [`Unfinished`].
     pub async fn attempt_future<F: Future + Unpin>(
         self,
         budget: Budget,
         version: &(dyn Fn() -> String + Sync),
         work: F,
-    ) -> Result<F::Output, SetAside> {
-        self.admit(version)?;
-        let mut work = budget.drive(work);
+    ) -> Result<F::Output, Unfinished> {
+        self.admit(version).map_err(Unfinished::SetAside)?;
+        let (namespace, _) = self.key.split_once('/').unwrap_or_default();
+        let mut work = budget.drive_for(Some(Owner::new(namespace, self.component)), work);
         let outcome = poll_fn(|context| self.run(|| Pin::new(&mut work).poll(context))).await;
-        outcome.inspect(|_| self.finished()).map_err(|exceeded| self.overran(version(), exceeded))
+        outcome.inspect(|_| self.finished()).map_err(|exceeded| match exceeded {
+            Exceeded::Pool => Unfinished::Postponed,
+            Exceeded::Memory(_) | Exceeded::Cpu(_) => Unfinished::SetAside(self.overran(version(), exceeded)),
+        })
     }
 
     fn admit(self, version: &dyn Fn() -> String) -> Result<(), SetAside> {

@@ -13,6 +13,7 @@ use bytes::{Bytes, BytesMut};
 use coracle_apimachinery::status::Status;
 use coracle_storage::heavy;
 use coracle_store::{KeyValue, RangeRequest, RangeResponse, Store, StoreError, key_after, prefix_end};
+use coracle_tasks::budget;
 use coracle_webhook::Dialer;
 use std::pin::pin;
 use std::sync::Arc;
@@ -121,6 +122,8 @@ pub struct Cursor {
     /// What was read before and has not been taken yet.
     read: Vec<KeyValue>,
     done: bool,
+    /// The request retains no stretch, so each has the whole budget.
+    is_streamed: bool,
 }
 
 impl Cursor {
@@ -136,6 +139,7 @@ impl Cursor {
             candidates: None,
             read: Vec::new(),
             done: false,
+            is_streamed: matches!(call.info.verb, "list" | "watch"),
         }
     }
 
@@ -206,6 +210,10 @@ impl Cursor {
             Some(keys) => read_keys(&self.store, keys, &request)?,
             None => self.store.range(&request)?,
         };
+        if self.is_streamed {
+            // After the read, which fills the cache of the store and may count all keys.
+            budget::renew();
+        }
         self.revision = Some(response.revision);
         self.done = !response.more;
         if let Some(last) = response.kvs.last() {

@@ -8,6 +8,7 @@ use crate::encoding::convert::partial_metadata;
 use crate::kinds::resources::Resource;
 use crate::routing::call::Call;
 use crate::routing::deadline;
+use crate::routing::metering::Meter;
 use crate::routing::negotiate::{Accepted, Format, View};
 use crate::routing::options::ListOptions;
 use crate::table;
@@ -52,13 +53,13 @@ pub async fn list(call: &Call<'_>) -> Result<Response<Body>, Status> {
     let body = if pieces.done {
         Body::full(first)
     } else {
-        let rest = futures::stream::try_unfold(pieces, async |mut pieces| {
+        let rest = futures::stream::try_unfold((pieces, Meter::of(call)), async |(mut pieces, meter)| {
             if pieces.done {
                 return Ok(None);
             }
             // The head has been sent: all that is left is to break off.
-            let piece = pieces.next().await.map_err(|status| BoxError::from(status.to_string()))?;
-            Ok::<_, BoxError>(Some((piece, pieces)))
+            let piece = meter.part(pin!(pieces.next())).await.map_err(|status| BoxError::from(status.to_string()))?;
+            Ok::<_, BoxError>(Some((piece, (pieces, meter))))
         });
         let pieces = futures::stream::iter([Ok(first)]).chain(rest);
         Body::stream(pieces.flat_map(|piece| futures::stream::iter(frames(piece)))).holding(call.take_seat())
@@ -263,12 +264,12 @@ impl ListEncoder {
     }
 
     async fn next(&mut self) -> Result<Bytes, Status> {
-        if Instant::now() > self.deadline {
-            return Err(Status::timeout("request did not complete within the allotted timeout", 0));
-        }
         let mut out = BytesMut::from(&std::mem::take(&mut self.head)[..]);
         let mut rest = PIECE;
         while out.len() < PIECE {
+            if Instant::now() > self.deadline {
+                return Err(Status::timeout("request did not complete within the allotted timeout", 0));
+            }
             let Some(mut kvs) = self.page.objects.next().await? else {
                 out.extend_from_slice(self.shape.tail(self.first));
                 self.done = true;

@@ -50,6 +50,7 @@ pub async fn fresh(call: &Call<'_>, version: Option<u64>) -> Result<(), Status> 
 
 /// Whether a stored object satisfies the selectors.
 pub fn selected(options: &ListOptions, json: &[u8]) -> bool {
+    coracle_tasks::budget::checkpoint();
     if !options.labels.is_empty() && !options.labels.matches(&RawLabels::of(json)) {
         return false;
     }

@@ -12,6 +12,7 @@ use crate::encoding::convert::partial_metadata;
 use crate::flowcontrol::Seat;
 use crate::kinds::resources::Resource;
 use crate::routing::call::Call;
+use crate::routing::metering::Meter;
 use crate::routing::negotiate::{self, Accepted, Format, View};
 use crate::routing::options::ListOptions;
 use crate::table;
@@ -23,6 +24,7 @@ use coracle_http::server::respond;
 use coracle_storage::heavy;
 use coracle_storage::object;
 use coracle_store::{Event, EventKind, StoreError, WatchError, WatchRequest, Watcher, key_after, prefix_end};
+use coracle_tasks::budget;
 use coracle_webhook::Dialer;
 use futures::future::OptionFuture;
 use http::{Response, StatusCode};
@@ -117,6 +119,11 @@ impl Client {
     /// Whether its lines are those of most clients.
     fn is_plain(&self) -> bool {
         self.accepted.view == View::Object && self.copies()
+    }
+
+    /// Whether an event costs it one copy at most, which needs no budget. A custom resource may gain defaults when it is read.
+    fn shares_lines(&self) -> bool {
+        self.is_plain() && !self.options.selects() && self.resource.definition().is_none()
     }
 
     /// The events with objects in the client's version where only a webhook can make it.
@@ -253,6 +260,11 @@ fn value_of(event: &Event, seen: Seen) -> Option<&[u8]> {
     }
 }
 
+/// The length of the larger state of an event's object.
+fn size(event: &Event) -> usize {
+    event.kv.value.len().max(event.prev.as_ref().map_or(0, |prev| prev.value.len()))
+}
+
 /// The begin of a line, up to its object, which has about this length.
 fn line_head(kind: &str, length: usize) -> BytesMut {
     let mut out = BytesMut::with_capacity(length + 96);
@@ -384,6 +396,7 @@ pub async fn watch(call: &Call<'_>) -> Result<Response<Body>, Status> {
     let bookmark_requests = BookmarkRequests::default();
     let stream = Stream {
         view,
+        meter: Meter::of(call),
         watcher,
         definition: Changes::of(call)?,
         initial,
@@ -433,6 +446,7 @@ struct Initial {
 
 struct Stream {
     view: Client,
+    meter: Meter,
     watcher: Watcher,
     definition: Option<Changes>,
     initial: Option<Initial>,
@@ -458,7 +472,9 @@ impl Stream {
                 return None;
             }
             if let Some(initial) = self.initial.take() {
-                self.begin(initial).await;
+                let meter = self.meter;
+                let outcome = meter.part(Box::pin(self.begin(initial))).await;
+                outcome.unwrap_or_else(|status| self.break_off(&status));
                 continue;
             }
             let now = Instant::now();
@@ -471,22 +487,14 @@ impl Stream {
                 batch = self.watcher.next() => match batch {
                     Ok(_) if self.definition.as_ref().is_some_and(Changes::is_replaced) => return None,
                     Ok(batch) => {
-                        let bytes = |event: &Arc<Event>| event.kv.value.len();
-                        let bytes: usize = batch.events.iter().map(bytes).sum();
-                        let cost = if self.view.copies() { 0 } else { bytes };
-                        let events = match self.view.open(&batch.events).await {
-                            Ok(events) => events,
-                            Err(status) => {
-                                self.break_off(&status);
-                                continue;
-                            }
-                        };
-                        let lines = async {
-                            for event in &*events {
-                                self.pending.extend(self.view.line(event));
-                            }
-                        };
-                        heavy::run(cost, pin!(lines)).await;
+                        let bytes: usize = batch.events.iter().map(|event| size(event)).sum();
+                        if self.view.shares_lines() {
+                            self.pending.extend(batch.events.iter().filter_map(|event| self.view.line(event)));
+                        } else {
+                            let meter = self.meter;
+                            let outcome = meter.part(pin!(self.add_events(&batch.events, bytes))).await;
+                            outcome.unwrap_or_else(|status| self.break_off(&status));
+                        }
                         self.batch_until = Instant::now() + batch_delay(self.watcher.group_size());
                         // A watcher that catches up and selects little never waits for its client.
                         if bytes >= heavy::LONG {
@@ -509,15 +517,22 @@ impl Stream {
         }
     }
 
+    /// Makes the lines of events whose objects have so many `bytes`.
+    async fn add_events(&mut self, events: &[Arc<Event>], bytes: usize) -> Result<(), Status> {
+        budget::allow_input(bytes);
+        let events = self.view.open(events).await?;
+        let cost = if self.view.copies() { bytes / heavy::COPIED } else { bytes };
+        let lines = async { self.pending.extend(events.iter().filter_map(|event| self.view.line(event))) };
+        heavy::run(cost, pin!(lines)).await;
+        Ok(())
+    }
+
     /// Sends the next of the objects that the watch begins with.
-    async fn begin(&mut self, mut initial: Initial) {
+    async fn begin(&mut self, mut initial: Initial) -> Result<(), Status> {
         match initial.objects.next().await {
             Ok(Some(mut kvs)) => {
                 let values = kvs.iter_mut().map(|kv| &mut kv.value);
-                let opened = conversion::open(&self.view.dialer, &self.view.resource, &self.view.version, values);
-                if let Err(status) = opened.await {
-                    return self.break_off(&status);
-                }
+                conversion::open(&self.view.dialer, &self.view.resource, &self.view.version, values).await?;
                 let bytes: usize = kvs.iter().map(|kv| kv.value.len()).sum();
                 let cost = if self.view.copies() { bytes / heavy::COPIED } else { bytes };
                 let lines = async {
@@ -533,8 +548,9 @@ impl Stream {
             Err(ReadError::Store(StoreError::Compacted { compacted })) => {
                 self.fail(&WatchError::Compacted { compacted });
             }
-            Err(error) => self.break_off(&error.into()),
+            Err(error) => return Err(error.into()),
         }
+        Ok(())
     }
 
     /// Waiting lines as one frame: a single line as it is (shared), several copied together.
@@ -585,6 +601,8 @@ impl Stream {
 
     fn break_off(&mut self, status: &Status) {
         self.ended = true;
+        // A client would resume behind a revision of which it has received only a part.
+        self.pending.clear();
         self.pending.push_back(self.view.wrap("ERROR", &status.to_value()));
     }
 }

@@ -1,22 +1,24 @@
 //! A request to a resource is a unit of work with a [`Budget`]. Its last checkpoint precedes its first transaction.
+//!
+//! Lists and watches have no bound on their length, so each stretch of objects and each batch of events has the budget.
 
 use super::call::Call;
 use coracle_apimachinery::status::Status;
 use coracle_auth::UserInfo;
-use coracle_tasks::budget::{Budget, Exceeded};
+use coracle_tasks::budget::{Budget, Exceeded, Owner};
 use coracle_tasks::workers;
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 /// Runs `pin!(work)`, the verb of `call`.
 ///
 /// # Errors
-/// What the verb refuses, and 413 past the budget.
+/// What the verb refuses, 413 past the budget, and 429 while the namespace's other work holds the memory.
 pub async fn verb<T>(call: &Call<'_>, work: impl Future<Output = Result<T, Status>> + Unpin) -> Result<T, Status> {
-    // These grow with the collection, which they process in stretches of bounded size.
-    let is_collection = matches!(call.info.verb, "list" | "watch" | "deletecollection");
-    let budget = if is_collection { Budget::UNLIMITED } else { Budget::OBJECT };
-    let owner = owner(call.identity.user(), call.namespace());
-    workers::owned_by(owner, budget.drive(work)).await.map_err(|exceeded| refusal(call, exceeded))?
+    // Each deletion is a unit of its own. A list of usage grows with the pods that run, and is not streamed.
+    let is_unlimited =
+        call.info.verb == "deletecollection" || (call.info.verb == "list" && call.resource.answers.is_some());
+    let budget = if is_unlimited { Budget::UNLIMITED } else { Budget::OBJECT };
+    let Meter { owner, sender } = Meter::of(call);
+    workers::owned_by(sender, budget.drive_for(Some(owner), work)).await.map_err(|exceeded| refusal(call, exceeded))?
 }
 
 /// Runs `pin!(work)` for one object of a collection.
@@ -24,18 +26,54 @@ pub async fn verb<T>(call: &Call<'_>, work: impl Future<Output = Result<T, Statu
 /// # Errors
 /// As [`verb`].
 pub async fn item<T>(call: &Call<'_>, work: impl Future<Output = Result<T, Status>> + Unpin) -> Result<T, Status> {
-    Budget::OBJECT.drive(work).await.map_err(|exceeded| refusal(call, exceeded))?
+    Budget::OBJECT.drive_for(Some(Meter::of(call).owner), work).await.map_err(|exceeded| refusal(call, exceeded))?
 }
 
-/// A tenant can create any number of ServiceAccounts, so those of a namespace are one user. The controllers' stay separate.
-fn owner(user: &UserInfo, namespace: &str) -> u64 {
-    let home = user.as_service_account().map(|(home, _)| home).filter(|home| *home != "kube-system");
-    BuildHasherDefault::<DefaultHasher>::default().hash_one((home.ok_or(&user.name), namespace))
+/// Whom the work for a request is attributed to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Meter {
+    /// Shares memory and turns.
+    owner: Owner,
+    /// The user in that namespace, whose requests wait for each other's long polls.
+    sender: u64,
+}
+
+impl Meter {
+    pub fn of(call: &Call<'_>) -> Meter {
+        Meter::new(call.identity.user(), call.namespace())
+    }
+
+    /// A tenant can create any number of ServiceAccounts, so those of a namespace are one user. The controllers' stay separate.
+    fn new(user: &UserInfo, namespace: &str) -> Meter {
+        let home = user.as_service_account().map(|(home, _)| home).filter(|home| *home != "kube-system");
+        let user = Owner::new(home.unwrap_or_default(), &user.name);
+        let owner = if namespace.is_empty() { user } else { Owner::new(namespace, "") };
+        Meter { owner, sender: user.0.rotate_left(1) ^ owner.0 }
+    }
+
+    /// Runs `pin!(work)`, which makes a part of the response after the verb has returned.
+    ///
+    /// # Errors
+    /// As [`verb`].
+    pub async fn part<T>(self, work: impl Future<Output = Result<T, Status>> + Unpin) -> Result<T, Status> {
+        let unit = workers::owned_by(self.sender, Budget::OBJECT.drive_for(Some(self.owner), work));
+        workers::named("api-response", unit).await.map_err(|exceeded| {
+            tracing::warn!(%exceeded, "a list or watch exceeded its budget");
+            status(exceeded)
+        })?
+    }
 }
 
 fn refusal(call: &Call<'_>, exceeded: Exceeded) -> Status {
     let (user, path) = (&*call.identity.user().name, call.info.path);
     tracing::warn!(user, path, %exceeded, "a request exceeded its budget");
+    status(exceeded)
+}
+
+fn status(exceeded: Exceeded) -> Status {
+    if exceeded == Exceeded::Pool {
+        return Status::too_many_requests(format!("processing it needs {exceeded}; try again later"), 1);
+    }
     Status::too_large(format!(
         "processing it needs {exceeded}; make the object, or the schemas and policies that apply to it, smaller"
     ))
@@ -47,7 +85,7 @@ mod tests {
 
     #[test]
     fn more_service_accounts_give_a_tenant_no_more_threads() {
-        let of = |home, name| owner(&UserInfo::service_account(home, name, ""), "n");
+        let of = |home, name| Meter::new(&UserInfo::service_account(home, name, ""), "n");
         assert_eq!(of("n", "a"), of("n", "b"));
         assert_ne!(of("n", "a"), of("other", "a"));
         assert_ne!(of("kube-system", "a"), of("kube-system", "b"));

@@ -52,6 +52,7 @@ impl PathColumn {
     }
 
     fn cell(&self, object: &Value) -> Value {
+        coracle_tasks::budget::checkpoint();
         let Some(value) = self.path.as_ref().and_then(|path| path.first(object)) else { return Value::Null };
         match (self.kind.as_str(), value) {
             ("string", Value::String(_)) => value.clone(),

@@ -2,11 +2,12 @@
 
 use std::cell::{Cell, RefCell};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use super::pool::{EXEMPT, Owner, Share};
 use super::{Budget, Exceeded};
 use crate::cpu_clock::{self, SLOWDOWN};
 use crate::workers;
@@ -15,6 +16,8 @@ use crate::workers;
 const CLOCK_INTERVAL: u8 = 64;
 /// Growth in bytes after which the next checkpoint is a full one.
 const MEMORY_INTERVAL: i64 = 256 << 10;
+
+static RELEASE_MEMORY: OnceLock<fn()> = OnceLock::new();
 
 /// Has no destructor, so the allocator can use it at any time in the life of a thread.
 struct Counters {
@@ -43,32 +46,56 @@ struct Usage {
     /// Permanent, so that code which catches the unwinding cannot resume the unit.
     exceeded: Option<Exceeded>,
     is_inherited: bool,
+    share: Option<Share>,
 }
 
 impl Usage {
     fn verdict(&mut self, bytes: usize, cpu: Duration) -> Result<(), Exceeded> {
-        let limit = self.budget.with_input(self.input);
-        if usize::try_from(self.memory).unwrap_or(usize::MAX).saturating_add(bytes) > limit.memory {
-            self.exceeded.get_or_insert(Exceeded::Memory(limit.memory));
-        } else if (self.cpu / SLOWDOWN).saturating_add(cpu) > limit.cpu {
-            self.exceeded.get_or_insert(Exceeded::Cpu(limit.cpu));
+        if self.exceeded.is_none() {
+            self.exceeded = self.check(bytes, cpu).err();
         }
         self.exceeded.map_or(Ok(()), Err)
+    }
+
+    fn check(&mut self, bytes: usize, cpu: Duration) -> Result<(), Exceeded> {
+        let (limit, memory) = (self.budget.with_input(self.input), usize::try_from(self.memory).unwrap_or(usize::MAX));
+        if memory.saturating_add(bytes) > limit.memory {
+            return Err(Exceeded::Memory(limit.memory));
+        }
+        if (self.cpu / SLOWDOWN).saturating_add(cpu) >= limit.cpu {
+            return Err(Exceeded::Cpu(limit.cpu));
+        }
+        let Some(share) = &mut self.share else { return Ok(()) };
+        let pooled = memory.saturating_sub(EXEMPT.with_input(self.input).memory);
+        if self.budget == Budget::UNLIMITED {
+            share.shrink_to(pooled);
+            return Ok(());
+        }
+        share.resize(pooled)
+    }
+}
+
+impl Drop for Usage {
+    fn drop(&mut self) {
+        // Before the share is free: the next unit may allocate in another arena, which cannot reuse these pages.
+        if let (Some(_), Some(release)) = (self.exceeded, RELEASE_MEMORY.get()) {
+            release();
+        }
     }
 }
 
 impl Account {
-    pub(crate) fn new(budget: Budget) -> Self {
-        Self::open(budget, true)
+    pub(crate) fn new(budget: Budget, owner: Option<Owner>) -> Self {
+        Self::open(budget, true, owner.map(Share::new))
     }
 
     /// For one poll of a task, whose blocking work outlasts the poll and does not inherit the budget.
     pub(crate) fn for_poll(budget: Budget) -> Self {
-        Self::open(budget, false)
+        Self::open(budget, false, None)
     }
 
-    fn open(budget: Budget, is_inherited: bool) -> Self {
-        let usage = Usage { budget, input: 0, memory: 0, cpu: Duration::ZERO, exceeded: None, is_inherited };
+    fn open(budget: Budget, is_inherited: bool, share: Option<Share>) -> Self {
+        let usage = Usage { budget, input: 0, memory: 0, cpu: Duration::ZERO, exceeded: None, is_inherited, share };
         Self(Arc::new(Mutex::new(usage)))
     }
 
@@ -179,4 +206,21 @@ pub fn allow_input(bytes: usize) {
 pub fn commit() {
     reserve(0, Duration::ZERO);
     with_usage(|usage| usage.budget = Budget::UNLIMITED);
+}
+
+/// Gives the current unit its whole budget again, for the next part of a stream. It must retain nothing of the earlier parts.
+pub fn renew() {
+    settle();
+    with_usage(|usage| (usage.memory, usage.cpu) = (0, Duration::ZERO));
+}
+
+/// The owner of the current unit.
+#[must_use]
+pub fn owner() -> Option<Owner> {
+    with_usage(|usage| usage.share.as_ref().map(|share| share.owner)).flatten()
+}
+
+/// Sets the function that returns the allocator's free pages to the kernel after a unit was ended.
+pub fn on_overrun(release_memory: fn()) {
+    RELEASE_MEMORY.get_or_init(|| release_memory);
 }

@@ -120,3 +120,51 @@ async fn a_long_poll_leaves_the_worker_and_delays_only_its_owner() {
     crate::spawn(workers::owned_by(2, async move { is_done.store(true, Ordering::SeqCst) }.boxed()));
     assert_eq!((long.await.unwrap(), same.await.unwrap()), (Ok(()), true));
 }
+
+/// A unit that changes its memory by each of `steps` in turn, and waits after each.
+fn holder(namespace: &str, input: usize, steps: &'static [isize]) -> impl FnMut() -> Option<Exceeded> + use<> {
+    let mut steps = steps.iter();
+    let work = poll_fn(move |_| {
+        allow_input(input);
+        allocate(*steps.next().unwrap());
+        Poll::<()>::Pending
+    });
+    let mut unit = Budget::OBJECT.drive_for(Some(Owner::new(namespace, "")), work);
+    move || (&mut unit).now_or_never().map(Result::unwrap_err)
+}
+
+#[test]
+fn the_largest_unit_of_a_namespace_has_its_budget_and_the_others_share_a_pool() {
+    let mut largest = holder("full", 0, &[60, 60, 60]);
+    assert_eq!(largest(), None);
+    let mut others: Vec<_> = (0..20).map(|_| holder("full", 0, &[10])).collect();
+    assert_eq!(others.iter_mut().filter_map(|unit| unit()).collect::<Vec<_>>(), [Exceeded::Pool; 16]);
+    assert_eq!(holder("full", 0, &[100])(), Some(Exceeded::Pool), "overtaking in one step");
+    assert_eq!(holder("full", 0, &[2])(), None, "ordinary work");
+    assert_eq!(holder("full", 1 << 20, &[30])(), None, "in proportion to its input");
+    assert_eq!(holder("neighbour", 0, &[100])(), None);
+    assert_eq!([largest(), largest()], [None, Some(Exceeded::Memory(128 << 20))]);
+    drop((largest, others));
+    assert_eq!(holder("full", 0, &[100])(), None);
+}
+
+#[test]
+fn a_full_pool_does_not_end_committed_work() {
+    let mut largest = holder("committed", 0, &[100]);
+    assert_eq!(largest(), None);
+    let work = async {
+        commit();
+        allocate(50);
+    };
+    assert_eq!(Budget::OBJECT.drive_for(Some(Owner::new("committed", "")), pin!(work)).now_or_never(), Some(Ok(())));
+}
+
+#[test]
+fn each_part_of_a_stream_has_the_whole_budget() {
+    let part = |mebibytes| {
+        renew();
+        allocate(mebibytes);
+    };
+    assert_eq!(SMALL.run(|| [3; 100].into_iter().for_each(part)), Ok(()));
+    assert_eq!(SMALL.run(|| [3, 5, 3].into_iter().for_each(part)), OVER);
+}

@@ -1,13 +1,12 @@
 //! The kubelet's part of [`quarantine`]: a pod that is set aside is left as it is, until it changes or has to end.
 
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_apimachinery::quarantine::{self, SetAside, Verdict, Work};
+use coracle_apimachinery::quarantine::{self, SetAside, Unfinished, Verdict, Work};
 use coracle_common::pod::{containers, limits};
 use coracle_host::events::EventType;
-use coracle_tasks::budget::{self, Budget};
+use coracle_tasks::budget::{self, Budget, Owner};
 use coracle_tasks::workers;
 use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::Pod;
@@ -59,10 +58,16 @@ pub fn run(context: &Context, pod: &Pod, admit: impl FnOnce()) -> Option<()> {
 /// Runs an operation that sets the pod up, unless an earlier one has exceeded its budget.
 pub(super) async fn attempt<T>(context: &Context, pod: &Pod, operation: BoxFuture<'_, T>) -> Option<T> {
     let (key, version) = (key(pod), || quarantine::version(&pod.metadata));
-    // Otherwise all replicas of an expensive pod would use their budgets at once.
-    let owner = BuildHasherDefault::<DefaultHasher>::default().hash_one(containers::namespace(pod));
-    let outcome = work(&key).attempt_future(OPERATION, &version, workers::owned_by(owner, operation)).await;
-    outcome.map_err(|set_aside| report(context, pod, set_aside)).ok()
+    // Otherwise the replicas of an expensive pod would occupy all threads.
+    let Owner(owner) = Owner::new(containers::namespace(pod), COMPONENT);
+    match work(&key).attempt_future(OPERATION, &version, workers::owned_by(owner, operation)).await {
+        Ok(output) => return Some(output),
+        Err(Unfinished::SetAside(set_aside)) => report(context, pod, set_aside),
+        Err(Unfinished::Postponed) => {
+            tracing::warn!(pod = key, "other work of the namespace holds the memory; retrying")
+        }
+    }
+    None
 }
 
 fn report(context: &Context, pod: &Pod, SetAside { message }: SetAside) {
