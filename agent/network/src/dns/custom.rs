@@ -4,13 +4,11 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use coracle_apimachinery::client::Client;
-use coracle_apimachinery::client::watch::{Event, RawObject};
+use coracle_apimachinery::client::watch::Event;
 use serde::Deserialize;
-use serde::de::IgnoredAny;
-use serde_json::{Value, json};
-use sha2::{Digest, Sha256};
 
 use super::config::Config;
+use super::events::{create, warning};
 
 /// Events for one version of the ConfigMap.
 const MAX_EVENTS: usize = 10;
@@ -55,7 +53,11 @@ impl Custom {
                 let config = self.set(parsed.data.unwrap_or_default());
                 // Also when nothing changed: the first version may have come from disk while no server was reachable.
                 if let Some(client) = self.client.as_ref().filter(|_| !self.problems.is_empty()) {
-                    let events = self.problems.iter().map(|message| warning(&object, message)).collect();
+                    let events = self
+                        .problems
+                        .iter()
+                        .map(|message| warning(("v1", "ConfigMap"), &object, "DNSConfigIgnored", message))
+                        .collect();
                     coracle_tasks::spawn(create(client.clone(), events));
                 }
                 config
@@ -75,27 +77,5 @@ impl Custom {
         problems.iter().for_each(|problem| tracing::warn!(problem, "part of coredns-custom has no effect"));
         (self.data, self.problems) = (data, problems);
         Some(config)
-    }
-}
-
-/// The name follows from the content, so that all nodes together create one event.
-fn warning(object: &RawObject, message: &str) -> Value {
-    let RawObject { namespace, name, uid, .. } = object;
-    let now = jiff::Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
-    json!({
-        "apiVersion": "v1", "kind": "Event",
-        "metadata": {"namespace": namespace, "name": format!("{name}.{:.16x}", Sha256::digest(format!("{uid} {message}")))},
-        "involvedObject": {"apiVersion": "v1", "kind": "ConfigMap", "namespace": namespace, "name": name, "uid": uid},
-        "type": "Warning", "reason": "DNSConfigIgnored", "message": message,
-        "source": {"component": "cluster-dns"}, "count": 1, "firstTimestamp": now, "lastTimestamp": now,
-    })
-}
-
-async fn create(client: Client, events: Vec<Value>) {
-    for event in events {
-        match client.create::<_, IgnoredAny>("/api/v1/namespaces/kube-system/events", &event).await {
-            Err(error) if !error.is_already_exists() => tracing::debug!(%error, "failed to record an event"),
-            _ => {}
-        }
     }
 }

@@ -12,7 +12,7 @@
 //! | `custom`, [`corefile`], [`config`] | the ConfigMap `coredns-custom`, its syntax, the server blocks |
 //! | [`rewrite`], [`template`], [`hosts`], [`upstream`] | the directives; `forward` with the health of its servers |
 //! | [`relay`], [`cache`], [`exchange`] | queries to upstream servers |
-//! | [`metrics`] | CoreDNS's metrics |
+//! | [`metrics`], `events` | CoreDNS's metrics; events about objects |
 //! | `succession`, [`stand_in`], `link` | restarts: the agent's side, the process that serves meanwhile, their messages |
 //!
 //! | task | owns | lives |
@@ -26,6 +26,7 @@ pub mod cache;
 pub mod config;
 pub mod corefile;
 mod custom;
+mod events;
 pub mod exchange;
 pub mod hosts;
 pub mod index;
@@ -54,7 +55,7 @@ use std::sync::atomic::Ordering;
 
 use coracle_apimachinery::client::Client;
 use coracle_apimachinery::client::watch::Event;
-use coracle_apimachinery::quarantine::{self, Work};
+use coracle_apimachinery::quarantine::{self, SetAside, Work};
 use coracle_common::findings::Findings;
 use coracle_tasks::budget::Budget;
 use coracle_tasks::{Critical, Task};
@@ -211,6 +212,10 @@ struct Updater {
     shared: Arc<Shared>,
     custom: Custom,
     listed: Listed,
+    /// Creates the events; a stand-in has none.
+    client: Option<Client>,
+    /// For one object.
+    budget: Budget,
 }
 
 impl Updater {
@@ -218,7 +223,13 @@ impl Updater {
         let Settings { domain, addresses, resolv_conf, .. } = settings;
         let shared =
             Shared::new(Index::new(domain, addresses.clone()), Relay::new(resolv_conf.clone(), addresses.clone()));
-        Self { shared: Arc::new(shared), custom: Custom::new(domain, addresses, client), listed: Listed::default() }
+        Self {
+            shared: Arc::new(shared),
+            custom: Custom::new(domain, addresses, client.clone()),
+            listed: Listed::default(),
+            client,
+            budget: Budget::OBJECT,
+        }
     }
 
     /// Each Service and EndpointSlice is a unit of work. One that is set aside has no names.
@@ -228,20 +239,24 @@ impl Updater {
             Event::Deleted(object) => (object.clone(), false),
             Event::Restarted | Event::Synced => return self.apply(source, event),
         };
-        let component = match source {
-            Source::Services => "dns-services",
-            Source::Slices => "dns-endpointslices",
+        let (component, kind) = match source {
+            Source::Services => ("dns-services", ("v1", "Service")),
+            Source::Slices => ("dns-endpointslices", ("discovery.k8s.io/v1", "EndpointSlice")),
             Source::Namespaces | Source::Nodes | Source::Custom => return self.apply(source, event),
         };
         let key = format!("{}/{}", object.namespace, object.name);
         let (work, version) = (Work { component, key: &key }, || quarantine::digest((&object.json, exists)));
-        if work.attempt(Budget::OBJECT, &version, || self.apply(source, event)).is_err() {
+        if let Err(SetAside { message }) = work.attempt(self.budget, &version, || self.apply(source, event)) {
+            if let Some((client, message)) = self.client.clone().zip(message) {
+                let warning = events::warning(kind, &object, quarantine::REASON, &message);
+                coracle_tasks::spawn(events::create(client, vec![warning]));
+            }
             self.apply(source, Event::Deleted(object));
         }
     }
 
     fn apply(&mut self, source: Source, event: Event) {
-        let Self { shared, custom, listed } = self;
+        let Self { shared, custom, listed, .. } = self;
         let is_synced = matches!(event, Event::Synced);
         match source {
             Source::Services => services(&mut shared.index.write(), &mut listed.services, event),
@@ -344,24 +359,24 @@ fn nodes(index: &mut Index, unseen: &mut Option<BTreeSet<String>>, event: Event)
 #[cfg(test)]
 mod tests {
     use coracle_apimachinery::client::watch::RawObject;
-    use coracle_tasks::budget::Exceeded;
 
     use super::*;
 
     #[tokio::test]
-    async fn a_service_that_is_set_aside_has_no_name_until_it_changes() {
+    async fn a_service_that_is_set_aside_has_an_event_and_no_name_until_it_changes() {
         let (addresses, resolv_conf, agent_dir, run_dir) = Default::default();
         let settings = Settings { domain: "cluster.local".to_owned(), addresses, resolv_conf, agent_dir, run_dir };
-        let mut updater = Updater::new(&settings, None);
+        let (client, requests) = coracle_apimachinery::client::testing::scripted(vec![(201, "{}".to_owned())]);
+        let mut updater = Updater::new(&settings, Some(client));
         for (last, is_set_aside) in [(1, false), (2, true), (3, false)] {
             let json = format!(r#"{{"spec":{{"clusterIP":"10.43.0.{last}"}}}}"#).into();
             let object = RawObject { namespace: "costly".to_owned(), name: "s".to_owned(), uid: String::new(), json };
-            if is_set_aside {
-                let version = quarantine::digest((&object.json, true));
-                Work { component: "dns-services", key: "costly/s" }.overran(version, Exceeded::Memory(0));
-            }
+            updater.budget.cpu = if is_set_aside { std::time::Duration::ZERO } else { Budget::OBJECT.cpu };
             updater.take(Source::Services, Event::Applied(object));
             assert_eq!(updater.shared.index.read().service_keys().is_empty(), is_set_aside);
         }
+        tokio::task::yield_now().await;
+        let requests = requests.lock();
+        assert!(requests.len() == 1 && requests[0].contains("/namespaces/costly/events"), "{requests:?}");
     }
 }

@@ -44,22 +44,25 @@ impl Network {
         })
         .await?;
         let failed = |step: &str, source| NetworkError::Kernel { step: step.to_owned(), source };
+        let recorder = Recorder::start(client.clone(), config.node_name.clone(), shutdown.clone());
         // First, because the other parts read whether plug-ins have taken over.
-        let recorder = || Recorder::start(client.clone(), config.node_name.clone(), shutdown.clone());
-        let cni = Cni::open(&config, cni, recorder)?.map(Arc::new);
+        let cni = Cni::open(&config, cni, || recorder.clone())?.map(Arc::new);
         let policy = start_policy(&config, parts, attachments(&ipam, cni.as_deref())).await?;
         let policy = policy.map(|policy| policy.follow(client.clone(), shutdown.clone()));
+        if let Some(policy) = &policy {
+            policy.worker.send(crate::policy::Input::Recorder(recorder.clone()));
+        }
         start_firewall(&config, parts, shutdown).await?;
         let relist = Relist::new();
         let proxy = if parts.service_proxy {
             let (health, followed) = watch::channel(Default::default());
             coracle_tasks::spawn(Task::HealthCheckPorts.owned().run(followed, proxy::health::serve));
-            let (node_name, config, relist) = (config.node_name.clone(), config.clone(), relist.clone());
+            let (config, relist) = (config.clone(), relist.clone());
             let started =
                 on_thread(move || Ok(proxy::start(&config, health, Box::new(move || relist.request())))).await?;
             let step = "start the service proxy, which needs nftables (modprobe nf_tables)";
             let proxy = started.map_err(|source| failed(step, source))?;
-            proxy.send(proxy::Input::Recorder(Recorder::start(client.clone(), node_name, shutdown.clone())));
+            proxy.send(proxy::Input::Recorder(recorder));
             Some(proxy)
         } else {
             None

@@ -8,6 +8,7 @@
 //! | [`model`], [`ranges`] | what is kept of policies and pods |
 //! | `directory` | owners of addresses, members of sets (pure) |
 //! | `base`, `plan` | the fixed chains; the chains of policies (pure) |
+//! | `overruns` | the finding and the events for namespaces past their limit |
 //! | `by_address` | isolation of the pods of CNI plug-ins (pure) |
 //! | `proxies` | the ingress proxies as peers (pure) |
 //! | `ruleset` | the table's content and its difference to the last one (pure) |
@@ -26,6 +27,7 @@ mod follow;
 mod kernel;
 pub mod model;
 mod objects;
+mod overruns;
 mod plan;
 mod proxies;
 pub mod ranges;

@@ -42,6 +42,8 @@ impl Direction {
 /// A NetworkPolicy.
 #[derive(Debug, PartialEq)]
 pub struct Policy {
+    /// `metadata.uid`.
+    pub uid: String,
     /// `spec.podSelector`.
     pub selector: Selector,
     ingress: Option<Vec<Rule>>,
@@ -129,7 +131,12 @@ impl Policy {
             let rules = list(&spec[direction.name()]).iter().filter(|_| selector.is_some());
             isolates.then(|| rules.map(|rule| Rule::parse(rule, direction, namespace)).collect())
         });
-        Ok(Self { selector: selector.unwrap_or_default(), ingress, egress })
+        Ok(Self {
+            uid: text(&object["metadata"]["uid"]).to_owned(),
+            selector: selector.unwrap_or_default(),
+            ingress,
+            egress,
+        })
     }
 
     /// `None` when the policy does not isolate in this direction.

@@ -10,12 +10,14 @@ use coracle_apimachinery::client::watch::Event;
 use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::quarantine;
 use coracle_common::findings::Finding;
+use coracle_host::events::Recorder;
 use coracle_tasks::Task;
 use tokio::sync::mpsc::Sender;
 
 use super::directory::{Change, LocalPod};
 use super::kernel::Kernel;
 use super::objects::{Objects, Source};
+use super::overruns::Overruns;
 use super::plan::plan;
 use crate::feed::Relist;
 use crate::ingress::Sources;
@@ -31,7 +33,6 @@ const BATCH_MAX: Duration = Duration::from_millis(25);
 const RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));
 /// Connections of released addresses are deleted at most so often, because that reads all connections of the node.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
-const BUDGET_FINDING: &str = "network-policy-budget";
 
 /// What the thread receives.
 #[derive(Debug, Clone)]
@@ -46,6 +47,8 @@ pub enum Input {
     Proxies(Sources),
     /// CNI plug-ins have taken over the pods.
     Cni,
+    /// Takes the events about policies.
+    Recorder(Recorder),
     /// Replies when all earlier inputs are in the kernel, or with the reason why they are not.
     Barrier(Sender<Result<(), String>>),
     /// Another program changed the table.
@@ -67,6 +70,7 @@ pub fn start(config: &NetworkConfig, attached: &[Attachment], relist: Relist) ->
         swept: Instant::now(),
         barriers: Vec::new(),
         failures: None,
+        overruns: Overruns::default(),
         inherits: attached.iter().any(|pod| pod.netns.exists()),
     };
     nft::report_changes(&worker.kernel.table, sender.informer(), Input::Disturbed)?;
@@ -87,6 +91,7 @@ struct Worker {
     config: NetworkConfig,
     objects: Objects,
     kernel: Kernel,
+    overruns: Overruns,
     /// The kernel holds the last plan.
     is_current: bool,
     /// Addresses of pods that wait for their link.
@@ -115,6 +120,7 @@ impl Worker {
             if self.objects.has_policies && !can_wait {
                 let outcome = self.sync().map_err(|error| explain(&error));
                 self.report(outcome.as_ref().err());
+                self.overruns.report(&self.objects.policies, &self.config.findings);
                 if outcome.is_err() {
                     timeout = Some(backoff.delay());
                 } else {
@@ -179,6 +185,7 @@ impl Worker {
             Input::Detach(uid) => self.objects.directory.detach(&uid),
             Input::Proxies(sources) => self.objects.directory.set_proxies(sources),
             Input::Cni => self.objects.directory.set_cni(),
+            Input::Recorder(recorder) => self.overruns.recorder = Some(recorder),
             Input::Barrier(reply) => {
                 self.barriers.retain(|waiting| !waiting.is_closed());
                 self.barriers.push(reply);
@@ -197,7 +204,7 @@ impl Worker {
             self.objects.directory.track(BTreeMap::new());
             self.objects.directory.released.clear();
             self.assigned.clear();
-            self.config.findings.set(BUDGET_FINDING, None);
+            self.overruns.namespaces.clear();
             drop(quarantine::Reports(super::plan::COMPONENT));
             if !was_current || self.kernel.applied.is_some() {
                 self.kernel.delete()?;
@@ -216,12 +223,7 @@ impl Worker {
         let (ruleset, over_budget) = plan(&self.config, policies, directory, &mut |group| {
             if *has_pods || !self.inherits { Vec::new() } else { self.kernel.members(group) }
         });
-        let finding = over_budget.first().map(|namespace| {
-            let what =
-                format!("the NetworkPolicies of namespace {namespace} exceed its limit: further rules allow nothing");
-            Finding::new(what, "use fewer rules and peers there (docs/limits.md)")
-        });
-        self.config.findings.set(BUDGET_FINDING, finding);
+        self.overruns.namespaces = over_budget;
         directory.track(ruleset.groups.clone());
         self.kernel.apply(ruleset)
     }
