@@ -1,5 +1,9 @@
 //! The task that owns queue and world: follows the informers, decides, and sends bindings off.
 
+#[cfg(test)]
+#[path = "shell_tests.rs"]
+mod tests;
+
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,6 +46,8 @@ const NAME: &str = "default-scheduler";
 const COMPONENT: &str = "scheduler";
 /// Decisions in a row before others get their turn on this thread.
 const TURN: usize = 32;
+/// A turn also ends after this time: the bindings of all namespaces wait for its end.
+const TURN_TIME: Duration = Duration::from_millis(100);
 
 /// Starts the scheduler for a term of leadership.
 pub fn start(term: &Term) {
@@ -119,18 +125,7 @@ async fn run(informers: Arc<Informers>, api: Api, events: Events, activated: imp
     let _subscriptions = sources.each_ref().map(|(informer, source)| subscribe(informer, *source, &sender));
     let pods = informers.of(&PODS);
     let _reports = quarantine::Reports(COMPONENT);
-    let mut scheduler = Scheduler {
-        api,
-        events,
-        pods,
-        world: ClusterSnapshot::default(),
-        queue: SchedulingQueue::default(),
-        nominations: Nominations::new(),
-        last_node: Box::default(),
-        requests: FuturesUnordered::new(),
-        changes: sender,
-        device_subscriptions: Vec::new(),
-    };
+    let mut scheduler = Scheduler::new(api, events, pods, sender);
     // Objects are taken in during the lists and on standby; nothing is decided before both have ended.
     let mut synced = pin!(join(activated, join_all(sources.iter().map(|(informer, _)| informer.synced()))));
     loop {
@@ -144,11 +139,7 @@ async fn run(informers: Arc<Informers>, api: Api, events: Events, activated: imp
             scheduler.observe(source, &delta);
             tokio::task::coop::consume_budget().await;
         }
-        for _ in 0..TURN {
-            if !scheduler.schedule_one() {
-                break;
-            }
-        }
+        scheduler.take_turn();
         if scheduler.has_work() {
             scheduler.collect_reports();
             tokio::task::yield_now().await;
@@ -181,19 +172,36 @@ struct Scheduler {
     requests: Requests,
     changes: Changes,
     device_subscriptions: Vec<Subscription>,
+    unit_budget: fn() -> budget::Budget,
 }
 
 impl Scheduler {
+    fn new(api: Api, events: Events, pods: Arc<Informer>, changes: Changes) -> Self {
+        Self {
+            api,
+            events,
+            pods,
+            world: ClusterSnapshot::default(),
+            queue: SchedulingQueue::default(),
+            nominations: Nominations::new(),
+            last_node: Box::default(),
+            requests: FuturesUnordered::new(),
+            changes,
+            device_subscriptions: Vec::new(),
+            unit_budget,
+        }
+    }
+
     /// Observes a pod unless it is set aside, and then forgets it.
     fn observe_marked(&mut self, delta: &Delta) -> Result<(), serde_json::Error> {
         let Some(pod) = delta.latest() else { return Ok(()) };
         let work = Work { component: COMPONENT, key: pod.key.as_str() };
         let version = || delta.new.as_deref().map(quarantine::version_of).unwrap_or_default();
+        let budget = (self.unit_budget)();
         let message = match work.check(version) {
             Verdict::SetAside(message) => message,
             // A pod whose decision is over budget stays in the queue.
-            Verdict::Admitted | Verdict::OverBudget => match work.run(|| unit_budget().run(|| self.observe_pod(delta)))
-            {
+            Verdict::Admitted | Verdict::OverBudget => match work.run(|| budget.run(|| self.observe_pod(delta))) {
                 Ok(result) => return result,
                 Err(exceeded) => work.overran(version(), exceeded).message,
             },
@@ -420,6 +428,15 @@ impl Scheduler {
 
     // ---- deciding
 
+    fn take_turn(&mut self) {
+        let begin = Instant::now();
+        for _ in 0..TURN {
+            if !self.schedule_one() || begin.elapsed() > TURN_TIME {
+                break;
+            }
+        }
+    }
+
     fn schedule_one(&mut self) -> bool {
         let Some(pod) = self.queue.pop(Instant::now()) else { return false };
         if devices::is_early(&self.world.devices, &pod) {
@@ -431,7 +448,7 @@ impl Scheduler {
         let object = || self.pods.get(&pod.key);
         let version = || object().as_deref().map(quarantine::version_of).unwrap_or_default();
         let search = || decide(&self.world, &self.nominations, &pod, &mut self.last_node);
-        let decision = match work.attempt(unit_budget(), &version, search) {
+        let decision = match work.attempt((self.unit_budget)(), &version, search) {
             Ok(decision) => decision,
             Err(SetAside { message }) => {
                 if let Some((message, object)) = message.zip(object()) {
@@ -575,8 +592,9 @@ async fn report_unschedulable(
     message: &str,
     nominated: Option<&str>,
 ) -> Result<(), ApiError> {
-    let pod: Pod = object.decode()?;
-    let status = pod.status.unwrap_or_default();
+    // Many reports can wait at once, so none keeps its decoded pod.
+    let (generation, status) =
+        object.decode().map(|pod: Pod| (pod.metadata.generation, pod.status.unwrap_or_default()))?;
     let present = status.conditions.iter().flatten().find(|condition| condition.type_ == "PodScheduled").cloned();
     let same = present.as_ref().is_some_and(|condition| {
         condition.status == "False"
@@ -592,7 +610,7 @@ async fn report_unschedulable(
         "metadata": {"uid": &*object.uid},
         "status": {"conditions": [{"type": "PodScheduled", "status": "False", "reason": reason,
             "message": message, "lastProbeTime": Value::Null, "lastTransitionTime": since,
-            "observedGeneration": pod.metadata.generation}]},
+            "observedGeneration": generation}]},
     });
     patch["status"]["nominatedNodeName"] = json!(nominated);
     api.patch(&PODS, &object.key, "status", PatchKind::Strategic, &patch).await.map(drop)

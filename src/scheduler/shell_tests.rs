@@ -1,0 +1,62 @@
+//! The scheduler past its budget.
+
+use coracle_apimachinery::client::object::parse;
+use coracle_apimachinery::client::testing::scripted;
+use coracle_controller_runtime::event::Recorder;
+
+use super::*;
+use crate::testing::node;
+
+fn no_budget() -> budget::Budget {
+    budget::Budget { cpu: Duration::ZERO, ..budget::Budget::OBJECT }
+}
+
+/// Adds or changes the one pod of a namespace, which is also its uid.
+fn put(scheduler: &mut Scheduler, namespace: &str, generation: u8) {
+    let metadata = json!({"namespace": namespace, "name": "p", "uid": namespace, "generation": generation,
+        "resourceVersion": generation.to_string()});
+    let pod = json!({"metadata": metadata, "spec": {"schedulerName": NAME, "containers": [{"name": "c"}]}});
+    let pod = Arc::new(parse(&PODS, pod.to_string().as_bytes(), false).unwrap());
+    let old = scheduler.pods.get(&pod.key);
+    scheduler.api.informers().observe_object(&PODS, &pod);
+    scheduler.observe(Source::Pod, &Delta { old, new: Some(pod) });
+}
+
+/// The pods that have a node once their backoff has ended.
+async fn placed(scheduler: &mut Scheduler) -> Vec<&'static str> {
+    tokio::time::sleep(Duration::from_secs(20)).await;
+    scheduler.take_turn();
+    while scheduler.has_work() {
+        scheduler.take_turn();
+    }
+    ["undecided", "unread", "neighbour"].into_iter().filter(|uid| scheduler.world.is_assumed(uid)).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pod_over_budget_gets_one_event_and_waits_for_a_change_while_others_are_placed() {
+    let (client, requests) = scripted(vec![(201, "{}".to_owned()); 10]);
+    let api = Api::new(client, Informers::new(scripted(Vec::new()).0, Default::default(), Default::default()));
+    let (recorder, writer) = Recorder::new();
+    tokio::spawn(writer);
+    let (events, pods) = (recorder.events(&api, NAME), api.informers().of(&PODS));
+    let scheduler = &mut Scheduler::new(api, events, pods, mpsc::unbounded_channel().0);
+    scheduler.world.set_node(&node("one", json!({})));
+
+    put(scheduler, "undecided", 1);
+    scheduler.unit_budget = no_budget;
+    put(scheduler, "unread", 1);
+    assert!(placed(scheduler).await.is_empty());
+    assert_eq!(quarantine::set_aside(COMPONENT), ["undecided/p", "unread/p"]);
+
+    scheduler.unit_budget = unit_budget;
+    put(scheduler, "neighbour", 1);
+    assert_eq!(placed(scheduler).await, ["neighbour"]);
+
+    put(scheduler, "undecided", 2);
+    put(scheduler, "unread", 2);
+    assert_eq!(placed(scheduler).await, ["undecided", "unread", "neighbour"]);
+    assert!(quarantine::set_aside(COMPONENT).is_empty());
+    for path in ["/namespaces/undecided/events", "/namespaces/unread/events"] {
+        assert_eq!(requests.lock().iter().filter(|request| request.contains(path)).count(), 1, "{path}");
+    }
+}
