@@ -30,6 +30,8 @@ use crate::{Settings, classes, gateway_status, now, records, self_signed, sleep_
 const BATCH: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
 /// The Gateway API's limit for one status.
 const MAX_ADDRESSES: usize = 16;
+/// Bytes a second. Each write sends the whole record of owners to all nodes, so changes of a long one share a write.
+const OWNERS_RATE: usize = 128 << 10;
 
 struct Pass<'a> {
     settings: &'a Settings,
@@ -55,6 +57,8 @@ struct Pass<'a> {
 #[derive(Default)]
 struct Backlog {
     owners: bool,
+    /// The earliest time of their next write.
+    owners_due: Option<Instant>,
     self_signed: bool,
     gateway_services: bool,
     statuses: BTreeSet<Origin>,
@@ -193,7 +197,9 @@ impl Pass<'_> {
         let is_complete = !self.settings.is_enabled || !self.source.is_gateway_api_overdue();
         if self.has_routes {
             self.is_clear = false;
-            if is_complete && self.backlog.owners {
+            if self.backlog.owners && self.backlog.owners_due.is_some_and(|due| due > Instant::now()) {
+                outcome.wake_at(Some(now() + 1));
+            } else if is_complete && self.backlog.owners {
                 self.backlog.owners = outcome.has_failed(self.store_owners().await);
             }
             if self.backlog.self_signed {
@@ -214,6 +220,8 @@ impl Pass<'_> {
         self.write_statuses(is_complete, &mut outcome).await;
         self.inform_issuer(needs, &mut outcome).await;
         outcome.wake_at(self.surveys.next_expiry);
+        let retry_delay = self.compiler.retry_at().map(|due| Instant::from_std(due) - Instant::now());
+        outcome.wake_at(retry_delay.and_then(|delay| now().checked_add_unsigned(delay.as_secs() + 1)));
         outcome
             .wake_at(blocking(self.has_routes, || self.notices.record(self.events, self.source.objects_mut(), now())));
         outcome.note(self.notices.list(client).await);
@@ -266,12 +274,15 @@ impl Pass<'_> {
         addresses
     }
 
-    async fn store_owners(&self) -> Result<(), ApiError> {
+    async fn store_owners(&mut self) -> Result<(), ApiError> {
         let (name, text) = (owners::config_map(), self.compiler.host_owners());
         if !self.source.is_known(Kind::ConfigMap, &name) {
             return Ok(());
         }
         let (cached, data) = (self.source.objects().get(Kind::ConfigMap, &name), json!({owners::KEY: text}));
+        if cached.is_none_or(|cached| cached["data"] != data) {
+            self.backlog.owners_due = Some(Instant::now() + Duration::from_secs((text.len() / OWNERS_RATE) as u64));
+        }
         records::set_data(self.client, &CONFIG_MAPS, &name, cached, (!text.is_empty()).then_some(data)).await
     }
 

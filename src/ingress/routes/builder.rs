@@ -19,7 +19,7 @@ use crate::report::{Report, WantedCertificate};
 use crate::resolve::{self, CertificateError};
 use crate::sites::{Part, Place};
 use crate::table::{Certificate, Host, Match, Name, PathMatch, Pattern, Route, Rule, Stream};
-use crate::{Options, limits, translations};
+use crate::{HTTPS_PORT, Options, is_ingress_port, limits, translations};
 
 /// Bytes of a regular expression's text.
 const PATTERN_TEXT_MAX: usize = 1024;
@@ -190,16 +190,23 @@ impl<'a> Builder<'a> {
         if let Some(translation) = translations::of(self.id.origin.kind) {
             (translation.add)(&mut self);
         }
-        let Self { mut fragment, parts, patterns, amounts, excess, .. } = self;
+        let Self { mut fragment, parts, patterns, amounts, excess, owners, .. } = self;
         excess.map_or(Ok(()), Err)?;
         fragment.certificates.shrink_to_fit();
         fragment.parts = parts.into_iter().map(|((place, _), part)| (place, part)).collect();
-        for (_, part) in &mut fragment.parts {
+        let mut sites = Vec::new();
+        for (((port, site), _), part) in &mut fragment.parts {
+            let through = (!is_ingress_port(*port)).then(|| Arc::<str>::from(part.namespace.as_str()));
+            part.rules.iter_mut().for_each(|(_, rule)| rule.through.clone_from(&through));
+            part.stream.iter_mut().for_each(|stream| stream.through.clone_from(&through));
+            if !part.isolated && !part.certificates.is_empty() && owners.exactly(site).is_none() {
+                sites.push(Charge::Shared(&limits::TLS_HOSTS, Input::Owner(&site.0).token()));
+            }
             part.rules.order_by(|a, b| b.0.cmp(&a.0));
             part.rules.shrink_to_fit();
         }
         let valid = patterns.iter().filter(|(_, pattern)| pattern.is_ok());
-        let shared = valid.map(|(token, _)| Charge::Shared(&limits::PATTERNS, *token));
+        let shared = valid.map(|(token, _)| Charge::Shared(&limits::PATTERNS, *token)).chain(sites);
         Ok((fragment, amounts.into_iter().map(|(limit, amount)| Charge::Amount(limit, amount)).chain(shared).collect()))
     }
 
@@ -207,11 +214,23 @@ impl<'a> Builder<'a> {
     /// port that clients connect to, if it is another one.
     pub(crate) fn listen(&mut self, listener: &Listener, public: Option<u16>) -> Result<(), Conflict> {
         let Some(reason) = self.closure else { return self.isolate(listener, public) };
-        // A closed Gateway keeps its names from wildcards. After a conflict the name is not its own, or the port is not open.
-        if listener.host != Host::Any {
-            _ = self.isolate(listener, public);
+        // A closed Gateway keeps its names from wildcards.
+        if listener.host != Host::Any && public.is_none() {
+            self.block(listener);
         }
         Err(Conflict::Limit(reason.to_owned()))
+    }
+
+    /// Isolates a listener that is not served, unless its port is not open or its name is another namespace's.
+    pub(crate) fn block(&mut self, listener: &Listener) -> bool {
+        let has_ingresses = is_ingress_port(listener.port) && self.facts.first(Input::IsIngress).is_some();
+        let tls = self.owners.has_tls(listener.port).or(has_ingresses.then_some(listener.port == HTTPS_PORT));
+        let is_own = self.owners.of(&listener.host).is_none_or(|owner| owner.permits(&listener.namespace));
+        let is_blocked = is_own && tls == Some(listener.tls);
+        if is_blocked {
+            self.part(listener, None).isolated = true;
+        }
+        is_blocked
     }
 
     fn isolate(&mut self, listener: &Listener, public: Option<u16>) -> Result<(), Conflict> {

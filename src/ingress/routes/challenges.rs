@@ -43,7 +43,7 @@ pub(crate) fn read(objects: &Objects) -> BTreeMap<Domain, Vec<Rule>> {
             affinity: None,
         };
         let matches = Match { path: PathMatch::Exact(format!("{PATH}{token}")), ..Match::default() };
-        let rule = Rule { matches, route: Arc::new(route) };
+        let rule = Rule { matches, route: Arc::new(route), through: None };
         rules.entry(Domain(Host::Exact(host.to_owned()))).or_default().push(rule);
     }
     rules

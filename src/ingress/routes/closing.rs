@@ -58,7 +58,7 @@ pub(crate) fn summarize(rules: &[(Precedence, Rule)]) -> Option<(Precedence, Rul
     })?;
     let (precedence, rule) = rules.iter().max_by_key(|(precedence, _)| *precedence)?;
     let matches = Match { path: any_case(common), ..Match::default() };
-    Some((*precedence, Rule { matches, route: rule.route.clone() }))
+    Some((*precedence, Rule { matches, route: rule.route.clone(), through: rule.through.clone() }))
 }
 
 fn any_case(start: &str) -> PathMatch {

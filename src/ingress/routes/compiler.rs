@@ -8,6 +8,7 @@ use crate::builder::{Builder, Context, Fragment, Patterns};
 use crate::closing::Form;
 use crate::incremental::inputs::{Index, Input, Recording, Token};
 use crate::incremental::ledger::{Charge, Ledger};
+use crate::incremental::retries::Retries;
 use crate::incremental::unit;
 use crate::objects::{Id, Kind, Objects};
 use crate::outlines::{Delta, Outline, Outlines};
@@ -59,6 +60,9 @@ pub struct Compiler {
     units: BTreeMap<Arc<Origin>, Box<Unit>>,
     readers: Index,
     stale: BTreeMap<(Phase, Id), Cause>,
+    /// Where the next turn of a namespace begins, so that repeated changes do not starve its younger routes.
+    resume_at: BTreeMap<String, Id>,
+    retries: Retries,
     ledgers: BTreeMap<(Phase, Form), Ledger>,
     patterns: Patterns,
     sites: Sites,
@@ -97,6 +101,9 @@ impl Compiler {
         }
         self.changes.has_owners = self.context.owners.take_is_changed();
 
+        if let Some(id) = self.retries.take_due() {
+            self.mark(&id, Cause::Other);
+        }
         self.compile_stale(objects);
         self.sites.follow_records(objects, changed);
         self.sites.flush(&self.context.owners, &hosts, &mut self.changes, apply);
@@ -104,9 +111,14 @@ impl Compiler {
         std::mem::take(&mut self.changes)
     }
 
-    /// Whether a namespace has used up its turn, so that another update is needed even without changes.
+    /// Whether a namespace has used up its turn or a retry is due, so that another update is needed even without changes.
     pub fn is_behind(&self) -> bool {
-        !self.stale.is_empty()
+        !self.stale.is_empty() || self.retry_at().is_some_and(|due| due <= unit::now())
+    }
+
+    /// When it will be [behind](Self::is_behind), to retry an object.
+    pub fn retry_at(&self) -> Option<Instant> {
+        self.retries.due_at().into_iter().chain(self.outlines.retries.due_at()).min()
     }
 
     /// `None` for an object of another controller.
@@ -154,6 +166,7 @@ impl Compiler {
         self.units.remove(&id.origin);
         self.stale.remove(&(phase(id), id.clone()));
         self.ledgers.values_mut().for_each(|ledger| ledger.release(id));
+        self.retries.note(id, false);
         Form::ALL.iter().for_each(|form| unit::forget(form.component(), &id.origin));
     }
 
@@ -171,18 +184,26 @@ impl Compiler {
 
     fn compile_stale(&mut self, objects: &mut Objects) {
         let (mut spent, mut postponed) = (BTreeMap::<String, Duration>::new(), Vec::new());
+        let resume_at = std::mem::take(&mut self.resume_at);
         loop {
             while let Some(((phase, id), cause)) = self.stale.pop_first() {
                 let spent = spent.entry(id.namespace().to_owned()).or_default();
-                if cause == Cause::Reference && phase == Phase::Routes && *spent > TURN {
+                let can_wait = cause == Cause::Reference && phase == Phase::Routes;
+                let had_turn = resume_at.get(id.namespace()).is_some_and(|next| id < *next);
+                if can_wait && (had_turn || *spent > TURN) {
+                    if !had_turn {
+                        self.resume_at.entry(id.namespace().to_owned()).or_insert_with(|| id.clone());
+                    }
                     postponed.push(id);
                     continue;
                 }
-                let (begin, recording) = (Instant::now(), Recording::start());
+                let (begin, recording) = (unit::now(), Recording::start());
                 let fragment = self.compile(objects, &id, cause);
                 self.install(&id, fragment, recording.finish());
                 objects.trim();
-                *spent += begin.elapsed();
+                if can_wait {
+                    *spent += unit::now() - begin;
+                }
             }
             // The charges of each ledger follow from the admissions of those before it.
             let Some(changed) = self.ledgers.values_mut().map(Ledger::settle).find(|ids| !ids.is_empty()) else {
@@ -196,7 +217,7 @@ impl Compiler {
     /// The object in the first form that fits.
     fn compile(&mut self, objects: &Objects, id: &Id, cause: Cause) -> Fragment {
         let Some((_, outline)) = self.outlines.get(&id.origin) else { return Fragment::default() };
-        let (mut closure, mut admitted) = (outline.excess.clone(), None);
+        let (mut closure, mut admitted, mut may_recover) = (outline.excess.clone(), None, false);
         for form in Form::ALL {
             let ledger = self.ledgers.entry((phase(id), form)).or_default();
             if admitted.is_some() || outline.is_omitted || (form == Form::Served && closure.is_some()) {
@@ -205,7 +226,8 @@ impl Compiler {
             }
             let before = unit::retained();
             let builder = Builder::new(objects, &self.context, &mut self.patterns, id, form, closure.as_deref());
-            let built = unit::run(form.component(), objects, &id.origin, || builder.build()).and_then(|built| built);
+            let built = unit::run(form.component(), objects, &id.origin, &mut may_recover, || builder.build())
+                .and_then(|built| built);
             let retained = usize::try_from(unit::retained() - before).unwrap_or_default();
             let refusal = match built {
                 Ok((fragment, mut charges)) => {
@@ -222,6 +244,7 @@ impl Compiler {
             };
             closure = closure.or(refusal);
         }
+        self.retries.note(id, may_recover);
         let is_route = phase(id) == Phase::Routes;
         let Some(mut fragment) = admitted else { return Fragment::omitted(id, is_route, &closure.unwrap_or_default()) };
         if is_route && let Some(omitted) = self.context.facts.first(Input::Omitted(id.namespace())) {

@@ -4,7 +4,7 @@
 //! # Layout
 //! | module | content |
 //! | --- | --- |
-//! | `objects` | the input |
+//! | `objects`, `decode` | the input, and reading custom resources into structs |
 //! | `names` | parsing, printing and comparing host and object names |
 //! | `incremental`, `limits` | recorded reads, budgets, and the limits of each namespace |
 //! | `translations` | the table of the kinds that are compiled |
@@ -26,6 +26,7 @@ mod builder;
 pub mod challenges;
 mod closing;
 mod compiler;
+mod decode;
 pub mod filter;
 pub mod gateway;
 mod incremental;
@@ -58,6 +59,11 @@ use table::{Name, Origin, Table};
 pub const HTTP_PORT: u16 = 80;
 /// The port on which Ingresses are served with TLS.
 pub const HTTPS_PORT: u16 = 443;
+
+/// Whether the compiler isolates the host names of a port. On the others the proxy does: see [`table::Site::tenants`].
+fn is_ingress_port(port: u16) -> bool {
+    port == HTTP_PORT || port == HTTPS_PORT
+}
 
 /// The cluster's settings that affect routing.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -11,6 +11,8 @@ pub(crate) static PATTERNS: Limit = Limit::Count(PATTERNS_MAX, "regular expressi
 /// Each path holds a copy.
 pub(crate) static SETTINGS: Limit =
     Limit::Bytes(16 << 20, "matches, annotations, Middlewares and users, counted for each path");
+/// Each is a site, which copies the rules of wildcards.
+pub(crate) static TLS_HOSTS: Limit = Limit::Count(4_000, "TLS hosts that no rule names");
 /// Measured, so it also covers what no other limit counts.
 pub(crate) static MEMORY: Limit = Limit::Bytes(48 << 20, "compiled routes");
 pub(crate) static CLOSED_RULES: Limit = Limit::Count(2 * RULES_MAX, "closed rules");
@@ -22,3 +24,4 @@ pub(crate) static REFERENCES: Limit = Limit::Count(REFERENCES_MAX, "Secrets and 
 pub(crate) static WATCHES: Limit = Limit::Count(2_000, "Secrets and ConfigMaps that its routes name");
 pub(crate) static PORTS: Limit = Limit::Count(64, "ports on which its Gateways listen");
 pub(crate) static NAMES: Limit = Limit::Count(200_000, "mentions of hosts and objects in its routes");
+pub(crate) static CLAIMS: Limit = Limit::Bytes(24 << 20, "host names, counted for each route");

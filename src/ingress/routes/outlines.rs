@@ -7,6 +7,7 @@ use coracle_apimachinery::ordering::Gather;
 
 use crate::incremental::inputs::{Index, Input, Recording, Token};
 use crate::incremental::ledger::{Charge, Ledger};
+use crate::incremental::retries::Retries;
 use crate::incremental::unit;
 use crate::objects::{Id, Kind, Objects};
 use crate::owners::Claim;
@@ -52,6 +53,7 @@ pub(crate) struct Outlines {
     readers: Index,
     sizes: Ledger,
     references: Ledger,
+    pub retries: Retries,
 }
 
 impl Outlines {
@@ -75,6 +77,7 @@ impl Outlines {
             stale.extend(id.cloned());
         }
         stale.extend(objects.tokens(changed).into_iter().flat_map(|token| self.readers.get(token)).cloned());
+        stale.extend(self.retries.take_due());
         loop {
             while let Some(id) = stale.pop_first() {
                 self.refresh(objects, &id, apply);
@@ -95,15 +98,18 @@ impl Outlines {
         self.readers.remove(&id, &read);
         self.sizes.release(&id);
         self.references.release(&id);
+        self.retries.note(&id, false);
         unit::forget(COMPONENT, origin);
         apply(Delta { id: &id, old: outline.as_deref(), new: None });
     }
 
     fn refresh(&mut self, objects: &Objects, id: &Id, apply: &mut dyn FnMut(Delta<'_>)) {
         let Some(translation) = translations::of(id.origin.kind) else { return };
-        let recording = Recording::start();
-        let result = unit::run(COMPONENT, objects, &id.origin, || (translation.outline)(objects, &id.origin));
+        let (recording, mut may_recover) = (Recording::start(), false);
+        let result =
+            unit::run(COMPONENT, objects, &id.origin, &mut may_recover, || (translation.outline)(objects, &id.origin));
         let read = recording.finish();
+        self.retries.note(id, may_recover);
         let outline = match result {
             Ok(Some(outline)) => Some(Box::new(self.admit(id, outline))),
             other => {
@@ -125,7 +131,8 @@ impl Outlines {
     fn admit(&mut self, id: &Id, mut outline: Outline) -> Outline {
         outline.references.finish();
         let names = 1 + outline.claims.len() + outline.shares + outline.facts.len() + outline.references.iter().count();
-        if let Err(limit) = self.sizes.charge(id, vec![Charge::Amount(&limits::NAMES, names)]) {
+        let claims = Charge::Amount(&limits::CLAIMS, outline.claims.iter().map(|claim| claim.size()).sum());
+        if let Err(limit) = self.sizes.charge(id, vec![Charge::Amount(&limits::NAMES, names), claims]) {
             self.references.release(id);
             return omitted(limit.to_string());
         }

@@ -14,13 +14,15 @@ use crate::incremental::tally::Tally;
 use crate::names::Domain;
 use crate::objects::{Id, Kind, Objects, annotation};
 use crate::table::{Host, Name};
-use crate::{HTTP_PORT, HTTPS_PORT};
+use crate::{HTTPS_PORT, is_ingress_port};
 
 /// On an Ingress or Gateway: the namespaces that may also use its host names, separated by commas, or `*`.
 pub const SHARE_ANNOTATION: &str = "coracle.io/share-hosts-with";
 /// The key in [`config_map`]. A line is `HOST NAMESPACE`, or `:PORT PROTOCOL`. A name that came with the route of another namespace also
 /// has the line `HOST NAMESPACE GUEST`.
 pub const KEY: &str = "owners";
+/// Its wildcard and default certificates serve the hosts of all namespaces.
+pub const SYSTEM_NAMESPACE: &str = "kube-system";
 
 /// Host names of one namespace.
 pub(crate) const HOSTS_MAX: usize = 2_000;
@@ -30,6 +32,8 @@ const SHARES_MAX: usize = 100;
 const NAMESPACE_MAX: usize = 63;
 /// Bytes of the record, which must fit a ConfigMap. Names beyond it are owned by age.
 const RECORD_MAX: usize = 900 * 1024;
+/// Bytes of a full record that a namespace gets before any gets more.
+const RECORD_SHARE: usize = 64 * 1024;
 
 /// The ConfigMap in which the leader records the owners.
 pub fn config_map() -> Name {
@@ -51,6 +55,13 @@ pub(crate) struct Claim {
     pub is_exclusive: bool,
 }
 
+impl Claim {
+    /// An estimate of its bytes, with the copies of its host in [`Owners`].
+    pub(crate) fn size(&self) -> usize {
+        256 + 4 * self.host.to_string().len() + self.namespace.len()
+    }
+}
+
 /// The namespaces that an object lists in [`SHARE_ANNOTATION`].
 pub(crate) fn shared_with(object: &Value) -> Vec<String> {
     let list = annotation(object, SHARE_ANNOTATION).unwrap_or_default().split(',').map(str::trim);
@@ -59,7 +70,7 @@ pub(crate) fn shared_with(object: &Value) -> Vec<String> {
 
 /// The namespace that holds a host name.
 #[derive(Debug, PartialEq)]
-pub(crate) struct Owner {
+pub struct Owner {
     pub namespace: String,
     /// The namespace whose route brought the name to the owner's Gateway. Later routes gain no right to it.
     guest: Option<String>,
@@ -68,14 +79,20 @@ pub(crate) struct Owner {
 }
 
 impl Owner {
-    pub(crate) fn permits(&self, namespace: &str) -> bool {
+    /// Whether `namespace` holds the name, or it is shared with it.
+    pub fn permits(&self, namespace: &str) -> bool {
         self.holds(namespace)
             || self.shared_with.iter().flat_map(|list| list.iter()).any(|other| other == "*" || other == namespace)
     }
 
     /// Whether an object of `namespace` may use the name `through` the namespace of a Gateway, or its own.
     pub(crate) fn admits(&self, through: &str, namespace: &str) -> bool {
-        self.permits(namespace) || (!self.is_exclusive && self.permits(through))
+        self.admits_with(through, namespace, &|namespace| self.permits(namespace))
+    }
+
+    /// The same, for a caller that caches [`Self::permits`].
+    pub fn admits_with(&self, through: &str, namespace: &str, permits: &dyn Fn(&str) -> bool) -> bool {
+        permits(namespace) || (!self.is_exclusive && permits(through))
     }
 
     fn holds(&self, namespace: &str) -> bool {
@@ -112,7 +129,7 @@ pub(crate) struct Owners {
     claimants: BTreeMap<String, Claimant>,
     /// The stored lines, sorted.
     recorded: Vec<Box<str>>,
-    by_host: BTreeMap<Domain, Box<(Owner, Rank)>>,
+    by_host: BTreeMap<Domain, Box<(Arc<Owner>, Rank)>>,
     /// Whether each port of a Gateway has TLS.
     protocols: BTreeMap<u16, bool>,
     /// The lines of `by_host`.
@@ -198,7 +215,7 @@ impl Owners {
     /// Ingresses decide on their ports, then the record, then the oldest Gateway. Returns whether the protocol has changed.
     pub(crate) fn decide_protocol(&mut self, port: u16, facts: &Index) -> bool {
         let rank = |tls| Some((!self.is_recorded(&port_line(port, tls)), facts.first(Input::Port(port, tls))?, tls));
-        let has_ingresses = [HTTP_PORT, HTTPS_PORT].contains(&port) && facts.first(Input::IsIngress).is_some();
+        let has_ingresses = is_ingress_port(port) && facts.first(Input::IsIngress).is_some();
         let first = [false, true].into_iter().filter_map(rank).min();
         let tls = first.map(|(_, _, tls)| if has_ingresses { port == HTTPS_PORT } else { tls });
         let is_changed = self.protocols.remove(&port) != tls;
@@ -218,7 +235,7 @@ impl Owners {
         self.protocols.get(&port).copied()
     }
 
-    pub(crate) fn exactly(&self, host: &Domain) -> Option<&Owner> {
+    pub(crate) fn exactly(&self, host: &Domain) -> Option<&Arc<Owner>> {
         Input::Owner(&host.0).read();
         self.by_host.get(host).map(|entry| &entry.0)
     }
@@ -226,7 +243,9 @@ impl Owners {
     /// The owner of the most specific name that covers `host`.
     pub(crate) fn of(&self, host: &Host) -> Option<&Owner> {
         let host = Domain(host.clone());
-        self.exactly(&host).or_else(|| host.covering().iter().skip(1).find_map(|wider| self.exactly(wider)))
+        self.exactly(&host)
+            .or_else(|| host.covering().iter().skip(1).find_map(|wider| self.exactly(wider)))
+            .map(Arc::as_ref)
     }
 
     /// The owned names at and below `host`.
@@ -253,14 +272,15 @@ impl Owners {
         }
     }
 
-    /// The text for [`KEY`]. If it gets too long, the lines that are stored already stay.
+    /// The text for [`KEY`].
     pub(crate) fn record(&self) -> String {
         let ports: Vec<String> = self.protocols.iter().map(|(port, tls)| port_line(*port, *tls)).collect();
         let mut lines: Vec<&str> = ports.iter().chain(&self.lines).map(String::as_str).collect();
+        let by_priority;
         if lines.iter().map(|line| line.len() + 1).sum::<usize>() > RECORD_MAX {
-            let (old, new): (Vec<&str>, Vec<&str>) = lines.into_iter().partition(|line| self.is_recorded(line));
+            by_priority = self.lines_by_priority();
             let mut size = 0;
-            lines = [old, new].concat();
+            lines = ports.iter().chain(&by_priority).map(String::as_str).collect();
             lines.retain(|line| {
                 size += line.len() + 1;
                 size <= RECORD_MAX
@@ -268,6 +288,24 @@ impl Owners {
         }
         lines.sort_unstable();
         lines.into_iter().flat_map(|line| [line, "\n"]).collect()
+    }
+
+    /// The [`RECORD_SHARE`] of each namespace comes first. Within and beyond it, stored lines precede new ones.
+    fn lines_by_priority(&self) -> Vec<String> {
+        let mut lines = Vec::new();
+        for (host, entry) in &self.by_host {
+            let own = entry.0.lines(&host.0).into_iter();
+            lines.extend(own.map(|line| (!self.is_recorded(&line), entry.1.id.namespace(), line)));
+        }
+        lines.order_by(Ord::cmp);
+        let (mut sizes, mut within, mut beyond) = (BTreeMap::<&str, usize>::new(), Vec::new(), Vec::new());
+        for (_, namespace, line) in lines {
+            let size = sizes.entry(namespace).or_default();
+            *size += line.len() + 1;
+            if *size <= RECORD_SHARE { within.push(line) } else { beyond.push(line) }
+        }
+        within.append(&mut beyond);
+        within
     }
 
     /// Applies [`HOSTS_MAX`]. The names of a route count for its own namespace, so that it cannot exhaust that of a Gateway.
@@ -288,7 +326,7 @@ impl Owners {
     }
 
     /// The owners of the wildcards above `host` must be final.
-    fn choose(&self, host: &Domain) -> Option<(Owner, Rank)> {
+    fn choose(&self, host: &Domain) -> Option<(Arc<Owner>, Rank)> {
         let claims = self.claims.get(host)?;
         let wider: Vec<_> = host.covering().iter().skip(1).filter_map(|name| self.by_host.get(name)).collect();
         let grantable = claims.iter().filter_map(|(id, claim)| {
@@ -307,7 +345,7 @@ impl Owners {
             is_exclusive: false,
         };
         owner.is_exclusive = claims.iter().any(|(_, claim)| claim.is_exclusive && owner.holds(&claim.namespace));
-        Some((owner, rank))
+        Some((Arc::new(owner), rank))
     }
 
     fn rank(&self, id: &Id, claim: &Claim) -> Rank {

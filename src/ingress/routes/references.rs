@@ -28,12 +28,15 @@ pub(crate) enum Keys {
     ClientCertificate,
     AuthFile,
     TraefikUsers,
+    /// Only the leader reads it, for events and statuses.
+    Withheld,
 }
 
 impl Keys {
     fn include(self, object: &Value, key: &str) -> bool {
         match self {
             Self::All => true,
+            Self::Withheld => false,
             Self::Certificate => matches!(key, "tls.crt" | "tls.key"),
             Self::Authority => key == "ca.crt",
             Self::Roots => matches!(key, "ca.crt" | "tls.ca" | "tls.crt"),
@@ -61,6 +64,14 @@ impl Named {
 
     pub(crate) fn service(&mut self, name: Name) {
         self.add(Kind::Service, name, Keys::All);
+    }
+
+    /// For a route that gets no requests: proxies get no data of the Secrets that have been added.
+    pub(crate) fn withhold_secrets(&mut self) {
+        self.0
+            .iter_mut()
+            .filter(|(origin, _)| origin.kind == Kind::Secret)
+            .for_each(|(_, keys)| *keys = Keys::Withheld);
     }
 
     /// Removes duplicates.
@@ -124,6 +135,11 @@ impl References {
         }
         objects.release();
         differing
+    }
+
+    /// When an update is needed even without changes, to retry an object.
+    pub fn retry_at(&self) -> Option<std::time::Instant> {
+        self.outlines.retries.due_at()
     }
 
     /// Whether any Ingress or Gateway of our classes exists.

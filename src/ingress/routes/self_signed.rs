@@ -117,7 +117,7 @@ mod tests {
         let users = Arc::new(Certificate { secret: Name::default(), chain: b"user".to_vec(), key: Vec::new() });
         let site = |host: Host, certificates| {
             let hosts = vec![VirtualHost { host: host.clone(), rules: Vec::new() }];
-            Site { host, certificates, hosts, streams: Vec::new() }
+            Site { host, certificates, hosts, streams: Vec::new(), tenants: Vec::new() }
         };
         let exact = |name: &str| site(Host::Exact(name.to_owned()), Vec::new());
         let mut sites = [

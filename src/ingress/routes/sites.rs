@@ -12,11 +12,11 @@ use crate::builder::Precedence;
 use crate::compiler::Changes;
 use crate::names::Domain;
 use crate::objects::{Id, Kind, Objects};
-use crate::owners::{Owner, Owners};
+use crate::owners::{Owner, Owners, SYSTEM_NAMESPACE};
 use crate::report::Report;
 use crate::self_signed::SelfSigned;
-use crate::table::{Certificate, Change, Host, Origin, Rule, Site, Stream, Transport, VirtualHost};
-use crate::{HTTP_PORT, challenges, self_signed};
+use crate::table::{Certificate, Change, Host, Origin, Rule, Site, Stream, Tenant, Transport, VirtualHost};
+use crate::{HTTP_PORT, HTTPS_PORT, challenges, is_ingress_port, self_signed};
 
 /// Rules of less specific names that one site takes over. They are copied for each site.
 pub(crate) const INHERITED_MAX: usize = 32;
@@ -24,8 +24,6 @@ pub(crate) const INHERITED_MAX: usize = 32;
 const INHERITED_BYTES: usize = 256;
 /// Hosts that are named in the report on a rule that they do not inherit.
 const REPORTED_MAX: usize = 8;
-/// Its wildcard and default certificates serve the hosts of all namespaces.
-const SYSTEM_NAMESPACE: &str = "kube-system";
 
 /// A port and the name of a site.
 pub(crate) type SiteKey = (u16, Domain);
@@ -55,6 +53,19 @@ struct Head {
     isolated: bool,
     namespaces: Box<[String]>,
     certificates: Box<[(String, Arc<Certificate>)]>,
+}
+
+impl Head {
+    fn tenants(&self) -> Vec<Tenant> {
+        let tenant = |namespace: &String| Tenant { namespace: namespace.clone(), certificates: Vec::new() };
+        let mut tenants: Vec<_> = self.namespaces.iter().map(tenant).collect();
+        for (namespace, certificate) in &self.certificates {
+            if let Ok(at) = self.namespaces.binary_search(namespace) {
+                tenants[at].certificates.push(certificate.clone());
+            }
+        }
+        tenants
+    }
 }
 
 /// The sites of all ports.
@@ -138,7 +149,10 @@ impl Sites {
             let heirs: Vec<Place> = heirs.map(|(site, _)| ((key.0, site.clone()), None)).collect();
             self.stale.extend(heirs.into_iter().chain([(key, Some(name))]));
         }
-        for port in if hosts.is_empty() { BTreeSet::new() } else { self.ports() } {
+        for host in hosts {
+            apply(Change::Owner { host: host.0.clone(), owner: owners.exactly(host).cloned() });
+        }
+        for port in [HTTP_PORT, HTTPS_PORT] {
             hosts.iter().for_each(|host| self.spread(&(port, host.clone()), owners));
         }
         // Wildcards come first, so that each site sees the final state of those above it.
@@ -216,7 +230,7 @@ impl Sites {
     /// Marks the sites at and below a name, and the names there that may need one.
     fn spread(&mut self, (port, name): &SiteKey, owners: &Owners) {
         let is_served = name.covering().into_iter().any(|wider| self.heads.contains_key(&(*port, wider)));
-        let owned = owners.below(name).take_while(|_| is_served);
+        let owned = owners.below(name).take_while(|_| is_served && is_ingress_port(*port));
         let sites = self.below(*port, name).map(|(site, _)| site).chain(owned).chain(name.within(&self.challenges));
         let places: Vec<Place> = sites.map(|site| ((*port, site.clone()), None)).collect();
         self.stale.extend(places);
@@ -235,8 +249,8 @@ impl Sites {
     fn name(&self, key: &SiteKey, name: Domain) -> Change {
         let parts = self.parts(key, Some(&name));
         let rules = self.ordered(key, &name, parts.iter().flat_map(|(_, part)| &part.rules).collect());
-        let stream = parts.iter().find_map(|(_, part)| part.stream.as_deref()).cloned();
-        Change::Name { port: key.0, site: key.1.0.clone(), host: VirtualHost { host: name.0, rules }, stream }
+        let streams = streams_of(key, parts);
+        Change::Name { port: key.0, site: key.1.0.clone(), host: VirtualHost { host: name.0, rules }, streams }
     }
 
     fn rebuild(&mut self, key: &SiteKey, owners: &Owners, changes: &mut Changes, apply: &mut dyn FnMut(Change)) {
@@ -264,10 +278,11 @@ impl Sites {
         self.cut.extend((!cut.is_empty()).then(|| (key.clone(), cut)));
     }
 
-    /// An owned name needs one, unless it is served by a listener that only permitted namespaces use. A challenge needs one only
-    /// where none would serve it, because a new site hides the routes of a less specific one.
+    /// On the ports of Ingresses an owned name needs one, unless it is served by a listener that only permitted namespaces use.
+    /// A challenge needs one only where none would serve it, because a new site hides the routes of a less specific one.
     fn needs_own_site(&self, key: &SiteKey, owners: &Owners) -> bool {
         match self.above(key).first() {
+            Some(_) if !is_ingress_port(key.0) => false,
             Some((_, serving)) => owners
                 .exactly(&key.1)
                 .is_some_and(|owner| !serving.isolated || !serving.namespaces.iter().all(|name| owner.permits(name))),
@@ -279,7 +294,7 @@ impl Sites {
         let (mut rules, mut streams) = (BTreeMap::<Domain, Vec<&Entry>>::new(), Vec::<Stream>::new());
         for (name, parts) in self.names(key) {
             rules.insert(name.clone(), parts.iter().flat_map(|(_, part)| &part.rules).collect());
-            streams.extend(parts.iter().find_map(|(_, part)| part.stream.as_deref()).cloned());
+            streams.extend(streams_of(key, parts));
         }
         let (has_rules, mut inherited) = (rules.values().any(|entries| !entries.is_empty()), 0);
         for (wider, wider_head) in self.above(key).into_iter().filter(|_| !head.isolated) {
@@ -309,11 +324,15 @@ impl Sites {
         let mut hosts: Vec<_> = hosts.filter(|host| !host.rules.is_empty()).collect();
         hosts.order_by(|a, b| a.host.cmp(&b.host));
         streams.order_by(|a, b| a.host.cmp(&b.host));
-        Site { host: key.1.0.clone(), certificates: self.certificates(key, head, owner), hosts, streams }
+        let tenants = if is_ingress_port(key.0) { Vec::new() } else { head.tenants() };
+        Site { host: key.1.0.clone(), certificates: self.certificates(key, head, owner), hosts, streams, tenants }
     }
 
     /// Those of the name's owner precede others.
     fn certificates(&self, key: &SiteKey, head: &Head, owner: Option<&Owner>) -> Vec<Arc<Certificate>> {
+        if !is_ingress_port(key.0) {
+            return head.certificates.iter().map(|(_, certificate)| certificate.clone()).collect();
+        }
         let mut chosen: Vec<_> = head.certificates.iter().collect();
         chosen.order_by_key(|(namespace, _)| owner.is_some_and(|owner| owner.namespace != *namespace));
         for (_, wider) in self.above(key) {
@@ -361,6 +380,12 @@ impl Sites {
     fn has_challenges(&self, port: u16) -> bool {
         self.ports.get(&port).is_some_and(|it| !it.tls && (port == HTTP_PORT || it.public == Some(challenges::PORT)))
     }
+}
+
+/// The streams of one name that can win.
+fn streams_of(key: &SiteKey, parts: &[(Id, Part)]) -> Vec<Stream> {
+    let most = if is_ingress_port(key.0) { 1 } else { usize::MAX };
+    parts.iter().filter_map(|(_, part)| part.stream.as_deref()).take(most).cloned().collect()
 }
 
 /// Whether a site inherits from any of `authors`.

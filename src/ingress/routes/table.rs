@@ -7,11 +7,14 @@ use std::time::Duration;
 use ipnet::IpNet;
 
 use crate::filter::Filter;
+use crate::owners::Owner;
 
 /// The listeners by TCP port.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Table {
     pub ports: BTreeMap<u16, Port>,
+    /// The most specific entry that matches a name has its owner.
+    pub owners: BTreeMap<Host, Arc<Owner>>,
 }
 
 /// A difference between two tables. A table is consistent only after all changes of one update.
@@ -21,8 +24,10 @@ pub enum Change {
     Port { port: u16, transport: Option<Transport> },
     /// Replaces or removes a site.
     Site { port: u16, host: Host, site: Option<Site> },
-    /// Replaces the rules and the stream of one name in a site.
-    Name { port: u16, site: Host, host: VirtualHost, stream: Option<Stream> },
+    /// Replaces the rules and the streams of one name in a site.
+    Name { port: u16, site: Host, host: VirtualHost, streams: Vec<Stream> },
+    /// Replaces or removes the owner of a name.
+    Owner { host: Host, owner: Option<Arc<Owner>> },
 }
 
 /// A [`Port`] without its sites.
@@ -45,19 +50,21 @@ impl Table {
                 let Some(port) = self.ports.get_mut(&port) else { return };
                 replace(&mut port.sites, |it| &it.host, &host, site);
             }
-            Change::Name { port, site, host, stream } => {
+            Change::Owner { host, owner: None } => drop(self.owners.remove(&host)),
+            Change::Owner { host, owner: Some(owner) } => drop(self.owners.insert(host, owner)),
+            Change::Name { port, site, host, streams } => {
                 let found = self.ports.get_mut(&port).and_then(|port| port.sites.iter_mut().find(|it| it.host == site));
                 let (Some(site), name) = (found, host.host.clone()) else { return };
-                replace(&mut site.streams, |it| &it.host, &name, stream);
+                replace(&mut site.streams, |it| &it.host, &name, streams);
                 replace(&mut site.hosts, |it| &it.host, &name, Some(host).filter(|host| !host.rules.is_empty()));
             }
         }
     }
 }
 
-fn replace<T>(list: &mut Vec<T>, key: fn(&T) -> &Host, host: &Host, item: Option<T>) {
+fn replace<T>(list: &mut Vec<T>, key: fn(&T) -> &Host, host: &Host, items: impl IntoIterator<Item = T>) {
     let range = list.partition_point(|it| key(it) < host)..list.partition_point(|it| key(it) <= host);
-    list.splice(range, item);
+    list.splice(range, items);
 }
 
 /// One TCP port. Ingresses and all Gateways that name it share it.
@@ -67,7 +74,7 @@ pub struct Port {
     pub tls: bool,
     /// The port that clients connect to, if a Gateway's own address forwards it to this one.
     pub public: Option<u16>,
-    /// A connection or request belongs to the site with the most specific matching name, and to no other.
+    /// A connection or request belongs to the site with the most specific matching name, and to no other unless it has tenants.
     pub sites: Vec<Site>,
 }
 
@@ -91,6 +98,17 @@ pub struct Site {
     pub hosts: Vec<VirtualHost>,
     /// TLS connections that are forwarded as bytes, by server name. A match here precedes `hosts`.
     pub streams: Vec<Stream>,
+    /// The namespaces with a listener here. Empty on the ports of Ingresses, where each owned name gets a site with only what its
+    /// owner admits. On all ports that would cost ports times names, so elsewhere the proxy skips what [`Table::owners`] do not
+    /// admit, and continues with the less specific site unless a tenant is permitted.
+    pub tenants: Vec<Tenant>,
+}
+
+/// The listeners of one namespace in a [`Site`].
+#[derive(Clone, Debug, PartialEq)]
+pub struct Tenant {
+    pub namespace: String,
+    pub certificates: Vec<Arc<Certificate>>,
 }
 
 /// The rules of one name. A request that matches none of them continues with the site's next less specific name.
@@ -111,6 +129,16 @@ pub struct Stream {
     /// Empty allows all clients.
     pub source_ranges: Vec<IpNet>,
     pub backends: Vec<Backend>,
+    /// As [`Rule::through`]. Of the streams for one name, the first that is admitted wins.
+    pub through: Option<Arc<str>>,
+}
+
+impl Stream {
+    /// One that disconnects every client.
+    pub(crate) fn closed(host: &Host, origin: &Arc<Origin>) -> Self {
+        let (host, origin) = (host.clone(), origin.clone());
+        Self { host, origin, terminate: false, source_ranges: Vec::new(), backends: Vec::new(), through: None }
+    }
 }
 
 /// A certificate chain and its key, in PEM. They were checked to belong together.
@@ -146,6 +174,8 @@ pub struct Origin {
 pub struct Rule {
     pub matches: Match,
     pub route: Arc<Route>,
+    /// The namespace of its Gateway, in a site with [tenants](Site::tenants).
+    pub through: Option<Arc<str>>,
 }
 
 /// All conditions must hold.

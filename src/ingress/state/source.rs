@@ -162,7 +162,12 @@ impl Source {
                 return;
             } else {
                 let mut batch = Vec::new();
-                self.receiver.recv_many(&mut batch, QUEUE_LENGTH).await;
+                let retry_at = self.references.retry_at().filter(|_| !self.is_stale);
+                let receive = self.receiver.recv_many(&mut batch, QUEUE_LENGTH);
+                match retry_at {
+                    Some(due) => self.is_stale = tokio::time::timeout_at(due.into(), receive).await.is_err(),
+                    None => _ = receive.await,
+                }
                 let size = |(_, _, update): &Message| match update {
                     Update::Event(Event::Applied(object)) => object.json.len(),
                     _ => 0,

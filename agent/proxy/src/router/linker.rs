@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, Weak};
 
-use coracle_routes::table::{self, Change, Transport};
+use coracle_routes::table::{self, Change};
 
 use super::rules::Rules;
-use super::{Backend, Backends, Route, Router, Site, Stream};
+use super::{Backend, Backends, Route, Router, Rule, Site, Stream, Tenant};
 use crate::filters::Chain;
 use crate::metrics::Metrics;
 use crate::server::Identity;
@@ -37,19 +37,19 @@ impl Linker<'_> {
     pub(crate) fn apply(&mut self, router: &mut Router, change: Change) {
         self.linked.changes += 1;
         match change {
-            Change::Port { port, transport: None } => drop(router.0.remove(&port)),
-            Change::Port { port, transport: Some(Transport { tls, public }) } => {
-                let entry = Arc::make_mut(router.0.entry(port).or_default());
-                (entry.is_tls, entry.public) = (tls, public.unwrap_or(port));
+            Change::Port { port, transport: None } => drop(router.ports.remove(&port)),
+            Change::Port { port, transport: Some(transport) } => {
+                Arc::make_mut(router.ports.entry(port).or_default()).0 = transport
             }
+            Change::Owner { host, owner } => Arc::make_mut(&mut router.owners).set(&host, owner),
             Change::Site { port, host, site } => {
-                let Some(port) = router.0.get_mut(&port).map(Arc::make_mut) else { return };
-                port.sites.set(&host, site.map(|site| self.site(site)));
+                let Some((_, sites)) = router.ports.get_mut(&port).map(Arc::make_mut) else { return };
+                sites.set(&host, site.map(|site| self.site(site)));
             }
-            Change::Name { port, site, host, stream } => {
-                let port = router.0.get_mut(&port).map(Arc::make_mut);
-                let Some(site) = port.and_then(|port| port.sites.get_mut(&site)) else { return };
-                site.streams.set(&host.host, stream.map(|stream| self.stream(stream)));
+            Change::Name { port, site, host, streams } => {
+                let port = router.ports.get_mut(&port).map(Arc::make_mut);
+                let Some(site) = port.and_then(|(_, sites)| sites.get_mut(&site)) else { return };
+                site.streams.set(&host.host, (!streams.is_empty()).then(|| self.streams(&streams)));
                 site.hosts.set(&host.host, (!host.rules.is_empty()).then(|| self.rules(host.rules)));
             }
         }
@@ -68,11 +68,18 @@ impl Linker<'_> {
     }
 
     fn site(&mut self, site: table::Site) -> Site {
+        let by_host = site.streams.chunk_by(|a, b| a.host == b.host);
         Site {
             identities: site.certificates.into_iter().map(|pem| self.identity(pem)).collect(),
             hosts: site.hosts.into_iter().map(|host| (host.host, self.rules(host.rules))).collect(),
-            streams: site.streams.into_iter().map(|stream| (stream.host.clone(), self.stream(stream))).collect(),
+            streams: by_host.map(|streams| (streams[0].host.clone(), self.streams(streams))).collect(),
+            tenants: site.tenants.into_iter().map(|tenant| self.tenant(tenant)).collect(),
         }
+    }
+
+    fn tenant(&mut self, tenant: table::Tenant) -> Arc<Tenant> {
+        let identities = tenant.certificates.into_iter().map(|pem| self.identity(pem)).collect();
+        Arc::new(Tenant { namespace: tenant.namespace, identities })
     }
 
     fn identity(&mut self, pem: Arc<table::Certificate>) -> Arc<Identity> {
@@ -82,13 +89,20 @@ impl Linker<'_> {
         identity
     }
 
-    fn rules(&mut self, rules: Vec<table::Rule>) -> Arc<Rules<Arc<Route>>> {
-        Arc::new(Rules::new(rules.into_iter().map(|rule| (rule.matches, self.route(&rule.route))).collect()))
+    fn rules(&mut self, rules: Vec<table::Rule>) -> Arc<Rules<Rule>> {
+        let link = |rule: table::Rule| (rule.matches, Rule { route: self.route(&rule.route), through: rule.through });
+        Arc::new(Rules::new(rules.into_iter().map(link).collect()))
     }
 
-    fn stream(&mut self, stream: table::Stream) -> Arc<Stream> {
-        let (backends, stats) = (self.backends(&stream.backends), self.metrics.of(&stream.origin));
-        Arc::new(Stream { terminate: stream.terminate, source_ranges: stream.source_ranges, backends, stats })
+    fn streams(&mut self, streams: &[table::Stream]) -> Vec<Arc<Stream>> {
+        let link = |stream: &table::Stream| Stream {
+            terminate: stream.terminate,
+            through: stream.through.clone(),
+            source_ranges: stream.source_ranges.clone(),
+            backends: self.backends(&stream.backends),
+            stats: self.metrics.of(&stream.origin),
+        };
+        streams.iter().map(link).map(Arc::new).collect()
     }
 
     fn route(&mut self, route: &Arc<table::Route>) -> Arc<Route> {

@@ -5,11 +5,13 @@
 //! | --- | --- |
 //! | `hosts` | lookup by name |
 //! | `rules` | lookup by path, method, headers and query |
+//! | `scope` | what the owner of a name admits |
 //! | `linker` | applies the changes of a table |
 
 mod hosts;
 mod linker;
 mod rules;
+mod scope;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -18,6 +20,7 @@ use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
 use coracle_apimachinery::regexp::Steps;
 use coracle_routes::Kind;
+use coracle_routes::owners::Owner;
 use coracle_routes::table;
 use http::StatusCode;
 use http::request::Parts;
@@ -27,6 +30,7 @@ use self::hosts::HostMap;
 pub(crate) use self::linker::{Linked, Linker};
 use self::rules::Rules;
 pub(crate) use self::rules::after_segments;
+use self::scope::Scope;
 use crate::filters::Chain;
 use crate::metrics::Stats;
 use crate::options::contains;
@@ -36,21 +40,36 @@ use crate::upstream::Upstream;
 
 /// Clones share their parts until one is changed.
 #[derive(Clone, Default)]
-pub(crate) struct Router(BTreeMap<u16, Arc<Port>>);
+pub(crate) struct Router {
+    ports: BTreeMap<u16, Arc<(table::Transport, HostMap<Site>)>>,
+    owners: Arc<HostMap<Arc<Owner>>>,
+}
 
-#[derive(Clone, Default)]
-pub(crate) struct Port {
+#[derive(Clone, Copy)]
+pub(crate) struct Port<'a> {
     pub is_tls: bool,
     /// The port that clients dial.
     pub public: u16,
-    sites: HostMap<Site>,
+    sites: &'a HostMap<Site>,
+    owners: &'a HostMap<Arc<Owner>>,
 }
 
 #[derive(Clone)]
 struct Site {
     identities: Box<[Arc<Identity>]>,
-    hosts: HostMap<Arc<Rules<Arc<Route>>>>,
-    streams: HostMap<Arc<Stream>>,
+    hosts: HostMap<Arc<Rules<Rule>>>,
+    streams: HostMap<Vec<Arc<Stream>>>,
+    tenants: Box<[Arc<Tenant>]>,
+}
+
+struct Tenant {
+    namespace: String,
+    identities: Box<[Arc<Identity>]>,
+}
+
+struct Rule {
+    route: Arc<Route>,
+    through: Option<Arc<str>>,
 }
 
 pub(crate) struct Route {
@@ -64,6 +83,7 @@ pub(crate) struct Route {
 
 pub(crate) struct Stream {
     pub terminate: bool,
+    through: Option<Arc<str>>,
     source_ranges: Vec<IpNet>,
     pub backends: Backends,
     pub stats: Arc<Stats>,
@@ -82,16 +102,15 @@ pub(crate) struct Backend {
 }
 
 impl Router {
-    pub(crate) fn port(&self, number: u16) -> Option<&Port> {
-        self.0.get(&number).map(Arc::as_ref)
+    pub(crate) fn port(&self, number: u16) -> Option<Port<'_>> {
+        let (transport, sites) = &**self.ports.get(&number)?;
+        Some(Port { is_tls: transport.tls, public: transport.public.unwrap_or(number), sites, owners: &self.owners })
     }
 
     /// The stream and the certificates for a server name.
     pub(crate) fn handshake(&self, port: u16, name: &str) -> (Option<Arc<Stream>>, Vec<Arc<Identity>>) {
-        let Some(port) = self.port(port) else { return (None, Vec::new()) };
-        let stream = port.sites.matches(name).next().and_then(|site| site.streams.matches(name).next());
-        let certified = port.sites.matches(name).find(|site| !site.identities.is_empty());
-        (stream.cloned(), certified.map(|site| site.identities.to_vec()).unwrap_or_default())
+        let scope = self.port(port).and_then(|port| Scope::new(port, name));
+        scope.map(|scope| (scope.stream().cloned(), scope.identities())).unwrap_or_default()
     }
 }
 
@@ -101,7 +120,7 @@ pub(crate) enum NoRoute {
     Undecided(Arc<Stats>),
 }
 
-impl Port {
+impl<'a> Port<'a> {
     /// The route of a request with a normalized path.
     pub(crate) fn route(
         &self,
@@ -109,19 +128,23 @@ impl Port {
         host: &str,
         request: &Parts,
         steps: &mut Steps,
-    ) -> Result<&Arc<Route>, NoRoute> {
-        let site = self.sites.matches(host).next().ok_or(NoRoute::Refused(StatusCode::NOT_FOUND))?;
-        if self.is_tls && site.streams.matches(host).next().is_some() {
+    ) -> Result<&'a Arc<Route>, NoRoute> {
+        let scope = Scope::new(*self, host).ok_or(NoRoute::Refused(StatusCode::NOT_FOUND))?;
+        if self.is_tls && scope.stream().is_some() {
             return Err(NoRoute::Refused(StatusCode::MISDIRECTED_REQUEST));
         }
+        let admits = |rule: &Rule| scope.admits(rule.through.as_deref(), &rule.route.stats);
         let mut find = |path: &str| {
-            let found = site.hosts.matches(host).find_map(|rules| rules.find(request, path, steps).transpose());
-            found.transpose().map_err(|route| NoRoute::Undecided(route.stats.clone()))
+            let found = scope.find(|site| {
+                site.hosts.matches(host).find_map(|rules| rules.find(request, path, admits, steps).transpose())
+            });
+            let found = found.transpose().map_err(|rule| NoRoute::Undecided(rule.route.stats.clone()));
+            found.map(|rule| rule.map(|rule| &rule.route))
         };
         let path = request.uri.path();
         let route = find(&path::decode(path))?;
         let is_other_site =
-            |name: &str| !self.sites.matches(name).next().is_some_and(|named| std::ptr::eq(named, site));
+            |name: &str| !self.sites.matches(name).next().is_some_and(|named| std::ptr::eq(named, scope.site));
         // Tunnels and CDNs in front of Ingresses commonly send one server name for all hosts.
         if server_name.is_some_and(|name| name != host && is_other_site(name))
             && route.is_none_or(|route| route.stats.kind() != Some(Kind::Ingress))

@@ -49,13 +49,26 @@ impl<T> Rules<T> {
         Self { rules: rules.into(), index: index.into() }
     }
 
-    /// The first rule that matches a request with the decoded `path`. The error is the rule at which the steps ran out.
-    pub(super) fn find(&self, request: &Parts, path: &str, steps: &mut Steps) -> Result<Option<&T>, &T> {
+    /// The first admitted rule that matches a request with the decoded `path`. The error is the rule at which the steps ran out.
+    pub(super) fn find(
+        &self,
+        request: &Parts,
+        path: &str,
+        admits: impl Fn(&T) -> bool,
+        steps: &mut Steps,
+    ) -> Result<Option<&T>, &T> {
         let (query, mut first) = (OnceCell::new(), self.rules.len());
         let mut try_rule = |index: usize| -> Result<(), usize> {
-            if index < first
-                && matches(&self.rules[index].0, request, path, &query, steps).map_err(|Exhausted| index)?
-            {
+            if index >= first {
+                return Ok(());
+            }
+            let (rule, value) = &self.rules[index];
+            let is_match = if admits(value) {
+                matches(rule, request, path, &query, steps)
+            } else {
+                steps.spend(1).map(|()| false)
+            };
+            if is_match.map_err(|Exhausted| index)? {
                 first = index;
             }
             Ok(())
@@ -185,7 +198,11 @@ mod tests {
             for number in 0..letters.len().pow(3) {
                 let letter = |position: u32| letters[number / letters.len().pow(position) % letters.len()];
                 let path = format!("/{}", (0..3).map(letter).collect::<String>());
-                assert_eq!(indexed.find(&request, &path, steps), unindexed.find(&request, &path, steps), "{path}");
+                assert_eq!(
+                    indexed.find(&request, &path, |_| true, steps),
+                    unindexed.find(&request, &path, |_| true, steps),
+                    "{path}"
+                );
             }
         }
     }
@@ -197,7 +214,7 @@ mod tests {
         let (request, ()) = http::Request::new(()).into_parts();
         for rules in [literal, patterns] {
             assert_eq!(rules.candidates("/service123/x").map(|node| node.rules.len()).sum::<usize>(), 3);
-            assert_eq!(rules.find(&request, "/service123/x", &mut Steps::new(10_000)), Ok(Some(&123)));
+            assert_eq!(rules.find(&request, "/service123/x", |_| true, &mut Steps::new(10_000)), Ok(Some(&123)));
         }
     }
 }

@@ -4,6 +4,7 @@ mod backends;
 mod filters;
 mod limits;
 pub(crate) mod mutation;
+mod owners;
 mod protocols;
 mod support;
 mod tenants;

@@ -48,7 +48,8 @@ async fn rules_match_by_host_method_header_and_query() {
         query: vec![("a b".into(), ValueMatch::Exact("c".into()))],
         ..Match::default()
     };
-    let mut shop = site(Host::Exact("shop.test".into()), vec![Rule { matches, route: Arc::new(says("all")) }]);
+    let mut shop =
+        site(Host::Exact("shop.test".into()), vec![Rule { matches, route: Arc::new(says("all")), through: None }]);
     shop.hosts.extend(site(Host::Any, vec![rule("/fallback", says("less specific"))]).hosts);
     stage.sites(false, vec![shop, site(Host::Any, vec![rule("", says("other site"))])]);
     check(&stage.send("PUT /?a+b=c&a+b=d", "Version: 2\r\n\r\n").await, 200, &["all"]);

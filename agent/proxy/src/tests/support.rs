@@ -71,11 +71,21 @@ pub fn http2_route() -> Route {
 }
 
 pub fn rule(prefix: &str, route: Route) -> Rule {
-    Rule { matches: Match { path: PathMatch::Segments(prefix.into()), ..Match::default() }, route: Arc::new(route) }
+    Rule {
+        matches: Match { path: PathMatch::Segments(prefix.into()), ..Match::default() },
+        route: Arc::new(route),
+        through: None,
+    }
 }
 
 pub fn site(host: Host, rules: Vec<Rule>) -> Site {
-    Site { host: host.clone(), certificates: Vec::new(), hosts: vec![VirtualHost { host, rules }], streams: Vec::new() }
+    Site {
+        host: host.clone(),
+        certificates: Vec::new(),
+        hosts: vec![VirtualHost { host, rules }],
+        streams: Vec::new(),
+        tenants: Vec::new(),
+    }
 }
 
 /// A proxy with the Service `web`.

@@ -14,6 +14,7 @@ use coracle_apimachinery::ordering::Gather;
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 
+use super::api;
 use super::condition::Fault;
 use super::spec::{self, Gateway};
 use crate::objects::{Kind, Objects};
@@ -40,11 +41,11 @@ pub(super) fn check_shared_port(port: u16) -> Result<(), Fault> {
 }
 
 /// The values of `spec.addresses`. An entry without a value leaves the choice to the pool.
-pub(super) fn requested(gateway: &Value) -> Result<Vec<IpAddr>, Fault> {
+pub(super) fn requested(gateway: &api::Gateway<'_>) -> Result<Vec<IpAddr>, Fault> {
     let mut addresses = Vec::new();
-    for entry in items(&gateway["spec"]["addresses"]) {
+    for entry in &gateway.addresses {
         let unsupported = |message| Fault::new("UnsupportedAddress", message).at("spec.addresses");
-        match (text(entry, "type"), text(entry, "value")) {
+        match (entry.kind, entry.value) {
             ("" | "IPAddress", "") => {}
             ("" | "IPAddress", value) => {
                 addresses.push(parse_ip(value).ok_or_else(|| unsupported(format!("{value:?} is not an IP address")))?);
@@ -70,7 +71,7 @@ fn target_port(service: &Value, port: u16) -> Option<u16> {
 
 /// The addresses of a Gateway's Service, if they include the requested ones.
 pub(super) fn assigned(objects: &Objects, gateway: &Gateway<'_>) -> Result<Vec<IpAddr>, Fault> {
-    let requested = requested(gateway.object)?;
+    let requested = requested(&gateway.spec)?;
     let reason = if requested.is_empty() { "AddressNotAssigned" } else { "AddressNotUsable" };
     if !is_one_per_family(&requested) {
         return Err(Fault::new(reason, "spec.addresses: a Gateway can have one IPv4 and one IPv6 address"));
@@ -98,7 +99,7 @@ pub fn wanted_services(objects: &Objects, existing: &BTreeMap<String, Value>, po
     let mut wanted = Vec::new();
     for gateway in spec::gateways(objects).iter().filter(|gateway| gateway.has_own_address && gateway.refusal.is_none())
     {
-        let requested = requested(gateway.object).unwrap_or_default();
+        let requested = requested(&gateway.spec).unwrap_or_default();
         if !is_one_per_family(&requested) || !requested.iter().all(|address| pool.contains(*address)) {
             continue;
         }
@@ -127,9 +128,8 @@ fn allocate(used: &mut BTreeSet<u16>) -> Option<u16> {
 }
 
 fn service(gateway: &Gateway<'_>, requested: &[IpAddr], ports: Vec<Value>) -> Value {
-    let inherited =
-        |field: &str| gateway.object["spec"]["infrastructure"][field].as_object().cloned().unwrap_or_default();
-    let (mut labels, mut annotations) = (inherited("labels"), inherited("annotations"));
+    let mut labels = gateway.spec.infrastructure.labels.cloned().unwrap_or_default();
+    let mut annotations = gateway.spec.infrastructure.annotations.cloned().unwrap_or_default();
     labels.insert(SERVICE_LABEL.to_owned(), "true".into());
     annotations.insert(GATEWAY_ANNOTATION.to_owned(), gateway.name.to_string().into());
     if !requested.is_empty() {

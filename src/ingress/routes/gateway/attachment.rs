@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use coracle_apimachinery::budget;
-use coracle_apimachinery::json::items;
 use serde_json::Value;
 
+use super::api::{self, Reference};
 use super::condition::Fault;
 use super::reference;
 use super::spec::Gateway;
-use crate::limits::RULES_MAX;
+use crate::decode;
 use crate::objects::{Kind, Objects};
 use crate::table::{Host, Origin};
 
@@ -18,6 +18,9 @@ use crate::table::{Host, Origin};
 pub(super) struct Route<'a> {
     pub origin: Arc<Origin>,
     pub object: &'a Value,
+    pub rules: Vec<api::Rule<'a>>,
+    /// Names a field of the wrong type, which closes the route.
+    pub malformed: Option<String>,
     pub gateways: Vec<Gateway<'a>>,
     pub parents: Vec<Parent<'a>>,
 }
@@ -42,13 +45,13 @@ pub(super) struct Attachment {
 impl<'a> Route<'a> {
     pub(super) fn read(objects: &'a Objects, origin: &Origin) -> Option<Self> {
         let object = objects.get(origin.kind, &origin.name)?;
-        let mut hosts: Vec<_> =
-            items(&object["spec"]["hostnames"]).filter_map(Value::as_str).map(Host::of_gateway).collect();
+        let (spec, malformed) = decode::spec::<api::Route<'a>>(object);
+        let mut hosts: Vec<_> = spec.hostnames.iter().copied().map(Host::of_gateway).collect();
         if hosts.is_empty() {
             hosts.push(Host::Any);
         }
-        let (mut gateways, mut parents, mut pairs) = (Vec::<Gateway<'a>>::new(), Vec::new(), RULES_MAX);
-        for reference in items(&object["spec"]["parentRefs"]).filter(|to| reference::is_kind(to, Kind::Gateway)) {
+        let (mut gateways, mut parents) = (Vec::<Gateway<'a>>::new(), Vec::new());
+        for (reference, written) in spec.parent_refs.iter().filter(|(to, _)| reference::is_kind(to, Kind::Gateway)) {
             budget::checkpoint();
             let name = reference::name(&origin.name, reference);
             let at = gateways.iter().position(|known| *known.name == name).unwrap_or(gateways.len());
@@ -56,11 +59,11 @@ impl<'a> Route<'a> {
                 gateways.extend(Gateway::named(objects, &name));
             }
             let Some(gateway) = gateways.get(at) else { continue };
-            let attachments = attach(objects, origin, &hosts, reference, gateway, &mut pairs);
-            parents.push(Parent { reference, gateway: at, attachments });
+            let attachments = attach(objects, origin, &hosts, reference, gateway);
+            parents.push(Parent { reference: written, gateway: at, attachments });
         }
         let origin = objects.id(origin)?.origin.clone();
-        (!parents.is_empty()).then_some(Self { origin, object, gateways, parents })
+        (!parents.is_empty()).then_some(Self { origin, object, rules: spec.rules, malformed, gateways, parents })
     }
 
     pub(super) fn is_attached(&self) -> bool {
@@ -68,14 +71,12 @@ impl<'a> Route<'a> {
     }
 }
 
-/// `budget` bounds the pairs of a listener and a host name that one route can cause.
 fn attach(
     objects: &Objects,
     route: &Origin,
     hosts: &[Host],
-    reference: &Value,
+    reference: &Reference<'_>,
     gateway: &Gateway<'_>,
-    budget: &mut usize,
 ) -> Result<Vec<Attachment>, Fault> {
     let name = gateway.name;
     if gateway.refusal.is_some() {
@@ -83,8 +84,8 @@ fn attach(
     }
     let mut listeners: Vec<_> = gateway.listeners.iter().enumerate().collect();
     listeners.retain(|(_, listener)| {
-        reference["sectionName"].as_str().is_none_or(|section| section == listener.name)
-            && reference["port"].as_u64().is_none_or(|port| port == u64::from(listener.port))
+        reference.section_name.is_none_or(|section| section == listener.name)
+            && reference.port.is_none_or(|port| port == i64::from(listener.port))
     });
     if listeners.is_empty() {
         return Err(Fault::new(
@@ -102,9 +103,6 @@ fn attach(
         let message = format!("no accepted listener of Gateway {name} has {kind}s of {namespace} in its allowedRoutes");
         return Err(Fault::new("NotAllowedByListeners", message));
     }
-    *budget = budget.checked_sub(listeners.len().saturating_mul(hosts.len())).ok_or_else(|| {
-        Fault::unsupported(format!("a route can have at most {RULES_MAX} pairs of a listener and a host name"))
-    })?;
     let attachments = listeners.into_iter().map(|(at, listener)| Attachment {
         listener: at,
         hosts: hosts.iter().filter_map(|host| intersection(&listener.host, host)).cloned().collect(),
@@ -118,6 +116,7 @@ fn attach(
 }
 
 fn intersection<'a>(a: &'a Host, b: &'a Host) -> Option<&'a Host> {
+    budget::checkpoint();
     let covers = |outer: &Host, inner: &Host| *outer == Host::Any || inner.covering().contains(outer);
     if covers(a, b) { Some(b) } else { covers(b, a).then_some(a) }
 }

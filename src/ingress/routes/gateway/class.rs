@@ -1,11 +1,12 @@
 //! GatewayClasses, and the features that they advertise.
 
-use coracle_apimachinery::json::text;
 use serde_json::{Value, json};
 
+use super::api;
 use super::condition::{ACCEPTED, Fault, unless};
 use crate::CONTROLLER;
 use crate::builder::Builder;
+use crate::decode;
 use crate::objects::{Kind, Objects, annotation};
 use crate::table::Name;
 
@@ -57,15 +58,15 @@ pub(super) const FEATURES: [&str; 40] = [
 ];
 
 /// The class of a Gateway, if it is ours.
-pub(super) fn of<'a>(objects: &'a Objects, gateway: &Value) -> Option<&'a Value> {
-    let name = Name::new("", text(&gateway["spec"], "gatewayClassName"));
+pub(super) fn of<'a>(objects: &'a Objects, gateway: &api::Gateway<'_>) -> Option<&'a Value> {
+    let name = Name::new("", gateway.class_name);
     objects.get(Kind::GatewayClass, &name).filter(|class| is_ours(class))
 }
 
 /// Whether each Gateway of the class has its own address, or why the class is refused.
 pub(super) fn has_address_per_gateway(class: &Value) -> Result<bool, Fault> {
     let invalid = |message: String| Err(Fault::new("InvalidParameters", message));
-    if !class["spec"]["parametersRef"].is_null() {
+    if spec(class).parameters_ref.is_some() {
         return invalid("spec.parametersRef: this controller takes no parameters; remove the field".to_owned());
     }
     match annotation(class, ADDRESSES_ANNOTATION) {
@@ -86,5 +87,10 @@ pub(crate) fn add(builder: &mut Builder<'_>) {
 }
 
 pub(super) fn is_ours(class: &Value) -> bool {
-    class["spec"]["controllerName"] == CONTROLLER
+    spec(class).controller_name == CONTROLLER
+}
+
+/// A malformed class names no controller.
+fn spec(class: &Value) -> api::GatewayClass<'_> {
+    decode::spec(class).0
 }

@@ -2,31 +2,30 @@
 
 use std::time::Duration;
 
-use coracle_apimachinery::json::{items, text};
 use http::header::{CONNECTION, CONTENT_LENGTH, TRANSFER_ENCODING, UPGRADE};
 use http::uri::PathAndQuery;
 use http::{HeaderName, HeaderValue, StatusCode};
-use serde_json::Value;
 
+use super::api;
 use super::condition::Fault;
 use super::matches::header_name;
+use crate::decode::owned;
 use crate::filter::{Cors, Filter, HeaderChanges, PathChange, Redirect};
-use crate::resolve::port_number;
 
 /// The default of the API, in seconds.
 const CORS_MAX_AGE: u64 = 5;
 
 /// Compiles one entry of `filters`. `prefix` is the path of the rule's only match, if that is a prefix.
-pub(super) fn compile(filter: &Value, prefix: Option<&str>) -> Result<Vec<Filter>, Fault> {
-    let single = match text(filter, "type") {
-        "RequestHeaderModifier" => Filter::RequestHeaders(header_changes(&filter["requestHeaderModifier"])?),
-        "ResponseHeaderModifier" => Filter::ResponseHeaders(header_changes(&filter["responseHeaderModifier"])?),
-        "RequestRedirect" => Filter::Redirect(redirect(&filter["requestRedirect"], prefix)?),
-        "CORS" => Filter::Cors(Box::new(cors(&filter["cors"]))),
+pub(super) fn compile(filter: &api::Filter<'_>, prefix: Option<&str>) -> Result<Vec<Filter>, Fault> {
+    let single = match filter.kind {
+        "RequestHeaderModifier" => Filter::RequestHeaders(header_changes(&filter.request_header_modifier)?),
+        "ResponseHeaderModifier" => Filter::ResponseHeaders(header_changes(&filter.response_header_modifier)?),
+        "RequestRedirect" => Filter::Redirect(redirect(&filter.request_redirect, prefix)?),
+        "CORS" => Filter::Cors(Box::new(cors(&filter.cors))),
         "URLRewrite" => {
-            let spec = &filter["urlRewrite"];
-            let host = spec["hostname"].as_str().map(header_value).transpose()?.map(Filter::RewriteHost);
-            let path = path_change(&spec["path"], prefix)?.map(Filter::RewritePath);
+            let spec = &filter.url_rewrite;
+            let host = spec.hostname.map(header_value).transpose()?.map(Filter::RewriteHost);
+            let path = path_change(&spec.path, prefix)?.map(Filter::RewritePath);
             return Ok(host.into_iter().chain(path).collect());
         }
         other => return Err(Fault::unsupported(format!("filters of type {other:?} are not supported"))),
@@ -35,28 +34,27 @@ pub(super) fn compile(filter: &Value, prefix: Option<&str>) -> Result<Vec<Filter
 }
 
 /// The share of requests that a mirror receives, as numerator and denominator.
-pub(super) fn mirrored_share(spec: &Value) -> (u32, u32) {
-    let number = |value: &Value| value.as_u64().and_then(|number| u32::try_from(number).ok());
-    let fraction = &spec["fraction"];
-    let numerator = number(&spec["percent"]).or_else(|| number(&fraction["numerator"])).unwrap_or(100);
-    (numerator, number(&fraction["denominator"]).unwrap_or(100).max(1))
+pub(super) fn mirrored_share(spec: &api::Mirror<'_>) -> (u32, u32) {
+    let number = |value: Option<i64>| u32::try_from(value?).ok();
+    let numerator = number(spec.percent.or(spec.fraction.numerator)).unwrap_or(100);
+    (numerator, number(spec.fraction.denominator).unwrap_or(100).max(1))
 }
 
-fn header_changes(spec: &Value) -> Result<HeaderChanges, Fault> {
-    let pairs = |field: &str| -> Result<Vec<_>, Fault> {
+fn header_changes(spec: &api::HeaderModifier<'_>) -> Result<HeaderChanges, Fault> {
+    let pairs = |entries: &[api::Entry<'_>]| -> Result<Vec<_>, Fault> {
         let mut pairs: Vec<(HeaderName, HeaderValue)> = Vec::new();
-        for entry in items(&spec[field]) {
+        for entry in entries {
             coracle_apimachinery::budget::checkpoint();
-            let name = changeable(text(entry, "name"))?;
+            let name = changeable(entry.name)?;
             // Of entries with the same name only the first counts.
             if pairs.iter().all(|(known, _)| *known != name) {
-                pairs.push((name, header_value(text(entry, "value"))?));
+                pairs.push((name, header_value(entry.value)?));
             }
         }
         Ok(pairs)
     };
-    let remove = items(&spec["remove"]).filter_map(Value::as_str).map(changeable).collect::<Result<_, _>>()?;
-    Ok(HeaderChanges { remove, set: pairs("set")?, add: pairs("add")? })
+    let remove = spec.remove.iter().copied().map(changeable).collect::<Result<_, _>>()?;
+    Ok(HeaderChanges { remove, set: pairs(&spec.set)?, add: pairs(&spec.add)? })
 }
 
 fn changeable(name: &str) -> Result<HeaderName, Fault> {
@@ -72,12 +70,12 @@ fn header_value(value: &str) -> Result<HeaderValue, Fault> {
     HeaderValue::from_bytes(value.as_bytes()).map_err(|_| Fault::unsupported("a header value has a control character"))
 }
 
-fn redirect(spec: &Value, prefix: Option<&str>) -> Result<Redirect, Fault> {
-    let code = u16::try_from(spec["statusCode"].as_u64().unwrap_or(302)).unwrap_or_default();
+fn redirect(spec: &api::UrlChange<'_>, prefix: Option<&str>) -> Result<Redirect, Fault> {
+    let code = u16::try_from(spec.status_code.unwrap_or(302)).unwrap_or_default();
     let status = StatusCode::from_u16(code).ok().filter(|_| matches!(code, 301..=303 | 307 | 308));
     let status =
         status.ok_or_else(|| Fault::unsupported(format!("statusCode is {code}; use 301, 302, 303, 307 or 308")))?;
-    let scheme = match spec["scheme"].as_str() {
+    let scheme = match spec.scheme {
         scheme @ (None | Some("http" | "https")) => scheme.map(str::to_owned),
         Some(other) => return Err(Fault::unsupported(format!("scheme is {other:?}; use http or https"))),
     };
@@ -85,26 +83,27 @@ fn redirect(spec: &Value, prefix: Option<&str>) -> Result<Redirect, Fault> {
         status,
         only_other_scheme: false,
         scheme,
-        host: spec["hostname"].as_str().map(str::to_owned),
-        port: port_number(&spec["port"]),
-        path: path_change(&spec["path"], prefix)?,
+        host: spec.hostname.map(str::to_owned),
+        port: api::port(spec.port),
+        path: path_change(&spec.path, prefix)?,
     })
 }
 
-fn path_change(spec: &Value, prefix: Option<&str>) -> Result<Option<PathChange>, Fault> {
-    let path = |field: &str| {
-        let path = format!("/{}", text(spec, field).trim_start_matches('/'));
+fn path_change(spec: &api::PathModifier<'_>, prefix: Option<&str>) -> Result<Option<PathChange>, Fault> {
+    let path = |field: &str, value: &str| {
+        let path = format!("/{}", value.trim_start_matches('/'));
         match path.parse::<PathAndQuery>() {
             Ok(parsed) if parsed.path() == path => Ok(path),
             _ => Err(Fault::unsupported(format!("{field} is {path:?}; use a percent-encoded path without a query"))),
         }
     };
-    match (text(spec, "type"), prefix) {
+    match (spec.kind, prefix) {
         ("", _) => Ok(None),
-        ("ReplaceFullPath", _) => Ok(Some(PathChange::Full(path("replaceFullPath")?))),
-        ("ReplacePrefixMatch", Some(from)) => {
-            Ok(Some(PathChange::Prefix { from: from.to_owned(), to: path("replacePrefixMatch")? }))
-        }
+        ("ReplaceFullPath", _) => Ok(Some(PathChange::Full(path("replaceFullPath", spec.replace_full_path)?))),
+        ("ReplacePrefixMatch", Some(from)) => Ok(Some(PathChange::Prefix {
+            from: from.to_owned(),
+            to: path("replacePrefixMatch", spec.replace_prefix_match)?,
+        })),
         ("ReplacePrefixMatch", None) => {
             Err(Fault::unsupported("ReplacePrefixMatch requires one match, of type PathPrefix"))
         }
@@ -112,14 +111,15 @@ fn path_change(spec: &Value, prefix: Option<&str>) -> Result<Option<PathChange>,
     }
 }
 
-fn cors(spec: &Value) -> Cors {
-    let list = |field: &str| items(&spec[field]).filter_map(Value::as_str).map(str::to_owned).collect();
+fn cors(spec: &api::Cors<'_>) -> Cors {
     Cors {
-        origins: list("allowOrigins"),
-        methods: list("allowMethods"),
-        headers: list("allowHeaders"),
-        expose: list("exposeHeaders"),
-        credentials: spec["allowCredentials"] == true,
-        max_age: Some(Duration::from_secs(spec["maxAge"].as_u64().unwrap_or(CORS_MAX_AGE))),
+        origins: owned(&spec.allow_origins),
+        methods: owned(&spec.allow_methods),
+        headers: owned(&spec.allow_headers),
+        expose: owned(&spec.expose_headers),
+        credentials: spec.allow_credentials,
+        max_age: Some(Duration::from_secs(
+            spec.max_age.and_then(|age| u64::try_from(age).ok()).unwrap_or(CORS_MAX_AGE),
+        )),
     }
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 
+use super::api::Reference;
 use super::condition::{ACCEPTED, Fault, PROGRAMMED, RESOLVED_REFS, condition, unless};
 use super::spec::{self, Gateway};
 use super::status::{BOUND_PORT, addresses};
@@ -27,6 +28,7 @@ pub(super) struct Frontend<'a> {
 pub(super) struct Listeners {
     /// In the order of the Gateway's listeners.
     pub opened: Vec<Opened>,
+    pub is_closed: bool,
     pub client_certificate: Result<Option<Arc<Certificate>>, Fault>,
 }
 
@@ -48,7 +50,7 @@ pub(crate) fn add(builder: &mut Builder<'_>) {
         Fault::new(reason, fault.message).at("spec.tls.backend.clientCertificateRef")
     });
     let opened = gateway.listeners.iter().map(|listener| open_listener(builder, gateway, listener)).collect();
-    let listeners = Arc::new(Listeners { opened, client_certificate });
+    let listeners = Arc::new(Listeners { opened, is_closed: builder.closure.is_some(), client_certificate });
     Frontend { gateway, listeners: &listeners }.report(builder);
     builder.fragment.links.listeners = Some(listeners);
 }
@@ -93,10 +95,14 @@ fn certificates(
     if listener.terminates() && references.is_empty() {
         return Err(Fault::new("InvalidCertificateRef", "a listener that terminates TLS requires a Secret"));
     }
-    references.into_iter().map(|reference| certificate(builder, gateway, reference)).collect()
+    references.iter().map(|reference| certificate(builder, gateway, reference)).collect()
 }
 
-fn certificate(builder: &mut Builder<'_>, gateway: &Gateway<'_>, reference: &Value) -> Result<Arc<Certificate>, Fault> {
+fn certificate(
+    builder: &mut Builder<'_>,
+    gateway: &Gateway<'_>,
+    reference: &Reference<'_>,
+) -> Result<Arc<Certificate>, Fault> {
     let secret = reference::secret(builder.objects, gateway.name, reference)?;
     builder.certificate(&secret).map_err(|error| Fault::new("InvalidCertificateRef", error.to_string()))
 }

@@ -1,10 +1,9 @@
 //! The matches of HTTP and gRPC rules, and their precedence.
 
-use coracle_apimachinery::json::{items, text};
 use http::header::CONTENT_TYPE;
 use http::{HeaderName, Method};
-use serde_json::Value;
 
+use super::api;
 use super::condition::Fault;
 use crate::builder::{Builder, Precedence};
 use crate::closing;
@@ -15,8 +14,12 @@ use crate::table::{Match, Origin, PathMatch, Pattern, ValueMatch};
 /// More than the characters of a gRPC method's name, so that a longer service name outweighs any.
 const GRPC_SERVICE_WEIGHT: usize = 2048;
 
-/// Compiles one entry of a rule's `matches`. `null` matches every request of the route's kind.
-pub(super) fn compile(builder: &mut Builder<'_>, route: &Origin, spec: &Value) -> Result<(Match, Precedence), Fault> {
+/// Compiles one entry of a rule's `matches`. An empty one matches every request of the route's kind.
+pub(super) fn compile(
+    builder: &mut Builder<'_>,
+    route: &Origin,
+    spec: &api::Match<'_>,
+) -> Result<(Match, Precedence), Fault> {
     let mut whole = |expression: &str| {
         if builder.closure.is_some() {
             return Ok(None);
@@ -27,16 +30,16 @@ pub(super) fn compile(builder: &mut Builder<'_>, route: &Origin, spec: &Value) -
     // The conditions on headers and the query that a closed route lacks still count for its precedence.
     let (mut matches, mut skipped) = (Match::default(), (0, 0));
     // Of entries with the same name only the first counts.
-    for entry in items(&spec["headers"]) {
-        let name = header_name(text(entry, "name"))?;
+    for entry in &spec.headers {
+        let name = header_name(entry.name)?;
         if matches.headers.iter().all(|(known, _)| *known != name) {
             let value = value(entry, &mut whole)?;
             skipped.0 += usize::from(value.is_none());
             matches.headers.extend(value.map(|value| (name, value)));
         }
     }
-    for entry in items(&spec["queryParams"]) {
-        let name = text(entry, "name");
+    for entry in &spec.query_params {
+        let name = entry.name;
         if matches.query.iter().all(|(known, _)| known != name) {
             let value = value(entry, &mut whole)?;
             skipped.1 += usize::from(value.is_none());
@@ -44,17 +47,19 @@ pub(super) fn compile(builder: &mut Builder<'_>, route: &Origin, spec: &Value) -
         }
     }
     let length = if route.kind == Kind::GrpcRoute {
-        let method = &spec["method"];
+        let method = &spec.method.grpc;
         matches.path = grpc_path(method, &mut whole)?;
         // An HTTPRoute can then serve the other requests of the same host.
         let content_type = whole("application/grpc.*")?;
         skipped.0 += usize::from(content_type.is_none());
         matches.headers.extend(content_type.map(|pattern| (CONTENT_TYPE, ValueMatch::Regex(pattern))));
-        i64::try_from(text(method, "service").len() * GRPC_SERVICE_WEIGHT + text(method, "method").len()).ok()
+        i64::try_from(method.service.map_or(0, str::len) * GRPC_SERVICE_WEIGHT + method.method.map_or(0, str::len)).ok()
     } else {
-        matches.path = http_path(&spec["path"], &mut whole)?;
-        let method = spec["method"].as_str().map(|method| Method::from_bytes(method.as_bytes())).transpose();
-        matches.method = method.map_err(|_| Fault::unsupported(format!("{} is not a method", spec["method"])))?;
+        matches.path = http_path(&spec.path, &mut whole)?;
+        let method = |name: &str| {
+            Method::from_bytes(name.as_bytes()).map_err(|_| Fault::unsupported(format!("{name:?} is not a method")))
+        };
+        matches.method = spec.method.http.map(method).transpose()?;
         match matches.path {
             PathMatch::Exact(_) => Some(i64::MAX),
             PathMatch::Regex(_) | PathMatch::AnyCase(_) => Some(i64::MAX - 1),
@@ -73,18 +78,18 @@ pub(super) fn header_name(name: &str) -> Result<HeaderName, Fault> {
 /// Compiles an expression that must match the whole text. A closed route gets `None`.
 type Compiler<'a> = dyn FnMut(&str) -> Result<Option<Pattern>, Fault> + 'a;
 
-fn value(entry: &Value, whole: &mut Compiler<'_>) -> Result<Option<ValueMatch>, Fault> {
+fn value(entry: &api::Entry<'_>, whole: &mut Compiler<'_>) -> Result<Option<ValueMatch>, Fault> {
     coracle_apimachinery::budget::checkpoint();
-    match text(entry, "type") {
-        "" | "Exact" => Ok(Some(ValueMatch::Exact(text(entry, "value").to_owned()))),
-        "RegularExpression" => Ok(whole(text(entry, "value"))?.map(ValueMatch::Regex)),
+    match entry.kind {
+        "" | "Exact" => Ok(Some(ValueMatch::Exact(entry.value.to_owned()))),
+        "RegularExpression" => Ok(whole(entry.value)?.map(ValueMatch::Regex)),
         other => Err(unknown_type(other)),
     }
 }
 
-fn http_path(spec: &Value, whole: &mut Compiler<'_>) -> Result<PathMatch, Fault> {
-    let value = spec["value"].as_str().unwrap_or("/");
-    match text(spec, "type") {
+fn http_path(spec: &api::PathMatch<'_>, whole: &mut Compiler<'_>) -> Result<PathMatch, Fault> {
+    let value = spec.value.unwrap_or("/");
+    match spec.kind {
         "" | "PathPrefix" => Ok(match decode_path(value).trim_end_matches('/') {
             "" => PathMatch::Any,
             prefix => PathMatch::Segments(prefix.to_owned()),
@@ -95,8 +100,8 @@ fn http_path(spec: &Value, whole: &mut Compiler<'_>) -> Result<PathMatch, Fault>
     }
 }
 
-fn grpc_path(spec: &Value, whole: &mut Compiler<'_>) -> Result<PathMatch, Fault> {
-    match (text(spec, "type"), spec["service"].as_str(), spec["method"].as_str()) {
+fn grpc_path(spec: &api::GrpcMethod<'_>, whole: &mut Compiler<'_>) -> Result<PathMatch, Fault> {
+    match (spec.kind, spec.service, spec.method) {
         (_, None, None) => Ok(PathMatch::Any),
         ("" | "Exact", Some(service), Some(method)) => Ok(PathMatch::Exact(format!("/{service}/{method}"))),
         ("" | "Exact", Some(service), None) => Ok(PathMatch::Segments(format!("/{service}"))),

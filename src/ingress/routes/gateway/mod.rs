@@ -3,6 +3,7 @@
 //! # Layout
 //! | module | content |
 //! | --- | --- |
+//! | `api` | the structs of the kinds |
 //! | `condition` | faults, and the conditions that report them |
 //! | `class` | GatewayClasses and the supported features |
 //! | `spec` | the Gateways of our classes, as far as their own fields decide |
@@ -15,10 +16,13 @@
 //! | `policy` | BackendTLSPolicies |
 //! | `matches`, `filters`, `rules` | the content of a route |
 //! | `routes` | adds the routes to their listeners, and reports on each |
+//! | `blocking` | the routes of Gateways that are beyond a limit |
 //! | `status` | merges a wanted status with the stored one and the state of the nodes |
 
 mod address;
+mod api;
 mod attachment;
+mod blocking;
 mod class;
 mod condition;
 mod filters;
@@ -38,6 +42,7 @@ mod tests;
 use serde_json::Value;
 
 pub use address::{SERVICE_LABEL, SERVICE_NAMESPACE, wanted_services};
+pub(crate) use api::Reference;
 pub(crate) use class::add as add_class;
 pub(crate) use listeners::add as add_gateway;
 pub(crate) use policy::add as add_policy;

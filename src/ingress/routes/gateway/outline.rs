@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use coracle_apimachinery::json::items;
 use coracle_apimachinery::ordering::Gather;
 
 use super::attachment::Route;
@@ -22,6 +21,7 @@ pub(crate) fn class(objects: &Objects, origin: &Origin) -> Option<Outline> {
 
 pub(crate) fn gateway(objects: &Objects, origin: &Origin) -> Option<Outline> {
     let (gateway, mut outline) = (Gateway::named(objects, &origin.name)?, Outline::default());
+    outline.excess.clone_from(&gateway.malformed);
     let secrets =
         gateway.listeners.iter().flat_map(spec::Listener::certificate_refs).chain(gateway.client_certificate_ref());
     for secret in secrets.filter_map(|secret| reference::secret(objects, gateway.name, secret).ok()) {
@@ -54,7 +54,8 @@ pub(crate) fn gateway(objects: &Objects, origin: &Origin) -> Option<Outline> {
 
 pub(crate) fn route(objects: &Objects, origin: &Origin) -> Option<Outline> {
     let route = Route::read(objects, origin)?;
-    let mut outline = Outline { references: references(objects, &route), ..Outline::default() };
+    let mut outline =
+        Outline { references: references(objects, &route), excess: route.malformed.clone(), ..Outline::default() };
     for (at, gateway) in route.gateways.iter().enumerate() {
         let parents = route.parents.iter().filter(|parent| parent.gateway == at);
         let attachments = parents.flat_map(|parent| parent.attachments.iter().flatten());
@@ -80,14 +81,16 @@ pub(crate) fn route(objects: &Objects, origin: &Origin) -> Option<Outline> {
 /// The Services of a route, their CAs, and what its Middlewares name.
 fn references(objects: &Objects, route: &Route<'_>) -> Named {
     let (mut named, mut services, extensions) = (Named::default(), BTreeSet::new(), Extensions::new(objects));
-    for rule in items(&route.object["spec"]["rules"]) {
-        let backends = || items(&rule["backendRefs"]);
-        let filters = || std::iter::once(rule).chain(backends()).flat_map(|holder| items(&holder["filters"]));
-        for extension in filters().map(|filter| &filter["extensionRef"]).filter(|it| Extensions::supports(it)) {
+    for rule in &route.rules {
+        for extension in rule.all_filters().map(|filter| &filter.extension_ref).filter(|it| Extensions::supports(it)) {
             extensions.references(&route.origin, extension, &mut named);
         }
-        let mirrors = filters().filter_map(|filter| filter["requestMirror"].get("backendRef"));
-        services.extend(backends().chain(mirrors).filter_map(|to| reference::service(objects, &route.origin, to).ok()));
+        let mirrors = rule.all_filters().filter(|filter| filter.kind == "RequestMirror");
+        let backends = rule.backend_refs.iter().chain(mirrors.map(|filter| &filter.request_mirror.backend_ref));
+        services.extend(backends.filter_map(|to| reference::service(objects, &route.origin, to).ok()));
+    }
+    if !route.is_attached() {
+        named.withhold_secrets();
     }
     for service in services {
         if route.is_attached() {

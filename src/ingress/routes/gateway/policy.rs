@@ -3,14 +3,16 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use coracle_apimachinery::json::{items, text};
+use coracle_apimachinery::json::text;
 use serde_json::{Value, json};
 
+use super::api::{BackendTlsPolicy, Reference, SubjectAltName};
 use super::condition::{ACCEPTED, Fault, RESOLVED_REFS, unless};
 use super::spec::has_members;
 use super::{GROUP, reference};
 use crate::CONTROLLER;
 use crate::builder::Builder;
+use crate::decode;
 use crate::incremental::inputs::Input;
 use crate::objects::{Kind, Objects};
 use crate::references::{Keys, Named};
@@ -39,9 +41,8 @@ struct Parsed {
 /// Adds the ConfigMaps and Secrets with the CAs of a Service.
 pub(super) fn references(objects: &Objects, service: &Name, named: &mut Named) {
     for Targeting { name, object, .. } in of_service(objects, service) {
-        for (kind, name) in
-            items(&object["spec"]["validation"]["caCertificateRefs"]).filter_map(|ca| ca_source(name, ca))
-        {
+        let (spec, _) = decode::spec::<BackendTlsPolicy<'_>>(object);
+        for (kind, name) in spec.validation.ca_certificate_refs.iter().filter_map(|ca| ca_source(name, ca)) {
             named.add(kind, name, Keys::Authority);
         }
     }
@@ -63,7 +64,7 @@ impl Policies {
         let policies = of_service(objects, service);
         let oldest = |wanted: &str| policies.iter().find(|policy| policy.section == wanted);
         let &Targeting { name, object, .. } = oldest(port_name).or_else(|| oldest(""))?;
-        let tls = self.0.entry(name.clone()).or_insert_with(|| parse(objects, name, &object["spec"]).tls);
+        let tls = self.0.entry(name.clone()).or_insert_with(|| parse(objects, name, object).tls);
         Some(tls.clone().map_err(|fault| fault.at(&format!("BackendTLSPolicy {name}"))))
     }
 }
@@ -83,7 +84,7 @@ pub(crate) fn add(builder: &mut Builder<'_>) {
     if gateways.is_empty() {
         return;
     }
-    let (parsed, mut ancestors) = (parse(objects, name, &object["spec"]), Vec::new());
+    let (parsed, mut ancestors) = (parse(objects, name, object), Vec::new());
     for (gateway, fault) in &gateways {
         let refusal = fault.as_ref().or(parsed.tls.as_ref().err());
         refusal.into_iter().chain(&parsed.unresolved).for_each(|fault| fault.report(builder));
@@ -121,18 +122,19 @@ fn of_service<'a>(objects: &'a Objects, service: &Name) -> Vec<Targeting<'a>> {
     found
 }
 
-fn parse(objects: &Objects, name: &Name, spec: &Value) -> Parsed {
-    let validation = &spec["validation"];
+fn parse(objects: &Objects, name: &Name, object: &Value) -> Parsed {
+    let (spec, malformed) = decode::spec::<BackendTlsPolicy<'_>>(object);
+    let validation = &spec.validation;
     let (mut roots, mut unresolved) = (Vec::new(), None);
-    for reference in items(&validation["caCertificateRefs"]) {
+    for reference in &validation.ca_certificate_refs {
         match read_ca(objects, name, reference) {
             Ok(pem) => roots.extend(pem.into_iter().chain([b'\n'])),
             Err(fault) => unresolved = unresolved.or(Some(fault.at("spec.validation.caCertificateRefs"))),
         }
     }
     let invalid = |message: &str| Err(Fault::new("Invalid", message));
-    let trust = match (text(validation, "wellKnownCACertificates"), &unresolved) {
-        _ if has_members(&spec["options"]) => invalid("spec.options: this controller has no options; remove the field"),
+    let trust = match (validation.well_known_ca_certificates, &unresolved) {
+        _ if has_members(spec.options) => invalid("spec.options: this controller has no options; remove the field"),
         (_, Some(fault)) if roots.is_empty() => Err(Fault::new("NoValidCACertificate", fault.message.clone())),
         // The API requires connections to fail while any reference is invalid.
         (_, Some(fault)) => invalid(&fault.message),
@@ -140,19 +142,21 @@ fn parse(objects: &Objects, name: &Name, spec: &Value) -> Parsed {
         ("System", None) => Ok(Trust::System),
         _ => invalid("spec.validation: set caCertificateRefs, or wellKnownCACertificates to System"),
     };
-    let alt_name = |entry: &Value| text(entry, if entry["type"] == "URI" { "uri" } else { "hostname" }).to_owned();
-    let tls = trust.map(|trust| BackendTls {
-        server_name: text(validation, "hostname").to_owned(),
+    let alt_name =
+        |entry: &SubjectAltName<'_>| String::from(if entry.kind == "URI" { entry.uri } else { entry.hostname });
+    let tls = malformed.as_deref().map_or(trust, invalid).map(|trust| BackendTls {
+        server_name: validation.hostname.to_owned(),
         trust,
-        subject_alt_names: items(&validation["subjectAltNames"]).map(alt_name).collect(),
+        subject_alt_names: validation.subject_alt_names.iter().map(alt_name).collect(),
         client_certificate: None,
     });
     Parsed { tls: tls.map(Arc::new), unresolved }
 }
 
-fn read_ca(objects: &Objects, policy: &Name, reference: &Value) -> Result<Vec<u8>, Fault> {
+fn read_ca(objects: &Objects, policy: &Name, reference: &Reference<'_>) -> Result<Vec<u8>, Fault> {
     let Some((kind, name)) = ca_source(policy, reference) else {
-        let message = format!("kind {} is not supported; use a ConfigMap or a Secret", reference["kind"]);
+        let message =
+            format!("kind {:?} is not supported; use a ConfigMap or a Secret", reference.kind.unwrap_or_default());
         return Err(Fault::new("InvalidKind", message));
     };
     let invalid = |problem: &str| Fault::new("InvalidCACertificateRef", format!("{} {name} {problem}", kind.names().1));
@@ -165,13 +169,14 @@ fn read_ca(objects: &Objects, policy: &Name, reference: &Value) -> Result<Vec<u8
     Ok(pem)
 }
 
-fn ca_source(policy: &Name, reference: &Value) -> Option<(Kind, Name)> {
+fn ca_source(policy: &Name, reference: &Reference<'_>) -> Option<(Kind, Name)> {
     let kind = [Kind::ConfigMap, Kind::Secret].into_iter().find(|kind| reference::is_kind(reference, *kind))?;
-    Some((kind, Name::new(&policy.namespace, text(reference, "name"))))
+    Some((kind, Name::new(&policy.namespace, reference.name)))
 }
 
 /// The Services of a policy, each with the name of a port or an empty one.
 pub(super) fn targets<'a>(policy: &'a Name, object: &'a Value) -> impl Iterator<Item = (Name, &'a str)> {
-    let services = items(&object["spec"]["targetRefs"]).filter(|target| reference::is_kind(target, Kind::Service));
-    services.map(|target| (Name::new(&policy.namespace, text(target, "name")), text(target, "sectionName")))
+    let (spec, _) = decode::spec::<BackendTlsPolicy<'a>>(object);
+    let services = spec.target_refs.into_iter().filter(|target| reference::is_kind(target, Kind::Service));
+    services.map(|target| (Name::new(&policy.namespace, target.name), target.section_name.unwrap_or_default()))
 }

@@ -1,10 +1,10 @@
 //! References to Services and Secrets, and the ReferenceGrants that permit them across namespaces.
 
-use coracle_apimachinery::json::text;
 use serde::Deserialize;
 use serde_json::Value;
 
 use super::GROUP;
+use super::api::Reference;
 use super::condition::Fault;
 use crate::incremental::inputs::Input;
 use crate::objects::{Kind, Objects};
@@ -42,25 +42,25 @@ impl<'a> Grant<'a> {
 }
 
 /// The Secret that a Gateway names. It need not exist.
-pub(super) fn secret(objects: &Objects, gateway: &Name, reference: &Value) -> Result<Name, Fault> {
+pub(super) fn secret(objects: &Objects, gateway: &Name, reference: &Reference<'_>) -> Result<Name, Fault> {
     let from = Origin { kind: Kind::Gateway, name: gateway.clone() };
     resolve(objects, &from, reference, Kind::Secret, "InvalidCertificateRef")
 }
 
 /// The Service that a route names. It need not exist.
-pub(super) fn service(objects: &Objects, route: &Origin, reference: &Value) -> Result<Name, Fault> {
+pub(super) fn service(objects: &Objects, route: &Origin, reference: &Reference<'_>) -> Result<Name, Fault> {
     resolve(objects, route, reference, Kind::Service, "InvalidKind")
 }
 
 /// The name in a reference, whose namespace defaults to that of its holder.
-pub(super) fn name(holder: &Name, reference: &Value) -> Name {
-    Name::new(reference["namespace"].as_str().unwrap_or(&holder.namespace), text(reference, "name"))
+pub(super) fn name(holder: &Name, reference: &Reference<'_>) -> Name {
+    Name::new(reference.namespace.unwrap_or(&holder.namespace), reference.name)
 }
 
 /// Whether a reference is to `kind`, which is also its default.
-pub(super) fn is_kind(reference: &Value, kind: Kind) -> bool {
+pub(super) fn is_kind(reference: &Reference<'_>, kind: Kind) -> bool {
     let (group, kind, _) = kind.names();
-    reference["group"].as_str().unwrap_or(group) == group && reference["kind"].as_str().unwrap_or(kind) == kind
+    reference.group.unwrap_or(group) == group && reference.kind.unwrap_or(kind) == kind
 }
 
 /// Checks that `from` may use an object of the core API group.
@@ -83,12 +83,12 @@ pub(super) fn check_grant(objects: &Objects, from: &Origin, kind: Kind, to: &Nam
 fn resolve(
     objects: &Objects,
     from: &Origin,
-    reference: &Value,
+    reference: &Reference<'_>,
     kind: Kind,
     invalid: &'static str,
 ) -> Result<Name, Fault> {
     if !is_kind(reference, kind) {
-        let (group, named) = (text(reference, "group"), text(reference, "kind"));
+        let (group, named) = (reference.group.unwrap_or_default(), reference.kind.unwrap_or_default());
         let message = format!("kind {named:?} of group {group:?} is not supported; use a {}", kind.names().1);
         return Err(Fault::new(invalid, message));
     }

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use super::attachment::{Attachment, Parent, Route};
+use super::blocking;
 use super::condition::{ACCEPTED, Fault, RESOLVED_REFS, condition, unless};
 use super::listeners::Frontend;
 use super::policy::Policies;
@@ -19,12 +20,17 @@ pub(crate) fn add(builder: &mut Builder<'_>) {
     let Some(route) = &Route::read(builder.objects, &builder.id.origin) else { return };
     let (policies, variants, added, counted) = Default::default();
     let mut adding = Adding { builder, policies, route, variants, added, counted };
-    let mut parents = Vec::new();
+    let (mut parents, mut closed) = (Vec::new(), Vec::new());
     for parent in &route.parents {
         let gateway = &route.gateways[parent.gateway];
-        if let Some(listeners) = adding.builder.links.listeners(gateway.name) {
+        let listeners = adding.builder.links.listeners(gateway.name);
+        closed.extend(listeners.is_none_or(|listeners| listeners.is_closed).then_some(parent));
+        if let Some(listeners) = listeners {
             parents.push(adding.parent(parent, &Frontend { gateway, listeners }));
         }
+    }
+    if !closed.is_empty() {
+        blocking::add(adding.builder, route, &closed, &adding.added);
     }
     let attached =
         adding.counted.into_iter().map(|(gateway, listener)| (route.gateways[gateway].name.clone(), listener));
@@ -85,7 +91,7 @@ impl Adding<'_, '_> {
         }
         let (builder, policies, origin) = (&mut *self.builder, &mut self.policies, &self.route.origin);
         let rules = Compiler { builder, policies, origin, upstream: &upstream, output: Rules::default() }
-            .compile(self.route.object);
+            .compile(&self.route.rules);
         self.variants.push((upstream, rules));
         self.variants.len() - 1
     }
@@ -129,11 +135,9 @@ impl Adding<'_, '_> {
                 }
                 if origin.kind == Kind::TlsRoute {
                     let stream = Stream {
-                        host: host.clone(),
-                        origin: origin.clone(),
                         terminate: *upstream != Upstream::Passthrough,
-                        source_ranges: Vec::new(),
                         backends: rules.backends.clone(),
+                        ..Stream::closed(host, origin)
                     };
                     self.builder.add_stream(site, stream);
                 }

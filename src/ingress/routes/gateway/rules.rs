@@ -5,12 +5,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_apimachinery::json::{items, text};
 use coracle_apimachinery::ordering::{Gather, Order};
 use coracle_apimachinery::{budget, duration};
 use http::StatusCode;
-use serde_json::Value;
 
+use super::api::{self, Reference};
 use super::condition::Fault;
 use super::policy::{self, Policies};
 use super::{filters, matches, reference};
@@ -61,13 +60,12 @@ pub(super) struct Compiler<'a, 'b> {
 }
 
 impl Compiler<'_, '_> {
-    pub(super) fn compile(mut self, route: &Value) -> Rules {
-        let specs: Vec<_> = items(&route["spec"]["rules"]).collect();
+    pub(super) fn compile(mut self, specs: &[api::Rule<'_>]) -> Rules {
         if let Some(reason) = self.builder.closure {
-            return self.close(&specs, reason);
+            return self.close(specs, reason);
         }
         if self.origin.kind == Kind::TlsRoute {
-            let references = specs.iter().flat_map(|rule| items(&rule["backendRefs"]));
+            let references = specs.iter().flat_map(|rule| &rule.backend_refs);
             self.output.backends = references.map(|reference| self.backend(reference)).collect();
             return self.output;
         }
@@ -86,8 +84,9 @@ impl Compiler<'_, '_> {
             is_exposed |= unmatched.is_some() && has_guard(spec);
             self.output.invalid.extend(unmatched.or(fault).map(|fault| fault.at(&format!("spec.rules[{at}]"))));
             let route = Arc::new(route);
-            let rules =
-                matches.into_iter().map(|(matches, precedence)| (precedence, Rule { matches, route: route.clone() }));
+            let rules = matches
+                .into_iter()
+                .map(|(matches, precedence)| (precedence, Rule { matches, route: route.clone(), through: None }));
             self.output.rules.extend(rules);
         }
         // The requests that an invalid match was meant to guard are unknown, so no other rule may serve them.
@@ -102,11 +101,14 @@ impl Compiler<'_, '_> {
     }
 
     /// Only the matches, for a route beyond a limit.
-    fn close(mut self, specs: &[&Value], reason: &str) -> Rules {
+    pub(super) fn close(mut self, specs: &[api::Rule<'_>], reason: &str) -> Rules {
         let (route, mut rules) = (Arc::new(self.closed()), Vec::new());
         for spec in specs.iter().filter(|_| route.origin.kind != Kind::TlsRoute) {
             let matches = self.matches(spec).0.into_iter();
-            rules.extend(matches.map(|(matches, precedence)| (precedence, Rule { matches, route: route.clone() })));
+            rules.extend(
+                matches
+                    .map(|(matches, precedence)| (precedence, Rule { matches, route: route.clone(), through: None })),
+            );
             if self.builder.form == Form::Summary {
                 rules = closing::summarize(&rules).into_iter().collect();
             }
@@ -115,11 +117,9 @@ impl Compiler<'_, '_> {
     }
 
     /// The valid matches of a rule, and the fault of the first other one.
-    fn matches(&mut self, rule: &Value) -> (Vec<(Match, Precedence)>, Option<Fault>) {
-        let mut specs: Vec<_> = items(&rule["matches"]).collect();
-        if specs.is_empty() {
-            specs.push(&Value::Null);
-        }
+    fn matches(&mut self, rule: &api::Rule<'_>) -> (Vec<(Match, Precedence)>, Option<Fault>) {
+        let all = [api::Match::default()];
+        let specs = if rule.matches.is_empty() { &all[..] } else { &rule.matches[..] };
         let (mut valid, mut first) = (Vec::new(), None);
         for spec in specs {
             budget::checkpoint();
@@ -131,15 +131,15 @@ impl Compiler<'_, '_> {
         (valid, first)
     }
 
-    fn route(&mut self, rule: &Value, prefix: Option<&str>) -> Result<Route, Fault> {
+    fn route(&mut self, rule: &api::Rule<'_>, prefix: Option<&str>) -> Result<Route, Fault> {
         // All references are resolved before a fault ends the rule, so that `ResolvedRefs` covers them.
-        let filters = self.filters(&rule["filters"], prefix);
-        let with_filters = |reference: &Value| {
+        let filters = self.filters(&rule.filters, prefix);
+        let with_filters = |reference: &Reference<'_>| {
             let backend = self.backend(reference);
-            Ok(Backend { filters: self.filters(&reference["filters"], prefix)?, ..backend })
+            Ok(Backend { filters: self.filters(&reference.filters, prefix)?, ..backend })
         };
-        let backends: Vec<Result<Backend, Fault>> = items(&rule["backendRefs"]).map(with_filters).collect();
-        if !rule["sessionPersistence"].is_null() {
+        let backends: Vec<Result<Backend, Fault>> = rule.backend_refs.iter().map(with_filters).collect();
+        if rule.session_persistence.is_some() {
             return Err(Fault::unsupported(
                 "sessionPersistence is not supported; an Ingress can have a cookie for that",
             ));
@@ -148,8 +148,8 @@ impl Compiler<'_, '_> {
             origin: self.origin.clone(),
             filters: filters?,
             backends: backends.into_iter().collect::<Result<_, _>>()?,
-            timeouts: timeouts(&rule["timeouts"])?,
-            retry: rule.get("retry").map(retry).transpose()?,
+            timeouts: timeouts(&rule.timeouts)?,
+            retry: rule.retry.as_ref().map(retry).transpose()?,
             affinity: None,
         })
     }
@@ -158,19 +158,19 @@ impl Compiler<'_, '_> {
         Route::closed(self.origin, StatusCode::INTERNAL_SERVER_ERROR)
     }
 
-    fn filters(&mut self, list: &Value, prefix: Option<&str>) -> Result<Vec<Filter>, Fault> {
+    fn filters(&mut self, list: &[api::Filter<'_>], prefix: Option<&str>) -> Result<Vec<Filter>, Fault> {
         let mut compiled = Vec::new();
-        for filter in items(list) {
-            match text(filter, "type") {
+        for filter in list {
+            match filter.kind {
                 "RequestMirror" => {
-                    let backend = Box::new(self.backend(&filter["requestMirror"]["backendRef"]));
-                    let (numerator, denominator) = filters::mirrored_share(&filter["requestMirror"]);
+                    let backend = Box::new(self.backend(&filter.request_mirror.backend_ref));
+                    let (numerator, denominator) = filters::mirrored_share(&filter.request_mirror);
                     // The API requires the rule to be served without an invalid mirror.
                     if backend.target.is_some() {
                         compiled.push(Filter::Mirror { backend, numerator, denominator });
                     }
                 }
-                "ExtensionRef" => compiled.extend(self.extension(&filter["extensionRef"])?),
+                "ExtensionRef" => compiled.extend(self.extension(&filter.extension_ref)?),
                 _ => compiled.extend(filters::compile(filter, prefix)?),
             }
         }
@@ -179,7 +179,7 @@ impl Compiler<'_, '_> {
         Ok(compiled)
     }
 
-    fn extension(&mut self, reference: &Value) -> Result<Vec<Filter>, Fault> {
+    fn extension(&mut self, reference: &Reference<'_>) -> Result<Vec<Filter>, Fault> {
         let fault = if Extensions::supports(reference) {
             match Extensions::new(self.builder.objects).filters(self.builder, self.origin, reference) {
                 Ok(filters) => return Ok(filters),
@@ -188,7 +188,10 @@ impl Compiler<'_, '_> {
         } else {
             Fault::new(
                 "InvalidKind",
-                format!("kind {} is not supported; use a Middleware of traefik.io", reference["kind"]),
+                format!(
+                    "kind {:?} is not supported; use a Middleware of traefik.io",
+                    reference.kind.unwrap_or_default()
+                ),
             )
         };
         self.output.unresolved.push(fault.at("extensionRef"));
@@ -196,8 +199,11 @@ impl Compiler<'_, '_> {
     }
 
     /// A backend that cannot be used has no target, so that its share of the requests fails.
-    fn backend(&mut self, reference: &Value) -> Backend {
-        let weight = reference["weight"].as_u64().map_or(1, |weight| u32::try_from(weight).unwrap_or(u32::MAX));
+    fn backend(&mut self, reference: &Reference<'_>) -> Backend {
+        let weight = reference
+            .weight
+            .filter(|weight| *weight >= 0)
+            .map_or(1, |weight| u32::try_from(weight).unwrap_or(u32::MAX));
         let mut backend = Backend { weight, target: None, protocol: Protocol::Http1, tls: None, filters: Vec::new() };
         if let Err(fault) = self.connect(reference, &mut backend) {
             self.output.unresolved.push(fault);
@@ -205,11 +211,11 @@ impl Compiler<'_, '_> {
         backend
     }
 
-    fn connect(&mut self, reference: &Value, backend: &mut Backend) -> Result<(), Fault> {
+    fn connect(&mut self, reference: &Reference<'_>, backend: &mut Backend) -> Result<(), Fault> {
         let objects = self.builder.objects;
         let service = reference::service(objects, self.origin, reference)?;
         let not_found = |message| Fault::new("BackendNotFound", message);
-        let number = resolve::port_number(&reference["port"]);
+        let number = api::port(reference.port);
         let number = number.ok_or_else(|| not_found(format!("the reference to Service {service} has no port")))?;
         let port = resolve::service_port(objects, self.builder.options, &service, PortRef::Number(number))
             .map_err(not_found)?;
@@ -242,34 +248,32 @@ impl Compiler<'_, '_> {
 }
 
 /// Whether a rule has a filter that may refuse requests.
-fn has_guard(rule: &Value) -> bool {
-    let holders = std::iter::once(rule).chain(items(&rule["backendRefs"]));
-    holders
-        .flat_map(|holder| items(&holder["filters"]))
-        .any(|it| matches!(text(it, "type"), "ExtensionRef" | "ExternalAuth"))
+fn has_guard(rule: &api::Rule<'_>) -> bool {
+    rule.all_filters().any(|it| matches!(it.kind, "ExtensionRef" | "ExternalAuth"))
 }
 
-fn timeouts(spec: &Value) -> Result<Timeouts, Fault> {
-    let (request, backend_request) = (duration_of(spec, "request")?, duration_of(spec, "backendRequest")?);
+fn timeouts(spec: &api::Timeouts<'_>) -> Result<Timeouts, Fault> {
+    let (request, backend_request) =
+        (duration_of(spec.request, "request")?, duration_of(spec.backend_request, "backendRequest")?);
     // The proxy's limit on a silent backend would cut a longer timeout short.
     let silence = request.or(backend_request).map(|_| Duration::ZERO);
     Ok(Timeouts { connect: None, read: silence, send: silence, backend_request, request })
 }
 
-fn retry(spec: &Value) -> Result<Retry, Fault> {
+fn retry(spec: &api::Retry<'_>) -> Result<Retry, Fault> {
+    let wanted = spec.attempts.unwrap_or(1);
+    let attempts = u32::try_from(wanted).ok().filter(|attempts| *attempts <= RETRIES_MAX);
     let attempts =
-        u32::try_from(spec["attempts"].as_i64().unwrap_or(1)).ok().filter(|attempts| *attempts <= RETRIES_MAX);
-    let attempts = attempts
-        .ok_or_else(|| Fault::unsupported(format!("retry.attempts is {}; use 0 to {RETRIES_MAX}", spec["attempts"])))?;
-    let codes: BTreeSet<u16> = items(&spec["codes"]).filter_map(|code| u16::try_from(code.as_u64()?).ok()).gather();
+        attempts.ok_or_else(|| Fault::unsupported(format!("retry.attempts is {wanted}; use 0 to {RETRIES_MAX}")))?;
+    let codes: BTreeSet<u16> = spec.codes.iter().filter_map(|code| u16::try_from(*code).ok()).gather();
     Ok(Retry {
         attempts,
         codes: codes.into_iter().collect(),
-        backoff: duration_of(spec, "backoff")?.unwrap_or_default(),
+        backoff: duration_of(spec.backoff, "backoff")?.unwrap_or_default(),
     })
 }
 
-fn duration_of(spec: &Value, field: &str) -> Result<Option<Duration>, Fault> {
+fn duration_of(text: Option<&str>, field: &str) -> Result<Option<Duration>, Fault> {
     let invalid = |value: &str| Fault::unsupported(format!("{field} is {value:?}; use a duration such as 10s"));
-    spec[field].as_str().map(|value| duration::parse_unsigned(value).ok_or_else(|| invalid(value))).transpose()
+    text.map(|value| duration::parse_unsigned(value).ok_or_else(|| invalid(value))).transpose()
 }

@@ -1,14 +1,14 @@
 //! The Gateways of our classes, as far as their own fields decide.
 
-use coracle_apimachinery::json::{items, text};
 use coracle_apimachinery::load_balancer::SOURCE_RANGES_ANNOTATION;
 use coracle_apimachinery::selector::Selector;
 use serde_json::{Map, Value};
 
+use super::api::{self, Reference};
 use super::condition::Fault;
 use super::{GROUP, address, class};
+use crate::decode;
 use crate::objects::{Kind, Objects};
-use crate::resolve::port_number;
 use crate::table::{Host, Name};
 
 /// The API's limit, which a definition without its schema would not enforce.
@@ -18,6 +18,10 @@ const LISTENERS_MAX: usize = 64;
 pub(super) struct Gateway<'a> {
     pub name: &'a Name,
     pub object: &'a Value,
+    /// Without its listeners.
+    pub spec: api::Gateway<'a>,
+    /// Names a field of the wrong type, which closes the Gateway.
+    pub malformed: Option<String>,
     /// Nothing of a refused Gateway is served.
     pub refusal: Option<Fault>,
     /// Otherwise it shares the nodes' addresses with Ingresses and other Gateways.
@@ -27,7 +31,7 @@ pub(super) struct Gateway<'a> {
 
 /// An entry of `spec.listeners`.
 pub(super) struct Listener<'a> {
-    spec: &'a Value,
+    spec: api::Listener<'a>,
     pub name: &'a str,
     pub port: u16,
     pub host: Host,
@@ -61,51 +65,51 @@ pub(super) enum Namespaces {
 /// The Gateways of our classes, the oldest first.
 pub(super) fn gateways(objects: &Objects) -> Vec<Gateway<'_>> {
     let all = objects.by_age(Kind::Gateway).into_iter();
-    all.filter_map(|(name, object)| Some(Gateway::new(name, object, class::of(objects, object)?))).collect()
+    all.filter_map(|(name, object)| Gateway::new(objects, name, object)).collect()
 }
 
 impl<'a> Gateway<'a> {
     /// `None` if it does not exist, or belongs to another controller.
     pub(super) fn named(objects: &'a Objects, name: &Name) -> Option<Self> {
         let (name, object) = objects.get_with_name(Kind::Gateway, name)?;
-        Some(Self::new(name, object, class::of(objects, object)?))
+        Self::new(objects, name, object)
     }
 
-    fn new(name: &'a Name, object: &'a Value, class: &Value) -> Self {
-        let spec = &object["spec"];
-        let per_gateway = class::has_address_per_gateway(class);
-        let has_own_address = per_gateway == Ok(true) || items(&spec["addresses"]).next().is_some();
-        let mut listeners: Vec<_> =
-            items(&spec["listeners"]).take(LISTENERS_MAX).map(|item| Listener::new(name, spec, item)).collect();
+    fn new(objects: &Objects, name: &'a Name, object: &'a Value) -> Option<Self> {
+        let (mut spec, malformed) = decode::spec::<api::Gateway<'a>>(object);
+        let per_gateway = class::has_address_per_gateway(class::of(objects, &spec)?);
+        let has_own_address = per_gateway == Ok(true) || !spec.addresses.is_empty();
+        let refusal = match per_gateway {
+            Ok(_) => check(&spec).err(),
+            Err(fault) => Some(fault.at("the GatewayClass is not accepted")),
+        };
+        let listeners = std::mem::take(&mut spec.listeners).into_iter().take(LISTENERS_MAX);
+        let mut listeners: Vec<_> = listeners.map(|item| Listener::new(name, &spec.tls.frontend, item)).collect();
         for at in 0..listeners.len() {
             let listener = &listeners[at];
             let conflict = listeners.iter().find_map(|other| listener.conflict_with(other));
             let reserved = address::check_shared_port(listener.port).err().filter(|_| !has_own_address);
             listeners[at].refusal = listener.refusal.clone().or(conflict).or(reserved);
         }
-        let refusal = match per_gateway {
-            Ok(_) => check(object).err(),
-            Err(fault) => Some(fault.at("the GatewayClass is not accepted")),
-        };
-        Self { name, object, refusal, has_own_address, listeners }
+        Some(Self { name, object, spec, malformed, refusal, has_own_address, listeners })
     }
 
     /// The reference to the certificate that backends receive.
-    pub(super) fn client_certificate_ref(&self) -> Option<&'a Value> {
-        self.object["spec"]["tls"]["backend"].get("clientCertificateRef")
+    pub(super) fn client_certificate_ref(&self) -> Option<&Reference<'a>> {
+        self.spec.tls.backend.client_certificate_ref.as_ref()
     }
 
     /// Describes the fields that have no effect, but whose absence exposes nothing.
     pub(super) fn unsupported_fields(&self) -> Option<Fault> {
-        let spec = &self.object["spec"];
-        let has_metadata = ["labels", "annotations"].iter().any(|field| has_members(&spec["infrastructure"][field]));
+        let spec = &self.spec;
+        let has_metadata = has_members(spec.infrastructure.labels) || has_members(spec.infrastructure.annotations);
         let fields = [
             (
-                !matches!(text(&spec["allowedListeners"]["namespaces"], "from"), "" | "None"),
+                !matches!(spec.allowed_listeners.namespaces.from, "" | "None"),
                 "spec.allowedListeners: ListenerSets are not supported; move their listeners into the Gateway",
             ),
             (
-                !matches!(text(spec, "defaultScope"), "" | "None"),
+                !matches!(spec.default_scope, "" | "None"),
                 "spec.defaultScope: default Gateways are not supported; name the Gateway in each route",
             ),
             (
@@ -118,17 +122,17 @@ impl<'a> Gateway<'a> {
     }
 }
 
-fn check(gateway: &Value) -> Result<(), Fault> {
-    if !gateway["spec"]["listeners"][LISTENERS_MAX].is_null() {
+fn check(gateway: &api::Gateway<'_>) -> Result<(), Fault> {
+    if gateway.listeners.len() > LISTENERS_MAX {
         return Err(Fault::new("Invalid", format!("spec.listeners: a Gateway can have at most {LISTENERS_MAX}")));
     }
-    let infrastructure = &gateway["spec"]["infrastructure"];
-    if !infrastructure["parametersRef"].is_null() {
+    let infrastructure = &gateway.infrastructure;
+    if infrastructure.parameters_ref.is_some() {
         let message = "spec.infrastructure.parametersRef: this controller takes no parameters; remove the field";
         return Err(Fault::new("InvalidParameters", message));
     }
     // It would restrict only the Gateway's own address, while its private ports are open on the nodes' addresses.
-    if !infrastructure["annotations"][SOURCE_RANGES_ANNOTATION].is_null() {
+    if infrastructure.annotations.is_some_and(|all| all.contains_key(SOURCE_RANGES_ANNOTATION)) {
         let message = format!("{SOURCE_RANGES_ANNOTATION} is not supported; give the routes an ipAllowList Middleware");
         return Err(Fault::new("Invalid", message));
     }
@@ -136,33 +140,35 @@ fn check(gateway: &Value) -> Result<(), Fault> {
 }
 
 impl<'a> Listener<'a> {
-    fn new(gateway: &Name, gateway_spec: &Value, spec: &'a Value) -> Self {
-        let protocol = match (text(spec, "protocol"), text(&spec["tls"], "mode")) {
+    fn new(gateway: &Name, frontend: &api::FrontendTls<'_>, spec: api::Listener<'a>) -> Self {
+        let protocol = match (spec.protocol, spec.tls.mode) {
             ("HTTP", _) => Some(Protocol::Http),
             ("HTTPS", "" | "Terminate") => Some(Protocol::Https),
             ("TLS", "Passthrough") => Some(Protocol::TlsPassthrough),
             ("TLS", _) => Some(Protocol::TlsTerminate),
             _ => None,
         };
-        let allowed = &spec["allowedRoutes"];
-        let (kinds, invalid_kinds) = route_kinds(protocol, &allowed["kinds"]);
-        let namespaces = match text(&allowed["namespaces"], "from") {
+        let allowed = &spec.allowed_routes;
+        let (kinds, invalid_kinds) = route_kinds(protocol, &allowed.kinds);
+        let namespaces = match allowed.namespaces.from {
             "All" => Namespaces::All,
-            "Selector" => Namespaces::Selected(Selector::from_json(&allowed["namespaces"]["selector"])),
+            "Selector" => {
+                Namespaces::Selected(Selector::from_json(allowed.namespaces.selector.unwrap_or(&Value::Null)))
+            }
             _ => Namespaces::Only(gateway.namespace.clone()),
         };
         let mut listener = Self {
+            name: spec.name,
+            port: api::port(spec.port).unwrap_or_default(),
+            host: Host::of_gateway(spec.hostname),
             spec,
-            name: text(spec, "name"),
-            port: port_number(&spec["port"]).unwrap_or_default(),
-            host: Host::of_gateway(text(spec, "hostname")),
             protocol,
             refusal: None,
             kinds,
             invalid_kinds,
             namespaces,
         };
-        listener.refusal = listener.check(&gateway_spec["tls"]["frontend"]).err();
+        listener.refusal = listener.check(frontend).err();
         listener
     }
 
@@ -176,25 +182,24 @@ impl<'a> Listener<'a> {
     }
 
     /// The references to the certificates that it presents.
-    pub(super) fn certificate_refs(&self) -> Vec<&'a Value> {
-        let spec = self.spec;
-        items(&spec["tls"]["certificateRefs"]).filter(|_| self.terminates()).collect()
+    pub(super) fn certificate_refs(&self) -> &[Reference<'a>] {
+        if self.terminates() { self.spec.tls.certificate_refs.as_slice() } else { &[] }
     }
 
-    fn check(&self, frontend: &Value) -> Result<(), Fault> {
+    fn check(&self, frontend: &api::FrontendTls<'_>) -> Result<(), Fault> {
         if self.protocol.is_none() {
-            let message = format!("protocol {} is not supported; use HTTP, HTTPS or TLS", self.spec["protocol"]);
+            let message = format!("protocol {:?} is not supported; use HTTP, HTTPS or TLS", self.spec.protocol);
             return Err(Fault::new("UnsupportedProtocol", message));
         }
         if self.port == 0 {
             return Err(Fault::new("PortUnavailable", "the port must be between 1 and 65535"));
         }
-        if has_members(&self.spec["tls"]["options"]) {
+        if has_members(self.spec.tls.options) {
             return Err(Fault::unsupported("tls.options: this controller has no options; remove the field"));
         }
-        let per_port = items(&frontend["perPort"]).find(|entry| entry["port"] == self.port);
-        let client_tls = per_port.map_or(&frontend["default"], |entry| &entry["tls"]);
-        if self.terminates() && !client_tls["validation"].is_null() {
+        let per_port = frontend.per_port.iter().find(|entry| entry.port == i64::from(self.port));
+        let client_tls = per_port.map_or(&frontend.default, |entry| &entry.tls);
+        if self.terminates() && client_tls.validation.is_some() {
             let message = "spec.tls.frontend: client certificates cannot be validated; pass TLS through to the backend";
             return Err(Fault::unsupported(message));
         }
@@ -215,23 +220,25 @@ impl<'a> Listener<'a> {
 }
 
 /// The kinds of `allowedRoutes.kinds` that the protocol supports, and a fault if there are others.
-fn route_kinds(protocol: Option<Protocol>, allowed: &Value) -> (Vec<Kind>, Option<Fault>) {
+fn route_kinds(protocol: Option<Protocol>, allowed: &[Reference<'_>]) -> (Vec<Kind>, Option<Fault>) {
     let possible: &[Kind] = match protocol {
         Some(Protocol::Http | Protocol::Https) => &[Kind::HttpRoute, Kind::GrpcRoute],
         Some(Protocol::TlsTerminate | Protocol::TlsPassthrough) => &[Kind::TlsRoute],
         None => return (Vec::new(), None),
     };
-    if items(allowed).next().is_none() {
+    if allowed.is_empty() {
         return (possible.to_vec(), None);
     }
-    let is = |entry: &Value, kind: Kind| {
-        entry["kind"] == kind.names().1 && entry["group"].as_str().unwrap_or(GROUP) == GROUP
-    };
-    let kinds = possible.iter().copied().filter(|kind| items(allowed).any(|entry| is(entry, *kind))).collect();
-    let invalid = items(allowed).find(|entry| !possible.iter().any(|kind| is(entry, *kind))).map(|entry| {
+    let is =
+        |entry: &Reference<'_>, kind: Kind| entry.kind == Some(kind.names().1) && entry.group.unwrap_or(GROUP) == GROUP;
+    let kinds = possible.iter().copied().filter(|kind| allowed.iter().any(|entry| is(entry, *kind))).collect();
+    let invalid = allowed.iter().find(|entry| !possible.iter().any(|kind| is(entry, *kind))).map(|entry| {
         let names: Vec<_> = possible.iter().map(|kind| kind.names().1).collect();
-        let message =
-            format!("allowedRoutes.kinds: {} is not supported here; use {}", entry["kind"], names.join(" or "));
+        let message = format!(
+            "allowedRoutes.kinds: {:?} is not supported here; use {}",
+            entry.kind.unwrap_or_default(),
+            names.join(" or ")
+        );
         Fault::new("InvalidRouteKinds", message)
     });
     (kinds, invalid)
@@ -267,7 +274,7 @@ impl Namespaces {
     }
 }
 
-/// Whether a value is a map that is not empty.
-pub(super) fn has_members(map: &Value) -> bool {
-    map.as_object().is_some_and(|map| !map.is_empty())
+/// Whether a map exists and is not empty.
+pub(super) fn has_members(map: api::Members<'_>) -> bool {
+    map.is_some_and(|map| !map.is_empty())
 }

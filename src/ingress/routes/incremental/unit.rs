@@ -1,8 +1,10 @@
 //! The work for one object, under a budget and the quarantine.
 
 use std::cell::Cell;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Instant;
 
-use coracle_apimachinery::budget::{self, Budget};
+use coracle_apimachinery::budget::{self, Budget, Exceeded};
 use coracle_apimachinery::quarantine::{Verdict, Work};
 
 use crate::objects::Objects;
@@ -15,12 +17,22 @@ thread_local! {
     static CACHED: Cell<i64> = const { Cell::new(0) };
 }
 
+#[cfg(test)]
+thread_local! {
+    /// Runs at the start of each unit, with its component and key.
+    pub(crate) static HOOK: Cell<Option<fn(&str, &str)>> = const { Cell::new(None) };
+    /// Added to [`now`].
+    pub(crate) static ELAPSED: Cell<std::time::Duration> = const { Cell::new(std::time::Duration::ZERO) };
+}
+
 /// Runs `work`, which changes nothing but its result and caches. `component` names the step for the quarantine. The error is a
 /// message for users. An object beyond its budget is not set aside, because a change of an object that it names can repair it.
+/// `may_recover` is set after a failure that a retry may not repeat.
 pub(crate) fn run<T>(
     component: &str,
     objects: &Objects,
     origin: &Origin,
+    may_recover: &mut bool,
     work: impl FnOnce() -> T,
 ) -> Result<T, String> {
     let (version, size) = objects.version_and_size(origin).unwrap_or_default();
@@ -31,8 +43,16 @@ pub(crate) fn run<T>(
     }
     budget::count_unit();
     let budget = Budget { memory: MEMORY, ..Budget::OBJECT }.with_input(size);
-    let result = marked.run(|| budget.run(work));
+    #[cfg(test)]
+    let work = || {
+        HOOK.get().into_iter().for_each(|hook| hook(component, &key));
+        work()
+    };
+    // A proxy has no quarantine, so a panic would end each new process too.
+    let result = marked.run(|| catch_unwind(AssertUnwindSafe(|| budget.run(work))));
     marked.finished();
+    *may_recover |= !matches!(result, Ok(Ok(_) | Err(Exceeded::Memory(_))));
+    let result = result.map_err(|_| "compiling it failed with an internal error; see the log".to_owned())?;
     result.map_err(|exceeded| format!("compiling it takes {exceeded}; split it, or reduce the objects that it names"))
 }
 
@@ -52,6 +72,14 @@ pub(crate) fn cache<T>(fill: impl FnOnce() -> T) -> T {
 /// The difference around a piece of work is the bytes that its result holds.
 pub(crate) fn retained() -> i64 {
     budget::allocated() - CACHED.get()
+}
+
+/// The clock of retries and turns.
+pub(crate) fn now() -> Instant {
+    #[cfg(test)]
+    return Instant::now() + ELAPSED.get();
+    #[cfg(not(test))]
+    Instant::now()
 }
 
 fn key(origin: &Origin) -> String {

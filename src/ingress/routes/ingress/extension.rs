@@ -1,14 +1,12 @@
 //! Middlewares as filters of Gateway API routes, which name them in an `extensionRef`.
 
-use coracle_apimachinery::json::text;
-use serde_json::Value;
-
 use super::annotations::Findings;
 use super::middleware::{Middleware, Middlewares};
 use super::settings::Settings;
 use super::steps;
 use crate::builder::Builder;
 use crate::filter::Filter;
+use crate::gateway::Reference;
 use crate::objects::{Kind, Objects};
 use crate::references::Named;
 use crate::table::{Name, Origin};
@@ -25,15 +23,15 @@ impl<'a> Extensions<'a> {
     }
 
     /// Whether an `extensionRef` names a Middleware.
-    pub(crate) fn supports(reference: &Value) -> bool {
+    pub(crate) fn supports(reference: &Reference<'_>) -> bool {
         [Kind::Middleware, Kind::LegacyMiddleware].iter().any(|kind| {
             let (group, kind, _) = kind.names();
-            reference["group"] == group && reference["kind"] == kind
+            reference.group == Some(group) && reference.kind == Some(kind)
         })
     }
 
     /// Adds the Secrets and Services that the Middleware names.
-    pub(crate) fn references(&self, route: &Origin, reference: &Value, references: &mut Named) {
+    pub(crate) fn references(&self, route: &Origin, reference: &Reference<'_>, references: &mut Named) {
         for middleware in self.steps(route, reference).unwrap_or_default() {
             steps::references(&middleware, references);
         }
@@ -44,7 +42,7 @@ impl<'a> Extensions<'a> {
         &self,
         builder: &mut Builder<'_>,
         route: &Origin,
-        reference: &Value,
+        reference: &Reference<'_>,
     ) -> Result<Vec<Filter>, String> {
         let (mut settings, mut findings) = (Settings::default(), Findings::default());
         for middleware in self.steps(route, reference)? {
@@ -61,7 +59,7 @@ impl<'a> Extensions<'a> {
         findings.closed.into_iter().next().map_or(Ok(settings.late_filters), Err)
     }
 
-    fn steps(&self, route: &Origin, reference: &Value) -> Result<Vec<Middleware<'a>>, String> {
-        self.0.named(&Name::new(&route.name.namespace, text(reference, "name")))
+    fn steps(&self, route: &Origin, reference: &Reference<'_>) -> Result<Vec<Middleware<'a>>, String> {
+        self.0.named(&Name::new(&route.name.namespace, reference.name))
     }
 }

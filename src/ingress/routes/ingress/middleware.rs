@@ -1,11 +1,12 @@
 //! Finds the Middlewares that an Ingress names, and flattens their chains.
 
-use coracle_apimachinery::json::text;
 use coracle_apimachinery::ordering::Order;
 use serde_json::Value;
 
 use super::annotations::{TRAEFIK, list};
+use super::options::Options;
 use super::spec::Ingress;
+use crate::decode::Reader;
 use crate::incremental::inputs::{Input, Token};
 use crate::objects::{Kind, Objects, annotation};
 use crate::table::{Name, Origin};
@@ -21,12 +22,22 @@ const PROVIDER: &str = "@kubernetescrd";
 const SHARE_ANNOTATION: &str = "coracle.io/share-with";
 
 /// One Middleware.
-#[derive(Clone, Copy)]
 pub(super) struct Middleware<'a> {
     pub name: &'a Name,
-    pub spec: &'a Value,
-    /// Bytes of `spec` as JSON.
+    /// The name of its type.
+    pub kind: &'a str,
+    pub options: Options<'a>,
+    /// The fields that `options` lacks.
+    pub unknown: Vec<(&'a str, &'a Value)>,
+    /// Bytes of its `spec` as JSON.
     pub size: usize,
+}
+
+/// A Middleware before it is checked.
+struct Stored<'a> {
+    name: &'a Name,
+    spec: &'a Value,
+    size: usize,
     shared_with: Option<&'a str>,
 }
 
@@ -65,11 +76,11 @@ impl<'a> Middlewares<'a> {
     fn expand(
         &self,
         user: &str,
-        middleware: Middleware<'a>,
+        middleware: Stored<'a>,
         steps: &mut Vec<Middleware<'a>>,
         visited: &mut usize,
     ) -> Result<(), String> {
-        let Middleware { name, spec, size, shared_with } = middleware;
+        let Stored { name, spec, size, shared_with } = middleware;
         if user != name.namespace && shared_with.is_some_and(|all| !list(all).any(|one| one == user || one == "*")) {
             return Err(format!(
                 "the annotation {SHARE_ANNOTATION} of Middleware {name} does not list namespace {user}"
@@ -82,21 +93,25 @@ impl<'a> Middlewares<'a> {
         if size > SIZE_MAX {
             return Err(format!("Middleware {name} is larger than {} KiB", SIZE_MAX / 1024));
         }
-        if spec.as_object().is_none_or(|types| types.len() != 1) {
+        let Some((kind, value)) = spec.as_object().filter(|types| types.len() == 1).into_iter().flatten().next() else {
             return Err(format!(
                 "Middleware {name} must have exactly one type in its spec; combine several with a chain"
             ));
-        }
-        let Some(chain) = spec.get("chain") else {
-            steps.push(middleware);
+        };
+        let mut reader = Reader::default();
+        let options = Options::decode(kind, value, &mut reader).ok_or_else(|| "must be an object".to_owned());
+        let options =
+            reader.error.map_or(options, Err).map_err(|error| format!("Middleware {name}: {kind}: {error}"))?;
+        let Options::Chain(chain) = &options else {
+            steps.push(Middleware { name, kind, options, unknown: reader.unknown, size });
             return Ok(());
         };
-        let links = chain["middlewares"].as_array();
+        let links = chain.middlewares.as_ref();
         for link in links.ok_or_else(|| format!("Middleware {name}: chain.middlewares must be a list"))? {
-            let next = if text(link, "name").contains('@') {
-                self.by_reference(&name.namespace, text(link, "name"))?
+            let next = if link.name.contains('@') {
+                self.by_reference(&name.namespace, link.name)?
             } else {
-                let wanted = Name::new(link["namespace"].as_str().unwrap_or(&name.namespace), text(link, "name"));
+                let wanted = Name::new(link.namespace.unwrap_or(&name.namespace), link.name);
                 let found = self.get(&wanted);
                 found.ok_or_else(|| format!("Middleware {wanted} in the chain {name} does not exist"))?
             };
@@ -106,7 +121,7 @@ impl<'a> Middlewares<'a> {
     }
 
     /// `a-b-c` can be `a/b-c` or `a-b/c`. One in `namespace` wins, so that no other namespace can replace it.
-    fn by_reference(&self, namespace: &str, reference: &str) -> Result<Middleware<'a>, String> {
+    fn by_reference(&self, namespace: &str, reference: &str) -> Result<Stored<'a>, String> {
         let Some(id) = reference.strip_suffix(PROVIDER) else {
             return Err(format!("middleware \"{reference:.100}\" must be written as NAMESPACE-NAME{PROVIDER}"));
         };
@@ -126,12 +141,12 @@ impl<'a> Middlewares<'a> {
         })
     }
 
-    fn get(&self, name: &Name) -> Option<Middleware<'a>> {
+    fn get(&self, name: &Name) -> Option<Stored<'a>> {
         let objects = self.0;
         KINDS.into_iter().find_map(|kind| {
             let (name, object) = objects.get_with_name(kind, name)?;
             let size = *objects.derived(kind, name, |object| object["spec"].to_string().len())?;
-            Some(Middleware { name, spec: &object["spec"], size, shared_with: annotation(object, SHARE_ANNOTATION) })
+            Some(Stored { name, spec: &object["spec"], size, shared_with: annotation(object, SHARE_ANNOTATION) })
         })
     }
 }

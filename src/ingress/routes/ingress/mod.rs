@@ -7,7 +7,7 @@
 //! | `annotations` | reading values, and judging the annotations that nothing has read |
 //! | `settings` | what the annotations of one Ingress amount to |
 //! | `nginx`, `traefik` | the annotations of each |
-//! | `middleware`, `steps`, `headers` | finding Traefik's Middlewares, and translating them |
+//! | `middleware`, `options`, `steps`, `headers` | finding, decoding and translating Traefik's Middlewares |
 //! | `extension` | Middlewares for the routes of the Gateway API |
 //! | `access` | source ranges and authentication, for both |
 //! | `backend` | Services and their annotations |
@@ -23,6 +23,7 @@ mod extension;
 mod headers;
 mod middleware;
 mod nginx;
+mod options;
 mod paths;
 mod rules;
 mod settings;

@@ -115,8 +115,11 @@ impl<'a> Compiler<'_, '_, 'a> {
         }
         for (draft, route) in drafts.iter().zip(&routes) {
             for port in ports.iter().filter(|port| closed.is_some() || !settings.passthrough || **port == HTTP_PORT) {
-                let rule =
-                    Rule { matches: draft.matching.matches.clone(), route: closed.as_ref().unwrap_or(route).clone() };
+                let rule = Rule {
+                    matches: draft.matching.matches.clone(),
+                    route: closed.as_ref().unwrap_or(route).clone(),
+                    through: None,
+                };
                 self.builder.add_rule(
                     &listener(ingress, *port, &draft.host),
                     &draft.host,
@@ -151,7 +154,7 @@ impl<'a> Compiler<'_, '_, 'a> {
         let route = closed_route(&self.builder.id.origin);
         for Draft { host, matching, .. } in &drafts {
             for port in &ports {
-                let rule = Rule { matches: matching.matches.clone(), route: route.clone() };
+                let rule = Rule { matches: matching.matches.clone(), route: route.clone(), through: None };
                 self.builder.add_rule(&listener(ingress, *port, host), host, matching.precedence, rule);
             }
         }
@@ -163,7 +166,8 @@ impl<'a> Compiler<'_, '_, 'a> {
     fn close_hosts(&mut self) {
         for host in self.hosts {
             if self.findings.closes_hosts && self.owns(host) {
-                let rule = Rule { matches: Match::default(), route: closed_route(&self.builder.id.origin) };
+                let rule =
+                    Rule { matches: Match::default(), route: closed_route(&self.builder.id.origin), through: None };
                 for port in [HTTP_PORT, HTTPS_PORT] {
                     self.builder.add_rule(&listener(self.ingress, port, host), host, FIRST, rule.clone());
                 }
@@ -337,7 +341,14 @@ impl<'a> Compiler<'_, '_, 'a> {
             let mut backends = route.backends.clone();
             backends.iter_mut().for_each(|backend| backend.tls = None);
             let source_ranges = settings.allowed_sources.clone();
-            streams.push(Stream { host, origin: origin.clone(), terminate: false, source_ranges, backends });
+            streams.push(Stream {
+                host,
+                origin: origin.clone(),
+                terminate: false,
+                source_ranges,
+                backends,
+                through: None,
+            });
         }
         streams
     }

@@ -6,9 +6,10 @@ use k8s_openapi::api::networking::v1::{IngressBackend, IngressRule, IngressSpec,
 use serde::Deserialize;
 use serde_json::Value;
 
+use super::annotations::NGINX;
 use super::middleware::Middlewares;
 use super::{class, nginx, steps, traefik};
-use crate::objects::{Kind, Objects};
+use crate::objects::{Kind, Objects, annotation};
 use crate::references::{Keys, Named};
 use crate::self_signed::default_secret_name;
 use crate::table::{Host, Name, Origin};
@@ -121,23 +122,27 @@ impl<'a> Ingress<'a> {
 
     /// Beyond a limit it needs only its certificates, which other Ingresses of its hosts may rely on.
     pub(super) fn references(&self, objects: &Objects) -> Named {
-        let mut named = Named::default();
+        let mut named = if self.excess().is_some() { Named::default() } else { self.references_of_rules(objects) };
         if !self.has_too_many_hosts() {
             self.tls.iter().for_each(|entry| named.add(Kind::Secret, entry.secret.clone(), Keys::Certificate));
         }
-        if self.excess().is_some() {
-            return named;
-        }
+        named
+    }
+
+    fn references_of_rules(&self, objects: &Objects) -> Named {
+        let mut named = Named::default();
         let backends = || self.paths.iter().map(|path| path.backend).chain(self.default_backend);
         for service in backends().filter_map(|backend| backend.service.as_ref()) {
             named.service(Name::new(self.namespace(), &service.name));
         }
         nginx::references(self, &mut named);
         for middleware in Middlewares(objects).of(self).unwrap_or_default() {
-            // Another namespace's Secret does not go to the nodes for an Ingress that serves nothing.
-            if backends().next().is_some() || middleware.name.namespace == self.namespace() {
-                steps::references(&middleware, &mut named);
-            }
+            steps::references(&middleware, &mut named);
+        }
+        // `app-root` redirects even without a backend, unless a missing Secret closes the Ingress.
+        let redirects = annotation(self.object, &format!("{NGINX}app-root")).is_some();
+        if nginx::is_canary(self) || !(redirects || backends().any(|backend| backend.service.is_some())) {
+            named.withhold_secrets();
         }
         named
     }

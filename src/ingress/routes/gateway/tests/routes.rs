@@ -205,4 +205,37 @@ fn a_middleware_guards_its_rule_and_a_missing_one_closes_it() {
     world.put(Kind::Secret, "a/users", json!({"data": {"users": users}}));
     assert_eq!(world.route_status("a/r"), "");
     assert!(matches!(world.rules()[0].route.filters[..], [Filter::BasicAuth(_)]));
+
+    let secret = crate::table::Origin { kind: Kind::Secret, name: named("a/users") };
+    let sent =
+        |world: &World| crate::References::of(&world.objects).data_in_use(&secret, &json!({"data": {"users": "x"}}));
+    assert_eq!(sent(&world), json!({"users": "x"}));
+    let rules = json!([{"filters": [{"type": "ExtensionRef", "extensionRef": reference}]}]);
+    world.route(
+        Kind::HttpRoute,
+        "a/r",
+        json!({"parentRefs": [{"name": "edge", "sectionName": "none"}], "rules": rules}),
+    );
+    assert_eq!((sent(&world), &*world.route_status("a/r")), (json!({}), "Accepted=False:NoMatchingParent"));
+}
+
+#[test]
+fn a_field_of_the_wrong_type_closes_a_route() {
+    let mut world = World::with_gateway();
+    let mut rules = to_web(80);
+    rules[0]["filters"] = json!({"type": "ExtensionRef"});
+    world.route(Kind::HttpRoute, "a/r", json!({"rules": rules}));
+    assert!(is_closed(&world.rules()[0]));
+    let accepted = &world.status(Kind::HttpRoute, "a/r")["parents"][0]["conditions"][0];
+    assert_eq!(accepted["message"], "spec.rules.filters must be a list of objects");
+}
+
+#[test]
+fn a_route_with_too_many_pairs_of_listeners_and_hosts_blocks_them() {
+    let mut world = World::new();
+    let listeners: Vec<_> = (80..144).map(|port| http(&format!("p{port}"), port, None)).collect();
+    world.gateway("a/edge", json!({"listeners": listeners}));
+    let hosts: Vec<_> = (0..160).map(|n| format!("h{n}.test")).collect();
+    world.route(Kind::HttpRoute, "a/r", json!({"hostnames": hosts, "rules": to_web(80)}));
+    assert_eq!(world.rules().into_iter().filter(is_closed).count(), hosts.len());
 }

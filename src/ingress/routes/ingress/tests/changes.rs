@@ -1,8 +1,12 @@
 //! A compiler that follows changes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use coracle_apimachinery::budget;
 
 use super::*;
+use crate::incremental::unit::{ELAPSED, HOOK};
 use crate::table::{Origin, Table};
 use crate::{Compiler, References, Report, challenges, owners, self_signed};
 
@@ -23,6 +27,10 @@ struct Follower {
 }
 
 impl Follower {
+    fn served(&self) -> Served {
+        Served(Compiled { table: self.table.clone(), reports: self.reports.clone(), ..Compiled::default() })
+    }
+
     /// Returns the numbers of compiled objects and of changes of the table.
     fn follow(&mut self, cluster: &Cluster) -> (usize, usize) {
         let mut changed = &self.objects.origins() | &cluster.objects.origins();
@@ -138,7 +146,12 @@ impl Random {
                 return;
             }
             12 | 13 => {
-                (Kind::Gateway, json!({"gatewayClassName": "coracle", "listeners": NAMES.map(|it| self.listener(it))}))
+                // A number there closes the Gateway.
+                let scope = self.of(&[None, None, None, Some(1)]);
+                (
+                    Kind::Gateway,
+                    json!({"gatewayClassName": "coracle", "defaultScope": scope, "listeners": NAMES.map(|it| self.listener(it))}),
+                )
             }
             14..=16 => {
                 let parents = [other, namespace].map(|it| json!({"namespace": it, "name": self.of(&NAMES)}));
@@ -204,7 +217,8 @@ fn a_change_compiles_one_object_and_parses_no_key_again() {
     (0..50).for_each(|n| _ = cluster.ingress(&format!("a/{n}"), site(n, "")));
     assert_eq!(follower.follow(cluster.record()).0, 50);
     assert_eq!(follower.follow(cluster.ingress("a/0", site(0, "other"))), (1, 2));
-    assert_eq!(follower.follow(cluster.ingress("a/50", site(50, ""))), (1, 2));
+    // A new name also has an owner.
+    assert_eq!(follower.follow(cluster.ingress("a/50", site(50, ""))), (1, 3));
     assert_eq!(follower.follow(cluster.record()), (0, 0));
     let keys: BTreeSet<_> =
         follower.table.ports[&443].sites.iter().map(|it| Arc::as_ptr(&it.certificates[0])).collect();
@@ -214,7 +228,7 @@ fn a_change_compiles_one_object_and_parses_no_key_again() {
     let mut route = cluster.objects.get(Kind::HttpRoute, &Name::new("b", "route")).unwrap().clone();
     route["spec"]["hostnames"] = json!(["second.example"]);
     // The Gateway's status counts the new route.
-    assert_eq!(follower.follow(cluster.put(Kind::HttpRoute, "b/second", route.clone())), (2, 1));
+    assert_eq!(follower.follow(cluster.put(Kind::HttpRoute, "b/second", route.clone())), (2, 2));
     route["status"] = json!({"parents": []});
     assert_eq!(follower.follow(cluster.put(Kind::HttpRoute, "b/second", route)), (0, 0));
 }
@@ -236,7 +250,7 @@ fn routes_beyond_a_limit_block_their_paths_until_there_is_room() {
     served.expect_problem("a/second", &["at most 10000 rules"]);
     cluster.objects.remove(Kind::HttpRoute, &Name::new("a", "first"));
     follower.follow(&cluster);
-    Served(Compiled { table: follower.table, ..Compiled::default() }).expect(&[("h1.test/second/1", "routed")]);
+    follower.served().expect(&[("h1.test/second/1", "routed")]);
 }
 
 #[test]
@@ -252,4 +266,39 @@ fn a_challenge_opens_the_port_precedes_other_rules_and_hides_no_wildcard() {
         served.expect(&[("a.x.test/", host.map_or("404", |_| "web"))]);
         assert_eq!(served.0.table.ports[&80].sites.len(), 1);
     }
+}
+
+#[test]
+fn a_route_that_panics_or_runs_out_of_time_is_closed_and_retried() {
+    fn time_out(is_hit: bool) {
+        budget::reserve(0, Duration::from_secs(if is_hit { 3600 } else { 0 }));
+    }
+    let check = |hook: fn(&str, &str), reason: &str, rest: &str| {
+        let (mut cluster, mut follower) = (Cluster::default(), Follower::default());
+        cluster.ingress("a/open", rule("h.test/=web")).ingress("a/admin", rule("h.test/admin=admin"));
+        HOOK.set(Some(hook));
+        follower.follow(&cluster);
+        follower.served().expect(&[("h.test/admin", "503"), ("h.test/", rest)]);
+        follower.served().expect_problem("a/admin", &[reason]);
+        HOOK.set(None);
+        assert_eq!(follower.follow(&cluster), (0, 0));
+        ELAPSED.set(ELAPSED.get() + Duration::from_secs(120));
+        follower.follow(&cluster);
+        follower.expect_as_fresh(&cluster, reason);
+        assert_eq!((follower.compiler.retry_at(), follower.references.retry_at()), (None, None));
+    };
+    check(|step, key| assert_ne!((step, key), ("route-compiler", "ingress a/admin")), "internal error", "web");
+    check(|step, key| time_out((step, key) == ("route-compiler", "ingress a/admin")), "CPU time", "web");
+    check(|step, key| time_out((step, key) == ("route-index", "ingress a/admin")), "CPU time", "503");
+}
+
+#[test]
+fn every_route_gets_a_turn_while_its_service_keeps_changing() {
+    let (mut cluster, mut follower) = (Cluster::default(), Follower::default());
+    (0..4).for_each(|n| _ = cluster.ingress(&format!("a/{n}"), rule(&format!("h{n}.test/=web"))));
+    follower.follow(&cluster);
+    HOOK.set(Some(|_, _| ELAPSED.set(ELAPSED.get() + Duration::from_secs(1))));
+    let changed = BTreeSet::from([Origin { kind: Kind::Service, name: Name::new("a", "web") }]);
+    let turns = (0..5).flat_map(|_| follower.compiler.update(&mut follower.objects, &changed, &mut drop).reports);
+    assert_eq!(turns.map(|origin| origin.name.name).collect::<Vec<_>>(), ["0", "1", "2", "3", "0"]);
 }

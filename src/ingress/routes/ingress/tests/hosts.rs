@@ -1,6 +1,7 @@
 //! Host names across namespaces.
 
 use super::*;
+use crate::incremental::unit::HOOK;
 use crate::owners::{self, HOSTS_MAX, SHARE_ANNOTATION};
 use crate::sites::INHERITED_MAX;
 
@@ -184,4 +185,64 @@ fn an_older_gateway_cannot_be_edited_to_change_the_protocol_of_a_port() {
     let served = cluster.open_gateway("old", "HTTPS", &[8000]).compile();
     assert!(!served.0.table.ports[&8000].tls);
     served.expect_problem("old/open", &["ProtocolConflict"]);
+}
+
+#[test]
+fn the_ports_of_gateways_do_not_multiply_host_names() {
+    let (mut cluster, ports) = (Cluster::default(), Vec::from_iter(8000..8064));
+    cluster.ingress("a/web", (0..50).fold(empty(), |it, n| it.and("Prefix", &format!("h{n}.test/=web"))));
+    let table = cluster.open_gateway("a", "HTTP", &ports).open_gateway("b", "HTTP", &ports).compile().0.table;
+    assert_eq!(ports.iter().map(|port| table.ports[port].sites.len()).sum::<usize>(), ports.len());
+    assert_eq!(table.owners.len(), 50);
+}
+
+#[test]
+fn tls_hosts_without_rules_are_bounded() {
+    let mut cluster = Cluster::default();
+    for n in 0..5 {
+        let hosts: Vec<_> = (0..1000).map(|host| format!("{host}.{n}.test")).collect();
+        let hosts: Vec<_> = hosts.iter().map(String::as_str).collect();
+        cluster.ingress(&format!("a/{n}"), rule(&format!("h.test/{n}=web")).tls("key", &hosts));
+    }
+    let served = cluster.certificate("a/key", "h.test").compile();
+    served.expect(&[("h.test/3", "web"), ("h.test/4", "503")]);
+    served.expect_problem("a/4", &["at most 4000 TLS hosts"]);
+}
+
+#[test]
+fn the_routes_of_a_closed_or_omitted_gateway_block_their_paths() {
+    for (listener, is_omitted) in [(None, false), (Some("h.test"), false), (None, true), (Some("h.test"), true)] {
+        let mut cluster = Cluster::default();
+        // It uses up the ports of the namespace.
+        cluster.open_gateway("a", "HTTP", &Vec::from_iter(8000..8064));
+        cluster.ingress("a/web", rule("h.test/=web")).ingress("b/web", rule("b.test/=other")).gateway(
+            "a",
+            listener,
+            &[],
+        );
+        let rules =
+            json!([{"matches": [{"path": {"value": "/admin"}}], "backendRefs": [{"name": "routed", "port": 80}]}]);
+        let spec = json!({"parentRefs": [{"name": "gateway"}], "hostnames": ["h.test", "b.test"], "rules": rules});
+        if is_omitted {
+            HOOK.set(Some(|_, key| assert_ne!(key, "gateway a/gateway")));
+        }
+        let served = cluster.put(Kind::HttpRoute, "a/route", json!({"spec": spec})).compile();
+        served.expect(&[("h.test/admin", "500"), ("h.test/", "web"), ("b.test/admin", "other")]);
+    }
+}
+
+#[test]
+fn long_host_names_are_limited_by_bytes_and_leave_others_room_in_the_record() {
+    let names: Vec<_> = (0..HOSTS_MAX).map(|n| format!("{}{n:04}", "a".repeat(240))).collect();
+    let mut cluster = Cluster::default();
+    cluster.open_gateway("shop", "HTTP", &[80]).attach("many", 80, &Vec::from_iter(names.iter().map(String::as_str)));
+    let own = (0..50).fold(empty(), |it, n| it.and("Prefix", &format!("z{n}.test/=web")));
+    let record = cluster.record().ingress("z/web", own).compile().0.host_owners;
+    assert!(record.len() > 899 << 10 && record.len() <= 900 << 10);
+    assert_eq!(record.matches(".test z\n").count(), 50);
+    assert!(cluster.record().compile().0.host_owners == record);
+
+    let names: Vec<_> = (0..21_000).map(|n| format!("{}{n:05}", "b".repeat(240))).collect();
+    let served = cluster.attach("many", 80, &Vec::from_iter(names.iter().map(String::as_str))).compile();
+    served.expect_problem("many/route", &["24 MiB of host names"]);
 }

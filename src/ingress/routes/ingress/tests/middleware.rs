@@ -60,6 +60,10 @@ fn a_missing_unknown_or_malformed_middleware_closes_its_paths() {
         (with_spec(json!({"ipAllowList": {"sourceRange": ranges, "ipStrategy": {"depth": 1}}})), "ipStrategy"),
         (with_spec(json!({"headers": {"allowedHosts": ["h.test"]}})), "allowedHosts"),
         (with_spec(json!({"forwardAuth": {"address": "http://s.test", "authResponseHeadersRegex": "^X-"}})), "Regex"),
+        (with_spec(json!({"forwardAuth": {"address": "http://s.test", "tls": {"caOptional": true}}})), "caOptional"),
+        (with_spec(json!({"stripPrefix": {"prefixes": ["/a"], "regex": "b"}})), "regex may restrict"),
+        (with_spec(json!({"rateLimit": {"average": "many"}})), "average must be a whole number"),
+        (with_spec(json!({"headers": null})), "must be an object"),
         (with_spec(json!({"redirectRegex": {"regex": "(a{1000}){1000}", "replacement": "/"}})), "too large"),
         (with_spec(json!({"addPrefix": {"prefix": "/a".repeat(40_000)}})), "larger than 64 KiB"),
     ] {
@@ -137,5 +141,18 @@ fn a_middleware_that_is_not_shared_yields_no_secret_even_through_a_chain() {
         let problems = apply(&mut cluster, "b-chain@kubernetescrd").problems("a/admin");
         let found = (problems.contains("Secret b/users"), problems.contains("does not list namespace a"));
         assert_eq!(found, (is_shared, !is_shared), "{problems}");
+    }
+}
+
+#[test]
+fn an_ingress_that_gets_no_requests_sends_no_secret_of_a_middleware() {
+    let served = rule("h.test/=web");
+    for (ingress, is_sent) in [(served.clone(), true), (served.nginx("canary", "true"), false), (empty(), false)] {
+        let mut cluster = Cluster::default();
+        cluster.put(Kind::Middleware, "b/auth", json!({"spec": {"basicAuth": {"secret": "users"}}}));
+        cluster.ingress("a/admin", ingress.traefik("router.middlewares", "b-auth@kubernetescrd"));
+        let secret = crate::table::Origin { kind: Kind::Secret, name: Name::new("b", "users") };
+        let sent = crate::References::of(&cluster.objects).data_in_use(&secret, &json!({"data": {"users": "x"}}));
+        assert_eq!(sent["users"].is_string(), is_sent);
     }
 }
