@@ -32,6 +32,7 @@ const POOL: PoolOptions = PoolOptions {
     lenient: false,
     idle_timeout: Duration::from_secs(20),
     max_idle_per_host: 8,
+    buffer_max: 32 << 10,
 };
 /// Failures lead to at most one reload in this time.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);

@@ -147,6 +147,7 @@ async fn a_stream_that_is_not_acknowledged_pauses_and_delays_no_other() {
     loop {
         match socket.next().await.unwrap().unwrap() {
             Message::Binary(data) => {
+                assert!(data.len() <= 128 << 10, "a paused stream holds pieces of {} bytes", data.len());
                 pieces[usize::from(data[3])] += 1;
                 if pieces[1..] == [4, 0] {
                     socket.send(open(2, "/api/short")).await.unwrap();

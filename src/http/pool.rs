@@ -36,11 +36,19 @@ pub struct PoolOptions {
     pub lenient: bool,
     pub idle_timeout: Duration,
     pub max_idle_per_host: usize,
+    /// Bytes of one read, and of the head of a response; at least 8 KiB. A response that is not being read holds about three times as much.
+    pub buffer_max: usize,
 }
 
 impl Default for PoolOptions {
     fn default() -> Self {
-        Self { user_agent: AGENT, lenient: false, idle_timeout: Duration::from_secs(90), max_idle_per_host: 64 }
+        Self {
+            user_agent: AGENT,
+            lenient: false,
+            idle_timeout: Duration::from_secs(90),
+            max_idle_per_host: 64,
+            buffer_max: 408 << 10,
+        }
     }
 }
 
@@ -78,6 +86,7 @@ impl HttpClient {
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(options.idle_timeout)
             .pool_max_idle_per_host(options.max_idle_per_host)
+            .http1_max_buf_size(options.buffer_max)
             .http1_title_case_headers(options.lenient)
             .http1_ignore_invalid_headers_in_responses(options.lenient)
             .build(PoolConnector(connector));
