@@ -53,6 +53,7 @@ class Cluster:
             if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), CLONE_NEWNET):
                 raise SystemExit(f"setns: {os.strerror(ctypes.get_errno())}")
         self.connect()
+        self.kinds = {}
         kubectl = "kubectl", "--kubeconfig", self.folder / "kubeconfig", "--cache-dir", self.folder / "cache"
         run(*kubectl, "create", "--validate=false", "-f", "-", input=self.definitions)
         run(*kubectl, "create", "--validate=false", "-f", Path(__file__).with_name("bystander.yaml"))

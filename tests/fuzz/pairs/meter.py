@@ -11,8 +11,6 @@ POLL_INTERVAL = 0.05
 IDLE_POLLS = 4
 # Only detects a hang.
 TIMEOUT = 180
-# A process is killed at this multiple of its allowance, before it can exhaust the machine.
-FATAL = 2
 
 
 class Fault(Exception):
@@ -61,7 +59,7 @@ def settle(processes):
 
 
 class Meter:
-    """A block in which each process may grow by `mib` and use `seconds` of CPU. Leaving it raises a Fault for an excess."""
+    """A block in which each process may grow by `mib` and use `seconds` of CPU. An excess kills them and raises a Fault."""
 
     def __init__(self, stage, processes, mib, seconds):
         self.stage, self.processes, self.allowed = stage, processes, (mib, seconds)
@@ -79,14 +77,14 @@ class Meter:
         self.thread.join()
         self.sample()
         for name, (mib, seconds) in self.costs.items():
-            if self.exceeds(name, 1):
+            if self.exceeds(name):
                 allowed = f"{self.allowed[0]} MiB and {self.allowed[1]:.1f} s"
-                raise Fault(f"{self.stage} cost the {name} {mib} MiB and {seconds:.1f} s; allowed are {allowed}")
+                raise Fault(f"{self.stage} cost the {name} at least {mib} MiB and {seconds:.1f} s; allowed are {allowed}")
         if self.ended and not isinstance(error, Fault):
             raise Fault(f"the {self.ended} exited during {self.stage}")
 
-    def exceeds(self, name, factor):
-        return any(cost > factor * allowed for cost, allowed in zip(self.costs[name], self.allowed, strict=True))
+    def exceeds(self, name):
+        return any(cost > allowed for cost, allowed in zip(self.costs[name], self.allowed, strict=True))
 
     def sample(self):
         for name, pid in self.processes.items():
@@ -99,7 +97,7 @@ class Meter:
     def watch(self):
         while not self.done.wait(POLL_INTERVAL):
             self.sample()
-            if any(self.exceeds(name, FATAL) for name in self.processes):
+            if any(map(self.exceeds, self.processes)):
                 return kill(self.processes)
 
 

@@ -42,8 +42,8 @@ class Dimension:
 
 class Scene:
     def __init__(self, name, document):
-        self.name, self.effect = name, document["effect"]
-        self.objects = {key: {"metadata": {}, **body} for key, body in document.items() if key != "effect"}
+        self.name, self.effect, self.derives = name, document["effect"], document.get("derives")
+        self.objects = {key: {"metadata": {}, **body} for key, body in document.items() if key not in ("effect", "derives")}
         self.dimensions = [Dimension(key, *found) for key, body in self.objects.items() for found in dimensions(body, ())]
         self.dimensions += [Dimension(key, ()) for key, body in self.objects.items() if "#" in body["metadata"].get("name", "")]
 
@@ -59,6 +59,11 @@ class Scene:
             for one, other in itertools.permutations(self.dimensions, 2):
                 if one.owner != other.owner == count.owner and not (one.is_count or other.is_count or other.variant):
                     yield {one: LARGE, other: SMALL, count: SMALL}
+
+    def added_objects(self, case):
+        """How many objects the dimensions add, each by itself."""
+        copies = sum(size for dimension, size in case.items() if dimension.is_count)
+        return COPIES * copies + sum(size for dimension, size in case.items() if str(dimension) == self.derives)
 
     def title(self, case):
         return f"{self.name}: " + (" x ".join(f"{dimension}={size}" for dimension, size in case.items()) or "unscaled")

@@ -7,11 +7,11 @@ import time
 
 from cluster import Refusal
 from meter import POLL_INTERVAL, Fault, Meter, settle, usage, wait_for
-from scene import COPIES, PATTERNS, kind_of
+from scene import PATTERNS, kind_of
 
 # The 16 MiB of unscheduled pods that a workload may have take up to 150 MiB; a product without a limit takes 250 MiB or more.
 MIB = 170
-# In multiples of the reference: for the control loops, for each copy or replica in addition, and for a request to the proxy.
+# In multiples of the reference: for the control loops, for each added object, and for a request to the proxy.
 LOOPS_CPU, COPY_CPU, REQUEST_CPU = 50, 0.4, 4
 # Seconds. The server is idle while a container starts, and a scaled pod may never run.
 START_TIMEOUT = 2
@@ -46,7 +46,7 @@ class Trial:
     def run(self, case):
         """Returns the largest costs of a stage, in MiB and seconds."""
         cluster = self.cluster
-        cpu = LOOPS_CPU + COPY_CPU * COPIES * sum(size for dimension, size in case.items() if dimension.is_count)
+        cpu = LOOPS_CPU + COPY_CPU * self.scene.added_objects(case)
         cluster.call("POST", "/api/v1/namespaces", {"metadata": {"name": self.namespace}})
         wait_for("the service account", lambda: cluster.call("GET", f"{cluster.path('ServiceAccount', self.namespace)}/default"))
         with self.stage("creation", cpu):

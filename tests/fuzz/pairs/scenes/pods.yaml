@@ -75,6 +75,7 @@ replication-controller:
 
 stateful-set:
   effect: {PersistentVolumeClaim: v0-a0-0}
+  derives: StatefulSet.spec.volumeClaimTemplates
   ControllerRevision: {metadata: *many, revision: NUMBER, data: {padding*: x}}
   StatefulSet:
     spec:
@@ -194,6 +195,7 @@ attachment:
 
 ephemeral-volumes:
   effect: {PersistentVolumeClaim: selected-node}
+  derives: Pod.spec.volumes
   Node: *nodes
   CSIDriver: {metadata: {name: OWN.test}, spec: {storageCapacity: true}}
   StorageClass: {provisioner: OWN.test, volumeBindingMode: WaitForFirstConsumer}
