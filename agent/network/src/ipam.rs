@@ -108,9 +108,10 @@ impl Ipam {
     /// Takes other ranges from now on. Pods keep their addresses until their next sandbox.
     pub fn set_ranges(&mut self, ranges: &[IpNet]) -> Result<(), NetworkError> {
         if self.ranges != ranges {
-            self.ranges = ranges.to_vec();
             let texts: Vec<String> = ranges.iter().map(ToString::to_string).collect();
+            // Written first: on a full disk, pods would stop and could not record new addresses.
             self.write(RANGES, &texts)?;
+            self.ranges = ranges.to_vec();
         }
         Ok(())
     }
@@ -310,6 +311,25 @@ mod tests {
         assert_eq!(ipam.get("a").unwrap().ips, ips);
         assert_eq!(ipam.ranges().len(), 2);
         assert!(!path.join("torn").exists() && !path.join("a.tmp").exists());
+    }
+
+    #[test]
+    fn a_pod_is_out_of_range_only_once_another_range_is_stored() {
+        let dir = tempfile::tempdir().unwrap();
+        let load = || Ipam::load(dir.path().to_owned()).unwrap();
+        let (mut ipam, next) = (load(), ["10.42.1.0/24".parse().unwrap()]);
+        ipam.insert(attachment("a", &["10.42.0.2".parse().unwrap()])).unwrap();
+        assert!(!ipam.is_out_of_range("a"), "no range is known");
+        ipam.set_ranges(&["10.42.0.0/24".parse().unwrap()]).unwrap();
+
+        let obstacle = dir.path().join(RANGES).with_extension(HALF);
+        std::fs::create_dir(&obstacle).unwrap();
+        ipam.set_ranges(&next).unwrap_err();
+        assert!(!ipam.is_out_of_range("a"));
+
+        std::fs::remove_dir(obstacle).unwrap();
+        ipam.set_ranges(&next).unwrap();
+        assert_eq!(["a", "of another network"].map(|uid| load().is_out_of_range(uid)), [true, false]);
     }
 
     #[test]
