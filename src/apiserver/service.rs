@@ -424,6 +424,8 @@ impl ApiServer {
             subresource,
             warnings: Mutex::new(Vec::new()),
             seat: Mutex::new(None),
+            has_backlog: !class.is_some_and(|class| class.is_exempt)
+                && parts.extensions.get::<RemoteAddress>().is_some(),
         };
         let connects = subresource.is_some_and(|s| subresource::connects(s.does));
         let work = match class {

@@ -6,6 +6,7 @@ use crate::definitions::conversion;
 use crate::encoding::codec;
 use crate::encoding::convert::partial_metadata;
 use crate::kinds::resources::Resource;
+use crate::routing::backlog::Backlog;
 use crate::routing::call::Call;
 use crate::routing::deadline;
 use crate::routing::metering::Meter;
@@ -53,28 +54,32 @@ pub async fn list(call: &Call<'_>) -> Result<Response<Body>, Status> {
     let body = if pieces.done {
         Body::full(first)
     } else {
-        let rest = futures::stream::try_unfold((pieces, Meter::of(call)), async |(mut pieces, meter)| {
+        let meter = Meter::of(call);
+        meter.backlog.admit(first.len())?;
+        let rest = futures::stream::try_unfold((pieces, meter), async |(mut pieces, meter)| {
             if pieces.done {
                 return Ok(None);
             }
+            meter.backlog.pause().await;
             // The head has been sent: all that is left is to break off.
             let piece = meter.part(pin!(pieces.next())).await.map_err(|status| BoxError::from(status.to_string()))?;
             Ok::<_, BoxError>(Some((piece, (pieces, meter))))
         });
         let pieces = futures::stream::iter([Ok(first)]).chain(rest);
-        Body::stream(pieces.flat_map(|piece| futures::stream::iter(frames(piece)))).holding(call.take_seat())
+        Body::stream(pieces.flat_map(move |piece| futures::stream::iter(frames(piece, meter.backlog))))
+            .holding(call.take_seat())
     };
     Ok(respond(StatusCode::OK, accepted.format.media_type(), body))
 }
 
 /// Copies a piece with a large object into parts that are freed as they are sent. A connection requests the next piece while the end
 /// of this one is unsent, which would keep all of it in memory.
-fn frames(piece: Result<Bytes, BoxError>) -> Vec<Result<Bytes, BoxError>> {
+fn frames(piece: Result<Bytes, BoxError>, backlog: Backlog) -> Vec<Result<Bytes, BoxError>> {
     match piece {
         Ok(piece) if piece.len() > PIECE + STRETCH => {
-            piece.chunks(STRETCH).map(Bytes::copy_from_slice).map(Ok).collect()
+            piece.chunks(STRETCH).map(|chunk| Ok(backlog.hold(Bytes::copy_from_slice(chunk)))).collect()
         }
-        piece => vec![piece],
+        piece => vec![piece.map(|piece| backlog.hold(piece))],
     }
 }
 

@@ -11,6 +11,7 @@ use crate::encoding::codec;
 use crate::encoding::convert::partial_metadata;
 use crate::flowcontrol::Seat;
 use crate::kinds::resources::Resource;
+use crate::routing::backlog;
 use crate::routing::call::Call;
 use crate::routing::metering::Meter;
 use crate::routing::negotiate::{self, Accepted, Format, View};
@@ -473,8 +474,10 @@ impl Stream {
             }
             if let Some(initial) = self.initial.take() {
                 let meter = self.meter;
+                meter.backlog.pause().await;
                 let outcome = meter.part(Box::pin(self.begin(initial))).await;
                 outcome.unwrap_or_else(|status| self.break_off(&status));
+                self.hold_pending();
                 continue;
             }
             let now = Instant::now();
@@ -488,6 +491,9 @@ impl Stream {
                     Ok(_) if self.definition.as_ref().is_some_and(Changes::is_replaced) => return None,
                     Ok(batch) => {
                         let bytes: usize = batch.events.iter().map(|event| size(event)).sum();
+                        if bytes >= backlog::LARGE {
+                            self.meter.backlog.pause().await;
+                        }
                         if self.view.shares_lines() {
                             self.pending.extend(batch.events.iter().filter_map(|event| self.view.line(event)));
                         } else {
@@ -495,6 +501,7 @@ impl Stream {
                             let outcome = meter.part(pin!(self.add_events(&batch.events, bytes))).await;
                             outcome.unwrap_or_else(|status| self.break_off(&status));
                         }
+                        self.hold_pending();
                         self.batch_until = Instant::now() + batch_delay(self.watcher.group_size());
                         // A watcher that catches up and selects little never waits for its client.
                         if bytes >= heavy::LONG {
@@ -514,6 +521,15 @@ impl Stream {
                     self.deadline = now;
                 }
             }
+        }
+    }
+
+    /// Counts the new lines for the user, or ends the watch if there is no room for them.
+    fn hold_pending(&mut self) {
+        let backlog = self.meter.backlog;
+        match backlog.admit(self.pending.iter().map(Bytes::len).max().unwrap_or(0)) {
+            Ok(()) => self.pending.iter_mut().for_each(|line| *line = backlog.hold(std::mem::take(line))),
+            Err(status) => self.break_off(&status),
         }
     }
 

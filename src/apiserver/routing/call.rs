@@ -39,6 +39,8 @@ pub struct Call<'a> {
     pub warnings: Mutex<Vec<String>>,
     /// The request's seat; it is given back with the answer unless a verb takes it.
     pub seat: Mutex<Option<Seat>>,
+    /// The client is outside this process and not exempt from flow control.
+    pub has_backlog: bool,
 }
 
 impl Call<'_> {

@@ -3,6 +3,7 @@
 //! # Layout
 //! | module | what it holds |
 //! | --- | --- |
+//! | [`backlog`] | what a user's open requests may retain |
 //! | [`call`] | the context of a resource request, and response helpers |
 //! | [`deadline`] | `?timeout=`: how long a request may take |
 //! | [`dispatch`] | selects the handler of a verb |
@@ -12,6 +13,7 @@
 //! | [`query`] | query parameters, parsed as Go does |
 //! | [`request`] | the URL grammar: upstream's `RequestInfo` |
 
+pub mod backlog;
 pub mod call;
 pub mod deadline;
 pub mod dispatch;
