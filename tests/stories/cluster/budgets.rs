@@ -6,12 +6,15 @@ use coracle_tasks::{Task, injection};
 use serde_json::{Map, Value, json};
 
 use super::hosts::{Cluster, Role};
-use super::tasks::{add, new_cluster, publish, shows, status};
+use super::tasks::{add, create_pod, new_cluster, publish, shows, status};
 use crate::assert_eventually;
 use crate::harness::status_of;
 
 const SERVER: usize = 0;
 const MEMORY_MAX_MIB: usize = 300;
+/// Inputs of each kind that are sent at once.
+const COPIES: usize = 20;
+const REFUSAL: &str = "processing it needs more than";
 
 /// Tasks without units. Any other task must run its work on objects in `Work::attempt`.
 const WITHOUT_UNITS: [&str; 4] = [
@@ -60,73 +63,126 @@ fn assert_small(cluster: &Cluster) {
     assert!(peak < MEMORY_MAX_MIB, "the server took {peak} MiB");
 }
 
-fn assert_set_aside(cluster: &Cluster, component: &str) {
-    let message = format!("{component} has set tenant/large aside: processing it needs more than");
-    shows(&message, || tenant(cluster, &["get", "events", "--field-selector=reason=SetAside"]));
-    shows(&message, || status(cluster));
-    assert_small(cluster);
+fn assert_all_set_aside(cluster: &Cluster, component: &str) {
+    for n in 0..COPIES {
+        let message = format!("{component} has set tenant/large{n} aside: processing it needs more than");
+        shows(&message, || tenant(cluster, &["get", "events", "--field-selector=reason=SetAside"]));
+    }
+    shows(&format!("{component} has set tenant/large0 aside"), || status(cluster));
 }
 
-/// 10,000 items with a default of 100 kB each.
-fn defaults_are_refused(cluster: &Cluster) {
-    let item = json!({"type": "object", "properties": {"text": {"type": "string", "default": "x".repeat(100_000)}}});
+/// Each item of a Page gets a default of so many bytes, if any.
+fn define_pages(cluster: &Cluster, default: Option<usize>) {
+    let text = json!({"type": "string", "default": default.map(|bytes| "x".repeat(bytes))});
+    let item = json!({"type": "object", "properties": {"text": text}});
     let schema = json!({"type": "object", "properties": {"spec": {"type": "array", "items": item}}});
     let definition = json!({
         "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "metadata": {"name": "pages.example.com"},
         "spec": {"group": "example.com", "scope": "Namespaced", "names": {"plural": "pages", "kind": "Page"},
             "versions": [{"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": schema}}]},
     });
-    send(cluster, "create", &definition).unwrap();
-    let page = |name, items| json!({"apiVersion": "example.com/v1", "kind": "Page", "metadata": {"name": name}, "spec": vec![json!({}); items]});
-    shows("created", || send(cluster, "create", &page("small", 1)));
-    let refusal = send(cluster, "create", &page("large", 10_000)).unwrap_err();
-    assert!(refusal.contains("processing it needs more than"), "{refusal}");
-    assert_eq!(tenant(cluster, &["get", "pages", "-o=name"]).unwrap().trim(), "page.example.com/small");
-    assert_small(cluster);
+    send(cluster, "apply", &definition).unwrap();
+}
+
+fn page(name: &str, items: usize) -> Value {
+    json!({"apiVersion": "example.com/v1", "kind": "Page", "metadata": {"name": name}, "spec": vec![json!({}); items]})
+}
+
+fn service(name: &str) -> Value {
+    json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": {"clusterIP": "None"}})
+}
+
+fn copies(object: fn(&str) -> Value) -> Value {
+    let items: Vec<_> = (0..COPIES).map(|n| object(&format!("large{n}"))).collect();
+    json!({"apiVersion": "v1", "kind": "List", "items": items})
 }
 
 /// Each subset becomes an EndpointSlice with all labels.
-fn endpoints(subsets: u16) -> Value {
+fn endpoints(name: &str, subsets: u16) -> Value {
     let labels: Map<_, _> = (0..2000).map(|n| (format!("{n:063}"), json!("v".repeat(63)))).collect();
     let subset = |port| json!({"addresses": [{"ip": "10.42.0.200"}], "ports": [{"port": port}]});
     let subsets: Vec<_> = (1..=subsets).map(subset).collect();
-    json!({"apiVersion": "v1", "kind": "Endpoints", "metadata": {"name": "large", "labels": labels}, "subsets": subsets})
+    json!({"apiVersion": "v1", "kind": "Endpoints", "metadata": {"name": name, "labels": labels}, "subsets": subsets})
 }
 
 /// 1,000 variables of 1 MB each.
-fn pod() -> Value {
+fn pod(name: &str) -> Value {
     let copies = (0..1000).map(|n| json!({"name": format!("V{n}"), "value": "$(TEXT)".repeat(8)}));
     let env: Vec<_> = [json!({"name": "TEXT", "value": "x".repeat(125_000)})].into_iter().chain(copies).collect();
     let spec = json!({"containers": [{"name": "c", "image": "coracle.local/hello", "env": env}]});
-    json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "large"}, "spec": spec})
+    json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec})
 }
 
 #[test]
 fn without_three_limits_the_budget_keeps_the_server_small_and_others_served() {
     let Some(mut cluster) = start(&["defaults", "endpoint-slices", "environment"]) else { return };
     tenant(&cluster, &["create", "namespace", "tenant"]).unwrap();
-    defaults_are_refused(&cluster);
+    define_pages(&cluster, Some(100_000));
+    shows("created", || send(&cluster, "create", &page("small", 1)));
+    tenant(&cluster, &["wait", "--for=create", "serviceaccount/default"]).unwrap();
+    send(&cluster, "create", &copies(|name| endpoints(name, 2000))).unwrap();
 
-    let service =
-        json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "large"}, "spec": {"clusterIP": "None"}});
-    send(&cluster, "create", &service).unwrap();
-    send(&cluster, "create", &endpoints(2000)).unwrap();
-    assert_set_aside(&cluster, "endpointslice-mirroring");
-    shows("created", || send(&cluster, "create", &pod()));
-    assert_set_aside(&cluster, "kubelet");
+    std::thread::scope(|scope| {
+        // The Services start the mirroring.
+        scope.spawn(|| send(&cluster, "create", &copies(service)).unwrap());
+        scope.spawn(|| send(&cluster, "create", &copies(pod)).unwrap());
+        for _ in 0..COPIES {
+            scope.spawn(|| shows(REFUSAL, || send(&cluster, "create", &page("large", 10_000))));
+        }
+        publish(&cluster, "neighbour");
+    });
+    assert_small(&cluster);
+    assert_eq!(tenant(&cluster, &["get", "pages", "-o=name"]).unwrap().trim(), "page.example.com/small");
+    assert_all_set_aside(&cluster, "endpointslice-mirroring");
+    assert_all_set_aside(&cluster, "kubelet");
 
-    publish(&cluster, "neighbour");
-
-    send(&cluster, "replace", &endpoints(1)).unwrap();
-    shows("large-", || tenant(&cluster, &["get", "endpointslices"]));
-    tenant(&cluster, &["delete", "pod/large", "--timeout=180s"]).unwrap();
+    send(&cluster, "replace", &copies(|name| endpoints(name, 1))).unwrap();
+    shows("large0-", || tenant(&cluster, &["get", "endpointslices"]));
+    tenant(&cluster, &["delete", "pods", "--all", "--timeout=180s"]).unwrap();
     assert_eventually!(60, "the findings end", {
-        status(&cluster).and_then(|text| if text.contains("tenant/large aside") { Err(text) } else { Ok(()) })
+        status(&cluster).and_then(|text| if text.contains("has set tenant/") { Err(text) } else { Ok(()) })
     });
     assert_small(&cluster);
     cluster.hosts[SERVER].assert_alive();
     let log = cluster.hosts[SERVER].log();
     assert_eq!(log.lines().find(|line| line.contains("a task failed") || line.contains("worker is blocked")), None);
+}
+
+#[test]
+fn lists_and_watches_end_at_a_part_that_exceeds_the_budget() {
+    let Some(cluster) = start(&["defaults"]) else { return };
+    tenant(&cluster, &["create", "namespace", "tenant"]).unwrap();
+    define_pages(&cluster, None);
+    // Longer than the first piece of a list.
+    let mut first = page("first", 1);
+    first["spec"][0]["text"] = json!("x".repeat(100_000));
+    shows("created", || send(&cluster, "create", &first));
+    send(&cluster, "create", &page("large", 10_000)).unwrap();
+    let revision = tenant(&cluster, &["get", "page/first", "-o=jsonpath={.metadata.resourceVersion}"]).unwrap();
+    define_pages(&cluster, Some(100_000));
+
+    let read = |query: &str| {
+        tenant(&cluster, &["get", "--raw", &format!("/apis/example.com/v1/namespaces/tenant/pages?{query}")])
+    };
+    shows(REFUSAL, || read("fieldSelector=metadata.name=large"));
+    shows(REFUSAL, || read("watch=1&timeoutSeconds=5"));
+    shows(REFUSAL, || read(&format!("watch=1&timeoutSeconds=5&resourceVersion={revision}")));
+    assert!(read("").is_err(), "a list that has begun is broken off");
+    read("fieldSelector=metadata.name!=large").unwrap();
+    assert_small(&cluster);
+}
+
+#[test]
+fn policies_past_their_limit_get_an_event_and_a_finding() {
+    let Some(cluster) = start(&[]) else { return };
+    create_pod(&cluster, "web");
+    let policy = json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "large"},
+        "spec": {"podSelector": {}, "ingress": vec![json!({}); 21_000]}});
+    cluster.apply(SERVER, &policy.to_string());
+    shows("networkpolicy/large", || {
+        cluster.kubectl(SERVER, &["get", "events", "--field-selector=reason=RulesLeftOut"])
+    });
+    shows("the NetworkPolicies of namespace default exceed", || status(&cluster));
 }
 
 #[test]

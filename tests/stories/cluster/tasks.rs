@@ -95,7 +95,7 @@ fn wait_for_failures(cluster: &Cluster, tasks: &[Task], at_least: u64) {
     });
 }
 
-fn create_pod(cluster: &Cluster, name: &str) {
+pub(super) fn create_pod(cluster: &Cluster, name: &str) {
     assert_eventually!(TIMEOUT, "pods are admitted", field(cluster, "serviceaccount/default", ".kind"));
     cluster.apply(SERVER, &POD.replace("NAME", name));
 }
