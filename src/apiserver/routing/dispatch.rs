@@ -49,7 +49,8 @@ pub async fn work_on(call: &Call<'_>, body: Body) -> Result<Response<Body>, Stat
     if deletes || cost >= heavy::LONG {
         let stored = if call.info.name.is_empty() { None } else { call.server.backend().get(&call.key())? };
         let stored = stored.as_ref().map(|kv| &*kv.value);
-        bounds::check_body(shape, stored)?;
+        // What the body changes is not known yet; the result is checked again.
+        bounds::check_body(shape, stored, bounds::Headroom::of(call, true))?;
         cost = cost.max(stored.map_or(0, |json| heavy::cost_of_json(json.len(), Shape::of(json))));
     }
     heavy::run_for(call.owner(), cost, pin!(dispatch(call, Body::full(bytes)))).await

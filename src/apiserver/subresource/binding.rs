@@ -5,6 +5,7 @@ use crate::encoding::codec::Kind;
 use crate::footprint;
 use crate::routing::call::Call;
 use crate::routing::options::WriteOptions;
+use crate::writing::bounds::Headroom;
 use crate::writing::metadata;
 use crate::writing::write;
 use coracle_admission::{Operation, Request};
@@ -65,7 +66,8 @@ async fn bind(call: &Call<'_>, name: &str, mut binding: Value, options: &WriteOp
     let pods = call.server.registry().snapshot();
     let pods = pods.find("", "v1", "pods").ok_or_else(Status::no_such_resource)?;
     let change = |pod| assign(pod, &binding, &name, &now);
-    write::direct(call.server, pods, call.namespace(), &name, options.dry_run, &change).await?;
+    write::direct(call.server, pods, call.namespace(), &name, options.dry_run, Headroom::of(call, false), &change)
+        .await?;
     Ok(())
 }
 

@@ -5,6 +5,7 @@ use super::{read_body, success};
 use crate::encoding::codec::Kind;
 use crate::routing::call::Call;
 use crate::routing::options::{DeleteOptions, WriteOptions};
+use crate::writing::bounds::Headroom;
 use crate::writing::delete;
 use crate::writing::metadata;
 use crate::writing::write;
@@ -110,7 +111,8 @@ async fn spend(call: &Call<'_>, pod: &Value, options: &DeleteOptions) -> Result<
     let resource = snapshot.find("policy", "v1", "poddisruptionbudgets").ok_or_else(Status::no_such_resource)?;
     let (name, now) = (meta(&budget, "name").to_owned(), metadata::now());
     let change = |budget| decrement(&budget, meta(pod, "name"), &now);
-    write::direct(call.server, resource, call.namespace(), &name, options.dry_run, &change).await?;
+    write::direct(call.server, resource, call.namespace(), &name, options.dry_run, Headroom::BeyondStored, &change)
+        .await?;
     Ok(false)
 }
 
@@ -218,7 +220,9 @@ async fn mark_and_delete(call: &Call<'_>, options: &DeleteOptions) -> Result<(),
             Ok(pod)
         };
         let name = &call.info.name;
-        let marked = write::direct(call.server, call.resource, call.namespace(), name, false, &change).await?;
+        let marked =
+            write::direct(call.server, call.resource, call.namespace(), name, false, Headroom::BeyondStored, &change)
+                .await?;
         if options.resource_version.is_some() {
             options.resource_version = Some(marked.revision.to_string());
         }

@@ -1,6 +1,7 @@
 //! Stored objects beyond the limits, and what a request may make of few bytes.
 
 use crate::testing::Harness;
+use coracle_auth::Identity;
 use coracle_storage::object;
 use coracle_store::{Op, Txn};
 use serde_json::{Value, json};
@@ -48,6 +49,24 @@ async fn an_object_stored_beyond_a_limit_cannot_grow() {
     let h = with_stored(json!({"long": "x".repeat(1600 * 1024)})).await;
     let label = json!({"metadata": {"labels": {"a": "b"}}});
     assert_eq!(h.send("PATCH", &format!("{REVISIONS}/r"), &MERGE, label).await.0, 413);
+}
+
+#[tokio::test]
+async fn finalizers_have_room_beyond_a_limit_and_clients_cannot_use_up_that_of_controllers() {
+    let (url, controller) = (format!("{REVISIONS}/r"), Identity::task("system:apiserver"));
+    let finalizers = |count| (0..count).map(|n| format!("a.io/f{n}")).collect::<Value>();
+    let patch = |count| json!({"metadata": {"finalizers": finalizers(count)}});
+    for (data, code) in [
+        (json!({"long": "x".repeat(1536 * 1024)}), 200),
+        (json!({"many": vec![[0]; 65_536]}), 200),
+        (json!({"long": "x".repeat(1728 * 1024)}), 413),
+    ] {
+        let h = with_stored(data).await;
+        let labelled = json!({"metadata": {"finalizers": finalizers(3), "labels": {"a": "b"}}});
+        assert_eq!(h.send("PATCH", &url, &MERGE, labelled).await.0, 413);
+        assert_eq!(h.send("PATCH", &url, &MERGE, patch(3)).await.0, code);
+        assert_eq!(h.send_as(&controller, "PATCH", &url, &MERGE, patch(4)).await.0, 200);
+    }
 }
 
 #[tokio::test]

@@ -197,3 +197,14 @@ pub fn completes_deletion(resource: &Resource, object: &Value, old: &Value) -> b
     }
     old["metadata"].get("deletionGracePeriodSeconds").and_then(Value::as_i64).unwrap_or(0) == 0
 }
+
+/// Whether an update changes the finalizers, and nothing else that a client controls.
+pub fn changes_only_finalizers(object: &Value, old: &Value) -> bool {
+    let is_same_except = |new: &Value, old: &Value, except: &[&str]| {
+        let mut keys = [new, old].into_iter().filter_map(Value::as_object).flat_map(serde_json::Map::keys);
+        keys.all(|key| except.contains(&key.as_str()) || new.get(key) == old.get(key))
+    };
+    object["metadata"]["finalizers"] != old["metadata"]["finalizers"]
+        && is_same_except(&object["metadata"], &old["metadata"], &["finalizers", "managedFields", "resourceVersion"])
+        && is_same_except(object, old, &["metadata", "apiVersion", "kind"])
+}

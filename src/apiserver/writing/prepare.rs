@@ -1,6 +1,6 @@
 //! What every write passes between its decoding and the store, whatever its verb: bookkeeping, admission, the kind's strategy.
 
-use super::confine::{carry_over, confine, count_generation, keep_status};
+use super::confine::{carry_over, changes_only_finalizers, confine, count_generation, keep_status};
 use super::metadata;
 use super::tracking;
 use crate::definitions::writing;
@@ -81,7 +81,12 @@ pub async fn prepare(
             errors.extend((strategy.validate_update)(&context, &object, old));
         }
     }
-    errors.extend(writing::check(resource, call.info.version, call.subresource_name(), &object, old));
+    // Validation has limits of cost, which a stored object can exceed in an update or under a later schema.
+    let is_finalized =
+        |old: &Value| !meta(old, "deletionTimestamp").is_empty() && changes_only_finalizers(&object, old);
+    if !old.is_some_and(is_finalized) {
+        errors.extend(writing::check(resource, call.info.version, call.subresource_name(), &object, old));
+    }
     if !errors.is_empty() {
         if resource.definition().is_none() {
             internal::restate(call.storage_kind().group, &resource.kind, &object, &mut errors);

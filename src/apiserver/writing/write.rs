@@ -1,7 +1,7 @@
 //! create and update: the walk of a write from a decoded object to a transaction. Patches and most subresources end here too.
 
-use super::bounds;
-use super::confine::completes_deletion;
+use super::bounds::{self, Headroom};
+use super::confine::{changes_only_finalizers, completes_deletion};
 use super::metadata;
 use super::prepare::prepare;
 use super::tracking;
@@ -183,7 +183,10 @@ async fn insert_once(
     let name = meta(&object, "name").to_owned();
     let key = resource.key(call.namespace(), &name);
     let value = encode(resource, &*conversion::close(call.dialer(), resource, &object).await?)?;
-    bounds::check_object(&value, None)?;
+    bounds::check_object(&value, None, Headroom::NONE)?;
+    let mut txn = reservations(resource, None, Some(&object));
+    // Freed before any wait, its memory serves the next request while it is in the processor's cache.
+    drop(object);
     if let Err(refusal) = footprint::charge(call, &value, None, options.dry_run).await {
         // Controllers create what may exist already, and continue after that error.
         let existing = call.server.backend().get(&key)?;
@@ -195,9 +198,6 @@ async fn insert_once(
         }
         return Ok(Ok(Written { value, revision: 0, created: true }));
     }
-    let mut txn = reservations(resource, None, Some(&object));
-    // Freed before the wait for the disk, its memory serves the next request while it is in the processor's cache.
-    drop(object);
     let lease = call.server.lease_for(resource).await?;
     txn.compare.push(Compare::ModRevision { key: key.clone(), equals: 0 });
     txn.then.push(Op::Put { key, value: value.clone(), lease });
@@ -367,15 +367,19 @@ async fn attempt(
             value = existing.value.clone();
             return Ok(Attempt::Done(Written { value, revision: existing.mod_revision, created: false }));
         }
-        bounds::check_object(&value, Some(&existing.value))?;
+        let is_lifecycle =
+            matches!(call.subresource_name(), "status" | "finalize") || changes_only_finalizers(&object, &old);
+        bounds::check_object(&value, Some(&existing.value), Headroom::of(call, is_lifecycle))?;
+    }
+    let mut txn = reservations(resource, Some(&old), (!deletes).then_some(&object));
+    // As for a create, only what is needed afterwards is kept during the waits for the footprint and the disk.
+    drop((old, object));
+    if !deletes {
         footprint::charge(call, &value, Some(&existing.value), options.dry_run).await?;
     }
     if options.dry_run {
         return Ok(Attempt::Done(Written { value, revision: existing.mod_revision, created: false }));
     }
-    let mut txn = reservations(resource, Some(&old), (!deletes).then_some(&object));
-    // As for a create, only what is needed afterwards is kept during the wait for the disk.
-    drop((old, object));
     let operation = if deletes {
         Op::Delete { key: key.clone() }
     } else {
@@ -422,6 +426,7 @@ pub async fn direct(
     namespace: &str,
     name: &str,
     dry_run: bool,
+    headroom: Headroom,
     change: &(dyn Fn(Value) -> Result<Value, Status> + Send + Sync),
 ) -> Result<Written, Status> {
     let key = resource.key(namespace, name);
@@ -430,7 +435,7 @@ pub async fn direct(
         if let Some(existing) = server.backend().get(&key)? {
             match change(object::decode_kv(&existing)?).and_then(|object| encode(resource, &object)) {
                 Ok(value) => {
-                    bounds::check_object(&value, Some(&existing.value))?;
+                    bounds::check_object(&value, Some(&existing.value), headroom)?;
                     if dry_run || value == existing.value {
                         return Ok(Written { value, revision: existing.mod_revision, created: false });
                     }

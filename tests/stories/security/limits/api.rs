@@ -114,6 +114,25 @@ fn containers(admin: &Client) {
     let path = format!("{NESTS}/many");
     admin.send("PATCH", &path, "application/merge-patch+json", r#"{"spec":{"b":1}}"#).accepted();
     admin.send("DELETE", &path, "", "").accepted();
+    definition_at_the_limit(admin);
+}
+
+/// Its conditions and its finalizer take it past the limit.
+fn definition_at_the_limit(admin: &Client) {
+    let definitions = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+    let of = |count: usize| {
+        let schema = json!({"openAPIV3Schema": {"type": "object", "example": vec![[0]; count]}});
+        json!({"metadata": {"name": "fulls.example.com"}, "spec": {
+            "group": "example.com", "scope": "Cluster", "names": {"plural": "fulls", "kind": "Full"},
+            "versions": [{"name": "v1", "served": true, "storage": true, "schema": schema}]}})
+    };
+    let room = 65_537 - Shape::of(admin.dry_run(definitions, &of(1)).accepted().text.as_bytes()).containers;
+    admin.post(definitions, &of(room)).accepted();
+    let path = format!("{definitions}/fulls.example.com");
+    let shows = |text: &str| if admin.get(&path).text.contains(text) { Ok(()) } else { Err(format!("no {text}")) };
+    crate::assert_eventually!(120, "the definition is established", shows("InitialNamesAccepted"));
+    admin.send("DELETE", &path, "", "").accepted();
+    crate::assert_eventually!(120, "the definition is deleted", shows("not found"));
 }
 
 fn data(admin: &Client) {
