@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
+use coracle_apimachinery::quantity::Quantity;
 use coracle_auth::component_config::duration;
 use coracle_kubelet::node::Machine;
 use coracle_kubelet::node::reserves::{Reserved, Reserves};
@@ -39,6 +40,9 @@ pub struct NodeResourceArgs {
     /// Maximum number of processes and threads per pod; -1 sets no limit (default: half of the limit for all pods)
     #[arg(long, env = "CORACLE_POD_MAX_PIDS", allow_negative_numbers = true, value_name = "N", help_heading = "Node")]
     pub pod_max_pids: Option<i64>,
+    /// Memory for the environments and Secret volumes of one namespace's pods (default: 1/128 of memory, at least 128Mi)
+    #[arg(long, env = "CORACLE_NAMESPACE_MEMORY_SHARE", value_name = "QUANTITY", help_heading = "Node")]
+    pub namespace_memory_share: Option<String>,
     /// Total time allowed for pods to stop when the machine shuts down (default: 30s)
     #[arg(long, env = "CORACLE_SHUTDOWN_GRACE_PERIOD", value_name = "DURATION", help_heading = "Node")]
     pub shutdown_grace_period: Option<String>,
@@ -59,7 +63,11 @@ impl NodeResourceArgs {
         if let Some(limit) = self.pod_max_pids.filter(|limit| !(-1..=MAX_PIDS).contains(limit)) {
             faults.0.push(format!("--pod-max-pids {limit}: expected -1 for no limit, or a number up to {MAX_PIDS}"));
         }
-        let reserves = Reserves { system, kube, pod_max_pids: self.pod_max_pids };
+        let namespace_memory_share = self
+            .namespace_memory_share
+            .as_ref()
+            .and_then(|text| faults.check("namespace-memory-share", text, memory_share(text)));
+        let reserves = Reserves { system, kube, pod_max_pids: self.pod_max_pids, namespace_memory_share };
         let existing = data_dir.ancestors().find(|folder| folder.exists()).unwrap_or(Path::new("."));
         if reserves != Reserves::default()
             && let Err(why) = reserves.check(&Machine::read_capacity(existing))
@@ -87,6 +95,12 @@ impl NodeResourceArgs {
     }
 }
 
+fn memory_share(text: &str) -> Result<usize, &'static str> {
+    let bytes = Quantity::parse(text).ok().map(|quantity| quantity.value()).filter(|bytes| *bytes >= 1 << 20);
+    let bytes = bytes.ok_or("expected a quantity of at least 1Mi, such as 512Mi")?;
+    Ok(usize::try_from(bytes).unwrap_or(usize::MAX))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -107,6 +121,11 @@ mod tests {
         assert_eq!(periods(Some("9s"), None), Some((6, 3)));
         assert_eq!(periods(Some("2m"), Some("30s")), Some((90, 30)));
         assert_eq!([periods(None, Some("1m")), periods(Some("soon"), None)], [None, None]);
+    }
+
+    #[test]
+    fn a_memory_share_is_a_quantity() {
+        assert_eq!(["1Gi", "512", "1GB"].map(|text| memory_share(text).ok()), [Some(1 << 30), None, None]);
     }
 
     #[test]

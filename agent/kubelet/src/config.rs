@@ -151,6 +151,7 @@ impl AgentConfig {
             storage_dir: self.storage_dir.clone().unwrap_or_else(|| self.data_dir.join("storage")),
             kubelet_root: self.kubelet_root_dir(),
             resolv_conf: self.resolv_conf.clone(),
+            memory_share: self.reserves.namespace_memory_share,
             seal: self.seal.clone(),
             contact: self.contact.clone(),
         }

@@ -55,6 +55,8 @@ pub struct VolumeHost {
     images: Option<Arc<ImageStore>>,
     locks: Arc<Locks>,
     pub(crate) memory_shares: MemoryShares,
+    /// See [`VolumeOptions::memory_share`].
+    pub(crate) memory_share: Option<usize>,
     /// See [`VolumeOptions::seal`].
     seal: Option<Arc<dyn Seal>>,
     /// Whether the node is alone.
@@ -71,6 +73,8 @@ pub struct VolumeOptions {
     pub kubelet_root: PathBuf,
     /// Names the servers that resolve the hosts of network volumes.
     pub resolv_conf: PathBuf,
+    /// Bytes of each namespace's [`crate::memory_share`], in place of the default.
+    pub memory_share: Option<usize>,
     /// Encrypts the copies of Secrets on disk.
     pub seal: Option<Arc<dyn Seal>>,
     /// Whether the node is alone.
@@ -108,6 +112,7 @@ impl VolumeHost {
             images: None,
             locks: Arc::default(),
             memory_shares: MemoryShares::default(),
+            memory_share: options.memory_share,
         }
     }
 

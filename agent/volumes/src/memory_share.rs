@@ -36,7 +36,8 @@ impl Holding {
     pub fn set(&mut self, host: &VolumeHost, pod: &Pod, bytes: usize) -> Result<(), Exceeded> {
         self.account.get_or_insert_with(|| (host.memory_shares.clone(), containers::namespace(pod).to_owned()));
         let memory = host.node.read().allocatable.get("memory").map_or(0, quantity::value);
-        self.resize(bytes, usize::try_from(memory / NODE_DIVISOR).unwrap_or(0).max(MIN_LIMIT))
+        let default = usize::try_from(memory / NODE_DIVISOR).unwrap_or(0).max(MIN_LIMIT);
+        self.resize(bytes, host.memory_share.unwrap_or(default))
     }
 
     fn resize(&mut self, bytes: usize, limit: usize) -> Result<(), Exceeded> {
@@ -44,8 +45,8 @@ impl Holding {
         let (mut shares, counted) = (shares.0.lock(), bytes.saturating_sub(FREE));
         let total = shares.get(namespace).copied().unwrap_or(0) - self.counted + counted;
         if counted > self.counted {
-            Budget::new("the environments and projected files of the namespace's pods on this node", limit)
-                .take(total)?;
+            let what = "the namespace's environments and projected files on this node (--namespace-memory-share)";
+            Budget::new(what, limit).take(total)?;
         }
         match total {
             0 => shares.remove(namespace),

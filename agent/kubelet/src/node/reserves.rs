@@ -59,6 +59,8 @@ pub struct Reserves {
     pub kube: Reserved,
     /// Processes and threads of one pod; negative or 0: no limit of its own; `None`: [`Reserves::pod_pids`] decides.
     pub pod_max_pids: Option<i64>,
+    /// `--namespace-memory-share`, in bytes.
+    pub namespace_memory_share: Option<usize>,
 }
 
 /// What all pods together may use.
