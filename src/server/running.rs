@@ -11,7 +11,7 @@ use coracle_backup::snapshots;
 use coracle_common::dns::resolve::Resolver;
 use coracle_common::findings::Finding;
 use coracle_system_controllers::{
-    aggregation, api_endpoints, flow_objects, housekeeping, manifests, metrics_services, token_secrets,
+    aggregation, api_endpoints, finished_pods, flow_objects, housekeeping, manifests, metrics_services, token_secrets,
 };
 use coracle_tasks::{Critical, Supervisor, Task};
 use coracle_upgrade::cluster_version;
@@ -228,6 +228,9 @@ impl Running {
             aggregation::registration::start(term);
             aggregation::trust::start(term, &security.keys);
             flow_objects::start_statuses(term, &own);
+            if settings.terminated_pods_kept < usize::MAX {
+                finished_pods::start(term, node.store());
+            }
             housekeeping::start(term, &api, &node);
             metrics_services::start(term, &own, &node, has_metrics_ports);
             manifests::start(term, &api, &data_dir, &findings);

@@ -5,6 +5,7 @@
 //! | --- | --- |
 //! | [`aggregation`] | the controllers of APIServices |
 //! | [`api_endpoints`] | the endpoints of `default/kubernetes` |
+//! | [`finished_pods`] | deletes finished pods before they fill their namespace |
 //! | [`flow_objects`] | the objects of API Priority and Fairness |
 //! | [`holder_records`] | deletes the holder records of deleted Nodes |
 //! | [`housekeeping`] | periodic tasks of the leader |
@@ -17,6 +18,7 @@
 
 pub mod aggregation;
 pub mod api_endpoints;
+pub mod finished_pods;
 pub mod flow_objects;
 pub mod holder_records;
 pub mod housekeeping;

@@ -67,6 +67,11 @@ impl Account {
         (weight + self.admitted + growth.weight > ceiling).then_some(limit)
     }
 
+    /// Whether it holds more than the eighth of its limit that other kinds cannot take from it.
+    pub fn is_beyond_guarantee(&self) -> bool {
+        self.count.is_some_and(|(count, ..)| count.weight + self.admitted > count.limit / 8)
+    }
+
     pub fn take(&mut self, growth: Growth) {
         self.admitted += growth.weight;
     }

@@ -47,25 +47,26 @@ impl Census {
                 page.start = key_after(&last.key);
             }
         }
-        Ok(Count { weight, limit: self.limit(store, weight)? / self.divisor })
+        Ok(Count { weight, limit: limit(store, &self.namespace, weight * self.divisor)? / self.divisor })
     }
+}
 
-    fn limit(&self, store: &Store, weight: u64) -> Result<u64, StoreError> {
-        let overrides = match store.get((prefix("", "configmaps", SYSTEM) + OVERRIDES).as_bytes()) {
-            Err(StoreError::Undecodable { .. }) => None,
-            overrides => overrides?,
-        };
-        let text = overrides.as_ref().and_then(|row| scan::text(&row.value, &["data", &self.namespace]));
-        if let Some(limit) = text.and_then(|text| parse_limit(&text)) {
-            return Ok(limit);
-        }
-        // Counting thousands of nodes costs more than counting a small namespace.
-        if weight * self.divisor < BASE_LIMIT / 4 {
-            return Ok(BASE_LIMIT);
-        }
-        let nodes = store.range(&RangeRequest { limit: 1, count: true, ..below(prefix("", "nodes", "").into()) })?;
-        Ok(BASE_LIMIT + LIMIT_PER_NODE * nodes.count)
+/// The limit of a namespace. The part for nodes is omitted while `weight` is far below it.
+pub fn limit(store: &Store, namespace: &str, weight: u64) -> Result<u64, StoreError> {
+    let overrides = match store.get((prefix("", "configmaps", SYSTEM) + OVERRIDES).as_bytes()) {
+        Err(StoreError::Undecodable { .. }) => None,
+        overrides => overrides?,
+    };
+    let text = overrides.as_ref().and_then(|row| scan::text(&row.value, &["data", namespace]));
+    if let Some(limit) = text.and_then(|text| parse_limit(&text)) {
+        return Ok(limit);
     }
+    // Counting thousands of nodes costs more than counting a small namespace.
+    if weight < BASE_LIMIT / 4 {
+        return Ok(BASE_LIMIT);
+    }
+    let nodes = store.range(&RangeRequest { limit: 1, count: true, ..below(prefix("", "nodes", "").into()) })?;
+    Ok(BASE_LIMIT + LIMIT_PER_NODE * nodes.count)
 }
 
 fn below(start: Bytes) -> RangeRequest {

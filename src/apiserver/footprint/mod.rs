@@ -3,7 +3,7 @@
 //! Informers, the scheduler, the indexes of RBAC, and the nodes' copies of Services and policies all grow in proportion to stored
 //! objects, so one limit on the path of every write bounds them all, and whatever a control loop derives. Clients write against the
 //! account of the whole namespace. Control loops and nodes write against an account for each kind, so that a flood of one kind does
-//! not stop the others, or the events that report it.
+//! not stop the others, or the events that report it. Kinds that multiply also share an account, so that their limits do not add up.
 //!
 //! # Layout
 //! | module | what it holds |
@@ -30,6 +30,7 @@ use coracle_apimachinery::ordering::Gather;
 use coracle_apimachinery::status::Status;
 use coracle_auth::identity::SYSTEM_MASTERS;
 use coracle_common::findings::Finding;
+use coracle_store::{Store, StoreError};
 use coracle_tasks::budget;
 use parking_lot::Mutex;
 use serde_json::json;
@@ -60,6 +61,8 @@ struct Entry {
 #[derive(Clone, Copy)]
 enum Scope {
     Kind,
+    /// The kinds of which one small object can yield any number.
+    Multiplied,
     /// All kinds except events.
     Namespace,
 }
@@ -103,23 +106,52 @@ pub async fn charge(call: &Call<'_>, value: &[u8], stored: Option<&[u8]>, dry_ru
     if weight == 0 || (weight <= SMALL_GROWTH && call.identity.is_control_loop()) {
         return Ok(());
     }
+    let growth = Growth { weight, is_update: stored.is_some() };
+    let mut account = open(call, scope, growth, dry_run).await?;
+    let is_shared = matches!(scope, Scope::Kind) && is_multiplied(resource) && account.is_beyond_guarantee();
+    let shared = if is_shared { Some(open(call, Scope::Multiplied, growth, dry_run).await?) } else { None };
+    if !dry_run {
+        account.take(growth);
+        if let Some(mut shared) = shared {
+            shared.take(growth);
+        }
+    }
+    Ok(())
+}
+
+/// The footprint of a pod's JSON.
+pub fn of_pod(json: &[u8]) -> u64 {
+    Form::Encoded.weigh(json)
+}
+
+/// The limit of a namespace whose objects weigh at least `weight`, if it has one. Blocks.
+///
+/// # Errors
+/// The store cannot be read.
+pub fn limit_of(store: &Store, namespace: &str, weight: u64) -> Result<Option<u64>, StoreError> {
+    (namespace != SYSTEM).then(|| census::limit(store, namespace, weight)).transpose()
+}
+
+/// Locks the account of `scope`, if it has room for `growth`.
+async fn open(
+    call: &Call<'_>,
+    scope: Scope,
+    growth: Growth,
+    dry_run: bool,
+) -> Result<OwnedMutexGuard<Account>, Status> {
+    let (resource, namespace) = (call.resource, call.namespace());
     let (key, objects) = match scope {
         Scope::Kind => (resource.collection_key(namespace), &*resource.plural),
+        Scope::Multiplied => (Bytes::from(format!("{namespace}/")), "pods, claims and endpoints"),
         Scope::Namespace => (Bytes::copy_from_slice(namespace.as_bytes()), "objects"),
     };
     let (footprints, now) = (call.server.footprints(), Instant::now());
-    let growth = Growth { weight, is_update: stored.is_some() };
     let mut account = footprints.account(&key, now).lock_owned().await;
     if account.needs_count(growth, now) {
         // Its cost depends on the namespace, not on this write.
         account = budget::unmetered(Box::pin(recount(call, scope, account))).await?;
     }
-    let Some(limit) = account.exceeded(growth) else {
-        if !dry_run {
-            account.take(growth);
-        }
-        return Ok(());
-    };
+    let Some(limit) = account.exceeded(growth) else { return Ok(account) };
     // Controllers copy the text into conditions, so a generated name or the current weight would trigger another pass each time.
     let what = format!("namespace {namespace} has reached its limit of {} MiB for {objects}", limit >> 20);
     let status = Status::forbidden(&resource.group, &resource.plural, "", format!("{what}; {}", remedy()));
@@ -144,6 +176,11 @@ fn scope(call: &Call<'_>) -> Option<Scope> {
         return None;
     }
     Some(if is_system || expires(call.resource) { Scope::Kind } else { Scope::Namespace })
+}
+
+fn is_multiplied(resource: &Resource) -> bool {
+    let kinds = ["Pod", "PersistentVolumeClaim", "ResourceClaim", "EndpointSlice", "Endpoints"];
+    resource.definition().is_none() && kinds.contains(&&*resource.kind)
 }
 
 fn expires(resource: &Resource) -> bool {
@@ -172,13 +209,15 @@ async fn recount(
 fn census_of(call: &Call<'_>, scope: Scope) -> Census {
     let namespace = call.namespace();
     let kind = |resource: &Arc<Resource>| (resource.collection_key(namespace), Form::of(resource));
+    let all = |is_counted: fn(&Resource) -> bool| -> Vec<_> {
+        let registry = call.server.registry().snapshot();
+        let all = registry.groups().flat_map(|group| &group.resources);
+        all.filter(|resource| resource.is_namespaced() && is_counted(resource)).map(kind).collect()
+    };
     let (kinds, divisor) = match scope {
         Scope::Kind => (vec![kind(call.resource)], if Form::of(call.resource) == Form::Encoded { 2 } else { 4 }),
-        Scope::Namespace => {
-            let registry = call.server.registry().snapshot();
-            let all = registry.groups().flat_map(|group| &group.resources);
-            (all.filter(|resource| resource.is_namespaced() && !expires(resource)).map(kind).collect(), 1)
-        }
+        Scope::Multiplied => (all(is_multiplied), 2),
+        Scope::Namespace => (all(|resource| !expires(resource)), 1),
     };
     Census { namespace: namespace.to_owned(), kinds: kinds.into_iter().gather(), divisor }
 }

@@ -93,6 +93,18 @@ async fn a_client_is_limited_by_all_kinds_of_its_namespace_and_an_administrator_
     assert_eq!(status["details"]["causes"][0]["reason"], "NamespaceFull", "{status}");
 }
 
+#[tokio::test(start_paused = true)]
+async fn kinds_that_multiply_share_a_limit_but_each_keeps_some_room() {
+    let ((h, _), controller) = (with_limit("4Mi").await, Identity::task("system:apiserver"));
+    for number in 0..42 {
+        assert_eq!(h.post(CLAIMS, object(number)).await.0, 201);
+    }
+    let created = fill(&h, &controller, "/api/v1/namespaces/default/endpoints").await;
+    assert!((2..=10).contains(&created), "{created}");
+    assert!(h.server.footprints().findings()[0].what.ends_with("2 MiB for pods, claims and endpoints"));
+    assert!(fill(&h, &controller, ACCOUNTS).await >= 19);
+}
+
 #[test]
 fn an_old_count_is_repeated_only_if_the_account_grows() {
     let (mut account, now) = (Account::default(), Instant::now());
@@ -144,6 +156,8 @@ fn weight_follows_what_caches_keep() {
     assert!(weigh(Form::Metadata, json!({"metadata": {"finalizers": vec!["a"; 1000]}})) > 48_000);
     assert!(weigh(Form::Decoded, json!({"metadata": {"managedFields": [text]}})) < 1000);
     assert!((10_000..11_000).contains(&weigh(Form::Decoded, json!({"spec": text}))));
+    let tolerating = |count| weigh(Form::Encoded, json!({"spec": {"tolerations": vec![json!({"key": "a"}); count]}}));
+    assert!(tolerating(10) < 1100 && tolerating(200) > 200 * 200);
     let config = json!([{"opaque": {"parameters": {"a": vec![json!({"a": 1}); 50]}}}]);
     assert!(weigh(Form::Claim, json!({"spec": {"devices": {"config": config}}})) > 50 * 640);
 }

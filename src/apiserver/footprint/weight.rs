@@ -9,6 +9,19 @@ const OBJECT: u64 = 512;
 const DECODED_VALUE: u64 = 48;
 /// A value of a kind that is decoded only in part.
 const ENCODED_VALUE: u64 = 16;
+/// The parts of such a kind that informers and the scheduler do decode.
+const DECODED_PARTS: [&[u8]; 8] = [
+    b"labels",
+    b"ownerReferences",
+    b"finalizers",
+    b"selector",
+    b"nodeSelector",
+    b"tolerations",
+    b"affinity",
+    b"topologySpreadConstraints",
+];
+/// The weight of those parts that [`ENCODED_VALUE`] covers.
+const USUAL_DECODED: u64 = 4 << 10;
 /// The first node of a map without a schema.
 const OPAQUE_MAP: u64 = 320;
 /// The level at which the parameters of a ResourceClaim begin.
@@ -58,12 +71,22 @@ impl Form {
                 let kept = fields.filter(|(name, _)| matches!(*name, b"labels" | b"ownerReferences" | b"finalizers"));
                 kept.map(|(_, value)| measure(&[value], DECODED_VALUE, 0)).sum::<u64>()
             }
-            Form::Encoded => whole(ENCODED_VALUE, 0),
+            Form::Encoded => {
+                let weight = whole(ENCODED_VALUE, 0);
+                weight + if weight > USUAL_DECODED { decoded_parts(json).saturating_sub(USUAL_DECODED) } else { 0 }
+            }
             Form::Decoded => whole(DECODED_VALUE, 0),
             Form::Claim => 2 * whole(DECODED_VALUE / 2, OPAQUE_MAP),
         };
         OBJECT + weight + 3 * weight.saturating_sub(LARGE)
     }
+}
+
+fn decoded_parts(json: &[u8]) -> u64 {
+    let members = |json| scan::Members::new(json).into_iter().flatten();
+    let sections = members(json).filter(|(name, _)| matches!(*name, b"metadata" | b"spec"));
+    let parts = sections.flat_map(|(_, section)| members(section)).filter(|(name, _)| DECODED_PARTS.contains(name));
+    parts.map(|(_, part)| measure(&[part], 2 * DECODED_VALUE, 0)).sum()
 }
 
 /// The length of `parts`, plus `value` for each value and `map` for each object from [`OPAQUE_DEPTH`] on.

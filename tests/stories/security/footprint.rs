@@ -52,3 +52,41 @@ fn controllers_stop_at_the_limit_of_a_namespace_report_it_and_continue_when_it_i
     limit("1Gi");
     assert_eventually!(120, "the controller continues", has("team", "resourceclaims", 30));
 }
+
+#[test]
+fn finished_pods_make_room_for_the_pods_of_controllers() {
+    let server = Server::start(&["--disable-agent"]);
+    server.kubectl(&["-n", "kube-system", "create", "cm", "coracle-namespace-limits", "--from-literal=default=4Mi"]);
+    // With the copy that `kubectl apply` adds, each weighs 210 kB; controllers stop at 2 MiB.
+    for name in (0..12).map(|n| format!("done-{n}")) {
+        let pod = json!({"apiVersion": "v1", "kind": "Pod", "spec": {"containers": [{"name": "c", "image": "i"}]},
+            "metadata": {"name": name, "annotations": {"a": "x".repeat(50_000)}}});
+        assert_eventually!(60, "the pod is created", server.apply_try(&pod.to_string()));
+        server.kubectl(&["patch", "pod", &name, "--subresource=status", "-p", r#"{"status":{"phase":"Succeeded"}}"#]);
+    }
+    let template = json!({"metadata": {"annotations": {"a": "x".repeat(50_000)}},
+        "spec": {"restartPolicy": "Never", "containers": [{"name": "c", "image": "i"}]}});
+    let job = json!({"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "next"},
+        "spec": {"parallelism": 10, "template": template}});
+    server.apply(&job.to_string());
+    let pods = || server.kubectl(&["get", "pods", "-oname"]);
+    assert_eventually!(120, "the Job has its pods", {
+        let pods = pods();
+        if pods.matches("next-").count() == 10 { Ok(()) } else { Err(pods) }
+    });
+    assert!(!pods().contains("done-0") && pods().contains("done-11"));
+}
+
+#[test]
+fn the_administrator_sets_the_memory_share_of_a_node() {
+    let server = Server::start(&["--namespace-memory-share=1Mi"]);
+    let copies = (0..20).map(|n| json!({"name": format!("V{n}"), "value": "$(A)"}));
+    let env: Vec<_> = [json!({"name": "A", "value": "x".repeat(70_000)})].into_iter().chain(copies).collect();
+    let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p"},
+        "spec": {"containers": [{"name": "c", "image": "coracle.local/hello", "env": env}]}});
+    assert_eventually!(60, "the pod is created", server.apply_try(&pod.to_string()));
+    assert_eventually!(60, "the status names the flag", {
+        let status = server.kubectl(&["get", "pod", "p", "-ojsonpath={.status.containerStatuses}"]);
+        if status.contains("(--namespace-memory-share) exceed the limit of 1 MiB") { Ok(()) } else { Err(status) }
+    });
+}
