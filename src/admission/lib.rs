@@ -99,6 +99,7 @@ pub struct World {
     /// Every write in a namespace needs these two, which an index answers in a tenth of the store's time.
     namespaces: Live<Facts<namespace_lifecycle::Phase>>,
     quotas: Live<Facts<()>>,
+    quota_locks: quota::Locks,
     node_network: OnceLock<node_writes::NodeNetwork>,
 }
 
@@ -138,7 +139,17 @@ impl Admission {
         let namespaces = Live::new(backend.store().clone(), &prefix("", "namespaces", ""));
         let quotas = Live::new(backend.store().clone(), &prefix("", "resourcequotas", ""));
         let node_network = OnceLock::new();
-        let world = World { authorizer, backend, configurations, dialer, plugins, namespaces, quotas, node_network };
+        let world = World {
+            authorizer,
+            backend,
+            configurations,
+            dialer,
+            plugins,
+            namespaces,
+            quotas,
+            quota_locks: quota::Locks::default(),
+            node_network,
+        };
         Admission { world: Arc::new(world) }
     }
 

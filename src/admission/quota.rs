@@ -10,11 +10,31 @@ use coracle_storage::object;
 use coracle_storage::objects::{decode, prefix};
 use coracle_store::{Compare, KeyValue, Op, Txn};
 use serde_json::Value;
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+use tokio::sync::Mutex;
 
 /// Attempts against concurrent writers.
 const ATTEMPTS: usize = 10;
 /// What upstream says when somebody else was always faster.
 const BUSY: &str = "object updated concurrently";
+
+/// One lock for each namespace that is being charged. Of concurrent charges only one can succeed, and the others would each write
+/// the whole quotas to the log and retry.
+#[derive(Default)]
+pub struct Locks(parking_lot::Mutex<HashMap<String, Weak<Mutex<()>>>>);
+
+impl Locks {
+    fn of(&self, namespace: &str) -> Arc<Mutex<()>> {
+        let mut locks = self.0.lock();
+        locks.get(namespace).and_then(Weak::upgrade).unwrap_or_else(|| {
+            locks.retain(|_, lock| lock.strong_count() > 0);
+            let lock = Arc::default();
+            locks.insert(namespace.to_owned(), Arc::downgrade(&lock));
+            lock
+        })
+    }
+}
 
 /// Checks and charges. Last of all plug-ins.
 pub async fn charge(world: &World, request: &Request<'_>) -> Result<(), Status> {
@@ -28,6 +48,7 @@ pub async fn charge(world: &World, request: &Request<'_>) -> Result<(), Status> 
     if !evaluator.is_charged(request.subresource, request.old, request.object) {
         return Ok(());
     }
+    let mut guard = None;
     for _ in 0..ATTEMPTS {
         let rows = world
             .authorizer
@@ -38,7 +59,21 @@ pub async fn charge(world: &World, request: &Request<'_>) -> Result<(), Status> 
             return Ok(());
         }
         let charges = plan(&evaluator, request, &rows)?;
-        if charges.is_empty() || request.dry_run || commit(world, charges).await? {
+        if charges.is_empty() || request.dry_run {
+            return Ok(());
+        }
+        if guard.is_none() {
+            let lock = world.quota_locks.of(request.namespace);
+            guard = lock.clone().try_lock_owned().ok();
+            if guard.is_none() {
+                // Its holder is about to change the quotas.
+                drop(charges);
+                drop(rows);
+                guard = Some(lock.lock_owned().await);
+                continue;
+            }
+        }
+        if commit(world, charges).await? {
             return Ok(());
         }
     }
