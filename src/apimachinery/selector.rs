@@ -40,28 +40,47 @@ impl Lookup for Map<String, Value> {
     }
 }
 
-/// Labels, sorted by key.
+/// Labels, sorted by key. Several caches hold those of each pod, so they take two allocations, whatever their number.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Labels(Box<[(Box<str>, Box<str>)]>);
+pub struct Labels {
+    /// All keys and values.
+    text: Box<str>,
+    /// Where each key begins, where its value begins, and where that ends. Objects are far smaller than 4 GiB.
+    offsets: Box<[[u32; 3]]>,
+}
 
 impl Labels {
     /// Value of a label.
     pub fn get(&self, key: &str) -> Option<&str> {
-        let index = self.0.binary_search_by(|(candidate, _)| (**candidate).cmp(key)).ok()?;
-        Some(&self.0[index].1)
+        let key_of = |&[key, value, _]: &[u32; 3]| &self.text.as_bytes()[key as usize..value as usize];
+        let index = self.offsets.binary_search_by(|offsets| key_of(offsets).cmp(key.as_bytes())).ok()?;
+        Some(self.pair(self.offsets[index]).1)
     }
 
     /// All labels, ordered by key.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.0.iter().map(|(key, value)| (&**key, &**value))
+        self.offsets.iter().map(|offsets| self.pair(*offsets))
+    }
+
+    fn pair(&self, [key, value, end]: [u32; 3]) -> (&str, &str) {
+        (&self.text[key as usize..value as usize], &self.text[value as usize..end as usize])
     }
 
     /// Labels from pairs.
     pub fn from_pairs<K: AsRef<str>, V: AsRef<str>>(pairs: impl IntoIterator<Item = (K, V)>) -> Labels {
-        let mut labels: Vec<(Box<str>, Box<str>)> =
-            pairs.into_iter().map(|(key, value)| (key.as_ref().into(), value.as_ref().into())).collect();
-        labels.sort();
-        Labels(labels.into())
+        let pairs: Vec<(K, V)> = pairs.into_iter().collect();
+        Labels::pack(pairs.iter().map(|(key, value)| (key.as_ref(), value.as_ref())).collect())
+    }
+
+    fn pack(mut pairs: Vec<(&str, &str)>) -> Labels {
+        pairs.sort_unstable();
+        let mut text = String::with_capacity(pairs.iter().map(|(key, value)| key.len() + value.len()).sum());
+        let mut append = |part: &str| {
+            text.push_str(part);
+            u32::try_from(text.len()).unwrap_or(u32::MAX)
+        };
+        let offsets = pairs.iter().map(|(key, value)| [append(""), append(key), append(value)]).collect();
+        Labels { text: text.into(), offsets }
     }
 
     /// The labels of decoded metadata.
@@ -95,8 +114,7 @@ impl<'de> Deserialize<'de> for Labels {
                 while let Some(entry) = map.next_entry()? {
                     labels.push(entry);
                 }
-                labels.sort();
-                Ok(Labels(labels.into()))
+                Ok(Labels::from_pairs(labels))
             }
         }
         deserializer.deserialize_map(LabelsVisitor)

@@ -343,6 +343,42 @@ impl DaemonSets {
             .collect()
     }
 
+    /// Creates pods for as many of the nodes as one pass may. A refusal can concern one node, so the others are still tried.
+    async fn create(&self, object: &Object, template: &PodTemplateSpec, nodes: &[String]) -> Result<(), ApiError> {
+        let (namespace, owner) = (object.key.namespace(), controller_reference(&DAEMON_SETS, object));
+        let allowed = pace::allowed(&self.events, &DAEMON_SETS, object, &self.pods, nodes.len().min(BURST));
+        let (mut nodes, mut pass, mut failure) = (nodes[..allowed].iter(), pace::Pass::of(object), None);
+        while let Some(size) = pass.next_batch(nodes.len()) {
+            let bodies: Vec<serde_json::Value> = nodes
+                .by_ref()
+                .take(size)
+                .map(|node| pod(&pinned(template, node), PodName::Prefix(object.key.name()), namespace, &owner))
+                .collect::<Result<_, _>>()?;
+            if !bodies.iter().all(|body| pace::would_keep(&self.events, &DAEMON_SETS, object, body)) {
+                break;
+            }
+            for result in join_all(bodies.iter().map(|body| self.api.create(&PODS, namespace, body))).await {
+                match result {
+                    Ok(pod) => {
+                        pass.record(&pod);
+                        let message = format!("Created pod: {}", pod.key.name());
+                        self.events.record(&DAEMON_SETS, object, EventType::Normal, "SuccessfulCreate", message);
+                    }
+                    Err(error) if error.is_namespace_terminating() => return Ok(()),
+                    Err(error) => {
+                        let message = format!("Error creating: {error}");
+                        self.events.record(&DAEMON_SETS, object, EventType::Warning, "FailedCreate", message);
+                        failure = Some(error);
+                    }
+                }
+            }
+            if failure.as_ref().is_some_and(ApiError::is_namespace_full) {
+                break;
+            }
+        }
+        failure.map_or(Ok(()), Err)
+    }
+
     async fn apply(&self, object: &Object, template: &PodTemplateSpec, plan: &Plan) -> Result<(), ApiError> {
         for (pod, node, phase) in &plan.ended {
             let (kind, reason, message) = if phase == "Failed" {
@@ -360,29 +396,8 @@ impl DaemonSets {
             };
             self.events.record(&DAEMON_SETS, object, kind, reason, message);
         }
-        let (namespace, owner) = (object.key.namespace(), controller_reference(&DAEMON_SETS, object));
-        let bodies: Vec<serde_json::Value> = plan
-            .create
-            .iter()
-            .take(pace::allowed(&self.events, &DAEMON_SETS, object, &self.pods, plan.create.len().min(BURST)))
-            .map(|node| pod(&pinned(template, node), PodName::Prefix(object.key.name()), namespace, &owner))
-            .collect::<Result<_, _>>()?;
-        let kept = bodies.iter().take_while(|body| pace::would_keep(&self.events, &DAEMON_SETS, object, body));
-        let mut failure = None;
-        for result in join_all(kept.map(|body| self.api.create(&PODS, namespace, body))).await {
-            match result {
-                Ok(pod) => {
-                    let message = format!("Created pod: {}", pod.key.name());
-                    self.events.record(&DAEMON_SETS, object, EventType::Normal, "SuccessfulCreate", message);
-                }
-                Err(error) if error.is_namespace_terminating() => {}
-                Err(error) => {
-                    let message = format!("Error creating: {error}");
-                    self.events.record(&DAEMON_SETS, object, EventType::Warning, "FailedCreate", message);
-                    failure = Some(error);
-                }
-            }
-        }
+        let namespace = object.key.namespace();
+        let mut failure = self.create(object, template, &plan.create).await.err();
         for name in &plan.delete {
             let key = Key::new(namespace, name);
             let Some(pod) = self.pods.get(&key) else { continue };

@@ -14,7 +14,7 @@ use futures::future::{BoxFuture, FutureExt};
 use http::Method;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Namespace, NamespaceCondition, NamespaceStatus};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{DeleteOptions, ObjectMeta, Time};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{DeleteOptions, Time};
 use serde::Deserialize;
 
 /// The finalizer in `spec.finalizers` that stands for this loop.
@@ -152,11 +152,20 @@ struct MetadataList {
 
 #[derive(Deserialize)]
 struct MetadataItem {
-    metadata: ObjectMeta,
+    metadata: Listed,
+}
+
+/// What deletion needs of an object's metadata. All of it, decoded for a whole namespace, could exceed the budget.
+#[derive(Deserialize)]
+pub struct Listed {
+    pub namespace: Option<String>,
+    name: Option<String>,
+    uid: Option<String>,
+    finalizers: Option<Vec<String>>,
 }
 
 /// The metadata of what a resource has in a namespace, or in all; nothing when it is not served.
-pub async fn list_metadata(api: &Api, resource: &Resource, namespace: &str) -> Result<Vec<ObjectMeta>, ApiError> {
+pub async fn list_metadata(api: &Api, resource: &Resource, namespace: &str) -> Result<Vec<Listed>, ApiError> {
     match api.client().list_metadata(&resource.collection(namespace)).await {
         Ok(bytes) => {
             let list: MetadataList = coracle_apimachinery::json::from_slice(&bytes)?;

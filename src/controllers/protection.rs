@@ -114,8 +114,23 @@ fn is_shut_down(pod: &Pod) -> bool {
 
 /// Whether a pod uses the claim. One without a node does not: it will not be started with a claim that is going.
 fn uses(pod: &Pod, claim: &str) -> bool {
+    holds_claims(pod) && claim_names(pod).any(|name| name == claim)
+}
+
+fn holds_claims(pod: &Pod) -> bool {
     let placed = pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref()).is_some_and(|node| !node.is_empty());
-    placed && !is_shut_down(pod) && claim_names(pod).any(|name| name == claim)
+    placed && !is_shut_down(pod)
+}
+
+/// The claims that a listed pod uses. All pods of a namespace, decoded, could exceed the budget and so block a deletion.
+#[derive(Deserialize)]
+#[serde(from = "Pod")]
+struct UsedClaims(Vec<String>);
+
+impl From<Pod> for UsedClaims {
+    fn from(pod: Pod) -> UsedClaims {
+        UsedClaims(if holds_claims(&pod) { claim_names(&pod).collect() } else { Vec::new() })
+    }
 }
 
 /// Who may use what is protected.
@@ -172,12 +187,12 @@ impl Protection {
                 // Data is at stake: the last word has the API, not the cache.
                 #[derive(Deserialize)]
                 struct Pods {
-                    items: Vec<Pod>,
+                    items: Vec<UsedClaims>,
                 }
                 let list: Pods = coracle_apimachinery::json::from_slice(
                     &api.get_path(&PODS.collection(object.key.namespace())).await?,
                 )?;
-                Ok(list.items.iter().any(|pod| uses(pod, object.key.name())))
+                Ok(list.items.iter().flat_map(|used| &used.0).any(|name| name == object.key.name()))
             }
             User::Storage { claims, volumes } => {
                 let name = object.key.name();

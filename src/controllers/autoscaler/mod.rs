@@ -29,7 +29,7 @@ use k8s_openapi::api::autoscaling::v2::{
     HorizontalPodAutoscaler, HorizontalPodAutoscalerCondition, HorizontalPodAutoscalerSpec,
     HorizontalPodAutoscalerStatus, MetricStatus,
 };
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use parking_lot::Mutex;
 
@@ -175,7 +175,7 @@ impl Autoscalers {
             owners.sort();
             return Err(format!("[{}]", owners.join(" ")));
         }
-        pods.iter().map(|pod| pod.decode().map_err(|error| error.to_string())).collect()
+        pods.iter().map(|pod| pod.decode().map(with_resources_only).map_err(|error| error.to_string())).collect()
     }
 
     /// The autoscalers that count some of the pods.
@@ -340,4 +340,24 @@ impl Period<'_> {
         self.remember(|history| history.changed(from, to, Timestamp::now()));
         Ok(())
     }
+}
+
+/// All pods of a target are in memory together, and a decoded spec takes many times its footprint.
+fn with_resources_only(mut pod: Pod) -> Pod {
+    let reduce = |containers: Vec<Container>| -> Vec<Container> {
+        let reduced = |Container { name, resources, restart_policy, .. }| Container {
+            name,
+            resources,
+            restart_policy,
+            ..Container::default()
+        };
+        containers.into_iter().map(reduced).collect()
+    };
+    pod.spec = pod.spec.map(|spec| PodSpec {
+        containers: reduce(spec.containers),
+        init_containers: spec.init_containers.map(reduce),
+        resources: spec.resources,
+        ..PodSpec::default()
+    });
+    pod
 }

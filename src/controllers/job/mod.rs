@@ -22,9 +22,6 @@ use super::workload::owner::claim_all;
 use super::workload::pace;
 use super::workload::template::{PodName, controller_reference, pod};
 
-/// Pods created at once at first; doubled after each batch without a failure.
-const FIRST_BATCH: usize = 4;
-
 /// Starts the loop over Jobs and the one that frees pods of Jobs that are gone.
 pub fn start(term: &Term) {
     let queue = Arc::new(Queue::default());
@@ -157,7 +154,12 @@ impl Jobs {
         let pods = self.pods_of(&object).await?;
         let views: Vec<JobPod> = pods
             .iter()
-            .map(|pod| Ok(JobPod { pod: pod.decode()?, facts: pod.pod.clone() }))
+            .map(|object| {
+                let mut view = JobPod { pod: object.decode()?, facts: object.pod.clone() };
+                // The plan does not read it, and decoded it takes many times its footprint.
+                view.pod.spec = None;
+                Ok(view)
+            })
             .collect::<Result<_, serde_json::Error>>()?;
         let known = self.failures.lock().get(key).filter(|(uid, _)| *uid == object.uid).map(|(_, failures)| *failures);
         let mut plan = plan(&job, &views, known.unwrap_or_default(), Timestamp::now());
@@ -225,9 +227,9 @@ impl Jobs {
         let owner = controller_reference(&JOBS, object);
         let (name, namespace) = (object.key.name(), object.key.namespace());
         let mut rest = wanted;
-        let mut size = FIRST_BATCH;
-        while !rest.is_empty() {
-            let (batch, later) = rest.split_at(size.min(rest.len()));
+        let mut pass = pace::Pass::of(object);
+        while let Some(size) = pass.next_batch(rest.len()) {
+            let (batch, later) = rest.split_at(size);
             let bodies: Vec<serde_json::Value> = batch
                 .iter()
                 .map(|new| {
@@ -244,6 +246,7 @@ impl Jobs {
                 match result {
                     Ok(pod) => {
                         *created += 1;
+                        pass.record(&pod);
                         let message = format!("Created pod: {}", pod.key.name());
                         self.events.record(&JOBS, object, EventType::Normal, "SuccessfulCreate", message);
                     }
@@ -260,7 +263,6 @@ impl Jobs {
                 return Err(error);
             }
             rest = later;
-            size *= 2;
         }
         Ok(())
     }

@@ -24,8 +24,6 @@ use super::workload::{next_available, pace};
 
 /// Most pods created or deleted in one go.
 const BURST: usize = 500;
-/// Size of the first batch of creations; each following one doubles, so that what cannot work fails cheaply.
-const FIRST_BATCH: usize = 4;
 
 /// Starts both loops.
 pub fn start(term: &Term) {
@@ -202,14 +200,14 @@ impl ReplicaSets {
         let owner = controller_reference(self.resource, object);
         let namespace = object.key.namespace();
         let body = pod(template, PodName::Prefix(object.key.name()), namespace, &owner)?;
-        let mut batch = FIRST_BATCH;
-        while count > 0 {
-            let size = batch.min(count);
+        let mut pass = pace::Pass::of(object);
+        while let Some(size) = pass.next_batch(count) {
             let created = join_all((0..size).map(|_| self.api.create(&PODS, namespace, &body))).await;
             let mut failure = None;
             for result in created {
                 match result {
                     Ok(pod) => {
+                        pass.record(&pod);
                         let message = format!("Created pod: {}", pod.key.name());
                         self.events.record(self.resource, object, EventType::Normal, "SuccessfulCreate", message);
                     }
@@ -225,7 +223,6 @@ impl ReplicaSets {
                 return Err(error);
             }
             count -= size;
-            batch *= 2;
         }
         Ok(())
     }

@@ -12,8 +12,39 @@ use serde_json::Value;
 
 /// Pods of one owner that may wait for a node, and their bytes.
 const UNSCHEDULED: (usize, usize) = (5000, 16 << 20);
-/// Bytes of the pods of one pass, which are in memory together and many times as large when decoded.
+/// Bytes of the pods of one pass.
 const PASS_BYTES: usize = 2 << 20;
+/// Bytes of the pods of one batch, which are in memory together and many times as large when decoded.
+const BATCH_BYTES: usize = 256 << 10;
+/// Pods that are created at once before the size of one is known.
+const FIRST_BATCH: usize = 4;
+
+/// The pods that one pass has created. Admission can make them far larger than their template, so their stored size counts.
+pub struct Pass {
+    /// The size of the last pod, or at first of the owner.
+    size: usize,
+    count: usize,
+    bytes: usize,
+}
+
+impl Pass {
+    pub fn of(owner: &Object) -> Pass {
+        Pass { size: owner.bytes.len(), count: 0, bytes: 0 }
+    }
+
+    pub fn record(&mut self, pod: &Object) {
+        self.count += 1;
+        self.size = pod.bytes.len();
+        self.bytes += self.size;
+    }
+
+    /// How many of the `left` pods to create at once; `None` ends the pass. Batches double while they succeed, so that what cannot
+    /// work fails cheaply.
+    pub fn next_batch(&self, left: usize) -> Option<usize> {
+        let fitting = PASS_BYTES.saturating_sub(self.bytes).min(BATCH_BYTES).div_ceil(self.size.max(1));
+        Some(left.min(FIRST_BATCH + self.count).min(fitting)).filter(|batch| *batch > 0)
+    }
+}
 
 /// How many of the `wanted` pods `owner` may create now. If none, an event names the limit.
 pub fn allowed(events: &Events, resource: &Resource, owner: &Object, pods: &Informer, wanted: usize) -> usize {
@@ -23,7 +54,7 @@ pub fn allowed(events: &Events, resource: &Resource, owner: &Object, pods: &Info
     let is_waiting = |pod: &&Arc<Object>| pod.node.is_none() && pod.is_active();
     let add = |(count, bytes): (usize, usize), pod: &Arc<Object>| (count + 1, bytes + pod.bytes.len());
     let waiting = pods.read().controlled_by(&owner.uid).filter(is_waiting).fold((0, 0), add);
-    let room = room(waiting, owner.bytes.len());
+    let room = room(waiting, owner.bytes.len().max(waiting.1 / waiting.0.max(1)));
     if room == 0 {
         let (count, mebibytes) = (UNSCHEDULED.0, UNSCHEDULED.1 >> 20);
         let message = format!(
@@ -89,6 +120,13 @@ fn room((count, bytes): (usize, usize), size: usize) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn batches_double_until_the_stored_pods_fill_a_pass() {
+        let next = |count, size: usize| Pass { size, count, bytes: count * size }.next_batch(500);
+        assert_eq!([0, 4, 12].map(|count| next(count, 2048)), [Some(4), Some(8), Some(16)]);
+        assert_eq!([0, 5, 6].map(|count| next(count, 400_000)), [Some(1), Some(1), None]);
+    }
 
     #[test]
     fn pods_are_created_until_too_many_wait_for_a_node() {
