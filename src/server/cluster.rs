@@ -18,9 +18,8 @@ use super::join::agreement::Agreement;
 use super::keys::Keyring;
 use super::peers::Peers;
 
-/// The refused server recognizes this text, also across versions.
-pub(crate) const BARRED: &str = "this server was removed from the cluster; to join again, run `coracle uninstall \
-                                 --data-dir` on it, then start it with --server and --token";
+/// The refused server recognizes this beginning of the message, also across versions.
+pub(crate) const BARRED: &str = "this server was removed from the cluster";
 
 /// Keys of the records of servers that were removed.
 pub(crate) const REMOVED: &str = "/coracle/removed/";
@@ -103,10 +102,12 @@ impl Cluster {
         if let Some(problem) = crate::holder::own_problem(&self.node) {
             return Err(Status::unavailable(problem.what));
         }
-        if self.is_removed(peer.id)? {
-            return Err(Status::new(StatusCode::FORBIDDEN, "Forbidden", BARRED));
-        }
+        // Read first, so that a removal between the two reads is not undone.
         let members = self.node.members();
+        if self.is_removed(peer.id)? {
+            let remedy = "run `coracle uninstall --data-dir` on it, then start it with --server and --token";
+            return Err(Status::new(StatusCode::FORBIDDEN, "Forbidden", format!("{BARRED}; to join again, {remedy}")));
+        }
         if let Some(known) = members.iter().find(|member| member.id == peer.id) {
             if known.address == peer.address {
                 return Ok(());
@@ -123,20 +124,30 @@ impl Cluster {
     /// # Errors
     /// 503 without a leader; what the consensus engine refuses.
     pub async fn remove(&self, id: u64) -> Result<(), Status> {
-        self.node.remove_member(id).await.map_err(unchanged)?;
         let key = Bytes::from(format!("{REMOVED}{}", to_text(id)));
-        let note = Op::Put { key, value: Bytes::from_static(b"{}"), lease: 0 };
-        let txn = Txn { then: vec![note], ..Txn::default() };
-        self.node.txn(txn).await.map(drop).map_err(|error| Status::unavailable(error.to_string()))
+        let write = |op| self.node.txn(Txn { then: vec![op], ..Txn::default() });
+        // The record comes first: a former member without one would be admitted again.
+        let record = Op::Put { key: key.clone(), value: Bytes::from_static(b"{}"), lease: 0 };
+        write(record).await.map_err(|error| Status::unavailable(error.to_string()))?;
+        let removed = self.node.remove_member(id).await;
+        if matches!(removed, Err(MembershipError::LastMember | MembershipError::WouldLoseQuorum { .. }))
+            && let Err(error) = write(Op::Delete { key }).await
+        {
+            tracing::warn!(%error, "failed to delete the record of a refused removal");
+        }
+        removed.map_err(unchanged)?;
+        // A follower may not have the new membership yet.
+        self.node.read_barrier().await.map(drop).map_err(|error| Status::unavailable(error.to_string()))
     }
 
-    /// Whether a server was sent away.
+    /// Whether a server was sent away. The record of an interrupted removal has no effect on a member.
     ///
     /// # Errors
     /// The store cannot be read.
     pub fn is_removed(&self, id: u64) -> Result<bool, Status> {
         let key = format!("{REMOVED}{}", to_text(id));
-        Ok(self.node.store().get(key.as_bytes()).map_err(Status::internal)?.is_some())
+        let has_record = self.node.store().get(key.as_bytes()).map_err(Status::internal)?.is_some();
+        Ok(has_record && self.node.members().iter().all(|member| member.id != id))
     }
 }
 

@@ -94,7 +94,7 @@ async fn answer(
             return Ok(respond(StatusCode::OK, "application/json", lineage.map_err(Status::internal)?.into()));
         }
         (&Method::GET, SEALING_KEYS) => {
-            let member = cluster.node.members().iter().any(|member| member.id == peer) && !cluster.is_removed(peer)?;
+            let member = cluster.node.members().iter().any(|member| member.id == peer);
             if !member {
                 return Err(Status::new(
                     StatusCode::FORBIDDEN,
@@ -257,7 +257,7 @@ fn apply_answer(cluster: &Cluster, from: &str, answer: std::io::Result<Response<
         Ok(response) => {
             let status: serde_json::Value = serde_json::from_slice(response.body()).unwrap_or_default();
             let message = status["message"].as_str().unwrap_or_default();
-            if response.status() == StatusCode::FORBIDDEN && message == cluster::BARRED {
+            if response.status() == StatusCode::FORBIDDEN && message.starts_with(cluster::BARRED) {
                 cluster.node.note_barred();
             }
             tracing::warn!(

@@ -88,9 +88,11 @@ pub(crate) fn refresh(cluster: &Cluster, settings: &Settings) {
     let request =
         RangeRequest { start: REMOVED.into(), end: prefix_end(REMOVED.as_bytes()), ..RangeRequest::default() };
     let removed = cluster.node.store().range_stored(&request).map(|page| page.kvs).unwrap_or_default();
+    let members = cluster.members();
+    let has_left = |id: &String| members.iter().all(|member| member.id != *id);
     let updated = Memo::update(&settings.data_dir, &mut |memo| {
         memo.identity = cluster.node.cluster().map(|incarnation| (cluster.node.id(), incarnation)).or(memo.identity);
-        memo.removed.extend(removed.iter().filter_map(|row| removed_id(&row.key)));
+        memo.removed.extend(removed.iter().filter_map(|row| removed_id(&row.key)).filter(has_left));
         if let Some(order) = Order::current(cluster) {
             memo.former = order.former;
             memo.is_successor = super::drill::is_ruled_out(cluster);

@@ -127,6 +127,25 @@ fn servers_with_new_addresses_follow_a_reset_and_merge_after_restores() {
 }
 
 #[test]
+fn a_server_whose_removal_was_refused_rejoins_after_a_restore() {
+    let mut cluster = Cluster::of(3, 0, &[NO_AGENT]);
+    let file = save(&cluster, 0);
+    cluster.hosts[2].stop();
+    assert_eventually!(60, "the leader misses s3", {
+        let views = [cluster.members(0)?, cluster.members(1)?].concat();
+        let is_missed = views.iter().any(|view| view["name"] == "s3" && view["reachable"] == false);
+        if is_missed { Ok(()) } else { Err(format!("{views:?}")) }
+    });
+    let refusal = cluster.hosts[0].coracle(&["member", "remove", "s2"]).unwrap_err();
+    assert!(refusal.contains("leaving no majority"), "{refusal}");
+    cluster.hosts[0].stop();
+    cluster.hosts[1].stop();
+    restore(&cluster, 0, &[&file]);
+    (0..2).for_each(|server| cluster.start(server));
+    agree(&cluster, &[0, 1], &[]);
+}
+
+#[test]
 fn a_removed_server_stays_removed() {
     let mut cluster = Cluster::of(2, 0, &[NO_AGENT]);
     let file = save(&cluster, 0);
