@@ -170,6 +170,10 @@ pub async fn follow_membership(
     let work = async {
         let mut voter = cluster.node.voter();
         let mut standing = cluster.node.standing();
+        // A change before the subscription may not be repeated.
+        if *standing.borrow() != MembershipStatus::Member {
+            standing.mark_changed();
+        }
         let mut logged = None;
         while !*voter.borrow_and_update() {
             let percent = peering::progress(&cluster).await;

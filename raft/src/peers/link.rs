@@ -107,7 +107,7 @@ impl Link {
             return Ok(answer);
         }
         let refused = Refused::read(answer).await;
-        peers.note_refusal(self.peer, &refused);
+        peers.note_refusal(self.peer, &refused, true);
         Err(CallError::Refused { status: refused.status, text: refused.text })
     }
 
@@ -176,10 +176,11 @@ async fn connect(peer: u64, peers: &Peers) -> Result<Connection, CallError> {
     let stream = peers.dial(peer).await.map_err(|e| not_sent(&e))?;
     // Before the summary, which must contain every tenure of this epoch.
     let epoch = peers.holders.epoch();
-    let (connection, response) = open(stream, epoch, "/hello", peers.hello_to(peer)).await?;
+    let cluster = peers.identity.cluster();
+    let (connection, response) = open(stream, epoch, "/hello", peers.hello_to(peer, cluster)).await?;
     if !response.status().is_success() {
         let refused = Refused::read(response).await;
-        peers.note_refusal(peer, &refused);
+        peers.note_refusal(peer, &refused, cluster.is_some());
         return Err(CallError::Refused { status: refused.status, text: refused.text });
     }
     let body = read_all(response.into_body()).await.map_err(|e| not_sent(&e))?;

@@ -275,10 +275,9 @@ impl Peers {
         dial.dial(peer).await
     }
 
-    fn hello_to(&self, id: u64) -> Vec<u8> {
+    fn hello_to(&self, id: u64, cluster: Option<u64>) -> Vec<u8> {
         let summary = Some(self.holders.summary());
-        let hello =
-            Hello { cluster: self.identity.cluster(), to: id, address: self.own.borrow().address.clone(), summary };
+        let hello = Hello { cluster, to: id, address: self.own.borrow().address.clone(), summary };
         serde_json::to_vec(&hello).unwrap_or_default()
     }
 
@@ -299,8 +298,8 @@ impl Peers {
         Some(self.started.elapsed().saturating_sub(Duration::from_millis(last_contact)))
     }
 
-    /// Draws conclusions from a refusal.
-    fn note_refusal(&self, id: u64, refused: &Refused) {
+    /// Draws conclusions from a refusal. `had_cluster` is as of the [`Hello`]: this member may have been added since.
+    fn note_refusal(&self, id: u64, refused: &Refused, had_cluster: bool) {
         if let Some(holder) = &refused.inactive {
             self.holders.note_inactive(holder.clone());
         }
@@ -308,7 +307,7 @@ impl Peers {
         let standing = match refused.status {
             SUPERSEDED => MembershipStatus::Superseded,
             // A member without a cluster gets this refusal until it is added.
-            NOT_A_MEMBER if newer && self.identity.cluster().is_some() => MembershipStatus::Removed,
+            NOT_A_MEMBER if newer && had_cluster => MembershipStatus::Removed,
             _ => return,
         };
         if self.standing.send_replace(standing) != standing {
