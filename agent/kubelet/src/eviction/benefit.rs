@@ -1,10 +1,11 @@
 //! Whether evicting pods would relieve a disk. Upstream evicts all of them when other files fill it, which stops a small site
 //! and frees nothing.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeSet, VecDeque};
 use std::fs;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::Pod;
 
@@ -54,32 +55,80 @@ impl Writers {
     }
 }
 
-/// The bytes of the deleted files that each of these pods keeps open or mapped on the disk of `dir`. No walk finds them. Blocks.
-pub(super) fn deleted_files(dir: &Path, uids: &[String]) -> Vec<u64> {
+/// Reports the index of the pod and the bytes of each deleted file that is open or mapped on the disk of `dir`. No walk finds them. Blocks.
+pub(super) fn deleted_files(dir: &Path, uids: &[String], limit: Duration, report: &dyn Fn(usize, u64)) {
     // An overlay has its own device number, but the size of the disk below it.
     let disk_size = |path: &Path| nix::sys::statvfs::statvfs(path).ok().map(|disk| disk.blocks());
-    let entries = |path: &Path| fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path());
-    let (own, mut files) = (disk_size(dir), vec![BTreeMap::new(); uids.len()]);
-    for process in entries(Path::new("/proc")) {
+    let mut processes = vec![Vec::new(); uids.len()];
+    for process in entries("/proc".into()) {
         // systemd's slices spell a uid with underscores.
         let cgroup = fs::read_to_string(process.join("cgroup")).unwrap_or_default().replace('_', "-");
-        let Some(pod) = uids.iter().position(|uid| cgroup.contains(uid)) else { continue };
-        for file in entries(&process.join("fd")).chain(entries(&process.join("map_files"))) {
-            if fs::read_link(&file).is_ok_and(|target| target.to_string_lossy().ends_with(" (deleted)"))
-                && disk_size(&file) == own
-                && let Ok(data) = fs::metadata(&file)
-            {
-                files[pod].insert(data.ino(), data.blocks() * 512);
-            }
+        if let Some(pod) = uids.iter().position(|uid| cgroup.contains(uid)) {
+            processes[pod].push(process);
         }
     }
-    files.iter().map(|sizes| sizes.values().sum()).collect()
+    let (own, mut seen, started) = (disk_size(dir), BTreeSet::new(), Instant::now());
+    visit_files(&processes, &mut |pod, file| {
+        if fs::read_link(file).is_ok_and(|target| target.to_string_lossy().ends_with(" (deleted)"))
+            && disk_size(file) == own
+            && let Ok(data) = fs::metadata(file)
+            && seen.insert((pod, data.ino()))
+        {
+            report(pod, data.blocks() * 512);
+        }
+        started.elapsed() < limit
+    });
+}
+
+/// Visits the open and then the mapped files of each pod until `visit` returns false. Pods take turns: one may have millions.
+fn visit_files(processes: &[Vec<PathBuf>], visit: &mut dyn FnMut(usize, &Path) -> bool) {
+    let files = processes.iter().map(|own| {
+        ["fd", "map_files"].into_iter().flat_map(move |kind| own.iter().flat_map(move |it| entries(it.join(kind))))
+    });
+    let mut turns: VecDeque<_> = files.enumerate().collect();
+    while let Some((pod, mut files)) = turns.pop_front() {
+        match files.next() {
+            Some(file) if visit(pod, &file) => turns.push_back((pod, files)),
+            Some(_) => return,
+            None => {}
+        }
+    }
+}
+
+fn entries(dir: PathBuf) -> impl Iterator<Item = PathBuf> {
+    fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::eviction::signals::Signal;
+
+    #[test]
+    fn a_deleted_file_that_is_open_twice_counts_once() {
+        let (dir, count) = (std::env::temp_dir(), std::cell::Cell::new(0));
+        let file = tempfile::tempfile_in(&dir).unwrap();
+        let mut second = file.try_clone().unwrap();
+        std::io::Write::write_all(&mut second, &vec![1; 1236 << 10]).unwrap();
+        let size = file.metadata().unwrap().blocks() * 512;
+        let cgroup = fs::read_to_string("/proc/self/cgroup").unwrap().replace('_', "-");
+        deleted_files(&dir, &[cgroup], Duration::MAX, &|_, bytes| count.set(count.get() + u32::from(bytes == size)));
+        assert_eq!(count.get(), 1);
+    }
+
+    #[test]
+    fn a_pod_with_many_files_does_not_hide_those_of_another() {
+        let dir = tempfile::tempdir().unwrap();
+        for file in (0..50).map(|n| format!("1/map_files/{n}")).chain(["2/fd/0".into(), "3/map_files/0".into()]) {
+            fs::create_dir_all(dir.path().join(file)).unwrap();
+        }
+        let (process, mut visited) = (|pid: &str| dir.path().join(pid), Vec::new());
+        visit_files(&[vec![process("1"), process("2")], vec![process("3")]], &mut |pod, file| {
+            visited.push((pod, file.ends_with("fd/0")));
+            visited.len() < 3
+        });
+        assert_eq!(visited, [(0, true), (1, false), (0, false)]);
+    }
 
     #[test]
     fn pods_are_candidates_only_if_together_they_hold_enough() {

@@ -226,19 +226,23 @@ impl EvictionManager {
     /// Keeps the pods whose eviction would free the disk, or stop it from filling.
     async fn keep_consumers(&self, pods: &mut Vec<(&Pod, Option<PodUsage>)>, shortage: Shortage) {
         let uids: Vec<_> = pods.iter().map(|(pod, _)| containers::uid(pod).to_owned()).collect();
-        let (context, writers) = (self.context.clone(), self.writers.clone());
+        let dirs: Vec<_> = pods.iter().map(|(pod, _)| self.context.pod_dir(pod)).collect();
+        // Shared, so that what was found before a timeout counts.
+        let found = Arc::new(parking_lot::Mutex::new(vec![0_u64; pods.len()]));
+        let (context, writers, sums) = (self.context.clone(), self.writers.clone(), found.clone());
         let measuring = coracle_tasks::spawn_blocking(move || {
+            let add = |pod: usize, bytes: u64| sums.lock()[pod] += bytes;
+            for (pod, dir) in dirs.iter().enumerate() {
+                add(pod, crate::setup::files::mounted(dir).iter().map(|file| pod_files::allocated(file)).sum());
+            }
             // An earlier measurement may still run.
             let mut writers = writers.try_lock()?;
             let writers = &mut writers[usize::from(shortage.signal.resource() == Resource::Inodes)];
-            let deleted = benefit::deleted_files(&context.config.agent_dir(), &uids);
-            Some((deleted, writers.growing(&context.config.data_dir, &shortage)))
+            benefit::deleted_files(&context.config.agent_dir(), &uids, USAGE_TIMEOUT / 2, &add);
+            writers.growing(&context.config.data_dir, &shortage)
         });
-        let measured = tokio::time::timeout(USAGE_TIMEOUT, measuring).await;
-        let (deleted, writer) = measured.ok().and_then(Result::ok).flatten().unwrap_or_default();
-        for ((pod, usage), deleted) in pods.iter_mut().zip(deleted.into_iter().chain(std::iter::repeat(0))) {
-            let mounted = crate::setup::files::mounted(&self.context.pod_dir(pod));
-            let bytes = deleted + mounted.iter().map(|file| pod_files::allocated(file)).sum::<u64>();
+        let writer = tokio::time::timeout(USAGE_TIMEOUT, measuring).await.ok().and_then(Result::ok).flatten();
+        for ((_, usage), &bytes) in pods.iter_mut().zip(found.lock().iter()) {
             usage.get_or_insert_default().volumes.insert(String::new(), bytes);
         }
         let writer = pods.iter().find(|(pod, _)| Some(containers::uid(pod)) == writer.as_deref()).cloned();
