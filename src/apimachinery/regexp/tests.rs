@@ -68,6 +68,18 @@ fn matches_and_groups_are_those_of_the_regex_crate() {
 }
 
 #[test]
+#[expect(clippy::disallowed_methods, reason = "the library is the reference")]
+fn repetitions_that_fit_the_regex_crate_fit_the_same_limit() {
+    const SIZE: usize = 64 << 10;
+    for part in ["a", ".", "[^/]", "[-a-z0-9_.~%!*]", "(?i:[a-z])", "(?i:shop)", "(?:en|de|fr)", "(/[^/]+)", r"\pL"] {
+        let pattern = |count: usize| format!("^{part}{{1,{count}}}$");
+        let fits = |count: &usize| regex::RegexBuilder::new(&pattern(*count)).size_limit(SIZE).build().is_ok();
+        let largest = pattern(Vec::from_iter(1..=1000).partition_point(fits));
+        assert_eq!(compile_within(&largest, SIZE).err(), None, "{largest}");
+    }
+}
+
+#[test]
 fn compiling_is_cheap_or_refused() {
     assert!(build(&format!("(?i){}", r"\p{Any}".repeat(600)), SIZE_MAX, &mut Steps::new(400_000)).is_ok());
     assert!(compile(&format!("{}a{}", "(".repeat(240), ")".repeat(240))).is_ok());
