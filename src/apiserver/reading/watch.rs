@@ -538,7 +538,10 @@ impl Stream {
         budget::allow_input(bytes);
         let events = self.view.open(events).await?;
         let cost = if self.view.copies() { bytes / heavy::COPIED } else { bytes };
-        let lines = async { self.pending.extend(events.iter().filter_map(|event| self.view.line(event))) };
+        let lines = async {
+            self.meter.backlog.pause_after_queue(cost).await;
+            self.pending.extend(events.iter().filter_map(|event| self.view.line(event)));
+        };
         heavy::run(cost, pin!(lines)).await;
         Ok(())
     }
@@ -552,6 +555,7 @@ impl Stream {
                 let bytes: usize = kvs.iter().map(|kv| kv.value.len()).sum();
                 let cost = if self.view.copies() { bytes / heavy::COPIED } else { bytes };
                 let lines = async {
+                    self.meter.backlog.pause_after_queue(cost).await;
                     for kv in &kvs {
                         self.pending.extend(self.view.own_line("ADDED", &kv.value, kv.mod_revision));
                     }

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use coracle_apimachinery::status::Status;
+use coracle_storage::heavy;
 use coracle_tasks::budget::Owner;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -85,6 +86,13 @@ impl Backlog {
             return Err(Status::too_many_requests("this user has 64 MiB of unread responses; read or close them", 1));
         }
         Ok(())
+    }
+
+    /// Repeats the pause inside [`heavy::run`]. All watches of one event pass the first one before any of them has had its turn.
+    pub async fn pause_after_queue(self, cost: usize) {
+        if cost >= heavy::LONG {
+            self.pause().await;
+        }
     }
 
     /// Waits before a stream makes its next part.
