@@ -27,9 +27,12 @@ pub async fn verb(
     let Meter { owner, sender, backlog } = Meter::of(call);
     let length = |name: &str| call.query.get(name).map_or(0, str::len);
     let selectors = backlog.selectors(length("labelSelector") + length("fieldSelector"))?;
-    let is_read = matches!(call.info.verb, "get" | "list" | "watch");
-    // A write cannot be refused once the length of its response is known.
-    if !is_read {
+    // A leader must keep its Lease while other clients of its namespace stall, and a renewal can be repeated.
+    let is_renewal =
+        (call.info.verb, call.info.group, call.info.resource) == ("update", "coordination.k8s.io", "leases");
+    let is_repeatable = is_renewal || matches!(call.info.verb, "get" | "list" | "watch");
+    // Other writes cannot be refused once the length of their response is known.
+    if !is_repeatable {
         backlog.admit(backlog::LARGE)?;
     }
     let outcome = workers::owned_by(sender, budget.drive_for(Some(owner), work)).await;
@@ -38,7 +41,7 @@ pub async fn verb(
     if body.size_hint().lower() >= backlog::LARGE as u64
         && let Some(bytes) = body.whole()
     {
-        if is_read {
+        if is_repeatable {
             backlog.admit(bytes.len())?;
         }
         *body = Body::full(backlog.hold(bytes));
