@@ -15,11 +15,18 @@ pub const HELD: u32 = 8 * 1024;
 /// Computations that wait for each other.
 pub struct Lane {
     width: usize,
-    owners: Mutex<BTreeMap<Option<Owner>, Weak<Semaphore>>>,
+    owners: Mutex<Owners>,
     /// In kibibytes.
     held: Semaphore,
     turns: Semaphore,
     overtime: Semaphore,
+}
+
+#[derive(Default)]
+struct Owners {
+    queues: BTreeMap<Option<Owner>, Weak<Semaphore>>,
+    /// Entries after the last sweep. One event can queue the watches of all nodes, so a sweep for each would be quadratic.
+    swept: usize,
 }
 
 /// The right to compute one step. The semaphores are never closed, so each permit is present.
@@ -45,11 +52,14 @@ impl Lane {
     }
 
     fn queue_of(&self, owner: Option<Owner>) -> Arc<Semaphore> {
-        let mut owners = self.owners.lock();
-        owners.get(&owner).and_then(Weak::upgrade).unwrap_or_else(|| {
+        let Owners { queues, swept } = &mut *self.owners.lock();
+        queues.get(&owner).and_then(Weak::upgrade).unwrap_or_else(|| {
             let queue = Arc::new(Semaphore::new(self.width));
-            owners.retain(|_, queue| queue.strong_count() > 0);
-            owners.insert(owner, Arc::downgrade(&queue));
+            if queues.len() > 2 * *swept {
+                queues.retain(|_, queue| queue.strong_count() > 0);
+                *swept = queues.len();
+            }
+            queues.insert(owner, Arc::downgrade(&queue));
             queue
         })
     }
