@@ -143,6 +143,7 @@ impl Pass<'_> {
         let _subscription = nodes.subscribe(move |_| notify.notify_one());
         nodes.synced().await;
         let (mut backoff, mut wake) = (Backoff::new(Duration::from_secs(1), Duration::from_secs(300)), None);
+        let mut is_waiting = false;
         loop {
             tokio::select! {
                 () = self.source.changed() => {}
@@ -153,13 +154,14 @@ impl Pass<'_> {
                 }
                 Ok(()) = self.obstacles.changed() => {}
                 () = sleep_until(wake) => {}
-                () = std::future::ready(()), if self.compiler.is_behind() => {}
+                () = std::future::ready(()), if !is_waiting && self.compiler.is_behind() => {}
             }
             let begin = Instant::now();
             while begin.elapsed() < BATCH.1 && timeout(BATCH.0, self.source.changed()).await.is_ok() {}
             // Deciding on a part of the routes would take the others offline.
             let is_listed = self.source.is_served(Kind::Ingress) && self.source.is_served(Kind::IngressClass);
-            if !self.source.is_settled() || !is_listed {
+            is_waiting = !self.source.is_settled() || !is_listed;
+            if is_waiting {
                 wake = Some(now() + 1);
                 continue;
             }
@@ -201,6 +203,9 @@ impl Pass<'_> {
                 outcome.wake_at(Some(now() + 1));
             } else if is_complete && self.backlog.owners {
                 self.backlog.owners = outcome.has_failed(self.store_owners().await);
+            }
+            if is_complete && self.backlog.owners {
+                blocking(true, || self.compiler.hold_owners());
             }
             if self.backlog.self_signed {
                 self.backlog.self_signed = outcome.has_failed(self.store_self_signed().await);

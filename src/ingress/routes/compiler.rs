@@ -146,6 +146,13 @@ impl Compiler {
         self.context.owners.record()
     }
 
+    /// Treats the current owners as recorded until the stored record changes. While the leader delays its write, an edit of an older
+    /// object would otherwise take a new name for good.
+    pub fn hold_owners(&mut self) {
+        let text = self.host_owners();
+        self.context.owners.set_record(&text, &mut BTreeSet::new());
+    }
+
     /// The members that [`crate::self_signed::secret`] needs, without its key.
     pub fn self_signed(&self) -> &BTreeSet<String> {
         self.sites.self_signed.members()

@@ -165,7 +165,12 @@ impl Owners {
     /// Reads the stored record, and adds the ports whose lines differ to `ports`.
     pub(crate) fn read_record(&mut self, objects: &Objects, ports: &mut BTreeSet<u16>) {
         let stored = objects.get(Kind::ConfigMap, &config_map()).and_then(|map| map["data"][KEY].as_str());
-        let mut lines: Vec<&str> = stored.unwrap_or_default().lines().collect();
+        self.set_record(stored.unwrap_or_default(), ports);
+    }
+
+    /// As [`Self::read_record`], from its text.
+    pub(crate) fn set_record(&mut self, text: &str, ports: &mut BTreeSet<u16>) {
+        let mut lines: Vec<&str> = text.lines().collect();
         lines.sort_unstable();
         // The record is long and changes by a few lines, so only the range between the first and the last difference is read.
         let start = self.recorded.iter().zip(&lines).take_while(|(old, new)| old[..] == new[..]).count();

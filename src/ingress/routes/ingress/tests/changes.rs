@@ -302,3 +302,16 @@ fn every_route_gets_a_turn_while_its_service_keeps_changing() {
     let turns = (0..5).flat_map(|_| follower.compiler.update(&mut follower.objects, &changed, &mut drop).reports);
     assert_eq!(turns.map(|origin| origin.name.name).collect::<Vec<_>>(), ["0", "1", "2", "3", "0"]);
 }
+
+#[test]
+fn an_older_ingress_takes_no_name_that_is_held_for_the_record() {
+    for (is_held, expected) in [(true, "new.test b\n"), (false, "new.test a\n")] {
+        let (mut cluster, mut follower) = (Cluster::default(), Follower::default());
+        follower.follow(cluster.ingress("a/old", rule("old.test/=web")).ingress("b/new", rule("new.test/=web")));
+        if is_held {
+            follower.compiler.hold_owners();
+        }
+        follower.follow(cluster.ingress("a/old", rule("new.test/=web")));
+        assert_eq!(follower.owners, expected);
+    }
+}
