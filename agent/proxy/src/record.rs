@@ -67,13 +67,13 @@ impl Record {
     pub(crate) fn of_request(connection: Arc<Connection>, request: &Parts) -> Self {
         let mut record = Self::new(connection, CLIENT_CLOSED);
         if record.fields.is_some() {
-            let header = |name: http::HeaderName| request.headers.get(name).and_then(|value| value.to_str().ok());
+            let header = |name: http::HeaderName| request.headers.get(name).map(|value| text(value.as_bytes()));
             record.set("method", Some(request.method.as_str()));
-            record.set("host", request.uri.host().or_else(|| header(HOST)));
+            record.set("host", request.uri.host().or(header(HOST).as_deref()));
             record.set("path", Some(request.uri.path()));
             record.set("protocol", Some(&format!("{:?}", request.version)));
-            record.set("user_agent", header(USER_AGENT));
-            record.set("referer", header(REFERER).and_then(|url| url.split('?').next()));
+            record.set("user_agent", header(USER_AGENT).as_deref());
+            record.set("referer", header(REFERER).as_deref().and_then(|url| url.split('?').next()));
         }
         record
     }
@@ -123,6 +123,16 @@ impl Record {
     }
 }
 
+/// The start of a header value, with `\xNN` for each byte that is not UTF-8.
+fn text(value: &[u8]) -> String {
+    let mut text = String::new();
+    for chunk in value[..value.len().min(MAX_FIELD * size_of::<char>())].utf8_chunks() {
+        text.push_str(chunk.valid());
+        text.extend(chunk.invalid().escape_ascii().map(char::from));
+    }
+    text
+}
+
 impl Drop for Record {
     fn drop(&mut self) {
         let now = Instant::now();
@@ -148,5 +158,13 @@ impl Drop for Record {
             more.into_iter().filter(|(_, value)| !value.is_null()).map(|(name, value)| (name.to_owned(), value)),
         );
         log(&printable::json(Value::Object(fields).to_string()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn bytes_that_are_not_utf8_are_escaped() {
+        assert_eq!(super::text(b"caf\xe9 \xc3\xa9\x9b"), "caf\\xe9 \u{e9}\\x9b");
     }
 }

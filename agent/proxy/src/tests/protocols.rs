@@ -188,15 +188,17 @@ async fn requests_are_logged_and_counted_without_what_clients_choose() {
     let sink = lines.clone();
     let access_log: crate::AccessLog = Arc::new(move |line: &str| sink.lock().push(line.to_owned()));
     let stage = Stage::with(Options { access_log: Some(access_log), ..Options::default() }, route(vec![])).await;
-    let rest = "User-Agent: a\"b\r\nReferer: /?secret\r\nAuthorization: secret\r\nContent-Length: 2\r\n\r\nhi";
+    let rest =
+        "User-Agent: a\"b\u{202e}\r\nReferer: /\u{e9}?secret\r\nAuthorization: secret\r\nContent-Length: 2\r\n\r\nhi";
     stage.send("PUT /chosen?secret", rest).await;
     eventually(|| lines.lock().len() == 1).await;
     let line = lines.lock()[0].clone();
     let entry: serde_json::Value = serde_json::from_str(&line).unwrap();
     let expected = serde_json::json!({"client": "127.0.0.1", "method": "PUT", "host": "shop.test", "path": "/chosen", "status": 200,
-        "received": 2, "user_agent": "a\"b", "route": "HTTPRoute shop/route", "backend": stage.web.address.to_string()});
+        "received": 2, "user_agent": "a\"b\u{202e}", "referer": "/\u{e9}",
+        "route": "HTTPRoute shop/route", "backend": stage.web.address.to_string()});
     expected.as_object().unwrap().iter().for_each(|(name, value)| assert_eq!(&entry[name], value, "{line}"));
-    assert!(!line.contains("secret"), "{line}");
+    assert!(!line.contains("secret") && !line.contains('\u{202e}'), "{line}");
 
     stage.rules(vec![rule("/other", route(vec![]))]);
     stage.get("/chosen").await;

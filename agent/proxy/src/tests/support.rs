@@ -365,7 +365,7 @@ async fn respond(
             let headers = head
                 .headers
                 .iter()
-                .map(|(name, value)| format!("{name}={}\n", value.to_str().unwrap()))
+                .map(|(name, value)| format!("{name}={}\n", String::from_utf8_lossy(value.as_bytes())))
                 .collect::<Vec<_>>()
                 .concat();
             let body = String::from_utf8(body.collect().await?.to_bytes().to_vec()).unwrap();
