@@ -372,7 +372,8 @@ impl DaemonSets {
                     }
                 }
             }
-            if failure.as_ref().is_some_and(ApiError::is_namespace_full) {
+            // Each further batch would wait for the timeout of a failing webhook again.
+            if failure.as_ref().is_some_and(|error| error.is_namespace_full() || error.is_no_answer()) {
                 break;
             }
         }
