@@ -6,7 +6,7 @@ use clap::builder::BoolishValueParser;
 use clap::{ArgAction, Args};
 use coracle_auth::component_config::duration;
 use coracle_auth::service_account::TokenPolicy;
-use coracle_controllers::NodeMonitor;
+use coracle_controllers::{NodeMonitor, TERMINATED_PODS_KEPT};
 
 use super::settings::Faults;
 
@@ -76,7 +76,7 @@ pub struct ControllerArgs {
     #[arg(long, value_parser = positive_duration, value_name = "TIME")]
     node_monitor_period: Option<Duration>,
     /// Number of terminated pods to keep; 0 keeps all
-    #[arg(long, default_value_t = 12_500, allow_negative_numbers = true, value_name = "N")]
+    #[arg(long, default_value_t = TERMINATED_PODS_KEPT.into(), allow_negative_numbers = true, value_name = "N")]
     terminated_pod_gc_threshold: i64,
 }
 

@@ -63,6 +63,9 @@ use tokio::sync::watch;
 pub use node::NodeMonitor;
 pub use nodecidr::NodeMaskSizes;
 
+/// The default of [`Settings::terminated_pods_kept`].
+pub const TERMINATED_PODS_KEPT: u16 = 12_500;
+
 /// What some controllers need to know of the cluster.
 #[derive(Clone)]
 pub struct Settings {

@@ -228,7 +228,8 @@ impl Running {
             aggregation::registration::start(term);
             aggregation::trust::start(term, &security.keys);
             flow_objects::start_statuses(term, &own);
-            if settings.terminated_pods_kept < usize::MAX {
+            // A raised threshold means that finished pods are wanted, and a refused write loses nothing.
+            if settings.terminated_pods_kept <= usize::from(coracle_controllers::TERMINATED_PODS_KEPT) {
                 finished_pods::start(term, node.store());
             }
             housekeeping::start(term, &api, &node);
