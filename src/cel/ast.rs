@@ -22,6 +22,12 @@ impl Expr {
             _ => None,
         }
     }
+
+    /// `a.b.c` of `has(a.b.c)`.
+    pub fn tested_path(&self) -> Option<String> {
+        let Node::Has { of, field } = &self.node else { return None };
+        Some(format!("{}.{field}", of.path()?))
+    }
 }
 
 /// What an expression is.

@@ -209,7 +209,10 @@ impl<'s> Checker<'s> {
 
     /// The declared name with dots that an expression is.
     fn qualified(&self, expr: &Expr) -> Option<String> {
-        let path = expr.path().filter(|path| self.declared.contains_key(path) || is_type(path))?;
+        let path = expr
+            .tested_path()
+            .or_else(|| expr.path())
+            .filter(|path| self.declared.contains_key(path) || is_type(path))?;
         let root = path.split('.').next().unwrap_or_default();
         (!self.locals.iter().any(|(local, _)| local == root)).then_some(path)
     }

@@ -57,6 +57,10 @@ impl<'e, 'a> Evaluator<'e, 'a> {
                 };
             }
             Node::Has { of, field } => {
+                let name = if self.qualified.is_empty() { None } else { expr.tested_path() };
+                if let Some(name) = name.filter(|name| self.is_qualified(name)) {
+                    return self.ident(&name).map(|_| Value::Bool(true));
+                }
                 let found = self.eval(of)?;
                 match inner(&found) {
                     Some(Value::Map(map)) => Value::Bool(map.field(field).is_some_and(|v| !matches!(v, Value::Null))),

@@ -216,6 +216,15 @@ fn names_with_dots_come_before_fields_and_are_computed_when_asked_for() {
 }
 
 #[test]
+fn a_declared_name_with_dots_is_present() {
+    let scope = Scope::default().with("variables.x", Type::Dyn);
+    let program = Program::compile("has(variables.x) && !has(variables.x.y)", &scope).unwrap();
+    let value = program.evaluate(&|_: &str, _: &mut Budget| Ok(Some(Value::Null)), None, &mut Budget::per_call());
+    assert!(matches!(value, Ok(Value::Bool(true))));
+    assert!(Program::compile("has(variables.z)", &scope).is_err());
+}
+
+#[test]
 fn what_expressions_make_becomes_json() {
     let scope = Scope::default().with("Object{}", Type::Dyn);
     let program = Program::compile("Object{spec: Object.spec{replicas: 3, ?a: optional.none()}}", &scope).unwrap();
