@@ -1,7 +1,7 @@
 //! Basic authentication (RFC 7617).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -10,6 +10,7 @@ use http::header::{AUTHORIZATION, WWW_AUTHENTICATE};
 use http::{HeaderMap, HeaderValue, StatusCode};
 use parking_lot::Mutex;
 use ring::hmac;
+use tokio::sync::OnceCell;
 
 use super::htpasswd;
 use crate::headers::remove_with_aliases;
@@ -26,10 +27,16 @@ const MAX_REMEMBERED: usize = 4096;
 pub(crate) struct Passwords {
     key: hmac::Key,
     accepted: Arc<Accepted>,
+    /// Equal requests share one place in a queue, since a page sends many at once.
+    pending: Mutex<BTreeMap<Attempt, Weak<Verdict>>>,
     /// A hash cannot be interrupted, so the usual ones do not wait for those that take up to a second.
     usual: Queue,
     slow: Queue,
 }
+
+/// Namespace, user, and the MAC of hash and password. Without the user, timing would reveal which names are unknown.
+type Attempt = (String, Vec<u8>, Vec<u8>);
+type Verdict = OnceCell<Option<bool>>;
 
 /// MACs of hash and password, by namespace.
 #[derive(Default)]
@@ -38,13 +45,19 @@ struct Accepted(Mutex<BTreeMap<String, BTreeSet<Vec<u8>>>>);
 impl Default for Passwords {
     fn default() -> Self {
         let key = hmac::Key::new(hmac::HMAC_SHA256, &rand::random::<[u8; 32]>());
-        Self { key, accepted: Arc::default(), usual: Queue::default(), slow: Queue::default() }
+        Self {
+            key,
+            accepted: Arc::default(),
+            pending: Mutex::default(),
+            usual: Queue::default(),
+            slow: Queue::default(),
+        }
     }
 }
 
 impl Passwords {
     /// `None` when too many requests of the namespace wait.
-    async fn verify(&self, namespace: &str, password: &[u8], hash: &str) -> Option<bool> {
+    async fn verify(&self, namespace: &str, user: &[u8], password: &[u8], hash: &str) -> Option<bool> {
         if hash.len() > MAX_HASH {
             return Some(false);
         }
@@ -62,7 +75,18 @@ impl Passwords {
             }
             is_right
         };
-        queue.run(namespace, job).await
+        let verdict = self.verdict((namespace.to_owned(), user.to_vec(), entry.as_ref().to_vec()));
+        *verdict.get_or_init(|| queue.run(namespace, job)).await
+    }
+
+    fn verdict(&self, attempt: Attempt) -> Arc<Verdict> {
+        let mut pending = self.pending.lock();
+        pending.get(&attempt).and_then(Weak::upgrade).filter(|verdict| !verdict.initialized()).unwrap_or_else(|| {
+            let verdict = Arc::default();
+            pending.retain(|_, other| other.strong_count() > 0);
+            pending.insert(attempt, Arc::downgrade(&verdict));
+            verdict
+        })
     }
 }
 
@@ -94,7 +118,7 @@ pub(super) async fn check(
     let user = auth.users.iter().find(|(user, _)| user.as_bytes() == name);
     // An unknown user takes as long as a known one.
     let Some((_, hash)) = user.or(auth.users.first()) else { return Some(challenge(auth)) };
-    match passwords.verify(namespace, &password, hash).await {
+    match passwords.verify(namespace, &name, &password, hash).await {
         None => return Some(response::status(StatusCode::SERVICE_UNAVAILABLE)),
         Some(true) if user.is_some() => {}
         Some(_) => return Some(challenge(auth)),
@@ -135,16 +159,29 @@ mod tests {
     use super::*;
 
     #[tokio::test]
+    async fn equal_requests_share_one_place_in_the_queue() {
+        let shared = Arc::new((Passwords::default(), bcrypt::hash("secret", 8).unwrap()));
+        let mut requests = tokio::task::JoinSet::new();
+        for shared in vec![shared; 4 * crate::queue::MAX_JOBS] {
+            requests.spawn(async move { shared.0.verify("shop", b"ann", b"secret", &shared.1).await });
+        }
+        assert!(requests.join_all().await.iter().all(|verdict| *verdict == Some(true)));
+    }
+
+    #[tokio::test]
     async fn a_full_queue_refuses_new_passwords_but_not_remembered_ones() {
         let (passwords, hash) = (Passwords::default(), bcrypt::hash("secret", 4).unwrap());
-        assert_eq!(passwords.verify("shop", b"secret", &hash).await, Some(true));
-        assert_eq!(passwords.verify("shop", b"guess", &hash).await, Some(false));
-        assert_eq!(passwords.verify("shop", b"secret", &bcrypt::hash("changed", 4).unwrap()).await, Some(false));
+        assert_eq!(passwords.verify("shop", b"ann", b"secret", &hash).await, Some(true));
+        assert_eq!(passwords.verify("shop", b"ann", b"guess", &hash).await, Some(false));
+        assert_eq!(
+            passwords.verify("shop", b"ann", b"secret", &bcrypt::hash("changed", 4).unwrap()).await,
+            Some(false)
+        );
         let _all: Vec<_> = (0..crate::queue::MAX_JOBS).map(|_| passwords.usual.join("shop").unwrap()).collect();
-        assert_eq!(passwords.verify("team", b"guess", &hash).await, Some(false));
-        assert_eq!(passwords.verify("shop", b"guess", "$2y$12$slow").await, Some(false));
+        assert_eq!(passwords.verify("team", b"ann", b"guess", &hash).await, Some(false));
+        assert_eq!(passwords.verify("shop", b"ann", b"guess", "$2y$12$slow").await, Some(false));
         (0..2 * MAX_REMEMBERED).for_each(|number| passwords.accepted.insert("team".into(), &(!number).to_be_bytes()));
-        assert_eq!(passwords.verify("shop", b"guess", &hash).await, None);
-        assert_eq!(passwords.verify("shop", b"secret", &hash).await, Some(true));
+        assert_eq!(passwords.verify("shop", b"ann", b"guess", &hash).await, None);
+        assert_eq!(passwords.verify("shop", b"ann", b"secret", &hash).await, Some(true));
     }
 }
