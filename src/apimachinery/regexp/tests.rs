@@ -68,7 +68,6 @@ fn matches_and_groups_are_those_of_the_regex_crate() {
 }
 
 #[test]
-#[expect(clippy::disallowed_methods, reason = "the library is the reference")]
 fn repetitions_that_fit_the_regex_crate_fit_the_same_limit() {
     const SIZE: usize = 64 << 10;
     for part in ["a", ".", "[^/]", "[-a-z0-9_.~%!*]", "(?i:[a-z])", "(?i:shop)", "(?:en|de|fr)", "(/[^/]+)", r"\pL"] {

@@ -18,9 +18,12 @@ thread_local! {
 }
 
 #[cfg(test)]
+type Hook = fn(&str, &str);
+
+#[cfg(test)]
 thread_local! {
     /// Runs at the start of each unit, with its component and key.
-    pub(crate) static HOOK: Cell<Option<fn(&str, &str)>> = const { Cell::new(None) };
+    pub(crate) static HOOK: Cell<Option<Hook>> = const { Cell::new(None) };
     /// Added to [`now`].
     pub(crate) static ELAPSED: Cell<std::time::Duration> = const { Cell::new(std::time::Duration::ZERO) };
 }
