@@ -8,7 +8,9 @@ use coracle_apimachinery::client::resource::PODS;
 use coracle_apimachinery::client::{Api, Informer, Key, Object};
 use coracle_apimachinery::ordering::Order;
 use coracle_apiserver::footprint;
-use coracle_controller_runtime::{Controller, Next, Queue, Reconcile, ReconcileError, Term};
+use coracle_controller_runtime::{
+    Controller, EventType, Events, INFORMER_USER, Next, Queue, Reconcile, ReconcileError, Term,
+};
 use coracle_store::Store;
 use futures::future::{BoxFuture, FutureExt, join_all};
 
@@ -36,7 +38,9 @@ pub fn start(term: &Term, store: &Store) {
         }
     });
     let api = term.api("pod-garbage-collector");
-    let reconcile = Arc::new(FinishedPods { api, pods: pods.clone(), store: store.clone() });
+    // Upstream's role for the collector has no rule for events.
+    let events = term.recorder.events(&term.api_as(INFORMER_USER), "pod-garbage-collector");
+    let reconcile = Arc::new(FinishedPods { api, events, pods: pods.clone(), store: store.clone() });
     let subscriptions = vec![subscription];
     term.start(Controller {
         name: "finished-pods",
@@ -50,6 +54,7 @@ pub fn start(term: &Term, store: &Store) {
 
 struct FinishedPods {
     api: Api,
+    events: Events,
     pods: Arc<Informer>,
     store: Store,
 }
@@ -71,7 +76,10 @@ impl FinishedPods {
         let limit = coracle_tasks::spawn_blocking(move || footprint::limit_of(&store, &name, weight)).await;
         let Some(limit) = limit.map_err(unreadable)?.map_err(unreadable)? else { return Ok(Next::Done) };
         let excess = excess(pods, weight, limit);
-        if !excess.is_empty() {
+        if let Some(first) = excess.first() {
+            let message = "Deleting the pods that finished first; to keep more, raise the namespace's limit in the \
+                           ConfigMap kube-system/coracle-namespace-limits";
+            self.events.record(&PODS, first, EventType::Normal, "NamespaceNearlyFull", message.to_owned());
             tracing::info!(namespace, pods = excess.len(), "deleting finished pods near the namespace's limit");
         }
         let mut failure = None;

@@ -75,6 +75,10 @@ fn finished_pods_make_room_for_the_pods_of_controllers() {
         if pods.matches("next-").count() == 10 { Ok(()) } else { Err(pods) }
     });
     assert!(!pods().contains("done-0") && pods().contains("done-11"));
+    assert_eventually!(60, "an event gives the reason", {
+        let events = server.kubectl(&["get", "events"]);
+        if events.contains("NamespaceNearlyFull") { Ok(()) } else { Err(events) }
+    });
 }
 
 #[test]
