@@ -64,10 +64,8 @@ const NFTA_SET_KEY_TYPE: u16 = 4;
 const NFTA_SET_KEY_LEN: u16 = 5;
 const NFTA_SET_DATA_TYPE: u16 = 6;
 const NFTA_SET_DATA_LEN: u16 = 7;
-const NFTA_SET_DESC: u16 = 9;
 const NFTA_SET_ID: u16 = 10;
 const NFTA_SET_TIMEOUT: u16 = 11;
-const NFTA_SET_DESC_SIZE: u16 = 1;
 const NFTA_SET_USERDATA: u16 = 13;
 const SET_INTERVAL: u32 = 4;
 const SET_MAP: u32 = 8;
@@ -91,8 +89,6 @@ const NFTA_VERDICT_CHAIN: u16 = 2;
 
 /// A list of elements is one attribute, whose length is 16 bits.
 const ELEMENT_BYTES: usize = 60_000;
-/// Most clients that one endpoint remembers.
-const DYNAMIC_SIZE: u32 = 65_535;
 
 /// `ip` or `ip6`: the service proxy's tables are one of each, named alike.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -389,8 +385,8 @@ impl Transaction {
                     message.attr_be32(NFTA_SET_DATA_LEN, type_len(parts, family));
                 }
                 SetData::Dynamic { timeout } => {
+                    // No size: the kernel would allocate 1 MiB of buckets at once, and its default limit is 65,535 elements.
                     message.attr(NFTA_SET_TIMEOUT, &(u64::from(timeout) * 1000).to_be_bytes());
-                    message.nest(NFTA_SET_DESC, |desc| desc.attr_be32(NFTA_SET_DESC_SIZE, DYNAMIC_SIZE));
                 }
             }
             if let Some(notes) = userdata::of_set(spec, family) {

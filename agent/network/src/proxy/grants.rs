@@ -18,7 +18,8 @@ pub const NAMESPACE_BUDGET: usize = 300_000;
 pub const ENDPOINTS_MAX: usize = 5_000;
 /// The cost of a source range (a rule), and of an endpoint with session affinity (a set, a chain and rules).
 const RANGE_COST: usize = 10;
-const AFFINITY_COST: usize = 25;
+/// The kernel searches all sets for each new one, and may not yield its core meanwhile.
+const AFFINITY_COST: usize = 100;
 
 /// Lower goes first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

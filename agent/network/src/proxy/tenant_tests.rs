@@ -185,10 +185,10 @@ fn a_service_with_too_many_source_ranges_is_closed() {
 #[test]
 fn a_namespace_past_its_budget_leaves_others_whole_and_recovers() {
     let mut plan = plan();
-    // Affinity is charged most, so few elements fill the budget: 1 + 26 for each endpoint.
+    // Affinity is charged most, so few elements fill the budget: 1 + 101 for each endpoint.
     let sticky =
         |n| json!({"spec": {"clusterIP": format!("10.43.1.{n}"), "ports": ports(1), "sessionAffinity": "ClientIP"}});
-    let (endpoints, fitting) = (addresses(0x0a2a_0002, 1_153), NAMESPACE_BUDGET / (1 + 26 * 1_153));
+    let (endpoints, fitting) = (addresses(0x0a2a_0002, 297), NAMESPACE_BUDGET / (1 + 101 * 297));
     for n in 0..fitting {
         set(&mut plan, &key("n", &format!("s{n}")), &sticky(n), &endpoints);
     }

@@ -32,6 +32,7 @@ fn a_saved_ruleset_loads_and_its_stale_tables_are_replaced() {
     }
     host.settle();
     web.space.ask("10.43.0.50:80").unwrap();
+    assert!(host.nft().contains("size 65535"), "the kernel bounds the clients of an endpoint");
     let load = save(host);
 
     let booted = Space::new();

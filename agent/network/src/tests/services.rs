@@ -7,6 +7,7 @@ use super::*;
 use crate::netlink::Socket;
 use crate::netlink::message::Batch;
 use crate::netlink::route::Route;
+use crate::nft::{Family, KeyType, SetData, SetSpec, Transaction};
 
 #[test]
 fn pods_and_services_answer_everybody_without_a_default_route() {
@@ -253,4 +254,21 @@ fn datagrams_of_one_socket_follow_the_endpoints() {
         assert_eq!(a.ask_datagram(&inside, "10.43.0.53:53").as_deref(), Some(name));
         assert_eq!(world.client.ask_datagram(&outside, "192.0.2.1:30053").as_deref(), Some(name));
     }
+}
+
+#[test]
+fn a_set_of_clients_declares_no_size_for_the_kernel_to_allocate() {
+    if !is_root() {
+        return;
+    }
+    let space = Space::new();
+    space.run(|| {
+        let spec = SetSpec { key: &[KeyType::Address], data: SetData::Dynamic { timeout: 60 } };
+        let mut transaction = Transaction::new("own");
+        transaction.add_table(Family::Ip, 0);
+        transaction.add_set(Family::Ip, "clients", &spec);
+        transaction.commit(&mut Socket::netfilter().unwrap()).unwrap();
+    });
+    let listed = space.command("nft list ruleset");
+    assert!(listed.contains("timeout 1m") && !listed.contains("size"), "{listed}");
 }
