@@ -14,6 +14,11 @@ use super::tables::Settings;
 
 /// Largest transaction that is sent as one; the kernel copies it whole.
 const LARGE: usize = 32 << 20;
+/// From this many clients on, a rebuild carries no further set of them over.
+const RESTORED_CLIENTS_MAX: usize = 200_000;
+
+/// A set, and its keys with the milliseconds left to them.
+type Clients = (Family, String, Vec<(Vec<u8>, u64)>);
 
 /// The tables of one instance, and the socket that writes them.
 #[derive(Debug)]
@@ -65,23 +70,47 @@ impl Kernel {
 
     /// Replaces whatever is there by the fixed rules and `diff`, in one transaction.
     pub fn rebuild(&mut self, diff: &Diff) -> Result<(), NetlinkError> {
-        let mut clients = Vec::new();
+        let clients = self.clients(diff)?;
+        match self.replace(diff, &clients) {
+            Err(error) if !clients.is_empty() => {
+                tracing::warn!(%error, "failed to replace the service tables; retrying without remembered clients");
+                self.replace(diff, &[])
+            }
+            result => result,
+        }
+    }
+
+    /// The clients that session affinity has assigned to endpoints that stay.
+    fn clients(&mut self, diff: &Diff) -> Result<Vec<Clients>, NetlinkError> {
+        let (mut clients, mut count) = (Vec::new(), 0);
         for settings in &self.families {
-            let sets = diff.dynamic_sets(settings.family);
-            for set in sets {
-                let found = self.socket.elements(settings.family, &self.table, set)?;
+            for (set, seconds) in diff.dynamic_sets(settings.family) {
+                if count >= RESTORED_CLIENTS_MAX {
+                    tracing::warn!(count, "further clients of session affinity are assigned anew");
+                    return Ok(clients);
+                }
+                let mut found = self.socket.elements(settings.family, &self.table, set)?;
+                // The kernel refuses more time than the set's timeout, which the Service may have lowered.
+                for (_, left) in &mut found {
+                    *left = (*left).min(u64::from(seconds) * 1000);
+                }
+                count += found.len();
                 if !found.is_empty() {
                     clients.push((settings.family, set.clone(), found));
                 }
             }
         }
+        Ok(clients)
+    }
+
+    fn replace(&mut self, diff: &Diff, clients: &[Clients]) -> Result<(), NetlinkError> {
         let mut transaction = Transaction::new(&self.table);
         for settings in &self.families {
             transaction.replace_table(settings.family, 0);
             settings.write(&mut transaction);
         }
         diff.write(&mut transaction);
-        for (family, set, elements) in &clients {
+        for (family, set, elements) in clients {
             transaction.add_timed_elements(*family, set, elements);
         }
         if transaction.size() > LARGE {

@@ -440,9 +440,9 @@ impl Diff {
         (added, removed)
     }
 
-    /// Names of the dynamic sets that there are to be.
-    pub fn dynamic_sets(&self, family: Family) -> impl Iterator<Item = &String> {
-        self.new.sets.keys().filter(move |(of, _)| *of == family).map(|(_, name)| name)
+    /// Names of the dynamic sets that there are to be, with their timeouts in seconds.
+    pub fn dynamic_sets(&self, family: Family) -> impl Iterator<Item = (&String, u32)> {
+        self.new.sets.iter().filter(move |((of, _), _)| *of == family).map(|((_, name), seconds)| (name, *seconds))
     }
 
     /// Adds the changes to a transaction, in an order in which nothing names what does not exist.

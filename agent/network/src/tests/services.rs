@@ -57,7 +57,7 @@ fn clients_are_spread_over_endpoints_or_stay_with_one_when_the_service_says_so()
     let endpoints: Vec<(&str, &str)> = ips.iter().map(|ip| (ip.as_str(), "me")).collect();
     let spread = format!(r#""clusterIP":"10.43.0.51",{TCP_80}"#);
     let sticky = r#""clusterIP":"10.43.0.52","sessionAffinity":"ClientIP","type":"NodePort",
-        "sessionAffinityConfig":{"clientIP":{"timeoutSeconds":60}},"ports":[{"port":80,"nodePort":30081}]"#;
+        "sessionAffinityConfig":{"clientIP":{"timeoutSeconds":3600}},"ports":[{"port":80,"nodePort":30081}]"#;
     let notify = |world: &Host| {
         world.service("spread", &spread);
         world.slice("spread", TO_8080, &endpoints);
@@ -75,6 +75,12 @@ fn clients_are_spread_over_endpoints_or_stay_with_one_when_the_service_says_so()
 
     world.restart(notify);
     assert_eq!(Host::asked(&a, "10.43.0.52:80", 20), stuck, "a restart forgets no client");
+    world.restart(|world: &Host| {
+        notify(world);
+        world.service("sticky", &sticky.replace("3600", "600"));
+    });
+    assert!(world.nft().contains("timeout 10m"), "clients with more time left do not prevent a shorter timeout");
+    assert_eq!(Host::asked(&a, "10.43.0.52:80", 20), stuck);
 
     let without = endpoints.iter().copied().filter(|(ip, _)| {
         let index = ips.iter().position(|other| other == ip).unwrap();
