@@ -79,7 +79,7 @@ fn clients_are_spread_over_endpoints_or_stay_with_one_when_the_service_says_so()
         notify(world);
         world.service("sticky", &sticky.replace("3600", "600"));
     });
-    assert!(world.nft().contains("timeout 10m"), "clients with more time left do not prevent a shorter timeout");
+    assert!(world.node.command("nft list ruleset").contains("timeout 10m"), "clients do not block a shorter timeout");
     assert_eq!(Host::asked(&a, "10.43.0.52:80", 20), stuck);
 
     let without = endpoints.iter().copied().filter(|(ip, _)| {
