@@ -31,6 +31,7 @@
 //! | [`metrics`] | counters and the text format of Prometheus | `component-base/metrics` |
 //! | [`client`] | requests, watches and shared caches: one client for all | `client-go` |
 //! | [`quarantine`] | sets aside objects whose processing ends the process or exceeds its [`budget`] | |
+//! | [`defaults`] | wider defaults that only new clusters get | |
 //! | [`release`] | which release this binary is, and the cluster versions that it supports | |
 //! | [`ordering`], `instances` | sorts and decoders that are compiled once for all crates | |
 //! | [`error_chain`] | an error with its causes as one line | |
@@ -42,6 +43,7 @@ pub mod body;
 pub mod client;
 pub mod clock;
 pub mod conditions;
+pub mod defaults;
 pub mod device_claim;
 pub mod duration;
 pub mod error_chain;

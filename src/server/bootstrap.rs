@@ -4,6 +4,7 @@
 use std::net::IpAddr;
 
 use coracle_apimachinery::client::{Client, PatchKind};
+use coracle_apimachinery::defaults::{self, WiderDefault};
 use coracle_common::overlay::OverlayBackend;
 use coracle_controllers::local_path;
 use coracle_system_controllers::objects::{create, get};
@@ -16,7 +17,15 @@ pub const NAMESPACES: [&str; 4] = ["default", "kube-system", "kube-public", "kub
 
 /// Makes the system namespaces; everything else needs them.
 pub async fn namespaces(client: &Client) -> anyhow::Result<()> {
-    let objects = NAMESPACES.map(|name| json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}}));
+    let objects = NAMESPACES.map(|name| {
+        let mut object = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
+        if name == defaults::NAMESPACE {
+            for default in WiderDefault::ALL {
+                object["metadata"]["annotations"][default.annotation()] = "true".into();
+            }
+        }
+        object
+    });
     futures::future::try_join_all(objects.map(|object| create(client, "/api/v1/namespaces", object))).await.map(drop)
 }
 

@@ -1,0 +1,51 @@
+//! Defaults that expose more than those of earlier releases, so that an upgrade must not turn them on.
+//!
+//! Each is an annotation of the Namespace `kube-system`, which is created with all of them and cannot be deleted. So the write that
+//! founds a cluster decides, every snapshot keeps the decision, and an earlier binary ignores it.
+
+use std::collections::BTreeMap;
+
+/// The Namespace that has the annotations.
+pub const NAMESPACE: &str = "kube-system";
+
+/// A behaviour of k3s that new clusters have, and that the administrator of an existing one can turn on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WiderDefault {
+    /// IngressRoutes and Traefik's other kinds are served.
+    TraefikKinds,
+    /// A backend's certificate is verified only where Traefik or ingress-nginx would verify it.
+    UnverifiedBackends,
+    /// Ingresses without a class are served beside the classes of other controllers.
+    ClasslessIngresses,
+    /// The cluster's pods and nodes reach port 10250.
+    KubeletPort,
+}
+
+impl WiderDefault {
+    /// Those that a new cluster gets.
+    pub const ALL: &[Self] =
+        &[Self::TraefikKinds, Self::UnverifiedBackends, Self::ClasslessIngresses, Self::KubeletPort];
+
+    /// The key, whose value `true` turns it on.
+    #[must_use]
+    pub const fn annotation(self) -> &'static str {
+        match self {
+            Self::TraefikKinds => "defaults.coracle.io/traefik-kinds",
+            Self::UnverifiedBackends => "defaults.coracle.io/unverified-backends",
+            Self::ClasslessIngresses => "defaults.coracle.io/classless-ingresses",
+            Self::KubeletPort => "defaults.coracle.io/kubelet-port",
+        }
+    }
+
+    /// `annotations` are those of [`NAMESPACE`].
+    #[must_use]
+    pub fn is_on(self, annotations: Option<&BTreeMap<String, String>>) -> bool {
+        annotations.and_then(|all| all.get(self.annotation())).is_some_and(|value| value == "true")
+    }
+
+    /// The command that turns it on.
+    #[must_use]
+    pub fn remedy(self) -> String {
+        format!("kubectl annotate --overwrite namespace {NAMESPACE} {}=true", self.annotation())
+    }
+}
