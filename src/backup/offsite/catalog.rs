@@ -135,8 +135,13 @@ impl Catalog {
     }
 
     pub(super) fn find(&self, name: &CopyName) -> Option<&Upload> {
+        self.position(name).map(|at| &self.uploads[at])
+    }
+
+    /// The order of uploads. Their times cannot give it: each is estimated anew from a `Date` header with whole seconds.
+    pub(super) fn position(&self, name: &CopyName) -> Option<usize> {
         let name = name.to_string();
-        self.uploads.iter().find(|upload| upload.name == name)
+        self.uploads.iter().position(|upload| upload.name == name)
     }
 
     /// Whether a copy of this owner is missing although it is recent enough to be listed. It may come from a clone that the hardware
@@ -157,7 +162,7 @@ impl Catalog {
         let rank = |copy: &Listed| {
             let upload = self.find(&copy.name);
             let is_whole = upload.is_none_or(|upload| upload.size == copy.size);
-            (is_whole, upload.map(|upload| (upload.revision, upload.stored)), copy.name.created)
+            (is_whole, upload.map(|upload| upload.revision), self.position(&copy.name), copy.name.created)
         };
         copies.order_by(|a, b| rank(a).cmp(&rank(b)));
         let last_sealed = copies.iter().rposition(|copy| copy.name.is_sealed);
@@ -177,10 +182,10 @@ mod tests {
             let name = CopyName::parse(&format!("s-n1-{second}.aaaaaaaa-00000001.{extension}")).unwrap();
             Listed { name, size: 1, stored: at(0) }
         };
-        // The clock was ahead, then right, and then lost.
+        // The clock was ahead, then right, and then lost. The estimates of the service's time are out of order too.
         let mut copies = vec![copy(9000, "sealed"), copy(102, "sealed"), copy(103, "snapshot"), copy(4, "snapshot")];
         let mut catalog = Catalog::default();
-        for (copy, second) in copies.iter().zip(101..) {
+        for (copy, second) in copies.iter().zip([102, 101, 104, 103]) {
             catalog.add(
                 Upload { name: copy.name.to_string(), size: 1, revision: 7, stored: at(second) },
                 at(100),

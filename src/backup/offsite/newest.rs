@@ -73,7 +73,10 @@ fn heads(copies: &[Listed], catalog: Option<&Catalog>, now: Timestamp) -> Vec<He
         let (stored, revision) = upload.map_or((dated, None), |upload| (upload.stored, Some(upload.revision)));
         Head { name: copy.name.clone(), stored, revision, catalog: None }
     };
-    let Some(last) = copies.iter().map(head).max_by_key(|head| head.stored) else { return Vec::new() };
+    let position = |copy: &Listed| catalog.and_then(|catalog| catalog.position(&copy.name));
+    let latest = copies.iter().filter_map(position).max();
+    let candidates = copies.iter().filter(|copy| position(copy).is_none_or(|at| Some(at) == latest));
+    let Some(last) = candidates.map(head).max_by_key(|head| head.stored) else { return Vec::new() };
     let omitted =
         copies.iter().filter(|copy| last.revision.is_some() && catalog.is_some_and(|it| it.omits(&copy.name)));
     let omitted = omitted.map(head).max_by_key(|head| head.stored);
@@ -188,7 +191,7 @@ mod tests {
     #[test]
     fn wrong_dates_do_not_count_and_a_rolled_back_disk_is_ambiguous() {
         let mut catalog = Catalog::default();
-        for (created, stored) in [(900, 11), (0, 13)] {
+        for (created, stored) in [(900, 11), (8, 14), (0, 13)] {
             let upload = Upload { name: name("1", created).to_string(), stored: day(stored), ..Upload::default() };
             catalog.add(upload, day(10), true);
         }
@@ -198,6 +201,7 @@ mod tests {
             winner(&heads(&copies, Some(&catalog), day(20))).map(|head| head.name.created)
         };
         assert_eq!(newest(&[0, 9, 900]), Some(day(0)));
+        assert_eq!(newest(&[0, 8]), Some(day(0)), "the order of uploads outranks their times");
         assert_eq!(newest(&[0, 14, 900]), Some(day(14)));
         assert_eq!(newest(&[0, 12, 900]), None);
     }
