@@ -1,7 +1,7 @@
 //! Which kinds of other projects this server serves without their CustomResourceDefinitions.
 
 use coracle_apiserver::ApiServer;
-use coracle_apiserver::definitions::bundled::{HELM_CHART_CONFIGS, HELM_CHARTS, MIDDLEWARES, MIDDLEWARES_V2};
+use coracle_apiserver::definitions::bundled::{HELM_CHART_CONFIGS, HELM_CHARTS, traefik};
 use coracle_storage::objects::prefix;
 
 use crate::Settings;
@@ -10,7 +10,7 @@ use crate::Settings;
 pub fn attach(api: &ApiServer, settings: &Settings) {
     let (helm, ingress) = (settings.helm.is_some(), settings.ingress);
     for (definition, is_enabled) in
-        [(&HELM_CHARTS, helm), (&HELM_CHART_CONFIGS, helm), (&MIDDLEWARES, ingress), (&MIDDLEWARES_V2, ingress)]
+        [(&HELM_CHARTS, helm), (&HELM_CHART_CONFIGS, helm)].into_iter().chain(traefik().iter().map(|it| (it, ingress)))
     {
         let (plural, group) = definition.name.split_once('.').unwrap_or_default();
         if is_enabled || !api.authorizer().objects().rows(&prefix(group, plural, "")).is_ok_and(|rows| rows.is_empty())

@@ -6,31 +6,57 @@ use super::row;
 use crate::kinds::resources::Resource;
 use bytes::Bytes;
 use serde_json::json;
+use std::borrow::Cow;
 use std::sync::Arc;
 
 /// A definition in the binary.
 pub struct Bundled {
     /// `PLURAL.GROUP`.
-    pub name: &'static str,
-    json: &'static [u8],
+    pub name: Cow<'static, str>,
+    json: Bytes,
 }
 
 /// k3s's HelmChart.
-pub static HELM_CHARTS: Bundled =
-    Bundled { name: "helmcharts.helm.cattle.io", json: include_bytes!("bundled/helmcharts.json") };
+pub static HELM_CHARTS: Bundled = Bundled::new("helmcharts.helm.cattle.io", include_bytes!("bundled/helmcharts.json"));
 /// k3s's HelmChartConfig.
 pub static HELM_CHART_CONFIGS: Bundled =
-    Bundled { name: "helmchartconfigs.helm.cattle.io", json: include_bytes!("bundled/helmchartconfigs.json") };
-/// Traefik's Middleware.
-pub static MIDDLEWARES: Bundled =
-    Bundled { name: "middlewares.traefik.io", json: include_bytes!("bundled/middlewares.json") };
-/// The same in the group of Traefik 2.
-pub static MIDDLEWARES_V2: Bundled =
-    Bundled { name: "middlewares.traefik.containo.us", json: include_bytes!("bundled/middlewares-v2.json") };
+    Bundled::new("helmchartconfigs.helm.cattle.io", include_bytes!("bundled/helmchartconfigs.json"));
+
+/// The group of Traefik 2 lacks the last.
+const TRAEFIK_KINDS: [&str; 10] = [
+    "Middleware",
+    "MiddlewareTCP",
+    "IngressRoute",
+    "IngressRouteTCP",
+    "IngressRouteUDP",
+    "TraefikService",
+    "TLSOption",
+    "TLSStore",
+    "ServersTransport",
+    "ServersTransportTCP",
+];
+
+/// Traefik's kinds in both of its groups.
+pub fn traefik() -> Vec<Bundled> {
+    let mut all = Vec::new();
+    for (group, kinds) in [("traefik.io", &TRAEFIK_KINDS[..]), ("traefik.containo.us", &TRAEFIK_KINDS[..9])] {
+        for kind in kinds {
+            let singular = kind.to_ascii_lowercase();
+            let json = include_str!("bundled/traefik.json").replace("GROUP", group).replace("KIND", kind);
+            let json = Bytes::copy_from_slice(json.replace("SINGULAR", &singular).as_bytes());
+            all.push(Bundled { name: format!("{singular}s.{group}").into(), json });
+        }
+    }
+    all
+}
 
 impl Bundled {
+    const fn new(name: &'static str, json: &'static [u8]) -> Self {
+        Self { name: Cow::Borrowed(name), json: Bytes::from_static(json) }
+    }
+
     pub(crate) fn rows(&self) -> Vec<Arc<Resource>> {
-        let (definition, mut value) = Definition::new(Bytes::from_static(self.json), 0);
+        let (definition, mut value) = Definition::new(self.json.clone(), 0);
         let established = json!({ "type": "Established", "status": "True" });
         value["status"] = json!({ "acceptedNames": value["spec"]["names"], "conditions": [established] });
         row::rows(&Arc::new(definition), &value)
@@ -50,7 +76,7 @@ mod tests {
 
     fn serving() -> Harness {
         let h = Harness::new();
-        for definition in [&HELM_CHARTS, &HELM_CHART_CONFIGS, &MIDDLEWARES, &MIDDLEWARES_V2] {
+        for definition in [&HELM_CHARTS, &HELM_CHART_CONFIGS].into_iter().chain(&traefik()) {
             h.server.registry().add_bundled(definition);
         }
         h
@@ -66,7 +92,7 @@ mod tests {
         let middleware = object("traefik.io/v1alpha1", "Middleware", json!({"plugin": {"x": 1}}));
         assert_eq!(h.post(path, middleware).await.0, 201);
         assert_eq!(h.get(DEFINITIONS).await.1["items"], json!([]));
-        let mut original: Value = serde_json::from_slice(MIDDLEWARES.json).unwrap();
+        let mut original: Value = serde_json::from_slice(&traefik()[0].json).unwrap();
         original["spec"]["names"]["shortNames"] = json!(["mw"]);
         define(&h, original).await;
         let served = h.get("/apis/traefik.io/v1alpha1").await.1["resources"].take();
@@ -78,9 +104,9 @@ mod tests {
     async fn bundled_definitions_are_valid_and_published() {
         let h = serving();
         assert_eq!(h.get("/openapi/v3/apis/helm.cattle.io/v1").await.0, 200);
-        for definition in [&HELM_CHARTS, &HELM_CHART_CONFIGS, &MIDDLEWARES, &MIDDLEWARES_V2] {
-            let (code, created) = h.post(DEFINITIONS, serde_json::from_slice(definition.json).unwrap()).await;
-            assert_eq!((code, created["metadata"]["name"].as_str()), (201, Some(definition.name)), "{created}");
+        for definition in [&HELM_CHARTS, &HELM_CHART_CONFIGS].into_iter().chain(&traefik()) {
+            let (code, created) = h.post(DEFINITIONS, serde_json::from_slice(&definition.json).unwrap()).await;
+            assert_eq!((code, created["metadata"]["name"].as_str()), (201, Some(&*definition.name)), "{created}");
         }
     }
 

@@ -170,7 +170,7 @@ pub struct Registry {
     current: RwLock<Current>,
     stored: Option<Stored>,
     /// The rows of bundled definitions, by the name of the definition.
-    bundled: RwLock<Vec<(&'static str, Arc<Resource>)>>,
+    bundled: RwLock<Vec<(String, Arc<Resource>)>>,
 }
 
 /// What users add to the built-in rows.
@@ -202,7 +202,7 @@ impl Registry {
 
     /// Serves the kind of a bundled definition whenever the store has no definition of its name.
     pub fn add_bundled(&self, definition: &Bundled) {
-        self.bundled.write().extend(definition.rows().into_iter().map(|row| (definition.name, row)));
+        self.bundled.write().extend(definition.rows().into_iter().map(|row| (definition.name.to_string(), row)));
         self.current.write().of = (u64::MAX, u64::MAX);
     }
 

@@ -12,6 +12,7 @@
 //! | [`owners`] | which namespace may use which host name |
 //! | `compiler` | the second step: [`Compiler`] keeps the result for each object |
 //! | `ingress` | Ingresses, their annotations and Traefik's Middleware |
+//! | `traefik_kinds` | finding objects of Traefik's kinds |
 //! | [`gateway`] | the Gateway API |
 //! | `resolve` | references to Services and Secrets |
 //! | `builder` | collects the listeners and rules of one object |
@@ -42,6 +43,7 @@ mod resolve;
 pub mod self_signed;
 mod sites;
 pub mod table;
+mod traefik_kinds;
 mod translations;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -13,7 +13,7 @@ use serde_json::Value;
 use crate::incremental::inputs::{Index, Input, Token};
 use crate::incremental::unit;
 use crate::table::{Name, Origin};
-use crate::{gateway, ingress};
+use crate::{gateway, traefik_kinds};
 
 /// Bytes of JSON that stay decoded from one unit of work to the next.
 const DECODED_MAX: usize = 256 << 10;
@@ -26,6 +26,20 @@ pub enum Kind {
     Middleware,
     /// The same kind in the API group of Traefik 2.
     LegacyMiddleware,
+    IngressRoute,
+    LegacyIngressRoute,
+    IngressRouteTcp,
+    LegacyIngressRouteTcp,
+    MiddlewareTcp,
+    LegacyMiddlewareTcp,
+    TraefikService,
+    LegacyTraefikService,
+    ServersTransport,
+    LegacyServersTransport,
+    TlsOption,
+    LegacyTlsOption,
+    TlsStore,
+    LegacyTlsStore,
     GatewayClass,
     Gateway,
     HttpRoute,
@@ -39,13 +53,39 @@ pub enum Kind {
     ConfigMap,
 }
 
+/// Traefik's kinds in its current group and in that of Traefik 2.
+const TRAEFIK: [(Kind, Kind); 8] = [
+    (Kind::Middleware, Kind::LegacyMiddleware),
+    (Kind::IngressRoute, Kind::LegacyIngressRoute),
+    (Kind::IngressRouteTcp, Kind::LegacyIngressRouteTcp),
+    (Kind::MiddlewareTcp, Kind::LegacyMiddlewareTcp),
+    (Kind::TraefikService, Kind::LegacyTraefikService),
+    (Kind::ServersTransport, Kind::LegacyServersTransport),
+    (Kind::TlsOption, Kind::LegacyTlsOption),
+    (Kind::TlsStore, Kind::LegacyTlsStore),
+];
+
 impl Kind {
     /// The kinds that are watched as a whole. Secrets and ConfigMaps are watched by name.
-    pub const ROUTING: [Self; 13] = [
+    pub const ROUTING: [Self; 27] = [
         Self::Ingress,
         Self::IngressClass,
         Self::Middleware,
         Self::LegacyMiddleware,
+        Self::IngressRoute,
+        Self::LegacyIngressRoute,
+        Self::IngressRouteTcp,
+        Self::LegacyIngressRouteTcp,
+        Self::MiddlewareTcp,
+        Self::LegacyMiddlewareTcp,
+        Self::TraefikService,
+        Self::LegacyTraefikService,
+        Self::ServersTransport,
+        Self::LegacyServersTransport,
+        Self::TlsOption,
+        Self::LegacyTlsOption,
+        Self::TlsStore,
+        Self::LegacyTlsStore,
         Self::GatewayClass,
         Self::Gateway,
         Self::HttpRoute,
@@ -57,10 +97,31 @@ impl Kind {
         Self::Service,
     ];
 
+    /// For a kind of Traefik 2, that of Traefik's current group. Otherwise itself.
+    #[must_use]
+    pub fn current(self) -> Self {
+        TRAEFIK.iter().find(|(_, legacy)| *legacy == self).map_or(self, |(current, _)| *current)
+    }
+
+    /// For a kind of Traefik's current group, that of Traefik 2.
+    pub fn legacy(self) -> Option<Self> {
+        TRAEFIK.iter().find(|(current, _)| *current == self).map(|(_, legacy)| *legacy)
+    }
+
+    /// Whether it is an IngressRoute or IngressRouteTCP.
+    pub fn is_traefik_route(self) -> bool {
+        matches!(self.current(), Self::IngressRoute | Self::IngressRouteTcp)
+    }
+
+    /// Whether it is a route that needs no Gateway.
+    pub fn is_ingress(self) -> bool {
+        self == Self::Ingress || self.is_traefik_route()
+    }
+
     /// The API versions that can be read, the preferred one first.
     pub fn versions(self) -> &'static [&'static str] {
         match self {
-            Self::Middleware | Self::LegacyMiddleware => &["v1alpha1"],
+            _ if self.current().legacy().is_some() => &["v1alpha1"],
             Self::ReferenceGrant => &["v1", "v1beta1"],
             Self::TlsRoute => &["v1", "v1alpha3", "v1alpha2"],
             Self::BackendTlsPolicy => &["v1", "v1alpha3"],
@@ -71,11 +132,18 @@ impl Kind {
     /// The API group, the name of the kind, and its plural.
     pub fn names(self) -> (&'static str, &'static str, &'static str) {
         const GATEWAY: &str = "gateway.networking.k8s.io";
+        let traefik = if self.current() == self { "traefik.io" } else { "traefik.containo.us" };
         match self {
             Self::Ingress => ("networking.k8s.io", "Ingress", "ingresses"),
             Self::IngressClass => ("networking.k8s.io", "IngressClass", "ingressclasses"),
-            Self::Middleware => ("traefik.io", "Middleware", "middlewares"),
-            Self::LegacyMiddleware => ("traefik.containo.us", "Middleware", "middlewares"),
+            Self::Middleware | Self::LegacyMiddleware => (traefik, "Middleware", "middlewares"),
+            Self::IngressRoute | Self::LegacyIngressRoute => (traefik, "IngressRoute", "ingressroutes"),
+            Self::IngressRouteTcp | Self::LegacyIngressRouteTcp => (traefik, "IngressRouteTCP", "ingressroutetcps"),
+            Self::MiddlewareTcp | Self::LegacyMiddlewareTcp => (traefik, "MiddlewareTCP", "middlewaretcps"),
+            Self::TraefikService | Self::LegacyTraefikService => (traefik, "TraefikService", "traefikservices"),
+            Self::ServersTransport | Self::LegacyServersTransport => (traefik, "ServersTransport", "serverstransports"),
+            Self::TlsOption | Self::LegacyTlsOption => (traefik, "TLSOption", "tlsoptions"),
+            Self::TlsStore | Self::LegacyTlsStore => (traefik, "TLSStore", "tlsstores"),
             Self::GatewayClass => (GATEWAY, "GatewayClass", "gatewayclasses"),
             Self::Gateway => (GATEWAY, "Gateway", "gateways"),
             Self::HttpRoute => (GATEWAY, "HTTPRoute", "httproutes"),
@@ -182,7 +250,8 @@ impl Objects {
         }
         if let Some((object, version, json)) = new {
             let id = Arc::new(Identity::new(origin.clone(), created(object)));
-            let terms: Box<[Token]> = gateway::terms(origin, object).into_iter().chain(ingress::term(origin)).collect();
+            let terms: Box<[Token]> =
+                gateway::terms(origin, object).into_iter().chain(traefik_kinds::term(origin)).collect();
             self.terms.insert(&id, &terms);
             let entry = Entry { id, json, version, terms, decoded: OnceLock::new(), derived: OnceLock::new() };
             self.entries.insert(entry.id.origin.clone(), entry);
@@ -272,7 +341,7 @@ impl Objects {
         let mut tokens = BTreeSet::new();
         for origin in changed {
             tokens.extend([Input::Object(origin.kind, &origin.name).token(), Input::All(origin.kind).token()]);
-            tokens.extend(ingress::term(origin));
+            tokens.extend(traefik_kinds::term(origin));
             tokens.extend(self.entries.get(origin).into_iter().flat_map(|entry| entry.terms.iter().copied()));
         }
         tokens

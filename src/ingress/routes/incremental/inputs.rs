@@ -15,7 +15,7 @@ pub(crate) enum Input<'a> {
     Object(Kind, &'a Name),
     All(Kind),
     /// Those with this identifier of Traefik.
-    Middlewares(&'a str),
+    Traefik(Kind, &'a str),
     /// The BackendTLSPolicies of a Service.
     Policies(&'a Name),
     /// The ReferenceGrants in the first namespace for the second.

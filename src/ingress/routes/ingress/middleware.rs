@@ -7,9 +7,10 @@ use super::annotations::{TRAEFIK, list};
 use super::options::Options;
 use super::spec::Ingress;
 use crate::decode::Reader;
-use crate::incremental::inputs::{Input, Token};
+use crate::incremental::inputs::Input;
 use crate::objects::{Kind, Objects, annotation};
-use crate::table::{Name, Origin};
+use crate::table::Name;
+use crate::traefik_kinds::normalize;
 
 /// Middlewares of one Ingress, chains included. It also ends a chain that contains itself.
 pub(super) const STEPS_MAX: usize = 32;
@@ -73,6 +74,21 @@ impl<'a> Middlewares<'a> {
         Ok(steps)
     }
 
+    /// The steps of an IngressRoute's references, each a name and maybe a namespace. The error is a message for users.
+    pub(super) fn linked(&self, user: &str, links: &[(&str, Option<&str>)]) -> Result<Vec<Middleware<'a>>, String> {
+        let (mut steps, mut visited) = (Vec::new(), 0);
+        for (name, namespace) in links {
+            let found = if name.contains('@') {
+                self.by_reference(user, name)?
+            } else {
+                let name = Name::new(namespace.unwrap_or(user), name);
+                self.get(&name).ok_or_else(|| format!("Middleware {name} does not exist"))?
+            };
+            self.expand(user, found, &mut steps, &mut visited)?;
+        }
+        Ok(steps)
+    }
+
     fn expand(
         &self,
         user: &str,
@@ -126,7 +142,7 @@ impl<'a> Middlewares<'a> {
             return Err(format!("middleware \"{reference:.100}\" must be written as NAMESPACE-NAME{PROVIDER}"));
         };
         let mut candidates: Vec<&Name> =
-            self.0.lookup(Input::Middlewares(&normalize(id))).into_iter().map(|it| &it.name).collect();
+            self.0.lookup(Input::Traefik(Kind::Middleware, &normalize(id))).into_iter().map(|it| &it.name).collect();
         candidates.order_by(Ord::cmp);
         candidates.dedup();
         let found = match (candidates.iter().find(|it| it.namespace == namespace), &candidates[..]) {
@@ -149,18 +165,4 @@ impl<'a> Middlewares<'a> {
             Some(Stored { name, spec: &object["spec"], size, shared_with: annotation(object, SHARE_ANNOTATION) })
         })
     }
-}
-
-/// The input under which a Middleware is found.
-pub(crate) fn term(origin: &Origin) -> Option<Token> {
-    KINDS.contains(&origin.kind).then(|| Input::Middlewares(&identifier(&origin.name)).token())
-}
-
-fn identifier(name: &Name) -> String {
-    normalize(&format!("{}-{}", name.namespace, name.name))
-}
-
-/// Traefik turns each run of other characters than letters and digits into one hyphen.
-fn normalize(id: &str) -> String {
-    id.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty()).collect::<Vec<_>>().join("-")
 }

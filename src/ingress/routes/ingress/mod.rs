@@ -45,7 +45,6 @@ use crate::owners::{self, Claim};
 use crate::table::{Host, Origin};
 
 pub(crate) use extension::Extensions;
-pub(crate) use middleware::term;
 pub(crate) use paths::{decode as decode_path, literal_start};
 use spec::{Document, Ingress};
 
