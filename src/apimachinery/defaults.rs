@@ -19,12 +19,22 @@ pub enum WiderDefault {
     ClasslessIngresses,
     /// The cluster's pods and nodes reach port 10250.
     KubeletPort,
+    /// The HelmChartConfig `kube-system/traefik` takes effect, and Traefik's Services can lead to the proxy from outside.
+    TraefikChart,
+    /// Gateways and classes that are meant for another network leave the shared addresses.
+    SeparateEntrances,
 }
 
 impl WiderDefault {
     /// Those that a new cluster gets.
-    pub const ALL: &[Self] =
-        &[Self::TraefikKinds, Self::UnverifiedBackends, Self::ClasslessIngresses, Self::KubeletPort];
+    pub const ALL: &[Self] = &[
+        Self::TraefikKinds,
+        Self::UnverifiedBackends,
+        Self::ClasslessIngresses,
+        Self::KubeletPort,
+        Self::TraefikChart,
+        Self::SeparateEntrances,
+    ];
 
     /// The key, whose value `true` turns it on.
     #[must_use]
@@ -34,6 +44,8 @@ impl WiderDefault {
             Self::UnverifiedBackends => "defaults.coracle.io/unverified-backends",
             Self::ClasslessIngresses => "defaults.coracle.io/classless-ingresses",
             Self::KubeletPort => "defaults.coracle.io/kubelet-port",
+            Self::TraefikChart => "defaults.coracle.io/traefik-chart",
+            Self::SeparateEntrances => "defaults.coracle.io/separate-entrances",
         }
     }
 
