@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_apimachinery::client::Key;
 use tokio::time::Instant;
 
 use super::devices::pod_claims;
@@ -243,8 +244,24 @@ impl SchedulingQueue {
 
     /// Something happened: pods that it may help are tried again, after their backoff.
     pub fn hint(&mut self, hint: Hint, now: Instant) {
+        self.hint_some(hint, &|_| true, now);
+    }
+
+    /// A PersistentVolumeClaim has changed, which can help only the pods that use it.
+    pub fn hint_claim(&mut self, claim: &Key, now: Instant) {
+        let uses = |pod: &PodInfo| {
+            pod.key.namespace() == claim.namespace() && pod.rules.iter().any(|rules| rules.claims.contains(claim))
+        };
+        self.hint_some(Hint::Storage, &uses, now);
+    }
+
+    fn hint_some(&mut self, hint: Hint, concerns: &dyn Fn(&PodInfo) -> bool, now: Instant) {
         let helped = self.order.rejected.iter().filter(|(plugin, _)| plugin.is_none_or(|plugin| hint.helps(plugin)));
-        let woken: Vec<Box<str>> = helped.flat_map(|(_, uids)| uids).cloned().collect();
+        let woken: Vec<Box<str>> = helped
+            .flat_map(|(_, uids)| uids)
+            .filter(|uid| self.entries.get(*uid).is_some_and(|entry| concerns(&entry.pod)))
+            .cloned()
+            .collect();
         woken.iter().for_each(|uid| self.wake(uid, now));
     }
 
@@ -363,6 +380,20 @@ mod tests {
         assert_eq!(std::iter::from_fn(|| popped(&mut queue, now)).collect::<Vec<_>>(), ["a", "c"]);
         queue.hint(Hint::Storage, now);
         assert_eq!((queue.has_active(), queue.next_due(), queue.counts()[1].1), (false, None, 0));
+    }
+
+    #[test]
+    fn a_claim_wakes_only_the_pods_that_use_it() {
+        let (now, mut queue) = (Instant::now(), SchedulingQueue::default());
+        for name in ["a", "b"] {
+            let volume = json!({"name": "data", "persistentVolumeClaim": {"claimName": name}});
+            queue.put(pod(name, json!({"spec": {"volumes": [volume]}})), now);
+            queue.pop(now);
+            queue.unschedulable(name, [Plugin::VolumeBinding].into(), now);
+        }
+        queue.hint_claim(&Key::new("elsewhere", "a"), now);
+        queue.hint_claim(&Key::new(waiting("b", 0).key.namespace(), "b"), now);
+        assert_eq!(std::iter::from_fn(|| popped(&mut queue, now)).collect::<Vec<_>>(), ["b"]);
     }
 
     #[test]

@@ -375,7 +375,10 @@ impl Scheduler {
             _ if gone => drop(self.world.classes.remove(key.name())),
             _ => self.world.set_class(key.name(), &object.decode::<StorageClass>()?),
         }
-        self.queue.hint(Hint::Storage, Instant::now());
+        match source {
+            Source::Claim => self.queue.hint_claim(key, Instant::now()),
+            _ => self.queue.hint(Hint::Storage, Instant::now()),
+        }
         Ok(())
     }
 
