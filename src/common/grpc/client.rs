@@ -16,6 +16,11 @@ use tokio::net::UnixStream;
 
 use super::{CONTENT_TYPE, Code, GrpcError, frame, transport, unframe};
 
+/// Bytes of headers from a pod, and of the part of an error text that is kept.
+const MAX_HEADERS: u32 = 16 << 10;
+/// Error texts are headers, and a plug-in may put the output of a program there.
+const MAX_PLUGIN_HEADERS: u32 = 4 << 20;
+
 /// Further headers of a request.
 pub type Metadata = &'static [(&'static str, &'static str)];
 
@@ -30,7 +35,12 @@ pub async fn call<R: Message + Default>(
     request: &impl Message,
     limit: usize,
 ) -> Result<R, GrpcError> {
-    decode(Box::pin(Exchange::start(stream, url, user_agent, &[], frame(request), limit)).await?.only().await?)
+    decode(
+        Box::pin(Exchange::start(stream, url, user_agent, &[], frame(request), limit, MAX_HEADERS))
+            .await?
+            .only()
+            .await?,
+    )
 }
 
 /// Calls a method at a Unix socket. `()` stands for a message without fields, or one whose fields are not needed.
@@ -122,6 +132,7 @@ impl Exchange {
         metadata: Metadata,
         request: Bytes,
         limit: usize,
+        max_headers: u32,
     ) -> Result<Self, GrpcError> {
         let mut head = Request::post(url);
         for (name, value) in metadata {
@@ -132,8 +143,11 @@ impl Exchange {
             .header(header::USER_AGENT, user_agent)
             .header(header::TE, "trailers")
             .body(request.into());
-        let (response, connection) =
-            client::http2_once(stream, request.map_err(transport)?).await.map_err(transport)?;
+        let mut options = client::http2_options(coracle_http::Executor::default());
+        options.max_header_list_size(max_headers);
+        let (mut sender, driver) = client::http2(options, stream).await.map_err(transport)?;
+        let connection = ConnectionGuard::new(tokio::spawn(driver));
+        let response = sender.send_request(request.map_err(transport)?).await.map_err(transport)?;
         let (head, body) = response.into_parts();
         let (http_status, status) = (head.status, head.headers);
         Ok(Self { http_status, status, body, buffer: BytesMut::new(), limit, _connection: connection })
@@ -156,6 +170,7 @@ impl Exchange {
             metadata,
             request,
             limit,
+            MAX_PLUGIN_HEADERS,
         )
         .await
     }
@@ -191,6 +206,7 @@ impl Exchange {
         match Code::from_number(number) {
             Some(code) => {
                 let message = self.status.get("grpc-message").map(|text| text.as_bytes()).unwrap_or_default();
+                let message = message.get(..MAX_HEADERS as usize).unwrap_or(message);
                 Err(GrpcError::status(code, percent_decode(message).decode_utf8_lossy()))
             }
             None if self.buffer.is_empty() => Ok(()),
