@@ -165,9 +165,11 @@ fn strategic_patch(schema: &Schema, id: TypeId, current: &Value, body: &[u8]) ->
     let (patch, found) = generic::parse_object(body).map_err(PatchError::BadRequest)?;
     let original = current.as_object().cloned().unwrap_or_default();
     let mut patched = strategic::apply(schema, id, original, patch)?;
-    // `$patch: replace` need not repeat them.
+    // Upstream decodes into the type of the URL, whatever these are. Ansible sends those of the workload to `scale`.
     for key in ["apiVersion", "kind"] {
-        patched.entry(key).or_insert_with(|| current[key].clone());
+        if patched.get(key).is_none_or(Value::is_string) {
+            patched.insert(key.to_owned(), current[key].clone());
+        }
     }
     Ok((Value::Object(patched), found))
 }
@@ -310,6 +312,12 @@ mod tests {
 
     #[test]
     fn the_kind_cannot_be_patched() {
+        let body = r#"{"apiVersion":"v1","kind":"Pod","spec":{"replicas":2}}"#;
+        let value = patched(PatchKind::Strategic, body, FieldValidation::Strict).unwrap().value;
+        assert_eq!(
+            json!([value["apiVersion"], value["kind"], value["spec"]["replicas"]]),
+            json!(["apps/v1", "Deployment", 2])
+        );
         let error = patched(PatchKind::Merge, r#"{"kind":"Pod"}"#, FieldValidation::Warn).unwrap_err();
         assert!(matches!(error, PatchError::Invalid { .. }));
     }
