@@ -12,4 +12,5 @@ comparison() { # program
 }
 
 part_differential() { comparison tests/differential/run; }
+part_ingress-differential() { use_binary; install_pyyaml; tests/ingress-differential/run; }
 part_reference-node() { comparison tests/reference-node/compare; }
