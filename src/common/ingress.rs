@@ -7,6 +7,10 @@ use ipnet::IpNet;
 
 /// The label that selects the nodes with a proxy; see [`is_selected`]. A node cannot change labels with this prefix.
 pub const NODE_LABEL: &str = "node-restriction.kubernetes.io/ingress";
+/// On [`SERVICE`]: the ports of entry points, separated by commas.
+pub const ENTRY_PORTS_ANNOTATION: &str = "coracle.io/entry-ports";
+/// On [`SERVICE`]: the other Services of its namespace whose endpoints are the proxies, separated by commas.
+pub const FRONTS_ANNOTATION: &str = "coracle.io/fronts";
 /// Where a server streams routes, endpoints and the Secrets that routes name to a node.
 pub const FEED_PATH: &str = "/coracle/ingress/feed";
 /// The user and group of the proxy: outside the ranges of Debian and systemd, and inside that of a container with 65,536 ids.

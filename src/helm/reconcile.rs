@@ -127,7 +127,15 @@ impl Charts {
         let revision = location.latest(self.api.client(), chart.name()).await?;
         let goal = self.goal(chart, Some(&inputs));
         let step = plan(&goal, last.as_ref(), revision.as_ref(), Timestamp::now().as_second());
-        let commands = command::install(chart, &source, &inputs, matches!(step, Step::Start(_, Repair::Uninstall)))?;
+        let was_client_side = match (&step, &revision) {
+            (Step::Start(..), Some(revision)) if *chart.overridden("forceConflicts") == true => {
+                let record: serde_json::Value = self.api.client().get(&revision.path).await?;
+                !crate::release::is_server_side(&record)
+            }
+            _ => false,
+        };
+        let reinstalls = matches!(step, Step::Start(_, Repair::Uninstall));
+        let commands = command::install(chart, &source, &inputs, reinstalls, was_client_side)?;
         if let Some(patch) = chart.claim() {
             chart.object =
                 self.api.patch(&CHARTS, key, "", PatchKind::Merge, &patch).await?.decode().map_err(ApiError::from)?;
@@ -367,8 +375,8 @@ impl Charts {
     fn report_orphaned_config(&self, key: &Key) -> Option<Duration> {
         let config = self.caches.configs.get(key).filter(|_| !self.caches.is_terminating(key.namespace()))?;
         let left = time_left(config.created + status::SETTLED, Timestamp::now().as_second());
-        if left.is_none() {
-            let (what, remedy) = status::orphaned_config(key.name());
+        if left.is_none() && status::INGRESS_CONFIG.split_once('/') != Some((key.namespace(), key.name())) {
+            let (what, remedy) = status::ORPHANED_CONFIG;
             self.events.record(&CONFIGS, &config, EventType::Warning, "NoHelmChart", format!("It {what}; {remedy}"));
         }
         left

@@ -122,18 +122,12 @@ impl Report {
 }
 
 /// Why a HelmChartConfig without a chart has no effect, and the remedy.
-pub fn orphaned_config(name: &str) -> (&'static str, &'static str) {
-    match name {
-        "traefik" | "traefik-crd" => (
-            "has no effect: the ingress controller is built in and is not Traefik",
-            "move its settings to annotations of the Ingresses (docs/ingress.md) and delete it, or add a HelmChart for Traefik",
-        ),
-        _ => (
-            "has no effect: its namespace has no HelmChart of this name",
-            "create that HelmChart, or delete the HelmChartConfig",
-        ),
-    }
-}
+pub const ORPHANED_CONFIG: (&str, &str) = (
+    "has no effect: its namespace has no HelmChart of this name",
+    "create that HelmChart, or delete the HelmChartConfig",
+);
+/// The ingress controller reads this HelmChartConfig, and reports on it.
+pub const INGRESS_CONFIG: &str = "kube-system/traefik";
 
 /// The objects of both kinds, as `coracle status` reads them.
 pub struct Snapshot {
@@ -183,8 +177,12 @@ pub fn problems(snapshot: Snapshot, now: i64) -> Vec<(String, String)> {
         };
         problems.push((format!("helmchart {name} {what}"), remedy));
     }
-    for config in snapshot.configs.iter().filter(|config| is_settled(config) && !names.contains(&name(config))) {
-        let (what, remedy) = orphaned_config(text_at(config, "/metadata/name"));
+    for config in snapshot
+        .configs
+        .iter()
+        .filter(|config| is_settled(config) && name(config) != INGRESS_CONFIG && !names.contains(&name(config)))
+    {
+        let (what, remedy) = ORPHANED_CONFIG;
         problems.push((format!("helmchartconfig {} {what}", name(config)), remedy.to_owned()));
     }
     if problems.len() > SHOWN {
@@ -227,11 +225,11 @@ mod tests {
     fn objects_without_effect_are_problems() {
         let (object, traefik) =
             (chart(json!({})).object, json!({"metadata": {"namespace": "kube-system", "name": "traefik"}}));
-        assert!(causes(&[], &[&traefik], false, true)[0].ends_with("is not Traefik"));
+        assert!(causes(&[], &[&traefik], false, true).is_empty());
         assert!(causes(&[&object], &[], false, false)[0].contains("controller is disabled"));
         assert!(causes(&[&object], &[], true, true)[0].contains("has no controller"));
         assert!(causes(&[&object], &[], true, false).is_empty());
-        assert_eq!(causes(&[], &[&traefik; 13], false, true)[SHOWN], "3 more Helm objects have problems");
+        assert_eq!(causes(&[], &[&object; 13], false, true)[SHOWN], "3 more Helm objects have problems");
     }
 
     #[test]

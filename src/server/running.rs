@@ -204,10 +204,12 @@ impl Running {
             is_enabled: settings.ingress,
             cluster_domain: settings.cluster_domain.clone(),
             pool: settings.load_balancer_pool.clone(),
+            has_service_lb: settings.service_lb,
             acme: settings.acme.clone(),
             resolver: Resolver::new(settings.node.resolv_conf.clone()),
         };
-        let (node, has_metrics_ports) = (cluster.node.clone(), settings.node.metrics_address.is_some());
+        let (node, ports) = (cluster.node.clone(), settings.node.metrics);
+        let has_metrics_ports = [ports.controller_manager, ports.scheduler].map(|own| own.or(ports.all).is_some());
         let (data_dir, findings) = (settings.data_dir.clone(), settings.node.findings.clone());
         let ranges = settings.service_cidr.iter().chain(&settings.cluster_cidr).map(ToString::to_string);
         let no_proxy = ranges.chain([".svc".to_owned(), format!(".{}", settings.cluster_domain)]).collect();

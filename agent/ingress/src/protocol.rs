@@ -20,6 +20,8 @@ pub(crate) struct Settings {
     pub access_log: Option<PathBuf>,
     pub proxy_protocol_from: Vec<String>,
     pub trusted_proxies: Vec<String>,
+    #[serde(default)]
+    pub pod_ranges: Vec<String>,
     pub cluster_dns: Vec<IpAddr>,
     pub cluster_domain: String,
 }
@@ -32,6 +34,8 @@ pub(crate) struct Launch {
     pub cgroup_files: Vec<PathBuf>,
     /// Becomes its root directory.
     pub root: PathBuf,
+    /// The limit of its cgroup, in bytes.
+    pub memory: i64,
 }
 
 /// One line. The agent may be of a later release than the process.

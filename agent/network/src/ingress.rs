@@ -6,7 +6,9 @@ use std::net::IpAddr;
 use coracle_apimachinery::client::watch::{Event, RawObject};
 use coracle_apimachinery::ingress_ports::{HOLDERS_ANNOTATION, PortHolders};
 use coracle_apimachinery::json::items;
-use coracle_common::ingress::{NAMESPACE, REPORT_ANNOTATION, SERVICE, is_selected};
+use coracle_common::ingress::{
+    ENTRY_PORTS_ANNOTATION, FRONTS_ANNOTATION, NAMESPACE, REPORT_ANNOTATION, SERVICE, is_selected,
+};
 use serde_json::Value;
 use tokio::sync::watch;
 
@@ -23,6 +25,10 @@ pub struct View {
     pub ports: Option<BTreeSet<u16>>,
     /// The Services that had those ports first.
     pub holders: PortHolders,
+    /// Those of them that the administrator has declared, which may be below 1024.
+    pub entry_ports: Vec<u16>,
+    /// The Services in `kube-system` that lead to the proxies, and so take no port from them.
+    pub fronts: Vec<String>,
     /// The labels of the Nodes leave this one without a proxy.
     pub is_excluded: bool,
     /// The Services that have node ports or external addresses.
@@ -45,7 +51,9 @@ impl View {
             service.health_port == Some(port)
                 || ports.any(|one| {
                     one.node_port == Some(port)
-                        || one.port == port && service.external_ips.iter().any(|ip| is_here(ip) && is_first(ip))
+                        || one.port == port
+                            && !(key.namespace == NAMESPACE && self.fronts.contains(&key.name))
+                            && service.external_ips.iter().any(|ip| is_here(ip) && is_first(ip))
                 })
         };
         self.exposed.iter().find(|(key, service)| holds(key, service)).map(|(key, _)| key)
@@ -114,12 +122,24 @@ impl Tracker {
             let service = json.and_then(|json| serde_json::from_slice::<Value>(json).ok());
             let record = service.as_ref().and_then(|it| it["metadata"]["annotations"][HOLDERS_ANNOTATION].as_str());
             let holders = PortHolders::parse(record);
+            let list = |key: &str| {
+                service
+                    .as_ref()
+                    .and_then(|it| it["metadata"]["annotations"][key].as_str())
+                    .unwrap_or_default()
+                    .split(',')
+            };
+            let entry_ports: Vec<u16> = list(ENTRY_PORTS_ANNOTATION).filter_map(|port| port.parse().ok()).collect();
+            let fronts: Vec<String> = list(FRONTS_ANNOTATION).map(str::to_owned).collect();
             let ports = service.map(|service| {
                 items(&service["spec"]["ports"]).filter_map(|port| u16::try_from(port["port"].as_u64()?).ok()).collect()
             });
             self.view.send_if_modified(|view| {
-                let changed = view.ports != ports || view.holders != holders;
-                (view.ports, view.holders) = (ports, holders);
+                let changed = view.ports != ports
+                    || view.holders != holders
+                    || view.entry_ports != entry_ports
+                    || view.fronts != fronts;
+                (view.ports, view.holders, view.entry_ports, view.fronts) = (ports, holders, entry_ports, fronts);
                 changed
             });
             return;

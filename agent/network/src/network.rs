@@ -23,6 +23,7 @@ use super::ipam::Ipam;
 use super::mailbox::Mailbox;
 use super::policy::Enforcer;
 use super::repair::{self, Attached};
+use super::scrapers::Scrapers;
 use super::{NetworkError, dns, ingress, overlay, proxy, recall};
 
 /// How long a stop waits for the disk.
@@ -49,6 +50,7 @@ struct Inner {
     /// Set when the parts above have yielded to CNI plug-ins.
     taken_over: tokio::sync::OnceCell<()>,
     ingress: watch::Sender<ingress::View>,
+    scrapers: watch::Sender<Scrapers>,
     /// Cancelled when the last known objects are on disk, after shutdown.
     recorded: CancellationToken,
 }
@@ -102,6 +104,7 @@ impl Network {
                 gate: OnceLock::new(),
                 taken_over,
                 ingress,
+                scrapers: watch::Sender::default(),
                 recorded,
             }),
         }
@@ -138,6 +141,11 @@ impl Network {
     /// Follows what decides the ports of the ingress proxy.
     pub fn ingress(&self) -> watch::Receiver<ingress::View> {
         self.inner.ingress.subscribe()
+    }
+
+    /// Follows what decides the metrics ports.
+    pub fn scrapers(&self) -> watch::Receiver<Scrapers> {
+        self.inner.scrapers.subscribe()
     }
 
     /// A listener of the host has opened or closed, which decides whether a Service or a pod gets its port.
@@ -194,10 +202,15 @@ impl Network {
     }
 
     fn announce_ranges(&self) {
-        if let Some(proxy) = self.inner.threads.proxy.as_ref().filter(|_| self.inner.config.routes_directly()) {
-            let ips = self.inner.ranges.borrow().iter().copied().map(overlay::plan::overlay_address).collect();
-            proxy.send(proxy::Input::OverlayIps(ips));
+        if let Some(proxy) = &self.inner.threads.proxy {
+            proxy
+                .send(proxy::Input::PodRanges(self.inner.ranges.borrow().clone(), self.inner.config.routes_directly()));
         }
+    }
+
+    /// The ranges of the pods of all nodes.
+    pub fn cluster_cidrs(&self) -> &[IpNet] {
+        &self.inner.config.cluster_cidrs
     }
 
     #[cfg(test)]

@@ -5,10 +5,13 @@
 //! | --- | --- |
 //! | `options`, `proxy` | the interface: table, endpoints, listeners, metrics |
 //! | `server` | threads, accepting, PROXY protocol, TLS, and the life of a client's connection |
+//! | `entrance` | the peers and the redirection of an entry point |
 //! | `request` | the tower service: checks a request, routes it and forwards it |
 //! | `path`, `headers` | the normalized path; hop-by-hop and forwarding headers |
+//! | `oddities` | requests that only Traefik or only nginx refuses |
 //! | `clients` | the clients of a request that passes several times |
 //! | `work`, `queue` | the budget of a request; long work, for which namespaces take turns |
+//! | `memory` | each namespace's share of the memory for buffered and compressed bodies |
 //! | `router` | the table, indexed by host and path |
 //! | `filters` | the steps between a match and a backend |
 //! | `upstream` | endpoints, pooled connections, timeouts and retries |
@@ -27,9 +30,12 @@
 #![forbid(unsafe_code)]
 
 mod clients;
+mod entrance;
 mod filters;
 mod headers;
+mod memory;
 mod metrics;
+mod oddities;
 mod options;
 mod path;
 mod proxy;

@@ -4,11 +4,13 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use coracle_routes::table::{Change, Target};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Semaphore;
 
+use crate::entrance::Entrance;
 use crate::filters::{Limiter, MAX_MIRRORS, Passwords};
 use crate::metrics::Metrics;
 use crate::options::Options;
@@ -25,6 +27,7 @@ pub struct Proxy(pub(crate) Arc<Shared>);
 pub(crate) struct Shared {
     pub options: Options,
     router: RwLock<Arc<Router>>,
+    pub entrances: RwLock<Vec<Arc<Entrance>>>,
     linked: Mutex<Linked>,
     pub registry: Mutex<Registry>,
     pub resolver: Resolver,
@@ -36,6 +39,9 @@ pub(crate) struct Shared {
     /// For requests that take long to match or rewrite.
     pub matching: Queue,
     pub limiter: Limiter,
+    pub memory: Mutex<crate::memory::Usage>,
+    /// Whether a route has needed the spelling of header names, which costs each request an allocation.
+    pub keeps_case: AtomicBool,
     pub mirrors: Arc<Semaphore>,
     pub metrics: Metrics,
 }
@@ -51,6 +57,7 @@ impl Proxy {
     pub fn new(options: Options) -> Self {
         Self(Arc::new(Shared {
             router: RwLock::default(),
+            entrances: RwLock::default(),
             linked: Mutex::default(),
             registry: Mutex::default(),
             resolver: Resolver::new(&options),
@@ -60,6 +67,8 @@ impl Proxy {
             passthroughs: Passthroughs::default(),
             matching: Queue::default(),
             limiter: Limiter::default(),
+            memory: Mutex::default(),
+            keeps_case: AtomicBool::new(false),
             passwords: Passwords::default(),
             mirrors: Arc::new(Semaphore::new(MAX_MIRRORS)),
             metrics: Metrics::default(),
@@ -74,6 +83,7 @@ impl Proxy {
         let mut linker = Linker { linked: &mut linked, registry: &mut registry, metrics: &self.0.metrics };
         let mut router = Router::clone(&self.0.router());
         produce(&mut |change| linker.apply(&mut router, change));
+        self.0.keeps_case.store(linker.registry.keeps_case, Ordering::Relaxed);
         let previous = std::mem::replace(&mut *self.0.router.write(), Arc::new(router));
         drop(previous);
         linker.prune();

@@ -9,6 +9,8 @@ use coracle_apimachinery::body::Body;
 use coracle_apimachinery::regexp::{Exhausted, Steps};
 use coracle_http::Io;
 use coracle_http::server::Service;
+use coracle_routes::condition::Subject;
+use coracle_routes::filter::Dialect;
 use coracle_routes::table::Affinity;
 use http::header::{CONNECTION, COOKIE, HOST, PROXY_AUTHORIZATION, SET_COOKIE, TRANSFER_ENCODING, UPGRADE};
 use http::request::Parts;
@@ -20,8 +22,9 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 
 use crate::clients::{self, Clients};
-use crate::filters::Effects;
+use crate::filters::{Effects, websocket_spelling};
 use crate::headers::{self, X_FORWARDED_FOR, X_FORWARDED_HOST, X_FORWARDED_PORT, X_FORWARDED_PROTO, X_REAL_IP};
+use crate::oddities::Oddities;
 use crate::record::Record;
 use crate::response::{self, Response};
 use crate::router::{Backend, NoRoute, Route};
@@ -45,6 +48,7 @@ pub(crate) struct Exchange {
     pub authority: HeaderValue,
     /// Normalized, and not rewritten.
     pub target: PathAndQuery,
+    pub oddities: Oddities,
     pub work: Work,
     /// Between the client and the first trusted proxy.
     pub is_https: bool,
@@ -72,13 +76,16 @@ async fn handle(connection: Arc<Connection>, request: http::Request<Incoming>) -
     record.upload = has_body.then(|| Upload::new(body, timeout, !is_http1 && !is_grpc));
     let payload = record.upload.clone().map_or(Payload::None, Payload::Upload);
     let (mut upgraded, mut must_close) = (None, false);
+    let redirect = connection.redirect(&parts);
     let outcome = {
         let responding = pin!(async {
             let (mut exchange, route) = Exchange::new(&connection, parts, payload, &mut record).await?;
             record.stats = Some(route.stats.clone());
             let mut effects = Effects::default();
             let mut response = exchange.run(&route, &mut effects, &mut record, &mut upgraded).await;
-            effects.apply(response.headers_mut());
+            if effects.change_responses() {
+                effects.apply(&mut response, &exchange, &mut record).await;
+            }
             Ok::<_, StatusCode>(response)
         });
         work::BUDGET.drive(responding).await
@@ -87,7 +94,9 @@ async fn handle(connection: Arc<Connection>, request: http::Request<Incoming>) -
         Ok(response) => response,
         Err(status) => {
             (upgraded, must_close) = (None, status != StatusCode::NOT_FOUND);
-            response::status(status)
+            let redirect = redirect.filter(|_| !must_close);
+            redirect
+                .map_or_else(|| response::status(status), |(status, location)| response::redirect(status, &location))
         }
     };
     record.status = response.status().as_u16();
@@ -116,11 +125,11 @@ fn check_framing(connection: &Connection, request: &Parts) -> Result<(), StatusC
     let is_clear = codings.next().is_none_or(|coding| {
         coding.as_bytes().eq_ignore_ascii_case(b"chunked") && codings.next().is_none() && !connection.saw_two_lengths()
     });
-    if is_clear { Ok(()) } else { Err(StatusCode::BAD_REQUEST) }
+    if is_clear && !connection.saw_fragment() { Ok(()) } else { Err(StatusCode::BAD_REQUEST) }
 }
 
 /// The one authority of a request (RFC 9112, 3.2; RFC 9113, 8.3.1).
-fn authority(connection: &Connection, request: &Parts) -> Option<HeaderValue> {
+pub(crate) fn authority(connection: &Connection, request: &Parts) -> Option<HeaderValue> {
     let mut hosts = request.headers.get_all(HOST).iter();
     match (request.uri.authority(), hosts.next(), hosts.next()) {
         (_, _, Some(_)) => None,
@@ -166,6 +175,7 @@ impl Exchange {
             return Err(StatusCode::URI_TOO_LONG);
         }
         let target = normalized_target(&request.uri).ok_or(MALFORMED)?;
+        let oddities = Oddities::of(&request);
         request.uri = Uri::from(target.clone());
         let hops = headers::next_hop(&request.headers).ok_or(StatusCode::LOOP_DETECTED)?;
         let earlier = clients::take_earlier(&mut request.headers);
@@ -187,14 +197,22 @@ impl Exchange {
             return Err(StatusCode::MISDIRECTED_REQUEST);
         }
         let mut work = Work::new();
-        let route = match listener.route(connection.server_name.as_deref(), &host, &request, &mut work.inline) {
+        let subject = Subject { host: &host, peer: Some(connection.peer), earlier: &earlier, ..Subject::default() };
+        let mut later = None;
+        let route = match listener.route(connection.server_name.as_deref(), subject, &request, &mut work.inline) {
             Ok(route) => route.clone(),
             Err(NoRoute::Refused(status)) => return Err(status),
             Err(NoRoute::Undecided(stats)) => {
                 record.stats = Some(stats);
-                Box::pin(route_in_queue(record, &mut work, &host, &request)).await?
+                let route = Box::pin(route_in_queue(record, &mut work, &host, earlier.clone(), &request)).await?;
+                // The route may be from a later table.
+                later = Some(connection.shared().router());
+                route
             }
         };
+        if !later.as_ref().unwrap_or(&router).permits(connection, &host, &route.stats) {
+            return Err(StatusCode::MISDIRECTED_REQUEST);
+        }
 
         let client_upgrade = upgrade.and_then(|_| request.extensions.remove::<OnUpgrade>());
         let (method, headers, is_upgrade) = (request.method, request.headers, client_upgrade.is_some());
@@ -206,10 +224,22 @@ impl Exchange {
             hops,
             clients: Clients { last: client, earlier },
             is_upgrade,
+            dialect: None,
+            spelling: request.extensions,
         };
         let default_port = if is_https == connection.is_tls { listener.public } else { scheme_port(is_https) };
         Ok((
-            Self { outgoing, authority, target, work, is_https, default_port, proxy_authorization, client_upgrade },
+            Self {
+                outgoing,
+                authority,
+                target,
+                oddities,
+                work,
+                is_https,
+                default_port,
+                proxy_authorization,
+                client_upgrade,
+            },
             route,
         ))
     }
@@ -246,6 +276,9 @@ impl Exchange {
         };
         if let Some(response) = backend.filters.run(self, effects, record).await {
             return response;
+        }
+        if self.outgoing.is_upgrade && self.outgoing.dialect != Some(Dialect::Nginx) {
+            self.outgoing.spelling = Box::pin(websocket_spelling()).await;
         }
         let mut policy = Policy::new(&route.timeouts, record.started);
         (policy.retry, policy.sticky) = (route.retry.as_ref(), sticky.map(|(_, token)| token));
@@ -304,13 +337,15 @@ async fn route_in_queue(
     record: &mut Record,
     work: &mut Work,
     host: &str,
+    earlier: Vec<IpAddr>,
     request: &Parts,
 ) -> Result<Arc<Route>, StatusCode> {
     let (connection, host, request) = (record.connection.clone(), host.to_owned(), request.clone());
     let job = move |steps: &mut Steps| {
         let router = connection.shared().router();
         let listener = router.port(connection.port()).filter(|listener| listener.is_tls == connection.is_tls);
-        match listener.map(|listener| listener.route(connection.server_name.as_deref(), &host, &request, steps)) {
+        let subject = Subject { host: &host, peer: Some(connection.peer), earlier: &earlier, ..Subject::default() };
+        match listener.map(|listener| listener.route(connection.server_name.as_deref(), subject, &request, steps)) {
             None => Ok(Err(StatusCode::NOT_FOUND)),
             Some(Ok(route)) => Ok(Ok(route.clone())),
             Some(Err(NoRoute::Refused(status))) => Ok(Err(status)),
@@ -340,9 +375,14 @@ fn describe_client(
     let (mut client, mut is_https) = (connection.peer, connection.is_tls);
     let (mut chain, mut real_ip) = (None, None);
     if connection.is_trusted {
-        client = headers::forwarded_client(headers, client, &connection.shared().options.forwarded_headers_from);
+        // As in Traefik, the trust of an entry point keeps the headers, but source ranges still judge the peer.
+        let trusted = &connection.shared().options.forwarded_headers_from;
+        real_ip = headers.get(X_REAL_IP).cloned();
+        if crate::options::contains(trusted, client) {
+            client = headers::forwarded_client(headers, client, trusted);
+            real_ip = HeaderValue::try_from(client.to_string()).ok();
+        }
         chain = headers::join(headers, &X_FORWARDED_FOR, ", ", Some(&connection.peer_header));
-        real_ip = HeaderValue::try_from(client.to_string()).ok();
         if let Some(scheme) = headers::list(headers, &X_FORWARDED_PROTO).next() {
             is_https = scheme.eq_ignore_ascii_case(b"https") || scheme.eq_ignore_ascii_case(b"wss");
         }

@@ -6,6 +6,7 @@
 //! | module | content |
 //! | --- | --- |
 //! | `pass` | the loop: one pass over what each change concerns |
+//! | `chart` | the values of Traefik's chart that have no effect |
 //! | `classes` | the IngressClass and the GatewayClass |
 //! | `ingress_status`, `gateway_status` | addresses and conditions |
 //! | `certificates`, `surveys` | which Secrets need a certificate, and why one is not ready |
@@ -17,6 +18,7 @@
 
 mod acme;
 mod certificates;
+mod chart;
 mod classes;
 mod gateway_status;
 mod ingress_status;
@@ -32,6 +34,7 @@ use coracle_common::dns::resolve::Resolver;
 use coracle_controller_runtime::Term;
 
 pub use acme::settings::{AcmeSettings, ExternalAccount};
+pub use acme::zones::Zone;
 pub use coracle_routes::{ADDRESSES_ANNOTATION, CLASS};
 
 /// The loop's service account, and the source of its events.
@@ -48,6 +51,8 @@ pub struct Settings {
     pub cluster_domain: String,
     /// The addresses for load balancers.
     pub pool: AddressPool,
+    /// If false, load balancers are left to another controller.
+    pub has_service_lb: bool,
     pub acme: Option<AcmeSettings>,
     pub resolver: Resolver,
 }

@@ -11,7 +11,8 @@ use coracle_apimachinery::error_chain::explain;
 use coracle_apimachinery::ordering::Gather;
 use coracle_controller_runtime::Events;
 use coracle_ingress_state::report::{self, Node};
-use coracle_ingress_state::{Batch, Source, blocking, gateways, service};
+use coracle_ingress_state::{Batch, Source, blocking, gateways, service, traefik};
+use coracle_routes::cluster::services::{self, Balancer};
 use coracle_routes::gateway::{SERVICE_NAMESPACE, Serving};
 use coracle_routes::table::{Name, Origin};
 use coracle_routes::{Compiler, HTTP_PORT, HTTPS_PORT, Kind, Objects, Options, Problem, challenges, owners};
@@ -24,7 +25,7 @@ use crate::acme::{self, Need, Obstacle, View};
 use crate::ingress_status::{Step, Takeovers};
 use crate::notices::{Notice, Notices, Severity, Topic, remedy_elsewhere};
 use crate::surveys::Surveys;
-use crate::{Settings, classes, gateway_status, now, records, self_signed, sleep_until};
+use crate::{Settings, chart, classes, gateway_status, now, records, self_signed, sleep_until};
 
 /// Changes that follow each other within the first duration share a pass, which is delayed by at most the second.
 const BATCH: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
@@ -70,6 +71,8 @@ struct Entrances {
     gateways: Serving,
     /// Without TLS, and with it.
     ingresses: [Vec<IpAddr>; 2],
+    /// By the port of each entry point.
+    entry_points: Vec<(u16, Vec<IpAddr>)>,
 }
 
 /// What one pass leaves to do.
@@ -111,7 +114,7 @@ pub(crate) async fn run(settings: Settings, client: Client, events: Events, node
         nodes: Vec::new(),
         has_routes: false,
         is_clear: false,
-        gateways: gateways::Publisher::new(settings.pool.clone()),
+        gateways: gateways::Publisher::new(settings.has_service_lb.then(|| settings.pool.clone())),
         compiler: Compiler::new(Options { cluster_domain: settings.cluster_domain.clone() }),
         backlog: Backlog { gateway_services: true, ..Backlog::default() },
         entrances: Entrances::default(),
@@ -122,9 +125,10 @@ pub(crate) async fn run(settings: Settings, client: Client, events: Events, node
         obstacles,
     };
     let issuer = async {
-        if let Some(acme) = settings.acme.as_ref().filter(|_| settings.is_enabled) {
+        if settings.is_enabled {
+            let directory = settings.acme.as_ref().map_or("", |acme| &acme.directory);
             let (resolver, client, events) = (&settings.resolver, &client, &events);
-            let context = acme::Context { settings: acme, resolver, client, events, view: viewed, obstacles: blocked };
+            let context = acme::Context { directory, resolver, client, events, view: viewed, obstacles: blocked };
             Box::pin(acme::run(context)).await;
         }
     };
@@ -189,7 +193,7 @@ impl Pass<'_> {
         let needs = blocking(self.has_routes || !self.compiler.ports().is_empty(), || self.compile());
         let mut ports = self.compiler.ports();
         // Without a port no proxy runs, and a Gateway's listener has none until its certificate is issued.
-        if ports.is_empty() && self.settings.acme.is_some() && !self.surveys.is_empty() {
+        if ports.is_empty() && !self.surveys.is_empty() {
             ports.insert(challenges::PORT);
         }
         if self.settings.is_enabled {
@@ -197,6 +201,7 @@ impl Pass<'_> {
         }
         // Gateways that only seem to be gone must not lose their host names, addresses and statuses.
         let is_complete = !self.settings.is_enabled || !self.source.is_gateway_api_overdue();
+        let mut refusal = String::new();
         if self.has_routes {
             self.is_clear = false;
             if self.backlog.owners && self.backlog.owners_due.is_some_and(|due| due > Instant::now()) {
@@ -210,7 +215,7 @@ impl Pass<'_> {
             if self.backlog.self_signed {
                 self.backlog.self_signed = outcome.has_failed(self.store_self_signed().await);
             }
-            outcome.note(self.publisher().sync(client, Some(&ports), &self.nodes).await);
+            refusal = self.publish_ports(&mut ports, &mut outcome).await;
         } else if !self.is_clear && is_complete {
             let cleared = self.clear().await;
             self.is_clear = cleared.is_ok();
@@ -221,9 +226,13 @@ impl Pass<'_> {
             let served = if self.settings.is_enabled { self.source.objects() } else { &none };
             self.backlog.gateway_services = outcome.has_failed(self.gateways.sync(client, served, &self.nodes).await);
         }
+        if self.settings.is_enabled {
+            let notices = chart::notices(self.source.objects(), self.balancer(), &refusal);
+            self.notices.set(&coracle_routes::cluster::origin(), Topic::Status, notices);
+        }
         self.find_entrances(&ports);
         self.write_statuses(is_complete, &mut outcome).await;
-        self.inform_issuer(needs, &mut outcome).await;
+        self.inform_issuer(needs);
         outcome.wake_at(self.surveys.next_expiry);
         let retry_delay = self.compiler.retry_at().map(|due| Instant::from_std(due) - Instant::now());
         outcome.wake_at(retry_delay.and_then(|delay| now().checked_add_unsigned(delay.as_secs() + 1)));
@@ -254,7 +263,7 @@ impl Pass<'_> {
         backlog.self_signed |=
             !changes.self_signed.is_empty() || has(Kind::Secret, coracle_routes::self_signed::secret());
         backlog.gateway_services |= content.iter().any(|Origin { kind, name }| {
-            matches!(kind, Kind::Gateway | Kind::GatewayClass)
+            matches!(kind, Kind::Gateway | Kind::GatewayClass | Kind::Settings)
                 || (*kind == Kind::Service && name.namespace == SERVICE_NAMESPACE)
         });
         let has_status = |origin: &Origin| origin.kind == Kind::Ingress || gateway_status::KINDS.contains(&origin.kind);
@@ -264,14 +273,39 @@ impl Pass<'_> {
         self.surveys.run(&mut self.source, self.compiler.self_signed(), acme, &obstacles, &mut self.notices)
     }
 
-    fn publisher(&self) -> service::Publisher {
-        service::Publisher::new(!self.settings.pool.is_empty())
+    fn balancer(&self) -> Balancer {
+        match (self.settings.has_service_lb, self.settings.pool.is_empty()) {
+            (false, _) => Balancer::External,
+            (true, false) => Balancer::Pool,
+            (true, true) => Balancer::Nodes,
+        }
+    }
+
+    /// Adds the ports that only redirect, and writes the Services. Returns why one of Traefik's chart is invalid.
+    async fn publish_ports(&self, ports: &mut BTreeSet<u16>, outcome: &mut Outcome) -> String {
+        let objects = self.source.objects();
+        let entries = objects.cluster().all_entry_points.iter().filter(|_| !objects.cluster().has_traefik);
+        ports.extend(entries.filter(|entry| entry.redirection.is_some()).map(|entry| entry.port));
+        let wanted = services::wanted(objects, self.balancer(), ports);
+        let has_address = |it: &Value| {
+            it["metadata"]["name"] == coracle_routes::cluster::NAME && it["spec"]["type"] == "LoadBalancer"
+        };
+        let publisher =
+            service::Publisher::new(!self.settings.pool.is_empty() && !wanted.iter().any(has_address), objects);
+        outcome.note(publisher.sync(self.client, Some(ports), &self.nodes).await);
+        let result = traefik::sync(self.client, objects, wanted, &self.nodes).await;
+        let refusal = result.as_ref().err().filter(|error| !error.is_conflict()).map(|error| explain(error));
+        outcome.note(result);
+        refusal.unwrap_or_default()
     }
 
     /// Where clients reach all of `ports`.
     fn addresses(&self, ports: &BTreeSet<u16>) -> Vec<IpAddr> {
         let mut addresses = report::addresses(&self.nodes, ports);
-        let pooled = service::pool_addresses(self.source.objects());
+        let mut pooled = ports.first().map(|port| traefik::addresses(self.source.objects(), *port)).unwrap_or_default();
+        if pooled.is_empty() {
+            pooled = service::pool_addresses(self.source.objects());
+        }
         if !addresses.is_empty() && !pooled.is_empty() {
             addresses = pooled;
         }
@@ -308,7 +342,9 @@ impl Pass<'_> {
 
     /// Ends the proxies and deletes what they read. Issued certificates and the ACME account stay.
     async fn clear(&self) -> Result<(), ApiError> {
-        self.publisher().sync(self.client, None, &[]).await?;
+        let none = Objects::default();
+        traefik::sync(self.client, &none, Vec::new(), &[]).await?;
+        service::Publisher::new(false, &none).sync(self.client, None, &[]).await?;
         let self_signed = (&SECRETS, coracle_routes::self_signed::secret());
         for (resource, name) in
             [(&CONFIG_MAPS, owners::config_map()), (&CONFIG_MAPS, challenges::config_map()), self_signed]
@@ -328,9 +364,11 @@ impl Pass<'_> {
             |ports: &[u16]| self.addresses(&ports.iter().copied().filter(|it| open.contains(it)).collect());
         let secure = if open.contains(&HTTPS_PORT) { among_open(&[HTTP_PORT, HTTPS_PORT]) } else { Vec::new() };
         let ingresses = [among_open(&[HTTP_PORT]), secure];
+        let entries = self.source.objects().cluster().all_entry_points.iter();
+        let entry_points: Vec<_> = entries.map(|entry| (entry.port, among_open(&[entry.port]))).collect();
         let gateways = Serving { addresses: self.addresses(&open), ports: decided };
         for (kind, differs) in [
-            (Kind::Ingress, ingresses != self.entrances.ingresses),
+            (Kind::Ingress, ingresses != self.entrances.ingresses || entry_points != self.entrances.entry_points),
             (Kind::Gateway, gateways != self.entrances.gateways),
         ] {
             if differs {
@@ -339,7 +377,7 @@ impl Pass<'_> {
                     .extend(self.source.objects().names(kind).map(|name| Origin { kind, name: name.clone() }));
             }
         }
-        self.entrances = Entrances { gateways, ingresses };
+        self.entrances = Entrances { gateways, ingresses, entry_points };
     }
 
     /// A failure skips only its object.
@@ -347,7 +385,7 @@ impl Pass<'_> {
         for origin in std::mem::take(&mut self.backlog.statuses) {
             let report = self.compiler.report(&origin);
             let is_pending = if origin.kind == Kind::Ingress {
-                self.write_ingress(&origin, report.is_some(), outcome).await
+                self.write_ingress(&origin, report, outcome).await
             } else if let Some(object) = self.source.objects().get(origin.kind, &origin.name) {
                 let write = gateway_status::write(self.client, origin.kind, object, report, &self.entrances.gateways);
                 !has_gateways || outcome.has_failed(write.await)
@@ -361,14 +399,22 @@ impl Pass<'_> {
     }
 
     /// Returns whether the status needs another pass.
-    async fn write_ingress(&mut self, origin: &Origin, is_ours: bool, outcome: &mut Outcome) -> bool {
+    async fn write_ingress(
+        &mut self,
+        origin: &Origin,
+        report: Option<coracle_routes::Report>,
+        outcome: &mut Outcome,
+    ) -> bool {
         let (mut earlier, mut takeovers) =
             (self.takeovers.remove(&origin.name).unwrap_or_default(), Takeovers::default());
         self.notices.set(origin, Topic::Status, Vec::new());
         let Some(ingress) = self.source.objects().get(Kind::Ingress, &origin.name) else { return false };
         let [plain, secure] = &self.entrances.ingresses;
         let needs_tls = !ingress["spec"]["tls"][0].is_null() || plain.is_empty();
-        let wanted = is_ours.then_some(if needs_tls { &secure[..] } else { &plain[..] });
+        let wanted = report.map(|report| {
+            let entry = self.entrances.entry_points.iter().find(|(port, _)| report.port == Some(*port));
+            entry.map_or(if needs_tls { secure } else { plain }, |(_, addresses)| addresses).as_slice()
+        });
         let step = takeovers.step(&mut earlier, ingress, wanted, now());
         self.takeovers.extend((!takeovers.is_empty()).then(|| (origin.name.clone(), takeovers)));
         match step {
@@ -396,11 +442,8 @@ impl Pass<'_> {
         }
     }
 
-    async fn inform_issuer(&self, needs: Option<Vec<Need>>, outcome: &mut Outcome) {
+    fn inform_issuer(&self, needs: Option<Vec<Need>>) {
         let has_tokens = self.source.objects().get(Kind::ConfigMap, &challenges::config_map()).is_some();
-        if has_tokens && self.settings.acme.is_none() {
-            outcome.note(records::remove(self.client, &CONFIG_MAPS, &challenges::config_map()).await);
-        }
         let proxies: Vec<Proxy> = self.nodes.iter().filter_map(proxy).collect();
         self.view.send_if_modified(|known| {
             let differs = needs.is_some() || known.proxies != proxies || known.has_tokens != has_tokens;
@@ -415,11 +458,11 @@ fn reports(nodes: &Informer) -> Vec<Node> {
     objects.iter().filter_map(|node| Node::parse(&node.decode::<Value>().ok()?)).collect()
 }
 
-/// `None` for a node on which another program holds the port of challenges.
+/// `None` for a node on which another program holds both ports of challenges.
 fn proxy(node: &Node) -> Option<Proxy> {
     let is_refused = matches!(node.report.ports.get(&challenges::PORT), Some(Some(_)));
-    let address = *node.internal_addresses.first().or(node.addresses.first()).filter(|_| !is_refused)?;
-    Some(Proxy { node: node.name.clone(), address, is_listening: node.report.serves(challenges::PORT) })
+    let address = *node.internal_addresses.first().or(node.addresses.first()).filter(|_| !is_refused || node.report.serves(HTTPS_PORT))?;
+    Some(Proxy { node: node.name.clone(), address, is_behind_front: is_refused, is_listening: node.report.serves(challenges::PORT) })
 }
 
 fn problems(objects: &Objects, compiler: &Compiler, origin: &Origin) -> Vec<Notice> {

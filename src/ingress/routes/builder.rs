@@ -1,6 +1,6 @@
 //! Collects the listeners and rules of one object, and what they cost its namespace.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 
 use coracle_apimachinery::ordering::Order;
@@ -109,6 +109,7 @@ pub(crate) struct Fragment {
     pub report: Option<Report>,
     pub certificates: Vec<WantedCertificate>,
     pub facts: Vec<Token>,
+    pub tls: crate::tls::offers::Offered,
     pub links: OwnLinks,
     patterns: Vec<Arc<Pattern>>,
 }
@@ -127,7 +128,7 @@ impl Fragment {
         let route = Arc::new(Route::closed(&id.origin, StatusCode::SERVICE_UNAVAILABLE));
         for (_, part) in &mut self.parts {
             part.rules.iter_mut().for_each(|(_, rule)| rule.route = route.clone());
-            part.stream.iter_mut().for_each(|stream| stream.backends.clear());
+            part.streams.iter_mut().for_each(|stream| stream.backends.clear());
         }
         let (kind, name) = (omitted.origin.kind.names().1, &omitted.origin.name);
         let message = format!("requests get 503: the paths of {kind} {name} cannot be blocked; see its events");
@@ -147,6 +148,8 @@ pub(crate) struct Builder<'a> {
     /// Why the form is not [`Form::Served`].
     pub closure: Option<&'a str>,
     pub fragment: Fragment,
+    /// Hosts of other namespaces, of which the object gets nothing but the path of an outpost.
+    pub outposts: BTreeSet<Host>,
     cache: &'a mut Patterns,
     /// By place and the namespace of the listener.
     parts: BTreeMap<(Place, String), Part>,
@@ -182,6 +185,7 @@ impl<'a> Builder<'a> {
             patterns,
             amounts,
             excess: None,
+            outposts: BTreeSet::new(),
         }
     }
 
@@ -190,15 +194,19 @@ impl<'a> Builder<'a> {
         if let Some(translation) = translations::of(self.id.origin.kind) {
             (translation.add)(&mut self);
         }
-        let Self { mut fragment, parts, patterns, amounts, excess, owners, .. } = self;
+        let Self { mut fragment, parts, patterns, amounts, excess, owners, outposts, .. } = self;
         excess.map_or(Ok(()), Err)?;
         fragment.certificates.shrink_to_fit();
         fragment.parts = parts.into_iter().map(|((place, _), part)| (place, part)).collect();
         let mut sites = Vec::new();
         for (((port, site), _), part) in &mut fragment.parts {
+            if outposts.contains(&site.0) {
+                (part.certificates, part.streams) = Default::default();
+                part.rules.retain(|(_, rule)| crate::ingress::outpost::covers(&rule.matches.path));
+            }
             let through = (!is_ingress_port(*port)).then(|| Arc::<str>::from(part.namespace.as_str()));
             part.rules.iter_mut().for_each(|(_, rule)| rule.through.clone_from(&through));
-            part.stream.iter_mut().for_each(|stream| stream.through.clone_from(&through));
+            part.streams.iter_mut().for_each(|stream| stream.through.clone_from(&through));
             if !part.isolated && !part.certificates.is_empty() && owners.exactly(site).is_none() {
                 sites.push(Charge::Shared(&limits::TLS_HOSTS, Input::Owner(&site.0).token()));
             }
@@ -273,9 +281,13 @@ impl<'a> Builder<'a> {
         }
     }
 
-    /// As [`Self::add_rule`]. The first stream for a name wins.
+    /// As [`Self::add_rule`]. The first stream for a name that has no condition wins.
     pub(crate) fn add_stream(&mut self, listener: &Listener, stream: Stream) {
-        self.part(listener, Some(&stream.host)).stream.get_or_insert(Box::new(stream));
+        let streams = &mut self.part(listener, Some(&stream.host)).streams;
+        if streams.last().is_none_or(|last| last.tcp.condition.is_some()) {
+            streams.reserve_exact(1);
+            streams.push(stream);
+        }
     }
 
     /// Compiles an expression in RE2 syntax, to which the caller has added its anchors. The error is a message for users.
@@ -333,9 +345,12 @@ impl<'a> Builder<'a> {
     fn part(&mut self, listener: &Listener, name: Option<&Host>) -> &mut Part {
         budget::checkpoint();
         let place = ((listener.port, Domain(listener.host.clone())), name.cloned().map(Domain));
+        let is_private = listener.port >= crate::cluster::PRIVATE_PORTS_START;
+        let entry = is_private.then(|| self.objects.cluster().entry_point(listener.port)).flatten();
         let part = self.parts.entry((place, listener.namespace.clone())).or_default();
         part.namespace.clone_from(&listener.namespace);
         part.transport.tls = listener.tls;
+        part.transport.public = entry.map(|entry| entry.public).or(part.transport.public);
         part
     }
 }

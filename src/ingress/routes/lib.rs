@@ -5,6 +5,7 @@
 //! | module | content |
 //! | --- | --- |
 //! | `objects`, `decode` | the input, and reading custom resources into structs |
+//! | [`cluster`] | the settings of the whole cluster, and entry points |
 //! | `names` | parsing, printing and comparing host and object names |
 //! | `incremental`, `limits` | recorded reads, budgets, and the limits of each namespace |
 //! | `translations` | the table of the kinds that are compiled |
@@ -14,19 +15,22 @@
 //! | `ingress` | Ingresses, their annotations and Traefik's Middleware |
 //! | `traefik_kinds` | finding objects of Traefik's kinds |
 //! | [`gateway`] | the Gateway API |
+//! | [`tls`] | TLS options, stores, resolvers and default certificates |
 //! | `resolve` | references to Services and Secrets |
 //! | `builder` | collects the listeners and rules of one object |
 //! | `closing` | what remains of a route beyond a limit |
 //! | `sites` | the third step: orders the rules and isolates the host names of different namespaces |
 //! | [`challenges`], [`self_signed`] | the leader's additions to the table |
-//! | [`table`], [`filter`] | the output for the proxy |
+//! | [`table`], [`filter`], [`condition`] | the output for the proxy |
 //! | `report` | the output for the leader |
 #![forbid(unsafe_code)]
 
 mod builder;
 pub mod challenges;
 mod closing;
+pub mod cluster;
 mod compiler;
+pub mod condition;
 mod decode;
 pub mod filter;
 pub mod gateway;
@@ -43,6 +47,7 @@ mod resolve;
 pub mod self_signed;
 mod sites;
 pub mod table;
+pub mod tls;
 mod traefik_kinds;
 mod translations;
 

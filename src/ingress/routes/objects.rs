@@ -51,6 +51,8 @@ pub enum Kind {
     Service,
     Secret,
     ConfigMap,
+    /// Not stored: see [`crate::cluster`]. Events about it go to the HelmChartConfig.
+    Settings,
 }
 
 /// Traefik's kinds in its current group and in that of Traefik 2.
@@ -155,6 +157,7 @@ impl Kind {
             Self::Service => ("", "Service", "services"),
             Self::Secret => ("", "Secret", "secrets"),
             Self::ConfigMap => ("", "ConfigMap", "configmaps"),
+            Self::Settings => ("helm.cattle.io", "HelmChartConfig", "helmchartconfigs"),
         }
     }
 }

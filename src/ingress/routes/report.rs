@@ -15,6 +15,8 @@ pub struct Report {
     pub problems: Vec<Problem>,
     /// The wanted status of a Gateway API object.
     pub status: Option<Value>,
+    /// A port of an Ingress that is served on neither 80 nor 443.
+    pub port: Option<u16>,
 }
 
 /// A part of an object that does not work as written.
@@ -48,6 +50,16 @@ pub struct WantedCertificate {
     pub owner: Origin,
     /// Whether the owner's annotations request the certificate from cert-manager.
     pub cert_manager: bool,
+    /// Traefik's resolver, for a Secret in `kube-system` that routes share.
+    pub resolver: Option<String>,
+    /// Whether another certificate covers the hosts meanwhile.
+    pub has_substitute: bool,
+}
+
+impl WantedCertificate {
+    pub fn new(secret: Name, hosts: Vec<String>, owner: Origin) -> Self {
+        Self { secret, hosts, owner, cert_manager: false, resolver: None, has_substitute: false }
+    }
 }
 
 /// Whether cert-manager issues the certificates of this Ingress or Gateway.

@@ -19,14 +19,14 @@ use crate::service::{contains, slice};
 /// Writes those objects. Only the leader has one.
 #[derive(Debug)]
 pub struct Publisher {
-    pool: AddressPool,
+    pool: Option<AddressPool>,
     /// Whether none of them exists, so that a cluster that needs none makes no requests.
     is_clear: bool,
 }
 
 impl Publisher {
-    /// Gateways get their addresses from `pool`.
-    pub fn new(pool: AddressPool) -> Self {
+    /// Gateways get their addresses from `pool`, or without one from another controller.
+    pub fn new(pool: Option<AddressPool>) -> Self {
         Self { pool, is_clear: false }
     }
 
@@ -35,12 +35,13 @@ impl Publisher {
     /// # Errors
     /// The first request that failed. The other Gateways are still served.
     pub async fn sync(&mut self, client: &Client, objects: &Objects, nodes: &[Node]) -> ApiResult<()> {
-        if self.is_clear && wanted_services(objects, &BTreeMap::new(), &self.pool).is_empty() {
+        if self.is_clear && wanted_services(objects, &BTreeMap::new(), self.pool.as_ref()).is_empty() {
             return Ok(());
         }
         self.is_clear = false;
-        let (stored_services, stored_slices) = (list(client, &SERVICES).await?, list(client, &ENDPOINT_SLICES).await?);
-        let services = wanted_services(objects, &stored_services, &self.pool);
+        let (stored_services, stored_slices) =
+            (list(client, &SERVICES, SERVICE_LABEL).await?, list(client, &ENDPOINT_SLICES, SERVICE_LABEL).await?);
+        let services = wanted_services(objects, &stored_services, self.pool.as_ref());
         let slices: Vec<_> = services.iter().flat_map(|service| slices(service, nodes)).collect();
         let outcome = write(client, &SERVICES, stored_services, &services).await;
         write(client, &ENDPOINT_SLICES, stored_slices, &slices).await.and(outcome)?;
@@ -62,13 +63,13 @@ fn slices(service: &Value, nodes: &[Node]) -> Vec<Value> {
     ["IPv4", "IPv6"].into_iter().filter_map(of_family).collect()
 }
 
-async fn list(client: &Client, resource: &Resource) -> ApiResult<BTreeMap<String, Value>> {
-    let path = format!("{}?labelSelector={SERVICE_LABEL}", resource.collection(SERVICE_NAMESPACE));
+pub(crate) async fn list(client: &Client, resource: &Resource, selector: &str) -> ApiResult<BTreeMap<String, Value>> {
+    let path = format!("{}?labelSelector={selector}", resource.collection(SERVICE_NAMESPACE));
     let list: Value = client.get(&path).await?;
     Ok(items(&list["items"]).map(|item| (text(&item["metadata"], "name").to_owned(), item.clone())).collect())
 }
 
-async fn write(
+pub(crate) async fn write(
     client: &Client,
     resource: &Resource,
     mut stored: BTreeMap<String, Value>,
@@ -108,7 +109,7 @@ mod tests {
     async fn the_service_of_a_deleted_gateway_is_removed_and_then_nothing_is_requested() {
         let stale = json!({"items": [{"metadata": {"name": "gateway-1"}}]}).to_string();
         let (client, requests) = scripted(vec![(200, stale), (200, "{}".to_owned()), (200, "{}".to_owned())]);
-        let mut publisher = Publisher::new(AddressPool::default());
+        let mut publisher = Publisher::new(Some(AddressPool::default()));
         for _ in 0..2 {
             publisher.sync(&client, &Objects::default(), &[]).await.unwrap();
         }

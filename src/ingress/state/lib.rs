@@ -4,17 +4,21 @@
 //! | module | content |
 //! | --- | --- |
 //! | `watch` | one task for each watched collection or object |
+//! | `settings` | the wider defaults and the HelmChartConfig of Traefik, as one object |
 //! | `source` | [`Source`]: the objects that routes are compiled from, kept current |
 //! | [`service`] | from the leader to the nodes: which ports to serve |
+//! | [`gateways`], [`traefik`] | further Services that lead to the proxies |
 //! | [`report`] | from the nodes to the leader: which ports are served |
 #![forbid(unsafe_code)]
 
 pub mod gateways;
 pub mod report;
 pub mod service;
+mod settings;
 mod source;
 #[cfg(test)]
 mod source_tests;
+pub mod traefik;
 mod watch;
 
 pub use source::{Batch, Source, blocking};

@@ -12,7 +12,8 @@ use coracle_apimachinery::client::resource::{ENDPOINT_SLICES, SERVICES};
 use coracle_apimachinery::client::{ApiResult, Client, PatchKind};
 use coracle_apimachinery::json::{items, text};
 use coracle_apimachinery::ordering::Gather;
-use coracle_common::ingress::{NAMESPACE, SERVICE};
+use coracle_common::ingress::{ENTRY_PORTS_ANNOTATION, FRONTS_ANNOTATION, NAMESPACE, SERVICE};
+use coracle_routes::cluster::{PRIVATE_PORTS_START, services};
 use coracle_routes::table::Name;
 use coracle_routes::{HTTP_PORT, HTTPS_PORT, Kind, Objects};
 use serde_json::{Value, json};
@@ -37,20 +38,27 @@ pub fn pool_addresses(objects: &Objects) -> Vec<IpAddr> {
 
 /// The wanted ports that nodes are sent.
 pub(crate) fn published(wanted: &BTreeSet<u16>) -> BTreeSet<u16> {
-    let (web, others): (Vec<u16>, Vec<u16>) = wanted.iter().partition(|port| [HTTP_PORT, HTTPS_PORT].contains(port));
+    let (web, others): (Vec<u16>, Vec<u16>) =
+        wanted.iter().partition(|port| [HTTP_PORT, HTTPS_PORT].contains(port) || **port >= PRIVATE_PORTS_START);
     web.into_iter().chain(others).take(PORTS_MAX).gather()
 }
 
 /// Writes the Service and its EndpointSlices.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct Publisher {
+    annotations: Value,
     has_pool: bool,
 }
 
 impl Publisher {
     /// With a pool the Service is a LoadBalancer.
-    pub fn new(has_pool: bool) -> Self {
-        Self { has_pool }
+    pub fn new(has_pool: bool, objects: &Objects) -> Self {
+        let ports: Vec<_> = objects.cluster().all_entry_points.iter().map(|entry| entry.port.to_string()).collect();
+        let fronts: Vec<_> = services::leading(objects).into_iter().map(|it| text(&it["metadata"], "name")).collect();
+        Self {
+            annotations: json!({ENTRY_PORTS_ANNOTATION: ports.join(","), FRONTS_ANNOTATION: fronts.join(",")}),
+            has_pool,
+        }
     }
 
     /// Has the nodes serve these ports, or with `None` end their proxies. Writes only what differs.
@@ -68,7 +76,7 @@ impl Publisher {
         Ok(())
     }
 
-    fn service(self, ports: &BTreeSet<u16>) -> Value {
+    fn service(&self, ports: &BTreeSet<u16>) -> Value {
         let ports: Vec<Value> = ports.iter().copied().map(port).collect();
         let mut spec = json!({"type": "ClusterIP", "ipFamilyPolicy": "PreferDualStack", "ports": ports});
         if self.has_pool {
@@ -77,7 +85,8 @@ impl Publisher {
             spec["externalTrafficPolicy"] = "Local".into();
             spec["allocateLoadBalancerNodePorts"] = false.into();
         }
-        let metadata = json!({"name": SERVICE, "labels": {"app.kubernetes.io/name": SERVICE}});
+        let metadata =
+            json!({"name": SERVICE, "labels": {"app.kubernetes.io/name": SERVICE}, "annotations": self.annotations});
         json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec})
     }
 }
@@ -170,7 +179,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_service_that_only_has_defaults_added_is_not_written() {
-        let (publisher, ports) = (Publisher::new(false), BTreeSet::from([80]));
+        let (publisher, ports) = (Publisher::new(false, &Objects::default()), BTreeSet::from([80]));
         let mut stored = publisher.service(&ports);
         stored["spec"]["ports"][0]["targetPort"] = 80.into();
         let missing = (404, json!({"reason": "NotFound"}).to_string());

@@ -13,6 +13,7 @@ use serde_json::Value;
 use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::settings::Settings;
 use crate::watch::{self, Message, Subject, Update};
 
 /// Updates that wait for the reader, and so the most that one batch adds to those of the lists in progress.
@@ -61,6 +62,7 @@ pub struct Source {
     /// All Services as JSON.
     services: BTreeMap<Name, Box<[u8]>>,
     references: References,
+    settings: Settings,
     /// The changes that `references` has not followed yet.
     unfollowed: BTreeSet<Origin>,
     batch: Batch,
@@ -96,6 +98,7 @@ impl Source {
             definitions: BTreeSet::new(),
             services: BTreeMap::new(),
             references: References::default(),
+            settings: Settings::default(),
             unfollowed: BTreeSet::new(),
             batch: Batch::default(),
             listing: BTreeSet::new(),
@@ -144,9 +147,9 @@ impl Source {
         self.watches.get(&Subject::All(kind)).is_some_and(|watch| watch.progress == Progress::Listed)
     }
 
-    /// Whether a list of the Gateway API is overdue, so that objects of it may be missing although they exist.
+    /// Whether a list of the Gateway API or of IngressRoutes is overdue, so that objects of it may be missing although they exist.
     pub fn is_gateway_api_overdue(&self) -> bool {
-        let kinds = Kind::ROUTING.into_iter().filter(|kind| kind.names().0 == GATEWAY_GROUP);
+        let kinds = Kind::ROUTING.into_iter().filter(|kind| kind.names().0 == GATEWAY_GROUP || kind.is_traefik_route());
         kinds.filter_map(|kind| self.watches.get(&Subject::All(kind))).any(|watch| watch.progress == Progress::Overdue)
     }
 
@@ -184,6 +187,9 @@ impl Source {
 
     /// Starts and ends watches, and decodes the Services that routes name.
     fn adjust(&mut self) {
+        if !self.follow_settings() {
+            return;
+        }
         self.is_stale = false;
         for origin in self.references.update(&mut self.objects, &std::mem::take(&mut self.unfollowed)) {
             let Origin { kind, name } = &origin;
@@ -199,12 +205,27 @@ impl Source {
         for kind in Kind::ROUTING {
             let is_wanted = match kind {
                 Kind::Ingress | Kind::IngressClass => true,
+                _ if kind.is_traefik_route() => true,
                 // Routes that have lost their Gateway still need their status.
                 _ if kind.names().0 == GATEWAY_GROUP => self.definitions.contains(&definition(kind)),
                 _ => self.references.has_routes(),
             };
             self.want(Subject::All(kind), is_wanted);
         }
+    }
+
+    /// Returns false while their inputs are being listed.
+    fn follow_settings(&mut self) -> bool {
+        let mut kinds = Kind::ROUTING.into_iter().filter(|kind| kind.is_ingress() || *kind == Kind::Gateway);
+        let inputs = self.settings.inputs(kinds.any(|kind| self.objects.names(kind).next().is_some()));
+        let earlier = std::mem::replace(&mut self.settings.watched, inputs.clone());
+        self.settings.is_current &= earlier == inputs;
+        earlier.iter().chain(&inputs).for_each(|it| self.want(Subject::Setting(it.clone()), inputs.contains(it)));
+        if self.has_listed() && !self.settings.is_current {
+            let object = self.settings.digest();
+            self.replace(coracle_routes::cluster::origin(), object);
+        }
+        self.has_listed()
     }
 
     fn want(&mut self, subject: Subject, is_wanted: bool) {
@@ -232,6 +253,7 @@ impl Source {
     fn names(&self, subject: &Subject) -> BTreeSet<Name> {
         match subject {
             Subject::Definitions => self.definitions.clone(),
+            Subject::Setting(input) => self.settings.names(input),
             Subject::All(Kind::Service) => self.services.keys().cloned().collect(),
             Subject::All(kind) => self.objects.names(*kind).cloned().collect(),
             Subject::One(_, name) => BTreeSet::from([name.clone()]),
@@ -278,6 +300,10 @@ impl Source {
     fn set(&mut self, subject: &Subject, name: Name, json: Option<&[u8]>) {
         let kind = match subject {
             Subject::Definitions => return self.set_definition(name, json.is_some()),
+            Subject::Setting(input) => {
+                (self.is_stale, self.is_changed) = (true, true);
+                return self.settings.set(input, name, json);
+            }
             Subject::All(kind) | Subject::One(kind, _) => *kind,
         };
         let mut object = json.and_then(|json| json::from_slice::<Value>(json).ok());
@@ -321,7 +347,7 @@ impl Source {
             Difference::None => return,
             Difference::Status => {}
             Difference::Content => {
-                if Kind::ROUTING.contains(&origin.kind) {
+                if Kind::ROUTING.contains(&origin.kind) || origin.kind == Kind::Settings {
                     self.is_stale = true;
                     self.unfollowed.insert(origin.clone());
                 }

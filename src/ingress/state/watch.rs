@@ -21,6 +21,8 @@ pub(crate) enum Subject {
     All(Kind),
     /// A Secret or ConfigMap.
     One(Kind, Name),
+    /// Never overdue: without it, routes could be served without their protection.
+    Setting(crate::settings::Input),
 }
 
 /// What a task sends.
@@ -68,6 +70,10 @@ async fn target(client: &Client, subject: &Subject) -> Option<Target> {
         Subject::One(kind, Name { namespace, name }) => {
             let path = format!("/api/v1/namespaces/{namespace}/{}", kind.names().2);
             Some(Target::all(path).with_fields(format!("metadata.name={name}")))
+        }
+        Subject::Setting(input) => {
+            let target = input.target();
+            (target.path.starts_with("/api/") || exists(client, &target.path).await).then_some(target)
         }
         Subject::All(kind) => {
             let (group, _, plural) = kind.names();

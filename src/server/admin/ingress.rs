@@ -26,6 +26,7 @@ pub(super) fn problems(objects: &Objects, now: i64) -> Result<Vec<Problem>, Obje
     let listed = listed.as_ref().and_then(|map| map["data"][notices::KEY].as_str()).map(findings::parse);
     let mut problems: Vec<Problem> = listed.into_iter().flatten().map(Problem::from).collect();
     let classes = objects.list::<Value>(GROUP, "ingressclasses", "")?;
+    problems.extend(super::traefik::problems(objects, &classes)?);
     let classes: Vec<&str> = classes.iter().map(|class| text_at(class, "/metadata/name")).collect();
     let before = problems.len();
     for row in objects.rows(&prefix(GROUP, "ingresses", ""))? {
@@ -131,7 +132,8 @@ fn diagnose(ingress: &Value, classes: &[&str]) -> Option<(String, &'static str)>
         "" if classes.is_empty() => Some(("no IngressClass exists".to_owned(), remedy)),
         "" if is_ambiguous => Some((
             "it names no class, and there are several".to_owned(),
-            "set spec.ingressClassName to one of `coracle kubectl get ingressclasses`",
+            "set spec.ingressClassName to one of `coracle kubectl get ingressclasses`, or have all such Ingresses served: \
+             kubectl annotate --overwrite namespace kube-system defaults.coracle.io/classless-ingresses=true",
         )),
         "" => None,
         class => (!classes.contains(&class)).then(|| (format!("the IngressClass {class:?} does not exist"), remedy)),

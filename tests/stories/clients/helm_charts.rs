@@ -176,7 +176,11 @@ fn an_upgrade_whose_pod_is_deleted_is_repeated_without_reinstalling() {
 #[test]
 fn charts_from_a_registry_and_from_files_go_with_their_namespace() {
     let mut server = start();
-    let config = object("HelmChartConfig", "kube-system/traefik", json!({"valuesContent": "ports: {}"}));
+    let config = object(
+        "HelmChartConfig",
+        "kube-system/traefik",
+        json!({"valuesContent": "experimental: {plugins: {a: {version: v1}}}"}),
+    );
     let archive = package(&server, "1.0.0", &server.data_dir().join("server/static/charts"));
     let spec = json!({"chart": "https://%{KUBERNETES_API}%/static/charts/shop-1.0.0.tgz", "targetNamespace": "made", "createNamespace": true});
     let manifest = format!("{config}\n---\n{}", object("HelmChart", "static", spec));
@@ -223,7 +227,11 @@ fn charts_from_a_registry_and_from_files_go_with_their_namespace() {
     assert_eq!(text(&server, "made/static"), "1.0.0");
     assert_eventually!(60, "the config without a chart is reported", {
         let status = server.coracle(&["status"]);
-        if status.contains("helmchartconfig kube-system/traefik has no effect") { Ok(()) } else { Err(status) }
+        if status.contains("helmchartconfig kube-system/traefik: the built-in proxy does not support") {
+            Ok(())
+        } else {
+            Err(status)
+        }
     });
 
     std::fs::write(&manifests, "").unwrap();

@@ -1,10 +1,13 @@
 //! Stories about Ingresses and Gateways, and what they share.
 
+mod chart;
 mod external_names;
 mod gateway;
 mod nodes;
 mod process;
 mod rules;
+mod tls_options;
+mod traefik_routes;
 
 use std::path::Path;
 use std::process::Command;

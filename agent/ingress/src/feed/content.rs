@@ -87,7 +87,10 @@ impl Content {
         };
         self.ids.insert(origin.clone(), id.clone());
         let line = format!("+ {key} {kept}\n");
-        if id.namespace().is_empty() || self.whole.charge(id, vec![Charge::Amount(limit, line.len())]).is_ok() {
+        if id.namespace().is_empty()
+            || origin.kind == Kind::Settings
+            || self.whole.charge(id, vec![Charge::Amount(limit, line.len())]).is_ok()
+        {
             self.placeholders.release(id);
             return Some(line.into());
         }

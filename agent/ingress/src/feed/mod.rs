@@ -40,7 +40,7 @@ const COMMIT: &str = "commit\n";
 const ENDPOINTS: &str = "endpoints";
 
 fn kinds() -> impl Iterator<Item = Kind> {
-    Kind::ROUTING.into_iter().chain([Kind::Secret, Kind::ConfigMap])
+    Kind::ROUTING.into_iter().chain([Kind::Secret, Kind::ConfigMap, Kind::Settings])
 }
 
 fn resource(kind: Kind) -> String {

@@ -6,17 +6,21 @@ use std::net::SocketAddr;
 use coracle_apimachinery::address::parse_ip;
 use coracle_apimachinery::json::items;
 use coracle_common::ingress::{NAMESPACE, SERVICE};
+use coracle_routes::cluster::{EntryPoint, services};
 use coracle_routes::gateway::SERVICE_LABEL;
 use coracle_routes::table::Origin;
 use coracle_routes::{Kind, Objects};
 
 /// `None` unless they may differ after these changes.
 pub(super) fn after(objects: &Objects, changed: &BTreeSet<Origin>) -> Option<BTreeSet<SocketAddr>> {
-    changed.iter().find(|origin| origin.kind == Kind::Service && origin.name.namespace == NAMESPACE)?;
-    let mut all = BTreeSet::new();
+    changed
+        .iter()
+        .find(|origin| matches!(origin.kind, Kind::Service | Kind::Settings) && origin.name.namespace == NAMESPACE)?;
+    let (mut all, leading) = (BTreeSet::new(), services::leading(objects));
     for name in objects.names(Kind::Service).filter(|name| name.namespace == NAMESPACE) {
         let Some(service) = objects.get(Kind::Service, name) else { continue };
-        if name.name != SERVICE && service["metadata"]["labels"][SERVICE_LABEL].is_null() {
+        if name.name != SERVICE && service["metadata"]["labels"][SERVICE_LABEL].is_null() && !leading.contains(&service)
+        {
             continue;
         }
         let spec = &service["spec"];
@@ -28,4 +32,13 @@ pub(super) fn after(objects: &Objects, changed: &BTreeSet<Origin>) -> Option<BTr
         }
     }
     Some(all)
+}
+
+/// Passes the entry points to the proxy. Pods may connect to all of them.
+pub(super) fn set_entry_points(proxy: &coracle_proxy::Proxy, objects: &Objects, pod_ranges: &[String]) {
+    let with_sources = |entry: &EntryPoint| {
+        let pods = pod_ranges.iter().filter_map(|range| range.parse().ok());
+        (entry.clone(), services::sources(objects, entry).map(|sources| sources.into_iter().chain(pods).collect()))
+    };
+    proxy.set_entry_points(objects.cluster().all_entry_points.iter().map(with_sources).collect());
 }

@@ -18,7 +18,7 @@ use tokio_util::task::TaskTracker;
 use super::confinement::{self, Inherited};
 use super::{access_log, frontends, log};
 use crate::feed::{Changes, Mirror};
-use crate::protocol::{DRAIN_TIMEOUT, Link, Message, Settings};
+use crate::protocol::{DRAIN_TIMEOUT, Launch, Link, Message};
 
 /// How long requests may take after SIGTERM, which a machine sends when it shuts down.
 const TERMINATE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -35,6 +35,7 @@ struct Port {
 struct Process {
     proxy: Proxy,
     compiler: Compiler,
+    pod_ranges: Vec<String>,
     release_memory: fn(),
     agent: Option<Link>,
     feed: Option<Lines<BufReader<UnixStream>>>,
@@ -52,7 +53,8 @@ fn stream(socket: OwnedFd) -> io::Result<UnixStream> {
 }
 
 /// Returns when the process is to exit.
-pub(super) async fn run(settings: Settings, inherited: Inherited, release_memory: fn()) -> io::Result<()> {
+pub(super) async fn run(launch: Launch, inherited: Inherited, release_memory: fn()) -> io::Result<()> {
+    let (settings, bodies) = (launch.settings, usize::try_from(launch.memory / 3).unwrap_or_default());
     let mut terminate = signal(SignalKind::terminate())?;
     inherited.agents.set_nonblocking(true)?;
     let agents = UnixListener::from_std(inherited.agents)?;
@@ -63,13 +65,14 @@ pub(super) async fn run(settings: Settings, inherited: Inherited, release_memory
         forwarded_headers_from: ranges(&settings.trusted_proxies),
         name_servers: settings.cluster_dns.iter().map(|ip| SocketAddr::new(*ip, coracle_network::dns::PORT)).collect(),
         cluster_domain: settings.cluster_domain.clone(),
-        ..Options::default()
+        limits: coracle_proxy::Limits { bodies, ..Default::default() },
     });
     confinement::report_started(inherited.null)?;
     let mut entries = log::start();
     let mut process = Process {
         proxy,
         compiler: Compiler::new(coracle_routes::Options { cluster_domain: settings.cluster_domain }),
+        pod_ranges: settings.pod_ranges,
         release_memory,
         agent: None,
         feed: None,
@@ -196,6 +199,7 @@ impl Process {
     fn apply(&mut self, changes: Changes) {
         if let Some(addresses) = frontends::after(&self.mirror.objects, &changes.objects) {
             self.proxy.set_frontends(addresses);
+            frontends::set_entry_points(&self.proxy, &self.mirror.objects, &self.pod_ranges);
         }
         let (lost, others): (Vec<_>, Vec<_>) = changes.endpoints.into_iter().partition(|(_, list)| list.is_empty());
         others.into_iter().for_each(|(target, addresses)| self.proxy.set_endpoints(&target, addresses));

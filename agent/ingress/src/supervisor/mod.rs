@@ -207,6 +207,7 @@ impl Supervisor {
             access_log,
             proxy_protocol_from: own.proxy_protocol_from.iter().map(ToString::to_string).collect(),
             trusted_proxies: own.trusted_proxies.iter().map(ToString::to_string).collect(),
+            pod_ranges: self.config.network.cluster_cidrs().iter().map(ToString::to_string).collect(),
             cluster_dns: self.config.cluster_dns.clone(),
             cluster_domain: self.config.cluster_domain.clone(),
         }
@@ -259,6 +260,7 @@ impl Supervisor {
             let pod = || pods.holder(port).map(|pod| format!("pod {pod} has it"));
             service().or_else(pod).or_else(|| is_down.then(|| "the proxy is not running".to_owned()))
         };
+        self.ports.declared.clone_from(&view.entry_ports);
         let outcome = self.ports.reconcile(wanted, &obstacle, self.current.is_some() && pods.is_listed(), now);
         drop(view);
         self.apply(outcome.changes);

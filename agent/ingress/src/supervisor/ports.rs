@@ -45,11 +45,13 @@ pub(super) struct Ports {
     /// When each port was last seen with a host process. Read from `file` on first use.
     of_host: Option<BTreeMap<u16, Instant>>,
     file: PathBuf,
+    /// The ports of entry points, which only the administrator can add.
+    pub declared: Vec<u16>,
 }
 
 /// Whoever may create a Gateway must not be able to take the ways into a machine, or to pose as one of its services.
-fn is_reserved(port: u16) -> bool {
-    let is_system = port < 1024 && ![HTTP_PORT, HTTPS_PORT].contains(&port);
+fn is_reserved(port: u16, declared: &[u16]) -> bool {
+    let is_system = port < 1024 && ![HTTP_PORT, HTTPS_PORT].contains(&port) && !declared.contains(&port);
     is_system || MACHINE_TCP_PORTS.contains(&port) || [API_PORT, coracle_network::dns::LISTEN_PORT].contains(&port)
 }
 
@@ -81,7 +83,7 @@ fn close(sockets: &[OwnedFd]) {
 impl Ports {
     /// `file` remembers the ports of host processes across a reboot.
     pub(super) fn new(file: PathBuf) -> Self {
-        Self { open: BTreeMap::new(), of_host: None, file }
+        Self { open: BTreeMap::new(), of_host: None, file, declared: Vec::new() }
     }
 
     pub(super) fn open(&self) -> Vec<u16> {
@@ -130,7 +132,7 @@ impl Ports {
         let mut outcome = Outcome::default();
         for &port in wanted.iter().take(PORTS_MAX) {
             let reserved = || format!("{RESERVED}: use 80, 443 or another port from 1024 on");
-            let mut refusal = is_reserved(port).then(reserved).or_else(|| obstacle(port));
+            let mut refusal = is_reserved(port, &self.declared).then(reserved).or_else(|| obstacle(port));
             if refusal.is_none() && !self.open.contains_key(&port) {
                 if !may_open {
                     continue;

@@ -4,16 +4,15 @@
 //! a source address that nothing else has, and then pass the same rules as those of a pod on another node.
 
 use coracle_apimachinery::selector::Labels;
-use coracle_common::ingress::{NAMESPACE, SERVICE, USER_ID};
+use coracle_common::ingress::{NAMESPACE, SERVICE};
 
 use super::base::{self, of_family};
 use super::model::{Direction, Pod};
 use super::ruleset::{ANY, Chain, Ruleset};
 use crate::NetworkConfig;
-use crate::netlink::route::octets;
-use crate::nft::expr::{Address, Expr};
+use crate::nft::expr::Expr;
 use crate::nft::{Family, Hook};
-use crate::proxy::tables::{NF_POSTROUTING, within};
+use crate::proxy::tables::{NF_POSTROUTING, from_ingress, translate_ingress};
 
 /// Before the source NAT of the service proxy: the first chain that translates a connection decides.
 const NAT_PRIORITY: i32 = 99;
@@ -51,18 +50,16 @@ pub fn personas() -> Vec<Persona> {
 
 /// Adds the chains for this node's proxy. Without `sources` it has the node's address, and is filtered all the same.
 pub fn add_chains(ruleset: &mut Ruleset, config: &NetworkConfig, sources: &[std::net::IpAddr]) {
-    let from_proxy = || vec![Expr::SocketUser(0), Expr::Equal(0, USER_ID.to_ne_bytes().to_vec())];
     let hook = |kind, priority| Some(Hook { kind, number: NF_POSTROUTING, priority });
     let translate = config.cluster_cidrs.iter().filter_map(|pods| {
         let source = *sources.iter().find(|ip| pods.contains(*ip))?;
-        let rewrite = vec![Expr::Immediate(0, octets(source)), Expr::Snat(0)];
-        Some(of_family(Family::of(source), [from_proxy(), within(Address::Destination, *pods, true), rewrite].concat()))
+        Some(of_family(Family::of(source), translate_ingress(*pods, source)))
     });
     let rules: Vec<_> = translate.collect();
     if !rules.is_empty() {
         ruleset.chains.insert("postrouting-source".into(), Chain { hook: hook("nat", NAT_PRIORITY), rules });
     }
-    let rules = vec![(ANY, [from_proxy(), vec![Expr::Jump(FILTER.into())]].concat())];
+    let rules = vec![(ANY, [from_ingress(), vec![Expr::Jump(FILTER.into())]].concat())];
     ruleset.chains.insert("postrouting-ingress".into(), Chain { hook: hook("filter", FILTER_PRIORITY), rules });
     ruleset.chains.insert(FILTER.into(), Chain { hook: None, rules: base::filter(Direction::Ingress, Vec::new()) });
 }

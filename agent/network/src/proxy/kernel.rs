@@ -6,6 +6,8 @@
 use std::io;
 use std::net::IpAddr;
 
+use coracle_apimachinery::ordering::Order;
+
 use super::super::netlink::{NetlinkError, Socket, conntrack};
 use super::super::nft::{self, Family, TABLE_OWNER, Transaction};
 use super::desired::{Frontend, FrontendAddress, protocol_number};
@@ -14,7 +16,9 @@ use super::tables::Settings;
 
 /// Largest transaction that is sent as one; the kernel copies it whole.
 const LARGE: usize = 32 << 20;
-/// From this many clients on, a rebuild carries no further set of them over.
+/// From this many clients on, a rebuild reads no further set of them.
+const READ_CLIENTS_MAX: usize = 1_000_000;
+/// How many of them it carries over.
 const RESTORED_CLIENTS_MAX: usize = 200_000;
 
 /// A set, and its keys with the milliseconds left to them.
@@ -70,7 +74,10 @@ impl Kernel {
 
     /// Replaces whatever is there by the fixed rules and `diff`, in one transaction.
     pub fn rebuild(&mut self, diff: &Diff) -> Result<(), NetlinkError> {
-        let clients = self.clients(diff)?;
+        let clients = self.clients(diff).unwrap_or_else(|error| {
+            tracing::warn!(%error, "failed to read the clients of session affinity");
+            Vec::new()
+        });
         match self.replace(diff, &clients) {
             Err(error) if !clients.is_empty() => {
                 tracing::warn!(%error, "failed to replace the service tables; retrying without remembered clients");
@@ -85,7 +92,7 @@ impl Kernel {
         let (mut clients, mut count) = (Vec::new(), 0);
         for settings in &self.families {
             for (set, seconds) in diff.dynamic_sets(settings.family) {
-                if count >= RESTORED_CLIENTS_MAX {
+                if count >= READ_CLIENTS_MAX {
                     tracing::warn!(count, "further clients of session affinity are assigned anew");
                     return Ok(clients);
                 }
@@ -97,6 +104,9 @@ impl Kernel {
                 count += found.len();
                 if !found.is_empty() {
                     clients.push((settings.family, set.clone(), found));
+                    if count > RESTORED_CLIENTS_MAX {
+                        trim(&mut clients, RESTORED_CLIENTS_MAX);
+                    }
                 }
             }
         }
@@ -162,11 +172,14 @@ impl Kernel {
         gone
     }
 
-    /// Takes the node's addresses on the overlay for the next rebuild; returns whether they have changed.
-    pub fn set_overlay_ips(&mut self, ips: &[IpAddr]) -> bool {
+    /// Takes the node's pod ranges for the next rebuild; returns whether they have changed.
+    pub fn set_pod_ranges(&mut self, ranges: &[ipnet::IpNet], routes_can_move: bool) -> bool {
         let mut changed = false;
         for settings in &mut self.families {
-            let ip = ips.iter().copied().find(|ip| Family::of(*ip) == settings.family);
+            let range = ranges.iter().copied().find(|range| Family::of(range.addr()) == settings.family);
+            let source = range.map(|range| range.network());
+            let ip = range.filter(|_| routes_can_move).map(crate::overlay::plan::overlay_address);
+            changed |= std::mem::replace(&mut settings.ingress_source, source) != source;
             changed |= std::mem::replace(&mut settings.overlay_ip, ip) != ip;
         }
         changed
@@ -201,6 +214,17 @@ impl Kernel {
     }
 }
 
+/// Drops the oldest clients of the largest sets, so that a busy Service does not cost the others theirs.
+fn trim(sets: &mut [Clients], max: usize) {
+    while sets.iter().map(|set| set.2.len()).sum::<usize>() > max
+        && let Some((_, _, largest)) = sets.iter_mut().max_by_key(|set| set.2.len())
+    {
+        largest.order_by_key(|(_, left)| std::cmp::Reverse(*left));
+        largest.truncate(largest.len() / 2);
+        largest.shrink_to_fit();
+    }
+}
+
 /// A port of the node concerns only flows to the node: others to the same port, such as 53, only pass through.
 fn is_stale(flow: &conntrack::Flow, is_node: impl Fn(IpAddr) -> bool, diff: &Diff) -> bool {
     let (ip, port) = (flow.original.destination, flow.original.destination_port);
@@ -210,4 +234,17 @@ fn is_stale(flow: &conntrack::Flow, is_node: impl Fn(IpAddr) -> bool, diff: &Dif
         let to = (flow.reply.source, flow.reply.source_port);
         diff.datagrams.get(&frontend).is_some_and(|endpoints| !endpoints.contains(&to))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_largest_sets_lose_clients_and_keep_the_latest() {
+        let set = |size: u64| (Family::Ip, String::new(), Vec::from_iter((1..=size).map(|left| (Vec::new(), left))));
+        let mut sets = [set(12), set(2)];
+        trim(&mut sets, 5);
+        assert_eq!(sets.map(|set| Vec::from_iter(set.2.iter().map(|client| client.1))), [vec![12, 11, 10], vec![1, 2]]);
+    }
 }

@@ -79,8 +79,8 @@ pub(crate) enum Input {
     Lost(BTreeSet<SocketAddr>),
     /// The node has these addresses now.
     NodeIps(Vec<IpAddr>),
-    /// The node's addresses on the overlay, with direct routing.
-    OverlayIps(Vec<IpAddr>),
+    /// The node's pod ranges, and whether routes to other nodes can move between links.
+    PodRanges(Vec<ipnet::IpNet>, bool),
     /// CNI plug-ins have taken over the pods.
     Cni,
     /// The addresses of all nodes.
@@ -168,6 +168,7 @@ fn settings(config: &NetworkConfig) -> Vec<Settings> {
             node_ip: ip(&config.node_ips),
             has_cni: super::cni::is_active(&config.agent_dir),
             overlay_ip: None,
+            ingress_source: None,
         }
     };
     families(config).into_iter().map(of).collect()
@@ -345,7 +346,7 @@ impl Worker {
                 self.exposed.clear();
                 (self.node_ips, self.built) = (ips, false);
             }
-            Input::OverlayIps(ips) => self.built &= !self.kernel.set_overlay_ips(&ips),
+            Input::PodRanges(ranges, can_move) => self.built &= !self.kernel.set_pod_ranges(&ranges, can_move),
             Input::Cni => self.built &= !self.kernel.set_cni(),
             Input::Nodes(addresses) => self.machine.nodes = addresses,
             Input::IngressDisabled(is_disabled) => self.machine.is_ingress_disabled = is_disabled,

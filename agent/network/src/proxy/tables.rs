@@ -187,6 +187,17 @@ pub fn mark_for_masquerade() -> Vec<Expr> {
     vec![Expr::Mark(0), Expr::Bitwise(0, keep, MASQUERADE_MARK.to_ne_bytes().to_vec()), Expr::SetMark(0)]
 }
 
+/// Matches the packets of the ingress proxy.
+pub(crate) fn from_ingress() -> Vec<Expr> {
+    vec![Expr::SocketUser(0), Expr::Equal(0, coracle_common::ingress::USER_ID.to_ne_bytes().to_vec())]
+}
+
+/// Gives the ingress proxy's connections to `backends` the address `source`.
+pub(crate) fn translate_ingress(backends: IpNet, source: IpAddr) -> Vec<Expr> {
+    let rewrite = vec![Expr::Immediate(0, crate::netlink::route::octets(source)), Expr::Snat(0)];
+    [from_ingress(), within(Address::Destination, backends, true), rewrite].concat()
+}
+
 /// Registers that an address takes.
 pub fn address_registers(family: Family) -> Register {
     (family.address_len() / 4) as Register
@@ -221,6 +232,8 @@ pub struct Settings {
     pub has_cni: bool,
     /// The node's address on the overlay, where routes to other nodes can move between links.
     pub overlay_ip: Option<IpAddr>,
+    /// What backends see as the ingress proxy. Applications that ran behind a pod trust only the pod range.
+    pub ingress_source: Option<IpAddr>,
 }
 
 impl Settings {
@@ -386,6 +399,17 @@ impl Settings {
             loopback.extend(within(Address::Source, LOOPBACK, true));
             loopback.extend(stand_in());
             rules.push(loopback);
+        }
+        if let Some((pods, source)) = self.cluster_cidr.zip(self.ingress_source).filter(|_| !self.has_cni) {
+            rules.push(translate_ingress(pods, source));
+            // For `hostNetwork` pods. Their responses are routed before they are translated, so the address must be the node's.
+            if let Some((node, overlay)) = self.node_ip.zip(self.overlay_ip) {
+                let not_to_itself = [80_u16, 443].map(|port| Expr::NotEqual(0, port.to_be_bytes().to_vec()));
+                rules.push(
+                    [vec![Expr::DestinationPort(0)], not_to_itself.into(), translate_ingress(node.into(), overlay)]
+                        .concat(),
+                );
+            }
         }
         rules.push([to_pod(true), vec![Expr::Return]].concat());
         rules.push(vec![Expr::OutName(0), Expr::Equal(0, b"lo\0".to_vec()), Expr::Return]);

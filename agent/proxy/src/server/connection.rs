@@ -4,10 +4,12 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use coracle_http::server::{self, Serving};
+use coracle_routes::condition::Subject;
 use http::HeaderValue;
 use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt;
@@ -17,9 +19,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::framing::{Framing, Signals};
 use super::listener::Slot;
+use super::preamble::{self, Preamble};
 use super::proxy_protocol;
 use super::socket::Socket;
-use super::tls::Hello;
+use super::tls::{ACME_PROTOCOL, HTTP_PROTOCOLS, Hello, Session, Terms};
 use crate::metrics::Event;
 use crate::options::{MAX_BUFFER, MAX_HEAD, MAX_STREAMS, STREAM_WINDOW, contains};
 use crate::proxy::Shared;
@@ -47,6 +50,9 @@ pub(crate) struct Connection {
     pub is_trusted: bool,
     pub is_tls: bool,
     pub server_name: Option<String>,
+    pub session: Option<Session>,
+    /// Stays set after a large response, whose end may wait in the buffers.
+    pub has_download: AtomicBool,
     draining: CancellationToken,
     signals: Arc<Signals>,
     activity: Mutex<Activity>,
@@ -62,7 +68,7 @@ struct Activity {
 enum Content {
     Http1,
     Http2,
-    Stream(Arc<Stream>),
+    Stream(Arc<Stream>, Preamble),
 }
 
 impl Connection {
@@ -79,13 +85,22 @@ impl Connection {
         self.slot.listener.port
     }
 
+    /// As it was when the connection began.
+    pub(crate) fn entrance(&self) -> &crate::entrance::Entrance {
+        &self.slot.entrance
+    }
+
     pub(crate) fn is_draining(&self) -> bool {
-        self.draining.is_cancelled()
+        self.draining.is_cancelled() || self.entrance().is_replaced.load(Relaxed)
     }
 
     /// Completes when a drain has run out of time.
     pub(crate) async fn closing(&self) {
         self.slot.listener.closing.child_token().cancelled().await;
+    }
+
+    pub(crate) fn saw_fragment(&self) -> bool {
+        self.signals.fragment.load(Relaxed)
     }
 
     pub(crate) fn saw_two_lengths(&self) -> bool {
@@ -101,6 +116,13 @@ impl Connection {
         let mut activity = self.activity.lock();
         let busy = activity.busy + u32::from(is_busy) - u32::from(was_busy);
         *activity = Activity { busy, since: now, has_served: true };
+    }
+
+    /// How long the client may take for the rest of its responses, if `limit` applies between requests.
+    fn reading_limit(&self, limit: Duration) -> Duration {
+        let (shared, limits) = (self.shared(), &self.shared().options.limits);
+        let may_pause = self.has_download.load(Relaxed) && shared.admission.open() < limits.connections / 2;
+        GRACE + if may_pause { limits.download.max(limit) } else { limit }
     }
 
     /// How long it has waited for the client, and how long it may.
@@ -132,20 +154,22 @@ pub(super) async fn serve(slot: Slot, stream: TcpStream, peer: IpAddr) {
     };
     let service = request::service(connection.clone());
     match content {
-        Content::Stream(stream) if !stream.terminate => {
+        Content::Stream(stream, preamble) if !stream.terminate && !stream.tcp.is_plain => {
             let name = connection.server_name.as_deref();
             let Some(_open) = shared.passthroughs.enter(listener.port, name, &socket.pending) else {
                 return Record::of_stream(connection.clone(), stream.stats.clone()).fail(&Failure::Loop);
             };
-            Box::pin(tunnel::forward_stream(connection, Box::new(socket), stream)).await;
+            Box::pin(tunnel::forward_stream(connection, Box::new(socket), stream, preamble)).await;
         }
-        Content::Stream(stream) => Box::pin(tunnel::forward_stream(connection, Box::new(socket), stream)).await,
+        Content::Stream(stream, preamble) => {
+            Box::pin(tunnel::forward_stream(connection, Box::new(socket), stream, preamble)).await
+        }
         Content::Http1 => {
             socket.framing = Some(Framing::new(connection.signals.clone()));
             let mut builder = server::http1_options(None);
             builder.max_header_size(MAX_HEAD).max_buf_size(MAX_BUFFER);
             // Some clients compare names by case, and both Traefik and most backends capitalize them.
-            builder.title_case_headers(true);
+            builder.title_case_headers(true).preserve_header_case(shared.keeps_case.load(Relaxed));
             let http = server::http1(&builder, Box::new(socket), service);
             supervise(&connection, http, GRACE).await;
         }
@@ -165,31 +189,52 @@ async fn open(slot: Slot, stream: TcpStream, mut peer: IpAddr) -> io::Result<(Ar
     let (shared, since) = (slot.listener.shared.clone(), Instant::now());
     stream.set_nodelay(true)?;
     let local = stream.local_addr()?;
+    let local = SocketAddr::new(local.ip().to_canonical(), local.port());
+    let peer_port = stream.peer_addr().map_or(0, |address| address.port());
     let mut socket = Socket::new(Box::new(stream));
-    if contains(&shared.options.proxy_protocol_from, peer) {
+    if contains(&shared.options.proxy_protocol_from, peer) || contains(&slot.entrance.entry.proxy_protocol_from, peer) {
         peer = proxy_protocol::read(&mut socket).await?.unwrap_or(peer);
     }
-    let begins_handshake = socket.starts_with(TLS_HANDSHAKE).await?;
-    let is_tls = shared.router().port(slot.listener.port).is_some_and(|port| port.is_tls);
-    let (mut server_name, mut forwarded) = (None, None);
-    if is_tls {
-        if !begins_handshake {
+    let (port, client) = (slot.listener.port, Subject { peer: Some(peer), ..Subject::default() });
+    let is_tls = shared.router().port(port).is_some_and(|port| port.is_tls);
+    // In protocols such as SMTP the server speaks first.
+    let mut forwarded = if is_tls { None } else { shared.router().stream(port, true, &client)? };
+    let starttls = forwarded.is_none() && preamble::accept_starttls(&mut socket).await?;
+    let (mut server_name, mut session) = (None, None);
+    if forwarded.is_none() && socket.starts_with(TLS_HANDSHAKE).await? {
+        let hello = Hello::read(&mut socket).await?;
+        server_name = hello.server_name();
+        let (host, alpn) = (server_name.as_deref().unwrap_or(""), hello.protocols());
+        let challenge = (alpn == [ACME_PROTOCOL]).then(|| shared.router().challenge(host)).flatten();
+        if let Some(identity) = challenge {
+            shared
+                .tls
+                .accept(socket, hello, Terms { identities: vec![identity], policy: None }, &[ACME_PROTOCOL])
+                .await?;
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        let stream = shared.router().stream(port, false, &Subject { host, alpn: &alpn, ..client })?;
+        if stream.as_ref().map_or(is_tls, |stream| stream.terminate) {
+            let (_, identities) = shared.router().handshake(port, host);
+            let terms = shared.router().terms(port, host, identities, stream.as_ref().map(|it| &*it.stats));
+            let accepted =
+                shared.tls.accept(socket, hello, terms, if stream.is_none() { HTTP_PROTOCOLS } else { &[] }).await?;
+            (socket, session) = (accepted.0, Some(accepted.1));
+        }
+        forwarded = stream;
+    } else if is_tls {
+        forwarded = shared.router().stream(port, true, &client)?;
+        if forwarded.is_none() {
             socket.write_all(NOT_TLS).await?;
             return Err(io::Error::other("the client did not begin a TLS handshake"));
         }
-        let hello = Hello::read(&mut socket).await?;
-        server_name = hello.server_name();
-        let (stream, identities) = shared.router().handshake(slot.listener.port, server_name.as_deref().unwrap_or(""));
-        if stream.as_ref().is_some_and(|stream| !stream.admits(peer)) {
-            return Err(io::Error::other("the stream has no backend or does not allow the client"));
-        }
-        if stream.as_ref().is_none_or(|stream| stream.terminate) {
-            socket = shared.tls.accept(socket, hello, &identities, stream.is_none()).await?;
-        }
-        forwarded = stream;
     }
     let content = match forwarded {
-        Some(stream) => Content::Stream(stream),
+        Some(stream) => {
+            let from = SocketAddr::new(peer, peer_port);
+            let preamble = Preamble::new(stream.tcp.proxy_protocol, from, local, starttls && !stream.terminate);
+            Content::Stream(stream, preamble)
+        }
         None => match socket.starts_with(HTTP2_PREFACE).await? {
             true => Content::Http2,
             false => Content::Http1,
@@ -198,12 +243,15 @@ async fn open(slot: Slot, stream: TcpStream, mut peer: IpAddr) -> io::Result<(Ar
     let connection = Connection {
         peer,
         peer_header: HeaderValue::try_from(peer.to_string()).map_err(io::Error::other)?,
-        local: SocketAddr::new(local.ip().to_canonical(), local.port()),
-        is_trusted: contains(&shared.options.forwarded_headers_from, peer),
+        local,
+        is_trusted: contains(&shared.options.forwarded_headers_from, peer)
+            || contains(&slot.entrance.entry.forwarded_headers_from, peer),
         is_tls,
         server_name,
+        session,
         // A token of its own, because each poll locks it.
         draining: slot.listener.draining.child_token(),
+        has_download: AtomicBool::new(false),
         signals: Arc::default(),
         activity: Mutex::new(Activity { busy: 0, since, has_served: false }),
         slot,
@@ -220,7 +268,8 @@ async fn supervise(connection: &Connection, mut http: Pin<Box<dyn Serving>>, dra
     let (mut is_draining, mut is_shut_down) = (false, false);
     loop {
         let (idle, limit) = connection.idleness();
-        if idle >= limit + GRACE {
+        let reading_limit = connection.reading_limit(limit);
+        if idle >= reading_limit {
             return connection.shared().metrics.count(Event::ClientTimeout);
         }
         let allowed = if is_draining { drain_idle.min(limit) } else { limit };
@@ -228,7 +277,7 @@ async fn supervise(connection: &Connection, mut http: Pin<Box<dyn Serving>>, dra
             is_shut_down = true;
             http.as_mut().shut_down();
         }
-        let remaining = if is_shut_down { limit + GRACE - idle } else { allowed - idle };
+        let remaining = if is_shut_down { reading_limit - idle } else { allowed - idle };
         timer.as_mut().reset(Instant::now() + remaining.min(connection.shared().options.limits.idle));
         tokio::select! {
             biased;

@@ -107,13 +107,17 @@ async fn accept(listener: Arc<Listener>, socket: &TcpListener, own: Arc<Worker>)
 fn dispatch(listener: &Arc<Listener>, own: &Arc<Worker>, stream: TcpStream, peer: IpAddr) {
     let shared = &listener.shared;
     let worker = shared.workers.choose().unwrap_or_else(|_| own.clone());
-    let client = client_key(&shared.options, peer);
+    let entrance = shared.entrance(listener.port).unwrap_or_default();
+    if !entrance.admits(shared, peer) {
+        return;
+    }
+    let client = client_key(&shared.options, peer).filter(|_| !entrance.stands_for_many(peer));
     if !shared.admission.enter(&shared.options, client) {
         return shared.metrics.count(Event::ConnectionLimit);
     }
     worker.connections.fetch_add(1, Relaxed);
     let tracked = listener.connections.token();
-    let slot = Slot { listener: listener.clone(), worker: worker.clone(), client, _tracked: tracked };
+    let slot = Slot { listener: listener.clone(), worker: worker.clone(), entrance, client, _tracked: tracked };
     let _runtime = worker.runtime.enter();
     // A socket reports readiness to the runtime that registered it.
     let stream = if Arc::ptr_eq(&worker, own) { Ok(stream) } else { stream.into_std().and_then(TcpStream::from_std) };
@@ -178,6 +182,7 @@ impl Admission {
 
 /// The place of one connection in the limits and in a drain.
 pub(crate) struct Slot {
+    pub entrance: Arc<crate::entrance::Entrance>,
     pub listener: Arc<Listener>,
     pub worker: Arc<Worker>,
     client: Option<IpAddr>,

@@ -34,14 +34,21 @@ impl Nodes {
         self.is_proxy(address) || self.frontends.read().contains(&address)
     }
 
+    /// Whether it is the address of a node with a proxy.
+    pub(crate) fn has(&self, ip: IpAddr) -> bool {
+        let ports = SocketAddr::new(ip, 0)..=SocketAddr::new(ip, u16::MAX);
+        self.endpoints.read().values().any(|endpoints| endpoints.range(ports.clone()).next().is_some())
+    }
+
     fn is_proxy(&self, address: SocketAddr) -> bool {
         self.endpoints.read().values().any(|endpoints| endpoints.contains(&address))
     }
 
     /// Whether an external name may lead there. The web ports stay open, because `auth-url` commonly names a host of the cluster itself.
     pub(super) fn permits(&self, address: SocketAddr) -> bool {
-        let is_listed = || self.endpoints.read().values().flatten().any(|endpoint| endpoint.ip() == address.ip());
-        [HTTP_PORT, HTTPS_PORT].contains(&address.port()) || self.is_proxy(address) || !(is_listed() || is_own(address))
+        [HTTP_PORT, HTTPS_PORT].contains(&address.port())
+            || self.is_proxy(address)
+            || !(self.has(address.ip()) || is_own(address))
     }
 }
 

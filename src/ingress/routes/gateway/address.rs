@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use coracle_apimachinery::address::parse_ip;
+use coracle_apimachinery::defaults::WiderDefault;
 use coracle_apimachinery::json::{items, text};
 use coracle_apimachinery::load_balancer::AddressPool;
 use coracle_apimachinery::ordering::Gather;
@@ -17,6 +18,7 @@ use serde_json::{Value, json};
 use super::api;
 use super::condition::Fault;
 use super::spec::{self, Gateway};
+use crate::cluster;
 use crate::objects::{Kind, Objects};
 use crate::resolve::port_number;
 use crate::table::Name;
@@ -27,17 +29,29 @@ pub const SERVICE_LABEL: &str = "coracle.io/gateway-service";
 pub const SERVICE_NAMESPACE: &str = "kube-system";
 /// Names the Gateway for people; a label's value is too short.
 const GATEWAY_ANNOTATION: &str = "coracle.io/gateway";
-const REQUEST_ANNOTATION: &str = "metallb.io/loadBalancerIPs";
+const REQUEST_ANNOTATIONS: [&str; 2] = ["metallb.io/loadBalancerIPs", "kube-vip.io/loadbalancerIPs"];
+const SEPARATE: &str = "its name, class or infrastructure calls for its own address";
 /// Above the node ports and Linux's default range for outgoing connections.
-const PRIVATE_PORTS: RangeInclusive<u16> = 61000..=65535;
+pub(crate) const PRIVATE_PORTS: RangeInclusive<u16> = 61000..=65535;
 
 /// Refuses a private port to a Gateway on the nodes' addresses.
-pub(super) fn check_shared_port(port: u16) -> Result<(), Fault> {
+pub(super) fn check_shared_port(objects: &Objects, port: u16) -> Result<(), Fault> {
+    if let Some(entry) = objects.cluster().entry_point(port).filter(|_| !crate::is_ingress_port(port)) {
+        return Err(Fault::new("PortUnavailable", format!("port {port} belongs to the entry point {}", entry.name)));
+    }
     if PRIVATE_PORTS.contains(&port) {
         let message = format!("port {port} is reserved; use one below {}", PRIVATE_PORTS.start());
         return Err(Fault::new("PortUnavailable", message));
     }
     Ok(())
+}
+
+/// Whether a Gateway is meant for another network than the shared addresses, although it has no `spec.addresses`.
+pub(super) fn is_separate(objects: &Objects, name: &Name, gateway: &api::Gateway<'_>) -> bool {
+    let maps = [gateway.infrastructure.annotations, gateway.infrastructure.labels];
+    maps.into_iter().flatten().flatten().any(|(key, _)| cluster::services::selects_address(key))
+        || cluster::is_internal(&name.name)
+        || cluster::is_separate_class(objects, Kind::GatewayClass, gateway.class_name)
 }
 
 /// The values of `spec.addresses`. An entry without a value leaves the choice to the pool.
@@ -78,7 +92,13 @@ pub(super) fn assigned(objects: &Objects, gateway: &Gateway<'_>) -> Result<Vec<I
     }
     let name = service_name(gateway);
     let Some(service) = objects.get(Kind::Service, &name) else {
-        return Err(Fault::new(reason, "an address for one Gateway must come from --loadbalancer-pool"));
+        let mut message =
+            "an address for one Gateway must come from --loadbalancer-pool, or with --disable servicelb from MetalLB"
+                .to_owned();
+        if gateway.is_separate {
+            message = format!("{SEPARATE}, and {message}; {}", how_to_share(gateway));
+        }
+        return Err(Fault::new(reason, message));
     };
     let entries = items(&service["status"]["loadBalancer"]["ingress"]);
     let addresses: Vec<_> = entries.filter_map(|entry| parse_ip(text(entry, "ip"))).collect();
@@ -88,10 +108,31 @@ pub(super) fn assigned(objects: &Objects, gateway: &Gateway<'_>) -> Result<Vec<I
     Ok(addresses)
 }
 
-/// The Services that Gateways need. Without a pool there are none, because they would take the ports of the nodes.
+/// For a Gateway that an upgrade has left on the shared addresses.
+pub(super) fn shared_by_accident(gateway: &Gateway<'_>) -> Option<Fault> {
+    (gateway.is_separate && !gateway.has_own_address).then(|| {
+        let (separate, share) = (WiderDefault::SeparateEntrances.remedy(), how_to_share(gateway));
+        Fault::new(
+            "SharedEntrance",
+            format!("{SEPARATE}, but it has the shared ones; to change that: {separate}; {share}"),
+        )
+    })
+}
+
+fn how_to_share(gateway: &Gateway<'_>) -> String {
+    let (class, key) = (gateway.spec.class_name, super::class::ADDRESSES_ANNOTATION);
+    format!("to serve it beside all other routes: kubectl annotate gatewayclass {class} {key}=Shared")
+}
+
+/// The Services that Gateways need. With an empty pool there are none, because they would take the ports of the nodes. Without one,
+/// another controller assigns their addresses.
 /// `existing` are the Services with [`SERVICE_LABEL`], whose private ports are kept.
-pub fn wanted_services(objects: &Objects, existing: &BTreeMap<String, Value>, pool: &AddressPool) -> Vec<Value> {
-    if pool.is_empty() {
+pub fn wanted_services(
+    objects: &Objects,
+    existing: &BTreeMap<String, Value>,
+    pool: Option<&AddressPool>,
+) -> Vec<Value> {
+    if pool.map_or(!objects.cluster().is_on(WiderDefault::SeparateEntrances), AddressPool::is_empty) {
         return Vec::new();
     }
     let entries = existing.values().flat_map(|service| items(&service["spec"]["ports"]));
@@ -100,7 +141,9 @@ pub fn wanted_services(objects: &Objects, existing: &BTreeMap<String, Value>, po
     for gateway in spec::gateways(objects).iter().filter(|gateway| gateway.has_own_address && gateway.refusal.is_none())
     {
         let requested = requested(&gateway.spec).unwrap_or_default();
-        if !is_one_per_family(&requested) || !requested.iter().all(|address| pool.contains(*address)) {
+        if !is_one_per_family(&requested)
+            || !requested.iter().all(|address| pool.is_none_or(|pool| pool.contains(*address)))
+        {
             continue;
         }
         let accepted = gateway.listeners.iter().filter(|listener| listener.refusal.is_none());
@@ -122,7 +165,10 @@ pub fn wanted_services(objects: &Objects, existing: &BTreeMap<String, Value>, po
 /// Prefers the ports above all used ones, because some node may still forward to one that was just released.
 fn allocate(used: &mut BTreeSet<u16>) -> Option<u16> {
     let highest = used.last().copied().unwrap_or_default();
-    let port = PRIVATE_PORTS.filter(|port| *port > highest).chain(PRIVATE_PORTS).find(|port| !used.contains(port))?;
+    let port = PRIVATE_PORTS
+        .filter(|port| *port > highest)
+        .chain(PRIVATE_PORTS)
+        .find(|port| *port < cluster::PRIVATE_PORTS_START && !used.contains(port))?;
     used.insert(port);
     Some(port)
 }
@@ -134,7 +180,7 @@ fn service(gateway: &Gateway<'_>, requested: &[IpAddr], ports: Vec<Value>) -> Va
     annotations.insert(GATEWAY_ANNOTATION.to_owned(), gateway.name.to_string().into());
     if !requested.is_empty() {
         let addresses: Vec<_> = requested.iter().map(IpAddr::to_string).collect();
-        annotations.insert(REQUEST_ANNOTATION.to_owned(), addresses.join(",").into());
+        annotations.extend(REQUEST_ANNOTATIONS.map(|key| (key.to_owned(), addresses.join(",").into())));
     }
     json!({
         "apiVersion": "v1",

@@ -11,7 +11,7 @@ use crate::objects::{Kind, Objects, annotation};
 use crate::table::Name;
 
 /// On a GatewayClass: `Shared` for the nodes' addresses, or `PerGateway` for one from the load balancer pool each.
-const ADDRESSES_ANNOTATION: &str = "coracle.io/gateway-addresses";
+pub(super) const ADDRESSES_ANNOTATION: &str = "coracle.io/gateway-addresses";
 
 /// In ascending order, as the API requires. The conformance program runs the tests of these features.
 pub(super) const FEATURES: [&str; 40] = [

@@ -52,6 +52,7 @@ pub(crate) fn add(builder: &mut Builder<'_>) {
     let opened = gateway.listeners.iter().map(|listener| open_listener(builder, gateway, listener)).collect();
     let listeners = Arc::new(Listeners { opened, is_closed: builder.closure.is_some(), client_certificate });
     Frontend { gateway, listeners: &listeners }.report(builder);
+    address::shared_by_accident(gateway).iter().for_each(|fault| fault.report(builder));
     builder.fragment.links.listeners = Some(listeners);
 }
 
@@ -117,6 +118,7 @@ fn want_certificates(builder: &mut Builder<'_>, gateway: &Gateway<'_>, listener:
                 hosts: vec![listener.host.to_string()],
                 owner: Origin { kind: Kind::Gateway, name: gateway.name.clone() },
                 cert_manager: uses_cert_manager(gateway.object),
+resolver: None, has_substitute: false,
             });
         }
     }

@@ -41,6 +41,7 @@ mod tests;
 
 use serde_json::Value;
 
+pub(crate) use address::PRIVATE_PORTS;
 pub use address::{SERVICE_LABEL, SERVICE_NAMESPACE, wanted_services};
 pub(crate) use api::Reference;
 pub(crate) use class::add as add_class;

@@ -1,5 +1,6 @@
 //! The Gateways of our classes, as far as their own fields decide.
 
+use coracle_apimachinery::defaults::WiderDefault;
 use coracle_apimachinery::load_balancer::SOURCE_RANGES_ANNOTATION;
 use coracle_apimachinery::selector::Selector;
 use serde_json::{Map, Value};
@@ -8,7 +9,7 @@ use super::api::{self, Reference};
 use super::condition::Fault;
 use super::{GROUP, address, class};
 use crate::decode;
-use crate::objects::{Kind, Objects};
+use crate::objects::{Kind, Objects, annotation};
 use crate::table::{Host, Name};
 
 /// The API's limit, which a definition without its schema would not enforce.
@@ -26,6 +27,8 @@ pub(super) struct Gateway<'a> {
     pub refusal: Option<Fault>,
     /// Otherwise it shares the nodes' addresses with Ingresses and other Gateways.
     pub has_own_address: bool,
+    /// Nothing decides on its address explicitly, and it seems meant for another network.
+    pub is_separate: bool,
     pub listeners: Vec<Listener<'a>>,
 }
 
@@ -77,8 +80,14 @@ impl<'a> Gateway<'a> {
 
     fn new(objects: &Objects, name: &'a Name, object: &'a Value) -> Option<Self> {
         let (mut spec, malformed) = decode::spec::<api::Gateway<'a>>(object);
-        let per_gateway = class::has_address_per_gateway(class::of(objects, &spec)?);
-        let has_own_address = per_gateway == Ok(true) || !spec.addresses.is_empty();
+        let class = class::of(objects, &spec)?;
+        let per_gateway = class::has_address_per_gateway(class);
+        let is_separate = spec.addresses.is_empty()
+            && annotation(class, class::ADDRESSES_ANNOTATION).is_none()
+            && address::is_separate(objects, name, &spec);
+        let has_own_address = per_gateway == Ok(true)
+            || !spec.addresses.is_empty()
+            || (is_separate && objects.cluster().is_on(WiderDefault::SeparateEntrances));
         let refusal = match per_gateway {
             Ok(_) => check(&spec).err(),
             Err(fault) => Some(fault.at("the GatewayClass is not accepted")),
@@ -88,10 +97,10 @@ impl<'a> Gateway<'a> {
         for at in 0..listeners.len() {
             let listener = &listeners[at];
             let conflict = listeners.iter().find_map(|other| listener.conflict_with(other));
-            let reserved = address::check_shared_port(listener.port).err().filter(|_| !has_own_address);
+            let reserved = address::check_shared_port(objects, listener.port).err().filter(|_| !has_own_address);
             listeners[at].refusal = listener.refusal.clone().or(conflict).or(reserved);
         }
-        Some(Self { name, object, spec, malformed, refusal, has_own_address, listeners })
+        Some(Self { name, object, spec, malformed, refusal, has_own_address, is_separate, listeners })
     }
 
     /// The reference to the certificate that backends receive.

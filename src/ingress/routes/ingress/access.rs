@@ -11,10 +11,10 @@ use serde_json::Value;
 
 use super::settings::BackendTrust;
 use crate::builder::Builder;
-use crate::filter::{ExternalAuth, Refusal};
+use crate::filter::{AuthOptions, ExternalAuth, Refusal};
 use crate::objects::{Kind, Objects};
 use crate::resolve;
-use crate::table::{Backend, BackendTls, Name, Protocol, Trust};
+use crate::table::{Backend, Name, Protocol};
 
 /// Bytes of a Secret with users, in base64.
 const USERS_SIZE_MAX: usize = 128 * 1024;
@@ -22,7 +22,7 @@ const USERS_SIZE_MAX: usize = 128 * 1024;
 const BCRYPT_COST_MAX: u8 = 14;
 
 /// Addresses and ranges in CIDR notation. `None` if one is invalid, or if there are none.
-pub(super) fn ranges<'a>(items: impl Iterator<Item = &'a str>) -> Option<Vec<IpNet>> {
+pub(crate) fn ranges<'a>(items: impl Iterator<Item = &'a str>) -> Option<Vec<IpNet>> {
     let parse = |item: &str| address::parse_range(item).or_else(|| address::parse_ip(item).map(IpNet::from));
     let ranges: Vec<_> = items.map(|item| parse(item.trim()).map(|range| range.trunc())).collect::<Option<_>>()?;
     (!ranges.is_empty()).then_some(ranges)
@@ -108,10 +108,19 @@ pub(super) fn realm(text: &str) -> String {
 
 /// The CA certificates in a Secret. One without `ca.crt` pins its own `tls.crt`, which suits self-signed servers.
 pub(super) fn roots(objects: &Objects, name: &Name) -> Result<Vec<u8>, String> {
-    let secret: &Value = objects.get(Kind::Secret, name).ok_or_else(|| format!("Secret {name} does not exist"))?;
-    let mut values = ["ca.crt", "tls.ca", "tls.crt"].into_iter().filter_map(|key| resolve::secret_data(secret, key));
+    roots_in(objects, Kind::Secret, name)
+}
+
+/// The same for a Secret or a ConfigMap.
+pub(super) fn roots_in(objects: &Objects, kind: Kind, name: &Name) -> Result<Vec<u8>, String> {
+    let what = kind.names().1;
+    let object: &Value = objects.get(kind, name).ok_or_else(|| format!("{what} {name} does not exist"))?;
+    let mut values = ["ca.crt", "tls.ca", "tls.crt"].into_iter().filter_map(|key| match kind {
+        Kind::Secret => resolve::secret_data(object, key),
+        _ => object["data"][key].as_str().map(Vec::from),
+    });
     let pem = values.find(|pem| !pem.is_empty()).filter(|pem| resolve::parse_certificates(pem).is_some());
-    pem.ok_or_else(|| format!("Secret {name} has no certificates in PEM under ca.crt or tls.crt"))
+    pem.ok_or_else(|| format!("{what} {name} has no certificates in PEM under ca.crt or tls.crt"))
 }
 
 /// The Service that the host of an authentication URL may name, as a pod in `namespace` would resolve it.
@@ -150,14 +159,7 @@ pub(super) fn external_auth(
     let qualified =
         service.map(|name| format!("{}.{}.svc.{}", name.name, name.namespace, builder.options.cluster_domain));
     let target = resolve::host_target(builder.objects, builder.options, qualified.as_deref().unwrap_or(host), port)?;
-    let tls = is_tls.then(|| {
-        Arc::new(BackendTls {
-            server_name: host.trim_matches(['[', ']']).to_owned(),
-            trust: trust.roots.clone().map_or(Trust::System, Trust::Roots),
-            subject_alt_names: Vec::new(),
-            client_certificate: trust.client_certificate.clone(),
-        })
-    });
+    let tls = is_tls.then(|| Arc::new(trust.clone().into_tls(host.trim_matches(['[', ']']))));
     Ok(ExternalAuth {
         backend: Backend { weight: 1, target: Some(target), protocol: Protocol::Http1, tls, filters: Vec::new() },
         host: HeaderValue::from_str(authority.as_str()).map_err(|_| invalid())?,
@@ -166,5 +168,6 @@ pub(super) fn external_auth(
         request_headers: Vec::new(),
         response_headers: Vec::new(),
         refusal: Refusal::Forward,
+        options: AuthOptions::default(),
     })
 }

@@ -71,7 +71,7 @@ const ALWAYS_TRUE: [(&str, &str); 9] = [
     ("proxy-http-version", "1.1"),
     ("proxy-max-temp-file-size", "0"),
     ("preserve-trailing-slash", "true"),
-    ("proxy-ssl-verify", "on"),
+    ("auth-always-set-cookie", "true"),
     ("proxy-ssl-server-name", "on"),
     ("affinity-mode", "persistent"),
     ("satisfy", "all"),
@@ -136,6 +136,13 @@ impl<'a> Annotations<'a> {
         let value = self.unread.remove(format!("{prefix}{name}").as_str())?;
         self.size += value.len();
         Some(value).filter(|value| !value.is_empty())
+    }
+
+    /// Marks all with this prefix as read, and returns whether there were any.
+    pub(super) fn take_all(&mut self, prefix: &str) -> bool {
+        let before = self.unread.len();
+        self.unread.retain(|key, _| !key.starts_with(prefix));
+        self.unread.len() < before
     }
 
     /// Reads and parses a value. The error names the annotation, the value and what is `expected`.
@@ -216,7 +223,7 @@ fn invalid(prefix: &str, name: &str, value: &str, expected: &str) -> String {
 }
 
 /// The spellings of Go's `strconv.ParseBool`.
-pub(super) fn boolean(text: &str) -> Option<bool> {
+pub(crate) fn boolean(text: &str) -> Option<bool> {
     match text {
         "1" | "t" | "T" | "true" | "True" | "TRUE" => Some(true),
         "0" | "f" | "F" | "false" | "False" | "FALSE" => Some(false),

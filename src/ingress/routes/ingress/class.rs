@@ -1,5 +1,6 @@
 //! Which Ingresses are ours.
 
+use coracle_apimachinery::defaults::WiderDefault;
 use coracle_apimachinery::json::text;
 use serde_json::Value;
 
@@ -33,12 +34,26 @@ pub(super) fn is_served(objects: &Objects, ingress: &Document) -> bool {
     // Both also accept their usual name in the annotation, whatever their IngressClass is called.
     let runs = |alias: &str| others.iter().any(|class| text(&class["spec"], "controller").contains(alias));
 
+    let cluster = objects.cluster();
+    let serves_classless = serves_classless || (cluster.is_on(WiderDefault::ClasslessIngresses) && !runs("traefik"));
+    let chart_class = if cluster.class_name.is_empty() { "traefik" } else { &cluster.class_name };
+    let chart_selects = |name: &str| {
+        let only = &cluster.ingresses.class;
+        let has_class = if only.is_empty() { name == "traefik" || name == chart_class } else { name == only };
+        has_class && cluster.ingresses.selects(&ingress.head)
+    };
+
     match class_of(ingress) {
         // Installing a second controller must not take running applications offline.
-        None => !other_is_default && (serves_classless || annotation(&ingress.head, ADDRESSES_ANNOTATION).is_some()),
+        None => {
+            !other_is_default
+                && chart_selects(chart_class)
+                && (serves_classless || annotation(&ingress.head, ADDRESSES_ANNOTATION).is_some())
+        }
         Some(name) => match objects.get(Kind::IngressClass, &Name::new("", name)) {
             Some(class) => is_ours(class),
-            None => name == CLASS || (ALIAS_CLASSES.contains(&name) && !runs(name)),
+            None if name == "nginx" => !runs(name),
+            None => name == CLASS || (chart_selects(name) && !runs("traefik")),
         },
     }
 }

@@ -4,27 +4,34 @@
 //! | --- | --- |
 //! | [`class`] | which Ingresses are ours |
 //! | `spec` | their paths and TLS entries, and the limits on them |
+//! | `entry` | entry points and their Middlewares |
 //! | `annotations` | reading values, and judging the annotations that nothing has read |
 //! | `settings` | what the annotations of one Ingress amount to |
 //! | `nginx`, `traefik` | the annotations of each |
-//! | `middleware`, `options`, `steps`, `headers` | finding, decoding and translating Traefik's Middlewares |
+//! | `middleware`, `options`, `steps`, `headers`, `bodies` | finding, decoding and translating Traefik's Middlewares |
 //! | `extension` | Middlewares for the routes of the Gateway API |
 //! | `access` | source ranges and authentication, for both |
-//! | `backend` | Services and their annotations |
+//! | `backend`, `transport` | Services, their annotations and ServersTransports |
+//! | `outpost` | the path that authentik serves on the hosts of other namespaces |
 //! | `paths` | path types and regular expressions |
 //! | `tls` | certificates |
 //! | `rules` | puts it together |
+//! | `routers` | IngressRoute and IngressRouteTCP |
 
 mod access;
 mod annotations;
 mod backend;
+mod bodies;
 pub(crate) mod class;
+mod entry;
 mod extension;
 mod headers;
 mod middleware;
 mod nginx;
 mod options;
+pub(crate) mod outpost;
 mod paths;
+pub(crate) mod routers;
 mod rules;
 mod settings;
 mod spec;
@@ -33,6 +40,7 @@ mod steps;
 mod tests;
 mod tls;
 mod traefik;
+mod transport;
 
 use std::sync::Arc;
 
@@ -41,9 +49,11 @@ use crate::challenges;
 use crate::incremental::inputs::Input;
 use crate::objects::{Objects, created};
 use crate::outlines::Outline;
-use crate::owners::{self, Claim};
+use crate::owners::Claim;
 use crate::table::{Host, Origin};
 
+pub(crate) use access::ranges;
+pub(crate) use annotations::boolean;
 pub(crate) use extension::Extensions;
 pub(crate) use paths::{decode as decode_path, literal_start};
 use spec::{Document, Ingress};
@@ -52,7 +62,9 @@ use spec::{Document, Ingress};
 pub(crate) fn outline(objects: &Objects, origin: &Origin) -> Option<Outline> {
     let document = Document::read(objects, origin).filter(|document| class::is_served(objects, document))?;
     let ingress = Ingress::new(origin, &document);
-    let (namespace, shared_with) = (ingress.namespace(), Arc::<[String]>::from(owners::shared_with(ingress.object)));
+    let (namespace, references) = (ingress.namespace(), ingress.references(objects));
+    let shared_with = outpost::shares(namespace, ingress.object, &references);
+    let yields = outpost::has_only(objects, ingress.paths.iter().map(|it| it.path));
     // The solver of cert-manager exists for a minute, and must not displace the routes for which it gets a certificate.
     let is_solver = !ingress.paths.is_empty() && ingress.paths.iter().all(|it| it.path.starts_with(challenges::PATH));
     let claim = |host: &Host| Claim {
@@ -61,6 +73,7 @@ pub(crate) fn outline(objects: &Objects, origin: &Origin) -> Option<Outline> {
         created: created(ingress.object).to_owned(),
         shared_with: shared_with.clone(),
         is_exclusive: !is_solver,
+        yields,
     };
     // ingress-nginx applies TLS entries and regular expressions to the paths of all Ingresses on a host.
     let covers_rules = ingress.tls.iter().any(|entry| entry.hosts.is_empty());
@@ -70,10 +83,16 @@ pub(crate) fn outline(objects: &Objects, origin: &Origin) -> Option<Outline> {
     if ingress.class == "nginx" && nginx::uses_regex(&ingress) {
         facts.extend(ingress.hosts.iter().map(|host| Input::RegexHost(namespace, host)));
     }
+    // An entry point that it names is kept from the IngressRouteTCPs of other namespaces.
+    let mut entries = entry::of(objects, ingress.object, ingress.class);
+    if entries.len() == objects.cluster().all_entry_points.len() && !traefik::names_entry_points(ingress.object) {
+        entries.clear();
+    }
+    let ports = Vec::from_iter(entries.iter().filter(|it| !routers::is_common(it)).map(|it| Host::of_port(it.port)));
     Some(Outline {
-        claims: ingress.hosts.iter().map(claim).map(Arc::new).collect(),
+        claims: ingress.hosts.iter().chain(&ports).map(claim).map(Arc::new).collect(),
         facts: facts.iter().map(|fact| fact.token()).collect(),
-        references: ingress.references(objects),
+        references,
         excess: ingress.excess(),
         ..Outline::default()
     })

@@ -15,13 +15,14 @@ use super::middleware::Middlewares;
 use super::paths::{self, Matching};
 use super::settings::{BackendTrust, HttpsRedirect, Matcher, PendingAuth, Settings, scheme_redirect};
 use super::spec::{Ingress, Path};
-use super::{access, backend, nginx, steps, tls, traefik};
+use super::{access, backend, entry, nginx, steps, tls, traefik};
 use crate::builder::{Builder, Listener, Precedence};
 use crate::closing::Form;
-use crate::filter::{Filter, Refusal};
+use crate::cluster::EntryPoint;
+use crate::filter::{Dialect, Filter, Refusal};
 use crate::incremental::inputs::Input;
+use crate::is_ingress_port;
 use crate::table::{Host, Match, Origin, PathMatch, Route, Rule, Stream};
-use crate::{HTTP_PORT, HTTPS_PORT};
 
 /// cert-manager's solvers respond below it, before the host has a certificate.
 const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
@@ -36,31 +37,47 @@ struct Draft<'a> {
     host: Host,
     matching: Matching,
     path: &'a str,
-    /// `None` for the redirect of `app-root`.
+    /// `None` for the redirects of `app-root` and to a final slash.
     backend: Option<&'a IngressBackend>,
+}
+
+impl Draft<'_> {
+    fn is_redirected(&self, entry: &EntryPoint, settings: &Settings) -> bool {
+        // Traefik's default priority is the length of its rule.
+        let length = || format!("Host(`{}`) && PathPrefix(`{}`)", self.host, self.path).len() as i64;
+        entry.redirection.is_some()
+            && entry.redirects(settings.priority.unwrap_or_else(length))
+            && !(entry.passes_challenges && self.path.starts_with(CHALLENGE_PATH))
+    }
 }
 
 pub(super) fn add<'a>(builder: &mut Builder<'_>, ingress: &'a Ingress<'a>) {
     let mut findings = Findings::default();
     let mut hosts = ingress.hosts.clone();
     // ingress-nginx limits a default backend to the hosts of its Ingress.
-    let catches_all = ingress.default_backend.is_some() && (ingress.class != "nginx" || hosts.is_empty());
+    let has_default = default_backend(builder, ingress).is_some();
+    let catches_all = has_default && (ingress.class != "nginx" || hosts.is_empty());
+    if !has_default && ingress.default_backend.is_some() {
+        let message = "as in Traefik, spec.defaultBackend gets no requests beside rules; add a rule for the path /";
+        findings.problems.push(("IgnoredDefaultBackend", message.to_owned()));
+    }
     if (catches_all || hosts.is_empty()) && !hosts.contains(&Host::Any) {
         hosts.push(Host::Any);
     }
+    let is_outpost = super::outpost::has_only(builder.objects, ingress.paths.iter().map(|it| it.path));
     hosts.retain(|host| {
-        let checked = builder.owners.check(ingress.namespace(), host);
+        let checked = super::outpost::check(builder, host, is_outpost);
         checked.map_err(|message| findings.problems.push(("HostConflict", message))).is_ok()
     });
-    for (host, port) in hosts.iter().flat_map(|host| [(host, HTTP_PORT), (host, HTTPS_PORT)]) {
-        builder.open(&listener(ingress, port, host));
+    for entry in entry::of(builder.objects, ingress.object, ingress.class) {
+        hosts.iter().for_each(|host| builder.open(&listener(ingress, entry, host)));
     }
 
     if nginx::is_canary(ingress) {
         let message =
             format!("annotation {NGINX}canary is not supported, so this Ingress gets no requests; use an HTTPRoute");
         findings.problems.push(("NotServed", message));
-    } else {
+    } else if !entry::is_withheld(builder.objects, ingress.class, &mut findings) {
         let closure = builder.closure;
         let compiler = Compiler { builder: &mut *builder, ingress, hosts: &hosts, findings: &mut findings };
         let outcome = match closure {
@@ -87,12 +104,12 @@ struct Compiler<'r, 'b, 'a> {
     findings: &'r mut Findings,
 }
 
-impl<'a> Compiler<'_, '_, 'a> {
+impl<'a, 'b> Compiler<'_, 'b, 'a> {
     /// The error is the limit that the Ingress exceeds.
     fn run(mut self) -> Result<(), String> {
         let (ingress, origin) = (self.ingress, self.builder.id.origin.clone());
         let settings = self.settings();
-        let ports = ports(&settings);
+        let ports = self.entry_points(&settings);
         let for_hosts = usize::from(ingress.default_backend.is_some()) + usize::from(settings.app_root.is_some());
         self.builder.reserve_bytes(settings.size.saturating_mul(ingress.paths.len() + for_hosts * self.hosts.len()))?;
         let drafts = self.drafts(&settings, &ports);
@@ -109,19 +126,27 @@ impl<'a> Compiler<'_, '_, 'a> {
         }
         let streams =
             if settings.passthrough { self.streams(&origin, &settings, &drafts, &routes) } else { Vec::new() };
-        let closed = (!self.findings.closed.is_empty()).then(|| closed_route(&origin));
-        if closed.is_some() || !settings.passthrough {
-            tls::add(self.builder, ingress, self.hosts, self.findings);
-        }
+        let mut placed = Vec::new();
         for (draft, route) in drafts.iter().zip(&routes) {
-            for port in ports.iter().filter(|port| closed.is_some() || !settings.passthrough || **port == HTTP_PORT) {
+            for entry in ports.iter().filter(|entry| !draft.is_redirected(entry, &settings)) {
+                placed.push((draft, *entry, self.behind(entry, route)));
+            }
+        }
+        if !self.findings.closed.is_empty() || !settings.passthrough {
+            tls::add(self.builder, ingress, self.hosts, self.findings);
+        } else if crate::objects::annotation(ingress.object, tls::OPTIONS).is_some_and(|name| !name.is_empty()) {
+            self.findings.closed.push(format!("annotation {} cannot apply with {NGINX}ssl-passthrough", tls::OPTIONS));
+        }
+        let closed = (!self.findings.closed.is_empty()).then(|| closed_route(&origin));
+        for (draft, port, route) in &placed {
+            if closed.is_some() || !settings.passthrough || !port.tls {
                 let rule = Rule {
                     matches: draft.matching.matches.clone(),
                     route: closed.as_ref().unwrap_or(route).clone(),
                     through: None,
                 };
                 self.builder.add_rule(
-                    &listener(ingress, *port, &draft.host),
+                    &listener(ingress, port, &draft.host),
                     &draft.host,
                     draft.matching.precedence,
                     rule,
@@ -129,7 +154,9 @@ impl<'a> Compiler<'_, '_, 'a> {
             }
         }
         for stream in streams.into_iter().filter(|_| closed.is_none()) {
-            self.builder.add_stream(&listener(ingress, HTTPS_PORT, &stream.host), stream);
+            for entry in ports.iter().filter(|entry| entry.tls) {
+                self.builder.add_stream(&listener(ingress, entry, &stream.host), stream.clone());
+            }
         }
         self.close_hosts();
         Ok(())
@@ -139,7 +166,7 @@ impl<'a> Compiler<'_, '_, 'a> {
     fn close(mut self, reason: &str) -> Result<(), String> {
         let (ingress, known) = (self.ingress, self.findings.problems.len());
         let settings = Settings { rewrite: None, ..self.settings() };
-        let (ports, drafts) = (ports(&settings), self.drafts(&settings, &[]));
+        let (ports, drafts) = (self.entry_points(&settings), self.drafts(&settings, &[]));
         // The other findings may only follow from references that were not resolved.
         self.findings.problems.truncate(known);
         self.findings.closed = vec![reason.to_owned()];
@@ -155,7 +182,7 @@ impl<'a> Compiler<'_, '_, 'a> {
         for Draft { host, matching, .. } in &drafts {
             for port in &ports {
                 let rule = Rule { matches: matching.matches.clone(), route: route.clone(), through: None };
-                self.builder.add_rule(&listener(ingress, *port, host), host, matching.precedence, rule);
+                self.builder.add_rule(&listener(ingress, port, host), host, matching.precedence, rule);
             }
         }
         self.close_hosts();
@@ -168,11 +195,36 @@ impl<'a> Compiler<'_, '_, 'a> {
             if self.findings.closes_hosts && self.owns(host) {
                 let rule =
                     Rule { matches: Match::default(), route: closed_route(&self.builder.id.origin), through: None };
-                for port in [HTTP_PORT, HTTPS_PORT] {
+                for port in entry::of(self.builder.objects, self.ingress.object, self.ingress.class) {
                     self.builder.add_rule(&listener(self.ingress, port, host), host, FIRST, rule.clone());
                 }
             }
         }
+    }
+
+    fn entry_points(&mut self, settings: &Settings) -> Vec<&'b EntryPoint> {
+        let (objects, Ingress { object, class, .. }) = (self.builder.objects, self.ingress);
+        let mut entries = entry::select(objects, object, class, self.findings);
+        if settings.skip_http && entries.iter().all(|entry| !entry.tls) {
+            let message = format!(
+                "annotation {}router.tls needs the entry point websecure, or another with TLS",
+                super::annotations::TRAEFIK
+            );
+            self.findings.closed.push(message);
+            entries = entry::of(objects, object, class);
+        }
+        entries.retain(|entry| entry.tls || !settings.skip_http);
+        let is_elsewhere = !entries.iter().any(|entry| is_ingress_port(entry.port));
+        self.builder.report().port = entries.first().filter(|_| is_elsewhere).map(|entry| entry.port);
+        entries
+    }
+
+    /// The route behind the Middlewares of an entry point.
+    fn behind(&mut self, entry: &EntryPoint, route: &Arc<Route>) -> Arc<Route> {
+        let first = if self.findings.closed.is_empty() { entry::filters(self.builder, entry) } else { Ok(Vec::new()) };
+        let Some(mut filters) = self.findings.required(first).filter(|it| !it.is_empty()) else { return route.clone() };
+        filters.extend_from_slice(&route.filters);
+        Arc::new(Route { filters, ..Route::clone(route) })
     }
 
     fn settings(&mut self) -> Settings {
@@ -195,7 +247,7 @@ impl<'a> Compiler<'_, '_, 'a> {
         settings
     }
 
-    fn drafts(&mut self, settings: &Settings, ports: &[u16]) -> Vec<Draft<'a>> {
+    fn drafts(&mut self, settings: &Settings, ports: &[&EntryPoint]) -> Vec<Draft<'a>> {
         let (ingress, namespace) = (self.ingress, self.ingress.namespace());
         let usable: BTreeSet<&Host> = self.hosts.iter().gather();
         let mut drafts = Vec::new();
@@ -203,10 +255,16 @@ impl<'a> Compiler<'_, '_, 'a> {
             let is_regex_host =
                 ingress.class == "nginx" && self.builder.facts.first(Input::RegexHost(namespace, &path.host)).is_some();
             let matcher = if is_regex_host { Matcher::NginxRegex } else { settings.matcher };
-            let matching = paths::compile(self.builder, ingress, path, matcher, settings, self.findings);
+            let mut matching = paths::compile(self.builder, ingress, path, matcher, settings, self.findings);
+            if paths::follows(self.builder, ingress, "nginx") {
+                matching.matches.ends_search = self.owns(&path.host);
+                if let Some(matching) = paths::slash_redirect(&matching.matches.path) {
+                    drafts.push(Draft { host: path.host.clone(), matching, path: path.path, backend: None });
+                }
+            }
             drafts.push(Draft { host: path.host.clone(), matching, path: path.path, backend: Some(path.backend) });
             for port in ports.iter().filter(|_| settings.priority.is_none()) {
-                self.take_path(*port, path);
+                self.take_path(port.port, path);
             }
         }
         let whole = |host: &Host, path, precedence, backend| {
@@ -214,7 +272,9 @@ impl<'a> Compiler<'_, '_, 'a> {
             Draft { host: host.clone(), matching, path: "/", backend }
         };
         for host in self.hosts {
-            drafts.extend(ingress.default_backend.map(|backend| whole(host, PathMatch::Any, LAST, Some(backend))));
+            drafts.extend(
+                default_backend(self.builder, ingress).map(|backend| whole(host, PathMatch::Any, LAST, Some(backend))),
+            );
             if settings.app_root.is_some() {
                 drafts.push(whole(host, PathMatch::Exact("/".to_owned()), APP_ROOT, None));
             }
@@ -267,16 +327,21 @@ impl<'a> Compiler<'_, '_, 'a> {
             affinity: None,
         };
         let Some(backend) = draft.backend else {
-            route.filters.extend(settings.app_root.clone());
+            route.filters.extend(draft.matching.rewrite.as_ref().or(settings.app_root.as_ref()).cloned());
             return route;
         };
+        route.filters.extend(match self.ingress.class {
+            "nginx" => Some(Filter::Dialect(Dialect::Nginx)),
+            "traefik" => Some(Filter::Dialect(Dialect::Traefik)),
+            _ => None,
+        });
         route.filters.extend(settings.filters.iter().cloned());
         if let Some(pending) = &settings.external_auth {
             let auth = self.external_auth(pending, &draft.host);
             route.filters.extend(self.findings.required(auth));
         }
         route.filters.extend(settings.late_filters.iter().cloned().chain(draft.matching.rewrite.clone()));
-        match backend::resolve(self.builder, self.ingress, settings, backend, self.findings) {
+        match backend::resolve(self.builder, self.ingress, settings, backend, &mut route.timeouts, self.findings) {
             Ok(resolved) => {
                 let cookie = settings.cookie.as_ref().or(resolved.cookie);
                 route.affinity =
@@ -291,7 +356,7 @@ impl<'a> Compiler<'_, '_, 'a> {
         route
     }
 
-    fn external_auth(&self, pending: &PendingAuth, host: &Host) -> Result<Filter, String> {
+    fn external_auth(&mut self, pending: &PendingAuth, host: &Host) -> Result<Filter, String> {
         // With a wildcard, `$host` would let the client choose the server that admits it.
         let url = match host {
             Host::Exact(name) => ["://$host", "://$http_host", "://$best_http_host"]
@@ -301,6 +366,15 @@ impl<'a> Compiler<'_, '_, 'a> {
         };
         let auth = access::external_auth(self.builder, self.ingress.namespace(), &url, &BackendTrust::default());
         let mut auth = auth.map_err(|error| format!("annotation {NGINX}auth-url {error}"))?;
+        if let Some(tls) = auth.backend.tls.as_mut().filter(|_| self.ingress.class != "traefik") {
+            // A server outside the cluster commonly has a public certificate, and then needs no remedy.
+            let is_service = matches!(auth.backend.target, Some(crate::table::Target::Service { .. }));
+            let findings = if is_service { &mut *self.findings } else { &mut Findings::default() };
+            if super::transport::may_skip_verification(self.builder.objects, "the server of auth-url", findings) {
+                Arc::make_mut(tls).trust = crate::table::Trust::Unverified;
+            }
+        }
+        auth.options.set.clone_from(&pending.set);
         auth.method = Some(pending.method.clone());
         auth.response_headers.clone_from(&pending.response_headers);
         auth.refusal = Refusal::Status { sign_in: pending.sign_in.clone() };
@@ -315,12 +389,7 @@ impl<'a> Compiler<'_, '_, 'a> {
         drafts: &[Draft<'_>],
         routes: &[Arc<Route>],
     ) -> Vec<Stream> {
-        let restricts = |filter: &Filter| {
-            matches!(
-                filter,
-                Filter::AllowSources(_) | Filter::DenySources(_) | Filter::BasicAuth(_) | Filter::ExternalAuth(_)
-            )
-        };
+        let restricts = |filter: &Filter| filter.is_guard();
         let others = settings.filters.iter().skip(usize::from(!settings.allowed_sources.is_empty()));
         if settings.external_auth.is_some() || others.chain(&settings.late_filters).any(restricts) {
             self.findings
@@ -341,14 +410,7 @@ impl<'a> Compiler<'_, '_, 'a> {
             let mut backends = route.backends.clone();
             backends.iter_mut().for_each(|backend| backend.tls = None);
             let source_ranges = settings.allowed_sources.clone();
-            streams.push(Stream {
-                host,
-                origin: origin.clone(),
-                terminate: false,
-                source_ranges,
-                backends,
-                through: None,
-            });
+            streams.push(Stream { source_ranges, backends, ..Stream::closed(&host, origin) });
         }
         streams
     }
@@ -358,15 +420,14 @@ impl<'a> Compiler<'_, '_, 'a> {
     }
 }
 
-fn listener(ingress: &Ingress<'_>, port: u16, host: &Host) -> Listener {
-    Listener { namespace: ingress.namespace().to_owned(), port, tls: port == HTTPS_PORT, host: host.clone() }
+fn default_backend<'a>(builder: &Builder<'_>, ingress: &Ingress<'a>) -> Option<&'a IngressBackend> {
+    ingress.default_backend.filter(|_| ingress.hosts.is_empty() || !paths::follows(builder, ingress, "traefik"))
+}
+
+fn listener(ingress: &Ingress<'_>, entry: &EntryPoint, host: &Host) -> Listener {
+    Listener { namespace: ingress.namespace().to_owned(), port: entry.port, tls: entry.tls, host: host.clone() }
 }
 
 fn closed_route(origin: &Arc<Origin>) -> Arc<Route> {
     Arc::new(Route::closed(origin, StatusCode::SERVICE_UNAVAILABLE))
-}
-
-fn ports(settings: &Settings) -> Vec<u16> {
-    let ports = [(HTTP_PORT, settings.skip_http), (HTTPS_PORT, settings.skip_https)];
-    ports.into_iter().filter(|(_, skipped)| !skipped).map(|(port, _)| port).collect()
 }

@@ -6,13 +6,12 @@ use http::{HeaderValue, StatusCode};
 use ipnet::IpNet;
 
 use crate::filter::{Filter, Redirect};
-use crate::table::{Affinity, Certificate, Protocol, Retry, Timeouts};
+use crate::table::{Affinity, BackendTls, Certificate, Protocol, Retry, Timeouts, Trust};
 
 /// The treatment of all paths of an Ingress.
 #[derive(Default)]
 pub(super) struct Settings {
     pub skip_http: bool,
-    pub skip_https: bool,
     pub https_redirect: HttpsRedirect,
     pub passthrough: bool,
     /// Also the first of `filters`. A stream can enforce nothing else.
@@ -66,15 +65,31 @@ pub(super) struct PendingAuth {
     pub method: http::Method,
     pub response_headers: Vec<http::HeaderName>,
     pub sign_in: Option<String>,
+    /// Headers for the server, with variables.
+    pub set: Vec<(http::HeaderName, String)>,
 }
 
 /// How the certificate of a backend is verified, and which one is presented to it.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct BackendTrust {
+    pub is_unverified: bool,
+    /// As [`BackendTls::subject_alt_names`].
+    pub names: Vec<String>,
     /// In PEM. Without them the machine's CAs apply.
     pub roots: Option<Vec<u8>>,
     pub server_name: Option<String>,
     pub client_certificate: Option<Arc<Certificate>>,
+}
+
+impl BackendTrust {
+    pub(super) fn into_tls(self, default_name: &str) -> BackendTls {
+        BackendTls {
+            server_name: self.server_name.unwrap_or_else(|| default_name.to_owned()),
+            trust: if self.is_unverified { Trust::Unverified } else { self.roots.map_or(Trust::System, Trust::Roots) },
+            subject_alt_names: self.names,
+            client_certificate: self.client_certificate,
+        }
+    }
 }
 
 /// A cookie for session affinity.

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::annotations::NGINX;
 use super::middleware::Middlewares;
-use super::{class, nginx, steps, traefik};
+use super::{class, entry, nginx, steps, traefik};
 use crate::objects::{Kind, Objects, annotation};
 use crate::references::{Keys, Named};
 use crate::self_signed::default_secret_name;
@@ -59,6 +59,8 @@ pub(super) struct Path<'a> {
 /// An entry of `spec.tls`.
 pub(super) struct TlsEntry {
     pub secret: Name,
+    /// Whether it names no Secret, which selects any certificate that covers its hosts.
+    pub is_implicit: bool,
     /// Empty stands for the hosts of the rules.
     pub hosts: BTreeSet<Host>,
 }
@@ -92,7 +94,8 @@ impl<'a> Ingress<'a> {
                 }
                 secret => secret.to_owned(),
             };
-            TlsEntry { secret: Name::new(&name.namespace, &secret), hosts: listed.into_iter().collect() }
+            let is_implicit = entry.secret_name.as_ref().is_none_or(String::is_empty);
+            TlsEntry { is_implicit, secret: Name::new(&name.namespace, &secret), hosts: listed.into_iter().collect() }
         };
         let mut tls: Vec<_> = spec.tls.iter().flatten().map(entry).collect();
         if tls.is_empty() && traefik::requests_certificate(object) {
@@ -125,6 +128,7 @@ impl<'a> Ingress<'a> {
         let mut named = if self.excess().is_some() { Named::default() } else { self.references_of_rules(objects) };
         if !self.has_too_many_hosts() {
             self.tls.iter().for_each(|entry| named.add(Kind::Secret, entry.secret.clone(), Keys::Certificate));
+            crate::tls::references(objects, self.namespace(), &super::tls::section(objects, self), &self.hosts, &mut named);
         }
         named
     }
@@ -133,12 +137,15 @@ impl<'a> Ingress<'a> {
         let mut named = Named::default();
         let backends = || self.paths.iter().map(|path| path.backend).chain(self.default_backend);
         for service in backends().filter_map(|backend| backend.service.as_ref()) {
-            named.service(Name::new(self.namespace(), &service.name));
+            super::backend::references(objects, Name::new(self.namespace(), &service.name), &mut named);
         }
         nginx::references(self, &mut named);
         for middleware in Middlewares(objects).of(self).unwrap_or_default() {
             steps::references(&middleware, &mut named);
         }
+        entry::of(objects, self.object, self.class)
+            .into_iter()
+            .for_each(|it| entry::references(objects, it, &mut named));
         // `app-root` redirects even without a backend, unless a missing Secret closes the Ingress.
         let redirects = annotation(self.object, &format!("{NGINX}app-root")).is_some();
         if nginx::is_canary(self) || !(redirects || backends().any(|backend| backend.service.is_some())) {

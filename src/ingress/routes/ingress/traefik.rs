@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::annotations::{Annotations, Findings, TRAEFIK, boolean, list};
+use super::annotations::{Annotations, Findings, TRAEFIK, boolean};
 use super::settings::{self, Cookie, Matcher, Settings};
 use crate::objects::annotation;
 use crate::table::Protocol;
@@ -12,31 +12,21 @@ pub(super) fn requests_certificate(ingress: &Value) -> bool {
     annotation(ingress, &format!("{TRAEFIK}router.tls.certresolver")).is_some_and(|name| !name.trim().is_empty())
 }
 
-/// Reads the annotations of a router. `middleware` resolves `router.middlewares`.
+pub(super) fn names_entry_points(ingress: &Value) -> bool {
+    ["entrypoints", "entryPoints"].iter().any(|name| annotation(ingress, &format!("{TRAEFIK}router.{name}")).is_some())
+}
+
+/// Reads the annotations of a router. `middleware` resolves `router.middlewares`, and `entry` reads the entry points.
 pub(super) fn read(annotations: &mut Annotations<'_>, settings: &mut Settings, findings: &mut Findings) {
     annotations.take(TRAEFIK, "router.middlewares");
-    let names = annotations.take(TRAEFIK, "router.entrypoints");
-    if let Some(names) = names.or_else(|| annotations.take(TRAEFIK, "router.entryPoints")) {
-        let (http, https) = (["web", "http"], ["websecure", "https"]);
-        let has = |known: [&str; 2]| list(names).any(|name| known.contains(&name));
-        let message =
-            || format!("annotation {TRAEFIK}router.entrypoints is \"{names:.100}\", but only web and websecure exist");
-        if !has(http) && !has(https) {
-            findings.closed.push(message());
-        } else {
-            (settings.skip_http, settings.skip_https) = (!has(http), !has(https));
-            if list(names).any(|name| !http.contains(&name) && !https.contains(&name)) {
-                findings.unsupported(message());
-            }
-        }
-    }
+    annotations.take(TRAEFIK, "router.entrypoints");
+    annotations.take(TRAEFIK, "router.entryPoints");
+    // `tls::section` reads them.
     let has_resolver = annotations.take(TRAEFIK, "router.tls.certresolver").is_some();
-    if findings.required(annotations.flag(TRAEFIK, "router.tls")).flatten().unwrap_or(has_resolver) {
-        settings.skip_http = true;
-        if std::mem::take(&mut settings.skip_https) {
-            findings.closed.push(format!("annotation {TRAEFIK}router.tls needs the entry point websecure"));
-        }
-    }
+    let has_domains = annotations.take_all(&format!("{TRAEFIK}router.tls.domains"));
+    settings.skip_http |= annotations.take(TRAEFIK, "router.tls.options").is_some();
+    settings.skip_http |=
+        findings.required(annotations.flag(TRAEFIK, "router.tls")).flatten().unwrap_or(has_resolver || has_domains);
     let priority = annotations.parse(TRAEFIK, "router.priority", "a whole number", |text| text.parse().ok());
     settings.priority = findings.optional(priority).filter(|priority| *priority != 0);
     let matcher =
@@ -53,6 +43,7 @@ pub(super) fn read(annotations: &mut Annotations<'_>, settings: &mut Settings, f
 pub(super) struct ServiceSettings {
     pub protocol: Option<(Protocol, bool)>,
     pub pass_host: bool,
+    pub transport: String,
     pub cookie: Option<Cookie>,
     pub findings: Findings,
 }
@@ -61,22 +52,11 @@ pub(super) struct ServiceSettings {
 pub(super) fn read_service(name: &str, service: &Value) -> ServiceSettings {
     let mut annotations = Annotations::of(service);
     let mut own = Findings::default();
-    let protocol = annotations.parse(TRAEFIK, "service.serversscheme", "http, https or h2c", |text| match text {
-        "http" => Some((Protocol::Http1, false)),
-        "https" => Some((Protocol::Http1, true)),
-        "h2c" => Some((Protocol::Http2, false)),
-        _ => None,
-    });
+    let protocol = annotations.parse(TRAEFIK, "service.serversscheme", "http, https or h2c", super::transport::scheme);
     let protocol = own.optional(protocol);
     let pass_host = own.optional(annotations.flag(TRAEFIK, "service.passhostheader")).unwrap_or(true);
     let cookie = sticky_cookie(name, &mut annotations, &mut own);
-    if annotations.take(TRAEFIK, "service.serverstransport").is_some() {
-        own.unsupported(format!(
-            "annotation {TRAEFIK}service.serverstransport is not supported, and backends are always verified; name their \
-             CA in the annotation {}proxy-ssl-secret of the Ingress",
-            super::annotations::NGINX
-        ));
-    }
+    let transport = annotations.take(TRAEFIK, "service.serverstransport").unwrap_or_default().to_owned();
     annotations.retain(TRAEFIK);
     annotations.finish(&mut own);
     own.trim();
@@ -84,7 +64,7 @@ pub(super) fn read_service(name: &str, service: &Value) -> ServiceSettings {
     let of_service = |message: String| format!("Service {name}: {message}");
     findings.problems.extend(own.problems.into_iter().map(|(reason, message)| (reason, of_service(message))));
     findings.closed.extend(own.closed.into_iter().map(of_service));
-    ServiceSettings { protocol, pass_host, cookie, findings }
+    ServiceSettings { protocol, pass_host, transport, cookie, findings }
 }
 
 fn sticky_cookie(service: &str, annotations: &mut Annotations<'_>, findings: &mut Findings) -> Option<Cookie> {

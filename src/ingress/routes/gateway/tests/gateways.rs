@@ -49,7 +49,7 @@ fn source_ranges_are_refused_also_with_an_address_of_the_pool() {
     let listeners = json!([http("l", 80, None)]);
     world.gateway("a/edge", json!({"addresses": [{}], "infrastructure": infrastructure, "listeners": listeners}));
     assert_eq!(faults(&world.status(Kind::Gateway, "a/edge")), "Accepted=False:Invalid Programmed=False:Invalid");
-    assert!(wanted_services(&world.objects, &BTreeMap::new(), &"192.0.2.0/28".parse().unwrap()).is_empty());
+    assert!(wanted_services(&world.objects, &BTreeMap::new(), Some(&"192.0.2.0/28".parse().unwrap())).is_empty());
 }
 
 #[test]
@@ -112,9 +112,9 @@ fn a_gateway_with_its_own_address_is_served_only_on_private_ports() {
     let pool = "192.0.2.0/28".parse().unwrap();
     assert!(world.compile().table.ports.is_empty());
     assert_eq!(faults(&world.status(Kind::Gateway, "a/edge")), "Programmed=False:AddressNotUsable");
-    assert!(wanted_services(&world.objects, &BTreeMap::new(), &Default::default()).is_empty());
+    assert!(wanted_services(&world.objects, &BTreeMap::new(), Some(&Default::default())).is_empty());
 
-    let [mut service] = wanted_services(&world.objects, &BTreeMap::new(), &pool).try_into().unwrap();
+    let [mut service] = wanted_services(&world.objects, &BTreeMap::new(), Some(&pool)).try_into().unwrap();
     let name = text(&service["metadata"], "name").to_owned();
     let existing = BTreeMap::from([(name.clone(), service.clone())]);
     service["status"] = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.7"}]}});
@@ -125,8 +125,24 @@ fn a_gateway_with_its_own_address_is_served_only_on_private_ports() {
     assert_eq!((faults(&status).as_str(), text(&status["addresses"][0], "value")), ("", "192.0.2.7"));
 
     world.gateway("a/edge", json!({"addresses": [{}], "listeners": [http("new", 79, None), http("l", 80, None)]}));
-    let service = &wanted_services(&world.objects, &existing, &pool)[0];
+    let service = &wanted_services(&world.objects, &existing, Some(&pool))[0];
     assert_eq!(items(&service["spec"]["ports"]).map(|port| &port["targetPort"]).collect::<Vec<_>>(), [61001, 61000]);
+}
+
+#[test]
+fn a_gateway_for_another_network_leaves_the_shared_addresses_only_in_a_new_cluster() {
+    for (name, annotations) in [("a/internal", json!({})), ("a/b", json!({"lbipam.cilium.io/ips": "192.0.2.7"}))] {
+        let mut world = World::new();
+        world
+            .gateway(name, json!({"infrastructure": {"annotations": annotations}, "listeners": [http("l", 80, None)]}));
+        let state = |world: &World| {
+            (world.compile().table.ports.len(), wanted_services(&world.objects, &BTreeMap::new(), None).len())
+        };
+        assert_eq!(state(&world), (1, 0));
+        assert!(format!("{:?}", world.compile().reports).contains("separate-entrances=true"));
+        world.put(Kind::Settings, "kube-system/traefik", crate::cluster::of_new_cluster(&json!({})));
+        assert_eq!(state(&world), (0, 1));
+    }
 }
 
 #[test]

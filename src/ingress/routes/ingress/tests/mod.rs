@@ -1,17 +1,24 @@
 //! Compiles Ingresses and looks requests up in the result, as the table's documentation tells the proxy to.
 
 mod annotations;
+mod certificates;
 mod changes;
+mod chart;
 mod hosts;
+mod matching;
 mod middleware;
+mod routers;
 mod spec;
+mod transport;
 
 use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
+use coracle_apimachinery::regexp::Steps;
 use serde_json::{Value, json};
 
 use super::annotations::{NGINX, TRAEFIK};
+use crate::condition::{Condition, Subject};
 use crate::filter::Filter;
 use crate::table::{Host, Name, PathMatch, Route, Site, Target};
 use crate::{Compiled, Kind, Objects, Options};
@@ -149,15 +156,18 @@ impl Served {
         let site = self.site(port, host)?;
         let names = Host::of_ingress(host).covering();
         let hosts = names.iter().filter_map(|name| site.hosts.iter().find(|it| it.host == *name));
-        let found = hosts.flat_map(|it| &it.rules).find(|rule| match &rule.matches.path {
+        let request = http::Request::get(path).body(()).ok().map(|request| request.into_parts().0);
+        let subject = Subject { host, path, request: request.as_ref(), ..Subject::default() };
+        let holds = |it: &Condition| it.holds(&subject, &mut Steps::new(u64::MAX)).unwrap();
+        let mut rules =
+            hosts.flat_map(|it| &it.rules).filter(|rule| rule.matches.condition.as_deref().is_none_or(holds));
+        let found = rules.find(|rule| match &rule.matches.path {
             PathMatch::Any => true,
             PathMatch::Exact(exact) => path == exact,
             PathMatch::Segments(start) => path == start || path.starts_with(&format!("{start}/")),
             PathMatch::Characters(start) => path.starts_with(start),
             PathMatch::AnyCase(start) => path.to_ascii_lowercase().starts_with(start),
-            PathMatch::Regex(pattern) => {
-                pattern.0.is_match(path, &mut coracle_apimachinery::regexp::Steps::new(u64::MAX)).unwrap()
-            }
+            PathMatch::Regex(pattern) => pattern.0.is_match(path, &mut Steps::new(u64::MAX)).unwrap(),
         });
         found.map(|rule| &*rule.route)
     }

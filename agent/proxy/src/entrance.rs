@@ -1,0 +1,87 @@
+//! What an entry point decides before and without a route: who may connect, whom to trust, and the redirection.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+
+use coracle_routes::cluster::EntryPoint;
+use http::request::Parts;
+use http::{Method, StatusCode};
+use ipnet::IpNet;
+
+use crate::Proxy;
+use crate::headers::split_authority;
+use crate::options::contains;
+use crate::proxy::Shared;
+use crate::request::{authority, scheme_port};
+use crate::server::Connection;
+
+/// The settings of one port.
+#[derive(Default)]
+pub(crate) struct Entrance {
+    pub entry: EntryPoint,
+    /// The peers besides nodes that may connect; `None` is all.
+    sources: Option<Vec<IpNet>>,
+    /// Its connections were admitted and trusted under settings that no longer hold.
+    pub is_replaced: AtomicBool,
+}
+
+impl Proxy {
+    /// Replaces the entry points. Each comes with the only peers besides nodes that may connect to it, or `None` for all.
+    pub fn set_entry_points(&self, entries: Vec<(EntryPoint, Option<Vec<IpNet>>)>) {
+        let mut current = self.0.entrances.write();
+        let mut earlier = std::mem::take(&mut *current);
+        for (entry, sources) in entries {
+            current.push(match earlier.iter().position(|it| it.entry == entry && it.sources == sources) {
+                Some(at) => earlier.swap_remove(at),
+                None => Arc::new(Entrance { entry, sources, ..Entrance::default() }),
+            });
+        }
+        earlier.iter().for_each(|entrance| entrance.is_replaced.store(true, Relaxed));
+    }
+}
+
+impl Shared {
+    pub(crate) fn entrance(&self, port: u16) -> Option<Arc<Entrance>> {
+        self.entrances.read().iter().find(|entrance| entrance.entry.port == port).cloned()
+    }
+}
+
+impl Connection {
+    /// The status and location for a request if no route takes it. Like routes, it follows changes within a connection.
+    pub(crate) fn redirect(&self, request: &Parts) -> Option<(StatusCode, String)> {
+        match self.entrance().is_replaced.load(Relaxed) {
+            true => self.shared().entrance(self.port())?.redirect(self, request),
+            false => self.entrance().redirect(self, request),
+        }
+    }
+}
+
+impl Entrance {
+    pub(crate) fn admits(&self, shared: &Shared, peer: IpAddr) -> bool {
+        self.sources
+            .as_ref()
+            .is_none_or(|it| contains(it, peer) || peer.is_loopback() || shared.resolver.nodes.has(peer))
+    }
+
+    /// Whether a peer is named as a proxy. Trusting everyone names none.
+    pub(crate) fn stands_for_many(&self, peer: IpAddr) -> bool {
+        let mut ranges = self.entry.forwarded_headers_from.iter().chain(&self.entry.proxy_protocol_from);
+        ranges.any(|range| range.prefix_len() > 0 && range.contains(&peer))
+    }
+
+    fn redirect(&self, connection: &Connection, request: &Parts) -> Option<(StatusCode, String)> {
+        let (redirection, authority) = (self.entry.redirection.as_ref()?, authority(connection, request)?);
+        let (host, _) = split_authority(authority.to_str().ok()?)?;
+        let status = match (redirection.is_temporary, request.method == Method::GET) {
+            (false, true) => StatusCode::MOVED_PERMANENTLY,
+            (false, false) => StatusCode::PERMANENT_REDIRECT,
+            (true, true) => StatusCode::FOUND,
+            (true, false) => StatusCode::TEMPORARY_REDIRECT,
+        };
+        let scheme = if redirection.is_http { "http" } else { "https" };
+        let port = (redirection.port != scheme_port(!redirection.is_http)).then(|| format!(":{}", redirection.port));
+        Some((status, format!("{scheme}://{host}{}{}", port.unwrap_or_default(), request.uri.path_and_query()?)))
+    }
+}

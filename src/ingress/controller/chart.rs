@@ -1,0 +1,48 @@
+//! Reports the values of the HelmChartConfig `kube-system/traefik` that have no effect.
+
+use coracle_apimachinery::defaults::WiderDefault;
+use coracle_apimachinery::json::text;
+use coracle_routes::Objects;
+use coracle_routes::cluster;
+use coracle_routes::cluster::services::{self, Balancer};
+
+use crate::notices::{Notice, Severity};
+
+/// The HelmChartConfig then applies to that chart, and its IngressClass takes the routes over.
+const INSTALL_TRAEFIK: &str = "to run the real Traefik with these values: echo 'apiVersion: helm.cattle.io/v1;kind: HelmChart;\
+    metadata: {name: traefik, namespace: kube-system};spec: {chart: traefik, repo: \"https://traefik.github.io/charts\"}' \
+    | tr ';' '\\n' | coracle kubectl apply -f -";
+
+/// `refusal` is why the API has not accepted a Service of the chart.
+pub(crate) fn notices(objects: &Objects, balancer: Balancer, refusal: &str) -> Vec<Notice> {
+    let (object, mut notices) = (cluster::object(objects), Vec::new());
+    let mut add = |reason, what: &str, detail: &str, remedy: Option<&str>| {
+        let severity = if reason == "IgnoredValues" { Severity::Ignored } else { Severity::NotReady };
+        let (origin, message, remedy) = (cluster::origin(), format!("{what}: {detail}"), remedy.map(str::to_owned));
+        if !detail.is_empty() && !objects.cluster().has_traefik {
+            notices.push(Notice { origin, severity, reason, message, remedy });
+        }
+    };
+    if object["isDormant"] == true {
+        let remedy = WiderDefault::TraefikChart.remedy();
+        add("NotEnabled", "it has no effect", "the cluster was created by an earlier release", Some(&remedy));
+    }
+    let effect = match object["spec"]["isBroken"] == true {
+        true => "routes respond with 503",
+        false => "the previous values apply until a server restarts, and then routes respond with 503",
+    };
+    add("InvalidValues", effect, text(object, "error"), None);
+    add("InvalidValues", "its Service was refused", refusal, None);
+    add("UnsupportedValues", "the built-in proxy does not support", text(object, "unsupported"), Some(INSTALL_TRAEFIK));
+    add("IgnoredValues", "these values have no effect on the built-in proxy", text(object, "ignored"), None);
+    if balancer == Balancer::Nodes {
+        let remedy = "set loadbalancer-pool, or for MetalLB or kube-vip add servicelb to --disable";
+        add(
+            "NoAddress",
+            "these Services need an address of their own",
+            &services::needing_address(objects).join(", "),
+            Some(remedy),
+        );
+    }
+    notices
+}

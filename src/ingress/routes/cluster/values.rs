@@ -1,0 +1,174 @@
+//! Reads the values of Traefik's chart. Like the chart, it turns them into the options of Traefik's command line.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use coracle_apimachinery::json::{items, text};
+use serde_json::{Value, json};
+
+use super::{Cluster, EntryPoint, Unset, members, services};
+
+/// Bytes of the part that every proxy holds.
+const SPEC_MAX: usize = 64 << 10;
+/// Below `ports.NAME`: the chart's spellings, and the option of the entry point for each. The first match applies.
+const SPELLINGS: [(&str, &str); 10] = [
+    ("redirectto", "http.redirections.entrypoint.to"),
+    ("redirectto.port", "http.redirections.entrypoint.to"),
+    ("redirectto.", "http.redirections.entrypoint."),
+    ("redirections.", "http.redirections."),
+    ("middlewares", "http.middlewares"),
+    ("tls.enabled", "http.tls"),
+    ("http.tls.enabled", "http.tls"),
+    ("tls.", "http.tls."),
+    ("expose", "expose.default"),
+    ("exposeinternal", "expose.internal"),
+];
+
+/// By lower-case path. Traefik ignores the case of options.
+type Options = BTreeMap<String, String>;
+
+/// A value with which Traefik would not start.
+#[derive(Debug)]
+pub struct InvalidValue {
+    key: String,
+    value: String,
+    expected: &'static str,
+}
+
+impl fmt::Display for InvalidValue {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:.100} is \"{:.100}\", but must be {}", self.key, self.value, self.expected)
+    }
+}
+
+/// Merges as Helm does: maps by key, and other values as a whole.
+pub fn merge(values: &mut Value, later: &Value) {
+    match (values.is_object(), later) {
+        (true, Value::Object(later)) => later.iter().for_each(|(key, value)| merge(&mut values[key], value)),
+        _ => *values = later.clone(),
+    }
+}
+
+/// The object of [`crate::Kind::Settings`] for these values. `unsupported` and `ignored` name the options without effect.
+///
+/// # Errors
+/// The first invalid value.
+pub fn digest(values: &Value) -> Result<Value, InvalidValue> {
+    let mut object = json!({"env": values["env"], "envFrom": values["envFrom"]});
+    let services = services::of_values(&values["service"]);
+    let mut spec = json!({"tlsStore": values["tlsStore"], "tlsOptions": values["tlsOptions"], "services": services});
+    let mut trial = Cluster { all_entry_points: EntryPoint::of_chart(), ..Cluster::default() };
+    let (mut ignored, mut unsupported) = (BTreeSet::new(), BTreeSet::new());
+    for (key, value) in options(values, &mut ignored) {
+        let resolver = key.strip_prefix("certificatesresolvers.").and_then(|rest| rest.split_once(".acme."));
+        if let Some((name, option)) = resolver {
+            object["resolvers"][name][option] = value.into();
+            continue;
+        }
+        let value = items(&values["env"]).fold(value, |value, variable| match variable["value"].as_str() {
+            Some(literal) if value.len().max(literal.len()) < 1024 => {
+                value.replace(&format!("$({})", text(variable, "name")), literal)
+            }
+            _ => value,
+        });
+        let subject = key.split('.').take(if key.contains("plugins.") { 3 } else { 5 }).collect::<Vec<_>>().join(".");
+        match trial.set(&key, &value) {
+            Ok(()) => {
+                let is_udp = value.rsplit('/').next().is_some_and(|it| it.eq_ignore_ascii_case("udp"));
+                unsupported.extend(is_udp.then(|| format!("{subject} (UDP)")));
+                spec["options"][&key] = value.into();
+            }
+            Err(Unset::Invalid(expected)) => return Err(InvalidValue { key, value, expected }),
+            Err(Unset::Unsupported) if value == "false" => {}
+            Err(Unset::Unsupported) => drop(unsupported.insert(subject)),
+            Err(Unset::Ignored) => drop(ignored.insert(subject)),
+        }
+    }
+    let resolvers: Vec<&str> = members(&object["resolvers"]).map(|(name, _)| name.as_str()).collect();
+    spec["resolvers"] = resolvers.join(",").into();
+    check(&spec)?;
+    object["spec"] = spec;
+    for (field, keys) in [("ignored", ignored), ("unsupported", unsupported)] {
+        object[field] = format!("{:.400}", Vec::from_iter(keys).join(", ")).into();
+    }
+    Ok(object)
+}
+
+fn check(spec: &Value) -> Result<(), InvalidValue> {
+    let size = spec.to_string().len();
+    if size > SPEC_MAX {
+        let key = "the size of ports, service and TLS settings".to_owned();
+        return Err(InvalidValue { key, value: size.to_string(), expected: "at most 64 KiB" });
+    }
+    for entry in Cluster::read(spec).all_entry_points {
+        if let Some(redirection) = entry.redirection.filter(|it| it.port == 0) {
+            let key = format!("the redirection of {}", entry.name);
+            return Err(InvalidValue { key, value: redirection.to, expected: "an entry point or :PORT" });
+        }
+    }
+    Ok(())
+}
+
+fn options(values: &Value, ignored: &mut BTreeSet<String>) -> Options {
+    let mut options = Options::new();
+    for (key, value) in members(values) {
+        match key.as_str() {
+            "ports" => members(value).for_each(|(name, port)| add_port(name, port, &mut options)),
+            "certResolvers" => members(value)
+                .for_each(|(name, acme)| flatten(&format!("certificatesresolvers.{name}.acme"), acme, &mut options)),
+            "certificatesResolvers" | "core" | "experimental" | "hostNetwork" | "ingressClass" | "providers" => {
+                flatten(key, value, &mut options);
+            }
+            "extraObjects" => flatten(key, &items(value).next().is_some().into(), &mut options),
+            "additionalArguments" | "globalArguments" | "env" | "envFrom" | "service" | "tlsOptions" | "tlsStore" => {}
+            _ => drop(ignored.insert(key.clone())),
+        }
+    }
+    let arguments = items(&values["globalArguments"]).chain(items(&values["additionalArguments"]));
+    let mut arguments = arguments.filter_map(Value::as_str).map(str::trim).peekable();
+    while let Some(argument) = arguments.next() {
+        let separate = || (argument, arguments.next_if(|next| !next.starts_with('-')).unwrap_or("true"));
+        let (key, value) = argument.split_once('=').unwrap_or_else(separate);
+        let key = key.trim_start_matches('-').to_lowercase();
+        // Traefik appends the values of a list that is repeated.
+        let is_list =
+            ["middlewares", "trustedips", "sans", "namespaces", "resolvers"].iter().any(|it| key.ends_with(it));
+        let earlier = options.remove(&key).filter(|_| is_list).map(|earlier| earlier + ",");
+        options.insert(key, earlier.unwrap_or_default() + value);
+    }
+    options.retain(|_, value| !value.is_empty());
+    options
+}
+
+fn add_port(name: &str, port: &Value, options: &mut Options) {
+    let mut own = Options::new();
+    members(port).for_each(|(key, value)| flatten(key, value, &mut own));
+    own.extend(port.is_null().then(|| ("removed".to_owned(), "true".to_owned())));
+    for (key, value) in own {
+        let renamed = SPELLINGS.iter().find_map(|(old, new)| {
+            let rest = key.strip_prefix(old).filter(|rest| rest.is_empty() || old.ends_with('.'))?;
+            Some(format!("{new}{rest}"))
+        });
+        options.insert(format!("entrypoints.{}.{}", name.to_lowercase(), renamed.unwrap_or(key)), value);
+    }
+}
+
+fn flatten(path: &str, value: &Value, options: &mut Options) {
+    let scalar = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+    let text = match value {
+        Value::Null => return,
+        Value::Object(map) if map.is_empty() && path.ends_with("Challenge") => "true".to_owned(),
+        Value::Object(map) => {
+            return map.iter().for_each(|(key, it)| flatten(&format!("{path:.200}.{key}"), it, options));
+        }
+        Value::Array(list) if list.iter().any(Value::is_object) => {
+            return list
+                .iter()
+                .enumerate()
+                .for_each(|(at, item)| flatten(&format!("{path:.200}[{at}]"), item, options));
+        }
+        Value::Array(list) => list.iter().map(scalar).collect::<Vec<_>>().join(","),
+        _ => scalar(value),
+    };
+    options.extend((!text.is_empty()).then(|| (path.to_lowercase(), text)));
+}

@@ -1,0 +1,96 @@
+//! The values of Traefik's chart, and classes under the wider defaults.
+
+use serde_json::{Value, json};
+
+use super::{Cluster, rule};
+use crate::cluster::services::{self, Balancer};
+use crate::filter::Filter;
+use crate::{CONTROLLER, Kind, cluster};
+
+fn with(values: Value) -> Cluster {
+    let mut cluster = Cluster::default();
+    cluster.put(Kind::Settings, "kube-system/traefik", cluster::of_new_cluster(&values));
+    cluster
+}
+
+#[test]
+fn every_spelling_of_the_redirection_takes_routes_off_port_80() {
+    let (web, to) = (|web| json!({"ports": {"web": web}}), json!({"entryPoint": {"to": "websecure"}}));
+    for values in [
+        web(json!({"redirectTo": "websecure"})),
+        web(json!({"redirectTo": {"port": "websecure", "priority": 100}})),
+        web(json!({"redirections": to})),
+        web(json!({"http": {"redirections": to}})),
+        json!({"additionalArguments": ["--entryPoints.web.http.redirections.entryPoint.to=:443"]}),
+    ] {
+        let mut cluster = with(values);
+        assert_eq!(cluster.objects.cluster().entry_point(80).unwrap().redirection.as_ref().unwrap().port, 443);
+        cluster.ingress("a/web", rule("a.test/=web")).ingress("a/n", rule("n.test/=web").class("nginx"));
+        cluster.compile().expect(&[("a.test/", "404"), ("https://a.test/", "web"), ("n.test/", "web")]);
+    }
+    let mut yielding = with(web(json!({"redirectTo": {"port": "websecure", "priority": 10}})));
+    yielding.ingress("a/web", rule("a.test/=web")).compile().expect(&[("a.test/", "web")]);
+}
+
+#[test]
+fn default_middlewares_and_invalid_values_fail_closed() {
+    let mut cluster = with(json!({"ports": {"websecure": {"middlewares": ["kube-system-lan@kubernetescrd"]}}}));
+    cluster.ingress("kube/web", rule("a.test/=web")).compile().expect(&[("https://a.test/", "503")]);
+    let allow = |range| json!({"spec": {"ipAllowList": {"sourceRange": [range]}}});
+    cluster.put(Kind::Middleware, "kube/system-lan", allow("0.0.0.0/0"));
+    let served = cluster.put(Kind::Middleware, "kube-system/lan", allow("192.0.2.0/24")).compile();
+    let has_guard = |filters: &[Filter]| format!("{filters:?}").contains("192.0.2.0/24");
+    assert_eq!(["https://a.test/", "a.test/"].map(|url| has_guard(&served.route(url).filters)), [true, false]);
+
+    let invalid = json!({"ports": {"web": {"forwardedHeaders": {"trustedIPs": ["lan"]}}}});
+    assert!(cluster::digest(&invalid).unwrap_err().to_string().contains("trustedips is \"lan\", but must be"));
+    with(invalid).ingress("a/web", rule("a.test/=web")).compile().expect(&[("a.test/", "503")]);
+}
+
+#[test]
+fn nodes_and_findings_get_no_credential() {
+    let object = cluster::of_new_cluster(&json!({
+        "env": [{"name": "CF_DNS_API_TOKEN", "value": "hidden"}],
+        "certResolvers": {"LE": {"eab": {"hmacEncoded": "hidden"}}},
+        "additionalArguments": ["--providers.redis.password", "hidden"],
+        "experimental": {"plugins": {"bouncer": {"moduleName": "m", "settings": {"key": "hidden"}}}},
+    }));
+    assert!(["spec", "ignored"].iter().all(|field| !object[field].to_string().contains("hidden")), "{object}");
+    assert_eq!(object["resolvers"]["le"]["eab.hmacencoded"], "hidden");
+    assert_eq!(object["unsupported"], "experimental.plugins.bouncer");
+}
+
+#[test]
+fn an_internal_class_is_served_only_on_its_own_entry_point() {
+    let mut cluster = with(json!({
+        "ports": {"lan": {"port": 8001, "exposedPort": 80, "expose": {"internal": true}}},
+        "service": {"additionalServices": {"internal": {"loadBalancerSourceRanges": ["192.0.2.0/24"]}}},
+    }));
+    let mut class = json!({"spec": {"controller": CONTROLLER}});
+    cluster.put(Kind::IngressClass, "internal", class.clone()).ingress("a/web", rule("a.test/=web").class("internal"));
+    cluster.compile().expect(&[("a.test/", "404")]);
+    cluster.compile().expect_problem("a/web", &["NotServed", "coracle.io/entry-points"]);
+
+    class["metadata"]["annotations"]["coracle.io/entry-points"] = "lan".into();
+    let (served, objects) = (cluster.put(Kind::IngressClass, "internal", class).compile(), &cluster.objects);
+    let lan = objects.cluster().entry_points(&["lan"])[0];
+    served.expect(&[("a.test/", "404")]);
+    assert_eq!(served.site(lan.port, "a.test").unwrap().hosts.len(), 1);
+    assert_eq!(services::sources(objects, lan), Some(vec!["192.0.2.0/24".parse().unwrap()]));
+    let wanted = services::wanted(objects, Balancer::External, &[80, 443, lan.port].into());
+    let targets =
+        |name: &str| services::targets(objects, wanted.iter().find(|it| it["metadata"]["name"] == name).unwrap());
+    assert_eq!(targets("traefik"), [("web", 80), ("websecure", 443)]);
+    assert_eq!(targets("traefik-internal"), [("lan", lan.port)]);
+}
+
+#[test]
+fn only_a_new_cluster_serves_ingresses_without_a_class_and_gets_a_load_balancer() {
+    for (mut cluster, outcome, kind) in
+        [(with(Value::Null), "web", "LoadBalancer"), (Cluster::default(), "404", "ClusterIP")]
+    {
+        cluster.put(Kind::IngressClass, "tailscale", json!({"spec": {"controller": "tailscale.com/ts-ingress"}}));
+        cluster.ingress("a/web", rule("a.test/=web")).compile().expect(&[("a.test/", outcome)]);
+        assert_eq!(services::wanted(&cluster.objects, Balancer::External, &[80].into())[0]["spec"]["type"], kind);
+    }
+}

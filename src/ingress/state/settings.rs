@@ -1,0 +1,144 @@
+//! Digests what the cluster's settings come from into the object of [`coracle_routes::Kind::Settings`].
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use coracle_apimachinery::client::watch::Target;
+use coracle_apimachinery::defaults::{NAMESPACE, WiderDefault};
+use coracle_apimachinery::json::{self, items, text};
+use coracle_apimachinery::names;
+use coracle_routes::cluster::{self, InvalidValue, NAME};
+use coracle_routes::table::Name;
+use serde_json::{Value, json};
+
+/// Each takes a watch.
+const SECRETS_MAX: usize = 8;
+
+/// One watch.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Input {
+    Config,
+    Namespace,
+    /// This and the next show a real Traefik.
+    Chart,
+    Pods,
+    /// An entry of `valuesSecrets`.
+    Secret(String),
+}
+
+#[derive(Debug, thiserror::Error)]
+enum Error {
+    #[error("{0} must be a map in YAML: {1:.200}")]
+    Syntax(String, String),
+    #[error("valuesSecrets: Secret {0:.100} with the key {1:.100} must exist and be among the first {SECRETS_MAX}")]
+    NoSecret(String, String),
+    #[error("{0}")]
+    Value(InvalidValue),
+}
+
+#[derive(Default)]
+pub(crate) struct Settings {
+    objects: BTreeMap<(Input, Name), Value>,
+    /// The last valid digest, which stays in effect while the values are invalid.
+    valid: Option<Value>,
+    pub watched: Vec<Input>,
+    pub is_current: bool,
+}
+
+impl Input {
+    pub(crate) fn target(&self) -> Target {
+        const HELM: &str = "/apis/helm.cattle.io/v1";
+        let all = |root: &str, plural: &str| Target::all(format!("{root}/namespaces/{NAMESPACE}/{plural}"));
+        let one = |target: Target, name: &str| target.with_fields(format!("metadata.name={name}"));
+        match self {
+            Self::Config => one(all(HELM, "helmchartconfigs"), NAME),
+            Self::Namespace => one(Target::all("/api/v1/namespaces"), NAMESPACE),
+            Self::Chart => one(all(HELM, "helmcharts"), NAME),
+            Self::Pods => all("/api/v1", "pods").with_labels(format!("app.kubernetes.io/name={NAME}")),
+            Self::Secret(name) => one(all("/api/v1", "secrets"), name),
+        }
+    }
+}
+
+impl Settings {
+    pub(crate) fn names(&self, input: &Input) -> BTreeSet<Name> {
+        self.objects.keys().filter(|(other, _)| other == input).map(|(_, name)| name.clone()).collect()
+    }
+
+    pub(crate) fn set(&mut self, input: &Input, name: Name, json: Option<&[u8]>) {
+        let key = (input.clone(), name);
+        match json {
+            None => self.objects.remove(&key),
+            Some(_) if matches!(input, Input::Chart | Input::Pods) => self.objects.insert(key, true.into()),
+            Some(json) => self.objects.insert(key, json::from_slice(json).unwrap_or_default()),
+        };
+        self.is_current = false;
+    }
+
+    /// What must be watched, given whether any controller has routes.
+    pub(crate) fn inputs(&self, has_routes: bool) -> Vec<Input> {
+        let config = self.get(&Input::Config);
+        if config.is_null() && !has_routes {
+            return vec![Input::Config];
+        }
+        let secrets = items(&config["spec"]["valuesSecrets"]).take(SECRETS_MAX).map(|entry| text(entry, "name"));
+        let secrets = secrets.filter(|name| names::dns1123_subdomain(name).is_empty());
+        let fixed = [Input::Config, Input::Namespace, Input::Chart, Input::Pods];
+        fixed.into_iter().chain(secrets.map(|name| Input::Secret(name.to_owned()))).collect()
+    }
+
+    /// The object, once all inputs have been listed. Beside those of [`cluster::digest`] it has the fields `error` and `isDormant`.
+    pub(crate) fn digest(&mut self) -> Option<Value> {
+        self.is_current = true;
+        let annotations = self.get(&Input::Namespace)["metadata"]["annotations"].clone();
+        let (config, is_on) =
+            (self.get(&Input::Config), annotations[WiderDefault::TraefikChart.annotation()] == "true");
+        let metadata = json!({"namespace": NAMESPACE, "name": NAME, "uid": config["metadata"]["uid"]});
+        let digest = match is_on && !config.is_null() {
+            true => self.values(&config["spec"]).and_then(|values| cluster::digest(&values).map_err(Error::Value)),
+            false => Ok(json!({"isDormant": !config.is_null()})),
+        };
+        let error = digest.map(|digest| self.valid = Some(digest)).err();
+        let mut object = self.valid.clone().unwrap_or_else(|| json!({"spec": {"isBroken": true}}));
+        object["metadata"] = metadata;
+        object["error"] = error.map(|error| error.to_string()).into();
+        object["spec"]["hasTraefik"] = [Input::Chart, Input::Pods].iter().any(|it| *self.get(it) == true).into();
+        for key in WiderDefault::ALL.iter().map(|default| default.annotation()) {
+            object["spec"]["defaults"][key] = annotations[key].clone();
+        }
+        self.watched.contains(&Input::Namespace).then_some(object)
+    }
+
+    /// In the order in which the Helm controller passes them.
+    fn values(&self, spec: &Value) -> Result<Value, Error> {
+        let mut values = json!({});
+        let mut add = |source: &str, yaml: &[u8]| {
+            let invalid = |reason| Error::Syntax(source.to_owned(), reason);
+            match coracle_schema::yaml::to_json(yaml).map_err(invalid)?.0 {
+                Value::Null => {}
+                map @ Value::Object(_) => cluster::merge(&mut values, &map),
+                _ => return Err(invalid("it is a list or a single value".to_owned())),
+            }
+            Ok(())
+        };
+        add("valuesContent", text(spec, "valuesContent").as_bytes())?;
+        add("values", spec["values"].to_string().as_bytes())?;
+        for entry in items(&spec["valuesSecrets"]) {
+            let name = text(entry, "name");
+            let secret = self.get(&Input::Secret(name.to_owned()));
+            for key in items(&entry["keys"]).filter_map(Value::as_str).take(64) {
+                match secret["data"][key].as_str().and_then(|data| STANDARD.decode(data).ok()) {
+                    Some(yaml) => add(&format!("Secret {name}"), &yaml)?,
+                    None if entry["ignoreUpdates"] == true => {}
+                    None => return Err(Error::NoSecret(name.to_owned(), key.to_owned())),
+                }
+            }
+        }
+        Ok(values)
+    }
+
+    fn get(&self, input: &Input) -> &Value {
+        self.objects.iter().find(|((other, _), _)| other == input).map_or(&Value::Null, |(_, object)| object)
+    }
+}

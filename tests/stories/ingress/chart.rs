@@ -1,0 +1,52 @@
+//! The HelmChartConfig `kube-system/traefik`, and the Service of that name.
+
+use serde_json::json;
+
+use super::{HOST, SHOP, output, via, wait_for};
+use crate::cluster::hosts::{Cluster, Role};
+
+const ADDRESS: &str = "10.80.0.205";
+
+#[test]
+fn the_values_of_traefiks_chart_apply_until_a_real_traefik_takes_its_service() {
+    let mut cluster = Cluster::of(1, 0, &["--loadbalancer-pool=10.80.0.200-10.80.0.210"]);
+    let client = cluster.add(Role::Client, &[]);
+    let node = cluster.hosts[0].address.to_string();
+    let kubectl = |line: &str| cluster.kubectl(0, &Vec::from_iter(line.split(' ')));
+    let get = |address: &str, port: u16| {
+        output(via(cluster.hosts[client].command("curl"), address).args(["-im2", &format!("http://{HOST}:{port}/?b")]))
+    };
+    let metadata = json!({"namespace": "kube-system", "name": "traefik"});
+    let configure = |more: &str| {
+        let values = format!(
+            "ports: {{web: {{redirectTo: websecure}}, extra: {{port: 8081, exposedPort: 81, expose: true}}}}\n\
+             service:\n  spec: {{loadBalancerIP: {ADDRESS}}}\n{more}"
+        );
+        let config = json!({"apiVersion": "helm.cattle.io/v1", "kind": "HelmChartConfig", "metadata": metadata, "spec": {"valuesContent": values}});
+        cluster.apply(0, &config.to_string());
+    };
+    let findings = || kubectl("-n kube-system get configmap coracle-ingress-problems -o jsonpath={.data}");
+    configure("");
+    cluster.apply(0, SHOP);
+    wait_for("Hello from shop", || get(ADDRESS, 81));
+    wait_for(&format!("https://{HOST}/?b"), || get(ADDRESS, 80));
+    wait_for(ADDRESS, || kubectl("get ingress shop"));
+
+    configure("broken: [");
+    wait_for("the previous values apply", findings);
+    wait_for("Hello from shop", || get(&node, 81));
+
+    configure("  loadBalancerSourceRanges: [192.0.2.0/24]");
+    wait_for("curl: (5", || get(&node, 80));
+    wait_for("Hello from shop", || {
+        output(via(cluster.hosts[0].command("curl"), &node).arg(format!("http://{HOST}:81/")))
+    });
+
+    kubectl("annotate namespace kube-system defaults.coracle.io/traefik-chart-").unwrap();
+    wait_for("defaults.coracle.io/traefik-chart=true", findings);
+    wait_for("Hello from shop", || get(&node, 80));
+    wait_for("ClusterIP", || kubectl("-n kube-system get service traefik"));
+
+    kubectl("-n kube-system run real --image=coracle.local/hello --labels=app.kubernetes.io/name=traefik").unwrap();
+    wait_for("NotFound", || kubectl("-n kube-system get service traefik"));
+}
