@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use crate::record::Record;
 use crate::router::Stream;
 use crate::server::Connection;
+use crate::server::preamble::Preamble;
 use crate::upstream::{DEFAULT_READ_TIMEOUT, Failure, connect_stream};
 
 /// A buffer starts small, since most tunnels are nearly silent, and doubles whenever a read fills it.
@@ -25,15 +26,25 @@ struct Traffic {
     bytes: [u64; 2],
 }
 
-pub(crate) async fn forward_stream(connection: Arc<Connection>, client: Io, stream: Arc<Stream>) {
+pub(crate) async fn forward_stream(connection: Arc<Connection>, client: Io, stream: Arc<Stream>, preamble: Preamble) {
     let mut record = Record::of_stream(connection.clone(), stream.stats.clone());
+    let enter = |limit| connection.shared().limiter.enter(&stream.stats.origin, Some(connection.peer), limit);
+    let permit = stream.tcp.connections.map(enter);
+    if matches!(permit, Some(None)) {
+        return;
+    }
     let connected = match stream.backends.choose() {
         Some(backend) => connect_stream(connection.shared(), backend).await,
         None => Err(Failure::NoBackend),
     };
     match connected {
-        Ok((backend, address)) => {
+        Ok((mut backend, address)) => {
             record.backend = Some(address);
+            let sent =
+                tokio::time::timeout(connection.shared().options.limits.first_request, preamble.send(&mut backend));
+            if let Err(error) = sent.await.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+                return record.fail(&Failure::Connect(address, error));
+            }
             splice(client, backend, DEFAULT_READ_TIMEOUT, record).await;
         }
         Err(failure) => record.fail(&failure),

@@ -52,13 +52,14 @@ pub(crate) fn summarize(rules: &[(Precedence, Rule)]) -> Option<(Precedence, Rul
         PathMatch::Regex(_) => "",
         path => path.text(),
     });
-    let common = starts.reduce(|a, b| {
-        let same = a.bytes().zip(b.bytes()).take_while(|(a, b)| a == b).count();
-        &a[..a.floor_char_boundary(same)]
-    })?;
+    let common = starts.reduce(common_start)?;
     let (precedence, rule) = rules.iter().max_by_key(|(precedence, _)| *precedence)?;
-    let matches = Match { path: any_case(common), ..Match::default() };
+    let matches = Match { path: any_case(common), priority: rule.matches.priority, ..Match::default() };
     Some((*precedence, Rule { matches, route: rule.route.clone(), through: rule.through.clone() }))
+}
+
+pub(crate) fn common_start<'a>(a: &'a str, b: &str) -> &'a str {
+    &a[..a.floor_char_boundary(a.bytes().zip(b.bytes()).take_while(|(a, b)| a == b).count())]
 }
 
 fn any_case(start: &str) -> PathMatch {

@@ -66,6 +66,7 @@ pub struct Compiler {
     ledgers: BTreeMap<(Phase, Form), Ledger>,
     patterns: Patterns,
     sites: Sites,
+    offers: crate::tls::offers::Offers,
     changes: Changes,
 }
 
@@ -92,6 +93,7 @@ impl Compiler {
         if changed.contains(&Origin { kind: Kind::ConfigMap, name: owners::config_map() }) {
             self.context.owners.read_record(objects, &mut ports);
         }
+        self.context.owners.read_trusted(objects);
         let hosts = self.context.owners.decide();
         hosts.iter().for_each(|host| self.invalidate(Input::Owner(&host.0).token(), Cause::Other));
         for port in ports {
@@ -107,6 +109,7 @@ impl Compiler {
         self.compile_stale(objects);
         self.sites.follow_records(objects, changed);
         self.sites.flush(&self.context.owners, &hosts, &mut self.changes, apply);
+        self.offers.flush(objects, changed, &mut self.sites.self_signed, &mut self.changes, apply);
         objects.release();
         std::mem::take(&mut self.changes)
     }
@@ -277,6 +280,7 @@ impl Compiler {
             self.invalidate(token, Cause::Other);
         }
         self.readers.insert(id, &read);
+        self.offers.replace(id, &old.fragment.tls, &fragment.tls);
         let places = self.sites.replace(id, old.places, std::mem::take(&mut fragment.parts));
         self.changes.reports.insert(Origin::clone(&id.origin));
         self.units.insert(id.origin.clone(), Box::new(Unit { read, places, fragment }));

@@ -89,6 +89,15 @@ impl Host {
         Self::parse(text, Self::Suffix)
     }
 
+    /// Stands for the port of an entry point among the owned names. No request has such a host.
+    pub(crate) fn of_port(port: u16) -> Self {
+        Self::Exact(format!("port:{port}"))
+    }
+
+    pub(crate) fn is_port(&self) -> bool {
+        matches!(self, Self::Exact(name) if name.starts_with("port:"))
+    }
+
     fn parse(text: &str, wildcard: fn(String) -> Self) -> Self {
         let text = text.trim_end_matches('.');
         let text = text[..text.floor_char_boundary(HOST_MAX)].to_ascii_lowercase();

@@ -141,7 +141,10 @@ impl Outlines {
         let named: BTreeSet<&Origin> = outline.references.iter().map(|(origin, _)| origin).gather();
         for Origin { kind, name } in named {
             let token = Input::Object(*kind, name).token();
-            charges.extend((id.origin.kind == Kind::Ingress).then_some(Charge::Shared(&limits::REFERENCES, token)));
+            charges.extend(
+                name.name.starts_with(crate::tls::RESOLVED_PREFIX).then_some(Charge::Shared(&limits::RESOLVED, token)),
+            );
+            charges.extend(id.origin.kind.is_ingress().then_some(Charge::Shared(&limits::REFERENCES, token)));
             charges.extend((*kind != Kind::Service).then_some(Charge::Shared(&limits::WATCHES, token)));
         }
         if let Err(limit) = self.references.charge(id, charges) {

@@ -16,14 +16,17 @@ use crate::objects::{Id, Kind, Objects, annotation};
 use crate::table::{Host, Name};
 use crate::{HTTPS_PORT, is_ingress_port};
 
-/// On an Ingress or Gateway: the namespaces that may also use its host names, separated by commas, or `*`.
+/// On a route or Gateway: the namespaces that may also use its host names, separated by commas, or `*`. On the Namespace `kube-system`:
+/// those that may use all names.
 pub const SHARE_ANNOTATION: &str = "coracle.io/share-hosts-with";
 /// The key in [`config_map`]. A line is `HOST NAMESPACE`, or `:PORT PROTOCOL`. A name that came with the route of another namespace also
-/// has the line `HOST NAMESPACE GUEST`.
+/// has the line `HOST NAMESPACE GUEST`, and each namespace that uses a shared name the line `HOST NAMESPACE -`.
 pub const KEY: &str = "owners";
 /// Its wildcard and default certificates serve the hosts of all namespaces.
 pub const SYSTEM_NAMESPACE: &str = "kube-system";
 
+/// Ends the line of a borrower. No namespace has this name, so earlier releases ignore the line.
+const BORROWED: &str = " -";
 /// Host names of one namespace.
 pub(crate) const HOSTS_MAX: usize = 2_000;
 /// Namespaces that one annotation may list.
@@ -53,6 +56,8 @@ pub(crate) struct Claim {
     pub shared_with: Arc<[String]>,
     /// Whether it keeps the name from the routes that a Gateway admits from other namespaces.
     pub is_exclusive: bool,
+    /// Whether every other claim precedes it.
+    pub yields: bool,
 }
 
 impl Claim {
@@ -76,13 +81,17 @@ pub struct Owner {
     guest: Option<String>,
     shared_with: BTreeSet<Arc<[String]>>,
     is_exclusive: bool,
+    /// The other namespaces that use the name because it is shared, sorted.
+    borrowers: Vec<String>,
+    /// The recorded owner, while only borrowers use the name. It gets the name back, as when its application is installed again.
+    lender: Option<String>,
+    trusted: Arc<[String]>,
 }
 
 impl Owner {
     /// Whether `namespace` holds the name, or it is shared with it.
     pub fn permits(&self, namespace: &str) -> bool {
-        self.holds(namespace)
-            || self.shared_with.iter().flat_map(|list| list.iter()).any(|other| other == "*" || other == namespace)
+        self.holds(namespace) || self.shared_with.iter().any(|list| lists(list, namespace))
     }
 
     /// Whether an object of `namespace` may use the name `through` the namespace of a Gateway, or its own.
@@ -92,7 +101,7 @@ impl Owner {
 
     /// The same, for a caller that caches [`Self::permits`].
     pub fn admits_with(&self, through: &str, namespace: &str, permits: &dyn Fn(&str) -> bool) -> bool {
-        permits(namespace) || (!self.is_exclusive && permits(through))
+        permits(namespace) || lists(&self.trusted, namespace) || (!self.is_exclusive && permits(through))
     }
 
     fn holds(&self, namespace: &str) -> bool {
@@ -100,15 +109,18 @@ impl Owner {
     }
 
     fn lines(&self, host: &Host) -> Vec<String> {
-        let first = line(host, &self.namespace);
-        self.guest.as_ref().map(|guest| format!("{first} {guest}")).into_iter().chain([first]).collect()
+        let first = line(host, self.lender.as_ref().unwrap_or(&self.namespace));
+        let borrowed = self.borrowers.iter().map(|borrower| line(host, borrower) + BORROWED);
+        self.guest.as_ref().map(|guest| format!("{first} {guest}")).into_iter().chain([first]).chain(borrowed).collect()
     }
 }
 
 /// Orders claims: the least wins.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
+    yields: bool,
     is_new: bool,
+    is_borrowed: bool,
     has_new_guest: bool,
     created: String,
     id: Id,
@@ -137,9 +149,32 @@ pub(crate) struct Owners {
     stale: BTreeSet<Domain>,
     stale_claimants: BTreeSet<String>,
     is_changed: bool,
+    /// The namespaces to which the administrator has opened all names.
+    trusted: Arc<[String]>,
 }
 
 impl Owners {
+    /// Reads which namespaces may use all names. With Traefik's kinds, `kube-system` may: routes for all hosts are kept there.
+    pub(crate) fn read_trusted(&mut self, objects: &Objects) {
+        let system = objects.get(Kind::Namespace, &Name::new("", SYSTEM_NAMESPACE));
+        let mut trusted = system.map(shared_with).unwrap_or_default();
+        trusted.extend(crate::traefik_kinds::are_enabled(objects).then(|| SYSTEM_NAMESPACE.to_owned()));
+        if *self.trusted != *trusted {
+            self.trusted = trusted.into();
+            self.stale.extend(self.claims.keys().cloned());
+        }
+    }
+
+    /// Whether `namespace` is the owner of a name itself, or may use all names.
+    pub(crate) fn controls(&self, namespace: &str, host: &Host) -> bool {
+        self.of(host).is_some_and(|owner| owner.namespace == namespace) || self.trusts(namespace)
+    }
+
+    /// The caller must also read the owner of some name, which changes with the result.
+    pub(crate) fn trusts(&self, namespace: &str) -> bool {
+        lists(&self.trusted, namespace)
+    }
+
     /// Replaces the claims of an object.
     pub(crate) fn replace(&mut self, id: &Id, old: &[Arc<Claim>], new: &[Arc<Claim>]) {
         if old == new {
@@ -336,7 +371,7 @@ impl Owners {
         let wider: Vec<_> = host.covering().iter().skip(1).filter_map(|name| self.by_host.get(name)).collect();
         let grantable = claims.iter().filter_map(|(id, claim)| {
             let rank = self.rank(id, claim);
-            let earlier = wider.iter().find(|wider| rank.is_new && wider.1 < rank);
+            let earlier = wider.iter().find(|wider| (rank.is_new || rank.yields) && wider.1 < rank);
             let is_free = earlier
                 .is_none_or(|it| it.0.permits(&claim.namespace) && it.0.admits(&claim.namespace, id.namespace()));
             (is_free && !self.claimants.get(id.namespace())?.excess.contains(host)).then_some((rank, &claim.namespace))
@@ -348,17 +383,42 @@ impl Owners {
             guest: Some(rank.id.namespace().to_owned()).filter(|guest| guest != namespace),
             shared_with: sharing.map(|(_, claim)| claim.shared_with.clone()).gather(),
             is_exclusive: false,
+            borrowers: Vec::new(),
+            lender: self.recorded_owner(&host.0).filter(|_| rank.is_borrowed).map(str::to_owned),
+            trusted: self.trusted.clone(),
         };
+        let users: BTreeSet<&String> = claims.iter().map(|(_, claim)| &claim.namespace).gather();
+        let borrows = |user: &&String| match owner.lender {
+            Some(_) => self.is_recorded(&(line(&host.0, user) + BORROWED)),
+            None => !owner.holds(user) && owner.admits(user, user),
+        };
+        owner.borrowers = users.into_iter().filter(borrows).take(SHARES_MAX).cloned().collect();
+        owner.shared_with.extend(owner.lender.is_some().then(|| Arc::from(&owner.borrowers[..])));
         owner.is_exclusive = claims.iter().any(|(_, claim)| claim.is_exclusive && owner.holds(&claim.namespace));
         Some((Arc::new(owner), rank))
     }
 
     fn rank(&self, id: &Id, claim: &Claim) -> Rank {
         let line = line(&claim.host, &claim.namespace);
-        let is_new = !self.is_recorded(&line);
+        let is_owner = self.is_recorded(&line);
+        let is_borrowed = !is_owner && self.is_recorded(&format!("{line}{BORROWED}"));
+        let is_new = !is_owner && !is_borrowed;
         let is_guest = id.namespace() != claim.namespace;
         let has_new_guest = !is_new && is_guest && !self.is_recorded(&format!("{line} {}", id.namespace()));
-        Rank { is_new, has_new_guest, created: claim.created.clone(), id: id.clone() }
+        Rank {
+            yields: claim.yields,
+            is_new,
+            is_borrowed,
+            has_new_guest,
+            created: claim.created.clone(),
+            id: id.clone(),
+        }
+    }
+
+    fn recorded_owner(&self, host: &Host) -> Option<&str> {
+        let start = line(host, "");
+        let from = &self.recorded[self.recorded.partition_point(|line| line[..] < start[..])..];
+        from.iter().map_while(|line| line.strip_prefix(&start)).find(|rest| !rest.contains(' '))
     }
 
     fn is_recorded(&self, line: &str) -> bool {
@@ -370,6 +430,10 @@ impl Owners {
 fn line(host: &Host, namespace: &str) -> String {
     let star = if matches!(host, Host::Suffix(_)) { "*" } else { "" };
     format!("{star}{host} {namespace}")
+}
+
+fn lists(list: &[String], namespace: &str) -> bool {
+    list.iter().any(|other| other == "*" || other == namespace)
 }
 
 fn port_line(port: u16, tls: bool) -> String {

@@ -117,7 +117,7 @@ impl References {
             for reference in delta.old.into_iter().flat_map(|outline| outline.references.iter()) {
                 differing.extend(named.remove(reference).then(|| reference.0.clone()));
             }
-            if matches!(delta.id.origin.kind, Kind::Ingress | Kind::Gateway) {
+            if delta.id.origin.kind.is_ingress() || delta.id.origin.kind == Kind::Gateway {
                 *entrances = *entrances + usize::from(delta.new.is_some()) - usize::from(delta.old.is_some());
             }
         });

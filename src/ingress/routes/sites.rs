@@ -20,6 +20,8 @@ use crate::{HTTP_PORT, HTTPS_PORT, challenges, is_ingress_port, self_signed};
 
 /// Rules of less specific names that one site takes over. They are copied for each site.
 pub(crate) const INHERITED_MAX: usize = 32;
+/// The same for streams, which hold their own backends.
+const INHERITED_STREAMS_MAX: usize = 4;
 /// Bytes of an inherited match that count as one more rule.
 const INHERITED_BYTES: usize = 256;
 /// Hosts that are named in the report on a rule that they do not inherit.
@@ -44,7 +46,7 @@ pub(crate) struct Part {
     pub certificates: Vec<Arc<Certificate>>,
     /// In order of precedence.
     pub rules: Vec<Entry>,
-    pub stream: Option<Box<Stream>>,
+    pub streams: Vec<Stream>,
 }
 
 /// A site without its rules. One without namespaces only keeps a name from the routes of less specific sites.
@@ -242,14 +244,17 @@ impl Sites {
             let mut parts = self.names(key).flat_map(|(_, parts)| parts.first()).map(|(_, part)| part);
             let is_certified = || !self.is_tls(key.0) || !self.certificates(key, head, owners.of(&key.1.0)).is_empty();
             head.isolated
-                && (is_certified() || (!self.self_signed.serves(key) && parts.all(|part| part.rules.is_empty())))
+                && (is_certified()
+                    || (!self.self_signed.serves(key)
+                        && key.1.within(&self.challenges).next().is_none()
+                        && parts.all(|part| part.rules.is_empty())))
         })
     }
 
     fn name(&self, key: &SiteKey, name: Domain) -> Change {
         let parts = self.parts(key, Some(&name));
         let rules = self.ordered(key, &name, parts.iter().flat_map(|(_, part)| &part.rules).collect());
-        let streams = streams_of(key, parts);
+        let streams = streams_of(key, &mut parts.iter(), usize::MAX);
         Change::Name { port: key.0, site: key.1.0.clone(), host: VirtualHost { host: name.0, rules }, streams }
     }
 
@@ -266,7 +271,11 @@ impl Sites {
         let mut cut = Vec::new();
         let mut site = self.heads.get(key).map(|head| self.site(key, head, owners.of(&key.1.0), &mut cut));
         let is_tls = self.is_tls(key.0);
-        self.self_signed.certify(key, site.as_mut().filter(|_| is_tls), &mut changes.self_signed);
+        self.self_signed.certify(
+            key,
+            site.as_mut().filter(|site| is_tls || site.streams.iter().any(|it| it.terminate)),
+            &mut changes.self_signed,
+        );
         apply(Change::Site { port: key.0, host: key.1.0.clone(), site });
 
         for origin in self.cut.remove(key).unwrap_or_default() {
@@ -282,7 +291,7 @@ impl Sites {
     /// A challenge needs one only where none would serve it, because a new site hides the routes of a less specific one.
     fn needs_own_site(&self, key: &SiteKey, owners: &Owners) -> bool {
         match self.above(key).first() {
-            Some(_) if !is_ingress_port(key.0) => false,
+            Some(_) if !is_ingress_port(key.0) || key.1.0.is_port() => false,
             Some((_, serving)) => owners
                 .exactly(&key.1)
                 .is_some_and(|owner| !serving.isolated || !serving.namespaces.iter().all(|name| owner.permits(name))),
@@ -294,7 +303,7 @@ impl Sites {
         let (mut rules, mut streams) = (BTreeMap::<Domain, Vec<&Entry>>::new(), Vec::<Stream>::new());
         for (name, parts) in self.names(key) {
             rules.insert(name.clone(), parts.iter().flat_map(|(_, part)| &part.rules).collect());
-            streams.extend(streams_of(key, parts));
+            streams.extend(streams_of(key, &mut parts.iter(), usize::MAX));
         }
         let (has_rules, mut inherited) = (rules.values().any(|entries| !entries.is_empty()), 0);
         for (wider, wider_head) in self.above(key).into_iter().filter(|_| !head.isolated) {
@@ -303,7 +312,7 @@ impl Sites {
                 let parts =
                     parts.filter(|(id, part)| owner.is_none_or(|it| it.admits(&part.namespace, id.namespace())));
                 if !has_rules && streams.is_empty() {
-                    streams.extend(parts.clone().find_map(|(_, part)| part.stream.as_deref()).cloned());
+                    streams.extend(streams_of(key, &mut parts.clone(), INHERITED_STREAMS_MAX));
                 }
                 let most = if name == key.1 { usize::MAX } else { INHERITED_MAX + 1 };
                 let mut entries: Vec<&Entry> = parts.flat_map(|(_, part)| part.rules.iter().take(most)).collect();
@@ -377,15 +386,20 @@ impl Sites {
         self.ports.get(&port).is_some_and(|transport| transport.tls)
     }
 
+    /// A tunnel or a CDN may forward the CA's request to HTTPS, or redirect it there.
     fn has_challenges(&self, port: u16) -> bool {
-        self.ports.get(&port).is_some_and(|it| !it.tls && (port == HTTP_PORT || it.public == Some(challenges::PORT)))
+        self.ports.get(&port).is_some_and(|it| {
+            [Some(port), it.public].contains(&Some(if it.tls { HTTPS_PORT } else { challenges::PORT }))
+        })
     }
 }
 
 /// The streams of one name that can win.
-fn streams_of(key: &SiteKey, parts: &[(Id, Part)]) -> Vec<Stream> {
-    let most = if is_ingress_port(key.0) { 1 } else { usize::MAX };
-    parts.iter().filter_map(|(_, part)| part.stream.as_deref()).take(most).cloned().collect()
+fn streams_of(key: &SiteKey, parts: &mut dyn Iterator<Item = &(Id, Part)>, most: usize) -> Vec<Stream> {
+    let mut streams: Vec<&Stream> = parts.flat_map(|(_, part)| part.streams.iter().take(most)).collect();
+    streams.order_by_key(|stream| Reverse(stream.tcp.priority));
+    let last = streams.iter().position(|stream| stream.tcp.condition.is_none() && is_ingress_port(key.0));
+    streams.into_iter().take(last.map_or(most, |last| most.min(last + 1))).cloned().collect()
 }
 
 /// Whether a site inherits from any of `authors`.

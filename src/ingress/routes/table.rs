@@ -6,8 +6,10 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 
+use crate::condition::Condition;
 use crate::filter::Filter;
 use crate::owners::Owner;
+use crate::tls::{Setting, Slot};
 
 /// The listeners by TCP port.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -15,6 +17,7 @@ pub struct Table {
     pub ports: BTreeMap<u16, Port>,
     /// The most specific entry that matches a name has its owner.
     pub owners: BTreeMap<Host, Arc<Owner>>,
+    pub tls: BTreeMap<Slot, Setting>,
 }
 
 /// A difference between two tables. A table is consistent only after all changes of one update.
@@ -26,6 +29,8 @@ pub enum Change {
     Site { port: u16, host: Host, site: Option<Site> },
     /// Replaces the rules and the streams of one name in a site.
     Name { port: u16, site: Host, host: VirtualHost, streams: Vec<Stream> },
+    /// Replaces or removes a setting of handshakes.
+    Tls { slot: Slot, setting: Option<Setting> },
     /// Replaces or removes the owner of a name.
     Owner { host: Host, owner: Option<Arc<Owner>> },
 }
@@ -50,6 +55,8 @@ impl Table {
                 let Some(port) = self.ports.get_mut(&port) else { return };
                 replace(&mut port.sites, |it| &it.host, &host, site);
             }
+            Change::Tls { slot, setting: None } => drop(self.tls.remove(&slot)),
+            Change::Tls { slot, setting: Some(setting) } => drop(self.tls.insert(slot, setting)),
             Change::Owner { host, owner: None } => drop(self.owners.remove(&host)),
             Change::Owner { host, owner: Some(owner) } => drop(self.owners.insert(host, owner)),
             Change::Name { port, site, host, streams } => {
@@ -131,13 +138,35 @@ pub struct Stream {
     pub backends: Vec<Backend>,
     /// As [`Rule::through`]. Of the streams for one name, the first that is admitted wins.
     pub through: Option<Arc<str>>,
+    pub tcp: Tcp,
+}
+
+/// What only the streams of an IngressRouteTCP have.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Tcp {
+    pub condition: Option<Arc<Condition>>,
+    pub priority: i64,
+    /// Whether it takes connections without TLS instead. On a port without TLS it takes them before their first byte.
+    pub is_plain: bool,
+    /// Open connections of one client.
+    pub connections: Option<u32>,
+    /// The version of the PROXY protocol towards backends, or 0.
+    pub proxy_protocol: u8,
 }
 
 impl Stream {
     /// One that disconnects every client.
     pub(crate) fn closed(host: &Host, origin: &Arc<Origin>) -> Self {
         let (host, origin) = (host.clone(), origin.clone());
-        Self { host, origin, terminate: false, source_ranges: Vec::new(), backends: Vec::new(), through: None }
+        Self {
+            host,
+            origin,
+            terminate: false,
+            source_ranges: Vec::new(),
+            backends: Vec::new(),
+            through: None,
+            tcp: Tcp::default(),
+        }
     }
 }
 
@@ -185,6 +214,25 @@ pub struct Match {
     pub method: Option<http::Method>,
     pub headers: Vec<(http::HeaderName, ValueMatch)>,
     pub query: Vec<(String, ValueMatch)>,
+    pub condition: Option<Arc<Condition>>,
+    pub priority: Option<Priority>,
+    /// Keeps the requests that no rule of its name matches from less specific names, as a `server` of nginx does.
+    pub ends_search: bool,
+}
+
+/// Traefik's order of rules, in which that of a less specific name can come first.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Priority {
+    pub value: i64,
+    /// Between two rules that are not written for Traefik, the more specific name wins.
+    pub is_traefik: bool,
+}
+
+impl Priority {
+    /// Whether it takes the requests of a rule for a more specific name.
+    pub fn overtakes(self, other: Self) -> bool {
+        self.value > other.value && (self.is_traefik || other.is_traefik)
+    }
 }
 
 impl Match {
@@ -269,6 +317,8 @@ pub struct Timeouts {
     pub connect: Option<Duration>,
     /// Between two reads from the backend.
     pub read: Option<Duration>,
+    /// Replaces `read` until the head of the response.
+    pub head: Option<Duration>,
     /// Between two writes to the backend.
     pub send: Option<Duration>,
     /// One attempt.
@@ -324,6 +374,7 @@ pub enum Protocol {
 /// TLS towards a backend.
 #[derive(Clone, Debug, PartialEq)]
 pub struct BackendTls {
+    /// Empty stands for the endpoint's address, which is not sent.
     pub server_name: String,
     pub trust: Trust,
     /// If not empty, the certificate must have one of these DNS names or URIs instead of `server_name`.
@@ -334,6 +385,8 @@ pub struct BackendTls {
 /// Who may have signed a backend's certificate.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Trust {
+    /// Only where the replaced controller does not verify either.
+    Unverified,
     /// The machine's CAs.
     System,
     /// CA certificates in PEM.

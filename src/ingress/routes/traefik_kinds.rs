@@ -1,26 +1,28 @@
 //! Finds objects of Traefik's kinds in both of its API groups, and decides whether they are ours.
 
-use coracle_apimachinery::defaults::{self, WiderDefault};
+use coracle_apimachinery::defaults::WiderDefault;
 use coracle_apimachinery::json::text;
 use coracle_apimachinery::ordering::Order;
 use serde_json::Value;
 
 use crate::incremental::inputs::{Input, Token};
-use crate::objects::{Kind, Objects, annotation};
+use crate::objects::{Kind, Objects};
 use crate::table::{Name, Origin};
 
 const PROVIDER: &str = "@kubernetescrd";
 
 /// Whether the cluster serves more of these kinds than Middlewares.
 pub(crate) fn are_enabled(objects: &Objects) -> bool {
-    let namespace = objects.get(Kind::Namespace, &Name::new("", defaults::NAMESPACE));
-    namespace.and_then(|it| annotation(it, WiderDefault::TraefikKinds.annotation())) == Some("true")
+    objects.cluster().is_on(WiderDefault::TraefikKinds)
 }
 
-/// Whether objects without a class are ours. Only kinds without a namespace count as a sign of a Traefik, which tenants cannot forge.
+/// Whether objects without a class are ours. Only what tenants cannot create counts as a sign of a Traefik.
 pub(crate) fn are_ours(objects: &Objects) -> bool {
     let runs = |kind, key| objects.all(kind).any(|(_, class)| text(&class["spec"], key).starts_with("traefik.io/"));
-    are_enabled(objects) && !runs(Kind::IngressClass, "controller") && !runs(Kind::GatewayClass, "controllerName")
+    are_enabled(objects)
+        && !objects.cluster().has_traefik
+        && !runs(Kind::IngressClass, "controller")
+        && !runs(Kind::GatewayClass, "controllerName")
 }
 
 /// The object of the current group, or else that of the legacy one.

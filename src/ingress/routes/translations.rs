@@ -26,6 +26,9 @@ pub(crate) struct Translation {
 pub(crate) fn of(kind: Kind) -> Option<Translation> {
     Some(match kind {
         Kind::Ingress => Translation { phase: Phase::Routes, outline: ingress::outline, add: ingress::add },
+        _ if kind.is_traefik_route() => {
+            Translation { phase: Phase::Routes, outline: ingress::routers::outline, add: ingress::routers::add }
+        }
         Kind::GatewayClass => {
             Translation { phase: Phase::Listeners, outline: gateway::outline::class, add: gateway::add_class }
         }
@@ -38,6 +41,11 @@ pub(crate) fn of(kind: Kind) -> Option<Translation> {
         Kind::BackendTlsPolicy => {
             Translation { phase: Phase::Policies, outline: |_, _| Some(Outline::default()), add: gateway::add_policy }
         }
+        _ if matches!(kind.current(), Kind::TlsStore | Kind::TlsOption | Kind::Settings) => Translation {
+            phase: Phase::Listeners,
+            outline: crate::tls::outline_defaults,
+            add: crate::tls::add_defaults,
+        },
         _ => return None,
     })
 }

@@ -13,7 +13,7 @@
 //! | `endpoints`, `leftovers` | its parts about Services without ready endpoints, and objects whose add-on is missing |
 //! | `charts` | its part about HelmCharts |
 //! | `clocks` | its part about the clocks of agents |
-//! | `ingress` | its part about routes and their certificates |
+//! | `ingress`, `traefik` | its part about routes and their certificates |
 //! | `network` | its part about the data path |
 //! | [`next_start`] | `next-start`: whether this server would start with other settings |
 //! | `delegation` | which snapshot requests need `cluster-admin` |
@@ -34,6 +34,7 @@ mod network;
 pub mod next_start;
 pub mod offsite;
 pub mod status;
+mod traefik;
 mod workloads;
 
 use std::path::PathBuf;

@@ -13,7 +13,7 @@ use crate::harness::Server;
 const USERS: &str = "ann:{SHA}W6ph5Mm5Pz8GgiULbPgzG37mj9g=";
 
 /// Responds with its name, the target and `Remote-User`. As an authentication server it admits the cookie `session`.
-fn respond(name: &str, stream: &TcpStream) -> Option<()> {
+pub(super) fn respond(name: &str, stream: &TcpStream) -> Option<()> {
     let mut reader = BufReader::new(stream);
     loop {
         let head: Vec<String> =
@@ -35,7 +35,7 @@ fn respond(name: &str, stream: &TcpStream) -> Option<()> {
     }
 }
 
-fn object(api_version: &str, kind: &str, name: &str, mut fields: Value) -> Value {
+pub(super) fn object(api_version: &str, kind: &str, name: &str, mut fields: Value) -> Value {
     let (namespace, name) = name.split_once('/').unwrap_or(("default", name));
     (fields["apiVersion"], fields["kind"]) = (json!(api_version), json!(kind));
     (fields["metadata"]["namespace"], fields["metadata"]["name"]) = (json!(namespace), json!(name));
@@ -43,7 +43,7 @@ fn object(api_version: &str, kind: &str, name: &str, mut fields: Value) -> Value
 }
 
 /// A Service whose port `web` leads to `address`.
-fn service(name: &str, address: SocketAddr) -> [Value; 2] {
+pub(super) fn service(name: &str, address: SocketAddr) -> [Value; 2] {
     let slice = json!({
         "metadata": {"labels": {"kubernetes.io/service-name": name.rsplit('/').next()}},
         "addressType": "IPv4",
@@ -55,7 +55,7 @@ fn service(name: &str, address: SocketAddr) -> [Value; 2] {
 }
 
 /// Each rule is `TYPE HOST/PATH SERVICE`. An annotation that begins with `router.` is Traefik's, and others are ingress-nginx's.
-fn ingress(name: &str, rules: &[&str], annotations: &[(&str, &str)]) -> Value {
+pub(super) fn ingress(name: &str, rules: &[&str], annotations: &[(&str, &str)]) -> Value {
     let rules = rules.iter().map(|rule| {
         let [path_type, url, service] = rule.split(' ').collect::<Vec<_>>()[..] else { panic!("{rule}") };
         let (host, path) = url.split_at(url.find('/').unwrap());
@@ -83,12 +83,12 @@ fn secret(name: &str, data: Value) -> Value {
     object("v1", "Secret", name, json!({"stringData": data}))
 }
 
-fn apply(server: &Server, items: Vec<Value>) {
+pub(super) fn apply(server: &Server, items: Vec<Value>) {
     server.apply(&json!({"apiVersion": "v1", "kind": "List", "items": items}).to_string());
 }
 
 /// Each case is curl's arguments, and the parts of the response, separated by ` | `.
-fn expect(server: &Server, cases: &[(&str, &str)]) {
+pub(super) fn expect(server: &Server, cases: &[(&str, &str)]) {
     for (arguments, expected) in cases {
         assert_eventually!(60, format!("curl {arguments} shows {expected:?}"), {
             let mut curl = server.host.outside("curl");

@@ -44,8 +44,18 @@ pub(super) fn of(kind: Kind, object: &Value) -> Option<Value> {
             spec["rules"] = items(&full["rules"]).map(|rule| only(rule, &["matches"])).collect();
             spec
         }
+        _ if kind.is_traefik_route() => {
+            let mut spec = only(full, &["ingressClassName", "entryPoints", "parentRefs", "tls"]);
+            spec["routes"] =
+                items(&full["routes"]).map(|route| only(route, &["match", "priority", "syntax"])).collect();
+            spec
+        }
+        // Without them, one of the same name in the legacy group would apply.
+        Kind::MiddlewareTcp | Kind::TraefikService => json!({}),
         Kind::Gateway => full.clone(),
         Kind::BackendTlsPolicy | Kind::Middleware | Kind::LegacyMiddleware => only(full, &["targetRefs"]),
+        // An unknown field closes what uses it.
+        Kind::TlsOption | Kind::LegacyTlsOption => json!({"omitted": true}),
         _ => return None,
     };
     let mut metadata = only(&object["metadata"], &["name", "namespace", "creationTimestamp", "annotations"]);

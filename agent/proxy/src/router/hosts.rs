@@ -56,6 +56,14 @@ impl<T: Clone> HostMap<T> {
         }
     }
 
+    pub(super) fn has_one(&self) -> bool {
+        matches!(&self.0[..], [chunk] if chunk.len() == 1)
+    }
+
+    pub(super) fn has_exactly(&self, name: &str) -> bool {
+        self.position((Kind::Exact, name)).1.is_ok()
+    }
+
     pub(super) fn get_mut(&mut self, host: &Host) -> Option<&mut T> {
         let (at, found) = self.position(key(host));
         let index = found.ok()?;

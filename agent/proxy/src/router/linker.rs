@@ -5,6 +5,7 @@ use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, Weak};
 
 use coracle_routes::table::{self, Change};
+use coracle_routes::tls::Setting;
 
 use super::rules::Rules;
 use super::{Backend, Backends, Route, Router, Rule, Site, Stream, Tenant};
@@ -40,6 +41,14 @@ impl Linker<'_> {
             Change::Port { port, transport: None } => drop(router.ports.remove(&port)),
             Change::Port { port, transport: Some(transport) } => {
                 Arc::make_mut(router.ports.entry(port).or_default()).0 = transport
+            }
+            Change::Tls { slot, setting: None } => drop(Arc::make_mut(&mut router.tls).remove(&slot)),
+            Change::Tls { slot, setting: Some(setting) } => {
+                let linked = match setting {
+                    Setting::Policy(policy) => super::tls::Setting::Policy(policy),
+                    Setting::Certificate(pem) => super::tls::Setting::Identity(self.identity(pem)),
+                };
+                Arc::make_mut(&mut router.tls).insert(slot, linked);
             }
             Change::Owner { host, owner } => Arc::make_mut(&mut router.owners).set(&host, owner),
             Change::Site { port, host, site } => {
@@ -90,13 +99,18 @@ impl Linker<'_> {
     }
 
     fn rules(&mut self, rules: Vec<table::Rule>) -> Arc<Rules<Rule>> {
-        let link = |rule: table::Rule| (rule.matches, Rule { route: self.route(&rule.route), through: rule.through });
+        let link = |rule: table::Rule| {
+            let priority = rule.matches.priority;
+            (rule.matches, Rule { route: self.route(&rule.route), through: rule.through, priority })
+        };
         Arc::new(Rules::new(rules.into_iter().map(link).collect()))
     }
 
     fn streams(&mut self, streams: &[table::Stream]) -> Vec<Arc<Stream>> {
         let link = |stream: &table::Stream| Stream {
             terminate: stream.terminate,
+            has_host: stream.host != table::Host::Any,
+            tcp: stream.tcp.clone(),
             through: stream.through.clone(),
             source_ranges: stream.source_ranges.clone(),
             backends: self.backends(&stream.backends),

@@ -6,20 +6,24 @@
 //! | `hosts` | lookup by name |
 //! | `rules` | lookup by path, method, headers and query |
 //! | `scope` | what the owner of a name admits |
+//! | `tls` | default certificates and TLS options |
 //! | `linker` | applies the changes of a table |
 
 mod hosts;
 mod linker;
 mod rules;
 mod scope;
+mod tls;
 
 use std::collections::BTreeMap;
+use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
-use coracle_apimachinery::regexp::Steps;
+use coracle_apimachinery::regexp::{Exhausted, Steps};
 use coracle_routes::Kind;
+use coracle_routes::condition::Subject;
 use coracle_routes::owners::Owner;
 use coracle_routes::table;
 use http::StatusCode;
@@ -37,12 +41,14 @@ use crate::options::contains;
 use crate::path;
 use crate::server::Identity;
 use crate::upstream::Upstream;
+use crate::work::Work;
 
 /// Clones share their parts until one is changed.
 #[derive(Clone, Default)]
 pub(crate) struct Router {
     ports: BTreeMap<u16, Arc<(table::Transport, HostMap<Site>)>>,
     owners: Arc<HostMap<Arc<Owner>>>,
+    tls: Arc<tls::Settings>,
 }
 
 #[derive(Clone, Copy)]
@@ -69,6 +75,7 @@ struct Tenant {
 
 struct Rule {
     route: Arc<Route>,
+    priority: Option<table::Priority>,
     through: Option<Arc<str>>,
 }
 
@@ -83,6 +90,8 @@ pub(crate) struct Route {
 
 pub(crate) struct Stream {
     pub terminate: bool,
+    pub has_host: bool,
+    pub tcp: table::Tcp,
     through: Option<Arc<str>>,
     source_ranges: Vec<IpNet>,
     pub backends: Backends,
@@ -107,10 +116,29 @@ impl Router {
         Some(Port { is_tls: transport.tls, public: transport.public.unwrap_or(number), sites, owners: &self.owners })
     }
 
-    /// The stream and the certificates for a server name.
+    /// The first stream that may take a server name, and its certificates.
     pub(crate) fn handshake(&self, port: u16, name: &str) -> (Option<Arc<Stream>>, Vec<Arc<Identity>>) {
         let scope = self.port(port).and_then(|port| Scope::new(port, name));
-        scope.map(|scope| (scope.stream().cloned(), scope.identities())).unwrap_or_default()
+        scope.map(|scope| (scope.stream(&mut |it| !it.tcp.is_plain).cloned(), scope.identities())).unwrap_or_default()
+    }
+
+    /// The stream for a name, if all conditions held.
+    pub(crate) fn first_stream(&self, port: u16, is_plain: bool, name: &str) -> Option<Arc<Stream>> {
+        Scope::new(self.port(port)?, name)?.stream(&mut |it| it.tcp.is_plain == is_plain).cloned()
+    }
+
+    /// The stream of a connection. If the steps run out it is refused, since the undecided rule may be its protection.
+    pub(crate) fn stream(&self, port: u16, is_plain: bool, subject: &Subject<'_>) -> io::Result<Option<Arc<Stream>>> {
+        let Some(scope) = self.port(port).and_then(|port| Scope::new(port, subject.host)) else { return Ok(None) };
+        let (mut steps, mut last) = (Work::new().inline, Ok(false));
+        let found = scope.stream(&mut |stream| {
+            last = stream.takes(is_plain, subject, &mut steps);
+            !matches!(last, Ok(false))
+        });
+        if found.is_some_and(|stream| last.is_err() || !subject.peer.is_some_and(|peer| stream.admits(peer))) {
+            return Err(io::Error::other("the stream has no backend or does not allow the client"));
+        }
+        Ok(found.cloned())
     }
 }
 
@@ -125,19 +153,19 @@ impl<'a> Port<'a> {
     pub(crate) fn route(
         &self,
         server_name: Option<&str>,
-        host: &str,
+        subject: Subject<'_>,
         request: &Parts,
         steps: &mut Steps,
     ) -> Result<&'a Arc<Route>, NoRoute> {
+        let host = subject.host;
         let scope = Scope::new(*self, host).ok_or(NoRoute::Refused(StatusCode::NOT_FOUND))?;
-        if self.is_tls && scope.stream().is_some() {
+        if self.is_tls && scope.stream(&mut |it| it.takes(false, &subject, steps).unwrap_or(true)).is_some() {
             return Err(NoRoute::Refused(StatusCode::MISDIRECTED_REQUEST));
         }
         let admits = |rule: &Rule| scope.admits(rule.through.as_deref(), &rule.route.stats);
         let mut find = |path: &str| {
-            let found = scope.find(|site| {
-                site.hosts.matches(host).find_map(|rules| rules.find(request, path, admits, steps).transpose())
-            });
+            let subject = Subject { path, request: Some(request), ..subject };
+            let found = scope.find(|site| site.rule(request, &subject, &admits, steps).transpose());
             let found = found.transpose().map_err(|rule| NoRoute::Undecided(rule.route.stats.clone()));
             found.map(|rule| rule.map(|rule| &rule.route))
         };
@@ -147,7 +175,9 @@ impl<'a> Port<'a> {
             |name: &str| !self.sites.matches(name).next().is_some_and(|named| std::ptr::eq(named, scope.site));
         // Tunnels and CDNs in front of Ingresses commonly send one server name for all hosts.
         if server_name.is_some_and(|name| name != host && is_other_site(name))
-            && route.is_none_or(|route| route.stats.kind() != Some(Kind::Ingress))
+            && !route
+                .and_then(|route| route.stats.kind())
+                .is_some_and(|kind| kind.is_ingress() || kind == Kind::ConfigMap)
         {
             return Err(NoRoute::Refused(StatusCode::MISDIRECTED_REQUEST));
         }
@@ -165,6 +195,30 @@ impl<'a> Port<'a> {
     }
 }
 
+impl Site {
+    /// The rule of the most specific name, unless another overtakes it. The error is the rule at which the steps ran out.
+    fn rule(
+        &self,
+        request: &Parts,
+        subject: &Subject<'_>,
+        admits: &dyn Fn(&Rule) -> bool,
+        steps: &mut Steps,
+    ) -> Result<Option<&Rule>, &Rule> {
+        let mut best: Option<&Rule> = None;
+        for rules in self.hosts.matches(subject.host) {
+            let lead = best.and_then(|rule| rule.priority);
+            let can_win = |rule: &Rule| lead.is_none_or(|lead| rule.priority.is_some_and(|own| own.overtakes(lead)));
+            best = rules.find(request, subject, |rule| can_win(rule) && admits(rule), steps)?.or(best);
+            if self.hosts.has_one()
+                || best.map_or_else(|| rules.ending().is_some_and(admits), |rule| rule.priority.is_none())
+            {
+                break;
+            }
+        }
+        Ok(best)
+    }
+}
+
 impl Route {
     fn guards(&self) -> impl Iterator<Item = &coracle_routes::filter::Filter> {
         self.filters.guards().chain(self.backends.all.iter().flat_map(|backend| backend.filters.guards()))
@@ -176,6 +230,11 @@ impl Route {
 }
 
 impl Stream {
+    fn takes(&self, is_plain: bool, subject: &Subject<'_>, steps: &mut Steps) -> Result<bool, Exhausted> {
+        Ok(self.tcp.is_plain == is_plain
+            && self.tcp.condition.as_ref().map_or(Ok(true), |it| it.holds(subject, steps))?)
+    }
+
     pub(crate) fn admits(&self, client: IpAddr) -> bool {
         (self.source_ranges.is_empty() || contains(&self.source_ranges, client))
             && self.backends.all.iter().any(|backend| backend.upstream.endpoints.is_some())

@@ -4,19 +4,20 @@ use std::cell::OnceCell;
 
 use coracle_apimachinery::regexp::{Exhausted, Steps};
 use coracle_common::query::Query;
-use coracle_routes::table::{Match, PathMatch, ValueMatch};
+use coracle_routes::condition::{BYTES_PER_STEP, Subject};
+use coracle_routes::table::{Match, PathMatch};
 use http::request::Parts;
 
 /// Up to this many rules are tried in turn.
 const UNINDEXED: usize = 8;
-/// Bytes that are compared in one step.
-const BYTES_PER_STEP: usize = 32;
 
 pub(super) struct Rules<T> {
     /// In order of precedence.
     rules: Box<[(Match, T)]>,
     /// Sorted by prefix.
     index: Box<[Node]>,
+    /// The first rule with [`Match::ends_search`].
+    ending: Option<usize>,
 }
 
 /// The rules that can match only paths with one beginning.
@@ -46,14 +47,18 @@ impl<T> Rules<T> {
                 }
             }
         }
-        Self { rules: rules.into(), index: index.into() }
+        Self { ending: rules.iter().position(|(rule, _)| rule.ends_search), rules: rules.into(), index: index.into() }
     }
 
-    /// The first admitted rule that matches a request with the decoded `path`. The error is the rule at which the steps ran out.
+    pub(super) fn ending(&self) -> Option<&T> {
+        self.ending.map(|index| &self.rules[index].1)
+    }
+
+    /// The first admitted rule that matches a request. The error is the rule at which the steps ran out.
     pub(super) fn find(
         &self,
         request: &Parts,
-        path: &str,
+        subject: &Subject<'_>,
         admits: impl Fn(&T) -> bool,
         steps: &mut Steps,
     ) -> Result<Option<&T>, &T> {
@@ -64,7 +69,7 @@ impl<T> Rules<T> {
             }
             let (rule, value) = &self.rules[index];
             let is_match = if admits(value) {
-                matches(rule, request, path, &query, steps)
+                matches(rule, request, subject, &query, steps)
             } else {
                 steps.spend(1).map(|()| false)
             };
@@ -76,7 +81,7 @@ impl<T> Rules<T> {
         let tried = if self.index.is_empty() {
             (0..self.rules.len()).try_for_each(try_rule)
         } else {
-            self.candidates(path).flat_map(|node| &node.rules).try_for_each(|index| try_rule(*index))
+            self.candidates(subject.path).flat_map(|node| &node.rules).try_for_each(|index| try_rule(*index))
         };
         tried.map(|()| self.rules.get(first).map(|(_, found)| found)).map_err(|index| &self.rules[index].1)
     }
@@ -105,10 +110,11 @@ fn fold(text: &str) -> Vec<u8> {
 fn matches(
     rule: &Match,
     request: &Parts,
-    path: &str,
+    subject: &Subject<'_>,
     query: &OnceCell<Query>,
     steps: &mut Steps,
 ) -> Result<bool, Exhausted> {
+    let path = subject.path;
     steps.spend(1 + (path.len() / BYTES_PER_STEP) as u64)?;
     let path_matches = match &rule.path {
         PathMatch::Any => true,
@@ -123,7 +129,7 @@ fn matches(
     }
     'headers: for (name, wanted) in &rule.headers {
         for value in request.headers.get_all(name) {
-            if value_matches(wanted, value.as_bytes(), steps)? {
+            if wanted.matches(value.as_bytes(), steps)? {
                 continue 'headers;
             }
         }
@@ -134,26 +140,16 @@ fn matches(
         // A parameter can be as short as two bytes, and decoding allocates for each.
         steps.spend(if query.get().is_some() { text.len() / 4 } else { text.len() * 8 } as u64)?;
         let Some(value) = query.get_or_init(|| Query::parse(text)).get(name) else { return Ok(false) };
-        if !value_matches(wanted, value.as_bytes(), steps)? {
+        if !wanted.matches(value.as_bytes(), steps)? {
             return Ok(false);
         }
     }
-    Ok(true)
+    rule.condition.as_ref().map_or(Ok(true), |condition| condition.holds(subject, steps))
 }
 
 /// The rest of `path` if it begins with these whole segments.
 pub(crate) fn after_segments<'a>(path: &'a str, prefix: &str) -> Option<&'a str> {
     path.strip_prefix(prefix.trim_end_matches('/')).filter(|rest| rest.is_empty() || rest.starts_with('/'))
-}
-
-fn value_matches(wanted: &ValueMatch, value: &[u8], steps: &mut Steps) -> Result<bool, Exhausted> {
-    steps.spend(1 + (value.len() / BYTES_PER_STEP) as u64)?;
-    match wanted {
-        ValueMatch::Exact(exact) => Ok(value == exact.as_bytes()),
-        ValueMatch::Regex(pattern) => {
-            std::str::from_utf8(value).map_or(Ok(false), |value| pattern.0.is_match(value, steps))
-        }
-    }
 }
 
 /// What every path that matches begins with, after [`fold`].
@@ -171,6 +167,10 @@ mod tests {
     use coracle_routes::table::Pattern;
 
     use super::*;
+
+    fn at(path: &str) -> Subject<'_> {
+        Subject { path, ..Subject::default() }
+    }
 
     fn regex(pattern: &str) -> PathMatch {
         PathMatch::Regex(Pattern(coracle_apimachinery::regexp::compile(pattern).unwrap()))
@@ -199,8 +199,8 @@ mod tests {
                 let letter = |position: u32| letters[number / letters.len().pow(position) % letters.len()];
                 let path = format!("/{}", (0..3).map(letter).collect::<String>());
                 assert_eq!(
-                    indexed.find(&request, &path, |_| true, steps),
-                    unindexed.find(&request, &path, |_| true, steps),
+                    indexed.find(&request, &at(&path), |_| true, steps),
+                    unindexed.find(&request, &at(&path), |_| true, steps),
                     "{path}"
                 );
             }
@@ -214,7 +214,7 @@ mod tests {
         let (request, ()) = http::Request::new(()).into_parts();
         for rules in [literal, patterns] {
             assert_eq!(rules.candidates("/service123/x").map(|node| node.rules.len()).sum::<usize>(), 3);
-            assert_eq!(rules.find(&request, "/service123/x", |_| true, &mut Steps::new(10_000)), Ok(Some(&123)));
+            assert_eq!(rules.find(&request, &at("/service123/x"), |_| true, &mut Steps::new(10_000)), Ok(Some(&123)));
         }
     }
 }

@@ -51,9 +51,13 @@ impl<'a, 'n> Scope<'a, 'n> {
         owner.admits_with(through, namespace, &|namespace| self.permits(namespace))
     }
 
-    pub(super) fn stream(&self) -> Option<&'a Arc<Stream>> {
+    /// The first admitted stream that `takes` the connection.
+    pub(super) fn stream(&self, takes: &mut dyn FnMut(&Stream) -> bool) -> Option<&'a Arc<Stream>> {
         self.find(|site| {
-            site.streams.matches(self.name).flatten().find(|it| self.admits(it.through.as_deref(), &it.stats))
+            site.streams
+                .matches(self.name)
+                .flatten()
+                .find(|it| self.admits(it.through.as_deref(), &it.stats) && takes(it))
         })
     }
 

@@ -6,6 +6,7 @@
 //! | `listener` | accepting, limits on connections, draining |
 //! | `workers` | the threads |
 //! | `socket` | a stream whose first bytes can be inspected |
+//! | `preamble` | what the backend of a stream receives first |
 //! | `proxy_protocol`, `tls` | what may precede HTTP |
 //! | `connection` | protocol detection and timeouts of one connection |
 //! | `passthroughs` | detects TLS streams that loop |
@@ -15,6 +16,7 @@ mod connection;
 mod framing;
 mod listener;
 mod passthroughs;
+pub(crate) mod preamble;
 mod proxy_protocol;
 mod socket;
 mod tls;
@@ -25,5 +27,5 @@ pub(crate) use listener::Admission;
 pub use listener::Serving;
 pub(crate) use passthroughs::Passthroughs;
 pub(crate) use socket::keep_alive;
-pub(crate) use tls::{Identity, TlsServer};
+pub(crate) use tls::{Identity, Terms, TlsServer};
 pub(crate) use workers::Workers;

@@ -7,7 +7,7 @@ use super::socket::Socket;
 
 const TEXT: &[u8] = b"PROXY ";
 const MAX_TEXT: usize = 107;
-const BINARY: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
+pub(super) const BINARY: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
 const BINARY_HEAD: usize = 16;
 
 #[derive(Debug, PartialEq)]

@@ -3,18 +3,36 @@
 use std::io;
 use std::sync::{Arc, OnceLock};
 
-use coracle_http::tls::{OwnCertificate, accept_after};
+use coracle_http::tls::{OwnCertificate, accept_after, client_verifier};
 use coracle_routes::table::Certificate;
-use rustls::ServerConfig;
+use coracle_routes::tls::Policy;
 use rustls::crypto::ring;
 use rustls::pki_types::ServerName;
-use rustls::server::{Accepted, Acceptor, ClientHello, ParsedCertificate, ResolvesServerCertUsingSni};
+use rustls::server::{
+    Accepted, Acceptor, ClientHello, NoServerSessionStorage, ParsedCertificate, ResolvesServerCertUsingSni,
+};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{CipherSuite, ServerConfig};
 
 use super::socket::Socket;
 
 /// Tiny records could stretch a ClientHello to many times its size.
 const MAX_HELLO: usize = 64 << 10;
+/// The protocol of TLS-ALPN-01 challenges (RFC 8737).
+pub(super) const ACME_PROTOCOL: &[u8] = b"acme-tls/1";
+pub(super) const HTTP_PROTOCOLS: &[&[u8]] = &[b"h2", b"http/1.1", b"http/1.0"];
+
+/// What the table prescribes for a handshake.
+pub(crate) struct Terms {
+    pub identities: Vec<Arc<Identity>>,
+    pub policy: Option<Arc<Policy>>,
+}
+
+/// The result of a handshake.
+pub(crate) struct Session {
+    pub policy: Option<Arc<Policy>>,
+    pub suite: Option<CipherSuite>,
+}
 
 /// A certificate. Its key is loaded by the first handshake, so that a new table costs little.
 pub(crate) struct Identity {
@@ -25,6 +43,10 @@ pub(crate) struct Identity {
 impl Identity {
     pub(crate) fn new(pem: Arc<Certificate>) -> Self {
         Self { pem, key: OnceLock::new() }
+    }
+
+    pub(crate) fn is_self_signed(&self) -> bool {
+        self.pem.secret == coracle_routes::self_signed::secret()
     }
 
     fn key(&self) -> Option<&Arc<CertifiedKey>> {
@@ -39,15 +61,20 @@ impl Identity {
 }
 
 /// The first certificate that the client supports, preferring one that has the requested name.
-fn choose<'a>(identities: &'a [Arc<Identity>], hello: &ClientHello<'_>) -> Option<&'a Arc<CertifiedKey>> {
+fn choose<'a>(terms: &'a Terms, hello: &ClientHello<'_>) -> Option<&'a Arc<CertifiedKey>> {
+    let (identities, is_strict) = (&terms.identities, terms.policy.as_ref().is_some_and(|policy| policy.is_strict));
     let keys = identities.iter().filter_map(|identity| identity.key());
     let mut supported = keys.filter(|key| key.key.choose_scheme(hello.signature_schemes()).is_some());
-    let name = hello.server_name().filter(|_| identities.len() > 1).and_then(|name| ServerName::try_from(name).ok());
+    let name = hello
+        .server_name()
+        .filter(|_| is_strict || identities.len() > 1)
+        .and_then(|name| ServerName::try_from(name).ok());
     let has_name = |key: &CertifiedKey, name: &ServerName<'_>| {
         let parsed = key.end_entity_cert().and_then(ParsedCertificate::try_from);
         parsed.is_ok_and(|parsed| rustls::client::verify_server_name(&parsed, name).is_ok())
     };
-    name.and_then(|name| supported.clone().find(|key| has_name(key, &name))).or_else(|| supported.next())
+    name.and_then(|name| supported.clone().find(|key| has_name(key, &name)))
+        .or_else(|| supported.next().filter(|_| !is_strict))
 }
 
 /// A ClientHello whose bytes are still in the socket, for passthrough.
@@ -71,6 +98,10 @@ impl Hello {
         Err(io::Error::other("the ClientHello is too large"))
     }
 
+    pub(super) fn protocols(&self) -> Vec<Vec<u8>> {
+        self.accepted.client_hello().alpn().into_iter().flatten().map(<[u8]>::to_vec).collect()
+    }
+
     pub(super) fn server_name(&self) -> Option<String> {
         self.accepted.client_hello().server_name().map(|name| name.trim_end_matches('.').to_ascii_lowercase())
     }
@@ -92,23 +123,46 @@ impl TlsServer {
         self.0.get_or_init(build).clone().map_err(io::Error::other)
     }
 
-    /// Completes the handshake. Protocols are negotiated only for HTTP.
+    /// Completes the handshake. A policy can replace `protocols`.
     pub(super) async fn accept(
         &self,
         mut socket: Socket,
         hello: Hello,
-        identities: &[Arc<Identity>],
-        is_http: bool,
-    ) -> io::Result<Socket> {
-        let key = choose(identities, &hello.accepted.client_hello()).cloned();
+        terms: Terms,
+        protocols: &[&[u8]],
+    ) -> io::Result<(Socket, Session)> {
+        let key = choose(&terms, &hello.accepted.client_hello()).cloned();
         let key = key.ok_or_else(|| io::Error::other("no certificate for the server name"))?;
         let mut config = self.config()?;
+        config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
         config.cert_resolver = Arc::new(SingleCertAndKey::from(key));
-        if is_http {
-            config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec(), b"http/1.0".to_vec()];
+        if let Some(policy) = &terms.policy {
+            config = restrict(config, policy).map_err(io::Error::other)?;
         }
         socket.consume(hello.length);
         let stream = accept_after(hello.accepted, Arc::new(config), Box::new(socket)).await?;
-        Ok(Socket::new(stream))
+        let suite = stream.session().negotiated_cipher_suite().map(|suite| suite.suite());
+        Ok((Socket::new(stream), Session { policy: terms.policy, suite }))
     }
+}
+
+fn restrict(usual: ServerConfig, policy: &Policy) -> Result<ServerConfig, rustls::Error> {
+    let mut provider = ring::default_provider();
+    provider.cipher_suites.retain(|suite| policy.suites.contains(&suite.suite()));
+    provider.kx_groups.retain(|group| policy.groups.contains(&group.name()));
+    let versions: Vec<_> = provider.cipher_suites.iter().map(|suite| suite.version()).collect();
+    let builder = ServerConfig::builder_with_provider(Arc::new(provider)).with_protocol_versions(&versions)?;
+    let builder = match &policy.clients {
+        Some(clients) => builder.with_client_cert_verifier(client_verifier(clients.roots.clone(), clients.is_required)),
+        None => builder.with_no_client_auth(),
+    };
+    let mut config = builder.with_cert_resolver(usual.cert_resolver);
+    config.session_storage = Arc::new(NoServerSessionStorage {});
+    // A resumed session skips the client's certificate, and its ticket may come from a handshake under another policy.
+    if policy.has_tickets && policy.clients.is_none() {
+        config.ticketer = usual.ticketer;
+    }
+    let listed = policy.protocols.as_ref().map(|names| names.iter().map(|name| name.as_bytes().to_vec()).collect());
+    config.alpn_protocols = listed.unwrap_or(usual.alpn_protocols);
+    Ok(config)
 }

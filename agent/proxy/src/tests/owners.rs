@@ -47,7 +47,8 @@ fn an_owned_name_reaches_only_its_owner_on_every_port() {
     for (port, count, owner) in [(443, 2, None), (8443, 2, None), (443, 3, Some("shop")), (8443, 3, Some("shop"))] {
         let router = proxy(port, "HTTPS", Kind::HttpRoute, &gateways[..count]).0.router();
         let served_by = |host| {
-            let route = router.port(port)?.route(None, host, &request, &mut Steps::new(1000)).ok()?;
+            let subject = coracle_routes::condition::Subject { host, ..Default::default() };
+            let route = router.port(port)?.route(None, subject, &request, &mut Steps::new(1000)).ok()?;
             Some(route.stats.origin.as_ref()?.name.namespace.as_str())
         };
         let found = ["free.test", "a.shop.test", "shop.test", "cart.shop.test"].map(served_by);

@@ -77,6 +77,7 @@ async fn streams_are_passed_through_or_terminated() {
     let (_socket, dead) = refusing();
     stage.endpoints("database", &[dead, database.address]);
     let stream = |name: &str, terminate: bool, backend: Backend| Stream {
+        tcp: Default::default(),
         through: None,
         host: exact(name),
         origin: origin(),
@@ -146,6 +147,7 @@ async fn a_stream_that_returns_by_an_unknown_address_ends_at_its_second_pass() {
     stage.endpoints("router", &[stage.address]);
     let backends = vec![backend("router")];
     let streams = vec![Stream {
+        tcp: Default::default(),
         through: None,
         host: exact("a.test"),
         origin: origin(),

@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_http::Io;
+use coracle_routes::condition::Subject;
+use coracle_routes::filter::Dialect;
 use coracle_routes::table::{Protocol, Retry, Timeouts};
 use http::header::{CONTENT_LENGTH, COOKIE, HOST, TRANSFER_ENCODING};
 use http::uri::{Authority, PathAndQuery, Scheme};
@@ -37,6 +39,8 @@ const BROKEN_RETRIES: u32 = 2;
 const MAX_CONFIGURED_RETRIES: u32 = 10;
 /// A request that cannot be repeated avoids connections that the backend may be closing for idleness. Common servers do after 2 s.
 const FRESH: Duration = Duration::from_secs(1);
+/// Bytes of a body that a backend's kernel accepts even while the backend does not read.
+const RECEIVE_WINDOW: u64 = 16 << 10;
 
 /// A request for a backend.
 #[derive(Clone)]
@@ -49,6 +53,9 @@ pub(crate) struct Outgoing {
     pub hops: HeaderValue,
     pub clients: Clients,
     pub is_upgrade: bool,
+    pub dialect: Option<Dialect>,
+    /// hyper's record of how header names are spelled.
+    pub spelling: http::Extensions,
 }
 
 #[derive(Clone)]
@@ -63,6 +70,7 @@ pub(crate) struct Policy<'a> {
     connect: Duration,
     pub read: Duration,
     send: Duration,
+    head: Duration,
     attempt: Duration,
     deadline: Instant,
     pub retry: Option<&'a Retry>,
@@ -110,6 +118,7 @@ impl Policy<'_> {
             connect: limit(timeouts.connect, DEFAULT_CONNECT_TIMEOUT),
             read: limit(timeouts.read, DEFAULT_READ_TIMEOUT),
             send: limit(timeouts.send, DEFAULT_READ_TIMEOUT),
+            head: limit(timeouts.head.or(timeouts.read), DEFAULT_READ_TIMEOUT),
             attempt: limit(timeouts.backend_request, FOREVER),
             deadline: started + limit(timeouts.request, FOREVER),
             retry: None,
@@ -172,6 +181,9 @@ impl Outgoing {
         *request.method_mut() = self.method.clone();
         *request.uri_mut() = Uri::from_parts(uri).ok()?;
         *request.headers_mut() = headers;
+        if self.is_upgrade || self.dialect == Some(Dialect::Nginx) {
+            request.extensions_mut().clone_from(&self.spelling);
+        }
         Some(request)
     }
 }
@@ -198,7 +210,7 @@ pub(crate) async fn forward(
     loop {
         let is_proxy = shared.resolver.nodes.leads_to_proxy(endpoint.address);
         let may_return = is_proxy || endpoints.is_external();
-        if may_return && is_closed_stream(shared, upstream, endpoint.address.port(), &outgoing.clients) {
+        if may_return && is_closed_stream(shared, upstream, endpoint.address.port(), is_proxy, &outgoing.clients) {
             return Err(Failure::Reentry(endpoint.address));
         }
         let clients = may_return.then(|| outgoing.clients.header(&outgoing.headers, is_proxy)).flatten();
@@ -244,10 +256,25 @@ pub(crate) async fn forward(
 }
 
 /// Whether the backend's server name is that of a passthrough host that refuses these clients. It cannot read their header.
-fn is_closed_stream(shared: &Shared, upstream: &Upstream, port: u16, clients: &Clients) -> bool {
-    let name = upstream.tls.as_ref().map(|tls| tls.name.to_str().trim_end_matches('.').to_ascii_lowercase());
-    let stream = name.and_then(|name| shared.router().handshake(port, &name).0);
-    stream.is_some_and(|stream| !clients.all(|client| stream.admits(client)))
+fn is_closed_stream(shared: &Shared, upstream: &Upstream, port: u16, is_proxy: bool, clients: &Clients) -> bool {
+    let name = upstream.tls.as_ref().map(|tls| tls.name.as_ref().map(|name| name.to_str()).unwrap_or_default());
+    let name = name.map(|name| name.trim_end_matches('.').to_ascii_lowercase());
+    let (router, host) = (shared.router(), name.as_deref().unwrap_or_default());
+    // Conditions could select another stream for the node than for a client. One for all names must not block all external backends.
+    let stream = |is_plain, host| {
+        router
+            .first_stream(port, is_plain, host)
+            .filter(|it| is_proxy || it.has_host)
+            .map(|first| (is_plain, host, first))
+    };
+    [stream(true, ""), stream(false, host).filter(|_| name.is_some())].into_iter().flatten().any(
+        |(is_plain, host, first)| {
+            !clients.all(|client| {
+                let own = router.stream(port, is_plain, &Subject { host, peer: Some(client), ..Subject::default() });
+                own.ok().flatten().is_some_and(|own| Arc::ptr_eq(&own, &first))
+            })
+        },
+    )
 }
 
 struct Attempt<'a> {
@@ -266,8 +293,18 @@ impl Attempt<'_> {
         let Self { pool, upstream, outgoing, policy, endpoint, may_reuse, clients } = self;
         let (started, tls) = (Instant::now(), upstream.tls.as_deref());
         let deadline = policy.deadline.min(started + policy.attempt);
-        let protocol = if outgoing.is_upgrade { Protocol::Http1 } else { upstream.protocol };
-        let key = Key::new(endpoint.address, protocol, tls);
+        let protocol = match outgoing.dialect {
+            _ if outgoing.is_upgrade => Protocol::Http1,
+            // Traefik offers HTTP/2 to every backend with TLS, and only gRPC depends on that.
+            Some(Dialect::Traefik) if tls.is_some() && headers::is_grpc(&outgoing.headers) => Protocol::Http2,
+            _ => upstream.protocol,
+        };
+        let mut key = Key::new(endpoint.address, protocol, tls);
+        if !key.is_http2 {
+            let is_large = |upload: &Arc<Upload>| upload.length().is_none_or(|length| length > RECEIVE_WINDOW);
+            key.may_stall = outgoing.is_upgrade || outgoing.payload.upload().is_some_and(is_large);
+            key.keeps_case = outgoing.dialect == Some(Dialect::Nginx);
+        }
         let is_repeatable =
             outgoing.is_idempotent() && outgoing.payload.upload().is_none_or(|upload| upload.is_repeatable());
         let max_idle = if is_repeatable { 2 * IDLE_TIMEOUT } else { FRESH };
@@ -284,12 +321,12 @@ impl Attempt<'_> {
             };
             let mut sending = pin!(lease.send(request));
             let overdue = || match outgoing.payload.upload() {
-                Some(upload) => deadline.min(upload.backend_deadline(started, policy.read, policy.send)),
-                None => deadline.min(started + policy.read),
+                Some(upload) => deadline.min(upload.backend_deadline(started, policy.head, policy.send)),
+                None => deadline.min(started + policy.head),
             };
             loop {
                 // The end of an upload changes the timeout without waking this task.
-                let check = overdue().min(Instant::now() + policy.read);
+                let check = overdue().min(Instant::now() + policy.head);
                 match timeout_at(check, &mut sending).await {
                     Ok(Ok(response)) => break response,
                     Ok(Err((failure, true))) => return Err((failure, Reach::Unsent)),
@@ -315,7 +352,7 @@ pub(crate) async fn connect_stream(shared: &Shared, backend: &Backend) -> Result
         if shared.resolver.nodes.leads_to_proxy(address) || endpoints.is_external() && is_own_port() {
             return Err(Failure::Reentry(address));
         }
-        match dial(address, backend.upstream.tls.as_deref(), None, DEFAULT_CONNECT_TIMEOUT).await {
+        match dial(address, backend.upstream.tls.as_deref(), None, DEFAULT_CONNECT_TIMEOUT, true).await {
             Ok(io) => return Ok((io, address)),
             Err(error) => failure = error,
         }

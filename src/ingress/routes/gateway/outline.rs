@@ -46,6 +46,7 @@ pub(crate) fn gateway(objects: &Objects, origin: &Origin) -> Option<Outline> {
                 created: created(gateway.object).to_owned(),
                 shared_with,
                 is_exclusive: false,
+                yields: false,
             }));
         }
     }
@@ -72,6 +73,7 @@ pub(crate) fn route(objects: &Objects, origin: &Origin) -> Option<Outline> {
                 created: created(gateway.object).max(created(route.object)).to_owned(),
                 shared_with: shared_with.clone(),
                 is_exclusive: false,
+                yields: false,
             })
         }));
     }

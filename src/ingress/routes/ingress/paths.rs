@@ -1,14 +1,16 @@
 //! Path types and regular expressions.
 
+use coracle_apimachinery::defaults::WiderDefault;
 use coracle_apimachinery::percent;
+use http::StatusCode;
 
 use super::annotations::{Findings, NGINX, TRAEFIK};
 use super::settings::{Matcher, Settings};
 use super::spec::{Ingress, Path};
 use crate::builder::{Builder, Precedence};
 use crate::closing;
-use crate::filter::{Filter, PathChange};
-use crate::table::{Host, Match, PathMatch};
+use crate::filter::{Filter, PathChange, Redirect};
+use crate::table::{Host, Match, PathMatch, Priority};
 
 /// Characters that end the literal start of a regular expression.
 const SPECIAL: [char; 12] = ['\\', '^', '$', '.', '|', '?', '*', '+', '(', ')', '[', '{'];
@@ -23,6 +25,24 @@ pub(super) struct Matching {
     pub rewrite: Option<Filter>,
 }
 
+/// Whether an Ingress has this class, and is matched as by its controller.
+pub(super) fn follows(builder: &Builder<'_>, ingress: &Ingress<'_>, class: &str) -> bool {
+    ingress.class == class && builder.objects.cluster().is_on(WiderDefault::ClassMatching)
+}
+
+/// nginx redirects `/app` to its location `/app/`, unless another one has that very path.
+pub(super) fn slash_redirect(matched: &PathMatch) -> Option<Matching> {
+    let (PathMatch::Exact(text) | PathMatch::Characters(text)) = matched else { return None };
+    let bare = text.strip_suffix('/').filter(|bare| !bare.is_empty())?;
+    let (status, path) = (StatusCode::MOVED_PERMANENTLY, Some(PathChange::Full(text.clone())));
+    let redirect = Redirect { status, only_other_scheme: false, scheme: None, host: None, port: None, path };
+    Some(Matching {
+        matches: Match { path: PathMatch::Exact(bare.to_owned()), ..Match::default() },
+        precedence: Precedence { length: length(bare.len()) - 1, exact: true, ..Precedence::default() },
+        rewrite: Some(Filter::Redirect(redirect)),
+    })
+}
+
 /// Compiles a path. An invalid expression closes the Ingress, and matches all that the expression could have matched.
 pub(super) fn compile(
     builder: &mut Builder<'_>,
@@ -35,6 +55,15 @@ pub(super) fn compile(
     let text = if path.path.is_empty() { "/" } else { path.path };
     let is_specific = !matches!(path.path_type, "Exact" | "Prefix");
     let is_exact = path.path_type == "Exact" || (is_specific && matcher == Matcher::TraefikExact);
+    let is_traefik = ingress.class == "traefik"
+        || settings.priority.is_some()
+        || crate::objects::annotation(ingress.object, &format!("{TRAEFIK}router.middlewares")).is_some();
+    let (as_traefik, as_nginx) = (follows(builder, ingress, "traefik"), follows(builder, ingress, "nginx"));
+    let is_exact = is_exact && !(as_nginx && matcher == Matcher::NginxRegex);
+    // Without a class too, a Middleware on `/admin` must cover `/admin.json` as it does in Traefik.
+    let is_loose = as_traefik || (is_traefik && follows(builder, ingress, ""));
+    let by_characters =
+        (is_loose && !builder.objects.cluster().has_strict_prefixes) || (as_nginx && text.ends_with('/'));
     let looks_like_regex = text.contains(['*', '(', '[', '|', '^', '\\']);
     let expression = match matcher {
         Matcher::NginxRegex if looks_like_regex || !(is_exact || text == "/") => Some(format!("(?i)^(?:{text})")),
@@ -54,7 +83,7 @@ pub(super) fn compile(
         },
         None if is_exact => PathMatch::Exact(decode(text)),
         None if text == "/" => PathMatch::Any,
-        None if is_specific => PathMatch::Characters(decode(text)),
+        None if is_specific || by_characters => PathMatch::Characters(decode(text)),
         None => PathMatch::Segments(decode(text.trim_end_matches('/'))),
     };
     if expression.is_none() && looks_like_regex {
@@ -74,18 +103,28 @@ pub(super) fn compile(
         };
         (replacement != text).then_some(Filter::RewritePath(PathChange::Regex { pattern, replacement, whole: true }))
     });
-    let matches = Match { path: matched, ..Match::default() };
+    let mut matches = Match { path: matched, ..Match::default() };
     let mut precedence = Precedence::of(&matches);
+    let own = length(text.len()) - if is_exact { length("Prefix".len()) } else { 0 };
     if let Some(priority) = settings.priority {
-        let host = if path.host == Host::Any { 0 } else { TRAEFIK_HOST.len() + path.host.to_string().len() };
-        precedence.length = priority.saturating_sub(length(host + TRAEFIK_PATH.len()));
+        precedence.length = priority.saturating_sub(traefik_offset(&path.host));
+    } else if as_traefik && is_exact {
+        // The prefix `/` counts as 0, although its rule is longer by one.
+        precedence.length = if own == 0 { -1 } else { own };
     } else if expression.is_some() {
         precedence.length = length(text.len());
     }
+    let value = settings.priority.unwrap_or_else(|| traefik_offset(&path.host) + own);
+    matches.priority = (ingress.class != "nginx").then_some(Priority { value, is_traefik });
     Matching { matches, precedence, rewrite }
 }
 
-fn length(bytes: usize) -> i64 {
+/// The difference between a priority of Traefik and [`Precedence::length`].
+pub(super) fn traefik_offset(host: &Host) -> i64 {
+    length(TRAEFIK_PATH.len() + if *host == Host::Any { 0 } else { TRAEFIK_HOST.len() + host.to_string().len() })
+}
+
+pub(super) fn length(bytes: usize) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
 }
 

@@ -67,6 +67,20 @@ middlewares:
     metadata: {name: a#, annotations: {traefik.ingress.kubernetes.io/router.middlewares*: "OWN-a0@kubernetescrd,"}}
     spec: {rules: [*rule]}
 
+routers:
+  effect: {proxy: 401}
+  Service: *service
+  Secret: *users
+  Middleware: {spec: {basicAuth: {secret: a0}}}
+  MiddlewareTCP: {spec: {ipAllowList: {sourceRange*: [10.0.0.0/8]}}}
+  TraefikService: {spec: {mirroring: {name: a0, port: 8080, mirrors*: [{name: a0, port: 8080, percent: 1}]}}}
+  IngressRoute:
+    metadata: {name: a#}
+    spec: {routes*: [{match: "Host(`h#.OWN.test`)", middlewares*: [{name: a0}], services*: [{kind: TraefikService, name: a0}]}]}
+  IngressRouteTCP:
+    metadata: {name: a#}
+    spec: {tls: {passthrough: true}, routes*: [{match: "HostSNI(`t#.OWN.test`)", middlewares*: [{name: a0}], services*: [{name: a0, port: 8080}]}]}
+
 classes:
   effect: {Gateway: "reason: Accepted"}
   IngressClass: {spec: {controller: coracle.io/ingress}}

@@ -1,0 +1,72 @@
+//! Turns one route of an IngressRoute into rules.
+
+use std::sync::Arc;
+
+use http::StatusCode;
+
+use super::services::Resolver;
+use super::{Document, Parsed, open, syntax};
+use crate::builder::{Builder, Precedence};
+use crate::filter::{Dialect, Filter};
+use crate::ingress::annotations::Findings;
+use crate::ingress::settings::Settings;
+use crate::ingress::{entry, paths};
+use crate::table::{Match, PathMatch, Priority, Route, Rule};
+
+/// Bytes of the path under which the proxy indexes a rule.
+const START_MAX: usize = 128;
+
+/// The error is the limit that the object exceeds.
+pub(super) fn add(
+    builder: &mut Builder<'_>,
+    document: &Document<'_>,
+    parsed: &Parsed<'_>,
+    is_open: bool,
+    findings: &mut Findings,
+) -> Result<(), String> {
+    let closed = Arc::new(Route::closed(&builder.id.origin, StatusCode::SERVICE_UNAVAILABLE));
+    let (route, size) = is_open.then(|| route(builder, parsed, findings)).unzip();
+    let route = route.filter(|_| findings.closed.is_empty());
+    let start = syntax::path_start(&parsed.condition);
+    let matches = Match {
+        path: PathMatch::Characters(start[..start.floor_char_boundary(START_MAX)].to_owned()),
+        condition: Some(parsed.condition.clone()),
+        priority: Some(Priority { value: parsed.priority, is_traefik: true }),
+        ..Match::default()
+    };
+    for entry in &document.entry_points {
+        if entry.redirects(parsed.priority) || (document.spec.tls.is_some() && !entry.tls) {
+            parsed.hosts.iter().for_each(|host| drop(open(builder, entry, host)));
+            continue;
+        }
+        builder.reserve_bytes(size.unwrap_or_default())?;
+        let served = route.clone().and_then(|mut route| {
+            let mut filters = vec![Filter::Dialect(Dialect::Traefik)];
+            filters.append(&mut findings.required(entry::filters(builder, entry))?);
+            filters.append(&mut route.filters);
+            filters.shrink_to_fit();
+            Some(Arc::new(Route { filters, ..route }))
+        });
+        for host in &parsed.hosts {
+            let length = parsed.priority.saturating_sub(paths::traefik_offset(host));
+            // It wins a tie with an Ingress, as in Traefik. The path `/` of an Ingress counts as 0, and is ahead by one.
+            let precedence = Precedence { length, exact: length != 0, method: length != 0, ..Precedence::default() };
+            let rule =
+                Rule { matches: matches.clone(), route: served.as_ref().unwrap_or(&closed).clone(), through: None };
+            let listener = open(builder, entry, host);
+            builder.add_rule(&listener, host, precedence, rule);
+        }
+    }
+    Ok(())
+}
+
+/// With the bytes of its settings.
+fn route(builder: &mut Builder<'_>, parsed: &Parsed<'_>, findings: &mut Findings) -> (Route, usize) {
+    let origin = builder.id.origin.clone();
+    let mut resolver = Resolver { builder, findings, settings: Settings::default(), is_tcp: false, visited: 0 };
+    let backends = resolver.backends(&parsed.router);
+    let links = if backends.is_empty() { &[][..] } else { &parsed.router.middlewares };
+    let filters = resolver.filters(&origin.name.namespace, links);
+    let Settings { timeouts, retry, cookie, size, .. } = resolver.settings;
+    (Route { origin, filters, backends, timeouts, retry, affinity: cookie.map(|cookie| cookie.affinity("/")) }, size)
+}
