@@ -5,11 +5,13 @@
 //! # Layout
 //! | module | what it holds |
 //! | --- | --- |
+//! | `clients` | [`client_verifier`], for the clients of ingress |
 //! | `roots` | [`certificates`] in PEM, and where the machine keeps its CA certificates |
 //! | `stream` | the handshakes of all connections, also inside the cluster |
 //! | `time` | the time for certificates inside the cluster |
 //! | `verify` | the verifier: name, validity, usage, chain |
 
+mod clients;
 mod roots;
 mod stream;
 #[cfg(any(test, feature = "testing"))]
@@ -28,6 +30,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{AlertDescription, CertificateError, ClientConfig, InvalidMessage};
 
+pub use self::clients::client_verifier;
 pub use self::roots::{SYSTEM_BUNDLE, certificates, system_certificates};
 pub use self::stream::{ClientStream, Encrypted, ServerStream, accept, accept_after, connect};
 pub use self::time::{ClocksDiffer, CredentialTime};

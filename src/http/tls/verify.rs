@@ -62,7 +62,9 @@ pub(super) enum Rejection {
 #[derive(Debug)]
 pub(super) struct Verifier {
     trust: Trust,
-    algorithms: WebPkiSupportedAlgorithms,
+    pub(super) algorithms: WebPkiSupportedAlgorithms,
+    /// Selects the extended key usage.
+    pub(super) is_for_clients: bool,
     pub(super) store: SystemStore,
     /// DNS names and URIs that replace the server's name, unless there are none.
     pub(super) names: Vec<String>,
@@ -73,7 +75,7 @@ pub(super) struct Verifier {
 impl Verifier {
     pub(super) fn new(trust: Trust, algorithms: WebPkiSupportedAlgorithms) -> Self {
         let store = SystemStore::new(|name| std::env::var_os(name));
-        Self { trust, algorithms, store, names: Vec::new(), system: OnceLock::new() }
+        Self { trust, algorithms, is_for_clients: false, store, names: Vec::new(), system: OnceLock::new() }
     }
 
     pub(super) fn verify(
@@ -85,7 +87,7 @@ impl Verifier {
     ) -> Result<(), Rejection> {
         let (Trust::Only(configured) | Trust::SystemAnd(configured)) = &self.trust else { return Ok(()) };
         let parsed = parse(leaf)?;
-        check_validity_and_usage(&parsed, now)?;
+        check_validity_and_usage(&parsed, now, self.is_for_clients)?;
         if self.names.is_empty() {
             check_name(&parsed, name)?;
         } else {
@@ -103,6 +105,18 @@ impl Verifier {
             },
             result => result,
         }
+    }
+
+    pub(super) fn verify_client(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<(), Rejection> {
+        let (Trust::Only(roots) | Trust::SystemAnd(roots)) = &self.trust else { return Ok(()) };
+        let parsed = parse(leaf)?;
+        check_validity_and_usage(&parsed, now, self.is_for_clients)?;
+        self.check_chain(leaf, &parsed, intermediates, roots, now)
     }
 
     fn system_roots(&self) -> Option<&Vec<CertificateDer<'static>>> {
@@ -128,11 +142,12 @@ impl Verifier {
         let rejection = Cell::new(None);
         let check_path = |path: &VerifiedPath<'_>| {
             let mut issuers = path.intermediate_certificates();
-            let checked = issuers.try_for_each(|issuer| check_validity_and_usage(&parse(&issuer.der())?, now));
+            let checked = issuers
+                .try_for_each(|issuer| check_validity_and_usage(&parse(&issuer.der())?, now, self.is_for_clients));
             let checked = checked.and_then(|()| {
                 // A renewed root has the subject and key of the expired one beside it.
                 let same = roots.iter().zip(&anchors).filter(|(_, anchor)| *anchor == path.anchor());
-                let results = same.map(|(root, _)| check_root(root, now));
+                let results = same.map(|(root, _)| check_root(root, now, self.is_for_clients));
                 results.reduce(Result::or).unwrap_or(Err(Rejection::UnknownAuthority))
             });
             checked.map_err(|why| {
@@ -140,10 +155,9 @@ impl Verifier {
                 webpki::Error::UnknownIssuer
             })
         };
-        let stand_in = CertificateDer::from(without_ca_flag(leaf, parsed));
-        let signed = parsed.tbs_certificate.as_ref();
-        let start = offset_in(leaf, signed);
-        let replaced = stand_in.get(start..start + signed.len()).ok_or(Rejection::Malformed)?;
+        let stand_in = stand_in(leaf, parsed)?;
+        let changed = parse(&stand_in)?;
+        let (signed, replaced) = (parsed.tbs_certificate.as_ref(), changed.tbs_certificate.as_ref());
         let algorithms: Vec<_> =
             self.algorithms.all.iter().map(|&inner| AsSigned { inner, replaced, signed }).collect();
         let algorithms: Vec<_> = algorithms.iter().map(|one| one as &dyn SignatureVerificationAlgorithm).collect();
@@ -235,7 +249,7 @@ impl ExtendedKeyUsageValidator for AnyUsage {
     }
 }
 
-/// Verifies the signature of a certificate from [`without_ca_flag`] over the bytes that the server sent.
+/// Verifies the signature of a certificate from [`stand_in`] over the bytes that the peer sent.
 #[derive(Debug)]
 struct AsSigned<'a> {
     inner: &'static dyn SignatureVerificationAlgorithm,
@@ -255,6 +269,19 @@ impl SignatureVerificationAlgorithm for AsSigned<'_> {
     fn signature_alg_id(&self) -> AlgorithmIdentifier {
         self.inner.signature_alg_id()
     }
+}
+
+/// A copy that webpki reads. `openssl x509 -req` writes version 1, which equals version 3 without extensions.
+pub(super) fn stand_in(der: &[u8], parsed: &X509Certificate<'_>) -> Result<CertificateDer<'static>, Rejection> {
+    const VERSION_3: &[u8] = &[0xa0, 3, 2, 1, 2];
+    if parsed.version() != X509Version::V1 {
+        return Ok(without_ca_flag(der, parsed).into());
+    }
+    let sequence = |first: &[u8], rest: &[u8]| rustls::DistinguishedName::in_sequence(&[first, rest].concat());
+    let signed = parsed.tbs_certificate.as_ref();
+    let ([_, 0x81, _, fields @ ..] | [_, 0x82, _, _, fields @ ..]) = signed else { return Err(Rejection::Malformed) };
+    let signature = der.get(offset_in(der, signed) + signed.len()..).ok_or(Rejection::Malformed)?;
+    Ok(sequence(sequence(VERSION_3, fields).as_ref(), signature).as_ref().to_vec().into())
 }
 
 /// A copy with `CA:FALSE`. `openssl req -x509 -CA` marks what it issues as a CA, which webpki refuses for a server without a
@@ -278,7 +305,7 @@ fn offset_in(whole: &[u8], part: &[u8]) -> usize {
     part.as_ptr().addr().wrapping_sub(whole.as_ptr().addr()).min(whole.len())
 }
 
-fn parse(der: &[u8]) -> Result<X509Certificate<'_>, Rejection> {
+pub(super) fn parse(der: &[u8]) -> Result<X509Certificate<'_>, Rejection> {
     x509_parser::parse_x509_certificate(der).map(|(_, parsed)| parsed).map_err(|_| Rejection::Malformed)
 }
 
@@ -292,7 +319,11 @@ fn validity(now: i64, relation: &'static str, limit: i64) -> Rejection {
 }
 
 /// What holds for every certificate of a chain.
-fn check_validity_and_usage(certificate: &X509Certificate<'_>, now: UnixTime) -> Result<(), Rejection> {
+fn check_validity_and_usage(
+    certificate: &X509Certificate<'_>,
+    now: UnixTime,
+    for_clients: bool,
+) -> Result<(), Rejection> {
     let (now, period) = (seconds(now), certificate.validity());
     if now < period.not_before.timestamp() {
         return Err(validity(now, "before", period.not_before.timestamp()));
@@ -301,19 +332,24 @@ fn check_validity_and_usage(certificate: &X509Certificate<'_>, now: UnixTime) ->
         return Err(validity(now, "after", period.not_after.timestamp()));
     }
     match certificate.extended_key_usage().map_err(|_| Rejection::Malformed)? {
-        Some(usage) if !usage.value.any && !usage.value.server_auth => Err(Rejection::Usage),
-        _ => Ok(()),
+        None => Ok(()),
+        Some(usage)
+            if usage.value.any || if for_clients { usage.value.client_auth } else { usage.value.server_auth } =>
+        {
+            Ok(())
+        }
+        Some(_) => Err(Rejection::Usage),
     }
 }
 
 /// Trusting one server's own certificate must not let that server issue certificates for others.
-fn check_root(root: &[u8], now: UnixTime) -> Result<(), Rejection> {
+fn check_root(root: &[u8], now: UnixTime, for_clients: bool) -> Result<(), Rejection> {
     let root = parse(root)?;
     let may_sign = root.key_usage().map_err(|_| Rejection::Malformed)?.is_none_or(|usage| usage.value.key_cert_sign());
     if !may_sign || (root.version() == X509Version::V3 && !root.is_ca()) {
         return Err(Rejection::NotAnAuthority);
     }
-    check_validity_and_usage(&root, now)
+    check_validity_and_usage(&root, now, for_clients)
 }
 
 fn check_name(certificate: &X509Certificate<'_>, name: &ServerName<'_>) -> Result<(), Rejection> {

@@ -1,13 +1,15 @@
-//! The responses to ACME HTTP-01 challenges (RFC 8555, section 8.3), which the leader publishes in one ConfigMap.
+//! The responses to ACME HTTP-01 and TLS-ALPN-01 challenges (RFC 8555, RFC 8737), which the leader publishes in one ConfigMap.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::Value;
 
 use crate::filter::Filter;
 use crate::names::Domain;
-use crate::table::{Host, Match, Name, Origin, PathMatch, Route, Rule, Timeouts};
+use crate::table::{Certificate, Host, Match, Name, Origin, PathMatch, Route, Rule, Timeouts};
+use crate::tls::{Setting, Slot};
 use crate::{Kind, Objects};
 
 /// A token follows it.
@@ -23,6 +25,22 @@ pub fn config_map() -> Name {
 /// The value for one token.
 pub fn entry(host: &str, key_authorization: &str) -> String {
     format!("{host} {key_authorization}")
+}
+
+/// The value for a certificate with its key. It has no space, so it is never read as an [`entry`].
+pub fn certificate_entry(host: &str, pem: &str) -> String {
+    format!("{host},{}", BASE64_STANDARD.encode(pem))
+}
+
+pub(crate) fn certificates(objects: &Objects) -> Vec<(Slot, Setting)> {
+    let read = |(_, value): (_, &Value)| {
+        let (host, pem) = value.as_str()?.split_once(',')?;
+        let key = BASE64_STANDARD.decode(pem).ok()?;
+        let certificate = Certificate { secret: config_map(), chain: key.clone(), key };
+        Some((Slot::Challenge(host.to_owned()), Setting::Certificate(Arc::new(certificate))))
+    };
+    let data = objects.get(Kind::ConfigMap, &config_map()).and_then(|map| map["data"].as_object());
+    data.into_iter().flatten().filter_map(read).collect()
 }
 
 /// The rules for the tokens of each host. Only exact paths are taken, so other ACME clients keep working.

@@ -22,6 +22,8 @@ pub(crate) static CLOSED_MEMORY: Limit = Limit::Bytes(16 << 20, "closed routes")
 pub(crate) static REFERENCES: Limit = Limit::Count(REFERENCES_MAX, "Secrets and Services that its Ingresses name");
 /// Each needs a watch.
 pub(crate) static WATCHES: Limit = Limit::Count(2_000, "Secrets and ConfigMaps that its routes name");
+/// Each is a Secret in `kube-system`.
+pub(crate) static RESOLVED: Limit = Limit::Count(500, "names for certificate resolvers");
 pub(crate) static PORTS: Limit = Limit::Count(64, "ports on which its Gateways listen");
 pub(crate) static NAMES: Limit = Limit::Count(200_000, "mentions of hosts and objects in its routes");
 pub(crate) static CLAIMS: Limit = Limit::Bytes(24 << 20, "host names, counted for each route");

@@ -40,6 +40,7 @@ pub(crate) struct SelfSigned {
     sites: BTreeSet<SiteKey>,
     users: Tally<String>,
     members: BTreeSet<String>,
+    has_fallback: bool,
 }
 
 type Members = BTreeMap<String, Arc<Certificate>>;
@@ -48,6 +49,14 @@ impl SelfSigned {
     /// The members that the Secret needs, without [`KEY`].
     pub(crate) fn members(&self) -> &BTreeSet<String> {
         &self.members
+    }
+
+    /// The certificate for server names without a site. A change of the members is added to `changed`.
+    pub(crate) fn fallback(&mut self, is_needed: bool, changed: &mut BTreeSet<String>) -> Option<&Arc<Certificate>> {
+        if std::mem::replace(&mut self.has_fallback, is_needed) != is_needed {
+            self.count(FALLBACK.to_owned(), is_needed, changed);
+        }
+        self.certificates.get(FALLBACK)
     }
 
     pub(crate) fn serves(&self, site: &SiteKey) -> bool {
@@ -79,13 +88,22 @@ impl SelfSigned {
     /// namespace's. A member that is now needed, or no longer, is added to `changed`.
     pub(crate) fn certify(&mut self, key: &SiteKey, site: Option<&mut Site>, changed: &mut BTreeSet<String>) {
         let ends_tls = |site: &Site| !site.hosts.is_empty() || site.streams.iter().any(|stream| stream.terminate);
-        let name = member(&key.1.0);
         let differs = match site.filter(|site| site.certificates.is_empty() && ends_tls(site)) {
             Some(site) => {
                 site.certificates.extend(find(&self.certificates, &key.1.0).cloned());
-                self.sites.insert(key.clone()) && self.users.add(name.clone()) && self.members.insert(name.clone())
+                self.sites.insert(key.clone())
             }
-            None => self.sites.remove(key) && self.users.remove(&name) && self.members.remove(&name),
+            None => self.sites.remove(key),
+        };
+        if differs {
+            self.count(member(&key.1.0), self.serves(key), changed);
+        }
+    }
+
+    fn count(&mut self, name: String, is_added: bool, changed: &mut BTreeSet<String>) {
+        let differs = match is_added {
+            true => self.users.add(name.clone()) && self.members.insert(name.clone()),
+            false => self.users.remove(&name) && self.members.remove(&name),
         };
         changed.extend(differs.then_some(name));
     }

@@ -118,7 +118,8 @@ fn want_certificates(builder: &mut Builder<'_>, gateway: &Gateway<'_>, listener:
                 hosts: vec![listener.host.to_string()],
                 owner: Origin { kind: Kind::Gateway, name: gateway.name.clone() },
                 cert_manager: uses_cert_manager(gateway.object),
-resolver: None, has_substitute: false,
+                resolver: None,
+                has_substitute: false,
             });
         }
     }

@@ -35,6 +35,10 @@ pub(crate) enum Input<'a> {
     Port(u16, bool),
     /// A namespace has a TLS entry for a host.
     TlsHost(&'a str, &'a Host),
+    /// A certificate in this scope has this name.
+    Certified(&'a str, &'a Host),
+    /// A route has this TLSOption, or any, for a port and a host.
+    TlsOption(u16, &'a Host, Option<&'a Name>),
     /// A namespace has regular expressions of ingress-nginx on a host.
     RegexHost(&'a str, &'a Host),
     /// An Ingress has this port, host, path and path type.

@@ -128,7 +128,13 @@ impl<'a> Ingress<'a> {
         let mut named = if self.excess().is_some() { Named::default() } else { self.references_of_rules(objects) };
         if !self.has_too_many_hosts() {
             self.tls.iter().for_each(|entry| named.add(Kind::Secret, entry.secret.clone(), Keys::Certificate));
-            crate::tls::references(objects, self.namespace(), &super::tls::section(objects, self), &self.hosts, &mut named);
+            crate::tls::references(
+                objects,
+                self.namespace(),
+                &super::tls::section(objects, self),
+                &self.hosts,
+                &mut named,
+            );
         }
         named
     }

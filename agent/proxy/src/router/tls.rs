@@ -1,0 +1,111 @@
+//! The certificates and the policy of a handshake, and whether a connection satisfies the policy of a route.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use coracle_routes::Kind;
+use coracle_routes::owners::SYSTEM_NAMESPACE;
+use coracle_routes::tls::{LAST_RESORT, Policy, Slot};
+
+use super::Router;
+use crate::metrics::Stats;
+use crate::server::{Connection, Identity, Terms};
+
+/// The settings of the table's slots.
+pub(super) type Settings = BTreeMap<Slot, Setting>;
+
+#[derive(Clone)]
+pub(super) enum Setting {
+    Policy(Arc<Policy>),
+    Identity(Arc<Identity>),
+}
+
+impl Router {
+    /// `own` are the certificates of the name's site, and `stream` is the object that takes the connection.
+    pub(crate) fn terms(&self, port: u16, name: &str, own: Vec<Arc<Identity>>, stream: Option<&Stats>) -> Terms {
+        let (owner, wildcard) = (self.owner(name), wildcard(name));
+        let policy = stream.map_or_else(|| self.of_host(port, name), |stats| self.required(port, stats));
+        let (self_signed, mut identities): (Vec<_>, Vec<_>) = own.into_iter().partition(|it| it.is_self_signed());
+        let scopes = [owner, SYSTEM_NAMESPACE, LAST_RESORT];
+        let scopes = if identities.is_empty() { &scopes[..] } else { &scopes[..2] };
+        let find = |hosts: &[&str]| {
+            let mut slots = scopes.iter().flat_map(|scope| hosts.iter().map(move |host| (*scope, *host)));
+            slots.find_map(|(scope, host)| self.identity(&Slot::Certificate { scope: scope.into(), host: host.into() }))
+        };
+        let fallback = self.identity(&Slot::Fallback(port));
+        if fallback.is_some() && !name.is_empty() {
+            identities.extend(find(&[name, &wildcard]));
+        }
+        if policy.is_none_or(|policy| !policy.is_strict) {
+            // For a name without an owner, `own` comes from any namespace's route without a host.
+            let at = if owner.is_empty() { 0 } else { identities.len() };
+            identities.splice(at..at, fallback.as_ref().and_then(|_| find(&[""])));
+            if identities.is_empty() {
+                identities.extend(self_signed.into_iter().next().or(fallback));
+            }
+        }
+        Terms { identities, policy: policy.cloned() }
+    }
+
+    /// The certificate that responds to a TLS-ALPN-01 challenge.
+    pub(crate) fn challenge(&self, name: &str) -> Option<Arc<Identity>> {
+        self.identity(&Slot::Challenge(name.to_owned()))
+    }
+
+    /// Whether a request for `host` may take a route of this object. Checking each request keeps clients from avoiding a policy by
+    /// another server name, or by a connection that precedes it.
+    pub(crate) fn permits(&self, connection: &Connection, host: &str, route: &Stats) -> bool {
+        let Some(session) = &connection.session else { return true };
+        let has_policies = matches!(self.tls.first_key_value(), Some((_, Setting::Policy(_))));
+        if !has_policies || route.kind() == Some(Kind::ConfigMap) {
+            return true;
+        }
+        let (needed, used) = (self.required(connection.port(), route), session.policy.as_ref());
+        let is_named = connection.server_name.as_deref() == Some(host);
+        // Client authentication covers all routes of a host.
+        if self.of_host(connection.port(), host).is_some_and(|policy| policy.clients.is_some() && Some(policy) != used)
+        {
+            return false;
+        }
+        if needed == used {
+            return true;
+        }
+        // The routes of one host share its handshake, and Traefik has one default where namespaces here have their own.
+        (is_named || needed.into_iter().chain(used).all(|policy| policy.is_default()))
+            && needed.is_none_or(|needed| {
+                needed.clients.is_none()
+                    && (is_named || !needed.is_strict)
+                    && session.suite.is_some_and(|suite| needed.suites.contains(&suite))
+            })
+    }
+
+    fn owner(&self, name: &str) -> &str {
+        self.owners.matches(name).next().map_or("", |owner| &owner.namespace)
+    }
+
+    fn of_host(&self, port: u16, name: &str) -> Option<&Arc<Policy>> {
+        let has_site = self.port(port).is_some_and(|port| port.sites.has_exactly(name));
+        let host = if has_site { name.to_owned() } else { wildcard(name) };
+        self.policy(&Slot::Handshake { owner: self.owner(name).to_owned(), host, port })
+    }
+
+    fn required(&self, port: u16, object: &Stats) -> Option<&Arc<Policy>> {
+        self.policy(&object.origin.clone().map_or(Slot::DefaultPolicy, |origin| Slot::Route(origin, port)))
+    }
+
+    fn policy(&self, slot: &Slot) -> Option<&Arc<Policy>> {
+        let Setting::Policy(policy) = self.tls.get(slot).or_else(|| self.tls.get(&Slot::DefaultPolicy))? else {
+            return None;
+        };
+        Some(policy)
+    }
+
+    fn identity(&self, slot: &Slot) -> Option<Arc<Identity>> {
+        let Setting::Identity(identity) = self.tls.get(slot)? else { return None };
+        Some(identity.clone())
+    }
+}
+
+fn wildcard(name: &str) -> String {
+    format!("*{}", name.find('.').map_or("", |dot| &name[dot..]))
+}

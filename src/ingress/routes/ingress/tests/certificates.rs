@@ -1,0 +1,63 @@
+//! What one namespace's certificates and TLS options mean for another.
+
+use super::*;
+use crate::tls::Slot;
+
+fn cluster(values: Value) -> Cluster {
+    let mut cluster = Cluster::default();
+    cluster.objects.insert(Kind::Settings, Arc::new(crate::cluster::of_new_cluster(&values)));
+    cluster
+}
+
+fn wanted(cluster: &Cluster) -> Vec<String> {
+    let all = cluster.compile().0.certificates.into_iter().filter(|it| !it.hosts.is_empty());
+    all.map(|it| format!("{} {}", it.secret.namespace, it.hosts.join(","))).collect()
+}
+
+#[test]
+fn only_a_wildcard_of_the_owner_or_the_administrator_prevents_an_order() {
+    for (namespace, expected) in [("kube-system", &[][..]), ("a", &[]), ("b", &["a web.home.test"])] {
+        let mut cluster = cluster(json!({}));
+        cluster.ingress("a/web", rule("web.home.test/=web").tls("", &["web.home.test"]));
+        cluster.certificate(&format!("{namespace}/wildcard"), "*.home.test");
+        let store = json!({"spec": {"defaultCertificate": {"secretName": "wildcard"}}});
+        assert_eq!(wanted(cluster.put(Kind::TlsStore, &format!("{namespace}/default"), store)), expected);
+    }
+}
+
+#[test]
+fn the_resolver_of_an_entry_point_keeps_its_keys_in_kube_system() {
+    let tls =
+        json!({"certResolver": "le", "domains": [{"main": "home.test", "sans": ["*.home.test", "www.home.test"]}]});
+    let mut cluster = cluster(json!({"ports": {"websecure": {"tls": tls}}}));
+    cluster.ingress("a/web", rule("web.home.test/=web").tls("", &[]));
+    assert_eq!(wanted(&cluster), ["kube-system home.test", "kube-system *.home.test"]);
+}
+
+#[test]
+fn the_default_option_of_a_tenant_reaches_only_its_own_hosts() {
+    let mut cluster = cluster(json!({}));
+    cluster.ingress("a/web", rule("a.test/=web").default_backend("web")).ingress("b/web", rule("b.test/=web"));
+    cluster.put(Kind::TlsOption, "a/default", json!({"spec": {"sniStrict": true}}));
+    let slots = Vec::from_iter(cluster.compile().0.table.tls.into_keys());
+    assert!(matches!(&slots[..], [Slot::Route(..), Slot::Handshake { host, .. }] if host == "a.test"), "{slots:?}");
+    for spec in [
+        json!({"clientauth": {}}),
+        json!({"maxVersion": "VersionTLS11"}),
+        json!({"clientAuth": {"secretNames": ["absent"]}}),
+    ] {
+        let served = cluster.put(Kind::TlsOption, "a/default", json!({"spec": spec})).compile();
+        served.expect(&[("https://a.test/", "503"), ("https://b.test/", "web")]);
+    }
+}
+
+#[test]
+fn a_challenge_is_also_served_with_tls() {
+    let mut cluster = Cluster::default();
+    cluster.ingress("a/web", rule("a.test/=web"));
+    cluster.put(Kind::ConfigMap, "kube-system/coracle-acme-challenges", json!({"data": {"t": "a.test proof"}}));
+    assert_eq!(
+        cluster.compile().route("https://a.test/.well-known/acme-challenge/t").filters,
+        [Filter::Text("proof".into())]
+    );
+}
